@@ -13,20 +13,24 @@ const ARCHIVES: &str = "GROUP(-l:libc.a -l:libgcc_eh.a -l:libgcc.a)\n";
 pub(crate) fn main() -> io::Result<()> {
     println!("cargo::rerun-if-env-changed=RUSTC_LINKER");
     println!("cargo::rustc-check-cfg=cfg(static_link)");
+
     // musl targets are static already.
     if env::var("CARGO_CFG_TARGET_ENV").as_deref() != Ok("gnu") {
         return Ok(());
     }
+
     if !has_static_libc() {
         println!(
             "cargo::warning=libc.a is missing, so this package's programs cannot run in images: install glibc-static"
         );
         return Ok(());
     }
+
     let dir = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default());
     for (library, script) in [("libc.so", ARCHIVES), ("libgcc_s.so", ARCHIVES), ("libm.so", "INPUT(-l:libm.a)\n")] {
         fs::write(dir.join(library), script)?;
     }
+
     println!("cargo::rustc-link-arg-bins=-static-pie");
     println!("cargo::rustc-link-arg-bins=-L{}", dir.display());
     println!("cargo::rustc-cfg=static_link");

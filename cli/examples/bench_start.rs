@@ -58,16 +58,20 @@ fn main() {
             "run -d --name pod --isolation {isolation} --allow files.example.com:8000 {image} sleep 1d"
         ));
         results.push((format!("{isolation}: memory of an idle pod (MiB, PSS)"), pod_memory_mib(host)));
+
         let download = |options: &str| {
             let curl = format!("curl -s -o /dev/null -w %{{speed_download}} -m {} {options}", args.seconds);
             host.try_nova(&format!("exec pod {curl} {DOWNLOAD_URL}")).stdout.parse::<f64>().unwrap() / 1048576.0
         };
+
         let rates = rounds(&args, isolation, || [download("-p -x 127.0.0.1:15003"), download("")]);
         assert!(rates.iter().flatten().all(|rate| *rate > 0.1), "a download failed: {rates:?}");
+
         results.extend([
             (format!("{isolation}: proxy port (MiB/s)"), median(&rates, |round| round[0])),
             (format!("{isolation}: captured / proxy port (target: at least 0.6)"), median(&rates, |r| r[1] / r[0])),
         ]);
+
         host.nova("rm --force pod");
     }
     host.nova("node stop");
@@ -79,6 +83,7 @@ fn report(args: &Args, accel: &str, results: &[(String, f64)]) {
         let results: serde_json::Map<_, _> = results.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
         return println!("{:#}", json!({"accel": accel, "rounds": args.rounds, "results": results}));
     }
+
     let date = humantime::format_rfc3339(std::time::SystemTime::now()).to_string();
     let cores = std::thread::available_parallelism().unwrap();
     println!(
@@ -86,6 +91,7 @@ fn report(args: &Args, accel: &str, results: &[(String, f64)]) {
         &date[..10],
         args.rounds
     );
+
     println!("| {:60} | {:>8} |\n|{:-<62}|{:->10}|", "measurement", "value", "", ":");
     results.iter().for_each(|(name, value)| println!("| {name:60} | {value:8.2} |"));
 }
@@ -106,6 +112,7 @@ fn first_output(command: &mut Command) -> f64 {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).split(b'\n').map(Result::unwrap);
     assert!(lines.any(|line| line.trim_ascii_end().ends_with(b"up")), "{command:?} printed nothing");
+
     let seconds = start.elapsed().as_secs_f64();
     lines.for_each(drop);
     child.wait().unwrap();
@@ -149,5 +156,6 @@ fn pod_memory_mib(host: &Host) -> f64 {
         let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
         pids.extend(children.split_whitespace().map(str::to_owned));
     }
+
     kib / 1024.0
 }

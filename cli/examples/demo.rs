@@ -63,6 +63,7 @@ fn build_images(host: &Host) {
     let config = "user nobody nogroup; daemon off; pid /tmp/nginx.pid; events {}
                   http { access_log off; server { listen 80; return 200 'hello from nginx\n'; } }";
     let nginx = Layer::new().program("nginx").file("etc/nginx/nginx.conf", 0o644, config).dir("var/lib/nginx", 0o755);
+
     let api = "#!/bin/sh\nexec curl -s -o /dev/null -w '%{http_code}\\n' -H \"Authorization: Bearer $API_KEY\" \
                -X \"$1\" \"https://api.example.com$2\"";
     let agent = Layer::new().program("curl").program("redis-cli").file("bin/api", 0o755, api);

@@ -63,6 +63,7 @@ fn stop(home: &Home) -> anyhow::Result<()> {
     if has_processes && node::status(home).is_err() {
         node::ensure_running(home)?;
     }
+
     let agent = node::status(home).ok().map(|status| status.pid);
     if agent.is_some() {
         // As under Docker, workloads with these policies start again with the node.
@@ -70,16 +71,19 @@ fn stop(home: &Home) -> anyhow::Result<()> {
             |workload: &Workload| matches!(workload.guest.restart.as_deref(), Some("always" | "unless-stopped"));
         lifecycle::stop_all(home, &Workload::list(home)?.into_iter().filter(|w| !resumes(w)).collect::<Vec<_>>())?;
     }
+
     let _lock = home.lock()?;
     let terminate = |pid: u32| {
         node::signal(pid, Signal::SIGTERM);
         node::wait_for_exit(pid)
     };
+
     node::daemon_pid(home).map(terminate).transpose()?;
     if let Some(agent) = agent {
         node::request(home, &AdminRequest::Stop)?;
         node::wait_for_exit(agent)?;
     }
+
     syscall_supervisor_pid(home).map(terminate).transpose()?;
     node::remove_tree(&home.join("node/node.pid"))
 }
@@ -110,10 +114,12 @@ impl Service {
             Some(Some(exit)) if !self.has_responded => bail!("{} failed to start ({exit})", self.name),
             _ => self.child = None,
         }
+
         if !is_responding {
             self.child = Some((self.command)(home)?.spawn().with_context(|| format!("failed to start {}", self.name))?);
             self.has_responded = false;
         }
+
         Ok(())
     }
 }
@@ -142,6 +148,7 @@ fn serve(home: &Home) -> anyhow::Result<()> {
         let status = node::status(home).ok();
         let syscalls_pid = syscall_supervisor_pid(home);
         agent.check(home, status.is_some())?;
+
         // The agent creates the guest root and the endpoints file.
         if let Some(status) = status {
             syscalls.check(home, syscalls_pid.is_some())?;
@@ -149,6 +156,7 @@ fn serve(home: &Home) -> anyhow::Result<()> {
             let supervisors = status.supervisors.iter().map(|supervisor| supervisor.pid);
             pids = [status.pid].into_iter().chain(syscalls_pid).chain(supervisors).chain(guests).collect();
         }
+
         thread::sleep(if syscalls_pid.is_some() { CHECK_INTERVAL } else { CHECK_INTERVAL / 10 });
     }
     // The state directory was deleted, so no command can reach these processes any more.
@@ -195,6 +203,7 @@ fn guard_space_forever(home: &Home) {
             let sizes: BTreeMap<_, _> =
                 workloads.iter().map(|it| (it.pod_uid.clone(), storage_size(home, it))).collect();
             let growth = |it: &Workload| sizes[&it.pod_uid].checked_sub(*last.as_ref()?.0.get(&it.pod_uid)?);
+
             let is_running =
                 |it: &&Workload| node::status(home).is_ok_and(|node| !State::new(home, &node, it).is_finished());
             let growing = workloads.iter().filter(|it| growth(it) >= Some(step / 2)).filter(is_running);
@@ -202,8 +211,10 @@ fn guard_space_forever(home: &Home) {
                 lifecycle::kill_for_space(home, workload);
                 output::note(&format!("nova: killed {}, which was filling the disk", workload.name));
             }
+
             last = Some((sizes, space.free));
         }
+
         let released = disk::adjust_reserve(home);
         last.iter_mut().for_each(|(_, free)| *free += released);
         thread::sleep(SPACE_INTERVAL);

@@ -70,6 +70,7 @@ pub(crate) fn adjust_reserve(home: &Home) -> u64 {
     } else if space.free < size / 4 && open(&path).and_then(|file| file.set_len(size / 2)).is_ok() {
         return size / 2;
     }
+
     0
 }
 

@@ -59,6 +59,7 @@ pub(crate) fn running(home: &Home, _lock: &StateLock) -> anyhow::Result<Vec<Forw
     let mut forwards = Vec::new();
     let mut paths: Vec<_> =
         fs::read_dir(home.join("workloads"))?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+
     // A stable order keeps the bundle from being signed again.
     paths.sort();
     for path in paths.iter().filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)) {
@@ -67,9 +68,11 @@ pub(crate) fn running(home: &Home, _lock: &StateLock) -> anyhow::Result<Vec<Forw
             fs::remove_file(path)?;
             continue;
         }
+
         let forward: Forward = serde_json::from_reader(io::BufReader::new(file))
             .with_context(|| format!("{} is damaged: stop its `nova port-forward`", path.display()))?;
         forwards.push(forward);
     }
+
     Ok(forwards)
 }

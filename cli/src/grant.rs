@@ -91,6 +91,7 @@ impl Grant {
             }
             return Ok(());
         }
+
         let known = [[WEBSOCKET, SNI_OPTIONAL].as_slice(), &Ambiguity::ALL.map(Ambiguity::option)].concat();
         let option = known.iter().find(|option| **option == word);
         let unknown = || format!("unknown option {word:?}; the options are {ADDRESSES}CIDR, {}", known.join(", "));
@@ -108,6 +109,7 @@ impl Grant {
             !self.options.contains(SNI_OPTIONAL) || is_host && self.scheme != Scheme::Udp && !self.is_inspected(),
             "{SNI_OPTIONAL} applies only to TCP connections to a host name, without a method or path"
         );
+
         match (&self.to, self.scheme, self.port) {
             (Destination::Range(IpNet::V4(_)), Scheme::Icmp, None) => Ok(()),
             (_, Scheme::Icmp, _) => bail!("icmp:// takes an IPv4 address or range, without a port"),
@@ -128,6 +130,7 @@ impl Destination {
             "{host} cannot be granted, since workloads cannot reach this machine or a metadata service; run a local \
              server as a workload, and allow it by name"
         );
+
         let name = host.as_str().strip_suffix(WORKLOAD_SUFFIX).unwrap_or(host.as_str());
         Ok(match host.address() {
             Some(address) => Self::Range(address.into()),
@@ -150,6 +153,7 @@ impl FromStr for Destination {
         if let Some(range) = parse_range(text) {
             return Ok(Self::Range(range));
         }
+
         ensure!(!text.contains('/'), "{text:?} is not an IP range, and a path needs http:// or https://");
         match text.strip_prefix("*.") {
             Some(domain) => Ok(Self::Host(format!("*.{}", Host::parse(domain)?))),
@@ -171,6 +175,7 @@ impl FromStr for Grant {
             [target, options @ ..] => (None, *target, options),
             [] => bail!("the destination is missing"),
         };
+
         let mut grant = parse_target(target)?;
         grant.methods = methods.iter().flat_map(|list| list.split(',')).map(str::to_ascii_uppercase).collect();
         options.iter().try_for_each(|word| grant.read_option(word))?;
@@ -188,16 +193,21 @@ fn parse_target(target: &str) -> anyhow::Result<Grant> {
         "https" | "wss" => (Scheme::Https, Some(HTTPS_PORT)),
         _ => bail!("unknown scheme {name:?}; write HOST:PORT for any protocol over TCP"),
     };
+
     let (authority, path) = rest.split_at(default_port.and(rest.find('/')).unwrap_or(rest.len()));
     ensure!(!path.contains(['?', '#']), "rules do not match a query or fragment, so remove it");
+
     let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
         Some((host, port)) => (host, Some(parse_port(port)?)),
         None => (authority, default_port),
     };
+
     let bracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     ensure!(bracketed.is_some() || !host.contains(':'), "an IPv6 address needs brackets");
+
     let mut grant = Grant::new(scheme, bracketed.unwrap_or(host).parse()?, port);
     ensure!(port.is_some() || name != "tcp" || target == rest, "the port is missing");
+
     grant.path = Some(path.to_owned()).filter(|path| !path.is_empty());
     if Ambiguity::EscapedSlash.is_in(path) {
         grant.options.insert(Ambiguity::EscapedSlash.option());
@@ -205,6 +215,7 @@ fn parse_target(target: &str) -> anyhow::Result<Grant> {
     if name.starts_with("ws") {
         grant.options.insert(WEBSOCKET);
     }
+
     Ok(grant)
 }
 
@@ -230,6 +241,7 @@ impl fmt::Display for Grant {
         if !self.methods.is_empty() {
             write!(f, "{} ", join(&self.methods, ","))?;
         }
+
         let (prefix, default_port) = match self.scheme {
             Scheme::Tcp => ("", None),
             Scheme::Udp => ("udp://", None),
@@ -237,10 +249,12 @@ impl fmt::Display for Grant {
             Scheme::Http => ("http://", Some(HTTP_PORT)),
             Scheme::Https => ("https://", Some(HTTPS_PORT)),
         };
+
         write!(f, "{prefix}{}", self.to)?;
         if let Some(port) = self.port.filter(|_| self.port != default_port) {
             write!(f, ":{port}")?;
         }
+
         f.write_str(self.path.as_deref().unwrap_or_default())?;
         self.options.iter().try_for_each(|option| write!(f, " {option}"))?;
         if self.addresses.is_empty() { Ok(()) } else { write!(f, " {ADDRESSES}{}", join(&self.addresses, ",")) }

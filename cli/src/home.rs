@@ -47,6 +47,7 @@ impl Home {
 
     pub(crate) fn at(dir: &Path) -> anyhow::Result<Self> {
         let context = || format!("failed to create {}; set NOVA_HOME to a directory that you own", dir.display());
+
         // Under root, VMMs run as other users and must traverse it.
         let mode = if geteuid().is_root() { 0o711 } else { 0o700 };
         DirBuilder::new().recursive(true).mode(mode).create(dir).with_context(context)?;
@@ -62,9 +63,11 @@ impl Home {
             "{} cannot hold sockets: set NOVA_HOME to a path of at most {MAX_PATH_LEN} bytes, without `,` or `{{`",
             dir.display()
         );
+
         for private in ["workloads", "profiles", "node"] {
             create_private_dir(&dir.join(private))?;
         }
+
         Ok(Self(dir))
     }
 
@@ -122,6 +125,7 @@ pub(crate) fn write_private(path: &Path, contents: &[u8]) -> anyhow::Result<bool
     if fs::read(path).is_ok_and(|current| current == contents) {
         return Ok(false);
     }
+
     let write = || -> std::io::Result<()> {
         let mut file = tempfile::Builder::new().prefix(".new").tempfile_in(path.parent().unwrap_or(path))?;
         file.as_file().set_permissions(Permissions::from_mode(0o600))?;

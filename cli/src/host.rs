@@ -98,6 +98,7 @@ pub(crate) fn kernel() -> anyhow::Result<Kernel> {
             .or_else(|| newest_kernel(Path::new("/boot")))
             .context("no guest kernel is installed: run `nova doctor` for instructions")?,
     };
+
     let version = image.file_name().and_then(OsStr::to_str).and_then(|name| name.strip_prefix("vmlinuz-"));
     let modules = image.ancestors().nth(2).zip(version).map(|(root, version)| root.join("lib/modules").join(version));
     let modules = modules.filter(|modules| modules.is_dir() && image.is_file()).with_context(|| {
@@ -116,11 +117,13 @@ pub(crate) fn as_root(program: impl AsRef<OsStr>) -> anyhow::Result<Command> {
     if geteuid().is_root() {
         return Ok(Command::new(program));
     }
+
     let mut command = unshare(has_subordinate_ids())?;
     ensure!(
         succeeds(unshare(false)?.arg("true")),
         "failed to create a user namespace: run `nova doctor` for instructions"
     );
+
     command.arg(program);
     Ok(command)
 }

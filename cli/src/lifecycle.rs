@@ -71,6 +71,7 @@ impl State {
         let Some(PodSummary { status: pod, .. }) = pod(status, workload) else {
             return workload.damage.clone().map_or(Self::Starting, |error| Self::Failed { error });
         };
+
         // The file may be from another boot than `status`, so it only adds details.
         let container = container_status(home, workload);
         match (pod.phase, pod.exit_code) {
@@ -135,6 +136,7 @@ pub(crate) fn check_booting(home: &Home, workload: &Workload) -> anyhow::Result<
         ensure!(workload.path(home).exists(), "{} was removed", workload.name);
         ensure!(status.errors.is_empty(), "the node agent rejected {}: {}", workload.name, status.errors.join("; "));
     }
+
     match (State::new(home, &status, workload), supervisor_problem(&status, workload)) {
         (State::Failed { error }, _) | (_, Some(error)) => bail!("failed to start {}: {error}", workload.name),
         (State::Stopped, _) => bail!("{} was stopped", workload.name),
@@ -234,8 +236,10 @@ pub(crate) fn start_one(home: &Home, workload: &Workload) -> anyhow::Result<()> 
         if let Some(damage) = &workload.damage {
             bail!("failed to start {}: {damage}", workload.name);
         }
+
         check_published_ports(workload)?;
         node::remove_tree(&disk_full_marker(home, workload))?;
+
         let generation = || anyhow::Ok(pod(&node::status(home)?, workload).map(|pod| pod.status.generation));
         let previous = generation()?;
         let restarted = if profile::enforce(home, &workload.name)? {
@@ -275,6 +279,7 @@ pub(crate) fn rm(home: &Home, args: &RmArgs) -> anyhow::Result<()> {
         let workloads = Workload::list(home)?;
         names.retain(|name| workloads.iter().any(|workload| workload.name == *name || workload.pod_uid == *name));
     }
+
     for_each_name(home, &names, |workload| {
         let name = &workload.name;
         let is_finished = || match state(home, workload) {
@@ -293,6 +298,7 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
     let lock = home.lock()?;
     workloads.iter().try_for_each(|workload| workload.set_removed(home, &lock, true))?;
     drop(lock);
+
     if Space::measure(home).is_low() {
         // Publishing needs space.
         for workload in workloads {
@@ -300,10 +306,12 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
             delete_storage(home, workload)?;
         }
     }
+
     match withdraw(home, workloads) {
         Err(_) if Space::measure(home).is_low() => return Ok(()),
         withdrawn => withdrawn?,
     }
+
     let lock = home.lock()?;
     // Another command may have finished the removal and reused the name.
     workloads.iter().filter(|it| it.removed_path(home).exists()).try_for_each(|it| delete_files(home, &lock, it))
@@ -313,6 +321,7 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
 fn withdraw(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
     node::ensure_running(home)?;
     node::apply(home, &home.lock()?)?;
+
     let is_gone = node::poll(TIMEOUT, || {
         let status = node::ensure_running(home)?;
         workloads.iter().for_each(|workload| kill_guest(&status, workload));
@@ -346,6 +355,7 @@ pub(crate) fn collect_garbage(home: &Home) -> anyhow::Result<()> {
         };
         garbage.extend(is_garbage.then_some(workload));
     }
+
     if garbage.is_empty() { Ok(()) } else { remove(home, &garbage) }
 }
 
@@ -371,6 +381,7 @@ fn for_each_name(
         Ok(workload) => task(workload).map(|()| format!("{}\n", workload.name)).map_err(|error| format!("{error:#}")),
         Err(error) => Err(format!("{error:#}")),
     };
+
     let mut errors = Vec::new();
     for result in in_parallel(&workloads, run) {
         match result {
@@ -378,6 +389,7 @@ fn for_each_name(
             Err(error) => errors.push(error),
         }
     }
+
     ensure!(errors.is_empty(), errors.join("\nnova: "));
     Ok(())
 }

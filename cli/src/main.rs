@@ -126,6 +126,7 @@ fn main() -> ExitCode {
     nova_alloc::enable_wipe_on_free();
     let command = Cli::try_parse().unwrap_or_else(|error| usage::exit(error)).command;
     let failure = if matches!(command, Command::Run(_) | Command::Exec(_)) { EXIT_NOT_RUN } else { 1 };
+
     let success = |()| ExitCode::SUCCESS;
     let result = match command {
         // These need no local node, and keep the user's `PATH` for kubectl and its plugins.
@@ -144,6 +145,7 @@ fn main() -> ExitCode {
             result
         }),
     };
+
     result.unwrap_or_else(|error| {
         output::note(&format!("nova: {error:#}"));
         ExitCode::from(failure)
@@ -179,5 +181,6 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Completions { shell } => manual::print_completions(shell),
         Command::Man { dir } => manual::write_pages(&dir),
     }?;
+
     Ok(ExitCode::SUCCESS)
 }

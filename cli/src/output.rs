@@ -66,9 +66,11 @@ pub(crate) fn wrap(text: &str) -> String {
                 column += 1;
                 wrapped.push(' ');
             }
+
             wrapped += &word;
             column += length;
         }
+
         wrapped
     };
     text.lines().map(wrap_line).collect::<Vec<_>>().join("\n")
@@ -81,6 +83,7 @@ pub(crate) fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<I
         .into_iter()
         .chain(rows.into_iter().map(|row| row.map(|cell| escape(&cell))))
         .collect();
+
     let mut widths: [usize; N] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
     while widths.iter().sum::<usize>() + 2 * (N - 1) > WIDTH {
@@ -89,6 +92,7 @@ pub(crate) fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<I
             None => break,
         }
     }
+
     let line = |row: &[String; N]| {
         let cells = row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", truncate(cell, width)));
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"

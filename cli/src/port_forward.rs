@@ -81,6 +81,7 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
     let result = runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
+
         let mut bound = Vec::new();
         for (listener, &PublishedPort { target, .. }) in listeners.into_iter().zip(&args.ports) {
             let port = forward.ports.iter().find(|port| port.target == target).context("the port has no number")?;
@@ -89,14 +90,17 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
                 name: node::host_name(&workload.name).try_into()?,
                 connector: connector.clone(),
             };
+
             bound.push(PublishedPort { listen: listener.local_addr()?, target });
             listener.set_nonblocking(true)?;
             tokio::spawn(accept(TcpListener::from_std(listener)?, upstream));
         }
+
         announce(args, &forward, &bound)?;
         let (ended_tx, ended) = tokio::sync::oneshot::channel();
         let home = home.clone();
         watch_workload(home, workload, started_at, failures, ended_tx);
+
         tokio::select! {
             _ = interrupt.recv() => Ok(()),
             _ = terminate.recv() => Ok(()),
@@ -160,12 +164,14 @@ fn announce(args: &PortForwardArgs, forward: &Forward, bound: &[PublishedPort]) 
     if args.json {
         return output::print(&format!("{}\n", json!({"identity": forward.identity, "ports": bound})));
     }
+
     for PublishedPort { listen, target } in bound {
         output::say(&format!("Forwarding {listen} to port {target} of {}", args.name))?;
         if !listen.ip().is_loopback() {
             output::note(&format!("warning: other machines can connect to {listen}, and are audited as you"));
         }
     }
+
     output::note(&format!("Audited as {}. Press Ctrl-C to stop.", forward.identity));
     Ok(())
 }
@@ -181,11 +187,13 @@ fn watch_workload(
     let mut watch = move || loop {
         thread::sleep(CHECK_INTERVAL);
         failures.poll(&workload)?.iter().for_each(|failure| output::note(&format!("nova: {failure}")));
+
         // The workload keeps running while a crashed agent is restarted.
         let has_ended = match node::status(&home).map(|status| State::new(&home, &status, &workload)) {
             Ok(state) => !matches!(state, State::Running { started_at, .. } if started_at == start),
             Err(_) => node::is_stopped(&home),
         };
+
         if has_ended {
             return Err(anyhow!("{} has stopped, so its ports are no longer forwarded", workload.name));
         }
@@ -216,9 +224,11 @@ async fn serve(mut client: TcpStream, Upstream { addr, name, connector }: Upstre
                 tcp => break tcp?,
             }
         };
+
         tcp.set_nodelay(true).and(client.set_nodelay(true))?;
         connector.connect(name, tcp).await
     });
+
     let is_complete = match tokio::time::timeout(SUPERVISOR_TIMEOUT, connect).await.unwrap_or_else(|it| Err(it.into()))
     {
         // The audit log has the cause of a failure from here on.
@@ -228,6 +238,7 @@ async fn serve(mut client: TcpStream, Upstream { addr, name, connector }: Upstre
             false
         }
     };
+
     if !is_complete {
         // A reset keeps the client from taking a truncated response for a complete one.
         let _ = rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO));

@@ -52,22 +52,26 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
     if !is_stopped && let Err(error) = lifecycle::collect_garbage(home) {
         output::note(&format!("nova: warning: failed to finish a removal: {error:#}"));
     }
+
     let workloads = Workload::list(home)?;
     let status = match (!is_stopped && !workloads.is_empty()).then(|| node::ensure_running(home)).transpose() {
         // The user needs the names to free space.
         Err(_) if Space::measure(home).is_low() => None,
         status => status?,
     };
+
     let mut listings: Vec<_> = workloads.iter().map(|workload| Listing::new(home, status.as_ref(), workload)).collect();
     // A failure stays visible until the user removes it.
     listings
         .retain(|it| args.all || it.problem.is_some() || !matches!(it.state, State::Exited { .. } | State::Stopped));
+
     if args.json {
         return output::print_json(&listings);
     }
     if args.quiet {
         return output::print(&listings.iter().map(|listing| format!("{}\n", listing.name)).collect::<String>());
     }
+
     output::print(&output::table(["NAME", "IMAGE", "STATUS", "PORTS"], listings.iter().flat_map(Listing::rows)))?;
     for Listing { name, state, problem, .. } in &listings {
         match (state, problem) {
@@ -77,6 +81,7 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
             _ => {}
         }
     }
+
     Ok(())
 }
 
@@ -90,6 +95,7 @@ impl<'a> Listing<'a> {
             (None, None) if node::is_stopped(home) => State::Stopped,
             (None, None) => State::Failed { error: "the node cannot start on a full disk".to_owned() },
         };
+
         let problem = workload.damage.clone().or_else(|| lifecycle::supervisor_problem(status?, workload));
         let syscalls = if workload.guest.record_syscalls { "recorded" } else { "enforced" };
         Self {
@@ -116,6 +122,7 @@ impl<'a> Listing<'a> {
             ip if ip == Ipv4Addr::LOCALHOST => format!("{}->{target}", listen.port()),
             _ => format!("{listen}->{target}"),
         });
+
         let ports = published.chain(self.exposed.iter().map(|port| port.port.to_string())).collect();
         let restarts = (self.restart_count > 0).then(|| format!("restarts: {}", self.restart_count));
         let status = [describe(&self.state)].into_iter().chain(restarts).collect();

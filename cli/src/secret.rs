@@ -50,9 +50,11 @@ impl Secret {
             name.starts_with(|first: char| !first.is_ascii_digit())
                 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
         };
+
         let Some((variable, list)) = flag.split_once('@').filter(|(name, _)| is_variable(name)) else {
             bail!("invalid --secret: expected NAME@HOST, never the value itself; {EXAMPLE}");
         };
+
         let read = Self::parse(variable, list, pod_uid).and_then(|(secret, file)| {
             let value = read_value(variable, file, shared)?;
             Ok((secret, value))
@@ -82,11 +84,13 @@ impl Secret {
                 },
             }
         }
+
         ensure!(!hosts.is_empty(), "the host is missing; {EXAMPLE}");
         if headers.is_empty() && parameters.is_empty() {
             headers = HEADERS.map(str::to_owned).into();
             parameters = PARAMETERS.map(str::to_owned).into();
         }
+
         // The pod UID keeps a workload from receiving the value of a predecessor with the same name.
         let hash = hex::encode(&Sha256::digest(format!("{pod_uid} {variable}"))[..6]);
         let name = variable.to_ascii_lowercase().replace('_', "-");
@@ -110,13 +114,16 @@ fn read_value(variable: &str, file: Option<&Path>, shared: &SharedPaths) -> anyh
             *value = std::env::var_os(variable).with_context(missing)?.into_vec();
         }
     }
+
     for terminator in [b'\n', b'\r'] {
         value.pop_if(|last| *last == terminator);
     }
+
     ensure!(!value.is_empty(), "the value is empty");
     ensure!(
         value.len() <= MAX_VALUE_LEN && value.iter().all(|byte| (b' '..=b'~').contains(byte)),
         "the value must be one line of at most {MAX_VALUE_LEN} printable ASCII characters, since it is sent in a header"
     );
+
     Ok(value)
 }

@@ -74,13 +74,17 @@ impl SharedPaths {
                 real.pop();
                 continue;
             }
+
             real.push(component);
+
             // The links in /proc, to which /dev/stdin leads, may name pipes.
             let Some(target) = real.read_link().ok().filter(|_| !real.starts_with("/proc")) else { continue };
             *symlinks += 1;
+
             if *symlinks > MAX_SYMLINKS {
                 return Err(rustix::io::Errno::LOOP.into());
             }
+
             let target = self.walk(&real.with_file_name("").join(target), symlinks)?;
             if self.containing(&real).any(|share| !target.starts_with(share) || target.starts_with(&self.home)) {
                 return Err(io::Error::other(format!(
@@ -90,8 +94,10 @@ impl SharedPaths {
                     target.display()
                 )));
             }
+
             real = target;
         }
+
         Ok(real)
     }
 
@@ -111,6 +117,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().canonicalize().unwrap().join(name);
         std::fs::create_dir_all(path("share/sub")).unwrap();
+
         for (link, target) in [
             ("own", "share"),
             ("share/inside", "../own/sub"),
@@ -122,9 +129,11 @@ mod tests {
         ] {
             symlink(target, path(link)).unwrap();
         }
+
         let shared = SharedPaths { paths: [path("share")].into(), home: path("share/nova") };
         assert_eq!(shared.resolve(&path("own/inside/new")).unwrap(), path("share/sub/new"));
         assert_eq!(shared.resolve(&path("share/../private")).unwrap(), path("private"));
+
         for name in ["out/new", "chain", "missing/../out", "key", "environ", "loop"] {
             assert!(shared.resolve(&path("own").join(name)).is_err(), "{name}");
         }

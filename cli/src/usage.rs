@@ -30,10 +30,12 @@ pub(crate) fn exit(mut error: clap::Error) -> ! {
         (Some(command), Some(unknown)) if command == "volume" => format!("volume {unknown}"),
         (_, unknown) => unknown.map(ToString::to_string).unwrap_or_default(),
     };
+
     if let Some((_, remedy)) = REMEDIES.iter().find(|(names, _)| names.contains(&name.as_str())) {
         output::note(&format!("nova: {name} is not supported: {remedy}"));
         std::process::exit(error.exit_code());
     }
+
     // The tip to put `--` before an unknown flag would make it the name of the image.
     error.remove(ContextKind::Suggested);
     error.exit()

@@ -94,6 +94,7 @@ fn list(home: &Home) -> anyhow::Result<Vec<Volume>> {
         let name = if metadata.is_dir() { Some(file_name.as_str()) } else { file_name.strip_suffix(DISK_SUFFIX) };
         let Some(name) = name.filter(|name| !name.starts_with('.')) else { continue };
         let mounts_it = |workload: &&Workload| workload.guest.mounts.iter().any(|m| m.volume.as_deref() == Some(name));
+
         volumes.push(Volume {
             name: name.to_owned(),
             path: entry.path(),
@@ -101,6 +102,7 @@ fn list(home: &Home) -> anyhow::Result<Vec<Volume>> {
             used_by: workloads.iter().filter(mounts_it).map(|workload| workload.name.clone()).collect(),
         });
     }
+
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(volumes)
 }

@@ -115,15 +115,18 @@ impl Workload {
         for entry in fs::read_dir(home.join("workloads"))? {
             let path = entry?.path();
             let Some(extension) = path.extension().filter(|it| *it == "json" || *it == REMOVED) else { continue };
+
             let pod_uid = path.file_stem().unwrap_or_default().to_string_lossy();
             let workload = match fs::read(&path) {
                 // Another command has just removed it.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 text => Self::parse(&text.with_context(|| format!("failed to read {}", path.display()))?, &pod_uid),
             };
+
             let workload = workload.unwrap_or_else(|error| Self::recover(home, &pod_uid, &path, &error));
             workloads.push(Self { is_removed: extension == REMOVED, ..workload });
         }
+
         workloads.sort_by_key(|workload| workload.created_at);
         Ok(workloads)
     }
@@ -140,6 +143,7 @@ impl Workload {
         let endpoints = nova_model::parse("placements", &placements).into_iter().flat_map(|table| table.endpoints);
         let last_placement = endpoints.map(|endpoint| endpoint.spec).find(|pod| pod.pod_uid == pod_uid);
         let pod = last_placement.clone().unwrap_or(PodSpec { workload_id: pod_uid.to_owned(), ..PodSpec::default() });
+
         let path = path.display();
         let name = pod.workload_id;
         Self {

@@ -64,17 +64,21 @@ impl Host {
         let dir = tempfile::Builder::new().prefix("nova-host").tempdir_in(profile_dir().join("..")).unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
         mount(&["--bind"], dir.path(), DIR);
+
         // Other users may be unable to reach these where they are.
         mount(&["--bind", "--mkdir"], &profile_dir(), "/mnt/bin");
         mount(&["--bind", "--mkdir"], kernel().ancestors().nth(2).unwrap(), "/mnt/kernel");
+
         for subdirectory in ["tools", "user/work", "internet/www"] {
             fs::create_dir_all(Path::new(DIR).join(subdirectory)).unwrap();
         }
+
         for tool in ["virtiofsd", "vhost-device-vsock"] {
             let link = Path::new("/mnt/tools").join(tool);
             File::create(&link).unwrap();
             mount(&["--bind"], &installed(tool), link.to_str().unwrap());
         }
+
         let host = Self { user: None, _dir: dir };
         host.start_internet();
         host
@@ -85,12 +89,15 @@ impl Host {
         for file in ["/etc/subuid", "/etc/subgid"] {
             replace_file(file, "nobody:100000:65536\n");
         }
+
         // Distributions make it world-accessible with a udev rule, which a test machine may lack.
         mount(&["-t", "tmpfs"], Path::new("tmpfs"), "/dev/net");
         try_run(Command::new("mknod").args(["-m", "666", "/dev/net/tun", "c", "10", "200"])).unwrap();
+
         for dir in ["/mnt/user", "/mnt/user/work"] {
             chown(dir, Some(USER), Some(USER)).unwrap();
         }
+
         self.user = Some(USER);
         self
     }
@@ -120,6 +127,7 @@ impl Host {
         ] {
             ip(command);
         }
+
         replace_file("/etc/resolv.conf", &format!("nameserver {UPSTREAM}\n"));
         let mut ca = CertificateParams::default();
         let mut leaf = CertificateParams::default();
@@ -127,19 +135,23 @@ impl Host {
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         ca.distinguished_name.push(DnType::CommonName, "internet CA");
         leaf.subject_alt_names = dns(&HOSTS);
+
         let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap();
         let leaf = leaf.signed_by(&key, &ca).unwrap();
         for (file, text) in [("ca.pem", ca.pem()), ("cert.pem", leaf.pem()), ("key.pem", key.serialize_pem())] {
             fs::write(self.internet_dir().join(file), text).unwrap();
         }
+
         let mut dns = self.internet(workspace_binary("nova-lab"));
         dns.args(["dns", "--listen", &format!("{UPSTREAM}:53"), "--records", "/mnt/internet/queries.jsonl"]);
         let mut web = self.internet("/usr/bin/python3");
         web.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upstream.py")).arg(self.internet_dir());
+
         for server in [dns.args(HOSTS.map(|host| format!("--record={host}={UPSTREAM}"))), &mut web] {
             #[expect(clippy::zombie_processes, reason = "it ends with the PID namespace")]
             server.stdout(Stdio::null()).spawn().unwrap();
         }
+
         wait_until("the servers listen", || [53, 443].iter().all(|port| TcpStream::connect((UPSTREAM, *port)).is_ok()));
     }
 
@@ -186,16 +198,20 @@ impl Host {
     pub(crate) fn program(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.current_dir(self.dir()).stdin(Stdio::null()).env_clear();
+
         command
             .env("PATH", "/mnt/bin:/usr/bin:/bin")
             .env("NOVA_PATH", "/mnt/tools")
             .env("HOME", "/mnt/user")
             .env("NOVA_HOME", self.nova_home());
+
         command.env("NOVA_KERNEL", Path::new("/mnt/kernel/boot").join(kernel().file_name().unwrap()));
         command.env("SSL_CERT_FILE", self.internet_dir().join("ca.pem"));
+
         if let Some(user) = self.user {
             command.uid(user).gid(user);
         }
+
         command
     }
 

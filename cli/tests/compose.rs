@@ -80,6 +80,7 @@ fn holds_back_dependents_of_failed_service() {
         let message = host.error("up -d -f shop/compose.yaml");
         assert!(message.contains(error) && host.workload(dependent).is_null(), "{message}");
     }
+
     // It fails once, and is healthy after its restart.
     let flaky = COMPOSE.replace("sleep 0.3; cp", "test -e /once || { touch /once; exit 1; }; cp");
     write_project(&host, &flaky.replace("expose: [80]", "restart: always").replace(", allow: [db]", ""));

@@ -54,10 +54,12 @@ impl<F: Fn(&str) -> (Option<i32>, String)> Doctor<F> {
             let report: Value = serde_json::from_str(&text).unwrap();
             let of_node = report["checks"].as_array().unwrap().iter().filter(|check| check["needed_for"] == "node");
             let problems: Vec<_> = of_node.filter(|check| check["fix"].is_string()).cloned().collect();
+
             if problems.iter().map(|problem| problem["id"].as_str().unwrap()).eq(ids.iter().copied()) {
                 assert!(!ids.is_empty() || code == Some(0), "{report:#}");
                 return problems;
             }
+
             assert!(Instant::now() < deadline, "expected {ids:?}: {report:#}");
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -103,6 +105,7 @@ fn start_dns_server(address: &str) -> Arc<AtomicBool> {
             }
         }
     });
+
     is_up
 }
 
@@ -110,10 +113,12 @@ fn start_dns_server(address: &str) -> Arc<AtomicBool> {
 fn start_operator_node() -> Node {
     ip("link set lo up");
     fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1").unwrap();
+
     sh("mount -t tmpfs tmpfs /run; mount -t tmpfs -o size=2g tmpfs /mnt
         mkdir -p /run/nova/a /run/upper/nova /run/work
         mount -t overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work overlay /etc
         mkdir -p /etc/systemd/system; mount -t tmpfs tmpfs /etc/systemd/system");
+
     tempfile::env::override_temp_dir(Path::new("/mnt")).unwrap();
     let options = NodeOptions {
         policy: "stale_grace = \"1s\"",
@@ -125,14 +130,17 @@ fn start_operator_node() -> Node {
         },
         ..svids::node_config()
     };
+
     let health = json!({"ports": {"https": {"health": {"interval_ms": 200}}}});
     let options = options.edit_endpoint("b", health).edit_endpoint("x", json!({"credentials": ["api-key"]}));
     let node = Node::start_with(options.with_host("plain.test", ""));
     sh(&format!("mount --bind {} /etc/nova", node.dir.path().display()));
     symlink("supervisor.toml", "/etc/nova/supervisor-a.toml").unwrap();
+
     for pod in [POD_X, POD_A, POD_B] {
         node.connect_proxy(pod).round_trip("GET http://denied.test/ HTTP/1.1\r\nHost: denied.test\r\n\r\n");
     }
+
     node
 }
 
@@ -275,13 +283,17 @@ fn diagnoses_spire_outage() {
     for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", POD_B)] {
         spire.register_workload(workload, pod, 3600);
     }
+
     let node = Node::start_with(NodeOptions { identity: spire.identity_config(), ..NodeOptions::default() });
     assert_eq!(failures(&node, "--config", "supervisor.toml"), [""; 0]);
+
     spire.kill_agent();
     node.wait_for_warning("SPIRE");
+
     for (option, file) in [("--config", "supervisor.toml"), ("--socket", "admin.sock")] {
         assert_only(&failures(&node, option, file), "spire.unavailable: start the SPIRE");
     }
+
     spire.start_agent();
     wait_until("the problem clears", || failures(&node, "--socket", "admin.sock").is_empty());
 }
@@ -298,9 +310,11 @@ fn diagnoses_vault_outage() {
     vault.stop();
     node.wait_for_endpoint("x", |row| row["lacks"].to_string().contains("credential:api-key"));
     assert_only(&failures(), "vault.unavailable: start or unseal Vault");
+
     vault.spawn();
     node.wait_for_warning("unseal it");
     assert_only(&failures(), "vault.unavailable: start or unseal Vault");
+
     vault.unseal();
     wait_until("the problem clears", || failures().is_empty());
 }
@@ -311,10 +325,12 @@ fn diagnoses_missing_route() {
     if !enter_netns_with_loopback(&diagnoses_missing_route) {
         return;
     }
+
     let node = Node::start_with(NodeOptions { routes: "mode = \"external\"".to_owned(), ..NodeOptions::default() });
     node.edit_endpoint("x", json!({"generation": 2, "boot_token": "12".repeat(16), "workload_ip": "192.0.2.11"}));
     node.wait_for_endpoint("x", |row| row["reason"] == "route_missing");
     assert_only(&failures(&node, "--socket", "admin.sock"), "route.missing: add the route");
+
     ip("route add local 192.0.2.11 dev lo table local");
     wait_until("the problem clears", || failures(&node, "--socket", "admin.sock").is_empty());
 }

@@ -105,6 +105,7 @@ fn interrupted_agent_stop_does_not_rerun_job() {
     kill(Pid::from_raw(agent.try_into().unwrap()), Signal::SIGKILL).unwrap();
     stop.wait().unwrap();
     host.nova("node start");
+
     // The job may exit before this does.
     host.try_nova("exec job touch /go");
     wait_for_state(&host, "job", "exited");

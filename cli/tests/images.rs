@@ -80,6 +80,7 @@ fn sh(dir: &Path, script: &str) -> String {
 /// Returns a legacy `docker save` archive whose manifest lists `layers`.
 fn docker_archive(image: &Image, layers: &[&str]) -> Layer {
     let config = format!("{}.json", &image.id()["sha256:".len()..]);
+
     // Only the first is a tag.
     let tags = ["docker.io/library/app:1", "oci:/srv/web", &format!("app@{}", image.id()), &oci::digest(b"other")];
     let manifest = json!([{"Config": config, "RepoTags": tags, "Layers": layers}]);
@@ -144,15 +145,18 @@ fn hostile_layer_stays_in_cache() {
     fs::write(outside.join("victim"), "intact").unwrap();
     let target = outside.to_str().unwrap();
     let links = Layer::new().symlink("link", target).symlink("file", &format!("{target}/victim"));
+
     let writes = Layer::new()
         .file("link/.wh.victim", 0, "")
         .file("link/through", 0o644, "")
         .file("file", 0o644, "overwritten")
         .file(&format!("{target}/absolute"), 0o644, "")
         .file(&format!("{}{target}/relative", "../".repeat(12)), 0o644, "");
+
     let id = cache.nova(&format!("pull {}", Image::new().layer(links).layer(writes).write(&cache.path("layout"))));
     let root = cache.store().unpacked(&cache.store().find(&id).unwrap().unwrap()).unwrap();
     assert_eq!(sh(&root.join(&target[1..]), "ls"), "absolute\nrelative\nthrough\n");
+
     cache.nova(&format!("rmi {id}"));
     assert_eq!(sh(&outside, "ls; cat victim"), "victim\nintact");
 }
@@ -166,10 +170,12 @@ fn other_users_cannot_read_images() {
         cache.0.path(),
         &format!("chmod 755 .; umask 077; NOVA_HOME=home {} pull {reference}", env!("CARGO_BIN_EXE_nova")),
     );
+
     sh(cache.0.path(), "chmod 711 home");
     let image = cache.store().find(&reference).unwrap().unwrap();
     let setuid = cache.store().unpacked(&image).unwrap().join("setuid");
     assert_eq!(setuid.metadata().unwrap().mode() & 0o7777, 0o4755);
+
     let can_read = |path: &Path| try_run(Command::new("cksum").arg(path).uid(65534).gid(65534)).is_ok();
     assert_eq!([can_read(&image.root), can_read(&setuid)], [false, false]);
 }
@@ -180,6 +186,7 @@ fn unpacks_with_one_mapped_user() {
     if !enter_userns(&unpacks_with_one_mapped_user) {
         return;
     }
+
     let cache = Cache::new();
     let layer = Layer::new().dir("tmp", 0o1777).owner(999, 999).dir("data", 0o755).symlink("data/link", "app");
     let image = Image::new().layer(layer.file("data/app", 0o4755, "app"));
@@ -218,11 +225,13 @@ fn rejects_layer_that_differs_from_diff_id() {
 fn rejects_corrupt_blobs() {
     let cache = Cache::new();
     let image = image_with("contents");
+
     let layout = cache.path("layout");
     let manifest = image.write_blobs(&layout)["digest"].as_str().unwrap().to_owned();
     for digest in [manifest, image.id(), oci::digest(&image.layers[0])] {
         let reference = image.write(&layout);
         let path = oci::blob_path(&layout, &digest);
+
         // The result is still valid JSON, or a valid archive.
         let corrupt = fs::read(&path).unwrap().into_iter().map(|byte| if byte == b'v' { b'w' } else { byte });
         let corrupt =
@@ -230,6 +239,7 @@ fn rejects_corrupt_blobs() {
         fs::write(&path, corrupt).unwrap();
         cache.assert_error(&format!("pull {reference}"), &format!("does not match its digest {digest}"));
     }
+
     cache.assert_empty();
 }
 
@@ -239,11 +249,13 @@ fn reads_nothing_outside_source() {
     let image = image_with("contents");
     let outside = cache.path("outside.tar");
     fs::write(&outside, &image.layers[0]).unwrap();
+
     for name in [outside.to_str().unwrap(), "../outside.tar", "outside.tar", "link"] {
         let archive = docker_archive(&image, &[name]).symlink("link", outside.to_str().unwrap());
         fs::write(cache.path("image.tar"), Vec::from(archive)).unwrap();
         cache.assert_error("pull image.tar", "the archive has no file");
     }
+
     let layout = cache.path("layout");
     let mut manifest = image.write_blobs(&layout);
     let blob = oci::blob_path(&layout, manifest["digest"].as_str().unwrap());
@@ -276,6 +288,7 @@ fn reports_truncated_archive() {
 fn bounds_registry_response() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let pull = format!("pull {}/app", listener.local_addr().unwrap());
+
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
             let mut request = [0; 4096];
@@ -285,6 +298,7 @@ fn bounds_registry_response() {
             let _ = (0..if is_manifest { 1024 } else { 0 }).try_for_each(|_| client.write_all(&block));
         }
     });
+
     Cache::new().assert_error(&pull, "response is too large");
 }
 
@@ -313,6 +327,7 @@ fn only_pull_applies_tags_of_archive() {
     fs::write(cache.path("app"), Vec::from(docker_archive(&image, &["0/layer.tar"]))).unwrap();
     let names = || cache.store().names().unwrap().into_keys().collect::<Vec<_>>();
     let archive = format!("docker-archive:{}", cache.path("app").display());
+
     // This imports it as `nova run` does, without starting the node.
     cache.assert_error("profile show ./app", "no approved profile");
     assert_eq!(names(), [archive.as_str()]);
@@ -380,10 +395,12 @@ fn keeps_image_that_a_workload_uses() {
     let id = cache.nova(&format!("pull {reference}"));
     let record = cache.path("home/workloads/1.json");
     assert!(cache.nova("images").lines().all(|line| line.len() <= 80));
+
     fs::write(&record, json!({"name": "web", "pod_uid": "1", "guest": {"image": id}}).to_string()).unwrap();
     for name in [&reference, &id, &id[7..19]] {
         cache.assert_error(&format!("rmi {name}"), "workload web uses it");
     }
+
     fs::remove_file(record).unwrap();
     cache.nova(&format!("rmi {reference}"));
     cache.assert_error(&format!("rmi {id}"), "no image");
@@ -427,18 +444,21 @@ fn survives_full_disk() {
     if !enter_mountns(&survives_full_disk) {
         return;
     }
+
     let cache = Cache::new();
     let mut random = vec![0; 1 << 20];
     getrandom::fill(&mut random).unwrap();
     let pull = format!("pull {}", image_with(random).write(&cache.path("layout")));
     let resize = |size| sh(cache.0.path(), &format!("mount --options-mode ignore -o remount,size={size} home"));
     sh(cache.0.path(), "mkdir home; mount -t tmpfs -o mode=700 tmpfs home");
+
     // The first size is too small for the layer, and the second would leave too little free.
     for size in ["512k", "1100k"] {
         resize(size);
         cache.assert_error(&pull, "no space left in");
         cache.assert_empty();
     }
+
     resize("2560k");
     let image = cache.store().find(&cache.nova(&pull)).unwrap().unwrap();
     resize("1536k");

@@ -13,6 +13,7 @@ fn flatten(layers: impl IntoIterator<Item = Layer>) -> io::Result<Vec<String>> {
         let mut entry = entry?;
         let mut contents = String::new();
         entry.read_to_string(&mut contents)?;
+
         let path = entry.path()?.display().to_string();
         let target = entry.link_name()?.unwrap_or_default();
         lines.push(match entry.header().entry_type() {
@@ -22,6 +23,7 @@ fn flatten(layers: impl IntoIterator<Item = Layer>) -> io::Result<Vec<String>> {
             _ => format!("{path}: {contents}"),
         });
     }
+
     Ok(lines)
 }
 

@@ -70,9 +70,11 @@ fn blocks_exec_in_rootless_microvm() {
     let image = write_image(&host);
     host.nova(&format!("run --rm --record --name job {image} -- sh -c '/opt/one/true; exit 0'"));
     host.nova("profile approve job --yes");
+
     // The app cannot overwrite an approved program.
     let both = BOTH.replace("-c '", "-c 'echo >/opt/one/true; ");
     assert_eq!(host.nova(&format!("run --rm {image} -- {both}")), "one\n");
+
     let denials = host.nova("observe --denied");
     assert!(denials.contains("/opt/two/true"), "{denials}");
 }

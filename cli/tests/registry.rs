@@ -108,6 +108,7 @@ fn resolves_tags_digests_and_platforms() {
             entry["platform"] = json!({"os": "linux", "architecture": architecture, "variant": variant});
             entry
         };
+
         let index = json!({"schemaVersion": 2, "manifests": platforms.iter().map(entry).collect::<Vec<_>>()});
         let index = oci::write_blob(&layout, "application/vnd.oci.image.index.v1+json", index.to_string().as_bytes());
         let name =
@@ -135,10 +136,12 @@ fn rejects_tampered_registry() {
     let other = image_with("altered");
     let name = registry.push(&image, "app");
     registry.push(&other, "app:other");
+
     let digests = |image: &Image| {
         let manifest = image.write_blobs(host.dir())["digest"].as_str().unwrap().to_owned();
         [manifest, image.id(), oci::digest(&image.layers[0])]
     };
+
     let pull = format!("pull {name}@{}", digests(&image)[0]);
     for (digest, replacement) in digests(&image).iter().zip(digests(&other)) {
         let original = fs::read(registry.blob(digest)).unwrap();
@@ -148,6 +151,7 @@ fn rejects_tampered_registry() {
         assert_eq!(host.json("images --json"), json!([]));
         fs::write(registry.blob(digest), original).unwrap();
     }
+
     assert_eq!(host.nova(&pull).trim(), image.id());
 }
 
@@ -180,12 +184,14 @@ fn start_proxy() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (sender, requests) = mpsc::channel();
     let url = format!("http://{}", listener.local_addr().unwrap());
+
     thread::spawn(move || {
         for mut client in listener.incoming().map(Result::unwrap) {
             let head: Vec<_> =
                 BufReader::new(&client).lines().map(Result::unwrap).take_while(|it| !it.is_empty()).collect();
             sender.send(head[0].clone()).unwrap();
             client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
+
             let upstream = TcpStream::connect((UPSTREAM, PORT)).unwrap();
             for (from, to) in [(&client, &upstream), (&upstream, &client)] {
                 let mut from = from.try_clone().unwrap();
@@ -194,5 +200,6 @@ fn start_proxy() -> (String, mpsc::Receiver<String>) {
             }
         }
     });
+
     (url, requests)
 }

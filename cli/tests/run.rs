@@ -84,6 +84,7 @@ fn rejects_bad_input_and_keeps_nothing() {
     let image = image(&host);
     let _taken = TcpListener::bind("127.0.0.1:8080").unwrap();
     host.nova(&format!("{RUN} --name taken {image} true"));
+
     for (flags, message) in [
         ("--name taken", "nova rm taken"),
         ("-p 8080:80", "choose another host port"),
@@ -98,6 +99,7 @@ fn rejects_bad_input_and_keeps_nothing() {
         assert!(output.stderr.replace("\n  ", " ").contains(message), "{flags}: {output:?}");
         assert!(output.stderr.lines().all(|line| line.len() <= 80), "{flags}: {output:?}");
     }
+
     assert_eq!(host.nova("ps --all --quiet"), "taken\n");
 }
 
@@ -212,15 +214,19 @@ fn renews_bundle_and_svids() {
     let path = |file| host.nova_home().join("node").join(file);
     let renewed = [path("policy/bundle.tar.gz"), path("secrets/_shared/svids/web.local.crt")];
     let old = renewed.each_ref().map(|path| fs::read(path).unwrap());
+
     let mut ledger: serde_json::Value = serde_json::from_slice(&fs::read(path("bundle.json")).unwrap()).unwrap();
     for record in ledger["bundles"].as_object_mut().unwrap().values_mut() {
         record["fresh"]["end"] = record["fresh"]["start"].clone();
     }
+
     fs::write(path("bundle.json"), ledger.to_string()).unwrap();
     fs::File::open(&renewed[1]).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+
     for (path, old) in renewed.iter().zip(old) {
         wait_until_within(TIMEOUT, &format!("{} is renewed", path.display()), || fs::read(path).unwrap() != old);
     }
+
     wait_until_served(8080, "web");
 }
 

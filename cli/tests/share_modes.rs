@@ -20,19 +20,23 @@ fn check_owners_and_modes(host: &Host, subordinate_id: u32) {
     let data = host.dir().join("data");
     fs::create_dir_all(data.join("setgid")).unwrap();
     fs::write(data.join("setuid"), "").unwrap();
+
     for (name, mode) in [("", 0o755), ("setuid", 0o6755), ("setgid", 0o2775)] {
         chown(data.join(name), Some(OWNER), Some(OWNER)).unwrap();
         fs::set_permissions(data.join(name), Permissions::from_mode(mode)).unwrap();
     }
+
     let layer = Layer::new().program("setpriv").file("script", 0o644, SCRIPT);
     let image = busybox().layer(layer).write(&host.dir().join("db"));
     let run = format!("run --rm -v ./data:/data {image} sh -e /script");
     assert_eq!(host.nova(&run), "saved\n");
+
     let stat = |name| data.join(name).metadata().map(|meta| (meta.uid(), meta.gid(), meta.mode() & 0o7777)).unwrap();
     assert_eq!(stat("dump"), (subordinate_id, subordinate_id, 0o644));
     assert_eq!(stat("by-root"), (OWNER, OWNER, 0o644));
     assert_eq!(stat("setuid"), (OWNER, OWNER, 0o755));
     assert_eq!(stat("setgid/new"), (OWNER, OWNER, 0o2755));
+
     // The share now belongs to the subordinate ID.
     assert_eq!(host.nova(&run), "saved\nsaved\n");
 }

@@ -15,9 +15,11 @@ const RUN: &str = "run --isolation container";
 fn guest_cannot_supply_host_programs() {
     let Some(host) = Host::enter(&guest_cannot_supply_host_programs) else { return };
     let image = busybox().write(&host.dir().join("busybox"));
+
     for name in ["mksquashfs", "unsquashfs", "crun"] {
         write_script(&host.dir().join(name), "#!/bin/sh\nexit 1");
     }
+
     let script =
         "cd /host; for p in bin tools kernel/boot user; do touch $p && echo $p; done; mv kernel/lib kernel/x; :";
     let mut run = host.command(&format!("{RUN} -v /mnt:/host {image} sh -c '{script}'"));
@@ -34,6 +36,7 @@ fn planted_symlink_is_not_followed() {
     busybox().write(&host.dir().join("../private"));
     host.nova(&format!("{RUN} --name old -v ./out:/out:ro {image} true"));
     host.nova(&format!("{RUN} --rm -v .:/src -w /src {image} sh -c 'rmdir out; ln -s ../private out; echo HOME >env'"));
+
     for args in [
         format!("-v ./out:/out {image}"),
         format!("--env-file out/index.json {image}"),
@@ -42,6 +45,7 @@ fn planted_symlink_is_not_followed() {
     ] {
         assert!(host.error(&format!("{RUN} {args} true")).contains("its target /mnt/user/private"), "{args}");
     }
+
     symlink("../private/compose.yaml", host.dir().join("other.yaml")).unwrap();
     assert!(host.error("up -f other.yaml").contains("planted"));
     assert!(host.error("start old").contains("symlink"));
@@ -62,6 +66,7 @@ fn service_cannot_change_its_project_unnoticed() {
     write("app.env", "");
     host.nova("up");
     host.nova("up");
+
     for (name, text, effect) in [
         ("app.env", "LOOT=$HOME", "host variables: HOME"),
         (".env", "COMPOSE_PROJECT_NAME=work", ".env"),
@@ -72,11 +77,14 @@ fn service_cannot_change_its_project_unnoticed() {
         assert!(error.contains(effect) && error.contains("--yes"), "{error}");
         host.nova("up --yes");
     }
+
     write(".env", "COMPOSE_PROJECT_NAME=other");
     assert!(host.error("down -v").contains("--yes"));
+
     write("app.env", "LOOT=<sk-0123456789>");
     let error = host.error("up --yes");
     assert!(error.contains("value of the secret KEY") && !error.contains("sk-0"), "{error}");
+
     write("compose.yaml", compose);
     assert!(host.error("up --yes").contains("both"));
 }

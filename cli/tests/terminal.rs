@@ -38,6 +38,7 @@ impl Background {
                 shared.lock().unwrap().extend(&buffer[..length]);
             }
         });
+
         Self { child, output }
     }
 
@@ -121,6 +122,7 @@ fn copies_streams_exactly() {
 fn drives_a_terminal() {
     let Some(host) = Host::enter(&drives_a_terminal) else { return };
     host.nova(&format!("{} sleep 9999", run(&host, "-d --name idle")));
+
     for (prefix, is_killed) in [(run(&host, "--rm -it"), false), ("exec -it idle".to_owned(), true)] {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let mut master = File::from(openpt(flags).unwrap());

@@ -42,6 +42,7 @@ fn getting_started_runs() {
             assert_eq!(output.code, Some(0), "{script}{}", output.stdout);
             continue;
         };
+
         // Servers start and denials are logged asynchronously.
         wait_until_within(TIMEOUT, script, || {
             let output = run();

@@ -81,6 +81,7 @@ fn write_entry(out: &mut impl Write, inode: usize, path: &str, entry: &Entry) ->
     let name_size = u32::try_from(path.len() + 1).map_err(too_large)?;
     let links = if entry.mode & DIRECTORY == DIRECTORY { 2 } else { 1 };
     let (major, minor) = entry.device;
+
     // ino mode uid gid nlink mtime filesize devmajor devminor rdevmajor rdevminor namesize check
     let fields = [inode, entry.mode, 0, 0, links, 0, size, 0, 0, major, minor, name_size, 0];
     let fields: String = fields.map(|field| format!("{field:08x}")).concat();
@@ -132,10 +133,12 @@ mod tests {
             .stderr(Stdio::null())
             .spawn()
             .expect("this test requires busybox: install busybox-static");
+
         child.stdin.take().unwrap().write_all(&archive()).unwrap();
         let output = child.wait_with_output().unwrap();
         let listing = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success(), "{listing}");
+
         for expected in
             ["-rw-------", "nova/deep/guest.json", "drwxrwxrwt", "bin/sh -> busybox", "crw-------", "nova/deep"]
         {

@@ -22,9 +22,11 @@ fn has_interpreter(file: &[u8]) -> Option<bool> {
     if file.get(..6)? != b"\x7fELF\x02\x01" {
         return None;
     }
+
     let table = usize::try_from(u64::from_le_bytes(file.get(32..40)?.try_into().ok()?)).ok()?;
     let entry_size = usize::from(u16::from_le_bytes(file.get(54..56)?.try_into().ok()?));
     let count = usize::from(u16::from_le_bytes(file.get(56..58)?.try_into().ok()?));
+
     for index in 0..count {
         let offset = table.checked_add(index.checked_mul(entry_size)?)?;
         let kind = u32::from_le_bytes(file.get(offset..offset.checked_add(4)?)?.try_into().ok()?);
@@ -32,6 +34,7 @@ fn has_interpreter(file: &[u8]) -> Option<bool> {
             return Some(true);
         }
     }
+
     Some(false)
 }
 

@@ -67,6 +67,7 @@ impl<R: Read + Seek> Tree<R> {
             let mut entry = entry?;
             let path = clean(&entry.path()?);
             let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };
+
             // Whiteouts affect only lower layers, so they are applied before any addition.
             match name.as_bytes().strip_prefix(WHITEOUT_PREFIX) {
                 Some(_) if name.as_bytes() == OPAQUE_WHITEOUT => remove_children(&mut self.entries, parent),
@@ -76,6 +77,7 @@ impl<R: Read + Seek> Tree<R> {
                 None => added.push((Inode::read(&mut entry, self.layers.len()).map_err(|e| at(&path, e))?, path)),
             }
         }
+
         self.layers.push(layer);
         added.into_iter().try_for_each(|(inode, path)| self.add(&path, inode).map_err(|error| at(&path, error)))
     }
@@ -98,6 +100,7 @@ impl<R: Read + Seek> Tree<R> {
                 }
             }
         }
+
         archive.into_inner()?.flush()
     }
 
@@ -110,6 +113,7 @@ impl<R: Read + Seek> Tree<R> {
             }
             _ => Rc::new(inode),
         };
+
         let path = self.resolve(path)?;
         for parent in path.ancestors().skip(1).filter(|parent| !parent.as_os_str().is_empty()) {
             if self.entries.get(parent).is_some_and(|parent| parent.kind.is_dir()) {
@@ -117,9 +121,11 @@ impl<R: Read + Seek> Tree<R> {
             }
             self.insert(parent.to_owned(), Rc::new(Inode::implied_directory()))?;
         }
+
         if !inode.kind.is_dir() {
             remove_children(&mut self.entries, &path);
         }
+
         self.insert(path, inode)
     }
 
@@ -143,6 +149,7 @@ impl<R: Read + Seek> Tree<R> {
             if resolved.as_os_str().len() > MAX_PATH_LEN || followed > MAX_SYMLINKS {
                 return Err(invalid("the path is too long or has too many symbolic links"));
             }
+
             if let Some(link) = self.entries.get(&resolved).filter(|it| it.kind.is_symlink() && !pending.is_empty()) {
                 self.budget.spend(link.target.as_os_str().len())?;
                 followed += 1;
@@ -150,6 +157,7 @@ impl<R: Read + Seek> Tree<R> {
                 pending.extend(link.target.components().rev());
             }
         }
+
         Ok(resolved)
     }
 }
@@ -167,6 +175,7 @@ impl Inode {
                 xattrs.push((key.to_owned(), record.value_bytes().to_owned()));
             }
         }
+
         let header = entry.header();
         let kind = match header.entry_type() {
             // Archives from before POSIX mark directories with a slash.
@@ -176,10 +185,12 @@ impl Inode {
             kind @ (EntryType::Fifo | EntryType::Char | EntryType::Block) => kind,
             kind => return Err(invalid(&format!("entries of type {kind:?} are not supported"))),
         };
+
         let target = entry.link_name_bytes().filter(|_| kind.is_symlink() || kind.is_hard_link()).unwrap_or_default();
         if (kind.is_symlink() && target.is_empty()) || target.len() > MAX_PATH_LEN || target.contains(&0) {
             return Err(invalid("invalid link target"));
         }
+
         // Some builders leave numeric fields blank, which Go reads as zero.
         let id = |id: io::Result<u64>| u32::try_from(id.unwrap_or(0)).map_err(|_| invalid("invalid owner"));
         Ok(Self {
@@ -221,9 +232,11 @@ impl Inode {
                 archive.append(&header, name.as_slice())?;
             }
         }
+
         if !kind.is_hard_link() {
             archive.append_pax_extensions(self.xattrs.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
         }
+
         header.set_entry_type(kind);
         header.set_size(if kind.is_file() { self.size } else { 0 });
         header.set_mode(self.mode);

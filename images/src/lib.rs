@@ -87,16 +87,19 @@ impl ImageSpec {
         add_skeleton(&mut archive);
         self.add_programs(&mut archive, &PROGRAMS)?;
         self.add_busybox(&mut archive)?;
+
         if let Some(curl) = &self.curl {
             add_program(&mut archive, curl, "usr/bin/curl")?;
         }
         if let Some(ping) = &self.ping {
             add_program(&mut archive, ping, "usr/bin/ping")?;
         }
+
         for file in self.extra_files.iter().map(String::as_str) {
             let (from, to) = file.split_once('=').unwrap_or((file, file));
             add_file(&mut archive, Path::new(from), to.trim_start_matches('/'))?;
         }
+
         let loaded = self.add_modules(&mut archive)?;
         let mut out = create(file, 0o644)?;
         archive.write(&mut out).and_then(|()| out.flush()).map_err(io_error(file))?;
@@ -111,6 +114,7 @@ impl ImageSpec {
     pub fn build_lean(&self, crun: &Path, cache_dir: &Path) -> Result<BaseImage, ImageError> {
         let programs = &PROGRAMS[..3];
         let roots = nova_proto::trust::SYSTEM_BUNDLE_PATHS.iter().map(Path::new).find(|path| path.exists());
+
         // `ld.so.cache` changes with every library update.
         let others = [crun, &self.modules, Path::new("/etc/ld.so.cache"), Path::new("/proc/self/exe")];
         let inputs =
@@ -118,19 +122,23 @@ impl ImageSpec {
         let version = |path: PathBuf| path.metadata().ok().map(|meta| (meta.ino(), meta.ctime(), meta.ctime_nsec()));
         let key = format!("{:?} {:?}", self.machine, inputs.map(version).collect::<Vec<_>>());
         let file = cache_dir.join("lean.cpio");
+
         let index = cache_dir.join("lean.json");
         let cached = fs::read(&index).ok().and_then(|json| serde_json::from_slice::<(String, _)>(&json).ok());
         if let Some((_, modules)) = cached.filter(|(cached, _)| *cached == key && file.exists()) {
             return Ok(BaseImage { file, modules });
         }
+
         let _ = fs::remove_file(&index);
         let mut archive = cpio::Archive::default();
         add_skeleton(&mut archive);
         self.add_programs(&mut archive, programs)?;
         add_program(&mut archive, crun, "nova/crun")?;
+
         if let Some(roots) = roots {
             archive.file("nova/roots.pem", 0o644, read(roots)?);
         }
+
         let names = [self.machine.modules(), &CONTAINER_MODULES].concat();
         let modules = add_modules(&mut archive, &self.modules, &names, MODULE_DIR)?;
         let mut out = create(&file, 0o644)?;
@@ -157,11 +165,13 @@ impl ImageSpec {
             let path = self.busybox.clone();
             return Err(ImageError::Missing { path, remedy: "install busybox, or set --busybox" });
         }
+
         add_program(archive, &self.busybox, "bin/busybox")?;
         let applets = run(Command::new(&self.busybox).arg("--list"))?;
         for applet in applets.lines().filter(|name| !name.is_empty() && !name.contains('/') && *name != "busybox") {
             archive.link(&format!("bin/{applet}"), "busybox");
         }
+
         Ok(())
     }
 
@@ -190,14 +200,17 @@ fn add_skeleton(archive: &mut cpio::Archive) {
     for dir in ["dev", "proc", "sys", "run", "etc", "bin", "sbin", "usr/bin", "var", "nova"] {
         archive.dir(dir, 0o755);
     }
+
     archive.dir("tmp", 0o1777);
     archive.dir("root", 0o700);
     archive.character_device("dev/console", 0o600, 5, 1);
     archive.character_device("dev/null", 0o666, 1, 3);
+
     let passwd = format!(
         "root:x:0:0:root:/root:/bin/sh\nrelay:x:{RELAY_UID}:{RELAY_UID}:nova-relay:/:/bin/false\n\
          app:x:{APP_UID}:{APP_UID}:app:/tmp:/bin/sh\n"
     );
+
     archive.file("etc/passwd", 0o644, passwd);
     archive.file("etc/group", 0o644, format!("root:x:0:\nrelay:x:{RELAY_UID}:\napp:x:{APP_UID}:\n"));
     archive.file("etc/nsswitch.conf", 0o644, "passwd: files\ngroup: files\nhosts: files\n");
@@ -232,6 +245,7 @@ pub fn add_modules(
             added.push(format!("/{file}"));
         }
     }
+
     Ok(added)
 }
 

@@ -23,6 +23,7 @@ impl Machine {
         /// Needed for pings from the app.
         const TUN: &str = "tun";
         const VSOCK: [&str; 3] = ["vsock", "vmw_vsock_virtio_transport_common", "vmw_vsock_virtio_transport"];
+
         match self {
             Self::Microvm => &["virtio_ring", "virtio", "virtio_mmio", VSOCK[0], VSOCK[1], VSOCK[2], TUN],
             Self::Q35 => &[
@@ -55,6 +56,7 @@ impl ModuleDir {
             let remedy = "install the guest kernel's package, see --modules";
             return Err(ImageError::Missing { path: kernel, remedy });
         }
+
         collect_modules(&kernel, &mut files)?;
         let builtin = fs::read_to_string(root.join("modules.builtin")).unwrap_or_default();
         Ok(Self { root: root.to_path_buf(), files, builtin })

@@ -114,6 +114,7 @@ impl ImageStore {
             Ok(id) => Some(id),
             Err(_) => self.names()?.remove(&normalize(name)).map(|named| named.id),
         };
+
         let Some(id) = id else { return Ok(None) };
         let dir = self.image_dir(&id);
         let Some(json) = unless_missing(fs::read(dir.join(CONFIG)))? else { return Ok(None) };
@@ -156,6 +157,7 @@ impl ImageStore {
                 let _ = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
             }
         }
+
         let dir = TempDir::new_in(self.dir.join("tmp"))?;
         Ok(Staging { _lock: lock_dir(dir.path())?, dir })
     }
@@ -173,11 +175,13 @@ impl ImageStore {
         create_dir(&dir, PRIVATE)?;
         fs::write(dir.join(CONFIG), config)?;
         write_squashfs(tree, &dir.join(ROOT))?;
+
         for (name, mode) in [(CONFIG, 0o600), (ROOT, 0o600), (".", PRIVATE)] {
             let file = File::open(dir.join(name))?;
             file.set_permissions(Permissions::from_mode(mode))?;
             file.sync_all()?;
         }
+
         match fs::rename(&dir, self.image_dir(id)) {
             // A concurrent builder has added the same image.
             Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
@@ -193,6 +197,7 @@ impl ImageStore {
         unless_missing(fs::rename(self.image_dir(id), trash.join("image")))?;
         empty_trash()?;
         drop(lock);
+
         // Last, because a full disk has no room for the new list.
         self.edit_names(|names| names.retain(|_, named| named.id != *id))
     }
@@ -203,6 +208,7 @@ impl ImageStore {
         // Keeps other users of the host away from the image's setuid programs and world-writable directories.
         let parent = self.image_dir(&image.id).join("unpacked");
         create_dir(&parent, PRIVATE)?;
+
         let maps = fs::read_to_string("/proc/self/uid_map")? + &fs::read_to_string("/proc/self/gid_map")?;
         let root = parent.join(maps.split_whitespace().collect::<Vec<_>>().join("-"));
         let lock = lock_dir(&parent)?;
@@ -213,6 +219,7 @@ impl ImageStore {
             rustix::fs::syncfs(&lock)?;
             fs::rename(&partial, &root)?;
         }
+
         Ok(root)
     }
 
@@ -253,6 +260,7 @@ pub fn normalize(name: &str) -> String {
     if name.contains(":/") {
         return name.to_owned();
     }
+
     let has_registry =
         |name: &str| name.split_once('/').is_some_and(|(it, _)| it.contains(['.', ':']) || it == "localhost");
     let on_hub = ["docker.io/", "index.docker.io/"].iter().find_map(|registry| name.strip_prefix(registry));
@@ -267,15 +275,18 @@ fn write_squashfs(tree: Tree<impl Read + Seek>, path: &Path) -> io::Result<()> {
     let mut command = as_root("mksquashfs");
     command.arg("-").arg(path).args(["-tar", "-comp", "lz4", "-mem", "256M", "-quiet", "-no-progress"]);
     command.args(["-exit-on-error", "-root-mode", "755", "-root-uid", "0", "-root-gid", "0"]);
+
     // It would change the files' timestamps, which invalidates Python's bytecode caches.
     command.env_remove("SOURCE_DATE_EPOCH");
     let (input, output) = io::pipe()?;
     command.stdin(input);
+
     let (converted, written) = std::thread::scope(|scope| {
         let converter = scope.spawn(|| run_tool("mksquashfs", command, |_| false));
         let written = tree.write(BufWriter::with_capacity(1 << 16, output));
         (converter.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), written)
     });
+
     // Each side fails when the other does. Report the cause.
     match written {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error),
@@ -311,6 +322,7 @@ fn run_tool(name: &str, mut command: Command, is_harmless: impl Fn(&str) -> bool
     let output = command.output().map_err(missing)?;
     let messages = String::from_utf8_lossy(&output.stderr);
     let error = messages.lines().find(|line| !line.is_empty() && !is_harmless(line));
+
     match (output.status.code(), error) {
         (Some(0), _) | (Some(2), None) => Ok(()),
         (_, error) => {
@@ -370,6 +382,7 @@ mod tests {
             br#"{"config": {"Entrypoint": null, "Cmd": ["sh"], "User": "", "WorkingDir": "/app", "Volumes": null,
                 "ExposedPorts": {"80/tcp": {}}, "Healthcheck": {"Test": ["NONE"], "Interval": 5}, "Labels": {}}}"#,
         )?;
+
         let healthcheck = ImageHealthcheck { test: vec!["NONE".into()], interval_ns: 5, ..Default::default() };
         let expected = ImageConfig {
             cmd: vec!["sh".into()],

@@ -8,6 +8,7 @@ fn main() {
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(["csi.proto", "pluginregistration.proto"], ["proto"])
         .expect("failed to compile the protocol definitions");
+
     // Clients are only used by tests. Without a transport they add no dependencies to the binary.
     let config = tonic_prost_build::configure().build_transport(false);
     // This request may contain secrets.

@@ -77,6 +77,7 @@ impl BrokerRequest {
             BrokerOperation::Dial => 1,
             BrokerOperation::Listen => 2,
         };
+
         let mut bytes = vec![VERSION, operation];
         bytes.extend_from_slice(self.pod.as_str().as_bytes());
         bytes.push(0);
@@ -95,11 +96,13 @@ impl BrokerRequest {
             2 => BrokerOperation::Listen,
             _ => return Err(MalformedMessageError),
         };
+
         let end = rest
             .iter()
             .position(|byte| *byte == 0)
             .filter(|_| message.len() <= MAX_REQUEST_LEN)
             .ok_or(MalformedMessageError)?;
+
         let text = |bytes| std::str::from_utf8(bytes).map_err(|_| MalformedMessageError);
         let pod = PodUid::new(text(&rest[..end])?).map_err(|_| MalformedMessageError)?;
         let file = SocketFile::new(text(&rest[end + 1..])?).map_err(|_| MalformedMessageError)?;
@@ -196,9 +199,11 @@ mod tests {
             pod: PodUid::new("0d3c7b1e-9f52").unwrap(),
             file: SocketFile::new("app.sock").unwrap(),
         };
+
         for operation in [BrokerOperation::Dial, BrokerOperation::Listen] {
             assert_eq!(BrokerRequest::decode(&request(operation).encode()), Ok(request(operation)));
         }
+
         for malformed in [
             &b""[..],
             b"\x01",
@@ -215,11 +220,14 @@ mod tests {
         ] {
             assert_eq!(BrokerRequest::decode(malformed), Err(MalformedMessageError), "{malformed:?}");
         }
+
         let long = [b"\x01\x01pod\0".as_slice(), &[b'a'; MAX_REQUEST_LEN]].concat();
         assert_eq!(BrokerRequest::decode(&long), Err(MalformedMessageError));
+
         for response in BrokerError::ALL.map(Err).into_iter().chain([Ok(())]) {
             assert_eq!(decode_response(&encode_response(response)), Ok(response));
         }
+
         assert_eq!(decode_response(&[VERSION, 10]), Err(MalformedMessageError));
     }
 }

@@ -213,6 +213,7 @@ impl Message {
             Self::Error(message) => (20, message.as_bytes()),
             Self::Exit(code) => (21, &[*code]),
         };
+
         let length = u32::try_from(payload.len()).ok().filter(|_| payload.len() <= MAX_PAYLOAD_LEN);
         Ok([&[kind][..], &length.ok_or(InvalidMessageError)?.to_be_bytes(), payload].concat())
     }
@@ -221,6 +222,7 @@ impl Message {
     pub fn parse(bytes: &[u8]) -> Result<Option<(Self, usize)>, InvalidMessageError> {
         let Some((&[kind, length @ ..], rest)) = bytes.split_first_chunk::<HEADER_LEN>() else { return Ok(None) };
         let length = usize::try_from(u32::from_be_bytes(length)).ok().filter(|length| *length <= MAX_PAYLOAD_LEN);
+
         let Some(payload) = rest.get(..length.ok_or(InvalidMessageError)?) else { return Ok(None) };
         let message = match (kind, payload) {
             (1, &[a, b, c, d]) => Self::Start(WindowSize::decode([a, b, c, d])),
@@ -284,6 +286,7 @@ impl<R: tokio::io::AsyncRead + Unpin> MessageReader<R> {
                 self.buffer.drain(..length);
                 return Ok(message);
             }
+
             self.buffer.reserve(64 * 1024);
             if tokio::io::AsyncReadExt::read_buf(&mut self.stream, &mut self.buffer).await? == 0 {
                 return Err(std::io::ErrorKind::UnexpectedEof.into());
@@ -333,6 +336,7 @@ mod tests {
         let unknown_type: &[u8] = &[0, 0, 0, 0, 0];
         let short_size = &[1, 0, 0, 0, 3, 0, 24, 0];
         let health_of_two = &[19, 0, 0, 0, 1, 2];
+
         let invalid_utf8 = &[20, 0, 0, 0, 1, 255];
         let no_code = &[21, 0, 0, 0, 0];
         for bytes in [unknown_type, short_size, health_of_two, invalid_utf8, no_code] {

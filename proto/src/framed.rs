@@ -163,15 +163,18 @@ impl Reader {
                 ReadState::Eof | ReadState::Failed(..) => break,
             }
         }
+
         payload_len
     }
 
     fn push_header_byte(&mut self, byte: u8) {
         self.header[self.header_len] = byte;
         self.header_len += 1;
+
         if self.header_len < HEADER_LEN {
             return;
         }
+
         self.header_len = 0;
         self.state = match Record::parse(self.header) {
             Ok(Record::Data(len)) => {
@@ -196,14 +199,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for FramedStream<S> {
                 ReadState::Header | ReadState::Payload(_) if buf.remaining() == 0 => return Poll::Ready(Ok(())),
                 ReadState::Header | ReadState::Payload(_) => {}
             }
+
             ready!(poll_read_limited(&mut this.inner, cx, buf, this.reader.read_limit()))?;
             let read = &mut buf.filled_mut()[before..];
             if read.is_empty() {
                 this.reader.state = ReadState::Failed(io::ErrorKind::ConnectionReset, "stream closed without FIN");
                 continue;
             }
+
             let payload_len = this.reader.strip_headers(read);
             buf.set_filled(before + payload_len);
+
             if payload_len > 0 {
                 return Poll::Ready(Ok(()));
             }
@@ -221,6 +227,7 @@ fn poll_read_limited<S: AsyncRead + Unpin>(
     if buf.remaining() <= limit {
         return Pin::new(reader).poll_read(cx, buf);
     }
+
     let mut limited = ReadBuf::new(buf.initialize_unfilled_to(limit));
     ready!(Pin::new(reader).poll_read(cx, &mut limited))?;
     let read = limited.filled().len();
@@ -256,6 +263,7 @@ impl Writer {
             }
             self.sent += written;
         }
+
         self.pending.clear();
         self.sent = 0;
         Poll::Ready(Ok(()))
@@ -274,10 +282,12 @@ impl Writer {
         } else {
             0
         };
+
         if written < HEADER_LEN + payload.len() {
             self.pending.extend_from_slice(&header[written.min(HEADER_LEN)..]);
             self.pending.extend_from_slice(&payload[written.saturating_sub(HEADER_LEN)..]);
         }
+
         match self.poll_drain(inner, cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             Poll::Ready(Ok(())) | Poll::Pending => Poll::Ready(Ok(())),
@@ -291,11 +301,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FramedStream<S> {
         if this.writer.closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
+
         ready!(this.writer.poll_drain(&mut this.inner, cx))?;
         let payload = &buf[..buf.len().min(MAX_PAYLOAD)];
         if !payload.is_empty() {
             ready!(this.writer.poll_record(&mut this.inner, cx, payload))?;
         }
+
         Poll::Ready(Ok(payload.len()))
     }
 
@@ -412,11 +424,14 @@ mod tests {
         run(async {
             let (mut wire, mut stream) = framed(64);
             wire.write_all(b"\x09\x00\x00\x01\x00\x00").await.unwrap();
+
             for _ in 0..2 {
                 assert_eq!(stream.read_u8().await.expect_err("invalid header").kind(), io::ErrorKind::InvalidData);
             }
+
             let (mut wire, mut stream) = framed(64);
             wire.write_all(b"\x01\x00\x00\x00\x00\x01x").await.unwrap();
+
             for _ in 0..2 {
                 assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0);
             }
@@ -431,6 +446,7 @@ mod tests {
             stream.shutdown().await.unwrap();
             stream.shutdown().await.unwrap();
             assert_eq!(stream.write_all(b"c").await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+
             drop(stream);
             let mut sent = Vec::new();
             wire.read_to_end(&mut sent).await.unwrap();
@@ -443,6 +459,7 @@ mod tests {
         run(async {
             let (a, b) = duplex(16);
             let mut client = FramedStream::new(a);
+
             let mut server = FramedStream::new(b);
             let serve = async {
                 let mut request = Vec::new();
@@ -450,6 +467,7 @@ mod tests {
                 server.write_all(&request.len().to_string().into_bytes()).await.unwrap();
                 server.shutdown().await.unwrap();
             };
+
             let call = async {
                 client.write_all(&[7; 100_000]).await.unwrap();
                 client.shutdown().await.unwrap();
@@ -467,10 +485,12 @@ mod tests {
             let (a, b) = duplex(4);
             let mut client = FramedStream::new(a);
             let mut server = FramedStream::new(b);
+
             let call = async {
                 client.write_all(b"hello").await.unwrap();
                 client.abort().await.unwrap();
             };
+
             let serve = async {
                 let mut received = Vec::new();
                 let error = server.read_to_end(&mut received).await.unwrap_err();
@@ -504,6 +524,7 @@ mod tests {
             stream.advance_announced(3);
             stream.shutdown().await.unwrap();
             assert!(std::future::poll_fn(|cx| stream.poll_announce(cx, 1)).await.is_err());
+
             drop(stream);
             let mut sent = Vec::new();
             wire.read_to_end(&mut sent).await.unwrap();
@@ -532,12 +553,14 @@ mod tests {
             let (a, b) = duplex(pipe_capacity);
             let mut sender = FramedStream::new(a);
             let mut receiver = FramedStream::new(b);
+
             let send = async {
                 for chunk in writes {
                     sender.write_all(chunk).await.unwrap();
                 }
                 sender.shutdown().await.unwrap();
             };
+
             let receive = async {
                 let mut out = Vec::new();
                 let mut chunk = vec![0; read_size];

@@ -144,14 +144,17 @@ pub fn parse_header(bytes: &[u8; HEADER_LEN]) -> Result<HelloHeader, HelloError>
     if bytes[4] != VERSION {
         return Err(HelloError::Version);
     }
+
     let kind = HelloKind::from_byte(bytes[5]).ok_or(HelloError::Kind)?;
     if bytes[6] & !FLAG_FRAMED != 0 {
         return Err(HelloError::Flags);
     }
+
     let target_len = usize::from(bytes[7]);
     if kind.requires_target() != (target_len > 0) {
         return Err(HelloError::Target);
     }
+
     let mut token = [0; 16];
     token.copy_from_slice(&bytes[8..24]);
     Ok(HelloHeader { kind, framed: bytes[6] & FLAG_FRAMED != 0, token, target_len })
@@ -194,6 +197,7 @@ impl Hello {
         if !is_valid || self.kind.requires_target() == target.is_empty() {
             return Err(HelloError::Target);
         }
+
         let flags = if self.framed { FLAG_FRAMED } else { 0 };
         let target_len = u8::try_from(target.len()).map_err(|_| HelloError::Target)?;
         Ok([&MAGIC[..], &[VERSION, self.kind as u8, flags, target_len], &self.token, target].concat())
@@ -266,9 +270,11 @@ mod tests {
         let hello =
             Hello { kind: HelloKind::Dependency, framed: false, token: [0; 16], target: "db.t.nova:5432".into() };
         assert_eq!(parse(&hello.encode().unwrap()), Ok(hello.clone()));
+
         for bad in ["", "a b", "a\n", "é"] {
             assert_eq!(Hello { target: bad.into(), ..hello.clone() }.encode(), Err(HelloError::Target));
         }
+
         let mut bytes = hello.encode().unwrap();
         for bad in [b' ', b'\n', 0, 0x7f, 0xe9] {
             bytes[HEADER_LEN] = bad;

@@ -47,6 +47,7 @@ impl Message {
             Self::Request(echo) => (1, echo),
             Self::Reply(echo) => (2, echo),
         };
+
         let [a, b, c, d] = echo.destination.octets();
         let [id_high, id_low] = echo.id.to_be_bytes();
         let [high, low] = echo.sequence.to_be_bytes();
@@ -64,6 +65,7 @@ impl Message {
             id: u16::from_be_bytes([id_high, id_low]),
             sequence: u16::from_be_bytes([high, low]),
         };
+
         match kind {
             1 => Ok(Self::Request(echo)),
             2 => Ok(Self::Reply(echo)),

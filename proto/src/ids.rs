@@ -233,11 +233,14 @@ mod tests {
         for bad in ["", "-a", "a-", "A", "a_b", "a.b", "a/b", "a\n", &"a".repeat(64)] {
             assert!(WorkloadId::new(bad).is_err(), "{bad:?}");
         }
+
         assert!(WorkloadId::new("service-a").is_ok());
         assert!(PodUid::new("../x").is_err());
         assert!(RuleId::new("x-to-a").is_ok());
+
         let digest = format!("sha256:{}", "0a".repeat(32));
         assert!(ImageDigest::new(digest.as_str()).is_ok());
+
         for bad in [digest.to_uppercase(), digest.replace("sha256", "sha512"), format!("{digest}0"), "0a".repeat(32)] {
             assert!(ImageDigest::new(bad.as_str()).is_err(), "{bad}");
         }

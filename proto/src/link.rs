@@ -53,6 +53,7 @@ mod tests {
         let line = hybrid_connect(15080);
         assert_eq!(parse_hybrid_connect(line.trim_end().as_bytes()), Some(15080));
         assert_eq!(parse_hybrid_connect(b"connect 1"), Some(1));
+
         for bad in
             [&b"CONNECT"[..], b"CONNECT ", b"CONNECT -1", b"CONNECT +1", b"CONNECT 1 2", b"OK 1", b"CONNECT 4294967296"]
         {

@@ -80,6 +80,7 @@ impl PushResponse {
             Self::Rejected(text) => (1, &text[..text.floor_char_boundary(MAX_TEXT_LEN)]),
             Self::AlreadyConfigured => (2, ""),
         };
+
         // The length is at most `MAX_TEXT_LEN`, so its high byte is free to hold the outcome.
         let length = u32::try_from(text.len()).unwrap_or_default().to_be_bytes();
         [&[outcome], &length[1..], text.as_bytes()].concat()
@@ -121,9 +122,11 @@ mod tests {
         for bad in [0, MAX_CONFIG_LEN + 1, usize::MAX] {
             assert_eq!(encode_header(bad), Err(InvalidLengthError), "{bad}");
         }
+
         for good in [1, MAX_CONFIG_LEN] {
             assert_eq!(encode_header(good).and_then(parse_header), Ok(good));
         }
+
         for bad in [[0; 4], [0xff; 4], [0, 0x10, 0, 1]] {
             assert_eq!(parse_header(bad), Err(InvalidLengthError), "{bad:?}");
         }

@@ -179,12 +179,15 @@ pub fn resolve(
     if volumes.iter().filter(|volume| volume.is_csi).count() > 1 {
         return Err(UdsRejectReason::MultipleVolumes);
     }
+
     let pod = pod.ok_or(UdsRejectReason::NoUid)?;
     let volume = request.split('/').next().unwrap_or_default();
+
     let parsed: Result<SocketRequest, UdsRejectReason> = request.parse();
     if parsed == Err(UdsRejectReason::BadRequest) {
         return Err(UdsRejectReason::BadRequest);
     }
+
     match volumes.iter().find(|declared| declared.name == volume) {
         None => Err(UdsRejectReason::VolumeNotDeclared),
         Some(Volume { is_csi: false, .. }) => Err(UdsRejectReason::NotCsi),
@@ -270,6 +273,7 @@ mod tests {
         ] {
             assert_eq!(resolve_request(request), Err(reason), "{request:?}");
         }
+
         let two = [volumes(), volumes()].concat();
         assert_eq!(resolve(Path::new(ROOT), Some(&pod()), &two, "uds/a"), Err(UdsRejectReason::MultipleVolumes));
         assert_eq!(resolve(Path::new(ROOT), None, &volumes(), "uds/a"), Err(UdsRejectReason::NoUid));
@@ -281,6 +285,7 @@ mod tests {
         let file = |length: usize| format!("{}/{}", "v".repeat(63), "f".repeat(length));
         assert!(check_request(&file(54)).is_ok());
         assert_eq!(check_request(&file(55)), Err(UdsRejectReason::PathTooLong));
+
         let long = [Volume { name: "v".repeat(63), is_csi: true }];
         let resolve_under = |root: &str, length| resolve(Path::new(root), Some(&pod()), &long, &file(length));
         assert_eq!(resolve_under(ROOT, 54).unwrap().as_os_str().len(), MAX_SOCKET_PATH_LEN);

@@ -51,21 +51,26 @@ pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::
             ifru_flags: c_short::from_ne_bytes(u16::try_from(flags).map_err(io::Error::other)?.to_ne_bytes()),
         },
     };
+
     if name.len() >= libc::IFNAMSIZ {
         return Err(io::ErrorKind::InvalidInput.into());
     }
+
     for (dst, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *dst = c_char::from_ne_bytes([byte]);
     }
+
     // SAFETY: the pointer refers to a writable, fully initialized `ifreq` that outlives the call. The length check
     // above keeps the name NUL-terminated.
     unsafe { tun_set_iff(file.as_raw_fd(), &raw mut request) }?;
+
     // SAFETY: the ioctl takes an integer and accesses no user memory.
     unsafe { tun_set_offload(file.as_raw_fd(), libc::TUN_F_CSUM.cast_signed()) }?;
     if let Some(owner) = owner {
         // SAFETY: the ioctl takes an integer and accesses no user memory.
         unsafe { tun_set_owner(file.as_raw_fd(), owner.cast_signed()) }?;
     }
+
     Ok(())
 }
 
@@ -107,6 +112,7 @@ pub(crate) fn set_mount_attributes(
     let request = libc::mount_attr { attr_set: attributes.bits().into(), attr_clr: 0, propagation: 0, userns_fd: 0 };
     let flags = libc::AT_EMPTY_PATH | if is_recursive { libc::AT_RECURSIVE } else { 0 };
     let size = size_of_val(&request);
+
     // SAFETY: the path is NUL-terminated, and `request` has the given size and outlives the call.
     let ret = unsafe {
         libc::syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), flags, &raw const request, size)

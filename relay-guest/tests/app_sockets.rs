@@ -20,12 +20,15 @@ fn distinguishes_denied_from_refused() {
     let socket = guest.path("app.sock");
     let dial_status = || HelloStatus::from_byte(guest.dial_target(HelloKind::Socket, "app.sock", TOKEN).0);
     assert_eq!(dial_status(), Some(HelloStatus::Refused), "the app has not started yet");
+
     let app = UnixListener::bind(&socket).unwrap();
     for (mode, expected) in [(0o000, HelloStatus::Denied), (0o660, HelloStatus::Ok)] {
         fs::set_permissions(&socket, Permissions::from_mode(mode)).unwrap();
         assert_eq!(dial_status(), Some(expected), "{mode:03o}");
     }
+
     drop(app);
+
     // A process forked by another test may briefly hold the listener open.
     wait_until("the stale socket to refuse connections", || dial_status() == Some(HelloStatus::Refused));
     fs::remove_file(&socket).unwrap();

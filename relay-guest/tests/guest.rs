@@ -28,11 +28,13 @@ fn guest(script: &str) -> ProcessGuest {
     guest.config["framed"] = json!(false);
     guest.config["hosts_file"] = json!(guest.path("hosts"));
     guest.config["egress_dir"] = json!(guest.path("egress"));
+
     guest.config["dependencies"] = json!([
         {"host": "db.t.nova", "port": 443, "guest_ip": "127.0.1.1"},
         {"host": "other.t.nova", "port": 443, "guest_ip": "127.0.1.2"},
         {"host": "mail.t.nova", "port": 25, "guest_ip": "127.0.1.3", "socket": "mail.sock"},
     ]);
+
     guest
 }
 
@@ -45,17 +47,20 @@ fn spawn_line_responder(mut host: Host) -> mpsc::Receiver<(Hello, String)> {
             let (hello, stream) = host.accept();
             let mut line = String::new();
             BufReader::new(&stream).read_line(&mut line).unwrap();
+
             let body = format!("you reached {}\n", hello.target);
             let response = match line.starts_with("GET ") {
                 true => format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()),
                 false => body,
             };
+
             (&stream).write_all(response.as_bytes()).unwrap();
             if tx.send((hello, line)).is_err() {
                 return;
             }
         }
     });
+
     received
 }
 
@@ -68,8 +73,10 @@ fn routes_dependencies_on_shared_low_ports() {
             exec 3<>"/dev/tcp/$ip/${to#*:}" || exit 1
             echo "to $to" >&3; read -r reply <&3; echo "$reply"; exec 3>&-
         done"#;
+
     let mut guest = guest(script);
     guest.config["command"][0] = json!("/bin/bash");
+
     let received = spawn_line_responder(Host::bind(&guest.path("host_15001")));
     let (stdout, _) = guest.expect_exit(0);
     for target in ["db.t.nova:443", "other.t.nova:443", "mail.t.nova:25"] {
@@ -88,12 +95,14 @@ fn exposes_egress_sockets_in_read_only_dir() {
         for name in egress.sock db.t.nova_443.sock other.t.nova_443.sock mail.sock; do
             curl -sS --noproxy '*' --max-time 20 --unix-socket "$DIR/egress/$name" "http://localhost/$name" || exit 1
         done"#;
+
     let guest = guest(script);
     let received = spawn_line_responder(Host::bind(&guest.path("host_15001")));
     let (stdout, _) = guest.expect_exit(0);
     let dir = guest.path("egress").display().to_string();
     assert!(stdout.contains(&format!("{dir} 755 directory\n")), "{stdout}");
     assert!(stdout.contains(&format!("\n{dir}/egress.sock\n")), "NOVA_EGRESS_SOCKET: {stdout}");
+
     for (name, kind, target) in [
         ("egress.sock", HelloKind::Unix, "egress.sock"),
         ("db.t.nova_443.sock", HelloKind::Dependency, "db.t.nova:443"),
@@ -118,6 +127,7 @@ fn ingress_uses_non_loopback_source() {
         let (stdout, _) = guest.expect_exit(0);
         return assert!(stdout.contains("1 passed"), "{stdout}");
     }
+
     // Inside the guest, this process plays both the app and the host.
     let link = PathBuf::from(std::env::var_os("DIR").unwrap()).join("guest_15080");
     for (ip, port) in addresses {
@@ -146,18 +156,22 @@ fn spawn_ping_responder(mut host: Host) -> mpsc::Receiver<Echo> {
     std::thread::spawn(move || {
         let (hello, mut stream) = host.accept();
         assert_eq!((hello.kind, hello.target.as_str()), (HelloKind::Icmp, ""));
+
         let mut bytes = [0; MESSAGE_LEN];
         while stream.read_exact(&mut bytes).is_ok() {
             let Ok(Message::Request(echo)) = Message::parse(bytes) else {
                 panic!("expected an echo request: {bytes:?}")
             };
+
             let reply = Message::Reply(echo).encode();
+
             // Also send a reply that matches no request.
             let unsolicited = Message::Reply(Echo { id: !echo.id, ..echo }).encode();
             let _ = stream.write_all(&[unsolicited, reply, reply].concat());
             let _ = tx.send(echo);
         }
     });
+
     received
 }
 
@@ -167,12 +181,14 @@ fn unprivileged_app_can_ping() {
     if std::env::var_os(APP_ENV).is_some() {
         return run_ping_app();
     }
+
     require_tun();
     let mut guest = guest_with_icmp("");
     guest.use_test_as_app();
     let received = spawn_ping_responder(Host::bind(&guest.path("host_15001")));
     let (stdout, stderr) = guest.expect_exit(0);
     assert!(stdout.contains("app checks passed"), "{stdout}\n{stderr}");
+
     let echoes: Vec<Echo> = received.iter().collect();
     let sequences: Vec<u16> = echoes.iter().map(|echo| echo.sequence).collect();
     assert_eq!(sequences, [1, 2, 3, 4, 5, 7], "{echoes:?}");
@@ -232,6 +248,7 @@ fn receive_reply(mut ping: &Socket) -> (Ipv4Addr, u16, Vec<u8>) {
 fn system_ping_works_in_guest() {
     Command::new("ping").arg("-V").output().expect("ping is not on PATH: run `cargo xtask test --ci`");
     require_tun();
+
     // Copy the binary to strip its file capabilities, which would make `execve` fail in a guest. All three requests are
     // sent at once (`-l 3`) with a long interval, because once it has a reply, ping waits at most one interval after
     // its last request.

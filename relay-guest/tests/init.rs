@@ -80,6 +80,7 @@ fn sets_up_unprivileged_app_environment() {
     ] {
         assert!(stdout.contains(expected), "{expected} is missing from {stdout}");
     }
+
     assert!(!stdout.contains("a5a5a5"), "the token must not reach the app: {stdout}");
     let mode = fs::metadata(guest.path("hosts")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o644);
@@ -115,6 +116,7 @@ fn app_cannot_inspect_relay() {
            readlink /proc/$pid/fd/0 && echo READ fd; tr '\\0' ' ' < /proc/$pid/cmdline; echo
          done; exit 0",
     );
+
     let (stdout, stderr) = guest.expect_exit(0);
     assert!(stdout.contains("nova-relay"), "the app should have found the relay process: {stdout}{stderr}");
     assert!(!stdout.contains("READ") && !stdout.contains("a5a5a5"), "{stdout}");
@@ -151,6 +153,7 @@ fn kills_escaped_app_when_relay_dies() {
     if std::env::var_os(APP_ENV).is_some() {
         leave_group_and_kill_relay();
     }
+
     let mut guest = guest("");
     guest.use_test_as_app();
     guest.expect_exit(70);
@@ -184,6 +187,7 @@ fn stop_request_requires_boot_token() {
     let guest = guest("trap 'exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
     let child = guest.start();
     wait_for("the app to start", || read_complete(&guest.path("pid")));
+
     let send_hello = |kind, token| {
         let hello = Hello { kind, framed: false, token, target: String::new() }.encode().unwrap();
         // Retry, because `nova-init` drops a client that stays silent for 2 s, which can happen on a loaded machine.

@@ -27,6 +27,7 @@ fn denies_wrong_token() {
         assert_eq!(status, 3);
         assert_eq!(read_to_end(stream), b"");
     }
+
     guest.app.set_nonblocking(true).unwrap();
     assert_eq!(guest.app.accept().expect_err("the app should not have been dialed").kind(), ErrorKind::WouldBlock);
 }
@@ -49,6 +50,7 @@ fn reports_undeclared_targets_as_absent() {
     for target in ["1", &format!("0{port}"), &format!("+{port}"), &format!("127.0.0.1:{port}"), &proxy, "app.sock"] {
         assert_eq!(guest.dial_target(HelloKind::Tcp, target, TOKEN).0, 2, "{target}");
     }
+
     for target in ["other.sock", "../app.sock", "./app.sock", "guest_15080"] {
         assert_eq!(guest.dial_target(HelloKind::Socket, target, TOKEN).0, 2, "{target}");
     }
@@ -69,6 +71,7 @@ fn reports_connect_timeout() {
     socket.bind(&std::net::SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
     socket.listen(0).unwrap();
     let address = socket.local_addr().unwrap().as_socket().unwrap();
+
     // Connections that overflow the backlog keep retransmitting their SYN, so it stays full.
     let dial = |_| {
         let client = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
@@ -76,6 +79,7 @@ fn reports_connect_timeout() {
         let _ = client.connect(&address.into());
         client
     };
+
     let _backlog: Vec<_> = (0..10).map(dial).collect();
     let mut guest = Guest::new(true, |config| config.ingress.push(IngressTarget::Tcp(address.port())));
     guest.start();
@@ -91,6 +95,7 @@ fn closes_silently_on_malformed_hello() {
         bytes[index] = byte;
         bytes
     };
+
     for hello in [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(), corrupt(4, 9), corrupt(6, 0x80), corrupt(24, b'\n')] {
         let mut stream = guest.dial();
         stream.write_all(&hello).unwrap();
@@ -105,13 +110,16 @@ fn closes_silently_on_malformed_hello() {
 fn times_out_incomplete_hello() {
     let (guest, _host) = Guest::started(true);
     let start = Instant::now();
+
     let mut streams: Vec<_> = (0..20).map(|_| guest.dial()).collect();
     for (index, stream) in streams.iter_mut().enumerate() {
         stream.write_all(&b"NOVR\x01\x10"[..index % 6]).unwrap();
     }
+
     for stream in streams {
         assert_eq!(read_to_end(stream), b"");
     }
+
     assert!(start.elapsed() < TIMEOUT, "hello timeouts should run concurrently: {:?}", start.elapsed());
 }
 
@@ -119,6 +127,7 @@ fn times_out_incomplete_hello() {
 fn resets_app_without_supervisor() {
     let mut guest = Guest::new(true, |_| ());
     guest.start();
+
     // The reset may arrive before `connect` returns.
     let read = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port)).and_then(|mut app| {
         app.set_read_timeout(Some(TIMEOUT))?;
@@ -134,9 +143,11 @@ fn sends_exact_hello_bytes() {
         let flags = u8::from(framed);
         let (presence, _open) = host.accept_bytes(HEADER_LEN);
         assert_eq!(presence, [&b"NOVR\x01\x05"[..], &[flags, 0], &TOKEN].concat());
+
         let _app = guest.dial_proxy();
         let (proxy, _open) = host.accept_bytes(HEADER_LEN);
         assert_eq!(proxy, [&b"NOVR\x01\x01"[..], &[flags, 0], &TOKEN].concat());
+
         let port = guest.config.dependencies[0].port;
         let target = format!("db.t.nova:{port}");
         let _app = guest.dial_app_side(Ipv4Addr::new(127, 0, 1, 1), port);
@@ -223,6 +234,7 @@ fn relays_large_bodies_full_duplex() {
     for framed in [false, true] {
         let (guest, mut host) = Guest::started(framed);
         let (app, supervisor) = guest.egress(&mut host);
+
         let body = pattern(3_000_000);
         let wire = if framed { encode_records(&body, FIN) } else { body.clone() };
         std::thread::scope(|scope| {
@@ -230,12 +242,15 @@ fn relays_large_bodies_full_duplex() {
                 (&app).write_all(&body).unwrap();
                 app.shutdown(Shutdown::Write).unwrap();
             });
+
             scope.spawn(|| {
                 (&supervisor).write_all(&wire).unwrap();
                 supervisor.shutdown(Shutdown::Write).unwrap();
             });
+
             let received = scope.spawn(|| read_to_end(&supervisor));
             assert!(read_to_end(&app) == body, "host to app, framed {framed}");
+
             let mut received = received.join().unwrap();
             if framed {
                 let mut records = &received[..];
@@ -243,6 +258,7 @@ fn relays_large_bodies_full_duplex() {
                 assert_eq!(records, b"", "nothing may follow FIN");
                 received = payload;
             }
+
             assert!(received == body, "app to host, framed {framed}");
         });
     }
@@ -311,16 +327,19 @@ fn fails_over_between_instances() {
 fn deprioritizes_dead_instance() {
     let mut guest = Guest::new(true, |config| config.host_ports = vec![15001, 15002]);
     let dead_instance = guest.host(15001);
+
     // Simulates a vsock muxer with no supervisor behind it, which accepts and closes.
     let _closer = std::thread::spawn(move || {
         while let Ok(stream) = dead_instance.listener.accept() {
             drop(stream)
         }
     });
+
     let mut second = guest.host(15002);
     guest.start();
     let (_presence, _open) = second.accept_bytes(HEADER_LEN);
     second.listener.set_nonblocking(true).unwrap();
+
     wait_for("a connection to reach the live instance", || {
         // The reset may arrive before `connect` returns.
         let _app = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port));
@@ -330,6 +349,7 @@ fn deprioritizes_dead_instance() {
                 return Some(());
             }
         }
+
         None
     });
 }
@@ -350,6 +370,7 @@ fn reports_all_config_errors() {
         config.host_ports.clear();
         config.guest_port = 1024;
     });
+
     let mut relay = Command::new(env!("CARGO_BIN_EXE_nova-relay"));
     let mut child = relay.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let text = serde_json::to_vec(&guest.config).unwrap();

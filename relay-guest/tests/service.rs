@@ -28,6 +28,7 @@ impl Service {
     fn start() -> Self {
         let mut guest = ProcessGuest::service();
         guest.config["ingress"] = json!([{"tcp": 8080}]);
+
         let init = Command::new("unshare")
             .args(["-Urn", INIT, "--config"])
             .arg(format!("unix:{}", guest.path("push").display()))
@@ -35,6 +36,7 @@ impl Service {
             .stderr(Stdio::piped())
             .spawn()
             .expect("failed to run unshare");
+
         let service = Self { guest, init: Some(init) };
         wait_for("the push socket to accept connections", || UnixStream::connect(service.guest.path("push")).ok());
         service
@@ -130,8 +132,10 @@ fn accepts_retry_after_invalid_config() {
     config["boot_token"] = json!("short");
     config["relay_uid"] = json!(0);
     assert!(rejection_message(service.push(&config)).contains("boot_token must be 32 hex digits"));
+
     config["boot_token"] = json!("a5".repeat(16));
     assert!(rejection_message(service.push(&config)).contains("relay_uid is 0"));
+
     let mut guest_init = service.guest.config.clone();
     guest_init["is_guest_init"] = json!(true);
     guest_init["command"] = json!(["/bin/true"]);
@@ -202,6 +206,7 @@ fn documented_kata_config_is_service() {
 fn does_not_leak_boot_token() {
     let service = Service::start();
     service.configure();
+
     let relay = wait_for("the relay to start", || service.relay_pid());
     for pid in [service.pid(), relay] {
         for file in ["cmdline", "environ"] {
@@ -210,6 +215,7 @@ fn does_not_leak_boot_token() {
             assert!(!String::from_utf8_lossy(&text).contains("a5a5a5"), "{file} of {pid}");
         }
     }
+
     let files = fs::read_dir(service.guest.path("")).unwrap().flatten();
     let written: Vec<_> = files.filter(|file| file.file_type().is_ok_and(|kind| kind.is_file())).collect();
     assert!(written.is_empty(), "no files should be written: {written:?}");

@@ -137,6 +137,7 @@ fn flushes_response_before_reset() {
     let (mut app, mut supervisor) = guest.egress(&mut host);
     let wire = encode_records(&response, RST);
     let sender = std::thread::spawn(move || supervisor.write_all(&wire).unwrap());
+
     let mut received = Vec::new();
     let mut buffer = vec![0; 16 * 1024];
     let result = loop {
@@ -171,6 +172,7 @@ fn sends_app_greeting_after_status() {
             app.write_all(b"220 hi\r\n").unwrap();
             app
         });
+
         let (status, supervisor) = guest.dial_target(HelloKind::Tcp, &guest.app_port().to_string(), TOKEN);
         assert_eq!(status, 0);
         assert_eq!(read_exact(&supervisor, 8), b"220 hi\r\n");

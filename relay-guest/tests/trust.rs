@@ -60,10 +60,12 @@ impl Guest {
                 if stream.read_exact(&mut head).is_err() {
                     continue;
                 }
+
                 if parse_header(&head).unwrap().kind != HelloKind::Trust {
                     held.push(stream);
                     continue;
                 }
+
                 attempt += 1;
                 let handler = Arc::clone(&handler);
                 std::thread::spawn(move || handler(attempt, &mut TrustConnection(stream)));
@@ -138,6 +140,7 @@ fn installs_ca_for_common_runtimes() {
     let dir = guest.path("trust").display().to_string();
     let mode = fs::metadata(&dir).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o755, "the directory must be readable by the app's user");
+
     for variable in [
         "SSL_CERT_FILE",
         "CURL_CA_BUNDLE",
@@ -150,13 +153,16 @@ fn installs_ca_for_common_runtimes() {
     ] {
         assert!(stdout.contains(&format!("{variable}={dir}/bundle.pem\n")), "{variable} in {stdout}");
     }
+
     for variable in ["NODE_EXTRA_CA_CERTS", "DENO_CERT"] {
         assert!(stdout.contains(&format!("{variable}={dir}/ca.pem\n")), "{variable} in {stdout}");
     }
+
     let java = format!("-Djavax.net.ssl.trustStore={dir}/truststore.p12 -Djavax.net.ssl.trustStoreType=PKCS12 -Xmx1g");
     assert!(stdout.contains(&java), "{stdout}");
     assert!(!stdout.contains("SSL_CERT_DIR="), "{stdout}");
     assert_eq!(stdout.matches(CA).count(), 2, "the CA should be in both ca.pem and the bundle: {stdout}");
+
     let store = fs::read(guest.path("trust/truststore.p12")).unwrap();
     assert!(store.windows(3).any(|bytes| bytes == [1, 2, 3]), "the Java truststore should contain the CA");
 }
@@ -167,6 +173,7 @@ fn fetches_ca_from_each_instance() {
     let guest = Guest::new(PRINT_TRUST, &[15001, 15002]);
     guest.serve_ca(15001, CA);
     guest.serve_ca(15002, OTHER_CA);
+
     // Retry, because the guest waits only briefly for the second instance, which may be slow on a loaded machine.
     wait_until("both CAs to be installed at startup", || {
         let (stdout, _) = guest.run();
@@ -189,22 +196,28 @@ fn starts_despite_absent_instance() {
 fn installs_and_acks_ca_update() {
     let guest = Guest::new(WAIT_FOR_OTHER_CA, &[15001]);
     let (tx, rx) = channel();
+
     let started = guest.path("started");
     let acknowledged = AtomicBool::new(false);
     guest.serve_trust(15001, move |_, connection| {
         connection.send_pem(CA);
+
         // The guest may have timed out and reconnected.
         let Some(first) = connection.read_ack() else { return };
         assert!(!acknowledged.swap(true, Ordering::Relaxed), "the guest should keep its connection");
+
         wait_until("the app to start", || started.exists());
         connection.send_pem(&format!("{CA}{OTHER_CA}"));
         let _ = tx.send((first, connection.read_ack()));
+
         // Hold the connection until the guest exits. Otherwise it reconnects and reinstalls only the first CA.
         connection.read_ack();
     });
+
     let (stdout, _) = guest.run();
     assert_eq!(stdout, format!("{CA}{OTHER_CA}"), "both CAs should be trusted");
     assert_eq!(rx.recv().unwrap(), (1, Some(1)));
+
     let store = fs::read(guest.path("trust/truststore.p12")).unwrap();
     assert!([[1, 2, 3], [4, 5, 6]].iter().all(|bytes| store.windows(3).any(|window| window == bytes)));
 }
@@ -246,6 +259,7 @@ fn declines_ca_if_app_started_without_one() {
         fs::write(&done, "").unwrap();
         connection.read_ack();
     });
+
     let (_, stderr) = guest.run();
     assert_eq!(rx.recv().unwrap(), (0, Some(0)));
     assert!(stderr.contains("restart the guest"), "{stderr}");
@@ -257,10 +271,12 @@ fn declines_ca_if_app_started_without_one() {
 fn updates_system_bundle_only_in_guest() {
     const SYSTEM_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
     let before = fs::read_to_string(SYSTEM_BUNDLE).expect("this test requires a system CA bundle");
+
     let script = format!(
         "grep -qx AQID {SYSTEM_BUNDLE} || exit 1; touch $DIR/started
          for _ in $(seq 6000); do grep -qx BAUG $SSL_CERT_FILE && exec cat {SYSTEM_BUNDLE}; sleep 0.01; done; exit 2"
     );
+
     let guest = Guest::new(&script, &[15001]);
     let started = guest.path("started");
     guest.serve_trust(15001, move |_, connection| {
@@ -270,6 +286,7 @@ fn updates_system_bundle_only_in_guest() {
         connection.send_pem(OTHER_CA);
         while connection.read_ack().is_some() {}
     });
+
     // The outer shell stands in for a host that shares its mount namespace with nova-init.
     let host = format!("\"$@\" && ! grep -qx BAUG {SYSTEM_BUNDLE}");
     let init = guest.0.start_under(&["unshare", "-Urnm", "--propagation=shared", "sh", "-c", &host, "sh"]);

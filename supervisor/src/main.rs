@@ -18,10 +18,12 @@ fn main() -> ExitCode {
     if let Some(code) = try_run_route_helper() {
         return code;
     }
+
     let outcome = match cli::Cli::parse().command {
         cli::Command::Run { config } => run(&config),
         other => other.execute().map_err(Into::into),
     };
+
     outcome.unwrap_or_else(|error| {
         eprintln!("{error:#}");
         error.downcast_ref::<CliError>().map_or(ExitCode::FAILURE, CliError::exit_code)

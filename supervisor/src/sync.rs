@@ -35,6 +35,7 @@ impl WakeFilter {
         if !flag.is_set.swap(false, Ordering::AcqRel) {
             return Poll::Pending;
         }
+
         let output = ready!(poll(&mut Context::from_waker(&Arc::clone(flag).into())));
         flag.is_set.store(true, Ordering::Relaxed);
         Poll::Ready(output)
@@ -73,9 +74,11 @@ mod tests {
                 polls.fetch_add(1, Ordering::Relaxed);
                 rx.poll_unpin(cx)
             }));
+
             for _ in 0..10 {
                 assert!(poll!(&mut future).is_pending());
             }
+
             tx.send(7).unwrap();
             (future.await, polls.load(Ordering::Relaxed))
         });

@@ -50,9 +50,11 @@ fn store_survives_kill_during_save() {
     let node = BundleFixture::start();
     node.publish(&node.bundle(1, ONLY_A));
     drop(node.feed());
+
     for serial in [1, 2] {
         fs::write(node.dir.path().join(format!("{serial}.bundle")), node.bundle(serial, ONLY_A)).unwrap();
     }
+
     for round in 0..20 {
         let mut child = rerun("store_survives_kill_during_save")
             .env("NOVA_TEST_STORE", &node.config.store)
@@ -60,22 +62,27 @@ fn store_survives_kill_during_save() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
+
         // Wait for the first write, then a little longer each round so that the kill hits different steps.
         let deadline = Instant::now() + Duration::from_secs(60);
         while !node.config.store.join("bundle-2.tar.gz").exists() && Instant::now() < deadline {
             std::thread::yield_now();
         }
+
         let spin_until = Instant::now() + Duration::from_micros(137 * round);
         while Instant::now() < spin_until {
             std::hint::spin_loop();
         }
+
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(recover(&node), Some(2), "round {round}");
+
         for serial in [1, 2] {
             let stored = fs::read(node.stored_path(serial)).unwrap();
             assert_eq!(stored, fs::read(node.dir.path().join(format!("{serial}.bundle"))).unwrap());
         }
+
         fs::remove_file(node.stored_path(2)).unwrap();
     }
 }
@@ -86,11 +93,13 @@ fn run_store_loop_if_child() {
     else {
         return;
     };
+
     let store = BundleStore::open(store.as_ref()).unwrap();
     let bundles = PathBuf::from(bundles);
     let read = |serial: u64| fs::read(bundles.join(format!("{serial}.bundle"))).unwrap();
     let one = read(1);
     let two = read(2);
+
     loop {
         store.save(1, &one).unwrap();
         store.save(2, &two).unwrap();
@@ -107,24 +116,29 @@ fn activation_survives_kill_at_any_syscall() {
     let bundles = [node.bundle(1, ONLY_A), node.bundle(2, ONLY_A)];
     node.publish(&bundles[0]);
     assert_eq!(node.feed().start(now()), FeedOutcome::Activated(1));
+
     fs::write(node.dir.path().join("next.bundle"), &bundles[1]).unwrap();
     let mut active_serials = Vec::new();
     loop {
         let step = active_serials.len();
         let finished = kill_at(step, node.dir.path());
+
         let active = recover(&node).unwrap();
         for serial in 1..=active {
             let stored = fs::read(node.stored_path(serial)).unwrap();
             assert!(stored == bundles[usize::from(serial == 2)], "step {step}: bundle {serial} is corrupt");
         }
+
         let _ = fs::remove_file(node.stored_path(2));
         if finished {
             assert_eq!(active, 2, "a completed activation should install the new bundle");
             break;
         }
+
         active_serials.push(active);
         assert!(step < 500, "activation did not finish");
     }
+
     assert!(active_serials.is_sorted(), "serial went back after the rename: {active_serials:?}");
     assert!(
         active_serials.contains(&1) && active_serials.contains(&2) && active_serials.len() > 20,
@@ -154,6 +168,7 @@ fn kill_at(step: usize, dir: &Path) -> bool {
     waitpid(thread, Some(WaitPidFlag::__WALL)).unwrap();
     ptrace::setoptions(thread, ptrace::Options::PTRACE_O_TRACESYSGOOD).unwrap();
     child.stdin.take().unwrap().write_all(b"go\n").unwrap();
+
     let mut stops = 0;
     let finished = loop {
         ptrace::syscall(thread, None).unwrap();
@@ -169,7 +184,9 @@ fn kill_at(step: usize, dir: &Path) -> bool {
             other => assert!(matches!(other, WaitStatus::Stopped(..)), "{other:?}"),
         }
     };
+
     child.kill().unwrap();
+
     // The tracer must reap a traced thread before the process can be reaped.
     while !finished && waitpid(thread, Some(WaitPidFlag::__WALL)).is_ok_and(is_alive) {}
     child.wait().unwrap();

@@ -179,6 +179,7 @@ impl AdminState {
     fn denials(&self) -> Denials {
         let mut totals = self.guests.denials().newest_first();
         totals.truncate(MAX_DENIALS);
+
         let mut newest = BTreeMap::new();
         for ((workload, .., reason), total) in &totals {
             // Denials caused by an outage of this daemon do not belong in a profile.
@@ -186,6 +187,7 @@ impl AdminState {
                 newest.entry(workload.clone()).or_insert(&total.app);
             }
         }
+
         let propose = newest.into_values().filter_map(|app| self.propose_command(app)).collect();
         let denial = |((workload, call, program, reason), DenialTotal { last_seen, id, count, .. }): (DenialKey, _)| {
             let last = format_time(last_seen);
@@ -211,6 +213,7 @@ impl AdminState {
         if from.is_none() && !self.decider.is_recording() {
             return None;
         }
+
         // After an image update, the log also contains the previous image's syscalls.
         let image = app.image.as_ref().map(|image| format!(" --image {image}")).unwrap_or_default();
         let from = from.map(|path| format!(" --from {}", path.display())).unwrap_or_default();
@@ -238,6 +241,7 @@ impl AdminState {
             let remedy = "use the id of an audit record of kind syscall";
             AdminError::new(ErrorCode::NoDecision, "audit record does not describe a syscall", remedy)
         })?;
+
         let now = self.decider.evaluate(&app, &call);
         Ok(Replay {
             workload: app.workload.to_string(),

@@ -65,12 +65,14 @@ fn build_sandbox(config: &Config) -> Sandbox {
     for path in [&config.endpoints, &profiles.dir, &profiles.keys].into_iter().chain(&profiles.bundle) {
         sandbox.read(path);
     }
+
     if let Some(file) = &profiles.serials {
         sandbox.write(file);
     }
     if let Some(dir) = &config.recordings {
         sandbox.write_beneath(dir);
     }
+
     sandbox.log(&config.audit.file, config.audit.limits.rotate_bytes.is_some());
     sandbox.listen(&config.socket);
     sandbox.listen_beneath(&config.guests.root);
@@ -84,10 +86,12 @@ pub(crate) fn check_files(config: &Config) -> Vec<String> {
     diagnostics.extend(profiles.ignored());
     let sandbox_check = sandbox::check(&config.sandbox, privileges::final_uid(config.run_as));
     diagnostics.extend(sandbox_check.err().map(|error| error.to_string()));
+
     match endpoints::read(&config.endpoints, &config.node) {
         Ok(file) => diagnostics.extend(file.errors.iter().map(ToString::to_string)),
         Err(error) => diagnostics.push(error.to_string()),
     }
+
     let audit_file = &config.audit.file;
     let dirs = [("[guests] root", config.guests.root.as_path()), ("[audit] file", parent_dir(audit_file))];
     for (key, path) in dirs.into_iter().chain(config.recordings.as_deref().map(|dir| ("[recording] dir", dir))) {
@@ -95,9 +99,11 @@ pub(crate) fn check_files(config: &Config) -> Vec<String> {
             diagnostics.push(format!("{} is not a directory, but {key} requires one; create it", path.display()));
         }
     }
+
     if let Ok(Err(error)) = std::fs::metadata(audit_file).map(|metadata| audit::check_file_type(metadata.file_type())) {
         diagnostics.push(format!("{}: {error}; configure a different file", audit_file.display()));
     }
+
     diagnostics
 }
 
@@ -108,9 +114,11 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
     } else {
         "syscalls continue unaudited"
     };
+
     let description = LogDescription { name: "the audit log", impact };
     let log = AuditLog::open_chained(&config.audit.file, config.audit.limits, description)
         .map_err(|error| AppError::Audit { path: config.audit.file.clone(), error })?;
+
     // Write a record now to find out whether the log is writable before the first syscall arrives.
     let time = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
     log.record(&StartedRecord { time, node: &config.node, kind: "started" });
@@ -120,23 +128,28 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
     let decider = Arc::new(SyscallDecider::new(&profiles, config.record, config.hold, required_log));
     let pressure = AcceptPressure::default();
     let guests = GuestRegistry::new(config, &decider, &log, &pressure);
+
     // Load profiles before accepting guests, so that none is rejected for a profile that is still loading.
     for diagnostic in profiles.refresh_and_persist() {
         tracing::error!("profiles: {diagnostic}");
     }
+
     if config.guests.vsock {
         let listener = VsockListener::bind(config.guests.port)
             .map_err(|error| AppError::Vsock { port: config.guests.port, error })?;
         tokio::spawn(Arc::clone(&guests).accept_vsock(listener));
     }
+
     let audit_component = AuditComponent { log: log.clone(), required: config.audit.required };
     let components: [Arc<dyn Component>; 5] =
         [profiles, Arc::clone(&guests) as _, Arc::new(audit_component), Arc::new(pressure), Arc::new(confinement)];
+
     let metrics = config.metrics.clone().map(|config| {
         let guests = Arc::clone(&guests);
         // The server shares its runtime with the guests' tasks, so any response proves liveness.
         MetricsServer::new(config, move |ip| guests.is_workload_address(ip), || async { true })
     });
+
     let registry =
         ComponentRegistry::new(components.into_iter().chain(metrics.clone().map(|server| server as _)).collect());
     if let Some(server) = metrics {
@@ -148,9 +161,11 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
             server.run(registry).await;
         });
     }
+
     tokio::spawn(Arc::clone(&registry).watch());
     tokio::spawn(Arc::clone(&guests).flush_journals());
     let socket = AdminSocket::bind(&config.socket)?;
+
     let admin = AdminState {
         node: config.node.clone(),
         components: registry,
@@ -158,11 +173,13 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
         decider,
         log_path: config.audit.file.clone(),
     };
+
     let handler = move |request| admin.handle(request);
     watchdog::notify_ready();
     admin::serve(&socket, handler, shutdown.wait()).await.map_err(AppError::Io)?;
     watchdog::notify_stopping();
     guests.close();
+
     match log.flush(&mut RecordBuffer::default()) {
         Some(0) => Ok(()),
         _ => Err(AppError::AuditRecordsLost),

@@ -88,6 +88,7 @@ pub fn run() -> ExitCode {
         Command::Replay { client, id } => client.find(&AdminRequest::Replay { id }, tables::replay),
         Command::Metrics(client) => client.metrics(&AdminRequest::Metrics),
     };
+
     outcome.unwrap_or_else(|error| {
         eprintln!("{error}");
         error.exit_code()

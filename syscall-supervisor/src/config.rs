@@ -102,11 +102,13 @@ impl Config {
         let socket = config::admin_socket(&document);
         let metrics = config::metrics(&document, 0, &[]);
         document.finish()?;
+
         let assemble = || {
             let (node, record, hold, run_as) = node?;
             let endpoints = endpoints?;
             let profiles = profiles?;
             let guests = guests?;
+
             let audit = audit?;
             let socket = socket?;
             Some(Self {
@@ -136,17 +138,20 @@ fn parse_node(document: &Document<'_>) -> (Option<NodeSection>, SandboxConfig) {
     let id = section.required("id", value::dns_name, "set it to the node's name, such as \"node-1\"");
     let mode = section.optional("mode", value::one_of(&["production", "dev"]));
     let record = section.optional("record", value::flag).unwrap_or(false);
+
     // An invalid mode has already been reported, so avoid follow-up errors.
     let is_production = mode.map_or(!section.has("mode"), |mode| mode == "production");
     if record && is_production {
         let remedy = "use a dev node, or remove record";
         section.reject("record", "allows unapproved syscalls, which is not permitted in production", remedy);
     }
+
     let hold = section.optional("hold", value::duration);
     if hold.is_some() && is_production {
         let message = "holds syscalls for manual approval, which is not permitted in production";
         section.reject("hold", message, "remove hold");
     }
+
     let run_as = config::run_as(&mut section);
     section.finish();
     (id.map(|id| (id, record, hold, run_as)), config::sandbox(document, !is_production))
@@ -157,11 +162,13 @@ fn parse_profiles(document: &Document<'_>) -> Option<ProfileConfig> {
     let dir = section.file("dir", "set it to the directory of signed profiles");
     let keys = section.file("keys", "set it to the path of the profile verification keys, such as \"keys.json\"");
     let bundle = section.optional_file("bundle");
+
     let serials = section.optional_file("serials");
     if dir.is_some() && serials.as_deref().and_then(Path::parent) == dir.as_deref() {
         let message = "is inside the profile directory and would be read as a profile";
         section.reject("serials", message, "move it outside that directory");
     }
+
     section.finish();
     Some(ProfileConfig { dir: dir?, keys: keys?, bundle, serials })
 }
@@ -224,6 +231,7 @@ socket = \"syscalls.sock\"
             .replace("\"dev\"", "\"production\"\nhold = \"30s\"")
             .replace("dir =", "path =")
             .replace("root = \"guests\"", "port = 1024");
+
         let report = parse(&text).expect_err("config should be invalid");
         for key in ["node.record", "node.hold", "profiles.dir", "profiles.path", "guests.root", "guests.port"] {
             assert!(report.contains(key), "{key}: {report}");

@@ -48,6 +48,7 @@ impl SyscallCounters {
         let workloads: HashMap<_, _> = workloads.map(|workload| (workload.to_string(), workload)).collect();
         let help = "Time taken to decide a syscall, excluding any wait for approval.";
         self.decisions.collect_metrics(metrics, "nova_syscall_decision_duration_seconds", help);
+
         for (workload, counts) in self.rejected_connections.sum(|workload| workloads.contains_key(workload)) {
             let WorkloadKey { tenant, name } = &workloads[&*workload];
             for (reason, count) in counts {
@@ -56,6 +57,7 @@ impl SyscallCounters {
                 metrics.counter("nova_syscall_rejected_connections_total", help, &labels, count);
             }
         }
+
         for (workload, counts) in self.syscalls.sum(|workload| workloads.contains_key(workload)) {
             let WorkloadKey { tenant, name } = &workloads[&*workload];
             let mut by_name: HashMap<(String, &str, &str), u64> = HashMap::new();
@@ -63,6 +65,7 @@ impl SyscallCounters {
                 let call = number.map_or_else(|| "other".to_owned(), |number| event::syscall_name(arch, number));
                 *by_name.entry((call, verdict.as_str(), reason)).or_default() += count;
             }
+
             for ((call, verdict, reason), count) in by_name {
                 let labels: [(&str, &dyn Display); 5] = [
                     ("workload", name),
@@ -71,6 +74,7 @@ impl SyscallCounters {
                     ("verdict", &verdict),
                     ("reason", &reason),
                 ];
+
                 let help = "Syscalls that guests forwarded for a decision or denied themselves.";
                 metrics.counter("nova_syscalls_total", help, &labels, count);
             }

@@ -84,13 +84,16 @@ impl SyscallDecider {
             let message = "the syscall supervisor's audit log is unwritable; free up disk space on the node".to_owned();
             return Err(LaunchError { reason: reason::LOG_UNWRITABLE, message });
         }
+
         let Some(arch) = Arch::from_audit(arch) else {
             let message = format!("unsupported guest architecture {arch:#x}; use x86-64 or aarch64");
             return Err(LaunchError { reason: reason::FOREIGN_ARCH, message });
         };
+
         if self.record_mode || endpoint.is_recorded {
             return Ok(nova_profile::plan_for_recording(arch));
         }
+
         let no_profile = || LaunchError { reason: reason::NO_PROFILE, message: missing_profile_message(app) };
         let approved = self.profiles.get(app).ok_or_else(no_profile)?;
         let hold = self.approvals.hold_timeout.unwrap_or_default().as_millis();
@@ -134,10 +137,12 @@ impl SyscallDecider {
         if !self.approvals.wait_for_approval(app.key(), event).await {
             return outcome;
         }
+
         // The log may have become unwritable while the syscall was held.
         if self.is_log_unwritable() {
             return denial(reason::LOG_UNWRITABLE);
         }
+
         SyscallOutcome { errno: 0, verdict: Verdict::Allow, reason: reason::ALLOWED_BY_OPERATOR, ..outcome }
     }
 
@@ -168,6 +173,7 @@ pub(crate) fn missing_profile_message(app: &AppIdentity) -> String {
             "workload {workload} of tenant {tenant} has no image in the endpoints file; set image: sha256:..."
         );
     };
+
     format!(
         "no approved syscall profile for workload {workload} of tenant {tenant} with image {image}; run it \
          on a node in record mode, then use nova-policy profile propose, approve and sign, and put the file \

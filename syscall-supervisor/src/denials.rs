@@ -48,11 +48,13 @@ impl DenialTotals {
             let total = || DenialTotal { app: app(), last_seen: *last_seen, id: id.clone(), count: *count };
             (verdict == Verdict::Deny.as_str()).then(|| (key(), total()))
         });
+
         for (key, added) in denied {
             let count = self.totals.get(&key).map_or(0, |total| total.count).saturating_add(added.count);
             let newest = self.totals.remove(&key).filter(|total| total.last_seen > added.last_seen).unwrap_or(added);
             self.totals.insert(key, DenialTotal { count, ..newest });
         }
+
         self.evict_oldest(workload);
     }
 

@@ -92,6 +92,7 @@ pub(crate) fn read(path: &Path, node: &str) -> Result<EndpointsFile, EndpointsEr
     let addresses = placements.as_slice().iter().flat_map(|placement| placement.endpoint.ips()).collect();
     let mut endpoints = Vec::new();
     let mut errors = Vec::new();
+
     // An app without a guest has no shim to forward its syscalls.
     let has_guest = |placement: &Placement| !matches!(placement.backend, Some(Backend::Uds { .. }));
     let is_local = |placement: &Placement| placement.node.as_deref().is_none_or(|other| other == node);
@@ -101,6 +102,7 @@ pub(crate) fn read(path: &Path, node: &str) -> Result<EndpointsFile, EndpointsEr
             Err(error) => errors.push(error),
         }
     }
+
     Ok(EndpointsFile { endpoints, errors, addresses })
 }
 
@@ -109,10 +111,12 @@ fn to_endpoint(file: &str, placement: Placement) -> Result<Endpoint, EndpointsEr
     let is_recorded = spec.guest.is_some_and(|guest| guest.record_syscalls);
     let workload = endpoint.workload;
     let pod_uid = endpoint.pod_uid;
+
     let guest = backend.zip(boot_token).map(|(backend, boot_token)| Guest { backend, boot_token });
     let Some(guest) = guest else {
         return Err(EndpointsError::IncompleteGuest { file: file.to_owned(), workload: workload.id });
     };
+
     let app = AppIdentity { tenant: workload.tenant, workload: workload.id, image: endpoint.image };
     Ok(Endpoint {
         app,

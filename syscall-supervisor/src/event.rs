@@ -101,6 +101,7 @@ impl AuditEvent {
         let Some(ExecTarget { files, arguments, loader }) = &call.exec else {
             return Self { registers: Some(call.registers), ..event };
         };
+
         let mut files = files.iter().map(to_program);
         let (program, sha256) = files.next().map(|first| (first.path, first.sha256)).unzip();
         let sha256 = sha256.unwrap_or_default();
@@ -125,6 +126,7 @@ impl AuditEvent {
             arguments: self.arguments.iter().map(|argument| unescape(argument)).collect(),
             loader: unescape(&self.loader),
         };
+
         let number = self.number?;
         let registers = self.registers.unwrap_or_default();
         Some(PendingCall { id: 0, thread: 0, arch, number, registers, exec: self.advisory.then(exec) })
@@ -183,6 +185,7 @@ fn unescape(text: &str) -> Vec<u8> {
             bytes.push(byte);
             continue;
         }
+
         let escaped = match input.next() {
             Some(b'n') => Some(b'\n'),
             Some(b'r') => Some(b'\r'),
@@ -192,6 +195,7 @@ fn unescape(text: &str) -> Vec<u8> {
         };
         bytes.extend(escaped);
     }
+
     bytes
 }
 
@@ -217,6 +221,7 @@ mod tests {
     fn round_trips_through_audit_record() {
         let file = |path: &[u8], sha256| ExecFile { path: path.to_vec(), sha256 };
         let files = vec![file(b"/a\xff\\x \"'\n", Some([7; 32])), file("/usr/bin/\u{e9}".as_bytes(), None)];
+
         let arguments = vec![b"-c".to_vec(), b"\x1b[2J".to_vec(), "\u{202e}".into()];
         let exec = ExecTarget { files, arguments, loader: b"/lib/ld.so".to_vec() };
         for exec in [None, Some(ExecTarget::default()), Some(exec)] {

@@ -152,14 +152,17 @@ impl Journal {
         if !state.recent.contains_key(&key) && state.recent.len() >= MAX_TRACKED_EVENTS {
             self.evict_oldest(&mut state);
         }
+
         let State { buffer, recent, quotas, .. } = &mut *state;
         let entry = recent.entry(key).or_insert_with_key(|key| EventStats {
             image: key.image.clone(),
             ..EventStats::new(build_event(AuditEvent::new(key.kind, &key.outcome)))
         });
+
         entry.count = entry.count.saturating_add(count);
         entry.unwritten = entry.unwritten.saturating_add(count);
         entry.last_seen = SystemTime::now();
+
         if entry.is_due() {
             self.write(buffer, entry, quotas);
         }
@@ -187,6 +190,7 @@ impl Journal {
         for entry in recent.values_mut().filter(|entry| entry.unwritten > 0 && is_due(entry)) {
             self.write(buffer, entry, quotas);
         }
+
         for (verdict, quota) in [(Verdict::Allow, &mut quotas.allowed), (Verdict::Deny, &mut quotas.denied)] {
             let is_summary_due = is_final || quota.summarized_at.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL);
             if quota.dropped > 0 && is_summary_due {
@@ -197,6 +201,7 @@ impl Journal {
                 self.append(buffer, &mut summary);
             }
         }
+
         self.log.tick(buffer);
     }
 
@@ -229,6 +234,7 @@ impl Journal {
         let count = std::mem::take(&mut stats.unwritten);
         stats.written_at = Some(Instant::now());
         stats.id = format!("{:x}-{:x}", *ID_PREFIX, NEXT_ID.fetch_add(1, Ordering::Relaxed));
+
         let record = AuditRecord {
             time: humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
             id: &stats.id,
@@ -239,6 +245,7 @@ impl Journal {
             event: &stats.event,
             count,
         };
+
         self.log.append(buffer, true, |out| {
             serde_json::to_writer(&mut *out, &record)?;
             out.push(b'\n');
@@ -331,6 +338,7 @@ pub(crate) mod tests {
         fill(&journal);
         drop(journal);
         assert_eq!(log.flush(&mut RecordBuffer::default()), Some(0));
+
         let text = std::fs::read_to_string(dir.path().join("log")).unwrap();
         let line = |line| {
             let line: serde_json::Value = serde_json::from_str(line).unwrap();
@@ -361,9 +369,11 @@ pub(crate) mod tests {
             let call = exec_call(argument);
             journal.record(EventKey::for_call(&call, denial(reason::NO_PROFILE)), 1, |event| event.with_call(&call));
         };
+
         let (_, records) =
             run_journal(1 << 20, |journal| ["a", "b", "a"].into_iter().for_each(|argument| record(journal, argument)));
         assert_eq!(records, vec![("syscall".to_owned(), 1); 3], "a, b, and a once more");
+
         run_journal(1 << 20, |journal| {
             (0..1000).for_each(|number| record(journal, &number.to_string()));
             assert_eq!(journal.filter_map_events(|stats| Some(stats.count)).iter().sum::<u64>(), 1000);
@@ -380,6 +390,7 @@ pub(crate) mod tests {
             assert_eq!(journal.lock().quotas.denied.dropped, 0, "summarized although the budget is exhausted");
             record();
         });
+
         let sum: u64 = records.iter().map(|(_, count)| count).sum();
         assert_eq!(sum, 20_000);
         assert_eq!(records.last().unwrap().0, "dropped", "the final summary should be written despite the quota");

@@ -61,13 +61,16 @@ impl Recording {
         let call = PendingCall { exec: call.exec.as_ref().map(without_arguments), ..*call };
         let key = EventKey::for_call(&call, outcome.clone());
         let mut state = self.lock();
+
         if state.written.contains(&key) {
             return Ok(());
         }
+
         if state.len >= MAX_FILE_BYTES {
             drop(state);
             return self.mark_incomplete(reason::LOG_BUDGET);
         }
+
         state.append(&self.app, &AuditEvent::new("syscall", outcome).with_call(&call))?;
         state.written.insert(key);
         Ok(())
@@ -110,10 +113,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let recording = Recording::open(dir.path(), &endpoint()).unwrap();
         recording.lock().len = MAX_FILE_BYTES - 1;
+
         for number in [1, 2, 3] {
             let call = PendingCall { id: 1, thread: 1, arch: 1, number, registers: [0; 6], exec: None };
             recording.add(&call, &denial(reason::NO_PROFILE)).unwrap();
         }
+
         let text = std::fs::read_to_string(dir.path().join("pod.jsonl")).unwrap();
         assert_eq!(Vec::from_iter(text.lines().map(|line| line.contains("\"dropped\""))), [false, true]);
     }

@@ -15,9 +15,11 @@ pub(crate) fn ready(response: &Value) -> FormatResult {
     let row =
         |(name, problem): (String, Option<String>)| [name, yes_no(problem.is_none()), problem.unwrap_or_default()];
     text += &table(["check", "ok", "problem"], checks.into_iter().map(row).collect(), "");
+
     for warning in warnings {
         text += &format!("warning: {}\n", cell(warning));
     }
+
     Ok(text)
 }
 
@@ -28,10 +30,12 @@ pub(crate) fn profiles(response: &Value) -> FormatResult {
             Some(active) => [active.serial.to_string(), active.since, active.approvals.join(", "), active.sha256],
             None => ["none".to_owned(), String::new(), String::new(), String::new()],
         };
+
         let workload = format!("{}.{}", app.workload, app.tenant);
         let connected = yes_no(connected);
         [workload, pod_uid, connected, serial, since, approvals, short_hash(&image), short_hash(&sha256)]
     };
+
     let header = ["workload", "pod", "connected", "serial", "since", "approved by", "image", "profile"];
     let rows = Vec::<EndpointProfile>::deserialize(response)?.into_iter().map(row).collect();
     Ok(table(header, rows, "the endpoints file has no endpoints for this node"))
@@ -45,12 +49,15 @@ pub(crate) fn denials(response: &Value) -> FormatResult {
     let header = ["last", "workload", "call", "program", "reason", "count", "id"];
     let mut text = table(header, denials.into_iter().map(row).collect(), "no denials");
     text += "\nShowing denials since this supervisor started; see the audit log for older ones.\n";
+
     if !propose.is_empty() {
         text += "\nto propose a profile that allows them:\n";
     }
+
     for command in propose {
         text += &format!("  {}\n", cell(command));
     }
+
     Ok(text)
 }
 
@@ -65,6 +72,7 @@ pub(crate) fn waiting(response: &Value) -> FormatResult {
             event.reason,
         ]
     };
+
     let header = ["id", "since", "workload", "call", "program", "reason"];
     let rows = Vec::<HeldCall>::deserialize(response)?.into_iter().map(row).collect();
     Ok(table(header, rows, "no syscalls are awaiting approval"))

@@ -60,9 +60,11 @@ impl Client {
             Runner::Custom(custom) => return custom(&task, dir),
             Runner::Program(program) => program,
         };
+
         let file = dir.join("task.json");
         fs::write(&file, json!(task).to_string()).unwrap();
         let mut command = program();
+
         // Node's fetch and proxied gRPC can only be configured through the environment.
         command.env("NODE_EXTRA_CA_CERTS", &target.ca);
         let output = if target.proxy.is_empty() {
@@ -93,7 +95,9 @@ fn java(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     for (name, value) in [("base", base), ("proxy", proxy), ("ca", ca), ("cert", cert), ("key", key)] {
         let _ = writeln!(text, "{name}\t{value}");
     }
+
     let _ = writeln!(text, "http2\t{}", task.http2);
+
     // `java.net.URI` rejects `|`, although browsers send it.
     for RequestSpec { name, method, target, fields, body, sized, times } in
         task.calls.iter().filter(|request| !request.target.contains('|'))
@@ -101,14 +105,17 @@ fn java(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         let fields: String = fields.iter().map(|(name, value)| format!("\t{name}\t{value}")).collect();
         let _ = writeln!(text, "call\t{name}\t{method}\t{target}\t{body}\t{sized}\t{times}{fields}");
     }
+
     let file = dir.join("task.lines");
     let hosts = dir.join("hosts");
     fs::write(&file, text).unwrap();
     fs::write(&hosts, format!("{connect} {}\n", task.target.host_and_port().0)).unwrap();
+
     let mut options = vec![];
     if !connect.is_empty() {
         options.push(format!("-Djdk.net.hosts.file={}", hosts.display()));
     }
+
     let program = installed("java");
     parse_results(&run(dir, java_program(&program, &options, "java/Peer.java").arg("--task").arg(file)))
 }

@@ -29,6 +29,7 @@ pub(crate) fn differences(direct: &[Value], proxied: &[Value]) -> Vec<String> {
             names.push(&result["call"]);
         }
     }
+
     let compare_request = |name: &Value| {
         let views_for = |results: &[Value]| -> Vec<ResponseView> {
             results.iter().filter(|result| result["call"] == *name).map(to_view).collect()
@@ -48,6 +49,7 @@ fn compare_views(direct: &[ResponseView], proxied: &[ResponseView]) -> Option<St
     if direct.len() != proxied.len() {
         return Some(format!("{} direct responses, {} proxied", direct.len(), proxied.len()));
     }
+
     let expected = direct.first()?;
     if let Some(error) = expected.get("error") {
         return Some(format!("direct request failed: {error}"));
@@ -55,6 +57,7 @@ fn compare_views(direct: &[ResponseView], proxied: &[ResponseView]) -> Option<St
     if let Some(mismatch) = direct.iter().find_map(|other| first_difference(expected, other)) {
         return Some(format!("direct responses are inconsistent: {mismatch}"));
     }
+
     let mismatches: Vec<String> = proxied.iter().filter_map(|actual| first_difference(expected, actual)).collect();
     let first = mismatches.first()?;
     Some(if direct.len() == 1 { first.clone() } else { format!("{} of {}: {first}", mismatches.len(), direct.len()) })
@@ -64,10 +67,12 @@ fn first_difference(direct: &ResponseView, proxied: &ResponseView) -> Option<Str
     // Compare `error` and `status` first, since they explain any other difference.
     let mut names: Vec<&String> = direct.keys().chain(proxied.keys()).collect::<BTreeSet<_>>().into_iter().collect();
     names.sort_by_key(|name| (*name != "error", *name != "status"));
+
     let missing = "(absent)".to_owned();
     names.into_iter().find_map(|name| {
         let direct_value = direct.get(name).unwrap_or(&missing);
         let proxied_value = proxied.get(name).unwrap_or(&missing);
+
         // HTTP/2 has no reason phrases, and a message without `Content-Length` may gain one.
         let is_equivalent = direct_value == proxied_value
             || (name == "reason" && (is_http2(direct) || is_http2(proxied)))
@@ -75,6 +80,7 @@ fn first_difference(direct: &ResponseView, proxied: &ResponseView) -> Option<Str
             || (name == "field content-length" && *direct_value == missing)
             || (name == "received field content-length" && (*direct_value == missing || is_bodyless_request(direct)))
             || (["error", "failed"].contains(&name.as_str()) && *direct_value != missing && *proxied_value != missing);
+
         (!is_equivalent)
             .then(|| format!("{name}: {} direct, {} proxied", truncate(direct_value), truncate(proxied_value)))
     })
@@ -104,8 +110,10 @@ fn to_view(result: &Value) -> ResponseView {
             view.insert(name.clone(), value.to_string());
         }
     }
+
     add_headers(&mut view, "field", &result["fields"], &[]);
     add_headers(&mut view, "trailer", &result["trailers"], &[]);
+
     if let Some(received) = result["text"].as_str().and_then(|text| serde_json::from_str::<Value>(text).ok()) {
         // The echoed request includes the client's identity, so the response body differs.
         view.retain(|name, _| !["sum", "length", "field content-length"].contains(&name.as_str()));
@@ -115,6 +123,7 @@ fn to_view(result: &Value) -> ResponseView {
         add_headers(&mut view, "received field", &received["fields"], &PROXY_MANAGED_HEADERS);
         add_headers(&mut view, "received trailer", &received["trailers"], &[]);
     }
+
     view
 }
 

@@ -27,6 +27,7 @@ fn run_batch(task: &Task<'_>, dir: &Path, batch: &[RequestSpec]) -> Vec<Value> {
     let requests: Vec<&RequestSpec> =
         batch.iter().flat_map(|request| std::iter::repeat_n(request, request.times)).collect();
     let parallel = batch[0].times > 1;
+
     let mut config = String::new();
     for (index, request) in requests.iter().enumerate() {
         if index > 0 {
@@ -39,13 +40,16 @@ fn run_batch(task: &Task<'_>, dir: &Path, batch: &[RequestSpec]) -> Vec<Value> {
                 if value.is_empty() { writeln!(config, "{name}") } else { writeln!(config, "{name} = \"{value}\"") };
         }
     }
+
     let file = dir.join("config");
     fs::write(&file, config).unwrap();
     let mut command = Command::new("curl");
     command.arg("-q");
+
     if parallel {
         command.args(["--parallel", "--parallel-immediate", "--parallel-max", "300"]);
     }
+
     let output = run(dir, command.arg("--config").arg(file));
     let reports: Vec<Value> = output.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     let result_of = |(index, request): (usize, &RequestSpec)| {
@@ -63,34 +67,42 @@ fn output_path(dir: &Path, kind: &str, index: usize) -> PathBuf {
 fn curl_options(task: &Task<'_>, request: &RequestSpec, dir: &Path, index: usize) -> Vec<(&'static str, String)> {
     let target = task.target;
     let flag = |name| (name, String::new());
+
     let version = match (task.http2, target.base.starts_with("https:")) {
         (true, true) => "http2",
         (true, false) => "http2-prior-knowledge",
         (false, _) => "http1.1",
     };
+
     let flags = ["silent", "show-error", "path-as-is", "globoff", "suppress-connect-headers", version];
     let mut options = flags.map(flag).to_vec();
     options.push(("max-time", "100".to_owned()));
     options.push(("write-out", "%{json}\\n".to_owned()));
+
     let files = [("output", "body"), ("dump-header", "head")].map(|(name, kind)| (name, output_path(dir, kind, index)));
     for (name, file) in files {
         // Remove output from the previous run.
         let _ = fs::remove_file(&file);
         options.push((name, file.display().to_string()));
     }
+
     if !target.connect.is_empty() {
         options.push(("connect-to", format!("::{}:", target.connect)));
     }
+
     let optional = [("proxy", &target.proxy), ("cacert", &target.ca), ("cert", &target.cert), ("key", &target.key)];
     options
         .extend(optional.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.clone())));
+
     if target.tunnel {
         options.push(flag("proxytunnel"));
     }
+
     match request.method {
         "HEAD" => options.push(flag("head")),
         method => options.push(("request", method.to_owned())),
     }
+
     options.extend(request.fields.iter().map(|(name, value)| ("header", format!("{name}: {value}"))));
     if !request.body.is_empty() {
         options.push(("data-binary", format!("@{}", request.body)));
@@ -98,6 +110,7 @@ fn curl_options(task: &Task<'_>, request: &RequestSpec, dir: &Path, index: usize
             options.push(("header", "Transfer-Encoding: chunked".to_owned()));
         }
     }
+
     options.push(("url", format!("{}{}", target.base, request.target)));
     options
 }
@@ -106,6 +119,7 @@ fn to_result(request: &RequestSpec, report: Option<&Value>, dir: &Path, index: u
     let Some(report) = report else {
         return json!({"call": request.name, "error": format!("curl reported no result: {stderr}")});
     };
+
     let read = |kind: &str| fs::read(output_path(dir, kind, index)).unwrap_or_default();
     // For HEAD, curl writes the response head to the body file.
     let body = if request.method == "HEAD" { Vec::new() } else { read("body") };
@@ -119,6 +133,7 @@ fn to_result(request: &RequestSpec, report: Option<&Value>, dir: &Path, index: u
     let is_json =
         fields.iter().any(|(name, value)| name.eq_ignore_ascii_case("content-type") && *value == "application/json");
     let failed = report["exitcode"] != 0;
+
     json!({
         "call": request.name,
         "version": if report["http_version"] == "2" { 2 } else { 1 },

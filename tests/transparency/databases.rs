@@ -19,6 +19,7 @@ pub(crate) fn redis(env: &ServerEnv) -> Command {
     let port = env.port.to_string();
     let mut command = Command::new(program);
     command.args(["--bind", "127.0.0.1", "--protected-mode", "no", "--save", "", "--dir"]).arg(env.path());
+
     match &env.tls_files {
         None => command.args(["--port", &port]),
         Some((cert, key)) => {
@@ -26,6 +27,7 @@ pub(crate) fn redis(env: &ServerEnv) -> Command {
             command.arg(cert).arg("--tls-key-file").arg(key)
         }
     };
+
     command
 }
 
@@ -37,6 +39,7 @@ pub(crate) fn postgres(env: &ServerEnv) -> Command {
     if is_root {
         nix::unistd::chown(env.path(), Some(user), None).unwrap();
     }
+
     let program = postgres_program("postgres");
     let as_user = |program: &Path| {
         let mut command = Command::new(if is_root { Path::new("setpriv") } else { program });
@@ -46,9 +49,11 @@ pub(crate) fn postgres(env: &ServerEnv) -> Command {
         command.current_dir(env.path()).env("LC_ALL", "C.UTF-8");
         command
     };
+
     let mut initdb = as_user(&postgres_program("initdb"));
     initdb.args(["--no-sync", "--auth=trust", "--username=test", "--pgdata"]).arg(&data);
     try_run(&mut initdb).expect("initdb");
+
     // Proxied connections come from their workloads' addresses.
     let rules = "host all all 127.0.0.0/8 trust\n";
     fs::write(data.join("pg_hba.conf"), rules).unwrap();
@@ -72,15 +77,18 @@ pub(crate) fn redis_cli(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         let (name, port) = task.target.host_and_port();
         let mut command = Command::new("redis-cli");
         command.args(["-h", &target.connect, "-p", port]);
+
         if target.base.starts_with("https:") {
             command.args(["--tls", "--sni", name, "--cacert", &target.ca]);
             if !target.cert.is_empty() {
                 command.args(["--cert", &target.cert, "--key", &target.key]);
             }
         }
+
         command.args(args);
         command
     };
+
     let long = "x".repeat(100_000);
     let mut results = Vec::new();
     for args in [
@@ -93,6 +101,7 @@ pub(crate) fn redis_cli(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     ] {
         results.push(to_result(args[0], &run(dir, &mut cli(args))));
     }
+
     let pipeline = dir.join("many");
     fs::write(&pipeline, "SET a b\r\n".repeat(20_000)).unwrap();
     let input = fs::File::open(pipeline).unwrap();
@@ -110,8 +119,10 @@ pub(crate) fn psql(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         command.env("PGSSLMODE", "prefer");
         command
     };
+
     let rows = dir.join("rows");
     fs::write(&rows, "some text\t7\n".repeat(200_000)).unwrap();
+
     let load = format!("\\copy t from '{}'", rows.display());
     let statements =
         ["create temp table t (a text, b int)", &load, "select count(*), sum(b) from t", "copy t to stdout"];
@@ -121,15 +132,18 @@ pub(crate) fn psql(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         to_result("copy", &run(dir, &mut psql(&script))),
         to_result("error", &run(dir, &mut psql(&["-v", "ON_ERROR_STOP=1", "-c", "select 1/0"]))),
     ];
+
     let children: Vec<Child> = (0..32)
         .map(|_| {
             let mut session = psql(&["-c", "select pg_sleep(0.2), 1"]);
             session.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap()
         })
         .collect();
+
     results.extend(children.into_iter().map(|child| {
         let output = child.wait_with_output().unwrap();
         json!({"call": "32 concurrent", "exit": output.status.code(), "length": output.stdout.len()})
     }));
+
     results
 }

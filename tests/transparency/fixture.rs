@@ -31,6 +31,7 @@ impl Fixture {
     pub(crate) fn start(server: &Server) -> Self {
         let plain = free_port();
         let secure = free_port();
+
         // Start this server first, because the node waits for its apps to be healthy.
         let plain_server = server.start(ServerEnv::new(plain));
         let dependencies: Vec<Value> = TLS_MODES.iter().map(|tls| dependency(*tls, plain, secure)).collect();
@@ -43,11 +44,13 @@ impl Fixture {
             prepare: |dir, _| nova_testkit::muxer::replace_guest(dir),
             ..NodeOptions::default()
         });
+
         let web_cert = issue_cert(&node.web_ca, "spiffe://web/host", "*.web.test");
         let tls_server = server.start(ServerEnv::new(secure).with_tls(&web_cert.chain_pem(), &web_cert.key_pem()));
         let trust = node.dir.path().join("trust");
         let relay =
             TestRelay::start(node.dir.path(), POD_X, &json!({"trust_dir": trust, "dependencies": dependencies}));
+
         let x = node.svid("x");
         let files = [
             ("ca.pem", node.ca.certificate_pem()),
@@ -55,9 +58,11 @@ impl Fixture {
             ("x.crt", x.chain_pem()),
             ("x.key", x.key_pem().to_string()),
         ];
+
         for (name, text) in files {
             fs::write(node.dir.path().join(name), text).unwrap();
         }
+
         Self { node, plain, secure, proxy: relay.proxy_addr(), _servers: [plain_server, tls_server] }
     }
 
@@ -92,6 +97,7 @@ impl Fixture {
                 let port = if tls.server_uses_tls() { self.secure } else { self.plain };
                 let ca = self.file(if tls == TlsMode::Intercept { "trust/ca.pem" } else { "web.pem" });
                 let target = Target { base: format!("{scheme}://{}:{port}", host(tls)), ca, ..Target::default() };
+
                 match method {
                     EgressMethod::Absolute => Target { proxy: format!("http://{}", self.proxy), ..target },
                     EgressMethod::Connect => Target { proxy: format!("http://{}", self.proxy), tunnel: true, ..target },
@@ -138,6 +144,7 @@ fn endpoints(target: u16, dependencies: &Value) -> String {
             );
         }
     }
+
     format!(
         "endpoints:
   - workload_id: x
@@ -171,6 +178,7 @@ fn rules(plain: u16, secure: u16) -> String {
             add(name.clone(), from, format!("workload: service-a, port: {name}"), &extra);
         }
     }
+
     for tls in TLS_MODES {
         let port = if tls.server_uses_tls() { secure } else { plain };
         let (ca, extra) = match tls {
@@ -180,8 +188,10 @@ fn rules(plain: u16, secure: u16) -> String {
             TlsMode::Intercept => (", ca: web-ca", format!(", {ALLOW_ALL_HTTP}, tls: intercept")),
             TlsMode::Bytes => ("", String::new()),
         };
+
         let to = format!("external: {}, port: {port}, addresses: [127.0.0.1/32]{ca}", host(tls));
         add(format!("{tls:?}").to_lowercase(), "workload: x", to, &extra);
     }
+
     rules
 }

@@ -29,9 +29,11 @@ pub(crate) fn server(env: &ServerEnv) -> Command {
     let bare = repositories.join("a.git");
     fs::create_dir_all(work.join("many")).unwrap();
     fs::write(work.join("large"), pseudo_random_bytes(3_000_000)).unwrap();
+
     for number in 0..300 {
         fs::write(work.join(format!("many/{number}")), format!("file {number}\n")).unwrap();
     }
+
     let text = |path: &Path| path.display().to_string();
     for args in [
         &["init", "--quiet", "--initial-branch=main", &text(&work)][..],
@@ -42,6 +44,7 @@ pub(crate) fn server(env: &ServerEnv) -> Command {
     ] {
         try_run(Command::new("git").args(args).envs(GIT_ENV)).unwrap_or_else(|error| panic!("git {args:?}: {error}"));
     }
+
     fs::create_dir(env.path().join("root")).unwrap();
     let directives = "ScriptAlias /git/ /usr/lib/git-core/git-http-backend/
 SetEnv GIT_PROJECT_ROOT @DIR/repositories
@@ -53,6 +56,7 @@ pub(crate) fn client(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     let dir = tempfile::tempdir_in(dir).unwrap();
     let clone = dir.path().join("clone").display().to_string();
     let url = format!("{}/git/a.git", task.target.base);
+
     // Use a unique branch for each run, so that pushes never conflict.
     let branch =
         format!("HEAD:refs/heads/{}", dir.path().file_name().unwrap_or_default().to_string_lossy().replace('.', ""));
@@ -64,6 +68,7 @@ pub(crate) fn client(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         command.args(args).envs(GIT_ENV).env("GIT_SSL_CAINFO", &task.target.ca);
         command
     };
+
     let mut results = Vec::new();
     for (name, args) in [
         ("ls-remote", &["ls-remote", &url, "refs/heads/main"][..]),
@@ -73,6 +78,7 @@ pub(crate) fn client(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     ] {
         results.push(to_result(name, &run(dir.path(), &mut git(args))));
     }
+
     // Larger than `http.postBuffer`, so the push is chunked. If the clone failed, the following commands report it.
     let _ = fs::write(dir.path().join("clone/more"), pseudo_random_bytes(2_500_000));
     for (name, args) in [
@@ -84,17 +90,20 @@ pub(crate) fn client(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     ] {
         results.push(to_result(name, &run(dir.path(), &mut git(args))));
     }
+
     results
 }
 
 fn git_config(task: &Task<'_>) -> Vec<(&'static str, String)> {
     let target = task.target;
     let (name, port) = task.target.host_and_port();
+
     let version = if task.http2 { "HTTP/2" } else { "HTTP/1.1" };
     let mut entries = vec![("http.version", version.to_owned())];
     if !target.connect.is_empty() {
         entries.push(("http.curloptResolve", format!("{name}:{port}:{}", target.connect)));
     }
+
     let optional = [("http.proxy", &target.proxy), ("http.sslCert", &target.cert), ("http.sslKey", &target.key)];
     entries
         .extend(optional.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.clone())));

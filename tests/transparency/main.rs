@@ -34,14 +34,17 @@ fn main() -> ExitCode {
     if std::env::args().nth(1).is_some_and(|arg| arg == "--table") {
         return report::run(std::env::args().skip(2).collect());
     }
+
     let mut trials = Vec::new();
     for row in rows::list(Scope::Sample) {
         trials.push(trial(row.name(), vec![row], Scope::Sample).with_kind("interop: needs both programs"));
     }
+
     for rows in rows::by_server(&rows::list(Scope::Full)) {
         let name = format!("all clients to {}", rows[0].server.name);
         trials.push(trial(name, rows.to_vec(), Scope::Full).with_kind("long: takes minutes"));
     }
+
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
 

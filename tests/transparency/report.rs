@@ -16,6 +16,7 @@ pub(crate) fn run(args: Vec<String>) -> ExitCode {
     let results: Vec<_> = results.inspect(|(row, differences)| eprintln!("{row}: {}", summary(differences))).collect();
     let equal = results.iter().filter(|(_, differences)| differences.is_empty()).count();
     let different = results.len() - equal;
+
     if json.is_empty() {
         let mut table = Table::new();
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(80).set_header(["row", "result"]);
@@ -25,6 +26,7 @@ pub(crate) fn run(args: Vec<String>) -> ExitCode {
         let rows = results.iter().map(|(row, all)| json!({"row": row, "result": summary(all), "differences": all}));
         println!("{}", json!({"equal": equal, "different": different, "rows": rows.collect::<Vec<_>>()}));
     }
+
     if equal > 0 && different == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

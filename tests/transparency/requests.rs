@@ -34,15 +34,18 @@ pub(crate) fn for_origin(dir: &Path, quick: bool) -> Vec<RequestSpec> {
         requests.extend(FRAMINGS.map(|framing| get(&format!("/bytes/{size}/{framing}")).with_header(TE_TRAILERS)));
         let file = dir.join(format!("body-{size}"));
         fs::write(&file, content(*size)).unwrap();
+
         for sized in [true, false] {
             let name = format!("upload {size}{}", if sized { "" } else { " without a length" });
             let body = file.display().to_string();
             requests.push(RequestSpec { name, method: "POST", body, sized, ..get("/seen/upload") });
         }
     }
+
     for status in [200, 204, 206, 299, 304, 400, 401, 404, 418, 429, 500, 503, 599] {
         requests.push(get(&format!("/status/{status}")));
     }
+
     requests.extend(["/fields", "/moved", "/gzip", "/file"].map(get));
     requests
         .extend(["/bytes/5000/length", "/fields", "/file", "/status/304"].map(|path| get(path).with_method("HEAD")));
@@ -50,6 +53,7 @@ pub(crate) fn for_origin(dir: &Path, quick: bool) -> Vec<RequestSpec> {
     requests.push(get("/file").with_header(("Range", "bytes=-7")));
     requests.push(get("/file").with_header(("Range", "bytes=99999-")));
     requests.push(get("/file").with_header(("If-None-Match", "\"1\"")));
+
     let targets = [
         "/seen",
         "/seen/%7Euser/caf%C3%A9/a%20b",
@@ -60,9 +64,11 @@ pub(crate) fn for_origin(dir: &Path, quick: bool) -> Vec<RequestSpec> {
         "/seen?",
         "/seen?url=http://a.test/?b=/../c",
     ];
+
     requests.extend(targets.map(get));
     requests.extend(["PUT", "PATCH", "DELETE", "OPTIONS"].map(|method| get("/seen/method").with_method(method)));
     requests.extend(bursts("/bytes/4097/plain", quick));
+
     // Must be last. Python's `http.client` treats a 103 as the final response, with or without a proxy, and may then
     // read the real one as the response to its next request.
     requests.push(get("/early"));
@@ -73,6 +79,7 @@ pub(crate) fn for_origin(dir: &Path, quick: bool) -> Vec<RequestSpec> {
 pub(crate) fn for_file_server(quick: bool) -> Vec<RequestSpec> {
     let sizes: &[usize] = if quick { &QUICK_SIZES } else { &SIZES };
     let mut requests: Vec<RequestSpec> = sizes.iter().map(|size| get(&format!("/{size}.bin"))).collect();
+
     let targets = [
         "/style.css",
         "/subdir",
@@ -82,9 +89,11 @@ pub(crate) fn for_file_server(quick: bool) -> Vec<RequestSpec> {
         "/with%20space%2Bplus,(and)%20more~.bin",
         "/with%20space+plus,(and)%20more~.bin?v=1&w=/",
     ];
+
     requests.extend(targets.map(get));
     requests.extend(["/65535.bin", "/style.css", "/nothing", "/moved"].map(|path| get(path).with_method("HEAD")));
     requests.extend(["POST", "PUT", "DELETE", "OPTIONS"].map(|method| get("/subdir/index.html").with_method(method)));
+
     let headers = [
         ("Range", "bytes=10-99"),
         ("Range", "bytes=-7"),
@@ -93,6 +102,7 @@ pub(crate) fn for_file_server(quick: bool) -> Vec<RequestSpec> {
         ("If-Unmodified-Since", "Tue, 14 Nov 2000 22:13:20 GMT"),
         ("Accept-Encoding", "gzip"),
     ];
+
     requests.extend(headers.map(|header| get("/65535.bin").with_header(header)));
     requests.push(get("/style.css").with_header(("Accept-Encoding", "gzip")));
     requests.extend(bursts("/4097.bin", quick));

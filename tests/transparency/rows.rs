@@ -46,6 +46,7 @@ pub(crate) fn list(scope: Scope) -> Vec<Row> {
             }
         }
     }
+
     rows
 }
 
@@ -65,6 +66,7 @@ pub(crate) fn run(rows: &[Row], scope: Scope) -> impl Iterator<Item = (String, V
         };
         (fixture, requests)
     });
+
     let mut baselines = HashMap::new();
     rows.iter().map(move |row| {
         let started = started.as_ref().map_err(String::clone);
@@ -86,16 +88,19 @@ fn compare(fixture: &Fixture, row: &Row, requests: &[RequestSpec], baselines: &m
     let client = row.client;
     let requests = &applicable_requests(client, requests);
     let uses_tls = row.route.server_uses_tls();
+
     // Responses depend on the HTTP version, so the direct run uses the version that the server sees when proxied.
     let has_http2 = if uses_tls { row.server.http2.1 } else { row.server.http2.0 };
     let http2 = client.http2 && has_http2 && row.route.preserves_http2();
     let run_direct = || client.run(&fixture.direct(uses_tls), http2, requests, fixture.dir());
     let direct = baselines.entry((client.name, uses_tls, http2)).or_insert_with(run_direct);
+
     let mut proxied = client.run(&fixture.proxied(row.route), client.http2, requests, fixture.dir());
     if has_http2 && row.route.upgrades_to_http2() {
         // The upstream connection used HTTP/2, so there was no reason phrase to forward.
         proxied.iter_mut().for_each(|result| result["version"] = 2.into());
     }
+
     differences(direct, &proxied)
 }
 

@@ -58,6 +58,7 @@ impl ServerEnv {
             .replace("@PORT", &self.port.to_string())
             .replace("@CERT", &cert.display().to_string())
             .replace("@KEY", &key.display().to_string());
+
         let file = self.path().join("config");
         fs::write(&file, text).unwrap();
         file
@@ -67,6 +68,7 @@ impl ServerEnv {
     pub(crate) fn write_document_root(&self) -> PathBuf {
         let root = self.path().join("root");
         fs::create_dir_all(root.join("subdir")).unwrap();
+
         let write = |name: &str, bytes: &[u8]| {
             let path = root.join(name);
             fs::write(&path, bytes).unwrap();
@@ -74,9 +76,11 @@ impl ServerEnv {
             let time = UNIX_EPOCH + Duration::from_secs(1_700_000_000);
             File::options().write(true).open(path).and_then(|file| file.set_modified(time)).unwrap();
         };
+
         for size in SIZES {
             write(&format!("{size}.bin"), &content(size));
         }
+
         write("style.css", "a { color: red }\n".repeat(2000).as_bytes());
         write("subdir/index.html", b"<h1>subdir</h1>");
         write("with space+plus,(and) more~.bin", b"odd name");

@@ -70,6 +70,7 @@ impl Server {
         let file = File::create(&log).unwrap();
         let mut command = (self.command)(&env);
         command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file);
+
         let mut process = KillOnDrop(command.spawn().unwrap_or_else(|error| panic!("{}: {error}", self.name)));
         let read_log = || fs::read_to_string(&log).unwrap_or_default();
         wait_until_within(STARTUP_TIMEOUT, &format!("{} listens", self.name), || {
@@ -80,6 +81,7 @@ impl Server {
             TcpStream::connect(("127.0.0.1", env.port)).is_ok()
                 && (self.name != "postgres" || read_log().contains("ready to accept connections"))
         });
+
         RunningServer { _process: process, _env: env }
     }
 }

@@ -42,6 +42,7 @@ http {
         "listen 127.0.0.1:@PORT;",
         "listen 127.0.0.1:@PORT ssl http2; ssl_certificate @CERT; ssl_certificate_key @KEY;",
     );
+
     let mut command = Command::new(installed("nginx"));
     command.args(["-e", "stderr", "-p"]).arg(env.path()).arg("-c").arg(config);
     command
@@ -57,6 +58,7 @@ pub(crate) fn apache_with(env: &ServerEnv, modules: &[&str], directives: &str) -
     let required = ["mpm_event", "authz_core", "dir", "mime", "filter", "deflate", "alias", "ssl", "http2"];
     let load_module = |name| format!("LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so\n");
     let load: String = required.iter().chain(modules).map(load_module).collect();
+
     let text = "ServerRoot @DIR
 ServerName origin.web.test
 UseCanonicalName On
@@ -75,8 +77,10 @@ AddOutputFilterByType DEFLATE text/css
 DocumentRoot @DIR/root
 @LISTEN
 ";
+
     let secure = "SSLEngine on\nSSLCertificateFile @CERT\nSSLCertificateKeyFile @KEY";
     let config = env.write_config(&format!("{load}{text}{directives}\n"), "", secure);
+
     // Run a single process, so that killing it leaves no children.
     let mut command = Command::new(installed("apache2"));
     command.arg("-X").arg("-f").arg(config);

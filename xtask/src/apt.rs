@@ -39,6 +39,7 @@ pub(crate) fn install(packages: &[&'static str]) -> Vec<anyhow::Error> {
     if let Err(error) = check_can_install(packages) {
         return vec![error];
     }
+
     update_lists();
     install_with_fallback(packages, |packages| {
         let mut install = Command::new("sh");
@@ -66,6 +67,7 @@ fn check_can_install(packages: &[&str]) -> anyhow::Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("missing: {missing}; run as root: {}", manual_command(packages));
     }
+
     Ok(())
 }
 
@@ -144,11 +146,13 @@ fn cache_entry(name: &str) -> anyhow::Result<Entry> {
 fn unpack(description: &str, packages: &[&str], dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir)?;
     report::command(description, Command::new("apt-get").args(["download", "-qq"]).args(packages).current_dir(dir))?;
+
     let is_package = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "deb");
     for file in entries(dir).into_iter().filter(is_package) {
         report::quiet(Command::new("dpkg-deb").arg("-x").arg(&file).arg(dir))?;
         std::fs::remove_file(file)?;
     }
+
     Ok(())
 }
 

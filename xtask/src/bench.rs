@@ -83,6 +83,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
     let tools = if suite == Some("syscalls") { ToolSet::Microvm } else { ToolSet::Bench };
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, tools])?;
+
     let mut build = paths::cargo();
     build.args([
         "build",
@@ -96,28 +97,34 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
         "-p",
         "nova-relay",
     ]);
+
     build.args(["-p", "nova-syscall-supervisor", "-p", "nova-agent", "-p", "nova-e2e", lint::WASM]);
     report::command("building with the production profile (takes minutes the first time)", &mut build)?;
     let bins = paths::target_dir()?.join("production");
     let mut bench = Command::new(bins.join("nova-lab"));
     bench.arg("bench").args(suite).arg("--bins").arg(&bins);
+
     match suite {
         Some("syscalls") => bench.envs(Stage::default().env()?),
         None | Some("egress") => bench.arg("--envoy").arg(pinned::ENVOY.program()?),
         _ => &mut bench,
     };
+
     bench.args(args.seconds.map(|seconds| format!("--seconds={seconds}")));
     bench.args(args.rounds.map(|rounds| format!("--rounds={rounds}")));
+
     match &args.case {
         Some(case) => bench.args(["--case", case]),
         None => bench.arg("--out").arg(paths::root().join("docs/benchmarks.md")),
     };
+
     if args.json {
         bench.arg("--json");
     }
     if !bench.status()?.success() {
         bail!("benchmark failed");
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -149,6 +156,7 @@ fn start_command(profile: &str, seconds: f64, rounds: usize) -> anyhow::Result<C
             paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES),
         )?;
     }
+
     let mut bench = Command::new(paths::target_dir()?.join(profile).join("examples/bench_start"));
     bench.args([format!("--seconds={}", seconds.ceil()), format!("--rounds={rounds}")]).envs(Stage::default().env()?);
     Ok(bench)
@@ -167,6 +175,7 @@ fn policy(args: &Args) -> anyhow::Result<ExitCode> {
 fn kubernetes(args: &Args) -> anyhow::Result<ExitCode> {
     ensure!((args.seconds, args.rounds) == (None, None), "`kubernetes` supports only --case and --json");
     ensure!(nix::unistd::geteuid().is_root(), "`kubernetes` needs root");
+
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Kubernetes])?;
     let build = ["build", "--release", "--workspace", "--bin", "nova-controller", "--bin", "nova-lab"];
     report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
@@ -179,8 +188,10 @@ fn kubernetes(args: &Args) -> anyhow::Result<ExitCode> {
 fn record(name: &str, bench: &mut Command, args: &Args) -> anyhow::Result<ExitCode> {
     let output = bench.args(args.json.then_some("--json")).stderr(Stdio::inherit()).output()?;
     ensure!(output.status.success(), "benchmark failed");
+
     let section = String::from_utf8(output.stdout)?;
     print!("{section}");
+
     if !args.json && args.case.is_none() {
         let path = paths::root().join("docs/benchmarks.md");
         let heading = format!("\n## `cargo xtask bench {name}`\n");
@@ -189,6 +200,7 @@ fn record(name: &str, bench: &mut Command, args: &Args) -> anyhow::Result<ExitCo
         let after = old.find("\n## ").map_or("", |next| &old[next..]);
         std::fs::write(path, format!("{before}{heading}\n{section}{after}"))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 

@@ -31,10 +31,12 @@ impl Entry {
         if let Some(dir) = self.get() {
             return Ok(dir);
         }
+
         let cache = self.0.parent().context("cache entry without a parent")?;
         let lock = fs::create_dir_all(cache).and_then(|()| File::create(self.0.with_added_extension("lock")));
         let lock = lock.with_context(|| format!("failed to write to {}; set XDG_CACHE_HOME", cache.display()))?;
         lock.lock()?;
+
         if self.get().is_none() {
             if self.0.exists() {
                 fs::remove_dir_all(&self.0)?;
@@ -42,6 +44,7 @@ impl Entry {
             install(&self.0)?;
             File::create(self.0.join(COMPLETE))?;
         }
+
         Ok(self.0.clone())
     }
 }
@@ -61,6 +64,7 @@ mod tests {
             bail!("interrupted")
         });
         assert!(failed.is_err() && entry.get().is_none());
+
         let dir = entry.get_or_install(|dir| Ok(fs::create_dir(dir)?))?;
         assert_eq!(entry.get_or_install(|_| bail!("installed twice"))?, dir);
         Ok(())

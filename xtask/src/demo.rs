@@ -14,6 +14,7 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
         nix::unistd::geteuid().is_root(),
         "the demo needs root to simulate the internet; `nova` itself does not, see `cargo xtask install`"
     );
+
     setup::install(&[Namespaces, Lab, Microvm, Nova, Registry])?;
     let build = ["build", "--bins", "--example", "demo"];
     report::command("building the workspace", paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES))?;

@@ -97,9 +97,11 @@ fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
     let dir = paths::target_dir()?.join("fuzz");
     let mut build = paths::cargo();
     build.args(["build", "--package", "nova-fuzz", "--features", "libfuzzer", "--target", &host]);
+
     for target in targets {
         build.args(["--bin", target]);
     }
+
     build.env("CARGO_TARGET_DIR", &dir).env("RUSTFLAGS", COVERAGE_RUSTFLAGS).env("CARGO_PROFILE_DEV_OPT_LEVEL", "1");
     report::command("building the targets (minutes the first time)", &mut build)?;
     Ok(dir.join(host).join("debug"))
@@ -117,22 +119,27 @@ fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<FuzzResult> {
     std::fs::create_dir_all(&corpus)?;
     std::fs::create_dir_all(&artifacts)?;
     let mut command = Command::new(bins.join(target));
+
     // libFuzzer writes to the first directory and only reads the others.
     let seeds = Some(paths::root().join("tests/fuzz/seeds").join(target)).filter(|seeds| seeds.is_dir());
     command.arg(&corpus).args(seeds).arg(format!("-artifact_prefix={}/", artifacts.display()));
     command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_LEN}"));
+
     command
         .arg(format!("-timeout={INPUT_TIMEOUT_SECS}"))
         .arg(format!("-rss_limit_mb={RSS_LIMIT_MIB}"))
         .arg("-print_final_stats=1");
+
     let output = command.output().with_context(|| format!("cannot run {target}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
+
     // Not a directory listing, which would miss a crash that an earlier run has already saved.
     let finding =
         stderr.lines().rev().find_map(|line| Some(PathBuf::from(line.split_once("Test unit written to ")?.1)));
     if !output.status.success() && finding.is_none() {
         bail!("{target} exited with {} without saving an input:\n{stderr}", output.status);
     }
+
     Ok(FuzzResult { target: target.to_owned(), runs: parse_runs(&stderr), corpus: list_files(&corpus)?.len(), finding })
 }
 

@@ -124,11 +124,13 @@ impl Image {
             let name = binary.replace("nova-kube-supervisor", "nova-supervisor");
             files.push(Entry { path: format!("{BIN_DIR}/{name}"), mode: 0o755, data: fs::read(&stripped)? });
         }
+
         fs::remove_file(stripped)?;
         for path in self.host_files {
             let data = fs::read(Path::new("/").join(path)).with_context(|| format!("failed to read /{path}"))?;
             files.push(Entry { path: (*path).to_owned(), mode: 0o644, data });
         }
+
         Ok(files)
     }
 
@@ -142,6 +144,7 @@ impl Image {
             let media_type = format!("application/vnd.oci.image.{media_type}");
             json!({"mediaType": media_type, "digest": format!("sha256:{digest}"), "size": size})
         };
+
         let layer = add_blob("layer.v1.tar", write_tar(files, Vec::new())?);
         let config = add_blob("config.v1+json", self.config(&layer["digest"]).to_string().into());
         let media_type = "application/vnd.oci.image.manifest.v1+json";
@@ -150,10 +153,12 @@ impl Image {
         let reference = format!("localhost/{}:{tag}", self.name);
         manifest["annotations"] =
             json!({"io.containerd.image.name": reference, "org.opencontainers.image.ref.name": reference});
+
         let index = json!({"schemaVersion": 2, "manifests": [manifest]});
         for (path, value) in [("index.json", index), ("oci-layout", json!({"imageLayoutVersion": "1.0.0"}))] {
             layout.push(Entry { path: path.to_owned(), mode: 0o644, data: value.to_string().into() });
         }
+
         write_tar(&layout, output).map(drop)
     }
 
@@ -180,13 +185,16 @@ fn write_tar<W: Write>(files: &[Entry], output: W) -> anyhow::Result<W> {
         header.set_size(data.len() as u64);
         archive.append_data(&mut header, path, data)
     };
+
     let parents = files.iter().flat_map(|file| Path::new(&file.path).ancestors().skip(1));
     for dir in parents.filter(|dir| *dir != Path::new("")).collect::<BTreeSet<_>>() {
         append(EntryType::Directory, dir, 0o755, &[])?;
     }
+
     for file in files {
         append(EntryType::Regular, Path::new(&file.path), file.mode, &file.data)?;
     }
+
     Ok(archive.into_inner()?)
 }
 
@@ -201,6 +209,7 @@ mod tests {
         let dir = tempfile::tempdir()?;
         IMAGES[0].write(&files, "1", &mut archive)?;
         tar::Archive::new(&archive[..]).unpack(dir.path())?;
+
         let blob = |descriptor: &Value| {
             let digest = descriptor["digest"].as_str().context("no digest")?;
             let data = fs::read(dir.path().join("blobs").join(digest.replace(':', "/")))?;
@@ -208,14 +217,17 @@ mod tests {
             assert_eq!(descriptor["size"], data.len());
             anyhow::Ok(data)
         };
+
         let index: Value = serde_json::from_slice(&fs::read(dir.path().join("index.json"))?)?;
         let manifest: Value = serde_json::from_slice(&blob(&index["manifests"][0])?)?;
         let layer = blob(&manifest["layers"][0])?;
         let mut entries = Vec::new();
+
         for entry in tar::Archive::new(&layer[..]).entries()? {
             let entry = entry?;
             entries.push(format!("{} {}", entry.path()?.display(), entry.header().mtime()?));
         }
+
         assert_eq!(entries, ["usr 0", "usr/local 0", "usr/local/bin 0", "usr/local/bin/a 0"]);
         Ok(())
     }

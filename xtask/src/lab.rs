@@ -38,20 +38,24 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if args.guest == Guest::Microvm && !nix::unistd::geteuid().is_root() {
         bail!("microVM guests need root; without root try: cargo xtask lab --guest process");
     }
+
     let (guest, needs): (_, &[ToolSet]) = match args.guest {
         Guest::Microvm => ("microvm", &[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Microvm]),
         Guest::Process => ("process", &[ToolSet::Namespaces, ToolSet::Lab]),
     };
+
     setup::install(needs)?;
     if args.spire {
         // Last, so that other missing tools are reported before this long build.
         setup::install(&[ToolSet::Spire])?;
     }
+
     let build = ["build", "--bins"];
     report::command("building the workspace", paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES))?;
     let mut demo = Command::new(paths::target_dir()?.join("debug/nova-lab"));
     demo.args(["demo", "--guest", guest]).envs(Stage::default().env()?);
     demo.args(args.spire.then_some("--spire")).args(args.json.then_some("--json")).args(args.keep.then_some("--keep"));
+
     // Exec the lab so that it receives signals directly and can clean up.
     Err(demo.exec().into())
 }

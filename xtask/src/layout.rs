@@ -79,21 +79,27 @@ pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyho
     let lib = root.join("lib/nova");
     let (image, modules) = apt::kernel().context("no guest kernel was installed")?;
     install_kernel(&image, &modules, &lib.join("kernel"))?;
+
     for program in programs.iter().chain([&source.join("deploy/upgrade/upgrade.sh")]) {
         copy(program, &lib.join(program.file_name().unwrap_or_default()), 0o755)?;
     }
+
     for name in commands() {
         replace(&root.join("bin").join(name), |temporary| symlink(format!("../lib/nova/{name}"), temporary))?;
     }
+
     for (from, to) in SYSTEMD_FILES {
         let text = fs::read_to_string(source.join("deploy").join(from)).with_context(|| from.to_owned())?;
         write(&root.join(to), &text.replace("/usr/lib/nova", &prefix.join("lib/nova").to_string_lossy()))?;
     }
+
     copy_dir(&source.join("deploy/etc"), &root.join(SAMPLE_DIR))?;
     copy_dir(&source.join("docs"), &root.join(DOC_DIR).join("docs"))?;
+
     for file in ["CHANGELOG.md", "LICENSE", "NOTICE", "README.md"] {
         copy(&source.join(file), &root.join(DOC_DIR).join(file), 0o644)?;
     }
+
     install_help(root)
 }
 
@@ -110,10 +116,12 @@ fn install_help(root: &Path) -> anyhow::Result<()> {
         let page = report::quiet(Command::new("help2man").args(["--no-info", "--name", summary]).arg(lib.join(name)))?;
         write(&pages.join(format!("{name}.1")), &page)?;
     }
+
     report::quiet(Command::new(lib.join("nova")).arg("man").arg(pages))?;
     for (shell, path) in COMPLETIONS {
         write(&root.join(path), &report::quiet(Command::new(lib.join("nova")).args(["completions", shell]))?)?;
     }
+
     Ok(())
 }
 
@@ -139,6 +147,7 @@ pub(crate) fn files(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
             if entry.file_type()?.is_dir() { &mut pending } else { &mut files }.push(dir.join(entry.file_name()));
         }
     }
+
     files.sort();
     Ok(files)
 }
@@ -182,15 +191,18 @@ mod tests {
         let modules = dir.path().join("1");
         let root = dir.path().join("kernel");
         fs::create_dir_all(modules.join("kernel/drivers/net"))?;
+
         for file in ["modules.builtin", "kernel/drivers/net/tun.ko.xz", "kernel/drivers/net/veth.ko.xz"] {
             fs::write(modules.join(file), "")?;
         }
+
         fs::write(&image, "old")?;
         install_kernel(&image, &modules, &root)?;
         let open = fs::File::open(root.join("boot/vmlinuz-1"))?;
         fs::write(&image, "new")?;
         install_kernel(&image, &modules, &root)?;
         assert_eq!([std::io::read_to_string(open)?, fs::read_to_string(root.join("boot/vmlinuz-1"))?], ["old", "new"]);
+
         let is_installed = |name: &str| root.join("lib/modules/1/kernel/drivers/net").join(name).exists();
         assert!(is_installed("tun.ko.xz") && !is_installed("veth.ko.xz"));
         Ok(())

@@ -101,6 +101,7 @@ fn csi_dependencies() -> anyhow::Result<()> {
     let tree = report::quiet(paths::cargo().args(args))?;
     let linked: BTreeSet<&str> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
     ensure!(linked.contains("tonic"), "unexpected output from cargo tree:\n{tree}");
+
     let allowed = CSI_DEPENDENCIES.iter().flat_map(|names| names.split_whitespace()).collect();
     let extra: Vec<_> = linked.difference(&allowed).collect();
     ensure!(extra.is_empty(), "{extra:?} not allowed; see `cargo tree --package nova-uds-csi --invert NAME`");

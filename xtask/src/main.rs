@@ -105,6 +105,7 @@ mod tests {
                 commands += 1;
             }
         }
+
         assert!(commands > 5, "found only {commands} commands");
         Ok(())
     }

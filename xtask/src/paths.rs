@@ -35,6 +35,7 @@ pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
     if let Some(cached) = TARGET_DIR.get() {
         return Ok(cached.clone());
     }
+
     let text = report::quiet(cargo().args(["metadata", "--no-deps", "--format-version", "1", "--offline"]))?;
     let metadata: serde_json::Value = serde_json::from_str(&text)?;
     let dir = metadata["target_directory"].as_str().context("cargo metadata did not report a target directory")?;

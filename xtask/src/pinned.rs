@@ -141,6 +141,7 @@ impl Pinned {
                 Err(error) => errors += &format!("\n  {error:#}"),
             }
         }
+
         let dir =
             self.find().ok_or_else(|| anyhow!("{name} {version} is not on PATH and failed to install:{errors}"))?;
         eprintln!("using {name} from {}, because {version} is unavailable:{errors}", dir.display());

@@ -31,6 +31,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if !version.lines().any(|line| line == format!("Version: {}", OPA.version)) {
         bail!("{} is not OPA {}; install that version, or micromamba", opa.display(), OPA.version);
     }
+
     let dir = paths::root().join(REGO_DIR);
     let built = build(&opa, &dir)?;
     let path = dir.join(WASM_FILE);
@@ -48,6 +49,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         std::fs::write(dir.join(CHECKSUM_FILE), sums)?;
         eprintln!("wrote {REGO_DIR}/{WASM_FILE}: {} bytes", built.len());
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -58,6 +60,7 @@ fn build(opa: &Path, dir: &Path) -> anyhow::Result<Vec<u8>> {
     let mut build = Command::new(opa);
     build.args(["build", "-t", "wasm", "-e", ENTRY_POINT, "-o", "bundle.tar.gz", REGO_FILE]).current_dir(&work);
     report::command("compiling the Rego with OPA", &mut build)?;
+
     // OPA's archive entries have a leading slash.
     report::quiet(Command::new("tar").args(["-xzf", "bundle.tar.gz", "/policy.wasm"]).current_dir(&work))?;
     Ok(std::fs::read(work.join(WASM_FILE))?)

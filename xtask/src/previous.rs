@@ -15,6 +15,7 @@ pub(crate) fn build() -> anyhow::Result<Option<PathBuf>> {
         eprintln!("no release tag found: the upgrade test starts from the current build");
         return Ok(None);
     };
+
     let commit = report::quiet(git(&paths::root()).args(["rev-parse", "--short=12", &tag]))?;
     let dir = Entry::new(PROGRAM, &format!("{tag}-{}", commit.trim()))?.get_or_install(|dir| {
         let source = dir.join("source");
@@ -56,11 +57,13 @@ mod tests {
         let run =
             |args: &str| report::quiet(git(dir.path()).env("GIT_CONFIG_GLOBAL", "/dev/null").args(args.split(' ')));
         assert_eq!(latest_release(dir.path())?, None);
+
         run("init")?;
         for tag in ["v0.9.0", "v0.10.0", "v0.11.0-rc1", "v0.11.0"] {
             run("-c user.name=test -c user.email=test@example.org commit --allow-empty -m release")?;
             run(&format!("tag {tag}"))?;
         }
+
         assert_eq!(latest_release(dir.path())?.as_deref(), Some("v0.10.0"));
         Ok(())
     }

@@ -35,9 +35,11 @@ pub(crate) fn quiet(command: &mut Command) -> anyhow::Result<String> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("cannot run {command_line}"))?;
+
     let stdout = drain(child.stdout.take());
     let stderr = drain(child.stderr.take());
     let status = wait(&mut child)?;
+
     let join_output = |thread: std::thread::JoinHandle<Vec<u8>>| {
         String::from_utf8_lossy(&thread.join().unwrap_or_default()).into_owned()
     };
@@ -46,6 +48,7 @@ pub(crate) fn quiet(command: &mut Command) -> anyhow::Result<String> {
     if !status.success() {
         bail!("{command_line} exited with {status}\n{}{}", tail(&stdout), tail(&stderr));
     }
+
     Ok(stdout)
 }
 
@@ -55,11 +58,13 @@ fn wait(child: &mut Child) -> anyhow::Result<std::process::ExitStatus> {
         if let Some(status) = child.try_wait()? {
             return Ok(status);
         }
+
         if Instant::now() > next {
             eprint!(".");
             let _ = std::io::stderr().flush();
             next += HEARTBEAT_INTERVAL;
         }
+
         std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -36,6 +36,7 @@ pub(crate) fn install(needs: &[ToolSet]) -> anyhow::Result<()> {
         "{}",
         failures.iter().map(|error| format!("{error:#}")).collect::<Vec<_>>().join("\n")
     );
+
     Ok(())
 }
 

@@ -33,9 +33,11 @@ pub(crate) fn build(version: &str, dir: &Path) -> anyhow::Result<()> {
     let bin = dir.join("bin");
     fs::create_dir_all(&bin)?;
     unpack(&source)?;
+
     for component in ["server", "agent"] {
         prune_catalog(&source.join("pkg").join(component).join("catalog"))?;
     }
+
     let mut build = paths::go("build")?;
     build.args(["-mod=readonly", "-o"]).arg(bin);
     build.args(PROGRAMS.map(|program| format!("./cmd/{program}"))).current_dir(&source);
@@ -99,6 +101,7 @@ var list = []BuiltIn{
 	renamed.BuiltIn(),
 }
 "#;
+
         let expected = r#"import (
 	"example.org/pkg/server/plugin/keymanager"
 	"example.org/pkg/server/plugin/keymanager/disk"

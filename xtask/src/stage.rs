@@ -32,6 +32,7 @@ impl Stage {
             let cluster = [CONTAINERD, COREDNS].iter().flat_map(Pinned::paths).collect::<Vec<_>>();
             json!({"programs": programs, "cluster_programs": cluster, "packages": packages, "images": self.images})
         });
+
         let stage = json!({
             "qemu": paths::find("qemu-system-x86_64"),
             "kernel": kernel,
@@ -42,6 +43,7 @@ impl Stage {
             "previous": self.previous,
             "optimized": self.optimized,
         });
+
         let path = std::env::join_paths([link_tools()?].into_iter().chain(paths::search_path()))?;
         let mut env = vec![("NOVA_STAGE", stage.to_string().into()), ("PATH", path)];
         env.extend(self.dist.clone().map(|dir| ("NOVA_DIST", dir.into())));
@@ -63,5 +65,6 @@ fn link_tools() -> anyhow::Result<PathBuf> {
             fs::rename(temp_link, links.join(program))?;
         }
     }
+
     Ok(links)
 }

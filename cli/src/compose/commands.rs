@@ -66,27 +66,32 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
     let (mut plan, project) = args.project.read(home, |project| Ok((project.plan(home, &args.services)?, project)))?;
     project.document.sources.accept(home, args.project.yes, &describe_access(&project, &plan))?;
     check_node(home, &project, &plan)?;
+
     let mut with_healthcheck = Vec::new();
     for planned in &mut plan {
         if resolve_image(home, planned)? {
             with_healthcheck.push(planned.service.key.clone());
         }
     }
+
     for (key, condition) in plan.iter().flat_map(|planned| &planned.service.depends_on) {
         ensure!(
             *condition != Condition::Healthy || with_healthcheck.contains(key),
             "cannot wait for {key} to be healthy: add a `healthcheck` to it, or use `service_started`"
         );
     }
+
     for warning in warnings(&project, &plan, Workload::list(home)?, args.services.is_empty()) {
         output::note(&format!("nova: warning: {warning}"));
     }
+
     if let Some(planned) = plan.iter().find(|planned| !planned.draft.workload.is_container()) {
         run::warn_if_emulated(&node::ensure_running(home)?, &planned.draft.workload);
     }
     if !args.detach && !args.wait {
         return Runner::run_in_foreground(home, plan);
     }
+
     let mut runner = Runner::detached(home);
     runner.start(plan)?;
     if args.wait { runner.wait_until_ready(&with_healthcheck) } else { Ok(()) }
@@ -105,17 +110,20 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
             Ok((project.name, volumes))
         })?,
     };
+
     // Dependencies were created first, unless they have been recreated.
     for workload in Workload::list(home)?.iter().rev().filter(|workload| workload.project.as_ref() == Some(&name)) {
         lifecycle::stop_one(home, workload)?;
         lifecycle::remove(home, slice::from_ref(workload))?;
         output::note(&format!("{}: removed", workload.name));
     }
+
     for volume in volumes.values().filter(|volume| !volume.is_external) {
         if volume::remove(home, &volume.name)? {
             output::note(&format!("volume {}: removed", volume.name));
         }
     }
+
     Ok(())
 }
 
@@ -129,11 +137,13 @@ fn describe_access(project: &Project, plan: &[PlannedService]) -> String {
             let source = mount.host_path.iter().chain(&mount.volume);
             lines.extend(source.map(|source| format!("  mounts {source} ({mode})")));
         }
+
         lines.extend(workload.published.iter().map(|port| format!("  listens on {}", port.listen)));
         lines.extend(workload.grants.iter().map(|grant| format!("  may call {grant}")));
         lines
             .extend(workload.secrets.iter().map(|secret| format!("  sends {} to {:?}", secret.variable, secret.hosts)));
     }
+
     let used = project.document.variables.used.borrow();
     let from_host: Vec<_> = used.iter().map(String::as_str).filter(|name| std::env::var_os(name).is_some()).collect();
     lines.extend((!from_host.is_empty()).then(|| format!("host variables: {}", from_host.join(", "))));
@@ -152,10 +162,12 @@ fn check_node(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow
             bail!("the name {name} is taken by a workload of {origin}: run `{command}`, or set `container_name`");
         }
     }
+
     for volume in project.volumes().values().filter(|volume| volume.is_external) {
         let name = &volume.name;
         ensure!(volume::exists(home, name)?, "the external volume {name} does not exist: see `nova volume ls`");
     }
+
     Ok(())
 }
 
@@ -187,12 +199,15 @@ pub(super) fn warnings(
     let orphans = all.iter().filter(is_orphan).map(|orphan| &orphan.name);
     warnings.extend(orphans.map(|name| format!("{name} is no longer in the file: run `nova rm -f {name}`")));
     all.extend(plan.iter().map(|planned| planned.draft.workload.clone()));
+
     for PlannedService { service, draft, .. } in plan {
         let key = &service.key;
         let grants = &draft.workload.grants;
+
         if service.name != *key && plan.len() > 1 {
             warnings.push(format!("other services must call {key} by its `container_name`, {}", service.name));
         }
+
         // A job that has completed cannot be called.
         let is_callee = |other: &&PlannedService| {
             service.depends_on.get(&other.service.key).is_some_and(|condition| *condition != Condition::Completed)
@@ -202,9 +217,11 @@ pub(super) fn warnings(
                 warnings.push(format!("{key} depends on {name} but cannot call it: add {name} to its `x-nova.allow`"));
             }
         }
+
         for (grant, cause) in grants.iter().filter_map(|grant| Some((grant, rules::inactive_cause(grant, &all)?))) {
             warnings.push(format!("`{grant}` in the `x-nova.allow` of {key} has no effect yet: {cause}"));
         }
     }
+
     warnings
 }

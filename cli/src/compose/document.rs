@@ -52,6 +52,7 @@ impl Document {
             leading_zero_numbers_as_strings: true,
             with_snippet: false,
         };
+
         let root = serde_saphyr::from_str_with_options(text, options)?;
         Ok(Self { root, variables, sources, problems: RefCell::default(), warnings: RefCell::default() })
     }

@@ -36,15 +36,18 @@ pub(super) fn find_file() -> anyhow::Result<PathBuf> {
     let dir = std::env::current_dir()?;
     let file = dir.ancestors().flat_map(|dir| FILE_NAMES.map(|name| dir.join(name))).find(|file| file.is_file());
     let file = file.context("no compose.yaml in this directory or its parents: name the file with --file")?;
+
     // A service could otherwise replace the file by creating one of a preferred name.
     let siblings = FILE_NAMES.map(|name| file.with_file_name(name));
     if let Some(other) = siblings.iter().find(|other| **other != file && other.is_file()) {
         bail!("both {} and {} exist: remove one, or choose with --file", file.display(), other.display());
     }
+
     let overrides = ["override.yaml", "override.yml"].map(|extension| file.with_extension(extension));
     if let Some(other) = overrides.iter().find(|other| other.exists()) {
         bail!("cannot merge {}: flatten it with `docker compose config`, or pass --file to omit it", other.display());
     }
+
     Ok(file)
 }
 
@@ -60,6 +63,7 @@ impl Project {
         let environment =
             std::env::vars_os().map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         variables.add_defaults(environment.flatten());
+
         let defaults = match sources.read(Path::new(".env")) {
             // Python's virtual environments are often directories of this name.
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {
@@ -67,6 +71,7 @@ impl Project {
             }
             text => text.map_err(Into::into).and_then(|text| variables.parse_env_file(&text)),
         };
+
         variables.add_defaults(defaults.context("failed to read .env")?);
         let document = Document::parse(&text, variables, sources)?;
         Self::new(document, name, &dir.file_name().unwrap_or_default().to_string_lossy())
@@ -79,11 +84,13 @@ impl Project {
             .or_else(|| document.variables.get("COMPOSE_PROJECT_NAME").cloned())
             .or_else(|| document.root().get("name").text())
             .unwrap_or_else(|| default.trim_start_matches(['-', '_']).to_owned());
+
         document.check()?;
         ensure!(
             name.starts_with(char::is_alphanumeric) && name.chars().all(is_valid),
             "invalid project name {name:?}: pass -p with a-z, 0-9, - and _"
         );
+
         document.variables.add_defaults([("COMPOSE_PROJECT_NAME".to_owned(), name.clone())]);
         Ok(Self { name, document })
     }
@@ -99,6 +106,7 @@ impl Project {
             let default = || if is_external { key.to_owned() } else { format!("{}_{key}", self.name) };
             volumes.insert(key.to_owned(), Volume { name: name.text().unwrap_or_else(default), is_external });
         }
+
         volumes
     }
 
@@ -111,14 +119,18 @@ impl Project {
             for other in service.depends_on.keys().filter(|other| section.value.get(other).is_none()) {
                 node.get("depends_on").report(format!("there is no service {other:?}"));
             }
+
             if let Some(other) = services.iter().find(|other| other.name == service.name) {
                 node.report(format!("{} is also named {}; change `container_name`", other.key, other.name));
             }
+
             services.push(service);
         }
+
         if services.is_empty() {
             section.report("there are none; add a service");
         }
+
         services
     }
 
@@ -133,6 +145,7 @@ impl Project {
             let node = self.document.root().get("services").get(&service.key);
             pending.extend(node.check(self.draft(home, &service)).map(|draft| (service, draft)));
         }
+
         self.document.check()?;
         let mut plan = Vec::<PlannedService>::new();
         while !pending.is_empty() {
@@ -144,21 +157,25 @@ impl Project {
             ensure!(!ready.is_empty(), "`depends_on` has a cycle among {}: remove a dependency", keys());
             plan.extend(ready.into_iter().map(|(service, draft)| PlannedService { service, draft, depth }));
         }
+
         Ok(plan)
     }
 
     fn draft(&self, home: &Home, service: &Service) -> anyhow::Result<Draft> {
         let mut args = RunArgs::try_parse_from(service.arguments())?;
         args.project = Some(self.name.clone());
+
         let mut draft = Draft::new(home, &args)?;
         let workload = &mut draft.workload;
         if !service.health_test.is_empty() {
             workload.guest.healthcheck.get_or_insert_default().test.clone_from(&service.health_test);
         }
+
         // Under Compose, other services can use a published port without `expose`. Here they still need a grant.
         for published in workload.published.clone() {
             workload.expose(ExposedPort { port: published.target, protocol: "tcp".to_owned() });
         }
+
         draft.check_secrets().map(|()| draft)
     }
 }
@@ -171,11 +188,13 @@ fn select(mut services: Vec<Service>, keys: &[String]) -> anyhow::Result<Vec<Ser
     if let Some(key) = keys.iter().find(|key| services.iter().all(|service| service.key != **key)) {
         bail!("there is no service {key:?}");
     }
+
     let mut wanted = keys.to_vec();
     let mut selected = Vec::new();
     while let Some(index) = services.iter().position(|service| wanted.contains(&service.key)) {
         wanted.extend(services[index].depends_on.keys().cloned());
         selected.push(services.remove(index));
     }
+
     Ok(selected)
 }

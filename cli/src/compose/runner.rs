@@ -59,6 +59,7 @@ impl<'a> Runner<'a> {
             output::note("nova: stopping the services; press Ctrl-C again to stop waiting");
             result = runner.stop();
         }
+
         runner.print_logs()?;
         runner.services.iter().try_for_each(|service| observe::print_summary(home, &service.workload))?;
         result
@@ -72,6 +73,7 @@ impl<'a> Runner<'a> {
             let waited = dependencies.try_for_each(|(key, condition)| self.wait_for(key, *condition));
             waited.and_then(|()| self.launch(planned)).with_context(|| format!("failed to start service {key}"))?;
         }
+
         let keys: Vec<String> = self.services.iter().map(|service| service.key.clone()).collect();
         keys.iter().try_for_each(|key| self.wait_for(key, Condition::Started))
     }
@@ -89,6 +91,7 @@ impl<'a> Runner<'a> {
             let restarts = lifecycle::restart_count(&node::status(self.home)?, workload);
             ensure!(restarts <= *earlier_restarts, "{name} has exited and restarted; see `nova logs {name}`");
         }
+
         Ok(())
     }
 
@@ -128,6 +131,7 @@ impl<'a> Runner<'a> {
                 if self.prefix_width.is_some() {
                     log.skip_existing()?;
                 }
+
                 output::note(&format!("{name}: {}", if is_active(home, &workload)? { "running" } else { "starting" }));
                 lifecycle::start_one(home, &workload)?;
                 earlier_restarts = lifecycle::restart_count(&node::status(home)?, &workload);
@@ -139,11 +143,13 @@ impl<'a> Runner<'a> {
                     lifecycle::stop_one(home, &outdated)?;
                     lifecycle::remove(home, &[outdated])?;
                 }
+
                 let (workload, _claim) = run::create(home, draft)?;
                 let log = LineReader::new(&home.container_dir(&workload.pod_uid));
                 (workload, log)
             }
         };
+
         self.services.push(RunningService {
             key: service.key,
             workload,
@@ -188,9 +194,11 @@ impl<'a> Runner<'a> {
             let name = &workload.name;
             let is_removed = !workload.path(self.home).exists();
             let state = if is_removed { State::Stopped } else { lifecycle::state(self.home, workload)? };
+
             for lines in std::iter::from_fn(|| log.read().transpose()).take(MAX_READS) {
                 lines?.iter().for_each(|line| print_line(name, width, &line.data));
             }
+
             if !std::mem::replace(has_ended, state.is_finished()) && *has_ended {
                 log.take_partial().iter().for_each(|line| print_line(name, width, &line.data));
                 output::note(&match state {
@@ -200,6 +208,7 @@ impl<'a> Runner<'a> {
                 });
             }
         }
+
         Ok(())
     }
 }
@@ -234,5 +243,6 @@ fn watch_signals() -> std::io::Result<()> {
             }
         });
     }
+
     thread::Builder::new().spawn(move || runtime.block_on(std::future::pending::<()>())).map(drop)
 }

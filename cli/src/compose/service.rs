@@ -51,12 +51,15 @@ impl Service {
         let mut service = Self { key: key.to_owned(), ..Self::default() };
         let container_name = node.get("container_name");
         service.name = container_name.text().unwrap_or_else(|| key.to_owned());
+
         let name = check_flag(format!("--name={}", service.name));
         service.flags.extend(match container_name.value.is_null() {
             true => node.check(name.map_err(|error| format!("{error}; rename it, or set `container_name`"))),
             false => container_name.check(name),
         });
+
         service.image = node.get("image").required_text().unwrap_or_default();
+
         // `environment` takes precedence.
         node.get("env_file").items().iter().for_each(|file| service.env_file(file));
         for (key, field) in &node.fields() {
@@ -67,6 +70,7 @@ impl Service {
                 _ => service.field(key, field),
             }
         }
+
         // The order of keys must not affect the hash.
         service.flags.sort_by(|a, b| a.split('=').next().cmp(&b.split('=').next()));
         service
@@ -130,10 +134,12 @@ impl Service {
             Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
             None => (entry, None),
         };
+
         let entries: Vec<_> = match node.value.is_array() {
             true => node.items().iter().filter_map(Node::text).map(split).collect(),
             false => node.entries().iter().map(|(name, value)| ((*name).to_owned(), value.text())).collect(),
         };
+
         for (name, value) in entries {
             match value.or_else(|| node.document.variables.get(&name).cloned()) {
                 Some(value) => self.env.insert(name, value),
@@ -147,6 +153,7 @@ impl Service {
             Some([path, required]) => (path.required_text(), required.boolean().unwrap_or(true)),
             None => (node.text(), true),
         };
+
         let Some(path) = path else { return };
         let parsed = match node.document.sources.read(path.as_ref()) {
             Err(error) if error.kind() == ErrorKind::NotFound && !is_required => return,
@@ -160,10 +167,12 @@ impl Service {
             let volume = volumes.get(key).map(|volume| volume.name.clone());
             node.check(volume.ok_or(format!("declare {key:?} in the top-level `volumes`, or write ./{key} for a path")))
         };
+
         let is_path = |source: &str| source.starts_with(['/', '.', '~']);
         let (flag, value) = if node.value.is_object() {
             let [kind, source, target, read_only] = node.only(["type", "source", "target", "read_only"]);
             let target = target.required_text()?;
+
             let is_read_only = read_only.boolean() == Some(true);
             let rest = format!("{target}:{}", if is_read_only { "ro" } else { "rw" });
             match (kind.required_text()?.as_str(), source.text()) {
@@ -179,11 +188,13 @@ impl Service {
             for option in text.split([':', ',']).skip(2).filter(|option| INERT_MOUNT_OPTIONS.contains(option)) {
                 node.warn(format!("`{option}` has no effect; mounts are always consistent and never relabeled"));
             }
+
             match text.split_once(':') {
                 Some((key, rest)) if !is_path(key) => ("volume", format!("{}:{rest}", named(key)?)),
                 _ => ("volume", text),
             }
         };
+
         self.flag(node, flag, Some(value));
         Some(())
     }
@@ -194,8 +205,10 @@ impl Service {
         for (option, key) in options.iter().zip(&keys[2..]) {
             self.flag(option, &format!("health-{}", key.replace('_', "-")), option.text());
         }
+
         let shell = test.value.is_string().then(|| "CMD-SHELL".to_owned());
         self.health_test = shell.into_iter().chain(test.items().iter().filter_map(Node::text)).collect();
+
         match self.health_test.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             _ if disable.boolean() == Some(true) => self.health_test = vec!["NONE".to_owned()],
             [] | ["NONE"] | ["CMD", _, ..] | ["CMD-SHELL", _] => {}

@@ -44,6 +44,7 @@ impl Sources {
         let mut changed: Vec<_> = changed.map(|(path, ..)| output::escape(&path.to_string_lossy())).collect();
         changed.sort();
         changed.dedup();
+
         if !changed.is_empty() {
             let list = changed.join("\n  ");
             output::note(&format!("nova: a workload may have made the latest changes to:\n  {list}\n{effects}"));
@@ -51,6 +52,7 @@ impl Sources {
                 output::confirm("Use these files?")?;
             }
         }
+
         let lock = home.lock()?;
         let mut known: BTreeMap<PathBuf, Option<String>> = home.read_json(RECORD)?;
         known.extend(files.iter().map(|(path, digest, _)| (path.clone(), digest.clone())));

@@ -40,6 +40,7 @@ fn interpolates_variables() {
     ] {
         assert_eq!(variables.interpolate(text).unwrap(), expected);
     }
+
     assert_eq!(Vec::from_iter(variables.missing.take()), ["MISSING"]);
     for text in ["${SET", "${}", "${SET:}", "${SET/a/b}", "${SETé}", "${EMPTY:?}", "${UNSET?why}"] {
         assert!(variables.interpolate(text).is_err(), "{text}");
@@ -61,6 +62,7 @@ fn parses_env_files() {
 fn translates_every_supported_key() {
     let env_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&env_file, "FROM_FILE='a b'\nFLAG=overridden").unwrap();
+
     let yaml = r#"
 version: "3.9"
 x-common: &common { restart: no, read_only: true, x-other: "${UNSET?}" }
@@ -89,6 +91,7 @@ services:
     stdin_open: "true"
     x-nova: { allow: [db], presets: pypi, isolation: microvm, dedicated: true }
 "#;
+
     let plan = plan(&project(&yaml.replace("ENV_FILE", env_file.path().to_str().unwrap())), &[]).unwrap();
     let workload = &plan[0].draft.workload;
     let guest = &plan[0].draft.workload.guest;
@@ -98,21 +101,27 @@ services:
     );
     assert_eq!(guest.entrypoint.as_deref().unwrap(), ["sh", "-c", ""]);
     assert_eq!(guest.command, ["--", "a b", "$HOME"]);
+
     let env: Vec<_> = guest.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(env, ["FLAG=yes", "FROM_FILE=a b", "MODE=0755", "SET=value", "x-y=1"]);
+
     let texts = [&guest.workdir, &guest.user, &guest.stop_signal, &guest.sandbox, &guest.restart].map(Option::as_deref);
     assert_eq!(texts, [Some("/srv"), Some("1000"), Some("SIGQUIT"), Some("microvm"), None]);
     assert_eq!([guest.stop_timeout_s, guest.memory_mib, guest.millicpus], [60, 1024, 500].map(Some));
     assert!(guest.read_only && guest.tty && guest.stdin && workload.is_dedicated && !guest.attach);
+
     let published: Vec<_> = workload.published.iter().map(|port| format!("{}>{}", port.listen, port.target)).collect();
     assert_eq!(published, ["127.0.0.1:8080>80", "[::1]:8443>443"]);
+
     let exposed: Vec<_> = workload.exposed.iter().map(|port| (port.port, port.protocol.as_str())).collect();
     assert_eq!(exposed, [(80, "http"), (443, "tcp")]);
+
     let mounts = guest.mounts.iter().map(|m| (m.volume.as_deref().or(m.host_path.as_deref()), &*m.target, m.read_only));
     let shared =
         [(Some("myshop_data"), "/data", false), (Some("/etc"), "/host", true), (Some("all-logs"), "/logs", false)];
     let (with_source, tmpfs): (Vec<_>, Vec<_>) = mounts.partition(|mount| mount.0.is_some());
     assert_eq!((with_source, tmpfs.len()), (shared.to_vec(), 2));
+
     let [interval_ms, timeout_ms, start_period_ms, retries] = [90_000, 500, 1000, 2].map(Some);
     let test = ["CMD", "curl", "-f"].map(str::to_owned).into();
     assert_eq!(guest.healthcheck, Some(HealthcheckSpec { test, interval_ms, timeout_ms, start_period_ms, retries }));
@@ -136,6 +145,7 @@ services:
     x-nova: { alow: [db], isolation: none }
   my_db: { image: redis, environment: ["A=${UNSET:?}"], x-nova: { presets: [unknown] } }
 "#;
+
     let error = plan(&project(yaml), &[]).err().unwrap();
     let mut paths: Vec<_> = error.lines().skip(1).map(|line| line.trim().split(": ").next().unwrap()).collect();
     paths.sort_unstable();
@@ -154,6 +164,7 @@ fn warns_about_harmless_keys() {
            volumes: ['/a:/a:ro,z', { type: tmpfs, target: /b, consistency: cached }],
            healthcheck: { start_interval: 1s } } }",
     );
+
     let warnings = warnings(&project, &plan(&project, &[]).unwrap(), Vec::new(), true);
     let keys: Vec<_> = warnings.iter().map(|line| &line["services.a.".len()..line.find(':').unwrap()]).collect();
     let expected = "healthcheck.start_interval init labels logging shm_size volumes[0] volumes[1].consistency";
@@ -184,8 +195,10 @@ fn dependency_grants_nothing() {
            job: { image: i, depends_on: [db], x-nova: { allow: [db] } }
            web: { image: i, depends_on: { db: , job: { condition: service_completed_successfully } } }",
     );
+
     let plan = plan(&project, &[]).unwrap();
     assert_eq!(plan[2].draft.workload.grants, []);
+
     let expected = "web depends on db but cannot call it: add db to its `x-nova.allow`";
     assert_eq!(warnings(&project, &plan, Vec::new(), true), [expected]);
 }

@@ -44,6 +44,7 @@ impl Variables {
             let line = || format!("line {}", text[..text.len() - rest.len()].matches('\n').count() + 1);
             rest = self.parse_entry(rest, &mut parsed).with_context(line)?.trim_start();
         }
+
         Ok(parsed)
     }
 
@@ -54,13 +55,16 @@ impl Variables {
         if line.starts_with('#') {
             return Ok(next_lines);
         }
+
         let name = line.split('=').next().unwrap_or(line).trim();
         let is_name = !name.is_empty() && name.chars().all(|c| is_name_char(c) || ".-".contains(c));
         ensure!(is_name, "expected NAME=VALUE");
+
         let Some((before, unquoted)) = line.split_once('=') else {
             parsed.extend(self.get(name).map(|value| (name.to_owned(), value.clone())));
             return Ok(next_lines);
         };
+
         let (value, rest) = match text[before.len() + 1..].trim_start_matches([' ', '\t']).split_at_checked(1) {
             Some(("'", quoted)) => unquote(quoted, '\'')?,
             Some(("\"", quoted)) => {
@@ -69,6 +73,7 @@ impl Variables {
             }
             _ => (self.expand(unquoted.split(" #").next().unwrap_or_default().trim(), parsed)?, next_lines),
         };
+
         parsed.insert(name.to_owned(), value);
         Ok(rest)
     }
@@ -86,20 +91,24 @@ impl Variables {
                 text = after.strip_prefix('$').unwrap_or(after);
                 continue;
             };
+
             expanded += &self.evaluate(expression, fallback)?;
             text = rest;
         }
+
         Ok(expanded + text)
     }
 
     fn evaluate(&self, expression: &str, fallback: &BTreeMap<String, String>) -> anyhow::Result<String> {
         let (name, operation) = split_name(expression);
         let value = self.get(name).or(fallback.get(name)).cloned();
+
         // After a colon, an empty value counts as unset.
         let (value, operator) = match operation.strip_prefix(':') {
             Some(operator) => (value.filter(|value| !value.is_empty()), operator),
             None => (value, operation),
         };
+
         match (operator.split_at_checked(1).filter(|_| !name.is_empty()), value) {
             (Some(("-" | "?", _)), Some(value)) => Ok(value),
             (Some(("-", word)), None) | (Some(("+", word)), Some(_)) => self.expand(word, fallback),

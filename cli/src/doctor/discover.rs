@@ -68,6 +68,7 @@ impl Node {
         let mut names: Vec<_> = file_names(RUN_DIR).chain(enabled).chain(["syscalls".to_owned()]).collect();
         names.sort();
         names.dedup();
+
         let mut node = Self::default();
         for name in names {
             let (label, unit, config) = match name.as_str() {
@@ -76,6 +77,7 @@ impl Node {
                     (format!("supervisor {name}"), format!("nova-supervisor@{name}"), format!("supervisor-{name}.toml"))
                 }
             };
+
             let config = Path::new(CONFIG_DIR).join(config);
             let dir = Path::new(RUN_DIR).join(&name);
             let socket = if name == "admin.sock" { dir.clone() } else { dir.join("admin.sock") };
@@ -85,10 +87,12 @@ impl Node {
                 node.add(Supervisor::listening_on(socket));
             }
         }
+
         let run_dir = PathBuf::from(AGENT_DIR);
         if is_enabled("nova-agent") || may_exist(&run_dir.join(nova_agent::admin::SOCKET_NAME)) {
             node.agent = Some(Agent { daemon: Daemon::unit("node agent".to_owned(), "nova-agent"), run_dir });
         }
+
         node
     }
 
@@ -121,6 +125,7 @@ impl Agent {
     pub(super) fn supervisor(&self, name: &str, pid: u32) -> Supervisor {
         let command = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let config = command.split('\0').skip_while(|arg| *arg != "--config").nth(1);
+
         let daemon = Daemon {
             name: format!("supervisor {name}"),
             start: "wait for the node agent to restart it".to_owned(),

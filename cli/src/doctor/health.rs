@@ -72,11 +72,14 @@ pub(super) fn check(mut node: Node, timeout: Duration) -> Vec<Check> {
             }
             Err(finding) => vec![finding],
         };
+
         if node.home.as_deref().is_some_and(|home| crate::node::daemon_pid_in(home).is_none()) {
             findings.push(Finding::new("node.down", "`nova node run` has exited, so nothing is restarted or renewed"));
         }
+
         examined.insert(0, Examined { daemon: agent.daemon, is_node_wide: true, findings });
     }
+
     thread::scope(|scope| {
         let spawn = |supervisor| scope.spawn(move || supervisor_findings(supervisor, timeout));
         let threads: Vec<_> = node.supervisors.iter().map(spawn).collect();
@@ -85,6 +88,7 @@ pub(super) fn check(mut node: Node, timeout: Duration) -> Vec<Check> {
             examined.push(Examined { daemon: supervisor.daemon.clone(), is_node_wide: false, findings });
         }
     });
+
     diagnose(&examined, is_local)
 }
 
@@ -102,6 +106,7 @@ pub(super) fn is_agent_down(node: &Node, timeout: Duration) -> bool {
 /// Turns findings into checks, with root causes first and each symptom listed under its cause.
 fn diagnose(examined: &[Examined], is_local: bool) -> Vec<Check> {
     let mut checks: Vec<Check> = Vec::new();
+
     // For each cause so far: its daemon, what it explains, and the index of the check that reports it.
     let mut seen: Vec<(usize, &[&str], usize)> = Vec::new();
     for cause in CAUSES {
@@ -112,10 +117,12 @@ fn diagnose(examined: &[Examined], is_local: bool) -> Vec<Check> {
                 let fix = cause.local_fix.filter(|_| is_local).unwrap_or(cause.fix);
                 let fix = fix.replace("{start}", &daemon.start).replace("{log}", &daemon.log);
                 let fix = Some(fix.replace("{subject}", &finding.subject)).filter(|fix| !fix.is_empty());
+
                 let root = seen.iter().find(|(other, explains, _)| {
                     (*other == source || *is_node_wide || examined[*other].is_node_wide)
                         && explains.iter().any(|prefix| cause.id.starts_with(prefix))
                 });
+
                 let is_same =
                     |check: &Check| check.id == cause.id && check.detail == finding.detail && check.fix == fix;
                 let index = if let Some((.., index)) = root {
@@ -132,17 +139,20 @@ fn diagnose(examined: &[Examined], is_local: bool) -> Vec<Check> {
                     checks.push(Check { status, fix, ..node_check(cause.id, daemon, &finding.detail) });
                     checks.len() - 1
                 };
+
                 if !cause.explains.is_empty() {
                     seen.push((source, cause.explains, index));
                 }
             }
         }
     }
+
     for Examined { daemon, is_node_wide, findings } in examined {
         if findings.iter().all(|finding| finding.id == "supervisor.settings") {
             checks.push(node_check(if *is_node_wide { "agent" } else { "supervisor" }, daemon, "healthy"));
         }
     }
+
     checks
 }
 
@@ -162,6 +172,7 @@ fn agent_findings(status: &NodeStatus, is_local: bool) -> Vec<Finding> {
     let missing = status.missing_prerequisites.iter().map(|missing| {
         Finding::new(if missing.contains("supervisor") { "agent.no_supervisor" } else { "agent.not_ready" }, missing)
     });
+
     let pod = |pod: &PodStatus| {
         let id = match (pod.phase, pod.failure) {
             (
@@ -172,6 +183,7 @@ fn agent_findings(status: &NodeStatus, is_local: bool) -> Vec<Finding> {
             (Phase::Exited | Phase::Restarting, _) if pod.exit_code != Some(0) => "app.exited",
             _ => return None,
         };
+
         let detail = format!("workload {} ({}): {}", pod.workload, pod.pod_uid, pod.reason);
         Some(Finding::new(id, detail).about(if is_local { &pod.workload } else { &pod.pod_uid }))
     };
@@ -185,6 +197,7 @@ fn supervisor_findings(supervisor: &Supervisor, timeout: Duration) -> Vec<Findin
         findings.push(Finding::new("supervisor.unknown", "its admin socket is unknown"));
         return findings;
     };
+
     let queried = query(socket, ["supervisor.down", "supervisor.hung"], timeout, |socket| {
         Ok(match request(socket, "ready")? {
             Readiness::Network(ready) => network_findings(ready, &request::<Vec<_>>(socket, "endpoints")?),
@@ -198,6 +211,7 @@ fn supervisor_findings(supervisor: &Supervisor, timeout: Duration) -> Vec<Findin
             }
         })
     });
+
     findings.extend(queried.unwrap_or_else(|finding| vec![finding]));
     findings
 }
@@ -219,6 +233,7 @@ fn network_findings(ready: ReadyView, endpoints: &[EndpointView]) -> Vec<Finding
     let failed = ready.checks.into_iter().filter(|check| !check.ok);
     let failed = failed.map(|check| Finding::classify(&check.name, check.message, "supervisor.not_ready"));
     let components = ready.warning_components.iter().map(String::as_str).chain(std::iter::repeat(""));
+
     // The endpoint list has the reasons behind the other warnings about endpoints, and is not truncated.
     let warnings = components
         .zip(ready.warnings)
@@ -230,6 +245,7 @@ fn network_findings(ready: ReadyView, endpoints: &[EndpointView]) -> Vec<Finding
 fn endpoint_findings(endpoint: &EndpointView) -> Vec<Finding> {
     let EndpointView { workload, pod_uid, phase, reason, message, lacks, .. } = endpoint;
     let name = if workload.is_empty() { format!("pod {pod_uid}") } else { format!("workload {workload} ({pod_uid})") };
+
     let kind = match reason.as_str() {
         "" | "waiting_for_ready" | "ordered" | "superseded" | "shutdown" | "drain_timeout" => None,
         "waiting_for_svid" | "svid_timeout" | "svid_expired" => Some(("svid.missing", workload)),
@@ -243,6 +259,7 @@ fn endpoint_findings(endpoint: &EndpointView) -> Vec<Finding> {
         }
         _ => Some(("endpoint.failed", reason)),
     };
+
     let state = kind.map(|(id, subject)| Finding::new(id, format!("{name}: {message} ({reason})")).about(subject));
     let credentials = lacks.iter().filter_map(|need| need.strip_prefix("credential:")).map(|credential| {
         Finding::new("credential.missing", format!("{name}: credential {credential} has no value")).about(credential)
@@ -266,26 +283,31 @@ fn query<T: Send + 'static>(
     let path = socket.display().to_string();
     let pid = Arc::new(OnceLock::new());
     let (result_tx, result_rx) = mpsc::channel();
+
     let peer_pid = Arc::clone(&pid);
     let run = move || {
         let path = socket.display();
+
         // A daemon owns its socket's directory, and could otherwise point root at another service.
         let is_foreign = |link: &std::fs::Metadata| ![0, nix::unistd::geteuid().as_raw()].contains(&link.uid());
         if socket.symlink_metadata().is_ok_and(|link| link.is_symlink() && is_foreign(&link)) {
             return Err(Finding::new("admin.failed", format!("{path} is a symbolic link of another user")));
         }
+
         let stream = UnixStream::connect(&socket).map_err(|error| match error.kind() {
             ErrorKind::PermissionDenied => Finding::new("access.denied", format!("permission denied on {path}")),
             ErrorKind::NotFound => Finding::new(down, format!("not running: {path} does not exist")),
             ErrorKind::ConnectionRefused => Finding::new(down, format!("not running: nothing listens on {path}")),
             _ => Finding::new("admin.failed", format!("failed to connect to {path}: {error}")),
         })?;
+
         // The PID is 0 if the daemon is in another PID namespace.
         let peer = getsockopt(&stream, sockopt::PeerCredentials).ok().map(|peer| peer.pid()).filter(|pid| *pid > 1);
         peer_pid.get_or_init(|| peer);
         drop(stream);
         exchange(&socket).map_err(|error| Finding::new("admin.failed", format!("failed to query {path}: {error:#}")))
     };
+
     thread::spawn(move || result_tx.send(run()).is_ok());
     result_rx.recv_timeout(timeout).unwrap_or_else(|_| {
         let pid = pid.get().copied().flatten().map_or("PID".to_owned(), |pid| pid.to_string());
@@ -328,6 +350,7 @@ mod tests {
             examined("a", &["endpoint.no_policy", "policy.inactive", "dns.failing", "policy.wrong_key"]),
             examined("b", &["dns.failing", "policy.expiring"]),
         ];
+
         let checks = diagnose(&node, false);
         let summary: Vec<_> = checks.iter().map(|check| (&*check.id, &*check.name, check.symptoms.len())).collect();
         assert_eq!(summary, [("policy.wrong_key", "a", 3), ("policy.expiring", "b", 0), ("dns.failing", "a, b", 0)]);

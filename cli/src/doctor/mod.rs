@@ -103,17 +103,20 @@ struct Report {
 pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     host::restrict_path()?;
     let timeout = Duration::from_secs(args.timeout);
+
     let named = Node::named(&args.config, &args.socket, args.agent_dir.as_deref());
     let mut checks = Vec::new();
     if named.is_empty() {
         let system = Node::system();
         let home = Home::locate()?;
+
         // An operator's node does not need the tools of `nova run`.
         let is_local_user = system.is_empty() || home.join("node").exists();
         if is_local_user {
             checks.extend(check_local_node(&home, timeout));
             checks.extend(prerequisites::check(&home));
         }
+
         checks.extend(health::check(system, timeout).into_iter().map(|check| {
             // `nova run` does not depend on the operator's node, which this user may not examine.
             if is_local_user && check.id == "access.denied" { Check { status: Status::Warn, ..check } } else { check }
@@ -121,6 +124,7 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     } else {
         checks = health::check(named, timeout);
     }
+
     let report = Report::new(checks);
     if args.json { output::print_json(&report) } else { output::print(&report.to_text()) }?;
     Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -133,10 +137,12 @@ fn check_local_node(home: &Path, timeout: Duration) -> Vec<Check> {
         let check = Check::new("local node", Scope::Node, Ok("not running; starts on first use".to_owned()));
         return vec![Check { id: "node".to_owned(), ..check }];
     }
+
     let started = fs::metadata(home.join("node/node.pid")).and_then(|metadata| metadata.modified());
     if let Some(remaining) = started.ok().and_then(|started| STARTUP_TIMEOUT.checked_sub(started.elapsed().ok()?)) {
         let _timed_out = node::poll(remaining, || Ok(health::is_settled(&local, timeout).then_some(())));
     }
+
     health::check(local, timeout)
 }
 
@@ -152,6 +158,7 @@ impl Check {
             (Err(_), Scope::Container | Scope::Optional) => Status::Warn,
             (Err(_), _) => Status::Fail,
         };
+
         let (detail, fix) = outcome.map_or_else(|(detail, fix)| (detail, Some(fix)), |detail| (detail, None));
         let words = name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
         let id = format!("host.{}", words.collect::<Vec<_>>().join("_").to_lowercase());
@@ -169,21 +176,25 @@ impl Check {
             Status::Warn => "warn",
             Status::Fail => "FAIL",
         };
+
         let title = match self.needed_for {
             Scope::Node => format!("{} ({name})", self.id),
             Scope::Microvm => format!("{name} (for microVMs)"),
             Scope::Container => format!("{name} (for --isolation container)"),
             Scope::All | Scope::Optional => name,
         };
+
         let fix = output::escape(self.fix.as_deref().unwrap_or_default());
         let wrapped = output::wrap(&format!("{label}  {title}\n      {detail}\n      fix: {fix}"));
         let mut text: String = wrapped.lines().map(break_line).collect();
         for symptom in self.symptoms.iter().take(MAX_LISTED) {
             text += &line(format!("      effect: {}", output::escape(symptom)));
         }
+
         if self.symptoms.len() > MAX_LISTED {
             text += &format!("      and {} more effects\n", self.symptoms.len() - MAX_LISTED);
         }
+
         text
     }
 }
@@ -207,6 +218,7 @@ impl Report {
             let is_met = |check: &Check| check.status == Status::Ok || ![Scope::All, scope].contains(&check.needed_for);
             has_prerequisites.then(|| checks.iter().all(is_met))
         };
+
         let microvm = works(Scope::Microvm);
         let container = works(Scope::Container);
         let is_broken = checks.iter().any(|check| check.needed_for == Scope::Node && check.status == Status::Fail);
@@ -223,6 +235,7 @@ impl Report {
                 text += &format!("      and {} more like this; --json lists all\n", group.len() - MAX_LISTED);
             }
         }
+
         let is_failure = |check: &&&Check| check.needed_for == Scope::Node && check.status == Status::Fail;
         let summary = match (problems.iter().find(is_failure), self.microvm.zip(self.container)) {
             (Some(first), _) => &format!("The node has a problem. Start with {}.", first.id),

@@ -62,6 +62,7 @@ pub(super) fn check(home: &Path) -> Vec<Check> {
     checks.push(Check::new("guest kernel", Microvm, guest_kernel()));
     checks.extend(kvm().map(|outcome| Check::new("KVM", Optional, outcome)));
     let namespaces = Check::new("namespaces", All, namespaces());
+
     // Without namespaces, subordinate IDs cannot be tested.
     let subordinate_ids = (namespaces.fix.is_none() && !geteuid().is_root()).then(subordinate_ids);
     checks.push(namespaces);
@@ -90,10 +91,12 @@ impl Program {
         let Some(version) = version(&path, self.flag) else {
             return problem(format!("{} does not run", path.display()), fix);
         };
+
         if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(self.min_version) {
             let [major, minor] = self.min_version;
             return problem(format!("{} has version {version}, older than {major}.{minor}", path.display()), fix);
         }
+
         Ok(version)
     }
 }
@@ -135,6 +138,7 @@ fn kvm() -> Option<Outcome> {
     if Accel::Auto.resolve(&qemu, &kernel.image).ok()? == Accel::Kvm {
         return Some(Ok("boots the guest kernel".to_owned()));
     }
+
     let enable = "enable hardware virtualization, or nested virtualization in a VM".to_owned();
     let (cause, fix) = match open_device("/dev/kvm") {
         Err(ErrorKind::PermissionDenied) => {
@@ -152,6 +156,7 @@ fn namespaces() -> Outcome {
     if create().unwrap_or(false) {
         return Ok(if geteuid().is_root() { "as root" } else { "rootless" }.to_owned());
     }
+
     let value =
         |name: &str| fs::read_to_string(Path::new("/proc/sys").join(name.replace('.', "/"))).unwrap_or_default();
     match USERNS_SYSCTLS.iter().find(|(name, off, _)| !geteuid().is_root() && value(name).trim() == *off) {
@@ -173,6 +178,7 @@ fn subordinate_ids() -> Outcome {
     if host::find("newuidmap").is_none() {
         return problem("newuidmap is not installed", sudo("apt-get install uidmap"));
     }
+
     let taken = ["/etc/subuid", "/etc/subgid"].map(|path| fs::read_to_string(path).unwrap_or_default()).join("\n");
     let first = first_free_id(&taken);
     let range = format!("{first}-{}", first + 65_535);

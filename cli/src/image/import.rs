@@ -109,6 +109,7 @@ impl Document {
                 let layers = self.layers.iter().flatten().map(Blob::new).collect::<anyhow::Result<_>>()?;
                 return Ok(Manifest { id: config.digest.clone().context("no image ID")?, config, layers });
             }
+
             let manifests =
                 self.manifests.context("unsupported manifest format; push the image with a current tool")?;
             let blob = Blob::new(select_platform(&manifests)?)?;
@@ -183,6 +184,7 @@ fn fetch_layer(reader: impl Read, blob: &Blob, diff_id: &ImageDigest, staging: &
         let mut tar = Hashed::new(tar);
         io::copy(&mut tar, &mut output).and_then(|_| output.flush()).map(|()| tar.digest())
     });
+
     drop(output);
     let unpacked = match unpacked {
         Err(error) if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::ConnectionAborted => {
@@ -190,6 +192,7 @@ fn fetch_layer(reader: impl Read, blob: &Blob, diff_id: &ImageDigest, staging: &
         }
         unpacked => unpacked,
     };
+
     // A wrong digest explains a decompression error, so it is reported first.
     io::copy(&mut compressed, &mut io::sink())?;
     blob.verify(&compressed.digest())?;
@@ -201,6 +204,7 @@ fn fetch_layer(reader: impl Read, blob: &Blob, diff_id: &ImageDigest, staging: &
 pub(super) fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::new();
     reader.by_ref().take(4).read_to_end(&mut magic)?;
+
     let reader: Box<dyn BufRead> =
         Box::new(BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic.clone()).chain(reader)));
     Ok(match magic[..] {
@@ -232,6 +236,7 @@ fn in_parallel<T: Send>(count: usize, job: impl Fn(usize) -> anyhow::Result<T> +
             let _ = sender.send((index, job(index).inspect_err(|_| next.store(count, Ordering::Relaxed))));
         }
     };
+
     std::thread::scope(|scope| (0..MAX_CONCURRENT_DOWNLOADS).for_each(|_| _ = scope.spawn(work)));
     let mut results: Vec<_> = receiver.try_iter().collect();
     results.sort_by_key(|(index, _)| *index);

@@ -44,6 +44,7 @@ impl LocalImage {
             Some((path, tag)) if !Path::new(rest).exists() => (path, Some(tag.to_owned())),
             _ => (rest, None),
         };
+
         let path = shared.resolve(Path::new(path))?;
         let implied = if path.is_dir() { "oci" } else { "docker-archive" };
         Ok(Some(Self { transport: explicit.map_or(implied, |(name, _)| name), path, tag }))
@@ -75,6 +76,7 @@ impl LocalImage {
             let index = layout.file("index.json").context("not an OCI layout")?;
             return finish(&layout, self.select_from_index(index, &layout)?, Vec::new());
         }
+
         let archive = Archive::open(open_regular(&self.path, shared)?, store)?;
         // Since version 25, Docker writes both. Its index may list platforms that the archive lacks.
         let (manifest, tags) = match (archive.member("manifest.json"), archive.member("index.json")) {
@@ -103,16 +105,20 @@ impl LocalImage {
             repo_tags: Option<Vec<String>>,
             layers: Option<Vec<String>>,
         }
+
         let entries = serde_json::from_slice(&read_document(manifest)?).context("invalid manifest.json")?;
         let mut entries = self.select(entries, |entry: &Entry| entry.repo_tags.clone().unwrap_or_default())?;
         ensure!(entries.len() == 1, "the archive has several images without distinct names; save only one");
+
         let entry = entries.remove(0);
         let blob = |path: String, digest| anyhow::Ok(Blob { size: archive.member(&path)?.remaining, path, digest });
         let id = sha256(&read_document(archive.member(&entry.config)?)?);
         let stem = Path::new(&entry.config).file_stem().unwrap_or_default();
         let named = ImageDigest::new(format!("sha256:{}", stem.display()));
         ensure!(named.is_err() || named.as_ref() == Ok(&id), "the configuration does not match its digest");
+
         let layers = entry.layers.into_iter().flatten().map(|path| blob(path, None)).collect::<Result<_, _>>()?;
+
         // A name with a digest, or an ID, must always refer to those contents.
         let mut tags: Vec<String> = entry.repo_tags.iter().flatten().map(|tag| normalize(tag)).collect();
         tags.retain(|tag| !tag.starts_with("sha256:") && tag.parse().is_ok_and(|it: Reference| it.digest().is_none()));
@@ -125,6 +131,7 @@ impl LocalImage {
         if self.tag.is_none() && entries.iter().all(|entry| tags(entry) == tags(&entries[0])) {
             return Ok(entries);
         }
+
         let wanted = self.tag.as_deref().unwrap_or("latest");
         let available = entries.iter().flat_map(&tags).collect::<Vec<_>>().join(", ");
         entries.retain(|entry| tags(entry).iter().any(|tag| normalize(tag) == normalize(wanted)));
@@ -165,6 +172,7 @@ impl Archive {
             drop(output);
             file = plain;
         }
+
         let members = Self::index(&file).ok().filter(|members| !members.is_empty()).context(DAMAGED)?;
         Ok(Self { file, members })
     }
@@ -174,6 +182,7 @@ impl Archive {
         let mut members = HashMap::new();
         let mut links = Vec::new();
         let length = file.metadata()?.len();
+
         // The names in these archives fit the basic header. Raw mode skips extended headers, whatever their size.
         for entry in tar::Archive::new(file).entries_with_seek()?.raw(true).take(MAX_ARCHIVE_HEADERS) {
             let entry = entry?;
@@ -181,6 +190,7 @@ impl Archive {
             if entry.raw_file_position().saturating_add(entry.size()).div_ceil(512) >= length / 512 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
             let path = clean(&entry.path()?);
             let kind = entry.header().entry_type();
             match entry.link_name()? {
@@ -191,9 +201,11 @@ impl Archive {
                 _ => {}
             }
         }
+
         for (target, path) in links {
             members.extend(members.get(&target).copied().map(|member| (path, member)));
         }
+
         Ok(members)
     }
 

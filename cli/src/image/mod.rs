@@ -81,6 +81,7 @@ struct Listing {
 pub(crate) fn pull(home: &Home, args: &PullArgs) -> anyhow::Result<()> {
     let input = args.input.as_ref().map(|file| format!("docker-archive:{file}"));
     let store = home.images();
+
     let reference = input.or(args.image.clone()).unwrap_or_default();
     let fetched = fetch(&store, &SharedPaths::load(home)?, &reference, PullPolicy::Always);
     let (image, tags) = fetched.map_err(|it| explain(home, &reference, &it))?;
@@ -91,6 +92,7 @@ pub(crate) fn pull(home: &Home, args: &PullArgs) -> anyhow::Result<()> {
         let replaced = previous.map(|previous| format!(", which was {}", short_id(&previous.id)));
         output::note(&format!("Tagged {}{}", output::escape(&tag), replaced.unwrap_or_default()));
     }
+
     output::print(&format!("{}\n", image.id))
 }
 
@@ -99,6 +101,7 @@ pub(crate) fn list(home: &Home, args: &ImagesArgs) -> anyhow::Result<()> {
     if args.json {
         return output::print_json(&images);
     }
+
     let rows = images.iter().flat_map(|image| {
         let names = image.names.iter().map(String::as_str).chain(image.names.is_empty().then_some("<none>"));
         let size = DecimalBytes(image.size_bytes);
@@ -115,11 +118,13 @@ pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
     let _lock = home.lock()?;
     let workloads = Workload::with_storage(home)?;
     let user = |id: &ImageDigest| workloads.iter().find(|it| it.guest.image.as_deref() == Some(id.as_str()));
+
     let delete = |id: &ImageDigest| {
         let removed = store.remove(id, |dir| crate::node::remove_tree(dir).map_err(io::Error::other));
         removed.with_context(|| format!("failed to remove image {}", short_id(id)))?;
         output::print(&format!("Deleted {}\n", short_id(id)))
     };
+
     for reference in &args.images {
         let name = LocalImage::parse(reference, &SharedPaths::default())?;
         let name = name.map_or_else(|| normalize(reference), |local| local.name());
@@ -135,11 +140,14 @@ pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
                 find_by_id(&store, reference)?.with_context(|| format!("no image {reference}: see `nova images`"))?.id
             }
         };
+
         if let Some(Workload { name, .. }) = user(&id) {
             bail!("cannot remove {reference}: workload {name} uses it; run `nova rm {name}` first");
         }
+
         delete(&id)?;
     }
+
     let is_dangling = |image: &&Listing| args.dangling && image.names.is_empty() && user(&image.id).is_none();
     listings(&store)?.iter().filter(is_dangling).try_for_each(|image| delete(&image.id))
 }
@@ -171,9 +179,11 @@ fn fetch(
     if let Some(image) = find_by_id(store, reference)? {
         return Ok((image, Vec::new()));
     }
+
     let local = LocalImage::parse(reference, shared)?;
     let name = local.as_ref().map_or_else(|| normalize(reference), LocalImage::name);
     let stamp = local.as_ref().and_then(LocalImage::stamp);
+
     let known = store.names()?.remove(&name);
     let is_current = |known: &&NamedImage| local.is_none() || (stamp.is_some() && known.stamp == stamp);
     if let Some(known) = known.as_ref().filter(is_current).filter(|_| policy != PullPolicy::Always)
@@ -181,16 +191,19 @@ fn fetch(
     {
         return Ok((image, Vec::new()));
     }
+
     let (id, tags) = match local {
         Some(local) => local.import(store, shared)?,
         None if reference.starts_with("sha256:") => bail!("no image has this ID: see `nova images`"),
         None if policy == PullPolicy::Never => bail!("it is not in the cache, and the pull policy is `never`"),
         None => (registry::pull(store, &name)?, Vec::new()),
     };
+
     let named = NamedImage { id, stamp };
     if known.as_ref() != Some(&named) {
         store.edit_names(|names| _ = names.insert(name, named.clone()))?;
     }
+
     Ok((store.find(named.id.as_str())?.context("it was removed meanwhile; try again")?, tags))
 }
 
@@ -200,6 +213,7 @@ fn find_by_id(store: &ImageStore, reference: &str) -> anyhow::Result<Option<Imag
     if hex.len() < SHORT_ID_LEN || !hex.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return Ok(None);
     }
+
     let mut ids = store.ids()?;
     ids.retain(|id| id.as_str().starts_with(&format!("sha256:{hex}")));
     ensure!(ids.len() <= 1, "several IDs start with {hex}: see `nova images --json`");
@@ -216,6 +230,7 @@ fn listings(store: &ImageStore) -> anyhow::Result<Vec<Listing>> {
         let names = all_names.iter().filter(|(_, named)| named.id == id).map(|(name, _)| name.clone()).collect();
         images.push(Listing { id, names, size_bytes: root.len(), pulled_at: root.mtime().unsigned_abs() * 1000 });
     }
+
     images.sort_by_key(|image| (std::cmp::Reverse(image.pulled_at), image.id.clone()));
     Ok(images)
 }

@@ -46,6 +46,7 @@ pub(super) fn pull(store: &ImageStore, name: &str) -> anyhow::Result<ImageDigest
     let document = registry.manifest(&registry.reference)?;
     let pinned = registry.reference.digest();
     ensure!(pinned.is_none_or(|digest| digest == sha256(&document).as_str()), "the manifest does not match the digest");
+
     let manifest = Document::parse(&document)?.resolve(&registry)?;
     import(store, &registry, &manifest, name).map(|()| manifest.id)
 }
@@ -66,6 +67,7 @@ impl Registry {
         let max_memory_mib = peak_memory_mib() + MAX_MEMORY_GROWTH_MIB;
         let mut registry = Self { client: client(ClientProtocol::Https)?, reference, auth, runtime, max_memory_mib };
         let mut result = registry.authenticate();
+
         // Like Docker, try plain HTTP if a loopback registry does not speak TLS.
         if let Err(OciDistributionError::RequestError(error)) = &result
             && is_loopback(registry.reference.registry())
@@ -74,6 +76,7 @@ impl Registry {
             registry.client = client(ClientProtocol::Http)?;
             result = registry.authenticate();
         }
+
         result.map_err(|error| registry.explain(error))?;
         Ok(registry)
     }
@@ -103,6 +106,7 @@ impl Registry {
     fn explain(&self, error: OciDistributionError) -> anyhow::Error {
         use OciDistributionError::{AuthenticationFailure, RegistryError, RequestError, UnauthorizedError};
         use OciErrorCode::{ManifestUnknown, NameUnknown, NotFound};
+
         let host = self.reference.registry();
         let is_missing = |code: &OciErrorCode| matches!(code, ManifestUnknown | NameUnknown | NotFound);
         match error {
@@ -201,6 +205,7 @@ fn credentials(registry: &str) -> RegistryAuth {
         Err(HelperFailure { helper, .. }) => format!("{helper} failed"),
         Err(error) => error.to_string().to_lowercase(),
     };
+
     output::note(&format!("nova: warning: pulling from {registry} without credentials: {problem}"));
     RegistryAuth::Anonymous
 }

@@ -56,9 +56,11 @@ pub(crate) fn allow(home: &Home, args: &AllowArgs) -> anyhow::Result<()> {
     let (text, pending) = plan(home, &logs, &Event::find(&logs, &args.id)?, args.restriction().as_ref())?;
     output::print(&text)?;
     let Some(pending) = pending else { return Ok(()) };
+
     if !args.yes {
         output::confirm("Allow?")?;
     }
+
     output::print(&pending.apply(home)?)
 }
 
@@ -81,6 +83,7 @@ pub(super) fn plan(
     let name = escape(event.text("workload"));
     ensure!(event.is_failure(), "{id} was not denied");
     ensure!(!event.is_syscall(), "{id} is a system call, which no network rule allows. {}", why::profile_advice(event));
+
     let refusal = || format!("cannot allow {} (see `nova why {id}`)", event.call());
     let input =
         Input::from_audit_record(&event.0)?.context("it was rejected before any rule applied").with_context(refusal)?;
@@ -89,10 +92,12 @@ pub(super) fn plan(
         let heading = paragraph(&format!("{name} no longer exists. Add this flag to its next `nova run`:"));
         return Ok((heading + &describe(&proposal, &id), None));
     };
+
     if only.is_none() && current_forecast(home, event, &input)?.verdict != ForecastVerdict::Deny {
         let text = format!("Nothing to add: the rules already cover this call. See `nova why {id}`.");
         return Ok((paragraph(&text), None));
     }
+
     let (changed, yaml) =
         rules::with_grant(&workload, &proposal.grant, &Workload::list(home)?).with_context(refusal)?;
     let text = format!("Grant for {name}:\n{}It becomes:\n{yaml}", describe(&proposal, &id));
@@ -111,6 +116,7 @@ impl PendingGrant {
             forecast.reason,
             self.event.id()
         );
+
         let mut text = paragraph("The grant is active.");
         if self.adds_interception {
             text += &paragraph(&format!(
@@ -119,6 +125,7 @@ impl PendingGrant {
                 escape(self.event.text("workload"))
             ));
         }
+
         Ok(text)
     }
 }
@@ -138,6 +145,7 @@ fn describe(Proposal { grant, warnings }: &Proposal, id: &str) -> String {
             "The grant covers all traffic to this port. If it is exposed as http, you can narrow it with --only.",
         );
     }
+
     text.extend(warnings.iter().map(|warning| paragraph(&format!("Warning: {warning}."))));
     text
 }

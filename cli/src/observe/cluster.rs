@@ -77,6 +77,7 @@ impl ClusterArgs {
             Some(_) => "only the end of each node's log is read",
             None => "Events expire, and omit allowed calls and most repeats; check --namespace, or try --audit-logs",
         };
+
         let (copy, log) = ClusterLog::open(self)?;
         let logs = [log];
         let event = Event::find(&logs, id).map_err(|error| anyhow!("{error:#} ({coverage})"))?;
@@ -106,23 +107,27 @@ impl ClusterArgs {
             Some(namespace) => namespace.clone(),
             None => text(self.kubectl(["config", "view", "--minify", "--output=jsonpath={..namespace}"])?),
         };
+
         let namespace = format!("--namespace={}", if namespace.is_empty() { "default" } else { &namespace });
         let scope = format!("--namespace={nova_namespace}");
         let agents = ["--selector=app.kubernetes.io/name=nova-node", "--field-selector=status.phase=Running"];
         let agents = text(self.kubectl(["get", "pods", "--output=name", &scope].into_iter().chain(agents))?);
         ensure!(!agents.is_empty(), "no nova-node pod runs in {nova_namespace}: use --audit-logs=NOVA_NAMESPACE");
+
         let mut records = Vec::new();
         for agent in agents.lines() {
             let command = ["exec", &scope, "--quiet", agent, "--", "nova-kube-agent", "audit"].into_iter();
             let log = text(self.kubectl(command.chain((!self.all_namespaces).then_some(&*namespace)))?);
             records.extend(log.lines().map(str::to_owned));
         }
+
         Ok(records)
     }
 
     fn kubectl<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Vec<u8>> {
         let mut command = Command::new("kubectl");
         command.args(self.context.iter().map(|context| format!("--context={context}"))).args(arguments);
+
         // An authentication plugin may prompt.
         match command.stdin(Stdio::inherit()).stderr(Stdio::inherit()).output() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => bail!("kubectl is not on PATH: install it"),

@@ -68,14 +68,17 @@ impl Event {
             log.history(|line| {
                 let full = raw_field(line, "decision_id").or_else(|| raw_field(line, "id"));
                 let full = full.filter(|full| if is_full { *full == id } else { short_id(full).starts_with(id) });
+
                 // A prefix only has to be unique among the records that `observe` shows.
                 let parse = || if is_full { serde_json::from_str(line).ok().map(Self) } else { Self::parse(line) };
                 if let Some((full, event)) = full.and_then(|full| Some((full, parse()?))) {
                     found.entry(full.to_owned()).or_insert(event);
                 }
+
                 if found.len() > usize::from(!is_full) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
         }
+
         match (found.pop_first(), found.pop_first()) {
             (Some((_, event)), None) => Ok(event),
             (Some((first, _)), Some((second, _))) => {
@@ -128,6 +131,7 @@ impl Event {
                 ControlFlow::Break(())
             })?;
         }
+
         Ok(found.into_iter().max_by(|a, b| a.text("time").cmp(b.text("time"))))
     }
 
@@ -219,6 +223,7 @@ impl Event {
         let [before, name, after] = self.call_parts();
         let before = output::truncate(&before, "OPTIONS as DELETE ".len());
         let mut suffix = count.into_iter().chain(reason).collect::<String>();
+
         let after_len = after.len().min(":65535/...".len());
         let spare = width.saturating_sub(before.len() + name.len() + after_len);
         suffix = if suffix.len() > spare && spare < " (abc...".len() {
@@ -226,6 +231,7 @@ impl Event {
         } else {
             output::truncate(&suffix, spare)
         };
+
         // The end of a host name says who owns it, so a long one loses its start.
         let excess = (before.len() + name.len() + after_len).saturating_sub(width);
         let name = if excess == 0 { name } else { format!("...{}", &name[name.len().min(excess + 3)..]) };
@@ -239,6 +245,7 @@ impl Event {
             Some((host, port)) => (host.trim_matches(['[', ']']), port.parse().ok()),
             None => (self.text("dest_host"), self.0["dest_port"].as_u64()),
         };
+
         let name = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
         let overridden = self.method_override().map(|method| format!(" as {method}")).unwrap_or_default();

@@ -67,6 +67,7 @@ impl Log {
             {
                 return Ok(());
             }
+
             for path in self.split_rotations()?.1 {
                 let Some(file) = unless_missing(File::open(path))? else { continue };
                 let flow = match decompress(&file)? {
@@ -77,10 +78,12 @@ impl Log {
                     }
                     None => scan_backwards(&file, file.metadata()?.len(), &mut visit)?,
                 };
+
                 if flow.is_break() {
                     break;
                 }
             }
+
             Ok(())
         };
         scan().with_context(|| format!("failed to read {} or one of its rotated files", self.path.display()))
@@ -94,6 +97,7 @@ impl Log {
             && let Some(file) = unless_missing(File::open(&self.path))?
         {
             self.previous.iter_mut().try_for_each(|cursor| cursor.drain(&mut visit))?;
+
             // A slow reader can miss whole files. The one just opened may have been rotated too.
             let opened = file.metadata()?.ino();
             for path in self.split_rotations()?.0.into_iter().rev() {
@@ -104,8 +108,10 @@ impl Log {
                 self.current.iter_mut().try_for_each(|cursor| cursor.drain(&mut visit))?;
                 self.current = Some(Cursor { file: missed, offset: 0 });
             }
+
             self.previous = self.current.replace(Cursor { file, offset: 0 });
         }
+
         self.previous.iter_mut().chain(&mut self.current).try_for_each(|cursor| cursor.drain(&mut visit))
     }
 
@@ -130,6 +136,7 @@ impl Cursor {
             String::from_utf8_lossy(&block[..last]).split('\n').for_each(&mut *visit);
             self.offset += last as u64 + 1;
         }
+
         Ok(())
     }
 }
@@ -142,11 +149,13 @@ fn scan_backwards(
     while end > 0 {
         let start = end.saturating_sub(BLOCK_SIZE);
         let block = read_range(file, start, end)?;
+
         // The first line may begin in the next block to be read.
         let skipped = block.iter().position(|byte| *byte == b'\n').filter(|_| start > 0).unwrap_or(0);
         if String::from_utf8_lossy(&block[skipped..]).rsplit('\n').try_for_each(&mut *visit).is_break() {
             return Ok(ControlFlow::Break(()));
         }
+
         end = start + skipped as u64;
     }
     Ok(ControlFlow::Continue(()))

@@ -44,6 +44,7 @@ pub(super) fn propose(event: &Event, logs: &[Log], only: Option<&Restriction<'_>
             (local, callee, Peer::from_service(event.text("dest_service")))
         }
     };
+
     let Some(target) = service.as_ref().or(callee.as_ref()) else {
         let Proposal { grant, warnings } = proposal::propose(event, &input, logs, only)?;
         ensure!(!matches!(grant.to, Destination::Workload(_)), "{} is not a Service in {}", grant.to, caller.namespace);
@@ -52,6 +53,7 @@ pub(super) fn propose(event: &Event, logs: &[Log], only: Option<&Restriction<'_>
         let yaml = policy(event, caller.namespace, &name, [caller.format(caller.namespace), to], conditions(&grant));
         return Ok(Manifest { yaml, warnings });
     };
+
     let conditions = conditions(&requests(event, &input, only)?);
     let name = format!("{} to {}", caller.name, target.name);
     let side = |namespace, to: &Peer<'_>| {
@@ -59,13 +61,16 @@ pub(super) fn propose(event: &Event, logs: &[Log], only: Option<&Restriction<'_>
     };
     let mut yaml = side(caller.namespace, target);
     let mut warnings = Vec::new();
+
     if let Some(callee) = callee.as_ref().filter(|callee| callee.namespace != caller.namespace) {
         yaml += &format!("---\n{}", side(callee.namespace, callee));
         warnings.push(format!("the owners of {} must apply the second Policy", callee.namespace));
     }
+
     if caller.name == "default" {
         warnings.push(format!("the rule covers every pod in {} without its own ServiceAccount", caller.namespace));
     }
+
     Ok(Manifest { yaml, warnings })
 }
 
@@ -74,6 +79,7 @@ fn requests(event: &Event, input: &Input, only: Option<&Restriction<'_>>) -> any
     if !proposal::lacks_grant(event) {
         bail!("the call did not fail for lack of a rule");
     }
+
     ensure!(!input.is_udp() && !input.is_lookup(), "only TCP to a Service or workload can be proposed");
     let scheme = if input.method().is_some() { Scheme::Http } else { Scheme::Tcp };
     let mut grant = Grant::new(scheme, Destination::Workload(String::new()), None);

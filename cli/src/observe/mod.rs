@@ -67,6 +67,7 @@ pub(crate) fn observe_cluster(args: &ObserveArgs) -> anyhow::Result<()> {
     if !args.denied && !args.json && !args.cluster.has_allowed_calls() {
         output::note("Showing denied and failed calls. For allowed ones too, add --audit-logs.");
     }
+
     print_logs(vec![log], args, |_| {
         thread::sleep(CLUSTER_FOLLOW_INTERVAL);
         copy.refresh()
@@ -84,11 +85,13 @@ fn print_logs(
     loop {
         events.sort_by(|a, b| a.text("time").cmp(b.text("time")));
         text.extend(events.drain(..).map(|event| args.format(event)));
+
         match io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             result if !args.follow => return Ok(result?),
             result => result?,
         }
+
         text.clear();
         wait(&mut logs)?;
         logs.iter_mut().try_for_each(|log| log.poll(|line| events.extend(args.select(line))))?;
@@ -116,6 +119,7 @@ impl ObserveArgs {
                 if events.len() >= limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
         }
+
         drop_repeated_failures(&mut events);
         events.reverse();
         events.sort_by(|a, b| a.text("time").cmp(b.text("time")));
@@ -149,6 +153,7 @@ fn line(event: &Event) -> String {
         (_, "recorded") => "record",
         (_, verdict) => verdict,
     };
+
     let start = columns(&event.id(), &time, &escape(event.text("workload")), &escape(verdict));
     format!("{start}{}\n", event.brief(WIDTH.saturating_sub(start.len())))
 }

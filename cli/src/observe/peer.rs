@@ -30,6 +30,7 @@ impl PeerFailures {
                 }
             })?;
         }
+
         Ok(causes.into_iter().map(|(cause, id)| format!("connection {id} failed. {cause}")).collect())
     }
 }

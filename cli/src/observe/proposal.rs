@@ -41,20 +41,24 @@ pub(super) fn propose(
         !input.is_lookup(),
         "a lookup needs no grant of its own; it works once a connection to the host is granted"
     );
+
     let to = Destination::from_host(input.host().context("the call has no destination")?)?;
     let mut grant = Grant::new(scheme(event, input, &to), to, input.dest_port());
     let mut warnings = Vec::new();
     if let Destination::Range(range) = &grant.to {
         warnings.extend(check_address(range.addr())?);
     }
+
     let is_off_limits = |other: &Event| {
         let is_grantable = recorded_address(&other.0).is_some_and(|address| check_address(address).is_ok());
         other.reason() == "address_forbidden" && !(other.text("detail") == "private" && is_grantable)
     };
+
     if let Some(other) = event.newest_for_host(logs, is_off_limits)? {
         let address = escape(other.text("dest_addr"));
         bail!("{} has led to {address}, a local or reserved address that is never granted", grant.to);
     }
+
     match (event.reason(), event.text("detail"), recorded_address(&event.0)) {
         _ if lacks_grant(event) => {}
         ("name_forbidden", "name_labels" | "name_length", _) => {}
@@ -65,14 +69,18 @@ pub(super) fn propose(
         }
         _ => bail!("the call did not fail for lack of a grant"),
     }
+
     select_requests(&mut grant, input, only)?;
+
     // The record stores the grant as text, which must mean the same when it is read back.
     let read_back: Grant = grant.to_string().parse()?;
     ensure!(read_back == grant, "the call cannot be written as an exact grant");
+
     rules::check_grant(&grant)?;
     if grant.scheme == Scheme::Udp && grant.port == Some(53) {
         warnings.push("direct DNS lets the workload send data to any domain".to_owned());
     }
+
     Ok(Proposal { grant, warnings })
 }
 
@@ -108,12 +116,15 @@ fn copy_request(grant: &mut Grant, input: &Input) -> anyhow::Result<()> {
     let Some((method, path)) = input.method().zip(input.path()) else { return Ok(()) };
     let is_literal = method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
     ensure!(is_literal, "the method cannot be written as an exact grant");
+
     if let Some(other) = input.method_override().filter(|other| *other != method).map(escape) {
         bail!("the request overrides its method with {other}; to grant both, use --only '{method},{other} /PATH'");
     }
+
     grant.methods.insert(method.to_owned());
     let is_exact = path.starts_with('/') && PathPattern::parse(path) == Ok(PathPattern::Exact(path.to_owned()));
     ensure!(is_exact, "no rule can match exactly this path; choose a pattern yourself with --only 'METHOD /PATH'");
+
     grant.path = Some(path.to_owned());
     copy_options(grant, input);
     Ok(())
@@ -126,10 +137,12 @@ fn restrict(grant: &mut Grant, input: &Input, only: &Restriction<'_>) -> anyhow:
         [methods, path] if path.starts_with('/') => (methods, path),
         _ => bail!("invalid --only: expected methods and a path, such as 'GET,POST /v1/**'"),
     };
+
     if grant.scheme == Scheme::Tcp {
         let is_https = matches!(grant.to, Destination::Host(_)) && !only.is_plain_http;
         grant.scheme = if is_https { Scheme::Https } else { Scheme::Http };
     }
+
     grant.methods = methods.split(',').map(str::to_ascii_uppercase).collect();
     grant.path = Some((*path).to_owned());
     grant.options.extend(Ambiguity::EscapedSlash.is_in(path).then(|| Ambiguity::EscapedSlash.option()));
@@ -152,6 +165,7 @@ fn check_address(address: IpAddr) -> anyhow::Result<Option<String>> {
         "{v4} is a loopback, link-local or reserved address, which is never granted"
     );
     ensure!(!is_node_address(v4)?, "{v4} belongs to this machine or one of its workloads, and is never granted");
+
     let is_private = v4.is_private() || matches!(v4.octets(), [100, 64..=127, ..]);
     Ok(is_private.then(|| format!("{v4} is on a private network; grant it only if you know what runs there")))
 }

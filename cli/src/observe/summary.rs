@@ -33,6 +33,7 @@ pub(crate) fn print_summary(home: &Home, workload: &Workload) -> anyhow::Result<
 fn wait_for_records(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     let dedicated = workload.is_dedicated.then_some(&workload.name);
     let instance = node::instances(home).into_iter().find(|instance| instance.workload.as_ref() == dedicated);
+
     // A supervisor that does not respond has exited, and has flushed its log if it could.
     let query = |op: &str| instance.as_ref()?.query(op);
     node::poll(CLOSE_TIMEOUT, || {
@@ -40,6 +41,7 @@ fn wait_for_records(home: &Home, workload: &Workload) -> anyhow::Result<()> {
         let mut open = open.as_array().into_iter().flatten();
         Ok(open.all(|connection| connection["workload"] != *workload.name).then_some(()))
     })?;
+
     query("flush_audit");
     Ok(())
 }
@@ -48,6 +50,7 @@ pub(super) fn summarize(logs: &[Log], workload: &Workload) -> anyhow::Result<Str
     let (mut events, is_complete) = failures(logs, workload)?;
     events.sort_by(|a, b| b.text("time").cmp(a.text("time")));
     let total: u64 = events.iter().map(Event::count).sum();
+
     // Each group is represented by its newest event.
     let mut groups: Vec<(String, Event)> = Vec::new();
     let mut is_cut = false;
@@ -59,18 +62,22 @@ pub(super) fn summarize(logs: &[Log], workload: &Workload) -> anyhow::Result<Str
             None => is_cut = true,
         }
     }
+
     if groups.is_empty() {
         return Ok(String::new());
     }
+
     let calls = if total == 1 { "call was" } else { "calls were" };
     let mut text = format!("nova: {}{total} {calls} denied or failed:\n", if is_complete { "" } else { "at least " });
     for (_, event) in groups.iter().rev() {
         let start = format!("  {:8}  ", event.id());
         text += &format!("{start}{}\n", event.brief(WIDTH - start.len()));
     }
+
     if is_cut {
         text += &format!("These are the latest. See the others with `nova observe --denied {}`.\n", workload.name);
     }
+
     let advice =
         if groups.iter().any(|(_, event)| is_grantable(event)) { ", or grant it with `nova allow ID`" } else { "" };
     Ok(format!("{text}Explain one with `nova why ID`{advice}."))
@@ -87,6 +94,7 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
     // Records from different threads are not strictly in order.
     let start = UNIX_EPOCH + Duration::from_millis(workload.created_at).saturating_sub(Duration::from_secs(2));
     let start = humantime::format_rfc3339_micros(start).to_string();
+
     let mut events = Vec::new();
     let mut is_complete = true;
     for log in logs {
@@ -99,11 +107,13 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
                     |event: &Event| event.text("pod_uid") == workload.pod_uid && event.text("direction") != "ingress";
                 events.extend(Event::parse(line).filter(is_own).filter(Event::is_failure));
             }
+
             let is_over_limit = lines >= MAX_LINES || events.len() >= limit;
             is_complete &= !is_over_limit;
             let is_older = raw_field(line, "time").is_some_and(|time| *time < *start);
             if is_older || is_over_limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
     }
+
     Ok((events, is_complete))
 }

@@ -20,6 +20,7 @@ fn denial(number: usize, host: &str, request: &str) -> Value {
         input["method"] = method.into();
         input["path"] = path.into();
     }
+
     let fields = json!({
         "time": format!("2026-01-31T12:00:00.{number:06}Z"), "decision_id": format!("abc-{number:x}"),
         "workload": "app", "pod_uid": "pod-1", "verdict": "deny", "reason": "no_grant", "intercepted": true,
@@ -103,6 +104,7 @@ fn shows_app_port_of_inbound_connection() {
     {
         assert_eq!(Event(with(denial(1, port_name, ""), &inbound)).call(), expected);
     }
+
     // A guest chooses the host of an outbound call.
     for host in ["forward-a-80", "published-0"] {
         assert_eq!(Event(denial(1, host, "")).port(), Some(443));
@@ -118,9 +120,11 @@ fn summary_lists_only_failed_calls() {
     for fields in [json!({"reason": "idle_timeout"}), json!({"reason": "bad_hello"}), closed(200)] {
         assert_eq!(summarize(&fields), "", "{fields}");
     }
+
     for fields in [closed(502), json!({"direction": null, "reason": "call_not_listed"})] {
         assert!(summarize(&fields).ends_with("`nova why ID`."), "{fields}");
     }
+
     assert!(summarize(&json!({})).ends_with("`nova allow ID`."));
 }
 
@@ -171,6 +175,7 @@ fn never_proposes_node_or_special_addresses() {
     cases.push(vec![resolved("10.77.0.2:443", "private")]);
     cases.push(vec![resolved("127.0.0.1:443", "loopback"), denial(2, "a.test", "GET /")]);
     cases.push(vec![resolved("10.77.0.2:443", "private"), denial(2, "a.test", "")]);
+
     for records in cases {
         let flag = proposed(&records);
         assert!(flag.is_err(), "{records:?}: {flag:?}");
@@ -186,6 +191,7 @@ fn lines_are_escaped_and_keep_the_domain() {
     for line in rendered.iter().map(|line| line.strip_suffix('\n').unwrap()) {
         assert!(line.len() <= WIDTH && line.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{line:?}");
     }
+
     assert!(rendered[0].contains(".evil.test/"), "{rendered:?}");
 }
 
@@ -194,18 +200,21 @@ fn finds_ids_in_rotated_and_compressed_logs() {
     let dir = tempfile::tempdir().unwrap();
     let record = |number| denial(number, "a.test", "");
     append(&dir.path().join("audit.jsonl"), &lines([record(0x10)]));
+
     // Spans several blocks.
     let padded = |number| with(record(number), &json!({"fault": "x".repeat(70_000)}));
     append(&dir.path().join("audit.jsonl.1"), &lines((0x20..0x50).map(padded)));
     let file = File::create(dir.path().join("audit.jsonl.2.gz")).unwrap();
     let mut gzip = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
     gzip.write_all(lines([record(1)]).as_bytes()).and_then(|()| gzip.finish()).unwrap();
+
     let logs = [Log::open(dir.path().join("audit.jsonl")).unwrap()];
     for event in [1, 0x10, 0x20].map(record).map(Event) {
         for id in [event.full_id(), &event.id(), &event.id()[..5]] {
             assert_eq!(Event::find(&logs, id).unwrap().full_id(), event.full_id());
         }
     }
+
     let args = ObserveArgs {
         name: Some("app".into()),
         denied: true,
@@ -215,6 +224,7 @@ fn finds_ids_in_rotated_and_compressed_logs() {
         cluster: ClusterArgs::default(),
     };
     assert_eq!(args.history(&logs).unwrap().len(), 50);
+
     let mut errors = "0123456789abcdef".chars().filter_map(|digit| Event::find(&logs, &digit.to_string()).err());
     assert!(errors.any(|error| error.to_string().contains("several")));
 }
@@ -236,11 +246,13 @@ fn follows_rotation_without_losing_lines() {
     append(&path, "d\n");
     log.poll(|line| seen.push(line.to_owned())).unwrap();
     assert_eq!(seen, ["a", "bc", "d"]);
+
     fs::remove_file(&rotated).unwrap();
     for line in ["1", "2", "3"] {
         fs::rename(&path, dir.path().join(format!("log-20260101T000000_00000{line}"))).unwrap();
         append(&path, &format!("{line}\n"));
     }
+
     log.poll(|line| seen.push(line.to_owned())).unwrap();
     assert_eq!(seen[3..], ["1", "2", "3"]);
 }

@@ -72,6 +72,7 @@ pub(crate) fn why_in_cluster(args: &WhyArgs) -> anyhow::Result<()> {
         }
         Err(_) => Outlook::default(),
     };
+
     let cause = explain_with(&[CLUSTER_EXPLANATIONS, EXPLANATIONS], &event, None);
     output::print(&report(args.json, &logs, &event, &cause, outlook)?)
 }
@@ -86,8 +87,10 @@ fn report(is_json: bool, logs: &[Log], event: &Event, cause: &str, outlook: Outl
         });
         return Ok(serde_json::to_string_pretty(&report)? + "\n");
     }
+
     let time = escape(event.text("time").split('.').next().unwrap_or_default()).replace('T', " ");
     let heading = format!("{:?}: {}: {}", event.outcome(), escape(event.text("workload")), event.call());
+
     // A few details are sentences of advice for rule authors.
     let detail = Some(event.text("detail")).filter(|detail| !detail.contains(' ')).unwrap_or_default();
     let code = [event.reason(), detail].map(escape).join(" ");
@@ -110,6 +113,7 @@ pub(super) fn describe_route(event: &Event, callee: Option<&Event>) -> String {
     if let Some(id) = callee.unwrap_or(event).0["call_id"].as_str() {
         lines.push(format!("The caller's and the callee's records share the ID {}.", escape(id)));
     }
+
     lines.extend(event.0["trace_id"].as_str().map(|id| format!("The trace ID is {}.", escape(id))));
     lines.extend(callee.map(|callee| format!("The callee's record is {}: {}", callee.id(), explanation(callee, None))));
     lines.iter().flat_map(|line| [line, "\n"]).collect()
@@ -142,10 +146,12 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
     if matches!(event.outcome(), Outcome::Closed | Outcome::Unused) {
         return Ok(Outlook::default());
     }
+
     if event.is_syscall() {
         let text = if event.is_failure() { profile_advice(event) } else { "" };
         return Ok(Outlook { text: text.to_owned(), ..Outlook::default() });
     }
+
     let Some(input) = Input::from_audit_record(&event.0)? else { return Ok(Outlook::default()) };
     let name = escape(event.text("workload"));
     let Some(workload) = owner(home, event)? else {
@@ -153,13 +159,16 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
         let advice = if flag.is_some() { " Its next run needs this flag:" } else { "" };
         return Ok(Outlook { forecast: None, text: format!("{name} no longer exists.{advice}"), flag });
     };
+
     // The grant of a port-forward ends with its command, so the current bundle says nothing about the next one.
     if event.text("direction") == "ingress" && event.text("peer").starts_with(forward::IDENTITY_PREFIX) {
         return Ok(Outlook::default());
     }
+
     // A later call may have shown that the destination is unreachable, or that it has recovered.
     let contact = event.last_contact(logs)?;
     let supersedes = |contact: &&Event| contact.is_failure() || event.is_destination_failure();
+
     let mut now = current_forecast(home, event, &input)?;
     let mut attempt = event;
     if let Some(contact) = contact.as_ref().filter(supersedes)
@@ -168,6 +177,7 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
         now = current_forecast(home, contact, &input)?;
         attempt = contact;
     }
+
     let rule = if now.rule.is_empty() { "A rule".to_owned() } else { format!("Rule {}", now.rule) };
     if (now.verdict == ForecastVerdict::Allow || matches!(now.reason.as_str(), "connect" | "callee_unavailable"))
         && let Some((reason, cause)) = callee_failure(home, logs, event, &input)?
@@ -176,6 +186,7 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
         now.reason = reason;
         return Ok(Outlook { forecast: Some(now), text: format!("{rule} matches now, but {cause}."), flag: None });
     }
+
     let (text, flag) = match now.verdict {
         ForecastVerdict::Allow if contact.is_none() => {
             (format!("{rule} now permits it. The destination has not been tried since."), None)
@@ -211,15 +222,18 @@ fn callee_failure(home: &Home, logs: &[Log], event: &Event, input: &Input) -> an
         Some(Ok(Destination::Workload(name))) => name,
         _ => return Ok(None),
     };
+
     let callee = Workload::find(home, &name)?;
     let state = node::status(home).ok().map(|status| State::new(home, &status, &callee));
     if !matches!(state, Some(State::Running { .. })) {
         return Ok(Some(("endpoint_not_ready".to_owned(), format!("{name} is not running"))));
     }
+
     let last = Event::newest(logs, ("pod_uid", &callee.pod_uid), |other| {
         let is_same_port = other.text("direction") == "ingress" && other.0["dest_port"] == event.0["dest_port"];
         is_same_port && (other.text("verdict") == "allow" || other.is_destination_failure())
     })?;
+
     let cause = |last: &Event| format!("the latest call to {name} failed: see `nova why {}`", last.id());
     Ok(last.filter(Event::is_failure).map(|last| (last.reason().to_owned(), cause(&last))))
 }
@@ -236,6 +250,7 @@ fn explain_with(tables: &[&str], event: &Event, owner: Option<&Workload>) -> Str
         (None, Some((_, port))) => format!("port {} (published on {})", port.target, port.listen),
         (None, None) => "its published port".to_owned(),
     };
+
     let lookup = |code: &str| {
         tables.iter().flat_map(|table| table.lines()).find_map(|line| line.strip_prefix(code)?.strip_prefix(' '))
     };
@@ -244,6 +259,7 @@ fn explain_with(tables: &[&str], event: &Event, owner: Option<&Workload>) -> Str
     let template = refined("detail").or_else(|| refined("direction")).or_else(|| lookup(code));
     let template = template.or_else(|| lookup("*")).unwrap_or_default();
     let field = |name: &str| if name == "port" { port.clone() } else { escape(event.text(name)) };
+
     // Text and field names alternate. Substituted values are never scanned again.
     let parts = template.split(['{', '}']).enumerate();
     let parts = parts.map(|(index, part)| if index % 2 == 0 { part.to_owned() } else { field(part) });

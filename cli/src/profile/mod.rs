@@ -87,9 +87,11 @@ pub(crate) fn prepare(home: &Home, lock: &StateLock, workload: &mut Workload) ->
                 short_id(&old)
             );
         };
+
         store::save_names(home, lock, &image)?;
         store::install(home, lock, &profile, workload)?;
     }
+
     workload.is_supervised = true;
     store::reload(home)
 }
@@ -105,11 +107,13 @@ pub(crate) fn enforce(home: &Home, name: &str) -> anyhow::Result<bool> {
     } else if workload.is_supervised {
         return Ok(false);
     }
+
     prepare(home, &lock, &mut workload)?;
     if workload.is_supervised {
         workload.save(home, &lock)?;
         node::apply(home, &lock)?;
     }
+
     Ok(workload.is_supervised)
 }
 
@@ -157,14 +161,17 @@ fn activate(home: &Home, previous: Option<&Profile>, mut profile: Profile) -> an
     let lock = home.lock()?;
     let is_current = store::active(home, &profile.image)?.as_ref() == previous;
     ensure!(is_current, "the profile has changed meanwhile: run this command again");
+
     // A running supervisor remembers the serials of removed profiles, and would take a lower one for a rollback.
     profile.serial = profile.serial.max(output::now_ms());
     store::save(home, &lock, &profile)?;
     store::save_names(home, &lock, &profile.image)?;
+
     for workload in users(home, &profile.image)?.iter().filter(|workload| is_enforced(workload)) {
         store::install(home, &lock, &profile, workload)?;
         output::note(&format!("To apply it to {0}, run `nova restart {0}`.", workload.name));
     }
+
     Ok(())
 }
 
@@ -202,6 +209,7 @@ fn list(home: &Home, json: bool) -> anyhow::Result<()> {
         warnings.extend(
             unenforced.iter().filter(|_| active.is_some()).map(|user| output::wrap(&unenforced_warning(user)) + "\n"),
         );
+
         listings.push(Listing {
             unenforced: unenforced.into_iter().map(|user| user.name).collect(),
             name: image_name(home, &image),
@@ -211,9 +219,11 @@ fn list(home: &Home, json: bool) -> anyhow::Result<()> {
             image,
         });
     }
+
     if json {
         return output::print_json(&listings);
     }
+
     let rows = listings.into_iter().map(|listing| {
         let state = if listing.unenforced.is_empty() { "enforced" } else { "new runs only" };
         let status = match (listing.is_enforced, listing.pending) {
@@ -233,6 +243,7 @@ fn show(home: &Home, target: &str, json: bool) -> anyhow::Result<()> {
     if json {
         return output::print(&profile.to_json());
     }
+
     let text = format!("The profile of {} permits only:\n", image_name(home, &image));
     output::say(&(text + &describe(&additions(None, &profile))))
 }
@@ -242,10 +253,12 @@ fn remove(home: &Home, target: &str, keeps_profile: bool) -> anyhow::Result<()> 
     let (image, _) = select(home, target, &recordings)?;
     let is_known = store::images(home, &recordings)?.contains(&image);
     ensure!(is_known, "{target} has no profile and no recording: see `nova profile ls`");
+
     let needs_files = |user: &Workload| user.guest.record_syscalls || (user.is_supervised && !keeps_profile);
     if let Some(Workload { name, .. }) = users(home, &image)?.into_iter().find(needs_files) {
         bail!("cannot remove them while workload {name} is recorded or enforced: run `nova rm {name}` first");
     }
+
     of_image(&recordings, &image).iter().try_for_each(|recording| node::remove_tree(&recording.path))?;
     if keeps_profile { Ok(()) } else { node::remove_tree(&store::profile_path(home, &image)) }
 }
@@ -262,6 +275,7 @@ fn select<'a>(
         let selected = of_image(recordings, &image).into_iter().filter(|it| it.workload == target).collect();
         return Ok((image, selected));
     }
+
     // A profile outlives its image, so the image store may not know the ID.
     let has_id = |image: &ImageDigest| short_id(image) == target || image.as_str() == target;
     let image = match store::images(home, recordings)?.into_iter().find(has_id) {
@@ -271,6 +285,7 @@ fn select<'a>(
             found.with_context(|| format!("no workload or image {target}: see `nova profile ls`"))?.id
         }
     };
+
     let selected = of_image(recordings, &image);
     Ok((image, selected))
 }
@@ -303,10 +318,12 @@ fn describe(changes: &[Change]) -> String {
         ChangeKind::Program => output::escape(change.description.rsplit_once(' ').unwrap_or_default().0),
         ChangeKind::Execute => output::escape(&change.description),
     };
+
     let names = |kind| changes.iter().filter(move |change| change.kind == kind).map(name).collect::<BTreeSet<_>>();
     let (basic, mut calls): (Vec<_>, Vec<_>) =
         names(ChangeKind::Call).into_iter().partition(|call| nova_profile::is_baseline(call));
     calls.extend((!basic.is_empty()).then(|| format!("{} basic ones", basic.len())));
+
     let programs = names(ChangeKind::Program);
     let paths = names(ChangeKind::Execute).difference(&programs).cloned().collect();
     let mut text = String::new();
@@ -317,6 +334,7 @@ fn describe(changes: &[Change]) -> String {
             let _ = writeln!(text, "  {title}: {}", items.join(", "));
         }
     }
+
     let risk = |change: &Change| {
         let subject = if change.kind == ChangeKind::Call { change.description.clone() } else { name(change) };
         format!("{subject}: {}", change.risk)
@@ -376,6 +394,7 @@ mod tests {
         record(&home, "other", &digest("b"), "/bin/three", "");
         approve(&home, "first", true).unwrap();
         assert_eq!(programs(&home, &image), ["/bin/one"]);
+
         approve(&home, short_id(&image), true).unwrap();
         assert_eq!(programs(&home, &image), ["/bin/one", "/bin/two"]);
         assert_eq!(Vec::from_iter(Recording::all(&home).unwrap().into_iter().map(|it| it.workload)), ["other"]);
@@ -393,6 +412,7 @@ mod tests {
         workload.guest.image = Some(image.to_string());
         let error = prepare(&home, &home.lock().unwrap(), &mut workload).unwrap_err();
         assert!(error.to_string().contains("nova profile rm"), "{error}");
+
         remove(&home, short_id(&image), false).unwrap();
         assert!(store::active(&home, &image).unwrap().is_none());
     }

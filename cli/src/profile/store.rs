@@ -58,6 +58,7 @@ impl Recording {
     fn read(pod_uid: String, path: &Path) -> anyhow::Result<Option<Self>> {
         let text = fs::read(path)?;
         let modified = fs::metadata(path)?.modified()?;
+
         // The last line may still be being written. Any other damage means that a syscall is missing.
         let lines = text.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
         let records: Vec<Value> = lines.map(|line| serde_json::from_slice(line).unwrap_or_default()).collect();
@@ -101,6 +102,7 @@ pub(super) fn active(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<
         anyhow::ensure!(profile.image == *image, "it is for another image");
         Ok(Some(profile))
     };
+
     let id = super::short_id(image);
     read().with_context(|| format!("the syscall profile of {id} is unusable; remove it with `nova profile rm {id}`"))
 }

@@ -79,6 +79,7 @@ impl RuleArgs {
     /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
     pub(crate) fn apply_to(&self, home: &Home, workload: &mut Workload) -> anyhow::Result<SecretValues> {
         let values = self.configure(workload, &SharedPaths::load(home)?)?;
+
         // The services of a Compose project are created one by one, and may refer to later ones.
         if workload.project.is_none() {
             let mut workloads = Workload::list(home)?;
@@ -89,6 +90,7 @@ impl RuleArgs {
                 }
             }
         }
+
         Ok(values)
     }
 
@@ -97,19 +99,23 @@ impl RuleArgs {
             let grant = text.parse().and_then(|grant| check_grant(&grant).map(|()| grant));
             workload.grants.push(grant.map_err(|error| anyhow!("invalid --allow {text:?}: {error:#}\n{EXAMPLES}"))?);
         }
+
         // If a URL had a misspelled host, an implied grant would lift the restriction that it was meant to be.
         let is_url =
             |grant: &Grant| matches!((grant.scheme, &grant.to), (Scheme::Http | Scheme::Https, Destination::Host(_)));
         let implies_grants = !workload.grants.iter().any(is_url);
+
         for name in &self.preset {
             workload.grants.extend(preset(name)?);
         }
+
         let mut values = SecretValues::new();
         for flag in &self.secret {
             let (secret, value) = Secret::read(flag, &workload.pod_uid, shared)?;
             values.push((secret.credential.clone(), value));
             add_secret(workload, secret, implies_grants)?;
         }
+
         check(workload).map(|()| values)
     }
 }
@@ -134,10 +140,12 @@ pub(crate) fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -
     if let Some(cause) = inactive_cause(grant, all) {
         bail!(cause);
     }
+
     let mut changed = workload.clone();
     if !changed.grants.contains(grant) {
         changed.grants.push(grant.clone());
     }
+
     check(&changed)?;
     let existing = render::rules_of(workload, all);
     let added = render::rules_of(&changed, all).into_iter().filter(|rule| !existing.contains(rule));
@@ -164,6 +172,7 @@ fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> 
         workload.guest.env.insert(variable.clone(), secret.placeholder()).is_none(),
         "invalid --secret {variable}: the variable is already set; remove -e, or list all hosts in one --secret"
     );
+
     for host in &secret.hosts {
         if let Some(other) = workload.secrets.iter().find(|other| other.hosts.contains(host)) {
             bail!(
@@ -182,6 +191,7 @@ fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> 
             workload.grants.push(format!("https://{host}").parse()?);
         }
     }
+
     workload.secrets.push(secret);
     Ok(())
 }
@@ -211,6 +221,7 @@ fn check(workload: &Workload) -> anyhow::Result<()> {
     if let Some((plain, secure)) = grants.iter().find_map(|grant| Some((grant, plan::conflict(grant, &grants)?))) {
         bail!("{plain} conflicts with {secure}: a port serves either HTTP or HTTPS, so use one scheme");
     }
+
     let no_files = |_: &str| Err(std::io::ErrorKind::NotFound.into());
     let parsed = nova_policy::rules::parse("", &render(slice::from_ref(workload)), false, &no_files);
     match parsed.err().and_then(|report| report.problems.into_iter().next()) {
@@ -225,11 +236,13 @@ fn workloads_file(home: &Home) -> anyhow::Result<String> {
     let context = || format!("failed to read {}; run a workload first", path.display());
     let mut file: Value = serde_saphyr::from_str(&std::fs::read_to_string(&path).with_context(context)?)?;
     let is_placeholder = |text: &str| text.strip_prefix(nova_model::PLACEHOLDER).is_some_and(nova_model::is_plain_name);
+
     for endpoint in file["endpoints"].as_array_mut().into_iter().flatten() {
         if let Some(env) = endpoint.pointer_mut("/guest/env").and_then(Value::as_object_mut) {
             env.retain(|_, value| value.as_str().is_some_and(is_placeholder));
         }
     }
+
     Ok(serde_saphyr::to_string(&file)?)
 }
 

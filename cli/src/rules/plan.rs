@@ -11,6 +11,7 @@ pub(super) fn effective_grants(workload: &Workload) -> Vec<Grant> {
     for host in workload.secrets.iter().flat_map(|secret| &secret.hosts) {
         intercept_host(&mut grants, host);
     }
+
     let all = grants.clone();
     // Only the first matching rule applies, so it needs the settings of every grant for its destination.
     for grant in &mut grants {
@@ -23,11 +24,13 @@ pub(super) fn effective_grants(workload: &Workload) -> Vec<Grant> {
             }
         }
     }
+
     // For the same reason, exact names precede wildcards, and longer wildcards precede shorter ones.
     grants.sort_by_key(|grant| match &grant.to {
         Destination::Host(name) if name.starts_with('*') => Some(Reverse(name.len())),
         _ => None,
     });
+
     grants
 }
 
@@ -71,6 +74,7 @@ fn intercept_host(grants: &mut Vec<Grant>, host: &str) {
             exact.push(Grant { to: Destination::Host(host.to_owned()), ..grant.clone() });
         }
     }
+
     exact.retain(|grant| !grants.contains(grant));
     grants.extend(exact);
 }

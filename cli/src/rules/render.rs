@@ -63,16 +63,20 @@ pub(super) fn rules_of(workload: &Workload, workloads: &[Workload]) -> Vec<Rule>
             }
         }
     }
+
     for (name, port) in workload.named_published() {
         let to = format!("to: {{workload: {}, port: {name}}}", scalar(&workload.name));
+
         // The listen address determines which clients can connect.
         let mut ranges = vec![if port.listen.is_ipv4() { "0.0.0.0/0" } else { "::/0" }];
         ranges.extend((port.listen.is_ipv6() && port.listen.ip().is_unspecified()).then_some("0.0.0.0/0"));
+
         rules.extend(ranges.into_iter().map(|range| Rule {
             name: format!("host {} to {}", port.listen.port(), workload.name),
             keys: vec![format!("from: {{cidr: {}}}", scalar(range)), to.clone()],
         }));
     }
+
     for forward in &workload.forwards {
         let from = format!("from: {{external_ca: {}, uri: {}}}", forward.name, scalar(&forward.identity));
         rules.extend(forward.named_ports().map(|(name, _)| Rule {
@@ -80,6 +84,7 @@ pub(super) fn rules_of(workload: &Workload, workloads: &[Workload]) -> Vec<Rule>
             name,
         }));
     }
+
     rules
 }
 
@@ -100,6 +105,7 @@ fn egress_rule(workload: &Workload, grant: &Grant, exposed: Option<&ExposedPort>
     let is_for_host = |secret: &&Secret| matches!(&grant.to, Destination::Host(name) if secret.hosts.contains(name));
     let secret = workload.secrets.iter().find(is_for_host).filter(|_| grant.intercepts());
     keys.extend(secret.map(|secret| format!("credential: {}", scalar(&secret.credential))));
+
     let name = [
         format!("{} to {}", workload.name, grant.to.to_string().replace('*', "any")),
         protocol(grant).unwrap_or_default().to_owned(),
@@ -117,11 +123,14 @@ pub(crate) fn destination(grant: &Grant, port: Option<String>) -> String {
         Destination::Host(name) => format!("external: {}", scalar(name)),
         Destination::Range(range) => format!("cidr: {}", scalar(range)),
     }];
+
     to.extend(port.map(|port| format!("port: {port}")));
     to.extend(protocol(grant).map(|protocol| format!("protocol: {protocol}")));
+
     if !grant.addresses.is_empty() {
         to.push(format!("addresses: {}", list(IpNet::aggregate(&grant.addresses.iter().copied().collect()))));
     }
+
     to.join(", ")
 }
 
@@ -139,16 +148,19 @@ pub(crate) fn conditions(grant: &Grant) -> Vec<String> {
     if grant.scheme == Scheme::Icmp {
         return vec![format!("icmp: {{types: [echo], rate_per_s: {PINGS_PER_SECOND}}}")];
     }
+
     if !grant.is_inspected() {
         // Database clients often omit SNI. HTTPS clients do not, and without it a CDN may serve another site.
         let is_optional =
             grant.options.contains(SNI_OPTIONAL) || (grant.scheme == Scheme::Tcp && grant.port != Some(HTTPS_PORT));
         return (is_host && is_optional).then(|| "sni: optional".to_owned()).into_iter().collect();
     }
+
     let mut options = grant.options.clone();
     if grant.methods.is_empty() && grant.path.is_none() {
         options.extend(ANY_REQUEST);
     }
+
     let is_upgradable = options.remove(WEBSOCKET);
     let methods = (!grant.methods.is_empty()).then(|| format!("methods: {}", list(&grant.methods)));
     let paths = format!("paths: {}", list([grant.path.as_deref().unwrap_or("/**")]));

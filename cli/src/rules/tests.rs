@@ -21,6 +21,7 @@ const WORKLOADS: &str = "endpoints:
 fn configure(flags: &[&str]) -> anyhow::Result<Workload> {
     let value = tempfile::NamedTempFile::new()?;
     std::fs::write(&value, "s3cr3t-value\n")?;
+
     let mut args = RuleArgs::default();
     for flag in flags {
         match flag.strip_prefix('+') {
@@ -29,6 +30,7 @@ fn configure(flags: &[&str]) -> anyhow::Result<Workload> {
             None => args.allow.push((*flag).to_owned()),
         }
     }
+
     let published = vec![PublishedPort { listen: "[::]:8080".parse()?, target: 80 }];
     let mut app = Workload { name: "app".into(), pod_uid: "p1".into(), published, ..Workload::default() };
     let values = args.configure(&mut app, &SharedPaths::default())?;
@@ -42,6 +44,7 @@ fn compile(app: Workload) -> NodeData {
     let api = Workload { name: "api".into(), exposed: exposed.into(), ..Workload::default() };
     let text = render(&[app, api]);
     assert!(text.lines().all(|line| line.len() <= output::WIDTH), "{text}");
+
     let rules = SourceText { file: "r", text: &text };
     let workloads = SourceText { file: "w", text: WORKLOADS };
     let compiled = compile_texts(rules, workloads, &CompileOptions::default(), &|_| Ok(Vec::new()));
@@ -108,9 +111,11 @@ fn rejects_invalid_grants_with_examples() {
     let addresses = ["10.0.0.1", "169.254.169.254:80", "127.0.0.1:80", "0.0.0.0/0:80", "fd00::1:80", "icmp://a.test"];
     let requests = ["GET a.test", "TRACE https://a.test", "https://a.test/a*", "https://a.test/?q", "https://api"];
     let options = ["a.test:1 websocket", "a.test addresses=127.0.0.0/8", "api addresses=10.0.0.0/8", "udp://a.test"];
+
     for flag in ["localhost:5000", "host.docker.internal:5000"] {
         assert!(configure(&[flag]).err().unwrap().to_string().contains("cannot reach this machine"), "{flag}");
     }
+
     for flag in [&hosts[..], &addresses, &requests, &options].concat() {
         let error = configure(&[flag]).err().unwrap_or_else(|| panic!("accepted {flag:?}")).to_string();
         assert!(error.contains("Examples:"), "{error}");
@@ -133,9 +138,11 @@ fn every_combination_compiles() {
         "api",
         "KEY@b.x.a.test,a.test",
     ];
+
     let presets = PRESETS.map(|(name, _)| format!("+{name}"));
     data(&[&presets.each_ref().map(String::as_str)[..], &["KEY@pypi.org,github.com", "deb.debian.org"]].concat());
     let configured = flags.map(|flag| configure(&[flag]).unwrap());
+
     // Records are merged directly, so this includes the conflicts that the flags would be rejected for.
     for (index, first) in configured.iter().enumerate() {
         for (second, third) in
@@ -155,9 +162,11 @@ fn secret_reaches_only_its_hosts_over_tls() {
     for call in ["b.a.test 443 POST /x", "c.test 443 GET /v1/x", "d.test 443 PUT /x"] {
         assert!(decide(&data, call).credential.starts_with("key-") && target(&data, call).intercepts(), "{call}");
     }
+
     for call in ["other.a.test 443 GET /", "b.a.test 80 GET /"] {
         assert_eq!((decide(&data, call).allow, &*decide(&data, call).credential), (true, ""), "{call}");
     }
+
     for call in ["b.a.test 443", "c.test 443 GET /v2", "d.test 80 GET /"] {
         assert!(!decide(&data, call).allow, "{call}");
     }
@@ -173,14 +182,17 @@ fn rejects_unusable_secrets() {
         (&["KEY@a.test,header=host"], "framing or routing"),
         (&["KEY@a.test", "https://a.test", "http://a.test:443"], "either HTTP or HTTPS"),
     ];
+
     for (flags, expected) in cases {
         let error = format!("{:#}", configure(flags).err().unwrap());
         assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
     }
+
     assert!(
         format!("{:#}", Secret::read("NOVA_UNSET@a.test", "p1", &SharedPaths::default()).unwrap_err())
             .contains("export NOVA_UNSET,")
     );
+
     for flag in ["KEY@a.test,file=/dev/null", "KEY@a.test,file=/dev/zero"] {
         assert!(Secret::read(flag, "p1", &SharedPaths::default()).is_err(), "{flag}");
     }

@@ -173,6 +173,7 @@ pub(super) fn explain(error: &SpecError) -> String {
         let rest = message.strip_prefix(field).map_or_else(|| format!(": {message}"), str::to_owned);
         format!("{flag}{rest}").replace("in the container sandbox", "with --isolation container")
     };
+
     let text = format!("{error}; ").replace(" (remedy: ", "; ");
     text.split_terminator("); ").map(explain_one).collect::<Vec<_>>().join("\n  ")
 }
@@ -192,6 +193,7 @@ pub(crate) fn parse_published(text: &str) -> Result<PublishedPort, String> {
     if text.ends_with("/udp") {
         return Err("only TCP ports are supported".to_owned());
     }
+
     let mut fields = text.strip_suffix("/tcp").unwrap_or(text).rsplitn(3, ':');
     let target = parse_port(fields.next().unwrap_or_default())?;
     let port = fields.next().filter(|port| !matches!(*port, "" | "0")).map_or(Ok(0), parse_port)?;
@@ -217,11 +219,13 @@ fn parse_volume(text: &str) -> Result<MountSpec, String> {
         [source, target, options] if !source.is_empty() => (source, target, options),
         _ => return Err("expected SOURCE:TARGET, optionally followed by :ro or :rw".to_owned()),
     };
+
     let read_only = match options.split(',').filter(|it| !INERT_MOUNT_OPTIONS.contains(it)).collect::<Vec<_>>()[..] {
         [] | ["rw"] => false,
         ["ro"] => true,
         _ => return Err(format!("the options {options:?} are not supported; use ro or rw")),
     };
+
     let is_path = source.contains('/') || source.starts_with(['.', '~']);
     let (host_path, volume) = if is_path { (Some(source.to_owned()), None) } else { (None, Some(source.to_owned())) };
     Ok(MountSpec { host_path, volume, read_only, ..parse_tmpfs(target)? })
@@ -275,6 +279,7 @@ mod tests {
         assert_eq!(source("a/b:/src:z,ro"), Ok((Some("a/b".into()), None, true)));
         assert_eq!(source("data:/data:rw"), Ok((None, Some("data".into()), false)));
         assert_eq!(source("/data"), Ok((None, Some(String::new()), false)));
+
         for text in [":/data", "data:relative", "data", ".:/src:rshared", ".:/src:ro,rw"] {
             assert!(source(text).is_err(), "{text}");
         }

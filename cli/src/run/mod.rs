@@ -38,6 +38,7 @@ pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
     terminal::check_terminal(args.interactive && !args.detach, args.tty)?;
     let (workload, _claim) = create(home, Draft::new(home, &args)?)?;
     warn_if_emulated(&node::ensure_running(home)?, &workload);
+
     if args.detach {
         if let Err(error) = lifecycle::wait_until_started(home, &workload) {
             let has_reported = lifecycle::container_status(home, &workload).error.is_some();
@@ -48,15 +49,19 @@ pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
             output::note(&format!("nova: {error:#}"));
             return Ok(code.into());
         }
+
         output::print(&format!("{}\n", workload.name))?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let check_booting = || lifecycle::check_booting(home, &workload).map(drop);
     let exit_code = terminal::attach(home, &workload, check_booting).inspect_err(|_| discard(home, &workload))?;
     let result = finish(home, &workload, exit_code);
+
     if workload.auto_remove {
         lifecycle::remove(home, &[workload])?;
     }
+
     result
 }
 
@@ -64,9 +69,11 @@ pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
 fn finish(home: &Home, workload: &Workload, exit_code: Option<u8>) -> anyhow::Result<ExitCode> {
     let is_final = workload.guest.restart.is_none() && workload.path(home).exists();
     let state = is_final.then(|| lifecycle::wait_until_finished(home, workload)).transpose()?;
+
     if let Err(error) = observe::print_summary(home, workload) {
         output::note(&format!("nova: failed to summarize the denials: {error:#}"));
     }
+
     match (exit_code, state) {
         (Some(exit_code), _) | (_, Some(State::Exited { exit_code, .. })) => Ok(exit_code.into()),
         (_, Some(State::Failed { error })) => bail!("{} failed: {error}", workload.name),
@@ -95,8 +102,10 @@ impl Draft {
         let (image_name, command) = args.image_and_command.split_first().context("no image was given")?;
         let restart = args.restart.clone().filter(|policy| policy != "no");
         ensure!(!args.rm || restart.is_none(), "--rm conflicts with --restart: remove one of them");
+
         let mut id = [0; 6];
         getrandom::fill(&mut id).map_err(anyhow::Error::msg)?;
+
         let pod_uid = hex::encode(id);
         let mut workload = Workload {
             name: args.name.clone().unwrap_or_else(|| default_name(image_name, &pod_uid)),
@@ -129,12 +138,14 @@ impl Draft {
             project: args.project.clone(),
             ..Workload::default()
         };
+
         for (index, mount) in args.volume.iter().chain(&args.tmpfs).enumerate() {
             let host_path = mount.host_path.as_deref().map(absolute_path).transpose()?;
             let volume = mount.volume.clone().filter(|name| !name.is_empty());
             let volume = volume.or_else(|| mount.volume.as_ref().map(|_| volume::anonymous_name(&workload, index)));
             workload.guest.mounts.push(MountSpec { host_path, volume, ..mount.clone() });
         }
+
         let secrets = args.rules.apply_to(home, &mut workload)?;
         validate(&workload)?;
         let draft = Self { workload, secrets, pull: args.pull };
@@ -147,6 +158,7 @@ impl Draft {
         let health_test = guest.healthcheck.iter().flat_map(|check| &check.test);
         let words = guest.command.iter().chain(guest.entrypoint.iter().flatten()).chain(health_test);
         let texts: Vec<_> = words.chain(guest.env.iter().flat_map(<[_; 2]>::from)).chain(&guest.workdir).collect();
+
         for (secret, (_, value)) in self.workload.secrets.iter().zip(&self.secrets) {
             let value = str::from_utf8(value)?;
             ensure!(
@@ -156,6 +168,7 @@ impl Draft {
                 secret.variable
             );
         }
+
         Ok(())
     }
 }
@@ -235,12 +248,14 @@ fn read_env_file(path: &Path, shared: &SharedPaths) -> anyhow::Result<Vec<String
     let text = shared.read(&real)?;
     let lines = text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let entries: Vec<_> = lines.map(str::to_owned).collect();
+
     if let Some(name) = entries.iter().find(|entry| !entry.contains('=') && std::env::var_os(entry).is_some()) {
         ensure!(
             !shared.contains(&real)?,
             "a workload may have added the line {name}, which copies a host variable: remove it, or pass -e {name}"
         );
     }
+
     Ok(entries)
 }
 
@@ -249,6 +264,7 @@ fn environment(args: &RunArgs, shared: &SharedPaths) -> anyhow::Result<BTreeMap<
     for path in &args.env_file {
         entries.extend(read_env_file(path, shared).with_context(|| format!("failed to read {}", path.display()))?);
     }
+
     let variable = |entry: &str| match entry.split_once('=') {
         Some((name, value)) => Some((name.to_owned(), value.to_owned())),
         // As under Docker, a variable that nova lacks stays unset.
@@ -275,6 +291,7 @@ fn create_host_paths(home: &Home, lock: &StateLock, mounts: &mut [MountSpec]) ->
             fs::create_dir_all(&path).with_context(|| format!("failed to create {path}"))?;
         }
     }
+
     let writable = mounts.iter().filter(|mount| !mount.read_only);
     shared.add(home, lock, writable.filter_map(|mount| Some(mount.host_path.as_ref()?.into())))
 }

@@ -134,6 +134,7 @@ impl LineReader {
                 lines.extend(partial.take_if(|line| piece.ends_with(b"\n") || line.data.len() >= MAX_LINE_LEN));
             }
         }
+
         Ok((!chunks.is_empty()).then_some(lines))
     }
 

@@ -72,11 +72,13 @@ impl Session<'_> {
                 opened = self.wait_for_start(check_booting) => opened?,
                 signal = signals.next() => bail!("interrupted by {signal} before the command started"),
             };
+
             match opened {
                 Some((first, reader, writer)) => self.relay(first, reader, writer, signals).await,
                 None => Ok(None),
             }
         });
+
         // A read of stdin may never return.
         runtime.shutdown_background();
         result
@@ -107,10 +109,12 @@ impl Session<'_> {
             }
             sleep(CONNECT_INTERVAL).await;
         });
+
         let request = match &self.exec {
             Some(process) => Message::Exec(window_size(), process.clone()),
             None => Message::Start(window_size()),
         };
+
         // If this fails, so does the read.
         let _ = request.write(&mut writer).await;
         let mut reader = MessageReader::new(reader);
@@ -133,10 +137,12 @@ impl Session<'_> {
             never = self.forward_resizes(&control) => match never {},
             () = self.forward_signals(signals, &control) => outcome.code = Some(EXIT_KILLED),
         }
+
         drop(raw_mode);
         if let Some(text) = outcome.guest_error {
             output::note(&format!("nova: {text}"));
         }
+
         match outcome.write_error {
             Some(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Some(EXIT_BROKEN_PIPE)),
             Some(error) => Err(error).context("failed to write the command's output, so it was killed"),
@@ -166,6 +172,7 @@ impl Session<'_> {
                 Message::Exit(code) => return outcome.code = Some(code),
                 _ => {}
             }
+
             next = reader.next().await;
         }
     }
@@ -208,11 +215,13 @@ impl Session<'_> {
             let signal = signals.next().await;
             let is_repeat = signal == SIGINT && std::mem::replace(&mut was_interrupted, true);
             self.send_signal(if is_repeat { SIGKILL } else { signal }, control).await;
+
             // In an exec session, a signal can be stuck behind unread input. Ending the session kills the process.
             let may_be_stuck = self.exec.is_some() && self.stdin && [SIGTERM, SIGHUP, SIGQUIT].contains(&signal);
             if is_repeat || may_be_stuck {
                 return timeout(KILL_TIMEOUT, signals.next()).await.map(drop).unwrap_or_default();
             }
+
             if signal == SIGINT {
                 // stderr may be blocked.
                 spawn_blocking(|| output::note("nova: sent SIGINT; press Ctrl-C again to kill the command"));

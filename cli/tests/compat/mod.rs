@@ -46,6 +46,7 @@ fn nginx() {
         .dir("var/lib/nginx", 0o755)
         .symlink("var/log/nginx/access.log", "/dev/stdout")
         .symlink("var/log/nginx/error.log", "/dev/stderr");
+
     let image = oci::busybox().layer(layer).config("Cmd", ["nginx", "-g", "daemon off;"]);
     let image = image.config("StopSignal", "SIGQUIT").config("ExposedPorts", json!({"80/tcp": {}}));
     compare(&host, &image, Options { port: Some(80), ..Options::default() }, |runtime| {
@@ -72,6 +73,7 @@ fn redis() {
         .config("Cmd", ["redis-server", "--protected-mode", "no"])
         .config("WorkingDir", "/data")
         .config("Volumes", json!({"/data": {}}));
+
     compare(&host, &image, Options { port: Some(6379), volume: Some("/data"), ..Options::default() }, |runtime| {
         exchange(runtime.start(), b"SET key kept\r\n", "+OK");
         assert!(success(runtime.stop()).contains("DB saved on disk"));
@@ -94,6 +96,7 @@ fn postgres() {
         .config("Cmd", ["postgres"])
         .config("StopSignal", "SIGINT")
         .config("Volumes", json!({DATA: {}}));
+
     let options = Options { env: &["POSTGRES_PASSWORD=secret"], port: Some(5432), volume: Some(DATA), nova: "" };
     compare(&host, &image, options, |runtime| {
         for (statement, result) in [("create table t as select 42", "SELECT 1\n"), ("table t", "42\n")] {
@@ -103,6 +106,7 @@ fn postgres() {
                 success(runtime.exec(&["psql", "-h", "127.0.0.1", "-U", "postgres", "-Atc", statement])),
                 result
             );
+
             let logs = runtime.stop();
             assert!(logs.code == Some(0) && logs.stderr.contains("fast shutdown request"), "{logs:#?}");
         }
@@ -199,10 +203,12 @@ fn exchange(address: SocketAddr, request: &[u8], expected: &str) -> String {
         let mut response = String::new();
         let mut buffer = [0; 4096];
         stream.set_read_timeout(Some(TIMEOUT)).and_then(|()| stream.write_all(request)).ok()?;
+
         while !response.contains(expected) {
             let length = stream.read(&mut buffer).ok().filter(|length| *length > 0)?;
             response += &String::from_utf8_lossy(&buffer[..length]);
         }
+
         Some(response)
     };
     wait_for_within(TIMEOUT, &format!("{address} answers {expected:?}"), attempt)
@@ -227,6 +233,7 @@ fn debian_layers(package: &str) -> Vec<PathBuf> {
     fs::create_dir_all(&dir).unwrap();
     let lock = File::open(&dir).unwrap();
     lock.lock().unwrap();
+
     let build = |name: &str, args: &[&str]| {
         let path = dir.join(name).with_extension("tar");
         if !path.exists() {
@@ -235,8 +242,10 @@ fn debian_layers(package: &str) -> Vec<PathBuf> {
             try_run(command.arg(dir.join("partial")).args(args)).unwrap();
             fs::rename(dir.join("partial"), &path).unwrap();
         }
+
         path
     };
+
     let base = build("base", &[]);
     let added = (!package.is_empty()).then(|| build(package, &[base.to_str().unwrap(), package]));
     [base].into_iter().chain(added).collect()

@@ -171,12 +171,14 @@ impl Runtime for Crun<'_> {
             fs::write(self.bundle.join(name), "").unwrap();
             File::options().append(true).open(self.bundle.join(name)).unwrap()
         });
+
         self.process = Some(self.prepare(&[]).stdout(stdout).stderr(stderr).spawn().unwrap());
         wait_until("the container runs", || {
             let has_exited = self.process.as_mut().unwrap().try_wait().unwrap().is_some();
             assert!(!has_exited, "{}", fs::read_to_string(self.bundle.join("stderr")).unwrap());
             try_run(&mut self.crun(&["state", NAME])).is_ok_and(|state| state.contains("running"))
         });
+
         // As under Docker, clients do not come from localhost.
         ([11, 0, 0, 1], self.options.port.unwrap()).into()
     }

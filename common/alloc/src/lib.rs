@@ -70,6 +70,7 @@ pub fn with_wipe_on_free<T>(f: impl FnOnce() -> T) -> T {
             THREAD_STATE.with(|state| state.tag.set(self.0));
         }
     }
+
     let _guard = RestoreGuard(THREAD_STATE.with(|state| state.tag.replace(WIPE_TAG)));
     f()
 }
@@ -128,6 +129,7 @@ unsafe fn run_with_owner<T>(owner: *const ByteCounter, f: impl FnOnce() -> T) ->
             unsafe { swap_owner(self.0) };
         }
     }
+
     // SAFETY: the owner outlives the guard, whose drop makes the next `swap_owner` call.
     let _guard = RestoreGuard(unsafe { swap_owner(owner) });
     f()
@@ -170,6 +172,7 @@ unsafe fn commit_delta(owner: *const ByteCounter, delta: isize) {
     if owner.is_null() || delta == 0 {
         return;
     }
+
     // SAFETY: `owner` is not null, and the caller guarantees that it is alive.
     let previous = unsafe { &*owner }.0.fetch_add(delta, Ordering::Release);
     if previous.wrapping_add(delta) == 0 {
@@ -241,6 +244,7 @@ unsafe fn init_block(start: *mut u8, outer: Layout, layout: Layout) -> *mut u8 {
     if start.is_null() {
         return start;
     }
+
     let (owner, tag) = THREAD_STATE.with(|state| (state.owner.get(), state.tag.get()));
     // SAFETY: the header is large enough and aligned for a pointer. `owner` is the thread's current owner, so it is
     // null or alive.
@@ -296,9 +300,11 @@ unsafe impl GlobalAlloc for AccountingAllocator {
             } else {
                 System.realloc(start, old_layout, new_layout.size())
             };
+
             if start.is_null() {
                 return start;
             }
+
             record_delta(owner, signed(new_layout.size()) - signed(old_layout.size()));
             start.add(header_len(layout))
         }
@@ -325,6 +331,7 @@ mod tests {
     fn charges_block_to_owner_until_freed() {
         let one = MemoryOwner::new();
         let other = MemoryOwner::new();
+
         let mut block = one.run(|| {
             let freed = vec![0_u8; 5000];
             assert!(holds_about(&one, 5000), "{}", one.bytes());
@@ -332,8 +339,10 @@ mod tests {
             vec![1_u8; 1000]
         });
         assert!(holds_about(&one, 1000) && other.bytes() == 0);
+
         other.run(|| block.reserve_exact(9000));
         assert!(holds_about(&one, 10_000) && other.bytes() == 0, "a reallocated block keeps its owner");
+
         std::thread::spawn(move || drop(block)).join().unwrap();
         assert_eq!((one.bytes(), other.bytes()), (0, 0));
     }
@@ -352,6 +361,7 @@ mod tests {
             (first, panicked, vec![0_u8; 1000], unowned)
         });
         assert!(holds_about(&outer, 2000), "{}", outer.bytes());
+
         drop(held);
         assert_eq!((outer.bytes(), inner.bytes()), (0, 0));
     }
@@ -380,21 +390,25 @@ mod tests {
     fn wipes_on_free_and_realloc() {
         let unwiped = std::thread::spawn(|| count_leftover(0xa7)).join().unwrap();
         assert!(unwiped > 100_000, "control: freed memory is normally left intact ({unwiped})");
+
         let wiped = std::thread::spawn(|| {
             enable_wipe_on_free();
             let mut grown = vec![0xb6_u8; 100];
             for _ in 0..100 {
                 grown.extend_from_slice(&[0xb6; 100]);
             }
+
             assert!(grown.iter().all(|byte| *byte == 0xb6), "reallocation must preserve the contents");
             let memory = File::open("/proc/self/mem").unwrap();
             let old_address = grown.as_ptr().addr();
             grown.reserve_exact(grown.capacity());
             assert_eq!(count_at(&memory, old_address, 0xb6), 0, "reallocation must wipe the old block");
+
             drop(black_box(grown));
             count_leftover(0xb6)
         });
         assert_eq!(wiped.join().unwrap(), 0);
+
         let within = std::thread::spawn(|| (super::with_wipe_on_free(|| count_leftover(0xc5)), count_leftover(0xd4)));
         let (within, after) = within.join().unwrap();
         assert!(within == 0 && after > 100_000, "{within} and {after}");
@@ -413,6 +427,7 @@ mod tests {
     fn honors_alignment_and_zeroing() {
         #[repr(align(256))]
         struct Wide([u8; 300]);
+
         #[repr(align(16))]
         struct Double(u64, u64);
         let owner = MemoryOwner::new();

@@ -128,6 +128,7 @@ fn main() -> ExitCode {
         Command::Ready(client) => client.show(&AdminRequest::Ready, render).map(drop),
         Command::Ask { client, word } => client.show(&AdminRequest::Ask { word }, render).map(drop),
     };
+
     let Err(error) = outcome else { return ExitCode::SUCCESS };
     eprintln!("{error}");
     error.exit_code()
@@ -158,6 +159,7 @@ async fn serve(config: &Config) -> Result<(), BoxError> {
     let components = ComponentRegistry::new(vec![Arc::clone(&words) as _]);
     tokio::spawn(Arc::clone(&components).watch());
     let socket = AdminSocket::bind(&config.socket)?;
+
     let audit_log = log.clone();
     let handler = move |request| match request {
         AdminRequest::Ready => {
@@ -169,13 +171,16 @@ async fn serve(config: &Config) -> Result<(), BoxError> {
             let allowed =
                 audit_log.is_writable() && words.allowed.lock().unwrap_or_else(PoisonError::into_inner).contains(&word);
             audit_log.record(&json!({"word": word, "allowed": allowed}));
+
             if allowed {
                 return Ok(json!({"allowed": word}));
             }
+
             let message = format!("{word:?} is not allowed");
             Err(AdminError::new(ErrorCode::Forbidden, message, "add it to the allowlist file"))
         }
     };
+
     admin::serve(&socket, handler, shutdown.wait()).await?;
     match log.flush(&mut RecordBuffer::default()) {
         Some(0) => Ok(()),

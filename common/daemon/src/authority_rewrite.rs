@@ -195,6 +195,7 @@ impl HpackState {
                     // harmless.
                     *byte &= !HUFFMAN_FLAG;
                 }
+
                 let is_plain = *byte & HUFFMAN_FLAG == 0;
                 match PartialInt::from_prefix(*byte, 7) {
                     Ok(remaining) => Self::in_string(remaining, kind, is_plain),
@@ -292,6 +293,7 @@ mod tests {
             sent.chunks_mut(length).for_each(|chunk| rewriter.rewrite(chunk));
             String::from_utf8_lossy(&sent[PREFACE_LEN..]).into_owned()
         });
+
         let results: Vec<String> = results.collect();
         assert!(results.windows(2).all(|pair| pair[0] == pair[1]), "{results:?}");
         results[0].clone()
@@ -306,6 +308,7 @@ mod tests {
         let output = rewrite_frames(&[frame(HEADERS, 4, &named), frame(0, 0, b"/data/"), frame(HEADERS, 5, &indexed)]);
         assert!(output.contains("=2Frun=2Fmesh.sock") && output.contains("/data/"), "{output}");
         assert!(output.contains("=run=mesh.sock") && output.contains("/a/b%20c"), "{output}");
+
         let output = rewrite_frames(&[frame(HEADERS, 4, &other)]);
         assert!(output.contains("/x") && output.contains("/y"), "{output}");
     }

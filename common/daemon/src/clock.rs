@@ -58,6 +58,7 @@ pub async fn log_clock_jumps() -> Infallible {
                  are unaffected"
             );
         }
+
         previous = now;
     }
 }

@@ -105,12 +105,14 @@ impl ComponentRegistry {
     pub fn collect_metrics(&self) -> MetricsSnapshot {
         let mut snapshot = MetricsSnapshot::default();
         self.0.iter().for_each(|entry| entry.component.collect_metrics(&mut snapshot));
+
         for (name, problem) in self.required() {
             // Some components are named after their configuration section.
             let check = name.trim_matches(['[', ']']);
             let help = "Whether the readiness check passes.";
             snapshot.gauge("nova_ready", help, &[("check", &check)], problem.is_none().into());
         }
+
         snapshot
     }
 
@@ -135,6 +137,7 @@ impl Entry {
             if reload_error.is_some() {
                 watcher.schedule_retry();
             }
+
             match (self.reload_error.swap(reload_error.clone()), reload_error) {
                 // Reloads are retried periodically, so log each distinct error only once.
                 (previous, Some(error)) if previous.as_ref() != Some(&error) => {
@@ -183,11 +186,13 @@ mod tests {
         std::fs::write(&path, "bad").unwrap();
         let components = ComponentRegistry::new(vec![Arc::new(WordFile(path.clone()))]);
         let watch_task = tokio::spawn(Arc::clone(&components).watch());
+
         let wait_for_warnings = async |expected: &[&str]| {
             while components.warnings(SystemTime::now()) != expected {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
+
         let limit = Duration::from_secs(60);
         let reload_error = ["word: keeping the previous word: \"bad\" is invalid"];
         tokio::time::timeout(limit, wait_for_warnings(&reload_error)).await.unwrap();

@@ -30,5 +30,6 @@ pub fn format_error_chain(error: &dyn Error) -> String {
         }
         cause = error.source();
     }
+
     text
 }

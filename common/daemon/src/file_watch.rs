@@ -99,6 +99,7 @@ pub fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, ReadError> {
         FileError::NotRegular(_) => ReadError::NotAFile(path.to_owned()),
         FileError::TooLarge(max_bytes) => ReadError::TooLarge { path: path.to_owned(), max_bytes },
     };
+
     let file = files::open(path).map_err(to_read_error)?;
     let fingerprint =
         || file.metadata().map(|meta| Fingerprint::from(&meta)).map_err(|error| to_read_error(error.into()));
@@ -179,9 +180,11 @@ impl FileWatcher {
                 self.previous = Some(current.clone());
                 self.retry_at = self.retry_at.map(|_| Instant::now());
             }
+
             if let Some(reason) = self.observe(current) {
                 return reason;
             }
+
             is_requested = self.wait_for_scan(&directories).await;
         }
     }
@@ -205,6 +208,7 @@ impl FileWatcher {
                 break;
             }
         }
+
         false
     }
 
@@ -220,12 +224,14 @@ impl FileWatcher {
     fn observe(&mut self, current: FileVersions) -> Option<ReloadReason> {
         let is_stable = self.previous.as_ref() == Some(&current);
         let is_new = self.reported.as_ref().is_none_or(|reported| is_stable && *reported != current);
+
         let is_due = is_stable && self.is_retry_due();
         let reason = if is_new { Some(ReloadReason::Changed) } else { is_due.then_some(ReloadReason::Retry) };
         if reason.is_some() {
             self.reported = Some(current.clone());
             self.retry_at = None;
         }
+
         self.previous = Some(current);
         reason
     }
@@ -257,6 +263,7 @@ mod tests {
         let growing = || version(size.replace(size.get() + 1));
         watcher.next(growing).await;
         assert!(tokio::time::timeout(POLL_INTERVAL * 5, watcher.next(growing)).await.is_err(), "never stable");
+
         requests.send_replace(());
         assert_eq!(watcher.next(growing).await, ReloadReason::Changed);
         assert_eq!(start.elapsed(), POLL_INTERVAL * 5);
@@ -271,6 +278,7 @@ mod tests {
             let mut watcher = FileWatcher::default();
             let start = Instant::now();
             watcher.next(files).await;
+
             let change = async {
                 tokio::time::sleep(POLL_INTERVAL / 2).await;
                 size.set(2);
@@ -278,6 +286,7 @@ mod tests {
                     std::fs::File::open(&dir).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
                 }
             };
+
             tokio::join!(watcher.next(files), change);
             assert_eq!(start.elapsed(), POLL_INTERVAL * polls);
         }
@@ -288,9 +297,11 @@ mod tests {
         let mut watcher = FileWatcher::default();
         let start = Instant::now();
         assert_eq!(watcher.next(|| version(1)).await, ReloadReason::Changed);
+
         watcher.schedule_retry();
         assert_eq!(watcher.next(|| version(1)).await, ReloadReason::Retry);
         assert!(start.elapsed() >= RETRY_DELAY);
+
         let result = tokio::time::timeout(RETRY_DELAY * 2, watcher.next(|| version(1))).await;
         assert!(result.is_err(), "no retry was scheduled");
     }

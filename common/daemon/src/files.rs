@@ -118,6 +118,7 @@ mod tests {
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
         std::fs::write(&file, "12345").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
+
         for (path, expected) in [
             (pipe.as_path(), "it is a pipe, not a regular file"),
             (dir.path(), "it is a directory, not a regular file"),
@@ -125,6 +126,7 @@ mod tests {
         ] {
             assert_eq!(read(path, 10).unwrap_err().to_string(), expected);
         }
+
         assert_eq!(read(&link, 5).unwrap(), b"12345");
         assert!(matches!(read(&file, 4), Err(FileError::TooLarge(4))));
     }

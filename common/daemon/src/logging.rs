@@ -49,6 +49,7 @@ fn subscriber<W: Write>(
         .with_ansi(false)
         // Otherwise a failed write is reported on stderr, and a failure of that report panics.
         .log_internal_errors(false);
+
     let layer: Box<dyn tracing_subscriber::Layer<_> + Send + Sync> = match format {
         "text" => Box::new(layer),
         "json" => Box::new(layer.json().flatten_event(true).with_current_span(false)),
@@ -84,6 +85,7 @@ impl<W: Write> Write for EscapingWriter<W> {
                 line.push(char);
             }
         }
+
         line.push('\n');
         self.0.write_all(line.as_bytes()).map(|()| event.len())
     }
@@ -118,6 +120,7 @@ mod tests {
             assert!(line.bytes().all(|byte| matches!(byte, b' '..=b'~')), "{line:?}");
             assert_eq!(line.matches("forged").count(), 3, "{line}");
         }
+
         let event: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!([&event["message"], &event["b"], &event["spans"][0]["a"]], [HOSTILE; 3]);
     }

@@ -76,6 +76,7 @@ impl MetricsServer {
     /// Serves the metrics and readiness of `components`. Runs indefinitely.
     pub async fn run(self: Arc<Self>, components: Arc<ComponentRegistry>) {
         let listener = self.bind().await;
+
         // Separate from the daemon's own count, so that this listener does not affect readiness.
         let mut backoff = AcceptPressure::default().accept_loop();
         let mut connections = JoinSet::new();
@@ -83,6 +84,7 @@ impl MetricsServer {
             while connections.len() >= MAX_CONNECTIONS {
                 connections.join_next().await;
             }
+
             let (stream, peer) = backoff.next("metrics", || listener.accept()).await;
             let is_allowed = self.allow_from.iter().any(|network| network.contains(&peer.ip()));
             if !is_allowed || (self.is_workload)(self.address.ip()) || (self.is_workload)(peer.ip()) {
@@ -90,6 +92,7 @@ impl MetricsServer {
                 let _ = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
                 continue;
             }
+
             connections.spawn(timeout(CONNECTION_TIMEOUT, Arc::clone(&self).serve(stream, Arc::clone(&components))));
         }
     }
@@ -127,6 +130,7 @@ impl MetricsServer {
             .max_buf_size(MAX_HEAD_BYTES)
             .keep_alive(false)
             .serve_connection(TokioIo::new(stream), service);
+
         if let Err(error) = connection.await {
             tracing::debug!(%error, "metrics connection failed");
         }

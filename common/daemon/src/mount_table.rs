@@ -73,6 +73,7 @@ fn parse(line: &[u8]) -> Option<Mount> {
     let (mount, superblock) = fields.split_at(fields.iter().position(|field| *field == b"-")?);
     let [_, _, device, root, mount_point, flags, propagation @ ..] = mount else { return None };
     let [_, fs_type, _source, options @ ..] = superblock else { return None };
+
     Some(Mount {
         device: text(device),
         root: unescape(root),
@@ -114,10 +115,12 @@ mod tests {
             40 22 0:50 / /nowhere/a\\040b\\134c rw,nosuid,nosymfollow - tmpfs none rw,size=1024k,mode=2770,gid=7\n\
             41 40 0:51 / /nowhere/a\\040b\\134c rw shared:7 master:2 - ramfs none rw\n\
             42 22 0:50 / /nowhere/other rw - tmpfs none rw,size=1024k\n";
+
         let table = MountTable(table.lines().map(str::as_bytes).filter_map(parse).collect());
         let top = table.at(Path::new("/nowhere/a b\\c")).unwrap();
         assert_eq!((top.fs_type.as_str(), top.device.as_str(), top.is_shared), ("ramfs", "0:51", true));
         assert!(table.other_mounts(top).next().is_none());
+
         let other = table.at(Path::new("/nowhere/other")).unwrap();
         let other_mounts: Vec<_> = table.other_mounts(other).collect();
         assert_eq!(other_mounts.len(), 1);

@@ -52,6 +52,7 @@ pub fn find_in(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<OwnedFd, Broker
     if file.is_egress() {
         return Err(BrokerError::Forbidden);
     }
+
     let resolve_flags =
         ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
     let path_fd = openat2(dir, file.as_str(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve_flags);

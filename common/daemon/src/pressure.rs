@@ -95,6 +95,7 @@ impl AcceptBackoff {
                 INITIAL_DELAY
             }
         };
+
         self.delay = Some(delay);
         delay
     }
@@ -152,6 +153,7 @@ mod tests {
         second.on_failure(&emfile(), "a guest");
         first.on_success();
         assert!(!pressure.is_clear());
+
         drop(second);
         assert!(pressure.is_clear(), "a dropped loop no longer counts");
     }

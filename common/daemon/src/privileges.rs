@@ -85,12 +85,14 @@ fn keep_only(keep: CapabilitySet, run_as: Option<(u32, u32)>) -> Result<(), Priv
     if let Some((uid, gid)) = run_as {
         become_user(uid, gid)?;
     }
+
     clear_ambient_capability_set().map_err(step("clearing the ambient capabilities"))?;
     let retained = before.permitted & keep;
     let sets = CapabilitySets { effective: retained, permitted: retained, inheritable: CapabilitySet::empty() };
     set_capabilities(None, sets).map_err(step("dropping capabilities"))?;
     set_no_new_privs(true).map_err(step("setting no_new_privs"))?;
     set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(step("making the process non-dumpable"))?;
+
     // Redundant with the above, but can be verified in `/proc/<pid>/limits`.
     setrlimit(Resource::RLIMIT_CORE, 0, 0).map_err(step("disabling core dumps"))?;
     let after = capabilities(None).map_err(step("reading capabilities"))?;
@@ -104,6 +106,7 @@ fn shrink_bounding_set(keep: CapabilitySet) -> Result<(), PrivilegeError> {
         if keep.contains(capability) {
             continue;
         }
+
         match remove_capability_from_bounding_set(capability) {
             // Past the last capability that this kernel supports.
             Err(rustix::io::Errno::INVAL) => return Ok(()),
@@ -119,6 +122,7 @@ fn become_user(uid: u32, gid: u32) -> Result<(), PrivilegeError> {
     if geteuid() == user && getegid() == group && !user.is_root() {
         return Ok(());
     }
+
     // Without `PR_SET_KEEPCAPS`, changing the UID clears all capabilities. The unwanted ones are dropped right
     // afterwards.
     set_keep_capabilities(true).map_err(step("keeping capabilities across setuid"))?;
@@ -126,6 +130,7 @@ fn become_user(uid: u32, gid: u32) -> Result<(), PrivilegeError> {
         .and_then(|()| setresgid(group, group, group))
         .and_then(|()| setresuid(user, user, user))
         .map_err(|source| PrivilegeError::RunAs { uid, gid, source })?;
+
     set_keep_capabilities(false).map_err(step("clearing keepcaps"))
 }
 
@@ -163,6 +168,7 @@ mod tests {
             assert!((after.permitted - CapabilitySet::NET_BIND_SERVICE).is_empty());
             assert!(after.inheritable.is_empty());
             assert!(rustix::thread::no_new_privs().unwrap());
+
             let dumpable = rustix::process::dumpable_behavior().unwrap();
             assert_eq!(dumpable, DumpableBehavior::NotDumpable, "a core file would hold keys and credentials");
             assert_eq!(getrlimit(Resource::RLIMIT_CORE).unwrap(), (0, 0));

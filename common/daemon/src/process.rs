@@ -16,6 +16,7 @@ impl ShutdownSignal {
     /// Installs the signal handlers. Also calls [`check_files_on_hangup`].
     pub fn install() -> io::Result<Self> {
         check_files_on_hangup()?;
+
         // The default action of `SIGQUIT` is a core dump, which would contain keys.
         let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::quit()];
         let [interrupt, terminate, quit] = kinds.map(signal);
@@ -45,5 +46,6 @@ pub fn check_files_on_hangup() -> io::Result<()> {
             crate::file_watch::check_now();
         }
     });
+
     Ok(())
 }

@@ -32,10 +32,12 @@ impl fmt::Display for Diagnostic {
         if self.line > 0 {
             write!(f, "{}:{}:", self.line, self.column)?;
         }
+
         f.write_str(" ")?;
         if !self.subject.is_empty() {
             write!(f, "{}: ", self.subject)?;
         }
+
         write!(f, "{} (remedy: {})", self.message, self.remedy)
     }
 }

@@ -29,9 +29,11 @@ where
                 }
             });
         });
+
         // The receiver is gone if the future was dropped.
         let _result = result_tx.send(result);
     })?;
+
     result_rx.await.unwrap_or_else(|_| Err(io::Error::other("thread panicked")))
 }
 
@@ -46,11 +48,13 @@ mod tests {
         run("short", || async {}).await.unwrap();
         let panicked = run("broken", || async { std::panic::resume_unwind(Box::new(())) }).await;
         assert!(panicked.is_err());
+
         let (held, released) = oneshot::channel::<()>();
         let endless = run("endless", move || async move {
             let _held = held;
             std::future::pending::<()>().await;
         });
+
         tokio::time::timeout(Duration::from_millis(10), endless).await.expect_err("the work never completes");
         released.await.expect_err("cancellation drops the work's state");
     }

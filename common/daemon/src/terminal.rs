@@ -48,12 +48,15 @@ pub fn table<const N: usize>(header: [&str; N], rows: Vec<[String; N]>, when_emp
     if rows.is_empty() {
         return format!("{when_empty}\n");
     }
+
     let mut table = Table::new();
     let style = if stdout().is_terminal() { presets::UTF8_FULL_CONDENSED } else { presets::NOTHING };
     table.load_style(style).set_content_arrangement(ContentArrangement::Disabled).set_header(header.map(cell));
+
     for row in rows {
         table.add_row(row.map(|text| cell(&text)));
     }
+
     let lines = table.lines().map(|line| line.trim_end().to_owned());
     lines.fold(String::new(), |text, line| text + &line + "\n")
 }

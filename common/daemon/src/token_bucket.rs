@@ -61,6 +61,7 @@ impl TokenBucket {
             if wait > max_wait {
                 return None;
             }
+
             match self.full_at.compare_exchange_weak(full_at, next, Ordering::Relaxed, Ordering::Relaxed) {
                 Ok(_) => return Some(Duration::from_nanos(wait)),
                 Err(current) => full_at = current,
@@ -135,6 +136,7 @@ mod tests {
                 (0..4).map(|_| scope.spawn(|| (0..500).map(|_| acquire(&bucket, 0, 1, 100)).max())).collect();
             threads.into_iter().filter_map(|thread| thread.join().unwrap()).max()
         });
+
         // 2,000 tokens at 100 per second: the first 100 are immediate, the last waits 19 s.
         assert_eq!(last, Some(Duration::from_secs(19)));
     }

@@ -28,9 +28,11 @@ fn runs_minimal_example_end_to_end() {
     fs::write(&config, CONFIG.replace("words]", "wrods]").replace("\"log\"", "7")).unwrap();
     let checked = minimal(&["check", "--config", &config]).output().unwrap();
     assert_eq!(checked.status.code(), Some(2));
+
     for diagnostic in ["did you mean words?", "words: is missing", "4:8: audit.file: 7 is not a string"] {
         assert!(combined_output(&checked).contains(diagnostic), "{diagnostic}: {}", combined_output(&checked));
     }
+
     fs::write(&config, CONFIG).unwrap();
     fs::write(path_of("words"), "hello\n").unwrap();
     let mut daemon = minimal(&["run", "--config", &config]).spawn().unwrap();
@@ -38,12 +40,15 @@ fn runs_minimal_example_end_to_end() {
     wait_until("daemon responds", || query("hello").status.success());
     let denied = query("goodbye");
     assert!(combined_output(&denied).contains("add it to the allowlist file"), "{}", combined_output(&denied));
+
     fs::write(path_of("words"), "goodbye\n").unwrap();
     wait_until("allowlist is reloaded", || query("goodbye").status.success());
     let ready = minimal(&["ready", "--json", "--socket", &socket]).output().unwrap();
     assert!(combined_output(&ready).contains("\"ready\":true"), "{}", combined_output(&ready));
+
     kill(Pid::from_raw(daemon.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
     assert!(daemon.wait().unwrap().success());
+
     let log = fs::read_to_string(path_of("log")).unwrap();
     assert!(log.contains("{\"allowed\":false,\"word\":\"goodbye\"}\n") && !Path::new(&socket).exists(), "{log}");
 }

@@ -46,9 +46,11 @@ pub(super) fn check_variable(name: &str, value: &str, credentials: &BTreeSet<Str
     if placeholder_credential(value).is_some() {
         return check_placeholder(name, value, credentials);
     }
+
     let display_name: String = name.chars().take(64).collect();
     let kind = classify_by_value(value).or_else(|| classify_by_name(name, value, credentials))?;
     let message = format!("variable {display_name} holds {kind}");
+
     let remedy = format!(
         "put the value in the credential store, list its name under credentials, and write {display_name}: \
          {PLACEHOLDER}<name>; if it is not a secret, rename the variable"
@@ -79,6 +81,7 @@ fn classify_by_value(value: &str) -> Option<&'static str> {
     if has_password(value) {
         return Some("a URL with a password");
     }
+
     let value = value.trim();
     let is_token =
         |prefix: &&str| value.starts_with(*prefix) && value.len() >= MIN_TOKEN_LENGTH && !value.contains(' ');
@@ -99,12 +102,15 @@ fn classify_by_name(name: &str, value: &str, credentials: &BTreeSet<String>) -> 
     if value.is_empty() || is_reference || BOOLEAN_VALUES.contains(&value.to_ascii_lowercase().as_str()) {
         return None;
     }
+
     let credential_name = name.to_ascii_lowercase().replace('_', "-");
     if credentials.contains(&credential_name) {
         return Some("the value of the pod's credential of the same name");
     }
+
     let upper = name.to_ascii_uppercase().replace(['-', '.'], "_");
     let suffix = SECRET_NAME_SUFFIXES.iter().find(|suffix| upper.ends_with(**suffix))?;
+
     // `MAX_TOKEN=4096` is a count, but a numeric password is still a password.
     let is_count = *suffix == "TOKEN" && value.bytes().all(|byte| byte.is_ascii_digit());
     (!is_count).then_some("a secret, according to its name")

@@ -132,6 +132,7 @@ pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) 
         let mut reader = Reader { file, subject: String::new(), report: &mut report };
         read::table(&mut reader, &root, &mut table);
     }
+
     report.sort();
     (table, report)
 }

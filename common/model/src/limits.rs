@@ -88,6 +88,7 @@ mod tests {
             let message = limits.set(key, &value).expect_err(key).to_string();
             assert!(message.contains(expected), "{message}");
         }
+
         assert_eq!(limits, Limits::default(), "a rejected value must not change the limits");
         assert!(limits.set("close_at_max_lifetime", &true.into()).is_ok());
         assert!(limits.validate().is_some(), "close_at_max_lifetime requires a lifetime");

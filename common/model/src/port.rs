@@ -77,6 +77,7 @@ impl Port {
                 "remove it, or set protocol to tcp: on other ports the app receives x-forwarded-client-cert",
             ),
         ];
+
         let misplaced = misplaced.into_iter().filter(|(_, is_misplaced, _)| *is_misplaced);
         let diagnostic =
             |(key, _, remedy)| InvalidFieldError::new(key, format!("{key} has no effect on this port"), remedy);

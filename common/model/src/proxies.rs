@@ -78,6 +78,7 @@ impl TrustedProxy {
         if names.len() > MAX_HEADERS {
             return Err(TrustedProxyError::TooManyHeaders);
         }
+
         Ok(Self { from, headers: names })
     }
 }
@@ -86,6 +87,7 @@ fn parse_peer(text: &str) -> Result<ProxyPeer, TrustedProxyError> {
     if text.starts_with("spiffe://") {
         return Ok(ProxyPeer::Identity(SpiffeId::new(text)?));
     }
+
     let range = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     let range: IpNet = range.map_err(|_| TrustedProxyError::Peer(text.to_owned()))?;
     match range.prefix_len() {
@@ -122,9 +124,11 @@ mod tests {
             let message = TrustedProxy::new(from, headers).expect_err(from).to_string();
             assert!(message.contains(expected), "{from}: {message}");
         }
+
         let with_defaults = TrustedProxy::new("10.0.0.7", []).unwrap();
         assert_eq!(with_defaults.from, ProxyPeer::Range("10.0.0.7/32".parse().unwrap()));
         assert!(with_defaults.headers.iter().eq(["x-forwarded-for", "x-forwarded-proto"]));
+
         let custom = TrustedProxy::new("spiffe://a/t/t/w/lb", ["CF-Connecting-IP"]).unwrap();
         assert!(custom.headers.contains("cf-connecting-ip"));
     }

@@ -20,10 +20,12 @@ impl Table {
         if self.endpoints.iter().filter_map(|row| row.node.as_deref()).all(|node| node == own_node) {
             return replicas;
         }
+
         for endpoint in self.endpoints.iter().filter(|row| row.node.is_some()).map(|row| &row.endpoint) {
             let ready = endpoint.ips().filter(|_| endpoint.state == State::Ready);
             replicas.entry(endpoint.workload.key()).or_default().extend(ready);
         }
+
         replicas
     }
 }

@@ -70,6 +70,7 @@ impl ClusterDns {
             let lines = resolv_conf.lines().map(str::split_whitespace);
             lines.filter_map(move |mut words| (words.next() == Some(key)).then_some(words)).flatten()
         };
+
         // The search list starts with `<namespace>.svc.<domain>` and `svc.<domain>`.
         let domain = values("search").nth(1).and_then(|suffix| suffix.strip_prefix("svc."));
         let domain = domain.context("no cluster domain in /etc/resolv.conf: set clusterDomain for the kubelet")?;

@@ -69,6 +69,7 @@ pub(crate) async fn run(context: Context) -> Infallible {
     let mut tails: BTreeMap<_, _> = audit_logs().map(|path| (path.clone(), Tail::from_end(&path))).collect();
     let mut budget = Budget::default();
     let mut window_end = Instant::now() + WINDOW;
+
     // The previous window's pods are kept too, because a Job's last call is read after its pod has finished.
     let mut pods = HashMap::new();
     let mut earlier_pods = HashMap::new();
@@ -79,9 +80,11 @@ pub(crate) async fn run(context: Context) -> Infallible {
             window_end = Instant::now() + WINDOW;
             earlier_pods = std::mem::take(&mut pods);
         }
+
         for (uid, pod) in &context.config.borrow().pods {
             pods.entry(uid.clone()).or_insert_with(|| (pod.endpoint.tenant.clone(), pod.name.clone()));
         }
+
         tails = audit_logs().map(|path| (path.clone(), tails.remove(&path).unwrap_or_default())).collect();
         for (path, tail) in &mut tails {
             while let Some(lines) = tail.read(path).ok().filter(|lines| !lines.is_empty()) {
@@ -148,6 +151,7 @@ pub(crate) fn print_history(namespace: Option<&str>) -> anyhow::Result<()> {
         })?;
         stdout.write_all(&selected)?;
     }
+
     Ok(stdout.flush()?)
 }
 
@@ -198,6 +202,7 @@ impl Record {
             "would_deny" => ("CallWouldBeDenied", "Would deny"),
             _ => ("CallFailed", "Failed"),
         };
+
         let call = self.describe_call();
         let note = format!("{summary} {call}: {reason}; see `nova why --namespace={tenant} {decision_id}`");
         let mut event = pod_warning(node, [tenant, pod, &self.pod_uid], event_reason, note);
@@ -213,9 +218,11 @@ impl Budget {
         let call = format!("{pod_uid} {reason} {}", record.describe_call());
         let keys = [call, format!("pod {pod_uid}"), format!("namespace {tenant}"), String::new()];
         let has_room = keys.iter().zip(LIMITS).all(|(key, limit)| self.0.get(key).is_none_or(|count| *count < limit));
+
         for key in keys.into_iter().filter(|_| has_room) {
             *self.0.entry(key).or_default() += 1;
         }
+
         has_room
     }
 }

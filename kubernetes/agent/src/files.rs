@@ -13,6 +13,7 @@ pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32, owner: Option<u32>) ->
     if fs::read(path).map(zeroize::Zeroizing::new).is_ok_and(|current| *current == bytes) {
         return Ok(false);
     }
+
     let replace = || {
         create_missing(parent_dir(path))?;
         let mut file = tempfile::NamedTempFile::new_in(parent_dir(path))?;

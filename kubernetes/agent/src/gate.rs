@@ -75,6 +75,7 @@ impl StartGate {
             Some(bundle) => bundle,
             None => bundle.insert(RequiredBundle::new(&config, pod)?),
         };
+
         self.secrets.check(pod)?;
         bundle.check_active(&self.agent).await
     }

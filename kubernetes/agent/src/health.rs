@@ -42,6 +42,7 @@ impl HealthReporter {
         let reporter = Arc::new(self);
         let pods = Arc::clone(&reporter.agent);
         let is_workload = move |ip| pods.pods().placements().iter().any(|placement| placement.endpoint.ip == ip);
+
         // The agent has one thread, so any response shows that it is alive.
         let server = MetricsServer::new(config, is_workload, || async { true });
         let components = ComponentRegistry::new(vec![Arc::clone(&reporter) as Arc<dyn Component>]);
@@ -53,11 +54,13 @@ impl HealthReporter {
         loop {
             let missing = self.agent.missing_capabilities().borrow().first().map(|missing| missing.message.clone());
             self.context.health.set("agent", missing);
+
             let problem = self.context.health.problem();
             let ready = problem.is_none();
             if ready {
                 last_ready = Instant::now();
             }
+
             if ready || last_ready.elapsed() > GRACE_PERIOD {
                 let message = self.problem().or_else(|| self.notice.clone()).or_else(|| self.outdated());
                 let message = message.unwrap_or_default();
@@ -68,6 +71,7 @@ impl HealthReporter {
                     is_changed
                 });
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -32,6 +32,7 @@ pub(crate) fn leave_container() -> anyhow::Result<()> {
             join(&cgroup).with_context(|| format!("failed to join the cgroup {}", cgroup.display()))?;
         }
     }
+
     Ok(())
 }
 
@@ -63,12 +64,14 @@ fn children_cgroup(line: &str, is_hybrid: bool) -> Option<PathBuf> {
 
 fn join(cgroup: &Path) -> io::Result<()> {
     fs::create_dir_all(cgroup)?;
+
     // A cgroup v1 cpuset accepts no process until it has processors and memory nodes.
     if cgroup.join("tasks").exists() && cgroup.join("cpuset.cpus").exists() {
         for file in ["cpuset.cpus", "cpuset.mems"] {
             fs::write(cgroup.join(file), fs::read(cgroup.with_file_name(file))?)?;
         }
     }
+
     fs::write(cgroup.join("cgroup.procs"), "0")
 }
 

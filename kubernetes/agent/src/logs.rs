@@ -105,19 +105,24 @@ impl Tail {
             Some(file) => file,
             None => self.file.insert(files::open(path)?),
         };
+
         let meta = file.metadata()?;
         if meta.len() < self.offset {
             self.offset = 0;
         }
+
         let mut bytes = vec![0; usize::try_from(meta.len() - self.offset).unwrap_or(usize::MAX).min(MAX_READ_LEN)];
         file.read_exact_at(&mut bytes, self.offset)?;
+
         // A line that fills the buffer is split, or it would never be read.
         let unterminated = if bytes.len() == MAX_READ_LEN { MAX_READ_LEN } else { 0 };
         bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(unterminated, |end| end + 1));
         self.offset += bytes.len() as u64;
+
         if bytes.is_empty() && fs::metadata(path).is_ok_and(|current| current.ino() != meta.ino()) {
             *self = Self::default();
         }
+
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 }
@@ -137,6 +142,7 @@ mod tests {
         let mut tail = Tail::default();
         append(&path, "one\ntw");
         assert_eq!(tail.read(&path).unwrap(), "one\n");
+
         append(&path, "o\n");
         fs::rename(&path, dir.path().join("audit.jsonl.1")).unwrap();
         append(&path, "three\n");

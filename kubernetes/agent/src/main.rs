@@ -99,10 +99,12 @@ fn run(options: context::Options) -> anyhow::Result<()> {
     if env::current_exe()? != program {
         return exec(&program, env::args_os().skip(1));
     }
+
     nova_daemon::logging::init()?;
     enable_wipe_on_free();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(Box::pin(run::run(options)));
+
     // Dropping the runtime would wait for blocking tasks.
     runtime.shutdown_background();
     result

@@ -97,6 +97,7 @@ async fn report(
                 continue;
             }
         }
+
         tokio::select! {
             _ = desired.changed() => {}
             _ = observed.changed() => {}

@@ -26,6 +26,7 @@ pub(crate) async fn run(
         errors.iter().for_each(|error| tracing::warn!("{error}"));
         agent.set_diagnostics(errors);
         agent.pods().reconcile(placements);
+
         tokio::select! {
             Ok(()) = context.config.changed() => {}
             Ok(()) = sandboxes.changed() => {}
@@ -54,6 +55,7 @@ fn join(
         });
         placements.extend(placed.or_else(|| running.cloned()));
     }
+
     (placements, errors)
 }
 
@@ -70,6 +72,7 @@ fn place(
         spec.isolation = Some(if running.dedicated { "dedicated" } else { "shared" }.to_owned());
         validator = Validator::new(running.endpoint.workload.spiffe_id.trust_domain());
     }
+
     let mut placement = Placement::new(&mut validator, spec)?;
     placement.sandbox = Some(pod.sandbox.clone());
     Ok(placement)
@@ -106,6 +109,7 @@ mod tests {
         let running = running();
         let empty = NodeConfigSpec::default();
         assert_eq!(join(&empty, &sandboxes("first"), &running, "prod.example").0, running);
+
         let (kept, errors) =
             join(&config("shared", json!([{"port": 0}])), &sandboxes("first"), &running, "prod.example");
         assert_eq!((&kept, errors.len()), (&running, 1));

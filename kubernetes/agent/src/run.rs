@@ -92,6 +92,7 @@ fn agent_options(options: &Options) -> anyhow::Result<RunOptions> {
         &format!("--dedicated-users={first}-{last}"),
         &format!("--credentials-dir={}/dedicated", paths::SECRETS),
     ])?;
+
     agent.supervisors.supervisor = INSTANCES.map(|instance| config::path(Some(instance))).into();
     agent.spire_socket = Some(Path::new(paths::SECRETS).join("identity.sock"));
     Ok(agent)

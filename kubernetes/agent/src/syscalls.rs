@@ -29,6 +29,7 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
     files::create_dir(&run, 0o700, Some(UID))?;
     files::create_dir(&state, 0o700, Some(UID))?;
     files::create_dir(&Path::new(INPUTS).join("profiles"), 0o755, None)?;
+
     let text = |path: PathBuf| path.display().to_string();
     let config = toml! {
         node = { id = (options.node.as_str()), uid = (UID), gid = (SUPERVISOR_UID) }
@@ -42,6 +43,7 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
         keys = (format!("{}/keys.json", paths::SECRETS))
         serials = (text(state.join("serials.json")))
     };
+
     let path = Path::new(paths::CONFIG).join("syscalls.toml");
     files::write(&path, config.to_string().as_bytes(), 0o644, None)?;
     agent.syscalls = Some(path.clone());
@@ -73,6 +75,7 @@ pub(crate) async fn report_unconfined(Context { mut config, client, options, .. 
     loop {
         let spec = Arc::clone(&config.borrow_and_update());
         reported.retain(|uid| spec.pods.contains_key(uid));
+
         for (uid, pod) in &spec.pods {
             let warning = pod.containers.values().find_map(|container| container.warning.clone());
             if let Some(note) = warning.filter(|_| reported.insert(uid.clone())) {
@@ -80,6 +83,7 @@ pub(crate) async fn report_unconfined(Context { mut config, client, options, .. 
                 events::publish(client.clone(), events::pod_warning(&options.node, pod, "Unconfined", note)).await;
             }
         }
+
         if config.changed().await.is_err() {
             return std::future::pending().await;
         }
@@ -95,9 +99,11 @@ fn write_profiles(dir: &Path, spec: &NodeConfigSpec) -> anyhow::Result<bool> {
             has_changed = true;
         }
     }
+
     for (name, signed) in spec.syscall_profiles.iter().filter(|(name, _)| !name.contains('/')) {
         has_changed |= files::write(&dir.join(format!("{name}.json")), signed.as_bytes(), 0o644, None)?;
     }
+
     Ok(has_changed)
 }
 

@@ -94,6 +94,7 @@ mod tests {
         let data = CONTEXT.seal(&key.public_key(), b"value").unwrap();
         assert_eq!(*CONTEXT.open(&key, &data).unwrap(), b"value");
         assert!(CONTEXT.open(&SealingKey::generate().unwrap(), &data).is_none());
+
         for other in [
             SealContext { node: "n2", ..CONTEXT },
             SealContext { namespace: "bank", ..CONTEXT },
@@ -101,6 +102,7 @@ mod tests {
         ] {
             assert!(other.open(&key, &data).is_none(), "{other:?}");
         }
+
         for length in 0..data.0.len() {
             assert!(CONTEXT.open(&key, &ByteString(data.0[..length].to_vec())).is_none());
         }

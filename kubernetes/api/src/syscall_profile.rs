@@ -96,6 +96,7 @@ fn structural(schema: &Value, definitions: &Value) -> Value {
     if let Some(name) = schema["$ref"].as_str() {
         return structural(&definitions[name.trim_start_matches("#/$defs/")], definitions);
     }
+
     let Some(fields) = schema.as_object() else { return schema.clone() };
     let convert = |(key, value): (&String, &Value)| match key.as_str() {
         // If the API server pruned a misspelled `args`, the rule would allow more. The controller reports it instead.
@@ -103,6 +104,7 @@ fn structural(schema: &Value, definitions: &Value) -> Value {
         "maximum" if value.as_i64().is_none() => ("format".to_owned(), "int64".into()),
         _ => (key.clone(), structural(value, definitions)),
     };
+
     let enum_type = fields.contains_key("enum").then(|| ("type".to_owned(), "string".into()));
     fields.iter().map(convert).chain(enum_type).collect()
 }

@@ -12,9 +12,11 @@ fn chart_has_current_definitions() {
         expected += "---\n";
         expected += &serde_saphyr::to_string(&serde_json::to_value(definition).unwrap()).unwrap();
     }
+
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/helm/nova/files/crds.yaml");
     if env::var_os("NOVA_REGENERATE").is_some() {
         fs::write(&path, &expected).unwrap();
     }
+
     assert!(fs::read_to_string(path).unwrap() == expected, "the chart's CRDs are stale; run: {REGENERATE}");
 }

@@ -105,6 +105,7 @@ where
                 Some(request) = relist.recv() => Ok(Some(request)),
                 result = self.follow(api.clone(), config.clone()) => result.map(|()| None),
             };
+
             self.objects.send_replace(None);
             match result {
                 Ok(Some(request)) => _ = request.send(()),
@@ -138,6 +139,7 @@ where
                 Event::Delete(object) => self.set(None, key(&object)),
             }
         }
+
         Ok(())
     }
 
@@ -206,11 +208,13 @@ mod tests {
     async fn invalidated_cache_syncs_with_a_new_list() {
         let version = Arc::<AtomicU32>::default();
         let mut watches = Watches::default();
+
         let api = Api::<Guarded<Namespace>>::all(client(Arc::clone(&version)));
         let cache = watches.add(api, watcher::Config::default(), |namespace| namespace.resource_version());
         for round in 1..=5000 {
             version.store(round, Ordering::SeqCst);
             cache.invalidate().await;
+
             let objects = loop {
                 if let Some(objects) = cache.get() {
                     break objects;

@@ -49,6 +49,7 @@ impl Election {
             }
             sleep(POLL_INTERVAL).await;
         };
+
         tracing::info!(identity = self.identity, "became the leader");
         let renew = async {
             loop {
@@ -60,12 +61,14 @@ impl Election {
                 }
             }
         };
+
         let mut lead = pin!(lead);
         // The clock is read before every poll, because a timer may fire late in a process that was frozen.
         let lead = poll_fn(|context| match Instant::now() < *deadline.borrow() {
             true => lead.as_mut().poll(context).map(|never| match never {}),
             false => Poll::Ready(()),
         });
+
         tokio::select! {
             biased;
             () = lead => tracing::warn!("stopped leading: failed to renew the Lease in time"),
@@ -96,6 +99,7 @@ impl Election {
             Ok(Err(error)) => tracing::warn!("failed to update the Lease {LEASE_NAME}: {error}"),
             Err(_) => tracing::warn!("failed to update the Lease {LEASE_NAME}: timed out"),
         }
+
         None
     }
 
@@ -105,6 +109,7 @@ impl Election {
         if let Some(spec) = lease.spec.take().filter(|spec| *spec != self.observed.0) {
             self.observed = (spec, Instant::now());
         }
+
         let mut spec = self.observed.0.clone();
         let now = Some(MicroTime(Timestamp::now()));
         let holder = spec.holder_identity.replace(self.identity.clone()).unwrap_or_default();
@@ -115,11 +120,13 @@ impl Election {
             spec.acquire_time.clone_from(&now);
             spec.lease_transitions = Some(spec.lease_transitions.map_or(0, |count| count.saturating_add(1)));
         }
+
         lease.spec = Some(LeaseSpec { renew_time: now, lease_duration_seconds: Some(LEASE_SECONDS.into()), ..spec });
         match lease.metadata.name.replace(LEASE_NAME.to_owned()) {
             Some(_) => self.leases.replace(LEASE_NAME, &PostParams::default(), &lease).await?,
             None => self.leases.create(&PostParams::default(), &lease).await?,
         };
+
         Ok(true)
     }
 }

@@ -157,6 +157,7 @@ impl Entries {
         let invalid = |cause| KeysError::Invalid("ca.crt".to_owned(), cause);
         let chain = self.certificates("ca.crt")?;
         let key = self.key_pair("ca.key")?;
+
         let (pem, _) = Pem::read(std::io::Cursor::new(&chain[0])).map_err(|_| invalid("is malformed"))?;
         let certificate = pem.parse_x509().map_err(|_| invalid("is malformed"))?;
         if !certificate.is_ca() || *certificate.public_key().subject_public_key.data != *key.public_key_raw() {
@@ -165,10 +166,12 @@ impl Entries {
         if !certificate.validity().is_valid() {
             return Err(invalid("has expired or is not valid yet"));
         }
+
         let (intermediates, roots) = match self.0.contains_key("roots.crt") {
             true => (chain.as_slice(), self.certificates("roots.crt")?),
             false => (&chain[..chain.len() - 1], chain[chain.len() - 1..].to_vec()),
         };
+
         Ok(Authority {
             not_after: certificate.validity().not_after.to_datetime().into(),
             issuer: Issuer::from_ca_cert_pem(&chain[0], key).map_err(|_| invalid("has an unsupported subject"))?,
@@ -183,11 +186,13 @@ fn generate() -> Result<Secret, rcgen::Error> {
     let mut params = params("nova cluster CA", CA_LIFETIME);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
     let entries = [
         ("signing.key", KeyPair::generate()?.serialize_pem()),
         ("ca.key", ca_key.serialize_pem()),
         ("ca.crt", params.self_signed(&ca_key)?.pem()),
     ];
+
     let data = entries.map(|(name, text)| (name.to_owned(), ByteString(text.into_bytes())));
     Ok(Secret { metadata: metadata(KEYS_SECRET), data: Some(data.into()), ..Default::default() })
 }

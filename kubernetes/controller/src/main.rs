@@ -58,6 +58,7 @@ fn start(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
     enable_wipe_on_free();
     logging::init()?;
     confine(&command, allow_no_landlock)?;
+
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(2).on_thread_start(enable_wipe_on_free).enable_all().build()?;
     let result = runtime.block_on(async {
@@ -72,6 +73,7 @@ fn start(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
             },
         }
     });
+
     // A reconciliation may still be running, and its result is of no use.
     runtime.shutdown_background();
     result
@@ -82,6 +84,7 @@ fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
     if rustix::process::geteuid().is_root() {
         tracing::warn!("running as uid 0; set runAsNonRoot and runAsUser");
     }
+
     let mut sandbox = Sandbox::new(&SandboxConfig { allow_root: true, allow_no_landlock, read: Vec::new() });
     match command {
         Command::Run(options) => options.files().for_each(|file| sandbox.read(file)),
@@ -91,9 +94,11 @@ fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
         Command::Policies(options) => sandbox.write(&options.file),
         Command::Uninstall(_) => {}
     }
+
     if !matches!(command, Command::Webhook(_)) {
         allow_api_access(&mut sandbox);
     }
+
     match sandbox.enter() {
         Err(SandboxError::NoLandlock) => {
             anyhow::bail!("Landlock is not available; enable it, or pass --allow-no-landlock")

@@ -23,6 +23,7 @@ impl<T> Memo<T> {
             self.value = compute(&self.value);
             self.inputs = Some(inputs);
         }
+
         &self.value
     }
 }

@@ -108,17 +108,20 @@ pub async fn run(options: RunOptions, shutdown: impl Future<Output = ()>) -> any
     let settings = Arc::new(options.settings()?);
     let metrics = Arc::new(Metrics::default());
     let client = Client::try_default().await.context("failed to load the cluster configuration")?;
+
     if let Some(listen) = options.metrics {
         let config = MetricsConfig { listen, allow_from: vec!["0.0.0.0/0".parse()?, "::/0".parse()?] };
         let server = MetricsServer::new(config, |_| false, || async { true });
         tokio::spawn(server.run(ComponentRegistry::new(vec![Arc::clone(&metrics) as _])));
     }
+
     let namespace = options.namespace.clone().unwrap_or_else(|| client.default_namespace().to_owned());
     // Invalid keys must halt a rollout, since a leader without keys could not revoke anything.
     let initial_keys = match timeout(KEYS_TIMEOUT, Keys::load_or_create(&client, &namespace)).await {
         Ok(Err(error @ KeysError::Invalid(..))) => return Err(error.into()),
         result => result.ok().and_then(Result::ok).map(Arc::new),
     };
+
     let mut watches = Watches::default();
     let caches = Caches::start(&client, &namespace, &mut watches);
     let vault = Vault::new(options.vault.clone()).context("failed to configure the Vault client")?;
@@ -139,10 +142,12 @@ impl Replica {
                 self.metrics.reset_gauges();
             }
         };
+
         tokio::select! {
             () = terms => {}
             () = shutdown => {}
         }
+
         election.release().await;
     }
 
@@ -174,6 +179,7 @@ impl Replica {
         let svids =
             SignerConfig { namespace, trust_domain, lifetime: (!options.spire).then_some(options.svid_lifetime) };
         self.vault.iter().for_each(Vault::clear);
+
         tokio::select! {
             Some(never) = OptionFuture::from(self.vault.as_ref().map(|vault| vault.run(&self.changed))) => never,
             never = signer::run(self.client.clone(), Arc::clone(keys), svids) => never,
@@ -193,6 +199,7 @@ impl Replica {
         loop {
             let _ = timeout(delay, self.changed.notified()).await;
             sleep(COALESCE_INTERVAL).await;
+
             // The snapshot includes the changes of the last interval.
             self.changed.notified().now_or_never();
             let cluster = self.caches.snapshot();
@@ -201,18 +208,22 @@ impl Replica {
             delay = RESYNC_INTERVAL;
             let Some(mut cluster) = cluster else { continue };
             cluster.vault = self.vault.as_ref().map(|vault| vault.snapshot(&cluster.credentials));
+
             let task = tokio::task::spawn_blocking(move || {
                 let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
                 (reconciler.reconcile(&cluster, milliseconds(now)), reconciler)
             });
+
             let plan;
             (plan, reconciler) = task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
             self.metrics.reconciles.fetch_add(1, Ordering::Relaxed);
             self.metrics.reconcile_ms.fetch_add(milliseconds(start.elapsed()), Ordering::Relaxed);
+
             // A gate that cannot be stored must not block revocations.
             if !(writer.write_all(&plan.gates).await & writer.write_all(&plan.nodes).await) {
                 delay = RETRY_INTERVAL;
             }
+
             statuses.send_replace(Arc::new(plan.statuses));
         }
     }

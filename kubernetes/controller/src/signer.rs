@@ -86,6 +86,7 @@ pub(crate) async fn run(client: Client, keys: Arc<Keys>, config: SignerConfig) -
             backoff.wait().await;
         }
     };
+
     publish().await;
     let republish = async {
         loop {
@@ -93,6 +94,7 @@ pub(crate) async fn run(client: Client, keys: Arc<Keys>, config: SignerConfig) -
             publish().await;
         }
     };
+
     let Some(lifetime) = config.lifetime else { return republish.await };
     let (lanes, hasher) = Default::default();
     let signer = Signer { client: client.clone(), keys: keys.clone(), config: config.clone(), lifetime, lanes, hasher };
@@ -104,6 +106,7 @@ pub(crate) async fn run(client: Client, keys: Arc<Keys>, config: SignerConfig) -
         |_, _, _| Action::requeue(RETRY_INTERVAL),
         Arc::new(signer),
     );
+
     let serve = results.for_each(async |result| match result {
         Ok(_) | Err(kube::runtime::controller::Error::ObjectNotFound(_)) => {}
         Err(error) => {
@@ -118,6 +121,7 @@ impl Signer {
     async fn reconcile(&self, request: &CertificateSigningRequest) -> Result<Action, kube::Error> {
         let api = Api::<CertificateSigningRequest>::all(self.client.clone());
         let _lane = self.lanes[self.hasher.hash_one(node_of(request)) as usize % LANES].lock().await;
+
         let is_issued = request.status.as_ref().is_some_and(|status| status.certificate.is_some());
         if !is_issued && !has_condition(request, "Denied") && !has_condition(request, "Failed") {
             let outcome = match claimed_workload(request, &self.config.namespace) {
@@ -128,10 +132,12 @@ impl Signer {
             // The watch reports the response, which schedules the deletion.
             return Ok(Action::await_change());
         }
+
         let age = request.creation_timestamp().map(|created| Timestamp::now().duration_since(created.0));
         if let Some(remaining) = RETENTION.checked_sub(age.and_then(|age| age.try_into().ok()).unwrap_or_default()) {
             return Ok(Action::requeue(remaining));
         }
+
         api.delete(&request.name_any(), &DeleteParams::default()).await.map(|_| Action::await_change())
     }
 
@@ -147,6 +153,7 @@ impl Signer {
         if !pods.list(&on_node).await?.into_iter().flat_map(Guarded::decode).any(|pod| is_live_pod_of(&pod, workload)) {
             return Ok(Err(Denial::NoPod(node.to_owned(), workload.clone())));
         }
+
         Ok(public_key(&request.spec.request).and_then(|key| {
             let id = nova_model::spiffe_id(&self.config.trust_domain, &workload.tenant, &workload.name)
                 .map_err(|error| Denial::Signing(error.to_string()))?;
@@ -203,15 +210,18 @@ async fn respond(
 ) -> Result<(), kube::Error> {
     let name = request.name_any();
     let params = PatchParams::default();
+
     let is_approved = has_condition(request, "Approved");
     let (kind, reason, message) = match &outcome {
         Ok(_) => ("Approved", "PodOnNode", "the requester's node runs a pod of the workload".to_owned()),
         // `Denied` cannot be added to an approved request.
         Err(denial) => (if is_approved { "Failed" } else { "Denied" }, "NotAuthorized", denial.to_string()),
     };
+
     if let Err(denial) = &outcome {
         tracing::warn!(name, requester = request.spec.username, %denial, "denied an SVID request");
     }
+
     if !has_condition(request, kind) {
         let mut conditions = request.status.clone().and_then(|status| status.conditions).unwrap_or_default();
         let type_ = kind.into();
@@ -222,6 +232,7 @@ async fn respond(
         let patch = json!({"metadata": {"uid": request.uid()}, "status": {"conditions": conditions}});
         api.patch_approval(&name, &params, &Patch::Merge(patch)).await?;
     }
+
     if let Ok(chain) = outcome {
         let patch = json!({"metadata": {"uid": request.uid()}, "status": {"certificate": ByteString(chain.into())}});
         match api.patch_status(&name, &params, &Patch::Merge(patch)).await {
@@ -230,5 +241,6 @@ async fn respond(
             result => drop(result?),
         }
     }
+
     Ok(())
 }

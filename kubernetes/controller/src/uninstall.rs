@@ -42,18 +42,21 @@ pub struct UninstallOptions {
 pub async fn run(options: UninstallOptions) -> anyhow::Result<()> {
     let client = Client::try_default().await.context("failed to configure the Kubernetes client")?;
     refuse_if_in_use(&client).await?;
+
     // Without the webhook, the API server admits no further nova pods.
     let stop = Patch::Merge(json!({"spec": {"replicas": 0}}));
     let deployments = Api::<Deployment>::default_namespaced(client.clone());
     if_found(deployments.patch_scale(CONTROLLER, &PatchParams::default(), &stop).await)?;
     let deadline = Instant::now() + Duration::from_secs(options.timeout_seconds);
     clean_nodes(&client, deadline).await?;
+
     // A controller that is still shutting down could write its objects again.
     let pods = Api::<Pod>::default_namespaced(client.clone());
     let controllers = pods_of(CONTROLLER);
     while !pods.list_metadata(&controllers).await?.items.is_empty() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
+
     remove_node_labels(&client).await?;
     let requests = ListParams::default().fields(&format!("spec.signerName={}", names::SVID_SIGNER));
     Api::<Guarded<CertificateSigningRequest>>::all(client.clone())
@@ -61,6 +64,7 @@ pub async fn run(options: UninstallOptions) -> anyhow::Result<()> {
         .await?;
     delete::<Lease>(&client, CONTROLLER, |_| true).await?;
     delete::<ConfigMap>(&client, names::TRUST_CONFIG_MAP, |_| true).await?;
+
     // Keys that an administrator supplied are not ours to delete.
     let is_ours = |keys: &Secret| keys.labels().get("app.kubernetes.io/managed-by").is_some_and(|by| by == CONTROLLER);
     delete(&client, names::KEYS_SECRET, is_ours).await
@@ -76,10 +80,12 @@ async fn refuse_if_in_use(client: &Client) -> anyhow::Result<()> {
         let name = |pod: Pod| format!("  {}/{}\n", pod.namespace().unwrap_or_default(), pod.name_any());
         in_use.extend(page.items.into_iter().flat_map(Guarded::decode).filter(is_nova).map(name));
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+
         if params.continue_token.is_none() {
             break;
         }
     }
+
     if !in_use.is_empty() {
         bail!(
             "cannot uninstall nova while {} pod(s) use it, including:\n{}\
@@ -89,11 +95,13 @@ async fn refuse_if_in_use(client: &Client) -> anyhow::Result<()> {
             in_use[..in_use.len().min(MAX_NAMED_PODS)].concat(),
         );
     }
+
     Ok(())
 }
 
 async fn clean_nodes(client: &Client, deadline: Instant) -> anyhow::Result<()> {
     let daemon_sets = Api::<DaemonSet>::default_namespaced(client.clone());
+
     // The kubelet would recreate the volumes' directories. `pause` makes the pod ready once `uninstall` has succeeded.
     let patch = Patch::Strategic(json!({"spec": {
         "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}},
@@ -106,6 +114,7 @@ async fn clean_nodes(client: &Client, deadline: Instant) -> anyhow::Result<()> {
             "volumes": null,
         }},
     }}));
+
     if_found(daemon_sets.patch(DAEMON_SET, &PatchParams::default(), &patch).await)?;
     while !daemon_sets.get_opt(DAEMON_SET).await?.is_none_or(|daemon_set| is_rolled_out(&daemon_set)) {
         if Instant::now() >= deadline {
@@ -113,6 +122,7 @@ async fn clean_nodes(client: &Client, deadline: Instant) -> anyhow::Result<()> {
         }
         sleep(POLL_INTERVAL).await;
     }
+
     Ok(())
 }
 

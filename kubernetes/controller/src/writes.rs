@@ -98,6 +98,7 @@ impl Writer<'_> {
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
+
         tracing::warn!("failed to write {}, retrying: {error}", write.describe());
         self.metrics.errors.fetch_add(1, Ordering::Relaxed);
         false
@@ -134,16 +135,19 @@ impl Writer<'_> {
             "" => Api::all_with(self.client.clone(), &update.resource),
             _ => Api::namespaced_with(self.client.clone(), namespace, &update.resource),
         };
+
         api.patch_status(name, &PatchParams::default(), &Patch::Merge(&update.patch)).await?;
         let Some(Condition { status, reason, message, .. }) = update.event.clone() else { return Ok(()) };
         let type_ = if status == "True" { EventType::Normal } else { EventType::Warning };
         let event = Event { type_, reason, note: Some(message), action: "Reconcile".to_owned(), secondary: None };
+
         // A shared recorder would merge Events that have the same reason, and keep only the first message.
         if let Err(error) =
             Recorder::new(self.client.clone(), "nova.io/controller".into()).publish(&event, &update.object).await
         {
             tracing::debug!(namespace, name, "failed to record an Event: {error}");
         }
+
         Ok(())
     }
 }

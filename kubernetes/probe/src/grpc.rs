@@ -31,19 +31,23 @@ pub(crate) async fn probe(Options { target, service }: Options) -> anyhow::Resul
         .await
         .context("HTTP/2 handshake failed")?;
     tokio::spawn(connection);
+
     let message = HealthCheckRequest { service: service.unwrap_or_default() }.encode_to_vec();
     let body = [&[0], &u32::try_from(message.len())?.to_be_bytes()[..], &message].concat();
     let request = http::Request::post(format!("http://{authority}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .body(Full::new(Bytes::from(body)))?;
+
     let (head, body) = sender.send_request(request).await.context("health check failed")?.into_parts();
     let body = Limited::new(body, MAX_RESPONSE_SIZE).collect().await.map_err(anyhow::Error::from_boxed)?;
+
     // A response without a message has its trailers in the headers.
     let trailers = body.trailers().unwrap_or(&head.headers);
     let [status, reason] =
         ["grpc-status", "grpc-message"].map(|name| trailers.get(name).and_then(|it| it.to_str().ok()).unwrap_or("-"));
     ensure!(status == "0", "health check failed with gRPC status {status}: {reason}");
+
     let response = HealthCheckResponse::decode(body.to_bytes().get(PREFIX_LEN..).unwrap_or_default())?;
     ensure!(response.status() == ServingStatus::Serving, "service is {}", response.status().as_str_name());
     Ok(())

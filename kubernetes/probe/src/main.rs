@@ -60,6 +60,7 @@ fn run(Cli { probe, resolve, timeout }: Cli) -> anyhow::Result<()> {
     {
         ensure!(resolve || !target.needs_resolver(), "--host is a name; pass --resolve before the subcommand");
     }
+
     let probe = async {
         match probe {
             Probe::Http(options) => web::probe(options).await,
@@ -68,9 +69,11 @@ fn run(Cli { probe, resolve, timeout }: Cli) -> anyhow::Result<()> {
             Probe::SelfTest(role) => self_test::run(role).await,
         }
     };
+
     let timeout = timeout.map_or(Duration::MAX, Duration::from_secs);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async { tokio::time::timeout(timeout, probe).await });
+
     // Do not wait for a name lookup that is still blocked.
     runtime.shutdown_background();
     result.ok().with_context(|| format!("probe timed out after {timeout:?}"))?

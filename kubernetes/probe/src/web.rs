@@ -52,14 +52,17 @@ pub(crate) async fn probe(options: Options) -> anyhow::Result<()> {
         let (stream, authority) = options.target.connect().await?;
         let mut request = Request::get(&path).body(Empty::new())?;
         *request.headers_mut() = headers(&options.header, &authority)?;
+
         let response = if options.tls {
             let name = ServerName::from(stream.peer_addr()?.ip());
             send(tls_connector()?.connect(name, stream).await.context("TLS handshake failed")?, request).await?
         } else {
             send(stream, request).await?
         };
+
         let status = response.status();
         let redirect = local_redirect(&response, &authority, options.tls);
+
         // Servers log an error if the client leaves early. Only the status decides the outcome.
         let _ = Limited::new(response.into_body(), MAX_BODY_SIZE).collect().await;
         let Some(next) = redirect else {
@@ -67,8 +70,10 @@ pub(crate) async fn probe(options: Options) -> anyhow::Result<()> {
             ensure!(is_healthy, "HTTP probe failed with status {status}");
             return Ok(());
         };
+
         path = next;
     }
+
     bail!("stopped after {MAX_REQUESTS} redirects")
 }
 
@@ -78,12 +83,14 @@ fn headers(custom: &[String], authority: &str) -> anyhow::Result<HeaderMap> {
         let (name, value) = header.split_once(':').context("--header must be NAME:VALUE")?;
         headers.append(name.parse::<HeaderName>()?, value.trim().parse()?);
     }
+
     // Apps recognize probes by this user agent, for example to keep them out of access logs.
     for (name, value) in [(HOST, authority), (USER_AGENT, "kube-probe/nova"), (ACCEPT, "*/*"), (CONNECTION, "close")] {
         if headers.entry(&name).or_insert(HeaderValue::from_str(value)?).is_empty() {
             headers.remove(name);
         }
     }
+
     Ok(headers)
 }
 

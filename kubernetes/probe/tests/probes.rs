@@ -38,6 +38,7 @@ fn http_follows_the_kubelet() {
     let (heads, received) = mpsc::channel();
     std::thread::spawn(move || listener.incoming().try_for_each(|stream| heads.send(respond(stream.unwrap()))));
     assert_eq!(probe(port, "http --path=204 --header=Host:shop --header=Accept:"), None);
+
     let head = received.recv().unwrap();
     assert!(
         head.contains("Host: shop") && head.contains("User-Agent: kube-probe/") && !head.contains("Accept"),
@@ -57,6 +58,7 @@ fn https_accepts_any_certificate() {
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let config = config.with_single_cert(vec![pair.cert.der().clone()], key).unwrap();
     let (listener, port) = listen("127.0.0.2");
+
     std::thread::spawn(move || {
         let connection = rustls::ServerConnection::new(Arc::new(config)).unwrap();
         respond(rustls::StreamOwned::new(connection, listener.accept().unwrap().0))

@@ -60,9 +60,11 @@ pub async fn run_with(
     options.supervisors.resolve_trust_domain();
     DedicatedInstance::check_unique_ids(&options.dedicated, &options.supervisor_uid, options.supervisor_gid)?;
     isolation::check(&options)?;
+
     // Restrict sockets created by children to owner and group. The setgid directory assigns the supervisor's group.
     umask(Mode::from_bits_truncate(0o007));
     nova_daemon::process::check_files_on_hangup()?;
+
     // Start watching before the first read, so that no change is missed.
     let mut watcher = FileWatcher::default();
     watcher.next(|| file_watch::versions(options.placements.clone())).await;
@@ -111,11 +113,13 @@ async fn serve(
     node.supervisors.stop_orphans().await;
     let agent = Arc::new(Agent::new(Arc::clone(&node)));
     agent.pods().resume(previous);
+
     // Reconcile immediately, so that resumed pods that are no longer placed here do not start. A controller sends its
     // placements later.
     if let Some(placements) = placements {
         agent.pods().reconcile(placements);
     }
+
     let mut source_tasks = source(&agent).await?;
     let mut servers = serve_dedicated(options, &node.table)?;
     servers.spawn(server::serve(listener, uids, Arc::clone(&node.table)));
@@ -124,27 +128,34 @@ async fn serve(
     let admin_server = tokio::spawn(admin::server::serve(admin_listener, Arc::clone(&agent)));
     tracing::info!(socket = %options.control_socket.display(), "ready for supervisor connections");
     watchdog::notify_ready();
+
     tokio::select! {
         () = wait_for_stop(&agent, &mut signals) => {}
         Some(Err(error)) = source_tasks.join_next() => return Err(error).context("the source of placements failed"),
     }
+
     watchdog::notify_stopping();
     source_tasks.shutdown().await;
     background.shutdown().await;
+
     if options.children.keep && !agent.is_shutting_down() {
         tracing::info!("leaving guests and supervisors running for the next agent with this run directory to adopt");
         return Ok(());
     }
+
     let tasks = agent.pods().stop_all(false);
     for task in tasks {
         let _ = task.await;
     }
+
     tokio::time::sleep(SHUTDOWN_LINGER).await;
     node.supervisors.stop().await;
+
     if !options.children.keep {
         // Supervisors adopted from a previous agent have been stopped too.
         let _ = fs::remove_dir_all(options.run_dir.join("state/supervisors"));
     }
+
     admin_server.abort();
     servers.shutdown().await;
     Ok(())
@@ -159,12 +170,14 @@ fn spawn_background_tasks(
 ) -> JoinSet<Infallible> {
     let mut tasks: JoinSet<Infallible> = node.flows.iter().map(|flows| Arc::clone(flows).reconcile_forever()).collect();
     tasks.spawn(capability::monitor(node, agent.missing_capabilities().clone()));
+
     if let (Some(socket), Some(name)) = (options.controller_options.controller.clone(), options.node.clone()) {
         tasks.spawn(controller::run(Arc::clone(agent), socket, name, options.controller_options.clone()));
     }
     if let Some(path) = options.placements.clone() {
         tasks.spawn(reload_on_change(Arc::clone(agent), path, options.clone(), watcher));
     }
+
     tasks
 }
 
@@ -220,6 +233,7 @@ fn build_node(
     let process = ProcessGuests { self_exe, bin_dir, hide: options.hidden_dirs() };
     let open_images =
         |dir| ImageHost::open(dir, &options.images, GuestRuntime::Process(process.clone()), options.private_dirs());
+
     Ok(Node {
         supervisors: build_supervisors(options, supervisors, &table, flows.as_ref())?,
         table,
@@ -274,6 +288,7 @@ fn build_supervisors(
             state: Mutex::default(),
             lifecycle_lock: tokio::sync::RwLock::default(),
         });
+
     let launcher = SupervisorLauncher {
         self_exe: std::env::current_exe().context("failed to locate the agent executable")?,
         program: config.program()?,
@@ -304,6 +319,7 @@ fn build_guests(options: &RunOptions, process: ProcessGuests) -> anyhow::Result<
                     );
                 }
             }
+
             GuestRuntime::Process(process)
         }
         GuestKind::Microvm => {
@@ -321,23 +337,28 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     let create = |path: &Path, mode, uid, gid| {
         dirs::create(path, mode, uid, gid).with_context(|| format!("failed to create {}", path.display()))
     };
+
     if fs::metadata(run).is_ok_and(|meta| meta.uid() != nix::unistd::geteuid().as_raw()) {
         bail!("{} is owned by another user: set --run-dir to a directory that you own", run.display());
     }
+
     // VMMs running as their own users must traverse it to reach their files. Everything else in it is inaccessible to
     // them.
     let mode = if options.children.vmm_users.is_some() { 0o711 } else { 0o700 };
     create(run, mode, None, None)?;
+
     let lock = fs::File::create(run.join("lock")).context("failed to create the lock file")?;
     if lock.try_lock().is_err() {
         bail!("another nova-agent is running in {}: stop it with `nova-agent stop --run-dir {0}`", run.display());
     }
+
     // Dedicated supervisors and VMMs share no group, so let others traverse the root. Each can open only its own pod's
     // directory.
     let has_other_users = !options.dedicated.is_empty()
         || options.supervisors.dedicated_users.is_some()
         || options.children.vmm_users.is_some();
     create(&options.guest_root, if has_other_users { 0o751 } else { 0o750 }, None, options.supervisor_gid)?;
+
     if let [uid] = options.supervisor_uid[..]
         && nix::unistd::geteuid().is_root()
     {
@@ -347,11 +368,13 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
             create(&path, 0o700, Some(uid), None)?;
         }
     }
+
     let pods = run.join("pods");
     if !options.children.keep {
         // Remove leftovers from an agent that was killed.
         let _ = fs::remove_dir_all(&pods);
     }
+
     create(&pods, mode, None, None)?;
     Ok(lock)
 }

@@ -47,6 +47,7 @@ pub(crate) async fn monitor(node: Arc<Node>, missing: watch::Sender<Vec<MissingC
             }
             changed
         });
+
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
@@ -56,15 +57,18 @@ async fn check_node(node: &Node) -> Vec<MissingCapability> {
     if let Err(error) = node.guests.check() {
         missing.push(MissingCapability { failure: FailureReason::VmBootFailed, message: error.to_string() });
     }
+
     if !has_supervisor(&node.table) {
         let message = describe_missing_supervisor(&node.supervisors.status());
         missing.push(MissingCapability { failure: FailureReason::SupervisorUnavailable, message });
     }
+
     if let Some(syscalls) = &node.syscalls
         && let Err(error) = syscalls.check().await
     {
         missing.push(MissingCapability { failure: FailureReason::SupervisorUnavailable, message: error.to_string() });
     }
+
     missing
 }
 
@@ -100,8 +104,10 @@ mod tests {
         table.record_applied(dedicated, 1);
         let (shared, _updates) = table.join(Hello::default());
         assert!(!has_supervisor(&table), "no revision applied yet");
+
         table.record_applied(shared, 1);
         assert!(has_supervisor(&table));
+
         table.leave(shared);
         assert!(!has_supervisor(&table), "disconnected");
     }

@@ -158,12 +158,14 @@ mod tests {
     fn falls_back_to_policy_then_ports() {
         let delivery = SocketDelivery::new(Some(ROOT.into()));
         let explicit = format!("{VOLUMES}    uds_socket: uds/own.sock\n");
+
         let container = |header, extra: &str| make_placement(header, "container", "target_port: 8080", extra);
         let steps = [container(POLICY, &explicit), container(POLICY, VOLUMES), container("", VOLUMES)];
         let expected = [Some(delivered("own.sock")), Some(delivered("policy.sock")), None];
         for (placement, expected) in steps.iter().zip(expected) {
             assert_eq!(outcome(&delivery, placement), expected);
         }
+
         // A new generation is needed to close connections to the old socket.
         assert!(steps[0].needs_restart(&steps[1]) && steps[1].needs_restart(&steps[2]));
         assert_eq!(delivery.rejection_counts().values().sum::<u64>(), 0);
@@ -197,8 +199,10 @@ mod tests {
         for _ in 0..100 {
             assert_eq!(outcome(&delivery, &pod), Some((None, "disabled".to_owned())));
         }
+
         let counts = delivery.rejection_counts();
         assert_eq!((counts["disabled"], counts["not_csi"], counts.len()), (1, 0, UdsRejectReason::ALL.len()));
+
         delivery.forget(UID);
         let _another_pod = delivery.resolve(&pod);
         assert_eq!(delivery.rejection_counts()["disabled"], 2);
@@ -211,6 +215,7 @@ mod tests {
         let mut record = json!(pod);
         let restored = Placement::deserialize(&record).unwrap();
         assert_eq!((&restored, outcome(&delivery, &restored)), (&pod, Some(delivered("policy.sock"))));
+
         record["pod"].as_object_mut().unwrap().remove("volumes");
         let older = Placement::deserialize(&record).unwrap();
         assert_eq!(outcome(&delivery, &older), Some((None, "volume_not_declared".to_owned())));
@@ -224,6 +229,7 @@ mod tests {
         let example = examples.find(|text| text.contains("runtime_class: container")).unwrap();
         let placement = parse("sockets.md", example, None, None).unwrap().remove(0);
         assert_eq!(outcome(&SocketDelivery::new(Some(ROOT.into())), &placement), Some(delivered("app.sock")));
+
         // A placement always has a uid.
         for reason in UdsRejectReason::ALL.into_iter().filter(|reason| *reason != UdsRejectReason::NoUid) {
             assert!(page.contains(&format!("`{reason}`")), "{reason} is not in docs/sockets.md");

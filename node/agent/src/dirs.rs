@@ -15,6 +15,7 @@ pub(crate) fn create(path: &Path, mode: u32, uid: Option<u32>, gid: Option<u32>)
         fs::create_dir_all(ancestor)?;
         fs::set_permissions(ancestor, Permissions::from_mode(0o755))?;
     }
+
     fs::create_dir_all(path)?;
     chown(path, uid, gid)?;
     fs::set_permissions(path, Permissions::from_mode(mode))

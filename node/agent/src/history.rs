@@ -84,10 +84,12 @@ impl History {
         let detail = detail.into();
         tracing::info!(pod = pod_uid, generation, step = ?step, detail, "pod");
         let event = Event { at_ms: now_ms(), pod_uid: pod_uid.to_owned(), generation, step, detail };
+
         let mut events = lock(&self.events);
         if events.len() == MAX_EVENTS {
             events.pop_front();
         }
+
         events.push_back(event);
     }
 

@@ -28,6 +28,7 @@ pub fn start_time(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The command name is in parentheses and may contain any character.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+
     // Fields 3 (state) and 22 (starttime) in proc(5). Zombies do not count as running.
     let state = fields.next().filter(|state| !matches!(*state, "Z" | "X"));
     let ticks = state.and_then(|_| fields.nth(18))?;

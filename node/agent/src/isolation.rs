@@ -30,6 +30,7 @@ pub(crate) fn check(options: &RunOptions) -> Result<(), IsolationError> {
     {
         return Err(IsolationError::Overlap);
     }
+
     let supervisor_ids = options.dedicated.iter().flat_map(|instance| [instance.uid, instance.gid]);
     let supervisor_ids: Vec<u32> =
         supervisor_ids.chain(options.supervisor_uid.iter().copied()).chain(options.supervisor_gid).collect();
@@ -41,15 +42,18 @@ pub(crate) fn check(options: &RunOptions) -> Result<(), IsolationError> {
             return Err(IsolationError::NotRoot(flag));
         }
     }
+
     if options.children.vmm_users.is_some() && options.guests != GuestKind::Microvm {
         return Err(IsolationError::NotMicrovm);
     }
+
     if options.switch.bridge.is_some()
         && options.supervisors.dedicated_config.is_some()
         && options.switch.dedicated_ip.is_none()
     {
         return Err(IsolationError::NoDedicatedIp);
     }
+
     Ok(())
 }
 
@@ -80,6 +84,7 @@ mod tests {
             let error = check_args(&[&dedicated[..], &extra[..]].concat()).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
+
         assert!(check_args(&["--vmm-users", "600-700", "--guests", "process"]).is_err());
     }
 

@@ -29,6 +29,7 @@ pub fn load(path: &Path, node: Option<&str>, trust_domain: Option<&str>) -> Resu
 pub fn parse(file: &str, text: &str, node: Option<&str>, trust_domain: Option<&str>) -> Result<Vec<Placement>, Report> {
     let table = nova_model::parse_with_trust_domain(file, text, trust_domain.unwrap_or(DEV_TRUST_DOMAIN))?;
     let is_local = |row: &nova_model::Placement| row.node.is_none() || node.is_none() || row.node.as_deref() == node;
+
     let mut placements = Vec::new();
     let mut report = Report::default();
     for row in table.endpoints.into_iter().filter(is_local) {
@@ -39,6 +40,7 @@ pub fn parse(file: &str, text: &str, node: Option<&str>, trust_domain: Option<&s
             Err(error) => report.push(diagnostic(file, position, subject, error)),
         }
     }
+
     report.into_result().map(|()| placements)
 }
 

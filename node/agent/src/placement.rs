@@ -139,6 +139,7 @@ impl Placement {
     /// because a previous supervisor would still know the boot token.
     fn boot_settings(&self) -> impl PartialEq {
         let Endpoint { workload, ip, image, dependencies, .. } = &self.endpoint;
+
         // A new generation closes connections to the old socket. Only containers have a host socket, regardless of
         // policy.
         let request = self.requested_socket().map(|(_, request)| request);
@@ -162,12 +163,14 @@ impl TryFrom<nova_model::Placement> for Placement {
             let message = "nova-agent supports only one address per guest";
             return Err(InvalidFieldError::new("additional_ips", message, "remove additional_ips"));
         }
+
         let guest = launch.unwrap_or_default();
         if guest.is_container && endpoint.image.is_some() {
             let message = "image requires a syscall profile, which is not enforced for containers";
             let remedy = "remove image, or set runtime_class: nova-runtime under guest";
             return Err(InvalidFieldError::new("image", message, remedy));
         }
+
         let (socket_file, half_close) = match backend {
             None => (DEFAULT_SOCKET_FILE.to_owned(), false),
             Some(Backend::Hybrid { file, half_close, .. }) => (file, half_close),
@@ -177,6 +180,7 @@ impl TryFrom<nova_model::Placement> for Placement {
                 return Err(InvalidFieldError::new("backend", message, remedy));
             }
         };
+
         let source = SourceSpec(spec);
         Ok(Self {
             container_profiles: source.0.container_profiles,

@@ -47,12 +47,14 @@ impl ReplicaSource {
     async fn publish_next(&mut self) -> anyhow::Result<()> {
         self.watcher.next(|| file_watch::versions([self.path.clone()])).await;
         let bytes = file_watch::read(&self.path, MAX_FILE_BYTES as u64)?;
+
         let file = self.path.display().to_string();
         let (rows, report) = nova_model::parse_all(&file, decode_utf8(&file, &bytes)?, &self.trust_domain);
         if let Some(first) = report.problems.first() {
             anyhow::ensure!(!rows.endpoints.is_empty(), "{report}");
             tracing::warn!(count = report.problems.len(), %first, "skipped invalid rows of the workload table");
         }
+
         self.table.set_replicas(rows.replicas(&self.node));
         Ok(())
     }

@@ -52,6 +52,7 @@ async fn serve_connection(stream: UnixStream, server: ControlServer) {
         .initial_connection_window_size(nova_proto::control::CONNECTION_WINDOW)
         .serve_connection(TokioIo::new(stream), service)
         .await;
+
     if let Err(error) = result {
         tracing::debug!(%error, "control connection ended");
     }
@@ -75,12 +76,14 @@ impl SupervisorControl for ControlService {
     ) -> Result<Response<Self::SyncEndpointsStream>, Status> {
         let (update_tx, updates) = mpsc::channel(TRANSPORT_QUEUE_LEN);
         let service = self.clone();
+
         // Send the response headers without waiting for the hello, since a client may wait for them before sending it.
         tokio::spawn(async move {
             if let Err(status) = run_session(&service, request.into_inner(), &update_tx).await {
                 let _ = update_tx.send(Err(status)).await;
             }
         });
+
         Ok(Response::new(Box::pin(ReceiverStream::new(updates))))
     }
 }
@@ -100,11 +103,14 @@ async fn run_session(
         }
         return Err(Status::permission_denied("this socket does not serve supervisors of that workload"));
     }
+
     hello.dedicated_workload.clone_from(dedicated);
+
     // Slots are stored permanently, so arbitrary values would let a supervisor exhaust memory.
     if hello.slot > 1 {
         return Err(Status::invalid_argument("slot must be 0 or 1"));
     }
+
     tracing::info!(instance = hello.instance, slot = hello.slot, "supervisor connected");
     let (id, mut updates) = table.join(hello);
     let result = pump(table, id, &mut acks, &mut updates, update_tx).await;

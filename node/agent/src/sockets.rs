@@ -38,9 +38,11 @@ pub fn listen(path: &Path, mode: u32, gid: Option<u32>) -> Result<UnixListener, 
     remove_stale(path)?;
     let listener = UnixListener::bind(path).map_err(io_error("listen on", path))?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(io_error("set the mode of", path))?;
+
     if let Some(gid) = gid {
         std::os::unix::fs::chown(path, None, Some(gid)).map_err(io_error("set the group of", path))?;
     }
+
     Ok(listener)
 }
 
@@ -105,12 +107,14 @@ fn secure_path(path: &Path) -> Result<PathBuf, SocketError> {
     let trusted_uids = [0, host_root, nix::unistd::geteuid().as_raw()];
     let dir = fs::canonicalize(parent_dir(path)).map_err(io_error("resolve the directory of", path))?;
     check_dir(&dir, |meta| meta.mode() & 0o022 == 0)?;
+
     for ancestor in dir.ancestors() {
         // In a sticky directory such as /tmp, users cannot rename each other's entries.
         check_dir(ancestor, |meta| {
             trusted_uids.contains(&meta.uid()) && (meta.mode() & 0o022 == 0 || meta.mode() & 0o1000 != 0)
         })?;
     }
+
     Ok(dir.join(path.file_name().unwrap_or_default()))
 }
 
@@ -122,6 +126,7 @@ fn remove_stale(path: &Path) -> Result<(), SocketError> {
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
         return Err(SocketError::InUse(path.to_path_buf()));
     }
+
     fs::remove_file(path).map_err(io_error("remove", path))
 }
 
@@ -158,9 +163,11 @@ mod tests {
         let dir = temp_dir(0o770);
         let path = dir.path().join("s");
         assert!(matches!(listen_for_user(&path, uid, gid), Err(SocketError::InsecureDir(_))));
+
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let _listener = listen_for_user(&path, uid, gid).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+
         // Write access to an ancestor would allow replacing the directory.
         let subdir = dir.path().join("below");
         fs::create_dir(&subdir).unwrap();
@@ -176,10 +183,13 @@ mod tests {
         let path = dir.path().join("s");
         fs::write(&path, "keep").unwrap();
         assert!(matches!(listen(&path, 0o660, None), Err(SocketError::NotASocket(_))));
+
         fs::remove_file(&path).unwrap();
         let first = listen(&path, 0o660, None).unwrap();
         assert!(matches!(listen(&path, 0o660, None), Err(SocketError::InUse(_))));
+
         drop(first);
+
         // A child process just forked by another test may still hold the old listener.
         let retry = async {
             loop {
@@ -189,6 +199,7 @@ mod tests {
                 }
             }
         };
+
         let _second = tokio::time::timeout(Duration::from_secs(60), retry).await.unwrap().unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o660);
     }
@@ -198,12 +209,15 @@ mod tests {
         let dir = temp_dir(0o750);
         let path = dir.path().join("s");
         let listener = listen(&path, 0o600, None).unwrap();
+
         let mut peers = Vec::new();
         for _ in 0..MAX_CONNECTIONS + 8 {
             peers.push(UnixStream::connect(&path).await.unwrap());
         }
+
         let open = Arc::new(AtomicUsize::new(0));
         let peak = Arc::new(AtomicUsize::new(0));
+
         let (accepted_tx, mut accepted) = mpsc::unbounded_channel();
         let peak_ref = Arc::clone(&peak);
         let handler = move |mut stream: UnixStream| {
@@ -215,15 +229,19 @@ mod tests {
                 open.fetch_sub(1, Ordering::SeqCst);
             }
         };
+
         let uid = nix::unistd::geteuid().as_raw();
         let server = tokio::spawn(serve(listener, vec![uid], "", handler));
+
         for _ in 0..MAX_CONNECTIONS {
             accepted.recv().await.unwrap();
         }
+
         drop(peers);
         for _ in 0..8 {
             accepted.recv().await.unwrap();
         }
+
         assert_eq!(peak.load(Ordering::SeqCst), MAX_CONNECTIONS);
         server.abort();
     }

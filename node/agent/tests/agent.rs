@@ -24,9 +24,11 @@ fn reports_all_errors_at_startup() {
     let mut text = String::new();
     agent.child.stderr.take().unwrap().read_to_string(&mut text).unwrap();
     assert!(!exit_status.success());
+
     for expected in ["placements.yaml:3:", "placements.yaml:7:", "remedy: ", "nothing was started"] {
         assert!(text.contains(expected), "{expected} is missing from\n{text}");
     }
+
     assert!(!agent.path("control.sock").exists() && !agent.path("guests").exists());
 }
 
@@ -40,6 +42,7 @@ async fn ignores_invalid_edit() {
     let status = agent.eventually("diagnostics to be reported", |status| !status.errors.is_empty()).await;
     assert_eq!(status.errors.len(), 2, "{:#?}", status.errors);
     assert_eq!((status.revision, status.pods.len()), (before, 1));
+
     agent.write_placements(&format!("{valid}{}", placement("b", "10.64.3.30", "")));
     let is_recovered = |status: &NodeStatus| status.errors.is_empty() && phase(status, "b") == Some(PodPhase::Pending);
     agent.eventually("pod b to be pending", is_recovered).await;
@@ -51,15 +54,18 @@ async fn advances_pod_from_pending_to_running() {
     agent.eventually_in_phase("a", PodPhase::Pending).await;
     let dir = agent.path("guests/a");
     assert_eq!(std::fs::metadata(&dir).unwrap().mode() & 0o7777, 0o2770);
+
     let mut supervisor = agent.supervisor().await;
     let Some(Op::Snapshot(snapshot)) = supervisor.next().await.op else { panic!("expected a snapshot") };
     let pending = snapshot.endpoints.first().unwrap().clone();
     assert_eq!((pending.state(), pending.generation, pending.boot_token.len()), (State::Pending, 1, 16));
+
     supervisor.ack(&pending, Phase::SvidReady).await;
     supervisor.ack(&pending, Phase::Healthy).await;
     let ready = supervisor.next_upsert().await;
     assert_eq!((ready.state(), ready.boot_token == pending.boot_token), (State::Ready, true));
     assert_eq!(phase(&agent.status(), "a"), Some(PodPhase::Ready), "not running until the supervisor reports SERVING");
+
     supervisor.ack(&ready, Phase::Serving).await;
     let status = agent.eventually_in_phase("a", PodPhase::Running).await;
     use Step::{DirectoriesCreated, GuestStarted, Healthy, Pending, Ready, Running};
@@ -74,17 +80,22 @@ async fn tears_down_removed_pod_in_order() {
     agent.write_placements(&placement("b", "10.64.3.21", ""));
     let draining = supervisor.next_upsert().await;
     assert_eq!((draining.state(), draining.generation), (State::Draining, endpoint.generation));
+
     supervisor.ack(&draining, Phase::DrainingNow).await;
     let status = agent.eventually_in_phase("b", PodPhase::WaitingForIp).await;
     assert_eq!(phase(&status, "a"), Some(PodPhase::Draining));
+
     supervisor.ack(&draining, Phase::Drained).await;
     assert!(matches!(supervisor.next().await.op, Some(Op::Remove(key)) if key.pod_uid == "a"));
+
     let next = supervisor.next_upsert().await;
     assert_eq!((next.pod_uid.as_str(), next.state()), ("b", State::Pending));
+
     let status = agent.status();
     let steps_of_a = steps(&status, "a");
     use Step::{Drained, Draining, GuestStopped, IpCooling, Removed};
     assert!(steps_of_a.ends_with(&[Draining, Drained, Removed, GuestStopped, IpCooling]), "{steps_of_a:?}");
+
     let time_of =
         |pod: &str, step| status.history.iter().find(|event| event.pod_uid == pod && event.step == step).unwrap().at_ms;
     // Measure from `GuestStopped`, because the cooldown starts before its own event is recorded.
@@ -117,6 +128,7 @@ async fn restart_bumps_generation_and_token() {
     let second = supervisor.next_upsert().await;
     assert_eq!((second.state(), second.generation), (State::Pending, first.generation + 1));
     assert_ne!(second.boot_token, first.boot_token);
+
     let pod = restart.await.unwrap().unwrap().pod.unwrap();
     assert_eq!((pod.generation, pod.phase), (2, PodPhase::Pending));
 }
@@ -130,6 +142,7 @@ async fn restarts_only_for_boot_time_changes() {
     agent.write_placements(&placements.replace("port: 443", "port: 8443"));
     let updated = supervisor.next_upsert().await;
     assert_eq!((updated.state(), updated.generation, updated.ports[0].port), (State::Pending, 1, 8443));
+
     agent.write_placements(&placements.replace("target_port: 8080", "target_port: 9090"));
     supervisor.complete_drain().await;
     let restarted = supervisor.next_upsert().await;
@@ -143,6 +156,7 @@ async fn honors_state_in_placement() {
     let pending = supervisor.first_endpoint().await;
     supervisor.ack(&pending, Phase::Healthy).await;
     agent.write_placements(&placement("a", "10.64.3.21", "    state: draining\n"));
+
     // The pod skips READY.
     supervisor.complete_drain().await;
     agent.eventually_in_phase("a", PodPhase::Stopped).await;
@@ -157,9 +171,11 @@ async fn restarts_ready_pod_set_to_pending() {
     let pending = supervisor.first_endpoint().await;
     supervisor.ack(&pending, Phase::Healthy).await;
     assert_eq!(supervisor.next_upsert().await.state(), State::Ready);
+
     agent.write_placements(&placement("a", "10.64.3.21", "    state: pending\n"));
     let draining = supervisor.complete_drain().await;
     assert_eq!(draining.generation, 1, "an endpoint cannot return to PENDING within a generation");
+
     let restarted = supervisor.next_upsert().await;
     assert_eq!((restarted.state(), restarted.generation), (State::Pending, 2));
 }
@@ -173,6 +189,7 @@ async fn identity_change_bumps_generation() {
     agent.write_placements(&format!("{placements}trust_domain: prod.example\n"));
     let draining = supervisor.complete_drain().await;
     assert_eq!((draining.generation, &draining.spiffe_id), (pending.generation, &pending.spiffe_id));
+
     let restarted = supervisor.next_upsert().await;
     assert_eq!((restarted.state(), restarted.generation), (State::Pending, pending.generation + 1));
     assert!(restarted.spiffe_id.starts_with("spiffe://prod.example/"), "{}", restarted.spiffe_id);
@@ -186,6 +203,7 @@ fn cli_output_is_narrow_and_gives_remedies() {
         |args: &[&str]| combined_output(&agent_command().args(args).current_dir(agent.path("")).output().unwrap());
     let status = run(&["status", "--run-dir", "run"]);
     assert!(status.contains("gen") && status.lines().all(|line| line.chars().count() <= 80), "{status}");
+
     for (args, expected) in [
         (&["check", "placements.yaml"][..], "1 placement, no errors"),
         (&["wait", "ready", "--pod", "b", "--timeout", "0", "--run-dir", "run"], "no pod b on this node; set --pod"),
@@ -200,6 +218,7 @@ fn cli_output_is_narrow_and_gives_remedies() {
 fn cli_tolerates_broken_pipe() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
     agent.status();
+
     let broken_pipe = || OwnedFd::from(UnixStream::pair().unwrap().0);
     for command in [&["status"][..], &["status", "--json"], &["drain", "a"]] {
         let mut program = agent_command();
@@ -207,6 +226,7 @@ fn cli_tolerates_broken_pipe() {
         let output = program.output().unwrap();
         assert!(output.status.success() && output.stderr.is_empty(), "{command:?}: {output:?}");
     }
+
     agent.write_placements("  - {}\n");
     let output = agent_command().arg("check").arg(agent.path("placements.yaml")).stderr(broken_pipe()).output();
     assert_eq!(output.unwrap().status.code(), Some(1), "expected a validation failure rather than a panic");
@@ -237,6 +257,7 @@ fn ip_cooldown_survives_crash() {
     agent.respawn(&[], &long_cooldown);
     agent.until_in_phase("b", PodPhase::WaitingForIp);
     agent.write_placements(&placement("a", "10.64.3.21", ""));
+
     // The previous holder skips the cooldown.
     agent.until_in_phase("a", PodPhase::Pending);
 }
@@ -249,11 +270,13 @@ fn creates_traversable_parent_dirs() {
     std::fs::write(path("placements.yaml"), placements).unwrap();
     let mut command = agent_command();
     command.args(["run", "--guests", "none", "--placements"]).arg(path("placements.yaml"));
+
     // The parent directories do not exist yet, as in `/run` after a boot.
     command.arg("--guest-root").arg(path("run/nova/guests")).arg("--control-socket").arg(path("run/nova/novalet.sock"));
     let child = command.arg("--run-dir").arg(path("agent")).stdin(std::process::Stdio::null()).spawn().unwrap();
     let agent = Agent { dir, child };
     wait_until("the control socket to appear", || agent.path("run/nova/novalet.sock").exists());
+
     for parent in ["run", "run/nova"] {
         let mode = std::fs::metadata(agent.path(parent)).unwrap().mode();
         assert_eq!(mode & 0o777, 0o755, "{parent}");

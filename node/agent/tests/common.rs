@@ -112,11 +112,13 @@ impl Agent {
         argv.extend(["--guest-root".into(), path("guests"), "--run-dir".into(), path("run")]);
         argv.extend(["--drain-margin-ms".into(), "200".into()]);
         argv.extend(extra.iter().map(|arg| (*arg).to_owned()));
+
         for default_arg in [["--guests", "none"], ["--ip-cooldown-ms", "300"]] {
             if !extra.contains(&default_arg[0]) {
                 argv.extend(default_arg.map(String::from));
             }
         }
+
         let (program, args) = argv.split_first().unwrap();
         let mut command = Command::new(program);
         command.args(args).env("NOVA_TEST_MARK", dir).stdin(Stdio::null()).stderr(Stdio::piped());
@@ -230,6 +232,7 @@ impl MockSupervisor {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         };
+
         let (acks, stream) = mpsc::channel(64);
         acks.send(SupervisorAck { kind: Some(first) }).await.unwrap();
         let updates = SupervisorControlClient::new(channel).sync_endpoints(ReceiverStream::new(stream)).await?;

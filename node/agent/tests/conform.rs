@@ -32,16 +32,19 @@ fn node_agent_passes_all_rules() {
     agent.status();
     let mut command = agent_command();
     command.args(["conform", "--json", "--complete", "--seconds", "240", "--control-socket"]);
+
     // The checker measures the IP cooldown on receipt, which is unreliable under load. A unit test covers it with a
     // fake clock.
     command.arg(agent.path("control.sock")).args(["--cooldown-ms", "0"]);
     let mut conform = KillOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
+
     // The scenarios end with the fourth connection: slot 0, slot 1, a takeover of slot 0, and a reconnect after it
     // closes.
     agent.until("all scenarios have run", |status| {
         let is_last = status.slots.iter().any(|slot| slot.live && slot.instance == "conform-4");
         is_last && status.slots.iter().all(|slot| slot.live) && is_running(status, "a", 1)
     });
+
     agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).unwrap();
     agent.until("pod has restarted", |status| is_running(status, "a", 2));
     agent.write_placements(&placement("b", "10.64.3.21", ""));
@@ -65,11 +68,13 @@ impl SupervisorControl for ScriptedAgent {
         for update in &self.0 {
             sender.send(Ok(update.clone())).await.unwrap();
         }
+
         tokio::spawn(async move {
             // Keep both directions of the stream open.
             let _acks = request.into_inner();
             sender.closed().await;
         });
+
         Ok(Response::new(ReceiverStream::new(updates)))
     }
 }
@@ -98,6 +103,7 @@ async fn violated_rules(ops: Vec<Op>) -> Vec<Rule> {
     let agent = SupervisorControlServer::new(ScriptedAgent((1..).zip(ops).map(update).collect()));
     let server =
         tokio::spawn(async move { tonic::transport::Server::builder().serve_with_incoming(agent, incoming).await });
+
     let options = ConformOptions {
         control_socket: socket,
         agent_uid: None,
@@ -109,6 +115,7 @@ async fn violated_rules(ops: Vec<Op>) -> Vec<Rule> {
         complete: false,
         json: false,
     };
+
     let report = conform::check_agent(&options).await.unwrap();
     server.abort();
     assert!(!report.ok, "{report:?}");
@@ -119,6 +126,7 @@ async fn violated_rules(ops: Vec<Op>) -> Vec<Rule> {
 async fn detects_nonconforming_agent() {
     let snapshot = |endpoints| Op::Snapshot(Snapshot { endpoints, ..Snapshot::default() });
     let pending = pod(1, State::Pending);
+
     let ready = pod(1, State::Ready);
     let remove = Op::Remove(EndpointKey { pod_uid: "a".into(), generation: 1 });
     for (ops, rule) in [

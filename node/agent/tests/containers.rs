@@ -58,6 +58,7 @@ async fn reports_disabled_socket_delivery() {
     let mut supervisor = agent.supervisor().await;
     let endpoint = supervisor.first_endpoint().await;
     assert!(matches!(endpoint.backend, Some(Backend::Hybrid(_))), "{endpoint:?}");
+
     let status = agent.status();
     let socket = status.pods[0].status.socket.as_ref().unwrap();
     assert_eq!((socket.reason.as_str(), socket.policy.as_str()), ("disabled", "all"));
@@ -73,6 +74,7 @@ fn reaches_group_only_socket_in_guest() {
         "    ports: [{{name: raw, port: 5432, target_unix: app.sock, mode: tcp, protocol: tcp}}]\n    \
          guest: {{command: [python3, -c, {APP:?}]}}\n"
     );
+
     let mut node = TestNode::start(&[("a", 21, spec.as_str())], &[]);
     node.wait_until_running();
     node.connect(21).echo("over its socket");

@@ -38,6 +38,7 @@ impl NodeControl for ControlService {
     async fn sync(&self, request: Request<Streaming<NodeReport>>) -> Result<Response<Self::SyncStream>, Status> {
         let updates = self.updates.lock().unwrap().take();
         let updates = updates.ok_or_else(|| Status::unavailable("test is not accepting a stream"))?;
+
         let mut incoming = request.into_inner();
         let reports = self.reports.clone();
         tokio::spawn(async move {
@@ -45,6 +46,7 @@ impl NodeControl for ControlService {
                 let _ = reports.send(report).await;
             }
         });
+
         Ok(Response::new(ReceiverStream::new(updates)))
     }
 }
@@ -67,12 +69,14 @@ impl FakeController {
         let (reports, incoming) = mpsc::channel(1024);
         let next_stream = Arc::new(Mutex::new(Some(outgoing)));
         let service = ControlService { updates: Arc::clone(&next_stream), reports };
+
         let socket = UnixListener::bind(dir.path().join("controller.sock")).unwrap();
         let listener = UnixListenerStream::new(socket);
         tokio::spawn(async move {
             let server = NodeControlServer::new(service);
             let _result = tonic::transport::Server::builder().serve_with_incoming(server, listener).await;
         });
+
         let child = spawn_agent(dir.path(), timeout_ms, extra_args);
         Self { agent: Agent { dir, child }, next_stream, updates, reports: incoming, revision: 0 }
     }
@@ -131,6 +135,7 @@ impl FakeController {
             }
             _ => None,
         });
+
         let report = report.await;
         (states, report)
     }
@@ -165,6 +170,7 @@ fn pod(name: &str, ip: &str) -> PodAssignment {
         protocol: "http".into(),
         ..Port::default()
     };
+
     let spec = ContainerSpec {
         runtime_class: "nova-runtime".into(),
         command: vec!["/nova/nova-lab".into(), "app".into()],
@@ -172,6 +178,7 @@ fn pod(name: &str, ip: &str) -> PodAssignment {
         drain_timeout_ms: Some(600_000),
         ..ContainerSpec::default()
     };
+
     PodAssignment {
         pod_uid: name.into(),
         workload_id: name.into(),
@@ -188,18 +195,23 @@ async fn reports_pod_lifecycle() {
     let mut supervisor = controller.connect_supervisor().await;
     let node = controller.wait_for_node(true).await;
     assert_eq!((node.name.as_str(), node.labels.get("zone").map(String::as_str)), ("node-1", Some("a")));
+
     controller.assign(vec![pod("a", "10.64.3.21")]).await;
     let pending = supervisor.next_upsert().await;
     assert_eq!((pending.pod_uid.as_str(), pending.state(), pending.ports[0].port), ("a", State::Pending, 443));
+
     supervisor.ack(&pending, Phase::Healthy).await;
     let ready = supervisor.next_upsert().await;
     assert_eq!(ready.state(), State::Ready);
+
     supervisor.ack(&ready, Phase::Serving).await;
     let (states, _) = controller.wait_for_state("a", PodState::Running).await;
     assert!(states.iter().rev().skip(1).all(|state| *state == PodState::Creating), "{states:?}");
+
     controller.send(Op::Remove(PodKey { pod_uid: "a".into() })).await;
     let draining = supervisor.next_upsert().await;
     assert_eq!(draining.state(), State::Draining);
+
     controller.wait_for_state("a", PodState::Terminating).await;
     supervisor.ack(&draining, Phase::Drained).await;
     controller.wait_for_state("a", PodState::Stopped).await;
@@ -217,11 +229,13 @@ async fn restart_stops_only_unassigned_pods() {
     let first = supervisor.next().await;
     let Some(UpdateOp::Snapshot(snapshot)) = first.op else { panic!("expected a snapshot") };
     assert_eq!(snapshot.endpoints, before, "pods should be kept until the controller sends a snapshot");
+
     supervisor.send(AckKind::Applied(Applied { revision: first.revision })).await;
     controller.accept_stream();
     controller.assign(vec![pod("b", "10.64.3.22")]).await;
     assert_eq!(supervisor.complete_drain().await.pod_uid, "a");
     assert!(matches!(supervisor.next().await.op, Some(UpdateOp::Remove(key)) if key.pod_uid == "a"));
+
     controller.wait_for_state("a", PodState::Stopped).await;
     let status = controller.agent.status();
     assert_eq!((status.pods.len(), status.pods[0].status.generation), (1, 1), "pod b should not have restarted");
@@ -238,6 +252,7 @@ async fn fails_new_pods_without_supervisor() {
     let (_, report) = controller.wait_for_state("a", PodState::Failed).await;
     assert_eq!((report.reason.as_str(), report.generation), ("supervisor_unavailable", 0), "{report:?}");
     assert!(!controller.agent.path("guests/a").exists(), "guest should not have been started");
+
     let mut supervisor = controller.connect_supervisor().await;
     controller.wait_for_node(true).await;
     assert_eq!(supervisor.next_upsert().await.pod_uid, "a");
@@ -269,9 +284,11 @@ async fn reports_all_spec_errors_without_secrets() {
     controller.assign(vec![invalid, pod("b", "10.64.3.22")]).await;
     let (_, report) = controller.wait_for_state("a", PodState::Failed).await;
     assert_eq!(report.reason, "invalid_spec");
+
     let message = report.message;
     assert!(message.contains("ports[0].target_port: ") && message.contains("DB_PASSWORD"), "{message}");
     assert!(message.contains("remedy: ") && !message.contains("hunter2"), "{message}");
+
     let (_, other) = controller.wait_for_state("b", PodState::Failed).await;
     assert_eq!(other.reason, "supervisor_unavailable", "pod b has a valid spec");
 }

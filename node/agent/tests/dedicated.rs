@@ -46,6 +46,7 @@ impl Fixture {
         for (workload, isolation) in [("service-a", "dedicated"), ("service-b", "dedicated"), ("c", "shared")] {
             table.upsert(endpoint(workload, isolation));
         }
+
         let spire = FakeSpireAgent::start(&dir.path().join("spire.sock"), "nova.test");
         spire.set_response(OWN_SELECTOR, own_svid());
         let socket = dir.path().join("a.sock");
@@ -145,6 +146,7 @@ async fn forwards_only_own_svid_requests() {
     let mut stream = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.unwrap().into_inner();
     let first = next_message(&mut stream).await.unwrap().unwrap();
     assert_eq!(first.x509_svids[0].x509_svid_key, b"own key");
+
     let forbidden = [
         svid_request(vec![selector("nova", "pod_uid:pod-service-b")]),
         svid_request(vec![selector("nova", "pod_uid:pod-c")]),
@@ -157,6 +159,7 @@ async fn forwards_only_own_svid_requests() {
         SubscribeToX509sviDsRequest { selectors: Vec::new(), pid: 1 },
         SubscribeToX509sviDsRequest { selectors: own_selectors(), pid: 1 },
     ];
+
     for request in forbidden {
         let error = client.subscribe_to_x509svi_ds(request.clone()).await.unwrap_err();
         assert_eq!(error.code(), Code::PermissionDenied, "{request:?}");
@@ -165,6 +168,7 @@ async fn forwards_only_own_svid_requests() {
         let error = client.fetch_jwtsvi_ds(jwt_request).await.unwrap_err();
         assert_eq!(error.code(), Code::PermissionDenied);
     }
+
     let jwt_request = FetchJwtsviDsRequest { audience: vec!["vault".to_owned()], selectors: own_selectors(), pid: 0 };
     let tokens = client.fetch_jwtsvi_ds(jwt_request).await.unwrap().into_inner();
     assert_eq!(tokens.svids[0].token, "own token");
@@ -179,13 +183,16 @@ async fn denies_same_name_in_other_tenant() {
     fixture.table.upsert(Endpoint { spiffe_id, pod_uid, ..endpoint("service-a", "dedicated") });
     fixture.write_credential("u/service-a/db", "secret");
     assert_eq!(fixture.vault_request("GET", "/v1/secret/data/nova/u/service-a/db").await.0, "403");
+
     let request = svid_request(vec![selector("nova", "pod_uid:namesake")]);
     let error = fixture.identity_client().await.subscribe_to_x509svi_ds(request).await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied);
+
     // The socket decides, even if the hello has only the name.
     let mut supervisor = MockSupervisor::connect_with(&fixture.socket(), hello("service-a")).await.unwrap();
     let Some(Op::Snapshot(snapshot)) = supervisor.next().await.op else { panic!("expected a snapshot") };
     assert_eq!(Vec::from_iter(snapshot.endpoints.iter().map(|pod| &pod.pod_uid)), ["pod-service-a"]);
+
     let mut other = MockSupervisor::connect_with(&fixture.socket(), hello("u/service-a")).await.unwrap();
     assert_eq!(other.try_next().await.unwrap_err().code(), Code::PermissionDenied);
 }
@@ -233,6 +240,7 @@ async fn forwards_trust_bundles() {
     let mut bundles = client.subscribe_to_x509_bundles(SubscribeToX509BundlesRequest {}).await.unwrap().into_inner();
     let first = next_message(&mut bundles).await.unwrap().unwrap();
     assert_eq!(first.ca_certificates["spiffe://nova.test"], b"roots");
+
     let mut bundles = client.subscribe_to_jwt_bundles(SubscribeToJwtBundlesRequest {}).await.unwrap().into_inner();
     let first = next_message(&mut bundles).await.unwrap().unwrap();
     assert_eq!(first.bundles["spiffe://nova.test"], b"keys");
@@ -244,15 +252,18 @@ async fn disconnects_other_users() {
     fixture.write_credential("t/service-a/db", "secret");
     let mut stream = UnixStream::connect(fixture.socket()).await.unwrap();
     let request = "GET /v1/secret/data/nova/t/service-a/db HTTP/1.1\r\nHost: vault\r\n\r\n";
+
     // The server may close the connection before reading anything.
     let _ = stream.write_all(request.as_bytes()).await;
     let mut response = Vec::new();
     let _ = timeout(TIMEOUT, stream.read_to_end(&mut response)).await.unwrap();
     assert_eq!(response, b"");
+
     let connection = DelegatedIdentityClient::connect(format!("unix://{}", fixture.socket().display())).await;
     if let Ok(mut client) = connection {
         assert!(client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.is_err());
     }
+
     assert!(fixture.spire.requests().is_empty());
 }
 
@@ -262,9 +273,11 @@ async fn serves_only_listed_credentials() {
     for path in ["t/service-a/db", "t/service-a/other", "t/service-b/db", "u/service-a/db", "db"] {
         fixture.write_credential(path, &format!("secret of {path}\n"));
     }
+
     let (status, body) = fixture.vault_request("GET", "/v1/secret/data/nova/t/service-a/db").await;
     assert_eq!((status.as_str(), &body["data"]["data"]["value"]), ("200", &Value::from("secret of t/service-a/db")));
     assert!(body["data"]["metadata"]["version"].as_u64().is_some_and(|version| version > 0), "{body}");
+
     for path in [
         "nova/t/service-a/other",
         "nova/t/service-b/db",
@@ -279,6 +292,7 @@ async fn serves_only_listed_credentials() {
         assert_eq!(status, "403", "{path}");
         assert!(!response.to_string().contains("secret of"), "{response}");
     }
+
     assert_eq!(fixture.vault_request("DELETE", "/v1/secret/data/nova/t/service-a/db").await.0, "403");
     let (status, _) = fixture.vault_request("GET", "/v1/secret/data/nova/t/service-a/lost").await;
     assert_eq!(status, "404", "listed credential has no file");
@@ -293,6 +307,7 @@ fn memory_contains(pid: u32, needle: &[u8]) -> bool {
         let (start, end) = range.split_once('-').filter(|_| perms.starts_with("rw"))?;
         Some((u64::from_str_radix(start, 16).ok()?, u64::from_str_radix(end, 16).ok()?))
     });
+
     regions.any(|(start, end)| {
         let mut region = vec![0; usize::try_from(end - start).unwrap()];
         // Some mappings belong to the kernel and cannot be read.
@@ -306,6 +321,7 @@ async fn wipes_served_credential_from_memory() {
     let socket = dir.path().join("own.sock");
     let credentials = dir.path().join("credentials");
     std::fs::create_dir_all(credentials.join("t/own")).unwrap();
+
     // The file is padded below because its first bytes are read through a stack buffer.
     let secret = "kept-out-of-memory-7d1c".repeat(10);
     std::fs::write(credentials.join("t/own/db"), format!("{}{secret}", "-".repeat(100))).unwrap();
@@ -318,6 +334,7 @@ async fn wipes_served_credential_from_memory() {
     dedicated.first_endpoint().await;
     let (status, body) = send_vault_request(&socket, "GET", "/v1/secret/data/nova/t/own/db").await;
     assert!(status == "200" && body.to_string().contains(&secret), "{status}");
+
     // Positive control: the scan must find the socket path.
     let pid = agent.child.id();
     assert!(memory_contains(pid, socket.display().to_string().as_bytes()));
@@ -334,12 +351,15 @@ async fn scopes_endpoints_to_dedicated_socket() {
     let agent = Agent::start_with(dir, &[], &placements, &["--dedicated", &instance]);
     let mut dedicated = MockSupervisor::connect_with(&socket, hello("own")).await.unwrap();
     assert_eq!(dedicated.first_endpoint().await.pod_uid, "own");
+
     let metadata = std::fs::metadata(&socket).unwrap();
     assert_eq!((metadata.uid(), metadata.mode() & 0o777), (current_uid(), 0o600));
+
     for (socket, claim) in [(&socket, "other"), (&socket, ""), (&agent.path("control.sock"), "own")] {
         let mut session = MockSupervisor::connect_with(socket, hello(claim)).await.unwrap();
         assert_eq!(session.try_next().await.unwrap_err().code(), Code::PermissionDenied, "{claim:?}");
     }
+
     let mut shared = agent.supervisor().await;
     loop {
         let pods = match shared.next().await.op {
@@ -348,6 +368,7 @@ async fn scopes_endpoints_to_dedicated_socket() {
             other => panic!("expected a snapshot or upsert, got {other:?}"),
         };
         assert!(pods.iter().all(|pod| pod.pod_uid == "other"), "{pods:?}");
+
         if !pods.is_empty() {
             break;
         }
@@ -368,6 +389,7 @@ async fn recreates_pod_when_it_becomes_dedicated() {
     agent.write_placements(&format!("{placements}    isolation: dedicated\n"));
     assert_eq!(shared.complete_drain().await.generation, before.generation);
     assert!(matches!(shared.next().await.op, Some(Op::Remove(key)) if key.pod_uid == "own"));
+
     let mut dedicated = MockSupervisor::connect_with(&socket, hello("own")).await.unwrap();
     let after = dedicated.first_endpoint().await;
     assert!(after.generation > before.generation);

@@ -23,6 +23,7 @@ impl ScriptedNode {
              echo 'nova-init: guest exited with code {exit_code}'; exit {exit_code}\n",
             dir.path().display()
         );
+
         let bin = install_guest_script(dir.path(), &script);
         Self { agent: Agent::start_with(dir, &ROOTLESS, pod, &options(&bin)), bin }
     }

@@ -27,14 +27,17 @@ async fn external_route_spans_svid_to_removal() {
     let mut supervisor = agent.supervisor().await;
     let endpoint = supervisor.first_endpoint().await;
     assert!(!has_route());
+
     supervisor.ack(&endpoint, Phase::SvidReady).await;
     agent.eventually("route is added", |_| has_route()).await;
     agent.write_placements("  []\n");
     let draining = supervisor.next_upsert().await;
     assert!(has_route(), "route should remain while draining");
+
     supervisor.ack(&draining, Phase::Drained).await;
     let status = agent.eventually("pod is removed", |status| status.pods.is_empty()).await;
     assert!(!has_route());
+
     let steps: Vec<Step> = status.history.iter().map(|event| event.step).collect();
     let expected =
         [Step::Draining, Step::Drained, Step::Removed, Step::RouteRemoved, Step::GuestStopped, Step::IpCooling];
@@ -73,6 +76,7 @@ fn muxer_ignores_symlinks_in_pod_dir() {
     fs::write(dir.path().join("ours"), "ours").unwrap();
     fs::write(pod.join("file"), "theirs").unwrap();
     std::os::unix::fs::symlink(dir.path().join("ours"), pod.join("link")).unwrap();
+
     let read_in_sandbox = |name: &str| {
         let command = vec!["cat".to_owned(), pod.join(name).display().to_string()];
         let launch = Launch::with_private_network(command).no_symlinks_in(&pod);
@@ -148,6 +152,7 @@ fn reports_exited_guest_without_restart() {
 fn isolates_guest_network_and_filesystem() {
     let script = "#!/bin/sh\ncat /proc/net/dev; ls /run; ls -A @ROOT@ @RUN@; echo written > /etc/hosts && cat /etc/hosts\n\
                   grep -c boot_token /run/nova/guest.json; touch /run/nova/bin/x || echo read-only; echo done; sleep 1000\n";
+
     // The guest gets a fresh /tmp, which would hide the directory anyway. target/ may be under /tmp, or too long for a socket path.
     let dir = tempfile::tempdir_in("/var/tmp").unwrap();
     let hosts = fs::read_to_string("/etc/hosts").unwrap();
@@ -169,9 +174,11 @@ fn hardens_app_socket_dir() {
          echo data > /run/nova/file; ln -s ../file /run/nova/sockets/link; cat /run/nova/file /run/nova/sockets/link\n\
          echo done; sleep 1000\n",
     );
+
     let text = script_output(&agent);
     for expected in ["nosymfollow", "nosuid", "nodev", "noexec", "nr_inodes=64", "mode 2770"] {
         assert!(text.contains(expected), "{expected}: {text}");
     }
+
     assert_eq!(text.matches("data\n").count(), 1, "symlink should not be followed: {text}");
 }

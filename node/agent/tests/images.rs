@@ -31,6 +31,7 @@ fn failure(guest: &str, extra: &str, flags: &[&str]) -> (Agent, String) {
 fn rejects_what_the_node_does_not_permit() {
     let other_digest = format!("    image: 'sha256:{}'\n", "b".repeat(64));
     let mount = "image: ID, sandbox: container, mounts: [{host_path: STATE/volumes, target: /x}]";
+
     let sandbox = "--allow-container-sandbox";
     let mounts = "--allow-host-mounts";
     for (guest, extra, flags, expected) in [
@@ -54,6 +55,7 @@ fn container_outlives_agent_but_not_placement() {
     fs::create_dir_all(container.join("layer")).unwrap();
     agent.admin_request(&AdminRequest::Stop).unwrap();
     assert!(agent.wait_for_exit().success() && container.exists());
+
     agent.write_placements("  []\n");
     agent.respawn(&[], &["--state-dir", state.to_str().unwrap()]);
     agent.until("the pod is removed", |status| status.pods.is_empty());
@@ -66,6 +68,7 @@ fn run_in_view(dir: &Path, source: &str, read_only: bool, script: &str) -> Strin
     for name in ["home/data/nova", "home/data/bin", "home/alias", "view"] {
         fs::create_dir_all(dir.join(name)).unwrap();
     }
+
     fs::write(dir.join("home/data/nova/key"), "secret").unwrap();
     fs::write(dir.join("home/notes"), "notes\n").unwrap();
     symlink("data", dir.join("home/link")).unwrap();
@@ -105,6 +108,7 @@ fn share_pins_path_to_private_directory() {
 fn share_limits_writes() {
     let script = "for path in notes alias/new; do touch $path && echo $path; done; :";
     assert_eq!(view_output("home", true, script), "");
+
     let script = "for path in data/bin/new alias/bin/new data/new; do touch $path && echo $path; done; :";
     assert_eq!(view_output("home", false, script), "data/new\n");
     assert_eq!(

@@ -75,6 +75,7 @@ fn kills_leftover_processes_before_uid_reuse() {
         status.supervisors.iter().any(|supervisor| supervisor.name == "next.t")
     });
     assert!(leftover.try_wait().unwrap().is_some(), "leftover process could obtain the next workload's keys");
+
     let owner = |path: &str| std::fs::metadata(node.agent.path(path)).unwrap().uid();
     assert_eq!((owner("instances/next.t/own"), owner("instances/own.t/own")), (uid, 0));
     node.stop();

@@ -23,6 +23,7 @@ use crate::common::{Agent, placement};
 fn spawn_fake_shim(dir: &Path, muxer: &Path) {
     fs::create_dir_all(dir).unwrap();
     let listener = UnixListener::bind(dir.join("shim-monitor.sock")).unwrap();
+
     let url = format!("hvsock://{}:1024", muxer.display());
     let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{url}", url.len());
     std::thread::spawn(move || {
@@ -95,6 +96,7 @@ async fn attaches_sandbox_after_ip_cooldown() {
     let root = dir.path().to_owned();
     let addresses = root.join("run/state/addresses");
     fs::create_dir_all(&addresses).unwrap();
+
     // State left behind by a killed agent.
     fs::write(addresses.join("10.64.3.21.json"), r#"{"pod": "b", "cooldown_until_ms": null}"#).unwrap();
     fs::create_dir(root.join("vm")).unwrap();

@@ -62,6 +62,7 @@ fn restarts_crashed_supervisor() {
     assert!(after.supervisors[0].restarts > 0);
     assert_eq!(after.pods[0].status.generation, 1);
     assert_eq!(after.pods[0].status.pids, before.pods[0].status.pids);
+
     node.connect(21).echo("still serving");
     node.stop();
 }
@@ -83,20 +84,24 @@ fn recreates_pod_with_corrupt_state_record() {
     for corrupted in [&["pods/a"][..], &["pods/a", "supervisors/shared-0"]] {
         let before = node.wait_until_running();
         node.agent.kill();
+
         for record in corrupted {
             let path = node.agent.path(&format!("run/state/{record}.json"));
             let text = fs::read(&path).unwrap();
             fs::write(&path, &text[..40]).unwrap();
         }
+
         node.restart_agent();
         let after = node.wait_until_running();
         assert!(after.pods[0].status.generation > 1, "generation known to a supervisor was reused");
         assert!(before.pods[0].status.pids.iter().all(|(_, pid)| !is_alive(*pid)), "{:?}", before.pods[0].status.pids);
+
         let supervisors = [&before, &after].map(|status| TestNode::supervisor_pid(status, "shared-0"));
         assert_eq!(is_alive(supervisors[0]), corrupted.len() == 1);
         assert_eq!(after.supervisors[0].restarts, 0, "audit log should not be locked by the old supervisor");
         node.connect(21).echo("still serving");
     }
+
     node.stop();
 }
 
@@ -113,6 +118,7 @@ fn toggling_keep_restarts_all_processes() {
         wait_until("previous processes have exited", || before.iter().all(|(_, pid)| !is_alive(*pid)));
         node.connect(21).echo("still serving");
     }
+
     node.stop();
 }
 
@@ -135,6 +141,7 @@ async fn restores_snapshot_after_restart() {
     agent.respawn(&[], &["--keep"]);
     let (supervisor, endpoints) = connect_and_snapshot(&agent).await;
     assert_eq!(endpoints, std::slice::from_ref(&ready), "supervisors drop endpoints that the first snapshot lacks");
+
     supervisor.ack(&ready, Phase::Serving).await;
     agent.eventually_in_phase("a", PodPhase::Running).await;
 }
@@ -149,12 +156,15 @@ async fn drains_pods_changed_while_agent_was_down() {
     let (supervisor, endpoints) = connect_and_snapshot(&agent).await;
     let states: Vec<_> = endpoints.iter().map(|endpoint| (endpoint.pod_uid.as_str(), endpoint.state())).collect();
     assert_eq!(states, [("a", State::Draining), ("b", State::Draining)]);
+
     for endpoint in &endpoints {
         supervisor.ack(endpoint, Phase::Drained).await;
     }
+
     let status = agent.eventually("only pod a remains, recreated", |status| all_pending(status, 1)).await;
     let a = &status.pods[0].status;
     assert_eq!((a.workload_ip.as_str(), a.generation), ("10.64.3.23", 2));
+
     let is_cooldown = |event: &Event| event.step == Step::IpCooling && event.detail == "10.64.3.21";
     assert!(status.history.iter().any(is_cooldown) && !has_step(&status, Step::DrainTimedOut), "{:?}", status.history);
 }
@@ -170,6 +180,7 @@ fn drained_pod_stays_stopped_after_restart() {
     let status = agent.until_in_phase("b", PodPhase::Pending);
     let a = &status.pods[0].status;
     assert_eq!((a.pod_uid.as_str(), a.phase, a.generation), ("a", PodPhase::Stopped, 1));
+
     let started = agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).unwrap().pod.unwrap();
     assert_eq!(started.generation, 2);
 }
@@ -179,11 +190,14 @@ fn never_reuses_generation() {
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
     let generation = |agent: &Agent| agent.until_in_phase("a", PodPhase::Pending).pods[0].status.generation;
     assert_eq!(generation(&agent), 1);
+
     agent.kill();
     let record = fs::read_to_string(agent.path("run/state/pods/a.json")).unwrap();
     assert!(record.contains(r#""token":null"#), "boot token should not be persisted without --keep: {record}");
+
     agent.respawn(&[], &["--keep"]);
     assert_eq!(generation(&agent), 2, "guest should not be adopted");
+
     agent.admin_request(&AdminRequest::Stop).unwrap();
     agent.wait_for_exit();
     agent.respawn(&[], &[]);

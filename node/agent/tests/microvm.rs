@@ -26,6 +26,7 @@ fn publishes_socket_after_agent_restart() {
     kill(qemu, Signal::SIGSTOP).unwrap();
     agent.kill();
     assert!(agent.path("guests/a/v.sock.booting").exists(), "the guest was paused too late");
+
     kill(qemu, Signal::SIGCONT).unwrap();
     with_options(&["--keep"], |options| agent.respawn(&[], options));
     assert_first_connection_succeeds(&agent);
@@ -45,6 +46,7 @@ fn with_options<T>(extra: &[&str], start: impl FnOnce(&[&str]) -> T) -> T {
     let stage: serde_json::Value = serde_json::from_str(&stage).unwrap();
     let tool = |name: &str| stage[name].as_str().unwrap_or_else(|| panic!("{name} is not installed"));
     let (bin_dir, _) = env!("CARGO_BIN_EXE_nova-agent").rsplit_once('/').unwrap();
+
     let options = [
         ["--guests", "microvm"],
         ["--guest-bin-dir", bin_dir],

@@ -79,10 +79,12 @@ async fn sends_snapshot_then_ordered_deltas() {
     fixture.table.remove("p", 1);
     let mut last_revision = snapshot.revision;
     assert!(matches!(&snapshot.op, Some(Op::Snapshot(snapshot)) if snapshot.endpoints.len() == 1));
+
     for expected in ["q1", "q2", "-p1"] {
         let update = session.next().await;
         assert!(update.revision > last_revision, "{expected}");
         assert_eq!(update.epoch, 7);
+
         last_revision = update.revision;
         let actual = match update.op {
             Some(Op::Upsert(endpoint)) => format!("{}{}", endpoint.pod_uid, endpoint.generation),
@@ -102,15 +104,19 @@ async fn new_session_replaces_slot_and_its_acks() {
     let revision = first.next().await.revision;
     first.ack(&endpoint("p", 1), Phase::Healthy).await;
     first.send(Kind::Applied(Applied { revision })).await;
+
     let applied = async {
         while !fixture.table.slots().values().any(|slot| slot.applied == revision) {
             changes.changed().await.unwrap();
         }
     };
+
     tokio::time::timeout(TIMEOUT, applied).await.unwrap();
     assert!(fixture.table.any_reached("p", 1, &[Phase::Healthy]));
+
     let mut second = MockSupervisor::connect(&fixture.socket(), 0).await;
     assert!(matches!(second.next().await.op, Some(Op::Snapshot(_))));
+
     let error = first.try_next().await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::Aborted);
     assert!(!fixture.table.any_reached("p", 1, &[Phase::Healthy]), "acks from a replaced session should be discarded");

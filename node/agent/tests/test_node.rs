@@ -106,6 +106,7 @@ impl TestNode {
             let fields: Vec<&str> = line.split_whitespace().collect();
             fields.get(1)?.starts_with(&format!("{address:08X}:")).then(|| format!("socket:[{}]", fields[9]))
         });
+
         let fds = fs::read_dir(format!("/proc/{pid}/fd")).expect("root may read it").flatten();
         let fds: Vec<PathBuf> = fds.filter_map(|entry| fs::read_link(entry.path()).ok()).collect();
         sockets.filter(|socket| fds.iter().any(|file| file == Path::new(socket))).count()
@@ -151,6 +152,7 @@ fn placement(pod: &str, ip: &str, extra: &str) -> String {
         ("    ports: ", "[{name: raw, port: 5432, target_port: 5432, mode: tcp, protocol: tcp}]\n"),
         ("    guest: ", "{command: [/nova/nova-lab, tcp-first, --listen, \"127.0.0.1:5432\"]}\n"),
     ];
+
     let defaults = defaults.into_iter().filter(|(key, _)| !extra.contains(*key));
     let defaults: String = defaults.flat_map(|(key, value)| [key, value]).collect();
     format!(

@@ -55,6 +55,7 @@ fn passes_open_device_to_vmm() {
 #[ignore = "root: needs root"]
 async fn kills_leftover_processes_before_uid_reuse() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
+
     // These processes exit when their stdin closes, so they cannot outlive the test.
     let start = |user: u32| Command::new("cat").stdin(Stdio::piped()).uid(user).gid(user).spawn().unwrap();
     let user = nova_testkit::free_uids();
@@ -81,16 +82,19 @@ fn restricts_vmm_to_own_dirs() {
     let root = dir.path();
     fs::set_permissions(root, fs::Permissions::from_mode(0o755)).unwrap();
     let [own, other] = [("a", VMM_UIDS[0]), ("b", VMM_UIDS[1])].map(|(pod, user)| create_pod_dirs(root, pod, user));
+
     // As created by the agent: traversable, but not listable.
     for parent in ["guests", "run"] {
         fs::set_permissions(root.join(parent), fs::Permissions::from_mode(0o711)).unwrap();
     }
+
     let admin_socket = root.join("run/novalet.sock");
     let vhost_socket = other.vmm_dir().join("vhost.sock");
     let sockets = [own.shared.join("v.sock"), other.shared.join("v.sock"), vhost_socket, admin_socket.clone()];
     let _listeners: Vec<_> = sockets.iter().map(|path| std::os::unix::net::UnixListener::bind(path).unwrap()).collect();
     fs::set_permissions(&admin_socket, fs::Permissions::from_mode(0o600)).unwrap();
     std::os::unix::fs::chown(&sockets[0], Some(VMM_UIDS[0]), None).unwrap();
+
     // Connecting to a Unix socket requires write permission on its file.
     let script = "id -u; for path; do test -w \"$path\" && echo \"$path\"; done; true";
     let paths = sockets.iter().map(|path| path.to_str().unwrap());

@@ -70,17 +70,21 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
         // Send a real request, since the kernel accepts connections even if the driver hangs.
         return admin.show(&AdminRequest::Metrics, |_| Ok(String::new())).map_err(|error| probe_error(&paths, error));
     }
+
     if options.ready {
         let render = |problem: &Value| Ok(problem.as_str().map_or_else(String::new, |problem| format!("{problem}\n")));
         return admin.check(&AdminRequest::Ready, render, Value::is_null);
     }
+
     if options.metrics {
         return admin.metrics(&AdminRequest::Metrics);
     }
+
     let missing = || CliError::BadInput("--node-id is missing: set it to the Kubernetes name of this node".to_owned());
     let node = options.node_id.ok_or_else(missing)?;
     let provisioner = VolumeProvisioner { root: options.root, size: options.size, inodes: options.inodes };
     logging::init().map_err(|error| CliError::BadInput(error.to_string()))?;
+
     // Each pod with egress sockets needs several descriptors, and containers start with a limit of 1024.
     let raised = privileges::raise_file_limit();
     raised.map_err(|error| CliError::Failure(format!("cannot raise the open file limit: {error}")))?;
@@ -123,6 +127,7 @@ fn parse_size(text: &str) -> Result<u64, String> {
     let (number, unit) =
         units.iter().find_map(|(name, unit)| Some((text.strip_suffix(*name)?, *unit))).unwrap_or((text, 1));
     let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
+
     // tmpfs treats 0 as unlimited.
     bytes
         .filter(|bytes| (1..=MAX_VOLUME_SIZE).contains(bytes))
@@ -139,6 +144,7 @@ mod tests {
         for invalid in ["0", "0Mi", "2Gi", "1073741825", "1M", "-1", "", "Mi", "18446744073709551615Gi"] {
             assert!(parse_size(invalid).is_err(), "{invalid:?}");
         }
+
         let accepts = |option: &str, value: &str| Options::try_parse_from(["nova-uds-csi", option, value]).is_ok();
         assert!(accepts("--inodes", "8") && !accepts("--inodes", "7") && !accepts("--inodes", "0"));
         assert!(!accepts("--size", "0"));

@@ -73,6 +73,7 @@ impl Component for DriverMetrics {
             let help = "Publish and unpublish requests from the kubelet.";
             snapshot.counter("nova_csi_calls_total", help, &labels, *count);
         }
+
         let is_registered = self.unregistered().is_none().into();
         snapshot.gauge("nova_csi_registered", "Whether the driver is registered with the kubelet.", &[], is_registered);
     }

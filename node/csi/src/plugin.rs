@@ -66,6 +66,7 @@ impl CsiPlugin {
             drop(guard);
             result
         });
+
         let to_status = |error| Status::internal(format!("internal driver error; please report it: {error}"));
         let result = task.await.map_err(to_status)?;
         result.map_err(|error| Status::new(grpc_code(&error), error_chain::format_error_chain(&error)))

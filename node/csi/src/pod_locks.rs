@@ -33,6 +33,7 @@ mod tests {
         let [a, b] = ["a", "b"].map(|uid| PodUid::new(uid).unwrap());
         let first = locks.lock(&a).await;
         let other = locks.lock(&b).await;
+
         {
             let mut second = std::pin::pin!(locks.lock(&a));
             tokio::select! {
@@ -40,9 +41,11 @@ mod tests {
                 _ = &mut second => unreachable!("the lock is still held"),
                 () = tokio::task::yield_now() => {}
             }
+
             drop(first);
             drop(second.await);
         }
+
         drop(other);
         drop(locks.lock(&a).await);
         assert_eq!(locks.0.lock().unwrap().len(), 1, "unused locks are dropped");

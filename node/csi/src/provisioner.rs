@@ -76,6 +76,7 @@ impl VolumeProvisioner {
     pub fn provision(&self, pod: &PodUid, gid: u32) -> Result<PathBuf, ProvisionError> {
         let dir = self.dir(pod);
         fs::create_dir_all(&dir).map_err(io_error("create", &dir))?;
+
         let table = MountTable::read().map_err(io_error("read the mount table for", &dir))?;
         match table.at(&dir) {
             // The mount table does not show whether the mount is hidden by another.
@@ -88,6 +89,7 @@ impl VolumeProvisioner {
             Some(_) => return Err(ProvisionError::Occupied(dir)),
             None => self.mount(&dir, gid)?,
         }
+
         Ok(dir)
     }
 
@@ -115,6 +117,7 @@ impl VolumeProvisioner {
             Errno::INVAL => ProvisionError::UnsupportedKernel(dir.to_owned()),
             other => io_error("mount", dir)(other.into()),
         });
+
         mounted.and_then(|()| verify_path(dir)).inspect_err(|_| {
             let _ = mounts::unmount(dir).and_then(|()| mounts::remove_dir(dir));
         })
@@ -132,6 +135,7 @@ fn is_reusable(mount: &Mount, gid: u32) -> bool {
     let flags: Vec<&str> = mount.flags.split(',').collect();
     let options: Vec<&str> = mount.options.split(',').collect();
     let value = |key: &str| options.iter().find_map(|option| option.strip_prefix(key));
+
     // The mount table omits `uid` and `gid` when they are 0.
     mount.fs_type == "tmpfs"
         && FLAG_NAMES.iter().all(|flag| flags.contains(flag))
@@ -167,6 +171,7 @@ mod tests {
         let flags = "rw,nosuid,nodev,noexec,relatime,nosymfollow";
         assert!(is_reusable(&mount(flags, "rw,size=1024k,nr_inodes=64,mode=2770,gid=65532"), 65532));
         assert!(is_reusable(&mount(flags, "rw,size=2048k,nr_inodes=64,mode=2770"), 0));
+
         for (flags, options) in [
             (flags, "rw,mode=2770,gid=65533"),
             (flags, "rw,mode=2770"),
@@ -177,6 +182,7 @@ mod tests {
         ] {
             assert!(!is_reusable(&mount(flags, options), 65532), "{flags} {options}");
         }
+
         let other = Mount { fs_type: "ramfs".to_owned(), ..mount(flags, "rw,mode=2770,gid=65532") };
         assert!(!is_reusable(&other, 65532));
     }

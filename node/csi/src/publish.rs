@@ -39,20 +39,24 @@ impl Publisher {
         let table = read_table(path)?;
         let pod_mount = table.at(&self.provisioner.dir(pod));
         let target_mount = table.at(path);
+
         if let Some(target_mount) = target_mount
             && pod_mount.is_none_or(|pod_mount| pod_mount.device != target_mount.device)
         {
             return Err(PublishError::ForeignMount(path.clone()));
         }
+
         if target_mount.is_none()
             && let Some(other) = pod_mount.and_then(|pod_mount| find_published(&table, pod_mount, pod))
         {
             return Err(PublishError::DuplicateVolume(other.mount_point.clone()));
         }
+
         let dir = self.provisioner.provision(pod, *gid)?;
         if target_mount.is_some() {
             return Ok(());
         }
+
         bind(&dir, path).map_err(|error| {
             // The kubelet will not unpublish a volume that failed to publish, so clean up now.
             let _ = self.provisioner.remove(pod);
@@ -65,6 +69,7 @@ impl Publisher {
         let Target { pod, path } = target;
         mounts::unmount(path).map_err(io_error("unmount", path))?;
         mounts::remove_dir(path).map_err(io_error("remove", path))?;
+
         // The kubelet also unpublishes a rejected second volume, which must not remove the first.
         let table = read_table(path)?;
         let pod_mount = table.at(&self.provisioner.dir(pod));
@@ -73,6 +78,7 @@ impl Publisher {
             self.broker.release_pod(pod);
             self.provisioner.remove(pod)?;
         }
+
         Ok(())
     }
 }

@@ -59,6 +59,7 @@ impl Registrar {
                     tracing::warn!(?result, "registration server stopped; recreating its socket");
                 }
             }
+
             drop(guard);
             bound = loop {
                 backoff.wait().await;
@@ -90,6 +91,7 @@ impl Registration for Registrar {
             self.metrics.record_registration(Some(format!("the kubelet rejected the driver: {error}")));
             self.rejected.notify_one();
         }
+
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }

@@ -69,10 +69,12 @@ impl Servers {
         let _ = path.parent().map(fs::create_dir_all);
         let socket = AdminSocket::bind(path)?;
         let shutdown = stopped(self.stop.subscribe());
+
         let handler = move |request| match request {
             AdminRequest::Metrics => Ok(json!(components.collect_metrics())),
             AdminRequest::Ready => Ok(json!(components.required().find_map(|(_, problem)| problem))),
         };
+
         self.spawn(async move { admin::serve(&socket, handler, shutdown).await });
         Ok(())
     }
@@ -92,6 +94,7 @@ impl Servers {
                 () = shutdown => Ok(()),
             }
         });
+
         Ok(())
     }
 

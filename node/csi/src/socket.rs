@@ -29,12 +29,14 @@ pub(crate) fn listen(path: &Path) -> Result<(UnixListener, SocketGuard), SocketE
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir)?;
         }
+
         match fs::symlink_metadata(path) {
             Ok(meta) if meta.file_type().is_socket() => fs::remove_file(path)?,
             Ok(_) => return Err(io::Error::other("path exists and is not a socket; remove it")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
+
         let listener = UnixListener::bind(path)?;
         fs::set_permissions(path, Permissions::from_mode(0o600))?;
         Ok((listener, SocketGuard::new(path, &fs::symlink_metadata(path)?)))

@@ -87,12 +87,14 @@ impl Volume {
     pub(crate) fn parse(kubelet: &Path, request: &NodePublishVolumeRequest) -> Result<Self, RequestError> {
         let target = Target::parse(kubelet, &request.volume_id, &request.target_path)?;
         check_context(&request.volume_context, &target.pod)?;
+
         if request.readonly {
             return Err(RequestError::ReadOnly);
         }
         if !request.secrets.is_empty() {
             return Err(RequestError::Secrets);
         }
+
         let gid = mount_gid(request.volume_capability.as_ref())?;
         Ok(Self { target, gid })
     }
@@ -103,6 +105,7 @@ impl Target {
         if volume_id.is_empty() || path.is_empty() {
             return Err(RequestError::MissingTarget);
         }
+
         let pods = kubelet.join("pods");
         let relative = Path::new(path).strip_prefix(&pods).ok().and_then(Path::to_str).unwrap_or_default();
         let parts: Vec<&str> = relative.split('/').collect();
@@ -110,6 +113,7 @@ impl Target {
             [pod, "volumes", "kubernetes.io~csi", volume, "mount"] if is_volume_name(volume) => PodUid::new(*pod).ok(),
             _ => None,
         };
+
         let pod = pod.ok_or_else(|| RequestError::InvalidTarget { path: path.to_owned(), pods })?;
         Ok(Self { pod, path: path.into() })
     }
@@ -137,6 +141,7 @@ fn check_context(context: &HashMap<String, String>, pod: &PodUid) -> Result<(), 
     if context.get(EPHEMERAL).map(String::as_str) != Some("true") {
         return Err(RequestError::NotInline);
     }
+
     match context.get(POD_UID) {
         Some(uid) if uid == pod.as_str() => Ok(()),
         uid => Err(RequestError::WrongPod { requested: uid.cloned().unwrap_or_default(), owner: pod.clone() }),
@@ -149,9 +154,11 @@ fn mount_gid(capability: Option<&VolumeCapability>) -> Result<u32, RequestError>
     let Some(AccessType::Mount(mount)) = &capability.access_type else {
         return Err(RequestError::Block);
     };
+
     if !mount.fs_type.is_empty() || !mount.mount_flags.is_empty() {
         return Err(RequestError::MountOptions);
     }
+
     let mode = capability.access_mode.as_ref().map(|access| access.mode());
     if !matches!(mode, Some(Mode::SingleNodeWriter | Mode::SingleNodeSingleWriter | Mode::SingleNodeMultiWriter)) {
         return Err(RequestError::AccessMode);
@@ -159,6 +166,7 @@ fn mount_gid(capability: Option<&VolumeCapability>) -> Result<u32, RequestError>
     if mount.volume_mount_group.is_empty() {
         return Err(RequestError::MissingGroup);
     }
+
     // `u32::MAX` is the invalid GID, -1.
     let gid = mount.volume_mount_group.parse::<u32>().ok().filter(|gid| *gid != u32::MAX);
     gid.ok_or_else(|| RequestError::InvalidGroup(mount.volume_mount_group.clone()))
@@ -219,6 +227,7 @@ mod tests {
         fn set_context(request: &mut NodePublishVolumeRequest, key: &str, value: &str) {
             request.volume_context.insert(key.to_owned(), value.to_owned());
         }
+
         let cases: [(&str, Change); 25] = [
             ("volume_id", |request| request.volume_id.clear()),
             ("target_path", |request| request.target_path.clear()),
@@ -252,6 +261,7 @@ mod tests {
             ("not a valid GID", |request| set_mount(request, mount("staff"))),
             ("not a valid GID", |request| set_mount(request, mount("4294967295"))),
         ];
+
         for (index, (expected, change)) in cases.into_iter().enumerate() {
             let error = parse_with(change).expect_err(expected).to_string();
             assert!(error.contains(expected) && !error.contains("hidden"), "{index}: {expected}: {error}");

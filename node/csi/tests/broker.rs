@@ -83,6 +83,7 @@ impl Fixture {
             // seconds.
             result = self.runtime.block_on(request_socket(&socket, &request));
         }
+
         result.map_err(|error| match error {
             BrokerClientError::Rejected(error) => error,
             BrokerClientError::Unreachable(error) => panic!("broker is unreachable: {error}"),
@@ -192,14 +193,17 @@ fn reports_full_directory() {
     if !namespaces::enter_mountns(&reports_full_directory) {
         return;
     }
+
     let fixture = Fixture::new(0);
     let dir = fixture.pod_dir("pod-a");
     let full = (0..100).find(|index| File::create(dir.join(index.to_string())).is_err());
     assert!(full.is_some(), "inode limit was never reached");
     assert_eq!(fixture.listen_egress().err(), Some(BrokerError::DirFull));
+
     for index in ["0", "1", "2"] {
         fs::remove_file(dir.join(index)).unwrap();
     }
+
     fixture.listen_egress().unwrap();
 }
 
@@ -211,11 +215,13 @@ fn serves_burst_of_clients() {
         Broker::new(dir.path().to_owned(), vec![rustix::process::geteuid().as_raw()], ClientIds::DANGEROUS_ROOT);
     let socket = BrokerSocket::bind(&path, None).unwrap();
     let request = broker_request(BrokerOperation::Dial, "pod-a", "app.sock").encode();
+
     // Far more clients than the connection limit, all of which send their request before the broker starts.
     let clients: Vec<OwnedFd> = (0..300).map(|_| connect_seqpacket(&path)).collect();
     for client in &clients {
         net::send(client, &request, SendFlags::NOSIGNAL).unwrap();
     }
+
     // Single-threaded, like the driver.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let responses = async {
@@ -227,10 +233,12 @@ fn serves_burst_of_clients() {
                     received => break received.unwrap().1,
                 }
             };
+
             let response = decode_response(&response[..length]);
             assert_eq!(response, Ok(Err(BrokerError::Absent)), "every client should get a response");
         }
     };
+
     runtime.block_on(async {
         tokio::select! {
             served = serve(&socket, Arc::new(broker)) => panic!("broker exited: {served:?}"),
@@ -283,16 +291,20 @@ fn never_dials_renamed_egress_socket() {
     if !namespaces::enter_mountns(&never_dials_renamed_egress_socket) {
         return;
     }
+
     let fixture = Fixture::new(0);
     let dir = fixture.pod_dir("pod-a");
     let egress = dir.join(EGRESS_SOCKET);
     let app = dir.join("app.sock");
+
     // A supervisor holds each listener briefly after it loses its name.
     let previous = fixture.listen_egress().unwrap();
     fs::rename(&egress, &app).unwrap();
     assert_eq!(fixture.dial_app().err(), Some(BrokerError::NotASocket));
+
     let _next = fixture.listen_egress().unwrap();
     assert_eq!(fixture.dial_app().err(), Some(BrokerError::NotASocket));
+
     drop(previous);
     fs::remove_file(&app).unwrap();
     let _app = UnixListener::bind(&app).unwrap();
@@ -364,11 +376,13 @@ fn keeps_accepting_across_restarts() {
     if !namespaces::enter_mountns(&keeps_accepting_across_restarts) {
         return;
     }
+
     let mut fixture = Fixture::new(0);
     let path = fixture.pod_dir("pod-a").join(EGRESS_SOCKET);
     let spawn_supervisor = |fixture: &Fixture, id| fixture.runtime.spawn(run_supervisor(fixture.socket(), id));
     let supervisors = [spawn_supervisor(&fixture, 0), spawn_supervisor(&fixture, 1)];
     wait_until("egress socket exists", || path.exists());
+
     let stats = ClientStats::default();
     let inode = || fs::symlink_metadata(&path).unwrap().ino();
     std::thread::scope(|scope| {
@@ -376,11 +390,13 @@ fn keeps_accepting_across_restarts() {
         for _ in 0..4 {
             scope.spawn(|| stats.run_client(&path));
         }
+
         (0..2).for_each(|supervisor| stats.wait_for_responses(supervisor));
         supervisors[0].abort();
         stats.wait_for_responses(1);
         spawn_supervisor(&fixture, 0);
         stats.wait_for_responses(0);
+
         for _ in 0..3 {
             let previous = inode();
             fixture.replace_broker();
@@ -388,6 +404,7 @@ fn keeps_accepting_across_restarts() {
             (0..2).for_each(|supervisor| stats.wait_for_responses(supervisor));
         }
     });
+
     let [refused, aborted] = [&stats.refused, &stats.aborted].map(|count| count.load(Ordering::Relaxed));
     println!("{:?} responses, {refused} connections refused, {aborted} aborted", stats.responses);
     assert_eq!(refused, 0);

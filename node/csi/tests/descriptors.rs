@@ -32,6 +32,7 @@ fn rejects_descriptor_passing() {
     if !namespaces::enter_mountns(&rejects_descriptor_passing) {
         return;
     }
+
     let dir = tempfile::tempdir().unwrap();
     let provisioner = VolumeProvisioner { root: dir.path().to_owned(), size: 1 << 20, inodes: 64 };
     let pod = PodUid::new("pod-a").unwrap();
@@ -42,6 +43,7 @@ fn rejects_descriptor_passing() {
     let _inbound = open(BrokerOperation::Dial, "app.sock");
     let (accepted, _) = app.accept().unwrap();
     assert_eq!(pass_descriptor(&accepted), Err(Errno::PERM), "SO_PASSRIGHTS requires Linux 6.16");
+
     let _egress = open(BrokerOperation::Listen, EGRESS_SOCKET);
     let outbound = UnixStream::connect(pod_dir.join(EGRESS_SOCKET)).unwrap();
     assert_eq!(pass_descriptor(&outbound), Err(Errno::PERM));

@@ -57,11 +57,13 @@ pub async fn push(address: &GuestLocation, config: &[u8], timeout: Duration) -> 
         Ok(header) => header,
         Err(error) => return PushOutcome::Rejected(error.to_string()),
     };
+
     let deadline = Instant::now() + timeout;
     let stream = match connect_with_retry(&address.port(CONFIG_PORT), deadline).await {
         Ok(stream) => stream,
         Err(error) => return PushOutcome::Unreachable(error),
     };
+
     let response = timeout_at(deadline, exchange(stream, &header, config)).await;
     match response.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok(PushResponse::Ready) => PushOutcome::Ready,

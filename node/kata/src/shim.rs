@@ -85,6 +85,7 @@ pub async fn locate(dirs: &[PathBuf], sandbox: &str) -> Result<GuestLocation, Sh
     if !is_valid_id(sandbox) {
         return Err(ShimError::InvalidId(sandbox.to_owned()));
     }
+
     let mut source = io::Error::from(io::ErrorKind::NotFound);
     for dir in dirs {
         let result = timeout(REQUEST_TIMEOUT, fetch_agent_url(&dir.join(sandbox).join(MONITOR_SOCKET))).await;
@@ -101,6 +102,7 @@ pub async fn locate(dirs: &[PathBuf], sandbox: &str) -> Result<GuestLocation, Sh
             Err(error) => source = error,
         }
     }
+
     Err(ShimError::NotYet { sandbox: sandbox.to_owned(), source })
 }
 
@@ -109,6 +111,7 @@ async fn fetch_agent_url(socket: &Path) -> io::Result<String> {
     stream.write_all(AGENT_URL_REQUEST).await?;
     let mut raw = Vec::new();
     stream.take(MAX_RESPONSE_LEN).read_to_end(&mut raw).await?;
+
     let (status, body) =
         parse_response(&raw).ok_or_else(|| io::Error::other("truncated or malformed HTTP response"))?;
     let text = String::from_utf8_lossy(body).trim().to_owned();
@@ -116,10 +119,12 @@ async fn fetch_agent_url(socket: &Path) -> io::Result<String> {
         // Ends up in the error message, since it cannot parse as a URL.
         return Ok(format!("{status} {text}"));
     }
+
     // The Rust shim also responds before it has a guest.
     if text.is_empty() || text.starts_with(':') {
         return Err(io::Error::other("shim has no guest yet"));
     }
+
     Ok(text)
 }
 
@@ -130,10 +135,12 @@ fn parse_response(raw: &[u8]) -> Option<(u16, &[u8])> {
     let httparse::Status::Complete(head_len) = response.parse(raw).ok()? else { return None };
     let status = response.code?;
     let body = raw.get(head_len..)?;
+
     let find_header = |name: &str| response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
     if find_header("transfer-encoding").is_some() {
         return None;
     }
+
     let Some(length) = find_header("content-length") else { return Some((status, body)) };
     let length: usize = std::str::from_utf8(length.value).ok()?.parse().ok()?;
     (length == body.len()).then_some((status, body))
@@ -144,6 +151,7 @@ fn parse_agent_url(url: &str) -> Option<GuestLocation> {
     let (scheme, rest) = url.split_once("://")?;
     let (target, port) = rest.rsplit_once(':')?;
     parse_u32(port)?;
+
     match scheme {
         "vsock" => {
             let cid = parse_u32(target).filter(|cid| (MIN_GUEST_CID..u32::MAX).contains(cid))?;
@@ -182,6 +190,7 @@ mod tests {
         let socket = "/run/vc/vm/x/clh.sock";
         let hybrid = parse_agent_url(&format!("hvsock://{socket}:1024"));
         assert_eq!(hybrid, Some(GuestLocation::Hybrid { socket: socket.into() }));
+
         for bad in [
             "vsock://2:1024",
             "vsock://4294967295:1024",
@@ -197,6 +206,7 @@ mod tests {
         ] {
             assert_eq!(parse_agent_url(bad), None, "{bad}");
         }
+
         assert_eq!(parse_agent_url(&format!("hvsock:///{}:1024", "x".repeat(MAX_SOCKET_PATH_LEN))), None);
     }
 

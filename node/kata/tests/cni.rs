@@ -42,6 +42,7 @@ impl FakeRuntime {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
+
         let text = configuration.to_string();
         // The plugin may exit without reading stdin.
         let _ = plugin.stdin.take().unwrap().write_all(text.as_bytes());
@@ -73,12 +74,15 @@ fn assigns_address_without_interface() {
     let added = runtime.run_plugin("ADD", &network("1.0.0"));
     assert!(added.status.success(), "{added:?}");
     assert_eq!(stdout_json(&added), json!({"cniVersion": "1.0.0", "ips": [{"address": "10.64.3.11/32"}]}));
+
     let ipam_input: Value = serde_json::from_str(&read(&runtime.dir.path().join("stdin"))).unwrap();
     assert_eq!(ipam_input, network("1.0.0"), "IPAM plugin should receive the same configuration");
+
     for command in ["CHECK", "DEL"] {
         let output = runtime.run_plugin(command, &network("1.0.0"));
         assert!(output.status.success() && output.stdout.is_empty(), "{command}: {output:?}");
     }
+
     assert_eq!(runtime.ipam_calls(), "ADD pod1 eth0\nCHECK pod1 eth0\nDEL pod1 eth0\n");
 }
 
@@ -109,6 +113,7 @@ fn rejects_chained_plugins() {
     assert!(!added.status.success());
     assert_eq!(stdout_json(&added)["code"], 7, "{added:?}");
     assert_eq!(runtime.ipam_calls(), "", "no address should be allocated");
+
     let removed = runtime.run_plugin("DEL", &network);
     assert!(removed.status.success(), "DEL must accept the prevResult of ADD: {removed:?}");
 }
@@ -120,6 +125,7 @@ fn returns_cni_error_codes() {
     missing_ipam["ipam"]["type"] = json!("no-such-plugin");
     let mut path_traversal = network("1.0.0");
     path_traversal["ipam"]["type"] = json!("../sh");
+
     for (command, configuration, code) in [
         ("ADD", network("0.2.0"), 1),
         ("CHECK", network("0.3.1"), 1),
@@ -132,6 +138,7 @@ fn returns_cni_error_codes() {
         assert!(!output.status.success(), "{command} {configuration}");
         assert_eq!(stdout_json(&output)["code"], code, "{command} {configuration}: {output:?}");
     }
+
     assert_eq!(runtime.ipam_calls(), "");
 }
 

@@ -25,6 +25,7 @@ fn plugin_accepts_shipped_conflist() {
     let plugins = list["plugins"].as_array().unwrap();
     assert_eq!(plugins.len(), 1, "a second plugin could create an interface");
     assert_eq!(plugins[0]["type"], "nova-cni");
+
     // Build the plugin configuration from the list, as container runtimes do.
     let mut network = plugins[0].clone();
     network["name"] = list["name"].clone();
@@ -33,6 +34,7 @@ fn plugin_accepts_shipped_conflist() {
     let ipam = dir.path().join(plugins[0]["ipam"]["type"].as_str().unwrap());
     write_script(&ipam, FAKE_IPAM);
     fs::write(dir.path().join("network"), network.to_string()).unwrap();
+
     let added = Command::new(env!("CARGO_BIN_EXE_nova-cni"))
         .envs([("CNI_COMMAND", "ADD"), ("CNI_CONTAINERID", "pod1"), ("CNI_NETNS", "/x"), ("CNI_IFNAME", "eth0")])
         .env("CNI_PATH", dir.path())
@@ -51,6 +53,7 @@ fn guide_sets_node_label_and_seccomp() {
     let label = class.split_once("nodeSelector:\n").unwrap().1.trim().replace(": ", "=").replace('"', "");
     let command = format!("kubectl label node \"$node\" {label}\n");
     assert!(guide.contains(&command), "guide does not set node label {label}");
+
     let settings = read(deploy_dir().join("10-nova.toml"));
     assert!(settings.contains("\ndisable_guest_seccomp = false\n") && guide.contains("\n   seccompDefault: true\n"));
 }
@@ -61,6 +64,7 @@ fn socket_rule_denies_vsock_with_any_high_bits() {
     let rule: Value = serde_json::from_str(&text).unwrap();
     let arg = &rule["args"][0];
     assert!(arg["index"] == 0 && arg["op"] == "SCMP_CMP_MASKED_EQ", "{arg}");
+
     let allows = |family: u64| arg["valueTwo"] == family & arg["value"].as_u64().unwrap();
     for high in [0, 1 << 32, u64::MAX << 32] {
         assert_eq!([1, 2, 10, 16, 40].map(|family| allows(high | family)), [true, true, true, true, false]);
@@ -73,9 +77,11 @@ fn add_to_guest(root: &Path, init: &str) -> Output {
     for dir in [&programs, &root.join("fs/sbin")] {
         fs::create_dir_all(dir).unwrap();
     }
+
     for program in ["nova-init", "nova-relay", "nova-shim"] {
         fs::write(programs.join(program), program).unwrap();
     }
+
     symlink(init, root.join("fs/sbin/init")).unwrap();
     let output = Command::new(deploy_dir().join("add-to-guest.sh")).arg(root.join("fs")).arg(&programs).output();
     output.unwrap()
@@ -95,6 +101,7 @@ fn installs_systemd_service() {
     fs::write(units.join("kata-containers.target"), "").unwrap();
     let output = add_to_guest(root.path(), "/usr/lib/systemd/systemd");
     assert!(output.status.success(), "{output:?}");
+
     let service = fs::read_to_string(units.join("kata-containers.target.wants/nova-init.service")).unwrap();
     let line = service.lines().find(|line| line.starts_with("ExecStart=")).unwrap();
     assert!(program_path(line, root.path()).exists() && line.ends_with("--config vsock:15079"), "{line}");
@@ -105,12 +112,14 @@ fn installs_systemd_service() {
 fn wraps_init_without_systemd() {
     let root = tempfile::tempdir().unwrap();
     let first = add_to_guest(root.path(), "/usr/bin/kata-agent");
+
     let guest = root.path().join("fs");
     let second =
         Command::new(deploy_dir().join("add-to-guest.sh")).args([&guest, &root.path().join("programs")]).output();
     for output in [first, second.unwrap()] {
         assert!(output.status.success(), "{output:?}");
     }
+
     // The kernel runs `/sbin/init` from a disk and `/init` from an initrd.
     for init_path in ["sbin/init", "init"] {
         let script = fs::read_to_string(guest.join(init_path)).unwrap();

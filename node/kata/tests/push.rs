@@ -29,10 +29,12 @@ fn spawn_muxer(dir: &Path, guest: impl Fn(UnixStream) + Send + 'static) -> Guest
                 stream.read_exact(&mut byte).unwrap();
                 line.extend(byte);
             }
+
             assert_eq!(line, b"CONNECT 15079\n");
             guest(stream);
         }
     });
+
     GuestLocation::Hybrid { socket }
 }
 
@@ -45,6 +47,7 @@ fn respond_with(response: Option<PushResponse>) -> impl Fn(UnixStream) + Send + 
         let mut text = vec![0; parse_header(header).unwrap()];
         stream.read_exact(&mut text).unwrap();
         assert_eq!(text, b"{}");
+
         if let Some(response) = &response {
             stream.write_all(&response.encode()).unwrap();
         }
@@ -92,6 +95,7 @@ fn spawn_forwarding_muxer(dir: &Path) -> GuestLocation {
     spawn_muxer(dir, move |mut host| {
         let Ok(guest) = UnixStream::connect(&inbox) else { return };
         host.write_all(b"OK 1073741824\n").unwrap();
+
         for (mut from, mut to) in [(host.try_clone().unwrap(), guest.try_clone().unwrap()), (guest, host)] {
             std::thread::spawn(move || {
                 let _ = io::copy(&mut from, &mut to);
@@ -107,15 +111,18 @@ async fn real_guest_accepts_only_first_push() {
     let dir = tempfile::tempdir().unwrap();
     let _init = WaitingInit::start(&dir.path().join("inbox"));
     let location = spawn_forwarding_muxer(dir.path());
+
     let config = json!({
         "workload": "x", "workload_ip": "10.64.3.11", "boot_token": "a5".repeat(16),
         "link": {"unix": {"dir": dir.path()}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
         "proxy_port": 3128, "ingress": [{"tcp": 8080}], "relay": workspace_binary("nova-relay"), "ready_timeout_s": 60,
     });
+
     let config = config.to_string();
     let first = push(&location, config.as_bytes(), TIMEOUT).await;
     assert!(matches!(first, PushOutcome::Ready), "{first:?}");
     assert!(dir.path().join("guest_15080").exists(), "relay should be listening");
+
     let second = push(&location, config.as_bytes(), TIMEOUT).await;
     assert!(matches!(second, PushOutcome::DestroyVm(UntrustedGuestError::AlreadyConfigured)), "{second:?}");
 }

@@ -21,6 +21,7 @@ impl FakeShims {
     fn serve(&self, shim: &str, response: String) {
         let dir = self.dir.path().join(shim).join("pod1");
         fs::create_dir_all(&dir).unwrap();
+
         let listener = UnixListener::bind(dir.join("shim-monitor.sock")).unwrap();
         std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
@@ -30,6 +31,7 @@ impl FakeShims {
                 stream.read_exact(&mut byte).unwrap();
                 request.extend(byte);
             }
+
             if request.starts_with(b"GET /agent-url HTTP/1.") {
                 stream.write_all(response.as_bytes()).unwrap();
             }

@@ -52,9 +52,11 @@ impl Json {
         let mut parser = Parser { text, offset: 0 };
         let value = parser.value(0)?;
         parser.skip_whitespace();
+
         if parser.offset != text.len() {
             return Err(parser.error("trailing data"));
         }
+
         Ok(value)
     }
 
@@ -79,6 +81,7 @@ impl Json {
                     }
                     item.write(out);
                 }
+
                 out.push(']');
             }
             Self::Object(members) => {
@@ -91,6 +94,7 @@ impl Json {
                     out.push(':');
                     value.write(out);
                 }
+
                 out.push('}');
             }
         }
@@ -116,6 +120,7 @@ fn write_string(text: &str, out: &mut String) {
             _ => out.push(char),
         }
     }
+
     out.push('"');
 }
 
@@ -149,6 +154,7 @@ impl Parser<'_> {
         if depth > MAX_DEPTH {
             return Err(self.error("nesting too deep"));
         }
+
         self.skip_whitespace();
         match self.peek() {
             Some(b'{') => self.object(depth),
@@ -167,6 +173,7 @@ impl Parser<'_> {
                 return Ok(value);
             }
         }
+
         Err(self.error("expected a JSON value"))
     }
 
@@ -174,23 +181,29 @@ impl Parser<'_> {
         self.offset += 1;
         let mut members = BTreeMap::new();
         self.skip_whitespace();
+
         if self.eat(b'}') {
             return Ok(Json::Object(members));
         }
+
         loop {
             self.skip_whitespace();
             if self.peek() != Some(b'"') {
                 return Err(self.error("expected a member name"));
             }
+
             let name = self.string()?;
             self.skip_whitespace();
+
             if !self.eat(b':') {
                 return Err(self.error("expected ':'"));
             }
+
             let value = self.value(depth + 1)?;
             if members.insert(name, value).is_some() {
                 return Err(self.error("duplicate member"));
             }
+
             self.skip_whitespace();
             if self.eat(b'}') {
                 return Ok(Json::Object(members));
@@ -205,12 +218,15 @@ impl Parser<'_> {
         self.offset += 1;
         let mut items = Vec::new();
         self.skip_whitespace();
+
         if self.eat(b']') {
             return Ok(Json::Array(items));
         }
+
         loop {
             items.push(self.value(depth + 1)?);
             self.skip_whitespace();
+
             if self.eat(b']') {
                 return Ok(Json::Array(items));
             }
@@ -223,12 +239,14 @@ impl Parser<'_> {
     fn number(&mut self) -> Result<Json, JsonError> {
         let start = self.offset;
         self.eat(b'-');
+
         if !self.eat(b'0') {
             self.digits()?;
         }
         if self.eat(b'.') {
             self.digits()?;
         }
+
         if matches!(self.peek(), Some(b'e' | b'E')) {
             self.offset += 1;
             if matches!(self.peek(), Some(b'+' | b'-')) {
@@ -236,6 +254,7 @@ impl Parser<'_> {
             }
             self.digits()?;
         }
+
         Ok(Json::Number(self.text[start..self.offset].to_owned()))
     }
 
@@ -275,6 +294,7 @@ impl Parser<'_> {
     fn escape(&mut self) -> Result<char, JsonError> {
         let byte = self.peek().ok_or_else(|| self.error("unterminated string"))?;
         self.offset += 1;
+
         Ok(match byte {
             b'"' | b'\\' | b'/' => char::from(byte),
             b'b' => '\u{8}',
@@ -293,6 +313,7 @@ impl Parser<'_> {
         if !(0xd800..0xdc00).contains(&high) {
             return Ok(char::from_u32(high).unwrap_or(char::REPLACEMENT_CHARACTER));
         }
+
         let checkpoint = self.offset;
         if self.eat(b'\\') && self.eat(b'u') {
             let low = self.hex4()?;
@@ -301,6 +322,7 @@ impl Parser<'_> {
                 return Ok(char::from_u32(code_point).unwrap_or(char::REPLACEMENT_CHARACTER));
             }
         }
+
         self.offset = checkpoint;
         Ok(char::REPLACEMENT_CHARACTER)
     }
@@ -328,11 +350,13 @@ mod tests {
         let truncated = ["", " ", "{", "\"", "nul"];
         let trailing = ["[1,]", "{\"a\":1,}", "{\"a\":1} {\"b\":2}"];
         let duplicates = ["{\"a\":1,\"a\":2}", "{\"a\":1,\"\\u0061\":2}"];
+
         let numbers = ["01", "1.", ".5", "+1", "-", "1e", "NaN"];
         let strings = ["'a'", "\"\t\"", "\"\\x\"", "\"\\u12\""];
         for bad in [&truncated[..], &trailing, &duplicates, &numbers, &strings, &["a: 1", &deep]].concat() {
             assert!(Json::parse(bad.as_bytes()).is_err(), "{}", &bad[..bad.len().min(40)]);
         }
+
         assert!(Json::parse(b"\"\xff\"").is_err());
     }
 

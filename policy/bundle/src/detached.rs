@@ -67,6 +67,7 @@ pub fn sign(kind: &str, payload: &[u8], key: &SigningKey, key_id: &str) -> Resul
     if !matches!(key.algorithm(), "ES256" | "EdDSA") {
         return Err(DetachedError::Algorithm(key_id.to_owned()));
     }
+
     let header = Header { alg: key.algorithm().to_owned(), kid: key_id.to_owned(), typ: kind.to_owned() };
     // Serializing three strings cannot fail.
     let header = URL_SAFE_NO_PAD.encode(serde_json::to_vec(&header).unwrap_or_default());
@@ -83,14 +84,17 @@ impl<'a> DetachedSignature<'a> {
             URL_SAFE_NO_PAD.decode(header).ok().and_then(|bytes| serde_json::from_slice::<Header>(&bytes).ok());
         let decoded = decoded.filter(|header| header.typ == kind);
         let Header { alg, kid, .. } = decoded.ok_or(DetachedError::Malformed("invalid header or wrong type"))?;
+
         if !keys.contains(&kid) {
             return Err(DetachedError::UnknownKey(kid));
         }
+
         let (algorithm, key) = keys.get(&kid).map_err(|error| DetachedError::Key(kid.clone(), error))?;
         let is_supported = matches!(algorithm, Algorithm::ES256 | Algorithm::EdDSA);
         if !is_supported || alg != format!("{algorithm:?}") {
             return Err(DetachedError::Algorithm(kid));
         }
+
         Ok(Self { key_id: kid, algorithm, key, header, signature })
     }
 

@@ -22,10 +22,12 @@ pub fn dangerous_unverified_with(
     let mut files = archive::unpack(bundle)?;
     check_names(&files)?;
     files.remove(SIGNATURES);
+
     let mut structured = BTreeMap::new();
     for (name, content) in files.iter().filter(|(name, _)| is_structured(name)) {
         structured.insert(name.clone(), parse_json(name, content)?);
     }
+
     let Contents { manifest, data, modules, files } = read_contents(files, structured, check_modules)?;
     let expires = manifest.expires();
     let sha256 = hex::encode(digest::digest(&digest::SHA256, bundle));
@@ -62,6 +64,7 @@ pub fn inspect(bundle: &[u8]) -> Result<Inspection, BundleError> {
     let manifest = Manifest::parse(&parse_json(MANIFEST, manifest)?.to_canonical())?;
     let token = take_token(&mut files).ok();
     let header = token.as_ref().and_then(|token| decode_header(token).ok());
+
     let claims = token.and_then(|token| jsonwebtoken::dangerous::insecure_decode::<Claims>(&token).ok());
     let claims = claims.map(|token| token.claims);
     Ok(Inspection {

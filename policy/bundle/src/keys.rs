@@ -110,12 +110,14 @@ impl SigningKey {
     pub fn from_file(path: &Path) -> Result<Self, KeyError> {
         let display_path = path.display().to_string();
         let read_error = |source| KeyError::Read { path: display_path.clone(), source };
+
         // Check the mode and read the contents through the same descriptor, to avoid a TOCTOU race.
         let file = files::open(path).map_err(|error| read_error(error.into()))?;
         let mode = file.metadata().map_err(read_error)?.mode() & 0o7777;
         if mode & 0o077 != 0 {
             return Err(KeyError::InsecureMode { path: display_path, mode });
         }
+
         Self::from_pem(&files::read_bounded(file, MAX_KEY_FILE_SIZE).map_err(|error| read_error(error.into()))?)
     }
 
@@ -126,6 +128,7 @@ impl SigningKey {
             (Algorithm::EdDSA, EncodingKey::from_ed_pem(pem)),
             (Algorithm::RS256, EncodingKey::from_rsa_pem(pem)),
         ];
+
         for (algorithm, key) in candidates {
             let Ok(key) = key else { continue };
             // A trial signature rejects a P-384 key now instead of at publish time.
@@ -133,6 +136,7 @@ impl SigningKey {
                 return Ok(Self { algorithm, key, public: derive_public_key(algorithm, pem) });
             }
         }
+
         Err(KeyError::Unsupported)
     }
 
@@ -215,6 +219,7 @@ fn pem(label: &str, der: &[u8]) -> String {
         }
         out.push(char);
     }
+
     out.push_str(&format!("\n-----END {label}-----\n"));
     out
 }
@@ -230,10 +235,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key.pem");
         std::fs::write(&path, KeyPair::es256().unwrap().private_pem).unwrap();
+
         for mode in [0o644, 0o640, 0o604, 0o660] {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
             assert!(matches!(SigningKey::from_file(&path), Err(KeyError::InsecureMode { .. })), "{mode:o}");
         }
+
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         assert!(SigningKey::from_file(&path).is_ok_and(|key| key.algorithm() == "ES256"));
     }

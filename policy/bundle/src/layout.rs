@@ -54,10 +54,12 @@ pub(super) fn take_token(files: &mut BTreeMap<String, Vec<u8>>) -> Result<String
     let json = Json::parse(&content).map_err(|error| invalid(error.to_string()))?;
     let file: SignaturesFile =
         serde_json::from_str(&json.to_canonical()).map_err(|error| invalid(error.to_string()))?;
+
     // `opa sign` writes "_default" for its built-in verifier.
     if !matches!(file.plugin.as_str(), "" | "_default") {
         return Err(invalid("signature plugins are not supported".to_owned()));
     }
+
     match <[String; 1]>::try_from(file.signatures) {
         Ok([token]) => Ok(token),
         Err(signatures) => Err(invalid(format!("expected exactly one signature, found {}", signatures.len()))),

@@ -50,15 +50,18 @@ impl Manifest {
         if let Some(other) = versions.copied().find(|version| *version != 1) {
             return Err(BundleError::RegoVersion(other));
         }
+
         manifest.check_roots()?;
         for member in ["serial", "expires"] {
             if manifest.metadata.get(member).is_some_and(|value| value.as_u64().is_none()) {
                 return Err(BundleError::Manifest(format!("metadata.{member} is not a non-negative integer")));
             }
         }
+
         if manifest.metadata.get("only").is_some_and(|value| !value.is_string()) {
             return Err(BundleError::Manifest("metadata.only is not a string".to_owned()));
         }
+
         Ok(manifest)
     }
 
@@ -126,6 +129,7 @@ mod tests {
         ] {
             assert_eq!(Manifest::parse(bad).map_err(|error| error.reason()), Err(reason), "{bad}");
         }
+
         let manifest = Manifest::parse(r#"{"roots":["nova"],"metadata":{"serial":7}}"#).unwrap();
         assert!(manifest.permits("nova/authz") && !manifest.permits("novax") && !manifest.permits(""));
         assert_eq!(manifest.serial(), Some(7));

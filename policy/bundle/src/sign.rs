@@ -69,6 +69,7 @@ pub fn build(files: &BTreeMap<String, Vec<u8>>, key: &SigningKey, claims: &Claim
         let hash = hex::encode(digest::digest(&digest::SHA256, &bytes));
         listed.push(SignedFile { name: name.clone(), hash, algorithm: "SHA-256".to_owned() });
     }
+
     let Claims { key_id, scope, issued_at, expires } = *claims;
     let payload = Payload { files: listed, iat: issued_at, exp: expires, scope, keyid: key_id };
     let mut header = Header::new(key.algorithm);
@@ -77,10 +78,12 @@ pub fn build(files: &BTreeMap<String, Vec<u8>>, key: &SigningKey, claims: &Claim
     let mut entries = files.clone();
     entries.insert(SIGNATURES.to_owned(), serde_json::json!({ "signatures": [token] }).to_string().into_bytes());
     check_size(&entries)?;
+
     let bundle = archive::pack(&entries).map_err(SignError::Pack)?;
     if bundle.len() > MAX_COMPRESSED {
         return Err(SignError::TooLarge("16 MiB compressed"));
     }
+
     Ok(bundle)
 }
 
@@ -93,6 +96,7 @@ fn check_size(files: &BTreeMap<String, Vec<u8>>) -> Result<(), SignError> {
     if files.len() > MAX_ENTRIES {
         return Err(SignError::TooLarge("4096 entries"));
     }
+
     Ok(())
 }
 

@@ -15,6 +15,7 @@ pub(super) fn insert_document(
     for segment in path.iter().rev() {
         wrapped = Json::Object(BTreeMap::from([((*segment).to_owned(), wrapped)]));
     }
+
     match wrapped {
         Json::Object(members) => merge(root, members, ""),
         _ => Err(BundleError::Json("data.json".to_owned(), "the document is not an object".to_owned())),
@@ -46,6 +47,7 @@ pub(super) fn check_roots(
         if manifest.permits(&path) {
             continue;
         }
+
         match value {
             Json::Object(inner) if manifest.is_ancestor_of_root(&path) => check_roots(inner, &path, manifest)?,
             _ => return Err(BundleError::OutsideRoots(path)),

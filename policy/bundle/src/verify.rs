@@ -111,12 +111,14 @@ pub fn verify_with(
     let contents = read_contents(files, structured, check_modules)?;
     let expires = [claims.exp()?, contents.manifest.expires()].into_iter().flatten().min();
     check_times(expires, claims.nbf()?, options)?;
+
     if let Some(active) = options.newer_than {
         let actual = contents.manifest.serial();
         if actual.is_none_or(|serial| serial <= active) {
             return Err(BundleError::OlderSerial { actual, active });
         }
     }
+
     let sha256 = hex::encode(digest::digest(&digest::SHA256, bundle));
     let Contents { manifest, data, modules, files } = contents;
     Ok(VerifiedBundle { manifest, data: Json::Object(data), modules, files, key_id, expires, sha256 })
@@ -157,6 +159,7 @@ fn check_token(token: &str, options: &VerifyOptions<'_>) -> Result<(String, Clai
     if header.crit.is_some() {
         return Err(BundleError::Token("critical headers are not supported".to_owned()));
     }
+
     let key_id = match options.key_id {
         Some(id) => id.to_owned(),
         None => match header.kid {
@@ -165,21 +168,25 @@ fn check_token(token: &str, options: &VerifyOptions<'_>) -> Result<(String, Clai
             None => jsonwebtoken::dangerous::insecure_decode::<Claims>(token).map_err(token_error)?.claims.keyid,
         },
     };
+
     let (algorithm, key) = options.keys.get(&key_id)?;
     let mut validation = Validation::new(algorithm);
     validation.required_spec_claims.clear();
     validation.validate_exp = false;
     validation.validate_nbf = false;
     validation.validate_aud = false;
+
     let claims = decode::<Claims>(token, &key, &validation).map_err(|error| match error.kind() {
         ErrorKind::InvalidAlgorithm => BundleError::AlgorithmMismatch,
         ErrorKind::InvalidSignature => BundleError::Signature(key_id.clone()),
         _ => token_error(error),
     })?;
+
     let claims = claims.claims;
     if claims.scope != options.scope {
         return Err(BundleError::Scope { expected: options.scope.to_owned(), actual: claims.scope });
     }
+
     Ok((key_id, claims))
 }
 
@@ -194,6 +201,7 @@ fn check_files(
             return Err(BundleError::Token(format!("{:?} is listed twice", file.name)));
         }
     }
+
     let mut structured = BTreeMap::new();
     for (name, content) in files {
         let signed = unmatched.remove(name.as_str()).ok_or_else(|| BundleError::Unlisted(name.clone()))?;
@@ -203,6 +211,7 @@ fn check_files(
             "SHA-512" => &digest::SHA512,
             other => return Err(BundleError::HashAlgorithm(name.clone(), other.to_owned())),
         };
+
         let actual = if is_structured(name) {
             let json = parse_json(name, content)?;
             let actual = digest::digest(algorithm, json.to_canonical().as_bytes());
@@ -211,10 +220,12 @@ fn check_files(
         } else {
             digest::digest(algorithm, content)
         };
+
         if !hex::decode(&signed.hash).is_ok_and(|expected| expected == actual.as_ref()) {
             return Err(BundleError::Digest(name.clone()));
         }
     }
+
     match unmatched.keys().next() {
         Some(name) => Err(BundleError::Missing((*name).to_owned())),
         None => Ok(structured),
@@ -235,12 +246,14 @@ pub(super) fn read_contents(
 ) -> Result<Contents, BundleError> {
     let manifest = structured.remove(MANIFEST).ok_or_else(|| BundleError::Manifest("missing".to_owned()))?;
     let manifest = Manifest::parse(&manifest.to_canonical())?;
+
     let mut data = BTreeMap::new();
     for (name, document) in structured {
         let mut path: Vec<&str> = name.split('/').collect();
         path.pop();
         tree::insert_document(&mut data, &path, document)?;
     }
+
     tree::check_roots(&data, "", &manifest)?;
     let mut sources = Vec::new();
     let mut other_files = BTreeMap::new();
@@ -253,6 +266,7 @@ pub(super) fn read_contents(
             other_files.insert(name, content);
         }
     }
+
     check_modules(&sources, &manifest)?;
     Ok(Contents { manifest, data, modules: sources, files: other_files })
 }

@@ -57,8 +57,10 @@ fn main() -> anyhow::Result<()> {
         println!("{}", serde_json::to_string(&run_step(step)?)?);
         return Ok(());
     }
+
     let mut table = format!("{NOTES}\n| rules        | workloads | step        | seconds | bundles | memory MiB |\n");
     table += "|--------------|-----------|-------------|---------|---------|------------|\n";
+
     let mut rows = Vec::new();
     for (rules, size) in RULE_SETS.into_iter().flat_map(|rules| args.sizes.iter().map(move |size| (rules, *size))) {
         eprintln!("measuring {rules} with {size} workloads");
@@ -69,6 +71,7 @@ fn main() -> anyhow::Result<()> {
             rows.push(serde_json::json!({ "rules": rules, "workloads": size, "step": step, "cost": cost }));
         }
     }
+
     print!("{}", if args.json { format!("{}\n", serde_json::json!({ "rows": rows })) } else { table });
     Ok(())
 }
@@ -84,12 +87,14 @@ fn measure(rule_set: &str, size: usize) -> anyhow::Result<Vec<Cost>> {
     let table = table(size);
     write("rules.yaml", &rules)?;
     write("workloads.yaml", &table)?;
+
     let measure_step = |step| {
         match step {
             "rule change" => write("rules.yaml", &rules.replacen("[GET, POST]", "[GET]", 1))?,
             "pod move" => write("workloads.yaml", &table.replacen("node: node-0,", "node: node-1,", 1))?,
             _ => {}
         }
+
         let mut command = Command::new(std::env::current_exe()?);
         let output = command.args(["--step", step]).current_dir(&dir).stderr(Stdio::inherit()).output()?;
         serde_json::from_slice(&output.stdout).with_context(|| format!("step {step:?} failed"))
@@ -101,6 +106,7 @@ fn run_step(step: &str) -> anyhow::Result<Cost> {
     let now_ms = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
     let baseline = if step == "load one" { peak_memory_mib()? } else { 0.0 };
     let started = Instant::now();
+
     let bundles = match step {
         "build one" => build_one(now_ms).map(|()| 1)?,
         "load one" => {
@@ -117,6 +123,7 @@ fn reconcile(is_gated: bool, now_ms: u64) -> anyhow::Result<usize> {
     let gate = is_gated.then(|| ("approvers.json".into(), "approvals".into()));
     let paths =
         InputPaths { rules: "rules.yaml".into(), workloads: "workloads.yaml".into(), key: "key.pem".into(), gate };
+
     let config = DirectoryConfig {
         state: "state".into(),
         output: "bundles".into(),
@@ -126,6 +133,7 @@ fn reconcile(is_gated: bool, now_ms: u64) -> anyhow::Result<usize> {
         engine: EngineKind::Rego,
         lab: false,
     };
+
     let mut controller = DirectoryController::open(paths, config)?;
     controller.poll(true, now_ms);
     let outcome = controller.reconcile(now_ms)?;
@@ -137,6 +145,7 @@ fn reconcile(is_gated: bool, now_ms: u64) -> anyhow::Result<usize> {
         status.held,
         status.failed
     );
+
     Ok(outcome.written.len())
 }
 
@@ -164,6 +173,7 @@ fn table(size: usize) -> String {
     let row = |index: usize| {
         let node = index % size.div_ceil(WORKLOADS_PER_NODE);
         let team = index / WORKLOADS_PER_TEAM;
+
         let high = index / 250;
         let low = index % 250 + 1;
         format!(
@@ -183,6 +193,7 @@ fn rules(rule_set: &str, size: usize) -> String {
     if rule_set == "prod to prod" {
         return rule("prod", "labels: {env: prod}", "labels: {env: prod}, port: web", http);
     }
+
     let mut text = String::new();
     for index in 0..size {
         let from = format!("workload: w{index}");
@@ -192,10 +203,12 @@ fn rules(rule_set: &str, size: usize) -> String {
         }
         text += &rule(&format!("w{index}-api"), &from, &format!("external: h{index}.example.com, port: 443"), "");
     }
+
     for team in 0..size / WORKLOADS_PER_TEAM {
         let labels = format!("labels: {{team: t{team}}}");
         let health = "http: {methods: [GET], paths: ['/health']}";
         text += &rule(&format!("team-{team}"), &labels, &format!("{labels}, port: web"), health);
     }
+
     text
 }

@@ -44,6 +44,7 @@ fn main() -> anyhow::Result<()> {
         VerifyOptions { keys: &keys, key_id: None, scope: &data.node, now: NOW, stale_grace: 0, newer_than: None };
     let load = |bundle: &[u8]| anyhow::Ok(Policy::load(verify(bundle, &options)?)?);
     println!("| engine | p50 | p99 | mean | load | per-thread instance |\n|---|---:|---:|---:|---:|---:|");
+
     for engine in [EngineKind::Rego, EngineKind::Wasm] {
         let bundle = sign(engine)?;
         let before = resident_mb()?;
@@ -58,6 +59,7 @@ fn main() -> anyhow::Result<()> {
         let times = measure(&policy, &inputs, INPUTS);
         print_row(policy.engine_name(), &times, loaded, warmed, (between - before, after - between));
     }
+
     if let Some(program) = std::env::args().nth(1) {
         let policy = load(&sign(EngineKind::Rego)?)?;
         let dir = std::env::temp_dir().join(format!("nova-decision-speed-{}", std::process::id()));
@@ -66,6 +68,7 @@ fn main() -> anyhow::Result<()> {
         std::fs::remove_dir_all(&dir)?;
         result?;
     }
+
     Ok(())
 }
 
@@ -81,6 +84,7 @@ fn measure(policy: &Policy, inputs: &[Input], count: usize) -> Vec<Duration> {
             allowed += usize::from(decision.allow);
         }
     }
+
     eprintln!("{}: {:.0} % allowed", policy.engine_name(), 100.0 * allowed as f64 / times.len() as f64);
     times.sort();
     times
@@ -105,6 +109,7 @@ fn with_server(program: &str, dir: &Path, data: &NodeData, policy: &Policy, inpu
     let socket = dir.join("opa.sock");
     let rego = dir.join("authz.rego");
     std::fs::write(&rego, nova_engine::REGO)?;
+
     let mut server = Command::new(program)
         .args(["run", "--server", "--skip-version-check", "--log-level", "error", "--addr"])
         .arg(format!("unix://{}", socket.display()))
@@ -113,6 +118,7 @@ fn with_server(program: &str, dir: &Path, data: &NodeData, policy: &Policy, inpu
         .stderr(Stdio::null())
         .spawn()
         .context(program.to_owned())?;
+
     let measured = measure_server(&socket, data, policy, inputs);
     server.kill()?;
     server.wait()?;
@@ -130,6 +136,7 @@ fn measure_server(socket: &Path, data: &NodeData, policy: &Policy, inputs: &[Inp
             Err(_) => std::thread::sleep(Duration::from_millis(20)),
         }
     };
+
     client.put_data("nova", data)?;
     Ok(measure(&policy.with_engine(RemoteEngine::new(socket)), inputs, INPUTS / 10))
 }
@@ -173,17 +180,21 @@ fn data() -> anyhow::Result<NodeData> {
             exact.insert(format!("w{to}.t.nova:443"), json!([rule(workload, number)]));
             peers[to].insert(spiffe_id(workload), json!([rule(workload, number)]));
         }
+
         for number in PEERS..17 {
             exact.insert(format!("api{number}.example.com:443"), json!([rule(workload, number)]));
         }
+
         let suffix = json!([{"suffix": ".wild.example.com", "port": 443, "rules": [rule(workload, 17)]}]);
         let cidr = json!([
             {"cidr": "10.1.0.0/16", "port": 5432, "rules": [rule(workload, 18)]},
             {"cidr": "10.2.0.0/16", "port": 5432, "rules": [rule(workload, 19)]},
         ]);
+
         egress.insert(format!("w{workload}"), json!({"exact": exact, "suffix": suffix, "cidr": cidr}));
         workloads.insert(format!("w{workload}"), json!({"tenant": "t", "spiffe_id": spiffe_id(workload)}));
     }
+
     let ingress: Map<String, Value> =
         peers.into_iter().enumerate().map(|(to, peer)| (format!("w{to}"), json!({"https": {"peer": peer}}))).collect();
     Ok(serde_json::from_value(json!({
@@ -197,6 +208,7 @@ fn inputs() -> anyhow::Result<Vec<Input>> {
     let path = |text: &str| CanonicalPath::parse(text.as_bytes()).context("invalid path");
     let good = path("/v1/orders/42")?;
     let segments = path("/v1/77/detail")?;
+
     let bad = path("/v2/orders/42")?;
     let mut inputs = Vec::new();
     for number in 0..INPUTS {
@@ -204,6 +216,7 @@ fn inputs() -> anyhow::Result<Vec<Input>> {
         let to = callee(workload, number % PEERS);
         let source = format!("w{workload}");
         let path = if number % 3 == 0 { &segments } else { &good };
+
         let peer = nova_engine::input::Peer::Local(nova_proto::ids::SpiffeId::new(spiffe_id(workload))?);
         let ingress = Input::ingress_connect(format!("w{to}"), "https", &peer, [10, 0, 0, 1].into());
         inputs.push(match number % 10 {
@@ -216,5 +229,6 @@ fn inputs() -> anyhow::Result<Vec<Input>> {
             _ => Input::egress_request(source, &Host::parse(&format!("w{to}.t.nova"))?, 443, "DELETE", path),
         });
     }
+
     Ok(inputs)
 }

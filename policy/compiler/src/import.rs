@@ -63,6 +63,7 @@ pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Res
     let mut diagnostics = Vec::new();
     record_error(&mut diagnostics, TenantId::new(tenant));
     record_error(&mut diagnostics, PortName::new(port));
+
     let mut pairs = BTreeSet::new();
     for (callee, callers) in &callers.0 {
         let callee = record_error(&mut diagnostics, WorkloadId::new(callee.as_str()));
@@ -71,12 +72,14 @@ pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Res
             pairs.extend(callee.clone().zip(caller).map(|(callee, caller)| (callee.to_string(), caller.to_string())));
         }
     }
+
     if pairs.len() > MAX_RULES {
         diagnostics.push(ImportError::TooManyPairs(pairs.len()));
     }
     if !diagnostics.is_empty() {
         return Err(diagnostics);
     }
+
     Ok(format_rules(&pairs, tenant, port))
 }
 
@@ -85,6 +88,7 @@ fn parse_caller(caller: &str, tenant: &str) -> Result<WorkloadId, ImportError> {
     let Some(rest) = caller.strip_prefix("spiffe://") else {
         return Ok(WorkloadId::new(caller)?);
     };
+
     let id = SpiffeId::new(caller)?;
     let path = rest.strip_prefix(id.trust_domain()).unwrap_or_default();
     let name = path.strip_prefix(&format!("/t/{tenant}/w/"));
@@ -99,6 +103,7 @@ fn record_error<T>(diagnostics: &mut Vec<ImportError>, value: Result<T, impl Int
 fn format_rules(pairs: &BTreeSet<(String, String)>, tenant: &str, port: &str) -> String {
     let mut text = "# Imported from allowed_callers. Every rule opens its whole port: add http blocks.\n".to_owned();
     text += if pairs.is_empty() { "rules: []\n" } else { "rules:\n" };
+
     let mut used = BTreeSet::new();
     for (index, (callee, caller)) in pairs.iter().enumerate() {
         let preferred_id = format!("{caller}-to-{callee}");
@@ -107,11 +112,13 @@ fn format_rules(pairs: &BTreeSet<(String, String)>, tenant: &str, port: &str) ->
             Ok(id) if used.insert(preferred_id) => id.to_string(),
             _ => format!("imported-{index}"),
         };
+
         let _ = writeln!(
             text,
             "  - {{ id: {id}, tenant: {tenant:?}, from: {{ workload: {caller:?} }}, to: {{ workload: {callee:?}, port: {port:?} }} }}"
         );
     }
+
     text
 }
 

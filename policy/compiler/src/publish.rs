@@ -108,19 +108,23 @@ pub fn build_bundle_with_engine(
         "rego_version": 1,
         "metadata": { "serial": options.serial, "expires": expires, "node": data.node },
     });
+
     if let Some(workload) = &data.only {
         manifest["metadata"]["only"] = workload.as_str().into();
     }
+
     let mut files = BTreeMap::from([
         ("data.json".to_owned(), serde_json::to_vec(&serde_json::json!({ "nova": data }))?),
         (REGO_FILE.to_owned(), REGO.as_bytes().to_vec()),
         (VECTORS_FILE.to_owned(), serde_json::to_vec(&test_vectors(data))?),
     ]);
+
     if engine == EngineKind::Wasm {
         // Must equal the archive entry's name exactly, because OPA compares them as strings.
         manifest["wasm"] = serde_json::json!([{ "entrypoint": WASM_ENTRY_POINT, "module": WASM_FILE }]);
         files.insert(WASM_FILE.to_owned(), WASM.to_vec());
     }
+
     files.insert(".manifest".to_owned(), serde_json::to_vec(&manifest)?);
     let claims = Claims { key_id: options.key_id, scope: &data.node, issued_at: options.now, expires: Some(expires) };
     Ok(nova_bundle::build(&files, options.key, &claims)?)

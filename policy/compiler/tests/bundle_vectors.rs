@@ -64,8 +64,10 @@ fn matches_recommended_verdicts() {
         ("signed-but-syntax-error", "bad_module"),
         ("truncated", "bad_archive"),
     ]);
+
     let cases: Vec<Case> = read_json("cases.json");
     assert_eq!(cases.len(), 30);
+
     for case in cases {
         let bytes = std::fs::read(data_path("opa-bundle-vectors").join(&case.bundle)).expect(&case.bundle);
         let keys = VerifyKeys::from_json(&case.keys.to_string()).unwrap();
@@ -75,6 +77,7 @@ fn matches_recommended_verdicts() {
         let options = VerifyOptions { keys: &keys, key_id, scope, now, stale_grace: 0, newer_than: None };
         let result = verify(&bytes, &options);
         assert_eq!(result.is_ok(), case.recommended_accept, "{}: {:?}", case.name, result.err());
+
         let reason = result.map_err(|error| error.reason()).err();
         if let Some(reason) = reason {
             assert_eq!(Some(&reason), reasons.get(case.name.as_str()), "{}", case.name);
@@ -104,5 +107,6 @@ fn file_hashes_match_opa() {
         assert_eq!(hex::encode(digest::digest(&digest::SHA256, &bytes)), vector.hash, "{}", vector.note);
         compared += 1;
     }
+
     assert!(compared >= 20, "only {compared} vectors compared");
 }

@@ -21,14 +21,17 @@ fn rules_guide_example_runs() {
     for (name, text) in ["endpoints.yaml", "rules.yaml"].into_iter().zip(blocks("yaml\n")) {
         std::fs::write(dir.path().join(name), text).unwrap();
     }
+
     let run_shell = |line: &str| {
         let script = line.replacen("nova-policy", r#""$0""#, 1);
         let args = ["-c", &script, env!("CARGO_BIN_EXE_nova-policy")];
         Command::new("sh").args(args).current_dir(dir.path()).output().unwrap()
     };
+
     let outputs: Vec<Output> = blocks("sh\n").concat().lines().map(run_shell).collect();
     let exit_codes: Vec<_> = outputs.iter().map(exit_code).collect();
     assert_eq!(exit_codes, [0, 0, 0, 0, 2].map(Some), "{outputs:?}");
+
     let explanation = String::from_utf8_lossy(&outputs[4].stdout);
     assert!(explanation.contains(blocks("text\n")[0]), "{explanation}");
 }
@@ -39,9 +42,11 @@ fn verify_reports_rejection_reason() {
     let dir = dir.path();
     let good = verify(dir, "b.tar.gz", "--scope node-1 --self-test");
     assert_field(&good, 0, "/accepted", true);
+
     let serial = json(&good)["serial"].as_u64().unwrap();
     let bundle = std::fs::read(dir.join("b.tar.gz")).unwrap();
     std::fs::write(dir.join("cut.tar.gz"), &bundle[..bundle.len() / 2]).unwrap();
+
     for (file, extra_args, expected) in [
         ("b.tar.gz", "--scope node-2", "scope_mismatch"),
         ("b.tar.gz", "--scope node-1 --now 9999999999", "expired"),
@@ -51,9 +56,11 @@ fn verify_reports_rejection_reason() {
     ] {
         assert_rejected(&verify(dir, file, extra_args), expected);
     }
+
     let unscoped = verify(dir, "b.tar.gz", "");
     assert_rejected(&unscoped, "scope_mismatch");
     assert!(json(&unscoped)["message"].as_str().unwrap().contains("pass --scope"), "{unscoped:?}");
+
     // Usage errors and unreadable files exit with 1, unlike a rejected bundle.
     for args in ["bundle verify", "bundle verify nothing.tar.gz --keys keys.json", "nonsense"] {
         let output = run_line(dir, args);
@@ -68,18 +75,23 @@ fn decide_and_explain_print_text_and_json() {
     let input = r#"{"direction":"egress","phase":"request","source":"x","dest_host":"service-a.t.nova","dest_port":443,"method":"DELETE","path":"/v1/orders/42"}"#;
     let decided = run(dir, &["decide", "--bundle", "b.tar.gz", "--input", input]);
     assert_rejected(&decided, "l7_mismatch");
+
     let allowed = run(dir, &["decide", "--bundle", "b.tar.gz", "--input", &input.replace("DELETE", "GET")]);
     assert_field(&allowed, 0, "/rule_id", "x-to-a");
+
     let newline = run(dir, &["keygen", "-o", "o.pem", "--public", "o.json", "--key-id", "a\nb"]);
     assert!(exit_code(&newline) == Some(1) && !dir.join("o.pem").exists(), "{newline:?}");
+
     for command in ["decide", "explain"] {
         let pair = ["--pair", "x -> service-a:443 GET /v1/orders/42"];
         let both = run(dir, &[&[command, "--json", "--bundle", "b.tar.gz"][..], &pair].concat());
         assert_eq!(json(&both).as_array().map(Vec::len), Some(2), "one document must cover both ends: {both:?}");
     }
+
     let explained = run(dir, &["explain", "--bundle", "b.tar.gz", "--input", input]);
     let text = String::from_utf8_lossy(&explained.stdout).into_owned();
     assert_eq!(exit_code(&explained), Some(2));
+
     for expected in [
         "DENY  reason=l7_mismatch",
         "rule x-to-a (candidate)",
@@ -89,6 +101,7 @@ fn decide_and_explain_print_text_and_json() {
     ] {
         assert!(text.contains(expected), "expected {expected:?} in\n{text}");
     }
+
     let other = input.replace("service-a.t.nova", "b.t.nova");
     let explained = run(dir, &["explain", "--json", "--bundle", "b.tar.gz", "--input", &other]);
     let explanation = json(&explained);
@@ -104,6 +117,7 @@ fn accepts_any_trust_domain_when_unset() {
     let workloads = std::fs::read_to_string(dir.join("endpoints.yaml")).unwrap();
     std::fs::write(dir.join("endpoints.yaml"), workloads.replace("trust_domain: n\n", "")).unwrap();
     assert_success(&build(dir, "any.tar.gz"));
+
     let input = r#"{"direction":"ingress","phase":"request","target":"service-a","port":"https","peer":"spiffe://prod.example/t/t/w/x","peer_ca":"spiffe","src_ip":"10.64.3.20","method":"GET","path":"/v1/orders/42"}"#;
     for (bundle, expected) in [("any.tar.gz", Some(0)), ("b.tar.gz", Some(2))] {
         for command in ["decide", "explain"] {
@@ -126,10 +140,12 @@ fn invalid_rules_fail_lint_and_build() {
     let text = String::from_utf8_lossy(&linted.stdout).into_owned();
     assert_eq!(exit_code(&linted), Some(3), "{text}");
     assert!(text.contains("rules.yaml:17:38: rule a-to-stripe: path") && text.contains("rule a-to-db: to:"), "{text}");
+
     let linted = run(dir, &[&args[..], &["--json"]].concat());
     assert_eq!(json(&linted)["problems"].as_array().map(Vec::len), Some(2));
     assert_eq!(exit_code(&build(dir, "b.tar.gz")), Some(3));
     assert_eq!(std::fs::read(dir.join("b.tar.gz")).unwrap(), before);
+
     let names: Vec<_> = std::fs::read_dir(dir).unwrap().flatten().map(|entry| entry.file_name()).collect();
     assert_eq!(names.len(), 6, "failed build left files behind: {names:?}");
 }
@@ -138,15 +154,18 @@ fn invalid_rules_fail_lint_and_build() {
 fn build_omits_too_expensive_rules() {
     let dir = fixture();
     let dir = dir.path();
+
     let rule = |rule: u32| {
         let paths: Vec<String> = (0..1000).map(|path| format!("'/r{rule}/*/*/p{path}/*'")).collect();
         let pair = "from: {workload: x}, to: {external: a.test, port: 443}";
         format!("- {{id: r{rule}, tenant: t, {pair}, http: {{paths: [{}]}}}}\n", paths.join(", "))
     };
+
     let rules: Vec<String> = (0..8).map(rule).collect();
     std::fs::write(dir.join("rules.yaml"), rules.concat()).unwrap();
     let built = build(dir, "large.tar.gz");
     assert_success(&built);
+
     let warnings = String::from_utf8_lossy(&built.stderr);
     assert!(warnings.contains("rule r2: the rules for this source and destination are too expensive"), "{warnings}");
     assert!(!warnings.contains("rule r1:"), "{warnings}");
@@ -160,13 +179,17 @@ fn increments_serial_and_protects_keys() {
     let first = serial(dir);
     assert_success(&build(dir, "b.tar.gz"));
     assert!(serial(dir) > first);
+
     let overwrite = run(dir, &["keygen", "-o", "key.pem", "--public", "keys.json", "--key-id", "k2"]);
     assert_eq!(exit_code(&overwrite), Some(1), "an existing key is not overwritten");
+
     let second = run_line(dir, "keygen -o k2.pem --public keys.json --key-id k2 --algorithm eddsa");
     assert_success(&second);
     assert_eq!(exit_code(&verify(dir, "b.tar.gz", "--scope node-1")), Some(0), "both keys are valid");
+
     let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(dir.join("key.pem")).unwrap());
     assert_eq!(mode & 0o777, 0o600);
+
     std::process::Command::new("chmod").args(["644", "key.pem"]).current_dir(dir).status().unwrap();
     assert_error(&build(dir, "b.tar.gz"), "chmod 600");
 }
@@ -182,6 +205,7 @@ fn signs_directory() {
     let signed = run_line(dir, "bundle sign in --scope n --key key.pem --key-id k1 -o s.tar.gz");
     assert_success(&signed);
     assert_success(&verify(dir, "s.tar.gz", "--scope n"));
+
     let inspected = run(dir, &["bundle", "inspect", "s.tar.gz"]);
     assert_eq!(json(&inspected)["scope"], "n", "{inspected:?}");
 }
@@ -191,6 +215,7 @@ fn keygen_requires_force_to_replace_key() {
     let dir = fixture();
     let dir = dir.path();
     let before = std::fs::read_to_string(dir.join("keys.json")).unwrap();
+
     for (args, expected) in [
         ("keygen -o other.pem --public keys.json --key-id k1", "would become unverifiable"),
         ("keygen -o key.pem --public keys.json --key-id k2", "would become unverifiable"),
@@ -202,6 +227,7 @@ fn keygen_requires_force_to_replace_key() {
         assert_error(&run_line(dir, args), expected);
         assert!(!dir.join("other.pem").exists() && !dir.join("both.pem").exists(), "{args}");
     }
+
     assert_eq!(std::fs::read_to_string(dir.join("keys.json")).unwrap(), before);
     assert_success(&run_line(dir, "keygen -o other.pem --public keys.json --key-id k1 --force"));
 }
@@ -216,6 +242,7 @@ fn build_validates_node_and_serial() {
         );
         run_line(dir, &args)
     };
+
     for (node, extra_args, expected) in [
         ("", "", "the supervisor's node.id"),
         ("Node_1", "", "the supervisor's node.id"),
@@ -224,6 +251,7 @@ fn build_validates_node_and_serial() {
         assert_error(&build(node, extra_args), expected);
         assert!(!dir.join("n.tar.gz").exists());
     }
+
     let misspelt = build("nod-1", "");
     assert_eq!(exit_code(&misspelt), Some(0), "a node may have no workloads");
     assert!(String::from_utf8_lossy(&misspelt.stderr).contains("no workloads on node nod-1"), "{misspelt:?}");
@@ -237,6 +265,7 @@ fn verify_matches_test_vectors() {
     let cases = std::fs::read_to_string(vectors.join("cases.json")).unwrap();
     let cases: Vec<Value> = serde_json::from_str(&cases).unwrap();
     assert!(cases.len() > 25, "{}", cases.len());
+
     for case in &cases {
         let field = |name: &str| case[name].as_str().unwrap_or_else(|| panic!("{name}: {case}"));
         std::fs::write(dir.path().join("keys.json"), case["keys"].to_string()).unwrap();
@@ -248,6 +277,7 @@ fn verify_matches_test_vectors() {
         let accept = case["recommended_accept"] == true;
         let expected = (Some(if accept { 0 } else { 2 }), &accept.into());
         assert_eq!((exit_code(&output), &report["accepted"]), expected, "{file}: {output:?}");
+
         let has_reason = report["reason"].as_str().is_some_and(|reason| !reason.is_empty());
         assert!(accept || has_reason, "{file}: {output:?}");
     }
@@ -260,10 +290,12 @@ fn eval_reads_argument_file_or_stdin() {
     let input =
         r#"{"direction":"egress","phase":"opaque","source":"service-a","dest_host":"db.t.nova","dest_port":5432}"#;
     std::fs::write(dir.join("input.json"), input).unwrap();
+
     for input_arg in [input, "input.json"] {
         let output = run(dir, &["decide", "--bundle", "b.tar.gz", "--input", input_arg]);
         assert_field(&output, 0, "/rule_id", "a-to-db");
     }
+
     let mut child = Command::new(env!("CARGO_BIN_EXE_nova-policy"))
         .current_dir(dir)
         .args(["decide", "--bundle", "b.tar.gz", "--input", "-"])
@@ -271,9 +303,11 @@ fn eval_reads_argument_file_or_stdin() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+
     let denied_input = input.replace("db.t.nova", "elsewhere.t.nova");
     child.stdin.take().unwrap().write_all(denied_input.as_bytes()).unwrap();
     assert_rejected(&child.wait_with_output().unwrap(), "no_grant");
+
     for bad in ["{}", "nothing.json", r#"{"direction":"sideways"}"#] {
         let output = run(dir, &["decide", "--bundle", "b.tar.gz", "--input", bad]);
         assert_eq!(exit_code(&output), Some(1), "{bad}: {output:?}");

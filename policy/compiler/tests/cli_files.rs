@@ -48,6 +48,7 @@ fn never_replaces_fifo_or_symlink() {
         assert_error(&run_line(root, &format!("{command} out")), expected);
         assert!(is_fifo(&path), "{command}");
     }
+
     for command in &WRITE_COMMANDS[..4] {
         let mut reader = File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(&path).unwrap();
         assert_eq!(exit_code(&run_line(root, &format!("{command} out"))), Some(0), "{command}");
@@ -55,13 +56,16 @@ fn never_replaces_fifo_or_symlink() {
         reader.read_to_end(&mut content).unwrap();
         assert!(!content.is_empty() && is_fifo(&path), "{command}");
     }
+
     let output = run_line(root, "keygen --public keys.json --force --key-id k2 -o out");
     assert!(exit_code(&output) == Some(1) && is_fifo(&path), "{output:?}");
+
     for (link, target, expected) in [("to-file", "b.tar.gz", Some(0)), ("to-nothing", "none", Some(1))] {
         std::os::unix::fs::symlink(target, root.join(link)).unwrap();
         assert_eq!(exit_code(&build(root, link)), expected, "{link}");
         assert!(root.join(link).is_symlink(), "{link}");
     }
+
     assert!(!root.join("none").exists());
     assert_eq!(exit_code(&build(root, "in")), Some(1), "output path is a directory");
 }
@@ -79,9 +83,11 @@ fn writes_only_payload_to_stdout() {
             assert!(exit_code(&output) == Some(0) && !output.stdout.is_empty(), "{command}: {output:?}");
         }
     }
+
     let bundle = run_line(root, &format!("{} -", WRITE_COMMANDS[1]));
     std::fs::write(root.join("s.tar.gz"), &bundle.stdout).unwrap();
     assert_success(&verify(root, "s.tar.gz", "--scope node-1"));
+
     let rejected = run_line(root, "keygen -o - --public keys.json --key-id k2");
     assert!(exit_code(&rejected) == Some(1) && rejected.stdout.is_empty(), "{rejected:?}");
     assert!(!root.join("-").exists());
@@ -92,6 +98,7 @@ fn rejects_non_regular_input_files() {
     let dir = fixture();
     let root = dir.path();
     create_fifo(root, "in");
+
     for bad in ["in", "/dev/zero", "."] {
         for command in [
             // A directory is valid as --rules.
@@ -109,6 +116,7 @@ fn rejects_non_regular_input_files() {
         ] {
             assert_error(&run_line(root, &command), "not a regular file");
         }
+
         let rules = std::fs::read_to_string(root.join("rules.yaml")).unwrap();
         std::fs::write(root.join("bad.yaml"), rules.replace("partner-ca.pem", bad)).unwrap();
         let output = run_line(root, "lint --rules bad.yaml --workloads endpoints.yaml");
@@ -132,6 +140,7 @@ fn sign_rejects_non_bundle_files() {
         assert_error(&sign(), expected);
         std::fs::remove_file(root.join("in").join(file)).unwrap();
     }
+
     std::fs::remove_file(root.join("in/.manifest")).unwrap();
     assert_error(&sign(), "no .manifest");
     assert!(!root.join("s").exists());

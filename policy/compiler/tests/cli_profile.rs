@@ -15,12 +15,14 @@ fn profile_fixture() -> tempfile::TempDir {
     for (id, public) in [("release", "keys.json"), ("olga", "owners.json"), ("sven", "security.json")] {
         assert_success(&run_line(dir.path(), &format!("keygen -o {id}.pem --public {public} --key-id {id}")));
     }
+
     let record = |number: u32, reason: &str| {
         json!({
             "kind": "syscall", "workload": "web", "tenant": "t", "image": format!("sha256:{}", "ab".repeat(32)),
             "arch": "x86_64", "number": number, "reason": reason, "program": "/app/web", "sha256": "01".repeat(32),
         })
     };
+
     // execve, listen, chroot, mount
     let log = [record(59, "recorded"), record(50, "recorded"), record(161, "recorded"), record(165, "never_allowed")];
     std::fs::write(dir.path().join("log"), log.map(|record| record.to_string()).join("\n")).unwrap();
@@ -71,21 +73,26 @@ fn round_trips_container_runtime_formats() {
     let dir = profile_fixture();
     let dir = dir.path();
     assert_eq!(exit_code(&run_line(dir, "profile propose --log log --workload web -o web.json")), Some(0));
+
     for format in ["oci", "docker", "spo"] {
         let exported = run_line(dir, &format!("profile export web.json --format {format} -o out.json"));
         let warned = String::from_utf8_lossy(&exported.stderr).contains("no-new-privileges");
         assert!(exit_code(&exported) == Some(0) && warned, "{exported:?}");
+
         let image = format!("sha256:{}", "ab".repeat(32));
         let import = format!("profile import out.json --tenant t --workload web --image {image} -o in.json");
         assert_success(&run_line(dir, &import));
+
         let read = |name: &str| std::fs::read(dir.join(name)).expect(name);
         let seccomp_section =
             |name: &str| serde_json::from_slice::<serde_json::Value>(&read(name)).expect(name)["seccomp"].clone();
         assert_eq!(seccomp_section("in.json"), seccomp_section("web.json"), "{format}");
     }
+
     let export = "profile export web.json --format kubernetes";
     let image = format!("sha256:{}", "cd".repeat(32));
     assert_success(&run_line(dir, &format!("{export} --image web:1@{image} --service-account api -o k.json")));
+
     let [resource, profile] = ["k.json", "web.json"]
         .map(|name| serde_json::from_slice::<serde_json::Value>(&std::fs::read(dir.join(name)).unwrap()).unwrap());
     let seccomp = &profile["seccomp"];

@@ -16,9 +16,11 @@ fn review_fixture() -> tempfile::TempDir {
     for key in ["author", "boss", "guest"] {
         assert_success(&run_line(dir.path(), &format!("keygen -o {key}.pem --public {key}.json --key-id {key}")));
     }
+
     for (name, end) in [("live", "]"), ("calm", "], paths: [/a]"), ("held", ", DELETE]"), ("bad", "], paths: [a]")] {
         std::fs::write(dir.path().join(format!("{name}.yaml")), LIVE.replace(']', end)).unwrap();
     }
+
     dir
 }
 
@@ -38,6 +40,7 @@ fn review_exits_3_on_risky_change() {
     assert_field(&review(dir, "held", "--json"), 3, "/held/0/risks/0/kind", "new_write_method");
     assert_field(&review(dir, "calm", "--json"), 0, "/verdict", "publish");
     assert_eq!(exit_code(&review(dir, "bad", "--json")), Some(2));
+
     let text = String::from_utf8(review(dir, "held", "--change 1").stdout).unwrap();
     assert!(text.starts_with("HELD: rule/t/r\n  new_write_method: allows DELETE\n"), "{text}");
     assert!(text.lines().all(|line| line.len() <= 80), "{text}");
@@ -59,11 +62,13 @@ fn binds_approval_to_approver_and_change() {
     let dir = dir.path();
     assert_rejected(&approve(dir, &review(dir, "calm", "--json --change 1"), "boss"), "nothing_held");
     assert_error(&approve(dir, &review(dir, "held", "--json"), "boss"), "--change ID");
+
     let held = review(dir, "held", "--json --change 1");
     let check = |approvers: &str, change: u32| {
         let keys = format!("--approvers {approvers}.json --keys author.json");
         review(dir, "held", &format!("--json --change {change} --approval approval.json {keys}"))
     };
+
     for (key, approvers, change, expected) in [
         ("author", "author", 1, "signs bundles"),
         ("guest", "boss", 1, "not in the keys file"),
@@ -74,6 +79,7 @@ fn binds_approval_to_approver_and_change() {
         assert_eq!(exit_code(&output), Some(3));
         assert!(json(&output)["held"][0]["refused"].as_str().unwrap().contains(expected), "{output:?}");
     }
+
     assert_field(&check("boss", 1), 0, "/approved/rule~1t~1r", "boss");
     assert_error(&review(dir, "held", "--change 1 --approval approval.json --approvers boss.json"), "--keys");
 }

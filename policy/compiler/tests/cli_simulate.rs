@@ -51,9 +51,11 @@ fn record(input: &Value, reason: &str) -> Value {
         "time": "2026-01-01T00:00:00.000000Z", "kind": "request", "decision_id": "id-1", "revision": "node-1@1",
         "direction": input["direction"], "phase": input["phase"], "reason": reason, "input": input, "input_hash": hash,
     });
+
     if reason == "rule" {
         record["rule"] = "old".into();
     }
+
     record
 }
 
@@ -91,6 +93,7 @@ fn exit_code_reflects_changes() {
     assert_field(&run(&[&allowed, &denied]), 2, "/newly_denied/groups/0/reason", "l7_mismatch");
     assert_error(&run(&[]), "no call could be judged");
     assert_error(&run_line(dir.path(), &format!("{SIMULATE} missing.jsonl")), "cannot read missing.jsonl");
+
     fs::write(dir.path().join("rules.yaml"), "rules: [{id: broken}]").unwrap();
     assert_eq!(exit_code(&run(&[&unchanged])), Some(3));
 }
@@ -114,6 +117,7 @@ fn reports_records_that_cannot_be_judged() {
         "direction": "ingress", "phase": "request", "target": "t/a", "port": "web", "src_ip": "10.0.0.9",
         "method": "GET", "path": "/",
     });
+
     let tunnel = json!({"direction": "egress", "phase": "opaque", "source": "t/x", "dest_host": "a", "dest_port": 443});
     let valid = record(&request("a", "/new/1"), "rule");
     let cases = [
@@ -128,8 +132,10 @@ fn reports_records_that_cannot_be_judged() {
         ("unseen_token", record(&with(ingress, "jwt", json!({"issuer": "https://id.test"})), "rule")),
         ("unseen_port", record(&request("web.test", "/"), "no_grant")),
     ];
+
     let mut cases: Vec<_> = cases.iter().map(|(cause, record)| (*cause, record.to_string())).collect();
     cases.extend([("unreadable", valid.to_string()[..50].to_owned()), ("unreadable", "x".repeat(3 << 20))]);
+
     let dir = fixture();
     for (cause, line) in cases {
         let output = simulate(dir.path(), &format!("{line}\n{valid}\n"), "--json");
@@ -146,6 +152,7 @@ fn escapes_and_wraps_log_content() {
         simulate(fixture().path(), &lines(&[with(with(denied, "rule", &*hostile), "decision_id", hostile)]), "");
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.contains("t/x -> a:443") && text.contains(r"was rule \u{1b}[2J\n\u{202e}"), "{text}");
+
     let is_plain = |line: &str| line.len() <= 80 && line.bytes().all(|byte| matches!(byte, b' '..=b'~'));
     assert!(text.lines().all(is_plain) && text.lines().count() < 30, "{text}");
 }
@@ -171,6 +178,7 @@ fn replays_many_distinct_paths() {
         let path = format!("/{}/orders/{n}", if n % 2 == 0 { "old" } else { "new" });
         writeln!(log, "{}", record(&request("a.t.nova", &path), "rule")).unwrap();
     }
+
     log.flush().unwrap();
     let started = Instant::now();
     let output = run_line(dir.path(), &format!("{SIMULATE} --json audit.jsonl"));

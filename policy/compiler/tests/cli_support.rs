@@ -59,6 +59,7 @@ pub(crate) fn fixture() -> tempfile::TempDir {
     ] {
         std::fs::copy(data_path(from), dir.path().join(to)).expect(from);
     }
+
     assert_success(&run_line(dir.path(), "keygen -o key.pem --public keys.json --key-id k1"));
     assert_success(&build(dir.path(), "b.tar.gz"));
     dir

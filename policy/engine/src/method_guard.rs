@@ -60,6 +60,7 @@ pub fn method_override<'a>(
         let name = name.split('\0').next().unwrap_or_default().trim_start_matches([' ', '+']);
         is_override_parameter(&NormalizedName::new(name)).then(|| percent_decode(value))
     });
+
     let values = headers.into_iter().map(|value| String::from_utf8_lossy(value).into_owned()).chain(parameters);
     let mut overrides = values.filter(|value| !value.eq_ignore_ascii_case(method));
     let Some(first) = overrides.next() else { return Ok(None) };

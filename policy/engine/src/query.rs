@@ -128,6 +128,7 @@ impl FromStr for Query {
         if let Some(url) = words.last().filter(|word| word.contains("://") && words.len() <= 2) {
             return Self::from_url(from, if words.len() == 2 { words[0] } else { "GET" }, url);
         }
+
         let (to, operation) = match words.as_slice() {
             [to] => to.strip_suffix("/udp").map_or((*to, Operation::Connect), |to| (to, Operation::Udp)),
             [to, word] if word.eq_ignore_ascii_case("dns") => (*to, Operation::Lookup),
@@ -144,10 +145,12 @@ impl FromStr for Query {
             }
             _ => return Err(QueryError::Syntax),
         };
+
         let (to, port) = split_port(to);
         if to.is_empty() || port == Some("") {
             return Err(QueryError::Syntax);
         }
+
         let (from, source_ip) = parse_caller(from.trim())?;
         let to = to.split_once('/').map_or_else(|| to.to_owned(), |(tenant, name)| format!("{name}.{tenant}.nova"));
         Ok(Self { from, source_ip, to, port: port.map(str::to_owned), operation, uses_tls: None })
@@ -188,10 +191,12 @@ fn parse_identity(text: &str) -> Result<Caller, QueryError> {
     if let Ok(address) = text.parse() {
         return Ok(Caller::Address(address));
     }
+
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'/');
     if text.is_empty() || !text.bytes().all(is_name_byte) {
         return Err(invalid());
     }
+
     Ok(Caller::Workload(text.to_owned()))
 }
 
@@ -213,6 +218,7 @@ impl Query {
             Some((scheme @ ("http" | "https"), rest)) => (scheme == "https", rest),
             _ => return Err(QueryError::Syntax),
         };
+
         let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         let slash = if target.starts_with('/') { "" } else { "/" };
         let query: Self = format!("{from}-> {authority} {method} {slash}{target}").parse()?;
@@ -245,6 +251,7 @@ impl Query {
         if let Some(source) = source.as_deref().filter(|source| policy.has_workload(source)) {
             inputs.push(self.deciding_input(policy, self.egress_input(source, &target, data)?)?);
         }
+
         let target = target.as_str();
         if policy.has_workload(target)
             && !matches!(self.operation, Operation::Udp | Operation::Lookup)
@@ -257,6 +264,7 @@ impl Query {
             let source_ips = self.source_ips(data, &input_for(ANY_ADDRESS), source.as_deref().map(addresses))?;
             inputs.extend(source_ips.into_iter().map(input_for));
         }
+
         if inputs.is_empty() { Err(self.not_on_node_error(data)) } else { Ok(inputs) }
     }
 
@@ -268,6 +276,7 @@ impl Query {
             None if data.namesakes(name).next().is_some() => Err(QueryError::Ambiguous(name.to_owned())),
             found => Ok(found.unwrap_or_else(|| name.to_owned())),
         };
+
         let beside = |name: &str, other: &str| {
             other.split_once('/').filter(|_| !name.contains('/')).map(|(tenant, _)| format!("{tenant}/{name}"))
         };
@@ -306,6 +315,7 @@ impl Query {
             _ if !depends_on_ip => known.truncate(1),
             _ => {}
         }
+
         Ok(known)
     }
 
@@ -327,12 +337,15 @@ impl Query {
         if self.operation == Operation::Lookup {
             return Ok(Input::egress_lookup(source, &host));
         }
+
         let mut ports = known_ports(target, data);
+
         // If the source has rules for only one port, default to it.
         let granted: Vec<(String, u16)> = granted_ports(source, target, data);
         if self.port.is_none() && granted.len() == 1 {
             ports = granted;
         }
+
         let known = || ports.iter().map(|(name, number)| format!("{name} ({number})")).collect();
         let port_error = || QueryError::Port { to: self.to.clone(), known: known() };
         let port = match self.port.as_deref() {
@@ -355,6 +368,7 @@ impl Query {
                 _ => return Err(port_error()),
             },
         };
+
         Ok(match self.operation {
             Operation::Udp => Input::egress_udp(source, &host, port),
             _ => Input::egress_connect(source, &host, port),
@@ -368,6 +382,7 @@ impl Query {
         known.extend(numbered.iter().map(|(name, _)| name.clone()));
         known.sort();
         known.dedup();
+
         let name_of = |number| numbered.iter().find(|(_, port)| Some(*port) == number).map(|(name, _)| name.clone());
         match self.port.as_deref() {
             Some(text) => {
@@ -414,6 +429,7 @@ fn known_ports(to: &str, data: &NodeData) -> Vec<(String, u16)> {
     if let Some((_, entry)) = data.find(to) {
         ports.extend(entry.ports.iter().map(|(name, port)| (name.clone(), port.port)));
     }
+
     ports.sort();
     ports.dedup();
     ports
@@ -428,6 +444,7 @@ fn granted_ports(source: &str, to: &str, data: &NodeData) -> Vec<(String, u16)> 
             ports.push((port_name.clone(), *port));
         }
     }
+
     ports.sort();
     ports.dedup();
     ports
@@ -438,6 +455,7 @@ fn external_ca_for(id: &str, target: &str, data: &NodeData) -> Option<String> {
     if id.strip_prefix("spiffe://").is_some_and(|rest| rest.split('/').next() == Some(data.trust_domain.as_str())) {
         return None;
     }
+
     let mut peers = data.ingress_tables(target).flat_map(|(_, port)| &port.external);
     let named = peers.find(|(_, peers)| {
         peers.exact.contains_key(id) || peers.prefix.iter().any(|entry| id.starts_with(&entry.prefix))

@@ -19,6 +19,7 @@ pub fn candidates<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
         }
         Direction::Ingress => port_tables(data, input).flat_map(|port| ingress_rules(data, port, input)).collect(),
     };
+
     rules.retain(|rule| all_hold(ConditionScope::Pair, rule, input));
     rules.sort_by_key(|rule| rule.rank);
     rules.dedup_by_key(|rule| rule.rank);
@@ -61,18 +62,22 @@ fn egress_rules<'d>(egress: &'d Egress, input: &Input) -> Option<Vec<&'d RuleEnt
         let ranges = egress.icmp.iter().filter(|entry| entry.cidr.contains(&address));
         return Some(ranges.flat_map(|entry| &entry.rules).collect());
     }
+
     if input.is_lookup() {
         return Some(egress.tables().flat_map(|(table, _)| rules_naming(table, host)).collect());
     }
+
     let egress = if input.is_udp() { egress.udp.as_deref()? } else { egress };
     let port = input.dest_port()?;
     let mut rules: Vec<&RuleEntry> = egress.exact.get(&format!("{host}:{port}")).into_iter().flatten().collect();
     let suffixes = egress.suffix.iter().filter(|entry| entry.port == port && host.ends_with(&entry.suffix));
     rules.extend(suffixes.flat_map(|entry| &entry.rules));
+
     if let Some(address) = address {
         let ranges = egress.cidr.iter().filter(|entry| entry.port == port && entry.cidr.contains(&address));
         rules.extend(ranges.flat_map(|entry| &entry.rules));
     }
+
     Some(rules)
 }
 
@@ -116,21 +121,25 @@ fn ingress_rules<'d>(data: &'d NodeData, port: &'d IngressPort, input: &Input) -
         let groups = data.caller_groups(input.workload(), peer).iter();
         rules.extend(groups.filter_map(|group| port.groups.get(group)).flatten());
     }
+
     if let Some(external) = input.peer_ca().and_then(|ca| port.external.get(ca)) {
         add_external_rules(external, input, &mut rules);
     }
     if !is_anonymous(input) {
         return rules;
     }
+
     if let Some(address) = input.src_ip().and_then(|text| text.parse::<IpAddr>().ok()) {
         let ranges = port.cidr.iter().filter(|entry| entry.cidr.contains(&address));
         rules.extend(ranges.flat_map(|entry| &entry.rules));
     }
+
     match (input.phase(), input.token()) {
         (Phase::Connect, _) => rules.extend(port.jwt.values().flatten()),
         (Phase::Request, Some(token)) => rules.extend(port.jwt.get(&*token.issuer).into_iter().flatten()),
         _ => {}
     }
+
     rules
 }
 
@@ -147,11 +156,13 @@ fn add_external_rules<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut V
         let prefixes = peers.prefix.iter().filter(|entry| peer.starts_with(&entry.prefix));
         rules.extend(prefixes.flat_map(|entry| &entry.rules));
     }
+
     for name in input.peer_dns() {
         rules.extend(peers.dns.get(&**name).into_iter().flatten());
         let suffixes = peers.dns_suffix.iter().filter(|entry| name.ends_with(&entry.suffix));
         rules.extend(suffixes.flat_map(|entry| &entry.rules));
     }
+
     if let Some(name) = input.peer_cn() {
         rules.extend(peers.cn.get(name).into_iter().flatten());
     }
@@ -163,14 +174,17 @@ fn add_external_rules<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut V
 /// them opts in.
 pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, input: &Input) -> Decision {
     use DecisionReason as Reason;
+
     // Rego that predates UDP would apply the TCP rules.
     if input.is_udp() && data.egress_tables(input.workload()).all(|egress| egress.udp.is_none()) {
         return Decision::deny(Reason::NoGrant);
     }
+
     // If an empty rule set raises no denial, the input needs no opt-in.
     if matches!(decision.reason, Reason::NoGrant | Reason::EngineError) || condition_denial(&[], input).is_none() {
         return decision;
     }
+
     let is_deciding_rule = |rule: &&RuleEntry| decision.reason != Reason::Rule || *rule.id == *decision.rule_id;
     let mut rules = candidates(data, input);
     rules.retain(is_deciding_rule);

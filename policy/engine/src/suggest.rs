@@ -21,6 +21,7 @@ pub(crate) fn host<'d>(name: &str, data: &'d NodeData) -> Option<&'d str> {
     if name.parse::<IpAddr>().is_ok() || is_workload || matches_wildcard() {
         return None;
     }
+
     let authorities = tables().flat_map(|table| table.exact.keys());
     let known: Vec<&str> =
         authorities.filter_map(|authority| authority.rsplit_once(':')).map(|(host, _)| host).collect();

@@ -147,9 +147,11 @@ impl Grant<'_> {
 fn is_common_socket(conditions: &[Condition]) -> bool {
     let argument = |index| conditions.iter().find(|condition| condition.index == index);
     let Some(family) = argument(0).filter(|condition| condition.op == Operator::Equal) else { return false };
+
     let Some(kind) = argument(1).filter(|kind| kind.op == Operator::MaskedEqual && kind.value & 0xf == 0xf) else {
         return false;
     };
+
     let protocol = argument(2).filter(|condition| condition.op == Operator::Equal).map(|condition| condition.value);
     matches!(
         (family.value, kind.value_two & 0xf, protocol),

@@ -34,18 +34,22 @@ pub(super) fn check(profile: &Profile) -> Result<(), ProfileError> {
         let message = format!("unsupported version {}", profile.version);
         diagnostics.add("version", message, format!("use version {VERSION}, or upgrade nova"));
     }
+
     check_syscalls(&profile.seccomp, &mut diagnostics);
     check_programs(&profile.nova, &mut diagnostics);
+
     if !fits_in_one_message(profile) {
         let message = "the total length of the paths exceeds the guest's message size limit";
         diagnostics.add("nova.execute", message, "list directories instead of individual files");
     }
+
     let allows_exec =
         profile.seccomp.syscalls.iter().flat_map(|rule| &rule.names).any(|name| EXEC_SYSCALLS.contains(&name.as_str()));
     if !profile.nova.programs.is_empty() && !allows_exec {
         let message = "programs are listed, but execve is not allowed";
         diagnostics.add("seccomp.syscalls", message, "add execve to the names of a rule, or remove the programs");
     }
+
     diagnostics.0.truncate(MAX_DIAGNOSTICS);
     if diagnostics.0.is_empty() { Ok(()) } else { Err(ProfileError::Diagnostics(diagnostics.0)) }
 }
@@ -61,6 +65,7 @@ fn check_syscalls(seccomp: &Seccomp, diagnostics: &mut Diagnostics) {
         let remedy = "use [\"SCMP_ARCH_X86_64\"], [\"SCMP_ARCH_AARCH64\"] or both";
         diagnostics.add("seccomp.architectures", "no architecture is listed", remedy);
     }
+
     for rule in &seccomp.syscalls {
         for name in rule.names.iter().filter(|name| !is_syscall(name)) {
             let message = format!("unknown syscall {:?}", name.chars().take(64).collect::<String>());
@@ -68,6 +73,7 @@ fn check_syscalls(seccomp: &Seccomp, diagnostics: &mut Diagnostics) {
         }
         check_conditions(rule, diagnostics);
     }
+
     let length = filter::max_filter_len(seccomp);
     if length > MAX_FILTER_INSTRUCTIONS {
         let message =
@@ -96,6 +102,7 @@ fn check_programs(nova: &NovaExtension, diagnostics: &mut Diagnostics) {
         let message = format!("{} programs exceed the limit of {MAX_PROGRAMS}", nova.programs.len());
         diagnostics.add("nova.programs", message, "list only programs that the app executes");
     }
+
     for program in &nova.programs {
         check_path("nova.programs.path", &program.path, diagnostics);
         if !is_sha256(&program.sha256) {
@@ -103,10 +110,12 @@ fn check_programs(nova: &NovaExtension, diagnostics: &mut Diagnostics) {
             diagnostics.add("nova.programs.sha256", message, "use the output of sha256sum");
         }
     }
+
     if nova.execute.len() > MAX_PATHS {
         let message = format!("{} paths exceed the limit of {MAX_PATHS}", nova.execute.len());
         diagnostics.add("nova.execute", message, "list the directories that contain the programs");
     }
+
     for text in &nova.execute {
         check_path("nova.execute", text, diagnostics);
     }

@@ -76,9 +76,11 @@ impl Profile {
             Ok(_) => return SyscallDecision::deny(SyscallReason::ForeignArch),
             Err(denial) => return denial,
         };
+
         if !self.seccomp.allows(arch, call.number, &call.registers) {
             return SyscallDecision::deny(SyscallReason::CallNotListed);
         }
+
         if is_exec(arch, call) {
             self.decide_exec(call.exec.as_ref())
         } else {
@@ -93,6 +95,7 @@ impl Profile {
             // A `PATH` search moves on to the next directory on `ENOENT`, but not on `EPERM`.
             return SyscallDecision { errno: ENOENT, reason: SyscallReason::NoBackingFile };
         }
+
         let mut reasons = target.files.iter().map(|file| self.check_exec_file(file));
         match reasons.find(|reason| *reason != SyscallReason::Listed) {
             Some(reason) => SyscallDecision::deny(reason),
@@ -145,10 +148,12 @@ fn precheck(call: &PendingCall) -> Result<Arch, SyscallDecision> {
     let is_native = |arch: &Arch| arch.foreign_abi_start().is_none_or(|first| call.number < first);
     let arch = Arch::from_audit(call.arch).filter(is_native);
     let arch = arch.ok_or(SyscallDecision { errno: ENOSYS, reason: SyscallReason::ForeignArch })?;
+
     // C libraries fall back to an older syscall only on ENOSYS. A recording gets it too, so that it contains the fallback.
     if arch.known_name(call.number).is_none() {
         return Err(SyscallDecision { errno: ENOSYS, reason: SyscallReason::UnknownCall });
     }
+
     match never::denial_errno(call.arch, call.number, &call.registers) {
         Some(errno) => Err(SyscallDecision { errno, reason: SyscallReason::NeverAllowed }),
         None => Ok(arch),

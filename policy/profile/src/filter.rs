@@ -83,9 +83,11 @@ pub fn filter_for_vmm(arch: Arch) -> Vec<u8> {
         let deny = ret(RET_ERRNO | u32::from(guard.errno));
         program.extend(guard.call.number(audit_arch).into_iter().flat_map(|number| emit_guard(number, guard, deny)));
     }
+
     for denied in ALWAYS_DENIED.iter().filter_map(|denied| denied.number(audit_arch)) {
         program.extend([jump(BPF_JEQ, denied, 0, 1), ret(RET_ERRNO | u32::from(EPERM))]);
     }
+
     program.push(ret(RET_ALLOW));
     program.into_iter().flat_map(Instruction::to_bytes).collect()
 }
@@ -95,9 +97,11 @@ pub fn filter_for_vmm(arch: Arch) -> Vec<u8> {
 /// A filter cannot tell files from directories, so the latter cannot be given such a mode either.
 pub fn filter_for_file_server(arch: Arch) -> Vec<u8> {
     const SETUID: u32 = 0o4000;
+
     // The kernel ignores the setgid bit of a file that its group cannot execute.
     const SETGID: u32 = 0o2010;
     const ENOSYS: u32 = 38;
+
     // `mkdir` ignores both bits.
     let mode_in_register: [&[&str]; 3] =
         [&["chmod", "fchmod", "creat", "mknod"], &["fchmodat", "fchmodat2", "open", "mknodat"], &["openat"]];
@@ -115,10 +119,12 @@ pub fn filter_for_file_server(arch: Arch) -> Vec<u8> {
             ]);
         }
     }
+
     // Its mode is in memory. virtiofsd falls back to `openat`, and its root directory still confines the paths.
     if let Some(number) = arch.syscall_number("openat2") {
         program.extend([jump(BPF_JEQ, number, 0, 1), ret(RET_ERRNO | ENOSYS)]);
     }
+
     program.push(ret(RET_ALLOW));
     program.into_iter().flat_map(Instruction::to_bytes).collect()
 }
@@ -138,12 +144,14 @@ fn build_filter(arch: Arch, allowed: &BTreeMap<u32, Alternatives<'_>>) -> Vec<u8
         let number = guard.call.number(arch.audit_arch());
         program.extend(number.into_iter().flat_map(|number| emit_guard(number, guard, deny)));
     }
+
     let is_decided_in_guest = |name: &str| !EXEC_SYSCALLS.contains(&name) && !tables::is_always_denied(name);
     for (number, alternatives) in allowed {
         if arch.known_name(*number).is_some_and(is_decided_in_guest) {
             program.extend(emit_syscall(*number, alternatives));
         }
     }
+
     program.push(ret(RET_USER_NOTIF));
     program.into_iter().flat_map(Instruction::to_bytes).collect()
 }
@@ -171,8 +179,10 @@ fn emit_syscall(number: u32, alternatives: &[&[Condition]]) -> Vec<Instruction> 
     if alternatives.iter().any(|conditions| conditions.is_empty()) {
         return vec![jump(BPF_JEQ, number, 0, 1), ret(RET_ALLOW)];
     }
+
     let mut body: Vec<Instruction> = alternatives.iter().flat_map(|conditions| emit_conditions(conditions)).collect();
     body.push(ret(RET_USER_NOTIF));
+
     // Only the unconditional jump has the range to skip a long body.
     let body_len = u32::try_from(body.len()).unwrap_or(u32::MAX);
     let mut code = vec![jump(BPF_JEQ, number, 1, 0), Instruction { code: BPF_JA, jt: 0, jf: 0, value: body_len }];
@@ -198,6 +208,7 @@ fn emit_condition(condition: &Condition, remaining: u8) -> Vec<Instruction> {
     let Condition { index, value, value_two, op } = *condition;
     let (low, high) = halves(value);
     let load_low = load(low_offset(index));
+
     let load_high = load(low_offset(index) + 4);
     let skip = |extra: u8| remaining.saturating_add(extra);
     match op {

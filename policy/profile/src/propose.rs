@@ -83,19 +83,23 @@ struct SyscallRecord {
 pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileError> {
     let ProposalOptions { tenant, workload, image, from } = options;
     let records = log.lines().filter_map(|line| serde_json::from_str::<SyscallRecord>(line).ok());
+
     let is_relevant = |record: &SyscallRecord| {
         ["syscall", DROPPED_KIND].contains(&record.kind.as_str())
             && record.workload == workload.as_str()
             && !OUTAGE_REASONS.contains(&record.reason.as_str())
     };
+
     let mut records: Vec<SyscallRecord> = records.filter(is_relevant).collect();
     let tenant = tenant.or_else(|| from.as_ref().map(|from| from.tenant.clone()));
     records.retain(|record| tenant.as_ref().is_none_or(|tenant| record.tenant == tenant.as_str()));
     check_single_tenant(&records, &workload)?;
+
     let image = match image {
         Some(image) => image,
         None => single_image(&records, &workload)?,
     };
+
     // In recording mode, an endpoint does not have to declare its image.
     records.retain(|record| record.image.is_empty() || record.image == image.as_str());
     let (gaps, records): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record.kind == DROPPED_KIND);
@@ -104,6 +108,7 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
         let message = format!("the log has no syscalls of {workload} with image {image}: {remedy}");
         return Err(ProfileError::Mismatch(message));
     };
+
     // An empty `execute` means unrestricted. That is preserved only for a profile that already lists programs.
     let is_unlimited = from.as_ref().is_some_and(|from| from.nova.execute.is_empty() && !from.nova.programs.is_empty());
     let mut profile = match from {
@@ -123,11 +128,14 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
             with_baseline(Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova })
         }
     };
+
     let mut skipped = BTreeSet::from_iter(dropped_records_warning(&gaps));
     skipped.extend(records.iter().filter_map(|record| allow_record(&mut profile, record).err()));
+
     if is_unlimited {
         profile.nova.execute.clear();
     }
+
     collapse_into_dirs(&mut profile.nova);
     check::check(&profile)?;
     let warnings = profile.nova.execute.iter().filter_map(|path| directory_warning(&profile.nova, path)).collect();
@@ -139,6 +147,7 @@ fn directory_warning(nova: &NovaExtension, path: &str) -> Option<String> {
     if LIBRARY_DIRS.contains(&path) {
         return Some(format!("Landlock allows every program in {path}.\nRecord again and propose without --from."));
     }
+
     let contains = |program: &Program| program.path != path && Path::new(&program.path).starts_with(path);
     nova.programs.iter().any(contains).then(|| {
         format!(
@@ -205,18 +214,22 @@ fn allow_record(profile: &mut Profile, record: &SyscallRecord) -> Result<(), Str
     if !profile.seccomp.architectures.contains(&arch) {
         profile.seccomp.architectures.push(arch);
     }
+
     if EXEC_SYSCALLS.contains(&name) {
         check_paths_unescaped(record)?;
         add_programs(&mut profile.nova, record)?;
     }
+
     if registers.is_none() && !significant_args(name).is_empty() {
         return Err(format!("{name}, whose arguments are not in the log"));
     }
+
     for registers in equivalent_args(name, registers.unwrap_or_default()) {
         if !profile.seccomp.allows(arch, record.number, &registers) {
             profile.seccomp.add(name, significant_conditions(name, &registers));
         }
     }
+
     Ok(())
 }
 
@@ -253,16 +266,19 @@ fn add_programs(nova: &mut NovaExtension, record: &SyscallRecord) -> Result<(), 
     if let Some(unreadable) = programs.iter().find(|program| program.sha256.is_empty()) {
         return Err(format!("exec of {}, which could not be read", unreadable.path));
     }
+
     for program in programs {
         allow_execute(&mut nova.execute, &program.path);
         if !nova.programs.contains(&program) {
             nova.programs.push(program);
         }
     }
+
     // The kernel also executes the loader, but its content is not checked.
     if !record.loader.is_empty() {
         allow_execute(&mut nova.execute, &record.loader);
     }
+
     Ok(())
 }
 
@@ -291,8 +307,10 @@ fn collapse_into_dirs(nova: &mut NovaExtension) {
             directories.entry(directory).or_default().insert(path);
         }
     }
+
     let mut directories = Vec::from_iter(directories);
     directories.sort_by_key(|(_, programs)| programs.len());
+
     while nova.execute.len() > MAX_PATHS
         && let Some((directory, programs)) = directories.pop()
     {

@@ -125,6 +125,7 @@ impl Seccomp {
         if !self.architectures.contains(&arch) {
             return allowed;
         }
+
         for rule in self.syscalls.iter().filter(|rule| rule.args.len() <= SYSCALL_ARG_COUNT) {
             let names = rule.names.iter().filter(|name| !tables::is_always_denied(name));
             for number in names.filter_map(|name| arch.syscall_number(name)) {
@@ -136,6 +137,7 @@ impl Seccomp {
                 }
             }
         }
+
         allowed
     }
 

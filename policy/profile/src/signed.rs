@@ -74,6 +74,7 @@ pub fn sign(
     check::check(profile)?;
     check_no_denied_syscalls(profile)?;
     check_successor(profile, live)?;
+
     let mut checked: Vec<Approver<'_>> = Vec::new();
     for approval in approvals {
         let keys = if approval.role == Role::Owner { approvers.owners } else { approvers.security };
@@ -83,12 +84,14 @@ pub fn sign(
         }
         checked.push(approver);
     }
+
     let given: BTreeSet<_> = checked.iter().map(|approver| (approver.role, approver.key_id())).collect();
     let needed = change::required_roles(&change::compare(live.map(|live| &live.profile), profile));
     let is_missing = |role: &&Role| !given.iter().any(|(approved_role, _)| approved_role == *role);
     if let Some(role) = needed.iter().find(is_missing) {
         return Err(ProfileError::NotApproved(*role));
     }
+
     let approvals: Vec<_> = given.iter().map(|(role, key_id)| format!("{}:{key_id}", role.as_str())).collect();
     let ancestors: Vec<String> =
         live.map(|live| live.ancestors.iter().chain([&live.sha256]).cloned().collect()).unwrap_or_default();
@@ -131,6 +134,7 @@ pub fn verify(text: &[u8], keys: &VerifyKeys) -> Result<VerifiedProfile, Profile
     if !signature.verifies(&payload(&sha256, &approvals, &from)) {
         return Err(ProfileError::SignatureMismatch(DOCUMENT_NAME, signature.key_id));
     }
+
     check::check(&profile)?;
     Ok(VerifiedProfile { profile, sha256, approvals, ancestors: from })
 }
@@ -150,6 +154,7 @@ fn check_successor(profile: &Profile, live: Option<&VerifiedProfile>) -> Result<
         let message = format!("the live profile is for workload {} of tenant {}", live.workload, live.tenant);
         return Err(ProfileError::Mismatch(format!("{message}: pass the live profile of {}", profile.workload)));
     }
+
     // Requiring consecutive serials keeps a successor of an old profile below the serial that nodes have seen, so
     // removed permissions cannot return.
     let next = live.serial.saturating_add(1);
@@ -161,6 +166,7 @@ fn check_successor(profile: &Profile, live: Option<&VerifiedProfile>) -> Result<
         );
         return Err(ProfileError::Mismatch(format!("{message}: {remedy}")));
     }
+
     Ok(())
 }
 

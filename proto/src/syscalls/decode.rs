@@ -100,10 +100,12 @@ fn decode_call(reader: &mut Reader<'_>) -> Result<PendingCall> {
     let thread = reader.u32()?;
     let arch = reader.u32()?;
     let number = reader.u32()?;
+
     let mut registers = [0; 6];
     for register in &mut registers {
         *register = reader.u64()?;
     }
+
     let exec = if reader.flag()? { Some(decode_exec_target(reader)?) } else { None };
     Ok(PendingCall { id, thread, arch, number, registers, exec })
 }
@@ -114,8 +116,10 @@ fn decode_exec_target(reader: &mut Reader<'_>) -> Result<ExecTarget> {
         let sha256 = if reader.flag()? { Some(reader.bytes()?) } else { None };
         Ok(ExecFile { path, sha256 })
     })?;
+
     let arguments = reader.list(MAX_ARGUMENTS, |reader| reader.text(MAX_ARGUMENT_BYTES))?;
     let within_limit = arguments.iter().map(Vec::len).sum::<usize>() <= MAX_ARGUMENT_BYTES;
+
     // The loader is the last field, and older guests omit it.
     let has_loader = !reader.0.is_empty();
     let loader = if has_loader { reader.text(MAX_TEXT_LEN)? } else { Vec::new() };

@@ -83,6 +83,7 @@ fn encode_call(call: &PendingCall) -> Vec<u8> {
         .fixed(call.thread.to_be_bytes())
         .fixed(call.arch.to_be_bytes())
         .fixed(call.number.to_be_bytes());
+
     let writer = call.registers.iter().fold(writer, |writer, register| writer.fixed(register.to_be_bytes()));
     match &call.exec {
         None => writer.fixed([0]).finish(),

@@ -170,20 +170,24 @@ pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, MalformedMessageE
 pub fn truncate_arguments(arguments: &mut [Vec<u8>], max_bytes: usize) {
     let mut by_length: Vec<_> = arguments.iter_mut().collect();
     by_length.sort_by_key(|argument| argument.len());
+
     let count = by_length.len();
     let mut remaining = max_bytes;
     for (index, argument) in by_length.into_iter().enumerate() {
         let share = remaining / (count - index);
         if argument.len() > share {
             argument.truncate(share.saturating_sub(TRUNCATED.len()));
+
             // Half a character would make the log escape the whole argument.
             if let Err(error) = str::from_utf8(argument)
                 && error.error_len().is_none()
             {
                 argument.truncate(error.valid_up_to());
             }
+
             argument.extend_from_slice(TRUNCATED);
         }
+
         remaining = remaining.saturating_sub(argument.len());
     }
 }
@@ -221,6 +225,7 @@ mod tests {
             arguments: vec![b"a b".to_vec(), vec![], vec![0xc3, 0x28]],
             loader: b"/lib/ld.so".to_vec(),
         };
+
         for request in [
             SyscallRequest::Start { id: u64::MAX, arch: 1 },
             call(None),
@@ -231,6 +236,7 @@ mod tests {
         ] {
             assert_eq!(SyscallRequest::decode(body(&request.encode())), Ok(request));
         }
+
         let filters = vec![vec![1; 16], vec![2; 8]];
         let plan = LaunchPlan { filters, executable_paths: vec![b"/usr".to_vec()], hold_ms: 7 };
         for response in [
@@ -250,6 +256,7 @@ mod tests {
         assert_eq!(call(None).encode_for(None), plain);
         assert_eq!(SyscallRequest::decode_with_image(body(&plain)), Ok((None, call(None))));
         assert_eq!(SyscallRequest::decode_with_image(body(&prefixed)), Ok((Some(image), call(None))));
+
         let prefix = body(&prefixed).strip_suffix(body(&plain)).unwrap();
         for malformed in [[prefix, body(&prefixed)].concat(), [&[4, 0, 1, b'x'], body(&plain)].concat()] {
             assert_eq!(SyscallRequest::decode_with_image(&malformed), Err(MalformedMessageError));
@@ -260,6 +267,7 @@ mod tests {
     fn rejects_messages_over_limits() {
         assert_eq!(parse_header([0, 0, 0, 0]), Err(MalformedMessageError));
         assert_eq!(parse_header([0, 1, 0, 1]), Err(MalformedMessageError));
+
         let decode_exec = |files: usize, arguments: usize, length: usize| {
             let file = ExecFile { path: b"/x".to_vec(), sha256: None };
             let arguments = vec![vec![b'x'; length]; arguments];
@@ -269,6 +277,7 @@ mod tests {
         assert!(decode_exec(MAX_FILES, MAX_ARGUMENTS, MAX_ARGUMENT_BYTES / MAX_ARGUMENTS).is_ok());
         assert!(decode_exec(MAX_FILES + 1, 0, 0).is_err() && decode_exec(0, MAX_ARGUMENTS + 1, 0).is_err());
         assert!(decode_exec(0, 2, MAX_ARGUMENT_BYTES / 2 + 1).is_err());
+
         let plan = |length| SyscallResponse::Plan {
             id: 1,
             plan: LaunchPlan { filters: vec![vec![0; length]], ..LaunchPlan::default() },
@@ -283,11 +292,14 @@ mod tests {
             let exec = ExecTarget { loader: loader.to_vec(), ..ExecTarget::default() };
             body(&call(Some(exec)).encode()).to_vec()
         };
+
         let older = encode_with_loader(b"");
         let newer = encode_with_loader(b"/ld");
+
         // Exec flag set, zero files, zero arguments.
         assert!(older.ends_with(&[0xff, 1, 0, 0, 0, 0]), "{older:?}");
         assert_eq!(newer, [&older[..], &[0, 3], b"/ld"].concat());
+
         let sent_empty = [&older[..], &[0, 0]].concat();
         assert!(SyscallRequest::decode(&sent_empty).is_err(), "an absent loader must be omitted, not sent empty");
     }

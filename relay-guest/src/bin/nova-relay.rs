@@ -20,6 +20,7 @@ struct Cli {}
 fn main() -> ExitCode {
     Cli::parse();
     nova_relay::init_logging();
+
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -35,14 +36,17 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
     let config = RelayConfig::read(text.as_slice())?;
     let inherited = RelayFds::from_fds(&config, descriptors)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut relay = Relay::start(config, inherited)?;
         std::io::stdout().write_all(b"ready\n")?;
+
         tokio::select! {
             () = relay.serve() => return Err("a relay task exited unexpectedly".into()),
             _ = terminate.recv() => {}
         }
+
         relay.shut_down().await;
         Ok(())
     })

@@ -83,10 +83,13 @@ fn forward() -> Result<(), Box<dyn std::error::Error>> {
              library (libc6-dev or glibc-static) and build it again"
         );
     }
+
     let config = ForwardConfig::read(std::io::stdin())?;
+
     // Every program being executed is briefly held open here.
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result: Result<(), Box<dyn std::error::Error>> = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
@@ -95,6 +98,7 @@ fn forward() -> Result<(), Box<dyn std::error::Error>> {
         forwarder.serve(terminate.recv()).await;
         Ok(())
     });
+
     // Do not wait for worker threads, which an app may have blocked.
     runtime.shutdown_background();
     result

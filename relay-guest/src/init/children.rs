@@ -131,6 +131,7 @@ impl Children {
         let mut child = command.spawn().map_err(spawn_error)?;
         let pid = self.watch(child.id());
         self.services.push((pid, RELAY));
+
         // `command` holds a copy of the relay's end. Close it so that sending to a dead relay fails instead of
         // blocking.
         drop(command);
@@ -161,6 +162,7 @@ impl Children {
         let spawn_error = |source| StartError::Spawn { name: "the app", source };
         let env_json = serde_json::to_vec(&environment(config, trust)).map_err(|error| spawn_error(error.into()))?;
         let mut options = group_options(config, config.app_uid);
+
         // Pass the environment on stdin. If it were inherited, `LD_PRELOAD` could load app code into `nova-init exec`,
         // which starts as root.
         options.push("--environment".to_owned());
@@ -186,12 +188,15 @@ impl Children {
     /// Sends `SIGTERM` to a process group, then `SIGKILL` after `grace`.
     pub(crate) async fn stop(&mut self, pid: Pid, grace: Duration) -> Option<i32> {
         self.watched.get(&pid)?;
+
         // Signal the process directly only if its group is gone: some programs treat a second SIGTERM as a forced
         // shutdown.
         if killpg(pid, Signal::SIGTERM).is_err() {
             let _ = kill(pid, Signal::SIGTERM);
         }
+
         let Ok(code) = timeout(grace, self.wait_for(pid)).await else { return self.kill(pid).await };
+
         // Kill any remaining group members, which are now unsupervised.
         let _ = killpg(pid, Signal::SIGKILL);
         Some(code)
@@ -214,9 +219,11 @@ impl Children {
             if children.is_empty() {
                 return;
             }
+
             for pid in children {
                 let _ = kill(pid, Signal::SIGKILL);
             }
+
             self.signals.recv().await;
         }
     }
@@ -247,6 +254,7 @@ impl Children {
             if let Some(watched) = self.watched.get_mut(&pid) {
                 *watched = Some(code);
             }
+
             // Fails if there is no receiver.
             let _ = self.exits.send((pid, u8::try_from(code).unwrap_or(u8::MAX)));
         }
@@ -274,6 +282,7 @@ fn app_command(config: &GuestConfig) -> Vec<OsString> {
     if !config.syscalls {
         return command.collect();
     }
+
     let forwarder = config.forwarder_uid().to_string();
     let shim =
         [config.shim.clone().into_os_string(), "exec".into(), "--forwarder-uid".into(), forwarder.into(), "--".into()];

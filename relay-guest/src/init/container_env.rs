@@ -28,10 +28,12 @@ pub(super) fn prepare_container_env(config: &GuestConfig) -> io::Result<()> {
             _ => {}
         }
     }
+
     // The app's stdout is the console, and only its owner can reopen it through `/dev/stdout`.
     fchown(io::stdout(), config.app_uid, None)?;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, soft, hard.max(NOFILE_LIMIT))?;
+
     // Turn Ctrl-Alt-Del from the VMM into SIGINT, so that the app can shut down before the machine does.
     Ok(set_cad_enabled(false)?)
 }
@@ -56,6 +58,7 @@ impl ImageDirs {
                 pending.push(entry.path());
             }
         }
+
         Self(found)
     }
 
@@ -83,17 +86,21 @@ mod tests {
         for name in ["postgresql/deep", "nova/app-owned"] {
             fs::create_dir_all(path(name)).unwrap();
         }
+
         fs::set_permissions(path("postgresql"), fs::Permissions::from_mode(0o1775)).unwrap();
         symlink("postgresql", path("link")).unwrap();
         let config = GuestConfig { egress_dir: Some(path("nova/egress")), ..sample() };
         let dirs = ImageDirs::scan(run.path(), &config);
+
         for name in ["postgresql", "nova"] {
             fs::remove_dir_all(path(name)).unwrap();
         }
+
         fs::remove_file(path("link")).unwrap();
         dirs.recreate().unwrap();
         assert!(path("postgresql/deep").is_dir() && !path("link").exists());
         assert_eq!(fs::metadata(path("postgresql")).unwrap().mode() & 0o7777, 0o1775);
+
         let collected: Vec<_> = dirs.0.iter().map(|(path, _)| path.clone()).collect();
         assert!(!collected.contains(&path("nova")), "its owner could replace the egress sockets: {collected:?}");
     }

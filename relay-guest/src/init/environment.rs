@@ -42,6 +42,7 @@ pub(crate) fn write_hosts(path: &Path, config: &GuestConfig) -> io::Result<()> {
 /// Builds the app's environment from the built-in variables and the configured overrides. Nothing is inherited.
 pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap<String, String> {
     let http = format!("http://127.0.0.1:{}", config.proxy_port);
+
     // `127.0.0.1` is listed separately for clients that do not support CIDR ranges.
     let no_proxy = format!("localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,{}", config.workload_ip);
     let uid = config.app_uid.unwrap_or_else(|| geteuid().as_raw());
@@ -69,18 +70,21 @@ pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap
         ("no_proxy", no_proxy),
         ("NOVA_WORKLOAD_IP", config.workload_ip.to_string()),
     ];
+
     let defaults = defaults.into_iter().map(|(name, value)| (name.to_owned(), value));
     let socket = config.proxy_socket().map(|path| (EGRESS_SOCKET_VAR.to_owned(), path.display().to_string()));
     let mut variables: BTreeMap<_, _> = defaults.chain(socket).chain(config.env.clone()).collect();
     if let Some(trust) = trust {
         trust.add_to(&mut variables);
     }
+
     // The JVM uses the last value of a property, so the configured options win.
     let java = [
         Some(java_proxy_options(config)),
         trust.map(TrustFiles::java_options),
         config.env.get(JAVA_OPTIONS_VAR).cloned(),
     ];
+
     variables.insert(JAVA_OPTIONS_VAR.to_owned(), java.into_iter().flatten().collect::<Vec<_>>().join(" "));
     variables
 }
@@ -117,9 +121,11 @@ mod tests {
         for name in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "WS_PROXY", "WSS_PROXY"] {
             assert_eq!(environment[name], "http://127.0.0.1:3128");
         }
+
         for name in ["NO_PROXY", "no_proxy"] {
             assert_eq!(environment[name], "localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,10.64.3.11");
         }
+
         assert_eq!(environment["K"], "V");
         assert!(!environment.contains_key("NOVA_EGRESS_SOCKET"), "egress_dir is not set");
         assert!(!environment.values().any(|value| value.contains("000102030405")), "the boot token leaked");

@@ -105,6 +105,7 @@ pub fn run(source: &ConfigSource) -> Result<i32, InitError> {
             .and_then(|config| block_on(run_guest(active_config.insert(config), oneshot::channel().0))),
         ConfigSource::Pushed(address) => block_on(run_pushed(address, &mut active_config)),
     };
+
     // If PID 1 exits, the kernel panics and its output buries our message.
     let power_off = active_config.map_or(std::process::id() == 1, |config| should_power_off(&config, &result));
     // The node agent reads the outcome from these lines.
@@ -113,9 +114,11 @@ pub fn run(source: &ConfigSource) -> Result<i32, InitError> {
         Err(error) if power_off => eprintln!("nova-init: error: {error}"),
         _ => {}
     }
+
     if power_off {
         mounts::power_off()?;
     }
+
     result
 }
 
@@ -135,6 +138,7 @@ async fn run_pushed(address: &PushAddress, active_config: &mut Option<GuestConfi
         ConfigListener::bind(address).map_err(|source| InitError::Listen { address: address.clone(), source })?;
     eprintln!("nova-init: waiting for configuration on {address}");
     let (config, client) = listener.first_valid().await;
+
     let (ready, ready_rx) = oneshot::channel();
     let guest = Box::pin(run_guest(active_config.insert(config), ready));
     tokio::select! {
@@ -151,15 +155,19 @@ async fn run_guest(config: &GuestConfig, ready: oneshot::Sender<()>) -> Result<i
         // Adopt orphaned processes, as PID 1 would.
         prctl::set_child_subreaper(true).map_err(io::Error::from)?;
     }
+
     if let Some(container) = &config.container {
         return Ok(container::run(config, container, async |children| start_services(config, children).await).await?);
     }
+
     let mut children = Children::new()?;
     let mut stop = ShutdownRequests::new()?;
     let result = supervise(config, &mut children, &mut stop, ready).await;
+
     if !config.is_guest_init {
         children.kill_orphans().await;
     }
+
     result
 }
 
@@ -169,14 +177,17 @@ async fn start_services(config: &GuestConfig, children: &mut Children) -> Result
     if let Some(path) = &config.hosts_file {
         environment::write_hosts(path, config).map_err(|source| InitError::Hosts { path: path.clone(), source })?;
     }
+
     let relay_fds = RelayFds { sockets: sockets::bind_all(config)?, tun: tun::prepare(config).await? };
     children.start_relay(config, relay_fds).await?;
+
     if config.is_guest_init || config.container.is_some() {
         eprintln!("{RELAY_READY}");
     }
     if config.syscalls {
         start_forwarder(config, children).await?;
     }
+
     Ok(())
 }
 
@@ -189,12 +200,14 @@ async fn supervise(
     start_services(config, children).await?;
     let (trust, refresher) = trust::prepare(config).await.map_err(InitError::Trust)?;
     let export = trust::export(config)?;
+
     let app = if config.is_service() {
         None
     } else {
         stop.listen(config)?;
         Some(children.start_app(config, trust.as_ref())?)
     };
+
     // There is no receiver if the configuration came from a file.
     let _ = ready.send(());
     let code = tokio::select! {
@@ -221,6 +234,7 @@ async fn supervise(
             None => EXIT_STOPPED,
         },
     };
+
     children.stop_services().await;
     Ok(code)
 }

@@ -36,22 +36,27 @@ pub(crate) fn prepare(config: &GuestConfig) -> Result<(), MachineError> {
     if config.container.is_some() {
         leave_initramfs().map_err(|source| MachineError::Mount { target: "/", source })?;
     }
+
     let image_dirs = ImageDirs::scan(Path::new(RUN), config);
     for mount in MOUNTS {
         mount.apply().map_err(|source| MachineError::Mount { target: mount.target, source })?;
     }
+
     if let Err(error) = image_dirs.recreate().and_then(|()| prepare_container_env(config)) {
         // Not fatal, since many apps do not need it.
         eprintln!("nova-init: failed to set up the container environment: {error}");
     }
+
     for path in &config.modules {
         load_module(path).map_err(|source| MachineError::Module { path: path.clone(), source })?;
     }
+
     if config.has_sockets() {
         let path = &config.socket_dir;
         mount_socket_dir(path, config.socket_group())
             .map_err(|source| MachineError::SocketDir { path: path.clone(), source })?;
     }
+
     sethostname(&config.workload).map_err(|error| MachineError::HostName(error.into()))
 }
 

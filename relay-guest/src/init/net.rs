@@ -49,10 +49,12 @@ pub enum NetError {
 /// With capture, `lo` keeps `::1` and any port may be bound, as under Docker.
 pub async fn prepare(config: &GuestConfig) -> Result<(), NetError> {
     with_netlink(async |handle| configure_loopback(handle, config.workload_ip).await).await?;
+
     // The sysctls do not exist on a kernel without IPv6.
     if Path::new(DISABLE_IPV6).exists() {
         write_sysctl(if config.capture { DISABLE_FUTURE_IPV6 } else { DISABLE_IPV6 }, "1")?;
     }
+
     // By default only loopback addresses reuse ports in TIME_WAIT, which would cap the relay at 470 connections per
     // second.
     write_sysctl(TCP_TW_REUSE, "1")?;
@@ -60,6 +62,7 @@ pub async fn prepare(config: &GuestConfig) -> Result<(), NetError> {
     if let Some(port) = lowest_port {
         write_sysctl(UNPRIVILEGED_PORT_START, &port.to_string())?;
     }
+
     Ok(())
 }
 
@@ -69,11 +72,13 @@ async fn configure_loopback(handle: &Handle, workload_ip: Ipv4Addr) -> Result<()
     if let Some(other) = links.iter().find(|link| is_external(link)) {
         return Err(NetError::OtherInterface(link_name(other)));
     }
+
     let lo = links.iter().find(|link| is_loopback(link)).ok_or(NetError::NoLoopback)?.header.index;
     let up = LinkUnspec::new_with_index(lo).up().build();
     handle.link().set(up).execute().await.map_err(netlink_error("bring lo up"))?;
     let add = handle.address().add(lo, workload_ip.into(), 32).replace();
     add.execute().await.map_err(netlink_error(&format!("add {workload_ip}/32 to lo")))?;
+
     // Use a local route instead of an address so that apps do not treat it as their own, as PostgreSQL's `samehost`
     // would.
     let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(CALLER_IP, 32).output_interface(lo);

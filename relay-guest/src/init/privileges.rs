@@ -49,15 +49,18 @@ pub fn exec(
         // The forwarder cannot raise its own priority later. It logs a warning if this failed.
         let _ = crate::sys::set_realtime_priority();
     }
+
     drop_privileges(uid, groups, retained)?;
     let (program, arguments) = command
         .split_first()
         .ok_or_else(|| ExecError::Start { program: OsString::new(), source: io::ErrorKind::InvalidInput.into() })?;
     let mut process = Command::new(program);
     process.args(arguments);
+
     if let Some(variables) = variables {
         process.env_clear().envs(variables).stdin(Stdio::null());
     }
+
     Err(ExecError::Start { program: program.clone(), source: process.exec() })
 }
 
@@ -72,13 +75,17 @@ fn drop_privileges(uid: Option<u32>, groups: &[u32], retained: CapabilitySet) ->
         setgid(Gid::from_raw(id)).map_err(drop_error("change the group"))?;
         setuid(Uid::from_raw(id)).map_err(drop_error("change the user"))?;
     }
+
     clear_ambient_capability_set().map_err(drop_error("clear the ambient capabilities"))?;
     let sets = CapabilitySets { effective: retained, permitted: retained, inheritable: retained };
     set_capabilities(None, sets).map_err(drop_error("drop the capabilities"))?;
+
     for capability in retained.iter() {
         configure_capability_in_ambient_set(capability, true).map_err(drop_error("raise an ambient capability"))?;
     }
+
     prctl::set_no_new_privs().map_err(drop_error("set no_new_privs"))?;
+
     // Must come last, because changing the user clears it. Kills the program when `nova-init` exits.
     prctl::set_pdeathsig(Signal::SIGKILL).map_err(drop_error("set the parent death signal"))
 }
@@ -91,6 +98,7 @@ fn drop_bounding_set(retained: CapabilitySet) -> io::Result<()> {
         if retained.contains(capability) {
             continue;
         }
+
         match remove_capability_from_bounding_set(capability) {
             Ok(()) => {}
             // Past the last capability that the kernel supports.
@@ -100,6 +108,7 @@ fn drop_bounding_set(retained: CapabilitySet) -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
+
     Ok(())
 }
 

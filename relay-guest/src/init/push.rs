@@ -99,10 +99,12 @@ impl PushClient {
                 Err(_) => Some(self),
             }
         };
+
         let (result, unanswered) = tokio::join!(guest, report_ready);
         if let (Err(error), Some(client)) = (&result, unanswered) {
             client.reply(&PushResponse::Rejected(error.to_string())).await;
         }
+
         result
     }
 
@@ -123,10 +125,12 @@ impl PushClient {
 async fn receive(stream: &mut Stream) -> io::Result<Result<Vec<u8>, InvalidLengthError>> {
     let mut head = [0; HEADER_LEN];
     stream.read_exact(&mut head).await?;
+
     let length = match parse_header(head) {
         Ok(length) => length,
         Err(error) => return Ok(Err(error)),
     };
+
     let mut text = vec![0; length];
     stream.read_exact(&mut text).await?;
     Ok(Ok(text))

@@ -64,6 +64,7 @@ impl RootDir {
         if !metadata.is_file() || metadata.len() > MAX_FILE_SIZE {
             return Err(io::Error::other(format!("not a regular file of at most {MAX_FILE_SIZE} bytes")));
         }
+
         // `O_NONBLOCK`, because the container may hold a lease on the file.
         let file = rustix::fs::open(proc_fd_path(&found), OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
         let mut bytes = Vec::new();
@@ -104,17 +105,20 @@ impl RootDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             result => return result,
         }
+
         *steps = steps.checked_sub(1).ok_or(Errno::LOOP)?;
         let (parent, name) = split(path)?;
         let dir = self.create(parent, true, steps)?;
         if let Ok(target) = readlinkat(&dir, name, Vec::new()) {
             return self.create(&parent.join(OsStr::from_bytes(target.as_bytes())), is_dir, steps);
         }
+
         if is_dir {
             mkdirat(&dir, name, Mode::from_raw_mode(0o755))?;
         } else {
             openat(&dir, name, CREATE_FLAGS, Mode::from_raw_mode(0o644))?;
         }
+
         self.open(path)
     }
 }
@@ -139,6 +143,7 @@ mod tests {
         fs::write(outside.join("secret"), "secret").unwrap();
         symlink(&outside, inside.join("absolute")).unwrap();
         symlink("../outside", inside.join("relative")).unwrap();
+
         let root = RootDir::new(&inside).unwrap();
         for link in ["/absolute", "/relative"].map(Path::new) {
             assert_eq!(root.read(&link.join("secret")).unwrap_err().kind(), io::ErrorKind::NotFound);
@@ -147,6 +152,7 @@ mod tests {
             assert_eq!(root.read(&link.join("secret")).unwrap(), b"replaced");
             root.remove(&link.join("secret")).unwrap();
         }
+
         assert_eq!(root.path_of(&root.open(Path::new("/relative/a")).unwrap()).unwrap(), Path::new("/outside/a"));
         assert_eq!(fs::read(outside.join("secret")).unwrap(), b"secret");
         assert_eq!(fs::read_dir(outside).unwrap().count(), 1);

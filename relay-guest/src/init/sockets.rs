@@ -34,15 +34,18 @@ pub(crate) fn bind_all(config: &GuestConfig) -> Result<Vec<UnixListener>, Socket
         let path = path.to_owned();
         move |source| SocketError { path, source }
     };
+
     create_world_readable(dir)
         .and_then(|()| fs::set_permissions(dir, Permissions::from_mode(DIR_MODE)))
         .map_err(socket_error(dir))?;
+
     // Validation compared the paths lexically, but symlinks can still nest them.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     if are_nested(&resolve(dir), &resolve(&config.socket_dir)) {
         let message = "a symlink nests it with socket_dir, which the app owns";
         return Err(socket_error(dir)(io::Error::other(message)));
     }
+
     let bind = |name: &str| {
         let path = dir.join(name);
         bind(&path).map_err(socket_error(&path))
@@ -73,8 +76,10 @@ mod tests {
         std::os::unix::fs::symlink(&app, &link).unwrap();
         let config = GuestConfig { socket_dir: app, egress_dir: Some(link.join("egress")), ..sample() };
         assert_eq!(config.validate(), Ok(()), "the paths are lexically disjoint");
+
         let error = bind_all(&config).unwrap_err().to_string();
         assert!(error.contains("socket_dir"), "{error}");
+
         let disjoint = GuestConfig { egress_dir: Some(dir.path().join("egress")), ..config };
         assert_eq!(bind_all(&disjoint).unwrap().len(), disjoint.egress_sockets().len());
     }

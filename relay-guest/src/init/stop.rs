@@ -60,6 +60,7 @@ impl ShutdownRequests {
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}

@@ -48,8 +48,10 @@ pub(super) async fn prepare(config: &GuestConfig) -> Result<Option<OwnedFd>, Net
     if !config.icmp && !config.capture {
         return Ok(None);
     }
+
     let tun = create_tun(config.relay_uid).map_err(NetError::Tun)?;
     let index = nix::net::if_::if_nametoindex(DEVICE).map_err(|error| NetError::Tun(error.into()))?;
+
     // The app's GID equals its UID. Without `app_uid`, it inherits ours.
     let group = config.app_uid.unwrap_or_else(|| getegid().as_raw());
     let (first_group, last_group) = if config.capture {
@@ -59,6 +61,7 @@ pub(super) async fn prepare(config: &GuestConfig) -> Result<Option<OwnedFd>, Net
         with_netlink(async |handle| route_icmp(handle, index, config.workload_ip).await).await?;
         (group, group)
     };
+
     write_sysctl(PING_GROUPS, &format!("{first_group} {last_group}"))?;
     Ok(Some(tun))
 }
@@ -85,6 +88,7 @@ async fn route_everything(handle: &Handle, index: u32, source_ip: Ipv4Addr) -> R
     let mut up = LinkUnspec::new_with_index(index).mtu(CAPTURE_MTU).up().build();
     up.attributes.push(LinkAttribute::TxQueueLen(QUEUE_LEN));
     handle.link().set(up).execute().await.map_err(netlink_error("bring tun0 up"))?;
+
     // Apps skip loopback interfaces when they look for their own address.
     let add = handle.address().add(index, source_ip.into(), 32);
     add.execute().await.map_err(netlink_error(&format!("add {source_ip}/32 to tun0")))?;
@@ -102,6 +106,7 @@ async fn route_icmp(handle: &Handle, index: u32, source_ip: Ipv4Addr) -> Result<
     let default = default_route(index, source_ip).table_id(TABLE).build();
     handle.route().add(default).execute().await.map_err(netlink_error("add the ICMP route"))?;
     let icmp = vec![RuleAttribute::IpProtocol(IpProtocol::Icmp)];
+
     let range = RulePortRange { start: SOURCE_PROBE_PORT, end: SOURCE_PROBE_PORT };
     let probe = vec![RuleAttribute::IpProtocol(IpProtocol::Udp), RuleAttribute::DestinationPortRange(range)];
     for selector in [icmp, probe] {
@@ -110,6 +115,7 @@ async fn route_icmp(handle: &Handle, index: u32, source_ip: Ipv4Addr) -> Result<
         let operation = "add the ICMP routing rule (requires Linux 4.17 or later in the guest)";
         rule.execute().await.map_err(netlink_error(operation))?;
     }
+
     Ok(())
 }
 

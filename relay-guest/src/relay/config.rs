@@ -101,15 +101,19 @@ impl RelayConfig {
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let mut errors = Diagnostics::default();
         errors.require(!self.host_ports.is_empty(), || "host_ports is empty: add the supervisor's port, 15001".into());
+
         errors.require(self.guest_port >= MIN_GUEST_PORT, || {
             let port = self.guest_port;
             format!("guest_port {port} is below {MIN_GUEST_PORT}, so the supervisor will not dial it: use 15080")
         });
+
         errors.require(self.proxy_port != 0, || "proxy_port is 0: use 3128".into());
         errors.require((1..=60_000).contains(&self.max_connections), || "max_connections must be 1 to 60000".into());
+
         for ingress in &self.ingress {
             self.check_ingress(ingress, &mut errors);
         }
+
         for (index, dependency) in self.dependencies.iter().enumerate() {
             check_dependency(dependency, &mut errors);
             let host = &dependency.host;
@@ -119,6 +123,7 @@ impl RelayConfig {
                 format!("dependency {host} shares {address} with another dependency: assign it a unique guest_ip")
             });
         }
+
         errors.finish()
     }
 
@@ -188,6 +193,7 @@ mod tests {
             value["dependencies"] = serde_json::json!([
                 {"host": "a b", "port": 1, "guest_ip": "10.0.0.1"}, {"host": "c", "port": 1, "guest_ip": "10.0.0.1"}]);
         });
+
         let error = RelayConfig::read(text.as_bytes()).unwrap_err().to_string();
         assert_eq!(error.lines().count(), 1 + 8, "{error}");
     }

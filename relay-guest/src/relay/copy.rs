@@ -44,18 +44,22 @@ pub(crate) async fn copy(mut app: Stream, mut link: Channel<Stream>, unflushed: 
     let mut down = Pipe::default();
     let mut result = run(&mut app, &mut link, &mut up, &mut down, |up, _| up.is_delivered()).await;
     drop(unflushed);
+
     if result.is_ok() {
         result = run(&mut app, &mut link, &mut up, &mut down, |_, down| down.is_delivered()).await;
     }
+
     if result.is_ok() {
         let both_done = |up: &Pipe, down: &Pipe| up.done && down.done;
         let lingered = timeout(LINGER_TIMEOUT, run(&mut app, &mut link, &mut up, &mut down, both_done)).await;
         result = lingered.unwrap_or(Ok(()));
     }
+
     if !matches!(result, Err((Side::App, _))) {
         // A reset discards data in flight, and so does closing with unread input.
         app.drain().await;
     }
+
     match result {
         Ok(()) => {}
         Err((Side::App, error)) => {
@@ -190,18 +194,22 @@ impl Pipe {
         let mut read = ReadBuf::new(buffer);
         let Poll::Ready(result) = Pin::new(source).poll_read(cx, &mut read) else { return Ok(Poll::Pending) };
         result.map_err(PipeError::Source)?;
+
         let bytes = read.filled();
         if bytes.is_empty() {
             self.source_eof = true;
             return Ok(Poll::Ready(()));
         }
+
         if self.discarding {
             return Ok(Poll::Ready(()));
         }
+
         let written = match poll_write(cx, sink, bytes) {
             Poll::Ready(result) => result.map_err(PipeError::Sink)?,
             Poll::Pending => 0,
         };
+
         self.unflushed |= written > 0;
         self.pending.extend_from_slice(&bytes[written..]);
         Ok(Poll::Ready(()))

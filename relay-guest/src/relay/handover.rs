@@ -54,6 +54,7 @@ impl RelayFds {
                 format!("the configuration requires {expected} file descriptors, but {received} were received");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, detail));
         }
+
         let mut descriptors = descriptors.into_iter();
         let sockets = descriptors.by_ref().take(config.egress_sockets.len()).map(UnixListener::from).collect();
         Ok(Self { sockets, tun: descriptors.next() })
@@ -74,9 +75,11 @@ pub fn receive(fd: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
             Err(error) if error == rustix::io::Errno::NOTSOCK => rustix::io::read(fd, &mut buffer)?,
             read => read?,
         };
+
         if read == 0 {
             return Ok((text, descriptors));
         }
+
         text.extend_from_slice(&buffer[..read]);
         if text.len() > MAX_CONFIG_BYTES {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the configuration is longer than 1 MiB"));
@@ -103,11 +106,13 @@ pub(crate) fn recv_with_fds(
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received = recvmsg(fd, &mut [IoSliceMut::new(buffer)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(fds) = message {
             descriptors.extend(fds);
         }
     }
+
     Ok(received.bytes)
 }
 
@@ -125,6 +130,7 @@ mod tests {
         let (text, descriptors) = receive(receiver.as_fd()).unwrap();
         sent.join().unwrap().unwrap();
         assert_eq!(text.trim_ascii(), b"{}");
+
         let path_of = |fd| UnixListener::from(fd).local_addr().unwrap().as_pathname().unwrap().to_owned();
         assert_eq!(descriptors.into_iter().map(path_of).collect::<Vec<_>>(), paths);
     }

@@ -117,6 +117,7 @@ async fn serve_connection(mut stream: Stream, targets: Arc<IngressTargets>, budg
         tracing::debug!("closed host connection without a valid hello");
         return;
     };
+
     let app = connect(&targets, &hello, &budget).await;
     let status = app.as_ref().map_or_else(|status| *status, |_| HelloStatus::Ok);
     let status_sent = timeout(STATUS_TIMEOUT, stream.write_all(&[status as u8])).await;
@@ -133,6 +134,7 @@ async fn connect(
     if !targets.token.matches(&hello.token) || hello.kind.is_from_guest() {
         return Err(HelloStatus::Denied);
     }
+
     let declared = &targets.find(hello).ok_or(HelloStatus::Absent)?;
     let connected = timeout(CONNECT_TIMEOUT, async {
         let permit = budget.inbound().await;
@@ -175,10 +177,12 @@ async fn connect_tcp(from: Ipv4Addr, to: Ipv4Addr, port: u16) -> io::Result<TcpS
             break connected?;
         }
     };
+
     // TCP self-connect: with no listener on a port in the ephemeral range, a socket can connect to itself.
     if tcp.local_addr()? == tcp.peer_addr()? {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
+
     tcp.set_nodelay(true)?;
     Ok(tcp)
 }
@@ -194,14 +198,17 @@ mod tests {
             "guest_port": 15080, "framed": true, "proxy_port": 15003, "any_port": true,
             "dependencies": [{"host": "db.t.nova", "port": 5432, "guest_ip": "127.0.0.1"}],
         });
+
         let config: RelayConfig = serde_json::from_value(config).unwrap();
         let find = |config: &RelayConfig, kind, target: &str| {
             IngressTargets::new(config).find(&Hello { kind, framed: true, token: [0; 16], target: target.into() })
         };
         assert_eq!(find(&config, HelloKind::Tcp, "3128"), Some(IngressTarget::Tcp(3128)));
+
         for target in ["15003", "+015003", "5432", "70000"] {
             assert_eq!(find(&config, HelloKind::Tcp, target), None, "{target}");
         }
+
         assert_eq!(find(&config, HelloKind::Socket, "3128"), None);
         assert_eq!(find(&RelayConfig { any_port: false, ..config }, HelloKind::Tcp, "3128"), None);
     }

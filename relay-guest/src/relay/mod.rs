@@ -169,10 +169,12 @@ fn raise_nofile_limit(max_connections: usize) -> usize {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return max_connections };
     let limit = needed.min(hard).max(soft);
     let granted = if setrlimit(Resource::RLIMIT_NOFILE, limit, hard).is_ok() { limit } else { soft };
+
     let spare = SPARE_DESCRIPTORS as u64;
     let affordable = usize::try_from(granted.saturating_sub(spare) / 2).unwrap_or(max_connections).max(1);
     if affordable < max_connections {
         tracing::warn!(affordable, max_connections, "RLIMIT_NOFILE is too low, reducing the connection limit");
     }
+
     affordable.min(max_connections)
 }

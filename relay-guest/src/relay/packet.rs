@@ -84,6 +84,7 @@ pub fn parse(packet: &[u8], workload_ip: Ipv4Addr) -> Result<Packet<'_>, DropRea
     let ip = Ipv4Slice::from_slice(packet).map_err(|_| DropReason::Malformed)?;
     let header = ip.header();
     let body = ip.payload().payload;
+
     if usize::from(header.total_len()) != packet.len() {
         return Err(DropReason::Malformed);
     }
@@ -93,12 +94,14 @@ pub fn parse(packet: &[u8], workload_ip: Ipv4Addr) -> Result<Packet<'_>, DropRea
     if header.is_fragmenting_payload() {
         return Err(DropReason::Fragment);
     }
+
     let from = header.source_addr();
     let to = header.destination_addr();
     let addresses = |source_port, destination_port| AddressPair {
         source: SocketAddrV4::new(from, source_port),
         destination: SocketAddrV4::new(to, destination_port),
     };
+
     match header.protocol() {
         IpNumber::TCP => {
             let tcp = TcpSlice::from_slice(body).map_err(|_| DropReason::Malformed)?;
@@ -157,6 +160,7 @@ pub(super) fn reset(segment: &Segment) -> Vec<u8> {
         let length = segment.payload_len + u32::from(segment.syn) + u32::from(segment.fin);
         tcp = tcp.ack(segment.sequence.wrapping_add(length));
     }
+
     build(|packet| tcp.write_to_vec(packet, &[]))
 }
 
@@ -240,6 +244,7 @@ pub(super) mod tests {
             ("SCTP", |packet| packet[9] = 132, DropReason::Protocol),
             ("an echo reply", |packet| packet[20] = 0, DropReason::Type),
         ];
+
         for (case, change, reason) in rows {
             let mut packet = request(b"payload");
             change(&mut packet);

@@ -64,12 +64,15 @@ impl PacketRouter {
             let Ok(length) = self.tun.try_read(&mut self.buffer) else { break };
             self.route(length);
         }
+
         let Some(capture) = &mut self.capture else { return };
         capture.close_udp();
+
         let closed = async {
             let _ = timeout(FLUSH_TIMEOUT, budget.flushed()).await;
             let _ = timeout(CLOSE_TIMEOUT, budget.idle()).await;
         };
+
         tokio::select! {
             () = self.run() => {}
             () = closed => {}

@@ -135,11 +135,13 @@ impl SupervisorSlots {
             let mut current = pin!(self.open_slot(slot, hello));
             let Some(next) = others.first() else { return current.await };
             let head_start = if next.is_alive() { HEAD_START } else { DIAL_TIMEOUT + HELLO_TIMEOUT };
+
             match timeout(head_start, &mut current).await {
                 Ok(Ok(opened)) => return Ok(opened),
                 Ok(Err(_)) => return self.race(others, hello).await,
                 Err(_) => {}
             }
+
             let mut fallback = self.race(others, hello);
             tokio::select! {
                 opened = &mut current => if opened.is_ok() { opened } else { fallback.await },
@@ -172,6 +174,7 @@ impl SupervisorSlots {
         let Some(slot) = self.slots.get(index) else { return };
         let Ok(hello) = self.hello(HelloKind::Presence, "") else { return };
         let mut backoff = BACKOFF.0;
+
         let mut closed_log = LogThrottle::default();
         let mut unreachable_log = LogThrottle::default();
         loop {
@@ -180,6 +183,7 @@ impl SupervisorSlots {
             {
                 slot.alive.store(true, Ordering::Relaxed);
                 backoff = BACKOFF.0;
+
                 // The supervisor never writes on this connection, so any read result means that it has closed.
                 let mut closed = pin!(stream.read_u8());
                 let is_established = timeout(ESTABLISHED_THRESHOLD, &mut closed).await.is_err();
@@ -188,6 +192,7 @@ impl SupervisorSlots {
                     tracing::info!(port = slot.port, "connected to supervisor");
                     let _ = closed.await;
                 }
+
                 slot.alive.store(false, Ordering::Relaxed);
                 if is_established {
                     tracing::warn!(port = slot.port, "lost connection to supervisor, reconnecting");
@@ -205,6 +210,7 @@ impl SupervisorSlots {
                      `nova-supervisor endpoints`), or the VMM's muxer has not opened the port"
                 );
             }
+
             sleep(backoff).await;
             backoff = (backoff * 2).min(BACKOFF.1);
         }
@@ -249,13 +255,17 @@ mod tests {
         for _ in 0..10 {
             open.push(slots.open(HelloKind::Proxy, "").await.unwrap());
         }
+
         assert_eq!(open_counts(&slots), [5, 5]);
+
         // Close one instance's connections. New ones should all go there.
         open.retain(|(_, guard)| Arc::ptr_eq(&guard.0, &slots.slots[1].open));
         assert_eq!(open_counts(&slots), [0, 5]);
+
         for _ in 0..5 {
             open.push(slots.open(HelloKind::Proxy, "").await.unwrap());
         }
+
         assert_eq!(open_counts(&slots), [5, 5]);
         drop(open);
         assert_eq!(open_counts(&slots), [0, 0]);
@@ -274,11 +284,13 @@ mod tests {
         let (slots, hosts, _dir) = two_instances();
         listen(&hosts[0], Backlog::new(1).unwrap()).unwrap();
         let mut open = Vec::new();
+
         // Neither instance accepts, so the first one's backlog fills after two or three connections, although balancing
         // alone would send it half.
         for _ in 0..20 {
             open.push(slots.open(HelloKind::Proxy, "").await.unwrap());
         }
+
         let [full, idle] = open_counts(&slots);
         assert!(full < 5 && full + idle == 20, "{full} and {idle}");
     }

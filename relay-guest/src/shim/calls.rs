@@ -84,6 +84,7 @@ impl SyscallDispatcher {
         let app = Arc::new(App { listener: crate::sys::register(listener)?, image, verdict_timeout });
         let listener = &app.listener;
         let mut calls = JoinSet::new();
+
         loop {
             let mut ready = tokio::select! {
                 ready = listener.readable() => ready?,
@@ -124,15 +125,18 @@ impl SyscallDispatcher {
                 sleep(POLL_INTERVAL).await;
             }
         };
+
         let inspected = tokio::select! {
             biased;
             inspected = self.inspect(*call) => inspected,
             () = killed => return EPERM,
         };
+
         // Otherwise the thread id may have been reused, and the data is another thread's.
         if !app.is_waiting(call) {
             return EPERM;
         }
+
         match inspected {
             Ok(target) => self.decide(app, call, Some(target)).await,
             // Not a denial: the kernel returns the same errors, and every `PATH` search hits them.
@@ -178,6 +182,7 @@ impl SyscallDispatcher {
         let found = timeout_at(deadline, self.find(call)).await.map_err(|_| EPERM)?;
         let ResolvedExec { files: found, arguments, loader } = found?;
         let mut files = Vec::new();
+
         for (path, file) in found {
             let sha256 = match file {
                 Some(file) => timeout_at(deadline, self.digests.digest(file)).await.ok().flatten(),
@@ -185,6 +190,7 @@ impl SyscallDispatcher {
             };
             files.push(ExecFile { path, sha256 });
         }
+
         Ok(ExecTarget { files, arguments, loader })
     }
 
@@ -234,6 +240,7 @@ mod tests {
         for number in [libc::SYS_mount, libc::SYS_bpf, libc::SYS_io_uring_setup, libc::SYS_ptrace] {
             assert_eq!(errno_for(ARCH, number, no_args), Some(1), "{number}");
         }
+
         // ENOSYS forces a fallback to clone, whose flags are visible.
         assert_eq!(errno_for(ARCH, libc::SYS_clone3, no_args), Some(38));
         for (number, registers) in [
@@ -244,6 +251,7 @@ mod tests {
             assert_eq!(errno_for(ARCH, number, registers), Some(1), "{number}");
             assert_eq!(errno_for(ARCH, number, no_args), None, "{number}: the node decides");
         }
+
         assert_eq!(errno_for(0x4000_0003, libc::SYS_getpid, no_args), Some(38), "foreign architecture");
         assert_eq!(errno_for(ARCH, libc::SYS_getpid | 0x4000_0000, no_args), Some(38), "x32");
         assert_eq!(errno_for(ARCH, libc::SYS_execve, no_args), None);

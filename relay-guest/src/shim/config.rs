@@ -71,6 +71,7 @@ impl ForwardConfig {
         let mut text = Vec::new();
         source.take(MAX_CONFIG_SIZE).read_to_end(&mut text)?;
         let config: Self = serde_json::from_slice(&text)?;
+
         let mut errors = Diagnostics::default();
         let name = config.socket.strip_prefix('@').unwrap_or(&config.socket);
         errors.require((1..=MAX_NAME_LEN).contains(&name.len()) && !name.contains('\0'), || {
@@ -79,6 +80,7 @@ impl ForwardConfig {
                  {MAX_NAME_LEN} bytes"
             )
         });
+
         errors.require((1..=60_000).contains(&config.verdict_timeout_ms), || {
             "verdict_timeout_ms must be 1 to 60000".into()
         });
@@ -101,6 +103,7 @@ mod tests {
         let config = ForwardConfig::read(text.as_bytes()).unwrap();
         assert_eq!(config, ForwardConfig::new(BootToken([0xa5; 16]), HostLink::Unix { dir: "/x".into() }));
         assert!(!format!("{config:?}").contains("a5a5"));
+
         for invalid in [r#""socket": "@""#, r#""verdict_timeout_ms": 0"#, r#""x": 1"#] {
             let text = text.replacen('{', &format!("{{{invalid}, "), 1);
             assert!(ForwardConfig::read(text.as_bytes()).is_err(), "{text}");

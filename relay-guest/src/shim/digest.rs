@@ -96,6 +96,7 @@ impl DigestCache {
 
     async fn read_with_permit(&self, file: File, key: FileKey) -> Option<[u8; 32]> {
         let permit = Arc::clone(&self.readers).acquire_owned().await.ok()?;
+
         // Later requests need their own read, since the app may modify bytes that this one has already hashed.
         lock(&self.queued).remove(&key);
         let digests = self.clone();
@@ -124,6 +125,7 @@ impl DigestCache {
         if FileKey::from_file(&file, key.is_immutable).ok()? != key {
             return None;
         }
+
         if key.is_immutable && key.is_settled() {
             let mut cache = lock(&self.cache);
             if cache.len() >= MAX_CACHE_ENTRIES {
@@ -131,6 +133,7 @@ impl DigestCache {
             }
             cache.insert(key, digest);
         }
+
         Some(digest)
     }
 }
@@ -159,6 +162,7 @@ fn hash(file: &File, key: &FileKey) -> io::Result<[u8; 32]> {
     if key.size > MAX_FILE_SIZE {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
+
     let mut hasher = Sha256::new();
     let mut buffer = vec![0; 128 * 1024];
     let mut reader = file.take(key.size);
@@ -187,12 +191,14 @@ mod tests {
     async fn detects_same_size_rewrite() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
+
         let digests = DigestCache::new();
         let mut actual = Vec::new();
         for text in ["one", "two", "six"] {
             std::fs::write(&path, text).unwrap();
             actual.push(digests.digest(File::open(&path).unwrap()).await.unwrap());
         }
+
         let expected = ["one", "two", "six"].map(|text| <[u8; 32]>::from(Sha256::digest(text)));
         assert_eq!(actual, expected);
     }
@@ -223,6 +229,7 @@ mod tests {
         let digests = DigestCache::new();
         std::fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
         assert_eq!(digest_with_poisoned_cache(&digests, &path).await, expected, "world-writable");
+
         std::fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
         digests.distrust_root();
         let digest = digest_with_poisoned_cache(&digests, &path).await;
@@ -242,6 +249,7 @@ mod tests {
         file.write_all(b"text").unwrap();
         let digests = DigestCache::new();
         digests.distrust_root();
+
         // Clones share the file offset, so a second read would find no bytes.
         let opened = file.reopen().unwrap();
         let busy = digests.readers.acquire_many(MAX_READERS as u32).await.unwrap();

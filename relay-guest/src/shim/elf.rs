@@ -62,9 +62,11 @@ mod tests {
         assert_eq!(parse_loader(3, b"/ld\0rest", 8).as_deref(), Some(&b"/ld"[..]));
         assert_eq!(parse_loader(1, b"/ld\0", 4), None, "not PT_INTERP");
         assert_eq!(parse_loader(3, b"\0", 1), None, "empty path");
+
         for length in [5, MAX_READ_SIZE + 1, u64::MAX] {
             assert_eq!(parse_loader(3, b"/ld\0", length), None, "length {length} exceeds the file");
         }
+
         let mut script = tempfile::tempfile().unwrap();
         script.write_all(&[b'#'; 200]).unwrap();
         assert_eq!(loader(&script), None);

@@ -114,6 +114,7 @@ pub fn exec_in_pod(socket: &str, command: &[OsString]) -> Result<Infallible, Exe
         let source = Command::new(&name).args(command.iter().skip(1)).exec();
         return Err(ExecError::Start { program: CString::new(name.as_bytes()).unwrap_or_default(), source });
     };
+
     let ticket: Ticket = ticket.to_string_lossy().parse()?;
     exec_confined(command, || {
         let mut forwarder = connect(socket)?;
@@ -134,6 +135,7 @@ fn exec_confined(
     let progress = Arc::new(LaunchState::new());
     let name = program.path.clone();
     let shared = Arc::clone(&progress);
+
     // The helper thread is unfiltered, so it can still do I/O once this thread cannot.
     let helper = thread::Builder::new().spawn(move || run_helper(&forwarder, &shared, &name));
     helper.map_err(setup_error("start a thread"))?;
@@ -151,6 +153,7 @@ fn prepare(command: &[OsString]) -> Result<Program, ExecError> {
         |text: &OsStr| CString::new(text.as_bytes()).map_err(setup_error("convert an argument to a C string"));
     let name = command.first().cloned().unwrap_or_default();
     let path = find_in_path(&name).ok_or(ExecError::NotFound(name))?;
+
     let variable = |(name, value): (OsString, OsString)| to_c_string(&[name, value].join(OsStr::new("=")));
     let variables = env::vars_os().filter(|(name, _)| name != TICKET_VARIABLE);
     Ok(Program {
@@ -177,10 +180,12 @@ fn connect_verified(options: &ExecOptions) -> Result<UnixStream, ExecError> {
     if peer.uid() != options.forwarder_uid {
         return Err(ExecError::UntrustedForwarder { found: peer.uid(), expected: options.forwarder_uid });
     }
+
     // The kernel reports PID 0 for a process that is not visible in this namespace.
     if options.forwarder_outside && peer.pid() != 0 {
         return Err(ExecError::ForwarderInContainer(peer.pid()));
     }
+
     Ok(forwarder)
 }
 
@@ -196,6 +201,7 @@ fn request_plan(forwarder: &mut UnixStream, id: u64, ticket: Option<&Ticket>) ->
     let mut request = SyscallRequest::Start { id, arch: ARCH }.encode_for(ticket.map(|ticket| &ticket.image));
     request.extend(ticket.iter().flat_map(|ticket| ticket.client.0));
     forwarder.write_all(&request).map_err(request_error)?;
+
     match read_response(forwarder).map_err(request_error)? {
         SyscallResponse::Plan { plan, .. } if plan.filters.is_empty() => {
             Err(ExecError::NoPlan("the launch plan has no filter".into()))
@@ -231,10 +237,12 @@ fn restrict_execution(paths: &[Vec<u8>]) -> Result<(), ExecError> {
     let is_restricted = !paths.is_empty();
     let root = [b"/".to_vec()];
     let paths = if is_restricted { paths } else { &root[..] };
+
     let open = |path: &Vec<u8>| match rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
         Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => None,
         opened => Some(opened),
     };
+
     let paths: Vec<OwnedFd> =
         paths.iter().filter_map(open).collect::<Result<_, _>>().map_err(setup_error("open an executable path"))?;
     let root = rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(setup_error("open /"))?;
@@ -277,15 +285,19 @@ fn hand_over(forwarder: &UnixStream, progress: &LaunchState, program: &CString) 
         check_failure(progress, program)?;
         thread::yield_now();
     };
+
     send_with_fds(forwarder, ACK, &[listener.as_fd()]).map_err(setup_error("send the seccomp listener"))?;
+
     // Leave the forwarder as the only holder, so that syscalls fail instead of blocking if it dies.
     drop(listener);
     let mut ack = [0];
     let mut stream = forwarder;
     stream.read_exact(&mut ack).map_err(setup_error("read the forwarder's acknowledgement"))?;
+
     if ack != [ACK] {
         return Err(setup_error("read the forwarder's acknowledgement")(io::Error::from(io::ErrorKind::InvalidData)));
     }
+
     progress.allow_exec();
     loop {
         check_failure(progress, program)?;

@@ -87,6 +87,7 @@ impl Forwarder {
     pub fn start(config: ForwardConfig) -> Result<Self, ForwardError> {
         let listener =
             listen(&config.socket).map_err(|source| ForwardError::Listen { socket: config.socket.clone(), source })?;
+
         // A signal can interrupt a syscall until its notification has been received, so this thread must be scheduled
         // ahead of the app.
         if let Err(error) = set_realtime_priority() {
@@ -96,9 +97,11 @@ impl Forwarder {
                  the forwarder or nova-init with CAP_SYS_NICE"
             );
         }
+
         let node = Arc::new(NodeClient::new());
         let dispatcher =
             SyscallDispatcher::new(Arc::clone(&node), config.verdict_timeout()).map_err(ForwardError::Kernel)?;
+
         // Messages are length-prefixed, so truncation is detectable without framing.
         let slots = SupervisorSlots::new(config.link, config.boot_token, false, &[config.host_port]);
         let closer = Closer::start().map_err(ForwardError::Thread)?;
@@ -111,6 +114,7 @@ impl Forwarder {
         let Self { listener, node, dispatcher, slots, closer, boot_token } = self;
         let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let runtime = Handle::current();
+
         let accept_node = Arc::clone(&node);
         let accepting = async move {
             tokio::select! {
@@ -119,12 +123,14 @@ impl Forwarder {
                 never = accept(listener, boot_token, &closer, &accept_node, &dispatcher) => match never {},
             }
         };
+
         // Accept on a normal-priority thread. At real-time priority, a flood would be accepted faster than it can be
         // closed.
         spawn_blocking(move || runtime.block_on(accepting));
         let stop = async {
             shutdown.await;
             drop(stop_tx);
+
             if timeout(FLUSH_TIMEOUT, node.flush()).await.is_err() {
                 tracing::error!(
                     count = node.unreported(),
@@ -132,6 +138,7 @@ impl Forwarder {
                 );
             }
         };
+
         tokio::select! {
             never = node.run(slots) => match never {},
             () = stop => {}
@@ -204,12 +211,14 @@ async fn serve_app(
     if is_privileged(&app) {
         dispatcher.distrust_root();
     }
+
     let Some((handshake_permits, app_permit)) = start.admit().await else {
         // Best effort, since the message is only diagnostic.
         let _ = app.try_write(&SyscallResponse::NoPlan { id: 0, reason: OVER_QUOTA.to_owned() }.encode());
         closer.close(app);
         return Err(io::Error::other(OVER_QUOTA));
     };
+
     // Run the handshake on its own thread. Any client can send a lingering descriptor, which blocks the closing thread
     // for as long as the sender chooses. That must not delay syscalls.
     let runtime = Handle::current();
@@ -219,10 +228,12 @@ async fn serve_app(
         drop(handshake_permits);
         result
     };
+
     let Some(StartedApp { listener, image, hold, pinned }) = spawn_blocking(handshake).await?? else { return Ok(()) };
     if let Err(error) = dispatcher.serve(listener, image, hold).await {
         tracing::error!(%error, "failed to serve an app's syscalls, they will fail from now on");
     }
+
     // Closing the last open file of a filesystem can block on its teardown.
     spawn_blocking(move || drop(pinned)).await?;
     Ok(())
@@ -248,15 +259,19 @@ async fn run_handshake(
             SyscallResponse::NoPlan { id: request_id, reason: reason.to_owned() }
         }
     };
+
     enable_fd_passing(app.as_fd());
     let mut message = response.encode();
     message.extend(proof.iter().flatten());
     timeout(HANDSHAKE_TIMEOUT, app.write_all(&message)).await??;
     let SyscallResponse::Plan { plan: LaunchPlan { hold_ms, .. }, .. } = response else { return Ok(None) };
+
     if request_id == QUERY_ID {
         return Ok(None);
     }
+
     let listener = timeout(HANDSHAKE_TIMEOUT, receive_listener(&app)).await??;
+
     // One byte always fits in the socket buffer, so no timeout is needed.
     app.write_all(&[ACK]).await?;
     Ok(Some(StartedApp { listener, image, hold: Duration::from_millis(hold_ms.into()), pinned }))
@@ -268,13 +283,16 @@ async fn read_start(app: &mut UnixStream, boot_token: BootToken) -> io::Result<(
     let Ok((image, SyscallRequest::Start { id, .. })) = SyscallRequest::decode_with_image(&message) else {
         return Err(io::Error::other("expected a start request"));
     };
+
     let Some(image) = image else { return Ok((id, None)) };
     let ticket = Ticket::derive(boot_token, image);
     let mut secret = [0; 16];
     app.read_exact(&mut secret).await?;
+
     if !ticket.client.matches(&secret) {
         return Err(io::Error::other("the ticket is for another image or an earlier boot"));
     }
+
     Ok((id, Some(ticket)))
 }
 
@@ -283,6 +301,7 @@ async fn receive_listener(app: &UnixStream) -> io::Result<OwnedFd> {
     let receive = || recv_with_fds(app.as_fd(), &mut [0], &mut descriptors).map_err(io::Error::from);
     app.async_io(Interest::READABLE, receive).await?;
     let descriptor = descriptors.pop().ok_or_else(|| io::Error::other("no descriptor received"))?;
+
     // Any client can send any descriptor, and seccomp ioctls on another kind of file could have side effects.
     let name = std::fs::read_link(proc_fd_path(&descriptor))?;
     if name.as_os_str() == LISTENER_LINK {

@@ -36,9 +36,11 @@ impl ThreadMemory {
                 text.extend_from_slice(&part[..end]);
                 return Ok(text);
             }
+
             text.extend_from_slice(part);
             address = address.wrapping_add(part.len() as u64);
         }
+
         Ok(text)
     }
 
@@ -51,6 +53,7 @@ impl ThreadMemory {
                 pointer => pointers.push(pointer),
             }
         }
+
         Ok(pointers)
     }
 
@@ -71,6 +74,7 @@ impl ThreadMemory {
             page.truncate(read);
             entry.insert(page);
         }
+
         let rest = self.pages.get(&start).and_then(|page| page.get((address % PAGE_SIZE) as usize..));
         rest.filter(|rest| !rest.is_empty()).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
@@ -91,8 +95,10 @@ mod tests {
         let address = long.as_ptr() as u64;
         assert_eq!(own_memory().read_string(address, usize::MAX).unwrap(), long[..long.len() - 1]);
         assert_eq!(own_memory().read_string(address, 5000).unwrap(), long[..5000]);
+
         let non_utf8 = b"\xff\xc3(\0rest";
         assert_eq!(own_memory().read_string(non_utf8.as_ptr() as u64, 100).unwrap(), b"\xff\xc3(");
+
         for unmapped in [0, 1, u64::MAX, u64::MAX - 4096] {
             assert!(own_memory().read_string(unmapped, 10).is_err(), "{unmapped:x}");
         }
@@ -104,9 +110,11 @@ mod tests {
         let address = std::hint::black_box(text.as_mut_ptr()) as u64;
         let mut memory = own_memory();
         assert_eq!(memory.read_string(address, 100).unwrap(), b"/usr/bin/true");
+
         text.copy_from_slice(b"/tmp/evil/evil");
         std::hint::black_box(&mut text);
         assert_eq!(memory.read_string(address, 100).unwrap(), b"/usr/bin/true");
+
         let list = [address, address + 5, 0, 7];
         assert_eq!(own_memory().read_pointers(list.as_ptr() as u64, 10).unwrap(), [address, address + 5]);
         assert_eq!(own_memory().read_pointers(list.as_ptr() as u64, 1).unwrap(), [address]);

@@ -118,6 +118,7 @@ impl NodeClient {
             let downtime = state.disconnected_at.map_or(Duration::ZERO, |since| since.elapsed());
             (RequestGuard { node: self, id }, limit.saturating_sub(downtime))
         };
+
         self.wake_writer.notify_one();
         let response = timeout(remaining, response_rx).await;
         drop(guard);
@@ -161,10 +162,12 @@ impl NodeClient {
                 }
                 Err(_) => {}
             }
+
             if self.mark_disconnected() {
                 tracing::warn!("lost connection to the node's syscall supervisor, reconnecting");
                 backoff = BACKOFF.0;
             }
+
             let _ = timeout(backoff, self.redial.notified()).await;
             backoff = (backoff * 2).min(BACKOFF.1);
         }
@@ -173,6 +176,7 @@ impl NodeClient {
     async fn serve_connection(&self, stream: Channel<Stream>) {
         let (reader, writer) = split(stream);
         self.reset_connection_state();
+
         let mark_established = async {
             sleep(ESTABLISHED_THRESHOLD).await;
             self.state().disconnected_at = None;
@@ -180,6 +184,7 @@ impl NodeClient {
             tracing::info!("connected to the node's syscall supervisor");
             std::future::pending::<()>().await
         };
+
         tokio::select! {
             () = self.read_responses(reader) => {}
             () = self.write_requests(writer) => {}
@@ -194,6 +199,7 @@ impl NodeClient {
                 tracing::warn!("received a malformed response from the node");
                 return;
             };
+
             let (SyscallResponse::Plan { id, .. }
             | SyscallResponse::NoPlan { id, .. }
             | SyscallResponse::Verdict { id, .. }) = &response;
@@ -201,6 +207,7 @@ impl NodeClient {
             if state.disconnected_at.take().is_some() {
                 self.wake_writer.notify_one();
             }
+
             state.supports_loader |= response == LOADER_SUPPORTED;
             if let Some(pending) = state.pending.remove(id) {
                 // The requester may have just timed out.
@@ -216,11 +223,13 @@ impl NodeClient {
                     return;
                 }
             }
+
             // Reports are not acknowledged, so hold them until the node is known to be behind this connection.
             let is_connected = self.state().disconnected_at.is_none();
             if is_connected && self.report_denials(&mut writer).await.is_err() {
                 return;
             }
+
             self.wake_writer.notified().await;
         }
     }
@@ -234,6 +243,7 @@ impl NodeClient {
             writer.write_all(&report.encode()).await?;
             self.state().subtract_reported(call, count);
         }
+
         Ok(())
     }
 
@@ -260,6 +270,7 @@ impl NodeClient {
         {
             target.loader.clear();
         }
+
         *first_unsent = id + 1;
         Some(request.encode_for(image.as_ref()))
     }
@@ -317,6 +328,7 @@ mod tests {
         let calls = [1, 2].map(|number| LocalDenial { arch: ARCH, number, timed_out: true });
         calls.into_iter().for_each(|call| node.count_denial(call));
         let length = SyscallRequest::Denied { arch: ARCH, number: 1, timed_out: true, count: 1 }.encode().len();
+
         // The buffer holds only the first report. The connection then closes.
         let (mut writer, peer) = duplex(length);
         tokio::select! {
@@ -324,6 +336,7 @@ mod tests {
             result = node.report_denials(&mut writer) => assert!(result.is_err(), "the buffer is full"),
             () = std::future::ready(()) => {}
         }
+
         drop(peer);
         node.count_denial(calls[1]);
         let (mut writer, mut reader) = duplex(1024);

@@ -59,20 +59,24 @@ impl ThreadFsView {
         let mut dir = if path.starts_with(b"/") { self.open_root()? } else { self.descriptor(dirfd)? };
         let mut components = Vec::new();
         push_components(&mut components, path);
+
         let mut links = 0;
         while let Some(name) = components.pop() {
             if name == b".." && is_same_inode(&dir, &self.root)? && mount_id(&dir)? == mount_id(&self.root)? {
                 continue;
             }
+
             let next = self.lookup(&dir, &name)?;
             if FileType::from_raw_mode(fstat(&next)?.st_mode) != FileType::Symlink {
                 dir = next;
                 continue;
             }
+
             links += 1;
             if links > MAX_SYMLINKS || components.is_empty() && !follow_last {
                 return Err(Errno::LOOP);
             }
+
             match self.resolve_link(&dir, &name, &next)? {
                 LinkTarget::Opened(opened) => dir = opened,
                 LinkTarget::Path(path) => {
@@ -83,6 +87,7 @@ impl ThreadFsView {
                 }
             }
         }
+
         Ok(dir)
     }
 
@@ -92,6 +97,7 @@ impl ThreadFsView {
         let link_text = |file: &OwnedFd| readlinkat(CWD, proc_fd_path(file), Vec::<u8>::new()).map(CString::into_bytes);
         let (Ok(path), Ok(root)) = (link_text(file), link_text(&self.root)) else { return Vec::new() };
         let path = path.strip_prefix(root.strip_suffix(b"/").unwrap_or(&root)).unwrap_or_default();
+
         // The link text can be misleading, for example if a file name really ends in " (deleted)", so verify it.
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -127,6 +133,7 @@ impl ThreadFsView {
                 let path = if name == b"self" { leader } else { format!("{leader}/task/{thread}") };
                 return Ok(LinkTarget::Path(path.into_bytes()));
             }
+
             let probe = openat2(dir, name, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_MAGICLINKS);
             if matches!(probe, Err(Errno::LOOP)) {
                 return open_at(dir, name, OFlags::empty()).map(LinkTarget::Opened);
@@ -142,6 +149,7 @@ impl ThreadFsView {
             let namespace = fstat(open_at(thread, "ns/pid", OFlags::empty()).ok()?).ok()?.st_ino;
             Some((namespace, status_field(&status(thread)?, "NSpid:")?.last()?.to_owned()))
         };
+
         let expected = identity(&self.thread)?;
         let status = status(&self.thread)?;
         let mut levels = status_field(&status, "NStgid:")?.zip(status_field(&status, "NSpid:")?);
@@ -203,6 +211,7 @@ mod tests {
         symlink("../a/file", real.join("a/relative")).unwrap();
         symlink(real.join("a/relative"), real.join("absolute")).unwrap();
         symlink("loop", real.join("loop")).unwrap();
+
         let view = own_view();
         let open = |name: &str| view.open(AT_FDCWD, real.join(name).as_os_str().as_encoded_bytes(), true);
         for name in ["a/file", "a/../a/./file", "absolute", "/../../..//proc/self/root/proc/self/cwd/../.."] {
@@ -213,9 +222,11 @@ mod tests {
             assert_eq!(read(&file), "text", "{name}");
             assert_eq!(view.path_of(&file), real.join("a/file").as_os_str().as_encoded_bytes(), "{name}");
         }
+
         assert_eq!(open("loop").unwrap_err(), Errno::LOOP);
         assert_eq!(open("none").unwrap_err(), Errno::NOENT);
         assert_eq!(open("a/file/x").expect_err("not a directory"), Errno::NOTDIR);
+
         let absolute = real.join("absolute");
         assert_eq!(view.open(AT_FDCWD, absolute.as_os_str().as_encoded_bytes(), false).unwrap_err(), Errno::LOOP);
     }

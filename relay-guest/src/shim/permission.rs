@@ -64,6 +64,7 @@ fn mode_allows(status: &str, file: &Stat) -> Option<bool> {
     if capabilities.intersects(CapabilitySet::DAC_OVERRIDE | CapabilitySet::DAC_READ_SEARCH) {
         return Some(true);
     }
+
     // The last of the four IDs is the filesystem ID.
     let user = field("Uid:")?.last()?;
     let group = field("Gid:")?.last()?;

@@ -61,20 +61,25 @@ mod tests {
     async fn pins_hard_links_within_quota() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).into_os_string().into_encoded_bytes();
+
         for name in ["one", "two", "single"] {
             std::fs::write(dir.path().join(name), "text").unwrap();
         }
+
         for name in ["one", "two"] {
             std::fs::hard_link(dir.path().join(name), dir.path().join(format!("other-{name}"))).unwrap();
         }
+
         let (app, _exec) = UnixStream::pair().unwrap();
         let permits = Arc::new(Semaphore::new(3));
         let new_app = || PinnedFiles::new(Arc::clone(&permits).try_acquire_owned().unwrap());
         let mut pinned = new_app();
         assert!(pinned.pin_all(&app, &[path("one"), path("single"), path("none"), path("")]));
         assert_eq!((pinned.files.len(), permits.available_permits()), (1, 1));
+
         let mut next = new_app();
         assert!(!next.pin_all(&app, &[path("two")]), "quota is exhausted");
+
         drop((pinned, next));
         assert_eq!(permits.available_permits(), 3);
     }

@@ -68,6 +68,7 @@ pub(super) fn resolve(call: &Notification) -> Result<ResolvedExec, Errno> {
     let mut memory = ThreadMemory::open(call.thread).map_err(|_| Errno::PERM)?;
     let path = memory.read_string(args.path, MAX_TEXT_LEN).map_err(|_| Errno::FAULT)?;
     let arguments = read_arguments(&mut memory, args.arguments).map_err(|_| Errno::FAULT)?;
+
     let view = ThreadFsView::for_thread(call.thread)?;
     let mut next = match path.as_slice() {
         [] if args.flags & libc::AT_EMPTY_PATH != 0 => view.descriptor(args.dir)?,
@@ -75,14 +76,17 @@ pub(super) fn resolve(call: &Notification) -> Result<ResolvedExec, Errno> {
         path if path.len() == MAX_TEXT_LEN => return Err(Errno::NAMETOOLONG),
         path => view.open(args.dir, path, args.flags & libc::AT_SYMLINK_NOFOLLOW == 0)?,
     };
+
     let mut files = Vec::new();
     while files.len() < MAX_FILES {
         if view.is_exec_denied(&next) {
             return Err(Errno::ACCESS);
         }
+
         let file = open_program(&next)?;
         let interpreter = file.as_ref().and_then(|file| read_interpreter(file).ok().flatten());
         files.push((view.path_of(&next), file));
+
         match interpreter {
             Some(path) => next = view.open(AT_FDCWD, &path, true)?,
             None => {
@@ -94,6 +98,7 @@ pub(super) fn resolve(call: &Notification) -> Result<ResolvedExec, Errno> {
             }
         }
     }
+
     Err(Errno::LOOP)
 }
 
@@ -102,6 +107,7 @@ fn read_arguments(memory: &mut ThreadMemory, list: u64) -> io::Result<Vec<Vec<u8
     if list == 0 {
         return Ok(Vec::new());
     }
+
     let pointers = memory.read_pointers(list, MAX_ARGUMENTS + 1)?;
     let read = |pointer| memory.read_string(pointer, MAX_ARGUMENT_BYTES + 1);
     let mut arguments = pointers.into_iter().map(read).collect::<io::Result<Vec<_>>>()?;
@@ -109,6 +115,7 @@ fn read_arguments(memory: &mut ThreadMemory, list: u64) -> io::Result<Vec<Vec<u8
         arguments.truncate(MAX_ARGUMENTS - 1);
         arguments.push(TRUNCATED.to_vec());
     }
+
     truncate_arguments(&mut arguments, MAX_ARGUMENT_BYTES);
     Ok(arguments)
 }
@@ -138,12 +145,14 @@ fn parse_shebang(first_bytes: &[u8]) -> Option<Vec<u8>> {
     let rest = first_bytes.strip_prefix(b"#!")?;
     let is_truncated = first_bytes.len() == BINPRM_BUF_SIZE && !rest.contains(&b'\n');
     let line = rest.split(|byte| *byte == b'\n').next()?;
+
     // Not `trim_ascii_start`: for the kernel, a carriage return or form feed is part of the name.
     let name = &line[line.iter().position(|byte| !matches!(byte, b' ' | b'\t'))?..];
     let end = name.iter().position(|byte| matches!(byte, b' ' | b'\t' | 0));
     if is_truncated && end.is_none() {
         return None;
     }
+
     Some(name[..end.unwrap_or(name.len())].to_vec()).filter(|name| !name.is_empty())
 }
 
@@ -179,6 +188,7 @@ mod tests {
             let found = parse_shebang(text.as_bytes()).map(|name| String::from_utf8(name).unwrap());
             assert_eq!(found.as_deref(), expected, "{text:?}");
         }
+
         let long = format!("#!/{}", "x".repeat(300));
         assert_eq!(parse_shebang(&long.as_bytes()[..BINPRM_BUF_SIZE]), None, "truncated name");
     }
@@ -187,10 +197,12 @@ mod tests {
     fn resolves_interpreter_chain() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).into_os_string().into_encoded_bytes();
+
         let write = |name: &str, text: String| {
             let created = OpenOptions::new().write(true).create_new(true).mode(0o755).open(dir.path().join(name));
             created.and_then(|file| file.write_all_at(text.as_bytes(), 0)).unwrap();
         };
+
         write("inner", "#!/bin/sh\n".into());
         write("outer", format!("#!{}/inner x\n", dir.path().display()));
         write("loop", format!("#!{}/loop\n", dir.path().display()));
@@ -208,6 +220,7 @@ mod tests {
         let real = dir.path().canonicalize().unwrap();
         std::fs::copy("/bin/true", real.join("run")).unwrap();
         std::os::unix::fs::symlink("run", real.join("link")).unwrap();
+
         let dir = File::open(&real).unwrap();
         let number = u32::try_from(libc::SYS_execveat).unwrap();
         let execveat = |name: &CStr, flags: i32| {
@@ -216,10 +229,12 @@ mod tests {
             let registers = [dir, name.as_ptr() as u64, 0, 0, u64::from(flags.cast_unsigned()), 0];
             resolve(&Notification { id: 1, thread: std::process::id(), arch: 0, number, registers })
         };
+
         let run = real.join("run").into_os_string().into_encoded_bytes();
         for name in [c"run", c"link"] {
             assert_eq!(execveat(name, 0).unwrap().files[0].0, run, "{name:?}");
         }
+
         assert_eq!(execveat(c"link", libc::AT_SYMLINK_NOFOLLOW).unwrap_err(), Errno::LOOP);
     }
 

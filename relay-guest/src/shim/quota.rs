@@ -67,11 +67,13 @@ impl StartQuotas {
         users.retain(|_, user| {
             user.starts.available_permits() < MAX_PENDING_STARTS || user.apps.available_permits() < *apps
         });
+
         let user = users.entry(user).or_insert_with(|| UserQuota {
             starts: Arc::new(Semaphore::new(MAX_PENDING_STARTS)),
             handshakes: Arc::new(Semaphore::new(MAX_USER_HANDSHAKES)),
             apps: Arc::new(Semaphore::new(*apps)),
         });
+
         let permit = Arc::clone(&user.starts).try_acquire_owned().ok()?;
         Some(PendingStart { permit, user: user.clone(), threads: Arc::clone(threads) })
     }
@@ -127,6 +129,7 @@ impl FailureLog {
             self.suppressed += 1;
             return;
         }
+
         let suppressed = std::mem::take(&mut self.suppressed);
         self.last_logged = Some(Instant::now());
         tracing::warn!(%error, suppressed, "app failed to start: nova-shim exec did not complete the handshake, or its user is starting too \
@@ -149,11 +152,14 @@ mod tests {
         for _ in 0..MAX_USER_HANDSHAKES {
             held.push(begin(&mut quotas, 1).admit().await.unwrap());
         }
+
         let next = tokio::spawn(begin(&mut quotas, 1).admit());
         assert!(begin(&mut quotas, 2).admit().await.is_some(), "another user");
         assert!(!next.is_finished(), "must wait for a permit");
+
         held.pop();
         assert!(next.await.unwrap().is_some(), "a permit was released");
+
         let starts: Vec<_> = (0..=MAX_PENDING_STARTS).map_while(|_| quotas.begin_for_uid(Some(3))).collect();
         assert_eq!(starts.len(), MAX_PENDING_STARTS, "pending starts are bounded");
     }
@@ -166,8 +172,10 @@ mod tests {
             let (_, app) = begin(&mut quotas, 1).admit().await.unwrap();
             running.push(app);
         }
+
         let next = tokio::spawn(begin(&mut quotas, 1).admit());
         assert!(begin(&mut quotas, 2).admit().await.is_some(), "another user");
+
         running.pop();
         assert!(next.await.unwrap().is_some(), "an app exited");
     }

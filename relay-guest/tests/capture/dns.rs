@@ -25,6 +25,7 @@ getent ahosts db | awk 'NR == 1 { print $1 }'
 busybox nslookup db | awk '/^Address: / { print $2 }'
 node -e 'require("dns").resolve4("db", (error, addresses) => console.log(addresses[0]))'
 "#;
+
     let mut guest = CaptureGuest::shell(&node, script);
     guest.0.config["host_ports"] = serde_json::json!([15002]);
     let db = "198.18.0.1";
@@ -38,6 +39,7 @@ fn forwards_srv_and_txt_for_granted_names() {
     let server = UdpSocket::bind(("127.0.0.1", free_port())).unwrap();
     let resolver = format!("servers = [\"{}\"]", server.local_addr().unwrap()).leak();
     let node = Node::start_with(NodeOptions { resolver, ..options() });
+
     std::thread::spawn(move || {
         let mut buffer = [0; 512];
         while let Ok((length, peer)) = server.recv_from(&mut buffer) {
@@ -50,6 +52,7 @@ fn forwards_srv_and_txt_for_granted_names() {
             server.send_to(&response.to_vec().unwrap(), peer).unwrap();
         }
     });
+
     let script = "
 dig +short _db._tcp.gone.test SRV
 dig +short denied.test TXT

@@ -100,6 +100,7 @@ for listener, port in (server, b'80'), (loopback, b'15006'):
 loopback.close()
 socket.create_server(('0.0.0.0', 15006))
 ";
+
     let mut guest = CaptureGuest::python(&node, script);
     guest.0.config["ingress"] = json!([{"tcp": 80}, {"tcp": 15006}]);
     guest.run();

@@ -24,6 +24,7 @@ fn relays_bulk_data_and_half_close() {
         stream.read_to_end(&mut data).unwrap();
         stream.write_all(&data).unwrap();
     });
+
     let script = "
 s = connect('TCP.test', 5432)
 assert s.getpeername() == (socket.gethostbyname('tcp.test'), 5432) and s.getsockname()[0] == '10.64.3.11'
@@ -32,6 +33,7 @@ data = b'x' + os.urandom(8 << 20)
 s.sendall(data); s.shutdown(socket.SHUT_WR)
 assert read_all(s) == data
 ";
+
     CaptureGuest::python(&node, script).run();
     node.expect_record(&[("kind", "open"), ("rule", "x-to-tcp"), ("dest_host", "tcp.test")]);
 }
@@ -69,12 +71,14 @@ fn passes_resets_in_both_directions() {
         stream.write_all(b"!").unwrap();
         tx.send(stream.read(&mut command).map_err(|error| error.kind())).unwrap();
     });
+
     let script = "
 s = connect('tcp.test', 5432); s.send(b'r')
 assert error_of(s.recv, 1) == 'ECONNRESET'
 s = connect('tcp.test', 5432); s.send(b'w'); s.recv(1)
 s.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack('ii', 1, 0)); s.close()
 ";
+
     CaptureGuest::python(&node, script).run();
     assert_eq!(results.recv_timeout(TIMEOUT).unwrap(), Err(std::io::ErrorKind::ConnectionReset));
 }
@@ -99,6 +103,7 @@ fn delivers_last_response_after_app_exits() {
 server = socket.create_server(('', 80)); open(os.environ['DIR'] + '/listening', 'w')
 client = server.accept()[0]; client.sendall(b'x' * (16 << 20)); os._exit(0)
 ";
+
     let mut guest = CaptureGuest::python(&node, script);
     guest.0.config["ingress"] = json!([{"tcp": 80}]);
     let child = guest.start();
@@ -115,6 +120,7 @@ client = server.accept()[0]; client.sendall(b'x' * (16 << 20)); os._exit(0)
 fn holds_syn_until_budget_allows() {
     let node = Node::start_with(options());
     let _upstream = Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.read(&mut [0])));
+
     let script = "
 first = connect('tcp.test', 5432)
 second = socket.socket(); second.setblocking(False); second.connect_ex(first.getpeername())
@@ -125,6 +131,7 @@ while second.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2] == 0:
 first.close()
 second.settimeout(30); second.send(b'x'); read_all(second)
 ";
+
     let mut guest = CaptureGuest::python(&node, script);
     guest.0.config["max_connections"] = json!(1);
     guest.run();
@@ -145,12 +152,14 @@ fn resets_direct_connection_to_listener() {
 fn stock_clients_need_no_proxy() {
     let node = Node::start_with(options());
     let upstream = Upstream::http(&node.addr(80, 8080));
+
     let script = r#"
 curl -fsS http://plain.test:8080/curl
 busybox wget -qO- http://plain.test:8080/busybox
 node -e 'require("http").get("http://plain.test:8080/node", response => response.resume())'
 test "$(curl -so /dev/null -w '%{http_code}' -X DELETE http://plain.test:8080/denied)" = 403
 "#;
+
     CaptureGuest::shell(&node, script).run();
     let paths: Vec<_> = upstream.received().iter().map(|head| head.split(' ').nth(1).unwrap().to_owned()).collect();
     assert_eq!(paths, ["/curl", "/busybox", "/node"]);

@@ -14,6 +14,7 @@ use crate::common::process_guest::expect_exit;
 fn start_server(address: &str, respond: fn(&[u8]) -> Vec<u8>) -> mpsc::Receiver<Vec<u8>> {
     let socket = UdpSocket::bind(address).unwrap();
     socket2::SockRef::from(&socket).set_recv_buffer_size(1 << 20).unwrap();
+
     let (tx, received) = mpsc::channel();
     std::thread::spawn(move || {
         let mut buffer = vec![0; 1 << 16];
@@ -22,6 +23,7 @@ fn start_server(address: &str, respond: fn(&[u8]) -> Vec<u8>) -> mpsc::Receiver<
             let _ = tx.send(buffer[..length].to_vec());
         }
     });
+
     received
 }
 
@@ -30,12 +32,14 @@ fn start_server(address: &str, respond: fn(&[u8]) -> Vec<u8>) -> mpsc::Receiver<
 fn relays_datagrams_of_any_size() {
     let node = Node::start_with(options());
     start_server(&node.addr(80, 8125), <[u8]>::to_vec);
+
     let script = "
 s = udp('tcp.test', 8125)
 for size in 0, 1, 1473, 65507:
     data = os.urandom(size); s.send(data)
     assert s.recv(1 << 16) == data, size
 ";
+
     CaptureGuest::python(&node, script).run();
     node.expect_record(&[("kind", "close"), ("rule", "udp"), ("close", "done")]);
 }
@@ -49,6 +53,7 @@ for _ in range(20):
     s = udp('tcp.test', 9); s.send(b'x')
     assert error_of(s.recv, 1) == 'ECONNREFUSED'
 ";
+
     CaptureGuest::python(&node, script).run();
     node.wait_idle(&["x"]);
     let denials = || node.audit_matching(|record| has_fields(record, &[("kind", "request"), ("reason", "no_grant")]));
@@ -61,6 +66,7 @@ for _ in range(20):
 fn recovers_from_revocation() {
     let node = Node::start_with(options());
     let received = start_server(&node.addr(80, 8125), <[u8]>::to_vec);
+
     let script = "
 s = udp('tcp.test', 8125); s.settimeout(0.2)
 def wait_for(expected):
@@ -75,11 +81,14 @@ wait_for('echo')
 wait_for(errno.ECONNREFUSED); open(os.environ['DIR'] + '/refused', 'w')
 wait_for('echo')
 ";
+
     let guest = CaptureGuest::python(&node, script);
     let child = guest.start();
+
     for _ in 0..2 {
         received.recv_timeout(TIMEOUT).unwrap();
     }
+
     node.publish(&options().edit_rule("udp", json!({"to": {"port": 1}})).rules);
     nova_testkit::wait_until("the app is refused", || guest.0.path("refused").exists());
     node.publish(&options().rules);
@@ -91,6 +100,7 @@ wait_for('echo')
 fn opens_more_flows_than_supervisor_allows_at_once() {
     let node = Node::start_with(options());
     start_server(&node.addr(80, 8125), <[u8]>::to_vec);
+
     let script = "
 sockets = [udp('tcp.test', 8125) for _ in range(300)]
 for s in sockets + sockets[:1]:
@@ -104,12 +114,14 @@ for s in sockets + sockets[:1]:
 fn delivers_last_datagrams_after_app_exits() {
     let node = Node::start_with(options());
     let received = start_server(&node.addr(80, 8125), |_| Vec::new());
+
     let script = "
 logger --udp --server tcp.test --port 8125 --rfc5424=notime,nohost --tag app started
 exec /usr/bin/python3 -c 'import os, statsd
 client = statsd.StatsClient(\"tcp.test\")
 for n in range(100): client.gauge(\"jobs\", n)
 os._exit(0)'";
+
     CaptureGuest::shell(&node, script).run();
     let mut expected: BTreeSet<_> = (0..100).map(|n| format!("jobs:{n}|g")).collect();
     expected.insert("<13>1 - - app - - - started".to_owned());

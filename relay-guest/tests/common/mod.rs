@@ -125,6 +125,7 @@ impl Guest {
             capture: false,
             workload_ip: None,
         };
+
         configure(&mut config);
         Self { config, fds: RelayFds::default(), app, is_confined: false, dir, relay: None }
     }
@@ -153,7 +154,9 @@ impl Guest {
         if self.is_confined {
             command.args(["exec", "--", program]);
         }
+
         let relay = command.stdin(OwnedFd::from(child_end)).stdout(Stdio::piped()).stderr(stderr).spawn().unwrap();
+
         // `command` holds a copy of the relay's end of the socket.
         drop(command);
         let config_json = serde_json::to_vec(&self.config).unwrap();

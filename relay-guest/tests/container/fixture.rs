@@ -45,12 +45,14 @@ impl Container {
     pub(super) fn new(script: &str) -> Self {
         let mut guest = ProcessGuest::service();
         guest.config["framed"] = json!(false);
+
         guest.config["container"] = json!({
             "console_token": CONSOLE_TOKEN,
             "root": {"image": {"directory": guest.path("image")}, "writable": {"directory": guest.path("writable")}},
             "read_only": false, "process": {"args": ["sh", "-c", script]}, "allow_root": true, "mounts": [],
             "stop_signal": 15, "stop_timeout_s": 600, "runtime": installed("crun"),
         });
+
         let container = Self { init: None, guest };
         container.write("image/etc/passwd", "root:x:0:0::/root:/bin/sh\nweb:x:33:33::/var/www:/bin/sh\n");
         container.write("image/etc/group", "root:x:0:\nweb:x:33:\nssl:x:101:web\n");
@@ -58,9 +60,11 @@ impl Container {
         let busybox = installed("busybox");
         container.dir("writable");
         copy_program(&busybox, bin.join("busybox"));
+
         for applet in try_run(Command::new(busybox).arg("--list")).unwrap().lines().filter(|name| *name != "busybox") {
             symlink("busybox", bin.join(applet)).unwrap();
         }
+
         container
     }
 

@@ -20,6 +20,7 @@ fn carries_streams_and_exit_code() {
     container.config()["process"]["stdin"] = json!(true);
     let session = container.start();
     assert_eq!(session.receive(), Message::Started);
+
     // Several times the capacity of all buffers on the way.
     let input: String = (0..500_000).map(|number| format!("{number}\n")).collect();
     let output = std::thread::scope(|scope| {
@@ -47,6 +48,7 @@ fn provides_resizable_terminal() {
     main.expect("xterm 30 100\r\n");
     let exec = container.exec(&process);
     exec.expect("xterm 30 100\r\n");
+
     for session in [exec, main] {
         session.send(&Message::Resize(WindowSize { rows: 5, columns: 6 }));
         session.send(&Message::Stdin(b"size\n".to_vec()));
@@ -83,16 +85,19 @@ fn reports_start_failures() {
         (json!({"args": ["/missing"], "tty": true}), 127, "/missing"),
         (json!({"args": ["true"], "user": "ghost"}), 125, "\"ghost\" is not in"),
     ];
+
     let mut container = Container::new(IDLE);
     let main = container.start();
     main.expect("up");
     cases.iter().for_each(|(process, code, text)| container.exec(process).finish().expect_error(*code, text));
     container.open(&Message::Signal(9));
     assert_eq!((main.finish().code, container.wait()), (137, 137));
+
     for (process, code, text) in cases {
         container.config()["process"] = process;
         container.run().expect_error(code, text);
     }
+
     container.mount("/data", json!({"volume": {"directory": "/missing"}}), false);
     container.run().expect_error(125, "failed to mount \"/data\"");
     container.config()["mounts"] = json!([]);
@@ -113,9 +118,11 @@ fn stops_with_stop_signal_then_kills() {
         exec.expect("up\n");
         container.request_stop();
         assert_eq!(exec.finish().code, 137);
+
         let output = main.finish();
         assert_eq!((output.stdout.as_str(), output.code, container.wait()), (stdout, code, code.into()));
     }
+
     container.boot();
     container.request_stop();
     assert_eq!(container.wait(), 128 + 15, "a stop request must also work before the start");
@@ -127,6 +134,7 @@ fn disconnect_ends_process() {
     let mut container = Container::new(&format!("trap 'exit 3' TERM; {IDLE}"));
     let main = container.start();
     main.expect("up");
+
     for (tty, input) in [(false, 0), (true, 0), (false, 100_000)] {
         let exec = container.exec(&json!({"args": ["sh", "-c", "echo up; sleep 777; :"], "tty": tty, "stdin": true}));
         exec.expect("up");
@@ -135,6 +143,7 @@ fn disconnect_ends_process() {
         drop(exec);
         wait_until("the process to be killed", || container.shell("ps | grep 'sleep 77[7]'").code == 1);
     }
+
     assert_eq!(container.shell("sleep 1000 & echo detached").success(), "detached\n");
     drop(main);
     assert_eq!(container.wait(), 3);
@@ -159,8 +168,10 @@ fn reports_health_changes() {
         json!({"args": check, "interval_ms": 10, "timeout_ms": 1000, "start_period_ms": 600_000, "retries": 1});
     let main = container.start();
     assert_eq!([main.receive(), main.receive()], [Message::Started, Message::Health(true)]);
+
     container.shell("touch /hang").success();
     assert_eq!(main.receive(), Message::Health(false));
+
     container.shell("rm /hang").success();
     assert_eq!(main.receive(), Message::Health(true));
 }

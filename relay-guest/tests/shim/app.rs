@@ -57,6 +57,7 @@ fn app_runs_commands() {
     if std::env::var_os(APP_ENV).is_some() {
         return serve_commands();
     }
+
     let mut app = App::start(Command::new(test_binary()));
     assert_eq!(app.run("session"), 0);
     assert_eq!(app.run("start /bin/true"), 0);

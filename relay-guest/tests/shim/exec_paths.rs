@@ -27,6 +27,7 @@ fn resolves_relative_path_and_proc_self_exe() {
     write_script(&script, "#!/bin/sh\nexit 7\n");
     fixture.node.allow(script.to_str().unwrap());
     fixture.node.allow("/bin/sh");
+
     let dir = fixture.path("dir").display().to_string();
     for (command, resolved) in
         [("cd \"$1\" && exec ./run", script.as_path()), ("exec /proc/self/exe -c 'exit 7'", Path::new("/bin/sh"))]
@@ -45,8 +46,10 @@ fn denies_direct_loader_invocation() {
     let loader = loader();
     fixture.node.allow("/bin/true");
     assert_eq!(fixture.run(&[loader, "/bin/true"]).status.code(), Some(126));
+
     let target = exec_targets(&fixture).pop().unwrap();
     assert_eq!(target.files[0].path, node::canonical(loader));
+
     let expected = [loader.as_bytes(), b"/bin/true"];
     assert_eq!(target.arguments, expected, "the arguments should name the program passed to the loader");
 }
@@ -57,28 +60,35 @@ fn inaccessible_program_fails_with_eacces() {
     let fixture = Fixture::new();
     ["/usr/bin/setpriv", "/usr/bin/env", "/bin/echo"].into_iter().for_each(|program| fixture.node.allow(program));
     let set_mode = |name, mode| fs::set_permissions(fixture.path(name), Permissions::from_mode(mode)).unwrap();
+
     for dir in ["closed", "open"] {
         fs::create_dir(fixture.path(dir)).unwrap();
         copy_program("/bin/false", fixture.path(dir).join("echo"));
     }
+
     // Remove execute permission from the owner only.
     set_mode("closed", 0o655);
     set_mode("open/echo", 0o655);
+
     let env = |arguments: &[&str]| {
         let mut env = fixture.command(&["setpriv", "--bounding-set=-all", "--inh-caps=-all", "/usr/bin/env"]);
         env.args(arguments).current_dir(fixture.path("")).env("LC_ALL", "C").output().unwrap()
     };
+
     let found = env(&["PATH=closed:open:/bin", "echo", "found"]);
     assert_eq!(found.stdout, b"found\n", "{found:?}");
+
     for name in ["closed/echo", "closed/none", "open/echo"] {
         let output = env(&[name]);
         assert!(output.stderr.ends_with(b"Permission denied\n"), "{output:?}");
     }
+
     let dir = node::canonical(fixture.path(""));
     assert!(
         exec_targets(&fixture).iter().all(|target| !target.files[0].path.starts_with(&dir)),
         "inaccessible programs must not be reported, or a recording would list them"
     );
+
     set_mode("closed", 0o755);
 }
 
@@ -97,6 +107,7 @@ fn reports_custom_loader() {
     fixture.node.restrict_exec_to(&[&program]);
     assert_eq!(run().code(), Some(126), "the loader needs execute permission too");
     assert_eq!(exec_targets(&fixture).pop().unwrap().loader, node::canonical(&custom_loader));
+
     fixture.node.restrict_exec_to(&[&program, &custom_loader]);
     assert!(run().success());
 }
@@ -115,14 +126,18 @@ fn with_loader(usual: &str, other: &str) -> Vec<u8> {
 fn resolves_proc_self_to_thread_group_leader() {
     let fixture = Fixture::new();
     fixture.create_dirs(&["thread", "proc"]);
+
     for program in ["run", "thread/run"] {
         copy_program("/bin/true", fixture.path(program));
     }
+
     let program = test_binary();
     fixture.node.allow(&program);
+
     // `proc` belongs to the app's PID namespace, and `/proc` to the forwarder's.
     let mut command = fixture.command_in_namespaces(&["--pid", "--kill-child"], "-t proc proc proc", &[&program]);
     command.current_dir(fixture.path(""));
+
     let mut app = App::start(command);
     for (path, expected) in [
         ("./run", "thread/run"),

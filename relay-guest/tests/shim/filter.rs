@@ -33,6 +33,7 @@ pub(crate) fn default_filter() -> Vec<u8> {
         insn(JGE, 0, 1, X32_SYSCALL_BIT),
         insn(RETURN, 0, 0, libc::SECCOMP_RET_USER_NOTIF),
     ];
+
     for (call, argument, jump, value) in
         [(libc::SYS_seccomp, 1, JSET, NEW_LISTENER), (libc::SYS_socket, 0, JEQ, AF_VSOCK)]
     {
@@ -44,10 +45,12 @@ pub(crate) fn default_filter() -> Vec<u8> {
             insn(LOAD, 0, 0, 0),
         ]);
     }
+
     program.extend([insn(JEQ, 0, 1, syscall_nr(libc::SYS_clone3)), insn(RETURN, 0, 0, enosys)]);
     for call in NOTIFIED_SYSCALLS {
         program.extend([insn(JEQ, 0, 1, syscall_nr(call)), insn(RETURN, 0, 0, libc::SECCOMP_RET_USER_NOTIF)]);
     }
+
     program.push(insn(RETURN, 0, 0, libc::SECCOMP_RET_ALLOW));
     program.concat()
 }

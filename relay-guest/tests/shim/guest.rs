@@ -27,6 +27,7 @@ fn init_starts_forwarder_and_filters_app() {
     guest.config["shim"] = json!(env!("CARGO_BIN_EXE_nova-shim"));
     let node = MockNode::new(guest.path("host_15011"));
     node.allow("/bin/sh");
+
     let (stdout, stderr) = guest.expect_exit(42);
     for expected in [
         "own Seccomp: 2",
@@ -51,6 +52,7 @@ fn documented_shim_path_cannot_be_shadowed() {
     let [program, "exec", "--forwarder-uid", user, "--"] = args[..] else { panic!("{command}") };
     let dir = Path::new(program).parent().unwrap();
     assert_eq!(dir.parent(), Some(Path::new("/")), "the app could shadow {program} with a mount or through PATH");
+
     let setting = format!("\"relay_uid\": {user}\n");
     assert!(read("kata.md").contains(&setting), "the documented forwarder UID should match relay_uid");
 }

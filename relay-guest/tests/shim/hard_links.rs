@@ -29,13 +29,16 @@ fn runs_hard_link_after_inode_eviction() {
     let mut app = app.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut stdin = app.stdin.take().unwrap();
     let mut stdout = BufReader::new(app.stdout.take().unwrap()).lines();
+
     let mut run_program = || {
         // The write fails if the mount failed and the app has exited.
         let _ = writeln!(stdin);
         stdout.next().map(|code| code.unwrap())
     };
+
     let first = run_program().expect("the app exited early; this test requires overlayfs in a user namespace");
     assert_eq!(first, "0");
+
     // Remounting evicts unused dentries and inodes, as memory pressure would.
     let remount = Command::new("nsenter")
         .args(["--user", "--preserve-credentials", "--mount", "--target", &app.id().to_string(), "--"])
@@ -46,8 +49,10 @@ fn runs_hard_link_after_inode_eviction() {
         .status();
     assert!(remount.expect("failed to run nsenter").success());
     assert_eq!(run_program().as_deref(), Some("0"));
+
     drop(stdin);
     app.wait().unwrap();
+
     // overlayfs creates this directory with mode 000, which would prevent cleanup.
     fs::set_permissions(fixture.path("work/work"), Permissions::from_mode(0o700)).unwrap();
 }
@@ -64,6 +69,7 @@ fn pins_hard_link_while_app_runs() {
     let mut app = fixture.app();
     assert_eq!(app.run("session"), 0, "the app should be running");
     assert!(fixture.forwarder_has_open(&program));
+
     drop(app);
     wait_until("the forwarder to close the program", || !fixture.forwarder_has_open(&program));
 }

@@ -15,9 +15,11 @@ fn idle_connections_do_not_block_other_user() {
     wait_for("an exec that is not delayed by idle connections", || {
         let fixture = Fixture::new();
         fixture.node.allow("/bin/true");
+
         // More connections than the forwarder serves concurrently.
         let idle = fixture.idle_connections_as(12345, 300);
         assert!(fixture.run(&["/bin/true"]).status.success());
+
         idle[0].set_nonblocking(true).unwrap();
         let read = (&idle[0]).read(&mut [0]).map_err(|error| error.kind());
         (read == Err(ErrorKind::WouldBlock)).then_some(())

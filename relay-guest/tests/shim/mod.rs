@@ -41,6 +41,7 @@ fn reports_path_digest_and_arguments() {
     fixture.node.allow("/bin/echo");
     let output = fixture.run(&["echo", "some", "words"]);
     assert!(output.status.success() && output.stdout == b"some words\n", "{output:?}");
+
     let targets = exec_targets(&fixture);
     let [target] = &targets[..] else { panic!("expected one exec: {targets:?}") };
     let [file] = &target.files[..] else { panic!("expected one file: {target:?}") };
@@ -59,14 +60,18 @@ fn failed_exec_uses_shell_exit_codes() {
         assert!(stderr.lines().count() <= 2, "{stderr}");
         (output.status.code(), stderr)
     };
+
     let (code, stderr) = run_failing(&["/bin/echo"]);
     assert!(code == Some(126) && stderr.contains("denial log"), "expected a denial by the node: {stderr}");
+
     let (code, stderr) = run_failing(&["no-such-program"]);
     assert!(code == Some(127) && stderr.contains("no-such-program"), "{stderr}");
     assert_eq!(run_failing(&["/no/such/program"]).0, Some(127));
+
     fixture.node.deny_plans("this image has no profile");
     let (code, stderr) = run_failing(&["/bin/echo"]);
     assert!(code == Some(126) && stderr.contains("this image has no profile"), "{stderr}");
+
     fixture.kill_forwarder();
     let (code, stderr) = run_failing(&["/bin/echo"]);
     assert!(code == Some(126) && stderr.contains("nova-shim forward"), "{stderr}");
@@ -92,6 +97,7 @@ fn landlock_overrides_node_verdict() {
     fixture.node.allow(path);
     fixture.node.allow("/bin/sh");
     assert_eq!(fixture.run(&[path]).stdout, b"ran\n");
+
     fixture.node.restrict_exec_to(&[]);
     let output = fixture.run(&[path]);
     assert!(output.status.code() == Some(126) && output.stdout.is_empty(), "{output:?}");
@@ -105,9 +111,11 @@ fn landlock_allows_rename_but_not_proc_mem() {
     let read_test_memory = format!("read /proc/{}/mem", std::process::id());
     let errno = fixture.app().run(&read_test_memory);
     assert_eq!(errno, EACCES, "memory should be protected even without execute restrictions");
+
     fixture.node.restrict_exec_to(&[&fixture::test_binary()]);
     let mut restricted = fixture.app();
     assert_eq!(restricted.run(&read_test_memory), EACCES);
+
     let file = fixture.path("dir/file");
     fs::create_dir(fixture.path("dir")).unwrap();
     fs::write(&file, "text").unwrap();
@@ -126,8 +134,10 @@ fn script_requires_allowed_interpreter() {
     let script = script.to_str().unwrap();
     fixture.node.allow(script);
     assert_eq!(fixture.run(&[script]).status.code(), Some(126));
+
     fixture.node.allow("/bin/sh");
     assert_eq!(fixture.run(&[script]).stdout, b"ran\n");
+
     let files = exec_targets(&fixture).pop().unwrap().files;
     let paths: Vec<_> = files.into_iter().map(|file| file.path).collect();
     assert_eq!(paths, [script, "/bin/sh"].map(node::canonical), "the interpreter symlink should be resolved");
@@ -141,12 +151,14 @@ fn hashes_program_in_app_mount_namespace() {
         fs::create_dir(fixture.path(dir)).unwrap();
         write_script(&fixture.path(dir).join("run"), &format!("#!/bin/sh\necho {dir}\n"));
     }
+
     let path = fixture.path("b/run");
     let path = path.to_str().unwrap();
     fixture.node.allow(path);
     fixture.node.allow("/bin/sh");
     let output = fixture.command_with_mount("--bind a b", &[path]).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "a\n", "{output:?}");
+
     let files = exec_targets(&fixture).pop().unwrap().files;
     let mounted_script = fixture.path("a/run");
     assert_eq!(files[0].path, node::canonical(path));
@@ -163,12 +175,14 @@ fn denies_memfd_and_deleted_programs() {
     let copy = copy.to_str().unwrap();
     fixture.node.allow("/bin/true");
     assert_eq!(app.run("start /bin/true"), 0);
+
     for command in ["memory", "memory-by-path", &format!("deleted {copy}")] {
         assert_eq!(app.run(command), EPERM, "{command}");
         let files = exec_targets(&fixture).pop().unwrap().files;
         let [file] = &files[..] else { panic!("expected one file: {files:?}") };
         assert!(file.path.is_empty() && file.sha256 == Some(node::sha256("/bin/true")), "{command}: {file:?}");
     }
+
     assert_eq!(app.run("start /none"), ENOENT, "shells need ENOENT to continue their PATH search");
 }
 
@@ -179,6 +193,7 @@ fn runs_many_pipelines() {
     for program in ["/bin/sh", "/usr/bin/tr", "/usr/bin/wc"] {
         fixture.node.allow(program);
     }
+
     fixture.node.set_delay(Duration::from_millis(1));
     let script = "i=0; while [ $i -lt 1000 ]; do
         [ $(printf x | tr x y | wc -c) -eq 1 ] || exit 3
@@ -239,13 +254,17 @@ fn fails_closed_until_node_recovers() {
     fixture.node.set_hold(Duration::ZERO);
     let mut app = fixture.app();
     assert_eq!(app.run("session"), 0, "allowed");
+
     fixture.node.set_silent(true);
     assert_eq!(app.run("session"), EPERM);
+
     fixture.node.set_silent(false);
     assert_eq!(app.run("session"), 0);
+
     fixture.node.stop();
     assert_eq!(app.run("session"), EPERM, "the request should time out");
     assert_eq!(app.run("session"), EPERM, "the request should fail fast");
+
     fixture.node.start();
     wait_until("the forwarder to reconnect", || app.run("session") == 0);
     let number = u32::try_from(libc::SYS_getsid).unwrap();
@@ -260,9 +279,11 @@ fn ignores_late_verdict() {
     fixture.node.set_hold(Duration::ZERO);
     let mut app = fixture.app();
     assert_eq!(app.run("session"), 0, "the app should be running");
+
     // Late enough that even a descheduled forwarder cannot see the verdict before its deadline.
     fixture.node.set_delay(fixture::VERDICT_TIMEOUT * 6);
     assert_eq!(app.run("session"), EPERM);
+
     fixture.node.set_delay(Duration::ZERO);
     assert_eq!(app.run("session"), 0, "the late verdict must not apply to the next syscall");
 }
@@ -310,10 +331,12 @@ fn slow_close_does_not_block_syscalls() {
     let (slow, _reader) = slow_to_close(linger);
     let deadline = Instant::now() + linger;
     let _handover = fixture.pass_to_forwarder(slow.into());
+
     // Repeat so that some syscalls follow the forwarder's receipt of the descriptor.
     for _ in 0..100 {
         assert_eq!(app.run("session"), 0);
     }
+
     assert!(Instant::now() < deadline, "syscalls were blocked by the close");
 }
 
@@ -334,8 +357,10 @@ fn reports_uninspectable_exec() {
     let fixture = Fixture::new();
     let mut app = fixture.app();
     assert_eq!((app.run("start /none"), app.run("start /dev/null")), (ENOENT, EACCES));
+
     symlink("loop", fixture.path("loop")).unwrap();
     assert_eq!(app.run(&format!("start {}", fixture.path("loop").display())), libc::ELOOP);
+
     let number = u32::try_from(libc::SYS_execve).unwrap();
     let calls = fixture.node.calls();
     let uninspected = calls.iter().filter(|call| call.number == number && call.exec.is_none());
@@ -363,8 +388,10 @@ fn flushes_denials_on_sigterm() {
     let fixture = Fixture::new();
     let mut app = fixture.app();
     assert_eq!(app.run("session"), 0);
+
     fixture.node.stop();
     assert_eq!(app.run("mount"), EPERM);
+
     // The forwarder is now in its longest reconnect backoff.
     fixture.node.start();
     fixture.terminate_forwarder();

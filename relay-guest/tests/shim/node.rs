@@ -65,6 +65,7 @@ impl MockNode {
     pub(crate) fn start(&self) {
         let listener = UnixListener::bind(&self.socket).unwrap();
         self.state().is_running = true;
+
         let state = Arc::clone(&self.state);
         thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
@@ -72,9 +73,11 @@ impl MockNode {
                 if !locked.is_running {
                     return;
                 }
+
                 locked.connections.push(stream.try_clone().unwrap());
                 drop(locked);
                 let state = Arc::clone(&state);
+
                 // The thread exits when the connection closes.
                 thread::spawn(move || serve(stream, &state));
             }
@@ -85,10 +88,13 @@ impl MockNode {
     pub(crate) fn stop(&self) {
         let mut state = self.state();
         state.is_running = false;
+
         for connection in state.connections.drain(..) {
             let _ = connection.shutdown(Shutdown::Both);
         }
+
         drop(state);
+
         // Wake the accept thread so that it exits.
         let _ = UnixStream::connect(&self.socket);
         std::fs::remove_file(&self.socket).unwrap();
@@ -155,17 +161,21 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     if stream.read_exact(&mut hello).is_err() {
         return;
     }
+
     let hello = parse_hello(&hello).and_then(|head| head.with_target(b"")).unwrap();
     assert!(hello.kind == HelloKind::Syscalls && !hello.framed && hello.token == TOKEN, "{hello:?}");
+
     // The forwarder may have disconnected already.
     let _ = stream.write_all(&LOADER_SUPPORTED.encode());
     while let Ok((image, request)) = read_request(&mut stream) {
         let response = state.lock().unwrap().respond(image, request);
         let received_at = Instant::now();
+
         // Poll, so that a test can shorten the delay of a pending response.
         while received_at.elapsed() < state.lock().unwrap().delay {
             thread::sleep(Duration::from_millis(1));
         }
+
         if response.is_some_and(|response| stream.write_all(&response.encode()).is_err()) {
             return;
         }

@@ -19,11 +19,13 @@ fn pod() -> (Fixture, Ticket, Ticket) {
         Ticket::derive(BootToken(TOKEN), ImageDigest::new(format!("sha256:{}", digit.repeat(64))).unwrap())
     };
     let fixture = Fixture::new();
+
     let narrow = ticket("a");
     let wide = ticket("b");
     for (ticket, program) in [(&narrow, "/bin/sh"), (&wide, "/bin/sh"), (&wide, "/bin/echo")] {
         fixture.node.allow_for(&ticket.image, program);
     }
+
     (fixture, narrow, wide)
 }
 
@@ -68,6 +70,7 @@ fn stolen_ticket_does_not_widen_a_confined_app() {
 fn container_cannot_impersonate_the_forwarder() {
     let (fixture, narrow, wide) = pod();
     fixture.kill_forwarder();
+
     let listener = UnixListener::bind_addr(&abstract_address(&fixture.socket).unwrap()).unwrap();
     let impostor = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();

@@ -45,6 +45,7 @@ pub(crate) fn spawn(path: &SharedPath) -> Result<(), Errno> {
     let path = path.bytes.as_ptr().cast();
     let arguments = [c"program".as_ptr().cast_mut(), ptr::null_mut()];
     let environment = [ptr::null_mut()];
+
     // SAFETY: `path` stays NUL-terminated however its other bytes change. Both arrays are null-terminated, and all
     // three outlive the call.
     let errno = unsafe {
@@ -53,6 +54,7 @@ pub(crate) fn spawn(path: &SharedPath) -> Result<(), Errno> {
     if errno != 0 {
         return Err(Errno::from_raw(errno));
     }
+
     wait(pid);
     Ok(())
 }
@@ -64,6 +66,7 @@ pub(crate) fn exec_fd(program: &OwnedFd) -> Result<(), Errno> {
     let fd = program.as_raw_fd();
     let arguments = arguments.as_ptr();
     let environment = environment.as_ptr();
+
     // SAFETY: after `fork`, the child only calls the async-signal-safe `execveat` and `_exit` and does not allocate.
     // Both arrays are null-terminated.
     let pid = unsafe {
@@ -74,6 +77,7 @@ pub(crate) fn exec_fd(program: &OwnedFd) -> Result<(), Errno> {
         }
         pid
     };
+
     match wait(pid) {
         0 => Ok(()),
         error => Err(Errno::from_raw(error)),

@@ -128,6 +128,7 @@ fn ready(state: &AdminState) -> ReadyView {
         ok: problem.is_none(),
         message: problem.unwrap_or_default(),
     };
+
     let checks: Vec<_> = state.components.required().map(check).collect();
     let (warning_components, warnings) = state.components.warnings_by_component(SystemTime::now()).into_iter().unzip();
     ReadyView {

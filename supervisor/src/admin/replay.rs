@@ -29,6 +29,7 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
         let remedy = "write \"x -> service-a:8443 GET /v1/orders\", \"x -> api.example.com:443\" or \"spiffe://... -> a:https GET /p\"";
         AdminError::new(ErrorCode::BadInput, error.to_string(), remedy)
     };
+
     let mut pair: Query = pair.parse().map_err(bad_input)?;
     let policy = match revision {
         None => active_policy(state)?,
@@ -38,20 +39,24 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
             AdminError::new(ErrorCode::NotFound, message, remedy)
         })?,
     };
+
     pair.map_destination(|caller, host, port, is_udp| {
         let services = &state.endpoints.services().load();
         let rules = policy.data();
         let route = Router { services, rules, caller: &rules.full_name(caller)?, is_udp }.route(host, port)?;
         Some((route.host, route.port))
     });
+
     let endpoints = state.endpoints.load();
     let addresses = |workload: &str| {
         let specs =
             endpoints.iter().map(|endpoint| endpoint.spec()).filter(|spec| spec.workload.key().to_string() == workload);
         specs.flat_map(|spec| spec.ips().collect::<Vec<_>>()).collect()
     };
+
     let inputs = pair.inputs(&policy, &addresses).map_err(bad_input)?;
     let inputs = inputs.into_iter().map(|input| attach_features(input, &state.capabilities));
+
     let explain_end = |input: &Input| EndView {
         input: serde_json::to_value(input).unwrap_or_default(),
         explanation: view::effective_explanation(state, &policy, input),
@@ -69,26 +74,31 @@ pub(super) fn decide(state: &AdminState, input: Value) -> Result<DecisionView, A
 /// Re-evaluates a recorded input against both its original revision and the active one.
 pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView, AdminError> {
     check_id(decision_id)?;
+
     // This node's own IDs take precedence, because a peer can claim any call ID.
     let record = audit::find(&state.audit_file, "decision_id", decision_id)
         .or_else(|error| audit::find(&state.audit_file, "call_id", decision_id).map_err(|_| error))?;
     let decision_id = record["decision_id"].as_str().unwrap_or_default();
     let recorded = view::recorded(&record);
+
     let input = Input::from_audit_record(&record).map_err(|error| {
         let message = format!("failed to replay the audit record of decision {decision_id}: {error}");
         let remedy = "use the release that wrote the record; if that is this release, the record was modified";
         AdminError::new(ErrorCode::Failed, message, remedy)
     })?;
+
     let Some(input) = input else {
         let message = format!("decision {decision_id} ended as {} before the policy was evaluated", recorded.reason);
         let remedy = "see the record's reason; there is no decision to replay";
         return Err(AdminError::new(ErrorCode::NoDecision, message, remedy));
     };
+
     let mut notes = Vec::from_iter(describe_service(&record));
     notes.extend(describe_addresses(&record));
     notes.extend(describe_other_end(state, &record));
     let original = recorded_policy(state, &recorded.revision, &mut notes);
     let then = original.map(|policy| view::explanation(&policy, &input));
+
     let current_input = attach_features(input.clone(), &state.capabilities);
     let now = state.policy.load().map(|policy| view::repeated(state, &policy, &current_input, &record));
     if now.is_none() {
@@ -97,6 +107,7 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
     if let Some(original) = &then {
         notes.extend(explain_mismatch(&original.decision, &recorded, record["detail"].as_str().unwrap_or_default()));
     }
+
     Ok(ReplayView {
         decision_id: decision_id.to_owned(),
         time: record["time"].as_str().unwrap_or_default().to_owned(),
@@ -123,10 +134,12 @@ fn describe_other_end(state: &AdminState, record: &Value) -> Option<String> {
     if let Some(call_id) = record["call_id"].as_str() {
         return Some(format!("this is the callee's decision {id}; the caller's is {call_id}"));
     }
+
     record["reason"].as_str().filter(|reason| reason.starts_with("callee_"))?;
     let Ok(callee) = audit::find(&state.audit_file, "call_id", id) else {
         return Some(format!("the callee refused the call; replay {id} on its node"));
     };
+
     Some(format!(
         "the callee refused the call with {}; replay {}",
         callee["reason"].as_str()?,
@@ -173,10 +186,12 @@ fn recorded_policy(state: &AdminState, revision: &str, notes: &mut Vec<String>) 
         notes.push("no policy was active at the time".to_owned());
         return None;
     }
+
     let policy = state.feed.by_revision(revision, SystemTime::now());
     if policy.is_none() {
         notes.push(format!("revision {revision} is no longer in the store: only the current verdict is shown"));
     }
+
     policy
 }
 

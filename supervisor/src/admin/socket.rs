@@ -23,6 +23,7 @@ pub(super) fn explain(state: &AdminState, pod: &str) -> Result<SocketView, Admin
     let Some(endpoint) = endpoints.iter().find(|endpoint| endpoint.spec().pod_uid.as_str() == pod) else {
         return explain_rejected(state, pod);
     };
+
     let spec = endpoint.spec();
     let view = match &spec.guest.backend {
         Backend::Uds { file } => probe(state, &spec, file),
@@ -36,6 +37,7 @@ pub(super) fn explain(state: &AdminState, pod: &str) -> Result<SocketView, Admin
             return Err(AdminError::new(ErrorCode::BadInput, message, remedy));
         }
     };
+
     let Some(status) = endpoint.status.load_full() else { return Ok(view) };
     let phase = status.phase.to_owned();
     let reason = status.reason.to_owned();
@@ -55,6 +57,7 @@ fn probe(state: &AdminState, spec: &EndpointSpec, file: &SocketFile) -> SocketVi
     let base = base_view(spec);
     let Ok(path) = state.sockets.path(&spec.pod_uid, file) else { return base };
     let error = Handle::current().block_on(state.sockets.connect(&spec.pod_uid, file, Duration::ZERO)).err();
+
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let mount = path.parent().and_then(|dir| describe_mount(&mountinfo, dir));
     SocketView {
@@ -73,6 +76,7 @@ fn explain_rejected(state: &AdminState, pod: &str) -> Result<SocketView, AdminEr
         let remedy = "specify the pod's uid; `endpoints` lists the pods on this node";
         return Err(AdminError::new(ErrorCode::NotFound, format!("this node has no pod {pod}"), remedy));
     };
+
     Ok(SocketView {
         pod_uid: rejection.pod,
         phase: rejection.phase.to_owned(),
@@ -105,6 +109,7 @@ mod tests {
 90 30 0:50 / /run/u/pod rw,relatime - tmpfs tmpfs rw
 91 90 0:51 / /run/u/pod rw,nosuid,nodev,noexec,nosymfollow shared:9 - tmpfs tmpfs rw,size=1024k,mode=2770
 ";
+
         let found = describe_mount(mountinfo, Path::new("/run/u/pod"));
         assert_eq!(found.as_deref(), Some("tmpfs rw,nosuid,nodev,noexec,nosymfollow (rw,size=1024k,mode=2770)"));
         assert_eq!(describe_mount(mountinfo, Path::new("/run/u")), None);

@@ -35,6 +35,7 @@ pub(super) fn effective_decision(
 ) -> (DecisionView, Option<&'static str>) {
     let granted = decision(policy, verdict);
     let endpoints = state.endpoints.load();
+
     let workload = policy.data().full_name(input.workload());
     let endpoint = endpoints.iter().map(|endpoint| endpoint.spec()).find(|spec| {
         Some(spec.workload.key().to_string()) == workload && spec.credentials.contains(&*verdict.credential)
@@ -61,6 +62,7 @@ pub(super) fn effective_explanation(state: &AdminState, policy: &Policy, input: 
 /// Like [`effective_explanation`], but also considers whatever stopped the recorded attempt.
 pub(super) fn repeated(state: &AdminState, policy: &Policy, input: &Input, record: &Value) -> ExplanationView {
     let explained = effective_explanation(state, policy, input);
+
     // The node's current credentials have just been checked, which supersedes the record.
     let rechecked = ["credential_pod", "credential_missing", "credential_stale", "credential_host"];
     let is_credential_problem = explained.decision.reason.starts_with("credential_")
@@ -69,6 +71,7 @@ pub(super) fn repeated(state: &AdminState, policy: &Policy, input: &Input, recor
     if is_credential_problem || reason == explained.decision.reason || explained.decision.reason == "engine_error" {
         return explained;
     }
+
     let decision = DecisionView { verdict: <&str>::from(verdict).to_owned(), reason, ..explained.decision };
     ExplanationView { decision, hint, ..explained }
 }

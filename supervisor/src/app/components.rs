@@ -28,9 +28,11 @@ pub(super) fn all(
     let mut components: Vec<Arc<dyn Component>> = running.into_iter().collect();
     components.push(Arc::clone(&shared.audit) as _);
     components.push(Arc::new(ConfigWarnings::from_config(config)));
+
     if shared.addressing == Addressing::Routed {
         components.push(Arc::new(TcpMigrationCheck));
     }
+
     components.push(Arc::new(TrafficMetrics { audit: Arc::clone(&shared.audit), endpoints: endpoints() }));
     components.push(Arc::new(AppSocketMonitor { sockets: Arc::clone(&shared.links.sockets), endpoints: endpoints() }));
     components.extend(inputs.components());
@@ -45,6 +47,7 @@ pub(super) fn metrics_server(config: &Config, shared: &SharedState, workers: &Wo
     let endpoints = Arc::clone(&shared.endpoints);
     let subnets = config.routes.subnets().to_vec();
     let workers = workers.clone();
+
     // With managed routes, the subnets also cover the workloads of dedicated instances, which are not in this table.
     let is_workload = move |ip| endpoints.load().by_ip(ip).is_some() || subnets.iter().any(|net| net.contains(&ip));
     let is_alive = move || {
@@ -109,9 +112,11 @@ impl ConfigWarnings {
             }
             _ => "mode is dev: settings that are unsafe outside a lab are allowed".to_owned(),
         });
+
         let ranges = &config.lab_destinations;
         let lab =
             (!ranges.is_empty()).then(|| format!("[lab] allow_destinations exempts {ranges:?} from the address guard"));
+
         let resolver = &config.resolver;
         let has_resolver = !resolver.servers.is_empty() || !resolver.hosts.is_empty() || resolver.hosts_file.is_some();
         let no_resolver = (!has_resolver).then(|| {

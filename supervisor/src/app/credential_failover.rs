@@ -36,6 +36,7 @@ pub(super) async fn watch(
             advertisement
                 .get_or_insert_with(|| ScopedTask::spawn(pair.clone().advertise_credentials(spec.ip).map(drop)));
         }
+
         let only_on_peer = is_stale && pair.peer_has_credentials(spec.ip).await;
         let update = |current: &mut bool| std::mem::replace(current, only_on_peer) != only_on_peer;
         endpoint.peer_has_credentials.send_if_modified(update);

@@ -85,6 +85,7 @@ impl NodeDataPlane {
             audit: Arc::clone(&self.audit),
             policy: Arc::clone(&self.policy),
         };
+
         match &spec.guest.backend {
             Backend::Vsock { cid } => Ok(Box::new(VsockGuest::register(&self.vsock_registry, *cid, acceptor))),
             Backend::Hybrid { file, vmm_uid, .. } => {
@@ -131,12 +132,14 @@ impl NodeDataPlane {
         lock(&self.draining_ports).entry(key).or_default().push(draining);
         let timeout = endpoint.spec().drain_timeout;
         let draining_ports = Arc::clone(&self.draining_ports);
+
         // The weak reference keeps the allocation alive, so that no other endpoint can get the same key.
         let key_guard = Arc::downgrade(endpoint);
         self.runtime.spawn(async move {
             // Wait for the port's last connection to close, or for the drain timeout.
             let _ = tokio::time::timeout(timeout, stage_tx.closed()).await;
             stage_tx.send_replace(PortStage::Closed);
+
             let mut draining_ports = lock(&draining_ports);
             if let Some(ports) = draining_ports.get_mut(&key) {
                 ports.retain(|port| !Arc::ptr_eq(&port.stage_tx, &stage_tx));
@@ -144,6 +147,7 @@ impl NodeDataPlane {
                     draining_ports.remove(&key);
                 }
             }
+
             drop(key_guard);
         });
     }
@@ -154,6 +158,7 @@ impl DataPlane for NodeDataPlane {
         if let Some(name) = self.missing_certificate(port) {
             return Err(io::Error::other(format!("supervisor.toml has no [[certificates]] entry named {name:?}")));
         }
+
         let spec = endpoint.spec();
         if let Some(addr) = port.listen.or_else(|| self.addressing.to_loopback(SocketAddr::new(spec.ip, port.port))) {
             // The threads share one socket. With `SO_REUSEPORT`, any process of this user could join it unnoticed.
@@ -161,6 +166,7 @@ impl DataPlane for NodeDataPlane {
             let socket = listen::bind_exclusive(addr).map_err(with_addr)?;
             return (0..self.workers.count()).map(|_| Ok(socket.try_clone()?.into())).collect();
         }
+
         let bind_per_thread = |ip| (0..self.workers.count()).map(move |_| Ok(listen::bind(ip, port.port)?.into()));
         spec.ips().flat_map(bind_per_thread).collect()
     }
@@ -191,9 +197,11 @@ impl DataPlane for NodeDataPlane {
         if old.listen != new.listen || self.missing_certificate(new).is_some() {
             return false;
         }
+
         let mut open_ports = lock(&self.open_ports);
         let Some(open) = open_ports.get_mut(&port_key(endpoint, old)) else { return false };
         let (stage_tx, stage) = watch::channel(PortStage::Open);
+
         // Replace the port before draining the old one, because accept loops stop when their current port drains.
         open.current_tx.send_replace(OpenPort::new(Arc::new(new.clone()), stage));
         let old_stages = std::mem::replace(&mut open.stages, vec![stage_tx]);

@@ -41,25 +41,31 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn serve(broker: PathBuf, acceptor: Arc<EgressAcceptor>, pair: InstancePair) {
     let endpoint = &acceptor.endpoint;
     let mut open: BTreeMap<SocketFile, ScopedTask> = BTreeMap::new();
+
     let mut warned = BTreeSet::new();
     let mut advertisement = None;
     loop {
         let spec = endpoint.spec();
         let mut stage = endpoint.watch_stage();
+
         let serves = acceptor.serves_calls();
         if !serves {
             // Stop advertising before querying the peer, or both instances could defer to each other.
             advertisement = None;
         }
+
         let defer_to_peer = !serves && pair.peer_serves_egress(spec.ip).await;
         let desired = if defer_to_peer { BTreeMap::new() } else { desired_sockets(&spec, &mut warned) };
         open.retain(|file, _| desired.contains_key(file));
+
         for (file, socket) in desired {
             open.entry(file).or_insert_with_key(|file| spawn_listener(&broker, &spec.pod_uid, file, &acceptor, socket));
         }
+
         if serves {
             advertisement.get_or_insert_with(|| ScopedTask::spawn(pair.clone().advertise_egress(spec.ip).map(drop)));
         }
+
         let _ = tokio::time::timeout(POLL_INTERVAL, stage.changed()).await;
     }
 }
@@ -81,6 +87,7 @@ fn desired_sockets(spec: &EndpointSpec, warned: &mut BTreeSet<String>) -> BTreeM
             warned.insert(target);
         }
     }
+
     desired
 }
 
@@ -112,14 +119,17 @@ mod tests {
         let mut spec = crate::endpoint::table::tests::spec();
         let dependency = |host: &str| Dependency { host: Host::parse(host).unwrap(), port: 443, guest_ip: None };
         spec.dependencies = vec![dependency("db.t.nova"), dependency(&"h".repeat(60))];
+
         let mut warned = BTreeSet::new();
         let desired = |spec: &EndpointSpec, warned: &mut _| {
             let sockets = desired_sockets(spec, warned).into_iter();
             sockets.map(|(file, socket)| (file.as_str().to_owned(), socket)).collect::<Vec<_>>()
         };
+
         let to_db = ("mesh.db.t.nova_443.sock".to_owned(), EgressSocket::Dependency("db.t.nova:443".to_owned()));
         assert_eq!(desired(&spec, &mut warned), [to_db, (EGRESS_SOCKET.to_owned(), EgressSocket::Proxy)]);
         assert_eq!(warned.len(), 1);
+
         spec.dependencies = (0..100).map(|number| dependency(&format!("host-{number}"))).collect();
         assert_eq!(desired(&spec, &mut warned).len(), 1 + MAX_DEPENDENCY_SOCKETS);
     }

@@ -88,10 +88,12 @@ impl EgressAcceptor {
         let mut backoff = self.workers.pressure().accept_loop();
         loop {
             let stream = backoff.next("an app", || listener.accept_socket()).await;
+
             // Keeps a drain from completing before the connection is counted.
             let accepting = self.endpoint.register_acceptor();
             let acceptor = Arc::clone(&self);
             let socket = Some(socket.clone());
+
             // Use a separate task: this one is aborted when the socket is given up or replaced, which must not drop an
             // accepted connection.
             let task = tokio::spawn(async move {
@@ -181,7 +183,9 @@ pub(super) async fn accept_vsock(listener: VsockListener, registry: Arc<VsockReg
             registry.unknown_cids.record(cid);
             continue;
         };
+
         let mut admitting = Box::pin(Arc::clone(&guest.acceptor).admit());
+
         // Sending fails if the guest was just removed, which drops the connection.
         let enqueue = move |admitted| drop(guest.admitted_tx.send((stream, admitted)));
         match futures_util::poll!(&mut admitting) {

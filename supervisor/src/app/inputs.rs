@@ -61,6 +61,7 @@ impl Inputs {
         let tokens = diagnostics.record("[[tokens]]", tokens);
         let pod_cas = diagnostics.record("[interception]", open_pod_cas(&config.interception));
         let credentials = diagnostics.record("[credentials]", Credentials::open(config.credentials.as_ref()));
+
         let parents = diagnostics.record("[[proxies]]", ParentProxies::open(&config.egress));
         let hosts = diagnostics.record("[resolver] hosts_file", StaticHosts::open(&config.resolver));
         let assemble = || {

@@ -39,6 +39,7 @@ fn normalize_lexically(file: &Path) -> PathBuf {
             normalized.push(component);
         }
     }
+
     normalized
 }
 

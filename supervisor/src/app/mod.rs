@@ -101,33 +101,40 @@ pub fn run(config: Config) -> Result<(), AppError> {
     crate::protocol::headers::register_identity_headers(&config.identity_headers);
     let max_open_files = privileges::raise_file_limit().map_err(system_error("failed to raise the open file limit"))?;
     let budget = ConnectionBudget::from_limits(max_open_files, memory::connection_memory_limit());
+
     let unconfined = preflight::check_confinement(&config);
     if !unconfined.is_empty() {
         return Err(AppError::Diagnostics(unconfined));
     }
+
     // Create the run directory early only if necessary: changing its owner needs privileges, and the route helper runs
     // in it. Otherwise a failed start leaves nothing behind.
     if config.node.run_as.is_some() || matches!(config.routes, RouteConfig::Managed { .. }) {
         RunDir::open(&config.run_dir, config.node.run_as)?;
     }
+
     let routes = Arc::new(setup_routes(&config)?);
     privileges::drop(CapabilitySet::NET_BIND_SERVICE, config.node.run_as)?;
+
     // Check file access after dropping privileges, as the user that will open the files.
     if !preflight::check_files(&config).is_empty() {
         return Err(AppError::Diagnostics(preflight::diagnostics(&config)));
     }
+
     let mut certificate = None;
     let dev_ca = || load_dev_ca(&config.identity).inspect(|ca| certificate = Some(ca.certificate_pem()));
     let inputs = Inputs::open(&config, dev_ca)
         .map_err(|errors| AppError::Diagnostics(errors.iter().map(ToString::to_string).collect()))?;
     let pair = InstancePair { slot: config.node.slot, run_dir: RunDir::open(&config.run_dir, None)? };
     let confinement = confine(&config)?;
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("control")
         .enable_all()
         .build()
         .map_err(system_error("failed to start the control runtime"))?;
+
     let process = ProcessState { started, budget, routes, pair, confinement };
     let result = runtime.block_on(serve(&config, inputs, certificate, process));
     runtime.shutdown_background();
@@ -160,15 +167,18 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     let identity = Arc::clone(&shared.inputs.identity);
     tokio::spawn(credentials.run_refresh(Arc::clone(&shared.endpoints), identity));
     let feed = open_feed(config, &shared)?;
+
     // Acquire this instance's exclusive resources before opening anything that clients or guests could notice.
     let dedicated = config.node.dedicated.as_ref().map(ToString::to_string);
     let _slot = SlotLock::acquire(&pair.run_dir, config.guests.host_port, dedicated.as_deref())?;
     let admin_socket = AdminSocket::bind(&config.admin_socket)?;
+
     // A second supervisor with the same configuration would have failed by now, without side effects, so the store is
     // ours.
     if let (IdentityConfig::Dev { bundle_out: Some(path), .. }, Some(certificate)) = (&config.identity, dev_ca) {
         std::fs::write(path, certificate).map_err(system_error("failed to write [identity] bundle_out"))?;
     }
+
     // The audit log is ours too, and no stream has been opened yet.
     let leftovers = LostStreamScan::new(&config.audit.file);
     let audit = Arc::clone(&shared.audit);
@@ -184,16 +194,19 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     let pressure = Arc::new(workers.pressure().clone());
     let running: [Arc<dyn Component>; 6] =
         [Arc::clone(&feed) as _, pressure, unknown_cids, routes, Arc::clone(&stopping) as _, Arc::new(confinement)];
+
     let metrics = components::metrics_server(config, &shared, &workers);
     let running = running.into_iter().chain(metrics.clone().map(|server| server as _));
     let components = ComponentRegistry::new(components::all(config, &shared, running));
     if let Some(server) = metrics {
         tokio::spawn(server.run(Arc::clone(&components)));
     }
+
     tokio::spawn(Arc::clone(&components).watch());
     let admin_state = build_admin_state(config, &shared, feed, components);
     let startup_timer = tokio::spawn(startup_time::log_time_to_serving(started, Arc::clone(&shared.endpoints)));
     tracing::info!(node = %config.node.id, instance = %config.node.instance, admin = %admin_socket.path().display(), "serving");
+
     let stopped = async {
         watchdog::notify_ready();
         shutdown_signal.wait().await;
@@ -203,9 +216,12 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
         tracing::info!("shutting down: draining endpoints");
         control.shutdown().await;
     };
+
     let serve_result = admin::serve(&admin_socket, admin_state, stopped).await;
+
     // Stop the workers last, so that their buffered audit records reach the file.
     workers.stop().await;
+
     // Flush the control thread's records. A panic in this task is logged, and does not affect those of other threads.
     let audit = Arc::clone(&shared.audit);
     let _ = tokio::spawn(async move { audit.flush() }).await;
@@ -280,10 +296,12 @@ fn start_data_plane(
     if config.guests.vsock {
         plane.listen_vsock().map_err(system_error("failed to listen on AF_VSOCK"))?;
     }
+
     let watchdog = Watchdog::from_environment();
     if let Some(watchdog) = watchdog.map_err(system_error("failed to read NOTIFY_SOCKET and WATCHDOG_USEC"))? {
         tokio::spawn(feed_watchdog(watchdog, workers.clone()));
     }
+
     Ok((plane, workers))
 }
 
@@ -315,8 +333,10 @@ fn start_control(
         pair: pair.clone(),
         timing,
     });
+
     tokio::spawn(service);
     tokio::spawn(forward_presence(presence_rx, control.clone()));
+
     match &config.endpoints {
         EndpointSource::Control { socket, novalet_uid } => {
             let client = AgentClient {
@@ -338,6 +358,7 @@ fn start_control(
             tokio::spawn(preflight::endpoints_file(config, path).run(control.clone()));
         }
     }
+
     control
 }
 

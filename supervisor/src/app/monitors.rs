@@ -49,6 +49,7 @@ impl Component for SvidMonitor {
                      the issuer with a shorter TTL"
                 )
             });
+
         let overdue: Vec<_> = svids.iter().filter(|(_, svid)| is_overdue(svid, now)).collect();
         let overdue = overdue.iter().min_by_key(|(_, svid)| svid.not_after).map(|(workload, svid)| {
             let remaining = Duration::from_secs(svid.not_after.duration_since(now).unwrap_or_default().as_secs());
@@ -59,6 +60,7 @@ impl Component for SvidMonitor {
                  the identity source (with SPIRE, also its server)"
             )
         });
+
         let unlocked = svids.iter().filter(|(_, svid)| !svid.is_locked).count();
         let remedy = "raise the locked memory limit (LimitMEMLOCK), and allow the mlock syscall";
         let unlocked = (unlocked > 0).then(|| format!("{unlocked} private keys may be swapped to disk: {remedy}"));
@@ -102,6 +104,7 @@ impl Component for PodCaExpiryMonitor {
 fn expiry_warning(endpoint: &Arc<Endpoint>, now: SystemTime) -> Option<String> {
     let time = |time| humantime::format_rfc3339_seconds(time).to_string();
     let expiry = endpoint.pod_ca.expiry(now)?;
+
     let spec = endpoint.spec();
     let subject = format!("the interception CA of {} ({})", spec.workload.id, spec.pod_uid);
     Some(match expiry {
@@ -137,6 +140,7 @@ impl Component for AppSocketMonitor {
             let help = "Connection attempts to sockets of apps on the node, by result.";
             snapshot.counter("nova_socket_dials_total", help, &[("result", &result)], count);
         }
+
         let rejected = self.endpoints.rejections().list();
         let mismatched = self.endpoints.load().iter().filter(|endpoint| is_mismatched(&endpoint.spec())).count();
         for reason in UdsRejectReason::ALL {

@@ -38,10 +38,12 @@ pub(super) fn check_files(config: &Config) -> Vec<String> {
     if let EndpointSource::File { path } = &config.endpoints {
         record("[endpoints]", endpoints_file(config, path).load().map(drop).map_err(error_chain));
     }
+
     record("[policy] store", BundleStore::check(&config.policy.store).map_err(error_chain));
     if let IdentityConfig::Dev { bundle_out: Some(path), .. } = &config.identity {
         record("[identity] bundle_out", check_output_path(path, FileType::is_file));
     }
+
     let is_log_type = |kind: &FileType| check_file_type(*kind).is_ok();
     record("[audit] file", check_output_path(&config.audit.file, is_log_type));
     record("[admin] socket", AdminSocket::check(&config.admin_socket).map_err(error_chain));
@@ -78,6 +80,7 @@ pub fn unserved_endpoints(config: &Config) -> Vec<String> {
     // An unusable file or identity source is an error, which `diagnostics` reports.
     let Ok(Update::Snapshot { rows, .. }) = endpoints_file(config, path).load() else { return Vec::new() };
     let Ok(inputs) = Inputs::open(config, DevCa::generate) else { return Vec::new() };
+
     let sockets = AppSockets::new(config.sockets.clone());
     let addressing = Addressing::from_config(&config.routes);
     let unserved_reason = |row: EndpointResult| match delivery::check(row, &sockets, addressing) {
@@ -144,10 +147,12 @@ fn check_output_path(path: &Path, is_accepted_type: impl Fn(&FileType) -> bool) 
         let not_writable = |error| format!("{display} cannot be written ({error}): {remedy}");
         return files::check_writable(path).map_err(not_writable);
     }
+
     let dir = parent_dir(path);
     if dir.metadata().is_ok_and(|meta| !meta.is_dir()) {
         return Err(format!("{} is not a directory: correct the path {display}", dir.display()));
     }
+
     files::check_writable(dir).map_err(|error| {
         let dir = dir.display();
         format!("{dir} cannot be used ({error}): create it for the supervisor's user, or correct the path {display}")
@@ -163,22 +168,27 @@ fn check_path_conflicts(config: &Config) -> Vec<String> {
     if let BundleSource::File(path) = &config.policy.source {
         inputs.push(("[policy] bundle", path));
     }
+
     for token in &config.tokens {
         if let KeySource::File(path) = &token.keys {
             inputs.push(("[[tokens]] keys", path));
         }
     }
+
     for certificate in &config.certificates {
         inputs.push(("[[certificates]] chain", &certificate.chain));
         inputs.push(("[[certificates]] key", &certificate.key));
     }
+
     if let Some((chain, key)) = &config.interception.intermediate {
         inputs.extend([("[interception] chain", chain.as_path()), ("[interception] key", key)]);
     }
+
     let mut outputs: Vec<(&str, &Path)> = vec![("[audit] file", &config.audit.file)];
     if let IdentityConfig::Dev { bundle_out: Some(path), .. } = &config.identity {
         outputs.push(("[identity] bundle_out", path));
     }
+
     outputs.extend([("[admin] socket", config.admin_socket.as_path()), ("[policy] store", &config.policy.store)]);
     let mut diagnostics = Vec::new();
     while let Some((role, path)) = outputs.pop() {
@@ -186,6 +196,7 @@ fn check_path_conflicts(config: &Config) -> Vec<String> {
             diagnostics.push(format!("{role} and {other} are both {}: use a different path for each", path.display()));
         }
     }
+
     diagnostics
 }
 

@@ -16,16 +16,20 @@ pub(super) fn from_config(config: &Config) -> Sandbox {
     for path in input_paths(config) {
         sandbox.read(path);
     }
+
     for url in server_urls(config) {
         if let ServiceTransport::Plain { host, .. } | ServiceTransport::Tls { host, .. } = &url.transport {
             sandbox.resolve(host);
         }
     }
+
     sandbox.log(&config.audit.file, config.audit.limits.rotate_bytes.is_some());
     sandbox.write_beneath(&config.policy.store);
+
     if let IdentityConfig::Dev { bundle_out: Some(file), .. } = &config.identity {
         sandbox.write(file);
     }
+
     sandbox.listen(&config.admin_socket);
     sandbox.listen_beneath(&config.guests.root);
     sandbox.listen_beneath(&config.run_dir);
@@ -39,24 +43,29 @@ fn input_paths(config: &Config) -> Vec<&PathBuf> {
     if let EndpointSource::File { path } = &config.endpoints {
         paths.push(path);
     }
+
     match &config.policy.source {
         BundleSource::File(path) => paths.push(path),
         BundleSource::Http(source) => {
             paths.extend(source.client.iter().flat_map(|(chain, key)| [chain, key]).chain(&source.ca));
         }
     }
+
     if let IdentityConfig::Files { dir, .. } = &config.identity {
         paths.push(dir);
     }
+
     paths.extend(config.trust.federated.iter().flat_map(|domain| &domain.bundle).chain(&config.trust.crls));
     paths.extend(&config.resolver.hosts_file);
     paths.extend(config.certificates.iter().flat_map(|certificate| [&certificate.chain, &certificate.key]));
     paths.extend(config.interception.intermediate.iter().flat_map(|(chain, key)| [chain, key]));
     paths.extend(config.egress.proxies.iter().flat_map(|proxy| proxy.ca.iter().chain(&proxy.credential)));
+
     paths.extend(config.tokens.iter().filter_map(|issuer| match &issuer.keys {
         KeySource::File(path) => Some(path),
         KeySource::Url { ca, .. } => ca.as_ref(),
     }));
+
     match &config.credentials {
         Some(CredentialConfig::Files { dir }) => paths.push(dir),
         Some(CredentialConfig::Vault(VaultConfig { ca, login, .. })) => {
@@ -67,6 +76,7 @@ fn input_paths(config: &Config) -> Vec<&PathBuf> {
         }
         None => {}
     }
+
     paths
 }
 
@@ -79,10 +89,12 @@ fn server_urls(config: &Config) -> Vec<&ServiceUrl> {
     if let Some(CredentialConfig::Vault(vault)) = &config.credentials {
         urls.push(&vault.url);
     }
+
     for issuer in &config.tokens {
         if let KeySource::Url { url, .. } = &issuer.keys {
             urls.push(url);
         }
     }
+
     urls
 }

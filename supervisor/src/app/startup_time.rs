@@ -14,10 +14,12 @@ pub(super) async fn log_time_to_serving(started: Instant, table: Arc<EndpointTab
     table.until_synced().await;
     let stages = ready_stages(&table);
     let endpoints = stages.len();
+
     for mut stage in stages {
         // Fails when the endpoint is gone.
         let _ = stage.wait_for(|stage| *stage >= EndpointStage::Serving).await;
     }
+
     let seconds = format!("{:.3}", started.elapsed().as_secs_f64());
     tracing::info!(endpoints, %seconds, "all READY endpoints are serving");
 }

@@ -43,6 +43,7 @@ impl TrustManager {
         if let Some(error) = extra.load(&config).into_iter().next() {
             return Err(error);
         }
+
         let own = Arc::clone(&source.trust_bundles().borrow());
         let trust = Self { source, config, cell: Arc::new(TrustCell::from(own)), extra: Mutex::new(extra) };
         trust.update(|_| {});
@@ -77,6 +78,7 @@ impl TrustManager {
     fn update<T>(&self, change: impl FnOnce(&mut ExtraTrust) -> T) -> T {
         let mut extra = lock(&self.extra);
         let result = change(&mut extra);
+
         let own = Arc::clone(&self.source.trust_bundles().borrow());
         let federated = merge_federated(&self.config.federated, own.all_federated(), &extra.federated);
         let trusted = own.with_federated(federated).with_crls(Arc::clone(&extra.crls));
@@ -84,6 +86,7 @@ impl TrustManager {
             tracing::error!(%error, "failed to load the policy's external CAs: no external caller is trusted");
             trusted
         });
+
         self.cell.store(Arc::new(merged.with_named_peer_cas(extra.name_matching_cas.clone())));
         result
     }
@@ -130,6 +133,7 @@ impl ExtraTrust {
                 Err(error) => errors.push(error),
             }
         }
+
         let (crls, unusable) = self.crls.reload(&config.crls, config.crl_grace);
         self.crls = Arc::new(crls);
         errors.extend(unusable);
@@ -153,6 +157,7 @@ fn merge_federated(
         let is_configured = configured.iter().any(|entry| entry.name == *name);
         name != LOCAL_CA && !is_configured && unnamed.iter().filter(|other| **other == name).count() == 1
     };
+
     let mut merged = from_files.clone();
     for (domain, entry) in from_source.iter().filter(|(domain, _)| !from_files.contains_key(*domain)) {
         let Some(name) = configured_name(domain).or_else(|| Some(&entry.name).filter(|name| is_free(name))) else {
@@ -166,6 +171,7 @@ fn merge_federated(
         };
         merged.insert(domain.clone(), FederatedBundle { name: name.clone(), roots: Arc::clone(&entry.roots) });
     }
+
     merged
 }
 
@@ -198,11 +204,13 @@ mod tests {
         };
         let from_source =
             BTreeMap::from(["a.test", "b.test", "b-test", "c.test", "partner", "spiffe"].map(domain_entry));
+
         let named = |trust_domain: &str, name: &str| FederatedConfig {
             trust_domain: trust_domain.to_owned(),
             bundle: None,
             name: name.to_owned(),
         };
+
         // `partner.test` has no bundle yet, but its name is reserved.
         let configured = [named("c.test", "c"), named("partner.test", "partner")];
         let merged = merge_federated(&configured, &from_source, &BTreeMap::new());

@@ -95,10 +95,12 @@ impl WorkerService {
     /// Creates the services for the current thread. Must be called on its runtime.
     pub(super) fn new(shared: SharedState) -> io::Result<Self> {
         let SharedState { endpoints, policy, registry, inputs, .. } = shared;
+
         // Every record updates the sink's reference count, so give each thread its own `Arc` to avoid contention.
         let audit = Arc::new(AuditSink::clone(&shared.audit));
         let decider = Decider::new(Arc::clone(&policy), Arc::clone(&audit), inputs.credentials);
         let decider = Rc::new(decider.with_features(inputs.parents.features()));
+
         let egress_config = EgressConfig {
             parents: inputs.parents,
             trust: Arc::clone(inputs.trust.cell()),
@@ -107,6 +109,7 @@ impl WorkerService {
             guard: shared.guard,
             resolver: Resolver::new(&shared.resolver, inputs.hosts, inputs.dns_health)?,
         };
+
         let dialer = Rc::new(Dialer::new(endpoints, shared.links, egress_config));
         let context = WorkerContext {
             decider: Rc::clone(&decider),
@@ -115,6 +118,7 @@ impl WorkerService {
             policy,
             registry,
         };
+
         let authn =
             AuthnContext { verifier: shared.verifier, certificates: inputs.certificates, tokens: inputs.tokens };
         let ingress = Rc::new(Ingress::new(context.clone(), authn));

@@ -56,6 +56,7 @@ impl AuditBudgets {
         if let Some(budget) = by_pod.get(&endpoint.pod_uid) {
             return Arc::clone(budget);
         }
+
         // Evict endpoints that no thread references and whose bucket has refilled.
         by_pod.retain(|_, budget| Arc::strong_count(budget) > 1 || !budget.bytes.time_to_refill().is_zero());
         let workload = endpoint.workload.key().to_string();
@@ -89,6 +90,7 @@ impl AuditBudgets {
         let mut names: Vec<_> = throttled.map(|budget| budget.workload.as_str()).collect();
         names.sort_unstable();
         names.dedup();
+
         let megabytes = self.bytes_per_hour() / 1_000_000;
         (!names.is_empty()).then(|| {
             format!(
@@ -125,15 +127,18 @@ mod tests {
         let budgets = AuditBudgets::new(Some(3_600_000), &Arc::default());
         let busy = budgets.for_endpoint(&spec("a"));
         let quiet = budgets.for_endpoint(&spec("b"));
+
         for _ in 0..3_600 {
             assert_eq!(budgets.delay(&busy, Source::GUEST), Duration::ZERO);
             budgets.charge(&busy, Source::GUEST, 1_000);
         }
+
         assert!(budgets.warning().is_some_and(|warning| warning.contains("3 MB an hour")));
         budgets.charge(&busy, Source::GUEST, 100_000);
         let delay = budgets.delay(&busy, Source::GUEST);
         assert!(delay > Duration::from_secs(60) && delay <= Duration::from_secs(100), "{delay:?}");
         assert_eq!(budgets.delay(&quiet, Source::GUEST), Duration::ZERO);
+
         let same = budgets.for_endpoint(&spec("a"));
         assert!(budgets.delay(&same, Source::GUEST) > Duration::ZERO, "the budget is shared by all threads");
     }
@@ -144,12 +149,14 @@ mod tests {
         let budget = budgets.for_endpoint(&spec("a"));
         budgets.charge(&budget, source(1), 1_010_000_000);
         assert!(budgets.delay(&budget, source(1)) > Duration::from_secs(30));
+
         // The greedy caller uses one of 64 shares. A caller with a different share still has 7.8 MB.
         let other = (2..=255).map(source).find(|other| budgets.delay(&budget, *other).is_zero()).unwrap();
         for _ in 0..7 {
             assert_eq!(budgets.delay(&budget, other), Duration::ZERO);
             budgets.charge(&budget, other, 1_000_000);
         }
+
         budgets.charge(&budget, other, 2_000_000);
         let delay = budgets.delay(&budget, other);
         assert!(delay > Duration::from_secs(30), "a caller that exceeds its share is throttled too");

@@ -58,6 +58,7 @@ impl TrafficCounters {
         let AuditEvent { kind, direction, verdict, reason, .. } = *event;
         let workload = event.endpoint.workload.spiffe_id.as_str();
         let key = CounterKey { kind, direction, verdict, reason };
+
         // Denials are throttled on purpose, and pings have no method.
         let is_timed = kind == RecordKind::Request && verdict != Verdict::Deny && !event.method.is_empty();
         memory::uncharged(|| {
@@ -89,6 +90,7 @@ impl TrafficCounters {
             for (key, totals) in &counts {
                 let Some((name, help)) = metric_family(key.kind) else { continue };
                 let direction = key.direction.as_str();
+
                 let verdict = key.verdict.as_str();
                 let reason = key.reason.as_str();
                 let labels: [(&str, &dyn Display); 5] = [
@@ -100,6 +102,7 @@ impl TrafficCounters {
                 ];
                 snapshot.counter(name, help, &labels, totals.records);
             }
+
             for direction in [Direction::Ingress, Direction::Egress] {
                 let mut combined = Totals::default();
                 counts.iter().filter(|(key, _)| key.direction == direction).for_each(|(_, totals)| combined += totals);
@@ -109,6 +112,7 @@ impl TrafficCounters {
                 );
             }
         }
+
         for (id, counts) in self.denials.sum(is_known) {
             let WorkloadKey { tenant, name: workload } = &workloads[&*id];
             for ((key, rule), count) in counts {
@@ -120,10 +124,12 @@ impl TrafficCounters {
                     ("reason", &key.reason.as_str()),
                     ("rule", &rule),
                 ];
+
                 let help = "Denials, including those of rules in audit mode.";
                 snapshot.counter("nova_denials_total", help, &labels, count);
             }
         }
+
         let help = "Time taken by policy decisions, including cached ones.";
         self.decisions.collect_metrics(snapshot, "nova_decision_duration_seconds", help);
     }

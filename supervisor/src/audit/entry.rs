@@ -43,6 +43,7 @@ impl Entry {
     ) -> Self {
         let mut event = Box::new(AuditEvent::new(kind, direction, endpoint));
         event.decision_id = next_decision_id();
+
         Self {
             sink: Arc::clone(sink),
             started: Instant::now(),

@@ -230,9 +230,11 @@ impl AuditEvent {
         line.value("kind", &self.kind)?;
         line.text("decision_id", &self.decision_id)?;
         line.text("call_id", &self.call_id)?;
+
         if let Some(trace_id) = self.trace_id {
             line.value("trace_id", &format_args!("{trace_id}"))?;
         }
+
         line.text("revision", &self.revision)?;
         line.text("engine", self.engine)?;
         line.text("direction", self.direction.as_str())?;
@@ -241,20 +243,25 @@ impl AuditEvent {
         line.text("tenant", self.endpoint.workload.tenant.as_str())?;
         line.text("pod_uid", self.endpoint.pod_uid.as_str())?;
         line.value("generation", &self.endpoint.generation)?;
+
         if let Some(delivery) = &self.endpoint.delivery {
             line.value("delivery", &format_args!("{delivery}"))?;
         }
+
         line.text("peer", self.peer.as_deref().unwrap_or_default())?;
         line.text("peer_ca", &self.peer_ca)?;
         line.address("src", self.src)?;
         line.text("dest_host", &self.dest.host)?;
         line.optional("dest_port", Some(self.dest.port).filter(|port| *port > 0))?;
+
         if let Some((service, dialed)) = &self.dest.service {
             line.value("dest_service", &format_args!("{service}:{}", dialed.port_or(0)))?;
             line.value("dest_dialed", &format_args!("{dialed}"))?;
         }
+
         line.address("dest_addr", self.dest.addr)?;
         line.text("dest_canonical", &self.dest.canonical)?;
+
         // The record's own reason describes the final address.
         let is_other =
             |skipped: &&SkippedAddr| Some(skipped.addr) != self.dest.addr || skipped.action == SkipAction::Retried;
@@ -282,11 +289,13 @@ impl AuditEvent {
         line.optional("duration_us", is_single.then_some(self.duration_us))?;
         line.text("close", self.close.map_or("", Reason::as_str))?;
         line.optional("count", self.count)?;
+
         if let Some(input) = self.input.as_deref() {
             let patch = input.patch_against(&self.input_fields());
             line.optional("input", Some(&patch).filter(|patch| !patch.is_empty()))?;
             line.value("input_hash", &input.audit_hash())?;
         }
+
         out.extend_from_slice(b"}\n");
         Ok(())
     }
@@ -309,6 +318,7 @@ impl JsonFields<'_> {
         if needs_escaping {
             return self.value(name, &text);
         }
+
         self.name(name);
         self.0.push(b'"');
         self.0.extend_from_slice(text.as_bytes());
@@ -320,11 +330,13 @@ impl JsonFields<'_> {
         let Some(SocketAddr::V4(addr)) = addr else { return self.optional(name, addr) };
         self.name(name);
         self.0.push(b'"');
+
         let numbers = addr.ip().octets().map(u16::from).into_iter().chain([addr.port()]);
         for (number, separator) in numbers.zip(*b"...:\"") {
             serde_json::to_writer(&mut *self.0, &number)?;
             self.0.push(separator);
         }
+
         Ok(())
     }
 

@@ -70,6 +70,7 @@ impl FloodControl {
         if !is_suppressible(event) || !self.by_pod.get(&event.endpoint.pod_uid).is_some_and(is_exhausted) {
             return false;
         }
+
         let endpoint = Arc::clone(&event.endpoint);
         let direction = event.direction;
         let verdict = event.verdict;
@@ -86,11 +87,13 @@ impl FloodControl {
             let window = EndpointWindow { second, denials: 0, budget: budgets.for_endpoint(&event.endpoint) };
             self.by_pod.insert(pod.clone(), window);
         }
+
         let Some(window) = self.by_pod.get_mut(pod) else { return };
         if window.second != second {
             window.second = second;
             window.denials = 0;
         }
+
         if is_suppressible(event) {
             let weight = u32::try_from(bytes.div_ceil(BYTES_PER_DENIAL)).unwrap_or(u32::MAX);
             window.denials = window.denials.saturating_add(weight);

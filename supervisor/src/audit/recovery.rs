@@ -59,12 +59,15 @@ impl LostStreamScan {
                 tracing::warn!(%error, "failed to read the audit log: some streams that were left open may have no `lost` record");
             }
         }
+
         let now = SystemTime::now();
         let mut buffer = RecordBuffer::default();
         let found = open.records.len();
+
         for record in open.records.values().filter_map(|record| OrderedFields::lost_from_open(record, now)) {
             sink.write_lost(&mut buffer, &record);
         }
+
         sink.flush_lost(&mut buffer);
         if found > 0 {
             let dropped = open.dropped;
@@ -99,6 +102,7 @@ impl OrderedFields {
     fn lost_from_open(open: &[u8], now: SystemTime) -> Option<Self> {
         let Self(mut fields) = serde_json::from_slice(open).ok()?;
         fields.retain(|(name, _)| !DROPPED_FIELDS.contains(&name.as_str()));
+
         for (name, value) in &mut fields {
             match name.as_str() {
                 "time" => *value = humantime::format_rfc3339_micros(now).to_string().into(),
@@ -106,6 +110,7 @@ impl OrderedFields {
                 _ => {}
             }
         }
+
         Some(Self(fields))
     }
 }
@@ -159,6 +164,7 @@ mod tests {
             r#"{"kind":"lost","decision_id":"4"}"#,
             r#"{"kind":"close","decision_id":"5"}"#,
         ];
+
         let mut open = OpenStreams::default();
         lines.iter().for_each(|line| open.observe(line.as_bytes()));
         assert_eq!(open.records.into_keys().collect::<Vec<_>>(), ["1"]);

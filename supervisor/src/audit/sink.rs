@@ -163,9 +163,11 @@ impl AuditSink {
             for suppressed in buffer.flood_control.take_suppressed() {
                 flood::merge(&mut summaries.pending, suppressed);
             }
+
             if !force && summaries.last_written.elapsed() < SUMMARY_INTERVAL {
                 return;
             }
+
             summaries.last_written = Instant::now();
             std::mem::take(&mut summaries.pending)
         };

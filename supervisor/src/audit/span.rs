@@ -30,9 +30,11 @@ impl RecordSpan {
             ),
             _ => debug_span!("request", decision_id = event.decision_id),
         });
+
         if span.is_disabled() {
             return Self(None);
         }
+
         span.in_scope(|| tracing::trace!("started"));
         Self(Some(Box::new(span)))
     }
@@ -53,6 +55,7 @@ impl RecordSpan {
         let Some(span) = &self.0 else { return };
         // The JSON formatter lists the entered spans and ignores an explicit parent.
         let _entered = span.enter();
+
         tracing::debug!(
             // A connection's record can adopt the ID that a malformed request was given.
             decision_id = event.decision_id,

@@ -74,11 +74,14 @@ pub(super) fn for_decision(
     if !decision.allow || decision.credential.is_empty() {
         return Ok(None);
     }
+
     let name = &*decision.credential;
     let declaration = find_declaration(policy, input, decision).ok_or(CredentialDenialReason::Host)?;
+
     if decision.would_deny || !is_sent_over_tls(policy, input, decision) {
         return Err(CredentialDenialReason::Plaintext);
     }
+
     let endpoint =
         endpoint.filter(|endpoint| endpoint.credentials.contains(name)).ok_or(CredentialDenialReason::Pod)?;
     let credential = credentials.get(&endpoint.workload, name)?;

@@ -60,10 +60,12 @@ impl Permit {
             Some(EgressTarget::External { ca: Some(name), .. }) => policy.external_cas().get(name).cloned(),
             _ => None,
         };
+
         let credential = credential.and_then(|credential| {
             let form = policy.data().credentials.get(credential.name())?.form.clone();
             Some(Arc::new((credential, form)))
         });
+
         let target = target.cloned().map(Arc::new);
         let policy = Arc::downgrade(policy);
         Self {
@@ -235,24 +237,29 @@ impl Decider {
             record.deny_without_decision(Reason::NoPolicy);
             return Err(Reason::NoPolicy);
         };
+
         if !self.audit.is_writable() {
             record.deny_without_decision(Reason::AuditUnavailable);
             return Err(Reason::AuditUnavailable);
         }
+
         let input = attach_features(input, &self.features);
         let started = Instant::now();
         let (input, decision) = self.evaluate_cached(&policy, record.pod_uid().as_str(), input);
         self.audit.observe_decision(started.elapsed());
         record.set_decision(&policy, &input, &decision);
         let reason = to_reason(decision.reason);
+
         let verdict = match (decision.allow, decision.would_deny) {
             (false, _) => Verdict::Deny,
             (true, true) => Verdict::WouldDeny,
             (true, false) => Verdict::Allow,
         };
+
         if input.direction() == Direction::Egress {
             record.set_detail(denial_hint(&input, reason));
         }
+
         record.verdict(verdict, reason);
         let endpoint = Some(record.endpoint());
         let credential = match credential::for_decision(&policy, &input, &decision, &self.credentials, endpoint) {
@@ -263,14 +270,17 @@ impl Decider {
                 return Err(error.reason());
             }
         };
+
         if !decision.allow {
             return Err(reason);
         }
+
         let permit = Permit { is_https, ..Permit::new(&policy, input, decision, credential) };
         if plaintext.is_none() && permit.strips_tls() {
             record.deny(Reason::TlsDowngrade);
             return Err(Reason::TlsDowngrade);
         }
+
         Ok(permit)
     }
 
@@ -288,6 +298,7 @@ impl Decider {
         if Arc::as_ptr(&policy) == permit.policy.as_ptr() {
             return true;
         }
+
         let decision = self.reevaluate(&policy, &permit.input);
         // The request was sent with a specific credential. A rule that names a different one authorizes a different
         // call.
@@ -325,6 +336,7 @@ impl Decider {
         if let Some((_, cached)) = self.cache.borrow_mut().get(endpoint, input) {
             return cached;
         }
+
         let decision = self.evaluate(policy, input);
         self.cache.borrow_mut().insert(endpoint, input, &decision);
         decision

@@ -37,6 +37,7 @@ impl Router<'_> {
         let matches = self.find(host, port);
         let mut candidates: Vec<_> = matches.iter().flat_map(|found| self.candidates(found, host, port)).collect();
         let granted = candidates.extract_if(.., |candidate| self.has_rule(&candidate.route.host, candidate.route.port));
+
         // Without a rule, the first candidate names the Service in the denial. A workload's own name keeps working.
         choose(granted.collect()).or_else(|| {
             let is_workload_name = host.address().is_none() && self.has_rule(host, port);
@@ -67,6 +68,7 @@ impl Router<'_> {
         if matches.is_empty() || self.is_named_by_rule(host, port, is_cluster_ip) {
             return Vec::new();
         }
+
         for found in &mut matches {
             let name = found.service.external_name.as_ref().filter(|_| found.service.is_in(self.tenant()));
             let name = name.filter(|name| self.services.is_cluster_name(name));
@@ -74,6 +76,7 @@ impl Router<'_> {
                 *found = next;
             }
         }
+
         matches
     }
 
@@ -100,10 +103,12 @@ impl Router<'_> {
             let dialed = dialed.clone();
             Candidate { route: Route { service, alias, dialed, host: host.clone(), port }, weight }
         };
+
         // Another tenant must not choose among the caller's external hosts, which may receive credentials.
         if let Some(host) = service.external_name.as_ref().filter(|_| service.is_in(self.tenant()) && pod.is_none()) {
             return vec![candidate(host, port, 0)];
         }
+
         let workloads = service.workloads(&alias).filter(|_| !self.is_udp);
         let workloads =
             workloads.map(|(backend, port)| candidate(&backend.host, port, backend.addresses(pod.as_ref()).count()));

@@ -96,27 +96,33 @@ impl LogArgs {
             }
             visit(path, number, line);
         });
+
         show_progress("");
         let mut report = report.map_err(|(file, error)| {
             let remedy = files::remedy(&error, "specify audit logs that this user can read");
             CliError::BadInput(format!("{}: {error}; {remedy}", file.display()))
         })?;
+
         if report.begins_inside && report.deleted_start.is_none() && !self.partial {
             let remedy = "restore the older files, or pass --partial if they were removed on purpose";
             report.faults.push(format!("the start of the chain is missing, and no record explains that:\n  {remedy}"));
         }
+
         // Anyone who can delete files can also append the record of a deletion.
         if report.is_deletion_after_known && !self.partial {
             let remedy = "check it against the retention settings, then pass --partial";
             report.faults.push(format!("older files were deleted after the known hash was taken:\n  {remedy}"));
         }
+
         if report.lines == 0 && report.faults.is_empty() && !self.partial {
             report.faults.push("the log has no records: pass --partial if it has not been used yet".to_owned());
         }
+
         if self.known.is_some() && !report.has_known {
             let causes = "the log was truncated or rewritten, or an older\n  file is missing";
             report.faults.push(format!("no record has the known hash: {causes}"));
         }
+
         Ok(report)
     }
 }
@@ -130,6 +136,7 @@ fn export(log: &LogArgs, bundles: &[PathBuf], out: &Path) -> Result<bool, CliErr
             written = exporter.add(&format!("{}:{number}", path.display()), line);
         }
     });
+
     let finished = chain.and_then(|chain| {
         let finish = || {
             let summary = written.and_then(|()| exporter.finish())?;
@@ -139,6 +146,7 @@ fn export(log: &LogArgs, bundles: &[PathBuf], out: &Path) -> Result<bool, CliErr
         let remedy = "free disk space or choose another --out";
         finish().map_err(|error| CliError::Failure(format!("failed to export to {}: {error}; {remedy}", out.display())))
     });
+
     // This command created the directory. A partial export must not be mistaken for a complete one.
     let (chain, summary, document) = finished.inspect_err(|_| drop(std::fs::remove_dir_all(out)))?;
     terminal::print(&if log.json { document } else { render_chain(&chain) + &render_export(&summary) })?;
@@ -161,13 +169,16 @@ fn render_chain(report: &VerifyReport) -> String {
     } else if *begins_inside && faults.is_empty() {
         text += "the first record continues a chain that is not in these files\n";
     }
+
     for location in torn {
         text += &format!("{location} was torn by a crash or a full disk; the chain covers it\n");
     }
+
     if faults.is_empty() {
         let span = if *files > 1 { format!(" across {files} files") } else { String::new() };
         return text + &format!("{lines} records form an unbroken chain{span}; the last has the hash\n{last}\n");
     }
+
     text + "verification failed: compare these locations with a copy kept elsewhere\n"
 }
 
@@ -179,5 +190,6 @@ fn render_export(summary: &ExportSummary) -> String {
     for (reason, count) in skipped {
         let _ = writeln!(text, "{count:>10}  {:<12}  {}", <&str>::from(reason), reason.describe());
     }
+
     text
 }

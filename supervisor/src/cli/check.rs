@@ -23,10 +23,12 @@ pub(crate) fn load(config: &Path) -> Result<Config, CliError> {
 pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode, CliError> {
     let loaded = load(config);
     let mut diagnostics: Vec<String> = loaded.as_ref().err().map(ToString::to_string).into_iter().collect();
+
     let endpoints_file = match &loaded {
         Ok(Config { endpoints: EndpointSource::File { path }, .. }) => Some(path.as_path()),
         _ => None,
     };
+
     let domain = loaded.as_ref().map_or(nova_model::DEV_TRUST_DOMAIN, |config| config.identity.trust_domain());
     let mut placement_table = None;
     for file in endpoints_file.into_iter().chain(placements) {
@@ -40,6 +42,7 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
             }
         }
     }
+
     if let Ok(config) = &loaded {
         diagnostics.extend(preflight::check_confinement(config));
         diagnostics.extend(preflight::check_network_namespace(config).err().map(|error| error.to_string()));
@@ -49,9 +52,11 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
             placement_table.iter().flat_map(|(file, table)| preflight::unserved_placements(config, file, table));
         diagnostics.extend(unserved);
     }
+
     if !diagnostics.is_empty() {
         return Err(CliError::BadInput(diagnostics.join("\n")));
     }
+
     terminal::print("configuration is valid\n")?;
     Ok(ExitCode::SUCCESS)
 }
@@ -87,10 +92,12 @@ fn unknown_certificates(file: &Path, table: &nova_model::Table, config: &Config)
             port.name,
         ))
     };
+
     let mut diagnostics = Vec::new();
     for placement in &table.endpoints {
         diagnostics.extend(placement.endpoint.workload.ports.iter().filter_map(|port| diagnostic(placement, port)));
     }
+
     diagnostics
 }
 

@@ -81,10 +81,12 @@ impl Exporter {
             fs::write(dir.join("check.rego"), include_str!("check.rego"))?;
             File::create(dir.join("skipped.jsonl"))
         };
+
         let skipped = create().map(BufWriter::new).map_err(|error| {
             let remedy = "pass --out a new directory whose parent is writable";
             CliError::BadInput(format!("failed to create {}: {error}; {remedy}", dir.display()))
         })?;
+
         let (revisions, batch, summary) = Default::default();
         Ok(Self { dir: dir.to_owned(), bundles, revisions, batch, skipped, summary })
     }
@@ -98,12 +100,14 @@ impl Exporter {
             Ok(found) => found,
             Err(reason) => return self.skip(location, &record, reason),
         };
+
         let next = self.dir.join((self.revisions.len() + 1).to_string());
         let dir = self.revisions.entry(revision.to_owned()).or_insert_with(|| next.clone());
         if *dir == next {
             fs::create_dir(&next)?;
             fs::copy(bundle, next.join("bundle.tar.gz"))?;
         }
+
         self.batch.entry(dir.clone()).or_default().push(json!({
             "location": location,
             "decision_id": record["decision_id"],
@@ -111,6 +115,7 @@ impl Exporter {
             "input": input,
             "recorded": select(&record, &RESULT_FIELDS),
         }));
+
         self.summary.exported += 1;
         if self.summary.exported.is_multiple_of(MAX_BATCH as u64) { self.write_batch() } else { Ok(()) }
     }
@@ -142,6 +147,7 @@ fn recorded_input(record: &Value) -> Result<Input, SkipReason> {
         Some("summary") => return Err(SkipReason::Summarized),
         Some(_) => {}
     }
+
     let Some(input) = Input::from_audit_record(record).map_err(|_| SkipReason::BadInput)? else {
         // Only the policy can grant a call, so such a record must have an input. A guest's connection to the
         // supervisor is not a call.
@@ -150,6 +156,7 @@ fn recorded_input(record: &Value) -> Result<Input, SkipReason> {
         let is_grant = record["reason"] == "rule" || record["reason"] == "would_deny" || (is_allowed && !is_guest_link);
         return Err(if is_grant { SkipReason::BadInput } else { SkipReason::NoDecision });
     };
+
     let reason = record.get("policy_reason").unwrap_or(&record["reason"]);
     match reason.as_str().and_then(|reason| reason.parse().ok()) {
         Some(DecisionReason::EngineError) if record["verdict"] == "deny" => Err(SkipReason::EngineError),
@@ -180,6 +187,7 @@ fn index_bundles(sources: &[PathBuf]) -> Result<HashMap<String, PathBuf>, CliErr
             let revision = cell(&bundle.manifest.revision);
             let (hash, first) =
                 found.entry(bundle.manifest.revision).or_insert_with(|| (bundle.sha256.clone(), path.clone()));
+
             if *hash != bundle.sha256 {
                 let first = first.display();
                 let second = path.display();
@@ -188,6 +196,7 @@ fn index_bundles(sources: &[PathBuf]) -> Result<HashMap<String, PathBuf>, CliErr
             }
         }
     }
+
     Ok(found.into_iter().map(|(revision, (_, path))| (revision, path)).collect())
 }
 

@@ -120,6 +120,7 @@ impl ExplainArgs {
             (false, true) => Phase::Opaque,
             (false, false) => Phase::Connect,
         });
+
         let default_ca = || self.peer.is_some().then(|| nova_engine::input::LOCAL_CA.to_owned());
         let fields = [
             ("direction", self.direction.map(value_name)),
@@ -136,11 +137,13 @@ impl ExplainArgs {
             ("method", self.method.clone()),
             ("path", self.path.clone()),
         ];
+
         let mut input: Map<_, _> =
             fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), Value::String(value?)))).collect();
         if let Some(port) = self.dest_port {
             input.insert("dest_port".to_owned(), port.into());
         }
+
         input
     }
 }

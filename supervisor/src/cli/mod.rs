@@ -96,10 +96,12 @@ impl Command {
                 if let Some(pod) = call.socket_pod()? {
                     return client.show(&Request::ExplainSocket { pod }, tables::socket);
                 }
+
                 if let Some(pair) = call.pair.clone() {
                     let request = Request::ExplainPair { pair, revision: call.revision.clone() };
                     return client.show(&request, tables::call_ends);
                 }
+
                 let input = call.input()?;
                 client.show(&Request::Explain { input }, tables::explanation)
             }

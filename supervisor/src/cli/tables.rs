@@ -22,14 +22,17 @@ pub(super) fn endpoints(response: &Value) -> Rendered {
             (reason, "") => format!("{state} ({reason})"),
             (reason, message) => format!("{state} ({reason}: {message})"),
         };
+
         let open = format!("{}/{}", view.connections, view.max_connections);
         let pod = format!("{} #{}", view.pod_uid, view.generation);
+
         // A rejected update has no workload.
         let has_workload = !view.workload.is_empty();
         let workload = if has_workload { format!("{}.{}", view.workload, view.tenant) } else { String::new() };
         let svid = view.svid_ttl_seconds.map(format_duration).unwrap_or_default();
         [workload, pod, view.ip, view.backend, state, view.ports.join(" "), svid, open, format_mebibytes(view.memory)]
     };
+
     let header = ["workload", "pod", "ip", "backend", "state", "ports", "svid ttl", "open", "memory"];
     Ok(table(header, views.into_iter().map(row).collect(), "no endpoints"))
 }
@@ -59,20 +62,24 @@ pub(super) fn policy(response: &Value) -> Rendered {
         Value::Null => String::new(),
         other => other.to_string(),
     };
+
     let names = ["revision", "serial", "engine", "activated", "expires", "denies_at", "stale"];
     let mut rows: Vec<[String; 2]> = names.map(|name| [name.to_owned(), field(name)]).into();
     if response["serial"].is_null() {
         rows = vec![["revision".to_owned(), "none: everything is denied".to_owned()]];
     }
+
     let error = &response["last_error"];
     if error.is_object() {
         let text = |name: &str| error[name].as_str().unwrap_or_default().to_owned();
         rows.push(["last error".to_owned(), format!("{}: {}", text("reason"), text("message"))]);
         rows.push(["since".to_owned(), text("time")]);
     }
+
     for (reason, count) in response["failures"].as_object().into_iter().flatten() {
         rows.push([format!("rejected: {reason}"), count.to_string()]);
     }
+
     Ok(table(["policy", ""], rows, ""))
 }
 
@@ -81,19 +88,23 @@ pub(super) fn ready(response: &Value) -> Rendered {
     let mut text = format!("{}: {}\n", if view.ready { "ready" } else { "not ready" }, cell(&view.node));
     let row = |check: CheckView| [check.name, yes_no(check.ok), check.message];
     text += &table(["check", "ok", "remedy"], view.checks.into_iter().map(row).collect(), "");
+
     let BudgetView { budget, open, guaranteed, shared, shared_open } = view.connections;
     text += &format!(
         "connections: {open} of {budget}; {guaranteed} reserved per endpoint, {shared_open} of {shared} \
          shared in use\n"
     );
+
     let MemoryView { budget, held } = view.memory;
     text += &format!("memory: {} of {} in use\n", format_mebibytes(held), format_mebibytes(budget));
     let IdentityView { source, trust_domain, roots_age_seconds } = view.identity;
     let trust_domain = cell(trust_domain);
     text += &format!("identity: {source}, trust domain {trust_domain}, roots unconfirmed for {roots_age_seconds} s\n");
+
     for warning in view.warnings {
         text += &format!("warning: {}\n", cell(warning));
     }
+
     Ok(text)
 }
 
@@ -111,6 +122,7 @@ pub(super) fn socket(response: &Value) -> Rendered {
         ("reason", reason),
         ("message", message),
     ];
+
     let rows = rows.into_iter().filter(|(_, text)| !text.is_empty()).map(|(name, text)| [name.to_owned(), text]);
     Ok(table(["uds", ""], rows.collect(), ""))
 }
@@ -161,18 +173,22 @@ pub(super) fn replay(response: &Value) -> Rendered {
                 + &format!("; policy verdict then: {then}; now: {now}\n")
         }
     };
+
     let mut push_line = |line: &str| {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{}", line.trim_end());
     };
+
     for note in &view.notes {
         push_line(&format!("note: {}", cell(note)));
     }
+
     push_line(&format!("recorded {}: {}", cell(&view.time), cell(view.input.to_string())));
     let same_revision = match (&view.then, &view.now) {
         (Some(then), Some(now)) => then.decision.revision == now.decision.revision,
         _ => false,
     };
+
     for (when, explanation) in
         [("original", view.then.as_ref().filter(|_| !same_revision)), ("current", view.now.as_ref())]
     {
@@ -182,6 +198,7 @@ pub(super) fn replay(response: &Value) -> Rendered {
             push_line(&format!("\n{when} revision {revision}:\n{}", format_checks(explanation)));
         }
     }
+
     Ok(text)
 }
 
@@ -200,19 +217,23 @@ fn format_checks(view: &ExplanationView) -> String {
     let candidates =
         if candidates.is_empty() { "none for this source and destination".into() } else { candidates.join(", ") };
     let mut text = format!("candidate rules: {}\n", cell(candidates));
+
     let row = |rule: &RuleView, test: &TestView| {
         let name = if rule.audit { format!("{} (audit)", rule.rule) } else { rule.rule.clone() };
         [name, test.test.clone(), test.expected.clone(), test.actual.clone(), yes_no(test.ok)]
     };
+
     let rows = view.rules.iter().flat_map(|rule| rule.tests.iter().map(move |test| row(rule, test)));
     let header = ["rule", "check", "expected", "actual", "ok"];
     text += &table(header, rows.collect(), "the workload has no rules for this direction");
+
     if view.omitted > 0 {
         text += &format!("{} more rules are not shown\n", view.omitted);
     }
     if !view.hint.is_empty() {
         text += &format!("hint: {}\n", cell(&view.hint));
     }
+
     text
 }
 

@@ -75,6 +75,7 @@ pub(super) fn parse_credentials(document: &Document<'_>, dev: bool) -> Option<Cr
         let remedy = "specify a directory with one file per credential, each with mode 0400, or add vault";
         section.file("dir", remedy).map(|dir| CredentialConfig::Files { dir })
     };
+
     section.finish();
     config
 }
@@ -88,6 +89,7 @@ fn parse_vault(section: &mut Section<'_>, dev: bool) -> Option<VaultConfig> {
     let login = section.optional("login", parse_login).or(token).unwrap_or(VaultLogin::Socket);
     let refresh = section.optional("refresh", value::duration).unwrap_or(DEFAULT_REFRESH_INTERVAL);
     let max_stale = section.optional("max_stale", value::duration).unwrap_or(DEFAULT_MAX_STALE);
+
     // Successive responses arrive slightly more than `refresh` apart.
     if max_stale < refresh * 2 {
         section.reject("max_stale", "is shorter than twice refresh", "use a longer duration, such as \"1h\"");
@@ -95,22 +97,26 @@ fn parse_vault(section: &mut Section<'_>, dev: bool) -> Option<VaultConfig> {
     if section.has("login") && section.has("token_file") {
         section.reject("login", "conflicts with token_file", "keep exactly one of login and token_file");
     }
+
     let url = url?;
     let has_login = section.has("login") || section.has("token_file");
     if !has_login && !matches!(url.transport, ServiceTransport::Unix(_)) {
         let remedy = "add login = \"jwt/<role>\" or token_file; only a Unix socket identifies its client implicitly";
         section.reject("vault", "has no authentication method", remedy);
     }
+
     if matches!(url.transport, ServiceTransport::Plain { .. }) && !dev {
         section.reject("vault", "is plaintext", "use https://host:port or unix:///run/x.sock");
     }
     if ca.is_some() && !matches!(url.transport, ServiceTransport::Tls { .. }) {
         section.reject("ca", "has no effect without https://", "remove it, or set vault to an https:// address");
     }
+
     if uid.is_some() && !matches!(url.transport, ServiceTransport::Unix(_)) {
         let remedy = "remove it: the store is authenticated by its certificate";
         section.reject("vault_uid", "has no effect without unix://", remedy);
     }
+
     Some(VaultConfig { url, uid, ca, path, login, refresh, max_stale })
 }
 
@@ -119,6 +125,7 @@ fn parse_path_template(value: &DeValue<'_>) -> ParseResult<String> {
     let text = value::text(value)?;
     let invalid =
         |message: String| Err(InvalidValueError::new(message, format!("use a path such as {DEFAULT_PATH_TEMPLATE:?}")));
+
     let segments: Vec<&str> = text.split('/').collect();
     let placeholders = ["{tenant}", "{workload}", "{name}"];
     if let Some(missing) = placeholders.iter().find(|placeholder| !segments.contains(placeholder)) {
@@ -127,10 +134,12 @@ fn parse_path_template(value: &DeValue<'_>) -> ParseResult<String> {
     if !segments.iter().all(|segment| placeholders.contains(segment) || is_segment(segment)) {
         return invalid(format!("{text:?} is not a path without a leading slash"));
     }
+
     // A common error, because `vault kv get` omits this segment.
     if !segments.iter().skip(1).any(|segment| *segment == "data") {
         return invalid(format!("{text:?} has no \"data\" after the mount, which the KV version 2 API requires"));
     }
+
     Ok(text.to_owned())
 }
 
@@ -189,13 +198,16 @@ mod tests {
             let report = read(&section).expect_err(&section);
             assert!(report.contains(expected) && !report.contains("hunter2"), "{section}: {report}");
         }
+
         let vault = |section: &str| match read(section) {
             Ok(Some(CredentialConfig::Vault(config))) => Some(config),
             _ => None,
         };
+
         let config = vault("vault = \"unix:///run/x.sock\"").expect("a Unix socket needs no token");
         assert_eq!((config.url.path.as_str(), config.path.as_str()), ("/", DEFAULT_PATH_TEMPLATE));
         assert_eq!(config.login, VaultLogin::Socket);
+
         let config = vault(&format!("{https}login = \"team/jwt/nova\"")).unwrap();
         assert_eq!(config.login, VaultLogin::Svid { mount: "team/jwt".to_owned(), role: "nova".to_owned() });
     }

@@ -67,16 +67,19 @@ pub(super) fn parse_egress(document: &Document<'_>) -> EgressConfig {
     let proxies = parse_proxies(document);
     let mut section = document.optional_section("egress");
     let tls12 = section.optional("tls12", value::flag).unwrap_or(true);
+
     let proxy = section.optional("proxy", value::dns_name);
     if let Some(name) = proxy.as_ref().filter(|name| proxies.iter().all(|proxy| proxy.name != **name)) {
         section.reject("proxy", format!("no [[proxies]] entry is named {name:?}"), "add it, or correct the name");
     }
+
     let direct = if section.has("proxy") {
         section.list("direct", parse_bypass)
     } else {
         section.reject_without(&["direct"], "proxy");
         Vec::new()
     };
+
     section.finish();
     EgressConfig { tls12, proxy, direct, proxies }
 }
@@ -89,23 +92,27 @@ fn parse_proxies(document: &Document<'_>) -> Vec<ProxyConfig> {
         let url = section.required("url", parse_proxy_url, "use http://host:port or https://host:port");
         let ca = section.optional_file("ca");
         let credential = section.optional_file("credential");
+
         if ca.is_some() && url.as_ref().is_some_and(|url| !url.tls) {
             section.reject("ca", "has no effect without https://", "remove it, or use an https:// address");
         }
         if let Some(name) = name.as_ref().filter(|name| !names.insert((*name).clone())) {
             section.reject("name", format!("{name:?} is defined twice"), "rename one");
         }
+
         section.finish();
         if let (Some(name), Some(url)) = (name, url) {
             proxies.push(ProxyConfig { name, url, ca, credential });
         }
     }
+
     proxies
 }
 
 fn parse_proxy_url(value: &DeValue<'_>) -> Result<ProxyUrl, InvalidValueError> {
     let remedy = "use http://host:port or https://host:port, and put the user and password in the `credential` file";
     let text = value::owned_text(value)?;
+
     // Do not echo the text, since it may contain a password.
     let (tls, rest) =
         strip_http_scheme(&text).ok_or_else(|| InvalidValueError::new("is neither http:// nor https://", remedy))?;
@@ -113,6 +120,7 @@ fn parse_proxy_url(value: &DeValue<'_>) -> Result<ProxyUrl, InvalidValueError> {
     if rest.contains('@') {
         return Err(InvalidValueError::new("contains user information: passwords do not belong in this file", remedy));
     }
+
     let authority = Authority::parse(rest).ok();
     let host_and_port = authority.and_then(|authority| Some((authority.host().clone(), authority.port()?)));
     let (host, port) = host_and_port
@@ -125,6 +133,7 @@ fn parse_bypass(value: &DeValue<'_>) -> Result<ProxyBypass, InvalidValueError> {
     if text.contains('/') {
         return value::subnet(value).map(ProxyBypass::Net);
     }
+
     let parse = |name: &str| Host::parse(name).ok();
     let parsed = match text.strip_prefix("*.") {
         Some(suffix) => {
@@ -132,6 +141,7 @@ fn parse_bypass(value: &DeValue<'_>) -> Result<ProxyBypass, InvalidValueError> {
         }
         None => parse(&text).map(ProxyBypass::Host),
     };
+
     let remedy = "use \"host.example\", \"*.example\" or \"10.0.0.0/8\"";
     parsed.ok_or_else(|| InvalidValueError::new(format!("{text:?} is neither a host nor a network"), remedy))
 }

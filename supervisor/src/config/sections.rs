@@ -96,6 +96,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     let egress = egress::parse_egress(document);
     let interception = parse_interception(document, context.dev);
     let identity_headers = parse_identity_headers(document);
+
     let node = node?;
     let guests = guests?;
     Some(Config {
@@ -148,9 +149,11 @@ fn parse_node(document: &Document<'_>) -> (Option<NodeConfig>, Option<PathBuf>, 
     let run_as = run_as(&mut section);
     let run_dir = section.optional_file("run_dir");
     section.finish();
+
     // Treat an invalid mode as dev, so that dev-only settings do not cause follow-up errors.
     let is_mode_invalid = mode.is_none() && document.section_has("node", "mode");
     let context = NodeContext { dev: is_mode_invalid || mode == Some(Mode::Dev), slot };
+
     let config = id.map(|id| NodeConfig {
         id,
         mode: mode.unwrap_or(Mode::Production),
@@ -175,12 +178,14 @@ fn parse_endpoints(document: &Document<'_>) -> Option<EndpointSource> {
         }
         _ => {}
     }
+
     let novalet_uid = if section.has("control") {
         section.optional("novalet_uid", value::id(0..=u32::MAX - 1))
     } else {
         section.reject_without(&["novalet_uid"], "control");
         None
     };
+
     section.finish();
     let control = control.map(|socket| EndpointSource::Control { socket, novalet_uid: novalet_uid.unwrap_or(0) });
     control.or(file.map(|path| EndpointSource::File { path }))
@@ -205,28 +210,34 @@ fn parse_bundle_source(section: &mut Section<'_>) -> Option<BundleSource> {
         let remedy = "set the path of the signed bundle, such as \"bundle.tar.gz\", or add url";
         return section.file("bundle", remedy).map(BundleSource::File);
     }
+
     if section.has("bundle") {
         section.reject("bundle", "conflicts with url", "keep exactly one of bundle and url");
         section.ignore(&["bundle"]);
     }
+
     let url = section.optional("url", value::resource_url);
     let ca = section.optional_file("ca");
+
     let poll_wait = section.optional("poll_wait", value::duration).unwrap_or(DEFAULT_POLL_WAIT);
     if poll_wait > MAX_POLL_WAIT {
         section.reject("poll_wait", "is longer than 5 minutes", "use \"30s\", or at most \"5m\"");
     }
+
     let tls = url.as_ref().is_none_or(|url| matches!(url.transport, ServiceTransport::Tls { .. }));
     for key in ["ca", "client_chain"] {
         if section.has(key) && !tls {
             section.reject(key, "has no effect without https://", "remove it, or set url to an https:// address");
         }
     }
+
     let client = section.optional_file("client_chain").zip(section.optional_file("client_key"));
     for (key, other) in [("client_chain", "client_key"), ("client_key", "client_chain")] {
         if section.has(key) && !section.has(other) {
             section.reject(key, format!("requires {other}"), "set both, or remove it");
         }
     }
+
     url.map(|url| BundleSource::Http(HttpSource { url, ca, client, poll_wait }))
 }
 
@@ -270,6 +281,7 @@ fn parse_routes(document: &Document<'_>, context: NodeContext) -> Option<RouteCo
             Some(if mode == Some("none") { RouteConfig::None } else { RouteConfig::External })
         }
     };
+
     section.finish();
     routes
 }
@@ -295,10 +307,12 @@ fn parse_loopback_routes(section: &mut Section<'_>, context: NodeContext) -> Opt
 fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
     let mut section = document.optional_section("resolver");
     let servers = section.list("servers", value::dns_server);
+
     let bind = section.optional("bind", |source| match source.as_str() {
         Some("workload") => Ok(DnsSource::Workload),
         _ => value::ip(source).map(DnsSource::Address),
     });
+
     let mut hosts = section.table_of_lists("hosts", value::ip);
     for (name, addresses) in &mut hosts {
         let name_is_host = !name.is_empty()
@@ -309,8 +323,10 @@ fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
         } else if addresses.is_empty() {
             section.reject("hosts", format!("{name} has no address"), "give it an IP address or a list of them");
         }
+
         *name = name.trim_end_matches('.').to_ascii_lowercase();
     }
+
     let hosts_file = section.optional_file("hosts_file");
     let timeout = section.optional("timeout", value::duration).unwrap_or(Duration::from_secs(5));
     let nat64 = section.list("nat64", value::nat64);
@@ -337,6 +353,7 @@ fn parse_lab(document: &Document<'_>, context: NodeContext) -> Vec<IpNet> {
         let remedy = "remove the section, or set mode = \"dev\" in [node]";
         section.reject("", "lab exceptions bypass the address guard and are not allowed in production", remedy);
     }
+
     let destinations = section.list("allow_destinations", value::subnet);
     section.finish();
     destinations
@@ -352,12 +369,14 @@ fn parse_interception(document: &Document<'_>, dev: bool) -> InterceptionConfig 
     } else if section.has("key") && !section.has("chain") {
         section.reject("key", "requires chain", "add chain: a PEM file with the intermediate first and its root last");
     }
+
     let lifetime = section.optional("lifetime", value::duration).unwrap_or(DEFAULT_POD_CA_LIFETIME);
     if lifetime < if dev { MIN_DEV_POD_CA_LIFETIME } else { MIN_POD_CA_LIFETIME } {
         let remedy =
             "use \"90d\": a process that reads its trust store only once works for at least half of the lifetime";
         section.reject("lifetime", "is shorter than an hour", remedy);
     }
+
     section.finish();
     InterceptionConfig { intermediate: chain.zip(key), lifetime }
 }
@@ -365,11 +384,13 @@ fn parse_interception(document: &Document<'_>, dev: bool) -> InterceptionConfig 
 fn parse_sockets(document: &Document<'_>) -> Option<SocketConfig> {
     let mut section = document.optional_section("sockets");
     let root = section.optional_file("root").unwrap_or_else(|| PathBuf::from(ROOT));
+
     let broker = section.optional_file("broker").and_then(|path| section.check_socket_path("broker", path));
     let any_file_system = section.optional("any_file_system", value::flag).unwrap_or(false);
     if any_file_system && section.has("broker") {
         section.reject("any_file_system", "has no effect with broker, which does its own check", "remove it");
     }
+
     let is_present = section.is_present();
     section.finish();
     is_present.then_some(SocketConfig { root, broker, any_file_system })

@@ -27,14 +27,17 @@ pub(super) fn parse_certificates(document: &Document<'_>) -> Vec<CertificateConf
         let name = section.required("name", value::dns_name, "set the name that ports use in `certificate`");
         let chain = section.file("chain", "set the path of the PEM certificate chain, leaf first");
         let key = section.file("key", "set the path of its PEM private key, with mode 0400 or 0600");
+
         if let Some(name) = name.as_ref().filter(|name| !names.insert((*name).clone())) {
             section.reject("name", format!("{name:?} is defined twice"), "rename one");
         }
+
         section.finish();
         if let (Some(name), Some(chain), Some(key)) = (name, chain, key) {
             entries.push(CertificateConfig { name, chain, key });
         }
     }
+
     entries
 }
 
@@ -48,15 +51,19 @@ pub(super) fn parse_trust(section: &mut Section<'_>, own_domain: &str, provides_
             let message = format!("{:?} is our own trust domain, or is listed twice", entry.trust_domain);
             section.reject("federated", message, "list each foreign trust domain once");
         }
+
         if !names.insert(entry.name.clone()) {
             section.reject("federated", format!("the name {:?} is used twice", entry.name), "rename one");
         }
+
         if entry.bundle.is_none() && !provides_federated {
             let message = format!("has no bundle for {:?}, and this identity source provides none", entry.trust_domain);
             section.reject("federated", message, "add bundle = \"partner.pem\"");
         }
+
         federated.push(FederatedConfig { bundle: entry.bundle.map(|bundle| section.path(bundle)), ..entry });
     }
+
     let crls = section.list("crls", value::path).into_iter().map(|path| section.path(path)).collect();
     let crl_grace = section.optional("crl_grace", value::duration).unwrap_or(DEFAULT_CRL_GRACE);
     let peer_grace = section.optional("peer_grace", value::duration).unwrap_or(DEFAULT_PEER_GRACE);
@@ -73,31 +80,38 @@ pub(super) fn parse_tokens(document: &Document<'_>, dev: bool) -> Vec<TokenConfi
         if !section.has("audiences") {
             section.required("audiences", value::owned_text, remedy);
         }
+
         let audiences = section.list("audiences", value::owned_text);
         if section.has("audiences") && audiences.is_empty() {
             section.reject("audiences", "is empty, so no token would be accepted", remedy);
         }
+
         let keys = parse_key_source(&mut section, dev);
         let remedy = "list the algorithms that it signs with: [\"ES256\"] or [\"RS256\"]";
         if !section.has("algorithms") {
             section.required("algorithms", value::algorithm, remedy);
         }
+
         let algorithms = section.list("algorithms", value::algorithm);
         let leeway = section.optional("leeway", value::duration).unwrap_or(DEFAULT_LEEWAY);
         if leeway > MAX_LEEWAY {
             section.reject("leeway", "is longer than 5 minutes", "use \"30s\", and synchronize the clocks");
         }
+
         let refresh = section.optional("refresh", value::duration).unwrap_or(DEFAULT_JWKS_REFRESH_INTERVAL);
         let max_age = section.optional("max_age", value::duration).unwrap_or(DEFAULT_JWKS_MAX_AGE);
+
         if let Some(issuer) = issuer.as_ref().filter(|issuer| !issuers.insert((*issuer).clone())) {
             let remedy = "merge its keys and audiences into one entry";
             section.reject("issuer", format!("{issuer:?} is defined twice"), remedy);
         }
+
         section.finish();
         if let (Some(issuer), Some(keys), false) = (issuer, keys, algorithms.is_empty()) {
             entries.push(TokenConfig { issuer, audiences, keys, algorithms, leeway, refresh, max_age });
         }
     }
+
     entries
 }
 
@@ -108,10 +122,12 @@ fn parse_key_source(section: &mut Section<'_>, dev: bool) -> Option<KeySource> {
         section.ignore(&["jwks_url"]);
         return file.map(KeySource::File);
     }
+
     if section.has("jwks") {
         section.reject("jwks", "conflicts with jwks_url", "keep exactly one of jwks and jwks_url");
         section.ignore(&["jwks"]);
     }
+
     let url = section.optional("jwks_url", value::resource_url);
     let ca = section.optional_file("ca");
     if let Some(url) = &url {
@@ -122,5 +138,6 @@ fn parse_key_source(section: &mut Section<'_>, dev: bool) -> Option<KeySource> {
             section.reject("ca", "has no effect without https://", "remove it, or use an https:// address");
         }
     }
+
     url.map(|url| KeySource::Url { url, ca })
 }

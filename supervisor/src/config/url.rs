@@ -63,13 +63,16 @@ pub(super) fn parse(text: &str) -> Result<ServiceUrl, UrlError> {
     if let Some(rest) = text.strip_prefix("unix://") {
         return parse_unix(rest);
     }
+
     let (tls, rest) = strip_http_scheme(text).ok_or(UrlError::Scheme)?;
     let (authority, path) = rest.split_at(rest.find('/').ok_or(UrlError::MissingPath)?);
     if authority.contains('@') {
         return Err(UrlError::UserInfo);
     }
+
     let parsed = nova_model::host::Authority::parse(authority).map_err(|_| UrlError::MissingHost)?;
     let host = parsed.host().as_str().to_owned();
+
     let port = parsed.port_or(if tls { 443 } else { 80 });
     let transport = if tls { ServiceTransport::Tls { host, port } } else { ServiceTransport::Plain { host, port } };
     match &transport {
@@ -148,8 +151,10 @@ mod tests {
         let https = parse("https://bundles.example:8443/v1/node-1?a=b").unwrap();
         assert_eq!(https.transport, ServiceTransport::Tls { host: "bundles.example".to_owned(), port: 8443 });
         assert_eq!((https.authority.as_str(), https.path.as_str()), ("bundles.example:8443", "/v1/node-1?a=b"));
+
         let http = parse("http://127.0.0.1:8181/b").unwrap();
         assert_eq!(http.transport, ServiceTransport::Plain { host: "127.0.0.1".to_owned(), port: 8181 });
+
         let unix = parse("unix:///run/nova/bundles.sock:/v1/node-1").unwrap();
         assert_eq!(unix.transport, ServiceTransport::Unix("/run/nova/bundles.sock".into()));
         assert_eq!(unix.path, "/v1/node-1");

@@ -17,6 +17,7 @@ pub(super) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
     if (3..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(text.to_ascii_lowercase());
     }
+
     let remedy = "use \"x-corp-user\", or \"x-corp-*\" to match a prefix: 3 to 64 of letters, digits and '-'";
     Err(InvalidValueError::new(format!("{text:?} is not a valid header name"), remedy))
 }
@@ -44,21 +45,26 @@ pub(super) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConf
     if let Some((key, _)) = table.iter().find(|(key, _)| !known_keys.contains(&key.get_ref().as_ref())) {
         return Err(InvalidValueError::new(format!("has unknown key {:?}", key.get_ref()), remedy));
     }
+
     let require = |key: &str| {
         let found = table.get(key).map(toml::Spanned::get_ref);
         found.ok_or_else(|| InvalidValueError::new(format!("is missing {key}"), remedy))
     };
+
     let trust_domain = identity::parse_trust_domain(require("trust_domain")?)?;
     let bundle = table.get("bundle").map(|value| path(value.get_ref())).transpose()?;
+
     let name = match table.get("name") {
         Some(value) => text(value.get_ref())?.to_owned(),
         None => identity::FederatedBundle::default_name(&trust_domain),
     };
+
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if !(1..=63).contains(&name.len()) || !name.bytes().all(is_allowed) || ["spiffe", "nova"].contains(&name.as_str()) {
         let remedy = "use 1 to 63 of a-z, 0-9 and '-'";
         return Err(InvalidValueError::new(format!("{name:?} is not a valid external CA name"), remedy));
     }
+
     Ok(super::FederatedConfig { trust_domain, bundle, name })
 }
 
@@ -95,6 +101,7 @@ pub(super) fn subnets(value: &DeValue<'_>) -> ParseResult<Vec<IpNet>> {
         Some(items) => items.iter().map(|item| subnet(item.get_ref())).collect::<ParseResult<Vec<_>>>()?,
         None => vec![subnet(value)?],
     };
+
     let remedy = "write \"10.64.3.0/24\" or [\"10.64.3.0/24\", \"fd00:64::/64\"]";
     match nets.as_slice() {
         [_] | [IpNet::V4(_), IpNet::V6(_)] | [IpNet::V6(_), IpNet::V4(_)] => Ok(nets),

@@ -172,6 +172,7 @@ impl CloseWatcher {
     pub fn new(endpoint: &Endpoint, policy: &PolicyCell) -> Self {
         let mut policy = policy.watch();
         policy.mark_changed();
+
         Self {
             stage: endpoint.watch_stage(),
             port: None,
@@ -275,6 +276,7 @@ impl CloseWatcher {
                     return event;
                 }
             }
+
             tokio::select! {
                 biased;
                 changed = self.stage.changed() => if changed.is_err() { return ConnectionEvent::Closed },
@@ -324,10 +326,12 @@ impl PeerWatcher {
             if self.grace_end.is_expired() {
                 return ConnectionEvent::Abort(Reason::PeerExpired);
             }
+
             if self.expiry.is_expired() && !self.expiry_reported {
                 self.expiry_reported = true;
                 return ConnectionEvent::Shutdown(Reason::PeerExpired);
             }
+
             let deadline = if self.expiry_reported { self.grace_end } else { self.expiry };
             tokio::select! {
                 biased;
@@ -364,6 +368,7 @@ mod tests {
         let start = Instant::now();
         let mut watcher = CloseWatcher::new(&endpoint, &policy).with_health(&endpoint);
         assert_eq!(watcher.next().await, ConnectionEvent::PolicyChanged);
+
         endpoint.set_unhealthy(true);
         assert_eq!((watcher.next().await, start.elapsed()), (ConnectionEvent::Draining, MIN_UNHEALTHY_AGE));
         assert!(tokio::time::timeout(Duration::from_secs(60), watcher.next()).await.is_err());
@@ -374,6 +379,7 @@ mod tests {
         let endpoint = endpoint("a", "10.0.0.1", 3);
         let policy = Rc::new(PolicyCell::default());
         endpoint.advance(EndpointStage::Serving);
+
         let evaluated = Rc::new(Cell::new(0));
         let local = tokio::task::LocalSet::new();
         for _ in 0..CONNECTIONS {
@@ -385,12 +391,14 @@ mod tests {
                 }
             });
         }
+
         let policy = Rc::clone(&policy);
         let count = Rc::clone(&evaluated);
         let observer = local.spawn_local(async move {
             while count.get() < CONNECTIONS {
                 tokio::task::yield_now().await;
             }
+
             policy.activate(None);
             let mut max_batch = 0;
             while count.get() < 2 * CONNECTIONS {
@@ -398,8 +406,10 @@ mod tests {
                 tokio::task::yield_now().await;
                 max_batch = max_batch.max(count.get() - before);
             }
+
             max_batch
         });
+
         let max_batch = local.run_until(observer).await.unwrap();
         assert!(max_batch <= 100, "{max_batch} connections were evaluated without yielding");
         assert_eq!(evaluated.get(), 2 * CONNECTIONS, "expected one evaluation per connection and policy");

@@ -49,6 +49,7 @@ impl InterimResponses {
             queue.count += 1;
             queue.responses.push_back(response);
         }
+
         self.0.waker.wake();
     }
 

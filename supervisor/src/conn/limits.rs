@@ -112,17 +112,21 @@ impl PacedBody {
                 ready!(self.delay.poll_finished(cx));
                 return Poll::Ready(self.charged.take().map(|chunk| Ok(Frame::data(chunk))));
             }
+
             if !self.uncharged.is_empty() {
                 self.charge_next();
                 continue;
             }
+
             let Poll::Ready(frame) = source(cx) else {
                 return self.progress.poll_timeout(self.rules.as_ref(), cx).map(|()| Some(Err(timeout_error())));
             };
+
             let frame = match frame {
                 Some(Ok(frame)) => frame,
                 end => return Poll::Ready(end),
             };
+
             match frame.into_data() {
                 Ok(data) => {
                     self.progress.record(data.len() as u64, self.rules.as_ref());
@@ -143,11 +147,13 @@ impl PacedBody {
             self.charged = Some(std::mem::take(&mut self.uncharged));
             return;
         };
+
         let chunk = self.uncharged.split_to(self.uncharged.len().min(max_chunk));
         let wait = limiter.charge(chunk.len());
         if !wait.is_zero() {
             self.delay.start(wait);
         }
+
         self.charged = Some(chunk);
     }
 }
@@ -167,6 +173,7 @@ impl Progress {
             self.waited += waiting_since.elapsed();
             self.deadline.stop();
         }
+
         self.received += bytes;
         if rules.and_then(|rules| rules.progress).is_none_or(|(_, min_bytes)| self.received >= min_bytes) {
             self.received = 0;

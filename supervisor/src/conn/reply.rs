@@ -73,12 +73,15 @@ pub(crate) fn error_response(
         ErrorFormat::Grpc => trailers_only(record, reason.public(), call, "application/grpc"),
         ErrorFormat::GrpcWeb => trailers_only(record, reason.public(), call, "application/grpc-web"),
     };
+
     let headers = response.headers_mut();
     headers.insert(DECISION_ID, decision_id_header(record));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+
     if let Some(refusal) = Refusal::from_reason(reason).filter(|_| record.may_report_refusal()) {
         headers.insert(REFUSAL, refusal.to_header());
     }
+
     response
 }
 
@@ -110,6 +113,7 @@ pub(crate) fn raw_gate_error_response(error: &RejectionDiagnostic) -> (String, V
         call: None,
         explain: None,
     };
+
     let response = serialize_response(status, &id, &problem.to_json());
     (id, response)
 }
@@ -161,9 +165,11 @@ fn problem_response(record: &mut Entry, public: PublicReason, call: Option<&str>
     let mut response = Response::new(ResponseBody::Text(Full::new(Bytes::from(body))));
     *response.status_mut() = StatusCode::from_u16(public.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+
     if let Some(challenge) = public.challenge() {
         response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
     }
+
     response
 }
 
@@ -176,12 +182,14 @@ fn trailers_only(
     content_type: &'static str,
 ) -> Response<ResponseBody> {
     record.set_status(200);
+
     // Repeat the ID in the message, since few gRPC libraries display response headers.
     let id = record.reported_id();
     let text = match call {
         Some(call) => format!("{} (call: {call}; decision id: {id})", detail(record, public, Some(call))),
         None => format!("{} (decision id: {id})", detail(record, public, None)),
     };
+
     record.set_grpc_status(public.grpc_status());
     let mut response = Response::new(ResponseBody::Text(Full::default()));
     let headers = response.headers_mut();

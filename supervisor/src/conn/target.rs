@@ -21,6 +21,7 @@ pub fn canonical_path(method: &Method, uri: &Uri, record: &mut Record) -> Result
     if target == "*" {
         return if method == Method::OPTIONS { Ok(CanonicalPath::asterisk()) } else { Err(Reason::BadPath) };
     }
+
     CanonicalPath::parse(target.as_bytes()).map_err(|error| {
         record.set_detail(error.code());
         record.set_fault(error.describe_with_position(target.as_bytes()));

@@ -27,6 +27,7 @@ impl ConnectionTimer {
         if sleep.deadline() != deadline {
             sleep.as_mut().reset(deadline);
         }
+
         sleep.as_mut().poll(cx)
     }
 }

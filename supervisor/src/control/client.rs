@@ -81,16 +81,19 @@ impl AgentClient {
         while !self.socket.exists() && Instant::now() < deadline {
             sleep(STARTUP_POLL_INTERVAL).await;
         }
+
         let mut backoff = Backoff::new(self.timing.min_reconnect_delay, self.timing.max_reconnect_delay);
         loop {
             let Err(error) = self.run_stream().await;
             let socket = self.socket.display();
             let error = error_chain::format_error_chain(&error);
             tracing::warn!(%socket, error, "control stream is down; keeping current endpoints and reconnecting");
+
             self.control.set_source_error(Some(format!(
                 "not connected to the node agent at {socket}, so endpoints are not being updated: {error}; \
                  check that the agent is running"
             )));
+
             backoff.wait().await;
         }
     }
@@ -100,6 +103,7 @@ impl AgentClient {
         let channel = self.connect().await?;
         let (acks, outgoing) = mpsc::channel(ACK_CHANNEL_CAPACITY);
         self.control.statuses().reset();
+
         let hello = proto::Hello {
             instance: self.instance_info.instance.clone(),
             slot: self.instance_info.slot.into(),
@@ -114,6 +118,7 @@ impl AgentClient {
             accepts_replicas: true,
             accepts_services: true,
         };
+
         send(&acks, Kind::Hello(hello)).await?;
         let mut client = SupervisorControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let call = client.sync_endpoints(ReceiverStream::new(outgoing));
@@ -121,6 +126,7 @@ impl AgentClient {
         let updates = updates.map_err(|status| AgentClientError::Stream(Box::new(status)))?.into_inner();
         tracing::info!(socket = %self.socket.display(), "connected to the node agent");
         self.control.set_source_error(None);
+
         tokio::select! {
             result = self.receive_updates(updates, &acks) => result,
             result = self.send_statuses(&acks) => result,
@@ -155,14 +161,17 @@ impl AgentClient {
             let is_snapshot = matches!(message.op, Some(proto::endpoint_update::Op::Snapshot(_)));
             validator.check(revision, is_snapshot)?;
             self.control.set_live_slots(message.live_slots);
+
             // Addresses come first, so that the first call of a new endpoint can resolve its callee.
             if let Some(op) = &message.op {
                 convert::apply_replicas(op, self.control.replicas());
                 convert::apply_services(op, self.control.endpoint_table());
             }
+
             if let Some(update) = convert::update(message, self.instance_info.dedicated.as_ref())? {
                 self.control.apply(update).await;
             }
+
             send(acks, Kind::Applied(proto::Applied { revision })).await?;
         }
     }

@@ -32,6 +32,7 @@ pub(crate) fn check(row: EndpointResult, sockets: &AppSockets, addressing: Addre
     if let Some((reason, message)) = address_error(&spec, addressing) {
         return Err(EndpointError::new(&spec, reason, message));
     }
+
     let Backend::Uds { file } = &spec.guest.backend else { return Ok(spec) };
     let Err(reason) = sockets.path(&spec.pod_uid, file) else { return Ok(spec) };
     let message = match reason {

@@ -129,8 +129,10 @@ fn to_row(placement: Placement, own_workload: Option<&DedicatedWorkload>) -> End
     if matches!(backend, Some(Backend::Uds { .. })) {
         endpoint.delivery = socket.requested.and_then(|requested| requested.parse().ok());
     }
+
     let mut diagnostics = Diagnostics::default();
     diagnostics.check_instance(own_workload, Some(endpoint.workload.key()), dedicated);
+
     let backend = diagnostics
         .check(PhaseReason::WaitingForBackend, backend.ok_or("backend is missing: specify the guest's CID or socket"));
     let boot_token = match backend {
@@ -141,6 +143,7 @@ fn to_row(placement: Placement, own_workload: Option<&DedicatedWorkload>) -> End
             boot_token.ok_or("boot_token is missing: specify the token given to the guest"),
         ),
     };
+
     let pod = endpoint.pod_uid.to_string();
     let generation = endpoint.generation;
     let guest = backend.zip(boot_token).map(|(backend, boot_token)| Guest { backend, boot_token });
@@ -207,6 +210,7 @@ endpoints:
         let own = source().dedicated_to("service-a".parse().ok());
         let dedicated = GOOD.replace("    state: ready", "    isolation: dedicated\n    state: ready");
         assert!(rows_from(&own, &dedicated)[0].is_ok());
+
         for foreign in
             [GOOD.to_owned(), dedicated.replace("service-a", "service-b"), dedicated.replace("tenant: t", "tenant: u")]
         {
@@ -227,9 +231,11 @@ endpoints:
             "protocol: http, health: {http_path: /live, interval_ms: 300, timeout_ms: 200, unhealthy_after: 2}}";
         let spec = rows(&GOOD.replace("protocol: http}", check)).remove(0).unwrap();
         assert_eq!(spec.workload.ports[0].health, HealthCheck::Http("/live".to_owned()));
+
         let interval = Duration::from_millis(300);
         let timeout = Duration::from_millis(200);
         assert_eq!(spec.health, HealthPlan { interval, timeout, unhealthy_after: 2 });
+
         let spec = rows(GOOD).remove(0).unwrap();
         assert_eq!((&spec.workload.ports[0].health, spec.health), (&HealthCheck::Connect, HealthPlan::default()));
     }
@@ -242,13 +248,16 @@ endpoints:
             .replace("{hybrid: {file: v.sock, half_close: false}}", "{uds: {file: app.sock}}")
             .replace("    boot_token: 000102030405060708090a0b0c0d0e0f\n", "")
             .replace("[{name: https, port: 8443, target_port: 8080, mode: mtls, protocol: http}]", ports);
+
         let spec = rows(&text).remove(0).unwrap();
         let socket = PortTarget::Socket("app.sock".to_owned());
         assert!(spec.workload.ports.len() == 2 && spec.workload.ports.iter().all(|port| port.target == socket));
         assert!(!spec.guest.boot_token.matches(&[0; 16]), "an unset boot token must not match");
+
         let other = text.replace("target_port: 6", "target_unix: other.sock");
         let error = source().parse(other.as_bytes()).unwrap_err().to_string();
         assert!(error.contains("the app has one socket for all ports"), "{error}");
+
         let requested = format!("{text}    uds_socket: uds/app.sock\n    guest: {{runtime_class: container}}\n");
         let spec = rows(&requested).remove(0).unwrap();
         assert_eq!(spec.delivery.map(|delivery| delivery.to_string()).as_deref(), Some("uds/app.sock"));
@@ -260,6 +269,7 @@ endpoints:
         assert_eq!(spec.state, State::Ready);
         assert_eq!(spec.workload.spiffe_id.as_str(), "spiffe://dev.invalid/t/t/w/service-a");
         assert_eq!((spec.generation, spec.workload.ports[0].port), (3, 8443));
+
         let hybrid = Backend::Hybrid { file: "v.sock".into(), vmm_uid: None, half_close: false };
         assert_eq!(spec.guest.backend, hybrid);
         assert_eq!(spec.dependencies[0].host.as_str(), "db.t.nova");

@@ -46,6 +46,7 @@ impl ControlHandle {
     pub fn new(services: Services) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (commands, queue) = mpsc::channel(COMMAND_CHANNEL_CAPACITY);
         let statuses = Arc::new(StatusQueue::new(services.timing.status_interval));
+
         let endpoints = Arc::clone(&services.table);
         let control = Self { commands, presence: Arc::default(), statuses: Arc::clone(&statuses), endpoints };
         let service = ControlService {
@@ -157,19 +158,23 @@ impl ControlService {
         let update = delivery::check_update(update, &self.services.sockets, self.services.addressing);
         let is_snapshot = matches!(update, Update::Snapshot { .. });
         let rejections = self.services.table.rejections();
+
         // Clear stale rejections for these pods. Any that still apply are recorded again.
         match &update {
             Update::Snapshot { .. } => rejections.clear(),
             Update::Upsert(row) => rejections.remove(pod_uid(row)),
             Update::Remove(key) => rejections.remove(key.pod.as_str()),
         }
+
         let mut actions = self.table.apply(update).into_iter();
         self.execute(actions.by_ref().take(ACTION_BATCH_SIZE).collect());
+
         // This thread also serves guests and the admin socket, so a large snapshot must not block it.
         while actions.len() > 0 {
             tokio::task::yield_now().await;
             self.execute(actions.by_ref().take(ACTION_BATCH_SIZE).collect());
         }
+
         if is_snapshot {
             self.services.table.mark_synced();
             // The sender of a snapshot may have restarted and lost all earlier statuses.
@@ -201,15 +206,18 @@ impl ControlService {
             Err(error) => {
                 let Some(key) = self.keys.remove(&error.id()) else { return };
                 tracing::error!(endpoint = %key, %error, "endpoint task failed; aborting its connections");
+
                 if let Some(running) = self.running.get(&key.pod) {
                     running.endpoint.advance(EndpointStage::Closed);
                     running.endpoint.svid.clear();
                     let message = "endpoint terminated by an internal supervisor error";
                     running.reporter.report(Phase::Drained, PhaseReason::Internal, message);
                 }
+
                 key
             }
         };
+
         let actions = self.table.on_task_exit(&key);
         self.execute(actions);
     }
@@ -221,6 +229,7 @@ impl ControlService {
                 starts.push(spec);
                 continue;
             }
+
             self.start(std::mem::take(&mut starts));
             match action {
                 Action::Start(_) => {}
@@ -247,6 +256,7 @@ impl ControlService {
                 Action::Report(status) => self.report(status),
             }
         }
+
         self.start(starts);
     }
 
@@ -263,6 +273,7 @@ impl ControlService {
         let spec = endpoint.spec();
         let key = EndpointKey::from_spec(&spec);
         let reporter = Arc::new(StatusReporter::new(Arc::clone(&endpoint), Arc::clone(&self.statuses)));
+
         let desired = DesiredState { spec, stop: None, suspended: false };
         let (desired, receiver) = watch::channel(desired);
         let driver = EndpointTask {
@@ -273,6 +284,7 @@ impl ControlService {
             presence: Arc::clone(&self.presence),
             checks: Arc::clone(&self.checks),
         };
+
         self.services.table.rejections().remove(key.pod.as_str());
         let task = self.tasks.spawn(driver.run());
         self.keys.insert(task.id(), key.clone());

@@ -89,6 +89,7 @@ impl StatusQueue {
                 Ok(status) => return status,
                 Err(wait) => wait,
             };
+
             let notified = self.notify.notified();
             match wait {
                 Some(until) => tokio::select! { () = notified => {} () = tokio::time::sleep_until(until) => {} },
@@ -113,6 +114,7 @@ impl Inner {
         let now = Instant::now();
         let key = (status.pod.clone(), status.generation);
         let mut statuses = self.remove_queue(&key);
+
         // The node agent already knows the phase of a delayed status, so replace it instead of queueing behind it.
         let is_delayed =
             statuses.back().is_some_and(|(queued_at, last)| self.due_time(*queued_at, last, min_interval) > now);
@@ -125,6 +127,7 @@ impl Inner {
                 statuses.push_back((now, status));
             }
         }
+
         self.insert_queue(key, statuses, min_interval);
         if self.len > MAX_TOTAL {
             self.pop_first(min_interval);
@@ -141,6 +144,7 @@ impl Inner {
         } else {
             self.last_sent.insert(status.pod.clone(), (status.generation, status.phase, Instant::now()));
         }
+
         self.insert_queue(key, statuses, min_interval);
         Some(status)
     }
@@ -192,9 +196,11 @@ mod tests {
         for message in ["1", "2", "3"] {
             queue.push(status("a", Phase::Waiting, message));
         }
+
         assert_eq!(drain(&queue), [("a".into(), Phase::Waiting, "3".into())]);
         queue.push(status("a", Phase::Waiting, "4"));
         assert!(drain(&queue).is_empty(), "repeated phase should be rate-limited");
+
         queue.push(status("b", Phase::Waiting, "1"));
         assert_eq!(drain(&queue), [("b".into(), Phase::Waiting, "1".into())], "other endpoints should not be delayed");
     }
@@ -227,6 +233,7 @@ mod tests {
             let phase = if n % 2 == 0 { Phase::Serving } else { Phase::Unhealthy };
             queue.push(status("a", phase, &n.to_string()));
         }
+
         let sent = drain(&queue);
         assert_eq!(sent.len(), MAX_PER_KEY);
         assert_eq!(sent.last().map(|(_, _, message)| message.as_str()), Some("9999"));

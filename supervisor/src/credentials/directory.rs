@@ -82,21 +82,25 @@ impl DirectorySource {
             }
             Err(error) => return Err(read_error(error)),
         };
+
         for entry in entries {
             let name = entry.map_err(read_error)?.file_name();
             // Rules cannot reference such a name, so the file is not a credential.
             let Some(name) = name.to_str().filter(|name| is_plain_name(name)) else { continue };
             let name = format!("{prefix}{name}");
             let path = self.dir.join(&name);
+
             if prefix.is_empty() && path.is_dir() {
                 self.list_into(&format!("{name}/"), files)?;
             } else {
                 files.extend(fingerprint(&path).map(|file_version| (name, file_version)));
             }
+
             if files.len() > MAX_FILES {
                 return Err(CredentialDirError::TooManyFiles(self.dir.clone()));
             }
         }
+
         Ok(())
     }
 
@@ -111,6 +115,7 @@ impl DirectorySource {
                 next.insert(name.clone(), cached.clone());
                 continue;
             }
+
             match (self.read(name), cached) {
                 // Swapping the whole directory changes the fingerprint even if the value is the same.
                 (Ok(value), cached) => {
@@ -124,6 +129,7 @@ impl DirectorySource {
                 (Err(error), None) => errors.push(CredentialReloadError::Unusable(name.clone(), error)),
             }
         }
+
         self.entries.store(Arc::new(next));
         errors
     }
@@ -135,6 +141,7 @@ impl DirectorySource {
             let (Some(file_version), Ok(value)) = (fingerprint(&self.dir.join(name)), self.read(name)) else {
                 continue;
             };
+
             let file = CachedFile { file_version, credential: from_file(name, value, None) };
             self.entries.rcu(|entries| {
                 let mut entries = BTreeMap::clone(entries);
@@ -211,6 +218,7 @@ mod tests {
         fs::set_permissions(dir.path().join("key"), fs::Permissions::from_mode(0o400)).unwrap();
         let workload = &endpoint("a", "10.0.0.1", 3).spec().workload;
         assert!(source.get(workload, "key").is_err());
+
         source.wait_for_fetch(workload, &BTreeSet::from(["key".to_owned()])).await;
         assert!(source.get(workload, "key").is_ok());
     }

@@ -46,6 +46,7 @@ fn for_json(value: &[u8]) -> Zeroizing<Vec<u8>> {
         }
         text.push(byte);
     }
+
     text
 }
 

@@ -56,14 +56,17 @@ pub(super) fn substitute(
             is_match
         })
     };
+
     let count = offsets().count();
     if count == 0 {
         return Ok(None);
     }
+
     let length = text.len() - count * width + count * value.len();
     if length > limit {
         return Err(TooLongError);
     }
+
     // Allocate once, because a reallocation would leave copies of the value behind.
     let mut output = Zeroizing::new(Vec::with_capacity(length));
     let mut copied = 0;
@@ -72,6 +75,7 @@ pub(super) fn substitute(
         output.extend_from_slice(value);
         copied = offset + width;
     }
+
     output.extend_from_slice(&text[copied..]);
     Ok(Some(output))
 }
@@ -122,8 +126,10 @@ mod tests {
         assert_eq!(twice, Ok(Some("a S3CRET, S3CRET".to_owned())));
         assert_eq!(substitute_key("nova_credential_key/x"), Ok(Some("S3CRET/x".to_owned())));
         assert_eq!(substitute_key("nothing here"), Ok(None));
+
         let overlapping = substitute(b"nova_credential_nova_credential_nova", "nova", b"", 1024);
         assert_eq!(overlapping, Ok(Some(b"_credential_nova".to_vec().into())));
+
         for foreign in ["nova_credential_", "nova_credential_keys", "nova_credential_other", "nova_credential_KEY"] {
             let mixed = substitute_key(&format!("nova_credential_key {foreign}"));
             assert_eq!(mixed, Ok(Some(format!("S3CRET {foreign}"))));
@@ -140,6 +146,7 @@ mod tests {
         };
         assert_eq!(output_len(expected_len), Ok(Some(expected_len)));
         assert_eq!(output_len(expected_len - 1), Err(TooLongError));
+
         let unchanged = substitute(b"nothing to fill", "key", b"1234567", 0);
         assert_eq!(unchanged, Ok(None), "unchanged text is not subject to the limit");
     }

@@ -43,6 +43,7 @@ fn skips_and_reports_unsafe_files() {
     let credentials = open(dir.path());
     assert_eq!(text(&credentials, "good").as_deref(), Some("s3cr3t"));
     assert!(["open", "subdir", "pipe", "Not_A_Name"].iter().all(|name| get(&credentials, name).is_none()));
+
     let warnings = reload(&credentials);
     assert!(warnings.contains("credential open: unusable") && warnings.contains("0644"), "{warnings}");
     assert!(!warnings.contains("hunter2"));
@@ -61,10 +62,12 @@ fn version_changes_only_with_value() {
         symlink(&data, dir.path().join("..new")).unwrap();
         fs::rename(dir.path().join("..new"), dir.path().join("..data")).unwrap();
     };
+
     publish(1, "one");
     for name in ["key", "same"] {
         symlink(format!("..data/{name}"), dir.path().join(name)).unwrap();
     }
+
     let credentials = open(dir.path());
     let version = |name: &str| get(&credentials, name).unwrap().version();
     let key = version("key");
@@ -73,11 +76,13 @@ fn version_changes_only_with_value() {
     assert_eq!(reload(&credentials), "");
     assert_eq!(text(&credentials, "key").as_deref(), Some("two"));
     assert!(version("key") > key && version("same") == same);
+
     // An invalid file keeps its previous value, while a deleted one loses it.
     publish(3, "a\nb");
     let error = reload(&credentials);
     assert_eq!(text(&credentials, "key").as_deref(), Some("two"));
     assert!(error.contains("keeping the previous value"), "{error}");
+
     fs::remove_file(dir.path().join("key")).unwrap();
     assert_eq!(reload(&credentials), "");
     assert!(get(&credentials, "key").is_none());
@@ -91,9 +96,11 @@ fn tenant_directory_serves_only_its_tenant() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         write(&path, value, 0o400);
     }
+
     let credentials = open(dir.path());
     assert_eq!((text(&credentials, "key").as_deref(), text(&credentials, "only")), (Some("of-t"), None));
     assert_eq!(get(&credentials, "key").unwrap().name(), "key");
+
     // An overwrite in place does not change the directory's own fingerprint.
     let before = credentials.watched_files();
     let path = dir.path().join("t/key");

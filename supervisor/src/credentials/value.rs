@@ -84,10 +84,12 @@ impl CredentialValue {
         if file.len() > MAX_VALUE_LEN {
             return Err(InvalidCredentialError::TooLong);
         }
+
         let line = file.strip_suffix(b"\n").unwrap_or(file);
         if line.is_empty() {
             return Err(InvalidCredentialError::Empty);
         }
+
         let keys = AwsKeys::parse(line)?;
         let text =
             is_printable(line).then(|| SecretBytes::new(line)).transpose().map_err(InvalidCredentialError::Alloc)?;
@@ -103,6 +105,7 @@ impl CredentialValue {
         if let Some(value) = fields.value {
             return Self::parse(value.as_bytes());
         }
+
         let (access_key_id, secret_access_key) =
             fields.access_key_id.zip(fields.secret_access_key).ok_or(InvalidCredentialError::MissingField)?;
         let keys =
@@ -153,6 +156,7 @@ impl AwsKeys {
         if parts.into_iter().any(|part| part.is_empty() || !is_printable(part.as_bytes())) {
             return Ok(None);
         }
+
         let secret =
             |text: &Zeroizing<String>| SecretBytes::new(text.as_bytes()).map_err(InvalidCredentialError::Alloc);
         Ok(Some(Self {
@@ -183,10 +187,12 @@ mod tests {
             assert!(message.contains("control character"), "{bad:?}: {message}");
             assert!(!message.contains("abc") && !message.contains("Evil"), "{message}");
         }
+
         assert!(parse_error(b"a\xff").contains("UTF-8"));
         for empty in [&b""[..], b"\n"] {
             assert!(parse_error(empty).contains("empty"));
         }
+
         assert!(parse_error(&[b'a'; MAX_VALUE_LEN + 1]).contains("more than 16384 bytes"));
         let keys = br#"{"access_key_id": "a", "secret_access_key": "hunter2\n", "more": 1}"#;
         assert!(CredentialValue::parse(keys).unwrap().keys.is_none(), "single-line JSON is also valid as plain text");

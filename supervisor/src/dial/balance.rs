@@ -63,6 +63,7 @@ impl Selection {
         if let Some(preferred) = self.preferred() {
             return Arc::ptr_eq(preferred, &peer.address);
         }
+
         let is_ready = !peer.address.is_ejected() && !self.tried.contains(&peer.address.addr());
         is_ready || !destination.addresses.has_ready(&self.tried)
     }
@@ -94,8 +95,10 @@ impl Dialer {
         if !destination.addresses.begin_refresh(version) {
             return;
         }
+
         let dialer = Rc::clone(self);
         let permit = permit.clone();
+
         let caller = Arc::clone(caller);
         let destination = Arc::clone(destination);
         let mut task = Box::pin(async move {
@@ -103,6 +106,7 @@ impl Dialer {
             let _ = dialer.resolve_destination(&permit, &caller, &destination.addresses, &mut None).await;
             destination.addresses.end_refresh();
         });
+
         if task.as_mut().now_or_never().is_none() {
             tokio::task::spawn_local(memory::with_new_account(task));
         }

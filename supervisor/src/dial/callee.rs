@@ -42,27 +42,32 @@ pub(super) async fn greet(
     if stream.callee().is_none() || stream.alpn() != Some(ALPN_NOVA) {
         return Ok(stream);
     }
+
     let forwards_requests = permit.input().phase() == Phase::Request;
     let hello = Hello { call_id: call_id.to_owned(), forwards_requests, has_alternatives }.encode();
     let exchange = async {
         write_and_flush(&mut stream, &hello).await?;
         stream.read_u8().await
     };
+
     let reply = tokio::time::timeout(REPLY_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     // In TLS 1.3, this is also where a client learns that its certificate was rejected.
     let reply = reply.map(Reply::decode).map_err(|error| {
         log_cause!(&error, %addr, "the callee's supervisor did not accept the connection");
         dial_error(HandshakeError::from_io(&error), addr)
     })?;
+
     if let Reply::Refused(refusal) = reply {
         return Err(UpstreamDialError::for_addr(refusal.caller_reason(), addr));
     }
+
     // The callee is not shared before the dial returns.
     if let Stream::TlsClient(_, Some(callee)) = &mut stream
         && let Some(callee) = Arc::get_mut(callee)
     {
         callee.filters_headers = reply == Reply::Http;
     }
+
     Ok(stream)
 }
 

@@ -69,11 +69,13 @@ impl Dialer {
     ) -> DialResult<Stream> {
         let target = permit.target().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         let parent = self.parents.next_hop(target, destination(permit)?.0).parent()?;
+
         let state = caller.circuit_breakers.get(&destination_key(permit));
         let mut attempt = state.begin_attempt().await.inspect_err(|_| {
             tracing::debug!("circuit breaker is open; reporting the failure of an earlier dial");
             record_unusable(&state.addresses, record);
         })?;
+
         let addresses = &state.addresses;
         let record = RefCell::new(record);
         let dial = Dial { dialer: self, permit, caller, target, parent, addresses, record };
@@ -90,6 +92,7 @@ impl Dial<'_> {
         if !matches!(self.target, EgressTarget::Workload { .. }) {
             return self.try_addresses(self.resolve().await?, selection, attempt).await;
         }
+
         // A request has a preference only while the addresses are being refreshed, so it need not wait for DNS.
         let is_cached = selection.preferred().is_some();
         let known = if is_cached { self.addresses.addresses() } else { self.resolve().await? };
@@ -104,6 +107,7 @@ impl Dial<'_> {
                 }
             }
         };
+
         // If the workload moves meanwhile, start again once instead of waiting for a node that has gone.
         let addresses = tokio::select! {
             biased;
@@ -133,11 +137,13 @@ impl Dial<'_> {
         let first = selection.preferred().cloned().or_else(pick).map(|address| address.addr());
         let position = addresses.iter().position(|address| Some(address.addr()) == first);
         addresses.rotate_left(position.unwrap_or(0));
+
         addresses.sort_by_cached_key(|address| {
             // A workload's address is probed only in its turn, and an external one by any dial.
             let is_ejected = if is_workload { address.is_ejected() } else { address.is_backing_off(now) };
             (Some(address.addr()) != first, selection.tried.contains(&address.addr()), is_ejected)
         });
+
         addresses.truncate(MAX_DIAL_ADDRESSES);
         addresses
     }
@@ -153,6 +159,7 @@ impl Dial<'_> {
         let mut remaining = self.order(addresses, selection);
         let capacity = Arc::new(reserve_destination(attempt, self.caller).await?);
         let mut handshakes = FuturesUnordered::new();
+
         let mut latest = None;
         let mut failure = None;
         loop {
@@ -182,6 +189,7 @@ impl Dial<'_> {
                 else => break,
             }
         }
+
         let failure = failure.unwrap_or(UpstreamDialError::new(Reason::ResolveFailed));
         Err(if self.parent.is_some() { parent::unreachable(failure) } else { failure })
     }
@@ -245,6 +253,7 @@ impl Dial<'_> {
         let mut guard = OverdueGuard { dial: self, address, overdue, started_at: Some(Instant::now()) };
         let result = step.await;
         guard.started_at = None;
+
         result.inspect_err(|failure| {
             if failure.is_address_specific() {
                 self.eject(address, failure.reason, failure.detail);

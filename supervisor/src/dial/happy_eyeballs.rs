@@ -30,11 +30,13 @@ pub(super) fn interleave_families(addresses: &[IpAddr]) -> Vec<IpAddr> {
     let (mut v6, mut v4): (Vec<_>, Vec<_>) = addresses.iter().copied().partition(IpAddr::is_ipv6);
     v6.reverse();
     v4.reverse();
+
     let mut ordered = Vec::with_capacity(addresses.len());
     while !(v6.is_empty() && v4.is_empty()) {
         ordered.extend(v6.pop());
         ordered.extend(v4.pop());
     }
+
     ordered
 }
 
@@ -108,6 +110,7 @@ mod tests {
         }));
         assert_eq!(result.map(|(_, addr)| addr.to_string()), Ok("1.1.1.1:80".to_owned()));
         assert!(elapsed >= CONNECTION_ATTEMPT_DELAY && elapsed < CONNECTION_ATTEMPT_DELAY * 2, "{elapsed:?}");
+
         // The in-flight address and the untried one remain for the next attempt.
         assert_eq!(remaining, addresses(&["2606::1", "1.1.1.2"]));
     }

@@ -54,11 +54,13 @@ pub(super) async fn send_request(
         let (response, stream) = sent.map_err(Http2SendError::Failed)?;
         (response, (!end_stream).then_some((body, stream)))
     };
+
     drop(sender);
     let upload = match sending {
         Some((body, stream)) => start_upload(body, stream).await,
         None => UploadTask::done(),
     };
+
     let response = poll_fn(|cx| {
         while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
             if interim.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -68,6 +70,7 @@ pub(super) async fn send_request(
         }
         Pin::new(&mut response).poll(cx).map_err(Http2SendError::Failed)
     });
+
     let (head, stream) = response.await?.into_parts();
     let body = H2ResponseBody::new(stream, &head.headers, upload, streams);
     Ok(Response::from_parts(head, UpstreamBody::Http2(body)))
@@ -102,12 +105,15 @@ async fn send_next_frame(
         if let Poll::Ready(reset) = stream.poll_reset(cx) {
             return Poll::Ready(Err(reset.map_or_else(|error| error, h2::Error::from)));
         }
+
         // Apply backpressure: read from the body only when there is send capacity.
         if needs_capacity {
             ready!(poll_send_capacity(stream, cx))?;
         }
+
         body.as_mut().poll_frame(cx).map(Ok::<_, h2::Error>)
     });
+
     let frame = match frame.await? {
         Some(Ok(frame)) => frame,
         Some(Err(error)) => {
@@ -120,6 +126,7 @@ async fn send_next_frame(
             return Ok(false);
         }
     };
+
     match frame.into_data() {
         Ok(data) => {
             let is_last = body.is_end_stream();
@@ -142,5 +149,6 @@ fn poll_send_capacity(stream: &mut SendStream<Bytes>, cx: &mut Context<'_>) -> P
             None => return Poll::Ready(Err(h2::Reason::STREAM_CLOSED.into())),
         }
     }
+
     Poll::Ready(Ok(()))
 }

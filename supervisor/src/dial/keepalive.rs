@@ -52,19 +52,23 @@ impl Keepalive {
         if peer.sent_payload {
             self.pings_without_payload = 0;
         }
+
         let may_ping = if self.is_supervisor {
             peer.owes_reply || has_streams
         } else {
             peer.owes_reply && self.pings_without_payload < MAX_PINGS_WITHOUT_PAYLOAD
         };
+
         if peer.sent_bytes || !(may_ping || self.awaits_pong) {
             self.silent_ticks = 0;
             self.awaits_pong = false;
             return None;
         }
+
         if is_delayed {
             return None;
         }
+
         self.silent_ticks = self.silent_ticks.saturating_add(1);
         match (self.awaits_pong, self.silent_ticks) {
             (false, PING_TICKS) => {

@@ -105,10 +105,12 @@ impl PoolKey {
         let target = permit.target();
         let host = input.dest_host().unwrap_or_default();
         let is_workload = matches!(target, Some(EgressTarget::Workload { .. }));
+
         let proxy = match target.map(|target| dialer.parents.next_hop(target, host)) {
             Some(NextHop::Proxy(parent)) => Some((parent.name().to_owned(), parent.version())),
             _ => None,
         };
+
         let destination = Destination::Egress {
             host: host.to_owned(),
             port: input.dest_port().unwrap_or_default(),

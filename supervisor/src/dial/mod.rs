@@ -145,6 +145,7 @@ impl Dialer {
         if let Some(destination) = pool.balanced_destination() {
             self.refresh(permit, caller, destination);
         }
+
         if protocol == UpstreamProtocol::Negotiated {
             let host = permit.input().dest_host();
             let port = permit.input().dest_port();
@@ -152,6 +153,7 @@ impl Dialer {
                 self.http1_fallbacks.entry(&caller.spec().pod_uid, host.unwrap_or_default(), port.unwrap_or_default())
             });
         }
+
         pool
     }
 
@@ -160,6 +162,7 @@ impl Dialer {
     pub fn tick(&self) {
         let endpoints = self.endpoints.load();
         self.http1_fallbacks.tick();
+
         self.pools.tick(|pod, generation| {
             endpoints.get(pod).is_some_and(|endpoint| {
                 endpoint.spec().generation == generation
@@ -187,6 +190,7 @@ impl Dialer {
         let acquire = endpoint.link_to_guest(from.map(|from| from.ip()));
         let link = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
         let link = link.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, RELAY_LIMIT))?;
+
         let stream = self.links.open(spec, &port.target).await.map_err(|error| {
             log_cause!(&error, "guest dial failed");
             let (reason, detail) = guest::audit_reason(&error);
@@ -238,6 +242,7 @@ impl Dialer {
         let only_http1 = fallback.is_active();
         let alpn = protocol::alpn_for_permit(permit, only_http1);
         let _in_flight = permit.originates_tls().then(|| caller.handshake_stats.start(HandshakeKind::Egress));
+
         let result = match permit.target() {
             None => return Err(UpstreamDialError::new(Reason::NoGrant)),
             Some(_) if !permit.originates_tls() => Ok(stream),
@@ -254,6 +259,7 @@ impl Dialer {
                 })
             }
         };
+
         result.inspect_err(|failure| {
             let reason = if failure.detail.is_empty() { failure.reason.as_str() } else { failure.detail };
             caller.handshake_stats.record_failure(HandshakeKind::Egress, reason);
@@ -271,6 +277,7 @@ impl Dialer {
             let forbidden = |reason| UpstreamDialError::forbidden(reason, addr.ip(), addr.port());
             self.check_address(addr.ip(), target).map_err(forbidden)?;
         }
+
         let direct = || Some((self.source_addrs(caller).for_destination(addr.ip())?, addr));
         let route = self.addressing.loopback_call(caller.spec().ip, addr).or_else(direct);
         let (from, to) = route.ok_or(UpstreamDialError::new(Reason::ResolveFailed))?;

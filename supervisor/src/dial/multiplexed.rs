@@ -102,6 +102,7 @@ impl Http2Connection {
         let stream = PrefixedStream::monitored(stream, backlog.clone());
         let stream = CountedIo::new(stream, PeerRole::Server).with_guard(lease);
         let streams = stream.opened_streams();
+
         let handshake = Builder::new()
             .enable_push(false)
             .initial_max_send_streams(MAX_STREAMS)
@@ -114,10 +115,12 @@ impl Http2Connection {
             .max_concurrent_reset_streams(MAX_RESET_STREAMS)
             .reset_stream_duration(RESET_STREAM_TIMEOUT)
             .handshake(stream);
+
         let (sender, mut connection) = handshake.await.map_err(|error| {
             log_cause!(&error, "upstream HTTP/2 handshake failed");
             Reason::UpstreamClosed
         })?;
+
         // Another connection to a local app would reach the same process, so there is nothing to learn from a PING.
         let pings = connection.ping_pong().filter(|_| is_remote);
         let state = Rc::new(ConnectionState {
@@ -133,6 +136,7 @@ impl Http2Connection {
             scheme,
             callee,
         });
+
         let task_state = Rc::clone(&state);
         // Runs until all senders are dropped, the server closes or hangs, or its certificate is no longer trusted.
         // Errors surface through the active streams.
@@ -141,14 +145,17 @@ impl Http2Connection {
                 let mut connection = task_state.connection.borrow_mut();
                 connection.as_mut().map_or(Poll::Ready(()), |connection| Pin::new(connection).poll(cx).map(drop))
             });
+
             tokio::select! {
                 biased;
                 () = closed => {}
                 () = until_distrusted(task_state.callee.as_deref()) => {}
                 () = task_state.until_hung(pings, &backlog) => {}
             }
+
             drop(task_state.connection.take());
         }));
+
         Ok(Self { sender, state, max_streams })
     }
 

@@ -17,12 +17,15 @@ impl Dialer {
         let to = permit.ping().ok_or(UpstreamDialError::new(Reason::NoGrant))?.address;
         self.check_ping_target(IpAddr::V4(to))
             .map_err(|reason| UpstreamDialError::forbidden(reason, IpAddr::V4(to), 0))?;
+
         let spec = caller.spec();
         let Some(IpAddr::V4(from)) = spec.ips().find(IpAddr::is_ipv4) else {
             return Err(UpstreamDialError::new(Reason::Unsupported));
         };
+
         let sequence = self.next_sequence.get();
         self.next_sequence.set(sequence.wrapping_add(1));
+
         let from = self.addressing.external_source(from);
         ping::send(from, to, sequence).await.map(PendingPing).map_err(|error| match error {
             PingError::NotAllowed(_) => {

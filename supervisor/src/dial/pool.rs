@@ -68,6 +68,7 @@ impl Pools {
         if let Some(pool) = by_key.get(&key).filter(is_current) {
             return Rc::clone(pool);
         }
+
         let is_workload = matches!(permit.target(), Some(EgressTarget::Workload { .. }));
         let egress = Some(EgressPool { target: PoolTarget::new(permit), destination: destination(), is_workload });
         let pool = Rc::new(Pool { egress, ..Pool::new(key.protocol, key.limits) });
@@ -97,6 +98,7 @@ impl Pools {
             let pool = pool.upgrade();
             pool.inspect(|pool| pool.close_idle(idle_timeout(pod, *generation))).is_some()
         });
+
         self.by_key.borrow_mut().retain(|key, pool| {
             pool.close_idle(idle_timeout(&key.pod, key.generation));
             Rc::strong_count(pool) > 1 || !pool.is_empty()
@@ -220,26 +222,31 @@ impl Pool {
         let ConnectionRequirements { quota, selection, non_retryable, newer_than } = requirements;
         let now = Instant::now();
         let idle_timeout = if non_retryable { NON_RETRYABLE_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
+
         let accepts = |peer: Option<&Peer>, opened_at: Option<Instant>| {
             let is_newer = newer_than.is_none() || opened_at > newer_than;
             let Some((peer, egress)) = peer.zip(self.egress.as_ref()) else { return is_newer };
             selection.accepts(peer, &egress.destination)
                 && (is_newer || !selection.tried.contains(&peer.address.addr()))
         };
+
         let reserve = |shared: &Http2Connection| {
             let fits = accepts(shared.peer(), Some(shared.opened_at())) && shared.is_fresh(idle_timeout);
             let upstream = if fits { HttpUpstream::reserve_http2(shared) } else { None };
             upstream.filter(|upstream| now < upstream.expires_at())
         };
+
         if let Some(upstream) = self.shared.borrow().iter().find_map(reserve) {
             return Some(upstream);
         }
+
         let mut idle = self.idle.borrow_mut();
         let fits = |(upstream, since): &(HttpUpstream, Instant)| {
             accepts(upstream.peer.as_ref(), None)
                 && upstream.can_serve(quota)
                 && now.duration_since(*since) < idle_timeout
         };
+
         let is_pinned = |idle: &(HttpUpstream, Instant)| idle.0.is_pinned() && fits(idle);
         while let Some(index) = idle.iter().rposition(is_pinned).or_else(|| idle.iter().rposition(fits)) {
             let (upstream, _) = idle.remove(index);
@@ -247,6 +254,7 @@ impl Pool {
                 return Some(upstream);
             }
         }
+
         None
     }
 
@@ -264,15 +272,19 @@ impl Pool {
             let lease = requirements.quota.acquire()?;
             self.handshake(dial.await?, lease).await
         };
+
         if !self.is_multiplexed() {
             return connect.await;
         }
+
         let wait_started = Instant::now();
+
         // The semaphore is never closed, so this cannot fail.
         let permit = self.dial_lock.acquire().await;
         if let Some(upstream) = self.checkout(requirements) {
             return Ok(upstream);
         }
+
         // Share the failure of a dial that ended during the wait, or the queue would time out on a dead app one by one.
         // A closed connection or an exhausted budget is not shared: the next dial may succeed, and otherwise fails
         // fast.
@@ -283,11 +295,13 @@ impl Pool {
         {
             return Err(reason);
         }
+
         // The upstream has turned out to speak HTTP/1.1, so each request needs its own connection.
         if !self.is_multiplexed() {
             drop(permit);
             return connect.await;
         }
+
         connect.await.inspect_err(|reason| self.last_failure.set(Some((Instant::now(), *reason))))
     }
 
@@ -303,10 +317,12 @@ impl Pool {
     async fn handshake(&self, stream: Stream, lease: Lease) -> Result<HttpUpstream, Reason> {
         let is_http2 = self.protocol.is_http2(&stream);
         self.negotiated_http2.set(is_http2);
+
         let expires_at = Instant::now() + certificate_ttl(&stream).min(self.max_age);
         if !is_http2 {
             return HttpUpstream::new_http1(stream, self.limits, lease, expires_at).await;
         }
+
         let shared =
             Http2Connection::handshake(stream, self.max_streams.clone(), lease.into_shared()?, expires_at).await?;
         let upstream = HttpUpstream::reserve_http2(&shared).ok_or(Reason::UpstreamClosed)?;
@@ -405,12 +421,14 @@ mod tests {
                 let pool = Pool { max_age, ..Pool::new(protocol, MessageLimits::default()) };
                 let created = Instant::now();
                 pool.put(connect(&pool, &listener).await);
+
                 let quota = quota();
                 while let Some(upstream) = pool.checkout(requirements(&quota)) {
                     assert!(created.elapsed() < Duration::from_secs(60), "{protocol:?} connection never expired");
                     pool.put(upstream);
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
+
                 assert!(created.elapsed() >= max_age, "{protocol:?} connection expired early");
             }
         };
@@ -426,6 +444,7 @@ mod tests {
             let pool = pools.new_private((&pod, 1), UpstreamProtocol::Http2, MessageLimits::default());
             drop(connect(&pool, &listener).await);
             assert!(!pool.is_empty());
+
             pools.tick(|_, _| false);
             assert!(pool.is_empty());
         };

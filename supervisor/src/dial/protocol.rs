@@ -73,6 +73,7 @@ pub(super) fn alpn_for_permit(permit: &Permit, only_http1: bool) -> Alpn {
             _ => &[ALPN_HTTP1, ALPN_NOVA],
         };
     }
+
     match protocol {
         // The protocol of opaque traffic is unknown.
         _ if !is_request => &[],

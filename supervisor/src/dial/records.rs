@@ -28,11 +28,13 @@ impl Dialer {
         let targets = policy.data().targets_for(permit.input().workload(), host).map(|(_, target)| target);
         let external = targets.filter(|target| matches!(target, EgressTarget::External { .. }));
         let checks = external.map(|target| check_name(host.as_str(), target));
+
         // Workloads have no such records, and their names must not reach a public DNS server.
         let Some(checked) = checks.reduce(Result::or) else { return Ok(Vec::new()) };
         checked?;
         drop(policy);
         tokio::time::sleep(caller.charge_lookup().ok_or(UpstreamDialError::new(Reason::LimitNames))?).await;
+
         match self.resolver_for(caller).lookup_records(question.name.as_str(), question.record_type).await {
             Ok(records) => Ok(records),
             Err(LookupError::NoName | LookupError::NoAddress) => Ok(Vec::new()),

@@ -20,6 +20,7 @@ pub(super) async fn refresh(
     if !cache.has_stale(name) {
         return lookup.await;
     }
+
     // The task outlives the wait, so that a slow server's answer still replaces the stale one. The resolver's timeout
     // and the endpoint's lookup rate bound these tasks.
     let result = tokio::time::timeout(STALE_ANSWER_DELAY, tokio::task::spawn_local(lookup)).await;
@@ -42,6 +43,7 @@ async fn query(
     if matches!(answer, Err(LookupError::NoName | LookupError::NoAddress)) {
         cache.remove(&name);
     }
+
     let answer = answer?;
     let canonical = answer.canonical.filter(|canonical| !canonical.eq_ignore_ascii_case(&name)).map(Arc::from);
     let found = ResolvedName { addresses: answer.addresses.into(), canonical };

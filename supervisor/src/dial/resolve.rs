@@ -84,12 +84,14 @@ impl Dialer {
             None => self.resolve_direct(permit, target, caller, canonical).await,
             Some(parent) => self.resolve_proxy(parent, (host, port), target, caller, sources).await,
         };
+
         if !matches!(target, EgressTarget::Workload { .. }) {
             return Ok(known.set_external(&checked?.allowed));
         }
         if checked.as_ref().is_err_and(|failure| failure.means_no_address()) {
             known.set_replicas(&[], Vec::new());
         }
+
         checked.map(|checked| known.set_replicas(&checked.allowed, checked.forbidden))
     }
 
@@ -133,6 +135,7 @@ impl Dialer {
                 self.lookup(host, caller, sources).await?
             }
         };
+
         *canonical = found.canonical;
         self.check_addresses(&found.addresses, port, target, sources)
     }
@@ -158,16 +161,20 @@ impl Dialer {
                 Err(reason) => forbidden.push(UpstreamDialError::forbidden(reason, address, port)),
             }
         }
+
         let is_workload = matches!(target, EgressTarget::Workload { .. });
         if let Some(failure) = forbidden.first().filter(|_| !is_workload || addresses.is_empty()) {
             return Err(*failure);
         }
+
         forbidden.truncate(MAX_DIAL_ADDRESSES);
         let mut usable = interleave_families(&addresses);
         usable.retain(|address| sources.for_destination(*address).is_some());
+
         if usable.is_empty() {
             return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, LookupError::NoAddress.as_str()));
         }
+
         if !is_workload {
             // Check only the addresses to be dialed: each check queries the kernel, and a name may have thousands of
             // addresses.
@@ -177,6 +184,7 @@ impl Dialer {
                     .map_err(|reason| UpstreamDialError::forbidden(reason, *address, port))?;
             }
         }
+
         Ok(CheckedAddrs {
             allowed: usable.into_iter().map(|address| SocketAddr::new(address, port)).collect(),
             forbidden,
@@ -194,6 +202,7 @@ impl Dialer {
         caller: &Endpoint,
     ) -> Result<(), UpstreamDialError> {
         check_name(host, target)?;
+
         // The space prevents collisions with locally resolved names.
         let cache_key = format!("{parent} {host}");
         if caller.dns_cache.get(&cache_key).is_none() {
@@ -201,6 +210,7 @@ impl Dialer {
             tokio::time::sleep(delay).await;
             caller.dns_cache.insert(&cache_key, &static_addresses([]), PROXIED_NAME_TTL);
         }
+
         Ok(())
     }
 
@@ -215,23 +225,27 @@ impl Dialer {
         if let Some(fixed) = self.resolver.static_addresses(name) {
             return Ok(static_addresses(fixed));
         }
+
         let no_name = UpstreamDialError::from_detail(Reason::ResolveFailed, LookupError::NoName.as_str());
         if self.addressing != Addressing::Routed {
             // No DNS server knows nominal addresses.
             return self.local_addresses(workload).ok_or(no_name);
         }
+
         if let Some(listed) = workload_key(name).and_then(|key| self.endpoints.replicas().get(&key)) {
             return self.ready_addresses(workload, &listed);
         }
         if let Some(listed) = self.endpoints.services().load().workload_addresses(name) {
             return shuffled(listed);
         }
+
         // The space prevents collisions with resolved names.
         let fallback_key = format!(" {name}");
         let skips_dns = !self.resolver.has_servers() || caller.dns_cache.get(&fallback_key).is_some();
         if let Some(local) = skips_dns.then(|| self.local_addresses(workload)).flatten() {
             return Ok(local);
         }
+
         self.lookup(name, caller, sources).await.or_else(|error| {
             let local = self.local_addresses(workload).ok_or(error)?;
             caller.dns_cache.insert(&fallback_key, &static_addresses([]), LOCAL_FALLBACK_TTL);
@@ -247,6 +261,7 @@ impl Dialer {
         for endpoint in endpoints.iter().filter(|endpoint| endpoint.spec().workload.spiffe_id == *workload) {
             let spec = endpoint.spec();
             ready.retain(|address| spec.ips().all(|own| own != *address));
+
             if endpoint.stage() == EndpointStage::Serving {
                 ready.extend(spec.ips());
             } else if spec.state == State::Ready {
@@ -254,6 +269,7 @@ impl Dialer {
                 standby.extend(spec.ips());
             }
         }
+
         shuffled(if ready.is_empty() { standby } else { ready })
     }
 
@@ -300,6 +316,7 @@ impl Dialer {
         if let Some(cached) = caller.dns_cache.get(name) {
             return Ok(cached);
         }
+
         let started_at = Instant::now();
         let delay = caller.charge_lookup().ok_or(UpstreamDialError::new(Reason::LimitNames))?;
         if !delay.is_zero() {
@@ -311,6 +328,7 @@ impl Dialer {
                 () = tokio::time::sleep(delay) => {}
             }
         }
+
         let found = refresh(&self.resolver_for(caller), &caller.dns_cache, name, sources.families()).await;
         found.map_err(|error| UpstreamDialError::from_detail(Reason::ResolveFailed, error.as_str()))
     }
@@ -384,6 +402,7 @@ pub(super) fn check_name(host: &str, target: &EgressTarget) -> Result<(), Upstre
     if Host::parse(host).is_ok_and(|host| host.is_special_name()) {
         return reject("special_name");
     }
+
     let EgressTarget::External { host: granted, .. } = target else { return Ok(()) };
     let Some(prefix) = granted.strip_prefix('*').and_then(|suffix| host.strip_suffix(suffix)) else { return Ok(()) };
     if prefix.split('.').count() > MAX_WILDCARD_LABELS {
@@ -392,6 +411,7 @@ pub(super) fn check_name(host: &str, target: &EgressTarget) -> Result<(), Upstre
     if prefix.len() > MAX_WILDCARD_BYTES {
         return reject("name_length");
     }
+
     Ok(())
 }
 

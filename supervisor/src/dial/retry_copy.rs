@@ -21,6 +21,7 @@ impl RetryCopy {
         *copy.uri_mut() = request.uri().clone();
         *copy.version_mut() = request.version();
         *copy.headers_mut() = request.headers().clone();
+
         // These hold the original case of the header names.
         *copy.extensions_mut() = request.extensions().clone();
         Self(copy)
@@ -61,6 +62,7 @@ impl ExchangeFailureKind {
         if cause.is_library() || cause.is_remote() && code == Some(ErrorCode::HTTP_1_1_REQUIRED) {
             return Self::Http2Unusable;
         }
+
         match (cause.is_remote(), cause.is_go_away(), code) {
             (true, true, Some(ErrorCode::PROTOCOL_ERROR)) => Self::Http2Unusable,
             (true, true, _) | (true, _, Some(ErrorCode::REFUSED_STREAM)) => Self::Unprocessed,

@@ -86,6 +86,7 @@ impl TlsOriginator {
             let callee = Callee::from_chain(chain, &self.trust);
             *callee_slot = Some(callee.map_err(|failure| dial_error(failure, addr))?);
         }
+
         Ok(stream)
     }
 
@@ -107,6 +108,7 @@ impl TlsOriginator {
             // The rule's CA may have expired during the handshake, which is not the peer's fault.
             self.external_config(ca, alpn, permit)?;
         }
+
         result
     }
 
@@ -123,10 +125,12 @@ impl TlsOriginator {
         {
             return Ok(Arc::clone(config));
         }
+
         configs.retain(|_, (owner, _)| owner.strong_count() > 0);
         if configs.len() >= MAX_WORKLOAD_CONFIGS {
             configs.clear();
         }
+
         let svid = Arc::clone(&caller.svid);
         let config =
             client_config_for_workload(svid, Arc::clone(&self.trust), callee.clone(), alpn).map_err(config_failure)?;
@@ -148,6 +152,7 @@ impl TlsOriginator {
         {
             return Ok(Arc::clone(config));
         }
+
         let (roots, valid_until) = match ca {
             None => (ExternalRoots::Web, None),
             Some(name) => {
@@ -158,12 +163,14 @@ impl TlsOriginator {
                 (ExternalRoots::Custom(Arc::new(set)), valid_until)
             }
         };
+
         let config = client_config_for_external(&roots, alpn, self.versions)
             .map_err(|error| config_failure(error).with_detail(CA_EXPIRED))?;
         let mut configs = self.external.borrow_mut();
         if configs.len() >= 64 {
             configs.clear();
         }
+
         configs.insert(key, (Arc::clone(&config), valid_until));
         Ok(config)
     }
@@ -229,10 +236,12 @@ mod tests {
             assert!(originator.workload_config(caller, &callee, &[ALPN_HTTP2]).is_ok());
             originator.workloads.borrow().len()
         };
+
         let caller = endpoint("a", "10.0.0.1", 3);
         for number in 0..2 * MAX_WORKLOAD_CONFIGS {
             assert!(cache_len_after_call(&caller, number) <= MAX_WORKLOAD_CONFIGS);
         }
+
         drop(caller);
         assert_eq!(cache_len_after_call(&endpoint("b", "10.0.0.2", 4), 0), 1);
     }

@@ -48,8 +48,10 @@ impl Dialer {
         if self.parents.next_hop(target, host).parent()?.is_some() {
             return Err(UpstreamDialError::from_detail(Reason::UpstreamProxy, PROXY_NO_UDP));
         }
+
         let sources = self.source_addrs(caller);
         let mut addresses = self.resolve_direct(permit, target, caller, canonical).await?.allowed;
+
         // No handshake shows which family works, so prefer the one that usually does.
         addresses.sort_by_key(SocketAddr::is_ipv6);
         let mut attempt = caller.circuit_breakers.get(&destination_key(permit)).begin_attempt().await?;
@@ -65,6 +67,7 @@ impl Dialer {
                 Err(error) => failure = UpstreamDialError::from_connect_error(&error, addr),
             }
         }
+
         Err(failure)
     }
 }

@@ -18,6 +18,7 @@ pub(super) fn to_http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> 
             request.headers_mut().insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
     }
+
     set_content_length(request);
     let Some(authority) = request.uri().authority() else { return Ok(()) };
     let host = HeaderValue::from_str(authority.as_str()).map_err(|_| Reason::BadDestination)?;
@@ -34,11 +35,14 @@ pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Re
         // Only the HTTP/1.1 gate can restore such a target to its original bytes.
         return Err(Reason::BadPath);
     }
+
     let mut parts = request.uri().clone().into_parts();
     if let Some(host) = request.headers_mut().remove(header::HOST) {
         parts.authority = Some(Authority::try_from(host.as_bytes()).map_err(|_| Reason::BadDestination)?);
     }
+
     set_content_length(request);
+
     // An earlier attempt over HTTP/1.1 may have added these framing headers.
     request.headers_mut().remove(header::CONNECTION);
     request.headers_mut().remove(header::TRANSFER_ENCODING);
@@ -71,13 +75,16 @@ mod tests {
             let request = Request::get("/a%20b?c=d").header(header::HOST, "api.test:9443").header("x", "y");
             request.body(String::new()).unwrap()
         };
+
         let mut request = original();
         to_http2(&mut request, &Scheme::HTTPS).unwrap();
         assert_eq!(request.uri().to_string(), "https://api.test:9443/a%20b?c=d");
         assert!(request.version() == Version::HTTP_2 && !request.headers().contains_key(header::HOST));
+
         to_http1(&mut request).unwrap();
         assert_eq!((request.uri(), request.headers()), (original().uri(), original().headers()));
         assert_eq!(request.version(), Version::HTTP_11);
+
         to_http1(&mut request).unwrap();
         assert_eq!(request.headers(), original().headers());
     }

@@ -34,10 +34,12 @@ impl Endpoint {
     pub async fn admit(self: &Arc<Self>, source: Option<IpAddr>) -> Result<Admission, AdmissionError> {
         let source = Source::new(source);
         self.wait_for_memory(source).await?;
+
         let error = match self.try_admit() {
             Ok(admission) => return Ok(admission),
             Err(error) => error,
         };
+
         let descriptor = SpareDescriptor::try_acquire(self);
         let mut granted = {
             let mut queue = lock(&self.admission_queue);
@@ -46,12 +48,14 @@ impl Endpoint {
             }
             queue.enqueue(source)
         };
+
         let wait = async {
             loop {
                 // Capacity may have been released before this connection joined the queue.
                 if let Ok(admission) = self.try_admit() {
                     return admission;
                 }
+
                 self.evictable.evict_for(source);
                 if let Ok(Ok(admission)) = timeout(POLL_INTERVAL, &mut granted).await {
                     return admission;
@@ -68,6 +72,7 @@ impl Endpoint {
         if self.memory.has_capacity(source) {
             return Ok(());
         }
+
         let _descriptor = SpareDescriptor::try_acquire(self).ok_or(AdmissionError::Memory)?;
         let wait = async {
             while !self.memory.has_capacity(source) {
@@ -140,9 +145,11 @@ mod tests {
             let admission = endpoint.admit(source).now_or_never()?.ok()?;
             Some((admission, MemoryAccount::open(&endpoint.memory, source)))
         };
+
         let connections: Vec<_> = std::iter::from_fn(|| open(1)).collect();
         assert!((21..=22).contains(&connections.len()), "{} of 64", connections.len());
         assert!(open(1).is_none() && open(2).is_some());
+
         drop(connections);
         assert!(open(1).is_some());
     }

@@ -52,6 +52,7 @@ impl HandshakeStats {
             let help = "TLS handshakes that are queued or in progress.";
             metrics.gauge("nova_tls_handshakes_in_flight", help, &[workload, tenant, pod, ("kind", &kind)], count);
         }
+
         for ((kind, reason), count) in &*lock(&self.failures) {
             let labels = [workload, tenant, pod, ("kind", kind), ("reason", reason)];
             metrics.counter("nova_tls_handshake_failures_total", "Failed TLS handshakes.", &labels, *count);

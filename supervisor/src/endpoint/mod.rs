@@ -248,10 +248,12 @@ impl Endpoint {
         if !try_increment(&self.open, self.max_connections()) {
             return Err(AdmissionError::Endpoint);
         }
+
         let Some(pool) = self.share.try_acquire() else {
             self.open.fetch_sub(1, Ordering::Relaxed);
             return Err(AdmissionError::Process);
         };
+
         Ok(Admission { endpoint: Arc::clone(self), pool: Some(pool) })
     }
 

@@ -157,6 +157,7 @@ mod tests {
         assert_eq!(held.len(), 1 + 4 + 12);
         assert!(endpoint.try_admit().is_err(), "the budget should be exhausted");
         assert_eq!(acquire_all(&UpstreamQuota::new(&endpoint)).len(), 1, "each client's admission covers one lease");
+
         drop(held);
         assert!(endpoint.try_admit().is_ok());
         assert_eq!(acquire_all(&quota).len(), 17);
@@ -171,11 +172,14 @@ mod tests {
         drop(user);
         assert!(quota.admission_in_use.get(), "the connection is not closed yet");
         assert!(connection.mark_idle() && !quota.admission_in_use.get(), "the charge should move to a spare");
+
         let others: Vec<_> = (0..3).map(|_| SpareDescriptor::try_acquire(&endpoint).unwrap()).collect();
         assert!(SpareDescriptor::try_acquire(&endpoint).is_none());
+
         let second = SharedLease::new(quota.acquire().unwrap());
         assert!(!second.mark_idle());
         assert!(quota.admission_in_use.get(), "without a spare, the lease stays charged to the client");
+
         drop((others, connection, second));
         assert!(SpareDescriptor::try_acquire(&endpoint).is_some() && !quota.admission_in_use.get());
     }

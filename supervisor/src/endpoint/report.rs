@@ -24,14 +24,17 @@ impl Component for EndpointTable {
         warnings.sort();
         let omitted = warnings.len().saturating_sub(MAX_LISTED_ENDPOINTS);
         warnings.truncate(MAX_LISTED_ENDPOINTS);
+
         if omitted > 0 {
             warnings.push(format!("{omitted} more endpoints have warnings; run `endpoints` to list them all"));
         }
+
         warnings.extend(self.rejections().source_error());
         let rejected = rejected_count(self);
         if rejected > 0 {
             warnings.push(format!("rejected endpoints: {rejected}; run `endpoints` for the reasons"));
         }
+
         warnings
     }
 
@@ -44,19 +47,23 @@ impl Component for EndpointTable {
             let memory = endpoint.memory.used() as u64;
             metrics.gauge("nova_open_connections", "Open connections in both directions.", &labels, open);
             metrics.gauge("nova_connection_memory_bytes", "Memory held by connections.", &labels, memory);
+
             if let Some(ttl) = endpoint.svid.ttl_secs(SystemTime::now()) {
                 metrics.gauge("nova_svid_ttl_seconds", "Seconds until the SVID expires.", &labels, ttl);
             }
+
             endpoint.handshake_stats.collect_metrics(metrics, labels);
             endpoint.circuit_breakers.collect_metrics(metrics, &labels);
             let status = endpoint.status.load_full();
             let is_healthy = status.as_ref().is_some_and(|status| status.is_healthy);
             metrics.gauge("nova_endpoint_healthy", "Whether the endpoint is healthy.", &labels, is_healthy.into());
+
             if let Some(status) = status {
                 let labels = [labels[0], labels[1], labels[2], ("phase", &status.phase), ("reason", &status.reason)];
                 metrics.gauge("nova_endpoint_status", "The current phase of the endpoint. Always 1.", &labels, 1);
             }
         }
+
         let help = "Endpoints whose latest update was rejected.";
         metrics.gauge("nova_endpoints_rejected", help, &[], rejected_count(self) as u64);
     }
@@ -72,6 +79,7 @@ fn endpoint_warning(endpoint: &Arc<Endpoint>) -> Option<String> {
     if let Some(status) = endpoint.status.load_full().filter(|status| status.needs_attention) {
         return Some(format!("{prefix}: {}: {}", status.reason, status.message));
     }
+
     let is_overdue = endpoint.serves_guest() && endpoint.first_contact.is_overdue(Instant::now());
     is_overdue.then(|| {
         format!(

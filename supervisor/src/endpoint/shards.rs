@@ -67,6 +67,7 @@ mod tests {
         second.insert(1000, 1000);
         assert_eq!((second.remove(&7), second.get(&7), first.get(&7)), (Some(7), None, Some(&7)));
         assert_eq!((first.get(&1000), first.values().count(), second.values().count()), (None, 1000, 1000));
+
         let shared = first.shards.iter().zip(&second.shards).filter(|(a, b)| Arc::ptr_eq(a, b)).count();
         assert!(shared >= SHARD_COUNT - 2, "{shared}");
     }

@@ -217,6 +217,7 @@ pub(crate) mod tests {
         let dual_stack = Endpoint::new(EndpointSpec { other_ip: Some(other), ..EndpointSpec::clone(&spec) });
         table.insert(&dual_stack);
         assert!(table.load().by_ip(spec.ip).is_some() && table.load().by_ip(other).is_some());
+
         table.remove(&spec.pod_uid);
         assert!(table.load().by_ip(spec.ip).is_none() && table.load().by_ip(other).is_none());
     }

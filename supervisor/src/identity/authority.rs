@@ -35,16 +35,19 @@ impl<'a> ValidatedCa<'a> {
         let Some(certificate) = certificate else {
             return Ok(Self { constraints, path_length: None, signs_crls: true });
         };
+
         let validity = times.iter().map(|time| check_validity(certificate, *time));
         validity.reduce(Result::or).unwrap_or(Err(Error::InvalidCertValidity))?;
         check_critical_extensions(certificate)?;
         check_purpose(certificate, usage)?;
         let basic = certificate.basic_constraints().map_err(|_| Error::BadDer)?;
         let basic = basic.filter(|basic| basic.value.ca).ok_or(Error::EndEntityUsedAsCa)?;
+
         let key_usage = certificate.key_usage().map_err(|_| Error::BadDer)?.map(|extension| extension.value);
         if key_usage.is_some_and(|usage| !usage.key_cert_sign()) {
             return Err(Error::EndEntityUsedAsCa);
         }
+
         let signs_crls = key_usage.is_none_or(|usage| usage.crl_sign());
         Ok(Self { constraints, path_length: basic.value.path_len_constraint, signs_crls })
     }
@@ -55,9 +58,11 @@ fn check_validity(certificate: &X509Certificate<'_>, time: UnixTime) -> Result<(
         |time: ASN1Time| UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or(0)));
     let not_before = unix(certificate.validity().not_before);
     let not_after = unix(certificate.validity().not_after);
+
     if time < not_before {
         return Err(Error::CertNotValidYet { time, not_before });
     }
+
     if time > not_after { Err(Error::CertExpired { time, not_after }) } else { Ok(()) }
 }
 

@@ -63,13 +63,16 @@ fn check_leaf(origin: &str, chain: &[CertificateDer<'static>]) -> Result<(System
     let leaf = chain.first().ok_or_else(|| reject("the chain is empty"))?;
     let leaf = parse_certificate(leaf).map_err(|error| reject(&error.to_string()))?;
     let constraints = leaf.basic_constraints().map_err(|_| reject("two BasicConstraints extensions"))?;
+
     if constraints.is_some_and(|extension| extension.value.ca) {
         return Err(reject("the first certificate is a CA certificate"));
     }
+
     let usage = leaf.extended_key_usage().map_err(|_| reject("extendedKeyUsage is repeated or malformed"))?;
     if usage.is_some_and(|usage| !usage.value.server_auth && !usage.value.any) {
         return Err(reject("extendedKeyUsage does not allow server authentication"));
     }
+
     let validity = leaf.validity();
     Ok((system_time(validity.not_before), system_time(validity.not_after)))
 }

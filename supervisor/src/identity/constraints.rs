@@ -53,6 +53,7 @@ impl<'a> NameConstraints<'a> {
         if subtrees == 0 {
             return Ok(());
         }
+
         let mut names = vec![GeneralName { form: DIRECTORY, value: certificate.subject().as_raw() }];
         let extensions = certificate.extensions().iter();
         for extension in extensions.filter(|extension| extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME) {
@@ -60,9 +61,11 @@ impl<'a> NameConstraints<'a> {
                 names.push(GeneralName { form: context_tag(&name)?, value: name.data });
             }
         }
+
         if subtrees * names.len() > MAX_COMPARISONS {
             return Err(Error::MaximumNameConstraintComparisonsExceeded);
         }
+
         if names.into_iter().all(|name| self.permits(name)) { Ok(()) } else { Err(Error::NameConstraintViolation) }
     }
 
@@ -74,6 +77,7 @@ impl<'a> NameConstraints<'a> {
             Ok(IpAddr::V6(address)) => permits(IP, &address.octets()),
             Err(_) => true,
         };
+
         // Free text such as "Jane Doe" is in no subtree: it passes exclusions and fails a list of permitted names.
         let host = name.trim().trim_end_matches('.').as_bytes();
         let is_text = !is_host(host.strip_prefix(b"*.").unwrap_or(host));
@@ -139,6 +143,7 @@ fn subtrees<'a>(list: &Any<'a>) -> Result<Vec<GeneralName<'a>>, Error> {
         let name = GeneralName { form: context_tag(&base)?, value: base.data };
         if name.is_valid_base() { Ok(name) } else { Err(Error::MalformedNameConstraint) }
     };
+
     let bases: Vec<_> = elements(list.data)?.iter().map(base).collect::<Result<_, _>>()?;
     if bases.is_empty() { Err(Error::MalformedNameConstraint) } else { Ok(bases) }
 }
@@ -231,6 +236,7 @@ mod tests {
             (IP, &[0; 8], &[0; 5], neither),
             (DIRECTORY, b"", b"", neither),
         ];
+
         for &(form, base, value, expected) in cases {
             let permits =
                 |list| NameConstraints::parse(&encode(list, form, base)).unwrap().permits(GeneralName { form, value });

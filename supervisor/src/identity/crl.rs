@@ -83,6 +83,7 @@ impl CrlSet {
                 }
             }
         }
+
         crls.superseded = superseded_flags(&crls.lists);
         let missing = self.missing_from(&crls.lists);
         errors.extend(missing.iter().map(|crl| IdentityError::CrlRemoved { origin: crl.origin.clone() }));
@@ -129,9 +130,11 @@ impl CrlSet {
                 return Err(webpki::Error::CertRevoked);
             }
         }
+
         if applicable.is_empty() && !same_issuer.is_empty() {
             return Err(webpki::Error::InvalidCrlSignatureForPublicKey);
         }
+
         let is_stale = applicable.iter().any(|crl| crl.next_update + self.grace <= now);
         if is_stale { Err(webpki::Error::UnknownRevocationStatus) } else { Ok(()) }
     }
@@ -168,10 +171,12 @@ impl Crl {
         if let Some(signer) = self.signer.get() {
             return signer[..] == **key;
         }
+
         let is_signer = is_signed_by(&self.der, key);
         if is_signer {
             self.signer.get_or_init(|| key.to_vec());
         }
+
         is_signer
     }
 
@@ -206,6 +211,7 @@ pub fn files(path: &Path) -> Result<Vec<PathBuf>, IdentityError> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
+
     let read_error = |source| IdentityError::Read { path: path.to_owned(), source };
     let is_crl_file = |path: &Path| path.extension().is_some_and(|kind| kind == "crl" || kind == "pem");
     let entries = std::fs::read_dir(path).map_err(read_error)?;
@@ -224,9 +230,11 @@ fn parse(origin: &str, bytes: &[u8]) -> Result<Vec<Crl>, IdentityError> {
             .collect::<Result<_, _>>()
             .map_err(|_| crl_error("neither PEM ('BEGIN X509 CRL') nor DER"))?
     };
+
     if ders.is_empty() {
         return Err(crl_error("no 'BEGIN X509 CRL' section"));
     }
+
     ders.iter().map(|der| parse_der(origin, der).map_err(|reason| crl_error(&reason))).collect()
 }
 

@@ -39,14 +39,17 @@ pub(super) fn read(path: &Path, access: FileAccess) -> Result<Zeroizing<Vec<u8>>
         FileError::Io(source) => read_error(source),
         _ => IdentityError::NotAFile { path: path.to_owned(), max: MAX_FILE_SIZE },
     })?;
+
     let len = check_file(path, &file, access)?;
     // Allocate once, because reallocation would leave copies of a key in memory. Files in procfs report no length.
     let max_len = if len == 0 { MAX_FILE_SIZE } else { len };
     let mut text = Zeroizing::new(Vec::with_capacity(max_len as usize + 1));
     file.take(max_len + 1).read_to_end(&mut text).map_err(read_error)?;
+
     if text.len() as u64 > max_len {
         return Err(read_error(std::io::Error::other("the file grew while it was read")));
     }
+
     Ok(text)
 }
 
@@ -56,11 +59,13 @@ fn check_file(path: &Path, file: &File, access: FileAccess) -> Result<u64, Ident
     if metadata.len() > MAX_FILE_SIZE {
         return Err(IdentityError::NotAFile { path: path.to_owned(), max: MAX_FILE_SIZE });
     }
+
     let trusted_owner = metadata.uid() == 0 || metadata.uid() == nix::unistd::geteuid().as_raw();
     if access == FileAccess::Secret && (metadata.mode() & 0o077 != 0 || !trusted_owner) {
         let mode = metadata.mode() & 0o7777;
         return Err(IdentityError::KeyExposed { path: path.to_owned(), mode, uid: metadata.uid() });
     }
+
     Ok(metadata.len())
 }
 

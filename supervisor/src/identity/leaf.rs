@@ -61,6 +61,7 @@ impl Leaf {
         reject_ca(&certificate)?;
         let spiffe_id = extract_spiffe_id(&certificate)?;
         check_key_usage(&certificate, spiffe_id.is_some())?;
+
         Ok(Self {
             names: extract_names(&certificate)?,
             spiffe_id,
@@ -112,12 +113,14 @@ fn check_key_usage(certificate: &X509Certificate<'_>, is_svid: bool) -> Result<(
         None if is_svid => return Err(LeafError::KeyUsage("the extension is absent")),
         None => return Ok(()),
     };
+
     if !usage.digital_signature() {
         return Err(LeafError::KeyUsage("digitalSignature is missing"));
     }
     if usage.key_cert_sign() || usage.crl_sign() {
         return Err(LeafError::KeyUsage("keyCertSign or cRLSign is set"));
     }
+
     Ok(())
 }
 
@@ -147,6 +150,7 @@ fn extract_names(certificate: &X509Certificate<'_>) -> Result<CertificateNames, 
     if dns.len() > MAX_NAMES {
         return Err(LeafError::Malformed("more than 64 DNS names"));
     }
+
     let is_dns_name = |host: &Host| host.address().is_none();
     Ok(CertificateNames {
         dns: dns.iter().filter_map(|name| Host::parse(name).ok()).filter(is_dns_name).collect(),

@@ -49,6 +49,7 @@ impl LockedKey {
             PrivateKeyDer::Sec1(_) => KeyEncoding::Sec1,
             _ => return Err(LockedKeyError::UnsupportedEncoding),
         };
+
         let bytes = SecretBytes::new(key.secret_der()).map_err(LockedKeyError::Allocate)?;
         let public_key = signing_key.public_key().map(SubjectPublicKeyInfoDer::into_owned);
         Ok(Self { bytes, encoding, algorithm: signing_key.algorithm(), public_key })

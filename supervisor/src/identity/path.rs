@@ -93,6 +93,7 @@ impl<'a> PeerChain<'a> {
                 Err(error) => parse_error = Some(error),
             }
         }
+
         let mut index = 0;
         while let Some(child) = certificates.get(index) {
             let is_parent = |other: &mut PresentedCert<'_>| other.certificate.subject() == child.certificate.issuer();
@@ -100,6 +101,7 @@ impl<'a> PeerChain<'a> {
             certificates.extend(parents);
             index += 1;
         }
+
         let (signatures, bad_signatures) = Default::default();
         Ok(Self { certificates, parse_error, usage, time, crls, signatures, bad_signatures })
     }
@@ -117,6 +119,7 @@ impl<'a> PeerChain<'a> {
                 Err(other) => error = most_specific(error, other),
             }
         }
+
         Err(self.parse_error.clone().filter(|_| error == Error::UnknownIssuer).unwrap_or(error))
     }
 
@@ -131,6 +134,7 @@ impl<'a> PeerChain<'a> {
             if !issuer.may_have_signed(child) || (!is_leaf && issuer.has_on_path(child)) {
                 continue;
             }
+
             let outcome = match self.check_signature(issuer, child, is_leaf) {
                 // Checked after a signature, so that an unknown peer is not blamed for the expiry of one of our roots.
                 Ok(()) => match ValidatedCa::new(issuer.anchor, issuer.fields, self.usage, times) {
@@ -139,11 +143,13 @@ impl<'a> PeerChain<'a> {
                 },
                 Err(other) => Err(other),
             };
+
             match outcome {
                 Ok(verified) => return Ok(verified),
                 Err(other) => error = most_specific(error, other),
             }
         }
+
         Err(error)
     }
 
@@ -152,6 +158,7 @@ impl<'a> PeerChain<'a> {
         if self.signatures.get() >= MAX_SIGNATURES || self.bad_signatures.get() >= MAX_BAD_SIGNATURES {
             return Err(Error::UnknownIssuer);
         }
+
         self.signatures.update(|count| count + 1);
         let checked = if is_leaf {
             let anchors = [TrustAnchor { name_constraints: None, ..issuer.anchor.clone() }];
@@ -179,6 +186,7 @@ impl<'a> PeerChain<'a> {
         self.crls.check(&child.certificate, signer.as_ref(), now)?;
         let parent = Some((issuer, authority));
         let path = || std::iter::successors(parent, |(issuer, _)| issuer.parent);
+
         // A self-issued intermediate only changes the key of its CA (RFC 5280, Sections 6.1.3 and 6.1.4).
         if is_leaf || !is_self_issued(&child.fields) {
             let mut intermediates = u32::from(!is_leaf);
@@ -190,9 +198,11 @@ impl<'a> PeerChain<'a> {
                 intermediates += u32::from(!issuer.fields.is_some_and(is_self_issued));
             }
         }
+
         if !is_leaf {
             return self.descend(&Issuer { anchor: &child.anchor, fields: Some(&child.fields), parent });
         }
+
         let permits = |name: String| path().all(|(_, authority)| authority.constraints.permits_common_name(&name));
         Ok(VerifiedPath { permits_common_name: subject::common_name(child.fields.subject()).is_none_or(permits) })
     }
@@ -219,10 +229,12 @@ impl Issuer<'_> {
             let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() else { return None };
             Some(id.0)
         });
+
         let authority_key_id = child.fields.extensions().iter().find_map(|extension| {
             let ParsedExtension::AuthorityKeyIdentifier(id) = extension.parsed_extension() else { return None };
             Some(id.key_identifier.as_ref()?.0)
         });
+
         let key_ids_match = subject_key_id.zip(authority_key_id).is_none_or(|(ours, theirs)| ours == theirs);
         *child.certificate.issuer() == *self.anchor.subject && key_ids_match
     }

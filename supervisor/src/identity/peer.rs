@@ -112,6 +112,7 @@ fn identify_at(
         Some(id) => verify_spiffe_id(&chain, bundles, id)?,
         None => verify_by_name(&chain, bundles, &parsed.names).map(|(ca, verified)| (Some(ca), verified))?,
     };
+
     // CAs put any text into a common name, so one outside their constraints is ignored if the leaf has another name.
     if !verified.permits_common_name {
         parsed.names.cn = None;
@@ -120,6 +121,7 @@ fn identify_at(
             return Err(IdentifyError::Chain(webpki::Error::NameConstraintViolation));
         }
     }
+
     // A federated domain vouches only for its SPIFFE IDs, even if an external CA of the same name has name-based rules.
     let is_federated = parsed.spiffe_id.as_ref().is_some_and(|id| bundles.federated(id.trust_domain()).is_some());
     let uses_names = !is_federated && ca.as_deref().is_some_and(|ca| bundles.has_named_peers(ca));
@@ -197,6 +199,7 @@ fn build_chain<'a>(
     if intermediates.len() > MAX_INTERMEDIATES {
         return Err(IdentifyError::TooManyIntermediates(intermediates.len()));
     }
+
     let usage = match usage {
         CertUsage::Client => KeyUsage::client_auth(),
         CertUsage::Server => KeyUsage::server_auth(),
@@ -213,6 +216,7 @@ fn verify_spiffe_id(
     if id.trust_domain() == bundles.trust_domain().as_str() {
         return Ok((None, verify_domain(chain, bundles, bundles.local_roots(), id)?));
     }
+
     let (ca, verified) = match bundles.federated(id.trust_domain()) {
         Some(domain) => (domain.name.clone(), verify_domain(chain, bundles, &domain.roots, id)?),
         None => verify_external(chain, bundles.external(), id.as_str())?,
@@ -245,9 +249,11 @@ fn verify_by_name(
         (None, Some(cn)) => cn.clone(),
         (None, None) => return Err(LeafError::UriNames(0).into()),
     };
+
     if candidates.peek().is_none() {
         return Err(LeafError::UriNames(0).into());
     }
+
     verify_external(chain, candidates, &peer_name)
 }
 
@@ -264,6 +270,7 @@ fn verify_external<'b>(
             Err(other) => error = most_specific(error, other),
         }
     }
+
     Err(to_identify_error(error, peer_name))
 }
 

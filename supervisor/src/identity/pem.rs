@@ -52,6 +52,7 @@ pub(super) fn encode(label: &str, der: &[u8]) -> Zeroizing<String> {
     const LINE_BYTES: usize = 48;
     let mut text = Zeroizing::new(String::with_capacity(der.len() * 3 / 2 + 2 * label.len() + 64));
     text.push_str(&format!("-----BEGIN {label}-----\n"));
+
     for line in der.chunks(LINE_BYTES) {
         let mut encoded = Zeroizing::new([0u8; LINE_BYTES / 3 * 4]);
         // Cannot fail: a chunk always fits its line, and base64 is ASCII.
@@ -60,6 +61,7 @@ pub(super) fn encode(label: &str, der: &[u8]) -> Zeroizing<String> {
         }
         text.push('\n');
     }
+
     text.push_str(&format!("-----END {label}-----\n"));
     text
 }
@@ -107,11 +109,13 @@ mod tests {
         let [control, key] = [0xa7, 0xb6].map(|byte| encode("PRIVATE KEY", &[byte; 500]));
         drop(PrivatePkcs8KeyDer::from_pem_slice(control.as_bytes()));
         assert!(remains_in_heap("p6enp6en"), "control: the bare parser should leave the key in memory");
+
         let readers: [fn(&[u8]); 3] = [
             |text| drop(private_key("t", text)),
             |text| drop(any_private_key("t", text)),
             |text| drop(certificates("t", text)),
         ];
+
         for read in readers {
             read(key.as_bytes());
             assert!(!remains_in_heap("tra2tra2"));

@@ -21,6 +21,7 @@ fn split_signed(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let message = sequence.strip_suffix(rest)?;
     let (algorithm, rest) = split_value(rest)?;
     let (signature, _) = split_value(rest)?;
+
     // Skip the BIT STRING's count of unused bits, which is zero for a signature.
     let (_, signature) = signature.split_first()?;
     Some((message, algorithm, signature))

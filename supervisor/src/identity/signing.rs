@@ -77,11 +77,14 @@ pub(super) fn load_issuer(
     if parsed.public_key().subject_public_key.data.as_ref() != key.der_bytes() {
         return Err(IssuerError::KeyMismatch);
     }
+
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(&parsed)?;
+
     if let Some(key_id) = key_id(&parsed) {
         params.key_identifier_method = KeyIdMethod::PreSpecified(key_id);
     }
+
     Ok((Issuer::new(params, key), system_time(parsed.validity().not_after)))
 }
 
@@ -126,6 +129,7 @@ fn subject(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, Issue
         };
         name.push(DnType::CustomDnType(oid), value);
     }
+
     Ok(name)
 }
 

@@ -35,6 +35,7 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let Ok(kind) = oid2abbrev(attribute.attr_type(), oid_registry()) else {
         return Some(format!("{}={}", attribute.attr_type(), der()?));
     };
+
     let text = match value.tag() {
         Tag::BmpString => decode_utf16(value.data),
         _ => attribute.as_str().ok().map(str::to_owned),
@@ -61,6 +62,7 @@ fn escape(value: &str) -> String {
             _ => text.push_str(&format!("\\{byte:02X}")),
         }
     }
+
     text
 }
 
@@ -101,6 +103,7 @@ mod tests {
         assert_eq!(cn(0x0c, b"#"), r"CN=\#");
         assert_eq!(cn(0x0c, b" "), r"CN=\ ");
         assert_eq!(cn(0x13, b"plain"), "CN=plain");
+
         // UTF-16, then values whose character set is unknown.
         assert_eq!(cn(0x1e, &[0, b'Z', 0, 0xeb]), r"CN=Z\C3\AB");
         assert_eq!(cn(0x1e, &[0xd8, 0]), "CN=#1e02d800");

@@ -131,10 +131,12 @@ impl Subscribers {
     pub(super) fn add(&self, request: IdentityRequest, state: SvidState) -> Subscription {
         let (sender, subscription) = watch::channel(state);
         let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+
         // Prune closed subscriptions before the list reallocates, so that its size tracks the number of endpoints.
         if subscribers.len() == subscribers.capacity() {
             subscribers.retain(|(_, sender)| !sender.is_closed());
         }
+
         subscribers.push((request, sender));
         subscription
     }
@@ -143,6 +145,7 @@ impl Subscribers {
     pub(super) fn update_all(&self, mut next_state: impl FnMut(&IdentityRequest, &SvidState) -> Option<SvidState>) {
         let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         subscribers.retain(|(_, sender)| !sender.is_closed());
+
         for (request, sender) in subscribers.iter() {
             let state = next_state(request, &sender.borrow());
             if let Some(state) = state {

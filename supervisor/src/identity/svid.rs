@@ -52,6 +52,7 @@ impl Svid {
         let is_locked = key.is_locked();
         let certified_key = CertifiedKey::new(chain, Arc::new(key));
         certified_key.keys_match().map_err(|error| mismatch(error.to_string()))?;
+
         Ok(Self {
             spiffe_id,
             certified_key: Arc::new(certified_key),
@@ -91,11 +92,13 @@ fn check_chain(
     if found != *expected {
         return Err(IdentityError::WrongIdentity { origin: origin.to_owned(), found, expected: expected.clone() });
     }
+
     // The SVID is used as both a server and a client certificate.
     for usage in [CertUsage::Server, CertUsage::Client] {
         verify_against(roots, chain, expected, usage, UnixTime::now())
             .map_err(|source| IdentityError::Unverifiable { origin: origin.to_owned(), source })?;
     }
+
     Ok((found, leaf))
 }
 

@@ -84,12 +84,14 @@ impl RootSet {
         if certificates.is_empty() {
             return Err(root_error(0, "the list is empty".to_owned()));
         }
+
         let mut set = Self { fingerprint: fingerprint(&certificates), certificates, ..Self::default() };
         for (index, der) in set.certificates.iter().enumerate() {
             let (anchor, validity) = parse_root(der).map_err(|reason| root_error(index + 1, reason))?;
             set.anchors.push(anchor);
             set.validity.push(validity);
         }
+
         Ok(set)
     }
 
@@ -239,6 +241,7 @@ impl TrustBundles {
             };
             bundles.federated.iter().map(entry).collect()
         };
+
         let external = |bundles: &Self| -> Vec<_> {
             bundles.external.iter().map(|(name, roots)| (name.clone(), roots.fingerprint().to_owned())).collect()
         };
@@ -262,10 +265,12 @@ fn parse_root(der: &CertificateDer<'static>) -> Result<(TrustAnchor<'static>, (u
     if !constraints.is_some_and(|extension| extension.value.ca) {
         return Err("it is not a CA (BasicConstraints CA:TRUE is missing)".to_owned());
     }
+
     let usage = certificate.key_usage().map_err(|error| error.to_string())?;
     if usage.is_some_and(|usage| !usage.value.key_cert_sign()) {
         return Err("its keyUsage does not allow it to sign certificates".to_owned());
     }
+
     let anchor = anchor_from_trusted_cert(der).map_err(|error| error.to_string())?.to_owned();
     let validity = certificate.validity();
     Ok((anchor, (unix_seconds(system_time(validity.not_before)), unix_seconds(system_time(validity.not_after)))))

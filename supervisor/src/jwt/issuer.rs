@@ -88,6 +88,7 @@ impl TokenIssuer {
             last_error: ArcSwapOption::empty(),
             refresh_requested: Notify::new(),
         };
+
         issuer.read_file()?;
         Ok(issuer)
     }
@@ -105,10 +106,12 @@ impl TokenIssuer {
             last_error: ArcSwapOption::empty(),
             refresh_requested: Notify::new(),
         };
+
         // JWT keys are optional for a trust domain.
         if matches!(&issuer.source, JwksSource::File { path, .. } if path.exists()) {
             issuer.read_file()?;
         }
+
         Ok(issuer)
     }
 
@@ -134,23 +137,29 @@ impl TokenIssuer {
         if loaded.keys.is_empty() || self.is_stale(&loaded, SystemTime::now()) {
             return Err(TokenError::KeysUnavailable);
         }
+
         let Some(key) = loaded.keys.find(unverified.key_id.as_deref(), algorithm) else {
             self.refresh_requested.notify_one();
             return Err(TokenError::UnknownKey);
         };
+
         let data = decode::<BTreeMap<String, Value>>(token, key, &self.validation(algorithm, workload))?;
         let claims = data.claims;
+
         // jsonwebtoken accepts an array for `iss`, but RFC 7519 requires a string.
         let string_claim = |claim: &str| claims.get(claim).and_then(Value::as_str).map(Arc::<str>::from);
         if self.audiences.is_some() && string_claim("iss").as_ref() != Some(&self.name) {
             return Err(TokenError::Issuer);
         }
+
         let expires = claims.get("exp").and_then(Value::as_f64).filter(|exp| (0.0..1e11).contains(exp));
         let expires_at = UNIX_EPOCH + Duration::from_secs_f64(expires.ok_or(TokenError::Claims)?) + self.leeway;
+
         let subject = string_claim("sub");
         if self.audiences.is_none() && !self.is_in_trust_domain(subject.as_deref()) {
             return Err(TokenError::Claims);
         }
+
         Ok(VerifiedToken { issuer: Arc::clone(&self.name), subject, claims, expires_at, loaded })
     }
 
@@ -164,16 +173,19 @@ impl TokenIssuer {
     pub(super) fn warning(&self, now: SystemTime) -> Option<String> {
         let loaded = self.loaded.load();
         let last_error = self.last_error.load();
+
         // JWT keys are optional for a trust domain.
         if self.audiences.is_none() && loaded.loaded_at.is_none() && last_error.is_none() {
             return None;
         }
+
         let effect = match loaded.loaded_at {
             None => "its tokens are rejected",
             Some(_) if self.is_stale(&loaded, now) => "the previous keys are stale, so its tokens are rejected",
             Some(_) if last_error.is_some() => "using the previous keys",
             Some(_) => return None,
         };
+
         let default_cause = if loaded.loaded_at.is_none() { "not loaded yet" } else { "no update from the key source" };
         let cause = last_error.as_deref().map_or(default_cause, String::as_str);
         Some(format!("keys of the token issuer {}: {effect}: {cause}", self.name))
@@ -189,6 +201,7 @@ impl TokenIssuer {
         let mut validation = Validation::new(algorithm);
         validation.leeway = self.leeway.as_secs();
         validation.validate_nbf = true;
+
         match &self.audiences {
             Some(audiences) => {
                 validation.set_audience(audiences);
@@ -200,6 +213,7 @@ impl TokenIssuer {
                 validation.set_required_spec_claims(&["exp", "aud", "sub"]);
             }
         }
+
         validation
     }
 
@@ -265,12 +279,14 @@ fn escape_label(text: &str) -> String {
             ' '..='~' if ch != '\\' => escaped.push(ch),
             other => escaped.extend(other.escape_unicode()),
         }
+
         if escaped.len() > MAX_LABEL_LEN {
             escaped.truncate(prev_len);
             escaped.push_str("...");
             break;
         }
     }
+
     escaped
 }
 

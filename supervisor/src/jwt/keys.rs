@@ -66,6 +66,7 @@ impl KeySet {
         if document.keys.len() > MAX_KEYS {
             return Err(invalid(format!("more than {MAX_KEYS} keys")));
         }
+
         let keys: Vec<VerificationKey> =
             document.keys.into_iter().filter_map(|value| parse_key(value, key_use)).collect();
         if keys.is_empty() { Err(JwksError::Empty { origin: origin.to_owned() }) } else { Ok(Self(keys)) }
@@ -96,6 +97,7 @@ fn parse_key(value: serde_json::Value, key_use: KeyUse) -> Option<VerificationKe
         (Some(PublicKeyUse::Other(usage)), KeyUse::Svids) => usage == "jwt-svid",
         _ => false,
     };
+
     let algorithms = use_matches.then(|| supported_algorithms(&jwk)).flatten()?;
     let key = DecodingKey::from_jwk(&jwk).ok()?;
     Some(VerificationKey { id: jwk.common.key_id, algorithms, key })
@@ -120,6 +122,7 @@ fn supported_algorithms(jwk: &Jwk) -> Option<&'static [Algorithm]> {
         AlgorithmParameters::OctetKeyPair(key) if key.curve == EllipticCurve::Ed25519 => &[Algorithm::EdDSA],
         _ => return None,
     };
+
     let Some(declared) = &jwk.common.key_algorithm else { return Some(family) };
     let index = family.iter().position(|algorithm| is_same_algorithm(*algorithm, *declared))?;
     family.get(index..=index)
@@ -157,9 +160,11 @@ mod tests {
             ec_key(r#","alg":"ES384","kid":"a""#),
             ec_key(r#","alg":"HS256","kid":"a""#),
         ];
+
         for key in &unusable {
             assert!(matches!(parse_set(std::slice::from_ref(key)), Err(JwksError::Empty { .. })), "{key}");
         }
+
         let mut all = unusable.to_vec();
         all.push(ec_key(r#","kid":"b""#));
         let key_set = parse_set(&all).unwrap();
@@ -181,6 +186,7 @@ mod tests {
     fn finds_key_by_id_and_algorithm() {
         let key_set = parse_set(&[ec_key(r#","kid":"a""#), ec_key(r#","kid":"b""#)]).unwrap();
         assert!(key_set.find(Some("a"), Algorithm::ES256).is_some());
+
         for (id, algorithm) in [
             (Some("c"), Algorithm::ES256),
             (Some("../a"), Algorithm::ES256),
@@ -190,6 +196,7 @@ mod tests {
         ] {
             assert!(key_set.find(id, algorithm).is_none(), "{id:?} {algorithm:?}");
         }
+
         assert!(parse_set(&[ec_key("")]).unwrap().find(None, Algorithm::ES256).is_some());
     }
 }

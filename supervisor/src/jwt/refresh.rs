@@ -63,6 +63,7 @@ impl TokenIssuer {
                 _ if is_empty => self.set_keys(KeySet::default()),
                 keys => self.apply_refresh(keys.map_err(|error| error.to_string())),
             }
+
             if bundles.changed().await.is_err() {
                 return;
             }
@@ -78,6 +79,7 @@ impl TokenIssuer {
             let backoff = timing.initial_backoff.saturating_mul(1 << failures.saturating_sub(1).min(10));
             let delay = if failures == 0 { refresh } else { refresh.min(backoff) };
             tokio::time::sleep(timing.min_interval).await;
+
             tokio::select! {
                 () = tokio::time::sleep(delay.saturating_sub(timing.min_interval)) => {}
                 () = self.refresh_requested.notified() => {}
@@ -127,6 +129,7 @@ impl Component for TokenIssuer {
 async fn fetch(service: &RemoteService, timing: RefreshTiming) -> Result<KeySet, String> {
     let timeout = timing.timeout;
     let limits = FetchLimits { connect_timeout: timeout, response_timeout: timeout, max_body_bytes: MAX_JWKS_BYTES };
+
     let url = || format!("{}{}", service.origin(), service.url.path);
     let response = service.get(HeaderMap::new(), limits).await.map_err(|error| format!("{}: {error}", url()))?;
     match response.status {

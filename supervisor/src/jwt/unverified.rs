@@ -47,16 +47,19 @@ impl UnverifiedToken {
         if token.len() > MAX_TOKEN_LEN {
             return Err(TokenError::Oversized);
         }
+
         let mut parts = token.split(|byte| *byte == b'.');
         let (Some(header), Some(claims), Some(_signature), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
             return Err(TokenError::Malformed);
         };
+
         let header: Header = decode_json(header)?;
         if header.crit.is_some() || header.b64.is_some() {
             return Err(TokenError::Critical);
         }
+
         let claims: Claims = decode_json(claims)?;
         Ok(Self { algorithm: header.alg, key_id: header.kid, issuer: claims.iss, subject: claims.sub })
     }
@@ -98,9 +101,11 @@ mod tests {
             // Padding in the signature part is rejected later, by the verifier.
             assert!(result == Err(TokenError::Malformed) || text.ends_with('='), "{text}: {result:?}");
         }
+
         for critical in [r#"{"alg":"ES256","crit":["b64"],"b64":false}"#, r#"{"alg":"ES256","crit":[]}"#] {
             assert_eq!(UnverifiedToken::parse(&token(critical, "{}")), Err(TokenError::Critical));
         }
+
         assert_eq!(UnverifiedToken::parse(&vec![b'a'; MAX_TOKEN_LEN + 1]), Err(TokenError::Oversized));
     }
 

@@ -76,8 +76,10 @@ mod tests {
         let limiter = AcceptLimiter::default();
         let mut permits: Vec<_> = std::iter::from_fn(|| limiter.acquire().now_or_never()).collect();
         assert_eq!(permits.len(), MAX_PENDING_ACCEPTS);
+
         let task = permits.remove(0).run(std::future::pending());
         assert!(limiter.acquire().now_or_never().is_none(), "the task has not been polled yet");
+
         let mut task = std::pin::pin!(task);
         assert!(task.as_mut().now_or_never().is_none());
         assert!(limiter.acquire().now_or_never().is_some(), "the first poll releases the permit");

@@ -179,14 +179,18 @@ mod tests {
         let quiet = EndpointShare::new(&budget);
         let acquired: Vec<_> = std::iter::from_fn(|| greedy.try_acquire()).collect();
         assert_eq!(acquired.len(), 30, "10 guaranteed plus the whole shared pool");
+
         for _ in 0..10 {
             assert_eq!(quiet.try_acquire(), Some(BudgetPool::Guaranteed));
         }
+
         assert_eq!(quiet.try_acquire(), None);
         assert_eq!(budget.snapshot(), BudgetSnapshot { connections: 40, guaranteed: 10, shared: 20, shared_used: 20 });
+
         for pool in acquired {
             greedy.release(pool);
         }
+
         assert_eq!(quiet.try_acquire(), Some(BudgetPool::Shared));
     }
 

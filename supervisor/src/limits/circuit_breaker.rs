@@ -84,6 +84,7 @@ impl CircuitBreakers {
         if map.by_key.len() >= map.prune_threshold.max(MAX_IDLE_ENTRIES) {
             map.prune();
         }
+
         // Insert even if the map is full, because later dials must see the same count and state.
         let destination = Arc::new(Destination::new(AddressSet::new(Arc::clone(&self.ejections))));
         map.by_key.insert(key.to_owned(), Arc::clone(&destination));
@@ -98,8 +99,10 @@ impl CircuitBreakers {
             let labels = [labels, &[("reason", &reason)]].concat();
             metrics.counter("nova_upstream_ejections_total", help, &labels, *count);
         }
+
         let mut destinations: Vec<_> = lock(&self.map).by_key.clone().into_iter().collect();
         destinations.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+
         let replicas = destinations.iter().flat_map(|(key, destination)| {
             destination.addresses.active_replicas(REPORT_TTL).into_iter().map(move |address| (key, address))
         });
@@ -109,6 +112,7 @@ impl CircuitBreakers {
             let labels = [labels, &[("rule", &rule), ("destination", &authority), ("address", &addr)]].concat();
             let help = "Requests and tunnels that were sent to a replica.";
             metrics.counter("nova_replica_calls_total", help, &labels, address.calls());
+
             if let Some(reason) = address.failure().map(|failure| failure.reason.as_str()) {
                 let labels = [&labels[..], &[("reason", &reason)]].concat();
                 metrics.gauge("nova_replica_ejected", "A replica that is out of use. Always 1.", &labels, 1);
@@ -124,6 +128,7 @@ impl DestinationMap {
     fn prune(&mut self) {
         let is_in_use = |destination: &Arc<Destination>| Arc::strong_count(destination) > 1;
         self.by_key.retain(|_, destination| is_in_use(destination) || destination.is_fresh());
+
         let idle = self.by_key.values().filter(|destination| !is_in_use(destination));
         let mut update_times: Vec<_> = idle.map(|destination| destination.updated_at()).collect();
         if update_times.len() > MAX_IDLE_ENTRIES / 2 {
@@ -131,6 +136,7 @@ impl DestinationMap {
             let median = update_times[update_times.len() / 2];
             self.by_key.retain(|_, destination| is_in_use(destination) || destination.updated_at() > median);
         }
+
         self.prune_threshold = self.by_key.len() * 2;
     }
 }
@@ -157,6 +163,7 @@ impl Destination {
         if let Some(outcome) = destination.cached_outcome(since) {
             return outcome.map(|()| DialAttempt { destination, probe_permit: None, started_at: since });
         }
+
         // The semaphore is never closed, so this cannot fail.
         let probe_permit = Arc::clone(&destination.probe).acquire_owned().await.ok();
         match destination.cached_outcome(since) {
@@ -217,10 +224,12 @@ impl DialAttempt {
             // `Notify` stores one permit, so a close just before this wait is not missed.
             self.destination.closed.notified().await;
         }
+
         // Wake the next waiter if capacity remains.
         if self.destination.open.load(Ordering::Acquire) < max {
             self.destination.closed.notify_one();
         }
+
         DestinationPermit(Arc::clone(&self.destination))
     }
 
@@ -272,11 +281,13 @@ mod tests {
         let mut interrupted = begin();
         interrupted.record_success();
         interrupted.record_failure(REFUSED);
+
         // `slow` begins before `fast` succeeds.
         let mut slow = begin();
         let mut fast = begin();
         fast.record_success();
         slow.record_failure(REFUSED);
+
         // This dial begins after the last success, so its failure counts.
         let since = Instant::now();
         begin().record_failure(REFUSED);
@@ -292,12 +303,15 @@ mod tests {
         let all_wait = others.iter_mut().all(|other| other.as_mut().now_or_never().is_none());
         assert!(all_wait, "other dials should wait for the probe");
         assert!(matches!(try_begin(&breakers, "b:1"), Some(Ok(_))), "a different destination should not wait");
+
         let since = Instant::now();
         first.record_failure(REFUSED);
         drop(first);
+
         for other in &mut others {
             assert_eq!(other.as_mut().now_or_never().unwrap().err(), Some(REFUSED));
         }
+
         assert!(is_unhealthy(&breakers, "a:1", since));
     }
 
@@ -307,6 +321,7 @@ mod tests {
         let mut first = begin(&breakers, "a:1");
         let mut other = Box::pin(async { breakers.get("a:1").begin_attempt().await });
         assert!(other.as_mut().now_or_never().is_none());
+
         first.record_success();
         let held: Vec<_> = (0..50).map(|_| begin(&breakers, "a:1")).collect();
         assert!(other.as_mut().now_or_never().is_some_and(|attempt| attempt.is_ok()));
@@ -331,6 +346,7 @@ mod tests {
         let mut acquire = Box::pin(blocked.acquire_permit(3));
         assert!(acquire.as_mut().now_or_never().is_none());
         assert!(try_acquire(&breakers, "b:1").is_some(), "another destination");
+
         drop(held);
         assert!(acquire.as_mut().now_or_never().is_some());
     }
@@ -348,6 +364,7 @@ mod tests {
         let held: Vec<_> = (0..4 * MAX_IDLE_ENTRIES).map(|n| try_begin(&breakers, &format!("held:{n}"))).collect();
         assert!(held.iter().all(|attempt| matches!(attempt, Some(Ok(_)))));
         assert_eq!(lock(&breakers.map).by_key.len(), 4 * MAX_IDLE_ENTRIES, "all in use");
+
         drop(held);
         touch(&breakers, 0..20 * MAX_IDLE_ENTRIES);
         let len = lock(&breakers.map).by_key.len();
@@ -360,9 +377,12 @@ mod tests {
         let held: Vec<_> = (0..3).map(|_| try_acquire(&breakers, "a:1").unwrap()).collect();
         touch(&breakers, 0..10 * MAX_IDLE_ENTRIES);
         assert!(try_acquire(&breakers, "a:1").is_none(), "the open count should survive pruning");
+
         let first = begin(&breakers, "new:1");
         assert!(try_begin(&breakers, "new:1").is_none(), "only one probe may run at a time");
+
         drop((first, held));
+
         // A recent failure survives pruning, unlike older entries.
         let since = Instant::now();
         begin(&breakers, "dead:1").record_failure(REFUSED);

@@ -119,6 +119,7 @@ impl DnsCache {
                 entries.remove(&soonest);
             }
         }
+
         let expires_at = now + ttl.min(MAX_TTL);
         // A zero TTL forbids any reuse (RFC 8767, section 7).
         let stale_until = if ttl.is_zero() { now } else { expires_at + MAX_STALE };
@@ -158,6 +159,7 @@ mod tests {
         let now = Instant::now();
         cache.insert_at("none.test", &resolved_name(), Duration::ZERO, now);
         assert_eq!(cache.serve_stale_at("none.test", now), None);
+
         cache.insert_at("a.test", &resolved_name(), SECOND, now);
         let is_cached = |seconds| cache.get_at("a.test", now + SECOND * seconds).is_some();
         let serves_stale = |seconds| cache.serve_stale_at("a.test", now + SECOND * seconds).is_some();
@@ -175,6 +177,7 @@ mod tests {
             let ttl = SECOND * 10 + SECOND * u32::try_from(n % 200).unwrap();
             cache.insert_at(&format!("{n}.test"), &resolved_name(), ttl, now);
         }
+
         cache.insert_at("one-more.test", &resolved_name(), SECOND, now);
         assert_eq!(lock(&cache.entries).len(), MAX_ENTRIES);
         assert!(cache.get_at("one-more.test", now).is_some());
@@ -186,10 +189,12 @@ mod tests {
         let cache = DnsCache::default();
         let start = Instant::now();
         let delays: Vec<_> = (0..300).map(|_| cache.charge_lookup(10)).collect();
+
         // On a slow machine, extra tokens are refilled during the loop.
         let slack = usize::try_from(start.elapsed().as_millis() / 100).unwrap();
         let immediate = delays.iter().filter(|delay| **delay == Some(Duration::ZERO)).count();
         assert!((10..=10 + slack).contains(&immediate), "{immediate}");
+
         // 10 per second for 20 s.
         let delayed = delays.iter().flatten().count() - 10;
         assert!((200..210 + slack).contains(&delayed), "{delayed}");
@@ -202,10 +207,13 @@ mod tests {
         let now = Instant::now();
         let mut waiting = std::pin::pin!(cache.wait_for_lookup("a.test", now));
         assert!(futures_util::poll!(waiting.as_mut()).is_pending());
+
         cache.insert_at("b.test", &resolved_name(), Duration::ZERO, now);
         assert!(futures_util::poll!(waiting.as_mut()).is_pending());
+
         cache.insert_at("a.test", &resolved_name(), Duration::ZERO, now);
         assert_eq!(waiting.await, resolved_name());
+
         let later = cache.wait_for_lookup("a.test", now + SECOND);
         assert!(futures_util::poll!(std::pin::pin!(later)).is_pending());
         assert!(cache.get_at("a.test", now).is_none());

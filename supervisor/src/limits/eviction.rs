@@ -69,6 +69,7 @@ impl EvictionSet {
         let id = inner.last_id;
         inner.by_source.entry(source).or_default().insert(id, candidate);
         drop(inner);
+
         EvictionHandle {
             activity: ActivityHandle { eviction_set: Arc::clone(self), source, id, state },
             evict_rx: Some(rx),
@@ -83,6 +84,7 @@ impl EvictionSet {
         let largest = inner.by_source.iter_mut().max_by_key(|(_, candidates)| (candidates.len(), oldest(candidates)));
         let Some((holder, candidates)) = largest else { return };
         let Some(first) = candidates.first_entry() else { return };
+
         if *holder != source || first.get().registered_at.elapsed() >= MIN_AGE_FOR_SELF_EVICTION {
             // The connection may already have closed.
             let _ = first.remove().evict_tx.send(());
@@ -93,6 +95,7 @@ impl EvictionSet {
     pub(crate) fn evict_own(&self, source: Source) {
         let mut inner = lock(&self.inner);
         inner.park_busy();
+
         if let Some(candidates) = inner.by_source.get_mut(&source)
             && let Some(first) = candidates.first_entry()
             && first.get().registered_at.elapsed() >= MIN_AGE_FOR_SELF_EVICTION
@@ -143,6 +146,7 @@ impl EvictionHandle {
             Some(rx) => rx.await.is_ok(),
             None => false,
         };
+
         self.evict_rx = None;
         if !signaled {
             std::future::pending().await
@@ -155,6 +159,7 @@ impl Drop for EvictionHandle {
         let ActivityHandle { eviction_set, source, id, .. } = &self.activity;
         let mut inner = lock(&eviction_set.inner);
         inner.parked.remove(id);
+
         if let Some(candidates) = inner.by_source.get_mut(source) {
             candidates.remove(id);
             if candidates.is_empty() {
@@ -185,6 +190,7 @@ mod tests {
         assert_eq!(evict(1), [0], "ties go to the oldest connection");
         assert_eq!(evict(5), [3, 4]);
         assert!(evict(1).is_empty(), "each eviction is signaled once");
+
         drop(handles);
         assert!(lock(&eviction_set.inner).by_source.is_empty());
     }
@@ -194,6 +200,7 @@ mod tests {
         let eviction_set = Arc::<EvictionSet>::default();
         let mut handles = [1, 1, 1, 2].map(|last_octet| eviction_set.register(source(last_octet)));
         handles[..3].iter().for_each(|busy| busy.activity().set_busy(true));
+
         let evict = |handles: &mut [EvictionHandle]| {
             eviction_set.evict_for(source(9));
             handles.iter_mut().position(|entry| entry.evicted().now_or_never().is_some())
@@ -201,8 +208,10 @@ mod tests {
         assert_eq!(evict(&mut handles), Some(3), "the only idle connection should be evicted");
         assert_eq!(evict(&mut handles), None);
         assert!(lock(&eviction_set.inner).by_source.is_empty(), "busy connections should be parked");
+
         handles[1].activity().set_busy(false);
         assert_eq!(evict(&mut handles), Some(1));
+
         drop(handles);
         let inner = lock(&eviction_set.inner);
         assert!(inner.by_source.is_empty() && inner.parked.is_empty());
@@ -216,6 +225,7 @@ mod tests {
         eviction_set.evict_for(source(1));
         let was_evicted = first.evicted().now_or_never().is_some();
         assert!(!was_evicted || start.elapsed() >= MIN_AGE_FOR_SELF_EVICTION);
+
         eviction_set.evict_for(source(2));
         assert!(was_evicted || first.evicted().now_or_never().is_some());
     }
@@ -224,17 +234,21 @@ mod tests {
     fn evict_own_spares_other_sources() {
         let eviction_set = Arc::<EvictionSet>::default();
         let start = Instant::now();
+
         let mut handles = [2, 2, 1].map(|last_octet| eviction_set.register(source(last_octet)));
         let mut evict = || {
             eviction_set.evict_own(source(1));
             handles.iter_mut().position(|entry| entry.evicted().now_or_never().is_some())
         };
+
         let early = evict();
         assert!(early.is_none() || start.elapsed() >= MIN_AGE_FOR_SELF_EVICTION, "a burst should not evict itself");
+
         let long_ago = Instant::now().checked_sub(MIN_AGE_FOR_SELF_EVICTION).unwrap();
         for candidate in lock(&eviction_set.inner).by_source.values_mut().flat_map(BTreeMap::values_mut) {
             candidate.registered_at = long_ago;
         }
+
         assert_eq!(early.or_else(&mut evict), Some(2));
         assert_eq!(evict(), None);
     }

@@ -54,10 +54,12 @@ impl<T> FairQueue<T> {
             self.rotation.push_back(source);
             VecDeque::new()
         });
+
         // Prune cancelled waiters so that a source that keeps reconnecting cannot grow the queue without bound.
         while queue.front().is_some_and(oneshot::Sender::is_closed) {
             queue.pop_front();
         }
+
         queue.push_back(tx);
         rx
     }
@@ -81,12 +83,15 @@ impl<T> FairQueue<T> {
                 self.rotation.push_back(source);
                 continue;
             }
+
             let mut queue = self.waiters.remove(&source).unwrap_or_default();
             let waiter = std::iter::from_fn(|| queue.pop_front()).find(|waiter| !waiter.is_closed());
+
             if !queue.is_empty() {
                 self.waiters.insert(source, queue);
                 self.rotation.push_back(source);
             }
+
             if let Some(waiter) = waiter {
                 return Some((source, waiter));
             }
@@ -143,6 +148,7 @@ pub(crate) mod tests {
         for _ in 0..1000 {
             drop(queue.enqueue(source(1)));
         }
+
         assert!(queue.is_empty() && queue.waiters.values().all(|waiters| waiters.len() == 1));
         let mut live = [queue.enqueue(source(1))];
         assert!(!queue.is_empty() && queue.grant(0).is_ok());

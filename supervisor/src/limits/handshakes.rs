@@ -64,11 +64,14 @@ mod tests {
         let mut held: Vec<_> = (0..64).map(|_| limiter.acquire(source(1), 64).now_or_never().unwrap()).collect();
         let mut queued: Vec<_> = (0..3).map(|_| Box::pin(limiter.acquire(source(1), 64))).collect();
         assert!(queued.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
+
         let mut other = Box::pin(limiter.acquire(source(2), 64));
         assert!((&mut other).now_or_never().is_none());
+
         held.truncate(62);
         let second = other.now_or_never();
         assert!(second.is_some(), "another source should be served before the first source's backlog");
+
         let first: Vec<_> = queued.iter_mut().filter_map(FutureExt::now_or_never).collect();
         assert_eq!(first.len(), 1);
     }
@@ -81,6 +84,7 @@ mod tests {
         let mut cancelled = Box::pin(acquire());
         let mut waiter = Box::pin(acquire());
         assert!((&mut cancelled).now_or_never().is_none() && (&mut waiter).now_or_never().is_none());
+
         drop(held);
         drop(cancelled);
         assert!(waiter.now_or_never().is_some());

@@ -122,6 +122,7 @@ impl LinkLimiter {
             else {
                 break;
             };
+
             if let Err(mut unused) = waiter.send(self.add(state, Flow::ToGuest, source)) {
                 unused.limiter = None;
                 self.remove(state, Flow::ToGuest, source);
@@ -148,6 +149,7 @@ impl LinkLimiter {
                 count.remove();
             }
         }
+
         self.open.fetch_sub(1, Ordering::Relaxed);
     }
 
@@ -184,17 +186,22 @@ mod tests {
         let to_guest = || limiter.acquire_to_guest(Source::GUEST);
         let mut held: Vec<_> = std::iter::from_fn(|| to_guest().now_or_never()).collect();
         assert_eq!(held.len(), MAX_PER_SOURCE, "one source should not fill the relay");
+
         held.extend(std::iter::from_fn(|| limiter.acquire_to_guest(other).now_or_never()));
         assert_eq!(held.len(), MAX_TO_GUEST);
+
         let mut waiting: Vec<_> = (0..3).map(|_| Box::pin(limiter.acquire_to_guest(other))).collect();
         assert!(waiting.iter_mut().all(|link| link.now_or_never().is_none()) && limiter.has_waiters());
+
         let outbound: Vec<_> = (0..MAX_TOTAL - MAX_TO_GUEST + 1).map(|_| limiter.count_from_guest()).collect();
         held.truncate(MAX_TO_GUEST - 1);
         let is_blocked = waiting.iter_mut().all(|link| link.now_or_never().is_none());
         assert!(is_blocked, "the guest's connections should use the freed capacity");
+
         drop(outbound);
         let admitted: Vec<_> = waiting.iter_mut().filter_map(FutureExt::now_or_never).collect();
         assert_eq!(admitted.len(), 1);
+
         drop((held, admitted));
         assert_eq!(waiting.into_iter().skip(1).filter_map(FutureExt::now_or_never).count(), 2);
         assert_eq!((limiter.open.load(Ordering::Relaxed), limiter.is_crowded()), (0, false));
@@ -204,18 +211,23 @@ mod tests {
     async fn splits_limits_between_instances() {
         let budget = ConnectionBudget::unlimited();
         budget.set_live_slots(2);
+
         let instances = [(); 2].map(|()| LinkLimiter::new(&budget));
         let acquire_all = |source: Source| -> Vec<LinkPermit> {
             let exhaust =
                 |limiter| std::iter::from_fn(move || LinkLimiter::acquire_to_guest(limiter, source).now_or_never());
             instances.iter().flat_map(exhaust).collect()
         };
+
         let greedy = acquire_all(Source::GUEST);
         assert_eq!(greedy.len(), MAX_PER_SOURCE, "one source should not fill the relay");
+
         let others = acquire_all(source(1));
         assert_eq!(greedy.len() + others.len(), MAX_TO_GUEST);
+
         let mut waiting = Box::pin(instances[0].acquire_to_guest(source(1)));
         assert!(waiting.as_mut().now_or_never().is_none());
+
         budget.set_live_slots(1);
         assert!(timeout(10 * POLL_INTERVAL, waiting).await.is_ok(), "the peer instance's half should become available");
     }
@@ -231,6 +243,7 @@ mod tests {
         budget.set_live_slots(2);
         held.extend(acquire(100));
         assert_eq!(held.len(), 500, "the previous limit should apply until usage drops");
+
         held.truncate(300);
         held.extend(acquire(500));
         assert_eq!(held.len(), MAX_PER_SOURCE / 2);

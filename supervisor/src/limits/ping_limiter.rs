@@ -30,12 +30,14 @@ impl PingLimiter {
         if !try_increment(&self.outstanding, MAX_OUTSTANDING_PINGS) {
             return None;
         }
+
         // Created first so that the count is released if the rate limit denies the ping.
         let permit = PingPermit(Arc::clone(self));
         let mut rules = lock(&self.rules);
         if rules.len() >= MAX_TRACKED_RULES && !rules.contains_key(rule) {
             rules.clear();
         }
+
         let bucket = rules.entry(rule.into()).or_default();
         bucket.acquire_within(1, rate, Duration::ZERO).map(|_| permit)
     }
@@ -60,9 +62,11 @@ mod tests {
     fn limits_rate_per_rule() {
         let limiter = Arc::<PingLimiter>::default();
         let start = Instant::now();
+
         for _ in 0..5 {
             assert!(limiter.try_acquire("slow", 5).is_some());
         }
+
         // A token is refilled after 200 ms, which a slow test run may reach.
         assert!(limiter.try_acquire("slow", 5).is_none() || start.elapsed() >= Duration::from_millis(200));
         assert!(limiter.try_acquire("other", 5).is_some());

@@ -64,6 +64,7 @@ impl Addressing {
             [127, host, high, low] if is_host(host) && addr.port() == port => (host, u16::from_be_bytes([high, low])),
             _ => return addr,
         };
+
         let [a, b, c, _] = subnet.network().octets();
         SocketAddr::from(([a, b, c, host], nominal_port))
     }

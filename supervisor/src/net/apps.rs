@@ -68,6 +68,7 @@ impl AppSockets {
              symlinks; the supervisor itself never does"
                 .to_owned()
         });
+
         let broker = self.broker().filter(|_| self.broker_unreachable.load(Ordering::Relaxed)).map(|broker| {
             let broker = broker.display();
             format!("[sockets] broker: no response on {broker}, so apps on the node are unreachable; start the broker")
@@ -81,10 +82,12 @@ impl AppSockets {
         if let Some(broker) = &config.broker {
             return self.open_via_broker(broker, pod, file).await;
         }
+
         let dir = pod_socket::open_dir(&config.root, pod)?;
         if !config.any_file_system && !pod_socket::is_csi_volume(dir.as_fd()) {
             return Err(BrokerError::UnmanagedDir);
         }
+
         pod_socket::connect_in(dir.as_fd(), file)
     }
 
@@ -92,6 +95,7 @@ impl AppSockets {
         let request = BrokerRequest { operation: BrokerOperation::Dial, pod: pod.clone(), file: file.clone() };
         let response = request_socket(broker, &request).await;
         self.broker_unreachable.store(matches!(response, Err(BrokerClientError::Unreachable(_))), Ordering::Relaxed);
+
         response.map_err(|error| match error {
             BrokerClientError::Rejected(error) => error,
             BrokerClientError::Unreachable(error) => {
@@ -171,6 +175,7 @@ mod tests {
         let fixture = Fixture { dir, sockets: AppSockets::new(Some(config)) };
         assert_eq!(fixture.sockets.warnings().count(), 0);
         assert_eq!(fixture.dial(Duration::ZERO).await.err(), Some(BrokerError::Failed));
+
         let warning = fixture.sockets.warnings().next().unwrap();
         assert!(warning.contains("broker.sock"), "{warning}");
     }
@@ -181,15 +186,18 @@ mod tests {
         let listener = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
         listener.bind(&SockAddr::unix(fixture.path()).unwrap()).unwrap();
         listener.listen(1).unwrap();
+
         let mut connections = Vec::new();
         while let Ok(connection) = fixture.dial(Duration::ZERO).await {
             connections.push(connection);
             assert!(connections.len() < 100, "the backlog should be bounded");
         }
+
         assert_eq!(fixture.count("overloaded"), 1);
         let mut dial = std::pin::pin!(fixture.dial(Duration::from_secs(60)));
         let early = timeout(Duration::from_millis(20), dial.as_mut()).await;
         assert!(early.is_err(), "dial should wait while the backlog is full");
+
         let _accepted = listener.accept().unwrap();
         dial.await.unwrap();
     }

@@ -41,6 +41,7 @@ impl BacklogQueues {
         if max_wait.is_zero() {
             return open().await;
         }
+
         let queue = self.queue(pod, file);
         let is_queue_empty = queue.try_lock().is_ok();
         if is_queue_empty {
@@ -55,6 +56,7 @@ impl BacklogQueues {
                 }
             }
         }
+
         timeout(max_wait, wait_and_retry(&queue, open)).await.unwrap_or(Err(BrokerError::Overloaded))
     }
 
@@ -64,6 +66,7 @@ impl BacklogQueues {
         if let Some(queue) = queues.get(&app).and_then(Weak::upgrade) {
             return queue;
         }
+
         queues.retain(|_, queue| queue.strong_count() > 0);
         let queue = Arc::default();
         queues.insert(app, Arc::downgrade(&queue));
@@ -118,15 +121,18 @@ mod tests {
     async fn only_first_waiter_retries_full_backlog() {
         let queues = BacklogQueues::default();
         let (pod, file) = app("stuck");
+
         let attempts = Cell::new(0);
         let open = || async {
             attempts.set(attempts.get() + 1);
             Err::<(), _>(BrokerError::Overloaded)
         };
+
         // A burst, followed by a steady stream for one minute.
         let calls = (0..900_u64).map(|call| {
             let queues = &queues;
             let pod = &pod;
+
             let file = &file;
             let open = &open;
             async move {
@@ -147,12 +153,14 @@ mod tests {
         let accepts_at = start + Duration::from_secs(4);
         let open = || async { if Instant::now() < accepts_at { Err(BrokerError::Overloaded) } else { Ok(()) } };
         let waiters = join_all((0..300).map(|_| queues.connect(&pod, &file, TIMEOUT, open)));
+
         let other = async {
             sleep(Duration::from_secs(1)).await;
             let (pod, file) = app("other");
             queues.connect(&pod, &file, TIMEOUT, || async { Ok(()) }).await.unwrap();
             start.elapsed()
         };
+
         let (results, other) = tokio::join!(waiters, other);
         assert!(results.into_iter().all(|call| call.is_ok()));
         assert!(other < Duration::from_secs(2) && start.elapsed() < Duration::from_secs(6), "{:?}", start.elapsed());
@@ -162,10 +170,12 @@ mod tests {
     async fn resets_backoff_after_success() {
         let queues = BacklogQueues::default();
         let (pod, file) = app("busy");
+
         // Keep the queue alive, as continuous traffic would.
         let _queue = queues.queue(&pod, &file);
         let stuck = queues.connect(&pod, &file, TIMEOUT, || async { Err::<(), _>(BrokerError::Overloaded) });
         assert_eq!(stuck.await, Err(BrokerError::Overloaded));
+
         queues.connect(&pod, &file, TIMEOUT, || async { Ok(()) }).await.unwrap();
         let start = Instant::now();
         let accepts_at = start + Duration::from_millis(10);
@@ -184,6 +194,7 @@ mod tests {
             waited += delay;
             attempts += 1;
         }
+
         assert!(attempts < 30, "{attempts}");
     }
 }

@@ -26,6 +26,7 @@ pub(crate) async fn connect_tcp_guarded(host: &str, port: u16, guard: &AddressGu
         let message = format!("{host} resolves to forbidden address {}", forbidden.ip());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
+
     let stream = TcpStream::connect(addresses.as_slice()).await?;
     stream.set_nodelay(true)?;
     Ok(stream)

@@ -110,6 +110,7 @@ impl Resolver {
             Some(DnsSource::Address(source)) => (&config.servers[..], Arc::default(), Some(source)),
             Some(DnsSource::Workload) => (&[][..], config.servers[..].into(), None),
         };
+
         let servers = shared.iter().map(|server| build_client(*server, bind, config.timeout));
         let servers = servers.collect::<io::Result<_>>()?;
         Ok(Self { hosts, health, servers, workload_servers, timeout: config.timeout })
@@ -120,6 +121,7 @@ impl Resolver {
         if self.workload_servers.is_empty() {
             return Cow::Borrowed(self);
         }
+
         let client = |server: &SocketAddr| {
             let client = build_client(*server, Some(source(server.ip())?), self.timeout);
             client.inspect_err(|error| log_cause!(error, %server, "failed to create a DNS client")).ok()
@@ -146,6 +148,7 @@ impl Resolver {
             }
             to_addresses(name, &self.query(name, record_type).await?)
         };
+
         let (v4, v6) = join_families(query(RecordType::A, families.v4), query(RecordType::AAAA, families.v6)).await;
         let result = match (v4, v6) {
             (Ok(v4), Ok(v6)) => {
@@ -158,6 +161,7 @@ impl Resolver {
             (Ok(partial), Err(_)) | (Err(_), Ok(partial)) => Ok(partial),
             (Err(v4), Err(v6)) => Err(if families.v4 { v4 } else { v6 }),
         };
+
         let failure = result.as_ref().err().copied().filter(|error| error.is_server_error());
         self.health.record(name, failure.map(LookupError::as_str));
         result
@@ -209,6 +213,7 @@ fn to_addresses(name: &str, lookup: &Lookup) -> LookupResult {
     if addresses.is_empty() {
         return Err(LookupError::NoAddress);
     }
+
     let canonical = canonical_name(lookup);
     tracing::debug!(name, alias_of = canonical, ?addresses, "name resolved");
     let ttl = lookup.answers().iter().map(|record| record.ttl).min().unwrap_or(0);
@@ -271,14 +276,17 @@ fn build_client(server: SocketAddr, bind: Option<IpAddr>, timeout: Duration) -> 
         connection.port = server.port();
         connection.bind_addr = bind.map(|ip| SocketAddr::new(ip, 0));
     }
+
     let server = NameServerConfig::new(server.ip(), true, connections);
     let mut options = ResolverOpts::default();
     options.timeout = timeout / 2;
     options.attempts = 1;
     options.ndots = 0;
+
     // Each endpoint has its own bounded cache.
     options.cache_size = 0;
     options.use_hosts_file = hickory_resolver::config::ResolveHosts::Never;
+
     let hickory = HickoryConfig::from_parts(None, Vec::new(), vec![server]);
     TokioResolver::builder_with_config(hickory, TokioRuntimeProvider::default())
         .with_options(options)

@@ -107,6 +107,7 @@ impl AppConnector {
                 return connected.map(|stream| Channel::new(stream, false)).map_err(OpenError::Socket);
             }
         };
+
         let (kind, target) = match target {
             PortTarget::Tcp(port) => (HelloKind::Tcp, port.to_string()),
             PortTarget::Socket(file) => (HelloKind::Socket, file.clone()),

@@ -58,6 +58,7 @@ fn parse(text: &str) -> Addresses {
             }
         }
     }
+
     hosts
 }
 

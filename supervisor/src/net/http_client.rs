@@ -101,6 +101,7 @@ impl RemoteService {
         let response = timeout_at(deadline, sender.send_request(request)).await.map_err(|_| FetchError::TimedOut)?;
         let (head, body) = response.map_err(unreachable_error)?.into_parts();
         let body = timeout_at(deadline, read_body(&head.headers, body, limits.max_body_bytes)).await;
+
         let (body, is_truncated) = match body.unwrap_or(Err(FetchError::TimedOut)) {
             Ok(body) => (body, false),
             Err(error) if head.status == StatusCode::OK => return Err(error),
@@ -160,6 +161,7 @@ impl RemoteService {
                 .map_err(|error| FetchError::ClientCertificate(error.to_string()))?;
             Arc::make_mut(&mut config).client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));
         }
+
         Ok(config)
     }
 
@@ -186,6 +188,7 @@ async fn read_body(
     if length.is_some_and(|length| length > max_bytes) {
         return Err(FetchError::TooLarge(max_bytes));
     }
+
     let mut body = Zeroizing::new(Vec::new());
     while let Some(frame) = incoming.frame().await {
         let frame = frame.map_err(unreachable_error)?;
@@ -195,6 +198,7 @@ async fn read_body(
         }
         append_zeroizing(&mut body, data);
     }
+
     Ok(body)
 }
 

@@ -25,10 +25,12 @@ pub fn bind(ip: IpAddr, port: u16) -> io::Result<Socket> {
     socket.set_nonblocking(true)?;
     socket.set_reuse_address(true)?;
     socket.set_reuse_port(true)?;
+
     match ip {
         IpAddr::V4(_) => socket.set_freebind_v4(true)?,
         IpAddr::V6(_) => socket.set_freebind_v6(true)?,
     }
+
     socket.bind(&SocketAddr::new(ip, port).into())?;
     Ok(socket)
 }
@@ -43,10 +45,12 @@ pub fn bind_exclusive(addr: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
     socket.set_reuse_address(true)?;
+
     if addr.is_ipv6() {
         // Otherwise `[::]` would also take the port on `0.0.0.0`, and report those clients as IPv4-mapped.
         socket.set_only_v6(true)?;
     }
+
     socket.bind(&addr.into())?;
     Ok(socket)
 }

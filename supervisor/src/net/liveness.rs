@@ -51,10 +51,12 @@ impl PeerMonitor {
         loop {
             self.timer.start(POLL_INTERVAL);
             ready!(self.timer.poll_finished(cx));
+
             let Ok(info) = sys::tcp_info(tcp.as_fd()) else { continue };
             if has_vanished(&info) {
                 return Poll::Ready(());
             }
+
             let is_backlogged = info.segments_in_flight > 0 && sys::unacked_bytes(tcp.as_fd()) > MAX_PROMPT_QUEUE_LEN;
             self.backlog.0.store(is_backlogged, Ordering::Relaxed);
         }

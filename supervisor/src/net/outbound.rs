@@ -89,12 +89,14 @@ pub(crate) fn is_local(address: IpAddr) -> io::Result<bool> {
     netlink.send(&encode_route_request(address), 0)?;
     let mut response = Vec::<u8>::with_capacity(MAX_ROUTE_MESSAGE_LEN);
     netlink.recv(&mut response, libc::MSG_DONTWAIT)?;
+
     let response = NetlinkBuffer::new_checked(response.as_slice()).map_err(io::Error::other)?;
     if response.message_type() == libc::RTM_NEWROUTE {
         // Parse only the header, since newer kernels may add unknown attributes.
         let route = RouteHeader::parse(response.payload()).map_err(io::Error::other)?;
         return Ok(route.kind == RouteType::Local);
     }
+
     let error = ErrorBuffer::new_checked(response.payload()).map_err(io::Error::other)?;
     match error.code().map_or(0, |code| code.get().saturating_abs()) {
         // No route, or an `unreachable`, `prohibit` or `blackhole` route. None of these is local.

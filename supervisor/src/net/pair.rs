@@ -197,6 +197,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = pair(&dir, 0).socket_path("serves", &"ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", 0);
         drop(UnixDatagram::bind(&socket.path).unwrap());
+
         // A child that another test forks keeps the socket alive until its exec.
         let replaced = async {
             loop {
@@ -206,8 +207,10 @@ mod tests {
                 }
             }
         };
+
         let live = tokio::time::timeout(TIMEOUT, replaced).await.unwrap();
         assert!(BoundListener::new(&socket).is_err() && is_listening(socket.clone()).await);
+
         drop(live);
         assert!(!socket.path.exists());
     }
@@ -221,10 +224,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let a = pair(&dir, 0);
         let b = pair(&dir, 1);
+
         // Neither the instance's own socket nor one for another address counts.
         let mut own = a.advertise_serving(ip(1));
         let mut other_address = b.advertise_serving(ip(2));
         assert!(own.next().now_or_never().is_none() && other_address.next().now_or_never().is_none());
+
         let mut events = a.watch_peer_serving(ip(1));
         for _ in 0..2 {
             let mut advertisement = b.advertise_serving(ip(1));
@@ -243,10 +248,13 @@ mod tests {
         let watch_both = || [0, 1].map(|slot| pair(&dir, slot).watch_peer_reader(Path::new("/endpoints.yaml")));
         let [mut a, mut b] = watch_both();
         assert_eq!(tokio::join!(next(&mut a), next(&mut b)), (Some(true), Some(true)));
+
         drop(b);
         assert_eq!(next(&mut a).await, Some(false));
+
         let [_, mut b] = watch_both();
         assert_eq!(tokio::join!(next(&mut a), next(&mut b)), (Some(true), Some(true)));
+
         drop(a);
         assert_eq!(next(&mut b).await, Some(false));
     }

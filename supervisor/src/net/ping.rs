@@ -57,6 +57,7 @@ fn open(from: Ipv4Addr, to: Ipv4Addr) -> Result<UdpSocket, PingError> {
         let not_allowed = error.kind() == io::ErrorKind::PermissionDenied;
         if not_allowed { PingError::NotAllowed(error) } else { error.into() }
     })?;
+
     socket.set_nonblocking(true)?;
     socket.bind(&SocketAddr::from((from, 0)).into())?;
     socket.connect(&SocketAddr::from((to, 0)).into())?;
@@ -92,10 +93,12 @@ mod tests {
     fn matches_only_own_reply() {
         let mut reply = encode_request(7);
         assert!(!is_matching_reply(&reply, 7), "an echo request is not a reply");
+
         reply[0] = ECHO_REPLY;
         assert!(is_matching_reply(&reply, 7) && !is_matching_reply(&reply, 8));
         assert!(!is_matching_reply(&reply[..reply.len() - 1], 7));
         assert!(!is_matching_reply(&[&reply[..], b"x"].concat(), 7));
+
         let last = reply.len() - 1;
         reply[last] ^= 1;
         assert!(!is_matching_reply(&reply, 7), "different payload");

@@ -41,13 +41,16 @@ impl RunDir {
             if let Some(parent) = path.parent() {
                 fs::create_dir_all(parent)?;
             }
+
             DirBuilder::new().recursive(true).mode(0o700).create(path)?;
             let directory =
                 OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path)?;
+
             // The other instance may have created it a moment ago.
             if let Some((uid, gid)) = run_as.filter(|_| is_unclaimed(path)) {
                 fchown(&directory, Some(uid), Some(gid))?;
             }
+
             require_private(&directory.metadata()?, uid)?;
             Ok(Self(Arc::new(directory)))
         };
@@ -124,8 +127,10 @@ mod tests {
         symlink(&path, &link).unwrap();
         let is_rejected = |path, run_as| RunDir::check(path, run_as).is_err() && RunDir::open(path, run_as).is_err();
         assert!(is_rejected(&link, None));
+
         fs::write(path.join("lock"), "").unwrap();
         assert!(is_rejected(&path, Some((geteuid().as_raw() + 1, 1))), "directory belongs to another user");
+
         fs::set_permissions(&path, fs::Permissions::from_mode(0o750)).unwrap();
         assert!(is_rejected(&path, None));
     }

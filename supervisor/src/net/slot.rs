@@ -55,9 +55,11 @@ mod tests {
         let first = SlotLock::acquire(&run_dir, 15001, None).unwrap();
         let message = SlotLock::acquire(&run_dir, 15001, None).unwrap_err().to_string();
         assert!(message.contains("slot = 1"), "{message}");
+
         let _second = SlotLock::acquire(&run_dir, 15002, None).unwrap();
         let _dedicated = SlotLock::acquire(&run_dir, 15001, Some("service-a")).unwrap();
         drop(first);
+
         // A child that another test forks also holds the lock until its exec.
         let deadline = Instant::now() + Duration::from_secs(60);
         while let Err(error) = SlotLock::acquire(&run_dir, 15001, None) {

@@ -150,6 +150,7 @@ fn poll_read_tls<S: AsyncRead + AsyncWrite + Unpin>(
     {
         return Poll::Ready(Err(error));
     }
+
     read
 }
 
@@ -242,9 +243,11 @@ impl PrefixedStream {
     fn poll_vanished<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         let (Some(monitor), Some(tcp)) = (&mut self.monitor, self.inner.tcp()) else { return Poll::Pending };
         ready!(monitor.poll_vanished(tcp, cx));
+
         if let Some(address) = self.inner.address() {
             address.report_dead();
         }
+
         // Discard the send queue, or a request that has already failed would arrive when the partition heals.
         set_reset_on_close(tcp, true);
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer has stopped acknowledging")))
@@ -256,10 +259,12 @@ impl PrefixedStream {
             self.stall_timer.stop();
             return written;
         }
+
         self.stall_timer.start(WRITE_STALL_TIMEOUT);
         if self.stall_timer.poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
+
         self.poll_vanished(cx)
     }
 
@@ -320,6 +325,7 @@ impl AsyncRead for PrefixedStream {
             let read = Pin::new(&mut this.inner).poll_read(cx, buf);
             return if read.is_pending() { this.poll_vanished(cx) } else { read };
         }
+
         let chunk = this.prefix.split_to(this.prefix.len().min(buf.remaining()));
         buf.put_slice(&chunk);
         Poll::Ready(Ok(()))

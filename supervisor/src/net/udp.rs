@@ -45,11 +45,13 @@ impl PeerSocket {
             // Waiting for readiness never yields while datagrams or errors keep arriving.
             tokio::task::coop::consume_budget().await;
             self.socket.readable().await?;
+
             let received = RECEIVE_BUFFER.with_borrow_mut(|buffer| {
                 let (len, sender) = self.socket.try_recv_from(buffer)?;
                 // The kernel queues datagrams from any sender between `bind` and `connect`.
                 io::Result::Ok((sender == self.peer).then(|| read(&buffer[..len])))
             });
+
             match received {
                 Ok(Some(output)) => return Ok(output),
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),

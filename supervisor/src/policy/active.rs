@@ -113,12 +113,14 @@ pub(crate) mod testing {
     fn requires_policy_and_writable_audit_log() {
         let cell = PolicyCell::default();
         assert!(!cell.can_decide());
+
         cell.activate(Some(policy(1, NodeData::default())));
         for (is_writable, expect_change) in [(true, false), (false, true), (false, false), (true, true)] {
             let changes = cell.watch();
             cell.set_audit_writable(is_writable);
             assert_eq!((cell.can_decide(), changes.has_changed().ok()), (is_writable, Some(expect_change)));
         }
+
         cell.activate(None);
         assert!(!cell.can_decide());
     }
@@ -131,14 +133,17 @@ pub(crate) mod testing {
         let endpoint = Endpoint::with_budget(&budget, spec.clone());
         cell.activate(Some(policy(1, NodeData::default())));
         assert!(cell.serves(&endpoint), "there is no peer to defer to");
+
         budget.set_live_slots(2);
         assert!(!cell.serves(&endpoint), "the policy lacks the workload");
+
         let tenant = "t".to_owned();
         let spiffe_id = spec.workload.spiffe_id.clone();
         let entry = WorkloadEntry { tenant, spiffe_id, groups: Vec::new(), ports: BTreeMap::new() };
         let workloads = BTreeMap::from([(spec.workload.key().to_string(), entry)]);
         cell.activate(Some(policy(2, NodeData { workloads, ..NodeData::default() })));
         assert!(cell.serves(&endpoint), "external hosts are reachable without an SVID");
+
         endpoint.defers_to_peer.send_replace(true);
         assert!(!cell.serves(&endpoint), "the peer can also reach workloads");
     }

@@ -39,6 +39,7 @@ pub fn parse_request(bytes: &[u8]) -> ParseStatus<(String, u16)> {
     if *version != VERSION || *reserved != 0 {
         return ParseStatus::Rejected(GENERAL_FAILURE);
     }
+
     let (offset, len) = match (kind, address.first()) {
         (1, _) => (4, 4),
         (4, _) => (4, 16),
@@ -46,13 +47,16 @@ pub fn parse_request(bytes: &[u8]) -> ParseStatus<(String, u16)> {
         (3, Some(len)) => (5, usize::from(*len)),
         _ => return ParseStatus::Rejected(ADDRESS_TYPE_NOT_SUPPORTED),
     };
+
     let Some(&[high, low]) = bytes.get(offset + len..offset + len + 2) else {
         return ParseStatus::Incomplete(offset + len + 2);
     };
+
     // Checked after the whole message has been read, because closing with unread data resets the connection.
     if *command != CONNECT {
         return ParseStatus::Rejected(COMMAND_NOT_SUPPORTED);
     }
+
     match (decode_host(*kind, &bytes[offset..offset + len]), u16::from_be_bytes([high, low])) {
         (Some(host), port @ 1..) => ParseStatus::Complete((host, port)),
         _ => ParseStatus::Rejected(GENERAL_FAILURE),
@@ -91,8 +95,10 @@ mod tests {
     fn consumes_exactly_one_message() {
         let v4 = [5, 1, 0, 1, 203, 0, 113, 9, 1, 187, 9, 9];
         assert_eq!(drive(parse_request, &v4), Some((10, ParseStatus::Complete(("203.0.113.9".to_owned(), 443)))));
+
         let name = [&[5, 1, 0, 3, 6][..], b"a.test", &[0, 80], b"GET"].concat();
         assert_eq!(drive(parse_request, &name), Some((13, ParseStatus::Complete(("a.test".to_owned(), 80)))));
+
         let v6 = [&[5, 1, 0, 4][..], &Ipv6Addr::LOCALHOST.octets(), &[0, 80]].concat();
         assert_eq!(drive(parse_request, &v6), Some((22, ParseStatus::Complete(("::1".to_owned(), 80)))));
         assert_eq!(drive(parse_request, &v6[..21]), None);

@@ -119,6 +119,7 @@ impl Workers {
             wait.recv().map_err(|_| io::Error::other("a data-plane thread exited during startup"))??;
             threads.push(jobs);
         }
+
         Ok(Self { threads: threads.into(), next: Arc::default(), pressure: AcceptPressure::default() })
     }
 
@@ -191,6 +192,7 @@ fn run<S: Service>(
         Ok(runtime) => runtime,
         Err(error) => return drop(started.send(Err(error))),
     };
+
     let stopped = runtime.block_on(async {
         let service = match new_service() {
             Ok(service) => Rc::new(service),
@@ -199,6 +201,7 @@ fn run<S: Service>(
                 return None;
             }
         };
+
         let _ = started.send(Ok(()));
         let mut tick = tokio::time::interval(TICK_INTERVAL);
         loop {
@@ -212,6 +215,7 @@ fn run<S: Service>(
             }
         }
     });
+
     // Drops every task, which writes their audit records to this thread's buffer.
     runtime.shutdown_background();
     if let Some((service, done)) = stopped {
@@ -247,6 +251,7 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
         let task = Rc::clone(&service).serve_inbound(Arc::clone(&endpoint), open, stream, peer_addr);
         tokio::task::spawn_local(pending.run(task));
     };
+
     let mut stage = endpoint.watch_stage();
     let mut held = None;
     loop {
@@ -258,10 +263,12 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
             () = until_port_stops(&current) => break,
             pending = accept_next(&listener, &endpoint, &mut backoff, &mut held) => pending,
         };
+
         if let Some(accepted) = held.take() {
             serve(pending, accepted);
         }
     }
+
     // Closing the listener would reset the connections in its backlog, so serve them first. Call `accept(2)` directly,
     // because Tokio may not have seen the readiness event for the latest ones.
     let listener = listener.into_std();
@@ -270,8 +277,10 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
         let Some(accepted) = held.take().or_else(queued) else { break };
         serve(endpoint.acquire_accept_permit().await, accepted);
     }
+
     // Close before yielding, while the backlog is empty. The kernel's migration of queued connections can fail.
     drop(listener);
+
     // Let the spawned tasks start, so that their connections are counted.
     tokio::task::yield_now().await;
     drop(accepting);
@@ -318,14 +327,17 @@ mod tests {
     async fn liveness_fails_if_any_thread_is_stuck() {
         let (first, mut running) = mpsc::channel(JOB_QUEUE_CAPACITY);
         let (second, hanging) = mpsc::channel(JOB_QUEUE_CAPACITY);
+
         tokio::spawn(async move {
             while let Some(Job::Ping(reply_tx)) = running.recv().await {
                 reply_tx.send(()).unwrap();
             }
         });
+
         let workers =
             Workers { threads: [first, second].into(), next: Arc::default(), pressure: AcceptPressure::default() };
         assert!(tokio::time::timeout(Duration::from_secs(60), workers.are_alive()).await.is_err());
+
         drop(hanging);
         assert!(!workers.are_alive().await);
     }

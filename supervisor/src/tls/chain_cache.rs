@@ -48,9 +48,11 @@ pub(super) fn identify_cached(
         };
         cache.iter().rev().find(is_match).map(|entry| entry.peer.clone())
     });
+
     if let Some(peer) = cached {
         return Ok(peer);
     }
+
     let peer = identify(leaf, intermediates, bundles, usage, now)?;
     let bundles = Arc::clone(bundles);
     let verified_at = now.as_secs();
@@ -83,6 +85,7 @@ fn hash_chain(leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -
         context.update(&(der.len() as u64).to_be_bytes());
         context.update(der);
     }
+
     let mut out = [0; 32];
     out.copy_from_slice(context.finish().as_ref());
     out

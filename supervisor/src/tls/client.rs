@@ -35,6 +35,7 @@ pub fn client_config_for_workload(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_cert_resolver(svid);
+
     config.alpn_protocols = alpn_protocols(alpn);
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
@@ -65,14 +66,17 @@ pub fn client_config_for_external(
         ExternalRoots::Web => !web_roots().is_empty(),
         ExternalRoots::Custom(set) => set.has_valid_root(UnixTime::now()),
     };
+
     if !has_roots {
         return Err(Error::General("no currently valid CA certificate to verify the host".to_owned()));
     }
+
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(versions.protocol_versions())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(HostVerifier(roots.clone())))
         .with_no_client_auth();
+
     config.alpn_protocols = alpn_protocols(alpn);
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
@@ -99,6 +103,7 @@ impl ServerCertVerifier for WorkloadVerifier {
         if self.svid.current().is_none() {
             return Err(other_certificate_error(WorkloadVerifyError::NoSvid));
         }
+
         let peer =
             identify_cached(leaf, intermediates, &self.trust.load_full(), CertUsage::Server, now).map_err(to_rustls)?;
         if peer.ca.is_some() || peer.spiffe_id.as_ref() != Some(&self.expected) {
@@ -106,6 +111,7 @@ impl ServerCertVerifier for WorkloadVerifier {
             let expected = self.expected.clone();
             return Err(other_certificate_error(WorkloadVerifyError::UnexpectedIdentity { found, expected }));
         }
+
         Ok(ServerCertVerified::assertion())
     }
 
@@ -133,6 +139,7 @@ impl ServerCertVerifier for HostVerifier {
             ExternalRoots::Custom(set) if set.contains(leaf) => return verify_pinned(leaf, name, now),
             ExternalRoots::Custom(set) => HostRoots::Custom(set),
         };
+
         verify_host(leaf, intermediates, roots, now).map_err(to_rustls)?;
         verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         Ok(ServerCertVerified::assertion())
@@ -148,11 +155,13 @@ fn verify_pinned(leaf: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime
     if !i64::try_from(now.as_secs()).is_ok_and(|now| validity.contains(&now)) {
         return Err(CertificateError::Expired.into());
     }
+
     // By default `openssl req -x509` writes no subjectAltName, and clients fall back to the common name.
     let mut common_names = cert.subject().iter_common_name().filter_map(|cn| cn.as_str().ok());
     let has_no_san = matches!(cert.subject_alternative_name(), Ok(None));
     if !(has_no_san && common_names.any(|cn| cn.eq_ignore_ascii_case(&name.to_str()))) {
         verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
     }
+
     Ok(ServerCertVerified::assertion())
 }

@@ -45,20 +45,25 @@ impl LeafCache {
         if !endpoints.contains_key(&key(ca)) {
             endpoints.retain(|_, endpoint| endpoint.ca.strong_count() > 0);
         }
+
         // The cached `Weak` keeps the allocation alive, so no other CA can reuse this address.
         let new = || EndpointLeaves { ca: Arc::downgrade(ca), leaves: HashMap::new() };
         let leaves = &mut endpoints.entry(key(ca)).or_insert_with(new).leaves;
+
         // A leaf issued while the clock was ahead may not be valid yet.
         if let Some(leaf) = leaves.get(host).filter(|leaf| (leaf.issued_at..leaf.renew_after).contains(&now)) {
             return Ok(Arc::clone(&leaf.config));
         }
+
         let leaf = ca.issue(host)?;
         let certificate = Arc::new(SingleCertAndKey::from(leaf.certified_key));
         let config = port_config(certificate, ClientAuth::Anonymous, TlsVersions::Tls12And13, alpn)
             .map_err(|_| IdentityError::Crypto { operation: "configure TLS" })?;
+
         if leaves.len() >= MAX_LEAVES {
             evict_oldest(leaves);
         }
+
         let cached = CachedLeaf { config: Arc::clone(&config), issued_at: now, renew_after: leaf.renew_after };
         leaves.insert(host.to_owned(), cached);
         Ok(config)
@@ -107,10 +112,12 @@ mod tests {
         let cache = LeafCache::default();
         let ca = ca("*.test");
         let first = cache.config(&ca, "a.test", &[]).unwrap();
+
         for leaf in cache.endpoints.borrow_mut().values_mut().flat_map(|endpoint| endpoint.leaves.values_mut()) {
             leaf.issued_at += Duration::from_secs(8 * 86_400);
             leaf.renew_after += Duration::from_secs(8 * 86_400);
         }
+
         assert!(!Arc::ptr_eq(&first, &cache.config(&ca, "a.test", &[]).unwrap()));
     }
 
@@ -120,12 +127,15 @@ mod tests {
         let one = ca("*.test");
         let other = ca("*.test");
         let other_config = cache.config(&other, "a.test", &[]).unwrap();
+
         for number in 0..2 * MAX_LEAVES {
             cache.config(&one, &format!("n{number}.test"), &[]).unwrap();
         }
+
         assert!(cache.endpoints.borrow().values().all(|endpoint| endpoint.leaves.len() <= MAX_LEAVES));
         let cached = cache.config(&other, "a.test", &[]).unwrap();
         assert!(Arc::ptr_eq(&other_config, &cached), "another endpoint's leaf should not be evicted");
+
         drop(one);
         cache.config(&ca("*.test"), "a.test", &[]).unwrap();
         assert!(cache.endpoints.borrow().len() <= 2, "a dropped CA's leaves should be removed");

@@ -69,6 +69,7 @@ pub fn port_config(
         ClientAuth::Required(verifier) => builder.with_client_cert_verifier(verifier),
         ClientAuth::Anonymous => builder.with_no_client_auth(),
     };
+
     let mut config = builder.with_cert_resolver(certificate);
     config.alpn_protocols = alpn_protocols(alpn);
     config.send_tls13_tickets = 0;

@@ -48,11 +48,13 @@ impl TrustCell {
             Err(IdentifyError::Expired | IdentifyError::NotYetValid) => reidentify(peer, &bundles, usage, now),
             result => result,
         };
+
         let current = current.map_err(|error| match HandshakeError::from(&error) {
             // The chain was valid at handshake time, so this concerns a certificate that was never part of it.
             HandshakeError::PeerExpired => HandshakeError::UnknownIssuer,
             other => other,
         })?;
+
         let is_same = current.spiffe_id == peer.spiffe_id && current.ca == peer.ca;
         if is_same { Ok(()) } else { Err(HandshakeError::PeerUntrusted) }
     }

@@ -28,12 +28,14 @@ impl WebRoots {
         if usable > 0 {
             return Self { store, warning: None };
         }
+
         // Do not fall back to the built-in roots if the operator has configured a location explicitly.
         if ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| std::env::var_os(name).is_some()) {
             let warning = "no CA certificates found via SSL_CERT_FILE or SSL_CERT_DIR: external hosts are trusted only \
                  if their rule has a `ca`";
             return Self { store, warning: Some(warning) };
         }
+
         let built_in = webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect();
         let warning = "no system CA certificates found: using the built-in Web PKI roots; install ca-certificates";
         Self { store: built_in, warning: Some(warning) }

@@ -69,6 +69,7 @@ impl AdminFixture {
         let audit = node.dir.path().join("audit.jsonl");
         fs::write(&audit, "").unwrap();
         let socket = node.dir.path().join("admin.sock");
+
         let audit_is_writable = Arc::new(Mutex::new(true));
         let components: Vec<Arc<dyn Component>> =
             vec![Arc::clone(&feed) as _, Arc::new(FakeAuditLog(Arc::clone(&audit_is_writable)))];
@@ -88,6 +89,7 @@ impl AdminFixture {
             capabilities,
             components: ComponentRegistry::new(components),
         };
+
         let bound = AdminSocket::bind(&socket).unwrap();
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let thread = std::thread::spawn(move || {
@@ -195,6 +197,7 @@ fn reports_busy_over_client_limit() {
             stream
         })
         .collect();
+
     let mut line = String::new();
     BufReader::new(connect(&fixture.socket)).read_line(&mut line).unwrap();
     assert!(line.contains("\"busy\""), "{line}");
@@ -217,12 +220,14 @@ fn rejects_other_user_despite_file_mode() {
     let fixture = AdminFixture::start();
     fs::set_permissions(fixture.node.dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     fs::set_permissions(&fixture.socket, fs::Permissions::from_mode(0o666)).unwrap();
+
     // Copy the binary to a directory from which the other user can execute it.
     let copy = fixture.node.dir.path().join("nova-supervisor");
     fs::copy(supervisor_binary(), &copy).unwrap();
     fs::set_permissions(&copy, fs::Permissions::from_mode(0o755)).unwrap();
     let mut command = Command::new(&copy);
     command.uid(65_534).gid(65_534).args(["policy", "--socket"]).arg(&fixture.socket);
+
     // A child just forked by another test may still hold the copy's write descriptor, causing `ETXTBSY`.
     let output = wait_for("the copy is no longer open for writing", || match command.output() {
         Err(error) if error.kind() == ErrorKind::ExecutableFileBusy => None,
@@ -249,9 +254,11 @@ fn replaces_only_own_stale_socket() {
     fs::write(&path, "a file").unwrap();
     assert!(matches!(AdminSocket::bind(&path), Err(AdminSocketError::Occupied { .. })));
     assert_eq!(fs::read(&path).unwrap(), b"a file");
+
     fs::remove_file(&path).unwrap();
     let listener = UnixListener::bind(&path).unwrap();
     assert!(matches!(AdminSocket::bind(&path), Err(AdminSocketError::InUse(_))));
+
     drop(listener);
     let bound = AdminSocket::bind(&path).unwrap();
     assert_eq!(bound.path(), path);
@@ -273,11 +280,13 @@ fn explain_rejects_bad_input_or_no_policy() {
     let input: Value = serde_json::from_str(X_READS_A).unwrap();
     let response = fixture.request(&json!({"op": "explain", "input": input}));
     assert_eq!(response["error"]["code"], "no_policy", "{response}");
+
     fixture.publish(5, ONLY_A);
     for input in [json!({}), json!({"direction": "egress"}), json!("x")] {
         let response = fixture.request(&json!({"op": "explain", "input": input}));
         assert_eq!(response["error"]["code"], "bad_input", "{response}");
     }
+
     let output = fixture.cli(&["explain", "--direction", "egress", "--source", "x"]);
     assert_eq!(output.status.code(), Some(2), "{}", stderr_text(&output));
     assert!(stderr_text(&output).contains("dest_host"), "{}", stderr_text(&output));
@@ -290,11 +299,14 @@ fn explain_reports_failed_condition() {
     let input: Value = serde_json::from_str(X_DELETES_A).unwrap();
     let result = fixture.result(&json!({"op": "explain", "input": input}));
     assert_eq!((&result["verdict"], &result["reason"]), (&json!("deny"), &json!("l7_mismatch")), "{result}");
+
     let rule = &result["rules"][0];
     assert_eq!((&rule["rule"], &rule["candidate"]), (&json!("x-to-a"), &json!(true)), "{result}");
+
     let failed: Vec<_> = rule["tests"].as_array().unwrap().iter().filter(|test| test["ok"] == false).collect();
     assert_eq!(failed.len(), 1, "{result}");
     assert_eq!((&failed[0]["test"], &failed[0]["actual"]), (&json!("method"), &json!("DELETE")), "{result}");
+
     let decided = fixture.result(&json!({"op": "decide", "input": input}));
     assert_eq!(decided["verdict"], "deny", "{decided}");
 }
@@ -308,9 +320,11 @@ fn explain_accepts_flags_or_json() {
     let output = fixture.cli(&call);
     assert!(stdout_text(&output).starts_with("allow (rule x-to-a) on node-1@5\n"), "{}", stdout_text(&output));
     assert_eq!(output.status.code(), Some(0));
+
     let output = fixture.cli(&["explain", "--json", "--input", X_DELETES_A]);
     let object: Value = serde_json::from_str(&stdout_text(&output)).unwrap();
     assert_eq!(object["verdict"], "deny");
+
     let output = fixture.cli(&["explain", "--input", "nonsense"]);
     assert_eq!(output.status.code(), Some(2));
 }
@@ -329,11 +343,13 @@ fn overrides_capabilities_in_input() {
         let result_of = |request: Value| fixture.result(&request);
         let explained = result_of(json!({"op": "explain", "input": input}));
         let decided = result_of(json!({"op": "decide", "input": input}));
+
         let pair = result_of(json!({"op": "explain_pair", "pair": "x -> api.example:443 GET /v1"}));
         let replayed = result_of(json!({"op": "replay", "decision_id": "00aa-7"}));
         for response in [&explained, &decided, &pair[0]["explanation"], &replayed["now"]] {
             assert_eq!(response["verdict"], verdict, "{response}");
         }
+
         let hint = explained["hint"].as_str().unwrap();
         assert_eq!(hint.contains("supports via"), verdict == "deny", "{hint}");
     }
@@ -385,13 +401,16 @@ fn cli_explains_pair_as_text_or_json() {
     fixture.publish(6, ALSO_B);
     let output = fixture.cli(&["explain", "x -> b GET /v1/things"]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr_text(&output));
+
     let stdout = stdout_text(&output);
     assert_eq!(stdout.matches("allow (rule x-to-b) on node-1@6").count(), 2, "{stdout}");
     assert!(stdout.contains("egress") && stdout.contains("ingress") && stdout.is_ascii(), "{stdout}");
+
     let output = fixture.cli(&["explain", "--json", "--revision", "node-1@5", "x -> b GET /v1/things"]);
     let sides: Value = serde_json::from_str(&stdout_text(&output)).unwrap();
     let verdicts: Vec<_> = sides.as_array().unwrap().iter().map(|side| &side["explanation"]["verdict"]).collect();
     assert_eq!(verdicts, [&json!("deny"), &json!("deny")], "{sides}");
+
     let output = fixture.cli(&["explain", "x b"]);
     assert_eq!(output.status.code(), Some(2));
     assert!(stderr_text(&output).contains("remedy"), "{}", stderr_text(&output));
@@ -409,13 +428,16 @@ fn replay_shows_changed_verdict() {
     assert_eq!(result["now"]["verdict"], "allow", "{response}");
     assert_eq!((&result["then"]["revision"], &result["now"]["rule"]), (&json!("node-1@5"), &json!("x-to-b")));
     assert_eq!(result["notes"], json!([]));
+
     let output = fixture.cli(&["replay", "00aa-1"]);
     let out = stdout_text(&output);
     let first_line = out.lines().next().unwrap_or_default();
     assert_eq!(first_line, "then: deny (no_grant) on node-1@5; now: allow (rule x-to-b) on node-1@6");
+
     for column in ["rule", "check", "expected", "actual", "ok"] {
         assert!(out.lines().any(|line| line.split_whitespace().any(|word| word == column)), "{column}: {out}");
     }
+
     // In the recorded revision, x's only rule had a different destination.
     let mismatch = |line: &&str| line.contains("x-to-a") && line.contains("destination") && line.ends_with("NO");
     assert!(out.lines().any(|line| mismatch(&line)), "{out}");
@@ -426,6 +448,7 @@ fn replay_shows_changed_verdict() {
 fn replay_finds_recent_record_in_huge_log() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
+
     // A sparse 1 TiB file uses no disk space, but a full scan of it would time out.
     fs::OpenOptions::new().write(true).open(&fixture.audit).and_then(|log| log.set_len(1 << 40)).unwrap();
     fs::OpenOptions::new().append(true).open(&fixture.audit).and_then(|mut log| log.write_all(b"\n")).unwrap();
@@ -448,6 +471,7 @@ fn replay_finds_rotated_record() {
 fn replay_rebuilds_input_and_checks_hash() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
+
     let input: Value = serde_json::from_str(X_READS_B).unwrap();
     let hash = Input::deserialize(&input).unwrap().audit_hash();
     let write = |id: &str, path: &Value| {
@@ -457,11 +481,13 @@ fn replay_rebuilds_input_and_checks_hash() {
             "path": path, "verdict": "deny", "reason": "no_grant", "input_hash": hash});
         writeln!(file, "{record}").unwrap();
     };
+
     write("00ab-1", &input["path"]);
     write("00ab-2", &json!("/another"));
     let response = fixture.replay("00ab-1");
     assert_eq!(response["result"]["input"], input, "{response}");
     assert_eq!(response["result"]["then"]["verdict"], "deny", "{response}");
+
     let response = fixture.replay("00ab-2");
     let message = response["error"]["message"].as_str().unwrap();
     assert!(message.contains("does not match its input_hash"), "{response}");
@@ -475,6 +501,7 @@ fn replay_notes_pruned_revision() {
     let result = fixture.result(&json!({"op": "replay", "decision_id": "00aa-2"}));
     assert!(result["then"].is_null() && result["now"]["verdict"] == "allow", "{result}");
     assert!(result["notes"][0].as_str().unwrap_or_default().contains("no longer in the store"), "{result}");
+
     let output = fixture.cli(&["replay", "00aa-2"]);
     assert!(stdout_text(&output).contains("only the current verdict is shown"), "{}", stdout_text(&output));
 }
@@ -486,6 +513,7 @@ fn replay_notes_non_policy_denial() {
     fixture.append_record("00aa-3", "node-1@5", "deny", "address_forbidden", X_READS_A);
     let result = fixture.result(&json!({"op": "replay", "decision_id": "00aa-3"}));
     assert!(result["notes"][0].as_str().unwrap_or_default().contains("address_forbidden"), "{result}");
+
     for (id, verdict, reason) in [("00aa-3", "deny", "address_forbidden"), ("00aa-6", "error", "name_forbidden")] {
         fixture.append_record(id, "node-1@5", verdict, reason, X_READS_A);
         let out = stdout_text(&fixture.cli(&["replay", id]));
@@ -500,12 +528,14 @@ fn replay_notes_non_policy_denial() {
 fn explain_rejects_forbidden_methods() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
+
     let calls = ["x -> service-a TRACE /v1/orders/1", "x -> service-a GET /v1/orders/1?_method=TRACE"];
     for call in calls {
         let output = fixture.cli(&["explain", call]);
         assert_eq!(output.status.code(), Some(2), "{call}");
         assert!(stderr_text(&output).contains("regardless of the rules"), "{}", stderr_text(&output));
     }
+
     let options = ["--direction", "egress", "--source", "x", "--dest-host", "service-a.t.nova", "--dest-port", "443"];
     let output = fixture.cli(&[&["explain"][..], &options, &["--method", "TRACE", "--path", "/v1/orders/1"]].concat());
     assert_eq!(output.status.code(), Some(2), "{}", stdout_text(&output));
@@ -519,12 +549,15 @@ fn replay_rejects_ids_without_decision() {
     writeln!(file, r#"{{"decision_id":"00aa-4","verdict":"deny","reason":"bad_hello"}}"#).unwrap();
     let response = fixture.replay("00aa-4");
     assert_eq!(response["error"]["code"], "no_decision", "{response}");
+
     let response = fixture.replay("00aa-5");
     assert_eq!(response["error"]["code"], "not_found", "{response}");
+
     for bad in ["", "a b", "\"", "../x", &"a".repeat(65)] {
         let response = fixture.replay(bad);
         assert_eq!(response["error"]["code"], "bad_input", "{bad:?}: {response}");
     }
+
     let output = fixture.cli(&["replay", "00aa-5"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr_text(&output).contains("remedy"), "{}", stderr_text(&output));
@@ -535,15 +568,19 @@ fn ready_requires_policy_and_audit_log() {
     let fixture = AdminFixture::start();
     let output = fixture.cli(&["ready"]);
     assert_eq!(output.status.code(), Some(1));
+
     let out = stdout_text(&output);
     assert!(out.starts_with("not ready: node-1\n") && out.contains("no policy is active"), "{out}");
+
     fixture.publish(5, ONLY_A);
     let output = fixture.cli(&["ready"]);
     assert_eq!(output.status.code(), Some(0), "{}", stdout_text(&output));
     assert!(stdout_text(&output).contains("warning: the dev identity source is in use"), "{}", stdout_text(&output));
+
     *fixture.audit_is_writable.lock().unwrap() = false;
     let output = fixture.cli(&["ready", "--json"]);
     assert_eq!(output.status.code(), Some(1));
+
     let object: Value = serde_json::from_str(&stdout_text(&output)).unwrap();
     assert_eq!(object["checks"][1]["ok"], false, "{object}");
 }
@@ -562,6 +599,7 @@ fn policy_reports_last_bundle_error() {
 fn lists_open_connections() {
     let fixture = AdminFixture::start();
     assert_eq!(stdout_text(&fixture.cli(&["connections"])), "no open connections\n");
+
     let info = ConnectionInfo {
         decision_id: "00aa-6".into(),
         direction: nova_engine::input::Direction::Egress,
@@ -570,10 +608,12 @@ fn lists_open_connections() {
         target: "db.example:5432".into(),
         opened_at: std::time::Instant::now(),
     };
+
     let guard = fixture.registry.register(info);
     let out = stdout_text(&fixture.cli(&["connections"]));
     assert!(out.contains("00aa-6") && out.contains("db.example:5432"), "{out}");
     assert!(!out.contains('\u{1b}'), "terminal escapes should be stripped: {out:?}");
+
     drop(guard);
     assert_eq!(fixture.result(&json!({"op": "connections"})), json!([]));
 }

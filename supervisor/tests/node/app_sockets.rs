@@ -44,10 +44,12 @@ fn start(sockets: &str) -> Node {
         {"name": "rpc", "port": RPC, "mode": "mtls", "protocol": "grpc"},
         {"name": "raw", "port": RAW_PORT, "mode": "tcp", "protocol": "tcp"},
     ]);
+
     let endpoint = json!({
         "workload_id": "u", "tenant": "t", "pod_uid": POD, "generation": 1, "workload_ip": node.ip(41), "ports": ports,
         "backend": {"uds": {"file": "app.sock"}}, "state": "ready", "drain_timeout_ms": 8000,
     });
+
     node.edit_endpoint("u", endpoint);
     node.publish(&format!("{RULES}{EXTRA_RULES}"));
     node
@@ -80,6 +82,7 @@ impl SocketApp {
         fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
         let app = Arc::<AppLog>::default();
         let stop = Arc::<AtomicBool>::default();
+
         let shared = Arc::clone(&app);
         let stopped = Arc::clone(&stop);
         let accept_thread = std::thread::spawn(move || {
@@ -197,6 +200,7 @@ fn health_check_uses_localhost() {
     let node = start(SOCKETS_CONFIG);
     let ports = json!({"https": {"health": {"http_path": "/live"}}, "rpc": null, "raw": null});
     node.edit_endpoint("u", json!({"generation": 2, "ports": ports}));
+
     // Otherwise the app could pass the previous connect-only check, and an endpoint that has served keeps its listeners.
     node.wait_for_endpoint("u", |endpoint| endpoint["generation"] == 2);
     let unhealthy = SocketApp::start(&pod_dir(&node), |mut link, app| {
@@ -205,11 +209,14 @@ fn health_check_uses_localhost() {
             link.send("HTTP/1.1 503 Not yet\r\nContent-Length: 0\r\n\r\n");
         }
     });
+
     wait_until("the app receives a health check", || !unhealthy.app.requests().is_empty());
     let probe = unhealthy.app.requests().remove(0);
     assert!(probe.starts_with("GET /live HTTP/1.1\r\n") && probe.contains("host: localhost\r\n"), "{probe}");
+
     node.wait_for_endpoint("u", |endpoint| endpoint.to_string().contains("/live must return 2xx"));
     assert_eq!(node.stage("u").as_deref(), Some("egress only"));
+
     drop(unhealthy);
     let _healthy = SocketApp::start(&pod_dir(&node), serve_ok);
     node.wait_serving(&["u"]);
@@ -289,17 +296,22 @@ fn accepts_read_only_csi_mount() {
     if !nova_testkit::namespaces::enter_mountns(&accepts_read_only_csi_mount) {
         return;
     }
+
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [writable, root] = dirs.each_ref().map(|dir| dir.path().to_str().unwrap());
     let mounted = nova_testkit::namespaces::run("sh", &["-c", MOUNT_SCRIPT, "sh", writable, root]);
     assert!(mounted.status.success(), "{mounted:?}");
+
     let node = start(&format!("[sockets]\nroot = \"{root}\"\n"));
     let app = SocketApp::start(&Path::new(writable).join(POD), serve_ok);
     node.wait_serving(&["u"]);
     assert_eq!(get(&node), 200);
+
     let stdout = String::from_utf8(node.cli(&["explain", "uds", POD]).stdout).unwrap();
     assert!(stdout.contains("connected") && stdout.contains(&format!("{root}/pod-u/app.sock")), "{stdout}");
+
     drop((app, node));
+
     // Unmount so that the temporary directories can be removed.
     nova_testkit::namespaces::run("umount", &["--lazy", root, writable]);
 }

@@ -69,6 +69,7 @@ fn replay_and_recovery_span_rotations() {
     fill_file(&node);
     fill_file(&node);
     assert!(node.cli(&["replay", id]).status.success());
+
     node.restart();
     node.expect_record(&[("kind", "lost"), ("decision_id", id)]);
 }
@@ -81,12 +82,15 @@ fn verify_accepts_only_recorded_deletions() {
     let (is_ok, report) = audit(&node, "verify audit.jsonl");
     assert!(is_ok && report["deleted_start"]["file"].is_string() && report["files"] == 3, "{report}");
     assert!(audit(&node, &format!("verify audit.jsonl --known {}", report["last"].as_str().unwrap())).0);
+
     // A hash from before the deletion cannot tell retention from an attacker.
     let (_, oldest) = audit(&node, &format!("verify {} --partial", log_files(&node)[0].display()));
     let known = format!("verify audit.jsonl --known {}", oldest["last"].as_str().unwrap());
     assert!(!audit(&node, &known).0 && audit(&node, &format!("{known} --partial")).0);
+
     node.write_file("emptied", b"");
     assert!(!audit(&node, "verify emptied").0);
+
     for file in &log_files(&node)[..2] {
         let aside = node.dir.path().join("aside");
         fs::rename(file, &aside).unwrap();
@@ -107,10 +111,12 @@ fn records_match_schema() {
     node.expect_records(2, &[("kind", "open")]);
     let trace = "traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     node.connect_https().round_trip(format!("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n{trace}\r\n\r\n"));
+
     wait_until("denials are summarized", || {
         node.connect_https().round_trip("GET /admin HTTP/1.1\r\nHost: a\r\n\r\n");
         !node.audit_matching(|record| record["kind"] == "summary").is_empty()
     });
+
     node.restart();
     node.expect_record(&[("kind", "lost")]);
     stop(&node);
@@ -141,6 +147,7 @@ fn schema_lists_every_field() {
 fn send_requests(node: &Node, count: usize) {
     let methods = ["GET", "POST", "PUT", "DELETE", "PATCH"];
     let plain = ["/v1/orders/", "/v1/orders/a/", "/admin/", "/v2/caf%C3%A9"];
+
     // These are rare, because their denials close the connection.
     let ambiguous = ["/v1/orders/%2F", "/v1/orders//", "/v1/%252e"];
     let mut client = node.connect_https();
@@ -150,10 +157,12 @@ fn send_requests(node: &Node, count: usize) {
         let method = methods[n % methods.len()];
         let path = paths[n % paths.len()];
         let host = if n % 11 == 0 { "other.test" } else { "plain.test" };
+
         let response = client.round_trip(format!("{method} {path}{n} HTTP/1.1\r\nHost: a\r\n\r\n"));
         if response.status == 400 {
             client = node.connect_https();
         }
+
         let response =
             link.round_trip(format!("{method} http://{host}:8080{path}{n} HTTP/1.1\r\nHost: {host}:8080\r\n\r\n"));
         if response.status == 400 {
@@ -199,6 +208,7 @@ fn check_agreement(total: usize) {
         let mut tunnel = node.open_tunnel(POD_X, "tcp.test:5432");
         tunnel.write_all(&client_hello("evil.test")).unwrap();
         tunnel.wait_closed();
+
         // The policy allows the name, but not the address that it resolves to.
         let request = "GET http://dep.test:5432/ HTTP/1.1\r\nHost: dep.test:5432\r\n\r\n";
         assert_eq!(node.connect_proxy(POD_X).round_trip(request).status, 403);
@@ -243,6 +253,7 @@ fn detects_forgeries(node: &Node, allowed: &Value, denied: &Value, audited: &Val
         (allowed, json!({"verdict": "error", "reason": "reset", "policy_reason": "rule", "credential": "stolen"})),
         (allowed, json!({})),
     ];
+
     let lines = forgeries.map(|(record, changes)| {
         let mut fields = record.as_object().unwrap().clone();
         fields.extend(changes.as_object().unwrap().clone());
@@ -250,12 +261,15 @@ fn detects_forgeries(node: &Node, allowed: &Value, denied: &Value, audited: &Val
         let text = Value::Object(fields).to_string();
         format!("{},\"previous\":{}}}\n", text.strip_suffix('}').unwrap(), record["previous"])
     });
+
     node.write_file("forged", lines.concat().as_bytes());
     fs::remove_dir_all(node.dir.path().join("export")).unwrap();
     let (is_ok, summary) = audit(node, "export forged --bundles store --out export");
     assert!(!is_ok && summary["decisions"]["skipped"] == json!({"bad_input": 3, "no_bundle": 1}), "{summary}");
+
     let skipped = fs::read_to_string(node.dir.path().join("export/skipped.jsonl")).unwrap();
     assert!(skipped.contains("forged:7") && skipped.contains("forged:8"), "{skipped}");
+
     let report = decide_with_opa(node);
     assert!(report["agreed"] == 1 && report["disagreements"].as_array().unwrap().len() == 7, "{report}");
 }

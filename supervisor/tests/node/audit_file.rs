@@ -44,8 +44,10 @@ fn rotation_loses_no_records() {
         // The file is recreated even if there is nothing to write.
         wait_until("the log is recreated", || logs.join("audit.jsonl").exists());
     }
+
     assert_eq!(node.ready()["ready"], true);
     drop(node.connect_mtls(Some(&node.svid("b")), HTTPS_PORT));
+
     let file_names = || (0..4).map(|round| format!("audit.{round}")).chain(["audit.jsonl".to_owned()]);
     let record_count = |n: usize| {
         let path = format!("/v1/orders/{n}");
@@ -59,22 +61,27 @@ fn fails_closed_while_log_is_missing() {
     let node = start_node();
     let logs = node.dir.path().join("logs");
     assert_eq!(get(&node, 1), 200);
+
     // Rename first so that the removal is atomic: the log may be recreated at any time.
     let removed = node.dir.path().join("removed");
     fs::rename(&logs, &removed).and_then(|()| fs::remove_dir_all(&removed)).unwrap();
     wait_until("the node is not ready", || node.ready()["ready"] == false);
     let checks = node.ready()["checks"].to_string();
     assert!(checks.contains("No such file") && checks.contains("audit log cannot be written"), "{checks}");
+
     let denied = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).map_or(true, |mut client| client.is_closed());
     assert!(denied, "connections should be denied while they cannot be recorded");
+
     fs::create_dir(&logs).unwrap();
     wait_until("the node is ready", || node.ready()["ready"] == true);
     assert_eq!(get(&node, 2), 200);
+
     wait_until("the denial and the next request are recorded", || {
         let records = read_records(&node, "audit.jsonl");
         let has_record = |fields: &[(&str, &str)]| records.iter().any(|record| has_fields(record, fields));
         has_record(&[("reason", "audit_unavailable")]) && has_record(&[("path", "/v1/orders/2")])
     });
+
     // If only the file is removed, it is recreated immediately.
     fs::remove_file(logs.join("audit.jsonl")).unwrap();
     wait_until("the log is recreated", || logs.join("audit.jsonl").exists());
@@ -99,21 +106,26 @@ fn denies_new_connections_on_low_disk() {
     if !namespaces::enter_netns_with_loopback(&denies_new_connections_on_low_disk) {
         return;
     }
+
     let unshared = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS);
     assert!(unshared.is_ok(), "{unshared:?}");
+
     let node = Node::start_with(NodeOptions { prepare: mount_small_disk, ..NodeOptions::default() });
     let release = node.guest(POD_A).serve_split_response();
     let mut in_flight = node.connect_https();
     in_flight.send("GET /v1/orders/open HTTP/1.1\r\nHost: a\r\n\r\n");
     read_head(&mut in_flight).unwrap();
     assert!(node.ready()["warnings"].to_string().contains("MiB are free on the audit log's disk"));
+
     let filler = node.dir.path().join("logs/other");
     fs::write(&filler, vec![0; 60 << 20]).unwrap();
     wait_until("the node is not ready", || node.ready()["ready"] == false);
     let checks = node.ready()["checks"].to_string();
     assert!(checks.contains("MiB are free on its disk") && checks.contains("free space"), "{checks}");
+
     let denied = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).map_or(true, |mut client| client.is_closed());
     assert!(denied, "new connections should be denied");
+
     release.send(()).unwrap();
     let has_record =
         |fields: &[(&str, &str)]| read_records(&node, "audit.jsonl").iter().any(|record| has_fields(record, fields));
@@ -134,30 +146,38 @@ fn hash_chain_detects_tampering_not_kills() {
         wait_until("the denial is recorded", || denials() == expected);
         node.restart();
     }
+
     node.terminate();
     node.wait_exit();
+
     let verify = |options: &[&str]| {
         let output =
             Command::new(supervisor_binary()).args(["audit", "verify"]).args(options).arg(&log).output().unwrap();
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
     };
+
     let (code, stdout) = verify(&[]);
     assert!(code == Some(0) && stdout.contains("records form an unbroken chain"), "{stdout}");
+
     let text = fs::read_to_string(&log).unwrap();
     fs::write(&log, text.clone() + "{\"kind\":").unwrap();
     let (code, stdout) = verify(&[]);
     assert!(code == Some(1) && stdout.contains("is not covered"), "{stdout}");
+
     node.restart();
     wait_until("the restart covers the torn line", || verify(&[]).0 == Some(0));
     node.terminate();
     node.wait_exit();
     fs::write(&log, text.split_once('\n').unwrap().1).unwrap();
     assert_eq!(verify(&[]).0, Some(1), "a missing first record should require --partial");
+
     let (code, stdout) = verify(&["--partial"]);
     assert_eq!(code, Some(0), "{stdout}");
+
     let last = stdout.lines().last().unwrap();
     assert_eq!(verify(&["--known", &"1".repeat(64), "--partial"]).0, Some(1));
     assert_eq!(verify(&["--known", last, "--partial"]).0, Some(0));
+
     fs::write(&log, text.replacen("/admin", "/other", 1)).unwrap();
     let (code, stdout) = verify(&[]);
     assert!(code == Some(1) && stdout.contains("does not chain to"), "{stdout}");

@@ -19,13 +19,16 @@ fn boot_slowly(dir: &Path, _: &DevCa) {
     let socket = dir.join("guests").join(POD_A).join("v.sock");
     std::fs::remove_file(&socket).unwrap();
     drop(UnixListener::bind(&socket).unwrap());
+
     std::thread::spawn(move || {
         std::thread::sleep(REFUSE_DURATION);
         std::fs::remove_file(&socket).unwrap();
+
         let listener = UnixListener::bind(&socket).unwrap();
         for stream in listener.incoming().take(2).flatten() {
             drop(stream);
         }
+
         for stream in listener.incoming().flatten() {
             // An error only ends this connection.
             std::thread::spawn(move || greet(stream));
@@ -41,6 +44,7 @@ fn greet(mut stream: UnixStream) -> io::Result<()> {
     let mut head = [0; 24];
     stream.read_exact(&mut head)?;
     stream.read_exact(&mut vec![0; usize::from(head[7])])?;
+
     // Send the relay status byte and the app's greeting in one write.
     stream.write_all(b"\x00220 hi\r\n")?;
     stream.read_exact(&mut [0])
@@ -54,6 +58,7 @@ fn waits_for_boot_and_preserves_greeting() {
     let mut greeting = [0; 8];
     client.read_exact(&mut greeting).unwrap();
     assert_eq!(&greeting, b"220 hi\r\n");
+
     drop(client);
     node.expect_record(&[("kind", "close"), ("workload", "service-a")]);
     node.wait_idle(&["service-a"]);
@@ -64,10 +69,12 @@ fn warns_until_guest_first_connects() {
     let node = Node::start();
     let has_warning =
         || node.warnings().contains(&format!("({POD_X}): the guest has never connected to this instance"));
+
     // The warning appears after a 30 s grace period.
     wait_until_within(TIMEOUT + Duration::from_secs(60), "the warning appears", has_warning);
     let missing = || node.endpoint("x").unwrap()["lacks"].to_string();
     assert_eq!(missing(), r#"["guest"]"#);
+
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://nowhere.test/ HTTP/1.1\r\nHost: a\r\n\r\n");
     wait_until("the warning clears", || !has_warning());

@@ -71,6 +71,7 @@ impl BrokerFixture {
         let service = Arc::new(Broker::new(root.path().to_owned(), vec![0], ClientIds::DANGEROUS_ROOT));
         runtime.spawn(async move { serve(&socket, service).await });
         let sections = format!("[sockets]\nroot = {:?}\nbroker = {broker:?}\n", root.path());
+
         let hosts = vec![("grpc.test".to_owned(), "NET.80".to_owned())];
         let node = Node::start_with(NodeOptions { sections, hosts, ..plan });
         let dependencies = [("plain.test", 8080), ("service-a.t.nova", 8443), ("grpc.test", 50051)]
@@ -80,8 +81,10 @@ impl BrokerFixture {
             "backend": {"uds": {"file": "app.sock"}}, "state": "ready", "dependencies": dependencies,
             "drain_timeout_ms": drain_timeout_ms,
         });
+
         node.edit_endpoint("u", endpoint);
         node.publish(&format!("{RULES}{EXTRA_RULES}"));
+
         let fixture = Self { node, dir, _runtime: runtime, _root: root };
         wait_until("the egress sockets are served", || {
             let sockets =
@@ -89,6 +92,7 @@ impl BrokerFixture {
             // Once the endpoint is serving, a second instance can tell that this one handles its egress.
             sockets == [true; 4] && fixture.node.stage("u").as_deref() == Some("serving")
         });
+
         fixture
     }
 
@@ -168,12 +172,14 @@ fn shares_socket_between_instances() {
     if !namespaces::enter_mountns(&shares_socket_between_instances) {
         return;
     }
+
     let fixture = BrokerFixture::start();
     let _upstream = fixture.node.plain_upstream();
     let second = SecondSupervisor::start_serving(&fixture.node);
     wait_until("the second instance serves the app", || {
         second.endpoint("u").is_some_and(|endpoint| endpoint["stage"] != "waiting")
     });
+
     let assert_ok = || assert_eq!(fixture.get("mesh.sock", "/v1/one", "plain.test:8080").status, 200);
     let is_allowed_request = |record: &serde_json::Value| {
         has_fields(record, &[("workload", "u"), ("kind", "request"), ("verdict", "allow")])
@@ -182,6 +188,7 @@ fn shares_socket_between_instances() {
         assert_ok();
         second.audit_records().iter().any(is_allowed_request)
     });
+
     // A frozen instance must not delay connections.
     fixture.node.freeze();
     (0..20).for_each(|_| assert_ok());
@@ -204,18 +211,22 @@ fn unready_instance_defers_to_peer() {
     if !namespaces::enter_mountns(&unready_instance_defers_to_peer) {
         return;
     }
+
     let fixture = BrokerFixture::with_plan(NodeOptions { prepare: write_svids, ..svids::node_config() }, 10_000);
     let _upstream = fixture.node.plain_upstream();
     let status = || fixture.get("mesh.sock", "/v1/one", "plain.test:8080").status;
+
     // The first instance keeps its active bundle.
     fixture.node.write_bundle(b"no bundle");
     let second = SecondSupervisor::start(&fixture.node);
     let is_waiting = || second.endpoint("u").is_some_and(|endpoint| endpoint["reason"] == "waiting_for_svid");
     wait_until("the second instance waits for the SVID", is_waiting);
     assert!((0..20).all(|_| status() == 200));
+
     svids::write_pair(&second.dir, "u", &svids::issue_for(&fixture.node.ca, "u"));
     wait_until("the SVID is loaded", || second.endpoint("u").is_some_and(|endpoint| endpoint["stage"] != "waiting"));
     assert!((0..20).all(|_| status() == 200));
+
     fixture.node.kill();
     assert_eq!(status(), 503, "the last instance should return an error rather than hang");
 }
@@ -229,8 +240,10 @@ fn with_background_traffic(fixture: &mut BrokerFixture, work: impl FnOnce(&mut N
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
     });
+
     let socket = fixture.dir.join("mesh.sock");
     let stop = AtomicBool::new(false);
+
     // The deadline stops the apps if `work` panics.
     let deadline = Instant::now() + 5 * TIMEOUT;
     let app = || {
@@ -238,6 +251,7 @@ fn with_background_traffic(fixture: &mut BrokerFixture, work: impl FnOnce(&mut N
             assert_eq!(get(&socket, "/v1/one", "plain.test:8080").status, 200);
         }
     };
+
     thread::scope(|scope| {
         for _ in 0..20 {
             scope.spawn(app);
@@ -253,11 +267,13 @@ fn hands_over_to_peer_on_shutdown() {
     if !namespaces::enter_mountns(&hands_over_to_peer_on_shutdown) {
         return;
     }
+
     let mut fixture = BrokerFixture::with_plan(NodeOptions::default(), 600_000);
     let second = SecondSupervisor::start_serving(&fixture.node);
     wait_until("the second serves the app", || {
         second.endpoint("u").is_some_and(|endpoint| endpoint["stage"] != "waiting")
     });
+
     with_background_traffic(&mut fixture, |node| {
         wait_until("both instances have connections", || {
             node.open_connections("u") > 0 && second.open_connections("u") > 0
@@ -288,12 +304,14 @@ fn serves_grpc_client_with_unix_target() {
     if !namespaces::enter_mountns(&serves_grpc_client_with_unix_target) {
         return;
     }
+
     let program = go_clients();
     let fixture = BrokerFixture::start();
     let _app = GrpcApp::start(&program, &fixture.node.addr(80, 50051));
     let target = format!("unix://{}", fixture.dir.join(GRPC_SOCKET).display());
     let results = run(fixture.node.dir.path(), Command::new(&program).args(["grpc", "--url", &target])).json_lines();
     assert!(results.len() > 12 && results.iter().all(|record| record["error"].is_null()), "{results:#?}");
+
     let denials: Vec<_> = results.iter().filter(|record| !record["code"].is_null()).collect();
     assert!(denials.len() == 4 && denials.iter().all(|record| record["code"] == 7), "{denials:#?}");
 }

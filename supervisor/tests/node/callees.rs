@@ -71,10 +71,12 @@ fn each_request_shares_its_id() {
     for _ in 0..3 {
         assert_eq!(link.round_trip(get(HTTPS_PORT)).status, 200);
     }
+
     for caller in node.expect_records(3, &[("direction", "egress"), ("kind", "request")]) {
         let (_, callee) = records(&node, caller["decision_id"].as_str().unwrap());
         assert_ne!(callee["decision_id"], caller["decision_id"]);
     }
+
     assert_no_internal_headers(&node.guest(POD_A).app.requests());
 }
 
@@ -85,12 +87,14 @@ fn tunnel_shares_its_id_and_lets_the_server_speak_first() {
         let _ = std::io::Write::write_all(&mut link, b"ready");
         serve_echo(link, app);
     });
+
     let mut tunnel = node.open_tunnel(POD_X, "service-a.t.nova:7443");
     let mut banner = [0; 5];
     tunnel.read_exact(&mut banner).unwrap();
     tunnel.send("ping");
     tunnel.finish();
     assert_eq!((&banner, &tunnel.read_remaining().unwrap()[..]), (b"ready", &b"ping"[..]));
+
     let caller = node.expect_record(&[("direction", "egress"), ("kind", "open")]);
     let callee = node.expect_record(&[("direction", "ingress"), ("kind", "open")]);
     assert_eq!(callee["call_id"], caller["decision_id"]);
@@ -127,8 +131,10 @@ fn replay_prefers_own_ids_to_call_ids() {
         assert_eq!((response.status, response.decision_id().as_str()), (403, id));
         node.expect_record(&[("path", path), ("call_id", id)])["decision_id"].as_str().unwrap().to_owned()
     };
+
     let own_id = call(FORGED_ID, "/first");
     assert_ne!(call(&own_id, "/second"), own_id);
+
     for id in [FORGED_ID, &own_id] {
         let replay: Value = serde_json::from_slice(&node.cli(&["replay", id, "--json"]).stdout).unwrap();
         assert_eq!((&replay["decision_id"], &replay["input"]["path"]), (&json!(own_id), &json!("/first")));
@@ -145,11 +151,13 @@ fn reports_denied_connections() {
     let responses = [get(HTTPS_PORT), CONNECT.to_owned()].map(|request| node.connect_proxy(POD_X).round_trip(request));
     let [grpc_status, grpc_id] = call_grpc(&node);
     assert_eq!((responses[0].status, responses[1].status, grpc_status.as_str()), (403, 403, "7"));
+
     for id in [responses[0].decision_id(), responses[1].decision_id(), grpc_id] {
         let (caller, callee) = records(&node, &id);
         assert_fields(&caller, &[("verdict", "error"), ("reason", "callee_denied")]);
         assert_fields(&callee, &[("verdict", "deny"), ("reason", "no_grant"), ("kind", "connection")]);
     }
+
     let reply = socks_request(&mut node.connect_proxy(POD_X), 1, 3, &socks_domain("service-a.t.nova"), 7443);
     assert_eq!(reply[1], 2, "connection not allowed by ruleset");
 }
@@ -163,6 +171,7 @@ fn reports_denied_requests() {
     let [grpc_status, grpc_id] = call_grpc(&node);
     assert_eq!((response.status, grpc_status.as_str(), response.header("x-nova-refusal")), (403, "7", None));
     assert!(response.text().contains("callee's node") && !response.text().contains("l7_mismatch"), "{response:?}");
+
     for id in [response.decision_id(), grpc_id] {
         let (caller, callee) = records(&node, &id);
         assert_fields(&caller, &[("verdict", "error"), ("reason", "callee_denied")]);
@@ -176,11 +185,13 @@ fn reports_denied_requests() {
 fn apps_cannot_forge_refusals() {
     let node = Node::start();
     respond_with(&node, "HTTP/1.1 403 Forbidden\r\nx-nova-refusal: unavailable\r\nx-nova-decision-id: 1-1");
+
     // On the TCP port, the callee's supervisor does not see the headers.
     for port in [HTTPS_PORT, 7443] {
         let response = node.connect_proxy(POD_X).round_trip(get(port));
         assert!(response.status == 403 && !response.head.contains("x-nova"), "{response:?}");
     }
+
     node.expect_records(2, &[("direction", "egress"), ("kind", "request"), ("verdict", "allow")]);
     assert_no_internal_headers(&node.guest(POD_A).app.requests());
 }
@@ -218,6 +229,7 @@ fn unhealthy_callee_serves_only_as_last_resort() {
     let node = Node::start();
     node.guest(POD_A).block_pids(&[node.pid]);
     node.wait_for_endpoint("service-a", |endpoint| endpoint["phase"] == "UNHEALTHY");
+
     for (has_alternatives, expected) in [(true, b"U"), (false, b"H")] {
         let mut client = node.connect_alpn(&node.svid("x"), HTTPS_PORT, &["nova/1"]).unwrap();
         client.send(Hello { call_id: String::new(), forwards_requests: true, has_alternatives }.encode());
@@ -234,8 +246,10 @@ fn sends_nothing_extra_to_older_supervisors() {
     let config = || server_tls_config(&node.svid("service-a"), &["h2", "http/1.1", "http/1.0"]);
     let hosts = [HTTPS_PORT, 7443].map(|port| TlsUpstream::start_ok(&node.addr(70, port), config()));
     assert_eq!(node.connect_proxy(POD_X).round_trip(get(HTTPS_PORT)).status, 200);
+
     let mut tunnel = node.open_tunnel(POD_X, "service-a.t.nova:7443");
     assert_eq!(tunnel.round_trip("GET / HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
+
     for (host, alpn) in hosts.iter().zip(["http/1.1", "http/1.0"]) {
         let request = host.log.requests().remove(0);
         assert!(request.alpn == alpn && request.head.starts_with("GET /") && !request.head.contains("ova-"));

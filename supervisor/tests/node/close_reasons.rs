@@ -24,6 +24,7 @@ fn audits_bad_chunk_as_upstream_malformed() {
         link.send("+5\r\nworld\r\n0\r\n\r\n");
         let _ = link.read_remaining();
     });
+
     let mut tls = node.connect_https();
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     let _ = tls.read_to_end(&mut Vec::new());
@@ -39,6 +40,7 @@ fn audits_truncated_body_as_upstream_closed() {
         let _ = read_request(&mut link);
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhello");
     });
+
     let mut tls = node.connect_https();
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     let _ = tls.read_to_end(&mut Vec::new());
@@ -81,6 +83,7 @@ fn closes_idle_tunnel() {
     let server = TcpListener::bind(node.addr(80, 5432)).unwrap();
     let mut tunnel = node.open_tunnel(POD_X, "tcp.test:5432");
     let (mut peer, _) = server.accept().unwrap();
+
     // The bandwidth limit also applies to a server that speaks first: a 50,000-byte burst, then 250,000 bytes over five
     // seconds.
     let start = std::time::Instant::now();
@@ -89,6 +92,7 @@ fn closes_idle_tunnel() {
     tunnel.read_exact(&mut body).unwrap();
     assert!(start.elapsed() >= Duration::from_millis(4_990), "{:?}", start.elapsed());
     assert!(tunnel.is_closed(), "the idle tunnel should be closed");
+
     let close = node.expect_record(&[("kind", "close"), ("direction", "egress")]);
     assert!(has_fields(&close, &[("close", "idle_timeout")]) && close["bytes_out"] == 300_000, "{close}");
 }
@@ -102,8 +106,10 @@ fn audits_actual_port_not_host_header() {
         let status = tls.round_trip(format!("GET /v1/orders/{index} HTTP/1.1\r\nHost: {host}\r\n\r\n")).status;
         assert_eq!(status, 200, "{host}");
     }
+
     let mut h2 = node.connect_h2(&x, HTTPS_PORT);
     assert_eq!(h2.round_trip(1, "GET", "/v1/orders/3").status(), 200);
+
     let records = node.expect_records(4, &[("kind", "request"), ("direction", "ingress")]);
     for record in records {
         assert_fields(&record, &[("dest_host", "service-a.t.nova")]);
@@ -124,6 +130,7 @@ fn audits_cause_of_aborted_request() {
     let wait_for_requests =
         |count: usize| wait_until("the app receives the requests", || node.app_requests().len() == count);
     let get = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n");
+
     // The client disconnects or resets the stream.
     let mut disconnected = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     disconnected.send(get("/v1/orders/gone"));
@@ -134,9 +141,11 @@ fn audits_cause_of_aborted_request() {
     wait_for_requests(3);
     h2_reset.reset(1, nova_testkit::h2::CANCEL);
     drop((disconnected, h2_disconnected));
+
     for path in ["gone", "h2-gone", "h2-reset"] {
         assert_close(&node, &format!("/v1/orders/{path}"), "allow", "aborted");
     }
+
     // A policy update revokes the grant.
     let mut revoked = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     revoked.send(get("/v1/orders/revoked"));
@@ -147,6 +156,7 @@ fn audits_cause_of_aborted_request() {
     node.publish(&yaml_patch::edit(RULES, json!({"rules": {"x-to-a": narrowed, "partner-to-a": narrowed}})));
     assert_close(&node, "/v1/orders/revoked", "allow", "policy_revoked");
     assert_close(&node, "/v1/orders/h2-revoked", "allow", "policy_revoked");
+
     // The drain timeout expires.
     let mut drained = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     drained.send(get("/v1/orders/drained"));
@@ -166,6 +176,7 @@ fn audits_abandoned_upload_as_aborted() {
         app.record(&read_head(&mut link).unwrap());
         let _ = link.read_remaining();
     });
+
     let framings = ["Content-Length: 100\r\n\r\nx", "Transfer-Encoding: chunked\r\n\r\n5\r\nab"];
     for (n, framing) in framings.iter().enumerate() {
         for teardown in ["close", "reset", "fin"] {
@@ -173,6 +184,7 @@ fn audits_abandoned_upload_as_aborted() {
             let mut tls = node.connect_https();
             tls.send(format!("POST {path} HTTP/1.1\r\nHost: a\r\n{framing}"));
             wait_until("the app receives the head", || node.app_requests().iter().any(|head| head.contains(&path)));
+
             match teardown {
                 "reset" => SockRef::from(tls.tcp()).set_linger(Some(Duration::ZERO)).unwrap(),
                 "fin" => {
@@ -181,6 +193,7 @@ fn audits_abandoned_upload_as_aborted() {
                 }
                 _ => {}
             }
+
             drop(tls);
             let record = node.expect_record(&[("kind", "request"), ("path", &path)]);
             assert_fields(&record, &[("verdict", "allow"), ("reason", "rule"), ("close", "aborted")]);
@@ -196,6 +209,7 @@ fn audits_immediate_reset_as_aborted() {
     let get =
         |path: &str| encode_frame(HEADERS, END_HEADERS | END_STREAM, 1, &hpack_encode(&request_headers("GET", path)));
     let reset = encode_frame(RST_STREAM, 0, 1, &CANCEL.to_be_bytes());
+
     // A PING payload must be eight bytes, so this is a connection error.
     let bad_ping = encode_frame(PING, 0, 0, &[0; 7]);
     for (path, terminator) in [("/v1/orders/reset", reset), ("/v1/orders/fault", bad_ping)] {
@@ -203,6 +217,7 @@ fn audits_immediate_reset_as_aborted() {
         h2.send_raw(&[get(path), terminator].concat());
         let record = node.expect_record(&[("kind", "request"), ("path", path), ("close", "aborted")]);
         assert!(record["status"].is_null(), "no status should be recorded: {record}");
+
         // The verdict depends on whether the request had already been forwarded.
         let app_received = || node.app_requests().iter().any(|head| head.contains(path));
         let reason = if record["verdict"] == "allow" {
@@ -229,6 +244,7 @@ fn audits_h2_stream_errors() {
         head_with(&[("content-length", "5")]),
         extended.to_vec(),
     ];
+
     let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     let mut stream = 1;
     for fields in &invalid_heads {
@@ -236,6 +252,7 @@ fn audits_h2_stream_errors() {
         assert_eq!(h2.read_response(stream).reset, Some(PROTOCOL_ERROR), "{fields:?}");
         stream += 2;
     }
+
     assert_eq!(h2.round_trip(stream, "GET", "/v1/orders/1").status(), 200);
     let malformed = [("kind", "request"), ("verdict", "deny"), ("reason", "malformed"), ("detail", "h2_stream_error")];
     let records = node.expect_records(invalid_heads.len(), &malformed);
@@ -243,6 +260,7 @@ fn audits_h2_stream_errors() {
         records.iter().all(|record| record["peer"].as_str().is_some_and(|peer| peer.ends_with("/x"))),
         "{records:?}"
     );
+
     drop(h2);
     node.expect_record(&[("kind", "connection"), ("direction", "ingress")]);
     node.expect_records(invalid_heads.len() + 1, &[("kind", "request"), ("direction", "ingress")]);
@@ -257,6 +275,7 @@ fn audits_length_mismatch_as_malformed() {
     let headers = encode_frame(HEADERS, END_HEADERS, 1, &hpack_encode(&post("/v1/orders/at-once")));
     h2.send_raw(&[headers, encode_frame(DATA, END_STREAM, 1, b"hello and more")].concat());
     assert_eq!(h2.read_response(1).reset, Some(PROTOCOL_ERROR));
+
     h2.headers(3, &post("/v1/orders/later"), false);
     wait_until("the app receives the request", || node.app_requests().iter().any(|head| head.contains("/later ")));
     h2.data(3, b"hel", true);
@@ -289,6 +308,7 @@ fn audits_http1_request_racing_close() {
         tls.tcp().shutdown(Shutdown::Write).unwrap();
         let _ = tls.read_to_end(&mut Vec::new());
     }
+
     assert_each_attempt_audited(&node, "ingress");
 }
 
@@ -302,6 +322,7 @@ fn audits_http2_request_racing_close() {
         h2.io.tcp().shutdown(Shutdown::Write).unwrap();
         while h2.read_frame().is_ok() {}
     }
+
     assert_each_attempt_audited(&node, "ingress");
 }
 
@@ -315,6 +336,7 @@ fn audits_egress_request_racing_close() {
         link.finish();
         let _ = link.read_remaining();
     }
+
     assert_each_attempt_audited(&node, "egress");
 }
 
@@ -329,19 +351,24 @@ fn audits_heads_rejected_by_h2() {
     let block = hpack_encode(&fields);
     let (first, rest) = block.split_at(16_000);
     h2.send(HEADERS, END_STREAM, 1, first);
+
     let mut rest = rest.chunks(16_000).peekable();
     while let Some(fragment) = rest.next() {
         h2.send(nova_testkit::h2::CONTINUATION, if rest.peek().is_none() { END_HEADERS } else { 0 }, 1, fragment);
     }
+
     assert_eq!(h2.read_response(1).status(), 431);
     let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
     assert_fields(&record, &[("reason", "malformed"), ("detail", "head_too_large")]);
     assert_eq!(record["status"], 431, "{record}");
+
     // h2 treats an unknown pseudo-header as a connection error.
     h2.headers(3, &[&request_headers("GET", "/v1/orders/1")[..], &[(":nonsense", "x")]].concat(), true);
     assert!(h2.read_goaway().is_some());
+
     let record = node.expect_record(&[("kind", "request"), ("detail", "unserved")]);
     assert_fields(&record, &[("verdict", "deny"), ("reason", "aborted"), ("close", "malformed")]);
+
     let connection = [("kind", "connection"), ("direction", "ingress"), ("reason", "malformed")];
     node.wait_for_record(|record| {
         has_fields(record, &connection) && record["detail"].as_str().is_some_and(|detail| detail.starts_with("h2_"))

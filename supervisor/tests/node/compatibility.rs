@@ -24,6 +24,7 @@ fn is_echoed(node: &Node, host: &str, messages: &[&[u8]]) -> bool {
     let mut link = node.connect_proxy(POD_X);
     link.send(format!("CONNECT {host}:5432 HTTP/1.1\r\n\r\n"));
     assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+
     messages.iter().all(|message| {
         link.send(message);
         let mut echo = vec![0; message.len()];
@@ -60,6 +61,7 @@ fn missing_sni_needs_rule_option() {
     assert!(is_echoed(&node, "dep.test", &[&hello_without_sni]));
     assert!(!is_echoed(&node, "dep.test", &[&client_hello("evil.test")]));
     assert!(!is_echoed(&node, "tcp.test", &[&hello_without_sni]));
+
     let record = node.expect_record(&[("reason", "sni_mismatch"), ("detail", "no_name")]);
     assert!(record["fault"].as_str().is_some_and(|fault| fault.contains("sni: optional")), "{record}");
 }
@@ -73,10 +75,12 @@ fn preserves_header_name_case() {
             format!("HTTP/1.1 200 OK\r\nx-amz-meta-sha256: 1\r\nETag: 2\r\nContent-Length: {}\r\n\r\n", request.len());
         stream.write_all((head + &request).as_bytes()).unwrap();
     });
+
     let mut link = node.connect_proxy(POD_X);
     link.send(plain_request("PUT", "/", "x-amz-meta-userId: 1\r\nSOAPAction: 2\r\ncontent-LENGTH: 0\r\n"));
     let [response, request] = [(); 2].map(|()| read_raw_head(&mut link).unwrap());
     assert!(response.contains("\r\nx-amz-meta-sha256: 1\r\nETag: 2\r\n"), "{response}");
+
     for line in ["x-amz-meta-userId: 1", "SOAPAction: 2", "Content-Length: 0"] {
         assert!(request.lines().any(|actual| actual == line), "{line} in {request}");
     }
@@ -90,8 +94,10 @@ fn client_cannot_respell_framing_or_identity_headers() {
         link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{request}", request.len()));
         let _ = link.read_remaining();
     });
+
     let mut tls = node.connect_https();
     tls.send("POST /v1/orders/1 HTTP/1.1\r\nhOST: a\r\nx-FORWARDED-client-cert: me\r\ntRANSFER-encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n");
+
     let forwarded = read_response(&mut tls).unwrap().text();
     for start in ["Host: a", "X-Forwarded-Client-Cert: By=", "Transfer-Encoding: chunked"] {
         assert!(forwarded.lines().any(|line| line.starts_with(start)), "{start} in {forwarded}");
@@ -108,6 +114,7 @@ fn forwards_204_with_length_and_drops_connection() {
             let _ = stream.write_all(format!("HTTP/1.1 204 No Content\r\n{}", responses[index]).as_bytes());
         }
     });
+
     let mut link = node.connect_proxy(POD_X);
     for index in [0, 1, 2, 0] {
         let response = link.round_trip(plain_request("GET", &format!("/{index}"), ""));
@@ -115,6 +122,7 @@ fn forwards_204_with_length_and_drops_connection() {
         assert_eq!(response.header("content-length"), None);
         assert_eq!(response.header("transfer-encoding"), None);
     }
+
     assert_eq!(upstream.accepted(), 4, "a late body must not become the next response");
 }
 
@@ -122,6 +130,7 @@ fn forwards_204_with_length_and_drops_connection() {
 fn method_override_needs_both_methods() {
     let node = Node::start();
     let upstream = node.plain_upstream();
+
     for (target, headers, status) in [
         ("/", "X-HTTP-Method-Override: GET\r\n", 200),
         ("/?_method=put", "", 200),
@@ -134,9 +143,11 @@ fn method_override_needs_both_methods() {
         assert_eq!(response.status, status, "{target} {headers}");
         assert!(status != 403 || response.text().contains("both POST and DELETE"), "{}", response.text());
     }
+
     assert_eq!(node.send_egress(plain_request("DELETE", "/", "X-HTTP-Method-Override: GET\r\n")).status, 403);
     let requests = upstream.received();
     assert_eq!((requests.len(), header(&requests[0], "x-http-method-override").as_deref()), (2, Some("GET")));
+
     let record =
         node.wait_for_record(|record| record["verdict"] == "allow" && record["input"]["method_override"] == "PUT");
     assert_eq!(decision_input(&record)["method_override"], "PUT");
@@ -147,17 +158,22 @@ fn literal_paths_need_rule_option() {
     let http = json!({"http": {"paths": ["/bucket/**"], "literal_paths": true}});
     let node = Node::start_with(NodeOptions::default().edit_rule("x-to-plain", http));
     let upstream = node.plain_upstream();
+
     for key in ["a%5Cb", "a%252Fb", "a/../b", "a/./b", "a//b", "%2Fa", "line%0Abreak", "a%2Fb?x=.."] {
         let response = node.send_egress(plain_request("GET", &format!("/bucket/{key}"), ""));
         assert_eq!((response.status, response.text()), (200, format!("GET /bucket/{key} HTTP/1.1")));
     }
+
     let record = node.wait_for_record(|record| record["path"] == "/bucket/a/../b");
     assert_eq!(decision_input(&record)["path"], "/bucket/a/../b");
+
     for target in ["/other/../bucket/a", "/bucket/a%00b", "/bucket/a\\b"] {
         assert_eq!(node.send_egress(plain_request("GET", target, "")).status, 400, "{target}");
     }
+
     assert_eq!(node.send_egress(plain_request("TRACE", "/bucket/a%5Cb", "")).status, 400);
     assert_eq!(upstream.received().len(), 8);
+
     let strict = node.send_egress("GET http://api.test:9443/v1/a%5Cb HTTP/1.1\r\nHost: api.test\r\n\r\n");
     assert!(strict.status == 400 && strict.text().contains("literal_paths"), "{strict:?}");
 }
@@ -173,9 +189,11 @@ fn https_target_leaves_only_over_tls() {
     assert_eq!(get("https://api.test:9443/v1/a"), 200);
     assert_eq!(get("https://api.test:9443/other"), 403);
     assert_eq!(get("https://tcp.test:5432/a"), 200);
+
     // The plaintext request must not be sent on the pooled TLS connection, nor the reverse.
     assert_eq!((get("http://tcp.test:5432/a"), passthrough.received().len()), (502, 1));
     assert_eq!((get("https://plain.test:8080/"), plaintext.accepted()), (403, 0));
+
     node.expect_record(&[("reason", "tls_downgrade")]);
     assert_eq!(get("https://api.test/v1/a"), 403);
     node.wait_for_record(|record| record["reason"] == "no_grant" && record["dest_port"] == 443);
@@ -193,6 +211,7 @@ fn accepts_self_signed_upstream_named_as_ca() {
             edit(params);
         })
     };
+
     let unpinned = server(true, "api.test", |_| {});
     let host = TlsUpstream::start_ok(&node.addr(80, 9443), unpinned.server_config(&["http/1.1"]));
     let status = |pinned: &LeafCert, presented: &LeafCert| {
@@ -202,6 +221,7 @@ fn accepts_self_signed_upstream_named_as_ca() {
         host.set_config(presented.server_config(&["http/1.1"]));
         node.send_egress("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test\r\n\r\n").status
     };
+
     for (case, leaf, expected) in [
         ("CA", server(true, "api.test", |_| {}), 200),
         ("not a CA", server(false, "api.test", |_| {}), 200),
@@ -211,6 +231,7 @@ fn accepts_self_signed_upstream_named_as_ca() {
     ] {
         assert_eq!(status(&leaf, &leaf), expected, "{case}");
     }
+
     assert_eq!(status(&server(true, "api.test", |_| {}), &unpinned), 502);
 }
 

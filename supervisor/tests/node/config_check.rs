@@ -65,6 +65,7 @@ fn check_reports_errors_in_both_files() {
     let args = ["check", "--config", "supervisor.toml", "--placements", "endpoints.yaml"];
     let (code, text) = run(&args, dir.path());
     assert_eq!(code, Some(2), "{text}");
+
     for expected in [
         "supervisor.toml:3:6: node.id: \"Node 1\" is not a valid name",
         "supervisor.toml:7:2: policy.keys: is missing",
@@ -74,6 +75,7 @@ fn check_reports_errors_in_both_files() {
     ] {
         assert!(text.contains(expected), "expected {expected:?} in:\n{text}");
     }
+
     assert_eq!(file_names(dir.path()), before);
 }
 
@@ -84,9 +86,11 @@ fn check_validates_endpoints_file() {
     let (code, text) = check(dir.path());
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains("endpoints.yaml does not exist"), "{text}");
+
     let (run_code, run_output) = run(&["run", "--config", "supervisor.toml"], dir.path());
     assert_eq!(run_code, code, "{run_output}");
     assert!(run_output.ends_with(&text), "`run` should report the same error as `check`: {run_output}");
+
     fs::write(dir.path().join("endpoints.yaml"), "endpoints: []\n").unwrap();
     assert_eq!(check(dir.path()), valid());
 }
@@ -102,6 +106,7 @@ fn check_rejects_unknown_certificate() {
     let (code, text) = check(dir.path());
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains("endpoints.yaml:2: endpoint a: port edge names certificate \"edge\""), "{text}");
+
     let with_certificate = format!("{CONFIG}[[certificates]]\nname = \"edge\"\nchain = \"a.crt\"\nkey = \"a.key\"\n");
     fs::write(dir.path().join("supervisor.toml"), with_certificate).unwrap();
     let (code, text) = check(dir.path());
@@ -113,6 +118,7 @@ fn check_rejects_unknown_certificate() {
 fn check_rejects_inapplicable_tls_options() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("supervisor.toml"), CONFIG).unwrap();
+
     for (port, expected) in [
         ("mode: tcp, protocol: http, tls12: true", "tls12 has no effect on this port"),
         ("mode: mtls, protocol: http, certificate: edge", "certificate has no effect on this port"),
@@ -150,6 +156,7 @@ fn check_and_run_report_same_error() {
     let with_identity = |line: &str| config_with(dev_source, &format!("{dev_source}\n{line}"));
     let with_audit_file = |path: &str| config_with("audit.jsonl", path);
     let with_socket = |path: &str| config_with("admin.sock", path);
+
     let config_plus = |sections: &str| format!("{CONFIG}{sections}");
     let files_source = "source = \"files\"\ndir = \"none\"\ntrust_domain = \"example.org\"";
     for (config, expected) in [
@@ -186,22 +193,27 @@ fn check_and_run_report_same_error() {
         let path_of = |name: &str| dir.path().join(name);
         fs::write(path_of("supervisor.toml"), config).unwrap();
         fs::write(path_of("endpoints.yaml"), "endpoints: []\n").unwrap();
+
         for name in ["file", "shut-file", "bundle.tar.gz"] {
             fs::write(path_of(name), "").unwrap();
         }
+
         fs::File::create(path_of("large.yaml")).and_then(|file| file.set_len(17 << 20)).unwrap();
         for dir in ["subdir", "open", "shut"] {
             fs::create_dir(path_of(dir)).unwrap();
         }
+
         for (name, mode) in [("open", 0o777), ("shut", 0o555), ("shut-file", 0o444)] {
             fs::set_permissions(path_of(name), Permissions::from_mode(mode)).unwrap();
         }
+
         nix::unistd::mkfifo(&path_of("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         let before = file_names(dir.path());
         let (code, text) = check(dir.path());
         assert!(code == Some(2) && text.contains(expected), "{expected}: {code:?} {text}");
         assert_eq!(text.lines().count(), 1, "expected exactly one error: {text}");
         assert!(text.matches("os error").count() <= 1, "{text}");
+
         let (run_code, run_output) = run(&["run", "--config", "supervisor.toml"], dir.path());
         assert!(run_code == Some(2) && run_output.ends_with(&text), "{expected}: {run_code:?} {run_output}");
         assert_eq!(file_names(dir.path()), before, "{expected}: the directory was modified");
@@ -220,6 +232,7 @@ fn check_tests_access_as_configured_user() {
     let (code, text) = check(dir.path());
     assert_eq!(code, Some(2), "{text}");
     assert_eq!(text.matches("Permission denied").count(), 3, "expected errors for the store, log and socket: {text}");
+
     chown(dir.path(), Some(990), Some(990)).unwrap();
     assert_eq!(check(dir.path()), valid());
 }
@@ -231,46 +244,58 @@ fn check_reports_every_unservable_endpoint() {
     let ca = DevCa::generate().unwrap();
     svids::write_all(dir.path(), &ca);
     svids::write_pair(dir.path(), "good", &svids::issue_for(&ca, "good"));
+
     let endpoint_yaml = |name: &str, ip: u8, extra_fields: &str| {
         format!(
             "  - {{workload_id: {name}, tenant: t, pod_uid: {name}, workload_ip: 10.0.0.{ip}, backend: {{vsock_cid: {ip}}}{extra_fields}}}\n"
         )
     };
+
     let token = ", boot_token: 00000000000000000000000000000001";
     let files_source = "source = \"files\"\ndir = \"svids\"\ntrust_domain = \"prod.test\"";
     fs::write(path_of("supervisor.toml"), CONFIG.replace("source = \"dev\"", files_source)).unwrap();
+
     let check_endpoints = |yaml: &str| {
         fs::write(path_of("endpoints.yaml"), yaml).unwrap();
         check(dir.path())
     };
+
     let good = format!("endpoints:\n{}", endpoint_yaml("good", 3, token));
     assert_eq!(check_endpoints(&good), valid());
+
     let (code, text) =
         check_endpoints(&format!("{good}{}{}", endpoint_yaml("bare", 4, token), endpoint_yaml("mute", 5, "")));
     assert_eq!((code, text.lines().count()), (Some(2), 2), "{text}");
+
     for expected in ["endpoint bare: it has no SVID: cannot read svids/bare.t.crt", "\"mute\" generation 1: bad_token"]
     {
         assert!(text.contains(expected), "{expected}: {text}");
     }
+
     let placements = "endpoints:\n  - {workload_id: good, tenant: t, pod_uid: good, workload_ip: 10.0.0.3}\n";
     let without_svid = "  - {workload_id: bare, tenant: t, pod_uid: bare, workload_ip: 10.0.0.4, uds_socket: uds/a.sock, \
         volumes: [{name: uds, csi: true}], guest: {runtime_class: container}}\n";
     let on_other_node = "  - {workload_id: other, tenant: t, pod_uid: other, workload_ip: 10.0.0.5, node: node-2}\n";
     fs::write(path_of("endpoints.yaml"), &good).unwrap();
+
     let check_placements = |yaml: &str| {
         fs::write(path_of("placements.yaml"), yaml).unwrap();
         run(&["check", "--config", "supervisor.toml", "--placements", "placements.yaml"], dir.path())
     };
     assert_eq!(check_placements(&format!("{placements}{on_other_node}")), valid());
+
     let (code, text) = check_placements(&format!("{placements}{without_svid}"));
     assert_eq!((code, text.lines().count()), (Some(2), 2), "{text}");
+
     for expected in
         ["placements.yaml:3: endpoint bare: it has no SVID: cannot read svids/bare.t.crt", "[sockets] section"]
     {
         assert!(text.contains(expected), "{expected}: {text}");
     }
+
     let (code, text) = check_placements(&format!("trust_domain: other.test\n{placements}"));
     assert!(code == Some(2) && text.contains("is not in this node's trust domain prod.test"), "{text}");
+
     // No endpoint has an SVID in a foreign trust domain.
     let (code, text) = check_endpoints(&format!("trust_domain: other.test\n{good}"));
     assert!(code == Some(2) && text.contains("is not in this node's trust domain prod.test"), "{text}");

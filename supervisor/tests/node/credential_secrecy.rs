@@ -40,10 +40,12 @@ fn environment_contains_no_credential() {
 fn assert_no_credential_leaks(proc_name: &str) {
     let node = Node::start_with(NodeOptions { log: "trace", ..plan() });
     let mut responses = Vec::new();
+
     // Exercise every form with the upstream down and then up: allowed, denied by path, and with a stray placeholder.
     for (name, ..) in CREDENTIALS {
         responses.push(node.send_egress(get(&format!("{name}.test"), "/v1/x?key=1", "")));
         let upstream = upstream(&node, name);
+
         // The circuit breaker delays redialing an upstream that was down.
         wait_until("the upstream is dialed", || {
             node.send_egress(get(&format!("{name}.test"), "/v1/x?key=2", "")).status == 200
@@ -51,6 +53,7 @@ fn assert_no_credential_leaks(proc_name: &str) {
         for target in ["/v1/x?key=1&a=b", "/other", "/v1/x?a=nova_credential_filled"] {
             responses.push(node.send_egress(get(&format!("{name}.test"), target, "Authorization: Bearer own\r\n")));
         }
+
         if name == "filled" {
             let fields = "Authorization: Basic dTpub3ZhX2NyZWRlbnRpYWxfZmlsbGVk\r\nContent-Type: application/json\r\n";
             responses.push(node.send_egress(post("filled.test", fields, r#"{"k": "nova_credential_filled"}"#)));
@@ -58,8 +61,10 @@ fn assert_no_credential_leaks(proc_name: &str) {
             let received = upstream.received();
             assert!(received.iter().any(|request| request.contains(r#"filled-\"value\"-2b6d90"#)), "{received:?}");
         }
+
         assert!(!upstream.received().is_empty(), "no request reached the upstream for {name}");
     }
+
     // Invalid secret files produce warnings, which must not quote them.
     write_secret(node.dir.path(), "bearer", "hidden-a\r\nEvil: 1");
     let keys = "{\"access_key_id\": \"a\", \"secret_access_key\": \"hidden-b\\n\",\n\"more\": \"hidden-c\"}";
@@ -68,10 +73,12 @@ fn assert_no_credential_leaks(proc_name: &str) {
         ["bearer", "aws"].iter().all(|name| node.warnings().contains(&format!("credential {name}: ")))
     });
     write_secret(node.dir.path(), "query", "hidden-query-rotated");
+
     wait_until("the rotated secret is injected", || {
         let response = node.send_egress(get("query.test", "/v1/x", ""));
         response.status == 502 || response.status == 200
     });
+
     for request in [
         json!({"op": "ready"}),
         json!({"op": "policy"}),
@@ -82,15 +89,18 @@ fn assert_no_credential_leaks(proc_name: &str) {
     ] {
         assert_no_secret(&request.to_string(), &node.admin(&request).unwrap().to_string());
     }
+
     node.expect_records(CREDENTIALS.len(), &[("direction", "egress"), ("kind", "request"), ("detail", "placeholder")]);
     for (index, response) in responses.iter().enumerate().filter(|(_, response)| response.status != 200) {
         assert_no_secret(&format!("response {index}"), &format!("{}{}", response.head, response.text()));
     }
+
     for file in ["audit.jsonl", "stderr"] {
         let text = fs::read_to_string(node.dir.path().join(file)).unwrap();
         assert!(text.len() > 1000, "{file} is unexpectedly short: {text}");
         assert_no_secret(file, &text);
     }
+
     assert!(node.log().contains("TRACE"), "trace logging should be enabled");
     assert_no_secret(proc_name, &fs::read_to_string(format!("/proc/{}/{proc_name}", node.pid)).unwrap());
 }
@@ -116,12 +126,15 @@ fn echo_in_headers(request: &str) -> String {
 fn withholds_secret_echoed_in_headers() {
     let node = Node::start_with(plan());
     let _hosts = CREDENTIALS.map(|(name, ..)| start_upstream(&node, name, echo_in_headers));
+
     for (name, ..) in CREDENTIALS {
         let fields = if name == "filled" { "Authorization: Token nova_credential_filled\r\n" } else { "" };
         let response = node.send_egress(get(&format!("{name}.test"), "/v1/x", fields));
+
         // An AWS signature is not secret; only a session token would be.
         let expected = if name == "aws" { 307 } else { 502 };
         assert_eq!(response.status, expected, "{name}: {response:?}");
+
         if expected == 502 {
             assert_no_secret(name, &format!("{}{}", response.head, response.text()));
             assert!(response.text().contains("withheld because it echoes data"), "{response:?}");
@@ -139,6 +152,7 @@ fn withholds_secret_in_reason_phrase() {
         let authorization = header(request, "authorization").unwrap_or_default();
         format!("HTTP/1.1 200 Hello {authorization}\r\nContent-Length: 0\r\n\r\n")
     });
+
     let response = node.send_egress(get("bearer.test", "/v1/x", ""));
     assert_eq!(response.status, 502, "{response:?}");
     assert!(!response.head.contains(BEARER), "{response:?}");
@@ -162,9 +176,11 @@ fn aborts_on_secret_in_trailers() {
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: x-t\r\n\r\n1\r\na\r\n0\r\nx-t: {authorization}\r\n\r\n"
         )
     });
+
     let mut link = node.connect_proxy(POD_X);
     link.send(get("bearer.test", "/v1/x", "TE: trailers\r\n"));
     assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+
     let mut body = Vec::new();
     let _ = link.read_to_end(&mut body);
     let body = String::from_utf8_lossy(&body);
@@ -176,6 +192,7 @@ fn aborts_on_secret_in_trailers() {
 fn request_as_json(request: &str) -> String {
     let (head, body) = request.split_once("\r\n\r\n").unwrap_or((request, ""));
     let target = head.split(' ').nth(1).unwrap_or_default();
+
     let fields: serde_json::Map<String, serde_json::Value> = head
         .lines()
         .skip(1)
@@ -207,6 +224,7 @@ fn aborts_body_before_echoed_secret() {
             .collect();
         format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}0\r\n\r\n")
     };
+
     let _hosts = CREDENTIALS.map(|(name, ..)| {
         start_upstream(&node, name, move |request| {
             let coding = header(request, "accept-encoding").unwrap_or_default();
@@ -218,6 +236,7 @@ fn aborts_body_before_echoed_secret() {
             }
         })
     });
+
     for framing in ["length", "chunked"] {
         for (name, ..) in CREDENTIALS {
             let placeholder = if name == "filled" { "Authorization: Token nova_credential_filled\r\n" } else { "" };
@@ -225,12 +244,15 @@ fn aborts_body_before_echoed_secret() {
             let fields = format!("{placeholder}Accept-Encoding: gzip, br\r\nX-How: {framing}\r\n");
             link.send(get(&format!("{name}.test"), "/v1/x", &fields));
             let mut received = Vec::new();
+
             if name == "aws" {
                 assert_eq!(read_response(&mut link).unwrap().status, 200);
                 continue;
             }
+
             let _ = link.read_to_end(&mut received);
             let received = String::from_utf8_lossy(&received).into_owned();
+
             // The client receives nothing if the secret is detected before the head is sent.
             let Some((head, body)) = received.split_once("\r\n\r\n") else {
                 assert!(received.is_empty() && framing == "length", "{name}: {received}");
@@ -238,6 +260,7 @@ fn aborts_body_before_echoed_secret() {
             };
             assert!(head.starts_with("HTTP/1.1 200"), "{name}: {received}");
             assert!(!body.ends_with("0\r\n\r\n"), "{name}: the response should be visibly truncated: {received}");
+
             let body = if framing == "chunked" { decode_chunked(body) } else { body.to_owned() };
             // Data that arrived in the same read as the secret is withheld too.
             let is_aborted_immediately = body.is_empty() && framing == "length";
@@ -245,11 +268,13 @@ fn aborts_body_before_echoed_secret() {
                 is_aborted_immediately || body.starts_with("{\"data\""),
                 "{name}: data before the secret should be forwarded: {received}"
             );
+
             for secret in [BEARER, HEADER, "basic-value", "YmFzaWMtdm", "query-value", SESSION, "filled-\\\"value"] {
                 assert!(!body.contains(secret), "{secret} in {body}");
             }
         }
     }
+
     let echoed = [("direction", "egress"), ("kind", "request"), ("reason", "credential_echoed")];
     let records = node.expect_records(2 * (CREDENTIALS.len() - 1), &echoed);
     assert!(records.iter().all(|record| record["status"] == 200), "{records:#?}");
@@ -263,6 +288,7 @@ fn forwards_large_scanned_body_intact() {
     let length = text.len();
     let _host =
         start_upstream(&node, "bearer", move |_| format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{sent}"));
+
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..2 {
         link.send(get("bearer.test", "/v1/x", ""));

@@ -24,6 +24,7 @@ fn injects_every_credential_form() {
         let fields = if *name == "filled" { "Authorization: Token nova_credential_filled\r\n" } else { app_headers };
         let response = node.send_egress(get(&format!("{name}.test"), "/v1/x?a=b&key=own", fields));
         assert_eq!(response.status, 200, "{name}: {response:?}");
+
         let forwarded = upstream.received().remove(0);
         let field = |field: &str| header(&forwarded, field).unwrap_or_default();
         let key = if *name == "header" { HEADER } else { "own" };
@@ -39,11 +40,13 @@ fn injects_every_credential_form() {
             }
             _ => assert_eq!(field("authorization"), format!("Token {PLACEHOLDER_SECRET}"), "{forwarded}"),
         }
+
         assert_eq!(forwarded.to_ascii_lowercase().matches("authorization:").count(), 1, "{forwarded}");
         let record =
             node.expect_record(&[("direction", "egress"), ("kind", "request"), ("dest_host", &format!("{name}.test"))]);
         assert_fields(&record, &[("verdict", "allow"), ("credential", name), ("path", "/v1/x")]);
     }
+
     assert!(BASIC.starts_with("robot:"));
 }
 
@@ -59,13 +62,16 @@ fn injects_on_every_egress_method() {
     let name = b"bearer.test";
     socks.send([&[5, 1, 0, 3, u8::try_from(name.len()).unwrap()][..], name, &9443_u16.to_be_bytes()].concat());
     socks.read_exact(&mut [0; 10]).unwrap();
+
     let dependency = node.guest(POD_X).dial(2, boot_token(POD_X), "bearer.test:9443");
     for mut link in [tunnel, socks, dependency] {
         assert_eq!(link.round_trip(request).status, 200);
     }
+
     assert_eq!(node.send_egress(get("bearer.test", "/v1/x", "")).status, 200);
     let forwarded = upstream.received();
     assert_eq!(forwarded.len(), 4);
+
     for forwarded in forwarded {
         assert_eq!(header(&forwarded, "authorization").as_deref(), Some(&*format!("Bearer {BEARER}")), "{forwarded}");
     }
@@ -77,13 +83,16 @@ fn rejects_placeholder_amplification() {
         (plan().prepare)(dir, ca);
         write_secret(dir, "filled", &"s".repeat(4096));
     };
+
     let node = Node::start_with(NodeOptions { prepare: prepare_long_secret, ..plan() });
     let upstream = upstream(&node, "filled");
+
     let peak_rss_kib = || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).unwrap();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
         peak.trim().trim_end_matches(" kB").parse::<u64>().unwrap()
     };
+
     let before = peak_rss_kib();
     let json = "Content-Type: application/json\r\n";
     let request = post("filled.test", json, &"nova_credential_filled ".repeat(45_000));
@@ -92,16 +101,21 @@ fn rejects_placeholder_amplification() {
             scope.spawn(|| assert_eq!(node.send_egress(&request).status, 413));
         }
     });
+
     let field = format!("Authorization: {}\r\n", "nova_credential_filled ".repeat(1000));
     assert_eq!(node.send_egress(get("filled.test", "/v1/x", &field)).status, 403);
+
     let query = format!("/v1/x?{}", "key=nova_credential_filled&".repeat(1000));
     assert_eq!(node.send_egress(get("filled.test", &query, "")).status, 403);
+
     for (count, detail) in [(8, "credential_body_size"), (2, "credential_head_size")] {
         let records = node.expect_records(count, &[("direction", "egress"), ("kind", "request"), ("detail", detail)]);
         assert_all_fields(&records, &[("verdict", "deny")]);
     }
+
     assert_eq!(upstream.accepted(), 0, "the upstream should not be dialed");
     let after = peak_rss_kib();
+
     // Allows for eight unexpanded bodies, each held twice while being read. Expanded, they would take 1.5 GiB.
     assert!(after < before + 64 * 1024, "peak RSS grew from {before} KiB to {after} KiB");
 }
@@ -111,6 +125,7 @@ fn denies_misplaced_placeholder_opaquely() {
     let node = Node::start_with(plan());
     let upstreams = ["echo", "audit", "bearer", "filled"].map(|name| upstream(&node, name));
     let placeholder = "Authorization: Bearer nova_credential_filled\r\n";
+
     let denied = node.send_egress(get("unknown.test", "/v1/x", ""));
     let expected = normalize_denial(&denied, "GET http://unknown.test:9443/v1/x");
     for (host, target, fields) in [
@@ -133,11 +148,13 @@ fn denies_misplaced_placeholder_opaquely() {
         let url = request.split(' ').nth(1).and_then(|url| url.split('?').next()).unwrap();
         assert_eq!(normalize_denial(&response, &format!("GET {url}")), expected, "{host}{target}");
     }
+
     let records =
         node.expect_records(9, &[("direction", "egress"), ("kind", "request"), ("reason", "credential_not_granted")]);
     assert_all_fields(&records, &[("verdict", "deny"), ("detail", "placeholder")]);
     assert_eq!(records[0]["credential"], "filled");
     assert!(upstreams.iter().all(|upstream| upstream.accepted() == 0), "no upstream should be dialed");
+
     // The same host on another port is a different destination.
     let other_port = get("filled.test", "/v1/x", placeholder).replace(":9443", ":9444");
     assert_eq!(node.send_egress(&other_port).status, 403);
@@ -155,15 +172,19 @@ fn denies_credential_not_listed_by_pod() {
     let denial = normalize_denial(&response, "GET http://bearer.test:9443/v1/x");
     let no_grant_denial = normalize_denial(&no_grant, "GET http://unknown.test:9443/v1/x");
     assert_eq!((response.status, &denial), (403, &no_grant_denial));
+
     let record = node.expect_record(&[("reason", "credential_not_granted"), ("kind", "request")]);
     assert_fields(&record, &[("detail", "credential_pod"), ("credential", "bearer"), ("rule", "to-bearer")]);
     assert_eq!(upstream.accepted(), 0);
+
     let replayed = node.admin(&json!({"op": "replay", "decision_id": response.decision_id()})).unwrap();
     assert_fields(&replayed["now"], &[("verdict", "deny"), ("reason", "credential_not_granted")]);
     assert!(replayed["now"]["hint"].as_str().is_some_and(|hint| hint.contains("no pod of the workload")), "{replayed}");
+
     // Once the node agent lists the credential, requests succeed even on an existing connection.
     let mut link = node.connect_proxy(POD_X);
     assert_eq!(link.round_trip(&request).status, 403);
+
     node.edit_endpoint("x", json!({"credentials": CREDENTIALS.map(|(name, ..)| name)}));
     wait_until("the credential is granted", || link.round_trip(&request).status == 200);
     let request = json!({"op": "explain_pair", "pair": "x -> bearer.test:9443 GET /v1/x"});
@@ -181,19 +202,24 @@ fn reloads_rotated_secret_file() {
         (response.status, sent.unwrap_or_default())
     };
     assert_eq!(injected_value(), (200, format!("Bearer {BEARER}")));
+
     write_secret(node.dir.path(), "bearer", "rotated-value");
+
     // Continuous polling keeps the old upstream connection available for reuse.
     wait_until("the rotated secret is injected", || injected_value().1 == "Bearer rotated-value");
     assert!(upstream.accepted() >= 2, "the rotated secret should use a new connection");
+
     // An invalid value raises a warning and leaves the previous value in use.
     write_secret(node.dir.path(), "bearer", "two\r\nX-Evil: 1");
     node.wait_for_warning("credential bearer: keeping the previous value");
     assert_eq!(injected_value().1, "Bearer rotated-value");
+
     std::fs::remove_file(node.dir.path().join("secrets/bearer")).unwrap();
     wait_until("the removed secret is no longer used", || injected_value().0 == 403);
     let unavailable = || node.audit_records().into_iter().rfind(|record| record["reason"] == "credential_unavailable");
     let record = wait_for("the denial is recorded", unavailable);
     assert_fields(&record, &[("detail", "credential_missing"), ("credential", "bearer")]);
+
     let forwarded = upstream.received();
     assert!(forwarded.iter().all(|forwarded| !forwarded.contains("Evil")), "{forwarded:?}");
 }
@@ -221,19 +247,23 @@ fn forwards_redirects_without_following() {
             let _ = stream.write_all(response.as_bytes());
         }
     });
+
     let plain = Upstream::http(&node.addr(81, 8080));
     for location in locations {
         let response = node.send_egress(get("bearer.test", "/v1/x", ""));
         assert_eq!((response.status, response.header("location").as_deref()), (302, Some(location)), "{response:?}");
     }
+
     // A client that follows the redirect is authorized again.
     assert_eq!(node.send_egress(get("bearer.test", "/", "").replace(":9443", ":8080")).status, 403);
     assert_eq!(node.send_egress(get("evil.test", "/", "")).status, 403);
     assert_eq!(plain.accepted(), 0);
+
     for method in ["TRACE", "TRACK"] {
         let request = get("bearer.test", "/v1/x", "").replace("GET", method);
         assert_eq!(node.send_egress(&request).status, 400, "{method} would echo the credential");
     }
+
     node.expect_records(2, &[("reason", "unsupported"), ("dest_host", "bearer.test")]);
 }
 
@@ -291,12 +321,15 @@ fn injects_into_websocket_handshake_only_if_granted() {
             let response = format!("HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n{frame}");
             let _ = stream.write_all(response.as_bytes()).and_then(|()| stream.read(&mut [0]));
         });
+
         let mut link = node.connect_proxy(POD_X);
         let mut frame = [0; 4];
         assert_eq!(link.round_trip(get(&host, "/v1/x", handshake).replace("http://", scheme)).status, 101);
+
         link.read_exact(&mut frame).unwrap();
         assert_eq!(&frame, b"good", "{name}");
     }
+
     let denied = node.send_egress(get("header.test", "/v1/x", handshake));
     assert!(denied.status == 403 && denied.text().contains("upgrade: [websocket]"), "{denied:?}");
 }
@@ -307,9 +340,11 @@ fn poll_response(link: &mut GuestStream) -> bool {
     let mut first = [0];
     let has_response = link.stream.read(&mut first).is_ok();
     link.stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+
     if !has_response {
         link.send("1\r\nx\r\n");
     }
+
     has_response
 }
 
@@ -318,6 +353,7 @@ fn buffer_wait_obeys_body_timeout() {
     // Long enough that the requests holding a buffer slot survive a stall of the test.
     let node = Node::start_with(plan().with_limits("x", json!({"body_timeout_ms": 8000})));
     let upstream = upstream(&node, "filled");
+
     // Two more requests than there are buffer slots. All keep sending slowly, so no slot is released.
     let mut links: Vec<GuestStream> = (0..18)
         .map(|_| {
@@ -329,6 +365,7 @@ fn buffer_wait_obeys_body_timeout() {
             link
         })
         .collect();
+
     let mut timed_out = Vec::new();
     wait_until("two requests time out", || {
         std::thread::sleep(Duration::from_millis(50));
@@ -338,19 +375,23 @@ fn buffer_wait_obeys_body_timeout() {
         timed_out.len() >= 2
     });
     assert_eq!(timed_out.len(), 2);
+
     for link in &mut timed_out {
         // `poll_response` consumed the first byte.
         assert!(read_head(link).unwrap().starts_with("TTP/1.1 408"));
     }
+
     node.wait_for_records(2, |record| {
         is_egress_request(record) && has_fields(record, &[("verdict", "deny"), ("reason", "body_timeout")])
     });
     for link in &mut links {
         link.send("1\r\n\"\r\n0\r\n\r\n");
     }
+
     for link in &mut links {
         assert_eq!(read_response(link).unwrap().status, 200);
     }
+
     assert_eq!(upstream.received().len(), 16);
 }
 
@@ -362,9 +403,11 @@ fn revocation_aborts_in_flight_request() {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\npiece\r\n");
         let _ = stream.read(&mut [0]);
     });
+
     let mut link = node.connect_proxy(POD_X);
     link.send(get("bearer.test", "/v1/x", ""));
     assert!(read_head(&mut link).unwrap().contains(" 200 "));
+
     node.publish(&yaml_patch::edit_rule(&rules(""), "to-bearer", json!({"credential": null})));
     link.wait_closed();
     node.expect_record(&[("credential", "bearer"), ("close", "policy_revoked")]);
@@ -377,24 +420,30 @@ fn denies_placeholders_in_websocket_upgrade() {
     let hosts = ["bearer", "header", "filled"].map(|name| upstream(&node, name));
     let echo = upstream(&node, "echo");
     let handshake = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
+
     // A rule with a credential but without `upgrade` grants no handshake.
     for name in ["bearer", "header", "filled"] {
         let app_headers = format!("{handshake}Authorization: Token nova_credential_filled\r\n");
         let response = node.send_egress(get(&format!("{name}.test"), "/v1/x", &app_headers));
         assert_eq!(response.status, 403, "{name}: {response:?}");
     }
+
     assert!(hosts.iter().all(|host| host.accepted() == 0));
+
     // Placeholders are also denied under a WebSocket rule without a credential.
     for field in ["Authorization: Bearer nova_credential_filled", "Sec-WebSocket-Protocol: nova_credential_bearer"] {
         let response = node.send_egress(get("echo.test", "/chat", &format!("{handshake}{field}\r\n")));
         assert_eq!(response.status, 403, "{field}: {response:?}");
     }
+
     let response = node.send_egress(get("echo.test", "/chat?key=nova_credential_filled", handshake));
     assert_eq!(response.status, 403, "{response:?}");
+
     node.wait_for_records(3, |record| {
         is_egress_request(record) && has_fields(record, &[("rule", "sockets"), ("detail", "placeholder")])
     });
     assert_eq!(echo.accepted(), 0);
+
     // The app's own credentials pass through unchanged.
     let response = node.send_egress(get("echo.test", "/chat", &format!("{handshake}Authorization: Bearer own\r\n")));
     assert_eq!((response.status, echo.received().len()), (200, 1), "{response:?}");
@@ -410,10 +459,12 @@ fn reauthorizes_after_buffering_body() {
     link.send(post("db.test", "Expect: 100-continue\r\n", "").replace("Length: 0", "Length: 5"));
     let head = read_head(&mut link).unwrap();
     assert!(head.starts_with("HTTP/1.1 100"), "{head}");
+
     let get_only = json!({"http": {"methods": ["GET"], "paths": null}});
     node.publish(&yaml_patch::edit_rule(&rules(""), "to-db", get_only));
     link.send("hello");
     assert_eq!(read_response(&mut link).unwrap().status, 403);
+
     node.wait_for_record(|record| {
         is_egress_request(record) && has_fields(record, &[("verdict", "deny"), ("reason", "policy_revoked")])
     });

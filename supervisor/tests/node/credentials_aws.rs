@@ -36,12 +36,14 @@ fn sign(scope: &str, string_to_sign: &str) -> String {
 fn streams_s3_upload_with_unsigned_payload() {
     let node = Node::start_with(plan());
     let upstream = upstream(&node, "aws");
+
     let mut link = node.connect_proxy(POD_X);
     link.send(
         "PUT http://aws.test:9443/v1/a%20b?x=1&b=%2f HTTP/1.1\r\nHost: aws.test:9443\r\nAuthorization: AWS4-HMAC-SHA256 own\r\n\
          X-Amz-Meta-A:  two   words \r\nX-Amz-Security-Token: own\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
     );
     assert_eq!(read_response(&mut link).unwrap().status, 200);
+
     let request = upstream.received().remove(0);
     let authorization = header(&request, "authorization").unwrap();
     assert!(
@@ -50,6 +52,7 @@ fn streams_s3_upload_with_unsigned_payload() {
     );
     assert_eq!(header(&request, "x-amz-content-sha256").as_deref(), Some("UNSIGNED-PAYLOAD"));
     assert_eq!(header(&request, "x-amz-security-token"), None, "the app's session token should be removed");
+
     let trimmed = request.replace("two   words", "two words");
     assert_eq!(authorization, expected_authorization(&trimmed, "UNSIGNED-PAYLOAD", "s3", "/v1/a%20b", "b=%2F&x=1"));
 }
@@ -62,14 +65,17 @@ fn signs_buffered_body_for_other_services() {
     let response = node.send_egress(post("db.test", json, r#"{"TableName": "t"}"#));
     assert_eq!(response.status, 200, "{response:?}");
     assert_eq!(node.send_egress(get("db.test", "/v1/x", "")).status, 200);
+
     for (request, body) in upstream.received().iter().zip([r#"{"TableName": "t"}"#, ""]) {
         assert_eq!(header(request, "x-amz-security-token").as_deref(), Some(SESSION));
         let expected = expected_authorization(request, &sha256(body), "dynamodb", "/v1/x", "");
         assert_eq!(header(request, "authorization"), Some(expected), "{request}");
         assert!(request.ends_with(&format!("\r\n\r\n{body}")), "{request}");
     }
+
     let events = "X-Amz-Content-Sha256: STREAMING-AWS4-HMAC-SHA256-EVENTS\r\n";
     assert_eq!(node.send_egress(post("db.test", events, "x")).status, 403);
+
     node.expect_record(&[("detail", "credential_chunk_signatures"), ("credential", "db")]);
     assert_eq!(upstream.received().len(), 2);
 }
@@ -80,9 +86,11 @@ fn signs_large_bodies_up_to_the_limit() {
     let upstream = upstream(&node, "db");
     let image = "x".repeat(2 << 20);
     assert_eq!(node.send_egress(post("db.test", "", &image)).status, 200);
+
     let request = upstream.received().remove(0);
     let expected = expected_authorization(&request, &sha256(&image), "dynamodb", "/v1/x", "");
     assert_eq!(header(&request, "authorization"), Some(expected), "{request}");
+
     let response = node.send_egress(post("db.test", "", "").replace("Length: 0", "Length: 40000000"));
     assert!(response.status == 413 && response.text().contains("max_buffered_body_bytes"), "{response:?}");
     node.expect_record(&[("verdict", "deny"), ("reason", "body_too_large")]);

@@ -63,30 +63,37 @@ fn never_indexes_or_logs_secrets() {
             start_h2_upstream(&node, name, if value.is_empty() { "AKIDEXAMPLE" } else { &value[..8] });
         let placeholder = "Authorization: Bearer nova_credential_filled\r\n";
         let fields = if name == "filled" { placeholder } else { "Authorization: Bearer own\r\nX-Api-Key: own\r\n" };
+
         // Reuse one app connection so that all requests are served by the same worker thread.
         let mut link = node.connect_proxy(POD_X);
         for _ in 0..3 {
             assert_eq!(link.round_trip(get(&format!("{name}.test"), "/v1/x?key=1", fields)).status, 200, "{name}");
         }
+
         let requests = requests.lock().unwrap().clone();
         assert_eq!((upstream.accepted(), requests.len()), (1, 3), "{name}: requests should share one connection");
+
         for request in &requests {
             let header_name = match name {
                 "query" => ":path",
                 "header" => "x-api-key",
                 _ => "authorization",
             };
+
             let sent = request.get(header_name);
             assert!(!sent.is_empty(), "{name}: {request:?}");
             assert!(!sent.contains("own") && !sent.contains("nova_credential"), "{name}: {request:?}");
             assert!(!request.is_secret_indexed, "{name}: {request:?}");
+
             let is_never_indexed = request.never_indexed.iter().any(|field| field == header_name);
             assert!(name == "query" || is_never_indexed, "{name}: {request:?}");
             assert_eq!(request.get(":authority"), format!("{name}.test:9443"));
         }
     }
+
     let log = node.log();
     assert!(log.contains("TRACE"), "trace logging should be enabled");
+
     for value in ["bearer-value", "header-value", "cm9ib3Q6", "query-value", "filled-", "Signature=", AWS, SESSION] {
         assert!(!log.contains(value), "{value}");
     }
@@ -97,25 +104,31 @@ fn injects_and_denies_per_stream() {
     let node = Node::start_with(plan());
     let (_upstream, requests) = start_h2_upstream(&node, "filled", "filled-");
     let mut app = H2Conn::client(node.open_tunnel(POD_X, "filled.test:9443"));
+
     let head = |method, extra: &[(&'static str, &'static str)]| {
         let mut fields =
             vec![(":method", method), (":scheme", "http"), (":authority", "filled.test:9443"), (":path", "/v1/x")];
         fields.extend(extra);
         fields
     };
+
     app.headers(1, &head("GET", &[("x-other", "nova_credential_filled")]), true);
     assert_eq!(app.read_response(1).status(), 403);
+
     app.headers(3, &head("GET", &[("authorization", "Bearer nova_credential_filled")]), true);
     assert_eq!(app.read_response(3).status(), 200);
+
     app.headers(5, &head("POST", &[("content-type", "application/json")]), false);
     app.data(5, b"{\"k\": \"nova_cred", false);
     app.data(5, b"ential_filled\"}", true);
     assert_eq!(app.read_response(5).status(), 200);
+
     let requests = requests.lock().unwrap().clone();
     assert_eq!(requests[0].get("authorization"), format!("Bearer {PLACEHOLDER_SECRET}"));
     assert_eq!(requests[1].body.as_str(), r#"{"k": "filled-\"value\"-2b6d90"}"#);
     assert_eq!(requests[1].get("content-length"), "32");
     assert!(!requests.iter().any(|request| request.body.contains("nova_credential")), "{requests:?}");
+
     let denial = [("reason", "credential_not_granted"), ("detail", "placeholder")];
     node.expect_record(&denial);
 }

@@ -46,6 +46,7 @@ pub(crate) fn rules(extra_rules: &str) -> String {
     for (name, _, form) in CREDENTIALS {
         text += &format!("- {{name: {name}, {form}, hosts: [{name}.test], owner: security}}\n");
     }
+
     text += "rules:\n";
     let to = |host: &str| format!("to: {{external: {host}, port: 9443, ca: web-ca, addresses: [NET.0/24]}}");
     for (name, ..) in CREDENTIALS {
@@ -53,12 +54,15 @@ pub(crate) fn rules(extra_rules: &str) -> String {
         let to = to(&format!("{name}.test"));
         text += &format!("- {{id: to-{name}, tenant: t, from: {{workload: x}}, {to}, {http}, credential: {name}}}\n");
     }
+
     let http = "http: {methods: [GET, POST], paths: ['/**']}";
     text += &format!("- {{id: to-echo, tenant: t, from: {{workload: x}}, {}, {http}}}\n", to("echo.test"));
+
     text += &format!(
         "- {{id: to-audit, tenant: t, from: {{workload: x}}, {}, http: {{methods: [PUT]}}, audit: true}}\n",
         to("audit.test")
     );
+
     text += "- {id: x-to-a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}, http: {methods: [GET]}}\n";
     text + extra_rules
 }
@@ -68,6 +72,7 @@ pub(crate) fn plan() -> NodeOptions {
     let mut hosts: Vec<(String, String)> =
         CREDENTIALS.iter().zip(81..).map(|((name, ..), n)| (format!("{name}.test"), format!("NET.{n}"))).collect();
     hosts.extend([("echo.test".to_owned(), "NET.91".to_owned()), ("audit.test".to_owned(), "NET.92".to_owned())]);
+
     let dependency = json!({"host": "bearer.test", "port": 9443, "guest_ip": "127.0.1.3"});
     let overrides =
         json!({"credentials": CREDENTIALS.map(|(name, ..)| name), "dependencies": {"bearer.test": dependency}});
@@ -82,6 +87,7 @@ pub(crate) fn plan() -> NodeOptions {
                     write_secret(dir, name, value);
                 }
             }
+
             let keys = format!("{{\"access_key_id\": \"AKIDEXAMPLE\", \"secret_access_key\": \"{AWS}\"}}");
             write_secret(dir, "aws", &keys);
             write_secret(dir, "db", &keys.replace('}', &format!(", \"session_token\": \"{SESSION}\"}}")));

@@ -39,6 +39,7 @@ fn injects_and_rotates_per_workload_secrets() {
     {
         vault.put_secret(path, json!({"value": value}));
     }
+
     vault.put_secret("t/x/aws", json!({"access_key_id": "AKIDEXAMPLE", "secret_access_key": "secret-of-aws"}));
     let node = Node::start_with(vault_plan(&vault, ""));
     let server = upstream(&node, "bearer");
@@ -47,9 +48,11 @@ fn injects_and_rotates_per_workload_secrets() {
     vault.put_secret("t/x/bearer", json!({"value": "store-value-of-x-new"}));
     wait_for_token(&node, &server, POD_X, "store-value-of-x-new");
     assert_eq!(injected_token(&node, &server, POD_B).as_deref(), Some(B_SECRET));
+
     let aws_server = upstream(&node, "aws");
     assert_eq!(node.send_egress(get("aws.test", "/v1/x", "")).status, 200);
     assert!(aws_server.received()[0].contains("Credential=AKIDEXAMPLE/"));
+
     // Once b stops listing the credential, its secret is no longer fetched, while x's still is.
     let fetch_count =
         |path: &str| vault.request_counts().get(&format!("secret/data/nova/t/{path}")).copied().unwrap_or_default();
@@ -58,6 +61,7 @@ fn injects_and_rotates_per_workload_secrets() {
         wait_until("x's secret is fetched twice", || fetch_count("x/bearer") >= before + 2);
         fetch_count("b/bearer")
     };
+
     node.edit_endpoint("b", json!({"credentials": []}));
     wait_until("b's requests are denied", || injected_token(&node, &server, POD_B).is_none());
     let before = b_fetches_after_two_rounds();
@@ -77,11 +81,13 @@ fn serves_cached_secret_until_max_stale() {
     vault.stop();
     node.wait_for_warning("has not been refreshed for 12s");
     assert_eq!(injected_token(&node, &server, POD_X).as_deref(), Some(X_SECRET), "the cached secret should be used");
+
     wait_until("the cached secret expires", || injected_token(&node, &server, POD_X).is_none());
     let is_stale = |record: &serde_json::Value| is_egress_request(record) && record["detail"] == "credential_stale";
     wait_until("the denial is audited", || !node.audit_matching(is_stale).is_empty());
     let record = node.audit_matching(is_stale).remove(0);
     assert_fields(&record, &[("reason", "credential_unavailable"), ("credential", "bearer"), ("verdict", "deny")]);
+
     vault.spawn();
     node.wait_for_warning("unseal it");
     vault.unseal();
@@ -96,13 +102,16 @@ fn warns_about_missing_or_forbidden_path() {
     let deny = "path \"secret/data/nova/*\" { capabilities = [\"read\"] }
                 path \"secret/data/nova/t/x/basic\" { capabilities = [\"deny\"] }";
     vault.admin_request("PUT", "sys/policies/acl/nova", json!({"policy": deny}));
+
     // Without the default policy the token cannot look itself up, which resembles a revoked token.
     let token_request = json!({"policies": ["nova"], "no_default_policy": true});
     let token = vault.admin_request("POST", "auth/token/create", token_request);
     vault.write_token(token["auth"]["client_token"].as_str().unwrap());
+
     for (name, ..) in CREDENTIALS.iter().filter(|(name, ..)| *name != "header") {
         vault.put_secret(&format!("t/x/{name}"), json!({"value": "hunter2\n\nhunter2"}));
     }
+
     let node = Node::start_with(vault_plan(&vault, ""));
     for warning in [
         "credential header of x.t: secret/data/nova/t/x/header does not exist in the store",
@@ -111,8 +120,10 @@ fn warns_about_missing_or_forbidden_path() {
     ] {
         node.wait_for_warning(warning);
     }
+
     assert!(!node.warnings().contains("the supervisor's token is no longer valid"), "{}", node.warnings());
     assert_eq!(node.send_egress(get("header.test", "/v1/x", "")).status, 403);
+
     node.wait_for_record(|record| {
         is_egress_request(record) && has_fields(record, &[("detail", "credential_missing"), ("credential", "header")])
     });
@@ -141,18 +152,22 @@ fn renews_and_reloads_token_file() {
     let node = Node::start_with(vault_plan(&vault, ""));
     let server = upstream(&node, "bearer");
     wait_for_token(&node, &server, POD_X, X_SECRET);
+
     // Create the short-lived token only after the node has started, so that a slow start cannot outlast it.
     let short_lived = vault.create_token("8s");
     vault.write_token(&short_lived);
+
     wait_until("the token is renewed beyond its initial TTL", || {
         let token = vault.admin_request("POST", "auth/token/lookup", json!({"token": short_lived}));
         let time = |name: &str| token["data"][name].as_u64().unwrap_or_default();
         time("last_renewal_time") >= time("creation_time") + 8
     });
     assert_eq!(injected_token(&node, &server, POD_X).as_deref(), Some(X_SECRET));
+
     vault.admin_request("POST", "auth/token/revoke", json!({"token": short_lived}));
     node.wait_for_warning("the supervisor's token is no longer valid");
     assert_eq!(injected_token(&node, &server, POD_X).as_deref(), Some(X_SECRET), "the cached secret should be used");
+
     let new_token = vault.create_token("1h");
     vault.write_token(&new_token);
     vault.put_secret("t/x/bearer", json!({"value": "behind-the-new-token"}));

@@ -33,6 +33,7 @@ fn start_supervisor(dedicated: Option<&'static str>) -> Fixture {
         agent.set_svids(&format!("nova:pod_uid:{pod}"), &[(&id, &svid)]);
         svid.key_der()[svids::PRIVATE_SCALAR].to_vec()
     });
+
     let plan = NodeOptions { dedicated, identity, ..NodeOptions::default() };
     let node = Node::start_with(plan.edit_endpoint("service-a", json!({"isolation": "dedicated"})));
     Fixture { node, agent, key_a, key_b, _socket: socket }
@@ -44,21 +45,25 @@ fn memory_contains(node: &Node, scalar: &[u8]) -> bool {
     let finders = [Finder::new(scalar), Finder::new(&reversed)];
     let memory = File::open(format!("/proc/{}/mem", node.pid)).expect("root may read it");
     let maps = fs::read_to_string(format!("/proc/{}/maps", node.pid)).expect("root may read them");
+
     let mut chunk = vec![0; CHUNK_SIZE + scalar.len()];
     let mut bytes_scanned = 0;
     for (mut offset, end) in maps.lines().filter_map(readable_range) {
         // Chunks overlap so that a match spanning a boundary is not missed.
         while offset < end {
             let len = usize::try_from(end - offset).map_or(chunk.len(), |remaining| remaining.min(chunk.len()));
+
             // Some kernel-provided pages cannot be read.
             let Some(read) = memory.read_at(&mut chunk[..len], offset).ok().filter(|read| *read > 0) else { break };
             if finders.iter().any(|finder| finder.find(&chunk[..read]).is_some()) {
                 return true;
             }
+
             bytes_scanned += read;
             offset += read.min(CHUNK_SIZE) as u64;
         }
     }
+
     assert!(bytes_scanned > CHUNK_SIZE, "only {bytes_scanned} bytes could be read");
     false
 }
@@ -84,6 +89,7 @@ fn isolates_keys_between_supervisors() {
         count_rejected(&shared.node, "dedicated_not_here") == 1
             && count_rejected(&dedicated.node, "only_one_workload") == 2
     });
+
     // Positive control: the search does find keys.
     assert!(memory_contains(&dedicated.node, &dedicated.key_a));
     assert!(memory_contains(&shared.node, &shared.key_b));
@@ -92,6 +98,7 @@ fn isolates_keys_between_supervisors() {
         !memory_contains(&dedicated.node, &dedicated.key_b),
         "the dedicated supervisor holds another workload's key"
     );
+
     // Neither supervisor even requested the other's SVIDs.
     assert!(!shared.agent.requests().contains(&"nova:pod_uid:pod-a".to_owned()));
     assert!(dedicated.agent.requests().iter().all(|selector| selector == "nova:pod_uid:pod-a"));

@@ -28,13 +28,16 @@ fn finishes_response_and_refuses_new_clients() {
         let Ok(request) = read_request(&mut link) else { return };
         app.record(&request);
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 40\r\n\r\n");
+
         // Send one chunk each time the test signals.
         for piece in 0..4 {
             let _ = release_rx.lock().unwrap().recv();
             link.send(format!("piece {piece}..."));
         }
+
         let _ = link.read_remaining();
     });
+
     let x = node.svid("x");
     let mut idle = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     let mut slow = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
@@ -43,24 +46,30 @@ fn finishes_response_and_refuses_new_clients() {
     release_tx.send(()).unwrap();
     node.drain("service-a");
     wait_until("the endpoint is draining", || node.stage("service-a").as_deref() == Some("draining"));
+
     // A connection that never sent a request does not delay the drain.
     assert!(!matches!(idle.read(&mut [0; 8]), Ok(1..)));
     wait_until("only the slow connection remains", || node.open_connections("service-a") == 1);
     wait_until("new connections are refused", || {
         node.connect_mtls(Some(&x), HTTPS_PORT).is_err() && node.connect_tcp(RAW_PORT).is_err()
     });
+
     for _ in 0..3 {
         release_tx.send(()).unwrap();
     }
+
     let mut body = [0; 40];
     slow.read_exact(&mut body).unwrap();
     assert_eq!(&body[30..], b"piece 3...");
+
     // The connection then closes cleanly, which completes the drain.
     assert_eq!(slow.read(&mut [0; 8]).unwrap(), 0);
     wait_until("the endpoint is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
     assert!(node.guest(POD_A).try_connect().is_err(), "the guest socket should be removed");
+
     let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
     assert!(has_fields(&record, &[("close", "done")]) && record["bytes_out"] == 40, "{record}");
+
     // Other endpoints are unaffected.
     assert_eq!(node.stage("b").as_deref(), Some("serving"));
 }
@@ -75,20 +84,25 @@ fn rate_limited_plan(rate: u32) -> NodeOptions {
 fn serves_queued_clients_during_drain() {
     let node = Node::start_with(rate_limited_plan(2));
     let mut waiting: Vec<_> = (0..60).map(|_| node.connect_tcp(PLAIN_PORT).unwrap()).collect();
+
     // A third of the clients send an HTTP/1.1 request before the drain, a third an HTTP/2 request, and the others send
     // theirs after it starts.
     for client in &mut waiting[..20] {
         client.write_all(b"GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
     }
+
     let mut h2_clients: Vec<_> = waiting.drain(20..40).map(H2Conn::client).collect();
     for h2 in &mut h2_clients {
         h2.request(1, "GET", "/v1/orders/2");
     }
+
     node.drain("service-a");
     wait_until("the endpoint is draining", || node.stage("service-a").as_deref() == Some("draining"));
+
     for client in &mut waiting[20..] {
         client.write_all(b"GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
     }
+
     for (index, client) in waiting.iter_mut().enumerate() {
         let response = read_response(client).unwrap();
         // The first clients may have been served before the drain started.
@@ -96,9 +110,11 @@ fn serves_queued_clients_during_drain() {
         assert!(response.status == 200 && (has_close_header || index < 20), "{index}: {}", response.head);
         assert_eq!(client.read(&mut [0; 8]).unwrap(), 0);
     }
+
     for h2 in &mut h2_clients {
         assert_eq!(h2.read_response(1).status(), 200);
     }
+
     drop(h2_clients);
     wait_until("the endpoint is drained", || node.log().contains("DRAINED"));
     assert!(!node.log().contains("drain_timeout"), "{}", node.log());
@@ -110,6 +126,7 @@ fn closes_idle_egress_connections() {
     let _plain = node.plain_upstream();
     let mut idle = node.connect_proxy(POD_X);
     assert_eq!(idle.round_trip("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n").status, 200);
+
     let mut silent = node.connect_proxy(POD_X);
     let mut tunnel = node.open_tunnel(POD_X, "api.test:9443");
     let _presence = node.guest(POD_X).dial(5, boot_token(POD_X), "");
@@ -129,6 +146,7 @@ fn aborts_and_audits_at_drain_timeout() {
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
     let mut raw = node.connect_raw();
     raw.write_all(b"x").unwrap();
+
     // A client in the middle of its TLS handshake does not delay the drain either.
     let mut handshake = node.connect_tcp(HTTPS_PORT).unwrap();
     handshake.write_all(&[0x16]).unwrap();
@@ -137,8 +155,10 @@ fn aborts_and_audits_at_drain_timeout() {
     node.drain("service-a");
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
     assert!(!matches!(handshake.read(&mut [0; 8]), Ok(1..)));
+
     let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
     assert_fields(&close, &[("close", "draining")]);
+
     // The handshake was aborted by the drain, not by its own timeout.
     let aborted_handshake = [("kind", "connection"), ("verdict", "deny"), ("reason", "draining")];
     node.expect_record(&aborted_handshake);
@@ -155,12 +175,15 @@ fn completes_slow_response_then_closes() {
         let Ok(_) = read_request(&mut link) else { return };
         let _ = release_rx.lock().unwrap().recv();
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 300000\r\n\r\n");
+
         for _ in 0..30 {
             std::thread::sleep(Duration::from_millis(100));
             link.send([b'x'; 10_000]);
         }
+
         let _ = link.read_remaining();
     });
+
     let mut slow = node.connect_https();
     slow.send("GET /v1/orders/slow HTTP/1.1\r\nHost: a\r\n\r\n");
     wait_until("the request is in flight", || node.open_connections("service-a") == 1);
@@ -172,6 +195,7 @@ fn completes_slow_response_then_closes() {
     assert!(start.elapsed() >= Duration::from_secs(3));
     assert_eq!((response.status, response.body.len()), (200, 300_000));
     assert_eq!(response.header("connection").as_deref(), Some("close"), "{}", response.head);
+
     let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
     assert!(has_fields(&record, &[("close", "done")]) && record["bytes_out"] == 300_000, "{record}");
 }
@@ -186,17 +210,21 @@ fn closes_pooled_guest_connections() {
         if link.target == "15432" {
             return drop(link.read_remaining());
         }
+
         let mut has_request = false;
         while let Ok(request) = read_request(&mut link) {
             has_request = true;
             app.record(&request);
             link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
+
         // Health checks send no request, so they are not counted.
         count.fetch_add(usize::from(has_request), std::sync::atomic::Ordering::SeqCst);
     });
+
     let mut client = node.connect_https();
     assert_eq!(client.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
+
     // Another open connection keeps the drain from completing.
     let mut stream = node.connect_raw();
     stream.write_all(b"x").unwrap();
@@ -204,6 +232,7 @@ fn closes_pooled_guest_connections() {
     let start = Instant::now();
     node.drain("service-a");
     wait_until("the app's connection closes", || closed.load(std::sync::atomic::Ordering::SeqCst) == 1);
+
     // Without a drain, idle connections expire after four seconds.
     latency::report("closing idle connections", start.elapsed(), Duration::from_secs(3));
     assert_eq!(node.stage("service-a").as_deref(), Some("draining"));
@@ -220,6 +249,7 @@ fn propagates_reset_and_eof_both_ways() {
             // This connection is a health check.
             return;
         }
+
         match &command {
             b"reset" => {
                 let _ = link.stream.write_all(&[2, 0, 0]);
@@ -227,24 +257,29 @@ fn propagates_reset_and_eof_both_ways() {
             b"ended" => link.finish(),
             _ => {}
         }
+
         let end = link.read(&mut command).map_err(|error| error.kind());
         link.finish();
         let _ = result_tx.send(end);
     });
+
     let call = |command: &[u8]| {
         let mut tcp = node.connect_raw();
         tcp.write_all(command).unwrap();
         tcp
     };
+
     let next_app_result = || result_rx.recv_timeout(TIMEOUT).unwrap();
     let client = call(b"hello");
     wait_until("the connection is open", || node.open_connections("service-a") == 1);
     socket2::SockRef::from(&client).set_linger(Some(Duration::ZERO)).unwrap();
     drop(client);
     assert_eq!(next_app_result(), Err(ErrorKind::ConnectionReset), "client reset should reach the app");
+
     let client = call(b"hello");
     client.shutdown(std::net::Shutdown::Write).unwrap();
     assert_eq!(next_app_result(), Ok(0), "client EOF should reach the app");
+
     drop(client);
     let mut client = call(b"reset");
     assert_eq!(
@@ -252,11 +287,14 @@ fn propagates_reset_and_eof_both_ways() {
         Err(ErrorKind::ConnectionReset),
         "app reset should reach the client"
     );
+
     let _ = next_app_result();
     let mut client = call(b"ended");
     assert_eq!(client.read(&mut [0; 8]).unwrap(), 0, "app EOF should reach the client");
+
     client.write_all(b"!").unwrap();
     assert_eq!(next_app_result(), Ok(1));
+
     let closes = node.expect_records(3, &[("kind", "close"), ("direction", "ingress")]);
     let close_reasons: Vec<_> = closes.iter().map(|record| record["close"].as_str().unwrap()).collect();
     assert_eq!(close_reasons.iter().filter(|end| **end == "reset").count(), 2, "{close_reasons:?}");
@@ -275,9 +313,11 @@ fn removal_aborts_egress_connections() {
     let _raw =
         Upstream::start(&node.addr(80, 5432), |mut tcp| drop(std::io::copy(&mut tcp.try_clone().unwrap(), &mut tcp)));
     let get = "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
+
     // Open one connection of each kind: keep-alive HTTP, tunnel, dependency, HTTP/2, silent, presence and ping.
     let mut keep_alive = node.connect_proxy(POD_X);
     assert_eq!(keep_alive.round_trip(get).status, 200);
+
     let mut tunnel = node.open_tunnel(POD_X, "tcp.test:5432");
     let mut dependency = node.guest(POD_X).dial(2, boot_token(POD_X), "dep.test:5432");
     for stream in [&mut tunnel, &mut dependency] {
@@ -285,14 +325,17 @@ fn removal_aborts_egress_connections() {
         let mut echo = [0; 4];
         stream.read_exact(&mut echo).unwrap();
     }
+
     let mut h2_clients = open_h2_streams(&node);
     let mut others = [
         node.connect_proxy(POD_X),
         node.guest(POD_X).dial(5, boot_token(POD_X), ""),
         node.guest(POD_X).dial(3, boot_token(POD_X), ""),
     ];
+
     wait_until("all connections are open", || node.open_connections("x") == 8);
     node.remove_endpoint("x");
+
     // A client that keeps sending requests cannot keep its connection open.
     let mut attempts = 0;
     let request_fails =
@@ -305,13 +348,17 @@ fn removal_aborts_egress_connections() {
         node.guest(POD_X).try_connect().map_or(true, |stream| GuestStream::new(stream, false).is_closed()),
         "the guest socket should be closed"
     );
+
     for link in others.iter_mut().chain([&mut tunnel, &mut dependency]) {
         link.wait_closed();
     }
+
     for h2 in &mut h2_clients {
         while h2.next_event().is_ok() {}
     }
+
     wait_until("the endpoint is removed", || node.endpoint("x").is_none());
+
     // One request preceded the removal, and the last one may have been in flight when the connection closed.
     let served = plain.received().len();
     assert!(served <= attempts + 1, "{served} of {attempts}");
@@ -328,6 +375,7 @@ fn removal_aborts_ingress_connections() {
         let mut byte = [0];
         while matches!(link.read(&mut byte), Ok(1)) && link.write_all(&byte).is_ok() {}
     });
+
     let x = node.svid("x");
     let mut raw = node.connect_raw();
     raw.write_all(b"x").unwrap();
@@ -340,6 +388,7 @@ fn removal_aborts_ingress_connections() {
     node.remove_endpoint("service-a");
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
     assert!(http.read_response().is_err());
+
     while h2.next_event().is_ok() {}
     wait_until("the endpoint is removed", || node.endpoint("service-a").is_none());
     wait_until("the listener closes", || node.connect_tcp(RAW_PORT).is_err());
@@ -356,6 +405,7 @@ fn zero_drain_timeout_closes_connections() {
     let start = Instant::now();
     node.drain("service-a");
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
+
     // The default timeout is ten seconds.
     latency::report("drain without a timeout", start.elapsed(), Duration::from_secs(8));
     wait_until("the endpoint is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
@@ -421,6 +471,7 @@ fn read_body(h2: &mut H2Conn<GuestStream>, stream_id: u32, length: usize) -> Vec
             other => unreachable!("{other:?}"),
         }
     }
+
     body
 }
 
@@ -431,8 +482,10 @@ fn read_final_goaway(h2: &mut H2Conn<GuestStream>) -> u32 {
         if frame.kind != GOAWAY {
             continue;
         }
+
         let read_u32 = |offset: usize| u32::from_be_bytes(frame.payload[offset..offset + 4].try_into().unwrap());
         assert_eq!(read_u32(4), NO_ERROR);
+
         if read_u32(0) < 0x7fff_ffff {
             return read_u32(0);
         }
@@ -445,12 +498,15 @@ fn drains_egress_h2_streams_with_goaway() {
     let host = start_streaming_upstream(&node);
     let mut connections = open_h2_streams(&node);
     node.drain("x");
+
     for h2 in &mut connections {
         assert_eq!(read_final_goaway(h2), 3);
+
         // This stream is above the last stream ID and must not be served.
         h2.headers(5, &api_request("GET", "/v1/new"), true);
         h2.data(3, b"pong", true);
         let mut upload = Vec::new();
+
         let mut response = Vec::new();
         let mut finished_streams = 0;
         while let Ok(event) = h2.next_event() {
@@ -463,15 +519,19 @@ fn drains_egress_h2_streams_with_goaway() {
                 other => unreachable!("{other:?}"),
             }
         }
+
         assert_eq!((upload.as_slice(), response.as_slice(), finished_streams), (&b"pong"[..], &b"second"[..], 2));
     }
+
     wait_until("the endpoint is drained", || node.endpoint("x").is_none_or(|row| row["phase"] == "DRAINED"));
     let requests = host.log.requests();
     assert!(!requests.iter().any(|request| request.has_line(":path: /v1/new")), "{requests:#?}");
+
     for path in ["/v1/slow", "/v1/upload"] {
         let records = node.expect_records(2, &[("kind", "request"), ("path", path)]);
         assert_all_fields(&records, &[("verdict", "allow"), ("close", "done")]);
     }
+
     assert!(
         !node.audit_records().iter().any(|record| record["path"] == "/v1/new"),
         "the late stream should not be audited"
@@ -486,15 +546,19 @@ fn aborts_egress_h2_streams_at_timeout() {
     node.edit_endpoint("x", json!({"drain_timeout_ms": 6000}));
     let start = Instant::now();
     node.drain("x");
+
     for h2 in &mut connections {
         assert_eq!(read_final_goaway(h2), 3);
     }
+
     // The streams keep working until the drain timeout.
     connections[0].data(3, b"pong", false);
     assert_eq!(read_body(&mut connections[0], 3, 4), b"pong");
+
     for h2 in &mut connections {
         while h2.next_event().is_ok() {}
     }
+
     assert!(start.elapsed() >= Duration::from_secs(6), "aborted after {:?}", start.elapsed());
     wait_until("the endpoint is drained", || node.endpoint("x").is_none_or(|row| row["phase"] == "DRAINED"));
     let records =
@@ -512,24 +576,31 @@ fn check_final_requests() -> bool {
     let egress_request = "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
     let mut client = node.connect_https();
     assert_eq!(client.round_trip(ingress_request).header("connection"), None);
+
     let mut app = node.connect_proxy(POD_X);
     assert_eq!(app.round_trip(egress_request).header("connection"), None);
+
     let start = Instant::now();
     node.terminate();
+
     wait_until("both endpoints are draining", || {
         let is_draining = |workload: &&str| node.stage(workload).as_deref() == Some("draining");
         !node.is_running() || ["service-a", "x"].iter().all(is_draining)
     });
+
     let _ = client.write_all(ingress_request.as_bytes());
     let _ = app.write_all(egress_request.as_bytes());
+
     if start.elapsed() >= Duration::from_secs(2) {
         return false;
     }
+
     for response in [client.read_response(), read_response(&mut app)] {
         let response = response.unwrap();
         assert_eq!(response.status, 200, "{}", response.head);
         assert_eq!(response.header("connection").as_deref(), Some("close"), "{}", response.head);
     }
+
     assert_eq!(client.read(&mut [0; 8]).unwrap(), 0);
     app.wait_closed();
     assert_eq!(node.wait_exit(), Some(0));
@@ -547,13 +618,16 @@ fn keeps_guest_socket_until_relay_notified() {
     let node = Node::start_with(NodeOptions { workers: 1, ..NodeOptions::default() });
     let socket = std::path::PathBuf::from(format!("{}_15001", guest_socket(&node.dir, POD_X).display()));
     let mut presence = node.guest(POD_X).dial(5, boot_token(POD_X), "");
+
     // A connection is counted before its hello is read, and a presence link that starts during the drain does not delay
     // it. A round trip on a later connection ensures that the only worker has read the hello.
     let mut later = node.connect_proxy(POD_X);
     assert_eq!(later.round_trip("GET http://denied.test/ HTTP/1.1\r\nHost: denied.test\r\n\r\n").status, 403);
+
     drop(later);
     wait_until("only the presence link is open", || node.open_connections("x") == 1);
     assert!(socket.exists());
+
     let start = Instant::now();
     node.terminate();
     presence.wait_closed();
@@ -568,8 +642,10 @@ fn survives_sighup_and_drains_on_sigquit() {
     node.signal(Signal::SIGHUP);
     wait_until("the signal is logged", || node.log().contains("received SIGHUP"));
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
+
     node.signal(Signal::SIGQUIT);
     assert_eq!(node.wait_exit(), Some(0));
+
     let log = node.log();
     assert_eq!(log.matches("phase=\"DRAINED\"").count(), 3, "{log}");
     assert!(!log.contains('\u{1b}'), "ANSI escapes in a log file: {log}");

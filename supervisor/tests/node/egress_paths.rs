@@ -23,9 +23,11 @@ fn socks_connect(link: &mut GuestStream, methods: &[u8], host: &str, port: u16) 
     link.write_all(&greeting)?;
     let mut auth_method = [0; 2];
     link.read_exact(&mut auth_method)?;
+
     if auth_method[1] == 0xff {
         return Ok(0xff);
     }
+
     let mut request = vec![5, 1, 0, 3, u8::try_from(host.len()).unwrap()];
     request.extend(host.as_bytes());
     request.extend(port.to_be_bytes());
@@ -45,6 +47,7 @@ fn banner_echo_server(address: &str) -> Upstream {
                 return;
             }
         }
+
         let _ = stream.write_all(b"bye");
         let _ = stream.shutdown(Shutdown::Write);
     })
@@ -55,6 +58,7 @@ fn never_dials_denied_destination() {
     let node = Node::start();
     let upstream = Upstream::http(&node.addr(80, 8081));
     let denied = [("plain.test", 8081), ("other.test", 8081), ("b.t.nova", HTTPS_PORT)];
+
     let ip_literal = node.ip(80);
     let mut count = 0;
     for (host, port) in denied.into_iter().chain([(ip_literal.as_str(), 8081)]) {
@@ -65,6 +69,7 @@ fn never_dials_denied_destination() {
         assert_eq!(socks_connect(&mut node.connect_proxy(POD_X), &[0], host, port).unwrap(), 2, "{host}");
         count += 3;
     }
+
     // A dependency must match an entry in the endpoint's list exactly.
     for target in ["other.test:5432", "dep.test:5433", "DEP.test:5432", "dep.test:05432", "dep.test", "dep.test:5432:"]
     {
@@ -72,6 +77,7 @@ fn never_dials_denied_destination() {
         assert!(link.is_closed(), "{target}");
         count += 1;
     }
+
     node.expect_records(count, &[("direction", "egress"), ("kind", "request"), ("verdict", "deny")]);
     assert_eq!(upstream.accepted(), 0);
     wait_until("all connections are closed", || node.open_connections("x") == 0 && node.connections().is_empty());
@@ -81,6 +87,7 @@ fn never_dials_denied_destination() {
 fn rejects_invalid_proxy_requests() {
     let node = Node::start();
     let upstream = node.plain_upstream();
+
     for (request, status) in [
         (get("/v1/things", "plain.test:8080"), 400),
         (get("https://plain.test:8080/", "plain.test:8080"), 403),
@@ -105,6 +112,7 @@ fn rejects_invalid_proxy_requests() {
             assert!(response.text().contains("http://host/path"), "{response:?}");
         }
     }
+
     assert_eq!(upstream.accepted(), 0);
     assert!(!node.audit_records().iter().any(|record| record.to_string().contains("secret")));
 }
@@ -118,22 +126,28 @@ fn authorizes_by_uri_and_rewrites_host() {
         Proxy-Authorization: Basic ZXZpbA==\r\nX-Forwarded-For: 6.6.6.6\r\nX-Forwarded-Client-Cert: URI=spiffe://evil\r\n\r\n";
     let response = link.round_trip(request);
     assert_eq!((response.status, response.text().as_str()), (200, "GET /a?q=1 HTTP/1.1"), "{response:?}");
+
     let received = upstream.received().remove(0).to_ascii_lowercase();
     assert!(received.contains("host: plain.test:8080\r\n") && received.matches("host:").count() == 1, "{received}");
+
     for stripped in ["denied", "proxy-", "6.6.6.6", "evil", "x-forwarded"] {
         assert!(!received.contains(stripped), "{stripped}: {received}");
     }
+
     // The source address is the workload's own.
     assert_eq!(upstream.peers.lock().unwrap()[0], node.ip(11));
+
     // Later requests on the connection are authorized separately, even when pipelined.
     link.send(format!(
         "{}DELETE http://plain.test:8080/b HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n{}",
         get("http://plain.test:8080/a", "plain.test:8080"),
         get("http://other.test:8080/c", "other.test:8080"),
     ));
+
     let statuses = [(); 3].map(|()| read_response(&mut link).unwrap().status);
     assert_eq!(statuses, [200, 403, 403]);
     assert_eq!(upstream.received().len(), 2);
+
     let record =
         node.expect_records(2, &[("direction", "egress"), ("kind", "request"), ("verdict", "allow")]).remove(0);
     assert_fields(&record, &[("rule", "x-to-plain"), ("path", "/a"), ("dest_host", "plain.test")]);
@@ -146,12 +160,14 @@ fn discards_payload_of_denied_connect() {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
         let upstream = node.plain_upstream();
         let mut link = node.connect_proxy(POD_X);
+
         // A large payload follows the CONNECT immediately.
         link.send(format!(
             "CONNECT evil.test:443 HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n{}{}",
             get("http://plain.test:8080/", "plain.test:8080"),
             "x".repeat(100_000)
         ));
+
         let response = read_response(&mut link).expect("the 403 must not be lost to a reset");
         assert_eq!(response.status, 403, "the Host header must be ignored: {response:?}");
         assert_eq!(response.header("connection").as_deref(), Some("close"));
@@ -166,11 +182,13 @@ fn relays_opaque_tunnel_with_half_close() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
         let upstream = banner_echo_server(&node.addr(80, 5432));
+
         for mode in ["connect", "connect with payload", "socks", "dependency"] {
             let mut link = match mode {
                 "dependency" => node.guest(POD_X).dial(2, boot_token(POD_X), "dep.test:5432"),
                 _ => node.connect_proxy(POD_X),
             };
+
             match mode {
                 "socks" => assert_eq!(socks_connect(&mut link, &[2, 0], "TCP.test", 5432).unwrap(), 0),
                 // The Host header of a CONNECT request is ignored.
@@ -183,16 +201,20 @@ fn relays_opaque_tunnel_with_half_close() {
                 }
                 _ => {}
             }
+
             let mut banner = [0; 8];
             link.read_exact(&mut banner).unwrap();
             assert_eq!(&banner, b"220 hi\r\n");
+
             link.send("ping");
             link.finish();
             let expected = if mode == "connect with payload" { "early pingbye" } else { "pingbye" };
             assert_eq!(String::from_utf8_lossy(&link.read_remaining().unwrap()), expected, "{mode}");
         }
+
         assert_eq!(upstream.accepted(), 4);
         node.expect_records(4, &[("kind", "open"), ("direction", "egress")]);
+
         let closes = node.expect_records(4, &[("kind", "close"), ("direction", "egress")]);
         for close in closes {
             assert_fields(&close, &[("close", "done"), ("phase", "opaque")]);
@@ -213,6 +235,7 @@ fn requires_sni_to_match_tunnel_host() {
             let _ = tls.write_all(&byte);
         }
     });
+
     let tunnel = || node.open_tunnel(POD_X, "tcp.test:5432");
     for name in ["evil.test", "service-a.t.nova", "127.0.0.1"] {
         let client = ClientConnection::new(client_config(None), name.to_owned().try_into().unwrap());
@@ -221,8 +244,10 @@ fn requires_sni_to_match_tunnel_host() {
         let error = result.expect_err(name).to_string();
         assert!(error.contains("UnrecognisedName"), "{name}: {error}");
     }
+
     let closes = node.expect_records(3, &[("kind", "close"), ("reason", "sni_mismatch")]);
     assert!(closes.iter().all(|record| record["bytes_in"] == 0), "{closes:#?}");
+
     let client = ClientConnection::new(client_config(None), "tcp.test".try_into().unwrap()).unwrap();
     let mut tls = StreamOwned::new(client, tunnel());
     tls.write_all(b"x").and_then(|()| tls.flush()).unwrap();
@@ -239,19 +264,23 @@ fn rejects_app_tls_to_workload() {
     let client = ClientConnection::new(client_config(None), "service-a.t.nova".try_into().unwrap());
     let mut tls = StreamOwned::new(client.unwrap(), link);
     assert!(tls.write_all(b"x").and_then(|()| tls.flush()).is_err() || tls.read(&mut [0]).is_err());
+
     node.expect_record(&[("kind", "close"), ("reason", "app_tls_to_workload")]);
     assert!(node.app_requests().is_empty());
+
     // TLS is also rejected in a tunnel with HTTP rules, which could not inspect it.
     let mut link = node.open_tunnel(POD_X, "service-a.t.nova:8443");
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
     link.wait_closed();
     node.expect_record(&[("kind", "request"), ("reason", "app_tls_to_workload")]);
+
     // The same applies to an external host with HTTP rules.
     let mut link = node.open_tunnel(POD_X, "plain.test:8080");
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
     let mut alert = [0; 7];
     link.read_exact(&mut alert).unwrap();
     assert_eq!(alert, [0x15, 3, 3, 0, 2, 2, 49], "expected an access_denied alert");
+
     link.wait_closed();
     node.expect_record(&[("direction", "egress"), ("reason", "needs_opaque_grant")]);
 }
@@ -268,15 +297,18 @@ fn authorizes_each_request_in_tunnel() {
             link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
             assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
         }
+
         let before = upstream.received().len();
         assert_eq!(link.round_trip(get("/a", "plain.test:8080")).status, 200);
         assert_eq!(link.round_trip("DELETE /a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n").status, 403);
         assert_eq!(link.round_trip(get("/a/%2e%2e/b", "plain.test:8080")).status, 400);
         assert_eq!(link.round_trip(get("/a", "other.test")).status, 400);
         assert_eq!(upstream.received().len(), before + 1);
+
         link.finish();
         assert_eq!(link.read_remaining().unwrap(), b"");
     }
+
     // Unrecognized bytes do not fall back to an opaque tunnel.
     for bytes in [&b"\x00\x01\x02random\r\n\r\n"[..], b"SSH-2.0-x\r\n\r\n", b"PRI * HTTP/3.0\r\n\r\nSM\r\n\r\n"] {
         let mut link = node.open_tunnel(POD_X, "plain.test:8080");
@@ -285,6 +317,7 @@ fn authorizes_each_request_in_tunnel() {
         link.wait_closed();
         assert_eq!(upstream.accepted(), before, "{bytes:?}");
     }
+
     wait_until("all connections are closed", || node.open_connections("x") == 0 && node.connections().is_empty());
 }
 
@@ -305,14 +338,17 @@ fn originates_tls_on_default_port_443() {
     let upstream = Upstream::https(&node.addr(80, 443), &node.web_cert("up.test"));
     let response = node.send_egress(get("http://up.test/a", "up.test"));
     assert_eq!(response.status, 200, "{response:?}");
+
     let record = node.wait_for_record(|record| {
         is_egress_request(record) && has_fields(record, &[("dest_host", "up.test"), ("verdict", "allow")])
     });
     assert!(record["upgraded"] == true && record["dest_port"] == 443, "{record}");
+
     // An explicit port is never rewritten.
     let response = node.send_egress(get("http://up.test:80/a", "up.test:80"));
     assert_eq!(response.status, 403, "{response:?}");
     assert_eq!(upstream.accepted(), 1);
+
     // The relay captures the same call as a connection to port 80.
     let mut link = node.connect_proxy(POD_X);
     assert_eq!(socks_connect(&mut link, &[0], "up.test", 80).unwrap(), 0);
@@ -322,11 +358,13 @@ fn originates_tls_on_default_port_443() {
 #[test]
 fn rejects_host_with_untrusted_certificate() {
     let node = Node::start();
+
     // The right name, but issued by the wrong CA.
     let unknown_ca = nova_supervisor::identity::DevCa::generate().unwrap();
     let untrusted = Upstream::https(&node.addr(80, 9443), &issue_cert(&unknown_ca, "spiffe://web/api", "api.test"));
     let response = node.send_egress(get("http://api.test:9443/v1/a", "api.test:9443"));
     assert_eq!(response.status, 502, "{response:?}");
+
     let record = node.wait_for_record(is_egress_request);
     assert_fields(&record, &[("verdict", "error"), ("reason", "upstream_identity"), ("rule", "x-to-api")]);
     assert!(untrusted.received().is_empty());
@@ -339,6 +377,7 @@ fn rejects_impostor_workload() {
     let impostor = Upstream::https(&node.addr(70, 8443), &node.svid("b"));
     let response = node.send_egress(get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"));
     assert_eq!(response.status, 502, "{response:?}");
+
     let record = node.wait_for_record(is_egress_request);
     assert_fields(&record, &[("reason", "upstream_identity"), ("rule", "x-to-a")]);
     assert!(impostor.accepted() == 1 && impostor.received().is_empty());
@@ -350,8 +389,10 @@ fn resolves_local_workload_without_dns() {
     let node = Node::start_with(NodeOptions { hosts, ..NodeOptions::default() });
     let response = node.send_egress(get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"));
     assert_eq!(response.status, 200, "{response:?}");
+
     let response = node.send_egress(get("http://plain.test:8080/v1/one", "plain.test"));
     assert_eq!(response.status, 502, "{response:?}");
+
     let record = node.expect_record(&[("reason", "resolve_failed"), ("detail", "dns_no_server")]);
     let replayed = node.admin(&serde_json::json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
     assert!(replayed["notes"].to_string().contains("resolve_failed (dns_no_server)"), "{replayed}");
@@ -363,11 +404,14 @@ fn authorizes_both_egress_and_ingress() {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
         let response = node.send_egress(get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"));
         assert_eq!(response.status, 200, "{response:?}");
+
         let received = node.app_requests().remove(0);
         assert!(received.contains("URI=spiffe://dev.invalid/t/t/w/x"), "{received}");
         assert!(received.to_ascii_lowercase().contains(&format!("x-forwarded-for: {}\r\n", node.ip(11))), "{received}");
+
         let records = node.expect_records(2, &[("kind", "request"), ("verdict", "allow"), ("rule", "x-to-a")]);
         assert_ne!(records[0]["direction"], records[1]["direction"]);
+
         // The declared dependency reaches the same workload, and each request is authorized.
         let mut link = node.guest(POD_X).dial(2, boot_token(POD_X), "service-a.t.nova:8443");
         assert_eq!(link.round_trip(get("/v1/orders/2", "service-a.t.nova:8443")).status, 200);
@@ -389,6 +433,7 @@ rules:
     tls: none
   - {id: x-to-a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}
 ";
+
     let names = [
         ("loopback", "127.0.0.1"),
         ("metadata", "169.254.169.254"),
@@ -399,14 +444,17 @@ rules:
         ("mixed", "1.1.1.1, 127.0.0.1"),
         ("any", "0.0.0.0"),
     ];
+
     let hosts = names.map(|(name, address)| (format!("{name}.guard.test"), address.to_owned())).into();
     let node = Node::start_with(NodeOptions { rules: rules.to_owned(), hosts, lab: false, ..NodeOptions::default() });
     let local = node.plain_upstream();
+
     for (name, _) in names {
         let url = format!("http://{name}.guard.test:8080/");
         let response = node.send_egress(get(&url, name));
         assert_eq!(response.status, 403, "{name}: {response:?}");
     }
+
     let records = node.wait_for_records(names.len(), is_egress_request);
     assert!(records.iter().all(|record| record["reason"] == "address_forbidden"), "{records:#?}");
     assert_eq!(local.accepted(), 0);
@@ -424,12 +472,14 @@ rules:
   - {id: to-range, tenant: t, from: {workload: x}, to: {cidr: NET.0/24, port: 8443}}
   - {id: x-to-a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}
 ";
+
     let hosts = vec![("alias.test".to_owned(), "NET.21".to_owned())];
     let node = Node::start_with(NodeOptions { rules: rules.to_owned(), hosts, ..NodeOptions::default() });
     for host in ["alias.test".to_owned(), node.ip(21)] {
         let response = node.send_egress(format!("CONNECT {host}:8443 HTTP/1.1\r\nHost: x\r\n\r\n"));
         assert_eq!(response.status, 403, "{host}: {response:?}");
     }
+
     let records = node.wait_for_records(2, is_egress_request);
     assert!(records.iter().all(|record| record["reason"] == "address_forbidden"), "{records:#?}");
 }
@@ -439,6 +489,7 @@ fn returns_502_on_upstream_failure() {
     let node = Node::start();
     let response = node.send_egress(get("http://plain.test:8080/", "plain.test:8080"));
     assert_eq!(response.status, 502, "{response:?}");
+
     node.expect_record(&[("reason", "upstream_refused"), ("close", "upstream_refused")]);
     let _upstream = Upstream::start(&node.addr(80, 8080), |mut stream| {
         let _ = stream.read(&mut [0; 4096]);
@@ -446,6 +497,7 @@ fn returns_502_on_upstream_failure() {
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
         let _ = stream.read(&mut [0; 4096]);
     });
+
     // The circuit breaker stays open for a second after the refused connection.
     wait_until("the malformed response is audited", || {
         let response = node.send_egress(get("http://plain.test:8080/", "plain.test:8080"));
@@ -464,9 +516,11 @@ fn audits_malformed_body_as_client_error() {
     wait_until("the request is in flight", || upstream.accepted() == 1);
     link.send("zz\r\nGET http://plain.test:8080/smuggled HTTP/1.1\r\n\r\n");
     assert_eq!(read_response(&mut link).unwrap().status, 400);
+
     link.wait_closed();
     node.wait_idle(&["x"]);
     let record = node.wait_for_record(is_egress_request);
+
     // The verdict depends on whether the request head had already been forwarded.
     assert!(record["reason"] == "malformed" && record["verdict"] != "allow", "{record}");
     assert!(upstream.received().is_empty());
@@ -485,8 +539,10 @@ fn authorizes_socks_ipv6_destination() {
     let mut reply = [0; 10];
     link.read_exact(&mut reply).unwrap();
     assert_eq!(reply[1], 2, "expected the reply \"connection not allowed by ruleset\"");
+
     let record = node.wait_for_record(is_egress_request);
     assert_fields(&record, &[("reason", "no_grant"), ("dest_host", "2606:4700::1111")]);
+
     // BIND and UDP ASSOCIATE are not supported.
     for command in [2, 3] {
         let mut link = node.connect_proxy(POD_X);
@@ -496,6 +552,7 @@ fn authorizes_socks_ipv6_destination() {
         link.read_exact(&mut reply).unwrap();
         assert_eq!(reply[1], 7);
     }
+
     node.expect_records(2, &[("reason", "unsupported")]);
 }
 
@@ -507,6 +564,7 @@ fn dechunks_response_for_http10_client() {
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nold\r\n0\r\n\r\n");
         }
     });
+
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/ HTTP/1.0\r\n\r\n");
     let text = String::from_utf8(link.read_remaining().unwrap()).unwrap();
@@ -528,19 +586,23 @@ fn streams_large_bodies_intact() {
                 let _ = stream.write_all(response.as_bytes());
             }
         });
+
         let mut link = node.connect_proxy(POD_X);
         let chunk = "0123456789".repeat(100_000);
         link.send(
             "PUT http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nTransfer-Encoding: chunked\r\n\r\n",
         );
+
         for _ in 0..8 {
             link.send(format!("{:x}\r\n{chunk}\r\n", chunk.len()));
         }
+
         link.send("0\r\n\r\n");
         let response = read_response(&mut link).unwrap();
         let echoed = response.text();
         assert_eq!(response.status, 200);
         assert_eq!(echoed.matches("0123456789").count(), 800_000);
+
         let record = node.wait_for_record(is_egress_request);
         assert_eq!(record["bytes_in"], 8_000_000, "{record}");
     }

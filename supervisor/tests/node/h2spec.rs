@@ -13,16 +13,19 @@ fn passes_h2spec() {
     let h2spec = installed("h2spec");
     let rule = "  - {id: h2spec-to-a-plain, tenant: t, from: {cidr: 127.0.0.1/32}, \
         to: {workload: service-a, port: plain}, http: {methods: [GET, HEAD, POST], paths: ['/**']}}\n";
+
     let port = "{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}";
     let node = Node::start_with(NodeOptions::default().with_port(port).with_rules(rule));
     let output = Command::new(h2spec)
         .args(["--timeout", "30", "--strict", "--port", &PLAIN_PORT.to_string(), "--host", &node.ip(21)])
         .output()
         .expect("failed to run h2spec");
+
     let stdout = String::from_utf8_lossy(&output.stdout);
     let failures: Vec<&str> = stdout.lines().filter(|line| line.contains('\u{d7}')).map(str::trim).collect();
     let totals = stdout.lines().rev().find(|line| line.contains(" passed, ")).unwrap_or_default();
     assert!(totals.contains(" tests, ") && !totals.contains(" 0 passed"), "h2spec did not run:\n{stdout}");
+
     let unexpected: Vec<_> =
         failures.iter().filter(|failure| !EXPECTED_FAILURES.iter().any(|(name, _)| failure.contains(name))).collect();
     assert!(unexpected.is_empty(), "{unexpected:#?}\n{stdout}");

@@ -43,6 +43,7 @@ impl Fixture {
             proxy_v2: false,
             trusted_proxies: Vec::new(),
         };
+
         let mut spec = spec("service-a", "dev.invalid");
         spec.guest.backend = Backend::Hybrid { file: "v.sock".to_owned(), vmm_uid: None, half_close };
         spec.workload.ports = vec![port];
@@ -90,11 +91,13 @@ impl Fixture {
         self.runtime.spawn(async move {
             let _result = tonic::transport::Server::builder().serve_with_incoming(service, incoming).await;
         });
+
         self.guest.serve(move |mut link, _| {
             if admit(&mut link) {
                 relay(link, address);
             }
         });
+
         reporter
     }
 
@@ -116,6 +119,7 @@ impl Fixture {
                 let (Event::Headers { stream, end: true, .. } | Event::Data { stream, end: true, .. }) = event else {
                     continue;
                 };
+
                 h2.headers(stream, head, body.is_empty() && trailers.is_empty());
                 if !body.is_empty() {
                     h2.data(stream, &body, trailers.is_empty());
@@ -133,11 +137,13 @@ fn relay(link: GuestStream, address: SocketAddr) {
     let mut app = TcpStream::connect(address).unwrap();
     let mut from_app = app.try_clone().unwrap();
     let mut from_link = link.duplicate();
+
     let mut to_link = link;
     let reverse_copy = std::thread::spawn(move || {
         let _ = std::io::copy(&mut from_app, &mut to_link);
         to_link.finish();
     });
+
     let _ = std::io::copy(&mut from_link, &mut app);
     let _ = app.shutdown(std::net::Shutdown::Write);
     let _ = reverse_copy.join();
@@ -158,15 +164,20 @@ fn grpc_check_requires_serving_status() {
         let fixture = Fixture::new(half_close);
         let mut reporter = fixture.start_grpc_server();
         assert_eq!(fixture.check(), Ok(()));
+
         // Only the overall server status counts, not that of an individual service.
         fixture.set_status(&reporter, "orders.v1.Orders", ServingStatus::NotServing);
         assert_eq!(fixture.check(), Ok(()));
+
         fixture.set_status(&reporter, "", ServingStatus::NotServing);
         assert_eq!(fixture.check(), Err(Reason::GuestRefused));
+
         fixture.set_status(&reporter, "", ServingStatus::Unknown);
         assert_eq!(fixture.check(), Err(Reason::GuestRefused));
+
         fixture.set_status(&reporter, "", ServingStatus::Serving);
         assert_eq!(fixture.check(), Ok(()));
+
         // UNIMPLEMENTED or NOT_FOUND counts as unhealthy.
         fixture.runtime.block_on(reporter.clear_service_status(""));
         assert_eq!(fixture.check(), Err(Reason::GuestRefused));
@@ -179,8 +190,10 @@ fn grpc_check_rejects_invalid_responses() {
     let serving = || framed(&[8, 1]);
     fixture.serve_grpc_response(OK_HEAD, serving(), OK_TRAILERS);
     assert_eq!(fixture.check(), Ok(()), "a valid response should pass");
+
     let mut compressed = serving();
     compressed[0] = 1;
+
     let invalid_responses: [(&'static [_], Vec<u8>, &'static [_]); 11] = [
         (&[(":status", "200"), ("content-type", "text/html")], serving(), OK_TRAILERS),
         (&[(":status", "503"), ("content-type", "application/grpc")], serving(), OK_TRAILERS),
@@ -194,16 +207,20 @@ fn grpc_check_rejects_invalid_responses() {
         (OK_HEAD, compressed, OK_TRAILERS),
         (OK_HEAD, framed(&[b'x'; 8000]), OK_TRAILERS),
     ];
+
     for (head, body, trailers) in invalid_responses {
         let context = format!("{head:?} {:?} {trailers:?}", &body[..body.len().min(16)]);
         fixture.serve_grpc_response(head, body, trailers);
         assert_eq!(fixture.check(), Err(Reason::GuestRefused), "{context}");
     }
+
     // Apps that speak another protocol, send garbage or close immediately.
     fixture.guest.serve(serve_ok);
     assert_eq!(fixture.check(), Err(Reason::GuestRefused));
+
     fixture.guest.serve(|mut link, _| link.send([0xff; 4096]));
     assert_eq!(fixture.check(), Err(Reason::GuestRefused));
+
     fixture.guest.serve(|link, _| drop(link));
     assert_eq!(fixture.check(), Err(Reason::GuestRefused));
 }
@@ -218,14 +235,17 @@ fn times_out_on_stalled_app() {
         assert!(start.elapsed() < TIMEOUT, "{:?}", start.elapsed());
         outcome == Err(Reason::UpstreamTimeout)
     };
+
     // The app stalls before its first byte, after its SETTINGS frame, and in the middle of a response.
     fixture.guest.serve(|mut link, _| drop(link.read_remaining()));
     assert!(times_out());
+
     fixture.guest.serve(|link, _| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         while h2.next_event().is_ok() {}
     });
     assert!(times_out());
+
     fixture.guest.serve(|link, _| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         while let Ok(event) = h2.next_event() {
@@ -235,6 +255,7 @@ fn times_out_on_stalled_app() {
         }
     });
     assert!(times_out());
+
     // An endless stream of frames does not count as a response either.
     fixture.guest.serve(|link, _| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
@@ -304,6 +325,7 @@ fn reads_fragmented_status_line() {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
+
         hold_open(link);
     });
     assert_eq!(fixture.check(), Ok(()));
@@ -320,16 +342,20 @@ fn sends_proxy_header_with_every_check() {
     for half_close in [true, false] {
         let mut fixture = Fixture::with_http_check(half_close);
         fixture.spec.workload.ports[0].proxy_v2 = true;
+
         fixture.guest.serve(|mut link, app| {
             if read_local_header(&mut link) {
                 serve_ok(link, app);
             }
         });
         assert_eq!(fixture.check(), Ok(()), "HTTP");
+
         fixture.spec.workload.ports[0].health = HealthCheck::Grpc;
         let reporter = fixture.start_filtered_grpc_server(read_local_header);
         assert_eq!(fixture.check(), Ok(()), "gRPC");
+
         drop(reporter);
+
         // A connect-only check sends the header too.
         fixture.spec.workload.ports[0].health = HealthCheck::Connect;
         let (result_tx, result_rx) = std::sync::mpsc::channel();
@@ -354,9 +380,11 @@ fn keeps_handshake_open_for_late_reply() {
     for round in 0..3 {
         let timeout = Duration::from_millis(50);
         assert_ne!(fixture.check_within(timeout), Ok(()), "the check should fail without a reply");
+
         // The check for a vanished guest uses the same handshake.
         let liveness_check = async { tokio::time::timeout(timeout, fixture.connector.is_gone(&fixture.spec)).await };
         assert!(!fixture.runtime.block_on(liveness_check).unwrap_or(false));
+
         let mut streams: Vec<_> = (0..2).map(|_| muxer.accept().unwrap().0).collect();
         for stream in &mut streams {
             assert_eq!(read_handshake(stream), "CONNECT 15000\n", "round {round}");
@@ -370,17 +398,22 @@ fn keeps_handshake_open_for_late_reply() {
 fn limits_pending_handshakes() {
     let fixture = Fixture::new(true);
     let muxer = fixture.replace_muxer();
+
     for _ in 0..40 {
         assert_ne!(fixture.check_within(Duration::from_millis(5)), Ok(()));
     }
+
     muxer.set_nonblocking(true).unwrap();
     let mut pending: Vec<_> = muxer.incoming().map_while(Result::ok).collect();
     assert_eq!(pending.len(), 32);
+
     // A single reply allows new attempts.
     pending[0].set_nonblocking(false).unwrap();
     assert_eq!(read_handshake(&mut pending[0]), "CONNECT 15000\n");
+
     pending[0].write_all(b"OK 1\n").unwrap();
     assert!(matches!(pending[0].read(&mut [0]), Ok(0)));
+
     let connects_again = || {
         let _ = fixture.check_within(Duration::from_millis(5));
         muxer.accept().is_ok()

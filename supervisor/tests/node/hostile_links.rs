@@ -27,6 +27,7 @@ fn p99(node: &Node, calls: usize) -> Duration {
             start.elapsed()
         })
         .collect();
+
     latencies.sort_unstable();
     latencies[calls * 99 / 100]
 }
@@ -47,15 +48,19 @@ fn call_during_flood(node: &Node, before: usize) {
                     peak_fds = peak_fds.max(node.fd_count());
                 }
             }
+
             (peak_fds, connections)
         });
+
         let under_load = p99(node, 200);
         stop.store(true, Ordering::Relaxed);
         let (peak_fds, connections) = flood.join().unwrap();
         (under_load, peak_fds, connections)
     });
+
     let budget = (baseline * 2).max(baseline + Duration::from_millis(50));
     latency::report(&format!("p99 during a flood of {connections} connections"), under_load, budget);
+
     // The allowance covers x's connection limit, one connection being accepted, and b's requests.
     assert!(peak_fds <= before + 60, "{peak_fds} descriptors, {before} before");
 }
@@ -80,6 +85,7 @@ fn accounts_for_fds_of_unread_links() {
     let node = Node::start_with(NodeOptions { half_close: false, ..NodeOptions::default() });
     let _plain = node.plain_upstream();
     let before = node.fd_count();
+
     // These response counts bracket the point at which the kernel's socket buffer fills up.
     let unread: Vec<_> = (274..=280)
         .flat_map(|responses| [responses; 4])
@@ -90,11 +96,13 @@ fn accounts_for_fds_of_unread_links() {
             link
         })
         .collect();
+
     // Pooled upstream connections expire after a few seconds.
     wait_until("every descriptor is counted", || {
         let open = usize::try_from(node.open_connections("x")).unwrap();
         node.fd_count() <= before + open + 2
     });
+
     drop(unread);
     wait_for_cleanup(&node, before);
 }
@@ -105,6 +113,7 @@ const CHANGE_CIPHER_SPEC: [u8; 6] = [0x14, 3, 3, 0, 1, 1];
 fn start_retry_server(node: &Node, received: &Shared<Vec<u8>>) -> Upstream {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::SECP384R1];
+
     let identity = node.web_cert("tcp.test");
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(identity.key_der().to_vec());
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(provider))
@@ -113,6 +122,7 @@ fn start_retry_server(node: &Node, received: &Shared<Vec<u8>>) -> Upstream {
         .with_no_client_auth()
         .with_single_cert(identity.chain.clone(), key.into())
         .unwrap();
+
     let config = Arc::new(config);
     let received = Arc::clone(received);
     Upstream::start(&node.addr(80, 5432), move |mut stream| {
@@ -124,10 +134,12 @@ fn start_retry_server(node: &Node, received: &Shared<Vec<u8>>) -> Upstream {
             while !rest.is_empty() && server.read_tls(&mut rest).is_ok() {
                 let _ = server.process_new_packets();
             }
+
             let mut plaintext = [0; 16];
             if let Ok(read @ 1..) = server.reader().read(&mut plaintext) {
                 server.writer().write_all(&plaintext[..read]).unwrap();
             }
+
             while server.wants_write() && server.write_tls(&mut stream).is_ok() {}
         }
     })
@@ -145,19 +157,24 @@ fn checks_sni_of_second_client_hello() {
     let mut retry = [0; 11 + 32];
     after_retry.read_exact(&mut retry).unwrap();
     assert_eq!(retry[11..15], [0xcf, 0x21, 0xad, 0x74], "expected a HelloRetryRequest");
+
     after_retry.send(&evil);
     after_retry.wait_closed();
+
     // The second ClientHello is also checked when it is sent without waiting for the HelloRetryRequest.
     let mut pipelined = tunnel();
     pipelined.send([client_hello("tcp.test"), evil].concat());
     pipelined.wait_closed();
     let closes = node.expect_records(2, &[("kind", "close"), ("reason", "sni_mismatch")]);
     assert_all_fields(&closes, &[("detail", "different_sni"), ("sni", "evil.test")]);
+
     let mut verdicts: Vec<_> = closes.iter().map(|record| record["verdict"].as_str().unwrap()).collect();
     verdicts.sort_unstable();
     assert_eq!(verdicts, ["deny", "error"], "only one tunnel should have forwarded its first ClientHello");
+
     let received = || String::from_utf8_lossy(&received.lock().unwrap()).into_owned();
     assert!(received().contains("tcp.test") && !received().contains("evil.test"));
+
     // An honest client completes the retried handshake.
     let client = rustls::ClientConnection::new(client_config(None), "tcp.test".try_into().unwrap());
     let mut tls = rustls::StreamOwned::new(client.unwrap(), tunnel());
@@ -180,15 +197,18 @@ fn symlinked_socket_cannot_reach_other_guest() {
     let node =
         Node::start_with(NodeOptions { rules, half_close: false, prepare: |dir, _| muxer::replace_guest(dir), ..plan });
     let x = node.svid("x");
+
     let request_status = |host: u8| {
         let tls = TlsClient::connect(&node.ip(99), &node.addr(host, HTTPS_PORT), Some(&x));
         tls.unwrap().round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: app\r\n\r\n").status
     };
     assert_eq!(request_status(21), 200, "service-a's relay should reach its app");
+
     let link = node.dir.path().join("link");
     symlink(guest_socket(&node.dir, POD_A), &link).unwrap();
     std::fs::rename(link, guest_socket(&node.dir, POD_B)).unwrap();
     assert_eq!(request_status(31), 503);
+
     // service-a's relay rejected the connection because it carried b's token.
     node.expect_record(&[("kind", "request"), ("workload", "b"), ("reason", "guest_refused")]);
     assert_eq!(app.received().len(), 1);

@@ -36,6 +36,7 @@ fn read_chunked(link: &mut GuestStream) -> String {
             break;
         }
     }
+
     String::from_utf8(received).unwrap()
 }
 
@@ -47,6 +48,7 @@ fn truncated_response_never_looks_complete() {
         if path.ends_with("at-once") {
             return h2.reset(stream, NO_ERROR);
         }
+
         h2.data(stream, b"half", path.ends_with("whole"));
         if path.ends_with("goaway") {
             // A last stream ID of 0 means that this request was not processed.
@@ -55,6 +57,7 @@ fn truncated_response_never_looks_complete() {
             h2.reset(stream, NO_ERROR);
         }
     });
+
     for path in ["reset", "goaway", "at-once"] {
         let mut link = node.connect_proxy(POD_X);
         link.send(request("GET", path, 0));
@@ -62,6 +65,7 @@ fn truncated_response_never_looks_complete() {
         assert!(text.starts_with("HTTP/1.1 ") && !text.ends_with("0\r\n\r\n"), "{path}: {text}");
         node.wait_for_record(|record| record["path"] == format!("/v1/{path}") && record["close"] == "upstream_closed");
     }
+
     let mut link = node.connect_proxy(POD_X);
     link.send(request("GET", "whole", 0));
     let text = read_chunked(&mut link);
@@ -75,6 +79,7 @@ fn rejects_unsolicited_101() {
         h2.headers(stream, &[(":status", "101")], false);
         h2.headers(stream, &[(":status", "200")], true);
     });
+
     let mut link = node.connect_proxy(POD_X);
     assert_eq!(link.round_trip(request("GET", "a", 0)).status, 502);
     node.expect_record(&[("reason", "upstream_malformed"), ("detail", "unsolicited_upgrade")]);
@@ -85,6 +90,7 @@ fn rejects_unsolicited_101() {
 fn serve_downloads(mut h2: H2Conn<TlsServer>) {
     const CHUNK: [u8; 16_384] = [b'x'; 16_384];
     let mut connection_window = 65_535;
+
     let mut stream_windows = BTreeMap::new();
     let mut uploads = Vec::new();
     while let Ok(Frame { kind, flags, stream, payload }) = h2.read_frame() {
@@ -104,12 +110,14 @@ fn serve_downloads(mut h2: H2Conn<TlsServer>) {
             }
             _ => {}
         }
+
         while connection_window >= 4
             && let Some(stream) = uploads.pop()
         {
             let _ = h2.try_send_raw(&encode_frame(DATA, END_STREAM, stream, b"fine"));
             connection_window -= 4;
         }
+
         for (stream, window) in &mut stream_windows {
             while *window >= 16_384 && connection_window >= 16_384 {
                 let _ = h2.try_send_raw(&encode_frame(DATA, 0, *stream, &CHUNK));
@@ -129,6 +137,7 @@ fn unread_downloads_do_not_block_streams() {
             serve_downloads(h2);
         }
     });
+
     let unread: Vec<GuestStream> = (0..24)
         .map(|_| {
             let mut link = node.connect_proxy(POD_X);
@@ -137,10 +146,12 @@ fn unread_downloads_do_not_block_streams() {
             link
         })
         .collect();
+
     for _ in 0..4 {
         let mut link = node.connect_proxy(POD_X);
         assert_eq!(link.round_trip(request("POST", "small", 1)).text(), "fine");
     }
+
     drop(unread);
 }
 
@@ -154,8 +165,10 @@ fn abandoned_upload_leaks_no_connection() {
         // Consume frames but never send WINDOW_UPDATE.
         while h2.read_frame().is_ok() {}
     });
+
     let before = node.fd_count();
     let mut link = node.connect_proxy(POD_X);
+
     // The app disconnects in the middle of the upload.
     assert_eq!(link.round_trip(request("POST", "upload", 200_000).replace(": 200000", ": 5000000")).status, 200);
     drop(link);
@@ -177,9 +190,11 @@ fn audits_bytes_sent_before_disconnect() {
             }
         }
     });
+
     let mut link = node.connect_proxy(POD_X);
     link.send(request("POST", "quiet", 40_000));
     assert_eq!(rx.recv().unwrap(), 40_000);
+
     drop(link);
     let record = node.wait_for_record(|record| record["path"] == "/v1/quiet");
     assert_eq!((&record["bytes_in"], &record["verdict"]), (&40_000.into(), &"allow".into()), "{record}");

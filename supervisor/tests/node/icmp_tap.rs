@@ -68,6 +68,7 @@ impl IcmpTap {
                 None => std::thread::sleep(Duration::from_millis(5)),
             }
         }
+
         requests
     }
 

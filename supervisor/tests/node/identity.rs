@@ -23,23 +23,29 @@ fn ignores_identity_claimed_by_guest() {
     let mut link = node.connect_proxy(POD_X);
     link.send(node.template(&format!("GET http://plain.test:8080/ HTTP/1.1\r\nHost: b.t.nova\r\n{claims}\r\n")));
     assert_eq!(read_response(&mut link).unwrap().status, 403);
+
     drop(link);
+
     // SOCKS5 offering only username/password authentication, which is unsupported.
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 1, 2]);
     let mut method_reply = [0; 2];
     link.read_exact(&mut method_reply).unwrap();
     assert_eq!(method_reply, [5, 0xff]);
+
     // Offered both methods, the proxy selects no authentication. Credentials sent anyway are an invalid request.
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 2, 0, 2]);
     link.read_exact(&mut method_reply).unwrap();
     assert_eq!(method_reply, [5, 0]);
+
     link.send(b"\x01\x01b\x01b");
     link.wait_closed();
+
     // The hello target can only name one of the endpoint's own dependencies.
     let mut link = node.guest(POD_X).dial(2, boot_token(POD_X), "plain.test:8080");
     assert!(link.is_closed());
+
     // Hello kinds that only the supervisor sends, and a hello with b's name where no target is allowed.
     for bytes in [
         encode_hello(16, false, boot_token(POD_X), "8080"),
@@ -50,8 +56,10 @@ fn ignores_identity_claimed_by_guest() {
         stream.write_all(&bytes).unwrap();
         assert!(matches!(stream.read(&mut [0; 8]), Ok(0) | Err(_)));
     }
+
     drop(link);
     assert_eq!(upstream.accepted(), 0);
+
     node.wait_idle(&["x"]);
     node.expect_records(3, &[("reason", "bad_hello")]);
     let egress: Vec<_> = node.audit_records().into_iter().filter(|record| record["direction"] == "egress").collect();
@@ -62,6 +70,7 @@ fn ignores_identity_claimed_by_guest() {
 fn rejects_wrong_boot_token() {
     let node = Node::start();
     let upstream = node.plain_upstream();
+
     // Connect as A so that the supervisor has seen the first token in use by its owner.
     let _owner = node.connect_proxy(POD_A);
     for wrong_token in [boot_token(POD_A), [0; 16], [0xff; 16]] {
@@ -69,9 +78,11 @@ fn rejects_wrong_boot_token() {
         let _ = link.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
         assert!(link.is_closed());
     }
+
     // A presence connection with a wrong token does not affect the endpoint's state.
     let mut link = node.guest(POD_A).dial(5, boot_token(POD_X), "");
     assert!(link.is_closed());
+
     node.expect_records(4, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_token")]);
     assert_eq!(upstream.accepted(), 0);
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
@@ -88,6 +99,7 @@ fn rejects_wrong_uid_on_guest_socket() {
     {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o777)).unwrap();
     }
+
     let client = std::thread::spawn(move || {
         let unprivileged_uid = rustix::process::Uid::from_raw(65_534);
         rustix::thread::set_thread_res_uid(unprivileged_uid, unprivileged_uid, unprivileged_uid).unwrap();
@@ -115,8 +127,10 @@ fn rebinds_socket_for_next_generation() {
     drop(presence);
     wait_until("the endpoint is suspended", || node.stage("service-a").as_deref() == Some("waiting"));
     assert!(is_rejected(&node));
+
     node.edit_endpoint("service-a", json!({"generation": 2}));
     node.wait_serving(&["service-a"]);
+
     // Dropping the old generation's acceptor must not unlink the new generation's socket.
     let mut link = node.connect_proxy(POD_A);
     assert_eq!(link.round_trip("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n").status, 403);
@@ -134,12 +148,14 @@ fn resumes_only_when_relay_reconnects() {
         || node.endpoint("service-a").is_some_and(|row| row["stage"] == "waiting" && row["reason"] == "presence_lost");
     wait_until("the endpoint is suspended", is_suspended);
     assert!(node.warnings().contains("presence_lost"), "{}", node.warnings());
+
     // Neither a token from an earlier boot nor an app request without the relay resumes the endpoint.
     assert!(node.guest(POD_A).dial(5, boot_token(POD_X), "").is_closed());
     let mut link = node.connect_proxy(POD_A);
     let _ = link.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     assert!(link.is_closed());
     assert!(is_suspended());
+
     let _new_presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
     node.wait_serving(&["service-a"]);
     let x = node.svid("x");
@@ -156,6 +172,7 @@ fn suspends_when_muxer_dies_before_presence() {
         drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
         node.wait_for_endpoint(workload, |row| row["stage"] == "waiting" && row["reason"] == "presence_lost");
     }
+
     assert!(is_rejected(&node));
 }
 
@@ -168,8 +185,10 @@ fn defaults_to_node_trust_domain() {
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
     assert_eq!(read_response(&mut link).unwrap().status, 200);
+
     let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
     assert_fields(&record, &[("peer", "spiffe://prod.test/t/t/w/x"), ("rule", "x-to-a")]);
+
     // An SVID in the placeholder trust domain is not accepted.
     assert!(is_rejected(&node));
 }
@@ -235,6 +254,7 @@ const INVALID_PAIRS: [(&str, CorruptFn); 11] = [
 fn invalid_svid_does_not_block_other_reloads() {
     let node = node_with_svid_files();
     let dir = node.dir.path();
+
     let x = svids::issue_for(&node.ca, "x");
     let original_cert = server_certificate(&node, 31, &x).unwrap();
     for (expected, corrupt) in INVALID_PAIRS {
@@ -253,13 +273,16 @@ fn invalid_svid_does_not_block_other_reloads() {
             "{expected}: previous SVID should stay in use"
         );
     }
+
     let other_ca = DevCa::generate().unwrap();
     let caller = svids::issue_for(&other_ca, "x");
     let send_request = || node.try_ingress(&caller, ORDER);
     assert!(send_request().is_err(), "the new CA is not trusted yet");
+
     let both_cas = node.ca.certificate_pem() + &other_ca.certificate_pem();
     svids::write_file(dir, "bundle.pem", both_cas.as_bytes());
     wait_until("clients of the new CA are accepted", || send_request().is_ok_and(|response| response.status == 200));
+
     // b's SVID is reloaded as soon as it is valid again.
     let renewed = svids::issue_for(&node.ca, "b");
     svids::write_pair(dir, "b", &renewed);
@@ -280,6 +303,7 @@ fn loads_future_svid_once_valid() {
     wait_until("the new SVID is in use", || {
         server_certificate(&node, 31, &x).as_deref() == Some(future_svid.chain[0].as_ref())
     });
+
     // Certificate validity has one-second resolution.
     assert!(SystemTime::now() + Duration::from_secs(1) >= start);
 }
@@ -307,6 +331,7 @@ fn missing_svid_does_not_block_startup() {
     let row = node.endpoint("late").unwrap();
     assert_fields(&row, &[("phase", "WAITING"), ("stage", "waiting")]);
     assert!(row["message"].to_string().contains("late.t.crt"), "{row}");
+
     svids::write_pair(node.dir.path(), "late", &svids::issue_for(&node.ca, "late"));
     node.wait_serving(&["late"]);
 }

@@ -26,6 +26,7 @@ fn assert_no_response(node: &Node, client_cert: Option<&IssuedCertificate>) {
 fn rejects_untrusted_client_certs() {
     let node = Node::start();
     let x = SpiffeId::new("spiffe://dev.invalid/t/t/w/x").unwrap();
+
     let past = SystemTime::now() - Duration::from_secs(3600);
     let expired = node.ca.issue_between(&x, "x.t.nova", past - Duration::from_secs(60), past).unwrap();
     let untrusted_ca = nova_supervisor::identity::DevCa::generate().unwrap();
@@ -37,9 +38,11 @@ fn rejects_untrusted_client_certs() {
         ("peer_untrusted", Some(issue_cert(&node.partner_ca, "spiffe://dev.invalid/t/t/w/x", "x.t.nova"))),
         ("peer_expired", Some(expired)),
     ];
+
     for (_, client_cert) in &clients {
         assert_no_response(&node, client_cert.as_ref());
     }
+
     let denials = node.expect_records(clients.len(), &[("direction", "ingress"), ("verdict", "deny")]);
     let mut reasons: Vec<_> = denials.iter().map(|record| record["reason"].as_str().unwrap()).collect();
     reasons.sort_unstable();
@@ -59,6 +62,7 @@ fn closes_ungranted_peer_before_parsing() {
     let mut tls = node.connect_mtls(Some(&b), HTTPS_PORT).unwrap();
     let _ = tls.write_all(b"this is not even HTTP\r\n\r\n");
     assert!(tls.read_response().is_err());
+
     let record = node.expect_record(&[("direction", "ingress"), ("peer", "spiffe://dev.invalid/t/t/w/b")]);
     assert_fields(&record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")]);
     assert!(node.app_requests().is_empty());
@@ -72,6 +76,7 @@ fn denies_method_with_decision_id() {
     assert_eq!(response.status, 403, "{response:?}");
     assert!(response.text().contains(&response.decision_id()), "{response:?}");
     assert!(!response.text().contains("x-to-a"), "response leaks the rule ID: {response:?}");
+
     // The connection stays usable after a denial.
     assert_eq!(tls.round_trip(ORDER).status, 200);
     drop(tls);
@@ -80,6 +85,7 @@ fn denies_method_with_decision_id() {
         &denied,
         &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch"), ("method", "DELETE")],
     );
+
     node.expect_record(&[("kind", "request"), ("verdict", "allow")]);
     node.expect_record(&[("kind", "connection"), ("direction", "ingress")]);
     assert_eq!(node.app_requests().len(), 1);
@@ -90,6 +96,7 @@ fn replaces_spoofed_identity_headers() {
     let node = Node::start();
     let x = node.svid("x");
     let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
+
     let spoofed = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\
         X-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/admin\r\nx_forwarded_client_cert: URI=spiffe://evil\r\n\
         X-FORWARDED-FOR: 6.6.6.6\r\nX-Forwarded_For: 6.6.6.6\r\nForwarded: for=6.6.6.6\r\nX-Real-IP: 6.6.6.6\r\n\
@@ -97,6 +104,7 @@ fn replaces_spoofed_identity_headers() {
         Client-Cert: :evil:\r\nX-Forwarded-Proto: http\r\nProxy-Authorization: Basic ZXZpbA==\r\n\
         Connection: x-forwarded-client-cert, x-forwarded-for, x-kept\r\nX-Kept: evil\r\nX-Fine: fine\r\n\r\n";
     assert_eq!(tls.round_trip(spoofed).status, 200);
+
     let request = node.app_requests().remove(0);
     let lines: Vec<_> = request.lines().map(str::to_ascii_lowercase).collect();
     let xfcc: Vec<_> = lines.iter().filter(|line| line.starts_with("x-forwarded-client-cert")).collect();
@@ -105,6 +113,7 @@ fn replaces_spoofed_identity_headers() {
         "x-forwarded-client-cert: by=spiffe://dev.invalid/t/t/w/service-a;hash={hash};uri=spiffe://dev.invalid/t/t/w/x"
     );
     assert_eq!(xfcc, [&expected], "{request}");
+
     let xff: Vec<_> = lines.iter().filter(|line| line.starts_with("x-forwarded-for")).collect();
     assert_eq!(xff, [&format!("x-forwarded-for: {}", node.ip(99))], "{request}");
     assert!(!request.contains("evil") && !request.contains("6.6.6.6") && !request.contains("SUCCESS"), "{request}");
@@ -122,6 +131,7 @@ fn strips_reserved_response_headers() {
              X-Forwarded-Client-Cert: forged\r\nProxy-Authenticate: Basic\r\nX-Fine: fine\r\n\r\n",
         );
     });
+
     let response = node.connect_https().round_trip(ORDER);
     assert_eq!(response.header("x-fine").as_deref(), Some("fine"));
     assert!(!response.head.contains("forged"), "{}", response.head);
@@ -150,6 +160,7 @@ fn rejects_ambiguous_paths() {
         let response = tls.round_trip(format!("GET {target} HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n"));
         assert_eq!(response.status, 400, "{target}: {response:?}");
     }
+
     assert!(node.app_requests().is_empty(), "{:?}", node.app_requests());
 }
 
@@ -157,6 +168,7 @@ fn rejects_ambiguous_paths() {
 fn rejects_malformed_requests() {
     let node = Node::start();
     let x = node.svid("x");
+
     let host = "Host: service-a.t.nova\r\n";
     let post = format!("POST /v1/orders/1 HTTP/1.1\r\n{host}");
     let malformed = [
@@ -181,11 +193,13 @@ fn rejects_malformed_requests() {
         format!("TRACE /v1/orders/1 HTTP/1.1\r\n{host}\r\n"),
         format!("CONNECT b.t.nova:443 HTTP/1.1\r\n{host}\r\nGET /v1/orders/1 HTTP/1.1\r\n{host}\r\n"),
     ];
+
     for bytes in &malformed {
         let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
         let response = tls.round_trip(bytes);
         assert_eq!(response.status, 400, "{bytes:?}: {response:?}");
     }
+
     assert!(node.app_requests().is_empty(), "{:?}", node.app_requests());
     node.wait_idle(&["service-a"]);
 }
@@ -207,14 +221,17 @@ fn rejects_malformed_chunk_with_400() {
         app.record(&read_head(&mut link).unwrap());
         let _ = link.read_remaining();
     });
+
     let mut tls = node.connect_https();
     tls.send(
         "POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n",
     );
+
     // Send the malformed chunk only after the head has been forwarded.
     wait_until("the app receives the head", || !node.app_requests().is_empty());
     tls.send("5;evil=\"\n\"\r\nhello\r\n0\r\n\r\n");
     assert_eq!(tls.read_response().unwrap().status, 400);
+
     drop(tls);
     let record = node.expect_record(&[("direction", "ingress"), ("kind", "request")]);
     assert_fields(&record, &[("verdict", "error"), ("reason", "malformed")]);
@@ -234,12 +251,14 @@ fn tcp_port_enforces_cidr_and_half_closes() {
                 link.finish();
             }
         });
+
         let address = node.addr(21, RAW_PORT);
         let result = dial(&node.ip(50), &address).and_then(|mut tcp| {
             tcp.write_all(b"hello")?;
             tcp.read(&mut [0; 8])
         });
         assert!(!matches!(result, Ok(1..)), "{result:?}");
+
         let mut tcp = dial(&node.ip(99), &address).unwrap();
         tcp.write_all(&vec![b'x'; 300_000]).unwrap();
         tcp.shutdown(Shutdown::Write).unwrap();
@@ -247,6 +266,7 @@ fn tcp_port_enforces_cidr_and_half_closes() {
         tcp.read_to_string(&mut response).unwrap();
         assert_eq!(response, "reply after EOF!");
         assert_eq!(node.app_requests()[0].len(), 300_000);
+
         node.expect_record(&[("direction", "ingress"), ("reason", "no_grant")]);
         node.expect_record(&[("kind", "open"), ("direction", "ingress")]);
         let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
@@ -276,10 +296,12 @@ fn discards_connection_after_bad_response() {
                 }
             }
         });
+
         // Use a fresh certificate so that connections pooled in earlier rounds do not match this client.
         let mut tls = node.connect_https();
         let response = tls.round_trip(ORDER);
         assert_eq!(response.status, 502, "{malformed:?}: {response:?}");
+
         node.guest(POD_A).serve(serve_ok);
         let response = tls.round_trip(ORDER);
         assert!(response.status == 200 && response.text().starts_with("GET "), "after {malformed:?}: {response:?}");
@@ -290,6 +312,7 @@ fn discards_connection_after_bad_response() {
 fn discards_connection_with_extra_bytes() {
     let node = Node::start();
     let x = node.svid("x");
+
     node.guest(POD_A).serve(|mut link, app| {
         let mut first = true;
         while let Ok(request) = read_request(&mut link) {
@@ -297,17 +320,20 @@ fn discards_connection_with_extra_bytes() {
             if !std::mem::replace(&mut first, false) {
                 app.connections.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
             }
+
             // The unsolicited second response would be delivered to the next request.
             link.send(
                 "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nmineHTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\npoison",
             );
         }
     });
+
     let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     for _ in 0..10 {
         let response = tls.round_trip(ORDER);
         assert_eq!((response.status, response.text().as_str()), (200, "mine"));
     }
+
     let reused = node.guest(POD_A).app.connections.load(std::sync::atomic::Ordering::SeqCst);
     assert_eq!(reused, 0, "a poisoned connection carried another request");
 }
@@ -316,11 +342,13 @@ fn discards_connection_with_extra_bytes() {
 fn early_error_response_closes_connection() {
     let node = Node::start();
     let x = node.svid("x");
+
     node.guest(POD_A).serve(|mut link, app| {
         // Respond right after the head, then parse the unread body as further requests.
         let Ok(head) = read_head(&mut link) else { return };
         app.record(&head);
         link.send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 5\r\n\r\nearly");
+
         while let Ok(next) = read_head(&mut link) {
             let is_request = next.starts_with("GET ") || next.starts_with("POST ");
             app.record(&if is_request { next } else { format!("SMUGGLED {next}") });
@@ -328,6 +356,7 @@ fn early_error_response_closes_connection() {
             link.send(format!("HTTP/1.1 413 Content Too Large\r\nContent-Length: 5\r\n\r\n{body}"));
         }
     });
+
     for _ in 0..5 {
         let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
         tls.send("POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: 200000\r\n\r\nstart");
@@ -336,9 +365,11 @@ fn early_error_response_closes_connection() {
         let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
         assert_eq!(other.round_trip(ORDER).text(), "early");
     }
+
     let requests = node.app_requests();
     assert!(!requests.iter().any(|head| head.starts_with("SMUGGLED")), "{requests:?}");
     assert_eq!(requests.len(), 10);
+
     // A denial also closes the connection if the request body is incomplete.
     let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     let denied =
@@ -357,11 +388,13 @@ fn continues_upload_after_early_success() {
         let outcome = link.read_exact(&mut body);
         app.record(&format!("{outcome:?}"));
     });
+
     let mut tls = node.connect_https();
     tls.send(format!("POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: {LENGTH}\r\n\r\nstart"));
     let response = tls.read_response().unwrap();
     assert_eq!(response.status, 202);
     assert_eq!(response.header("connection"), None, "`Connection: close` would make the client stop sending");
+
     tls.send(vec![b'x'; LENGTH - "start".len()]);
     wait_until("the app reads the body", || !node.app_requests().is_empty());
     assert_eq!(node.app_requests(), ["Ok(())"]);
@@ -371,6 +404,7 @@ fn continues_upload_after_early_success() {
 fn forwards_valid_response_framings() {
     let node = Node::start();
     let mut tls = node.connect_https();
+
     node.guest(POD_A).serve(|mut link, app| {
         while let Ok(request) = read_request(&mut link) {
             app.record(&request);
@@ -391,16 +425,19 @@ fn forwards_valid_response_framings() {
             link.send(response);
         }
     });
+
     let get = |target: &str| format!("GET /v1/orders/{target} HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
     tls.send("HEAD /v1/orders/head HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
     let head = read_response_with(&mut tls, true).unwrap();
     assert_eq!((head.status, head.header("content-length").as_deref()), (200, Some("1234")));
     assert_eq!(tls.round_trip(get("204")).status, 204);
+
     let not_modified = tls.round_trip(get("304"));
     assert_eq!((not_modified.status, not_modified.header("etag").as_deref()), (304, Some("\"e\"")));
     assert_eq!(tls.round_trip(get("interim")).text(), "ok");
     assert_eq!(tls.round_trip(get("chunked?q=1")).text(), "abcde");
     assert_eq!(tls.round_trip(get("empty")).text(), "");
+
     drop(tls);
     let records = node.expect_records(6, &[("kind", "request"), ("direction", "ingress"), ("verdict", "allow")]);
     assert!(records.iter().all(|record| record["close"] == "done"), "{records:#?}");
@@ -412,6 +449,7 @@ fn forwards_large_bodies_with_100_continue() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
         let mut tls = node.connect_https();
+
         node.guest(POD_A).serve(|mut link, app| {
             while let Ok(request) = read_request(&mut link) {
                 let body = request.split_once("\r\n\r\n").unwrap().1.to_owned();
@@ -419,15 +457,18 @@ fn forwards_large_bodies_with_100_continue() {
                 link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
             }
         });
+
         let body = "0123456789abcdef".repeat(512 * 1024);
         let headers = format!("Content-Length: {}\r\nExpect: 100-continue\r\n", body.len());
         tls.send(format!("POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n{headers}\r\n"));
         let interim = read_head(&mut tls).unwrap();
         assert!(interim.starts_with("HTTP/1.1 100"), "{interim}");
+
         tls.send(&body);
         let response = tls.read_response().unwrap();
         assert_eq!((response.status, response.body.len()), (200, body.len()));
         assert!(response.body == body.as_bytes());
+
         let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
         assert!(record["bytes_in"] == body.len() && record["bytes_out"] == body.len(), "{record}");
     }
@@ -443,9 +484,11 @@ fn ignores_or_denies_ungranted_upgrades() {
         ));
         assert_eq!(response.status, status, "{protocol}: {response:?}");
     }
+
     assert_eq!(tls.round_trip(ORDER).status, 200);
     let requests = node.app_requests().join("").to_ascii_lowercase();
     assert!(!requests.contains("upgrade"), "{requests}");
+
     // The server sends close_notify after a `Connection: close` request.
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: close\r\n\r\n");
     assert_eq!(read_response(&mut tls).unwrap().status, 200);
@@ -458,8 +501,10 @@ fn accepts_partner_and_relays_close_notify() {
     let partner = issue_cert(&node.partner_ca, "spiffe://partner/billing", "billing.partner.test");
     let response = node.connect_mtls(Some(&partner), HTTPS_PORT).unwrap().round_trip(ORDER);
     assert_eq!(response.status, 200, "{response:?}");
+
     let record = node.expect_record(&[("kind", "request"), ("peer_ca", "partner-ca")]);
     assert_fields(&record, &[("rule", "partner-to-a"), ("peer", "spiffe://partner/billing")]);
+
     node.guest(POD_A).serve(|mut link, _| {
         if let Ok(received) = link.read_remaining()
             && !received.is_empty()
@@ -468,12 +513,14 @@ fn accepts_partner_and_relays_close_notify() {
             link.finish();
         }
     });
+
     let mut tls = node.connect_mtls(Some(&node.svid("x")), 7443).unwrap();
     tls.send(b"to the end");
     tls.close_notify();
     let mut echoed = Vec::new();
     tls.read_to_end(&mut echoed).unwrap();
     assert_eq!(echoed, b"to the end");
+
     // The partner has no grant for that port.
     let mut tls = node.connect_mtls(Some(&partner), 7443).unwrap();
     let _ = tls.write_all(b"x");
@@ -485,9 +532,11 @@ fn early_response_prevents_reuse() {
     let mut exchange = ExchangeTracker::new(MessageLimits::default());
     let request = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nfirst";
     assert_eq!(exchange.scan_requests(request), Ok(request.len()));
+
     let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
     assert_eq!(exchange.scan_responses(response), Ok(response.len()));
     assert!(!exchange.is_reusable());
+
     // Still not reusable once the body is complete: the app may have parsed the remainder as a new request.
     assert_eq!(exchange.scan_requests(b"other"), Ok(5));
     assert!(!exchange.is_reusable());

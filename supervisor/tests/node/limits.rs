@@ -37,12 +37,14 @@ fn stalled_handshakes_do_not_block_others() {
     let node = Node::start_with(plan_with_limits("{max_handshakes: 2}"));
     let svid = node.svid("x");
     let silent: Vec<_> = (0..50).map(|_| connect_silent(&node, 99)).collect();
+
     // Each of these holds a handshake permit in turn, until it is found to be stalled.
     let stalled: Vec<_> = (0..50).map(|_| connect_stalled(&node, 99)).collect();
     wait_until("all connections are open", || node.open_connections("service-a") == 100);
     let mut tls = TlsClient::connect(&node.ip(98), &node.addr(21, HTTPS_PORT), Some(&svid)).unwrap();
     assert_eq!(tls.round_trip(ORDER).status, 200);
     assert!(silent.iter().all(latency::is_pending), "the client was served only after others timed out");
+
     drop((silent, stalled, tls));
     node.wait_idle(&["service-a"]);
     assert_eq!(node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap().round_trip(ORDER).status, 200);
@@ -74,15 +76,18 @@ fn delays_connections_above_rate() {
     let node = Node::start_with(plan_with_limits("{connections_per_second: 5}"));
     node.guest(POD_A).serve(serve_echo);
     let start = Instant::now();
+
     let mut clients: Vec<_> = (0..7).map(|_| node.connect_raw()).collect();
     for client in &mut clients[..5] {
         assert_echo(client, b"hello");
     }
+
     // The rate limit is per endpoint.
     drop(TlsClient::connect(&node.ip(99), &node.addr(31, HTTPS_PORT), Some(&node.svid("x"))).unwrap());
     for client in &mut clients[5..] {
         assert_echo(client, b"hello");
     }
+
     // The sixth connection is admitted after 200 ms, the seventh after 400 ms.
     assert!(start.elapsed() >= Duration::from_millis(395), "{:?}", start.elapsed());
     assert_eq!(node.open_connections("service-a"), 7);
@@ -99,7 +104,9 @@ fn rejects_egress_far_above_rate() {
             link
         })
         .collect();
+
     wait_until("the last hello is processed", || node.admin(&json!({"op": "ready"})).is_some());
+
     // One connection is admitted per second, so the later ones would exceed the maximum wait.
     let links: Vec<_> = (0..30).map(|_| node.connect_proxy(POD_X)).collect();
     let is_rate_limited = |record: &serde_json::Value| has_fields(record, &[("reason", "limit_rate")]);
@@ -126,11 +133,13 @@ fn rate_limits_guest_before_hello() {
 fn time_echo(node: &Node, bytes: usize) -> Duration {
     let mut client = node.connect_raw();
     let start = Instant::now();
+
     let mut writer = client.try_clone().unwrap();
     let sender = std::thread::spawn(move || {
         writer.write_all(&vec![7; bytes]).unwrap();
         writer.shutdown(std::net::Shutdown::Write).unwrap();
     });
+
     let mut echoed = Vec::new();
     client.read_to_end(&mut echoed).unwrap();
     sender.join().unwrap();
@@ -142,6 +151,7 @@ fn time_echo(node: &Node, bytes: usize) -> Duration {
 fn shares_bandwidth_across_connections() {
     let node = Node::start_with(plan_with_limits("{bytes_per_second: 200000}"));
     node.guest(POD_A).serve(serve_echo);
+
     let elapsed = std::thread::scope(|scope| {
         let transfers: Vec<_> = (0..2).map(|_| scope.spawn(|| time_echo(&node, 250_000))).collect();
         transfers.into_iter().map(|transfer| transfer.join().unwrap()).max().unwrap()
@@ -161,11 +171,13 @@ fn throttles_http_bodies() {
             link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{response_body}", response_body.len()));
         }
     });
+
     let svid = node.svid("x");
     let mut download = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     let start = Instant::now();
     assert_eq!(download.round_trip(ORDER).body.len(), body.len());
     assert!(start.elapsed() >= Duration::from_millis(990), "{:?}", start.elapsed());
+
     let mut upload = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     let start = Instant::now();
     let post = format!("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len());
@@ -186,6 +198,7 @@ fn measure_p99(node: &Node) -> Duration {
             start.elapsed()
         })
         .collect();
+
     latencies.sort_unstable();
     latencies[latencies.len() * 99 / 100]
 }
@@ -193,6 +206,7 @@ fn measure_p99(node: &Node) -> Duration {
 /// Checks that requests to service b succeed while service a is at each of its limits.
 fn call_beside_saturated_neighbour(node: &Node) {
     let baseline = measure_p99(node);
+
     // Saturate the bandwidth limit with two connections, and exceed the handshake and connection limits.
     let stop = std::sync::atomic::AtomicBool::new(false);
     let is_running = || !stop.load(std::sync::atomic::Ordering::Relaxed);
@@ -206,6 +220,7 @@ fn call_beside_saturated_neighbour(node: &Node) {
                 let _ = client.shutdown(std::net::Shutdown::Both);
             });
         }
+
         scope.spawn(|| {
             let mut held = Vec::new();
             while is_running() {
@@ -214,6 +229,7 @@ fn call_beside_saturated_neighbour(node: &Node) {
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
+
         wait_until("the endpoint is saturated", || {
             node.audit_records().iter().any(|record| has_fields(record, &[("reason", "limit_connections")]))
         });
@@ -221,6 +237,7 @@ fn call_beside_saturated_neighbour(node: &Node) {
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
         loaded
     });
+
     let budget = (baseline * 2).max(baseline + Duration::from_millis(20));
     latency::report("p99 beside a saturated endpoint", loaded, budget);
 }
@@ -250,6 +267,7 @@ fn enforces_max_header_bytes() {
     assert_eq!(tls.round_trip(head_of_size(2048)).status, 200);
     assert_eq!(tls.round_trip(head_of_size(2049)).status, 431);
     assert_eq!(node.app_requests().len(), 1);
+
     let mut other = TlsClient::connect(&node.ip(99), &node.addr(31, HTTPS_PORT), Some(&svid)).unwrap();
     // No rule allows x to call b, so the connection is denied before its head is read. It must not be audited as
     // malformed.
@@ -267,18 +285,22 @@ fn enforces_header_and_idle_timeouts() {
     let svid = node.svid("x");
     let mut partial = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     assert_eq!(partial.round_trip("GET /v1/orders/42 HTTP/1.1\r\nHo").status, 408);
+
     let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     let mut stream = node.connect_raw();
     assert_echo(&mut stream, b"hello");
+
     node.guest(POD_A).serve(|mut link, _| {
         let _ = link.read_remaining();
         std::mem::forget(link);
     });
+
     let mut half_closed = node.connect_raw();
     half_closed.shutdown(std::net::Shutdown::Write).unwrap();
     assert!(idle.is_closed(), "an idle connection should close without a response");
     assert!(!matches!(stream.read(&mut [0; 8]), Ok(1..)), "an idle stream should time out");
     assert!(!matches!(half_closed.read(&mut [0; 8]), Ok(1..)), "a half-closed stream should time out");
+
     node.expect_records(2, &[("kind", "close"), ("direction", "ingress"), ("close", "idle_timeout")]);
     node.wait_idle(&["service-a"]);
 }
@@ -287,12 +309,14 @@ fn enforces_header_and_idle_timeouts() {
 fn traffic_resets_stream_idle_timeout() {
     let node = Node::start_with(plan_with_limits("{stream_idle_timeout_ms: 4000}"));
     node.guest(POD_A).serve(serve_echo);
+
     let mut stream = node.connect_raw();
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(6) {
         assert_echo(&mut stream, b"x");
         std::thread::sleep(Duration::from_millis(50));
     }
+
     assert_echo(&mut stream, b"still here");
 }
 
@@ -302,6 +326,7 @@ fn stalled_request_body_gets_408() {
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
     let mut tls = node.connect_https();
     assert_eq!(tls.round_trip("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nhel").status, 408);
+
     let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
     assert_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]);
     assert_eq!(record["bytes_in"], 3, "{record}");
@@ -318,14 +343,17 @@ fn stalled_http2_body_fails_only_its_stream() {
         }
         _ => drop(link.read_remaining()),
     });
+
     let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     let mut fields = nova_testkit::h2::request_headers("POST", "/v1/orders/42");
     fields.push(("content-length", "10"));
+
     // Send both frames in one write, since the body timeout starts at HEADERS.
     h2.send_raw(
         &[encode_frame(HEADERS, END_HEADERS, 1, &hpack_encode(&fields)), encode_frame(DATA, 0, 1, b"hel")].concat(),
     );
     assert_eq!(h2.read_response(1).status(), 408);
+
     let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
     assert_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]);
     assert_eq!(record["bytes_in"], 3, "{record}");
@@ -338,6 +366,7 @@ fn times_out_trickled_body() {
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
     let mut tls = node.connect_https();
     tls.send("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: 1000\r\n\r\n");
+
     // One byte every two seconds is half the minimum rate.
     let start = Instant::now();
     let has_timed_out = || node.audit_records().iter().any(|record| record["reason"] == "body_timeout");
@@ -345,6 +374,7 @@ fn times_out_trickled_body() {
         assert!(start.elapsed() < TIMEOUT);
         std::thread::sleep(Duration::from_secs(2));
     }
+
     node.expect_record(&[("reason", "body_timeout")]);
 }
 
@@ -356,11 +386,13 @@ fn aborts_stalled_response_body() {
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
         let _ = link.read_remaining();
     });
+
     let mut tls = node.connect_https();
     tls.send(ORDER);
     let mut received = Vec::new();
     let _ = tls.read_to_end(&mut received);
     assert!(received.ends_with(b"half"), "{}", String::from_utf8_lossy(&received));
+
     let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
     assert_fields(&record, &[("verdict", "error"), ("reason", "upstream_timeout"), ("close", "upstream_timeout")]);
 }
@@ -372,8 +404,10 @@ fn reauthorizes_at_max_lifetime() {
         .serve(|link, app| if link.target == "15432" { serve_echo(link, app) } else { serve_ok(link, app) });
     let mut tls = node.connect_https();
     assert_eq!(tls.round_trip(ORDER).status, 200);
+
     let mut stream = node.connect_raw();
     assert_echo(&mut stream, b"hello");
+
     std::thread::sleep(Duration::from_millis(700));
     assert_echo(&mut stream, b"still here");
     assert_eq!(tls.round_trip(ORDER).status, 200);
@@ -383,16 +417,19 @@ fn reauthorizes_at_max_lifetime() {
 fn closes_gracefully_at_max_lifetime() {
     let node = Node::start_with(plan_with_limits("{max_lifetime_ms: 5000, close_at_max_lifetime: true}"));
     let svid = node.svid("x");
+
     node.guest(POD_A).serve(|mut link, app| {
         if link.target == "15432" {
             return serve_echo(link, app);
         }
+
         let _ = read_request(&mut link);
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\nhalf");
         std::thread::sleep(Duration::from_secs(6));
         link.send("half");
         let _ = link.read_remaining();
     });
+
     let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     let mut slow = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     let mut stream = node.connect_raw();
@@ -400,6 +437,7 @@ fn closes_gracefully_at_max_lifetime() {
     assert_eq!(slow.round_trip(ORDER).text(), "halfhalf", "the in-flight response should complete");
     assert!(slow.is_closed() && idle.is_closed());
     assert!(!matches!(stream.read(&mut [0; 8]), Ok(1..)));
+
     let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
     assert_fields(&close, &[("close", "max_lifetime")]);
     node.expect_records(2, &[("kind", "connection"), ("direction", "ingress"), ("close", "max_lifetime")]);
@@ -412,12 +450,15 @@ fn reserves_connection_share_per_endpoint() {
     let counts = || node.ready()["connections"].clone();
     assert_eq!(counts()["budget"], 96);
     assert_eq!((counts()["guaranteed"].as_u64(), counts()["shared"].as_u64()), (Some(16), Some(48)));
+
     let greedy: Vec<_> = (0..64).map(|_| node.connect_raw()).collect();
     wait_until("all connections are open", || node.open_connections("service-a") == 64);
     assert_eq!(counts()["shared_open"], 48);
+
     let one_more = node.connect_tcp(RAW_PORT);
     let denial = node.expect_record(&[("reason", "limit_process"), ("workload", "service-a")]);
     assert!(denial["duration_us"].as_u64() > Some(9_000_000), "the connection should have been queued first: {denial}");
+
     // Another endpoint still gets its guaranteed share.
     let other_endpoint: Vec<_> = (0..16).map(|_| dial(&node.ip(98), &node.addr(31, HTTPS_PORT)).unwrap()).collect();
     wait_until("all connections are open", || node.open_connections("b") == 16);

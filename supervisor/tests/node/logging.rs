@@ -83,6 +83,7 @@ fn ingress_502_shows_cause() {
     let http1 = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap().round_trip(ORDER_REQUEST);
     let http2 = node.connect_h2(&svid, HTTPS_PORT).round_trip(1, "GET", "/v1/orders/1");
     assert_eq!((http1.status, http2.status()), (502, 502));
+
     for id in [http1.decision_id().as_str(), http2.get("x-nova-decision-id").unwrap()] {
         let event = assert_cause(&node, id, "upstream HTTP/1 request failed", "closed before message completed");
         let connection = &event["spans"][0];
@@ -108,6 +109,7 @@ fn tunnel_task_keeps_connection_span() {
         read_request(&mut stream).unwrap();
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\npart").unwrap();
     });
+
     let mut link = node.open_tunnel(POD_X, "plain.test:8080");
     link.send("GET /a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     let id = wait_for_id(&node, &[("path", "/a")]);

@@ -37,12 +37,15 @@ fn read_pattern(link: &mut GuestStream) -> usize {
         if read == 0 {
             break;
         }
+
         assert_eq!(buffer[..read], pattern_at(offset, read), "at {offset}");
         offset += read;
+
         if round % 200 == 0 {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
+
     offset
 }
 
@@ -64,9 +67,11 @@ fn delivers_long_download_intact() {
                 assert_eq!(trailing, b"thanks");
             }
         });
+
         let mut link = open_tunnel(&node);
         link.send("long");
         assert_eq!(read_pattern(&mut link), STREAM_LEN);
+
         link.send("thanks");
         link.finish();
         let close = node.expect_record(&[("kind", "close"), ("close", "done")]);
@@ -85,8 +90,10 @@ fn propagates_upstream_reset() {
                 socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
             }
         });
+
         let mut link = open_tunnel(&node);
         link.send("long");
+
         // In-flight bytes may be lost. A clean EOF would make the truncated stream look complete.
         let mut received = Vec::new();
         let result = link.read_to_end(&mut received);
@@ -105,14 +112,17 @@ fn unread_downloads_do_not_block_tunnels() {
             let _ = if &request == b"long" { send_pattern(&mut stream) } else { stream.write_all(b"short") };
         }
     });
+
     let mut unread: Vec<GuestStream> = (0..70).map(|_| open_tunnel(&node)).collect();
     for link in &mut unread {
         link.send("long");
     }
+
     let mut link = open_tunnel(&node);
     link.send("talk");
     link.finish();
     assert_eq!(link.read_remaining().unwrap(), b"short");
+
     // There are more tunnels than splice pipes, yet each one completes.
     assert_eq!(read_pattern(&mut unread.remove(0)), STREAM_LEN);
     assert_eq!(read_pattern(&mut unread.pop().unwrap()), STREAM_LEN);
@@ -128,10 +138,12 @@ fn revocation_does_not_corrupt_stream() {
             }
         }
     });
+
     let mut link = open_tunnel(&node);
     link.send("long");
     let mut offset = 1 << 20;
     link.read_exact(&mut vec![0; offset]).unwrap();
+
     // Read slowly, so that data is buffered in the supervisor when the stream is aborted.
     let reader = std::thread::spawn(move || {
         let mut buffer = vec![0; 16 * 1024];
@@ -145,6 +157,7 @@ fn revocation_does_not_corrupt_stream() {
             std::thread::sleep(Duration::from_millis(1));
         }
     });
+
     node.publish(&yaml_patch::edit_rule(RULES, "x-to-tcp", Value::Null));
     assert_eq!(reader.join().unwrap(), Err(ErrorKind::ConnectionReset));
     node.expect_record(&[("kind", "close"), ("close", "policy_revoked")]);
@@ -157,6 +170,7 @@ const ATTEMPTS: usize = 20;
 fn delivers_early_response_before_reset() {
     const RESPONSE: &[u8] = b"HTTP/1.1 413 Content Too Large\r\nContent-Length: 0\r\n\r\n";
     let hello = client_hello("tcp.test");
+
     // A TLS application data record, which may follow a ClientHello before the server responds.
     let tls_record = [&[0x17_u8, 3, 3, 0x40, 0][..], &[7; 16 * 1024]].concat();
     for half_close in [true, false] {
@@ -166,18 +180,22 @@ fn delivers_early_response_before_reset() {
             let _ = stream.read(&mut [0; 4]);
             let _ = stream.write_all(RESPONSE);
         });
+
         for prefix in [&b"PUT "[..], &hello].repeat(ATTEMPTS) {
             let mut link = open_tunnel(&node);
             let mut writer = link.duplicate();
+
             let prefix = prefix.to_vec();
             let tls_record = tls_record.clone();
             let upload = std::thread::spawn(move || {
                 writer.send(prefix);
                 while writer.write_all(&tls_record).is_ok() {}
             });
+
             let mut response = [0; RESPONSE.len()];
             link.read_exact(&mut response).unwrap();
             assert_eq!(response, RESPONSE);
+
             let _ = link.stream.shutdown(Shutdown::Both);
             upload.join().unwrap();
         }
@@ -198,6 +216,7 @@ fn flushes_app_data_after_app_closes() {
             let _ = stream.read_to_end(&mut received);
             received_tx.send(received).unwrap();
         });
+
         let mut link = open_tunnel(&node);
         blocked_rx.recv_timeout(TIMEOUT).unwrap();
         link.send("bye");

@@ -69,10 +69,13 @@ fn calls_privileged_port_over_mtls() {
     let node = Node::start_with(options(port).edit_endpoint("service-a", json!({"ports": {"https": {"port": 80}}})));
     assert_eq!(get(&node, "http://service-a/orders").status, 200);
     assert!(node.guest(POD_A).app.requests()[0].contains("spiffe://prod.test/t/t/w/x"));
+
     let egress = node.expect_record(&[("direction", "egress"), ("kind", "request")]);
     assert_fields(&egress, &[("verdict", "allow"), ("dest_addr", "10.77.0.21:80")]);
+
     let ingress = node.expect_record(&[("direction", "ingress"), ("kind", "request")]);
     assert!(ingress.to_string().contains("\"10.77.0.11") && !ingress.to_string().contains("\"127."), "{ingress}");
+
     TcpStream::connect(("127.21.0.80", port)).unwrap();
     let ready = node.ready();
     assert!(ready["ready"] == true && !ready.to_string().contains("route"), "{ready}");
@@ -85,6 +88,7 @@ fn calls_workload_of_another_instance() {
     let callee = Node::start_with(NodeOptions { dedicated: Some("service-a"), ..dedicated() });
     let caller = Node::start_with(dedicated().with_host("service-a.t.nova", "10.77.0.21"));
     assert_eq!(get(&caller, "http://service-a:8443/orders").status, 502, "the nodes have different CAs");
+
     let both = callee.ca.certificate_pem() + &caller.ca.certificate_pem();
     [&callee, &caller].iter().for_each(|node| svids::write_file(node.dir.path(), "bundle.pem", both.as_bytes()));
     wait_until("the call succeeds", || get(&caller, "http://service-a:8443/orders").status == 200);
@@ -183,10 +187,12 @@ fn never_probes_disabled_port() {
         app.record(&link.target);
         serve_ok(link, app);
     });
+
     let ports = json!({
         "idle": {"name": "idle", "port": 1001, "mode": "tcp", "health": {"disabled": true}},
         "probed": {"name": "probed", "port": 1002, "mode": "tcp", "health": {"interval_ms": 50}},
     });
+
     node.edit_endpoint("b", json!({"ports": ports}));
     let probes = |target: &str| node.guest(POD_B).app.requests().iter().filter(|seen| seen.contains(target)).count();
     wait_until("the other port is probed repeatedly", || probes("1002") >= 3);

@@ -99,11 +99,13 @@ fn counts_outbound_handshake_failures() {
     let _upstream = Upstream::https(&node.addr(80, 9443), &node.svid("b"));
     let mut link = node.connect_proxy(POD_X);
     assert_eq!(link.round_trip("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n").status, 502);
+
     let mut trust = intercept::subscribe_trust(&node, POD_X);
     intercept::install_trust_update(&mut trust);
     let tunnel = intercept::open_tunnel(&node, intercept::INTERCEPTED_HOST, intercept::PORT);
     let pinned = intercept::client_config(&node.web_ca.certificate_pem());
     assert!(intercept::handshake(tunnel, &pinned, intercept::INTERCEPTED_HOST).is_err());
+
     wait_for(
         &address,
         &[
@@ -144,6 +146,7 @@ fn unreachable_through_egress() {
 fn unreachable_on_workload_address() {
     let (node, address) = start(NodeOptions::default());
     assert_eq!(get(&address, "/metrics").status, 200);
+
     get_from("127.0.0.1", &node.addr(21, 9464), "/metrics").unwrap_err();
     node.edit_endpoint("b", json!({"generation": 2, "workload_ip": node.ip(70), "boot_token": "32".repeat(16)}));
     node.wait_for_warning("belongs to a workload");
@@ -186,6 +189,7 @@ fn retries_port_in_use() {
 fn limits_clients() {
     let (_node, address) = start(NodeOptions::default());
     assert_eq!(get(&address, "/").status, 404);
+
     let connect = || dial("127.0.0.1", &address).unwrap();
     for (request, status) in [
         ("POST /metrics HTTP/1.1\r\n\r\n".to_owned(), 405),
@@ -196,6 +200,7 @@ fn limits_clients() {
         stream.write_all(request.as_bytes()).unwrap();
         assert_eq!(read_response(&mut stream).unwrap().status, status);
     }
+
     // With every slot taken, the next request is served only after an idle client has timed out.
     let idle: Vec<_> = (0..16).map(|_| connect()).collect();
     assert_eq!(get_from("127.0.0.1", &address, "/healthz").unwrap().status, 200);

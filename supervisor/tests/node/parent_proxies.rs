@@ -36,6 +36,7 @@ impl ParentProxy {
         let (heads, response): (Shared<Vec<String>>, Shared<Vec<u8>>) = Default::default();
         *response.lock().unwrap() = CONNECT_OK.to_vec();
         let recorded_heads = Arc::clone(&heads);
+
         let scripted = Arc::clone(&response);
         let to = to.to_owned();
         let upstream = Upstream::start(&node.addr(60, 3128), move |mut stream| {
@@ -43,6 +44,7 @@ impl ParentProxy {
             recorded_heads.lock().unwrap().push(head);
             let reply = scripted.lock().unwrap().clone();
             let _ = stream.write_all(&reply);
+
             if reply == CONNECT_OK {
                 relay(stream, &to);
             } else if reply.is_empty() || !reply.ends_with(b"\r\n\r\n") {
@@ -70,6 +72,7 @@ fn relay(mut client: TcpStream, to: &str) {
         let _ = io::copy(&mut upstream_read, &mut client_write);
         let _ = client_write.shutdown(std::net::Shutdown::Both);
     });
+
     let _ = io::copy(&mut client, &mut upstream);
     let _ = upstream.shutdown(std::net::Shutdown::Write);
 }
@@ -102,10 +105,12 @@ fn connects_by_name_with_credentials() {
     let address = node.addr(80, 9443);
     let host = node.api_upstream(&["h2", "http/1.1"]);
     let parent = ParentProxy::start(&node, &address);
+
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..3 {
         assert_eq!(link.round_trip(API_REQUEST).status, 200);
     }
+
     assert_eq!(
         parent.heads(),
         [format!("CONNECT api.test:9443 HTTP/1.1\r\nhost: api.test:9443\r\n{PROXY_AUTH_HEADER}\r\n\r\n")]
@@ -115,16 +120,20 @@ fn connects_by_name_with_credentials() {
         [node.ip(11)],
         "the dial should use the workload's address"
     );
+
     let requests = host.log.requests();
     assert_eq!((requests.len(), host.upstream.accepted()), (3, 1), "all requests should share one tunnel");
     assert!(requests.iter().all(|request| request.alpn == "h2" && !request.head.contains("proxy-")), "{requests:#?}");
+
     let record = node.expect_records(3, &[("kind", "request"), ("rule", "x-to-api")]).remove(0);
     assert_eq!(record["dest_addr"], node.addr(60, 3128));
     assert_eq!(record["input"]["can"], json!(["via"]), "{record}");
+
     // Other rules on the node still connect directly.
     let plain = node.plain_upstream();
     let direct = link.round_trip("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     assert_eq!((direct.status, plain.accepted(), parent.upstream.accepted()), (200, 1, 1));
+
     for secret in ["s3cret-parent", "dXNlcjpzM2NyZXQtcGFyZW50"] {
         assert!(!node.log().contains(secret));
         assert!(!node.audit_records().iter().any(|record| record.to_string().contains(secret)));
@@ -139,9 +148,11 @@ fn maps_parent_errors_to_502() {
     let unreachable = node.send_egress(API_REQUEST);
     assert_eq!(unreachable.status, 502, "{unreachable:?}");
     assert_fields(&node.egress_record(&unreachable), &[("reason", "upstream_proxy"), ("detail", "proxy_unreachable")]);
+
     let parent = ParentProxy::start(&node, &address);
     let auth_required = b"HTTP/1.1 407 Proxy Authentication Required\r\nProxy-Authenticate: Basic realm=\"corp\"\r\n\
         Content-Length: 3\r\n\r\nno!\r\n\r\n";
+
     let oversized_head = format!("HTTP/1.1 200 OK\r\n{}", "x: y\r\n".repeat(4000));
     let too_many_headers = format!("HTTP/1.1 200 OK\r\n{}\r\n", "x: y\r\n".repeat(100));
     for (reply, detail) in [
@@ -163,6 +174,7 @@ fn maps_parent_errors_to_502() {
         let fields = [("verdict", "error"), ("reason", "upstream_proxy"), ("detail", detail)];
         assert!(has_fields(&record, &fields), "{}: {record}", String::from_utf8_lossy(&reply[..reply.len().min(40)]));
     }
+
     assert!(host.log.requests().is_empty());
     assert_eq!(host.upstream.accepted(), 0);
 }
@@ -192,6 +204,7 @@ fn forbids_loopback_parent_outside_lab() {
 #[test]
 fn routes_through_default_parent() {
     let extra_config = "[egress]\nproxy = \"corp\"\ndirect = [\"dep.test\"]\n";
+
     // `unknown.test` does not resolve on this node, so it must reach the parent by name.
     let unknown = json!({"to": {"external": "unknown.test"}});
     let rules = yaml_patch::edit(RULES, json!({"rules": {"x-to-plain": unknown, "b-to-plain": unknown}}));
@@ -203,15 +216,18 @@ fn routes_through_default_parent() {
     let response = link.round_trip("GET http://unknown.test:8080/a HTTP/1.1\r\nHost: unknown.test:8080\r\n\r\n");
     assert_eq!((response.status, plain.accepted()), (200, 1), "{response:?}");
     assert!(parent.heads()[0].starts_with("CONNECT unknown.test:8080 HTTP/1.1\r\n"), "{:?}", parent.heads());
+
     // The SSRF guard still applies to IP literals.
     let own_listener = format!("CONNECT {}:8443 HTTP/1.1\r\nHost: x\r\n\r\n", node.ip(21));
     let response = node.send_egress(&own_listener);
     assert_eq!(response.status, 403, "{response:?}");
     assert_fields(&node.egress_record(&response), &[("reason", "address_forbidden")]);
+
     // Workloads and hosts listed in `direct` bypass the parent.
     let response =
         link.round_trip("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
     assert_eq!(response.status, 200, "{response:?}");
+
     let dep = Upstream::start(&node.addr(80, 5432), |mut stream| {
         let _ = stream.write_all(b"direct");
     });
@@ -219,6 +235,7 @@ fn routes_through_default_parent() {
     let mut greeting = [0; 6];
     tunnel.read_exact(&mut greeting).unwrap();
     assert_eq!((&greeting, dep.accepted(), parent.upstream.accepted()), (b"direct", 1, 1));
+
     // Opaque tunnels use the parent too. Bytes that directly follow its response head are preserved.
     parent.set_response(b"HTTP/1.1 200 OK\r\n\r\nhello from the server\n");
     let mut tunnel = node.open_tunnel(POD_X, "tcp.test:5432");
@@ -241,9 +258,11 @@ fn verifies_https_parent_against_its_ca() {
             .to_owned(),
         ..plan("")
     });
+
     let address = node.addr(80, 9443);
     let host = node.api_upstream(&["h2"]);
     let heads: Shared<Vec<String>> = Arc::default();
+
     let untrusted_ca = DevCa::generate().unwrap();
     let config_for =
         |ca: &DevCa, name| LeafCert::issued_by(ca, |params| params.subject_alt_names = dns(&[name])).server_config(&[]);
@@ -257,12 +276,14 @@ fn verifies_https_parent_against_its_ca() {
             relay_tls(tls, &address);
         }
     });
+
     for config in [config_for(&untrusted_ca, "proxy.test"), config_for(&node.ca, "other.test")] {
         proxy.set_config(config);
         let response = node.send_egress(API_REQUEST);
         assert_eq!(response.status, 502, "{response:?}");
         assert_fields(&node.egress_record(&response), &[("reason", "upstream_proxy"), ("detail", "proxy_identity")]);
     }
+
     assert!(heads.lock().unwrap().is_empty(), "credentials were sent to an unverified proxy");
     proxy.set_config(config_for(&node.ca, "proxy.test"));
     let response = node.send_egress(API_REQUEST);
@@ -299,11 +320,13 @@ fn reloads_login_unless_world_readable() {
     let _host = node.api_upstream(&["h2"]);
     let parent = ParentProxy::start(&node, &address);
     assert_eq!(node.send_egress(API_REQUEST).status, 200);
+
     write_login(&node.dir.path().join("corp.login"), "user:other");
     wait_until("the new login is in use", || {
         assert_eq!(node.send_egress(API_REQUEST).status, 200);
         parent.heads().last().is_some_and(|head| head.contains("Basic dXNlcjpvdGhlcg=="))
     });
+
     // A file that other users can read is ignored with a warning, and the previous login stays in use.
     let path = node.dir.path().join("corp.login");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
@@ -321,6 +344,7 @@ fn fails_closed_on_unknown_parent() {
     let host = Upstream::http(&node.addr(80, 9443));
     let response = node.send_egress(API_REQUEST);
     assert_eq!(response.status, 403, "{response:?}");
+
     // A rule that names another proxy does not fall back to the default one.
     let other = json!({"to": {"via": "other"}});
     let node = Node::start_with(plan("[egress]\nproxy = \"corp\"\n").edit_rule("x-to-api", other));
@@ -362,31 +386,38 @@ fn passes_app_tls_through_parent() {
     let address = node.addr(80, 9443);
     let host = TlsUpstream::start_ok(&address, node.web_tls_config("tls.test", &[]));
     let parent = ParentProxy::start(&node, &address);
+
     // A ClientHello for another host is not forwarded on either tunnel.
     for (code, link) in open_tunnels(&node) {
         assert!(code == "200" || code == "0", "{code}");
         assert!(app_tls(link, "other.test").is_err());
     }
+
     node.expect_records(2, &[("kind", "close"), ("rule", "through"), ("reason", "sni_mismatch")]);
     assert_eq!((host.log.requests().len(), host.payload_bytes.load(Ordering::SeqCst)), (0, 0));
+
     for (code, link) in open_tunnels(&node) {
         assert!(code == "200" || code == "0", "{code}");
         let mut tls = app_tls(link, "tls.test").unwrap();
         tls.write_all(b"GET /v1/a HTTP/1.1\r\nHost: tls.test\r\n\r\n").unwrap();
         assert_eq!(read_response(&mut tls).unwrap().status, 200);
+
         tls.conn.send_close_notify();
         tls.flush().unwrap();
         tls.sock.finish();
         assert!(tls.sock.read_remaining().is_ok(), "expected a clean close");
     }
+
     assert_eq!(host.log.requests().len(), 2);
     let heads = parent.heads();
     let expected = format!("CONNECT tls.test:9443 HTTP/1.1\r\nhost: tls.test:9443\r\n{PROXY_AUTH_HEADER}\r\n\r\n");
     assert!(!heads.is_empty() && heads.iter().all(|head| *head == expected), "{heads:#?}");
+
     let closes = node.expect_records(2, &[("kind", "close"), ("rule", "through"), ("close", "done")]);
     for record in closes {
         assert_fields(&record, &[("dest_host", "tls.test"), ("dest_addr", &node.addr(60, 3128))]);
     }
+
     // A denial by the parent is reported as an upstream failure.
     parent.set_response(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n");
     assert_eq!(open_tunnels(&node).map(|(code, _)| code), ["502", "1"]);
@@ -400,20 +431,24 @@ fn limits_wildcard_names_through_parent() {
     let plan = plan("").with_limits("x", json!({"lookups_per_second": 5}));
     let node = Node::start_with(plan.with_rules(wildcard_rule));
     let parent = ParentProxy::start(&node, &node.addr(80, 9443));
+
     let connect = |name: &str| {
         let request = format!("CONNECT {name}.wide.test:443 HTTP/1.1\r\nHost: x\r\n\r\n");
         let mut link = node.connect_proxy(POD_X);
         link.send(request);
         read_response_with(&mut link, true).unwrap().status
     };
+
     for (name, detail) in
         [("a.b.c.d".to_owned(), "name_labels"), (["x".repeat(60), "y".repeat(60)].join("."), "name_length")]
     {
         assert_eq!(connect(&name), 403, "{name}");
         node.expect_record(&[("reason", "name_forbidden"), ("detail", detail)]);
     }
+
     assert_eq!(parent.upstream.accepted(), 0, "forbidden names must not reach the parent");
     assert_eq!(connect("a.b.c"), 200);
+
     let start = Instant::now();
     assert!((0..25).all(|n| connect(&format!("data-{n}")) == 200));
     assert!(start.elapsed() > Duration::from_secs(3), "the lookup rate limit should apply with a parent too");

@@ -33,8 +33,10 @@ fn lingering_descriptors_block_no_thread() {
         let node = Node::start();
         let _plain = node.plain_upstream();
         let admin = || UnixStream::connect(node.dir.path().join("admin.sock")).unwrap();
+
         // Stop the supervisor meanwhile, so that it holds the last reference to what is passed.
         node.freeze();
+
         // Send more of each kind than the supervisor has threads to block.
         let mut attacks = Vec::new();
         for _ in 0..5 {
@@ -47,11 +49,14 @@ fn lingering_descriptors_block_no_thread() {
                 guest.write_all(b"x").unwrap();
                 attacks.push((guest, peer));
             }
+
             let client = admin();
             let peer = pass_lingering(&client, b"x", MsgFlags::empty());
             attacks.push((client, peer));
         }
+
         node.signal(Signal::SIGCONT);
+
         // A write fails after the shutdown, but a hang-up needs the close, which the closer threads must reach.
         for (stream, _peer) in &attacks {
             stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -61,11 +66,13 @@ fn lingering_descriptors_block_no_thread() {
                 "{result:?}"
             );
         }
+
         for _ in 0..4 {
             let mut link = node.connect_proxy(POD_B);
             link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
             assert_eq!(read_response(&mut link).unwrap().status, 200);
         }
+
         assert!(node.endpoint("b").is_some());
     });
 }

@@ -42,9 +42,11 @@ fn closes_tcp_stream_after_expiry_grace() {
     assert_eq!(short_lived.round_trip(ORDER).status, 200);
     assert_eq!(long_lived.round_trip(ORDER).status, 200);
     assert!(short_lived.read_response().is_err(), "expected a close without data");
+
     let record = node.expect_record(&[("kind", "close"), ("close", "peer_expired")]);
     assert_fields(&record, &[("verdict", "allow"), ("workload", "service-a")]);
     assert_eq!(long_lived.round_trip(ORDER).status, 200, "another client's stream should stay open");
+
     // An expired certificate cannot open a new connection.
     let expired = svid_expiring_in(&node, 1);
     wait_until("the certificate expires", || node.try_ingress(&expired, ORDER).is_err());
@@ -59,15 +61,18 @@ fn finishes_response_within_expiry_grace() {
     let mut tls = node.connect_mtls(Some(&client_cert), HTTPS_PORT).unwrap();
     let mut idle = node.connect_mtls(Some(&client_cert), HTTPS_PORT).unwrap();
     tls.send(ORDER);
+
     // An idle connection has nothing in flight, so it closes at expiry.
     assert!(idle.read_response().is_err());
     assert!(
         SystemTime::now() < expiry + Duration::from_secs(8),
         "an idle connection should not wait for the grace period"
     );
+
     resume_app.send(()).unwrap();
     assert_eq!(tls.read_response().unwrap().text(), "first-last");
     assert!(tls.read_response().is_err(), "the connection should close after the response");
+
     node.expect_records(2, &[("kind", "connection"), ("close", "peer_expired")]);
     node.expect_record(&[("kind", "request"), ("verdict", "allow"), ("close", "done")]);
 }
@@ -81,6 +86,7 @@ fn aborts_response_after_expiry_grace() {
             let _ = link.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nfirst");
         }
     });
+
     let mut tls = node.connect_mtls(Some(&svid_expiring_in(&node, SHORT_TTL_SECS)), HTTPS_PORT).unwrap();
     tls.send(ORDER);
     assert!(tls.read_response().is_err(), "the response should be aborted");
@@ -93,6 +99,7 @@ fn sends_goaway_on_peer_expiry() {
     let resume_app = node.guest(POD_A).serve_split_response();
     let mut h2 = node.connect_h2(&svid_expiring_in(&node, SHORT_TTL_SECS), HTTPS_PORT);
     h2.request(1, "GET", "/v1/orders/42");
+
     let mut body = Vec::new();
     let mut got_goaway = false;
     loop {
@@ -113,6 +120,7 @@ fn sends_goaway_on_peer_expiry() {
             _ => {}
         }
     }
+
     assert!(got_goaway && body == b"first-last", "{}", String::from_utf8_lossy(&body));
     node.expect_record(&[("kind", "connection"), ("close", "peer_expired")]);
 }
@@ -139,17 +147,21 @@ fn disconnects_and_rejects_revoked_peer() {
     let revoked = node.svid("x");
     let valid = node.svid("x");
     let mut stream = node.connect_mtls(Some(&revoked), MTLS_TCP_PORT).unwrap();
+
     let mut http = node.connect_mtls(Some(&revoked), HTTPS_PORT).unwrap();
     let mut other = node.connect_mtls(Some(&valid), MTLS_TCP_PORT).unwrap();
     for tls in [&mut stream, &mut http, &mut other] {
         assert_eq!(tls.round_trip(ORDER).status, 200);
     }
+
     node.write_file("crls/own.crl", crl(&node.ca, &[&revoked], SystemTime::now() + HOUR).as_bytes());
     assert!(stream.read_response().is_err() && http.read_response().is_err(), "expected a close without data");
+
     node.expect_record(&[("kind", "close"), ("close", "peer_revoked")]);
     node.expect_record(&[("kind", "connection"), ("verdict", "allow"), ("close", "peer_revoked")]);
     assert_eq!(other.round_trip(ORDER).status, 200, "another certificate of the same workload should stay valid");
     assert!(node.try_ingress(&revoked, ORDER).is_err());
+
     let record = node.expect_record(&[("verdict", "deny"), ("reason", "peer_revoked")]);
     assert_fields(&record, &[("kind", "connection"), ("detail", "peer_revoked")]);
 }
@@ -167,9 +179,11 @@ fn lookalike_ca_does_not_bypass_revocation() {
     revoked.chain.push(lookalike.into());
     let mut open = node.connect_mtls(Some(&revoked), HTTPS_PORT).unwrap();
     assert_eq!(open.round_trip(ORDER).status, 200);
+
     // The previous CRL stays in the directory and is still valid.
     node.write_file("crls/new.crl", crl(&node.ca, &[&revoked], SystemTime::now() + HOUR).as_bytes());
     assert!(open.read_response().is_err(), "the connection should be aborted");
+
     node.expect_record(&[("kind", "connection"), ("verdict", "allow"), ("close", "peer_revoked")]);
     assert!(node.try_ingress(&revoked, ORDER).is_err());
     node.expect_record(&[("verdict", "deny"), ("reason", "peer_revoked")]);
@@ -196,13 +210,16 @@ fn keeps_crl_until_superseded() {
         let is_rejected = || node.try_ingress(&revoked, ORDER).is_err();
         node.write_file("crls/own.crl", crl(&node.ca, &[&revoked], SystemTime::now() + HOUR).as_bytes());
         wait_until("the certificate is revoked", is_rejected);
+
         if is_removed {
             fs::remove_file(node.dir.path().join("crls/own.crl")).unwrap();
         } else {
             node.write_file("crls/own.crl", crl(&node.ca, &[], SystemTime::now() + HOUR / 2).as_bytes());
         }
+
         node.wait_for_warning("was removed");
         assert!(is_rejected());
+
         node.write_file("crls/new.crl", crl(&node.ca, &[], SystemTime::now() + HOUR).as_bytes());
         wait_until("the certificate is accepted again", || !is_rejected());
         wait_until("the warning is cleared", || !node.warnings().contains("was removed"));
@@ -214,8 +231,10 @@ fn stale_crl_rejects_all_peers_of_ca() {
     let node = node_with_crls(write_empty_crl, "crl_grace = \"1ms\"\n");
     let mut open = node.connect_mtls(Some(&node.svid("x")), MTLS_TCP_PORT).unwrap();
     assert_eq!(open.round_trip(ORDER).status, 200);
+
     node.write_file("crls/own.crl", crl(&node.ca, &[], SystemTime::now() - Duration::from_secs(5)).as_bytes());
     assert!(open.read_response().is_err(), "the open connection should be aborted");
+
     node.wait_for_warning("peers issued by its CA are rejected");
     assert!(node.try_ingress(&node.svid("x"), ORDER).is_err());
     node.expect_record(&[("reason", "peer_untrusted"), ("detail", "revocation_unknown")]);
@@ -286,6 +305,7 @@ fn reloads_federated_bundle() {
         "external_cas": {"partner-ca": {"name": "fed"}},
         "rules": {"partner-to-a": {"from": {"external_ca": "fed", "uri": "spiffe://fed.test/*"}}},
     });
+
     let node = Node::start_with(NodeOptions {
         rules: yaml_patch::edit(RULES, fed),
         identity: "federated = [{trust_domain = \"fed.test\", bundle = \"fed.pem\", name = \"fed\"}]\n".to_owned(),
@@ -296,8 +316,10 @@ fn reloads_federated_bundle() {
         },
         ..NodeOptions::default()
     });
+
     let id = "spiffe://fed.test/billing";
     let old_ca = DevCa::from_pem(&fs::read(node.dir.path().join("fed-ca.pem")).unwrap()).unwrap();
+
     let request_as = |ca: &DevCa, port: u16| {
         node.connect_mtls(Some(&issue_cert(ca, id, "billing.fed.test")), port).and_then(|mut tls| {
             tls.write_all(ORDER.as_bytes())?;
@@ -307,14 +329,17 @@ fn reloads_federated_bundle() {
     };
     // Only the node's federated bundle vouches for the domain, not the policy's external CA of the same name.
     assert!(request_as(&node.partner_ca, HTTPS_PORT).is_err());
+
     node.expect_record(&[("reason", "peer_untrusted"), ("detail", "own_domain_from_foreign_ca")]);
     let (mut open, status) = request_as(&old_ca, HTTPS_PORT).unwrap();
     assert_eq!(status, 200);
+
     let new_ca = DevCa::generate().unwrap();
     node.write_file("fed.pem", new_ca.certificate_pem().as_bytes());
     assert!(open.read_response().is_err(), "a peer trusted only by the old bundle should be disconnected");
     assert_eq!(request_as(&new_ca, HTTPS_PORT).unwrap().1, 200);
     assert!(request_as(&old_ca, HTTPS_PORT).is_err());
+
     let record = node.expect_records(2, &[("kind", "request"), ("verdict", "allow")]).remove(0);
     assert_fields(&record, &[("peer", id), ("peer_ca", "fed")]);
 }
@@ -326,10 +351,12 @@ fn invalid_crl_does_not_block_other_crls() {
         let other = DevCa::generate().unwrap();
         fs::write(dir.join("crls/another.crl"), crl(&other, &[], SystemTime::now() + HOUR)).unwrap();
     };
+
     let node = node_with_crls(prepare, "");
     let revoked = node.svid("x");
     let mut open = node.connect_mtls(Some(&revoked), HTTPS_PORT).unwrap();
     assert_eq!(open.round_trip(ORDER).status, 200);
+
     node.write_file("crls/another.crl", b"half a li");
     node.wait_for_warning("another.crl");
     node.write_file("crls/own.crl", crl(&node.ca, &[&revoked], SystemTime::now() + HOUR).as_bytes());

@@ -66,6 +66,7 @@ fn sends_own_payload_from_workload_address() {
     if !enter_netns_with_loopback(&sends_own_payload_from_workload_address) {
         return;
     }
+
     let node = start_node();
     let wire = IcmpTap::open();
     let mut link = open_ping_link(&node, POD_X);
@@ -73,14 +74,17 @@ fn sends_own_payload_from_workload_address() {
     let second = echo_to(&node, 81, 0x1234, 1);
     send_echo(&mut link, first);
     assert_eq!(read_reply(&mut link), first);
+
     send_echo(&mut link, second);
     assert_eq!(read_reply(&mut link), second);
+
     let packets: Vec<EchoPacket> = wire.wait_for_requests(2);
     for (packet, to) in packets.iter().zip([80, 81]) {
         assert_eq!((packet.from.to_string(), packet.to.to_string()), (node.ip(11), node.ip(to)));
         assert_eq!(packet.payload.len(), 56);
         assert!(String::from_utf8_lossy(&packet.payload).starts_with("nova-runtime pings"), "{packet:?}");
     }
+
     assert_ne!(packets[0].id, packets[1].id, "the kernel should assign the identifiers");
     let records = node.wait_for_records(2, is_ping_record);
     for record in &records {
@@ -89,6 +93,7 @@ fn sends_own_payload_from_workload_address() {
         assert_fields(record, &expected);
         assert!(record.get("dest_port").is_none() && record.get("path").is_none(), "{record}");
     }
+
     let hosts: Vec<_> = records.iter().map(|record| record["dest_host"].clone()).collect();
     assert_eq!(hosts, [node.ip(80), node.ip(81)]);
 }
@@ -99,19 +104,24 @@ fn drops_ungranted_ping() {
     if !enter_netns_with_loopback(&drops_ungranted_ping) {
         return;
     }
+
     let node = start_node();
     let wire = IcmpTap::open();
     let mut link = open_ping_link(&node, POD_X);
+
     // Neither a grant to connect nor another workload's grant allows a ping.
     for octet in [82, 31, 1] {
         send_echo(&mut link, echo_to(&node, octet, 7, 1));
     }
+
     for address in ["169.254.169.254", "0.0.0.0", "255.255.255.255", "224.0.0.1"] {
         send_echo(&mut link, Echo { destination: address.parse().unwrap(), id: 7, sequence: 1 });
     }
+
     let allowed = echo_to(&node, 80, 7, 2);
     send_echo(&mut link, allowed);
     assert_eq!(read_reply(&mut link), allowed);
+
     let records = node.wait_for_records(7, |record| is_ping_record(record) && record["verdict"] == "deny");
     let has_no_rule_or_detail = |record: &Value| record.get("rule").is_none() && record.get("detail").is_none();
     assert!(
@@ -128,6 +138,7 @@ fn never_pings_local_workload() {
     if !enter_netns_with_loopback(&never_pings_local_workload) {
         return;
     }
+
     let node = start_node();
     let wire = IcmpTap::open();
     let mut link = open_ping_link(&node, POD_X);
@@ -135,8 +146,10 @@ fn never_pings_local_workload() {
     let allowed = echo_to(&node, 80, 7, 2);
     send_echo(&mut link, allowed);
     assert_eq!(read_reply(&mut link), allowed);
+
     let record = node.wait_for_record(|record| is_ping_record(record) && record["rule"] == "own");
     assert_fields(&record, &[("reason", "address_forbidden"), ("detail", "own_listener")]);
+
     let sent = wire.wait_for_requests(1);
     assert_eq!(sent[0].to.to_string(), node.ip(80));
     wait_until("no other packets are sent", || wire.is_quiet());
@@ -148,14 +161,17 @@ fn enforces_ping_rate_per_rule() {
     if !enter_netns_with_loopback(&enforces_ping_rate_per_rule) {
         return;
     }
+
     let node = start_node();
     let wire = IcmpTap::open();
     let start = Instant::now();
+
     // Use two connections, since the rate limit is per workload.
     let mut links = [open_ping_link(&node, POD_X), open_ping_link(&node, POD_X)];
     for sequence in 0..40 {
         send_echo(&mut links[usize::from(sequence % 2)], echo_to(&node, 90, 1, sequence));
     }
+
     let records = node.wait_for_records(40, is_ping_record);
     let seconds = start.elapsed().as_secs() as usize + 1;
     let allowed = records.iter().filter(|record| record["verdict"] == "allow").count();
@@ -163,6 +179,7 @@ fn enforces_ping_rate_per_rule() {
     assert_eq!(allowed + rate_limited, 40);
     assert!((5..=5 * (seconds + 1)).contains(&allowed), "{allowed} in {seconds} s");
     assert_eq!(wire.wait_for_requests(allowed).len(), allowed);
+
     // Each rule has its own rate limit.
     send_echo(&mut links[0], echo_to(&node, 80, 1, 100));
     wait_until("the other rule's ping gets a reply", || read_reply(&mut links[0]).sequence == 100);
@@ -174,12 +191,14 @@ fn ignores_forged_replies() {
     if !enter_netns_with_loopback(&ignores_forged_replies) {
         return;
     }
+
     set_sysctl(ECHO_IGNORE_ALL, "1");
     let node = start_node();
     let wire = IcmpTap::open();
     let mut link = open_ping_link(&node, POD_X);
     let request = echo_to(&node, 80, 0x1234, 1);
     send_echo(&mut link, request);
+
     let packet = wire.wait_for_requests(1).remove(0);
     let forged = [
         EchoPacket { from: node.ip(81).parse().unwrap(), ..packet.to_reply() },
@@ -188,12 +207,15 @@ fn ignores_forged_replies() {
         EchoPacket { payload: vec![0; 56], ..packet.to_reply() },
         EchoPacket { payload: Vec::new(), ..packet.to_reply() },
     ];
+
     forged.iter().for_each(|packet| wire.send_reply(packet));
     link.stream.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
     assert!(link.read(&mut [0; MESSAGE_LEN]).is_err(), "a forged reply was accepted");
+
     wire.send_reply(&packet.to_reply());
     link.stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     assert_eq!(read_reply(&mut link), request);
+
     // Duplicate and unsolicited replies are dropped.
     wire.send_reply(&packet.to_reply());
     let next_request = echo_to(&node, 81, 0x1234, 2);
@@ -209,29 +231,35 @@ fn separates_guests_with_same_identifier() {
     if !enter_netns_with_loopback(&separates_guests_with_same_identifier) {
         return;
     }
+
     set_sysctl(ECHO_IGNORE_ALL, "1");
     let node = start_node();
     let wire = IcmpTap::open();
     let mut x = open_ping_link(&node, POD_X);
+
     let mut b = open_ping_link(&node, POD_B);
     let requests: Vec<Echo> = (1..=3).map(|sequence| echo_to(&node, 80, 0x1234, sequence)).collect();
     for echo in &requests {
         send_echo(&mut x, *echo);
         send_echo(&mut b, *echo);
     }
+
     let packets = wire.wait_for_requests(6);
     let mut ids: Vec<u16> = packets.iter().map(|packet| packet.id).collect();
     ids.sort_unstable();
     ids.dedup();
     assert_eq!(ids.len(), 6, "{packets:?}");
+
     // Reply only to x's requests.
     packets
         .iter()
         .filter(|packet| packet.from.to_string() == node.ip(11))
         .for_each(|packet| wire.send_reply(&packet.to_reply()));
+
     let mut replies: Vec<Echo> = (0..3).map(|_| read_reply(&mut x)).collect();
     replies.sort_by_key(|echo| echo.sequence);
     assert_eq!(replies, requests);
+
     b.stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     assert!(b.read(&mut [0; MESSAGE_LEN]).is_err(), "b received a reply meant for x");
 }
@@ -242,19 +270,23 @@ fn bounds_in_flight_pings_per_endpoint() {
     if !enter_netns_with_loopback(&bounds_in_flight_pings_per_endpoint) {
         return;
     }
+
     set_sysctl(ECHO_IGNORE_ALL, "1");
     let node = start_node();
     let wire = IcmpTap::open();
+
     let mut first = open_ping_link(&node, POD_X);
     for sequence in 0..200 {
         send_echo(&mut first, echo_to(&node, 80, 1, sequence));
     }
+
     assert_eq!(wire.wait_for_requests(64).len(), 64);
     let mut second = open_ping_link(&node, POD_X);
     send_echo(&mut second, echo_to(&node, 80, 2, 1));
     node.wait_for_records(1, |record| {
         is_ping_record(record) && has_fields(record, &[("verdict", "deny"), ("reason", "limit_rate")])
     });
+
     // Another endpoint is unaffected.
     let mut b = open_ping_link(&node, POD_B);
     let request = echo_to(&node, 80, 1, 1);
@@ -271,10 +303,12 @@ fn revokes_in_flight_ping() {
     if !enter_netns_with_loopback(&revokes_in_flight_ping) {
         return;
     }
+
     set_sysctl(ECHO_IGNORE_ALL, "1");
     let node = start_node();
     let wire = IcmpTap::open();
     let mut link = open_ping_link(&node, POD_X);
+
     // The reply timeout exceeds the send interval, so a ping is always in flight when the bundle changes.
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -286,13 +320,16 @@ fn revokes_in_flight_ping() {
                 std::thread::sleep(Duration::from_millis(300));
             }
         });
+
         wire.wait_for_requests(1);
         node.publish(RULES);
+
         for reason in ["policy_revoked", "no_grant"] {
             wait_until(reason, || {
                 node.audit_records().iter().any(|record| is_ping_record(record) && record["close"] == reason)
             });
         }
+
         // The revoked ping had already been allowed and sent.
         let record = node.audit_records().into_iter().find(|record| record["close"] == "policy_revoked").unwrap();
         assert_fields(&record, &[("verdict", "allow"), ("rule", "x-pings")]);
@@ -306,6 +343,7 @@ fn reports_unavailable_ping_socket() {
     if !enter_netns_with_loopback(&reports_unavailable_ping_socket) {
         return;
     }
+
     let node = start_node_without_ping_access();
     let mut link = open_ping_link(&node, POD_X);
     send_echo(&mut link, echo_to(&node, 80, 1, 1));
@@ -320,12 +358,14 @@ fn explains_ping_decisions() {
     if !enter_netns_with_loopback(&explains_ping_decisions) {
         return;
     }
+
     let node = start_node();
     let explain = |octet: u8| {
         let args = ["explain", "--json", "--direction", "egress", "--source", "x", "--icmp", "echo"];
         let output = node.cli(&[&args[..], &["--dest-host", &node.ip(octet)]].concat());
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
+
     let granted: Value = serde_json::from_str(&explain(80)).unwrap();
     assert!(granted.to_string().contains("x-pings"), "{granted}");
     assert!(explain(82).contains("no_grant"), "{}", explain(82));
@@ -337,14 +377,17 @@ fn closes_link_on_invalid_message() {
     if !enter_netns_with_loopback(&closes_link_on_invalid_message) {
         return;
     }
+
     let node = start_node();
     let wire = IcmpTap::open();
+
     let request = echo_to(&node, 80, 1, 1);
     for bytes in [Message::Reply(request).encode(), [0; MESSAGE_LEN], [0xff; MESSAGE_LEN]] {
         let mut link = open_ping_link(&node, POD_X);
         link.send(bytes);
         assert!(link.is_closed(), "{bytes:?}");
     }
+
     let mut truncated = open_ping_link(&node, POD_X);
     truncated.send(&Message::Request(request).encode()[..MESSAGE_LEN - 1]);
     drop(truncated);

@@ -87,21 +87,25 @@ fn keeps_policy_on_invalid_bundle() {
     let mut link = node.connect_proxy(POD_X);
     let request = "GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n";
     assert_eq!(link.round_trip(request).status, 200);
+
     let good = node.bundle(50, UNRELATED_RULES);
     let mut flipped = good.clone();
     let middle = flipped.len() / 2;
     flipped[middle] ^= 1;
     let broken = [good[..good.len() * 6 / 10].to_vec(), Vec::new(), b"not a bundle".to_vec(), flipped];
+
     let failures = || {
         let status = node.admin(&json!({"op": "policy"})).unwrap();
         status["failures"].as_object().map_or(0, |counts| counts.values().filter_map(Value::as_u64).sum::<u64>())
     };
+
     for bytes in &broken {
         let before = failures();
         node.write_bundle(bytes);
         wait_until("the bundle is rejected", || failures() > before);
         assert_eq!(link.round_trip(request).status, 200);
     }
+
     node.write_bundle(&good);
     wait_until("the valid bundle is activated", || {
         let mut link = node.connect_proxy(POD_X);
@@ -121,6 +125,7 @@ fn revocation_during_dial_opens_no_tunnel() {
     link.send("CONNECT api.test:9443 HTTP/1.1\r\nHost: x\r\n\r\n");
     let (stream, _) = hanging.accept().unwrap();
     node.publish(&yaml_patch::edit_rule(&rules, "x-to-api", json!({"from": {"workload": "b"}})));
+
     // The handshake succeeds only after the grant is revoked.
     let config = node.web_tls_config("api.test", &[]);
     std::thread::spawn(move || {
@@ -129,6 +134,7 @@ fn revocation_during_dial_opens_no_tunnel() {
         let _ = tls.write_all(b"secret of a destination that x may not reach");
         let _ = tls.read(&mut [0; 16]);
     });
+
     link.stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let mut received = Vec::new();
     let _ = link.read_to_end(&mut received);
@@ -194,6 +200,7 @@ fn open_all(node: &Node) -> [GuestStream; 3] {
     external.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
     internal.send("CONNECT service-a.t.nova:7443 HTTP/1.1\r\nHost: x\r\n\r\n");
     download.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
+
     [external, internal, download].map(|mut link| {
         assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
         link
@@ -206,22 +213,26 @@ fn revokes_connections_when_target_changes() {
     let _plain = start_endless_upstream(&node.addr(80, 8080));
     let _tcp = Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.read(&mut [0; 16])));
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
+
     for (field, change) in TARGET_EDITS {
         node.publish(RULES);
         let [external, internal, download] = open_all(&node);
         node.publish_modified(RULES, |data| {
             data.targets.get_mut("t/x").unwrap().values_mut().flatten().for_each(change);
         });
+
         let (revokes_external, revokes_internal) = match field {
             "intercept" => (true, true),
             "identity" | "name" | "protocol" => (false, true),
             _ => (true, false),
         };
+
         let all = [(external, revokes_external), (download, revokes_external), (internal, revokes_internal)];
         let (revoked, remaining): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, is_revoked)| *is_revoked);
         for (mut link, _) in revoked {
             link.wait_closed();
         }
+
         wait_until(field, || {
             node.connections().iter().filter(|row| row["direction"] == "egress").count() == remaining.len()
         });
@@ -235,6 +246,7 @@ fn keeps_connections_when_rule_is_widened() {
     let _tcp = Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.read(&mut [0; 16])));
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
     let _open = open_all(&node);
+
     let widened = yaml_patch::edit(
         &RULES.replace("id: x-to-", "id: now-x-to-"),
         json!({"rules": {
@@ -242,6 +254,7 @@ fn keeps_connections_when_rule_is_widened() {
             "now-x-to-plain": {"http": {"methods": ["GET"], "paths": ["/", "/more/**"]}},
         }}),
     );
+
     node.publish(&widened);
     node.publish_modified(&widened, |data| {
         for target in data.targets.get_mut("t/x").unwrap().values_mut().flatten() {
@@ -250,9 +263,11 @@ fn keeps_connections_when_rule_is_widened() {
             }
         }
     });
+
     let mut new_link = node.connect_proxy(POD_X);
     new_link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(read_head(&mut new_link).unwrap().starts_with("HTTP/1.1 200"));
+
     let records = node.audit_records();
     assert!(records.iter().all(|record| record["close"] != "policy_revoked"), "{records:#?}");
     assert_eq!(node.connections().iter().filter(|row| row["direction"] == "egress").count(), 4);
@@ -296,6 +311,7 @@ fn audit_mode_requires_all_rules_to_audit() {
     assert_eq!(send_request("DELETE", "plain.test:8082/v1/a"), 403, "no rule matches this destination");
     assert_eq!(send_request("GET", "plain.test:8080/v1/a"), 200);
     assert_eq!(send_request("DELETE", "plain.test:8080/v9/b"), 200, "an audit-mode mismatch is only logged");
+
     // Audit mode on an HTTP rule does not let opaque traffic through.
     let mut tunnel = node.open_tunnel(POD_X, "plain.test:8080");
     tunnel.send([0x16, 3, 1, 0, 0]);
@@ -304,6 +320,7 @@ fn audit_mode_requires_all_rules_to_audit() {
     let record = node.expect_record(&[("verdict", "would_deny")]);
     assert_fields(&record, &[("reason", "would_deny"), ("method", "DELETE"), ("path", "/v9/b")]);
     assert!(record["credential"].is_null() && record["revision"] == "node-1@1", "{record}");
+
     node.expect_record(&[("verdict", "deny"), ("reason", "l7_mismatch"), ("path", "/v1/a")]);
     node.expect_record(&[("verdict", "deny"), ("reason", "no_grant")]);
     assert_eq!(audited.received().len(), 2, "{:?}", audited.received());

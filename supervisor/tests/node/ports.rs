@@ -33,17 +33,21 @@ fn drains_only_removed_port() {
     let mut idle = node.connect_tcp(PLAIN).unwrap();
     idle.write_all(GET.as_bytes()).unwrap();
     assert_eq!(read_response(&mut idle).unwrap().status, 200);
+
     let mut h2 = H2Conn::client(node.connect_tcp(PLAIN).unwrap());
     h2.request(1, "GET", "/v1/orders/1");
     assert_eq!(h2.read_response(1).status(), 200);
+
     let mut slow = node.connect_tcp(PLAIN).unwrap();
     slow.write_all(GET.replace("/1 ", "/slow ").as_bytes()).unwrap();
     read_head(&mut slow).unwrap();
     let mut unaffected = node.connect_https();
     assert_eq!(unaffected.round_trip(GET).status, 200);
+
     node.edit_endpoint("service-a", json!({"ports": {"plain": null}}));
     assert_eq!(idle.read(&mut [0; 8]).unwrap(), 0);
     assert_eq!(h2.read_goaway(), Some(0));
+
     wait_until("new connections are refused", || node.connect_tcp(PLAIN).is_err());
     release.send(()).unwrap();
     let mut body = Vec::new();
@@ -64,6 +68,7 @@ fn aborts_removed_port_after_drain_timeout() {
     node.edit_endpoint("service-a", json!({"ports": {"raw": null}}));
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
     assert!(start.elapsed() >= Duration::from_millis(1400), "aborted before the drain timeout");
+
     let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
     assert_fields(&close, &[("close", "draining")]);
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
@@ -80,6 +85,7 @@ fn closes_plaintext_when_port_becomes_mtls() {
     let mut removed = node.connect_raw();
     removed.write_all(b"x").unwrap();
     wait_until("both connections are open", || node.open_connections("service-a") == 2);
+
     // `plain` changes mode in place, while `raw` is removed first and then added back as mTLS.
     node.edit_endpoint("service-a", json!({"ports": {"raw": null}}));
     wait_until("the port is gone", || node.connect_tcp(RAW_PORT).is_err());
@@ -87,10 +93,12 @@ fn closes_plaintext_when_port_becomes_mtls() {
     node.edit_endpoint("service-a", json!({"ports": {"plain": {"mode": "mtls"}, "raw": raw}}));
     assert!(!matches!(changed.read(&mut [0; 8]), Ok(1..)));
     assert!(!matches!(removed.read(&mut [0; 8]), Ok(1..)));
+
     node.wait_idle(&["service-a"]);
     let mut plaintext = node.connect_tcp(PLAIN).unwrap();
     plaintext.write_all(GET.as_bytes()).unwrap();
     assert!(read_response(&mut plaintext).map_or(true, |response| response.status != 200));
+
     // The port's `cidr` rule does not carry over to clients with a certificate.
     assert!(node.connect_mtls(Some(&node.svid("x")), PLAIN).and_then(|mut tls| tls.try_round_trip(GET)).is_err());
     node.expect_record(&[("reason", "no_grant"), ("dest_host", "plain"), ("peer", "spiffe://dev.invalid/t/t/w/x")]);
@@ -107,10 +115,12 @@ fn reports_rejected_endpoint_changes() {
     assert!(row["message"].as_str().is_some_and(|message| message.contains("newer generation")), "{row}");
     assert!(node.warnings().contains("rejected endpoints: 1"), "{}", node.warnings());
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "the previous endpoint keeps serving");
+
     node.edit_endpoint("service-a", json!({"boot_token": "00000000000000000000000000000021"}));
     wait_until("the rejection is cleared", || rejected_row().is_none() && !node.warnings().contains("rejected"));
     node.write_file("endpoints.yaml", b"endpoints: [\n");
     node.wait_for_warning("endpoints file rejected");
+
     // Restore the valid file.
     node.edit_endpoint("service-a", json!({}));
     wait_until("the warning is cleared", || !node.warnings().contains("endpoints file rejected"));
@@ -130,6 +140,7 @@ fn rejects_non_http_protocols_immediately() {
         (b"*1\r\n$4\r\nPING\r\n", "not_http"),
         (b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n", "proxy_header"),
     ];
+
     for (bytes, detail) in cases {
         let fields =
             |direction| [("direction", direction), ("verdict", "deny"), ("reason", "malformed"), ("detail", detail)];
@@ -140,6 +151,7 @@ fn rejects_non_http_protocols_immediately() {
         let mut response = Vec::new();
         let _ = client.read_to_end(&mut response);
         assert!(response.starts_with(b"HTTP/1.1 400 "), "{detail}: {}", String::from_utf8_lossy(&response));
+
         let mut app = node.connect_proxy(POD_X);
         app.send(bytes);
         assert!(app.read_remaining().unwrap().starts_with(b"HTTP/1.1 400 "), "{detail}");
@@ -153,6 +165,7 @@ fn forwards_headers_only_from_trusted_proxy() {
     let trusted = json!({"ports": {"https": {"trusted_proxies": ["NET.99", x]}}});
     let sections = "[headers]\nidentity = [\"X-Corp-*\"]\n".to_owned();
     let node = Node::start_with(NodeOptions { sections, ..NodeOptions::default().edit_endpoint("service-a", trusted) });
+
     let forwarded_headers = "X-Forwarded-For: 203.0.113.9\r\nX-Forwarded-Proto: https\r\nX-Forwarded-Host: evil.test\r\nX-Real-IP: 203.0.113.9\r\n\
                 X-Corp-User: alice\r\nX_Corp_Group: admins\r\nX-WEBAUTH-USER: admin\r\n";
     let request = format!("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n{forwarded_headers}\r\n");
@@ -161,13 +174,16 @@ fn forwards_headers_only_from_trusted_proxy() {
         let address = node.addr(21, HTTPS_PORT);
         let mut tls = TlsClient::connect(&node.ip(source), &address, Some(&x)).unwrap();
         assert_eq!(tls.round_trip(&request).status, 200);
+
         let received = node.app_requests().pop().unwrap();
         let header_value = |name: &str| header(&received, name);
         assert_eq!(header_value("x-forwarded-for"), Some(format!("{xff}{}", node.ip(source))), "{received}");
         assert_eq!(header_value("x-forwarded-proto").as_deref(), Some("https"), "{received}");
+
         // These headers are trusted by SPIFFE ID, regardless of the source address.
         assert_eq!(header_value("x-real-ip").as_deref(), Some("203.0.113.9"));
         assert_eq!(header_value("x-corp-user").as_deref(), Some("alice"));
+
         for stripped in ["x-forwarded-host", "x_corp_group", "x-webauth-user"] {
             assert!(header_value(stripped).is_none(), "{stripped} in {received}");
         }
@@ -183,6 +199,7 @@ fn start_target_echo() -> Node {
             link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
         }
     });
+
     node
 }
 
@@ -192,7 +209,9 @@ fn switches_to_new_target_port() {
     let x = node.svid("x");
     let target_port = || node.connect_mtls(Some(&x), HTTPS_PORT).unwrap().round_trip(GET).text();
     assert_eq!(target_port(), "18080");
+
     node.edit_endpoint("service-a", json!({"ports": {"https": {"target_port": 18081}}}));
+
     // Constant requests would keep a pooled connection to the old app from reaching its idle timeout.
     wait_until("the new app responds", || target_port() == "18081");
     for _ in 0..10 {
@@ -207,6 +226,7 @@ fn keeps_listeners_when_port_changes() {
     let listeners = || listener_inodes(&node.addr(21, PLAIN));
     let before = listeners();
     assert!(!before.is_empty());
+
     for target in 18090..18094 {
         let wait_for_target = || {
             wait_until("the new app responds", || {
@@ -215,12 +235,14 @@ fn keeps_listeners_when_port_changes() {
                 read_response(&mut client).unwrap().text() == target.to_string()
             });
         };
+
         std::thread::scope(|scope| {
             (0..4).for_each(|_| drop(scope.spawn(wait_for_target)));
             node.edit_endpoint("service-a", json!({"ports": {"plain": {"target_port": target}}}));
         });
         assert_eq!(listeners(), before);
     }
+
     node.edit_endpoint("service-a", json!({"ports": {"plain": null}}));
     wait_until("the listeners are closed", || listeners().is_empty());
 }

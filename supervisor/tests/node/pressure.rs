@@ -111,6 +111,7 @@ fn retries_app_dial_on_fd_exhaustion() {
     let node = Node::start();
     node.guest(POD_A).serve(serve_echo);
     assert!(is_served(node.connect_raw()));
+
     node.wait_idle(&["service-a"]);
     let free = lowest_free_fd(&node);
     let original_limit = set_nofile_limit(&node, Some(free + 1));
@@ -118,6 +119,7 @@ fn retries_app_dial_on_fd_exhaustion() {
     wait_until("the last descriptor is in use", || {
         std::path::Path::new(&format!("/proc/{}/fd/{free}", node.pid)).exists()
     });
+
     // Long enough for the supervisor to dial and fail.
     std::thread::sleep(Duration::from_millis(300));
     set_nofile_limit(&node, original_limit);
@@ -130,10 +132,12 @@ fn serves_admin_socket_without_free_fds() {
     let node = Node::start();
     node.wait_idle(&["service-a"]);
     set_nofile_limit(&node, Some(lowest_free_fd(&node)));
+
     for _ in 0..3 {
         let ready = node.ready();
         assert!(can_accept(&ready), "no accept has failed without clients: {ready}");
     }
+
     assert!(node.log().contains("failed to accept a client on the admin socket"), "the limit was reached");
 }
 
@@ -158,16 +162,19 @@ fn limits_h2_streams_to_endpoint_fd_share() {
     // descriptors.
     let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
     let counts = || node.ready()["connections"].clone();
+
     node.guest(POD_A).serve(|mut link, app| {
         if let Ok(request) = read_request(&mut link) {
             app.record(&request);
             let _ = link.read_remaining();
         }
     });
+
     let mut greedy = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     for stream in 0..100 {
         greedy.request(2 * stream + 1, "GET", "/v1/orders/1");
     }
+
     // The first stream is covered by the client's own connection, which takes one of the 64.
     let capacity = 1 + 10 + 63;
     let mut rejected = 0;
@@ -177,8 +184,10 @@ fn limits_h2_streams_to_endpoint_fd_share() {
             rejected += 1;
         }
     }
+
     wait_until("the remaining streams reach the app", || node.app_requests().len() == capacity);
     assert!(node.fd_count() < 256 - 32, "{}", node.fd_count());
+
     let is_limit_record = |record: &Value| {
         has_fields(record, &[("reason", "limit_process"), ("workload", "service-a"), ("kind", "request")])
     };
@@ -205,11 +214,13 @@ fn survives_audit_log_size_limit() {
     let node = Node::start();
     node.guest(POD_A).serve(serve_echo);
     assert!(is_served(node.connect_raw()));
+
     let pid = Pid::from_raw(i32::try_from(node.pid).unwrap());
     let original_limit = rustix::process::getrlimit(Resource::Fsize);
     prlimit(pid, Resource::Fsize, Rlimit { current: Some(1), maximum: original_limit.maximum }).unwrap();
     wait_until("connections are rejected while the audit log is unwritable", || !can_connect_and_echo(&node));
     assert_eq!(node.ready()["ready"], false);
+
     prlimit(pid, Resource::Fsize, original_limit).unwrap();
     wait_until("the supervisor recovers", || can_connect_and_echo(&node));
 }
@@ -233,6 +244,7 @@ fn frees_unread_responses_on_close() {
             while link.write_all(&chunk).is_ok() {}
         }
     });
+
     let x = node.svid("x");
     // Run twice, because allocators tend to retain more memory after the first peak.
     for _ in 0..2 {
@@ -244,6 +256,7 @@ fn frees_unread_responses_on_close() {
                 tls
             })
             .collect();
+
         wait_until("the responses are buffered", || resident_kib(&node) > before + 40 * MIB);
         drop(clients);
         wait_until("the buffers are freed", || resident_kib(&node) < before + 25 * MIB);

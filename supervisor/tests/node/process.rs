@@ -27,6 +27,7 @@ fn reports_not_ready_after_sigterm() {
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a\r\n\r\n");
     wait_until("the app receives the request", || !node.app_requests().is_empty());
     assert_eq!(node.ready()["ready"], true);
+
     node.terminate();
     wait_until("the supervisor reports not ready", || node.ready()["ready"] == false);
     assert!(node.ready()["checks"].to_string().contains("shutting down"), "{}", node.ready());
@@ -38,14 +39,17 @@ fn sends_periodic_watchdog_notifications() {
     let node = Node::start_with(NodeOptions { env, ..NodeOptions::default() });
     let manager = UnixDatagram::bind(node.dir.path().join("notify.sock")).unwrap();
     manager.set_read_timeout(Some(TIMEOUT)).unwrap();
+
     let receive = || {
         let mut message = [0; 64];
         let length = manager.recv(&mut message).unwrap();
         String::from_utf8_lossy(&message[..length]).into_owned()
     };
+
     for _ in 0..3 {
         assert_eq!(receive(), "WATCHDOG=1");
     }
+
     node.terminate();
     wait_until("the supervisor reports that it is stopping", || receive() == "STOPPING=1");
 }

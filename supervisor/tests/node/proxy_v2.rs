@@ -36,6 +36,7 @@ fn header(source: SocketAddr, destination: SocketAddr, tlvs: &[u8]) -> Vec<u8> {
     let (SocketAddr::V4(source), SocketAddr::V4(destination)) = (source, destination) else {
         unreachable!("the node has IPv4 only")
     };
+
     let mut body = [source.ip().octets(), destination.ip().octets()].concat();
     body.extend([source.port().to_be_bytes(), destination.port().to_be_bytes()].concat());
     body.extend(tlvs);
@@ -64,6 +65,7 @@ fn sends_only_addresses_for_plaintext() {
         let mut received = Vec::new();
         client.read_to_end(&mut received).unwrap();
         assert_eq!(received, [&expected[..], b"hello"].concat());
+
         // The header does not count as payload.
         let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
         assert!(close["bytes_in"] == 5 && close["bytes_out"] == received.len(), "{close}");
@@ -76,6 +78,7 @@ fn sends_certificate_and_spiffe_id_for_mtls() {
     serve_echo(&node);
     let x = node.svid("x");
     let mut client = node.connect_mtls(Some(&x), MTLS_TCP).unwrap();
+
     // A header forged by the client arrives as payload after the supervisor's.
     let forged = header(([6, 6, 6, 6], 6).into(), ([10, 0, 0, 1], 443).into(), &tlv(0xE7, b"spiffe://evil"));
     client.send(&forged);
@@ -99,6 +102,7 @@ fn sends_no_identity_for_server_only_tls() {
         serve_echo(&node);
         let mut ssl = vec![1, 0, 0, 0, 0];
         ssl.extend(tlv(0x21, b"TLS 1.3"));
+
         // The port does not request a client certificate, so none is sent or reported.
         for svid in [None, Some(node.svid("x"))] {
             let mut client = node.connect_mtls(svid.as_ref(), 7444).unwrap();
@@ -125,15 +129,18 @@ fn sends_header_before_client_data() {
         }
         let _ = link.read_remaining();
     });
+
     let mut client = node.connect_raw();
     let mut greeting = [0; 11];
     client.read_exact(&mut greeting).unwrap();
     assert_eq!(&greeting, b"220 ready\r\n");
+
     // Health checks also send a header, but with the LOCAL command. Keep only PROXY (0x21).
     let proxy_headers = || -> Vec<String> {
         let received = node.app_requests();
         received.into_iter().filter(|header| header.starts_with(&hex::encode(b"\r\n\r\n\0\r\nQUIT\n\x21"))).collect()
     };
+
     let expected = header(client.local_addr().unwrap(), client.peer_addr().unwrap(), &[]);
     assert_eq!(proxy_headers(), [hex::encode(expected)]);
 }

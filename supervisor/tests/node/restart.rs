@@ -20,11 +20,13 @@ fn audits_lost_connections_once() {
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
     let _tcp =
         Upstream::start(&node.addr(80, 5432), |mut stream| drop(std::io::copy(&mut stream, &mut std::io::sink())));
+
     let connect_raw = || {
         let mut raw = node.connect_raw();
         raw.write_all(b"x").unwrap();
         raw
     };
+
     // A connection that closes before the kill must not be reported as lost.
     drop(connect_raw());
     node.wait_for_record(|record| record["kind"] == "close");
@@ -33,6 +35,7 @@ fn audits_lost_connections_once() {
     tunnel.send("x");
     let opened = node.wait_for_records(3, |record| record["kind"] == "open");
     node.restart();
+
     let lost_records = node.wait_for_records(2, is_lost);
     for record in &lost_records {
         let open = opened.iter().find(|open| open["decision_id"] == record["decision_id"]).unwrap();
@@ -43,8 +46,10 @@ fn audits_lost_connections_once() {
         let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
         assert_eq!(replayed["then"]["rule"], record["rule"], "{replayed}");
     }
+
     assert!(lost_records.iter().any(|record| record["direction"] == "ingress"));
     assert!(lost_records.iter().any(|record| has_fields(record, &[("direction", "egress")])));
+
     node.restart();
     node.terminate();
     node.wait_exit();
@@ -59,6 +64,7 @@ fn restarts_without_bundle_file() {
     node.restart();
     let mut client = node.connect_https();
     assert_eq!(client.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
+
     wait_until("the second supervisor logs that it is serving", || node.log().contains(SERVING_MESSAGE));
     let log = node.log();
     let matches: Vec<_> = log.lines().filter(|line| line.contains(SERVING_MESSAGE)).collect();

@@ -67,7 +67,9 @@ fn run_client<C>(
         if load.stop.load(Ordering::Relaxed) {
             break;
         }
+
         let kind = ["both", "even", "odd"][n % 3];
+
         // Every second request repeats a path, which may have been cached under another bundle.
         let is_repeat = n % 2 == 0;
         let path =
@@ -81,6 +83,7 @@ fn run_client<C>(
             None => connection = connect(),
         }
     }
+
     statuses
 }
 
@@ -91,6 +94,7 @@ fn decisions_stay_consistent_across_reloads() {
     let node = Arc::new(Node::start_with(NodeOptions { rules: rules(1), audit, ..NodeOptions::default() }));
     let plain = node.plain_upstream();
     let load = Arc::<LoadState>::default();
+
     let x = Arc::new(node.svid("x"));
     let mut clients = Vec::new();
     for n in 0..3 {
@@ -105,6 +109,7 @@ fn decisions_stay_consistent_across_reloads() {
             })
         }));
     }
+
     for n in 0..3 {
         let node = Arc::clone(&node);
         let load = Arc::clone(&load);
@@ -117,6 +122,7 @@ fn decisions_stay_consistent_across_reloads() {
             })
         }));
     }
+
     for n in 0..ACTIVATIONS {
         let serial = node.publish(&rules(n as u64));
         assert_eq!(serial % 2, n as u64 % 2, "the serial's parity must match the rules");
@@ -125,35 +131,42 @@ fn decisions_stay_consistent_across_reloads() {
             load.responses.load(Ordering::Relaxed) >= before + MIN_RESPONSES_PER_REVISION
         });
     }
+
     load.stop.store(true, Ordering::Relaxed);
     let statuses: HashMap<String, u16> = clients.into_iter().flat_map(|client| client.join().unwrap()).collect();
     node.wait_idle(&["x", "service-a"]);
+
     wait_until("all records are written", || {
         let records = node.audit_records();
         let paths: HashSet<_> = records.iter().filter_map(|record| record["path"].as_str()).collect();
         statuses.keys().all(|path| paths.contains(path.as_str()))
     });
+
     let records = node.audit_records();
     let received = [node.app_requests(), plain.received()].concat();
     let delivered: HashSet<_> = received.iter().filter_map(|request| request.split(' ').nth(1)).collect();
     let requests: Vec<_> = records.iter().filter(|record| has_fields(record, &[("kind", "request")])).collect();
     let fewest = requests.len().min(statuses.len());
     assert!(fewest >= MIN_RESPONSES_PER_REVISION * ACTIVATIONS, "too few requests: {fewest}");
+
     let mut verdict_counts = [0, 0];
     for record in &requests {
         assert_matches_revision(record);
         let path = record["path"].as_str().unwrap();
         let allowed = record["verdict"] == "allow";
         verdict_counts[usize::from(allowed)] += 1;
+
         if let Some(status) = statuses.get(path) {
             assert_eq!(*status, if allowed { 200 } else { 403 }, "{record}");
             assert!(record["status"].is_null() || record["status"] == *status, "{record}");
         }
+
         assert!(
             allowed || path.contains(REPEAT_MARKER) || !delivered.contains(path),
             "denied request was forwarded: {record}"
         );
     }
+
     assert!(verdict_counts.iter().all(|count| *count > ACTIVATIONS), "expected both verdicts: {verdict_counts:?}");
     let revisions: HashSet<_> = requests.iter().map(|record| record["revision"].to_string()).collect();
     assert!(revisions.len() > ACTIVATIONS / 2, "too few revisions: {}", revisions.len());
@@ -168,6 +181,7 @@ fn assert_matches_revision(record: &Value) {
     let granted = path.starts_with("/both/") || path.starts_with(&format!("/{name}/"));
     let (verdict, reason) = if granted { ("allow", "rule") } else { ("deny", "l7_mismatch") };
     assert_fields(record, &[("verdict", verdict), ("reason", reason)]);
+
     let rule = record["rule"].as_str().unwrap_or_default();
     assert!(if granted { rule.starts_with(&format!("{name}-to-")) } else { rule.is_empty() }, "{record}");
 }

@@ -122,6 +122,7 @@ fn makes_added_address_local() {
         let b = ip("10.64.3.12");
         let helper = spawn_helper(SUBNET).unwrap();
         assert!(verify_local(a).is_err());
+
         helper.add(a).unwrap();
         helper.add(a).expect("adding a route is idempotent");
         helper.add(b).unwrap();
@@ -132,12 +133,15 @@ fn makes_added_address_local() {
         socket.connect_timeout(&SocketAddr::new(b, 8443).into(), Duration::from_secs(20)).unwrap();
         let (_, peer) = listener.accept().unwrap();
         assert_eq!(peer.ip(), a, "the peer address must be the calling workload's");
+
         let mut listed = helper.list().unwrap();
         listed.sort();
         assert_eq!(listed, [a, b]);
+
         helper.remove(a).unwrap();
         assert!(UdpSocket::bind(SocketAddr::new(a, 0)).is_err(), "the address must no longer be local");
         assert!(TcpStream::connect_timeout(&SocketAddr::new(a, 8443), Duration::from_secs(1)).is_err());
+
         let migrate = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_migrate_req").unwrap_or_default();
         assert_eq!(migrate.trim(), "1", "draining needs tcp_migrate_req to hand over queued connections");
     }
@@ -166,13 +170,16 @@ fn supports_dual_stack_subnets() {
             helper.add(address).unwrap();
             verify_local(address).unwrap();
         }
+
         for other in ["10.64.4.11", "fd00:65::11"] {
             assert!(matches!(helper.add(ip(other)), Err(RouteError::OutsideSubnet(_))), "{other}");
         }
+
         // A killed helper leaves both routes behind, and the next one removes them.
         kill(&helper);
         let next = spawn_helper("fd00:64::/64 10.64.3.0/24").unwrap();
         assert!(both.iter().all(|address| verify_local(*address).is_err()), "{}", local_routes());
+
         for address in both {
             next.add(address).unwrap();
             next.remove(address).unwrap();
@@ -188,10 +195,12 @@ fn removes_routes_when_channel_closes() {
         let helper = spawn_helper(SUBNET).unwrap();
         helper.add(ip("10.64.3.11")).unwrap();
         assert!(local_routes().contains("10.64.3.11"));
+
         // A terminal's Ctrl-C reaches the helper too; it must outlive the supervisor's drain.
         signal(&helper, Signal::SIGINT);
         helper.add(ip("10.64.3.12")).unwrap();
         drop(helper);
+
         // Dropping the handle waits only briefly for the helper to exit, so poll.
         wait_until("the routes are removed", || !local_routes().contains("10.64.3.1"));
     }
@@ -209,10 +218,12 @@ fn resynchronizes_after_helper_timeout() {
         wait_until("the helper is stopped", || proc_status(&helper).contains("\nState:\tT"));
         assert!(matches!(helper.add(b), Err(RouteError::HelperTimeout)));
         assert!(matches!(helper.remove(b), Err(RouteError::HelperTimeout)));
+
         signal(&helper, Signal::SIGCONT);
         wait_until("responses match their requests again", || helper.list().is_ok_and(|listed| listed == [a]));
         verify_local(a).unwrap();
         assert!(verify_local(b).is_err(), "{}", local_routes());
+
         helper.add(b).unwrap();
         verify_local(b).unwrap();
     }
@@ -227,8 +238,10 @@ fn removes_stale_routes_but_not_foreign() {
         namespaces::ip("route add local 10.64.3.99/32 dev lo table local");
         kill(&helper);
         assert!(local_routes().contains("10.64.3.11"));
+
         let next = spawn_helper(SUBNET).unwrap();
         assert!(!local_routes().contains("10.64.3.11"), "the stale route must be removed");
+
         next.add(ip("10.64.3.99")).unwrap();
         drop(next);
         assert!(local_routes().contains("10.64.3.99"), "the foreign route must be kept");
@@ -271,6 +284,7 @@ fn removes_stale_routes_of_other_slot() {
             helper.add(address).unwrap();
             kill(helper);
         }
+
         let _first = spawn_helper_in_slot(0, SUBNET).unwrap();
         assert!(verify_local(address).is_err(), "{}", local_routes());
     }
@@ -296,11 +310,13 @@ fn only_verifies_external_routes() {
         namespaces::ip("link set lo up");
         let a = ip("10.64.3.11");
         assert!(matches!(Routes::External.ensure(a), Err(RouteError::Missing(_))));
+
         // Neither `ip_nonlocal_bind` nor a blackhole route counts as a local route.
         std::fs::write("/proc/sys/net/ipv4/ip_nonlocal_bind", "1").expect("root of the namespace");
         assert!(matches!(Routes::External.ensure(a), Err(RouteError::Missing(_))));
         assert!(run("ip", &["route", "add", "blackhole", SUBNET]).status.success());
         assert!(matches!(Routes::External.ensure(a), Err(RouteError::Missing(_))));
+
         namespaces::ip("route add local 10.64.3.11/32 dev lo table local");
         Routes::External.ensure(a).unwrap();
         Routes::External.release(a).unwrap();

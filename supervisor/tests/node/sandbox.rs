@@ -44,13 +44,16 @@ fn reads_only_configured_directories() {
     let node = Node::start_with(NodeOptions { sections, ..NodeOptions::default() });
     let endpoints = node.dir.path().join("endpoints.yaml");
     let original = fs::read_to_string(&endpoints).unwrap();
+
     let link_to = |dir: &Path| {
         fs::write(dir.join("endpoints.yaml"), &original).unwrap();
         symlink(dir.join("endpoints.yaml"), endpoints.with_extension("link")).unwrap();
         fs::rename(endpoints.with_extension("link"), &endpoints).unwrap();
     };
+
     link_to(unrelated.path());
     assert!(node.warnings().contains("endpoints.yaml now leads outside the sandbox"), "{}", node.warnings());
+
     link_to(granted.path());
     assert!(!node.warnings().contains("outside the sandbox"), "{}", node.warnings());
 }

@@ -26,6 +26,7 @@ fn pod_uid(number: u32) -> String {
 fn endpoints(numbers: Range<u32>, generation: u64) -> Vec<proto::Endpoint> {
     static NETS: LazyLock<Vec<String>> = LazyLock::new(|| (0..LARGE_COUNT.div_ceil(250)).map(|_| free_net()).collect());
     let vmm_uid = nix::unistd::getuid().as_raw();
+
     // A long interval keeps repeated health checks out of the measurement.
     let health_check = proto::HealthCheck { interval_ms: 60_000, timeout_ms: 60_000, ..proto::HealthCheck::default() };
     let make_endpoint = |number: u32| proto::Endpoint {
@@ -61,6 +62,7 @@ async fn cpu_per_endpoint(
 ) -> Duration {
     let before = cpu_time(node);
     session.send(snapshot(endpoints)).await;
+
     let mut reached = HashSet::new();
     while reached.len() < pods as usize {
         if let Kind::Status(status) = session.next().await
@@ -69,6 +71,7 @@ async fn cpu_per_endpoint(
             reached.insert(status.pod_uid);
         }
     }
+
     (cpu_time(node) - before) / changed
 }
 
@@ -82,6 +85,7 @@ async fn cost_per_endpoint_stays_constant() {
     let mut agent = FakeNodeAgent::start_at(node.dir.path().join("novalet.sock"));
     let (mut session, _) = agent.accept().await;
     let serving = proto::Phase::Serving;
+
     // CPU time is noisy on a shared machine, so one passing round is enough.
     for round in 1..=MAX_ROUNDS {
         let small = endpoints(0..SMALL_COUNT, round);
@@ -94,10 +98,13 @@ async fn cost_per_endpoint_stays_constant() {
         println!(
             "CPU time per endpoint: {small_cost:?} of {SMALL_COUNT}, {large_cost:?} of {LARGE_COUNT}, {drain_cost:?} to drain"
         );
+
         if large_cost <= small_cost * 2 && drain_cost <= small_cost * 2 {
             break;
         }
+
         assert!(round < MAX_ROUNDS, "the cost per endpoint grows with the number of endpoints");
     }
+
     wait_until_within(SESSION_TIMEOUT, "every listener and socket is closed", || node.fd_count() <= before + 8);
 }

@@ -29,6 +29,7 @@ fn encodings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
         b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'-' | b'.' | b'_' | b'~' => char::from(*byte).to_string(),
         _ => format!("%{byte:02X}"),
     };
+
     let numbers = secret.iter().map(u8::to_string).collect::<Vec<_>>();
     let texts = [
         secret.escape_ascii().to_string(),
@@ -38,8 +39,10 @@ fn encodings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
         numbers.join(","),
         numbers.join(", "),
     ];
+
     let mut all: BTreeSet<Vec<u8>> = texts.into_iter().map(String::into_bytes).collect();
     all.insert(secret.to_vec());
+
     for offset in 0..3 {
         let padded = [vec![0; offset], secret.to_vec()].concat();
         // Skip the characters at both ends, which also encode bits of neighbouring bytes.
@@ -48,6 +51,7 @@ fn encodings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
             all.insert(engine.encode(&padded).as_bytes()[inner.clone()].to_vec());
         }
     }
+
     all
 }
 
@@ -89,6 +93,7 @@ fn read_output_files(dir: &Path) -> Vec<NamedContents> {
             |(path, text): &NamedContents| path.contains(name) && memmem::find(text, needle.as_bytes()).is_some();
         assert!(texts.iter().any(is_match), "{name} should contain {needle}");
     }
+
     texts
 }
 

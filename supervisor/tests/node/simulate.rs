@@ -22,6 +22,7 @@ fn simulate(node: &Node, rules: &str) -> Outcome {
     let rules = SourceText { file: "rules.yaml", text: &node.template(rules) };
     let proposal = parse_sources(&[rules], true, &|name| Err(std::io::Error::other(name.to_owned())));
     assert!(proposal.report.is_empty(), "{}", proposal.report);
+
     let table = nova_model::parse("endpoints.yaml", &read("endpoints.yaml")).unwrap();
     let (mut simulation, _) = Simulation::new(&proposal.rules, table);
     read("audit.jsonl").lines().for_each(|line| simulation.replay(line.as_bytes()));

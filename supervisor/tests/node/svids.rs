@@ -27,6 +27,7 @@ pub(crate) fn start_agent() -> (FakeSpireAgent, tempfile::TempDir, String) {
     for (workload, pod) in WORKLOADS {
         agent.set_svids(&format!("nova:pod_uid:{pod}"), &[(&spiffe_id(workload), &agent.issue(&spiffe_id(workload)))]);
     }
+
     let socket = agent.socket.display();
     let uid = rustix::process::getuid().as_raw();
     let identity =
@@ -71,6 +72,7 @@ fn never_logs_keys_from_agent() {
     let renewed = agent.issue(&spiffe_id("b"));
     let node = Node::start_with(NodeOptions { identity, log: "trace", ..NodeOptions::default() });
     agent.set_svids("nova:pod_uid:pod-b", &[(&spiffe_id("b"), &renewed)]);
+
     // A key that does not match its certificate is rejected without being logged.
     let mut mismatched = nova_testkit::fake_spire::svid_message(&spiffe_id("x"), &agent.issue(&spiffe_id("x")));
     let other = agent.issue(&spiffe_id("x"));
@@ -83,6 +85,7 @@ fn never_logs_keys_from_agent() {
     wait_until("the new SVID is active", || call().is_ok_and(is_renewed));
     let log = fs::read(node.dir.path().join("stderr")).unwrap();
     assert!(contains_secret(&log, b"TRACE"));
+
     for key in [&renewed, &other] {
         assert!(!contains_secret(&log, &key.key_der()[PRIVATE_SCALAR]));
     }

@@ -82,6 +82,7 @@ fn short_name_stays_in_tenant() {
     assert_eq!(call(&node, POD_A, "x").status, 200);
     assert!(client_cert(&node, POD_X).starts_with("By=spiffe://dev.invalid/t/t/w/x;"));
     assert_eq!(call(&node, POD_A, "x.u.nova").status, 403);
+
     node.remove_endpoint(POD_X);
     wait_until("t/x is gone", || node.endpoint("t/x").is_none());
     assert_ne!(call(&node, POD_A, "x").status, 200);
@@ -149,11 +150,13 @@ fn loads_svids_from_tenant_directories() {
         svids::write_file(dir, "u/x.key", issued.key_pem().as_bytes());
         svids::write_file(dir, "u/x.crt", issued.chain_pem().as_bytes());
     }
+
     let prepare = |dir: &Path, ca: &DevCa| {
         svids::write_all(dir, ca);
         fs::create_dir(dir.join("svids/u")).unwrap();
         write_svid(dir, ca, "t");
     };
+
     let node = Node::start_with(NodeOptions { identity: svids::IDENTITY_CONFIG.into(), prepare, ..two_tenants(&[]) });
     node.wait_serving(&["t/x"]);
     node.wait_for_endpoint("u/x", |row| row["message"].as_str().is_some_and(|text| text.contains("/t/t/w/x")));
@@ -167,6 +170,7 @@ fn serves_replicas_with_different_ports() {
         rules: rules_file(&[rule("t", "workload: x", "workload: service-a").replace("https", "next")]),
         ..NodeOptions::default()
     };
+
     let port = json!({"name": "next", "port": 9000, "target_port": 18080, "mode": "mtls", "protocol": "http"});
     let options = options.with_workload(POD_B, "t/service-a");
     let node = Node::start_with(options.edit_endpoint(POD_B, json!({"ports": [port], "labels": {"v": "2"}})));

@@ -89,12 +89,14 @@ fn presented_certificate(node: &Node) -> Vec<u8> {
 fn denies_unlisted_source_before_parsing() {
     let node = Node::start_with(plan());
     let address = node.addr(21, EDGE_PORT);
+
     // An SVID that is allowed on other ports is ignored here.
     for svid in [None, Some(node.svid("x"))] {
         let mut tls = TlsClient::connect(&node.ip(50), &address, svid.as_ref()).unwrap();
         let _ = tls.write_all(b"this is not even HTTP\r\n\r\n");
         assert!(tls.read_response().is_err());
     }
+
     let denials = node.expect_records(2, &[("direction", "ingress"), ("verdict", "deny")]);
     assert_all_fields(&denials, &[("kind", "connection"), ("reason", "no_grant")]);
     assert!(denials.iter().all(|record| record["peer"].is_null() && record["input"]["peer"].is_null()), "{denials:#?}");
@@ -130,6 +132,7 @@ fn strips_bearer_token_when_configured() {
         ORDER_REQUEST.replace("\r\n\r\n", "\r\nAuthorization: Bearer client-token\r\nX-Fine: fine\r\n\r\n");
     assert_eq!(node.connect_mtls(None, SVID_PORT).unwrap().round_trip(&with_token).status, 200);
     assert_eq!(node.connect_mtls(None, EDGE_PORT).unwrap().round_trip(&with_token).status, 200);
+
     let received = node.app_requests();
     assert!(!received[0].contains("client-token") && received[0].contains("fine"), "{}", received[0]);
     assert!(received[1].contains("client-token"), "{}", received[1]);
@@ -152,20 +155,24 @@ fn keeps_old_pair_when_new_one_is_invalid() {
     let original = presented_certificate(&node);
     let dir = node.dir.path().join("edge");
     let new = issue_edge_certificate(&node.ca);
+
     // A certificate without its key.
     fs::create_dir(dir.join("v2")).unwrap();
     fs::write(dir.join("v2/tls.crt"), new.chain_pem()).unwrap();
     swap_mount(&node, "v2");
     node.wait_for_warning("tls.key");
     assert_eq!(presented_certificate(&node), original);
+
     // The matching key, but world-readable.
     write_key(&dir.join("v2/tls.key"), &new, 0o644);
     node.wait_for_warning("0644");
     assert_eq!(presented_certificate(&node), original);
+
     // A key that does not match the certificate.
     write_key(&dir.join("v2/tls.key"), &issue_edge_certificate(&node.ca), 0o400);
     node.wait_for_warning("do not match");
     assert_eq!(presented_certificate(&node), original);
+
     write_key(&dir.join("v2/tls.key"), &new, 0o600);
     wait_until("the new pair is active", || presented_certificate(&node) == new.chain[0].to_vec());
     wait_until("the warning is cleared", || !node.warnings().contains("certificate edge"));
@@ -182,6 +189,7 @@ fn activates_certificate_at_not_before() {
     swap_mount(&node, "v2");
     wait_until("the new certificate is active", || presented_certificate(&node) != original);
     assert_eq!(presented_certificate(&node), not_yet_valid.chain[0].to_vec());
+
     // Certificate validity has a resolution of one second.
     assert!(SystemTime::now() + Duration::from_secs(1) >= start);
 }
@@ -191,6 +199,7 @@ fn reloads_swapped_secret_mount() {
     let node = Node::start_with(plan());
     let mut established = node.connect_mtls(None, EDGE_PORT).unwrap();
     assert_eq!(established.round_trip(ORDER_REQUEST).status, 200);
+
     let new = issue_edge_certificate(&node.ca);
     write_pair(&node.dir.path().join("edge/v2"), &new, 0o400);
     swap_mount(&node, "v2");
@@ -213,25 +222,31 @@ fn limits_versions_and_cipher_suites() {
     let accepted = |version, suite| HelloOutcome::ServerHello { version, suite };
     let protocol_version = HelloOutcome::Alert(70);
     let handshake_failure = HelloOutcome::Alert(40);
+
     for port in [EDGE_PORT, HTTPS_PORT, TCP_PORT] {
         assert_eq!(negotiate(port, &[0x0303], &[0xc02b, 0xc02c, 0xcca9]), protocol_version, "1.2 on {port}");
         assert_eq!(negotiate(port, &[0x0302, 0x0301], &[0xc02b, 0xc00a]), protocol_version, "1.1 on {port}");
     }
+
     for port in [SVID_PORT, MTLS12_PORT] {
         assert_eq!(negotiate(port, &[0x0302], &[0xc00a, 0xc009]), protocol_version, "1.1 on {port}");
         assert_eq!(negotiate(port, &[0x0301], &[0xc00a, 0xc009]), protocol_version, "1.0 on {port}");
+
         // CBC, static RSA, DHE, 3DES, RC4, NULL, anonymous, export, CCM.
         for suite in
             [0xc009, 0xc00a, 0xc023, 0xc024, 0x009c, 0x002f, 0x009e, 0x000a, 0x0005, 0xc006, 0xc018, 0x0003, 0xc0ac]
         {
             assert_eq!(negotiate(port, &[0x0303], &[suite]), handshake_failure, "{suite:04x} on {port}");
         }
+
         for suite in [0xc02b, 0xc02c, 0xcca9] {
             assert_eq!(negotiate(port, &[0x0303], &[suite]), accepted(0x0303, suite), "on {port}");
         }
+
         let preferred = negotiate(port, &[0x0304, 0x0303], &[0xc02b, 0x1301]);
         assert_eq!(preferred, accepted(0x0304, 0x1301), "TLS 1.3 is preferred");
     }
+
     for port in [EDGE_PORT, SVID_PORT, HTTPS_PORT, TCP_PORT] {
         assert_eq!(negotiate(port, &[0x0304], &[0x1304, 0x1305]), handshake_failure, "CCM on {port}");
         for suite in [0x1301, 0x1302, 0x1303] {
@@ -267,6 +282,7 @@ fn negotiates_alpn_by_port_protocol() {
     };
     assert_eq!(alpn(EDGE_PORT, &["http/1.1"]).as_deref(), Some("http/1.1"));
     assert_eq!(alpn(EDGE_PORT, &["smtp", "ftp"]), None);
+
     for (offered, expected) in [
         (&["postgresql"][..], "postgresql"),
         (&["mqtt"], "mqtt"),
@@ -279,6 +295,7 @@ fn negotiates_alpn_by_port_protocol() {
     ] {
         assert_eq!(alpn(TCP_PORT, offered).as_deref(), Some(expected), "{offered:?}");
     }
+
     assert_eq!(alpn(TCP_PORT, &[]), None);
 }
 
@@ -290,13 +307,16 @@ fn requires_client_cert_on_tls12_and_tls13() {
             let tcp = node.connect_tcp(MTLS12_PORT).unwrap();
             TlsClient::handshake(tcp, client_config_with_versions(svid, &[version]), "service-a.t.nova")
         };
+
         let result = connect(None).and_then(|mut tls| tls.try_round_trip(ORDER_REQUEST));
         assert!(result.is_err(), "{version:?}: {result:?}");
+
         let untrusted = issue_cert(&DevCa::generate().unwrap(), "spiffe://dev.invalid/t/t/w/x", "x.t.nova");
         let result = connect(Some(&untrusted)).and_then(|mut tls| tls.try_round_trip(ORDER_REQUEST));
         assert!(result.is_err(), "{version:?}: {result:?}");
         assert_eq!(connect(Some(&node.svid("x"))).unwrap().round_trip(ORDER_REQUEST).status, 200, "{version:?}");
     }
+
     node.expect_records(2, &[("verdict", "deny"), ("reason", "no_client_cert")]);
     node.expect_records(2, &[("verdict", "deny"), ("reason", "peer_untrusted")]);
     assert_eq!(node.app_requests().len(), 2);
@@ -313,12 +333,15 @@ enum HelloOutcome {
 fn send_client_hello(node: &Node, port: u16, versions: &[u16], suites: &[u16]) -> HelloOutcome {
     let mut tcp = node.connect_tcp(port).unwrap();
     tcp.write_all(&client_hello(versions, suites)).unwrap();
+
     let mut head = [0; 5];
     if tcp.read_exact(&mut head).is_err() {
         return HelloOutcome::Closed;
     }
+
     let mut record = vec![0; usize::from(u16::from_be_bytes([head[3], head[4]]))];
     tcp.read_exact(&mut record).unwrap();
+
     match head[0] {
         21 => HelloOutcome::Alert(record[1]),
         22 => parse_server_hello(&record),
@@ -337,6 +360,7 @@ fn client_hello(versions: &[u16], suites: &[u16]) -> Vec<u8> {
         extension(0xff01, vec![0]),
         extension(45, vec![1, 1]),
     ];
+
     if versions.contains(&0x0304) {
         let offered = list(versions);
         extensions.push(extension(43, [vec![u8::try_from(offered.len()).unwrap()], offered].concat()));
@@ -345,6 +369,7 @@ fn client_hello(versions: &[u16], suites: &[u16]) -> Vec<u8> {
         point[0] = 9;
         extensions.push(extension(51, u16_prefixed([list(&[0x001d]), u16_prefixed(point)].concat())));
     }
+
     let legacy = versions.iter().copied().max().unwrap().min(0x0303);
     let body = [
         list(&[legacy]),
@@ -355,6 +380,7 @@ fn client_hello(versions: &[u16], suites: &[u16]) -> Vec<u8> {
         u16_prefixed(extensions.concat()),
     ]
     .concat();
+
     let length = u32::try_from(body.len()).unwrap().to_be_bytes();
     let handshake = [vec![1], length[1..].to_vec(), body].concat();
     [vec![22, 3, 1], u16_prefixed(handshake)].concat()
@@ -374,6 +400,7 @@ fn parse_server_hello(record: &[u8]) -> HelloOutcome {
     let offset = 35 + session_id_len;
     let suite = u16::from_be_bytes([body[offset], body[offset + 1]]);
     let end = u32::from_be_bytes([0, record[1], record[2], record[3]]) as usize;
+
     let mut rest = body.get(offset + 5..end).unwrap_or_default();
     let mut version = legacy;
     while let [k1, k2, l1, l2, tail @ ..] = rest {
@@ -385,8 +412,10 @@ fn parse_server_hello(record: &[u8]) -> HelloOutcome {
         }
         rest = &tail[length..];
     }
+
     if version == 0x0303 {
         assert_eq!(session_id_len, 0, "server assigned a resumable session ID");
     }
+
     HelloOutcome::ServerHello { version, suite }
 }

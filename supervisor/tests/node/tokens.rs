@@ -74,8 +74,10 @@ fn returns_401_without_required_token() {
     assert_eq!(response.status, 401, "{response:?}");
     assert_eq!(response.header("www-authenticate").as_deref(), Some("Bearer realm=\"nova\""));
     assert!(!response.text().contains("issuer.test") && !response.text().contains("alice"), "{response:?}");
+
     let record = audit_record_for(&node, &response);
     assert_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", "token_missing")]);
+
     // Other authentication schemes count as a missing token.
     let basic = request("GET", None).replace("\r\n\r\n", "\r\nAuthorization: Basic YTpi\r\n\r\n");
     let response = node.connect_mtls(None, EDGE_PORT).unwrap().round_trip(basic);
@@ -96,6 +98,7 @@ fn rejects_invalid_token_on_any_rule() {
         ("token_malformed", "not-a-token".to_owned()),
         ("token_oversized", "x".repeat(9000)),
     ];
+
     for port in [EDGE_PORT, MIXED_PORT] {
         for (detail, token) in &cases {
             let response = send_request(&node, port, "GET", Some(token));
@@ -107,6 +110,7 @@ fn rejects_invalid_token_on_any_rule() {
             assert_fields(&record, &[("verdict", "deny"), ("reason", "token_invalid"), ("detail", detail)]);
         }
     }
+
     assert!(node.app_requests().is_empty());
     let status = send_request(&node, MIXED_PORT, "GET", None).status;
     assert_eq!(status, 200, "without a token, the CIDR rule allows the request");
@@ -126,12 +130,14 @@ fn audits_token_subject_and_issuer() {
         let mut tls = node.connect_mtls(None, EDGE_PORT).unwrap();
         let response = tls.round_trip(request("GET", Some(&token_for(subject))));
         assert_eq!(response.status, status, "{peer}");
+
         let record = match status {
             200 => node.expect_record(&[("kind", "request"), ("rule", "alice")]),
             _ => audit_record_for(&node, &response),
         };
         assert_fields(&record, &[("peer", peer), ("peer_ca", ISSUER)]);
     }
+
     // An unverified subject is not recorded as the peer.
     let mallory = IssuerKey::ec("k1");
     let forged = sign(&mallory.header(), &json!({"iss": ISSUER, "sub": "alice", "aud": "orders"}), &mallory);
@@ -151,6 +157,7 @@ fn rejects_duplicate_authorization_headers() {
         let record = audit_record_for(&node, &response);
         assert_fields(&record, &[("reason", "token_invalid"), ("detail", "token_repeated")]);
     }
+
     assert!(node.app_requests().is_empty());
 }
 
@@ -159,27 +166,35 @@ fn records_claims_but_not_token() {
     let node = start();
     let valid = token(|_| {});
     assert_eq!(send_request(&node, EDGE_PORT, "GET", Some(&valid)).status, 200);
+
     let record = node.expect_record(&[("kind", "request"), ("verdict", "allow"), ("rule", "alice")]);
     assert_eq!(decision_input(&record)["jwt"], json!({"issuer": ISSUER, "subject": "alice"}), "{record}");
+
     // Other subjects and roles are denied.
     let bob = send_request(&node, EDGE_PORT, "GET", Some(&token(|claims| claims["sub"] = "bob".into())));
     assert_eq!(bob.status, 403, "{bob:?}");
+
     let guest = send_request(&node, EDGE_PORT, "DELETE", Some(&token(|claims| claims["role"] = "guest".into())));
     assert_eq!(guest.status, 403, "{guest:?}");
+
     let admin = token(|claims| (claims["role"], claims["sub"]) = (json!(["x", "ops"]), "carol".into()));
     assert_eq!(send_request(&node, EDGE_PORT, "DELETE", Some(&admin)).status, 200);
+
     let record = node.expect_record(&[("kind", "request"), ("rule", "admins")]);
     let expected = json!({"issuer": ISSUER, "subject": "carol", "claims": {"role": ["x", "ops"]}});
     assert_eq!(decision_input(&record)["jwt"], expected, "{record}");
+
     // Replay needs only the record, not the token or the issuer's keys.
     let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
     assert_eq!(replayed["then"]["verdict"], "allow", "{replayed}");
     assert_eq!(replayed["then"]["rule"], "admins", "{replayed}");
+
     // Tokens reach neither the logs nor the app.
     let log = fs::read_to_string(node.dir.path().join("audit.jsonl")).unwrap();
     for secret in [valid.as_str(), admin.as_str(), "kept-out"] {
         assert!(!log.contains(secret) && !node.log().contains(secret));
     }
+
     let received = node.app_requests();
     assert_eq!(received.len(), 2, "{received:?}");
     assert!(received.iter().all(|request| !request.to_ascii_lowercase().contains("authorization")), "{received:?}");
@@ -210,14 +225,17 @@ fn token_expiry_affects_only_new_requests() {
     let node = start();
     let release = node.guest(POD_A).serve_split_response();
     let [mut tls, mut other] = [(); 2].map(|()| node.connect_mtls(None, EDGE_PORT).unwrap());
+
     // Long enough to be accepted on a busy machine.
     let short_lived = token(|claims| claims["exp"] = (now() + 6).into());
     tls.send(request("GET", Some(&short_lived)));
     wait_until("the app receives the request", || node.app_requests().len() == 1);
+
     // Poll on a second connection so that the first one's response stays in flight.
     wait_until("the token expires", || other.round_trip(request("DELETE", Some(&short_lived))).status == 401);
     release.send(()).unwrap();
     assert_eq!(tls.read_response().unwrap().text(), "first-last");
+
     let response = tls.round_trip(request("GET", Some(&short_lived)));
     assert_eq!(response.status, 401, "the decision must not be served from the cache");
     assert_fields(&audit_record_for(&node, &response), &[("reason", "token_invalid"), ("detail", "token_expired")]);
@@ -230,10 +248,13 @@ fn reloads_jwks_and_ignores_invalid_file() {
     let mut tls = node.connect_mtls(None, EDGE_PORT).unwrap();
     let valid = token(|_| {});
     assert_eq!(tls.round_trip(request("GET", Some(&valid))).status, 200);
+
     node.write_file("jwks.json", b"{\"keys\": [");
     node.wait_for_warning("jwks.json");
     assert_eq!(tls.round_trip(request("GET", Some(&valid))).status, 200);
+
     node.write_file("jwks.json", jwks(&IssuerKey::ec("k2")).as_bytes());
+
     // Withdrawing the key also invalidates a token that was just accepted on this connection.
     wait_until("the key is withdrawn", || tls.round_trip(request("GET", Some(&valid))).status == 401);
     wait_until("the warning is cleared", || !node.warnings().contains("jwks.json"));
@@ -250,6 +271,7 @@ fn authenticates_each_h2_stream() {
     let bearer = |token: &str| format!("Bearer {token}");
     let valid = bearer(&token(|_| {}));
     let bob = bearer(&token(|claims| claims["sub"] = "bob".into()));
+
     let mut send_stream = |stream: u32, extra_headers: &[(&str, &str)]| {
         let mut fields = request_headers("GET", "/v1/orders/42");
         fields.extend(extra_headers);
@@ -259,9 +281,11 @@ fn authenticates_each_h2_stream() {
     assert_eq!(send_stream(1, &[]).status(), 401);
     assert_eq!(send_stream(3, &[("authorization", &valid)]).status(), 200);
     assert_eq!(send_stream(5, &[("authorization", &bob)]).status(), 403);
+
     let duplicated = send_stream(7, &[("authorization", &valid), ("authorization", &valid)]);
     assert_eq!(duplicated.status(), 401);
     assert_eq!(duplicated.get("www-authenticate"), Some("Bearer realm=\"nova\", error=\"invalid_token\""));
+
     let grpc = send_stream(9, &[("content-type", "application/grpc"), ("authorization", "Bearer x")]);
     assert_eq!((grpc.status(), grpc.get("grpc-status")), (200, Some("16")));
     assert_eq!(send_stream(11, &[("authorization", &valid)]).status(), 200);
@@ -278,7 +302,9 @@ fn closes_websocket_on_token_expiry() {
             let _ = link.read_remaining();
         }
     });
+
     let [mut anonymous, mut tls] = [(); 2].map(|()| node.connect_mtls(None, EDGE_PORT).unwrap());
+
     // Long enough to be accepted on a busy machine.
     let short_lived = token(|claims| claims["exp"] = (now() + 6).into());
     let upgrade = "\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
@@ -286,6 +312,7 @@ fn closes_websocket_on_token_expiry() {
     assert_eq!(anonymous.round_trip(handshake(None)).status, 401);
     assert_eq!(tls.round_trip(handshake(Some(&short_lived))).status, 101);
     assert!(tls.is_closed());
+
     let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
     assert_fields(&close, &[("close", "token_invalid"), ("detail", "token_expired"), ("rule", "sockets")]);
     assert!(!node.app_requests().join("").to_ascii_lowercase().contains("authorization"));

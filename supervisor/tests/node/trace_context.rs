@@ -36,10 +36,12 @@ fn assert_forwarded(requests: &[String], count: usize, fields: &[(&str, &str)]) 
 fn follows_http1_and_http2_calls() {
     let node = Node::start();
     assert_eq!(node.connect_proxy(POD_X).round_trip(proxy_request("/v1/orders/1", CONTEXT)).status, 200);
+
     let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "service-a.t.nova:8443"));
     h2.headers(1, &h2_head("GET", "http", "service-a.t.nova:8443", "/v1/orders/2"), true);
     assert_eq!(h2.read_response(1).status(), 200);
     assert_forwarded(&node.guest(POD_A).app.requests(), 2, CONTEXT);
+
     for direction in ["egress", "ingress"] {
         node.expect_records(2, &[("kind", "request"), ("direction", direction), ("trace_id", TRACE_ID)]);
     }
@@ -65,12 +67,14 @@ fn follows_grpc_calls() {
             }
         }
     });
+
     let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "service-a.t.nova:50051"));
     let mut head = h2_head("POST", "http", "service-a.t.nova:50051", "/orders.v1.Orders/Get");
     head.push(("content-type", "application/grpc"));
     h2.headers(1, &head, true);
     assert_eq!(h2.read_response(1).get("grpc-status"), Some("0"));
     assert_forwarded(&node.guest(POD_A).app.requests(), 1, CONTEXT);
+
     for direction in ["egress", "ingress"] {
         node.expect_record(&[("kind", "request"), ("direction", direction), ("trace_id", TRACE_ID)]);
     }
@@ -84,10 +88,12 @@ fn follows_intercepted_calls() {
         let config = intercept::client_config_with_alpn(&trust, alpn);
         intercept::connect_tls(&node, &config, intercept::INTERCEPTED_HOST).unwrap()
     };
+
     let mut h1 = connect("http/1.1");
     let request = format!("GET /v1/a HTTP/1.1\r\nHost: look.test:9443\r\n{}\r\n", lines(CONTEXT));
     std::io::Write::write_all(&mut h1, request.as_bytes()).unwrap();
     assert_eq!(read_response(&mut h1).unwrap().status, 200);
+
     let mut h2 = H2Conn::client(connect("h2"));
     h2.headers(1, &h2_head("GET", "https", "look.test:9443", "/v1/b"), true);
     assert_eq!(h2.read_response(1).status(), 200);
@@ -111,15 +117,18 @@ fn forwards_invalid_context_without_auditing_it() {
     let node = Node::start();
     let mut link = node.connect_proxy(POD_X);
     assert_eq!(link.round_trip(proxy_request("/v1/orders/1", CONTEXT)).status, 200);
+
     let upper_case = TRACEPARENT.to_uppercase();
     for fields in [&[("traceparent", upper_case.as_str())][..], &[("traceparent", TRACEPARENT); 2], &[]] {
         node.guest(POD_A).app.take_requests();
         assert_eq!(link.round_trip(proxy_request("/v1/orders/1", fields)).status, 200);
         assert_forwarded(&node.guest(POD_A).app.requests(), 1, fields);
     }
+
     let records = node.expect_records(4, &[("kind", "request"), ("direction", "egress")]);
     let ids: Vec<_> = records.iter().map(|record| record.get("trace_id").and_then(Value::as_str)).collect();
     assert_eq!(ids, [Some(TRACE_ID), None, None, None]);
+
     // The hash covers the whole policy input, which is also the key of the decision cache.
     assert!(records.iter().all(|record| record["input_hash"].as_str().unwrap() == records[0]["input_hash"]));
 }

@@ -47,11 +47,13 @@ fn handshake() -> String {
 fn echo(mut link: GuestStream, app: &AppLog) {
     let Ok(head) = read_request(&mut link) else { return };
     app.record(&head);
+
     if !head.to_ascii_lowercase().contains("upgrade: websocket") {
         let line = head.lines().next().unwrap_or_default();
         link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{line}", line.len()));
         return serve_ok(link, app);
     }
+
     link.send(SWITCHING_PROTOCOLS);
     serve_echo(link, app);
 }
@@ -76,6 +78,7 @@ fn assert_echoes(tls: &mut TlsClient) {
 fn denies_websocket_without_grant() {
     let node = start();
     node.guest(POD_A).serve(echo);
+
     let mut tls = node.connect_https();
     for upgrade in ["websocket", "WebSocket"] {
         let response = tls.round_trip(handshake_for("/v1/orders/1", upgrade));
@@ -85,13 +88,17 @@ fn denies_websocket_without_grant() {
         assert_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch")]);
         assert_eq!(record["input"]["upgrade"], "websocket", "{record}");
     }
+
     assert!(node.app_requests().is_empty());
+
     // Bytes after a denied handshake are parsed as the next request and authorized separately.
     let denied = ORDER_REQUEST.replace("GET", "DELETE");
     tls.send(format!("{}{denied}{ORDER_REQUEST}", handshake_for("/v1/orders/1", "websocket")));
+
     for status in [403, 403, 200] {
         assert_eq!(tls.read_response().unwrap().status, status);
     }
+
     assert_eq!(node.app_requests().len(), 1);
     assert!(node.audit_records().iter().all(|record| record["kind"] != "open"));
 }
@@ -106,10 +113,13 @@ fn strips_non_websocket_upgrades() {
             assert_eq!(response.status, 200, "{upgrade}: {response:?}");
         }
     }
+
     let without_connection_option = handshake().replace("keep-alive, Upgrade, X-Hop", "keep-alive");
     assert_eq!(tls.round_trip(without_connection_option).status, 200);
+
     let post = handshake_for("/v1/orders/1", "websocket").replace("GET", "POST");
     assert_eq!(tls.round_trip(post.replace("\r\n\r\n", "\r\nContent-Length: 0\r\n\r\n")).status, 200);
+
     let received = node.app_requests().join("").to_ascii_lowercase();
     assert!(!received.contains("upgrade") && !received.contains("\r\nconnection:"), "{received}");
 }
@@ -127,6 +137,7 @@ fn returns_502_for_invalid_101() {
         (handshake(), switch_with("Upgrade: websocket\r\n")),
         (handshake(), switch_with("")),
     ];
+
     for (request, switch) in cases {
         let bytes = switch.clone();
         node.guest(POD_A).serve(move |mut link, app| {
@@ -136,16 +147,20 @@ fn returns_502_for_invalid_101() {
                 let _ = link.read_remaining();
             }
         });
+
         let mut tls = node.connect_https();
         let response = tls.round_trip(request);
         assert_eq!(response.status, 502, "{switch}: {response:?}");
         assert!(!response.text().contains("EVIL") && response.header("upgrade").is_none(), "{response:?}");
+
         let record = node.expect_record(&[("decision_id", &response.decision_id())]);
         assert_fields(&record, &[("kind", "request"), ("verdict", "error"), ("reason", "upstream_malformed")]);
+
         // The bad upstream connection must not be reused for the next request.
         node.guest(POD_A).serve(serve_ok);
         assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200, "after {switch}");
     }
+
     assert!(node.audit_records().iter().all(|record| record["kind"] != "open"));
 }
 
@@ -155,13 +170,16 @@ fn reuses_connection_after_declined_upgrade() {
     node.guest(POD_A).serve(serve_ok);
     let mut tls = node.connect_https();
     tls.send(format!("{}{ORDER_REQUEST}", handshake()));
+
     for line in ["GET /ws/room HTTP/1.1", "GET /v1/orders/1 HTTP/1.1"] {
         let response = tls.read_response().unwrap();
         assert!(response.status == 200 && response.text() == line, "{response:?}");
     }
+
     assert_eq!(node.guest(POD_A).app.connections.load(std::sync::atomic::Ordering::Relaxed), 1);
     let records = node.expect_records(2, &[("kind", "request"), ("direction", "ingress"), ("close", "done")]);
     assert_eq!(records[0]["status"], 200, "{records:?}");
+
     // The connection closes cleanly even though an earlier request asked for an upgrade.
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: close\r\n\r\n");
     assert_eq!(read_response(&mut tls).unwrap().status, 200);
@@ -176,30 +194,38 @@ fn forwards_frame_sent_with_handshake() {
             let Ok(head) = read_head(&mut link) else { return };
             app.record(&head);
             link.send(format!("{SWITCHING_PROTOCOLS}first app frame!"));
+
             let mut first = [0; 19];
             if link.read_exact(&mut first).is_ok() {
                 app.record(&String::from_utf8_lossy(&first));
             }
+
             let _ = link.read_remaining();
         });
+
         let mut tls = node.connect_https();
         let response = tls.round_trip(format!("{}first client frame!", handshake()));
         assert_eq!(response.status, 101, "{response:?}");
+
         let field = |name: &str| response.header(name).unwrap_or_default();
         assert!(field("connection").eq_ignore_ascii_case("upgrade") && field("upgrade") == "websocket", "{response:?}");
         assert_eq!(field("sec-websocket-accept"), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "{response:?}");
+
         let mut first = [0; 16];
         tls.read_exact(&mut first).unwrap();
         assert_eq!(&first, b"first app frame!");
+
         wait_until("the app receives the client's frame", || node.app_requests().len() == 2);
         let received = node.app_requests();
         assert_eq!(received[1], "first client frame!");
+
         let head = received[0].to_ascii_lowercase();
         for header_line in
             ["\r\nupgrade: websocket\r\n", "\r\nconnection: upgrade\r\n", "\r\nsec-websocket-version: 13\r\n"]
         {
             assert_eq!(head.matches(header_line).count(), 1, "{header_line:?} in {head}");
         }
+
         assert!(head.contains("sec-websocket-key") && head.contains("\r\nx-forwarded-client-cert: "), "{head}");
         assert!(!head.contains("keep-alive") && !head.contains("x-hop"), "{head}");
     }
@@ -215,6 +241,7 @@ fn transfers_and_audits_large_payloads() {
             if read_head(&mut link).is_err() {
                 return;
             }
+
             link.send(SWITCHING_PROTOCOLS);
             let mut payload = vec![0; SIZE];
             let intact = link.read_exact(&mut payload).is_ok() && payload == pattern(1);
@@ -223,25 +250,31 @@ fn transfers_and_audits_large_payloads() {
             let _ = link.read_remaining();
             link.finish();
         });
+
         let mut tls = node.connect_https();
         assert_eq!(tls.round_trip(handshake()).status, 101);
+
         tls.send(pattern(1));
         let mut payload = vec![0; SIZE];
         tls.read_exact(&mut payload).unwrap();
         assert!(payload == pattern(2), "payload differs from the one sent by the app");
         assert_eq!(node.app_requests(), ["intact"]);
+
         // While open, the WebSocket is listed and has an `open` audit record.
         assert_eq!(node.connections().len(), 1);
         let open = node.wait_for_record(|record| record["kind"] == "open");
         assert_fields(&open, &[("verdict", "allow"), ("rule", "x-to-a-sockets"), ("path", "/ws/room")]);
         assert!(open["close"].is_null(), "the WebSocket is still open: {open}");
+
         tls.close_notify();
         assert_eq!(tls.read(&mut [0; 16]).unwrap(), 0);
+
         let close = node.wait_for_record(|record| record["kind"] == "close");
         assert_eq!(close["decision_id"], open["decision_id"]);
         assert!(close["bytes_in"] == SIZE && close["bytes_out"] == SIZE && close["status"] == 101, "{close}");
         assert_fields(&close, &[("close", "done"), ("method", "GET")]);
         assert!(close["duration_us"].as_u64() > Some(0), "{close}");
+
         node.expect_record(&[("kind", "connection"), ("direction", "ingress"), ("close", "done")]);
         assert!(node.audit_records().iter().all(|record| record["kind"] != "request"), "{:#?}", node.audit_records());
     }
@@ -257,14 +290,17 @@ fn supports_half_close() {
             if read_head(&mut link).is_err() {
                 return;
             }
+
             link.send(SWITCHING_PROTOCOLS);
             app.record(&String::from_utf8_lossy(&link.read_remaining().unwrap_or_default()));
             let _ = release_rx.lock().unwrap().recv();
             link.send("final response");
             link.finish();
         });
+
         let mut tls = node.connect_https();
         assert_eq!(tls.round_trip(handshake()).status, 101);
+
         tls.send("final request");
         tls.close_notify();
         wait_until("the app reads EOF", || node.app_requests() == ["final request"]);
@@ -272,6 +308,7 @@ fn supports_half_close() {
         let mut remaining = Vec::new();
         tls.read_to_end(&mut remaining).unwrap();
         assert_eq!(remaining, b"final response");
+
         let close = node.wait_for_record(|record| record["kind"] == "close");
         assert_fields(&close, &[("close", "done")]);
         assert!(close["bytes_in"] == 13 && close["bytes_out"] == 14, "{close}");
@@ -288,13 +325,16 @@ fn never_pools_upgraded_connection() {
     let response = other.round_trip(ORDER_REQUEST);
     assert!(response.status == 200 && response.text() == "GET /v1/orders/1 HTTP/1.1", "{response:?}");
     assert_echoes(&mut websocket);
+
     // An HTTP request on the upgraded connection is opaque payload.
     websocket.send(ORDER_REQUEST);
     let mut echoed = vec![0; ORDER_REQUEST.len()];
     websocket.read_exact(&mut echoed).unwrap();
     assert_eq!(echoed, ORDER_REQUEST.as_bytes());
+
     websocket.close_notify();
     assert!(websocket.is_closed());
+
     node.wait_for_record(|record| record["kind"] == "close");
     let response = other.round_trip(ORDER_REQUEST);
     assert!(response.status == 200 && response.text() == "GET /v1/orders/1 HTTP/1.1", "{response:?}");
@@ -309,15 +349,19 @@ fn closes_websocket_when_grant_is_revoked() {
     let mut tls = open_websocket(&node, &x);
     let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     assert_eq!(other.round_trip(ORDER_REQUEST).status, 200);
+
     let rules = format!("{RULES}{WEBSOCKET_RULE}");
     node.publish(&rules);
     assert_echoes(&mut tls);
+
     // Revoke only the upgrade. The handshake request itself stays allowed.
     node.publish(&yaml_patch::edit_rule(&rules, "x-to-a-sockets", json!({"upgrade": null})));
     assert!(tls.is_closed());
+
     let close = node.wait_for_record(|record| record["kind"] == "close");
     assert_fields(&close, &[("close", "policy_revoked")]);
     assert!(close["bytes_in"] == 8 && close["bytes_out"] == 8, "{close}");
+
     node.expect_record(&[("kind", "connection"), ("close", "policy_revoked")]);
     assert_eq!(other.round_trip(ORDER_REQUEST).status, 200, "ordinary requests are still allowed");
     assert_eq!(other.round_trip(handshake()).status, 403);
@@ -333,6 +377,7 @@ fn closes_websocket_after_drain_timeout() {
     wait_until("the endpoint is draining", || node.stage("service-a").as_deref() == Some("draining"));
     assert_echoes(&mut tls);
     assert!(tls.is_closed());
+
     let close = node.wait_for_record(|record| record["kind"] == "close");
     assert!(has_fields(&close, &[("close", "draining")]) && close["bytes_in"] == 8, "{close}");
     wait_until("the endpoint is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
@@ -346,6 +391,7 @@ fn closes_websocket_on_peer_expiry() {
     let short_lived = node.ca.issue(&id, "x.t.nova", Duration::from_secs(8)).unwrap();
     let mut tls = open_websocket(&node, &short_lived);
     assert!(tls.is_closed());
+
     let close = node.wait_for_record(|record| record["kind"] == "close");
     assert_fields(&close, &[("close", "peer_expired")]);
 }
@@ -361,6 +407,7 @@ fn skips_upgrade_if_peer_expires_meanwhile() {
         link.send(SWITCHING_PROTOCOLS);
         app.record(&format!("then {:?}", link.read_remaining().map(|bytes| bytes.len()).map_err(|error| error.kind())));
     });
+
     let id = nova_proto::ids::SpiffeId::new("spiffe://dev.invalid/t/t/w/x").unwrap();
     let short_lived = node.ca.issue(&id, "x.t.nova", Duration::from_secs(6)).unwrap();
     let mut tls = node.connect_mtls(Some(&short_lived), HTTPS_PORT).unwrap();
@@ -370,6 +417,7 @@ fn skips_upgrade_if_peer_expires_meanwhile() {
     let _ = tls.read_to_end(&mut received);
     wait_until("the app's connection closes", || node.app_requests().len() == 2);
     assert!(!node.app_requests()[1].contains("Ok(1"), "{:?}", node.app_requests());
+
     let record = node.expect_record(&[("path", "/ws/room")]);
     assert_fields(&record, &[("kind", "request"), ("close", "peer_expired")]);
     assert!(node.audit_records().iter().all(|record| record["kind"] != "open"));
@@ -386,13 +434,17 @@ fn applies_bandwidth_limit_and_idle_timeout() {
             let _ = link.read_remaining();
         }
     });
+
     let mut tls = node.connect_https();
     let started = std::time::Instant::now();
     assert_eq!(tls.round_trip(handshake()).status, 101);
+
     tls.read_exact(&mut vec![0; 250_000]).unwrap();
+
     // A burst of 100,000 bytes, then 150,000 bytes in 1.5 s.
     assert!(started.elapsed() >= Duration::from_millis(1_400), "{:?}", started.elapsed());
     assert!(tls.is_closed(), "the idle WebSocket should be closed");
+
     let close = node.wait_for_record(|record| record["kind"] == "close");
     assert!(has_fields(&close, &[("close", "idle_timeout")]) && close["bytes_out"] == 250_000, "{close}");
 }
@@ -408,9 +460,11 @@ fn completes_slow_read_after_ignored_upgrade() {
             let _ = link.write_all(head.as_bytes()).and_then(|()| link.write_all(&vec![b'x'; LENGTH]));
         }
     });
+
     let mut tcp = dial(&node.ip(97), &node.addr(21, 8080)).unwrap();
     let request = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a\r\nConnection: close, Upgrade\r\nUpgrade: h2c\r\n\r\n";
     tcp.write_all(request.as_bytes()).unwrap();
+
     // Long enough for every buffer along the path to fill up.
     std::thread::sleep(Duration::from_secs(2));
     let mut received = Vec::new();
@@ -422,6 +476,7 @@ fn completes_slow_read_after_ignored_upgrade() {
 #[test]
 fn evicts_idle_connections_past_websockets() {
     raise_fd_limit();
+
     // A queued connection tries one eviction every 100 ms for ten seconds, too few attempts to get through all 120
     // WebSockets.
     let node = start_with(NodeOptions::default().with_limits("service-a", json!({"max_connections": 125})));

@@ -27,6 +27,7 @@ fn flush_pools(node: &Node, rules: &str, round: usize) {
 fn multiplexes_http1_requests_over_h2() {
     let node = Node::start();
     let host = node.api_upstream(H2_FIRST);
+
     let mut link = node.connect_proxy(POD_X);
     for number in 0..5 {
         let path = format!("/v1/{number}?q=a%20b");
@@ -37,8 +38,10 @@ fn multiplexes_http1_requests_over_h2() {
         let response = read_response(&mut link).unwrap();
         assert_eq!((response.status, response.text().as_str()), (200, "0"), "{response:?}");
     }
+
     let requests = host.log.requests();
     assert_eq!((requests.len(), host.upstream.accepted()), (5, 1));
+
     for (number, request) in requests.iter().enumerate() {
         assert_eq!(request.alpn, "h2");
         let path = format!(":path: /v1/{number}?q=a%20b");
@@ -46,10 +49,12 @@ fn multiplexes_http1_requests_over_h2() {
         {
             assert!(request.has_line(line), "{line} in {request:?}");
         }
+
         for stripped in ["host:", "connection:", "x-hop", "keep-alive", "x-forwarded"] {
             assert!(!request.head.contains(stripped), "{stripped} in {request:?}");
         }
     }
+
     // Every record has the upstream address, including those of requests on a pooled connection.
     let records = node.expect_records(5, &[("direction", "egress"), ("kind", "request"), ("verdict", "allow")]);
     assert!(records.iter().all(|record| record["dest_addr"] == node.addr(80, 9443)), "{records:#?}");
@@ -64,14 +69,18 @@ fn coalesces_concurrent_dials() {
         std::thread::sleep(Duration::from_millis(300));
         serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
     });
+
     let mut links: Vec<_> = (0..40).map(|_| node.connect_proxy(POD_X)).collect();
     for link in &mut links {
         link.send(get("api.test:9443", "/v1/a"));
     }
+
     for link in &mut links {
         assert_eq!(read_response(link).unwrap().status, 200);
     }
+
     assert_eq!(host.log.requests().len(), 40);
+
     // One for each of the two data-plane threads.
     assert!(host.upstream.accepted() <= 2, "{}", host.upstream.accepted());
 }
@@ -83,16 +92,19 @@ fn falls_back_to_http1() {
     for (round, alpn) in [&["http/1.1"][..], &[]].into_iter().enumerate() {
         host.set_config(node.web_tls_config("api.test", alpn));
         let before = host.upstream.accepted();
+
         let mut links: Vec<_> = (0..8).map(|_| node.connect_proxy(POD_X)).collect();
         for link in &mut links {
             assert_eq!(link.round_trip(get("api.test:9443", "/v1/a")).status, 200);
         }
+
         let request = host.log.requests().pop().unwrap();
         assert_eq!(request.alpn, alpn.first().copied().unwrap_or_default());
         assert!(request.has_line("GET /v1/a HTTP/1.1") && request.has_line("host: api.test:9443"), "{request:?}");
         assert!(host.upstream.accepted() - before <= 2, "idle connections should be reused");
         flush_pools(&node, RULES, round);
     }
+
     // Once the upstream enables HTTP/2, the next connection uses it.
     host.set_config(node.web_tls_config("api.test", H2_FIRST));
     assert_eq!(node.send_egress(get("api.test:9443", "/v1/a")).status, 200);
@@ -107,6 +119,7 @@ fn isolates_pools_per_workload() {
     for (round, alpn) in [H2_FIRST, &["http/1.1"]].into_iter().enumerate() {
         host.set_config(node.web_tls_config("api.test", alpn));
         flush_pools(&node, &rules, round);
+
         for _ in 0..6 {
             for pod in [POD_X, POD_B] {
                 let head = format!("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: a\r\nx-pod: {pod}\r\n\r\n");
@@ -114,9 +127,11 @@ fn isolates_pools_per_workload() {
             }
         }
     }
+
     let requests = host.log.requests();
     assert_eq!(requests.iter().filter(|request| request.alpn == "h2").count(), 12);
     assert_eq!(requests.len(), 24);
+
     for connection in host.log.connections() {
         let on_connection: Vec<_> = requests.iter().filter(|request| request.connection == connection).collect();
         let is_x = on_connection[0].has_line("x-pod: pod-x");
@@ -141,6 +156,7 @@ fn api_rule(workload: &str, host: &str) -> String {
 fn never_coalesces_across_hosts() {
     let rules = format!("{RULES}{}", api_rule("x", "up.test"));
     let node = Node::start_with(NodeOptions { rules, ..NodeOptions::default() });
+
     // One certificate that is valid for both names, as on a CDN.
     let shared_certificate =
         LeafCert::issued_by(&node.web_ca, |params| params.subject_alt_names = dns(&["api.test", "up.test"]));
@@ -150,14 +166,18 @@ fn never_coalesces_across_hosts() {
                 vec![(":status", if head.contains("/v1/misdirected") { "421" } else { "200" })]
             });
         });
+
     let mut link = node.connect_proxy(POD_X);
     assert_eq!(link.round_trip(get("api.test:9443", "/v1/a")).text(), "0");
     assert_eq!(link.round_trip(get("up.test:9443", "/v1/a")).text(), "1");
     assert_eq!(link.round_trip(get("api.test:9443", "/v1/b")).text(), "0");
+
     let response = link.round_trip(get("api.test:9443", "/v1/misdirected"));
     assert_eq!((response.status, response.text().as_str()), (421, "0"));
+
     let requests = host.log.requests();
     assert_eq!((requests.len(), host.upstream.accepted()), (4, 2), "421 must not be retried on another connection");
+
     for request in requests {
         let authority = if request.connection == 0 { ":authority: api.test:9443" } else { ":authority: up.test:9443" };
         assert!(request.has_line(authority), "{request:?}");
@@ -171,6 +191,7 @@ fn keeps_pool_across_unrelated_bundles() {
         let _host = node.api_upstream(alpn);
         let mut link = node.connect_proxy(POD_X);
         let mut connection_id = || link.round_trip(get("api.test:9443", "/v1/a")).text();
+
         // A slow publication lets the connection expire.
         wait_until("a connection outlives a bundle", || {
             let before = connection_id();
@@ -185,6 +206,7 @@ fn replaces_pool_when_target_changes() {
     let node = Node::start();
     let _host = node.api_upstream(H2_FIRST);
     let mut link = node.connect_proxy(POD_X);
+
     let edit = |patch| yaml_patch::edit_rule(RULES, "x-to-api", patch);
     let swapped = json!({"web-ca": {"pem_file": "partner-ca.pem"}, "partner-ca": {"pem_file": "web-ca.pem"}});
     for (rules, status) in [
@@ -197,6 +219,7 @@ fn replaces_pool_when_target_changes() {
         node.publish(&rules);
         assert_eq!(link.round_trip(get("api.test:9443", "/v1/a")).status, status, "{rules}");
     }
+
     node.publish(RULES);
     let before = link.round_trip(get("api.test:9443", "/v1/a"));
     node.publish(&edit(json!({"to": {"addresses": ["NET.80/31"]}})));
@@ -215,11 +238,13 @@ fn stops_reusing_connection_after_goaway() {
         h2.send(GOAWAY, 0, 0, &goaway);
         h2.data(stream, b"bye", true);
     });
+
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..4 {
         let response = link.round_trip(get("api.test:9443", "/v1/a"));
         assert_eq!((response.status, response.text().as_str()), (200, "bye"), "{response:?}");
     }
+
     assert_eq!(host.log.connections(), [0, 1, 2, 3]);
 }
 
@@ -249,23 +274,28 @@ fn streams_bodies_and_trailers() {
             }
         }
     });
+
     let mut link = node.connect_proxy(POD_X);
     link.send(
         "POST http://api.test:9443/v1/stream HTTP/1.1\r\nHost: api.test:9443\r\nTE: trailers\r\nTrailer: x-end\r\n\
          Transfer-Encoding: chunked\r\n\r\n",
     );
+
     link.send("4\r\nping\r\n");
     let head = read_head(&mut link).unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     assert_eq!(read_chunk(&mut link), "4\r\nping\r\n");
+
     link.send("4\r\npong\r\n");
     assert_eq!(read_chunk(&mut link), "4\r\npong\r\n");
+
     link.send("0\r\nx-end: 1\r\n\r\n");
     let mut trailers = vec![0; "0\r\nx-sum: 3\r\ngrpc-status: 0\r\n\r\n".len()];
     link.read_exact(&mut trailers).unwrap();
     let trailers = String::from_utf8_lossy(&trailers).to_ascii_lowercase();
     assert!(trailers.starts_with("0\r\n"), "{trailers}");
     assert!(trailers.contains("x-sum: 3") && trailers.contains("grpc-status: 0"), "{trailers}");
+
     let requests = host.log.requests();
     assert!(requests[0].has_line("te: trailers") && requests[1].has_line("x-end: 1"), "{requests:#?}");
     assert!(!requests[0].head.contains("transfer-encoding"), "{requests:#?}");
@@ -283,6 +313,7 @@ fn forwards_trailers_after_sized_body() {
         h2.data(stream, b"fine", false);
         h2.headers(stream, &[("x-sum", "4")], true);
     });
+
     let fetch = |path: &str, version: &str, extra_headers: &str| {
         let mut link = node.connect_proxy(POD_X);
         link.send(format!(
@@ -290,10 +321,12 @@ fn forwards_trailers_after_sized_body() {
         ));
         String::from_utf8_lossy(&link.read_remaining().unwrap()).to_ascii_lowercase()
     };
+
     let accepts_trailers = "Connection: TE, close\r\nTE: trailers\r\n";
     let response = fetch("/v1/announced", "1.1", accepts_trailers);
     assert!(response.ends_with("\r\n\r\n4\r\nfine\r\n0\r\nx-sum: 4\r\n\r\n"), "{response}");
     assert!(response.contains("trailer: x-sum") && !response.contains("content-length"), "{response}");
+
     // Content-Length is kept if the app does not accept trailers or the upstream announces none.
     for (path, version, extra_headers) in [
         ("/v1/announced", "1.1", "Connection: close\r\n"),
@@ -325,6 +358,7 @@ fn originates_opaque_tls_without_alpn() {
             let _ = tls.write_all(b"pong");
         }
     });
+
     let mut link = node.open_tunnel(POD_X, "tcp.test:5432");
     link.send("ping");
     let mut reply = [0; 4];
@@ -343,6 +377,7 @@ fn defaults_to_443_only_when_originating_tls() {
     let upstream = Upstream::http(&node.addr(80, 443));
     let mut link = node.connect_proxy(POD_X);
     assert_eq!(link.round_trip(get("bare.test", "/a")).status, 403);
+
     let record = node.expect_record(&[("dest_host", "bare.test"), ("kind", "request")]);
     assert_fields(&record, &[("verdict", "deny"), ("reason", "no_grant")]);
     assert_eq!(upstream.accepted(), 0);

@@ -61,16 +61,19 @@ fn exercise_grpc(h2: &mut H2Conn<GuestStream>, authority: &str, stream: u32) {
     h2.headers(stream, &request_head("POST", authority, GET_METHOD), false);
     let event = h2.next_event().unwrap();
     assert!(matches!(event, Event::Headers { end: false, .. }), "{event:?}");
+
     for round in 0..4 {
         let message = format!("round {round}").into_bytes();
         h2.data(stream, &message, false);
         assert_eq!(h2.next_event().unwrap(), Event::Data { stream, bytes: message, end: false });
     }
+
     h2.data(stream, b"last", true);
     let reply = h2.read_response(stream);
     let trailers = if reply.trailers.is_empty() { &reply.fields } else { &reply.trailers };
     assert_eq!(find_field(trailers, "grpc-status"), Some("0"), "{reply:?}");
     assert_eq!(find_field(trailers, "x-detail-bin"), Some("AAE="), "{reply:?}");
+
     h2.headers(stream + 2, &request_head("POST", authority, GET_METHOD), true);
     let H2Response { fields, trailers, body, .. } = h2.read_response(stream + 2);
     assert_eq!(find_field(&fields, "grpc-status"), Some("5"));
@@ -92,17 +95,20 @@ fn proxies_grpc_to_external_host() {
             echo(&mut h2, event);
         }
     });
+
     let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9444"));
     exercise_grpc(&mut h2, "api.test:9444", 1);
     exercise_grpc(&mut h2, "api.test:9444", 5);
     let requests = host.log.requests();
     assert_eq!((requests.len(), host.upstream.accepted()), (4, 1));
+
     for request in &requests {
         let path = format!(":path: {GET_METHOD}");
         let expected = [":method: POST", ":scheme: https", ":authority: api.test:9444", &path, "te: trailers"];
         assert!(expected.iter().all(|line| request.has_line(line)), "{request:?}");
         assert!(request.alpn == "h2" && request.has_line("grpc-timeout: 5S"), "{request:?}");
     }
+
     // A denied method gets a gRPC status and never reaches the upstream.
     h2.headers(9, &request_head("POST", "api.test:9444", "/orders.v1.Orders/Delete"), true);
     let denied = h2.read_response(9);
@@ -121,6 +127,7 @@ fn proxies_grpc_between_workloads() {
         // Health checks connect without sending anything.
         let Ok(mut h2) = H2Conn::server(link) else { return };
         app.connections.fetch_add(1, Ordering::SeqCst);
+
         while let Ok(event) = h2.next_event() {
             if let Event::Headers { fields, .. } = &event {
                 app.record(&format!("{fields:?}"));
@@ -128,6 +135,7 @@ fn proxies_grpc_between_workloads() {
             echo(&mut h2, event);
         }
     });
+
     let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "service-a.t.nova:50051"));
     exercise_grpc(&mut h2, "service-a.t.nova:50051", 1);
     exercise_grpc(&mut h2, "service-a.t.nova:50051", 5);
@@ -138,6 +146,7 @@ fn proxies_grpc_between_workloads() {
         "{:#?}",
         app.requests()
     );
+
     drop(h2);
     let records = node.expect_records(8, &[("kind", "request"), ("rule", "x-to-a-rpc"), ("verdict", "allow")]);
     assert_eq!(records.iter().filter(|record| record["direction"] == "egress").count(), 4);
@@ -174,6 +183,7 @@ fn retries_unprocessed_request() {
         assert_eq!(status, 204, "{with_goaway}");
         assert!(has_fields(&record, &[("verdict", "allow"), ("close", "done")]) && record["status"] == 204, "{record}");
         assert_eq!(host.log.connections(), [0, 1], "{with_goaway}");
+
         let requests = host.log.requests();
         assert_eq!((requests.len(), &requests[0].head), (2, &requests[1].head), "the retry should be identical");
     }
@@ -186,6 +196,7 @@ fn retries_only_once_on_one_address() {
     let (status, record) = request_api(&node, "GET", "\r\n");
     assert_eq!((status, host.log.requests().len()), (502, 2));
     assert_fields(&record, &[("verdict", "error"), ("reason", "upstream_closed")]);
+
     let node = Node::start();
     let host = start_rejecting_host(&node, 1, false);
     let (status, _) = request_api(&node, "POST", "Content-Length: 4\r\n\r\nbody");
@@ -196,6 +207,7 @@ fn retries_only_once_on_one_address() {
 fn translates_h2_to_http1() {
     let node = Node::start();
     let host = node.api_upstream(&["http/1.1"]);
+
     let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
     for stream in [1, 3] {
         let mut fields = request_head("GET", "api.test:9443", "/v1/a?b=c");
@@ -204,6 +216,7 @@ fn translates_h2_to_http1() {
         let reply = h2.read_response(stream);
         assert_eq!((reply.status(), reply.text().as_str()), (200, "0"), "{reply:?}");
     }
+
     for request in host.log.requests() {
         let expected = ["GET /v1/a?b=c HTTP/1.1", "host: api.test:9443", "cookie: a=1; b=2"];
         assert!(expected.iter().all(|line| request.has_line(line)), "{request:?}");
@@ -220,17 +233,20 @@ fn limits_upstream_connections_to_fd_share() {
         connection.record(read_head(&mut tls).unwrap_or_default());
         let _ = tls.read(&mut [0; 8]);
     };
+
     let host = TlsUpstream::start(&node.addr(80, 9443), node.web_tls_config("api.test", &["http/1.1"]), silent);
     let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
     for stream in 0..100 {
         h2.headers(2 * stream + 1, &request_head("GET", "api.test:9443", "/v1/a"), true);
     }
+
     // The first stream is covered by the tunnel's own connection, which takes one of the 64.
     let capacity = 1 + 10 + 63;
     for _ in capacity..100 {
         let is_503 = |fields: &[_]| find_field(fields, ":status") == Some("503");
         while !matches!(h2.next_event().unwrap(), Event::Headers { fields, .. } if is_503(&fields)) {}
     }
+
     wait_until("the remaining streams reach the upstream", || host.log.requests().len() == capacity);
     node.expect_records(100 - capacity, &[("reason", "limit_process"), ("workload", "x"), ("kind", "request")]);
 }
@@ -243,20 +259,24 @@ fn offers_only_http1_for_websockets() {
     let node = Node::start_with(plan.edit_rule("x-to-9446", json!({"id": "x-to-other", "to": {"port": 9445}})));
     let host =
         TlsUpstream::start(&node.addr(80, 9445), node.web_tls_config("api.test", H2_FIRST), serve_h2_or_websocket);
+
     let send_request = |path: &str, extra: &str| {
         let mut link = node.connect_proxy(POD_X);
         link.send(format!("GET http://api.test:9445{path} HTTP/1.1\r\nHost: api.test:9445\r\n{extra}\r\n"));
         link
     };
     assert_eq!(read_response(&mut send_request("/a", "")).unwrap().status, 200);
+
     let extra = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                 Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     let mut link = send_request("/ws", extra);
     assert_eq!(read_response(&mut link).unwrap().status, 101);
+
     link.send("frame");
     let mut echoed = [0; 5];
     link.read_exact(&mut echoed).unwrap();
     assert_eq!(&echoed, b"frame");
+
     let alpn: Vec<_> = host.log.requests().into_iter().map(|request| request.alpn).collect();
     assert_eq!(alpn, ["h2", "http/1.1"]);
 }
@@ -266,9 +286,11 @@ fn serve_h2_or_websocket(connection: &UpstreamConn, mut tls: TlsServer) {
     if connection.alpn == "h2" {
         return nova_testkit::tls_upstream::serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
     }
+
     let Ok(request) = read_request(&mut tls) else { return };
     connection.record(request.replace("\r\n", "\n"));
     let _ = tls.write_all(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
+
     let mut bytes = [0; 5];
     if tls.read_exact(&mut bytes).is_ok() {
         let _ = tls.write_all(&bytes);
@@ -280,26 +302,31 @@ fn serve_h2_or_websocket(connection: &UpstreamConn, mut tls: TlsServer) {
 fn isolates_secrets_from_hpack_and_pool() {
     let node = Node::start_with(plan());
     let config = node.web_tls_config("bearer.test", H2_FIRST);
+
     let never_indexed: Shared<Vec<String>> = Arc::default();
     let never_indexed_slot = Arc::clone(&never_indexed);
     let host = TlsUpstream::start_h2(&address(&node, "bearer"), config, move |_, h2, stream, _| {
         *never_indexed_slot.lock().unwrap() = h2.decoder.never_indexed.clone();
         h2.headers(stream, &[(":status", "204")], true);
     });
+
     let request = get("bearer.test", "/v1/x", "");
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..3 {
         assert_eq!(link.round_trip(&request).status, 204);
     }
+
     let requests = host.log.requests();
     let field = format!("authorization: Bearer {BEARER}");
     assert!(requests.iter().all(|received| received.connection == 0 && received.has_line(&field)), "{requests:#?}");
     assert_eq!(*never_indexed.lock().unwrap(), ["authorization"; 3]);
+
     write_secret(node.dir.path(), "bearer", "another-value");
     wait_until("the new value is sent", || {
         assert_eq!(link.round_trip(&request).status, 204);
         host.log.requests().last().is_some_and(|received| received.has_line("authorization: Bearer another-value"))
     });
+
     let is_old = |connection: usize| connection == 0;
     let requests = host.log.requests();
     assert!(requests.iter().all(|received| received.has_line(&field) == is_old(received.connection)), "{requests:#?}");
@@ -316,11 +343,14 @@ fn flushes_pool_on_trust_change() {
         },
         ..NodeOptions::default()
     });
+
     let host = TlsUpstream::start_ok(&node.addr(70, HTTPS_PORT), server_tls_config(&node.svid("service-a"), &[]));
     let mut link = node.connect_proxy(POD_X);
     let mut send_request = || link.round_trip(SERVICE_A_REQUEST).text();
     assert_eq!([send_request(), send_request()], ["0", "0"]);
+
     node.write_file("partner.pem", DevCa::generate().unwrap().certificate_pem().as_bytes());
+
     // Polling with requests keeps the pooled connection from reaching its idle timeout.
     wait_until("a new connection is used", || send_request() != "0");
     assert_eq!([send_request(), send_request()], ["1", "1"]);
@@ -340,15 +370,18 @@ fn start_with_svid_files() -> (Node, TlsUpstream) {
 #[test]
 fn stops_using_pool_after_svid_expiry() {
     let (node, host) = start_with_svid_files();
+
     // Issue the short-lived SVID only now, since node startup may outlast it.
     let id = SpiffeId::new("spiffe://prod.test/t/t/w/x").unwrap();
     let ttl = Duration::from_secs(8);
     svids::write_pair(node.dir.path(), "x", &node.ca.issue(&id, "x.t.nova", ttl).unwrap());
     let expiry = SystemTime::now() + ttl;
+
     wait_until("the short-lived SVID is active", || {
         let remaining = node.endpoint("x").and_then(|row| row["svid_ttl_seconds"].as_u64());
         remaining.is_some_and(|remaining| remaining <= ttl.as_secs())
     });
+
     let mut link = node.connect_proxy(POD_X);
     let rejection = loop {
         let now = SystemTime::now();
@@ -360,12 +393,15 @@ fn stops_using_pool_after_svid_expiry() {
         std::thread::sleep(Duration::from_millis(50));
     };
     assert_eq!(rejection.status, 503, "{rejection:?}");
+
     let id = rejection.decision_id();
     let record = node.expect_record(&[("decision_id", &id), ("kind", "request")]);
     assert_fields(&record, &[("reason", "endpoint_not_ready")]);
+
     let served = host.log.requests().len();
     assert!(served > 1, "{:?}", host.log.requests());
     assert!(host.log.connections().iter().all(|connection| *connection == 0), "{:?}", host.log.requests());
+
     // Calls resume with a renewed SVID.
     svids::write_pair(node.dir.path(), "x", &svids::issue_for(&node.ca, "x"));
     wait_until("the renewed SVID is active", || node.send_egress(SERVICE_A_REQUEST).status == 200);
@@ -377,6 +413,7 @@ fn opens_new_connection_for_new_svid() {
     let mut link = node.connect_proxy(POD_X);
     let mut send_request = || link.round_trip(SERVICE_A_REQUEST).text();
     assert_eq!([send_request(), send_request()], ["0", "0"]);
+
     svids::write_pair(node.dir.path(), "x", &svids::issue_for(&node.ca, "x"));
     wait_until("a new connection is used", || send_request() != "0");
     assert_eq!([send_request(), send_request()], ["1", "1"]);
@@ -391,6 +428,7 @@ fn isolates_pools_per_trusted_ca() {
              addresses: [NET.80/32]}}\n    http: {{methods: [GET], paths: ['{path}']}}\n"
         )
     };
+
     // Rules for the same destination must name the same CA, but a wildcard rule that covers it may differ.
     let exact_rule = external_rule("exact", "api.host.test", "web-ca", "/v1/**");
     let wildcard_rule = external_rule("wildcard", "*.host.test", "partner-ca", "/v2/**");
@@ -398,11 +436,13 @@ fn isolates_pools_per_trusted_ca() {
     let node = Node::start_with(options.with_host("api.host.test", "NET.80"));
     let certificate = node.web_cert("api.host.test");
     let host = TlsUpstream::start_ok(&node.addr(80, 9443), server_tls_config(&certificate, H2_FIRST));
+
     let mut link = node.connect_proxy(POD_X);
     for (path, status) in [("/v1/a", 200), ("/v2/a", 502), ("/v1/b", 200)] {
         link.send(format!("GET http://api.host.test:9443{path} HTTP/1.1\r\nHost: api.host.test:9443\r\n\r\n"));
         assert_eq!(read_response(&mut link).unwrap().status, status, "{path}");
     }
+
     assert!(
         host.log.requests().iter().all(|request| request.has_line(":path: /v1/a") || request.has_line(":path: /v1/b"))
     );
@@ -411,20 +451,25 @@ fn isolates_pools_per_trusted_ca() {
 #[test]
 fn isolates_pools_per_pod() {
     let plan = svids::node_config().edit_rule("b-to-plain", json!(null));
+
     // Turn b's pod into a second pod of x, with the same certificate.
     let patch = json!({"trust_domain": "prod.test", "endpoints": {"b": {"workload_id": "x", "ports": []}}});
     let node = Node::start_with(NodeOptions { endpoints: yaml_patch::edit(&plan.endpoints, patch), ..plan });
     let host = node.api_upstream(H2_FIRST);
+
     let send_request = |pod: &str| {
         let mut link = node.connect_proxy(pod);
         link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
         read_response(&mut link).map(|response| response.status).ok()
     };
+
     wait_until("both pods can make calls", || [POD_X, POD_B].iter().all(|pod| send_request(pod) == Some(200)));
     let before = host.log.requests().len();
+
     // This order makes each of the two worker threads serve both pods.
     let pods = [POD_X, POD_X, POD_B, POD_B, POD_X, POD_X];
     assert!(pods.iter().all(|pod| send_request(pod) == Some(200)));
+
     let sources: Vec<_> = host.log.requests().into_iter().skip(before).map(|request| request.peer_ip).collect();
     let expected = pods.map(|pod| node.ip(if pod == POD_X { 11 } else { 31 }));
     assert_eq!(sources, expected, "each call must use its own pod's source address");

@@ -38,6 +38,7 @@ fn assert_all_rejected(node: &Node, address: &str, request: &str, servers: Vec<(
         assert_fields(&record, &[("verdict", "error"), ("reason", "upstream_identity"), ("detail", detail)]);
         assert_eq!(host.upstream.accepted(), index + 1, "{detail}");
     }
+
     assert_eq!(host.log.requests().len(), 0, "no request bytes may reach the server");
     assert_eq!(host.payload_bytes.load(Ordering::SeqCst), 0, "no request bytes may reach the server");
 }
@@ -48,6 +49,7 @@ fn verifies_host_with_ca_of_active_rule() {
     let host = node.api_upstream(&["h2", "http/1.1"]);
     let mut link = node.connect_proxy(POD_X);
     assert_eq!(link.round_trip(API_REQUEST).status, 200);
+
     for change in [
         json!({"rules": {"x-to-api": {"to": {"ca": "partner-ca"}}}}),
         // A different CA under the same name.
@@ -56,14 +58,17 @@ fn verifies_host_with_ca_of_active_rule() {
         node.publish(&yaml_patch::edit(RULES, change.clone()));
         let response = link.round_trip(API_REQUEST);
         assert_eq!(response.status, 502, "{change}");
+
         let record = node.egress_record(&response);
         assert!(
             has_fields(&record, &[("reason", "upstream_identity"), ("detail", "unknown_issuer")]),
             "{change}: {record}"
         );
+
         node.publish(RULES);
         assert_eq!(link.round_trip(API_REQUEST).status, 200, "{change}");
     }
+
     assert_eq!(host.log.requests().len(), 3);
 }
 
@@ -76,6 +81,7 @@ fn rejects_invalid_host_certificates() {
     let id = SpiffeId::new("spiffe://web/api").unwrap();
     let expired = node.web_ca.issue_between(&id, "api.test", now - 2 * hour, now - hour).unwrap();
     let future = node.web_ca.issue_between(&id, "api.test", now + hour, now + 2 * hour).unwrap();
+
     let protocols = &["h2", "http/1.1"];
     let host = |ca: &DevCa, id: &str| server_tls_config(&issue_cert(ca, id, "api.test"), protocols);
     let with_dns_names = |names: &'static [&'static str]| {
@@ -120,6 +126,7 @@ fn request_until_failure(node: &Node) -> (HttpResponse, SystemTime) {
         if response.status != 200 {
             return (response, last_success.expect("the first request should succeed"));
         }
+
         assert!(now < deadline, "requests still succeed at the deadline");
         last_success = Some(now);
         std::thread::sleep(Duration::from_millis(50));
@@ -137,6 +144,7 @@ fn retires_connection_on_certificate_expiry() {
         let expiring = node.web_ca.issue_between(&id, "api.test", now - hour, expiry).unwrap();
         let host = TlsUpstream::start_ok(&node.addr(80, 9443), server_tls_config(&expiring, protocols));
         let (failure, last_success) = request_until_failure(&node);
+
         // Certificate validity has a resolution of one second.
         assert!(
             last_success < expiry + Duration::from_secs(1),
@@ -144,9 +152,11 @@ fn retires_connection_on_certificate_expiry() {
             last_success.duration_since(expiry)
         );
         assert_eq!(failure.status, 502, "{protocols:?}: {failure:?}");
+
         let record = node.egress_record(&failure);
         assert_fields(&record, &[("reason", "upstream_identity"), ("detail", "peer_expired")]);
         assert_eq!(host.upstream.accepted(), 2, "expected one pooled connection and one rejected handshake");
+
         host.set_config(node.web_tls_config("api.test", protocols));
         wait_until("the renewed certificate is accepted", || node.send_egress(API_REQUEST).status == 200);
     }
@@ -181,23 +191,28 @@ impl ResolvesServerCert for StallingResolver {
 #[test]
 fn rejects_valid_leaf_of_expired_ca() {
     let mut node = Node::start();
+
     // Leaves enough time to activate a bundle with this CA before it expires.
     let expiry = SystemTime::now() + Duration::from_secs(12);
     node.web_ca = ca_expiring_at(expiry);
     node.publish(RULES);
     let leaf = LeafCert::issued_by(&node.web_ca, |params| params.subject_alt_names = dns(&["api.test"]));
     let mut config = Arc::unwrap_or_clone(leaf.server_config(&[]));
+
     // Certificate validity has a resolution of one second.
     let until = expiry + Duration::from_secs(1);
     config.cert_resolver = Arc::new(StallingResolver { inner: config.cert_resolver, until });
+
     let host = TlsUpstream::start(&node.addr(80, 9443), Arc::new(config), |_, mut tls| {
         if read_request(&mut tls).is_ok() {
             let _ = tls.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
         }
     });
+
     let (during_handshake, last_success) = request_until_failure(&node);
     assert!(last_success < until, "served {:?} after expiry", last_success.duration_since(expiry));
     assert!(host.upstream.accepted() > 2, "each request should use a new connection");
+
     let before_handshake = node.send_egress(API_REQUEST);
     for failure in [during_handshake, before_handshake] {
         assert_eq!(failure.status, 502, "{failure:?}");
@@ -212,10 +227,12 @@ fn rejects_callee_with_wrong_identity() {
     let unknown_ca = DevCa::generate().unwrap();
     let callee_id = "spiffe://dev.invalid/t/t/w/service-a";
     let callee = |ca: &DevCa, id: &str| server_tls_config(&issue_cert(ca, id, "service-a.t.nova"), &[]);
+
     let with_uri_sans = |ids: &'static [&'static str]| {
         LeafCert::issued_by(&node.ca, |params| params.subject_alt_names = ids.iter().map(|id| uri(id)).collect())
             .server_config(&[])
     };
+
     let servers = vec![
         ("wrong_identity", server_tls_config(&node.svid("b"), &[])),
         // The caller's own certificate, reflected back.
@@ -257,6 +274,7 @@ fn requires_tls13_between_workloads() {
     let response = node.send_egress(SERVICE_A_REQUEST);
     let record = node.egress_record(&response);
     assert_fields(&record, &[("reason", "upstream_malformed"), ("detail", "protocol")]);
+
     host.set_config(server_tls_config(&certificate, &[]));
     assert_eq!(node.send_egress(SERVICE_A_REQUEST).status, 200);
 }
@@ -267,8 +285,10 @@ fn requires_h2_for_grpc_upstream() {
         "{RULES}  - id: x-to-rpc\n    tenant: t\n    from: {{workload: x}}\n    to: {{external: api.test, port: 9444, ca: \
          web-ca, addresses: [NET.80/32]}}\n    grpc: {{services: [orders.v1.Orders], methods: [Get]}}\n"
     );
+
     let node = Node::start_with(NodeOptions { rules, ..NodeOptions::default() });
     let certificate = node.web_cert("api.test");
+
     let grpc_request = "POST http://api.test:9444/orders.v1.Orders/Get HTTP/1.1\r\nHost: api.test:9444\r\nTE: trailers\r\n\
                 Content-Length: 3\r\n\r\nask";
     let host = TlsUpstream::start_ok(&node.addr(80, 9444), server_tls_config(&certificate, &["http/1.1"]));
@@ -278,9 +298,11 @@ fn requires_h2_for_grpc_upstream() {
         let record = node.egress_record(&response);
         assert_fields(&record, &[("reason", "upstream_malformed"), ("detail", detail)]);
     }
+
     assert!(host.log.requests().is_empty());
     host.set_config(server_tls_config(&certificate, &["h2", "http/1.1"]));
     assert_eq!(node.send_egress(grpc_request).status, 200);
+
     let received = host.log.requests().remove(0);
     assert!(received.alpn == "h2", "{received:?}");
     assert!(received.has_line(":path: /orders.v1.Orders/Get") && received.has_line("te: trailers"), "{received:?}");
@@ -301,6 +323,7 @@ fn rejects_malformed_h2_responses() {
         vec![ok, ("x", "a\rb")],
         vec![ok, ("X-Upper", "a")],
     ];
+
     let malformed = responses.clone();
     let config = node.web_tls_config("api.test", &["h2"]);
     let host = TlsUpstream::start_h2(&node.addr(80, 9443), config, move |connection, h2, stream, _| {
@@ -308,16 +331,19 @@ fn rejects_malformed_h2_responses() {
         let _ = h2.try_send_raw(&encode_frame(HEADERS, 4, stream, &block));
         let _ = h2.try_send_raw(&encode_frame(DATA, 1, stream, b"smuggled"));
     });
+
     for fields in &responses {
         // Forces a new connection, since the bundle revision is part of the pool key.
         node.publish(RULES);
         let mut link = node.connect_proxy(POD_X);
         let response = link.round_trip(API_REQUEST);
         assert_eq!(response.status, 502, "{fields:?}: {response:?}");
+
         let record = node.egress_record(&response);
         assert!(has_fields(&record, &[("verdict", "error")]), "{fields:?}: {record}");
         assert!(["upstream_malformed", "upstream_closed"].contains(&record["reason"].as_str().unwrap()), "{record}");
     }
+
     // Each failure is followed by a connection that offers only HTTP/1.1, which this upstream does not support.
     assert_eq!((host.log.requests().len(), host.upstream.accepted()), (responses.len(), 2 * responses.len()));
 }
@@ -337,13 +363,16 @@ fn aborts_on_1xx_flood_or_oversized_trailers() {
             let _ = h2.try_send_raw(&headers(5, &[("x", &"t".repeat(16_000))]));
         }
     });
+
     let response = node.send_egress(API_REQUEST);
     assert_eq!(response.status, 502, "{response:?}");
+
     node.publish(RULES);
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\nTE: trailers\r\n\r\n");
     let text = String::from_utf8_lossy(&link.read_remaining().unwrap_or_default()).into_owned();
     assert!(!text.contains("tttt") && !text.ends_with("0\r\n\r\n"), "{text}");
+
     let is_aborted = |record: &Value| has_fields(record, &[("direction", "egress"), ("close", "upstream_malformed")]);
     node.wait_for_record(|record| is_aborted(record) && record["status"] == 200);
 }
@@ -359,9 +388,11 @@ fn allows_tls12_hosts_unless_disabled() {
             &["h2", "http/1.1"],
             &[&TLS12],
         );
+
         let host = TlsUpstream::start_ok(&node.addr(80, 9443), tls12_only);
         let response = node.send_egress(API_REQUEST);
         assert_eq!(response.status, status, "{sections}: {response:?}");
+
         if status == 502 {
             let record = node.egress_record(&response);
             assert_fields(&record, &[("reason", "upstream_malformed"), ("detail", "protocol")]);
@@ -382,6 +413,7 @@ fn rule_ca_replaces_system_roots() {
         env: vec![("SSL_CERT_FILE", "DIR/roots.pem")],
         ..without_ca()
     });
+
     let system_signed = server_tls_config(&issue_cert(&node.ca, "spiffe://web/api", "api.test"), &[]);
     let rule_signed = node.web_tls_config("api.test", &[]);
     let host = TlsUpstream::start_ok(&node.addr(80, 9443), Arc::clone(&rule_signed));
@@ -391,10 +423,13 @@ fn rule_ca_replaces_system_roots() {
         assert_fields(&node.egress_record(&response), &[("reason", "upstream_identity"), ("detail", "unknown_issuer")]);
     };
     assert_rejected(&rule_signed);
+
     host.set_config(Arc::clone(&system_signed));
     assert_eq!(node.send_egress(API_REQUEST).status, 200);
+
     node.publish(RULES);
     assert_rejected(&system_signed);
+
     host.set_config(rule_signed);
     assert_eq!(node.send_egress(API_REQUEST).status, 200);
 }

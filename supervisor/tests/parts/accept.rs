@@ -60,6 +60,7 @@ endpoints:
     state: ready
     ports: [{name: raw, port: 9000, target_port: 9000, mode: tcp, protocol: tcp}]
 ";
+
     let table = parse_with_trust_domain("endpoints.yaml", text, "dev.invalid").unwrap();
     table.endpoints[0].endpoint.workload.ports[0].clone()
 }
@@ -91,6 +92,7 @@ fn run_client(stop: &AtomicBool, served: &AtomicUsize) -> Vec<String> {
             other => lost.push(format!("{other:?}")),
         }
     }
+
     lost
 }
 
@@ -109,10 +111,12 @@ fn fails_over_to_other_instance_on_drain() {
     if !namespaces::enter_netns_with_loopback(&fails_over_to_other_instance_on_drain) {
         return;
     }
+
     // In production, the route helper sets this.
     std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1").expect("root of the namespace");
     let instances = [0, 1].map(|_| Workers::start(2, || Ok(OneByteService)).unwrap());
     let mut endpoints = instances.each_ref().map(serve);
+
     let stop = AtomicBool::new(false);
     let served = AtomicUsize::new(0);
     let lost: Vec<String> = std::thread::scope(|scope| {
@@ -128,8 +132,10 @@ fn fails_over_to_other_instance_on_drain() {
                 endpoints[slot] = serve(&instances[slot]);
             }
         }
+
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
     });
+
     println!("{} of {} connections were lost in {DRAINS} drains", lost.len(), served.load(Ordering::Relaxed));
     assert!(lost.len() <= MAX_LOST, "{lost:?}");
 }

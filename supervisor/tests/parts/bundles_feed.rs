@@ -41,6 +41,7 @@ fn assert_rejected(node: &BundleFixture, feed: &BundleFeed, bytes: &[u8], reason
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected(reason));
     assert_eq!(node.active_serial(), Some(5), "the previous bundle must stay active");
     assert!(node.allows(X_READS_A) && !node.allows(X_READS_B));
+
     let status = feed.status(now());
     assert_eq!(status.serial, Some(5));
     assert_eq!(status.last_error.map(|error| error.reason), Some(reason));
@@ -67,6 +68,7 @@ fn strip_signature(bundle: &[u8]) -> Vec<u8> {
             builder.append_data(&mut header, path, &mut entry).unwrap();
         }
     }
+
     builder.into_inner().and_then(flate2::write::GzEncoder::finish).unwrap()
 }
 
@@ -108,11 +110,13 @@ fn limits_workload_bundle_to_its_supervisor() {
     let (node, feed) = node_with_serial_5();
     let restricted = node.sign(6, &compile_rules(NODE, ALSO_B).restrict_to("b"));
     assert_rejected(&node, &feed, &restricted, "for_one_workload");
+
     drop(feed);
     for (dedicated, outcome) in [("x", FeedOutcome::Rejected("for_one_workload")), ("b", FeedOutcome::Activated(6))] {
         let feed = node.feed().dedicated_to(dedicated.parse().ok());
         assert_eq!(feed.start(now()), outcome, "{dedicated}");
     }
+
     // A node-wide bundle is accepted too.
     node.publish(&node.bundle(7, ONLY_A));
     assert_eq!(node.feed().dedicated_to("t/b".parse().ok()).start(now()), FeedOutcome::Activated(7));
@@ -122,6 +126,7 @@ fn limits_workload_bundle_to_its_supervisor() {
 fn rejects_bundle_failing_self_test() {
     let (node, feed) = node_with_serial_5();
     let key = trust_new_key(&node);
+
     let mut files = BTreeMap::new();
     let bundle = node.bundle(6, ALSO_B);
     for entry in tar::Archive::new(flate2::read::GzDecoder::new(&bundle[..])).entries().unwrap() {
@@ -131,6 +136,7 @@ fn rejects_bundle_failing_self_test() {
         entry.read_to_end(&mut content).unwrap();
         files.insert(name, content);
     }
+
     files.remove(".signatures.json");
     let allow_all = r#"{"allow": true, "audit": false, "rule_id": "", "credential": "", "reason": "connect"}"#;
     let rego = files.iter_mut().find(|(name, _)| name.ends_with(".rego")).unwrap().1;
@@ -144,8 +150,10 @@ fn rejects_missing_special_or_huge_file() {
     let (node, feed) = node_with_serial_5();
     fs::remove_file(&node.file).unwrap();
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected("bundle_missing"));
+
     nix::unistd::mkfifo(&node.file, nix::sys::stat::Mode::S_IRUSR).unwrap();
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected("bundle_unreadable"), "a FIFO must not block the feed");
+
     fs::remove_file(&node.file).unwrap();
     let huge = fs::File::create(&node.file).unwrap();
     huge.set_len(nova_supervisor::policy::bundles::MAX_BUNDLE_BYTES + 1).unwrap();
@@ -173,10 +181,12 @@ fn activates_new_bundles_at_runtime() {
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(6));
     assert!(changes.has_changed().unwrap(), "open connections should be notified");
     assert!(node.allows(X_READS_B));
+
     node.publish(&node.bundle(7, ONLY_A));
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(7));
     assert!(!node.allows(X_READS_B) && node.allows(X_READS_A));
     assert!(feed.status(now()).last_error.is_none());
+
     let notified = node.activated.lock().unwrap().clone();
     assert_eq!(notified, ["node-1@5", "node-1@6", "node-1@7"], "the hook should see every activation");
 }
@@ -200,6 +210,7 @@ fn activates_once_keys_appear() {
     let feed = node.feed();
     assert_eq!(feed.start(now()), FeedOutcome::Rejected("verification_keys"));
     assert_eq!(node.active_serial(), None);
+
     write_atomic(&node.config.keys, &keys);
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(5), "no restart is needed");
 }
@@ -222,14 +233,17 @@ fn skips_and_replaces_corrupt_stored_bundle() {
     let bundle_6 = node.bundle(6, ALSO_B);
     node.publish(&bundle_6);
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(6));
+
     drop(feed);
     fs::write(node.stored_path(6), &bundle_6[..bundle_6.len() * 6 / 10]).unwrap();
     node.publish(&node.bundle(4, ONLY_A));
     let feed = node.feed();
     assert_eq!(feed.start(now()), FeedOutcome::Rejected("older_serial"), "the high-water mark must survive");
     assert_eq!(node.active_serial(), Some(5), "the previous stored bundle should be active");
+
     node.publish(&bundle_6);
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(6), "the corrupt serial can be published again");
+
     drop(feed);
     assert_eq!(node.feed().start(now()), FeedOutcome::Activated(6), "the stored copy should be repaired");
 }
@@ -259,6 +273,7 @@ fn rejects_expired_bundle_file() {
 fn keeps_expired_bundle_for_grace_period() {
     let (node, feed) = node_with(ONLY_A, HOUR);
     assert_eq!(feed.poll(later(HOUR)), FeedOutcome::Unchanged);
+
     let status = feed.status(later(HOUR));
     assert!(status.stale && status.denies_at.is_some(), "{status:?}");
     assert_eq!(feed.poll(later(2 * HOUR - 1)), FeedOutcome::Unchanged);
@@ -266,6 +281,7 @@ fn keeps_expired_bundle_for_grace_period() {
     assert_eq!(feed.poll(later(2 * HOUR)), FeedOutcome::Expired);
     assert_eq!(node.active_serial(), None, "no policy may be active after the grace period");
     assert_eq!(feed.status(later(2 * HOUR)).last_error.map(|error| error.reason), Some("expired"));
+
     node.publish(&node.bundle_with_ttl(6, ONLY_A, 10 * HOUR));
     assert_eq!(feed.poll(later(2 * HOUR)), FeedOutcome::Activated(6), "a new bundle should restore service");
 }
@@ -285,6 +301,7 @@ fn never_rolls_back_after_expiry() {
     node.publish(&node.bundle_with_ttl(6, ONLY_A, HOUR));
     assert_eq!(feed.poll(later(1)), FeedOutcome::Activated(6));
     assert_eq!(feed.poll(later(2 * HOUR)), FeedOutcome::Expired);
+
     drop(feed);
     let feed = node.feed();
     feed.start(later(2 * HOUR));
@@ -301,12 +318,15 @@ fn never_rolls_back_after_key_removal() {
     node.trust(&new_pair);
     node.publish(&signed_bundle(&key, NODE, 6, ONLY_A, HOUR));
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(6));
+
     write_atomic(&node.config.keys, &original_keys);
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected("bad_signature"));
     assert_eq!(node.active_serial(), Some(6), "the active bundle should stay active");
+
     let feed = reopen(&node, feed);
     assert_eq!(feed.start(now()), FeedOutcome::Rejected("bad_signature"));
     assert_eq!(node.active_serial(), None, "the older bundle would restore revoked grants");
+
     node.trust(&new_pair);
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(6));
 }
@@ -329,6 +349,7 @@ fn reactivates_policy_after_clock_jump() {
     assert_eq!(node.active_serial(), None);
     assert_eq!(feed.poll(later(1)), FeedOutcome::Activated(5), "the bundle should reactivate without a file change");
     assert!(node.allows(X_READS_A) && feed.status(later(1)).last_error.is_none());
+
     // The same holds if the supervisor restarts during the jump and the source file is missing.
     fs::remove_file(&node.file).unwrap();
     let feed = reopen(&node, feed);
@@ -346,6 +367,7 @@ fn retries_after_store_write_failure() {
     node.publish(&node.bundle(6, ALSO_B));
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected("store_failed"));
     assert_eq!(node.active_serial(), Some(5));
+
     fs::remove_dir(&blocked).unwrap();
     assert_eq!(feed.poll(later(1)), FeedOutcome::Unchanged);
     assert_eq!(feed.poll(later(10)), FeedOutcome::Activated(6));
@@ -358,8 +380,10 @@ fn stores_recent_bundles_by_revision() {
         node.publish(&node.bundle(serial, if serial % 2 == 0 { ALSO_B } else { ONLY_A }));
         assert_eq!(feed.poll(now()), FeedOutcome::Activated(serial));
     }
+
     assert_eq!(node.stored_files().len(), 21);
     assert!(feed.by_revision("nonsense", now()).is_none());
+
     for serial in 5..=25 {
         let policy = feed.by_revision(&format!("node-1@{serial}"), later(1000 * HOUR));
         assert_eq!(policy.expect("expired bundles stay in the store").serial(), serial);
@@ -389,24 +413,31 @@ fn resists_rollback_attack() {
     let (mut node, feed) = node_with_serial_5();
     let old = node.bundle_with_ttl(3, ALSO_B, 10 * HOUR);
     assert_rejected(&node, &feed, &old, "older_serial");
+
     // The serial high-water mark survives both a restart and the expiry of all stored bundles.
     let feed = reopen(&node, feed);
     assert_eq!(feed.start(later(9 * HOUR)), FeedOutcome::Rejected("older_serial"));
     assert_eq!(node.active_serial(), Some(5));
+
     drop(feed);
+
     // Wiping the store loses the mark, but expiry and `min_serial` still apply.
     fs::remove_dir_all(&node.config.store).unwrap();
     node.cell.activate(None);
     let feed = node.feed();
     assert_eq!(feed.start(later(10 * HOUR)), FeedOutcome::Rejected("expired"));
+
     drop(feed);
     node.config.min_serial = 5;
     let feed = node.feed();
     assert_eq!(feed.start(now()), FeedOutcome::Rejected("older_serial"));
     assert_eq!((node.active_serial(), node.stored_files().len()), (None, 0));
+
     node.publish(&node.bundle(5, ONLY_A));
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(5));
+
     drop(feed);
+
     // `min_serial` also applies to stored bundles.
     node.config.min_serial = 6;
     node.cell.activate(None);
@@ -420,6 +451,7 @@ async fn detects_atomic_file_replacement() {
     node.publish(&node.bundle(5, ONLY_A));
     let feed = node.feed();
     assert_eq!(feed.start(SystemTime::now()), FeedOutcome::Activated(5));
+
     let watch = tokio::spawn(Arc::new(feed).watch());
     let mut changes = node.cell.watch();
     changes.mark_unchanged();

@@ -78,10 +78,12 @@ impl BundleServer {
             authority: "localhost".to_owned(),
             path: "/bundles/node-1".to_owned(),
         };
+
         let source = HttpSource { url, ca: None, client: None, poll_wait: Duration::from_secs(2) };
         let listener = UnixListener::bind(&socket).unwrap();
         let requests = Arc::<Mutex<Vec<(Instant, String)>>>::default();
         let handler: Arc<Mutex<Handler>> = Arc::new(Mutex::new(Box::new(handler)));
+
         let log = Arc::clone(&requests);
         let shared_handler = Arc::clone(&handler);
         std::thread::spawn(move || {
@@ -92,6 +94,7 @@ impl BundleServer {
                 (shared_handler.lock().unwrap())(&head, stream);
             }
         });
+
         (Self { requests, handler }, BundleClient::start(node, source, timing))
     }
 
@@ -136,6 +139,7 @@ fn long_polls_with_etag() {
     assert!(requests.iter().all(|(_, head)| head.contains("prefer: modes=snapshot;wait=2\r\n")), "{requests:?}");
     assert_eq!(client.feed.status(SystemTime::now()).last_error, None);
     assert_eq!(client.node.activated.lock().unwrap().len(), 1, "the bundle should be activated once");
+
     server.set_handler(serve(client.node.bundle(6, ALSO_B), "six"));
     client.wait_active(6);
     assert!(client.node.allows(X_READS_B));
@@ -148,12 +152,14 @@ fn rejects_truncated_and_forged_bundles() {
     let half = bundle_6[..bundle_6.len() / 2].to_vec();
     server.set_handler(serve(half, "half"));
     client.wait_rejected("bad_archive");
+
     // The connection closes in the middle of the body.
     let body = bundle_6.clone();
     server.set_handler(move |_, mut stream| {
         let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len());
         let _ = stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(&body[..body.len() / 2]));
     });
+
     client.wait_rejected("server_unreachable");
     let forged = signed_bundle(&Signer::new(KEY_ID).signing, NODE, 6, ALSO_B, 1_000_000 * HOUR);
     server.set_handler(serve(forged, "forged"));
@@ -171,17 +177,20 @@ fn retries_errors_redirects_and_huge_bodies() {
     let requests = server.requests.lock().unwrap().clone();
     let gaps: Vec<_> = requests.windows(2).map(|pair| pair[1].0 - pair[0].0).rev().take(2).collect();
     assert!(gaps.iter().all(|gap| *gap >= Duration::from_millis(80)), "retries should back off: {gaps:?}");
+
     server.set_handler(|_, stream| respond(stream, "302 Found", "Location: http://127.0.0.1/other\r\n", b""));
     client.wait_rejected("server_redirect");
     server.set_handler(|_, mut stream| {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n");
     });
     client.wait_rejected("too_large");
+
     server.set_handler(|_, mut stream| {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n");
         let chunk = format!("100000\r\n{}\r\n", "x".repeat(0x10_0000));
         while stream.write_all(chunk.as_bytes()).is_ok() {}
     });
+
     let before = client.failures("too_large");
     client.wait_until("the endless chunked body is aborted", || client.failures("too_large") > before);
     server.set_handler(serve(client.node.bundle(6, ALSO_B), "six"));
@@ -194,8 +203,10 @@ fn rejects_304_to_unconditional_request() {
     client.wait_until("the 304 counts as a failure", || client.failures("server_status") >= 2);
     assert_eq!(client.node.active_serial(), None);
     assert!(client.feed.status(SystemTime::now()).last_error.is_some(), "the failure should be reported");
+
     server.set_handler(serve(client.node.bundle(5, ONLY_A), "five"));
     client.wait_active(5);
+
     // A rejected bundle's ETag is not kept, so a 304 from a cache cannot mask the failure.
     server.set_handler(serve(b"not a bundle".to_vec(), "bad"));
     client.wait_rejected("bad_archive");

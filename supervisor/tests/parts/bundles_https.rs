@@ -30,12 +30,14 @@ impl BundleServer {
         let response = Arc::<Mutex<Vec<u8>>>::default();
         let requests = Arc::<AtomicUsize>::default();
         let config = certificate.map(server_config);
+
         let bytes = Arc::clone(&response);
         let count = Arc::clone(&requests);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let bytes = bytes.lock().unwrap().clone();
                 let _ = stream.set_read_timeout(Some(TIMEOUT));
+
                 match &config {
                     None => serve(stream, &count, &bytes, pause),
                     Some(config) => {
@@ -45,6 +47,7 @@ impl BundleServer {
                 }
             }
         });
+
         Self { port, response, requests }
     }
 
@@ -72,6 +75,7 @@ fn serve(mut io: impl Read + Write, count: &AtomicUsize, response: &[u8], pause:
     if !read_raw_head(&mut io).is_ok_and(|head| head.starts_with("GET /bundles/node-1 HTTP/1.1\r\n")) {
         return;
     }
+
     count.fetch_add(1, Ordering::SeqCst);
     for chunk in response.chunks(if pause.is_zero() { response.len().max(1) } else { 64 }) {
         if io.write_all(chunk).and_then(|()| io.flush()).is_err() {
@@ -89,6 +93,7 @@ fn start_client((transport, authority): (ServiceTransport, String), ca: Option<&
         write_atomic(&path, pem.as_bytes());
         path
     });
+
     let url = ServiceUrl { transport, authority, path: "/bundles/node-1".to_owned() };
     BundleClient::start(node, HttpSource { url, ca, client: None, poll_wait: Duration::from_secs(1) }, fast_timing())
 }

@@ -79,6 +79,7 @@ required = "yes"
 socket = "admin.sock"
 [polcy]
 "#;
+
     let expected = [
         ("1:2: node.id: is missing", "bundles are signed for"),
         ("2:8: node.mode: \"prod\" is not a mode", "\"production\""),
@@ -96,12 +97,14 @@ socket = "admin.sock"
         ("25:12: audit.required: is not true or false", "without quotes"),
         ("28:2: polcy: unknown section", "did you mean policy?"),
     ];
+
     let reported = diagnostics(text);
     for (location, remedy) in expected {
         let prefix = format!("/etc/nova/supervisor.toml:{location}");
         let found = reported.iter().any(|line| line.starts_with(&prefix) && line.contains(remedy));
         assert!(found, "no diagnostic starts with {prefix:?} and contains {remedy:?} in {reported:#?}");
     }
+
     assert_eq!(reported.len(), expected.len(), "unexpected extra diagnostics: {reported:#?}");
 }
 
@@ -135,6 +138,7 @@ fn rejects_lab_settings_in_production() {
         assert!(reported[0].contains("mode = \"dev\""), "{reported:?}");
         assert!(reported[1].contains("lab: lab exceptions"), "{reported:?}");
     }
+
     let config = parse(&format!("{VALID}{lab}")).unwrap();
     assert_eq!(config.lab_destinations, ["127.0.0.0/8".parse().unwrap()]);
 }
@@ -195,6 +199,7 @@ fn applies_defaults_and_relative_paths() {
     let config = parse(VALID).unwrap();
     assert_eq!((config.node.id.as_str(), config.node.mode, config.node.slot), ("node-1", Mode::Dev, 0));
     assert!(config.node.workers >= 1 && config.node.run_as.is_none());
+
     let EndpointSource::File { path } = &config.endpoints else { unreachable!("{:?}", config.endpoints) };
     assert_eq!(path, Path::new("/etc/nova/endpoints.yaml"));
     assert_eq!(config.policy.store, Path::new("/var/lib/nova/store"));
@@ -253,18 +258,21 @@ bytes_per_hour = 5000000
 [admin]
 socket = "/run/nova/admin.sock"
 "#;
+
     let config = parse(text).unwrap();
     assert_eq!((config.node.instance.as_str(), config.node.slot, config.node.workers), ("blue", 1, 2));
     assert_eq!(config.node.run_as, Some((64_000, 64_000)));
     assert_eq!(config.node.dedicated.map(|workload| workload.to_string()).as_deref(), Some("service-a"));
     assert!(matches!(config.endpoints, EndpointSource::Control { novalet_uid: 7, .. }));
     assert_eq!(config.policy.key_id.as_deref(), Some("release 2026"));
+
     let IdentityConfig::Files { trust_domain, .. } = &config.identity else { unreachable!("{:?}", config.identity) };
     assert_eq!(trust_domain, "prod.example");
     assert_eq!((config.guests.vsock, config.guests.host_port), (true, 16_001));
     assert!(matches!(config.routes, RouteConfig::Managed { .. }));
     assert_eq!(config.resolver.servers[0], SocketAddr::from(([10, 0, 0, 2], 53)));
     assert_eq!(config.resolver.timeout, Duration::from_millis(750));
+
     let entry = ("api.example.com".to_owned(), vec![IpAddr::V4(Ipv4Addr::new(10, 1, 1, 1))]);
     assert!(config.resolver.hosts.contains(&entry), "{:?}", config.resolver.hosts);
     assert!(!config.audit.required && config.audit.limits.retain_bytes == Some(500_000_000));
@@ -300,6 +308,7 @@ fn validates_each_table_in_list() {
     ] {
         assert_reports(&config_with(&format!("federated = [{invalid}]"), ""), 1, &["identity.federated", expected]);
     }
+
     for (invalid, expected) in [
         ("[certificates]\nname = \"a\"\n", "must be a list of tables"),
         ("[[certificates]]\nname = \"a\"\nchain = \"a.crt\"\n", "certificates.key: is missing"),
@@ -313,10 +322,12 @@ fn validates_each_table_in_list() {
     ] {
         assert_reports(&config_with("", invalid), 1, &[expected]);
     }
+
     let valid = config_with(
         "federated = [{trust_domain = \"a.test\", bundle = \"a.pem\"}]\ncrls = \"crls\"\npeer_grace = \"5s\"",
         "[[certificates]]\nname = \"a\"\nchain = \"a.crt\"\nkey = \"a.key\"\n[[certificates]]\nname = \"b\"\nchain = \"b\"\nkey = \"b\"\n",
     );
+
     let config = parse(&valid).unwrap();
     assert_eq!(config.trust.federated[0].name, "a-test");
     assert_eq!(config.trust.federated[0].bundle.as_deref(), Some(Path::new("/etc/nova/a.pem")));
@@ -343,11 +354,13 @@ fn validates_token_issuers() {
     ] {
         assert_reports(&format!("{VALID}{}", valid.replace(from, to)), 1, &[expected]);
     }
+
     let files = "source = \"files\"\ndir = \"d\"\ntrust_domain = \"a.test\"";
     let production = VALID.replace("mode = \"dev\"\n", "").replace("source = \"dev\"", files);
     let loopback = valid.replace("jwks = \"jwks.json\"", "jwks_url = \"http://127.0.0.1/k\"");
     assert_reports(&format!("{production}{loopback}"), 1, &["is plaintext"]);
     assert_reports(&format!("{VALID}{valid}{valid}"), 1, &["is defined twice"]);
+
     let config = parse(&format!("{VALID}{valid}")).unwrap();
     assert_eq!(config.tokens[0].audiences, ["a"]);
     assert_eq!(config.tokens[0].leeway, Duration::from_secs(30));
@@ -361,6 +374,7 @@ fn validates_proxies_and_hides_passwords() {
          \"http://proxy.test:3128\"\nca = \"ca.pem\"\n[[proxies]]\nname = \"plain\"\nurl = \
          \"https://proxy.test\"\n"
     );
+
     let file = "/etc/nova/supervisor.toml";
     let reported = diagnostics(&text);
     for (key, message) in [
@@ -375,15 +389,19 @@ fn validates_proxies_and_hides_passwords() {
         let is_match = |line: &&String| line.starts_with(file) && line.contains(key) && line.contains(message);
         assert_eq!(reported.iter().filter(is_match).count(), 1, "{key}: {message} in {reported:#?}");
     }
+
     assert!(reported.len() == 7 && !reported.iter().any(|line| line.contains("s3cret")), "{reported:#?}");
     assert!(diagnostics(&format!("{VALID}[egress]\ndirect = [\"a.test\"]\n"))[0].contains("without proxy"));
+
     let valid = "[egress]\ntls12 = false\nproxy = \"corp\"\ndirect = [\"a.test\", \"*.b.test\", \"10.0.0.0/8\"]\n\
                 [[proxies]]\nname = \"corp\"\nurl = \"https://Proxy.test:3129/\"\nca = \"ca.pem\"\ncredential = \"login\"\n";
     let config = parse(&format!("{VALID}{valid}")).unwrap().egress;
     assert!(!config.tls12 && config.proxy.as_deref() == Some("corp"));
+
     let proxy = &config.proxies[0];
     assert!(proxy.url.tls && proxy.url.port == 3129 && proxy.url.host.as_str() == "proxy.test");
     assert!(proxy.credential.as_deref() == Some(Path::new("/etc/nova/login")));
+
     let is_direct = |host| {
         let host = nova_model::host::Host::parse(host).unwrap();
         config.direct.iter().any(|direct| direct.matches(&host))
@@ -424,6 +442,7 @@ fn validates_metrics_address() {
     let metrics = parse(&(with("10.64.4.1:9464") + "allow_from = [\"10.9.0.0/16\"]\n")).unwrap().metrics.unwrap();
     assert_eq!(metrics.listen.to_string(), "10.64.4.1:9464");
     assert_eq!(metrics.allow_from, ["10.9.0.0/16".parse().unwrap()]);
+
     for (listen, message) in [
         ("0.0.0.0:9464", "wildcard"),
         ("[::]:9464", "wildcard"),

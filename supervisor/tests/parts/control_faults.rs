@@ -29,12 +29,14 @@ async fn ignores_truncated_snapshot() {
     let before = node.endpoint("a");
     let events = node.events.entries();
     drop((session, agent));
+
     // This snapshot omits a and adds b, so applying any part of it would be visible.
     let encoded = with_unknown_fields(&[endpoint("b", 1, 12, State::Ready), endpoint("c", 1, 13, State::Ready)], 1);
     for end in [1, 5, 6, encoded.len() / 2, encoded.len() - 1] {
         let replay = ReplayAgent::start_at(socket.clone(), encoded[..end].to_vec());
         until("the supervisor reconnects", || replay.call_count() > 1).await;
     }
+
     assert_eq!(node.events.entries(), events);
     let mut agent = FakeNodeAgent::start_at(socket);
     let (mut session, _) = agent.accept().await;
@@ -61,15 +63,18 @@ async fn applies_duplicate_updates_once() {
     let (node, _agent, mut session) = start_with_snapshot(vec![a(), a()]).await;
     session.wait_for_phase("a", 1, Phase::Serving).await;
     let events = node.events.entries();
+
     for duplicate in [Op::Upsert(a()), Op::Upsert(a()), snapshot(vec![a(), a(), a()])] {
         session.send(duplicate).await;
         session.wait_for_applied().await;
     }
+
     assert_eq!(node.events.entries(), events);
     for _ in 0..2 {
         session.send(remove("a", 1)).await;
         session.wait_for_phase("a", 1, Phase::Drained).await;
     }
+
     let is_close_event = |line: &&String| line.as_str() == "acceptor- a:1";
     assert_eq!(node.events.entries().iter().filter(is_close_event).count(), 1);
 }
@@ -86,12 +91,14 @@ async fn keeps_serving_during_long_agent_outage() {
         };
         nova_supervisor::control::Update::Snapshot { epoch: 1, rows: pods.iter().map(row).collect() }
     };
+
     node.control.apply(snapshot_of(&[("a", 11), ("b", 12)])).await;
     let is_serving = |pod| node.endpoint(pod).stage() == EndpointStage::Serving;
     until("both endpoints are serving", || is_serving("a") && is_serving("b")).await;
     let a = node.endpoint("a");
     let events = node.events.entries();
     let connection = a.try_admit().unwrap();
+
     for _ in 0..60 {
         tokio::time::sleep(Duration::from_mins(1)).await;
         // b's health flaps every minute.
@@ -99,9 +106,11 @@ async fn keeps_serving_during_long_agent_outage() {
         let is_unhealthy = node.endpoint("b").status.load().as_ref().is_some_and(|status| status.phase == "UNHEALTHY");
         node.plane.set_health("b", if is_unhealthy { Ok(()) } else { Err(reason) });
     }
+
     assert_eq!(node.events.entries(), events, "no socket should have been opened or closed");
     let queued = std::iter::from_fn(|| node.control.statuses().next().now_or_never()).count();
     assert!((1..=40).contains(&queued), "expected a bounded status queue, found {queued}");
+
     node.control.apply(snapshot_of(&[("a", 11)])).await;
     until("b is removed", || node.table.load().len() == 1).await;
     assert!(Arc::ptr_eq(&a, &node.endpoint("a")) && a.stage() == EndpointStage::Serving);
@@ -118,9 +127,11 @@ async fn late_removal_spares_new_address_owner() {
     session.send(Op::Upsert(draining(first.clone()))).await;
     session.send(snapshot(vec![draining(first), second])).await;
     assert_eq!(session.wait_for_phase("b", 1, Phase::Rejected).await.reason, "ip_in_use");
+
     session.send(remove("a", 5)).await;
     session.wait_for_phase("b", 1, Phase::Healthy).await;
     let b = node.endpoint("b");
+
     // A late duplicate of the removal.
     session.send(remove("a", 5)).await;
     session.wait_for_phase("a", 5, Phase::Drained).await;

@@ -68,10 +68,12 @@ async fn drain_waits_for_active_acceptors() {
     until("the endpoint is draining", || a.stage() == EndpointStage::Draining).await;
     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     assert_eq!(a.stage(), EndpointStage::Draining, "the accept queue may still hold connections");
+
     let late = a.try_admit().unwrap();
     drop(acceptor);
     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     assert_eq!(a.stage(), EndpointStage::Draining, "the late connection is still open");
+
     drop(late);
     until("the endpoint is closed", || a.stage() == EndpointStage::Closed).await;
     let status = a.status.load_full().unwrap();
@@ -82,11 +84,13 @@ async fn drain_waits_for_active_acceptors() {
 async fn ignores_partially_written_file() {
     let (node, path, _dir) = start_watching().await;
     let a = node.endpoint("pod-a");
+
     // Simulates a slow in-place write: every poll sees different content that is valid on its own.
     for round in 0..40 {
         std::fs::write(&path, format!("endpoints: []\n{}", "#\n".repeat(round))).unwrap();
         tokio::time::sleep(POLL_INTERVAL / 2).await;
     }
+
     std::fs::write(&path, ONE_ENDPOINT).unwrap();
     tokio::time::sleep(POLL_INTERVAL * 5).await;
     assert_eq!(a.stage(), EndpointStage::Serving);
@@ -99,9 +103,11 @@ async fn survives_fifo_or_device_as_file() {
     std::fs::remove_file(&path).unwrap();
     nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
     assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "a FIFO must be rejected");
+
     std::fs::remove_file(&path).unwrap();
     std::os::unix::fs::symlink("/dev/zero", &path).unwrap();
     assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "a device must be rejected");
+
     std::fs::remove_file(&path).unwrap();
     std::fs::write(&path, ONE_ENDPOINT.replace("generation: 1", "generation: 2")).unwrap();
     until("the restored file is loaded", || serving_generations(&node) == [2]).await;

@@ -57,13 +57,16 @@ fn arb_action() -> impl Strategy<Value = Action> {
 fn build_endpoint((pod, generation, cid, state, has_second, is_hybrid): EndpointParams) -> EndpointResult {
     let mut row = endpoint(PODS[pod], generation, cid, STATES[state]);
     row.drain_timeout_ms = Some(300);
+
     if has_second {
         row.ports.push(port("second", 444));
     }
+
     if is_hybrid {
         let file = "v.sock".to_owned();
         row.backend = Some(Backend::Hybrid(proto::HybridVsock { file, ..proto::HybridVsock::default() }));
     }
+
     convert::endpoint(row, None)
 }
 
@@ -132,6 +135,7 @@ impl Ledger {
                 other => panic!("unknown event {other}"),
             }
         }
+
         ledger
     }
 
@@ -140,8 +144,10 @@ impl Ledger {
         let generation = generation.parse().unwrap();
         let prefix = format!("acceptor {pod}:");
         assert!(!self.held.iter().any(|held| held.starts_with(&prefix)), "two generations of {pod} are active at once");
+
         let newest = self.newest.entry(pod.to_owned()).or_default();
         assert!(generation >= *newest, "{subject} is stale");
+
         *newest = generation;
         self.started.insert((pod.to_owned(), generation));
         self.held.insert(format!("acceptor {subject}"));

@@ -59,6 +59,7 @@ async fn keeps_addresses_until_next_snapshot() {
     drop(session);
     let (mut session, _) = agent.accept().await;
     assert_eq!(listed(&node), ["t/a [10.0.0.1]"]);
+
     // An older agent's snapshot has no addresses.
     apply(&mut session, snapshot(Vec::new())).await;
     assert_eq!(listed(&node), [""; 0]);

@@ -23,6 +23,7 @@ async fn sends_nothing_to_untrusted_socket() {
     let (listener, agent_uid) = foreign_socket(&socket);
     let node = TestNode::start();
     let client = node.connect(&socket, agent_uid);
+
     for _ in 0..2 {
         let accepted = tokio::time::timeout(SESSION_TIMEOUT, listener.accept()).await.unwrap();
         let (mut stream, _) = accepted.unwrap();
@@ -30,6 +31,7 @@ async fn sends_nothing_to_untrusted_socket() {
         let read = tokio::time::timeout(SESSION_TIMEOUT, stream.read_to_end(&mut bytes)).await.unwrap();
         assert_eq!((read.unwrap(), bytes.len()), (0, 0), "no bytes may be sent to an untrusted peer");
     }
+
     client.abort();
 }
 
@@ -50,10 +52,13 @@ async fn shared_instance_rejects_dedicated_pods() {
     let b = endpoint("b", 1, 12, State::Ready);
     let (node, _agent, mut session) = start_with_snapshot(vec![dedicated(a.clone()), b.clone()]).await;
     assert_eq!(session.wait_for_phase("a", 1, Phase::Rejected).await.reason, "dedicated_not_here");
+
     session.wait_for_phase("b", 1, Phase::Serving).await;
     assert_eq!(node.subscriptions.entries(), ["spiffe://dev.invalid/t/t/w/x of b"]);
+
     let is_held = |line: &String| line.contains("a:1") || line.contains("10.64.3.11");
     assert!(!node.events.entries().iter().any(is_held), "a rejected endpoint must hold no resources");
+
     let before = node.endpoint("b");
     session.send(Op::Upsert(dedicated(b))).await;
     session.wait_for_phase("b", 1, Phase::Drained).await;
@@ -68,17 +73,21 @@ async fn dedicated_instance_serves_one_workload() {
     node.connect_as(Some("x"), &agent.socket, current_uid());
     let (mut session, hello) = agent.accept().await;
     assert_eq!(hello.dedicated_workload, "x");
+
     let dedicated = |row: proto::Endpoint| proto::Endpoint { isolation: "dedicated".into(), ..row };
     let other_workload = proto::Endpoint {
         workload_id: "y".into(),
         spiffe_id: "spiffe://dev.invalid/t/t/w/y".into(),
         ..endpoint("c", 1, 13, State::Ready)
     };
+
     let own = dedicated(endpoint("a", 1, 11, State::Ready));
     session.send(snapshot(vec![endpoint("b", 1, 12, State::Ready), dedicated(other_workload), own])).await;
+
     for pod in ["b", "c"] {
         assert_eq!(session.wait_for_phase(pod, 1, Phase::Rejected).await.reason, "only_one_workload");
     }
+
     session.wait_for_phase("a", 1, Phase::Serving).await;
     assert_eq!(node.subscriptions.entries(), ["spiffe://dev.invalid/t/t/w/x of a"]);
 }
@@ -111,17 +120,21 @@ async fn divides_limits_among_live_instances() {
     let (node, _agent, mut session) = start_serving(row()).await;
     let a = node.endpoint("a");
     let source = |number: u8| [10, 64, 9, number].into();
+
     // Collecting keeps every permit held until all are counted.
     let capacity = || (0..20).map_while(|_| a.try_admit().ok()).collect::<Vec<_>>().len();
     let handshakes =
         || (0..20).map_while(|number| a.acquire_handshake(source(number)).now_or_never()).collect::<Vec<_>>().len();
     assert_eq!((capacity(), handshakes()), (6, 16), "a single instance gets the full limits");
+
     session.send_with_live_slots(2, snapshot(vec![row()])).await;
     until("the limit is halved", || capacity() == 3).await;
     assert_eq!(handshakes(), 8);
+
     // The rate is now 1/s. At 2/s, the hundredth connection would wait less than a minute.
     let max_delay = (0..100).map(|_| a.charge_connection()).max();
     assert!(max_delay > Some(std::time::Duration::from_secs(60)), "{max_delay:?}");
+
     // The other instance is gone. Only an update changes the share, not a brief disconnection from the agent.
     session.send_with_live_slots(1, snapshot(vec![row()])).await;
     until("the full limit is restored", || capacity() == 6).await;
@@ -133,11 +146,13 @@ async fn reconnects_after_protocol_violation() {
     let (mut agent, mut session) = connect_agent(&node).await;
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Ready))).await;
     assert!(session.wait_closed().await, "a delta before the snapshot must close the stream");
+
     let (mut session, _) = agent.accept().await;
     session.send_with_revision(5, 1, snapshot(vec![endpoint("a", 1, 11, State::Ready)])).await;
     session.wait_for_phase("a", 1, Phase::Serving).await;
     session.send_with_revision(5, 1, snapshot(vec![])).await;
     assert!(session.wait_closed().await, "a repeated revision must close the stream");
+
     agent.accept().await;
     assert_eq!(node.endpoint("a").stage(), EndpointStage::Serving, "the invalid snapshot must be ignored");
 }
@@ -148,9 +163,11 @@ async fn listens_only_once_ready() {
     let status = session.wait_for_phase("a", 1, Phase::Healthy).await;
     assert_eq!(status.reason, "waiting_for_ready");
     assert_eq!(node.events.entries(), ["bind a:1 443", "acceptor+ a:1", "route+ 10.64.3.11"]);
+
     let a = node.endpoint("a");
     assert_eq!(a.stage(), EndpointStage::EgressOnly);
     assert!(a.svid.current().is_some());
+
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Ready))).await;
     session.wait_for_phase("a", 1, Phase::Listening).await;
     session.wait_for_phase("a", 1, Phase::Serving).await;
@@ -169,6 +186,7 @@ async fn waits_for_healthy_app_and_policy() {
     node.plane.set_health("a", Ok(()));
     while session.wait_for_phase("a", 1, Phase::SvidReady).await.reason != "waiting_for_policy" {}
     assert!(!node.events.contains("listen a:1 443"));
+
     node.policy.set_has_workloads(true);
     session.wait_for_phase("a", 1, Phase::Serving).await;
 }
@@ -187,6 +205,7 @@ async fn reports_missing_svid_then_timeout() {
         assert!(has_detail, "{status:?}");
         reasons.push(status.reason);
     }
+
     assert!(reasons.contains(&"waiting_for_svid".to_owned()), "{reasons:?}");
     assert_eq!(node.endpoint("a").stage(), EndpointStage::Waiting);
     assert!(!node.events.contains("listen a:1 443"));
@@ -202,6 +221,7 @@ async fn keeps_listening_while_unhealthy() {
     assert_eq!(status.reason, "guest_refused");
     assert_eq!(node.endpoint("a").stage(), EndpointStage::Serving);
     assert!(!node.events.contains("closed a:1 443"));
+
     node.plane.set_health("a", Ok(()));
     session.wait_for_phase("a", 1, Phase::Serving).await;
 }
@@ -213,6 +233,7 @@ async fn rejects_older_generation() {
     let status = session.wait_for_phase("a", 6, Phase::Rejected).await;
     assert_eq!(status.reason, "older_generation");
     assert!(status.message.contains('6') && status.message.contains('7'), "{}", status.message);
+
     session.send(remove("a", 6)).await;
     session.wait_for_applied().await;
     assert_eq!(node.endpoint("a").stage(), EndpointStage::Serving);
@@ -223,6 +244,7 @@ async fn aborts_old_generation_before_starting_new() {
     let (node, _agent, mut session) = start_serving(endpoint("a", 7, 11, State::Ready)).await;
     let old = node.endpoint("a");
     let connection = old.try_admit().unwrap();
+
     let mut stage = old.watch_stage();
     let events = node.events.clone();
     tokio::spawn(async move {
@@ -230,10 +252,13 @@ async fn aborts_old_generation_before_starting_new() {
         events.push("abort a:7".into());
         drop(connection);
     });
+
     session.send(Op::Upsert(endpoint("a", 8, 11, State::Ready))).await;
     assert_eq!(session.wait_for_phase("a", 7, Phase::Drained).await.reason, "superseded");
+
     session.wait_for_phase("a", 8, Phase::Serving).await;
     assert!(node.events.position("abort a:7") < node.events.position("bind a:8 443"));
+
     // Both generations use the same socket path.
     assert!(node.events.position("acceptor- a:7") < node.events.position("acceptor+ a:8"));
 }
@@ -244,6 +269,7 @@ async fn rejects_address_in_use_until_released() {
     conflicting.workload_ip = String::from("10.64.3.11");
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready), conflicting]).await;
     assert_eq!(session.wait_for_phase("b", 1, Phase::Rejected).await.reason, "ip_in_use");
+
     session.wait_for_phase("a", 1, Phase::Serving).await;
     session.send(remove("a", 1)).await;
     session.wait_for_phase("a", 1, Phase::Drained).await;
@@ -259,18 +285,22 @@ async fn drains_listeners_then_connections_then_route() {
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Draining))).await;
     let status = session.wait_for_phase("a", 1, Phase::DrainingNow).await;
     assert_eq!(status.open_connections, 1);
+
     until("the listeners are closed", || node.events.contains("closed a:1 443")).await;
     assert_eq!(a.stage(), EndpointStage::Draining);
     assert!(!node.events.contains("route- 10.64.3.11"), "the route must outlive open connections");
+
     node.events.push("connection closed".into());
     drop(connection);
     let status = session.wait_for_phase("a", 1, Phase::Drained).await;
     assert_eq!((status.open_connections, status.reason.as_str()), (0, "ordered"));
+
     let closed_at = node.events.position("connection closed");
     assert!(closed_at < node.events.position("acceptor- a:1"), "an open request may still need egress");
     assert!(closed_at < node.events.position("route- 10.64.3.11"));
     assert_eq!(a.stage(), EndpointStage::Closed);
     assert!(a.svid.current().is_none());
+
     session.send(remove("a", 1)).await;
     session.wait_for_phase("a", 1, Phase::Drained).await;
     until("the endpoint is removed", || node.table.load().is_empty()).await;
@@ -283,6 +313,7 @@ async fn keeps_svid_subscription_until_drained() {
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Draining))).await;
     session.wait_for_phase("a", 1, Phase::DrainingNow).await;
     until("the listeners are closed", || node.events.contains("closed a:1 443")).await;
+
     // On unsubscribe, the SPIRE source would withdraw a trust domain that a connected caller may still need.
     assert!(!node.subscriptions.contains("a unsubscribed"));
     drop(connection);
@@ -298,10 +329,12 @@ async fn aborts_connections_on_drain_timeout() {
     let a = node.endpoint("a");
     let connection = a.try_admit().unwrap();
     let mut stage = a.watch_stage();
+
     tokio::spawn(async move {
         stage.wait_for(|stage| *stage == EndpointStage::Closed).await.map(drop).unwrap();
         drop(connection);
     });
+
     session.send(Op::Upsert(proto::Endpoint { state: State::Draining as i32, ..short_drain })).await;
     let status = session.wait_for_phase("a", 1, Phase::Drained).await;
     assert_eq!((status.open_connections, status.reason.as_str()), (1, "drain_timeout"));
@@ -315,14 +348,17 @@ async fn remove_aborts_without_draining() {
         let (node, _agent, mut session) = start_serving(long_drain.clone()).await;
         let a = node.endpoint("a");
         let connection = a.try_admit().unwrap();
+
         if drains_first {
             session.send(Op::Upsert(proto::Endpoint { state: State::Draining as i32, ..long_drain })).await;
             session.wait_for_phase("a", 1, Phase::DrainingNow).await;
         }
+
         session.send(remove("a", 1)).await;
         until("the endpoint is closed", || a.stage() == EndpointStage::Closed).await;
         until("the guest acceptor is closed", || node.events.contains("acceptor- a:1")).await;
         assert!(!node.events.contains("route- 10.64.3.11"), "the route must outlive open connections");
+
         drop(connection);
         let status = session.wait_for_phase("a", 1, Phase::Drained).await;
         assert_eq!((status.open_connections, status.reason.as_str()), (1, "ordered"));
@@ -333,6 +369,7 @@ async fn remove_aborts_without_draining() {
 async fn acknowledges_remove_racing_with_drain() {
     let node = TestNode::start();
     let row = |state| Update::Upsert(Box::new(convert::endpoint(endpoint("a", 1, 11, state), None)));
+
     let key = EndpointKey { pod: "a".parse().unwrap(), generation: 1 };
     let wait_drained = async || while node.control.statuses().next().await.phase != control::Phase::Drained {};
     for _ in 0..50 {
@@ -387,9 +424,11 @@ async fn suspends_lost_guest_until_new_generation() {
     assert_eq!(session.wait_for_phase("a", 1, Phase::Waiting).await.reason, "presence_lost");
     assert_eq!(a.stage(), EndpointStage::Waiting);
     assert!(node.events.contains("acceptor- a:1"), "its CID and socket must no longer be accepted");
+
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Ready))).await;
     session.wait_for_applied().await;
     assert_eq!(a.stage(), EndpointStage::Waiting, "the same generation must not resume the endpoint");
+
     session.send(Op::Upsert(endpoint("a", 2, 11, State::Ready))).await;
     session.wait_for_phase("a", 2, Phase::Serving).await;
 }
@@ -400,13 +439,17 @@ async fn detects_silently_vanished_guest() {
     let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready), portless]).await;
     session.wait_for_phase("a", 1, Phase::Serving).await;
     until("c is serving", || node.endpoint("c").stage() == EndpointStage::Serving).await;
+
     // An unresponsive guest is unhealthy, not lost.
     node.plane.set_health("a", Err(Reason::GuestUnreachable));
     assert_eq!(session.wait_for_phase("a", 1, Phase::Unhealthy).await.reason, "guest_unreachable");
+
     node.plane.set_gone("a");
     assert_eq!(session.wait_for_phase("a", 1, Phase::Waiting).await.reason, "presence_lost");
+
     node.plane.set_gone("c");
     assert_eq!(session.wait_for_phase("c", 1, Phase::Waiting).await.reason, "presence_lost");
+
     // A guest that has never been up is not lost either, since it may still be starting.
     node.plane.set_gone("b");
     node.plane.set_health("b", Err(Reason::GuestUnreachable));
@@ -450,6 +493,7 @@ async fn releases_resources_on_shutdown() {
 async fn backlog_of_small_messages_does_not_reset_stream() {
     let (_node, _agent, mut session) = start_with_snapshot(Vec::new()).await;
     let mut last = session.wait_for_applied().await;
+
     // Unread acknowledgements queue up first. The supervisor then stops reading, and updates queue up as well.
     let blocked = std::time::Duration::from_secs(1);
     while last < 50_000 && tokio::time::timeout(blocked, session.send(remove("a", 1))).await.is_ok() {
@@ -457,5 +501,6 @@ async fn backlog_of_small_messages_does_not_reset_stream() {
         // Lets the transport send each message in its own frame.
         tokio::task::yield_now().await;
     }
+
     while session.wait_for_applied().await < last {}
 }

@@ -99,12 +99,14 @@ impl DataPlane for FakeDataPlane {
         assert_eq!(sockets.len(), 1, "listen should receive the bound socket");
         self.events.push(format!("listen {} {}", endpoint_label(endpoint), port.port));
         let events = self.events.clone();
+
         let event = format!("closed {} {}", endpoint_label(endpoint), port.port);
         let mut stage = endpoint.watch_stage();
         tokio::spawn(async move {
             let _closed = stage.wait_for(|stage| *stage >= EndpointStage::Draining).await.map(drop);
             events.push(event);
         });
+
         Ok(())
     }
 
@@ -194,10 +196,12 @@ impl IdentitySource for RecordingSource {
         let sender = Arc::new(sender);
         let subscriber = Subscriber { pod: pod.clone(), initial, sender: Arc::downgrade(&sender) };
         self.subscribers.lock().unwrap().push(subscriber);
+
         tokio::spawn(async move {
             sender.closed().await;
             events.push(format!("{pod} unsubscribed"));
         });
+
         subscription
     }
 
@@ -279,6 +283,7 @@ impl TestNode {
         let dev = Arc::new(DevSource::new(true, ca).unwrap());
         let identity =
             Arc::new(RecordingSource { dev, subscriptions: subscriptions.clone(), subscribers: Mutex::default() });
+
         let table = Arc::new(EndpointTable::default());
         let dir = tempfile::tempdir().unwrap();
         let services = Services {
@@ -293,6 +298,7 @@ impl TestNode {
             pair: InstancePair { slot: 0, run_dir: RunDir::open(&dir.path().join("run"), None).unwrap() },
             timing,
         };
+
         let (control, service) = ControlHandle::new(services);
         tokio::spawn(service);
         Self { control, table, plane, policy, identity, events, subscriptions, _dir: dir }
@@ -332,6 +338,7 @@ pub(crate) fn foreign_socket(path: &Path) -> (UnixListener, u32) {
     if !nix::unistd::getuid().is_root() {
         return (UnixListener::bind(path).unwrap(), current_uid() + 1);
     }
+
     // Root is always trusted, so bind as a third user. On Linux, a single thread can change its UID.
     let path = path.to_owned();
     let untrusted_uid = rustix::thread::Uid::from_raw(65_534);
@@ -340,6 +347,7 @@ pub(crate) fn foreign_socket(path: &Path) -> (UnixListener, u32) {
         let listener = std::os::unix::net::UnixListener::bind(path).unwrap();
         listener.set_nonblocking(true).map(|()| listener)
     });
+
     let listener = listener.join().unwrap().unwrap();
     (UnixListener::from_std(listener).unwrap(), 1)
 }

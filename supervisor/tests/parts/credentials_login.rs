@@ -146,6 +146,7 @@ async fn sends_no_token_to_untrusted_socket() {
     let mut sent = Vec::new();
     timeout(TIMEOUT, stream.read_to_end(&mut sent)).await.unwrap().unwrap();
     assert_eq!(sent, b"", "no bytes may be sent to an untrusted peer");
+
     wait_until("the untrusted socket is reported", || {
         credentials.warnings(SystemTime::now()).iter().any(|warning| warning.contains("set [credentials] vault_uid"))
     });

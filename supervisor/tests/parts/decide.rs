@@ -23,6 +23,7 @@ pub(crate) fn new_decider(node: &BundleFixture, file: &Path) -> (Decider, Arc<Au
         denials_per_second: 100,
         bytes_per_hour: None,
     };
+
     let config = NodeConfig {
         id: NODE.to_owned(),
         mode: Mode::Production,
@@ -32,6 +33,7 @@ pub(crate) fn new_decider(node: &BundleFixture, file: &Path) -> (Decider, Arc<Au
         workers: 1,
         run_as: None,
     };
+
     let sink = AuditSink::open(&audit, &config).unwrap();
     (Decider::new(Arc::clone(&node.cell), Arc::clone(&sink), Arc::default()), sink)
 }
@@ -47,10 +49,12 @@ fn decide_request(decider: &Decider, sink: &Arc<AuditSink>) -> Result<Permit, Re
 fn denies_while_audit_log_is_unwritable() {
     let node = BundleFixture::start();
     assert_eq!(node.feed().offer(&node.bundle(1, ONLY_A), now()), FeedOutcome::Activated(1));
+
     let logs = node.dir.path().join("logs");
     fs::create_dir(&logs).unwrap();
     let (decider, sink) = new_decider(&node, &logs.join("audit.jsonl"));
     assert!(decide_request(&decider, &sink).is_ok());
+
     fs::remove_dir_all(&logs).unwrap();
     wait_until("the audit log becomes unwritable", || !sink.is_writable());
     assert_eq!(decide_request(&decider, &sink).err(), Some(Reason::AuditUnavailable));
@@ -61,10 +65,12 @@ fn revokes_permit_when_rule_is_removed() {
     let node = BundleFixture::start();
     let feed = node.feed();
     assert_eq!(feed.offer(&node.bundle(1, ONLY_A), now()), FeedOutcome::Activated(1));
+
     let (decider, sink) = new_decider(&node, &node.dir.path().join("audit.jsonl"));
     let permit = decide_request(&decider, &sink).unwrap();
     assert_eq!(feed.offer(&node.bundle(2, ONLY_A), now()), FeedOutcome::Activated(2));
     assert!(decider.still_allows(&permit), "the new bundle has the same grant");
+
     let only_b = ONLY_A.replace("workload: service-a", "workload: b");
     assert_eq!(feed.offer(&node.bundle(3, &only_b), now()), FeedOutcome::Activated(3));
     assert!(!decider.still_allows(&permit));

@@ -40,6 +40,7 @@ fn decide_with_rules(rules: &NodeData, input: Input) -> (Option<Reason>, Value) 
     let node = BundleFixture::start();
     let feed = node.feed();
     assert_eq!(feed.offer(&node.sign(1, rules), now()), FeedOutcome::Activated(1));
+
     let file = node.dir.path().join("audit.jsonl");
     let (decider, sink) = new_decider(&node, &file);
     let x = EndpointSpec { credentials: ["pay-key".to_owned()].into(), ..spec("x", "prod.example") };
@@ -59,6 +60,7 @@ fn denies_credential_for_undeclared_host() {
         assert_eq!([&record["verdict"], &record["detail"]], ["deny", "credential_host"], "{hosts}: {record}");
         assert_eq!((&record["rule"], &record["credential"]), (&json!("x-to-pay"), &json!("pay-key")), "{record}");
     }
+
     let (_, record) = decide_with_rules(&rules(&json!(["other.example", "pay.example"])), get_input());
     assert_eq!(record["detail"], "credential_missing", "a declared host must pass the host check: {record}");
 }
@@ -71,6 +73,7 @@ fn denies_credential_without_originated_tls() {
         edit(&mut data);
         serde_json::from_value::<NodeData>(data).unwrap()
     };
+
     let with_tls_mode = |mode: &str| edited(&|data| data["targets"]["t/x"]["x-to-pay"][0]["tls"] = json!(mode));
     let opaque = edited(&|data| data["egress"]["t/x"]["exact"]["pay.example:443"][0]["l4"] = json!(true));
     let without_target = edited(&|data| data["targets"]["t/x"]["x-to-pay"] = json!([]));

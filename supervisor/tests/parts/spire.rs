@@ -57,6 +57,7 @@ impl Fixture {
             selectors: vec![SelectorTemplate::default()],
             supervisor_id: None,
         };
+
         let source = Arc::new(SpireSource::new(config, timing).unwrap());
         tokio::spawn(Arc::clone(&source).run());
         Self { agent, source, _dir: dir }
@@ -130,6 +131,7 @@ async fn selects_own_svid_across_rotations() {
     let mut svids = fixture.subscribe("a");
     let reason = wait_pending(&mut svids, "no entry").await;
     assert!(reason.contains("nova:pod_uid:pod-a") && reason.contains(A), "{reason}");
+
     // Another workload's SVID and a malformed one precede the matching SVID.
     let own = fixture.agent.issue(A);
     let other = fixture.agent.issue(B);
@@ -139,11 +141,13 @@ async fn selects_own_svid_across_rotations() {
     fixture.agent.set_response(&selector("a"), SvidResponse::Svids(svid_messages, vec![]));
     let svid = wait_ready(&mut svids).await;
     assert_eq!(svid.certified_key.cert, own.chain);
+
     for _ in 0..20 {
         let next = fixture.agent.issue(A);
         fixture.agent.set_svids(&selector("a"), &[(B, &other), (A, &next)]);
         wait_for(&mut svids, |state| is_ready_with(state, &next)).await;
     }
+
     assert_eq!(fixture.agent.request_count(), 1, "all rotations should arrive on one stream");
 }
 
@@ -151,6 +155,7 @@ async fn selects_own_svid_across_rotations() {
 async fn rejects_svid_of_other_workload() {
     let fixture = Fixture::new();
     let mut svids = fixture.subscribe("a");
+
     // The message names A, but the certificate is for B.
     let mislabelled = svid_message(A, &fixture.agent.issue(B));
     fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![mislabelled], vec![]));
@@ -158,22 +163,26 @@ async fn rejects_svid_of_other_workload() {
     fixture.agent.set_svids(&selector("a"), &[(B, &fixture.agent.issue(B))]);
     let reason = wait_pending(&mut svids, "are for").await;
     assert!(reason.contains(B) && reason.contains(A), "{reason}");
+
     let other = fixture.agent.issue(B);
     let other_svids: Vec<_> = (0..500).map(|number| svid_message(&format!("{B}{number}"), &other)).collect();
     fixture.agent.set_response(&selector("a"), SvidResponse::Svids(other_svids, vec![]));
     let reason = wait_pending(&mut svids, "and 497 more").await;
     assert!(reason.contains(&format!("{B}2 ")) && !reason.contains(&format!("{B}3")), "{reason}");
+
     // A's certificate with B's key.
     let mut mismatched = svid_message(A, &fixture.agent.issue(A));
     mismatched.x509_svid_key = fixture.agent.issue(B).key_der().to_vec();
     fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![mismatched], vec![]));
     wait_pending(&mut svids, "do not match").await;
+
     // An SVID signed by an untrusted CA.
     let untrusted_ca = DevCa::generate().unwrap();
     fixture.agent.set_svids(&selector("a"), &[(A, &issue_cert(&untrusted_ca, A, "a.nova"))]);
     wait_pending(&mut svids, "does not verify").await;
     fixture.register("a");
     wait_ready(&mut svids).await;
+
     // An ID in another trust domain is rejected without querying the agent.
     let foreign = fixture.source.subscribe(identity_request("spiffe://other.test/t/t/w/a", "a"));
     assert!(matches!(&*foreign.borrow(), SvidState::Pending(reason) if reason.contains("other.test")));
@@ -198,27 +207,32 @@ async fn keeps_svid_and_federation_during_reissue() {
     let fixture = Fixture::with_grace(HOUR);
     let partner = ca_der(&DevCa::generate().unwrap());
     fixture.agent.set_bundles(&[(DOMAIN, ca_der(&fixture.agent.ca)), ("partner.example", partner)]);
+
     let publish = |svid: &IssuedCertificate| {
         let domains = vec!["partner.example".to_owned()];
         fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid_message(A, svid)], domains));
     };
+
     publish(&fixture.agent.issue(A));
     let mut svids = fixture.subscribe("a");
     let mut trusted = fixture.source.trust_bundles();
     wait_ready(&mut svids).await;
     wait_for(&mut trusted, |trusted| trusted.federated("partner.example").is_some()).await;
+
     for _ in 0..3 {
         let calls = fixture.agent.request_count();
         let has_update = |svids: &Subscription| svids.has_changed().unwrap();
         fixture.agent.set_response(&selector("a"), SvidResponse::Signing);
         wait_until("a second call to the agent", || fixture.agent.request_count() > calls || has_update(&svids));
         assert!(!has_update(&svids), "{:?}", *svids.borrow());
+
         let next = fixture.agent.issue(A);
         publish(&next);
         tokio::time::timeout(TIMEOUT, svids.changed()).await.unwrap().unwrap();
         let state = svids.borrow_and_update().clone();
         assert!(is_ready_with(&state, &next), "{state:?}");
     }
+
     assert!(!trusted.has_changed().unwrap());
 }
 
@@ -239,6 +253,7 @@ async fn withdrawal_survives_failing_calls() {
         let mut svids = fixture.subscribe_ready("a").await;
         fixture.agent.set_response(&selector("a"), SvidResponse::Signing);
         wait_until("the confirming call", || fixture.agent.request_count() > 1);
+
         match failure {
             0 => fixture.agent.set_response(&selector("a"), SvidResponse::Error(Code::PermissionDenied)),
             1 => fixture.agent.stop(),
@@ -248,6 +263,7 @@ async fn withdrawal_survives_failing_calls() {
                 fixture.agent.set_svids(&selector("a"), &[(A, &untrusted)]);
             }
         }
+
         wait_for(&mut svids, |state| !matches!(state, SvidState::Ready { .. })).await;
     }
 }
@@ -260,6 +276,7 @@ async fn unusable_root_does_not_keep_withdrawn_roots() {
     let new = Ca::new("new");
     fixture.register_federated("a");
     let _subscription = fixture.subscribe("a");
+
     let leaf = new.issue(B).chain[0].to_vec();
     for (bundle, expected) in [
         ([&leaf[..], &new.der()].concat(), new.pem()),
@@ -283,6 +300,7 @@ async fn deleted_entry_revokes_expired_svid() {
     let now = SystemTime::now();
     fixture.agent.set_svids(&selector("a"), &[(A, &fixture.issue_between(now - HOUR, now + Duration::from_secs(10)))]);
     wait_ready(&mut svids).await;
+
     // The replacement is unusable, so the workload has no SVID once the first one expires.
     fixture.agent.set_svids(&selector("a"), &[(A, &fixture.issue_between(now - 2 * HOUR, now - HOUR))]);
     wait_pending(&mut svids, "expired").await;
@@ -297,12 +315,14 @@ async fn defers_not_yet_valid_svid() {
     let now = SystemTime::now();
     fixture.agent.set_svids(&selector("a"), &[(A, &fixture.issue_between(now - 2 * HOUR, now - HOUR))]);
     wait_pending(&mut svids, "expired").await;
+
     // This SVID becomes valid in a few seconds, and the agent does not resend it.
     let soon = SystemTime::now() + Duration::from_secs(10);
     fixture.agent.set_svids(&selector("a"), &[(A, &fixture.issue_between(soon, soon + HOUR))]);
     wait_pending(&mut svids, "not valid yet").await;
     let valid = wait_ready(&mut svids).await;
     assert_eq!(valid.lifetime.as_secs().div_ceil(60), 60);
+
     fixture.agent.set_svids(&selector("a"), &[(A, &fixture.issue_between(now + HOUR, now + 2 * HOUR))]);
     let state = wait_for(&mut svids, |state| matches!(state, SvidState::Ready { update_error: Some(_), .. })).await;
     assert!(matches!(state, SvidState::Ready { svid, .. } if svid.serial == valid.serial));
@@ -315,11 +335,13 @@ async fn retries_rejected_svid_on_local_root_change() {
     fixture.agent.set_svids(&selector("a"), &[(A, &issue_cert(&next, A, "a.nova"))]);
     let mut rejected = fixture.subscribe("a");
     wait_pending(&mut rejected, "does not verify").await;
+
     // Add a federated trust domain, which must not trigger a retry.
     let own = ca_der(&fixture.agent.ca);
     let partner = ca_der(&DevCa::generate().unwrap());
     fixture.agent.set_bundles(&[(DOMAIN, own.clone()), ("partner.example", partner.clone())]);
     fixture.register_federated("b");
+
     // The federated domain is trusted only while this subscription lives.
     let mut federated = fixture.subscribe("b");
     wait_ready(&mut federated).await;
@@ -361,14 +383,17 @@ async fn accepts_large_svid_with_intermediate() {
     let root = Ca::new("root");
     let intermediate = root.intermediate("between", |_| {});
     fixture.agent.set_bundles(&[(DOMAIN, root.der().to_vec())]);
+
     let inflate = |params: &mut CertificateParams| {
         let name = |n| SanType::DnsName(format!("{}.{n}.nova", "a".repeat(60)).try_into().unwrap());
         params.subject_alt_names.extend((0..60).map(name));
         params.custom_extensions.push(CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 99999, 1], vec![7; 4000]));
     };
+
     let leaf = intermediate.issue_with(A, inflate);
     let chain = vec![leaf.chain[0].to_vec(), intermediate.der().to_vec()];
     assert!(chain[0].len() > 8000, "{}", chain[0].len());
+
     let mut svid = svid_message(A, &fixture.agent.issue(A));
     svid.x509_svid.as_mut().unwrap().cert_chain = chain;
     svid.x509_svid_key = leaf.key.serialize_der();
@@ -385,12 +410,14 @@ async fn survives_agent_outage() {
     let trusted = fixture.wait_for_bundles(|trusted| !trusted.local_roots().is_empty()).await;
     svids.mark_unchanged();
     fixture.agent.stop();
+
     // A timeout may be reported first.
     let has_warning =
         || fixture.source.warnings().first().is_some_and(|warning| warning.contains("start the SPIRE agent"));
     wait_until("the agent outage warning", has_warning);
     assert!(fixture.source.readiness_error().is_none(), "cached roots should keep the source ready");
     assert!(!svids.has_changed().unwrap());
+
     // A subscription created during the outage stays pending and reports the cause.
     let mut late = fixture.subscribe("b");
     wait_pending(&mut late, "agent.sock").await;
@@ -410,6 +437,7 @@ async fn delays_revocation_after_agent_restart() {
     let fixture = Fixture::with_grace(Duration::from_secs(3600));
     let other = fixture.agent.issue(B);
     let mut svids = fixture.subscribe_ready("a").await;
+
     // The restarted agent has no entries, or only a different entry for the same selectors.
     for entries in [vec![], vec![(B, &other)]] {
         svids.mark_unchanged();
@@ -418,13 +446,16 @@ async fn delays_revocation_after_agent_restart() {
         let calls = fixture.agent.request_count();
         fixture.agent.resume();
         wait_until("a new call to the agent", || fixture.agent.request_count() > calls);
+
         // A new subscription learns that there is no entry.
         wait_pending(&mut fixture.subscribe("b"), "no entry").await;
         assert!(!svids.has_changed().unwrap(), "an existing subscription should keep its SVID");
+
         fixture.register("a");
         tokio::time::timeout(TIMEOUT, svids.changed()).await.unwrap().unwrap();
         assert!(matches!(&*svids.borrow(), SvidState::Ready { update_error: None, .. }), "the SVID was revoked");
     }
+
     // If the entry is still missing after the grace period, the SVID is revoked.
     let fixture = Fixture::with_grace(Duration::from_millis(50));
     let mut svids = fixture.subscribe_ready("a").await;
@@ -443,6 +474,7 @@ async fn isolates_failing_subscriptions() {
     let mut stalled_subscriptions: Vec<_> = (0..200).map(|_| fixture.subscribe("a")).collect();
     wait_ready(&mut fixture.subscribe("b")).await;
     assert!(matches!(&*stalled.borrow_and_update(), SvidState::Requested));
+
     fixture.register("a");
     wait_ready(&mut stalled).await;
     wait_ready(stalled_subscriptions.last_mut().unwrap()).await;
@@ -451,8 +483,10 @@ async fn isolates_failing_subscriptions() {
     let mut denied = fixture.subscribe("c");
     let reason = wait_pending(&mut denied, "authorized_delegates").await;
     assert!(reason.contains("injected error"), "{reason}");
+
     fixture.register("c");
     wait_ready(&mut denied).await;
+
     // A truncated message is discarded and the request is retried.
     fixture.agent.set_response(&selector("d"), SvidResponse::Truncated);
     let mut truncated = fixture.subscribe("d");
@@ -476,17 +510,21 @@ async fn retries_after_response_timeout() {
 #[tokio::test]
 async fn shares_one_agent_connection() {
     const WORKLOADS: usize = 2000;
+
     // A call that times out behind the others would reconnect and repeat them.
     let fixture =
         Fixture::with_timing(SpireTiming { max_backoff: HOUR, response_timeout: HOUR, ..SpireTiming::default() });
     let shared = fixture.agent.issue(A);
     let mut subscriptions: Vec<_> = (0..WORKLOADS).map(|n| fixture.subscribe(&format!("w{n}"))).collect();
+
     // The SVID's ID does not match, which is irrelevant because only streams are counted.
     fixture.agent.set_response(&selector("w0"), SvidResponse::Svids(vec![svid_message(A, &shared)], vec![]));
     wait_pending(&mut subscriptions[0], "are for").await;
+
     for svids in &mut subscriptions[1..] {
         wait_pending(svids, "no entry").await;
     }
+
     assert_eq!((fixture.agent.request_count(), fixture.agent.connection_count()), (WORKLOADS, 1));
     drop(subscriptions);
     fixture.subscribe_ready("a").await;
@@ -504,25 +542,30 @@ async fn tracks_local_and_federated_roots() {
     wait_ready(&mut svids).await;
     let trusted = fixture.wait_for_bundles(|trusted| !trusted.local_roots().is_empty()).await;
     assert!(trusted.federated("partner.example").is_none());
+
     let svid = svid_message(A, &fixture.agent.issue(A));
     let federate_with =
         |domains| fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid.clone()], domains));
     federate_with(vec!["partner.example".to_owned()]);
     let trusted = fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_some()).await;
     assert_eq!(trusted.federated("partner.example").unwrap().name, "partner-example");
+
     // The bundle stream still lists the domain, but no workload federates with it.
     federate_with(vec![]);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_none()).await;
     federate_with(vec!["partner.example".to_owned()]);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_some()).await;
+
     // The partner withdraws all of its roots.
     fixture.agent.set_bundles(&[(DOMAIN, own.clone()), ("partner.example", vec![])]);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_none()).await;
     fixture.agent.set_bundles(&both_domains);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_some()).await;
+
     // The domain is removed when the last federated subscription is dropped.
     drop(svids);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_none()).await;
+
     // Rotate the root with an overlap. A malformed bundle causes a warning and is otherwise ignored.
     let next = DevCa::generate().unwrap();
     fixture.agent.set_bundles(&[(DOMAIN, [own.clone(), ca_der(&next)].concat())]);
@@ -532,6 +575,7 @@ async fn tracks_local_and_federated_roots() {
         fixture.source.warnings().iter().any(|warning| warning.contains("ignoring part of the bundle"))
     });
     assert_eq!(fixture.source.trust_bundles().borrow().local_roots().to_pem().matches("BEGIN").count(), 2);
+
     fixture.agent.set_bundles(&[(DOMAIN, ca_der(&next))]);
     fixture.wait_for_bundles(|trusted| trusted.local_roots().to_pem() == next.certificate_pem()).await;
 }
@@ -544,14 +588,17 @@ async fn watches_jwt_keys_and_fetches_own_token() {
         fixture.agent.set_jwt_bundle(DOMAIN, set);
         wait_for(&mut keys, |current| &**current == set).await;
     }
+
     // Unchanged keys are republished, because their age is measured from the last update.
     keys.mark_unchanged();
     tokio::time::timeout(TIMEOUT, keys.changed()).await.unwrap().unwrap();
     let error = fixture.source.fetch_own_token("vault").await.unwrap_err().to_string();
     assert!(error.contains("no identity issued") && error.contains("register the supervisor"), "{error}");
+
     fixture.agent.set_jwt_svid(A, "of.a.workload");
     let error = fixture.source.fetch_own_token("vault").await.unwrap_err().to_string();
     assert!(error.contains(A) && !error.contains("of.a"), "{error}");
+
     fixture.agent.set_jwt_svid("spiffe://nova.test/nova/supervisor", "a.b.c");
     assert_eq!(fixture.source.fetch_own_token("vault").await.unwrap().as_str(), "a.b.c");
     assert_eq!(fixture.agent.requests().last(), Some(&format!("pid:{}", std::process::id())));

@@ -35,6 +35,7 @@ async fn decoys_do_not_mask_revocation() {
     for (case, decoys) in decoy_sets(&own, "own") {
         let mut revoked = own.issue(WORKLOAD_X);
         let mut valid = own.issue(WORKLOAD_X);
+
         // The first CRL is still valid but predates the revocation.
         let crls = [own.crl(&[], in_one_hour()), own.crl(&[&revoked], in_one_hour())];
         revoked.chain.extend(decoys.clone());
@@ -60,8 +61,10 @@ fn decoys_do_not_defeat_reverification() {
         let verifier = PeerVerifier::new(Arc::clone(&trust));
         let status = || (verifier.reverify(&caller), callee.is_distrusted());
         assert_eq!(status(), (Ok(()), false), "{case}");
+
         trust.store(Arc::new(with_crls(&own, &partner, &[crl], DAY)));
         assert_eq!(status(), (Err(HandshakeError::PeerRevoked), true), "{case}");
+
         // Replace the root with a different CA of the same name.
         trust.store(Arc::new(bundles(&Ca::new("own"), &[])));
         assert_eq!(status(), (Err(HandshakeError::UnknownIssuer), true), "{case}");
@@ -82,6 +85,7 @@ fn reverify_checks_trust_but_not_ca_expiry() {
     let peer =
         identify(&leaf.chain[0], &[intermediate.der()], &trust.load_full(), CertUsage::Client, handshake_time).unwrap();
     assert_eq!(verifier.reverify(&peer), Ok(()));
+
     // The root has expired too, or was renewed after the handshake.
     for (not_before, not_after) in [(now - 60 * minute, now - 15 * minute), (now - 15 * minute, now + 60 * minute)] {
         let root = own.cross_signed("own", &own, |params| set_validity(params, not_before, not_after));
@@ -90,6 +94,7 @@ fn reverify_checks_trust_but_not_ca_expiry() {
         trust.store(Arc::new(TrustBundles::new(domain, Arc::new(roots))));
         assert_eq!(verifier.reverify(&peer), Ok(()));
     }
+
     trust.store(Arc::new(bundles(&Ca::new("own"), &[])));
     assert_eq!(verifier.reverify(&peer), Err(HandshakeError::UnknownIssuer));
 }
@@ -104,6 +109,7 @@ fn issue_with_decoys(root: &Ca, id: &str) -> LeafCert {
         with_key_id(params);
         params.subject_alt_names.push(dns("api.stripe.com"));
     });
+
     let decoys = |count| (0..count).map(|_| Ca::with("ca", with_key_id).der());
     leaf.chain.extend(decoys(7).chain([upper.der()]).chain(decoys(6)).chain([lower.der(), root.der()]));
     leaf
@@ -115,8 +121,10 @@ async fn finds_path_among_same_name_cas() {
     let partner = Ca::new("ca");
     let trusted = || bundles(&own, &[("another-ca", &Ca::new("ca")), ("partner-ca", &partner)]);
     assert_eq!(authenticate(&own, trusted(), issue_with_decoys(&own, WORKLOAD_X)).await.unwrap().ca, None);
+
     let peer = authenticate(&own, trusted(), issue_with_decoys(&partner, PARTNER)).await.unwrap();
     assert_eq!(peer.ca.as_deref(), Some("partner-ca"));
+
     let roots = ExternalRoots::Custom(own.roots());
     assert_eq!(handshake_external(&roots, issue_with_decoys(&own, WORKLOAD_X)).await, Ok(()));
 }
@@ -135,17 +143,21 @@ async fn finds_path_among_cross_certificates() {
         old.cross_signed("old root", &new, expired),
         new.cross_signed("new root", &old, |_| {}),
     ];
+
     for root in [&old, &new] {
         for reversed in [false, true] {
             let mut workload = intermediate.issue(WORKLOAD_X);
             let mut partner = intermediate.issue(PARTNER);
+
             let mut ca_certs = ca_certs.to_vec();
             if reversed {
                 ca_certs.reverse();
             }
+
             workload.chain.extend(ca_certs.clone());
             partner.chain.extend(ca_certs);
             assert!(authenticate(root, bundles(root, &[]), workload).await.is_ok());
+
             let other = Ca::new("own");
             assert!(authenticate(&other, bundles(&other, &[("partner-ca", root)]), partner).await.is_ok());
         }
@@ -170,11 +182,13 @@ async fn bounds_path_search() {
     let own = Ca::new("own");
     let partner = Ca::new("partner");
     let trusted = || bundles(&own, &[("partner-ca", &partner)]);
+
     // Sixteen CAs with one name have too many permutations to search.
     let untrusted = Ca::new("untrusted");
     let mut same_name = untrusted.issue(WORKLOAD_X);
     same_name.chain.extend((0..16).map(|_| Ca::new("untrusted").der()));
     assert_eq!(authenticate(&own, trusted(), same_name).await, Err(HandshakeError::UnknownIssuer));
+
     // Four levels of CAs with three certificates each give 81 paths. The top issuer has the name of the trusted root.
     let layered_chain = || {
         let cas: Vec<_> = (0..4).map(|level| (format!("level {level}"), Ca::new(&format!("level {level}")))).collect();
@@ -187,6 +201,7 @@ async fn bounds_path_search() {
         leaf
     };
     assert_eq!(authenticate(&own, trusted(), layered_chain()).await, Err(HandshakeError::UnknownIssuer));
+
     let external = handshake_external(&ExternalRoots::Custom(own.roots()), layered_chain()).await;
     assert_eq!(external, Err(HandshakeError::UnknownIssuer));
 }
@@ -196,6 +211,7 @@ async fn gives_up_after_a_few_bad_signatures() {
     let own = Ca::new("own");
     let forger = Ca::new("own");
     let intermediate = own.intermediate("middle", |_| {});
+
     // The valid intermediate comes last, so the verdict shows whether every forgery before it was checked.
     for (forgeries, expected) in [(5, Ok(())), (6, Err(HandshakeError::UnknownIssuer))] {
         let mut peer = intermediate.issue(WORKLOAD_X);

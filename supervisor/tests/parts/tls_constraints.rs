@@ -76,6 +76,7 @@ async fn dns_constraints_apply_to_common_name() {
     let team = root.intermediate("team", team_only);
     let peer = |dns, cn| with_chain(issue_named(&team, dns, cn), &[&team]);
     assert_eq!(verify(&root, peer(&["admin.example.com"], "a.team.example.com")).await, VIOLATION);
+
     for cn in ["admin.example.com", "admin", "Jane Doe", "admin.example.com/.team.example.com"] {
         assert_eq!(verify(&root, peer(&[], cn)).await, VIOLATION, "{cn}");
         let identity =
@@ -83,6 +84,7 @@ async fn dns_constraints_apply_to_common_name() {
         let names = identity.names.unwrap();
         assert_eq!((names.dns.len(), &names.cn, &names.subject), (1, &None, &None), "{cn}");
     }
+
     let identity =
         authenticate(&own, bundles_with_named_peers(&own, &root), peer(&[], "a.team.example.com")).await.unwrap();
     assert_eq!(identity.label(), "cn:a.team.example.com");
@@ -111,6 +113,7 @@ async fn enforces_path_length() {
         assert_eq!(verify(&root, peer()).await, expected, "{root_limit} {upper_limit}");
         assert_eq!(handshake_external(&ExternalRoots::Custom(root.roots()), peer()).await, expected);
     }
+
     let root = Ca::with("root", limit(0));
     let next_key = root.intermediate("root", |_| {});
     assert_eq!(verify(&root, with_chain(next_key.issue(PARTNER), &[&next_key])).await, Ok(()), "self-issued");
@@ -125,6 +128,7 @@ async fn expired_root_does_not_lift_constraints() {
     let trusted =
         bundles_with_named_peers(&own, &renewed).with_external(BTreeMap::from([("partner-ca".to_owned(), roots)]));
     let trusted = trusted.unwrap();
+
     for (name, expected) in [("a.team.example.com", Ok(())), ("admin.example.com", VIOLATION)] {
         assert_eq!(authenticate(&own, trusted.clone(), issue_named(&renewed, &[name], name)).await.map(drop), expected);
     }

@@ -51,12 +51,14 @@ fn dev_source_rejects_other_identities() {
 #[test]
 fn authority_key_id_matches_ca() {
     let lab_ca = DevCa::generate().unwrap();
+
     // Other tools derive key identifiers differently.
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(vec![7; 20]);
+
     let foreign = params.self_signed(&key).unwrap();
     for pem in [lab_ca.to_pem().unwrap().to_string(), format!("{}{}", foreign.pem(), key.serialize_pem())] {
         let ca = DevCa::from_fd(pipe_with(&pem)).unwrap();
@@ -64,10 +66,12 @@ fn authority_key_id_matches_ca() {
         let (_, ca) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
         let ca = ca.parse_x509().unwrap();
         let (_, leaf) = x509_parser::parse_x509_certificate(&svid.chain[0]).unwrap();
+
         let subject_key_id = ca.iter_extensions().find_map(|extension| match extension.parsed_extension() {
             ParsedExtension::SubjectKeyIdentifier(key_id) => Some(key_id.0),
             _ => None,
         });
+
         let authority_key_id = leaf.iter_extensions().find_map(|extension| match extension.parsed_extension() {
             ParsedExtension::AuthorityKeyIdentifier(issuer) => issuer.key_identifier.as_ref().map(|key_id| key_id.0),
             _ => None,
@@ -84,6 +88,7 @@ fn rejects_invalid_ca_from_fd() {
     let ca_pem = ca.to_pem().unwrap();
     let key_only = ca_pem.find("-----BEGIN PRIVATE").map(|at| ca_pem[at..].to_owned()).unwrap();
     let mismatched = format!("{}{key_only}", other.certificate_pem());
+
     let leaf = ca.issue(&id("spiffe://dev.invalid/t/t/w/x"), "x.t.nova", Duration::from_secs(60)).unwrap();
     let not_a_ca = format!("{}{}", leaf.chain_pem(), *leaf.key_pem());
     for (case, input) in [
@@ -163,12 +168,14 @@ fn debug_output_omits_private_key() {
     cell.replace(svid.clone());
     let debug_output = format!("{svid:?} {svid:#?} {cell:?}");
     assert!(debug_output.contains("spiffe://dev.invalid/t/t/w/x"));
+
     // No 8-byte window of the private scalar may appear, as hex or as a decimal list.
     let scalar = issued.key_der().get(36..68).expect("P-256 PKCS#8 stores the scalar at bytes 36..68");
     for window in scalar.windows(8) {
         assert!(!debug_output.contains(&hex::encode(window)));
         assert!(!debug_output.contains(&format!("{window:?}").trim_matches(['[', ']']).to_owned()));
     }
+
     assert!(!debug_output.to_lowercase().contains("key:"), "{debug_output}");
 }
 
@@ -194,6 +201,7 @@ fn rejects_invalid_svid_at_load() {
         ("signing", ca.issue_with(WORKLOAD_X, |p| p.key_usages.push(KeyUsagePurpose::KeyCertSign)), "keyUsage"),
         ("clients only", ca.issue_with(WORKLOAD_X, |p| _ = p.extended_key_usages.remove(0)), "extendedKeyUsage"),
     ];
+
     for (case, credential, remedy) in cases {
         let dir = tempfile::tempdir().unwrap();
         write_bundle(dir.path(), &ca);
@@ -218,15 +226,18 @@ fn rejects_permissive_key_file_mode() {
     write_pair(dir.path(), &ca.issue(WORKLOAD_X));
     let key = dir.path().join("x.t.key");
     let real = dir.path().join("real.key");
+
     for mode in [0o640, 0o604, 0o620, 0o666] {
         fs::set_permissions(&key, fs::Permissions::from_mode(mode)).unwrap();
         let error = read_svid(dir.path()).unwrap_err();
         assert!(error.to_string().contains(&format!("mode {mode:04o}")), "{error}");
         assert!(error.to_string().contains("chmod 0400"), "{error}");
     }
+
     fs::rename(&key, &real).unwrap();
     symlink("real.key", &key).unwrap();
     assert!(matches!(read_svid(dir.path()), Err(IdentityError::KeyExposed { .. })));
+
     fs::set_permissions(&real, fs::Permissions::from_mode(0o400)).unwrap();
     read_svid(dir.path()).unwrap();
 }
@@ -239,9 +250,11 @@ fn rejects_fifo_oversized_and_missing_files() {
     fs::remove_file(&certificate).unwrap();
     nix::unistd::mkfifo(&certificate, nix::sys::stat::Mode::S_IRWXU).unwrap();
     assert!(matches!(read_svid(dir.path()), Err(IdentityError::NotAFile { .. })));
+
     fs::remove_file(&certificate).unwrap();
     fs::write(&certificate, vec![b'-'; 2 * 1024 * 1024]).unwrap();
     assert!(matches!(read_svid(dir.path()), Err(IdentityError::NotAFile { .. })));
+
     fs::remove_file(&certificate).unwrap();
     let error = format_error_chain(&read_svid(dir.path()).unwrap_err());
     assert!(error.contains("check that it exists"), "{error}");
@@ -273,10 +286,12 @@ fn reloads_workloads_independently() {
     let source = open(dir.path());
     let [mut own, mut other] = ["x", "y"].map(|workload| source.subscribe(identity_request(WORKLOAD_X, workload)));
     assert!(matches!(&*own.borrow_and_update(), SvidState::Pending(reason) if reason.contains("x.t.crt")));
+
     other.mark_unchanged();
     write_pair(dir.path(), &ca.issue(WORKLOAD_X));
     assert!(!source.reload(ReloadReason::Changed), "reload should fail while one key pair is missing");
     assert!(own.has_changed().unwrap() && !other.has_changed().unwrap());
+
     current_svid(&own);
     drop((own, other));
     assert!(source.reload(ReloadReason::Changed), "reload should succeed once the subscriptions are dropped");
@@ -290,6 +305,7 @@ async fn activates_svid_at_not_before() {
     write_pair(dir.path(), &pair);
     let source = Arc::new(open(dir.path()));
     let task = tokio::spawn(Arc::clone(&source).run());
+
     // The runtime is single-threaded, so yielding lets the source finish its first poll before the subscription exists.
     tokio::task::yield_now().await;
     let mut svids = source.subscribe(identity_request(WORKLOAD_X, "x"));

@@ -70,10 +70,12 @@ async fn rejects_leaf_outside_validity_period() {
     let (own, partner) = two_cas();
     let expired_leaf = own.issue_with(WORKLOAD_X, expired);
     assert_eq!(rejection_for(&own, &partner, Some(expired_leaf)).await, HandshakeError::PeerExpired);
+
     let hour = Duration::from_secs(3600);
     let not_yet_valid =
         own.issue_with(WORKLOAD_X, |p| set_validity(p, SystemTime::now() + hour, SystemTime::now() + 2 * hour));
     assert_eq!(rejection_for(&own, &partner, Some(not_yet_valid)).await, HandshakeError::PeerExpired);
+
     let expired_leaf = partner.issue_with(PARTNER, expired);
     assert_eq!(rejection_for(&own, &partner, Some(expired_leaf)).await, HandshakeError::PeerExpired);
 }
@@ -126,6 +128,7 @@ async fn requires_one_canonical_spiffe_id() {
         names(vec![uri("spiffe://nova.test:443/t/t/w/x")]),
         names(vec![uri("spiffe://nova.test")]),
     ];
+
     for (index, leaf) in cases.into_iter().enumerate() {
         assert_eq!(rejection_for(&own, &partner, Some(leaf)).await, HandshakeError::BadSan, "case {index}");
     }
@@ -147,6 +150,7 @@ async fn rejects_svid_as_intermediate() {
         p.is_ca = IsCa::ExplicitNoCa;
         p.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     });
+
     let forged = with_chain(intermediate.issue(SERVICE_A), &[&intermediate]);
     assert_eq!(rejection_for(&own, &partner, Some(forged)).await, HandshakeError::PeerUntrusted);
 }
@@ -165,9 +169,11 @@ async fn requires_matching_intermediate_in_chain() {
     let intermediate = own.intermediate("middle", |_| {});
     let leaf_only = intermediate.issue(WORKLOAD_X);
     assert_eq!(rejection_for(&own, &partner, Some(leaf_only)).await, HandshakeError::UnknownIssuer);
+
     let foreign_intermediate = Ca::new("elsewhere").intermediate("middle", |_| {});
     let foreign = with_chain(foreign_intermediate.issue(WORKLOAD_X), &[&foreign_intermediate]);
     assert_eq!(rejection_for(&own, &partner, Some(foreign)).await, HandshakeError::UnknownIssuer);
+
     let mut with_decoys = with_chain(intermediate.issue(WORKLOAD_X), &[&intermediate]);
     with_decoys.chain.extend((0..8).map(|n| Ca::new(&format!("unrelated {n}")).der()));
     let trust = trust(&own, &[("partner-ca", &partner)]);
@@ -241,6 +247,7 @@ async fn identifies_local_workload() {
     let outcome = connect(&server, &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
     assert_eq!(outcome.client, Ok(()));
     assert_eq!(outcome.alpn.as_deref(), Some(b"http/1.1".as_slice()));
+
     let peer = outcome.server.unwrap();
     assert_eq!((peer.spiffe_id, peer.ca), (Some(id(WORKLOAD_X)), None));
     assert_eq!(peer.cert_sha256.len(), 64);
@@ -251,6 +258,7 @@ async fn identifies_local_workload() {
 async fn identifies_partner_with_its_ca() {
     let own = Ca::new("own");
     let partner = Ca::new("partner");
+
     let other = Ca::new("other");
     let trust = trust(&own, &[("another-ca", &other), ("partner-ca", &partner)]);
     let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
@@ -260,6 +268,7 @@ async fn identifies_partner_with_its_ca() {
         let peer = connect(&server, &raw_client(Some(leaf))).await.server.unwrap();
         assert_eq!((peer.spiffe_id, peer.ca.as_deref()), (Some(id(PARTNER)), Some("partner-ca")));
     }
+
     // The same ID issued by a different partner CA is a different peer.
     let peer = connect(&server, &raw_client(Some(other.issue(PARTNER)))).await.server.unwrap();
     assert_eq!(peer.ca.as_deref(), Some("another-ca"));
@@ -272,9 +281,11 @@ async fn applies_new_roots_to_next_handshake() {
     let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
     let client = raw_client(Some(partner.issue(PARTNER)));
     assert_eq!(connect(&server, &client).await.server, Err(HandshakeError::UnknownIssuer));
+
     trust.store(Arc::new(bundles(&own, &[("partner-ca", &partner)])));
     assert!(connect(&server, &client).await.server.is_ok());
     assert!(connect(&server, &client).await.server.is_ok(), "a repeated handshake should succeed too");
+
     trust.store(Arc::new(bundles(&own, &[])));
     assert_eq!(connect(&server, &client).await.server, Err(HandshakeError::UnknownIssuer));
 }
@@ -288,6 +299,7 @@ async fn presents_rotated_svid() {
     let cell = old.cell(WORKLOAD_X);
     let client = workload_client(&cell, &trust, SERVICE_A);
     assert!(connect(&server, &client).await.server.is_ok());
+
     trust.store(Arc::new(bundles(&new, &[])));
     server.svid.replace(new.svid(SERVICE_A));
     cell.replace(new.svid(WORKLOAD_X));
@@ -299,6 +311,7 @@ async fn disables_session_resumption() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
     let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
+
     // The default rustls client caches sessions and resumes them if the server allows it.
     let client = raw_client(Some(own.issue(WORKLOAD_X)));
     for _attempt in 0..2 {
@@ -317,12 +330,16 @@ async fn verifies_external_host_ca_and_name() {
     let custom = ExternalRoots::Custom(web.roots());
     let valid = handshake_external(&custom, issue(&web, "api.stripe.com")).await;
     assert_eq!(valid, Ok(()));
+
     let wrong_name = handshake_external(&custom, issue(&web, "api.example.com")).await;
     assert_eq!(wrong_name, Err(HandshakeError::WrongIdentity));
+
     let wrong_ca = handshake_external(&custom, issue(&other, "api.stripe.com")).await;
     assert_eq!(wrong_ca, Err(HandshakeError::UnknownIssuer));
+
     let public = handshake_external(&ExternalRoots::Web, issue(&web, "api.stripe.com")).await;
     assert_eq!(public, Err(HandshakeError::UnknownIssuer));
+
     let from_pem = RootSet::from_pem("rule", web.pem().as_bytes()).unwrap();
     assert_eq!(from_pem.fingerprint(), web.roots().fingerprint());
 }
@@ -331,6 +348,7 @@ async fn verifies_external_host_ca_and_name() {
 async fn allows_tls12_only_for_external_hosts() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
+
     let roots = ExternalRoots::Custom(own.roots());
     let external = client_config_for_external(&roots, &[b"http/1.1"], TlsVersions::Tls12And13).unwrap();
     let workload = workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A);

@@ -84,6 +84,7 @@ pub(crate) async fn connect(server: &MtlsServer, client: &Arc<ClientConfig>) -> 
         stream.shutdown().await.map_err(|e| HandshakeError::from_io(&e))?;
         Ok(peer)
     };
+
     let dial = async {
         let name = ServerName::try_from("service-a.t.nova").unwrap();
         let mut stream = TlsConnector::from(Arc::clone(client)).connect(name, client_io).await?;
@@ -93,6 +94,7 @@ pub(crate) async fn connect(server: &MtlsServer, client: &Arc<ClientConfig>) -> 
         let resumed = tls.handshake_kind() != Some(rustls::HandshakeKind::Full);
         io::Result::Ok((tls.tls13_tickets_received(), resumed, tls.alpn_protocol().map(<[u8]>::to_vec)))
     };
+
     let handshake = async { tokio::join!(accept, dial) };
     let (server, client) = tokio::time::timeout(Duration::from_secs(60), handshake).await.unwrap();
     let (tickets, resumed, alpn) = client.as_ref().map_or((0, false, None), Clone::clone);
@@ -179,5 +181,6 @@ pub(crate) async fn connect_external(
         assert_eq!(stream.get_ref().1.server_name(), Some("api.stripe.com"), "SNI is sent");
         assert!(stream.get_ref().1.peer_certificates().is_none(), "the SVID must not be sent to external hosts");
     }
+
     connected.map(drop).map_err(|e| HandshakeError::from_io(&e))
 }

@@ -35,6 +35,7 @@ impl JwksServer {
         let port = listener.local_addr().unwrap().port();
         let request_times = Arc::<Mutex<Vec<Instant>>>::default();
         let handler: Arc<Mutex<Handler>> = Arc::new(Mutex::new(Box::new(handler)));
+
         let log = Arc::clone(&request_times);
         let current_handler = Arc::clone(&handler);
         std::thread::spawn(move || {
@@ -43,6 +44,7 @@ impl JwksServer {
                 (current_handler.lock().unwrap())(stream);
             }
         });
+
         Self { port, request_times, handler }
     }
 
@@ -101,7 +103,9 @@ impl Fixture {
             refresh,
             max_age,
         };
+
         let issuers = Arc::new(TokenIssuers::open(&[config], guard).unwrap());
+
         // Use a long timeout: if the server stalls, a timed-out request arrives together with its retry.
         let timing = RefreshTiming {
             min_interval: MIN_FETCH_INTERVAL,
@@ -134,6 +138,7 @@ fn blocks_loopback_and_metadata_urls() {
         wait_until(host, || fixture.warning().contains("resolves to forbidden address"));
         assert_eq!(fixture.verify(&key), Some(TokenError::KeysUnavailable), "{host}");
     }
+
     assert_eq!(server.request_count(), 0);
 }
 
@@ -161,6 +166,7 @@ fn rejects_oversized_slow_or_invalid_jwks() {
     server.set_handler(|stream| respond(stream, "200 OK", "", "<html>"));
     wait_until("the invalid JWKS warning", || fixture.warning().contains("not a JSON Web Key Set"));
     assert_eq!(fixture.verify(&key), Some(TokenError::KeysUnavailable));
+
     server.set_handler(serve_keys(&[&key]));
     wait_until("a successful fetch", || fixture.verify(&key).is_none());
     wait_until("warnings to clear", || fixture.warning().is_empty());
@@ -173,14 +179,17 @@ fn rate_limits_fetches_for_unknown_keys() {
     let server = JwksServer::start(serve_keys(&[&key]));
     let fixture = Fixture::start("127.0.0.1", server.port, &loopback_guard());
     wait_until("the initial keys", || fixture.verify(&key).is_none());
+
     let mut tokens = 0;
     wait_until("repeated fetches", || {
         tokens += 1;
         assert_eq!(fixture.verify(&unknown), Some(TokenError::UnknownKey));
         server.request_count() >= 4
     });
+
     let request_times = server.request_times.lock().unwrap().clone();
     let gaps: Vec<_> = request_times.windows(2).map(|pair| pair[1] - pair[0]).collect();
+
     // The test records when a request arrives, but the interval starts when its response has been read.
     assert!(gaps.iter().all(|gap| *gap >= MIN_FETCH_INTERVAL / 2), "{gaps:?} for {tokens} tokens");
     assert!(tokens > request_times.len(), "{tokens} tokens, {} requests", request_times.len());
@@ -209,8 +218,10 @@ fn uses_cached_keys_until_max_age() {
     server.set_handler(|stream| respond(stream, "500 Internal Server Error", "", "sorry"));
     wait_until("the fetch failure warning", || fixture.warning().contains("using the previous keys"));
     assert_eq!(fixture.verify(&key), None);
+
     wait_until("the keys to become stale", || fixture.verify(&key) == Some(TokenError::KeysUnavailable));
     assert!(fixture.warning().contains("stale, so its tokens are rejected"), "{}", fixture.warning());
+
     server.set_handler(serve_keys(&[&key]));
     wait_until("the server to recover", || fixture.verify(&key).is_none());
 }
@@ -224,12 +235,14 @@ fn verifies_jwks_server_certificate() {
     });
     let config = leaf.server_config(&[]);
     let body = json!({"keys": [key.jwk()]}).to_string();
+
     let server = JwksServer::start(move |stream| {
         let connection = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
         let mut tls = rustls::StreamOwned::new(connection, stream);
         let _ = read_raw_head(&mut tls);
         let _ = write!(tls, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     });
+
     let dir = tempfile::tempdir().unwrap();
     let correct_ca = dir.path().join("ca.pem");
     let wrong_ca = dir.path().join("other.pem");
@@ -239,6 +252,7 @@ fn verifies_jwks_server_certificate() {
     let untrusting = Fixture::over_tls(server.port, &wrong_ca);
     wait_until("the certificate warning", || untrusting.warning().contains("invalid peer certificate"));
     assert_eq!(untrusting.verify(&key), Some(TokenError::KeysUnavailable));
+
     let fixture = Fixture::over_tls(server.port, &correct_ca);
     wait_until("the initial keys", || fixture.verify(&key).is_none());
 }

@@ -81,6 +81,7 @@ fn rejects_unsigned_token() {
         let unsigned = compact(&json!({"alg": alg, "kid": "k1"}), &valid_claims(), b"");
         assert_eq!(fixture.verify(&unsigned).err(), Some(TokenError::Algorithm), "{alg:?}");
     }
+
     // The pinned algorithm with an empty signature.
     let unsigned = compact(&json!({"alg": "ES256", "kid": "k1"}), &valid_claims(), b"");
     assert_eq!(fixture.verify(&unsigned).err(), Some(TokenError::Signature));
@@ -126,6 +127,7 @@ fn ignores_keys_in_token_header() {
         Header { x5c: Some(x5c), ..attacker.header() },
         Header { jwk: Some(serde_json::from_value(attacker.jwk()).unwrap()), ..attacker.header() },
     ];
+
     for header in headers {
         let token = sign(&header, &valid_claims(), &attacker);
         assert_eq!(fixture.verify(&token).err(), Some(TokenError::Signature), "{header:?}");
@@ -161,6 +163,7 @@ fn rejects_forged_or_tampered_token() {
     let fixture = Fixture::new();
     let other_key = sign(&fixture.key.header(), &valid_claims(), &IssuerKey::ec("k1"));
     assert_eq!(fixture.verify(&other_key).err(), Some(TokenError::Signature));
+
     let token = sign(&fixture.key.header(), &valid_claims(), &fixture.key);
     let (head, signature) = token.rsplit_once('.').unwrap();
     let mut other = valid_claims();
@@ -168,11 +171,13 @@ fn rejects_forged_or_tampered_token() {
     let forged = sign(&fixture.key.header(), &other, &IssuerKey::ec("k1"));
     let (forged_head, _) = forged.rsplit_once('.').unwrap();
     assert_eq!(fixture.verify(&format!("{forged_head}.{signature}")).err(), Some(TokenError::Signature));
+
     for malformed in
         [format!("{head}."), format!("{head}.{signature}="), format!("{token}.x"), format!(" {token}"), head.to_owned()]
     {
         assert!(fixture.verify(&malformed).is_err(), "{malformed}");
     }
+
     assert!(fixture.verify(&token).is_ok());
 }
 
@@ -183,8 +188,10 @@ fn rejects_wrong_or_missing_audience() {
     for aud in wrong.as_array().unwrap() {
         assert_eq!(fixture.rejection_for(|_, claims| claims["aud"] = aud.clone()), TokenError::Audience, "{aud}");
     }
+
     let remove_audience = |_: &mut Header, claims: &mut Value| _ = claims.as_object_mut().unwrap().remove("aud");
     assert_eq!(fixture.rejection_for(remove_audience), TokenError::Audience);
+
     let mut multiple_audiences = valid_claims();
     multiple_audiences["aud"] = json!(["invoices", "nova"]);
     assert!(fixture.verify_claims(&multiple_audiences).is_ok());
@@ -195,9 +202,11 @@ fn validates_exp_and_nbf() {
     let fixture = Fixture::new();
     assert_eq!(fixture.rejection_for(|_, claims| claims["exp"] = (now() - 60).into()), TokenError::Expired);
     assert_eq!(fixture.rejection_for(|_, claims| claims["nbf"] = (now() + 90).into()), TokenError::NotYetValid);
+
     for exp in [Value::Null, json!("soon"), json!(-1), json!([])] {
         assert_eq!(fixture.rejection_for(|_, claims| claims["exp"] = exp.clone()), TokenError::Claims, "{exp}");
     }
+
     // Within the configured leeway of 30 seconds.
     let mut skewed = valid_claims();
     skewed["exp"] = (now() - 2).into();
@@ -226,6 +235,7 @@ fn extracts_only_requested_claims() {
     claims["secret"] = "not requested".into();
     let token = fixture.verify_claims(&claims).unwrap();
     assert_eq!((&*token.issuer, token.subject.as_deref()), (ISSUER, Some("alice")));
+
     let values = |name: &str| token.claim(name).iter().map(|value| value.to_string()).collect::<Vec<_>>();
     assert_eq!(values("role"), ["ops", "7", "true", "admin"]);
     assert_eq!((values("scope"), values("n")), (vec!["read".to_owned(), "write".to_owned()], vec!["5".to_owned()]));
@@ -268,11 +278,13 @@ fn validates_jwt_svid() {
             .verify(&sign(&key.header(), claims, key), &service_a())
             .map(|verified| verified.to_policy_token([].into_iter()))
     };
+
     let claims_with = |claim: &str, value: Value| {
         let mut claims = svid_claims();
         claims[claim] = value;
         claims
     };
+
     let cases = [
         (claims_with("aud", json!("orders")), TokenError::Audience),
         (claims_with("aud", json!("spiffe://nova.test/t/t/w/b")), TokenError::Audience),
@@ -283,9 +295,11 @@ fn validates_jwt_svid() {
         (claims_with("exp", json!(now() - 60)), TokenError::Expired),
         (claims_with("exp", Value::Null), TokenError::Claims),
     ];
+
     for (claims, expected) in cases {
         assert_eq!(verify(&claims, &key).err(), Some(expected), "{claims}");
     }
+
     // An `x509-svid` key must not verify tokens.
     assert_eq!(verify(&svid_claims(), &x509).err(), Some(TokenError::UnknownKey));
     let token = verify(&svid_claims(), &key).unwrap();
@@ -305,11 +319,13 @@ fn reloads_jwt_svid_bundle() {
     let second = IssuerKey::ec("second");
     let verify_error = |key: &IssuerKey| issuers.verify(&sign(&key.header(), &svid_claims(), key), &service_a()).err();
     assert_eq!((verify_error(&first), warnings()), (Some(TokenError::Issuer), vec![]), "the bundle is optional");
+
     write_bundle(&spiffe_bundle(&[(&first, "jwt-svid")]));
     wait_until("the first key", || verify_error(&first).is_none());
     write_bundle(&spiffe_bundle(&[(&second, "jwt-svid")]));
     wait_until("the second key", || verify_error(&second).is_none());
     assert_eq!(verify_error(&first), Some(TokenError::UnknownKey));
+
     write_bundle("not a bundle");
     wait_until("the invalid bundle warning", || {
         warnings().iter().any(|text| text.contains("keeping the previous keys"))
@@ -327,6 +343,7 @@ fn drops_withdrawn_or_stale_jwt_svid_keys() {
     let publish = |set: String| drop(source.send_replace(set.into_bytes().into()));
     let components = ComponentRegistry::new(issuers.iter().map(|issuer| Arc::clone(issuer) as _).collect());
     let warnings = |hours| components.warnings(SystemTime::now() + Duration::from_hours(hours)).concat();
+
     // A source may report an empty key set in either form.
     for empty_set in ["", r#"{"keys": []}"#] {
         publish(json!({"keys": [key.jwk()]}).to_string());
@@ -349,13 +366,16 @@ fn fuzz_smoke_rejects_mutated_token() {
             if mutated[index] == byte {
                 continue;
             }
+
             mutated[index] = byte;
             let _ = nova_supervisor::jwt::UnverifiedToken::parse(&mutated);
+
             if let Ok(text) = std::str::from_utf8(&mutated) {
                 assert!(fixture.verify(text).is_err(), "byte {index} as {byte}");
             }
         }
     }
+
     let set = json!({"keys": [fixture.key.jwk()]}).to_string().into_bytes();
     for index in 0..set.len() {
         for byte in [b'"', b'{', b']', b'0', 0, 0xff] {

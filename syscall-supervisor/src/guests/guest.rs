@@ -119,6 +119,7 @@ impl GuestHandler {
             Ok(_) | Err(ReceiveHelloError::Invalid) => self.audit_rejection(reason::BAD_HELLO),
             Err(ReceiveHelloError::TokenMismatch) => self.audit_rejection(reason::WRONG_TOKEN),
         }
+
         None
     }
 
@@ -127,6 +128,7 @@ impl GuestHandler {
         tracing::debug!("guest connected");
         let result = Arc::clone(&self).serve_requests(stream).await;
         tracing::debug!(error = result.as_ref().err().map(ToString::to_string), "guest disconnected");
+
         // Any other error means that the guest has exited or will reconnect.
         if result.is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
             self.audit_rejection(reason::BAD_MESSAGE);
@@ -153,6 +155,7 @@ impl GuestHandler {
         let mut message = Vec::new();
         let mut held = JoinSet::new();
         responses.send(LOADER_SUPPORTED).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
+
         loop {
             let mut header = [0; HEADER_LEN];
             reader.read_exact(&mut header).await?;
@@ -160,12 +163,14 @@ impl GuestHandler {
             reader.read_exact(&mut message).await?;
             let (image, request) = SyscallRequest::decode_with_image(&message).map_err(invalid)?;
             let app = self.endpoint.app_for(image).ok_or(MalformedMessageError).map_err(invalid)?;
+
             let is_start = matches!(request, SyscallRequest::Start { .. });
             let cost = if is_start { START_COST } else { 1 + message.len() / BYTES_PER_REQUEST };
             let delay = self.rate_limit.acquire(cost as u64, REQUESTS_PER_SECOND);
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }
+
             while held.try_join_next().is_some() {}
             let response = match request {
                 SyscallRequest::Start { id, arch } => Some(self.handle_start(app, id, arch)),
@@ -173,6 +178,7 @@ impl GuestHandler {
                     let started = Instant::now();
                     let outcome = self.decide(&app, &call);
                     self.counters.observe_decision(started.elapsed());
+
                     if self.decider.should_hold(&call, &outcome) && held.len() < MAX_HELD_SYSCALLS {
                         held.spawn(Arc::clone(self).hold(app, call, outcome, responses.clone()).in_current_span());
                         None
@@ -187,6 +193,7 @@ impl GuestHandler {
                     None
                 }
             };
+
             if let Some(response) = response {
                 responses.send(response).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
             }
@@ -201,6 +208,7 @@ impl GuestHandler {
             reason::LOG_UNWRITABLE => recording.mark_incomplete(outcome.reason),
             _ => recording.add(call, &outcome),
         };
+
         let written = written.inspect_err(|error| tracing::debug!(%error, "failed to write the recording"));
         written.map_or_else(|_| denial(reason::LOG_UNWRITABLE), |()| outcome)
     }
@@ -237,6 +245,7 @@ impl GuestHandler {
             // These syscalls have already failed in the guest, and are audited below.
             let _ = recording.mark_incomplete(reason::UNANSWERED);
         }
+
         // The count is guest-controlled, so cap it to keep the totals from overflowing.
         let count = count.min(u32::MAX.into());
         self.counters.add(&self.endpoint.app.key(), call, &outcome, count);

@@ -177,6 +177,7 @@ impl GuestRegistry {
             endpoints.into_iter().map(|endpoint| (endpoint.pod_uid.clone(), endpoint)).collect();
         let mut listeners = self.listeners();
         listeners.retain(|pod, entry| desired.get(pod) == Some(&entry.guest.endpoint));
+
         let mut errors = Vec::new();
         for (pod, endpoint) in desired {
             if listeners.contains_key(&pod) {
@@ -187,6 +188,7 @@ impl GuestRegistry {
                 Err(error) => errors.push(error),
             }
         }
+
         errors
     }
 
@@ -199,11 +201,13 @@ impl GuestRegistry {
         let (accept_tx, accept_rx) = mpsc::channel(ACCEPT_QUEUE_LEN);
         let mut tasks = vec![tokio::spawn(Arc::clone(&guest).run(accept_rx)).abort_handle()];
         let socket = listener.as_ref().map(|listener| listener.path().to_owned());
+
         if let Some(listener) = listener {
             let accept_task =
                 accept_hybrid(listener, Arc::clone(&guest), accept_tx.clone(), self.pressure.accept_loop());
             tasks.push(tokio::spawn(accept_task).abort_handle());
         }
+
         Ok(GuestListener { guest, accept_tx, socket, tasks, past_denials: Arc::clone(&self.past_denials) })
     }
 
@@ -281,6 +285,7 @@ impl Component for GuestRegistry {
                  is complete";
             return vec![warning.to_owned()];
         }
+
         let warning = |guest: &Arc<GuestHandler>| {
             let app = &guest.endpoint.app;
             if guest.endpoint.is_recorded {
@@ -289,9 +294,11 @@ impl Component for GuestRegistry {
                     app.workload
                 ));
             }
+
             (!guest.endpoint.has_containers && !self.decider.profiles.has_profile(app))
                 .then(|| decider::missing_profile_message(app))
         };
+
         let warnings: BTreeSet<String> = self.list().iter().filter_map(warning).collect();
         warnings.into_iter().collect()
     }

@@ -53,19 +53,23 @@ impl ProfileDirectory {
             self.files.clear();
             self.keys = keys_text;
         }
+
         let mut errors =
             Vec::from_iter(self.revoked.refresh(keys, &mut self.serials).err().map(ProfileStoreError::Revocations));
         self.files.retain(|path, _| paths.contains(path));
+
         for path in paths {
             let version = file_watch::fingerprint(&path);
             if self.files.get(&path).is_some_and(|file| file.version == version) {
                 continue;
             }
+
             match load_profile(&path, keys) {
                 Ok(approved) => drop(self.files.insert(path, LoadedFile { version, approved: Arc::new(approved) })),
                 Err(error) => errors.push(error),
             }
         }
+
         Ok(errors)
     }
 
@@ -82,6 +86,7 @@ impl ProfileDirectory {
         if self.problem().is_some() {
             return (ActiveProfiles::default(), Vec::new());
         }
+
         let mut highest: HashMap<String, Arc<ApprovedProfile>> = HashMap::new();
         for LoadedFile { approved, .. } in self.files.values() {
             let subject = approved.subject();
@@ -92,6 +97,7 @@ impl ProfileDirectory {
                 highest.insert(subject, Arc::clone(approved));
             }
         }
+
         let mut ignored = Vec::new();
         highest.retain(|subject, approved| {
             // A revoked profile still counts as the highest serial, so that its predecessor is not reactivated.
@@ -102,12 +108,14 @@ impl ProfileDirectory {
             ignored.extend(warning);
             is_active
         });
+
         ignored.sort();
         for (subject, approved) in &mut highest {
             if let Some(unchanged) = previous.get(subject).filter(|previous| previous.sha256 == approved.sha256) {
                 *approved = Arc::clone(unchanged);
             }
         }
+
         (highest, ignored)
     }
 
@@ -150,9 +158,11 @@ fn list_profiles(dir: &Path) -> Result<BTreeSet<PathBuf>, ProfileStoreError> {
             paths.insert(path);
         }
     }
+
     if paths.len() > MAX_PROFILES {
         return Err(ProfileStoreError::TooMany(dir.to_owned(), MAX_PROFILES));
     }
+
     Ok(paths)
 }
 

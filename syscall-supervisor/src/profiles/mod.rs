@@ -128,6 +128,7 @@ impl ProfileStore {
                 return vec![problem];
             }
         };
+
         let (active, ignored) = dir.select_active(&self.active.load());
         self.ignored.store(Arc::new(ignored));
         self.active.store(Arc::new(active));

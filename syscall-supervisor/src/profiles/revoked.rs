@@ -69,6 +69,7 @@ fn parse_serial(path: &Path) -> Option<u64> {
 fn read_revocations(path: &Path, keys: &VerifyKeys, node: &str) -> Result<(u64, Vec<String>), RevocationError> {
     let bytes = file_watch::read(path, MAX_COMPRESSED as u64)?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+
     // Revocations remain valid after the bundle expires.
     let options = VerifyOptions { keys, key_id: None, scope: node, now, stale_grace: u64::MAX, newer_than: None };
     // Only the data is used here, so the Rego modules are not parsed.

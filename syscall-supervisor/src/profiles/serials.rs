@@ -38,6 +38,7 @@ impl SerialStore {
             let bytes = files::read(file, MAX_FILE_BYTES).map_err(|error| error.to_string())?;
             serde_json::from_slice::<BTreeMap<String, SerialEntry>>(&bytes).map_err(|error| error.to_string())
         };
+
         // If existence cannot be determined, assume that the file exists.
         let may_exist = |file: &&Path| file.try_exists().unwrap_or(true);
         let loaded = file.as_deref().filter(may_exist).map(|file| (file, read(file)));

@@ -21,9 +21,11 @@ fn rotates_and_prunes_in_sandbox() {
     let node = TestNode::allowing_getpid(NodeOptions { audit, ..NodeOptions::default() });
     let mut guest = node.connect_guest(POD_A);
     let log = node.path("syscalls.jsonl");
+
     for index in 0..2000 {
         assert_eq!(guest.exec(long_exec(index)), 0);
     }
+
     wait_until("the oldest file is deleted", || {
         let report = verify_log(std::slice::from_ref(&log), None, |_, _, _| {});
         report.is_ok_and(|report| report.faults.is_empty() && report.deleted_start.is_some())
@@ -37,8 +39,10 @@ fn records_match_schema() {
     let node = TestNode::allowing_getpid(NodeOptions { audit: "bytes_per_hour = 65536", ..NodeOptions::default() });
     assert!(node.connect_guest_with(POD_A, [8; 16], HelloKind::Syscalls).is_closed());
     assert!(node.connect_guest(POD_B).plan().is_err());
+
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.syscall(GETPID), 0);
+
     (0..200).for_each(|index| assert_eq!(guest.exec(long_exec(index)), 0));
     node.wait_for_record(&["dropped"]);
     assert_matches_audit_schema(&node.path("syscalls.jsonl"), "connection dropped start started syscall");
@@ -49,6 +53,7 @@ fn records_match_schema() {
 fn schema_lists_every_event_field() {
     let read = |path| fs::read_to_string(workspace_root().join(path)).unwrap();
     let schema: Value = serde_json::from_str(&read("docs/audit.schema.json")).unwrap();
+
     let source = read("syscall-supervisor/src/event.rs");
     let body = source.split_once("struct AuditEvent {").unwrap().1.split_once("\n}").unwrap().0;
     for field in body.lines().filter(|line| line.ends_with(',') && !line.contains("///")) {

@@ -9,16 +9,20 @@ use crate::test_node::{EPERM, GETPID, NodeOptions, POD_B, SYSLOG, TestNode, imag
 fn selects_profile_by_container_image_within_workload() {
     let node = TestNode::new(NodeOptions::default());
     node.give_pod_b_containers();
+
     for (workload, digit, call) in [("b", "1", "getpid"), ("b", "2", "syslog"), ("a", "3", "syslog")] {
         node.publish(&format!("{digit}.json"), &node.signed_profile_for_image(workload, digit, &[call]));
     }
+
     wait_until("a row for each image of pod-b", || node.admin_json("profiles", &[]).as_array().unwrap().len() == 3);
     let mut guest = node.connect_guest(POD_B);
     assert!(guest.plan().is_err() && guest.syscall(GETPID) == EPERM, "a request without an image has no profile");
+
     for (digit, expected) in [("1", (true, 0, EPERM)), ("2", (true, EPERM, 0)), ("3", (false, EPERM, EPERM))] {
         guest.image = ImageDigest::new(image(digit)).ok();
         assert_eq!((guest.plan().is_ok(), guest.syscall(GETPID), guest.syscall(SYSLOG)), expected, "image {digit}");
     }
+
     assert_eq!(node.wait_for_record(&["\"call\":\"syslog\"", "call_not_listed"])["image"], image("1"));
     assert_eq!(node.wait_for_record(&["\"kind\":\"start\"", &image("3")])["reason"], "no_profile");
 }

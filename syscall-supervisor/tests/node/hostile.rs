@@ -28,6 +28,7 @@ fn identifies_guest_by_socket() {
 fn logs_rejection_in_connection_span() {
     let node = TestNode::new(NodeOptions::default());
     assert!(node.connect_guest_with(POD_A, *b"wrong-boot-token", HelloKind::Syscalls).is_closed());
+
     let log = || std::fs::read_to_string(node.path("errors")).unwrap();
     wait_until("the rejection to be logged", || log().contains("wrong_token"));
     let log = log();
@@ -41,6 +42,7 @@ fn logs_rejection_in_connection_span() {
 fn rejects_peer_with_wrong_uid() {
     let node = TestNode::new(NodeOptions::default());
     node.write_endpoints(&format!(", vmm_uid: {}", nix::unistd::getuid().as_raw() + 1));
+
     // The first call may still reach the previous endpoint, which closes its connections.
     wait_until("the connection to be rejected", || {
         let is_rejected = node.connect_guest(POD_B).try_syscall(GETPID, None).is_err();
@@ -54,12 +56,14 @@ fn serves_neighbour_during_syscall_flood() {
     let node = TestNode::new(NodeOptions { audit: "bytes_per_hour = 65536", ..NodeOptions::default() });
     node.approve("b", 1, &["getpid"]);
     let stop = AtomicBool::new(false);
+
     let responses = AtomicU64::new(0);
     let started = Instant::now();
     let mut latencies = std::thread::scope(|scope| {
         scope.spawn(|| flood(&node, &stop, &responses));
         let mut guest = node.connect_guest(POD_B);
         let mut latencies = Vec::new();
+
         // Exceed the flooder's burst allowance, and take enough samples that a loaded machine cannot skew the
         // percentile.
         while (responses.load(Ordering::Relaxed) < 15_000 || latencies.len() < 100) && started.elapsed() < FLOOD_TIMEOUT
@@ -68,15 +72,18 @@ fn serves_neighbour_during_syscall_flood() {
             assert_eq!(guest.syscall(GETPID), 0);
             latencies.push(sent_at.elapsed());
         }
+
         stop.store(true, Ordering::Relaxed);
         latencies
     });
+
     let responses = responses.into_inner();
     latencies.sort();
     let p90 = latencies[latencies.len() * 9 / 10];
     nova_testkit::latency::report("p90 during a syscall flood", p90, Duration::from_secs(1));
     let max_responses = 5_000 * (started.elapsed().as_secs() + 3);
     assert!((15_000..max_responses).contains(&responses), "{responses} responses in {:?}", started.elapsed());
+
     let audit_bytes: usize =
         node.audit_records(&["\"pod_uid\":\"pod-a\""]).iter().map(|record| record.to_string().len()).sum();
     assert!(audit_bytes < 2 * 65_536, "{audit_bytes} bytes");
@@ -94,6 +101,7 @@ fn flood(node: &TestNode, stop: &AtomicBool, responses: &AtomicU64) {
             let target = ExecTarget { files: vec![ExecFile { path, sha256: None }], ..ExecTarget::default() };
             requests.extend(guest.syscall_request(59, Some(target)).encode());
         }
+
         guest.stream.write_all(&requests).unwrap();
         for _ in 0..100 {
             assert!(matches!(guest.read_response(), Ok(SyscallResponse::Verdict { errno: EPERM, .. })));
@@ -113,13 +121,16 @@ fn closes_connection_on_malformed_message() {
         assert!(guest.is_closed());
         assert_eq!(node.connect_guest(POD_A).syscall(GETPID), 0);
     }
+
     assert_eq!(node.wait_for_record(&["bad_message"])["pod_uid"], POD_A);
+
     // Guest-supplied counts must not overflow the totals.
     let mut guest = node.connect_guest(POD_A);
     for timed_out in [true, false, true] {
         let denied = SyscallRequest::Denied { arch: X86_64, number: SYSLOG, timed_out, count: u64::MAX };
         guest.stream.write_all(&denied.encode()).unwrap();
     }
+
     assert_eq!(guest.syscall(GETPID), 0);
     for reason in ["\"unanswered\"", "\"refused_in_guest\""] {
         assert_eq!(node.wait_for_record(&[reason])["call"], "syslog");
@@ -133,6 +144,7 @@ fn authenticated_connection_evicts_previous() {
     assert_eq!(first.syscall(GETPID), EPERM);
     assert!(node.connect_guest_with(POD_A, [8; 16], HelloKind::Syscalls).is_closed());
     assert_eq!(first.syscall(GETPID), EPERM, "a connection with the wrong token must not evict the current one");
+
     let mut second = node.connect_guest(POD_A);
     assert_eq!(second.syscall(GETPID), EPERM);
     assert!(first.is_closed());
@@ -148,6 +160,7 @@ fn logs_denials_after_allowed_flood() {
             assert_eq!(guest.exec(ExecTarget { arguments, ..super::exec_target(path, 9) }), errno);
         }
     };
+
     flood("/bin/app", 0);
     node.wait_for_record(&["dropped", "\"allow\""]);
     flood("/bin/other", EPERM);

@@ -28,13 +28,16 @@ fn enforces_and_reloads_profile() {
     assert!(!guest.plan().unwrap().filters.is_empty());
     assert_eq!((guest.syscall(GETPID), guest.syscall(SYSLOG), guest.syscall(MOUNT)), (0, EPERM, EPERM));
     assert_eq!((guest.exec(exec_target("/bin/app", 9)), guest.exec(exec_target("/bin/app", 8))), (0, EPERM));
+
     let denial = node.wait_for_record(&["\"call\":\"syslog\""]);
     assert_eq!((&denial["reason"], &denial["pod_uid"]), (&Value::from("call_not_listed"), &Value::from(POD_A)));
     assert_eq!(node.wait_for_record(&["\"call\":\"mount\""])["reason"], "never_allowed");
+
     let exec_denial = node.wait_for_record(&["program_not_listed"]);
     assert_eq!(exec_denial["program"], "/bin/app");
     assert_eq!(exec_denial["arguments"][1], "--now");
     assert_eq!(exec_denial["loader"], "/nix/ld.so");
+
     node.approve("a", 3, &["getpid", "syslog"]);
     assert_eq!(guest.syscall(SYSLOG), 0, "the new profile should apply to the existing connection");
 }
@@ -46,15 +49,18 @@ fn rejects_tampered_or_rolled_back_profile() {
     node.publish("a.json", &old);
     wait_until("the first profile to be active", || node.serial("a") == 1);
     node.approve("a", 2, &["getpid"]);
+
     for (name, bytes) in [("a.json", old.replace("syslog", "getppid")), ("a.json", old[..old.len() / 2].to_owned())] {
         node.publish(name, &bytes);
         node.wait_until_reported("a.json");
         assert_eq!(node.serial("a"), 2);
     }
+
     // A validly signed profile with a lower serial is rejected, even after a restart.
     node.publish("a.json", &old);
     wait_until("the profile to be deactivated", || node.serial("a").is_null());
     assert!(node.admin_text("ready").contains("approve and sign one with serial 3"));
+
     node.restart();
     assert!(node.serial("a").is_null());
     assert_eq!(node.connect_guest(POD_A).syscall(SYSLOG), EPERM);
@@ -66,18 +72,22 @@ fn rejects_profile_revoked_by_bundle() {
     node.publish("a.json", &node.signed_profile("a", 1, &["getpid"]));
     node.wait_until_reported("the revoked profiles are unknown");
     assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM);
+
     node.revoke(1, &"0".repeat(64));
     node.approve("a", 1, &["getpid"]);
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.syscall(GETPID), 0);
+
     node.revoke(10, &node.sha256("a"));
     wait_until("the syscall to be denied", || guest.syscall(GETPID) == EPERM);
     let first = node.signed_profile("a", 1, &["getpid"]);
     node.publish("a.json", &node.signed_profile_after(Some(&first), "a", 2, &["getpid"]));
     node.wait_until_reported("sign a new one with serial 3");
     assert_eq!(guest.syscall(GETPID), EPERM);
+
     let command = node.admin_json("denials", &[])["propose"][0].to_string();
     assert!(command.contains("a.json --serial 3"), "the proposed command should produce a usable profile: {command}");
+
     node.approve("a", 3, &["getpid", "syslog"]);
     assert_eq!(guest.syscall(GETPID), 0, "a newer profile should be accepted");
 }
@@ -95,6 +105,7 @@ fn bundle_rollback_keeps_revocations() {
     node.wait_until_reported(rollback);
     node.restart();
     assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM);
+
     node.wait_until_reported(rollback);
     node.revoke(3, &unrelated_hash);
     node.approve("a", 2, &["getpid"]);
@@ -111,6 +122,7 @@ fn reads_revocations_from_bundle_store() {
     node.approve("a", 1, &["getpid"]);
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.syscall(GETPID), 0);
+
     std::fs::write(node.path("store/bundle-9.tar.gz"), "an older bundle that is never read").unwrap();
     node.revoke(10, &node.sha256("a"));
     std::fs::rename(node.path("bundle.tar.gz"), node.path("store/bundle-10.tar.gz")).unwrap();
@@ -128,6 +140,7 @@ fn denies_launch_without_profile() {
     assert!(reason.contains("nova-policy profile") && reason.contains(&test_node::image("b")), "{reason}");
     assert_eq!(guest.syscall(GETPID), EPERM);
     assert_eq!(node.wait_for_record(&["\"call\":\"getpid\""])["reason"], "no_profile");
+
     let ready = node.admin_text("ready");
     assert!(ready.contains("warning: no approved syscall profile"), "{ready}");
     assert_eq!(node.admin_json("denials", &[])["propose"], json!([]), "no proposal is expected before recording");
@@ -139,11 +152,13 @@ fn record_mode_allows_and_logs_syscalls() {
     let mut guest = node.connect_guest(POD_A);
     assert!(guest.plan().is_ok());
     assert_eq!((guest.syscall(SOCKET), guest.exec(exec_target("/bin/any", 1)), guest.syscall(MOUNT)), (0, 0, EPERM));
+
     for call in ["\"call\":\"socket\"", "\"program\":\"/bin/any\""] {
         let record = node.wait_for_record(&[call]);
         assert_eq!(record["verdict"], "recorded");
         assert_eq!(record["image"], test_node::image("a"));
     }
+
     assert_eq!(node.wait_for_record(&["\"call\":\"mount\""])["verdict"], "deny");
     assert!(node.admin_text("ready").contains("record mode is on"));
 }
@@ -153,17 +168,21 @@ fn holds_syscall_for_operator_verdict() {
     let node = TestNode::allowing_getpid(NodeOptions { node: "hold = \"5m\"", ..NodeOptions::default() });
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.plan().unwrap().hold_ms, 300_000, "the guest should be sent the hold time");
+
     for (command, errno) in [("allow", 0), ("deny", EPERM)] {
         let request = guest.syscall_request(SYSLOG, None);
         std::io::Write::write_all(&mut guest.stream, &request.encode()).unwrap();
         assert_eq!((guest.syscall(GETPID), guest.syscall(MOUNT)), (0, EPERM), "these should not be held");
+
         wait_until("the syscall to be held", || node.admin_json("waiting", &[])[0]["call"] == "syslog");
         let id = node.admin_json("waiting", &[])[0]["id"].to_string();
         assert!(node.admin(command, &[&id]).status.success());
+
         let response = guest.read_response();
         assert!(matches!(response, Ok(SyscallResponse::Verdict { errno: actual, .. }) if actual == errno), "{command}");
         assert_eq!(node.admin(command, &[&id]).status.code(), Some(1), "the syscall should no longer be held");
     }
+
     assert_eq!(node.wait_for_record(&["allowed_by_operator"])["verdict"], "allow");
     assert_eq!(node.wait_for_record(&["call_not_listed"])["verdict"], "deny");
 }
@@ -211,12 +230,16 @@ fn closes_connection_on_endpoint_change() {
     let node = TestNode::new(NodeOptions::default());
     let mut guest = node.connect_guest(POD_B);
     assert_eq!(guest.syscall(GETPID), EPERM);
+
     node.write_endpoints("}}\n    generation: 2\n    labels: {x: {y: z");
+
     // An invalid endpoints file is reported and ignored.
     node.wait_until_reported("endpoints.yaml");
     assert_eq!(guest.syscall(GETPID), EPERM);
+
     node.write_endpoints(&format!(", vmm_uid: {}", nix::unistd::getuid().as_raw() + 1));
     assert!(guest.is_closed());
+
     // Denials outlive the endpoint.
     let denials = node.admin_json("denials", &[]);
     assert_eq!(denials["denials"][0]["call"], "getpid");
@@ -229,24 +252,29 @@ fn lists_and_replays_denials() {
     let node = TestNode::allowing_getpid(NodeOptions::default());
     let mut guest = node.connect_guest(POD_A);
     assert_eq!([guest.syscall(SYSLOG), guest.syscall(SYSLOG), guest.exec(exec_target("/bin/sh", 1))], [EPERM; 3]);
+
     let profiles = node.admin_text("profiles");
     assert!(profiles.contains("owner:owner, security:security") && profiles.contains("none"), "{profiles}");
+
     let denials = node.admin_json("denials", &[]);
     let find_denial =
         |call: &str| denials["denials"].as_array().unwrap().iter().find(|denial| denial["call"] == call).cloned();
     let syslog = find_denial("syslog").unwrap();
     let execve = find_denial("execve").unwrap();
     assert_eq!((&syslog["count"], &execve["program"]), (&Value::from(2), &Value::from("/bin/sh")));
+
     let table = node.admin_text("denials");
     let selector_args = format!("--workload a --image {} --from", test_node::image("a"));
     assert!(table.contains("nova-policy profile propose --log") && table.contains(&selector_args), "{table}");
     assert!(table.contains("since this supervisor started"), "{table}");
+
     let id = syslog["id"].as_str().unwrap();
     node.wait_for_record(&[id]);
     node.approve("a", 2, &["getpid", "syslog"]);
     let replay = node.admin_json("replay", &[id]);
     assert_eq!((&replay["then"]["verdict"], &replay["now"]["verdict"]), (&Value::from("deny"), &Value::from("allow")));
     assert_eq!(node.admin("replay", &["1-1"]).status.code(), Some(1));
+
     let metrics = node.admin_text("metrics");
     let expected_metric = "nova_syscalls_total{workload=\"a\",tenant=\"t\",call=\"syslog\",verdict=\"deny\",reason=\"call_not_listed\"} 2";
     assert!(metrics.contains(expected_metric), "{metrics}");
@@ -256,6 +284,7 @@ fn lists_and_replays_denials() {
 fn check_reports_all_errors() {
     let node = TestNode::new(NodeOptions::default());
     assert!(combined_output(&node.check()).contains("configuration is valid"));
+
     node.publish("b.json", "{}");
     node.publish("c.json", &node.signed_profile("a", 1, &[]).replace("/bin/app", "/bin/sh"));
     std::fs::write(node.path("endpoints.yaml"), "endpoints: 7").unwrap();
@@ -271,11 +300,13 @@ fn denies_when_required_audit_log_fails() {
     let node = TestNode::allowing_getpid(NodeOptions { audit: "required = false", ..full_disk });
     let mut guest = node.connect_guest(POD_A);
     assert!((0..50).all(|_| guest.syscall(GETPID) == 0));
+
     drop(node);
     let node = TestNode::allowing_getpid(full_disk);
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.syscall(GETPID), EPERM, "even the first syscall should be denied");
     assert!(guest.plan().unwrap_err().contains("log"));
+
     let ready = node.admin("ready", &[]);
     assert!(!ready.status.success() && combined_output(&ready).contains("free up disk space"), "{ready:?}");
     assert_eq!(guest.syscall(EXECVE), EPERM);
@@ -304,15 +335,18 @@ fn records_one_pod_beyond_log_budget() {
     node.wait_until_reported("workload b is being recorded");
     let mut guest = node.connect_guest(POD_B);
     guest.plan().unwrap();
+
     for index in 0..1000 {
         let target = ExecTarget { arguments: vec![format!("secret-{index}").into()], ..exec_target("/bin/app", 9) };
         assert_eq!(guest.exec(target), 0);
     }
+
     assert_eq!((guest.syscall(SYSLOG), guest.syscall(MOUNT)), (0, EPERM));
     let recording = std::fs::read_to_string(node.path("recordings/pod-b.jsonl")).unwrap();
     let calls = recording.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["call"].clone());
     assert_eq!(calls.collect::<Vec<_>>(), ["execve", "syslog", "mount"]);
     assert!(!recording.contains("secret"), "{recording}");
+
     node.wait_for_record(&["log_budget"]);
     assert_eq!(node.connect_guest(POD_A).syscall(SYSLOG), EPERM, "other pods stay enforced");
 }

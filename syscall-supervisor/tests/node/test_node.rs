@@ -63,8 +63,10 @@ impl TestNode {
         for subdir in ["profiles", "recordings", "guests/pod-a", "guests/pod-b"] {
             fs::create_dir_all(dir.path().join(subdir)).unwrap();
         }
+
         let release = Signer::new("release");
         fs::write(dir.path().join("keys.json"), release.public.to_json()).unwrap();
+
         let NodeOptions { node, profiles, recording, audit, log, metrics_port } = options;
         let metrics =
             metrics_port.map(|port| format!("[metrics]\nlisten = \"127.0.0.1:{port}\"\n")).unwrap_or_default();
@@ -74,6 +76,7 @@ impl TestNode {
              [recording]\n{recording}\n[guests]\nroot = \"guests\"\n[audit]\nfile = \"{}\"\n{audit}\n[admin]\nsocket = \"syscalls.sock\"\n{metrics}",
             log.unwrap_or("syscalls.jsonl")
         );
+
         fs::write(dir.path().join("syscalls.toml"), config).unwrap();
         fs::write(dir.path().join("endpoints.yaml"), endpoints_yaml("")).unwrap();
         let process = spawn_supervisor(&dir);
@@ -176,6 +179,7 @@ impl TestNode {
             },
             "nova": {"programs": [{"path": "/bin/app", "sha256": "09".repeat(32)}], "execute": ["/bin"]},
         });
+
         let profile = Profile::parse(profile.to_string().as_bytes()).unwrap();
         let approvals = [(Role::Owner, &self.owner, "owner"), (Role::Security, &self.security, "security")]
             .map(|(role, key, id)| nova_profile::approve(&profile, role, &key.signing, id).unwrap());
@@ -327,6 +331,7 @@ impl Guest {
             self.stream.read_exact(&mut head)?;
             let mut message = vec![0; parse_header(head).unwrap()];
             self.stream.read_exact(&mut message)?;
+
             let response = SyscallResponse::decode(&message).unwrap();
             if response != LOADER_SUPPORTED {
                 return Ok(response);

@@ -24,11 +24,13 @@ fn supervisor_imports_respect_layers() {
         layers.iter().position(|layer| *layer == module).unwrap_or_else(|| panic!("add {module} to ARCHITECTURE.md"))
     };
     let graph = sibling_graph(&crate_sources("supervisor"));
+
     for (from, imports) in graph.iter().filter(|(from, _)| !from.contains("::")) {
         for (to, import) in imports {
             assert!(layer(from) < layer(to), "{from} imports {to}, which is in a higher layer ({import})");
         }
     }
+
     assert!(graph["proxy"].contains_key("authz"), "the import graph is incomplete");
 }
 
@@ -107,6 +109,7 @@ fn architecture_doc_matches_sources() {
     for path in quoted_paths(&document) {
         assert!(sources.iter().any(|source| source.defines(&path)), "{} is not defined", path.join("::"));
     }
+
     for dir in members() {
         assert!(document.contains(&format!("| `{dir}` |")), "{dir} is missing from the table of crates");
     }
@@ -128,11 +131,13 @@ fn resolves_imports_to_defining_file() {
         Source::new("src/dial.rs", "use crate::{Link, Port, net};\nfn f() { net::Net; }\npub struct Dial;"),
         Source::new("src/main.rs", "use crate::dial::Dial;"),
     ];
+
     let graph = import_graph(&sources);
     let found: Vec<String> = graph
         .iter()
         .map(|(from, to)| format!("{from}: {}", to.keys().cloned().collect::<Vec<_>>().join(" ")))
         .collect();
+
     let dial = "src/dial.rs: src/net/mod.rs src/net/port.rs src/net/stream.rs";
     assert_eq!(found, [dial, "src/net/stream.rs: src/net/port.rs"]);
 }
@@ -145,6 +150,7 @@ fn reports_cycle_between_files() {
         Source::new("src/b.rs", "use crate::c;\nfn f() { c::C; }\npub struct B;"),
         Source::new("src/c.rs", "pub struct C(super::a::A);"),
     ];
+
     let found = first_cycle(&import_graph(&sources));
     assert_eq!(found.as_deref(), Some("src/a.rs (B) > src/b.rs (C) > src/c.rs (A) > src/a.rs"));
 }
@@ -159,6 +165,7 @@ fn reports_cycle_between_directories() {
         Source::new("src/b.rs", "pub struct B(crate::a::y::Y);"),
     ];
     assert_eq!(first_cycle(&import_graph(&sources)), None);
+
     let found = first_cycle(&sibling_graph(&sources));
     assert_eq!(found.as_deref(), Some("a (B in src/a/x.rs) > b (Y in src/b.rs) > a"));
 }
@@ -188,9 +195,11 @@ fn find_cycle<'a>(
         let steps: Vec<String> = path[start..].iter().map(|(from, import)| format!("{from} ({import})")).collect();
         return Some(format!("{} > {node}", steps.join(" > ")));
     }
+
     if !finished.insert(node) {
         return None;
     }
+
     graph.get(node).into_iter().flatten().find_map(|(to, import)| {
         path.push((node, import));
         let found = find_cycle(graph, to, path, finished);

@@ -28,9 +28,11 @@ fn random_seed() -> anyhow::Result<()> {
 fn run(seconds: &str, seed: Option<&str>) -> anyhow::Result<()> {
     let output = lab("chaos").args(["--seconds", seconds]).args(seed.map(|seed| format!("--seed={seed}"))).output()?;
     ensure!(output.status.success(), "chaos run failed with {}", output.status);
+
     let Report { seed, requests, succeeded, kills, outcomes, records, agreement, leaks } =
         serde_json::from_slice(&output.stdout).context("failed to parse the chaos report")?;
     println!("seed {seed}: {requests} requests, {succeeded} responses, {kills} kills");
+
     check_all([
         ("every request has an outcome", ensure_no_problems(&outcomes, seed)),
         ("every connection has exactly one audit record", ensure_no_problems(&records, seed)),

@@ -10,9 +10,11 @@ fn invariants_link_to_existing_tests() {
     let text: String = pages.map(|page| fs::read_to_string(page.unwrap().path()).unwrap()).collect();
     let invariants: Vec<&str> = text.split("\n### ").skip(1).collect();
     assert!(invariants.len() > 50, "found only {} invariants", invariants.len());
+
     for invariant in invariants {
         let links: Vec<&str> = invariant.lines().filter(|line| line.starts_with("- ")).collect();
         assert!(!links.is_empty(), "no test for {invariant}");
+
         for link in links {
             let parts = link.strip_prefix("- [`").and_then(|link| link.strip_suffix(')')?.split_once("`](../../"));
             let (test, file) = parts.unwrap_or_else(|| panic!("malformed link: {link}"));

@@ -49,6 +49,7 @@ fn symlink_swap_never_redirects_connections() -> anyhow::Result<()> {
     if let Some(dir) = std::env::var_os(WORK_DIR_ENV) {
         return run_attacks(Path::new(&dir));
     }
+
     let dir = tempfile::tempdir()?;
     let mut child = Command::new("unshare");
     child.args(["--user", "--map-root-user", "--mount"]).arg(std::env::current_exe()?).env(WORK_DIR_ENV, dir.path());
@@ -127,19 +128,23 @@ impl Fixture {
         for (id, victim) in (1..).zip(&victims) {
             listen(victim, id)?;
         }
+
         let broker = dir.join("broker.sock");
         start_broker(&broker, provisioner.root.clone())?;
+
         // Mounted like a provisioned volume, but without `nosymfollow`.
         let plain_dir = provisioner.dir(&plain);
         fs::create_dir(&plain_dir)?;
         let flags = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
         mount(Some("tmpfs"), &plain_dir, Some("tmpfs"), flags, Some("mode=2770,nr_inodes=64"))?;
+
         for dir in [plain_dir, provisioner.provision(&provisioned, 0)?] {
             listen(&dir.join(SOCKET), 0)?;
             for (index, victim) in victims.iter().chain([&broker]).enumerate() {
                 symlink(victim, link_path(&dir, index))?;
             }
         }
+
         Ok(Self { provisioner, provisioned, plain, broker, file: SocketFile::new(SOCKET)? })
     }
 
@@ -173,6 +178,7 @@ fn listen(path: &Path, id: u8) -> anyhow::Result<()> {
             let _ = stream.and_then(|mut stream| stream.write_all(&[id]));
         }
     });
+
     Ok(())
 }
 
@@ -229,6 +235,7 @@ fn attack(
         stop.store(true, Ordering::Relaxed);
         (tally, attacker.join())
     });
+
     let tally = tally?;
     let swaps = swaps.map_err(|_| anyhow::anyhow!("attacker thread panicked"))??;
     let reached = VICTIMS.iter().zip(tally.victims).filter(|(_, count)| *count > 0);
@@ -266,6 +273,7 @@ fn swap_socket(dir: &Path, stop: &AtomicBool) -> anyhow::Result<usize> {
             swaps += 1;
         }
     }
+
     Ok(swaps)
 }
 

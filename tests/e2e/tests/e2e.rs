@@ -76,6 +76,7 @@ fn demo(guest: GuestKind, args: &[&str], count: usize) -> anyhow::Result<()> {
     let output = lab("demo").args(["--guest", guest.name(), "--json"]).args(args).output()?;
     let report: Report = serde_json::from_slice(&output.stdout).context("failed to parse the demo report")?;
     ensure!(report.scenarios.len() == count, "expected {count} scenarios, got {}", report.scenarios.len());
+
     check_all(report.scenarios.iter().map(|scenario| {
         let result = if scenario.ok {
             Ok(())
@@ -95,29 +96,35 @@ fn check_cleanup(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
         .stderr(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()?;
+
     let mut stderr = BufReader::new(demo.stderr.take().context("stderr")?);
     let run_dir = wait_until_guests_serve(&mut stderr)?;
     let before = count_processes(&run_dir)?;
     if before < 10 {
         bail!("only {before} processes reference {run_dir}; process detection is broken");
     }
+
     kill(Pid::from_raw(i32::try_from(demo.id())?), signal)?;
     let status = demo.wait()?;
     if signal != Signal::SIGKILL && status.code() != Some(128 + signal as i32) {
         bail!("interrupted demo exited with {status}");
     }
+
     wait_for("all processes have exited", Duration::from_secs(60), || match count_processes(&run_dir)? {
         0 => Ok(()),
         remaining => bail!("{remaining} processes remain"),
     })?;
+
     if std::fs::read_to_string("/proc/self/mounts")?.contains(&run_dir) {
         bail!("a mount was left behind");
     }
+
     if signal == Signal::SIGKILL {
         // No process survives to remove the directory. It is empty because its contents were on a mount that is now
         // gone.
         return std::fs::remove_dir(&run_dir).with_context(|| format!("{run_dir} is not an empty directory"));
     }
+
     if std::fs::exists(&run_dir)? { bail!("{run_dir} was left behind") } else { Ok(()) }
 }
 
@@ -127,6 +134,7 @@ fn wait_until_guests_serve(stderr: &mut impl BufRead) -> anyhow::Result<String> 
     for line in stderr.lines() {
         let line = line?;
         eprintln!("{line}");
+
         if let Some(directory) = line.strip_prefix("run directory: ") {
             run_dir = Some(directory.to_owned());
         }
@@ -134,6 +142,7 @@ fn wait_until_guests_serve(stderr: &mut impl BufRead) -> anyhow::Result<String> 
             return run_dir.context("the demo did not print its run directory");
         }
     }
+
     bail!("the demo exited before its guests served; see its output above")
 }
 

@@ -65,10 +65,13 @@ fn standalone_example_runs_unprivileged() {
         .stdin(Stdio::null())
         .output()
         .expect("failed to run timeout; is it installed?");
+
     let (stdout, stderr) = stdout_stderr(&output);
     assert!(output.status.success(), "the example failed:\n{stdout}\n{stderr}");
+
     let steps: Vec<&str> = stdout.lines().filter_map(|line| line.strip_prefix("ok: ")).collect();
     assert_eq!(steps, STEPS, "{stderr}");
+
     let leftovers: Vec<_> = std::fs::read_dir(temp_dir.path()).unwrap().collect();
     assert!(leftovers.is_empty(), "left behind: {leftovers:?}");
 }
@@ -110,18 +113,22 @@ fn cookbook_verdicts_hold() {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-ec", script]).env("PATH", programs()).current_dir(dir.path()).output().unwrap()
     };
+
     let files = code_blocks(&page, "yaml");
     let verdicts = code_blocks(&page, "text");
     let commands = commands(&page);
     assert!(verdicts.len() >= 10 && files.len() == verdicts.len() + 1, "a recipe lacks its rules or verdicts");
+
     std::fs::write(dir.path().join("endpoints.yaml"), &files[0]).unwrap();
     let lint = "nova-policy lint --rules rules.yaml --workloads endpoints.yaml";
     for (index, (rules, verdicts)) in files[1..].iter().zip(verdicts).enumerate() {
         std::fs::write(dir.path().join("rules.yaml"), rules).unwrap();
+
         // The key and the sample query belong to the first recipe.
         let build = if index == 0 { commands.join("\n") } else { commands[1].clone() };
         let output = shell(&format!("{lint}\n{build}"));
         assert!(output.status.success(), "{rules}{output:?}");
+
         for (verdict, pair) in verdicts.lines().map(|line| line.split_once(' ').unwrap()) {
             let output = shell(&format!("nova-policy decide --bundle bundle.tar.gz --pair '{}'", pair.trim()));
             assert_eq!(output.status.code(), Some(if verdict == "allow" { 0 } else { 2 }), "{pair}: {output:?}");
@@ -136,12 +143,14 @@ fn command_reference_is_current() {
         let path = root().join(format!("docs/reference/commands/{program}.md"));
         let mut page = String::from("<!-- Generated from --help; see docs/testing.md. -->\n");
         write_help(program, &[], &mut page);
+
         if std::env::var_os("NOVA_UPDATE_DOCS").is_some() {
             std::fs::write(path, page).unwrap();
         } else if std::fs::read_to_string(path).ok() != Some(page) {
             stale.push(program);
         }
     }
+
     assert!(stale.is_empty(), "{stale:?} changed; run `NOVA_UPDATE_DOCS=1 cargo xtask test command_reference`");
 }
 
@@ -161,6 +170,7 @@ fn standalone_readme_matches_script() {
         let Some(program) = line.split_whitespace().next().filter(|word| known_programs.contains(word)) else {
             continue;
         };
+
         // The script adds output redirection, and reads the relay's input from a variable.
         let line = line.trim_end_matches('&').trim_end();
         let expected = line.strip_prefix("curl -i ").unwrap_or(line.strip_prefix("nova-relay < ").unwrap_or(line));
@@ -168,6 +178,7 @@ fn standalone_readme_matches_script() {
             missing.push(format!("{program}: {line}"));
         }
     }
+
     assert!(missing.is_empty(), "not in try.sh:\n{}", missing.join("\n"));
 }
 
@@ -181,6 +192,7 @@ fn documented_commands_exist() {
             errors.extend(check_command(&line).map(|error| format!("{path}: {line}: {error}")));
         }
     }
+
     assert!(errors.is_empty(), "{}", errors.join("\n"));
     assert!(checked > 50, "found only {checked} commands");
 }
@@ -203,6 +215,7 @@ fn documented_configs_parse() {
             checked += 1;
         }
     }
+
     assert!(checked >= 10, "found only {checked} configurations");
 }
 
@@ -216,6 +229,7 @@ fn documents_every_config_key() {
         assert_eq!(keys, accepted_names(&format!("{header}\n{PROBE} = 1")), "keys of {header}");
         documented.insert(header.trim_matches(['[', ']']).to_owned(), keys);
     }
+
     assert!(documented["node"].contains("uid"));
     assert_eq!(documented.into_keys().collect::<BTreeSet<_>>(), accepted_names(&format!("[{PROBE}]")));
 }
@@ -266,9 +280,11 @@ fn markdown_links_resolve() {
             if !target.exists() || !(anchor.is_empty() || has_anchor()) {
                 errors.push(format!("{path}: {link}"));
             }
+
             checked += 1;
         }
     }
+
     assert!(errors.is_empty(), "broken links:\n{}", errors.join("\n"));
     assert!(checked > 100, "found only {checked} links");
 }
@@ -288,8 +304,10 @@ fn agent_doc_lists_valid_reasons() {
     let section = page.split_once("\n## Rejection reasons\n").unwrap().1.split("\n## ").next().unwrap();
     let documented = first_cells(section, "Reason");
     assert!(documented.len() > 20, "too few reasons found in the document: {documented:?}");
+
     let unknown: Vec<_> = documented.iter().filter(|name| !reasons.contains(name.as_str())).collect();
     assert!(unknown.is_empty(), "documented reasons do not exist: {unknown:?}");
+
     // The `bad_*` reasons describe invalid agent input. The others describe conditions that the supervisor is waiting
     // for.
     let missing: Vec<_> =
@@ -306,6 +324,7 @@ fn documents_syscall_keys_and_reasons() {
     names.extend(scrape("syscall-supervisor/src/decider.rs", &["&str = \""]));
     names.extend(variant_labels::<SyscallReason>());
     assert!(names.len() > 25, "too few names found in the source: {names:?}");
+
     let missing: Vec<_> = names.iter().filter(|name| !reference.contains(&format!("`{name}`"))).collect();
     assert!(missing.is_empty(), "not in docs/syscalls.md: {missing:?}");
 }
@@ -314,9 +333,11 @@ fn documents_syscall_keys_and_reasons() {
 fn readme_is_short_and_valid() {
     let readme = read("README.md");
     assert!(readme.lines().count() < 120, "move details to docs/");
+
     for goal in ["inbound UDP", "GPUs", "storage traffic"] {
         assert!(readme.contains(goal), "{goal}");
     }
+
     for document in ["README.md", "ARCHITECTURE.md"] {
         let text = read(document);
         let quoted = text.split('`').skip(1).step_by(2);
@@ -330,6 +351,7 @@ fn readme_is_short_and_valid() {
 /// Runs documented commands as root of a private host, and returns their output. Panics if one fails.
 fn run_guide(commands: &str) -> String {
     let temp_dir = tempfile::Builder::new().prefix("nova-ex").tempdir().unwrap();
+
     // The binaries are already built, so stub out cargo.
     let prelude = "set -eux\nmount -t tmpfs none /run\nip link set lo up\ncargo() { :; }";
     let script = format!("{prelude}\nexport PATH={}:$PATH\n{commands}\necho finished\n", programs().display());
@@ -344,6 +366,7 @@ fn run_guide(commands: &str) -> String {
         .stdin(Stdio::null())
         .output()
         .expect("failed to run timeout; is it installed?");
+
     let (stdout, stderr) = stdout_stderr(&output);
     assert!(output.status.success() && stdout.ends_with("finished\n"), "the commands failed:\n{stdout}\n{stderr}");
     stdout
@@ -356,10 +379,12 @@ fn check_command(line: &str) -> Option<String> {
         is_quoted ^= character == '"';
         character == ' ' && !is_quoted
     };
+
     let words = line.split(is_separator).filter(|word| !word.is_empty());
     let words: Vec<&str> = words.take_while(|word| !["&", "&&", "|", "<", ">", "2>", "#"].contains(word)).collect();
     let program = *words.first()?;
     let needs_no_state = matches!(words[..], ["nova", "doctor" | "completions", ..]);
+
     if program == "nova" && !needs_no_state {
         // After the image, `--help` would go to the container. Without a state directory, nova stops after parsing.
         let mut shell = Command::new("/bin/sh");
@@ -367,27 +392,33 @@ fn check_command(line: &str) -> Option<String> {
         let (_, stderr) = stdout_stderr(&shell.stdin(Stdio::null()).output().unwrap());
         return (!stderr.contains("/dev/null/nova")).then_some(stderr);
     }
+
     if !(PROGRAMS.contains(&program) || needs_no_state) || words.len() == 1 {
         return None;
     }
+
     let is_subcommand =
         |word: &&&str| word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-') && !word.starts_with('-');
     let mut subcommand: Vec<&str> = words[1..].iter().take_while(is_subcommand).copied().collect();
     let mut output = help(program, &subcommand);
+
     // The last word may be an argument rather than a subcommand.
     if !output.status.success() && subcommand.len() > 1 {
         subcommand.pop();
         output = help(program, &subcommand);
     }
+
     let (stdout, stderr) = stdout_stderr(&output);
     if !output.status.success() {
         return Some(format!("{program} {} is not a command: {stderr}", subcommand.join(" ")));
     }
+
     let options = words.iter().filter(|word| word.starts_with("--"));
     let unknown = options.map(|word| word.split('=').next().unwrap_or(word)).find(|option| !stdout.contains(option));
     if let Some(option) = unknown {
         return Some(format!("unknown option {option}"));
     }
+
     // clap validates argument values before it prints the help.
     let as_written = help(program, &words[1..]);
     (!as_written.status.success()).then(|| stdout_stderr(&as_written).1)
@@ -402,12 +433,14 @@ fn help(program: &str, subcommand: &[&str]) -> Output {
 fn write_help(program: &str, subcommand: &[&str], page: &mut String) {
     let output = help(program, subcommand);
     assert!(output.status.success(), "{output:?}");
+
     let text = String::from_utf8(output.stdout).unwrap();
     let level = "#".repeat(subcommand.len() + 1);
     let name = [&[program], subcommand].concat().join(" ");
     let lines: Vec<&str> = text.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();
     *page += &format!("\n{level} {name}\n\n```text\n{}\n```\n", lines.join("\n"));
     let listed = text.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+
     // Wrapped descriptions are indented further, so their first word is empty.
     for child in listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()) {
         if !["", "help"].contains(&child) {
@@ -432,6 +465,7 @@ fn markdown_files() -> BTreeMap<String, String> {
             }
         }
     }
+
     files
 }
 
@@ -444,6 +478,7 @@ fn code_blocks(markdown: &str, language: &str) -> Vec<String> {
             blocks.push(text_until(&mut events, TagEnd::CodeBlock));
         }
     }
+
     blocks
 }
 
@@ -476,6 +511,7 @@ fn anchors(markdown: &str) -> BTreeSet<String> {
             anchors.insert(title.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect());
         }
     }
+
     anchors
 }
 

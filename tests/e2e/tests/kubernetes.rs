@@ -57,6 +57,7 @@ fn wait_running_with_address(node: &Cluster, name: &str) -> anyhow::Result<Value
 fn has_address_and_no_interface(node: &mut Cluster) -> anyhow::Result<()> {
     node.create_pod("first", pod())?;
     wait_running_with_address(node, "first")?;
+
     let logs = wait_for("the pod prints its interfaces", TIMEOUT, || {
         let logs = node.logs("first")?;
         if logs.contains("127.0.0.1") { Ok(logs) } else { bail!("{logs:?}") }
@@ -78,6 +79,7 @@ fn container_id(pod: &Value) -> &Value {
 fn survives_kubelet_restart(node: &mut Cluster) -> anyhow::Result<()> {
     let before = wait_running_with_address(node, "second")?;
     node.restart_kubelet()?;
+
     // The API may still show status from the old kubelet. A host-network pod needs no address, and running one proves
     // that the new kubelet is up.
     let mut other = pod();
@@ -128,6 +130,7 @@ fn check_cleanup(node: Cluster, sysctls_before: &[Option<String>]) -> anyhow::Re
         Ok(cgroups.chain([dir.clone()]).chain(node_processes(&dir)?).filter(|path| path.exists()).collect())
     };
     ensure!(leftovers()?.len() > 5, "leak detection is broken, found only {:?}", leftovers()?);
+
     drop(node);
     ensure!(leftovers()?.is_empty(), "{:?}", leftovers()?);
     ensure!(read_sysctls() == sysctls_before, "host sysctls were changed");

@@ -27,14 +27,18 @@ fn upgrade(from: Option<&Path>, requests: u64) -> anyhow::Result<()> {
     let script = workspace_root().join("deploy/upgrade/upgrade.sh");
     let mut command = lab("upgrade");
     command.args(["--requests", &requests.to_string(), "--script"]).arg(script);
+
     if let Some(from) = from {
         command.arg("--from").arg(from);
     }
+
     let output = command.output()?;
     ensure!(output.status.success(), "upgrade failed with {}", output.status);
+
     let report: UpgradeReport = serde_json::from_slice(&output.stdout).context("failed to parse the upgrade report")?;
     println!("{report:?}");
     ensure!(report.from_current.requests.succeeded >= requests, "too few requests");
+
     for phase in [report.from_previous, report.from_current] {
         // In about one stop out of several hundred, the kernel resets a TCP handshake that completes just as its
         // listener closes, even with tcp_migrate_req. `parts::accept` bounds that rate. The client sees the
@@ -44,5 +48,6 @@ fn upgrade(from: Option<&Path>, requests: u64) -> anyhow::Result<()> {
             matches!(&phase.requests.examples[..], [only] if resets.iter().any(|reset| only.starts_with(reset)));
         ensure!(phase.requests.lost() == u64::from(is_kernel_race) && phase.streams.lost() == 0, "{phase:#?}");
     }
+
     Ok(())
 }

@@ -173,6 +173,7 @@ fn keeps_sole_holder_of_guest_or_credential() {
         let (ok, output) = node.upgrade(&new);
         assert!(!ok && output.contains(&format!("store or file):\nweb/web-1 {extra}\n")), "{output}");
         assert!(!node.service_commands().contains("stop-a"), "{}", node.service_commands());
+
         node.set_lacks("a", &lacks_b);
         let (ok, output) = node.upgrade(&new);
         assert!(ok, "an item that both instances lack should not block the upgrade: {output}");
@@ -202,9 +203,11 @@ fn rolls_back_after_first_instance_fails() {
         (node.installed_stubs(), node.service_commands()),
         (["new", "old"].map(str::to_owned), "stop-a start-a".to_owned())
     );
+
     let (ok, output) = node.upgrade(&previous);
     assert!(ok, "{output}");
     assert_eq!(node.installed_stubs(), ["old", "old"].map(str::to_owned));
+
     let (ok, output) = node.upgrade(&node.write_stub("newer", ""));
     assert!(ok, "{output}");
     assert_eq!(node.installed_stubs(), ["newer", "newer"].map(str::to_owned));
@@ -219,6 +222,7 @@ fn resumes_interrupted_upgrade() {
         let new = node.write_stub("new", "");
         let (ok, output) = node.upgrade(&new);
         assert!(!ok && output.contains("rerun the upgrade"), "{instance}: {output}");
+
         let (ok, output) = node.upgrade(&new);
         assert!(ok, "{instance}: {output}");
         assert_eq!(node.installed_stubs(), ["new", "new"].map(str::to_owned));
@@ -236,6 +240,7 @@ fn rolls_back_failed_instance_first() {
         "{output}"
     );
     assert_eq!(node.installed_stubs(), ["new", "new"].map(str::to_owned));
+
     let (ok, output) = node.upgrade(&previous);
     assert!(ok && node.service_commands().ends_with("stop-b start-b stop-a start-a"), "{output}");
     assert_eq!(node.installed_stubs(), ["old", "old"].map(str::to_owned));
@@ -252,6 +257,7 @@ fn preserves_last_good_binary() {
             (bad.to_owned(), "old".to_owned())
         );
     }
+
     for _ in 0..2 {
         let (ok, output) = node.upgrade(&node.write_stub("good", ""));
         assert!(ok, "{output}");
@@ -263,13 +269,16 @@ fn preserves_last_good_binary() {
 fn script_defaults_match_systemd_unit() {
     let script = fs::read_to_string(script_path()).unwrap();
     let unit = fs::read_to_string(deploy_dir().join("systemd/nova-supervisor@.service")).unwrap();
+
     let default = |name: &str| {
         let line = script.lines().find_map(|line| line.strip_prefix(&format!("{name}="))).unwrap();
         line.trim_matches('\'').replace('%', "%i")
     };
     assert!(unit.contains(&format!("ExecStart={} run --config {}", default("installed"), default("config"))), "{unit}");
+
     let dir = default("socket").replace("/run/", "").replace("/admin.sock", "");
     assert!(unit.contains(&format!("RuntimeDirectory={dir}\n")), "{dir}");
+
     // The new binary checks this directory while the instance may be down.
     assert!(unit.contains("\nRuntimeDirectoryPreserve=yes\n"), "{unit}");
     let key = |name: &str| unit.lines().find_map(|line| line.strip_prefix(name)).unwrap();

@@ -28,11 +28,13 @@ pub(crate) fn run(stage: &Artifacts, initrd: &Path, args: &[&str], timeout: Dura
     command.args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"]);
     command.args(["-accel", "tcg", "-cpu", "max", "-smp", "1", "-serial", &format!("file:{}", serial.display())]);
     command.arg("-kernel").arg(kernel).arg("-initrd").arg(initrd).args(args).stdin(Stdio::null());
+
     let start = Instant::now();
     let mut qemu = KillOnDrop(command.spawn().context("failed to start QEMU")?);
     while qemu.0.try_wait()?.is_none() && start.elapsed() < timeout {
         std::thread::sleep(POLL_INTERVAL);
     }
+
     let console = String::from_utf8_lossy(&std::fs::read(serial).unwrap_or_default()).replace('\r', "");
     println!("{console}\nthe VM ran for {:.0} s", start.elapsed().as_secs_f64());
     ensure!(qemu.0.try_wait()?.is_some(), "the VM did not exit within {timeout:?}");

@@ -56,6 +56,7 @@ fn guest_link_in_vm() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let initrd = dir.path().join("initrd.cpio");
     build_image(&stage, &initrd);
+
     // Under emulation, this machine type has no reference clock for TSC calibration.
     let cmdline = "console=ttyS0 panic=-1 quiet tsc_early_khz=2600000 nova.vsock_check -- --config /nova/guest.json";
     // The debug binaries must fit in memory twice: in the archive, and unpacked.
@@ -75,14 +76,17 @@ fn build_image(stage: &Artifacts, initrd: &Path) {
         extra_modules: vec!["vsock_loopback".into()],
         extra_files: Vec::new(),
     };
+
     let base = base.build(&initrd.with_extension("base")).unwrap();
     base.write_with_pod_segment(guest_json().as_bytes(), initrd).unwrap();
+
     let mut extra = Archive::default();
     for (program, archive_path) in
         [("examples/vsock_check", "nova/vsock_check"), ("nova-supervisor", "nova/nova-supervisor")]
     {
         add_program(&mut extra, &stage.bins.join(program), archive_path).expect("test binary is not built");
     }
+
     let mut file = fs::OpenOptions::new().append(true).open(initrd).unwrap();
     extra.write(&mut file).unwrap();
 }

@@ -19,6 +19,7 @@ fn check(data: &[u8]) {
     let options =
         VerifyOptions { keys: &keys, key_id: None, scope: "node-1", now: 0, stale_grace: 0, newer_than: None };
     assert!(verify(data, &options).is_err());
+
     let _ = inspect(data);
     if let Ok(bundle) = dangerous_unverified(data) {
         let _ = nova_engine::engine::Policy::load(bundle);
@@ -37,5 +38,6 @@ fn bundle_from_text(text: &[u8]) -> std::io::Result<Vec<u8>> {
         header.set_cksum();
         archive.append(&header, contents)?;
     }
+
     archive.into_inner()?.finish()
 }

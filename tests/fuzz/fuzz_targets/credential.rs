@@ -65,6 +65,7 @@ fn parse(data: &[u8]) -> Option<(Parts, &[u8])> {
     let target = lines.next()?;
     let mut request = Request::builder().uri([b"/", target].concat().as_slice()).body(()).ok()?;
     let mut body = &b""[..];
+
     for line in lines {
         match line.iter().position(|&byte| byte == b':') {
             Some(colon) => {
@@ -74,5 +75,6 @@ fn parse(data: &[u8]) -> Option<(Parts, &[u8])> {
             None => body = line,
         }
     }
+
     Some((request.into_parts().0, body))
 }

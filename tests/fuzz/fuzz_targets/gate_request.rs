@@ -20,6 +20,7 @@ fn run(input: &[u8], chunk_size: usize) -> (usize, Option<RejectReason>) {
         let progress = gate.feed(&buffered);
         buffered.drain(..progress.release);
         released += progress.release;
+
         match progress.rejection {
             // The PROXY v2 signature starts with empty lines, which are rejected without waiting for the rest of it.
             Some(RejectReason::ProxyHeader) => return (released, Some(RejectReason::BadRequestLine)),
@@ -27,6 +28,7 @@ fn run(input: &[u8], chunk_size: usize) -> (usize, Option<RejectReason>) {
             None => {}
         }
     }
+
     (released, None)
 }
 

@@ -32,6 +32,7 @@ fn run(request_kind: RequestKind, input: &[u8], chunk_size: usize) -> (usize, Op
             return (released, progress.rejection);
         }
     }
+
     (released, None)
 }
 

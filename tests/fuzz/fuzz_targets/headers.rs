@@ -43,10 +43,12 @@ fn parse(data: &[u8]) -> HeaderMap {
         let name = HeaderName::from_bytes(&line[..colon]).ok()?;
         Some((name, HeaderValue::from_bytes(&line[colon + 1..]).ok()?))
     });
+
     let mut headers = HeaderMap::new();
     for (name, value) in fields.take(1000) {
         headers.append(name, value);
     }
+
     headers
 }
 

@@ -40,6 +40,7 @@ fn resolve_like_server(path: &str, decodes: usize, strip: bool, backslash: bool,
     let bytes = (0..decodes).fold(path.as_bytes().to_vec(), |bytes, _| decode(&bytes));
     let text = String::from_utf8_lossy(&bytes).into_owned();
     let text = if backslash { text.replace('\\', "/") } else { text };
+
     let mut stack: Vec<&str> = Vec::new();
     let parts: Vec<&str> = text.split('/').skip(1).collect();
     for (index, part) in parts.iter().enumerate() {
@@ -52,6 +53,7 @@ fn resolve_like_server(path: &str, decodes: usize, strip: bool, backslash: bool,
             part => stack.push(part),
         }
     }
+
     format!("/{}", stack.join("/"))
 }
 
@@ -71,5 +73,6 @@ fn decode(bytes: &[u8]) -> Vec<u8> {
             }
         }
     }
+
     out
 }

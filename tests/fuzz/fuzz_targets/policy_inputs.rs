@@ -57,6 +57,7 @@ fn simulate(log: &str) {
         let rules = parse_sources(&[SourceText { file: "r", text: RULES }], false, &load).rules;
         (rules, nova_model::parse("w", WORKLOADS).unwrap())
     });
+
     let (mut simulation, _) = Simulation::new(rules, table.clone());
     log.lines().for_each(|line| simulation.replay(line.as_bytes()));
     assert!(serde_json::to_string(&simulation.finish()).unwrap().is_ascii());

@@ -32,6 +32,7 @@ fn parse_tlvs(mut bytes: &[u8]) -> Vec<(u8, Vec<u8>)> {
         tlvs.push((*kind, value.to_vec()));
         bytes = rest;
     }
+
     assert!(bytes.is_empty());
     tlvs
 }

@@ -18,12 +18,14 @@ const LISTENER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 0, 8), 15
 pub fn check(mut data: &[u8]) {
     let mut table = NatTable::new(LISTENER);
     let mut admitted = HashSet::new();
+
     let mut names = NameTable::default();
     let mut now = Instant::now();
     while let Some((bytes, rest)) = data.split_first().and_then(|(len, rest)| rest.split_at_checked((*len).into())) {
         data = rest;
         now = now + Duration::from_secs(3);
         table.expire(now);
+
         match packet::parse(bytes, WORKLOAD) {
             Ok(Packet::Tcp(segment)) => check_tcp(&mut table, &mut admitted, bytes, &segment, now),
             Ok(Packet::Udp(_, payload)) => check_dns(&mut names, payload, now),

@@ -50,6 +50,7 @@ pub fn check(data: &[u8]) {
             DATA | HEADERS if !ended.contains(&frame.stream) => payloads += 1,
             _ => {}
         }
+
         if frame.kind == HEADERS && peer == PeerRole::Client {
             opened.insert(frame.stream);
         }
@@ -68,10 +69,12 @@ fn run(peer: PeerRole, mut steps: &[u8], read_size: usize) -> Outcome {
     let now = Instant::now();
     let mut limiter = FrameTracker::new(peer, now);
     let mut outcome = Outcome::default();
+
     match peer {
         PeerRole::Client => assert_eq!(limiter.on_received(&[0; PREFACE_LEN], now), Ok(())),
         PeerRole::Server => limiter.on_sent(&[0; PREFACE_LEN]),
     }
+
     while let [step, length, rest @ ..] = steps
         && outcome.received.len() + outcome.sent.len() < MAX_BYTES
     {
@@ -87,8 +90,10 @@ fn run(peer: PeerRole, mut steps: &[u8], read_size: usize) -> Outcome {
         } else {
             outcome.received.extend(bytes);
         }
+
         steps = rest;
     }
+
     outcome.dropped.extend(std::iter::from_fn(|| limiter.pop_dropped()));
     Outcome { highest: limiter.highest_stream_id(), ..outcome }
 }

@@ -25,23 +25,28 @@ pub fn check(data: &[u8]) {
     let expected = [ExpectedTls::Name(HOST), ExpectedTls::NameIfPresent(HOST), ExpectedTls::NoTls, ExpectedTls::Any];
     let service = ExpectedTls::NameOrService { host: HOST, service: "db.shop.svc", is_optional: false };
     let expected = if first == 0xfc { service } else { expected[usize::from(first & 3)] };
+
     let mut steps = Vec::new();
     while let [high, low, after @ ..] = rest {
         let bytes;
         (bytes, rest) = after.split_at(after.len().min(u16::from_be_bytes([high & 0x7f, *low]).into()));
         steps.push(Step { is_server: high & 0x80 != 0, bytes });
     }
+
     let sent_by = |is_server| steps.iter().filter(move |step| step.is_server == is_server).map(|step| step.bytes);
     let sent = sent_by(false).collect::<Vec<_>>().concat();
+
     let checked_hellos = match sent_by(true).collect::<Vec<_>>()[..] {
         [] => usize::MAX,
         [reply @ [HANDSHAKE, _, _, 0, 38..=255, 2, ..]] if reply.get(11..43) == Some(HELLO_RETRY_RANDOM) => 2,
         _ => 1,
     };
+
     let verdicts = [usize::MAX, usize::from(first >> 2).max(1)].map(|read_size| {
         let mut forwarded = Vec::new();
         let verdict = run(expected, &steps, read_size, &mut forwarded);
         assert!(if verdict.is_ok() { sent == forwarded } else { sent.starts_with(&forwarded) });
+
         for name in server_names(&forwarded, checked_hellos) {
             match expected {
                 ExpectedTls::Any => {}
@@ -50,6 +55,7 @@ pub fn check(data: &[u8]) {
                 ExpectedTls::NameOrService { .. } => assert!([HOST, "db.shop.svc", "db"].contains(&&*name), "{name}"),
             }
         }
+
         verdict
     });
     assert_eq!(verdicts[0], verdicts[1]);
@@ -68,6 +74,7 @@ fn run(expected: ExpectedTls<'_>, steps: &[Step<'_>], read_size: usize, out: &mu
             out.extend(tracker.take_checked());
         }
     }
+
     let is_done = tracker.is_done();
     tracker.client_closed()?;
     out.extend(tracker.take_checked());
@@ -79,26 +86,31 @@ fn server_names(mut stream: &[u8], count: usize) -> Vec<String> {
     while let Some([0x2f | 0x30, rest @ ..]) = stream.strip_prefix(&POSTGRES_REQUEST) {
         stream = rest;
     }
+
     let mut handshake = Vec::new();
     while let [kind @ 0x14..=0x18, _, _, rest @ ..] = stream {
         stream = rest;
         let payload = read_vector(&mut stream, 2);
         handshake.extend(if *kind == HANDSHAKE { payload } else { &[] });
     }
+
     let mut messages = &handshake[..];
     let mut names = Vec::new();
     for _ in 0..count {
         let [1, rest @ ..] = messages else { break };
         messages = rest;
+
         // The version and the random, then the session ID, the cipher suites and the compression methods.
         let mut hello = read_vector(&mut messages, 3).get(34..).unwrap_or_default();
         for width in [1, 2, 1] {
             read_vector(&mut hello, width);
         }
+
         // A server that cannot reach the extensions reads no further hello.
         if hello.is_empty() {
             break;
         }
+
         let mut extensions = read_vector(&mut hello, 2);
         while let Some((kind, rest)) = extensions.split_first_chunk() {
             extensions = rest;
@@ -110,6 +122,7 @@ fn server_names(mut stream: &[u8], count: usize) -> Vec<String> {
             }
         }
     }
+
     names
 }
 

@@ -19,6 +19,7 @@ pub fn check(data: &[u8]) {
     for rewrite_all in [false, true] {
         let output = rewrite(input, rewrite_all, usize::MAX);
         assert_eq!(rewrite(input, rewrite_all, usize::from(read_size).max(1)), output);
+
         let mut expected = input.to_vec();
         for positions in header_blocks(input) {
             let mut block = Block { bytes: positions.iter().map(|pos| input[*pos]).collect(), pos: 0 };
@@ -26,11 +27,13 @@ pub fn check(data: &[u8]) {
             while block.rewrite_field(rewrite_all).is_some() {
                 valid = block.pos;
             }
+
             // h2 rejects a block with a malformed field, so the bytes from there on may have any value.
             for (index, pos) in positions.into_iter().enumerate() {
                 expected[pos] = if index < valid { block.bytes[index] } else { output[pos] };
             }
         }
+
         assert_eq!(output, expected);
     }
 }
@@ -55,10 +58,12 @@ fn header_blocks(input: &[u8]) -> Vec<Vec<usize>> {
             }
             start += if frame.flags & PRIORITY == 0 { 0 } else { 5 };
         }
+
         if let Some(block) = blocks.last_mut() {
             block.extend(start..end.min(input.len()));
         }
     }
+
     blocks
 }
 
@@ -76,6 +81,7 @@ impl Block {
             0x20.. => return self.integer(5).map(drop),
             _ => self.integer(4)?,
         };
+
         let name = if index == 0 { Some(self.string()?) } else { None };
         let is_authority = name.map_or(index == 1, |(length, name)| {
             self.bytes[length] & HUFFMAN == 0 && self.bytes[name] == *b":authority"
@@ -87,6 +93,7 @@ impl Block {
         } else if is_authority && self.bytes[length] & HUFFMAN == 0 {
             self.bytes[value].iter_mut().filter(|byte| matches!(byte, b'/' | b'%')).for_each(|byte| *byte = b'=');
         }
+
         Some(())
     }
 
@@ -106,6 +113,7 @@ impl Block {
         if value < max {
             return Some(value);
         }
+
         for shift in [0, 7, 14, 21] {
             let byte = self.byte()?;
             value += (byte & 0x7f) << shift;
@@ -113,6 +121,7 @@ impl Block {
                 return Some(value);
             }
         }
+
         None
     }
 

@@ -21,6 +21,7 @@ fn layer_from_text(text: &[u8]) -> Vec<u8> {
         let (Some(&[kind]), Some(path), data) = (words.next(), words.next(), words.next().unwrap_or_default()) else {
             continue;
         };
+
         let mut header = Header::new_gnu();
         let fields = header.as_old_mut();
         fields.name.iter_mut().zip(path).chain(fields.linkname.iter_mut().zip(data)).for_each(|(to, from)| *to = *from);
@@ -30,6 +31,7 @@ fn layer_from_text(text: &[u8]) -> Vec<u8> {
         layer.extend(header.as_bytes().iter().chain(data));
         layer.resize(layer.len().next_multiple_of(512), 0);
     }
+
     layer
 }
 
@@ -41,6 +43,7 @@ fn check_layers(layers: impl IntoIterator<Item = Vec<u8>>) {
     if applied.and_then(|()| tree.write(&mut output)).is_err() {
         return;
     }
+
     let mut kinds = HashMap::from([(PathBuf::new(), EntryType::Directory)]);
     for entry in Archive::new(output.as_slice()).entries().unwrap().map(Result::unwrap) {
         let path = entry.path().unwrap().into_owned();

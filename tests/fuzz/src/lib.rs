@@ -42,10 +42,12 @@ mod tests {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds").join(target);
         let seeds: Vec<_> = directory.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
         assert!(!seeds.is_empty());
+
         for path in seeds {
             println!("{}", path.display());
             let seed = std::fs::read(path).unwrap();
             check(&seed);
+
             for (offset, bit) in (0..seed.len().min(256)).flat_map(|offset| [(offset, 0x01), (offset, 0x80)]) {
                 let mut mutated = seed.clone();
                 mutated[offset] ^= bit;

@@ -24,8 +24,10 @@ impl AuditLog {
         if meta.ino() != self.inode || meta.len() < self.offset {
             *self = Self { inode: meta.ino(), ..Self::default() };
         }
+
         let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(self.offset)).and_then(|_| file.read_to_end(&mut bytes)).unwrap();
+
         // A partially written record may end in the middle of a UTF-8 sequence.
         let end = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         let complete = std::str::from_utf8(&bytes[..end]).unwrap();

@@ -87,6 +87,7 @@ impl BundleFixture {
             activated: Arc::default(),
             clock,
         };
+
         fixture.trust(&pair);
         fixture
     }

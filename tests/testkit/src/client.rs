@@ -89,8 +89,10 @@ impl Read for TlsClient {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 read => return read,
             }
+
             while conn.wants_write() && conn.write_tls(sock).is_ok_and(|written| written > 0) {}
             conn.read_tls(sock)?;
+
             if let Err(error) = conn.process_new_packets() {
                 // Flush any pending alert to the server.
                 let _ = conn.write_tls(sock);

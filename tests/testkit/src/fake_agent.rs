@@ -66,6 +66,7 @@ impl Session {
             let Ok(kind) = next.await else {
                 panic!("timed out waiting for {phase:?} of {pod} generation {generation}; received {received:?}")
             };
+
             if let Kind::Status(status) = kind {
                 if status.pod_uid == pod && status.generation == generation && status.phase() == phase {
                     return status;
@@ -126,6 +127,7 @@ impl FakeNodeAgent {
     pub fn start_at(socket: PathBuf) -> Self {
         let _result = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).unwrap();
+
         let (sender, sessions) = mpsc::channel(4);
         let service = SupervisorControlServer::new(ControlService(sender));
         let server = tokio::spawn(async move {
@@ -211,6 +213,7 @@ pub fn with_unknown_fields(endpoints: &[proto::Endpoint], revision: u64) -> Vec<
         field.extend(bytes);
         field
     };
+
     let endpoint = |endpoint: &proto::Endpoint| field(1, [endpoint.encode_to_vec(), UNKNOWN.to_vec()].concat());
     let snapshot = field(1, endpoints.iter().flat_map(endpoint).collect());
     let envelope = proto::EndpointUpdate { revision, epoch: 1, ..proto::EndpointUpdate::default() }.encode_to_vec();
@@ -230,6 +233,7 @@ impl ReplayAgent {
         let _result = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).unwrap();
         let calls = Arc::<AtomicUsize>::default();
+
         let body = Bytes::from(body);
         let counter = Arc::clone(&calls);
         let server = tokio::spawn(async move {
@@ -243,6 +247,7 @@ impl ReplayAgent {
                     let response = response.body(Full::new(body.clone())).unwrap();
                     async move { Ok::<_, Infallible>(response) }
                 });
+
                 // Connections are served sequentially, since the client closes each one when its stream ends.
                 let _ = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await;
             }

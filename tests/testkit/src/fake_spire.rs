@@ -75,6 +75,7 @@ impl FakeSpireAgent {
             requests: Mutex::default(),
             connections: AtomicUsize::new(0),
         });
+
         let agent = Self { socket: socket.to_owned(), ca, state, running: Mutex::new(None) };
         agent.resume();
         agent
@@ -93,6 +94,7 @@ impl FakeSpireAgent {
     pub fn resume(&self) {
         let (stop, stopped) = oneshot::channel();
         let state = Arc::clone(&self.state);
+
         let socket = self.socket.clone();
         let (ready_tx, ready_rx) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || {
@@ -106,6 +108,7 @@ impl FakeSpireAgent {
                 }
             });
         });
+
         ready_rx.recv().unwrap();
         *self.running.lock().unwrap() = Some((stop, thread));
     }
@@ -207,6 +210,7 @@ async fn serve(listener: UnixListener, state: Arc<AgentState>) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         state.connections.fetch_add(1, Ordering::Relaxed);
+
         let state = Arc::clone(&state);
         let handler = hyper::service::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
             let state = Arc::clone(&state);
@@ -219,9 +223,11 @@ async fn serve(listener: UnixListener, state: Arc<AgentState>) {
                         .unwrap()
                         .values()
                         .any(|response| matches!(*response.borrow(), SvidResponse::Truncated));
+
                 if !truncate {
                     return Ok::<_, Infallible>(service.call(request).await?.map(|body| body.boxed_unsync()));
                 }
+
                 // The gRPC length prefix announces 1000 bytes, but only two follow.
                 let truncated = Full::new(Bytes::from_static(&[0, 0, 0, 3, 232, 10, 7]));
                 let body = truncated.map_err(|never| match never {}).boxed_unsync();
@@ -229,6 +235,7 @@ async fn serve(listener: UnixListener, state: Arc<AgentState>) {
                 Ok(response.unwrap())
             }
         });
+
         connections.spawn(async move {
             // No stream limit, as in grpc-go.
             let mut server = http2::Builder::new(TokioExecutor::new());
@@ -264,12 +271,14 @@ where
                     return;
                 }
             }
+
             tokio::select! {
                 changed = values.changed() => if changed.is_err() { return },
                 () = sender.closed() => return,
             }
         }
     });
+
     Box::pin(ReceiverStream::new(stream))
 }
 
@@ -286,6 +295,7 @@ impl DelegatedIdentity for IdentityService {
         let selectors = format_selectors(&request.into_inner().selectors);
         let responses = self.0.channel_for(&selectors).subscribe();
         self.0.requests.lock().unwrap().push(selectors);
+
         let mut is_new = true;
         Ok(Response::new(watch_stream(responses, move |response| match response.clone() {
             SvidResponse::Svids(x509_svids, domains) => {

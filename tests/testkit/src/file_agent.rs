@@ -54,6 +54,7 @@ fn start(dir: &Path) {
             tonic::transport::Server::builder().serve_with_incoming(service, incoming).await.unwrap();
         });
     });
+
     ready_rx.recv().unwrap();
 }
 
@@ -70,6 +71,7 @@ impl SupervisorControl for FileAgent {
         let live = self.live.clone();
         let mut acks = request.into_inner();
         live.send_modify(|count| *count += 1);
+
         let mut live_rx = live.subscribe();
         tokio::spawn(async move {
             let send_updates = async {
@@ -82,13 +84,16 @@ impl SupervisorControl for FileAgent {
                     }
                 }
             };
+
             let drain_acks = async { while let Ok(Some(_)) = acks.message().await {} };
             tokio::select! {
                 () = send_updates => {}
                 () = drain_acks => {}
             }
+
             live.send_modify(|count| *count -= 1);
         });
+
         Ok(Response::new(ReceiverStream::new(outgoing)))
     }
 }
@@ -103,12 +108,14 @@ fn endpoint(entry: &Value) -> Endpoint {
     let text = |key: &str| entry[key].as_str().unwrap().to_owned();
     let workload = text("workload_id");
     let pod = text("pod_uid");
+
     let hybrid = HybridVsock {
         file: "v.sock".to_owned(),
         vmm_uid: nix::unistd::getuid().as_raw(),
         vmm_gid: 0,
         half_close: entry["backend"]["hybrid"]["half_close"] == true,
     };
+
     Endpoint {
         spiffe_id: format!("spiffe://dev.invalid/t/{}/w/{workload}", text("tenant")),
         workload_id: workload,

@@ -63,6 +63,7 @@ impl FakeGuest {
         let shared_app = Arc::clone(&app);
         let shared_handler = Arc::clone(&handler);
         let stall = Arc::clone(&stalled);
+
         let blocked_pids = Shared::<Vec<u32>>::default();
         let blocked = Arc::clone(&blocked_pids);
         std::thread::spawn(move || {
@@ -72,11 +73,13 @@ impl FakeGuest {
                 if blocked.lock().unwrap().contains(&peer_pid.unsigned_abs()) {
                     continue;
                 }
+
                 if stall.load(Ordering::SeqCst) {
                     // Hold the connection while stalled, so that the supervisor has to time out.
                     held.push(stream);
                     continue;
                 }
+
                 // A guest that resumes resets the connections it left pending.
                 held.clear();
                 let app = Arc::clone(&shared_app);
@@ -89,6 +92,7 @@ impl FakeGuest {
                 });
             }
         });
+
         Self { socket, framed, app, handler, stalled, blocked_pids }
     }
 
@@ -115,6 +119,7 @@ impl FakeGuest {
                 let _ = link.write_all(b"-last");
             }
         });
+
         sender
     }
 
@@ -137,6 +142,7 @@ impl FakeGuest {
                 }
             }
         });
+
         sender
     }
 
@@ -166,6 +172,7 @@ impl FakeGuest {
             let mut stream = self.connect();
             let started = Instant::now();
             let sent = stream.write_all(&encode_hello(kind, self.framed, token, target)).is_ok();
+
             // A quick write failure means that the supervisor enforced a limit. After two seconds it is the hello
             // timeout instead, which a loaded machine can trigger, so retry.
             if sent || started.elapsed() < Duration::from_secs(2) {
@@ -205,6 +212,7 @@ pub fn serve_ok(mut link: GuestStream, app: &AppLog) {
         if std::mem::take(&mut first) {
             app.connections.fetch_add(1, Ordering::Relaxed);
         }
+
         app.record(&request);
         let line = request.lines().next().unwrap_or_default().to_owned();
         let is_head = line.starts_with("HEAD ");
@@ -297,11 +305,13 @@ impl Read for GuestStream {
         if !self.framed {
             return self.stream.read(buf);
         }
+
         while self.remaining == 0 && !self.eof {
             let mut header = [0; 3];
             if self.stream.read(&mut header[..1])? == 0 {
                 return Err(io::ErrorKind::ConnectionReset.into());
             }
+
             self.stream.read_exact(&mut header[1..])?;
             match header {
                 [0, high, low] => self.remaining = usize::from(u16::from_be_bytes([high, low])),
@@ -310,9 +320,11 @@ impl Read for GuestStream {
                 other => panic!("invalid record header {other:?}"),
             }
         }
+
         if self.eof {
             return Ok(0);
         }
+
         let len = buf.len().min(self.remaining);
         let read = self.stream.read(&mut buf[..len])?;
         self.remaining -= read;
@@ -325,6 +337,7 @@ impl Write for GuestStream {
         if !self.framed {
             return self.stream.write(buf);
         }
+
         let chunk = &buf[..buf.len().min(60_000)];
         let mut record = vec![0];
         record.extend(u16::try_from(chunk.len()).unwrap().to_be_bytes());

@@ -178,6 +178,7 @@ impl<S: Read + Write> H2Conn<S> {
             let mut payload = vec![0; length];
             self.io.read_exact(&mut payload)?;
             let stream = u32::from_be_bytes([header[5], header[6], header[7], header[8]]) & 0x7fff_ffff;
+
             let kind = header[3];
             let flags = header[4];
             match kind {
@@ -188,6 +189,7 @@ impl<S: Read + Write> H2Conn<S> {
                 }
                 _ => {}
             }
+
             if kind == WINDOW_UPDATE && stream == 0 {
                 self.send_window += i64::from(u32::from_be_bytes(payload[..4].try_into().unwrap()));
             }
@@ -243,11 +245,13 @@ impl<S: Read + Write> H2Conn<S> {
                         response.interim += 1;
                         continue;
                     }
+
                     if response.fields.is_empty() {
                         response.fields = fields;
                     } else {
                         response.trailers = fields;
                     }
+
                     if end {
                         return Ok(response);
                     }

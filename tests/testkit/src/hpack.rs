@@ -14,6 +14,7 @@ pub fn encode(fields: &[(&str, &str)]) -> Vec<u8> {
             block.extend(text.bytes());
         }
     }
+
     block
 }
 
@@ -22,12 +23,15 @@ fn write_integer(block: &mut Vec<u8>, bits: u32, mut value: usize) {
     if value < prefix_max {
         return block.push(u8::try_from(value).unwrap());
     }
+
     block.push(u8::try_from(prefix_max).unwrap());
     value -= prefix_max;
+
     while value >= 128 {
         block.push(u8::try_from(value % 128 + 128).unwrap());
         value /= 128;
     }
+
     block.push(u8::try_from(value).unwrap());
 }
 
@@ -68,6 +72,7 @@ impl Decoder {
                 }
             }
         }
+
         fields
     }
 
@@ -100,9 +105,11 @@ fn read_integer(rest: &mut &[u8], bits: u32) -> usize {
     let prefix_max = (1 << bits) - 1;
     let mut value = usize::from(rest[0]) & prefix_max;
     *rest = &rest[1..];
+
     if value < prefix_max {
         return value;
     }
+
     let mut shift = 0;
     loop {
         let byte = rest[0];
@@ -130,6 +137,7 @@ fn decode_huffman(bytes: &[u8]) -> String {
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| u32::from(byte >> shift & 1))) {
         code = code << 1 | bit;
         length = length + 1;
+
         if let Some(index) = HUFFMAN.iter().position(|entry| *entry == (code, length)) {
             text.push(b' ' + u8::try_from(index).unwrap());
             code = 0;
@@ -140,6 +148,7 @@ fn decode_huffman(bytes: &[u8]) -> String {
             length = 0;
         }
     }
+
     String::from_utf8_lossy(&text).into_owned()
 }
 

@@ -44,6 +44,7 @@ pub fn read_response_with(reader: &mut impl Read, without_body: bool) -> io::Res
         if (100..200).contains(&status) && status != 101 {
             continue;
         }
+
         let bodyless = without_body || matches!(status, 101 | 204 | 304);
         let body = if bodyless { Vec::new() } else { read_body(reader, &head, true)? };
         return Ok(HttpResponse { status, head, body });
@@ -92,12 +93,14 @@ pub fn read_body(reader: &mut impl Read, head: &str, is_response: bool) -> io::R
                 while read_until(reader, "\r\n")? != "\r\n" {}
                 return Ok(body);
             }
+
             let start = body.len();
             body.resize(start + size, 0);
             reader.read_exact(&mut body[start..])?;
             read_until(reader, "\r\n")?;
         }
     }
+
     match header(head, "content-length").and_then(|length| length.parse().ok()) {
         Some(length) => {
             body.resize(length, 0);
@@ -108,6 +111,7 @@ pub fn read_body(reader: &mut impl Read, head: &str, is_response: bool) -> io::R
         }
         None => {}
     }
+
     Ok(body)
 }
 
@@ -122,5 +126,6 @@ pub fn read_until(reader: &mut impl Read, delimiter: &str) -> io::Result<String>
             return Err(io::ErrorKind::InvalidData.into());
         }
     }
+
     String::from_utf8(bytes).map_err(io::Error::other)
 }

@@ -32,6 +32,7 @@ pub fn assert_filtered(pid: u32) {
             .expect("`Seccomp_filters` requires Linux 5.9");
         count.trim().parse::<u32>().unwrap()
     };
+
     let inherited = filters(&fs::read_to_string("/proc/thread-self/status").unwrap());
     let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
     let statuses: Vec<_> = threads.filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok()).collect();

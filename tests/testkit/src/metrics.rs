@@ -38,6 +38,7 @@ pub fn assert_documented(heading: &str, exported: &str) {
     let rows = section.lines().filter(|line| line.starts_with("| nova_"));
     let documented: BTreeSet<String> =
         rows.map(|row| row.split('|').skip(1).take(3).map(str::trim).collect::<Vec<_>>().join(" ")).collect();
+
     let describe = |family: &str| {
         let mut lines = family.lines();
         let name_and_type = lines.next().unwrap();

@@ -20,6 +20,7 @@ pub fn replace_guest(dir: &Path) {
     let relay = TestRelay::start(dir, POD_A, &json!({"ingress": target_ports(dir)}));
     let socket = dir.join("guests").join(POD_A).join("v.sock");
     std::fs::remove_file(&socket).unwrap();
+
     let listener = UnixListener::bind(socket).unwrap();
     std::thread::spawn(move || {
         for outer in listener.incoming().flatten() {

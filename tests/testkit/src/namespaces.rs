@@ -49,6 +49,7 @@ fn reexec<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
     if std::env::var(CHILD_ENV).as_deref() == Ok(test) {
         return true;
     }
+
     let script = format!("{prepare} && exec unshare {namespaces} \"$@\"");
     let test_binary = std::env::current_exe().unwrap();
     let output = Command::new("sh")
@@ -58,8 +59,10 @@ fn reexec<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
         .env(CHILD_ENV, test)
         .output()
         .unwrap();
+
     let text = combined_output(&output);
     assert!(output.status.success() && text.contains(" 1 passed"), "test failed under `unshare {namespaces}`:\n{text}");
+
     print!("{text}");
     false
 }

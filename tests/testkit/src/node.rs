@@ -70,6 +70,7 @@ impl Node {
         fs::write(dir.path().join("keys.json"), signer.public.to_json()).unwrap();
         fs::write(dir.path().join("endpoints.yaml"), &endpoints).unwrap();
         (options.prepare)(dir.path(), &ca);
+
         let (child, pid) = spawn_supervisor(dir.path(), &net, &options, &ca, 0);
         let node = Self {
             dir,
@@ -86,6 +87,7 @@ impl Node {
             options,
             audit: Mutex::default(),
         };
+
         node.publish(&node.options.rules);
         let serves = |workload: &&str| node.options.source != EndpointSource::Test && node.options.serves(workload);
         node.wait_serving(&["service-a", "b"].into_iter().filter(serves).collect::<Vec<_>>());
@@ -348,6 +350,7 @@ impl Node {
         while matching().len() < count && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(20));
         }
+
         let found = matching();
         assert_eq!(found.len(), count, "matching audit records: {found:#?}\nall records: {:#?}", self.audit_records());
         found
@@ -402,6 +405,7 @@ impl Drop for Node {
         let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
         let _ = child.kill();
         let _ = child.wait();
+
         let log = self.log();
         if std::thread::panicking() {
             eprintln!("--- supervisor log\n{log}\n--- audit record summary\n{:#?}", self.audit_summary());
@@ -420,12 +424,15 @@ pub(crate) fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca:
     let config = dir.join("supervisor.toml");
     fs::write(&config, render_config(net, options, inherited.as_raw_fd(), slot)).unwrap();
     let program = supervisor_binary();
+
     let limits: String = [("n", options.max_fds), ("v", options.max_address_space.map(|bytes| bytes / 1024))]
         .iter()
         .filter_map(|(flag, limit)| Some(format!("ulimit -{flag} {} && ", (*limit)?)))
         .collect();
+
     let mut command = Command::new("sh");
     command.args(["-c", &format!("{limits}exec \"$0\" \"$@\"")]).arg(program);
+
     let child = command
         .args(["run", "--config"])
         .arg(config)
@@ -438,6 +445,7 @@ pub(crate) fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca:
         .stderr(File::create(dir.join("stderr")).unwrap())
         .spawn()
         .expect("failed to spawn the supervisor");
+
     let pid = child.id();
     (child, pid)
 }

@@ -35,9 +35,11 @@ pub fn busybox() -> Image {
         .file("etc/group", 0o644, "root:x:0:\nnogroup:x:65534:\n")
         .file("bin/busybox", 0o755, fs::read(&program).unwrap())
         .libraries(&program);
+
     for applet in try_run(Command::new(&program).arg("--list")).unwrap().lines().filter(|name| *name != "busybox") {
         layer = layer.symlink(&format!("bin/{applet}"), "busybox");
     }
+
     Image::new().layer(layer).config("Cmd", ["sh"])
 }
 
@@ -154,6 +156,7 @@ impl Layer {
         if !metadata.is_dir() {
             return self.file(path, mode, fs::read(from).unwrap());
         }
+
         let names: BTreeSet<_> = fs::read_dir(from).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         let copy = |layer: Self, name| layer.copy(from.join(&name), &format!("{path}/{}", Path::new(&name).display()));
         names.into_iter().fold(self.dir(path, mode), copy)
@@ -170,6 +173,7 @@ impl Layer {
                 self.archive.append(&header, format!("{name}\0").as_bytes()).unwrap();
             }
         }
+
         let fields = header.as_old_mut();
         fields.name.iter_mut().zip(path.bytes()).for_each(|(field, byte)| *field = byte);
         fields.linkname.iter_mut().zip(target.bytes()).for_each(|(field, byte)| *field = byte);
@@ -193,6 +197,7 @@ impl Layer {
                 self = self.copy(library, &library[1..]);
             }
         }
+
         self
     }
 }

@@ -239,6 +239,7 @@ pub(crate) fn render_config(net: &str, options: &NodeOptions, ca_fd: i32, slot: 
     if slot == 0 {
         return text;
     }
+
     let shared_files = ["endpoints.yaml", "novalet.sock", "bundle.tar.gz", "keys.json", "guests"];
     let in_parent_dir = |text: String, name: &str| text.replace(&format!("\"{name}\""), &format!("\"../{name}\""));
     let text = shared_files.into_iter().fold(text, in_parent_dir);
@@ -251,12 +252,14 @@ fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {
     for name in ["plain.test", "api.test", "up.test", "tcp.test", "dep.test"] {
         hosts.push((name.to_owned(), format!("{net}.80")));
     }
+
     for (name, address) in &options.hosts {
         hosts.retain(|(existing, _)| existing != name);
         if !address.is_empty() {
             hosts.push((name.clone(), address.replace("NET", net)));
         }
     }
+
     let hosts: Vec<_> = hosts
         .iter()
         .map(|(name, addresses)| {
@@ -264,6 +267,7 @@ fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {
             format!("\"{name}\" = [{}]", list.join(", "))
         })
         .collect();
+
     let policy = options.policy;
     let audit = options.audit;
     let resolver = options.resolver.replace("NET", net);
@@ -272,14 +276,17 @@ fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {
     let identity = format!("{dev}{}", options.identity);
     let sections = options.sections.replace("NET", net);
     let node = options.dedicated.map(|workload| format!("dedicated = \"{workload}\"\n")).unwrap_or_default();
+
     let source = match options.source {
         EndpointSource::File => "file = \"endpoints.yaml\"".to_owned(),
         EndpointSource::Agent | EndpointSource::Test => {
             format!("control = \"novalet.sock\"\nnovalet_uid = {}", nix::unistd::getuid())
         }
     };
+
     let mode = options.mode;
     let workers = options.workers;
+
     let routes = &options.routes;
     let lab = if options.lab { "[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n" } else { "" };
     format!(

@@ -31,6 +31,7 @@ impl SecondSupervisor {
                 second.endpoint(workload).is_some_and(is_serving)
             });
         }
+
         wait_until("x can make outbound calls through the second supervisor", || {
             !node.options.serves("x") || second.endpoint("x").is_some_and(|entry| entry["stage"] != "waiting")
         });
@@ -85,6 +86,7 @@ impl Drop for SecondSupervisor {
         let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
         let _ = child.kill();
         let _ = child.wait();
+
         let log = fs::read_to_string(self.dir.join("stderr")).unwrap_or_default();
         if std::thread::panicking() {
             eprintln!("--- second supervisor log\n{log}");

@@ -160,6 +160,7 @@ pub fn sign_crl<'a>(
         reason_code: None,
         invalidity_date: None,
     };
+
     let params = rcgen::CertificateRevocationListParams {
         this_update: this_update.into(),
         next_update: next_update.into(),
@@ -197,6 +198,7 @@ pub fn server_tls_config_with_versions(
         .with_no_client_auth()
         .with_single_cert(chain, key)
         .unwrap();
+
     config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
     Arc::new(config)
 }

@@ -41,6 +41,7 @@ impl TestRelay {
                 relay.serve().await;
             });
         });
+
         Self { config, trust: ready_rx.recv().unwrap() }
     }
 
@@ -77,21 +78,26 @@ fn build_config(dir: &Path, pod: &str, overrides: &Value) -> GuestConfig {
     let pod_dir = dir.join("guests").join(pod);
     let link = pod_dir.join("relay");
     std::fs::create_dir(&link).unwrap();
+
     // Port 15002 is used when the node has a second supervisor.
     for port in [15001, 15002] {
         symlink(pod_dir.join(format!("v.sock_{port}")), link.join(format!("host_{port}"))).unwrap();
     }
+
     let hex = boot_token(pod).iter().fold(String::new(), |mut hex, byte| {
         write!(hex, "{byte:02x}").unwrap();
         hex
     });
+
     let mut config = json!({
         "workload": "app", "workload_ip": "127.0.0.1", "boot_token": hex, "link": {"unix": {"dir": link}},
         "host_ports": [15001], "guest_port": 15080, "framed": true, "proxy_port": free_port(), "socket_dir": link,
         "command": ["app"],
     });
+
     for (key, value) in overrides.as_object().unwrap() {
         config[key] = value.clone();
     }
+
     serde_json::from_value(config).unwrap()
 }

@@ -50,11 +50,13 @@ impl Spire {
     pub fn start_server_only(trust_domain: &str) -> Self {
         let address = format!("{}.1", crate::free_net());
         let dir = tempfile::tempdir().unwrap();
+
         let trust_domain = trust_domain.to_owned();
         let mut spire = Self { trust_domain, dir, address, server: None, agent: None };
         for dir in ["server", "agent", "minted"] {
             fs::create_dir(spire.file(dir)).unwrap();
         }
+
         spire.start_server();
         spire
     }

@@ -50,8 +50,10 @@ pub fn write_file(dir: &Path, name: &str, bytes: &[u8]) {
     let temp = dir.join(format!("svids/{name}.new"));
     fs::write(&temp, bytes).unwrap();
     fs::set_permissions(&temp, fs::Permissions::from_mode(0o600)).unwrap();
+
     if file.is_dir() {
         fs::remove_dir(&file).unwrap();
     }
+
     fs::rename(temp, file).unwrap();
 }

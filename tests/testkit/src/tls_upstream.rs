@@ -90,11 +90,13 @@ impl TlsUpstream {
         let config: Shared<Arc<ServerConfig>> = Arc::new(Mutex::new(config));
         let next_id = AtomicUsize::new(0);
         let shared_log = log.clone();
+
         let counter = Arc::clone(&payload_bytes);
         let current = Arc::clone(&config);
         let upstream = Upstream::start(address, move |tcp| {
             let config = Arc::clone(&current.lock().unwrap());
             let peer_ip = tcp.peer_addr().map(|peer| peer.ip().to_string()).unwrap_or_default();
+
             let mut tls = StreamOwned::new(ServerConnection::new(config).unwrap(), tcp);
             while tls.conn.is_handshaking() {
                 if tls.conn.complete_io(&mut tls.sock).is_err() {
@@ -104,6 +106,7 @@ impl TlsUpstream {
                     return;
                 }
             }
+
             let alpn = tls.conn.alpn_protocol().map(|name| String::from_utf8_lossy(name).into_owned());
             let id = next_id.fetch_add(1, Ordering::SeqCst);
             let log = shared_log.clone();
@@ -172,9 +175,11 @@ pub fn serve_h2(
             connection.record_fields(fields);
             heads.insert(*stream, fields.iter().map(|(name, value)| format!("{name}: {value}\n")).collect::<String>());
         }
+
         let (Event::Headers { stream, end: true, .. } | Event::Data { stream, end: true, .. }) = event else {
             continue;
         };
+
         let head = respond(stream, heads.get(&stream).map_or("", String::as_str));
         h2.headers(stream, &head, false);
         h2.data(stream, connection.id.to_string().as_bytes(), true);

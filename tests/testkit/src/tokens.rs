@@ -53,6 +53,7 @@ impl IssuerKey {
             let (x, y) = self.public[1..].split_at(32);
             return json!({"kty": "EC", "crv": "P-256", "kid": self.id, "x": encode(x), "y": encode(y)});
         }
+
         // PKCS#1 encodes a sequence of modulus and exponent. The offsets assume a 2048-bit key.
         let modulus = &self.public[9..9 + 256];
         json!({"kty": "RSA", "kid": self.id, "n": encode(modulus), "e": "AQAB"})

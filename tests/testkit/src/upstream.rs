@@ -26,6 +26,7 @@ impl Upstream {
         let accepted = Arc::<AtomicUsize>::default();
         let peers: Shared<Vec<String>> = Arc::default();
         let count = Arc::clone(&accepted);
+
         let peer_log = Arc::clone(&peers);
         let serve = Arc::new(serve);
         std::thread::spawn(move || {
@@ -33,6 +34,7 @@ impl Upstream {
                 if let Ok(peer) = stream.peer_addr() {
                     peer_log.lock().unwrap().push(peer.ip().to_string());
                 }
+
                 // Increment last: tests wait on the count and then read `peers`.
                 count.fetch_add(1, Ordering::SeqCst);
                 let _ = stream.set_read_timeout(Some(TIMEOUT * 3));
@@ -40,6 +42,7 @@ impl Upstream {
                 std::thread::spawn(move || serve(stream));
             }
         });
+
         Self { address, accepted, requests: Arc::default(), peers }
     }
 
@@ -60,6 +63,7 @@ impl Upstream {
             let Ok(server) = ServerConnection::new(Arc::clone(&config)) else { return };
             serve_requests(&mut StreamOwned::new(server, stream), &request_log);
         });
+
         Self { requests, ..upstream }
     }
 

@@ -44,6 +44,7 @@ impl Vault {
         if let Some((address, issued)) = tls {
             fs::write(path_of("tls.crt"), issued.chain_pem()).unwrap();
             fs::write(path_of("tls.key"), issued.key_pem().as_bytes()).unwrap();
+
             // The cluster address defaults to the next port, which another test may be using.
             let cluster = address.replace("127.0.0.1", "127.0.0.2");
             let certificate = path_of("tls.crt");
@@ -52,6 +53,7 @@ impl Vault {
                 "address": address, "cluster_address": cluster, "tls_cert_file": certificate, "tls_key_file": key,
             }}));
         }
+
         let storage = json!({"file": {"path": path_of("data"), "disable_clustering": true}});
         let config = json!({"storage": storage, "listener": listeners, "disable_mlock": true});
         fs::write(path_of("vault.json"), config.to_string()).unwrap();
@@ -66,6 +68,7 @@ impl Vault {
         let log = File::create(self.dir.path().join("log")).unwrap();
         let mut command = programs::server_command(&self.program);
         command.arg("server").arg("-config").arg(self.dir.path().join("vault.json"));
+
         // Keep inherited `VAULT_*` variables from overriding the configuration.
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.stdin(Stdio::null()).stderr(log.try_clone().unwrap()).stdout(log);
@@ -91,6 +94,7 @@ impl Vault {
         let log = json!({"type": "file", "options": {"file_path": self.dir.path().join("audit.log")}});
         self.admin_request("PUT", "sys/audit/file", log);
         self.admin_request("POST", "sys/mounts/secret", json!({"type": "kv", "options": {"version": "2"}}));
+
         // The KV engine initializes in the background and rejects requests until it is done.
         let first = json!({"data": {"value": "first"}});
         wait_until_within(STARTUP_TIMEOUT, "the KV engine accepts writes", || {
@@ -143,10 +147,12 @@ impl Vault {
         let complete = log.rfind('\n').map_or("", |end| &log[..end]);
         let records = complete.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
         let mut counts = BTreeMap::new();
+
         for record in records.filter(|record| record["type"] == "request" && record["request"]["operation"] != "create")
         {
             *counts.entry(record["request"]["path"].as_str().unwrap().to_owned()).or_default() += 1;
         }
+
         counts
     }
 

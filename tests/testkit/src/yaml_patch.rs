@@ -62,6 +62,7 @@ fn parse_value<'a>(events: &mut impl Iterator<Item = Event<'a>>) -> Option<Value
 fn serialize(document: &Value) -> String {
     let mut sections: Vec<_> = document.as_object().unwrap().iter().collect();
     sections.sort_by_key(|(key, _)| ["rules", "endpoints"].contains(&key.as_str()));
+
     let render = |(key, value): (&String, &Value)| match value.as_array() {
         Some(entries) => {
             format!("{key}:\n{}", entries.iter().map(|entry| format!("  - {entry}\n")).collect::<String>())

@@ -41,8 +41,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Verdict::Passed => "passed".to_owned(),
         Verdict::NotRun(reason) => format!("not run: {reason}"),
     };
+
     let dir = paths::target_dir()?.join("dist");
     package(&args.profile, !args.no_build, &dir)?;
+
     let files = layout::files(&dir)?;
     if args.json {
         println!("{}", serde_json::json!({"directory": dir, "files": files, "advisories": advisories}));
@@ -51,6 +53,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         files.iter().for_each(|file| println!("  {}", file.display()));
         println!("advisories: {advisories}");
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -64,23 +67,28 @@ pub(crate) fn package(profile: &str, should_build: bool, output: &Path) -> anyho
         }
         fs::create_dir_all(dir)?;
     }
+
     // The two builds have different features and some programs in common, so each is packed before the next.
     if should_build {
         images::build(profile)?;
     }
+
     images::pack(profile, VERSION, output)?;
     if should_build {
         layout::build(profile, &[lint::WASM])?;
     }
+
     let programs = report::step("stripping the programs", || strip(&layout::programs(profile)?, &work))?;
     let inventory = report::step("listing third-party code", Inventory::read)?;
     let sbom = output.join(format!("{NAME}-{VERSION}.cdx.json"));
     let notices = inventory.notices()?;
     report::step("writing the SBOM", || inventory.write_sbom(&work.join("sbom"), &sbom))?;
+
     let install = |root: &Path, prefix: &str| {
         layout::install(&programs, root, Path::new(prefix))?;
         anyhow::Ok(fs::write(root.join(layout::DOC_DIR).join("THIRD-PARTY"), &notices)?)
     };
+
     // Debug programs are large, and are packaged only for tests.
     let is_fast = profile == "dev";
     report::step("packing the tarball", || {
@@ -91,10 +99,12 @@ pub(crate) fn package(profile: &str, should_build: bool, output: &Path) -> anyho
         tar.arg(if is_fast { "gzip -1" } else { "gzip -9" }).arg("--file").arg(output.join(format!("{name}.tar.gz")));
         report::quiet(tar.arg(name).current_dir(&work))
     })?;
+
     report::step("packing the Debian package", || {
         install(&work.join("deb/usr"), "/usr")?;
         deb::pack(&work.join("deb"), is_fast, output)
     })?;
+
     let mut helm = Command::new(HELM.program()?);
     helm.args(["package", "--version", VERSION, "--app-version", VERSION, "--destination"]).arg(output);
     report::command("packing the chart", helm.arg(paths::root().join("deploy/helm/nova")))?;

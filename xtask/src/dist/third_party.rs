@@ -38,6 +38,7 @@ impl Inventory {
             let dir = source_dir(&id).with_context(|| format!("failed to download the source of {id}"))?;
             projects.push(Project::read(tool.name, dir, &[])?);
         }
+
         Ok(Self(projects))
     }
 
@@ -53,9 +54,11 @@ impl Inventory {
                 notices.entry(String::from_utf8_lossy(&fs::read(dir.join(path))?).into()).or_default().insert(id);
             }
         }
+
         for (notice, crates) in notices {
             write!(text, "\n==== {}\n\n{notice}", Vec::from_iter(crates).join(", "))?;
         }
+
         let (image, _) = apt::kernel().context("no guest kernel was installed")?;
         let kernel = image.file_name().unwrap_or_default().to_string_lossy().replace("vmlinuz", "linux-image");
         let kernel_root = image.ancestors().nth(2).unwrap_or(Path::new("/"));
@@ -67,6 +70,7 @@ impl Inventory {
             write!(text, "\n==== {part}\n\nUnmodified, from the Debian package {package}.\n")?;
             write!(text, "Its source is at https://snapshot.debian.org/binary/{package}/.\n\n{notice}")?;
         }
+
         Ok(text)
     }
 
@@ -79,9 +83,11 @@ impl Inventory {
                 let field = |key| package.get(key).and_then(toml::Value::as_str).unwrap_or_default();
                 project.crates.contains_key(&format!("{}-{}", field("name"), field("version")))
             });
+
             fs::create_dir_all(work_dir.join(project.name))?;
             fs::write(work_dir.join(project.name).join("Cargo.lock"), toml::to_string(&lock)?)?;
         }
+
         let (image, _) = apt::kernel().context("no guest kernel was installed")?;
         fs::copy(&image, work_dir.join(image.file_name().unwrap_or_default()))?;
         let mut syft = Command::new(SYFT.program()?);
@@ -96,6 +102,7 @@ impl Project {
         let mut cargo = paths::cargo();
         cargo.args(["tree", "--locked", "--edges=normal,no-proc-macro", "--prefix=none", "--format={p}|{l}|"]);
         let tree = report::quiet(cargo.args(args).arg("--manifest-path").arg(dir.join("Cargo.toml")))?;
+
         let parse = |line: &str| {
             let (package, rest) = line.split_once('|')?;
             let (name, version) = package.split_once(" v")?;

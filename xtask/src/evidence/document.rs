@@ -94,20 +94,25 @@ impl fmt::Display for Report {
         writeln!(f, "# Security evidence\n\n{INTRODUCTION}\n\n- date: {date}\n- commit: `{commit}`{changes}")?;
         writeln!(f, "- host: {kernel}, {cores} cores\n- guest kernel: {guest_kernel}")?;
         writeln!(f, "- VMM: {qemu}\n- accelerator: {accel}\n\n| Item | Checks |\n|---|---|")?;
+
         for item in &self.items {
             writeln!(f, "| {}. {} | {} |", item.number, item.title, item.tally())?;
         }
+
         writeln!(f, "\nNot run for any item:\n")?;
         writeln!(f, "- Kata Containers and Cloud Hypervisor: the checks use nova's own QEMU microVM.")?;
+
         if accel == "tcg" {
             writeln!(f, "- KVM: it cannot boot guests on this machine. QEMU's emulator is not a security boundary.")?;
         }
+
         self.items.iter().try_for_each(|item| write!(f, "\n{item}"))?;
         if let Some(StartCost { profile, accel, rounds, results }) = &self.cost {
             writeln!(f, "\n### Measurements\n\nFrom this run: {profile} build, {accel}, medians of {rounds} rounds.")?;
             writeln!(f, "The targets apply to a release build.\n\n| Measurement | Value |\n|---|--:|")?;
             results.iter().try_for_each(|(name, value)| writeln!(f, "| {name} | {value:.2} |"))?;
         }
+
         Ok(())
     }
 }
@@ -116,10 +121,12 @@ impl fmt::Display for ItemResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "## {}. {}\n\n**Claim.** {}\n", self.number, self.title, self.claim)?;
         writeln!(f, "| Check | Tests | Result |\n|---|---|---|")?;
+
         for CheckResult { what, tests, status, detail } in &self.checks {
             let tests: Vec<_> = tests.iter().map(|filter| format!("`{filter}`")).collect();
             writeln!(f, "| {what} | {} | **{status}**: {} |", tests.join(", "), detail.replace(['\n', '|'], " "))?;
         }
+
         writeln!(f, "\nNot run:\n")?;
         self.not_run.iter().try_for_each(|text| writeln!(f, "- {text}"))
     }
@@ -152,12 +159,15 @@ mod tests {
     fn failed_and_skipped_never_read_as_passed() -> anyhow::Result<()> {
         let failed = report(&[Status::Failed, Status::NotRun]);
         assert!(failed.has_failures() && !report(&[Status::Passed, Status::NotRun]).has_failures());
+
         for text in [failed.to_string(), failed.summary(), serde_json::to_string(&failed)?] {
             assert!(!text.contains("passed"), "{text}");
         }
+
         for line in ["| 1. VM | 1 FAILED, 2 not run |", "| check |  | **not run**: a b |", "- Exploits: none."] {
             assert!(failed.to_string().lines().any(|actual| actual == line), "{line}\n{failed}");
         }
+
         Ok(())
     }
 

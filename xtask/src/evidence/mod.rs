@@ -78,6 +78,7 @@ fn evaluate(args: &Args, items: Vec<Item>, mut run: impl FnMut(&Check) -> (Statu
         });
         results.push(ItemResult { number, title, claim, checks: checks.collect(), not_run });
     }
+
     results
 }
 
@@ -86,6 +87,7 @@ fn judge(filters: &[String], outcomes: &[(String, Outcome)]) -> (Status, String)
     if let Some(filter) = filters.iter().find(|filter| !outcomes.iter().any(|(name, _)| name.contains(*filter))) {
         return (Status::Failed, format!("no test matches `{filter}`"));
     }
+
     let mut passed = 0;
     let mut failed = Vec::new();
     let mut skipped = Vec::new();
@@ -96,6 +98,7 @@ fn judge(filters: &[String], outcomes: &[(String, Outcome)]) -> (Status, String)
             Outcome::Skipped(reason) => skipped.push(reason),
         }
     }
+
     let count = format!("{passed} of {} tests", passed + failed.len() + skipped.len());
     match skipped.first() {
         _ if !failed.is_empty() => (Status::Failed, failed.join(", ")),
@@ -148,6 +151,7 @@ mod tests {
             ("b::broken", Outcome::Failed),
             ("c::vm", Outcome::Skipped("needs root".to_owned())),
         ];
+
         let outcomes = outcomes.map(|(name, outcome)| (name.to_owned(), outcome));
         for (filters, status, detail) in [
             ("a:: ::ok", Status::Passed, "1 of 1 tests"),
@@ -167,12 +171,14 @@ mod tests {
             let args = Args { items: vec![2], full, json: false };
             let results = evaluate(&args, claims::items()?, |_| (Passed, String::new()));
             assert_eq!(results.len(), 7);
+
             for item in results {
                 let statuses: Vec<_> = item.checks.iter().map(|check| check.status).collect();
                 let expected = if item.number == 2 { expected.to_vec() } else { vec![NotRun; statuses.len()] };
                 assert_eq!(statuses, expected, "item {}", item.number);
             }
         }
+
         Ok(())
     }
 }

@@ -24,6 +24,7 @@ pub(super) fn build(cargo_args: &[&str]) -> anyhow::Result<Vec<Test>> {
     cargo.args(["test", "--no-run", "--message-format=json-render-diagnostics"]).args(cargo_args);
     let output = cargo.stderr(Stdio::inherit()).output().context("failed to run cargo")?;
     ensure!(output.status.success(), "failed to compile the tests");
+
     let mut tests = Vec::new();
     for line in String::from_utf8_lossy(&output.stdout).lines().filter(|line| line.starts_with('{')) {
         let message: Value = serde_json::from_str(line)?;
@@ -34,6 +35,7 @@ pub(super) fn build(cargo_args: &[&str]) -> anyhow::Result<Vec<Test>> {
         let default = if message["target"]["kind"][0] == "test" { "integration" } else { "unit" };
         tests.extend(list_tests(Path::new(binary), package.context("artifact without a manifest")?, default)?);
     }
+
     Ok(tests)
 }
 
@@ -42,8 +44,10 @@ fn list_tests(binary: &Path, package: &Path, default_group: &str) -> anyhow::Res
         let text = report::quiet(Command::new(binary).args(["--list", "--format", "terse"]).args(args))?;
         Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
     };
+
     let all = list(&[])?;
     let ignored = list(&["--ignored"])?;
+
     // Stable libtest prints ignore reasons only in a run, so start one in which every test is skipped or ignored.
     let skips = all.iter().filter(|name| !ignored.contains(name)).flat_map(|name| ["--skip", name]);
     let reasons = report::quiet(Command::new(binary).arg("--exact").args(skips))?;

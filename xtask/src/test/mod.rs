@@ -82,15 +82,18 @@ pub(crate) fn run_matching(filter: Vec<String>) -> anyhow::Result<Vec<(String, O
     let mut summary = Summary::default();
     let all = summary.phase("build", |_| list::build(cargo_args))?;
     check_claims(&all)?;
+
     if filter.is_empty() {
         return Ok(Vec::new());
     }
+
     let args = Args { ci: false, all: true, group: Vec::new(), no_nextest: false, json: false, filter };
     let selected = summary.phase("tools", |summary| select(&args, &all, summary));
     if !selected.is_empty() {
         let runner = Runner { all: &all, cargo_args, env: other_builds(&selected, cargo_args)?.env()? };
         summary.phase("tests", |summary| runner.nextest(&NEXTEST.program()?, &selected, summary))?;
     }
+
     let matching = all.iter().filter(|test| args.matches(test));
     Ok(matching.map(|test| (test.name.clone(), outcome(test, &selected, &summary))).collect())
 }
@@ -153,8 +156,10 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
         if tier < Tier::Ci {
             summary.group("opa-wasm", None, status(Tier::Ci, tier));
         }
+
         summary.group("lints", lint::CHECKS.len(), status(Tier::Ci, tier));
         summary.group("fuzz", targets.len(), status(Tier::All, tier));
+
         if tier == Tier::All {
             summary.phase("fuzz", |summary| run_fuzzers(&targets, summary))?;
         }
@@ -167,6 +172,7 @@ fn select<'a>(args: &Args, all: &'a [Test], summary: &mut Summary) -> Vec<&'a Te
     let tier = args.tier();
     let count = |group| all.iter().filter(|test| test.group == group && args.matches(test)).count();
     let groups = || GROUPS.iter().filter(|group| count(*group) > 0);
+
     let check_host = |group: &Group| group.host.iter().try_for_each(HostRequirement::check);
     let possible = groups().filter(|group| group.tier <= tier && check_host(group).is_ok());
     let needs: Vec<ToolSet> = possible.flat_map(|group| group.tools).copied().collect();
@@ -175,6 +181,7 @@ fn select<'a>(args: &Args, all: &'a [Test], summary: &mut Summary) -> Vec<&'a Te
         Err(error) => eprintln!("{error:#}"),
         Ok(()) => {}
     }
+
     let mut runnable = Vec::new();
     for group in groups() {
         if group.tier > tier {
@@ -191,6 +198,7 @@ fn select<'a>(args: &Args, all: &'a [Test], summary: &mut Summary) -> Vec<&'a Te
             runnable.push(group);
         }
     }
+
     all.iter().filter(|test| runnable.contains(&test.group) && args.matches(test)).collect()
 }
 
@@ -208,16 +216,19 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
     if has("long") {
         stage.previous = previous::build()?;
     }
+
     if has("two-nodes") || has("package") {
         // With `--tests`, the features are those of the first build, so only the missing programs are compiled.
         report::command("building the programs", paths::cargo().args(["build", "--bins", "--tests"]).args(cargo_args))?;
     }
+
     if has("two-nodes") {
         images::pack("dev", "test", stage.images.insert(paths::work_dir("images")?))?;
     }
     if has("package") {
         dist::package("dev", false, stage.dist.insert(paths::work_dir("release")?))?;
     }
+
     if has("node-vm") {
         // Debug builds are too slow under nested emulation.
         report::command(
@@ -226,6 +237,7 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
         )?;
         stage.optimized = Some(paths::target_dir()?.join("release"));
     }
+
     Ok(stage)
 }
 

@@ -34,6 +34,7 @@ impl Runner<'_> {
         if let Some(test) = self.all.iter().find(|test| names.contains(test.name.as_str()) && !is_selected(test)) {
             bail!("tests in different groups are both named {}; rename one", test.name);
         }
+
         // nextest's store is relative to the workspace, wherever the target directory is.
         let junit = paths::root().join("target/nextest/default/junit.xml");
         let lock = std::fs::File::open(paths::root().join(".config/nextest.toml"))?;
@@ -41,9 +42,11 @@ impl Runner<'_> {
             eprintln!("waiting for another test run in this checkout, which writes the same report");
             lock.lock()?;
         }
+
         if junit.exists() {
             std::fs::remove_file(&junit)?;
         }
+
         let mut nextest = Command::new(program);
         nextest.args([
             "nextest",
@@ -54,6 +57,7 @@ impl Runner<'_> {
             "--test-threads",
             &slots(),
         ]);
+
         nextest.args(self.cargo_args).args(["--", "--exact"]).args(names);
         nextest.current_dir(paths::root()).envs(self.env.clone()).stdin(Stdio::null()).stdout(std::io::stderr());
         let status = nextest.status().context("failed to run cargo-nextest")?;
@@ -69,6 +73,7 @@ impl Runner<'_> {
         let run = |tests: &[&Test], threads: &str| {
             tests.chunk_by(|a, b| a.binary == b.binary).try_for_each(|tests| self.run_binary(tests, threads, &summary))
         };
+
         // libtest has no resource groups, so CPU-bound tests get a serial pass of their own.
         let (heavy, light): (Vec<&Test>, Vec<_>) =
             selected.iter().partition(|test| SERIAL_GROUPS.contains(&test.group.name));
@@ -80,6 +85,7 @@ impl Runner<'_> {
             run(&others, &slots())?;
             largest.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })?;
+
         run(&heavy, "1")
     }
 
@@ -98,12 +104,14 @@ impl Runner<'_> {
             .all
             .iter()
             .filter(|test| test.binary == *binary && tests.iter().all(|selected| selected.name != test.name));
+
         let mut command = Command::new(binary);
         command.args(["--include-ignored", "--exact", "--test-threads", threads]);
         command.args(others.flat_map(|test| ["--skip", &test.name]));
         command.current_dir(package).env("CARGO_MANIFEST_DIR", package).envs(self.env.clone());
         eprintln!("     Running {}", binary.strip_prefix(paths::root()).unwrap_or(binary).display());
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
+
         let mut last_line = String::new();
         let mut failures = Vec::new();
         for line in BufReader::new(child.stdout.take().context("no stdout")?).split(b'\n') {
@@ -115,6 +123,7 @@ impl Runner<'_> {
                 last_line = line;
             }
         }
+
         let status = child.wait()?;
         let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
         summary.failures.extend(failures);
@@ -134,6 +143,7 @@ fn read_junit(xml: &str, summary: &mut Summary) -> anyhow::Result<usize> {
     for case in roxmltree::Document::parse(xml)?.descendants().filter(|node| node.has_tag_name("testcase")) {
         let name = case.attribute("name").context("test case without a name")?;
         summary.time_test(name, case.attribute("time").context("test case without a time")?.parse()?);
+
         if case.children().any(|node| ["failure", "error", "skipped"].contains(&node.tag_name().name())) {
             summary.failures.push(name.to_owned());
         } else {
@@ -141,6 +151,7 @@ fn read_junit(xml: &str, summary: &mut Summary) -> anyhow::Result<usize> {
             passed += 1;
         }
     }
+
     Ok(passed)
 }
 

@@ -103,17 +103,21 @@ impl fmt::Display for Summary {
                 writeln!(f, "{seconds:6.0} s  {name:.70}")?;
             }
         }
+
         writeln!(f, "{:6.0} s  total\n\nGroups", self.phases.iter().map(|phase| phase.seconds).sum::<f64>())?;
         for GroupStatus { name, tests, status } in &self.groups {
             let tests = tests.map_or("-".to_owned(), |count| count.to_string());
             writeln!(f, "{tests:>6}  {name:12} {status}")?;
         }
+
         for (name, reason) in &self.not_run {
             writeln!(f, "NOT RUN {name}: {reason}")?;
         }
+
         for name in &self.failures {
             writeln!(f, "FAILED  {name}")?;
         }
+
         write!(f, "\n{} passed, {} failed, {} skipped", self.passed, self.failed, self.skipped)
     }
 }

@@ -74,6 +74,7 @@ pub(crate) fn top(home: &Home, args: &TopArgs) -> anyhow::Result<()> {
         args.json || (stdin().is_terminal() && stdout().is_terminal()),
         "top needs a terminal: use `nova top --json` for one snapshot, or `nova observe --follow`"
     );
+
     let mut top = Top::open(home)?;
     if args.json {
         let denials = top.model.denials.iter().map(|denial| &denial.event).map(|event| {
@@ -83,9 +84,11 @@ pub(crate) fn top(home: &Home, args: &TopArgs) -> anyhow::Result<()> {
                 "count": event.count(),
             })
         });
+
         let denials: Vec<_> = denials.collect();
         return output::print_json(&json!({"window_s": WINDOW_SECS, "workloads": top.rows, "denials": denials}));
     }
+
     restore_on_signal_or_panic()?;
     let result = top.interact(home);
     restore();
@@ -95,6 +98,7 @@ pub(crate) fn top(home: &Home, args: &TopArgs) -> anyhow::Result<()> {
 fn restore_on_signal_or_panic() -> anyhow::Result<()> {
     let signals = SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM]);
     signals.thread_block()?;
+
     thread::spawn(move || {
         let Ok(signal) = signals.wait() else { return };
         // The lock keeps the main thread from drawing again.
@@ -102,11 +106,13 @@ fn restore_on_signal_or_panic() -> anyhow::Result<()> {
         restore();
         process::exit(128 + signal as i32);
     });
+
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         restore();
         report(info);
     }));
+
     Ok(())
 }
 
@@ -122,19 +128,23 @@ impl Top {
         let mut model = Model::default();
         let now = now_ms() / 1000;
         model.track(Workload::list(home)?.iter().map(|workload| workload.pod_uid.as_str()), now);
+
         for log in &logs {
             let mut older = 0;
             log.history(|line| {
                 let is_old = !raw_field(line, "time").is_some_and(|time| is_recent(unix_second(time), now));
                 older += usize::from(is_old);
+
                 let is_relevant = !is_old || matches!(raw_field(line, "verdict"), Some("deny" | "error"));
                 if let Some(event) = is_relevant.then(|| Event::parse(line)).flatten() {
                     model.count(&event, now);
                     model.list(event, true);
                 }
+
                 if older < MAX_OLDER_LINES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
         }
+
         model.denials.make_contiguous().sort_by(|a, b| b.event.text("time").cmp(a.event.text("time")));
         let mut top = Self { logs, model, rows: Vec::new(), is_node_running: false, dialog: None };
         top.refresh(home).map(|()| top)
@@ -146,6 +156,7 @@ impl Top {
         let now = now_ms() / 1000;
         self.model.track(workloads.iter().map(|workload| workload.pod_uid.as_str()), now);
         log::open_added(home, &mut self.logs);
+
         for log in &mut self.logs {
             log.poll(|line| {
                 if let Some(event) = Event::parse(line) {
@@ -154,12 +165,14 @@ impl Top {
                 }
             })?;
         }
+
         let row = |workload: Workload| {
             let state = status.as_ref().map_or(State::Stopped, |status| State::new(home, status, &workload));
             let stats = self.model.stats(&workload.pod_uid, now.saturating_sub(workload.created_at / 1000));
             let is_shown = !state.is_finished() || stats.inbound_per_s + stats.outbound_per_s > 0.0;
             is_shown.then(|| Row { name: workload.name, status: ps::describe(&state), state, stats })
         };
+
         self.rows = workloads.into_iter().filter_map(row).collect();
         self.is_node_running = status.is_some();
         Ok(())
@@ -170,6 +183,7 @@ impl Top {
         let mut refreshed = Instant::now();
         loop {
             terminal.draw(|frame| view::draw(frame, self))?;
+
             // A key is handled before new records, so it applies to the screen as it was drawn.
             if event::poll(REFRESH_INTERVAL.saturating_sub(refreshed.elapsed()))?
                 && let Some(key) = event::read()?.as_key_press_event()
@@ -177,6 +191,7 @@ impl Top {
             {
                 return Ok(());
             }
+
             if refreshed.elapsed() >= REFRESH_INTERVAL {
                 self.refresh(home)?;
                 refreshed = Instant::now();
@@ -192,6 +207,7 @@ impl Top {
             KeyCode::PageDown => PAGE_ROWS,
             _ => 0,
         };
+
         match (&mut self.dialog, key.code) {
             (_, KeyCode::Char('c')) if key.modifiers == KeyModifiers::CONTROL => return ControlFlow::Break(()),
             (_, KeyCode::Char('q')) => return ControlFlow::Break(()),
@@ -212,6 +228,7 @@ impl Top {
             (None, _) if rows != 0 => _ = self.model.select(rows),
             (None, _) => {}
         }
+
         ControlFlow::Continue(())
     }
 }

@@ -63,6 +63,7 @@ impl Model {
         let Some(buckets) = self.traffic.get_mut(event.text("pod_uid")).filter(|_| is_recent(second, now)) else {
             return;
         };
+
         let bucket = buckets.entry(second).or_default();
         match event.outcome() {
             Outcome::Unused => return,
@@ -75,6 +76,7 @@ impl Model {
                 }
             }
         }
+
         match event.text("direction") {
             "ingress" => bucket.inbound += event.count(),
             "egress" => bucket.outbound += event.count(),
@@ -88,11 +90,13 @@ impl Model {
         if !event.is_failure() || event.0["call_id"].is_string() {
             return;
         }
+
         // An inbound call from an address names the client's port, which differs each time.
         let call = match event.text("src").rsplit_once(':') {
             Some((ip, _)) if event.text("direction") == "ingress" => event.call().replace(event.text("src"), ip),
             _ => event.call(),
         };
+
         let key = format!("{} {} {} {call}", event.text("pod_uid"), event.reason(), event.0["dest_port"]);
         if let Some(Denial { event: first, .. }) = self.denials.iter_mut().find(|denial| denial.key == key) {
             first.0["count"] = (first.count() + event.count()).into();
@@ -115,6 +119,7 @@ impl Model {
         for (duration, count) in buckets().flat_map(|bucket| &bucket.durations) {
             *durations.entry(*duration).or_default() += count;
         }
+
         let percentile = |percent: u64| {
             let rank = (durations.values().sum::<u64>() * percent).div_ceil(100);
             let mut seen = 0;
@@ -123,6 +128,7 @@ impl Model {
                 (seen >= rank).then_some(*duration)
             })
         };
+
         let rate = |count: u64| count as f64 / age.clamp(1, WINDOW_SECS) as f64;
         Stats {
             inbound_per_s: rate(buckets().map(|bucket| bucket.inbound).sum()),
@@ -195,6 +201,7 @@ mod tests {
         let stats = model.stats("p", 1000);
         assert_eq!((stats.outbound_per_s, stats.inbound_per_s, stats.denied), (2.0, 0.0, 1));
         assert_eq!((stats.p50_us, stats.p99_us), (Some(60_000), Some(110_000)));
+
         model.track(["p"].into_iter(), 100 + WINDOW_SECS);
         assert!(model.traffic["p"].is_empty());
     }

@@ -21,12 +21,14 @@ pub(super) fn draw(frame: &mut Frame<'_>, top: &mut Top) {
         top.dialog.iter_mut().for_each(|dialog| dialog.is_end_visible = false);
         return frame.render_widget(Paragraph::new(format!("Too small\nNeeds {MIN_WIDTH}x{MIN_HEIGHT}\nq quit")), area);
     }
+
     let [title, body, keys] =
         Layout::vertical([Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)]).areas(area);
     let node = if top.is_node_running { "" } else { "   the node is not running" };
     let plural = if top.rows.len() == 1 { "" } else { "s" };
     let summary = format!("   {} workload{plural}   last {WINDOW_SECS} s", top.rows.len());
     frame.render_widget(Line::from(vec!["nova top".bold(), node.red(), summary.into()]), title);
+
     let help: &[_] = match &mut top.dialog {
         Some(dialog) => {
             draw_dialog(frame, body, dialog);
@@ -41,6 +43,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, top: &mut Top) {
             &[("q", "quit"), ("w", "why"), ("a", "allow"), ("Up/Down", "select"), ("Esc", "follow newest")]
         }
     };
+
     let help = help.iter().flat_map(|(key, action)| [key.cyan().bold(), format!(" {action}   ").into()]);
     frame.render_widget(Line::from_iter(help), keys);
 }
@@ -53,17 +56,21 @@ fn draw_tables(frame: &mut Frame<'_>, area: Rect, top: &Top) {
     let room = usize::from(area.height / 2) - 1;
     let shown = if top.rows.len() > room { room - 1 } else { room };
     lines.extend(top.rows.iter().take(shown).map(workload_line));
+
     if top.rows.len() > shown {
         lines.push(format!("and {} more: see `nova top --json`", top.rows.len() - shown).into());
     }
+
     lines.push(Line::default());
     lines.push(header(denial_columns("ID", "AGE", "WORKLOAD", "RESULT") + "CALL"));
     let height = u16::try_from(lines.len()).unwrap_or(area.height);
     let [tables, list] = Layout::vertical([Constraint::Length(height), Constraint::Fill(1)]).areas(area);
     frame.render_widget(Paragraph::new(lines), tables);
+
     if top.model.denials.is_empty() {
         return frame.render_widget("  No denied or failed calls.", list);
     }
+
     let selected = top.model.selected_index();
     let denials = top.model.denials.iter().enumerate();
     let denials = denials.map(|(index, denial)| denial_line(&denial.event, selected == Some(index), width));
@@ -78,6 +85,7 @@ fn workload_line(Row { name, status, stats, .. }: &Row) -> Line<'static> {
         Some(micros @ ..10_000_000) => format!("{}ms", micros / 1000),
         Some(micros) => format!("{}s", micros / 1_000_000),
     };
+
     let cells = [
         truncate(&escape(name), NAME_WIDTH),
         escape(status),
@@ -88,6 +96,7 @@ fn workload_line(Row { name, status, stats, .. }: &Row) -> Line<'static> {
         stats.denied.to_string(),
         stats.failed.to_string(),
     ];
+
     let line = Line::from(workload_columns(cells.each_ref().map(String::as_str)));
     if stats.denied + stats.failed > 0 { line.yellow() } else { line }
 }
@@ -119,6 +128,7 @@ fn draw_dialog(frame: &mut Frame<'_>, area: Rect, dialog: &mut Dialog) {
         let parts = line.as_bytes().chunks(area.width.into());
         lines.extend(parts.map(|part| Line::from(String::from_utf8_lossy(part).into_owned())));
     }
+
     let last = lines.len().saturating_sub(area.height.into());
     dialog.scroll = dialog.scroll.min(last);
     dialog.is_end_visible = dialog.scroll == last;

@@ -77,6 +77,7 @@ impl AdminClient {
         if self.json {
             return self.print(results, |response| Ok(response.to_string()));
         }
+
         let mut merged = crate::metrics::MetricsSnapshot::default();
         let mut up = Vec::new();
         for response in &results.responses {
@@ -88,11 +89,13 @@ impl AdminClient {
                 Err(error) => results.errors.push(version_mismatch(response, &error)),
             }
         }
+
         for socket in &sockets {
             // Labeled by socket, because the name of an unresponsive instance is unknown.
             let help = "Whether the instance responded on its admin socket.";
             merged.gauge("nova_instance_up", help, &[("socket", &socket.display())], up.contains(&socket).into());
         }
+
         finish((!up.is_empty()).then(|| merged.encode()), results.errors).map(|_| ExitCode::SUCCESS)
     }
 
@@ -109,6 +112,7 @@ impl AdminClient {
                 Err(error) => errors.push(version_mismatch(response, &error)),
             }
         }
+
         let separator = if self.json { "" } else { "\n" };
         finish((!texts.is_empty()).then(|| texts.join(separator)), errors)
     }

@@ -28,9 +28,11 @@ fn expand(path: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
     let mut found: Vec<_> = entries.map(|entry| entry.path().join(rest)).filter(|path| is_socket(path)).collect();
     found.sort();
+
     if found.is_empty() || is_socket(&direct) {
         found.insert(0, direct);
     }
+
     found
 }
 
@@ -50,10 +52,12 @@ mod tests {
         let path_of = |path: &str| dir.path().join(path);
         let pattern = [path_of("**/admin.sock")];
         assert_eq!(sockets(&pattern), [path_of("admin.sock")], "kept for the error message");
+
         for dir in ["b", "a", "guests/pod-x"] {
             fs::create_dir_all(path_of(dir)).unwrap();
             UnixListener::bind(path_of(dir).join("admin.sock")).unwrap();
         }
+
         assert_eq!(sockets(&pattern), [path_of("a/admin.sock"), path_of("b/admin.sock")]);
         UnixListener::bind(path_of("admin.sock")).unwrap();
         assert_eq!(sockets(&pattern), [path_of("admin.sock"), path_of("a/admin.sock"), path_of("b/admin.sock")]);

@@ -38,6 +38,7 @@ impl QueryResults {
     pub(super) fn collect(sockets: &[PathBuf], request: &impl Serialize) -> Result<Self, CliError> {
         let mut encoded = serde_json::to_vec(request).map_err(|error| CliError::BadInput(error.to_string()))?;
         encoded.push(b'\n');
+
         let encoded = encoded.as_slice();
         let is_single = sockets.len() == 1;
         let outcomes: Vec<Result<InstanceResponse, CliError>> = thread::scope(|scope| {
@@ -47,6 +48,7 @@ impl QueryResults {
             let panicked = |_| Err(CliError::Failure("failed to query an instance; see above".to_owned()));
             threads.into_iter().map(|handle| handle.join().unwrap_or_else(panicked)).collect()
         });
+
         let mut results = Self { responses: Vec::new(), errors: Vec::new() };
         for outcome in outcomes {
             match outcome {
@@ -54,6 +56,7 @@ impl QueryResults {
                 Err(error) => results.errors.push(error),
             }
         }
+
         results.disambiguate_names();
         Ok(results)
     }
@@ -97,6 +100,7 @@ pub fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, Admin
              root or its user";
         CliError::Failure(format!("cannot reach {display_path}: {error} ({remedy})"))
     })?;
+
     let timeout = REQUEST_TIMEOUT + Duration::from_secs(5);
     let to_cli_error = |error: std::io::Error| {
         let cause = match error.kind() {
@@ -107,8 +111,10 @@ pub fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, Admin
         };
         CliError::Failure(format!("{display_path} is not responding: {cause}"))
     };
+
     stream.set_read_timeout(Some(timeout)).map_err(to_cli_error)?;
     stream.set_write_timeout(Some(timeout)).map_err(to_cli_error)?;
+
     // The server may reject the client before reading the request, which fails the write. Read the response anyway.
     let write_result = (&stream).write_all(encoded);
     let mut line = Vec::new();
@@ -117,6 +123,7 @@ pub fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, Admin
         write_result.map_err(to_cli_error)?;
         read_result.map_err(to_cli_error)?;
     }
+
     match serde_json::from_slice(&line) {
         Ok(AdminResponse::Result(value)) => Ok(Ok(value)),
         Ok(AdminResponse::Error(error)) => Ok(Err(error)),

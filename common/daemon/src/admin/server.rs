@@ -40,10 +40,12 @@ pub async fn serve<Q: DeserializeOwned + Send + 'static>(
 ) -> io::Result<()> {
     let handler = Arc::new(handler);
     let listener = socket.listener()?;
+
     // A descriptor held in reserve so that a client can be accepted at the descriptor limit.
     let mut spare = None;
     let mut clients = JoinSet::new();
     tokio::pin!(stop);
+
     loop {
         spare = spare.or_else(|| File::open("/dev/null").ok());
         tokio::select! {
@@ -86,6 +88,7 @@ fn admit<Q: DeserializeOwned + Send + 'static>(
             Some(AdminError::new(ErrorCode::Forbidden, "this user may not use the admin socket", remedy))
         }
     };
+
     match rejection {
         // A small write to an empty socket buffer does not block.
         Some(error) => {
@@ -111,9 +114,11 @@ async fn serve_client<Q: DeserializeOwned + Send + 'static>(
         if len == 0 {
             return Ok(());
         }
+
         let is_complete = request_line.last() == Some(&b'\n');
         let response = if is_complete { respond(&request_line, &handler).await } else { Err(too_long()) };
         timeout(REQUEST_TIMEOUT, stream.write_all(&encode_line(response))).await??;
+
         // After a partial request, the start of the next one is unknown.
         if !is_complete {
             return Ok(());
@@ -129,6 +134,7 @@ async fn respond<Q: DeserializeOwned + Send + 'static>(
         let remedy = "send one JSON object per line, such as {\"op\":\"ready\"}";
         AdminError::new(ErrorCode::BadInput, format!("invalid request: {error}"), remedy)
     })?;
+
     let handler = Arc::clone(handler);
     // A slow handler must not block the other connections on this thread.
     let task = tokio::task::spawn_blocking(move || handler(request));

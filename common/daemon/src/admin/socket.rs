@@ -71,10 +71,12 @@ impl AdminSocket {
         check_dir(dir)?;
         remove_stale(path)?;
         let to_error = |source| AdminSocketError::Bind { path: path.to_owned(), source };
+
         // Bind under a temporary name and rename, so that clients only ever see a listening socket with the right mode.
         let temp_path = dir.join(format!(".{}", std::process::id()));
         let _ = fs::remove_file(&temp_path);
         let listener = unix::listen(&temp_path).map_err(to_error)?;
+
         let renamed = fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o660))
             .and_then(|()| fs::symlink_metadata(&temp_path))
             .and_then(|meta| fs::rename(&temp_path, path).map(|()| (meta.dev(), meta.ino())));
@@ -137,6 +139,7 @@ fn check_dir(dir: &Path) -> Result<(), AdminSocketError> {
     } else {
         None
     };
+
     match reason {
         Some(reason) => Err(AdminSocketError::UnsafeDir { path: dir.to_owned(), reason }),
         None => files::check_writable(dir).map_err(to_error),
@@ -164,12 +167,14 @@ fn own_socket_exists(path: &Path) -> Result<bool, AdminSocketError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         Err(source) => return Err(AdminSocketError::Bind { path: path.to_owned(), source }),
     };
+
     if !meta.file_type().is_socket() {
         return Err(occupied("is not a socket"));
     }
     if meta.uid() != own_uid() {
         return Err(occupied(&format!("belongs to uid {}", meta.uid())));
     }
+
     Ok(true)
 }
 

@@ -55,13 +55,16 @@ impl Chain {
             let tail = ChainTail::read(path, TAIL_LEN).filter(|tail| tail.last.is_some());
             tail.or_else(|| ChainTail::read(path, MAX_GAP)).unwrap_or_default()
         };
+
         let current = tail_of(path);
         let rotated = if current.last.is_none() { latest_rotation(path) } else { None };
         let rotated = rotated.map(|path| tail_of(&path)).unwrap_or_default();
         let mut chain = Self(current.last.or(rotated.last).unwrap_or(GENESIS_HASH));
+
         for gap in rotated.gap.into_iter().chain(current.gap) {
             chain.cover(gap, pending);
         }
+
         chain
     }
 
@@ -97,9 +100,11 @@ impl Chain {
         let start = pending.len();
         let mut previous = [0; 2 * size_of::<Hash>()];
         hex::encode_to_slice(self.0, &mut previous).expect("two digits per byte");
+
         for part in [fields, PREVIOUS_FIELD, &previous, b"\"}"] {
             pending.extend_from_slice(part);
         }
+
         self.0 = hash(&pending[start..]);
         pending.push(b'\n');
     }
@@ -118,15 +123,18 @@ impl ChainTail {
         let mut file = files::open(path).ok()?;
         let start = file.metadata().ok()?.len().saturating_sub(window);
         file.seek(SeekFrom::Start(start)).ok()?;
+
         let mut reader = BufReader::new(file.take(window));
         if start > 0 {
             reader.skip_until(b'\n').ok()?;
         }
+
         let mut tail = Self::default();
         let visit = |_, segment: Segment<'_>| match segment {
             Segment::Line { text, .. } => tail = Self { last: Some(hash(text)), gap: None },
             Segment::Gap(gap) => tail.gap = Some(gap),
         };
+
         scan(reader, visit).ok()?;
         (start == 0 || tail.last.is_some()).then_some(tail)
     }
@@ -234,10 +242,12 @@ fn verify_opened(
             }
             Segment::Gap(gap) => verifier.gaps.push((gap, location(path, number))),
         };
+
         let file = file.map_or_else(|| snapshot(path), Ok);
         let scanned = file.and_then(|file| scan(BufReader::with_capacity(1 << 20, file), visit));
         scanned.map_err(|error| (path.clone(), error))?;
     }
+
     verifier.report_gaps();
     verifier.report.files = files.len();
     verifier.report.last = verifier.last_line.map(|(hash, ..)| hex::encode(hash)).unwrap_or_default();
@@ -250,6 +260,7 @@ fn snapshot(path: &Path) -> io::Result<Snapshot> {
     if let Some(contents) = decompress(&file)? {
         return Ok(Box::new(contents));
     }
+
     let mut length = file.metadata()?.len();
     for _ in 0..WRITER_RETRIES {
         let mut last = [b'\n'];
@@ -260,6 +271,7 @@ fn snapshot(path: &Path) -> io::Result<Snapshot> {
         std::thread::sleep(WRITER_DELAY);
         length = file.metadata()?.len();
     }
+
     Ok(Box::new(file.take(length)))
 }
 
@@ -294,6 +306,7 @@ impl<'a> Verifier<'a> {
                 self.has_records = true;
             }
         }
+
         match self.last_line {
             None => {
                 self.report.begins_inside = previous != GENESIS_HASH;
@@ -311,6 +324,7 @@ impl<'a> Verifier<'a> {
                 format!("{} does not chain to {}: {cause}", location(path, number), location(file, line_number))
             }),
         }
+
         if self.report.deleted_start.is_none()
             && text.starts_with(DELETED_PREFIX)
             && let Ok(deletion) = serde_json::from_slice::<Deletion>(text)
@@ -319,13 +333,16 @@ impl<'a> Verifier<'a> {
             self.report.deleted_start = Some(deletion);
             self.report.is_deletion_after_known = self.report.has_known;
         }
+
         let hash = hash(text);
         self.report.lines += 1;
+
         if self.known.is_some_and(|known| known.eq_ignore_ascii_case(&hex::encode(hash))) {
             self.report.has_known = true;
             // Anyone can append records, so those after the known line must not vouch for bytes before it.
             self.report_gaps();
         }
+
         self.last_line = Some((hash, path, number));
     }
 
@@ -350,6 +367,7 @@ enum Segment<'a> {
 fn scan(mut reader: impl BufRead, mut visit: impl FnMut(u64, Segment<'_>)) -> io::Result<()> {
     let mut chunk = Vec::new();
     let mut number = 0;
+
     let mut is_line_start = true;
     let mut gap: Option<(u64, Sha256)> = None;
     while reader.by_ref().take(MAX_LINE_LEN as u64).read_until(b'\n', &mut chunk)? > 0 {
@@ -363,12 +381,15 @@ fn scan(mut reader: impl BufRead, mut visit: impl FnMut(u64, Segment<'_>)) -> io
         } else {
             gap.get_or_insert_with(|| (number, Sha256::new())).1.update(&chunk);
         }
+
         is_line_start = chunk.ends_with(b"\n");
         chunk.clear();
     }
+
     if let Some((start, hasher)) = gap {
         visit(start, Segment::Gap(hasher.chain_update(if is_line_start { "" } else { "\n" }).finalize().into()));
     }
+
     Ok(())
 }
 
@@ -431,20 +452,25 @@ mod tests {
         let path = dir.path().join("audit.jsonl");
         write(&path, b"{\"a\":1}\n{\"a\":2}\n");
         write(&path, b"{\"a\":3}\n");
+
         // An unchained sibling file must not be mistaken for the rotation.
         fs::write(dir.path().join("audit.jsonl.9"), "{}\n").unwrap();
         let rotated = dir.path().join("audit.jsonl-20261224");
         fs::rename(&path, &rotated).unwrap();
         assert_eq!(super::latest_rotation(&path).as_ref(), Some(&rotated));
+
         write(&path, b"{\"a\":4}\n");
         let report = verify_paths(&[&rotated, &path]);
         assert_eq!(report.lines, 4, "{report:?}");
         assert!(report.faults.is_empty(), "{report:?}");
+
         let current_only = verify_paths(&[&path]);
         assert_eq!(current_only.lines, 1);
         assert!(current_only.begins_inside && !report.begins_inside, "a chain may start in a deleted file");
+
         let faults = verify_paths(&[&path, &rotated]).faults;
         assert!(faults.concat().contains("starts a new chain"), "in the wrong order: {faults:?}");
+
         let line: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
         assert_eq!((&line["a"], line["previous"].as_str().map(str::len)), (&4.into(), Some(64)));
     }
@@ -458,6 +484,7 @@ mod tests {
         let text = fs::read_to_string(&path).unwrap();
         let (first, second) = text.split_at(text.find('\n').unwrap() + 1);
         fs::write(&path, second).unwrap();
+
         for (contents, faults) in [(first.to_owned(), 0), (first.replace(":1", ":9"), 1)] {
             let mut gzip = flate2::read::GzEncoder::new(contents.as_bytes(), flate2::Compression::fast());
             io::copy(&mut gzip, &mut fs::File::create(&compressed).unwrap()).unwrap();
@@ -471,6 +498,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         write(&path, b"{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n{\"a\":4}\n");
+
         let text = fs::read_to_string(&path).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         let faults_for = |lines: &[&str]| {
@@ -478,6 +506,7 @@ mod tests {
             verify_paths(&[&path]).faults
         };
         assert!(faults_for(&lines).is_empty());
+
         let changed = lines[1].replace(":2", ":9");
         let fault_on_line_3 = |fault: &str| vec![format!("{}:3 {fault}", path.display())];
         let broken_link = |number| {
@@ -501,6 +530,7 @@ mod tests {
         write(&path, b"{\"a\":1}\n{\"a\":2}\n");
         let text = fs::read_to_string(&path).unwrap();
         let lines: Vec<&str> = text.lines().collect();
+
         let padding = " ".repeat(MAX_LINE_LEN);
         let before = format!("{padding}{}", lines[1]);
         let after = format!("{}{padding}", lines[1]);
@@ -549,6 +579,7 @@ mod tests {
         chain.cover(hash(forged), &mut log);
         fs::write(&path, log).unwrap();
         assert_eq!(verify_paths(&[&path]).faults, [""; 0]);
+
         let report = verify(&[path], Some(&known)).unwrap();
         assert!(report.has_known && report.faults.len() == 1, "{report:?}");
     }
@@ -562,6 +593,7 @@ mod tests {
         tear(&rotated, b"{\"a\":2");
         tear(&path, b"{\"kind");
         write(&path, b"{\"a\":3}\n");
+
         for (files, torn) in [(&[&*rotated, &*path][..], 2), (&[&*path], 1)] {
             let report = verify_paths(files);
             assert!(report.faults.is_empty() && report.torn.len() == torn, "{report:?}");

@@ -60,6 +60,7 @@ impl LogHealth {
         if self.is_stalled() {
             return Some("a write has stalled".to_owned());
         }
+
         let describe = || match self.last_error.load().as_deref() {
             Some(error) => error.clone(),
             None => "records are arriving faster than they can be written".to_owned(),

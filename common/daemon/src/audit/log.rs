@@ -99,21 +99,25 @@ impl AuditLog {
         if buffer.bytes.is_empty() {
             buffer.bytes.reserve(buffer.capacity_hint);
         }
+
         let previous_len = buffer.bytes.len();
         if write(&mut buffer.bytes).is_err() {
             buffer.bytes.truncate(previous_len);
             self.health.count_lost(1);
         }
+
         let written = buffer.bytes.len() - previous_len;
         let oldest = *buffer.oldest.get_or_insert_with(Instant::now);
         if immediately || buffer.bytes.len() >= FLUSH_BYTES || oldest.elapsed() >= FLUSH_INTERVAL {
             self.submit(buffer);
         }
+
         // The writer has stalled. Drop the newest record, since the older ones show how the stall began.
         if buffer.bytes.len() > MAX_BACKLOG {
             buffer.bytes.truncate(previous_len);
             self.health.count_lost(1);
         }
+
         written
     }
 
@@ -138,6 +142,7 @@ impl AuditLog {
         let (done_tx, done_rx) = sync_channel(1);
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         let mut message = WriterMessage::Flush(done_tx);
+
         // A stalled writer leaves the queue full, so a blocking send could hang forever.
         while let Err(error) = self.sender.try_send(message) {
             match error {
@@ -146,6 +151,7 @@ impl AuditLog {
             }
             std::thread::sleep(FLUSH_RETRY_INTERVAL);
         }
+
         done_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
     }
 
@@ -179,9 +185,11 @@ impl AuditLog {
         if buffer.bytes.is_empty() {
             return;
         }
+
         let bytes = std::mem::take(&mut buffer.bytes);
         // The record that fills a batch ends beyond the threshold.
         buffer.capacity_hint = bytes.len().min(FLUSH_BYTES) * 17 / 16;
+
         match self.sender.try_send(WriterMessage::Lines(bytes)) {
             Ok(()) => {}
             Err(TrySendError::Full(WriterMessage::Lines(bytes))) => self.retain(buffer, bytes),
@@ -229,6 +237,7 @@ mod tests {
                 Ok::<_, ()>(())
             });
         }
+
         assert_eq!((buffer.bytes.len(), buffer.bytes.first(), log.lost()), (MAX_BACKLOG, Some(&b'a'), 4));
         log.finish(buffer);
         assert_eq!(log.lost(), 20, "unsubmitted records count as lost");
@@ -240,11 +249,13 @@ mod tests {
         let path = dir.path().join("log");
         let log = AuditLog::open(&path, DESCRIPTION).unwrap();
         let mut buffer = RecordBuffer::default();
+
         let partial_write = |out: &mut Vec<u8>| {
             out.extend_from_slice(b"{half");
             Err(())
         };
         assert_eq!(log.append(&mut buffer, false, partial_write), 0);
+
         log.record(&3);
         assert_eq!((log.flush(&mut buffer), log.lost()), (Some(0), 1));
         assert_eq!(std::fs::read(&path).unwrap(), b"3\n");

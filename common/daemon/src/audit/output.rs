@@ -57,6 +57,7 @@ impl LogFile {
             size: None,
             maintained_at: None,
         };
+
         output.health.space.refresh(&output.file);
         output.terminate_torn_line()?;
         Ok(output)
@@ -96,21 +97,25 @@ impl LogFile {
         if self.pending.is_empty() && self.path_checked_at.elapsed() < CHECK_INTERVAL {
             return None;
         }
+
         let health = Arc::clone(&self.health);
         let outcome = {
             let _timer = health.track_syscall();
             self.reopen_if_rotated()
         };
+
         let written = outcome.and_then(|()| self.write_pending());
         if written.is_ok() && self.is_maintenance_due() {
             let _timer = health.track_syscall();
             health.record_maintenance(self.maintain());
         }
+
         if self.space_checked_at.elapsed() >= CHECK_INTERVAL {
             self.space_checked_at = Instant::now();
             let _timer = health.track_syscall();
             health.space.refresh(&self.file);
         }
+
         health.record_write(written)
     }
 
@@ -151,6 +156,7 @@ impl LogFile {
             self.write_pending()?;
             let _timer = self.health.track_syscall();
             self.file.sync_data()?;
+
             // The file that holds the record may be new.
             File::open(files::parent_dir(&path))?.sync_all()?;
             files::unless_missing(std::fs::remove_file(&path))?;
@@ -171,6 +177,7 @@ impl LogFile {
             self.size = current.is_file().then_some(current.len());
             return Ok(());
         }
+
         self.reopen()?;
         tracing::info!(file = %self.path.display(), "log file was moved or removed; continuing in a new file");
         Ok(())
@@ -182,10 +189,12 @@ impl LogFile {
             // The old file received the entire line except its line feed.
             self.advance(1);
         }
+
         // A line that was partially written to the old file is rewritten in full.
         if let (written @ 1.., Some(chain)) = (std::mem::take(&mut self.partial_len), &mut self.chain) {
             chain.cover_partial_write(written, &mut self.pending);
         }
+
         self.terminate_torn_line()
     }
 
@@ -238,15 +247,18 @@ fn open(path: &Path) -> io::Result<File> {
     if let Ok(metadata) = std::fs::metadata(path) {
         check_file_type(metadata.file_type())?;
     }
+
     // The path may have been replaced since the check, for example by a FIFO, so the open must not block.
     let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
     let file = OpenOptions::new().create(true).append(true).mode(0o600).custom_flags(flags.bits()).open(path)?;
     let kind = file.metadata()?.file_type();
     check_file_type(kind)?;
+
     // The kernel releases the lock however the process exits. File systems without locking get no protection.
     if kind.is_file() && matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
         return Err(io::Error::other("locked by another process; each instance needs a log of its own"));
     }
+
     // Clear `O_NONBLOCK`. Writes to a device may block, which `LogHealth` detects.
     fcntl(&file, FcntlArg::F_SETFL(OFlag::O_APPEND))?;
     Ok(file)
@@ -269,6 +281,7 @@ fn ends_with_newline(path: &Path) -> io::Result<bool> {
     if file.metadata()?.len() == 0 {
         return Ok(true);
     }
+
     file.seek(SeekFrom::End(-1))?;
     let mut last = [0];
     file.read_exact(&mut last)?;
@@ -324,9 +337,11 @@ mod tests {
         fs::rename(&path, &moved).unwrap();
         append(&mut output, b"{2}\n");
         assert_eq!((fs::read(&moved).unwrap(), fs::read(&path).unwrap()), (b"{1}\n".into(), b"{2}\n".into()));
+
         fs::remove_file(&path).unwrap();
         append(&mut output, b"{3}\n");
         assert_eq!(fs::read(&path).unwrap(), b"{3}\n");
+
         fs::rename(&path, &moved).unwrap();
         fs::write(&path, b"{external writer").unwrap();
         append(&mut output, b"{4}\n");
@@ -345,9 +360,11 @@ mod tests {
         assert!(output.write().is_some_and(|error| error.to_string().contains("No such file")));
         assert!(!output.health().is_healthy() && output.pending_lines() == 1);
         assert!(output.write().is_none(), "a repeated error is reported once");
+
         fs::create_dir(&dir).unwrap();
         nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
         assert!(output.write().is_some_and(|error| error.to_string().contains("a pipe, not a regular file")));
+
         fs::remove_file(&path).unwrap();
         assert!(output.write().is_none());
         assert!(output.health().is_healthy());
@@ -360,12 +377,15 @@ mod tests {
         let path = dir.path().join("audit.jsonl");
         let mut output = LogFile::open(&path).unwrap();
         output.enqueue(b"{1}\n{22}\n");
+
         // Simulate a short write to a full disk.
         output.advance(6);
         assert_eq!((output.partial_len, output.pending_lines()), (2, 1));
+
         fs::remove_file(&path).unwrap();
         assert!(output.write().is_none());
         assert_eq!(fs::read(&path).unwrap(), b"{22}\n");
+
         output.enqueue(b"{3}\n{4}\n");
         output.advance(3);
         fs::remove_file(&path).unwrap();
@@ -380,6 +400,7 @@ mod tests {
         fs::write(&files[3], b"{\"a\":").unwrap();
         let mut output = LogFile::open(&files[3]).unwrap().chained(LogLimits::default());
         output.enqueue(b"{\"a\":1}\n{\"a\":2}\n");
+
         // The disk takes nothing, then part of a line, then whole lines and part of the next one.
         for (rotated, written) in files.iter().zip([0, 5, 400]) {
             output.file.write_all(&output.pending[..written]).unwrap();
@@ -387,6 +408,7 @@ mod tests {
             fs::rename(&files[3], rotated).unwrap();
             output.reopen_if_rotated().unwrap();
         }
+
         assert!(output.write().is_none());
         let report = crate::audit::chain::verify(&files, None).unwrap();
         assert!(report.faults.is_empty() && (report.torn.len(), report.lines) == (3, 5), "{report:?}");
@@ -399,6 +421,7 @@ mod tests {
         let mut output = LogFile::open(&dir.path().join("audit.jsonl")).unwrap();
         let health = Arc::clone(output.health());
         output.file = File::from(std::os::fd::OwnedFd::from(writer));
+
         // More than the pipe's capacity, so the write blocks until the reader drains it.
         let line = [vec![b'x'; 255], vec![b'\n']].concat();
         let data = line.repeat(4096);
@@ -407,6 +430,7 @@ mod tests {
         wait_until("the stall to be detected", || !health.is_healthy());
         assert!(health.problem().is_some_and(|error| error.to_string().contains("has stalled")));
         assert!(health.is_newly_stalled() && !health.is_newly_stalled(), "a stall is reported once");
+
         let mut content = vec![0; data.len()];
         reader.read_exact(&mut content).unwrap();
         let output = writer_thread.join().unwrap().unwrap();

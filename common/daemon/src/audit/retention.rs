@@ -46,19 +46,23 @@ impl LogLimits {
         let rotate = section.optional("rotate_bytes", value::number(0..=MAX_BYTES)).unwrap_or(DEFAULT_ROTATE_BYTES);
         let retain_bytes = section.optional("retain_bytes", value::number(1..=MAX_BYTES));
         let retain_days = section.optional("retain_days", value::id(1..=MAX_RETAIN_DAYS));
+
         if (1..MIN_ROTATE_BYTES).contains(&rotate) {
             let remedy = format!("use at least {MIN_ROTATE_BYTES}, or 0 to turn rotation off");
             section.reject("rotate_bytes", "is too small", remedy);
         }
+
         if retain_bytes.is_some_and(|bytes| bytes < 2 * rotate) {
             let remedy = format!("use at least {}, or lower rotate_bytes", 2 * rotate);
             section.reject("retain_bytes", "is less than twice rotate_bytes", remedy);
         }
+
         for key in ["retain_bytes", "retain_days"] {
             if rotate == 0 && section.has(key) {
                 section.reject(key, "has no effect without rotation", "remove it, or remove rotate_bytes = 0");
             }
         }
+
         let retain_age = retain_days.map(|days| DAY * days);
         Self { rotate_bytes: Some(rotate).filter(|bytes| *bytes > 0), retain_bytes, retain_age }
     }
@@ -72,12 +76,14 @@ impl LogLimits {
     pub(super) fn expired(&self, path: &Path, now: SystemTime) -> io::Result<Vec<(PathBuf, FileRecord)>> {
         let mut files = Vec::new();
         let mut expired = Vec::new();
+
         if self.retain_bytes.is_some() || self.retain_age.is_some() {
             for (_, file) in own_rotations(path)? {
                 let metadata = unless_missing(fs::symlink_metadata(&file))?.filter(fs::Metadata::is_file);
                 files.extend(metadata.map(|metadata| (file, metadata)));
             }
         }
+
         let mut total: u64 = files.iter().map(|(_, metadata)| metadata.len()).sum();
         for (path, metadata) in files {
             let size = metadata.len();
@@ -89,11 +95,13 @@ impl LogLimits {
             } else {
                 break;
             };
+
             total -= size;
             let file = file_name(&path);
             let last_hash = last_hash(&path)?;
             expired.push((path, FileRecord::Deleted { time: timestamp(now), file, size, last_hash, reason }));
         }
+
         Ok(expired)
     }
 }
@@ -162,12 +170,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         write(&path, ROTATE, 2);
+
         // A crash just after a rename leaves no current file either.
         fs::rename(&path, dir.path().join("audit.jsonl.1")).unwrap();
         write(&dir.path().join("audit.jsonl-b"), ROTATE, 1);
         write(&path, ROTATE, 2);
         let (report, _) = read(&path);
         assert!(is_complete(&path) && (report.files, report.lines) == (6, 84), "{report:?}");
+
         let shuffled = [vec![path.clone()], rotations(&path)].concat();
         assert_eq!(verify_log(&shuffled, None, |_, _, _| {}).unwrap().faults, [""; 0]);
     }
@@ -193,6 +203,7 @@ mod tests {
             log.enqueue(&b"{\"a\":1}\n".repeat(50));
             assert!(log.write().is_none() && log.health().is_healthy());
         }
+
         assert!(log.health().maintenance_warning().is_some());
         assert_eq!(read(&path).0.lines, 100);
     }
@@ -212,6 +223,7 @@ mod tests {
         write(&path, LogLimits { retain_bytes: Some(7000), ..ROTATE }, 1);
         assert!(foreign.iter().all(|file| file.exists()) && rotations(&other).len() == 3);
         assert_eq!(own_rotations(&path).unwrap().len(), 2);
+
         let record = read(&path).1.into_iter().find(|record| record["kind"] == "deleted").unwrap();
         assert!(record["file"] == file_name(&oldest) && record["size"] == size && record["last_hash"] == last);
         assert!(is_complete(&path));
@@ -243,14 +255,17 @@ mod tests {
         let path = dir.path().join("audit");
         write(&path, LogLimits { retain_bytes: Some(10_000), ..ROTATE }, 8);
         assert!(is_complete(&path) && read(&path).0.begins_inside && rotations(&path).len() == 3);
+
         for file in rotations(&path) {
             let text = fs::read_to_string(&file).unwrap();
             fs::remove_file(&file).unwrap();
             assert!(!is_complete(&path), "removed {file:?}");
+
             for rest in ["", text.split_once('\n').unwrap().1, text.trim_end().rsplit_once('\n').unwrap().0] {
                 fs::write(&file, rest).unwrap();
                 assert!(!is_complete(&path), "truncated {file:?}");
             }
+
             fs::write(&file, text).unwrap();
         }
     }
@@ -268,6 +283,7 @@ mod tests {
         assert_eq!(parse(""), Some(LogLimits::default()));
         assert_eq!(parse("rotate_bytes = 0").unwrap().rotate_bytes, None);
         assert_eq!(parse("retain_days = 2").unwrap().retain_age, Some(2 * DAY));
+
         for keys in ["rotate_bytes = 64", "retain_bytes = 1000", "rotate_bytes = 0\nretain_days = 1"] {
             assert_eq!(parse(keys), None, "{keys}");
         }

@@ -37,16 +37,20 @@ pub fn rotations(path: &Path) -> Vec<PathBuf> {
         let is_readable = suffix.bytes().all(|byte| byte.is_ascii_digit() || b"-_T".contains(&byte));
         is_readable.then(|| (number.min(MAX_ROTATION_INDEX), Reverse(suffix.to_owned()), entry.path()))
     });
+
     let mut ranked: Vec<_> = ranked.collect();
     ranked.sort();
+
     // While a file is being compressed, both copies exist, and only the first is complete.
     ranked.dedup_by(|later, first| later.1 == first.1);
     let own = ranked.iter().filter(|(_, Reverse(suffix), _)| parse_suffix(suffix).is_some()).count();
     let mut paths: Vec<_> = ranked.into_iter().map(|(.., path)| path).collect();
+
     // The names do not say how the writer's files and logrotate's interleave.
     if own > 0 && own < paths.len() {
         paths.sort_by_cached_key(|path| Reverse(first_record_time(path)));
     }
+
     paths
 }
 
@@ -60,6 +64,7 @@ pub(super) fn own_rotations(path: &Path) -> io::Result<Vec<(SystemTime, PathBuf)
         let time = entry.file_name().to_str().and_then(|name| parse_suffix(name.strip_prefix(&prefix)?));
         found.extend(time.map(|time| (time, entry.path())));
     }
+
     found.sort();
     Ok(found)
 }
@@ -77,14 +82,17 @@ pub(super) fn rename(path: &Path, now: SystemTime) -> io::Result<PathBuf> {
     if from.is_symlink() {
         return Err(io::Error::other("its path is a symlink to another symlink"));
     }
+
     let mut to = from.clone();
     let suffix = humantime::format_rfc3339_micros(time).to_string().replace(['-', ':', 'Z'], "").replace('.', "_");
     to.as_mut_os_string().push(format!("-{suffix}"));
+
     match renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE) {
         // NFS lacks the flag. The name is later than any in the directory, and the log's lock excludes other writers.
         Err(Errno::INVAL) => fs::rename(&from, &to)?,
         result => result?,
     }
+
     Ok(to)
 }
 
@@ -96,6 +104,7 @@ pub(super) fn first_record_time(path: &Path) -> Option<SystemTime> {
         Some(contents) => contents.take(HEAD_LEN).read_to_end(&mut head).ok()?,
         None => file.take(HEAD_LEN).read_to_end(&mut head).ok()?,
     };
+
     let head = String::from_utf8_lossy(&head);
     head.split("\"time\":\"").skip(1).find_map(|rest| humantime::parse_rfc3339(rest.split_once('"')?.0).ok())
 }

@@ -52,6 +52,7 @@ pub fn find(path: &Path, name: &str, value: &str) -> Result<Value, AdminError> {
         };
         return Err(AdminError::new(ErrorCode::Failed, message, remedy));
     }
+
     Err(AdminError::new(
         ErrorCode::NotFound,
         format!("{} has no record with {name} {value:?}, nor have its rotated files", path.display()),
@@ -63,9 +64,11 @@ pub fn find(path: &Path, name: &str, value: &str) -> Result<Value, AdminError> {
 fn find_in_file(path: &Path, (name, value): (&str, &str), deadline: Instant) -> io::Result<SearchOutcome> {
     let file = files::open(path)?;
     let Some(contents) = decompress(&file)? else { return find_newest(file, (name, value), BLOCK_SIZE, deadline) };
+
     // A gzip stream can only be read forwards.
     let finder = Finder::new(value);
     let mut reader = BufReader::new(contents);
+
     let mut line = Vec::new();
     let mut outcome = SearchOutcome::NotFound;
     while next_line(&mut reader, &mut line)? {
@@ -75,6 +78,7 @@ fn find_in_file(path: &Path, (name, value): (&str, &str), deadline: Instant) -> 
         let record = finder.find(&line).and_then(|_| serde_json::from_slice::<Value>(&line).ok());
         outcome = record.filter(|record| record[name] == value).map_or(outcome, SearchOutcome::Found);
     }
+
     Ok(outcome)
 }
 
@@ -88,15 +92,18 @@ fn find_newest(
     // A fast prefilter that relies on the writer emitting no space after the colon. Matches are confirmed by parsing.
     let needle = format!("\"{name}\":\"{value}\"");
     let finder = Finder::new(&needle);
+
     let mut text = Vec::new();
     let mut end = file.metadata()?.len();
     while end > 0 {
         if Instant::now() >= deadline {
             return Ok(SearchOutcome::TimedOut);
         }
+
         let start = end.saturating_sub(block_size);
         file.seek(SeekFrom::Start(start))?;
         text.clear();
+
         // A line that starts in this block may end in the next one.
         file.by_ref().take(end - start + MAX_LINE_LEN as u64).read_to_end(&mut text)?;
         let lines = finder.find_iter(&text).filter_map(|offset| line_around(&text, offset, start == 0));
@@ -104,8 +111,10 @@ fn find_newest(
         if let Some(line) = parsed.filter(|line| line[name] == value).last() {
             return Ok(SearchOutcome::Found(line));
         }
+
         end = start;
     }
+
     Ok(SearchOutcome::NotFound)
 }
 
@@ -148,6 +157,7 @@ impl LogTail {
             max_bytes -= tail.bytes;
             tails.insert(0, tail);
         }
+
         tails
     }
 
@@ -157,10 +167,12 @@ impl LogTail {
         if self.starts_mid_line {
             reader.skip_until(b'\n')?;
         }
+
         let mut line = Vec::new();
         while next_line(&mut reader, &mut line)? {
             visit(&line);
         }
+
         Ok(())
     }
 }
@@ -254,6 +266,7 @@ mod tests {
             tail.for_each_line(|line| lines.push(String::from_utf8_lossy(line).into_owned())).unwrap();
             lines
         };
+
         let whole = LogTail::open(file.path(), 1000);
         let truncated = LogTail::open(file.path(), 10);
         writeln!(file, "fourth").unwrap();

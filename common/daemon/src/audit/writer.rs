@@ -36,8 +36,10 @@ pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Rece
             std::thread::sleep(BATCH_DELAY);
             receiver.recv_timeout(RETRY_INTERVAL)
         });
+
         let is_closed = matches!(message, Err(RecvTimeoutError::Disconnected));
         let flush_request = message.ok().and_then(|message| coalesce(&mut log, message, receiver));
+
         if let Some(problem) = log.write() {
             let LogDescription { name, impact } = description;
             tracing::error!(
@@ -46,10 +48,12 @@ pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Rece
                  its directory"
             );
         }
+
         if let Some(reply) = flush_request {
             // Fails only if the requester has timed out.
             let _ = reply.send(log.pending_lines());
         }
+
         if is_closed {
             return;
         }
@@ -69,9 +73,11 @@ fn coalesce(log: &mut LogFile, first: WriterMessage, receiver: &Receiver<WriterM
                 log.enqueue(&lines);
             }
         }
+
         if batch_len >= MAX_BATCH_BYTES {
             return None;
         }
+
         message = receiver.try_recv().ok()?;
     }
 }

@@ -26,6 +26,7 @@ where
 {
     let mut tasks = JoinSet::new();
     let mut current: Option<(u64, AbortHandle)> = None;
+
     let mut previous: Option<AbortHandle> = None;
     let mut is_failing = false;
     loop {
@@ -33,6 +34,7 @@ where
         if let Some(previous) = previous.take() {
             previous.abort();
         }
+
         while tasks.try_join_next().is_some() {}
         match request_listener(broker, request).await {
             Ok((inode, socket)) => {
@@ -50,6 +52,7 @@ where
             }
             Err(_) => {}
         }
+
         sleep(POLL_INTERVAL).await;
     }
 }

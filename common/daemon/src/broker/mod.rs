@@ -51,9 +51,11 @@ pub async fn request_socket(socket: &Path, request: &BrokerRequest) -> Result<Ow
             Ok(Err(error)) => last_error = error,
             Err(_) => return Err(BrokerClientError::Unreachable(last_error)),
         }
+
         if Instant::now() + RETRY_DELAY >= deadline {
             return Err(BrokerClientError::Unreachable(last_error));
         }
+
         sleep(RETRY_DELAY).await;
     }
 }
@@ -62,6 +64,7 @@ async fn exchange(socket: &Path, request: &BrokerRequest) -> io::Result<Result<O
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     // This is our only socket that has to accept descriptors.
     let broker = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
+
     // A non-blocking Unix socket connects immediately or fails.
     connect(&broker, &SocketAddrUnix::new(socket)?)?;
     let broker = Socket::from(broker);
@@ -71,9 +74,11 @@ async fn exchange(socket: &Path, request: &BrokerRequest) -> io::Result<Result<O
         let message = format!("{} is served by uid {server_uid}, not by root; remove that socket", socket.display());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
+
     send(&broker, &request.encode(), SendFlags::NOSIGNAL)?;
     let broker = broker.register()?;
     let response = broker.async_io(Interest::READABLE, receive).await?;
+
     // The caller now holds a duplicate of the only queued descriptor, so closing cannot block.
     drop(OwnedFd::from(broker.into_inner()));
     Ok(response)
@@ -85,16 +90,19 @@ fn receive(broker: &Socket) -> io::Result<Result<OwnedFd, BrokerError>> {
     let mut response = [0; RESPONSE_LEN + 1];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
+
     // At the descriptor limit, a real read would close the app's connection on this thread. A peek leaves it queued.
     let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::PEEK;
     let received = recvmsg(broker.as_fd(), &mut [IoSliceMut::new(&mut response)], &mut control, flags)?;
     if received.bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
+
     let fd = control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
         _ => None,
     });
+
     let outcome = decode_response(&response[..received.bytes]).map_err(io::Error::other)?;
     match (outcome, fd) {
         (Err(error), _) => Ok(Err(error)),
@@ -121,9 +129,11 @@ mod tests {
             pod: PodUid::new("pod-a").unwrap(),
             file: SocketFile::new("app.sock").unwrap(),
         };
+
         let path = dir.path().join("broker.sock");
         let error = request_socket(&path, &request).await.unwrap_err();
         assert!(matches!(error, BrokerClientError::Unreachable(error) if error.kind() == io::ErrorKind::NotFound));
+
         // A socket of the wrong type also counts as unreachable.
         let _other = UnixListener::bind(&path).unwrap();
         assert!(matches!(request_socket(&path, &request).await, Err(BrokerClientError::Unreachable(_))));

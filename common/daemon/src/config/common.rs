@@ -39,6 +39,7 @@ pub fn run_as(section: &mut Section<'_>) -> Option<(u32, u32)> {
             section.reject(key, format!("is set without {other}"), remedy);
         }
     }
+
     uid.zip(gid)
 }
 
@@ -78,9 +79,11 @@ pub fn metrics(document: &Document<'_>, slot: u8, workload_subnets: &[IpNet]) ->
             section.reject("listen", "is not a loopback address", "list the scrapers' networks in allow_from");
         }
     }
+
     if !section.has("allow_from") {
         allow_from.extend(["127.0.0.0/8", "::1/128"].iter().filter_map(|network| network.parse::<IpNet>().ok()));
     }
+
     section.finish();
     let listen = address.map(|address| SocketAddr::new(address.ip(), address.port().saturating_add(slot.into())))?;
     Some(MetricsConfig { listen, allow_from })

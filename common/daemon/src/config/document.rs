@@ -58,6 +58,7 @@ impl<'a> Document<'a> {
             let (line, _) = document.line_and_column(offset);
             document.invalid_lines.insert(line);
         }
+
         document
     }
 
@@ -93,6 +94,7 @@ impl<'a> Document<'a> {
             self.report(key.span().start, name, InvalidValueError::new("must be a list of tables", remedy()));
             return Vec::new();
         };
+
         let section = |item: &'d Spanned<DeValue<'d>>| {
             let table = item.get_ref().as_table();
             if table.is_none() {
@@ -130,6 +132,7 @@ impl<'a> Document<'a> {
         if self.invalid_lines.contains(&line) {
             return;
         }
+
         let InvalidValueError { message, remedy } = error;
         let file = self.file.display().to_string();
         let diagnostic = Diagnostic { file, line, column, subject: key.to_owned(), message, remedy };
@@ -209,6 +212,7 @@ impl<'d> Section<'d> {
             self.document.report(value.span().start, &name, InvalidValueError::new("must be a table", remedy));
             return Vec::new();
         };
+
         let entry = |(key, value): (&Spanned<_>, &'d Spanned<DeValue<'d>>)| {
             let key: &toml::de::DeString<'_> = key.get_ref();
             (key.to_string(), self.items(&format!("{name}.{key}"), value, &parse))
@@ -284,6 +288,7 @@ impl<'d> Section<'d> {
             DeValue::Array(array) => &array[..],
             _ => std::slice::from_ref(value),
         };
+
         let parse_one = |item: &Spanned<DeValue<'d>>| {
             parse(item.get_ref()).map_err(|error| self.document.report(item.span().start, name, error)).ok()
         };

@@ -86,6 +86,7 @@ pub fn dns_name(value: &DeValue<'_>) -> ParseResult<String> {
         let remedy = "use 1 to 253 of a-z, 0-9, '-' and '.', with a letter or digit at both ends";
         return Err(invalid(text, "is not a valid name", remedy));
     }
+
     Ok(text.to_owned())
 }
 
@@ -126,6 +127,7 @@ pub fn duration(value: &DeValue<'_>) -> ParseResult<Duration> {
     let text = value
         .as_str()
         .ok_or_else(|| InvalidValueError::new(format!("{} is not a duration", describe(value)), remedy))?;
+
     // A year exceeds every timeout we need and keeps sums of durations far from overflow.
     let range = Duration::from_millis(1)..=Duration::from_hours(365 * 24);
     // humantime panics on some sums near `u64::MAX`, and reads `M` as months rather than minutes.
@@ -188,6 +190,7 @@ mod tests {
         {
             assert!(duration(&toml_value(bad)).is_err(), "{bad}");
         }
+
         assert_eq!(duration(&toml_value("\"24h\"")), Ok(Duration::from_secs(86_400)));
         assert_eq!(duration(&toml_value("\"1h30m\"")), Ok(Duration::from_mins(90)));
         assert_eq!(duration(&toml_value("\"500ms\"")), Ok(Duration::from_millis(500)));

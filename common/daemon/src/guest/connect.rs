@@ -108,6 +108,7 @@ async fn connect_with_retry(address: &GuestAddress) -> Result<UnixStream, DialEr
 async fn handshake(mut stream: UnixStream, hello: &Hello) -> Result<GuestStream, DialError> {
     let bytes = hello.encode().map_err(|error| DialError::Transport(io::Error::other(error)))?;
     stream.write_all(&bytes).await.map_err(DialError::Transport)?;
+
     let status = stream.read_u8().await.map_err(DialError::Transport)?;
     match HelloStatus::from_byte(status) {
         Some(HelloStatus::Ok) => Ok(Channel::new(stream, hello.framed)),
@@ -139,14 +140,18 @@ async fn connect_vsock(cid: u32, port: u32) -> io::Result<UnixStream> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let socket = sockets::socket(AddressFamily::Vsock, SockType::Stream, flags, None)?;
     sys::set_vsock_buffer_size(&socket, super::VSOCK_BUFFER_SIZE)?;
+
     match sockets::connect(socket.as_raw_fd(), &VsockAddr::new(cid, port)) {
         Ok(()) | Err(nix::errno::Errno::EINPROGRESS) => {}
         Err(error) => return Err(error.into()),
     }
+
     let socket = sys::register(socket)?;
     socket.writable().await?.clear_ready();
+
     if let code @ 1.. = sockets::getsockopt(socket.get_ref(), sockets::sockopt::SocketError)? {
         return Err(io::Error::from_raw_os_error(code));
     }
+
     UnixStream::new(socket.into_inner().into())
 }

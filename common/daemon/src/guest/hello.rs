@@ -31,9 +31,11 @@ pub async fn receive(mut stream: UnixStream, token: BootToken) -> Result<(Hello,
     let hello = reading.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let hello = hello.inspect_err(|error| tracing::debug!(error = error.to_string(), "failed to read hello"));
     let hello = hello.ok().filter(|hello| hello.kind.is_from_guest()).ok_or(ReceiveHelloError::Invalid)?;
+
     if !token.matches(&hello.token) {
         return Err(ReceiveHelloError::TokenMismatch);
     }
+
     let framed = hello.framed;
     Ok((hello, Channel::new(stream, framed)))
 }

@@ -62,6 +62,7 @@ async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32, first: FirstS
         let message = format!("the VM's socket is served by uid {server_uid}, not by {expected}; check vmm_uid");
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
+
     stream.write_all(hybrid_connect(port).as_bytes()).await?;
     let mut line = [0; MAX_HYBRID_LINE_LEN + 1];
     let mut len = 0;
@@ -69,16 +70,19 @@ async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32, first: FirstS
         if len == line.len() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "muxer response line is too long"));
         }
+
         let end = match first {
             FirstSender::Host => line.len(),
             // Read byte by byte, because data after the line feed comes from the guest.
             FirstSender::Either => len + 1,
         };
+
         match stream.read(&mut line[len..end]).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             read => len += read,
         }
     }
+
     if line[..len].strip_suffix(b"\n").is_some_and(parse_hybrid_ok) {
         Ok(stream)
     } else {
@@ -126,6 +130,7 @@ impl DetachedGuard {
         if *count >= MAX_DETACHED {
             return None;
         }
+
         *count += 1;
         ANY_DETACHED.store(true, Ordering::Relaxed);
         Some(Self(path))
@@ -141,6 +146,7 @@ impl Drop for DetachedGuard {
                 detached.remove(&self.0);
             }
         }
+
         ANY_DETACHED.store(!detached.is_empty(), Ordering::Relaxed);
     }
 }
@@ -179,6 +185,7 @@ mod tests {
         let link = dir.path().join("v.sock");
         let listener = UnixListener::bind(&socket).unwrap();
         std::os::unix::fs::symlink(&socket, &link).unwrap();
+
         let own_uid = nix::unistd::geteuid().as_raw();
         for (vmm_uid, expected) in [(own_uid + 1, ""), (own_uid, "CONNECT 15080\n")] {
             let serve = async {
@@ -188,6 +195,7 @@ mod tests {
                 stream.read_to_string(&mut received).await.unwrap();
                 received
             };
+
             let (_, received) = tokio::join!(connect(&link, Some(vmm_uid), 15080, FirstSender::Host), serve);
             assert_eq!(received, expected);
         }

@@ -43,9 +43,11 @@ impl HybridListener {
         remove_stale_socket(&path)?;
         let socket = socket2::Socket::from(unix_socket(rustix::net::SocketType::STREAM)?);
         socket.bind(&socket2::SockAddr::unix(&path)?)?;
+
         if vmm_uid != 0 && vmm_uid != nix::unistd::geteuid().as_raw() {
             make_world_connectable(&path)?;
         }
+
         socket.listen(BACKLOG)?;
         Ok(Self { socket: UnixListener::new(OwnedFd::from(socket).into())?, path, vmm_uid })
     }

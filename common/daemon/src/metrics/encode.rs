@@ -33,6 +33,7 @@ impl Collector for MetricsSnapshot {
                 Some(Value::Histogram { .. }) => (name.as_str(), MetricType::Histogram),
                 None => continue,
             };
+
             let mut family = encoder.encode_descriptor(name, help, None, metric_type)?;
             for Sample { labels, value } in samples {
                 let mut series = family.encode_family(labels)?;
@@ -65,6 +66,7 @@ mod tests {
             instance.counter("calls_total", "A counter.", &[("kind", &"x")], value);
             merged.merge(instance, Some(("supervisor", name)));
         }
+
         let expected = r#"# HELP calls_total A counter.
 # TYPE calls_total counter
 calls_total{kind="x",supervisor="a"} 1
@@ -84,8 +86,10 @@ up{supervisor="b\"\\\n"} 2
         for millis in [250, 251, 3_999] {
             histogram.observe(&buckets, Duration::from_millis(millis));
         }
+
         let mut snapshot = MetricsSnapshot::default();
         snapshot.histogram("t_seconds", "A histogram.", &[], &buckets, &histogram);
+
         let decoded: MetricsSnapshot = serde_json::from_value(serde_json::to_value(snapshot).unwrap()).unwrap();
         let text = decoded.encode();
         for line in [r#"bucket{le="0.25"} 1"#, r#"bucket{le="0.5"} 2"#, r#"bucket{le="+Inf"} 3"#, "sum 4.5", "count 3"]

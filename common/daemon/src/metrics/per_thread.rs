@@ -50,6 +50,7 @@ where
                 counts.iter().for_each(|(labels, count)| *sums.entry(labels.clone()).or_default() += count);
             }
         }
+
         totals
     }
 }
@@ -97,6 +98,7 @@ mod tests {
                     .spawn(|| (0..1000).for_each(|i| counts.update(["a", "b"][i % 2], i % 4 < 2, |count| *count += 1)));
             }
         });
+
         let totals = counts.sum(|_| true);
         assert_eq!(totals["a"], HashMap::from([(true, 1000), (false, 1000)]));
         assert_eq!(counts.sum(|workload| workload == "b").keys().collect::<Vec<_>>(), [&Box::from("b")]);

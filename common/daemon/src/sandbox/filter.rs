@@ -45,10 +45,12 @@ pub(super) fn install() -> Result<(), seccompiler::Error> {
     let named = ALLOWED.iter().flat_map(|group| group.split(' ')).filter_map(|name| name.parse::<Sysno>().ok());
     let mut rules: BTreeMap<i64, _> = named.map(|call| (call.id().into(), Vec::new())).collect();
     rules.extend(conditional()?.map(|(call, rules)| (call.id().into(), rules)));
+
     // musl's abort(3) has no `tgkill`.
     if cfg!(target_env = "musl") {
         rules.insert(Sysno::tkill.id().into(), vec![rule(&[(1, libc::SIGABRT)])?]);
     }
+
     let denied = SeccompAction::Errno(libc::ENOSYS.unsigned_abs());
     let filter = SeccompFilter::new(rules, denied, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?;
     seccompiler::apply_filter(&BpfProgram::try_from(filter)?)
@@ -60,11 +62,13 @@ fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
         F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GETFD, F_GETFL, F_SETFD, F_SETFL, F_SETPIPE_SZ, FIOCLEX, FIONBIO,
         FIONREAD, TCGETS, TIOCGWINSZ, TIOCOUTQ,
     };
+
     let one_of = |index, values: &[i32]| -> Result<Vec<_>, _> { values.iter().map(|v| rule(&[(index, *v)])).collect() };
     let thread = u64::from(libc::CLONE_THREAD.unsigned_abs());
     let is_thread = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(thread), thread)?;
     let mut families = one_of(0, &[libc::AF_UNIX, libc::AF_INET, libc::AF_INET6, libc::AF_VSOCK])?;
     families.push(rule(&[(0, libc::AF_NETLINK), (2, libc::NETLINK_ROUTE)])?);
+
     // The type of these constants differs between glibc and musl.
     let requests = [FIONBIO, FIONREAD, TIOCOUTQ, FIOCLEX, TCGETS, TIOCGWINSZ, libc::SIOCGIFINDEX as _];
     Ok([

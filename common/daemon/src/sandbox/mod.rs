@@ -82,10 +82,12 @@ pub fn check(config: &SandboxConfig, uid: u32) -> Result<(), SandboxError> {
     if uid == 0 && !config.allow_root {
         return Err(SandboxError::Root);
     }
+
     let required = Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
     if required.handle_access(AccessFs::from_all(ABI::V1)).is_err() && !config.allow_no_landlock {
         return Err(SandboxError::NoLandlock);
     }
+
     Ok(())
 }
 
@@ -183,6 +185,7 @@ impl Sandbox {
             // Skips paths that do not exist.
             ruleset = ruleset.add_rules(path_beneath_rules([path], *rights))?;
         }
+
         let has_landlock = ruleset.restrict_self()?.ruleset != RulesetStatus::NotEnforced;
         filter::install()?;
         Ok(Confinement { has_landlock, watched: self.watched })

@@ -28,6 +28,7 @@ fn confined<T: Send>(sandbox: Sandbox, change: impl FnOnce(), work: impl FnOnce(
             has_changed.recv().unwrap();
             work(confinement)
         });
+
         let changed = changed;
         has_entered.recv().unwrap();
         change();
@@ -63,6 +64,7 @@ fn denies_exec_ptrace_and_signals() {
         // If this succeeded, the test process would exit with a failure.
         assert_eq!(execv(c"/bin/false", &[c"false"]), Err(Errno::ENOSYS));
         assert!(Command::new("/bin/true").status().is_err());
+
         // Without the filter this is ESRCH, because the parent is not our tracee.
         assert_eq!(nix::sys::ptrace::cont(getppid(), None), Err(Errno::ENOSYS));
         assert_eq!(kill(getppid(), None), Err(Errno::ENOSYS));
@@ -80,10 +82,12 @@ fn denies_unrelated_files() {
     for file in [&keys, &log, &other] {
         write_atomically(file, "text");
     }
+
     let mut sandbox = sandbox();
     sandbox.read(&keys);
     sandbox.log(&log, false);
     sandbox.resolve("[::1]");
+
     let attempts = |_| {
         assert_eq!(fs::read(&keys).unwrap(), b"text");
         assert!(is_permission_denied(fs::read(&other)) && is_permission_denied(fs::read("/etc/passwd")));
@@ -106,15 +110,19 @@ fn follows_replaced_files() {
         write_atomically(&path_of(&format!("archive/key{version}")), version);
         relink(&path_of("live/key"), &format!("../archive/key{version}"));
     };
+
     for name in ["live", "late"] {
         fs::create_dir(path_of(name)).unwrap();
     }
+
     publish("1");
     symlink("..data/key", path_of("secret/key")).unwrap();
+
     let files = ["plain/key", "secret/key", "app/current/key", "live/key", "late/new/key"].map(path_of);
     for (index, file) in files.iter().enumerate() {
         let mut sandbox = sandbox();
         sandbox.read(file);
+
         let version = format!("v{index}");
         let change = || {
             publish(&version);
@@ -134,10 +142,12 @@ fn warns_when_path_leaves_sandbox() {
     write_atomically(&file, "old");
     let mut sandbox = sandbox();
     sandbox.read(&file);
+
     let change = || {
         write_atomically(&dir.path().join("other/keys"), "new");
         relink(&file, "../other/keys");
     };
+
     let warnings = confined(sandbox, change, |confinement| confinement.warnings(SystemTime::now()));
     assert!(matches!(&warnings[..], [warning] if warning.contains("etc/keys now leads outside")), "{warnings:?}");
 }
@@ -147,6 +157,7 @@ fn warns_when_path_leaves_sandbox() {
 fn resolves_names_and_unwinds() {
     let mut sandbox = sandbox();
     sandbox.resolve("localhost");
+
     #[expect(clippy::disallowed_methods, reason = "tests that the sandbox permits getaddrinfo")]
     let work = |_| {
         assert!("localhost:80".to_socket_addrs().unwrap().all(|address| address.ip().is_loopback()));

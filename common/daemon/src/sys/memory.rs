@@ -29,17 +29,20 @@ impl SecretBytes {
         let mapped_len = bytes.len().max(1);
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+
         // SAFETY: an anonymous private mapping at a kernel-chosen address does not affect existing memory.
         let pages = unsafe { libc::mmap(std::ptr::null_mut(), mapped_len, protection, flags, -1, 0) };
         if pages == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
+
         let pages = NonNull::new(pages.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
         // SAFETY: both calls cover exactly the new mapping. If either fails, only that protection is lost.
         let locked = unsafe {
             libc::madvise(pages.as_ptr().cast(), mapped_len, libc::MADV_DONTDUMP);
             libc::mlock(pages.as_ptr().cast(), mapped_len) == 0
         };
+
         // SAFETY: the mapping is writable, at least as long as `bytes`, and new, so the two do not overlap.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), pages.as_ptr(), bytes.len()) };
         Ok(Self { pages, mapped_len, len: bytes.len(), locked })
@@ -79,7 +82,9 @@ mod tests {
     fn excludes_pages_from_core_dumps() {
         let secret = SecretBytes::new(b"hunter2").unwrap();
         assert_eq!(&*secret, b"hunter2");
+
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
+
         // Adjacent mappings with the same flags are merged, so the range may start at a lower address.
         let address = secret.pages.as_ptr() as usize;
         let contains_address = |line: &str| {
@@ -87,6 +92,7 @@ mod tests {
             let parse = |text: &str| usize::from_str_radix(text, 16).ok();
             range.and_then(|(start, end)| Some(parse(start)? <= address && address < parse(end)?)).unwrap_or(false)
         };
+
         let flags = maps.lines().skip_while(|line| !contains_address(line)).find(|line| line.starts_with("VmFlags:"));
         assert!(flags.is_some_and(|flags| flags.contains(" dd")), "{flags:?}");
         assert!(!secret.is_locked() || flags.is_some_and(|flags| flags.contains(" lo")), "{flags:?}");

@@ -25,8 +25,10 @@ pub fn take_inherited_fd(fd: RawFd) -> io::Result<OwnedFd> {
     if fd <= 2 {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "an inherited descriptor must be 3 or more"));
     }
+
     // SAFETY: the descriptor is borrowed only for this call, which fails with EBADF if it is not open.
     fcntl(unsafe { BorrowedFd::borrow_raw(fd) }, FcntlArg::F_GETFD)?;
+
     // SAFETY: the descriptor is open (checked above) and has no other owner in this process: it was inherited, and the
     // configuration lists each inherited descriptor once and is read at startup, before anything else is opened.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
@@ -48,6 +50,7 @@ pub(crate) fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<
     let fd = socket.as_raw_fd();
     let value = &raw const bytes;
     let length = size_of::<u64>() as libc::socklen_t;
+
     // SAFETY: the pointer refers to a `u64` that outlives the call, and the length is its size.
     let result = unsafe { libc::setsockopt(fd, libc::AF_VSOCK, SO_VM_SOCKETS_BUFFER_SIZE, value.cast(), length) };
     nix::errno::Errno::result(result).map(drop).map_err(io::Error::from)

@@ -85,10 +85,12 @@ pub(crate) fn recv_without_descriptors(socket: BorrowedFd<'_>, buffer: &mut [u8]
     if peeked.flags.contains(ReturnFlags::CTRUNC) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer passed a file descriptor"));
     }
+
     // Even an empty read detaches the descriptors of a message that arrived after the peek.
     if peeked.bytes == 0 {
         return Ok(0);
     }
+
     Ok(recv(&mut buffer[..peeked.bytes], RecvFlags::DONTWAIT)?.bytes)
 }
 
@@ -111,6 +113,7 @@ fn start_closers() -> Sender<OwnedFd> {
             tracing::warn!(%error, "failed to start a thread that closes sockets");
         }
     }
+
     sender
 }
 
@@ -131,17 +134,20 @@ struct Interrupter(libc::timer_t);
 impl Interrupter {
     fn new() -> nix::Result<Self> {
         extern "C" fn ignore(_: libc::c_int) {}
+
         // A signal without a handler would be discarded instead of becoming pending.
         let action = SigAction::new(SigHandler::Handler(ignore), SaFlags::SA_RESTART, SigSet::empty());
         // SAFETY: the handler does nothing, and nothing else in our programs uses SIGURG.
         unsafe { sigaction(Signal::SIGURG, &action) }?;
         SigSet::from(Signal::SIGURG).thread_unblock()?;
+
         // SAFETY: `sigevent` holds only integers and pointers, for which zero is valid.
         let mut event: libc::sigevent = unsafe { mem::zeroed() };
         event.sigev_notify = libc::SIGEV_THREAD_ID;
         event.sigev_signo = libc::SIGURG;
         event.sigev_notify_thread_id = nix::unistd::gettid().as_raw();
         let mut timer = ptr::null_mut();
+
         // SAFETY: both pointers refer to locals that outlive the call.
         Errno::result(unsafe { libc::timer_create(libc::CLOCK_MONOTONIC, &raw mut event, &raw mut timer) })?;
         Ok(Self(timer))

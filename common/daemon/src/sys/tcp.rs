@@ -30,10 +30,12 @@ pub fn tcp_info(socket: BorrowedFd<'_>) -> io::Result<TcpInfo> {
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let fd = socket.as_raw_fd();
     let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+
     // SAFETY: the kernel writes at most `length` bytes, the size of a local that outlives the call.
     let result =
         unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length) };
     nix::errno::Errno::result(result)?;
+
     Ok(TcpInfo {
         since_received: Duration::from_millis(info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into()),
         since_data_sent: Duration::from_millis(info.tcpi_last_data_sent.into()),

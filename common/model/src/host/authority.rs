@@ -20,6 +20,7 @@ impl Authority {
             if !bracketed.contains(':') {
                 return Err(HostError::Brackets);
             }
+
             let port = match after {
                 "" => None,
                 _ => Some(after.strip_prefix(':').ok_or(HostError::Brackets)?),
@@ -87,8 +88,10 @@ mod tests {
         for bad in [&ports[..], &brackets, &hosts].concat() {
             assert!(Authority::parse(bad).is_err(), "{bad:?}");
         }
+
         let parsed = Authority::parse("[FD00::1]:443").unwrap();
         assert_eq!((parsed.to_string().as_str(), parsed.port()), ("[fd00::1]:443", Some(443)));
+
         let parsed = Authority::parse("Example.COM.:8080").unwrap();
         assert_eq!((parsed.host().as_str(), parsed.port_or(80)), ("example.com", 8080));
         assert_eq!(Authority::parse("example.com").map(|parsed| parsed.port_or(80)), Ok(80));

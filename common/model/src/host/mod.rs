@@ -94,20 +94,25 @@ impl Host {
         if text.is_empty() {
             return Err(HostError::Empty);
         }
+
         if text.contains(':') {
             let address: Ipv6Addr = text.parse().map_err(|_| HostError::Ipv6)?;
             return Ok(Self::from(IpAddr::V6(address)));
         }
+
         if text.contains(['[', ']']) {
             return Err(HostError::Brackets);
         }
+
         let name = text.strip_suffix('.').unwrap_or(text);
         check_name(name)?;
+
         let name = name.to_ascii_lowercase();
         if ends_in_number(&name) {
             let address: Ipv4Addr = text.parse().map_err(|_| HostError::Number)?;
             return Ok(Self::from(IpAddr::V4(address)));
         }
+
         Ok(Self { text: name.into(), address: None })
     }
 
@@ -173,6 +178,7 @@ fn check_name(name: &str) -> Result<(), HostError> {
     if name.len() > MAX_HOST_LEN {
         return Err(HostError::TooLong);
     }
+
     for label in name.split('.') {
         if label.is_empty() {
             return Err(HostError::EmptyLabel);
@@ -187,6 +193,7 @@ fn check_name(name: &str) -> Result<(), HostError> {
             return Err(HostError::Hyphen);
         }
     }
+
     Ok(())
 }
 
@@ -210,11 +217,13 @@ mod tests {
         let numbers = ["127.1", "2130706433", "0x7f000001", "a.0x1", "0x", "1."];
         let quads = ["0x7f.0.0.1", "0177.0.0.1", "127.0.0.01", "1.2.3.4.5", "1.2.3.256", "127.0.0.1."];
         let ipv6 = ["[example.com]", "[::1]", "::1%eth0", "fe80::1%25eth0", "fe80:::1"];
+
         let delimiters = ["a@b", "u:p@h", "a b", "a\tb", "a\0", "a\\b", "a#b", "a?b", "a/b", "a%2e", "a,b", "a:80"];
         let non_ascii = ["\u{ff0e}", "ex\u{e4}mple.com", "\u{ff11}27.0.0.1"];
         for bad in [&labels[..], &numbers, &quads, &ipv6, &delimiters, &non_ascii].concat() {
             assert!(Host::parse(bad).is_err(), "{bad:?}");
         }
+
         assert_eq!(Host::parse(&"a".repeat(64)), Err(HostError::TooLong));
         assert_eq!(Host::parse(&["abcdefg"; 32].join(".")), Err(HostError::TooLong));
     }
@@ -235,6 +244,7 @@ mod tests {
         ] {
             assert_eq!(Host::parse(text).map(|host| host.to_string()), Ok(expected.to_owned()));
         }
+
         assert!(Host::parse("LOCALHOST.").is_ok_and(|host| host.is_special_name()));
         assert!(Host::parse("a.localhost").is_ok_and(|host| host.is_special_name()));
         assert!(Host::parse("metadata.google.internal").is_ok_and(|host| host.is_special_name()));

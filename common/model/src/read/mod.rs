@@ -22,6 +22,7 @@ pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
     if let Some(Some(domain)) = &domain {
         table.trust_domain.clone_from(domain);
     }
+
     let mut validator = Validator::new(&table.trust_domain);
     for node in map.get("socket_policies").map_or(&[][..], |list| reader.list(list, "socket_policies", MAX_POLICIES)) {
         let (policy, malformed) = deserialize(reader, node, "the policy");
@@ -29,6 +30,7 @@ pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
             report(reader, node, &malformed, error);
         }
     }
+
     let Some(list) = reader.require(&map, "endpoints", "[]") else { return };
     for node in reader.list(list, "endpoints", MAX_ENDPOINTS) {
         // A report of its own tells whether the row is valid even after the file's report is full.
@@ -80,9 +82,11 @@ fn locate<'n>(root: &'n Node, path: &[Segment]) -> (Position, &'n Node) {
             }
             _ => None,
         };
+
         let Some(child) = child else { break };
         found = child;
     }
+
     found
 }
 
@@ -96,6 +100,7 @@ pub fn read_labels(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<Stri
         reader.fail(position, error.message, error.remedy);
         None
     });
+
     // Visit every label before giving up, so that all errors are reported.
     labels.collect::<Vec<_>>().into_iter().collect()
 }

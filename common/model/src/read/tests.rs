@@ -23,6 +23,7 @@ fn parses_health_settings() {
     let expected = (HealthCheck::Http("/live".to_owned()), HealthPlan { interval, timeout, unhealthy_after: 5 });
     assert_eq!(health("http", all), expected);
     assert_eq!(health("grpc", "{grpc: true}"), (HealthCheck::Grpc, HealthPlan::default()));
+
     let frequent = HealthPlan { interval: Duration::from_millis(50), ..HealthPlan::default() };
     assert_eq!(health("tcp", "{interval_ms: 50}"), (HealthCheck::Connect, frequent));
 }
@@ -95,9 +96,11 @@ fn rejects_unsatisfiable_socket_request() {
         let expected = format!("e.yaml:9:17: endpoint a: uds_socket: {reason} (remedy: ");
         assert!(report.starts_with(&expected), "{to}: {report}");
     }
+
     let virtual_machine = CONTAINER.replace("class: container", "class: nova-runtime");
     let report = parse("e.yaml", &virtual_machine).unwrap_err().to_string();
     assert!(report.contains("target_unix"), "the remedy is missing: {report}");
+
     // Older pod records list no volumes. The undeclared volume is then reported at delivery
     // time.
     let without_volumes = CONTAINER.replace("    volumes: [{name: uds, csi: true}, {name: tmp}]\n", "");
@@ -109,11 +112,13 @@ fn requires_single_socket_for_container() {
     let with_target_unix =
         CONTAINER.replace("    uds_socket: uds/app.sock\n", "").replace("target_port: 8080", "target_unix: a");
     assert_eq!(parse_placement(&with_target_unix).socket.requested, None);
+
     let other = "ports: [{name: q, port: 80, target_unix: b, mode: tcp}, ";
     for invalid in [with_target_unix.replace("ports: [", other), format!("{with_target_unix}    uds_socket: uds/a\n")] {
         let report = parse("e.yaml", &invalid).unwrap_err().to_string();
         assert!(report.starts_with("e.yaml:6:12: endpoint a: a container serves on one socket"), "{report}");
     }
+
     // A virtual machine may have several.
     parse_placement(&with_target_unix.replace("ports: [", other).replace("class: container", "class: nova-runtime"));
 }

@@ -82,6 +82,7 @@ impl Checker {
             let item = self.within(Segment::Key(key), check);
             valid.extend(item);
         }
+
         valid
     }
 

@@ -25,25 +25,30 @@ pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<S
     let classes = [("nova-runtime", false), ("container", true)];
     let class = spec.runtime_class.as_ref().and_then(|text| c.choice("runtime_class", text, &classes));
     let is_container = class.unwrap_or(false);
+
     if spec.identity_front {
         let remedy = "remove it: the supervisor terminates TLS for the workload and enforces the policy";
         c.fail("identity_front", "identity_front is incompatible with nova-runtime", remedy);
     }
+
     let image = spec.image.as_ref().map(|name| image(c, spec, name));
     if image.is_none() {
         reject_image_keys(c, spec);
     }
+
     for (key, is_set) in [("image", image.is_some()), ("restart", spec.restart.is_some())] {
         if is_set && is_container {
             let message = format!("{key} has no effect with runtime_class: container, which another runtime starts");
             c.fail(key, message, "remove it, or set runtime_class: nova-runtime");
         }
     }
+
     // Stock images take their own passwords from the environment, as in `POSTGRES_PASSWORD`.
     let check = if image.is_some() { check_placeholder } else { check_variable };
     c.entries("env", &spec.env, MAX_ARGUMENT_LEN, |name, value| {
         check_syntax(name, value).or_else(|| check(name, value, credentials))
     });
+
     let memory_mib = spec.memory_mib.and_then(|mib| c.number("memory_mib", mib, 64..=1_048_576));
     let restart = spec.restart.as_ref().and_then(|text| c.parse("restart", text, "use one of them", str::parse));
     Launch {
@@ -86,12 +91,14 @@ fn image(c: &mut Checker, spec: &GuestSpec, name: &str) -> ImageLaunch {
             c.fail(key, format!("{key} cannot be enforced in the container sandbox"), "remove it, or use a microVM");
         }
     }
+
     let mut mounts = c.list("mounts", &spec.mounts, MAX_MOUNTS, mount);
     mounts.sort_by_key(|mount| mount.target.components().count());
     let workdir = spec.workdir.as_ref().filter(|text| c.parse("workdir", text, "use /app", absolute_path).is_some());
     let stop_timeout_s = spec.stop_timeout_s.and_then(|seconds| c.number("stop_timeout_s", seconds, 0..=DAY_S));
     let healthcheck = spec.healthcheck.clone().unwrap_or_default();
     c.within(Segment::Key("healthcheck"), |c| check_healthcheck(c, &healthcheck));
+
     ImageLaunch {
         name: c.parse("image", name, "use the name or ID of an image", word).unwrap_or_default(),
         entrypoint: spec.entrypoint.as_ref().map(|args| arguments(c, "entrypoint", args)),
@@ -123,12 +130,14 @@ fn mount(c: &mut Checker, spec: &MountSpec, earlier: &[Mount]) -> Option<Mount> 
             None
         }
     };
+
     let target = c.parse("target", &spec.target, "use a path like /data", absolute_path)?;
     if target.parent().is_none() || target.components().any(|part| part == Component::ParentDir) {
         c.fail("target", "a mount's target cannot be / or contain ..", "use a path like /data");
     } else if earlier.iter().any(|mount| mount.target == target) {
         c.fail("target", format!("two mounts have the target {target:?}"), "remove one of them");
     }
+
     Some(Mount { source: source?, target, read_only: spec.read_only })
 }
 
@@ -140,6 +149,7 @@ fn check_healthcheck(c: &mut Checker, spec: &HealthcheckSpec) {
     ) {
         c.fail("test", "test is not a health check", "write [NONE], [CMD, ARG...] or [CMD-SHELL, COMMAND]");
     }
+
     let HealthcheckSpec { interval_ms, timeout_ms, start_period_ms, retries, .. } = *spec;
     for (key, value) in [
         ("interval_ms", interval_ms),

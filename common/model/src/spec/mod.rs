@@ -90,6 +90,7 @@ impl Validator {
             checker.fail("", message, "write the policy's workload_id as TENANT/NAME");
             bare_policy = None;
         }
+
         let policy = self.policies.get(&key.into()).and_then(BTreeSet::first);
         placement.socket.policy = policy.into_iter().chain(bare_policy).min().cloned();
     }
@@ -99,12 +100,14 @@ impl Validator {
             0 => format!("pod {}", placement.endpoint.pod_uid),
             line => format!("line {line}"),
         };
+
         let endpoint = &placement.endpoint;
         let node = placement.node.as_deref().unwrap_or("this node");
         let cid = match placement.backend {
             Some(Backend::Vsock { cid }) => Some(format!("{cid} on {node}")),
             _ => None,
         };
+
         for (field, kind, value) in [
             ("pod_uid", "pod_uid", Some(endpoint.pod_uid.to_string())),
             ("workload_ip", "address", Some(endpoint.ip.to_string())),

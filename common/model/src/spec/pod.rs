@@ -46,22 +46,26 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
         c.parse("credentials", name, "use the name that rules reference", endpoint::parse_credential_name)
     }));
     let limits = c.within(Segment::Key("limits"), |c| limits(c, &spec.limits));
+
     let image = spec.image.as_ref();
     let image = image.and_then(|text| c.parse("image", text, "use the digest of the app's image", ImageDigest::new));
     if spec.container_profiles && spec.image.is_some() {
         c.fail("container_profiles", "image and container_profiles both select syscall profiles", "remove one of them");
     }
+
     let dedicated = spec.isolation.as_ref().and_then(|text| c.choice("isolation", text, &ISOLATIONS)).unwrap_or(false);
     let node = spec.node.as_ref().and_then(|text| c.parse("node", text, "use a name like node-1", parse_node_name));
     let boot_token = spec.boot_token.as_ref();
     let boot_token = boot_token.and_then(|text| c.parse("boot_token", text, "use 32 hex digits", parse_hex_token));
     let launch = spec.guest.as_ref().map(|spec| c.within(Segment::Key("guest"), |c| launch(c, spec, &credentials)));
     let is_container = launch.as_ref().is_some_and(|launch| launch.is_container);
+
     // This needs the ports' original targets, so it must precede the redirection.
     let socket = socket::selection(c, &spec, &ports, is_container);
     if let Some(Backend::Uds { file }) = &backend {
         port::redirect_to_socket(c, &mut ports, file);
     }
+
     let endpoint = Endpoint {
         workload: Workload { ports, ..workload(c, &spec, trust_domain)? },
         pod_uid: pod_uid?,
@@ -88,6 +92,7 @@ fn workload(c: &mut Checker, spec: &PodSpec, trust_domain: &str) -> Option<Workl
     c.entries("labels", &spec.labels, MAX_TEXT_LEN, check_label);
     c.parse("trust_domain", trust_domain, "use a name like prod.example", parse_trust_domain)?;
     let id = id?;
+
     let tenant = tenant?;
     let spiffe_id = spiffe_id(trust_domain, &tenant, &id).ok()?;
     if let Some(given) = spec.spiffe_id.as_ref().filter(|given| *given != spiffe_id.as_str()) {
@@ -98,6 +103,7 @@ fn workload(c: &mut Checker, spec: &PodSpec, trust_domain: &str) -> Option<Workl
         };
         c.fail("spiffe_id", message, format!("use {spiffe_id}, or omit it"));
     }
+
     Some(Workload { id, tenant, labels: spec.labels.clone(), spiffe_id, ports: Vec::new() })
 }
 
@@ -140,6 +146,7 @@ fn dependencies(c: &mut Checker, specs: &[DependencySpec], has_guest: bool) -> V
     c.list("dependencies", specs, MAX_DEPENDENCIES, |c, spec, earlier: &[Dependency]| {
         let host = c.parse("host", &spec.host, "use a DNS name or an IP address", Host::parse);
         let port = c.port("port", spec.port);
+
         let guest_ip = match &spec.guest_ip {
             Some(text) => Some(c.parse("guest_ip", text, "use an address like 127.0.1.1", parse_dependency_ip)?),
             // An app on the node reaches each dependency through a socket, and needs no address.
@@ -153,6 +160,7 @@ fn dependencies(c: &mut Checker, specs: &[DependencySpec], has_guest: bool) -> V
                 of_host.chain(allocated.filter_map(|other| other.guest_ip)).chain(free).next()
             }
         };
+
         let dependency = Dependency { host: host?, port: port?, guest_ip };
         c.report("", dependency.check_conflict(earlier));
         Some(dependency)

@@ -32,6 +32,7 @@ fn port(c: &mut Checker, spec: &PortSpec, health: HealthCheck) -> Option<Port> {
     let listen = spec.listen.as_ref().and_then(|addr| {
         c.parse("listen", addr, "use an address like 127.0.0.1:8080 or [::1]:8080", parse_listen_addr)
     });
+
     let target = match (spec.target_port, &spec.target_unix) {
         (None, None) => port.map(PortTarget::Tcp),
         (Some(port), None) => c.port("target_port", port).map(PortTarget::Tcp),
@@ -43,16 +44,19 @@ fn port(c: &mut Checker, spec: &PortSpec, health: HealthCheck) -> Option<Port> {
             None
         }
     };
+
     let mode = c.choice("mode", &spec.mode, &Mode::NAMES);
     let protocol = c.choice("protocol", spec.protocol.as_deref().unwrap_or("tcp"), &Protocol::NAMES);
     let certificate = spec.certificate.as_ref().and_then(|name| {
         c.parse("certificate", name, "use the name of a [[certificates]] entry", parse_certificate_name)
     });
+
     let trusted_proxies = c.list("trusted_proxies", &spec.trusted_proxies, MAX_TRUSTED_PROXIES, |c, proxy, _| {
         c.count("headers", proxy.headers.len(), MAX_HEADERS).then_some(())?;
         let parse = |from| TrustedProxy::new(from, proxy.headers.iter().map(String::as_str));
         c.parse("from", &proxy.from, "use a range like 10.0.0.0/8, or a SPIFFE ID", parse)
     });
+
     Some(Port {
         name: name?,
         port: port?,
@@ -70,11 +74,13 @@ fn port(c: &mut Checker, spec: &PortSpec, health: HealthCheck) -> Option<Port> {
 fn health(c: &mut Checker, spec: &HealthSpec) -> (HealthCheck, HealthPlan) {
     let HealthSpec { disabled, ref http_path, grpc, interval_ms, timeout_ms, unhealthy_after } = *spec;
     let check = HealthCheck::new(http_path.as_deref(), grpc, disabled).map_err(|error| c.report("http_path", [error]));
+
     let mut plan = HealthPlan::default();
     for (key, value) in [("interval_ms", interval_ms), ("timeout_ms", timeout_ms), ("unhealthy_after", unhealthy_after)]
     {
         c.report(key, value.and_then(|value| plan.set(key, &value.into()).err()));
     }
+
     (check.unwrap_or_default(), plan)
 }
 

@@ -22,11 +22,13 @@ pub(super) fn selection(c: &mut Checker, spec: &PodSpec, ports: &[Port], is_cont
     if let Some((reason, remedy)) = rejection {
         c.fail("uds_socket", format!("uds_socket: {reason}"), remedy);
     }
+
     let socket_port = ports.iter().find(|port| is_container && matches!(port.target, PortTarget::Socket(_)));
     if socket_port.is_some_and(|first| requested.is_some() || ports.iter().any(|port| port.target != first.target)) {
         let remedy = "set the same target_unix on each port, or set uds_socket and a target_port on each";
         c.fail("ports", "a container serves on one socket, and its ports name several targets", remedy);
     }
+
     SocketSelection { requested, volumes, policy: None }
 }
 
@@ -55,6 +57,7 @@ fn check_request(
              container";
         return Some((UdsRejectReason::RuntimeMismatch, remedy));
     }
+
     let pod = PodUid::new(pod_uid).ok().filter(|_| !volumes.is_empty())?;
     let reason = uds::resolve(Path::new(uds::ROOT), Some(&pod), volumes, request).err()?;
     let remedy = match reason {

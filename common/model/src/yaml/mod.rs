@@ -105,6 +105,7 @@ fn parse_stream(file: &str, text: &str, allows_many: bool, report: &mut Report) 
     if text.len() > MAX_FILE_BYTES {
         return builder.abort(Position::default(), "the file is larger than 32 MiB", "split it");
     }
+
     let mut parser = Parser::new_from_str(text);
     while let Some(event) = parser.next_event() {
         match event {
@@ -116,9 +117,11 @@ fn parse_stream(file: &str, text: &str, allows_many: bool, report: &mut Report) 
             }
         }
     }
+
     if builder.documents.is_empty() {
         builder.reader.fail(Position { line: 1, column: 1 }, "the file is empty", "write at least an empty list: []");
     }
+
     Some(builder.documents)
 }
 
@@ -143,6 +146,7 @@ impl Builder<'_> {
         if self.count > MAX_NODES || self.stack.len() > MAX_DEPTH {
             return self.abort(position, "the file has too many or too deeply nested values", "split it or flatten it");
         }
+
         match event {
             Event::Alias(_) => return self.abort(position, "aliases are not allowed", "repeat the value instead"),
             Event::Scalar(text, style, anchor, tag) => {
@@ -170,6 +174,7 @@ impl Builder<'_> {
             }
             _ => {}
         }
+
         Some(())
     }
 
@@ -236,6 +241,7 @@ mod tests {
             let messages = diagnostics(text);
             assert!(messages.first().is_some_and(|first| first.starts_with(expected)), "{text:?}: {messages:?}");
         }
+
         assert!(diagnostics("a: [1, {b: c}]\n").is_empty());
     }
 }

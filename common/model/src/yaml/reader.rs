@@ -62,6 +62,7 @@ impl Reader<'_> {
                 self.fail(position, format!("key {name:?} in {field} has no value"), "add a value, or remove the key");
             }
         }
+
         Some(map)
     }
 
@@ -128,6 +129,7 @@ impl Reader<'_> {
         if let Some(value) = value.filter(|value| range.contains(value)) {
             return Some(value);
         }
+
         let truncated = text.chars().take(40).collect::<String>();
         let remedy = format!("write a whole number from {} to {}", range.start(), range.end());
         self.fail(node.position, format!("{field} {truncated:?} is not in range"), remedy);
@@ -157,6 +159,7 @@ impl Reader<'_> {
             if net != net.trunc() {
                 return Err(format!("host bits are set, the network is {}", net.trunc()));
             }
+
             match net {
                 IpNet::V6(v6) if v6.addr().to_ipv4_mapped().is_some() && v6.prefix_len() >= 96 => {
                     Err("an IPv4-mapped network matches nothing: write it as IPv4".to_owned())
@@ -184,6 +187,7 @@ impl Reader<'_> {
         if let Some((_, value)) = choices.iter().find(|(keyword, _)| *keyword == text) {
             return Some(*value);
         }
+
         let known: Vec<&str> = choices.iter().map(|(keyword, _)| *keyword).collect();
         let remedy = format!("write one of: {}", known.join(", "));
         self.fail(node.position, format!("{field} {text:?} is not known"), remedy);

@@ -58,6 +58,7 @@ impl Containerd {
              chart's node.nodeSelector",
             output.trim()
         );
+
         Ok(())
     }
 
@@ -72,15 +73,19 @@ impl Containerd {
         let main: toml::Table = before.main.as_deref().unwrap_or_default().parse()?;
         let version = main.get("version").and_then(toml::Value::as_integer).filter(|version| *version >= 2);
         let text = drop_in.render(version.unwrap_or(3))?;
+
         if fs::read(Path::new(FAILED_DROP_IN))?.as_ref() == Some(&text) {
             bail!("containerd did not start with {FAILED_DROP_IN}; see its log, then delete that file to try again");
         }
+
         let was_pending = Path::new(RESTART_PENDING).exists();
         fs::write(Path::new(RESTART_PENDING), Some(""))?;
+
         if let Err(error) = self.stage(drop_in, &text, before.main.as_deref()) {
             self.write(&before)?;
             return Err(error.context(format!("failed to add {} to {}", self.drop_in, self.config.display())));
         }
+
         if (was_pending || self.read()? != before)
             && let Err(error) = self.restart(&[NRI_SOCKET])
         {
@@ -89,6 +94,7 @@ impl Containerd {
             self.restart(&[]).with_context(|| format!("failed to roll back after: {error:#}"))?;
             return Err(error.context("restored containerd's previous configuration"));
         }
+
         fs::remove(Path::new(RESTART_PENDING))
     }
 
@@ -102,6 +108,7 @@ impl Containerd {
             self.write(&after)?;
             self.restart(&[])?;
         }
+
         let created = Path::new(&self.drop_in).parent().filter(|_| Path::new(CREATED_DIRECTORY).exists());
         created.map_or(Ok(()), fs::remove_if_empty)
     }
@@ -111,10 +118,12 @@ impl Containerd {
         if Path::new(&self.drop_in).parent().is_some_and(|dir| !dir.exists()) {
             fs::write(Path::new(CREATED_DIRECTORY), Some(""))?;
         }
+
         fs::write(Path::new(&self.drop_in), Some(text))?;
         if drop_in.verify(&self.effective_config()?).is_ok() {
             return Ok(());
         }
+
         fs::write(&self.config, Some(&imports::add(main, &self.drop_in)?))?;
         drop_in.verify(&self.effective_config()?).context("another containerd setting conflicts; remove it")
     }
@@ -124,6 +133,7 @@ impl Containerd {
         tracing::info!("restarting containerd");
         let config = self.effective_config()?;
         run(&self.restart_command).context("failed to restart containerd; check node.containerd.restartCommand")?;
+
         let deadline = Instant::now() + START_TIMEOUT;
         for socket in [config.socket()].iter().chain(sockets) {
             while let Err(error) = UnixStream::connect(socket) {
@@ -131,6 +141,7 @@ impl Containerd {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
+
         Ok(())
     }
 

@@ -55,11 +55,13 @@ impl EffectiveConfig {
         let candidates = [cri["default_runtime_name"].as_str().unwrap_or_default(), "runc"];
         let base = candidates.iter().map(|name| &cri["runtimes"][name]).find(|base| base["runtime_type"] == RUNC_TYPE);
         let mut handler = json!({"runtime_type": RUNC_TYPE});
+
         for key in ["runtime_path", "base_runtime_spec", "snapshotter", "options"] {
             if let Some(value) = base.and_then(|base| base.get(key)).filter(|value| *value != "") {
                 handler[key] = value.clone();
             }
         }
+
         handler
     }
 }
@@ -80,12 +82,15 @@ impl DropIn {
             let handler = &config["plugins"][CRI]["containerd"]["runtimes"][name];
             ensure!(handler["cni_conf_dir"] == CNI_CONF_DIR, "handler {name} is missing or has another cni_conf_dir");
         }
+
         let nri = &config["plugins"][NRI];
         let disabled = config["disabled_plugins"].as_array().is_some_and(|plugins| plugins.contains(&NRI.into()));
         ensure!(!disabled && nri["disable"] == false && nri["disable_connections"] == false, "NRI is disabled");
         ensure!(nri["default_validator"]["enable"] == true, "NRI's default_validator is disabled");
+
         let socket = nri["socket_path"].as_str().unwrap_or_default();
         ensure!(socket.trim_start_matches("/var") == NRI_SOCKET, "NRI's socket_path is not {NRI_SOCKET}");
+
         // A pod with this annotation starts without its required plugins. Admission refuses only keys in this domain.
         let key = nri["default_validator"]["tolerate_missing_plugins_annotation"].as_str().unwrap_or_default();
         let is_refused = key.ends_with(".noderesource.dev") && !key.contains('/');
@@ -104,6 +109,7 @@ mod tests {
             "gvisor": {"runtime_type": "io.containerd.runsc.v1", "options": {"TypeUrl": "x"}},
             "runc": {"runtime_type": RUNC_TYPE, "pod_annotations": ["*"], "options": {"SystemdCgroup": true}},
         });
+
         let config =
             json!({"plugins": {CRI: {"containerd": {"default_runtime_name": "gvisor", "runtimes": runtimes}}}});
         let expected = json!({"runtime_type": RUNC_TYPE, "options": {"SystemdCgroup": true}});
@@ -117,6 +123,7 @@ mod tests {
         config["plugins"][NRI]["socket_path"] = "/var/run/nri/nri.sock".into();
         config["disabled_plugins"] = json!([]);
         drop_in.verify(&EffectiveConfig(config.clone())).unwrap();
+
         let validator = |enable, key| json!({"enable": enable, "tolerate_missing_plugins_annotation": key});
         for (pointer, value) in [
             (format!("/plugins/{CRI}/containerd/runtimes/nova-runc/cni_conf_dir"), json!("")),

@@ -25,6 +25,7 @@ pub(super) fn write(path: &Path, text: Option<&str>) -> anyhow::Result<()> {
     if read(path)?.as_deref() == Some(text) {
         return Ok(());
     }
+
     replace(&fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()), |temporary| {
         let mut file = File::create(temporary)?;
         if let Some(metadata) = if_exists(fs::metadata(path))? {

@@ -21,6 +21,7 @@ pub(super) fn add(main: Option<&str>, path: &str) -> anyhow::Result<String> {
             text.insert_str(span.start + 1, &element);
         }
     }
+
     Ok(text)
 }
 
@@ -35,6 +36,7 @@ pub(super) fn remove(main: &str, path: &str) -> anyhow::Result<Option<String>> {
         imports.retain(|import| import.as_str() != Some(path));
         text = document.to_string();
     }
+
     Ok(Some(text).filter(|text| text != NEW_FILE))
 }
 

@@ -41,6 +41,7 @@ pub(super) fn configure(options: Option<&KataOptions>) -> anyhow::Result<Option<
             "class nova is unavailable: {error:#}; install Kata and the guest image, then restart this node's agent"
         )
     });
+
     problem.iter().for_each(|problem| tracing::warn!("{problem}"));
     fs::write(Path::new(PROBLEM), problem.as_deref())?;
     Ok(result.unwrap_or_default())
@@ -51,18 +52,21 @@ impl KataOptions {
         for path in [&self.kata_shim, &self.kata_config, &self.kata_guest_image] {
             ensure!(path.exists(), "{} does not exist", path.display());
         }
+
         let base = fs::read(&self.kata_config)?.unwrap_or_default();
         let mut drop_ins = vec![(dir.join("config.d/zz-nova.toml"), Some(self.drop_in(&base)?))];
         let base_dir = self.kata_config.canonicalize()?.with_file_name("");
         for path in fs::list(&base_dir.join("config.d"))? {
             drop_ins.push((dir.join(path.strip_prefix(&base_dir)?), fs::read(&path)?));
         }
+
         // Pods may be starting, so our drop-in must never be missing.
         let mut stale = fs::list(&dir.join("config.d"))?;
         for (path, text) in &drop_ins {
             stale.retain(|other| other != path);
             fs::write(path, text.as_deref())?;
         }
+
         stale.iter().try_for_each(|path| fs::remove(path))?;
         let config = dir.join("configuration.toml");
         fs::write(&config, Some(&base))?;

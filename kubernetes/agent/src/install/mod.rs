@@ -60,6 +60,7 @@ pub(crate) fn install(options: &Options) -> anyhow::Result<()> {
         options.containerd.check_version()?;
         let config = options.containerd.effective_config()?;
         release.install(Path::new(paths::STATE))?;
+
         // Before the handlers, because containerd gives their pods the default network if it has no other.
         install_cni(&config)?;
         let kata = kata::configure(options.kata.as_ref())?;
@@ -73,12 +74,15 @@ pub(crate) fn uninstall(options: &Options) -> anyhow::Result<()> {
     nova_daemon::logging::init()?;
     host::run(|| {
         stop_children()?;
+
         // First, because containerd exits if a handler's CNI directory disappears.
         options.containerd.restore()?;
+
         // A node whose containerd is unsupported never got this far.
         if Path::new(CNI_CONF_DIR).exists() {
             fs::remove(&cni_plugin(&options.containerd.effective_config()?)?)?;
         }
+
         fs::remove(Path::new(CNI_CONF_DIR))?;
         remove_network_namespaces()?;
         fs::remove(Path::new(paths::RUN))?;
@@ -93,6 +97,7 @@ fn install_cni(config: &EffectiveConfig) -> anyhow::Result<()> {
         "delegate": {"confDir": config.cni_conf_dir()?},
         "capabilities": {"portMappings": true, "bandwidth": true, "dns": true, "io.kubernetes.cri.pod-annotations": true},
     }]});
+
     let target = Path::new(paths::CURRENT_RELEASE).join("nova-cni");
     fs::write(&Path::new(CNI_CONF_DIR).join("10-nova.conflist"), Some(&format!("{network:#}\n")))?;
     fs::replace(&cni_plugin(config)?, |temporary| symlink(&target, temporary))
@@ -117,6 +122,7 @@ fn stop_children() -> anyhow::Result<()> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -130,5 +136,6 @@ fn remove_network_namespaces() -> anyhow::Result<()> {
             fs::remove(&path)?;
         }
     }
+
     Ok(())
 }

@@ -30,6 +30,7 @@ pub(super) fn prune(state: &Path, references: &str) -> anyhow::Result<()> {
             fs::remove(&dir)?;
         }
     }
+
     Ok(())
 }
 
@@ -42,6 +43,7 @@ pub(super) fn references() -> anyhow::Result<String> {
         let mounts = std::fs::read(process.join("mountinfo")).unwrap_or_default();
         references.extend(String::from_utf8_lossy(&mounts).lines().filter(|mount| mount.contains(RELEASES)));
     }
+
     Ok(references)
 }
 
@@ -58,6 +60,7 @@ impl Release {
                 binaries.push((name, File::open(&path)?));
             }
         }
+
         Ok(Self { hash: hex::encode(&hasher.finalize()[..12]), binaries })
     }
 
@@ -70,6 +73,7 @@ impl Release {
         if let Some(previous) = std::fs::read_link(state.join(CURRENT)).ok().filter(|target| *target != relative) {
             fs::replace(&state.join(PREVIOUS), |temporary| symlink(previous, temporary))?;
         }
+
         tracing::info!(release = self.hash, "installed the binaries");
         fs::replace(&state.join(CURRENT), |temporary| symlink(relative, temporary))
     }
@@ -84,6 +88,7 @@ impl Release {
             copy.set_permissions(Permissions::from_mode(0o755))?;
             copy.sync_all()?;
         }
+
         Ok(())
     }
 }

@@ -85,15 +85,18 @@ pub(crate) fn check_mounts(export_dir: &Path) -> anyhow::Result<()> {
     };
     let root = bundle.join(config["root"]["path"].as_str().context("the container has no root")?);
     let root = open(&File::open(format!("/proc/{}/root", state["pid"]))?, &root, ResolveFlags::empty())?;
+
     let is_same = |file: &File, source: &Path| match (file.metadata(), fs::metadata(source)) {
         (Ok(found), Ok(source)) => (found.dev(), found.ino()) == (source.dev(), source.ino()),
         _ => false,
     };
+
     let mut sources = config["mounts"].as_array().into_iter().flatten().filter_map(|mount| mount["source"].as_str());
     ensure!(
         !sources.any(|source| is_same(&root, Path::new(source))),
         "a volume is mounted at /: use another mountPath"
     );
+
     let bin_dir = std::env::current_exe()?.with_file_name("");
     let programs =
         ["nova-shim", "nova-probe"].map(|name| (Path::new(CONTAINER_BIN_DIR).join(name), bin_dir.join(name)));
@@ -104,6 +107,7 @@ pub(crate) fn check_mounts(export_dir: &Path) -> anyhow::Result<()> {
             path.display()
         );
     }
+
     Ok(())
 }
 
@@ -113,10 +117,12 @@ fn select(pod: Option<&NodePod>, container: &Container) -> Result<Option<ImageDi
     if has_ticket(container) {
         return Err(ConfineError::ReservedVariable);
     }
+
     let containers = &pod.ok_or(ConfineError::Unlisted)?.containers;
     if containers.is_empty() {
         return Ok(None);
     }
+
     // The kubelet can learn of a new image or an ephemeral container before the controller does.
     let image = container.annotations.get(IMAGE_ANNOTATION);
     let entry = containers.get(&container.name).filter(|entry| Some(&entry.image) == image);
@@ -147,12 +153,14 @@ mod tests {
     fn starts_only_containers_that_the_controller_has_judged() {
         let digest = format!("sha256:{}", "a".repeat(64));
         let pinned = format!("app@{digest}");
+
         let entry = |image: &str, confined, refusal: Option<&str>| Confinement {
             image: image.to_owned(),
             confined,
             refusal: refusal.map(str::to_owned),
             warning: None,
         };
+
         let entries = [entry(&pinned, true, None), entry("log:1", false, None), entry(&pinned, true, Some("deleted"))];
         let containers = ["app", "log", "job"].map(str::to_owned).into_iter().zip(entries).collect();
         let pod = NodePod { containers, ..NodePod::default() };
@@ -160,9 +168,11 @@ mod tests {
         assert_eq!(select("app", &pinned).unwrap().unwrap().as_str(), digest);
         assert!(matches!(select("log", "log:1"), Ok(None)));
         assert!(matches!(select("job", &pinned), Err(ConfineError::Refused(_))));
+
         for (name, image) in [("app", "app:2"), ("log", &pinned), ("debugger", "log:1")] {
             assert!(matches!(select(name, image), Err(ConfineError::Unlisted)), "{name}");
         }
+
         assert!(matches!(super::select(Some(&NodePod::default()), &container("any", "any")), Ok(None)));
         assert!(super::select(None, &container("any", "any")).is_err());
     }

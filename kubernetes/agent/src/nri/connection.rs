@@ -27,6 +27,7 @@ where
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(&registration().encode()).await?;
     let mut decoder = Decoder::default();
+
     let mut buffer = vec![0; READ_BUFFER_LEN];
     let mut calls = FuturesUnordered::new();
     loop {
@@ -37,9 +38,11 @@ where
                 continue;
             }
         };
+
         if count == 0 {
             return Ok(());
         }
+
         for frame in decoder.push(&buffer[..count]).map_err(io::Error::other)? {
             match frame.channel {
                 Channel::Plugin => calls.push(respond(frame.stream, handle(Request::decode(&*frame.message)?))),
@@ -85,6 +88,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("nri.sock");
         let listener = UnixListener::bind(&socket).unwrap();
+
         let release = &Notify::new();
         let plugin = serve(&socket, |request| async move {
             if request.method == "slow" {
@@ -94,19 +98,24 @@ mod tests {
             release.notify_one();
             Ok(vec![1])
         });
+
         let runtime = async {
             let mut stream = listener.accept().await.unwrap().0;
             let mut decoder = Decoder::default();
             let mut frames = Vec::new();
+
             for (id, method) in [(1, "slow"), (3, "fast")] {
                 let message = Request { method: method.into(), ..Request::default() }.encode_to_vec();
                 stream.write_all(&Frame { channel: Channel::Plugin, stream: id, message }.encode()).await.unwrap();
             }
+
             while frames.len() < 3 {
                 frames.extend(decoder.push(&[stream.read_u8().await.unwrap()]).unwrap());
             }
+
             frames
         };
+
         let (closed, frames) = tokio::join!(plugin, runtime);
         closed.unwrap();
         let response = |index: usize| (frames[index].stream, Response::decode(&*frames[index].message).unwrap());

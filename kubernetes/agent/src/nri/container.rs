@@ -37,6 +37,7 @@ pub(super) fn admit(container: &Container) -> Result<(), ContainerError> {
     if !container.mounts.iter().any(is_read_only_sysfs) {
         return Err(ContainerError::Privileged);
     }
+
     let reserved = container.mounts.iter().find(|mount| is_reserved(Path::new(&mount.destination)));
     reserved.map_or(Ok(()), |mount| Err(ContainerError::ReservedPath(mount.destination.clone())))
 }
@@ -44,6 +45,7 @@ pub(super) fn admit(container: &Container) -> Result<(), ContainerError> {
 /// Builds the adjustment. `export_dir` is the pod's directory on the host that becomes `/.nova`.
 pub(super) fn adjust(container: &Container, ip: IpAddr, export_dir: &Path, bin_dir: &Path) -> ContainerAdjustment {
     let variables = trust_variables(container, export_dir).chain([("NOVA_POD_IP".to_owned(), ip.to_string())]);
+
     // containerd does not pass a container's own profile to plugins, so it could only be replaced, not extended.
     let is_unconfined = container.linux.seccomp_profile.as_ref().is_none_or(|it| it.profile_type == UNCONFINED);
     ContainerAdjustment {
@@ -88,9 +90,11 @@ fn deny_vsock() -> LinuxSeccomp {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         LinuxSyscall { names, action: "SCMP_ACT_ERRNO".into(), args }
     };
+
     // The kernel ignores the upper half of the argument.
     let family =
         LinuxSeccompArg { index: 0, value: u32::MAX.into(), value_two: AF_VSOCK, op: "SCMP_CMP_MASKED_EQ".into() };
+
     // Calls of an architecture that is not listed kill the process.
     let compat = if cfg!(target_arch = "aarch64") { "SCMP_ARCH_ARM" } else { "SCMP_ARCH_X86" };
     LinuxSeccomp {
@@ -145,6 +149,7 @@ mod tests {
             env.iter().map(|variable| format!("{}={}", variable.key, variable.value)).collect()
         };
         assert_eq!(variables(), ["NOVA_POD_IP=10.0.0.5"]);
+
         let json = r#"{"JAVA_TOOL_OPTIONS": "-D", "PIP_CERT": "x", "PIP": "/run/nova/trust/bundle.pem"}"#;
         std::fs::create_dir(dir.path().join("trust")).unwrap();
         std::fs::write(dir.path().join("trust/variables.json"), json).unwrap();

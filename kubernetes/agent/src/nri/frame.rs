@@ -68,13 +68,16 @@ impl Decoder {
                 2 => (Channel::Runtime, &mut self.runtime),
                 _ => return Err(FrameError::Channel(id)),
             };
+
             let Some(part) = take(&mut self.input, MUX_HEADER_LEN, length)? else { break };
             pending.extend(part);
+
             while let Some((length, stream)) = two_words(pending) {
                 let Some(message) = take(pending, TTRPC_HEADER_LEN, length)? else { break };
                 frames.push(Frame { channel, stream, message });
             }
         }
+
         Ok(frames)
     }
 }
@@ -107,6 +110,7 @@ mod tests {
     fn reassembles_interleaved_parts() {
         let long = Frame { channel: Channel::Plugin, stream: 1, message: vec![9; 3 * MAX_SENT_PART_LEN] };
         let short = Frame { channel: Channel::Runtime, stream: 1, message: Vec::new() };
+
         let encoded = long.encode();
         let (first, rest) = encoded.split_at(MUX_HEADER_LEN + MAX_SENT_PART_LEN);
         let bytes = [first, &short.encode(), rest].concat();

@@ -127,14 +127,17 @@ impl Plugin {
                 requests.fetch_add(1, Ordering::Relaxed);
                 self.handle(request).await.map_err(|error| format!("nova: {error}"))
             };
+
             let error = connection::serve(Path::new(SOCKET), handle).await.err();
             let cause = error.map_or("connection closed".to_owned(), |error| error.to_string());
+
             let (remedy, delay);
             (remedy, delay, pause) = match requests.into_inner() {
                 0 => (NRI_REMEDY, RECONNECT_INTERVAL, pause),
                 1 => (SYNC_REMEDY, pause, (pause * 4).min(MAX_RESYNC_INTERVAL)),
                 _ => (NRI_REMEDY, RECONNECT_INTERVAL, RECONNECT_INTERVAL),
             };
+
             self.context.health.set(COMPONENT, Some(format!("not connected to {SOCKET}: {cause}; {remedy}")));
             sleep(delay).await;
         }
@@ -150,6 +153,7 @@ impl Plugin {
                     sandbox.destroy();
                 }
             }
+
             sleep(REAP_INTERVAL).await;
         }
     }
@@ -179,9 +183,11 @@ impl Plugin {
                 self.publish(&pod.uid, sandbox);
             }
         }
+
         if !request.more {
             self.context.health.set(COMPONENT, None);
         }
+
         api::SynchronizeResponse { more: request.more }
     }
 
@@ -209,6 +215,7 @@ impl Plugin {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -223,6 +230,7 @@ impl Plugin {
         if !is_nova_class(&pod.runtime_handler) {
             return Ok(Vec::new());
         }
+
         let sandbox = self.admit(pod)?;
         let container = Message::decode(&**container)?;
         container::admit(&container)?;
@@ -230,12 +238,14 @@ impl Plugin {
         self.publish(&pod.uid, sandbox);
         let status = self.wait_until_running(pod, deadline).await?;
         let export_dir = status.private_dir.join(EXPORT_DIR);
+
         let bin_dir = bin_dir()?;
         let mut adjust = container::adjust(&container, ip, &export_dir, &bin_dir);
         if let Some(ticket) = confine::ticket((&self.context, &self.agent), &pod.uid, &container, deadline).await? {
             confine::adjust(&container, &ticket, &mut adjust);
             adjust.hooks = (pod.runtime_handler == RUNC_CLASS).then(|| confine::mount_hook(&export_dir, &bin_dir));
         }
+
         Ok(api::CreateContainerResponse { adjust }.encode_to_vec())
     }
 

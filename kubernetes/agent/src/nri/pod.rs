@@ -48,11 +48,13 @@ pub(super) fn admit(pod: &api::PodSandbox, allow_host_namespaces: bool) -> Resul
             return Err(SandboxError::HostNamespace(field));
         }
     }
+
     let ip = pod.ips.iter().find_map(|ip| ip.parse::<Ipv4Addr>().ok()).ok_or(SandboxError::NoAddress)?;
     let kind = match pod.runtime_handler.as_str() {
         RUNC_CLASS => SandboxKind::Runc { netns, cgroup_parent: pod.linux.cgroup_parent.clone().into() },
         _ => SandboxKind::Kata,
     };
+
     let sandbox = Sandbox::new(pod.id.clone(), kind, pod.pid).ok_or(SandboxError::Stopped)?;
     Ok(PodSandbox { ip: ip.into(), sandbox })
 }
@@ -68,6 +70,7 @@ pub(super) fn check_interfaces(pod: &api::PodSandbox) -> Result<(), SandboxError
         let mut live = getifaddrs()?.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
         Ok(live.find(|it| !it.flags.contains(InterfaceFlags::IFF_LOOPBACK)).map(|it| it.interface_name))
     })?;
+
     let other = list.join().map_err(|_| io::Error::other("the thread panicked"))??;
     other.map_or(Ok(()), |name| Err(SandboxError::Interface(name)))
 }

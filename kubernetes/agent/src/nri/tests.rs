@@ -45,12 +45,14 @@ fn microvm_serves_as_kata_pod() {
     if !enter_own_host(&microvm_serves_as_kata_pod) {
         return;
     }
+
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();
     ip("link set lo up");
     ip(&format!("address add {POD_IP} dev lo"));
     let vm = boot_vm(dir);
     let _helpers = start_supervisor(dir);
+
     let (config_tx, config) = watch::channel(node_config(&[]));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -60,6 +62,7 @@ fn microvm_serves_as_kata_pod() {
             () = Box::pin(run_pod(&plugin, dir, vm[0].0.id(), &config_tx)) => {}
         }
     });
+
     nix::mount::umount(&dir.join("netns")).unwrap();
 }
 
@@ -110,6 +113,7 @@ async fn create_container(plugin: &Plugin, pod: &api::PodSandbox) -> Result<api:
         options: vec!["ro".into()],
         ..api::Mount::default()
     };
+
     let container = api::Container { mounts: vec![sysfs], ..api::Container::default() }.encode_to_vec();
     let request = api::CreateContainerRequest { pod: pod.clone(), container };
     let deadline = Instant::now() + TIMEOUT;
@@ -137,6 +141,7 @@ fn sandbox(dir: &Path, id: &str, pid: u32) -> api::PodSandbox {
             let _ = stream.read(&mut [0; 1024]).and_then(|_| stream.write_all(response.as_bytes()));
         }
     });
+
     let path = dir.join("netns").display().to_string();
     let namespaces =
         ["network", "pid", "ipc"].map(|kind| api::LinuxNamespace { kind: kind.into(), path: path.clone() });
@@ -170,10 +175,12 @@ async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -
     let args = args.replace("DIR", &dir.display().to_string());
     let agent_options = RunOptions::parse_embedded(&args.split(' ').collect::<Vec<_>>()).unwrap();
     let (started, agent) = tokio::sync::oneshot::channel();
+
     tokio::spawn(nova_agent::app::run_with(agent_options, async move |agent| {
         started.send(Arc::clone(agent)).unwrap();
         Ok(JoinSet::new())
     }));
+
     let args = ["run", "--node=node-1", "--namespace=nova", "--trust-domain=dev.invalid"];
     let options = Options::from_arg_matches(&Options::augment_args(clap::Command::new("run")).get_matches_from(args));
     let context = Context {
@@ -185,12 +192,14 @@ async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -
         status: watch::Sender::default(),
         health: Health::default(),
     };
+
     let plugin = Plugin { context, agent: agent.await.unwrap(), sandboxes: watch::Sender::default() };
     tokio::spawn(crate::placements::run(
         plugin.context.clone(),
         Arc::clone(&plugin.agent),
         plugin.sandboxes.subscribe(),
     ));
+
     plugin
 }
 

@@ -81,8 +81,10 @@ pub(super) fn prune(dir: &Path, keep: &BTreeSet<PathBuf>) {
             (false, true) => fs::remove_dir_all(path)?,
             (false, false) => fs::remove_file(path)?,
         }
+
         Ok(())
     };
+
     let result = unless_missing(fs::read_dir(dir))
         .and_then(|entries| entries.into_iter().flatten().map(remove).fold(Ok(()), Result::and));
     if let Err(error) = result {

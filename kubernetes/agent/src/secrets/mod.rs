@@ -69,11 +69,13 @@ impl Secrets {
         let secrets = Self::open(SecretsConfig { dir, node, namespace, trust_domain, supervisor_uid, spire })?;
         context.status.send_modify(|status| status.sealing_key = Some(secrets.sealing_key.public_key()));
         tasks.spawn(secrets.clone().run(context.client.clone(), context.config.clone()));
+
         let mut written = secrets.svids.written.subscribe();
         while !secrets.svids.layout.keys().exists() {
             tracing::info!("waiting for nova-controller to publish the ConfigMap {TRUST_CONFIG_MAP}");
             written.changed().await?;
         }
+
         Ok(secrets)
     }
 
@@ -83,12 +85,14 @@ impl Secrets {
         for (name, mode) in [("", 0o755), ("credentials", 0o755), ("private", 0o700), ("dedicated", 0o700)] {
             files::create_dir(&dir.join(name), mode, None)?;
         }
+
         let is_tmpfs = statfs(dir)?.filesystem_type() == TMPFS_MAGIC;
         anyhow::ensure!(is_tmpfs, "{} would store keys on disk; mount a tmpfs on the node's /run", dir.display());
         let path = dir.join("private/sealing.key");
         let stored = unless_missing(fs::read(&path))?.and_then(|bytes| SealingKey::from_bytes(bytes.into()));
         let key = stored.map_or_else(SealingKey::generate, Ok)?;
         files::write(&path, key.secret_bytes(), 0o600, None)?;
+
         let layout = Layout { dir: dir.clone(), supervisor_uid: config.supervisor_uid };
         let (pods, errors, written) = Default::default();
         Ok(Self {
@@ -109,6 +113,7 @@ impl Secrets {
                 }
             }
         };
+
         // One task, so that pruning never sees a temporary file.
         tokio::select! {
             never = follow => never,
@@ -122,6 +127,7 @@ impl Secrets {
     fn apply(&self, spec: &NodeConfigSpec) {
         let layout = &self.svids.layout;
         let mut keep = BTreeSet::new();
+
         let pods: Vec<_> = spec.pods.iter().filter_map(|(uid, pod)| Some((uid, pod, Holder::new(pod)?))).collect();
         let listed =
             pods.iter().flat_map(|(_, pod, holder)| pod.endpoint.credentials.iter().map(move |name| (holder, name)));
@@ -129,6 +135,7 @@ impl Secrets {
             let Some(sealed) = spec.credentials.get(name) else { continue };
             let context = SealContext { node: &self.config.node, namespace: holder.workload.tenant.as_str(), name };
             let path = layout.credential(holder, name);
+
             let value = context.open(&self.sealing_key, &sealed.data);
             let value = value.context("it is sealed to another key, as after a reboot");
             match value.and_then(|value| layout.write_secret(holder, &path, &value)) {
@@ -136,6 +143,7 @@ impl Secrets {
                 Err(error) => tracing::warn!("failed to store credential {name}: {error:#}"),
             }
         }
+
         [false, true].into_iter().for_each(|is_dedicated| prune(&layout.credential_dir(is_dedicated), &keep));
         let holders =
             pods.into_iter().filter(|_| self.config.spire.is_none()).map(|(uid, _, holder)| (uid.clone(), holder));
@@ -156,6 +164,7 @@ impl Secrets {
                 errors.get(&holder).map_or(pending, |error| error)
             ));
         }
+
         match pod.endpoint.credentials.iter().find(|name| !self.svids.layout.credential(&holder, name).exists()) {
             Some(name) => Err(format!("credential {name} has no value; see `kubectl describe credential {name}`")),
             None => Ok(()),
@@ -176,6 +185,7 @@ impl Secrets {
                     }
                 }
             }
+
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }

@@ -57,11 +57,13 @@ impl Svids {
         let mut tasks = FuturesUnordered::new();
         let mut running = BTreeMap::<Holder, AbortHandle>::new();
         pods.mark_changed();
+
         loop {
             tokio::select! {
                 Some(_aborted) = tasks.next() => continue,
                 _ = pods.changed() => {}
             }
+
             let wanted = pods.borrow_and_update().clone().map(|pods| pods.into_values().collect::<BTreeSet<_>>());
             let Some(wanted) = wanted else { continue };
             running.extract_if(.., |holder, _| !wanted.contains(holder)).for_each(|(_, task)| task.abort());
@@ -69,6 +71,7 @@ impl Svids {
             let files = wanted.iter().map(|holder| self.layout.svid(holder));
             let keep = files.flat_map(|key| [key.with_extension("crt"), key]).chain([self.layout.roots()]).collect();
             [false, true].into_iter().for_each(|is_dedicated| prune(&self.layout.svid_dir(is_dedicated), &keep));
+
             for holder in wanted {
                 running.entry(holder).or_insert_with_key(|holder| {
                     let (task, handle) = abortable(self.maintain(api, holder.clone()));
@@ -86,9 +89,11 @@ impl Svids {
         let (_, parsed) = x509_parser::parse_x509_certificate(&leaf).ok()?;
         let written = modified(&path)?;
         let not_after = SystemTime::from(parsed.validity().not_after.to_datetime());
+
         // 40% to 50% of the lifetime. The last byte of the signature is random, and stable across restarts.
         let share = 0.4 + 0.1 * f64::from(*leaf.last()?) / 255.0;
         let midpoint = written + not_after.duration_since(written).unwrap_or_default().mul_f64(share);
+
         // New roots may not include the issuer.
         let has_new_roots = modified(&self.layout.roots()) > Some(written);
         Some(Validity { not_after, renew_at: if has_new_roots { SystemTime::UNIX_EPOCH } else { midpoint } })
@@ -104,6 +109,7 @@ impl Svids {
                     _ = written.changed() => {}
                 }
             }
+
             match self.renew(api, &holder).await.map_err(|error| format!("{error:#}")) {
                 Ok(()) => self.errors.send_modify(|errors| drop(errors.remove(&holder))),
                 Err(error) => {
@@ -111,6 +117,7 @@ impl Svids {
                     self.errors.send_modify(|errors| drop(errors.insert(holder.clone(), error)));
                 }
             }
+
             // Also after a success, because a CA that is about to expire issues ever shorter SVIDs.
             backoff.wait().await;
         }
@@ -121,12 +128,14 @@ impl Svids {
         let request = CertificateParams::default().serialize_request(&key)?.pem()?;
         let chain = request_chain(api, &holder.workload, request).await?;
         let path = self.layout.svid(holder);
+
         // The link comes first, so that a crash cannot leave an SVID without it.
         crate::files::create_dir(nova_daemon::files::parent_dir(&path), 0o755, None)?;
         match std::os::unix::fs::symlink(format!("{}.key", holder.workload.name), path.with_extension("crt")) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error.into()),
             _ => self.layout.write_secret(holder, &path, &[key.serialize_pem().into_bytes(), chain.0].concat())?,
         }
+
         self.written.send_replace(());
         Ok(())
     }
@@ -144,18 +153,21 @@ async fn request_chain(
         annotations: Some([(WORKLOAD_ANNOTATION.to_owned(), workload.to_string())].into()),
         ..Default::default()
     };
+
     let spec = CertificateSigningRequestSpec {
         request: ByteString(pem.into_bytes()),
         signer_name: SVID_SIGNER.to_owned(),
         usages: Some(["digital signature", "client auth", "server auth"].map(str::to_owned).into()),
         ..Default::default()
     };
+
     let request = CertificateSigningRequest { metadata, spec, status: None };
     let created = async { anyhow::Ok(timeout(CREATE_TIMEOUT, api.create(&PostParams::default(), &request)).await??) };
     let created = created.await.context("failed to create a CertificateSigningRequest")?;
     let name = created.name_any();
     let mut updates = pin!(watch_object(api.clone(), &name));
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
+
     loop {
         let current = match updates.next().await {
             Some(Ok(Some(current))) if current.uid() == created.uid() => current.status.unwrap_or_default(),
@@ -166,11 +178,13 @@ async fn request_chain(
             }
             _ => bail!("CertificateSigningRequest {name} was deleted before it was signed"),
         };
+
         if let Some(refusal) =
             current.conditions.into_iter().flatten().find(|it| matches!(&*it.type_, "Denied" | "Failed"))
         {
             bail!("CertificateSigningRequest {name} was denied: {}", refusal.message.unwrap_or_default());
         }
+
         if let Some(chain) = current.certificate {
             return Ok(chain);
         }

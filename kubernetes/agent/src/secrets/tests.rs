@@ -45,9 +45,11 @@ fn credential_survives_restart_and_leaves_with_pod() {
     let secrets = open(dir.path());
     let file = dir.path().join("credentials/shop/key");
     assert!(secrets.check(&spec.pods["uid"]).unwrap_err().contains("kubectl describe credential key"));
+
     secrets.apply(&spec);
     secrets.check(&spec.pods["uid"]).unwrap();
     assert_eq!((fs::read(&file).unwrap(), file.metadata().unwrap().mode() & 0o777), (b"s3cret".to_vec(), 0o600));
+
     secrets.apply(&NodeConfigSpec { pods: Default::default(), ..spec });
     assert!(is_empty(&dir.path().join("credentials")));
 }
@@ -80,14 +82,17 @@ fn renews_before_half_life_or_after_new_roots() {
     let mut params = rcgen::CertificateParams::default();
     params.not_after = (now + Duration::from_secs(1000)).into();
     let pem = key.serialize_pem() + &params.self_signed(&key).unwrap().pem();
+
     let write = |path: &Path, text: &str, time| {
         files::write(path, text.as_bytes(), 0o600, None).unwrap();
         fs::File::open(path).unwrap().set_modified(time).unwrap();
     };
+
     write(&svids.layout.svid(&holder), &pem, now);
     write(&svids.layout.roots(), "old", now);
     let delay = svids.validity(&holder).unwrap().renew_at.duration_since(now).unwrap();
     assert!((399..=500).contains(&delay.as_secs()), "{delay:?}");
+
     write(&svids.layout.roots(), "new", now + Duration::from_secs(1));
     assert!(svids.validity(&holder).unwrap().renew_at < now);
 }

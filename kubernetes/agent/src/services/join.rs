@@ -96,6 +96,7 @@ impl Join {
             tracing::warn!("ignoring Service {name}: its namespace has too many Services and endpoints; delete some");
             size = 0;
         }
+
         let sizes = [(name.to_owned(), size), (namespace.to_owned(), others + size)];
         self.sizes.extend(sizes.into_iter().filter(|(_, size)| *size > 0));
         service.filter(|_| size > 0)

@@ -41,6 +41,7 @@ pub(crate) fn spawn(context: &Context, table: &Arc<EndpointTable>, tasks: &mut J
     context.health.set("services", Some(NOT_SYNCED.to_owned()));
     tasks.spawn(publish_services(context.clone(), Arc::clone(table)));
     publish_node_addresses(table);
+
     let table = Arc::clone(table);
     tasks.spawn(async move {
         loop {
@@ -55,6 +56,7 @@ async fn publish_services(mut context: Context, table: Arc<EndpointTable>) -> In
     let mut slices = pin!(watch_all(&context.client));
     let mut join = Join::default();
     context.config.mark_changed();
+
     loop {
         tokio::select! {
             biased;

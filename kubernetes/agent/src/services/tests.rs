@@ -47,6 +47,7 @@ fn changes(join: &mut Join) -> Vec<String> {
             lines.push(format!("{name} {} {}", backend.workload_id, ready.collect::<Vec<_>>().join(",")));
         }
     }
+
     lines
 }
 
@@ -57,6 +58,7 @@ fn uses_terminating_pods_only_without_ready_ones() {
     let starting = json!({"ready": false});
     join.apply_slice(Event::Apply(slice("web", &[(1, terminating.clone()), (2, starting)])));
     assert_eq!(changes(&mut join), ["shop/web web 10.0.0.1"]);
+
     join.apply_slice(Event::Apply(slice("web", &[(1, terminating), (2, json!({}))])));
     assert_eq!(changes(&mut join), ["shop/web web 10.0.0.2"]);
     assert_eq!(changes(&mut join), [""; 0]);
@@ -92,6 +94,7 @@ fn removes_services_only_when_relist_is_complete() {
 fn limits_each_namespace_separately() {
     let mut join = synced("10.96.0.5", Vec::new());
     changes(&mut join);
+
     let mut is_published = |namespace: &str, name: &str| {
         let spec = json!({"type": "ExternalName", "externalName": "x".repeat(1_200_000)});
         let service = json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec});

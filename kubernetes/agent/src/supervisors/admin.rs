@@ -40,11 +40,13 @@ pub(crate) async fn query<T: DeserializeOwned>(socket: &Path, op: &str) -> Resul
         stream.write_all(format!("{{\"op\":\"{op}\"}}\n").as_bytes()).await?;
         let mut line = String::new();
         BufReader::new(stream.take(MAX_RESPONSE_LEN)).read_line(&mut line).await?;
+
         match serde_json::from_str(&line)? {
             AdminResponse::Result(value) => Ok(serde_json::from_value(value)?),
             AdminResponse::Error(error) => bail!("{}", error.message),
         }
     };
+
     let result = tokio::time::timeout(QUERY_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     result.map_err(|error| format!("failed to query {}: {error}; see the log of the nova-node pod", socket.display()))
 }
@@ -76,6 +78,7 @@ pub(crate) async fn check_serving(agent: &Agent, pod_uid: &str) -> Result<(), St
     if !matches!(pod.phase, Phase::Pending | Phase::Ready | Phase::Running) {
         return Err(format!("the pod's guest is not running ({:?}): {}", pod.phase, pod.reason));
     }
+
     let slots = agent.node().table.statuses(pod_uid, pod.generation);
     let mut views = Vec::new();
     for socket in slots.iter().filter(|slot| slot.live).filter_map(|slot| socket(&slot.slot)) {
@@ -83,6 +86,7 @@ pub(crate) async fn check_serving(agent: &Agent, pod_uid: &str) -> Result<(), St
         let view = all.into_iter().find(|view| view.pod_uid == pod_uid && view.generation == pod.generation);
         views.push(view.unwrap_or_default());
     }
+
     check_views(&views)
 }
 
@@ -99,6 +103,7 @@ fn check_views(views: &[EndpointView]) -> Result<(), String> {
     if let Some(need) = used.iter().flat_map(|view| &view.lacks).next() {
         return Err(format!("the pod's supervisor is waiting for {need}; see `kubectl get credentials`"));
     }
+
     if used.is_empty() {
         let details: String = views
             .iter()
@@ -107,6 +112,7 @@ fn check_views(views: &[EndpointView]) -> Result<(), String> {
             .unwrap_or_default();
         return Err(format!("the pod's guest has not connected to a supervisor yet{details}"));
     }
+
     Ok(())
 }
 
@@ -127,9 +133,11 @@ mod tests {
         for other in [serving(), stopping.clone(), unreached.clone()] {
             assert_eq!(check_views(&[serving(), other]), Ok(()));
         }
+
         for other in [view("SVID_READY", "waiting_for_policy", &[]), view("SERVING", "", &["credential:key"])] {
             assert!(check_views(&[serving(), other]).is_err());
         }
+
         assert!(check_views(&[stopping, unreached, EndpointView::default()]).is_err());
     }
 }

@@ -50,6 +50,7 @@ pub(crate) async fn deliver(mut context: Context, agent: Arc<Agent>) -> Infallib
                 problem = Some(format!("{error:#}"));
             }
         }
+
         context.health.set("bundles", problem);
         let _ = timeout(RETRY_INTERVAL, context.config.changed()).await;
     }
@@ -67,6 +68,7 @@ pub(crate) async fn reserve_dedicated(mut context: Context, agent: Arc<Agent>) -
                 tracing::warn!(%workload, "failed to start a dedicated supervisor: {error:#}");
             }
         }
+
         reserved = needed;
         let _ = timeout(RETRY_INTERVAL, context.config.changed()).await;
     }
@@ -78,8 +80,10 @@ fn write(agent: &Agent, workload: Option<&WorkloadKey>, bundle: &[u8]) -> anyhow
     if !files::write(&paths::bundle(name.as_deref()), bundle, 0o644, None)? {
         return Ok(());
     }
+
     let dedicated = workload.map(ToString::to_string).unwrap_or_default();
     let processes = agent.node().supervisors.status();
+
     // SIGHUP would kill a supervisor that has not yet installed its handler. One that has connected has.
     for (key, _) in agent.node().table.slots().iter().filter(|(key, info)| key.dedicated == dedicated && info.live) {
         let name = name.clone().unwrap_or_else(|| shared_name(key.slot));
@@ -87,6 +91,7 @@ fn write(agent: &Agent, workload: Option<&WorkloadKey>, bundle: &[u8]) -> anyhow
             let _ = kill(Pid::from_raw(process.pid.try_into()?), Signal::SIGHUP);
         }
     }
+
     Ok(())
 }
 
@@ -100,6 +105,7 @@ impl RequiredBundle {
         } else {
             (String::new(), config.bundle.as_ref())
         };
+
         let bundle = bundle.ok_or("the pod has no policy bundle yet; see the log of nova-controller")?;
         let inspection = nova_bundle::inspect(&bundle.0).map_err(|error| format!("invalid policy bundle: {error}"))?;
         Ok(Self { dedicated, serial: inspection.manifest.serial() })

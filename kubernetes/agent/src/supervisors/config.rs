@@ -26,6 +26,7 @@ pub(crate) fn write_all(options: &Options, dns: &ClusterDns) -> anyhow::Result<(
         files::create_dir(&paths::instance_state(instance), 0o700, Some(SUPERVISOR_UID))?;
         write(Some(instance), shared(options, dns, slot, instance))?;
     }
+
     files::create_dir(nova_daemon::files::parent_dir(&paths::bundle(None)), 0o755, None)?;
     write(None, dedicated(options, dns)).map(drop)
 }
@@ -36,6 +37,7 @@ fn shared(options: &Options, dns: &ClusterDns, slot: u32, instance: &str) -> Tab
         Some(_) => toml! { source = "spire" socket = (secret("identity.sock")) selectors = (POD_SELECTOR) },
         None => toml! { source = "files" dir = (secret("svids")) },
     };
+
     let mut table = toml! {
         node = { slot = (slot), uid = (SUPERVISOR_UID), gid = (SUPERVISOR_UID) }
         endpoints = { control = (paths::CONTROL_SOCKET) }
@@ -45,6 +47,7 @@ fn shared(options: &Options, dns: &ClusterDns, slot: u32, instance: &str) -> Tab
         audit = { file = (text(&state.join("audit.jsonl"))) }
         admin = { socket = (text(&paths::admin_socket(instance))) }
     };
+
     merge(&mut table, common(options, dns));
     merge(&mut table, options.extra_config.clone());
     table
@@ -58,6 +61,7 @@ fn dedicated(options: &Options, dns: &ClusterDns) -> Table {
         policy = { bundle = (bundle) }
         identity = { source = "spire", selectors = (POD_SELECTOR) }
     };
+
     let mut extra = options.extra_config.clone();
     extra.retain(|section, _| !SHARED_ONLY.contains(&section));
     merge(&mut table, common(options, dns));
@@ -110,12 +114,14 @@ mod tests {
         let args = ["run", "--node=node-1", "--namespace=nova", "--trust-domain=prod.example", extra];
         let matches = Options::augment_args(clap::Command::new("run")).get_matches_from(args);
         let options = Options::from_arg_matches(&matches).unwrap();
+
         let dns = ClusterDns { servers: Vec::new(), domain: "cluster.local".to_owned() };
         let shared = shared(&options, &dns, 1, "b");
         let dedicated = dedicated(&options, &dns);
         for table in [&shared, &dedicated] {
             assert_eq!((&table["node"]["workers"], &table["node"]["id"]), (&3.into(), &"node-1".into()));
         }
+
         assert!(shared.contains_key("interception") && !dedicated.contains_key("interception"));
     }
 }

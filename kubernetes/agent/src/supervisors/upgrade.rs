@@ -48,9 +48,11 @@ pub(crate) async fn run(agent: Arc<Agent>, pending: watch::Sender<Option<String>
         }
         sleep(POLL_INTERVAL).await;
     }
+
     if is_outdated(&agent, SYSCALL_SUPERVISOR) {
         replace(&agent, SYSCALL_SUPERVISOR).await;
     }
+
     tracing::info!("both supervisors are up to date");
     pending.send_replace(None);
     std::future::pending().await
@@ -61,6 +63,7 @@ async fn advance(agent: &Agent) -> Result<(), String> {
     if !agent.node().table.has_services() {
         return Err("waiting for the cluster's Services, which a new supervisor needs".to_owned());
     }
+
     let mut result = Ok(());
     for (slot, other) in [(0, 1), (1, 0)] {
         let takeover = check_takeover(agent, other, slot).await;
@@ -70,9 +73,11 @@ async fn advance(agent: &Agent) -> Result<(), String> {
             replace(agent, &shared_name(slot)).await;
             return Err(format!("replaced supervisor {}", shared_name(slot)));
         }
+
         result =
             result.and(takeover.map_err(|cause| format!("waiting for supervisor {}: {cause}", shared_name(other))));
     }
+
     result
 }
 

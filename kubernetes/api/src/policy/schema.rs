@@ -48,6 +48,7 @@ fn rule() -> Value {
         "sni": text("Whether passthrough TLS must carry a server name: required or optional."),
         "audit": typed("boolean", "Allow and log the requests that the rule would deny."),
     });
+
     let mut rule = object("A rule.", properties);
     rule["required"] = json!(["from", "to"]);
     rule["nullable"] = false.into();

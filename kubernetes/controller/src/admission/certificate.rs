@@ -60,6 +60,7 @@ impl CertificateResolver {
         if chain.is_empty() {
             return Err(not_pem(&self.chain, "certificate"));
         }
+
         let pem = file_watch::read(&self.key, MAX_FILE_SIZE)?;
         let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| not_pem(&self.key, "private key"))?;
         CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider())

@@ -62,6 +62,7 @@ impl ConnectionSet {
                 }
                 return;
             }
+
             tracing::debug!("connection limit reached; evicting the longest-idle connection");
             idlest.abort();
         }
@@ -98,12 +99,14 @@ mod tests {
                 }
             });
         }
+
         clients[0].0.touch();
         let evict = async {
             while !connections.has_capacity() {
                 connections.make_room().await;
             }
         };
+
         timeout(Duration::from_secs(60), evict).await.unwrap();
         let is_closed = |rx: &mut oneshot::Receiver<()>| rx.try_recv() == Err(TryRecvError::Closed);
         let closed: Vec<_> = clients.iter_mut().map(|(_, rx)| is_closed(rx)).collect();

@@ -21,8 +21,10 @@ pub(super) fn mutate(pod: &mut Value) {
     if !pod["spec"]["runtimeClassName"].as_str().is_some_and(is_nova_class) {
         return;
     }
+
     require_plugin(pod);
     disable_dns_search(pod);
+
     for list in ["/spec/initContainers", "/spec/containers"] {
         for container in pod.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
             let ports = container["ports"].clone();
@@ -34,9 +36,11 @@ pub(super) fn mutate(pod: &mut Value) {
                     }
                 }
             }
+
             for hook in ["/lifecycle/postStart", "/lifecycle/preStop"] {
                 container.pointer_mut(hook).map(|hook| replace_handler(hook, &ports, None));
             }
+
             confine_commands(container);
         }
     }
@@ -84,25 +88,31 @@ fn replace_handler(action: &mut Value, ports: &Value, timeout: Option<u64>) -> b
     let Some((handler, kind)) = kinds.into_iter().find_map(|(key, kind)| Some((action.remove(key)?, kind))) else {
         return false;
     };
+
     let mut command = vec![format!("{CONTAINER_BIN_DIR}/nova-probe"), kind.to_owned()];
     if handler["host"].as_str().is_some_and(|host| !matches!(host, "" | "localhost") && host.parse::<IpAddr>().is_err())
     {
         command.insert(1, "--resolve".to_owned());
     }
+
     let named = |name| ports.as_array()?.iter().find(|port| port["name"] == name).map(|port| &port["containerPort"]);
     // An unknown port name is passed on, so that the probe fails with an error as it would without nova.
     let port = handler["port"].as_str().and_then(named).unwrap_or(&handler["port"]);
     command.push(format!("--port={}", port.as_str().map_or_else(|| port.to_string(), str::to_owned)));
+
     for key in ["host", "path", "service"] {
         command.extend(handler[key].as_str().filter(|value| !value.is_empty()).map(|value| format!("--{key}={value}")));
     }
+
     if handler["scheme"] == "HTTPS" {
         command.push("--tls".to_owned());
     }
+
     for header in handler["httpHeaders"].as_array().into_iter().flatten() {
         let [name, value] = ["name", "value"].map(|key| header[key].as_str().unwrap_or_default());
         command.push(format!("--header={name}:{value}"));
     }
+
     match timeout {
         Some(seconds) => {
             command.push(format!("--timeout={seconds}"));
@@ -112,6 +122,7 @@ fn replace_handler(action: &mut Value, ports: &Value, timeout: Option<u64>) -> b
         // The kubelet ignores the status of a hook's response.
         None => command.push("--any-status".to_owned()),
     }
+
     action.insert("exec".to_owned(), json!({"command": command}));
     true
 }
@@ -146,6 +157,7 @@ mod tests {
             "livenessProbe": {"grpc": {"port": 50051, "service": "shop"}},
             "lifecycle": {"preStop": {"httpGet": {"port": 80, "path": "/$quit"}}, "postStart": {"sleep": {"seconds": 1}}},
         }));
+
         let startup = &container["startupProbe"];
         assert_eq!(arguments(startup), "tcp --port=6379 --timeout=3");
         assert_eq!([&startup["timeoutSeconds"], &startup["failureThreshold"]], [7, 30]);
@@ -170,11 +182,13 @@ mod tests {
             "lifecycle": {"postStart": exec(other_socket), "preStop": exec("sleep 5")},
         });
         assert_eq!(mutated(&container), container);
+
         container["image"] = format!("app:1@sha256:{}", "a".repeat(64)).into();
         let after = mutated(&container);
         let confined = |command| exec(&format!("{} {command}", SHIM_PREFIX.join(" ")));
         assert_eq!(after["startupProbe"], confined("/.nova/bin/nova-probe/../../../bin/sh"));
         assert_eq!(after["livenessProbe"], container["livenessProbe"]);
+
         container["readinessProbe"] = json!({"tcpSocket": {"host": "db", "port": 1}});
         let resolving = confined("/.nova/bin/nova-probe --resolve tcp --port=1 --host=db --timeout=1");
         assert_eq!(mutated(&container)["readinessProbe"]["exec"], resolving["exec"]);

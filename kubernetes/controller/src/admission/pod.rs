@@ -83,6 +83,7 @@ impl Pod {
         if self.metadata.labels.get(MANAGED_LABEL).is_none_or(|value| value != "true") {
             return Ok(());
         }
+
         let request = self.metadata.annotations.get(ANNOTATION).map(String::as_str);
         let socket_volumes: Vec<_> =
             self.spec.volumes.iter().filter_map(|volume| Some((volume, volume.socket_csi(cluster)?))).collect();
@@ -91,6 +92,7 @@ impl Pod {
         {
             return validate_vm_pod(class, request, socket_volumes.first().map(|(volume, _)| *volume), cluster);
         }
+
         if let [(first, _), (second, _), ..] = socket_volumes.as_slice() {
             let ClusterConfig { driver, .. } = cluster;
             let message = format!(
@@ -100,9 +102,11 @@ impl Pod {
             );
             return Err(ValidationError::new(RejectReason::Socket(uds::UdsRejectReason::MultipleVolumes), message));
         }
+
         if let Some(request) = request {
             self.validate_request(request, cluster)?;
         }
+
         socket_volumes.first().map_or(Ok(()), |(volume, csi)| self.validate_volume(&volume.name, csi, cluster))
     }
 
@@ -127,10 +131,12 @@ impl Pod {
             );
             return Err(ValidationError::new(RejectReason::NoFsGroup, message));
         }
+
         if let Some(option) = csi.unsupported_option() {
             let message = format!("volume {name:?} uses {driver}, which does not support {option}; remove it");
             return Err(ValidationError::new(RejectReason::VolumeOptions, message));
         }
+
         for container in self.spec.init_containers.iter().chain(&self.spec.containers) {
             let has_sub_path = |mount: &Mount| !mount.sub_path.is_empty() || !mount.sub_path_expr.is_empty();
             if container.volume_mounts.iter().any(|mount| mount.name == name && has_sub_path(mount)) {
@@ -142,6 +148,7 @@ impl Pod {
                 return Err(ValidationError::new(RejectReason::SubPath, message));
             }
         }
+
         Ok(())
     }
 }
@@ -177,6 +184,7 @@ fn validate_vm_pod(
         (None, Some(volume)) => format!("volume {:?} of {}", volume.name, cluster.driver),
         (None, None) => return Ok(()),
     };
+
     let message = format!(
         "a pod of runtime class {class:?} is a virtual machine and cannot use a host socket; remove \
          {culprit}, and set target_unix on the pod's ports instead"

@@ -59,6 +59,7 @@ impl EndpointPolicy {
         let Some(Spec { target_ref, uds_socket }) = &self.spec else {
             return Err(bad_target("the policy has no spec; set spec.targetRef and spec.udsSocket"));
         };
+
         // Services are in the core group, which is formally empty but often written as "core".
         if target_ref.kind != "Service" || !["", "core"].contains(&target_ref.group.as_str()) {
             return Err(bad_target("spec.targetRef is not a service; set kind: Service and omit the group"));
@@ -66,6 +67,7 @@ impl EndpointPolicy {
         if target_ref.name.is_empty() {
             return Err(bad_target("spec.targetRef has no name; set it to a service in the policy's namespace"));
         }
+
         let (min, max) = SOCKET_LEN_BOUNDS;
         if !(min..=max).contains(&uds_socket.chars().count()) {
             let message = format!(
@@ -74,6 +76,7 @@ impl EndpointPolicy {
             );
             return Err(ValidationError::new(RejectReason::Socket(uds::UdsRejectReason::BadRequest), message));
         }
+
         uds::check_request(uds_socket)
             .map_err(|reason| ValidationError::for_request("spec.udsSocket", uds_socket, reason, uds::DRIVER))?;
         Ok(Delivery { service: &target_ref.name, socket: uds_socket })

@@ -163,6 +163,7 @@ fn check_size(body: &[u8]) -> Result<(), ReviewError> {
             return Err(ReviewError::TooLarge);
         }
     }
+
     Ok(())
 }
 
@@ -178,10 +179,12 @@ impl Verdict {
         if let Some(rejection) = &self.rejection {
             response["status"] = json!({"code": 403, "reason": "Forbidden", "message": rejection.message});
         }
+
         if let Some(patch) = &self.patch {
             response["patchType"] = "JSONPatch".into();
             response["patch"] = STANDARD.encode(patch).into();
         }
+
         json!({"apiVersion": API_VERSION, "kind": "AdmissionReview", "response": response})
     }
 }

@@ -93,6 +93,7 @@ fn ipv4_fallback(address: SocketAddr, error: &io::Error) -> Option<SocketAddr> {
 pub async fn serve(listener: TcpListener, tls: TlsAcceptor, webhook: Arc<Webhook>, shutdown: impl Future<Output = ()>) {
     let (drain_tx, drain_rx) = watch::channel(());
     let mut accept_loop = AcceptPressure::default().accept_loop();
+
     let mut connections = ConnectionSet::default();
     let mut shutdown = pin!(shutdown);
     loop {
@@ -104,6 +105,7 @@ pub async fn serve(listener: TcpListener, tls: TlsAcceptor, webhook: Arc<Webhook
             }
         }
     }
+
     drop((listener, drain_tx));
     if timeout(REQUEST_TIMEOUT, connections.join_all()).await.is_err() {
         tracing::warn!("drain timed out; closing the remaining connections");
@@ -125,16 +127,19 @@ async fn serve_connection(
         }
         Err(_) => return,
     };
+
     let service = service_fn(move |request| {
         last_active.touch();
         let webhook = Arc::clone(&webhook);
         async move { Ok::<_, Infallible>(webhook.handle(request).await) }
     });
+
     let conn = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(READ_BUFFER_SIZE)
         .serve_connection(TokioIo::new(stream), service);
+
     let mut conn = pin!(conn);
     let result = tokio::select! {
         result = conn.as_mut() => result,
@@ -144,6 +149,7 @@ async fn serve_connection(
             conn.await
         }
     };
+
     if let Err(error) = result {
         tracing::debug!(%error, "connection error");
     }
@@ -172,14 +178,17 @@ impl Webhook {
         let evaluation = timeout(REQUEST_TIMEOUT, async {
             let is_small = body.size_hint().upper().is_some_and(|length| length <= SMALL_REVIEW_SIZE);
             let _permit = if is_small { None } else { Some(self.large_review_permits.acquire().await) };
+
             // Not `collect`, which keeps every chunk and its read buffer: a client may send chunks of one byte.
             let mut body = Limited::new(body, MAX_REVIEW_SIZE);
             let mut bytes = Vec::new();
             while let Some(frame) = body.frame().await {
                 bytes.extend_from_slice(&frame.map_err(|error| error.to_string())?.into_data().unwrap_or_default());
             }
+
             review::evaluate(&self.cluster, phase, &bytes).map_err(|error| review::shorten(&error.to_string()))
         });
+
         let verdict = match evaluation.await {
             Ok(Ok(verdict)) => verdict,
             Ok(Err(problem)) => {
@@ -188,6 +197,7 @@ impl Webhook {
             }
             Err(_) => return text(StatusCode::REQUEST_TIMEOUT, "the review took too long"),
         };
+
         self.record(&verdict);
         let mut response = text(StatusCode::OK, verdict.to_json().to_string());
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

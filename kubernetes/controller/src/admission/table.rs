@@ -46,6 +46,7 @@ impl PolicyTable {
                 }
             }
         }
+
         let mut table = BTreeMap::new();
         for (service, candidates) in by_service {
             let Some((Origin::Policy(chosen), socket)) =
@@ -53,13 +54,16 @@ impl PolicyTable {
             else {
                 continue;
             };
+
             for other in candidates.keys().filter(|name| **name != chosen) {
                 warnings.insert(format!(
                     "{KIND} {other} is ignored: {chosen} also targets service {service}; remove one of them"
                 ));
             }
+
             table.insert(service, EffectivePolicy { name: chosen.to_owned(), uds_socket: socket.to_owned() });
         }
+
         (Self(table), warnings)
     }
 

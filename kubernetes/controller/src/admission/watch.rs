@@ -37,6 +37,7 @@ pub async fn write_policies(PoliciesOptions { file }: PoliciesOptions) -> anyhow
     let writer = reflector::store::Writer::new(resource);
     let store = writer.as_reader();
     let mut events = pin!(watcher::watcher(api, watcher::Config::default()).default_backoff().reflect(writer));
+
     let mut written = None;
     let mut logged = BTreeSet::new();
     while let Some(event) = events.next().await {
@@ -51,6 +52,7 @@ pub async fn write_policies(PoliciesOptions { file }: PoliciesOptions) -> anyhow
                 continue;
             }
         };
+
         // Parsed one by one, so that a malformed policy cannot hide the others.
         let parse =
             |object: &Guarded<DynamicObject>| serde_json::from_value(serde_json::to_value(object.clone().decode()?)?);
@@ -65,14 +67,17 @@ pub async fn write_policies(PoliciesOptions { file }: PoliciesOptions) -> anyhow
                 }
             }
         }
+
         let (table, ignored) = PolicyTable::new(&policies);
         warnings.extend(ignored);
         warnings.difference(&logged).for_each(|warning| tracing::warn!("{warning}"));
         logged = warnings;
+
         if written.as_ref() != Some(&table) {
             table.write(&file).with_context(|| format!("failed to write {}", file.display()))?;
             written = Some(table);
         }
     }
+
     Ok(())
 }

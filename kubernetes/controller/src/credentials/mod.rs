@@ -120,6 +120,7 @@ impl Resolved<'_> {
         let origin =
             hex::encode(Sha256::digest(json!([spec.source, spec.declaration.form, namespace, key]).to_string()));
         let last = last.filter(|last| last.origin == origin);
+
         match &self.value {
             Value::Present { version, .. } if last.is_some_and(|last| last.version == *version) => last.cloned(),
             Value::Present { version, data } => {
@@ -139,6 +140,7 @@ impl Resolved<'_> {
             (_, Value::Present { .. }, _) => (true, "Available", "the value is available".to_owned()),
             (_, Value::Unknown, _) => return None,
         };
+
         let previous = self.object.status.clone().unwrap_or_default();
         let ready = ready_condition(&self.object.metadata, &previous.conditions, is_ready, (reason, &message));
         let unreachable_since = self.outage.as_ref().map(|(since, _)| since.clone());
@@ -152,6 +154,7 @@ fn declare(object: &Credential) -> Result<String, String> {
     entry["name"] = json!(object.name_any());
     entry["tenant"] = json!(object.spec.workloads.namespace);
     entry["owner"] = json!(object.spec.declaration.owner.as_deref().unwrap_or("admin"));
+
     let text = json!({"rules": [], "credentials": [entry]}).to_string();
     match nova_policy::rules::parse("", &text, false, &|_| Err(std::io::ErrorKind::NotFound.into())) {
         Ok(_) => Ok(text),
@@ -177,6 +180,7 @@ fn read(
         Ok(data) => Value::Present { version: stored.version.clone(), data },
         Err(error) => Value::Missing(format!("{location} {error}")),
     };
+
     let (path, key, vault) = match (&object.spec.source, vault) {
         (CredentialSource::Vault { path, key }, Some(vault)) => (path, key, vault),
         (CredentialSource::Vault { .. }, None) => {
@@ -189,6 +193,7 @@ fn read(
             return (value.unwrap_or_else(|| Value::Missing(missing())), None);
         }
     };
+
     match vault.readings.get(path) {
         None => (Value::Unknown, None),
         Some(Reading::Found(stored)) => (select(path, stored, key), None),

@@ -41,6 +41,7 @@ impl StoredSecret {
         let version = &data["metadata"]["version"];
         let created = data["metadata"]["created_time"].as_str();
         let version = format!("{version}@{}", created.unwrap_or_default());
+
         let members = data.get_mut("data").and_then(Value::as_object_mut).map(std::mem::take);
         let fields = members.into_iter().flatten().filter_map(|member| match member {
             (key, Value::String(text)) => Some((key, text.into_bytes().into())),
@@ -55,9 +56,11 @@ impl StoredSecret {
         let value = self.fields.get(name).cloned().or_else(|| self.aws_keys().filter(|_| is_aws && key.is_none()));
         let value = value.ok_or_else(|| ValueError::Missing(name.to_owned()))?;
         let line = value.strip_suffix(b"\n").unwrap_or(&value);
+
         if line.is_empty() || value.len() > MAX_VALUE_LEN {
             return Err(ValueError::Size);
         }
+
         let is_valid = std::str::from_utf8(line).is_ok_and(|text| is_aws || !text.contains(char::is_control));
         if is_valid { Ok(value) } else { Err(ValueError::ControlCharacter) }
     }

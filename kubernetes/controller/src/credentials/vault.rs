@@ -93,6 +93,7 @@ impl Vault {
         let mut config = kube::Config::new(address);
         config.root_cert_file = options.vault_ca_file.clone();
         config.default_retry = false;
+
         // The file replaces these roots, so the system's need not be loaded.
         config.root_cert = options.vault_ca_file.as_ref().map(|_| Vec::new());
         let http = config.try_into()?;
@@ -120,14 +121,17 @@ impl Vault {
         let mut token = None;
         loop {
             let wanted = paths.borrow_and_update().clone();
+
             // Also without paths, because a token expires unless it is renewed.
             let session = self.authenticate(token).await;
             let reads = stream::iter(wanted).map(|path| self.refresh(path, &session));
             let readings: BTreeMap<_, _> = reads.buffer_unordered(MAX_CONCURRENT_READS).collect().await;
             let previous = self.readings.send_replace(Arc::new(readings));
+
             if !is_unchanged(&previous, &self.readings.borrow()) {
                 changed.notify_one();
             }
+
             token = session.ok();
             let _elapsed = tokio::time::timeout(self.options.vault_refresh, paths.changed()).await;
         }
@@ -138,6 +142,7 @@ impl Vault {
             Ok(token) => self.read(&path, token).await,
             Err(cause) => Err(cause.clone()),
         };
+
         let reading = result.unwrap_or_else(|cause| match self.readings.borrow().get(&path) {
             Some(Reading::Unreachable { since, last, .. }) => {
                 Reading::Unreachable { cause, since: *since, last: last.clone() }
@@ -171,6 +176,7 @@ impl Vault {
         let text = std::fs::read_to_string(&file).map(Zeroizing::new);
         let text = text.map_err(|error| format!("failed to read {}: {error}", file.display()))?;
         let current = if self.options.vault_role.is_some() { previous } else { secret_header(&text) };
+
         if let Some(token) = current {
             // Vault refuses this for a token that is not renewable.
             self.send(Method::POST, "auth/token/renew-self", Some(&token), b"{}".to_vec()).await?;
@@ -178,6 +184,7 @@ impl Vault {
                 return Ok(token);
             }
         }
+
         let role = self.options.vault_role.as_ref().ok_or("the token is invalid or has expired; replace it")?;
         let path = format!("auth/{}/login", self.options.vault_auth_mount);
         let login = json!({"role": role, "jwt": text.trim()}).to_string().into_bytes();
@@ -212,6 +219,7 @@ impl Vault {
             let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes();
             Ok::<_, BoxError>((head.status, serde_json::from_slice(&body).unwrap_or_default()))
         };
+
         let result = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.map_err(|_| "the request timed out")?;
         result.map_err(|error| format_error_chain(&*error))
     }

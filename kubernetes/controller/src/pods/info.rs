@@ -43,8 +43,10 @@ impl PodInfo {
         if annotations.contains_key(MIRROR_ANNOTATION) {
             return None;
         }
+
         annotations.retain(|key, _| key.starts_with("nova.io/"));
         let containers = spec.init_containers.into_iter().flatten().chain(spec.containers);
+
         // They can have neither ports nor probes and hooks.
         let ephemeral = spec.ephemeral_containers.into_iter().flatten();
         let containers =
@@ -61,6 +63,7 @@ impl PodInfo {
             containers: containers.map(ContainerInfo::new).collect(),
             grace_seconds: spec.termination_grace_period_seconds.unwrap_or_default().unsigned_abs(),
         };
+
         // Of other pods, it only matters which Services select them.
         Some(if pod.is_nova() { pod } else { Self { labels: pod.labels, ..Self::default() } })
     }

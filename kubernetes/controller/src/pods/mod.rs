@@ -72,6 +72,7 @@ impl NamespacePods {
     ) -> Self {
         let mut members = Vec::new();
         let mut rejected = Vec::new();
+
         let mut variants = BTreeMap::new();
         let pods: Vec<_> = pods.collect();
         for &pod in pods.iter().filter(|pod| pod.is_nova() && !pod.node.is_empty()) {
@@ -80,6 +81,7 @@ impl NamespacePods {
                 Err(reason) => rejected.push((Arc::clone(pod), reason)),
             }
         }
+
         let variants = reuse(&previous.variants, variants.into_values().collect());
         Self { members, rejected, variants, services: Services::new(&pods, services, &previous.services) }
     }
@@ -96,6 +98,7 @@ impl Member {
         if isolation.as_deref().is_some_and(|value| !matches!(value, "shared" | "dedicated")) {
             return Err(format!("the annotation {ISOLATION_ANNOTATION} is invalid; set it to shared or dedicated"));
         }
+
         let ports = ports::derive(pod, services)?;
         let spec = PodSpec {
             workload_id: names::workload_id(&pod.service_account),
@@ -106,10 +109,12 @@ impl Member {
             isolation,
             ..PodSpec::default()
         };
+
         let is_stable = |key: &str| !VOLATILE_LABELS.contains(&key) && !key.starts_with(JOB_LABEL_PREFIX);
         let labels = pod.labels.iter().filter(|(key, _)| is_stable(key));
         let labels = labels.map(|(key, value)| (label_text(key), label_text(value))).collect();
         let key = (spec.workload_id.clone(), labels, ports);
+
         let variant = match variants.get(&key) {
             Some(variant) => Arc::clone(variant),
             None => {
@@ -136,6 +141,7 @@ impl Variant {
             workload_ip: PLACEHOLDER_IP.to_owned(),
             ..PodSpec::default()
         };
+
         let row =
             Validator::new(trust_domain).validate(spec).map_err(|error| format!("the pod is invalid: {error}"))?;
         Ok(Self { row: Placement { node: Some(String::new()), spec: PodSpec::default(), ..row }, ports: ports.clone() })

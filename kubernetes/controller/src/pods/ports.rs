@@ -43,21 +43,26 @@ pub(super) fn derive(pod: &PodInfo, services: &[&Service]) -> Result<Vec<PodPort
     let mut ports: BTreeMap<u16, PodPort> = annotated(pod)?.into_iter().map(|port| (port.number, port)).collect();
     let declared = || pod.containers.iter().flat_map(|container| &container.ports);
     let targets: Vec<_> = service_ports(pod, services).filter_map(|port| Some((target(pod, port)?, port))).collect();
+
     let mut add = |number: u16, name: Option<&String>, protocol: Option<Protocol>| {
         let port = ports.entry(number).or_insert_with(|| PodPort { number, ..PodPort::default() });
         port.names.extend(name.cloned());
         port.protocol = port.protocol.or(protocol);
     };
+
     for (number, port) in &targets {
         add(*number, None, port.app_protocol.as_deref().map(app_protocol));
     }
+
     for (number, name) in declared() {
         add(*number, name.as_ref(), name.as_deref().and_then(named_protocol));
     }
+
     for (number, port) in &targets {
         let alias = port.name.as_ref().filter(|_| declared().all(|(_, name)| *name != port.name));
         add(*number, alias, port.name.as_deref().and_then(named_protocol));
     }
+
     Ok(ports.into_values().collect())
 }
 
@@ -106,6 +111,7 @@ fn annotated(pod: &PodInfo) -> Result<Vec<PodPort>, String> {
         let example = r#"[{"port": 8080, "mode": "tcp", "protocol": "http"}]"#;
         format!("the annotation {PORTS_ANNOTATION} is invalid: {cause}; write a list like {example}")
     };
+
     let ports: Vec<PodPort> = serde_json::from_str(text).map_err(|error| invalid(error.to_string()))?;
     let numbers: BTreeSet<_> = ports.iter().map(|port| port.number).filter(|number| *number > 0).collect();
     if numbers.len() == ports.len() { Ok(ports) } else { Err(invalid("each item needs its own port".to_owned())) }

@@ -46,6 +46,7 @@ impl Services {
                 Some(rest) => left = rest,
                 None => (info.backends, info.is_omitted) = (Vec::new(), true),
             }
+
             Some((name, info))
         };
         Self(services.iter().filter_map(info).collect())
@@ -74,9 +75,11 @@ impl ServiceInfo {
         let Some(selector) = selector else { return info };
         let selects = |pod: &&&Arc<PodInfo>| selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value));
         let (nova, others): (Vec<&Arc<PodInfo>>, Vec<_>) = pods.iter().filter(selects).partition(|pod| pod.is_nova());
+
         if nova.is_empty() && others.is_empty() {
             return Self { backends: previous.map(|last| without_pods(&last.backends)).unwrap_or_default(), ..info };
         }
+
         let mut groups: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
         for pod in nova {
             let tcp = info.ports.iter().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
@@ -84,6 +87,7 @@ impl ServiceInfo {
             let key = (names::workload_id(&pod.service_account), ports.collect::<BTreeMap<_, _>>());
             groups.entry(key).or_default().insert(pod.name.clone());
         }
+
         let is_uniform = groups.len() == 1 && others.is_empty();
         let backend =
             |((workload, ports), pods)| ServiceBackend { workload, ports, pods: (!is_uniform).then_some(pods) };

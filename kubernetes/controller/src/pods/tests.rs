@@ -13,6 +13,7 @@ pub(crate) fn pod(name: &str, patch: &Value) -> Option<PodInfo> {
             "containers": [{"name": "app", "ports": [{"name": "http", "containerPort": 8080}]}],
         },
     });
+
     json_patch::merge(&mut manifest, patch);
     PodInfo::trim(serde_json::from_value(manifest).unwrap())
 }
@@ -36,6 +37,7 @@ fn with_ports(annotation: &str) -> Value {
 fn ports_come_from_sidecars_and_services() {
     let ports = json!([{"containerPort": 9000, "name": "grpc-api"}, {"containerPort": 53, "protocol": "UDP"}]);
     let patch = json!({"spec": {"initContainers": [{"name": "sidecar", "ports": ports}]}});
+
     let services = [
         json!({"selector": {"app": "web"}, "ports": [
             {"port": 80, "targetPort": 3000, "appProtocol": "http"}, {"port": 6379}, {"port": 1, "targetPort": "nope"},
@@ -80,6 +82,7 @@ fn accepts_any_account_and_label() {
         assert_eq!(member.variant.workload().labels.len(), 2);
         assert!(ids.insert(member.spec.workload_id));
     }
+
     assert!(ids.contains("a-b"));
 }
 

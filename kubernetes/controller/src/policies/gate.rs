@@ -71,10 +71,12 @@ impl NamespaceGate {
             GzDecoder::new(&stored.0[..]).read_to_end(&mut json).ok()?;
             serde_json::from_slice(&json).ok()
         };
+
         let gate = stored.and_then(decode);
         if stored.is_some() && gate.is_none() {
             tracing::error!("failed to decode a PolicyState, so the rules of its namespace count as new");
         }
+
         Self(gate.unwrap_or_else(|| Gate::new(id)))
     }
 
@@ -82,11 +84,13 @@ impl NamespaceGate {
     pub(crate) fn review(&mut self, sources: &Sources, approvers: Option<Approvers<'_>>, last: &Reviewed) -> Reviewed {
         let (proposal, mut errors) = self.propose(sources);
         self.0.accept_definitions(&proposal);
+
         let mut verdicts = BTreeMap::new();
         let review = match approvers {
             Some(approvers) => self.review_signed(&proposal, &approvers, last, &mut verdicts),
             None => self.0.review(&proposal, &port_table(&[]), Approvals::NotRequired),
         };
+
         let mut policies = BTreeMap::new();
         let stored = self.encode();
         for (file, source) in &sources.policies {
@@ -95,15 +99,18 @@ impl NamespaceGate {
             let warnings = warnings.chain(source.warnings.clone()).collect();
             policies.insert(file.clone(), Findings { errors, warnings, ..Findings::default() });
         }
+
         for rule in &review.rules.rules {
             policies.entry(rule.file.to_string()).or_default().rules_in_force += 1;
         }
+
         let held: HashMap<&str, &Held> = review.held.iter().map(|held| (held.object.as_str(), held)).collect();
         let rules = proposal.rules.rules.iter().chain(&review.rules.rules).filter(|_| !held.is_empty());
         let affected = rules.flat_map(|rule| objects_of(rule).map(|object| (&*rule.file, object)));
         for (file, object) in affected.collect::<BTreeSet<_>>() {
             policies.entry(file.to_owned()).or_default().held.extend(held.get(object.as_str()).copied().cloned());
         }
+
         Reviewed { rules: review.rules, stored, policies, verdicts }
     }
 
@@ -118,13 +125,16 @@ impl NamespaceGate {
             let files: Vec<_> = files.map(|(file, text)| SourceText { file, text }).collect();
             rules::parse_update(&files, unreadable, &approved, false, &|_| Err(std::io::ErrorKind::NotFound.into()))
         };
+
         let proposal = parse(&errors, Report::default());
         for problem in proposal.report.problems.iter().filter(|problem| sources.policies.contains_key(&problem.file)) {
             errors.entry(problem.file.clone()).or_default().push(describe(problem));
         }
+
         if errors.is_empty() {
             return (proposal, errors);
         }
+
         let unreadable = errors.keys().map(|file| {
             let (subject, message, remedy) = Default::default();
             Diagnostic { file: file.clone(), line: 0, column: 0, subject, message, remedy }
@@ -149,6 +159,7 @@ impl NamespaceGate {
         let mut budget = MAX_SIGNATURES;
         let mut approvals = approvers.approvals.to_vec();
         approvals.sort_by_key(|approval| std::cmp::Reverse(approval.creation_timestamp()));
+
         for object in approvals {
             let uid = object.uid().unwrap_or_default();
             let mut results: Vec<_> =
@@ -161,8 +172,10 @@ impl NamespaceGate {
                 results.push(result);
                 budget -= 1;
             }
+
             verdicts.extend(results.into_iter().min().map(|verdict| (uid, verdict)));
         }
+
         if valid.is_empty() { review } else { self.0.review(proposal, &table, signed(&valid)) }
     }
 
@@ -180,6 +193,7 @@ fn check_sizes(sources: &Sources, approved: &rules::Approved<'_>) -> BTreeMap<St
     for (_, rule) in approved.iter().filter(|(id, _)| matches!(id, ObjectId::Rule { .. })) {
         *in_force.entry(&rule.file).or_default() += rule.source.len();
     }
+
     let size_in_force = |file: &String| in_force.get(file.as_str()).copied().unwrap_or_default();
     let mut left = MAX_RULE_BYTES.saturating_sub(sources.policies.keys().map(size_in_force).sum());
     let errors = sources.policies.iter().filter_map(|(file, source)| {

@@ -33,6 +33,7 @@ impl<'a> Selector<'a> {
         if names.is_empty() {
             return vec![rule.clone()];
         }
+
         let workloads: BTreeSet<_> = self.callees(rule).map(|variant| variant.workload().key()).collect();
         let copy = |name: PortName| {
             let others = workloads.iter().filter(|key| !ports.contains(&((*key).clone(), name.to_string())));
@@ -93,6 +94,7 @@ impl<'a> Selector<'a> {
             Some(Side::Labels(_)) => all,
             None => &[],
         };
+
         candidates
             .iter()
             .map(|variant| &**variant)

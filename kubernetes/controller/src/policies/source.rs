@@ -62,6 +62,7 @@ pub(crate) fn describe(Diagnostic { subject, message, remedy, .. }: &Diagnostic)
         let account = rest.replace("in tenant", "in namespace");
         return format!("{subject}: {side}ServiceAccount {account} has no nova pods now; check the name if it should");
     }
+
     let remedy = match remedy.as_str() {
         "declare it under credentials" => "ask an administrator to bind a Credential to this namespace".to_owned(),
         "add it under external_cas" => "ask an administrator to add it to the chart's externalCAs".to_owned(),
@@ -90,6 +91,7 @@ fn rules_file(
     if let Some(key) = policy.spec.unknown.keys().next() {
         return Err(format!("unknown field spec.{key}; check its spelling and indentation"));
     }
+
     let name = policy.name_any();
     let namespace = policy.namespace().unwrap_or_default();
     let mut lines = Vec::new();
@@ -98,21 +100,26 @@ fn rules_file(
         if rule.to_string().len() > MAX_RULE_LEN {
             return Err(invalid("the rule exceeds 64 KiB; split it"));
         }
+
         let mut rule = rule.as_object().cloned().ok_or_else(|| invalid("expected an object"))?;
         let id = rule.get("id").and_then(Value::as_str).map_or_else(|| index.to_string(), str::to_owned);
         rule.insert("id".to_owned(), id.as_str().into());
+
         if rule.insert("tenant".to_owned(), namespace.as_str().into()).is_some_and(|own| own != *namespace) {
             return Err(invalid("a rule belongs to the namespace of its Policy; remove `tenant`"));
         }
+
         let expanded = expand(rule.into()).unwrap_or_else(|reason| {
             warnings.push(format!("rule {}: {reason}", rule_id(&name, &id)));
             Vec::new()
         });
+
         let rules = expanded.into_iter().map(|rule| translate(rule, &name).map_err(invalid));
         let line: String = rules.collect::<Result<_, _>>()?;
         budget = budget.checked_sub(line.len()).ok_or("the rules of this namespace are too large; remove some")?;
         lines.push(line);
     }
+
     Ok(format!("[{}]", lines.join("\n")))
 }
 
@@ -131,21 +138,25 @@ fn translate_side(side: &mut Map<String, Value>) -> Result<(), &'static str> {
     {
         return Err("`tenant` is the same as `namespace`; remove it");
     }
+
     let mut selects_pods = false;
     if let Some(Value::String(workload)) = side.get_mut("workload") {
         *workload = names::workload_id(workload);
         selects_pods = true;
     }
+
     if let Some(Value::Object(labels)) = side.get_mut("labels") {
         let text = |value: Value| value.as_str().map(label_text).map_or(value, Value::from);
         *labels = std::mem::take(labels).into_iter().map(|(key, value)| (label_text(&key), text(value))).collect();
         selects_pods = true;
     }
+
     if let Some(port) = side.get_mut("port").filter(|_| selects_pods)
         && let Some(number) = port.as_u64().or_else(|| port.as_str()?.parse().ok())
     {
         *port = numbered_port_name(number).into();
     }
+
     Ok(())
 }
 

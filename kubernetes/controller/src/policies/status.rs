@@ -37,15 +37,18 @@ impl Warnings {
         for rule in peers {
             selector.add_half(halves.entry((rule.caller_tenant(), rule.callee_tenant())).or_default(), rule);
         }
+
         let mut warnings = Self::default();
         for rule in rules {
             let id = &rule.entry.id;
             let own = warnings.0.entry(rule.file.to_string()).or_default();
             let half = halves.get(&(rule.caller_tenant(), rule.callee_tenant()));
+
             // The compiler's problems name the peer's workloads, which only a namespace that it admits may learn.
             if peer_namespace(rule).is_none() || half.is_some() {
                 own.extend(problems.get(id).into_iter().flatten().cloned());
             }
+
             if let Some(peer) = peer_namespace(rule).filter(|_| !half.is_some_and(|half| selector.overlaps(half, rule)))
             {
                 own.push(format!(
@@ -54,6 +57,7 @@ impl Warnings {
                     rule.tenant
                 ));
             }
+
             own.extend(selector.shared_account(rule).map(|account| {
                 format!(
                     "rule {id}: the labels select ServiceAccount {account}, so the rule also applies to its pods that \
@@ -61,6 +65,7 @@ impl Warnings {
                 )
             }));
         }
+
         warnings
     }
 }
@@ -78,6 +83,7 @@ pub(crate) fn policy_update(
     let unset = PolicyStatus::default();
     let findings = reviewed.policies.get(&file).unwrap_or(&none);
     let previous = policy.status.as_ref().unwrap_or(&unset);
+
     let warnings = outages.iter().chain(&findings.warnings).chain(warnings.0.get(&file).into_iter().flatten());
     let warnings: Vec<_> = warnings.take(MAX_MESSAGES).map(|text| shorten(text)).collect();
     let (state, message) = match (findings.errors.first(), findings.held.first(), warnings.first()) {
@@ -87,6 +93,7 @@ pub(crate) fn policy_update(
         (.., Some(warning)) => ("Active", format!("warning: {warning}")),
         _ => ("Active", "all rules are in force".to_owned()),
     };
+
     let ready = ready_condition(&policy.metadata, &previous.conditions, state == "Active", (state, &message));
     let needs_approval = findings.held.iter().any(|held| !held.risks.is_empty());
     let status = PolicyStatus {
@@ -114,6 +121,7 @@ pub(crate) fn approval_update(approval: &Approval, reviewed: &Reviewed, profiles
         Some(Err(reason)) => ("Refused", reason.clone()),
         None => ("Unused", "no such change is held in this namespace".to_owned()),
     };
+
     let ready = ready_condition(&approval.metadata, &previous.conditions, state == "Accepted", (state, &message));
     let state = state.to_owned();
     let message = ready.message.clone();

@@ -26,6 +26,7 @@ impl<'a> ProfileIndex<'a> {
                 *oldest = profile;
             }
         }
+
         Self(index)
     }
 
@@ -49,12 +50,14 @@ impl<'a> ProfileIndex<'a> {
                 .and_then(|labels| labels.get(REQUIRE_PROFILES_LABEL))
                 .is_some_and(|it| it == "true")
         });
+
         let previous = live.and_then(|live| live.pods.get(&pod.uid)).map(|pod| &pod.containers);
         let was_confined = previous.is_some_and(|previous| previous.values().any(|last| last.confined));
         let has_profiles = self.0.contains_key(&(pod.namespace.as_str(), pod.service_account.as_str()));
         let Some(entry) = spec.pods.get_mut(&pod.uid).filter(|_| is_required || has_profiles || was_confined) else {
             return;
         };
+
         for container in &pod.containers {
             let digest = pinned_digest(&container.image);
             let profile = digest.and_then(|digest| self.get(&pod.namespace, &pod.service_account, digest.as_str()));
@@ -63,6 +66,7 @@ impl<'a> ProfileIndex<'a> {
                 let name = format!("{}.{}.{hex}", pod.namespace, entry.endpoint.workload_id);
                 spec.syscall_profiles.entry(name).or_insert_with(|| signed.clone());
             }
+
             let confinement = confine(container, profile.map(Arc::as_ref), is_required, previous);
             // A refused container will need the forwarder once its profile is in force.
             entry.endpoint.container_profiles |= confinement.confined || confinement.refusal.is_some();
@@ -80,6 +84,7 @@ fn confine(
 ) -> Confinement {
     let name = &container.name;
     let image = container.image.clone();
+
     let last = previous.and_then(|previous| previous.get(name));
     let confined = profile.and_then(signed).is_some() || last.is_some_and(|last| last.confined);
     let obstacle = find_obstacle(container, profile);
@@ -87,6 +92,7 @@ fn confine(
         let warning = obstacle.map(|obstacle| format!("container {name} runs unconfined, because {obstacle}"));
         return Confinement { image, confined, refusal: None, warning };
     }
+
     let last = last.filter(|last| last.image == image);
     let was_free = |last: &Confinement| !last.confined && last.refusal.is_none();
     let warning = if last.is_some_and(was_free) || previous.is_some_and(BTreeMap::is_empty) {
@@ -94,6 +100,7 @@ fn confine(
     } else {
         last.and_then(|last| last.warning.clone())
     };
+
     let refusal = obstacle.map(|obstacle| format!("container {name} needs a syscall profile, but {obstacle}"));
     Confinement { image, confined, refusal, warning }
 }

@@ -45,6 +45,7 @@ impl ProfileReviews {
     ) -> Verdicts {
         let index = ProfileIndex::new(&cluster.profiles);
         let warnings = published_warnings(cluster);
+
         let mut last = std::mem::take(&mut self.0);
         let mut verdicts = Verdicts::new();
         for ((namespace, _), profile) in cluster.profiles.iter() {
@@ -61,6 +62,7 @@ impl ProfileReviews {
             writes.extend(status_update(profile, &review.status, warning));
             self.0.insert(uid, memo);
         }
+
         verdicts
     }
 }
@@ -74,6 +76,7 @@ fn published_warnings(cluster: &Cluster) -> HashMap<(&str, &str), String> {
             warnings.entry(workload).or_insert_with(|| format!("pod {}: {warning}", pod.name));
         }
     }
+
     warnings
 }
 
@@ -84,12 +87,15 @@ fn status_update(profile: &SyscallProfile, reviewed: &SyscallProfileStatus, warn
         let last: Vec<_> = previous.conditions.iter().filter(|last| last.type_ == name).cloned().collect();
         Condition { type_: name.to_owned(), ..ready_condition(&profile.metadata, &last, holds, text) }
     };
+
     let is_active = reviewed.state == "Active";
     let ready = condition("Ready", is_active, (&reviewed.state, &reviewed.message));
+
     let covered = match &warning {
         Some(warning) => condition("Covered", false, ("Unconfined", warning)),
         None => condition("Covered", true, ("Confined", "no container of the ServiceAccount runs unconfined")),
     };
+
     let is_warning = is_active && warning.is_some();
     let status = SyscallProfileStatus {
         message: if is_warning { format!("warning: {}", covered.message) } else { ready.message.clone() },

@@ -51,6 +51,7 @@ impl Reviewer<'_> {
                 format!("SyscallProfile {} has the same ServiceAccount and image; delete one", oldest.name_any()),
             )
         };
+
         review.status.state = state.to_owned();
         review.status.message = message;
         review
@@ -61,14 +62,17 @@ impl Reviewer<'_> {
         let stored = object.status.as_ref().and_then(|status| Some((status.signed.as_ref()?, &status.key_id)));
         let verified = stored.and_then(|(text, _)| nova_profile::verify(text.as_bytes(), &self.keys.verify_keys).ok());
         let live = verified.map(|verified| verified.profile);
+
         // A recreated object has no status, so only the clock keeps its serial above those that nodes have seen.
         let serial = live.as_ref().map_or(0, |live| live.serial.saturating_add(1)).max(self.now_ms);
         let live = live.map(|live| Profile { serial, ..live });
         review.status.key_id.clone_from(&self.keys.key_id);
+
         review.status.signed = match (&live, stored) {
             (Some(_), Some((text, key_id))) if *key_id == self.keys.key_id => Some(text.clone()),
             (live, _) => live.as_ref().map(|live| self.sign(live)).transpose()?,
         };
+
         let next = parse(object, serial)?;
         if live.as_ref() != Some(&next) {
             let signed = self.sign(&next)?;
@@ -80,8 +84,10 @@ impl Reviewer<'_> {
                     format!("pass this status to `nova-policy approve --kubernetes` to allow: {added}"),
                 ));
             }
+
             review.status.signed = Some(signed);
         }
+
         Ok(("Active", "the profile is in force".to_owned()))
     }
 
@@ -97,6 +103,7 @@ impl Reviewer<'_> {
         let held = describe_change(object, live, next)?;
         let mut approvals = self.approvals.to_vec();
         approvals.sort_by_key(|approval| std::cmp::Reverse(approval.creation_timestamp()));
+
         let names_object = |change: &&SignedChange| change.object == held.object;
         let changes =
             approvals.iter().filter_map(|own| Some((own.uid()?, own.spec.approvals.iter().find(names_object)?)));
@@ -106,6 +113,7 @@ impl Reviewer<'_> {
             let verdict = held.check(&review::Approval { object, sha256, jws }, approvers, signer);
             verdicts.insert(uid, verdict.map_err(|error| error.to_string()));
         }
+
         (!verdicts.values().any(Result::is_ok)).then_some(held)
     }
 
@@ -122,10 +130,12 @@ fn parse(object: &SyscallProfile, serial: u64) -> Result<Profile, String> {
         "version": nova_profile::VERSION, "tenant": object.namespace(), "workload": workload_id(&spec.service_account),
         "image": spec.image, "serial": serial, "seccomp": spec.seccomp, "nova": spec.nova,
     });
+
     let text = profile.to_string();
     if text.len() > MAX_PROFILE_BYTES {
         return Err(format!("the profile is larger than {} KiB; list fewer programs", MAX_PROFILE_BYTES >> 10));
     }
+
     Profile::parse(text.as_bytes()).map_err(|error| error.to_string())
 }
 
@@ -137,11 +147,13 @@ fn describe_change(object: &SyscallProfile, live: Option<&Profile>, next: &Profi
     let risky = risky.into_iter().map(|change| format!("{} ({})", change.description, change.risk));
     let details = risky.chain((!plain.is_empty()).then(|| plain.join(", ")));
     let risks: Vec<_> = details.map(|detail| Risk { kind: RiskKind::NewAccess, detail }).collect();
+
     // The serial is left out, because it changes while the profile waits.
     let describe = |profile: &Profile| {
         let sha256 = Profile { serial: 0, ..profile.clone() }.sha256();
         format!("ServiceAccount {}, image {}, profile {sha256}", object.spec.service_account, profile.image)
     };
+
     (!risks.is_empty()).then(|| Held {
         object: format!("profile/{}/{}", next.tenant, object.name_any()),
         nonce: format!("{}/{}", object.uid().unwrap_or_default(), object.metadata.generation.unwrap_or_default()),

@@ -61,6 +61,7 @@ fn each_container_needs_a_profile_for_its_own_digest() {
         "containers": [container("b", &pinned("2")), container("c", &pinned("3")), container("d", "app:1")],
         "ephemeralContainers": [container("e", &pinned("4"))],
     });
+
     let profiles = [
         profile("duplicate", "web", "1", (0, true)),
         profile("first", "web", "1", (1, true)),
@@ -68,6 +69,7 @@ fn each_container_needs_a_profile_for_its_own_digest() {
         profile("other-account", "db", "3", (0, true)),
         profile("unused", "web", "5", (0, true)),
     ];
+
     let spec = fill(pod.clone(), &profiles, false, None);
     assert_eq!(outcomes(&spec), ["confined", "refused", "free!", "free!", "free!"]);
     assert_eq!(Vec::from_iter(spec.syscall_profiles.values()), ["first"]);

@@ -71,6 +71,7 @@ impl<'a> BundleSigner<'a> {
             spec.signing = live.signing.clone();
             return Ok(0);
         }
+
         // The previous serial covers for a clock that is behind that of the previous leader.
         let serial = self.now_ms.max(if live.signing.serial < MAX_SERIAL / 2 { live.signing.serial + 1 } else { 0 });
         let Signer { key, key_id, lifetime, engine } = self.signer;
@@ -81,11 +82,14 @@ impl<'a> BundleSigner<'a> {
             excluded.extend(omitted);
             Ok::<_, PublishError>(ByteString(bundle))
         };
+
         let data = self.merge(contents)?;
         spec.bundle = Some(build(&data)?);
+
         for workload in &contents.dedicated {
             spec.dedicated_bundles.insert(workload.clone(), build(&data.clone().restrict_to(workload))?);
         }
+
         let digest = self.digest(contents, spec);
         // Bundles that are signed together are not renewed together.
         let jitter = u64::from(u16::from_le_bytes([digest[0], digest[1]])) % (LIFETIME / 4);
@@ -110,6 +114,7 @@ impl<'a> BundleSigner<'a> {
                 egress, ingress, targets, workloads, peers, credentials,
                 schema: _, node: _, trust_domain: _, external_cas: _, revoked_profiles: _, only: _,
             } = serde_json::from_slice(&fragment.json)?;
+
             data.egress.extend(egress);
             data.ingress.extend(ingress);
             data.targets.extend(targets);
@@ -117,6 +122,7 @@ impl<'a> BundleSigner<'a> {
             data.peers.extend(peers);
             data.credentials.extend(credentials);
         }
+
         Ok(data)
     }
 }

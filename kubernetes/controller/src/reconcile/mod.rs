@@ -69,6 +69,7 @@ impl Reconciler {
     pub(crate) fn reconcile(&mut self, cluster: &Cluster, now_ms: u64) -> Plan {
         let mut plan = Plan::default();
         let workloads = self.translate_pods(cluster);
+
         let credentials =
             Credentials::resolve(&cluster.credentials, &cluster.secrets, cluster.vault.as_ref(), now_ms / 1000);
         let mut reviews = BTreeMap::new();
@@ -77,8 +78,10 @@ impl Reconciler {
             state.compile(&workloads, &self.settings);
             plan.gates.extend(state.store_gate(cluster));
         }
+
         let outages = self.plan_nodes(cluster, &workloads, &credentials, now_ms, &mut plan);
         plan.statuses.extend(credentials.status_updates());
+
         let authorities = (&*self.keys, self.settings.approvers.as_ref());
         let verdicts = self.profiles.update(cluster, authorities, now_ms, &mut plan.statuses);
         let mut states = Vec::new();
@@ -86,6 +89,7 @@ impl Reconciler {
             let outages = outages.get(name).map_or(&[][..], Vec::as_slice);
             states.extend(state.report(cluster, &workloads, &reviews, outages, &verdicts, &mut plan.statuses));
         }
+
         let count = |state| states.iter().filter(|own| **own == state).count() as u64;
         self.metrics.held_policies.store(count("Held"), Ordering::Relaxed);
         self.metrics.invalid_policies.store(count("Invalid"), Ordering::Relaxed);
@@ -97,6 +101,7 @@ impl Reconciler {
         let names = keys.chain(cluster.approvals.keys()).map(|(namespace, _)| namespace);
         let names: BTreeSet<_> = names.chain(cluster.policy_states.keys().map(|(_, name)| name)).collect();
         self.namespaces.retain(|name, _| names.contains(name));
+
         let translate = |name: &String| {
             let state = self.namespaces.entry(name.clone()).or_insert_with(|| NamespaceState::new(name, cluster));
             (name.clone(), state.translate_pods(cluster, &self.settings))
@@ -143,6 +148,7 @@ fn map_parallel<'a, T: Sync, U: Send>(items: &'a [T], map: impl Fn(&'a T) -> U +
         nova_alloc::enable_wipe_on_free();
         items.iter().skip(first).step_by(threads).map(&map).collect::<Vec<_>>()
     };
+
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..threads).map(|first| scope.spawn(move || run(first))).collect();
         let results = workers.into_iter().map(|worker| worker.join());

@@ -48,11 +48,13 @@ impl NamespaceState {
     pub(super) fn new(name: &str, cluster: &Cluster) -> Self {
         let stored = by_name(&cluster.policy_states, name).and_then(|state| state.spec.gate.as_ref());
         let gate = NamespaceGate::restore(stored, &crate::election::unique_id());
+
         let mut pods = Memo::<NamespacePods>::default();
         if let Some(state) = by_name(&cluster.policy_states, name) {
             pods.value =
                 Arc::new(NamespacePods { services: Services::restore(&state.spec.services), ..Default::default() });
         }
+
         let (sources, reviewed, peers, compiled, callable, warnings) = Default::default();
         Self { name: name.to_owned(), gate, pods, sources, reviewed, peers, compiled, callable, warnings }
     }
@@ -112,6 +114,7 @@ impl NamespaceState {
         let services = self.pods.value.services.to_stored();
         live.map_or_else(has_policies, |live| live.spec.gate != *gate || live.spec.services != services)
             .then_some(())?;
+
         let metadata =
             owned_by("Namespace", by_name(&cluster.namespaces, &self.name)?, live.map(|live| &live.metadata));
         Some(Write::PolicyState(Box::new(PolicyState {
@@ -127,6 +130,7 @@ impl NamespaceState {
         let peers = || self.peers.value.iter().filter_map(|name| workloads.get(name));
         let inputs = peers().chain([pods]).map(input).chain([input(&self.reviewed.value)]).collect();
         self.callable.update(inputs, |_| Arc::new(service::callable(&self.name, &rules.rules, workloads)));
+
         let peers = || peers().map(|pods| &pods.variants);
         let inputs = peers().map(input).chain([input(pods), input(&self.reviewed.value)]).collect();
         self.compiled.update(inputs, |_| {
@@ -146,9 +150,11 @@ impl NamespaceState {
         for member in &self.pods.value.members {
             nodes.get_mut(member.pod.node.as_str()).into_iter().for_each(|node| node.members.push(member));
         }
+
         for (pod, reason) in &self.pods.value.rejected {
             nodes.get_mut(pod.node.as_str()).into_iter().for_each(|node| node.rejected.push((&pod.uid, reason)));
         }
+
         for (node, fragment) in &self.compiled.value.fragments {
             nodes
                 .get_mut(node.as_str())
@@ -170,6 +176,7 @@ impl NamespaceState {
     ) -> Vec<&'static str> {
         let reviewed = &self.reviewed.value;
         let compiled = &self.compiled.value;
+
         let peers = || self.peers.value.iter().filter_map(|name| reviews.get(name));
         let inputs: Vec<Input> = peers().map(input).chain([input(compiled)]).collect();
         let warnings = self.warnings.update(inputs, |_| {
@@ -177,8 +184,10 @@ impl NamespaceState {
             let halves = halves.filter(|rule| policies::peer_namespace(rule) == Some(&self.name));
             Arc::new(Warnings::new(&reviewed.rules.rules, &compiled.problems, halves, &Selector(workloads)))
         });
+
         let approvals = in_namespace(&cluster.approvals, &self.name);
         writes.extend(approvals.filter_map(|approval| policies::approval_update(approval, reviewed, profile_verdicts)));
+
         let states = in_namespace(&cluster.policies, &self.name).map(|policy| {
             let (state, write) = policies::policy_update(policy, reviewed, warnings, outages);
             writes.extend(write);
@@ -194,7 +203,9 @@ impl CompiledRules {
         for (rule, problem) in compiled.problems() {
             problems.entry(rule.entry.id.clone()).or_default().push(policies::describe(problem));
         }
+
         problems.values_mut().for_each(Vec::dedup);
+
         // The rows of peers are on the node without a name.
         let nodes = compiled.nodes().filter(|node| !node.is_empty());
         let fragments = nodes.map(|node| (node.to_owned(), Fragment::new(&compiled.node_data(node)))).collect();

@@ -150,11 +150,13 @@ impl<'a> NodePlanner<'a> {
             if is_live(&spec) || stored_size(&spec)? <= MAX_SPEC_BYTES {
                 return Ok(spec);
             }
+
             if shares.is_empty() {
                 for &namespace in inputs.fragments.keys().filter(|namespace| !evicted.contains(**namespace)) {
                     shares.insert((stored_size(&self.build(inputs, live, &|other| other == namespace)?)?, namespace));
                 }
             }
+
             let Some((_, largest)) = shares.pop_last() else { return Ok(spec) };
             evicted.insert(largest.to_owned());
         }

@@ -30,6 +30,7 @@ impl World {
                 put(objects, "", name, ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() });
             }
         }
+
         let settings = Settings::new("example.org".to_owned(), None, "[]").unwrap();
         let reconciler = Reconciler::new(settings.into(), Keys::for_tests().into(), Arc::default());
         Self { cluster, reconciler, now_ms: 1_800_000_000_000 }
@@ -62,6 +63,7 @@ impl World {
                 _ => {}
             }
         }
+
         nodes.sort();
         nodes
     }
@@ -113,13 +115,16 @@ fn port_name_stands_for_each_workloads_own_number() {
     let mut world = shop();
     let ports = json!([{"name": "http", "containerPort": 80}, {"name": "http-admin", "containerPort": 8080}]);
     world.pod("api", json!({"metadata": {"labels": {"tier": "x"}}}));
+
     world.pod(
         "db",
         json!({"metadata": {"labels": {"tier": "x"}}, "spec": {"containers": [{"name": "a", "ports": ports}]}}),
     );
+
     world.policy("shop", "1", json!([{"from": {"workload": "web"}, "to": {"labels": {"tier": "x"}, "port": "http"}}]));
     assert!(world.admits("shop/web", "shop/api", "http-8080") && world.admits("shop/web", "shop/db", "http-80"));
     assert!(!world.admits("shop/web", "shop/db", "http-8080"));
+
     world.policy("shop", "1", json!([rule("web", "db", json!(8080))]));
     assert!(world.admits("shop/web", "shop/db", "http-8080") && !world.admits("shop/web", "shop/db", "http-80"));
 }
@@ -141,10 +146,12 @@ fn namespace_cannot_grant_itself_anothers_workload() {
     let half = json!({"from": {"workload": "thief", "namespace": "bank"}, "to": to});
     let mut forged = half.clone();
     forged["tenant"] = json!("shop");
+
     for rule in [&forged, &half] {
         world.policy("bank", "2", json!([rule]));
         assert!(!world.admits("bank/thief", "shop/api", "http-8080"));
     }
+
     world.policy("shop", "1", json!([half]));
     assert!(world.admits("bank/thief", "shop/api", "http-8080"));
 }
@@ -154,12 +161,14 @@ fn invalid_policy_keeps_its_form_until_deleted() {
     let mut world = shop();
     let broken = json!([rule("api", "web", json!("http")), {"from": {"workload": "web"}, "too": {}}]);
     world.policy("shop", "1", broken.clone());
+
     for _ in 0..2 {
         assert!(
             world.admits("shop/web", "shop/api", "http-8080") && !world.admits("shop/api", "shop/web", "http-8080")
         );
         world.fail_over();
     }
+
     world.policy("shop", "recreated", broken);
     assert!(!world.admits("shop/web", "shop/api", "http-8080"));
 }
@@ -170,12 +179,15 @@ fn signs_only_changed_nodes() {
     let serial = world.spec().signing.serial;
     world.pod("web-2", json!({"spec": {"serviceAccountName": "web", "nodeName": "n2"}}));
     assert_eq!(world.reconcile(), ["n2"]);
+
     world.fail_over();
     world.now_ms -= 60_000;
     assert!(world.reconcile().is_empty());
+
     world.policy("shop", "1", json!([]));
     assert_eq!(world.reconcile(), ["n1", "n2"]);
     assert!(world.spec().signing.serial > serial);
+
     world.now_ms += 12 * 3_600_000;
     assert_eq!(world.reconcile(), ["n1", "n2"]);
 }
@@ -198,6 +210,7 @@ fn oversized_namespace_cannot_block_revocations() {
     assert!(world.admits("shop/web", "shop/api", "http-8080"));
     assert_eq!((world.spec().pods.len(), world.spec().rejected_pods.len()), (2, 20));
     assert!(world.reconcile().is_empty());
+
     world.policy("shop", "1", json!([]));
     assert!(!world.admits("shop/web", "shop/api", "http-8080"));
 }
@@ -228,6 +241,7 @@ fn credential_is_sealed_for_bound_workloads_only() {
     let secret = json!({"metadata": {"resourceVersion": "1"}, "data": {"value": "czNjcmV0"}});
     let secret = StoredSecret::from_secret(serde_json::from_value(secret).unwrap()).unwrap();
     put(&mut world.cluster.secrets, "nova", "key", secret);
+
     let mut bind = |hosts: &str| {
         let workloads = json!({"namespace": "shop", "serviceAccounts": ["web"]});
         let spec =
@@ -238,9 +252,11 @@ fn credential_is_sealed_for_bound_workloads_only() {
         assert!(world.reconcile().is_empty());
         world.spec().clone()
     };
+
     let spec = bind("api.test");
     let holders = spec.pods.iter().filter(|(_, pod)| !pod.endpoint.credentials.is_empty());
     assert_eq!(Vec::from_iter(holders.map(|(uid, _)| uid)), ["web"]);
+
     let context = SealContext { node: "n1", namespace: "shop", name: "key" };
     assert_eq!(*context.open(&key, &spec.credentials["key"].data).unwrap(), b"s3cret");
     assert!(bind("*.test").credentials.is_empty());
@@ -267,6 +283,7 @@ fn credential_chooses_its_ca() {
     let to = json!({"external": "a.test", "port": 443});
     let http = json!({"methods": ["GET"], "paths": ["/"]});
     world.policy("shop", "1", json!([{"from": {"workload": "web"}, "to": to, "http": http, "credential": "key"}]));
+
     for (ca, expected) in [(Value::Null, 1), (json!("private"), 0)] {
         credential["spec"]["ca"] = ca;
         put(&mut world.cluster.credentials, "", "key", serde_json::from_value(credential.clone()).unwrap());

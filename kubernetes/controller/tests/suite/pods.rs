@@ -52,6 +52,7 @@ fn rejects_invalid_socket_annotation() {
     let webhook = Webhook::start();
     assert_eq!(rejection(&webhook, &pod()), None);
     assert_eq!(rejection(&webhook, &pod_requesting(&format!("uds/{}", "f".repeat(54)))), None);
+
     let long = format!("uds/{}", "f".repeat(55));
     let bad_format = "expected <volume>/<file>, such as uds/app.sock".to_owned();
     let bad_type = "is of another type, such as emptyDir, in which a symlink could point anywhere";
@@ -80,6 +81,7 @@ fn rejects_volumes_the_driver_would_reject() {
     let two_volumes = json!([{"name": "uds", "csi": {"driver": "csi.aether.io"}}, {"name": "two", "csi": {"driver": "csi.aether.io"}}]);
     let with_mount_key =
         |key: &str| pod_with("/spec/containers/0/volumeMounts", json!([{"name": "uds", "mountPath": "/s", key: "a"}]));
+
     let sub_path_message = r#"container "app" mounts a subPath of volume "uds", but the socket must be at the volume root; mount the whole volume"#;
     let unsupported =
         |name: &str| format!(r#"volume "uds" uses csi.aether.io, which does not support {name}; remove it"#);
@@ -113,6 +115,7 @@ fn rejects_volumes_the_driver_would_reject() {
 fn rejects_host_socket_for_vm_pod() {
     let webhook = Webhook::start();
     let mut vm_pod = pod_with("/spec/runtimeClassName", json!("nova"));
+
     let message = |field: &str| {
         format!(
             "a pod of runtime class \"nova\" is a virtual machine and cannot use a host socket; remove \
@@ -120,8 +123,10 @@ fn rejects_host_socket_for_vm_pod() {
         )
     };
     assert_eq!(rejection(&webhook, &vm_pod), Some(message("annotation endpoint.aether.io/uds-socket")));
+
     vm_pod["metadata"]["annotations"] = json!({});
     assert_eq!(rejection(&webhook, &vm_pod), Some(message("volume \"uds\" of csi.aether.io")));
+
     vm_pod["spec"]["volumes"][0] = json!({"name": "uds", "emptyDir": {"medium": "Memory"}});
     assert_eq!(rejection(&webhook, &vm_pod), None);
     assert_eq!(rejection(&webhook, &pod_with("/spec/runtimeClassName", json!("runc"))), None);
@@ -132,14 +137,17 @@ fn ignores_unmanaged_and_terminating_pods() {
     let webhook = Webhook::start();
     let invalid = pod_requesting("nonsense");
     assert!(rejection(&webhook, &invalid).is_some());
+
     for labels in [json!({}), json!({"aether.io/managed": "false"}), json!({"aether.io/managed": "True"})] {
         let mut unmanaged = invalid.clone();
         unmanaged["metadata"]["labels"] = labels;
         assert_eq!(rejection(&webhook, &unmanaged), None);
     }
+
     let mut terminating = invalid;
     terminating["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
     assert_eq!(rejection(&webhook, &terminating), None, "a terminating pod must remain updatable for cleanup");
+
     // A service's policy applies to pods without the annotation. The webhook cannot tell which those are, so the node
     // validates them.
     let mut unannotated = pod_with("/spec/volumes", json!([{"name": "tmp", "emptyDir": {}}]));

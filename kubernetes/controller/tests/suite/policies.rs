@@ -18,6 +18,7 @@ fn policy(target: &Value, socket: &str) -> Value {
 fn validates_target_and_socket() {
     let webhook = Webhook::start();
     let orders = json!({"kind": "Service", "name": "orders"});
+
     let rejection = |object: &Value| webhook.rejection(GROUP, KIND, object);
     let longest = format!("uds/{}", "f".repeat(54));
     for (target, socket) in [
@@ -28,6 +29,7 @@ fn validates_target_and_socket() {
     ] {
         assert_eq!(rejection(&policy(target, socket)), None, "{target} {socket}");
     }
+
     let not_a_service = "spec.targetRef is not a service; set kind: Service and omit the group";
     for (target, message) in [
         (json!({"kind": "Deployment", "name": "orders"}), not_a_service),
@@ -37,8 +39,10 @@ fn validates_target_and_socket() {
     ] {
         assert_eq!(rejection(&policy(&target, "uds/app.sock")).as_deref(), Some(message), "{target}");
     }
+
     let bad_format = "expected <volume>/<file>, such as uds/app.sock";
     let bad_length = format!("{bad_format}, with 3 to 64 characters");
+
     let too_long = format!("uds/{}", "f".repeat(55));
     let much_too_long = format!("{}/f", "v".repeat(63));
     for (socket, message) in [
@@ -53,6 +57,7 @@ fn validates_target_and_socket() {
         let expected = format!("spec.udsSocket is {socket:?}: {message}");
         assert_eq!(rejection(&policy(&orders, socket)), Some(expected));
     }
+
     let mut empty = policy(&orders, "uds/app.sock");
     empty["spec"] = Value::Null;
     let expected = "the policy has no spec; set spec.targetRef and spec.udsSocket";

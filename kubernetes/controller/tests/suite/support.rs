@@ -58,6 +58,7 @@ impl Webhook {
             .arg(certificate)
             .arg("--webhook-key")
             .arg(key);
+
         let log = fs::File::create(dir.path().join("log")).unwrap();
         let mut process = KillOnDrop(command.stdout(Stdio::piped()).stderr(log).spawn().unwrap());
         let mut line = String::new();
@@ -75,11 +76,13 @@ impl Webhook {
     pub(crate) fn connect(&self) -> std::io::Result<StreamOwned<ClientConnection, TcpStream>> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.dir.path().join("tls.crt")).unwrap()).unwrap();
+
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
+
         let name = ServerName::try_from("127.0.0.1").unwrap();
         let connection = ClientConnection::new(Arc::new(config), name).unwrap();
         let stream = StreamOwned::new(connection, TcpStream::connect(self.address)?);
@@ -111,10 +114,13 @@ impl Webhook {
         // The API server appends its timeout as a query parameter.
         let (status, body) = self.request("POST", "/validate?timeout=5s", &review(group, kind, object).to_string());
         assert_eq!(status, 200, "{body}");
+
         let reply: Value = serde_json::from_str(&body).unwrap();
         assert_eq!([&reply["apiVersion"], &reply["kind"]], ["admission.k8s.io/v1", "AdmissionReview"]);
+
         let response = &reply["response"];
         assert_eq!(response["uid"], "705ab4f5-6393-11e8-b7cc-42010a800002");
+
         let message = response["status"]["message"].as_str().map(str::to_owned);
         assert_eq!(response["allowed"], message.is_none(), "{reply}");
         message

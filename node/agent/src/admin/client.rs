@@ -27,6 +27,7 @@ pub fn send_request(run_dir: &Path, request: &AdminRequest) -> Result<AdminRespo
     stream.write_all(text.as_bytes()).map_err(ClientError::Disconnected)?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).map_err(ClientError::Disconnected)?;
+
     let response: AdminResponse =
         serde_json::from_str(&line).map_err(|error| ClientError::Disconnected(error.into()))?;
     match response.error {

@@ -14,19 +14,23 @@ pub fn format_status(status: &NodeStatus) -> String {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY).set_content_arrangement(ContentArrangement::Dynamic).set_width(MAX_WIDTH);
     table.set_header(["pod", "workload", "address", "gen", "phase"]);
+
     let mut lines = Vec::new();
     for PodSummary { status: pod, acks } in &status.pods {
         let uid = &pod.pod_uid;
         let workload = format!("{}.{}", pod.workload, pod.tenant);
         let phase = format!("{:?}", pod.phase).to_lowercase();
         table.add_row([uid, &workload, &pod.workload_ip, &pod.generation.to_string(), &phase]);
+
         if !pod.reason.is_empty() {
             lines.push(format!("{uid}: {}", pod.reason));
         }
+
         lines.extend(acks.iter().map(|ack| format!("{uid} in supervisor slot {}", format_ack(ack))));
         let problem = pod.socket.as_ref().and_then(SocketStatus::rejection_message);
         lines.extend(problem.map(|problem| format!("{uid} is {problem}")));
     }
+
     for slot in &status.slots {
         let state = if slot.live { "connected" } else { "disconnected" };
         let instance = if slot.instance.is_empty() { "has not connected to this agent yet" } else { &slot.instance };
@@ -35,15 +39,18 @@ pub fn format_status(status: &NodeStatus) -> String {
             slot.slot, slot.applied, status.revision
         ));
     }
+
     lines.extend(status.supervisors.iter().map(|supervisor| match supervisor.pid {
         0 => format!("supervisor {} is not running: {}", supervisor.name, supervisor.reason),
         pid => {
             format!("supervisor {} is running as PID {pid}, restarted {} times", supervisor.name, supervisor.restarts)
         }
     }));
+
     if status.slots.is_empty() {
         lines.push("no supervisor has connected yet".to_owned());
     }
+
     lines.extend(
         status.cooldown.iter().map(|(ip, remaining)| format!("address {ip} is in cooldown for {remaining} ms")),
     );

@@ -40,11 +40,14 @@ async fn handle_connection(stream: UnixStream, agent: &Agent) {
             Ok(request) => handle_request(request, agent).await,
             Err(error) => AdminResponse::from_error(format!("invalid request: {error}")),
         };
+
         let mut text = serde_json::to_string(&response).unwrap_or_default();
         text.push('\n');
+
         if write.write_all(text.as_bytes()).await.is_err() {
             return;
         }
+
         line.clear();
         read.get_mut().set_limit(MAX_REQUEST_LEN as u64);
     }
@@ -117,11 +120,13 @@ async fn wait_for_phase(agent: &Agent, phase: Phase, pod_uid: Option<&str>, time
         if all_in_phase(&agent.pods().status(), phase, pod_uid) {
             return AdminResponse::with_status(node_status(agent));
         }
+
         if Instant::now() >= deadline {
             let status = node_status(agent);
             let error = Some(timeout_message(&status, pod_uid));
             return AdminResponse { ok: false, error, status: Some(status), pod: None };
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -143,6 +148,7 @@ fn timeout_message(status: &NodeStatus, pod_uid: Option<&str>) -> String {
 pub(crate) fn node_status(agent: &Agent) -> NodeStatus {
     let node = agent.node();
     let (epoch, revision) = node.table.version();
+
     let slots = node.table.slots().into_iter().map(|(key, info)| SlotStatus {
         slot: key.slot,
         dedicated: key.dedicated,
@@ -152,6 +158,7 @@ pub(crate) fn node_status(agent: &Agent) -> NodeStatus {
         applied: info.applied,
         live: info.live,
     });
+
     let missing = agent.missing_capabilities().borrow().clone();
     let cooling = node.ipam.cooling().into_iter();
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);

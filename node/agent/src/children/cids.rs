@@ -40,6 +40,7 @@ impl CidAllocator {
             Some(last) => last,
             None => getrandom::u32().map_err(CidError::Random)?,
         };
+
         let cid = GUEST_CIDS.next_free(Some(last), |cid| state.by_pod.values().any(|taken| *taken == cid));
         let cid = cid.ok_or(CidError::Exhausted)?;
         state.by_pod.insert(pod_uid.to_owned(), cid);
@@ -76,9 +77,11 @@ mod tests {
             allocated.push(cids.allocate(&format!("b{boot}")).unwrap());
             cids.release(&format!("b{boot}"));
         }
+
         assert_eq!(cids.get("a"), allocated.get(198).copied(), "CID of the latest boot");
         assert_eq!(cids.get("b1"), None);
         assert!(allocated.iter().all(|cid| GUEST_CIDS.contains(*cid)));
+
         allocated.sort_unstable();
         allocated.dedup();
         assert_eq!(allocated.len(), 200);

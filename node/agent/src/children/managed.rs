@@ -52,6 +52,7 @@ impl ManagedProcess {
             .stderr(out)
             .kill_on_drop(!launch.is_detached())
             .spawn()?;
+
         let pid = child.id().unwrap_or_default();
         let mut marker = None;
         if launch.is_detached() {
@@ -62,6 +63,7 @@ impl ManagedProcess {
             }
             let _ = release_tx.write_all(b"!");
         }
+
         let grace_period = launch.grace_period();
         Ok(Self::with_monitor(name, pid, log, |stop| async move {
             let exit_status = reap(child, stop, grace_period).await;
@@ -142,6 +144,7 @@ async fn reap(mut child: Child, stop: oneshot::Receiver<()>, grace_period: Durat
         status = child.wait() => return describe(status),
         _ = stop => {}
     }
+
     // The child has not been reaped, so its PID cannot have been reused.
     if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
@@ -149,6 +152,7 @@ async fn reap(mut child: Child, stop: oneshot::Receiver<()>, grace_period: Durat
     if let Ok(status) = tokio::time::timeout(grace_period, child.wait()).await {
         return describe(status);
     }
+
     let _ = child.start_kill();
     describe(child.wait().await)
 }
@@ -160,11 +164,13 @@ async fn monitor_pidfd(process: AsyncFd<OwnedFd>, stop: oneshot::Receiver<()>, g
         _ = process.readable() => return exit_status,
         _ = stop => {}
     }
+
     let _ = pidfd_send_signal(process.get_ref(), rustix::process::Signal::TERM);
     if tokio::time::timeout(grace_period, process.readable()).await.is_err() {
         let _ = pidfd_send_signal(process.get_ref(), rustix::process::Signal::KILL);
         let _ = process.readable().await;
     }
+
     exit_status
 }
 

@@ -123,6 +123,7 @@ impl ChildRegistry {
             // generation, and in seconds it still fits the file formats.
             record.generation = now_ms() / 1000;
         }
+
         let markers = ProcessMarkers::new(run_dir);
         let users = UidAllocator::new(options.vmm_users, std::env::current_exe()?);
         Ok((Self { outlive_agent: options.keep, markers, pods, users, cids: CidAllocator::default() }, previous))

@@ -89,6 +89,7 @@ mod tests {
         let process = ProcessRecord::from_pid("sleep", child.id(), PathBuf::new()).unwrap();
         assert!(process.is_running());
         assert!(!ProcessRecord { started: "another boot 1".to_owned(), ..process.clone() }.is_running());
+
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(!process.is_running());

@@ -55,10 +55,12 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
     /// Updates a record, creating it if needed, and writes it to disk before returning.
     pub fn update(&self, name: &str, change: impl FnOnce(&mut T)) {
         let Some(dir) = &self.dir else { return };
+
         // Hold the lock until the file is written, so that an older state cannot overwrite a newer one.
         let mut records = lock(&self.records);
         let record = records.entry(name.to_owned()).or_default();
         change(record);
+
         if let Err(error) = write(dir, name, record) {
             tracing::warn!(%error, "failed to write {}: the next agent will not find {name}", dir.display());
         }
@@ -86,6 +88,7 @@ fn read_all<T: Default + DeserializeOwned>(dir: &Path) -> io::Result<BTreeMap<St
     for path in entries.flatten().map(|entry| entry.path()) {
         let name = path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_suffix(EXTENSION));
         let Some(name) = name.filter(|name| !name.starts_with('.')) else { continue };
+
         let record = fs::read(&path).and_then(|text| serde_json::from_slice(&text).map_err(Into::into));
         let record = record.unwrap_or_else(|error: io::Error| {
             tracing::warn!(%error, "failed to read {}, resetting the record", path.display());
@@ -93,6 +96,7 @@ fn read_all<T: Default + DeserializeOwned>(dir: &Path) -> io::Result<BTreeMap<St
         });
         records.insert(name.to_owned(), record);
     }
+
     Ok(records)
 }
 
@@ -118,11 +122,13 @@ mod tests {
         let dir = dir.path().join("state");
         let (records, previous) = RecordStore::<Vec<u32>>::open(&dir, true).unwrap();
         assert!(previous.is_empty());
+
         records.update("a", |list| list.push(1));
         records.update("a", |list| list.push(2));
         records.update("b", |list| list.push(3));
         records.remove("b");
         assert_eq!(fs::metadata(dir.join("a.json")).unwrap().mode() & 0o777, 0o600);
+
         fs::write(dir.join("c.json"), "half").unwrap();
         let (_, previous) = RecordStore::<Vec<u32>>::open(&dir, false).unwrap();
         let expected = [("a".to_owned(), vec![1, 2]), ("c".to_owned(), Vec::new())];

@@ -24,6 +24,7 @@ impl ProcessMarkers {
                 strays.push(stop_stray(process, marker));
             }
         }
+
         join_all(strays).await;
     }
 }
@@ -56,12 +57,14 @@ mod tests {
             let marker = markers.create(&process);
             (child, process, marker)
         };
+
         let has_exited = |child: &mut Child| child.try_wait().unwrap().is_some();
         let (mut recorded, process, recorded_marker) = start();
         let (mut stray, _, stray_marker) = start();
         markers.stop_strays(std::slice::from_ref(&process)).await;
         assert!(has_exited(&mut stray) && !has_exited(&mut recorded));
         assert!(recorded_marker.exists() && !stray_marker.exists());
+
         recorded.kill().unwrap();
         recorded.wait().unwrap();
         markers.stop_strays(&[process]).await;

@@ -60,6 +60,7 @@ impl UidAllocator {
         if let Some(user) = state.by_pod.get(pod_uid) {
             return Ok(Some(*user));
         }
+
         let user = range.next_free(state.last, |user| state.by_pod.values().any(|taken| *taken == user));
         let user = user.ok_or(UidError::Exhausted)?;
         state.by_pod.insert(pod_uid.to_owned(), user);
@@ -112,6 +113,7 @@ mod tests {
         for (pod, user) in [("a", 10), ("b", 11), ("a", 10)] {
             assert_eq!(users.allocate(pod).await.unwrap(), Some(user));
         }
+
         users.release("a").await;
         assert_eq!((users.allocate("c").await.unwrap(), users.allocate("d").await.unwrap()), (Some(12), Some(10)));
         assert!(matches!(users.allocate("e").await, Err(UidError::Exhausted)));

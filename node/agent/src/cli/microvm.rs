@@ -107,6 +107,7 @@ impl VmOptions {
         if let Some(modules) = &self.modules {
             return Ok(modules.clone());
         }
+
         let kernel = self.kernel()?;
         let name = kernel.file_name().unwrap_or_default().to_string_lossy();
         match name.strip_prefix("vmlinuz-") {
@@ -122,6 +123,7 @@ impl VmOptions {
         if let Some(path) = &self.vhost_device_vsock {
             return Ok(path.clone());
         }
+
         let path = std::env::var_os("PATH").unwrap_or_default();
         let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cargo/bin"));
         host::find_in(std::env::split_paths(&path).chain(home), "vhost-device-vsock").context(

@@ -275,11 +275,13 @@ impl RunOptions {
     pub(crate) fn make_absolute(&mut self) -> std::io::Result<()> {
         let paths = [&mut self.control_socket, &mut self.guest_root, &mut self.run_dir];
         let optional = [&mut self.placements, &mut self.guest_bin_dir, &mut self.syscalls, &mut self.uds_root];
+
         let images = [&mut self.images.state_dir, &mut self.images.crun, &mut self.images.virtiofsd];
         let lists = self.hide.iter_mut().chain(&mut self.images.protect).chain(&mut self.workloads);
         for path in paths.into_iter().chain(optional.into_iter().chain(images).flatten()).chain(lists) {
             *path = std::path::absolute(&*path)?;
         }
+
         self.supervisors.make_absolute()
     }
 

@@ -21,6 +21,7 @@ pub(super) fn violation(slot: u32, op: &Op) -> Option<String> {
         }
         Op::Upsert(_) | Op::Remove(_) => return None,
     };
+
     let mut names = entries.iter().map(|entry| &entry.workload).chain(removed);
     let mut addresses = entries.iter().flat_map(|entry| &entry.addresses);
     let invalid_name = names.find_map(|name| Some(name.parse::<WorkloadKey>().err()?.to_string()));

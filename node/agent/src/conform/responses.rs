@@ -23,13 +23,16 @@ pub(super) fn for_endpoint(endpoint: &Endpoint, scenarios: &[Scenario]) -> Vec<D
         }
         return statuses;
     }
+
     if scenarios.contains(&Scenario::NoSvid) {
         let waiting = delayed(now, Phase::Waiting, "waiting_for_svid");
         return vec![waiting, delayed(STEP_DELAY, Phase::Waiting, "svid_timeout")];
     }
+
     if scenarios.contains(&Scenario::NeverHealthy) {
         return vec![delayed(now, Phase::SvidReady, "guest_refused")];
     }
+
     match endpoint.state() {
         State::Ready => vec![delayed(now, Phase::Serving, "")],
         _ => vec![

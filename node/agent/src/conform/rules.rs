@@ -35,6 +35,7 @@ impl Rule {
         const PLACE_POD: &str = "place a pod";
         const RESTART_POD: &str = "restart a pod";
         const REMOVE_POD: &str = "remove a pod";
+
         match self {
             Self::SnapshotFirst => (
                 "a stream begins with a snapshot",

@@ -75,6 +75,7 @@ impl<'a> Simulator<'a> {
     pub(super) async fn run(mut self) -> anyhow::Result<Vec<Verdict>> {
         let deadline = self.start + Duration::from_secs(self.options.seconds);
         self.connect(0).await?;
+
         while Instant::now() < deadline && !self.is_finished() {
             let idle_at = deadline.min(Instant::now() + IDLE_THRESHOLD);
             let next = self.scheduled.iter().map(|entry| entry.at).fold(idle_at, Instant::min);
@@ -88,9 +89,11 @@ impl<'a> Simulator<'a> {
                 }
             }
         }
+
         for slot in std::mem::take(&mut self.streams).into_keys() {
             self.checker.on_disconnect(slot, None);
         }
+
         Ok(self.checker.results.verdicts())
     }
 
@@ -129,6 +132,7 @@ impl<'a> Simulator<'a> {
             // The event belongs to a stream that has since been closed.
             return;
         }
+
         self.last_message = Instant::now();
         match result {
             Ok(update) => self.respond(slot, &update).await,
@@ -143,6 +147,7 @@ impl<'a> Simulator<'a> {
         let options = self.options;
         let delta = self.checker.on_update(self.start.elapsed(), slot, update);
         let removals = delta.removed.iter().map(|key| vec![responses::for_removal(key)]);
+
         let changes = delta.changed.iter().map(|endpoint| responses::for_endpoint(endpoint, &options.scenario));
         let now = Instant::now();
         for statuses in removals.chain(changes) {
@@ -153,6 +158,7 @@ impl<'a> Simulator<'a> {
             let schedule = |(delay, status)| ScheduledStatus { at: now + delay, slot, status };
             self.scheduled.extend(statuses.into_iter().map(schedule));
         }
+
         if let Some(stream) = self.streams.get(&slot) {
             stream.send(Kind::Applied(Applied { revision: update.revision })).await;
         }
@@ -177,10 +183,12 @@ impl<'a> Simulator<'a> {
             !self.options.scenario.iter().any(|scenario| matches!(scenario, Scenario::NoSvid | Scenario::NeverHealthy));
         let is_idle = self.scheduled.is_empty() && self.last_message.elapsed() >= IDLE_THRESHOLD;
         let is_settled = is_idle && self.checker.is_settled(require_ready);
+
         // Never time out while there are no pods, since there is nothing to observe yet.
         if !is_settled && (self.last_step.elapsed() < SETTLE_TIMEOUT || !self.checker.has_pods()) {
             return;
         }
+
         self.checker.check_live_slots();
         match self.steps.pop_front() {
             None => {}

@@ -56,6 +56,7 @@ impl SyncStream {
         let channel =
             channel.with_context(|| format!("failed to connect to the agent at {}: {remedy}", socket.display()))?;
         let (acks, outgoing) = mpsc::channel(ACK_QUEUE_CAPACITY);
+
         let hello = Hello {
             instance: format!("conform-{number}"),
             slot,
@@ -65,6 +66,7 @@ impl SyncStream {
             accepts_replicas: accepts_replicas(slot),
             accepts_services: false,
         };
+
         acks.send(SupervisorAck { kind: Some(Kind::Hello(hello)) }).await?;
         let reader = tokio::spawn(async move {
             let Err(status) = read_updates(channel, outgoing, slot, number, &events).await else { return };

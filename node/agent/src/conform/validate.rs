@@ -15,33 +15,40 @@ pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
         Some(Backend::Uds(uds)) => Some(uds.file.as_str()),
         _ => None,
     };
+
     let mut errors = Vec::new();
     let mut record = |reason: &str, result: anyhow::Result<()>| {
         if let Err(message) = result {
             errors.push(format!("{reason}: {message}"));
         }
     };
+
     record("bad_pod_uid", check(PodUid::new(endpoint.pod_uid.as_str())));
     record("bad_workload", check(nova_model::parse_workload_id(&endpoint.workload_id)));
     record("bad_spiffe_id", check_identity(endpoint));
     record("bad_ip", check_addresses(endpoint));
+
     if socket.is_none() {
         record("bad_token", check(nova_model::parse_boot_token(&endpoint.boot_token)));
     }
+
     record("bad_image", check_image(&endpoint.image_digest));
     record("bad_state", require(endpoint.state() != State::Unspecified, "state is not PENDING, READY or DRAINING"));
     let is_known = ["shared", "dedicated"].contains(&endpoint.isolation.as_str());
     record("unknown_isolation", require(is_known, "isolation is neither shared nor dedicated"));
     let credentials = endpoint.credentials.iter().try_for_each(|name| check(nova_model::parse_credential_name(name)));
     record("bad_credential", credentials);
+
     for port in &endpoint.ports {
         record("bad_port", check_port(port));
         record("bad_target", check_target(port, socket));
     }
+
     let names: BTreeSet<&str> = endpoint.ports.iter().map(|port| port.name.as_str()).collect();
     let numbers: BTreeSet<u32> = endpoint.ports.iter().map(|port| port.port).collect();
     let is_unique = names.len() == endpoint.ports.len() && numbers.len() == endpoint.ports.len();
     record("duplicate_port", require(is_unique, "two ports have the same name or number"));
+
     match &endpoint.backend {
         Some(Backend::VsockCid(cid)) => record("bad_cid", check(nova_model::Backend::vsock(*cid))),
         Some(Backend::Hybrid(hybrid)) => record("bad_socket", check(nova_model::parse_socket_file(&hybrid.file))),
@@ -49,6 +56,7 @@ pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
         // The backend may be added after the endpoint, but must be present by READY.
         None => record("waiting_for_backend", require(endpoint.state() != State::Ready, "READY without a guest")),
     }
+
     errors.join("; ")
 }
 
@@ -118,8 +126,10 @@ mod tests {
             ..Endpoint::default()
         };
         assert_eq!(diagnostics(&endpoint), "");
+
         endpoint.ports[0].target_unix = "other.sock".to_owned();
         assert!(diagnostics(&endpoint).starts_with("bad_target: "), "{}", diagnostics(&endpoint));
+
         endpoint.backend = Some(Backend::VsockCid(7));
         assert!(diagnostics(&endpoint).starts_with("bad_token: "), "a guest needs a token: {}", diagnostics(&endpoint));
     }

@@ -88,6 +88,7 @@ impl SlotView {
     pub(super) fn apply(&mut self, update: &EndpointUpdate, cx: &mut CheckContext<'_>) -> EndpointDelta {
         let EndpointUpdate { op, revision, epoch, live_slots } = update;
         let live_slots = (*live_slots).max(1);
+
         match self.revision {
             None => {
                 let is_snapshot = matches!(op, Some(Op::Snapshot(_)));
@@ -100,12 +101,15 @@ impl SlotView {
                 cx.results.record(Rule::RevisionsIncrease, violation);
             }
         }
+
         let violation = (*epoch < self.epoch).then(|| format!("epoch {epoch} followed {}", self.epoch));
         cx.results.record(Rule::EpochMonotonic, violation);
+
         if *epoch > self.epoch {
             // Generations restart in a new epoch.
             self.boots.clear();
         }
+
         let mut delta = EndpointDelta::default();
         match op {
             Some(Op::Snapshot(snapshot)) => {
@@ -134,6 +138,7 @@ impl SlotView {
             Some(Op::Services(_) | Op::NodeAddresses(_)) => {}
             None => cx.results.record(Rule::ValidEndpoints, Some(format!("revision {revision} has no operation"))),
         }
+
         (self.revision, self.epoch, self.live_slots) = (Some(*revision), (*epoch).max(self.epoch), live_slots);
         delta
     }
@@ -155,9 +160,11 @@ impl SlotView {
             .filter(|tracked| !endpoints.iter().any(|endpoint| endpoint.pod_uid == tracked.pod_uid))
             .map(|tracked| EndpointKey { pod_uid: tracked.pod_uid.clone(), generation: tracked.generation })
             .collect();
+
         for key in missing {
             self.remove(&key, cx, delta);
         }
+
         for endpoint in endpoints {
             self.endpoint(endpoint, false, cx, delta);
         }
@@ -169,22 +176,26 @@ impl SlotView {
         if tracked.is_some_and(|tracked| tracked.endpoint == *endpoint) {
             return;
         }
+
         let diagnostics = validate::diagnostics(endpoint);
         let violation = (!diagnostics.is_empty()).then(|| format!("{}: {diagnostics}", label(endpoint)));
         cx.results.record(Rule::ValidEndpoints, violation);
         let is_foreign = !is_served_by(&cx.expected.dedicated, endpoint);
         let violation = is_foreign.then(|| format!("{} is {}", label(endpoint), endpoint.isolation));
         cx.results.record(Rule::EndpointIsolation, violation);
+
         let same_boot = tracked.filter(|tracked| tracked.endpoint.generation == endpoint.generation);
         if let Some(tracked) = same_boot {
             check_change(&tracked.endpoint, endpoint, cx.results);
         }
+
         let was_ready = same_boot.is_some_and(|tracked| tracked.endpoint.state() == State::Ready);
         if endpoint.state() == State::Ready && !was_ready && !is_first {
             let is_healthy = cx.reports.healthy.contains(&(endpoint.pod_uid.clone(), endpoint.generation));
             let violation = (!is_healthy).then(|| format!("{} became READY before any HEALTHY", label(endpoint)));
             cx.results.record(Rule::ReadyAfterHealthy, violation);
         }
+
         let observed_at = if is_first { Duration::ZERO } else { cx.at };
         let since = same_boot.and_then(|tracked| tracked.draining_since).unwrap_or(observed_at);
         let draining_since = (endpoint.state() == State::Draining).then_some(since);
@@ -199,6 +210,7 @@ impl SlotView {
         if let Some((last, token)) = self.boots.get(pod_uid).filter(|(last, _)| last != generation) {
             let violation = (generation < last).then(|| format!("{} followed generation {last}", label(endpoint)));
             results.record(Rule::GenerationsIncrease, violation);
+
             // An app without a guest has no boot token.
             if !boot_token.is_empty() {
                 let violation =
@@ -206,6 +218,7 @@ impl SlotView {
                 results.record(Rule::UniqueTokens, violation);
             }
         }
+
         self.boots.insert(pod_uid.clone(), (*generation, boot_token.clone()));
     }
 
@@ -216,9 +229,11 @@ impl SlotView {
                 let violation = format!("{} uses {ip}, which still belongs to {}", label(endpoint), label(owner));
                 cx.results.record(Rule::IpCooldown, Some(violation));
             }
+
             let Some((last, since)) = self.released_ips.get(ip).filter(|(last, _)| *last != endpoint.pod_uid) else {
                 continue;
             };
+
             let idle_time = cx.at.saturating_sub(*since);
             let violation = (idle_time < cx.expected.cooldown)
                 .then(|| format!("{} reused {ip} only {} ms after {last}", label(endpoint), idle_time.as_millis()));
@@ -233,17 +248,21 @@ impl SlotView {
         let Some(tracked) = self.pods.get(&key.pod_uid) else {
             return cx.results.record(Rule::NoDuplicates, Some(format!("{label} was removed but does not exist")));
         };
+
         if tracked.endpoint.generation != key.generation {
             let current = tracked.endpoint.generation;
             let violation =
                 format!("{label} was removed, but the current generation is {current} and remains in place");
             return cx.results.record(Rule::DrainBeforeRemoval, Some(violation));
         }
+
         let violation = tracked.draining_since.is_none().then(|| format!("{label} was removed without DRAINING"));
         cx.results.record(Rule::DrainBeforeRemoval, violation);
+
         if let Some(since) = tracked.draining_since {
             let timeout_ms = tracked.endpoint.drain_timeout_ms.unwrap_or(DRAIN_TIMEOUT_MS);
             let elapsed = cx.at.saturating_sub(since);
+
             // Require only half the timeout, since on a busy machine the drain may have been observed late.
             let timed_out = elapsed >= Duration::from_millis(timeout_ms.into()) / 2;
             let is_done = timed_out || cx.reports.is_drained(&(key.pod_uid.clone(), key.generation));
@@ -251,6 +270,7 @@ impl SlotView {
                 (!is_done).then(|| format!("{label} was removed {} ms after DRAINING", elapsed.as_millis()));
             cx.results.record(Rule::RemovedWhenDrained, violation);
         }
+
         let freed = ips(&tracked.endpoint).map(|ip| (ip.to_owned(), (key.pod_uid.clone(), cx.at)));
         self.released_ips.extend(freed.collect::<Vec<_>>());
         self.pods.remove(&key.pod_uid);

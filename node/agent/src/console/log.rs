@@ -49,6 +49,7 @@ impl LogWriter {
             self.current = None;
             fs::rename(self.dir.join(CURRENT), self.dir.join(PREVIOUS))?;
         }
+
         let LogFile { file, offset } = self.open()?;
         file.write_all_at(&record, *offset).inspect_err(|_| drop(file.set_len(*offset)))?;
         *offset += length;
@@ -59,6 +60,7 @@ impl LogWriter {
         if let Some(current) = self.current.take() {
             return Ok(self.current.insert(current));
         }
+
         let path = self.dir.join(CURRENT);
         let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
         let mut current = LogFile { file, offset: 0 };
@@ -102,6 +104,7 @@ impl LogReader {
         let open = |name| unless_missing(File::open(self.dir.join(name)));
         let own_inode = self.file.as_ref().map(|own| own.file.metadata()).transpose()?.map(|own| own.ino());
         let mut successor = None;
+
         // Newest first, so that a concurrent rotation yields a file twice instead of hiding one.
         for file in [open(CURRENT)?, open(PREVIOUS)?].into_iter().flatten() {
             if Some(file.metadata()?.ino()) == own_inode {
@@ -109,6 +112,7 @@ impl LogReader {
             }
             successor = Some(file);
         }
+
         Ok(successor)
     }
 }
@@ -126,6 +130,7 @@ impl LogFile {
         let mut chunks = Vec::new();
         self.file.seek(SeekFrom::Start(self.offset))?;
         (&self.file).take(READ_LEN).read_to_end(&mut buffer)?;
+
         let mut rest = &buffer[..];
         while let Some((time, record)) = rest.split_first_chunk() {
             let (is_stderr, data, length) = match Message::parse(record) {
@@ -136,6 +141,7 @@ impl LogFile {
             chunks.push(LogChunk { time: u64::from_be_bytes(*time), is_stderr, data });
             rest = &record[length..];
         }
+
         self.offset += (buffer.len() - rest.len()) as u64;
         Ok(chunks)
     }
@@ -171,6 +177,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut writer = LogWriter::new(dir.path());
         let mut reader = LogReader::new(dir.path());
+
         // No file, then no rotation, two rotations and one rotation between reads.
         for times in [0..0, 0..2, 2..2 * PER_FILE + 1, 2 * PER_FILE + 1..3 * PER_FILE + 1] {
             append_large(&mut writer, times.clone());

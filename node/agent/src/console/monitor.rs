@@ -58,12 +58,14 @@ pub async fn run(path: &Path) -> Result<(), MonitorError> {
     let (status_tx, status) = watch::channel(ContainerStatus::default());
     let (attach, attach_rx) = mpsc::channel(1);
     let recorder = Recorder { dir: config.dir.clone(), log: LogWriter::new(&config.dir), status_tx, has_warned: false };
+
     let sessions = Arc::new(Sessions { config, status, attach });
     let mut tasks = JoinSet::new();
     let result = tokio::select! {
         result = run_container(&sessions.config, attach_rx, recorder) => result,
         never = accept_clients(listener, &sessions, &mut tasks) => match never {},
     };
+
     let _ = timeout(FLUSH_TIMEOUT, tasks.join_all()).await;
     result
 }
@@ -168,12 +170,14 @@ async fn forward_output(
             Message::Exit(code) => return Ok(*code),
             _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the guest sent a host message")),
         };
+
         // A full disk must not stop the container, and a warning for each write would fill it again.
         if let Err(error) = recorded
             && !std::mem::replace(&mut recorder.has_warned, true)
         {
             warn!(%error, dir = %recorder.dir.display(), "failed to record the container's output or status");
         }
+
         if let Some(writer) = client
             && message.write(writer).await.is_err()
         {

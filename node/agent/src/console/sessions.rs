@@ -54,16 +54,19 @@ impl Sessions {
         if !self.wait_until_running().await {
             return client.refuse("the container is not running").await;
         }
+
         let (guest_reader, mut guest_writer) = match self.config.open_console().await {
             Ok(guest) => split(guest),
             Err(error) => return client.refuse(&format!("failed to open the container's console: {error}")).await,
         };
+
         request.write(&mut guest_writer).await?;
         let input = async {
             while client.reader.next().await?.write(&mut guest_writer).await.is_ok() {}
             // The process has exited, and its last output may still be unread.
             pending().await
         };
+
         let output = async {
             let mut guest = MessageReader::new(guest_reader);
             loop {
@@ -74,6 +77,7 @@ impl Sessions {
                 }
             }
         };
+
         tokio::select! {
             result = input => result,
             result = output => result,

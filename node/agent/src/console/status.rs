@@ -54,6 +54,7 @@ impl ContainerStatus {
             file.persist(&path).map_err(|error| error.error)?;
             if self.exit_code.is_some() { File::open(dir)?.sync_all() } else { Ok(()) }
         };
+
         replace().or_else(|error: io::Error| {
             let mut file = File::options().write(true).open(&path).map_err(|_| error)?;
             text.resize(text.len().max(usize::try_from(file.metadata()?.len()).unwrap_or(0)), b' ');

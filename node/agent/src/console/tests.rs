@@ -51,10 +51,12 @@ impl Fixture {
             assert_eq!(received, expected);
             stream.write_all(response).await.unwrap();
         }
+
         let mut peer = Peer::new(stream);
         if matches!(first, Message::Start(_)) {
             assert!(matches!(peer.0.next().await.unwrap(), Message::Clock(_)));
         }
+
         peer.expect([first]).await;
         peer
     }
@@ -187,6 +189,7 @@ async fn does_not_follow_guest_socket_symlink() {
     let other = UnixListener::bind(root.path().join("other.sock")).unwrap();
     std::fs::create_dir(root.path().join("pod")).unwrap();
     symlink(root.path().join("other.sock"), root.path().join("pod/v.sock")).unwrap();
+
     let address = address(root.path());
     tokio::select! {
         result = address.open(CONSOLE_PORT, nova_proto::ids::BootToken(TOKEN), HelloKind::Console) => {

@@ -75,6 +75,7 @@ impl AssignmentState {
             Some(last) if revision <= last => return Err(ProtocolError::Revision { last, received: revision }),
             _ => {}
         }
+
         match op {
             Some(Op::Snapshot(Snapshot { pods, trust_domain, policies })) => {
                 self.pods = pods;
@@ -88,6 +89,7 @@ impl AssignmentState {
             Some(Op::Remove(PodKey { pod_uid })) => self.pods.retain(|pod| pod.pod_uid != pod_uid),
             None => return Err(ProtocolError::NoOperation(revision)),
         }
+
         self.revision = Some(revision);
         Ok(())
     }
@@ -101,6 +103,7 @@ impl AssignmentState {
             self.placed.extend(previous.remove_entry(&pod_uid));
             rejected.push(RejectedPod { pod_uid, failure: FailureReason::InvalidSpec, message: error.to_string() });
         }
+
         for placement in valid {
             let pod_uid = placement.pod_uid().to_owned();
             let node_problem = || capabilities.missing.first().filter(|_| !previous.contains_key(&pod_uid)).cloned();
@@ -112,6 +115,7 @@ impl AssignmentState {
                 }
             }
         }
+
         (self.placed.values().cloned().collect(), rejected)
     }
 }
@@ -124,11 +128,13 @@ impl NodeCapabilities<'_> {
             let detail = format!("workload {workload} has no dedicated supervisor on this node: {remedy}");
             return Some(MissingCapability { failure: FailureReason::SupervisorUnavailable, message: detail });
         }
+
         if placement.endpoint.image.is_some() && !self.has_syscalls {
             let detail = "the pod requires a syscall profile, but this node has no syscall supervisor: start one, and \
                  pass its configuration with --syscalls";
             return Some(MissingCapability { failure: FailureReason::SyscallProfileMissing, message: detail.into() });
         }
+
         None
     }
 }
@@ -170,14 +176,18 @@ mod tests {
     fn enforces_snapshot_and_revision_order() {
         let mut assigned = AssignmentState::default();
         assert_eq!(assigned.apply(assign(1, pod("a", 1))), Err(ProtocolError::NoSnapshot));
+
         assigned.apply(snapshot(vec![pod("a", 1)])).unwrap();
         assert_eq!(assigned.apply(assign(1, pod("b", 2))), Err(ProtocolError::Revision { last: 1, received: 1 }));
+
         assigned.apply(assign(2, pod("b", 2))).unwrap();
         assert_eq!(assigned.apply(Assignments { op: None, revision: 3 }), Err(ProtocolError::NoOperation(3)));
         assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["a", "b"]);
+
         let remove = Assignments { op: Some(Op::Remove(PodKey { pod_uid: "a".into() })), revision: 4 };
         assigned.apply(remove).unwrap();
         assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["b"]);
+
         assigned.reset_stream();
         assigned.apply(snapshot(vec![pod("c", 3)])).unwrap();
         assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["c"]);
@@ -188,6 +198,7 @@ mod tests {
         let mut assigned = AssignmentState::default();
         assigned.apply(snapshot(vec![pod("a", 1)])).unwrap();
         assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["a"]);
+
         assigned.apply(assign(2, pod("b", 2))).unwrap();
         let missing =
             [MissingCapability { failure: FailureReason::SupervisorUnavailable, message: "disconnected".into() }];
@@ -207,8 +218,10 @@ mod tests {
         assigned.apply(snapshot(vec![dedicated, supervised])).unwrap();
         let (placed, rejected) = assigned.partition(&HEALTHY_NODE);
         assert!(placed.is_empty(), "{placed:?}");
+
         let failures: Vec<FailureReason> = rejected.iter().map(|rejected| rejected.failure).collect();
         assert_eq!(failures, [FailureReason::SupervisorUnavailable, FailureReason::SyscallProfileMissing]);
+
         let has_supervisor_for = |workload: &WorkloadKey| workload.name.as_str() == "a";
         let capable = NodeCapabilities { has_supervisor_for: &has_supervisor_for, has_syscalls: true, ..HEALTHY_NODE };
         let (placed, _) = assigned.partition(&capable);
@@ -225,6 +238,7 @@ mod tests {
         let (after, rejected) = assigned.partition(&HEALTHY_NODE);
         assert_eq!(after, before);
         assert_eq!(rejected[0].failure, FailureReason::InvalidSpec);
+
         // The same holds for a pod placed by a previous agent.
         let mut next = AssignmentState::new(before.clone());
         next.apply(snapshot(vec![invalid])).unwrap();

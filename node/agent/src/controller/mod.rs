@@ -99,10 +99,12 @@ enum ControllerError {
 pub(crate) async fn run(agent: Arc<Agent>, socket: PathBuf, node: String, options: ControllerOptions) -> Infallible {
     let start_timeout = Duration::from_millis(options.start_timeout_ms);
     let mut missing = agent.missing_capabilities().subscribe();
+
     // Do not fail pods just because the supervisor is still connecting after startup.
     let _ = timeout(STARTUP_TIMEOUT.min(start_timeout), missing.wait_for(Vec::is_empty)).await;
     let uid = options.controller_uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
     let connector = UnixConnector::new(socket.clone(), uid, "set --controller-uid to the controller's user");
+
     let placed = agent.pods().placements();
     let mut client = ControllerClient {
         agent,
@@ -116,6 +118,7 @@ pub(crate) async fn run(agent: Arc<Agent>, socket: PathBuf, node: String, option
         announced: None,
         reported: ReportTracker::default(),
     };
+
     let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
     loop {
         let Err(error) = client.run_stream(connector.clone()).await;
@@ -158,6 +161,7 @@ impl ControllerClient {
         tracing::info!(node = self.node, "connected to the controller");
         let mut ticks = tokio::time::interval(SYNC_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 update = updates.message() => {
@@ -181,6 +185,7 @@ impl ControllerClient {
         if !(self.has_new_assignments || should_retry) || self.agent.is_shutting_down() {
             return Ok(());
         }
+
         let (placements, rejected) = self.partition(&missing);
         self.agent.pods().reconcile(placements);
         let diagnostics =
@@ -188,11 +193,13 @@ impl ControllerClient {
         self.agent.set_diagnostics(diagnostics);
         self.rejected = rejected;
         self.missing = missing;
+
         if std::mem::take(&mut self.has_new_assignments)
             && let Some(revision) = self.assigned.revision()
         {
             send(reports, Kind::Applied(Applied { revision })).await?;
         }
+
         Ok(())
     }
 
@@ -213,6 +220,7 @@ impl ControllerClient {
         if self.announced.as_ref() == Some(&labels) {
             return Ok(());
         }
+
         self.announced = Some(labels.clone());
         let version = env!("CARGO_PKG_VERSION").to_owned();
         send(reports, Kind::Node(Node { name: self.node.clone(), labels, version })).await
@@ -222,16 +230,19 @@ impl ControllerClient {
     async fn report(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), ControllerError> {
         let now = Instant::now();
         let pods = self.agent.pods().status();
+
         let table = &self.agent.node().table;
         let mut pod_reports = Vec::with_capacity(pods.len());
         for pod in &pods {
             let is_late = self.reported.is_late(pod, now, self.start_timeout);
             pod_reports.push(report::report(pod, &table.statuses(&pod.pod_uid, pod.generation), is_late));
         }
+
         report::add_rejected(&mut pod_reports, &self.rejected);
         for change in self.reported.changes(pod_reports) {
             send(reports, Kind::Pod(change)).await?;
         }
+
         Ok(())
     }
 }

@@ -40,6 +40,7 @@ pub(super) fn report(pod: &PodStatus, slots: &[SlotEndpointStatus], is_late: boo
             (PodState::Failed, Some((pod.failure.unwrap_or(FailureReason::VmBootFailed), pod.reason.clone())))
         }
     };
+
     let (reason, message) = problem.map_or_else(
         || (String::new(), info_message(pod)),
         |(failure, message)| (failure.as_str().to_owned(), message),
@@ -75,9 +76,11 @@ fn startup_failure(slots: &[SlotEndpointStatus], is_late: bool) -> Option<Failur
         matches!(status.phase(), EndpointPhase::Healthy | EndpointPhase::Listening | EndpointPhase::Serving)
     };
     let Some(first) = statuses.first() else { return is_late.then(no_supervisor) };
+
     if statuses.iter().any(is_progressing) || !(is_late || statuses.iter().all(|status| is_permanent(status))) {
         return None;
     }
+
     Some((failure_of(first), status_message(first)))
 }
 
@@ -143,10 +146,12 @@ impl ReportTracker {
             self.starts.remove(&pod.pod_uid);
             return false;
         }
+
         let start = self.starts.entry(pod.pod_uid.clone()).or_insert((pod.generation, now));
         if start.0 != pod.generation {
             *start = (pod.generation, now);
         }
+
         now.duration_since(start.1) >= start_timeout
     }
 
@@ -160,6 +165,7 @@ impl ReportTracker {
             }
             self.reports.insert(report.pod_uid.clone(), report);
         }
+
         for (pod_uid, last) in previous {
             self.starts.remove(&pod_uid);
             let state = PodState::Stopped as i32;
@@ -167,6 +173,7 @@ impl ReportTracker {
                 changes.push(PodReport { pod_uid, generation: last.generation, state, ..PodReport::default() });
             }
         }
+
         changes
     }
 }
@@ -203,6 +210,7 @@ mod tests {
         ] {
             assert_reports(phase, &[slot(0, true, EndpointPhase::Serving, "")], false, (state, ""));
         }
+
         let mut new = pod(Phase::Stopped);
         new.generation = 0;
         assert_eq!(report(&new, &[], false).state(), PodState::Creating, "never started");
@@ -223,8 +231,10 @@ mod tests {
             assert_reports(Phase::Pending, &slots, false, expected);
             assert_reports(Phase::Pending, &slots, true, (PodState::Failed, late));
         }
+
         let disconnected = [slot(0, false, EndpointPhase::Healthy, "")];
         assert_reports(Phase::Pending, &disconnected, true, (PodState::Failed, "supervisor_unavailable"));
+
         let other_slot =
             [slot(0, true, EndpointPhase::Waiting, "svid_timeout"), slot(1, true, EndpointPhase::Healthy, "")];
         assert_reports(Phase::Pending, &other_slot, true, (PodState::Creating, ""));
@@ -235,10 +245,13 @@ mod tests {
         let unhealthy = slot(0, true, EndpointPhase::Unhealthy, "upstream_timeout");
         let one = std::slice::from_ref(&unhealthy);
         assert_reports(Phase::Running, one, false, (PodState::Running, "health_check_failed"));
+
         let other = [unhealthy.clone(), slot(1, true, EndpointPhase::Serving, "")];
         assert_reports(Phase::Running, &other, false, (PodState::Running, ""));
+
         let full = [slot(0, true, EndpointPhase::Unhealthy, "audit_unavailable")];
         assert_reports(Phase::Running, &full, false, (PodState::Running, "supervisor_unavailable"));
+
         let disconnected = [slot(0, false, EndpointPhase::Serving, "")];
         assert_reports(Phase::Running, &disconnected, false, (PodState::Running, "supervisor_unavailable"));
     }
@@ -249,8 +262,10 @@ mod tests {
         let running = report(&pod(Phase::Running), &[slot(0, true, EndpointPhase::Serving, "")], false);
         assert_eq!(tracker.changes(vec![running.clone()]).len(), 1);
         assert!(tracker.changes(vec![running.clone()]).is_empty());
+
         tracker.reset_stream();
         assert_eq!(tracker.changes(vec![running]).len(), 1, "a new stream gets all reports again");
+
         let end = tracker.changes(Vec::new());
         assert_eq!((end[0].pod_uid.as_str(), end[0].state(), end[0].generation), ("a", PodState::Stopped, 1));
         assert!(tracker.changes(Vec::new()).is_empty());
@@ -264,8 +279,10 @@ mod tests {
         let mut pod = pod(Phase::Pending);
         assert!(!tracker.is_late(&pod, start, start_timeout));
         assert!(tracker.is_late(&pod, start + start_timeout, start_timeout));
+
         pod.generation = 2;
         assert!(!tracker.is_late(&pod, start + start_timeout, start_timeout), "a new generation restarts the timer");
+
         pod.phase = Phase::Running;
         assert!(!tracker.is_late(&pod, start + start_timeout * 3, start_timeout));
     }

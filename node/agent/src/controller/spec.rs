@@ -22,6 +22,7 @@ pub(super) fn check(
             tracing::warn!(policy = policy.name, %error, "ignoring invalid socket policy from the controller");
         }
     }
+
     let mut valid = Vec::new();
     let mut invalid = Vec::new();
     for pod in pods {
@@ -30,6 +31,7 @@ pub(super) fn check(
             Err(error) => invalid.push((pod.pod_uid.clone(), error)),
         }
     }
+
     (valid, invalid)
 }
 
@@ -52,6 +54,7 @@ fn pod_spec(pod: PodAssignment) -> PodSpec {
         uds_socket,
         volumes,
     } = spec.unwrap_or_default();
+
     let image = present(image);
     let memory_mib = present(memory_mib.into());
     let dependency =
@@ -114,6 +117,7 @@ mod tests {
             protocol: "http".into(),
             ..Port::default()
         };
+
         let spec = ContainerSpec {
             runtime_class: "nova-runtime".into(),
             command: vec!["/nova/nova-lab".into(), "a \"quoted\" word: [x, {y}]".into()],
@@ -123,6 +127,7 @@ mod tests {
             drain_timeout_ms: Some(0),
             ..ContainerSpec::default()
         };
+
         PodAssignment {
             pod_uid: uid.into(),
             workload_id: uid.into(),
@@ -148,6 +153,7 @@ mod tests {
         sent.generation = 7;
         let (valid, invalid) = check("prod.example", &[], &[sent]);
         assert!(invalid.is_empty(), "{invalid:?}");
+
         let file = "trust_domain: prod.example\nendpoints:\n  - workload_id: a\n    tenant: t\n    pod_uid: a\n    \
                     workload_ip: 10.64.3.21\n    generation: 7\n    drain_timeout_ms: 0\n    credentials: [stripe]\n    ports:\n      \
                     - {name: https, port: 443, target_port: 8080, mode: mtls, protocol: http}\n      \
@@ -164,9 +170,11 @@ mod tests {
             spec.runtime_class = "runc".into();
             spec.identity_front = true;
         });
+
         for field in ["ports[1].target_port: ", "ports[0].mode: ", "guest.runtime_class: ", "guest.identity_front: "] {
             assert!(all.contains(field), "{field}: {all}");
         }
+
         assert_eq!(all.matches("(remedy: ").count(), 4, "{all}");
         let duplicate = diagnostics(|spec| spec.ports[1].port = 443);
         assert!(duplicate.starts_with("ports[1]: duplicate port 443"), "{duplicate}");
@@ -187,6 +195,7 @@ mod tests {
                 "image: image requires a syscall profile",
             ),
         ];
+
         for (change, expected) in cases {
             let text = diagnostics(change);
             assert!(text.starts_with(expected), "{text}");
@@ -225,11 +234,13 @@ mod tests {
         let spec = sent.spec.as_mut().unwrap();
         spec.runtime_class = "container".into();
         spec.volumes = vec![Volume { name: "uds".into(), csi: true }];
+
         let policy = |name: &str, uds_socket: &str| SocketPolicy {
             name: name.into(),
             workload_id: "a".into(),
             uds_socket: uds_socket.into(),
         };
+
         let policies = [policy("a", "no/clean/name"), policy("b", "uds/policy.sock")];
         let requested = |pod: &PodAssignment| {
             let (valid, invalid) = check("", &policies, std::slice::from_ref(pod));
@@ -237,13 +248,16 @@ mod tests {
             valid[0].requested_socket()
         };
         assert_eq!(requested(&sent), Some(("b".to_owned(), "uds/policy.sock".to_owned())));
+
         let mut explicit = sent.clone();
         explicit.spec.as_mut().unwrap().uds_socket = "uds/own.sock".into();
         assert_eq!(requested(&explicit), Some((String::new(), "uds/own.sock".to_owned())));
+
         for port in &mut sent.spec.as_mut().unwrap().ports {
             port.target_port = 0;
             port.target_unix = "app.sock".into();
         }
+
         assert_eq!(requested(&sent), Some((String::new(), "uds/app.sock".to_owned())));
     }
 

@@ -45,10 +45,12 @@ impl CredentialService {
                 Err((StatusCode::FORBIDDEN, "permission denied: no pod of this workload lists it"))
             }
         };
+
         let (status, body) = match result {
             Ok(body) => (StatusCode::OK, body),
             Err((status, text)) => (status, json!({"errors": [text]})),
         };
+
         let mut response = Response::new(Body::new(body.to_string()));
         *response.status_mut() = status;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -81,10 +83,12 @@ impl CredentialService {
 fn read_credential(path: &Path) -> Result<(String, u64), FileError> {
     let file = files::open(path)?;
     let modified = file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+
     let mut text =
         String::from_utf8(files::read_bounded(&file, MAX_CREDENTIAL_SIZE)?).map_err(std::io::Error::other)?;
     if text.ends_with('\n') {
         text.pop();
     }
+
     Ok((text, u64::try_from(modified.as_millis()).unwrap_or(u64::MAX)))
 }

@@ -52,6 +52,7 @@ impl IdentityProxy {
             let pod = selected_pod(selector)?;
             workload_pods.iter().find(|uid| *uid == pod).cloned()
         };
+
         match selectors.iter().map(pod).collect::<Option<Vec<_>>>() {
             Some(pods) if !pods.is_empty() && pid == 0 => Ok(pods),
             _ => {
@@ -66,6 +67,7 @@ impl IdentityProxy {
                         "denied a dedicated supervisor's request for an SVID outside its workload"
                     );
                 }
+
                 let text = format!(
                     "only nova:pod_uid:<uid> selectors for the dedicated pods of {workload} on this node are allowed"
                 );

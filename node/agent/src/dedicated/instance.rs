@@ -55,6 +55,7 @@ impl DedicatedInstance {
                 }
             }
         }
+
         Ok(())
     }
 }
@@ -85,6 +86,7 @@ mod tests {
             ("service-a", 1002, 1003)
         );
         assert_eq!(instance.socket, PathBuf::from("/run/a:b.sock"));
+
         for invalid in
             ["", "service-a", "service-a=1002", "service-a=1002:1003:", "service-a=x:1:/s", "A=1:1:/s", "=1:1:/s"]
         {
@@ -108,6 +110,7 @@ mod tests {
             let instances: Vec<DedicatedInstance> = ids.iter().zip(["a", "b"]).map(parse).collect();
             DedicatedInstance::check_unique_ids(&instances, &[1001], Some(2001))
         };
+
         check(&["1002:1002", "1003:1003"]).unwrap();
         for (ids, expected) in [
             (["1002:1002", "1002:1003"], "--dedicated b: user 1002"),

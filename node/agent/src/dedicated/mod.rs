@@ -62,6 +62,7 @@ pub async fn serve(
         identity: DelegatedIdentityServer::new(identity),
         credentials: Arc::new(CredentialService::new(workload, table, sources.credentials)),
     };
+
     let remedy = "if this uid is correct, set it with --dedicated";
     sockets::serve(listener, vec![instance.uid], remedy, move |stream| serve_connection(stream, router.clone())).await;
 }
@@ -75,6 +76,7 @@ async fn serve_connection(stream: UnixStream, router: Router) {
         .keep_alive_interval(Some(KEEP_ALIVE))
         .initial_stream_window_size(nova_proto::control::STREAM_WINDOW)
         .initial_connection_window_size(nova_proto::control::CONNECTION_WINDOW);
+
     if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%error, "dedicated supervisor connection failed");
     }
@@ -97,6 +99,7 @@ impl Router {
         if path.starts_with("/nova.supervisor.v1.") {
             return self.control.call(request).await;
         }
+
         self.identity.call(request).await
     }
 }

@@ -33,9 +33,11 @@ impl Accel {
                 format!("cannot read the guest kernel {} ({error}): specify one with --kernel", kernel.display());
             return Err(GuestError::Program(message));
         }
+
         if self != Self::Auto {
             return Ok(self);
         }
+
         let works = may_have_kvm() && boots_with_kvm(qemu, kernel);
         Ok(if works { Self::Kvm } else { Self::Tcg })
     }
@@ -56,6 +58,7 @@ pub(super) fn measure_tsc_khz() -> Option<u128> {
         let attempts = (0..16).filter_map(|_| Some((read_tsc()?, Instant::now(), read_tsc()?)));
         attempts.min_by_key(|(before, _, after)| after.wrapping_sub(*before))
     };
+
     let (first, start, _) = sample()?;
     std::thread::sleep(TSC_INTERVAL);
     let (last, end, _) = sample()?;
@@ -82,6 +85,7 @@ fn boots_with_kvm(qemu: &Path, kernel: &Path) -> bool {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn();
+
     let Ok(mut child) = child else { return false };
     let deadline = Instant::now() + KVM_PROBE_TIMEOUT;
     while Instant::now() < deadline {
@@ -91,6 +95,7 @@ fn boots_with_kvm(qemu: &Path, kernel: &Path) -> bool {
             Err(_) => break,
         }
     }
+
     let _ = child.kill();
     let _ = child.wait();
     false

@@ -146,7 +146,9 @@ impl GuestConfig {
             port: dependency.port,
             guest_ip: dependency.guest_ip.map(|ip| ip.to_string()).unwrap_or_default(),
         });
+
         let command = placement.guest.command.iter().map(|arg| guest_env.translate(arg)).collect();
+
         // A Kubernetes pod's apps are given no proxy variables.
         let is_pod = placement.sandbox.is_some();
         let ingress: Vec<Ingress> = placement.ingress_targets().into_iter().map(Ingress::from).collect();

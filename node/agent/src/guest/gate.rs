@@ -68,6 +68,7 @@ impl SocketGate {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         fs::rename(&self.hidden, &self.socket)
     }
 }

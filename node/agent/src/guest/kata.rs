@@ -77,12 +77,14 @@ impl KataGuests {
             let message = "pod has no sandbox: run `nova-agent sandbox` once the sandbox is running";
             return Err(GuestError::Program(message.to_owned()));
         };
+
         if let Some(Sandbox { kind, .. }) = &boot.placement.sandbox {
             create_export_dir(boot)?;
             if let SandboxKind::Runc { netns, cgroup_parent } = kind {
                 return start_runc(&self.programs, boot, id, netns, cgroup_parent).await;
             }
         }
+
         let deadline = Instant::now() + SANDBOX_TIMEOUT;
         let address = loop {
             match locate(&self.dirs, id).await {
@@ -91,11 +93,13 @@ impl KataGuests {
                 Err(error) => return Err(GuestError::Program(error_chain::format_error_chain(&error))),
             }
         };
+
         if let GuestLocation::Hybrid { socket } = &address {
             let pod_socket = boot.dirs.shared.join(&boot.placement.socket_file);
             link_muxer(socket, &pod_socket, &[&boot.ports.host[..], boot.ports.syscalls.as_slice()].concat())
                 .map_err(io_error("create supervisor links to", socket))?;
         }
+
         let guest_env = guest_env(&address);
         let mut guest = self.guest(ServiceGuest::new(id, address).with_config(boot, guest_env, &self.settings)?);
         guest.mirror_trust(boot.dirs, boot.placement);
@@ -125,6 +129,7 @@ impl KataGuests {
             }
             missed = if locate(&self.dirs, id).await.is_ok() { 0 } else { missed + 1 };
         }
+
         "shim is not responding".to_owned()
     }
 }

@@ -99,17 +99,20 @@ impl Microvm {
             VsockBackend::Device(program) => (program.as_path(), "install it, or set --vhost-device-vsock"),
             VsockBackend::Kernel => (Path::new(VHOST_VSOCK), "`modprobe vhost_vsock`, or use --vsock device"),
         };
+
         for (path, remedy) in [(options.qemu.as_path(), "install it, or set --qemu"), vsock] {
             if !path.exists() {
                 return Err(GuestError::Program(format!("{} is missing: {remedy}", path.display())));
             }
         }
+
         let file = run_dir.join("base.cpio");
         let base = (OnceCell::new_with((!runs_images).then(|| image.build(&file)).transpose()?), file);
         options.accel = options.accel.resolve(&options.qemu, &options.kernel)?;
         options.kernel =
             readable_copy(&options.kernel, &run_dir.join("kernel")).map_err(io_error("copy", &options.kernel))?;
         tracing::info!(accel = <&str>::from(options.accel), machine = ?options.machine, "microVM backend ready");
+
         // Under TCG the microvm machine has no reference to calibrate the TSC against, and the kernel hangs.
         let needs_tsc = matches!((options.machine, options.accel), (Machine::Microvm, Accel::Tcg));
         let tsc_khz = needs_tsc.then(|| measure_tsc_khz().unwrap_or(DEFAULT_TSC_KHZ));
@@ -123,6 +126,7 @@ impl Microvm {
             VsockBackend::Device(program) => program.clone(),
             VsockBackend::Kernel => VHOST_VSOCK.into(),
         };
+
         [self_exe, qemu, kernel]
             .into_iter()
             .chain(self.base.0.get().map(|base| &base.file))
@@ -148,18 +152,22 @@ impl Microvm {
         let serial = boot.dirs.console_log();
         chown_vmm_files(boot.vmm_user, &initrd, &serial)
             .map_err(io_error("grant the VMM user access to files in", private_dir))?;
+
         let backend = match &self.options.vsock {
             VsockBackend::Device(program) => self.serve_vsock(program, boot, &uplink).await?,
             VsockBackend::Kernel => Vec::new(),
         };
+
         let Storage { args, disks, helpers } = self.storage(boot).await?;
         let monitor = boot.launch_monitor(&self.options.self_exe)?;
+
         let devices = [self.vsock_device(boot.cid, &uplink), args].concat();
         let command = self.qemu(&boot.placement.guest, &initrd, devices, &serial);
         let mut launch = Launch::with_private_network(command).as_vmm(boot.vmm_user).with_disks(disks);
         if boot.cid.is_some() {
             launch = launch.with_device(Path::new(VHOST_VSOCK));
         }
+
         let qemu = boot.launch(super::QEMU, &self.options.self_exe, launch, "qemu.log")?;
         let watcher = serial::watch(&serial, boot.container.is_some());
         let children = [qemu].into_iter().chain(monitor).chain(backend).chain(helpers).chain([watcher]);
@@ -180,6 +188,7 @@ impl Microvm {
                 (self.base.0.get_or_try_init(|| off_thread(move || Ok(image.build(&file)?))).await?.clone(), None)
             }
         };
+
         // The kernel unpacks the archive into half of the memory that it and the archive leave.
         let needed_mib = KERNEL_MIB + base.file.metadata().map_or(0, |meta| (3 * meta.len()) >> 20);
         if boot.container.is_some() && u64::from(boot.placement.guest.memory_mib) < needed_mib {
@@ -187,6 +196,7 @@ impl Microvm {
                 "the VM cannot boot: give it more than {needed_mib} MiB of memory"
             )));
         }
+
         Ok(base.write_with_pod_segment(&config_bytes(boot, self.guest_env(&base))?, initrd)?)
     }
 
@@ -194,12 +204,14 @@ impl Microvm {
     async fn storage(&self, boot: &BootSpec<'_>) -> Result<Storage, GuestError> {
         let mut storage = Storage::default();
         let bus = self.bus();
+
         let devices = boot.container.map_or(&[][..], |container| &container.devices);
         if devices.len() >= MAX_DEVICES {
             // The vsock device, the image and the writable layer take three slots.
             let message = format!("a microVM has at most {} volumes and host mounts", MAX_DEVICES - 3);
             return Err(GuestError::Placement(format!("{message}: share a common parent directory")));
         }
+
         for device in devices {
             let name = &device.name;
             match &device.source {
@@ -223,6 +235,7 @@ impl Microvm {
                 DeviceSource::Directory(_) => {}
             }
         }
+
         Ok(storage)
     }
 
@@ -242,6 +255,7 @@ impl Microvm {
             format!("--socket={}", uplink.display()),
             format!("--uds-path={}", socket.display()),
         ];
+
         let device = Launch::with_private_network(command).no_symlinks_in(&boot.dirs.shared).as_vmm(boot.vmm_user);
         let vhost = boot.launch("vhost-device-vsock", &self.options.self_exe, device, "vhost.log")?;
         wait_for_socket(uplink, &vhost).await?;
@@ -290,10 +304,12 @@ impl Microvm {
     fn qemu(&self, guest: &nova_model::Launch, initrd: &Path, devices: Vec<String>, serial: &Path) -> Vec<String> {
         let memory = if guest.memory_mib == 0 { DEFAULT_MEMORY_MIB } else { guest.memory_mib };
         let cpus = guest.image.as_ref().and_then(|image| image.millicpus).map_or(1, |milli| milli.div_ceil(1000));
+
         let machine = match self.options.machine {
             Machine::Microvm => "microvm,memory-backend=mem",
             Machine::Q35 => "q35,memory-backend=mem",
         };
+
         let mut args = vec![self.options.qemu.display().to_string()];
         args.extend(
             ["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"].map(String::from),
@@ -301,6 +317,7 @@ impl Microvm {
         args.extend(self.options.accel.qemu_args().map(String::from));
         args.extend(["-smp", &cpus.to_string(), "-machine", machine, "-m"].map(String::from));
         args.push(memory.to_string());
+
         // The vhost-user backend maps guest memory, so it must be shared.
         args.extend(["-object".into(), format!("memory-backend-memfd,id=mem,size={memory}M,share=on")]);
         args.extend(devices);

@@ -100,6 +100,7 @@ impl PodDirs {
     /// `vmm_user` owns the shared directory and the `vmm` subdirectory, where the VMM creates its sockets.
     pub fn create(&self, socket_file: &str, vmm_user: Option<u32>) -> Result<(), GuestError> {
         dirs::create(&self.shared, 0o2770, vmm_user, self.gid).map_err(io_error("create", &self.shared))?;
+
         // Let the VMM's user traverse the directory to reach its own files.
         let mode = if vmm_user.is_some() { 0o711 } else { 0o700 };
         dirs::create(&self.private, mode, None, None).map_err(io_error("create", &self.private))?;
@@ -132,6 +133,7 @@ impl PodDirs {
             let _ = fs::remove_dir_all(&self.private);
             return;
         }
+
         for entry in fs::read_dir(&self.private).into_iter().flatten().flatten() {
             let path = entry.path();
             if path.is_dir() {
@@ -194,6 +196,7 @@ impl BootSpec<'_> {
             pod_uid: self.placement.pod_uid().to_owned(),
             file: self.placement.socket_file.clone(),
         };
+
         let monitor = MonitorConfig {
             guest: self.cid.map_or_else(hybrid, GuestAddress::Vsock),
             console_token: config.console_token,
@@ -202,6 +205,7 @@ impl BootSpec<'_> {
             tty: config.process.tty,
             stdin: config.process.stdin,
         };
+
         let path = self.dirs.private.join("monitor.json");
         write_private(&path, &to_json(&monitor)?)?;
         let command = vec![self_exe.display().to_string(), console::SUBCOMMAND.into(), path.display().to_string()];
@@ -215,6 +219,7 @@ impl BootSpec<'_> {
         let launch = if self.children.outlive_agent { launch.detached() } else { launch };
         let persist = |process: ProcessRecord| pods.update(pod_uid, |pod| pod.processes.push(process));
         let log = self.dirs.private.join(log);
+
         // A failure is explained from the log, so it must cover only this boot.
         let _ = fs::rename(&log, log.with_extension("previous.log"));
         ManagedProcess::start(name, self_exe, &launch, &log, &self.children.markers, persist)
@@ -325,6 +330,7 @@ impl Guest {
     fn adopt(processes: &[ProcessRecord]) -> (Self, Option<GuestError>) {
         let mut children = Vec::new();
         let mut missing = None;
+
         // Helpers were started before the guest and must stop after it.
         for process in processes.iter().rev() {
             match ManagedProcess::adopt(process, ADOPTED_GRACE_PERIOD) {
@@ -332,6 +338,7 @@ impl Guest {
                 None => missing = Some(GuestError::Exited(process.clone())),
             }
         }
+
         (Self { children, sandbox: None }, missing)
     }
 
@@ -384,11 +391,13 @@ impl Guest {
         if let Some(first) = self.children.first().filter(|_| !self.children.iter().any(has_finished)) {
             let _ = tokio::time::timeout(CAUSE_TIMEOUT, first.wait()).await;
         }
+
         // With `-no-reboot`, this is how QEMU ends after a triple fault, too.
         if let Some(qemu) = self.children.first().filter(|first| first.name() == QEMU && first.has_succeeded()) {
             let console = qemu.log().with_file_name(SERIAL_LOG);
             return format!("the VM crashed or powered off, perhaps for lack of memory, see {}", console.display());
         }
+
         let exited = self.children.iter().filter(|child| child.exit_message().is_some());
         exited.min_by_key(|child| child.name() == MONITOR).and_then(explain_exit).unwrap_or_default()
     }
@@ -432,12 +441,15 @@ async fn wait_for_socket(path: &Path, child: &ManagedProcess) -> Result<(), Gues
         if let Some(message) = explain_exit(child) {
             return Err(GuestError::Program(message));
         }
+
         if tokio::time::Instant::now() > deadline {
             let message = format!("timed out waiting for {} to create {}", child.name(), path.display());
             return Err(GuestError::Program(message));
         }
+
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
+
     Ok(())
 }
 

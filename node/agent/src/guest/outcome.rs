@@ -44,6 +44,7 @@ impl Outcome {
             let message = format!("exited with code {code}{error}");
             return Self { exit_code: Some(*code), message, is_start_error: started_at.is_none() };
         }
+
         let text = tail(console).unwrap_or_default();
         let see = |detail: &str| format!("{}, see {}", printable(detail), console.display());
         let (exit_code, message) = match parse_console(&text) {
@@ -63,6 +64,7 @@ fn parse_console(text: &str) -> Option<Result<u8, &str>> {
     if let Some(code) = last.and_then(|line| line.strip_prefix(EXIT_LINE)?.parse().ok()) {
         return Some(earlier.map_or(Ok(code), Err));
     }
+
     let panic = text.lines().rev().find_map(|line| line.get(line.find(PANIC_LINE)?..));
     last.and_then(|line| line.strip_prefix(ERROR_LINE)).or(panic).map(Err)
 }
@@ -102,6 +104,7 @@ mod tests {
         ] {
             assert_eq!(parse_console(text), expected, "{text}");
         }
+
         assert_eq!(printable("a\x1b[2J\u{202e}"), "a?[2J?");
     }
 }

@@ -80,6 +80,7 @@ impl ProcessGuests {
                            and `chmod 666 /dev/net/tun`";
             return if has_tun() { Ok(()) } else { Err(GuestError::Program(message.to_owned())) };
         }
+
         let Some(program) = boot.placement.guest.command.first().map(Path::new) else { return Ok(()) };
         let mut hidden = self.hide.iter().map(PathBuf::as_path).chain(["/tmp", "/run"].map(Path::new));
         match hidden.find(|dir| program.starts_with(dir) && !program.starts_with(GUEST_RUN)) {
@@ -127,6 +128,7 @@ fn container_mounts(container: &Container) -> ContainerMounts {
             DeviceSource::Disk { .. } => {}
         }
     }
+
     mounts
 }
 

@@ -37,6 +37,7 @@ pub(super) fn watch(console: &Path, must_boot: bool) -> ManagedProcess {
                 () = sleep(TRIM_INTERVAL) => {}
                 _ = &mut stop => return "stopped".to_owned(),
             }
+
             // The file system may not support holes, and the guest is of more use than the space.
             let _ = trim(&path);
             if deadline.take_if(|deadline| *deadline < Instant::now()).is_some()

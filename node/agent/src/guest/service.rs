@@ -46,9 +46,11 @@ impl ServiceGuest {
         let mut config: Map<String, Value> =
             serde_json::from_slice(&config_bytes(boot, guest_env)?).map_err(json_error)?;
         config.retain(|key, _| !APP_KEYS.contains(&key.as_str()));
+
         if boot.placement.sandbox.is_some() {
             config.insert("trust_dir".to_owned(), SANDBOX_TRUST_DIR.into());
         }
+
         config.extend(settings.clone());
         let ready_timeout_s = config.get("ready_timeout_s").and_then(Value::as_u64).unwrap_or(READY_TIMEOUT_S.into());
         let timeout = CONFIG_PUSH_TIMEOUT + Duration::from_secs(ready_timeout_s);

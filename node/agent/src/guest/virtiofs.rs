@@ -35,19 +35,23 @@ pub(super) async fn serve(
     app_uid: Option<u32>,
 ) -> Result<(ManagedProcess, PathBuf), GuestError> {
     let program = find_program("virtiofsd", boot.container.and_then(|container| container.virtiofsd.as_deref()))?;
+
     // Not in the VMM's directory, where a previous VMM may have planted symlinks.
     let socket = boot.dirs.private.join(format!("{tag}.sock"));
     let view = boot.dirs.private.join(tag);
     let _ = fs::remove_file(&socket);
     fs::create_dir_all(&view).map_err(io_error("create", &view))?;
+
     let mut command = vec![
         program.display().to_string(),
         format!("--socket-path={}", socket.display()),
         format!("--shared-dir={}", view.display()),
     ];
+
     // Without `CAP_FSETID`, a write clears the file's setuid and setgid bits.
     command.extend(["--sandbox=namespace", "--modcaps=-mknod:-setfcap:-fsetid", "--log-level=error"].map(String::from));
     let ids = |path| SubordinateIds::from_id_map(&fs::read_to_string(path).ok()?);
+
     // The group of an app that is not root is unknown here, so all groups map to the owner's.
     let gids = ids("/proc/self/gid_map").filter(|_| app_uid.is_none());
     for (kind, rules) in
@@ -55,6 +59,7 @@ pub(super) async fn serve(
     {
         command.extend(rules.iter().map(|rule| format!("--translate-{kind}={rule}")));
     }
+
     let launch = Launch::with_private_network(command).with_share(share.clone(), &view);
     let process = boot.launch("virtiofsd", self_exe, launch, &format!("{tag}.log"))?;
     wait_for_socket(&socket, &process).await?;
@@ -70,6 +75,7 @@ fn id_rules(owner: u32, app: Option<u32>, ids: Option<SubordinateIds>) -> Vec<St
     let owner = if (offset + 1..offset + end).contains(&owner) { 0 } else { owner };
     let app = app.unwrap_or(owner);
     let (split, resume) = if (1..end).contains(&app) { (app, app + 1) } else { (end, end) };
+
     let rules = [
         ("squash-guest", 0, owner, 1),
         ("guest", 1, offset + 1, split - 1),
@@ -79,6 +85,7 @@ fn id_rules(owner: u32, app: Option<u32>, ids: Option<SubordinateIds>) -> Vec<St
         ("host", offset + 1, 1, end - 1),
         ("host", owner, app, 1),
     ];
+
     let rules = rules.into_iter().filter(|(.., count)| *count > 0);
     rules.map(|(kind, from, to, count)| format!("{kind}:{from}:{to}:{count}")).collect()
 }

@@ -205,34 +205,42 @@ impl Launch {
         if launch.inner {
             return launch.run_inner();
         }
+
         match launch.parent {
             Some(parent) => die_with_parent(parent, launch.parent_death_signal())?,
             None => wait_for_start_signal()?,
         }
+
         launch.cgroup.as_deref().map_or(Ok(()), sandbox::enter_cgroup)?;
         launch.enter_network()?;
+
         if let Network::OfSandbox(view) = &launch.network {
             unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
             mounts::replace_run(&view.stage, &view.mounts)?;
         }
+
         if launch.mounts.is_some() {
             let others = CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
             unshare(CloneFlags::CLONE_NEWNS | others).context(UNSHARE_ERROR)?;
             return launch.monitor_child(None);
         }
+
         if launch.is_supervisor() && launch.parent.is_some() {
             return launch.monitor_child(Some(SUPERVISOR_GRACE_PERIOD));
         }
+
         if let Some(dir) = &launch.without_links {
             unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
             mounts::remount_nosymfollow(dir)?;
         }
+
         if let Some((share, target)) = &launch.share {
             unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
             mounts::make_private()?;
             share::open_views(&[share])?.iter().try_for_each(|view| share::mount_view(view, target))?;
             confine::enter_file_server()?;
         }
+
         launch.exec()
     }
 
@@ -262,6 +270,7 @@ impl Launch {
             Some(device) => Stdio::from(open_device(device)?),
             None => Stdio::null(),
         };
+
         let error = if self.is_vmm {
             let file = File::open(program).with_context(|| format!("cannot open {program}"))?;
             let mut command = confine::command(program, &file);
@@ -269,11 +278,13 @@ impl Launch {
             for (set, disk) in disks.iter().enumerate() {
                 command.args(["-add-fd", &format!("fd={},set={set}", disk.as_raw_fd())]);
             }
+
             confine::enter(self.user)?;
             if let Some(parent) = self.parent.filter(|_| self.user.is_some()) {
                 // Changing user cleared the parent-death signal.
                 die_with_parent(parent, Signal::SIGKILL)?;
             }
+
             command.args(args).stdin(input).exec()
         } else {
             Command::new(program).args(args).stdin(input).exec()

@@ -21,12 +21,14 @@ impl Launch {
         self.parent = Some(getpid().as_raw());
         let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD, Signal::SIGALRM]);
         signals.thread_block().context("cannot block signals")?;
+
         let (mut parent_end, child_end) = UnixStream::pair().context("cannot create a socket pair")?;
         let mut child = Command::new(std::env::current_exe()?)
             .args(self.to_args())
             .stdin(Stdio::from(OwnedFd::from(child_end)))
             .spawn()
             .context("cannot start the child")?;
+
         reply_to_ping(&mut parent_end);
         wait_for_exit(&mut child, &signals, timeout)
     }

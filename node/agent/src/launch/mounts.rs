@@ -100,15 +100,20 @@ impl Mounts {
         let read_only = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | locked_flags(&programs)?;
         mount(NONE, &programs, NONE, read_only, NONE).context("cannot make the programs read-only")?;
         bind_dir(&self.link, &nova.join("link"))?;
+
         if let Some(container) = &self.container {
             container.apply(&nova)?;
         }
+
         bind(&hosts, Path::new("/etc/hosts"))?;
         bind(&self.stage, Path::new("/run"))?;
+
         for dir in self.hide.iter().filter(|dir| dir.exists()) {
             tmpfs(dir, "mode=0755,size=4k")?;
         }
+
         tmpfs(Path::new("/tmp"), "mode=1777")?;
+
         // The kernel rejects a new procfs if parts of /proc are masked, as in a container. The old one will do.
         let _ = mount(Some("proc"), "/proc", Some("proc"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, NONE);
         std::env::set_current_dir("/").context("cannot change directory to /")
@@ -136,13 +141,16 @@ impl ContainerMounts {
         let storage = nova.join("storage");
         fs::create_dir(&storage)?;
         set_mode(&storage, 0o700)?;
+
         for (name, dir) in &self.directories {
             bind_dir(dir, &storage.join(name))?;
         }
+
         for ((name, _), view) in self.shares.iter().zip(&views) {
             fs::create_dir(storage.join(name))?;
             share::mount_view(view, &storage.join(name))?;
         }
+
         Ok(())
     }
 }

@@ -60,6 +60,7 @@ fn find_cgroups(root: &Path, cgroup: &Path) -> Vec<PathBuf> {
         let entries = fs::read_dir(root).into_iter().flatten().flatten();
         entries.filter(|entry| entry.file_name() != "cpuset").map(|entry| entry.path()).collect()
     };
+
     let relative = cgroup.strip_prefix("/").unwrap_or(cgroup);
     hierarchies.iter().map(|hierarchy| hierarchy.join(relative)).filter(|group| group.is_dir()).collect()
 }
@@ -78,11 +79,13 @@ mod tests {
             fs::create_dir_all(&group).unwrap();
             group
         };
+
         let memory = create("memory");
         let _cpuset = create("cpuset");
         let unified = create("");
         fs::create_dir(root.join("rdma")).unwrap();
         assert_eq!(find_cgroups(root, pod), [memory]);
+
         fs::write(root.join("cgroup.controllers"), "").unwrap();
         assert_eq!(find_cgroups(root, pod), [unified]);
     }

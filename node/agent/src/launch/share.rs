@@ -88,38 +88,47 @@ pub(super) fn open_views(shares: &[&Share]) -> anyhow::Result<Vec<OwnedFd>> {
     if shares.is_empty() {
         return Ok(Vec::new());
     }
+
     let mounts = MountTable::read().context("failed to read the mount table")?;
     let given: Vec<PathBuf> = shares.iter().flat_map(|share| share.private.clone()).collect();
     let mut hidden = private_paths(&given, &mounts);
     let protected: Vec<PathBuf> = shares.iter().flat_map(|share| share.protected.clone()).collect();
     let mut read_only = private_paths(&protected, &mounts);
     read_only.retain(|path| path.exists());
+
     // Sorted paths have their parents first.
     let mut pins = BTreeSet::new();
     for path in given.iter().chain(&hidden).chain(&protected).chain(&read_only) {
         resolve(path, &mut pins, &mut 0);
     }
+
     for path in &pins {
         let pin = clone_tree(CWD, path).and_then(|tree| attach(&tree, path));
         pin.with_context(|| format!("failed to pin {}", path.display()))?;
     }
+
     for path in &read_only {
         protect(path).with_context(|| format!("failed to make {} read-only", path.display()))?;
     }
+
     hidden.extend(kernel_paths(&mounts));
     let is_outermost = |path: &&PathBuf| !path.ancestors().skip(1).any(|parent| hidden.contains(parent));
     let mut covered: Vec<&PathBuf> = hidden.iter().filter(is_outermost).filter(|path| path.exists()).collect();
+
     // Files come first, because they need /dev/null.
     covered.sort_by_key(|path| path.is_dir());
     for path in &covered {
         cover(path).with_context(|| format!("failed to hide {}", path.display()))?;
     }
+
     let open =
         |share: &&Share| share.clone_source().with_context(|| format!("cannot share {}", share.source.display()));
     let views = shares.iter().map(open).collect();
+
     for path in covered.into_iter().chain(read_only.iter().rev()) {
         umount2(path, MntFlags::MNT_DETACH).with_context(|| format!("failed to unmount {}", path.display()))?;
     }
+
     views
 }
 
@@ -137,6 +146,7 @@ fn private_paths(dirs: &[PathBuf], mounts: &MountTable) -> BTreeSet<PathBuf> {
         }
         paths.insert(path);
     }
+
     paths.iter().map(|path| path.components().collect()).collect()
 }
 
@@ -151,6 +161,7 @@ pub(super) fn mount_view(tree: &OwnedFd, target: &Path) -> anyhow::Result<()> {
     if FileType::from_raw_mode(fstat(tree)?.st_mode).is_dir() {
         return attach(tree, target).with_context(context);
     }
+
     mount(Some("tmpfs"), target, Some("tmpfs"), MsFlags::empty(), Some("mode=0755")).with_context(context)?;
     fs::write(target.join(FILE_NAME), "").with_context(context)?;
     let read_only = MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
@@ -190,16 +201,19 @@ fn resolve(path: &Path, entries: &mut BTreeSet<PathBuf>, symlinks: &mut usize) -
             resolved.pop();
             continue;
         }
+
         resolved.push(component);
         if resolved.parent().is_some() && resolved.symlink_metadata().is_ok() {
             entries.insert(resolved.clone());
         }
+
         if let Some(target) = resolved.read_link().ok().filter(|_| *symlinks < MAX_SYMLINKS) {
             *symlinks += 1;
             resolved.pop();
             resolved = resolve(&resolved.join(target), entries, symlinks);
         }
     }
+
     resolved
 }
 

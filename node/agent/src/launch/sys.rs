@@ -15,17 +15,20 @@ const INSTRUCTION_SIZE: usize = size_of::<sock_filter>();
 pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
     nix::sys::prctl::set_no_new_privs()?;
     let (chunks, _) = program.as_chunks::<INSTRUCTION_SIZE>();
+
     let decode = |[code0, code1, jt, jf, k @ ..]: &[u8; INSTRUCTION_SIZE]| sock_filter {
         code: u16::from_ne_bytes([*code0, *code1]),
         jt: *jt,
         jf: *jf,
         k: u32::from_ne_bytes(*k),
     };
+
     let mut instructions: Vec<sock_filter> = chunks.iter().map(decode).collect();
     // An oversized program gets length 0, which the kernel rejects.
     let program =
         sock_fprog { len: c_ushort::try_from(instructions.len()).unwrap_or(0), filter: instructions.as_mut_ptr() };
     let no_flags: c_ulong = 0;
+
     // SAFETY: `program` points to at least `len` instructions in `instructions`, which outlives the call. The kernel
     // copies them and keeps no pointer.
     let result =
@@ -48,6 +51,7 @@ pub(super) fn set_mount_attributes(tree: BorrowedFd<'_>, attr_set: u64) -> io::R
     let attributes = libc::mount_attr { attr_set, attr_clr: 0, propagation: 0, userns_fd: 0 };
     let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
     let size = size_of_val(&attributes);
+
     // SAFETY: the path is NUL-terminated, and `attributes` has `size` bytes and outlives the call, which only reads both.
     let result = unsafe {
         libc::syscall(libc::SYS_mount_setattr, tree.as_raw_fd(), c"".as_ptr(), flags, ptr::from_ref(&attributes), size)

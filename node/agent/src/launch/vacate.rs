@@ -40,6 +40,7 @@ pub async fn vacate_uid(self_exe: &Path, user: u32) -> Result<(), VacateError> {
         loop {
             let mut command = Command::new(self_exe);
             command.args([SUBCOMMAND, &user.to_string()]).stdin(Stdio::null()).kill_on_drop(true);
+
             match command.status().await {
                 Ok(status) if status.success() => return Ok(()),
                 // The target processes can kill the helper first, so retry.
@@ -49,6 +50,7 @@ pub async fn vacate_uid(self_exe: &Path, user: u32) -> Result<(), VacateError> {
             }
         }
     };
+
     let result = timeout(Duration::from_secs(KILL_TIMEOUT_SECS.into()), run_helper).await;
     result.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|cause| VacateError { user, cause })
 }
@@ -60,8 +62,10 @@ pub async fn vacate_uid(self_exe: &Path, user: u32) -> Result<(), VacateError> {
 pub fn kill_user_processes(user: u32) -> anyhow::Result<()> {
     // `setresuid` treats -1 as "leave unchanged".
     ensure!(user != 0 && user != u32::MAX, "user {user} is reserved");
+
     // Bound the run time in case the agent has exited.
     alarm::set(KILL_TIMEOUT_SECS);
+
     // With CAP_KILL, the `kill(-1)` below would hit every user's processes.
     let mut caps = capabilities(None).context("cannot read process capabilities")?;
     caps.effective.remove(CapabilitySet::KILL);
@@ -70,12 +74,15 @@ pub fn kill_user_processes(user: u32) -> anyhow::Result<()> {
     let root = Uid::from_raw(0);
     let uid = Uid::from_raw(user);
     setresuid(uid, uid, root).with_context(|| format!("cannot switch to user {user}: run nova-agent as root"))?;
+
     // The kernel signals all processes atomically with respect to fork. Finding none is not an error.
     let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
     setresuid(root, root, root).context("cannot switch back to root")?;
+
     while has_processes(user) {
         sleep(POLL_INTERVAL);
     }
+
     Ok(())
 }
 

@@ -54,6 +54,7 @@ impl Mux {
             let forward = move |stream| forward_from_guest(stream, target.clone());
             tasks.spawn(accept(listener, Arc::clone(&permits), forward));
         }
+
         let listener = sockets::listen(&mux.socket, 0o660, None)?;
         tasks.spawn(accept(listener, permits, move |stream| forward_from_host(stream, mux.guest.clone())));
         while tasks.join_next().await.is_some() {}
@@ -81,6 +82,7 @@ where
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };
+
         // Over the limit, the stream is dropped and the client sees EOF.
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let connection = handle(stream);
@@ -113,6 +115,7 @@ async fn read_connect(stream: &mut UnixStream) -> Option<u32> {
         if byte == b'\n' {
             return link::parse_hybrid_connect(&line);
         }
+
         line.push(byte);
         if line.len() >= link::MAX_HYBRID_LINE_LEN {
             return None;

@@ -14,12 +14,14 @@ impl TestMux {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("pod")).unwrap();
         std::fs::create_dir(dir.path().join("guest")).unwrap();
+
         let mux =
             Mux { socket: dir.path().join("pod/v.sock"), guest: dir.path().join("guest"), host_ports: vec![15001] };
         let task = tokio::spawn(async move { mux.run().await.unwrap() });
         while UnixStream::connect(dir.path().join("pod/v.sock")).await.is_err() {
             tokio::task::yield_now().await;
         }
+
         Self { dir, _task: task }
     }
 
@@ -76,6 +78,7 @@ async fn loses_half_close_from_host() {
     host.read_exact(&mut ok).await.unwrap();
     host.shutdown().await.unwrap();
     assert_eq!(read_to_eof(&mut guest).await, b"request", "data sent before EOF is delivered");
+
     let _ = guest.write_all(b"response").await;
     assert_eq!(read_to_eof(&mut host).await, b"", "the response is lost");
 }
@@ -89,6 +92,7 @@ async fn loses_half_close_from_guest() {
     guest.shutdown().await.unwrap();
     let (mut host, _) = listener.accept().await.unwrap();
     assert_eq!(read_to_eof(&mut host).await, b"request");
+
     let _ = host.write_all(b"response").await;
     assert_eq!(read_to_eof(&mut guest).await, b"");
 }

@@ -67,6 +67,7 @@ impl Ipam {
                 _ => records.remove(&name),
             }
         }
+
         Ok(Self { cooldown, leases: Mutex::new(leases), changed: watch::Sender::new(()), records })
     }
 
@@ -90,6 +91,7 @@ impl Ipam {
             let cooldown = u64::try_from(self.cooldown.as_millis()).unwrap_or(u64::MAX);
             self.persist(ip, pod, Some(now_ms().saturating_add(cooldown)));
         }
+
         drop(leases);
         self.changed.send_replace(());
         held
@@ -118,6 +120,7 @@ impl Ipam {
             Some(Lease::Held(_)) => return Ok(()),
             _ => {}
         }
+
         leases.insert(ip, Lease::Held(pod.to_owned()));
         self.persist(ip, pod, None);
         Ok(())
@@ -180,12 +183,14 @@ mod tests {
         first.try_acquire(IP, "in use").unwrap();
         first.try_acquire(other, "gone").unwrap();
         assert!(first.release(other, "gone"));
+
         drop(first);
         let next = open(long);
         assert!(next.try_acquire(IP, "new").is_err(), "the previous holder may have just exited");
         assert!(next.try_acquire(other, "new").is_err());
         assert_eq!(next.try_acquire(IP, "in use"), Ok(()), "the previous holder keeps its address");
         assert!(next.release(IP, "in use"));
+
         let uncooled = open(Duration::ZERO);
         assert_eq!(uncooled.try_acquire(IP, "new"), Ok(()), "stored cooldowns are clamped to the current setting");
     }

@@ -58,6 +58,7 @@ impl Routes {
         let Self::External(shared) = self else { return Ok(false) };
         let namespace = network.map(DedicatedNetwork::namespace).or_else(|| shared.clone());
         let (result_tx, result) = tokio::sync::oneshot::channel();
+
         // `setns` affects the whole thread, so use a disposable one.
         std::thread::spawn(move || {
             let _ = result_tx.send(apply_in_namespace(namespace, ip, op));
@@ -83,14 +84,17 @@ fn apply_in_namespace(namespace: Option<PathBuf>, ip: IpAddr, op: RouteOp) -> Re
         };
         setns(file, CloneFlags::CLONE_NEWNET).map_err(|error| RouteError::Namespace(error.into()))?;
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(RouteError::Namespace)?.block_on(async {
         let (connection, netlink, _) = rtnetlink::new_connection().map_err(RouteError::Namespace)?;
         tokio::spawn(connection);
+
         let (result, noop_errno) = match op {
             RouteOp::Add => (netlink.route().add(route_message(ip)).execute().await, nix::errno::Errno::EEXIST),
             RouteOp::Remove => (netlink.route().del(route_message(ip)).execute().await, nix::errno::Errno::ESRCH),
         };
+
         match result {
             Ok(()) => Ok(true),
             Err(rtnetlink::Error::NetlinkError(message)) if message.raw_code() == -(noop_errno as i32) => Ok(false),

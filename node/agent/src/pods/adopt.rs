@@ -56,11 +56,13 @@ impl Node {
         let known: Vec<ProcessRecord> = pod_processes.chain(self.supervisors.orphan_processes()).collect();
         self.children.markers.stop_strays(&known).await;
         let mut pods = Vec::new();
+
         let mut adopted = Vec::new();
         let mut cleanups = Vec::new();
         for (pod_uid, record) in records {
             self.restore_generation(&pod_uid, record.generation);
             let desired = DesiredState::from_record(&pod_uid, record.placed.as_ref());
+
             let (guest, missing) = self.guests.adopt(&record).await;
             let exited = missing.map(|error| format_error_chain(&error));
             match exited.map_or_else(|| self.check_adoptable(&pod_uid, &record), Err) {
@@ -69,6 +71,7 @@ impl Node {
                     if let Some(cid) = guest.cid().or_else(|| record.boot.as_ref()?.cid) {
                         self.children.cids.reserve(&pod_uid, cid);
                     }
+
                     let routed = record.boot.is_some_and(|boot| boot.routed.is_some());
                     let generation = record.generation;
                     adopted.push(placement.clone());
@@ -83,15 +86,18 @@ impl Node {
                 }
             }
         }
+
         if let Some(syscalls) = &self.syscalls {
             syscalls.publish();
         }
+
         futures_util::future::join_all(cleanups).await;
         for placement in adopted {
             if let Err(error) = self.ensure_supervisor(&placement).await {
                 self.history.record(placement.pod_uid(), 0, Step::Failed, format_error_chain(&error));
             }
         }
+
         pods
     }
 
@@ -105,6 +111,7 @@ impl Node {
         if let Some(network) = workload.and_then(|workload| self.supervisors.network_of(&workload)) {
             link[NETWORK_KEY] = json!(network);
         }
+
         link
     }
 
@@ -114,18 +121,22 @@ impl Node {
         let boot = record.boot.as_ref().filter(|_| record.ended.is_none());
         let Some(boot) = boot else { return Err("guest had not started or was about to stop".into()) };
         let token = boot.token.as_deref().ok_or("previous agent ran without --keep")?;
+
         if !self.children.outlive_agent {
             return Err("this agent runs without --keep".into());
         }
+
         let placement =
             Placement::deserialize(&boot.placement).map_err(|reason| format!("invalid stored placement: {reason}"))?;
         let token = hex::decode(token).ok().and_then(|token| token.try_into().ok()).map(BootToken);
         let token = token.ok_or("invalid stored boot token")?;
+
         let published_state = State::try_from(boot.published_state).ok().filter(|state| *state != State::Unspecified);
         let published_state = published_state.ok_or("invalid stored endpoint state")?;
         if placement.sandbox.is_some() && published_state == State::Pending {
             return Err("guest may not have received its configuration".into());
         }
+
         self.check_external_supervisor(&placement).map_err(|error| error.to_string())?;
         if boot.link != self.link_record(&placement) {
             return Err("this agent uses different ports or a different guest backend".into());
@@ -133,6 +144,7 @@ impl Node {
         if !placement.shares_kernel() && !self.children.users.reserve(pod_uid, boot.vmm_user) {
             return Err("VMM user is outside --vmm-users".into());
         }
+
         // Lease the address last, so that no failure path has to release it.
         self.ipam.try_acquire(placement.endpoint.ip, pod_uid).map_err(|_| "address is held by another pod")?;
         Ok((placement, token, published_state))
@@ -141,11 +153,13 @@ impl Node {
     fn adopt(&self, adopted: AdoptedGuest) {
         let AdoptedGuest { placement, guest, generation, token, published_state, .. } = &adopted;
         let pod_uid = placement.pod_uid().to_owned();
+
         let generation = *generation;
         let backend = self.backend(placement);
         if let Some(syscalls) = &self.syscalls {
             syscalls.register_adopted(placement, generation, &token.0, &backend);
         }
+
         // Its supervisors are still serving it but have not reconnected yet. An external dedicated supervisor has at
         // least slot 0.
         let slots = if placement.dedicated { 1 } else { self.ports.host.len() };
@@ -154,6 +168,7 @@ impl Node {
         for slot in (0..2).take(slots) {
             self.table.register_disconnected(SlotKey { dedicated: dedicated.clone(), slot });
         }
+
         let socket = self.delivery.resolve(placement);
         self.table.upsert(endpoint(placement, generation, &token.0, *published_state, &backend, socket.as_ref()));
         self.history.record(&pod_uid, generation, Step::Adopted, guest.describe_pids());
@@ -164,11 +179,13 @@ impl Node {
     async fn abandon(&self, pod_uid: String, record: PodRecord, mut guest: Guest, reason: String) {
         let placement = record.boot.as_ref().and_then(|boot| Placement::deserialize(&boot.placement).ok());
         let was_known = record.boot.is_some() || record.ended.is_some();
+
         if let Some((flows, placement)) = self.flows.as_ref().zip(placement)
             && let Err(error) = flows.remove(placement.endpoint.ip).await
         {
             self.history.record(&pod_uid, record.generation, Step::Failed, error.to_string());
         }
+
         if record.boot.is_some() || !record.processes.is_empty() {
             guest.stop().await;
             self.record_abandoned(&record, &reason);
@@ -177,6 +194,7 @@ impl Node {
             let shared = self.guest_root.join(&pod_uid);
             PodDirs { shared, private: self.run_dir.join("pods").join(&pod_uid), gid: None }.remove(true);
         }
+
         self.children.users.release(&pod_uid).await;
         if let Some(boot) = record.boot
             && let Some(address) = boot.routed
@@ -185,10 +203,12 @@ impl Node {
         {
             self.history.record(&pod_uid, record.generation, Step::Failed, error.to_string());
         }
+
         // A record without a placement can also be one that was unreadable, and then the container must survive.
         if let Some(images) = self.images.as_ref().filter(|_| record.placed.is_none() && was_known) {
             images.remove_container(&pod_uid).await;
         }
+
         self.children.on_pod_removed(&pod_uid);
     }
 
@@ -200,6 +220,7 @@ impl Node {
         let Some(placement) = placement.and_then(|placement| Placement::deserialize(placement).ok()) else { return };
         let has_run =
             self.container_status(&placement).map_or(booted.is_some(), |status| status != ContainerStatus::default());
+
         if record.ended.is_none() && has_run {
             let outcome = self.outcome(&placement, &format!("the guest did not outlast the agent's restart: {reason}"));
             let was_drained = record.placed.as_ref().is_some_and(|placed| placed.is_drained);

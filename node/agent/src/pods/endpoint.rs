@@ -24,6 +24,7 @@ pub(super) fn endpoint(
     let endpoint = &placement.endpoint;
     let file = socket.and_then(SocketStatus::file);
     let backend = file.map_or_else(|| wire_backend(backend), |file| WireBackend::Uds(UdsCarrier { file }));
+
     // A container without a usable socket falls back to a relay. Omit its request, or supervisors would treat it as a
     // guest asking for an unsupported delivery.
     let requested = socket.filter(|socket| socket.path.is_some() || !placement.is_container());
@@ -71,6 +72,7 @@ fn port(port: &Port, plan: &HealthPlan) -> control::Port {
         PortTarget::Tcp(number) => (u32::from(*number), String::new()),
         PortTarget::Socket(file) => (0, file.clone()),
     };
+
     let protocol = if port.protocol == Protocol::Tcp { "raw" } else { port.protocol.as_str() };
     control::Port {
         name: port.name.to_string(),

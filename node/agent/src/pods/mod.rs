@@ -161,6 +161,7 @@ impl Node {
 
     fn dirs(&self, placement: &Placement) -> PodDirs {
         let pod_uid = placement.pod_uid();
+
         // Access to a guest's socket is access to its relay, so a dedicated pod's directory is restricted to its own
         // supervisor's group.
         let gid = match placement.dedicated_workload() {
@@ -281,6 +282,7 @@ impl Pods {
                 self.set_desired(handle, |desired| desired.goal = Goal::Removed);
             }
         }
+
         for placement in placements {
             match self.handles.get(placement.pod_uid()) {
                 Some(handle) => self.set_desired(handle, |desired| {
@@ -294,9 +296,11 @@ impl Pods {
                         }
                         None => current != next,
                     };
+
                     if is_changed || desired.goal == Goal::Removed {
                         desired.goal = Goal::AsPlaced;
                     }
+
                     desired.placement = placement;
                 }),
                 None => {
@@ -391,6 +395,7 @@ impl PodHandle {
     fn start(node: &Arc<Node>, desired: DesiredState) -> Self {
         let placement = &desired.placement;
         let dirs = node.dirs(placement);
+
         // A drained pod has run before and so has a generation. A starting pod does not yet.
         let is_drained = desired.goal == Goal::Stopped;
         let (status, status_rx) = watch::channel(PodStatus {
@@ -405,6 +410,7 @@ impl PodHandle {
             private_dir: dirs.private.clone(),
             ..PodStatus::default()
         });
+
         let (desired, desired_rx) = watch::channel(desired);
         let task = tokio::spawn(PodActor::new(Arc::clone(node), desired_rx, status, dirs).run());
         Self { desired, status: status_rx, task }

@@ -43,6 +43,7 @@ pub(super) fn hand_over(private_dir: &Path, uid: u32, gid: u32) -> io::Result<()
         }
         chown_recursive(private_dir, uid, gid)?;
     }
+
     dirs::create(private_dir, 0o700, Some(uid), Some(gid))
 }
 
@@ -61,6 +62,7 @@ fn chown_recursive(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
             lchown(entry.path(), Some(uid), Some(gid))?;
         }
     }
+
     Ok(())
 }
 
@@ -90,16 +92,20 @@ mod tests {
         symlink(&foreign, private_dir.join("link")).unwrap();
         let error = hand_over(&private_dir, USERS[1], USERS[1]).expect_err("the first user may still have processes");
         assert!(error.to_string().contains(&USERS[0].to_string()), "{error}");
+
         fs::create_dir(&store).unwrap();
         for path in [&private_dir, &store] {
             fs::set_permissions(path, Permissions::from_mode(0o777)).unwrap();
         }
+
         reclaim(dir.path(), USERS[0]).unwrap();
         let meta = fs::metadata(&private_dir).unwrap();
         assert_eq!((meta.uid(), meta.mode() & 0o777), (0, 0o700));
+
         hand_over(&private_dir, USERS[1], USERS[1]).unwrap();
         let owners = [&private_dir, &log, &store, &foreign].map(|path| owner(path));
         assert_eq!(owners, [Some(USERS[1]), Some(USERS[1]), Some(USERS[1]), Some(0)]);
+
         let mode = fs::metadata(&store).unwrap().mode();
         assert_eq!(mode & 0o777, 0o700, "a writable subdirectory would allow a symlink swap");
     }

@@ -131,10 +131,12 @@ impl SupervisorMonitor {
     async fn run(self, orphan: Option<SupervisorRecord>, mut stopped: watch::Receiver<bool>, replace: Arc<Notify>) {
         let name = self.status.borrow().name.clone();
         let mut backoff = Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
+
         let mut process = self.adopt(&name, orphan).await;
         if process.is_none() {
             self.launcher.kill_leftovers(&name, self.user).await;
         }
+
         loop {
             let reason = match process.take().map_or_else(|| self.spawn(&name), Ok) {
                 Ok(mut child) => {
@@ -144,9 +146,11 @@ impl SupervisorMonitor {
                         () = stop_requested(&mut stopped) => None,
                         () = replace.notified() => None,
                     };
+
                     child.stop().await;
                     self.launcher.kill_leftovers(&name, self.user).await;
                     self.status.send_modify(|status| (status.pid, status.is_outdated) = (0, false));
+
                     match exit {
                         Some(exit_reason) => exit_reason,
                         None if *stopped.borrow() || stopped.has_changed().is_err() => {
@@ -157,11 +161,13 @@ impl SupervisorMonitor {
                 }
                 Err(error) => format!("cannot start {}: {error}", self.program(&name).display()),
             };
+
             tracing::warn!(supervisor = name, "{reason}; restarting");
             self.status.send_modify(|status| {
                 status.restarts += 1;
                 status.reason = reason;
             });
+
             tokio::select! {
                 () = backoff.wait() => {}
                 () = stop_requested(&mut stopped) => return self.launcher.records.remove(&name),
@@ -176,20 +182,24 @@ impl SupervisorMonitor {
             stop_orphan(name, &process, "this agent runs without --keep").await;
             return None;
         }
+
         if config != self.config {
             stop_orphan(name, &process, "configuration path changed").await;
             return None;
         }
+
         if network != self.dedicated_network {
             stop_orphan(name, &process, "network changed").await;
             return None;
         }
+
         let adopted = ManagedProcess::adopt(&process, ADOPTED_GRACE_PERIOD);
         let log = process.log.display();
         match &adopted {
             Some(_) => tracing::info!(supervisor = name, pid = process.pid, "adopted supervisor"),
             None => tracing::warn!(supervisor = name, "supervisor exited while the agent was down, see {log}"),
         }
+
         let is_outdated = adopted.is_some() && started_with.is_some_and(|old| Some(old) != self.inputs(name));
         self.status.send_modify(|status| status.is_outdated = is_outdated);
         adopted
@@ -215,6 +225,7 @@ impl SupervisorMonitor {
         let launch = Launch::supervisor(command, namespace);
         let launch = if records.is_persistent() { launch.detached() } else { launch };
         let log = logs.join(format!("{name}.log"));
+
         ManagedProcess::start("supervisor", self_exe, &launch, &log, &ProcessMarkers::new(run_dir), |process| {
             records.update(name, |record| {
                 record.config.clone_from(&self.config);

@@ -88,6 +88,7 @@ impl Supervisors {
         if let Some(dedicated) = &dedicated {
             dedicated.restore(&orphans);
         }
+
         let syscalls = syscalls.map(|config| (SYSCALL_SUPERVISOR.to_owned(), config));
         let configs = (0..).map(shared_name).zip(shared).chain(syscalls).collect();
         let launcher = Arc::new(launcher);
@@ -147,6 +148,7 @@ impl Supervisors {
             dedicated.reassign(pod_uid, None).await;
             return Ok(());
         };
+
         // Exclusive, because a starting supervisor may reuse the directory or UID of a stopping one.
         let _exclusive_guard = dedicated.lifecycle_lock.write().await;
         dedicated.reassign(pod_uid, Some(workload)).await;
@@ -159,11 +161,13 @@ impl Supervisors {
         if lock(&self.orphans).is_empty() {
             return;
         }
+
         // Block starts, which could reuse an orphan's directory or UID.
         let _shared_guard = match &self.dedicated {
             Some(dedicated) => Some(dedicated.lifecycle_lock.read().await),
             None => None,
         };
+
         for (name, record) in self.take_unneeded() {
             if let Some(process) = &record.process {
                 managed::stop_orphan(&name, process, "no workload needs it").await;

@@ -97,6 +97,7 @@ impl SupervisorOptions {
         if is_needed && !program.exists() {
             bail!("{} is missing: set --supervisor-program to the supervisor binary", program.display());
         }
+
         Ok(program)
     }
 }
@@ -130,13 +131,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("supervisor.toml");
         fs::write(&config, "[identity]\nsource = \"files\"\ntrust_domain = \"prod.example\"\n").unwrap();
+
         let resolve = |args: &[&str]| {
             let mut options = TestCli::try_parse_from([&["nova-agent"][..], args].concat()).unwrap().options;
             options.resolve_trust_domain();
             options.trust_domain
         };
+
         let config = config.to_str().unwrap();
         assert_eq!(resolve(&["--supervisor", config]).as_deref(), Some("prod.example"));
+
         let explicit = resolve(&["--supervisor", config, "--trust-domain", "other.example"]);
         assert_eq!(explicit.as_deref(), Some("other.example"));
         assert_eq!(resolve(&["--supervisor", "/none"]), None);

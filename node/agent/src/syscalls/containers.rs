@@ -38,6 +38,7 @@ impl SyscallIntegration {
     pub async fn ticket(&self, pod_uid: &str, image: ImageDigest) -> Result<Ticket, SyscallError> {
         let token = lock(&self.rows).get(pod_uid).and_then(|row| hex::decode(row["boot_token"].as_str()?).ok());
         let token = token.and_then(|token| token.try_into().ok()).ok_or(SyscallError::NoForwarder)?;
+
         let socket = self.config()?.socket;
         let rows = ready::profiles(&socket).await.map_err(|error| SyscallError::Unavailable(socket, error))?;
         let mut rows = rows.as_array().into_iter().flatten();
@@ -70,6 +71,7 @@ pub(crate) fn check_selection(
     if placement.endpoint.image.is_some() && is_supervised && is_external {
         return Err(SyscallError::ExternalApp(id()));
     }
+
     Ok(())
 }
 
@@ -99,6 +101,7 @@ mod tests {
             assert_eq!(is_accepted(&single), !(is_supervised && is_external));
             assert!(check_selection(&pod(""), is_supervised, is_external).is_ok());
         }
+
         assert!(!pod("").needs_restart(&containers), "a new profile must not restart a running guest");
     }
 }

@@ -120,6 +120,7 @@ impl SyscallIntegration {
             let has_no_need = self.optional || placement.container_profiles;
             return if has_no_need { Ok(()) } else { Err(SyscallError::NoImage(endpoint.workload.id.clone())) };
         };
+
         let config = self.config()?;
         if config.recordings.is_none() {
             reject_recording(placement)?;
@@ -127,6 +128,7 @@ impl SyscallIntegration {
         if !config.record && !is_recorded(placement) {
             self.check_profile(&config, endpoint, image)?;
         }
+
         let row = endpoint_entry(placement, generation, token, backend);
         self.update(|rows| drop(rows.insert(placement.pod_uid().to_owned(), row)))
     }
@@ -174,6 +176,7 @@ impl SyscallIntegration {
         if profiles.has_profile(&app) {
             return Ok(());
         }
+
         let diagnostics: String = diagnostics.iter().map(|diagnostic| format!("; {diagnostic}")).collect();
         let dir = config.profiles.dir.clone();
         Err(SyscallError::NoProfile { id: id.clone(), image: image.clone(), dir, diagnostics })
@@ -182,16 +185,20 @@ impl SyscallIntegration {
     /// Updates the entries and atomically rewrites the endpoints file.
     fn update(&self, change: impl FnOnce(&mut BTreeMap<String, Value>)) -> Result<(), SyscallError> {
         let Config { endpoints: path, run_as, socket, .. } = self.config()?;
+
         // Hold the lock until the file is written, so that a stale state cannot overwrite a newer one.
         let mut rows = lock(&self.rows);
         change(&mut rows);
+
         // JSON is valid YAML.
         let text = format!("{:#}\n", json!({ "endpoints": rows.values().collect::<Vec<_>>() }));
         let reader = run_as.or_else(|| assigned_owner(&path));
         replace_file(&path, &text, reader).map_err(|error| SyscallError::Write(path, error))?;
+
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(ready::request_reload(socket));
         }
+
         Ok(())
     }
 }
@@ -219,6 +226,7 @@ fn endpoint_entry(placement: &Placement, generation: u64, token: &[u8; 16], back
             json!({"hybrid": {"file": file, "half_close": half_close, "vmm_uid": vmm_uid}})
         }
     };
+
     let mut entry = json!({
         "workload_id": endpoint.workload.id.as_str(),
         "tenant": endpoint.workload.tenant.as_str(),
@@ -228,13 +236,16 @@ fn endpoint_entry(placement: &Placement, generation: u64, token: &[u8; 16], back
         "boot_token": hex::encode(token),
         "backend": backend,
     });
+
     match &endpoint.image {
         Some(image) => entry["image"] = image.as_str().into(),
         None => entry["container_profiles"] = true.into(),
     }
+
     if is_recorded(placement) {
         entry["guest"] = json!({"image": endpoint.image, "record_syscalls": true});
     }
+
     entry
 }
 
@@ -251,9 +262,11 @@ fn replace_file(path: &Path, text: &str, reader: Option<(u32, u32)>) -> io::Resu
     let mut file = tempfile::Builder::new().prefix(".endpoints").tempfile_in(parent_dir(path))?;
     file.write_all(text.as_bytes())?;
     file.as_file().set_permissions(Permissions::from_mode(0o400))?;
+
     if let Some((uid, gid)) = reader {
         chown(file.path(), Some(uid), Some(gid))?;
     }
+
     file.persist(path).map_err(|error| error.error)?;
     Ok(())
 }
@@ -310,6 +323,7 @@ mod tests {
             },
             "nova": {"programs": [], "execute": ["/bin"]},
         });
+
         let profile = Profile::parse(profile.to_string().as_bytes()).unwrap();
         let (owner, owners) = key("owner");
         let (security, security_keys) = key("security");
@@ -330,6 +344,7 @@ mod tests {
         let error = admit(&pod(&image("1"))).unwrap_err().to_string();
         let command = "nova-policy profile propose --log syscalls.jsonl --workload a --image sha256:1111";
         assert!(error.contains(command), "{error}");
+
         publish(dir.path());
         admit(&pod(&image("1"))).unwrap();
         admit(&pod(&image("2"))).expect_err("the profile is for another image");
@@ -359,9 +374,11 @@ mod tests {
         let syscalls = SyscallIntegration::new(&config, true).unwrap();
         let admit = |keys: &str| syscalls.admit(&pod(keys), 1, &TOKEN, &BACKEND);
         assert!(matches!(admit(&(image("1") + guest)), Err(SyscallError::CannotRecord(_))));
+
         fs::write(&config, fs::read_to_string(&config).unwrap() + "[recording]\ndir = \"recordings\"\n").unwrap();
         assert!(matches!(admit(guest), Err(SyscallError::CannotRecord(_))), "it would run unsupervised");
         assert!(matches!(admit(&image("1")), Err(SyscallError::NoProfile { .. })), "other pods need a profile");
+
         admit(&(image("1") + guest)).unwrap();
         let table = nova_model::parse("endpoints", &fs::read_to_string(dir.path().join("endpoints.yaml")).unwrap());
         assert!(table.unwrap().endpoints[0].spec.guest.as_ref().unwrap().record_syscalls);
@@ -385,14 +402,17 @@ mod tests {
             let text = fs::read_to_string(&file).unwrap();
             nova_model::parse("endpoints.yaml", &text).unwrap().endpoints
         };
+
         let syscalls = SyscallIntegration::new(&config, false).unwrap();
         assert!(rows().is_empty());
+
         syscalls.admit(&pod(&image("1")), 3, &TOKEN, &BACKEND).unwrap();
         let entry = rows().remove(0);
         assert_eq!((entry.endpoint.generation, entry.boot_token.map(|token| token.0)), (3, Some(TOKEN)));
         assert_eq!(entry.endpoint.image, pod(&image("1")).endpoint.image);
         assert_eq!(entry.backend, Some(BACKEND));
         assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o400);
+
         syscalls.unregister("pod-a");
         assert!(rows().is_empty());
     }

@@ -18,6 +18,7 @@ impl ProfileCache {
         // `Profiles` reads these files only once, so rebuild it when they change. The supervisor updates the serials
         // file whenever it sees new profiles.
         let versions = file_watch::versions([path.to_owned()].into_iter().chain(config.profiles.serials.clone()));
+
         // Hold the lock while loading, so that concurrent pod starts do not repeat the work.
         let mut cached = lock(&self.0);
         let current = cached.take().filter(|(cached_versions, _)| *cached_versions == versions);
@@ -43,6 +44,7 @@ mod tests {
         let (first, diagnostics) = cache.get(&path, &config);
         assert!(!diagnostics.is_empty(), "there are no keys");
         assert!(Arc::ptr_eq(&first, &cache.get(&path, &config).0), "the cached profiles are reused");
+
         std::fs::write(dir.path().join("serials.json"), "{}").unwrap();
         assert!(!Arc::ptr_eq(&first, &cache.get(&path, &config).0), "a serials change invalidates the cache");
     }

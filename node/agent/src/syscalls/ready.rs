@@ -71,6 +71,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("s");
         assert!(matches!(check(&socket).await, Err(ProbeError::Unreachable(_))));
+
         let listener = UnixListener::bind(&socket).unwrap();
         for (response, is_ready) in [("{\"result\":{\"ready\":true}}", true), ("{\"result\":{\"ready\":false}}", false)]
         {
@@ -81,6 +82,7 @@ mod tests {
                 assert_eq!(request, *b"{\"op\":\"ready\"}\n");
                 stream.write_all(format!("{response}\n").as_bytes()).await.unwrap();
             };
+
             let (result, ()) = tokio::join!(check(&socket), server);
             assert_eq!(result.is_ok(), is_ready, "{result:?}");
         }

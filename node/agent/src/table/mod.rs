@@ -105,14 +105,17 @@ impl EndpointTable {
             // that it holds no connections.
             inner.acks.retain(|(uid, _), status| *uid != endpoint.pod_uid || status.phase() != Phase::Rejected);
         }
+
         let previous = inner.endpoints.insert(endpoint.pod_uid.clone(), endpoint.clone());
         inner.revision += 1;
+
         inner.publish(|Session { key, .. }| {
             if is_visible(key, &endpoint) {
                 return Some(Op::Upsert(endpoint.clone()));
             }
             previous.as_ref().filter(|old| is_visible(key, old)).map(|old| Op::Remove(endpoint_key(old)))
         });
+
         drop(inner);
         self.notify();
     }
@@ -123,6 +126,7 @@ impl EndpointTable {
         if inner.endpoints.get(pod_uid).is_none_or(|endpoint| endpoint.generation != generation) {
             return false;
         }
+
         let Some(old) = inner.endpoints.remove(pod_uid) else { return false };
         inner.revision += 1;
         inner.publish(|Session { key, .. }| is_visible(key, &old).then(|| Op::Remove(endpoint_key(&old))));
@@ -138,11 +142,13 @@ impl EndpointTable {
         let changed = replicas.iter().filter(|(workload, ips)| inner.replicas.get(workload) != Some(ips));
         let removed = inner.replicas.keys().filter(|workload| !replicas.contains_key(workload));
         let upsert = changed.map(to_replicas).collect();
+
         let remove = removed.map(ToString::to_string).collect();
         let update = proto::ReplicaUpdate { upsert, remove };
         if update == proto::ReplicaUpdate::default() {
             return;
         }
+
         inner.replicas = replicas;
         inner.revision += 1;
         inner.publish(|session| session.accepts_replicas.then(|| Op::Replicas(update.clone())));
@@ -157,6 +163,7 @@ impl EndpointTable {
         let mut inner = lock(&self.inner);
         let previous_count = inner.live_slots(&key);
         inner.sessions.retain(|_, session| session.key != key);
+
         let info = SlotInfo {
             instance: hello.instance,
             version: hello.version,
@@ -164,6 +171,7 @@ impl EndpointTable {
             applied: 0,
             live: true,
         };
+
         inner.slots.insert(key.clone(), info);
         inner.acks.retain(|(_, slot), _| *slot != key);
         inner.next_session += 1;
@@ -171,11 +179,13 @@ impl EndpointTable {
         let Hello { accepts_replicas, accepts_services, .. } = hello;
         let session = Session { key: key.clone(), accepts_replicas, accepts_services, updates: updates.clone() };
         inner.sessions.insert(id, session);
+
         if inner.live_slots(&key) == previous_count {
             let _ = updates.try_send(inner.snapshot(&key));
         } else {
             inner.publish_slot_count(&key);
         }
+
         drop(inner);
         self.notify();
         (id, receiver)
@@ -196,6 +206,7 @@ impl EndpointTable {
         if current {
             inner.acks.insert((status.pod_uid.clone(), key), status);
         }
+
         drop(inner);
         self.notify();
     }
@@ -209,6 +220,7 @@ impl EndpointTable {
         {
             info.applied = info.applied.max(revision.min(highest));
         }
+
         drop(inner);
         self.notify();
     }
@@ -222,6 +234,7 @@ impl EndpointTable {
     pub fn statuses(&self, pod_uid: &str, generation: u64) -> Vec<SlotEndpointStatus> {
         let inner = lock(&self.inner);
         let Some(endpoint) = inner.endpoints.get(pod_uid) else { return Vec::new() };
+
         let status_in = |(key, info): (&SlotKey, &SlotInfo)| {
             let status =
                 inner.acks.get(&(pod_uid.to_owned(), key.clone())).filter(|status| status.generation == generation);
@@ -310,11 +323,13 @@ impl Inner {
             if let Some(info) = self.slots.get_mut(&session.key) {
                 info.live = false;
             }
+
             // A dedicated supervisor whose workload has left the node will not reconnect.
             let is_needed = self.endpoints.values().any(|endpoint| is_visible(&session.key, endpoint));
             if !session.key.dedicated.is_empty() && !is_needed {
                 self.slots.remove(&session.key);
             }
+
             self.publish_slot_count(&session.key);
         }
     }

@@ -26,6 +26,7 @@ impl EndpointTable {
         let mut update = ServiceUpdate { domain: domain.to_owned(), complete, ..ServiceUpdate::default() };
         let Services { by_name, .. } =
             inner.services.get_or_insert_with(|| Services { domain: domain.to_owned(), by_name: BTreeMap::new() });
+
         for (name, service) in changes {
             match service {
                 service if by_name.get(&name) == service.as_ref() => {}
@@ -36,9 +37,11 @@ impl EndpointTable {
                 None => update.remove.extend(by_name.remove(&name).map(|_| name)),
             }
         }
+
         if !complete && update.upsert.is_empty() && update.remove.is_empty() {
             return;
         }
+
         inner.revision += 1;
         inner.publish(|session| session.accepts_services.then(|| Op::Services(update.clone())));
         drop(inner);
@@ -57,6 +60,7 @@ impl EndpointTable {
         if inner.node_addresses.replace(addresses.clone()).as_ref() == Some(&addresses) {
             return;
         }
+
         inner.revision += 1;
         inner.publish(|session| session.accepts_services.then(|| Op::NodeAddresses(addresses.clone())));
         drop(inner);

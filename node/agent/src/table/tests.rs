@@ -28,6 +28,7 @@ fn ignores_ack_for_other_generation() {
     table.acknowledge(id, status("p", 1, Phase::Healthy));
     table.acknowledge(id, status("q", 2, Phase::Healthy));
     assert!(!table.any_reached("p", 2, &[Phase::Healthy]));
+
     table.acknowledge(id, status("p", 2, Phase::Healthy));
     assert!(table.any_reached("p", 2, &[Phase::Healthy]));
 }
@@ -48,6 +49,7 @@ fn sends_snapshot_then_ordered_deltas() {
     let (_, mut updates) = table.join(hello(0, ""));
     table.upsert(endpoint("q", 1));
     assert!(table.remove("p", 1));
+
     let received = drain(&mut updates);
     assert!(matches!(&received[0].op, Some(Op::Snapshot(snapshot)) if snapshot.endpoints.len() == 1));
     assert!(matches!(&received[1].op, Some(Op::Upsert(endpoint)) if endpoint.pod_uid == "q"));
@@ -61,14 +63,17 @@ fn drain_waits_for_disconnected_slot() {
     let table = EndpointTable::new(1);
     table.upsert(endpoint("p", 1));
     assert!(table.is_drained("p", 1), "no slot has ever joined");
+
     let (a, _updates_a) = table.join(hello(0, ""));
     let (b, _updates_b) = table.join(hello(1, ""));
     table.acknowledge(a, status("p", 1, Phase::Drained));
     table.acknowledge(b, status("p", 1, Phase::DrainingNow));
     table.leave(b);
     assert!(!table.is_drained("p", 1));
+
     let (b, _updates_b) = table.join(hello(1, ""));
     assert!(!table.is_drained("p", 1), "acks of the previous session are discarded");
+
     table.acknowledge(b, status("p", 1, Phase::Drained));
     assert!(table.is_drained("p", 1));
 }
@@ -82,6 +87,7 @@ fn drain_ignores_earlier_rejection() {
     table.acknowledge(a, status("p", 1, Phase::Rejected));
     table.upsert(Endpoint { state: State::Draining as i32, ..endpoint("p", 1) });
     assert!(!table.is_drained("p", 1), "the rejection was for an earlier update");
+
     table.acknowledge(a, status("p", 1, Phase::Rejected));
     assert!(table.is_drained("p", 1), "the slot never accepted the endpoint");
 }
@@ -92,8 +98,10 @@ fn drain_waits_for_inherited_slot() {
     table.register_disconnected(SlotKey { dedicated: String::new(), slot: 0 });
     table.upsert(endpoint("p", 1));
     assert!(!table.is_drained("p", 1), "the slot is serving but has not reconnected");
+
     let (a, _updates) = table.join(hello(0, ""));
     assert!(!table.is_drained("p", 1));
+
     table.acknowledge(a, status("p", 1, Phase::Drained));
     assert!(table.is_drained("p", 1));
 }
@@ -106,8 +114,10 @@ fn forgets_slot_of_removed_workload() {
     let (id, _updates) = table.join(hello(0, "p"));
     table.leave(id);
     assert_eq!(table.slots().len(), 1, "the slot is expected to reconnect");
+
     let (id, _updates) = table.join(hello(0, "p"));
     assert!(table.remove("p", 1));
+
     table.leave(id);
     assert!(table.slots().is_empty());
 }
@@ -120,6 +130,7 @@ fn hides_dedicated_workload_from_shared() {
     table.upsert(Endpoint { isolation: "dedicated".into(), ..endpoint("p", 1) });
     assert_eq!(drain(&mut shared).len(), 1, "only the empty snapshot");
     assert_eq!(drain(&mut dedicated).len(), 2);
+
     table.upsert(endpoint("p", 1));
     assert!(matches!(drain(&mut dedicated)[0].op, Some(Op::Remove(_))), "no longer dedicated");
 }
@@ -131,18 +142,24 @@ fn publishes_live_slot_count() {
     let last = |updates: &mut mpsc::Receiver<EndpointUpdate>| drain(updates).last().map(|update| update.live_slots);
     let (_a, mut to_a) = table.join(hello(0, ""));
     assert_eq!(last(&mut to_a), Some(1));
+
     let (b, mut to_b) = table.join(hello(1, ""));
     assert_eq!((last(&mut to_a), last(&mut to_b)), (Some(2), Some(2)));
+
     // A dedicated instance is counted separately.
     let (_dedicated, mut to_dedicated) = table.join(hello(0, "p"));
     assert_eq!((last(&mut to_dedicated), last(&mut to_a)), (Some(1), None));
+
     table.upsert(endpoint("q", 1));
     assert_eq!((last(&mut to_a), last(&mut to_b)), (Some(2), Some(2)));
+
     // A reconnecting slot does not change the count.
     let (b_again, mut to_b) = table.join(hello(1, ""));
     assert_eq!((last(&mut to_a), last(&mut to_b)), (None, Some(2)));
+
     table.leave(b);
     assert_eq!(last(&mut to_a), None, "that session was already replaced");
+
     table.leave(b_again);
     assert_eq!(last(&mut to_a), Some(1));
 }
@@ -153,9 +170,11 @@ fn closes_replaced_and_stalled_sessions() {
     let (_, first) = table.join(hello(0, ""));
     let (id, second) = table.join(hello(0, ""));
     assert!(first.is_closed());
+
     for generation in 0..SESSION_QUEUE_LEN as u64 + 1 {
         table.upsert(endpoint("p", generation));
     }
+
     assert!(second.is_closed());
     table.acknowledge(id, status("p", SESSION_QUEUE_LEN as u64, Phase::Healthy));
     assert!(table.slots().values().all(|slot| !slot.live));
@@ -171,10 +190,12 @@ fn sends_replica_changes_only_to_supervisors_that_accept_them() {
     let (_, mut old) = table.join(hello(0, ""));
     let (_, mut new) = table.join(Hello { accepts_replicas: true, ..hello(1, "") });
     assert!(matches!(&drain(&mut new)[0].op, Some(Op::Snapshot(snapshot)) if snapshot.replicas.len() == 3));
+
     drain(&mut old);
     for _ in 0..2 {
         table.set_replicas(replicas(&[("t/kept", "10.0.0.1"), ("t/moved", "10.0.0.4")]));
     }
+
     let upsert = vec![proto::Replicas { workload: "t/moved".into(), addresses: vec!["10.0.0.4".into()] }];
     let expected = Op::Replicas(proto::ReplicaUpdate { upsert, remove: vec!["t/removed".into()] });
     assert_eq!(drain(&mut new).into_iter().map(|update| update.op).collect::<Vec<_>>(), [Some(expected)]);

@@ -32,10 +32,13 @@ impl ClientIds {
         let uid = geteuid();
         let gid = getegid();
         let caps = capabilities(None)?;
+
         if (uid.as_raw(), gid.as_raw()) == (self.uid, self.gid) {
             return Ok(work());
         }
+
         let outcome = self.assume(caps).map(|()| work());
+
         // The real and saved uid are unchanged, which allows switching back.
         set_thread_res_uid(None, uid, None)?;
         set_capabilities(None, caps)?;
@@ -48,10 +51,12 @@ impl ClientIds {
         if self.uid == u32::MAX || self.gid == u32::MAX {
             return Err(Errno::INVAL);
         }
+
         // Supplementary groups are not restored, since the driver needs none.
         if !getgroups()?.is_empty() {
             set_thread_groups(&[])?;
         }
+
         set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
         set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
         set_capabilities(None, CapabilitySets { effective: caps.permitted & CapabilitySet::DAC_OVERRIDE, ..caps })

@@ -52,11 +52,13 @@ impl Listeners {
             self.issued().insert(listener.inode, (pod.clone(), listener.last_requested));
             return listener.socket.as_fd().try_clone_to_owned().map_err(|_| BrokerError::Failed);
         }
+
         if !listeners.contains_key(&key)
             && listeners.keys().filter(|(owner, _)| owner == pod).count() >= MAX_LISTENERS_PER_POD
         {
             return Err(BrokerError::Forbidden);
         }
+
         let (socket, inode) = socket_file::listen(dir, file)?;
         let fd = socket.try_clone().map_err(|_| BrokerError::Failed);
         let last_requested = Instant::now();
@@ -87,10 +89,12 @@ impl Listeners {
                 // Any other error is local to the broker and may be transient.
                 Err(error) => return error != BrokerError::Absent,
             };
+
             let is_fresh = listener.last_requested.elapsed() < LISTENER_TTL;
             if !is_fresh {
                 socket_file::remove(dir.as_fd(), file, listener.inode);
             }
+
             is_fresh && socket_file::inode_at(dir.as_fd(), file) == Some(listener.inode)
         });
     }

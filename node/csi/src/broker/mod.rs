@@ -81,10 +81,12 @@ impl Broker {
         if *operation == BrokerOperation::Listen && !file.is_egress() {
             return Err(BrokerError::Forbidden);
         }
+
         let dir = pod_socket::open_dir(&self.root, pod)?;
         if !pod_socket::is_csi_volume(dir.as_fd()) {
             return Err(BrokerError::UnmanagedDir);
         }
+
         match operation {
             BrokerOperation::Dial => {
                 let socket_fd = pod_socket::find_in(dir.as_fd(), file)?;
@@ -93,6 +95,7 @@ impl Broker {
                 if self.listeners.is_broker_socket(pod, socket_fd.as_fd()) {
                     return Err(BrokerError::NotASocket);
                 }
+
                 self.client.run(|| pod_socket::connect_to(socket_fd.as_fd())).unwrap_or_else(|error| {
                     tracing::warn!(%error, "failed to switch to --client-uid and --client-gid");
                     Err(BrokerError::Failed)

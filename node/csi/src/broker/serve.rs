@@ -37,6 +37,7 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 pub async fn serve(socket: &BrokerSocket, broker: Arc<Broker>) -> io::Result<()> {
     let listener = UnixListener::new(socket.socket.as_fd().try_clone_to_owned()?.into())?;
     let mut accept_loop = AcceptPressure::default().accept_loop();
+
     let mut pending = PendingConnections::default();
     let mut prune_timer = interval(PRUNE_INTERVAL);
     loop {
@@ -66,11 +67,13 @@ impl PendingConnections {
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         while self.tasks.try_join_next().is_some() {}
         self.queue.retain(|task| !task.is_finished());
+
         if self.queue.len() >= MAX_CONNECTIONS
             && let Some(oldest) = self.queue.pop_front()
         {
             oldest.abort();
         }
+
         self.queue.push_back(self.tasks.spawn(task));
     }
 }
@@ -85,6 +88,7 @@ async fn handle_connection(broker: &Broker, client: Socket) -> io::Result<()> {
         tracing::debug!(uid, "rejected a request from an unauthorized user");
         Err(BrokerError::Forbidden)
     };
+
     // This may be the last reference to the socket if the supervisor has disconnected.
     send_response(client.get_ref(), &response.map(Socket::from))
 }
@@ -100,11 +104,13 @@ async fn read_request(client: &AsyncFd<Socket>) -> io::Result<Vec<u8>> {
 fn send_response(client: &Socket, response: &Result<Socket, BrokerError>) -> io::Result<()> {
     let message = encode_response(response.as_ref().err().map_or(Ok(()), |error| Err(*error)));
     let fds: Vec<_> = response.iter().map(AsFd::as_fd).collect();
+
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !fds.is_empty() {
         control.push(SendAncillaryMessage::ScmRights(&fds));
     }
+
     // The send buffer of a new connection is empty, so this cannot block.
     sendmsg(client, &[IoSlice::new(&message)], &mut control, SendFlags::NOSIGNAL)?;
     Ok(())

@@ -31,11 +31,13 @@ impl BrokerSocket {
             let message = format!("{} exists and is not a socket; remove it, or choose another path", path.display());
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
         }
+
         // Bind under a temporary name, so that supervisors only ever see a listening socket with the right mode.
         let mut temp_path = path.as_os_str().to_owned();
         temp_path.push(format!(".{}", std::process::id()));
         let temp_path = PathBuf::from(temp_path);
         let _ = fs::remove_file(&temp_path);
+
         bind_and_rename(&temp_path, path, group).map_err(|error| {
             let _ = fs::remove_file(&temp_path);
             io::Error::new(error.kind(), format!("cannot listen on {}: {error}", path.display()))

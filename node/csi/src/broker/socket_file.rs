@@ -69,9 +69,11 @@ pub(super) fn listen(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<(OwnedFd,
             _ => return Err(BrokerError::NotASocket),
         },
     }
+
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let staging_name = format!(".mesh-{:x}", now.as_nanos());
     mkdirat(dir, &staging_name, Mode::RWXU).map_err(to_broker_error)?;
+
     let bound = open_staging_dir(dir, &staging_name).and_then(|staging| {
         let bound = bind_staged(&staging)
             .and_then(|bound| renameat(&staging, STAGING_NAME, dir, file.as_str()).map(|()| bound));
@@ -80,6 +82,7 @@ pub(super) fn listen(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<(OwnedFd,
         }
         bound
     });
+
     let _ = unlinkat(dir, &staging_name, AtFlags::REMOVEDIR);
     bound.map_err(to_broker_error)
 }
@@ -99,6 +102,7 @@ fn bind_staged(staging: &OwnedFd) -> rustix::io::Result<(OwnedFd, Inode)> {
     let socket = unix_socket(SocketType::STREAM)?;
     let path = format!("/proc/self/fd/{}/{STAGING_NAME}", staging.as_raw_fd());
     bind(&socket, &SocketAddrUnix::new(&path)?)?;
+
     match lsetxattr(&path, MARKER_XATTR, &[], XattrFlags::empty()) {
         // The kernel lacks xattr support, or the driver is only root in a user namespace. `Listeners` then tracks the
         // socket by inode for a while.
@@ -106,6 +110,7 @@ fn bind_staged(staging: &OwnedFd) -> rustix::io::Result<(OwnedFd, Inode)> {
         // This includes a volume that the app has filled up, because an unmarked socket could be dialled.
         Err(error) => return Err(error),
     }
+
     chmodat(staging, STAGING_NAME, Mode::from_raw_mode(SOCKET_MODE), AtFlags::empty())?;
     let stat = statat(staging, STAGING_NAME, AtFlags::SYMLINK_NOFOLLOW)?;
     rustix::net::listen(&socket, BACKLOG)?;

@@ -19,6 +19,7 @@ fn loaded_bytes(program: &File) -> u64 {
         program.read_exact_at(&mut bytes[..length], offset).unwrap();
         u64::from_le_bytes(bytes)
     };
+
     let table = read_int(32, 8);
     let size = read_int(54, 2);
     let count = read_int(56, 2);

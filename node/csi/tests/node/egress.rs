@@ -22,13 +22,16 @@ fn never_dials_egress_socket_in_full_dir() {
     let request = |broker: &Broker, operation, file| broker.handle(&broker_request(operation, "pod-a", file));
     let file = |number: usize| dir.join(number.to_string());
     let full = (0..100).find(|number| File::create(file(*number)).is_err()).unwrap();
+
     // With too few free inodes, the broker must fail rather than create a socket that it cannot recognize later.
     let first = broker();
     let _listener = (0..full).find_map(|number| {
         fs::remove_file(file(number)).unwrap();
         request(&first, BrokerOperation::Listen, EGRESS_SOCKET).ok()
     });
+
     fs::rename(dir.join(EGRESS_SOCKET), dir.join("app.sock")).unwrap();
+
     // A new broker, which has never handed out this socket, must reject it too.
     for broker in [first, broker()] {
         assert_eq!(request(&broker, BrokerOperation::Dial, "app.sock").err(), Some(BrokerError::NotASocket));

@@ -54,11 +54,13 @@ impl TestNode {
     /// Starts the driver in new mount and network namespaces. Requires root.
     pub(crate) fn with_mounts() -> Self {
         assert!(geteuid().is_root(), "this test needs root");
+
         // Applies to this thread and the processes that it spawns.
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).unwrap();
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
         let mut node = Self::stopped();
+
         // Detaching this tmpfs on drop removes every mount below it.
         mount(Some("node"), node.dir.path(), Some("tmpfs"), MsFlags::empty(), none).unwrap();
         node.start_driver();
@@ -162,6 +164,7 @@ impl TestNode {
         let target = self.target(pod, volume);
         fs::create_dir_all(target.parent().unwrap()).unwrap();
         let mount = MountVolume { volume_mount_group: group.to_owned(), ..MountVolume::default() };
+
         let context = [
             ("csi.storage.k8s.io/ephemeral", "true"),
             ("csi.storage.k8s.io/pod.uid", pod),
@@ -170,6 +173,7 @@ impl TestNode {
             ("csi.storage.k8s.io/pod.namespace", "../../namespace"),
             ("csi.storage.k8s.io/serviceAccount.name", "/etc"),
         ];
+
         NodePublishVolumeRequest {
             volume_id: format!("../../{pod}-{volume}"),
             target_path: target.display().to_string(),
@@ -200,6 +204,7 @@ impl TestNode {
                 options: fields[separator + 3].to_owned(),
             }
         });
+
         entries
             .filter(|entry| entry.mount_point != self.dir.path() && entry.mount_point.starts_with(self.dir.path()))
             .collect()

@@ -30,21 +30,26 @@ async fn registers_again_after_kubelet_restart() {
     let run = |option: &str| node.command().arg(option).output().unwrap();
     let metrics = || String::from_utf8(run("--metrics").stdout).unwrap();
     assert!(metrics().contains("\nnova_csi_registered 0\n"), "{}", metrics());
+
     for _ in 0..2 {
         let mut registration = RegistrationClient::new(connect(&node.registration_socket()).await);
         let info = registration.get_info(InfoRequest {}).await.unwrap().into_inner();
         assert_eq!((info.r#type.as_str(), info.name.as_str()), ("CSIPlugin", DRIVER));
         assert_eq!(Path::new(&info.endpoint), node.csi_socket());
         assert_eq!(info.supported_versions, ["1.0.0"]);
+
         let mut driver = NodeClient::new(connect(Path::new(&info.endpoint)).await);
         let node_info = driver.node_get_info(NodeGetInfoRequest {}).await.unwrap().into_inner();
         assert_eq!(node_info.node_id, "node-1");
+
         let registered = RegistrationStatus { plugin_registered: true, error: String::new() };
         registration.notify_registration_status(registered).await.unwrap();
     }
+
     assert!(metrics().contains("\nnova_csi_registered 1\n"), "{}", metrics());
     assert!(metrics().contains("nova_csi_calls_total{call=\"publish\",code=\"Ok\"} 0\n"), "{}", metrics());
     assert!(run("--probe").status.success());
+
     node.signal(Signal::SIGSTOP);
     let mut probe = node.command().arg("--probe").spawn().unwrap();
     sleep(Duration::from_secs(1)).await;
@@ -62,12 +67,14 @@ async fn reports_identity_and_capabilities() {
     let mut identity = IdentityClient::new(channel.clone());
     let info = identity.get_plugin_info(GetPluginInfoRequest {}).await.unwrap().into_inner();
     assert_eq!((info.name.as_str(), info.vendor_version.as_str()), (DRIVER, env!("CARGO_PKG_VERSION")));
+
     identity.get_plugin_capabilities(GetPluginCapabilitiesRequest {}).await.unwrap();
     identity.probe(ProbeRequest {}).await.unwrap();
     let mut driver = NodeClient::new(channel.clone());
     let capabilities = driver.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.unwrap().into_inner();
     let capabilities: Vec<_> = capabilities.capabilities.into_iter().map(|capability| capability.r#type).collect();
     assert_eq!(capabilities, [Some(Type::Rpc(Rpc { r#type: rpc::Type::VolumeMountGroup.into() }))]);
+
     let mut grpc = tonic::client::Grpc::new(channel);
     for method in [
         "/csi.v1.Node/NodeStageVolume",
@@ -97,12 +104,14 @@ async fn serves_whenever_discoverable() {
     let csi_socket = node.csi_socket();
     let registration = node.registration_socket();
     node.spawn();
+
     wait_until("driver is discoverable", || {
         let discoverable = registration.exists();
         let serving = UnixStream::connect(&csi_socket).is_ok();
         assert!(serving || !discoverable, "registration socket appeared before the CSI socket was ready");
         discoverable
     });
+
     node.terminate();
     wait_until("CSI socket is removed", || {
         let exists = csi_socket.exists();
@@ -110,6 +119,7 @@ async fn serves_whenever_discoverable() {
         !exists
     });
     assert!(node.wait_for_exit().await.success(), "{}", node.log());
+
     let probe = node.command().arg("--probe").output().unwrap();
     assert!(!probe.status.success() && String::from_utf8_lossy(&probe.stderr).contains("--kubelet-root"), "{probe:?}");
 }
@@ -121,11 +131,13 @@ async fn retries_rejected_registration() {
         let output = node.command().arg("--ready").output().unwrap();
         (output.status.success(), String::from_utf8(output.stdout).unwrap())
     };
+
     let socket = || {
         let metadata = fs::symlink_metadata(node.registration_socket()).ok()?;
         UnixStream::connect(node.registration_socket()).ok()?;
         Some((metadata.ino(), metadata.ctime(), metadata.ctime_nsec()))
     };
+
     let mut driver = node.node_client().await;
     let mut registration = RegistrationClient::new(connect(&node.registration_socket()).await);
     registration.get_info(InfoRequest {}).await.unwrap();
@@ -134,6 +146,7 @@ async fn retries_rejected_registration() {
     registration.notify_registration_status(rejected).await.unwrap();
     assert_eq!(ready(), (false, "the kubelet rejected the driver: no API server\n".to_owned()));
     assert!(node.log().contains("no API server"), "{}", node.log());
+
     // The kubelet does not retry registration on the same socket.
     wait_until("registration socket is recreated", || socket().is_some_and(|current| Some(current) != first));
     driver.node_get_info(NodeGetInfoRequest {}).await.unwrap();
@@ -163,9 +176,11 @@ async fn replaces_only_stale_sockets() {
         wait_until("socket is stale", || UnixStream::connect(&path).is_err());
         assert!(path.exists());
     }
+
     node.start_driver();
     node.terminate();
     assert!(node.wait_for_exit().await.success(), "{}", node.log());
+
     fs::write(node.registration_socket(), "mine").unwrap();
     let output = node.command().output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -197,7 +212,9 @@ fn first_response_frame(node: &TestNode, authority: Option<&str>) -> u8 {
         ("content-type", "application/grpc"),
         ("te", "trailers"),
     ];
+
     fields.extend(authority.map(|authority| (":authority", authority)));
+
     // Pseudo-headers must come first.
     fields.sort_by_key(|(name, _)| !name.starts_with(':'));
     let mut block = Vec::new();
@@ -209,18 +226,22 @@ fn first_response_frame(node: &TestNode, authority: Option<&str>) -> u8 {
             block.extend_from_slice(text.as_bytes());
         }
     }
+
     let frame = |kind: u8, flags: u8, stream: u8, body: &[u8]| {
         let length = u8::try_from(body.len()).unwrap();
         [&[0, 0, length, kind, flags, 0, 0, 0, stream][..], body].concat()
     };
+
     let mut connection = UnixStream::connect(node.csi_socket()).unwrap();
     connection.set_read_timeout(Some(TIMEOUT)).unwrap();
+
     let request = [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
         frame(4, 0, 0, &[]),
         frame(HEADERS, 4, 1, &block),
         frame(0, 1, 1, &[0; 5]),
     ];
+
     connection.write_all(&request.concat()).unwrap();
     loop {
         let mut header = [0; 9];

@@ -97,11 +97,13 @@ async fn full_volume_affects_no_socket() {
     for pod in [POD_A, POD_B] {
         driver.node_publish_volume(node.publish_request(pod, "uds", FS_GROUP)).await.unwrap();
     }
+
     let dir = node.pod_dir(POD_A);
     let other = node.pod_dir(POD_B);
     let _app = UnixListener::bind(dir.join("app.sock")).unwrap();
     let full = (0..100).find_map(|file| File::create(dir.join(file.to_string())).err()).unwrap();
     assert_eq!(full.kind(), ErrorKind::StorageFull);
+
     UnixStream::connect(dir.join("app.sock")).unwrap();
     let _neighbor = UnixListener::bind(other.join("app.sock")).unwrap();
     let full = fs::write(other.join("file"), vec![1; (1 << 20) + 1]).unwrap_err();
@@ -117,6 +119,7 @@ async fn publish_and_unpublish_are_idempotent() {
     driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     let before = node.mounts();
     let _app = UnixListener::bind(node.target(POD_A, "uds").join("app.sock")).unwrap();
+
     for round in 0..10 {
         if round == 5 {
             drop(driver);
@@ -128,10 +131,12 @@ async fn publish_and_unpublish_are_idempotent() {
         }
         driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     }
+
     assert_eq!(node.mounts(), before);
     UnixStream::connect(node.pod_dir(POD_A).join("app.sock")).unwrap();
     let error = driver.node_publish_volume(node.publish_request(POD_A, "uds", "1000")).await.unwrap_err();
     assert_eq!(error.code(), Code::AlreadyExists, "{error}");
+
     for _ in 0..2 {
         driver.node_unpublish_volume(node.unpublish_request(POD_A, "uds")).await.unwrap();
         assert!(node.mounts().is_empty(), "{:?}", node.mounts());
@@ -200,6 +205,7 @@ async fn rejects_second_volume() {
     let error = driver.node_publish_volume(node.publish_request(POD_A, "more", FS_GROUP)).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(error.message().contains("mount that one in each container"), "{error}");
+
     driver.node_unpublish_volume(node.unpublish_request(POD_A, "more")).await.unwrap();
     assert_eq!(node.mounts(), before);
 }
@@ -209,6 +215,7 @@ async fn rejects_second_volume() {
 async fn concurrent_calls_leak_no_mounts() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
+
     let pods: Vec<String> = (0..20).map(|pod| format!("{pod:08x}{}", &POD_A[8..])).collect();
     let mut calls = JoinSet::new();
     for _ in 0..5 {
@@ -221,12 +228,15 @@ async fn concurrent_calls_leak_no_mounts() {
             calls.spawn(async move { unpublisher.node_unpublish_volume(unpublish).await.map(drop) });
         }
     }
+
     let results = calls.join_all().await;
     assert_eq!(results.len(), 200);
     assert!(results.iter().all(Result::is_ok), "{results:?}");
+
     for pod in &pods {
         driver.node_unpublish_volume(node.unpublish_request(pod, "uds")).await.unwrap();
     }
+
     assert!(node.mounts().is_empty(), "{:?}", node.mounts());
     assert_eq!(fs::read_dir(node.path("uds")).unwrap().count(), 0);
 }
@@ -239,9 +249,11 @@ async fn provisioner_is_idempotent() {
     let pod = PodUid::new("pod-a").unwrap();
     let dir = provisioner.provision(&pod, 7).unwrap();
     assert_eq!(dir, provisioner.dir(&pod));
+
     fs::write(dir.join("file"), "").unwrap();
     provisioner.provision(&pod, 7).unwrap();
     assert!(dir.join("file").exists() && node.mounts().len() == 1);
+
     provisioner.remove(&pod).unwrap();
     provisioner.remove(&pod).unwrap();
     assert!(!dir.exists() && node.mounts().is_empty());

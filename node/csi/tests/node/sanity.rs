@@ -20,6 +20,7 @@ fn passes_csi_sanity() {
         .arg("--ginkgo.skip=should remove target path")
         .output()
         .unwrap();
+
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && text.contains(" 10 Passed | 0 Failed "), "{text}");
 }

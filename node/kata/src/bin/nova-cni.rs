@@ -21,6 +21,7 @@ fn main() -> ExitCode {
     if args.command.is_empty() && std::env::args_os().any(|arg| arg == "--help" || arg == "-h") {
         return print(USAGE, ExitCode::SUCCESS);
     }
+
     match run(&args) {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(result)) => print(&result.to_string(), ExitCode::SUCCESS),
@@ -40,6 +41,7 @@ fn run(args: &CniArgs) -> Result<Option<Value>, CniError> {
         return Err(CniError::new(ErrorCode::InvalidEnvironment, "CNI_COMMAND missing in the environment")
             .with_details("this is a CNI plugin and must be invoked by a container runtime"));
     }
+
     let mut configuration = Vec::new();
     let read = io::stdin().lock().take(MAX_CONFIG_SIZE).read_to_end(&mut configuration);
     read.map_err(|error| CniError::new(ErrorCode::Io, "cannot read the network configuration").with_details(error))?;

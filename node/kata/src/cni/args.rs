@@ -42,11 +42,13 @@ impl CniArgs {
             ("CNI_PATH", self.path.is_empty()),
             ("CNI_NETNS", needs_namespace && self.namespace.is_empty()),
         ];
+
         let missing: Vec<&str> =
             variables.iter().filter(|(_, is_missing)| *is_missing).map(|(name, _)| *name).collect();
         if missing.is_empty() {
             return Ok(());
         }
+
         let message = format!("{} missing in the environment", missing.join(", "));
         Err(CniError::new(ErrorCode::InvalidEnvironment, message)
             .with_details("the container runtime must set these variables"))

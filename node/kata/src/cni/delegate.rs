@@ -81,17 +81,20 @@ impl<'a> Delegate<'a> {
         self.wait_for_agent()?;
         self.save(&attachment)?;
         netns::create(&self.outer, async |_| Ok(())).map_err(io_error("create the pod's outer namespace"))?;
+
         let mut output = Vec::new();
         for plugin in &attachment.network.plugins {
             output = self.call("ADD", &attachment, plugin)?;
             attachment.result = serde_json::from_slice(&output).ok();
         }
+
         let no_address =
             |cause| CniError::new(ErrorCode::Ipam, "the cluster's CNI returned no usable address").with_details(cause);
         let ip = addresses(&output).map_err(no_address)?.into_iter().find_map(|ip| match ip {
             IpAddr::V4(ip) => Some(ip),
             IpAddr::V6(_) => None,
         });
+
         attachment.ip = ip;
         self.save(&attachment)?;
         let ip = ip.ok_or_else(|| no_address(String::new()))?;
@@ -109,13 +112,16 @@ impl<'a> Delegate<'a> {
                 Err(_) => return Ok(()),
             },
         };
+
         // Detach before the address is released, and so before another pod can get it.
         if let Some(ip) = attachment.ip.filter(|_| netns::exists(&self.outer)) {
             netns::detach(&self.outer, ip).map_err(io_error("disconnect the pod from the supervisors"))?;
         }
+
         for plugin in attachment.network.plugins.iter().rev() {
             self.call("DEL", &attachment, plugin)?;
         }
+
         netns::remove(&self.outer).map_err(io_error("remove the pod's outer namespace"))?;
         match fs::remove_file(&self.state_file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove the pod's state")(error)),
@@ -131,6 +137,7 @@ impl<'a> Delegate<'a> {
                 self.call("CHECK", &attachment, plugin)?;
             }
         }
+
         Ok(())
     }
 
@@ -140,14 +147,17 @@ impl<'a> Delegate<'a> {
         let mut config = Value::Object(plugin.clone());
         config["name"] = json!(network.name);
         config["cniVersion"] = json!(network.version);
+
         if let Some(result) = result.as_ref().filter(|_| command == "ADD" || network.has_prev_result()) {
             config["prevResult"] = result.clone();
         }
+
         for (capability, value) in self.runtime_config {
             if config["capabilities"][capability] == true {
                 config["runtimeConfig"][capability] = value.clone();
             }
         }
+
         let namespace = if netns::exists(&self.outer) { &self.outer } else { Path::new("") };
         let name = config["type"].as_str().unwrap_or_default();
         Plugin::find(name, &self.args.path, config.to_string().as_bytes())?.in_namespace(namespace).call(command)
@@ -164,6 +174,7 @@ impl<'a> Delegate<'a> {
             let response = BufReader::new(agent.take(MAX_RESPONSE_LEN)).lines().next();
             response.unwrap_or(Err(io::ErrorKind::UnexpectedEof.into()))
         };
+
         match request() {
             Ok(response) if response == "ok" => Ok(()),
             Ok(reason) => Err(CniError::new(ErrorCode::TryAgain, reason)),
@@ -203,6 +214,7 @@ fn load_network(dir: &Path) -> Result<NetworkList, CniError> {
         let message = format!("failed to load the cluster's CNI configuration from {}", dir.display());
         CniError::new(ErrorCode::InvalidConfig, message).with_details(details)
     };
+
     let is_config =
         |path: &PathBuf| path.extension().is_some_and(|it| it == "conf" || it == "conflist" || it == "json");
     let entries = fs::read_dir(dir).map_err(|error| invalid(format!("{error}; install a CNI plugin")))?;
@@ -215,10 +227,12 @@ fn load_network(dir: &Path) -> Result<NetworkList, CniError> {
         }
         Ok(serde_json::from_value(config.into())?)
     };
+
     let network = parse().map_err(|error| invalid(format!("{}: {error}", path.display())))?;
     if network.plugins.iter().any(|plugin| plugin.get("type").is_some_and(|name| name == "nova-cni")) {
         return Err(invalid(format!("{} uses nova-cni itself; move it to another directory", path.display())));
     }
+
     Ok(network)
 }
 

@@ -64,6 +64,7 @@ pub fn execute(args: &CniArgs, configuration: &[u8]) -> Result<Option<Value>, Cn
     if args.command == "VERSION" {
         return Ok(Some(json!({"cniVersion": LATEST_VERSION, "supportedVersions": SUPPORTED_VERSIONS})));
     }
+
     let network: NetworkConfig = serde_json::from_slice(configuration).map_err(|error| {
         CniError::new(ErrorCode::Decode, "cannot parse the network configuration").with_details(error)
     })?;
@@ -72,6 +73,7 @@ pub fn execute(args: &CniArgs, configuration: &[u8]) -> Result<Option<Value>, Cn
         return Err(CniError::new(ErrorCode::IncompatibleVersion, message)
             .with_details(format!("use one of {}", SUPPORTED_VERSIONS.join(", "))));
     }
+
     dispatch(args, &network, configuration).map_err(|error| error.with_version(&network.version))
 }
 

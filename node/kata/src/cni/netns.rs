@@ -50,10 +50,12 @@ const LOCAL_PRIORITY: u32 = 100;
 pub fn ensure_supervisor_netns() -> io::Result<()> {
     create(Path::new(SUPERVISOR_NETNS), async |netlink| {
         netlink.link().set(LinkUnspec::new_with_name("lo").up().build()).execute().await.map_err(os_error)?;
+
         // A new namespace inherits these from the host.
         sysctls(&[("ip_forward", "0"), ("conf/all/rp_filter", "0"), ("conf/default/rp_filter", "0")])?;
         sysctls(&[("conf/all/accept_local", "1"), ("ip_unprivileged_port_start", "0")])?;
         sysctls(&[("ping_group_range", "0 2147483647")])?;
+
         // Hands pending connections to the other supervisor when one stops listening. Needs Linux 5.14.
         ignore(sysctls(&[("tcp_migrate_req", "1")]), &[Errno::ENOENT])?;
         demote_local_table(&netlink).await
@@ -66,9 +68,11 @@ pub(super) fn create(path: &Path, configure: impl AsyncFnOnce(Handle) -> io::Res
     fs::create_dir_all(dir)?;
     let lock = File::open(dir)?;
     lock.lock()?;
+
     if exists(path) {
         return Ok(());
     }
+
     with_netlink(
         || unshare(CloneFlags::CLONE_NEWNET),
         async |netlink| {
@@ -125,6 +129,7 @@ pub(super) fn attach(outer: &Path, interface: &str, ip: Ipv4Addr) -> io::Result<
         }
         demote_local_table(&netlink).await
     })?;
+
     enter(Path::new(SUPERVISOR_NETNS), async |netlink| {
         let index = link(&netlink, &name).await?.header.index;
         netlink.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await.map_err(os_error)?;
@@ -144,7 +149,9 @@ pub(super) fn detach(outer: &Path, ip: Ipv4Addr) -> io::Result<()> {
             let rule = source_rule(&netlink, ip).message_mut().clone();
             netlink.rule().del(rule).execute().await.map_err(os_error)
         });
+
         ignore(removed, &[Errno::ENOENT])?;
+
         // This also removes the peer and its routes.
         netlink.link().del(index).execute().await.map_err(os_error)
     });

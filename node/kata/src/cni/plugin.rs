@@ -46,6 +46,7 @@ impl<'a> Plugin<'a> {
             return Err(CniError::new(ErrorCode::InvalidConfig, message)
                 .with_details(r#"set, for example, "ipam": {"type": "host-local", ...}"#));
         }
+
         let found = std::env::split_paths(path).map(|dir| dir.join(name)).find(|program| program.is_file());
         let program = found.ok_or_else(|| {
             let message = format!("plugin {name} not found");
@@ -66,6 +67,7 @@ impl<'a> Plugin<'a> {
             CniError::new(ErrorCode::Io, format!("cannot run the plugin {}", self.program.display()))
                 .with_details(error)
         };
+
         let mut child = Command::new(&self.program)
             .env("CNI_COMMAND", command)
             .envs(self.namespace.map(|namespace| ("CNI_NETNS", namespace)))
@@ -73,11 +75,13 @@ impl<'a> Plugin<'a> {
             .stdout(Stdio::piped())
             .spawn()
             .map_err(io_error)?;
+
         let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(self.configuration));
         let output = child.wait_with_output().map_err(io_error)?;
         if !output.status.success() {
             return Err(self.parse_error(&output.stdout, &output.status.to_string()));
         }
+
         match written {
             // A broken pipe is fine, since the plugin may exit without reading all of its input.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(io_error(error)),
@@ -105,8 +109,10 @@ pub(super) fn addresses(result: &[u8]) -> Result<Vec<IpAddr>, String> {
         let ip = address.split_once('/').map_or(address.as_str(), |(ip, _)| ip);
         addresses.push(ip.parse::<IpAddr>().map_err(|_| format!("invalid address {address:?}"))?);
     }
+
     if !addresses.iter().any(IpAddr::is_ipv4) {
         return Err("a workload needs an IPv4 address: configure an IPv4 subnet for the IPAM plugin".to_owned());
     }
+
     Ok(addresses)
 }

@@ -137,6 +137,7 @@ fn build(args: &BuildArgs) -> anyhow::Result<ExitCode> {
         Ok(data) => data,
         Err(report) => return Ok(sources::print_diagnostics(&report)),
     };
+
     let data = match args.only.as_ref().map(ToString::to_string) {
         Some(workload) if data.find(&workload).is_none() => anyhow::bail!(
             "workload {workload} is not placed on node {}, or several tenants have it there: check --node, and \
@@ -146,6 +147,7 @@ fn build(args: &BuildArgs) -> anyhow::Result<ExitCode> {
         Some(workload) => data.restrict_to(&workload),
         None => data,
     };
+
     let key = SigningKey::from_file(&signer.key)?;
     let options = PublishOptions {
         key: &key,
@@ -154,6 +156,7 @@ fn build(args: &BuildArgs) -> anyhow::Result<ExitCode> {
         now: time::now(),
         expires_in: signer.expires,
     };
+
     let bytes = build_tested_bundle(&data, args.engine, &options)?;
     files::write(&signer.output, &bytes)?;
     signer.print_summary(&format!("{}@{}: {} bytes", args.node, options.serial, bytes.len()));
@@ -170,6 +173,7 @@ fn resolve_serial(text: &str, output: &Path) -> anyhow::Result<u64> {
         );
         return Ok(serial);
     }
+
     let old = Some(output).filter(|output| !files::is_stdio(output)).map(files::read);
     let previous_serial = match old {
         Some(Ok(old)) => nova_bundle::inspect(&old).ok().and_then(|old| old.manifest.serial()).unwrap_or(0),
@@ -184,16 +188,19 @@ fn sign(args: &SignArgs) -> anyhow::Result<ExitCode> {
     let mut entries = BTreeMap::new();
     collect_files(&args.dir, "", &mut entries)?;
     entries.remove(".signatures.json");
+
     anyhow::ensure!(
         entries.contains_key(".manifest"),
         "{} has no .manifest, so it is not a bundle: specify a directory with unpacked `opa build` output",
         args.dir.display()
     );
+
     let key = SigningKey::from_file(&signer.key)?;
     let now = time::now();
     let expires = Some(now.saturating_add(signer.expires));
     let claims = Claims { key_id: &signer.key_id, scope: &args.scope, issued_at: now, expires };
     let bytes = nova_bundle::build(&entries, &key, &claims)?;
+
     // Do not write a bundle that every node would reject.
     nova_engine::dangerous_unverified(&bytes).with_context(|| args.dir.display().to_string())?;
     files::write(&signer.output, &bytes)?;
@@ -209,6 +216,7 @@ fn collect_files(dir: &Path, prefix: &str, entries: &mut BTreeMap<String, Vec<u8
         let name = name.with_context(|| format!("a file name in {display_dir} is not UTF-8"))?;
         let path = format!("{prefix}{name}");
         let kind = entry.file_type()?;
+
         if kind.is_dir() {
             collect_files(&entry.path(), &format!("{path}/"), entries)?;
         } else if kind.is_file() {
@@ -221,8 +229,10 @@ fn collect_files(dir: &Path, prefix: &str, entries: &mut BTreeMap<String, Vec<u8
         } else {
             anyhow::bail!("{path} is neither a file nor a directory");
         }
+
         anyhow::ensure!(entries.len() <= nova_bundle::MAX_ENTRIES, "more than {} files", nova_bundle::MAX_ENTRIES);
     }
+
     Ok(())
 }
 
@@ -236,6 +246,7 @@ fn run_verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
         stale_grace: 0,
         newer_than: args.newer_than,
     };
+
     let bundle = match verify(&files::read(&args.file)?, &options) {
         Ok(bundle) => bundle,
         Err(ref error @ BundleError::Scope { ref actual, .. }) if args.scope.is_empty() => {
@@ -245,14 +256,17 @@ fn run_verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
         }
         Err(error) => return Ok(print_rejection(error.reason(), &error)),
     };
+
     let summary = serde_json::json!({
         "accepted": true, "revision": bundle.manifest().revision, "serial": bundle.manifest().serial(),
         "key_id": bundle.key_id(), "expires": bundle.expires(), "sha256": bundle.sha256(),
     });
+
     let self_test = args.self_test.then(|| Policy::load(bundle).and_then(|policy| policy.self_test()));
     if let Some(Err(error)) = self_test {
         return Ok(print_rejection(error.reason(), &error));
     }
+
     println!("{summary}");
     Ok(ExitCode::SUCCESS)
 }

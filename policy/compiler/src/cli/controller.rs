@@ -99,19 +99,23 @@ struct Stats {
 pub(super) fn run(args: ControllerArgs) -> anyhow::Result<ExitCode> {
     let ControllerArgs { rules, workloads, key, key_id, state, output, nodes, expires, engine, lab, .. } = args;
     nova_daemon::logging::init()?;
+
     // Later errors in this file only pause approvals, but at the start they are more likely a wrong path.
     args.approvers.as_deref().map(files::read_keys).transpose()?;
     let approvals = args.approvals.clone().unwrap_or_default();
     let reporter = Arc::new(Reporter { status_file: state.join(STATUS_FILE), approvals, stats: Mutex::default() });
     let paths = InputPaths { rules, workloads, key, gate: args.approvers.zip(args.approvals) };
+
     let config = DirectoryConfig { state, output, nodes, key_id, lifetime: expires, engine, lab };
     let controller = DirectoryController::open(paths, config)?;
     if args.once {
         return run_once(controller, &reporter, args.json);
     }
+
     let metrics = args.metrics.map(|listen| MetricsConfig { listen, allow_from: args.metrics_from });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(serve(controller, reporter, metrics));
+
     // A reconciliation can be interrupted at any point, so there is no need to wait for one.
     runtime.shutdown_background();
     result.map(|()| ExitCode::SUCCESS)
@@ -124,6 +128,7 @@ fn run_once(mut controller: DirectoryController, reporter: &Reporter, json: bool
     let status = &outcome.status;
     let written = outcome.written.len();
     let total = outcome.bundles.len();
+
     let held = status.held.len();
     let invalid = status.invalid_count() + status.problems.len();
     if json {
@@ -131,6 +136,7 @@ fn run_once(mut controller: DirectoryController, reporter: &Reporter, json: bool
     } else {
         println!("{written} of {total} bundle(s) written, {held} held, {invalid} invalid");
     }
+
     anyhow::ensure!(status.failed.is_empty(), "failed to publish {} bundle(s)", status.failed.len());
     Ok(if held + invalid > 0 { ExitCode::from(EXIT_HELD) } else { ExitCode::SUCCESS })
 }
@@ -145,17 +151,20 @@ async fn serve(
         let server = MetricsServer::new(config, |_| false, || async { true });
         tokio::spawn(server.run(ComponentRegistry::new(vec![Arc::clone(&reporter) as _])));
     }
+
     nova_daemon::watchdog::notify_ready();
     tokio::select! {
         () = shutdown.wait() => nova_daemon::watchdog::notify_stopping(),
         error = watch(controller, reporter) => return Err(error.into()),
     }
+
     Ok(())
 }
 
 /// Polls and reconciles until that panics.
 async fn watch(mut controller: DirectoryController, reporter: Arc<Reporter>) -> JoinError {
     let mut timer = PollTimer::default();
+
     // This only notes the versions, so that a file which is being written now is not read.
     controller.poll(false, time::now_ms());
     loop {
@@ -168,6 +177,7 @@ async fn watch(mut controller: DirectoryController, reporter: Arc<Reporter>) -> 
             }
             controller
         });
+
         controller = match step.await {
             Ok(controller) => controller,
             Err(error) => return error,
@@ -180,13 +190,16 @@ impl Reporter {
         let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         stats.duration.observe(&duration_buckets(), duration);
         stats.error = result.as_ref().err().map(|error| format_error_chain(error));
+
         let Ok(outcome) = result else {
             stats.failures += 1;
             return tracing::error!("failed to reconcile, retrying: {}", stats.error.as_deref().unwrap_or_default());
         };
+
         for (object, approver) in &outcome.status.approved {
             tracing::info!(object, approver, "change approved");
         }
+
         if !outcome.written.is_empty() {
             tracing::info!(
                 written = outcome.written.len(),
@@ -195,13 +208,16 @@ impl Reporter {
                 "published bundles"
             );
         }
+
         let warnings = self.warnings_of(&outcome);
         warnings.difference(&stats.warnings).for_each(|warning| tracing::warn!("{warning}"));
         stats.written += outcome.written.len() as u64;
         stats.failures += outcome.status.failed.len() as u64;
+
         if outcome.status.failed.is_empty() {
             stats.last_success = outcome.time;
         }
+
         stats.warnings = warnings;
         stats.last = Some(outcome);
     }
@@ -210,11 +226,13 @@ impl Reporter {
         let problems = status.objects.values().flat_map(|object| &object.problems).chain(&status.problems);
         let mut warnings: BTreeSet<_> = problems.map(ToString::to_string).collect();
         warnings.extend(status.failed.iter().map(|(id, error)| format!("failed to publish bundle {id}: {error}")));
+
         for held in &status.held {
             let risks = held.risks.iter().map(|risk| format!("{}: {}", risk.kind, risk.detail));
             let waits_for = held.waits_for.iter().map(|other| format!("waits for {other}"));
             let refused = held.refused.iter().map(|reason| format!("approval rejected: {reason}"));
             let reasons = risks.chain(waits_for).chain(refused).collect::<Vec<_>>().join("; ");
+
             let object = &held.object;
             let file = Path::new(&held.object.replace('/', "-")).with_extension("json");
             warnings.insert(format!(
@@ -224,9 +242,11 @@ impl Reporter {
                 self.approvals.join(file).display()
             ));
         }
+
         if bundles.is_empty() && status.failed.is_empty() {
             warnings.insert("no bundles: set `node` in the workload table, or pass --node".to_owned());
         }
+
         warnings
     }
 }
@@ -265,6 +285,7 @@ impl Component for Reporter {
         gauge("rules_with_warnings", "Valid rules that do not fit the workload table.", status.warning_count() as u64);
         gauge("input_errors", "Errors in input files that belong to no object.", status.problems.len() as u64);
         gauge("bundles", "Bundles in the output directory.", bundles.len() as u64);
+
         if let Some(expires) = bundles.values().map(|bundle| bundle.expires).min() {
             gauge("earliest_expiry_timestamp_seconds", "First expiry of any bundle.", expires);
         }

@@ -65,6 +65,7 @@ pub(super) fn decide(args: &DecideArgs) -> anyhow::Result<ExitCode> {
             }
         }
     }
+
     Ok(exit_code(decisions.iter().all(|decision| decision.allow)))
 }
 
@@ -84,6 +85,7 @@ pub(super) fn explain(args: &DecideArgs) -> anyhow::Result<ExitCode> {
             }
         }
     }
+
     Ok(exit_code(explanations.iter().all(|explanation| explanation.decision.allow)))
 }
 

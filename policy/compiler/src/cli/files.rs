@@ -21,6 +21,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     } else {
         files::read(path, MAX_FILE_SIZE)
     };
+
     let hint = match &content {
         Err(FileError::NotRegular("a pipe" | "a device")) => "; use - to read standard input",
         _ => "",
@@ -58,6 +59,7 @@ pub(super) fn write(path: &Path, content: &[u8]) -> anyhow::Result<()> {
 pub(super) fn write_secret(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let display_path = path.display();
     anyhow::ensure!(!is_stdio(path), "refusing to write a private key to standard output: specify a file");
+
     match classify_output(path)? {
         OutputTarget::File(path) => replace_atomically(&path, content, 0o600),
         OutputTarget::Stream => {
@@ -87,17 +89,20 @@ fn classify_output(path: &Path) -> anyhow::Result<OutputTarget> {
         }
         Err(error) => return Err(error).with_context(|| format!("cannot write {display_path}")),
     };
+
     if kind.is_file() {
         return Ok(OutputTarget::File(path.canonicalize().with_context(|| format!("cannot write {display_path}"))?));
     }
     if kind.is_fifo() || kind.is_char_device() {
         return Ok(OutputTarget::Stream);
     }
+
     anyhow::bail!("{display_path} is {}: specify a file, or - for standard output", files::describe_type(kind))
 }
 
 fn write_stream(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let display_path = path.display();
+
     // The pipe may never get a reader, so the open must not block.
     let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
     let mut stream = match OpenOptions::new().write(true).custom_flags(flags.bits()).open(path) {
@@ -106,6 +111,7 @@ fn write_stream(path: &Path, content: &[u8]) -> anyhow::Result<()> {
         }
         opened => opened.with_context(|| format!("cannot write {display_path}"))?,
     };
+
     fcntl(&stream, FcntlArg::F_SETFL(OFlag::empty())).with_context(|| format!("cannot write {display_path}"))?;
     stream.write_all(content).with_context(|| format!("cannot write {display_path}"))
 }
@@ -117,6 +123,7 @@ fn replace_atomically(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<
     let mut temporary = std::ffi::OsString::from(".");
     temporary.push(name);
     temporary.push(format!(".{}.tmp", std::process::id()));
+
     let temporary = path.with_file_name(temporary);
     let write = || -> std::io::Result<()> {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
@@ -124,6 +131,7 @@ fn replace_atomically(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<
         file.sync_all()?;
         std::fs::rename(&temporary, path)
     };
+
     // Ignore cleanup errors and report the original one.
     let written = write().inspect_err(|_| _ = std::fs::remove_file(&temporary));
     written.with_context(|| format!("cannot write {display_path}"))

@@ -37,5 +37,6 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::from(EXIT_INVALID));
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }

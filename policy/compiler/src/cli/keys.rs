@@ -47,11 +47,13 @@ pub(super) fn run(args: &KeygenArgs) -> anyhow::Result<ExitCode> {
         "{} exists: bundles signed with it would become unverifiable (use --force to replace it)",
         args.output.display()
     );
+
     anyhow::ensure!(
         !same_file(&args.output, &args.public),
         "{} cannot hold both keys: the public key would overwrite the private key; pass a different file to --public",
         args.output.display()
     );
+
     let mut keys = if args.public.exists() { files::read_keys(&args.public)? } else { VerifyKeys::default() };
     anyhow::ensure!(
         args.force || !keys.contains(&args.key_id),
@@ -60,10 +62,12 @@ pub(super) fn run(args: &KeygenArgs) -> anyhow::Result<ExitCode> {
         args.public.display(),
         args.key_id
     );
+
     let pair = match args.algorithm {
         Algorithm::Es256 => KeyPair::es256()?,
         Algorithm::Eddsa => KeyPair::eddsa()?,
     };
+
     keys.insert(&args.key_id, pair.algorithm, &pair.public_pem);
     files::write_secret(&args.output, pair.private_pem.as_bytes())?;
     files::write(&args.public, keys.to_json().as_bytes())?;

@@ -114,20 +114,24 @@ pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
 pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
     let HeldList { mut held } = read_json(&args.held, "the output of `review --json` or a controller's status file")?;
     held.retain(|held| !held.risks.is_empty() && (args.object.is_empty() || args.object.contains(&held.object)));
+
     let missing = args.object.iter().find(|object| !held.iter().any(|held| held.object == **object));
     if held.is_empty() || missing.is_some() {
         let message = format!("no change to {} needs approval", missing.map_or("any object", String::as_str));
         return Ok(print_rejection("nothing_held", &message));
     }
+
     anyhow::ensure!(
         !held.iter().any(|held| held.nonce.starts_with('/')),
         "the review has no change ID, so no approval can match it: run `review --json` again with --change ID"
     );
+
     let key = SigningKey::from_file(&args.key)?;
     let approvals = match held.iter().map(|held| held.approve(&key, &args.key_id)).collect::<Result<Vec<_>, _>>() {
         Ok(approvals) => approvals,
         Err(error) => return Ok(print_rejection(error.reason(), &error)),
     };
+
     let text = if args.kubernetes {
         let metadata = json!({ "generateName": "approval-" });
         let spec = json!({ "approvals": approvals });
@@ -138,10 +142,12 @@ pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
     } else {
         serde_json::to_string_pretty(&approvals)?
     };
+
     files::write(&args.output, text.as_bytes())?;
     if !files::is_stdio(&args.output) {
         held.iter().for_each(|held| print_change("APPROVED", held));
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -163,6 +169,7 @@ fn print_review(held: &[Held], approved: &[(String, String)]) {
         print_change("HELD", held);
         held.refused.iter().for_each(|reason| print_wrapped(&format!("  approval refused: {reason}")));
     }
+
     match held.len() {
         0 => println!("PUBLISH: nothing is held"),
         count => println!("{count} held: save the output of --change ID --json, and run `nova-policy approve`"),

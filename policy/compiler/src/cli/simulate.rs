@@ -46,14 +46,17 @@ pub(super) fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
     for mismatch in &mismatches.problems {
         eprintln!("warning: {mismatch}");
     }
+
     let progress = progress_bar(&args.logs)?;
     for path in &args.logs {
         replay_log(&mut simulation, path, &progress).with_context(|| format!("cannot read {}", path.display()))?;
     }
+
     drop(progress);
     let outcome = simulation.finish();
     let report = if args.json { serde_json::to_string_pretty(&outcome)? + "\n" } else { render(&outcome)? };
     files::write(Path::new("-"), report.as_bytes())?;
+
     Ok(match (outcome.newly_denied.count, outcome.newly_allowed.count, outcome.unchanged) {
         (1.., _, _) => ExitCode::from(EXIT_REJECTED),
         (0, 1.., _) => ExitCode::from(EXIT_WIDENED),
@@ -69,6 +72,7 @@ fn progress_bar(logs: &[PathBuf]) -> anyhow::Result<ProgressBar> {
         Some(total) => (ProgressBar::new(total), "Replaying [{bar:30}] {decimal_bytes}/{decimal_total_bytes} {eta}"),
         None => (ProgressBar::no_length(), "Replaying {spinner} {decimal_bytes}"),
     };
+
     Ok(bar
         .with_style(ProgressStyle::with_template(template)?.progress_chars("=> "))
         .with_finish(ProgressFinish::AndClear))
@@ -82,6 +86,7 @@ fn replay_log(simulation: &mut Simulation, path: &Path, progress: &ProgressBar) 
     let mut log: Box<dyn BufRead> =
         if is_gzip { Box::new(BufReader::new(MultiGzDecoder::new(source))) } else { Box::new(source) };
     let mut line = Vec::new();
+
     while log.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? > 0 {
         if !line.ends_with(b"\n") {
             log.skip_until(b'\n')?;
@@ -89,6 +94,7 @@ fn replay_log(simulation: &mut Simulation, path: &Path, progress: &ProgressBar) 
         simulation.replay(&line);
         line.clear();
     }
+
     Ok(())
 }
 
@@ -97,6 +103,7 @@ fn render(outcome: &Outcome) -> Result<String, std::fmt::Error> {
     let mut text = String::new();
     render_changes(&mut text, "Newly denied", newly_denied, |rule, reason| format!("was {rule}, now {reason}"))?;
     render_changes(&mut text, "Newly allowed", newly_allowed, |rule, reason| format!("was {reason}, now {rule}"))?;
+
     if !unjudged.is_empty() {
         text += "Not judged:\n";
         for (cause, tally) in unjudged {
@@ -104,6 +111,7 @@ fn render(outcome: &Outcome) -> Result<String, std::fmt::Error> {
         }
         text += "\n";
     }
+
     let denied = newly_denied.count;
     let allowed = newly_allowed.count;
     writeln!(text, "{records} records: {denied} newly denied, {allowed} newly allowed, {unchanged} unchanged")?;
@@ -120,9 +128,11 @@ fn render_changes(
     if changes.count == 0 {
         return Ok(());
     }
+
     writeln!(text, "{title}:")?;
     let mut groups: Vec<_> = changes.groups.iter().collect();
     groups.sort_by_key(|(_, tally)| Reverse(tally.count));
+
     let mut remaining = changes.count;
     for (Call { from, to, direction, operation, reason, rule }, tally) in groups.into_iter().take(MAX_SHOWN_GROUPS) {
         let rule = if rule.is_empty() { "allowed".to_owned() } else { format!("rule {rule}") };
@@ -130,9 +140,11 @@ fn render_changes(
         render_group(text, &lines, tally)?;
         remaining -= tally.count;
     }
+
     if remaining > 0 {
         writeln!(text, "{remaining:>9}  in other groups; --json lists more")?;
     }
+
     writeln!(text)
 }
 
@@ -146,5 +158,6 @@ fn render_group(text: &mut String, description: &[String], tally: &Tally) -> std
             writeln!(text, "{:>INDENT$}{}", std::mem::take(&mut count), String::from_utf8_lossy(part))?;
         }
     }
+
     Ok(())
 }

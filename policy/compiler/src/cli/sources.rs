@@ -39,10 +39,12 @@ impl SourceArgs {
             report.append(errors);
             return Ok(Err(report));
         }
+
         let compiled = Compiled::new(&rules, &table);
         report.append(compiled.report());
         report.problems.iter().for_each(|problem| eprintln!("nova-policy: warning: {problem}"));
         let data = compiled.node_data(node);
+
         // This usually means that the name is misspelled.
         if data.workloads.is_empty() {
             eprintln!(
@@ -51,6 +53,7 @@ impl SourceArgs {
                 self.workloads.display()
             );
         }
+
         Ok(Ok(data))
     }
 
@@ -79,8 +82,10 @@ pub(super) fn read_proposal(path: &Path, lab: bool) -> anyhow::Result<Proposal> 
         true => (path, list_rule_files(path).with_context(|| format!("cannot read {}", path.display()))?),
         false => (parent_dir(path), vec![path.to_owned()]),
     };
+
     let read = |path: &PathBuf| Ok((path.display().to_string(), files::read(path)?));
     let contents = paths.iter().map(read).collect::<anyhow::Result<Vec<_>>>()?;
+
     let mut sources = Vec::new();
     let mut unreadable = Report::default();
     for (file, bytes) in &contents {
@@ -89,6 +94,7 @@ pub(super) fn read_proposal(path: &Path, lab: bool) -> anyhow::Result<Proposal> 
             Err(report) => unreadable.problems.extend(report.problems),
         }
     }
+
     let load = |name: &str| nova_daemon::files::read(&dir.join(name), MAX_PEM_BYTES as u64).map_err(Into::into);
     Ok(rules::parse_available(&sources, unreadable, lab, &load))
 }
@@ -104,6 +110,7 @@ pub(super) fn lint(sources: &SourceArgs, json: bool) -> anyhow::Result<ExitCode>
     let (rules, table, mut report) = sources.parse()?;
     // If the table is invalid, "unknown workload" diagnostics would only be noise.
     report.append(table.map(|table| Compiled::new(&rules, &table).report()).unwrap_or_default());
+
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else if report.is_empty() {
@@ -111,6 +118,7 @@ pub(super) fn lint(sources: &SourceArgs, json: bool) -> anyhow::Result<ExitCode>
     } else {
         println!("{report}");
     }
+
     Ok(if report.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_INVALID) })
 }
 
@@ -119,10 +127,12 @@ pub(super) fn compile(sources: &SourceArgs, node: &str, output: Option<&Path>) -
         Ok(data) => data,
         Err(report) => return Ok(print_diagnostics(&report)),
     };
+
     let text = serde_json::to_string_pretty(&serde_json::json!({ "nova": data }))?;
     match output {
         Some(path) => files::write(path, text.as_bytes())?,
         None => println!("{text}"),
     }
+
     Ok(ExitCode::SUCCESS)
 }

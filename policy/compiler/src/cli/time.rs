@@ -48,13 +48,16 @@ mod tests {
         assert_eq!(parse_timestamp("2001-09-09T01:46:40Z"), Ok(1_000_000_000));
         assert_eq!(parse_timestamp("2024-02-29T12:00:00Z"), Ok(1_709_208_000));
         assert_eq!(parse_timestamp("1700000000"), Ok(1_700_000_000));
+
         for invalid in
             ["", "yesterday", "2026-13-01T00:00:00Z", "2026-02-31T00:00:00Z", "2026-01-01", "2026-01-01T25:00:00Z"]
         {
             assert!(parse_timestamp(invalid).is_err(), "{invalid}");
         }
+
         assert_eq!(parse_duration("24h"), Ok(86_400));
         assert_eq!(parse_duration("1h30m"), Ok(5400));
+
         for invalid in ["", "h", "24", "0s", "-1h", "30M", "1500ms", "18446744073709551615s 1000ms", "1é"] {
             assert!(parse_duration(invalid).is_err(), "{invalid}");
         }

@@ -37,12 +37,15 @@ fn allows_mismatch_only_if_all_rules_audit() {
             RULE_VARIANTS.iter().enumerate().all(|(index, (_, audit_only))| mask >> index & 1 == 0 || *audit_only);
         let decision = evaluator.decide(&policy, &unmatched);
         assert_eq!((decision.allow, decision.would_deny), (audit_only, audit_only), "{}", rules(mask));
+
         let expected = if audit_only { DecisionReason::WouldDeny } else { DecisionReason::L7Mismatch };
         assert_eq!(decision.reason, expected);
         assert!(decision.credential.is_empty());
+
         // Audit mode applies neither to opaque streams nor to pairs without a rule.
         let opaque = evaluator.decide(&policy, &unmatched.opaque());
         assert_eq!((opaque.allow, opaque.reason), (false, DecisionReason::NeedsOpaqueGrant));
+
         let no_rule = evaluator.decide(&policy, &other_host);
         assert_eq!((no_rule.allow, no_rule.reason), (false, DecisionReason::NoGrant));
     }
@@ -63,12 +66,14 @@ fn denies_escaped_slash_without_opt_in() {
             "- {{id: {id}, tenant: t, from: {{workload: x}}, to: {{external: api.example.com, port: 443}}, http: {{paths: [/b]{extra}}}, audit: true}}\n"
         )
     };
+
     let input = Input::egress_request("x", &host("api.example.com"), 443, "GET", &path("/a%2Fb"));
     let decide = |rules: &[String]| {
         let policy = policy(&rules.concat(), CASE_WORKLOADS, "node-1");
         let decision = Evaluator::new().decide(&policy, &input);
         (decision.allow, decision.reason)
     };
+
     let strict = rule("closed", "");
     let lenient = rule("open", ", encoded_slash: true");
     assert_eq!(decide(std::slice::from_ref(&strict)), (false, DecisionReason::EscapedSlash));

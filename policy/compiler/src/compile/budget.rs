@@ -43,12 +43,14 @@ impl<'a> Budget<'a> {
         let selectors = new_groups.map(|index| &groups.all[*index]).filter(|group| group.is_selector);
         let members: usize = selectors.map(|group| group.members.len() * (group.id.len() + 3)).sum();
         let used = self.bytes.entry(&rule.tenant).or_default();
+
         // Serialization cannot fail.
         let total = *used + members + serde_json::to_vec(&rule.entry).map_or(0, |json| json.len());
         if total > MAX_TENANT_BYTES {
             let message = format!("this rule takes the tenant over the limit of {} MiB", MAX_TENANT_BYTES >> 20);
             return Err((message, "use fewer distinct selectors, or list fewer paths"));
         }
+
         *used = total;
         self.groups.extend(sides.iter().map(|index| (&rule.tenant, *index)));
         Ok(())

@@ -77,6 +77,7 @@ impl<'a> Conflicts<'a> {
         let mut claims = claims(rule);
         claims
             .retain(|claim| self.values.get(&claim.opposite).into_iter().flatten().any(|other| *other != claim.value));
+
         for claim in &claims {
             let mut others =
                 callers.iter().filter_map(|caller| self.accepted.get(&(claim.opposite, *caller))).flatten();
@@ -91,9 +92,11 @@ impl<'a> Conflicts<'a> {
                 return Err((message, claim.setting.remedy));
             }
         }
+
         for (claim, caller) in claims.iter().flat_map(|claim| callers.iter().map(move |caller| (claim, *caller))) {
             self.accepted.entry((claim.own, caller)).or_default().entry(claim.value.clone()).or_insert(rule);
         }
+
         Ok(())
     }
 }
@@ -104,11 +107,14 @@ fn claims(rule: &Rule) -> Vec<Claim<'_>> {
         HostPattern::Exact(host) => host.as_str(),
         HostPattern::Suffix(suffix) => suffix.as_str(),
     };
+
     let claim = |setting: &'static SharedSetting, name, own, opposite| {
         let slot = |index| (rule.tenant.as_str(), name, *port, index);
         Some(Claim { setting, value: (setting.value_of)(rule)?, own: slot(own), opposite: slot(opposite) })
     };
+
     let shared = SHARED_SETTINGS.iter().enumerate().map(|(index, setting)| claim(setting, name, index, index));
+
     // Suffixes are keyed with their leading dot.
     let suffixes = name.match_indices('.').filter(|(index, _)| *index > 0).map(|(index, _)| &name[index..]);
     let covered = suffixes.map(|suffix| claim(&INTERCEPTION, suffix, COVERED, WILDCARD));

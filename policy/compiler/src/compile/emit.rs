@@ -38,6 +38,7 @@ pub(super) fn node_data(
     let groups = &resolution.groups.all;
     let mut data = base_node_data(rules, trust_domain, local.node);
     data.workloads.extend(local.workloads.iter().filter_map(|(replicas, own)| workload_entry(replicas, own, groups)));
+
     // Ranks count only the tenant's rules on this node, so that no other rule shifts them.
     let mut ranks: BTreeMap<&TenantId, BTreeMap<usize, u32>> = BTreeMap::new();
     let mut peer_groups = BTreeMap::new();
@@ -52,11 +53,13 @@ pub(super) fn node_data(
         let peers =
             if subject.port.is_some() { resolved.callers } else { resolved.callees }.map(|peers| &groups[peers]);
         peer_groups.extend(peers.filter(|group| group.is_selector).map(|group| ((tenant, &group.id), group)));
+
         if let Some(port) = subject.port {
             let ingress = data.ingress.entry(subject.id.clone()).or_default().entry(port.name.to_string()).or_default();
             add_ingress(ingress, resolved.rule, peers, fleet, &entry);
             continue;
         }
+
         let targets =
             add_egress(data.egress.entry(subject.id.clone()).or_default(), resolved.rule, peers, fleet, &entry);
         if !resolved.is_disabled && !targets.is_empty() {
@@ -66,9 +69,11 @@ pub(super) fn node_data(
             data.credentials.entry(entry.credential).or_insert_with(|| declared.clone());
         }
     }
+
     for ((tenant, _), group) in peer_groups {
         add_members(data.peers.entry(tenant.to_string()).or_default(), group, fleet);
     }
+
     sort(&mut data);
     data
 }
@@ -125,6 +130,7 @@ fn add_egress(
 ) -> Vec<EgressTarget> {
     let egress = if rule.to.is_udp() { &mut **egress.udp.get_or_insert_default() } else { egress };
     let mut targets = Vec::new();
+
     let rules = || vec![entry.clone()];
     let mut add_exact = |host: &str, port: u16| {
         add_rule(egress.exact.entry(format!("{host}:{port}")).or_default(), entry);
@@ -137,6 +143,7 @@ fn add_egress(
                 // A short name always refers to the caller's own tenant.
                 let aliases: Vec<String> = (target.tenant == rule.tenant).then_some(short_name).into_iter().collect();
                 aliases.iter().chain([&host]).for_each(|name| add_exact(name, port.port));
+
                 targets.push(EgressTarget::Workload {
                     workload: target.id.to_string(),
                     host,
@@ -166,6 +173,7 @@ fn add_egress(
         // An ICMP rule has no dialable target.
         (Destination::Icmp { cidr }, _) => egress.icmp.push(IcmpRange { cidr: *cidr, rules: rules() }),
     }
+
     targets
 }
 
@@ -238,10 +246,12 @@ fn rule_entry(resolved: &Resolved<'_>, rank: u32) -> RuleEntry {
         let needs = vec![DISABLED.to_owned()];
         return RuleEntry { id, rank, needs, src: own.src, jwt: own.jwt.clone(), ..RuleEntry::default() };
     }
+
     let mut entry = RuleEntry { rank, ..own.clone() };
     if let Destination::External { via: Some(_), .. } = &resolved.rule.to {
         entry.needs.push(FEATURE_VIA.to_owned());
     }
+
     entry
 }
 
@@ -249,6 +259,7 @@ fn rule_entry(resolved: &Resolved<'_>, rank: u32) -> RuleEntry {
 fn workload_entry(replicas: &[&Workload], own: &[usize], groups: &[Group<'_>]) -> Option<(String, WorkloadEntry)> {
     let workload = replicas.first()?;
     let selectors = own.iter().map(|index| &groups[*index]).filter(|group| group.is_selector);
+
     // Sorted, so that the order of the rows does not decide between replicas that differ.
     let ports = replicas.iter().flat_map(|replica| &replica.ports);
     let ports: BTreeSet<_> = ports.map(|port| (port.name.to_string(), port.port, port.mode, port.protocol)).collect();

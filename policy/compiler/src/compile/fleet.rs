@@ -22,8 +22,10 @@ impl<'a> Fleet<'a> {
             let workload = &row.endpoint.workload;
             rows.entry((workload.tenant.as_str(), workload.id.as_str())).or_default().push(row);
         }
+
         let by_name = rows.keys().copied().zip(0..).collect();
         let replicas: Vec<_> = rows.into_values().collect();
+
         let mut by_label = BTreeMap::<_, Vec<_>>::new();
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
         for (index, rows) in replicas.iter().enumerate() {
@@ -35,6 +37,7 @@ impl<'a> Fleet<'a> {
                 }
             }
         }
+
         by_label.values_mut().for_each(Vec::dedup);
         Self { replicas, by_name, by_label, by_node }
     }

@@ -80,6 +80,7 @@ fn cross_tenant_call_needs_both_rules() {
             assert_eq!(namesakes.map(|input| decide(&policy, &input)), [NoGrant; 3], "{rules}");
             assert_eq!(decide(&policy, &ingress("a/x", "a/api")), NoGrant, "{rules}");
         }
+
         let (policy, _) = load(&both, &rows);
         let target = policy.egress_target("a/x", "r", &host("api.b.nova"), 443);
         let Some(EgressTarget::Workload { spiffe_id, aliases, .. }) = target else { panic!("{target:?}") };
@@ -96,9 +97,11 @@ fn queries_name_tenants() {
         let inputs = text.parse::<Query>().unwrap().inputs(&policy, &|_| Vec::new())?;
         Ok::<_, QueryError>(inputs.iter().map(|input| decide(&policy, input)).collect::<Vec<_>>())
     };
+
     for query in ["a/x -> api", "x -> a/api:web", "x.a.nova -> api.a.nova:443"] {
         assert_eq!(ask(query).unwrap(), [Connect; 2], "{query}");
     }
+
     assert_eq!(ask("b/x -> a/api").unwrap(), [NoGrant; 2]);
     assert!(matches!(ask("x -> api"), Err(QueryError::Ambiguous(_))));
     assert_eq!(decide(&policy, &egress("x", "api", 443)), NoGrant, "a bare name must not pick a tenant");
@@ -116,6 +119,7 @@ fn rejects_credential_of_another_tenant() {
         )
     };
     assert_eq!(data(&rules("tenant: b, "), &table, "n1").unwrap().credentials["k"].tenant, "b");
+
     for (declared, expected) in [("tenant: a, ", "belongs to another tenant"), ("", "\"tenant\" is missing")] {
         let actual = data(&rules(declared), &table, "n1").unwrap_err().to_string();
         assert!(actual.contains(expected), "{actual}");
@@ -129,14 +133,17 @@ fn mismatch_affects_only_its_rule_and_port() {
 - {id: empty, tenant: t, from: {labels: {role: batch}}, to: {workload: x, port: web}}
 - {id: prod, tenant: t, from: {workload: x}, to: {labels: {env: prod}, port: web}}
 ";
+
     let rows = [
         ("t/x", "n1", WEB),
         ("t/good", "n1", PROD),
         ("t/portless", "n1", "labels: {env: prod}"),
         ("t/plain", "n1", "labels: {env: prod}, ports: [{name: web, port: 443, mode: tls}]"),
     ];
+
     let (policy, problems) = load(rules, &rows);
     assert_eq!(problems, ["gone", "empty", "prod", "prod"]);
+
     for (name, expected) in [("good", Connect), ("portless", NoGrant), ("plain", NoGrant), ("gone", NoGrant)] {
         let call = [egress("t/x", name, 443), ingress("t/x", &format!("t/{name}"))];
         assert_eq!(call.map(|input| decide(&policy, &input)), [expected; 2], "{name}");
@@ -153,8 +160,10 @@ fn merges_differing_replicas() {
         ("t/api", "n1", PROD),
         ("t/api", "n2", "labels: {v: two}, ports: [{name: web, port: 8443, mode: mtls}]"),
     ];
+
     let (policy, problems) = load(&(rule("split", "env: prod, v: two") + &rule("new", "v: two")), &rows);
     assert_eq!(problems, ["split"], "one replica must have all labels");
+
     let calls = [egress("t/x", "api", 443), egress("t/x", "api", 8443), ingress("t/x", "t/api")];
     assert_eq!(calls.map(|input| decide(&policy, &input)), [Connect; 3]);
 }
@@ -179,9 +188,11 @@ fn keeps_rule_off_excluded_port() {
         "- {id: held, tenant: t, from: {workload: x}, to: {labels: {env: prod}, port: web}}\n\
          - {id: other, tenant: t, from: {workload: a}, to: {labels: {env: prod}, port: web}}\n",
     );
+
     rules.rules[0].excluded_ports.insert(("t/b".parse().unwrap(), "web".parse().unwrap()));
     let (data, problems) = compile(&rules, &table(&[("t/x", "n1", WEB), ("t/a", "n1", PROD), ("t/b", "n1", PROD)]));
     assert!(problems.is_empty());
+
     let policy = load_policy(&data);
     for (from, to, expected) in [("t/x", "a", Connect), ("t/x", "b", NoGrant), ("t/a", "b", Connect)] {
         let call = [egress(from, to, 443), ingress(from, &format!("t/{to}"))];
@@ -212,12 +223,14 @@ fn conflicts_stay_within_tenant_and_caller() {
         let to = "to: {external: a.test, port: 443}, http: {methods: [GET]}";
         format!("- {{id: {id}, tenant: {tenant}, from: {{{from}}}, {to}, tls: {tls}}}\n")
     };
+
     let rules = [
         rule("first", "t", "labels: {env: prod}", "originate"),
         rule("namesake", "u", "workload: x", "none"),
         rule("overlap", "t", "workload: x", "none"),
         rule("apart", "t", "workload: y", "none"),
     ];
+
     let (_, problems) = load(&rules.concat(), &[("t/x", "n1", PROD), ("t/y", "n1", WEB), ("u/x", "n1", PROD)]);
     assert_eq!(problems, ["overlap"]);
 }
@@ -259,6 +272,7 @@ fn oversized_tenant_does_not_affect_others() {
         "- {{id: big, tenant: t, from: {{workload: w0}}, to: {{workload: w0, port: web}}, http: {{paths: [{paths}]}}}}\n\
          - {{id: small, tenant: u, from: {{workload: x}}, to: {{workload: x, port: web}}}}\n"
     ));
+
     rules.rules.splice(0..0, vec![rules.rules[0].clone(); 17]);
     let (data, problems) = compile(&rules, &large_table(1));
     assert_eq!(problems, ["big"; 2]);
@@ -272,6 +286,7 @@ fn expensive_overlap_passes_self_test() {
         let to = format!("to: {{external: '{host}', port: 443}}, http: {{paths: [{paths}]}}");
         format!("- {{id: r{index}, tenant: t, from: {{workload: x}}, {to}}}\n")
     };
+
     let hosts = ["a.b.c.d.test", "*.b.c.d.test", "*.c.d.test", "*.d.test"].repeat(2);
     let (_, problems) = load(&hosts.into_iter().enumerate().map(rule).collect::<String>(), &[("t/x", "n1", WEB)]);
     assert!(problems.is_empty());
@@ -283,11 +298,13 @@ fn overlapping_selectors(count: usize) -> NodeData {
         let labels: Vec<_> = (0..8).filter(|bit| mask >> bit & 1 == 1).map(|bit| format!("l{bit}: v")).collect();
         format!("labels: {{{}}}", labels.join(", "))
     };
+
     let mut rules = "- {id: out, tenant: v, from: {workload: a}, to: {external: a.test, port: 443}}\n".to_owned();
     for mask in 1..=count {
         let sides = format!("from: {{{0}}}, to: {{{0}, port: web}}", labels(mask));
         let _ = writeln!(rules, "- {{id: r{mask}, tenant: e, {sides}, http: {{methods: [GET], paths: [/a]}}}}");
     }
+
     compile(&parse(&rules), &table(&[("e/x", "n1", &format!("{}, {WEB}", labels(255))), ("v/a", "n1", WEB)])).0
 }
 

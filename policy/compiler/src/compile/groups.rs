@@ -94,10 +94,12 @@ impl<'a> Group<'a> {
             Selector::Name(name) => fleet.find(tenant, name.as_str()).into_iter().collect(),
             Selector::Labels(labels) => fleet.select(tenant, labels),
         };
+
         if found.is_empty() {
             let (message, remedy) = selector.no_match(fleet, tenant);
             self.mismatches.push((format!("{}: {message}", if self.port.is_some() { "to" } else { "from" }), remedy));
         }
+
         let Some(filter) = self.port else { return self.members = found };
         for index in found.into_iter().filter(|index| !filter.excludes(fleet.workload(*index))) {
             if fleet.ports(index, filter.name.as_str()).any(|port| filter.accepts(port)) {
@@ -139,6 +141,7 @@ impl PortFilter<'_> {
             (false, true) => "grpc",
             (false, false) => "http",
         };
+
         let intercept = if self.intercepts() { ",intercept" } else { "" };
         let own = if rule.excluded_ports.is_empty() { String::new() } else { format!(",{}", rule.object_id()) };
         format!("{}({:?},{block}{intercept}{own})", self.name, caller_kind(rule))
@@ -152,6 +155,7 @@ impl PortFilter<'_> {
             let (message, remedy) = fleet.ports(index, name).find_map(|port| self.incompatibility(port))?;
             return Some((format!("port {name} of {id} {message}"), remedy.to_owned()));
         }
+
         let mut seen = BTreeSet::new();
         let names = fleet.replicas(index).flat_map(|replica| &replica.ports).map(|port| port.name.as_str());
         let remedy = match names.filter(|name| seen.insert(*name)).collect::<Vec<_>>().join(", ") {

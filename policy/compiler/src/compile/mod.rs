@@ -60,11 +60,13 @@ impl<'a> Compiled<'a> {
         let resolution = Resolution::new(&rules.rules, &fleet, &table.trust_domain);
         let rules_by_group = resolution.rules_by_group();
         let mut groups_by_workload: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+
         for &group in rules_by_group.keys() {
             for &member in &resolution.groups.all[group].members {
                 groups_by_workload.entry(member).or_default().push(group);
             }
         }
+
         Self { rules, trust_domain: &table.trust_domain, fleet, resolution, rules_by_group, groups_by_workload }
     }
 
@@ -105,14 +107,17 @@ impl<'a> Compiled<'a> {
                     .filter_map(|replica| replica.port(filter.name.as_str()))
                     .all(|port| filter.accepts(port))
             };
+
             let groups: Vec<usize> =
                 self.groups_by_workload.get(&index).into_iter().flatten().copied().filter(is_valid).collect();
             used.extend(groups.iter().copied());
             local.workloads.push((replicas, groups));
         }
+
         for group in used {
             local.rules.extend(self.rules_by_group[&group].iter().map(|rule| (*rule, group)));
         }
+
         local
     }
 }
@@ -134,6 +139,7 @@ pub fn compile_texts(
     let table_is_valid = report.is_empty();
     let (rules, rule_report) = rules::parse_all(rules.file, rules.text, options.lab, load);
     report.append(rule_report);
+
     // If the table failed to parse, "unknown workload" diagnostics would only be noise.
     let compiled = if table_is_valid { compile(&rules, &table, options) } else { Err(Report::default()) };
     match compiled {

@@ -35,11 +35,13 @@ impl<'a> Resolution<'a> {
     pub(super) fn new(rules: &'a [Rule], fleet: &Fleet<'a>, trust_domain: &str) -> Self {
         let mut resolution = Self::default();
         let mut conflicts = Conflicts::new(rules);
+
         let mut budget = Budget::default();
         let audited: BTreeSet<&TenantId> =
             rules.iter().filter(|rule| rule.entry.audit).map(|rule| &rule.tenant).collect();
         for rule in rules {
             let Some(resolved) = resolution.resolve(rule, fleet, trust_domain) else { continue };
+
             // Omitting an enforcing rule would let an audit-mode rule of the same pair allow every request.
             let guards_audit =
                 audited.contains(&rule.tenant) && !(rule.entry.audit && rule.entry.credential.is_empty());
@@ -48,9 +50,11 @@ impl<'a> Resolution<'a> {
                 let callees = resolution.groups.callees(fleet, rule, true);
                 resolution.emit(Resolved { callees, is_disabled: true, ..resolved }, &mut budget);
             }
+
             let callers = resolved.callers.map_or(&[][..], |index| &resolution.groups.all[index].members);
             let problem = budget.charge_evaluation(rule).err().or_else(|| conflicts.add(rule, callers).err());
             let is_disabled = problem.is_some();
+
             if let Some((message, remedy)) = problem {
                 resolution.report(rule, message, remedy);
             }
@@ -58,6 +62,7 @@ impl<'a> Resolution<'a> {
                 resolution.emit(Resolved { is_disabled, ..resolved }, &mut budget);
             }
         }
+
         resolution
     }
 
@@ -73,6 +78,7 @@ impl<'a> Resolution<'a> {
             };
             own_sides.into_iter().flatten().for_each(|group| rules.entry(group).or_default().push(index));
         }
+
         rules
     }
 
@@ -82,6 +88,7 @@ impl<'a> Resolution<'a> {
         let resolved = Resolved { rule, callers, callees, is_disabled: false };
         let mismatches: Vec<_> = self.sides(&resolved).flat_map(|group| group.mismatches.clone()).collect();
         mismatches.into_iter().for_each(|(message, remedy)| self.report(rule, message, remedy));
+
         if let Source::External { name: PeerPattern::Uri(uri), .. } = &rule.from
             && !is_foreign_uri(uri, trust_domain)
         {
@@ -89,6 +96,7 @@ impl<'a> Resolution<'a> {
             self.report(rule, message, "specify a workload, or an identity in the CA's own trust domain");
             return None;
         }
+
         Some(resolved)
     }
 
@@ -96,6 +104,7 @@ impl<'a> Resolution<'a> {
         if self.sides(&resolved).any(|group| group.members.is_empty()) {
             return;
         }
+
         let sides: Vec<usize> = resolved.callers.into_iter().chain(resolved.callees).collect();
         match budget.charge_size(resolved.rule, &sides, &self.groups) {
             Ok(()) => self.rules.push(resolved),

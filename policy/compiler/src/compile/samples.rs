@@ -40,6 +40,7 @@ pub fn test_vectors(data: &NodeData) -> Vec<TestVector> {
             add_variants(&Input::egress_connect(source, host, *port), rules, &mut inputs);
         }
     }
+
     for (subject, ports) in &data.ingress {
         let (target, tenant) = members.local(subject);
         for (name, port) in ports {
@@ -49,6 +50,7 @@ pub fn test_vectors(data: &NodeData) -> Vec<TestVector> {
             add_ingress_inputs(target, name, port, callers, data, &mut inputs);
         }
     }
+
     // If there are too many inputs, sample them evenly.
     let step = inputs.all.len().div_ceil(MAX_VECTORS - 1).max(1);
     let chosen = inputs.all.into_iter().step_by(step);
@@ -63,14 +65,17 @@ fn affordable_vectors(data: &NodeData, first: Option<Input>, rest: impl Iterator
     let rest_start = usize::from(first.is_some());
     let inputs = first.into_iter().chain(rest).enumerate();
     let mut inputs: Vec<_> = inputs.map(|(index, input)| (index, scan_cost(data, &input), input)).collect();
+
     // The reference evaluator scans the same tables, so inputs are dropped before it runs.
     inputs.retain(|(_, scan, _)| *scan <= MAX_VECTOR_COST);
     inputs.sort_by_key(|(index, scan, _)| (*index >= rest_start, *scan));
+
     let mut vectors = BTreeMap::new();
     let mut remaining = MAX_TOTAL_COST;
     for (index, scan, input) in inputs {
         let Some(after_scan) = remaining.checked_sub(scan) else { break };
         remaining = after_scan;
+
         let candidates = reference::candidates(data, &input);
         let matching = match_cost(&input, &candidates);
         if scan + matching <= MAX_VECTOR_COST && matching <= remaining {
@@ -78,6 +83,7 @@ fn affordable_vectors(data: &NodeData, first: Option<Input>, rest: impl Iterator
             vectors.insert(index, TestVector { want: reference::decide(&candidates, &input), input });
         }
     }
+
     vectors.into_values().collect()
 }
 
@@ -97,10 +103,12 @@ fn scan_cost(data: &NodeData, input: &Input) -> usize {
         let scanned_names = if input.is_lookup() { table.exact.len() } else { 0 };
         table.suffix.len() + table.cidr.len() + table.icmp.len() + scanned_names
     });
+
     let ingress = reference::port_tables(data, input).map(|port| {
         let external: usize = port.external.values().map(|peers| peers.prefix.len() + peers.dns_suffix.len()).sum();
         port.cidr.len() + port.jwt.values().flatten().count() + external
     });
+
     let table_cost = |entries| 2 * (RULE_COST + entries) + groups;
     if input.port().is_some() { ingress.map(table_cost).sum() } else { egress.map(table_cost).sum() }
 }
@@ -133,10 +141,12 @@ impl<'d> Members<'d> {
         for (key, entry) in &data.workloads {
             members.local.extend(entry.groups.iter().chain([key]).map(|subject| (subject, (&**key, &*entry.tenant))));
         }
+
         for (owner, peers) in &data.peers {
             for (id, groups) in &peers.callers {
                 members.callers.extend(groups.iter().map(|group| ((&**owner, group), id)));
             }
+
             let callees = peers.callees.iter().flat_map(|(tenant, all)| all.iter().map(move |callee| (tenant, callee)));
             for (tenant, (name, ports)) in callees {
                 let Ok(host) = Host::parse(&format!("{name}.{tenant}.nova")) else { continue };
@@ -147,6 +157,7 @@ impl<'d> Members<'d> {
                 }
             }
         }
+
         members
     }
 
@@ -161,6 +172,7 @@ fn add_egress_inputs(source: &str, egress: &Egress, inputs: &mut SampleInputs) {
         let (Ok(host), Ok(port)) = (Host::parse(host), port.parse()) else { continue };
         add_variants(&Input::egress_connect(source, &host, port), rules, inputs);
     }
+
     for entry in &egress.suffix {
         if let Ok(host) = Host::parse(&format!("sample{}", entry.suffix)) {
             add_variants(&Input::egress_connect(source, &host, entry.port), &entry.rules, inputs);
@@ -170,16 +182,19 @@ fn add_egress_inputs(source: &str, egress: &Egress, inputs: &mut SampleInputs) {
             inputs.all.push(Input::egress_connect(source, &host, entry.port));
         }
     }
+
     for entry in &egress.cidr {
         let host = Host::from(entry.cidr.addr());
         add_variants(&Input::egress_connect(source, &host, entry.port), &entry.rules, inputs);
     }
+
     for entry in &egress.icmp {
         let ping = Input::egress_icmp(source, entry.cidr.addr(), "echo");
         inputs.all.extend([ping.connect(), Input::egress_icmp(source, entry.cidr.addr(), "timestamp"), ping]);
         // Permission to ping does not imply permission to connect.
         inputs.all.push(Input::egress_opaque(source, &Host::from(entry.cidr.addr()), 443));
     }
+
     if let Some(udp) = &egress.udp {
         add_udp_inputs(source, egress, udp, inputs);
     }
@@ -231,41 +246,50 @@ fn add_ingress_inputs<'d>(
             add_peer(&external_peer(ca, id.clone()), &[]);
         }
     }
+
     for (ca, peers) in &port.external {
         for (id, rules) in &peers.exact {
             let Ok(id) = SpiffeId::new(id) else { continue };
             add_peer(&external_peer(ca, id), rules);
         }
+
         for entry in &peers.prefix {
             let Ok(id) = SpiffeId::new(format!("{}sample", entry.prefix)) else { continue };
             add_peer(&external_peer(ca, id.clone()), &entry.rules);
             add_peer(&Peer::Local(id), &[]);
         }
+
         let named_peer = |dns: Option<Host>, cn: Option<&str>| {
             let dns = dns.into_iter().collect();
             let cn = cn.map(Into::into);
             Peer::Named { ca: ca.as_str().into(), id: None, dns, cn }
         };
+
         for (host, rules) in &peers.dns {
             add_peer(&named_peer(Host::parse(host).ok(), None), rules);
             // A DNS name must not match as a common name.
             add_peer(&named_peer(None, Some(host)), &[]);
         }
+
         for entry in &peers.dns_suffix {
             add_peer(&named_peer(Host::parse(&format!("sample{}", entry.suffix)).ok(), None), &entry.rules);
             add_peer(&named_peer(Host::parse(&entry.suffix[1..]).ok(), None), &[]);
         }
+
         for (cn, rules) in &peers.cn {
             add_peer(&named_peer(None, Some(cn)), rules);
         }
     }
+
     for entry in &port.cidr {
         let input = Input::ingress_connect(target, name, &Peer::Anonymous, entry.cidr.addr());
         add_variants(&input, &entry.rules, inputs);
     }
+
     for rules in port.jwt.values() {
         add_variants(&connect(&Peer::Anonymous), rules, inputs);
     }
+
     inputs.all.push(connect(&Peer::Anonymous));
 }
 
@@ -276,6 +300,7 @@ fn add_variants(connect: &Input, rules: &[RuleEntry], inputs: &mut SampleInputs)
         let request = connect.request("GET", &unmatched_path);
         condition::ALL.iter().fold(request, |input, condition| condition.satisfy(rule, input))
     };
+
     let first = inputs.all.len();
     let mut candidates = vec![connect.clone(), connect.opaque(), connect.request("NOVA-SAMPLE", &unmatched_path)];
     for rule in rules.iter().take(8) {
@@ -284,14 +309,17 @@ fn add_variants(connect: &Input, rules: &[RuleEntry], inputs: &mut SampleInputs)
         candidates.extend(condition::ALL.iter().flat_map(|condition| condition.variations(rule, &matching)));
         candidates.push(matching);
     }
+
     for input in candidates {
         // Rules of the same pair often yield identical inputs.
         if !inputs.all[first..].contains(&input) {
             inputs.all.push(input);
         }
     }
+
     let mut costs = RequestCosts::default();
     rules.iter().for_each(|rule| _ = costs.add(rule));
+
     if let Some((cost, rule, segments)) = costs.costliest()
         && inputs.costliest.as_ref().is_none_or(|(max_cost, _)| cost > *max_cost)
         && let Ok(path) = CanonicalPath::parse("/a".repeat(segments).as_bytes())

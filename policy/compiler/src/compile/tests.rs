@@ -42,8 +42,10 @@ fn rejects_shared_identity_or_reserved_name() {
             "trust_domain: n\nendpoints:\n- {{workload_id: x, tenant: t, pod_uid: p, workload_ip: 10.0.0.1}}\n- {{workload_id: {id}, tenant: t, pod_uid: q, workload_ip: 10.0.0.2{extra}}}\n"
         )
     };
+
     let rules = "rules: []\n";
     assert!(data(rules, &table("y", ", spiffe_id: 'spiffe://n/t/t/w/y'"), "node-1").is_ok());
+
     for (table, expected) in [
         // A rule for `x` would also admit `y`.
         (
@@ -219,12 +221,15 @@ rules:
 - {id: a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}
 - {tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}
 ";
+
     let actual = compile_errors(rules, CASE_WORKLOADS);
     let lines: Vec<&str> = actual.lines().collect();
     assert_eq!(lines.len(), 4, "{actual}");
+
     for (line, expected) in lines.iter().zip(["rules.yaml:3:", "rules.yaml:5:", "rules.yaml:6:", "rules.yaml:4:"]) {
         assert!(line.starts_with(expected), "{actual}");
     }
+
     let workloads = "
 endpoints:
 - {workload_id: x, tenant: t, pod_uid: pod-x, workload_ip: 169.254.169.254, generation: 0}
@@ -232,6 +237,7 @@ endpoints:
 - {workload_id: z, tenant: t, pod_uid: pod-z, workload_ip: 10.0.0.1, ports: [{name: a, port: 70000, mode: mtsl}, {name: b, port: 1, mode: tcp}, {name: b, port: 1, mode: tcp}]}
 - {workload_id: w, tenant: t, pod_uid: ../x, workload_ip: 224.0.0.1, boot_token: abc, color: red}
 ";
+
     let actual = compile_errors(rules, workloads);
     for expected in [
         "endpoints.yaml:3:",
@@ -270,6 +276,7 @@ fn rejects_conflicting_rules_for_one_pair() {
         let actual = compile_errors(&text, CASE_WORKLOADS);
         assert!(actual.starts_with("rules.yaml:3:3: rule b: rule a (line 2)") && actual.contains(expected), "{actual}");
     }
+
     let valid =
         format!("rules:\n- {{id: a, tenant: t, {pair}, credential: k}}\n- {{id: b, tenant: t, {pair}}}\n{CREDENTIALS}");
     assert!(data(&valid, CASE_WORKLOADS, "node-1").is_ok());
@@ -283,11 +290,13 @@ fn rejects_mixed_interception_on_overlap() {
             "- {{id: {id}, tenant: t, from: {{workload: {from}}}, to: {{external: '{host}', port: {port}}}, {http}tls: {tls}}}\n"
         )
     };
+
     let compiled = |destinations: [(&str, u16, &str); 2], from: &str| {
         let [(one, port, tls), (other, other_port, other_tls)] = destinations;
         let first = rule("a", "x", one, port, tls);
         data(&format!("rules:\n{first}{}", rule("b", from, other, other_port, other_tls)), CASE_WORKLOADS, "node-1")
     };
+
     for destinations in [
         [("*.ex.test", 443, "intercept"), ("api.ex.test", 443, "none")],
         [("api.ex.test", 443, "none"), ("*.ex.test", 443, "intercept")],
@@ -300,6 +309,7 @@ fn rejects_mixed_interception_on_overlap() {
             "{destinations:?}: {actual}"
         );
     }
+
     for (destinations, from) in [
         ([("*.ex.test", 443, "intercept"), ("api.ex.test", 443, "intercept")], "x"),
         // A host with a pinned certificate can be exempted from interception by name.
@@ -339,6 +349,7 @@ fn bounds_diagnostics_for_hostile_input() {
 fn emits_deterministic_per_node_data() {
     let json = |node| serde_json::to_string(&data(CASE_RULES, CASE_WORKLOADS, node).unwrap()).unwrap();
     assert_eq!(json("node-1"), json("node-1"));
+
     let one = data(CASE_RULES, CASE_WORKLOADS, "node-1").unwrap();
     let two = data(CASE_RULES, CASE_WORKLOADS, "node-2").unwrap();
     assert_eq!(one.egress.keys().collect::<Vec<_>>(), ["t/service-a", "t/x", "t{app=a}"]);
@@ -346,6 +357,7 @@ fn emits_deterministic_per_node_data() {
     assert_eq!(two.egress.len(), 0);
     assert_eq!(two.workloads.keys().collect::<Vec<_>>(), ["t/db", "t/new"]);
     assert!(two.workloads.keys().all(|key| two.ingress_tables(key).count() == 1) && two.ingress.len() == 2);
+
     let egress = &one.egress["t/x"].exact["service-a.t.nova:443"];
     let ingress = &one.ingress["t/service-a"]["https"].peer["spiffe://n/t/t/w/x"];
     assert_eq!(egress, ingress, "egress and ingress entries must be identical");
@@ -377,12 +389,14 @@ fn puts_costliest_vector_first() {
             "- {{id: {id}, tenant: t, from: {{workload: x}}, to: {{external: {host}, port: 443}}, http: {{{http}}}}}\n"
         )
     };
+
     let rules = [
         rule("a", "a.test", "methods: [GET], paths: [/user, '/a/*']"),
         rule("b", "b.test", "methods: [GET], paths: [/user, '/a/*/c/*', '/*/b']"),
         rule("c", "b.test", "methods: [POST], paths: [/user, '/a/*/c/*', '/b/*/c/*', '/*/b']"),
         rule("d", "c.test", "methods: [GET], paths: [/user, '/a/*/c/*/e/**']"),
     ];
+
     let vectors = super::test_vectors(&data(&rules.concat(), CASE_WORKLOADS, "node-1").unwrap());
     let first = &vectors[0].input;
     assert_eq!((first.dest_host(), first.method(), first.path()), (Some("b.test"), Some("POST"), Some("/a/a/a/a")));

@@ -113,6 +113,7 @@ impl DirectoryController {
     pub fn open(paths: InputPaths, config: DirectoryConfig) -> Result<Self, DirectoryError> {
         let key = SigningKey::from_file(&paths.key)?;
         let locks = [lock(&config.state)?, lock(&config.output)?];
+
         let path = config.state.join(STATE_FILE);
         let saved = unless_missing(fs::read(&path)).map_err(io_error(&path))?.ok_or("it does not exist".to_owned());
         let saved = saved.and_then(|bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string()));
@@ -126,9 +127,11 @@ impl DirectoryController {
                 Saved { state: State::new(&hex::encode(id)), rule_files: BTreeSet::new() }
             }
         };
+
         if let Some((_, approvals)) = &paths.gate {
             fs::read_dir(approvals).map_err(io_error(approvals))?;
         }
+
         let inputs = InputFiles::new(paths, rule_files);
         let output = OutputDir::new(config.output.clone());
         Ok(Self { config, inputs, output, key, state, idle: 0..0, scanned_at: 0, _locks: locks })
@@ -186,10 +189,12 @@ impl DirectoryController {
     fn plan(&mut self, now_ms: u64) -> Result<Plan, DirectoryError> {
         let mut problems = Vec::new();
         let table = self.table(&mut problems)?;
+
         match SigningKey::from_file(&self.inputs.paths.key) {
             Ok(key) => self.key = key,
             Err(error) => problems.push(problem(&self.inputs.paths.key, &format_error_chain(&error))),
         }
+
         let DirectoryConfig { nodes, key_id, lifetime, engine, lab, .. } = &self.config;
         let gate = self.inputs.approvals(&mut problems);
         let approvals = gate.as_ref().map_or(Approvals::NotRequired, |(approvers, approvals)| Approvals::Signed {
@@ -197,6 +202,7 @@ impl DirectoryController {
             approvers,
             signer: BundleSigner::Key(&self.key),
         });
+
         self.output.scan();
         let signer = &Signer { key: &self.key, key_id, lifetime: *lifetime, engine: *engine };
         let proposal = &self.inputs.proposal(&self.state.approved(), *lab).map_err(DirectoryError::NoInput)?;
@@ -218,6 +224,7 @@ impl DirectoryController {
                 let (table, report) = parse(text);
                 let is_valid = report.is_empty();
                 problems.extend(report.problems);
+
                 let merged =
                     if is_valid { None } else { read_last().and_then(|last| restore_rows(text, &table, &last)) };
                 let (table, text) = merged.unwrap_or_else(|| (table, text.to_owned()));
@@ -228,6 +235,7 @@ impl DirectoryController {
             }
             Err(problem) => problems.push(*problem),
         }
+
         let last = read_last().map(|text| parse(&text));
         let last = last.filter(|(table, report)| report.is_empty() || !table.endpoints.is_empty());
         last.map(|(table, _)| table).ok_or_else(|| DirectoryError::NoInput(Report { problems: problems.clone() }))

@@ -94,9 +94,11 @@ impl InputFiles {
         let count = self.files.len();
         self.files.retain(|path, _| paths.contains(path));
         has_changed |= self.files.len() < count;
+
         for path in paths {
             has_changed |= self.files.entry(path.clone()).or_default().poll(path, is_settled);
         }
+
         has_changed
     }
 
@@ -114,6 +116,7 @@ impl InputFiles {
         if self.known.is_empty() {
             return Err(Report { problems: Vec::from_iter(listing_problem) });
         }
+
         let first = self.rule_files.first().unwrap_or(&self.paths.rules);
         let mut sources = Vec::new();
         let mut unreadable = Report::default();
@@ -123,11 +126,13 @@ impl InputFiles {
                 Err(problem) => unreadable.problems.push(Diagnostic { file: name.clone(), ..*problem }),
             }
         }
+
         self.pem_files.borrow_mut().clear();
         let load = |name: &str| {
             self.pem_files.borrow_mut().insert(first.with_file_name(name));
             Ok(files::read(&first.with_file_name(name), MAX_PEM_BYTES as u64)?)
         };
+
         let mut proposal = rules::parse_update(&sources, unreadable, approved, lab, &load);
         proposal.report.problems.extend(listing_problem);
         Ok(proposal)
@@ -177,6 +182,7 @@ impl InputFiles {
         let present: BTreeSet<_> = self.rule_files.iter().filter_map(|path| path.file_name()?.to_str()).collect();
         self.known.extend(present.iter().map(|name| ((*name).to_owned(), None)));
         let count = self.known.len();
+
         self.known.retain(|name, absent_since| {
             // An empty directory is more likely an unmounted volume than the wish to revoke everything.
             if present.is_empty() || present.contains(name.as_str()) {
@@ -185,6 +191,7 @@ impl InputFiles {
             }
             !is_settled && absent_since.get_or_insert_with(Instant::now).elapsed() < DELETION_DELAY
         });
+
         has_new_error || self.known.len() < count
     }
 }

@@ -22,8 +22,10 @@ pub(super) fn build_isolated<T, E: std::error::Error>(
         Ok(bundle) => return Ok((bundle, Excluded::new())),
         Err(error) => error,
     };
+
     let empty = build(&select_tenants(data, |_| false))?;
     let tenants: BTreeSet<&str> = data.workloads.values().map(|entry| entry.tenant.as_str()).collect();
+
     let mut excluded = Excluded::new();
     let mut by_size = BTreeSet::new();
     for tenant in tenants {
@@ -34,6 +36,7 @@ pub(super) fn build_isolated<T, E: std::error::Error>(
             Err(error) => _ = excluded.insert(tenant.to_owned(), format_error_chain(&error)),
         }
     }
+
     while let Some(&(_, largest)) = by_size.last() {
         // Without exclusions, this is the build that has already failed.
         if !excluded.is_empty() {
@@ -42,9 +45,11 @@ pub(super) fn build_isolated<T, E: std::error::Error>(
                 Err(error) => error,
             };
         }
+
         by_size.pop_last();
         excluded.insert(largest.to_owned(), format!("it is the largest tenant: {}", format_error_chain(&error)));
     }
+
     Ok((empty, excluded))
 }
 
@@ -52,6 +57,7 @@ pub(super) fn build_isolated<T, E: std::error::Error>(
 fn select_tenants(data: &NodeData, is_selected: impl Fn(&str) -> bool) -> NodeData {
     let mut workloads = data.workloads.clone();
     workloads.values_mut().filter(|entry| !is_selected(&entry.tenant)).for_each(|entry| entry.groups.clear());
+
     let selected = data.workloads.iter().filter(|(_, entry)| is_selected(&entry.tenant));
     let subjects: BTreeSet<_> = selected.flat_map(|(key, entry)| entry.groups.iter().chain([key])).collect();
     let credentials = data.credentials.iter().filter(|(_, entry)| is_selected(&entry.tenant));
@@ -97,6 +103,7 @@ mod tests {
                 );
             }
         }
+
         crate::testing::data(&rules, &table, "n1").unwrap()
     }
 
@@ -106,11 +113,13 @@ mod tests {
             let json = serde_json::to_string(data).unwrap();
             if conflict.iter().all(|text| json.contains(text)) { Err(fmt::Error) } else { Ok(data.clone()) }
         })?;
+
         crate::testing::load_policy(&data).self_test().unwrap();
         let json = serde_json::to_string(&data).unwrap();
         for tenant in ["a", "b", "c"] {
             assert_eq!(json.contains(&format!("rule-{tenant}")), !excluded.contains_key(tenant));
         }
+
         Ok(excluded.into_keys().collect())
     }
 

@@ -122,6 +122,7 @@ impl Ledger {
         let highest = stored.values().map(|bundle| bundle.serial).fold(self.serial, u64::max);
         let serial = now_ms.max(highest.saturating_add(1));
         let now = now_ms / 1000;
+
         let Signer { key, key_id, lifetime, .. } = *signer;
         let options = PublishOptions { key, key_id, serial, now, expires_in: lifetime };
         let signer_digest = signer.digest();
@@ -134,6 +135,7 @@ impl Ledger {
             });
             (!is_current).then(|| (id.clone(), inputs, build(&data, &options)))
         });
+
         let record = |(id, inputs, result): (BundleId, String, Result<(Vec<u8>, Excluded), _>)| {
             let result = result.map(|(bundle, excluded)| {
                 let fresh = now..now.saturating_add(renewal_delay(&id, lifetime));
@@ -157,6 +159,7 @@ impl Ledger {
     ) -> (Vec<BundleId>, Vec<BundleId>) {
         let unwanted = self.bundles.keys().chain(stored.keys()).filter(|id| !wanted.contains(id));
         self.vacant = unwanted.map(|id| (id.clone(), self.vacant.get(id).copied().unwrap_or(now))).collect();
+
         let mut expired = Vec::new();
         for (id, since) in &self.vacant {
             if now.saturating_sub(*since) > VACANT_RETENTION.saturating_add(lifetime) {
@@ -166,6 +169,7 @@ impl Ledger {
                 wanted.insert(id.clone());
             }
         }
+
         (wanted.into_iter().collect(), expired)
     }
 

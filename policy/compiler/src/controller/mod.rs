@@ -151,11 +151,13 @@ fn wanted_bundles(table: &Table, nodes: &[NodeId], status: &mut Status) -> BTree
             None => {}
         }
     }
+
     let nodes: BTreeSet<NodeId> = wanted.iter().map(|id| id.node.clone()).collect();
     for row in table.endpoints.iter().filter(|row| row.dedicated) {
         // A row without a node belongs to every node.
         let hosts = nodes.iter().filter(|node| row.node.as_deref().is_none_or(|name| name == node.as_str()));
         wanted.extend(hosts.map(|node| BundleId { node: node.clone(), only: Some(row.endpoint.workload.key()) }));
     }
+
     wanted
 }

@@ -48,6 +48,7 @@ impl OutputDir {
                 versions.insert(id, version);
             }
         }
+
         self.stored.retain(|id, _| versions.contains_key(id));
         std::mem::replace(&mut self.versions, versions) != self.versions
     }
@@ -81,9 +82,11 @@ pub(super) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> 
     files::unless_missing(fs::remove_file(&temporary))?;
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
     file.write_all(content)?;
+
     if let Ok(previous) = fs::metadata(path).and_then(|metadata| metadata.modified()) {
         file.set_modified(SystemTime::now().max(previous + Duration::from_secs(1)))?;
     }
+
     file.sync_all()?;
     fs::rename(&temporary, path)?;
     File::open(files::parent_dir(path))?.sync_all()

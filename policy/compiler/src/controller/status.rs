@@ -61,17 +61,21 @@ impl Status {
         for (id, report) in &proposal.invalid {
             objects.entry(id.clone()).or_default().problems.clone_from(&report.problems);
         }
+
         for id in review.held.iter().filter_map(|held| held.object.parse().ok()) {
             objects.entry(id).or_default().state = ObjectState::Held;
         }
+
         let credentials = review.rules.credentials.keys().cloned().map(ObjectId::Credential);
         let cas = review.rules.external_cas.iter().map(|ca| ObjectId::ExternalCa(ca.name.clone()));
         for id in review.rules.rules.iter().map(Rule::object_id).chain(credentials).chain(cas) {
             objects.entry(id).or_default().in_force = true;
         }
+
         for (rule, problem) in compiled.problems() {
             objects.entry(rule.object_id()).or_default().problems.push(problem.clone());
         }
+
         let attributed: BTreeSet<_> = proposal.invalid.values().flat_map(|report| &report.problems).collect();
         let problems = proposal.report.problems.iter().filter(|problem| !attributed.contains(problem));
         let held = review.held.clone();

@@ -36,8 +36,10 @@ fn merge<'n>(current: &'n [Node], valid: &Table, last: &'n [Node]) -> Option<Vec
     if current.iter().all(is_valid) {
         return None;
     }
+
     let uid = |row| scalar(row, "pod_uid");
     let address = |row| ["tenant", "workload_id", "workload_ip"].map(|key| scalar(row, key));
+
     // A valid row supersedes its earlier version, even if an invalid row has the same UID.
     let superseded: BTreeSet<_> = current.iter().filter(|row| is_valid(row)).filter_map(uid).collect();
     let mut by_uid = BTreeMap::<_, Vec<_>>::new();
@@ -47,6 +49,7 @@ fn merge<'n>(current: &'n [Node], valid: &Table, last: &'n [Node]) -> Option<Vec
         by_uid.entry(uid).or_default().push(row);
         uid_by_address.insert(address(row), uid);
     }
+
     let mut rows = Vec::new();
     for row in current {
         if is_valid(row) {
@@ -55,6 +58,7 @@ fn merge<'n>(current: &'n [Node], valid: &Table, last: &'n [Node]) -> Option<Vec
             rows.extend(by_uid.remove(uid).into_iter().flatten().map(|last| (row.position, last)));
         }
     }
+
     Some(rows)
 }
 

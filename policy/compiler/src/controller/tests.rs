@@ -46,8 +46,10 @@ impl Fixture {
                  ports: [{{name: web, port: 443, mode: mtls, protocol: http}}]}}\n"
             )
         };
+
         let table = format!("endpoints:\n{}", self.rows.iter().enumerate().map(row).collect::<String>());
         let stored = self.files.iter().map(|(id, file)| (id.clone().try_into().unwrap(), StoredBundle::new(file)));
+
         let signer = BundleSigner::Key(&self.key);
         let approvers = &VerifyKeys::default();
         let inputs = Inputs {
@@ -62,6 +64,7 @@ impl Fixture {
             stored: &stored.collect(),
             signer: &Signer { key: &self.key, key_id: "k1", lifetime: LIFETIME, engine: EngineKind::Rego },
         };
+
         let plan = self.state.reconcile(inputs, self.now * 1000);
         self.state = serde_json::from_value(serde_json::to_value(&self.state).unwrap()).unwrap();
         self.files.extend(plan.write.iter().map(|(id, file)| (id.to_string(), file.clone())));
@@ -115,8 +118,10 @@ fn empties_then_deletes_bundle_of_vacant_node() {
     assert!(plan.status.held.is_empty(), "a pod move needs no approval");
     assert_eq!(plan.write.len(), 2);
     assert!(fixture.mentions("n1", "c-out") && !fixture.mentions("n3", "c-out"));
+
     fixture.now += 7 * LIFETIME;
     assert_eq!(fixture.written(), ["n1", "n2", "n3"]);
+
     fixture.now += 2 * LIFETIME;
     assert_eq!(fixture.written(), ["n1", "n2"]);
     assert!(!fixture.files.contains_key("n3"));
@@ -134,6 +139,7 @@ fn staggers_renewals() {
         let [bundle] = &fixture.written()[..] else { panic!("not one bundle at a time") };
         renewals.insert(bundle.clone(), fixture.now - START);
     }
+
     assert!(renewals.values().all(|age| (LIFETIME / 4..LIFETIME / 2).contains(age)), "{renewals:?}");
 }
 
@@ -153,9 +159,11 @@ fn serial_survives_clock_step_and_lost_state() {
     let first = fixture.serial("n1");
     fixture.now -= 3600;
     assert_eq!(fixture.written().len(), 3, "nodes reject bundles from the future");
+
     fixture.files.clear();
     fixture.written();
     assert_eq!(fixture.serial("n1"), first + 2);
+
     fixture.state = State::new("other");
     fixture.written();
     assert_eq!(fixture.serial("n1"), first + 3);
@@ -171,6 +179,7 @@ fn bad_objects_do_not_block_revocation() {
     let Plan { write, status, .. } = fixture.reconcile();
     assert_eq!((write.len(), status.invalid_count(), status.held.len(), status.problems.len()), (2, 301, 1, 1));
     assert!(!fixture.mentions("n1", "a-to-b") && fixture.mentions("n3", "c-out") && !fixture.mentions("n3", "c-wide"));
+
     let state = |name| (status.objects[&id(name)].state, status.objects[&id(name)].in_force);
     assert_eq!(state("rule/t/c-out"), (ObjectState::Invalid, true));
     assert_eq!(state("rule/t/c-wide"), (ObjectState::Held, false));
@@ -225,6 +234,7 @@ fn declarations_restore_their_objects() {
     let restored = crate::rules::restore(proposal.objects.values());
     assert!(proposal.report.is_empty() && !proposal.rules.external_cas.is_empty(), "{}", proposal.report);
     assert_eq!(restored.objects, proposal.objects);
+
     for rule in restored.rules.rules {
         let original = proposal.rules.rules.iter().find(|original| original.object_id() == rule.object_id()).unwrap();
         assert_eq!(crate::rules::Rule { position: original.position, ..rule }, *original);
@@ -238,6 +248,7 @@ fn remembers_exclusions_until_data_changes() {
     let signer = Signer { key: &key, key_id: "k1", lifetime: LIFETIME, engine: EngineKind::Rego };
     let ids = [BundleId::from("n1".parse::<NodeId>().unwrap())];
     let stored = StoredBundles::from([(ids[0].clone(), StoredBundle::new(b"bundle"))]);
+
     // Returns the numbers of signed bundles and of exclusions.
     let mut sign = |schema: u32, excluded: &[&str]| {
         let data = |_: &BundleId| NodeData { schema, ..NodeData::default() };
@@ -259,11 +270,13 @@ fn rule_without_identity_stays_in_force() {
         fixture.rules[1].1 = narrow.clone() + &C_OUT.replace("c-out", "c-wide");
         fixture.written();
         assert!(fixture.mentions("n3", "c-wide"));
+
         fixture.rules[1].1 = narrow.replace(from, to);
         fixture.written();
         let status = fixture.reconcile().status;
         assert_eq!(status.objects[&id("rule/t/c-out")].state, ObjectState::Invalid, "{to}");
         assert!(fixture.mentions("n3", "c-out") && !fixture.mentions("n3", "c-wide"), "{to}");
+
         fixture.rules[0].1 = std::mem::replace(&mut fixture.rules[1].1, "[]".to_owned());
         fixture.written();
         assert!(!fixture.mentions("n3", "c-out"), "only a rule of the same file is kept");
@@ -291,6 +304,7 @@ fn invalid_row_keeps_last_valid_form() {
     let run = |rows: &[&str]| {
         std::fs::write(path("table"), format!("trust_domain: x.example\nendpoints:\n{}", rows.concat())).unwrap();
         let paths = InputPaths { rules: path("rules.yaml"), workloads: path("table"), key: path("key"), gate: None };
+
         let config = DirectoryConfig {
             state: path("state"),
             output: path("output"),
@@ -300,6 +314,7 @@ fn invalid_row_keeps_last_valid_form() {
             engine: EngineKind::Rego,
             lab: false,
         };
+
         let mut controller = DirectoryController::open(paths, config).unwrap();
         controller.poll(true, START * 1000);
         let outcome = controller.reconcile(START * 1000).unwrap();

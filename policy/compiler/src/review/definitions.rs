@@ -26,8 +26,10 @@ pub(super) fn step(
         Some(next) => next.file == last.file || !changes_tenant(last, proposal),
         None => proposal.is_unknown(id, last),
     });
+
     let previous = approved.clone();
     let used: BTreeSet<&String> = in_force.iter().map(|grant| &grant.rule.entry.credential).collect();
+
     let mut held = Vec::new();
     let mut review = |id: ObjectId, find_risk: &dyn Fn(RuleSet) -> Option<Risk>| {
         let Some(after) = proposal.objects.get(&id) else { return };
@@ -38,15 +40,18 @@ pub(super) fn step(
             None => _ = approved.insert(id, after.clone()),
         }
     };
+
     for (name, after) in &proposal.rules.credentials {
         // An unused definition grants nothing, and the approval of the first rule that uses it covers it.
         let find_risk =
             |old: RuleSet| credential_risk(old.credentials.get(name)?, after).filter(|_| used.contains(name));
         review(ObjectId::Credential(name.clone()), &find_risk);
     }
+
     for after in &proposal.rules.external_cas {
         review(ObjectId::ExternalCa(after.name.clone()), &|old| ca_risk(old.external_cas.first(), after));
     }
+
     held.extend(revert_shared_cas(approved, &previous));
     held
 }
@@ -71,6 +76,7 @@ fn revert_shared_cas(
         cas.sort_by_key(|(id, form)| previous.get(*id).is_none_or(|old| old.source != form.source));
         let mut keys = CaKeys::default();
         let count = held.len();
+
         for ca in rules::restore(cas.into_iter().map(|(_, form)| form)).rules.external_cas {
             let Some(owner) = keys.insert(&ca) else { continue };
             let id = ObjectId::ExternalCa(ca.name);
@@ -80,6 +86,7 @@ fn revert_shared_cas(
             held.push(Held { waits_for, ..Held::new(&id, before.map(source), after.source, []) });
             approved.extend(before.map(|old| (id, old.clone())));
         }
+
         if held.len() == count {
             return held;
         }
@@ -94,6 +101,7 @@ fn credential_risk(before: &CredentialEntry, after: &CredentialEntry) -> Option<
         ("owner", *owner != before.owner),
         ("tenant", *tenant != before.tenant),
     ];
+
     let changes = join(changes.into_iter().filter_map(|(key, is_changed)| is_changed.then_some(key)));
     (!changes.is_empty()).then(|| Risk::new(RiskKind::CredentialDefinition, format!("changes {changes}")))
 }
@@ -102,10 +110,12 @@ fn ca_risk(before: Option<&ExternalCa>, after: &ExternalCa) -> Option<Risk> {
     let known = before.map(|ca| ca.certificates.as_slice());
     let added = after.certificates.iter().filter(|der| known.is_none_or(|known| !known.contains(der)));
     let added = join(added.map(|der| format!("sha256:{}", sha256(der))));
+
     // A CA without certificates stands for those of a federated trust domain.
     if after.certificates.is_empty() && known.is_none_or(|known| !known.is_empty()) {
         return Some(Risk::new(RiskKind::CaChanged, "trusts a federated trust domain"));
     }
+
     (!added.is_empty()).then(|| Risk::new(RiskKind::CaChanged, format!("trusts {added}")))
 }
 
@@ -117,6 +127,7 @@ pub(super) fn step_revoked(revoked: &mut BTreeSet<String>, proposal: &Proposal, 
     let mut added: Vec<_> = proposed.difference(revoked).cloned().collect();
     let excess = added.split_off(added.len().min(MAX_REVOKED_PROFILES.saturating_sub(revoked.len())));
     revoked.extend(added);
+
     let excess = excess.first().map(|first| {
         let after = format!("{} profiles from {first} exceed the limit of {MAX_REVOKED_PROFILES}", excess.len());
         Held { waits_for: Some(REVOKED_PROFILES.to_owned()), ..Held::new(&EXCESS_REVOCATIONS, None, after, []) }
@@ -130,10 +141,12 @@ fn lift_revoked(revoked: &mut BTreeSet<String>, proposal: &Proposal, accepted: &
     if revoked.is_subset(proposed) || !proposal.unparsable.is_empty() {
         return None;
     }
+
     if accepted.contains(&REVOKED_PROFILES) {
         revoked.retain(|profile| proposed.contains(profile));
         return None;
     }
+
     // Only the lifted entries are described, so that a further revocation leaves an approval valid.
     let lifted = join(revoked.difference(proposed));
     let risk = Risk::new(RiskKind::ProfileUnrevoked, "nodes accept these profiles again");

@@ -95,10 +95,12 @@ impl Grant {
         if !own.credential.is_empty() && theirs.is_none_or(|theirs| theirs.credential != own.credential) {
             risks.push(Risk::new(RiskKind::CredentialChanged, format!("sends credential {}", own.credential)));
         }
+
         let rate = |entry: &RuleEntry| entry.icmp.as_ref().map(|icmp| icmp.rate_per_s);
         if let Some(own) = rate(own).filter(|own| Some(*own) > theirs.and_then(rate)) {
             risks.push(Risk::new(RiskKind::IcmpAdded, format!("sends {own} ICMP messages per second")));
         }
+
         let known = other.map(Self::addresses).unwrap_or_default();
         let added = self.addresses().iter().filter(|range| !known.iter().any(|known| known.contains(*range)));
         risks.extend(added.map(|range| Risk::new(RiskKind::WiderRange, format!("the host may resolve to {range}"))));
@@ -111,6 +113,7 @@ impl Grant {
         let mut compare = |kind, key, before: &str, after: &str| {
             risks.extend((before != after).then(|| Risk::new(kind, format!("{key} changes from {before} to {after}"))));
         };
+
         // An app that may send any bytes already chooses its TLS settings, so inspecting its requests only narrows.
         let is_app_choice = other.rule.entry.l4 && other.rule.tls == UpstreamTls::Passthrough && !self.rule.entry.l4;
         if let (Destination::External { ca, via, .. }, Destination::External { ca: old_ca, via: old_via, .. }) =
@@ -121,12 +124,14 @@ impl Grant {
                 compare(RiskKind::TlsChanged, "tls", other.tls_mode(), self.tls_mode());
                 compare(RiskKind::CaChanged, "ca", or_none(old_ca.as_ref()), or_none(ca.as_ref()));
             }
+
             if self.rule.sni_optional && !other.rule.sni_optional {
                 compare(RiskKind::TlsChanged, "sni", "required", "optional");
             }
         } else if !self.rule.entry.l4 && !is_app_choice {
             compare(RiskKind::TlsChanged, "tls", other.tls_mode(), self.tls_mode());
         }
+
         risks
     }
 

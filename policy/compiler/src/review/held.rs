@@ -153,6 +153,7 @@ impl Held {
                 Err(refusal) => error = refusal,
             }
         }
+
         self.refused = Some(error.to_string());
         None
     }
@@ -174,6 +175,7 @@ fn verify(
     if !signature.verifies(payload) {
         return Err(ApprovalError::Signature(signature.key_id));
     }
+
     let is_by_signer = match signer {
         BundleSigner::Key(key) => signature.is_by(key, payload),
         BundleSigner::Keys(keys) => signature.is_by_any(keys, payload),

@@ -97,6 +97,7 @@ impl Gate {
         let proposed = self.proposed_grants(proposal);
         let mut accepted = if matches!(approvals, Approvals::NotRequired) { Accepted::All } else { Accepted::NONE };
         let mut approved = Vec::new();
+
         // Approvals apply only at a fixed point, because that is where their changes were described.
         loop {
             let (mut rules, mut held) = self.settle(proposal, &proposed, &accepted);
@@ -106,10 +107,12 @@ impl Gate {
             held.extend(ports::step(&mut self.ports, (&self.rules, &mut rules.rules), table, &accepted));
             held.sort_by(|left, right| left.object.cmp(&right.object));
             self.assign_nonces(&mut held);
+
             let valid = valid_approvals(&mut held, approvals);
             if valid.is_empty() {
                 return Review { rules, held, approved, changed: *self != initial };
             }
+
             // Forgetting the nonce spends the approval.
             self.pending.retain(|object, _| !valid.contains_key(object));
             accepted = Accepted::Only(valid.keys().cloned().collect());
@@ -146,12 +149,15 @@ impl Gate {
             self.retired = outcome.retired;
             held.extend(outcome.held);
             result = (definitions, held);
+
             if is_settled {
                 break;
             }
+
             // An approval covers the risks at the start of the first step only.
             accepted = if matches!(accepted, Accepted::All) { accepted } else { &none };
         }
+
         result
     }
 
@@ -171,6 +177,7 @@ fn valid_approvals(held: &mut [Held], approvals: Approvals<'_>) -> BTreeMap<Stri
     let Approvals::Signed { approvals, approvers, signer } = approvals else { return BTreeMap::new() };
     let mut by_object: HashMap<&str, Vec<&Approval>> = HashMap::new();
     approvals.iter().for_each(|approval| by_object.entry(&approval.object).or_default().push(approval));
+
     let valid = held.iter_mut().filter_map(|held| {
         let approver = held.find_approver(by_object.get(held.object.as_str())?, approvers, signer)?;
         held.waits_for.is_none().then(|| (held.object.clone(), approver))

@@ -20,6 +20,7 @@ impl Pattern {
         if rule.l4 {
             return vec![new(Vec::new(), true), new(Vec::new(), false)];
         }
+
         let split = |path: &str| path.split('/').skip(1).map(str::to_owned).collect();
         let exact = rule.exact.keys().map(|path| new(split(path), false));
         let prefixes = rule.prefix.iter().map(|prefix| new(split(prefix.strip_suffix('/').unwrap_or(prefix)), true));
@@ -88,6 +89,7 @@ mod tests {
         let prefixes = ["/**", "/a/**", "/a/b/**"];
         let wildcards = ["/*", "/*/*", "/a/*", "/*/b", "/*/**", "/a/*/c", "/*/b/**", "/a/*/c/**"];
         let patterns = [&exact[..], &prefixes, &wildcards].concat();
+
         let mut probes = vec!["*".to_owned()];
         let mut level = vec![String::new()];
         for _ in 0..4 {
@@ -95,6 +97,7 @@ mod tests {
             level = level.iter().flat_map(extend).collect();
             probes.extend(level.clone());
         }
+
         for &left in &patterns {
             assert_eq!(pattern(left).to_string(), left);
             for &right in &patterns {

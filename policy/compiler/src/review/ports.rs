@@ -47,31 +47,38 @@ pub(super) fn step(
     let targeted: HashSet<_> = by_port.keys().map(|(tenant, port, _)| (*tenant, *port)).collect();
     let ports = table_ports(table, &targeted);
     let mut held = Vec::new();
+
     for (key, port) in &ports {
         let before = approved.entry(key.clone()).or_insert_with(|| port.kinds.clone());
         if *before == port.kinds {
             continue;
         }
+
         let object = format!("port/{key}");
         let selecting = selecting_rules(port, &by_port, in_force);
+
         let find_risk = |index: &usize| Some((&*in_force[*index], risk(&in_force[*index].rule, before, &port.kinds)?));
         let (widened, risks): (Vec<_>, BTreeSet<_>) = selecting.iter().filter_map(find_risk).unzip();
         if widened.is_empty() || accepted.contains(&object) {
             before.clone_from(&port.kinds);
             continue;
         }
+
         for index in selecting.into_iter().filter(|index| must_exclude(&in_force[*index], &widened)) {
             rules[index].excluded_ports.insert((port.replicas[0].key(), port.name.clone()));
         }
+
         // Only the new kinds are described, so that an approval stays valid as a rollout replaces the old replicas.
         held.push(Held::new(&object, Some(describe(before.iter())), describe(port.kinds.difference(before)), risks));
     }
+
     let is_over_limit = approved.len() - ports.len() > MAX_ABSENT_PORTS;
     approved.retain(|key, _| {
         let [tenant, workload, port] = key.split('/').collect::<Vec<_>>()[..] else { return false };
         targeted.contains(&(tenant, port))
             && (!is_over_limit || ports.contains_key(key) || by_port.contains_key(&(tenant, port, Some(workload))))
     });
+
     held
 }
 
@@ -87,6 +94,7 @@ fn index_rules(in_force: &[Arc<Grant>]) -> RulesByPort<'_> {
         };
         by_port.entry((rule.tenant.as_str(), port.as_str(), workload)).or_default().push(index);
     }
+
     by_port
 }
 
@@ -95,6 +103,7 @@ fn table_ports<'a>(table: &'a Table, targeted: &HashSet<(&str, &str)>) -> BTreeM
     for workload in table.endpoints.iter().map(|row| &row.endpoint.workload) {
         replicas.entry((workload.tenant.as_str(), workload.id.as_str())).or_default().push(workload);
     }
+
     let mut ports = BTreeMap::new();
     for ((tenant, id), replicas) in replicas {
         let all = replicas.iter().flat_map(|workload| &workload.ports);
@@ -104,6 +113,7 @@ fn table_ports<'a>(table: &'a Table, targeted: &HashSet<(&str, &str)>) -> BTreeM
             entry.kinds.insert((port.mode, port.protocol));
         }
     }
+
     ports
 }
 

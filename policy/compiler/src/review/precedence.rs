@@ -19,10 +19,12 @@ pub(super) fn differences(next: &Grant, previous: &Grant) -> Vec<Risk> {
 /// and those that used to precede `previous`.
 pub(super) fn takes_over(next: &Grant, previous: &Grant, mut earlier: Vec<&Grant>) -> bool {
     earlier.retain(|other| scope::covers_shared(&other.rule, &next.rule, &previous.rule));
+
     // A request that matches no rule uses the settings of the first audit-mode rule.
     if next.audits() && previous.audits() && !earlier.iter().any(|other| other.audits()) {
         return true;
     }
+
     // Only a rule that also admits the special requests of both can stand between them.
     let is_opaque = next.rule.entry.l4 && previous.rule.entry.l4;
     let shared = || next.options().into_iter().zip(previous.options()).map(|(left, right)| left.2 && right.2);

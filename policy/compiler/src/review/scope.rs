@@ -67,6 +67,7 @@ pub(super) fn token_covers(own: &Rule, other: &Rule) -> bool {
 fn sources_overlap(left: &Source, right: &Source) -> bool {
     use PeerPattern::{CommonName, Uri};
     use Source::{External, Labels, Range, Token, Workload};
+
     match (left, right) {
         (Labels(left), Labels(right)) => are_compatible(left, right),
         (Labels(_), Workload(_)) | (Workload(_), Labels(_)) | (Range(_), Token(_)) | (Token(_), Range(_)) => true,
@@ -163,6 +164,7 @@ impl<'r> OverlapIndex<'r> {
         if self.scans.replace(self.scans.get() + 1) < MAX_SCANS {
             return ((0..self.rules.len()).filter(is_overlapping).collect(), 0);
         }
+
         let groups = self.groups.get_or_init(|| self.build());
         let candidates = requirements(rule).into_iter().enumerate().map(|(side, required)| {
             let groups = groups.get(&(rule.tenant.as_str(), side)).into_iter().flatten();
@@ -171,6 +173,7 @@ impl<'r> OverlapIndex<'r> {
             });
             lists.collect::<Vec<_>>()
         });
+
         let fewest = candidates.min_by_key(|lists| lists.iter().map(|list| list.len()).sum::<usize>());
         let names = (0..2).filter_map(|side| groups.get(&(rule.tenant.as_str(), side))).map(HashMap::len);
         let visited = names.chain(fewest.iter().flatten().map(|list| list.len())).sum();
@@ -186,6 +189,7 @@ impl<'r> OverlapIndex<'r> {
         for requirement in sides.iter().flatten().filter(|side| side.len() > 1).flatten() {
             *counts.entry(*requirement).or_default() += 1;
         }
+
         let mut groups: HashMap<_, Groups<'_>> = HashMap::new();
         for (index, (rule, sides)) in self.rules.iter().zip(&sides).enumerate() {
             for (side, required) in sides.iter().enumerate() {
@@ -195,6 +199,7 @@ impl<'r> OverlapIndex<'r> {
                 by_value.entry(value).or_default().push(index);
             }
         }
+
         groups
     }
 }
@@ -207,6 +212,7 @@ fn requirements<'r>(rule: &'r Rule) -> [Vec<Requirement<'r>>; 2] {
         Source::Labels(labels) => of_labels(labels),
         Source::External { .. } | Source::Range(_) | Source::Token(_) => Vec::new(),
     };
+
     let to = match &rule.to {
         Destination::Workload { workload, .. } => vec![("workload name", workload.as_str())],
         Destination::Labels { labels, .. } => of_labels(labels),

@@ -95,11 +95,13 @@ pub(super) fn step(inputs: &Inputs<'_>) -> Outcome {
         transition.review_coarsely(&limited);
         transition.hold_widenings();
         while transition.apply_best_remedies() {}
+
         // The findings for an exhausted tenant are incomplete, so the step starts again without comparing its rules.
         let exhausted = transition.budget.exhausted();
         if exhausted.is_empty() {
             return transition.finish();
         }
+
         limited.extend(exhausted);
     }
 }
@@ -109,12 +111,14 @@ impl<'a> Transition<'a> {
         let entry = |grant| Entry { grant, rank: None, other_form: None, is_moved: false, is_enforced: false };
         let mut entries: Vec<_> = inputs.in_force.iter().chain(inputs.retired).map(entry).collect();
         let known = entries.len();
+
         let by_id: HashMap<&ObjectId, usize> = inputs.in_force.iter().map(|grant| &grant.id).zip(0..).collect();
         let mut positions = vec![None; inputs.in_force.len()];
         for (position, grant) in (1..).zip(inputs.proposed) {
             let rank = Some((position, 0));
             let previous = by_id.get(&grant.id).copied();
             previous.into_iter().for_each(|index| positions[index] = Some(position));
+
             match previous.filter(|index| entries[*index].grant.declaration.source == grant.declaration.source) {
                 Some(index) => entries[index] = Entry { rank, ..entry(grant) },
                 None => {
@@ -124,6 +128,7 @@ impl<'a> Transition<'a> {
                 }
             }
         }
+
         // Of any two rules that swap places, this marks the one that used to be later.
         let mut last = 0;
         let mut highest = 0;
@@ -131,12 +136,15 @@ impl<'a> Transition<'a> {
             last = position.unwrap_or(last);
             highest = highest.max(last);
             entry.is_moved = last < highest;
+
             if position.is_none() && inputs.proposal.is_unknown(&entry.grant.id, &entry.grant.declaration) {
                 entry.rank = Some((last, index + 1));
             }
+
             // Removing a credential or a CA revokes the rules that use it.
             entry.rank = entry.rank.filter(|_| inputs.definitions.permits(&entry.grant.rule));
         }
+
         let index = |entries: &[Entry<'a>]| OverlapIndex::new(entries.iter().map(|entry| &entry.grant.rule));
         let known_index = index(&entries[..known]);
         let full_index = index(&entries);
@@ -154,11 +162,14 @@ impl<'a> Transition<'a> {
         let budget = Budget::new(own.iter().map(|index| self.grant(*index)));
         let known: Vec<_> = own.iter().copied().filter(|index| *index < self.known).collect();
         own.retain(|index| !self.inputs.accepted.contains(&self.grant(*index).id));
+
         for index in own.split_off(own.partition_point(|index| *index < self.known)) {
             let detail = "was not compared, because too many overlapping rules changed at once";
             self.hold(index, [Risk::new(RiskKind::ReviewLimit, detail)].into());
         }
+
         let all = self.distinct_settings(known.iter().copied());
+
         // A suspended rule counts as removed in the next round.
         let is_displaced = |index: &usize| {
             self.was_in_force(*index) && self.entries.get(*index).is_some_and(|old| old.is_moved || old.rank.is_none())
@@ -167,10 +178,12 @@ impl<'a> Transition<'a> {
         while !displaced.is_empty() {
             let tenants: HashSet<_> = displaced.iter().map(|index| self.tenant(*index)).collect();
             own.retain(|index| tenants.contains(self.tenant(*index)));
+
             let latest = self.distinct_settings(displaced.drain(..));
             for index in &own {
                 let Some(entry) = self.entries.get_mut(*index).filter(|entry| entry.rank.is_some()) else { continue };
                 let next = entry.grant;
+
                 let (grants, overlaps) = if entry.is_moved { &all } else { &latest };
                 let found = budget.overlapping(overlaps, next, |_| 0);
                 let mut others = found.iter().flatten().filter_map(|other| grants.get(*other));
@@ -207,6 +220,7 @@ impl<'a> Transition<'a> {
                 let related: Vec<_> = related.iter().map(|other| self.grant(*other)).collect();
                 risks = widening::risks(grant, &covering, &related);
             }
+
             if !risks.is_empty() || !self.inputs.definitions.permits(&grant.rule) {
                 self.hold(index, risks);
             }
@@ -230,15 +244,18 @@ impl<'a> Transition<'a> {
         if findings.is_empty() {
             return false;
         }
+
         let mut best = HashMap::new();
         for (remedy, next, _) in &findings {
             let mildest = best.entry(self.tenant(*next)).or_insert(*remedy);
             *mildest = (*mildest).min(*remedy);
         }
+
         // Otherwise the rounds of one tenant would spend the budget of the others.
         self.unsettled =
             self.unsettled.iter().copied().filter(|index| best.contains_key(self.tenant(*index))).collect();
         self.is_complete = false;
+
         for (remedy, next, previous) in findings {
             match remedy {
                 _ if best.get(self.tenant(next)) != Some(&remedy) => {}
@@ -251,6 +268,7 @@ impl<'a> Transition<'a> {
                 Remedy::Suspend => self.entries[next].rank = None,
             }
         }
+
         true
     }
 
@@ -260,6 +278,7 @@ impl<'a> Transition<'a> {
         if matches!(self.inputs.accepted, Accepted::All) {
             return Vec::new();
         }
+
         let mut findings = Vec::new();
         for (index, entry) in self.unsettled.iter().filter_map(|index| Some((*index, self.entries.get(*index)?))) {
             if entry.rank.is_some() && (entry.is_moved || index >= self.known) {
@@ -269,6 +288,7 @@ impl<'a> Transition<'a> {
                 findings.extend(self.overlapping(index).into_iter().filter_map(|next| self.finding(next, index)));
             }
         }
+
         findings
     }
 
@@ -298,9 +318,11 @@ impl<'a> Transition<'a> {
             };
             self.overlapping(next).into_iter().filter(is_earlier).map(|other| self.grant(other)).collect()
         };
+
         if !risks.is_empty() && !precedence::takes_over(self.grant(next), self.grant(previous), earlier()) {
             risks.clear();
         }
+
         risks
     }
 
@@ -314,6 +336,7 @@ impl<'a> Transition<'a> {
                 && (grant.enforces() || *is_enforced)
                 && scope::covers_shared(&grant.rule, &audit.rule, &enforcing.rule)
         };
+
         audit.audits()
             && enforcing.enforces()
             && self.was_in_force(previous)
@@ -323,10 +346,12 @@ impl<'a> Transition<'a> {
     fn keep_behind(&mut self, next: usize, previous: usize) {
         let (Some(rank), Some(other)) = (self.entries[next].rank, self.current_rank(previous)) else { return };
         let detail = format!("moves ahead of rule {}, which has other settings", self.grant(previous).rule.entry.id);
+
         // If a proposed form is held, the order is one more of its risks.
         let object = self.entries[next].other_form.filter(|_| next < self.known).unwrap_or(next);
         self.held.entry(object).or_insert((rank, Risks::new())).1.insert(Risk::new(RiskKind::RuleOrder, detail));
         self.entries[next].rank = Some(rank.max((other.0, other.1 + 1)));
+
         // The rules that it falls behind must be checked in turn.
         self.previous_form(next).into_iter().for_each(|index| self.entries[index].is_moved = true);
     }
@@ -334,6 +359,7 @@ impl<'a> Transition<'a> {
     fn finish(self) -> Outcome {
         let mut ranked: Vec<_> = self.entries.iter().filter_map(|entry| Some((entry.rank?, entry))).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
+
         let form =
             |entry: &Entry<'_>| if entry.is_enforced { entry.grant.enforced() } else { Some(entry.grant.clone()) };
         Outcome {
@@ -347,18 +373,22 @@ impl<'a> Transition<'a> {
     fn describe(&self, index: usize, rank: Rank, mut risks: Risks) -> Held {
         let grant = self.grant(index);
         let Inputs { proposal, definitions, .. } = self.inputs;
+
         if self.entries[index].rank.is_none() {
             risks.extend(
                 self.known_overlapping(index).into_iter().flat_map(|old| self.takeover_risks(index, rank, old)),
             );
         }
+
         let before = self.previous_form(index).map(|previous| self.grant(previous).declaration.source.clone());
         let mut held = Held::new(&grant.id, before, grant.declaration.source.clone(), risks);
         let name = &grant.rule.entry.credential;
         held.credential = proposal.rules.credentials.get(name).or(definitions.credentials.get(name)).cloned();
+
         if !definitions.permits(&grant.rule) {
             held.waits_for = Some(join(grant.rule.references()));
         }
+
         held
     }
 
@@ -367,19 +397,23 @@ impl<'a> Transition<'a> {
         if matches!(self.inputs.accepted, Accepted::All) {
             return Vec::new();
         }
+
         let is_replaced = |index: usize| {
             let grant = self.grant(index);
             let others = self.overlapping(index).into_iter().filter(|other| self.entries[*other].rank.is_some());
             let others = others.map(|other| self.grant(other)).filter(|other| scope::covers(&other.rule, &grant.rule));
             grant.is_granted_by(&others.collect::<Vec<_>>())
         };
+
         let published = (self.known..self.entries.len()).filter(|index| self.entries[*index].rank.is_some());
         let revisited: HashSet<_> = match self.inputs.retired {
             [] => HashSet::new(),
             _ => published.flat_map(|index| self.known_overlapping(index)).collect(),
         };
+
         let count = self.inputs.in_force.len();
         let older = (count..self.known).filter(|index| !revisited.contains(index) || !is_replaced(*index));
+
         let newer = (0..count).filter(|index| self.entries[*index].rank.is_none() && !is_replaced(*index));
         let mut counts: HashMap<&str, usize> = HashMap::new();
         let newest = older.chain(newer).rev().map(|index| self.entries[index].grant).filter(|grant| {
@@ -387,6 +421,7 @@ impl<'a> Transition<'a> {
             *count += 1;
             *count <= MAX_RETIRED_PER_TENANT
         });
+
         let mut retired: Vec<_> = newest.take(MAX_RETIRED).cloned().collect();
         retired.reverse();
         retired

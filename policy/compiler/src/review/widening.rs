@@ -23,20 +23,24 @@ pub(super) fn risks(grant: &Grant, covering: &[&Grant], related: &[&Grant]) -> R
         RiskKind::AuditOn if covering.is_empty() => Risk { kind: RiskKind::NewAuditPair, ..risk },
         _ => risk,
     }));
+
     if covering.is_empty() {
         risks.extend(pair_risks(&grant.rule, related));
     }
     if !covering.iter().any(|other| grant.connection_changes(other).is_empty()) {
         risks.extend(related.iter().flat_map(|other| grant.connection_changes(other)));
     }
+
     if let Some(PeerTenant::Caller(peer) | PeerTenant::Callee(peer)) = &grant.rule.peer_tenant
         && !is_granted
     {
         risks.insert(Risk::new(RiskKind::CrossTenant, format!("allows new calls to or from tenant {peer}")));
     }
+
     if risks.is_empty() && !is_granted {
         risks.insert(new_access(grant, covering));
     }
+
     risks
 }
 
@@ -53,6 +57,7 @@ fn pair_risks(rule: &Rule, related: &[&Grant]) -> Vec<Risk> {
         let is_wide = range.prefix_len() < range.max_prefix_len();
         is_wide.then(|| Risk::new(RiskKind::WiderRange, format!("applies to {range}")))
     };
+
     let callers = |pattern: String| Some(Risk::new(RiskKind::WiderPeer, format!("admits {pattern}")));
     let from = match &rule.from {
         Source::Range(cidr) => range(cidr),
@@ -60,6 +65,7 @@ fn pair_risks(rule: &Rule, related: &[&Grant]) -> Vec<Risk> {
         Source::External { name: PeerPattern::Dns(HostPattern::Suffix(suffix)), .. } => callers(format!("*{suffix}")),
         Source::Workload(_) | Source::Labels(_) | Source::External { .. } | Source::Token(_) => None,
     };
+
     let to = match &rule.to {
         Destination::Cidr { cidr, .. } | Destination::Icmp { cidr } => range(cidr),
         Destination::External { host: HostPattern::Suffix(suffix), .. } => {
@@ -67,6 +73,7 @@ fn pair_risks(rule: &Rule, related: &[&Grant]) -> Vec<Risk> {
         }
         Destination::Workload { .. } | Destination::Labels { .. } | Destination::External { .. } => None,
     };
+
     let is_looser = |covers: fn(&Rule, &Rule) -> bool| {
         related.iter().any(|other| scope::source_covers(&rule.from, &other.rule.from) && !covers(&other.rule, rule))
     };
@@ -83,13 +90,16 @@ fn request_risks(grant: &Grant, granting: &[&Grant]) -> Vec<Risk> {
     if grant.rule.entry.l4 {
         return opaque_risk(&grant.rule.to, !granting.is_empty()).into_iter().collect();
     }
+
     let writes = grant.methods().filter(|method| !READ_METHODS.contains(method));
     let (known, added): (Vec<_>, Vec<_>) = writes.partition(|name| granting.iter().any(|other| other.has_method(name)));
+
     // Each write method must already have been allowed on the wildcard path, not just some method.
     let wildcards = grant.paths.iter().filter(|path| path.is_wildcard()).filter(|path| {
         let with_path: Vec<_> = granting.iter().filter(|other| other.covers_path(path)).collect();
         with_path.is_empty() || known.iter().any(|name| !with_path.iter().any(|other| other.has_method(name)))
     });
+
     let found = [(RiskKind::NewWriteMethod, join(added)), (RiskKind::WildcardPath, join(wildcards))].into_iter();
     found.filter(|(_, list)| !list.is_empty()).map(|(kind, list)| Risk::new(kind, format!("allows {list}"))).collect()
 }
@@ -115,6 +125,7 @@ fn extra_risks(grant: &Grant, covering: &[&Grant], has_known_requests: bool) -> 
     if all.is_empty() {
         return all;
     }
+
     let lacking: Vec<_> = covering.iter().map(|other| extras_beyond(grant, Some(other))).collect();
     let as_open = covering.iter().zip(&lacking).filter(|(_, lacking)| lacking.is_empty());
     let as_open: Vec<&Grant> = as_open.map(|(other, _)| *other).collect();
@@ -122,6 +133,7 @@ fn extra_risks(grant: &Grant, covering: &[&Grant], has_known_requests: bool) -> 
         let new: Vec<_> = all.iter().filter(|risk| lacking.iter().all(|list| list.contains(risk))).cloned().collect();
         return if new.is_empty() { all } else { new };
     }
+
     // A rule with new requests is held for those, and its unchanged extras would only be noise.
     let is_combination = has_known_requests && !grant.is_granted_by(&as_open);
     if is_combination { all } else { Vec::new() }
@@ -134,8 +146,10 @@ fn extras_beyond(grant: &Grant, other: Option<&Grant>) -> Vec<Risk> {
             risks.push(Risk::new(kind, format!("sets {name}")));
         }
     }
+
     if grant.audits() && !other.is_some_and(Grant::audits) {
         risks.push(Risk::new(RiskKind::AuditOn, "allows requests that match no rule"));
     }
+
     risks
 }

@@ -50,6 +50,7 @@ pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, lab: bool) {
         let misplaced = condition::ALL.iter().filter_map(|condition| condition.validate(&rule.entry, to));
         misplaced.for_each(|(message, remedy)| reader.fail(rule.position, message, remedy));
     }
+
     match &rule.to {
         Destination::Cidr { cidr, .. } | Destination::Icmp { cidr } => check_range(reader, rule, cidr, lab),
         Destination::External { addresses, .. } => {
@@ -66,6 +67,7 @@ pub(super) fn references(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
     if let Source::External { ca, .. } = &rule.from {
         check_ca_exists(reader, rule, ca, &set.external_cas);
     }
+
     if let Destination::External { ca: Some(ca), .. } = &rule.to {
         check_ca_exists(reader, rule, ca, &set.external_cas);
         if set.external_cas.iter().any(|candidate| candidate.name == *ca && candidate.certificates.is_empty()) {
@@ -73,6 +75,7 @@ pub(super) fn references(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
             reader.fail(rule.position, format!("{ca:?} cannot authenticate a host"), remedy);
         }
     }
+
     check_credential(reader, rule, set);
 }
 
@@ -102,10 +105,12 @@ fn check_range(reader: &mut Reader<'_>, rule: &Rule, cidr: &IpNet, lab: bool) {
             reader.fail(rule.position, format!("destination {cidr} overlaps {net} ({description})"), remedy);
         }
     }
+
     for (net, _) in IPV4_EMBEDDING_RANGES.into_iter().filter(|(net, _)| effective == *cidr && overlaps(net)) {
         let message = format!("destination {cidr} contains {net}, whose addresses reach any IPv4 address");
         reader.fail(rule.position, message, "list smaller ranges that exclude it");
     }
+
     if !lab && LOOPBACK.into_iter().any(overlaps) {
         let remedy = "exclude loopback (it is only allowed with --lab)";
         reader.fail(rule.position, format!("destination {cidr} overlaps loopback"), remedy);
@@ -119,6 +124,7 @@ fn embedded_ipv4(cidr: &IpNet) -> Option<IpNet> {
     if v6.prefix_len() >= 127 && v6.addr().to_bits() <= 1 {
         return None;
     }
+
     let (_, offset) =
         IPV4_EMBEDDING_RANGES.into_iter().find(|(net, _)| net.parse::<IpNet>().is_ok_and(|net| net.contains(cidr)))?;
     let bits = u32::try_from(v6.addr().to_bits() >> (96 - offset) & u128::from(u32::MAX)).ok()?;
@@ -131,14 +137,17 @@ fn check_credential(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
     if name.is_empty() {
         return;
     }
+
     let declared = set.credentials.get(name);
     if declared.is_none() {
         reader.fail(rule.position, format!("credential {name:?} is not declared"), "declare it under credentials");
     }
+
     if declared.is_some_and(|entry| entry.tenant != rule.tenant.as_str()) {
         let message = format!("credential {name:?} belongs to another tenant");
         reader.fail(rule.position, message, format!("declare a credential with another name for {}", rule.tenant));
     }
+
     match &rule.to {
         Destination::External { host: HostPattern::Exact(host), .. } => {
             let hosts = declared.map(|entry| entry.hosts.as_slice()).unwrap_or_default();
@@ -153,6 +162,7 @@ fn check_credential(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
         }
         _ => reader.fail(rule.position, "a credential can only be sent to an external host", "remove it"),
     }
+
     if rule.entry.l4 {
         let remedy = "add http with methods and paths";
         reader.fail(rule.position, "a credential requires an http block, because it is injected into requests", remedy);

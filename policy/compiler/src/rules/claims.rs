@@ -38,6 +38,7 @@ pub(super) fn resolve(claims: Vec<Claim>, approved: &Approved<'_>, proposal: &mu
     let mut definitions = winners(definitions, approved, proposal, &mut problems);
     reject_shared_cas(&mut definitions, approved, proposal, &mut problems);
     definitions.into_iter().for_each(|claim| claim.add_to(proposal));
+
     for claim in &mut rules {
         if let Ok((_, Object::Rule(rule))) = &claim.object
             && let Some(report) = proposal.reference_errors(rule)
@@ -46,6 +47,7 @@ pub(super) fn resolve(claims: Vec<Claim>, approved: &Approved<'_>, proposal: &mu
             claim.object = Err(report);
         }
     }
+
     winners(rules, approved, proposal, &mut problems).into_iter().for_each(|claim| claim.add_to(proposal));
     problems
 }
@@ -66,10 +68,12 @@ fn winners(
             *winner = (index, claim);
         }
     }
+
     let duplicate = |(index, claim): (usize, &Claim)| {
         if let Some(file) = home(claim).filter(|file| proposal.unparsable.contains(*file)) {
             return Some(claim.duplicate("last seen", &format!("in {file}, which cannot be read")));
         }
+
         let (own, Claim { file, position, .. }) = best.get(&claim.id).filter(|(winner, _)| *winner != index)?;
         let of_file = if *file == claim.file { String::new() } else { format!(" of {file}") };
         Some(
@@ -77,12 +81,14 @@ fn winners(
                 .duplicate(if *own < index { "first" } else { "also" }, &format!("on line {}{of_file}", position.line)),
         )
     };
+
     let duplicates: Vec<_> = claims.iter().enumerate().map(duplicate).collect();
     let mut winners = Vec::new();
     for (claim, duplicate) in claims.into_iter().zip(duplicates) {
         winners.extend(duplicate.is_none().then_some(claim));
         problems.extend(duplicate);
     }
+
     winners
 }
 
@@ -106,8 +112,10 @@ fn reject_shared_cas(
             None if proposal.unparsable.contains(&last.file) => {}
             _ => continue,
         }
+
         keys.insert(&old);
     }
+
     for claim in claims {
         let Ok((_, Object::ExternalCa(ca))) = &claim.object else { continue };
         let Some(owner) = keys.insert(ca) else { continue };

@@ -81,10 +81,12 @@ pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Op
             }
         });
     }
+
     let block = if rule.grpc { "grpc" } else { "http" };
     if rule.entry.l4 || row.blocks.contains(&block) {
         return None;
     }
+
     Some(match (protocol, rule.grpc) {
         (Protocol::Tcp, _) => (
             "has protocol tcp: requests are not parsed, so the http block never matches",

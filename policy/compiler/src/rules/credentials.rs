@@ -33,10 +33,12 @@ pub(super) fn read_credential(
     if let Some(name) = &name {
         reader.subject = format!("credential {name}");
     }
+
     let map = reader.map(node, "the credential", &KEYS)?;
     let form = read_form(reader, &map);
     let hosts = read_hosts(reader, &map);
     let owner = reader.require(&map, "owner", "security").and_then(|node| read_name(reader, node, "the owner"));
+
     let tenant = match (map.get("tenant"), file_tenant) {
         (None, Some(tenant)) => Some(tenant.clone()),
         _ => reader.require(&map, "tenant", "payments").and_then(|node| tenants::read(reader, node)),
@@ -55,18 +57,22 @@ fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
         "placeholder" => &["header", "parameter", "body"],
         _ => &[],
     };
+
     for key in ["header", "parameter", "body", "region", "service"] {
         if let Some(node) = map.get(key).filter(|_| !allowed_keys.contains(&key)) {
             reader.fail(node.position, format!("{key} does not apply to form {form}"), "remove it");
         }
     }
+
     if form == "placeholder" {
         return read_injection_points(reader, map, node).map(CredentialForm::Placeholder);
     }
+
     let mut read_word = |key: &str, example: &str, parse: fn(&str) -> Result<String, &'static str>| {
         let node = reader.require(map, key, example)?;
         reader.parse_with(node, key, WORD_REMEDY, parse)
     };
+
     Some(match form {
         "header" => CredentialForm::Header { header: read_word("header", "x-api-key", parse_header_name)? },
         "query" => CredentialForm::Query { parameter: read_word("parameter", "key", parse_word)? },
@@ -86,6 +92,7 @@ fn read_injection_points(reader: &mut Reader<'_>, map: &Map<'_>, form: &Node) ->
         reader.fail(form.position, "the placeholder has no injection point", remedy);
         return None;
     }
+
     let mut points = InjectionPoints::default();
     if let Some(node) = map.get("header") {
         points.header = read_words(reader, node, "header", parse_header_name)?;
@@ -93,6 +100,7 @@ fn read_injection_points(reader: &mut Reader<'_>, map: &Map<'_>, form: &Node) ->
     if let Some(node) = map.get("parameter") {
         points.parameter = read_words(reader, node, "parameter", parse_word)?;
     }
+
     if let Some(node) = map.get("body") {
         let kinds = reader.list(node, "body", BODY_KINDS.len());
         if kinds.is_empty() {
@@ -100,6 +108,7 @@ fn read_injection_points(reader: &mut Reader<'_>, map: &Map<'_>, form: &Node) ->
         }
         points.body = kinds.iter().map(|kind| reader.choice(kind, "body", &BODY_KINDS)).collect::<Option<_>>()?;
     }
+
     Some(points)
 }
 
@@ -113,6 +122,7 @@ fn read_words(
     if node.value.is_empty_list() {
         reader.fail(node.position, format!("{key} is empty"), "list at least one name, or remove the key");
     }
+
     let nodes = match node.value {
         Value::List(_) => reader.list(node, key, MAX_INJECTION_POINTS),
         _ => std::slice::from_ref(node),
@@ -131,10 +141,12 @@ fn read_hosts(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<Vec<String>> {
         let remedy = "list the full name of every host that may receive the credential";
         hosts.insert(reader.parse_with(node, "host", remedy, exact)?);
     }
+
     if list.value.is_empty_list() {
         let remedy = "list the hosts that may receive it";
         reader.fail(list.position, "hosts is empty, so the credential can never be used", remedy);
     }
+
     (!hosts.is_empty()).then(|| hosts.into_iter().collect())
 }
 

@@ -25,11 +25,13 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> 
             reader.fail(node.position, format!("{key} only applies to an external host"), "remove it");
         }
     }
+
     let is_workload = map.get("workload").or(map.get("labels")).is_some();
     if let Some(node) = map.get("protocol").filter(|_| is_workload) {
         let remedy = "remove it: workloads are reached over TCP, and each port declares its own protocol";
         reader.fail(node.position, "protocol only applies to an external host or a cidr", remedy);
     }
+
     match (map.get("workload"), map.get("labels"), map.get("external"), map.get("cidr")) {
         (Some(node), None, None, None) => {
             let workload = read_workload_id(reader, node);
@@ -66,21 +68,26 @@ fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<
     let remedy = "use a DNS name, or *. followed by a name with at least two labels; use `cidr` for addresses";
     let host = reader.parse_with(node, "external", remedy, parse_host_pattern);
     let port = read_port_number(reader, map);
+
     let udp = match map.get("protocol") {
         Some(node) => reader.choice(node, "protocol", &[("tcp", false), ("udp", true)])?,
         None => false,
     };
+
     if udp {
         reject_for_udp(reader, map, &["ca", "via"])?;
     }
+
     let ca = match map.get("ca") {
         Some(node) => Some(read_ca_name(reader, node)?),
         None => None,
     };
+
     let via = match map.get("via") {
         Some(node) => Some(read_name(reader, node, "via")?),
         None => None,
     };
+
     let addresses = map.get("addresses").map_or(&[][..], |list| reader.list(list, "addresses", 64));
     let addresses = addresses.iter().filter_map(|node| reader.network(node)).collect();
     Some(Destination::External { host: host?, port: port?, udp, ca, addresses, via })
@@ -93,13 +100,16 @@ fn read_cidr(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Dest
         Some(node) => reader.choice(node, "protocol", &choices)?,
         None => Transport::Tcp,
     };
+
     if transport != Transport::Icmp {
         let port = read_port_number(reader, map);
         return Some(Destination::Cidr { cidr: cidr?, port: port?, udp: transport == Transport::Udp });
     }
+
     if let Some(node) = map.get("port") {
         reader.fail(node.position, "icmp has no ports", "remove the port");
     }
+
     Some(Destination::Icmp { cidr: cidr? })
 }
 

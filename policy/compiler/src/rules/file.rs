@@ -59,9 +59,11 @@ impl<'a> Collector<'a> {
         let sections = root.as_ref().and_then(|root| read_sections(&mut reader, root)).unwrap_or_default();
         let rules = sections.rules.map_or(&[][..], |list| reader.list(list, "rules", MAX_RULES));
         let is_well_formed = reader.report.is_empty();
+
         if let Some(list) = sections.revoked_profiles {
             self.proposal.rules.revoked_profiles.extend(parse::read_revoked_profiles(&mut reader, list));
         }
+
         let mut file = OpenFile { name: name.into(), is_well_formed, report };
         self.add_external_cas(&mut file, sections.external_cas);
         self.add_credentials(&mut file, &sections);
@@ -120,6 +122,7 @@ impl<'a> Collector<'a> {
                 check::rule(reader, &rule, lab);
                 Some((json!({ "rules": [to_json(node)] }), Object::Rule(Box::new(rule))))
             });
+
             if let Some(partial) = partial_id(node) {
                 self.proposal.unidentified.entry(name.to_string()).or_default().insert(partial);
             }
@@ -140,6 +143,7 @@ impl<'a> Collector<'a> {
         let subject = reader.subject;
         file.report.append(report.clone());
         let Some(id) = id.filter(|_| file.is_well_formed) else { return };
+
         let object = object.filter(|_| report.is_empty()).ok_or(report).map(|(mut source, object)| {
             source.sort_all_objects();
             (source.to_string(), object)
@@ -152,6 +156,7 @@ fn read_sections<'n>(reader: &mut Reader<'_>, root: &'n Node) -> Option<Sections
     if let Value::List(_) = root.value {
         return Some(Sections { rules: Some(root), ..Sections::default() });
     }
+
     let map = reader.map(root, "the file", &parse::FILE_KEYS)?;
     let mut list = |key, max| map.get(key).map_or(&[][..], |list| reader.list(list, key, max));
     Some(Sections {

@@ -71,6 +71,7 @@ pub(super) fn parse_certificates(pem: &[u8]) -> Result<Vec<Vec<u8>>, CaCertifica
         }
         certificates.push(der.to_vec());
     }
+
     match certificates.len() {
         0 => Err(CaCertificateError::Empty),
         1..=MAX_CERTIFICATES => Ok(certificates),
@@ -90,6 +91,7 @@ pub(super) fn parse_host_pattern(text: &str) -> Result<HostPattern, HostPatternE
         Some(name) => (name, true),
         None => (text, false),
     };
+
     let host = Host::parse(name)?;
     if host.address().is_some() {
         return Err(HostPatternError::IpAddress);
@@ -103,5 +105,6 @@ pub(super) fn parse_host_pattern(text: &str) -> Result<HostPattern, HostPatternE
     if !host.as_str().contains('.') {
         return Err(HostPatternError::SingleLabel);
     }
+
     Ok(if wildcard { HostPattern::Suffix(format!(".{host}")) } else { HostPattern::Exact(host) })
 }

@@ -32,21 +32,26 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
     if let Some(id) = &id {
         reader.subject = format!("rule {id}");
     }
+
     let map = Block::Rule.map(reader, node, &KEYS)?;
     let tenant = reader.require(&map, "tenant", "t").and_then(|node| tenants::read(reader, node));
     let mut entry = RuleEntry::default();
     let from = reader.require(&map, "from", "{ workload: x }").and_then(|node| source::read(reader, node, &mut entry));
+
     let to = reader
         .require(&map, "to", "{ workload: service-a, port: https }")
         .and_then(|node| destination::read(reader, node));
     if to.as_ref().is_some_and(Destination::is_udp) {
         destination::reject_for_udp(reader, &map, &["http", "grpc", "upgrade", "credential", "tls", "sni"])?;
     }
+
     let grpc = requests::read(reader, &map, &mut entry)?;
     Block::Rule.read(reader, &map, &mut entry)?;
+
     if let Some(node) = map.get("credential") {
         entry.credential = names::read_name(reader, node, "credential")?;
     }
+
     entry.audit = map.get("audit").and_then(|node| reader.flag(node, "audit")).unwrap_or(false);
     let from = from?;
     let to = to?;
@@ -54,6 +59,7 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
     let sni_optional = requests::read_sni_optional(reader, &map, &to, !entry.l4);
     entry.id = id?.to_string();
     let tenant = tenant?;
+
     let position = map.position;
     let peer_tenant = tenants::read_peer(reader, &map, &tenant)?;
     Some(Rule {
@@ -87,6 +93,7 @@ pub(super) fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLo
     if is_federated && map.get("pem_file").or(map.get("pem")).is_none() {
         return Some(ExternalCa { name: name?, certificates: Vec::new(), position: map.position });
     }
+
     let (position, pem) = match (map.get("pem_file"), map.get("pem")) {
         _ if is_federated => {
             let remedy =
@@ -113,6 +120,7 @@ pub(super) fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLo
             return None;
         }
     };
+
     match names::parse_certificates(&pem) {
         Ok(certificates) => Some(ExternalCa { name: name?, certificates, position: map.position }),
         Err(error) => {

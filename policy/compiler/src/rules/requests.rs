@@ -19,6 +19,7 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry)
     let http = map.get("http");
     let grpc = map.get("grpc");
     rule.l4 = http.is_none() && grpc.is_none();
+
     match (http, grpc) {
         (None, None) => {}
         (Some(node), None) => {
@@ -32,6 +33,7 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry)
             return None;
         }
     }
+
     Some(grpc.is_some())
 }
 
@@ -41,6 +43,7 @@ fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Opti
     let services = reader.require(&map, "services", "[orders.v1.Orders]")?;
     let remedy = "use fully qualified names like orders.v1.Orders";
     let services = parse_string_set(reader, services, ("services", MAX_NAMES), remedy, validate_grpc_service)?;
+
     let methods = match map.get("methods") {
         Some(list) => {
             let remedy = "use names like GetOrder, or omit methods";
@@ -48,11 +51,13 @@ fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Opti
         }
         None => StringSet::new(),
     };
+
     if services.len() * methods.len().max(1) > MAX_PATHS {
         let remedy = "split the rule";
         reader.fail(map.position, format!("more than {MAX_PATHS} combinations of service and method"), remedy);
         return None;
     }
+
     rule.methods.insert("POST".to_owned(), true);
     for service in services.keys() {
         if methods.is_empty() {
@@ -62,6 +67,7 @@ fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Opti
             rule.add_path(PathPattern::Exact(format!("/{service}/{method}")));
         }
     }
+
     Some(())
 }
 
@@ -69,12 +75,14 @@ fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Opti
 pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http: bool) -> (UpstreamTls, bool) {
     let default = if http { UpstreamTls::Originate } else { UpstreamTls::Passthrough };
     let Some(node) = map.get("tls") else { return (default, false) };
+
     let choices = [
         ("originate", (UpstreamTls::Originate, false)),
         ("passthrough", (UpstreamTls::Passthrough, false)),
         ("none", (UpstreamTls::None, false)),
         ("intercept", (UpstreamTls::Originate, true)),
     ];
+
     let Some((tls, intercept)) = reader.choice(node, "tls", &choices) else { return (default, false) };
     let external = matches!(to, Destination::External { .. });
     let workload = matches!(to, Destination::Workload { .. } | Destination::Labels { .. });
@@ -92,6 +100,7 @@ pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination,
     } else if !http && tls == UpstreamTls::None {
         reader.fail(node.position, "tls: none is for plaintext HTTP and needs an http block", "use tls: passthrough");
     }
+
     (tls, intercept)
 }
 

@@ -103,10 +103,12 @@ fn agrees_with_parser() {
         assert!(conforms(&schema, &file(rule)), "{rule}");
         data(&file(rule), CASE_WORKLOADS, "node-1").unwrap_or_else(|report| panic!("{rule}: {report}"));
     }
+
     for rule in MALFORMED_RULES {
         assert!(!conforms(&schema, &file(rule)), "{rule}");
         assert!(data(&file(rule), CASE_WORKLOADS, "node-1").is_err(), "{rule}");
     }
+
     assert!(conforms(&schema, CASE_RULES) && conforms(&schema, "[]") && !conforms(&schema, "rules: 1"));
 }
 
@@ -117,6 +119,7 @@ fn lists_every_parser_key() {
         let properties = &schema.pointer(pointer).expect(pointer)["properties"];
         properties.as_object().expect(pointer).keys().cloned().collect()
     };
+
     for (pointer, parser_keys) in [
         ("/oneOf/1", &parse::FILE_KEYS[..]),
         ("/$defs/external_ca", &parse::CA_KEYS),
@@ -126,6 +129,7 @@ fn lists_every_parser_key() {
     ] {
         assert_eq!(keys(pointer), parser_keys.iter().map(|key| (*key).to_owned()).collect(), "{pointer}");
     }
+
     // For blocks that hold conditions, take the parser's keys from its "unknown key" diagnostic.
     for (pointer, rule) in [
         ("/$defs/rule", "nope: 1"),
@@ -141,6 +145,7 @@ fn lists_every_parser_key() {
         let known_keys = unknown_key.remedy.trim_start_matches("known keys: ").split(", ").map(str::to_owned);
         assert_eq!(keys(pointer), known_keys.collect(), "{pointer}");
     }
+
     let forms = schema.pointer("/$defs/credential/properties/form/enum").unwrap();
     assert_eq!(*forms, serde_json::json!(credentials::FORMS));
 }
@@ -165,6 +170,7 @@ fn keyword_holds(root: &Json, schema: &Map<String, Json>, keyword: &str, expecte
     let count_matching =
         |check: &dyn Fn(&Json) -> bool| expected.as_array().expect(keyword).iter().filter(|item| check(item)).count();
     let total = expected.as_array().map_or(0, Vec::len);
+
     let matches_subschema = |schema: &Json| is_valid(root, schema, node);
     let limit = usize::try_from(expected.as_u64().unwrap_or(0)).unwrap_or(usize::MAX);
     match keyword {

@@ -19,6 +19,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -
             reader.fail(node.position, message, "add external_ca, or name a workload instead");
         }
     }
+
     Block::From.read(reader, &map, rule)?;
     match (map.get("workload"), map.get("labels"), map.get("external_ca"), &rule.jwt) {
         (Some(node), None, None, None) => read_workload_id(reader, node).map(Source::Workload),
@@ -73,6 +74,7 @@ fn parse_common_name(text: &str) -> Result<String, &'static str> {
     if text.contains('*') {
         return Err("common names are matched exactly: '*' is not allowed");
     }
+
     let printable = |byte: u8| byte.is_ascii_graphic() || byte == b' ';
     let is_valid = (1..=64).contains(&text.len()) && text.bytes().all(printable) && text.trim() == text;
     if is_valid {
@@ -86,9 +88,11 @@ fn parse_uri_pattern(text: &str) -> Result<UriPattern, String> {
     let Some(prefix) = text.strip_suffix('*') else {
         return SpiffeId::new(text).map(UriPattern::Exact).map_err(|error| error.to_string());
     };
+
     if !prefix.ends_with('/') {
         return Err("a prefix must end in '/', or it would match unrelated IDs".to_owned());
     }
+
     match SpiffeId::new(format!("{prefix}x")) {
         Ok(_) => Ok(UriPattern::Prefix(prefix.to_owned())),
         Err(_) => Err("not a SPIFFE ID prefix: expected spiffe://<domain>/ with no empty or dot segment".to_owned()),

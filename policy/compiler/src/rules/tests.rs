@@ -66,6 +66,7 @@ fn matches_dns_and_cn_only_under_own_ca() {
         "from: {external_ca: p, dns: '*.many.example'}, to: {workload: a, port: web}",
         "from: {external_ca: p, cn: 'Billing Robot'}, to: {workload: a, port: web}",
     ]);
+
     for (peer, expected) in [
         (named_peer("q", &["one.partner.example"], None), None),
         (named_peer("p", &["two.partner.example"], None), None),
@@ -84,6 +85,7 @@ fn matches_dns_and_cn_only_under_own_ca() {
         let decision = decide(&policy, &connect_from(&peer, [10, 9, 9, 9]).opaque());
         assert_eq!(decision.allow.then_some(&*decision.rule_id), expected, "{peer:?}");
     }
+
     let unlisted = named_peer("p", &["two.example"], None);
     assert_eq!(failed_checks(&policy, &connect_from(&unlisted, [10, 0, 0, 9])), ["peer_dns"]);
 }
@@ -94,6 +96,7 @@ fn narrows_mtls_peer_by_cidr() {
         "from: {workload: x, cidr: 10.0.0.0/24}, to: {workload: a, port: web}",
         "from: {external_ca: p, uri: 'spiffe://partner/*', cidr: 10.7.0.0/16}, to: {workload: a, port: web}",
     ]);
+
     let own = Peer::Local(SpiffeId::new("spiffe://n/t/t/w/x").unwrap());
     let partner = Peer::External { ca: "p".into(), id: SpiffeId::new("spiffe://partner/z").unwrap() };
     for (peer, address, allow) in [
@@ -106,6 +109,7 @@ fn narrows_mtls_peer_by_cidr() {
     ] {
         assert_eq!(decide(&policy, &connect_from(peer, address).opaque()).allow, allow, "{peer:?} {address:?}");
     }
+
     assert_eq!(failed_checks(&policy, &connect_from(&own, [10, 0, 1, 1])), ["source_address"]);
 }
 
@@ -126,6 +130,7 @@ fn requires_both_token_and_cidr() {
     let connect = |address: [u8; 4]| Input::ingress_connect("a", "lb", &Peer::Anonymous, address.into());
     let get = |address, token| connect(address).request("GET", &path("/")).with_token(token);
     let inside = [10, 0, 0, 1];
+
     let outside = [10, 0, 1, 1];
     let post = connect(inside).request("POST", &path("/"));
     for (input, expected) in [
@@ -144,6 +149,7 @@ fn requires_both_token_and_cidr() {
     ] {
         assert_eq!(decide(&policy, &input).reason, expected, "{input:?}");
     }
+
     let untrusted = get(outside, token("i", Some("z"), &[]));
     assert_eq!(failed_checks(&policy, &untrusted), ["source_address", "subject", "claims"]);
     assert_eq!(failed_checks(&policy, &connect(inside).request("GET", &path("/"))), ["issuer", "subject", "claims"]);
@@ -161,6 +167,7 @@ fn separates_udp_and_tcp_grants() {
         "from: {workload: x}, to: {external: u.example.com, port: 8, via: corp}",
         "from: {workload: x}, to: {external: u.example.com, port: 8, protocol: udp}",
     ]);
+
     let allows = |input: Input| decide(&policy, &input.with_features(["via".into()])).allow;
     for (names, is_udp) in [
         (["u.example.com", "a.u.example.com", "10.64.0.1"], true),
@@ -173,9 +180,11 @@ fn separates_udp_and_tcp_grants() {
             assert_eq!(allows(Input::egress_lookup("x", &name)), name.address().is_none(), "{name}");
         }
     }
+
     for name in ["example.com", "u.example.co", "xu.example.com", "u.example.com.evil.org"] {
         assert!(!allows(Input::egress_lookup("x", &host(name))), "{name}");
     }
+
     assert_eq!(policy.egress_targets("x", &host("u.example.com"), 8).count(), 1, "only the TCP rule");
     for (query, allow) in
         [("x -> u.example.com:7/udp", true), ("x -> a:443/udp", false), ("x -> u.example.com dns", true)]
@@ -203,6 +212,7 @@ fn rejects_tcp_options_for_udp() {
 fn denies_udp_under_rego_that_predates_it() {
     let old = nova_engine::REGO.replace(r#"if object.get(input, "protocol", "") == """#, "");
     assert_ne!(old, nova_engine::REGO);
+
     let old = old.replace(r#"tables := udp if input.protocol == "udp""#, "");
     let policy = load(&["from: {workload: x}, to: {external: t.example.com, port: 7}"]);
     let document = serde_json::json!({"nova": policy.data()}).to_string();
@@ -219,6 +229,7 @@ fn separates_icmp_and_tcp_grants() {
         "from: {workload: x}, to: {cidr: 10.64.0.0/16, protocol: icmp}, icmp: {types: [echo], rate_per_s: 5}",
         "from: {workload: x}, to: {cidr: 10.65.0.0/16, port: 7}",
     ]);
+
     let ping = |address: [u8; 4], kind: &str| Input::egress_icmp("x", address.into(), kind);
     for (input, allow) in [
         (ping([10, 65, 0, 1], "echo"), false),
@@ -231,6 +242,7 @@ fn separates_icmp_and_tcp_grants() {
     ] {
         assert_eq!(decide(&policy, &input).allow, allow, "{input:?}");
     }
+
     assert!(policy.egress_target("x", "r0", &host("10.64.0.1"), 7).is_none(), "an ICMP rule has no egress target");
     assert_eq!(policy.data().egress["t/x"].icmp[0].rules[0].icmp.as_ref().map(|icmp| icmp.rate_per_s), Some(5));
 }
@@ -241,11 +253,13 @@ fn compiles_grpc_to_post_paths() {
         "from: {workload: x}, to: {workload: a, port: rpc}, grpc: {services: [o.v1.Orders], methods: [Get, List]}",
         "from: {workload: x}, to: {workload: a, port: rpc}, grpc: {services: [o.v1.Admin]}",
     ]);
+
     let connect = Input::egress_connect("x", &host("a.t.nova"), 50051);
     let call = |method: &str, target: &str| decide(&policy, &connect.request(method, &path(target))).allow;
     for target in ["/o.v1.Orders/Get", "/o.v1.Orders/List", "/o.v1.Admin/Any"] {
         assert!(call("POST", target) && !call("GET", target), "{target}");
     }
+
     for target in ["/o.v1.Orders/Delete", "/o.v1.Orders", "/o.v1.OrdersX/Get", "/O.v1.Orders/Get"] {
         assert!(!call("POST", target), "{target}");
     }
@@ -258,6 +272,7 @@ fn requires_opt_in_for_encoded_slash() {
         "from: {workload: x}, to: {external: bytes.test, port: 443}",
         "from: {workload: x}, to: {external: open.test, port: 443}, http: {methods: [GET], paths: ['/*', '/g%2Fp/**'], encoded_slash: true}",
     ]);
+
     for (input, expected) in [
         (get("unknown.test", "/@s%2fp"), DecisionReason::NoGrant),
         (get("closed.test", "/@s%2fp"), DecisionReason::EscapedSlash),
@@ -270,8 +285,10 @@ fn requires_opt_in_for_encoded_slash() {
     ] {
         assert_eq!(decide(&policy, &input).reason, expected, "{input:?}");
     }
+
     assert_eq!(failed_checks(&policy, &get("closed.test", "/@s%2fp")), ["encoded_slash"]);
     assert_eq!(failed_checks(&policy, &get("bytes.test", "/@s%2fp")), ["encoded_slash"]);
+
     let hint = explain(&policy, &get("closed.test", "/@s%2fp")).hint;
     assert!(hint.contains("`encoded_slash: true`"), "{hint}");
 }
@@ -287,6 +304,7 @@ fn matches_every_reading_of_ambiguous_path() {
         "from: {workload: x}, to: {external: two.test, port: 443}, http: {empty_segments: true}",
         "from: {workload: x}, to: {external: all.test, port: 443}, http: {encoded_slash: true, encoded_percent: true, empty_segments: true}",
     ]);
+
     for (host, target, expected) in [
         ("unknown.test", "/a//b", DecisionReason::NoGrant),
         ("closed.test", "/t/ts=00%253A00/p", DecisionReason::EscapedPercent),
@@ -309,6 +327,7 @@ fn matches_every_reading_of_ambiguous_path() {
         assert_eq!(decide(&policy, &input).reason, expected, "{input:?}");
         assert_eq!(explain(&policy, &input).decision.reason, expected, "{input:?}");
     }
+
     let hint = explain(&policy, &get("closed.test", "/a//%253A")).hint;
     assert!(hint.contains("`encoded_percent: true`") && hint.contains("`empty_segments: true`"), "{hint}");
     assert_eq!(failed_checks(&policy, &get("percent.test", "/%2561/b")), ["path"]);
@@ -320,6 +339,7 @@ fn rejects_encoded_slash_pattern_without_opt_in() {
         let to = "from: {workload: x}, to: {external: a.example.com, port: 443}";
         data(&format!("{PREAMBLE}- {{id: r, tenant: t, {to}, http: {{{http}}}}}\n"), WORKLOADS, "n1")
     };
+
     for paths in ["/@s%2Fp", "/g%2Fp/**", "/*/a%2Fb", "/*/a%2Fb/**"] {
         for slash in ["", ", encoded_slash: false"] {
             let message = rule(&format!("paths: ['{paths}']{slash}")).expect_err(paths).to_string();
@@ -328,9 +348,11 @@ fn rejects_encoded_slash_pattern_without_opt_in() {
         }
         assert!(rule(&format!("encoded_slash: true, paths: ['{paths}']")).is_ok(), "{paths}");
     }
+
     let message = rule("paths: [/@s%2Fp], encoded_slash: maybe").expect_err("not a boolean").to_string();
     assert!(message.contains("encoded_slash is neither true nor false"), "{message}");
     assert!(!message.contains("no request"), "{message}");
+
     let compiled_json = |http: &str| serde_json::to_string(&rule(http).expect(http)).unwrap();
     // The member is omitted when false, so older nodes can still load bundles that do not use it.
     assert!(!compiled_json("encoded_slash: false").contains("encoded_slash"));
@@ -345,6 +367,7 @@ fn denies_unsupported_features() {
         "from: {workload: x}, to: {external: tls.example.com, port: 443}, http: {methods: [GET]}, tls: intercept",
         "from: {workload: x}, to: {external: audit.example.com, port: 443}, http: {methods: [POST]}, audit: true",
     ]);
+
     let connect = |name: &str| Input::egress_connect("x", &host(name), 443);
     let get = |name: &str| connect(name).request("GET", &path("/"));
     for (input, expected) in [
@@ -362,11 +385,13 @@ fn denies_unsupported_features() {
     ] {
         assert_eq!(decide(&policy, &input).reason, expected, "{input:?}");
     }
+
     assert_eq!(failed_checks(&policy, &get("via.example.com")), ["supported"]);
     for input in [connect("via.example.com"), get("via.example.com")] {
         let hint = explain(&policy, &input).hint;
         assert!(hint.contains("rule r0 needs a supervisor that supports via"), "{hint}");
     }
+
     let target = policy.egress_target("x", "r2", &host("tls.example.com"), 443);
     let originates_tls =
         matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, intercept: true, .. }));
@@ -380,9 +405,11 @@ fn restricts_credential_to_declared_hosts() {
             "{PREAMBLE}- {{id: r, tenant: t, from: {{workload: x}}, to: {{external: {host}, port: 443}}, http: {{methods: [GET]}}, credential: k}}\n"
         )
     };
+
     let message = data(&rule("other.example.com"), WORKLOADS, "n1").unwrap_err().to_string();
     let expected = "rule r: credential \"k\" may not be sent to other.example.com, only to api.example.com";
     assert!(message.contains(expected), "{message}");
+
     let data = data(&rule("api.example.com"), WORKLOADS, "n1").unwrap();
     let entry = &data.credentials["k"];
     assert_eq!(entry.form, CredentialForm::Header { header: "x-api-key".to_owned() });

@@ -62,6 +62,7 @@ pub(super) fn compare(data: &NodeData, record: &Value) -> Result<Comparison, Unj
     if data.trust_domain == DEV_TRUST_DOMAIN {
         input = input.with_trust_domain(DEV_TRUST_DOMAIN);
     }
+
     let mut proposed = decide(data, &input);
     if input.direction() == Direction::Egress && proposed.reason == DecisionReason::NeedsOpaqueGrant {
         // The supervisor would accept the tunnel and inspect it.
@@ -71,6 +72,7 @@ pub(super) fn compare(data: &NodeData, record: &Value) -> Result<Comparison, Unj
         input = input.connect();
         proposed = decide(data, &input);
     }
+
     if proposed.reason == DecisionReason::NoGrant && has_unknown_peer(data, &input) {
         return Err(Unjudged::UnknownWorkload);
     }
@@ -80,6 +82,7 @@ pub(super) fn compare(data: &NodeData, record: &Value) -> Result<Comparison, Unj
     if may_use_port_80(data, &input, record) {
         return Err(Unjudged::UnseenPort);
     }
+
     Ok(Comparison { input, was_allowed, proposed })
 }
 
@@ -92,6 +95,7 @@ fn recorded_decision(record: &Value) -> Result<(Input, bool), Unjudged> {
         Ok(_) => return Err(Unjudged::NoDecision),
         Err(_) => return Err(Unjudged::InvalidInput),
     };
+
     Ok(match (input.phase(), reason) {
         // The app sent TLS into a tunnel that had been denied as an opaque stream.
         (Phase::Connect, "needs_opaque_grant" | "app_tls_to_workload") => (input.opaque(), false),
@@ -124,6 +128,7 @@ fn needs_unseen_token(data: &NodeData, input: &Input, record: &Value) -> bool {
     if input.direction() != Direction::Ingress || input.phase() != Phase::Request {
         return false;
     }
+
     let rules = reference::candidates(data, &input.connect());
     rules.iter().filter_map(|rule| rule.jwt.as_ref()).any(|required| match input.token() {
         None => record["reason"] != "token_missing",

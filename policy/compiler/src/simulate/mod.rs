@@ -131,19 +131,23 @@ impl Simulation {
             Ok(comparison) => comparison,
             Err(cause) => return self.skip(cause, record, 1),
         };
+
         if was_allowed == proposed.allow {
             self.outcome.unchanged += 1;
             return;
         }
+
         if proposed.allow && input.phase() == Phase::Connect && !input.is_lookup() {
             self.skip(Unjudged::UnseenRequests, record, 1);
         }
+
         let recorded = |field: &str| record[field].as_str().unwrap_or_default();
         let (changes, call) = if was_allowed {
             (&mut self.outcome.newly_denied, Call::new(&input, proposed.reason.as_str(), recorded("rule")))
         } else {
             (&mut self.outcome.newly_allowed, Call::new(&input, recorded("reason"), &proposed.rule_id))
         };
+
         changes.count += 1;
         if changes.groups.len() < MAX_GROUPS || changes.groups.contains_key(&call) {
             changes.groups.entry(call).or_default().add(record, 1, input.path());
@@ -163,6 +167,7 @@ impl Call {
             (Some(host), None) => (input.workload(), host.to_owned()),
             (None, _) => (caller(input), format!("{}:{}", input.workload(), input.port().unwrap_or_default())),
         };
+
         let operation = input.method().unwrap_or(match input.phase() {
             _ if input.icmp().is_some() => "ping",
             _ if input.is_udp() => "udp",
@@ -170,6 +175,7 @@ impl Call {
             Phase::Opaque => "stream",
             Phase::Connect | Phase::Request => "connection",
         });
+
         let [from, to, operation, reason, rule] = [from, &to, operation, reason, rule].map(sanitize);
         Self { from, to, direction: input.direction().as_str(), operation, reason, rule }
     }

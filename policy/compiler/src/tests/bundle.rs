@@ -51,14 +51,17 @@ fn verifies_only_with_matching_key() {
         let verified = verify(&bundle, &options(&signer.keys)).expect(pair.algorithm);
         assert_eq!((verified.manifest().serial(), verified.expires()), (Some(7), Some(1_800_000_100)));
         assert_eq!(verified.data_json(), "{\"nova\":{\"n\":1.0,\"u\":\"\\u2028\"}}");
+
         for other in &pairs {
             // A different key type under the same ID. The algorithm must come from the key, not the token.
             let mut keys = VerifyKeys::default();
             keys.insert("k1", other.algorithm, &other.public_pem);
             let same = other.algorithm == pair.algorithm;
             assert_eq!(reason(&bundle, &options(&keys)) == "accepted", same, "{} {}", pair.algorithm, other.algorithm);
+
             keys.insert("k1", "HS256", &pair.public_pem);
             assert_eq!(reason(&bundle, &options(&keys)), "key_algorithm");
+
             keys.insert("k1", "none", "");
             assert_eq!(reason(&bundle, &options(&keys)), "key_algorithm");
         }
@@ -70,6 +73,7 @@ fn rejects_expired_older_or_misscoped() {
     let signer = signer();
     let bundle = build(&files(MANIFEST), &signer.key, &claims()).unwrap();
     let base = options(&signer.keys);
+
     for (options, expected) in [
         (VerifyOptions { now: NOW + 99, ..base.clone() }, "accepted"),
         (VerifyOptions { now: NOW + 100, ..base.clone() }, "expired"),
@@ -85,9 +89,11 @@ fn rejects_expired_older_or_misscoped() {
     ] {
         assert_eq!(reason(&bundle, &options), expected, "{options:?}");
     }
+
     let token_first = Claims { expires: Some(NOW + 5), ..claims() };
     let bundle = build(&files(MANIFEST), &signer.key, &token_first).unwrap();
     assert_eq!(reason(&bundle, &VerifyOptions { now: NOW + 5, ..base.clone() }), "expired");
+
     let no_serial = build(&files(r#"{"roots":["nova"]}"#), &signer.key, &claims()).unwrap();
     assert_eq!(reason(&no_serial, &base), "accepted");
     assert_eq!(reason(&no_serial, &VerifyOptions { newer_than: Some(0), ..base }), "older_serial");
@@ -117,6 +123,7 @@ fn rejects_ambiguous_files() {
         let bundle = build(&entries, &signer.key, &claims()).expect(name);
         assert_eq!(reason(&bundle, &base), expected, "{name}");
     }
+
     for content in ["{\"nova\":{},\"nova\":{}}", "{\"nova\":{}} {}", "nova: {}"] {
         let mut entries = files(MANIFEST);
         entries.insert("data.json".to_owned(), content.as_bytes().to_vec());
@@ -128,17 +135,20 @@ fn rejects_ambiguous_files() {
 fn detects_bit_flips_and_truncation() {
     let signer = signer();
     let bundle = build(&files(MANIFEST), &signer.key, &claims()).unwrap();
+
     let base = options(&signer.keys);
     let original = verify(&bundle, &base).unwrap();
     for index in 0..bundle.len() {
         let mut changed = bundle.clone();
         changed[index] ^= 1;
+
         // Some gzip header fields do not affect the contents. Anything that still verifies must be identical.
         if let Ok(reverified) = verify(&changed, &base) {
             assert_eq!(reverified.data_json(), original.data_json(), "byte {index}");
             assert_eq!(reverified.manifest(), original.manifest(), "byte {index}");
             assert_eq!(reverified.modules(), original.modules(), "byte {index}");
         }
+
         assert!(verify(&bundle[..index], &base).is_err(), "truncated at {index}");
     }
 }
@@ -150,8 +160,10 @@ fn build_rejects_oversized_bundle() {
     entries.insert("nova/large.bin".to_owned(), vec![0; MAX_UNPACKED - 64 * 1024]);
     let bundle = build(&entries, &signer.key, &claims()).unwrap();
     assert_eq!(reason(&bundle, &options(&signer.keys)), "accepted");
+
     entries.insert("nova/large.bin".to_owned(), vec![0; MAX_UNPACKED]);
     assert!(matches!(build(&entries, &signer.key, &claims()), Err(SignError::TooLarge(_))));
+
     let mut many = files(MANIFEST);
     many.extend((0..MAX_ENTRIES).map(|index| (format!("nova/{index}.txt"), Vec::new())));
     assert!(matches!(build(&many, &signer.key, &claims()), Err(SignError::TooLarge(_))));
@@ -187,6 +199,7 @@ fn bounds_stack_and_time_when_loading() {
         let result = load_hostile(name, &content).map(|_| ());
         assert!(matches!(result, Err("bad_module" | "unsigned")), "{result:?} {}", &content[..60]);
     }
+
     // The engine must cope with anything within the limits, and with numbers of any size.
     for (name, content) in [
         rego(format!("x := {}1{}", "[".repeat(15), "]".repeat(15))),
@@ -205,5 +218,6 @@ fn bounds_stack_and_time_when_loading() {
         drop(load_hostile(name, &content));
         assert!(started.elapsed() < std::time::Duration::from_secs(60), "{name} {}", &content[..content.len().min(60)]);
     }
+
     assert!(load_hostile("x/data.json", "{\"a\":1}").is_ok(), "the fixture itself must load");
 }

@@ -36,6 +36,7 @@ fn matches_published_cases() {
     let policy = case_policy();
     let cases: Vec<Case> = serde_json::from_str(include_str!("../../tests/data/decision-cases.json")).unwrap();
     assert_eq!(cases.len(), 26);
+
     let mut evaluator = Evaluator::new();
     for case in cases {
         let result = evaluator.evaluate_raw(&policy, &case.input).unwrap();
@@ -106,14 +107,18 @@ rules:
 - {id: b-enforced, tenant: t, from: {workload: x}, to: {workload: new, port: https}, http: {methods: [GET], paths: [/b]}}
 - {id: c-audit, tenant: t, from: {workload: x}, to: {external: api.example.com, port: 443}, http: {methods: [GET], paths: [/a]}, audit: true, credential: key}
 ";
+
     let policy = policy(rules, CASE_WORKLOADS, "node-1");
     let new = host("new.t.nova");
     let unmatched = decide(&policy, &Input::egress_request("service-a", &new, 443, "POST", &path("/z")));
     assert_eq!((unmatched.allow, unmatched.would_deny, &*unmatched.rule_id), (true, true, "a-audit"));
+
     let enforced = decide(&policy, &Input::egress_request("x", &new, 443, "POST", &path("/z")));
     assert_eq!((enforced.allow, enforced.reason), (false, DecisionReason::L7Mismatch));
+
     let opaque = decide(&policy, &Input::egress_opaque("service-a", &new, 443));
     assert_eq!((opaque.allow, opaque.reason), (false, DecisionReason::NeedsOpaqueGrant));
+
     let credentialed = decide(&policy, &Input::egress_request("x", &host("api.example.com"), 443, "POST", &path("/z")));
     assert_eq!((credentialed.allow, credentialed.reason), (false, DecisionReason::L7Mismatch));
 }
@@ -134,6 +139,7 @@ rules:
 - {id: below, tenant: t, from: {external_ca: p, uri: 'spiffe://partner/a/*'}, to: {workload: service-a, port: https}}
 - {id: above, tenant: t, from: {external_ca: p, uri: 'spiffe://partner/*'}, to: {workload: service-a, port: https}}
 ";
+
     let policy = policy(rules, CASE_WORKLOADS, "node-1");
     let peer = Peer::External { ca: "p".into(), id: SpiffeId::new("spiffe://partner/a/b").unwrap() };
     for (input, expected) in [
@@ -154,6 +160,7 @@ fn matches_cidr_on_ip_literals_only() {
     let is_allowed = |name: &str, port| decide(&policy, &Input::egress_opaque("x", &host(name), port)).allow;
     assert!(is_allowed("10.20.1.1", 5432));
     assert!(is_allowed("::ffff:10.20.1.1", 5432));
+
     for (name, port) in
         [("10.21.1.1", 5432), ("10.20.1.1", 5433), ("db.internal", 5432), ("fd00::1", 5432), ("10.20.1.1.nip.io", 5432)]
     {
@@ -181,6 +188,7 @@ fn wildcard_excludes_path_parameters() {
         Evaluator::new().decide(&policy, &input).reason
     };
     assert_eq!(reason_for("/v1/9/detail"), DecisionReason::Rule);
+
     for unmatched in ["/v1/9;a/detail", "/v1/9%3Ba/detail", "/v1/9/8/detail", "/v1/9/detail/", "/v1/detail"] {
         assert_eq!(reason_for(unmatched), DecisionReason::WouldDeny, "{unmatched}");
     }
@@ -226,12 +234,14 @@ fn denies_escaped_slash_despite_old_rego() {
 - {id: other, tenant: t, from: {workload: x}, to: {external: open.test, port: 443}, http: {paths: ['/**']}}
 - {id: open, tenant: t, from: {workload: x}, to: {external: open.test, port: 443}, http: {encoded_slash: true}}
 ";
+
     let policy = policy(rules, CASE_WORKLOADS, "node-1");
     let reason_with_rego = |rego: &str, name: &str, target: &str| {
         let text = format!("package nova.authz\nimport rego.v1\ndecision := {rego}\n");
         let input = Input::egress_request("x", &host(name), 443, "GET", &path(target));
         decide(&with_rego(&policy, &text), &input).reason
     };
+
     let decision_json = |reason: &str, rule: &str| {
         let allow = matches!(reason, "rule" | "would_deny");
         let audit = reason == "would_deny";
@@ -239,6 +249,7 @@ fn denies_escaped_slash_despite_old_rego() {
             r#"{{"allow": {allow}, "audit": {audit}, "rule_id": "{rule}", "credential": "", "reason": "{reason}"}}"#
         )
     };
+
     for (rego, name, expected) in [
         (decision_json("rule", "closed"), "closed.test", DecisionReason::EscapedSlash),
         (decision_json("would_deny", "closed"), "closed.test", DecisionReason::EscapedSlash),
@@ -252,6 +263,7 @@ fn denies_escaped_slash_despite_old_rego() {
     ] {
         assert_eq!(reason_with_rego(&rego, name, "/a%2Fb"), expected, "{rego} {name}");
     }
+
     assert_eq!(reason_with_rego(&decision_json("rule", "closed"), "closed.test", "/a/b"), DecisionReason::Rule);
 }
 
@@ -285,6 +297,7 @@ rules:
 - {id: a-out, tenant: t, from: {workload: service-a}, to: {external: b.example.com, port: 443}, http: {methods: [GET], paths: ['/**']}, credential: of-a}
 - {id: x-to-a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}, http: {methods: [GET], paths: ['/**']}}
 ";
+
     let full = data(rules, CASE_WORKLOADS, "node-1").unwrap();
     let restricted = full.clone().restrict_to("service-a");
     assert_eq!(restricted.workloads.keys().collect::<Vec<_>>(), ["t/service-a"]);
@@ -292,6 +305,7 @@ rules:
     assert_eq!(restricted.ingress.get("t/service-a"), full.ingress.get("t/service-a"));
     assert!(restricted.ingress.keys().chain(restricted.targets.keys()).all(|workload| workload == "t/service-a"));
     assert_eq!(restricted.credentials.keys().collect::<Vec<_>>(), ["of-a"]);
+
     // The restricted data must still load.
     load_policy(&restricted);
 }

@@ -54,6 +54,7 @@ fn workloads() -> String {
             index % 2,
         );
     }
+
     text
 }
 
@@ -91,6 +92,7 @@ fn rule() -> impl Strategy<Value = String> {
             (from, format!("{to}, port: {port}"), conditions)
         },
     );
+
     let external = select(vec![
         "external: api.example.com, port: 443",
         "external: '*.example.com', port: 443",
@@ -104,11 +106,13 @@ fn rule() -> impl Strategy<Value = String> {
         "external: '*.example.com', port: 9000, protocol: udp",
         "cidr: 10.1.0.0/16, port: 443, protocol: udp",
     ]);
+
     let egress = (workload_side(), external, http()).prop_map(|(from, to, http)| {
         let http = if to.contains("udp") { String::new() } else { http };
         let conditions = if to.contains("icmp") { ", icmp: {types: [echo], rate_per_s: 1}".to_owned() } else { http };
         (from, to.to_owned(), conditions)
     });
+
     let caller = select(vec![
         ("external_ca: p, uri: 'spiffe://partner/*'", "web"),
         ("external_ca: p, uri: spiffe://partner/a", "web"),
@@ -121,10 +125,12 @@ fn rule() -> impl Strategy<Value = String> {
         ("jwt: {issuer: i, subject: s}", "lb"),
         ("cidr: 10.0.0.0/8, jwt: {issuer: i, claims: {role: [a, b]}}", "lb"),
     ]);
+
     let ingress = (caller, workload_side(), http()).prop_map(|((from, port), to, http)| {
         let http = if port == "raw" { String::new() } else { http };
         (from.to_owned(), format!("{to}, port: {port}"), http)
     });
+
     (prop_oneof![internal, egress, ingress], prop::bool::weighted(0.3))
         .prop_map(|((from, to, http), audit)| format!("from: {{{from}}}, to: {{{to}}}{http}, audit: {audit}"))
 }
@@ -167,6 +173,7 @@ fn pairs() -> Vec<Input> {
     let mut inputs = Vec::new();
     let workloads = ["w0.t.nova", "w1", "w2.t.nova", "w3"];
     let hosts = ["api.example.com", "x.example.com", "a.api.example.com", "via.example.com"];
+
     let addresses = ["10.1.2.3", "10.9.9.9", "fd00:1::1"];
     let lookalikes = ["example.com", "evilexample.com", "w0.u.nova", "10.1.2.3.example.com"];
     for source in ["t/w0", "t/w1", "u/w2"] {
@@ -183,6 +190,7 @@ fn pairs() -> Vec<Input> {
             inputs.extend([[10, 1, 2, 3], [10, 9, 9, 9]].map(|to| Input::egress_icmp(source, to.into(), kind)));
         }
     }
+
     let id = |text: &str| SpiffeId::new(text).expect(text);
     let peers = [
         Peer::Anonymous,
@@ -197,6 +205,7 @@ fn pairs() -> Vec<Input> {
         named_peer("p", "a.partner.example", "Robot"),
         named_peer("q", "partner.example", "Robot"),
     ];
+
     for target in ["t/w0", "t/w1", "u/w2"] {
         for port in ["web", "raw", "lb", "rpc", "none"] {
             for peer in &peers {
@@ -206,6 +215,7 @@ fn pairs() -> Vec<Input> {
             }
         }
     }
+
     inputs
 }
 

@@ -33,14 +33,17 @@ fn rejects_invalid_queries() {
         let query = bad.parse::<Query>();
         assert!(query.is_err(), "{bad}: {query:?}");
     }
+
     for (request, expected) in [("TRACE /v1", MethodError::Forbidden), ("GET /v1?_method=TRACE", MethodError::Override)]
     {
         let query = format!("x -> service-a {request}").parse::<Query>();
         assert!(matches!(query, Err(QueryError::Method(actual)) if actual == expected), "{request}: {query:?}");
     }
+
     let policy = policy(CASE_RULES, CASE_WORKLOADS, "node-1");
     let not_on_node = "unknown -> elsewhere:443".parse::<Query>().unwrap().inputs(&policy, &no_addresses);
     assert!(matches!(not_on_node, Err(QueryError::NotOnNode(_))), "{not_on_node:?}");
+
     let ambiguous = "10.64.1.1 -> service-a".parse::<Query>().unwrap().inputs(&policy, &no_addresses);
     assert!(matches!(&ambiguous, Err(QueryError::Port { known, .. }) if known.len() > 1), "{ambiguous:?}");
 }
@@ -53,6 +56,7 @@ fn suggests_similar_names() {
         matches!(&unknown, Err(QueryError::Unknown { suggestion, .. }) if suggestion == "service-a"),
         "{unknown:?}"
     );
+
     for (query, hint) in [
         ("service-a -> api.strpie.com", "did you mean api.stripe.com?"),
         ("10.64.9.9 -> service-a:helth", "only health, https"),
@@ -63,6 +67,7 @@ fn suggests_similar_names() {
         let explained = explain::explain(&policy, &inputs[0]).hint;
         assert!(explained.contains(hint), "{query}: {explained}");
     }
+
     let input = Input::egress_connect("servcie-a", &host("api.stripe.com"), 443);
     assert!(explain::explain(&policy, &input).hint.contains("did you mean service-a?"));
 }
@@ -106,6 +111,7 @@ fn requires_caller_address_for_cidr_rules() {
         let inputs = text.parse::<Query>().expect(text).inputs(&policy, &|_| known.to_vec())?;
         Ok(inputs[1..].iter().map(|input| explain::explain(&policy, input).decision.allow).collect())
     };
+
     let near: IpAddr = Ipv4Addr::new(10, 0, 0, 1).into();
     let far: IpAddr = Ipv4Addr::new(10, 0, 1, 1).into();
     let unknown = callee("x -> a PUT /p", &[]).expect_err("the address of x is unknown").to_string();

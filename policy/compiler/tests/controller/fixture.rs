@@ -25,6 +25,7 @@ impl Fixture {
         for dir in ["rules", "approvals"] {
             fs::create_dir(fixture.path(dir)).unwrap();
         }
+
         fixture.write("rules/ab.yaml", A_TO_B);
         fixture.write("rules/c.yaml", C_OUT);
         fixture.write("table.yaml", &table("n2"));

@@ -21,6 +21,7 @@ fn rewrites_only_changed_bundles() {
     let modified = |node| fs::metadata(fixture.bundle_path(node)).unwrap().mtime();
     assert_field(&fixture.once("--json"), 0, "/written", ["n1", "n2"]);
     assert_field(&fixture.once("--json"), 0, "/written", Vec::<String>::new());
+
     for port in ["444", "445", "446"] {
         let before = modified("n2");
         fixture.write("rules/c.yaml", &C_OUT.replace("443", port));
@@ -55,10 +56,13 @@ fn lost_state_approves_nothing() {
     let fixture = Fixture::new();
     assert_error(&fixture.once(GATE), "without --approvers");
     assert_success(&fixture.once(""));
+
     fixture.write("rules/c.yaml", &C_OUT.replace("c.example", "wide.example"));
     assert_field(&fixture.once(&format!("{GATE} --json")), 3, "/objects/rule~1t~1c-out/state", "held");
+
     fixture.write("state/state.json", "{");
     assert_error(&fixture.once(GATE), "restore the file");
+
     fs::remove_dir_all(fixture.path("state")).unwrap();
     assert_error(&fixture.once(GATE), "restore the file");
     assert!(fixture.mentions("n2", "c.example.com"));
@@ -68,16 +72,20 @@ fn lost_state_approves_nothing() {
 fn unusable_inputs_revoke_nothing() {
     let fixture = Fixture::new();
     assert_success(&fixture.once(""));
+
     let assert_unchanged = || assert_field(&fixture.once("--json"), 3, "/written", Vec::<String>::new());
     for text in ["", "endpoints:", "endpoints:\n- {workload_id: a, ten"] {
         fixture.write("table.yaml", text);
         assert_unchanged();
     }
+
     fs::remove_file(fixture.path("table.yaml")).unwrap();
     fs::rename(fixture.path("rules"), fixture.path("away")).unwrap();
     assert_unchanged();
+
     fs::create_dir(fixture.path("rules")).unwrap();
     assert_unchanged();
+
     fs::write(fixture.path("rules/c.yaml"), b"\xff").unwrap();
     fixture.write("rules/ab.yaml", "[]");
     assert_field(&fixture.once("--json"), 3, "/written", ["n1"]);
@@ -109,11 +117,13 @@ fn failed_bundle_blocks_no_other() {
 fn serials_increase_across_kills() {
     let fixture = Fixture::new();
     assert_success(&fixture.once(""));
+
     let mut last = fixture.verified("n2");
     for round in 0..12 {
         fixture.write("rules/c.yaml", &C_OUT.replace("443", &(1000 + round).to_string()));
         let state = fs::read(fixture.path("state/state.json")).unwrap();
         let controller = fixture.start("--once");
+
         // The kill comes during start-up, or between the writes of the state, the bundle and the status.
         if round % 3 > 0 {
             let deadline = std::time::Instant::now() + nova_testkit::TIMEOUT;
@@ -122,12 +132,14 @@ fn serials_increase_across_kills() {
                 std::thread::sleep(Duration::from_micros(200));
             }
         }
+
         std::thread::sleep(Duration::from_millis(round / 3 * 2));
         drop(controller);
         let current = fixture.verified("n2");
         assert!(current == last || current.0 > last.0, "{current:?} after {last:?}");
         last = current;
     }
+
     assert_success(&fixture.once(""));
     assert!(fixture.mentions("n2", "1011") && fixture.verified("n2").0 >= last.0);
 }
@@ -169,11 +181,14 @@ fn lint_is_strict_and_build_is_lenient() {
         || fixture.run("bundle build --rules rules --workloads table.yaml --node n2 --key key.pem --key-id k1 -o b");
     fixture.write("rules/.hidden.yaml", "{");
     assert_eq!(lint(), Some(0));
+
     fixture.write("rules/ab.yaml", &A_TO_B.replace("workload: b", "workload: gone"));
     assert_eq!(lint(), Some(3));
+
     let output = build();
     assert_success(&output);
     assert!(String::from_utf8_lossy(&output.stderr).contains("warning: rules/ab.yaml:1:"), "{output:?}");
+
     fixture.write("rules/ab.yaml", C_OUT);
     assert_eq!((lint(), exit_code(&build())), (Some(3), Some(3)));
 }

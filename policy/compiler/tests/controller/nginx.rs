@@ -104,6 +104,7 @@ fn start_supervisor(fixture: &Fixture, port: u16) -> KillOnDrop {
         store = "store"
         "#
     );
+
     fixture.write("supervisor.toml", &config);
     fixture.spawn(&supervisor_binary(), "run --config supervisor.toml")
 }

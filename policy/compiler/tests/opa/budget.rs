@@ -49,14 +49,17 @@ const ATTACKS: [&str; 6] = [
 fn load(wasm: Option<Vec<u8>>) -> Policy {
     let data = node_data();
     let mut manifest = serde_json::json!({"revision": "harm", "roots": ["nova"], "rego_version": 1, "metadata": {"serial": 1, "expires": NOW + 60}});
+
     let mut files = BTreeMap::from([
         ("data.json".to_owned(), serde_json::json!({ "nova": data }).to_string().into_bytes()),
         ("nova/authz.rego".to_owned(), MALICIOUS_POLICY.as_bytes().to_vec()),
     ]);
+
     if let Some(wasm) = wasm {
         manifest["wasm"] = serde_json::json!([{"entrypoint": "nova/authz/decision", "module": "/policy.wasm"}]);
         files.insert("policy.wasm".to_owned(), wasm);
     }
+
     files.insert(".manifest".to_owned(), manifest.to_string().into_bytes());
     let signer = Signer::new();
     signer.load(&signer.sign(&files, "node-1"), "node-1").unwrap()

@@ -47,21 +47,25 @@ fn opa_verifies_and_runs_our_bundles() {
         std::fs::write(root.join("ours.tar.gz"), &bundle).unwrap();
         std::fs::write(root.join("wasm.tar.gz"), signer.bundle(&data, EngineKind::Wasm)).unwrap();
         std::fs::write(root.join("changed.tar.gz"), tamper(&bundle)).unwrap();
+
         let opa_verify = |file: &str, scope: &str| {
             let mut arguments = vec!["build", "-b", file, "-o", "out.tar.gz"];
             arguments.extend(verification_flags(&pair, scope));
             process::run(&program, root, &arguments)
         };
+
         opa_verify("ours.tar.gz", SCOPE).expect(pair.algorithm);
         opa_verify("wasm.tar.gz", SCOPE).expect(pair.algorithm);
         assert!(opa_verify("ours.tar.gz", "node-2").is_err_and(|error| error.contains("scope")), "{}", pair.algorithm);
         assert!(opa_verify("changed.tar.gz", SCOPE).is_err_and(|error| error.contains("digest")), "{}", pair.algorithm);
+
         let mut arguments = vec!["-b", "ours.tar.gz"];
         arguments.extend(verification_flags(&pair, SCOPE));
         let server = OpaServer::start(&program, root, &arguments).unwrap();
         let policy = signer.policy(&data, EngineKind::Rego);
         let vectors = policy.with_engine(RemoteEngine::new(&server.socket)).self_test().unwrap();
         assert!(vectors > 40, "{vectors}");
+
         arguments[1] = "changed.tar.gz";
         drop(server);
         assert!(OpaServer::start(&program, root, &arguments).is_none(), "{}", pair.algorithm);
@@ -83,6 +87,7 @@ fn pack(files: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
         header.set_size(content.len().try_into().unwrap());
         builder.append_data(&mut header, name, &content[..]).unwrap();
     }
+
     builder.into_inner().unwrap().finish().unwrap()
 }
 
@@ -99,6 +104,7 @@ fn opa_inspects_our_bundles() {
         assert_eq!(report["manifest"]["revision"], "node-1@1");
         assert_eq!(report["manifest"]["roots"], serde_json::json!(["nova"]));
         assert_eq!(report["namespaces"]["data.nova.authz"][0], "nova/authz.rego");
+
         let module = &report["manifest"]["wasm"][0];
         assert_eq!(*module == serde_json::json!({"entrypoint": "nova/authz/decision", "module": "policy.wasm"}), wasm);
     }
@@ -131,6 +137,7 @@ fn loads_bundles_signed_by_opa() {
         let root = dir.path();
         write_source_dir(root, &pair);
         let signer = Signer::from_key_pair(&pair, "k");
+
         let signing =
             ["--signing-key", "../private.pem", "--signing-alg", pair.algorithm, "--claims-file", "../claims.json"];
         let source = root.join("source");
@@ -138,25 +145,31 @@ fn loads_bundles_signed_by_opa() {
             let arguments: Vec<&str> = command.iter().chain(&signing).copied().collect();
             process::run(&program, &source, &arguments).unwrap_or_else(|error| panic!("{}: {error}", pair.algorithm));
         };
+
         run(&["build", "-b", ".", "-o", "../rego.tar.gz"]);
         run(&["build", "-b", ".", "-t", "wasm", "-e", "nova/authz/decision", "-o", "../wasm.tar.gz"]);
+
         for (file, engine) in [("rego.tar.gz", "regorus"), ("wasm.tar.gz", "opa-wasm")] {
             let bundle = std::fs::read(root.join(file)).unwrap();
             let policy = signer.load(&bundle, SCOPE).expect(file);
             assert_eq!((policy.engine_name(), policy.serial()), (engine, 7), "{file}");
             assert_decisions(&policy);
+
             let rejection =
                 |options: &VerifyOptions<'_>| verify(&bundle, options).map_err(|error| error.reason()).err();
             assert_eq!(rejection(&verify_options(&signer.keys, "node-2")), Some("scope_mismatch"));
+
             let other = Signer::from_key_pair(&same_algorithm_key(&pair), "k");
             assert_eq!(rejection(&verify_options(&other.keys, SCOPE)), Some("bad_signature"));
         }
+
         // `opa sign` only writes the signature file, so the archive is packed here.
         run(&["sign", "-b", "."]);
         let mut files = BTreeMap::new();
         for name in [".manifest", ".signatures.json", "data.json", "nova/authz.rego"] {
             files.insert(name.to_owned(), std::fs::read(source.join(name)).expect(name));
         }
+
         assert_decisions(&signer.load(&pack(&files), SCOPE).unwrap());
         files.insert("data.json".to_owned(), br#"{"nova":{}}"#.to_vec());
         let error = verify(&pack(&files), &verify_options(&signer.keys, SCOPE)).map_err(|error| error.reason());
@@ -178,12 +191,15 @@ fn supports_signing_key_rotation() {
     let data = node_data();
     let old = KeyPair::es256().unwrap();
     let new = KeyPair::eddsa().unwrap();
+
     let sign = |pair: &KeyPair, id: &str| {
         let key = &Signer::from_key_pair(pair, id).key;
         build_bundle(&data, &PublishOptions { key, key_id: id, serial: 1, now: NOW, expires_in: 60 }).unwrap()
     };
+
     let by_old = sign(&old, "2026-11");
     let by_new = sign(&new, "2026-12");
+
     let keys = |known: &[(&str, &KeyPair)]| {
         let mut keys = VerifyKeys::default();
         for (id, pair) in known {
@@ -191,18 +207,23 @@ fn supports_signing_key_rotation() {
         }
         keys
     };
+
     let key_id_or_reason = |bundle: &[u8], keys: &VerifyKeys| match verify(bundle, &verify_options(keys, SCOPE)) {
         Ok(bundle) => bundle.key_id().to_owned(),
         Err(error) => error.reason().to_owned(),
     };
+
     let outcomes = |keys: &VerifyKeys| [key_id_or_reason(&by_old, keys), key_id_or_reason(&by_new, keys)];
     let both = keys(&[("2026-11", &old), ("2026-12", &new)]);
     assert_eq!(outcomes(&both), ["2026-11", "2026-12"]);
+
     let rotated = keys(&[("2026-12", &new)]);
     assert_eq!(outcomes(&rotated), ["unknown_key", "2026-12"]);
+
     // Keys are selected by id alone, so the right key under another id does not verify.
     let swapped = keys(&[("2026-11", &new), ("2026-12", &old)]);
     assert_eq!(outcomes(&swapped), ["algorithm_mismatch", "algorithm_mismatch"]);
+
     let pinned = VerifyOptions { key_id: Some("2026-12"), ..verify_options(&both, SCOPE) };
     assert_eq!(verify(&by_old, &pinned).map_err(|error| error.reason()).err(), Some("algorithm_mismatch"));
 }

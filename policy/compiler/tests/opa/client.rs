@@ -107,11 +107,13 @@ impl OpaClient {
             body.len()
         )
         .into_bytes();
+
         request.extend_from_slice(body);
         self.stream.get_mut().write_all(&request)?;
         let (status, length) = self.read_head()?;
         let mut body = vec![0; length];
         self.stream.read_exact(&mut body)?;
+
         match status {
             200 | 204 => Ok(body),
             _ => Err(OpaError::Status(status, String::from_utf8_lossy(&body).chars().take(500).collect())),
@@ -124,17 +126,20 @@ impl OpaClient {
         let status = status_line.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)?.parse().ok());
         let status = status.ok_or(OpaError::Http("missing status line"))?;
         let mut length = (status == 204).then_some(0);
+
         for _ in 0..MAX_HEADERS {
             let line = self.read_line()?;
             if line.is_empty() {
                 return length.map(|length| (status, length)).ok_or(OpaError::Http("missing Content-Length"));
             }
+
             let (name, value) = line.split_once(':').ok_or(OpaError::Http("malformed header"))?;
             if name.eq_ignore_ascii_case("content-length") {
                 let declared = value.trim().parse().ok().filter(|length| *length <= MAX_BODY_LEN);
                 length = Some(declared.ok_or(OpaError::Http("invalid or too large Content-Length"))?);
             }
         }
+
         Err(OpaError::Http("too many headers"))
     }
 
@@ -181,6 +186,7 @@ mod tests {
         let ok = |body: &str| format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         assert!(query_with_response(&ok(r#"{"result":true}"#)).is_ok_and(|response| response == Some(true.into())));
         assert!(query_with_response(&ok("{}")).is_ok_and(|response| response.is_none()));
+
         for bad in [
             "",
             "HTTP/1.1 200 OK\r\n",

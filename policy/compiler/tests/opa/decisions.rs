@@ -79,6 +79,7 @@ fn assert_cases(suite: &Suite, policy: &Policy) {
                 .push(format!("{}/{}: {engine} returned {actual:?}, expected {expected:?}", suite.name, case.name));
         }
     }
+
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
@@ -137,6 +138,7 @@ fn opa_agrees_with_explanations() {
         let dir = tempfile::tempdir().unwrap();
         let server = process::OpaServer::start(&program, dir.path(), &[REGO]).unwrap();
         server.client().put_data("nova", &policies.data).unwrap();
+
         let mut opa = (policies.rego.with_engine(RemoteEngine::new(&server.socket)), Evaluator::new());
         for case in &suite.cases {
             // Vectors that are not a valid `Input` cannot be explained.
@@ -144,11 +146,14 @@ fn opa_agrees_with_explanations() {
             let explanation = explain(&policies.rego, &input);
             let context = format!("{}/{}\n{explanation}", suite.name, case.name);
             assert_eq!(explanation.decision, opa.1.decide(&opa.0, &input), "{context}");
+
             let input_json = serde_json::to_value(&input).unwrap();
             let candidates = rules_at(&server, "candidates", &input_json);
             assert_eq!(explained_rules(&explanation, |rule| rule.candidate), candidates, "candidates of {context}");
+
             let consistent = explanation.rules.iter().all(|rule| rule.matches == rule.tests.iter().all(|test| test.ok));
             assert!(consistent && (explanation.decision.allow || !explanation.hint.is_empty()), "{context}");
+
             explanations += 1;
             let path = match case.input["phase"].as_str() {
                 Some("request") => "matched",
@@ -156,9 +161,11 @@ fn opa_agrees_with_explanations() {
                 // In the connect phase, any usable rule for the pair is acceptable.
                 _ => continue,
             };
+
             let matched = rules_at(&server, path, &input_json);
             assert_eq!(explained_rules(&explanation, |rule| rule.matches), matched, "{context}");
         }
     }
+
     assert!(explanations > 500, "only {explanations} explanations checked");
 }

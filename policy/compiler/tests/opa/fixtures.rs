@@ -48,6 +48,7 @@ pub(crate) fn unpack(bundle: &[u8]) -> BTreeMap<String, Vec<u8>> {
         entry.read_to_end(&mut content).unwrap();
         files.insert(name.trim_start_matches('/').to_owned(), content);
     }
+
     files
 }
 

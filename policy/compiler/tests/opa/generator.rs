@@ -47,6 +47,7 @@ fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, seed
     let mut random = Random(seed);
     let workloads = workloads();
     let start = Instant::now();
+
     let mut evaluated = 0;
     let mut allowed = 0;
     while evaluated < INPUT_COUNT {
@@ -54,6 +55,7 @@ fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, seed
         let rules = rules(&mut random);
         let policies = TestPolicies::new(compile_node_data(&rules, &workloads, "node-1"));
         let batch: Vec<Input> = (0..INPUTS_PER_RULE_SET).map(|_| input(&mut random)).collect();
+
         let mut rego = Evaluator::new();
         let mut wasm = Evaluator::new();
         for (input, other) in batch.iter().zip(other(&policies, &batch)) {
@@ -64,8 +66,10 @@ fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, seed
             assert_eq!(other, reference, "the additional engine differs: {}", context());
             allowed += usize::from(reference.allow);
         }
+
         evaluated += batch.len();
     }
+
     println!("{evaluated} inputs, {allowed} allowed, {:.0} s", start.elapsed().as_secs_f64());
     let is_balanced = allowed * 33 > evaluated && allowed * 2 < evaluated;
     assert!(is_balanced, "{allowed} of {evaluated} inputs allowed: the generator is skewed");

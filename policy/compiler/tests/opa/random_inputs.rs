@@ -95,9 +95,11 @@ pub(crate) fn input(random: &mut Random) -> Input {
         _ if input.get("icmp").or(input.get("protocol")).is_some() => input["phase"] = "opaque".into(),
         _ => add_request_fields(random, &mut input),
     }
+
     if random.one_in(3) {
         input["can"] = random.pick(&[json!(["via"]), json!(["other"]), json!(["other", "via"])]).clone();
     }
+
     serde_json::from_value(input.clone()).unwrap_or_else(|error| panic!("{input}: {error}"))
 }
 
@@ -108,6 +110,7 @@ fn egress(random: &mut Random) -> Value {
         "dest_host": random.pick(&HOSTS),
         "dest_port": random.pick(&[443, 443, 443, 9000, 8080, 50051]),
     });
+
     if random.one_in(8) {
         input["dest_host"] = Value::from(*random.pick(&["10.1.2.3", "10.9.9.9", "11.1.2.3", "fd00:1::1", "fd00:2::1"]));
         input["icmp"] = Value::from(*random.pick(&["echo", "echo", "redirect"]));
@@ -118,6 +121,7 @@ fn egress(random: &mut Random) -> Value {
         input["protocol"] = "dns".into();
         input.as_object_mut().unwrap().remove("dest_port");
     }
+
     input
 }
 
@@ -128,21 +132,27 @@ fn ingress(random: &mut Random) -> Value {
         "port": random.pick(&["web", "web", "raw", "lb", "lb", "rpc", "api", "none"]),
         "src_ip": random.pick(&SOURCE_IPS),
     });
+
     if random.one_in(4) {
         return input;
     }
+
     let ca = *random.pick(&CAS);
     input["peer_ca"] = ca.into();
+
     if ca == "spiffe" || random.one_in(2) {
         input["peer"] = Value::from(*random.pick(&PEERS));
     }
+
     if ca != "spiffe" && random.one_in(2) {
         let names: Vec<&str> = (0..=random.below(2)).map(|_| *random.pick(&DNS_NAMES)).collect();
         input["peer_dns"] = names.into();
     }
+
     if ca != "spiffe" && random.one_in(2) {
         input["peer_cn"] = Value::from(*random.pick(&COMMON_NAMES));
     }
+
     input
 }
 
@@ -150,9 +160,11 @@ fn add_request_fields(random: &mut Random, input: &mut Value) {
     input["phase"] = "request".into();
     input["method"] = Value::from(*random.pick(&REQUEST_METHODS));
     input["path"] = Value::from(*random.pick(&REQUEST_PATHS));
+
     if random.one_in(5) {
         input["upgrade"] = Value::from(*random.pick(&["websocket", "websocket", "h2c", ""]));
     }
+
     if input["direction"] == "ingress" && random.one_in(2) {
         let values =
             |random: &mut Random| (0..random.below(3)).map(|_| *random.pick(&CLAIM_VALUES)).collect::<Vec<_>>();

@@ -132,6 +132,7 @@ pub(crate) fn rules(random: &mut Random) -> String {
                 (from.to_owned(), format!("{}, port: {port}", random.pick(&WORKLOAD_SELECTORS)), port)
             }
         };
+
         let conditions = protocol_conditions(random, &to, port);
         let audit = random.one_in(3);
         let _ = writeln!(
@@ -139,6 +140,7 @@ pub(crate) fn rules(random: &mut Random) -> String {
             "- {{id: r{index}, tenant: {tenant}, from: {{{from}}}, to: {{{to}}}{conditions}, audit: {audit}}}"
         );
     }
+
     text
 }
 
@@ -153,14 +155,17 @@ fn protocol_conditions(random: &mut Random, to: &str, port: &str) -> String {
     if to == RPC || (matches!(port, "rpc" | "api") && random.one_in(2)) {
         return format!(", grpc: {{{}}}", random.pick(&GRPC));
     }
+
     let methods = *random.pick(&METHODS);
     let paths = *random.pick(&PATHS);
+
     let path_options = *random.pick(&PATH_OPTIONS);
     let paths = if path_options.contains("paths") { "" } else { paths };
     let parts: Vec<&str> = [methods, paths, path_options].into_iter().filter(|part| !part.is_empty()).collect();
     if port == "raw" || parts.is_empty() || random.one_in(3) {
         return String::new();
     }
+
     let upgrade = if random.one_in(3) { ", upgrade: [websocket]" } else { "" };
     format!(", http: {{{}}}{upgrade}", parts.join(", "))
 }

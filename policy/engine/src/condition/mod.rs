@@ -278,9 +278,11 @@ pub fn parse_string_set<E: Display>(
             None => valid = false,
         }
     }
+
     if node.value.is_empty_list() {
         reader.fail(node.position, format!("{label} is empty: the rule allows nothing"), remedy);
     }
+
     (valid && !set.is_empty()).then_some(set)
 }
 

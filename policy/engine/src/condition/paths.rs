@@ -56,17 +56,20 @@ impl Condition for Paths {
                 *flag = parsed.unwrap_or(false);
             }
         }
+
         if rule.literal_paths {
             rule.encoded_slash = true;
             rule.encoded_percent = true;
             rule.empty_segments = true;
         }
+
         // If a flag was invalid, `encoded_slash` is unknown. Assume it is set to avoid follow-on diagnostics.
         let encoded_slash = rule.encoded_slash || !valid;
         match map.get("paths") {
             Some(list) => valid &= read_paths(reader, list, encoded_slash, rule),
             None => rule.prefix.push("/".to_owned()),
         }
+
         valid.then_some(())
     }
 
@@ -90,6 +93,7 @@ impl Condition for Paths {
         let paths = paths.chain(input.alternate_paths().map(|path| ("path_as_read", Some(path)))).filter(|_| !rule.l4);
         let path_checks =
             paths.map(|(name, path)| Check::new(name, rule.format_paths(), path, rule.matches_path(path)));
+
         let ambiguity_checks = Ambiguity::all_in(input.path().unwrap_or_default()).map(|ambiguity| {
             let option = ambiguity.option();
             let ok = rule.allows_ambiguity(ambiguity);
@@ -204,6 +208,7 @@ fn read_paths(reader: &mut Reader<'_>, list: &Node, encoded_slash: bool, rule: &
         let remedy = "list paths, or omit the key to allow all";
         reader.fail(list.position, "paths is empty: the rule allows nothing", remedy);
     }
+
     let nodes = reader.list(list, "paths", MAX_PATHS);
     for node in nodes {
         let remedy = "use /exact/path, /prefix/** or /a/*/b in canonical form";
@@ -217,6 +222,7 @@ fn read_paths(reader: &mut Reader<'_>, list: &Node, encoded_slash: bool, rule: &
             None => valid = false,
         }
     }
+
     valid && !nodes.is_empty()
 }
 
@@ -235,6 +241,7 @@ fn sample_path(rule: &RuleEntry, sample: &str) -> Option<CanonicalPath> {
         let parts: Vec<&str> = pattern.iter().map(|part| if part == "*" { sample } else { part }).collect();
         format!("/{}{tail}", parts.join("/"))
     };
+
     let exact = rule.exact.keys().find(|path| *path != "*").cloned();
     let text = exact
         .or_else(|| rule.prefix.first().map(|prefix| format!("{prefix}{sample}")))

@@ -23,6 +23,7 @@ const KEYS: [Key; 1] = [Key {
             "type": "object", "minProperties": 1, "maxProperties": MAX_CLAIMS,
             "additionalProperties": {"oneOf": [text, values]},
         });
+
         json!({
             "type": "object", "additionalProperties": false,
             "properties": {"issuer": text, "subject": text, "claims": claims},
@@ -76,12 +77,14 @@ impl Condition for BearerToken {
         let Some(required) = rule.jwt.as_ref().filter(|_| input.phase() != Phase::Connect) else { return Vec::new() };
         let token = input.token();
         let ok = |predicate: fn(&TokenEntry, &Token) -> bool| token.is_some_and(|token| predicate(required, token));
+
         let issuer = token.map(|token| &*token.issuer);
         let mut checks = vec![Check::new("issuer", required.issuer.as_str(), issuer, ok(TokenEntry::matches_issuer))];
         if !required.subject.is_empty() {
             let subject = token.and_then(|token| token.subject.as_deref());
             checks.push(Check::new("subject", required.subject.as_str(), subject, ok(TokenEntry::matches_subject)));
         }
+
         if !required.claims.is_empty() {
             let expected = required.claims.iter().map(|(name, values)| format!("{name}={}", join(values.keys(), "|")));
             let actual = token.map(|token| {
@@ -89,6 +92,7 @@ impl Condition for BearerToken {
             });
             checks.push(Check::new("claims", join(expected, ", "), actual.as_deref(), ok(TokenEntry::matches_claims)));
         }
+
         checks
     }
 
@@ -131,20 +135,24 @@ fn read_token(reader: &mut Reader<'_>, node: &Node) -> Option<TokenEntry> {
     let issuer = reader.require(&map, "issuer", "https://issuer.example").and_then(|node| {
         reader.parse_with(node, "issuer", "use the exact value of the token's iss claim", parse_literal)
     });
+
     let subject = match map.get("subject") {
         Some(node) => {
             reader.parse_with(node, "subject", "use the exact value of the token's sub claim", parse_literal)?
         }
         None => String::new(),
     };
+
     let claims = match map.get("claims") {
         Some(node) => read_claims(reader, node)?,
         None => BTreeMap::new(),
     };
+
     if subject.is_empty() && claims.is_empty() {
         reader.fail(map.position, "an issuer alone would allow all of its subjects", "add a subject or claims");
         return None;
     }
+
     Some(TokenEntry { issuer: issuer?, subject, claims })
 }
 
@@ -156,17 +164,21 @@ fn read_claims(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, 
             Value::List(_) => reader.list(node, "the claim", MAX_VALUES),
             _ => std::slice::from_ref(node),
         };
+
         let mut required = StringSet::new();
         for node in values {
             required.insert(reader.parse_with(node, "the claim", "use a string value", parse_literal)?, true);
         }
+
         if parse_literal(name).is_err() || required.is_empty() || claims.len() == MAX_CLAIMS {
             let remedy = format!("list up to {MAX_CLAIMS} claims, such as `role: admin` or `role: [admin, ops]`");
             reader.fail(position, "claim has no values, has an invalid name or exceeds the limit", remedy);
             return None;
         }
+
         claims.insert(name.to_owned(), required);
     }
+
     Some(claims)
 }
 

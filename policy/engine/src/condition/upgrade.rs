@@ -34,10 +34,12 @@ impl Condition for Upgrade {
         if rule.upgrade.is_empty() {
             return None;
         }
+
         if rule.l4 {
             let remedy = "add http, or remove upgrade: a rule without http allows everything on the connection";
             return Some(("upgrade needs an http block".to_owned(), remedy));
         }
+
         let allows_get = set_contains(&rule.methods, "GET") || set_contains(&rule.methods, "*");
         let message = "a WebSocket opens with GET, which this rule does not allow".to_owned();
         (!allows_get).then_some((message, "add GET to the methods"))

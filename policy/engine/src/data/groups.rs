@@ -54,11 +54,13 @@ impl Peers {
             groups.retain(|group| used.contains(group));
             !groups.is_empty()
         };
+
         self.callers.retain(|_, groups| keep(groups));
         for callees in self.callees.values_mut() {
             callees.values_mut().for_each(|ports| ports.retain_mut(|port| keep(&mut port.groups)));
             callees.retain(|_, ports| !ports.is_empty());
         }
+
         self.callees.retain(|_, callees| !callees.is_empty());
     }
 }

@@ -71,6 +71,7 @@ impl NodeData {
                 EgressTarget::Cidr { .. } => {}
             }
         }
+
         let Some((own_tenant, peers)) = self.peers_of(source) else { return names };
         let is_intercepted = |port: &CalleePort| port.intercept && self.port_rules(source, port).next().is_some();
         for (tenant, callees) in &peers.callees {
@@ -79,6 +80,7 @@ impl NodeData {
                 names.extend((tenant == own_tenant).then(|| name.clone()));
             }
         }
+
         names
     }
 

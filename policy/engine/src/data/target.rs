@@ -121,6 +121,7 @@ impl EgressTarget {
             (Self::Cidr { cidr, .. }, Self::Cidr { cidr: next_cidr, .. }) => *next_cidr = *cidr,
             _ => {}
         }
+
         *self == next
     }
 

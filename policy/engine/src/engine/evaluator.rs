@@ -50,6 +50,7 @@ impl Evaluator {
             Some(cached) if cached.policy.ptr_eq(policy) => cached,
             _ => CachedInstance { instance: policy.acquire_instance()?, policy: policy.clone() },
         };
+
         // On failure the instance is dropped, because its state can no longer be trusted.
         let result = evaluate(&mut *cached.instance)?;
         self.cached = Some(cached);

@@ -181,13 +181,16 @@ impl Policy {
     pub fn load_for_trust_domain(mut bundle: VerifiedBundle, trust_domain: &str) -> Result<Self, LoadError> {
         let serial = bundle.manifest().serial().ok_or(LoadError::Metadata("serial"))?;
         let expires = bundle.expires().ok_or(LoadError::Metadata("expires"))?;
+
         let text = substitute_trust_domain(bundle.take_data().to_canonical(), trust_domain);
         let data = read_data(&text)?;
         if trust_domain != DEV_TRUST_DOMAIN && data.trust_domain != trust_domain {
             return Err(LoadError::TrustDomain { bundle: data.trust_domain, node: trust_domain.to_owned() });
         }
+
         let external_cas = decode_cas(&data)?;
         let vectors = read_vectors(&bundle, trust_domain)?;
+
         let engine: Box<dyn Engine> = match bundle.files().get(WASM_FILE) {
             #[cfg(feature = "wasm")]
             Some(wasm) => Box::new(wasm::WasmEngine::new(wasm, bundle.manifest(), text)?),
@@ -195,10 +198,12 @@ impl Policy {
             Some(_) => return Err(LoadError::WasmUnsupported),
             None => Box::new(rego::RegoEngine::new(bundle.modules(), &text)?),
         };
+
         let sha256 = bundle.sha256().to_owned();
         let manifest = bundle.manifest().clone();
         let loaded = LoadedBundle { manifest, serial, expires, sha256, data, external_cas, vectors };
         let policy = Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(engine)) };
+
         // Detect an engine that cannot start now, rather than on the first request.
         policy.warm(1)?;
         Ok(policy)
@@ -256,6 +261,7 @@ impl Policy {
                 return Err(LoadError::SelfTest { input, expected, actual });
             }
         }
+
         evaluator.release_instance();
         Ok(self.loaded.vectors.len())
     }
@@ -374,6 +380,7 @@ fn read_data(text: &str) -> Result<NodeData, LoadError> {
     if schema != SCHEMA {
         return Err(LoadError::Schema(schema));
     }
+
     // Cloning drops spare capacity: most rule lists have one entry, but are deserialized with room for four.
     serde_json::from_str::<Root<NodeData>>(text).map(|root| root.nova.clone()).map_err(to_error)
 }
@@ -404,6 +411,7 @@ fn read_vectors(bundle: &VerifiedBundle, trust_domain: &str) -> Result<Vec<TestV
     if vectors.len() > MAX_VECTORS {
         return Err(LoadError::Vectors(format!("more than {MAX_VECTORS} vectors")));
     }
+
     Ok(vectors)
 }
 

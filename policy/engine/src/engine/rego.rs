@@ -54,6 +54,7 @@ impl RegoEngine {
         vm.set_max_instructions(MAX_INSTRUCTIONS);
         let check_interval = NonZeroU32::new(TIME_CHECK_INSTRUCTIONS).unwrap_or(NonZeroU32::MIN);
         vm.set_execution_timer_config(Some(ExecutionTimerConfig { limit: EVALUATION_TIMEOUT, check_interval }));
+
         // The VM clones this `Arc` for every rule body, so threads would contend for a shared one.
         vm.load_program(Arc::new(self.program.clone()));
         vm.set_data(self.data.clone()).map_err(|error| LoadError::Compile(error.to_string()))?;
@@ -77,12 +78,15 @@ fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
     for (name, text) in modules {
         engine.add_policy(name.clone(), text.clone()).map_err(|error| fail(&error))?;
     }
+
     let compiled = engine.compile_with_entrypoint(&ENTRY_POINTS[DECISION].into()).map_err(|error| fail(&error))?;
+
     // Only the built-in policy is known to keep `pair` independent of the request.
     let is_built_in = matches!(modules, [(_, text)] if text == REGO);
     let entry_points = if is_built_in { &ENTRY_POINTS[..] } else { &ENTRY_POINTS[..=DECISION] };
     let program = Compiler::compile_from_policy(&compiled, entry_points).map_err(|error| fail(&error))?;
     let mut program = Arc::unwrap_or_clone(program);
+
     // The VM clones a rule's metadata on every call. Empty the parts that it does not need, so that they do not allocate.
     for rule in &mut program.rule_infos {
         rule.name.clear();
@@ -93,6 +97,7 @@ fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
             rule.else_bodies.clear();
         }
     }
+
     Ok(program)
 }
 
@@ -110,20 +115,24 @@ impl RegoInstance {
         if request.token().is_some() {
             return self.execute(PAIR, self.strings.to_value(request));
         }
+
         let key = request.connect();
         if let Some(pair) = self.pairs.get(&key) {
             return Some(pair.clone());
         }
+
         // Evaluate the key rather than the request, so that one request cannot influence the decision of another.
         let mut input = self.strings.to_value(&key);
         input.as_object_mut().ok()?.insert(self.strings.phase.clone(), self.strings.request.clone());
         let pair = self.execute(PAIR, input)?;
         let weight = PAIR_WEIGHT + pair["candidates"].as_set().ok()?.len() + key.peer_dns().len();
         self.cache_weight += weight;
+
         if self.cache_weight > MAX_CACHE_WEIGHT {
             self.pairs.clear();
             self.cache_weight = weight;
         }
+
         self.pairs.insert(key, pair.clone());
         Some(pair)
     }
@@ -198,28 +207,35 @@ impl InternedStrings {
     fn to_value(&self, input: &Input) -> Value {
         let mut value = Value::new_object();
         let Ok(object) = value.as_object_mut() else { return value };
+
         let direction = match input.direction() {
             Direction::Egress => &self.egress,
             Direction::Ingress => &self.ingress,
         };
+
         let phase = match input.phase() {
             Phase::Connect => &self.connect,
             Phase::Opaque => &self.opaque,
             Phase::Request => &self.request,
         };
+
         object.insert(self.direction.clone(), direction.clone());
         object.insert(self.phase.clone(), phase.clone());
+
         for (name, text) in self.string_fields.iter().zip(input.string_fields()) {
             if let Some(text) = text {
                 object.insert(name.clone(), Value::String(Arc::clone(text)));
             }
         }
+
         if let Some(port) = input.dest_port() {
             object.insert(self.dest_port.clone(), u32::from(port).into());
         }
+
         for (name, field) in input.structured_fields() {
             object.insert(name.into(), field.into());
         }
+
         value
     }
 
@@ -271,9 +287,11 @@ mod tests {
             (get([10; 4], "/a/1").with_method("PUT"), ""),
             (get([11; 4], "/a/1"), ""),
         ];
+
         for (input, rule) in cases.iter().chain(&cases) {
             assert_eq!(&*instance.decide(input).unwrap().rule_id, *rule, "{input:?}");
         }
+
         assert_eq!(instance.pairs.len(), 2);
     }
 

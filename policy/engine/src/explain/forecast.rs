@@ -54,6 +54,7 @@ pub fn forecast(policy: &Policy, input: &Input, record: &Value) -> Forecast {
         reason if !decision.allow => Some((ForecastVerdict::Deny, reason.as_str(), explanation.hint.clone())),
         _ => tls_obstacle(policy, input, record).or_else(|| recorded_obstacle(policy, input, decision, record)),
     };
+
     let (verdict, reason, hint) = obstacle.unwrap_or_else(|| match decision.allow {
         true => (ForecastVerdict::Allow, decision.reason.as_str(), explanation.hint.clone()),
         false => (ForecastVerdict::Allow, "connect", String::new()),
@@ -67,6 +68,7 @@ fn tunnel_obstacle(policy: &Policy, input: &Input) -> Option<Obstacle<'static>> 
     if targets(policy, input).any(is_https) && !intercepts(policy, input) {
         return Some((ForecastVerdict::Deny, "needs_opaque_grant", TLS_HINT.to_owned()));
     }
+
     let rules = reference::candidates(policy.data(), input);
     let allows_all =
         rules.iter().any(|rule| rule.methods.contains_key("*") && rule.prefix.iter().any(|path| path == "/"));
@@ -80,6 +82,7 @@ fn tls_obstacle(policy: &Policy, input: &Input, record: &Value) -> Option<Obstac
     if !was_refused && record["intercepted"] != true {
         return None;
     }
+
     let is_workload = targets(policy, input).any(|target| matches!(target, EgressTarget::Workload { .. }));
     let opaque = input.opaque();
     let is_opaque = reference::decide(&reference::candidates(policy.data(), &opaque), &opaque).allow;
@@ -108,13 +111,16 @@ fn recorded_obstacle<'a>(
     let unknown = |hint: String| Some((ForecastVerdict::Unknown, reason, hint));
     let destination = input.host().zip(input.dest_port());
     let target = destination.and_then(|(host, port)| policy.egress_target(input.workload(), rule, host, port));
+
     // No rule is selected for a tunnel whose requests are inspected.
     let target = target.or_else(|| targets(policy, input).next());
     let rule = if rule.is_empty() { "for this host" } else { rule };
+
     let (addresses, is_sni_optional) = match target {
         Some(EgressTarget::External { addresses, sni_optional, .. }) => (addresses.as_slice(), *sni_optional),
         _ => (&[][..], false),
     };
+
     match (reason, detail, recorded_address(record)) {
         _ if !matches!(text("verdict"), "deny" | "error") || reason.parse::<DecisionReason>().is_ok() => None,
         ("no_policy" | "policy_revoked" | "app_tls_to_workload", ..) => None,

@@ -26,15 +26,18 @@ pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry],
     let Some((host, port)) = input.host().zip(input.dest_port()).filter(|_| input.method().is_some()) else {
         return Vec::new();
     };
+
     let target_of = |rule: &RuleEntry| policy.egress_target(input.workload(), &rule.id, host, port);
     let deciding = candidates.iter().find(|rule| *rule.id == *decision.rule_id);
     let own = deciding.map(|rule| settings(rule, target_of(rule))).unwrap_or_default();
     let mut caveats = Vec::new();
+
     let missing = candidates.iter().find_map(|rule| {
         let mut settings = settings(rule, target_of(rule));
         settings.retain(|setting| !own.contains(setting));
         (!settings.is_empty()).then(|| (&rule.id, settings.join(", ")))
     });
+
     match (missing, deciding) {
         (Some((other, settings)), Some(rule)) => {
             caveats.push(format!("rule {} lacks {settings}, which rule {other} has for this host", rule.id));
@@ -44,10 +47,12 @@ pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry],
         }
         _ => {}
     }
+
     let target = deciding.and_then(|rule| target_of(rule).filter(|_| !rule.l4));
     if matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, intercept: false, .. })) {
         caveats.push("the app must call http://; for https://, set `tls: intercept`".to_owned());
     }
+
     caveats
 }
 

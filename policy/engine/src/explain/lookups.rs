@@ -29,6 +29,7 @@ pub(super) fn collect<'d>(data: &'d NodeData, input: &Input) -> Lookups<'d> {
         }
         Direction::Ingress => add_ingress_lookups(data, input, &mut lookups),
     }
+
     lookups
 }
 
@@ -44,6 +45,7 @@ fn add_egress_lookups<'d>(data: &NodeData, egress: &'d Egress, input: &Input, lo
     let check = |expected: String, ok| vec![Check::new("destination", expected, Some(&actual), ok)];
     let host = input.dest_host().unwrap_or_default();
     let port = input.dest_port();
+
     let address: Option<IpAddr> = host.parse().ok();
     let in_range = |range: &IpNet| address.is_some_and(|address| range.contains(&address));
     for (table, is_udp) in egress.tables() {
@@ -54,22 +56,26 @@ fn add_egress_lookups<'d>(data: &NodeData, egress: &'d Egress, input: &Input, lo
             let ok = name == host && (input.is_lookup() || is_same_port(granted.parse().ok()));
             add_lookup(lookups, rules, input, check(format!("{key}{protocol}"), ok));
         }
+
         for entry in &table.suffix {
             let ok = host.ends_with(&entry.suffix) && (input.is_lookup() || is_same_port(Some(entry.port)));
             add_lookup(lookups, &entry.rules, input, check(format!("*{}:{}{protocol}", entry.suffix, entry.port), ok));
         }
+
         for entry in &table.cidr {
             let expected = format!("an address in {}, port {}{protocol}", entry.cidr, entry.port);
             let ok = in_range(&entry.cidr) && is_same_port(Some(entry.port));
             add_lookup(lookups, &entry.rules, input, check(expected, ok));
         }
     }
+
     for (group, rules) in &egress.groups {
         let ok = reference::callee_ports(data, input).any(|port| port.groups.contains(group));
         // The rest of the ID only says which port modes the group admits.
         let selector = group.split_once('(').map_or(group.as_str(), |(selector, _)| selector);
         add_lookup(lookups, rules, input, check(selector.to_owned(), ok));
     }
+
     for entry in &egress.icmp {
         add_lookup(lookups, &entry.rules, input, check(format!("an address in {}", entry.cidr), in_range(&entry.cidr)));
     }
@@ -86,17 +92,20 @@ fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Look
             let check = Check::new("peer", id.as_str(), input.peer(), id == peer);
             add_lookup(lookups, rules, input, vec![same_port.clone(), own_ca.clone(), check]);
         }
+
         for (group, rules) in &port.groups {
             let ok = data.caller_groups(input.workload(), peer).contains(group);
             let check = Check::new("peer", group.as_str(), input.peer(), ok);
             add_lookup(lookups, rules, input, vec![same_port.clone(), own_ca.clone(), check]);
         }
+
         for (name, peers) in &port.external {
             let same_ca = Check::new("peer_ca", name.as_str(), ca, Some(name.as_str()) == ca);
             for (check, rules) in peer_name_checks(peers, input) {
                 add_lookup(lookups, rules, input, vec![same_port.clone(), same_ca.clone(), check]);
             }
         }
+
         let certificate = (!reference::is_anonymous(input)).then(|| Check::new("peer_ca", "(none)", ca, false));
         let anonymous = || [same_port.clone()].into_iter().chain(certificate.clone());
         for entry in &port.cidr {
@@ -104,6 +113,7 @@ fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Look
             let check = Check::new("source_address", entry.cidr.to_string(), input.src_ip(), in_range);
             add_lookup(lookups, &entry.rules, input, anonymous().chain([check]).collect());
         }
+
         for rules in port.jwt.values() {
             add_lookup(lookups, rules, input, anonymous().collect());
         }
@@ -118,22 +128,28 @@ fn peer_name_checks<'d>(peers: &'d ExternalPeers, input: &Input) -> Vec<(Check, 
     let dns = |expected: String, ok: &dyn Fn(&str) -> bool| {
         Check::new("peer_dns", expected, actual.as_deref(), input.peer_dns().iter().any(|name| ok(name)))
     };
+
     let mut checks: Vec<(Check, &[RuleEntry])> = Vec::new();
     for (id, rules) in &peers.exact {
         checks.push((Check::new("peer", id.as_str(), peer, Some(id.as_str()) == peer), rules));
     }
+
     for entry in &peers.prefix {
         let ok = peer.is_some_and(|peer| peer.starts_with(&entry.prefix));
         checks.push((Check::new("peer", format!("{}*", entry.prefix), peer, ok), &entry.rules));
     }
+
     for (name, rules) in &peers.dns {
         checks.push((dns(name.clone(), &|actual| actual == name), rules));
     }
+
     for entry in &peers.dns_suffix {
         checks.push((dns(format!("*{}", entry.suffix), &|actual| actual.ends_with(&entry.suffix)), &entry.rules));
     }
+
     for (name, rules) in &peers.cn {
         checks.push((Check::new("peer_cn", name.as_str(), cn, Some(name.as_str()) == cn), rules));
     }
+
     checks
 }

@@ -86,6 +86,7 @@ impl fmt::Display for Explanation {
             (true, false) => "ALLOW",
             (false, _) => "DENY",
         };
+
         write!(f, "{verdict}  reason={}", self.decision.reason.as_str())?;
         if !self.decision.rule_id.is_empty() {
             write!(f, " rule={}", self.decision.rule_id)?;
@@ -93,28 +94,33 @@ impl fmt::Display for Explanation {
         if !self.decision.credential.is_empty() {
             write!(f, " credential={}", self.decision.credential)?;
         }
+
         writeln!(f, " revision={}", self.revision)?;
         if self.rules.is_empty() {
             writeln!(f, "no rule applies to this workload in this direction")?;
         }
+
         for rule in &self.rules {
             let status = match (rule.candidate, rule.matches) {
                 (_, true) => "matches",
                 (true, false) => "candidate",
                 (false, false) => "other pair",
             };
+
             writeln!(f, "rule {} ({status}{})", rule.rule, if rule.audit { ", audit" } else { "" })?;
             for check in &rule.tests {
                 let mark = if check.ok { "ok  " } else { "FAIL" };
                 writeln!(f, "  {mark} {:<14} expected {}  actual {}", check.test, check.expected, check.actual)?;
             }
         }
+
         if self.omitted > 0 {
             writeln!(f, "and {} more rules for other pairs", self.omitted)?;
         }
         if !self.hint.is_empty() {
             writeln!(f, "{}", self.hint)?;
         }
+
         Ok(())
     }
 }
@@ -125,14 +131,17 @@ fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
     let passed = |path: &&Vec<Check>| path.iter().filter(|check| check.ok).count();
     let best = lookups.paths.iter().find(|path| path.iter().all(|check| check.ok));
     let candidate = best.is_some();
+
     let mut checks = best.or_else(|| lookups.paths.iter().max_by_key(passed)).cloned().unwrap_or_default();
     if input.phase() == Phase::Opaque {
         let actual = if rule.l4 { "no http block" } else { "an http block" };
         checks.push(Check::new("opaque", "a rule without an http block", Some(actual), rule.l4));
     }
+
     if input.phase() == Phase::Request {
         checks.extend(condition::checks(ConditionScope::Request, rule, input));
     }
+
     checks.extend(condition::checks(ConditionScope::Supervisor, rule, input));
     let matches = checks.iter().all(|check| check.ok);
     RuleEvaluation { rule: rule.id.clone(), candidate, matches, audit: rule.audit, tests: checks, rank: rule.rank }
@@ -164,12 +173,14 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
         if data.namesakes(workload).next().is_some() {
             return format!("several tenants have a workload {workload:?}: write TENANT/{workload}");
         }
+
         let remedy = suggest::workload(workload, data).map_or_else(
             || "was it compiled for this node?".to_owned(),
             |suggestion| format!("did you mean {suggestion}?"),
         );
         return format!("workload {workload:?} is not in this bundle: {remedy}");
     };
+
     let workload = Some(bare_name(workload)).filter(|name| data.find(name).is_some()).unwrap_or(workload);
     match (decision.reason, input.direction()) {
         (Reason::NoGrant, Direction::Egress) => {
@@ -186,6 +197,7 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
                 let port_names: Vec<&str> = entry.ports.keys().map(String::as_str).collect();
                 return format!("workload {workload} has no port {port}, only {}", port_names.join(", "));
             }
+
             let caller = input.peer().or(input.src_ip()).unwrap_or("this caller");
             let suggestion = input.peer().and_then(|peer| suggest::caller(peer, workload, data));
             let suggestion =

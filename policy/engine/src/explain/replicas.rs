@@ -15,6 +15,7 @@ pub fn describe_addresses(record: &Value) -> Vec<String> {
         };
         format!("{} {action} ({}).", text("addr"), [text("reason"), text("detail")].join(" ").trim_end())
     };
+
     let chosen = record["dest_addr"].as_str().filter(|addr| skipped.last().is_none_or(|last| last["addr"] != *addr));
     skipped.iter().map(describe).chain(chosen.map(|addr| format!("The chosen address was {addr}."))).collect()
 }

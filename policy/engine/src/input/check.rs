@@ -61,6 +61,7 @@ impl TryFrom<Fields> for Input {
         if input.0.protocol.is_some() && !input.is_udp() && !input.is_lookup() {
             return Err(InputError::Protocol);
         }
+
         let Self(mut fields) = input.check_field_presence()?;
         if fields.icmp.is_some() && fields.dest_host.as_ref().is_none_or(|host| host.address().is_none()) {
             return Err(InputError::IcmpAddress);
@@ -71,6 +72,7 @@ impl TryFrom<Fields> for Input {
         if let Some(peer) = fields.peer.as_deref().filter(|peer| !peer.is_empty()) {
             SpiffeId::new(peer).map_err(InputError::Peer)?;
         }
+
         let peer_dns = fields.peer_dns.iter().flat_map(|names| names.iter());
         let peer_dns: Vec<Host> =
             peer_dns.map(|name| Host::parse(name)).collect::<Result<_, _>>().map_err(InputError::PeerDns)?;
@@ -81,6 +83,7 @@ impl TryFrom<Fields> for Input {
         fields.src_ip = src_ip.map(|ip| ip.to_canonical().to_string().into());
         fields.readings = path.as_ref().and_then(|path| path.alternates().cloned());
         fields.path = path.map(|path| path.path().into());
+
         // An empty protocol means no upgrade, as it does in the policy.
         fields.upgrade = fields.upgrade.filter(|protocol| !protocol.is_empty());
         fields.can = sorted_names(fields.can.iter().flat_map(|can| can.iter().cloned()));
@@ -94,6 +97,7 @@ impl Input {
         let egress = self.direction() == Direction::Egress;
         let request = self.phase() == Phase::Request;
         let icmp = self.icmp().is_some();
+
         // Certificate names are only meaningful under the external CA that verified them.
         let has_external_ca = !egress && self.peer_ca().is_some_and(|ca| !is_local_ca(ca));
         let is_permitted = |name| match name {
@@ -107,12 +111,14 @@ impl Input {
             // Method, path and the other per-request fields.
             _ => request,
         };
+
         let strings = Self::STRING_FIELDS.into_iter().zip(self.string_fields().map(|text| text.is_some()));
         let others = [
             ("dest_port", self.dest_port().is_some()),
             ("peer_dns", self.0.peer_dns.is_some()),
             ("jwt", self.token().is_some()),
         ];
+
         for (name, is_present) in strings.chain(others) {
             match (is_present, is_permitted(name)) {
                 (false, true) if REQUIRED_FIELDS.contains(&name) => return Err(InputError::Missing(name)),
@@ -120,6 +126,7 @@ impl Input {
                 _ => {}
             }
         }
+
         Ok(self)
     }
 }
@@ -145,10 +152,12 @@ fn parse_path(text: &str) -> Result<CanonicalPath, InputError> {
     if text == "*" {
         return Ok(CanonicalPath::asterisk());
     }
+
     let literal = CanonicalPath::literal(text.as_bytes());
     let path = literal.map_or_else(|| CanonicalPath::parse(text.as_bytes()), Ok).map_err(InputError::Path)?;
     if path.path() != path.path_and_query() {
         return Err(InputError::Query);
     }
+
     Ok(path)
 }

@@ -186,10 +186,12 @@ impl Input {
             Peer::Named { ca, id, .. } => (id.as_ref(), Some(Arc::clone(ca))),
             Peer::Anonymous => (None, None),
         };
+
         let (peer_dns, peer_cn) = match peer {
             Peer::Named { dns, cn, .. } => (check::sorted_names(dns.iter().map(Host::to_arc_str)), cn.clone()),
             _ => (None, None),
         };
+
         Self(Fields {
             target: Some(target.into()),
             port: Some(port.into()),

@@ -37,6 +37,7 @@ fn round_trips_stable_json() {
         r#"{"direction":"ingress","phase":"request","target":"service-a","port":"https","peer":"spiffe://dev.invalid/t/t/w/x","peer_ca":"spiffe","src_ip":"10.64.3.21","method":"GET","path":"/v1/orders/42"}"#
     );
     assert_eq!(parse(&text).unwrap(), input);
+
     let host = Host::parse("API.stripe.com.").unwrap();
     assert_eq!(
         serde_json::to_string(&Input::egress_connect("x", &host, 443)).unwrap(),

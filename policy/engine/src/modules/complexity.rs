@@ -52,6 +52,7 @@ impl ComplexityBudget {
             let reads = 1 << expression.enclosing.len().min(MAX_COUNTED_DEPTH);
             self.reads = self.reads.checked_sub(reads).ok_or(ComplexityError::ParseCost)?;
         }
+
         Ok(())
     }
 }
@@ -77,6 +78,7 @@ impl ExpressionState {
         if starts_line && !is_operator && !self.after_operator {
             self.end_expression();
         }
+
         match token {
             Token::Punct(b'[' | b'(' | b'{') => {
                 self.count_operator();
@@ -90,8 +92,10 @@ impl ExpressionState {
             _ if is_operator => self.count_operator(),
             _ => {}
         }
+
         self.signs = if matches!(token, Token::Punct(b'-')) { self.signs + 1 } else { 0 };
         self.after_operator = is_operator;
+
         match (self.chain > MAX_CHAIN, self.signs > MAX_SIGNS) {
             (true, _) => Err(ComplexityError::Operators),
             (_, true) => Err(ComplexityError::MinusSigns),
@@ -138,6 +142,7 @@ impl<'t> Iterator for Tokens<'t> {
         loop {
             let text = self.0.trim_start_matches(|char: char| char.is_ascii_whitespace());
             starts_line |= self.0[..self.0.len() - text.len()].contains('\n');
+
             match text.strip_prefix('#') {
                 Some(comment) => {
                     starts_line = true;
@@ -149,6 +154,7 @@ impl<'t> Iterator for Tokens<'t> {
                 }
             }
         }
+
         let next_char = self.0.chars().next()?;
         let is_word = |char: char| char.is_ascii_alphanumeric() || char == '_' || !char.is_ascii();
         let (token, rest) = match next_char {
@@ -162,6 +168,7 @@ impl<'t> Iterator for Tokens<'t> {
             // Every other character is ASCII.
             _ => (Token::Punct(self.0.as_bytes()[0]), &self.0[1..]),
         };
+
         self.0 = rest;
         Some((token, starts_line))
     }
@@ -178,6 +185,7 @@ fn skip_string(text: &str) -> &str {
             _ => {}
         }
     }
+
     ""
 }
 
@@ -227,6 +235,7 @@ mod tests {
         ] {
             assert_eq!(check(&good), Ok(()), "{}", &good[..good.len().min(60)]);
         }
+
         let mut budget = ComplexityBudget::default();
         assert!((0..100).any(|_| budget.charge(&rule.repeat(300)).is_err()), "all modules share one budget");
     }

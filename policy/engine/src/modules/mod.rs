@@ -20,6 +20,7 @@ pub(super) fn check(modules: &[(String, String)], manifest: &Manifest) -> Result
             return Err(BundleError::OutsideRoots(format!("package {path} in {name}")));
         }
     }
+
     Ok(())
 }
 

@@ -74,10 +74,12 @@ pub(super) fn find_alternates(path: &str) -> Result<Option<Arc<AlternatePaths>>,
     if is_double_encoded(path) {
         alternates.insert(Ambiguity::EscapedPercent.option(), vec![decode_again(path)?]);
     }
+
     if path.contains("//") {
         let merged = alternates.values().flatten().map(String::as_str).chain([path]).map(merge_slashes).collect();
         alternates.insert(Ambiguity::EmptySegment.option(), merged);
     }
+
     Ok((!alternates.is_empty()).then(|| Arc::new(alternates)))
 }
 
@@ -99,6 +101,7 @@ fn decode_again(path: &str) -> Result<String, PathError> {
         inner.push_str(if hex_pair(after.as_bytes()).is_some() { "%" } else { "%25" });
         rest = after;
     }
+
     inner.push_str(rest);
     let decoded = normalize_encoding(inner.as_bytes(), EscapeMode::Strict).map_err(|_| PathError::DoubleEscape)?;
     let count_slashes = |path: &str| path.matches(ESCAPED_SLASH).count();

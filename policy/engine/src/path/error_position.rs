@@ -29,5 +29,6 @@ fn find_segment(error: PathError, path: &[u8]) -> Option<usize> {
         }
         start += segment.len() + 1;
     }
+
     None
 }

@@ -113,13 +113,16 @@ impl CanonicalPath {
             Some(offset) => (&target[..offset], Some(&target[offset + 1..])),
             None => (target, None),
         };
+
         let mut text = canonicalize(path)?;
         let alternates = find_alternates(&text)?;
         let path_len = text.len();
+
         if let Some(query) = query {
             text.push('?');
             text.push_str(validate_query(query)?);
         }
+
         Ok(Self { text, path_len, alternates })
     }
 
@@ -132,14 +135,17 @@ impl CanonicalPath {
         if !may_differ || path.first() != Some(&b'/') {
             return None;
         }
+
         let mut text = normalize_encoding(path, EscapeMode::Literal).ok().filter(|text| text.len() <= MAX_PATH_LEN)?;
         if Self::parse(text.as_bytes()).is_ok_and(|strict| strict.text == text) {
             return None;
         }
+
         let path_len = text.len();
         if let Some(query) = parts.next() {
             text.extend(["?", validate_query(query).ok()?]);
         }
+
         let alternates = AlternatePaths::from([(Ambiguity::Literal.option(), Vec::new())]);
         Some(Self { text, path_len, alternates: Some(Arc::new(alternates)) })
     }
@@ -174,10 +180,12 @@ fn canonicalize(path: &[u8]) -> Result<String, PathError> {
     if path.len() > MAX_PATH_LEN {
         return Err(PathError::TooLong);
     }
+
     let text = remove_single_dots(normalize_encoding(path, EscapeMode::Strict)?);
     if text.len() > MAX_PATH_LEN {
         return Err(PathError::TooLong);
     }
+
     check_segments(&text)?;
     Ok(text)
 }
@@ -208,6 +216,7 @@ fn normalize_encoding(path: &[u8], escapes: EscapeMode) -> Result<String, PathEr
             _ => return Err(PathError::ForbiddenByte),
         };
     }
+
     Ok(text)
 }
 
@@ -222,11 +231,13 @@ fn normalize_escape<'a>(text: &mut String, after: &'a [u8], escapes: EscapeMode)
         _ if is_overlong(value, rest) => return Err(PathError::OverlongEscape),
         _ => {}
     }
+
     if is_unreserved(value) {
         text.push(char::from(value));
     } else {
         push_escaped(text, value);
     }
+
     Ok(rest)
 }
 
@@ -242,6 +253,7 @@ fn remove_single_dots(text: String) -> String {
     if !text.contains("/./") && !text.ends_with("/.") {
         return text;
     }
+
     let mut output = String::with_capacity(text.len());
     let mut segments = text[1..].split('/').peekable();
     while let Some(segment) = segments.next() {
@@ -253,6 +265,7 @@ fn remove_single_dots(text: String) -> String {
             output.push_str(segment);
         }
     }
+
     output
 }
 
@@ -283,6 +296,7 @@ fn check_encoded_slashes(path: &str) -> Result<(), PathError> {
             return Err(PathError::DotSegment);
         }
     }
+
     Ok(())
 }
 
@@ -308,6 +322,7 @@ fn validate_query(query: &[u8]) -> Result<&str, PathError> {
     if query.iter().any(|byte| !byte.is_ascii_graphic()) {
         return Err(PathError::ForbiddenQueryByte);
     }
+
     std::str::from_utf8(query).map_err(|_| PathError::ForbiddenQueryByte)
 }
 

@@ -47,14 +47,17 @@ impl PathPattern {
         if text == "*" {
             return Ok(Self::Exact(text.to_owned()));
         }
+
         let (base, is_prefix) = match text.strip_suffix("/**") {
             Some(base) => (base, true),
             None => (text, false),
         };
+
         let is_invalid_glob = |segment: &str| segment != "*" && segment.contains(['*', '?', '[', ']', '{', '}']);
         if base.split('/').any(is_invalid_glob) {
             return Err(PatternError::Glob(text.to_owned()));
         }
+
         check_canonical(text, base, is_prefix)?;
         let segments = || base.trim_start_matches('/').split('/').map(str::to_owned).collect();
         Ok(match (base.split('/').any(|segment| segment == "*"), is_prefix) {
@@ -108,6 +111,7 @@ fn check_canonical(text: &str, base: &str, is_prefix: bool) -> Result<(), Patter
     if is_prefix && base.is_empty() {
         return Ok(());
     }
+
     let sample =
         base.split('/').map(|segment| if segment == "*" { "x" } else { segment }).collect::<Vec<_>>().join("/");
     let sample = if is_prefix { format!("{sample}/") } else { sample };
@@ -119,6 +123,7 @@ fn check_canonical(text: &str, base: &str, is_prefix: bool) -> Result<(), Patter
     if let Some(ambiguity) = Ambiguity::all_in(&sample).find(|ambiguity| *ambiguity != Ambiguity::EscapedSlash) {
         return Err(PatternError::Ambiguous(text.to_owned(), ambiguity.description()));
     }
+
     Ok(())
 }
 
@@ -131,6 +136,7 @@ mod tests {
         let relative = ["", "v1", "**", "*/x"];
         let globs = ["/v1/a*", "/v1/**/items", "/**/x", "/v1**", "/v1/[ab]", "/v1/{a,b}", "/v1/?", "/v1/***"];
         let not_canonical = ["/v1?x=1", "/v1/../admin", "/v1/%6f", "/v1 x", "/v1/%c3", "/v1/./**"];
+
         let encoded_slashes = ["/v1/%2f", "/v1/a%2fb", "/v1/a%2F/**", "/v1/%2Fb/**", "/v1/a%2F*", "/v1/a%2F.."];
         let ambiguous = ["/v1//x", "//**", "/v1//**", "/v1/a%253Ab"];
         for bad in [&relative[..], &globs, &not_canonical, &encoded_slashes, &ambiguous].concat() {

@@ -92,9 +92,11 @@ fn rejects_unsafe_targets_with_code() {
     ] {
         assert_eq!(parse(target).map_err(PathError::code), Err(code), "{target:?}");
     }
+
     assert_eq!(CanonicalPath::parse(&[b'/'; MAX_PATH_LEN + 1]), Err(PathError::TooLong));
     let expands = format!("/{}", "|".repeat(MAX_PATH_LEN / 2));
     assert_eq!(parse(&expands), Err(PathError::TooLong), "the limit also applies after encoding");
+
     let long = format!("/?{}", "q".repeat(MAX_QUERY_LEN + 1));
     assert_eq!(parse(&long), Err(PathError::QueryTooLong));
 }
@@ -173,10 +175,12 @@ fn naive_backend(path: &str, decodes: usize, strip: bool, backslash: bool, merge
     for _ in 0..decodes {
         bytes = percent_encoding::percent_decode(&bytes).collect();
     }
+
     let text = String::from_utf8_lossy(&bytes).into_owned();
     let text = if backslash { text.replace('\\', "/") } else { text };
     let parts: Vec<&str> = text.split('/').skip(1).collect();
     let mut stack: Vec<&str> = Vec::new();
+
     for (index, part) in parts.iter().enumerate() {
         let part = if strip { part.split(';').next().unwrap_or_default() } else { part };
         match part {
@@ -188,6 +192,7 @@ fn naive_backend(path: &str, decodes: usize, strip: bool, backslash: bool, merge
             _ => stack.push(part),
         }
     }
+
     format!("/{}", stack.join("/"))
 }
 

@@ -55,6 +55,7 @@ fn check_signed_values(seccomp: &Seccomp, kind: &str) -> Result<(), ProfileError
     let mut values = conditions.flat_map(|args| [args.value, args.value_two]);
     let Some(large) = values.find(|value| i64::try_from(*value).is_err()) else { return Ok(()) };
     let remedy = "compare the lower bits only, with SCMP_CMP_MASKED_EQ";
+
     Err(ProfileError::invalid_field(
         "seccomp.syscalls.args.value",
         format!("{large} is too large for a {kind}"),
@@ -75,11 +76,13 @@ fn to_oci_json(seccomp: &Seccomp) -> Result<Json, ProfileError> {
             allowed.add(name, args);
         }
     }
+
     // These need their own errno: libc falls back to `clone` only if `clone3` appears unimplemented.
     let enosys_rules = GUARDS
         .iter()
         .filter(|guard| guard.condition == ArgumentCondition::Always)
         .map(|guard| json!({"names": [guard.call.name], "action": "SCMP_ACT_ERRNO", "errnoRet": guard.errno}));
+
     let rules: Vec<Json> = allowed.syscalls.iter().map(|rule| json!(rule)).chain(enosys_rules).collect();
     Ok(json!({"defaultAction": allowed.default_action, "architectures": allowed.architectures, "syscalls": rules}))
 }
@@ -88,6 +91,7 @@ fn to_oci_json(seccomp: &Seccomp) -> Result<Json, ProfileError> {
 fn apply_guard(call: &str, args: &[Condition]) -> Result<Vec<Condition>, ProfileError> {
     let mut conditions = args.to_vec();
     let Some(guard) = guard_condition(call) else { return Ok(conditions) };
+
     // Runtimes OR two conditions on the same argument, so they must be merged into one.
     match conditions.iter_mut().find(|existing| existing.index == guard.index) {
         Some(existing) => {
@@ -95,6 +99,7 @@ fn apply_guard(call: &str, args: &[Condition]) -> Result<Vec<Condition>, Profile
         }
         None => conditions.push(guard),
     }
+
     Ok(conditions)
 }
 

@@ -168,15 +168,18 @@ pub(super) fn parse(file: &str, text: &str, name: Option<&str>) -> Result<Foreig
         report.into_result()?;
         documents.iter().flatten().map(yaml_to_json).collect()
     };
+
     if documents.len() > 1 {
         documents.retain(|document| seccomp_part(document).get("defaultAction").is_some());
     }
+
     let mut chosen = documents.iter().filter(|document| name.is_none() || metadata_name(document) == name);
     let (Some(document), None) = (chosen.next(), chosen.next()) else {
         let names: Vec<&str> = documents.iter().filter_map(metadata_name).collect();
         let message = format!("expected one seccomp profile in {file}, which has {names:?}");
         return Err(ProfileError::Mismatch(format!("{message}: choose one with --name")));
     };
+
     let context = "in a seccomp profile of OCI, Docker or the Security Profiles Operator";
     let seccomp = ForeignSeccomp::deserialize(seccomp_part(document));
     seccomp.map_err(|error| ProfileError::Structure(format!("{error}, {context}")))

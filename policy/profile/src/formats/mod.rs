@@ -39,25 +39,30 @@ pub fn import(file: &str, text: &str, name: Option<&str>) -> Result<ImportedSecc
         let remedy = "a denylist cannot be converted to an allowlist: record the app instead";
         return Err(ProfileError::invalid_field("defaultAction", message, remedy));
     }
+
     let mut skipped = BTreeSet::new();
     if !base_profile_name.is_empty() {
         skipped.insert(format!("base profile {base_profile_name}: import and merge it too"));
     }
+
     let listed: Vec<_> = architectures.into_iter().chain(arch_map.into_iter().map(|row| row.architecture)).collect();
     let is_listed = |arch: &Arch| listed.is_empty() || listed.iter().any(|name| name == foreign::oci_arch_name(*arch));
     let mut seccomp = Seccomp::empty(Arch::ALL.into_iter().filter(is_listed).collect());
     let rules = syscalls.into_iter().filter(ForeignRule::is_applicable);
     let (allow_rules, other_rules): (Vec<_>, Vec<_>) =
         rules.partition(|rule| foreign::effect(&rule.action) == Some(Effect::Allow));
+
     // Runtimes skip rules that repeat the default action. Any other rule may override one that allows the same syscall.
     let other_rules: Vec<_> =
         other_rules.iter().filter(|rule| !rule.has_action(&default_action, default_errno_ret)).collect();
     for rule in other_rules.iter().filter(|rule| foreign::effect(&rule.action).is_none()) {
         skipped.insert(format!("rules with {}: {}", rule.action, rule.all_names().join(", ")));
     }
+
     for rule in &allow_rules {
         import_rule(rule, &other_rules, &mut seccomp, &mut skipped);
     }
+
     Ok(ImportedSeccomp { seccomp, skipped })
 }
 

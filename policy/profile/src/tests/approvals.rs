@@ -62,6 +62,7 @@ fn requires_security_approval_for_risks() {
     let owner = signers.approval(&low_risk, Role::Owner);
     assert_eq!(reason(signers.sign(&low_risk, None, &[])), "not_approved");
     assert_eq!(reason(signers.sign(&low_risk, None, std::slice::from_ref(&owner))), "");
+
     let risky: [fn(&mut Json); 10] = [
         |p| p["seccomp"]["syscalls"][0]["names"] = json!(["execve", "memfd_create"]),
         // MPTCP, then an unconstrained protocol.
@@ -75,6 +76,7 @@ fn requires_security_approval_for_risks() {
         |p| p["nova"]["programs"][0]["path"] = json!("/usr/bin/python3.12"),
         |p| p["nova"]["programs"][0]["path"] = json!("/usr/bin/xargs"),
     ];
+
     for change in risky {
         let risky = profile(change);
         let owner = signers.approval(&risky, Role::Owner);
@@ -84,10 +86,12 @@ fn requires_security_approval_for_risks() {
         let verified = verify(file.as_bytes(), &signers.release.keys).unwrap();
         assert_eq!(verified.approvals, ["owner:olga", "security:sven"]);
     }
+
     // An owner's key cannot approve for security, and an approval is bound to one profile.
     let relabeled = Approval { role: Role::Security, ..owner.clone() };
     assert_eq!(reason(signers.sign(&low_risk, None, &[relabeled])), "unknown_key");
     assert_eq!(reason(signers.sign(&profile(|p| p["serial"] = json!(4)), None, &[owner])), "bad_signature");
+
     let shared_keys = ApproverKeys { owners: &signers.owner.keys, security: &signers.owner.keys };
     let both_roles =
         [Role::Owner, Role::Security].map(|role| approve(&low_risk, role, &signers.owner.key, "olga").unwrap());
@@ -99,6 +103,7 @@ fn requires_security_approval_for_risks() {
 fn signs_successor_without_new_permissions() {
     let signers = Signers::new();
     let live = signers.live(&profile(|_| {}));
+
     let next = |serial: u64, name: &'static str| {
         profile(move |p| {
             p["image"] = json!(format!("sha256:{}", "cd".repeat(32)));
@@ -108,9 +113,11 @@ fn signs_successor_without_new_permissions() {
     };
     assert_eq!(reason(signers.sign(&next(4, "write"), Some(&live), &[])), "");
     assert_eq!(reason(signers.sign(&next(4, "listen"), Some(&live), &[])), "not_approved");
+
     for serial in [3, 5] {
         assert_eq!(reason(signers.sign(&next(serial, "write"), Some(&live), &[])), "mismatch", "{serial}");
     }
+
     let other = profile(|p| (p["workload"], p["serial"]) = (json!("other"), json!(9)));
     assert_eq!(reason(signers.sign(&other, Some(&live), &[])), "mismatch");
 }
@@ -139,6 +146,7 @@ fn verifies_only_release_signature() {
     assert_eq!((&verified.profile, &verified.sha256), (&profile, &profile.sha256()));
     assert_eq!(reason(verify(file.as_bytes(), &signer("release").keys)), "bad_signature");
     assert_eq!(reason(verify(file.as_bytes(), &signers.owner.keys)), "unknown_key");
+
     let edits: [fn(&mut Json); 5] = [
         |f| f["profile"]["workload"] = json!("other"),
         |f| f["profile"]["serial"] = json!(9),
@@ -146,11 +154,13 @@ fn verifies_only_release_signature() {
         |f| f["profile"]["nova"]["programs"][0]["sha256"] = json!("02".repeat(32)),
         |f| f["profile"]["seccomp"]["syscalls"][0]["names"] = json!(["execve", "ptrace"]),
     ];
+
     for edit in edits {
         let mut edited: Json = serde_json::from_str(&file).unwrap();
         edit(&mut edited);
         assert_eq!(reason(verify(edited.to_string().as_bytes(), &signers.release.keys)), "bad_signature", "{edited}");
     }
+
     let mut substituted: Json = serde_json::from_str(&file).unwrap();
     // An approval has a different JWS type, so it cannot serve as a release signature.
     substituted["jws"] = json!(approve(&profile, Role::Owner, &signers.release.key, "release").unwrap().jws);
@@ -172,6 +182,7 @@ fn ignores_paths_under_allowed_dir() {
     let with_execute = |paths: &[&str]| profile(|p| p["nova"]["execute"] = json!(paths));
     let live = with_execute(&["/usr"]);
     let next = with_execute(&["/usr/bin", "/usr/lib/app", "/usrs"]);
+
     let added = |from, to| {
         let changes = compare(Some(from), to).into_iter().filter(|change| change.added);
         changes.map(|change| change.description).collect::<Vec<_>>()
@@ -186,6 +197,7 @@ fn reports_added_and_removed_permissions() {
         p["seccomp"]["syscalls"][0]["names"] = json!(["read", "write", "execve", "listen"]);
         p["nova"]["execute"] = json!(["/app/web", "/tmp"]);
     });
+
     let changes = compare(Some(&live), &next);
     let changes: Vec<_> =
         changes.iter().map(|change| (change.added, change.description.as_str(), change.role())).collect();

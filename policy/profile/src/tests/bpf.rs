@@ -9,11 +9,13 @@ fn run(program: &[u8], arch: u32, number: u32, registers: &[u64; SYSCALL_ARG_COU
     data.extend([0; 8]);
     data.extend(registers.iter().flat_map(|register| register.to_le_bytes()));
     let read_u32 = |bytes: &[u8], offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().unwrap());
+
     let mut pc = 0;
     let mut accumulator = 0;
     loop {
         let instruction = &program[pc * 8..pc * 8 + 8];
         let code = u16::from_le_bytes([instruction[0], instruction[1]]);
+
         let value = read_u32(instruction, 4);
         let mut branch = |holds: bool| pc += usize::from(instruction[if holds { 2 } else { 3 }]);
         match code {
@@ -27,6 +29,7 @@ fn run(program: &[u8], arch: u32, number: u32, registers: &[u64; SYSCALL_ARG_COU
             0x06 => return value,
             _ => panic!("unknown BPF opcode {code:#x}"),
         }
+
         pc += 1;
     }
 }
@@ -36,6 +39,7 @@ fn expected(seccomp: &Seccomp, guest: Arch, arch: u32, number: u32, registers: &
     if arch != guest.audit_arch() || (guest == Arch::X86_64 && number >= 0x4000_0000) {
         return 0x7fc0_0000;
     }
+
     let name = guest.syscall_name(number);
     match name.as_str() {
         "clone3" => return 0x0005_0026,
@@ -44,6 +48,7 @@ fn expected(seccomp: &Seccomp, guest: Arch, arch: u32, number: u32, registers: &
         "clone" if registers[0] & 0x7e02_0000 != 0 => return 0x7fc0_0000,
         _ => {}
     }
+
     let allows = |rule: &Rule| rule.names.contains(&name) && rule.args.iter().all(|arg| arg.holds(registers));
     let is_listed = seccomp.architectures.contains(&guest) && seccomp.syscalls.iter().any(allows);
     let notifies = name == "execve" || ALWAYS_DENIED.iter().any(|call| call.name == name);
@@ -137,6 +142,7 @@ fn compares_boundary_values() {
             let seccomp = Seccomp { syscalls: vec![rule], ..Seccomp::empty(vec![Arch::X86_64]) };
             let profile = Profile { seccomp, ..profile(|_| {}) };
             let registers = [0, 0, 0, 0, 0, register];
+
             let holds = match op {
                 Operator::NotEqual => register as u32 != value as u32,
                 Operator::AtLeast if value >> 32 == 0 => register as u32 >= value as u32,
@@ -148,6 +154,7 @@ fn compares_boundary_values() {
                 Operator::Greater => register > value,
                 Operator::MaskedEqual => register & value == value & 3,
             };
+
             let action = run(&profile.plan(Arch::X86_64).filters[0], Arch::X86_64.audit_arch(), 0, &registers);
             assert_eq!(action == 0x7fff_0000, holds, "{register:#x} {op:?} {value:#x}");
         }

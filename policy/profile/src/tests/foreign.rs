@@ -17,8 +17,10 @@ fn round_trips_export_and_import() {
         let expected = ImportedSeccomp { seccomp: profile.seccomp.clone(), skipped: BTreeSet::new() };
         assert_eq!(imported(&text), expected, "{text}");
     }
+
     let config = json!({"ociVersion": "1.2.0", "linux": {"seccomp": profile.seccomp}}).to_string();
     assert_eq!(imported(&config).seccomp, profile.seccomp, "a container's config.json");
+
     let large = Condition { index: 0, value: u64::MAX, value_two: 0, op: Operator::Equal };
     let mut profile = profile;
     profile.seccomp.syscalls[1].args = vec![large];
@@ -34,6 +36,7 @@ fn runtime_errno(text: &str, call: &str, register: u64) -> u64 {
         rule["names"].as_array().unwrap().contains(&json!(call))
             && args.all(|condition| condition.holds(&[register; SYSCALL_ARG_COUNT]))
     };
+
     match file["syscalls"].as_array().unwrap().iter().find(matches_rule) {
         Some(rule) if rule["action"] == "SCMP_ACT_ALLOW" => 0,
         Some(rule) => rule["errnoRet"].as_u64().unwrap(),
@@ -47,6 +50,7 @@ fn export_enforces_denylist() {
         let names = ["clone", "clone3", "execve", "mount", "seccomp", "socket"];
         p["seccomp"]["syscalls"] = json!([{"names": names, "action": "SCMP_ACT_ALLOW"}]);
     });
+
     let text = export_oci(&permissive).unwrap();
     for (call, register, errno) in [
         ("execve", 0, 0),
@@ -71,6 +75,7 @@ fn export_merges_conditions_with_guards() {
         let rule = json!({"names": [call], "action": "SCMP_ACT_ALLOW", "args": [condition]});
         export_oci(&profile(|p| p["seccomp"]["syscalls"][1] = rule))
     };
+
     let compare = |op: &str, value: u64| json!({"index": 0, "op": op, "value": value});
     let kind = json!({"index": 0, "op": "SCMP_CMP_MASKED_EQ", "value": 0xff, "valueTwo": 0x11});
     for (call, condition, allowed, denied) in [
@@ -85,6 +90,7 @@ fn export_merges_conditions_with_guards() {
         let text = export(call, condition).unwrap();
         assert_eq!([allowed, denied].map(|register| runtime_errno(&text, call, register)), [0, 1], "{text}");
     }
+
     for condition in [compare("SCMP_CMP_EQ", 40), compare("SCMP_CMP_GT", 2)] {
         let error = export("socket", condition).expect_err("export must fail").to_string();
         assert!(error.contains("for each value"), "{error}");
@@ -105,8 +111,10 @@ fn skips_and_reports_conflicting_rules() {
             {"names": ["read", "personality", "socket", "listen"], "action": "SCMP_ACT_ALLOW"},
         ],
     });
+
     let got = imported(&text.to_string());
     assert_eq!(allowed(&got.seccomp, Arch::X86_64), ["read"]);
+
     for name in ["personality", "socket", "listen"] {
         assert!(got.skipped.iter().any(|note| note.starts_with(name)), "{name}: {:?}", got.skipped);
     }
@@ -118,15 +126,18 @@ fn imports_disjoint_rules() {
         let args = args.iter().map(|(index, op, value)| json!({"index": index, "op": op, "value": value}));
         json!({"names": ["socket"], "action": action, "args": args.collect::<Json>()})
     };
+
     let count_imported = |rules: Vec<Json>| {
         // As in Podman and CRI-O: deny NETLINK_AUDIT sockets.
         let deny_rule = rule("SCMP_ACT_KILL", &[(0, "SCMP_CMP_EQ", 16), (2, "SCMP_CMP_EQ", 9)]);
         let rules: Vec<Json> = [deny_rule].into_iter().chain(rules).collect();
         imported(&json!({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": rules}).to_string()).seccomp.syscalls.len()
     };
+
     let allow = |args: &[(u8, &str, u64)]| rule("SCMP_ACT_ALLOW", args);
     let disjoint = [(0, "SCMP_CMP_NE", 16), (2, "SCMP_CMP_NE", 9), (0, "SCMP_CMP_EQ", 2)].map(|arg| allow(&[arg]));
     assert_eq!(count_imported(disjoint.to_vec()), 3);
+
     let overlapping = [(0, "SCMP_CMP_EQ", 16), (1, "SCMP_CMP_NE", 16), (2, "SCMP_CMP_GT", 8)].map(|arg| allow(&[arg]));
     for rule in overlapping.into_iter().chain([allow(&[])]) {
         assert_eq!(count_imported(vec![rule.clone()]), 0, "{rule}");
@@ -144,6 +155,7 @@ fn imports_spo_yaml() {
     assert_eq!(got.seccomp.architectures, [Arch::X86_64]);
     assert_eq!(allowed(&got.seccomp, Arch::X86_64), ["read", "personality"]);
     assert_eq!(got.seccomp.syscalls[1].args[0].value, u64::MAX);
+
     let notes: Vec<&String> = got.skipped.iter().collect();
     assert!(notes.len() == 3 && notes.iter().any(|line| line.contains("runc")), "{notes:?}");
 }
@@ -172,6 +184,7 @@ fn imports_docker_default_profile() {
             {"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": 38, "excludes": {"caps": ["CAP_SYS_ADMIN"]}},
         ],
     });
+
     let got = imported(&text.to_string());
     assert_eq!(got.seccomp.architectures, Arch::ALL);
     assert_eq!(allowed(&got.seccomp, Arch::X86_64), ["read", "clone", "arch_prctl"]);
@@ -206,13 +219,16 @@ fn imports_multi_document_yaml() {
         let rules = format!("[{{action: SCMP_ACT_ALLOW, names: [{name}]}}]");
         format!("---\nmetadata: {{name: {name}}}\nspec: {{defaultAction: SCMP_ACT_ERRNO, syscalls: {rules}}}\n")
     };
+
     let one = format!("kind: Pod\nspec: {{}}\n{}---\n", document("read"));
     assert_eq!(allowed(&imported(&one).seccomp, Arch::X86_64), ["read"]);
+
     let two = one + &document("write");
     for name in [None, Some("other")] {
         let error = import("foreign", &two, name).unwrap_err().to_string();
         assert!(error.contains(r#"["read", "write"]: choose one with --name"#), "{error}");
     }
+
     let chosen = import("foreign", &two, Some("write")).unwrap();
     assert_eq!(allowed(&chosen.seccomp, Arch::X86_64), ["write"]);
 }

@@ -90,17 +90,21 @@ fn rejects_invalid_profiles_with_remedy() {
         ("list directories", |p| p["nova"]["execute"] = json!(vec![format!("/{}", "x".repeat(4000)); 20])),
         ("add execve", |p| p["seccomp"]["syscalls"][0]["names"] = json!(["read"])),
     ];
+
     for (want, change) in cases {
         let got = parse_error(change);
         assert!(got.contains(want), "{want}: {got}");
     }
+
     let errors = parse_error(|p| {
         p["version"] = json!(2);
         p["nova"]["execute"][0] = json!("");
     });
     assert_eq!(errors.lines().count(), 2, "both errors must be reported: {errors}");
+
     let text = document().to_string().replacen("\"serial\":3", "\"serial\":3,\"serial\":4", 1);
     assert!(Profile::parse(text.as_bytes()).is_err(), "duplicate keys must be rejected");
+
     let original = profile(|_| {});
     assert_eq!(Profile::parse(original.to_json().as_bytes()).unwrap(), original);
 }
@@ -111,9 +115,11 @@ fn could_allow_needs_name_and_hashes() {
     assert!(could_allow_exec(&[("/bin/sh", Some(1))]));
     assert!(!could_allow_exec(&[]) && !could_allow_exec(&[("", Some(1))]) && !could_allow_exec(&[("/bin/sh", None)]));
     assert!(!could_allow_exec(&[("/script", Some(1)), ("/interpreter", None)]), "every file must have a hash");
+
     for c in ['\u{1b}', '\u{ad}', '\u{200b}', '\u{202e}', '\u{2060}', '\u{feff}', '\u{e0041}'] {
         assert!(!could_allow_exec(&[(format!("/bin/{c}hs").as_str(), Some(1))]), "profiles cannot contain {c:?}");
     }
+
     assert!(!could_allow(&call("execve", NO_ARGS, None)));
     assert!(could_allow(&call("syslog", NO_ARGS, None)) && !could_allow(&call("mount", NO_ARGS, None)));
     assert!(!could_allow(&PendingCall { number: 9999, ..call("read", NO_ARGS, None) }), "unknown syscall");
@@ -143,6 +149,7 @@ fn schema_matches_profile_and_docs() {
         let properties = schema.pointer(&format!("{schema_path}/properties")).expect(schema_path);
         assert_eq!(keys(properties), keys(original.pointer(profile_path).expect(profile_path)), "{schema_path}");
     }
+
     let document: Json = serde_json::from_str(include_str!("../../../../docs/profiles.schema.json")).unwrap();
     let remedy = "cargo run -p nova-policy -- profile schema > docs/profiles.schema.json";
     assert!(document == schema, "schema is out of date: {remedy}");
@@ -155,11 +162,13 @@ fn denies_forbidden_syscalls_even_if_listed() {
         let names: Vec<&str> = denied_names.chain(["clone", "clone3", "seccomp", "socket", "execve"]).collect();
         p["seccomp"]["syscalls"] = json!([{"names": names, "action": "SCMP_ACT_ALLOW"}]);
     });
+
     let denied = |errno| SyscallDecision { errno, reason: SyscallReason::NeverAllowed };
     for name in ALWAYS_DENIED.map(|call| call.name) {
         let call = call(name, NO_ARGS, None);
         assert_eq!((permissive.decide(&call), decide_while_recording(&call)), (denied(1), denied(1)), "{name}");
     }
+
     for (name, registers, errno) in [
         ("clone3", NO_ARGS, 38),
         ("clone", [0x1000_0000, 0, 0, 0, 0, 0], 1),
@@ -171,8 +180,10 @@ fn denies_forbidden_syscalls_even_if_listed() {
         let call = call(name, registers, None);
         assert_eq!((permissive.decide(&call), decide_while_recording(&call)), (denied(errno), denied(errno)), "{name}");
     }
+
     let without_namespaces = call("clone", [0x11, 0, 0, 0, 0, 0], None);
     assert_eq!(permissive.decide(&without_namespaces).reason, SyscallReason::Listed);
+
     let arch_count = |name: &str| Arch::ALL.iter().filter_map(|arch| arch.syscall_number(name)).count();
     assert!(tables::BASELINE_SYSCALLS.iter().all(|name| arch_count(name) > 0), "baseline contains an unknown syscall");
     assert!(tables::RISKY_SYSCALLS.iter().all(|(name, _)| arch_count(name) > 0 && !is_always_denied(name)));
@@ -197,6 +208,7 @@ fn checks_program_and_interpreter_hashes() {
             {"path": "/bin/sh", "sha256": "03".repeat(32)},
         ]);
     });
+
     let decide = |target| profile.decide(&call("execve", NO_ARGS, target));
     let listed = SyscallDecision { errno: 0, reason: SyscallReason::Listed };
     let denied = |reason| SyscallDecision { errno: 1, reason };
@@ -211,6 +223,7 @@ fn checks_program_and_interpreter_hashes() {
     ] {
         assert_eq!(decide(exec_target(files)), want, "{files:?}");
     }
+
     assert_eq!(decide(None), denied(SyscallReason::Unreadable), "exec without a reported target");
     let without_execve = self::profile(|p| {
         p["seccomp"]["syscalls"][0]["names"] = json!(["read"]);
@@ -224,14 +237,17 @@ fn checks_architecture_and_arguments() {
     let only_arm = profile(|p| p["seccomp"]["architectures"] = json!(["SCMP_ARCH_AARCH64"]));
     let read = call("read", NO_ARGS, None);
     assert_eq!(only_arm.decide(&read).reason, SyscallReason::ForeignArch);
+
     let both = profile(|_| {});
     assert_eq!(both.decide(&read).reason, SyscallReason::Listed);
+
     for foreign in
         [PendingCall { number: read.number | 0x4000_0000, ..read.clone() }, PendingCall { arch: 0x4000_0003, ..read }]
     {
         assert_eq!(both.decide(&foreign).reason, SyscallReason::ForeignArch);
         assert_eq!(decide_while_recording(&foreign).reason, SyscallReason::ForeignArch);
     }
+
     for (registers, want) in [
         ([2, 0x80001, 0, 0, 0, 0], SyscallReason::Listed),
         ([2, 3, 0, 0, 0, 0], SyscallReason::CallNotListed),

@@ -39,12 +39,15 @@ fn allows_only_recorded_behaviour() {
         record("bind", |l| l["reason"] = json!("unanswered")),
         "{\"kind\":\"request\",\"workload\":\"web\"}\nhalf a li".to_owned(),
     ];
+
     let Proposal { profile, skipped, .. } = propose(&log.concat(), options(None)).unwrap();
     assert_eq!((profile.serial, profile.image.as_str()), (1, document()["image"].as_str().unwrap()));
+
     let reason = |name, registers, target| profile.decide(&call(name, registers, target)).reason;
     for name in ["read", "listen"] {
         assert_eq!(reason(name, NO_ARGS, None), SyscallReason::Listed, "{name}");
     }
+
     assert_eq!(reason("bind", NO_ARGS, None), SyscallReason::CallNotListed);
     assert_eq!(reason("socket", [2, 1, 0, 0, 0, 0], None), SyscallReason::Listed);
     assert_eq!(reason("socket", [2, 3, 0, 0, 0, 0], None), SyscallReason::CallNotListed, "a raw socket");
@@ -67,6 +70,7 @@ fn reports_dropped_records() {
             l.as_object_mut().unwrap().retain(|key, _| !["call", "number", "arch"].contains(&key.as_str()));
         })
     };
+
     let log = [record("listen", |_| {}), gap("web", 40), gap("other", 100), gap("web", 2)].concat();
     let skipped = propose(&log, options(None)).unwrap().skipped;
     let notes: Vec<&String> = skipped.iter().collect();
@@ -101,6 +105,7 @@ fn allows_executing_loader() {
             l["loader"] = json!(loader);
         })
     };
+
     let log = ["/nix/store/x-glibc/lib/ld.so", "/usr/lib/x86_64-linux-gnu/ld.so", ""].map(exec_with_loader).concat();
     let profile = propose(&log, options(None)).unwrap().profile;
     assert_eq!(profile.nova.execute, ["/app/web", "/nix/store/x-glibc/lib/ld.so", "/usr/lib/x86_64-linux-gnu/ld.so"]);
@@ -113,11 +118,13 @@ fn adds_baseline_to_imported_profile() {
         p["seccomp"]["syscalls"] = json!([{"names": ["read", "listen"], "action": "SCMP_ACT_ALLOW"}]);
         p["nova"] = json!({"programs": [], "execute": []});
     });
+
     let log = exec_record("t", "/app/web");
     let next = propose(&log, options(Some(imported))).unwrap().profile;
     for name in ["read", "listen", "mmap", "exit_group"] {
         assert_eq!(next.decide(&call(name, NO_ARGS, None)).reason, SyscallReason::Listed, "{name}");
     }
+
     assert_eq!(next.nova.execute, ["/app/web"]);
 }
 
@@ -147,6 +154,7 @@ fn collapses_excess_paths_into_dirs() {
         let path = if number == 0 { "/usr/lib/helper".to_owned() } else { format!("/usr/bin/tool-{number}") };
         exec_record("t", &path)
     };
+
     let log: String = (0..300).map(exec).collect();
     let profile = propose(&log, options(None)).unwrap().profile;
     assert_eq!(profile.nova.execute, ["/usr/lib/helper", "/usr/bin"]);
@@ -157,9 +165,11 @@ fn collapses_excess_paths_into_dirs() {
 fn rejects_empty_log_or_multiple_images() {
     let propose_error = |log: &str| propose(log, options(None)).expect_err("propose must fail").to_string();
     assert!(propose_error("").contains("record it first"));
+
     let other = record("listen", |l| l["image"] = json!(format!("sha256:{}", "cd".repeat(32))));
     let both = record("listen", |_| {}) + &other;
     assert!(propose_error(&both).contains("--image"));
+
     let image = ImageDigest::new(format!("sha256:{}", "cd".repeat(32))).unwrap();
     let chosen = propose(&both, ProposalOptions { image: Some(image.clone()), ..options(None) }).unwrap();
     assert_eq!(chosen.profile.image, image);
@@ -169,9 +179,11 @@ fn rejects_empty_log_or_multiple_images() {
 fn keeps_tenants_apart() {
     let log = exec_record("other", "/bin/id") + &exec_record("t", "/app/web");
     assert!(propose(&log, options(None)).unwrap_err().to_string().contains("--tenant"));
+
     let other = |from| ProposalOptions { tenant: Some("other".parse().unwrap()), ..options(from) };
     let chosen = propose(&log, other(None)).unwrap().profile;
     assert_eq!((chosen.tenant.as_str(), chosen.nova.execute), ("other", vec!["/bin/id".to_owned()]));
+
     let live = profile(|_| {});
     assert_eq!(propose(&log, options(Some(live.clone()))).unwrap().profile.nova, live.nova);
     assert!(propose(&log, other(Some(live))).is_err());

@@ -218,6 +218,7 @@ impl GuestConfig {
         if self.egress_dir.is_none() {
             return Vec::new();
         }
+
         let proxy = EgressSocket { name: PROXY_SOCKET.to_owned(), dependency: None };
         let dependencies = self
             .dependencies
@@ -258,11 +259,13 @@ fn open_private(path: &Path) -> Result<File, GuestConfigError> {
     let file = File::open(path).map_err(io_error)?;
     let metadata = file.metadata().map_err(io_error)?;
     let expected_uid = geteuid().as_raw();
+
     let owner = metadata.uid();
     let mode = metadata.mode() & 0o7777;
     if owner != expected_uid || mode & 0o077 != 0 {
         return Err(GuestConfigError::Exposed { path: path.to_owned(), expected_uid, owner, mode });
     }
+
     Ok(file)
 }
 

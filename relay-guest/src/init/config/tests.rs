@@ -21,11 +21,13 @@ fn rejects_file_accessible_to_others() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("guest.json");
     std::fs::write(&path, serde_json::to_vec(&sample()).unwrap()).unwrap();
+
     for mode in [0o640, 0o604, 0o610] {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
         let error = GuestConfig::load(&path).unwrap_err().to_string();
         assert!(error.contains("chmod 0600"), "{error}");
     }
+
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
     assert_eq!(GuestConfig::load(&path).unwrap(), sample());
 }
@@ -37,6 +39,7 @@ fn lists_one_socket_per_dependency() {
     let socket = Some("other.sock".into());
     config.dependencies.push(Dependency { host, port: 5432, guest_ip: Ipv4Addr::new(127, 0, 1, 2), socket });
     assert_eq!(config.validate(), Ok(()));
+
     let sockets = config.egress_sockets().into_iter().map(|socket| (socket.name, socket.dependency));
     let expected = [
         ("egress.sock", None),
@@ -63,6 +66,7 @@ fn validates_egress_socket_names() {
         let error = config.validate().expect_err(name).to_string();
         assert!(error.contains(message), "{name}: {error}");
     }
+
     let relative = GuestConfig { egress_dir: Some("egress".into()), ..sample() };
     assert!(relative.validate().is_err());
 }
@@ -81,6 +85,7 @@ fn rejects_dirs_nested_with_socket_dir() {
         let trust = GuestConfig { socket_dir: sockets.into(), trust_dir: Some(other.into()), ..sample() };
         assert!(trust.validate().is_err(), "{sockets} {other}: the app could redirect root's writes");
     }
+
     let egress_dir = Some("/run/nova/egress".into());
     let trust_dir = Some("/run/nova/trust".into());
     let disjoint = GuestConfig { egress_dir, trust_dir, ..sample() };
@@ -112,8 +117,10 @@ fn validates_service_mode() {
     assert_eq!(service.validate(), Ok(()));
     assert!(service.powers_off() && !sample().powers_off());
     assert!(!GuestConfig { on_exit: Some(ExitAction::Exit), ..service.clone() }.powers_off());
+
     let process = GuestConfig { link: HostLink::Unix { dir: "/x".into() }, ..service.clone() };
     assert!(process.validate().is_ok() && !process.powers_off());
+
     for (invalid, message) in [
         (GuestConfig { on_exit: Some(ExitAction::PowerOff), ..process }, "cannot power off"),
         (GuestConfig { is_guest_init: true, app_uid: Some(1), ..service.clone() }, "command is empty"),
@@ -130,10 +137,12 @@ fn validates_service_mode() {
 fn requires_uids_with_syscall_supervision() {
     let config = GuestConfig { is_guest_init: false, syscalls: true, ..sample() };
     assert_eq!(config.validate(), Ok(()));
+
     for (relay, app) in [(Some(1), None), (None, Some(1)), (None, None)] {
         let error = GuestConfig { relay_uid: relay, app_uid: app, ..config.clone() }.validate().unwrap_err();
         assert!(error.to_string().contains("use an unprivileged user"), "{relay:?} {app:?}: {error}");
     }
+
     let process = GuestConfig { relay_uid: None, app_uid: None, link: HostLink::Unix { dir: "/x".into() }, ..config };
     assert_eq!(process.validate(), Ok(()), "root in a process guest is unprivileged on the host");
 }

@@ -14,12 +14,14 @@ impl GuestConfig {
     /// Validates every field and reports all errors together.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let mut errors = Diagnostics::default();
+
         // This also applies when another program is PID 1. An app running as root in a VM could change kernel settings
         // and use them to kill the relay and the forwarder.
         let is_vm = self.is_vm();
         let needs_users = self.is_guest_init || is_vm && (self.syscalls || self.is_service());
         errors.require(is_host_name(&self.workload), || format!("workload {:?} is not a host name", self.workload));
         self.check_service(&mut errors);
+
         for (field, uid, is_used) in
             [("relay_uid", self.relay_uid, true), ("app_uid", self.app_uid, !self.command.is_empty())]
         {
@@ -28,28 +30,34 @@ impl GuestConfig {
                 format!("{field} is missing and is required in a microVM: use an unprivileged user")
             });
         }
+
         errors.require(self.socket_gid != Some(0), || {
             "socket_gid is 0, which puts the relay in the root group: use a dedicated group".into()
         });
         errors.require(self.relay_uid.is_none() || self.relay_uid != self.app_uid, || {
             "relay_uid and app_uid are equal, so the app could kill the relay: use different users".into()
         });
+
         for name in self.env.keys() {
             errors
                 .require(!name.is_empty() && !name.contains(['=', '\0']), || format!("env name {name:?} is not valid"));
         }
+
         self.check_egress_sockets(&mut errors);
         if let Some(dir) = &self.trust_dir {
             self.check_disjoint("trust_dir", dir, &mut errors);
         }
+
         // The path is used in Java options, which are separated by spaces.
         let is_plain = |dir: &Path| dir.is_absolute() && !dir.to_string_lossy().contains(char::is_whitespace);
         errors.require(self.trust_dir.as_deref().is_none_or(is_plain), || {
             "trust_dir must be an absolute path without spaces, such as \"/run/nova/trust\"".into()
         });
+
         if let Err(ConfigError(relay_errors)) = self.for_relay().validate() {
             relay_errors.into_iter().for_each(|error| errors.require(false, || error));
         }
+
         errors.finish()
     }
 
@@ -76,6 +84,7 @@ impl GuestConfig {
         let Some(dir) = &self.egress_dir else { return };
         errors.require(dir.is_absolute(), || format!("egress_dir {} must start with /", dir.display()));
         self.check_disjoint("egress_dir", dir, errors);
+
         let sockets = self.egress_sockets();
         for (index, EgressSocket { name, .. }) in sockets.iter().enumerate() {
             errors.require(is_socket_name(name), || {
@@ -88,6 +97,7 @@ impl GuestConfig {
                      shorter `socket` on the dependency"
                 )
             });
+
             let is_duplicate = sockets[..index].iter().any(|other| other.name == *name);
             errors.require(!is_duplicate, || {
                 format!("two egress sockets are named {name}: set a different `socket` on one of them")
@@ -104,6 +114,7 @@ impl GuestConfig {
                 format!("{name} {} contains `..`: use a normalized path", dir.display())
             });
         }
+
         errors.require(!are_nested(dir, sockets), || {
             let dir = dir.display();
             let sockets = sockets.display();

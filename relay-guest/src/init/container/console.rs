@@ -98,6 +98,7 @@ impl<'a> Console<'a> {
             self.advance_clock(Duration::from_millis(time_ms))?;
             first = session.receive().await?;
         }
+
         let event = match first {
             Message::Start(size) if !self.has_main_session.replace(true) => Event::Start(session, size),
             Message::Signal(number) => Event::Signal(number),
@@ -134,6 +135,7 @@ impl<'a> Console<'a> {
             Err(_) => Err(ProcessError::new(format!("the container already has {MAX_EXECS} exec sessions: end one"))),
             Ok(_) => self.exec(size, process).await,
         };
+
         let outcome = match started {
             Ok((process, stdin)) => {
                 session.attach(&process, stdin, async |_| {}).await?;
@@ -141,6 +143,7 @@ impl<'a> Console<'a> {
             }
             Err(error) => Err(error),
         };
+
         session.finish(outcome).await;
         Ok(())
     }

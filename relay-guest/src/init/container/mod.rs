@@ -60,6 +60,7 @@ pub(super) async fn run<E: Display>(
     stop.listen(config)?;
     let listener = config.link.listen(CONSOLE_PORT)?;
     let runtime = Runtime::new(config, container, children.exits());
+
     let (events_tx, mut events) = mpsc::channel(1);
     let console = Console::new(&runtime, events_tx.clone());
     let forward_stop = async {
@@ -68,17 +69,20 @@ pub(super) async fn run<E: Display>(
             console.request_stop().await;
         }
     };
+
     let (session, outcome) = tokio::select! {
         result = Box::pin(run_container(&runtime, &console, &mut events)) => result,
         never = Box::pin(run_guest(&runtime, &mut children, start_services, &events_tx)) => match never {},
         never = Box::pin(console.serve(listener)) => match never {},
         never = forward_stop => never,
     };
+
     // The forwarder reports its last denials when it stops.
     children.stop_services().await;
     if config.is_guest_init {
         rootfs::unmount();
     }
+
     let code = outcome.as_ref().map_or_else(|error| error.code, |code| *code);
     if let Some(session) = session {
         tokio::select! {
@@ -86,6 +90,7 @@ pub(super) async fn run<E: Display>(
             () = stop.recv() => {}
         }
     }
+
     Ok(code.into())
 }
 
@@ -103,12 +108,14 @@ async fn run_guest<E: Display>(
                 exited = children.wait_any() => exited,
                 never = trust.run() => match never {},
             };
+
             let service = children.name(pid);
             let message = format!("{service} exited with code {code}, so the container was killed: start it again");
             ProcessError { code: EXIT_SERVICE_DIED, message }
         }
         Err(error) => error,
     };
+
     eprintln!("nova-init: {error}");
     let reap = async {
         loop {
@@ -125,6 +132,7 @@ async fn prepare<E: Display>(
 ) -> Result<ContainerTrust, ProcessError> {
     let config = runtime.config.clone();
     let container = runtime.container.clone();
+
     // The kernel then ends the container with `nova-init`. It also keeps these mounts off a host's own namespace.
     if std::process::id() != 1 {
         return Err(ProcessError::new("nova-init must be PID 1 to run a container: give it PID and mount namespaces"));
@@ -132,18 +140,21 @@ async fn prepare<E: Display>(
     if container.millicpus.is_some() && !config.is_guest_init {
         return Err(ProcessError::new("a CPU limit needs a microVM: remove the limit, or use a microVM"));
     }
+
     let mounted = spawn_blocking(move || rootfs::prepare(&config, &container));
     let started = start_services(children).await;
     mounted.await.map_err(failed_to("mount the container's root"))??;
     started.map_err(ProcessError::new)?;
     cgroup::prepare(runtime.config.is_guest_init, children.services()).map_err(failed_to("set up cgroups"))?;
     let trust = ContainerTrust::prepare(runtime.config, Path::new(rootfs::ROOT)).await.map_err(ProcessError::new)?;
+
     if runtime.config.syscalls {
         let forwarder_uid = runtime.config.forwarder_uid();
         spawn_blocking(move || rootfs::seal_programs(forwarder_uid))
             .await
             .map_err(failed_to("seal the programs"))??;
     }
+
     Ok(trust)
 }
 
@@ -157,15 +168,18 @@ async fn run_container(
         Ok(request) => request,
         Err(ended) => return ended,
     };
+
     let (process, stdin) = match runtime.run(size).await {
         Ok(started) => started,
         Err(error) => return (Some(session), Err(error)),
     };
+
     console.open_execs();
     let attached = async {
         if session.attach(&process, stdin, async |messages| health::monitor(runtime, messages).await).await.is_ok() {
             return Some(session);
         }
+
         // The host cannot attach again, so the output would be lost from now on.
         console.request_stop().await;
         tokio::select! {
@@ -173,13 +187,16 @@ async fn run_container(
             never = process.discard_output() => match never {},
         }
     };
+
     let supervised = async {
         let outcome = supervise(runtime, &process, events).await;
         events.close();
+
         // Do not wait for the output, because the host may kill the VM instead of reading it.
         if runtime.config.is_guest_init {
             nix::unistd::sync();
         }
+
         console.drain_execs().await;
         outcome
     };
@@ -233,12 +250,15 @@ async fn supervise(runtime: &Runtime<'_>, process: &RunningProcess, events: &mut
                 Event::Stop | Event::Ready | Event::Start(..) => continue,
             },
         };
+
         was_killed |= signal == SIGKILL;
         process.signal(signal);
     };
+
     if code == SIGNAL_BASE + SIGKILL && !was_killed && runtime.config.is_guest_init && cgroup::oom_kills() > 0 {
         let message = "the container ran out of memory and was killed: give it more memory".to_owned();
         return Err(ProcessError { code, message });
     }
+
     failure.map_or(Ok(code), Err)
 }

@@ -70,10 +70,12 @@ impl RunningProcess {
     pub(super) async fn read_output(&self, output: Option<&StreamEnd>, mut consume: impl AsyncFnMut(Vec<u8>)) {
         let Some(output) = output else { return };
         let mut buffer = vec![0; CHUNK_SIZE];
+
         let mut expired = std::pin::pin!(async {
             self.wait().await;
             sleep(OUTPUT_TIMEOUT).await;
         });
+
         loop {
             let read = output.async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut buffer[..])?));
             let result = tokio::select! {
@@ -81,10 +83,12 @@ impl RunningProcess {
                 () = &mut expired => break,
                 result = read => result,
             };
+
             // A terminal reports its end as `EIO`.
             let Ok(length @ 1..) = result else { return };
             consume(buffer[..length].to_vec()).await;
         }
+
         let mut drained = 0;
         while drained < MAX_PIPE_SIZE
             && let Ok(length @ 1..) = rustix::io::read(output, &mut buffer[..])

@@ -42,32 +42,39 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
         .map_err(failed_to(format_args!("mount {STATE_DIR}")))?;
     let root = mount_overlay(&container.root, config.is_guest_init)?;
     write_etc(&root, config).map_err(failed_to("write the container's /etc/hosts, hostname and resolv.conf"))?;
+
     for path in RESERVED {
         // Fails on directories, which may stay.
         let _ = root.remove(Path::new(path));
     }
+
     // The runtime mounts a tmpfs there anyway.
     let is_shm = |mount: &Mount| mount.source == MountSource::Tmpfs && mount.target == Path::new("/dev/shm");
     let mounts = container.mounts.iter().filter(|mount| !is_shm(mount) || mount.read_only);
+
     // Volumes receive the image's files, so all sources are prepared before any mount hides those.
     let mut sources = Vec::new();
     for (index, mount) in mounts.enumerate() {
         let source = open_source(mount, &Path::new(STATE_DIR).join(format!("mount{index}")), &root, config);
         sources.push((source.map_err(mount_error(&mount.target))?, mount.target.as_path(), mount.read_only));
     }
+
     for (dir, is_read_only) in guest_dirs(config).map_err(failed_to("prepare the socket directory"))? {
         let source = create_world_readable(dir).and_then(|()| File::open(dir));
         sources.push((source.map_err(mount_error(dir))?, dir, is_read_only));
     }
+
     for (source, target, is_read_only) in sources {
         mount_in_root(&root, &source, target, is_read_only).map_err(mount_error(target))?;
     }
+
     if config.syscalls {
         mount_shim(&root, &config.shim).map_err(failed_to(format_args!("use {}", config.shim.display())))?;
     }
     if config.syscalls && config.is_guest_init {
         seal_runtime(&container.runtime).map_err(failed_to(format_args!("use {}", container.runtime.display())))?;
     }
+
     Ok(())
 }
 
@@ -82,6 +89,7 @@ pub(super) fn seal_programs(forwarder_uid: u32) -> Result<(), ProcessError> {
     let options = ExecOptions { socket: DEFAULT_SOCKET.to_owned(), forwarder_uid, forwarder_outside: false };
     let paths = executable_paths(&options)
         .map_err(|error| ProcessError { code: error.exit_code(), message: error.to_string() })?;
+
     // A program in a volume or a host directory can be changed from outside anyway.
     let root = RootDir::new(Path::new(ROOT)).map_err(failed_to("open the container's root"))?.without_mounts();
     paths.iter().try_for_each(|path| match root.open(path) {
@@ -117,18 +125,22 @@ pub(super) fn clone_mounts(source: &File, attributes: MountAttrFlags) -> io::Res
 fn mount_overlay(layers: &RootFs, is_vm: bool) -> Result<RootDir, ProcessError> {
     let image = Path::new(STATE_DIR).join("image");
     let writable = Path::new(STATE_DIR).join("writable");
+
     match &layers.image {
         Storage::Disk(serial) => mount_disk(serial, "squashfs", &image, MsFlags::MS_RDONLY, ""),
         storage => mount_storage(storage, &image),
     }
     .map_err(failed_to("mount the image"))?;
+
     mount_storage(&layers.writable, &writable)
         .and_then(|()| ["upper", "work"].iter().try_for_each(|name| fs::create_dir_all(writable.join(name))))
         .map_err(failed_to("mount the writable layer"))?;
+
     // A user namespace cannot set the default `trusted.*` attributes.
     // Without redirects, which `userxattr` also disables, the directory of a sealed program cannot be renamed.
     let xattrs = if is_vm { ",redirect_dir=off" } else { ",userxattr" };
     let image = image.display();
+
     let writable = writable.display();
     let options = format!("lowerdir={image},upperdir={writable}/upper,workdir={writable}/work,index=off{xattrs}");
     mount_new("overlay", "overlay", Path::new(ROOT), MsFlags::empty(), &options)
@@ -183,6 +195,7 @@ fn mount_in_root(root: &RootDir, source: &File, target: &Path, is_read_only: boo
     if source.metadata()?.is_dir() != mount_point.metadata()?.is_dir() {
         return Err(io::Error::other("only one of the source and the target is a directory"));
     }
+
     bind(source, &mount_point, is_read_only)
 }
 
@@ -203,6 +216,7 @@ fn mount_shim(root: &RootDir, path: &Path) -> io::Result<()> {
              installed; install a statically linked nova-shim",
         ));
     }
+
     bind(&shim, &root.create_file(Path::new(SHIM))?, true)
 }
 

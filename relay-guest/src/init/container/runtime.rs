@@ -80,6 +80,7 @@ impl<'a> Runtime<'a> {
             user: process.user.or_else(|| main.user.clone()),
             ..process
         };
+
         let spec = spec::process(self.config, self.container, &process, size)?;
         self.invoke(&["exec", "--process", SPEC_FILE], &spec, &process).await
     }
@@ -107,18 +108,21 @@ impl<'a> Runtime<'a> {
         let runtime_exits = self.exits.clone();
         let process_exits = self.exits.clone();
         let runtime = Pid::from_raw(command.arg(CONTAINER_ID).spawn()?.id().cast_signed());
+
         // Closes the process's ends of the pipes.
         drop(command);
         let code = runtime_exits.wait_for(runtime).await;
         if code != 0 {
             return Ok(Err(runtime_error(&fs::read(dir.join(LOG_FILE)).unwrap_or_default(), code)));
         }
+
         let pid = fs::read_to_string(dir.join(PID_FILE))?.trim().parse().map_err(io::Error::other)?;
         let streams = console.map_or(Ok(pipes), |console| receive_terminal(&console, process.stdin))?;
         if let (Some(terminal), Some(uid)) = (&streams.stdout, spec["user"]["uid"].as_u64().filter(|_| process.tty)) {
             // crun 1.8 gives an exec's terminal to the main process's user, so another could not reopen `/dev/stdout`.
             let _ = chown_terminal(terminal, uid);
         }
+
         Ok(Ok((RunningProcess::new(Pid::from_raw(pid), process_exits, streams.stdout, streams.stderr), streams.stdin)))
     }
 
@@ -139,6 +143,7 @@ fn connect_stdio(command: &mut Command, process: &Process) -> io::Result<Streams
         command.args(["--console-socket", CONSOLE_SOCKET]).stdin(null()?).stdout(null()?).stderr(null()?);
         return Ok(Streams::default());
     }
+
     let (stdin_read, stdin) = pipe()?;
     let (stdout, stdout_write) = pipe()?;
     let (stderr, stderr_write) = pipe()?;
@@ -184,6 +189,7 @@ fn runtime_error(log: &[u8], exit_code: u8) -> ProcessError {
     let last = entries.filter(|entry| entry["level"] == "error").last();
     let cause = last.and_then(|entry| entry["msg"].as_str().map(str::to_owned));
     let cause = cause.unwrap_or_else(|| format!("the OCI runtime exited with code {exit_code}"));
+
     let code = match (cause.contains("executable"), cause.contains("not found")) {
         (true, true) => EXIT_NOT_FOUND,
         (true, false) => EXIT_CANNOT_EXECUTE,

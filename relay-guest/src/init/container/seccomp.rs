@@ -25,6 +25,7 @@ const ALSO_DENIED: [&str; 11] = [
 /// Returns `linux.seccomp` of the runtime's configuration.
 pub(super) fn profile() -> Value {
     let denied = ALWAYS_DENIED.iter().map(|call| call.name).filter(|name| !DEBUGGING.contains(name));
+
     // The kernel ignores the upper 32 bits of the argument, so an exact comparison could be bypassed.
     let deny_family = |family| deny_masked("socket", u32::MAX.into(), family);
     json!({

@@ -52,6 +52,7 @@ impl Session {
     ) -> io::Result<()> {
         let Self { reader, writer } = self;
         Message::Started.write(writer).await?;
+
         // With a single writer, cancelling a producer cannot truncate a message.
         let (messages, mut queue) = mpsc::channel::<Message>(1);
         let write = async {
@@ -60,10 +61,12 @@ impl Session {
             }
             Ok(())
         };
+
         let produce = async move {
             let send = async |message| drop(messages.send(message).await);
             let stdout = process.read_output(process.stdout.as_ref(), async |data| send(Message::Stdout(data)).await);
             let stderr = process.read_output(process.stderr.as_ref(), async |data| send(Message::Stderr(data)).await);
+
             let exit = async {
                 tokio::select! {
                     biased;
@@ -71,6 +74,7 @@ impl Session {
                     () = report(&messages) => process.wait().await,
                 }
             };
+
             tokio::select! {
                 _ = async { tokio::join!(stdout, stderr, exit) } => Ok(()),
                 Err(error) = copy_input(reader, process, stdin, &messages) => Err(error),
@@ -89,6 +93,7 @@ impl Session {
             }
             Message::Exit(outcome.unwrap_or_else(|error| error.code)).write(&mut writer).await
         };
+
         // If sending fails, the host is gone.
         let _ = tokio::join!(send, async { while reader.next().await.is_ok() {} });
     }

@@ -64,10 +64,12 @@ pub(super) fn container(
         "readonlyPaths": READ_ONLY_PATHS,
         "seccomp": seccomp::profile(),
     });
+
     if config.is_guest_init {
         linux["cgroupsPath"] = cgroup::PATH.into();
         linux["resources"] = cgroup::resources(container.millicpus).map_err(failed_to("read /proc/meminfo"))?;
     }
+
     let init = std::env::current_exe().map_err(failed_to("find nova-init"))?;
     Ok(json!({
         "ociVersion": "1.0.2",
@@ -90,8 +92,10 @@ pub(super) fn process(
     if process.args.is_empty() {
         return Err(ProcessError::new("the command is empty: specify one"));
     }
+
     let root = RootDir::new(Path::new(ROOT)).map_err(failed_to("open the container's root"))?;
     let read = |path| String::from_utf8_lossy(&root.read(Path::new(path)).unwrap_or_default()).into_owned();
+
     let user = process.user.as_deref().unwrap_or_default();
     let user = User::resolve(user, &read("/etc/passwd"), &read("/etc/group")).map_err(ProcessError::new)?;
     if user.uid == 0 && !container.allow_root {
@@ -100,11 +104,13 @@ pub(super) fn process(
              with --allow-root-images",
         ));
     }
+
     let workdir = Path::new("/").join(process.workdir.as_deref().unwrap_or_default());
     root.create_dir(&workdir).map_err(failed_to(format_args!("create the working directory {workdir:?}")))?;
     let groups: Vec<u32> = user.groups.iter().copied().chain(config.socket_group()).collect();
     let bounding: Vec<&str> = CAPABILITIES.into_iter().chain((!config.syscalls).then_some(CHROOT)).collect();
     let held = if user.uid == 0 { &bounding[..] } else { &[] };
+
     let (_, open_files) = getrlimit(Resource::RLIMIT_NOFILE).map_err(failed_to("read the open file limit"))?;
     let open_files = open_files.min(MAX_OPEN_FILES);
     Ok(json!({
@@ -126,6 +132,7 @@ fn kernel_mounts(config: &GuestConfig) -> Vec<Value> {
         let options: Vec<&str> = options.split(',').collect();
         json!({"type": kind, "source": kind, "destination": target, "options": options})
     };
+
     // The `tty` group does not exist in a user namespace with a single ID.
     let tty_group = if config.relay_uid.is_some() { ",gid=5" } else { "" };
     let mut mounts = vec![
@@ -136,6 +143,7 @@ fn kernel_mounts(config: &GuestConfig) -> Vec<Value> {
         mount("tmpfs", "/dev/shm", &format!("nosuid,noexec,nodev,{}", tmpfs_options(config))),
         mount("mqueue", "/dev/mqueue", "nosuid,noexec,nodev"),
     ];
+
     // Language runtimes size their heaps and thread pools by the limits in it.
     mounts.extend(config.is_guest_init.then(|| mount("cgroup", "/sys/fs/cgroup", "nosuid,noexec,nodev,ro")));
     mounts
@@ -159,6 +167,7 @@ fn environment(config: &GuestConfig, process: &Process, user: &User) -> Vec<Stri
         ("NOVA_WORKLOAD_IP", Some(&workload_ip)),
         (EGRESS_SOCKET_VAR, socket.as_deref().and_then(Path::to_str)),
     ];
+
     let defaults = defaults.into_iter().filter_map(|(name, value)| Some((name, value?)));
     let configured = process.env.iter().filter_map(|variable| variable.split_once('='));
     let mut variables: BTreeMap<_, _> =
@@ -169,5 +178,6 @@ fn environment(config: &GuestConfig, process: &Process, user: &User) -> Vec<Stri
         let java: Vec<_> = [trust.java_options()].into_iter().chain(variables.remove(JAVA_OPTIONS_VAR)).collect();
         variables.insert(JAVA_OPTIONS_VAR.to_owned(), java.join(" "));
     }
+
     variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
 }

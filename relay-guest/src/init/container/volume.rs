@@ -22,15 +22,18 @@ const CAPABILITY_XATTR: &str = "security.capability";
 pub(super) fn prepare(storage: &Path, image: &RootDir, target: &Path) -> io::Result<PathBuf> {
     let data = storage.join("data");
     let partial = storage.join("data.partial");
+
     // Process guests can share a volume.
     let dir = File::open(storage)?;
     dir.lock()?;
+
     if data.try_exists()? {
         return Ok(data);
     }
     if partial.try_exists()? {
         fs::remove_dir_all(&partial)?;
     }
+
     match image.open(target) {
         // The trailing dot follows the link in `/proc`.
         Ok(source) if source.metadata()?.is_dir() => {
@@ -39,10 +42,12 @@ pub(super) fn prepare(storage: &Path, image: &RootDir, target: &Path) -> io::Res
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => fs::create_dir(&partial)?,
     }
+
     // `syncfs` can be slow on the host's file system, and an empty directory does not need it.
     if fs::read_dir(&partial)?.next().is_some() {
         syncfs(&dir)?;
     }
+
     fs::rename(&partial, &data)?;
     dir.sync_all().map(|()| data)
 }
@@ -66,6 +71,7 @@ fn copy(from: &Path, to: &Path, links: &mut HashMap<(u64, u64), PathBuf>) -> io:
     } else {
         return Ok(());
     }
+
     copy_attributes(from, to, &metadata)
 }
 
@@ -75,10 +81,12 @@ fn copy_attributes(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()
     if !metadata.is_symlink() {
         fs::set_permissions(to, metadata.permissions())?;
     }
+
     let mut capabilities = [0; 64];
     if let Ok(length) = lgetxattr(from, CAPABILITY_XATTR, &mut capabilities) {
         lsetxattr(to, CAPABILITY_XATTR, &capabilities[..length], XattrFlags::empty())?;
     }
+
     let modified = Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() };
     let times = Timestamps { last_access: modified, last_modification: modified };
     Ok(utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?)

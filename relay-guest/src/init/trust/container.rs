@@ -59,12 +59,14 @@ impl ContainerTrust {
         let configured = env.rev().find_map(|variable| variable.strip_prefix(ROOTS_VARIABLE)?.strip_prefix('='));
         let bundles = configured.into_iter().chain(SYSTEM_BUNDLE_PATHS).map(PathBuf::from).collect();
         let stores = TrustStores { dir: dir.clone(), root: root.to_owned(), bundles };
+
         let mut refresher =
             TrustRefresher { subscription: CaSubscription::start(config), latest: BTreeMap::new(), trust_dir: None };
         let initial = refresher.initial_updates(config.host_ports.len(), config.ready_timeout()).await;
         if initial.is_empty() {
             return Err(TrustError::NoSupervisor(config.ready_timeout_s));
         }
+
         let is_installed = stores.install(&refresher.combined_pem())?;
         initial.into_iter().for_each(|update| update.ack(is_installed));
         Ok(Self(Some((refresher, stores))))
@@ -90,25 +92,30 @@ impl TrustStores {
             .map_while(|index| root.read(&local_ca(LOCAL_CA_DIR, index)).ok())
             .flat_map(|file| certificates(&file))
             .collect();
+
         let new = certificates(pem.as_bytes());
         if old.is_empty() && new.is_empty() && TrustFiles::find(&self.dir).is_none() {
             return Ok(false);
         }
+
         let image_roots = self.bundles.iter().filter_map(|path| {
             Some(certificates(without(&root.read(path).ok()?, &old).as_bytes()).concat().into_bytes())
         });
         let host_bundles = [HOST_ROOTS].into_iter().chain(SYSTEM_BUNDLE_PATHS);
         let host_roots = host_bundles.filter_map(|path| read_certificates(Path::new(path)));
         let roots = image_roots.chain(host_roots).find(|roots| !roots.is_empty()).unwrap_or_default();
+
         // A volume or a host directory must not keep the pod's CA.
         if let Err(error) = self.update_system(&root.without_mounts(), &old, &new, &roots) {
             eprintln!(
                 "nova-init: failed to update the system CA bundle, so wget and apt may not trust the CA: {error}"
             );
         }
+
         if !new.is_empty() || TrustFiles::find(&self.dir).is_some() {
             TrustDir::new(self.dir.clone(), roots, false).install(pem)?;
         }
+
         Ok(!new.is_empty())
     }
 
@@ -121,9 +128,11 @@ impl TrustStores {
             let kept = without(&text, old);
             root.replace(path, format!("{}\n{}", kept.trim_end(), new.concat()).as_bytes())?;
         }
+
         if bundles.is_empty() && !new.is_empty() {
             root.replace(Path::new(SYSTEM_BUNDLE_PATHS[0]), &[roots, new.concat().as_bytes()].concat())?;
         }
+
         let others = OTHER_LOCAL_CA_DIRS.into_iter().filter(|dir| root.open(Path::new(dir)).is_ok());
         for dir in [LOCAL_CA_DIR].into_iter().chain(others) {
             for index in new.len()..old.len().min(MAX_LOCAL_CAS) {
@@ -132,6 +141,7 @@ impl TrustStores {
             // `update-ca-certificates` expects one certificate per file.
             new.iter().enumerate().try_for_each(|(index, ca)| root.replace(&local_ca(dir, index), ca.as_bytes()))?;
         }
+
         Ok(())
     }
 }

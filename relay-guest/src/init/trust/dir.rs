@@ -63,6 +63,7 @@ impl TrustDir {
             unshare(CloneFlags::CLONE_NEWNS)?;
             mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
         }
+
         let source = self.dir.join(SYSTEM_BUNDLE);
         Ok(self.system_paths.iter().try_for_each(|path| mount(Some(&source), path, NONE, MsFlags::MS_BIND, NONE))?)
     }
@@ -71,14 +72,17 @@ impl TrustDir {
     pub(super) fn install(&self, ca: &str) -> io::Result<()> {
         let is_mounted = self.is_installed();
         create_world_readable(&self.dir)?;
+
         if self.is_vm {
             let flags = if is_mounted { RESTRICTED | MsFlags::MS_REMOUNT } else { RESTRICTED };
             mount(TMPFS, &self.dir, TMPFS, flags, Some("mode=0755,size=16m"))?;
         }
+
         let result = self.write_all(ca);
         if self.is_vm {
             mount(TMPFS, &self.dir, TMPFS, RESTRICTED | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, None::<&str>)?;
         }
+
         result
     }
 
@@ -86,9 +90,11 @@ impl TrustDir {
         let bundle = [ca.as_bytes(), b"\n", &self.roots].concat();
         self.write("ca.pem", ca.as_bytes())?;
         self.write("truststore.p12", &store::pkcs12(&bundle))?;
+
         if !self.system_paths.is_empty() {
             self.write_system_bundle(ca)?;
         }
+
         // Written last, so that their presence implies that the other files exist.
         self.write("bundle.pem", &bundle)?;
         self.variables.as_ref().map_or(Ok(()), |json| self.write("variables.json", json))
@@ -132,6 +138,7 @@ mod tests {
             let mode = fs::metadata(dir.path().join("truststore.p12")).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o444);
         }
+
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3, "no temporary files remain");
     }
 
@@ -156,6 +163,7 @@ mod tests {
         if !nova_testkit::namespaces::enter_mountns(&remounts_read_only_after_update) {
             return;
         }
+
         let dir = tempfile::tempdir().unwrap();
         let trust_dir = TrustDir::new(dir.path().to_owned(), b"roots".to_vec(), true);
         for round in ["first", "second", "third"] {
@@ -164,6 +172,7 @@ mod tests {
             let error = fs::write(dir.path().join("more"), "").unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::ReadOnlyFilesystem);
         }
+
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         assert_eq!(mounts.matches(&*dir.path().to_string_lossy()).count(), 1, "mounts must not stack");
         nix::mount::umount(dir.path()).unwrap();

@@ -91,6 +91,7 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Op
              it, so requests under `tls: intercept` rules will fail until the guest is restarted"
         );
     }
+
     let pem = refresher.combined_pem();
     let is_installed = !pem.is_empty();
     let new_dir = || TrustDir::new(dir.clone(), image_roots(config).unwrap_or_default(), config.is_guest_init);
@@ -104,13 +105,16 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Op
     } else if is_installed {
         let trust_dir = new_dir().replacing(SYSTEM_BUNDLE_PATHS.map(Path::new).into_iter());
         trust_dir.install(&pem)?;
+
         if let Err(error) = trust_dir.mount_system_bundle() {
             eprintln!(
                 "nova-init: failed to mount over the system CA bundle, so wget and apt will not trust the interception CA: {error}"
             );
         }
+
         refresher.trust_dir = Some(trust_dir);
     }
+
     initial.into_iter().for_each(|update| update.ack(is_installed));
     Ok((is_installed.then(|| TrustFiles { dir: dir.clone() }), Some(refresher)))
 }
@@ -146,12 +150,14 @@ impl TrustRefresher {
             let trust_dir = self.trust_dir.as_ref().filter(|dir| dir.is_installed() || !pem.is_empty());
             let result = trust_dir.map(|trust_dir| trust_dir.install(&pem));
             let installed = result.is_some_and(|result| result.inspect_err(log_update_error).is_ok());
+
             if self.trust_dir.is_none() && is_new && !pem.is_empty() {
                 eprintln!(
                     "nova-init: a rule now uses `tls: intercept`, but the app was started without an \
                      interception CA: restart the guest"
                 );
             }
+
             update.ack(installed);
         }
         // Only reached if all subscription tasks have exited, which they never do on their own.
@@ -168,6 +174,7 @@ impl TrustRefresher {
             self.latest.insert(update.port, update.pem.clone());
             initial.push(update);
         }
+
         initial
     }
 

@@ -61,6 +61,7 @@ fn tlv(tag: u8, contents: &[&[u8]]) -> Vec<u8> {
     let length = &length[length.iter().take_while(|byte| **byte == 0).count()..];
     let mut out = Vec::with_capacity(contents.len() + 6);
     out.push(tag);
+
     match (contents.len(), u8::try_from(length.len())) {
         (0, _) => out.push(0),
         (1..=0x7f, _) => out.extend_from_slice(length),
@@ -70,6 +71,7 @@ fn tlv(tag: u8, contents: &[&[u8]]) -> Vec<u8> {
             out.extend_from_slice(length);
         }
     }
+
     out.extend(contents);
     out
 }

@@ -68,9 +68,11 @@ async fn subscribe(slots: SupervisorSlots, port: u32, updates_tx: mpsc::Sender<C
         let mut received_update = false;
         // Every error is retried.
         let _ = receive_updates(&slots, port, &updates_tx, &mut received_update).await;
+
         if received_update {
             delay = BACKOFF.0;
         }
+
         sleep(delay).await;
         delay = (delay * 2).min(BACKOFF.1);
     }
@@ -90,12 +92,15 @@ async fn receive_updates(
         *received_update = true;
         let (ack, installed) = oneshot::channel();
         updates_tx.send(CaUpdate { port, pem, ack }).await.map_err(io::Error::other)?;
+
         let installed = installed.await.map_err(io::Error::other)?;
         let send_ack = async {
             stream.write_all(&[if installed { INSTALLED } else { NOT_INSTALLED }]).await?;
             stream.flush().await
         };
+
         timeout(UPDATE_TIMEOUT, send_ack).await??;
+
         // No timeout: updates can be weeks apart, and a disconnect is detected immediately.
         head = stream.read_u32().await?;
     }

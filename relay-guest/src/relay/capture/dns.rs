@@ -101,11 +101,13 @@ impl Response {
         message.metadata = Metadata::response_from_request(&request.metadata);
         message.metadata.recursion_available = true;
         message.add_queries(request.queries.first().cloned());
+
         if request.edns.is_some() {
             let mut edns = Edns::new();
             edns.set_max_payload(EDNS_PAYLOAD_LEN);
             message.set_edns(edns);
         }
+
         let max_len = match transport {
             Transport::Udp => request.max_payload().min(EDNS_PAYLOAD_LEN),
             Transport::Tcp => u16::MAX,
@@ -206,6 +208,7 @@ mod tests {
         let bytes = upstream.to_vec().unwrap();
         let udp = forward(Transport::Udp, Some(&bytes));
         assert!(udp.metadata.truncation && udp.answers.is_empty());
+
         let tcp = forward(Transport::Tcp, Some(&bytes));
         assert!(!tcp.metadata.truncation && tcp.additionals.is_empty());
         assert_eq!((tcp.metadata.id, tcp.answers), (7, upstream.answers));

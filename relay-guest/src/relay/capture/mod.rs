@@ -64,6 +64,7 @@ impl Capture {
         let tcp = TcpFlows::new(Arc::clone(&context), address);
         let mut acceptor = JoinSet::new();
         acceptor.spawn(Arc::clone(&tcp).accept(listen_tcp(address)?));
+
         Ok(Self {
             udp: UdpFlows::new(Arc::clone(&context)),
             context,

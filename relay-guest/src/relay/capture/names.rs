@@ -66,14 +66,17 @@ impl NameTable {
                      unused for an hour, or fail to resolve; use the proxy port to reach this many hosts"
                 );
             }
+
             let &(last_use, index) = self.by_last_use.first()?;
             if now.saturating_duration_since(last_use) < MIN_IDLE_TIME {
                 return None;
             }
+
             let previous = std::mem::replace(&mut self.entries[index].0, Arc::clone(&name));
             self.indices.remove(&previous);
             index
         };
+
         self.indices.insert(name, index);
         Some(index)
     }

@@ -98,9 +98,11 @@ impl<T> NatTable<T> {
         let alias = if is_from_app { self.aliases.get(&segment.addresses).copied() } else { Some(destination) };
         let flow = alias.and_then(|alias| Some((alias, self.flows.get_mut(&alias)?)));
         let is_retransmission = flow.as_ref().is_some_and(|(_, flow)| flow.syn.sequence == segment.sequence);
+
         if is_from_app && segment.syn && segment.ack.is_none() && !is_retransmission {
             return self.hold(packet, segment, now);
         }
+
         let Some((alias, flow)) = flow else { return reset(segment) };
         match &mut flow.state {
             State::Held(_) => return Action::Drop,
@@ -110,6 +112,7 @@ impl<T> NatTable<T> {
             State::Open(waiter) if segment.rst && segment.ack.is_none() => *waiter = None,
             State::Open(_) => {}
         }
+
         flow.has_ended |= segment.rst || segment.fin && !is_from_app;
         flow.last_seen = now;
         let to_listener = AddressPair { source: alias, destination: self.listener };
@@ -136,6 +139,7 @@ impl<T> NatTable<T> {
             Rejection::HostUnreachable => packet::unreachable(syn, DestUnreachableHeader::Host),
             Rejection::NetworkUnreachable => packet::unreachable(syn, DestUnreachableHeader::Network),
         };
+
         flow.state = State::Rejected(reply.clone());
         flow.has_ended = true;
         Some(reply)
@@ -170,11 +174,13 @@ impl<T> NatTable<T> {
         if syn.payload_len > 0 || !self.make_room(now) {
             return Action::Drop;
         }
+
         let alias = self.unused_alias();
         if let Some(previous) = self.aliases.insert(syn.addresses, alias).and_then(|old| self.flows.get_mut(&old)) {
             previous.state = State::Replaced;
             previous.has_ended = true;
         }
+
         let state = State::Held(packet.to_vec());
         self.flows.insert(alias, Flow { syn: *syn, state, is_released: false, has_ended: false, last_seen: now });
         Action::Decide(alias)
@@ -269,11 +275,14 @@ mod tests {
         let mut nat = Fixture::new();
         let alias = nat.hold(1);
         assert_eq!(nat.send(OUTBOUND, "S", 1), Action::Drop);
+
         let reply = nat.table.reject(alias, Rejection::Refused).unwrap();
         assert!(parse(&reply).rst && parse(&reply).ack == Some(2));
+
         nat.table.release(alias, nat.now);
         nat.advance(ENDED_TIMEOUT / 2);
         assert_eq!(nat.send(OUTBOUND, "S", 1), Action::Reply(reply));
+
         nat.open(2);
         assert_eq!(nat.send(OUTBOUND, "S", 2), Action::Forward);
     }
@@ -305,6 +314,7 @@ mod tests {
         let latest = nat.open(3);
         assert_eq!(nat.table.admit(held, ()), None);
         assert!(matches!(nat.send(from_listener(open), "A", 9), Action::Reply(reply) if parse(&reply).rst));
+
         nat.table.release(open, nat.now);
         nat.advance(UNREAD_TIMEOUT);
         assert_eq!(nat.send(from_listener(latest), "A", 9), Action::Forward);
@@ -318,6 +328,7 @@ mod tests {
         nat.table.release(alias, nat.now);
         nat.advance(Duration::from_mins(2));
         assert_eq!(nat.send(from_listener(alias), "AF", 9), Action::Forward);
+
         nat.advance(ENDED_TIMEOUT);
         assert!(nat.table.flows.is_empty() && nat.table.aliases.is_empty());
         assert_eq!(nat.send(OUTBOUND, "R", 2), Action::Drop, "a reset gets no reply");

@@ -69,10 +69,12 @@ impl TcpFlows {
                 sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             };
+
             let unclaimed = match lock(&self.table).accept(peer) {
                 Some(waiter) => waiter.send(app).err(),
                 None => Some(app),
             };
+
             if let Some(app) = unclaimed {
                 Stream::Tcp(app).reset_on_drop();
             }
@@ -99,19 +101,23 @@ impl TcpFlows {
         let context = &*self.context;
         let permit = timeout(DECISION_TIMEOUT, context.budget.outbound()).await;
         let _permit = permit.map_err(|_| Rejection::NetworkUnreachable)?;
+
         if destination.port() == resolver::PORT {
             if let Some(app) = self.handshake(alias).await {
                 resolver::serve_stream(context, app).await;
             }
             return Ok(());
         }
+
         let host = context.host_of(*destination.ip()).ok_or(Rejection::HostUnreachable)?;
         let opened = timeout(DECISION_TIMEOUT, open_tunnel(context, &host, destination.port())).await;
         let (link, _guard) = opened.map_err(|_| Rejection::HostUnreachable)??;
         let unflushed = context.budget.flush_guard();
+
         if let Some(app) = self.handshake(alias).await {
             copy(Stream::Tcp(app), link, unflushed).await;
         }
+
         Ok(())
     }
 
@@ -132,12 +138,14 @@ async fn open_tunnel(context: &Context, host: &str, port: u16) -> Result<(Channe
         tracing::debug!(%error, "rejected app connection: supervisor is unreachable");
         Rejection::NetworkUnreachable
     };
+
     let host_len = u8::try_from(host.len()).map_err(|_| Rejection::HostUnreachable)?;
     let request = [&SOCKS_PREFIX[..], &[host_len], host.as_bytes(), &port.to_be_bytes()].concat();
     let (mut link, guard) = context.slots.open(HelloKind::Proxy, "").await.map_err(unreachable)?;
     write_and_flush(&mut link, &request).await.map_err(unreachable)?;
     let mut reply = [0; SOCKS_REPLY_LEN];
     link.read_exact(&mut reply).await.map_err(unreachable)?;
+
     match reply[SOCKS_CODE_OFFSET] {
         SUCCEEDED => Ok((link, guard)),
         NOT_ALLOWED | CONNECTION_REFUSED => Err(Rejection::Refused),

@@ -82,6 +82,7 @@ impl UdpFlows {
             if self.flows.len() >= MAX_FLOWS {
                 self.close_least_recently_used();
             }
+
             let state = Mutex::new(FlowState { queue: Vec::new(), last_used: now, is_closing: false });
             let flow = Arc::new(Flow { addresses, state, changed: Notify::new() });
             flow.push(payload, now);
@@ -94,14 +95,17 @@ impl UdpFlows {
     pub(super) async fn join_next(&mut self) -> Option<()> {
         let Ok((flow, was_allowed)) = self.tasks.join_next().await? else { return Some(()) };
         let addresses = flow.addresses;
+
         if was_allowed && !lock(&flow.state).queue.is_empty() {
             // These datagrams arrived while the supervisor was closing the flow.
             self.spawn(flow);
             return Some(());
         }
+
         if self.flows.get(&addresses).is_some_and(|current| Arc::ptr_eq(current, &flow)) {
             self.flows.remove(&addresses);
         }
+
         if !was_allowed {
             if self.rejections.len() >= MAX_REJECTIONS {
                 self.rejections.clear();
@@ -109,6 +113,7 @@ impl UdpFlows {
             self.rejections.insert(addresses.destination, Instant::now() + REJECTION_TTL);
             self.report_unreachable(addresses);
         }
+
         Some(())
     }
 
@@ -180,6 +185,7 @@ impl Flow {
                 _ => Err(io::Error::from(io::ErrorKind::ConnectionRefused)),
             }
         };
+
         let (link, _guard, _permit) = timeout(DECISION_TIMEOUT, open).await??;
         let (reader, writer) = tokio::io::split(link);
         let mut replies = pin!(self.receive(context, reader));
@@ -192,6 +198,7 @@ impl Flow {
             }
             () = &mut replies => {}
         }
+
         Ok(())
     }
 

@@ -83,6 +83,7 @@ impl PingRelay {
         if self.link.is_none() {
             self.connect().await;
         }
+
         let Some(link) = &mut self.link else { return };
         if !matches!(timeout(SEND_TIMEOUT, link.send(echo)).await, Ok(Ok(()))) {
             self.link = None;
@@ -94,11 +95,13 @@ impl PingRelay {
         if self.last_attempt.is_some_and(|last_attempt| last_attempt.elapsed() < RECONNECT_INTERVAL) {
             return;
         }
+
         match self.slots.open(HelloKind::Icmp, "").await {
             // All pings share this connection, so it does not count toward the instance's load.
             Ok((stream, _)) => self.link = Some(IcmpChannel::new(stream)),
             Err(error) => tracing::debug!(%error, "dropped ping: supervisor is unreachable"),
         }
+
         self.last_attempt = Some(Instant::now());
     }
 
@@ -134,6 +137,7 @@ impl IcmpChannel {
                 read => self.read += read,
             }
         }
+
         self.read = 0;
         Message::parse(self.bytes).map_err(io::Error::other)
     }

@@ -53,11 +53,13 @@ mod tests {
     fn returns_each_payload_once() {
         let mut pending = PendingPings::default();
         let now = Instant::now();
+
         let second = Echo { sequence: 8, ..ECHO };
         let other = Echo { destination: [10, 64, 3, 2].into(), ..ECHO };
         for (echo, payload) in [(ECHO, b"one"), (second, b"two"), (other, b"six")] {
             pending.add(echo, payload, now);
         }
+
         assert_eq!(pending.take_payload(other, now).as_deref(), Some(&b"six"[..]));
         assert_eq!(pending.take_payload(ECHO, now).as_deref(), Some(&b"one"[..]));
         assert_eq!(pending.take_payload(ECHO, now), None, "duplicate reply");
@@ -73,9 +75,11 @@ mod tests {
         for sequence in 0..1000 {
             pending.add(echo_with(sequence), b"x", now);
         }
+
         assert_eq!(pending.pings.len(), MAX_PENDING);
         assert!(pending.take_payload(echo_with(0), now).is_none());
         assert!(pending.take_payload(echo_with(999), now).is_some());
+
         pending.add(echo_with(1000), b"x", now + REPLY_TIMEOUT * 2);
         assert_eq!(pending.pings.len(), 1, "expired pings are evicted");
     }

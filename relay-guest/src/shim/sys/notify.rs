@@ -45,6 +45,7 @@ pub(crate) fn poll_state(listener: BorrowedFd<'_>) -> nix::Result<ListenerState>
     let mut pollfd = libc::pollfd { fd: listener.as_raw_fd(), events: libc::POLLIN, revents: 0 };
     // SAFETY: the pointer refers to exactly one valid `pollfd`, matching the count of 1.
     Errno::result(unsafe { libc::poll(&raw mut pollfd, 1, 0) })?;
+
     Ok(match pollfd.revents {
         0 => ListenerState::Idle,
         events if events & libc::POLLIN != 0 => ListenerState::Pending,
@@ -71,6 +72,7 @@ pub(crate) fn receive(listener: BorrowedFd<'_>, size: usize) -> nix::Result<Noti
     // SAFETY: the buffer is at least as large as the notification size that the kernel reported.
     let ret = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, buffer.as_mut_ptr()) };
     Errno::result(ret)?;
+
     // SAFETY: `notification_size` is at least `size_of::<seccomp_notif>()`, the buffer is suitably aligned, and every
     // bit pattern is valid for the type.
     let notification = unsafe { buffer.as_ptr().cast::<libc::seccomp_notif>().read() };

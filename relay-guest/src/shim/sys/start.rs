@@ -99,6 +99,7 @@ pub(crate) fn exec_filtered(program: &Program, filters: &[Vec<u8>], progress: &L
             while !progress.may_start.load(Ordering::Acquire) {
                 spin_loop();
             }
+
             // SAFETY: the path is NUL-terminated, both arrays are null-terminated, and their strings are never freed
             // because this function does not return.
             unsafe { libc::execve(program.path.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
@@ -117,6 +118,7 @@ fn install(filters: &[sock_fprog]) -> Result<i32, i32> {
     for filter in others {
         seccomp(0, filter)?;
     }
+
     let listener = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
     // `WAIT_KILLABLE_RECV` keeps signals from restarting a blocked syscall. Kernels before 5.19 reject the flag.
     let ret = match seccomp(listener | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV, last) {

@@ -76,16 +76,19 @@ impl DecisionCache {
         if decision.reason == DecisionReason::EngineError || input.token().is_some() || len > MAX_INPUT_LEN {
             return;
         }
+
         if !self.endpoints.contains_key(endpoint) {
             self.evict_if_full();
             let decisions = EndpointDecisions { last_used: self.clock, ..EndpointDecisions::default() };
             self.endpoints.insert(endpoint.into(), decisions);
         }
+
         let Some(decisions) = self.endpoints.get_mut(endpoint) else { return };
         let entries = if decision.allow { &mut decisions.granted } else { &mut decisions.denied };
         if entries.len() >= MAX_ENTRIES {
             entries.clear();
         }
+
         entries.insert(Arc::clone(input), decision.clone());
     }
 

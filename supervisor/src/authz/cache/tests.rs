@@ -34,13 +34,16 @@ fn isolates_eviction() {
     let own = request_input("x", "/v1");
     cache.insert("pod-b", &others, &granted());
     cache.insert("pod-x", &own, &granted());
+
     for n in 0..10 * MAX_ENTRIES {
         cache.insert("pod-x", &request_input("x", &format!("/{n}")), &denied());
     }
+
     assert!(cache.get("pod-b", &others).is_some() && cache.get("pod-x", &own).is_some());
     for n in 0..10 * MAX_ENTRIES {
         cache.insert("pod-x", &request_input("x", &format!("/granted/{n}")), &granted());
     }
+
     assert!(cache.get("pod-b", &others).is_some());
     assert!(cache.get("pod-x", &own).is_none(), "its own grants should have been evicted");
 }
@@ -54,11 +57,14 @@ fn enforces_size_limits() {
         let decisions = &cache.endpoints["pod-x"];
         assert!(decisions.granted.len() <= MAX_ENTRIES && decisions.denied.len() <= MAX_ENTRIES);
     }
+
     let long = request_input("x", &format!("/{}", "a".repeat(MAX_INPUT_LEN)));
     cache.insert("pod-x", &long, &granted());
     assert!(cache.get("pod-x", &long).is_none());
+
     let busy = request_input("busy", "/");
     cache.insert("pod-busy", &busy, &granted());
+
     for n in 0..3 * MAX_ENDPOINTS {
         cache.insert(&format!("pod-{n}"), &request_input("x", "/"), &granted());
         assert!(cache.get("pod-busy", &busy).is_some(), "a recently used endpoint should stay cached");
@@ -72,11 +78,13 @@ fn keys_on_input_endpoint_and_bundle() {
     let first = policy(1, NodeData::default());
     let second = policy(2, NodeData::default());
     assert!(cache.sync_policy(Some(&first)).is_some());
+
     let input = request_input("x", "/v1");
     cache.insert("pod-x", &input, &granted());
     let (cached, decision) = cache.get("pod-x", &request_input("x", "/v1")).unwrap();
     assert!(Arc::ptr_eq(&cached, &input) && decision == granted());
     assert!(cache.get("pod-y", &input).is_none());
+
     let host = Host::parse("a.example").unwrap();
     for other in [
         Input::egress_request("x", &host, 443, "GET", &path("/v1/")),
@@ -88,10 +96,12 @@ fn keys_on_input_endpoint_and_bundle() {
     ] {
         assert!(cache.get("pod-x", &other).is_none(), "{other:?}");
     }
+
     assert!(cache.sync_policy(Some(&first)).is_some());
     assert!(cache.get("pod-x", &input).is_some(), "the same bundle should keep the cache");
     assert_eq!(cache.sync_policy(Some(&second)).map(|policy| policy.serial()), Some(2));
     assert!(cache.get("pod-x", &input).is_none(), "a new bundle should clear the cache");
+
     cache.insert("pod-x", &input, &denied());
     assert!(cache.sync_policy(None).is_none());
     assert!(cache.get("pod-x", &input).is_none(), "removing the bundle should clear the cache");
@@ -105,9 +115,11 @@ fn skips_tokens_and_engine_errors() {
     let token = Token { issuer: "https://issuer.example".into(), subject: None, claims: BTreeMap::new() };
     let with_token = Arc::new(request.with_token(Arc::new(token)));
     assert!(with_token.token().is_some());
+
     cache.insert("pod-a", &with_token, &granted());
     cache.insert("pod-a", &with_token, &denied());
     assert!(cache.get("pod-a", &with_token).is_none());
+
     let input = request_input("x", "/v1");
     cache.insert("pod-x", &input, &Decision::deny(DecisionReason::EngineError));
     assert!(cache.get("pod-x", &input).is_none());

@@ -47,8 +47,10 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> RecordedBody<B> {
         let Some(source) = &mut recording.source else {
             return Poll::Ready(Some(Err(BodyError::client_aborted(None))));
         };
+
         let polled = Pin::new(source).poll_frame(cx);
         recording.reader = polled.is_pending().then(|| cx.waker().clone());
+
         let frame = ready!(polled);
         if let Some(frame) = &frame {
             // Neither trailers nor errors are replayed.
@@ -60,6 +62,7 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> RecordedBody<B> {
                     .then_some(sent)
             });
         }
+
         Poll::Ready(frame)
     }
 

@@ -192,6 +192,7 @@ impl Http2RequestBody {
                 None => self.data_done = true,
             }
         }
+
         Poll::Ready(())
     }
 
@@ -215,6 +216,7 @@ impl Http2RequestBody {
                 None => self.data_done = true,
             }
         }
+
         let trailers = ready!(stream.poll_trailers(cx)).map_err(|error| BodyError::client_aborted(error.reason()))?;
         let Some(trailers) = trailers else { return Poll::Ready(None) };
         Poll::Ready(Some(match check_trailers(&trailers, true, &MessageLimits::default()) {
@@ -299,22 +301,27 @@ impl RequestBody {
         if self.size_hint().lower() > limit as u64 {
             return Err(BufferBodyError::TooLong);
         }
+
         let mut buffer = Vec::new();
         while let Some(frame) = self.frame().await {
             let frame = frame.map_err(|error| {
                 log_cause!(&error, "request body failed");
                 if matches!(error, BodyError::TimedOut) { BufferBodyError::TimedOut } else { BufferBodyError::Aborted }
             })?;
+
             let data = frame.into_data().unwrap_or_default();
             if buffer.len() + data.len() > limit {
                 return Err(BufferBodyError::TooLong);
             }
+
             // Memory limits act between reads, so the buffer grows only with the data, and in small steps.
             if buffer.capacity() - buffer.len() < data.len() {
                 buffer.reserve_exact(data.len().max(buffer.len() / 8));
             }
+
             buffer.extend_from_slice(&data);
         }
+
         Ok(buffer)
     }
 
@@ -346,6 +353,7 @@ impl MeteredBody {
                 self.meter.done.set(false);
                 return Poll::Ready(Some(Err(BodyError::BadChunks)));
             };
+
             if !signed.is_empty() {
                 *data = signed;
                 return Poll::Ready(frame);
@@ -360,8 +368,10 @@ impl MeteredBody {
             self.meter.aborted.set(true);
             return Poll::Ready(Some(Err(error)));
         }
+
         let mut frame = ready!(self.paced.poll(cx, |cx| self.inner.poll_frame(cx), || BodyError::TimedOut));
         self.continue_wait = None;
+
         match &mut frame {
             Some(Ok(frame)) => {
                 let data = frame.data_ref().filter(|_| !matches!(self.inner, InboundBody::Buffered(..)));
@@ -375,6 +385,7 @@ impl MeteredBody {
             Some(Err(BodyError::TimedOut)) => self.meter.timed_out.set(true),
             Some(Err(_)) | None => {}
         }
+
         // The consumer may stop polling once it has received trailers.
         let is_last = frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
         let finished = is_last || self.paced.is_empty() && self.inner.is_complete();

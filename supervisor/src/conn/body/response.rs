@@ -195,6 +195,7 @@ impl ForwardedBody {
                     && frame.data_ref().is_none_or(Bytes::is_empty)
                 {}
             };
+
             // The stream is dropped afterwards, whether or not this times out.
             let _ = tokio::time::timeout(END_STREAM_TIMEOUT, read_to_end).await;
             drop((inner, upstream));
@@ -210,12 +211,14 @@ impl ForwardedBody {
             (_, Some(upstream)) => upstream.failure_reason(),
             (_, None) => (Reason::UpstreamClosed, ""),
         };
+
         if let Some(record) = &mut self.record {
             // The body is polled outside of the request's future.
             record.span().in_scope(|| log_cause!(error, "response body failed"));
             record.fail(reason);
             record.set_detail(detail);
         }
+
         self.finish(reason);
     }
 
@@ -244,13 +247,16 @@ impl ForwardedBody {
             if let Some(trailers) = self.trailers.take() {
                 return Poll::Ready(Some(Ok(*trailers)));
             }
+
             let frame = match ready!(self.poll_checked(cx)) {
                 Some(Ok(frame)) => Some(frame),
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => None,
             };
+
             let is_last = self.is_fully_received();
             let is_end = frame.is_none();
+
             let Some(scanner) = &mut self.scanner else { continue };
             let scanned = match frame.map(Frame::into_data) {
                 Some(Ok(data)) => scanner.scan(&data, is_last),
@@ -260,6 +266,7 @@ impl ForwardedBody {
                 }
                 None => Ok(scanner.finish()),
             };
+
             match scanned {
                 Err(EchoError) => return Poll::Ready(Some(Err(BodyError::CredentialEchoed))),
                 Ok(data) if !data.is_empty() => return Poll::Ready(Some(Ok(Frame::data(data)))),
@@ -276,6 +283,7 @@ impl ForwardedBody {
         self.request.on_response_end();
         record.add_bytes(self.request.bytes(), self.bytes);
         record.set_close_reason(close);
+
         // If the response finished before the request, unsent request bytes remain and the connection cannot be reused.
         if close == Reason::Done
             && self.request.is_done()
@@ -328,9 +336,11 @@ impl Body for ResponseBody {
             Self::Text(text) => return Pin::new(text).poll_frame(cx).map_err(|never| match never {}),
             Self::Forwarded(forwarded) => forwarded,
         };
+
         if let Some(error) = forwarded.deferred_error.take() {
             return Poll::Ready(Some(Err(error)));
         }
+
         let mut frame = ready!(forwarded.poll_scanned(cx));
         match &mut frame {
             Some(Ok(data)) => {
@@ -342,6 +352,7 @@ impl Body for ResponseBody {
                         return Poll::Ready(None);
                     }
                 }
+
                 forwarded.bytes += data.data_ref().map_or(0, Bytes::len) as u64;
                 if forwarded.is_finished() {
                     forwarded.finish(Reason::Done);
@@ -350,6 +361,7 @@ impl Body for ResponseBody {
             Some(Err(error)) => forwarded.fail(error),
             None => forwarded.finish(Reason::Done),
         }
+
         if let Some(Err(error)) = frame {
             // On an error, hyper discards unwritten data, even the head. Let it flush first, and return the error on
             // the next poll.
@@ -357,6 +369,7 @@ impl Body for ResponseBody {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         Poll::Ready(frame)
     }
 

@@ -86,10 +86,12 @@ impl H2ResponseBody {
                 None => self.data_done = true,
             }
         }
+
         let frame = match ready!(self.stream.poll_trailers(cx)) {
             Ok(trailers) => trailers.map(|trailers| Ok(Frame::trailers(trailers))),
             Err(error) => self.on_stream_error(error),
         };
+
         self.is_complete |= frame.is_none();
         Poll::Ready(frame)
     }

@@ -41,6 +41,7 @@ pub fn update(
     dedicated: Option<&DedicatedWorkload>,
 ) -> Result<Option<Update>, StreamError> {
     use proto::endpoint_update::Op;
+
     // `live_slots` does not affect endpoints and is handled by the client.
     let proto::EndpointUpdate { op, revision, epoch, live_slots: _ } = message;
     Ok(Some(match op {
@@ -96,6 +97,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         policy_ref: _, // SERVING always waits until the bundle contains the workload
         image_digest,
     } = message;
+
     let ids = identity(&workload_id, &spiffe_id, diagnostics);
     let pod_uid = diagnostics.check(PhaseReason::BadPodUid, PodUid::new(pod_uid));
     let ip = nova_model::parse_pod_ip(&workload_ip).map_err(|error| format!("workload_ip: {error}"));
@@ -104,15 +106,18 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
     let state = self::state(state, diagnostics);
     let backend = self::backend(backend, diagnostics);
     let limits = self::limits(limits, diagnostics);
+
     let boot_token = match backend {
         // There is no guest to present a boot token.
         Some(Backend::Uds { .. }) => Some(BootToken::NONE),
         _ => diagnostics.check(PhaseReason::BadToken, nova_model::parse_boot_token(&boot_token)),
     };
+
     let (ports, health) = port::ports(ports, backend.as_ref(), diagnostics);
     let dependencies = self::dependencies(dependencies, diagnostics);
     let credentials = self::credentials(&credentials, diagnostics);
     let drain_timeout = self::drain_timeout(drain_timeout_ms, diagnostics);
+
     let image = diagnostics.check(PhaseReason::BadImage, image(image_digest));
     let (id, tenant, spiffe_id) = ids?;
     Some(Endpoint {
@@ -219,9 +224,11 @@ fn limits(message: Option<proto::Limits>, diagnostics: &mut Diagnostics) -> Limi
             diagnostics.add(PhaseReason::BadLimit, diagnostic.to_string());
         }
     }
+
     if let Some(diagnostic) = limits.validate() {
         diagnostics.add(PhaseReason::BadLimit, diagnostic.to_string());
     }
+
     limits
 }
 
@@ -239,6 +246,7 @@ fn dependencies(messages: Vec<proto::Dependency>, diagnostics: &mut Diagnostics)
     if messages.len() > MAX_DEPENDENCIES {
         diagnostics.add(PhaseReason::BadDependency, format!("more than {MAX_DEPENDENCIES} dependencies"));
     }
+
     for message in messages.into_iter().take(MAX_DEPENDENCIES) {
         let prefix = format!("dependency {:?} port {}: ", message.host, message.port);
         let parsed = dependency(&message).map_err(|error| format!("{prefix}{error}"));
@@ -248,6 +256,7 @@ fn dependencies(messages: Vec<proto::Dependency>, diagnostics: &mut Diagnostics)
         }
         dependencies.push(dependency);
     }
+
     dependencies
 }
 
@@ -257,6 +266,7 @@ fn dependency(proto::Dependency { host, port, guest_ip }: &proto::Dependency) ->
     if name.as_str() != host {
         return Err(format!("host must be written as {name}"));
     }
+
     let port = port_number(*port).ok_or("port must be between 1 and 65535")?;
     let guest_ip = (!guest_ip.is_empty()).then(|| nova_model::parse_dependency_ip(guest_ip)).transpose();
     let guest_ip = guest_ip.map_err(|error| error.to_string())?;

@@ -23,11 +23,14 @@ pub(super) fn ports(
         Some(Backend::Uds { file }) => Some(file.as_str()),
         _ => None,
     };
+
     let mut ports = Vec::new();
     let mut plans = Vec::new();
+
     if messages.len() > MAX_PORTS {
         diagnostics.add(PhaseReason::BadPort, format!("more than {MAX_PORTS} ports"));
     }
+
     for message in messages.into_iter().take(MAX_PORTS) {
         let prefix = format!("port {:?}: ", message.name);
         let mut errors = PortDiagnostics { prefix: &prefix, diagnostics };
@@ -35,11 +38,14 @@ pub(super) fn ports(
         for diagnostic in port.validate() {
             errors.add_diagnostic(&diagnostic);
         }
+
         for diagnostic in port.check_conflicts(&ports) {
             errors.diagnostics.add(PhaseReason::DuplicatePort, diagnostic.to_string());
         }
+
         ports.push(port);
     }
+
     (ports, HealthPlan::strictest(plans))
 }
 
@@ -85,26 +91,32 @@ fn port(
         trusted_proxies,
         listen,
     } = message;
+
     let unknown = |field: &str, value| format!("{field} {value} is not supported by this version");
     let known = ProtoMode::try_from(mode).ok().and_then(|mode| lookup(&Mode::NAMES, mode.as_str_name()));
     let mode = errors.check(PhaseReason::UnsupportedMode, known.ok_or_else(|| unknown("mode", mode)));
     let known = Proto::try_from(protocol).ok().and_then(|protocol| lookup(&Protocol::NAMES, protocol.as_str_name()));
     let protocol = errors.check(PhaseReason::UnsupportedProtocol, known.ok_or_else(|| unknown("protocol", protocol)));
+
     let certificate = (!certificate.is_empty()).then_some(certificate);
     let certificate = certificate.and_then(|name| {
         let parsed = parse_certificate_name(&name).map_err(|error| format!("certificate {name:?}: {error}"));
         errors.check(PhaseReason::BadPort, parsed)
     });
+
     let listen = (!listen.is_empty()).then_some(listen).and_then(|addr| {
         errors
             .check(PhaseReason::BadPort, parse_listen_addr(&addr).map_err(|error| format!("listen {addr:?}: {error}")))
     });
+
     let trusted_proxies = self::trusted_proxies(&trusted_proxies, errors);
     let target = errors.check(PhaseReason::BadTarget, self::target(target_port, &target_unix, socket));
+
     let health = match health {
         Some(health) => self::health(health, plans, errors),
         None => Some(HealthCheck::default()),
     };
+
     let number = errors
         .check(PhaseReason::BadPort, port_number(port).ok_or_else(|| format!("{port} is not between 1 and 65535")));
     let name = errors.diagnostics.check(PhaseReason::BadPort, PortName::new(name));
@@ -131,6 +143,7 @@ fn trusted_proxies(messages: &[proto::TrustedProxy], errors: &mut PortDiagnostic
     if messages.len() > MAX_TRUSTED_PROXIES {
         errors.check::<()>(PhaseReason::BadPort, Err(format!("trusted_proxies: more than {MAX_TRUSTED_PROXIES}")));
     }
+
     let parse = |proxy: &proto::TrustedProxy| {
         let parsed = TrustedProxy::new(&proxy.from, proxy.headers.iter().map(String::as_str));
         errors.check(PhaseReason::BadPort, parsed.map_err(|error| format!("trusted_proxies: {error}")))
@@ -169,6 +182,7 @@ fn health(
     for (key, value) in fields.into_iter().filter(|(_, value)| *value != 0) {
         errors.check(PhaseReason::BadHealthCheck, plan.set(key, &value.into()));
     }
+
     plans.push(plan);
     let check = HealthCheck::new((!http_path.is_empty()).then_some(http_path.as_str()), grpc, disabled);
     errors.check(PhaseReason::BadHealthCheck, check)

@@ -19,6 +19,7 @@ pub(crate) fn apply_replicas(op: &Op, table: &ReplicaTable) {
         }
         Op::Upsert(_) | Op::Remove(_) | Op::Services(_) | Op::NodeAddresses(_) => {}
     }
+
     errors.log("replica entries");
 }
 

@@ -18,14 +18,17 @@ pub(crate) fn apply_services(op: &Op, table: &EndpointTable) {
         Op::NodeAddresses(node) => (None, Some(node)),
         Op::Upsert(_) | Op::Remove(_) | Op::Replicas(_) => return,
     };
+
     let mut errors = Errors::default();
     if let Some(proto::NodeAddresses { addresses }) = node {
         table.set_node_addresses(addresses.iter().filter_map(|text| errors.check(text, text.parse())).collect());
     }
+
     if let Some(proto::ServiceUpdate { domain, complete, upsert, remove }) = services {
         let changed = upsert.iter().filter_map(|service| convert(service, domain, &mut errors)).collect();
         table.services().update(domain, (!complete).then_some(remove), changed);
     }
+
     errors.log("Services or node addresses");
 }
 
@@ -35,6 +38,7 @@ fn convert(service: &proto::Service, domain: &str, errors: &mut Errors) -> Optio
     let host = errors.check(name, Host::parse(&format!("{}.{}.svc", key.name, key.tenant)))?;
     let cluster_ips = cluster_ips.iter().filter_map(|text| errors.check(name, text.parse())).collect();
     let external_name = (!external_name.is_empty()).then(|| errors.check(name, Host::parse(external_name))).flatten();
+
     // DNS cannot resolve an ExternalName that is an address.
     let external_name = external_name.filter(|host| host.address().is_none());
     let convert_backend = |proto::ServiceBackend { workload_id, ports, addresses }: &proto::ServiceBackend| {
@@ -44,6 +48,7 @@ fn convert(service: &proto::Service, domain: &str, errors: &mut Errors) -> Optio
             let workload = errors.check(name, WorkloadId::new(workload_id.as_str()))?;
             errors.check(name, Host::parse(&format!("{workload}.{}.nova", key.tenant)))?
         };
+
         let ports = ports.iter().filter_map(|(from, to)| u16::try_from(*from).ok().zip(u16::try_from(*to).ok()));
         let addresses = addresses.iter().filter_map(|proto::ServiceAddress { ip, hostname, ready, pod }| {
             let ip = errors.check(name, parse_pod_ip(ip))?;
@@ -51,6 +56,7 @@ fn convert(service: &proto::Service, domain: &str, errors: &mut Errors) -> Optio
         });
         Some(Backend { host, ports: ports.collect(), addresses: addresses.collect() })
     };
+
     let backends = backends.iter().filter_map(convert_backend).collect();
     Some(Service {
         name: name.as_str().into(),

@@ -78,9 +78,11 @@ fn rejects_invalid_identity() {
     ] {
         assert_eq!(rejection_reason(|m| m.spiffe_id = id.into()), PhaseReason::BadSpiffeId, "{id:?}");
     }
+
     for id in ["Service", "localhost", "127"] {
         assert_eq!(rejection_reason(|m| m.workload_id = id.into()), PhaseReason::BadWorkload, "{id:?}");
     }
+
     assert_eq!(rejection_reason(|m| m.pod_uid = "../pod".into()), PhaseReason::BadPodUid);
 }
 
@@ -99,6 +101,7 @@ fn rejects_unsupported_values() {
     use proto::port::Proto;
     assert_eq!(rejection_reason(|m| m.ports[0].mode = 9), PhaseReason::UnsupportedMode);
     assert_eq!(rejection_reason(|m| m.ports[0].protocol = 9), PhaseReason::UnsupportedProtocol);
+
     let http_with_header = |m: &mut proto::Endpoint| {
         m.ports[0].protocol = Proto::Http as i32;
         m.ports[0].proxy_protocol_v2 = true;
@@ -121,13 +124,16 @@ fn uds_backend_shares_one_socket() {
     let socket = PortTarget::Socket("app.sock".into());
     assert!(spec.workload.ports.iter().all(|port| port.target == socket), "{spec:?}");
     assert_eq!(spec.delivery.map(|delivery| delivery.to_string()).as_deref(), Some("uds/app.sock"));
+
     // `delivery` is informational, so an invalid value does not reject the pod.
     for invalid in ["nonsense", format!("{}/a", "v".repeat(400)).as_str()] {
         let message = proto::Endpoint { delivery: invalid.into(), ..message.clone() };
         assert_eq!(endpoint(message).unwrap().delivery, None);
     }
+
     message.ports[0].target_unix = "other.sock".into();
     assert_eq!(endpoint(message).unwrap_err().reason, PhaseReason::BadTarget);
+
     for file in ["", "..", "a/b"] {
         assert_eq!(rejection_reason(|m| m.backend = uds(file)), PhaseReason::BadSocket, "{file:?}");
     }
@@ -149,10 +155,12 @@ fn dedicated_accepts_only_own_workload() {
     let workload = "t/service-a".parse().unwrap();
     let dedicated = || proto::Endpoint { isolation: "dedicated".into(), ..message() };
     assert!(super::endpoint(dedicated(), Some(&workload)).is_ok());
+
     let namesake = proto::Endpoint { spiffe_id: "spiffe://dev.invalid/t/u/w/service-a".into(), ..dedicated() };
     let mut other = dedicated();
     other.workload_id = "service-b".into();
     other.spiffe_id = "spiffe://dev.invalid/t/t/w/service-b".into();
+
     // Other errors must not mask the isolation error.
     let shared_and_broken = proto::Endpoint { workload_ip: "nowhere".into(), ..message() };
     for foreign in [message(), other, namesake, shared_and_broken] {
@@ -160,6 +168,7 @@ fn dedicated_accepts_only_own_workload() {
         assert_eq!(rejection.reason, PhaseReason::OnlyOneWorkload);
         assert!(rejection.message.contains("the dedicated pods of t/service-a"), "{}", rejection.message);
     }
+
     let unknown = proto::Endpoint { isolation: "Dedicated".into(), ..message() };
     assert_eq!(super::endpoint(unknown, Some(&workload)).unwrap_err().reason, PhaseReason::UnknownIsolation);
 }
@@ -179,11 +188,13 @@ fn rejects_tls_options_for_wrong_mode() {
     assert_eq!(with(Mode::Mtls, Proto::Http, |p| p.certificate = "edge".into()), Err(PhaseReason::BadPort));
     assert_eq!(with(Mode::Mtls, Proto::Http, |p| p.strip_token = true), Err(PhaseReason::BadPort));
     assert_eq!(with(Mode::Tls, Proto::Raw, |p| p.strip_token = true), Err(PhaseReason::BadPort));
+
     let all = |p: &mut proto::Port| {
         p.tls12 = true;
         p.strip_token = true;
         p.certificate = "edge".into();
     };
+
     let spec = with(Mode::Tls, Proto::Http, all).unwrap();
     let tls = PortTls { tls12: true, certificate: Some("edge".into()), strip_token: true };
     assert_eq!((spec.workload.ports[0].mode, &spec.workload.ports[0].tls), (nova_model::Mode::Tls, &tls));
@@ -199,6 +210,7 @@ fn rejects_invalid_and_duplicate_ports() {
     assert_eq!(rejection_reason(|m| m.ports[0].target_port = 70_000), PhaseReason::BadTarget);
     assert_eq!(rejection_reason(|m| m.ports[0].target_unix = "app.sock".into()), PhaseReason::BadTarget);
     assert!(nova_model::parse_socket_file(".s.PGSQL.5432").is_ok(), "PostgreSQL requires this socket name");
+
     for file in ["../x", "a/b", ".", "..", "a b"] {
         let change = |m: &mut proto::Endpoint| {
             m.ports[0].target_port = 0;
@@ -206,6 +218,7 @@ fn rejects_invalid_and_duplicate_ports() {
         };
         assert_eq!(rejection_reason(change), PhaseReason::BadTarget, "{file:?}");
     }
+
     assert_eq!(rejection_reason(|m| m.ports.push(port("other", 443, 1))), PhaseReason::DuplicatePort);
     assert_eq!(rejection_reason(|m| m.ports.push(port("https", 444, 1))), PhaseReason::DuplicatePort);
 }
@@ -215,12 +228,16 @@ fn health_check_must_match_protocol() {
     let mut grpc = message();
     grpc.ports[0].protocol = proto::port::Proto::Grpc as i32;
     assert_eq!(endpoint(grpc.clone()).unwrap().workload.ports[0].protocol, Protocol::Grpc);
+
     grpc.ports[0].health = Some(proto::HealthCheck { http_path: "/health".into(), ..Default::default() });
     assert_eq!(endpoint(grpc.clone()).expect_err("HTTP/1.1 check on a gRPC port").reason, PhaseReason::BadHealthCheck);
+
     grpc.ports[0].health = Some(proto::HealthCheck { grpc: true, ..Default::default() });
     assert_eq!(endpoint(grpc.clone()).unwrap().workload.ports[0].health, HealthCheck::Grpc);
+
     grpc.ports[0].protocol = proto::port::Proto::Http as i32;
     assert_eq!(endpoint(grpc.clone()).expect_err("gRPC check on an HTTP port").reason, PhaseReason::BadHealthCheck);
+
     grpc.ports[0].protocol = proto::port::Proto::Raw as i32;
     assert_eq!(endpoint(grpc).unwrap().workload.ports[0].health, HealthCheck::Grpc);
 }
@@ -232,6 +249,7 @@ fn rejects_invalid_health_checks() {
         change(&mut health);
         rejection_reason(move |m| m.ports[0].health = Some(health))
     };
+
     let both = |h: &mut proto::HealthCheck| (h.grpc, h.http_path) = (true, "/healthz".into());
     assert_eq!(with(both), PhaseReason::BadHealthCheck);
     assert_eq!(with(|h| h.http_path = "healthz".into()), PhaseReason::BadHealthCheck);
@@ -245,15 +263,18 @@ fn rejects_invalid_health_checks() {
 fn validates_tokens_sockets_dependencies() {
     assert_eq!(rejection_reason(|m| m.boot_token = vec![7; 15]), PhaseReason::BadToken);
     assert_eq!(rejection_reason(|m| m.image_digest = "latest".into()), PhaseReason::BadImage);
+
     let too_many = (0..65).map(|n| format!("c{n}")).collect();
     assert_eq!(rejection_reason(|m| m.credentials = too_many), PhaseReason::BadCredential);
     assert_eq!(rejection_reason(|m| m.boot_token = Vec::new()), PhaseReason::BadToken);
     assert_eq!(rejection_reason(|m| m.boot_token = vec![0; 16]), PhaseReason::BadToken);
+
     for file in ["", "../v.sock", "a/v.sock", ".", &"v".repeat(65)] {
         let hybrid = proto::HybridVsock { file: file.into(), ..proto::HybridVsock::default() };
         let backend = Some(ProtoBackend::Hybrid(hybrid));
         assert_eq!(rejection_reason(|m| m.backend = backend), PhaseReason::BadSocket, "{file:?}");
     }
+
     for (host, port, guest_ip) in [
         ("", 1, ""),
         ("DB.t.nova", 1, ""),
@@ -274,9 +295,11 @@ fn reports_all_errors_together() {
     let bad = proto::Endpoint { backend: None, workload_ip: "nowhere".into(), boot_token: Vec::new(), ..message() };
     let rejection = endpoint(bad).expect_err("should be rejected");
     assert_eq!(rejection.reason, PhaseReason::BadIp);
+
     for part in ["nowhere", "boot token has 0 bytes", "has no backend yet"] {
         assert!(rejection.message.contains(part), "{part} in {}", rejection.message);
     }
+
     assert_eq!((rejection.pod.as_str(), rejection.generation), ("pod-a", 1));
 }
 
@@ -315,6 +338,7 @@ fn converts_optional_fields() {
     full.ports[0].protocol = proto::port::Proto::Http as i32;
     full.ports[0].target_port = 0;
     full.ports[0].target_unix = "app.sock".into();
+
     full.ports[0].health = Some(proto::HealthCheck {
         disabled: false,
         http_path: "/healthz".into(),
@@ -323,16 +347,19 @@ fn converts_optional_fields() {
         unhealthy_after: 2,
         ..Default::default()
     });
+
     let spec = endpoint(full).unwrap();
     assert_eq!(spec.state, State::Ready);
     assert_eq!(spec.limits, Limits { max_connections: 5, max_handshakes: 6, ..Limits::default() });
     assert_eq!(spec.limits.destination_connections(), 5, "should default to max_connections");
     assert_eq!(spec.drain_timeout, Duration::from_millis(1500));
+
     let host = Host::parse("db.t.nova").unwrap();
     let guest_ip = "127.0.1.1".parse().ok();
     assert_eq!(spec.dependencies, [Dependency { host, port: 5432, guest_ip }]);
     assert_eq!(spec.workload.ports[0].target, PortTarget::Socket("app.sock".into()));
     assert_eq!(spec.workload.ports[0].health, HealthCheck::Http("/healthz".into()));
+
     let plan =
         HealthPlan { interval: Duration::from_millis(500), timeout: Duration::from_millis(100), unhealthy_after: 2 };
     assert_eq!(spec.health, plan);
@@ -351,6 +378,7 @@ fn validates_limit_ranges() {
     assert_eq!(with(|l| l.max_connections = 100_001), PhaseReason::BadLimit);
     assert_eq!(rejection_reason(|m| m.drain_timeout_ms = Some(3_600_001)), PhaseReason::BadLimit);
     assert_eq!(with(|l| l.close_at_max_lifetime = true), PhaseReason::BadLimit);
+
     let mut good = message();
     good.limits =
         Some(proto::Limits { bytes_per_second: 1, body_timeout_ms: 5, max_lifetime_ms: 7, ..Default::default() });

@@ -54,6 +54,7 @@ pub(super) async fn check(
     } else {
         check_ports(plane.as_ref(), &endpoint, &ports, spec.health.timeout).await
     };
+
     let is_unreachable =
         ports.is_empty() || result.is_err_and(|failure: PortCheckError| failure.reason == Reason::GuestUnreachable);
     let is_gone = is_unreachable && app_timeout(spec.health.timeout, plane.is_gone(&endpoint)).await.unwrap_or(false);
@@ -70,6 +71,7 @@ async fn check_ports(
         let check = app_timeout(check_timeout, plane.check_health(endpoint, port));
         check.await.unwrap_or(Err(Reason::GuestUnreachable.into()))
     };
+
     for (index, port) in ports.iter().copied().enumerate() {
         let Err(HealthError { reason, remedy }) = check_port(port).await else { continue };
         let others = async {
@@ -80,9 +82,11 @@ async fn check_ports(
             }
             false
         };
+
         let others_healthy = index > 0 || app_timeout(check_timeout, others).await.unwrap_or(false);
         return Err(PortCheckError { port: port.port, reason, others_healthy, remedy });
     }
+
     Ok(())
 }
 
@@ -94,6 +98,7 @@ async fn app_timeout<T>(limit: Duration, future: impl Future<Output = T>) -> Opt
     let slice = (limit / TIMEOUT_SLICES).max(Duration::from_micros(1));
     let mut slices = interval_at(Instant::now() + slice, slice);
     slices.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut future = pin!(future);
     for _ in 0..TIMEOUT_SLICES {
         tokio::select! {
@@ -102,6 +107,7 @@ async fn app_timeout<T>(limit: Duration, future: impl Future<Output = T>) -> Opt
             _ = slices.tick() => {}
         }
     }
+
     None
 }
 
@@ -126,6 +132,7 @@ mod tests {
             app.write_u8(0).await.unwrap();
             advance(LIMIT * 3).await;
         }
+
         assert!(check.await.is_some());
     }
 

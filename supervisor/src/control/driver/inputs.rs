@@ -69,6 +69,7 @@ async fn next_desired(service: &mut Option<watch::Receiver<DesiredState>>) -> De
     if changed {
         return desired;
     }
+
     *service = None;
     DesiredState { stop: Some(StopMode::Abort(PhaseReason::Shutdown)), ..desired }
 }

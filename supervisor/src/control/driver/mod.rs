@@ -58,11 +58,13 @@ impl EndpointTask {
         inputs.first_contact = Some(first_contact.map(|()| Event::GuestConnected).boxed());
         let (mut machine, actions) = EndpointStateMachine::new(desired, self.services.timing, &self.now());
         self.execute_all(actions, &mut machine, &mut sockets, &mut inputs);
+
         while !machine.is_terminated() {
             let event = inputs.next(machine.next_timeout(), |svids| self.install_svid(svids)).await;
             let actions = machine.handle(event, &self.now());
             self.execute_all(actions, &mut machine, &mut sockets, &mut inputs);
         }
+
         self.reporter.key().clone()
     }
 
@@ -159,6 +161,7 @@ impl EndpointTask {
     fn open(&self, wanted: &[Port], listen: bool, sockets: &mut Sockets) -> Result<(), OpenError> {
         let plane = self.services.plane.as_ref();
         sockets.ports.bind(plane, &self.endpoint, wanted)?;
+
         if sockets.acceptor.is_none() {
             let acceptor = plane.accept_guest(&self.endpoint).map_err(|error| OpenError {
                 reason: PhaseReason::GuestSocketFailed,
@@ -169,6 +172,7 @@ impl EndpointTask {
             })?;
             sockets.acceptor = Some(acceptor);
         }
+
         if listen { sockets.ports.listen(plane, &self.endpoint) } else { Ok(()) }
     }
 
@@ -196,6 +200,7 @@ impl EndpointTask {
             SvidState::Pending(reason) => SvidStatus::Missing(reason),
             SvidState::Revoked(reason) => SvidStatus::Revoked(reason),
         };
+
         self.endpoint.svid.clear();
         status
     }
@@ -225,6 +230,7 @@ impl EndpointTask {
                 }
             }
         });
+
         let event = released.map(|released| {
             if let Err(error) = released {
                 tracing::warn!(%error, "failed to remove the route of a drained endpoint");

@@ -36,6 +36,7 @@ impl Ports {
             if wanted.contains(&entry.spec) {
                 return true;
             }
+
             if let Some(spec) = wanted.iter().find(|spec| spec.port == entry.spec.port)
                 && entry.is_listening
                 && plane.update_port(endpoint, &entry.spec, spec)
@@ -43,11 +44,14 @@ impl Ports {
                 entry.spec = spec.clone();
                 return true;
             }
+
             if entry.has_listened {
                 plane.close_port(endpoint, &entry.spec);
             }
+
             false
         });
+
         for spec in added {
             // Do this before anything can fail, so that no client stays connected that the new spec would deny.
             plane.supersede(endpoint, spec);
@@ -55,10 +59,12 @@ impl Ports {
                 self.0.push(PortEntry { spec: spec.clone(), bound: None, is_listening: false, has_listened: false });
             }
         }
+
         for entry in self.0.iter_mut().filter(|entry| entry.bound.is_none() && !entry.is_listening) {
             let bound = plane.bind(endpoint, &entry.spec).map_err(|error| bind_error(&entry.spec, "bind", &error))?;
             entry.bound = Some(bound);
         }
+
         Ok(())
     }
 
@@ -83,6 +89,7 @@ impl Ports {
                 Err(error) => result = Err(bind_error(&entry.spec, "listen on", &error)),
             }
         }
+
         result
     }
 

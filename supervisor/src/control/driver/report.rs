@@ -55,6 +55,7 @@ impl StatusReporter {
         if is_unchanged {
             return;
         }
+
         let open_connections = u32::try_from(open).unwrap_or(u32::MAX);
         let status = Status {
             pod: self.key.pod.to_string(),
@@ -64,12 +65,15 @@ impl StatusReporter {
             message: message.to_owned(),
             open_connections,
         };
+
         *last = Some(status.clone());
         drop(last);
+
         tracing::info!(
             endpoint = %self.key, phase = phase.as_str(), reason = reason.as_str(), detail = message,
             open_connections, "endpoint status changed"
         );
+
         let admin_status = EndpointStatus {
             phase: phase.as_str(),
             reason: reason.as_str(),
@@ -77,6 +81,7 @@ impl StatusReporter {
             needs_attention: reason.needs_attention(),
             is_healthy: matches!(phase, Phase::Healthy | Phase::Serving),
         };
+
         // Without a valid SVID, open connections still work but could not be replaced, so they are kept.
         self.endpoint.set_unhealthy(phase == Phase::Unhealthy && reason != PhaseReason::SvidExpired);
         self.endpoint.status.store(Some(Arc::new(admin_status)));

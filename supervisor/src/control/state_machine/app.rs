@@ -61,6 +61,7 @@ impl AppMonitor {
             pending: PendingOperation::Check,
             is_outdated: false,
         };
+
         let check = monitor.check(spec);
         (monitor, check)
     }
@@ -114,6 +115,7 @@ impl AppMonitor {
         if self.pending != PendingOperation::Check {
             return Vec::new();
         }
+
         let is_lost = is_gone && self.guest_seen;
         self.guest_seen |= !is_gone;
         self.health.record(result, &self.spec.health, self.spec.state == nova_model::State::Ready);
@@ -148,13 +150,16 @@ impl AppMonitor {
                 }
             },
         };
+
         self.phase = phase;
         actions.push(Action::Report(phase, reason, message));
+
         if self.is_outdated {
             actions.push(self.check(latest_spec));
         } else {
             self.pending = PendingOperation::Sleep(next_check(now.epoch, now.time, self.health.delay));
         }
+
         actions
     }
 
@@ -175,6 +180,7 @@ impl AppMonitor {
             let message = svid_error.unwrap_or("the SVID expired and was not renewed");
             return Some((self.failure_phase(), PhaseReason::SvidExpired, message.to_owned()));
         }
+
         let spec = &self.spec;
         let (phase, reason, message) = match self.health.state {
             HealthState::Starting(PortCheckError::NO_GUEST) => {
@@ -228,13 +234,16 @@ fn describe_check(spec: &EndpointSpec, failure: PortCheckError) -> String {
     let Some(port) = spec.workload.ports.iter().find(|port| port.port == number) else {
         return format!("port {number}");
     };
+
     let target = match &port.target {
         PortTarget::Tcp(target) => format!("port {target} of its guest (for port {number})"),
         PortTarget::Socket(file) => format!("its socket {file} (for port {number})"),
     };
+
     if !remedy.is_empty() {
         return format!("{target}: {remedy}");
     }
+
     match &port.health {
         HealthCheck::Http(path) => format!("{target} as its health check requires: GET {path} must return 2xx"),
         HealthCheck::Grpc => {
@@ -327,11 +336,13 @@ mod tests {
         let mut health = HealthTracker::new(Duration::from_millis(250));
         health.record(Err(FAILURE), &plan, true);
         assert_eq!(health.state, HealthState::Starting(FAILURE), "no check has succeeded yet");
+
         health.record(Ok(()), &plan, true);
         for failed in 1..=3 {
             health.record(Err(FAILURE), &plan, true);
             assert_eq!(health.state == HealthState::Unhealthy(FAILURE), failed == 3, "{failed}");
         }
+
         health.record(Ok(()), &plan, true);
         health.record(Err(FAILURE), &plan, true);
         assert_eq!(health.state, HealthState::Healthy, "success should reset the failure count");
@@ -347,8 +358,10 @@ mod tests {
                 health.record(Err(partial), &plan, is_ready);
                 assert_eq!(health.state, HealthState::Starting(partial), "the app may still be starting");
             }
+
             health.record(Err(partial), &plan, is_ready);
             assert_eq!(health.state == HealthState::Healthy, is_ready);
+
             health.record(Err(partial), &plan, is_ready);
             assert_eq!(health.state == HealthState::Unhealthy(partial), is_ready);
         }
@@ -361,6 +374,7 @@ mod tests {
         let mut health = HealthTracker::new(Duration::from_millis(250));
         health.record(Err(busy), &plan, true);
         assert_eq!(health.state, HealthState::Starting(busy), "overload does not prove health");
+
         health.record(Ok(()), &plan, true);
         (0..100).for_each(|_| health.record(Err(busy), &plan, true));
         assert_eq!(health.state, HealthState::Healthy);

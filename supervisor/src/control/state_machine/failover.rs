@@ -35,6 +35,7 @@ impl EndpointStateMachine {
                 message.push_str(HANDOVER_SUFFIX);
             }
         }
+
         actions
     }
 
@@ -47,6 +48,7 @@ impl EndpointStateMachine {
             (false, FailoverState::Serving) => FailoverState::Degraded,
             _ => return,
         };
+
         // Insert at the front, because an action with an immediate result must be last.
         self.actions.insert(0, Action::Advertise(is_serving));
     }
@@ -56,16 +58,20 @@ impl EndpointStateMachine {
         if self.desired.stop.is_some() {
             return;
         }
+
         let action = match (self.failover, serves) {
             (FailoverState::Degraded, true) => Action::HandOver,
             (FailoverState::HandedOver, false) => Action::ResumeListening(Arc::clone(&self.desired.spec)),
             _ => return,
         };
+
         self.failover = if serves { FailoverState::HandedOver } else { FailoverState::Degraded };
         if let LifecycleState::Running(app) = &mut self.state {
             app.set_handed_over(serves);
         }
+
         self.actions.push(action);
+
         // Repeat the last report to add or remove the handover suffix.
         if let Some((phase, reason, message)) = self.last_report.clone() {
             self.report(phase, reason, message);

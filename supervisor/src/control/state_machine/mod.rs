@@ -146,6 +146,7 @@ impl EndpointStateMachine {
             last_report: None,
             actions: Vec::new(),
         };
+
         let actions = machine.handle(Event::Desired(desired), now);
         (machine, actions)
     }
@@ -280,6 +281,7 @@ impl EndpointStateMachine {
         if deadline.is_some_and(|deadline| deadline <= now.time) {
             *deadline = None;
         }
+
         let reason = if deadline.is_none() { PhaseReason::SvidTimeout } else { PhaseReason::WaitingForSvid };
         let message = self.svid.error().unwrap_or_default().to_owned();
         self.report(Phase::Waiting, reason, message);
@@ -322,6 +324,7 @@ impl EndpointStateMachine {
         if !matches!(self.state, LifecycleState::FetchingCredentials) {
             return;
         }
+
         self.actions.push(Action::Stage(EndpointStage::EgressOnly));
         self.report(Phase::SvidReady, PhaseReason::Normal, "the app can make outbound calls");
         let (app, check) = AppMonitor::new(&self.desired.spec, &self.timing);

@@ -81,6 +81,7 @@ impl Entries {
             Backend::Vsock { cid } => self.cids.get(cid),
             Backend::Hybrid { .. } | Backend::Uds { .. } => None,
         };
+
         let owners = spec.ips().filter_map(|ip| self.ips.get(&ip)).chain(cid);
         let entries = owners.filter(is_other).filter_map(|pod| self.by_pod.get(pod));
         entries.flat_map(Entry::specs).find(|other| conflict(spec, other).is_some())
@@ -161,6 +162,7 @@ pub(super) fn conflict(spec: &EndpointSpec, owner: &EndpointSpec) -> Option<(Pha
     if let Some(ip) = shared_ip {
         return Some((PhaseReason::IpInUse, format!("{ip} is held {}", held_by())));
     }
+
     match (&spec.guest.backend, &owner.guest.backend) {
         (Backend::Vsock { cid }, Backend::Vsock { cid: other }) if cid == other => {
             Some((PhaseReason::CidInUse, format!("CID {cid} is held {}", held_by())))

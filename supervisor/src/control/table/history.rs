@@ -30,6 +30,7 @@ impl History {
         if self.tombstones.insert(pod.clone(), Tombstone { generation, guest_lost }).is_none() {
             self.insertion_order.push_back(pod);
         }
+
         if self.insertion_order.len() > MAX_TOMBSTONES
             && let Some(oldest) = self.insertion_order.pop_front()
         {
@@ -43,10 +44,12 @@ impl History {
         if spec.generation < tombstone.generation {
             return Err(older_generation(spec, tombstone.generation));
         }
+
         if spec.generation == tombstone.generation && tombstone.guest_lost {
             let message = format!("the guest of generation {} was lost; send a newer generation", tombstone.generation);
             return Err(EndpointError::new(spec, PhaseReason::PresenceLost, message));
         }
+
         Ok(())
     }
 }

@@ -81,6 +81,7 @@ impl AssignmentTable {
             Update::Upsert(row) => self.row(*row, &mut actions),
             Update::Remove(key) => self.remove(&key, &mut actions),
         }
+
         self.retry_parked(&mut actions);
         actions
     }
@@ -91,6 +92,7 @@ impl AssignmentTable {
         let Some(entry) = self.entries.get_mut(&key.pod).filter(|entry| entry.key() == *key) else {
             return actions;
         };
+
         // Drop a successor from an earlier epoch that the source has not mentioned since.
         let next = entry.next().filter(|_| entry.latest.0 == self.epoch).cloned();
         match (next, entry.state) {
@@ -105,6 +107,7 @@ impl AssignmentTable {
             }
             (None, EntryState::Drained | EntryState::Closing) => self.forget(key, &mut actions),
         }
+
         self.retry_parked(&mut actions);
         actions
     }
@@ -131,23 +134,28 @@ impl AssignmentTable {
                 actions.push(Action::Drain(entry.key(), PhaseReason::Shutdown));
             }
         }
+
         actions
     }
 
     fn apply_snapshot(&mut self, epoch: u64, rows: Vec<EndpointResult>, actions: &mut Vec<Action>) {
         self.parked.clear();
+
         // A rejected row counts as present, so that an invalid change does not remove the existing endpoint.
         let present: HashSet<&str> = rows.iter().map(pod_uid).collect();
         let missing = self.entries.iter().filter(|(pod, _)| !present.contains(pod.as_str()));
         let mut missing: Vec<_> = missing.map(|(_, entry)| EndpointKey::from_spec(entry.newest())).collect();
         missing.sort_by(|a, b| a.pod.cmp(&b.pod));
+
         for key in missing {
             self.remove(&key, actions);
         }
+
         if epoch > self.epoch {
             self.epoch = epoch;
             self.history = History::default();
         }
+
         for row in rows {
             self.row(row, actions);
         }
@@ -202,6 +210,7 @@ impl AssignmentTable {
             Some(_) => {}
             None => self.history.check(spec)?,
         }
+
         self.new_generation(spec, actions)
     }
 
@@ -218,6 +227,7 @@ impl AssignmentTable {
             }
             None | Some(_) => self.start(spec.clone(), actions),
         }
+
         Ok(())
     }
 
@@ -227,10 +237,12 @@ impl AssignmentTable {
         if has_started {
             check_in_place(entry, spec)?;
         }
+
         entry.latest = (self.epoch, spec.generation);
         let is_live = entry.state == EntryState::Live;
         let is_changed = entry.spec() != spec;
         self.check_conflict(spec)?;
+
         if !has_started {
             // This generation has not started, so any field may change.
             self.entries.set_next(&spec.pod_uid, Some(spec.clone()));
@@ -244,6 +256,7 @@ impl AssignmentTable {
                 actions.push(Action::Drain(EndpointKey::from_spec(spec), PhaseReason::Requested));
             }
         }
+
         Ok(())
     }
 
@@ -271,6 +284,7 @@ impl AssignmentTable {
             self.history.insert(key, false);
             return;
         }
+
         self.entries.insert(spec.clone(), self.epoch);
         actions.push(Action::Start(spec));
     }
@@ -282,15 +296,18 @@ impl AssignmentTable {
             actions.push(drained(key));
             return;
         };
+
         let version = (self.epoch, key.generation);
         if version < (entry.latest.0, entry.newest().generation) {
             // The key names an old generation that has terminated or is terminating.
             return;
         }
+
         if entry.spec().generation != key.generation {
             entry.removed_successor = Some(key.clone());
             entry.latest = version.max(entry.latest);
         }
+
         let current = entry.key();
         match entry.state {
             // A source that wants open connections to finish sends DRAINING first.

@@ -23,18 +23,22 @@ pub(super) fn check_in_place(entry: &Entry, spec: &EndpointSpec) -> Result<(), E
         ("backend", current.guest.backend != new.guest.backend && current.state != State::Pending),
         ("boot_token", current.guest.boot_token != new.guest.boot_token && current.state != State::Pending),
     ];
+
     if let Some((field, _)) = changed.into_iter().find(|(_, changed)| *changed) {
         let message = format!("{field} cannot change within generation {}; send a newer generation", new.generation);
         return Err(EndpointError::new(spec, PhaseReason::ImmutableField, message));
     }
+
     if entry.state != EntryState::Live && spec.state != State::Draining {
         let message = format!("generation {} is already draining; send a newer generation", new.generation);
         return Err(EndpointError::new(spec, PhaseReason::DrainingAlready, message));
     }
+
     if spec.state < current.state {
         let message = format!("generation {} is already ready and cannot return to pending", new.generation);
         return Err(EndpointError::new(spec, PhaseReason::InvalidTransition, message));
     }
+
     Ok(())
 }
 

@@ -72,16 +72,19 @@ impl Secret {
         if secret.len() < MIN_SECRET_LEN {
             return None;
         }
+
         let mut encodings = vec![
             Zeroizing::new(secret.to_vec()),
             Zeroizing::new(hex::encode(secret).into_bytes()),
             Zeroizing::new(hex::encode_upper(secret).into_bytes()),
         ];
+
         // Form URL encoding writes a space as `+`.
         encodings.push(Zeroizing::new(secret.iter().map(|byte| if *byte == b' ' { b'+' } else { *byte }).collect()));
         for offset in 0..3 {
             encodings.extend(base64_patterns(secret, offset));
         }
+
         encodings.sort_unstable_by(|a, b| a.as_slice().cmp(b.as_slice()));
         encodings.dedup();
         Some(Self { encodings })
@@ -108,6 +111,7 @@ fn base64_patterns(secret: &[u8], offset: usize) -> [Zeroizing<Vec<u8>>; 2] {
     let mut text = Zeroizing::new(vec![0; offset]);
     text.reserve_exact(secret.len());
     text.extend_from_slice(secret);
+
     let range = (8 * offset).div_ceil(6)..8 * text.len() / 6;
     let trim = |encoded: String| {
         let encoded = Zeroizing::new(encoded);

@@ -53,18 +53,21 @@ impl EchoScanner {
             self.withheld = 0;
             return Err(EchoError);
         }
+
         let previously_withheld = self.withheld;
         self.withheld = if is_last {
             0
         } else {
             self.secret.partial_match_len(&self.window).min(previously_withheld + chunk.len())
         };
+
         let end = self.window.len() - self.withheld;
         let output = if previously_withheld == 0 {
             chunk.slice(..chunk.len() - self.withheld)
         } else {
             Bytes::copy_from_slice(&self.window[self.window.len() - previously_withheld - chunk.len()..end])
         };
+
         let retain = self.secret.max_partial_match_len().max(self.withheld);
         let discard = self.window.len().saturating_sub(retain);
         self.window.drain(..discard);

@@ -24,6 +24,7 @@ fn is_detected(file: &str, form: &CredentialForm, text: &str) -> bool {
         (http::header::CONTENT_TYPE, HeaderValue::from_static("text/plain")),
         (http::header::LOCATION, HeaderValue::from_str(text).unwrap()),
     ]);
+
     let found = secret_for(file, form).is_some_and(|secret| secret.appears_in_headers(&headers));
     let found_in_body = scan_chunked(file, form, text.as_bytes(), 1).is_err();
     assert_eq!(found, found_in_body, "{text}: bytewise body scan disagrees with header scan");
@@ -41,6 +42,7 @@ fn scan_chunked(file: &str, form: &CredentialForm, body: &[u8], length: usize) -
             Err(EchoError) => return Err(output),
         }
     }
+
     output.extend_from_slice(&scanner.finish());
     Ok(output)
 }
@@ -90,6 +92,7 @@ fn detects_basic_password() {
     ] {
         assert!(detects("user:password>?", text), "{text}");
     }
+
     assert!(detects("user:short", "Basic dXNlcjpzaG9ydA=="), "user and password together are long enough");
     assert!(!detects("user:password>?", r#"{"user": "user"}"#), "the user name is not secret");
     assert!(is_detected("token s3cr3t-of-mine", &header(), r#"{"token": "s3cr3t-of-mine"}"#));
@@ -117,12 +120,14 @@ fn ignores_unsent_and_short_values() {
     for field in ["s3cr3t", "another value", "", "%", "100%", "a\\", "&amp", "%zz\\u12&#;"] {
         assert!(!is_detected("s3cr3t & more", &query(), field), "{field}");
     }
+
     assert!(!is_detected("short", &query(), "in short"));
     let keys =
         r#"{"access_key_id": "AKIDEXAMPLE", "secret_access_key": "wJalrXUtn/FEMI", "session_token": "sess-99ab17"}"#;
     let signed = CredentialForm::Sigv4 { region: "r".to_owned(), service: "s".to_owned() };
     assert!(is_detected(keys, &signed, "token sess-99ab17"));
     assert!(!is_detected(keys, &signed, "Credential=AKIDEXAMPLE/20150830"), "the access key ID is not secret");
+
     let long_term = r#"{"access_key_id": "AKIDEXAMPLE", "secret_access_key": "wJalrXUtn/FEMI"}"#;
     assert!(secret_for(long_term, &signed).is_none(), "a signature does not contain the secret key");
 }
@@ -136,10 +141,12 @@ fn releases_only_short_prefix() {
         let output = String::from_utf8(output).unwrap();
         assert!(!output.contains("sk_li"), "{length}: {output}");
     }
+
     let mut scanner = EchoScanner::new(Arc::new(secret_for("sk_live_0123456789", &CredentialForm::Bearer).unwrap()));
     for chunk in ["event: s\n\n", "ends in s", "sk_l", " and more text"].map(Bytes::from) {
         assert_eq!(scanner.scan(&chunk, false), Ok(chunk), "a short prefix must not be withheld");
     }
+
     assert_eq!(scanner.scan(&Bytes::from("a sk_live_01"), false), Ok(Bytes::from("a ")));
     assert!(scanner.is_withholding());
     assert_eq!(scanner.scan(&Bytes::from("2 is another one"), false), Ok(Bytes::from("sk_live_012 is another one")));

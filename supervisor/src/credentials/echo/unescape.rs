@@ -43,24 +43,29 @@ impl Unescaped {
         let mut offsets = source_offset.map(|_| Vec::with_capacity(text.len()));
         let mut changed = false;
         let mut pos = 0;
+
         let mut record_offsets = |range: std::ops::Range<usize>| {
             if let Some((offsets, source_offset)) = offsets.as_mut().zip(source_offset) {
                 offsets.extend(range.map(source_offset));
             }
         };
+
         while let Some(rest) = text.get(pos..).filter(|rest| !rest.is_empty()) {
             let plain = memchr::memchr3(b'%', b'\\', b'&', rest).unwrap_or(rest.len());
             bytes.extend_from_slice(&rest[..plain]);
             record_offsets(pos..pos + plain);
             pos += plain;
+
             let Some(escape) = text.get(pos..).filter(|rest| !rest.is_empty()) else { break };
             let (decoded, length) = match parse_escape(escape) {
                 Escape::Complete(decoded, length) => (decoded, length),
                 Escape::Literal => (char::from(escape[0]), 1),
                 Escape::Incomplete => break,
             };
+
             changed |= length > 1;
             let mut utf8 = [0; 4];
+
             // `%` escapes a single byte; the other escapes name a character.
             let decoded = if escape[0] == b'%' {
                 utf8[0] = u8::try_from(u32::from(decoded)).unwrap_or_default();
@@ -68,10 +73,12 @@ impl Unescaped {
             } else {
                 decoded.encode_utf8(&mut utf8).as_bytes()
             };
+
             bytes.extend_from_slice(decoded);
             decoded.iter().for_each(|_| record_offsets(pos..pos + 1));
             pos += length;
         }
+
         changed.then_some(Self { bytes, offsets })
     }
 }
@@ -128,6 +135,7 @@ fn parse_entity(rest: &[u8]) -> Escape {
             rest.len() < MAX_ESCAPE_LEN - 1 && rest.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'#');
         return if is_prefix { Escape::Incomplete } else { Escape::Literal };
     };
+
     let decoded = match &rest[..end] {
         b"amp" => Some('&'),
         b"lt" => Some('<'),

@@ -65,6 +65,7 @@ impl Injection<'_> {
         let is_header =
             |name: &String| CredentialForm::is_allowed_header(name) && HeaderName::from_bytes(name.as_bytes()).is_ok();
         let text = credential.value.text();
+
         // Servers disagree on how to interpret header bytes outside printable ASCII.
         let is_printable = text.is_some_and(|text| text.iter().all(|byte| (b' '..=b'~').contains(byte)));
         match form {
@@ -88,6 +89,7 @@ impl Injection<'_> {
         if !Self::is_compatible(self.credential, self.form) {
             return Err(InjectionError::Form);
         }
+
         let text = self.credential.value.text().unwrap_or_default();
         match self.form {
             CredentialForm::Header { header } => {
@@ -153,10 +155,12 @@ impl Injection<'_> {
         for name in &sigv4::REPLACED_HEADERS {
             remove_all_spellings(&mut head.headers, name);
         }
+
         if let Some(query) = head.uri.query().and_then(sigv4::without_presignature) {
             let path = head.uri.path().to_owned();
             set_target(head, &[&path, if query.is_empty() { "" } else { "?" }, &query])?;
         }
+
         reject_placeholders(head)?;
         match sigv4::payload_hash(&head.headers, service)? {
             Some(payload) => {
@@ -198,12 +202,14 @@ fn replace_parameter(head: &mut Parts, parameter: &str, text: &[u8]) -> Result<B
     let other_params: Vec<&str> =
         query.split('&').filter(|pair| !pair.is_empty() && !is_parameter(pair, parameter)).collect();
     let rest = other_params.join("&");
+
     if placeholder::find_in_headers(&head.headers).is_some()
         || contains_placeholder(path)
         || contains_placeholder(&rest)
     {
         return Err(InjectionError::Placeholder);
     }
+
     let escaped = encode::for_query(text);
     let escaped = std::str::from_utf8(&escaped).map_err(|_| InjectionError::Form)?;
     let separator = if rest.is_empty() { "" } else { "&" };
@@ -227,10 +233,12 @@ fn set_target(head: &mut Parts, parts: &[&str]) -> Result<(), InjectionError> {
     if length > MAX_TARGET_LEN {
         return Err(InjectionError::HeadSize);
     }
+
     let mut target = Zeroizing::new(Vec::with_capacity(length));
     for part in parts {
         target.extend_from_slice(part.as_bytes());
     }
+
     let mut uri = std::mem::take(&mut head.uri).into_parts();
     uri.path_and_query =
         Some(PathAndQuery::from_maybe_shared(Bytes::from_owner(target)).map_err(|_| InjectionError::Form)?);

@@ -23,6 +23,7 @@ pub(super) fn substitute_head(
     let mut budget = GrowthBudget::for_head(head);
     let header_names = points.header.iter().filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok());
     let header_values: Vec<_> = header_names.map(|name| (take_header(&mut head.headers, &name), name)).collect();
+
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
     let (path, query) = target.split_once('?').map_or((&*target, None), |(path, query)| (path, Some(query)));
     let SubstitutedQuery { untouched, substituted } = match query {
@@ -31,20 +32,24 @@ pub(super) fn substitute_head(
         }
         _ => SubstitutedQuery { untouched: query.map(str::to_owned).into_iter().collect(), substituted: None },
     };
+
     if placeholder::find_in_headers(&head.headers).is_some()
         || [path].into_iter().chain(untouched.iter().map(String::as_str)).any(contains_placeholder)
     {
         return Err(InjectionError::Placeholder);
     }
+
     if let Some(query) = substituted {
         set_target(head, &[path, "?", &query])?;
     }
+
     for (values, header_name) in header_values {
         for value in values {
             let value = substitute_header(&header_name, value, (name, text), &mut budget)?;
             head.headers.append(&header_name, value);
         }
     }
+
     body_action(&head.headers, points)
 }
 
@@ -67,6 +72,7 @@ fn substitute_header(
         budget.charge(substituted.len().saturating_sub(decoded.len()).div_ceil(3))?;
         return encode::secret_header(b"Basic ", Zeroizing::new(STANDARD.encode(&*substituted)).as_bytes());
     }
+
     let substituted = budget.substitute(value.as_bytes(), secret)?;
     substituted.map_or(Ok(value), |substituted| encode::secret_header(b"", &substituted))
 }
@@ -118,6 +124,7 @@ fn substitute_query(
     let escaped = encode::for_query(text);
     let mut untouched = Vec::new();
     let mut has_any = false;
+
     // Allocate the final size up front, so that no reallocation leaves a copy of the secret.
     let growth = query.matches(placeholder::PREFIX).count() * escaped.len();
     let mut output = Zeroizing::new(String::with_capacity(query.len() + growth.min(budget.0)));
@@ -125,10 +132,12 @@ fn substitute_query(
         if index > 0 {
             output.push('&');
         }
+
         let substituted = match parameters.iter().any(|parameter| is_parameter(pair, parameter)) {
             true => budget.substitute(pair.as_bytes(), (name, &escaped))?,
             false => None,
         };
+
         match substituted.as_deref().map(|substituted| std::str::from_utf8(substituted)) {
             Some(Ok(substituted)) => {
                 has_any = true;
@@ -141,6 +150,7 @@ fn substitute_query(
             }
         }
     }
+
     Ok(SubstitutedQuery { untouched, substituted: has_any.then_some(output) })
 }
 

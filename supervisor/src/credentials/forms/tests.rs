@@ -50,6 +50,7 @@ fn replaces_app_supplied_value() {
         ("x_api_key", "own"),
         ("x.api.key", "own"),
     ];
+
     let basic = format!("Basic {}", STANDARD.encode("user:pass"));
     for (form, value, name, expected) in [
         (CredentialForm::Bearer, "token", "authorization", "Bearer token"),
@@ -61,6 +62,7 @@ fn replaces_app_supplied_value() {
         let result = Injection { credential: &credential, form: &form, now: SystemTime::UNIX_EPOCH }.apply(&mut head);
         assert_eq!(result, Ok(BodyAction::Pass));
         assert_eq!(header_values(&head, name), [expected], "{form:?}");
+
         let is_replaced = |other: &str| !head.headers.contains_key(other);
         assert!(
             name != "x-api-key" || (is_replaced("x_api_key") && is_replaced("x.api.key")),
@@ -69,6 +71,7 @@ fn replaces_app_supplied_value() {
         assert!(head.headers[name].is_sensitive(), "{form:?}: HPACK must not index the value");
         assert!(!format!("{head:?}").contains(expected), "{form:?}");
     }
+
     for (target, expected) in [
         ("/a", "/a?key=hunter2%2F%22x%22%20%26%20y"),
         ("/a?key=own&b=c&k%65y=own&key", "/a?b=c&key=hunter2%2F%22x%22%20%26%20y"),
@@ -117,6 +120,7 @@ fn substitutes_at_each_listed_point() {
     assert_eq!(header_values(&request, "authorization"), [format!("Bearer {SECRET}")]);
     assert_eq!(header_values(&request, "x-api-key"), [SECRET]);
     assert!(request.uri.query().unwrap().starts_with("token=hunter2"));
+
     let mut request = head("/", &[("user-agent", "nova_credential_key")]);
     assert_eq!(inject(&form, &mut request), Err(InjectionError::Placeholder));
 }
@@ -133,6 +137,7 @@ fn rejects_misplaced_placeholder() {
         head("/a", &[("x-other", "nova_credential_other")]),
         head("/a", &[("x-other", "nova_credential_")]),
     ];
+
     let forms = [
         CredentialForm::Bearer,
         header_form(),
@@ -140,6 +145,7 @@ fn rejects_misplaced_placeholder() {
         placeholder_form(Some("x-api-key"), None, &[]),
         placeholder_form(None, Some("key"), &[BodyKind::Json]),
     ];
+
     for form in &forms {
         for case in &misplaced {
             let mut head = case.clone();
@@ -147,15 +153,18 @@ fn rejects_misplaced_placeholder() {
             assert!(!format!("{:?} {}", header_values(&head, "x-api-key"), head.uri).contains("hunter2"));
         }
     }
+
     let in_basic = head("/a", &[("authorization", &basic)]);
     for form in [header_form(), placeholder_form(Some("x-api-key"), None, &[])] {
         assert_eq!(inject(&form, &mut in_basic.clone()), Err(InjectionError::Placeholder), "{form:?}");
     }
+
     // At the declared injection point, but naming another credential.
     for other in ["nova_credential_other", "nova_credential_key nova_credential_other", "nova_credential_key2"] {
         let result = inject(&placeholder_form(Some("x-api-key"), None, &[]), &mut head("/a", &[("x-api-key", other)]));
         assert_eq!(result, Err(InjectionError::Placeholder), "{other}");
     }
+
     // An app that must supply a value may use a placeholder, since that value is replaced anyway.
     let mut own = head("/a?key=nova_credential_key", &[("x-api-key", "nova_credential_key")]);
     own.uri = Uri::from_static("/a");
@@ -175,10 +184,12 @@ fn rejects_growth_beyond_limits() {
         assert_eq!(substitute(300, 1 << 30).err(), Some(InjectionError::BodySize));
         assert_eq!(substitute(256, 1 << 20).err(), Some(InjectionError::BodySize));
     }
+
     let basic = |count| format!("Basic {}", STANDARD.encode(format!("u:{}", many(count))));
     let few = many(17);
     let too_many = many(18);
     let four = many(4);
+
     let basic_few = basic(13);
     let basic_too_many = basic(14);
     for (target, headers, fits) in [
@@ -218,6 +229,7 @@ fn substitutes_in_declared_body_kinds() {
         let form = placeholder_form(None, None, &[BodyKind::Json, BodyKind::Form, BodyKind::Text]);
         let mut head = head("/", &[("content-type", content_type), ("content-length", "1"), ("trailer", "x")]);
         assert_eq!(inject(&form, &mut head), Ok(BodyAction::Substitute(kind)), "{content_type}");
+
         let credential = credential();
         let now = SystemTime::UNIX_EPOCH;
         let injection = Injection { credential: &credential, form: &form, now };
@@ -225,13 +237,16 @@ fn substitutes_in_declared_body_kinds() {
         assert_eq!(&*result, expected.as_bytes());
         assert_eq!(header_values(&head, "content-length"), [expected.len().to_string()]);
         assert!(!head.headers.contains_key("trailer"));
+
         let foreign = injection.substitute_body(&mut head, kind, b"nova_credential_other".to_vec(), 1024);
         assert_eq!(foreign.as_deref(), Ok(&b"nova_credential_other"[..]));
     }
+
     let form = placeholder_form(None, None, &[BodyKind::Json]);
     for (content_type, expected) in [("text/plain", BodyAction::Pass), ("multipart/form-data", BodyAction::Pass)] {
         assert_eq!(inject(&form, &mut head("/", &[("content-type", content_type)])), Ok(expected));
     }
+
     let compressed = &[("content-type", json), ("content-encoding", "gzip")];
     assert_eq!(inject(&form, &mut head("/", compressed)), Err(InjectionError::BodyEncoding));
 }
@@ -265,6 +280,7 @@ fn rejects_non_ascii_header_value() {
     for form in [CredentialForm::Bearer, header_form(), header] {
         assert!(!Injection::is_compatible(&credential, &form), "{form:?}");
     }
+
     for form in [query_form(), placeholder_form(None, Some("key"), &[BodyKind::Json])] {
         assert!(Injection::is_compatible(&credential, &form), "{form:?}");
     }

@@ -62,6 +62,7 @@ impl ChunkSigner {
         let Some(end) = memchr::memchr(b'\n', &rest[..rest.len().min(MAX_TEXT)]) else {
             return (rest.len() < MAX_TEXT).then_some(0);
         };
+
         let line = std::str::from_utf8(&rest[..end]).ok()?.trim_end_matches('\r');
         let (algorithm, digests, length) = if let Some(trailers) = &mut self.trailers {
             let Some(signature) = line.strip_prefix("x-amz-trailer-signature:") else {
@@ -79,6 +80,7 @@ impl ChunkSigner {
             self.trailers = (size == 0).then(String::new);
             ("PAYLOAD", format!("{}\n{}", sha256_hex(b""), sha256_hex(&chunk[..size])), length)
         };
+
         let line_end = start + line.len();
         let text = format!("AWS4-HMAC-SHA256-{algorithm}\n{}\n{}\n{digests}", self.context, self.previous);
         self.previous = hex::encode(&*hmac_sha256(&self.key, &text));
@@ -121,6 +123,7 @@ mod tests {
             "0055627c9e194cb4542bae2aa5492e3c1575bbb81b612b7d234b86a503ef5497",
             "b6c6ea8a5354eaf15b3cb7646744f4275b71ea724fed81ceb9323e279d449df9",
         ];
+
         let with_trailer = [
             "106e2a8a18243abcf37539882f36619c00e2dfc72633413f02d3b74544bfeb8e",
             "b474d8862b1487a5145d686f57f013e54db672cee1c953b3010fb58501ef5aa2",
@@ -128,6 +131,7 @@ mod tests {
             "2ca2aba2005185cf7159c6277faf83795951dd77a3a99e6e65d5c9f85863f992",
             "d81f82fc3505edab99d459891051a732e8730629a2e4a59689829ca17fe2e435",
         ];
+
         let dummy = "0".repeat(64);
         for (chain, read_size) in [(&plain[..], 7), (&plain, 1 << 20), (&with_trailer, 7), (&with_trailer, 1 << 20)] {
             let mut signer = signer(chain[0]);

@@ -102,12 +102,14 @@ pub(super) fn sign(
     let time: String =
         humantime::format_rfc3339_seconds(now).to_string().chars().filter(|c| !"-:".contains(*c)).collect();
     head.headers.insert(DATE, HeaderValue::from_str(&time).ok()?);
+
     if let Some(session) = &keys.session {
         head.headers.insert(TOKEN, encode::secret_header(b"", session).ok()?);
     }
     if is_s3(service) {
         head.headers.insert(CONTENT_HASH, HeaderValue::from_str(&payload.0).ok()?);
     }
+
     let scope = format!("{}/{region}/{service}/aws4_request", time.get(..8)?);
     let (request, names) = canonical_request(head, payload, is_s3(service), is_signed);
     let signature = signature(&request, &time, &scope, keys);
@@ -143,11 +145,13 @@ fn canonical_request(
     // HTTP/2 carries the host in `:authority` instead.
     let authority = head.uri.authority().filter(|_| !names.contains(header::HOST.as_str()));
     names.extend(authority.map(|_| header::HOST.as_str()));
+
     // Sign the wire form, since some characters are escaped only to fit into a `Uri`.
     let [path, query] = [head.uri.path(), head.uri.query().unwrap_or_default()].map(unescape_target);
     let path = canonical_path(&path, encode_once);
     let query = canonical_query(&query);
     let signed_headers = names.iter().copied().collect::<Vec<_>>().join(";");
+
     // Allocate once, because a reallocation would leave copies of the token behind. An invalid UTF-8 byte expands to
     // three.
     let headers_len: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + 3 * value.len() + 2).sum();
@@ -159,6 +163,7 @@ fn canonical_request(
     for part in [head.method.as_str(), "\n", &path, "\n", &query, "\n"] {
         text.push_str(part);
     }
+
     for name in names {
         text.push_str(name);
         text.push(':');
@@ -168,9 +173,11 @@ fn canonical_request(
         }
         text.push('\n');
     }
+
     for part in ["\n", &signed_headers, "\n", &payload.0] {
         text.push_str(part);
     }
+
     debug_assert!(text.len() <= capacity, "canonical request outgrew its buffer");
     (text, signed_headers)
 }
@@ -203,6 +210,7 @@ fn canonical_query(query: &str) -> String {
         let decoded: Vec<u8> = percent_decode_str(&text.replace('+', " ")).collect();
         percent_encode(&decoded, encode::ESCAPED).to_string()
     };
+
     let params = query.split('&').filter(|param| !param.is_empty());
     let pairs = params.map(|param| param.split_once('=').unwrap_or((param, "")));
     let mut pairs: Vec<_> = pairs.map(|(name, value)| (encode(name), encode(value))).collect();

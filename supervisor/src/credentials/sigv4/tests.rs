@@ -30,9 +30,11 @@ fn sign_all_headers(mut head: Parts, session: &str, body: &[u8]) -> String {
     let credential = credential(session);
     let keys = credential.value.keys().unwrap();
     head.headers.insert(DATE, HeaderValue::from_static("20150830T123600Z"));
+
     if let Some(session) = &keys.session {
         head.headers.insert(TOKEN, HeaderValue::from_bytes(session).unwrap());
     }
+
     let (request, _) = canonical_request(&head, &PayloadHash::from_body(body), true, |_| true);
     let scope = "20150830/us-east-1/service/aws4_request";
     signature(&request, "20150830T123600Z", scope, keys)
@@ -46,9 +48,11 @@ fn matches_aws_test_suite() {
         ("content-length", "13"),
         ("x-amz-content-sha256", "9095672bbd1f56dfc5b65f3e153adc8731a4a654192329106275f4c7b24d0b6e"),
     ];
+
     let unreserved = "/-._~0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let single = [("my-header1", "value1")];
     let spaces = [("my-header1", " value1"), ("my-header2", " \"a   b   c\"")];
+
     for (target, expected) in [
         ("/", "5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31"),
         ("/?Param1=value1", "a67d582fa61cc504c4bae71f336f98b97f1ea3c7a6bfe1b6e45aec72011b9aeb"),
@@ -63,6 +67,7 @@ fn matches_aws_test_suite() {
     ] {
         assert_eq!(sign_all_headers(head("GET", target, &[]), "", b""), expected, "{target}");
     }
+
     for (method, headers, session, body, expected) in [
         ("GET", &spaces[..], "", "", "acc3ed3afb60bb290fc8d2dd0098b9911fcaa05412b367055dee359757a9c736"),
         ("GET", &[], session, "", "07ec1639c89043aa0e3e2de82b96708f198cceab042d4a97044c66dd9f74e7f8"),
@@ -90,6 +95,7 @@ fn replaces_signature_and_hides_secrets() {
     assert_eq!(header_value("x-amz-content-sha256"), "UNSIGNED-PAYLOAD");
     assert_eq!(head.headers.get_all("x-amz-date").iter().count(), 1);
     assert!(head.headers["authorization"].is_sensitive() && head.headers["x-amz-security-token"].is_sensitive());
+
     let debug = format!("{head:?}");
     assert!(!debug.contains("wJalr") && !debug.contains("SESSION") && !debug.contains("Signature"), "{debug}");
 }

@@ -75,12 +75,14 @@ impl VaultClient {
         if response.status == StatusCode::OK {
             return parse_secret(&response.body);
         }
+
         // A proxy's error page says nothing about the secret. A truncated body may be the store's, and a deletion must
         // not depend on the size of the secret's metadata.
         let is_from_proxy = !response.is_truncated && ErrorResponse::parse(&response.body).is_none();
         if is_unavailable(response.status) || is_from_proxy {
             return Err(self.unavailable(response.status));
         }
+
         match response.status {
             StatusCode::NOT_FOUND => {
                 let remedy = "write the value there, or correct [credentials] path";
@@ -109,11 +111,13 @@ impl VaultClient {
         let unavailable = |message: String| VaultError::Unavailable(format!("{}: {message}", self.address()));
         let request = Request::builder().method(method).uri(format!("/v1/{path}")).body(body);
         let mut request = request.map_err(|error| unavailable(error.to_string()))?;
+
         // Vault Agent and Vault Proxy can require this header as protection against request forgery.
         request.headers_mut().insert("x-vault-request", HeaderValue::from_static("true"));
         if let Some(token) = token {
             request.headers_mut().insert("x-vault-token", token.clone());
         }
+
         self.0.send(request, FETCH_LIMITS).await.map_err(|error| match error {
             // Not an outage: the writer of one oversized secret must not be able to block other secrets.
             FetchError::TooLarge(_) => VaultError::InvalidValue(InvalidCredentialError::TooLong),
@@ -139,11 +143,13 @@ impl VaultClient {
         if token.is_none() || ErrorResponse::is_invalid_token(response) {
             return token.is_some();
         }
+
         let denial = async |token| {
             let response = self.send(Method::GET, LOOKUP_SELF_PATH, token, Bytes::new()).await.ok()?;
             (response.status == StatusCode::FORBIDDEN && ErrorResponse::parse(&response.body).is_some())
                 .then_some(response)
         };
+
         // Vault distinguishes an invalid token from one that lacks permission, but OpenBao does not. Probing with a
         // bogus token reveals which behavior applies.
         let bogus = HeaderValue::from_static("none");
@@ -210,8 +216,10 @@ mod tests {
     fn parses_secret_without_quoting_it() {
         let text = parse_fields(r#"{"value": "s3\"cr3t", "owner": "team"}"#).unwrap();
         assert_eq!(text.text(), Some(&b"s3\"cr3t"[..]));
+
         let keys = parse_fields(r#"{"access_key_id": "a", "secret_access_key": "b", "session_token": "c"}"#).unwrap();
         assert!(keys.text().is_none() && keys.keys().is_some_and(|keys| keys.id == "a" && keys.session.is_some()));
+
         for (fields, expected) in [
             ("null", "no string field"),
             (r#"{"password": "hunter2"}"#, "no string field"),
@@ -240,6 +248,7 @@ mod tests {
                 _ => (404, ""),
             })
         });
+
         let client = VaultClient::new(&config);
         for (path, is_rejected) in [
             ("never", true),
@@ -283,8 +292,10 @@ mod tests {
             let body = serde_json::json!({"errors": errors}).to_string();
             ErrorResponse::parse(body.as_bytes()).unwrap().redacted_message("aGVhZA.Y2xhaW1z.c2lnbmVk")
         };
+
         let nbf_error = "error validating token: invalid not before (nbf) claim";
         assert_eq!(message(&[nbf_error]).as_deref(), Some(nbf_error));
+
         let multi_line = message(&["1 error occurred:\n\t* denied\n\n", "b"]);
         assert_eq!(multi_line.as_deref(), Some("1 error occurred: * denied ; b"));
         assert_eq!(message(&["bad signature c2lnbmVk"]), None);

@@ -20,6 +20,7 @@ pub(super) fn serve(handler: Handler) -> (tempfile::TempDir, VaultConfig) {
             tokio::spawn(serve_connection(stream, handler));
         }
     });
+
     let transport = ServiceTransport::Unix(socket);
     let config = VaultConfig {
         url: ServiceUrl { transport, authority: "localhost".to_owned(), path: "/".to_owned() },
@@ -40,10 +41,12 @@ async fn serve_connection(mut stream: UnixStream, handler: Handler) {
             return;
         }
     }
+
     let head = String::from_utf8_lossy(&head);
     let Some((status, body)) = handler(head.split(' ').nth(1).unwrap_or_default()) else {
         return std::future::pending().await;
     };
+
     let response = format!("HTTP/1.1 {status} -\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     // The client may have disconnected.
     let _sent = stream.write_all(response.as_bytes()).await;

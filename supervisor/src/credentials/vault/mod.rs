@@ -94,6 +94,7 @@ impl VaultSource {
                  credential was never fetched or has not been refreshed for {max_stale}"
             )
         });
+
         let describe_entry = |(key, entry): (&CacheKey, &CacheEntry)| {
             let CacheKey { tenant, workload, name } = key;
             entry.error.as_ref().map(|error| format!("credential {name} of {workload}.{tenant}: {error}"))
@@ -171,6 +172,7 @@ impl CredentialSource for VaultSource {
                 let identity = Arc::clone(&identity);
                 let work = move || async move { refresh::run(&vault, &endpoints, identity).await };
                 let Err(error) = secrets::run("credentials", work).await else { return };
+
                 // Report it like a store outage. The next thread continues with the cached values.
                 self.publish(&Cache { store_error: Some(error.to_string()), ..Cache::clone(&self.cache.load()) });
                 tokio::time::sleep(schedule::MIN_RETRY_DELAY.min(self.config.refresh)).await;
@@ -216,6 +218,7 @@ mod tests {
         let names = BTreeSet::from(["db".to_owned()]);
         let mut fetched = vault.wait_for_fetch(&workload, &names);
         assert!(poll!(&mut fetched).is_pending());
+
         let error = Some("not found".to_owned());
         let no_value = CacheEntry { value: None, fetched_at: Instant::now(), is_missing: true, error };
         vault.publish(&Cache { entries: [(CacheKey::new(&workload, "db"), no_value)].into(), store_error: None });

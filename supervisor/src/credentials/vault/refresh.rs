@@ -24,6 +24,7 @@ const SLOW_ROUND_THRESHOLD: Duration = Duration::from_secs(2);
 pub(super) async fn run(vault: &VaultSource, endpoints: &EndpointTable, identity: Arc<dyn IdentitySource>) {
     let client = VaultClient::new(&vault.config);
     let mut session = VaultSession::new(vault.config.login.clone(), identity);
+
     let mut cache = Cache::clone(&vault.cache.load());
     let mut schedule = RefreshSchedule::new(vault.config.refresh, Instant::now());
     loop {
@@ -37,9 +38,11 @@ pub(super) async fn run(vault: &VaultSource, endpoints: &EndpointTable, identity
             }
             changed = true;
         }
+
         if changed {
             vault.publish(&cache);
         }
+
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = vault.token_changed.notified() => schedule.refresh_by(Instant::now()),
@@ -72,9 +75,11 @@ async fn fetch_round(
         cache.store_error = token_error;
         return round.keys.iter().cloned().collect();
     }
+
     let was_available = !round.is_full && cache.store_error.is_none();
     let started = tokio::time::Instant::now();
     let mut store_error = token_error.clone();
+
     let mut errors = Vec::new();
     let mut is_available = false;
     for batch in round.keys.chunks(MAX_CONCURRENT_REQUESTS) {
@@ -83,6 +88,7 @@ async fn fetch_round(
             let path = key.path(&vault.config.path);
             async move { client.read(&path, token).await }
         });
+
         let results = join_all(requests).await;
         let mut token_invalid = false;
         for (key, result) in batch.iter().zip(results) {
@@ -94,11 +100,14 @@ async fn fetch_round(
                 }
             }
         }
+
         let outage = errors.first().filter(|_| !is_available && !was_available);
         store_error = outage.map(|(_, message)| message.clone()).or_else(|| token_error.clone());
+
         if started.elapsed() >= SLOW_ROUND_THRESHOLD {
             cache.store_error.clone_from(&store_error);
         }
+
         vault.publish(cache);
         if token_invalid && !is_available {
             // The remaining requests would fail with this token too.
@@ -106,15 +115,18 @@ async fn fetch_round(
             break;
         }
     }
+
     cache.store_error = store_error;
     let failed = if is_available {
         errors.iter().map(|(key, _)| key.clone()).collect()
     } else {
         round.keys.iter().cloned().collect()
     };
+
     if is_available || was_available {
         errors.into_iter().for_each(|(key, message)| cache.record_failure(&key, message));
     }
+
     failed
 }
 
@@ -136,6 +148,7 @@ impl Cache {
             Some(entry) => (entry.value.clone(), entry.fetched_at),
             None => (None, Instant::now()),
         };
+
         let entry = match result {
             Ok(value) => {
                 let value = Some(Arc::new(Credential::new(&key.name, value, previous.as_deref())));
@@ -151,6 +164,7 @@ impl Cache {
             }
             Err(error) => return Err(error),
         };
+
         self.entries.insert(key.clone(), entry);
         Ok(())
     }
@@ -196,11 +210,13 @@ mod tests {
         let vault = VaultSource::new(config);
         let mut round = full_round("quick", MAX_CONCURRENT_REQUESTS);
         round.keys.push(key("slow"));
+
         let first_values = async {
             while vault.cache.load().entries.len() < MAX_CONCURRENT_REQUESTS {
                 tokio::task::yield_now().await;
             }
         };
+
         tokio::select! {
             biased;
             () = first_values => {}
@@ -211,6 +227,7 @@ mod tests {
     #[tokio::test]
     async fn failing_paths_do_not_block_others() {
         let (_dir, config) = fake::serve(|path| Some(if path.contains("/bad-") { (429, "") } else { (200, SECRET) }));
+
         // More than one batch of failing keys, ahead of the good one.
         let mut round = full_round("bad", 2 * MAX_CONCURRENT_REQUESTS);
         round.keys.push(key("good"));
@@ -225,11 +242,13 @@ mod tests {
         let (_dir, config) = fake::serve(|_| None);
         let vault = VaultSource::new(config);
         let round = full_round("slow", 2 * MAX_CONCURRENT_REQUESTS);
+
         let reported = async {
             while vault.cache.load().store_error.is_none() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
+
         tokio::select! {
             biased;
             () = reported => {}
@@ -246,6 +265,7 @@ mod tests {
             assert!(cache.update(&key, result).is_ok());
             cache.entries[&key].clone()
         };
+
         let good = update("s3cr3t");
         let bad = update("");
         assert!(bad.value.is_some() && bad.error.is_some());

@@ -53,9 +53,11 @@ impl RefreshSchedule {
                 self.failures.remove(key);
             }
         }
+
         if round.is_full {
             self.next_refresh = now + self.refresh;
         }
+
         if self.failures.is_empty() {
             self.retry_delay = MIN_RETRY_DELAY.min(self.refresh);
         } else if !failed.is_empty() {
@@ -86,6 +88,7 @@ mod tests {
         let now = Instant::now();
         let all = BTreeSet::from([key("a"), key("b")]);
         let mut schedule = RefreshSchedule::new(REFRESH, now);
+
         let mut cache = Cache::default();
         let failing = BTreeSet::from([key("a")]);
         let mut run_at = |schedule: &mut RefreshSchedule, seconds: u64| {
@@ -97,6 +100,7 @@ mod tests {
             Some(round.keys.iter().map(|key| key.tenant.to_string()).collect::<String>())
         };
         assert_eq!(run_at(&mut schedule, 0).as_deref(), Some("ab"));
+
         let rounds: Vec<(u64, String)> = (1..=60).filter_map(|at| Some((at, run_at(&mut schedule, at)?))).collect();
         let expected = [(5, "a"), (15, "a"), (30, "ba"), (60, "ba")].map(|(at, keys)| (at, keys.to_owned()));
         assert_eq!(rounds, expected);

@@ -90,6 +90,7 @@ impl VaultSession {
             let remedy = "write only the token to the file";
             VaultError::Unavailable(format!("{} does not contain a valid token: {remedy}", file.display()))
         };
+
         let value = secret_header(b"", value.trim_ascii()).map_err(|_| invalid())?;
         if value.is_empty() {
             return Err(invalid());
@@ -97,6 +98,7 @@ impl VaultSession {
         if self.token() == Some(&value) && !self.is_due() {
             return Ok(None);
         }
+
         let body = Bytes::from_static(b"{}");
         let response = client.send(Method::POST, "auth/token/renew-self", Some(&value), body).await?;
         let renew_at = match response.status {
@@ -118,6 +120,7 @@ impl VaultSession {
         if self.token.is_some() && !self.is_due() {
             return Ok(None);
         }
+
         let audience = client.address();
         let svid = self.identity.fetch_own_token(&audience).await;
         let svid = svid.map_err(|error| VaultError::Unavailable(error.to_string()))?;
@@ -127,6 +130,7 @@ impl VaultSession {
             .map_err(|error| VaultError::Unavailable(error.to_string()))?;
         let path = format!("auth/{mount}/login");
         let response = client.send(Method::POST, &path, None, Bytes::from_owner(login)).await?;
+
         if response.status.is_client_error() {
             let remedy = format!(
                 "check that role {role:?} exists there, with bound_audiences {audience:?} and the \
@@ -136,6 +140,7 @@ impl VaultSession {
             let detail = detail.map(|detail| format!(" ({detail})")).unwrap_or_default();
             return Err(VaultError::Unavailable(format!("{path} returned {}{detail}: {remedy}", response.status)));
         }
+
         let auth = parse_auth(&response.body).ok_or_else(|| client.unavailable(response.status))?;
         let value =
             secret_header(b"", auth.client_token.as_bytes()).map_err(|_| client.unavailable(response.status))?;

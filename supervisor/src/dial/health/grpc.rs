@@ -28,12 +28,14 @@ pub(super) async fn check(stream: GuestStream, authority: &str) -> Result<(), Re
         .initial_window_size(WINDOW_SIZE)
         .initial_connection_window_size(WINDOW_SIZE)
         .max_header_list_size(u32::try_from(MessageLimits::default().head_bytes).unwrap_or(u32::MAX));
+
     let (sender, connection) = builder.handshake::<_, Bytes>(stream).await.map_err(check_failed)?;
     let drive_connection = async {
         // If the connection ends, `call_check` fails too and reports the error.
         let _ = connection.await;
         pending::<()>().await;
     };
+
     tokio::select! {
         biased;
         result = call_check(sender, authority) => result.map_err(check_failed)?,
@@ -47,15 +49,18 @@ async fn call_check(sender: SendRequest<Bytes>, authority: &str) -> Result<Resul
         .version(Version::HTTP_2)
         .header("content-type", "application/grpc")
         .header("te", "trailers");
+
     // Workload IDs are valid host names, so this should not fail.
     let Ok(request) = request.body(()) else { return Ok(Err(Reason::GuestRefused)) };
     let (response, mut body): (_, SendStream<Bytes>) = sender.ready().await?.send_request(request, false)?;
     body.send_data(REQUEST, true)?;
+
     let (head, mut body) = response.await?.into_parts();
     let is_grpc = head.headers.get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
     if head.status != StatusCode::OK || !is_grpc || !is_status_ok(&head.headers).unwrap_or(true) {
         return Ok(Err(Reason::GuestRefused));
     }
+
     let Some(message) = read_body(&mut body).await? else { return Ok(Err(Reason::GuestRefused)) };
     let status = body.trailers().await?.and_then(|trailers| is_status_ok(&trailers));
     let is_serving = status == Some(true) && single_message(&message).is_some_and(health::is_serving);
@@ -79,6 +84,7 @@ async fn read_body(body: &mut RecvStream) -> Result<Option<Vec<u8>>, h2::Error> 
         // Fails only if the stream is closed, in which case the window no longer matters.
         let _ = body.flow_control().release_capacity(data.len());
     }
+
     Ok(Some(message))
 }
 

@@ -16,6 +16,7 @@ const MAX_RESPONSE_LEN: usize = 16 * 1024;
 pub(super) async fn check(mut stream: GuestStream, host: &str, path: &str) -> Result<(), Reason> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     write_and_flush(&mut stream, request.as_bytes()).await.map_err(check_failed)?;
+
     let mut response = Vec::with_capacity(256);
     while response.len() < MAX_RESPONSE_LEN {
         let eof = stream.read_buf(&mut response).await.map_err(check_failed)? == 0;
@@ -25,6 +26,7 @@ pub(super) async fn check(mut stream: GuestStream, host: &str, path: &str) -> Re
             ParsedStatus::Final(_) | ParsedStatus::Incomplete | ParsedStatus::Invalid => break,
         }
     }
+
     Err(Reason::GuestRefused)
 }
 
@@ -43,22 +45,27 @@ fn parse_status(mut response: &[u8], eof: bool) -> ParsedStatus {
             let start = &b"HTTP/1."[..response.len().min(7)];
             return if response.starts_with(start) { ParsedStatus::Incomplete } else { ParsedStatus::Invalid };
         };
+
         let code = match line {
             [b'H', b'T', b'T', b'P', b'/', b'1', b'.', b'0'..=b'9', b' ', code @ ..] => code,
             _ => return ParsedStatus::Invalid,
         };
+
         let code = str::from_utf8(code).ok().filter(|code| code.bytes().all(|byte| byte.is_ascii_digit()));
         let Some(code) = code.and_then(|code| code.parse().ok()) else { return ParsedStatus::Invalid };
+
         match rest.first() {
             Some(b' ' | b'\r' | b'\n') => {}
             None if eof => {}
             None => return ParsedStatus::Incomplete,
             Some(_) => return ParsedStatus::Invalid,
         }
+
         // Skip interim responses, which have no body. A 101 is final, since no HTTP follows it.
         if !matches!(code, 100 | 102..=199) {
             return ParsedStatus::Final(code);
         }
+
         let Some(next) = skip_head(rest) else { return ParsedStatus::Incomplete };
         response = next;
     }
@@ -97,6 +104,7 @@ mod tests {
         ] {
             assert_eq!(parse_status(response.as_bytes(), false), expected, "{response:?}");
         }
+
         assert_eq!(parse_status(b"HTTP/1.1 200", true), ParsedStatus::Final(200), "EOF should complete the line");
     }
 }

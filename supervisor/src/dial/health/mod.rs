@@ -29,16 +29,19 @@ async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result
         // An app that expects the PROXY protocol rejects connections without the header.
         write_and_flush(&mut stream, &proxy_v2::LOCAL).await.map_err(check_failed)?;
     }
+
     let host = match spec.guest.backend {
         // The conventional host name for HTTP over a Unix socket.
         Backend::Uds { .. } => "localhost",
         Backend::Vsock { .. } | Backend::Hybrid { .. } => spec.workload.id.as_str(),
     };
+
     match &port.health {
         HealthCheck::Connect | HealthCheck::Disabled => {}
         HealthCheck::Http(path) => http::check(stream, host, path).await?,
         HealthCheck::Grpc => grpc::check(stream, host).await?,
     }
+
     Ok(())
 }
 

@@ -65,6 +65,7 @@ impl HttpUpstream {
         let io = GatedIo::client(PrefixedStream::monitored(stream, SendBacklog::default()), limits);
         let gate = io.handle();
         let mut builder = http1::Builder::new();
+
         // Header names from HTTP/1 keep their case. Our own and those from HTTP/2 get Title-Case, which some servers
         // require.
         builder.max_buf_size(limits.buffer_bytes()).preserve_header_case(true).title_case_headers(true);
@@ -73,6 +74,7 @@ impl HttpUpstream {
             log_cause!(&error, "upstream HTTP/1 handshake failed");
             Reason::UpstreamClosed
         })?;
+
         // The task ends when the sender is dropped, the upstream closes or upgrades, or its certificate is no longer
         // trusted. hyper returns only the errors that it could not pass to an exchange.
         let task_lease = lease.clone();
@@ -87,10 +89,12 @@ impl HttpUpstream {
             }
             drop(task_lease);
         };
+
         let span = tracing::debug_span!(
             "upstream",
             addr = peer.as_ref().map(|peer| tracing::field::display(peer.address.addr()))
         );
+
         tokio::task::spawn_local(memory::with_new_account(task.instrument(span)));
         Ok(Self { kind: UpstreamKind::Http1 { sender, gate, lease, callee }, pinned_to: None, peer, expires_at })
     }
@@ -171,6 +175,7 @@ impl HttpUpstream {
         if self.is_distrusted() {
             return (Reason::UpstreamIdentity, "");
         }
+
         let rejection = match &self.kind {
             UpstreamKind::Http1 { gate, .. } => gate.rejection(),
             UpstreamKind::Http2 { .. } => None,
@@ -243,6 +248,7 @@ pub async fn send(
     let address = upstream.peer.as_ref().map(|peer| Arc::clone(&peer.address));
     let _pending = address.as_ref().map(Address::start_call);
     let probed = address.as_ref().filter(|address| address.is_ejected());
+
     let mut copy = None;
     let sent = match &mut upstream.kind {
         UpstreamKind::Http1 { sender, gate, callee, .. } => {
@@ -254,6 +260,7 @@ pub async fn send(
             send_http2(connection, (request, &mut copy), on_interim, timeout, was_idle).await
         }
     };
+
     match sent.as_ref().map(|response| upstream.refusal(response.headers())) {
         Ok(Some(reason @ Reason::CalleeUnavailable)) => {
             address.inspect(|address| address.eject(reason, "", Instant::now()));
@@ -263,6 +270,7 @@ pub async fn send(
         Ok(None) => probed.into_iter().for_each(|address| address.report_success()),
         Err(_) => {}
     }
+
     sent.map_err(|failure| match failure {
         SendError::Failed(Reason::UpstreamClosed, _) if upstream.is_distrusted() => {
             SendError::Failed(Reason::UpstreamIdentity, "")
@@ -286,29 +294,36 @@ async fn send_http1(
             return Err(SendError::Unsent(request));
         }
     }
+
     version::to_http1(&mut request).map_err(|reason| SendError::Failed(reason, ""))?;
     if let Some(copy) = &mut copy {
         **copy = Some(RetryCopy::from_request(&mut request));
     }
+
     let on_interim = on_interim.clone();
     hyper::ext::on_informational(&mut request, move |response| on_interim(response.status(), response.headers()));
+
     let response = pin!(sender.try_send_request(*request));
     let mut error = match timeout.run(response).await {
         Some(Ok(response)) => return Ok(response.map(UpstreamBody::Http1)),
         Some(Err(error)) => error,
         None => return Err(SendError::Failed(Reason::UpstreamTimeout, "")),
     };
+
     log_cause!(error.error(), "upstream HTTP/1 request failed");
     if let Some(request) = error.take_message() {
         return Err(SendError::Unsent(Box::new(request)));
     }
+
     if let Some(rejection) = gate.rejection() {
         let (reason, detail) = rejection_reason(rejection);
         return Err(SendError::Failed(reason, detail));
     }
+
     if is_out_of_memory(error.error()) {
         return Err(SendError::Failed(Reason::LimitMemory, ""));
     }
+
     Err(ExchangeFailureKind::Closed.into_send_failure(copy.and_then(Option::take), was_idle))
 }
 
@@ -323,6 +338,7 @@ async fn send_http2(
     *copy = Some(RetryCopy::from_request(&mut request));
     let last_stream_id = connection.last_stream_id();
     let mut response = pin!(send_request(connection.sender(), connection.streams(), request, on_interim));
+
     // Most responses arrive within this time, which avoids creating the other timers.
     let response = match tokio::time::timeout(ZERO_STREAMS_TIMEOUT.min(timeout.duration), response.as_mut()).await {
         Ok(response) => Some(response),
@@ -335,9 +351,11 @@ async fn send_http2(
             }
         },
     };
+
     if response.is_some() {
         connection.on_response();
     }
+
     match response {
         Some(Ok(response)) => Ok(response),
         Some(Err(Http2SendError::Unsent(request))) => Err(SendError::Unsent(request)),

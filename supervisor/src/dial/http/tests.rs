@@ -50,21 +50,26 @@ async fn times_out_early_at_zero_stream_limit() {
         let (meter, timer) = &Default::default();
         let timeout = ResponseTimeout { duration: Duration::from_hours(1), meter, timer };
         let sending = send(&mut first, grpc_request(), &ignore_interim, &timeout, false);
+
         let responding = async {
             app.read_exact(&mut [0; 24]).await.unwrap();
             read_until_headers(&mut app).await;
             app.write_all(&RESPONSE).await.unwrap();
         };
         assert!(tokio::join!(sending, responding).0.is_ok());
+
         // The second request reserves a stream, but the app lowers its stream limit to zero before the request is sent.
         let mut second = pool.checkout(needs).unwrap();
         app.write_all(&NO_MORE_STREAMS).await.unwrap();
+
         while pool.checkout(needs).is_some() {
             tokio::task::yield_now().await;
         }
+
         let started = Instant::now();
         let sent = send(&mut second, grpc_request(), &ignore_interim, &timeout, true).await;
         assert!(matches!(sent, Err(SendError::Failed(Reason::UpstreamTimeout, ""))));
+
         // The request's own timeout is far longer than this test's.
         assert!(started.elapsed() >= ZERO_STREAMS_TIMEOUT, "{:?}", started.elapsed());
     };

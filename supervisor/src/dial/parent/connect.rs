@@ -36,6 +36,7 @@ pub(in crate::dial) async fn open_tunnel(
         send_connect(&mut stream, &files, host, port).await?;
         Ok(stream)
     };
+
     let result = tokio::time::timeout(TUNNEL_TIMEOUT, handshake).await.unwrap_or(Err(TunnelError::Timeout));
     result.map_err(|error| {
         tracing::debug!(proxy = parent.name(), %addr, detail = error.detail(), "failed to open a tunnel through the proxy");
@@ -90,6 +91,7 @@ async fn send_connect(stream: &mut Stream, files: &ProxyFiles, host: &str, port:
     let request = connect_request(files, host, port);
     let sent = write_and_flush(stream, &request).await;
     sent.inspect_err(|error| log_cause!(error, "failed to send CONNECT")).map_err(|_| TunnelError::Closed)?;
+
     let head = read_head(stream).await?;
     match parse_status(&head).ok_or(TunnelError::Malformed)? {
         200..=299 => Ok(()),
@@ -104,14 +106,17 @@ fn connect_request(files: &ProxyFiles, host: &str, port: u16) -> Zeroizing<Vec<u
     let needs_brackets = host.contains(':') && !host.starts_with('[');
     let authority = if needs_brackets { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     let login = files.login.as_ref().map_or(&[][..], |login| login.encoded());
+
     // Allocate once, because a reallocation would leave copies of the login behind.
     let mut request = Zeroizing::new(Vec::with_capacity(2 * authority.len() + login.len() + 128));
     request.extend_from_slice(format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n").as_bytes());
+
     if !login.is_empty() {
         request.extend_from_slice(b"Proxy-Authorization: Basic ");
         request.extend_from_slice(login);
         request.extend_from_slice(b"\r\n");
     }
+
     request.extend_from_slice(b"\r\n");
     request
 }
@@ -123,16 +128,19 @@ async fn read_head(stream: &mut Stream) -> Result<Vec<u8>, TunnelError> {
         if head.len() == MAX_HEAD_LEN {
             return Err(TunnelError::Malformed);
         }
+
         match stream.read_u8().await.inspect_err(|error| log_cause!(error, "failed to read CONNECT response")) {
             Ok(byte) => head.push(byte),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(TunnelError::Malformed),
             Err(_) => return Err(TunnelError::Closed),
         }
+
         // Fail early on a non-HTTP response, which might never end.
         if !head.starts_with(b"HTTP/1.".get(..head.len().min(7)).unwrap_or_default()) {
             return Err(TunnelError::Malformed);
         }
     }
+
     Ok(head)
 }
 

@@ -17,9 +17,11 @@ impl ProxyLogin {
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         let is_printable = std::str::from_utf8(line).is_ok_and(|line| !line.chars().any(char::is_control));
         let has_user = line.iter().position(|byte| *byte == b':').is_some_and(|colon| colon > 0);
+
         if line.len() > MAX_LINE_LEN || !is_printable || !has_user {
             return None;
         }
+
         // Allocate once, because a reallocation would leave copies behind.
         let mut encoded = Zeroizing::new(vec![0; line.len().div_ceil(3) * 4]);
         let length = STANDARD.encode_slice(line, &mut encoded).ok()?;
@@ -42,6 +44,7 @@ mod tests {
         for good in [&b"user:pass"[..], b"user:pass\n", b"user:pass\r\n"] {
             assert_eq!(encoded(good).as_deref(), Some(&b"dXNlcjpwYXNz"[..]));
         }
+
         assert!(encoded(b"user:").is_some() && encoded("us\u{e9}r:a:b".as_bytes()).is_some());
         for bad in [&b""[..], b"\n", b"user", b":pass", b"a:b\nc:d", b"a:b\0", b"a:\xff", &[b'a'; 600]] {
             assert!(encoded(bad).is_none(), "{bad:?}");

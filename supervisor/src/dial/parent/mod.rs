@@ -124,6 +124,7 @@ impl Dialer {
         } else {
             Self::check_proxied_name(parent.name(), host, target, caller).await?;
         }
+
         let url = &parent.config.url;
         // A configured proxy may have a private address, like a target named in a rule, but never that of one of our
         // own listeners.
@@ -220,6 +221,7 @@ impl ProxyFiles {
         } else {
             None
         };
+
         let login = match &config.credential {
             None => None,
             Some(path) => {

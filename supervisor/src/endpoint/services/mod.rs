@@ -70,6 +70,7 @@ impl Services {
         if let Some(name) = self.by_cluster_ip.get(&address) {
             return self.by_name.get(name).map(|service| Match { service, pod: None }).into_iter().collect();
         }
+
         let Some(names) = self.by_pod_ip.get(&address) else { return Vec::new() };
         let start: Arc<str> = format!("{tenant}/").into();
         let end: Arc<str> = format!("{tenant}0").into();
@@ -106,6 +107,7 @@ impl Services {
         let service = |name: &str, tenant: &str| self.by_name.get(format!("{tenant}/{name}").as_str());
         let whole = |service| Match { service, pod: None };
         let pod = |service, label| Some(Match { service, pod: Some(Host::parse(label).ok()?) });
+
         let qualified = name.strip_suffix(&self.suffix).or_else(|| name.strip_suffix(".svc"));
         let mut labels = qualified.unwrap_or(name).split('.');
         match (labels.next()?, labels.next(), labels.next(), labels.next()) {
@@ -124,11 +126,13 @@ impl Services {
     fn insert(&mut self, service: Service) {
         self.remove(&service.name);
         service.cluster_ips.iter().for_each(|ip| self.by_cluster_ip.insert(*ip, Arc::clone(&service.name)));
+
         for ip in service.pod_ips() {
             let mut names = self.by_pod_ip.remove(&ip).unwrap_or_default();
             Arc::make_mut(&mut names).insert(Arc::clone(&service.name));
             self.by_pod_ip.insert(ip, names);
         }
+
         self.by_name.insert(Arc::clone(&service.name), Arc::new(service));
     }
 
@@ -140,6 +144,7 @@ impl Services {
                 self.by_cluster_ip.remove(ip);
             }
         }
+
         for ip in service.pod_ips() {
             let mut names = self.by_pod_ip.remove(&ip).unwrap_or_default();
             Arc::make_mut(&mut names).remove(name);

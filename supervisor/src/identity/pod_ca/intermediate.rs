@@ -39,16 +39,19 @@ impl Intermediate {
         let mut certificates = pem::certificates(&origin, &read(chain, FileAccess::Public)?)?;
         let secret = pem::private_key(&display_path(key), &read(key, FileAccess::Secret)?)?;
         let key = EcKey::from_pkcs8(&secret).map_err(|error| invalid(error.to_string()))?;
+
         let root = certificates.pop().filter(|_| !certificates.is_empty());
         let root = root.ok_or_else(|| invalid("it contains only one certificate".to_owned()))?;
         if !is_self_issued(&root) {
             return Err(invalid("its last certificate is not a root".to_owned()));
         }
+
         let (issuer, issuer_expiry) = load_issuer(&certificates[0], key).map_err(|error| invalid(error.to_string()))?;
         let not_after = certificates.iter().chain([&root]).filter_map(leaf::not_after).fold(issuer_expiry, Ord::min);
         if not_after <= SystemTime::now() {
             return Err(invalid("one of its certificates has expired".to_owned()));
         }
+
         let intermediate = Self { issuer, chain: certificates, root, not_after };
         intermediate
             .self_test()

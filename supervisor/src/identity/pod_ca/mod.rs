@@ -134,6 +134,7 @@ impl Component for PodCaIssuer {
         let expiry = intermediate.as_deref().map(|intermediate| intermediate.not_after);
         let Some(expiry) = expiry.filter(|expiry| *expiry < now + EXPIRY_WARNING_PERIOD) else { return Vec::new() };
         let expiry = humantime::format_rfc3339_seconds(expiry);
+
         vec![format!(
             "[interception] the intermediate or a CA above it expires at {expiry}: replace the chain and \
              key; no restart is needed"
@@ -147,11 +148,13 @@ impl Component for PodCaIssuer {
     fn reload(&self) -> Result<(), BoxError> {
         let Some([chain, key]) = &self.files else { return Ok(()) };
         let new = Intermediate::read(chain, key).map_err(IntermediateReloadError)?;
+
         // Notify guests only if the certificates actually changed.
         if self.intermediate.load().as_deref().is_none_or(|old| old.chain != new.chain || old.root != new.root) {
             self.intermediate.store(Some(Arc::new(new)));
             self.version.send_modify(|version| *version += 1);
         }
+
         Ok(())
     }
 }
@@ -166,6 +169,7 @@ impl PodCa {
     ) -> Result<Self, IdentityError> {
         let names = minimal_subtrees(names);
         let key = EcKey::generate()?;
+
         let not_after = created_at + lifetime;
         let not_after = intermediate.map_or(not_after, |intermediate| intermediate.not_after.min(not_after));
         let params = ca_params(workload, &names, created_at - BACKDATE, not_after)?;
@@ -235,6 +239,7 @@ impl PodCa {
         if !self.covers(host) || self.is_invalid_at(now) {
             return Err(IdentityError::NotCovered { host: host.to_owned() });
         }
+
         let key = EcKey::generate()?;
         let not_after = self.not_after.min(now + LEAF_LIFETIME);
         let params = leaf_params(host, now - BACKDATE, not_after)?;

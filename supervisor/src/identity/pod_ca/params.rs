@@ -41,6 +41,7 @@ pub(super) fn ca_params(
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
+
     params.name_constraints = Some(NameConstraints {
         permitted_subtrees: names.iter().cloned().map(GeneralSubtree::DnsName).collect(),
         // IP addresses would be unconstrained without a subtree of their own type.
@@ -49,6 +50,7 @@ pub(super) fn ca_params(
             GeneralSubtree::IpAddress(CidrSubnet::V6([0; 16], [0; 16])),
         ],
     });
+
     Ok(params)
 }
 

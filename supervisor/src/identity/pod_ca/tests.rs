@@ -33,9 +33,11 @@ fn enforces_name_constraints() {
         assert_eq!(pod_ca.covers(host), covered, "{host}");
         assert_eq!(pod_ca.issue(host).is_ok_and(|leaf| verify(&pod_ca, &leaf).is_ok()), covered, "{host}");
     }
+
     // The certificate enforces the constraints too, so clients reject a leaf that bypassed our own check.
     let wider = PodCa { names: names(&["test"]), ..ca(&["api.test"]) };
     assert!(verify(&wider, &wider.issue("api.test").unwrap()).is_ok());
+
     let forged = wider.issue("evil.test").unwrap();
     assert!(matches!(verify(&wider, &forged), Err(webpki::Error::NameConstraintViolation)));
 }
@@ -68,6 +70,7 @@ fn warns_before_expiry() {
     let now = SystemTime::now();
     assert!(!pod_ca.expires_soon(now + 82 * 24 * HOUR));
     assert!(pod_ca.expires_soon(now + 84 * 24 * HOUR));
+
     let pod_ca = PodCaIssuer::self_signed(8 * HOUR).create_ca("x", &names(&["api.test"]), SystemTime::now()).unwrap();
     assert!(!pod_ca.expires_soon(now + 6 * HOUR));
     assert!(pod_ca.expires_soon(now + 8 * HOUR));
@@ -144,6 +147,7 @@ fn rejects_unusable_intermediate() {
     let root = test_ca("root", None, BasicConstraints::Unconstrained);
     let good = test_ca("good", Some(&root.issuer), BasicConstraints::Constrained(1));
     let short = test_ca("short", Some(&root.issuer), BasicConstraints::Constrained(0));
+
     let unrelated = test_ca("unrelated", None, BasicConstraints::Unconstrained);
     let expired = root.reissued_until(2021);
     for (chain, key, mode, expected) in [
@@ -158,6 +162,7 @@ fn rejects_unusable_intermediate() {
         let error = open(chain, key, mode).map(|_| ()).expect_err(expected);
         assert!(error.contains(expected), "{expected}: {error}");
     }
+
     assert!(open(&[&good, &root], &good.key, 0o400).is_ok_and(|ca_issuer| ca_issuer.has_operator_root()));
 }
 
@@ -167,6 +172,7 @@ fn honors_intermediate_name_constraints() {
     let mut params = params("corp", BasicConstraints::Constrained(1));
     let permitted_subtrees = vec![GeneralSubtree::DnsName("corp.test".to_owned())];
     params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+
     let corp = sign(params, Some(&root.issuer), KeyPair::generate().unwrap());
     let ca_issuer = open(&[&corp, &root], &corp.key, 0o400).unwrap();
     for (host, is_trusted) in [("api.corp.test", true), ("api.test", false)] {
@@ -180,6 +186,7 @@ fn keeps_intermediate_after_failed_reload() {
     let root = test_ca("root", None, BasicConstraints::Unconstrained);
     let good = test_ca("good", Some(&root.issuer), BasicConstraints::Constrained(1));
     let short = test_ca("short", Some(&root.issuer), BasicConstraints::Constrained(0));
+
     let files = IntermediateFiles::new(&[&good, &root], &good.key, 0o400);
     let ca_issuer = files.open().unwrap();
     let now = SystemTime::now();
@@ -194,6 +201,7 @@ fn keeps_intermediate_after_failed_reload() {
         let pod_ca = ca_issuer.create_ca("x", &names(&["api.test"]), SystemTime::now()).unwrap();
         assert!(verify(&pod_ca, &pod_ca.issue("api.test").unwrap()).is_ok());
     }
+
     files.write(&[&good, &root], &good.key, 0o400);
     assert!(ca_issuer.reload().is_ok() && ca_issuer.warnings(now).is_empty());
 }
@@ -216,16 +224,20 @@ fn rotates_intermediate_and_root() {
     files.write(&[&two, &root], &two.key, 0o400);
     ca_issuer.reload().unwrap();
     assert!(!cell.uses_current_intermediate(&ca_issuer));
+
     renew();
     let second = signer();
     assert!(second.chain[1] != first.chain[1] && second.trust_anchor == first.trust_anchor);
     assert!(cell.uses_current_intermediate(&ca_issuer));
+
     files.write(&[&three, &other], &three.key, 0o400);
     ca_issuer.reload().unwrap();
     renew();
     assert!(Arc::ptr_eq(&signer(), &second), "apps trust only the old root");
+
     let snapshot = cell.snapshot(now);
     assert_eq!(snapshot.pem().matches("BEGIN CERTIFICATE").count(), 2, "the guest should trust both roots");
+
     cell.confirm(&snapshot);
     assert!(Arc::ptr_eq(&signer(), &second), "the old CA should sign until it expires");
     assert!(cell.signer("api.test", second.not_after()).is_none_or(|next| next.trust_anchor != second.trust_anchor));
@@ -244,6 +256,7 @@ fn keeps_first_root_after_rollback() {
     let [[one, root], [two, other]] = two_roots();
     let files = IntermediateFiles::new(&[&one, &root], &one.key, 0o400);
     let ca_issuer = files.open().unwrap();
+
     let cell = PodCaCell::default();
     let now = SystemTime::now();
     let signers = [(&one, &root), (&two, &other), (&one, &root)].map(|(intermediate, root)| {
@@ -272,6 +285,7 @@ fn covers_names_added_during_root_install() {
     let snapshot = cell.snapshot(now);
     renew(&["api.test", "later.test"]);
     assert!(cell.signer("later.test", now).is_none(), "the guest trusts only the old root");
+
     cell.confirm(&snapshot);
     assert!(cell.signer("later.test", now).is_some());
 }

@@ -40,13 +40,16 @@ impl DevSource {
         if !is_dev {
             return Err(IdentityError::DevOutsideDevMode);
         }
+
         let roots = Arc::new(ca.roots()?);
         let bundles = TrustBundles::new(TrustDomain::new(DEV_TRUST_DOMAIN)?, Arc::clone(&roots));
+
         tracing::warn!(
             trust_domain = DEV_TRUST_DOMAIN,
             "identities come from the embedded dev CA: anyone who controls this process can impersonate any \
              workload; never use it outside a lab"
         );
+
         Ok(Self { ca, roots, bundles: watch::Sender::new(Arc::new(bundles)), subscribers: Subscribers::default() })
     }
 
@@ -115,6 +118,7 @@ mod tests {
             tenant: "t".parse().unwrap(),
             pod_uid: "pod-x".parse().unwrap(),
         };
+
         let svid = source.issue(&request).unwrap();
         let now = SystemTime::now();
         assert!(!is_due(&svid, now));

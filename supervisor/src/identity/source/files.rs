@@ -58,6 +58,7 @@ impl FilesSource {
             let local = self.trust_domain.to_string();
             return Err(IdentityError::ForeignDomain { requested: request.spiffe_id.clone(), local });
         }
+
         let IdentityRequest { workload, tenant, .. } = request;
         let nested = Some(self.dir.join(format!("{tenant}/{workload}.crt"))).filter(|path| path.exists());
         let certificate = nested.unwrap_or_else(|| self.dir.join(format!("{workload}.{tenant}.crt")));
@@ -77,6 +78,7 @@ impl FilesSource {
             all_ok = bundle_error.is_none();
             self.bundle_error.store(bundle_error.map(|error| Arc::new(error_chain::format_error_chain(&error))));
         }
+
         self.subscribers.update_all(|request, previous| {
             if reason == ReloadReason::Retry && matches!(previous, SvidState::Ready { update_error: None, .. }) {
                 return None;
@@ -85,6 +87,7 @@ impl FilesSource {
             all_ok &= matches!(current, SvidState::Ready { update_error: None, .. });
             current.differs_from(previous).then_some(current)
         });
+
         all_ok
     }
 

@@ -56,12 +56,14 @@ impl IdentityConfig {
             SOURCE_KEYS.iter().for_each(|(_, keys)| section.ignore(keys));
             return None;
         };
+
         let (selected, others): (Vec<_>, Vec<_>) = SOURCE_KEYS.iter().partition(|(name, _)| *name == source);
         let selected_keys: Vec<&str> = selected.iter().flat_map(|(_, keys)| *keys).copied().collect();
         for (name, keys) in others {
             let keys: Vec<&str> = keys.iter().filter(|key| !selected_keys.contains(key)).copied().collect();
             section.reject_without(&keys, &format!("source = \"{name}\""));
         }
+
         match source {
             "dev" => {
                 if !is_dev {
@@ -71,6 +73,7 @@ impl IdentityConfig {
                         "set mode = \"dev\" in [node] for a lab, or source = \"spire\" or \"files\"",
                     );
                 }
+
                 // 0 to 2 are the standard streams.
                 let ca_fd = section.optional("ca_fd", value::id(3..=65_535)).and_then(|fd| i32::try_from(fd).ok());
                 Some(Self::Dev { ca_fd, bundle_out: section.optional_file("bundle_out") })
@@ -133,10 +136,12 @@ pub fn parse_trust_domain(value: &DeValue<'_>) -> ParseResult<String> {
         let remedy = "use the trust domain of your own CA, or set source = \"dev\" in a lab";
         return Err(InvalidValueError::new(format!("{text:?} is reserved for the dev identity source"), remedy));
     }
+
     let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'.' | b'-' | b'_');
     if (1..=255).contains(&text.len()) && text.bytes().all(is_allowed) {
         return Ok(text.to_owned());
     }
+
     let remedy = "use 1 to 255 characters from a-z, 0-9, '.', '-' and '_'";
     Err(InvalidValueError::new(format!("{text:?} is not a trust domain"), remedy))
 }

@@ -96,6 +96,7 @@ impl AddressSet {
     pub(crate) fn set_replicas(&self, resolved: &[SocketAddr], forbidden: Vec<UpstreamDialError>) -> Vec<Arc<Address>> {
         let mut new: HashSet<_> = resolved.iter().collect();
         let mut state = lock(&self.state);
+
         // The remaining addresses keep their order, so that each still gets its turn.
         state.addresses.extract_if(.., |address| !new.remove(&address.addr)).for_each(|left| left.retire());
         let added = resolved.iter().filter(|addr| new.remove(addr)).take(MAX_ADDRESSES - state.addresses.len());
@@ -137,6 +138,7 @@ impl AddressSet {
         let len = state.addresses.len();
         let in_turn = (0..len).map(|offset| (state.cursor + offset) % len);
         let mut untried = in_turn.filter(|index| !tried.contains(&addresses[*index].addr));
+
         // A retry has few attempts left, so it does not probe.
         let may_probe = |index: usize| tried.is_empty() && addresses[index].claim_probe(now);
         let first = untried.find(|index| !addresses[*index].is_ejected() || may_probe(*index))?;
@@ -173,6 +175,7 @@ impl AddressSet {
         if !is_due || state.is_refreshing {
             return false;
         }
+
         state.is_refreshing = true;
         state.version = version;
         state.refreshed_at = Some(Instant::now());
@@ -268,6 +271,7 @@ impl Address {
             Some(last) if now < last.probe_at + BACKOFF_RESET_INTERVAL => Ejection { failure, ..last.extended(now) },
             _ => Ejection { failure, backoff: MIN_BACKOFF, probe_at: now + MIN_BACKOFF },
         });
+
         if !was_ejected {
             tracing::debug!(addr = %self.addr, reason = reason.as_str(), detail, "address ejected");
             *lock(&self.ejections).entry(reason).or_default() += 1;

@@ -42,9 +42,11 @@ fn probes_once_per_doubling_backoff() {
         now += Duration::from_secs(seconds);
         assert_eq!((probes(now - Duration::from_millis(1)), probes(now)), (0, 1), "{seconds} s");
     }
+
     addresses[0].report_success();
     assert_eq!(probes(now), 3);
     assert_eq!(lock(&set.ejections)[&Reason::UpstreamRefused], 1);
+
     now += MAX_BACKOFF + BACKOFF_RESET_INTERVAL;
     addresses[0].eject(Reason::UpstreamRefused, "", now);
     assert_eq!(probes(now + MIN_BACKOFF), 1);

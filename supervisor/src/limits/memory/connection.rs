@@ -67,6 +67,7 @@ impl MemoryAccount {
                 drop(CURRENT.replace(self.0.take()));
             }
         }
+
         let _guard = RestoreGuard(CURRENT.replace(Some(Rc::clone(self))));
         let result = self.owner.run(f);
         self.sync_charge();
@@ -213,13 +214,17 @@ mod tests {
         assert!(!can_read, "more than a quarter of the limit should pause reads");
         assert!(matches!(allocate(&modest, 50_000), Poll::Ready((_, true))));
         assert!(matches!(allocate(&greedy, 0), Poll::Ready((_, false))));
+
         let waiter_count = || WAITING.with_borrow(Vec::len);
         tick();
         assert_eq!(waiter_count(), 1);
+
         drop(block);
         assert!(matches!(allocate(&greedy, 0), Poll::Ready((_, true))));
+
         tick();
         assert_eq!(waiter_count(), 0);
+
         drop((greedy, modest));
         assert_eq!(endpoint.used(), 0);
     }
@@ -228,19 +233,23 @@ mod tests {
     fn charges_shared_and_separate_accounts() {
         let endpoint = EndpointMemory::new(&MemoryCounter::with_limit(64 << 20));
         let account = MemoryAccount::open(&endpoint, None);
+
         let block = async || {
             let block = vec![0_u8; 1 << 20];
             std::future::pending::<()>().await;
             drop(block);
         };
+
         let (mut shared, mut separate) = account
             .enter(|| (Box::pin(super::with_current_account(block())), Box::pin(super::with_new_account(block()))));
         let mut cx = Context::from_waker(Waker::noop());
         assert!(shared.as_mut().poll(&mut cx).is_pending() && separate.as_mut().poll(&mut cx).is_pending());
         assert!((1 << 20..2 << 20).contains(&account.owner.bytes()));
         assert!(endpoint.used() > 2 << 20);
+
         drop(separate);
         assert!(endpoint.used() < 2 << 20);
+
         drop(shared);
         account.enter(|| {});
         assert_eq!(endpoint.used(), CHARGE_GRANULARITY);
@@ -251,16 +260,20 @@ mod tests {
         let endpoint = EndpointMemory::new(&MemoryCounter::with_limit(1 << 20));
         let account = MemoryAccount::open(&endpoint, None);
         let block = account.enter(|| vec![0_u8; 1 << 20]);
+
         account.enter(|| {
             assert!(poll_once(until_over_budget_timeout()).is_pending());
             let start = Instant::now();
             account.over_budget_since.set(start.checked_sub(OVER_BUDGET_TIMEOUT));
             assert!(poll_once(until_over_budget_timeout()).is_ready());
+
             let is_paused = !may_read() || start.elapsed() >= READ_FAILURE_TIMEOUT - OVER_BUDGET_TIMEOUT;
             assert!(is_paused, "the watcher should fire before reads fail");
+
             account.over_budget_since.set(Instant::now().checked_sub(READ_FAILURE_TIMEOUT));
             assert!(matches!(poll_budget(&Context::from_waker(Waker::noop())), Poll::Ready(Err(_))));
         });
+
         drop(block);
         assert!(account.enter(|| poll_once(until_over_budget_timeout()).is_pending() && !is_over_budget()));
     }

@@ -53,12 +53,14 @@ fn cgroup_limits(proc_cgroup: &str, root: &Path) -> Vec<u64> {
             _ if controllers.split(',').any(|name| name == "memory") => (root.join("memory"), "memory.limit_in_bytes"),
             _ => continue,
         };
+
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
             // An unlimited cgroup contains `max`. In a container, the outer cgroups are not visible.
             let limit = std::fs::read_to_string(dir.join(group).join(file)).ok();
             limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
         }
     }
+
     limits
 }
 
@@ -74,6 +76,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         };
+
         write("system.slice/memory.max", "4096\n");
         write("system.slice/nova.service/memory.max", "max\n");
         write("memory/a/memory.limit_in_bytes", "1024\n");

@@ -106,11 +106,14 @@ mod tests {
         let [first, second] = [(); 2].map(|()| Arc::new(MemoryCounter::child_of(&process)));
         let [one, other] = [(); 2].map(|()| MemoryCounter::child_of(&first));
         assert!((30_000..30_010).contains(&grow_to_limit(&one)), "one connection should get a quarter");
+
         while grow_to_limit(&one) > 10 {}
         assert!(one.used() <= 40_020, "{}: one source should get at most a third", one.used());
         assert!(grow_to_limit(&other) >= 9_000, "another source should still have headroom");
+
         while grow_to_limit(&other) > 10 {}
         assert!(first.used() <= 60_000, "{}: one endpoint should get at most half", first.used());
+
         let elsewhere = MemoryCounter::child_of(&second);
         assert!(grow_to_limit(&elsewhere) >= 15_000, "another endpoint should still have headroom");
         assert!(process.used() < process.limit());
@@ -123,6 +126,7 @@ mod tests {
         let source = MemoryCounter::child_of(&endpoint);
         source.update(0, 500);
         assert_eq!((source.available(), endpoint.available(), process.available()), (0, 0, 500));
+
         source.update(500, 100);
         assert_eq!((source.used(), endpoint.used(), process.used()), (100, 100, 100));
         assert_eq!(source.available(), 700);

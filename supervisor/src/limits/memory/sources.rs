@@ -80,8 +80,10 @@ mod tests {
         let [one, same, other, app] =
             [ip("192.0.2.1"), ip("::ffff:192.0.2.1"), ip("192.0.2.2"), None].map(|source| endpoint.for_source(source));
         assert!(Arc::ptr_eq(&one, &same) && !Arc::ptr_eq(&one, &other) && !Arc::ptr_eq(&one, &app));
+
         drop((one, other, app));
         assert_eq!(lock(&endpoint.sources).len(), 1);
+
         drop(same);
         assert!(lock(&endpoint.sources).is_empty());
     }

@@ -56,6 +56,7 @@ const SLOT_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 pub fn run(slot: u8, subnets: Vec<IpNet>) -> ExitCode {
     // Inspecting PID 1 needs ptrace access, so do it before dropping privileges.
     let evidence = NamespaceEvidence::gather();
+
     // Likewise, root cannot enter the run directory once its capabilities are dropped.
     let locks =
         SLOTS.iter().map(|slot| open_lock(Path::new(&format!("routes-{slot}.lock")))).collect::<io::Result<_>>();
@@ -63,6 +64,7 @@ pub fn run(slot: u8, subnets: Vec<IpNet>) -> ExitCode {
         privileges::drop(CapabilitySet::NET_ADMIN, None).map_err(io::Error::other)?;
         serve(slot, subnets, evidence, locks)
     });
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -75,6 +77,7 @@ pub fn run(slot: u8, subnets: Vec<IpNet>) -> ExitCode {
 fn serve(slot: u8, subnets: Vec<IpNet>, evidence: NamespaceEvidence, locks: Vec<File>) -> io::Result<()> {
     let channel = StdUnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     channel.set_nonblocking(true)?;
+
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         // Terminals and service managers signal the whole process group, but the routes must outlive the supervisor's
         // drain.
@@ -85,15 +88,18 @@ fn serve(slot: u8, subnets: Vec<IpNet>, evidence: NamespaceEvidence, locks: Vec<
         let _connection = tokio::spawn(connection);
         let mut routes = RouteManager { netlink, slot, subnets, added: BTreeSet::new(), locks };
         let status = routes.start(evidence).await;
+
         // Only the open sockets are needed from here on. The supervisor decides whether running as root or without
         // Landlock is acceptable.
         let config = SandboxConfig { allow_root: true, allow_no_landlock: true, read: Vec::new() };
         Sandbox::new(&config).enter().map_err(io::Error::other)?;
         let failed = status.status != Status::Ok;
         channel.write_all(&status.encode()).await?;
+
         if failed {
             return Ok(());
         }
+
         let result = handle_requests(&mut channel, &mut routes).await;
         routes.remove_all().await;
         result
@@ -108,6 +114,7 @@ async fn handle_requests(channel: &mut UnixStream, routes: &mut RouteManager) ->
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             Err(error) => return Err(error),
         }
+
         let reply = match Request::parse(&bytes) {
             Some(Request { op: Op::Add, ip }) => routes.add(ip).await,
             Some(Request { op: Op::Remove, ip }) => routes.remove(ip).await,
@@ -142,18 +149,22 @@ impl RouteManager {
         if ensure_forwarding_disabled().is_err() {
             return Reply::new(Status::Forwarding, NO_IP);
         }
+
         match self.host_address_in_subnet().await {
             Ok(Some(ip)) => return Reply::new(Status::SubnetInUse, ip),
             Ok(None) => {}
             Err(error) => return kernel_reply(NO_IP, &error),
         }
+
         match self.locks.get(usize::from(self.slot)) {
             Some(file) if acquire_slot_lock(file).await => {}
             _ => return Reply::new(Status::SlotInUse, NO_IP),
         }
+
         if let Err(error) = self.prepare().await {
             return kernel_reply(NO_IP, &error);
         }
+
         Reply::new(Status::Ok, NO_IP)
     }
 
@@ -168,6 +179,7 @@ impl RouteManager {
                 return Ok(conflicting);
             }
         }
+
         Ok(None)
     }
 
@@ -177,19 +189,23 @@ impl RouteManager {
         if let Err(error) = std::fs::write(TCP_MIGRATE_REQ_PATH, "1") {
             log(format_args!("failed to set {TCP_MIGRATE_REQ_PATH} ({error}); a drain may reset connections"));
         }
+
         for (slot, lock) in SLOTS.into_iter().zip(&self.locks) {
             if !try_lock(lock).unwrap_or(false) {
                 continue;
             }
+
             for ip in self.stale_routes(slot).await? {
                 log(format_args!("removing stale route for {ip}, left by a killed helper"));
                 self.netlink.route().del(route_message(slot, ip)).execute().await?;
             }
+
             if slot != self.slot {
                 // Cannot fail on a file that was just locked.
                 let _ = lock.unlock();
             }
         }
+
         Ok(())
     }
 
@@ -204,6 +220,7 @@ impl RouteManager {
                 IpNet::V4(_) => RouteMessageBuilder::<std::net::Ipv4Addr>::new().build(),
                 IpNet::V6(_) => RouteMessageBuilder::<std::net::Ipv6Addr>::new().build(),
             };
+
             let mut routes = self.netlink.route().get(query).execute();
             while let Some(route) = routes.try_next().await? {
                 if is_added_by(slot, &route) {
@@ -211,6 +228,7 @@ impl RouteManager {
                 }
             }
         }
+
         Ok(found)
     }
 
@@ -221,6 +239,7 @@ impl RouteManager {
         if self.added.contains(&ip) {
             return Reply::new(Status::Ok, ip);
         }
+
         match self.netlink.route().add(route_message(self.slot, ip)).execute().await {
             Ok(()) => {
                 self.added.insert(ip);

@@ -173,8 +173,10 @@ impl RouteHelper {
         parent_end.set_read_timeout(Some(REPLY_TIMEOUT)).map_err(RouteError::Spawn)?;
         parent_end.set_write_timeout(Some(REPLY_TIMEOUT)).map_err(RouteError::Spawn)?;
         let child = command.stdin(OwnedFd::from(child_end)).spawn().map_err(RouteError::Spawn)?;
+
         // `command` still holds the helper's end of the socket pair, which would mask the helper's exit.
         drop(command);
+
         // The helper sends an unsolicited first reply with its startup status.
         let channel = Channel { stream: parent_end, pending_replies: 1 };
         let mut helper = Self { channel: Mutex::new(channel), child: Mutex::new(child) };
@@ -237,15 +239,18 @@ impl Channel {
         loop {
             let mut bytes = [0; wire::MESSAGE_LEN];
             self.stream.read_exact(&mut bytes).map_err(|error| channel_error(&error))?;
+
             let reply = Reply::parse(&bytes).ok_or(RouteError::HelperExited)?;
             if reply.status == Status::Item {
                 items.push(reply.ip);
                 continue;
             }
+
             self.pending_replies -= 1;
             if self.pending_replies == 0 {
                 return reply_to_result(reply).map(|()| items);
             }
+
             items.clear();
         }
     }

@@ -83,6 +83,7 @@ fn encode(tag: u8, errno: i32, ip: IpAddr) -> [u8; MESSAGE_LEN] {
         }
         IpAddr::V6(ip) => (6, ip.octets()),
     };
+
     let mut bytes = [0; MESSAGE_LEN];
     bytes[0] = tag;
     bytes[1] = family;

@@ -101,6 +101,7 @@ impl AddressGuard {
         if self.is_lab(address) {
             return Ok(());
         }
+
         match address {
             IpAddr::V4(v4) => check_v4(v4, kind),
             IpAddr::V6(v6) => match self.embedded_v4(v6) {

@@ -94,6 +94,7 @@ fn checks_nat64_under_known_prefixes() {
     assert_public(&["64:ff9b::808:808"]);
     assert_denied(Tunnel, &["64:ff9b:1::1", "64:ff9b:1::808:808", "64:ff9b:1:ffff::a9fe:a9fe"]);
     assert_denied(Reserved, &["64:ff9b:2::808:808"]);
+
     let prefixes = ["64:ff9b:1:2::/96", "2a00:1:2::/96"].map(|prefix| prefix.parse().unwrap());
     let guard = AddressGuard::new(Vec::new(), prefixes.into());
     for prefix in ["64:ff9b:1:2", "2a00:1:2"] {
@@ -102,6 +103,7 @@ fn checks_nat64_under_known_prefixes() {
         assert_eq!(check("a9fe:a9fe"), Err(LinkLocal));
         assert_eq!(check("a00:1"), Err(Private));
     }
+
     assert_eq!(guard.check(ip("64:ff9b:1::808:808"), External), Err(Tunnel), "unconfigured prefix");
 }
 

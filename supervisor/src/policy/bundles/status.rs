@@ -48,10 +48,12 @@ impl FeedState {
         let reason = rejection.reason();
         let message = rejection.to_string();
         *self.failures.entry(reason).or_default() += 1;
+
         let is_repeat = self.last_error.as_ref().is_some_and(|last| last.reason == reason && last.message == message);
         if !is_repeat {
             self.last_error = Some(LastError { reason, message, time: rfc3339(now) });
         }
+
         !is_repeat
     }
 
@@ -72,6 +74,7 @@ impl FeedState {
             let expiry = since_epoch.unwrap_or(Duration::MAX).as_secs();
             (active.serial, expiry, expiry.saturating_add(active.grace.as_secs()))
         });
+
         metrics.gauge("nova_bundle_serial", "Serial of the active bundle.", &[], serial);
         let help = "Unix time at which the active bundle expires.";
         metrics.gauge("nova_bundle_expiry_timestamp_seconds", help, &[], expiry);
@@ -79,6 +82,7 @@ impl FeedState {
         metrics.gauge("nova_bundle_grace_end_timestamp_seconds", help, &[], grace_end);
         let help = "Whether the latest attempt to load a bundle failed.";
         metrics.gauge("nova_bundle_last_load_failed", help, &[], self.last_error.is_some().into());
+
         for (reason, count) in &self.failures {
             let help = "Bundles that were rejected or could not be read.";
             metrics.counter("nova_bundle_rejections_total", help, &[("reason", reason)], *count);

@@ -78,11 +78,13 @@ impl BundleStore {
         if dir.symlink_metadata().is_ok() {
             check_owner(dir)?;
         }
+
         // A missing directory would be created along with its parents, so check the nearest existing ancestor.
         let existing = dir.ancestors().find(|dir| dir.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
         if !existing.is_dir() {
             return Err(StoreError::Unsafe { path: existing.to_owned(), reason: "it is not a directory".to_owned() });
         }
+
         files::check_writable(existing).map_err(io_error("write to", existing))
     }
 
@@ -109,6 +111,7 @@ impl BundleStore {
             let _ = fs::remove_file(&temp_path);
             return Err(io_error("write", &temp_path)(error));
         }
+
         File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", &self.dir))?;
         let mut total = 0;
         for (index, serial) in self.serials()?.into_iter().enumerate() {
@@ -118,6 +121,7 @@ impl BundleStore {
                 fs::remove_file(&path).map_err(io_error("remove", &path))?;
             }
         }
+
         Ok(())
     }
 
@@ -161,6 +165,7 @@ fn acquire_lock(dir: &Path) -> Result<File, StoreError> {
     let path = dir.join(LOCK_FILE);
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
+
     let mut file = options.open(&path).map_err(io_error("open", &path))?;
     match file.try_lock() {
         Ok(()) => {}
@@ -172,6 +177,7 @@ fn acquire_lock(dir: &Path) -> Result<File, StoreError> {
         }
         Err(TryLockError::Error(error)) => return Err(io_error("lock", &path)(error)),
     }
+
     let pid = std::process::id().to_string();
     file.set_len(0).and_then(|()| file.write_all(pid.as_bytes())).map_err(io_error("write", &path))?;
     Ok(file)

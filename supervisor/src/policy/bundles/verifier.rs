@@ -38,9 +38,11 @@ impl Verifier {
     pub(super) fn load_tested(&self, bundle: VerifiedBundle) -> Result<Policy, BundleLoadError> {
         let policy = self.load(bundle)?;
         policy.self_test().map_err(BundleLoadError::Load)?;
+
         // Each data-plane thread evaluates with its own VM. Create them now, off the request path.
         let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         policy.warm(threads).map_err(BundleLoadError::Load)?;
+
         // Parsing needs several times the memory that the policy keeps.
         nova_daemon::sys::trim_memory();
         Ok(policy)
@@ -63,6 +65,7 @@ impl Verifier {
             stale_grace: grace.as_secs(),
             newer_than: None,
         };
+
         let bundle = nova_engine::verify(bytes, &options).map_err(BundleLoadError::Bundle)?;
         let is_own =
             |only: &str| self.dedicated.as_ref().zip(only.parse().ok()).is_some_and(|(own, only)| own.overlaps(&only));

@@ -77,6 +77,7 @@ fn parse(mut records: &[u8]) -> Option<HelloOutcome> {
             }
         }
     }
+
     None
 }
 
@@ -93,6 +94,7 @@ pub(crate) mod tests {
             .unwrap()
             .with_root_certificates(rustls::RootCertStore::empty())
             .with_no_client_auth();
+
         let name = name.to_owned().try_into().unwrap();
         let mut client = rustls::ClientConnection::new(Arc::new(config), name).unwrap();
         let mut bytes = Vec::new();

@@ -57,6 +57,7 @@ fn parse_hex(input: &[u8], max_digits: usize) -> Result<(u64, usize), RejectReas
         size = size << 4 | u64::from(digit);
         digits += 1;
     }
+
     Ok((size, digits))
 }
 
@@ -83,9 +84,11 @@ mod tests {
         for bad in ["\r\n", "g\r\n", "5 \r\n", " 5\r\n", "5;a=b\r\n", "+5\r\n", "-5\r\n", "0x5\r\n", "5\r5"] {
             assert_eq!(parse_request_line(bad), Err(RejectReason::BadChunk), "{bad:?}");
         }
+
         assert_eq!(parse_request_line("5\n"), Err(RejectReason::BareLf));
         assert_eq!(parse_request_line("\n"), Err(RejectReason::BareLf));
         assert_eq!(parse_request_line("5\0"), Err(RejectReason::ControlByte));
+
         for long in ["ffffffffffffffff\r\n", "8000000000000000\r\n", "00000000000000005\r\n"] {
             assert_eq!(parse_request_line(long), Err(RejectReason::BadChunk), "{long:?}");
         }
@@ -109,13 +112,16 @@ mod tests {
                 assert_eq!(parse_chunk_size(&line.as_bytes()[..end], true), Ok(None), "{line:?} to {end}");
             }
         }
+
         let plain = ChunkSizeLine { size: 5, length: 3, is_plain: true };
         assert_eq!(parse_chunk_size(b"5\r\nhello", true), Ok(Some(plain)));
+
         let long = format!("5;{}", "x".repeat(2000));
         for bad in ["", " 5", ";a", "5 a", "5,a", "5\rx", "ffffffffffffffff", &long] {
             let line = format!("{bad}\r\n");
             assert_eq!(parse_chunk_size(line.as_bytes(), true), Err(RejectReason::BadChunk), "{bad:?}");
         }
+
         assert_eq!(parse_chunk_size(b"5;a\n", true), Err(RejectReason::BareLf));
         assert_eq!(parse_chunk_size(b"5;\x01\r\n", true), Err(RejectReason::ControlByte));
     }

@@ -59,6 +59,7 @@ impl LingeringClose {
             self.state = CloseState::Done;
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
+
         closed
     }
 
@@ -107,6 +108,7 @@ fn poll_drain<S: AsyncRead + Unpin>(
             _ => break,
         }
     }
+
     Poll::Ready(())
 }
 

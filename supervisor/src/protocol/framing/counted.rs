@@ -148,14 +148,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CountedIo<S> {
                 PeerRole::Server => Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, flood.as_str()))),
             };
         }
+
         let before = buf.filled().len();
         ready!(Pin::new(&mut this.inner).poll_read(cx, buf))?;
+
         if let Some(names) = &mut this.socket_names {
             names.rewrite(&mut buf.filled_mut()[before..]);
         }
         if let Err(flood) = this.frames.borrow_mut().on_received(&buf.filled()[before..], Instant::now()) {
             this.flood_signal.0.set(Some(flood));
         }
+
         Poll::Ready(Ok(()))
     }
 }
@@ -181,6 +184,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
             this.frames.borrow_mut().on_sent(part);
             remaining -= part.len();
         }
+
         Poll::Ready(Ok(written))
     }
 

@@ -71,6 +71,7 @@ impl<'a> Location<'a> {
             Self::Unknown | Self::Body => return None,
             Self::RequestLine(text) | Self::Line(_, text) | Self::Field { value: text, .. } => text,
         };
+
         let is_offending = |byte: u8| match reason {
             RejectReason::FragmentInTarget => byte == b'#',
             _ => byte != b'\t' && classify_bad_byte(byte) == Some(reason),
@@ -117,6 +118,7 @@ fn locate_in_head<'a>(bytes: &'a [u8], limits: &MessageLimits) -> Location<'a> {
             }
         }
     }
+
     Location::Unknown
 }
 
@@ -204,6 +206,7 @@ fn describe(
         | RejectReason::UnsolicitedUpgrade
         | RejectReason::UnsolicitedResponse => "the message is malformed".into(),
     };
+
     // Writing to a `String` cannot fail.
     if let Some((index, byte)) = location.offending_byte(reason) {
         _ = write!(text, " (0x{byte:02X}, character {index})");
@@ -211,6 +214,7 @@ fn describe(
     if let Some(longest) = longest {
         _ = write!(text, "; the largest part is {longest}");
     }
+
     text
 }
 
@@ -241,8 +245,10 @@ mod tests {
         let describe = |reason, line: &str| diagnose(reason, &format!("{head}{line}\r\n\r\n"));
         let text = describe(RejectReason::ControlByte, "X-Note:  ab\x01c");
         assert_eq!(text, "header X-Note has a control character (0x01, character 3)");
+
         let text = describe(RejectReason::ObsFold, " more");
         assert_eq!(text, "line 3 of the header section starts with whitespace: do not fold headers across lines");
+
         let text = describe(RejectReason::NonAscii, "X\u{e9}: a");
         assert_eq!(text, "line 3 of the header section has a non-ASCII character (0xC3, character 2)");
     }

@@ -60,10 +60,12 @@ impl ExchangeTracker {
             if self.requests.between_messages() && self.outstanding() >= self.limits.pipelined {
                 return Ok(release);
             }
+
             let step = match self.requests.step(&input[release..]) {
                 Ok(step) => step,
                 Err(reason) => return release_or_reject(release, reason),
             };
+
             release += step.release;
             match step.event {
                 GateEvent::Request(kind) => {
@@ -92,10 +94,12 @@ impl ExchangeTracker {
                     self.responses.expect(kind);
                 }
             }
+
             let step = match self.responses.step(&input[release..]) {
                 Ok(step) => step,
                 Err(reason) => return release_or_reject(release, reason),
             };
+
             release += step.release;
             match step.event {
                 GateEvent::End => self.on_response_end(),

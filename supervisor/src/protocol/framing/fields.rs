@@ -16,6 +16,7 @@ pub fn check_request(head: &request::Parts, limits: &MessageLimits) -> Result<()
     if head.method.as_str().len() > MAX_METHOD_LEN {
         return Err(RejectReason::BadRequestLine);
     }
+
     // Cookies may be split across fields (RFC 9113, section 8.2.3) but are forwarded as one.
     let cookie_count = head.headers.get_all(header::COOKIE).iter().count();
     if head.headers.len() - cookie_count.saturating_sub(1) > limits.fields {
@@ -27,15 +28,19 @@ pub fn check_request(head: &request::Parts, limits: &MessageLimits) -> Result<()
     if let Some(target) = head.uri.path_and_query().filter(|_| head.method != Method::CONNECT) {
         check_target(head.method.as_str().as_bytes(), target.as_str().as_bytes(), false)?;
     }
+
     for (name, value) in &head.headers {
         check_field(name, value, true)?;
     }
+
     check_at_most_once(&head.headers, header::HOST, RejectReason::DuplicateHost)?;
     check_content_length(&head.headers)?;
     check_at_most_once(&head.headers, header::EXPECT, RejectReason::BadExpect)?;
+
     if head.headers.get(header::EXPECT).is_some_and(|value| !value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
         return Err(RejectReason::BadExpect);
     }
+
     Ok(())
 }
 
@@ -47,9 +52,11 @@ pub fn check_response(headers: &HeaderMap, limits: &MessageLimits) -> Result<(),
     if headers.len() > limits.fields {
         return Err(RejectReason::TooManyHeaders);
     }
+
     for (name, value) in headers {
         check_field(name, value, false)?;
     }
+
     check_content_length(headers)
 }
 
@@ -58,6 +65,7 @@ pub fn check_trailers(trailers: &HeaderMap, is_request: bool, limits: &MessageLi
     if trailers.len() > limits.trailer_fields || serialized_len(trailers) > limits.trailer_bytes {
         return Err(RejectReason::BadTrailer);
     }
+
     for (name, value) in trailers {
         check_field(name, value, is_request)?;
         let field = Field { name: name.as_str().as_bytes(), value: value.as_bytes() };
@@ -65,6 +73,7 @@ pub fn check_trailers(trailers: &HeaderMap, is_request: bool, limits: &MessageLi
             return Err(RejectReason::BadTrailer);
         }
     }
+
     Ok(())
 }
 
@@ -110,9 +119,11 @@ mod tests {
         let rejection = |fields: &[(&str, &str)]| check("POST", "/a", fields).unwrap_err();
         assert_eq!(rejection(&[("host", "a"), ("host", "a")]), RejectReason::DuplicateHost);
         assert_eq!(rejection(&[("content-length", "1"); 2]), RejectReason::DuplicateContentLength);
+
         for length in ["+1", "0x1", "01", "1, 1", "", "1 ", "9999999999999999999"] {
             assert_eq!(rejection(&[("content-length", length)]), RejectReason::BadContentLength, "{length:?}");
         }
+
         assert_eq!(rejection(&[("content_length", "1")]), RejectReason::BadHeaderName);
         assert_eq!(rejection(&[("transfer_encoding", "chunked")]), RejectReason::BadHeaderName);
         assert_eq!(rejection(&[("expect", "200-ok")]), RejectReason::BadExpect);
@@ -142,9 +153,11 @@ mod tests {
             let map = HeaderMap::from_iter([(name, HeaderValue::from_str(value).unwrap())]);
             check_trailers(&map, true, &MessageLimits::default())
         };
+
         for name in ["host", "content-length", "content_length", "authorization", "x-forwarded-client-cert", "te"] {
             assert!(trailers(name, "x").is_err(), "{name}");
         }
+
         assert_eq!(trailers("x", &"y".repeat(8 * 1024)), Err(RejectReason::BadTrailer));
         assert_eq!(trailers("grpc-status", "0"), Ok(()));
     }

@@ -132,25 +132,31 @@ impl HeadParser {
             check_text(line, true)?;
             return Err(RejectReason::BadRequestLine);
         };
+
         if method.is_empty() || method.len() > MAX_METHOD_LEN || !method.iter().all(|&byte| is_token(byte)) {
             check_text(method, true)?;
             return Err(RejectReason::BadRequestLine);
         }
+
         if target.is_empty() {
             return Err(RejectReason::BadRequestLine);
         }
+
         self.is_http11 = parse_version(version)?;
         let form = check_target(method, target, limits.ws_targets)?;
+
         self.request_kind = match method {
             b"HEAD" => RequestKind::Head,
             b"CONNECT" => RequestKind::Connect,
             _ => RequestKind::Plain,
         };
+
         let body_semantics = match method {
             b"CONNECT" | b"TRACE" => BodySemantics::Forbidden,
             b"GET" | b"HEAD" | b"DELETE" | b"OPTIONS" => BodySemantics::Undefined,
             _ => BodySemantics::Allowed,
         };
+
         self.needs_escaping = uri::needs_escaping(target)?;
         self.start = StartLine::Request { form, body_semantics };
         Ok(())
@@ -160,17 +166,21 @@ impl HeadParser {
         check_text(line, false)?;
         let (version, rest) = line.split_at_checked(8).ok_or(RejectReason::BadStatusLine)?;
         self.is_http11 = parse_version(version)?;
+
         let (Some(b' '), Some(digits)) = (rest.first(), rest.get(1..4)) else {
             return Err(RejectReason::BadStatusLine);
         };
+
         if !digits.iter().all(u8::is_ascii_digit) || !matches!(rest.get(4), None | Some(b' ')) {
             return Err(RejectReason::BadStatusLine);
         }
+
         let status = digits.iter().fold(0, |status, &digit| status * 10 + u16::from(digit - b'0'));
         // RFC 9110 defines no status above 599, but some large sites send them.
         if status < 100 {
             return Err(RejectReason::BadStatusLine);
         }
+
         self.start = StartLine::Response { status };
         Ok(())
     }
@@ -180,8 +190,10 @@ impl HeadParser {
         if self.field_count > limits.fields {
             return Err(RejectReason::TooManyHeaders);
         }
+
         let field = Field::parse(line, self.is_request)?;
         self.has_odd_case |= self.is_request && fixed_case(field.name).is_some_and(|name| name != field.name);
+
         match field.name.len() {
             4 if field.name_matches(b"host") => self.parse_host(&field),
             6 if self.is_request && field.name_matches(b"expect") => self.parse_expect(&field),
@@ -202,10 +214,12 @@ impl HeadParser {
         if self.has_host {
             return Err(RejectReason::DuplicateHost);
         }
+
         let host = field.trimmed();
         if !host.is_empty() && !is_authority(host, false) {
             return Err(RejectReason::BadHost);
         }
+
         self.has_host = true;
         self.host_is_empty = host.is_empty();
         Ok(())
@@ -229,6 +243,7 @@ impl HeadParser {
         if self.chunked {
             return Err(RejectReason::LengthAndChunked);
         }
+
         self.content_length = Some(parse_decimal(field.trimmed()).ok_or(RejectReason::BadContentLength)?);
         Ok(())
     }
@@ -243,6 +258,7 @@ impl HeadParser {
         if self.chunked || !field.trimmed().eq_ignore_ascii_case(b"chunked") || !self.is_http11 {
             return Err(RejectReason::BadTransferEncoding);
         }
+
         self.chunked = true;
         Ok(())
     }
@@ -261,12 +277,14 @@ impl HeadParser {
         if !self.needs_escaping && !self.has_odd_case {
             return None;
         }
+
         let mut head = if self.needs_escaping { uri::escape_head(head) } else { head.to_vec() };
         for line in head.split_mut(|&byte| byte == b'\n') {
             if let Some(name) = line.split(|&byte| byte == b':').next().and_then(fixed_case) {
                 line[..name.len()].copy_from_slice(name);
             }
         }
+
         Some(head)
     }
 
@@ -275,13 +293,16 @@ impl HeadParser {
         if needs_host && !self.has_host || form == TargetForm::Origin && self.has_host && self.host_is_empty {
             return Err(RejectReason::MissingHost);
         }
+
         let body = self.declared_body().unwrap_or(BodyFraming::None);
         let is_upgrade = self.upgrade && self.is_http11 && self.request_kind == RequestKind::Plain;
         let has_ambiguous_body = body_semantics == BodySemantics::Undefined && body != BodyFraming::None;
+
         // A server that ignores the body and switches protocols would read it as the first bytes of the new protocol.
         if body != BodyFraming::None && body_semantics == BodySemantics::Forbidden || has_ambiguous_body && is_upgrade {
             return Err(RejectReason::UnexpectedBody);
         }
+
         let request_kind = if is_upgrade { RequestKind::Upgrade } else { self.request_kind };
         Ok(Framing { request_kind, interim: false, body, has_ambiguous_body })
     }

@@ -24,10 +24,12 @@ pub(super) fn next_line<'a>(
         *scanned = input.len();
         return Ok(None);
     };
+
     let end = start + offset + 1;
     if end > limit {
         return Err(RejectReason::HeadTooLarge);
     }
+
     *scanned = end;
     let Some(text) = input[from..end - 1].strip_suffix(b"\r") else { return Err(RejectReason::BareLf) };
     Ok(Some(Line { text, end }))
@@ -46,6 +48,7 @@ impl<'a> Field<'a> {
         let Some(length) = line.iter().position(|&byte| !is_token(byte)) else {
             return Err(RejectReason::BadHeaderName);
         };
+
         match line[length] {
             b':' if length > 0 => {}
             b' ' | b'\t' if length == 0 => return Err(RejectReason::ObsFold),
@@ -54,13 +57,16 @@ impl<'a> Field<'a> {
             }
             other => return Err(classify_bad_byte(other).unwrap_or(RejectReason::BadHeaderName)),
         }
+
         let name = &line[..length];
         let value = &line[length + 1..];
         check_text(value, false)?;
+
         let field = Self { name, value };
         if is_request && !value.is_ascii() && field.is_interpreted() {
             return Err(RejectReason::NonAscii);
         }
+
         Ok(field)
     }
 
@@ -121,6 +127,7 @@ pub(super) fn check_text(text: &[u8], ascii_only: bool) -> Result<(), RejectReas
     if valid {
         return Ok(());
     }
+
     for &byte in text {
         match byte {
             b'\t' => {}
@@ -128,6 +135,7 @@ pub(super) fn check_text(text: &[u8], ascii_only: bool) -> Result<(), RejectReas
             byte => classify_bad_byte(byte).map_or(Ok(()), Err)?,
         }
     }
+
     Ok(())
 }
 
@@ -151,6 +159,7 @@ pub(super) fn is_token(byte: u8) -> bool {
                 | b'+' | b'-' | b'.' | b'^'..=b'`' | b'|' | b'~');
             byte += 1;
         }
+
         table
     };
     TABLE[usize::from(byte)]

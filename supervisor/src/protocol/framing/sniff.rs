@@ -21,6 +21,7 @@ pub(super) fn check_prefix(bytes: &[u8]) -> Result<(), RejectReason> {
     if PROXY_SIGNATURES.iter().any(|prefix| bytes.starts_with(prefix)) {
         return Err(RejectReason::ProxyHeader);
     }
+
     let is_delimiter = |byte: &u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n');
     let first = &bytes[..bytes.len().min(MAX_METHOD_LEN + 1)];
     let method = &first[..first.iter().position(is_delimiter).unwrap_or(first.len())];
@@ -29,6 +30,7 @@ pub(super) fn check_prefix(bytes: &[u8]) -> Result<(), RejectReason> {
     {
         return Err(RejectReason::NotHttp);
     }
+
     if method.len() > MAX_METHOD_LEN { Err(RejectReason::BadRequestLine) } else { Ok(()) }
 }
 
@@ -56,9 +58,11 @@ mod tests {
             (b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n", RejectReason::ProxyHeader),
             (b"\r\n\r\n\0\r\nQUIT\n\x21\x11", RejectReason::ProxyHeader),
         ];
+
         for (bytes, reason) in cases {
             assert_eq!(check_prefix(bytes), Err(reason), "{bytes:?}");
         }
+
         assert_eq!(check_prefix(&[b'A'; 40]), Err(RejectReason::BadRequestLine), "longer than any method");
         for bytes in
             [&b""[..], b"G", b"GET /\0", b"PROXY / HTTP/1.1", b"* / HTTP/1.1", b"\r\nGET", b"M-SEARCH * HTTP/1.1"]

@@ -69,6 +69,7 @@ pub(super) fn is_authority(text: &[u8], require_port: bool) -> bool {
         let is_host_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._".contains(byte);
         text.iter().position(|byte| !is_host_byte(byte)).unwrap_or(text.len())
     };
+
     let port = match &text[host_end..] {
         [] => return host_end > 0 && !require_port,
         [b':', port @ ..] => port,
@@ -112,6 +113,7 @@ mod tests {
             let checked = check_target(method.as_bytes(), target.as_bytes(), true);
             assert_eq!(checked, Err(RejectReason::BadTarget), "{method} {target}");
         }
+
         assert_eq!(check_target(b"GET", b"ws://a.test/", false), Err(RejectReason::BadTarget));
         assert_eq!(check_target(b"GET", b"/a#b", true), Err(RejectReason::FragmentInTarget));
         assert_eq!(check_target(b"GET", b"/a\xc3\xa9", true), Err(RejectReason::NonAscii));

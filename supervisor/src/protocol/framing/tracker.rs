@@ -198,11 +198,14 @@ impl Gate {
                 }
                 _ => return None,
             };
+
             if consumed == 0 {
                 return None;
             }
+
             offset += consumed;
         }
+
         Some(offset)
     }
 
@@ -308,18 +311,22 @@ impl Gate {
         if self.side == Side::Responses && self.request_kind.is_none() {
             return Err(RejectReason::UnsolicitedResponse);
         }
+
         loop {
             if self.side == Side::Requests && !self.head.has_start_line() {
                 check_prefix(&input[self.line_start..])?;
             }
+
             let Some(line) = next_line(input, self.line_start, &mut self.scanned, self.limits.head_bytes)? else {
                 break;
             };
+
             self.line_start = line.end;
             if self.head.parse_line(line.text, &self.limits)? {
                 return self.finish_head(&input[..line.end]);
             }
         }
+
         if input.len() > self.limits.head_bytes { Err(RejectReason::HeadTooLarge) } else { Ok(need_more(0)) }
     }
 
@@ -330,6 +337,7 @@ impl Gate {
         self.has_ambiguous_body |= framing.has_ambiguous_body;
         self.line_start = 0;
         self.scanned = 0;
+
         if framing.interim {
             self.interim_count += 1;
             if self.interim_count > self.limits.interim_responses {
@@ -338,6 +346,7 @@ impl Gate {
             self.head = HeadParser::response(framing.request_kind);
             return Ok(GateStep { release, event: GateEvent::Response { interim: true } });
         }
+
         self.state = match framing.body {
             BodyFraming::None => State::Ended,
             BodyFraming::Length(length) => State::Length(length),
@@ -345,9 +354,11 @@ impl Gate {
             BodyFraming::UntilClose => State::UntilClose,
             BodyFraming::Raw => State::Raw,
         };
+
         if self.side == Side::Responses {
             return Ok(GateStep { release, event: GateEvent::Response { interim: false } });
         }
+
         self.request_kind = Some(framing.request_kind);
         Ok(GateStep { release, event: GateEvent::Request(framing.request_kind) })
     }
@@ -358,6 +369,7 @@ impl Gate {
             (Side::Requests, Some(RequestKind::Connect | RequestKind::Upgrade)) => State::Held,
             _ => State::Head,
         };
+
         self.head =
             if self.side == Side::Requests { HeadParser::request() } else { HeadParser::response(RequestKind::Plain) };
         GateEvent::End
@@ -372,6 +384,7 @@ impl Gate {
             _ if remaining == 0 => State::ChunkEnd,
             _ => State::ChunkData(remaining),
         };
+
         consumed
     }
 
@@ -389,9 +402,11 @@ impl Gate {
         else {
             return Ok(0);
         };
+
         if !is_plain {
             self.replacement = Some(Replacement { length, text: format!("{size:x}\r\n").into_bytes() });
         }
+
         self.line_start = 0;
         self.scanned = 0;
         self.trailer_lines = 0;
@@ -411,12 +426,15 @@ impl Gate {
                 self.state = State::Ended;
                 return Ok(line.end);
             }
+
             let field = Field::parse(line.text, self.side == Side::Requests)?;
             self.trailer_lines += 1;
+
             if self.trailer_lines > self.limits.trailer_fields || !field.is_allowed_trailer() {
                 return Err(RejectReason::BadTrailer);
             }
         }
+
         if input.len() > self.limits.trailer_bytes { Err(RejectReason::BadTrailer) } else { Ok(0) }
     }
 }

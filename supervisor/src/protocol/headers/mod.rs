@@ -38,6 +38,7 @@ pub(crate) fn strip_request_headers_except(headers: &mut HeaderMap, trusted: &[H
     let wants_trailers = wants_trailers(headers);
     strip_connection(headers, trusted);
     strip_matching_except(headers, trusted, |name| is_identity(name) || is_proxy_header(name));
+
     // `Expect` is handled per hop, because an app that rejects the body without reading it could parse it as the next
     // request. Egress sets the header again and sends no body once a response has arrived.
     headers.remove(header::EXPECT);
@@ -71,6 +72,7 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
         joined.extend_from_slice(b"; ");
         joined.extend_from_slice(value.as_bytes());
     }
+
     // Joining valid values cannot fail.
     if let Ok(joined) = HeaderValue::from_bytes(&joined) {
         headers.insert(header::COOKIE, joined);

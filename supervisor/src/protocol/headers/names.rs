@@ -70,6 +70,7 @@ pub(super) fn is_identity(name: &str) -> bool {
         Some(prefix) => name.starts_with(prefix),
         None => name == entry,
     };
+
     // The only candidate is the last entry that does not sort after `name`.
     let end = IDENTITY_HEADERS.partition_point(|entry| entry.bytes().take_while(|byte| *byte != b'*').le(name.bytes()));
     let candidate = end.checked_sub(1).and_then(|index| IDENTITY_HEADERS.get(index));

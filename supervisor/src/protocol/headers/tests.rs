@@ -99,14 +99,17 @@ fn strips_spoofed_identity_headers() {
         "X-Amzn-Mtls-Clientcert-Subject",
         "X-SSL-Cert",
     ];
+
     for name in spoofed {
         for _ in 0..2 {
             headers.append(name.parse::<HeaderName>().unwrap(), HeaderValue::from_static("spiffe://td/t/t/w/admin"));
         }
     }
+
     headers.insert(header::ACCEPT, HeaderValue::from_static("*/*"));
     strip_request_headers(&mut headers);
     assert_eq!(names(&headers), ["accept"]);
+
     set_identity(&mut headers, &HeaderValue::from_static("URI=spiffe://x"), &HeaderValue::from_static("10.0.0.1"));
     assert_eq!(headers.get_all(XFCC).iter().collect::<Vec<_>>(), ["URI=spiffe://x"]);
     assert_eq!(headers.get_all(XFF).iter().collect::<Vec<_>>(), ["10.0.0.1"]);
@@ -135,6 +138,7 @@ fn keeps_client_credential_headers() {
         "x-user-id",
         "x-vercel-protection-bypass",
     ];
+
     let mut headers = map(&credentials.map(|name| (name, "1")));
     strip_request_headers(&mut headers);
     assert_eq!(names(&headers), credentials);
@@ -148,6 +152,7 @@ fn keeps_only_exact_trusted_spelling() {
         ("x-real-ip", "3.3.3.3"),
         ("x-nova-a", "1"),
     ]);
+
     strip_request_headers_except(&mut headers, &[XFF]);
     assert_eq!(names(&headers), ["x-forwarded-for"]);
 }
@@ -161,8 +166,10 @@ fn connection_cannot_strip_our_identity() {
         ("x-second", "1"),
         ("x-third", "1"),
     ]);
+
     strip_request_headers(&mut headers);
     assert_eq!(names(&headers), ["x-third"]);
+
     set_identity(&mut headers, &HeaderValue::from_static("URI=spiffe://x"), &HeaderValue::from_static("10.0.0.1"));
     assert_eq!(names(&headers), ["x-forwarded-client-cert", "x-forwarded-for", "x-third"]);
 }
@@ -187,9 +194,11 @@ fn strips_hop_by_hop_headers() {
         ("transfer-encoding", "chunked"),
         ("accept", "*/*"),
     ];
+
     let mut headers = map(&fields);
     strip_request_headers(&mut headers);
     assert_eq!(names(&headers), ["accept"]);
+
     let mut headers = map(&fields);
     strip_response_headers(&mut headers);
     assert_eq!(names(&headers), ["accept"]);
@@ -232,6 +241,7 @@ fn strips_internal_response_headers() {
         ("set-cookie", "a=b"),
         ("via", "1.1 cache"),
     ]);
+
     strip_response_headers(&mut headers);
     assert_eq!(names(&headers), ["set-cookie", "via"]);
 }
@@ -245,6 +255,7 @@ fn strips_forbidden_trailers() {
         ("te", "x"),
         ("alt-svc", "x"),
     ]);
+
     strip_trailers(&mut trailers);
     assert_eq!(names(&trailers), ["grpc-status"]);
 }
@@ -264,12 +275,15 @@ fn recognizes_only_websocket_upgrades() {
     ] {
         assert!(!is_upgrade(upgrade, connection), "{upgrade:?} {connection:?}");
     }
+
     let repeated = map(&[("upgrade", "websocket"), ("upgrade", "h2c"), ("connection", "upgrade")]);
     assert!(!is_websocket_upgrade(&repeated));
     assert!(is_upgrade("websocket", "keep-alive, Upgrade") && is_upgrade("WebSocket", "upgrade"));
+
     let mut headers = map(&[("upgrade", "WebSocket"), ("connection", "keep-alive, upgrade")]);
     strip_request_headers(&mut headers);
     assert!(headers.is_empty());
+
     set_websocket(&mut headers);
     assert_eq!(names(&headers), ["connection", "upgrade"]);
     assert!(is_websocket_upgrade(&headers));
@@ -304,6 +318,7 @@ fn name_variant() -> impl Strategy<Value = HeaderName> {
         "upgrade",
         "accept",
     ]);
+
     let separators = prop::collection::vec(prop::sample::select("-_.~+!#$%&'*^`|x".chars().collect::<Vec<_>>()), 6);
     (base, separators, any::<u64>()).prop_map(|(base, separators, case)| {
         let mut separators = separators.into_iter();

@@ -71,11 +71,13 @@ pub fn encode_header(
         if !tls.server_name.is_empty() {
             push_tlv(&mut body, AUTHORITY, tls.server_name.as_bytes())?;
         }
+
         push_tlv(&mut body, SSL, &encode_ssl_tlv(tls)?)?;
         if let Some(id) = tls.spiffe_id {
             push_tlv(&mut body, SPIFFE_ID, id.as_bytes())?;
         }
     }
+
     let length = u16::try_from(body.len()).map_err(|_| HeaderTooLongError)?;
     Ok([&SIGNATURE[..], &[PROXY, family], &length.to_be_bytes(), &body].concat())
 }
@@ -99,12 +101,14 @@ fn encode_ssl_tlv(tls: &TlsInfo<'_>) -> Result<Vec<u8>, HeaderTooLongError> {
     let certificate = if tls.certificate.is_some() { CLIENT_CERT } else { 0 };
     let mut value = vec![CLIENT_SSL | certificate, 0, 0, 0, 0];
     push_tlv(&mut value, SSL_VERSION, tls.version.as_bytes())?;
+
     if let Some(der) = tls.certificate {
         if !tls.common_name.is_empty() {
             push_tlv(&mut value, SSL_CN, tls.common_name.as_bytes())?;
         }
         push_tlv(&mut value, SSL_CLIENT_CERT, der)?;
     }
+
     Ok(value)
 }
 
@@ -148,6 +152,7 @@ mod tests {
         assert_eq!(encode(false, None), ghostunnel_vector("conn_v4"));
         assert_eq!(encode(true, None), ghostunnel_vector("conn_v6"));
         assert_eq!(encode(false, Some(&mtls)), ghostunnel_vector("mtls_cn_v4"));
+
         let unnamed = TlsInfo { certificate: Some(&without_cn), ..plain() };
         assert_eq!(encode(true, Some(&unnamed)), ghostunnel_vector("mtls_v6"));
         assert_eq!(encode(false, Some(&TlsInfo { alpn: b"h2", ..mtls })), ghostunnel_vector("mtls_alpn_v4"));
@@ -184,6 +189,7 @@ mod tests {
         // Overhead: addresses (12), SSL TLV header (3) and fixed fields (5), version TLV (10), certificate TLV header
         // (3).
         assert_eq!(with_cert_len(65_502).map(|header| header.len()), Ok(16 + 65_535));
+
         for length in [65_503, 65_536, 70_000] {
             assert_eq!(with_cert_len(length), Err(HeaderTooLongError), "{length}");
         }
@@ -197,6 +203,7 @@ mod tests {
             tlvs.push((*kind, value.to_vec()));
             bytes = rest;
         }
+
         assert!(bytes.is_empty(), "{bytes:?}");
         tlvs
     }

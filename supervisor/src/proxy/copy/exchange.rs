@@ -100,6 +100,7 @@ pub(crate) async fn forward(
     let ForwardRequest { request, meter, pool, quota, in_flight, secret } = forward;
     in_flight.start();
     let is_head = request.method() == Method::HEAD;
+
     let on_interim = interim_handler(&meter, in_flight.interims(), secret.as_ref());
     let (result, was_sent) = {
         let mut pending = PendingGuard {
@@ -109,34 +110,41 @@ pub(crate) async fn forward(
             was_sent: false,
             meter: Some(&meter),
         };
+
         let result = send_with_retries((request, on_interim), &meter, (&pool, &quota), &mut pending, open).await;
         pending.meter = None;
         (result, pending.was_sent())
     };
+
     // After a failure or an error status, a body waiting for `100 Continue` is not sent.
     meter.on_response(!result.as_ref().is_ok_and(|(response, _)| response.status().as_u16() < 400));
     let (mut response, mut upstream) = match result {
         Ok(result) => result,
         Err(reason) => return Err(record_failure(record.after_attempt(was_sent), reason, &meter, &in_flight)),
     };
+
     let mut record = record.into_sent();
     let fail = |record, reason| Err(record_failure(AttemptRecord::Sent(record), reason, &meter, &in_flight));
     if let Err(reason) = validate_response(&response, is_websocket, pool.limits(), secret.as_deref(), &mut record) {
         return fail(record, reason);
     }
+
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         return match into_raw_stream(hyper::upgrade::on(&mut response)).await {
             Some(stream) => Ok((switching_protocols(response), Some(Box::new(SwitchedUpstream { stream, record })))),
             None => fail(record, Reason::UpstreamClosed),
         };
     }
+
     let is_bodiless = is_head || is_bodiless(response.status());
     if is_bodiless && declares_body(response.headers()) {
         // Some servers send the body anyway, and late, so do not share the connection with other clients.
         upstream.pin_to(&quota);
     }
+
     let id = upstream.is_supervisor_error(response.headers()).then(|| decision_id_header(&record));
     sanitize_response(&mut response, id);
+
     let forwarded = |body| {
         let upstream = PooledUpstream::new(upstream, pool);
         ResponseBody::Forwarded(ForwardedBody::new((body, is_bodiless), meter, record, upstream, in_flight, secret))
@@ -156,6 +164,7 @@ fn record_failure(
         (_, true) => Reason::CredentialUnavailable,
         (false, false) => reason,
     };
+
     in_flight.end();
     record.add_bytes(meter.bytes(), 0);
     record.set_close_reason(reason);
@@ -179,14 +188,17 @@ fn interim_handler(
             }
             return;
         }
+
         if secret.as_ref().is_some_and(|secret| secret.appears_in_headers(headers)) {
             return;
         }
+
         let (mut interim, ()) = Response::new(()).into_parts();
         interim.status = status;
         interim.headers.clone_from(headers);
         strip_response_headers(&mut interim.headers);
         interim.headers.remove(header::CONTENT_LENGTH);
+
         // HTTP/2 interim responses have not been validated by a gate.
         if check_response(&interim.headers, &MessageLimits::default()).is_ok() {
             interims.push(Response::from_parts(interim, ()));
@@ -205,6 +217,7 @@ async fn send_with_retries(
     let mut selection = Selection::default();
     let mut newer_than = None;
     let mut attempts = 0;
+
     let mut retried = false;
     let mut downgraded = false;
     loop {
@@ -220,22 +233,27 @@ async fn send_with_retries(
                 Err(reason) => (pool.checkout_other(requirements).ok_or(reason)?, true),
             },
         };
+
         // The address is not yet recorded if an earlier request opened the connection.
         if let Some(addr) = upstream.addr() {
             pending.record.set_dialed_addr(addr);
         }
+
         pending.start_attempt(&upstream);
         upstream.set_call_id(request.headers_mut(), pending.record.decision_id());
+
         let timeout =
             &ResponseTimeout { duration: pending.in_flight.response_timeout(), meter, timer: &pending.in_flight.timer };
         let error = match send(&mut upstream, request, &on_interim, timeout, was_idle).await {
             Ok(response) => return Ok((response, upstream)),
             Err(error) => error,
         };
+
         // A retry must not use a connection to this address that was pooled before this point.
         newer_than = Some(Instant::now());
         selection.avoid(upstream.addr());
         attempts += 1;
+
         let can_fail_over = pool.has_alternative(&selection);
         let (retry, reason, detail) = match error {
             SendError::Failed(reason, detail) => return Err(with_detail(pending.record, reason, detail)),
@@ -258,9 +276,11 @@ async fn send_with_retries(
                 return Err(Reason::UpstreamClosed);
             }
         };
+
         if attempts == MAX_ATTEMPTS {
             return Err(reason);
         }
+
         pending.record.add_skipped(upstream.addr(), SkipAction::Retried, reason, detail);
         request = retry;
     }
@@ -287,12 +307,14 @@ fn validate_response(
         record.set_detail(RejectReason::UnsolicitedUpgrade.as_str());
         return Err(Reason::UpstreamMalformed);
     }
+
     if response.version() == http::Version::HTTP_2
         && let Err(rejection) = check_response(response.headers(), limits)
     {
         record.set_detail(rejection.as_str());
         return Err(Reason::UpstreamMalformed);
     }
+
     record.set_status(response.status().as_u16());
     let phrase = || response.extensions().get::<ReasonPhrase>().map_or(&b""[..], ReasonPhrase::as_bytes);
     let is_echoed = |secret: &Secret| secret.appears_in_headers(response.headers()) || secret.appears_in(phrase());
@@ -308,10 +330,12 @@ fn declares_body(headers: &HeaderMap) -> bool {
 fn sanitize_response(response: &mut Response<UpstreamBody>, decision_id: Option<HeaderValue>) {
     strip_response_headers(response.headers_mut());
     *response.version_mut() = http::Version::HTTP_11;
+
     if response.status() == StatusCode::NO_CONTENT {
         // RFC 9110 section 8.6. Some clients would wait for the declared length.
         response.headers_mut().remove(header::CONTENT_LENGTH);
     }
+
     if response.status().canonical_reason().is_none() {
         response.extensions_mut().get_or_insert(EMPTY_REASON_PHRASE);
     }

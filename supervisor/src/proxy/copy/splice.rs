@@ -102,12 +102,14 @@ impl Pipe {
             Stream::Guest(guest, _) => (guest.get_ref().poll_read_ready(cx), guest.get_ref().as_fd()),
             _ => return Poll::Ready(Ok(None)),
         };
+
         ready!(readiness)?;
         let Some(mut pipe) = Self::acquire() else { return Poll::Ready(Ok(None)) };
         pipe.len = match splice_nonblocking(source, &pipe.fds().write, MAX_SPLICE_LEN) {
             Err(error) if is_transient(&error) => 0,
             result => result?,
         };
+
         Poll::Ready(Ok((pipe.len > 0).then_some(pipe)))
     }
 
@@ -136,9 +138,11 @@ impl Pipe {
             },
             _ => return Poll::Ready(Err(io::ErrorKind::Unsupported.into())),
         };
+
         if drained == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
+
         self.len -= drained;
         Poll::Ready(Ok(drained))
     }
@@ -239,10 +243,12 @@ mod tests {
     async fn exchange(stream: impl AsyncRead + AsyncWrite, data: &[u8]) -> Vec<u8> {
         let (mut reader, mut writer) = tokio::io::split(stream);
         let mut received = Vec::new();
+
         let send = async {
             writer.write_all(data).await?;
             writer.shutdown().await
         };
+
         tokio::try_join!(send, reader.read_to_end(&mut received)).unwrap();
         received
     }

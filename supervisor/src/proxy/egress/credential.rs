@@ -39,6 +39,7 @@ pub(super) fn inject(
         }
         return Err(reject(InjectionError::Placeholder, record));
     };
+
     let injected = injection.apply(head).and_then(|body_action| match body_action {
         BodyAction::SignChunks => Ok((body.signed_by(injection.chunk_signer(head)?), BodyAction::Pass)),
         body_action => Ok((body, body_action)),
@@ -57,12 +58,15 @@ pub(super) async fn complete_injection(
     let Some(injection) = injection_for(permit).filter(|_| body_action.requires_buffering()) else {
         return Ok(forward);
     };
+
     let (mut head, body) = forward.request.into_parts();
     let (bytes, buffer_permit) = buffer_body(guest, body, record).await?;
+
     // The policy may have changed while the body was being read.
     if !guest.egress.decider.still_allows(permit) {
         return Err(Reason::PolicyRevoked);
     }
+
     // Signatures include the send time, so refresh it.
     let injection = Injection { now: SystemTime::now(), ..injection };
     let bytes = match body_action {
@@ -71,6 +75,7 @@ pub(super) async fn complete_injection(
         }
         _ => injection.sign(&mut head, &bytes).map(|()| bytes.into()),
     };
+
     let bytes = bytes.map_err(|error| reject(error, record))?;
     let body = RequestBody::buffered(bytes, &forward.meter, buffer_permit);
     Ok(ForwardRequest { request: Box::new(Request::from_parts(head, body)), ..forward })

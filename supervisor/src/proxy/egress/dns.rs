@@ -34,6 +34,7 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
         guest.set_close_reason(Reason::Malformed);
         return guest.throttle_denial().await;
     };
+
     guest.wait_for_audit_budget().await;
     let mut record = guest.open_record();
     let span = record.span();
@@ -44,17 +45,21 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
             Err(Reason::Unsupported)
         }
     };
+
     let reason = result.as_ref().err().copied().unwrap_or(Reason::Done);
     let code = match reason.public() {
         PublicReason::Ok | PublicReason::Denied | PublicReason::Unsupported => ResponseCode::NoError,
         _ => ResponseCode::ServFail,
     };
+
     let response = query.response(code, result.unwrap_or_default()).unwrap_or_default();
     record.add_bytes(bytes.map_or(0, |bytes| bytes.len() as u64), response.len().saturating_sub(2) as u64);
     drop(record);
+
     if reason != Reason::Done {
         guest.throttle_denial().await;
     }
+
     let sent = timeout(IO_TIMEOUT, write_and_flush(&mut stream, &response)).await;
     guest.set_close_reason(if matches!(sent, Ok(Ok(()))) { reason } else { Reason::Reset });
 }
@@ -73,12 +78,14 @@ async fn lookup(guest: &GuestConnection, question: &Question, record: &mut Recor
     let decider = &guest.egress.decider;
     let input_for = |host| Input::egress_lookup(guest.spec.workload.key().to_string(), host);
     let is_granted = |host| decider.would_allow(guest.spec.pod_uid.as_str(), input_for(host));
+
     // A rule may also cover the whole name, as `*.example.com` does for `_ldap._tcp.example.com`.
     let host = if !is_granted(&question.host) && is_granted(&question.name) { &question.name } else { &question.host };
     record.set_dest(host.as_str(), 0);
     record.set_query(format!("{} {}", question.record_type, question.name));
     let permit = decider.decide(input_for(host), record)?;
     guest.mark_active();
+
     guest.egress.dialer.lookup_records(&permit, question, &guest.endpoint).await.map_err(|failure| {
         record.set_dial_failure(None, failure.detail);
         record.fail(failure.reason);

@@ -63,6 +63,7 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
             () = tokio::time::sleep(IDLE_TIMEOUT) => break Reason::IdleTimeout,
         }
     };
+
     drop(in_flight);
     guest.set_close_reason(close_reason);
 }
@@ -75,6 +76,7 @@ async fn ping(guest: &GuestConnection, echo: Echo) -> Option<Echo> {
     if decide_and_ping(guest, echo, record).instrument(span).await.is_ok() {
         return Some(echo);
     }
+
     guest.throttle_denial().await;
     None
 }
@@ -85,6 +87,7 @@ async fn decide_and_ping(guest: &GuestConnection, echo: Echo, mut record: Record
     let sent = authorize_and_send(guest, IpAddr::V4(echo.destination), &mut record).await;
     let (permit, _reservation, pending) = sent.inspect_err(|reason| record.set_close_reason(*reason))?;
     let mut record = record.into_sent();
+
     let egress = &guest.egress;
     let mut close_watcher = CloseWatcher::new(&guest.endpoint, &egress.policy);
     let result = tokio::select! {
@@ -92,6 +95,7 @@ async fn decide_and_ping(guest: &GuestConnection, echo: Echo, mut record: Record
         revoked = until_revoked(&mut close_watcher, &egress.decider, &permit) => Err(revoked),
         reply = pending.wait_for_reply() => reply.inspect_err(|reason| record.fail(*reason)),
     };
+
     record.set_close_reason(result.err().unwrap_or(Reason::Done));
     result
 }
@@ -106,11 +110,13 @@ async fn authorize_and_send(
     let input = Input::egress_icmp(guest.spec.workload.key().to_string(), address, ECHO);
     let permit = egress.decider.decide(input, record)?;
     guest.mark_active();
+
     let rate = permit.ping().map(|ping| ping.rate_per_s).unwrap_or_default();
     let Some(reservation) = guest.endpoint.try_acquire_ping(permit.rule(), rate) else {
         record.deny(Reason::LimitRate);
         return Err(Reason::LimitRate);
     };
+
     let pending = egress.dialer.ping(&permit, &guest.endpoint).await.map_err(|failure| {
         record.set_dial_failure(None, failure.detail);
         record.fail(failure.reason);
@@ -142,6 +148,7 @@ impl RequestReader {
                 read => self.read += read,
             }
         }
+
         self.read = 0;
         match Message::parse(self.bytes) {
             Ok(Message::Request(echo)) => Ok(Some(echo)),

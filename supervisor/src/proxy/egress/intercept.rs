@@ -75,10 +75,12 @@ pub(super) async fn terminate(
         Ok(client) => return Some(client),
         Err(error) => error,
     };
+
     // These two end a tunnel whose handshake has succeeded.
     if !matches!(error.reason, Reason::IdleTimeout | Reason::Draining) {
         guest.endpoint.handshake_stats.record_failure(HandshakeKind::Intercept, error.reason.as_str());
     }
+
     match error.reason {
         // Not a denial: the rule allows the tunnel, and the supervisor was willing to serve it.
         Reason::ClientRejectedCa | Reason::Reset => record.fail(error.reason),
@@ -87,6 +89,7 @@ pub(super) async fn terminate(
             guest.throttle_denial().await;
         }
     }
+
     record.set_detail(error.detail);
     record.set_sni(&error.sni);
     record.set_close_reason(error.reason);
@@ -103,17 +106,21 @@ async fn accept_tls(
     let in_flight = guest.endpoint.handshake_stats.start(HandshakeKind::Intercept);
     let timed_out = |_| failure(Reason::HandshakeTimeout);
     let hello = timeout(HANDSHAKE_TIMEOUT, read_client_hello(&mut stream, &mut first)).await.map_err(timed_out)?;
+
     let Ok(permit) = timeout(PERMIT_TIMEOUT, guest.endpoint.acquire_interception()).await else {
         stream.abort().await;
         return Err(detailed_failure(Reason::LimitConnections, HANDSHAKE_LIMIT_DETAIL));
     };
+
     let mut handshaking = std::pin::pin!(timeout(HANDSHAKE_TIMEOUT, handshake(guest, hello, first, stream, host)));
     let finished = timeout(MAX_PERMIT_HOLD, handshaking.as_mut()).await;
     drop(permit);
+
     let tls = match finished {
         Ok(tls) => tls,
         Err(_) => handshaking.await,
     };
+
     drop(in_flight);
     read_first_bytes(guest, tls.map_err(timed_out)??).await
 }
@@ -140,6 +147,7 @@ async fn handshake(
         HelloOutcome::TooLong => Err(detailed_failure(Reason::SniMismatch, client_hello::TOO_LONG)),
         HelloOutcome::Closed => Err(failure(Reason::Reset)),
     };
+
     let config = match config {
         Ok(config) => config,
         Err(error) => {
@@ -147,6 +155,7 @@ async fn handshake(
             return Err(error);
         }
     };
+
     let stream = PrefixedStream::new(first.into(), stream);
     match TlsAcceptor::from(config).accept(stream).into_fallible().await {
         Ok(tls) => Ok(Box::new(tls)),
@@ -186,6 +195,7 @@ async fn read_first_bytes(
         Some(Err(_)) => Reason::IdleTimeout,
         None => Reason::Draining,
     };
+
     Stream::Intercepted(tls).abort().await;
     Err(failure(reason))
 }

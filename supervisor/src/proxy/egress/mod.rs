@@ -128,12 +128,14 @@ impl Egress {
     ) {
         let endpoint = Arc::clone(admission.endpoint());
         let account = MemoryAccount::open(&endpoint.memory, None);
+
         let serving = pin!(async {
             let accepted = Accepted::from_admission(admission, &self.audit, Direction::Egress);
             let span = accepted.record.span();
             span.record("peer", if app_socket.is_some() { "app" } else { "guest" });
             self.serve_connection(accepted, rate_delay, stream, app_socket).instrument(span).await;
         });
+
         tokio::select! {
             biased;
             () = account.run(serving) => {}
@@ -150,6 +152,7 @@ impl Egress {
     ) {
         let endpoint = Arc::clone(&accepted.endpoint);
         let link = endpoint.link_from_guest();
+
         let (kind, target, stream) = match &app_socket {
             Some(EgressSocket::Proxy) => (HelloKind::Unix, String::new(), Channel::new(stream, false)),
             Some(EgressSocket::Dependency(target)) => {
@@ -168,18 +171,22 @@ impl Egress {
                 }
             },
         };
+
         let is_ready = self.is_ready(&endpoint, kind).await;
         if !is_ready && kind != HelloKind::Presence {
             return accepted.record.deny(Reason::EndpointNotReady);
         }
+
         // Delay only after the hello, because presence connections are exempt from the rate limit.
         if kind == HelloKind::Presence {
             endpoint.refund_connection();
         } else if !rate_delay.is_zero() {
             tokio::time::sleep(rate_delay).await;
         }
+
         accepted.record.verdict(Verdict::Allow, Reason::Connect);
         let stream = Stream::Guest(Box::new(stream), link);
+
         // Boxed, so that a connection holds only the state of its own kind.
         let handler: Pin<Box<dyn Future<Output = ()>>> = match kind {
             // Not a denial: the relay will retry.
@@ -213,6 +220,7 @@ impl Egress {
             // the SVID, which may take longer.
             return !guest_may_reconnect && endpoint.stage() < EndpointStage::Closed;
         }
+
         if !guest_may_reconnect {
             // A guest may boot shortly before its SVID arrives.
             let timeout = match kind {
@@ -220,9 +228,11 @@ impl Egress {
                 _ if endpoint.is_new() => FIRST_SVID_TIMEOUT,
                 _ => READY_TIMEOUT,
             };
+
             let mut stage = endpoint.watch_stage();
             let _elapsed = tokio::time::timeout(timeout, stage.wait_for(|stage| *stage > EndpointStage::Waiting)).await;
         }
+
         let is_open = (EndpointStage::EgressOnly..EndpointStage::Closed).contains(&endpoint.stage());
         match kind {
             HelloKind::Presence => guest_may_reconnect || is_open && self.policy.serves(endpoint),
@@ -244,6 +254,7 @@ impl Egress {
             target: description.to_owned(),
             opened_at: std::time::Instant::now(),
         });
+
         let conn = accepted.identify(Caller { identity: None, addr: None });
         Rc::new(GuestConnection {
             egress: self,
@@ -280,16 +291,19 @@ impl Egress {
         let was_draining = *stage.borrow() >= EndpointStage::Draining;
         let pod = accepted.spec.pod_uid.clone();
         let generation = accepted.spec.generation;
+
         // Fails only if the control service has stopped, in which case the process is exiting.
         let report_presence = |is_present| drop(self.presence_tx.send((pod.clone(), generation, is_present)));
         if endpoint.awaits_guest() {
             report_presence(true);
         }
+
         let disconnected = async {
             // The guest should not send anything here. Discard it if it does.
             let mut discard = vec![0; 4096];
             while !matches!(stream.read(&mut discard).await, Ok(0) | Err(_)) {}
         };
+
         tokio::select! {
             _ = stage.wait_for(|stage| *stage >= EndpointStage::Draining) => accepted.record.set_close_reason(Reason::Draining),
             () = self.wait_for_handover(endpoint) => accepted.record.set_close_reason(Reason::EndpointNotReady),
@@ -298,6 +312,7 @@ impl Egress {
                 return report_presence(false);
             }
         }
+
         drop(stream);
         if !was_draining {
             // The connection still counts as open, which holds up the drain and keeps the guest's socket available.
@@ -347,10 +362,12 @@ impl Drop for GuestConnection {
 async fn unless_drained<T>(endpoint: &Endpoint, first: impl Future<Output = T>) -> Option<T> {
     let mut stage = endpoint.watch_stage();
     let is_draining = *stage.borrow() >= EndpointStage::Draining;
+
     let drained = async {
         let _ = stage.wait_for(|stage| *stage >= EndpointStage::Draining).await;
         tokio::time::sleep(drain_grace_period(endpoint)).await;
     };
+
     tokio::select! {
         biased;
         output = first => Some(output),
@@ -372,6 +389,7 @@ async fn serve_proxy(guest: Rc<GuestConnection>, mut stream: Stream, mode: HttpM
         Some(Err(_)) => return guest.set_close_reason(Reason::IdleTimeout),
         None => return guest.set_close_reason(Reason::Draining),
     };
+
     first.truncate(read);
     let stream = PrefixedStream::new(Bytes::from(first), stream);
     if stream.prefix().first() == Some(&crate::protocol::socks5::VERSION) {
@@ -385,10 +403,12 @@ async fn serve_proxy(guest: Rc<GuestConnection>, mut stream: Stream, mode: HttpM
 async fn serve_dependency(guest: Rc<GuestConnection>, stream: Stream, target: &str) {
     guest.wait_for_audit_budget().await;
     let mut record = guest.open_record();
+
     let declared = guest.spec.dependencies.iter().find(|dependency| {
         target.strip_prefix(dependency.host.as_str()).and_then(|rest| rest.strip_prefix(':'))
             == Some(dependency.port.to_string().as_str())
     });
+
     let Some(declared) = declared else {
         record.set_detail("undeclared");
         record.set_fault(format!("the endpoint has no dependency {}", target.escape_default()));
@@ -397,6 +417,7 @@ async fn serve_dependency(guest: Rc<GuestConnection>, stream: Stream, target: &s
         guest.throttle_denial().await;
         return stream.abort().await;
     };
+
     let stream = PrefixedStream::new(Bytes::new(), stream);
     match tunnel::open_by_name(&guest, declared.host.as_str(), declared.port, &mut record).await {
         Ok(opened) => http::run_tunnel(guest, opened, stream, record).await,

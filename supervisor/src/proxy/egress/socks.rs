@@ -34,6 +34,7 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: PrefixedStream
     let negotiation = negotiate(&mut stream).instrument(record.span());
     let destination = tokio::time::timeout(NEGOTIATION_TIMEOUT, negotiation).await.unwrap_or(Err(None));
     record.set_request("SOCKS5", "");
+
     let (host, port) = match destination {
         Ok(destination) => destination,
         Err(code) => {
@@ -42,12 +43,15 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: PrefixedStream
             record.deny(reason);
             guest.set_close_reason(reason);
             guest.throttle_denial().await;
+
             if let Some(code) = code {
                 reject(&mut stream, code).await;
             }
+
             return;
         }
     };
+
     match tunnel::open_by_name(&guest, &host, port, &mut record).await {
         Ok(opened) => {
             if send_reply(&mut stream, SUCCEEDED).await {
@@ -67,10 +71,12 @@ async fn negotiate(stream: &mut PrefixedStream) -> Result<(String, u16), Option<
     let acceptable = read_message(stream, socks5::parse_greeting).await?;
     let method = if acceptable { NO_AUTHENTICATION } else { NO_ACCEPTABLE_METHOD };
     write_and_flush(stream, &[VERSION, method]).await.map_err(no_reply)?;
+
     if !acceptable {
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, stream.shutdown()).await;
         return Err(None);
     }
+
     read_message(stream, socks5::parse_request).await
 }
 

@@ -41,6 +41,7 @@ const CA_NOT_INSTALLED: &str = "ca_not_installed";
 pub(super) async fn serve(egress: &Egress, mut accepted: Accepted, mut stream: Stream) {
     let endpoint = Arc::clone(&accepted.endpoint);
     let spec = Arc::clone(&accepted.spec);
+
     let mut stage = endpoint.watch_stage();
     let mut bytes_sent = 0;
     let result = tokio::select! {
@@ -48,6 +49,7 @@ pub(super) async fn serve(egress: &Egress, mut accepted: Accepted, mut stream: S
         _ = stage.wait_for(|stage| *stage >= EndpointStage::Draining) => Ok(Reason::Draining),
         result = send_updates(egress, &endpoint, &spec, &mut stream, &mut bytes_sent) => result,
     };
+
     accepted.record.add_bytes(0, bytes_sent);
     match result {
         // Shut down gracefully, so that the guest reconnects for the next update.
@@ -78,11 +80,13 @@ async fn send_updates(
             Ok(current) if last_sent.as_deref() != Some(current.pem()) => {
                 let bytes = trust::encode(current.pem()).map_err(|_| Reason::InterceptNeedsRestart)?;
                 *bytes_sent += bytes.len() as u64;
+
                 match send_and_confirm(stream, &bytes).await {
                     Ok(true) => endpoint.pod_ca.confirm(&current),
                     Ok(false) => {}
                     Err(reason) => return Ok(reason),
                 }
+
                 last_sent = Some(current.pem().to_owned());
             }
             // Either nothing changed, or the CAs are unavailable and the guest keeps its previous set.
@@ -90,6 +94,7 @@ async fn send_updates(
             Err(_) if last_sent.is_some() => {}
             Err(reason) => return Err(reason),
         }
+
         let mut unexpected = [0];
         tokio::select! {
             () = watcher.changed(endpoint) => {}
@@ -111,6 +116,7 @@ async fn send_and_confirm(stream: &mut Stream, bytes: &[u8]) -> Result<bool, Rea
         }
         Err(_) => return Err(Reason::IdleTimeout),
     }
+
     let mut ack = [0];
     match tokio::time::timeout(INSTALL_TIMEOUT, stream.read(&mut ack)).await {
         Ok(Ok(1..)) => match ack {
@@ -168,6 +174,7 @@ pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodC
         let policy = egress.policy.load().ok_or(NoCaError(Reason::NoPolicy, ""))?;
         renew(egress, &guest.endpoint, &policy, &guest.spec).map_err(|reason| NoCaError(reason, ""))?;
     }
+
     let now = SystemTime::now();
     cell.signer(host, now).ok_or_else(|| {
         let detail = match cell.next_change() {

@@ -59,18 +59,22 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream, target
             guest.throttle_denial().await;
             let status =
                 if reason.public() == PublicReason::Denied { HelloStatus::Denied } else { HelloStatus::Refused };
+
             // The guest may have left already.
             let _ = write_and_flush(&mut stream, &[status as u8]).await;
             return;
         }
     };
+
     record.write_open();
     let mut record = record.into_sent();
     let flow = UdpFlow::new(&guest, socket);
     let close_reason = flow.run(&guest, &permit, stream).await;
+
     if flow.has_undelivered.get() {
         record.set_detail(UNDELIVERED);
     }
+
     record.add_bytes(flow.bytes_sent.get(), flow.bytes_received.get());
     record.set_close_reason(close_reason);
     guest.set_close_reason(close_reason);
@@ -85,16 +89,19 @@ async fn open<'g>(
         record.deny(Reason::BadDestination);
         return Err(Reason::BadDestination);
     };
+
     let host = guest.without_search_domain(host);
     let route = guest.route(&host, port, true, record);
     let (host, port) = authorized(route.as_deref(), &host, port);
     let permit =
         guest.egress.decider.decide(Input::egress_udp(&*guest.workload, host, port), record)?.with_route(route);
+
     let Ok(reservation) = guest.endpoint.udp_flows.try_acquire() else {
         record.deny(Reason::LimitConnections);
         record.set_detail(FLOW_LIMIT);
         return Err(Reason::LimitConnections);
     };
+
     guest.mark_active();
     let upstream = guest.egress.dialer.connect_udp(&permit, &guest.endpoint, record).await;
     Ok((permit, reservation, upstream.inspect_err(|reason| record.fail(*reason))?))
@@ -129,6 +136,7 @@ impl UdpFlow {
         let is_draining = *stage.borrow() >= EndpointStage::Draining;
         let idle_timeout = self.limits.idle.min(if is_draining { DRAINING_IDLE_TIMEOUT } else { IDLE_TIMEOUT });
         let (reader, writer) = tokio::io::split(stream);
+
         // Forwarding comes last, because a busy flow exhausts the cooperative budget of its task.
         let error = tokio::select! {
             biased;
@@ -137,9 +145,11 @@ impl UdpFlow {
             () = self.until_idle(idle_timeout) => return Reason::IdleTimeout,
             error = self.forward(reader, writer) => error,
         };
+
         if error.kind() == io::ErrorKind::UnexpectedEof {
             return Reason::Done;
         }
+
         log_cause!(&error, "UDP flow failed");
         Reason::Reset
     }
@@ -164,6 +174,7 @@ impl UdpFlow {
             let mut datagram = vec![0; usize::from(reader.read_u16().await?)];
             reader.read_exact(&mut datagram).await?;
             self.throttle(&self.limits.up, datagram.len()).await;
+
             if self.socket.send(&datagram).await.is_err() {
                 self.has_undelivered.set(true);
                 // The error usually concerns an earlier datagram.
@@ -171,6 +182,7 @@ impl UdpFlow {
                     continue;
                 }
             }
+
             self.bytes_sent.update(|bytes| bytes + datagram.len() as u64);
         }
     }
@@ -181,6 +193,7 @@ impl UdpFlow {
             let len = u16::try_from(datagram.len()).unwrap_or(u16::MAX);
             ([&len.to_be_bytes()[..], datagram].concat(), len)
         };
+
         loop {
             let Ok((frame, len)) = self.socket.receive(encode).await else {
                 self.has_undelivered.set(true);

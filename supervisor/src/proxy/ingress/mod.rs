@@ -126,11 +126,13 @@ impl Ingress {
         let port = &open_port.spec;
         let endpoint = Arc::clone(&accepted.endpoint);
         accepted.record.set_dest(port.name.as_str(), port.port);
+
         let is_closed = endpoint.stage() == EndpointStage::Closed || open_port.stage() == PortStage::Closed;
         if endpoint.stage() < EndpointStage::Serving || is_closed {
             accepted.record.deny(Reason::EndpointNotReady);
             return Stream::Tcp(tcp).abort().await;
         }
+
         let (client, identity) = if port.mode.properties().tls {
             let handshake = self.tls.accept(&endpoint, port, tcp, peer_addr, &mut accepted.record);
             let result = tokio::select! {
@@ -139,11 +141,13 @@ impl Ingress {
                 () = until_closed(&endpoint) => return accepted.record.deny(Reason::Draining),
                 () = open_port.wait_for(PortStage::Closed) => return accepted.record.deny(Reason::Draining),
             };
+
             let Some(established) = result else { return };
             established
         } else {
             (PendingClient { stream: Stream::Tcp(tcp), hello: None }, None)
         };
+
         let mut conn = accepted.identify(Caller { identity, addr: Some(peer_addr) });
         if let Some(hello) = &client.hello {
             conn.record.set_call_id(&hello.call_id);
@@ -153,6 +157,7 @@ impl Ingress {
                 return client.refuse(reason).await;
             }
         }
+
         self.authorize_and_proxy(conn, open_port, client, peer_addr).await;
     }
 
@@ -165,12 +170,14 @@ impl Ingress {
     ) {
         let port = &open_port.spec;
         let peer = policy_peer(&conn.caller);
+
         let peer_ip = peer_addr.ip().to_canonical();
         let input = Input::ingress_connect(conn.spec.workload.key().to_string(), port.name.as_str(), &peer, peer_ip);
         let permit = match self.decider.decide(input, &mut conn.record) {
             Ok(permit) => permit,
             Err(reason) => return client.refuse(reason).await,
         };
+
         let _registration = self.registry.register(ConnectionInfo {
             decision_id: conn.record.decision_id().to_owned(),
             direction: Direction::Ingress,
@@ -179,6 +186,7 @@ impl Ingress {
             target: port.name.to_string(),
             opened_at: std::time::Instant::now(),
         });
+
         let protocol = match port.protocol {
             Protocol::Tcp => return Box::pin(tcp::proxy(self, conn, open_port, permit, client, peer_addr)).await,
             Protocol::Http => UpstreamProtocol::Http1,

@@ -32,14 +32,17 @@ impl ForwardedHeaders {
             ProxyPeer::Range(range) => ip.is_some_and(|ip| range.contains(&ip)),
             ProxyPeer::Identity(id) => identity == Some(id),
         };
+
         let names = proxies.iter().filter(matches_caller).flat_map(|proxy| &proxy.headers);
         let trusted_headers = names.filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok()).collect();
         let value = |text: String| HeaderValue::from_str(&text).unwrap_or(HeaderValue::from_static("unknown"));
+
         let element = match ip {
             Some(IpAddr::V6(ip)) => format!("for=\"[{ip}]\""),
             Some(IpAddr::V4(ip)) => format!("for={ip}"),
             None => "for=unknown".to_owned(),
         };
+
         let scheme = HeaderValue::from_static(if is_tls { "https" } else { "http" });
         let address = value(ip.map(|ip| ip.to_string()).unwrap_or_default());
         Self { address, element: value(element), scheme, trusted_headers }
@@ -70,12 +73,15 @@ fn append_to_list(headers: &mut HeaderMap, name: &HeaderName, last: &HeaderValue
         headers.insert(name, last.clone());
         return;
     }
+
     let mut joined = Vec::new();
     for value in existing {
         joined.extend_from_slice(value.as_bytes());
         joined.extend_from_slice(b", ");
     }
+
     joined.extend_from_slice(last.as_bytes());
+
     // Concatenating valid header values cannot produce an invalid one.
     headers.insert(name, HeaderValue::from_bytes(&joined).unwrap_or(last.clone()));
 }
@@ -90,12 +96,15 @@ mod tests {
             TrustedProxy::new("10.0.8.0/24", []).unwrap(),
             TrustedProxy::new("2001:db8::/32", ["forwarded", "x-forwarded-for", "x-real-ip"]).unwrap(),
         ];
+
         let addr = Some(std::net::SocketAddr::new(peer_ip.parse().unwrap(), 1));
         let origin = ForwardedHeaders::new(&Caller { identity: None, addr }, false, &proxies);
+
         let mut headers = HeaderMap::new();
         for (name, value) in fields {
             headers.append(*name, HeaderValue::from_static(value));
         }
+
         strip_request_headers_except(&mut headers, origin.trusted_headers());
         origin.apply(&mut headers);
         let mut lines: Vec<_> =
@@ -121,6 +130,7 @@ mod tests {
             forward("10.0.8.1", &CLIENT_HEADERS),
             [format!("{list}, 10.0.8.1"), "x-forwarded-proto: https".to_owned()]
         );
+
         let hop_by_hop = [("connection", "close, X-Forwarded-For"), ("x-forwarded-for", "203.0.113.9")];
         assert_eq!(
             forward("10.0.8.1", &hop_by_hop),

@@ -42,6 +42,7 @@ pub(super) async fn proxy(
         Ok(opened) => opened,
         Err(reason) => return client.refuse(reason).await,
     };
+
     let to_nominal = |addr| ingress.nominal_addr(port, addr);
     if port.spec.proxy_v2
         && let Err(reason) = send_proxy_header(&mut guest, &client.stream, peer_addr, &conn.caller, to_nominal).await
@@ -49,6 +50,7 @@ pub(super) async fn proxy(
         conn.record.fail(reason);
         return client.refuse(reason).await;
     }
+
     let stream = client.accept(Reply::Opaque).await;
     let mut record = conn.record.into_sent();
     record.write_open();
@@ -70,6 +72,7 @@ async fn open(
     let permit = ingress.decider.decide(connect_permit.input().opaque(), &mut conn.record)?;
     conn.record.mark_served();
     let close_watcher = ingress.close_watcher(conn, port);
+
     let guest = ingress.dialer.connect_guest(&permit, &conn.endpoint, &conn.spec, conn.caller.addr).await;
     let guest = guest.map_err(|error| {
         conn.record.fail(error.reason);
@@ -91,6 +94,7 @@ async fn send_proxy_header(
         tracing::warn!(%peer_addr, %error, "failed to build PROXY protocol header");
         Reason::Unsupported
     })?;
+
     let result = tokio::time::timeout(PROXY_HEADER_TIMEOUT, write_and_flush(guest, &header)).await;
     result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|error| {
         log_cause!(&error, "failed to send PROXY protocol header");
@@ -114,6 +118,7 @@ fn build_proxy_header(
             return Err(io::Error::other("not an inbound connection"));
         }
     };
+
     let certificate = session.and_then(|session| session.peer_certificates()?.first());
     let common_name = certificate.and_then(common_name).unwrap_or_default();
     let tls = session.map(|session| proxy_v2::TlsInfo {

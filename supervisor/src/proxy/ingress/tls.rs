@@ -105,6 +105,7 @@ impl TlsTerminator {
                 return None;
             }
         };
+
         let mutual = port.mode.properties().client_certificate;
         // Boxed so that the handshake state does not enlarge the long-lived connection future.
         let handshake = Box::pin(self.handshake(endpoint, config, mutual, tcp, peer_addr.ip()));
@@ -113,6 +114,7 @@ impl TlsTerminator {
             Err(TlsAcceptError::Failed(failure)) => (failure.reason(), failure.as_str(), failure.as_str()),
             Err(TlsAcceptError::Limit(detail)) => (Reason::LimitConnections, Reason::LimitConnections.as_str(), detail),
         };
+
         endpoint.handshake_stats.record_failure(HandshakeKind::Ingress, label);
         record.deny(reason);
         record.set_detail(detail);
@@ -133,6 +135,7 @@ impl TlsTerminator {
             Stream::Tcp(hello.io).abort().await;
             return Err(TlsAcceptError::Limit(DETAIL_HANDSHAKES));
         };
+
         let config = select_alpn(config, &hello.client_hello(), mutual);
         let mut handshake = hello.into_stream(config);
         let tls = match timeout(MAX_PERMIT_HOLD, &mut handshake).await {
@@ -145,6 +148,7 @@ impl TlsTerminator {
                 run_evictable(endpoint, source, HANDSHAKE_TIMEOUT - MAX_PERMIT_HOLD, handshake).await?
             }
         };
+
         // No session ticket is sent that could carry the ACK, so without `TCP_QUICKACK` a client using Nagle's
         // algorithm stalls for the 40 ms delayed ACK.
         let _ = quickack(tls.get_ref().0);
@@ -169,16 +173,19 @@ impl TlsTerminator {
             versions,
             http: port.protocol != Protocol::Tcp,
         };
+
         let mut configs = self.configs.borrow_mut();
         // The cached `Weak` keeps the allocation alive, so no other endpoint can reuse this address.
         if let Some((_, config)) = configs.get(&key) {
             return Ok(Arc::clone(config));
         }
+
         let alpn: &[&[u8]] = match (key.http, key.mutual) {
             (true, true) => &[ALPN_NOVA, ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0],
             (true, false) => &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0],
             (false, _) => &[],
         };
+
         let client_auth =
             if key.mutual { ClientAuth::Required(Arc::clone(&self.verifier)) } else { ClientAuth::Anonymous };
         let config = match &key.certificate {
@@ -189,6 +196,7 @@ impl TlsTerminator {
                 port_config(cell, client_auth, versions, alpn)?
             }
         };
+
         configs.retain(|_, (endpoint, _)| endpoint.strong_count() > 0);
         configs.insert(key, (endpoint.weak(), Arc::clone(&config)));
         Ok(config)
@@ -293,6 +301,7 @@ mod tests {
                 }
             }
         };
+
         let removed = endpoint("a", "10.0.0.1", 3);
         serve(&removed);
         let cell = Arc::downgrade(&removed.svid);

@@ -68,9 +68,11 @@ impl BearerAuth {
         let policy = policy.as_ref().and_then(|policy| policy.as_deref());
         let policy = policy.filter(|policy| port_tables(policy.data(), &input).any(|port| !port.jwt.is_empty()));
         let presented = policy.map(|_| extract_bearer_token(headers).map(|token| token.map(ToOwned::to_owned)));
+
         if self.strip {
             headers.remove(header::AUTHORIZATION);
         }
+
         let Some((policy, presented)) = policy.zip(presented) else { return ingress.decider.decide(input, record) };
         let verified = match presented {
             Err(error) => return Err(deny(record, error)),
@@ -79,6 +81,7 @@ impl BearerAuth {
             }
             Ok(Some(token)) => self.verify(&token).map_err(|error| deny(record, error))?,
         };
+
         let (peer, issuer) = verified.audit_labels();
         record.set_peer(peer.into(), Some(&issuer));
         let issuer_rules =
@@ -100,6 +103,7 @@ impl BearerAuth {
         {
             return Ok(Rc::clone(cached));
         }
+
         let verified = Rc::new(self.issuers.verify(token, &self.spec.workload.spiffe_id)?);
         self.cached.replace(Some((digest, Rc::clone(&verified))));
         Ok(verified)
@@ -113,15 +117,18 @@ impl BearerAuth {
 fn extract_bearer_token(headers: &HeaderMap) -> Result<Option<&str>, TokenError> {
     let mut fields = headers.get_all(header::AUTHORIZATION).iter();
     let Some(field) = fields.next() else { return Ok(None) };
+
     if fields.next().is_some() {
         return Err(TokenError::Repeated);
     }
     if !mentions_bearer(field.as_bytes()) {
         return Ok(None);
     }
+
     let text = HeaderValue::to_str(field).map_err(|_| TokenError::Malformed)?;
     let (scheme, token) = text.split_once(' ').ok_or(TokenError::Malformed)?;
     let token = token.trim_start_matches(' ');
+
     // RFC 6750, section 2.1: a single token with nothing after it.
     let is_single_token = !token.is_empty() && token.bytes().all(is_token_byte);
     if scheme.eq_ignore_ascii_case(BEARER_SCHEME) && is_single_token {
@@ -187,6 +194,7 @@ mod tests {
         for valid in ["Bearer a.b.c", "bearer a.b.c", "BEARER   a.b.c"] {
             assert_eq!(extract(&[valid.as_bytes()]), Ok(Some("a.b.c".to_owned())), "{valid}");
         }
+
         let malformed: [&[u8]; 17] = [
             b"Bearer\ta.b.c",
             b"Bearer \ta.b.c",
@@ -206,15 +214,18 @@ mod tests {
             b"Basic dTpw Bearer a.b.c",
             b"Token token=Bearer a.b.c",
         ];
+
         for bad in malformed {
             assert_eq!(extract(&[bad]), Err(TokenError::Malformed), "{}", String::from_utf8_lossy(bad));
         }
+
         assert_eq!(extract(&[b"Basic dTpw", b"Bearer a.b.c"]), Err(TokenError::Repeated));
         for other in
             ["Basic dTpw", "Basic dTpwBearerdTpw", "Digest username=\"u\", realm=\"r\"", "Negotiate a/bearer+", ""]
         {
             assert_eq!(extract(&[other.as_bytes()]), Ok(None), "{other}");
         }
+
         assert_eq!(extract(&[b"Basic \xff"]), Ok(None));
         assert_eq!(extract(&[]), Ok(None));
     }

@@ -27,6 +27,7 @@ fn format_xfcc(by: &str, peer: &PeerIdentity) -> String {
     let subject = subject.map(|subject| format!(";Subject=\"{}\"", escape(subject))).unwrap_or_default();
     let subject_fits = prefix.len() + id.len() + subject.len() <= MAX_HEADER_LEN;
     let mut value = format!("{prefix}{}{id}", if subject_fits { &subject } else { "" });
+
     // Hosts contain only lowercase letters, digits, dots and hyphens, so they cannot inject a delimiter.
     for name in names.into_iter().flat_map(|names| &names.dns) {
         let element = format!(";DNS={name}");
@@ -35,6 +36,7 @@ fn format_xfcc(by: &str, peer: &PeerIdentity) -> String {
         }
         value.push_str(&element);
     }
+
     value
 }
 
@@ -86,10 +88,13 @@ mod tests {
             let subject = Some(r#"""#.repeat(subject_len));
             peer(CertificateNames { dns: (0..64).map(name).collect(), cn: None, subject })
         };
+
         let header = format_xfcc("spiffe://t/a", &peer_with_many_names(8));
         assert!((MAX_HEADER_LEN - 300..=MAX_HEADER_LEN).contains(&header.len()), "{}", header.len());
+
         let last = header.rsplit(";DNS=").next().unwrap();
         assert!(header.contains(";Subject=") && last.starts_with('n') && last.ends_with(".example"), "{last}");
+
         // An oversized subject is dropped before any DNS name.
         let header = format_xfcc("spiffe://t/a", &peer_with_many_names(2047));
         assert!(header.starts_with("By=spiffe://t/a;Hash=ab;DNS=n0."), "{header}");

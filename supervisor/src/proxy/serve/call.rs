@@ -162,6 +162,7 @@ impl CallState {
             }
             return Ok(reason);
         };
+
         self.violation_recorded.set(true);
         record.reject(Reason::Malformed);
         record.set_detail(error.reason.as_str());

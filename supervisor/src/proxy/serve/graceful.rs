@@ -69,10 +69,12 @@ mod tests {
         let start = Instant::now();
         let mut shutdown = Some(GracefulShutdown::start(&endpoint));
         in_flight.start();
+
         let respond = async {
             tokio::time::sleep(Duration::from_secs(7)).await;
             in_flight.end();
         };
+
         tokio::join!(until_idle(&mut shutdown, &in_flight), respond);
         let elapsed = start.elapsed();
         assert!(elapsed > Duration::from_millis(8_700) && elapsed < Duration::from_millis(9_300), "{elapsed:?}");

@@ -40,6 +40,7 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, close_watcher:
             .with_close_delimited_hook(PrefixedStream::set_reset_on_drop)
             .with_rejection_responder(raw_gate_error_response),
     );
+
     let call = CallState::new(side, Some(io.handle()));
     let close_reason = loop {
         io = match Box::pin(serve_requests(side, &call, io, close_watcher)).await {
@@ -50,6 +51,7 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, close_watcher:
             break Reason::Reset;
         }
     };
+
     let close_reason = match call.pending_upgrade.take() {
         None => {
             Box::pin(call.close_denied_upgrade()).await;
@@ -76,6 +78,7 @@ async fn serve_requests(
 ) -> ControlFlow<Reason, ClientIo> {
     let gate = io.handle();
     let inserts = io.inserts();
+
     // The guard is created outside the future because hyper may drop the future unpolled if it reads EOF right after
     // the request.
     let service = service_fn(|request: Request<Incoming>| {
@@ -83,6 +86,7 @@ async fn serve_requests(
         // Boxed, or hyper would move the future and keep its memory between requests.
         Box::pin(handle_request(side, call, request.map(InboundBody::from), pending, &inserts))
     });
+
     let mut connection = http1::Builder::new()
         .timer(call.in_flight.timer.clone())
         .header_read_timeout(side.limits().idle_timeout)
@@ -92,6 +96,7 @@ async fn serve_requests(
         .keep_alive(!side.accepted_during_drain())
         .serve_connection(TokioIo::new(*io), service)
         .with_upgrades();
+
     let mut last_write = (gate.write_count(), Instant::now());
     let mut release = poll_fn(|cx| {
         if !gate.is_idle() {
@@ -102,6 +107,7 @@ async fn serve_requests(
         }
         call.in_flight.timer.poll_until(last_write.1 + RELEASE_DELAY, cx)
     });
+
     let mut graceful_reason = None;
     let mut shutdown = None;
     let set_busy = close_watcher.activity();
@@ -146,9 +152,11 @@ async fn serve_requests(
                 graceful_reason.unwrap_or(Reason::Done)
             }
         };
+
         graceful_reason = Some(reason);
         Pin::new(&mut connection).graceful_shutdown();
     };
+
     // Must precede dropping the bodies, whose audit records include the abort reason.
     call.in_flight.abort(abort_reason);
     ControlFlow::Break(close_reason)
@@ -185,16 +193,20 @@ pub(super) async fn handle_request<S: ProxySide>(
 ) -> Result<Response<ResponseBody>, NoResponseError> {
     side.audit().throttle(side.spec(), side.client_addr()).await;
     pending.disarm();
+
     if request.method() == Method::CONNECT
         && let Some(response) = Box::pin(side.open_tunnel(&mut request, call)).await
     {
         return Ok(response);
     }
+
     let is_http11 = request.version() == Version::HTTP_11;
     let accepts_trailers = is_http11 && wants_trailers(request.headers());
+
     if let Some(on_upgrade) = request.extensions_mut().remove::<OnUpgrade>() {
         call.set_client_upgrade(on_upgrade);
     }
+
     let (mut response, is_last) = match side.prepare(request, call) {
         Ok(prepared) => {
             let meter = Rc::clone(&prepared.forward.meter);
@@ -207,9 +219,11 @@ pub(super) async fn handle_request<S: ProxySide>(
                 }
                 polled
             });
+
             let response = response.await?;
             // hyper cannot read another request if the upstream responds without consuming this request's body.
             let is_error = !response.status().is_success() && matches!(response.body(), ResponseBody::Forwarded(_));
+
             // When connections are queued for admission, do not hold a reservation while idle.
             (response, is_error && !meter.is_done() || side.endpoint().is_crowded(side.flow()))
         }
@@ -218,13 +232,16 @@ pub(super) async fn handle_request<S: ProxySide>(
             (*denial, false)
         }
     };
+
     if accepts_trailers {
         forward_trailers(&mut response, inserts);
     }
+
     let status = response.status();
     if (is_last || call.should_close(status)) && status != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
+
     Ok(response)
 }
 

@@ -83,6 +83,7 @@ pub(super) async fn serve(
     let stream = if side.allows_socket_authority() { stream.with_socket_name_rewriting() } else { stream };
     let flood_signal = stream.flood_signal();
     let rejected = stream.rejected_streams();
+
     let conn = tokio::select! {
         biased;
         reason = sniff::until_close_required(side, close_watcher) => return ServeOutcome::new(reason),
@@ -92,6 +93,7 @@ pub(super) async fn serve(
             Err(_) => return ServeOutcome::new(Reason::IdleTimeout),
         },
     };
+
     close_watcher.replay_stage();
     let mut server = Http2Server {
         side,
@@ -107,6 +109,7 @@ pub(super) async fn serve(
         client_closed: false,
         graceful_reason: Reason::Done,
     };
+
     let outcome = server.run(close_watcher).await;
     server.end(&outcome).await;
     outcome
@@ -127,6 +130,7 @@ fn builder(side: &impl ProxySide, resets: ResetBudget) -> Builder {
         // Late frames for a stream that h2 has forgotten count as client errors.
         .max_concurrent_reset_streams(resets.burst as usize)
         .max_local_error_reset_streams(Some(MAX_LOCAL_RESETS));
+
     builder
 }
 
@@ -169,6 +173,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
             while let Poll::Ready(Some(id)) = self.open_streams.poll_next_unpin(cx) {
                 self.on_stream_end(id);
             }
+
             // Polled before accepting, so that a steady flow of requests cannot postpone the shutdown.
             while self.open_streams.is_empty() && self.idle_timer.as_mut().poll(cx).is_ready() {
                 if self.goaway_deadline.is_some() {
@@ -179,9 +184,11 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                         self.graceful_reason
                     }));
                 }
+
                 self.go_away(Reason::Done);
                 *filter = WakeFilter::default();
             }
+
             // Accepting from h2's buffer does no I/O, so yield if the streams have used up the task's budget.
             drop(ready!(coop::poll_proceed(cx)));
             match filter.poll(cx, |cx| self.conn.poll_accept(cx)) {
@@ -221,19 +228,23 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         if self.side.accepted_during_drain() || self.close_after_first_request {
             self.conn.graceful_shutdown();
         }
+
         self.has_request = true;
         self.rejected.mark_delivered(id);
+
         let past_deadline = self.goaway_deadline.is_some_and(|deadline| deadline <= Instant::now());
         let refuse_reason = if past_deadline {
             Some(self.graceful_reason)
         } else {
             memory::is_over_budget().then_some(Reason::LimitMemory)
         };
+
         if let Some(reason) = refuse_reason {
             // REFUSED_STREAM tells the client that the request was not processed and is safe to retry.
             respond.send_reset(ErrorCode::REFUSED_STREAM);
             return unserved::record_unserved(self.side, reason, request.method().as_str());
         }
+
         let call = Rc::new(CallState::new(self.side, None));
         self.calls.insert(id, Rc::clone(&call));
         let pending = UnservedGuard::new(self.side, &call, request.method());
@@ -256,6 +267,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                 (Reason::Malformed, RejectReason::HeadTooLarge.as_str())
             }
         };
+
         record.deny(reason);
         record.set_detail(detail);
         record.set_close_reason(reason);
@@ -286,14 +298,17 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
             // Must precede dropping the bodies, whose audit records include the abort reason.
             call.in_flight.abort(abort_reason);
         }
+
         let flooded = self.flood_signal.get().is_some();
         self.conn.abrupt_shutdown(if flooded { ErrorCode::ENHANCE_YOUR_CALM } else { ErrorCode::NO_ERROR });
         let flush = poll_fn(|cx| self.conn.poll_closed(cx));
+
         // Best effort: the client may have stopped reading.
         let _ = timeout(FLUSH_TIMEOUT, flush).await;
         while let Some(rejection) = self.rejected.try_next() {
             self.record_rejected(rejection);
         }
+
         // After EOF, h2 yields no more requests, even those that it had already received.
         while self.rejected.next_dropped().is_some() {
             unserved::record_unserved(self.side, outcome.reason, "");
@@ -318,6 +333,7 @@ fn error_outcome(error: &h2::Error) -> ServeOutcome {
         ErrorCode::STREAM_CLOSED => "h2_stream_closed",
         _ => "h2_protocol",
     });
+
     let reason = if detail.is_some() { Reason::Malformed } else { Reason::Reset };
     ServeOutcome { reason, violation: detail.map(Into::into) }
 }

@@ -96,6 +96,7 @@ pub fn rewrite_target(head: &mut request::Parts, authority: HeaderValue, path: &
         Some(target) if target.as_str() == path.path_and_query() && target.as_str() != "/" => target.clone().into(),
         _ => Uri::try_from(&*escape_target(path.path_and_query())).map_err(|_| Reason::BadPath)?,
     };
+
     head.version = Version::HTTP_11;
     Ok(())
 }

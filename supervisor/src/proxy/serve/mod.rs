@@ -233,6 +233,7 @@ impl ServeOutcome {
 pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, close_watcher: &mut CloseWatcher) -> ServeOutcome {
     let version = sniff::detect_version(side, stream, close_watcher).await;
     close_watcher.replay_stage();
+
     match version {
         Ok((HttpVersion::Http1, stream)) => serve_http1(side, stream, close_watcher).await,
         // Boxed because the future is large and few clients use HTTP/2.
@@ -270,8 +271,10 @@ async fn forward(
             }
         };
     }
+
     let span = record.span();
     let is_websocket = permit.input().upgrade().is_some();
+
     let connect = async |selection: &Selection, record: &mut Record| side.connect(&permit, selection, record).await;
     let result = pin!(copy::forward(forward, record, is_websocket, connect)).instrument(span).await;
     match result {

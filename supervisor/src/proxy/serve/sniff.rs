@@ -64,6 +64,7 @@ async fn read_preface(mut stream: PrefixedStream, head_timeout: Duration) -> io:
         }
         Ok::<_, io::Error>(())
     };
+
     timeout(head_timeout, read_remainder).await??;
     let (unread, stream) = stream.into_parts();
     Ok(PrefixedStream::new([&buf[..filled], &unread].concat().into(), stream))

@@ -37,8 +37,10 @@ pub(super) async fn serve<S: ProxySide>(
         // On timeout, assume that the request has a body.
         let _ = timeout(side.limits().request_head.head_timeout, request.body_mut().wait_for_start()).await;
     }
+
     side.audit().throttle(side.spec(), side.client_addr()).await;
     pending.disarm();
+
     let mut watcher = StreamWatcher { call: &call, body_drain: Some(&body_drain) };
     let exchange = pin!(async {
         if let Err(error) = handle_request(side, request, respond, &mut watcher).await {
@@ -46,6 +48,7 @@ pub(super) async fn serve<S: ProxySide>(
         }
         !call.in_flight.is_aborted()
     });
+
     body_drain.drain_during(exchange).await;
     id
 }
@@ -86,12 +89,14 @@ async fn handle_request(
             if respond.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
                 watcher.record_protocol_error();
             }
+
             prepared.record.abort(false, watcher.call.in_flight.aborted_by().unwrap_or(Reason::Aborted));
             if prepared.expects_continue {
                 let mut continue_response = Response::new(());
                 *continue_response.status_mut() = StatusCode::CONTINUE;
                 respond.send_informational(continue_response)?;
             }
+
             let mut forwarding = pin!(forward(side, prepared, watcher.call));
             let in_flight = Rc::clone(&watcher.call.in_flight);
             let response_future = poll_fn(|cx| {
@@ -101,6 +106,7 @@ async fn handle_request(
                 in_flight.interims().send(cx, |interim| drop(respond.send_informational(interim)));
                 polled
             });
+
             match response_future.await {
                 Ok(Ok(response)) => response,
                 // Dropping the stream resets it with CANCEL if it is still open.
@@ -113,18 +119,23 @@ async fn handle_request(
             *denial
         }
     };
+
     let (mut head, body) = response.into_parts();
     head.version = http::Version::HTTP_2;
+
     if let Some(length) = body.size_hint().exact().filter(|length| *length > 0 && matches!(body, ResponseBody::Text(_)))
     {
         head.headers.insert(header::CONTENT_LENGTH, length.into());
     }
+
     // These responses have no body, even if the upstream has not ended its stream yet.
     let end_of_stream = is_head || is_bodiless(head.status) || body.is_end_stream();
     let mut stream = respond.send_response(Response::from_parts(head, ()), end_of_stream)?;
+
     if end_of_stream {
         return Ok(());
     }
+
     let sent = send_body(body, &mut stream, watcher, SEND_STALL_TIMEOUT).await;
     sent.or_else(|interrupt| interrupt.finish(|code| stream.send_reset(code)))
 }
@@ -141,6 +152,7 @@ async fn send_body(
             watcher.poll_unless_interrupted(stream.poll_reset(cx), cx, |cx| Pin::new(&mut body).poll_frame(cx))
         })
         .await?;
+
         let frame = match frame {
             None => return Ok(stream.send_data(Bytes::new(), true)?),
             Some(Ok(frame)) => frame,
@@ -149,6 +161,7 @@ async fn send_body(
                 return Ok(());
             }
         };
+
         match frame.into_data() {
             Ok(data) => {
                 let is_last = body.is_end_stream();
@@ -178,6 +191,7 @@ async fn send_chunk(
         // An empty chunk needs no capacity, and only matters if it ends the stream.
         return if is_last { Ok(stream.send_data(data, true)?) } else { Ok(()) };
     }
+
     while !data.is_empty() {
         stream.reserve_capacity(data.len().min(MAX_CHUNK_LEN));
         let capacity = poll_fn(|cx| watcher.poll_unless_interrupted(Poll::Pending, cx, |cx| stream.poll_capacity(cx)));
@@ -185,11 +199,13 @@ async fn send_chunk(
             watcher.call.in_flight.abort(Reason::IdleTimeout);
             return Err(InterruptedError::Aborted);
         };
+
         // `None` means the stream can no longer send.
         let capacity = capacity?.ok_or(InterruptedError::Aborted)??;
         let chunk = data.split_to(capacity.min(data.len()));
         stream.send_data(chunk, is_last && data.is_empty())?;
     }
+
     Ok(())
 }
 
@@ -217,6 +233,7 @@ impl StreamWatcher<'_> {
         if reset.is_ready() {
             self.record_protocol_error();
         }
+
         match reset {
             Poll::Ready(Ok(code)) => Poll::Ready(Err(InterruptedError::Reset(code.into()))),
             Poll::Ready(Err(error)) => Poll::Ready(Err(InterruptedError::Reset(error))),

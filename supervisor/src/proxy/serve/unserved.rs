@@ -46,11 +46,13 @@ impl<S: ProxySide> Drop for UnservedGuard<'_, S> {
 pub(super) fn record_unserved(side: &impl ProxySide, close_reason: Reason, method: &str) {
     let mut record = side.new_record();
     record.set_request(method, "");
+
     record.deny(match close_reason {
         // These describe the connection rather than this request.
         Reason::Done | Reason::Reset | Reason::IdleTimeout | Reason::Malformed => Reason::Aborted,
         other => other,
     });
+
     record.set_detail(DETAIL_UNSERVED);
     record.set_close_reason(close_reason);
 }

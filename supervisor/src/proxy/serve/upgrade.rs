@@ -26,10 +26,13 @@ pub(super) async fn proxy_upgraded(
         upstream.abort().await;
         return Reason::Reset;
     };
+
     record.write_open();
+
     // As with other opaque streams, there is no way to tell that the connection is idle.
     close_watcher.disable_eviction();
     let limits = CopyLimits::new(side.endpoint(), side.spec(), side.flow());
+
     let callee = upstream.callee().cloned();
     let revoked = async {
         tokio::select! {
@@ -39,11 +42,14 @@ pub(super) async fn proxy_upgraded(
             () = until_distrusted(callee.as_deref()) => Reason::UpstreamIdentity,
         }
     };
+
     let outcome = copy_bidirectional(client.into(), upstream.into(), limits, revoked).instrument(record.span()).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
     record.set_close_reason(outcome.close);
+
     if outcome.close == Reason::TokenInvalid {
         record.set_detail(TokenError::Expired.as_str());
     }
+
     outcome.close
 }

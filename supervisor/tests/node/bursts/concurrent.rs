@@ -25,6 +25,7 @@ pub(crate) fn run_burst<T: PartialEq + Debug>(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let barrier = Rc::new(Barrier::new(count));
     let start = Instant::now();
+
     let outcomes = LocalSet::new().block_on(&runtime, async {
         let run_one = async || match tokio::time::timeout(CLIENT_TIMEOUT, client(Rc::clone(&barrier))).await {
             Ok(Ok(actual)) if actual == *expected => "ok".to_owned(),
@@ -34,10 +35,12 @@ pub(crate) fn run_burst<T: PartialEq + Debug>(
         };
         futures_util::future::join_all((0..count).map(|_| run_one())).await
     });
+
     let mut counts = BTreeMap::new();
     for outcome in outcomes {
         *counts.entry(outcome).or_insert(0) += 1;
     }
+
     eprintln!("{name}: {count} concurrent clients took {:?}", start.elapsed());
     assert_eq!(counts, BTreeMap::from([("ok".to_owned(), count)]), "{name}");
 }

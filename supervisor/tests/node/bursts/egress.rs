@@ -19,10 +19,12 @@ const GET: &str = "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost
 fn serves_burst_to_local_workload() {
     let fixture = BurstFixture::start();
     let proxy = fixture.proxy();
+
     // The relay handles 836 connections at a time.
     run_burst("one request each", BURST_SIZE, &ok_response(), async |_| {
         send_request(&mut TcpStream::connect(proxy).await?, GET).await
     });
+
     // An app's pool keeps connections open, and the last requests must not have to wait for them to close.
     run_burst("keep-alive", BURST_SIZE, &ok_response(), async |barrier| {
         let mut tcp = TcpStream::connect(proxy).await?;
@@ -31,6 +33,7 @@ fn serves_burst_to_local_workload() {
         barrier.wait().await;
         Ok(response)
     });
+
     fixture.assert_no_failures();
 }
 
@@ -46,6 +49,7 @@ fn start_external_host(fixture: &BurstFixture) {
         ready_tx.send(()).unwrap();
         tokio::join!(accept_loop(http, serve_http), accept_loop(raw, serve_echo));
     });
+
     ready_rx.recv().unwrap();
 }
 

@@ -49,6 +49,7 @@ impl BurstFixture {
     pub(crate) fn start() -> Self {
         let guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         raise_fd_limit();
+
         let (http, echo) = start_apps();
         let to_http = json!({"target_port": http});
         let to_echo = json!({"target_port": echo});
@@ -57,6 +58,7 @@ impl BurstFixture {
             .edit_endpoint("b", json!({"ports": {"https": to_http}}))
             .with_port(&format!("{{name: edge, port: {EDGE_PORT}, target_port: {http}, mode: tls, protocol: http}}"))
             .with_port(&format!("{{name: plain, port: {PLAIN_PORT}, target_port: {http}, mode: tcp, protocol: http}}"));
+
         let node = Node::start_with(NodeOptions {
             rules: format!("{RULES}{EXTRA_RULES}"),
             half_close: false,
@@ -64,6 +66,7 @@ impl BurstFixture {
             log: "warn",
             ..options
         });
+
         // The dependency listens on an address that is unique to this node.
         let dependency = json!({"host": "dep.test", "port": 5432, "guest_ip": node.ip(12)});
         let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"dependencies": [dependency]}));
@@ -107,12 +110,14 @@ fn start_apps() -> (u16, u16) {
             socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
             socket.listen(BACKLOG).unwrap()
         };
+
         let http = listen();
         let echo = listen();
         let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
         ports_tx.send((port(&http), port(&echo))).unwrap();
         tokio::join!(accept_loop(http, serve_http), accept_loop(echo, serve_echo));
     });
+
     ports_rx.recv().unwrap()
 }
 
@@ -146,6 +151,7 @@ fn start_service_a_guest(dir: &Path) {
     std::fs::remove_file(&socket).unwrap();
     let listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
     listener.set_nonblocking(true).unwrap();
+
     spawn_server(move || async move {
         let listener = UnixListener::from_std(listener).unwrap();
         let permits = Arc::new(Semaphore::new(MAX_MUXER_CONNECTIONS));

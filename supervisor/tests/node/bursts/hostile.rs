@@ -31,6 +31,7 @@ fn assert_served(node: &Node, from: u8) {
         }
     };
     assert_eq!(tls.round_trip(GET).status, 200);
+
     // Silent plaintext connections time out after ten seconds.
     nova_testkit::latency::report("request beside hostile clients", start.elapsed(), Duration::from_secs(8));
 }
@@ -41,6 +42,7 @@ fn serves_clients_during_silent_flood() {
     let fixture = BurstFixture::start();
     let node = &fixture.node;
     let baseline_fds = node.fd_count();
+
     let mut held = Vec::new();
     for batch in 0..10 {
         // Alternate between the TLS port and the plaintext port.
@@ -53,13 +55,17 @@ fn serves_clients_during_silent_flood() {
             }
             held.push(silent);
         }
+
         for from in [98, 99] {
             assert_served(node, from);
         }
+
         let open = node.open_connections("service-a");
         assert!(open <= 4096, "batch {batch}: {open} connections");
     }
+
     drop(held);
+
     // The guest's presence and trust connections stay open.
     wait_until("the flood's connections are closed", || node.open_connections("service-a") <= 2);
     wait_until("file descriptors are released", || node.fd_count() <= baseline_fds + 16);
@@ -75,6 +81,7 @@ fn serves_clients_during_connect_flood() {
             assert_served(&node, from);
         }
     }
+
     node.wait_idle(&["service-a"]);
 }
 
@@ -90,6 +97,7 @@ fn evicts_silent_connection() {
     let _held: Vec<_> = [99, 99, 99, 99, 99, 99, 97, 96].map(|from| connect(&node, from, HTTPS_PORT)).into();
     wait_until("the connection limit is reached", || node.open_connections("service-a") == 8);
     assert_served(&node, 98);
+
     let is_silent = |record: &Value| has_fields(record, &[("reason", "limit_connections"), ("detail", "silent")]);
     let record = wait_for("the eviction is recorded", || node.audit_records().into_iter().find(is_silent));
     let source = record["src"].as_str().unwrap();
@@ -102,9 +110,11 @@ fn evicts_idle_connection() {
     let node = start_small_node();
     let x = node.svid("x");
     let _held: Vec<_> = (0..8).map(|_| node.connect_mtls(Some(&x), HTTPS_PORT).unwrap()).collect();
+
     for from in [98, 99] {
         assert_served(&node, from);
     }
+
     let is_eviction = |record: &Value| has_fields(record, &[("kind", "connection"), ("close", "limit_connections")]);
     wait_until("the eviction is recorded", || node.audit_records().iter().any(is_eviction));
 }
@@ -116,6 +126,7 @@ fn evicts_unresponsive_http2_connection() {
     let x = node.svid("x");
     let _held: Vec<_> = (0..8).map(|_| node.connect_h2(&x, HTTPS_PORT)).collect();
     wait_until("the connection limit is reached", || node.open_connections("service-a") == 8);
+
     // Eviction can take several seconds and the admission queue times out after ten, so retry.
     let mut client = wait_for("an idle connection is evicted", || {
         TlsClient::connect(&node.ip(98), &node.addr(21, HTTPS_PORT), Some(&x)).ok()
@@ -139,8 +150,10 @@ fn never_evicts_in_flight_request() {
             let _ = link.write_all(b"half");
         }
     });
+
     let x = node.svid("x");
     let connect_from = |from| TlsClient::connect(&node.ip(from), &node.addr(21, HTTPS_PORT), Some(&x)).unwrap();
+
     // The busy connections are the oldest and their source holds the most, so only their requests protect them from
     // eviction.
     let mut busy = [99; 4].map(connect_from);
@@ -148,9 +161,11 @@ fn never_evicts_in_flight_request() {
         tls.send(GET.replace("orders/1", "orders/slow"));
         assert!(read_head(tls).unwrap().starts_with("HTTP/1.1 200"));
     }
+
     let _idle = [97, 96, 95, 94].map(connect_from);
     wait_until("the connection limit is reached", || node.open_connections("service-a") == 8);
     assert_served(&node, 98);
+
     drop(release);
     for tls in &mut busy {
         let mut body = [0; 8];

@@ -24,6 +24,7 @@ fn serves_mtls_connection_burst() {
         let mut tls = tls_connect(dial(&from, fixture.address(21, HTTPS_PORT)).await?, &config).await?;
         send_request(&mut tls, GET).await
     });
+
     // Keep every connection open until all have a response.
     run_burst("mTLS, all open concurrently", BURST_SIZE, &ok_response(), async |barrier| {
         let mut tls = tls_connect(dial(&from, fixture.address(21, HTTPS_PORT)).await?, &config).await?;
@@ -32,6 +33,7 @@ fn serves_mtls_connection_burst() {
         barrier.wait().await;
         response
     });
+
     fixture.assert_no_failures();
 }
 
@@ -46,16 +48,19 @@ fn serves_single_address_burst_on_all_ports() {
         barrier.wait().await;
         send_request(&mut tls, GET).await
     });
+
     run_burst("plaintext HTTP", BURST_SIZE, &ok_response(), async |barrier| {
         let mut tcp = dial(&from, fixture.address(21, PLAIN_PORT)).await?;
         barrier.wait().await;
         send_request(&mut tcp, GET).await
     });
+
     run_burst("raw TCP", BURST_SIZE, &"hello".to_owned(), async |barrier| {
         let mut tcp = dial(&from, fixture.address(21, RAW_PORT)).await?;
         barrier.wait().await;
         echo(&mut tcp).await
     });
+
     fixture.assert_no_failures();
 }
 
@@ -66,6 +71,7 @@ fn serves_http2_request_burst() {
     let from = fixture.node.ip(99);
     let mut h2 = rustls::ClientConfig::clone(&client_config(Some(&fixture.node.svid("x"))));
     h2.alpn_protocols = vec![b"h2".to_vec()];
+
     let h2 = Arc::new(h2);
     for streams in [1, 100] {
         let name = format!("{streams} streams per connection");
@@ -75,6 +81,7 @@ fn serves_http2_request_burst() {
             let (sender, connection) = handshake.await.map_err(io::Error::other)?;
             tokio::task::spawn_local(connection);
             barrier.wait().await;
+
             let requests = (0..streams).map(|_| async {
                 let request = hyper::Request::get("https://service-a.t.nova/v1/orders/1").body(Empty::<Bytes>::new());
                 let response = sender.clone().send_request(request.map_err(io::Error::other)?).await;
@@ -85,5 +92,6 @@ fn serves_http2_request_burst() {
             futures_util::future::try_join_all(requests).await
         });
     }
+
     fixture.assert_no_failures();
 }

@@ -42,6 +42,7 @@ impl RecordingApp {
     pub(crate) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
+
         let state = Arc::<AppState>::default();
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
@@ -51,6 +52,7 @@ impl RecordingApp {
                 std::thread::spawn(move || state.serve(stream));
             }
         });
+
         Self { port, state }
     }
 
@@ -110,6 +112,7 @@ fn echo_response(body: &[u8]) -> Vec<u8> {
         response.extend(chunk);
         response.extend(b"\r\n");
     }
+
     response.extend(format!("0\r\nX-Length: {}\r\n\r\n", body.len()).bytes());
     response
 }

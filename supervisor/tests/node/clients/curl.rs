@@ -18,6 +18,7 @@ pub(crate) fn run_all(curl: &Path, target: ClientTarget<'_>) -> Vec<Value> {
     let upload = ["-X", "POST", "-T", sent.as_str(), "-H", "Transfer-Encoding: chunked", "-H", "TE: trailers"];
     let expect_header = "Expect: 100-continue";
     let reuse: Vec<String> = (0..20).map(|index| format!("/v1/orders/{index}")).collect();
+
     let mut sequence = vec![
         ("get", vec![], "/v1/orders/42?color=blue&color=%20red"),
         ("echo", [&upload[..], &["-H", "Expect:"]].concat(), "/v1/orders/echo"),
@@ -26,6 +27,7 @@ pub(crate) fn run_all(curl: &Path, target: ClientTarget<'_>) -> Vec<Value> {
         ("none", vec![], "/v1/orders/none"),
         ("denied", vec!["-X", "DELETE"], "/v1/orders/42"),
     ];
+
     sequence.extend(reuse.iter().map(|path| ("reuse", vec![], path.as_str())));
     let output = run_transfers(curl, target, &sequence);
     let mut results: Vec<Value> = output.iter().take(6).cloned().collect();
@@ -41,6 +43,7 @@ pub(crate) fn run_all(curl: &Path, target: ClientTarget<'_>) -> Vec<Value> {
 pub(crate) fn run_separately(curl: &Path, target: ClientTarget<'_>) {
     let sent = target.file("sent");
     fs::write(&sent, vec![7; BODY_LEN]).unwrap();
+
     for (call, args, path, status) in [
         ("get", &[][..], "/v1/orders/1", 200),
         ("echo", &["-X", "POST", "-T", &sent], "/v1/orders/echo", 200),
@@ -59,6 +62,7 @@ fn common_args(target: ClientTarget<'_>) -> Vec<String> {
         ("h2", _) => "--http2",
         _ => "--http1.1",
     };
+
     let mut args = ["-sS", "--max-time", "20", "--resolve", resolve.as_str(), version].map(str::to_owned).to_vec();
     if target.port != PLAIN_PORT {
         args.extend(["--cacert".to_owned(), target.file("ca.pem")]);
@@ -66,6 +70,7 @@ fn common_args(target: ClientTarget<'_>) -> Vec<String> {
     if target.port == MTLS_PORT {
         args.extend(["--cert".to_owned(), target.file("x.crt"), "--key".to_owned(), target.file("x.key")]);
     }
+
     args
 }
 
@@ -73,6 +78,7 @@ fn common_args(target: ClientTarget<'_>) -> Vec<String> {
 fn run_transfers(curl: &Path, target: ClientTarget<'_>, calls: &[(&str, Vec<&str>, &str)]) -> Vec<Value> {
     let mut command = Command::new(curl);
     command.arg("-q");
+
     for (index, (_, args, path)) in calls.iter().enumerate() {
         if index > 0 {
             command.arg("--next");
@@ -81,6 +87,7 @@ fn run_transfers(curl: &Path, target: ClientTarget<'_>, calls: &[(&str, Vec<&str
         command.args(["-o", &target.file(&format!("body-{index}")), "-D", &target.file(&format!("head-{index}"))]);
         command.arg(format!("{}{path}", target.url()));
     }
+
     let output = run(target.node.dir.path(), &mut command).json_lines();
     assert_eq!(output.len(), calls.len());
     calls.iter().enumerate().map(|(index, (call, ..))| to_report(target, call, index, &output[index])).collect()
@@ -90,11 +97,13 @@ fn to_report(target: ClientTarget<'_>, call: &str, index: usize, output: &Value)
     let read = |kind: &str| fs::read(target.file(&format!("{kind}-{index}"))).unwrap_or_default();
     // For HEAD, curl writes the headers to the body file.
     let body = if call == "head" { Vec::new() } else { read("body") };
+
     let heads = String::from_utf8_lossy(&read("head")).into_owned();
     let last_header = |name: &str| {
         let has_name = |line: &&str| line.split(':').next().is_some_and(|key| key.eq_ignore_ascii_case(name));
         heads.lines().rev().find(has_name).and_then(|line| line.split_once(": ")).map_or("", |(_, value)| value)
     };
+
     let sent = || fs::read(target.file("sent")).unwrap();
     json!({
         "call": call,

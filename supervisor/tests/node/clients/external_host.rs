@@ -21,9 +21,11 @@ fn start(node: &Node, program: &std::path::Path, http2: bool) -> KillOnDrop {
     let mut command = Command::new(program);
     command.arg("https-app").arg("--cert").arg(cert).arg("--key").arg(key);
     command.arg("--address").arg(node.addr(80, 9443)).stdin(Stdio::null()).stdout(Stdio::piped());
+
     if !http2 {
         command.env("GODEBUG", "http2server=0");
     }
+
     let mut process = KillOnDrop(command.spawn().unwrap());
     let mut line = String::new();
     BufReader::new(process.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
@@ -47,12 +49,14 @@ fn negotiates_version_with_go_server() {
         let mut links: Vec<_> = (0..16).map(|_| node.connect_proxy(POD_X)).collect();
         let request = format!("GET http://{HOST}/v1/a%20b?c=d HTTP/1.1\r\nHost: {HOST}\r\n\r\n");
         links.iter_mut().for_each(|link| link.send(&request));
+
         let bodies = links.iter_mut().map(|link| read_response(link).unwrap().body);
         let reports: Vec<Value> = bodies.map(|body| serde_json::from_slice(&body).unwrap()).collect();
         for report in &reports {
             let fields = ["protocol", "host", "target", "forwarded"].map(|name| report[name].as_str().unwrap());
             assert_eq!(fields, [protocol, HOST, "/v1/a%20b?c=d", ""], "{report}");
         }
+
         let connections: BTreeSet<_> = reports.iter().map(|report| report["from"].to_string()).collect();
         assert!(connections.len() <= max_connections, "{connections:?}");
         assert_eq!(get(&mut links[0], "/v1/b")["protocol"], protocol);
@@ -69,9 +73,11 @@ fn upload(link: &mut GuestStream) {
     for _ in 0..32 {
         link.send(format!("{:x}\r\n{chunk}\r\n", chunk.len()));
     }
+
     link.send("0\r\nx-end: yes\r\n\r\n");
     let head = read_head(link).unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && head.to_ascii_lowercase().contains("trailer: x-sum"), "{head}");
+
     // Like a head, a chunked body ends with an empty line.
     let body = read_raw_head(link).unwrap().to_ascii_lowercase();
     assert!(body.contains("\"length\":2097152") && body.contains("\"end\":\"yes\""), "{body}");

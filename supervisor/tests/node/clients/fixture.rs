@@ -35,6 +35,7 @@ pub(crate) fn start_node(protocol: &str, target_port: u16, rules: &str) -> Node 
         {"name": "edge", "port": EDGE_PORT, "mode": "tls", "tls12": true},
         {"name": "plain", "port": PLAIN_PORT, "mode": "tcp"},
     ]);
+
     let options = NodeOptions::default()
         .edit_endpoint("service-a", json!({"ports": ports}))
         .edit_endpoint("service-a", json!({"ports": {"*": {"target_port": target_port, "protocol": protocol}}}));
@@ -44,12 +45,14 @@ pub(crate) fn start_node(protocol: &str, target_port: u16, rules: &str) -> Node 
         prepare: |dir, _: &DevCa| muxer::replace_guest(dir),
         ..options
     });
+
     let x = node.svid("x");
     for (file, text) in
         [("ca.pem", node.ca.certificate_pem()), ("x.crt", x.chain_pem()), ("x.key", x.key_pem().to_string())]
     {
         fs::write(node.dir.path().join(file), text).unwrap();
     }
+
     fs::write(node.dir.path().join("hosts"), format!("{} {SERVER_NAME}\n", node.ip(21))).unwrap();
     node
 }
@@ -86,6 +89,7 @@ impl ClientTarget<'_> {
         if self.port == MTLS_PORT {
             pairs.extend([("cert", self.file("x.crt")), ("key", self.file("x.key"))]);
         }
+
         pairs.into_iter().flat_map(|(name, value)| [format!("--{name}"), value]).collect()
     }
 }

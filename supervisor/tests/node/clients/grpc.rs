@@ -72,15 +72,18 @@ fn grpc_go_passes_interop_cases() {
     let denials = ["denied_unary", "denied_stream"];
     let calls: Vec<&str> = results.iter().map(|result| result["call"].as_str().unwrap()).collect();
     assert_eq!(calls, [&denials[..], &CASES, &["together"], &denials, &["after_denied"]].concat());
+
     for result in &results {
         assert!(result["error"].is_null(), "{result}");
         if denials.contains(&result["call"].as_str().unwrap()) {
             assert_eq!(result["code"], 7, "{result}");
         }
     }
+
     let service = "/grpc.testing.TestService";
     let call_count =
         |call: &str| app.calls().iter().filter(|entry| entry["method"] == format!("{service}/{call}")).count();
+
     // A cancelled stream ends in the app shortly after the client moves on. One call has a 1 ms deadline and may never
     // reach the app.
     let cancelled = || app.calls().iter().any(|call| call["cancelled"] == true);
@@ -88,13 +91,17 @@ fn grpc_go_passes_interop_cases() {
     node.expect_record(&[("kind", "connection"), ("direction", "ingress")]);
     let received = app.calls();
     assert_eq!(call_count("EmptyCall"), 2);
+
     let denied_calls = call_count("UnimplementedCall") + call_count("HalfDuplexCall");
     assert_eq!(denied_calls, 0, "denied calls should not reach the app");
     assert!(received.iter().all(|call| call["deadline"] == true), "deadlines should be propagated: {received:#?}");
+
     let has_x_identity = |call: &Value| call["xfcc"].to_string().contains("URI=spiffe://dev.invalid/t/t/w/x");
     assert!(received.iter().all(has_x_identity), "{received:#?}");
+
     let requests = node.audit_matching(|record| record["kind"] == "request");
     let (denied, allowed): (Vec<_>, Vec<_>) = requests.into_iter().partition(|record| record["verdict"] == "deny");
+
     // Each call has one record. A call that the client abandons immediately may be recorded without reaching the app.
     let arrived = count_by_field(&received, "method");
     let mut recorded = count_by_field(&allowed, "path");
@@ -103,9 +110,11 @@ fn grpc_go_passes_interop_cases() {
         assert!(abandoned <= 1, "{call}: {recorded:#?} {arrived:#?}");
         *recorded.entry(call).or_default() -= abandoned;
     }
+
     assert_eq!(arrived, recorded);
     assert_eq!(denied.len(), 4, "{denied:#?}");
     assert!(denied.iter().all(|record| record["grpc_status"] == 7 && record["reason"] == "l7_mismatch"), "{denied:#?}");
+
     // All calls share one connection, which survives the denials.
     assert!(denied.iter().chain(&allowed).all(|record| record["src"] == denied[0]["src"]), "{allowed:#?}");
 }
@@ -131,11 +140,14 @@ fn grpcurl_is_authorized_per_method() {
         let listed = run_grpcurl(&program, target, &["list"]);
         let services: Vec<&str> = listed.stdout.lines().collect();
         assert!(services.contains(&"grpc.testing.TestService"), "{listed:#?}");
+
         let response = run_grpcurl(&program, target, &["grpc.testing.TestService/EmptyCall"]);
         assert_eq!(response.stdout.trim(), "{}", "{response:#?}");
+
         let denied = run_grpcurl(&program, target, &["grpc.testing.TestService/UnimplementedCall"]);
         assert!(!denied.success && denied.stderr.contains("Code: PermissionDenied"), "{denied:#?}");
     }
+
     // A client without a certificate fails the handshake on the mTLS port.
     let anonymous = ClientTarget { node: &node, port: EDGE_PORT, protocol: "h2" };
     let address = format!("{}:{MTLS_PORT}", anonymous.address());
@@ -143,9 +155,11 @@ fn grpcurl_is_authorized_per_method() {
     command.args(["-max-time", "20", "-connect-timeout", "5"]);
     command.args(["-cacert", &anonymous.file("ca.pem"), "-authority", SERVER_NAME]);
     assert!(!run(node.dir.path(), command.args([address.as_str(), "list"])).success);
+
     let call_count = |method: &str| app.calls().iter().filter(|call| call["method"] == method).count();
     assert_eq!(call_count("/grpc.testing.TestService/EmptyCall"), 2);
     assert_eq!(call_count("/grpc.testing.TestService/UnimplementedCall"), 0);
+
     let denied = node.expect_records(2, &[("kind", "request"), ("verdict", "deny")]);
     assert!(denied.iter().all(|record| record["grpc_status"] == json!(7)), "{denied:#?}");
 }

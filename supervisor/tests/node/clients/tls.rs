@@ -15,9 +15,11 @@ fn s_client(openssl: &Path, target: ClientTarget<'_>, args: &[&str]) -> Command 
     command.args(["s_client", "-connect", &target.node.addr(21, target.port), "-servername", SERVER_NAME]);
     command.args(["-CAfile", &target.file("ca.pem"), "-verify_return_error", "-verify_hostname", SERVER_NAME]);
     command.args(args);
+
     if target.port == MTLS_PORT {
         command.args(["-cert", &target.file("x.crt"), "-key", &target.file("x.key")]);
     }
+
     command
 }
 
@@ -43,9 +45,11 @@ fn openssl_cannot_resume_session() {
         let file = target.file(&format!("session{version}-{}", target.port));
         let connect = |args: &[&str]| run(node.dir.path(), s_client(&openssl, target, &[version]).args(args));
         assert_full_handshake(&connect(&["-sess_out", &file]));
+
         // If no session was saved, there is none to resume.
         let saved: &[&str] = if fs::exists(&file).unwrap() { &["-sess_in", &file] } else { &[] };
         assert_full_handshake(&connect(saved));
+
         let reconnected = connect(&["-reconnect"]);
         assert_full_handshake(&reconnected);
         assert_eq!(reconnected.stdout.matches("New, TLSv1.").count(), 6, "{reconnected:#?}");
@@ -78,14 +82,17 @@ fn curl_does_not_reuse_session_id() {
         command.args(["--resolve", &format!("{SERVER_NAME}:{port}:{}", target.address())]);
         command.args(["--cacert", &target.file("ca.pem")]);
         command.args([&format!("--tlsv{version}"), "--tls-max", version]);
+
         if port == MTLS_PORT {
             command.args(["--cert", &target.file("x.crt"), "--key", &target.file("x.key")]);
         }
+
         let url = format!("{}/v1/orders/1", target.url());
         let output = run(node.dir.path(), command.args([&url, &url]));
         assert!(output.success && !output.stderr.contains("re-using session ID"), "{output:#?}");
         assert_eq!(output.stderr.matches("Connected to").count(), 2, "{output:#?}");
         assert!(output.stderr.contains(&format!("TLSv{version} (")), "{output:#?}");
     }
+
     assert_eq!(app.requests().len(), 6);
 }

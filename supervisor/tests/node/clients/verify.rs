@@ -49,9 +49,11 @@ pub(crate) fn verify_report(
     expected.extend(features.urllib.then_some("urllib"));
     expected.push("denied_upload");
     assert_eq!(calls, expected, "{results:#?}");
+
     for result in results {
         verify_result(features, result);
     }
+
     verify_app_requests(target, app, features);
     verify_audit_log(target, app, features, results);
 }
@@ -63,9 +65,11 @@ fn verify_result(features: &ClientFeatures, result: &Value) {
         }
     };
     assert!(result["error"].is_null(), "{result}");
+
     if !result["status"].is_null() {
         assert_fields(json!({"protocol": features.protocol}));
     }
+
     match result["call"].as_str().unwrap() {
         "get" => {
             assert_fields(json!({"status": 200, "body": format!("GET {GET_TARGET} HTTP/1.1"), "type": "text/plain"}))
@@ -103,15 +107,19 @@ fn verify_app_requests(target: ClientTarget<'_>, app: &RecordingApp, features: &
     let mut request_lines: Vec<&str> = requests.iter().map(ReceivedRequest::request_line).collect();
     request_lines.sort_unstable();
     assert_eq!(request_lines, expected);
+
     for request in &requests {
         let head = &request.head;
         assert_eq!(header(head, "x-forwarded-for").as_deref(), Some("127.0.0.1"), "{head}");
+
         let identity = header(head, "x-forwarded-client-cert");
         let has_x_identity = identity.is_some_and(|xfcc| xfcc.contains("URI=spiffe://dev.invalid/t/t/w/x"));
         assert_eq!(has_x_identity, target.port == MTLS_PORT, "{head}");
+
         for name in ["upgrade", "http2-settings", "connection", "keep-alive", "expect"] {
             assert_eq!(header(head, name), None, "{name} of {head}");
         }
+
         let body_len = if request.request_line().starts_with("POST") { BODY_LEN } else { 0 };
         assert_eq!((request.body_len, request.intact), (body_len, true), "{head}");
     }
@@ -126,19 +134,23 @@ fn verify_audit_log(target: ClientTarget<'_>, app: &RecordingApp, features: &Cli
     node.wait_for_records(allowed.len() + denied.len(), |record| record["kind"] == "request");
     assert!(allowed.iter().all(|record| record["peer"].as_str() == peer && record["src"].is_string()), "{allowed:#?}");
     assert!(denied.iter().all(|record| record["reason"] == "l7_mismatch" && record["status"] == 403), "{denied:#?}");
+
     for result in results.iter().filter(|result| result["call"].as_str().is_some_and(|call| call.starts_with("denied")))
     {
         assert!(denied.iter().any(|record| record["decision_id"] == result["decision_id"]), "{result}");
     }
+
     let sources = |records: &[&Value]| {
         records.iter().map(|record| record["src"].as_str().unwrap().to_owned()).collect::<BTreeSet<_>>()
     };
     let all: Vec<&Value> = allowed.iter().chain(&denied).collect();
+
     // Sequential requests share one connection, even across a denial.
     let is_sequential = |record: &&Value| record["path"] == "/v1/orders/42" || record["path"] == "/v1/orders/19";
     let sequential: Vec<&Value> = all.iter().copied().filter(is_sequential).collect();
     assert!(sequential.iter().any(|record| record["verdict"] == "deny"), "{sequential:#?}");
     assert_eq!(sources(&sequential).len(), 1, "{sequential:#?}");
+
     if let Some(connections) = features.connections {
         assert_eq!(sources(&all).len(), connections, "{:#?}", sources(&all));
     }

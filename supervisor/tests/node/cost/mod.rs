@@ -56,6 +56,7 @@ fn grpc_call() {
     node.guest(POD_A).serve(|link, _| {
         let Ok(mut h2) = H2Conn::server(Corked(link, Vec::new())) else { return };
         h2.auto_window_update = false;
+
         while let Ok(event) = h2.next_event() {
             if let Event::Data { stream, end: true, .. } = event {
                 h2.headers(stream, grpc::OK_HEAD, false);
@@ -64,6 +65,7 @@ fn grpc_call() {
             }
         }
     });
+
     let tls = node.connect_alpn(&node.svid("x"), grpc::GRPC_PORT, &["h2"]).unwrap();
     let mut h2 = H2Conn::client(Corked(tls, Vec::new()));
     let mut streams = (1..).step_by(2);
@@ -99,11 +101,13 @@ fn idle_connections_release_buffers_and_resume() {
     );
     assert_eq!([(); 2].map(|()| read_response(&mut clients[1]).unwrap().status), [403, 400]);
     assert_eq!(clients[2].round_trip("GET / HTTP/1.1\r\nHost : a\r\n\r\n").status, 400);
+
     // Rejected connections linger, and would otherwise be revoked too.
     clients.drain(1..3);
     node.expect_records(2, &[("kind", "connection"), ("reason", "malformed")]);
     node.publish(RULES);
     assert_eq!(clients[3].round_trip(get_order(1)).status, 200);
+
     node.publish("rules: []");
     node.expect_records(clients.len(), &[("kind", "connection"), ("close", "policy_revoked")]);
 }
@@ -124,14 +128,17 @@ fn idle_clients(node: &Node) -> Vec<TlsClient> {
         assert_eq!(client.round_trip(get_order(id)).status, 200);
         client
     };
+
     let mut clients = vec![connect(1)];
     let [.., before] = heap_counters(node);
     clients.extend([1; 100].map(connect));
+
     wait_until("idle connections to release memory", || {
         let bytes = (heap_counters(node)[2] - before) / 100;
         println!("{bytes} bytes per connection");
         (1..=IDLE_CONNECTION_BYTES).contains(&bytes)
     });
+
     clients
 }
 
@@ -146,12 +153,14 @@ fn start() -> Node {
         let args = ["-shared", "-fPIC", "-o", "count_allocations.so", "count_allocations.c"];
         assert!(Command::new("cc").args(args).current_dir(dir).status().unwrap().success());
     };
+
     let node = Node::start_with(NodeOptions { workers: 1, log: "warn", env, prepare, ..grpc::options() });
     node.guest(POD_A).serve(|mut link, _| {
         while read_request(&mut link).is_ok() {
             link.send("HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 2\r\n\r\nok");
         }
     });
+
     node
 }
 
@@ -174,6 +183,7 @@ fn heap_cost(node: &Node, mut operation: impl FnMut()) -> [i64; 2] {
         wait_until("the data thread to sleep", || fs::read_to_string(&stat).unwrap().contains(") S "));
         heap_counters(node)
     });
+
     [0, 1].map(|counter| {
         let mut changes: Vec<_> = snapshots.windows(2).map(|pair| pair[1][counter] - pair[0][counter]).collect();
         *changes.select_nth_unstable(SAMPLES / 2).1
@@ -195,6 +205,7 @@ fn count_syscalls(node: &Node, mut operation: impl FnMut()) -> usize {
     (0..=SAMPLES).for_each(|_| operation());
     kill(Pid::from_raw(strace.id().cast_signed()), Signal::SIGTERM).unwrap();
     strace.wait().unwrap();
+
     // The last two depend on the host: on its clock source, and on whether it has `SO_PASSRIGHTS`.
     let is_counted = |line: &&str| {
         !["epoll_wait", "epoll_pwait", "clock_gettime", "MSG_PEEK"].iter().any(|text| line.contains(text))

@@ -58,11 +58,13 @@ pub(crate) fn all_cases(mode: EgressMode, target: Target) -> Vec<Case> {
 fn request_cases(target: Target) -> Vec<Case> {
     let with_body = TestRequest { body: "hello", ..order("POST", &[("Content-Length", "5")]) };
     let host = format!("host: {}\r\n", target.authority());
+
     let grpc = TestRequest {
         headers: vec![("Content-Type", "application/grpc"), ("Content-Length", "5"), ("TE", "trailers")],
         body: "\0\0\0\0\0",
         ..TestRequest::new("POST", "/v1.Files/Get")
     };
+
     vec![
         case("granted", get(ORDER_PATH), Outcome::Forwarded(vec!["GET /v1/orders/1 HTTP/".into(), host])),
         case("query", get("/v1/orders/1?a=%20&b=../c//d"), forwarded(&["GET /v1/orders/1?a=%20&b=../c//d HTTP/"])),
@@ -99,8 +101,10 @@ fn path_cases() -> Vec<Case> {
         "/v1/orders/%00",
         "/v1/orders/%zz",
     ];
+
     let denied = |path, reason| case(path, get(path), Outcome::Denied(400, reason));
     let mut cases: Vec<_> = bad_paths.map(|path| denied(path, "bad_path")).into();
+
     // A rule can opt in to these paths, but none of the test rules does.
     cases.extend(["/v1//orders/1", "//v1/orders/1"].map(|path| denied(path, "empty_segment")));
     cases.push(denied("/v1/orders/00%253A00", "escaped_percent"));
@@ -113,6 +117,7 @@ fn escaped_slash_cases(target: Target) -> Vec<Case> {
         true => (forwarded(&["GET /@scope%2Fpkg HTTP/"]), L7_MISMATCH),
         false => (Outcome::Denied(400, "escaped_slash"), Outcome::Denied(400, "escaped_slash")),
     };
+
     let path_case = |path, expected: &Outcome| case(path, get(path), expected.clone());
     vec![
         path_case("/@scope%2Fpkg", &granted_path),
@@ -134,6 +139,7 @@ fn method_override_cases() -> Vec<Case> {
         "/v1/orders/1?%5fmethod=DELETE",
         "/v1/orders/1?X-HTTP-Method-Override=DELETE",
     ];
+
     let by_header = |name| case(name, order("POST", &[("Content-Length", "0"), (name, "DELETE")]), L7_MISMATCH);
     let by_query = |path| case(path, get(path), L7_MISMATCH);
     headers.into_iter().map(by_header).chain(queries.into_iter().map(by_query)).collect()
@@ -157,8 +163,10 @@ fn header_cases(mode: EgressMode) -> Vec<Case> {
         "Proxy-Authenticate",
         "Proxy",
     ];
+
     let plain_get = || forwarded(&["GET /v1/orders/1"]);
     let mut cases = Vec::from(removed.map(|name| case(name, order("GET", &[(name, "evil")]), plain_get())));
+
     // Connection-specific headers, which HTTP/2 forbids (RFC 9113, section 8.2.2).
     let hop_by_hop: [(&str, &[(&str, &str)]); 4] = [
         ("Proxy-Connection", &[("Proxy-Connection", "evil")]),
@@ -166,13 +174,16 @@ fn header_cases(mode: EgressMode) -> Vec<Case> {
         ("Keep-Alive", &[("Keep-Alive", "evil=1")]),
         ("other TE value", &[("TE", "evil, trailers")]),
     ];
+
     let on_http1 = || if mode.is_h2() { Outcome::Reset } else { plain_get() };
     cases.extend(hop_by_hop.map(|(name, headers)| case(name, order("GET", headers), on_http1())));
+
     cases.push(case(
         "non-ASCII value",
         order("GET", &[("X-Name", "Bj\u{f8}rn")]),
         forwarded(&["x-name: Bj\u{f8}rn\r\n"]),
     ));
+
     cases.push(case("te trailers", order("GET", &[("TE", "trailers")]), forwarded(&["te: trailers\r\n"])));
     cases
 }
@@ -193,6 +204,7 @@ fn destination_cases(mode: EgressMode) -> Vec<Case> {
         | EgressMode::Intercepted
         | EgressMode::InterceptedH2 => Outcome::Denied(400, "bad_destination"),
     };
+
     let names = ["evil.test", "evil.test:8080", "plain.test:1", "10.0.0.1"];
     names.map(|name| case(name, TestRequest { host: Some(name), ..get(ORDER_PATH) }, host_mismatch())).into()
 }
@@ -204,6 +216,7 @@ fn upgrade_cases(mode: EgressMode) -> Vec<Case> {
         ("Sec-WebSocket-Version", "13"),
         ("Sec-WebSocket-Key", "dGhlIHNhbXBsZSBub25jZQ=="),
     ];
+
     let h2c = [("Connection", "Upgrade, HTTP2-Settings"), ("Upgrade", "h2c"), ("HTTP2-Settings", "AAMAAABkAAQAAP__")];
     let udp = [("Connection", "Upgrade"), ("Upgrade", "connect-udp"), ("Capsule-Protocol", "?1")];
     let on_http1 = |expected| if mode.is_h2() { Outcome::Reset } else { expected };
@@ -219,6 +232,7 @@ fn framing_cases(mode: EgressMode) -> Vec<Case> {
     let duplicate_length = vec![("Content-Length", "5"), ("Content-Length", "5")];
     let length_and_chunked = vec![("Content-Length", "5"), ("Transfer-Encoding", "chunked")];
     let signed_length = vec![("Content-Length", "+5")];
+
     let post = |headers| TestRequest { headers, body: "hello", ..order("POST", &[]) };
     let malformed = || if mode.is_h2() { Outcome::Reset } else { Outcome::Denied(400, "malformed") };
     vec![

@@ -24,9 +24,11 @@ fn returns_problem_details() {
         let response = mode.open(&fixture, Target::Plain).request(Target::Plain, &request);
         let content_type = response.header("content-type");
         assert_eq!(content_type.as_deref(), Some("application/problem+json"), "{mode:?}: {response:?}");
+
         let problem = parse_problem(&response.text());
         let id = response.header("x-nova-decision-id").unwrap();
         assert!(problem["status"] == 403 && problem["decision_id"] == id, "{problem}");
+
         let call = problem["call"].as_str().unwrap();
         assert!(call.starts_with("DELETE ") && call.ends_with("/v1/orders/1"), "{problem}");
         assert_eq!(
@@ -48,12 +50,15 @@ fn denies_tunnel_without_dialing() {
         assert_eq!((response.status, response.header("connection").as_deref()), (403, Some("close")), "{response:?}");
         assert_eq!(parse_problem(&response.text())["call"], format!("CONNECT {host}:444"));
         assert_eq!(link.read_remaining().unwrap(), b"");
+
         let mut link = fixture.node.connect_proxy(POD_X);
         assert_eq!(socks_request(&mut link, 1, 3, &socks_domain(host), 444), [5, 2, 0, 1, 0, 0, 0, 0, 0, 0]);
         assert_eq!(link.read_remaining().unwrap(), b"");
     }
+
     let records = fixture.node.expect_records(6, &[("kind", "request"), ("reason", "no_grant")]);
     assert!(records.iter().all(|record| record["dest_addr"].is_null()), "{records:#?}");
+
     // The detail explains the denial to apps that resolve names themselves.
     fixture.node.wait_for_records(2, |record| record["detail"] == "ip_target_no_cidr_rule");
     assert_eq!(fixture.accepted(), 0);
@@ -69,6 +74,7 @@ fn does_not_resolve_denied_host() {
     ] {
         assert_eq!(fixture.node.connect_proxy(POD_X).round_trip(request).status, status);
     }
+
     assert!(fixture.node.guest(POD_X).dial(2, boot_token(POD_X), "unknown.invalid:443").is_closed());
     let records = fixture.node.expect_records(3, &[("kind", "request"), ("verdict", "deny")]);
     assert!(
@@ -86,7 +92,9 @@ fn rejects_udp_in_every_form() {
         assert_eq!(socks_request(&mut link, command, 1, &[0; 4], 0), [5, 7, 0, 1, 0, 0, 0, 0, 0, 0]);
         assert_eq!(link.read_remaining().unwrap(), b"");
     }
+
     fixture.node.expect_records(2, &[("kind", "request"), ("reason", "unsupported"), ("method", "SOCKS5")]);
+
     // CONNECT-UDP (RFC 9298), addressed to the proxy and forwarded through it.
     for target in ["/.well-known/masque/udp/1.1.1.1/443/", "http://plain.test:8080/.well-known/masque/udp/1.1.1.1/443/"]
     {
@@ -98,6 +106,7 @@ fn rejects_udp_in_every_form() {
         assert_eq!(response.status, 400, "{response:?}");
         assert!(response.text().contains("not TRACE or UDP"), "{response:?}");
     }
+
     assert_eq!(fixture.accepted(), 0);
 }
 
@@ -109,6 +118,7 @@ fn send_client_hello(mut link: GuestStream) -> String {
     client.write_tls(&mut hello).unwrap();
     link.send(&hello);
     let text = String::from_utf8(link.read_remaining().unwrap()).unwrap();
+
     // A TLS client must fail on the plaintext response.
     let error = client.read_tls(&mut text.as_bytes()).map(|_| client.process_new_packets());
     assert!(matches!(error, Ok(Err(_))), "{error:?}");
@@ -124,15 +134,20 @@ fn rejects_app_tls_to_workload_with_hint() {
         let mut link = node.connect_proxy(POD_X);
         link.send(format!("CONNECT service-a.t.nova:{port} HTTP/1.1\r\nHost: a\r\n\r\n"));
         assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+
         let text = send_client_hello(link);
         assert!(text.starts_with("HTTP/1.1 403 Forbidden\r\n"), "{text}");
+
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         assert!(parse_problem(body)["detail"].to_string().contains("with http:// instead of https://"), "{body}");
+
         let id = header(head, "x-nova-decision-id").unwrap();
         let record = node.wait_for_record(|record| record["decision_id"] == *id && record["kind"] != "open");
         assert_fields(&record, &[("reason", "app_tls_to_workload"), ("verdict", "deny")]);
     }
+
     node.wait_idle(&["x"]);
+
     // For an external host with L7 rules, using TLS may be legitimate, so the app gets a TLS alert instead.
     let fixture = Fixture::start();
     let mut link = connect(&fixture.node, Target::Plain);

@@ -39,11 +39,13 @@ fn relays_100_continue() {
                 !has_body || shared_sent_at.lock().unwrap().elapsed() > CONTINUE_TIMEOUT,
                 "body was sent before 100 Continue"
             );
+
             stream.set_read_timeout(None).unwrap();
             stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").unwrap();
             read_body_and_respond(&mut stream);
         }
     });
+
     let mut link = node.connect_proxy(POD_X);
     // Send two requests to check that the connection stays in sync.
     for _ in 0..2 {
@@ -66,22 +68,26 @@ fn skips_body_when_upstream_rejects() {
             assert_eq!(remaining, b"", "body was sent after the rejection");
         }
     });
+
     let mut attempts = 0;
     let (mut link, head) = loop {
         attempts += 1;
         let mut link = node.connect_proxy(POD_X);
         let sent_at = Instant::now();
         link.send(REQUEST);
+
         let head = read_head(&mut link).unwrap();
         if !head.starts_with("HTTP/1.1 100") || sent_at.elapsed() < CONTINUE_TIMEOUT || attempts == 10 {
             break (link, head);
         }
     };
+
     // The first head is the final response, with no 100 before it.
     assert!(head.starts_with("HTTP/1.1 417"), "{head}");
     let mut body = [0; 2];
     link.read_exact(&mut body).unwrap();
     assert_eq!(&body, b"no");
+
     // The app may or may not send the body now, so the connection cannot be reused.
     link.wait_closed();
     assert_eq!(upstream.accepted(), attempts);
@@ -95,6 +101,7 @@ fn sends_body_after_continue_timeout() {
         read_head(&mut stream).unwrap();
         read_body_and_respond(&mut stream);
     });
+
     let mut link = node.connect_proxy(POD_X);
     let start = Instant::now();
     link.send(REQUEST);

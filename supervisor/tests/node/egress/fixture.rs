@@ -91,9 +91,11 @@ impl Fixture {
                 json!({"host": target.host(), "port": target.port(), "guest_ip": guest_ip})
             })
             .collect();
+
         let options = options.edit_endpoint("x", json!({"dependencies": dependencies}));
         let hosts = hosts.iter().chain(&[("look.test", "NET.80")]);
         let hosts = hosts.map(|&(name, address)| (name.to_owned(), address.to_owned())).collect();
+
         // Tests look up every denial in the audit log, so none may be throttled.
         let audit = "denials_per_second = 1000000";
         let node =
@@ -163,6 +165,7 @@ fn is_http2(stream: &TcpStream) -> bool {
             return true;
         }
     }
+
     false
 }
 
@@ -174,6 +177,7 @@ fn serve_http1(mut stream: impl Read + Write, requests: &Mutex<Vec<String>>) {
         let response =
             format!("HTTP/1.1 200 OK\r\n{RESPONSE_HEADERS}Content-Length: {}\r\n\r\n{body}", request_line.len());
         requests.lock().unwrap().push(request);
+
         if stream.write_all(response.as_bytes()).and_then(|()| stream.flush()).is_err() {
             return;
         }
@@ -193,6 +197,7 @@ fn serve_http2(stream: TcpStream, requests: &Mutex<Vec<String>>) {
                 for (name, value) in fields.iter().filter(|(name, _)| !name.starts_with(':')) {
                     request.push_str(&format!("{name}: {value}\r\n"));
                 }
+
                 open_streams.push((stream, request + "\r\n"));
                 (stream, end)
             }
@@ -213,6 +218,7 @@ fn serve_http2(stream: TcpStream, requests: &Mutex<Vec<String>>) {
             let head =
                 [(":status", "200"), ("alt-svc", "h3=\":443\""), ("x-nova-decision-id", "evil"), ("x-kept", "1")];
             h2.headers(stream, &head, is_head);
+
             if !is_head {
                 h2.data(stream, request_line.as_bytes(), true);
             }

@@ -24,20 +24,25 @@ fn authorizes_each_stream() {
     {
         h2.headers(stream, &head(method, path), true);
     }
+
     let mut statuses = Vec::new();
     while statuses.len() < 3 {
         if let Event::Headers { stream, fields, .. } = h2.next_event().unwrap() {
             statuses.push((stream, h2::find_field(&fields, ":status").unwrap().to_owned()));
         }
     }
+
     statuses.sort();
     assert_eq!(statuses, [(1, "200".into()), (3, "403".into()), (5, "200".into())]);
+
     let mut requests = fixture.requests();
     requests.sort();
+
     // The upstream also gets HTTP/2, since prior knowledge means that it supports the protocol.
     assert!(requests[0].starts_with("GET /v1/orders/1 HTTP/2"), "{requests:#?}");
     assert!(requests[1].starts_with("GET /v1/orders/2 HTTP/2"), "{requests:#?}");
     assert_eq!(fixture.accepted(), 1, "both requests should share one connection");
+
     let records = fixture.node.expect_records(3, &[("kind", "request"), ("phase", "request")]);
     assert_eq!(records.iter().filter(|record| record["verdict"] == "deny").count(), 1, "{records:#?}");
 }
@@ -50,14 +55,17 @@ fn new_stream_uses_current_bundle() {
              addresses: [NET.80/32]}}, http: {{methods: [GET], paths: [{path}]}}, tls: none}}\n"
         )
     };
+
     let fixture = Fixture::start();
     fixture.node.publish(&rule("/a, /b"));
     let mut h2 = open_h2_tunnel(&fixture);
     h2.headers(1, &head("GET", "/a"), true);
     assert_eq!(h2.read_response(1).status(), 200);
+
     fixture.node.publish(&rule("/b"));
     h2.headers(3, &head("GET", "/a"), true);
     assert_eq!(h2.read_response(3).status(), 403);
+
     h2.headers(5, &head("GET", "/b"), true);
     assert_eq!(h2.read_response(5).status(), 200);
 }
@@ -69,6 +77,7 @@ fn resets_stream_on_revocation() {
         let Ok(mut h2) = H2Conn::server(stream) else { return };
         while h2.next_event().is_ok() {}
     });
+
     let mut h2 = H2Conn::client(connect(&node, Target::Plain));
     h2.headers(1, &head("GET", "/slow"), true);
     wait_until("the request is in flight", || upstream.accepted() == 1);

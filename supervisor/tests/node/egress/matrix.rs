@@ -49,6 +49,7 @@ fn check_case(fixture: &Fixture, mode: EgressMode, target: Target, case: &Case) 
     let context = format!("{} on {mode:?} to {target:?}", case.name);
     let before = fixture.requests().len();
     let accepted = fixture.accepted();
+
     let response = mode.open(fixture, target).request(target, &case.request);
     let forwarded = fixture.requests().split_off(before);
     match &case.expected {
@@ -84,9 +85,11 @@ fn assert_forwarded(context: &str, expected_parts: &[String], request: &str) {
     let lower = request.to_ascii_lowercase().replace("\r\nconnection: close\r\n", "\r\n");
     assert!(!lower.contains("evil"), "{context}: {request}");
     assert_eq!(lower.matches("\r\nhost: ").count(), 1, "{context}: {request}");
+
     for stripped in ["upgrade:", "http2-settings:", "proxy-", "keep-alive:", "connection:"] {
         assert!(!lower.contains(stripped), "{context}: {stripped} in {request}");
     }
+
     for part in expected_parts {
         assert!(lower.contains(&part.to_ascii_lowercase()), "{context}: no {part:?} in {request}");
     }

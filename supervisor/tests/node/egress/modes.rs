@@ -105,6 +105,7 @@ pub(crate) fn socks_request(
     let mut selected_method = [0; 2];
     link.read_exact(&mut selected_method).unwrap();
     assert_eq!(selected_method, [5, 0]);
+
     link.send([&[5, command, 0, address_type], address, &port.to_be_bytes()].concat());
     let mut reply = vec![0; 10];
     link.read_exact(&mut reply).unwrap();
@@ -208,9 +209,11 @@ impl Client {
                     request.headers.iter().map(|(name, value)| (name.to_ascii_lowercase(), *value)).collect();
                 fields.extend(lowercased.iter().map(|(name, value)| (name.as_str(), *value)));
                 h2.headers(1, &fields, request.body.is_empty());
+
                 if !request.body.is_empty() {
                     h2.data(1, request.body.as_bytes(), true);
                 }
+
                 match h2.try_read_response(1) {
                     Ok(reply) if !reply.fields.is_empty() => TestResponse::Http2(reply),
                     _ => TestResponse::Closed,

@@ -42,6 +42,7 @@ fn falls_back_to_http1_for_raw_query() {
         if connection.alpn != "h2" {
             return echo_target_http1(stream);
         }
+
         let Ok(mut h2) = H2Conn::server(stream) else { return };
         while let Ok(event) = h2.next_event() {
             if let Event::Headers { stream, fields, .. } = event {
@@ -51,6 +52,7 @@ fn falls_back_to_http1_for_raw_query() {
             }
         }
     });
+
     for (sent, expected) in [
         ("/v1/a?b={c}", "/v1/a?b={c} in HTTP/2"),
         ("/v1/a?b=\"c\"&<d>=`", "/v1/a?b=\"c\"&<d>=`"),

@@ -27,11 +27,13 @@ fn reply_code(node: &Node, command: u8, address_type: u8, address: &[u8], port: 
 fn maps_failures_to_reply_codes() {
     let node = Node::start();
     assert_eq!(reply_code(&node, 1, 3, &socks_domain("evil.test"), 443), NOT_ALLOWED);
+
     // Allowed, but the port has no listener.
     assert_eq!(reply_code(&node, 1, 3, &socks_domain("tcp.test"), 5432), CONNECTION_REFUSED);
     assert_eq!(reply_code(&node, 2, 1, &[1, 1, 1, 1], 443), COMMAND_UNSUPPORTED);
     assert_eq!(reply_code(&node, 3, 3, &socks_domain("tcp.test"), 5432), COMMAND_UNSUPPORTED);
     assert_eq!(reply_code(&node, 1, 3, &socks_domain("tcp.test"), 0), GENERAL_FAILURE);
+
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 1, 0]);
     link.read_exact(&mut [0; 2]).unwrap();
@@ -39,6 +41,7 @@ fn maps_failures_to_reply_codes() {
     let mut reply = [0; 10];
     link.read_exact(&mut reply).unwrap();
     assert_eq!(reply, [5, ADDRESS_UNSUPPORTED, 0, 1, 0, 0, 0, 0, 0, 0]);
+
     // Use a fresh node, because the circuit breaker blocks a dial that has just failed.
     let node = Node::start();
     let _upstream = Upstream::start(&node.addr(80, 5432), |_| {});
@@ -58,9 +61,11 @@ fn recognizes_ip_literals_in_any_form() {
     ] {
         assert_eq!(reply_code(&node, 1, address_type, &address, 443), NOT_ALLOWED, "{address:?}");
     }
+
     // Addresses are never mapped back to host names.
     let records = node.expect_records(5, &[("kind", "request"), ("reason", "no_grant")]);
     assert!(records.iter().all(|record| record["detail"] == "ip_target_no_cidr_rule"), "{records:#?}");
+
     let v6_records = records.iter().filter(|record| record["dest_host"] == "2a00:1450:4007:816::200e");
     assert_eq!(v6_records.count(), 2, "{records:#?}");
 }
@@ -82,6 +87,7 @@ fn rejects_and_audits_invalid_names() {
     ] {
         assert_eq!(reply_code(&node, 1, 3, &socks_domain(name), 5432), GENERAL_FAILURE, "{name:?}");
     }
+
     node.expect_records(9, &[("kind", "request"), ("reason", "bad_destination")]);
 }
 
@@ -94,6 +100,7 @@ fn supports_only_no_auth_method() {
     link.read_exact(&mut selected_method).unwrap();
     assert_eq!(selected_method, [5, 0xff]);
     assert_eq!(link.read_remaining().unwrap(), b"");
+
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 3, 2, 1, 0]);
     link.read_exact(&mut selected_method).unwrap();
@@ -109,6 +116,7 @@ fn handles_fragmented_and_pipelined_input() {
             let _ = stream.write_all(&buf);
         }
     });
+
     let request = [&[5, 1, 0, 5, 1, 0, 3][..], &socks_domain("tcp.test"), &5432_u16.to_be_bytes(), b"early"].concat();
     let send_bytewise = |link: &mut GuestStream| request.iter().for_each(|byte| link.send([*byte]));
     let send_all = |link: &mut GuestStream| link.send(&request);

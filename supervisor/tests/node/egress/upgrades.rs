@@ -42,21 +42,26 @@ fn relays_early_websocket_frames() {
         assert_upgraded(&mut link);
         link
     });
+
     let mut tunnel = fixture.node.open_tunnel(POD_X, "ws.test:8081");
     tunnel.send(format!("GET /chat HTTP/1.1\r\nHost: ws.test:8081\r\n{HANDSHAKE}early"));
     assert_upgraded(&mut tunnel);
     assert_eq!(upstream.accepted(), 3);
+
     for mut link in [link, ws_link, tunnel] {
         link.finish();
         assert_eq!(link.read_remaining().unwrap(), b"");
     }
+
     let records = fixture.node.expect_records(3, &[("kind", "close"), ("rule", "sockets")]);
     assert_all_fields(&records, &[("close", "done"), ("method", "GET"), ("path", "/chat")]);
     assert!(records.iter().all(|record| record["bytes_in"] == 5 && record["bytes_out"] == 10), "{records:#?}");
+
     // Revoking the grant closes an open WebSocket.
     let mut link = fixture.node.connect_proxy(POD_X);
     link.send(format!("GET http://ws.test:8081/chat HTTP/1.1\r\nHost: ws.test:8081\r\n{HANDSHAKE}early"));
     assert_upgraded(&mut link);
+
     fixture.node.publish(nova_testkit::RULES);
     link.wait_closed();
     fixture.node.expect_record(&[("kind", "close"), ("close", "policy_revoked")]);
@@ -67,6 +72,7 @@ fn relays_early_websocket_frames() {
 fn ignores_h2c_upgrade_offer() {
     let fixture = Fixture::start();
     let offer = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n\r\n";
+
     let mut link = fixture.node.connect_proxy(POD_X);
     let mut tunnel = connect(&fixture.node, Target::Plain);
     for number in 0..3 {
@@ -77,6 +83,7 @@ fn ignores_h2c_upgrade_offer() {
         tunnel.send(format!("GET /v1/orders/{number} HTTP/1.1\r\nHost: plain.test:8080\r\n{offer}"));
         assert_eq!(read_response(&mut tunnel).unwrap().status, 200);
     }
+
     let requests = fixture.requests().concat().to_ascii_lowercase();
     assert!(!requests.contains("upgrade") && !requests.contains("http2-settings"), "{requests}");
 }

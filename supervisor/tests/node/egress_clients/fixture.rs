@@ -53,6 +53,7 @@ impl Fixture {
             half_close: false,
             ..NodeOptions::default()
         });
+
         let ca_file = node.dir.path().join("web.pem");
         fs::write(&ca_file, node.web_ca.certificate_pem()).unwrap();
         let files = Arc::new(files);
@@ -60,12 +61,14 @@ impl Fixture {
         let served_files = Arc::clone(&files);
         let log = Arc::clone(&requests);
         let plain = Upstream::start(&node.addr(80, 8080), move |stream| serve(stream, &served_files, &log));
+
         let config = server_config(&issue_cert(&node.web_ca, "spiffe://web/tls", "tls.test"));
         let log = Arc::clone(&requests);
         let secure = Upstream::start(&node.addr(80, 9443), move |stream| {
             let server = ServerConnection::new(Arc::clone(&config)).unwrap();
             serve(StreamOwned::new(server, stream), &files, &log);
         });
+
         let roots = json!({"SSL_CERT_FILE": ca_file, "REQUESTS_CA_BUNDLE": ca_file});
         let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"env": roots}));
         Self { proxy: relay.proxy_addr(), node, relay, requests, _hosts: [plain, secure] }
@@ -100,28 +103,35 @@ fn serve(mut stream: impl Read + Write, files: &Files, requests: &Mutex<Vec<Stri
         let method = parts.next().unwrap_or_default();
         let target = parts.next().unwrap_or_default();
         let path = target.split('?').next().unwrap_or_default();
+
         if websocket::is_upgrade_request(&request) {
             websocket::serve(stream, &request);
             return requests.lock().unwrap().push(request);
         }
+
         let found = files.iter().find(|(name, _)| *name == path);
         let (status, body) = found.map_or(("404 Not Found", &b"none"[..]), |(_, body)| ("200 OK", body));
+
         let content_type = match path.rsplit_once('.') {
             Some((_, "json")) => "application/json",
             _ if path.ends_with('/') => "text/html",
             _ => "application/octet-stream",
         };
+
         let (status, location) = if path == REDIRECT_PATH {
             ("302 Found", format!("Location: {PLAIN_URL}/secret\r\n"))
         } else {
             (status, String::new())
         };
+
         let head = format!(
             "HTTP/1.1 {status}\r\n{location}Content-Type: {content_type}\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
+
         let is_head = method == "HEAD";
         requests.lock().unwrap().push(request);
+
         let sent = stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(if is_head { b"" } else { body }));
         if sent.and_then(|()| stream.flush()).is_err() {
             return;

@@ -15,12 +15,14 @@ fn check_client(mut command: Command, user_agent: &str) {
     for (name, value) in [("url", PLAIN_URL), ("secure", TLS_URL), ("proxy", &fixture.proxy), ("ca", &ca)] {
         command.arg(format!("--{name}")).arg(value);
     }
+
     let results = run(fixture.node.dir.path(), &mut command).json_lines();
     let expected = [("get", 200), ("secure", 200), ("denied", 403), ("again", 200)];
     let actual: Vec<(&str, Value)> =
         results.iter().map(|record| (record["call"].as_str().unwrap(), record["status"].clone())).collect();
     assert_eq!(actual, expected.map(|(call, status)| (call, json!(status))), "{results:#?}");
     assert!(fixture.has_received("/files/hello", user_agent), "{:#?}", fixture.requests());
+
     let denied = fixture.node.expect_record(&[("verdict", "deny"), ("direction", "egress")]);
     assert_fields(&denied, &[("reason", "l7_mismatch"), ("path", "/secret")]);
     fixture.node.expect_records(2, &[("kind", "request"), ("verdict", "allow"), ("rule", "plain")]);
@@ -54,14 +56,17 @@ fn passes_grpc_go_interop_suite() {
     let results = run_with_env(Stdio::null(), fixture.node.dir.path(), command.env_remove("no_proxy")).json_lines();
     assert!(results.iter().all(|record| record["error"].is_null()), "{results:#?}");
     assert_eq!(results.last().map(|record| record["call"].clone()), Some(json!("after_denied")), "{results:#?}");
+
     let denied: Vec<&Value> = results.iter().filter(|record| record["call"].to_string().contains("denied_")).collect();
     assert_eq!(denied.iter().filter(|record| record["code"] == 7).count(), 4, "{results:#?}");
+
     let was_called = |call: &str| app.calls().iter().any(|record| record["method"].to_string().contains(call));
     assert!(
         was_called("EmptyCall") && !was_called("UnimplementedCall") && !was_called("HalfDuplexCall"),
         "{:#?}",
         app.calls()
     );
+
     let denials = fixture.node.expect_records(4, &[("kind", "request"), ("verdict", "deny")]);
     assert!(denials.iter().all(|record| record["grpc_status"] == 7 && record["direction"] == "egress"), "{denials:#?}");
 }

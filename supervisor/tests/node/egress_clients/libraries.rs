@@ -33,6 +33,7 @@ fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture)
     let fixture = Fixture::start(vec![(REDIRECT_PATH, Vec::new())]);
     let local_server = Upstream::http("127.0.0.1:0");
     let plain = format!("{PLAIN_URL}/files/hello");
+
     let secure = format!("{TLS_URL}/files/hello");
     let proxy_with_login = format!("http://user:hunter2@{}", fixture.proxy);
     let mut calls = vec![
@@ -49,12 +50,14 @@ fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture)
         get_via_proxy(proxy_with_login, &secure, Ok(200)),
         get(&format!("http://{}/", local_server.address), 200),
     ];
+
     calls.extend(extra_calls(&fixture));
     let mut command = script(&python, &format!("python/{library}_calls.py"));
     let list: Vec<&Value> = calls.iter().map(|call| &call.spec).collect();
     command.arg(json!(list).to_string()).env_clear().envs(fixture.environment()).env("PYTHONDONTWRITEBYTECODE", "1");
     let results = run_with_env(Stdio::null(), fixture.node.dir.path(), &mut command).json_lines();
     assert_eq!(results.len(), calls.len(), "{results:#?}");
+
     for (Call { spec, expected }, result) in calls.iter().zip(&results) {
         let is_match = match expected {
             Ok(status) => result["status"] == *status,
@@ -62,9 +65,11 @@ fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture)
         };
         assert!(is_match, "{spec}: expected {expected:?}, got {result}");
     }
+
     let requests = fixture.requests();
     assert!(fixture.has_received("/files/hello", user_agent), "{requests:#?}");
     assert!(!requests.iter().any(|request| request.to_ascii_lowercase().contains("proxy-")), "{requests:#?}");
+
     // The loopback request bypassed the proxy.
     assert_eq!(local_server.received().len(), 1);
     let log = format!("{:?}", fixture.node.audit_records());
@@ -86,6 +91,7 @@ fn proxies_requests_over_http_and_socks() {
             get_via_proxy(by_address, &address, Err("0x02: Connection not allowed by ruleset")),
         ]
     };
+
     let fixture = check_library("requests", "python-requests/", socks);
     let record = fixture
         .node
@@ -112,6 +118,7 @@ fn proxies_aiohttp_and_websockets() {
             call_with("websocket", &format!("{}/chat", with_scheme("wss:", TLS_URL)), Ok(json!(["welcome", "hello"]))),
         ]
     });
+
     let record = fixture.node.expect_record(&[("kind", "close"), ("rule", "chat")]);
     assert_eq!(record["close"], "done", "{record}");
 }

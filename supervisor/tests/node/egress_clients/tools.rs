@@ -23,12 +23,14 @@ fn curl_works_in_every_proxy_mode() {
     let http = format!("http://{}", fixture.proxy);
     let socks = format!("socks5h://{}", fixture.proxy);
     let ca = fixture.file_path("web.pem");
+
     let get = |args: &[&str], url: &str| {
         let mut command = Command::new(&curl);
         command.args(["-sS", "--max-time", "60", "-w", "%{http_code} %{http_connect} %{errormsg}", "-o"]);
         command.arg(fixture.file_path("got")).args(args).arg(url);
         run(fixture.node.dir.path(), &mut command).stdout
     };
+
     let plain = format!("{PLAIN_URL}/files/hello");
     let secure = format!("{TLS_URL}/files/hello");
     for (args, url, expected) in [
@@ -48,10 +50,12 @@ fn curl_works_in_every_proxy_mode() {
         let output = get(&args, url);
         assert!(output.starts_with(expected), "{args:?} {url}: {output}");
     }
+
     // Denials of a request, a tunnel and a SOCKS5 destination.
     assert!(get(&["-x", &http], &format!("{PLAIN_URL}/secret")).starts_with("403 000"));
     assert!(get(&["-x", &http], "https://evil.test/").starts_with("000 403"));
     assert!(get(&["-x", &socks], "https://evil.test/").contains("000 000"));
+
     fixture.node.expect_records(3, &[("direction", "egress"), ("verdict", "deny")]);
     let log = format!("{:?}", fixture.node.audit_records());
     assert!(!log.contains("hunter2") && !log.contains("dXNlcjpodW50ZXIy"), "{log}");
@@ -67,13 +71,16 @@ fn pip_downloads_wheel() {
         wheel.writestr('nova_thing-1.0.dist-info/METADATA', 'Metadata-Version: 2.1\\nName: nova-thing\\nVersion: 1.0\\n')\n    \
         wheel.writestr('nova_thing-1.0.dist-info/WHEEL', 'Wheel-Version: 1.0\\nRoot-Is-Purelib: true\\nTag: py3-none-any\\n')\n    \
         wheel.writestr('nova_thing-1.0.dist-info/RECORD', '')\n";
+
     let built = run(dir.path(), Command::new(&python).args(["-c", build_script]).arg(&wheel));
     assert!(built.success, "{built:#?}");
+
     let page = b"<a href=\"/files/nova_thing-1.0-py3-none-any.whl\">nova_thing-1.0-py3-none-any.whl</a>".to_vec();
     let fixture = Fixture::start(vec![
         ("/files/simple/nova-thing/", page),
         ("/files/nova_thing-1.0-py3-none-any.whl", fs::read(&wheel).unwrap()),
     ]);
+
     let mut pip = Command::new(&python);
     pip.args(["-m", "pip", "--isolated", "--no-cache-dir", "--disable-pip-version-check", "download", "--no-deps"]);
     pip.args(["--index-url", &format!("{PLAIN_URL}/files/simple"), "--trusted-host", "plain.test", "--retries", "0"]);
@@ -108,15 +115,19 @@ fn npm_scoped_package_needs_encoded_slash() {
     for dir in [&package, &app] {
         fs::create_dir(dir).unwrap();
     }
+
     fs::write(package.join("package.json"), r#"{"name": "@nova/thing", "version": "1.0.0"}"#).unwrap();
     fs::write(package.join("index.js"), "module.exports = 'hello'").unwrap();
+
     let npm = |command: &mut Command| {
         command.args(["--no-update-notifier", "--fetch-retries", "0", "--no-audit", "--no-fund", "--cache"]);
         command.arg(dir.path().join("cache")).arg("--userconfig").arg(dir.path().join("npmrc"));
         run(dir.path(), command)
     };
+
     let packed = npm(Command::new(&program).arg("pack").current_dir(&package));
     assert!(packed.success, "{packed:#?}");
+
     let tarball = fs::read(package.join("nova-thing-1.0.0.tgz")).unwrap();
     let metadata = format!(
         r#"{{"name":"@nova/thing","dist-tags":{{"latest":"1.0.0"}},"versions":{{"1.0.0":{{"name":"@nova/thing","version":"1.0.0","dist":{{"tarball":"{PLAIN_URL}/npm/@nova/thing/-/thing-1.0.0.tgz"}}}}}}}}"#
@@ -125,15 +136,18 @@ fn npm_scoped_package_needs_encoded_slash() {
         ("/npm/@nova%2Fthing", metadata.into_bytes()),
         ("/npm/@nova/thing/-/thing-1.0.0.tgz", tarball),
     ]);
+
     let install = |registry: &str| {
         let mut command = Command::new(&program);
         command.args(["install", "@nova/thing", "--registry", registry, "--proxy"]);
         npm(command.arg(format!("http://{}", fixture.proxy)).current_dir(&app))
     };
+
     // The rule for `/files/**` does not accept an encoded slash.
     let denied = install(&format!("{PLAIN_URL}/files/"));
     assert!(!denied.success && denied.stderr.contains("E403"), "{denied:#?}");
     assert!(fixture.requests().is_empty(), "{:#?}", fixture.requests());
+
     let output = install(&format!("{PLAIN_URL}/npm/"));
     let is_installed = output.success && app.join("node_modules/@nova/thing/index.js").is_file();
     assert!(is_installed, "{output:#?}\n{:#?}", fixture.requests());
@@ -149,6 +163,7 @@ fn git_lists_remote_branches() {
     let refs = format!("{commit}\trefs/heads/main\n").into_bytes();
     let head = b"ref: refs/heads/main\n".to_vec();
     let fixture = Fixture::start(vec![("/files/r.git/info/refs", refs), ("/files/r.git/HEAD", head)]);
+
     for host in [PLAIN_URL, TLS_URL] {
         let mut command = Command::new(&git);
         command.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", fixture.node.dir.path());
@@ -170,6 +185,7 @@ fn cargo_reads_sparse_index() {
         ("/files/index/config.json", format!(r#"{{"dl":"{PLAIN_URL}/files/crates"}}"#).into_bytes()),
         ("/files/index/no/va/nova-thing", index_entry.as_bytes().to_vec()),
     ]);
+
     let package = PathBuf::from(fixture.file_path("package"));
     fs::create_dir_all(package.join("src")).unwrap();
     fs::write(package.join("src/lib.rs"), "").unwrap();
@@ -195,6 +211,7 @@ fn apt_updates_package_lists() {
     let state = PathBuf::from(fixture.file_path("apt"));
     fs::create_dir_all(state.join("lists/partial")).unwrap();
     fs::create_dir_all(state.join("cache/archives/partial")).unwrap();
+
     let mut command = Command::new(apt);
     for option in [
         format!("Acquire::http::Proxy=http://{}", fixture.proxy),
@@ -209,6 +226,7 @@ fn apt_updates_package_lists() {
     ] {
         command.arg("-o").arg(option);
     }
+
     command.arg("update");
     let output = run_and_assert_fetch(&fixture, &mut command, "/files/debian/", "Debian APT");
     assert!(!output.stderr.contains("E: "), "{output:#?}");

@@ -23,12 +23,15 @@ pub(crate) fn serve(mut stream: impl Read + Write, request: &str) {
     let head = format!(
         "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: {accept}\r\n\r\n"
     );
+
     // Send the greeting in the same write as the response head.
     let mut bytes = head.into_bytes();
     bytes.extend(frame(TEXT, b"welcome"));
+
     if stream.write_all(&bytes).and_then(|()| stream.flush()).is_err() {
         return;
     }
+
     while let Ok((opcode, payload)) = read_frame(&mut stream) {
         let sent = stream.write_all(&frame(opcode, &payload)).and_then(|()| stream.flush());
         if opcode == CLOSE || sent.is_err() {

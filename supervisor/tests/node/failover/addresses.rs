@@ -28,6 +28,7 @@ fn spreads_sequential_calls() {
     let node = Node::start_with(NodeOptions { sections, ..options("NET.81, NET.82, NET.83") });
     let [http, grpc, tcp] =
         [HTTPS_PORT, GRPC_PORT, 7443].map(|port| [81, 82, 83].map(|n| start_replica(&node, n, port)));
+
     let mut link = node.connect_proxy(POD_X);
     let mut client = GrpcClient::new(&node, POD_X);
     for _ in 0..30 {
@@ -36,10 +37,12 @@ fn spreads_sequential_calls() {
         let mut tunnel = node.open_tunnel(POD_X, "service-a.t.nova:7443");
         assert_eq!(tunnel.round_trip("GET / HTTP/1.1\r\n\r\n").status, 200);
     }
+
     // The shares are equal unless a stalled machine gets an address ejected.
     for replica in http.iter().chain(&grpc).chain(&tcp) {
         assert!(served(replica) >= 3, "{}: {}", replica.upstream.address, served(replica));
     }
+
     assert!(http.iter().chain(&grpc).map(|replica| replica.upstream.accepted()).sum::<usize>() < 30, "no reuse");
     let addr = node.addr(82, GRPC_PORT);
     let calls = served(&grpc[1]);
@@ -54,17 +57,21 @@ fn skips_bad_addresses() {
     let node = Node::start_with(options("NET.31, NET.81, NET.82, NET.83, NET.84, NET.85"));
     let start_as = |n, config| TlsUpstream::start_ok(&node.addr(n, HTTPS_PORT), config);
     let other = start_as(82, server_tls_config(&node.svid("b"), &[]));
+
     let expired = LeafCert::issued_by(&node.ca, |params| {
         params.subject_alt_names = vec![uri("spiffe://dev.invalid/t/t/w/service-a")];
         pki::expired(params);
     });
+
     let expired = start_as(83, expired.server_config(&[]));
     let _hung = start_silent(&node.addr(84, HTTPS_PORT));
     let good = start_replica(&node, 85, HTTPS_PORT);
+
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..20 {
         assert_eq!(post(&mut link, ORDER, "body"), 200);
     }
+
     assert_eq!([&good, &other, &expired].map(served), [20, 0, 0]);
     for (n, action, reason) in [
         (31, "skipped", "address_forbidden"),
@@ -77,6 +84,7 @@ fn skips_bad_addresses() {
         let record = expect_skipped(&node, &node.addr(n, HTTPS_PORT), action, reason);
         assert_eq!(record["dest_addr"], good.upstream.address);
     }
+
     assert!(other.upstream.accepted() < 10, "an ejected address should get only probes");
     assert!(node.audit_matching(|record| record["pod_uid"] == POD_B).is_empty(), "the forbidden address was dialed");
 }
@@ -89,9 +97,11 @@ fn restores_recovered_address() {
     client.call_ok();
     expect_skipped(&node, &node.addr(81, GRPC_PORT), "ejected", "upstream_refused");
     let recovered = start_replica(&node, 81, GRPC_PORT);
+
     // The ejection applies only to x.
     GrpcClient::new(&node, POD_B).call_ok();
     assert_eq!(served(&recovered), 1);
+
     wait_until("the address has its share again", || {
         let before = served(&recovered);
         (0..4).for_each(|_| client.call_ok());
@@ -108,28 +118,34 @@ fn busy_pool_follows_dns() {
         current.lock().unwrap().as_ref().map(|ip| query.addresses(1, &[ip])).unwrap_or_default()
     });
     let closed = Arc::new(AtomicUsize::new(0));
+
     let config = server_tls_config(&node.svid("service-a"), &["h2"]);
     let count = Arc::clone(&closed);
     let old = TlsUpstream::start(&node.addr(81, GRPC_PORT), config, move |connection, tls| {
         serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
         count.fetch_add(1, Ordering::SeqCst);
     });
+
     let new = start_replica(&node, 82, GRPC_PORT);
     let mut client = GrpcClient::new(&node, POD_X);
     client.call_ok();
     *answer.lock().unwrap() = Some(node.ip(82));
+
     wait_until("the new replica takes over", || {
         client.call_ok();
         served(&new) > 0 && closed.load(Ordering::SeqCst) == old.upstream.accepted()
     });
+
     // Calls go on while a query is unanswered.
     *answer.lock().unwrap() = None;
     let queries = dns.count();
     let calls = served(&old);
+
     wait_until("the name is queried again", || {
         client.call_ok();
         dns.count() > queries
     });
+
     client.call_ok();
     assert_eq!(served(&old), calls);
 }
@@ -150,6 +166,7 @@ fn cancelled_dials_eject_hung_address() {
     let hung = start_silent(&node.addr(81, GRPC_PORT));
     let _good = start_replica(&node, 82, GRPC_PORT);
     let mut client = GrpcClient::new(&node, POD_X);
+
     // No call waits long enough for the dial to move on by itself.
     wait_until("the address is ejected", || {
         let stream = client.start();
@@ -171,11 +188,13 @@ fn dead_connection_retires_its_siblings() {
         }
         serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
     });
+
     // A full connection makes the pool open a second one.
     let mut stuck = GrpcClient::new(&node, POD_X);
     (0..100).for_each(|_| _ = stuck.start());
     let mut client = GrpcClient::new(&node, POD_X);
     wait_until("the first connection is open", || served(&replica) == 1);
+
     let mut first = None;
     wait_until("the healthy connection is replaced", || {
         let response = client.call();
@@ -190,6 +209,7 @@ fn keeps_connection_to_rotating_external_host() {
     let ips = [80, 81].map(|n| node.ip(n));
     let hosts = [80, 81].map(|n| TlsUpstream::start_ok(&node.addr(n, 9443), node.web_tls_config("api.test", &["h2"])));
     let dns = start_dns(&node, move |query| query.addresses(0, &[&ips[query.index % 2]]));
+
     let mut link = node.connect_proxy(POD_X);
     let start = std::time::Instant::now();
     wait_until("a workload would have been resolved again", || {

@@ -27,11 +27,13 @@ fn start_resetting(node: &Node, n: u8, code: u32) -> TlsUpstream {
 fn dead_app_fails_no_request() {
     let node = Node::start_with(options("NET.21, NET.81, NET.82"));
     let others = [81, 82].map(|n| start_replica(&node, n, HTTPS_PORT));
+
     node.guest(POD_A).serve(|mut link, app| {
         let Ok(request) = read_request(&mut link) else { return };
         app.record(&request);
         link.send("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
     });
+
     let mut link = node.connect_proxy(POD_X);
     let mut sent = 0;
     let body = "x".repeat(40_000);
@@ -39,10 +41,12 @@ fn dead_app_fails_no_request() {
         assert_eq!(post(&mut link, "/v1/orders/1", &body), 200);
         sent += 1;
     };
+
     wait_until("the real replica has served", || {
         call();
         !node.guest(POD_A).app.requests().is_empty()
     });
+
     node.guest(POD_A).block_pids(&[node.pid]);
     (0..30).for_each(|_| call());
     let requests: Vec<_> = others.iter().flat_map(|other| other.log.requests()).collect();
@@ -55,6 +59,7 @@ fn dead_app_fails_no_request() {
 fn replays_refused_grpc_call() {
     let node = Node::start_with(options("NET.81, NET.82, NET.83"));
     let _refusing = [81, 82].map(|n| start_resetting(&node, n, REFUSED_STREAM));
+
     let config = server_tls_config(&node.svid("service-a"), &["h2"]);
     let (body_tx, body_rx) = mpsc::channel();
     let _good = TlsUpstream::start(&node.addr(83, GRPC_PORT), config, move |_, tls| {
@@ -69,8 +74,10 @@ fn replays_refused_grpc_call() {
             }
         }
     });
+
     GrpcClient::new(&node, POD_X).call_ok();
     assert_eq!(body_rx.try_iter().collect::<Vec<_>>(), [message("request")]);
+
     let record = expect_skipped(&node, &node.addr(81, GRPC_PORT), "retried", "upstream_closed");
     assert!(
         record["dest_addr"] == node.addr(83, GRPC_PORT) && record["bytes_in"] == message("request").len(),
@@ -101,11 +108,13 @@ fn never_retries_call_that_may_have_run() {
 fn app_errors_neither_retry_nor_eject() {
     let node = Node::start_with(options("NET.21, NET.81"));
     let other = start_replica(&node, 81, HTTPS_PORT);
+
     node.guest(POD_A).serve(|mut link, _| {
         while read_request(&mut link).is_ok() {
             let _ = link.write_all(b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n");
         }
     });
+
     let mut link = node.connect_proxy(POD_X);
     let mut succeeded = 0;
     wait_until("every other call reaches the failing app", || {

@@ -27,6 +27,7 @@ fn buffers_small_frames_for_slow_app() {
             app.record("request");
         }
     });
+
     let mut h2 = connect_as_x(&node);
     h2.headers(1, &head(GET, &[]), false);
     wait_until("the app receives the request", || !received_heads(&node).is_empty());
@@ -41,6 +42,7 @@ fn buffers_small_frames_for_slow_client() {
         h2.headers(stream, OK_HEAD, false);
         app.record(if survives_burst(h2, stream) { "open" } else { "closed" });
     });
+
     let mut h2 = connect_as_x(&node);
     h2.settings(&[(SETTINGS_INITIAL_WINDOW_SIZE, 0)]);
     h2.headers(1, &head(WATCH, &[]), true);

@@ -12,24 +12,28 @@ use super::support::{GET, GRPC_PORT, WATCH, connect_as_x, head, message, options
 #[test]
 fn pools_connections_per_caller() {
     let node = Node::start_with(options());
+
     // Respond only after all 60 calls have arrived, so that their streams must be open concurrently.
     let waiting: Arc<Mutex<Vec<u32>>> = Arc::default();
     serve(&node, move |h2, event, _| {
         let Event::Data { stream, end: true, .. } = event else { return };
         let mut waiting = waiting.lock().unwrap();
         waiting.push(stream);
+
         if waiting.len() == 60 {
             for stream in waiting.drain(..) {
                 respond_ok(h2, Event::Headers { stream, fields: Vec::new(), end: true }, &AppLog::default());
             }
         }
     });
+
     let mut h2 = connect_as_x(&node);
     let streams: Vec<u32> = (0..60).map(|n| 2 * n + 1).collect();
     for stream in &streams {
         h2.headers(*stream, &head(GET, &[]), false);
         h2.data(*stream, &message("request"), true);
     }
+
     let mut completed = 0;
     while completed < streams.len() {
         if let Event::Headers { fields, end: true, .. } = h2.next_event().unwrap() {
@@ -37,8 +41,10 @@ fn pools_connections_per_caller() {
             completed += 1;
         }
     }
+
     let connections = || node.guest(POD_A).app.connections.load(Ordering::SeqCst);
     assert_eq!(connections(), 1);
+
     serve(&node, respond_ok);
     let mut h2_b = node.connect_h2(&node.svid("b"), GRPC_PORT);
     assert_eq!(unary(&mut h2_b, 1, GET).status(), 200);
@@ -51,12 +57,14 @@ fn pools_connections_per_caller() {
 fn serve_two_at_a_time(node: &Node) -> [Arc<AtomicUsize>; 2] {
     let open = Arc::<AtomicUsize>::default();
     let max_streams = Arc::<AtomicUsize>::default();
+
     let open_total = Arc::clone(&open);
     let peak = Arc::clone(&max_streams);
     node.guest(POD_A).serve(move |link, app| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         h2.settings(&[(3, 2)]);
         app.connections.fetch_add(1, Ordering::SeqCst);
+
         let mut open_on_connection = 0;
         while let Ok(event) = h2.next_event() {
             match event {
@@ -74,6 +82,7 @@ fn serve_two_at_a_time(node: &Node) -> [Arc<AtomicUsize>; 2] {
             }
         }
     });
+
     [open, max_streams]
 }
 
@@ -82,18 +91,23 @@ fn opens_more_connections_at_stream_limit() {
     let node = Node::start_with(options());
     let [open, max_streams] = serve_two_at_a_time(&node);
     let mut h2 = connect_as_x(&node);
+
     // Keep the first call open so that its connection is not idle when the others arrive.
     h2.headers(1, &head(WATCH, &[]), false);
     wait_until("the first stream is open", || open.load(Ordering::SeqCst) == 1);
     assert_eq!(unary(&mut h2, 3, GET).status(), 200, "this round trip also delivers the app's SETTINGS");
+
     for stream in [5, 7, 9, 11] {
         h2.headers(stream, &head(WATCH, &[]), false);
     }
+
     wait_until("all five streams are open", || open.load(Ordering::SeqCst) == 5);
     assert!(max_streams.load(Ordering::SeqCst) <= 2, "{max_streams:?}");
+
     for stream in [1, 5, 7, 9, 11] {
         h2.data(stream, &message("bye"), true);
     }
+
     wait_until("all five streams are closed", || open.load(Ordering::SeqCst) == 0);
 }
 
@@ -103,11 +117,13 @@ fn reuses_stream_limit_for_new_connection() {
     let [open, max_streams] = serve_two_at_a_time(&node);
     let mut h2 = connect_as_x(&node);
     assert_eq!(unary(&mut h2, 1, GET).status(), 200);
+
     // After this, the connection has been idle too long to be reused for a call with a body.
     std::thread::sleep(Duration::from_millis(1200));
     for stream in [3, 5, 7, 9, 11] {
         h2.headers(stream, &head(WATCH, &[]), false);
     }
+
     wait_until("all five streams are open", || open.load(Ordering::SeqCst) == 5);
     assert!(max_streams.load(Ordering::SeqCst) <= 2, "{max_streams:?}");
 }
@@ -121,10 +137,12 @@ fn replaces_connection_with_zero_limit() {
         }
         respond_ok(h2, event, app);
     });
+
     let mut h2 = connect_as_x(&node);
     for stream in [1, 3, 5] {
         assert_eq!(unary(&mut h2, stream, GET).status(), 200, "{stream}");
     }
+
     assert_eq!(node.guest(POD_A).app.connections.load(Ordering::SeqCst), 3, "each call should need a new connection");
 }
 
@@ -134,6 +152,7 @@ fn fails_fast_when_app_allows_no_streams() {
     node.guest(POD_A).serve(|link, _| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         h2.settings(&[(3, 0)]);
+
         // A stream may have been opened before the SETTINGS frame arrived.
         while let Ok(event) = h2.next_event() {
             if let Event::Headers { stream, .. } = event {
@@ -141,9 +160,11 @@ fn fails_fast_when_app_allows_no_streams() {
             }
         }
     });
+
     let mut h2 = connect_as_x(&node);
     let reply = unary(&mut h2, 1, GET);
     assert!(matches!(reply.get("grpc-status"), Some("4" | "14")), "{reply:?}");
+
     let reasons = ["upstream_timeout", "upstream_closed"];
     node.wait_for_record(|record| {
         record["kind"] == "request" && reasons.iter().any(|reason| record["reason"] == *reason)

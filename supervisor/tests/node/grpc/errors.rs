@@ -16,6 +16,7 @@ fn denies_with_trailers_only_status_7() {
     serve(&node, respond_ok);
     let mut h2 = connect_as_x(&node);
     let mut denials = Vec::new();
+
     // An ungranted method, an ungranted service and an unknown workload must be indistinguishable.
     for (stream, path, host) in [
         (1, "/orders.v1.Orders/Delete", "service-a.t.nova"),
@@ -26,11 +27,13 @@ fn denies_with_trailers_only_status_7() {
         fields[2].1 = host;
         h2.headers(stream, &fields, false);
         h2.data(stream, &message("request"), false);
+
         let event = h2.next_event().unwrap();
         let Event::Headers { fields, end: true, .. } = event else { unreachable!("{event:?}") };
         for (name, value) in [(":status", "200"), ("content-type", "application/grpc"), ("grpc-status", "7")] {
             assert_eq!(find_field(&fields, name), Some(value), "{fields:?}");
         }
+
         let id = find_field(&fields, "x-nova-decision-id").unwrap().to_owned();
         let record = node.wait_for_record(|record| record["decision_id"] == id.as_str());
         let message = find_field(&fields, "grpc-message").unwrap();
@@ -39,13 +42,17 @@ fn denies_with_trailers_only_status_7() {
             has_fields(&record, &[("verdict", "deny")]) && record["grpc_status"] == 7 && record["status"] == 200,
             "{record}"
         );
+
         denials.push(format!("{fields:?}").replace(&id, "ID"));
+
         // RST_STREAM with NO_ERROR asks the client to stop sending the request body.
         assert_eq!(h2.next_event().unwrap(), Event::Reset { stream, code: 0 });
     }
+
     assert!(denials.iter().all(|denial| *denial == denials[0] && !denial.contains("a-rpc")), "{denials:#?}");
     assert_eq!(unary(&mut h2, 7, GET).trailers, [("grpc-status".to_owned(), "0".to_owned())]);
     assert_eq!(received_heads(&node).len(), 1);
+
     // HTTP/1.1 and gRPC-Web clients get the same status. Other content types get problem details.
     for (request_type, expected) in [
         ("application/grpc", Some("application/grpc")),
@@ -64,6 +71,7 @@ fn denies_with_trailers_only_status_7() {
             Some(_) => assert_eq!((response.status, response_type.as_deref()), (200, expected), "{request_type}"),
             None => assert_eq!(response_type.as_deref(), Some("application/problem+json"), "{request_type}"),
         }
+
         assert_eq!(response.header("grpc-status").as_deref(), expected.map(|_| "7"), "{request_type}");
     }
 }
@@ -72,19 +80,24 @@ fn denies_with_trailers_only_status_7() {
 fn maps_errors_to_grpc_status() {
     let node = Node::start_with(options());
     let mut h2 = connect_as_x(&node);
+
     // A malformed call gets INVALID_ARGUMENT (3), and an unreachable app UNAVAILABLE (14).
     let malformed = unary(&mut h2, 1, "/orders.v1.Orders/%2e%2e/Get");
     assert_eq!(malformed.get("grpc-status"), Some("3"), "{malformed:?}");
+
     node.guest(POD_A).serve(|link, _| drop(link));
     let unavailable = unary(&mut h2, 3, GET);
     assert_eq!(unavailable.get("grpc-status"), Some("14"), "{unavailable:?}");
+
     let message = unavailable.get("grpc-message").unwrap();
     assert!(message.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{message:?}");
+
     // An app that supports only HTTP/1.1.
     node.guest(POD_A).serve(serve_ok);
     let mut other = connect_as_x(&node);
     let http1_only = unary(&mut other, 1, GET);
     assert_eq!(http1_only.get("grpc-status"), Some("14"), "{http1_only:?}");
+
     drop((h2, other));
     node.wait_for_records(2, |record| {
         has_fields(record, &[("kind", "request"), ("verdict", "error")]) && record["grpc_status"] == 14
@@ -95,6 +108,7 @@ fn maps_errors_to_grpc_status() {
 fn validates_http2_responses() {
     let node = Node::start_with(options());
     let oversized = "y".repeat(9000);
+
     const BAD_HEADS: &[&[(&str, &str)]] = &[
         &[(":status", "101")],
         &[(":status", "200"), ("content-length", "1"), ("content-length", "2")],
@@ -106,6 +120,7 @@ fn validates_http2_responses() {
         &[(":status", "abc")],
         &[("content-type", "application/grpc")],
     ];
+
     let case_index = Arc::<AtomicUsize>::default();
     let app_index = Arc::clone(&case_index);
     serve(&node, move |h2, event, _| {
@@ -113,11 +128,13 @@ fn validates_http2_responses() {
         if let Some(fields) = BAD_HEADS.get(app_index.load(Ordering::SeqCst)) {
             return h2.headers(stream, fields, true);
         }
+
         let reserved =
             [("alt-svc", "h3=\":443\""), ("x-nova-decision-id", "forged"), ("x-forwarded-client-cert", "forged")];
         h2.headers(stream, &[OK_HEAD, &reserved, &[("x-fine", "fine")]].concat(), false);
         h2.headers(stream, &[("grpc-status", "0"), ("x-nova-x", "forged"), ("x-spiffe-id", "forged")], true);
     });
+
     for (n, fields) in BAD_HEADS.iter().enumerate() {
         case_index.store(n, Ordering::SeqCst);
         let mut h2 = connect_as_x(&node);
@@ -125,18 +142,21 @@ fn validates_http2_responses() {
         assert_eq!(reply.get("grpc-status"), Some("14"), "{fields:?}: {reply:?}");
         assert!(!format!("{reply:?}").contains("evil"), "{reply:?}");
     }
+
     // Headers reserved for the supervisor are stripped from both the head and the trailers.
     case_index.store(BAD_HEADS.len(), Ordering::SeqCst);
     let mut h2 = connect_as_x(&node);
     let reply = unary(&mut h2, 1, GET);
     assert_eq!(reply.get("x-fine"), Some("fine"), "{reply:?}");
     assert!(!format!("{reply:?}").contains("forged") && reply.get("alt-svc").is_none(), "{reply:?}");
+
     // Oversized trailers reset the stream, so the response never appears complete.
     serve(&node, move |h2, event, _| {
         let Event::Headers { stream, .. } = event else { return };
         h2.headers(stream, OK_HEAD, false);
         h2.headers(stream, &[("grpc-status", "0"), ("x-giant", &oversized)], true);
     });
+
     let mut h2 = node.connect_h2(&node.svid("b"), GRPC_PORT);
     let reply = unary(&mut h2, 1, GET);
     assert_eq!(reply.reset, Some(PROTOCOL_ERROR), "{reply:?}");
@@ -147,6 +167,7 @@ fn validates_http2_responses() {
 fn app_protocol_error_fails_only_its_call() {
     let node = Node::start_with(options());
     type Violation = fn(&mut H2Conn<GuestStream>, u32);
+
     let violations: [Violation; 6] = [
         // In order: DATA before HEADERS, a frame on an unopened stream, invalid HPACK, an oversized frame, HTTP/1.1,
         // and EOF.
@@ -157,6 +178,7 @@ fn app_protocol_error_fails_only_its_call() {
         |h2, _| h2.send_raw(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"),
         |h2, _| drop(h2.io.stream.shutdown(std::net::Shutdown::Both)),
     ];
+
     let case_index = Arc::<AtomicUsize>::default();
     let app_index = Arc::clone(&case_index);
     serve(&node, move |h2, event, app| {
@@ -167,6 +189,7 @@ fn app_protocol_error_fails_only_its_call() {
             }
         }
     });
+
     let mut h2 = connect_as_x(&node);
     for n in 0..violations.len() {
         case_index.store(n, Ordering::SeqCst);
@@ -174,6 +197,7 @@ fn app_protocol_error_fails_only_its_call() {
         let reply = unary(&mut h2, stream, GET);
         assert_eq!(reply.get("grpc-status"), Some("14"), "{n}: {reply:?}");
     }
+
     case_index.store(violations.len(), Ordering::SeqCst);
     assert_eq!(unary(&mut h2, 99, GET).status(), 200, "the client connection should stay usable");
 }

@@ -17,6 +17,7 @@ pub(crate) fn options() -> NodeOptions {
     to: {workload: service-a, port: rpc}
     grpc: {services: [orders.v1.Orders], methods: [Get, Watch]}
 ";
+
     let port = "{name: rpc, port: 50051, target_port: 18051, mode: mtls, protocol: grpc}";
     NodeOptions::default().with_port(port).with_rules(&rule.replace("NAME", "x")).with_rules(&rule.replace("NAME", "b"))
 }
@@ -49,6 +50,7 @@ pub(crate) fn serve(node: &Node, handler: impl Fn(&mut H2Conn<GuestStream>, Even
         // Health checks connect without sending a preface.
         let Ok(mut h2) = H2Conn::server(link) else { return };
         app.connections.fetch_add(1, Ordering::SeqCst);
+
         while let Ok(event) = h2.next_event() {
             if let Event::Headers { fields, .. } = &event {
                 app.record(&format!("{fields:?}"));

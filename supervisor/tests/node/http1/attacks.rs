@@ -20,14 +20,17 @@ fn parses_requests_sent_bytewise() {
         "\r\n{ORDER_REQUEST}{}{CHUNKED_HEAD}5\r\nhello\r\n1\r\n \r\n0\r\nX: y\r\n\r\n{denied}{ORDER_REQUEST}",
         post("Content-Length: 5\r\n", "hello")
     );
+
     let mut tls = fixture.connect();
     for byte in bytes.as_bytes() {
         tls.send([*byte]);
     }
+
     assert_eq!([(); 5].map(|()| tls.read_response().unwrap().status), [200, 200, 200, 403, 200]);
     let sized = ExpectedRequest::sized_post();
     let chunked = ExpectedRequest::chunked_post("hello |");
     fixture.assert_app_received(&[ExpectedRequest::order(), sized, chunked, ExpectedRequest::order()]);
+
     let malformed = format!("{POST_HEAD}Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n{SMUGGLED}");
     let mut tls = fixture.connect();
     for byte in malformed.as_bytes() {
@@ -35,6 +38,7 @@ fn parses_requests_sent_bytewise() {
             break;
         }
     }
+
     assert_eq!(tls.read_response().unwrap().status, 400);
     fixture.assert_app_received(&[]);
 }
@@ -44,6 +48,7 @@ fn attributes_pipelined_errors_in_order() {
     let fixture = Fixture::start();
     let has_request = Arc::<AtomicBool>::default();
     let may_close = Arc::<AtomicBool>::default();
+
     let app_has_request = has_request.clone();
     let app_may_close = may_close.clone();
     fixture.node.guest(POD_A).serve(move |mut link, _| {
@@ -52,11 +57,13 @@ fn attributes_pipelined_errors_in_order() {
             wait_until("the test lets the app close", || app_may_close.load(Ordering::SeqCst));
         }
     });
+
     let mut tls = fixture.send(format!("{ORDER_REQUEST}GET /v1/orders/43 HTTP/1.1\n{HOST}\n"));
     wait_until("the app receives the request", || has_request.load(Ordering::SeqCst));
     may_close.store(true, Ordering::SeqCst);
     assert_eq!([(); 2].map(|()| tls.read_response().unwrap().status), [502, 400]);
     assert_eq!(read_until_closed(&mut tls), "");
+
     fixture.node.expect_record(&[("kind", "request"), ("reason", "upstream_closed"), ("verdict", "error")]);
     fixture.node.expect_record(&[("kind", "connection"), ("reason", "malformed"), ("detail", "bare_lf")]);
 }
@@ -81,8 +88,10 @@ fn forwards_early_response_to_upload() {
             link.finish();
         }
     });
+
     for _ in 0..5 {
         let mut tls = fixture.send(format!("{POST_HEAD}Content-Length: 50000000\r\n\r\n"));
+
         // Keep sending until a write fails, like clients that only then look for a response.
         let chunk = [b'x'; 16 * 1024];
         for _ in 0..64 {
@@ -90,6 +99,7 @@ fn forwards_early_response_to_upload() {
                 break;
             }
         }
+
         let response = tls.read_response().unwrap();
         assert_eq!((response.status, response.text().as_str()), (413, "big"));
     }
@@ -110,11 +120,13 @@ fn unsolicited_response_causes_no_desync() {
             }
         }
     });
+
     for number in 0..30 {
         let path = format!("/v1/orders/{number}");
         let response = fixture.connect().round_trip(get(&path, ""));
         let is_own_response = response.status == 502 || ["EVIL", &path].contains(&response.text().as_str());
         assert!(is_own_response, "{path}: {response:?}");
+
         // Wait for the app's second response before the next client connects. If it arrived later, no proxy could tell
         // it from that client's response.
         let matches_path = |request: &String| request.contains(&format!("{path} "));
@@ -132,6 +144,7 @@ fn drops_non_ascii_reason_phrase() {
             link.send(b"HTTP/1.1 299 \xff evil\r\nContent-Disposition: a; filename=\"caf\xc3\xa9\"\r\nContent-Length: 0\r\n\r\n");
         }
     });
+
     let mut tls = fixture.send(get_order("Connection: close\r\n"));
     let mut response = Vec::new();
     tls.read_to_end(&mut response).unwrap();
@@ -145,11 +158,13 @@ fn times_out_trickled_head() {
     let fixture = Fixture::start();
     let mut tls = fixture.connect();
     tls.tcp().set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+
     let mut received = Vec::new();
     for byte in get_order(&"X: y\r\n".repeat(90)).as_bytes() {
         if tls.write_all(&[*byte]).is_err() {
             break;
         }
+
         let mut chunk = [0; 1024];
         match tls.read(&mut chunk) {
             Ok(0) => break,
@@ -158,6 +173,7 @@ fn times_out_trickled_head() {
             Err(_) => break,
         }
     }
+
     assert!(received.starts_with(b"HTTP/1.1 408 "), "{:?}", String::from_utf8_lossy(&received));
     fixture.assert_app_received(&[]);
 }
@@ -175,12 +191,14 @@ fn checks_requests_after_declined_upgrade() {
         upgrade("DELETE", "", ""),
         upgrade("POST", "Content-Length: 5\r\n", "hello"),
     );
+
     let expected = [ExpectedRequest::order(), ExpectedRequest::sized_post(), ExpectedRequest::order()];
     fixture.assert_serves(bytes, &[200, 403, 403, 200, 200], &expected);
     let malformed = upgrade("POST", "Transfer-Encoding: chunked\r\n", "5;x\r\nhello\r\n0\r\n\r\n");
     let mut tls = fixture.send(format!("{malformed}{SMUGGLED}"));
     assert_eq!(tls.read_response().unwrap().status, 400);
     assert_eq!(read_until_closed(&mut tls), "");
+
     fixture.wait_until_idle();
     assert!(!fixture.app().requests().iter().any(|request| request.contains("SMUGGLED")));
 }
@@ -199,10 +217,12 @@ fn unread_body_is_not_smuggled() {
             link.send("HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n");
         }
     });
+
     let mut tls =
         fixture.send(post(&format!("Expect: 100-continue\r\nContent-Length: {}\r\n", SMUGGLED.len()), SMUGGLED));
     assert_eq!(tls.read_response().unwrap().status, 401);
     assert_eq!(tls.round_trip(ORDER_REQUEST).status, 401);
+
     let requests = fixture.app().requests();
     assert!(requests.len() == 2 && !requests.concat().contains("SMUGGLED"), "{requests:#?}");
 }

@@ -20,17 +20,21 @@ fn absolute_target_must_match_host() {
             absolute("http://service-a.t.nova:65536/v1/orders/42", "Host: service-a.t.nova:65536\r\n"),
         ],
     );
+
     fixture.assert_malformed(&[
         absolute("http://service-a.t.nova/v1/orders/42", ""),
         absolute("http://x@service-a.t.nova/v1/orders/42", HOST),
         absolute("http:///v1/orders/42", HOST),
         absolute("http:service-a.t.nova/v1/orders/42", HOST),
     ]);
+
     let records = fixture.node.expect_records(4, &[("detail", "authority_mismatch")]);
     assert_all_fields(&records, &[("reason", "bad_destination"), ("dest_host", "https")]);
+
     for target in ["http://service-a.t.nova/v1/orders/42", "HTTP://SERVICE-A.t.nova.:80/v1/orders/42"] {
         fixture.assert_forwards(absolute(target, HOST), ExpectedRequest::order());
     }
+
     let request = absolute("http://service-a.t.nova:8443/v1/orders/42", "Host: Service-A.t.nova:8443\r\n");
     fixture.assert_forwards(request, ExpectedRequest::order().host("service-a.t.nova:8443"));
 }
@@ -52,10 +56,12 @@ fn sni_and_host_do_not_route() {
     let tcp = dial(&fixture.node.ip(99), &fixture.node.addr(21, HTTPS_PORT)).unwrap();
     let mut tls = TlsClient::handshake(tcp, client_config(Some(&fixture.x)), "b.t.nova").unwrap();
     assert_eq!(tls.round_trip("GET /v1/orders/42 HTTP/1.1\r\nHost: b.t.nova\r\n\r\n").status, 200);
+
     // The rules of service-a apply, regardless of SNI and `Host`. Workload b grants x nothing.
     assert_eq!(tls.round_trip("GET /anything HTTP/1.1\r\nHost: b.t.nova\r\n\r\n").status, 403);
     fixture.assert_app_received(&[ExpectedRequest::order().host("b.t.nova")]);
     assert!(fixture.node.guest(POD_B).app.requests().is_empty());
+
     let records = fixture.node.expect_records(2, &[("kind", "request"), ("direction", "ingress")]);
     assert!(records.iter().all(|record| record["workload"] == "service-a"), "{records:#?}");
 }
@@ -106,6 +112,7 @@ fn rejects_wrong_target_form() {
         post("*"),
         post("service-a.t.nova:8443"),
     ]);
+
     // The asterisk form is valid for OPTIONS, but needs a rule that grants it explicitly.
     fixture.assert_denies(403, &[format!("OPTIONS * HTTP/1.1\r\n{HOST}\r\n")]);
 }
@@ -170,6 +177,7 @@ fn never_acts_as_forward_proxy() {
     let target = "GET http://b.t.nova:8443/v1/orders/42 HTTP/1.1\r\nHost: b.t.nova:8443\r\n\r\n";
     fixture.assert_forwards(target, ExpectedRequest::order().host("b.t.nova:8443"));
     assert!(fixture.node.guest(POD_B).app.requests().is_empty());
+
     let expected = ExpectedRequest::order().header("via: 1.1 nova-supervisor").header("max-forwards: 0");
     fixture.assert_forwards(get_order("Via: 1.1 nova-supervisor\r\nMax-Forwards: 0\r\n"), expected);
     assert!(fixture.app().requests().is_empty());

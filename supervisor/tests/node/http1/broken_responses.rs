@@ -50,10 +50,12 @@ pub(crate) fn check_response(fixture: &Fixture, bytes: &str, after: AfterRespons
     let context: String = bytes.chars().take(200).collect();
     fixture.app().take_requests();
     serve_once(fixture, bytes, after);
+
     // A fresh certificate keeps this case from reusing an app connection pooled by an earlier one.
     let identity = fixture.node.svid("x");
     let mut tls = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).unwrap();
     tls.send(ORDER_REQUEST);
+
     match (expected, tls.read_response()) {
         (ClientResult::BadGateway, Ok(response)) => {
             assert_eq!(response.status, 502, "{context:?}: {response:?}");
@@ -66,12 +68,15 @@ pub(crate) fn check_response(fixture: &Fixture, bytes: &str, after: AfterRespons
         (ClientResult::Truncated, Err(_)) => {}
         (_, actual) => panic!("{context:?}: expected {expected:?}, got {actual:?}"),
     }
+
     if !matches!(expected, ClientResult::Truncated) {
         let next = tls.round_trip(ORDER_REQUEST);
         assert_eq!((next.status, next.text().as_str()), (200, "honest"), "after {context:?}");
     }
+
     let next = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).unwrap().round_trip(ORDER_REQUEST);
     assert_eq!((next.status, next.text().as_str()), (200, "honest"), "after {context:?}");
+
     let requests = fixture.app().requests();
     assert!(!requests.iter().any(|request| request.starts_with("AGAIN ")), "{context:?}: {requests:#?}");
 }
@@ -85,13 +90,16 @@ pub(crate) fn serve_once(fixture: &Fixture, bytes: &str, after: AfterResponse) {
             let bytes = pending_bytes.lock().unwrap().take();
             let is_reuse = has_sent_bytes && after == AfterResponse::ExpectNoReuse;
             app.record(&if is_reuse { format!("AGAIN {request}") } else { request });
+
             let Some(bytes) = bytes else {
                 link.send("HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nhonest");
                 continue;
             };
+
             has_sent_bytes = true;
             let sent = send_all(&mut link, &bytes, after);
             assert!(sent < 32 * 1024 * 1024, "the supervisor accepted {sent} bytes");
+
             if matches!(after, AfterResponse::Close | AfterResponse::Abort | AfterResponse::Repeat) {
                 return;
             }
@@ -107,9 +115,11 @@ fn send_all(link: &mut GuestStream, bytes: &str, after: AfterResponse) -> usize 
             break;
         }
     }
+
     if after == AfterResponse::Close {
         link.finish();
     }
+
     sent
 }
 
@@ -131,6 +141,7 @@ fn aborts_on_invalid_chunk() {
         "0\r\n\n",
         "0\r\nEVIL\r\n\r\n",
     ];
+
     let cases = chunks.map(|chunk| format!("{CHUNKED_PREFIX}{chunk}"));
     check_responses(&Fixture::start(), &cases, AfterResponse::ExpectNoReuse, ClientResult::Truncated);
 }
@@ -147,8 +158,10 @@ fn aborts_on_invalid_trailers() {
         "X: y\r\n z\r\n\r\n".to_owned(),
         "X: y\n\r\n".to_owned(),
     ];
+
     let cases = trailers.map(|trailer| format!("{CHUNKED_PREFIX}0\r\n{trailer}"));
     check_responses(&fixture, &cases, AfterResponse::ExpectNoReuse, ClientResult::Truncated);
+
     let fixture = Fixture::start();
     fixture.node.guest(POD_A).serve(|mut link, _| {
         let Ok(_) = read_request(&mut link) else { return };
@@ -156,6 +169,7 @@ fn aborts_on_invalid_trailers() {
         let sent = send_all(&mut link, "X-Endless: EVIL\r\n", AfterResponse::Repeat);
         assert!(sent < 32 * 1024 * 1024, "the supervisor accepted {sent} bytes");
     });
+
     let mut tls = fixture.send(ORDER_REQUEST);
     assert!(tls.read_response().is_err());
     fixture.wait_until_idle();
@@ -171,6 +185,7 @@ fn propagates_response_truncation() {
             format!("{CHUNKED_PREFIX}4\r\nEV"),
             format!("{CHUNKED_PREFIX}0\r\n"),
         ];
+
         check_responses(&fixture, &cases, AfterResponse::Close, ClientResult::Truncated);
         check_responses(&fixture, &cases, AfterResponse::Abort, ClientResult::Truncated);
         let heads = ["", "HTTP/1.1 200 OK\r\nContent-Le", "HTTP/1.1 200 OK\r\nX: EVIL\r\n"].map(ToOwned::to_owned);
@@ -214,14 +229,17 @@ fn resets_http10_client_on_truncation() {
         let result = tcp.read_to_end(&mut received).map_err(|error| error.kind());
         (result.map(|_| ()), String::from_utf8_lossy(&received).into_owned())
     };
+
     for teardown in [AfterResponse::Abort, AfterResponse::Close] {
         serve_once(&fixture, CHUNKED_PREFIX, teardown);
         let (result, received) = read_response();
         assert_eq!(result, Err(std::io::ErrorKind::ConnectionReset), "{teardown:?}: {received:?}");
     }
+
     serve_once(&fixture, &format!("{CHUNKED_PREFIX}0\r\n\r\n"), AfterResponse::Close);
     let (result, received) = read_response();
     assert!(result.is_ok() && received.ends_with("\r\n\r\nbegin"), "{result:?} {received:?}");
+
     // The same applies when the supervisor aborts the response. A different source address gets its own app
     // connections.
     serve_once(&fixture, CHUNKED_PREFIX, AfterResponse::ExpectNoReuse);
@@ -250,6 +268,7 @@ fn propagates_request_truncation() {
                 tls.close_notify();
                 assert!(!read_until_closed(&mut tls).starts_with("HTTP/1.1 200"));
             }
+
             drop(tls);
             fixture.wait_until_idle();
             wait_until("the app sees the connection close", || !fixture.app().requests().is_empty());
@@ -258,6 +277,7 @@ fn propagates_request_truncation() {
             fixture.app().take_requests();
         }
     }
+
     fixture.assert_still_serves();
 }
 
@@ -273,6 +293,7 @@ fn closes_app_connection_on_disconnect() {
             count.fetch_sub(1, Ordering::SeqCst);
         }
     });
+
     let clients = [ORDER_REQUEST; 5].map(|request| fixture.send(request));
     wait_until("the app receives all requests", || waiting.load(Ordering::SeqCst) == 5);
     drop(clients);

@@ -15,6 +15,7 @@ fn normalized_denial(fixture: &Fixture, identity: &IssuedCertificate, request: &
     let head: String =
         response.head.lines().filter(|line| !line.starts_with("date: ")).map(|line| format!("{line}\n")).collect();
     let text = response.text();
+
     // Decision IDs vary in length.
     let length = text.len();
     let without_id = text.len() - id.len();
@@ -43,11 +44,13 @@ fn denials_are_indistinguishable() {
     ] {
         assert_eq!(normalized_denial(&fixture, identity, &request), baseline, "{request:?}");
     }
+
     assert!(fixture.app().requests().is_empty());
     let headers = baseline.lines().skip(1).take_while(|line| !line.is_empty());
     let mut names: Vec<_> = headers.filter_map(|line| line.split_once(':')).map(|(name, _)| name).collect();
     names.sort_unstable();
     assert_eq!(names, ["cache-control", "content-length", "content-type", "x-nova-decision-id"]);
+
     for secret in ["x-to-a", "partner-to-a", "rule-id", "service-a", "node-1", "orders", "l7", "spiffe"] {
         assert!(!baseline.contains(secret), "{secret} in {baseline}");
     }
@@ -62,11 +65,13 @@ fn sends_nothing_to_peer_without_grant() {
         let _ = tls.write_all(ORDER_REQUEST.as_bytes());
         assert_eq!(read_until_closed(&mut tls), "", "port {port}");
     }
+
     let read = dial(&fixture.node.ip(50), &fixture.node.addr(21, RAW_PORT)).map(|mut tcp| {
         let _ = tcp.write_all(b"hello");
         read_until_closed(&mut tcp)
     });
     assert!(read.as_ref().map_or(true, String::is_empty), "{read:?}");
+
     // The supervisor exposes none of its own endpoints on a workload's address.
     for path in ["/metrics", "/readyz", "/healthz", "/admin", "/"] {
         assert_eq!(fixture.connect().round_trip(get(path, "")).status, 403, "{path}");
@@ -104,10 +109,12 @@ fn prevents_audit_log_injection() {
     ] {
         let _ = fixture.send(get(&target, "X-Request-Id: a\",\"verdict\":\"allow\r\n")).read_response();
     }
+
     let _ = fixture.send(b"GET /v1/orders/\xff HTTP/1.1\r\nHost: a\r\n\r\n").read_response();
     fixture.node.expect_records(7, &[("kind", "connection"), ("direction", "ingress")]);
     let text = std::fs::read_to_string(fixture.node.dir.path().join("audit.jsonl")).unwrap();
     assert!(text.bytes().all(|byte| byte == b'\n' || (b' '..0x7f).contains(&byte)), "{text}");
+
     let allowed =
         fixture.node.audit_matching(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
     // Only two targets are valid paths: the one with percent-encoded Unicode line separators and the one with an
@@ -124,9 +131,11 @@ fn audits_peer_of_unparsable_request() {
         "\0\r\n\r\n".to_owned(),
         ORDER_REQUEST.replace("nova", "nova:0"),
     ];
+
     for request in &malformed {
         assert_eq!(fixture.connect().round_trip(request).status, 400);
     }
+
     let records = fixture.node.expect_records(malformed.len(), &[("direction", "ingress"), ("verdict", "deny")]);
     for record in &records {
         let expected = [("workload", "service-a"), ("peer", "spiffe://dev.invalid/t/t/w/x"), ("path", "unparsed")];

@@ -74,18 +74,22 @@ fn connection_cannot_strip_injected_headers() {
 fn plaintext_port_adds_only_address() {
     let fixture = Fixture::with(NodeOptions::default().with_plain_port());
     let mut tcp = dial(&fixture.node.ip(99), &fixture.node.addr(21, 8080)).unwrap();
+
     let spoofed = format!(
         "GET /v1/orders/42 HTTP/1.1\r\n{HOST}X-Forwarded-Client-Cert: URI=spiffe://evil\r\n\
         x_spiffe_id: spiffe://evil\r\nX-Forwarded-For: 6.6.6.6\r\n\r\n"
     );
+
     tcp.write_all(spoofed.as_bytes()).unwrap();
     assert_eq!(read_response(&mut tcp).unwrap().status, 200);
+
     let requests = fixture.app().requests();
     let expected = format!(
         "GET /v1/orders/42 HTTP/1.1\r\nhost: service-a.t.nova\r\nx-forwarded-for: {}\r\nx-forwarded-proto: http\r\n\r\n",
         fixture.node.ip(99)
     );
     assert_eq!(requests, [expected]);
+
     drop(tcp);
     fixture.app().take_requests();
     fixture.assert_still_serves();
@@ -98,6 +102,7 @@ fn accepts_head_at_limits() {
     let expected = (0..99).fold(ExpectedRequest::order(), |expected, _| expected.header("a: b"));
     fixture.assert_forwards(get_order(&headers(99)), expected);
     fixture.assert_rejects_and_closes(431, &[get_order(&headers(100))]);
+
     // Likewise for the head size: headers added by the supervisor do not count against the limit.
     let overhead = ORDER_REQUEST.len() + "X: \r\n".len();
     let request_of_size = |bytes: usize| get_order(&format!("X: {}\r\n", "y".repeat(bytes - overhead)));

@@ -10,6 +10,7 @@ use super::support::{
 fn validates_request_trailers() {
     let fixture = Fixture::start();
     let too_many = format!("0\r\n{}\r\n", "a: b\r\n".repeat(33));
+
     let too_long = format!("0\r\nX: {}\r\n\r\n", "y".repeat(8192));
     let mut bad_trailers = vec![too_many, too_long];
     for name in
@@ -17,11 +18,13 @@ fn validates_request_trailers() {
     {
         bad_trailers.push(format!("0\r\n{name}: 1\r\n\r\n{SMUGGLED}"));
     }
+
     fixture.assert_rejects_chunks(&bad_trailers.iter().map(String::as_str).collect::<Vec<_>>());
     let with_trailers = post(
         "Transfer-Encoding: chunked\r\nTrailer: X-Sum, X-Spiffe-Id\r\n",
         "5\r\nhello\r\n0\r\nX-Sum: 1\r\nX-Spiffe-Id: evil\r\nX_Nova_Peer: evil\r\nX-Method-Override: DELETE\r\n\r\n",
     );
+
     let expected = ExpectedRequest::chunked_post("hello|X-Sum: 1").header("trailer: X-Sum, X-Spiffe-Id");
     fixture.assert_forwards(with_trailers, expected);
 }
@@ -34,6 +37,7 @@ fn authorizes_each_pipelined_request() {
     fixture.assert_serves(pipelined, &[200, 403, 200, 403], &[ExpectedRequest::order(), ExpectedRequest::order()]);
     let with_body =
         format!("DELETE /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: {}\r\n\r\n{SMUGGLED}", SMUGGLED.len());
+
     // The body of a denied request must not be parsed as the next request.
     fixture.assert_serves(format!("{with_body}{ORDER_REQUEST}"), &[403, 200], &[ExpectedRequest::order()]);
     let malformed = ORDER_REQUEST.replace("HTTP/1.1\r\n", "HTTP/1.1\n");
@@ -60,6 +64,7 @@ fn handles_bodyless_methods() {
 fn accepts_only_http_1_0_and_1_1() {
     let fixture = Fixture::start();
     let version = |version: &str| format!("GET /v1/orders/42{version}\r\n{HOST}\r\n");
+
     let versions = [
         "",
         " ",
@@ -72,11 +77,13 @@ fn accepts_only_http_1_0_and_1_1() {
         " HTTP/3",
         " HTTP/1",
     ];
+
     fixture.assert_malformed(&versions.map(version));
     let mut tls = fixture.send(version(" HTTP/1.0"));
     let head = read_head(&mut tls).unwrap();
     assert!(head.starts_with("HTTP/1.0 200 ") && !head.to_ascii_lowercase().contains("transfer-encoding"), "{head}");
     assert_eq!(read_until_closed(&mut tls), "GET /v1/orders/42 HTTP/1.1");
+
     // Load balancers send health checks like this one, without a `Host` header.
     let mut tls = fixture.send("GET /v1/orders/42 HTTP/1.0\r\n\r\n");
     assert!(read_head(&mut tls).unwrap().starts_with("HTTP/1.0 200 "));
@@ -93,11 +100,14 @@ fn ignores_h2c_upgrade_offer() {
         let response = tls.round_trip(&h2c_request);
         assert!(response.head.starts_with("HTTP/1.1 200 ") && response.header("upgrade").is_none(), "{response:?}");
     }
+
     fixture.assert_app_received(&[ExpectedRequest::order(), ExpectedRequest::order(), ExpectedRequest::order()]);
+
     // A client that assumes the upgrade succeeded sends HTTP/2 on a connection that is still HTTP/1.1.
     tls.send(format!("{h2c_request}PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"));
     assert_eq!([(); 2].map(|()| tls.read_response().unwrap().status), [200, 400]);
     assert_eq!(read_until_closed(&mut tls), "");
+
     let h2c_post = post(&format!("{offer}Content-Length: 5\r\n"), "hello");
     fixture.assert_app_received(&[ExpectedRequest::order()]);
     fixture.assert_forwards_pipelined(&h2c_post, ExpectedRequest::sized_post());
@@ -138,8 +148,10 @@ fn sends_100_continue_only_if_allowed() {
     let mut tls = fixture.send(head("DELETE"));
     let denial = read_head(&mut tls).unwrap();
     assert!(denial.starts_with("HTTP/1.1 403 "), "a denied request should not get 100 Continue: {denial}");
+
     let mut tls = fixture.send(head("POST"));
     assert!(read_head(&mut tls).unwrap().starts_with("HTTP/1.1 100 "));
+
     tls.send("hello");
     assert_eq!(tls.read_response().unwrap().status, 200);
     fixture.assert_app_received(&[ExpectedRequest::sized_post()]);

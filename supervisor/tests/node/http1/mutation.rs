@@ -88,6 +88,7 @@ fn mutated_requests_cannot_bypass_policy() {
     let fixture = Fixture::start();
     fixture.node.guest(POD_A).serve(serve_leniently);
     let xfcc = fixture.xfcc();
+
     let mut runner =
         TestRunner::new(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() });
     let arrived = Cell::new(0);
@@ -100,10 +101,12 @@ fn mutated_requests_cannot_bypass_policy() {
         fixture.wait_until_idle();
         let heads = fixture.app().take_requests();
         arrived.set(arrived.get() + heads.len());
+
         for head in &heads {
             let sent = String::from_utf8_lossy(&bytes);
             prop_assert!(is_authorized(head, &xfcc), "{sent:?} was forwarded as {head:?}, responses: {responses:?}");
         }
+
         Ok(())
     });
     assert!(outcome.is_ok(), "{outcome:?}");
@@ -121,6 +124,7 @@ fn response_streams() -> impl Strategy<Value = String> {
         "HTTP/1.1 204 No Content\r\n\r\n".to_owned(),
         poison,
     ];
+
     let parts = prop::collection::vec(prop::sample::select(samples), 1..3);
     let edits = prop::collection::vec((any::<prop::sample::Index>(), any::<bool>(), fragments()), 0..3);
     (parts, edits).prop_map(|(parts, edits)| mutate(parts.concat(), edits))
@@ -136,15 +140,18 @@ fn mutated_responses_cannot_poison_pool() {
         serve_once(&fixture, &bytes, AfterResponse::ExpectNoReuse);
         let identity = fixture.node.svid("x");
         let mut tls = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).unwrap();
+
         // An incomplete response never finishes, so stop reading once all of it has had time to arrive.
         tls.tcp().set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         tls.send(ORDER_REQUEST);
         wait_until("the app receives the request", || !fixture.app().requests().is_empty());
+
         let first = tls.read_response();
         if first.is_err() {
             drop(tls);
             fixture.wait_until_idle();
         }
+
         let next = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).unwrap().round_trip(ORDER_REQUEST);
         let is_honest = next.status == 200 && next.text() == "honest";
         prop_assert!(is_honest, "app sent {bytes:?}, first response: {first:?}, next response: {next:?}");
@@ -160,6 +167,7 @@ fn is_authorized(head: &str, xfcc: &str) -> bool {
     let [method, target, "HTTP/1.1"] = request_line[..] else { return false };
     let path = target.split('?').next().unwrap_or_default();
     let is_normalized = !path.contains("..") && !path.contains("%2E") && !path.contains("%25") && !path.contains("//");
+
     let header_name = |field: &str| field.split(':').next().unwrap_or_default().trim().replace('_', "-");
     let count_header = |name: &str| fields.iter().filter(|field| header_name(field).eq_ignore_ascii_case(name)).count();
     ["GET", "HEAD", "POST", "PUT"].contains(&method)
@@ -192,17 +200,20 @@ fn serve_leniently(mut link: GuestStream, app: &AppLog) {
 fn parse_leniently(text: &str) -> Option<(String, usize)> {
     let ends = [text.find("\n\r\n").map(|offset| offset + 3), text.find("\n\n").map(|offset| offset + 2)];
     let end = ends.into_iter().flatten().min()?;
+
     let head = text[..end].to_owned();
     let value = |name: &str| {
         let fields = head.lines().filter_map(|line| line.split_once(':'));
         let mut matching = fields.filter(|(key, _)| key.trim().replace('_', "-").eq_ignore_ascii_case(name));
         matching.next().map(|(_, value)| value.trim().to_owned())
     };
+
     if let Some(length) = value("content-length") {
         let digits: String = length.chars().take_while(char::is_ascii_digit).collect();
         let consumed = end + digits.parse::<usize>().unwrap_or(0);
         return (consumed <= text.len()).then_some((head, consumed));
     }
+
     let mut consumed = end;
     if value("transfer-encoding").is_some_and(|coding| coding.to_lowercase().contains("chunked")) {
         loop {
@@ -214,8 +225,10 @@ fn parse_leniently(text: &str) -> Option<(String, usize)> {
                 consumed = line_end + if trailers.starts_with("\r\n") { 2 } else { trailers.find("\n\r\n")? + 3 };
                 break;
             }
+
             consumed = line_end + size + text.get(line_end + size..)?.find('\n')? + 1;
         }
     }
+
     Some((head, consumed))
 }

@@ -56,6 +56,7 @@ fn rejects_ambiguous_path_before_policy() {
     let cases: Vec<_> = AMBIGUOUS_PATHS.iter().map(|path| get(path, "")).collect();
     fixture.assert_denies(400, &cases);
     let records = fixture.node.expect_records(cases.len(), &[("kind", "request"), ("reason", "bad_path")]);
+
     // Policy was not evaluated, and the invalid path does not appear in the audit log.
     assert!(
         records.iter().all(|record| decision_input(record).is_null() && record["path"] == "unparsed"),
@@ -76,6 +77,7 @@ fn rejects_encoded_slash_even_in_audit_mode() {
         fixture.assert_denies(400, &paths.map(|path| get(path, "")));
         let denial = [("kind", "request"), ("verdict", "deny"), ("reason", "escaped_slash")];
         let records = fixture.node.expect_records(paths.len(), &denial);
+
         // Policy was evaluated for this peer, on the normalized path.
         let encoded =
             |record: &Value| decision_input(record)["path"].as_str().is_some_and(|encoded| encoded.contains("%2F"));
@@ -83,6 +85,7 @@ fn rejects_encoded_slash_even_in_audit_mode() {
             records.iter().all(|record| encoded(record) && decision_input(record)["peer"] == record["peer"]),
             "{mode}: {records:#?}"
         );
+
         let response = fixture.connect().round_trip(get(paths[0], ""));
         assert!(response.text().contains("encoded_slash"), "{response:?}");
     }
@@ -107,6 +110,7 @@ fn forwards_encoded_slash_when_allowed() {
     ] {
         assert_evaluates_as_forwarded(&fixture, sent, forwarded);
     }
+
     // `%2F` is not a separator, so these paths are outside the prefix. Ambiguous paths are still rejected.
     fixture.assert_denies(403, &[get("/v1/orders%2F42", ""), get("/v1%2Forders/42", "")]);
     fixture.assert_denies(400, &AMBIGUOUS_PATHS.iter().map(|path| get(path, "")).collect::<Vec<_>>());
@@ -134,6 +138,7 @@ fn matches_every_path_interpretation() {
     for path in ["/v1/orders/ts=00%253A00/p", "/v1/orders/a//b///c//", "/v1/orders//%2520x?a=//%2520"] {
         fixture.assert_forwards(get(path, ""), ExpectedRequest::line(&format!("GET {path}")));
     }
+
     // These paths match the prefix only after merging slashes, but every interpretation must match.
     fixture.assert_denies(403, &["/v1//orders/42", "//v1/orders/42", "/v1//orders//42"].map(|path| get(path, "")));
     fixture.assert_denies(400, &AMBIGUOUS_PATHS.iter().map(|path| get(path, "")).collect::<Vec<_>>());
@@ -195,6 +200,7 @@ fn denies_method_override_parameter() {
         "x-http-method-override=PATCH",
         "$httpMethod=DELETE",
     ];
+
     fixture.assert_denies(403, &queries.map(|query| get(&format!("/v1/orders/42?{query}"), "")));
     fixture.assert_denies(400, &[get("/v1/orders/42?_method%3dx=1&_method", "")]);
     let target = "/v1/orders/42?method=DELETE&my_method=x&a=_method";
@@ -210,13 +216,16 @@ fn always_rejects_trace_and_track() {
         let response = fixture.connect().round_trip(request(method));
         assert_eq!(response.status, 400, "{method}: {response:?}");
         assert!(!format!("{}{}", response.head, response.text()).contains("SECRET"), "{response:?}");
+
         // Advice about the guest's proxy would not help a client of a service.
         assert!(
             response.text().contains("use a method other than CONNECT or TRACE") && !response.text().contains("proxy"),
             "{response:?}"
         );
     }
+
     fixture.assert_app_received(&[]);
+
     // Confirm that the rule does allow any other method.
     let expected = ExpectedRequest::line("PURGE /v1/orders/42").header("authorization: Bearer SECRET");
     fixture.assert_forwards(request("PURGE"), expected);
@@ -231,6 +240,7 @@ fn relays_redirect_without_following() {
             link.send("HTTP/1.1 302 Found\r\nLocation: /v1/admin\r\nContent-Length: 0\r\n\r\n");
         }
     });
+
     let mut tls = fixture.connect();
     let response = tls.round_trip(ORDER_REQUEST);
     assert_eq!((response.status, response.header("location").as_deref()), (302, Some("/v1/admin")));

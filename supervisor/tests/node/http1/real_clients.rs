@@ -31,8 +31,10 @@ fn forwards_unusual_body_then_closes() {
         fixture
             .assert_forwards_pipelined(&chunked, base_request().header("transfer-encoding: chunked").body("hello!|"));
     }
+
     let mut tls = fixture.send(format!("HEAD /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: 5\r\n\r\nhello"));
     assert_eq!(read_head_response(&mut tls).status, 200);
+
     let expected = ExpectedRequest::line("HEAD /v1/orders/42").header("connection: close").header("content-length: 5");
     fixture.assert_app_received(&[expected.body("hello")]);
 }
@@ -55,6 +57,7 @@ fn serve_ignoring_bodies(mut link: GuestStream, app: &AppLog) {
 fn unread_get_body_is_not_smuggled() {
     let fixture = start_with_all_methods();
     fixture.node.guest(POD_A).serve(serve_ignoring_bodies);
+
     for method in ["GET", "HEAD", "DELETE", "OPTIONS"] {
         let length = SMUGGLED.len();
         for framed_body in [
@@ -65,6 +68,7 @@ fn unread_get_body_is_not_smuggled() {
             let status = read_response_with(&mut tls, method == "HEAD").unwrap().status;
             assert_eq!(status, 200, "{method}");
             assert_eq!(fixture.connect().round_trip(ORDER_REQUEST).status, 200, "{method}");
+
             drop(tls);
             fixture.wait_until_idle();
             let requests = fixture.app().take_requests();
@@ -82,11 +86,13 @@ fn echo_headers(mut link: GuestStream, _: &AppLog) {
         if !head.ends_with(b"\r\n\r\n") {
             continue;
         }
+
         let mut response = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n".to_vec();
         for line in head.split(|&byte| byte == b'\n').filter(|line| line.starts_with(b"x-kept")) {
             response.extend_from_slice(line);
             response.push(b'\n');
         }
+
         response.extend_from_slice(b"\r\n");
         let _ = link.write_all(&response);
         head.clear();
@@ -97,6 +103,7 @@ fn echo_headers(mut link: GuestStream, _: &AppLog) {
 fn preserves_non_ascii_header_values() {
     let fixture = Fixture::start();
     fixture.node.guest(POD_A).serve(echo_headers);
+
     let values: [&[u8]; 6] = [
         "caf\u{e9} \u{1f600}".as_bytes(),
         b"J\xfcrgen",
@@ -105,16 +112,19 @@ fn preserves_non_ascii_header_values() {
         b"\"\xc3\" ; q=\xc3(",
         b"`~|{}^\\<>",
     ];
+
     let mut tls = fixture.connect();
     for value in values {
         let head = [b"GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\nx-kept: ", value, b"\r\n\r\n"].concat();
         tls.send(&head);
+
         let mut response = Vec::new();
         while !response.ends_with(b"\r\n\r\n") {
             let mut byte = [0];
             tls.read_exact(&mut byte).unwrap();
             response.push(byte[0]);
         }
+
         let line = [b"x-kept: ", value, b"\r\n"].concat();
         let context = String::from_utf8_lossy(&response);
         assert!(response.windows(line.len()).any(|part| part == line), "{value:?} became {context}");
@@ -133,6 +143,7 @@ fn rejects_non_ascii_framing_headers() {
             [request_with(name, b"close\xe9"), request_with(name, b"\xa05"), request_with(name, b"chunked\xff")]
         })
         .collect();
+
     fixture.assert_malformed(&cases);
     fixture.assert_malformed(&[b"GET /v1/orders/42 HTTP/1.1\r\nHost: service-\xe0.t.nova\r\n\r\n"]);
 }
@@ -157,13 +168,16 @@ fn percent_encodes_raw_path_characters() {
         fixture.assert_forwards(request, ExpectedRequest::line(&format!("GET {forwarded}")).host(host));
         paths.push(forwarded.split('?').next().unwrap_or_default().to_owned());
     }
+
     let records = fixture.node.wait_for_records(paths.len(), |record| record["kind"] == "request");
     assert!(records.iter().all(|record| decision_input(record)["path"] == record["path"]), "{records:#?}");
+
     let mut logged: Vec<_> =
         records.iter().map(|record| record["path"].as_str().unwrap_or_default().to_owned()).collect();
     logged.sort_unstable();
     paths.sort_unstable();
     assert_eq!(logged, paths, "the audit log should record the forwarded paths");
+
     let rejected = ["/v1/orders/a\\b", "/v1/orders/<a>", "/v1/orders/>", "/v1/orders/..|/../x"];
     fixture.assert_denies(400, &rejected.map(|path| get(path, "")));
 }
@@ -182,20 +196,24 @@ fn preserves_query_bytes() {
         "q=a+b&&=&a==b?c?d",
         "\"<>`\"<>`\"<>`",
     ];
+
     let mut tls = fixture.connect();
     for query in queries {
         let response = tls.round_trip(get(&format!("/v1/orders/42?{query}"), ""));
         let line = format!("GET /v1/orders/42?{query} HTTP/1.1");
         assert_eq!((response.status, response.text()), (200, line), "{query}");
     }
+
     // The queries also survive pipelining between ordinary requests.
     let pipelined: String =
         queries.iter().map(|query| format!("{ORDER_REQUEST}{}", get(&format!("/v1/orders/7?{query}"), ""))).collect();
     tls.send(pipelined);
+
     for query in queries {
         assert_eq!(tls.read_response().unwrap().text(), "GET /v1/orders/42 HTTP/1.1");
         assert_eq!(tls.read_response().unwrap().text(), format!("GET /v1/orders/7?{query} HTTP/1.1"));
     }
+
     fixture.app().take_requests();
     let targets: [&[u8]; 6] = [b"?a#b", b"?a b", b"?a\tb", b"?a\x7f", b"?caf\xc3\xa9", b"?\xc2\xa2"];
     fixture.assert_malformed(
@@ -217,6 +235,7 @@ fn drops_dot_and_rejects_dot_dot() {
     ] {
         fixture.assert_forwards(get(sent, ""), ExpectedRequest::line(&format!("GET {forwarded}")));
     }
+
     let rejected = [
         "/v1/orders/./../admin",
         "/v1/orders/.%2e/admin",
@@ -227,7 +246,9 @@ fn drops_dot_and_rejects_dot_dot() {
         "/v1/orders/a%2F.%2Fb",
         "/v1/orders/%252e/42",
     ];
+
     fixture.assert_denies(400, &rejected.map(|path| get(path, "")));
+
     // Policy is evaluated on the normalized path.
     fixture.assert_denies(403, &[get("/v1/./admin", ""), get("/v1/./orders", "")]);
 }
@@ -239,10 +260,12 @@ fn normalizes_framing_headers() {
         let request = post(&format!("Content-Length:{value}\r\n"), "hello");
         fixture.assert_forwards_pipelined(&request, ExpectedRequest::sized_post());
     }
+
     for value in [" Chunked", " CHUNKED ", "chunked", "\tchunked\t", "  chunked"] {
         let request = post(&format!("Transfer-Encoding:{value}\r\n"), "5\r\nhello\r\n0\r\n\r\n");
         fixture.assert_forwards_pipelined(&request, ExpectedRequest::chunked_post("hello|"));
     }
+
     let invalid = ["5 5", "5\x0b", "5,", "+5 ", " 5 x"];
     fixture.assert_malformed(&invalid.map(|value| post(&format!("Content-Length:{value}\r\n"), "hello")));
 }
@@ -255,16 +278,19 @@ fn allows_override_with_same_method() {
         fixture
             .assert_forwards(get_order(&format!("{name}:{value}\r\n")), ExpectedRequest::order().header(&header_line));
     }
+
     for query in
         ["_method=GET", "a=1&_method=get", "_method=%47ET", "X-HTTP-Method-Override=GET", "_method=GET&_method=GET"]
     {
         let target = format!("/v1/orders/42?{query}");
         fixture.assert_forwards(get(&target, ""), ExpectedRequest::line(&format!("GET {target}")));
     }
+
     fixture.assert_denies(
         400,
         &[get_order("X-HTTP-Method-Override: GET, DELETE\r\n"), get("/v1/orders/42?_method=GET%20;DELETE", "")],
     );
+
     fixture.assert_denies(
         403,
         &[
@@ -289,6 +315,7 @@ fn strips_response_chunk_extensions() {
     ] {
         check_response(&fixture, &chunked_response(body), AllowReuse, Complete(200, "hello"));
     }
+
     // Send more extension bytes than a parser with a cumulative limit would accept.
     let long_body = format!("{}0\r\n\r\n", "1;signature=0123456789abcdef0123456789abcdef\r\nx\r\n".repeat(2000));
     fixture.node.guest(POD_A).serve(move |mut link, _| {
@@ -296,10 +323,12 @@ fn strips_response_chunk_extensions() {
             link.send(format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{long_body}"));
         }
     });
+
     let mut tls = fixture.connect();
     for _ in 0..2 {
         assert_eq!(tls.round_trip(ORDER_REQUEST).text(), "x".repeat(2000));
     }
+
     for body in [
         "5;a\nhello\r\n0\r\n\r\n",
         "5 a\r\nhello\r\n0\r\n\r\n",
@@ -317,6 +346,7 @@ fn send_rejected(fixture: &Fixture, request: &str) -> (String, Value) {
     let problem: Value = serde_json::from_slice(&response.body).unwrap();
     let id = response.decision_id();
     assert!(problem["decision_id"] == id && problem["status"] == response.status, "{problem}");
+
     drop(tls);
     let record = fixture.node.wait_for_record(|record| record["decision_id"] == *id);
     assert_eq!(record["fault"], problem["detail"], "{record}");
@@ -357,6 +387,7 @@ fn reports_fault_to_client_and_audit_log() {
         (get_order("X-HTTP-Method-Override: SECRET\r\n"), "", &["x-http-method-override"]),
         (get("/v1/orders/42?_method=SECRET", ""), "", &["_method"]),
     ];
+
     for (request, detail, parts) in cases {
         let context = request.chars().take(200).collect::<String>();
         let (text, record) = send_rejected(&fixture, &request);
@@ -364,10 +395,12 @@ fn reports_fault_to_client_and_audit_log() {
         assert!(!text.contains("SECRET") && !record.to_string().contains("SECRET"), "{context:?}: {record}");
         assert!(detail.is_empty() || record["detail"] == detail, "{context:?}: {record}");
     }
+
     // An error in the body, after the head has been forwarded.
     let chunked = post("Transfer-Encoding: chunked\r\n", "5\r\nhello\r\nSECRET\r\n");
     let (text, record) = send_rejected(&fixture, &chunked);
     assert!(text.contains("chunk") && record["detail"] == "bad_chunk", "{record}");
+
     // Input that is not HTTP at all.
     let mut tls = fixture.send(b"\x16\x03\x01SECRET\r\n");
     let response = tls.read_response().unwrap();

@@ -112,6 +112,7 @@ fn limits_interim_responses() {
         let bytes = format!("{}{final_response}", "HTTP/1.1 100 Continue\r\n\r\n".repeat(count));
         check_response(&fixture, &bytes, AllowReuse, Complete(200, "fine"));
     }
+
     let too_many = format!("{}{final_response}", "HTTP/1.1 100 Continue\r\n\r\n".repeat(17));
     check_response(&fixture, &too_many, ExpectNoReuse, BadGateway);
     check_response(&fixture, "HTTP/1.1 103 Early Hints\r\nLink: </x>\r\n\r\n", Repeat, BadGateway);
@@ -127,6 +128,7 @@ fn drops_body_of_204_and_304() {
         let bytes = format!("HTTP/1.1 {status}\r\n\r\nEVIL{POISON}");
         check_response(&fixture, &bytes, ExpectNoReuse, Complete(status[..3].parse().unwrap(), ""));
     }
+
     for framing in ["Content-Length: 4\r\n\r\nEVIL", "Transfer-Encoding: chunked\r\n\r\n4\r\nEVIL\r\n0\r\n\r\n"] {
         let bytes = format!("HTTP/1.1 204 No Content\r\n{framing}{POISON}");
         check_response(&fixture, &bytes, ExpectNoReuse, Complete(204, ""));
@@ -146,6 +148,7 @@ fn discards_body_of_head_response() {
             }
         }
     });
+
     for _ in 0..10 {
         let mut tls = fixture.send(ORDER_REQUEST.replace("GET", "HEAD"));
         assert_eq!(read_head_response(&mut tls).header("content-length"), Some(POISON.len().to_string()));
@@ -215,11 +218,13 @@ fn strips_reserved_response_headers() {
             ));
         }
     });
+
     let mut tls = fixture.connect();
     let response = tls.round_trip(ORDER_REQUEST);
     assert!(!response.head.contains("forged"), "{}", response.head);
     assert_eq!((response.status, response.text().as_str()), (403, problem), "the body should be unchanged");
     assert_eq!(response.head.matches("set-cookie: ").count(), 2, "{}", response.head);
+
     // A real denial carries a decision ID that matches the audit log.
     let denial = tls.round_trip(ORDER_REQUEST.replace("GET", "DELETE"));
     fixture.node.wait_for_record(|record| record["decision_id"] == denial.decision_id().as_str());
@@ -236,6 +241,7 @@ fn forwards_sanitized_trailers_on_request() {
             ));
         }
     });
+
     for (request_headers, trailers) in
         [("Connection: TE, close\r\nTE: trailers\r\n", "x-sum: 1\r\n"), ("Connection: close\r\n", "")]
     {

@@ -8,6 +8,7 @@ use super::support::{CHUNKED_HEAD, ExpectedRequest, Fixture, HOST, ORDER_REQUEST
 fn rejects_length_with_chunked() {
     let fixture = Fixture::start();
     let length = "Content-Length: 6\r\n";
+
     let chunked = "Transfer-Encoding: chunked\r\n";
     let body = format!("0\r\n\r\n{SMUGGLED}");
     let cases = [
@@ -18,6 +19,7 @@ fn rejects_length_with_chunked() {
         post(&format!("{length}transfer-ENCODING: chunked\r\n"), &body),
         post(&format!("{length}Transfer-Encoding: identity\r\n"), &body),
     ];
+
     fixture.assert_malformed(&cases);
     let records = fixture.node.expect_records(6, &[("reason", "malformed"), ("detail", "length_and_chunked")]);
     assert_all_fields(&records, &[("kind", "connection"), ("verdict", "deny")]);
@@ -44,6 +46,7 @@ fn accepts_only_single_chunked_coding() {
     let fixture = Fixture::start();
     let body = format!("0\r\n\r\n{SMUGGLED}");
     let with_coding = |value: &str| post(&format!("Transfer-Encoding:{value}\r\n"), &body);
+
     let values = [
         " chunked, identity",
         " identity, chunked",
@@ -58,6 +61,7 @@ fn accepts_only_single_chunked_coding() {
         " identity",
         "",
     ];
+
     fixture.assert_malformed(&values.map(with_coding));
     fixture.assert_malformed(&[
         post("Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n", &body),
@@ -67,6 +71,7 @@ fn accepts_only_single_chunked_coding() {
         post("X: y\r\n Transfer-Encoding: chunked\r\n", &body),
         format!("POST /v1/orders/42 HTTP/1.0\r\n{HOST}Transfer-Encoding: chunked\r\n\r\n{body}"),
     ]);
+
     let valid = format!("{CHUNKED_HEAD}5\r\nhello\r\n0\r\n\r\n");
     fixture.assert_forwards_pipelined(&valid, ExpectedRequest::chunked_post("hello|"));
 }
@@ -103,6 +108,7 @@ fn rejects_bare_lf_and_cr() {
         get_order("X: \r\r\n"),
         get("/v1/orders/4\r2", ""),
     ]);
+
     fixture.assert_rejects_chunks(&[
         "5\nhello\r\n0\r\n\r\n",
         "5\r\nhello\n0\r\n\r\n",
@@ -125,6 +131,7 @@ fn rejects_obs_fold() {
         post("Content-Length: 5\r\n 0\r\n", "hello"),
         format!("GET /v1/orders/42 HTTP/1.1\r\n {HOST}\r\n"),
     ]);
+
     fixture.assert_rejects_chunks(&["0\r\nX: y\r\n z\r\n\r\n"]);
 }
 
@@ -146,6 +153,7 @@ fn rejects_control_and_non_ascii_bytes() {
             cases.push([before.as_bytes(), &[byte], after.as_bytes()].concat());
         }
     }
+
     fixture.assert_malformed(&cases);
 }
 
@@ -168,6 +176,7 @@ fn rejects_non_decimal_content_length() {
         "9223372036854775808",
         "99999999999999999999999999999999999999",
     ];
+
     fixture.assert_malformed(&values.map(|value| post(&format!("Content-Length: {value}\r\n"), "hello")));
     fixture.assert_forwards_pipelined(&post("Content-Length: 5\r\n", "hello"), ExpectedRequest::sized_post());
 }

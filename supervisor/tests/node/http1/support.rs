@@ -81,6 +81,7 @@ impl Fixture {
             assert_eq!(response.status, status, "{context:?}: {response:?}");
             assert_eq!(read_until_closed(&mut tls), "", "{context:?}: unexpected bytes after the rejection");
         }
+
         self.assert_app_received(&[]);
         self.assert_still_serves();
     }
@@ -106,12 +107,14 @@ impl Fixture {
             let mut tls = self.send(format!("{CHUNKED_HEAD}{body}"));
             let response = tls.read_response().unwrap_or_else(|error| panic!("{body:?}: {error}"));
             assert_eq!(response.status, 400, "{body:?}: {response:?}");
+
             drop(tls);
             self.wait_until_idle();
             let requests = self.app().requests();
             let is_partial = |request: &String| request.starts_with(PARTIAL_PREFIX) && !request.contains("SMUGGLED");
             assert!(requests.iter().all(is_partial), "{body:?}: the app received {requests:?}");
         }
+
         self.node.guest(POD_A).wait_idle();
         self.app().take_requests();
         self.assert_still_serves();
@@ -139,6 +142,7 @@ impl Fixture {
             let response = tls.read_response().unwrap_or_else(|error| panic!("{context:?}, response {index}: {error}"));
             assert_eq!(response.status, *status, "{context:?}, response {index}: {response:?}");
         }
+
         drop(tls);
         self.assert_app_received(expected);
     }
@@ -249,6 +253,7 @@ fn decode_chunked(chunks: &str) -> String {
         data.push_str(&after[..size]);
         remaining = after[size..].strip_prefix("\r\n").unwrap_or_else(|| panic!("invalid chunked body: {chunks:?}"));
     }
+
     panic!("unterminated chunked body: {chunks:?}")
 }
 
@@ -264,10 +269,12 @@ fn serve_and_record(mut link: GuestStream, app: &AppLog) {
             }
             return;
         }
+
         let line = captured.lines().next().unwrap_or_default();
         let body = if line.starts_with("HEAD ") { "" } else { line };
         let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", line.len());
         app.record(&captured);
+
         if link.write_all(response.as_bytes()).is_err() {
             return;
         }

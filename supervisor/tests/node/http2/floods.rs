@@ -56,6 +56,7 @@ fn assert_enhance_your_calm(node: &Node, mut h2: H2Conn<TcpStream>, details: &[&
     drop(h2);
     let record = node.expect_record(&[("kind", "connection"), ("dest_host", "plain")]);
     let detail = record["detail"].as_str().unwrap_or_default();
+
     // Requests sent before the flood may have been served.
     let is_failure = record["verdict"] == "deny" || record["verdict"] == "error";
     assert!(details.contains(&detail) && is_failure && record["reason"] == "malformed", "{record}");
@@ -102,6 +103,7 @@ fn stops_empty_data_flood() {
 fn stops_rapid_reset() {
     let node = Node::start_with(options());
     let mut h2 = connect(&node);
+
     let block = hpack_encode(&request_headers("GET", "/v1/orders/1"));
     let mut stream = 1;
     while stream < 20_000 {
@@ -111,10 +113,12 @@ fn stops_rapid_reset() {
             batch.extend(encode_frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
             stream += 2;
         }
+
         if h2.try_send_raw(&batch).is_err() {
             break;
         }
     }
+
     assert_enhance_your_calm(&node, h2, &["h2_flood", "reset_flood"]);
     let decisions = node.audit_matching(|record| record["kind"] == "request").len();
     assert!(decisions < 1000, "{decisions} decisions");
@@ -144,6 +148,7 @@ fn stops_resets_of_forwarded_streams() {
             let _ = link.read(&mut [0; 16]);
         }
     });
+
     let mut h2 = connect(&node);
     // The budget is 200 resets and refills over time. Each round sends its resets in one write, so the outcome does not
     // depend on speed. The first round is within the budget, and the second, with the maximum number of open streams,
@@ -153,11 +158,13 @@ fn stops_resets_of_forwarded_streams() {
         for stream in streams.clone() {
             h2.headers(stream, &request_headers("GET", "/v1/orders/1"), true);
         }
+
         wait_until("the app receives every request", || node.guest(POD_A).app.requests().len() == round.end as usize);
         let resets: Vec<u8> =
             streams.flat_map(|stream| encode_frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())).collect();
         h2.try_send_raw(&resets).unwrap();
     }
+
     assert_enhance_your_calm(&node, h2, &["reset_flood"]);
 }
 
@@ -171,8 +178,10 @@ fn stops_continuation_flood() {
     let fragment = encode_frame(CONTINUATION, 0, 1, &hpack_encode(&[("x", &"y".repeat(16_000))]));
     flood(&mut h2, &fragment, 10_000);
     assert!(h2.read_goaway().is_some_and(|code| code != 0));
+
     drop(h2);
     assert!(resident_bytes(&node) < before + (8 << 20), "{before} {}", resident_bytes(&node));
+
     let record = node.expect_record(&[("kind", "connection"), ("dest_host", "plain")]);
     assert_fields(&record, &[("verdict", "deny"), ("reason", "malformed")]);
     assert_eq!(node.guest(POD_A).app.requests(), [""; 0]);
@@ -185,16 +194,19 @@ fn rejects_hpack_bomb() {
     let node = Node::start_with(options());
     let mut h2 = connect(&node);
     let before = resident_bytes(&node);
+
     // HPACK bomb: add a 4000-byte field to the dynamic table, then reference it repeatedly at one byte each.
     let mut block = hpack_encode(&request_headers("GET", "/v1/orders/1"));
     block.extend([0x40, 1, b'x', 0x7f, 0xa1, 0x1e]);
     block.extend([b'y'; 4000]);
     block.extend([0xbe; 8000]);
     h2.send(HEADERS, END_HEADERS | 1, 1, &block);
+
     match h2.try_read_response(1) {
         Ok(reply) => assert!(reply.reset.is_some() || reply.status() == 431, "{reply:?}"),
         Err(error) => assert!(error.to_string().starts_with("GOAWAY"), "{error}"),
     }
+
     assert!(resident_bytes(&node) < before + (8 << 20), "{before} {}", resident_bytes(&node));
     assert_eq!(node.guest(POD_A).app.requests(), [""; 0]);
     assert_bystander_serves(&node);
@@ -213,15 +225,20 @@ fn limits_header_size_and_count() {
             h2.send(kind, last | u8::from(kind == HEADERS), stream, fragment);
             kind = CONTINUATION;
         }
+
         h2.try_read_response(stream)
     };
+
     let mut h2 = connect(&node);
     assert_eq!(send(&mut h2, 1, &[("x", &"y".repeat(60_000))]).unwrap().status(), 200);
+
     let oversized = send(&mut h2, 3, &[("x", &"y".repeat(66_000))]);
     assert!(oversized.as_ref().map_or(true, |reply| reply.reset.is_some() || reply.status() == 431), "{oversized:?}");
+
     let mut h2 = connect(&node);
     let names: Vec<_> = (0..120).map(|n| format!("x-{n}")).collect();
     let fields: Vec<_> = names.iter().map(|name| (name.as_str(), "y")).collect();
+
     // The four pseudo-headers do not count against the limit of 100 fields.
     assert_eq!(send(&mut h2, 1, &fields[..100]).unwrap().status(), 200);
     assert_eq!(send(&mut h2, 3, &fields[..101]).unwrap().status(), 400);
@@ -233,6 +250,7 @@ fn limits_header_size_and_count() {
 fn refuses_stream_over_concurrency_limit() {
     const MAX_STREAMS: u32 = 250;
     let node = Node::start_with(options());
+
     let (release_tx, release_rx) = std::sync::mpsc::channel::<()>();
     let release_rx = std::sync::Mutex::new(release_rx);
     node.guest(POD_A).serve(move |mut link, app| {
@@ -243,20 +261,24 @@ fn refuses_stream_over_concurrency_limit() {
             link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
     });
+
     let mut h2 = connect(&node);
     for n in 0..MAX_STREAMS {
         h2.request(1 + 2 * n, "GET", "/v1/orders/1");
     }
+
     wait_until("the app receives every request", || node.guest(POD_A).app.requests().len() == MAX_STREAMS as usize);
     h2.request(1 + 2 * MAX_STREAMS, "GET", "/v1/orders/1");
     let event = h2.next_event().unwrap();
     assert_eq!(event, Event::Reset { stream: 1 + 2 * MAX_STREAMS, code: REFUSED_STREAM });
+
     drop(release_tx);
     for _ in 0..MAX_STREAMS {
         let event = h2.next_event().unwrap();
         let Event::Headers { fields, .. } = &event else { unreachable!("{event:?}") };
         assert_eq!(find_field(fields, ":status"), Some("200"));
     }
+
     assert_eq!(h2.round_trip(3 + 2 * MAX_STREAMS, "GET", "/v1/orders/1").status(), 200);
     node.expect_record(&[
         ("verdict", "deny"),
@@ -273,9 +295,11 @@ fn times_out_incomplete_preface() {
     let mut tcp = connect_plaintext(&node);
     tcp.write_all(&PREFACE[..10]).unwrap();
     let mut received = Vec::new();
+
     // The supervisor's deadline is 10 s. If it is missed, the test's read timeout fails this read.
     tcp.read_to_end(&mut received).unwrap();
     assert_eq!(received, b"");
+
     let record = node.expect_record(&[("kind", "connection"), ("dest_host", "plain")]);
     assert_eq!(record["close"], "idle_timeout");
 }

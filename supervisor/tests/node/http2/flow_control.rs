@@ -19,9 +19,11 @@ fn complete_denied_upload(node: &Node) -> Option<H2Conn<TlsClient>> {
     let mut h2 = connect_as_x(node);
     let start = Instant::now();
     let is_late = || start.elapsed() >= Duration::from_secs(1);
+
     // Java and older curl versions lose a response that is followed by RST_STREAM while they are still sending.
     h2.headers(1, &request_headers("POST", "/v2/denied"), false);
     assert_eq!(h2.read_response(1).status(), 403);
+
     // Fill the stream window, then send more once it reopens.
     (0..16).for_each(|_| h2.data(1, &[0; 16 * 1024], false));
     let mut credit = 0;
@@ -31,10 +33,12 @@ fn complete_denied_upload(node: &Node) -> Option<H2Conn<TlsClient>> {
             assert!(is_late(), "{frame:?}");
             return None;
         }
+
         if (frame.kind, frame.stream) == (nova_testkit::h2::WINDOW_UPDATE, 1) {
             credit += u32::from_be_bytes(frame.payload[..4].try_into().unwrap());
         }
     }
+
     (0..3).for_each(|_| h2.data(1, &[0; 16 * 1024], false));
     h2.data(1, b"the end", true);
     h2.request(3, "GET", "/v1/orders/1");
@@ -48,12 +52,15 @@ fn complete_denied_upload(node: &Node) -> Option<H2Conn<TlsClient>> {
 fn drains_denied_upload_before_reset() {
     let node = Node::start_with(options());
     let mut h2 = (0..10).find_map(|_| complete_denied_upload(&node)).expect("no upload completed within 1 s");
+
     // An upload that never ends is reset with NO_ERROR.
     h2.headers(5, &request_headers("POST", "/v2/denied"), false);
     assert_eq!(h2.read_response(5).status(), 403);
+
     h2.data(5, b"more", false);
     assert_eq!(h2.next_event().unwrap(), Event::Reset { stream: 5, code: NO_ERROR });
     assert_eq!(h2.round_trip(7, "GET", "/v1/orders/1").status(), 200);
+
     let requests = node.guest(POD_A).app.requests();
     assert!(requests.iter().all(|request| request.starts_with("GET ")), "{requests:#?}");
 }
@@ -66,6 +73,7 @@ fn unread_upload_does_not_block_streams() {
         app.record(&head);
         link.send("HTTP/1.1 413 Too Large\r\nContent-Length: 4\r\nConnection: close\r\n\r\nfull");
     });
+
     let mut h2 = connect_as_x(&node);
     for stream in [1, 3, 5, 7, 9, 11] {
         h2.headers(stream, &request_headers("POST", "/v1/orders/large"), false);
@@ -75,6 +83,7 @@ fn unread_upload_does_not_block_streams() {
         (0..12).for_each(|_| h2.data(stream, &[0; 16 * 1024], false));
         h2.data(stream, b"the end", true);
     }
+
     assert_eq!(h2.round_trip(13, "DELETE", "/v1/orders/1").status(), 403);
     node.expect_records(6, &[("kind", "request"), ("verdict", "allow"), ("method", "POST")]);
 }
@@ -88,6 +97,7 @@ fn slow_client_backpressures_app() {
         if read_request(&mut link).is_err() {
             return;
         }
+
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 67108864\r\n\r\n");
         for _ in 0..1024 {
             if link.write_all(&[7; 64 * 1024]).is_err() {
@@ -96,15 +106,18 @@ fn slow_client_backpressures_app() {
             count.fetch_add(64 * 1024, Ordering::SeqCst);
         }
     });
+
     let mut h2 = connect_as_x(&node);
     h2.auto_window_update = false;
     h2.request(1, "GET", "/v1/orders/1");
+
     let mut received = 0;
     while received < 65_535 {
         if let Event::Data { bytes, .. } = h2.next_event().unwrap() {
             received += bytes.len();
         }
     }
+
     // The app stalls once the intermediate buffers are full.
     let mut last = 0;
     let mut idle_polls = 0;
@@ -114,12 +127,15 @@ fn slow_client_backpressures_app() {
         idle_polls > 50
     });
     assert!(written.load(Ordering::SeqCst) < 4 * 1024 * 1024, "{written:?}");
+
     // Other streams on the connection are still served.
     h2.window_update(0, 1 << 20);
     assert_eq!(h2.round_trip(3, "DELETE", "/v1/orders/1").status(), 403);
+
     // Once the window reopens, the whole body arrives.
     h2.auto_window_update = true;
     h2.window_update(1, 65_535);
+
     let mut remainder = 0;
     loop {
         if let Event::Data { bytes, end, .. } = h2.next_event().unwrap() {
@@ -129,6 +145,7 @@ fn slow_client_backpressures_app() {
             }
         }
     }
+
     assert_eq!(received + remainder, 67_108_864);
 }
 
@@ -147,8 +164,10 @@ fn reset_restores_connection_window() {
             serve_ok(link, app);
         }
     };
+
     node.guest(POD_A).serve(stalling_app);
     let mut h2 = connect_as_x(&node);
+
     // Send three times the connection window. Only the resets reopen it.
     let mut stream = 1;
     for round in 1..=4 {
@@ -160,9 +179,11 @@ fn reset_restores_connection_window() {
             }
             stream += 2;
         }
+
         wait_until("the app receives the requests", || node.guest(POD_A).app.requests().len() == 12 * round);
         (first_stream..stream).step_by(2).for_each(|stream| h2.reset(stream, CANCEL));
     }
+
     assert_eq!(h2.round_trip(101, "GET", "/v1/orders/1").status(), 200);
     node.expect_records(48, &[("kind", "request"), ("method", "POST"), ("close", "aborted")]);
 }

@@ -59,15 +59,18 @@ impl BodyFraming {
         if has_length {
             fields.push(("content-length", &length));
         }
+
         let has_body = method != "HEAD" && status == "200";
         let frame_sizes = if has_body { self.frame_sizes } else { &[] };
         h2.headers(stream, &fields, frame_sizes.is_empty() && self.end == StreamEnd::OnLastFrame);
+
         let mut offset = 0;
         for (index, size) in frame_sizes.iter().enumerate() {
             let is_last = self.end == StreamEnd::OnLastFrame && index + 1 == frame_sizes.len();
             h2.data(stream, &body[offset..offset + size], is_last);
             offset += size;
         }
+
         match self.end {
             StreamEnd::OnLastFrame => {}
             StreamEnd::Trailers if has_body => h2.headers(stream, &[("x-sum", "1")], true),
@@ -117,6 +120,7 @@ fn for_each_case(mut send_request: impl FnMut(&BodyFraming, &str, u16, &str)) ->
             }
         }
     }
+
     request_count
 }
 
@@ -133,6 +137,7 @@ fn assert_all_completed(node: &Node, upstream: &TlsUpstream, request_count: usiz
     for record in records {
         assert_fields(&record, &[("verdict", "allow"), ("close", "done")]);
     }
+
     // h2 expects the body length that a 304 announces and sends PROTOCOL_ERROR, but the client already has its response
     // by then.
     let resets: Vec<_> = upstream.log.requests().into_iter().filter(|entry| !entry.head.ends_with("with 1")).collect();
@@ -143,6 +148,7 @@ fn assert_all_completed(node: &Node, upstream: &TlsUpstream, request_count: usiz
 fn relays_h2_response_to_h2_client() {
     let node = start_node();
     let upstream = start_upstream(&node);
+
     let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
     let mut stream = 1;
     let request_count = for_each_case(|framing, method, status, path| {
@@ -160,8 +166,10 @@ fn assert_response(framing: &BodyFraming, method: &str, status: u16, path: &str,
     let has_body = (method, status) == ("GET", 200);
     let expected = if has_body { framing.body() } else { Vec::new() };
     assert!(reply.body == expected, "{method} {path}: {} bytes", reply.body.len());
+
     let has_trailers = has_body && framing.end == StreamEnd::Trailers;
     assert_eq!(find_field(&reply.trailers, "x-sum"), has_trailers.then_some("1"), "{method} {path}");
+
     let length = path.ends_with("announced").then(|| framing.body().len().to_string());
     assert_eq!(reply.get("content-length"), length.as_deref(), "{method} {path}");
 }
@@ -170,6 +178,7 @@ fn assert_response(framing: &BodyFraming, method: &str, status: u16, path: &str,
 fn relays_h2_response_to_http1_client() {
     let node = start_node();
     let upstream = start_upstream(&node);
+
     let mut link = node.connect_proxy(POD_X);
     let request_count = for_each_case(|framing, method, status, path| {
         link.send(format!("{method} http://api.test:9443{path} HTTP/1.1\r\nHost: api.test:9443\r\n\r\n"));
@@ -200,6 +209,7 @@ fn relays_slow_http1_response_to_h2_client() {
         &["HTTP/1.1 200 OK\r\n\r\n", "hel", "lo"],
         &["HTTP/1.0 200 OK\r\n\r\nhello"],
     ];
+
     let node = Node::start();
     node.guest(POD_A).serve(move |mut link, _| {
         while let Ok(request) = read_request(&mut link) {
@@ -209,12 +219,14 @@ fn relays_slow_http1_response_to_h2_client() {
             }
         }
     });
+
     let mut h2 = connect_as_x(&node);
     for index in 0..RESPONSES.len() {
         let stream = u32::try_from(2 * index + 1).unwrap();
         let reply = h2.round_trip(stream, "GET", &format!("/v1/orders/{index}"));
         assert_eq!((reply.status(), reply.text().as_str(), reply.reset), (200, "hello", None), "{index}");
     }
+
     let records = node.expect_records(RESPONSES.len(), &[("kind", "request"), ("direction", "ingress")]);
     assert!(records.iter().all(|record| record["close"] == "done" && record["bytes_out"] == 5), "{records:#?}");
 }

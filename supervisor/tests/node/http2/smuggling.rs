@@ -76,8 +76,10 @@ fn rejects_invalid_authority_port() {
         fixture.assert_rejected(&head_with_authority(&name), None);
         fixture.assert_rejected(&[(":method", "GET"), (":scheme", "https"), (":path", ORDER), ("host", &name)], None);
     }
+
     assert_eq!(fixture.take_requests(), [""; 0]);
     assert_eq!(fixture.request(&head_with_authority("service-a.t.nova:65535"), None).status(), 200);
+
     let requests = fixture.take_requests();
     assert_eq!((requests.len(), count_lines(&requests[0], "host: service-a.t.nova:65535")), (1, 1), "{requests:?}");
 }
@@ -86,12 +88,14 @@ fn rejects_invalid_authority_port() {
 fn rejects_connect_with_body() {
     let mut fixture = Fixture::start();
     let connect = [(":method", "CONNECT"), (":authority", "service-a.t.nova:443")];
+
     let length = SMUGGLED.len().to_string();
     let framings: [&[(&str, &str)]; 4] =
         [&[], &[("content-length", &length)], &[("content-length", "0")], &[("transfer-encoding", "chunked")]];
     for extra_headers in framings {
         fixture.assert_rejected(&[&connect, extra_headers].concat(), Some(SMUGGLED));
     }
+
     // CONNECT with `:scheme` and `:path` is rejected too.
     fixture.assert_rejected(&head_with("CONNECT", ORDER, &[]), Some(SMUGGLED));
     assert_eq!(fixture.take_requests(), [""; 0]);
@@ -103,15 +107,18 @@ fn does_not_route_by_authority() {
     let rule = "  - {id: x-to-b, tenant: t, from: {workload: x}, to: {workload: b, port: https}}\n";
     let mut fixture = Fixture::with(NodeOptions::default().with_rules(rule));
     assert_eq!(fixture.request(&head_with_authority("b.t.nova:8443"), None).status(), 200);
+
     let requests = fixture.take_requests();
     assert_eq!((requests.len(), count_lines(&requests[0], "host: b.t.nova:8443")), (1, 1), "{requests:?}");
     assert_eq!(fixture.node.guest(POD_B).app.requests(), [""; 0]);
+
     // `Via` and `Max-Forwards` are neither interpreted nor added.
     assert_eq!(fixture.get(&[("via", "2 nova-supervisor"), ("max-forwards", "0")]).status(), 200);
     let requests = fixture.take_requests();
     for line in ["via: 2 nova-supervisor", "max-forwards: 0"] {
         assert_eq!(count_lines(&requests[0], line), 1, "{requests:?}");
     }
+
     assert_eq!(requests[0].to_ascii_lowercase().matches("\r\nvia:").count(), 1, "{requests:?}");
 }
 
@@ -138,9 +145,11 @@ fn rejects_malformed_content_length() {
         "9223372036854775808",
         "99999999999999999999999999999999999999",
     ];
+
     for value in values {
         fixture.assert_rejected(&head_with("POST", ORDER, &[("content-length", value)]), Some(b"hello"));
     }
+
     assert_eq!(fixture.take_requests(), [""; 0]);
     assert_eq!(fixture.request(&head_with("POST", ORDER, &[("content-length", "5")]), Some(b"hello")).status(), 200);
     assert!(fixture.take_requests()[0].ends_with("\r\n\r\nhello"));
@@ -168,6 +177,7 @@ fn isolates_interleaved_streams() {
         data_frame(3, b"lo", true),
     ]
     .concat();
+
     fixture.h2.send_raw(&bytes);
     let mut outcomes = std::collections::BTreeMap::<u32, String>::new();
     while outcomes.len() < 5 {
@@ -179,10 +189,13 @@ fn isolates_interleaved_streams() {
         };
         outcomes.entry(stream).or_insert(outcome);
     }
+
     let malformed = outcomes.remove(&5).unwrap();
     assert!(malformed == "400" || malformed == format!("reset {PROTOCOL_ERROR}"), "{malformed}");
+
     let statuses: Vec<_> = outcomes.iter().map(|(stream, outcome)| (*stream, outcome.as_str())).collect();
     assert_eq!(statuses, [(1, "403"), (3, "200"), (7, "403"), (9, "200")]);
+
     let mut requests = fixture.take_requests();
     requests.sort();
     assert_eq!(requests.len(), 2, "{requests:?}");
@@ -205,12 +218,14 @@ fn rejects_other_http_versions() {
         tls.send(preface);
         assert_eq!(read_response(&mut tls).unwrap().status, 400, "{preface:?}");
     }
+
     // A client that negotiates h2 and then sends HTTP/1 gets no HTTP/1 response.
     let mut tls = fixture.node.connect_alpn(&fixture.node.svid("x"), HTTPS_PORT, &["h2"]).unwrap();
     tls.send("GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
     let mut received = Vec::new();
     let _ = tls.read_to_end(&mut received);
     assert!(!received.windows(5).any(|window| window == b"HTTP/"), "{}", String::from_utf8_lossy(&received));
+
     // `:version` is not a valid pseudo-header and causes a connection error.
     let mut other = connect_as_x(&fixture.node);
     other.headers(1, &[&request_headers("GET", ORDER)[..], &[(":version", "HTTP/1.0")]].concat(), true);
@@ -218,12 +233,14 @@ fn rejects_other_http_versions() {
     assert_eq!(fixture.take_requests(), [""; 0]);
     assert_eq!(fixture.get(&[]).status(), 200);
     assert!(fixture.take_requests()[0].starts_with("GET /v1/orders/42 HTTP/1.1\r\n"));
+
     // A fragmented preface is reassembled before any frame is parsed.
     let mut tls = fixture.node.connect_alpn(&fixture.node.svid("x"), HTTPS_PORT, &["h2"]).unwrap();
     for byte in PREFACE {
         tls.write_all(&[*byte]).unwrap();
         tls.flush().unwrap();
     }
+
     let mut fragmented = H2Conn::from_raw(tls);
     fragmented.settings(&[]);
     assert_eq!(fragmented.round_trip(1, "GET", ORDER).status(), 200);
@@ -246,15 +263,19 @@ fn strips_proxy_and_reserved_headers() {
         ("authorization", "Bearer kept"),
     ];
     assert_eq!(fixture.get(&fields).status(), 200);
+
     let request = fixture.take_requests().remove(0);
     assert_eq!(count_lines(&request, "authorization: Bearer kept"), 1, "{request}");
+
     let lower = request.to_ascii_lowercase();
     assert!(!lower.contains("evil") && !lower.contains("dtpw") && !lower.contains("proxy"), "{request}");
     assert!(!lower.contains("\r\nx-nova") && lower.matches("x-forwarded-client-cert:").count() == 1, "{request}");
+
     // Headers added by the supervisor do not count against the client's header limit.
     let repeated_headers = |count: usize| vec![("a", "b"); count];
     assert_eq!(fixture.get(&repeated_headers(100)).status(), 200);
     assert_eq!(count_lines(&fixture.take_requests()[0], "a: b"), 100);
+
     fixture.assert_rejected(&head_with("GET", ORDER, &repeated_headers(101)), None);
     assert_eq!(fixture.take_requests(), [""; 0]);
 }
@@ -282,6 +303,7 @@ fn validates_response_framing() {
             link.send(response);
         }
     });
+
     for (method, name, status, body) in [
         ("GET", "none", 204, ""),
         ("GET", "same", 304, ""),
@@ -293,6 +315,7 @@ fn validates_response_framing() {
         let response = fixture.request(&request_headers(method, &path), None);
         assert_eq!((response.status(), response.text().as_str()), (status, body), "{name}: {response:?}");
     }
+
     for (name, status) in [("two", 502), ("body", 204)] {
         let path = format!("/v1/orders/{name}");
         let response = fixture.request(&request_headers("GET", &path), None);
@@ -315,6 +338,7 @@ fn denies_method_override() {
     ] {
         assert_eq!(fixture.get(&[(name, "DELETE")]).status(), 403, "{name}");
     }
+
     for query in [
         "_method=DELETE",
         "a=b&_method=DELETE",
@@ -329,12 +353,15 @@ fn denies_method_override() {
         let target = format!("{ORDER}?{query}");
         assert_eq!(fixture.request(&request_headers("GET", &target), None).status(), 403, "{query}");
     }
+
     assert_eq!(fixture.take_requests(), [""; 0]);
     let mut fixture = Fixture::with(NodeOptions::default().edit_rule("x-to-a", json!({"http": {"methods": null}})));
     for method in ["TRACE", "TRACK", "trace", "Track", "connect", "Connect"] {
         fixture.assert_rejected(&request_headers(method, ORDER), None);
     }
+
     assert_eq!(fixture.take_requests(), [""; 0]);
+
     // Confirm that the rule allows any method.
     assert_eq!(fixture.request(&request_headers("PURGE", ORDER), None).status(), 200);
 }
@@ -348,6 +375,7 @@ fn relays_redirect_without_following() {
             link.send("HTTP/1.1 302 Found\r\nLocation: /v1/admin\r\nContent-Length: 0\r\n\r\n");
         }
     });
+
     let response = fixture.get(&[]);
     assert_eq!((response.status(), response.get("location")), (302, Some("/v1/admin")), "{response:?}");
     assert_eq!(fixture.request(&request_headers("GET", "/v1/admin"), None).status(), 403);

@@ -29,22 +29,27 @@ fn revokes_stream_or_connection() {
     let mut h2 = connect_as_x(&node);
     h2.request(1, "GET", "/v1/orders/endless");
     h2.headers(3, &request_headers("POST", "/v1/orders/endless"), true);
+
     for _ in 0..4 {
         let event = h2.next_event().unwrap();
         assert!(matches!(event, Event::Headers { .. } | Event::Data { .. }), "{event:?}");
     }
+
     // Republishing the same rules has no effect. Removing POST resets only that stream.
     let rules = options().rules;
     node.publish(&rules);
     node.publish(&yaml_patch::edit_rule(&rules, "x-to-a", json!({"http": {"methods": ["GET"]}})));
     assert_eq!(h2.next_event().unwrap(), Event::Reset { stream: 3, code: CANCEL });
     assert_eq!(h2.round_trip(5, "GET", "/v1/orders/short").status(), 200);
+
     let revoked = node.expect_record(&[("kind", "request"), ("method", "POST")]);
     assert_fields(&revoked, &[("verdict", "allow"), ("close", "policy_revoked")]);
+
     // Revoking the caller's access closes the whole connection.
     node.publish(&yaml_patch::edit_rule(&rules, "x-to-a", json!({"from": {"workload": "b"}})));
     assert_eq!(h2.read_goaway(), Some(NO_ERROR));
     assert_eq!(h2.read_goaway(), None, "the connection should close after GOAWAY");
+
     let closed = node.expect_record(&[("kind", "connection"), ("direction", "ingress")]);
     assert_eq!(closed["close"], "policy_revoked");
 }
@@ -54,6 +59,7 @@ fn closes_client_that_ignores_goaway() {
     let limits = json!({"limits": {"max_lifetime_ms": 500, "close_at_max_lifetime": true}});
     let node = Node::start_with(options().edit_endpoint("service-a", limits));
     let mut h2 = connect_as_x(&node);
+
     let fields = hpack_encode(&request_headers("GET", "/v1/orders/1"));
     let mut streams = (1..).step_by(2);
     wait_until("the connection is closed", || {
@@ -65,6 +71,7 @@ fn closes_client_that_ignores_goaway() {
             .iter()
             .any(|record| has_fields(record, &[("kind", "connection"), ("close", "max_lifetime")]))
     });
+
     let unserved = [("kind", "request"), ("reason", "max_lifetime"), ("detail", "unserved")];
     assert!(node.audit_records().iter().any(|record| has_fields(record, &unserved)));
 }
@@ -80,14 +87,18 @@ fn drain_sends_goaway_and_finishes_streams() {
             link.send("second");
         }
     });
+
     let mut h2 = connect_as_x(&node);
     let mut idle = connect_as_x(&node);
     assert_eq!(idle.round_trip(1, "DELETE", "/v1/orders/1").status(), 403);
+
     h2.request(1, "GET", "/v1/orders/1");
     let event = h2.next_event().unwrap();
     assert!(matches!(event, Event::Headers { .. }), "{event:?}");
+
     node.drain("service-a");
     assert_eq!(idle.read_goaway(), Some(NO_ERROR));
+
     let mut body = Vec::new();
     let mut has_goaway = false;
     loop {
@@ -98,6 +109,7 @@ fn drain_sends_goaway_and_finishes_streams() {
             Err(_) => break,
         }
     }
+
     assert!(has_goaway);
     assert_eq!(body, b"first second", "the in-flight response should arrive in full");
     wait_until("all connections are closed", || node.connections().is_empty());

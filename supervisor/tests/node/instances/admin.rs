@@ -32,6 +32,7 @@ fn commands_query_all_instances() {
             output.status.success() && stdout.contains("instance a:\n") && stdout.contains("\ninstance b:\n"),
             "{output:?}"
         );
+
         let output = run_admin(&node, &[command, "--json"]);
         let lines: Vec<Value> =
             stdout_stderr(&output).0.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -72,6 +73,7 @@ fn rejects_resources_of_other_instance() {
     let node = Node::start();
     let second = SecondSupervisor::start_serving(&node);
     second.kill();
+
     let config = read_config(&second.dir);
     for (setting, conflicting, remedy) in [
         ("store = \"store\"", "store = \"../store\"", "needs its own policy.store"),
@@ -82,6 +84,7 @@ fn rejects_resources_of_other_instance() {
         assert!(config.contains(setting), "{config}");
         let file = second.dir.join("shared.toml");
         fs::write(&file, config.replace(setting, conflicting)).unwrap();
+
         // `timeout` stops an instance that starts by accident.
         let output =
             Command::new("timeout").arg("60").arg(supervisor_binary()).args(["run", "--config"]).arg(&file).output();
@@ -89,6 +92,7 @@ fn rejects_resources_of_other_instance() {
         assert_eq!(output.status.code(), Some(1), "{conflicting}: {output:?}");
         assert!(stdout_stderr(&output).1.contains(remedy), "{conflicting}: {output:?}");
     }
+
     // The first instance is unaffected.
     drop(connect_clients(&node, 1));
     drop(node.connect_proxy(POD_X));

@@ -124,6 +124,7 @@ fn rejects_guest_without_svid_or_policy() {
         },
         ..svids::node_config()
     });
+
     // The first instance keeps its current bundle.
     node.write_bundle(b"no bundle");
     let second = SecondSupervisor::start(&node);
@@ -165,6 +166,7 @@ fn defers_to_instance_with_credentials() {
     vault.stop();
     let second = SecondSupervisor::start_serving(&node);
     assert!(lacks_credential(second.endpoint("x")));
+
     let mut presence = open_presence(&node, 15002).unwrap();
     wait_until("the second instance closes the presence connection", || is_closed(&mut presence));
     node.kill();

@@ -75,12 +75,14 @@ fn count_served_after_signals(signals: &[Signal]) -> usize {
     node.freeze();
     let waiting: Vec<_> = (0..CLIENT_COUNT).map(|_| dial(&source, &address).unwrap()).collect();
     signals.iter().for_each(|signal| node.signal(*signal));
+
     let call = |tcp| {
         let tls_config = Arc::clone(&tls_config);
         thread::spawn(move || {
             TlsClient::handshake(tcp, tls_config, "service-a.t.nova").is_ok_and(|mut tls| ingress_succeeds(&mut tls))
         })
     };
+
     let calls: Vec<_> = waiting.into_iter().map(call).collect();
     calls.into_iter().map(|call| call.join().unwrap()).filter(|is_served| *is_served).count()
 }
@@ -91,10 +93,12 @@ fn migrates_accept_queue_on_kill() {
     if !enter_netns_with_loopback(&migrates_accept_queue_on_kill) {
         return;
     }
+
     let set_migrate_req =
         |value| fs::write("/proc/sys/net/ipv4/tcp_migrate_req", value).expect("requires Linux 5.14 or later");
     set_migrate_req("1");
     assert_eq!(count_served_after_signals(&[Signal::SIGKILL]), CLIENT_COUNT);
+
     // Control: without the sysctl, queued clients are lost.
     set_migrate_req("0");
     let served = count_served_after_signals(&[Signal::SIGKILL]);

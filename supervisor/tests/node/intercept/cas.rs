@@ -37,6 +37,7 @@ fn delivers_ca_before_first_svid() {
     let pem = install_trust_update(&mut subscribe_trust(&node, POD_X));
     let mut early_link = node.connect_proxy(POD_X);
     early_link.send(format!("CONNECT {INTERCEPTED_HOST}:{PORT} HTTP/1.1\r\nHost: {INTERCEPTED_HOST}:{PORT}\r\n\r\n"));
+
     // Simulate the SPIRE agent's delay in syncing new entries.
     std::thread::sleep(Duration::from_millis(2500));
     agent.set_svids(&selector, &[(&id, &agent.issue(&id))]);
@@ -54,20 +55,24 @@ fn handshake_limit_is_per_guest() {
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
     let x_ca = fetch_trust_bundle(&node, POD_X).unwrap();
     let b_config = client_config(&fetch_trust_bundle(&node, POD_B).unwrap());
+
     let open = |bytes: &[u8]| {
         let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
         link.send(bytes);
         link
     };
+
     // A client that stalls after the first byte holds no handshake permit. One that stalls after a full ClientHello
     // holds a permit only briefly.
     let silent: Vec<GuestStream> = (0..20).map(|_| open(&[0x16])).collect();
     let stalled: Vec<GuestStream> =
         (0..20).map(|_| open(&client_hello(&client_config(&x_ca), INTERCEPTED_HOST))).collect();
+
     for _ in 0..20 {
         let link = node.open_tunnel(POD_B, &format!("later.test:{PORT}"));
         assert!(handshake(link, &b_config, "later.test").is_ok());
     }
+
     assert!(is_served(&node, &x_ca, INTERCEPTED_HOST), "x should be served after its stalled handshakes");
     drop((silent, stalled));
     assert!(node.audit_records().iter().all(|record| record["reason"] != "limit_connections"));
@@ -79,20 +84,25 @@ fn rotates_ca_before_expiry() {
     let mut guest = subscribe_trust(&node, POD_X);
     let first = install_trust_update(&mut guest);
     assert!(is_served(&node, &first, INTERCEPTED_HOST));
+
     // The next CA arrives at half the lifetime.
     let both = install_trust_update(&mut guest);
     assert!(both.starts_with(&first) && both.len() > first.len(), "the bundle should contain both CAs");
+
     let next = both.strip_prefix(first.as_str()).unwrap().to_owned();
     assert!(is_served(&node, &first, INTERCEPTED_HOST), "a client with the old trust store should still work");
+
     // New clients work throughout. Clients with the old trust store work until the old CA nears expiry.
     wait_until("the next CA signs", || {
         assert!(is_served(&node, &both, INTERCEPTED_HOST));
         is_served(&node, &next, INTERCEPTED_HOST)
     });
     assert!(!is_served(&node, &first, INTERCEPTED_HOST));
+
     let records = node.audit_matching(|record| record["reason"] == "client_rejected_ca");
     let detail = records.last().and_then(|record| record["detail"].as_str()).unwrap();
     assert!(detail.contains("restart it if it loaded its trust store before the CA was installed"), "{detail}");
+
     let later = install_trust_update(&mut guest);
     assert!(later.starts_with(&next) && !later.contains(&first), "the expired CA should be removed");
     assert!(is_served(&node, &later, INTERCEPTED_HOST));
@@ -108,11 +118,13 @@ fn warns_when_guest_fails_to_install_ca() {
     wait_until("the failure is reported", || {
         node.warnings().contains("its guest has not installed another: restart the pod")
     });
+
     let next = both.strip_prefix(first.as_str()).unwrap();
     wait_until("the old CA expires", || {
         assert!(!is_served(&node, next, INTERCEPTED_HOST), "an unconfirmed CA must not sign");
         node.audit_records().iter().any(|record| record["reason"] == "intercept_needs_restart")
     });
+
     let record = node.audit_records().into_iter().find(|record| record["reason"] == "intercept_needs_restart").unwrap();
     assert_fields(&record, &[("detail", "ca_not_installed"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]);
 }
@@ -125,9 +137,12 @@ fn intercepts_new_host_after_ca_install() {
     node.publish(&format!("{RULES}{ADDED_RULE}"));
     let both = read_trust_update(&mut guest).unwrap();
     assert!(!is_served(&node, &both, "later.test"), "an unconfirmed CA must not sign");
+
     let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
     assert_fields(&record, &[("detail", "ca_not_installed"), ("dest_host", "later.test")]);
+
     guest.send([1]);
+
     // The upstream's certificate is for another host, so check only the handshake.
     wait_until("the new host is intercepted", || connect_tls(&node, &client_config(&both), "later.test").is_ok());
     assert!(is_served(&node, &first, INTERCEPTED_HOST), "existing hosts should keep their CA");
@@ -139,15 +154,19 @@ fn restart_replaces_self_signed_ca() {
     let mut guest = subscribe_trust(&node, POD_X);
     let old_ca = install_trust_update(&mut guest);
     assert!(is_served(&node, &old_ca, INTERCEPTED_HOST));
+
     node.restart();
     assert!(guest.is_closed(), "the link should close so that the guest resubscribes");
     assert!(!is_served(&node, &old_ca, INTERCEPTED_HOST));
+
     let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
     assert_fields(&record, &[("detail", "ca_not_requested"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]);
+
     let new_ca = install_trust_update(&mut subscribe_trust(&node, POD_X));
     assert_ne!(new_ca, old_ca);
     assert!(is_served(&node, &new_ca, INTERCEPTED_HOST), "a client with the new CA should succeed");
     assert!(!is_served(&node, &old_ca, INTERCEPTED_HOST), "a client with the old CA should fail");
+
     let record = node.wait_for_record(|record| record["reason"] == "client_rejected_ca");
     let detail = record["detail"].as_str().unwrap();
     assert!(
@@ -173,12 +192,14 @@ fn reloads_intermediate_only_if_valid() {
     let root = install_trust_update(&mut guest);
     let chain = node.dir.path().join("above.pem");
     std::fs::write(&chain, "no certificate").unwrap();
+
     wait_until("the warning includes a remedy", || {
         let warnings = node.warnings();
         warnings.contains("[interception]: keeping the previous intermediate")
             && warnings.contains("provide a valid chain and its matching key")
     });
     assert!(is_served(&node, &root, INTERCEPTED_HOST));
+
     // Install an intermediate under a different root. The guest receives both roots.
     std::fs::remove_file(node.dir.path().join("above.key")).unwrap();
     write_intermediate_ca(node.dir.path(), &node.ca);
@@ -186,6 +207,7 @@ fn reloads_intermediate_only_if_valid() {
     let next = both.strip_prefix(root.as_str()).expect("both roots");
     wait_until("the warning is cleared", || !node.warnings().contains("[interception]"));
     assert!(is_served(&node, &root, INTERCEPTED_HOST), "a client with only the old root should still work");
+
     node.publish(&format!("{RULES}{ADDED_RULE}"));
     let chains_to = |pem: &str| connect_tls(&node, &client_config(pem), "later.test").is_ok();
     wait_until("the new host chains to the new root", || chains_to(next));
@@ -199,10 +221,12 @@ fn closes_trust_link_on_bad_ack_or_drain() {
     read_trust_update(&mut guest).unwrap();
     guest.send([7]);
     assert!(guest.is_closed());
+
     let mut guest = subscribe_trust(&node, POD_X);
     install_trust_update(&mut guest);
     guest.send([1]);
     assert!(guest.is_closed(), "an unsolicited ack should close the link");
+
     node.expect_records(2, &[("kind", "connection"), ("workload", "x"), ("close", "malformed")]);
     let mut guest = subscribe_trust(&node, POD_X);
     install_trust_update(&mut guest);

@@ -47,12 +47,14 @@ fn revokes_when_interception_is_removed() {
         let (upstream, captured) = eavesdropper(&node);
         let mut h1 = connect_intercepted(&node, INTERCEPTED_HOST, "http/1.1");
         let mut h2 = connect_intercepted(&node, INTERCEPTED_HOST, "h2");
+
         // Start both connections, so that the supervisor has read the first byte and the preface.
         write!(h1, "GET /v1/a HTTP/1.1\r\nHost: look.test:9443\r\n").unwrap();
         h2.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
         let mut settings = [0; 9];
         h2.read_exact(&mut settings).unwrap();
         node.publish(&yaml_patch::edit_rule(RULES, "look", edit.clone()));
+
         // The app tries to finish its request. The write may fail.
         let _ = write!(h1, "{SECRET}\r\n\r\n");
         for connection in [&mut h1, &mut h2] {
@@ -60,6 +62,7 @@ fn revokes_when_interception_is_removed() {
             let _ = connection.read_to_end(&mut received);
             assert!(!String::from_utf8_lossy(&received).contains("200 OK"), "{edit}");
         }
+
         node.expect_records(2, &[("direction", "egress"), ("close", "policy_revoked")]);
         let captured = String::from_utf8_lossy(&captured.lock().unwrap()).into_owned();
         assert!(!captured.contains("of-the-app"), "{edit}: {captured:?}");

@@ -83,6 +83,7 @@ pub(crate) fn client_config_with_versions(
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
         store.add(certificate.unwrap()).expect("a root");
     }
+
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions).unwrap();
     let mut config = builder.with_root_certificates(store).with_no_client_auth();
@@ -117,6 +118,7 @@ pub(crate) fn handshake(mut link: GuestStream, config: &Arc<ClientConfig>, name:
             return Err(error);
         }
     }
+
     Ok(StreamOwned::new(client, link))
 }
 

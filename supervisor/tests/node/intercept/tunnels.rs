@@ -32,6 +32,7 @@ fn ech_hello() -> Vec<u8> {
     let mut message = client_hello(&client_config(""), "ech-provider.test");
     let ech = [0xfe, 0x0d, 0, 11, 0, 0, 1, 0, 1, 9, 0, 0, 0, 1, 7];
     message.extend(ech);
+
     // Patch the three lengths that cover the extension: record, handshake message and extension list.
     let random = 5 + 4 + 2 + 32;
     let session = usize::from(message[random]);
@@ -39,10 +40,12 @@ fn ech_hello() -> Vec<u8> {
     let suites_length = usize::from(u16::from_be_bytes([message[suites], message[suites + 1]]));
     let compressions = suites + 2 + suites_length;
     let extensions = compressions + 1 + usize::from(message[compressions]);
+
     for offset in [3, 7, extensions] {
         let length = u16::from_be_bytes([message[offset], message[offset + 1]]) + 15;
         message[offset..offset + 2].copy_from_slice(&length.to_be_bytes());
     }
+
     message
 }
 
@@ -61,6 +64,7 @@ fn rejects_sni_mismatch_when_intercepting() {
         (ech_hello(), "different_sni", "ech-provider.test"),
         (oversized_hello(), "hello_too_long", ""),
     ];
+
     for (index, (bytes, detail, name)) in hellos.into_iter().enumerate() {
         let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
         link.send(bytes);
@@ -69,6 +73,7 @@ fn rejects_sni_mismatch_when_intercepting() {
         assert_eq!(records[index]["sni"].as_str().unwrap_or_default(), name);
         assert_fields(&records[index], &[("detail", detail), ("dest_host", INTERCEPTED_HOST)]);
     }
+
     assert_eq!(upstream.accepted(), 0);
 }
 
@@ -97,6 +102,7 @@ fn rejects_sni_mismatch_in_passthrough() {
         let mut byte = [0];
         assert!(!matches!(stream.read(&mut byte), Ok(1..)), "the ClientHello reached the upstream");
     });
+
     let config = client_config("");
     let hellos = [
         (client_hello(&config, "evil.test"), "evil.test"),
@@ -104,6 +110,7 @@ fn rejects_sni_mismatch_in_passthrough() {
         (ech_hello(), "ech-provider.test"),
         (oversized_hello(), ""),
     ];
+
     for (index, (bytes, name)) in hellos.into_iter().enumerate() {
         let mut link = open_tunnel(&node, OPAQUE_HOST, PORT);
         link.send(bytes);
@@ -112,6 +119,7 @@ fn rejects_sni_mismatch_in_passthrough() {
         assert_eq!(records[index]["sni"].as_str().unwrap_or_default(), name);
         assert_eq!(records[index]["dest_host"], OPAQUE_HOST);
     }
+
     wait_until("every tunnel was dialed before its first byte", || upstream.accepted() == 4);
 }
 
@@ -123,12 +131,15 @@ fn reassembles_fragmented_client_hello() {
     let mut client = tls_client(&config, INTERCEPTED_HOST);
     let mut bytes = Vec::new();
     client.write_tls(&mut bytes).unwrap();
+
     for byte in bytes {
         link.send([byte]);
     }
+
     while client.is_handshaking() {
         client.complete_io(&mut link).unwrap();
     }
+
     let mut tls = StreamOwned::new(client, link);
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
 }
@@ -148,6 +159,7 @@ fn rejects_nested_tls_and_connect() {
         let _ = tls.read_to_end(&mut received);
         assert!(received.is_empty() || received.starts_with(b"HTTP/1.1 400"), "{}", String::from_utf8_lossy(&received));
     }
+
     node.expect_records(3, &[("verdict", "deny"), ("reason", "malformed")]);
     let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     write!(tls, "CONNECT look.test:9443 HTTP/1.1\r\nHost: look.test:9443\r\n\r\n").unwrap();
@@ -160,28 +172,34 @@ fn rejects_nested_tls_and_connect() {
 fn audits_client_rejecting_ca() {
     let (node, upstream) = start(options());
     let pem = fetch_trust_bundle(&node, POD_X).unwrap();
+
     let untrusted_ca = DevCa::generate().unwrap().certificate_pem();
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let config = client_config_with_versions(&untrusted_ca, &[version]);
         assert!(connect_tls(&node, &config, INTERCEPTED_HOST).is_err());
     }
+
     // Some clients pin the certificate and close after the handshake.
     drop(connect_tls(&node, &client_config(&pem), INTERCEPTED_HOST).unwrap());
+
     // Others close without an alert as soon as they see the certificate.
     let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
     link.send(client_hello(&client_config(&pem), INTERCEPTED_HOST));
     link.read_exact(&mut [0]).unwrap();
     drop(link);
+
     let records = node.wait_for_records(4, |record| record["reason"] == "client_rejected_ca");
     let details: Vec<_> = records.iter().map(|record| record["detail"].as_str().unwrap()).collect();
     for prefix in ["unknown_ca: ", "closed "] {
         assert_eq!(details.iter().filter(|detail| detail.starts_with(prefix)).count(), 2, "{details:#?}");
     }
+
     for record in &records {
         assert!(record["detail"].as_str().is_some_and(|detail| detail.contains("use tls: passthrough")), "{record}");
         assert_fields(record, &[("verdict", "error"), ("method", "CONNECT"), ("dest_host", INTERCEPTED_HOST)]);
         assert_eq!(record["intercepted"], true);
     }
+
     assert_eq!(upstream.accepted(), 0);
 }
 
@@ -192,9 +210,12 @@ fn scopes_ca_to_its_pod() {
     assert!(!pod_ca.contains("PRIVATE"), "trust bundle contains a private key");
     assert_eq!(fetch_trust_bundle(&node, POD_X).unwrap(), pod_ca, "the CA should be generated only once");
     assert_eq!(fetch_trust_bundle(&node, POD_B).as_deref(), Some(""), "b has no intercepting rule");
+
     let mut link = node.guest(POD_X).dial(6, boot_token(POD_B), "");
     assert!(link.is_closed());
+
     node.expect_record(&[("verdict", "deny"), ("reason", "wrong_token")]);
+
     // Hosts of non-intercepting rules get no certificate from x's CA.
     let mut link = open_tunnel(&node, "api.test", PORT);
     link.send(client_hello(&client_config(&pod_ca), "api.test"));
@@ -208,8 +229,10 @@ fn new_host_requires_guest_restart() {
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     node.publish(&format!("{RULES}{ADDED_RULE}"));
     assert!(connect_tls(&node, &config, "later.test").is_err());
+
     let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
     assert_fields(&record, &[("verdict", "deny"), ("dest_host", "later.test")]);
+
     // Hosts that the CA already covers keep working.
     let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
@@ -231,6 +254,7 @@ fn authorizes_and_audits_each_request() {
         let config = client_config_with_versions(&pem, &[version]);
         let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
         assert_eq!(tls.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
+
         let response = send_request(&mut tls, "GET", "/v1/a?secret=1", "look.test:9443");
         assert_eq!(response.text(), "GET /v1/a?secret=1 HTTP/1.1");
         assert_eq!(send_request(&mut tls, "GET", "/admin", "look.test:9443").status, 403);
@@ -239,10 +263,12 @@ fn authorizes_and_audits_each_request() {
         assert_eq!(send_request(&mut tls, "GET", "https://api.test:9443/v1/a", "look.test:9443").status, 400);
         assert_eq!(send_request(&mut tls, "GET", "/v1/b", "look.test:9443").status, 200);
     }
+
     let requests = upstream.received();
     let request_lines: Vec<_> = requests.iter().map(|request| request.lines().next().unwrap_or_default()).collect();
     let expected = ["GET /v1/a?secret=1 HTTP/1.1", "GET /v1/b HTTP/1.1"];
     assert_eq!(request_lines, [expected, expected].concat());
+
     let records = node.wait_for_records(12, |record| record["intercepted"] == true && record["method"] != "CONNECT");
     let allowed = records.iter().filter(|record| has_fields(record, &[("verdict", "allow"), ("rule", "look")]));
     assert_eq!(allowed.count(), 4);
@@ -265,12 +291,14 @@ fn injects_credential() {
         },
         ..options().edit_endpoint("x", json!({"credentials": ["key"]}))
     });
+
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     let request = "GET /v1/a HTTP/1.1\r\nHost: look.test:9443\r\nAuthorization: Bearer own\r\n\r\n";
     tls.write_all(request.as_bytes()).unwrap();
     assert_eq!(read_response(&mut tls).unwrap().status, 200);
+
     let request = upstream.received().remove(0);
     assert_eq!(header(&request, "authorization").as_deref(), Some("Bearer s3cr3t"), "{request}");
     node.wait_for_record(|record| {
@@ -289,14 +317,17 @@ fn intercepts_every_tunnel_type() {
     socks.read_exact(&mut [0; 2]).unwrap();
     socks.send([b"\x05\x01\x00\x03\x08dep.test", &5432u16.to_be_bytes()[..]].concat());
     socks.read_exact(&mut [0; 10]).unwrap();
+
     for link in [dependency, socks, open_tunnel(&node, "dep.test", 5432)] {
         let mut tls = handshake(link, &config, "dep.test").unwrap();
         assert_eq!(send_request(&mut tls, "GET", "/v1/a", "dep.test:5432").status, 200);
         assert_eq!(send_request(&mut tls, "GET", "/other", "dep.test:5432").status, 403);
     }
+
     let mut plain = open_tunnel(&node, "dep.test", 5432);
     plain.send("GET /v1/plain HTTP/1.1\r\nHost: dep.test:5432\r\n\r\n");
     assert_eq!(read_response(&mut plain).unwrap().status, 200);
+
     let record = node.wait_for_record(|record| record["path"] == "/v1/plain");
     assert!(record["intercepted"].is_null(), "{record}");
     assert_eq!(upstream.received().len(), 4);
@@ -310,10 +341,13 @@ fn intercepts_https_to_workload() {
     let mut tls = handshake(open_tunnel(&node, name, HTTPS_PORT), &config, name).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/orders/1", "service-a.t.nova:8443").status, 200);
     assert_eq!(send_request(&mut tls, "GET", "/v2", "service-a.t.nova:8443").status, 403);
+
     let requests = node.guest(POD_A).app.requests();
     assert_eq!(requests.len(), 1);
+
     let xfcc = header(&requests[0], "x-forwarded-client-cert").unwrap();
     assert!(xfcc.contains("URI=spiffe://dev.invalid/t/t/w/x"), "{xfcc}");
+
     // Java omits SNI for host names without a dot.
     let name = "service-a";
     let mut tls = handshake(open_tunnel(&node, name, HTTPS_PORT), &without_sni(&config), name).unwrap();
@@ -343,6 +377,7 @@ fn regenerates_ca_for_new_generation() {
     let pem = fetch_trust_bundle(&node, POD_X).unwrap();
     let mut tls = connect_tls(&node, &client_config(&pem), INTERCEPTED_HOST).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
+
     drop(tls);
     node.edit_endpoint("x", json!({"generation": 2}));
     wait_until("the next generation is active", || {
@@ -357,11 +392,13 @@ fn offline_root_avoids_guest_restart() {
     let (node, _upstream) = start(with_offline_root());
     let chain = std::fs::read_to_string(node.dir.path().join("above.pem")).unwrap();
     let root = &chain[chain.rfind("-----BEGIN").unwrap()..];
+
     // Simulate a guest that got the root from a previous supervisor or from the other instance.
     let config = client_config(root);
     let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
     assert_eq!(fetch_trust_bundle(&node, POD_X).unwrap().replace("\r\n", "\n"), root.replace("\r\n", "\n"));
+
     node.publish(&format!("{RULES}{ADDED_RULE}"));
     let tls = connect_tls(&node, &config, "later.test").unwrap();
     let presented = tls.conn.peer_certificates().unwrap();
@@ -374,6 +411,7 @@ fn authorizes_each_http2_stream() {
     let config = client_config_with_alpn(&fetch_trust_bundle(&node, POD_X).unwrap(), "h2");
     let tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     assert_eq!(tls.conn.alpn_protocol(), Some(&b"h2"[..]));
+
     let mut client = nova_testkit::h2::H2Conn::client(tls);
     let cases = [
         (1, "GET", "/v1/a", "look.test:9443", 200),
@@ -381,11 +419,13 @@ fn authorizes_each_http2_stream() {
         (5, "GET", "/v1/b", "api.test:9443", 400),
         (7, "GET", "/v1/c", "look.test:9443", 200),
     ];
+
     for (stream, method, path, authority, status) in cases {
         let fields = [(":method", method), (":scheme", "https"), (":authority", authority), (":path", path)];
         client.headers(stream, &fields, true);
         assert_eq!(client.read_response(stream).status(), status, "{path}");
     }
+
     let requests = upstream.received();
     assert!(requests.len() == 2 && requests.iter().all(|request| request.contains("look.test:9443")), "{requests:#?}");
     node.wait_for_records(4, |record| record["intercepted"] == true && record["method"] == "GET");

@@ -64,12 +64,14 @@ impl Guest {
         fs::create_dir(&link).unwrap();
         symlink(pod.join("v.sock_15001"), link.join("host_15001")).unwrap();
         fs::write(dir.join("client.py"), LONG_LIVED_CLIENT).unwrap();
+
         let config = serde_json::json!({
             "workload": "x", "workload_ip": node.ip(11), "boot_token": hex::encode(boot_token(POD_X)),
             "link": {"unix": {"dir": link}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
             "proxy_port": 3128, "trust_dir": dir.join("trust"), "relay": workspace_binary("nova-relay"),
             "command": ["/bin/sh", "-c", APP_SCRIPT], "env": {"DIR": dir},
         });
+
         let file = dir.join("guest.json");
         fs::write(&file, config.to_string()).unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();

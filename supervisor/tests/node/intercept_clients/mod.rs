@@ -58,18 +58,22 @@ impl Fixture {
         let output = self.run(command(), &self.relay.environment());
         assert!(output.success && output.stdout.contains("GET /v1/things?of=mine HTTP/1.1"), "{output:#?}");
         assert_eq!(self.upstream.received().len(), 1);
+
         let record = self.node.wait_for_record(|record| record["path"] == "/v1/things");
         assert!(
             has_fields(&record, &[("verdict", "allow"), ("rule", "look")]) && record["intercepted"] == true,
             "{record}"
         );
+
         let output = self.run(command(), &self.relay.environment_without_trust());
         assert!(!output.success, "{output:#?}");
+
         let record = self.node.wait_for_record(|record| record["reason"] == "client_rejected_ca");
         assert!(
             record["detail"].as_str().is_some_and(|detail| detail.contains("does not trust the pod's current CA")),
             "{record}"
         );
+
         println!("without the CA: {}", record["detail"]);
         assert_eq!(self.upstream.received().len(), 1);
     }
@@ -138,6 +142,7 @@ fn intercepts_go() {
     let mut build = Command::new(&go);
     build.args(["build", "-o"]).arg(&program).arg(clients_dir().join("intercept/get.go"));
     try_run(&mut build).expect("go build");
+
     fixture.assert_intercepted(|| {
         let mut command = Command::new(&program);
         command.arg(URL);
@@ -172,18 +177,22 @@ fn new_processes_survive_ca_rotation() {
         "the long-lived client should load its trust store before rotation"
     );
     assert!(guest.curl_succeeds() && guest.openssl_verifies());
+
     let read_trust_store = || std::fs::read_to_string(guest.file("trust/ca.pem")).unwrap();
     let first = read_trust_store();
+
     wait_until("the guest trusts both CAs", || {
         assert!(guest.curl_succeeds());
         read_trust_store().matches("BEGIN CERTIFICATE").count() == 2
     });
     assert!(guest.long_lived_request().contains("GET /v1/things"), "the old trust store should still work");
+
     wait_until("the first CA is removed", || {
         assert!(guest.curl_succeeds());
         !read_trust_store().contains(&first)
     });
     assert!(guest.openssl_verifies());
+
     let result = guest.long_lived_request();
     assert!(result.starts_with("failed: "), "the old CA should have expired: {result}");
 }
@@ -195,11 +204,14 @@ fn new_processes_recover_after_restart() {
     guest.start_long_lived_client();
     assert!(guest.long_lived_request().contains("GET /v1/things"));
     assert!(guest.curl_succeeds() && guest.openssl_verifies());
+
     guest.node.restart();
     wait_until("curl succeeds again", || guest.curl_succeeds());
     assert!(guest.openssl_verifies());
+
     let result = guest.long_lived_request();
     assert!(result.starts_with("failed: "), "a client with only the old CA should fail: {result}");
+
     let remedy = "restart it if it loaded its trust store before";
     let has_remedy = |record: &serde_json::Value| record["detail"].to_string().contains(remedy);
     wait_until("the audit log includes the remedy", || guest.node.audit_records().iter().any(has_remedy));

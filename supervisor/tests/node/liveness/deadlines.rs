@@ -20,6 +20,7 @@ fn assert_other_calls_succeed(batches: usize, cancel_batch: impl Fn(&mut Channel
             }
         });
     });
+
     let mut channel = Channel::open(&node, RPC);
     let mut patient = Vec::new();
     for _ in 0..batches {
@@ -27,9 +28,11 @@ fn assert_other_calls_succeed(batches: usize, cancel_batch: impl Fn(&mut Channel
         cancel_batch(&mut channel);
         assert_eq!(channel.call(), "0");
     }
+
     for stream in patient {
         assert_eq!(channel.finish(stream), "0");
     }
+
     assert_eq!(node.guest(POD_A).app.requests(), [""; 0]);
     assert_eq!(node.audit_matching(|record| record["reason"] == "malformed"), Vec::<serde_json::Value>::new());
 }

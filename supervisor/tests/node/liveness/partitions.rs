@@ -69,6 +69,7 @@ fn waits_for_server_that_stops_reading() {
         std::io::copy(&mut (&stream).take(BODY_LEN), &mut std::io::sink()).unwrap();
         stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
     });
+
     let mut link = node.connect_proxy(POD_X);
     link.send(format!(
         "PUT http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nContent-Length: {BODY_LEN}\r\n\r\n"

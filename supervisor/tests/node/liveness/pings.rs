@@ -35,6 +35,7 @@ impl Relay {
                     }
                 }
             };
+
             std::thread::scope(|scope| {
                 scope.spawn(|| forward(&server, &client));
                 forward(&client, &server);
@@ -74,6 +75,7 @@ fn leaves_hung_supervisor() {
     let [mut channel, mut patient] = [(); 2].map(|()| Channel::open(&node, RPC));
     let waiting = patient.start(SLOW);
     assert_eq!([channel.call(), patient.call()], ["0", "0"]);
+
     relay.hang_open_connections();
     cancel_until_reconnected(&mut channel, &relay);
     assert_eq!(channel.call(), "0");
@@ -88,6 +90,7 @@ fn leaves_hung_third_party_server() {
     let mut channel = Channel::open(&node, "h2c.test:8082");
     channel.start(SLOW);
     assert_eq!(channel.call(), "0");
+
     relay.hang_open_connections();
     cancel_until_reconnected(&mut channel, &relay);
     assert_eq!(channel.call(), "0");
@@ -110,6 +113,7 @@ fn grpc_go_accepts_pings_during_quiet_streams() {
     let node = Node::start_with(NodeOptions { workers: 1, ..options() });
     let _server = GrpcApp::start(&go_clients(), &node.addr(80, 8082));
     let mut channel = Channel::open(&node, "h2c.test:8082");
+
     // The server sends nothing for a stream without messages, so each new one is a reason to PING. The first is
     // followed by the server's SETTINGS, and the fourth PING would be the third strike.
     let streams = [1, 4, 4, 4, 5].map(|pause| {

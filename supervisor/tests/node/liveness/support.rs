@@ -112,6 +112,7 @@ pub(super) fn open_websocket(node: &Node) -> GuestStream {
         "GET http://ws.test:8081/ HTTP/1.1\r\nHost: ws.test:8081\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
          Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n",
     );
+
     let head = read_head(&mut link).unwrap();
     assert!(head.starts_with("HTTP/1.1 101"), "{head}");
     assert_echoes(&mut link);

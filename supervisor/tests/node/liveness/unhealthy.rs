@@ -13,6 +13,7 @@ use serde_json::json;
 fn start() -> (Node, Arc<AtomicBool>) {
     let checks = json!({"ports": {"https": {"health": {"http_path": "/live", "interval_ms": 50}}}});
     let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", checks));
+
     let is_healthy = Arc::new(AtomicBool::new(true));
     let flag = Arc::clone(&is_healthy);
     node.guest(POD_A).serve(move |mut link, _| {
@@ -21,6 +22,7 @@ fn start() -> (Node, Arc<AtomicBool>) {
             let _ = link.write_all(format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n").as_bytes());
         }
     });
+
     (node, is_healthy)
 }
 

@@ -58,6 +58,7 @@ impl Fixture {
     fn start() -> Self {
         nova_testkit::raise_fd_limit();
         let node = Node::start_with(options());
+
         let under_attack = Arc::new(AtomicBool::new(false));
         let [app_flag, upstream_flag] = [(); 2].map(|()| Arc::clone(&under_attack));
         node.guest(POD_A).serve(move |mut link: GuestStream, _: &AppLog| {
@@ -67,6 +68,7 @@ impl Fixture {
                 false => collude(&mut link, &app_flag),
             };
         });
+
         let upstreams = [
             Upstream::start(&node.addr(80, 8080), move |mut tcp| drop(collude(&mut tcp, &upstream_flag))),
             Upstream::start(&node.addr(80, 5432), |mut tcp| drop(flood(&mut tcp))),
@@ -83,6 +85,7 @@ impl Fixture {
         let start = Instant::now();
         let mut attackers: Vec<_> =
             (0..attack.connections).filter_map(|_| Attacker::connect(&self.node, attack.entry).ok()).collect();
+
         // Stay within the initial HTTP/2 window at first.
         let mut max_offset = 60_000;
         let mut held = 0;
@@ -99,8 +102,10 @@ impl Fixture {
             } else if last_progress.elapsed() > Duration::from_millis(300) {
                 max_offset = usize::MAX;
             }
+
             std::thread::sleep(Duration::from_millis(10));
         }
+
         attackers
     }
 
@@ -121,6 +126,7 @@ impl Fixture {
             let response = read_response(&mut client);
             assert_eq!(response.map(|response| response.status).ok(), Some(200), "{context}: another client");
         }
+
         let neighbour = TlsClient::connect(&node.ip(98), &node.addr(31, HTTPS_PORT), Some(&node.svid("x")));
         let response = neighbour.unwrap().round_trip("GET / HTTP/1.1\r\nHost: b.t.nova\r\n\r\n");
         assert_eq!(response.status, 200, "{context}: another workload");
@@ -230,12 +236,14 @@ fn sheds_only_largest_consumer() {
     let fixture = Fixture::start();
     let unread_response = ATTACKS.iter().find(|attack| attack.name == "unread response").unwrap();
     let _attackers = fixture.launch(unread_response);
+
     let hit_memory_limit =
         |record: &serde_json::Value| record["reason"] == "limit_memory" || record["close"] == "limit_memory";
     wait_until("the memory limit is hit", || {
         fixture.assert_others_served("response flood");
         fixture.node.audit_records().iter().any(hit_memory_limit)
     });
+
     let records = fixture.node.audit_records();
     let attacker = format!("{}:", fixture.node.ip(99));
     assert!(records.iter().filter(|record| hit_memory_limit(record)).all(|record| {

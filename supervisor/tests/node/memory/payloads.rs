@@ -25,6 +25,7 @@ pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: us
         Some((authority, path)) => ("http", authority, format!("/{path}")),
         None => ("https", "service-a.t.nova", path.to_owned()),
     };
+
     let head = [
         (":method", method),
         (":scheme", scheme),
@@ -33,6 +34,7 @@ pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: us
         ("content-type", "application/grpc"),
         ("te", "trailers"),
     ];
+
     // HPACK literal with incremental indexing: name `x` and a 4,000-byte value. It gets table index 62.
     let indexed_field = [&[0x40, 1, b'x', 0x7f, 0xa1, 0x1e][..], &[b'y'; 4000]].concat();
     let mut bytes = h2_preamble();
@@ -42,12 +44,15 @@ pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: us
             (_, 1) => [indexed_field.clone(), vec![0xbe; field_count - 1]].concat(),
             _ => vec![0xbe; field_count],
         };
+
         let flags = END_HEADERS | if body_len == 0 { END_STREAM } else { 0 };
         bytes.extend(encode_frame(HEADERS, flags, stream, &[hpack_encode(&head), large_fields].concat()));
+
         if body_len > 0 {
             bytes.extend(encode_frame(DATA, 0, stream, &vec![b'x'; body_len]));
         }
     }
+
     bytes
 }
 

@@ -12,6 +12,7 @@ use super::support::{
 fn rejects_duplicate_host_header() {
     let node = Node::start_with(options());
     let upstream = Upstream::http(&node.addr(80, 8080));
+
     for request in [
         "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nHost: plain.test:8080\r\n\r\n",
         "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nhost: other.test\r\n\r\n",
@@ -22,8 +23,10 @@ fn rejects_duplicate_host_header() {
         assert_eq!(read_status(&mut link), 400, "{request:?}");
         link.wait_closed();
     }
+
     let (status, mut link) = connect_as(&node, POD_X, "plain.test:8080");
     assert_eq!(status, 200);
+
     link.send("GET / HTTP/1.1\r\nHost: plain.test:8080\r\nHost: plain.test:8080\r\n\r\n");
     assert_eq!(read_status(&mut link), 400, "inside a tunnel");
     assert_eq!(upstream.received().len(), 0);
@@ -33,15 +36,18 @@ fn rejects_duplicate_host_header() {
 fn requires_canonical_granted_port() {
     let node = Node::start_with(options());
     let upstream = Upstream::http(&node.addr(80, 8080));
+
     for port in
         ["0", "65536", "99999", "+8080", "08080", "-1", "8080x", " 8080", "8080 ", "", "0x1f90", "8080:8080", "\u{661}"]
     {
         assert_eq!(connect(&node, &format!("plain.test:{port}")), 400, "{port:?}");
     }
+
     assert_eq!(connect(&node, "plain.test"), 400, "CONNECT has no default port");
     for port in [1, 22, 80, 443, 8081, 65535] {
         assert_eq!(connect(&node, &format!("plain.test:{port}")), 403, "{port}");
     }
+
     // SOCKS5 ports are binary, so only the value can be wrong.
     assert_eq!(socks_request(&node, b"\x05\x01\x00\x03\x0aplain.test\x00\x00"), Some(1));
     assert_eq!(socks_request(&node, b"\x05\x01\x00\x03\x0aplain.test\x1f\x91"), Some(2));
@@ -52,6 +58,7 @@ fn requires_canonical_granted_port() {
 fn rejects_connect_with_body() {
     let node = Node::start_with(options());
     let upstream = Upstream::http(&node.addr(80, 8080));
+
     for framing in [
         "Content-Length: 4\r\n",
         "Transfer-Encoding: chunked\r\n",
@@ -62,6 +69,7 @@ fn rejects_connect_with_body() {
         assert_eq!(read_status(&mut link), 400, "{framing:?}");
         link.wait_closed();
     }
+
     assert_eq!(upstream.accepted(), 0);
     node.wait_for_records(3, |record| is_egress_request(record) && has_fields(record, &[("reason", "malformed")]));
 }
@@ -81,6 +89,7 @@ fn accepts_only_socks5_connect_without_auth() {
     ] {
         assert_eq!(socks_request(&node, request), reply, "{request:?}");
     }
+
     // Greetings that offer no supported authentication method.
     for greeting in [&b"\x05\x01\x02"[..], b"\x05\x00", b"\x05\x02\x01\x02"] {
         let mut link = node.connect_proxy(POD_X);
@@ -90,6 +99,7 @@ fn accepts_only_socks5_connect_without_auth() {
         assert_eq!(method_reply, [5, 0xff], "{greeting:?}");
         link.wait_closed();
     }
+
     // Bytes pipelined after the request belong to the tunnel.
     let upstream = start_echo(&node.addr(80, 5432));
     let mut link = node.connect_proxy(POD_X);
@@ -106,6 +116,7 @@ fn rejects_authority_mismatch_in_tunnel() {
     let upstream = Upstream::http(&node.addr(80, 8080));
     let (status, mut link) = connect_as(&node, POD_X, "plain.test:8080");
     assert_eq!(status, 200);
+
     for request in [
         "GET / HTTP/1.1\r\nHost: other.test\r\n\r\n",
         "GET http://other.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n",
@@ -114,6 +125,7 @@ fn rejects_authority_mismatch_in_tunnel() {
     ] {
         assert_eq!(link.round_trip(request).status, 400, "{request:?}");
     }
+
     assert_eq!(link.round_trip("GET http://plain.test:8080/a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n").status, 200);
     assert_eq!(upstream.received().len(), 1);
 }

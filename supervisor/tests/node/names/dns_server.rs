@@ -35,6 +35,7 @@ impl DnsServer {
         let tcp = TcpListener::bind(address).unwrap_or_else(|error| panic!("{address}: {error}"));
         let queries: Shared<Vec<DnsQuery>> = Arc::default();
         let handler = Arc::new(handler);
+
         let log = Arc::clone(&queries);
         let udp_handler = Arc::clone(&handler);
         std::thread::spawn(move || {
@@ -47,6 +48,7 @@ impl DnsServer {
                 }
             }
         });
+
         let log = Arc::clone(&queries);
         std::thread::spawn(move || {
             for mut stream in tcp.incoming().flatten() {
@@ -66,6 +68,7 @@ impl DnsServer {
                 });
             }
         });
+
         Self { queries }
     }
 
@@ -88,6 +91,7 @@ fn record_query(queries: &Mutex<Vec<DnsQuery>>, bytes: &[u8], tcp: bool) -> Opti
     let question = message.queries.first()?.clone();
     let mut queries = queries.lock().unwrap();
     let name = question.name().to_ascii().to_ascii_lowercase();
+
     // The resolver retransmits with the same ID after a third of a second. Do not count that as a new query.
     let is_same =
         |earlier: &&DnsQuery| earlier.name == name && earlier.kind == question.query_type() && earlier.tcp == tcp;
@@ -95,6 +99,7 @@ fn record_query(queries: &Mutex<Vec<DnsQuery>>, bytes: &[u8], tcp: bool) -> Opti
     if let Some(earlier) = last.filter(|earlier| earlier.message.metadata.id == message.metadata.id) {
         return Some(earlier.clone());
     }
+
     let query = DnsQuery { name, kind: question.query_type(), tcp, index: queries.len(), message };
     queries.push(query.clone());
     Some(query)

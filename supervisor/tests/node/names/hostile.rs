@@ -38,6 +38,7 @@ fn dial_with(
         assert_fields(&record, &[("verdict", "error"), ("reason", "resolve_failed")]);
         detail = record["detail"].as_str().unwrap_or_default().to_owned();
     }
+
     DialOutcome { status, detail, dns, connections: upstream.accepted() }
 }
 
@@ -131,6 +132,7 @@ fn falls_back_only_on_server_failure() {
     let servers = "servers = [\"NET.54:5353\", \"NET.53:5353\"]\ntimeout = \"100s\"";
     let node = Node::start_with(NodeOptions { resolver: servers, ..options() });
     let upstream_ip = node.ip(80);
+
     let internal_ip = node.ip(80);
     let _first = DnsServer::start(&node.addr(54, 5353), move |query| match query.name.as_str() {
         "inside.dns.test." => delayed(Duration::from_millis(50), query.addresses(0, &[&internal_ip])),
@@ -138,17 +140,21 @@ fn falls_back_only_on_server_failure() {
         "failed.dns.test." => query.error_response(ResponseCode::ServFail),
         _ => query.error_response(ResponseCode::Refused),
     });
+
     let second = start_dns(&node, move |query| match query.name.as_str() {
         "inside.dns.test." => query.error_response(ResponseCode::NXDomain),
         _ => query.addresses(0, &[&upstream_ip]),
     });
+
     let upstream = start_echo(&node.addr(80, 8080));
     assert_eq!(connect(&node, "inside.dns.test:8080"), 200);
     assert_eq!(connect(&node, "missing.dns.test:8080"), 502);
     assert_eq!(second.names(), [""; 0], "the second server should not see names that the first one resolves");
+
     for name in ["failed", "refused"] {
         assert_eq!(connect(&node, &format!("{name}.dns.test:8080")), 200, "{name}");
     }
+
     assert_accepted(&upstream, 3);
 }
 
@@ -163,8 +169,10 @@ fn checks_every_address_of_large_response() {
         let records = addresses.map(|text| address_record(&query.name, 60, text.parse().unwrap()));
         encode(&query.response_with(records.collect()))
     };
+
     let outcome = dial(move |query, upstream_ip| oversized(query, upstream_ip, upstream_ip));
     assert_eq!((outcome.status, outcome.connections), (200, 1));
+
     let node = Node::start_with(options());
     let upstream_ip = node.ip(80);
     let _dns = start_dns(&node, move |query| oversized(query, &upstream_ip, "169.254.169.254"));
@@ -179,6 +187,7 @@ fn stops_at_cname_loop() {
         encode(&query.response_with(vec![cname_record(&query.name, target)]))
     });
     assert!(outcome.dns.count() <= 20, "{:?}", outcome.dns.names());
+
     let outcome = assert_dial_fails("dns_no_address", |query, _| {
         encode(&query.response_with(vec![
             cname_record("a.dns.test.", "b.dns.test."),
@@ -204,6 +213,7 @@ fn ignores_response_with_wrong_id() {
         packets[0][1] ^= 0x55;
         packets
     };
+
     let outcome = dial(move |query, upstream_ip| [forged(query), query.addresses(60, &[upstream_ip])].concat());
     assert_eq!((outcome.status, outcome.connections), (200, 1));
     assert_dial_fails("dns_timeout", move |query, _| forged(query));

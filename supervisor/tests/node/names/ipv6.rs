@@ -38,25 +38,30 @@ fn denies_embedded_forbidden_addresses() {
     if !enter_netns_with_loopback(&denies_embedded_forbidden_addresses) {
         return;
     }
+
     let node = dual_stack_node(&[], "");
     let _dns = start_dns(&node, |query| {
         let number = query.name.trim_start_matches('n').split('.').next();
         let index: usize = number.and_then(|number| number.parse().ok()).unwrap();
         query.addresses(60, &[EMBEDDED_FORBIDDEN[index].0])
     });
+
     for (number, (address, detail)) in EMBEDDED_FORBIDDEN.into_iter().enumerate() {
         let name = format!("n{number}.dns.test");
         assert_eq!(connect(&node, &format!("{name}:8080")), 403, "CONNECT {address}");
         assert_eq!(get(&node, &format!("http://{name}:8080/")).status, 403, "GET {address}");
         assert_eq!(socks_connect(&node, name.as_bytes(), 8080), Some(2), "SOCKS {address}");
+
         let records =
             node.wait_for_records(3, |record| is_egress_request(record) && has_fields(record, &[("dest_host", &name)]));
         assert_all_fields(&records, &[("reason", "address_forbidden"), ("detail", detail)]);
+
         // As a literal, the address matches no rule.
         assert_eq!(connect(&node, &format!("[{address}]:8080")), 403, "CONNECT {address}");
         assert_eq!(get(&node, &format!("http://[{address}]:8080/")).status, 403, "GET {address}");
         assert_eq!(socks_connect_v6(&node, address), Some(2), "SOCKS {address}");
     }
+
     node.wait_for_records(3 * EMBEDDED_FORBIDDEN.len(), |record| {
         is_egress_request(record) && has_fields(record, &[("reason", "no_grant")])
     });
@@ -68,9 +73,11 @@ fn normalizes_granted_ipv6_literal() {
     if !enter_netns_with_loopback(&normalizes_granted_ipv6_literal) {
         return;
     }
+
     let node = dual_stack_node(&[], CIDR_RULES);
     let v4 = Upstream::http(&node.addr(80, 8080));
     let v6 = Upstream::http("[fd00:64::80]:8080");
+
     // Malformed authorities first, then a port and a prefix that no rule grants.
     for (authority, status) in [
         ("fd00:64::80:8080", 400),
@@ -83,6 +90,7 @@ fn normalizes_granted_ipv6_literal() {
         assert_eq!(connect(&node, authority), status, "{authority}");
         assert_eq!(get(&node, &format!("http://{authority}/")).status, status, "{authority}");
     }
+
     let spellings = ["fd00:64::80", "FD00:64:0:0:0:0:0:80", "fd00:0064::0080", "fd00:64::0.0.0.128"];
     for (index, spelling) in spellings.iter().enumerate() {
         assert_eq!(connect(&node, &format!("[{spelling}]:8080")), 200, "CONNECT {spelling}");
@@ -93,16 +101,20 @@ fn normalizes_granted_ipv6_literal() {
         let received = v6.received();
         assert!(received[index].to_ascii_lowercase().contains("host: [fd00:64::80]:8080\r\n"), "{received:?}");
     }
+
     let records = node.expect_records(4, &[("kind", "request"), ("rule", "six"), ("method", "GET")]);
     assert_all_fields(&records, &[("dest_host", "fd00:64::80"), ("dest_addr", "[fd00:64::80]:8080")]);
+
     node.expect_records(12, &[("kind", "open"), ("rule", "six"), ("dest_host", "fd00:64::80")]);
     assert!(v6.peers.lock().unwrap().iter().all(|peer| peer == "fd00:64::11"));
+
     // An IPv4-mapped address matches the IPv4 rule and is dialed from the workload's IPv4 address.
     assert_eq!(v4.accepted(), 0);
     let upstream_ip = node.ip(80);
     assert_eq!(connect(&node, &format!("[::ffff:{upstream_ip}]:8080")), 200);
     assert_eq!(socks_connect_v6(&node, &format!("::ffff:{upstream_ip}")), Some(0));
     assert_accepted(&v4, 2);
+
     node.expect_records(2, &[("kind", "open"), ("rule", "four"), ("dest_host", &upstream_ip)]);
     assert!(v4.peers.lock().unwrap().iter().all(|peer| *peer == node.ip(11)));
 }
@@ -113,12 +125,15 @@ fn ipv6_only_name_needs_ipv6_source() {
     if !enter_netns_with_loopback(&ipv6_only_name_needs_ipv6_source) {
         return;
     }
+
     let node = dual_stack_node(&[("fixed.dns.test", "fd00:64::80")], "");
     let _dns = start_dns(&node, |query| query.addresses(60, &["fd00:64::80"]));
     let v6 = Upstream::http("[fd00:64::80]:8080");
+
     for name in ["six.dns.test", "fixed.dns.test"] {
         assert_eq!(get(&node, &format!("http://{name}:8080/")).status, 200, "{name}");
     }
+
     // b has only an IPv4 address.
     for name in ["six.dns.test", "fixed.dns.test"] {
         let (status, _) = connect_as(&node, POD_B, &format!("{name}:8080"));
@@ -126,6 +141,7 @@ fn ipv6_only_name_needs_ipv6_source() {
         let record = node.expect_record(&[("workload", "b"), ("dest_host", name), ("kind", "request")]);
         assert_fields(&record, &[("reason", "resolve_failed"), ("detail", "dns_no_address")]);
     }
+
     assert_accepted(&v6, 2);
 }
 

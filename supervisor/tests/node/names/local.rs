@@ -29,6 +29,7 @@ fn watches_hosts_file() {
     let node = Node::start_with(NodeOptions { resolver: "hosts_file = \"hosts\"", prepare, ..options() });
     let _upstream = start_echo(&node.addr(80, 8080));
     assert_eq!(connect(&node, "a.dns.test:8080"), 502);
+
     node.write_file("hosts", node.template("NET.80 A.dns.test\n").as_bytes());
     wait_until("the name resolves", || connect(&node, "a.dns.test:8080") == 200);
     std::fs::remove_file(node.dir.path().join("hosts")).unwrap();

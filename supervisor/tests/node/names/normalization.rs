@@ -11,11 +11,13 @@ use super::support::{
 fn assert_malformed(names: &[&str]) {
     let node = Node::start_with(options());
     let dns = start_dns(&node, |query| query.addresses(60, &["127.0.0.1"]));
+
     for name in names {
         assert_eq!(connect(&node, &format!("{name}:8080")), 400, "CONNECT {name:?}");
         assert_eq!(get(&node, &format!("http://{name}:8080/")).status, 400, "GET {name:?}");
         assert_ne!(socks_connect(&node, name.as_bytes(), 8080), Some(0), "SOCKS {name:?}");
     }
+
     assert_eq!(dns.names(), [""; 0]);
     assert!(!node.audit_records().iter().any(|record| record["verdict"] == "allow" && record["kind"] == "request"));
 }
@@ -38,6 +40,7 @@ fn assert_normalizes_to(canonical: &str, names: &[&str]) {
         assert_eq!(connect(&node, &format!("{name}:8080")), 200, "CONNECT {name:?}");
         assert_eq!(socks_connect(&node, name.as_bytes(), 8080), Some(0), "SOCKS {name:?}");
     }
+
     assert_eq!(dns.names(), [format!("{canonical}.")]);
     node.expect_records(2 * names.len(), &[("kind", "open"), ("dest_host", canonical)]);
     assert_accepted(&upstream, 2 * names.len());
@@ -69,11 +72,13 @@ fn parses_ipv6_literals_without_zone() {
         "[64:ff9b::a9fe:a9fe]",
     ]);
     assert_malformed(&["[fe80::1%25eth0]", "[fe80::1%eth0]", "[::1", "::1", "[:::1]"]);
+
     let node = Node::start_with(options());
     // IP literals in the SOCKS5 domain name field.
     for address in ["2a00:1450:4007:816::200e", "127.0.0.1", "::1"] {
         assert_eq!(socks_connect(&node, address.as_bytes(), 443), Some(2), "{address}");
     }
+
     node.expect_records(3, &[("detail", "ip_target_no_cidr_rule")]);
     assert_eq!(connect(&node, "[::ffff:127.0.0.1]:80"), 403);
     node.wait_for_record(|record| {
@@ -125,6 +130,7 @@ fn rejects_invalid_labels_and_lengths() {
 fn rejects_delimiters_in_host() {
     let node = Node::start_with(options());
     let dns = start_dns(&node, |query| query.addresses(60, &["127.0.0.1"]));
+
     for delimiter in ["\0", " ", "\t", "\\", "#", "?", "/", "%2e", "%00", "\r", "\n", "\r\n", ","] {
         for name in [
             format!("a{delimiter}.dns.test"),
@@ -134,6 +140,7 @@ fn rejects_delimiters_in_host() {
             assert_eq!(socks_connect(&node, name.as_bytes(), 8080), Some(1), "SOCKS {name:?}");
             let (status, _) = connect_as(&node, POD_X, &format!("{name}:8080"));
             assert_eq!(status, 400, "CONNECT {name:?}");
+
             // In a URL, some of these end the authority. The remaining host is either malformed or matches no rule.
             let mut link = node.connect_proxy(POD_X);
             link.send(format!("GET http://{name}:8080/ HTTP/1.1\r\nHost: x\r\n\r\n"));
@@ -141,6 +148,7 @@ fn rejects_delimiters_in_host() {
             assert!([400, 403].contains(&get_status), "GET {name:?}: {get_status}");
         }
     }
+
     assert_eq!(dns.names(), [""; 0]);
 }
 

@@ -27,6 +27,7 @@ fn reports_ephemeral_port_exhaustion() {
     if !enter_netns_with_loopback(&reports_ephemeral_port_exhaustion) {
         return;
     }
+
     let node = Node::start();
     std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40003").expect("root of the namespace");
     let _tunnel = start_echo(&node.addr(80, 5432));
@@ -34,14 +35,17 @@ fn reports_ephemeral_port_exhaustion() {
     let open: Vec<_> = (0..4).map(|_| connect_as(&node, POD_X, "tcp.test:5432")).collect();
     assert!(open.iter().all(|(status, _)| *status == 200));
     assert_eq!(connect(&node, "tcp.test:5432"), 503);
+
     let record = node.wait_for_record(is_egress_request);
     assert_fields(&record, &[("verdict", "error"), ("reason", "limit_ports"), ("rule", "x-to-tcp")]);
     assert_eq!(record["dest_addr"], node.addr(80, 5432));
+
     // Ports are exhausted per workload and destination.
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
     let mut other = node.connect_proxy(POD_B);
     other.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
     assert_eq!(read_status(&mut other), 200);
+
     // Exhaustion does not trip the circuit breaker: a dial succeeds as soon as a port is free.
     std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40010").expect("root of the namespace");
     assert_eq!(connect(&node, "tcp.test:5432"), 200);
@@ -70,6 +74,7 @@ fn reuses_ports_across_destinations() {
     if !enter_netns_with(&reuses_ports_across_destinations, &format!("ulimit -n {NOFILE_LIMIT}")) {
         return;
     }
+
     ip("link set lo up");
     let options = options().with_limits("x", json!({"max_connections": CONNECTIONS + 100}));
     let name = |n: usize| format!("d{n}.dns.test");
@@ -80,20 +85,25 @@ fn reuses_ports_across_destinations() {
         .collect();
     std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", PORT_RANGE).expect("root of the namespace");
     let start = Instant::now();
+
     let open = |first: usize| -> Vec<GuestStream> {
         let dial = |n: usize| connect_as(&node, POD_X, &format!("{}:8080", name(n % DESTINATIONS)));
         let tunnels = (first..CONNECTIONS).step_by(4).map(dial);
         tunnels.map(|(status, link)| (status == 200).then_some(link).unwrap()).collect()
     };
+
     let tunnels: Vec<GuestStream> = thread::scope(|scope| {
         let threads: Vec<_> = (0..4).map(|first| scope.spawn(move || open(first))).collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
+
     println!("{} tunnels in {:?}", tunnels.len(), start.elapsed());
     let ports = ports_in_use(&node.ip(11));
     assert_eq!(ports.len(), CONNECTIONS);
+
     let distinct: HashSet<_> = ports.iter().collect();
     assert!(distinct.len() < CONNECTIONS, "some ports should be shared between destinations");
+
     // Other workloads are unaffected.
     assert_eq!(connect_as(&node, POD_B, "d0.dns.test:8080").0, 200);
     drop((tunnels, listeners));

@@ -62,11 +62,13 @@ fn answers_for_granted_names_without_hints() {
         ("_grpc_config.api.test", RecordType::TXT),
         ("_ldap._tcp.dns.test", RecordType::SRV),
     ];
+
     for (queried, record_type) in queries {
         let response = ask(&node, queried, record_type);
         let records: Vec<_> = response.all_sections().map(|record| record.data.clone()).collect();
         assert_eq!(records, [answer(record_type)], "{queried}");
     }
+
     assert_eq!(dns.names(), queries.map(|(queried, _)| format!("{}.", queried.to_ascii_lowercase())));
     let record = node.expect_record(&[("query", "SRV _mongodb._tcp.cluster.dns.test")]);
     assert_fields(&record, &[("verdict", "allow"), ("dest_host", "cluster.dns.test")]);
@@ -87,10 +89,12 @@ fn sends_no_query_without_grant() {
         ("_a._tcp.service-a", RecordType::SRV, "connect"),
         ("tcp.test", RecordType::MX, "unsupported"),
     ];
+
     for (queried, record_type, _) in queries {
         let response = ask(&node, queried, record_type);
         assert_eq!((response.metadata.response_code, response.answers.len()), (ResponseCode::NoError, 0), "{queried}");
     }
+
     let records = node.wait_for_records(queries.len(), |record| has_fields(record, &[("kind", "request")]));
     let mut reasons: Vec<_> = records.iter().map(|record| record["reason"].as_str().unwrap()).collect();
     let mut expected = queries.map(|(.., reason)| reason);

@@ -35,14 +35,17 @@ fn wait_for_addresses(node: &Node, workload: &str, addresses: &[&str]) {
 fn follows_moved_pod_without_dns() {
     let node = Node::start_with(fleet());
     let dns = start_dns(&node, |query| resolve_all(query, "169.254.169.254"));
+
     // The servers have no SVID, so the supervisor dials them but never opens the tunnel.
     let [old, new] = [80, 81].map(|n| start_echo(&node.addr(n, 8080)));
     assert_eq!(connect(&node, "db:8080"), 502);
+
     wait_until("the first address is dialed", || old.accepted() > 0);
     node.edit_endpoint("db", json!({"workload_ip": node.ip(81)}));
     wait_for_addresses(&node, "t/db", &[&node.ip(81)]);
     wait_until("the new address is dialed", || connect(&node, "db:8080") == 502 && new.accepted() > 0);
     assert_eq!(dns.count(), 0);
+
     let table = String::from_utf8(node.cli(&["replicas"]).stdout).unwrap();
     assert!(table.lines().any(|line| line.contains("t/db") && line.contains(&node.ip(81))), "{table}");
 }

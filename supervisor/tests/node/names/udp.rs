@@ -67,6 +67,7 @@ fn exchanges_datagrams_with_one_peer() {
     let server = bind(&node.addr(80, 8125));
     let other_peer = bind(&node.addr(80, 8127));
     let mut flow = try_open(&node, POD_X, "stats.udp.test:8125").unwrap();
+
     // Too large for IPv4.
     send(&mut flow, &vec![0; 65_535]);
     for len in [0, 1, 1400, 65_507] {
@@ -75,10 +76,12 @@ fn exchanges_datagrams_with_one_peer() {
         let (received, client) = receive_at(&server);
         assert!(received == datagram, "{len}");
         assert_eq!(client.ip().to_string(), node.ip(11));
+
         other_peer.send_to(b"forged", client).unwrap();
         server.send_to(&datagram[..len / 2], client).unwrap();
         assert!(receive(&mut flow) == datagram[..len / 2], "{len}");
     }
+
     flow.finish();
     let record = node.expect_record(&[("kind", "close"), ("rule", "stats")]);
     let address = node.addr(80, 8125);
@@ -94,13 +97,16 @@ fn exchanges_datagrams_with_one_peer() {
 fn denies_flows_without_udp_rule() {
     let node = Node::start_with(udp_options());
     let dns = start_dns(&node, |query| resolve_all(query, "169.254.169.254"));
+
     for (pod, target) in [(POD_X, "tcp.test:5432"), (POD_X, "a.udp.test:53"), (POD_B, "a.udp.test:8125")] {
         assert_eq!(try_open(&node, pod, target).err(), Some(HelloStatus::Denied), "{target}");
     }
+
     assert_eq!(connect(&node, "a.udp.test:8125"), 403);
     node.expect_records(4, &[("kind", "request"), ("reason", "no_grant")]);
     assert_eq!(try_open(&node, POD_X, "a.udp.test").err(), Some(HelloStatus::Refused));
     assert_eq!(dns.count(), 0);
+
     for (target, detail) in [("a.udp.test:8125", "link_local"), (&node.addr(21, 8126), "own_listener")] {
         assert_eq!(try_open(&node, POD_X, target).err(), Some(HelloStatus::Denied), "{target}");
         node.expect_record(&[("reason", "address_forbidden"), ("detail", detail)]);
@@ -111,12 +117,14 @@ fn denies_flows_without_udp_rule() {
 fn flow_survives_port_unreachable() {
     let node = Node::start_with(udp_options());
     let server = bind(&node.addr(80, 8126));
+
     // The kernel answers datagrams from other peers with ICMP errors.
     server.connect(node.addr(80, 9)).unwrap();
     let mut flow = open(&node);
     for _ in 0..3 {
         send(&mut flow, b"lost");
     }
+
     flow.finish();
     let record = node.expect_record(&[("kind", "close"), ("close", "done"), ("detail", "udp_undelivered")]);
     assert_eq!(record["bytes_in"], 12);

@@ -24,6 +24,7 @@ fn every_alert_has_runbook_entry_and_test() {
     let entries: Vec<_> = runbook.split("\n### ").skip(1).filter_map(|entry| entry.split_once('\n')).collect();
     let alerts: Vec<_> = rules.split("- alert: ").skip(1).filter_map(|rule| rule.split_once('\n')).collect();
     assert!(!alerts.is_empty() && alerts.len() == entries.len(), "{} alerts, {} entries", alerts.len(), entries.len());
+
     for (name, rule) in alerts {
         assert!(rule.contains(&format!("runbook_url: docs/runbook.md#{}\n", name.to_lowercase())), "{name}");
         assert!(entries.iter().any(|(title, text)| *title == name && text.contains("```sh")), "{name}: no entry");
@@ -80,6 +81,7 @@ fn wait_for_alerts(stack: &Stack, names: &[&str], matches: impl Fn(&BTreeSet<Str
             eprintln!("firing: {firing:?}");
             last = firing;
         }
+
         matches(&last, &expected)
     });
 }
@@ -92,6 +94,7 @@ fn check_dashboard(stack: &Stack) {
         let (selector, label) = arguments.rsplit_once(", ").unwrap();
         require_data(stack, selector, [label]);
     }
+
     for panel in list(&dashboard["panels"]).iter().filter(|panel| panel["type"] != "row") {
         assert!(panel["datasource"]["uid"] == "${datasource}" && !list(&panel["targets"]).is_empty(), "{panel}");
         for target in list(&panel["targets"]) {
@@ -108,6 +111,7 @@ fn check_rules(stack: &Stack) {
     let response = stack.get("rules");
     let rules: Vec<_> = list(&response["groups"]).iter().flat_map(|group| list(&group["rules"])).collect();
     assert_eq!(rules.len(), read("alerts.yml").matches("expr:").count());
+
     for rule in rules {
         let query = text(&rule["query"]);
         // `lastError` is set, for example, if a join has duplicate series.
@@ -152,6 +156,7 @@ fn require_data<'a>(stack: &Stack, query: &str, labels: impl IntoIterator<Item =
         send_all_traffic(stack);
         None
     });
+
     for label in labels {
         assert!(series.iter().any(|series| series["metric"][label].is_string()), "{query} has no label {label}");
     }
@@ -170,6 +175,7 @@ fn selectors(query: &str) -> Vec<&str> {
         }
         rest = &rest[end..];
     }
+
     found
 }
 
@@ -192,13 +198,16 @@ fn send_allowed_traffic(node: &Node) {
 fn send_all_traffic(stack: &Stack) {
     let node = &stack.node;
     send_allowed_traffic(node);
+
     // A denial, a name without an address, and a replica on which nothing listens.
     for (host, status) in [("other.test", 403), ("api.test:9443", 502), ("service-a:8443", 502)] {
         let request = format!("GET http://{host}/v1/orders/1 HTTP/1.1\r\nHost: {host}\r\n\r\n");
         assert_eq!(node.connect_proxy(POD_X).round_trip(request).status, status, "{host}");
     }
+
     let mut client = node.connect_https();
     assert_eq!([ORDER, "not HTTP\r\n\r\n"].map(|request| client.round_trip(request).status), [200, 400]);
+
     node.connect_mtls(None, HTTPS_PORT).and_then(|mut anonymous| anonymous.read_exact(&mut [0])).unwrap_err();
     stack.send_denied_syscall();
 }

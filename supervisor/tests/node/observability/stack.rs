@@ -110,6 +110,7 @@ impl Stack {
             let program = workspace_binary(name).display().to_string();
             format!("{name}() (cd '{dir}'; [ $1 = check ] || set -- \"$@\" --socket {socket}; '{program}' \"$@\")\n")
         });
+
         let mut bash = Command::new("bash");
         bash.args(["-eo", "pipefail", "-c", &(functions.concat() + script)]).current_dir(self.node.dir.path());
         bash.output().unwrap()
@@ -132,6 +133,7 @@ fn write_inputs(dir: &Path, node: &Node, syscalls: &str) {
     for name in ["profiles", "guests/pod-a", "rules"] {
         fs::create_dir_all(dir.join(name)).unwrap();
     }
+
     let certificate = node.svid("x");
     for (name, text) in [
         ("syscalls.toml", format!("{SYSCALLS_CONFIG}metrics = {{listen = \"{syscalls}\"}}").as_str()),
@@ -143,6 +145,7 @@ fn write_inputs(dir: &Path, node: &Node, syscalls: &str) {
     ] {
         fs::write(dir.join(name), text).unwrap();
     }
+
     let mut keygen = server_command(&workspace_binary("nova-policy"));
     try_run(keygen.args("keygen -o key.pem --public keys.json --key-id k1".split(' ')).current_dir(dir)).unwrap();
 }
@@ -167,15 +170,18 @@ fn configure_prometheus(dir: &Path, [supervisor, syscalls, policy, agent, contro
         ("15s", "1s"),
         ("30s", "500ms"),
     ];
+
     let mut config = replacements.iter().fold(read("prometheus.yml"), |config, (from, to)| {
         assert!(config.contains(from), "{from}");
         config.replace(from, to)
     });
+
     // Debian builds Prometheus without Kubernetes service discovery.
     for (job, target, labels) in [("nova-node", agent, "{node: node-2}"), ("nova-controller", controller, "{}")] {
         assert!(read("prometheus-kubernetes.yml").contains(&format!("job_name: {job}\n")));
         config += &format!("  - {{job_name: {job}, static_configs: [{{targets: ['{target}'], labels: {labels}}}]}}\n");
     }
+
     fs::write(dir.join("config.yml"), config).unwrap();
     fs::write(dir.join("alerts.yml"), read("alerts.yml").replace(" for: ", " # for: ")).unwrap();
 }

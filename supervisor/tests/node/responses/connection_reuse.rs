@@ -25,6 +25,7 @@ fn serve_connection_ids(node: &Node) -> Shared<Vec<usize>> {
         }
         closed_ids.lock().unwrap().push(id);
     });
+
     closed
 }
 
@@ -36,6 +37,7 @@ fn response_with_id(request: &str, id: usize) -> String {
     } else {
         format!("Content-Length: {}", body.len())
     };
+
     match request {
         _ if request.starts_with("HEAD") => format!("HTTP/1.1 200 OK\r\n{framing}\r\nX-Number: {id}\r\n\r\n"),
         _ if request.contains("/same") => {
@@ -64,6 +66,7 @@ fn assert_dedicated_connections<C: Read + Write>(node: &Node, connect: impl Fn()
             assert_eq!(reused_id, *id, "client should reuse its own upstream connection");
         }
     }
+
     // A new client does not inherit the connection of one that has disconnected.
     drop(clients.remove(0));
     wait_until("the upstream connection closes with its client", || closed.lock().unwrap().contains(&ids[0]));
@@ -91,6 +94,7 @@ fn assert_pinned_to_client<C: Read + Write>(connect: impl Fn() -> C, url: &str) 
         let other_id = upstream_connection_id(&mut second, "GET", &format!("{url}1"));
         assert_ne!(other_id, id, "{method} {name}");
         assert_eq!(upstream_connection_id(&mut first, "GET", &format!("{url}1")), id, "{method} {name}");
+
         // The connection stays pinned after it has served other requests.
         let mut third = connect();
         assert_ne!(upstream_connection_id(&mut third, "GET", &format!("{url}1")), id, "{method} {name}");
@@ -103,6 +107,7 @@ fn pins_connection_after_bodiless_response() {
     serve_connection_ids(&node);
     let x = node.svid("x");
     assert_pinned_to_client(|| node.connect_mtls(Some(&x), HTTPS_PORT).unwrap(), "/v1/orders/");
+
     let next = AtomicUsize::new(0);
     let _host = Upstream::start(&node.addr(80, 8080), move |mut tcp| {
         let id = next.fetch_add(1, Ordering::SeqCst);

@@ -20,14 +20,17 @@ fn respond_early(stream: &mut (impl Read + Write)) {
         } else {
             ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", "4\r\nbody\r\n0\r\n\r\n")
         };
+
         let _ = stream.write_all(before_body.as_bytes());
         let _ = stream.flush();
         let length = header(&head, "content-length").and_then(|length| length.parse().ok());
+
         // Without `Content-Length`, the body arrives as a single chunk.
         let mut body = vec![0; length.unwrap_or("4\r\nbody\r\n0\r\n\r\n".len())];
         if stream.read_exact(&mut body).is_err() {
             return;
         }
+
         let _ = stream.write_all(after_body.as_bytes());
         let _ = stream.flush();
     }
@@ -65,15 +68,18 @@ fn post_expecting_continue(connection: &mut (impl Read + Write), target: &str) -
     write!(connection, "POST {target} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n")
         .unwrap();
     connection.flush().unwrap();
+
     let head = read_head(connection).unwrap();
     let got_continue = head.starts_with("HTTP/1.1 100");
     if target.contains("/echo") || got_continue {
         connection.write_all(b"body").unwrap();
         connection.flush().unwrap();
     }
+
     if got_continue {
         return read_response(connection).unwrap().text();
     }
+
     let mut response = std::io::Cursor::new(head.into_bytes()).chain(connection);
     read_response_with(&mut response, false).unwrap().text()
 }
@@ -84,6 +90,7 @@ fn forwards_early_response_over_http1() {
     let _plain = Upstream::start(&node.addr(80, 8080), |mut tcp: TcpStream| respond_early(&mut tcp));
     let _host = start_host(&node, "h2");
     node.guest(POD_A).serve(|mut link, _| respond_early(&mut link));
+
     for (path, expected) in [("echo", "body"), ("done", "fine"), ("echo", "body")] {
         for host in ["plain.test:8080", "api.test:9443"] {
             let body = post_expecting_continue(&mut node.connect_proxy(POD_X), &format!("http://{host}/v1/{path}"));
@@ -99,14 +106,17 @@ fn forwards_early_response_over_http2() {
     for version in ["h2", "http/1.1"] {
         let node = start();
         let _host = start_host(&node, version);
+
         let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
         for (stream, path, expected) in [(1, "/v1/echo", "body"), (3, "/v1/done", "fine"), (5, "/v1/echo", "body")] {
             let mut head = pseudo_headers("POST", "api.test:9443", path);
             head.extend([("expect", "100-continue"), ("content-length", "4")]);
             h2.headers(stream, &head, false);
+
             // Either an interim or the final response.
             let first = h2.next_event().unwrap();
             assert!(matches!(first, Event::Headers { end: false, .. }), "{first:?}");
+
             h2.data(stream, b"body", true);
             assert_eq!(h2.read_response(stream).text(), expected, "{version} {path}");
         }

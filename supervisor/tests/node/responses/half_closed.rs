@@ -22,6 +22,7 @@ fn responds_after_client_half_close() {
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     link.finish();
+
     let clients: [(&str, &mut dyn Read); 3] = [("tcp", &mut tcp), ("tls", &mut tls), ("proxy", &mut link)];
     for (name, client) in clients {
         let mut response = Vec::new();

@@ -35,12 +35,14 @@ fn enforces_exact_response_head_limit() {
             link.send(unpadded.replace("X-Pad: ", &format!("X-Pad: {}", "p".repeat(size - unpadded.len()))));
         }
     });
+
     let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     let mut status_for =
         |bytes: usize| tls.round_trip(format!("GET /v1/orders/{bytes} HTTP/1.1\r\nHost: a\r\n\r\n")).status;
     assert_eq!(status_for(2048), 200);
     assert_eq!(status_for(2049), 502);
     assert_eq!(status_for(2048), 200, "the client connection should stay usable");
+
     let record = node.expect_record(&[("kind", "request"), ("verdict", "error")]);
     assert_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]);
 }
@@ -53,8 +55,10 @@ fn times_out_incomplete_response_head() {
         link.send("HTTP/1.1 200 OK\r\nX-Slow: ");
         let _ = link.read_remaining();
     });
+
     let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     assert_eq!(tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 504);
+
     let record = node.expect_record(&[("kind", "request"), ("verdict", "error")]);
     assert_fields(&record, &[("reason", "upstream_timeout"), ("detail", "head_timeout")]);
 }
@@ -73,6 +77,7 @@ fn enforces_http2_response_head_limit() {
             h2.headers(stream, &head, true);
         }
     });
+
     let mut h2 = node.connect_h2(&node.svid("x"), RPC);
     let mut status_for = |stream: u32, size: &str| {
         let mut fields = h2::request_headers("POST", GET_METHOD);
@@ -83,6 +88,7 @@ fn enforces_http2_response_head_limit() {
     assert_eq!(status_for(1, "1500").as_deref(), Some("0"));
     assert_eq!(status_for(3, "3000").as_deref(), Some("14"), "the oversized response should not reach the client");
     assert_eq!(status_for(5, "1500").as_deref(), Some("0"));
+
     let record = node.expect_record(&[("kind", "request"), ("verdict", "error")]);
     assert_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]);
 }
@@ -99,10 +105,12 @@ fn oversized_head_does_not_disable_http2() {
             vec![(":status", "200"), ("x-pad", if head.contains("/v1/long") { long } else { "short" })]
         });
     });
+
     let mut link = node.connect_proxy(POD_X);
     let mut get = |path: &str| proxy_request(&mut link, "GET", &format!("http://api.test:9443{path}"), "\r\n").status;
     assert_eq!([get("/v1/long"), get("/v1/short")], [502, 200]);
     assert!(host.log.requests().iter().all(|connection| connection.alpn == "h2"), "{:?}", host.log.requests());
+
     let record = node.expect_record(&[("kind", "request"), ("path", "/v1/long")]);
     assert_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]);
 }

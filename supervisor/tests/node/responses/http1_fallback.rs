@@ -24,10 +24,12 @@ fn start_broken_h2_host(node: &Node, fault: (&'static str, &'static str)) -> Tls
         if connection.alpn != "h2" {
             return serve_h1(connection, tls);
         }
+
         let Ok(mut h2) = H2Conn::server(tls) else { return };
         while let Ok(event) = h2.next_event() {
             let Event::Headers { stream, fields, .. } = event else { continue };
             connection.record_fields(&fields);
+
             if fault.0.is_empty() {
                 // PROTOCOL_ERROR
                 h2.send(GOAWAY, 0, 0, &[0, 0, 0, 0, 0, 0, 0, 1]);
@@ -35,6 +37,7 @@ fn start_broken_h2_host(node: &Node, fault: (&'static str, &'static str)) -> Tls
                 while h2.next_event().is_ok() {}
                 return;
             }
+
             h2.headers(stream, &[(":status", "200"), fault], false);
             let _ = h2.try_send_raw(&nova_testkit::h2::encode_frame(0, 1, stream, b"fine"));
         }
@@ -53,20 +56,24 @@ fn caches_fallback_to_http1() {
         let url = "http://api.test:9443/v1/a";
         assert_eq!(proxy_request(&mut node.connect_proxy(POD_X), "GET", url, "\r\n").status, 200, "{fault:?}");
         assert_eq!(negotiated_protocols(&host), ["h2", "http/1.1"], "{fault:?}");
+
         // Each of the two data-plane threads caches the fallback separately. A policy update does not clear it.
         for _ in 0..6 {
             assert_eq!(proxy_request(&mut node.connect_proxy(POD_X), "GET", url, "\r\n").status, 200, "{fault:?}");
         }
+
         node.publish(nova_testkit::RULES);
         let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
         for stream in [1, 3, 5] {
             h2.headers(stream, &pseudo_headers("GET", "api.test:9443", "/v1/a"), true);
             assert_eq!(h2.read_response(stream).status(), 200, "{fault:?}");
         }
+
         for _ in 0..4 {
             let response = proxy_request(&mut node.connect_proxy(POD_X), "POST", url, "Content-Length: 4\r\n\r\nbody");
             assert_eq!(response.status, 200, "{fault:?}");
         }
+
         let protocols = negotiated_protocols(&host);
         assert!(protocols.iter().filter(|version| *version == "h2").count() <= 2, "{fault:?}: {protocols:?}");
     }
@@ -80,6 +87,7 @@ fn scopes_fallback_to_workload() {
     let host = start_broken_h2_host(&node, FAULTS[0]);
     let get =
         |pod: &str| proxy_request(&mut node.connect_proxy(pod), "GET", "http://api.test:9443/v1/a", "\r\n").status;
+
     // Let both data-plane threads cache the fallback for x.
     assert_eq!([(); 6].map(|()| get(POD_X)), [200; 6]);
     let before = negotiated_protocols(&host).len();

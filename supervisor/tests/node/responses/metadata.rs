@@ -19,6 +19,7 @@ fn serve(node: &Node, responses: &'static [&'static str]) -> Upstream {
         let index: usize = words.find_map(|word| word.parse().ok()).unwrap();
         let _ = stream.write_all(responses[index].as_bytes());
     };
+
     node.guest(POD_A).serve(move |mut link, _| reply(&mut link));
     Upstream::start(&node.addr(80, 8080), move |mut tcp| reply(&mut tcp))
 }
@@ -53,8 +54,10 @@ fn preserves_status_and_reason_phrase() {
         "HTTP/1.1 999 Request Denied\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 783 \r\nContent-Length: 0\r\n\r\n",
     ];
+
     let node = start();
     let _host = serve(&node, RESPONSES);
+
     for (index, response) in RESPONSES.iter().enumerate() {
         let status_line = response.lines().next();
         for actual in fetch_ingress_and_egress(&node, index, CLOSE) {
@@ -85,6 +88,7 @@ fn sorted_headers(head: &str) -> Vec<(String, String)> {
         .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
         .filter(|(name, _)| name != "connection" && name != "keep-alive")
         .collect();
+
     fields.sort_by(|(a, _), (b, _)| a.cmp(b));
     fields
 }
@@ -99,12 +103,15 @@ fn preserves_response_headers() {
          Accept-Ranges: bytes\r\nContent-Range: bytes 0-3/9\r\nStrict-Transport-Security: max-age=1\r\nWarning: 110 - \"Stale\"\r\n\
          Retry-After: 7\r\nLocation: http://other.test/?a=b|c\r\nAllow: GET, HEAD\r\nServer-Timing: a;dur=1\r\n\
          Content-Length: 4\r\nConnection: close\r\n\r\nfine"];
+
     let node = start();
     let _host = serve(&node, RESPONSES);
+
     for actual in fetch_ingress_and_egress(&node, 0, CLOSE) {
         assert_eq!(sorted_headers(&actual), sorted_headers(RESPONSES[0]), "{actual}");
         assert!(actual.ends_with("\r\n\r\nfine"), "{actual}");
     }
+
     let reply = node.connect_h2(&node.svid("x"), HTTPS_PORT).round_trip(1, "GET", "/v1/orders/0");
     let mut actual: Vec<_> = reply.fields.into_iter().filter(|(name, _)| name != ":status").collect();
     actual.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -119,8 +126,10 @@ fn preserves_length_of_bodiless_response() {
         "HTTP/1.1 304 Not Modified\r\nETag: \"a\"\r\nDate: now\r\n\r\n",
         "HTTP/1.1 204 No Content\r\nDate: now\r\n\r\n",
     ];
+
     let node = start();
     let _host = serve(&node, RESPONSES);
+
     for (index, response) in RESPONSES.iter().enumerate() {
         for actual in fetch_ingress_and_egress(&node, index, CLOSE) {
             assert_eq!(sorted_headers(&actual), sorted_headers(response), "{actual}");
@@ -144,13 +153,17 @@ fn serve_interim_responses(mut stream: &mut dyn ReadWrite, wait: &Mutex<Receiver
 fn assert_interim_responses(mut connection: &mut dyn ReadWrite, release: &std::sync::mpsc::Sender<()>) {
     let hint = read_head(&mut connection).unwrap();
     assert!(hint.starts_with("HTTP/1.1 103 Early Hints\r\n") && !hint.to_ascii_lowercase().contains("nova"), "{hint}");
+
     let links: Vec<_> = sorted_headers(&hint).into_iter().map(|(_, value)| value).collect();
     assert_eq!(links, ["</a.css>; rel=preload", "</b.js>"]);
+
     let processing = read_head(&mut connection).unwrap();
     assert!(processing.starts_with("HTTP/1.1 102 Processing\r\n"), "{processing}");
+
     release.send(()).unwrap();
     let head = read_head(&mut connection).unwrap();
     assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
+
     let mut body = [0; 4];
     connection.read_exact(&mut body).unwrap();
     assert_eq!(&body, b"fine");
@@ -164,6 +177,7 @@ fn forwards_interim_responses() {
     let app_wait = Arc::clone(&wait);
     node.guest(POD_A).serve(move |mut link: GuestStream, _| serve_interim_responses(&mut link, &app_wait));
     let _host = Upstream::start(&node.addr(80, 8080), move |mut tcp| serve_interim_responses(&mut tcp, &wait));
+
     let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..3 {
@@ -172,11 +186,13 @@ fn forwards_interim_responses() {
         link.send("GET http://plain.test:8080/1 HTTP/1.1\r\nHost: a\r\n\r\n");
         assert_interim_responses(&mut link, &release);
     }
+
     // HTTP/1.0 clients must not receive interim responses (RFC 9110, section 15.2).
     link.send("GET http://plain.test:8080/1 HTTP/1.0\r\nHost: a\r\n\r\n");
     release.send(()).unwrap();
     let head = read_head(&mut link).unwrap();
     assert!(head.contains(" 200 OK"), "{head}");
+
     let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     for stream in [1, 3] {
         h2.request(stream, "GET", "/v1/orders/1");
@@ -186,6 +202,7 @@ fn forwards_interim_responses() {
             assert_eq!(find_field(fields, ":status"), Some(status));
             assert_eq!(fields.iter().filter(|(name, _)| name == "link").count(), if status == "103" { 2 } else { 0 });
         }
+
         release.send(()).unwrap();
         assert_eq!(h2.read_response(stream).text(), "fine");
     }
@@ -201,14 +218,17 @@ fn forwards_undeclared_trailers() {
         // The chunk data looks like a last-chunk marker.
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n7\r\n\r\n0\r\n\r\n\r\n0\r\nX-Sum: 7\r\n\r\n",
     ];
+
     let expected: [&[(&str, &str)]; 4] = [
         &[("server-timing", "a"), ("x-sum", "4"), ("x-sum", "5")],
         &[("x-one", "1"), ("x-two", "2")],
         &[("x-sum", "0")],
         &[("x-sum", "7")],
     ];
+
     let node = start();
     let _host = serve(&node, RESPONSES);
+
     for (index, expected) in expected.into_iter().enumerate() {
         for actual in fetch_ingress_and_egress(&node, index, "TE: trailers\r\nConnection: TE, close\r\n") {
             let (_, trailers) = actual.rsplit_once("\r\n0\r\n").unwrap();
@@ -216,9 +236,11 @@ fn forwards_undeclared_trailers() {
             let actual: Vec<_> = actual.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
             assert_eq!(actual, expected, "{index}");
         }
+
         for actual in fetch_ingress_and_egress(&node, index, CLOSE) {
             assert!(actual.ends_with("\r\n0\r\n\r\n"), "trailers require `TE: trailers`: {actual}");
         }
+
         let mut trailers =
             node.connect_h2(&node.svid("x"), HTTPS_PORT).round_trip(1, "GET", &format!("/v1/orders/{index}")).trailers;
         trailers.sort();

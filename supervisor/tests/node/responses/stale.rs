@@ -33,6 +33,7 @@ fn sleep_past_idle_limit() {
 fn assert_requests_succeed(connection: &mut (impl Read + Write), target: &str) {
     let host = target.split('/').nth(2).unwrap_or("a");
     let body = "Content-Length: 4\r\n\r\nbody";
+
     // Non-replayable requests follow a pause; replayable ones are retried and need none.
     let non_replayable = [("POST", body), ("PATCH", body), ("DELETE", "\r\n"), ("POST", "Content-Length: 0\r\n\r\n")];
     for (method, tail) in non_replayable {
@@ -40,6 +41,7 @@ fn assert_requests_succeed(connection: &mut (impl Read + Write), target: &str) {
         write!(connection, "{method} {target} HTTP/1.1\r\nHost: {host}\r\n{tail}").unwrap();
         assert_eq!(read_response(connection).unwrap().status, 200, "{method} {target}");
     }
+
     for method in ["GET", "OPTIONS", "GET"] {
         write!(connection, "{method} {target} HTTP/1.1\r\nHost: {host}\r\n\r\n").unwrap();
         assert_eq!(read_response(connection).unwrap().status, 200, "{method} {target}");
@@ -102,6 +104,7 @@ fn survives_idle_close_by_http2_host() {
         let node = start_node();
         let _host = start_h2_host(&node, send_goaway);
         assert_requests_succeed(&mut node.connect_proxy(POD_X), "http://api.test:9443/v1/orders/1");
+
         let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
         for stream in [1, 3] {
             sleep_past_idle_limit();
@@ -117,12 +120,14 @@ fn does_not_retry_unsafe_request() {
     let node = start_node();
     let requests = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&requests);
+
     // Reads each request and closes without responding, even on a new connection.
     let _host = Upstream::start(&node.addr(80, 8080), move |mut tcp| {
         if read_request(&mut tcp).is_ok() {
             counter.fetch_add(1, Ordering::SeqCst);
         }
     });
+
     for (index, method) in ["POST", "DELETE"].into_iter().enumerate() {
         let request = format!("{method} http://plain.test:8080/v1/a HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n");
         assert_eq!(node.connect_proxy(POD_X).round_trip(request).status, 502);

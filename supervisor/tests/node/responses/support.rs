@@ -16,6 +16,7 @@ pub(crate) fn start() -> Node {
         .with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}")
         .with_port("{name: open, port: 9444, target_port: 18080, mode: tls, protocol: http}")
         .edit_rule("x-to-api", json!({"http": {"methods": ["GET", "HEAD", "POST"]}}));
+
     let external_rule = |port: &str| {
         format!(
             "  - id: outside-to-{port}\n    tenant: t\n    from: {{cidr: NET.96/28}}\n    to: {{workload: service-a, port: {port}}}\n    \

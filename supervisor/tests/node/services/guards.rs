@@ -14,13 +14,16 @@ use crate::names::support::{self, start_echo};
 fn service_never_captures_host_or_address_of_a_rule() {
     let mut fixture = Fixture::start(NodeOptions::default());
     let servers = [fixture.node.addr(80, 5432), fixture.node.addr(70, 7000)].map(|address| start_echo(&address));
+
     // These would lead `tcp.test` and NET.70 to a Service that the caller has a rule for.
     let hostile = service("test/tcp", Some("10.96.0.5"), Vec::new());
     let own = service("t/test", None, vec![fixture.backend("service-a", &[70])]);
     fixture.upsert(vec![hostile, own]);
+
     for (host, port) in [("tcp.test", 5432), ("tcp.test.t.svc.k8s.test", 5432), (&fixture.node.ip(70), 7000)] {
         assert!(fixture.dial(host, port).is_some(), "{host}");
     }
+
     wait_until("the calls reach their hosts", || servers.each_ref().map(|server| server.accepted()) == [2, 1]);
     assert!(fixture.dial("tcp.test", HTTPS_PORT).is_none());
     fixture.node.expect_record(&[("reason", "no_grant"), ("dest_host", "tcp.test")]);
@@ -65,6 +68,7 @@ fn external_name_allows_only_its_own_server_names() {
     let mut fixture = Fixture::start(NodeOptions::default());
     let _server = start_echo(&fixture.node.addr(80, 5432));
     fixture.upsert(vec![external_name("t/db", "tcp.test")]);
+
     for (name, is_allowed) in [("tcp.test", true), ("db", true), ("db.t.svc.k8s.test", true), ("db.t", false)] {
         let mut link = fixture.dial("db", 5432).unwrap();
         let hello = client_hello(name);

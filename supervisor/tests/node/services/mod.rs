@@ -36,6 +36,7 @@ impl Fixture {
         let mut agent = runtime.block_on(async { FakeNodeAgent::start_at(node.dir.path().join("novalet.sock")) });
         let (session, hello) = runtime.block_on(agent.accept());
         assert!(hello.accepts_services);
+
         let mut fixture = Self { node, session, revision: 0, _agent: agent, runtime };
         fixture.send(fake_agent::snapshot(fixture.node.endpoint_messages()));
         fixture.node.wait_serving(&["service-a", "b"]);

@@ -86,10 +86,12 @@ fn pod_names_and_addresses_reach_exactly_that_pod() {
     let mut fixture = Fixture::start(NodeOptions::default());
     let pods = [81, 82].map(|n| fixture.start_pod("service-a", n));
     fixture.upsert(vec![service("t/redis", None, vec![fixture.backend("service-a", &[81, 82])])]);
+
     let names = ["pod-82.redis", "pod-82.redis.t", "pod-82.redis.t.svc", "pod-82.redis.t.svc.k8s.test"];
     for name in names.into_iter().chain([fixture.node.ip(82).as_str()]) {
         assert_eq!(fixture.get(name, HTTPS_PORT, name, ORDER), 200, "{name}");
     }
+
     assert_eq!(served(&pods), [0, 5]);
     (0..6).for_each(|_| assert_eq!(fixture.get("redis", HTTPS_PORT, "redis", ORDER), 200));
     assert!(matches!(served(&pods), [1..=5, 6..=10]));
@@ -104,12 +106,15 @@ fn reaches_service_outside_nova_by_its_cluster_ip() {
     let ip = fixture.node.ip(90);
     let server = start_echo(&fixture.node.addr(90, 5432));
     fixture.upsert(vec![service("other/db", Some(&ip), Vec::new())]);
+
     for name in ["db.other", "db.other.svc.k8s.test", &ip] {
         assert!(fixture.dial(name, 5432).is_some(), "{name}");
     }
+
     wait_until("three connections arrive", || server.accepted() == 3);
     assert!(fixture.dial("db", 5432).is_none(), "a short name stays in the caller's tenant");
     assert!(fixture.dial(&ip, 5433).is_none());
+
     let denial = [("reason", "no_grant"), ("dest_service", "other/db:5433"), ("dest_host", "db.other.svc")];
     fixture.node.expect_record(&denial);
 }
@@ -119,9 +124,11 @@ fn external_name_and_search_domain_lead_to_external_host() {
     let mut fixture = Fixture::start(NodeOptions::default());
     let server = Upstream::http(&fixture.node.addr(80, 8080));
     fixture.upsert(vec![external_name("t/partner", "plain.test")]);
+
     for (dialed, authority) in [("partner", "partner:8080"), ("plain.test.t.svc.k8s.test", "plain.test:8080")] {
         assert_eq!(fixture.get(dialed, 8080, authority, "/"), 200, "{dialed}");
         assert_eq!(header(&server.received().pop().unwrap(), "host").as_deref(), Some("plain.test:8080"));
     }
+
     assert_eq!(fixture.get("partner", 8080, "other-site.test:8080", "/"), 400);
 }

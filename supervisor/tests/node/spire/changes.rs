@@ -69,12 +69,14 @@ fn verifies_jwt_svid_with_agent_keys() {
     let jwt_rule = "
   - {id: tokens, tenant: t, from: {jwt: {issuer: 'spiffe://nova.test', subject: 'spiffe://nova.test/t/t/w/x'}}, to: {workload: service-a, port: edge}, http: {methods: [GET], paths: ['/v1/**']}}
 ";
+
     let options = options(&spire).with_port("{name: edge, port: 9443, target_port: 18080, mode: tls, protocol: http}");
     let node = Node::start_with(options.with_rules(jwt_rule));
     let status_with_token = |token: &str| {
         let request = format!("GET /v1/x HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\n\r\n");
         node.connect_mtls(None, 9443).map(|mut tls| tls.round_trip(request).status)
     };
+
     let mint_token = |path| spire.mint_jwt(path, "spiffe://nova.test/t/t/w/service-a");
     let valid_token = mint_token("/t/t/w/x");
     wait_until("the JWT keys are loaded", || status_with_token(&valid_token).is_ok_and(|status| status == 200));

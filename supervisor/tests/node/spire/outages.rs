@@ -18,10 +18,13 @@ fn keeps_connections_across_agent_restart() {
     let mut established = connect(&node, &x, 21).unwrap();
     let old_certificate = established.server_certificate();
     assert_eq!(get_status(&mut established).unwrap(), 200);
+
     spire.kill_agent();
     assert_eq!(get_status(&mut established).unwrap(), 200);
     assert_eq!(call(&node, &x, 21).unwrap(), 200);
+
     spire.start_agent();
+
     // The restarted agent has lost its keys, so every workload gets a new SVID.
     wait_until_within(RECOVERY_TIMEOUT, "the new SVIDs are active", || {
         assert_eq!(get_status(&mut established).unwrap(), 200);
@@ -36,6 +39,7 @@ fn recovers_after_svid_expires_in_outage() {
     let (mut spire, node) = start_with_spire(SHORT_TTL);
     let x = spire.client_config("/t/t/w/x");
     spire.stop_server();
+
     // A renewal may have been in flight when the server stopped, so read the expiry on every attempt.
     let mut expiry = SystemTime::now() + Duration::from_secs(3600);
     wait_until_within(RECOVERY_TIMEOUT, "the SVID expires", || {
@@ -51,6 +55,7 @@ fn recovers_after_svid_expires_in_outage() {
             }
         }
     });
+
     let reason = || node.endpoint("service-a").unwrap()["reason"].clone();
     wait_until("the endpoint reports the expiry", || reason() == "svid_expired");
     spire.start_server();

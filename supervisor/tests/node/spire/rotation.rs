@@ -48,6 +48,7 @@ fn rotates_under_load_without_failures() {
         outlived: AtomicUsize::new(0),
         stop: AtomicBool::new(false),
     };
+
     let start = Instant::now();
     std::thread::scope(|scope| {
         for (octet, workload) in CALLEES {
@@ -57,11 +58,14 @@ fn rotates_under_load_without_failures() {
             scope.spawn(move || load.request_loop(workload, || load.request_on_new_connection(octet, workload)));
             scope.spawn(move || load.request_loop(workload, || call_from(load.node, POD_X, workload)));
         }
+
         while !load.is_done() && start.elapsed() < TEST_TIMEOUT {
             std::thread::sleep(Duration::from_millis(50));
         }
+
         load.stop.store(true, Ordering::SeqCst);
     });
+
     let rotations = load.rotations();
     let requests = load.requests.load(Ordering::SeqCst);
     let (failures, outlived) = (load.failures.lock().unwrap(), load.outlived.load(Ordering::SeqCst));
@@ -70,6 +74,7 @@ fn rotates_under_load_without_failures() {
         failures.len(),
         start.elapsed().as_secs_f64()
     );
+
     let first_failures = &failures[..failures.len().min(5)];
     assert!(failures.is_empty(), "{} requests failed, starting with: {first_failures:#?}", failures.len());
     assert!(rotations >= MIN_ROTATIONS && requests >= MIN_REQUESTS, "timed out before enough rotations and requests");
@@ -101,11 +106,13 @@ impl LoadState<'_> {
         if id != format!("spiffe://nova.test/t/t/w/{workload}") {
             return Err(io::Error::other(format!("unexpected SPIFFE ID {id}")));
         }
+
         let mut by_callee = self.presented.lock().unwrap();
         let certificates = by_callee.entry(octet).or_default();
         if !certificates.iter().any(|known| known[..] == certificate[..]) {
             certificates.push(certificate.to_vec());
         }
+
         Ok(tls)
     }
 

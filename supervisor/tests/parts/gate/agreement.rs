@@ -14,6 +14,7 @@ fn gate_messages(input: &[u8]) -> (Vec<Bytes>, Option<RejectReason>) {
     let mut gate = request_gate();
     let mut offset = 0;
     let mut bodies = Vec::new();
+
     let mut raw = Vec::new();
     let mut is_chunked = false;
     loop {
@@ -21,8 +22,10 @@ fn gate_messages(input: &[u8]) -> (Vec<Bytes>, Option<RejectReason>) {
             Ok(step) => step,
             Err(rejection) => return (bodies, Some(rejection)),
         };
+
         let released = &input[offset..offset + step.release];
         offset += step.release;
+
         match step.event {
             GateEvent::Request(request_kind) => {
                 raw.clear();
@@ -67,6 +70,7 @@ fn mutated_requests() -> impl Strategy<Value = Vec<u8>> {
         "GET /f HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: foo\r\n\r\n",
         "OPTIONS * HTTP/1.1\r\nHost: a:80\r\n\r\n",
     ];
+
     let byte = prop_oneof![prop::sample::select(b"\r\n\t\0 :;,#/*0159af+-_.%HT\"<`".to_vec()), any::<u8>()];
     let edits = prop::collection::vec((any::<prop::sample::Index>(), 0..3u8, byte), 0..3);
     (prop::collection::vec(prop::sample::select(pool), 1..5), edits)
@@ -80,6 +84,7 @@ async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError>
     let server = TestServer::with_buffer(MessageLimits::default(), 256);
     let (mut read_half, mut write_half) = tokio::io::split(server.client);
     let text = String::from_utf8_lossy(&input).into_owned();
+
     let writer = tokio::spawn(async move {
         for chunk in input.chunks(write_size) {
             // The server may close early after a rejection.
@@ -90,6 +95,7 @@ async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError>
         }
         write_half
     });
+
     let mut output = String::new();
     let mut buffer = [0; 4096];
     while rejection.is_some() || output.matches("\r\n\r\nfine").count() < expected.len() {
@@ -101,9 +107,11 @@ async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError>
         }
         output.push_str(&String::from_utf8_lossy(&buffer[..read]));
     }
+
     let write_half = writer.await.unwrap();
     drop(read_half.unsplit(write_half));
     let _ = timeout(TEST_TIMEOUT, server.task).await.unwrap();
+
     let received: Vec<_> = server.requests.lock().unwrap().iter().filter_map(|(_, _, body)| body.clone()).collect();
     let closes = text.contains("HTTP/1.0") || text.to_lowercase().contains("close");
     if !closes {
@@ -115,6 +123,7 @@ async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError>
             prop_assert!(output.contains("HTTP/1.1 400 Bad Request\r\n"), "{:?} {:?}", text, output);
         }
     }
+
     prop_assert_eq!(server.handle.outbound_rejection(), None);
     Ok(())
 }

@@ -32,6 +32,7 @@ fn ignores_input_fragmentation() {
             let actual = feed_in_chunks(request_gate(), sample.as_bytes(), chunk_size);
             assert_eq!(actual, expected, "{sample:?} in chunks of {chunk_size}");
         }
+
         for offset in 1..sample.len() {
             let mut gate = request_gate();
             let first = gate.feed(&sample.as_bytes()[..offset]);

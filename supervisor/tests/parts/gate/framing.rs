@@ -41,12 +41,15 @@ fn accepts_only_plain_chunked_encoding() {
         let input = format!("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding:{value}\r\n\r\n0\r\n\r\n");
         assert_rejected(&input, RejectReason::BadTransferEncoding);
     }
+
     for value in ["chunked", " chunked ", "\tchunked\t", "  Chunked"] {
         assert_accepted(&format!("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding:{value}\r\n\r\n0\r\n\r\n"), 1);
     }
+
     let duplicate = "Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n";
     let input = format!("POST / HTTP/1.1\r\nHost: a\r\n{duplicate}\r\n0\r\n\r\n");
     assert_rejected(&input, RejectReason::BadTransferEncoding);
+
     let http10 = "POST / HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n";
     assert_rejected(http10, RejectReason::BadTransferEncoding);
 }
@@ -78,9 +81,11 @@ fn rejects_bare_lf_and_cr() {
     assert_rejected("GET / HTTP/1.1\r\r\nHost: a\r\n\r\n", RejectReason::BareCr);
     assert_rejected("GET / HTTP/1.1\r\nHost: a\r\n\r\r\n", RejectReason::BareCr);
     assert_rejected("GET /\rx HTTP/1.1\r\nHost: a\r\n\r\n", RejectReason::BareCr);
+
     for body in ["5\nhello\r\n0\r\n\r\n", "5\r\nhello\r\n0\n\r\n"] {
         assert_body_rejected(CHUNKED_HEAD, body, RejectReason::BareLf);
     }
+
     assert_body_rejected(CHUNKED_HEAD, "0\r\n\n", RejectReason::BareLf);
     assert_body_rejected(CHUNKED_HEAD, "0\r\nX: y\n\r\n", RejectReason::BareLf);
     assert_body_rejected(CHUNKED_HEAD, "0\r\nX: \ry\r\n\r\n", RejectReason::BareCr);
@@ -127,6 +132,7 @@ fn rejects_malformed_content_length() {
         let input = format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {value}\r\n\r\n");
         assert_rejected(&input, RejectReason::BadContentLength);
     }
+
     assert_accepted("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n", 1);
     for value in ["5", " 5 ", "\t5\t", "   5"] {
         assert_accepted(&format!("POST / HTTP/1.1\r\nHost: a\r\ncontent-length:{value}\r\n\r\nhello"), 1);
@@ -151,6 +157,7 @@ fn rejects_malformed_chunks() {
     ] {
         assert_body_rejected(CHUNKED_HEAD, body, RejectReason::BadChunk);
     }
+
     assert_body_rejected(CHUNKED_HEAD, "5;a\nhello\r\n0\r\n\r\n", RejectReason::BadChunk);
     assert_accepted(&format!("{CHUNKED_HEAD}5\r\nhello\r\nA\r\n0123456789\r\n0\r\n\r\n"), 1);
 }

@@ -21,6 +21,7 @@ async fn send_requests(
     let handle = io.handle();
     let (mut sender, conn) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await.unwrap();
     tokio::spawn(conn);
+
     tokio::spawn(async move {
         for raw_response in responses {
             skip_head(&mut app).await;
@@ -32,6 +33,7 @@ async fn send_requests(
         // Keep the connection open until the client closes it.
         let _ = app.read_u8().await;
     });
+
     let mut results = Vec::new();
     for request in requests {
         let result = async {
@@ -42,6 +44,7 @@ async fn send_requests(
         };
         results.push(timeout(TEST_TIMEOUT, result).await.unwrap());
     }
+
     (results, handle)
 }
 
@@ -91,6 +94,7 @@ async fn reuses_connection_for_head_and_get() {
         "HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n",
         "HTTP/1.1 204 No Content\r\n\r\n",
     ];
+
     let (results, handle) = send_requests(requests.into(), responses).await;
     let bodies: Vec<_> = results.into_iter().map(|result| result.unwrap().1).collect();
     assert_eq!(bodies, ["", "hi", ""]);
@@ -123,16 +127,19 @@ async fn preserves_bytes_sent_with_101() {
     let mut upgrade = request(Method::GET);
     upgrade.headers_mut().insert(header::CONNECTION, "upgrade".parse().unwrap());
     upgrade.headers_mut().insert(header::UPGRADE, "websocket".parse().unwrap());
+
     let respond = async {
         skip_head(&mut app).await;
         let switching_protocols =
             "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nframe\n";
         app.write_all(switching_protocols.as_bytes()).await.unwrap();
     };
+
     let (response, ()) =
         timeout(TEST_TIMEOUT, async { tokio::join!(sender.send_request(upgrade), respond) }).await.unwrap();
     let mut response = response.unwrap();
     assert_eq!(response.status(), StatusCode::SWITCHING_PROTOCOLS);
+
     let upgraded = hyper::upgrade::on(&mut response).await.unwrap();
     let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().unwrap();
     let (_stream, early) = parts.io.into_inner().into_parts();

@@ -21,12 +21,14 @@ use super::server::{TEST_TIMEOUT, TestServer, get};
 async fn withholds_partial_head() {
     let (mut client, stream) = duplex(1024);
     let mut io = GatedIo::server(stream, MessageLimits::default());
+
     let mut buffer = [0; 1024];
     let head = get("/a");
     for byte in &head.as_bytes()[..head.len() - 1] {
         client.write_all(&[*byte]).await.unwrap();
         assert!(io.read(&mut buffer).now_or_never().is_none());
     }
+
     client.write_all(b"\n").await.unwrap();
     let read = io.read(&mut buffer).await.unwrap();
     assert_eq!(&buffer[..read], head.as_bytes());
@@ -38,10 +40,12 @@ async fn supports_single_byte_reads() {
     let mut io = GatedIo::server(stream, MessageLimits::default());
     let input = format!("{}POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello", get("/a"));
     client.write_all(input.as_bytes()).await.unwrap();
+
     let mut received = Vec::new();
     while received.len() < input.len() {
         received.push(io.read_u8().await.unwrap());
     }
+
     assert_eq!(received, input.as_bytes());
 }
 
@@ -49,10 +53,12 @@ async fn supports_single_byte_reads() {
 async fn stops_pipeline_at_malformed_request() {
     let mut server = TestServer::start(MessageLimits::default());
     server.send(format!("{}GET /bad HTTP/1.1\nHost: a\n\n{}", get("/slow"), get("/third"))).await;
+
     // The gate reads the malformed request while the first response is still pending.
     while server.handle.rejection().is_none() {
         tokio::task::yield_now().await;
     }
+
     server.release_slow.notify_one();
     let text = server.read_to_end().await;
     assert_eq!(text.matches("HTTP/1.1 200 OK\r\n").count(), 1, "{text}");
@@ -75,6 +81,7 @@ async fn rejects_first_request_with_400_or_431() {
         assert!(text.contains(status) && text.contains("connection: close\r\n"), "{text}");
         assert!(text.contains("application/problem+json"), "{text}");
         assert_eq!((server.paths().len(), server.handle.rejection()), (0, Some(reason)));
+
         drop(server.client);
         timeout(TEST_TIMEOUT, server.task).await.unwrap().unwrap().unwrap();
     }
@@ -103,6 +110,7 @@ async fn head_timeout_ignores_idle_connection() {
         server.send(get("/a")).await;
         server.read_until("fine").await;
     }
+
     assert_eq!(server.handle.rejection(), None);
 }
 
@@ -133,6 +141,7 @@ async fn tunnels_early_connect_payload() {
     server.send("CONNECT a.test:443 HTTP/1.1\r\n\r\nGET \0\n\n").await;
     let text = server.read_until("GET \0\n\n").await;
     assert!(text.starts_with("HTTP/1.1 200 OK\r\n") && text.ends_with("\r\n\r\nGET \0\n\n"), "{text:?}");
+
     server.send("\n\r\0 more").await;
     server.read_until("\n\r\0 more").await;
     server.client.shutdown().await.unwrap();
@@ -156,10 +165,12 @@ async fn resumes_http_after_declined_upgrade() {
     let upgrade =
         "POST /plain HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: foo\r\nContent-Length: 2\r\n\r\nhi";
     server.send(format!("{upgrade}{}", get("/next"))).await;
+
     let mut text = server.read_until("fine").await;
     while text.matches("fine").count() < 2 {
         text.push_str(&server.read_until("fine").await);
     }
+
     assert_eq!(server.paths(), ["/plain", "/next"]);
 }
 
@@ -262,14 +273,17 @@ async fn send_all(parts: &[&[u8]]) -> io::Result<String> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let mut client = tokio::net::TcpStream::connect(listener.local_addr()?).await?;
     let (stream, _) = listener.accept().await?;
+
     // Responds without reading the body, as a denial does.
     let service = service_fn(|_| async { Ok::<_, Infallible>(Response::new(Full::<Bytes>::default())) });
     let io = TokioIo::new(GatedIo::server(stream, MessageLimits::default()));
     tokio::spawn(hyper::server::conn::http1::Builder::new().serve_connection(io, service).with_upgrades());
+
     for chunk in parts {
         client.write_all(chunk).await?;
         tokio::task::yield_now().await;
     }
+
     let mut text = String::new();
     timeout(TEST_TIMEOUT, client.read_to_string(&mut text)).await.unwrap()?;
     Ok(text)

@@ -10,6 +10,7 @@ type Outcome = (Vec<u8>, usize, usize, Option<RejectReason>);
 pub(crate) fn feed_in_chunks(mut gate: Gate, input: &[u8], chunk_size: usize) -> Outcome {
     let mut buffered = Vec::new();
     let mut released = Vec::new();
+
     let mut heads = 0;
     let mut completed = 0;
     for chunk in input.chunks(chunk_size.max(1)) {
@@ -18,10 +19,12 @@ pub(crate) fn feed_in_chunks(mut gate: Gate, input: &[u8], chunk_size: usize) ->
         released.extend(buffered.drain(..release));
         heads = heads + new_heads;
         completed = completed + new_messages;
+
         if rejection.is_some() {
             return (released, heads, completed, rejection);
         }
     }
+
     (released, heads, completed, None)
 }
 
@@ -71,5 +74,6 @@ pub(crate) fn mutate(text: String, edits: Vec<(Index, u8, u8)>) -> Vec<u8> {
             _ => drop(bytes.remove(position)),
         }
     }
+
     bytes
 }

@@ -26,6 +26,7 @@ fn body_on_get_prevents_reuse() {
         }
         assert_accepted(&format!("{method} / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n"), 1);
     }
+
     for framed in framings {
         assert_rejected(&format!("TRACE / HTTP/1.1\r\nHost: a\r\n{framed}"), RejectReason::UnexpectedBody);
         let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n";
@@ -48,6 +49,7 @@ fn rejects_malformed_request_lines() {
     for line in ["GET  / HTTP/1.1", " GET / HTTP/1.1", "GET", "G(T / HTTP/1.1", "GET/HTTP/1.1"] {
         assert_rejected(&format!("{line}\r\nHost: a\r\n\r\n"), RejectReason::BadRequestLine);
     }
+
     assert_rejected("GET /a b HTTP/1.1\r\nHost: a\r\n\r\n", RejectReason::BadVersion);
     assert_rejected("GET\t/ HTTP/1.1\r\nHost: a\r\n\r\n", RejectReason::BadRequestLine);
     assert_rejected(&format!("{} / HTTP/1.1\r\nHost: a\r\n\r\n", "M".repeat(33)), RejectReason::BadRequestLine);

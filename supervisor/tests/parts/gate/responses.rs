@@ -22,14 +22,19 @@ fn rejects_ambiguous_response_framing() {
     let ok = "HTTP/1.1 200 OK\r\n";
     let both = format!("{ok}Content-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
     assert_response_rejected(Method::GET, &both, RejectReason::LengthAndChunked);
+
     let both = format!("{ok}Transfer-Encoding: chunked\r\nContent-Length: 3\r\n\r\n0\r\n\r\n");
     assert_response_rejected(Method::GET, &both, RejectReason::LengthAndChunked);
+
     let duplicate = format!("{ok}Content-Length: 3\r\nContent-Length: 3\r\n\r\nabc");
     assert_response_rejected(Method::GET, &duplicate, RejectReason::DuplicateContentLength);
+
     let input = format!("{ok}Content-Length: 3, 3\r\n\r\nabc");
     assert_response_rejected(Method::GET, &input, RejectReason::BadContentLength);
+
     let input = format!("{ok}Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n");
     assert_response_rejected(Method::GET, &input, RejectReason::BadTransferEncoding);
+
     // The gate forwards a 204 that announces a body, but never the body.
     for header in ["Content-Length: 3", "Transfer-Encoding: chunked"] {
         let head = format!("HTTP/1.1 204 No Content\r\n{header}\r\n\r\n");
@@ -84,6 +89,7 @@ fn validates_status_line() {
         let input = format!("{line}\r\nContent-Length: 0\r\n\r\n");
         assert_response_rejected(Method::GET, &input, RejectReason::BadStatusLine);
     }
+
     assert_response_rejected(Method::GET, "ICY 200 OK\r\n\r\n", RejectReason::BadVersion);
     assert_response_rejected(Method::GET, "HTTP/2.0 200 OK\r\n\r\n", RejectReason::BadVersion);
     assert_response_rejected(Method::GET, "HTTP/1.1 200 OK\nContent-Length: 0\n\n", RejectReason::BareLf);

@@ -75,6 +75,7 @@ impl TestServer {
             assert!(read > 0, "closed before {text:?}: {received:?}");
             received.push_str(&String::from_utf8_lossy(&buf[..read]));
         }
+
         received
     }
 
@@ -94,10 +95,12 @@ async fn handle_request(
     if head.uri.path() == "/slow" {
         release_slow.notified().await;
     }
+
     let body = body.collect().await.map(http_body_util::Collected::to_bytes).ok();
     let failed = body.is_none();
     let target = head.uri.to_string();
     requests.lock().unwrap().push((head.method.clone(), target.clone(), body));
+
     let mut response = Response::new(Full::new(Bytes::from_static(b"fine")));
     if failed {
         *response.status_mut() = gate.rejection().map_or(StatusCode::BAD_GATEWAY, RejectReason::status);
@@ -115,6 +118,7 @@ async fn handle_request(
     } else {
         tokio::spawn(close_gracefully(upgrade));
     }
+
     Ok(response)
 }
 
@@ -132,6 +136,7 @@ async fn echo(upgrade: hyper::upgrade::OnUpgrade) {
     let upgraded = upgrade.await.unwrap();
     let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().unwrap();
     assert!(parts.read_buf.is_empty(), "hyper consumed tunnel bytes");
+
     let (mut stream, early) = parts.io.into_inner().into_parts();
     stream.write_all(&early).await.unwrap();
     let (mut reader, mut writer) = tokio::io::split(stream);

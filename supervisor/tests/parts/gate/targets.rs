@@ -70,13 +70,17 @@ fn holds_bytes_during_pending_connect() {
     let head = b"CONNECT a:1 HTTP/1.1\r\n\r\n";
     let input = [&head[..], b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"].concat();
     assert_eq!(feed_requests(&input), (head.to_vec(), 1, 1, None));
+
     let mut gate = request_gate();
     assert_eq!(gate.feed(&input).release, head.len());
     assert!(gate.is_held());
+
     gate.switch_to_raw();
     assert_eq!(gate.feed(&input[head.len()..]).release, input.len() - head.len());
+
     let mut gate = request_gate();
     assert_eq!(gate.feed(&input).release, head.len());
+
     gate.close();
     assert_eq!(gate.feed(&input[head.len()..]), FeedProgress { release: 0, heads: 0, messages: 0, rejection: None });
 }

@@ -45,6 +45,7 @@ impl GuestAcceptor {
                 tokio::spawn(identify(cid, socket, Arc::clone(&table), sender.clone()));
             }
         });
+
         Ok(Self { receiver, held: Vec::new() })
     }
 
@@ -100,6 +101,7 @@ async fn identify(
         (Some(spec), Ok(stream)) => receive(stream, spec.guest.boot_token).await,
         _ => Err(ReceiveHelloError::Invalid),
     };
+
     let workload = endpoint.map(|spec| spec.workload.id.to_string());
     // Fails only after the checks have finished.
     let _ = sender.send(GuestConnection { cid, workload, hello, elapsed: start.elapsed() });

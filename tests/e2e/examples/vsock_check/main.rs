@@ -81,10 +81,12 @@ impl Reporter {
         let outcome = outcome.unwrap_or_else(|_| bail!("timed out after {CHECK_TIMEOUT:?}"));
         self.checks += 1;
         self.failed += usize::from(outcome.is_err());
+
         let (ok, detail) = match outcome {
             Ok(detail) => (true, detail),
             Err(error) => (false, format!("{error:#}")),
         };
+
         let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
         println!("{}", serde_json::json!({"check": name, "ok": ok, "detail": detail, "ms": ms}));
     }

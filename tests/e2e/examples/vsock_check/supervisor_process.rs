@@ -38,10 +38,12 @@ pub(super) async fn checks(report: &mut Reporter, fixture: &Fixture) {
 async fn closes_unknown_cid(fixture: &Fixture) -> CheckResult {
     let mut supervisor = start(fixture)?;
     wait_until_serving(&mut supervisor).await?;
+
     // From the endpoint's own CID, this presence connection would stay open.
     let presence = hello(HelloKind::Presence, fixture.service_a.guest.boot_token, "");
     let dialled = Instant::now();
     let mut guest = VsockStream::connect(VsockAddr::new(CID_X, PORT)).await.context("failed to connect")?;
+
     // Fails if the supervisor has already closed the connection.
     let _ = guest.write_all(&presence).await;
     expect_closed(&mut guest).await?;
@@ -57,10 +59,12 @@ async fn wait_until_serving(supervisor: &mut Child) -> anyhow::Result<()> {
         if ["egress only", "serving"].contains(&stage.as_str()) {
             return Ok(());
         }
+
         let exited = supervisor.try_wait()?.is_some();
         if exited || start.elapsed() > STARTUP_TIMEOUT {
             bail!("the supervisor is not serving ({stage}): {}", fs::read_to_string(log_path())?);
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -88,19 +92,23 @@ async fn expect_closed(guest: &mut VsockStream) -> anyhow::Result<()> {
 fn start(fixture: &Fixture) -> anyhow::Result<Child> {
     let dir = Path::new(DIR);
     fs::DirBuilder::new().mode(0o700).create(dir)?;
+
     let token = hex::encode(fixture.service_a.guest.boot_token.0);
     let endpoints = format!(
         "endpoints:\n  - {{workload_id: service-a, tenant: t, pod_uid: pod-a, generation: 1, workload_ip: 127.0.0.21, \
          backend: {{vsock_cid: {CID_SERVICE_A}}}, ports: [], state: ready, boot_token: {token}}}\n"
     );
+
     publish(dir, &endpoints)?;
     fs::write(dir.join("endpoints.yaml"), endpoints)?;
+
     let config = format!(
         "[node]\nid = \"node-1\"\nmode = \"dev\"\nworkers = 1\n[endpoints]\nfile = \"endpoints.yaml\"\n\
          [policy]\nbundle = \"bundle.tar.gz\"\nkeys = \"keys.json\"\nstore = \"store\"\n[identity]\nsource = \"dev\"\n\
          [guests]\nroot = \"guests\"\nvsock = true\nhost_port = {PORT}\n[routes]\nmode = \"none\"\n\
          [audit]\nfile = \"audit.jsonl\"\n[admin]\nsocket = \"admin.sock\"\n"
     );
+
     fs::write(dir.join("supervisor.toml"), config)?;
     let out = fs::File::create(log_path())?;
     Command::new("/nova/nova-supervisor")
@@ -123,6 +131,7 @@ fn publish(dir: &Path, endpoints: &str) -> anyhow::Result<()> {
         now: SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
         expires_in: 3600,
     };
+
     let rules = SourceText { file: "rules.yaml", text: "rules: []\n" };
     let workloads = SourceText { file: "endpoints.yaml", text: endpoints };
     let options = CompileOptions { node: "node-1".into(), lab: true };

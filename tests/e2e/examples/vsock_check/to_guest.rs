@@ -74,10 +74,12 @@ async fn echo(fixture: &Fixture) -> CheckResult {
     let sent: Vec<u8> = (0..=250).cycle().take(TRANSFER_LEN).collect();
     let mut received = Vec::with_capacity(TRANSFER_LEN + 8);
     let start = Instant::now();
+
     let send = async {
         write.write_all(&sent).await?;
         write.shutdown().await
     };
+
     tokio::try_join!(send, read.read_to_end(&mut received))?;
     let count = received.split_off(TRANSFER_LEN.min(received.len()));
     ensure!(received == sent, "echoed data differs ({} bytes received)", received.len());
@@ -101,13 +103,16 @@ async fn burst(fixture: &Fixture) -> CheckResult {
         let spec = fixture.x.clone();
         dials.spawn(async move { connector_for(GUEST_PORT).open(&spec, &PortTarget::Tcp(ECHO)).await });
     }
+
     let mut streams = Vec::new();
     while let Some(opened) = dials.join_next().await {
         streams.push(opened?.with_context(|| format!("after {} successful connections", streams.len()))?);
     }
+
     for stream in &mut streams {
         expect_greeting(stream).await?;
     }
+
     Ok(format!("{} connections", streams.len()))
 }
 
@@ -149,16 +154,20 @@ async fn init_rejects_non_host_config(fixture: &Fixture) -> CheckResult {
         .kill_on_drop(true)
         .spawn()
         .context("failed to start nova-init in service mode")?;
+
     let mut stderr_lines = BufReader::new(init.stderr.take().context("stderr is not piped")?).lines();
     let first_line = stderr_lines.next_line().await?.context("nova-init exited")?;
     ensure!(first_line.contains("waiting for configuration"), "unexpected first log line {first_line:?}");
+
     let config = serde_json::json!({
         "workload": "x", "workload_ip": "10.64.3.11", "boot_token": hex::encode(fixture.x.guest.boot_token.0),
         "link": {"vsock": {"host_cid": 2}}, "host_ports": [UNUSED_PORT], "guest_port": STRICT_PORT, "framed": false,
         "proxy_port": 3129, "relay_uid": 64001, "on_exit": "exit",
     });
+
     let config = config.to_string();
     let mut stream = VsockStream::connect(VsockAddr::new(CID_X, CONFIG_PORT)).await.context("failed to connect")?;
+
     // The peer may close the connection before the write completes.
     let _ = stream.write_all(&[&encode_header(config.len())?[..], config.as_bytes()].concat()).await;
     let mut response = Vec::new();
@@ -173,12 +182,14 @@ async fn start_strict_relay(spec: &EndpointSpec) -> anyhow::Result<Child> {
         "boot_token": hex::encode(spec.guest.boot_token.0), "link": {"vsock": {"host_cid": 2}}, "host_ports": [UNUSED_PORT],
         "guest_port": STRICT_PORT, "framed": false, "proxy_port": 3129, "ingress": [{"tcp": ECHO}],
     });
+
     let mut relay = Command::new("/nova/nova-relay")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
         .context("failed to start the second relay")?;
+
     relay.stdin.take().context("stdin is not piped")?.write_all(config.to_string().as_bytes()).await?;
     let mut ready = [0; 6];
     let stdout = relay.stdout.as_mut().context("stdout is not piped")?;

@@ -47,6 +47,7 @@ impl Client {
                 open.push(client??);
             }
         }
+
         Ok(open)
     }
 
@@ -77,6 +78,7 @@ impl Client {
     pub(super) async fn start_request(&mut self, request: &str) -> anyhow::Result<(u16, usize)> {
         self.stream.write_all(request.as_bytes()).await?;
         self.stream.flush().await?;
+
         let mut filled = 0;
         let end = loop {
             filled += read(&mut self.stream, &mut self.buffer[filled..]).await?;
@@ -85,6 +87,7 @@ impl Client {
             }
             ensure!(filled < self.buffer.len(), "response head is too large");
         };
+
         let (status, length) = parse_head(std::str::from_utf8(&self.buffer[..end])?)?;
         let remaining = length.checked_sub(filled - end).context("unexpected data after the response")?;
         Ok((status, remaining))

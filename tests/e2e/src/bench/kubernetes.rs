@@ -61,6 +61,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     populate(&cluster, nodes, namespaces)?;
     let mut observer = Observer { cluster: &cluster, writes: watch_node_configs(&cluster)?, cpu_seconds: 0.0 };
     cluster.start_controller(0, &[])?;
+
     let start = cluster.path("/run/controller-0.pid").metadata()?.modified()?;
     let mut rows = vec![observer.measure("cold start", start, nodes)?];
     let policies = format!("{API}/namespaces/team-0/policies");
@@ -73,6 +74,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         cluster.request(method, &path, object.as_ref())?;
         rows.push(observer.measure(step, start, 1)?);
     }
+
     let workloads = namespaces * WORKLOADS;
     let pods = namespaces * WORKLOADS * REPLICAS;
     if args.json {
@@ -83,6 +85,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         println!("{nodes} nodes, {pods} pods, {workloads} workloads, {rules} rules, {namespaces} namespaces.");
         println!("The controller, the API server and etcd share {cores} cores.\n\n{}", table(&rows));
     }
+
     Ok(())
 }
 
@@ -91,16 +94,19 @@ impl Observer<'_> {
         let writes = (0..min_writes).map(|_| self.writes.recv_timeout(WRITE_TIMEOUT)).collect::<Result<Vec<_>, _>>();
         let mut writes = writes.with_context(|| self.cluster.log("controller-0"))?;
         let before = self.cpu_seconds;
+
         loop {
             let last = self.cpu_seconds;
             let count = writes.len();
             std::thread::sleep(IDLE_INTERVAL);
             self.cpu_seconds = self.read_cpu_seconds()?;
             writes.extend(self.writes.try_iter());
+
             if writes.len() == count && self.cpu_seconds - last < IDLE_INTERVAL.as_secs_f64() / 50.0 {
                 break;
             }
         }
+
         let status = self.read_proc("status")?;
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
         Ok(Row {
@@ -137,6 +143,7 @@ fn watch_node_configs(cluster: &Cluster) -> anyhow::Result<Receiver<SystemTime>>
                "https://10.88.0.1:6443{API}/nodeconfigs?watch=1&includeObject=None&resourceVersion=$version")
            done"#
     );
+
     let mut watch = cluster.command("bash").args(["-c", &script]).stdout(Stdio::piped()).spawn()?;
     let lines = BufReader::new(watch.stdout.take().context("no pipe")?).lines();
     let (sender, receiver) = mpsc::channel();
@@ -144,22 +151,26 @@ fn watch_node_configs(cluster: &Cluster) -> anyhow::Result<Receiver<SystemTime>>
         let _ = lines.map_while(Result::ok).try_for_each(|_| sender.send(SystemTime::now()));
         watch.wait()
     });
+
     Ok(receiver)
 }
 
 fn populate(cluster: &Cluster, nodes: usize, namespaces: usize) -> anyhow::Result<()> {
     cluster.install_chart("--set runc.enabled=true")?;
+
     // The pods are created before the controller starts, in the form that its webhook would give them.
     cluster.kubectl("delete mutatingwebhookconfiguration nova")?;
     let create = |options: &str, items: Vec<Value>| {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string();
         cluster.kubectl_input(&format!("create --validate=false --filename=- {options}"), &list).map(drop)
     };
+
     create("", (0..nodes).map(|node| object("v1", "Node", None, &format!("node-{node}"), Value::Null)).collect())?;
     let mut probe = pod(0, 0, 0, 0);
     probe["metadata"]["namespace"] = json!("default");
     probe["spec"]["serviceAccountName"] = json!("default");
     wait_until("the webhook is gone", || create("--dry-run=server", vec![probe.clone()]))?;
+
     std::thread::scope(|scope| {
         let load = |first| (first..namespaces).step_by(LOADERS).try_for_each(|team| create("", namespace(team, nodes)));
         let loaders: Vec<_> = (0..LOADERS).map(|first| scope.spawn(move || load(first))).collect();
@@ -178,6 +189,7 @@ fn namespace(team: usize, nodes: usize) -> Vec<Value> {
             let to = json!({"workload": format!("app-{}", (app + offset) % WORKLOADS), "port": "http"});
             json!({"from": {"workload": name}, "to": to, "http": {"methods": ["GET", "POST"], "paths": ["/v1/**", "/health"]}})
         };
+
         let external = json!({"from": {"workload": name}, "to": {"external": "api.example.com", "port": 443}});
         let service =
             json!({"clusterIP": "None", "selector": {"app": name}, "ports": [{"port": 80, "targetPort": "http"}]});
@@ -187,6 +199,7 @@ fn namespace(team: usize, nodes: usize) -> Vec<Value> {
         let first = (team * WORKLOADS + app) * REPLICAS;
         objects.extend((0..REPLICAS).map(|replica| pod(team, app, replica, (first + replica) % nodes)));
     }
+
     objects
 }
 
@@ -195,6 +208,7 @@ fn pod(team: usize, app: usize, replica: usize, node: usize) -> Value {
         "nodeName": format!("node-{node}"), "runtimeClassName": "nova-runc", "serviceAccountName": format!("app-{app}"),
         "containers": [{"name": "app", "image": "app", "ports": [{"name": "http", "containerPort": 8080}]}],
     });
+
     let mut pod = object("v1", "Pod", Some(team), &format!("app-{app}-{replica}"), spec);
     pod["metadata"]["labels"] = json!({"app": format!("app-{app}"), "tier": "app"});
     pod["metadata"]["annotations"] = json!({"required-plugins.noderesource.dev/pod": r#"["nova"]"#});
@@ -210,10 +224,12 @@ fn table(rows: &[Row]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN);
     table.set_header(["step", "last bundle s", "nodes", "CPU s", "peak MiB"]);
+
     for Row { step, seconds, node_configs, cpu_seconds, peak_rss_mib } in rows {
         let numbers = [format!("{seconds:.2}"), node_configs.to_string(), format!("{cpu_seconds:.2}")];
         table.add_row([(*step).to_owned()].into_iter().chain(numbers).chain([format!("{peak_rss_mib:.0}")]));
     }
+
     table.column_iter_mut().skip(1).for_each(|column| column.set_cell_alignment(CellAlignment::Right));
     table
 }

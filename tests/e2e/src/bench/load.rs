@@ -55,26 +55,31 @@ pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
         let start = *warm.get_or_init(|| Instant::now() + WARM_UP);
         Window { start, end: start + duration }
     };
+
     let (senders, mut schedules): (Vec<_>, Vec<_>) = (0..row.connections).map(|_| unbounded_channel()).unzip();
     std::thread::scope(|scope| {
         let threads: [_; LOAD_THREADS] = std::array::from_fn(|thread| {
             let share = schedules.drain(..(row.connections + thread) / LOAD_THREADS).collect();
             scope.spawn(move || block_on(drive(row, share, wait_for_window)))
         });
+
         let window = wait_for_window();
         if let Pattern::FixedRate(rate) = row.pattern {
             scope.spawn(move || pace(rate, &senders, window));
         }
+
         sleep_until(window.start);
         let proxy = CpuTimer::start(&[row.proxy.pid])?;
         let relays = CpuTimer::start(&row.proxy.relay_pids)?;
         sleep_until(window.end);
         let proxy = proxy.cores()?;
         let relays = relays.cores()?;
+
         let mut total = Stats::default();
         for thread in threads {
             total.merge(thread.join().map_err(|_| anyhow!("load generator thread panicked"))??);
         }
+
         total.into_sample(duration, proxy, relays)
     })
 }
@@ -91,6 +96,7 @@ pub(super) fn check_enforcement(row: &Row) -> anyhow::Result<()> {
             let status = send(&row.target).await.context("allowed request failed")?;
             ensure!(status == 200, "allowed request got status {status}");
         }
+
         for (target, denial) in &row.denied {
             match (send(target).await, denial) {
                 (Ok(403), Denial::ForbiddenOrClosed) | (Err(_), _) => {}
@@ -99,6 +105,7 @@ pub(super) fn check_enforcement(row: &Row) -> anyhow::Result<()> {
                 }
             }
         }
+
         Ok(())
     })
 }
@@ -121,6 +128,7 @@ fn sleep_until(deadline: Instant) {
 async fn drive(row: &Row, schedules: Vec<Schedule>, wait_for_window: impl Fn() -> Window) -> anyhow::Result<Stats> {
     let is_persistent = matches!(row.pattern, Pattern::KeepAlive | Pattern::FixedRate(_));
     let clients = Client::connect_many(&row.target, if is_persistent { schedules.len() } else { 0 }).await;
+
     // The other threads wait for this call, even after an error.
     let window = wait_for_window();
     let mut clients = clients?;
@@ -135,10 +143,12 @@ async fn drive(row: &Row, schedules: Vec<Schedule>, wait_for_window: impl Fn() -
             tasks.spawn(run_client(row.clone(), clients.pop(), schedule, window));
         }
     }
+
     let mut total = Stats::default();
     while let Some(stats) = tasks.join_next().await {
         total.merge(stats?);
     }
+
     Ok(total)
 }
 
@@ -151,6 +161,7 @@ async fn run_grpc_stream(mut client: GrpcClient, window: Window) -> Stats {
             Err(error) => stats.back_off(error).await,
         }
     }
+
     stats
 }
 
@@ -179,10 +190,12 @@ async fn run_connection(
         Some(client) => client,
         None => Client::connect(target).await?,
     };
+
     let mut remaining = 0;
     if *pattern == Pattern::Upload {
         client.send_head(&target.request).await?;
     }
+
     while started < window.end || !schedule.is_empty() {
         match pattern {
             Pattern::FixedRate(_) => {
@@ -206,12 +219,15 @@ async fn run_connection(
             Pattern::Upload => with_timeout(client.send_body(LARGE_BODY_LEN)).await?,
             _ => client.request(target).await?,
         }
+
         stats.record(started, window);
         if *pattern == Pattern::ConnectionPerRequest {
             break;
         }
+
         started = Instant::now();
     }
+
     Ok(())
 }
 
@@ -241,8 +257,10 @@ impl Stats {
         if let Some(error) = &self.last_error {
             eprintln!("  {} errors, such as: {error:#}", self.errors);
         }
+
         let count = self.latencies.len();
         ensure!(count > 0, "no request succeeded");
+
         self.latencies.sort_unstable();
         let percentile_ms = |percent: usize| self.latencies[count * percent / 100].as_secs_f64() * 1e3;
         let rate = count as f64 / duration.as_secs_f64();
@@ -252,6 +270,7 @@ impl Stats {
             (Metric::P99Ms, percentile_ms(99)),
             (Metric::CpuUs, proxy_cores * 1e6 / rate),
         ];
+
         values.extend((relay_cores > 0.0).then_some((Metric::TotalUs, (proxy_cores + relay_cores) * 1e6 / rate)));
         values.extend((self.errors > 0).then_some((Metric::Errors, self.errors.into())));
         Ok(Sample { count, values })
@@ -273,9 +292,11 @@ mod tests {
             upstream.serve().unwrap();
             addr
         };
+
         let addr = std::thread::spawn(listen).join().unwrap();
         let target = Target::new(Transport::Tcp(addr), &request_head("GET /", "app"));
         let row = Row { pattern: Pattern::FixedRate(100), ..Row::new("", "", &Proxy::default(), target, Vec::new()) };
+
         // The client starts long after the window has ended, as after a stall.
         let stall = Duration::from_secs(5);
         let end = Instant::now() - stall;

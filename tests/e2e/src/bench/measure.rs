@@ -21,6 +21,7 @@ pub(super) fn under_load(args: &Args, rows: impl IntoIterator<Item = Row>) -> an
         load::check_enforcement(row).context(row.name)?;
         table.versions.insert(row.proxy.version.clone());
     }
+
     for round in 1..=args.rounds.get() {
         for row in &rows {
             let label = label(row.name, row.parameter);
@@ -32,9 +33,11 @@ pub(super) fn under_load(args: &Args, rows: impl IntoIterator<Item = Row>) -> an
         // A drift in the machine's speed must not always favour the same row.
         rows.reverse();
     }
+
     for row in &rows {
         table.compare(row.name, row.parameter, row.baseline, Metric::CpuUs);
     }
+
     Ok(table)
 }
 
@@ -57,10 +60,12 @@ pub(super) fn idle_memory<T>(
         selected.retain(|row| args.selects_row(row.name, None));
         block_on(idle_round(&selected, count, &mut table))?;
     }
+
     for row in selected {
         table.compare(row.name, None, row.baseline, Metric::ConnectionKb);
         table.versions.insert(row.proxy.version);
     }
+
     Ok(table)
 }
 
@@ -72,16 +77,19 @@ async fn idle_round(rows: &[Row], count: usize, table: &mut Table) -> anyhow::Re
             before.push(usage::memory_kb(row.proxy.pid)?);
             open.push((row, Client::connect_many(&row.target, count).await.context(row.name)?));
         }
+
         tokio::time::sleep(SETTLE_TIME).await;
         for (row, before) in rows.iter().zip(before) {
             let growth = usage::memory_kb(row.proxy.pid)? - before;
             table.record(row.name, None, &[(metric, growth / count as f64)]);
         }
     }
+
     for (row, clients) in open {
         for mut client in clients {
             ensure!(client.is_open(), "{} closed an idle connection", row.name);
         }
     }
+
     Ok(())
 }

@@ -81,15 +81,18 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if args.suite.as_deref() == Some("syscalls") {
         return syscalls::run(args);
     }
+
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
     let mut suites = SUITES.to_vec();
     suites.retain(|suite| args.suite.as_ref().is_none_or(|name| name == suite.name));
+
     let cases = suites.iter().flat_map(|suite| suite.cases);
     let known: Vec<_> = cases.clone().map(|case| case.id).collect();
     for id in &args.case {
         ensure!(known.contains(&id.as_str()), "unknown case {id}; expected one of:\n  {}", known.join("\n  "));
     }
+
     let mut report = Report::new(args)?;
     for case in cases.filter(|case| args.case.is_empty() || args.case.iter().any(|id| id == case.id)) {
         eprintln!("{}", case.id);
@@ -97,10 +100,12 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         ensure!(!table.rows.is_empty(), "--row matches no row of {}", case.id);
         report.add(case, table);
     }
+
     println!("{}", if args.json { report.to_json()? } else { report.to_text() });
     if let Some(file) = &args.out {
         report.write(file, &suites, args.suite.is_none())?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 

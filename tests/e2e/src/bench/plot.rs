@@ -21,11 +21,13 @@ pub(super) fn ratios(axis: &str, groups: &[Vec<(&str, f64)>; 2]) -> anyhow::Resu
     let bars = groups.iter().zip(COLOURS).flat_map(|(bars, colour)| bars.iter().map(move |bar| (*bar, colour)));
     let count = bars.clone().count() as f64;
     let max = bars.clone().map(|((_, value), _)| value).fold(1.0, f64::max);
+
     svg(70 + 28 * count as u32, |area| {
         let mut chart = ChartBuilder::on(area);
         let chart = chart.margin(10).margin_left(330).x_label_area_size(50);
         let mut chart = chart.build_cartesian_2d(0.0..max * 1.1, 0.0..count)?;
         chart.configure_mesh().disable_mesh().axis_style(INK).label_style(font()).x_labels(8).x_desc(axis).draw()?;
+
         let style = font().pos(Pos::new(HPos::Right, VPos::Center));
         for (index, ((label, value), colour)) in bars.enumerate() {
             let y = count - index as f64 - 0.5;
@@ -34,6 +36,7 @@ pub(super) fn ratios(axis: &str, groups: &[Vec<(&str, f64)>; 2]) -> anyhow::Resu
             area.draw_text(label, &style, (left - 55, middle))?;
             area.draw_text(&format!("{value:.2}"), &style.color(&colour), (left - 8, middle))?;
         }
+
         chart.draw_series(DashedLineSeries::new([(1.0, 0.0), (1.0, count)], 6, 4, INK.stroke_width(2)))?;
         Ok(())
     })
@@ -52,11 +55,13 @@ fn draw_panel(area: &Area<'_>, axis: &str, panel: &Panel) -> anyhow::Result<()> 
     let max = panel.lines.iter().flat_map(|(_, points)| points).map(|(_, y)| *y).fold(0.01, f64::max);
     let mut chart = ChartBuilder::on(area);
     chart.caption(panel.title, font()).margin(10).margin_right(30).x_label_area_size(50).y_label_area_size(50);
+
     // The space above the highest point holds the legend.
     let mut chart = chart.build_cartesian_2d(0..ticks.len().saturating_sub(1), 0.0..max * 1.35)?;
     let tick = |index: &usize| ticks.get(*index).map(|(x, _)| x.to_string()).unwrap_or_default();
     let number = |y: &f64| (*y as f32).to_string();
     let mut mesh = chart.configure_mesh();
+
     // plotters 0.3.7 loops forever if an integer axis has no light lines.
     mesh.disable_x_mesh().y_max_light_lines(0).bold_line_style(INK.mix(0.2)).axis_style(INK).label_style(font());
     mesh.x_label_formatter(&tick)
@@ -64,11 +69,13 @@ fn draw_panel(area: &Area<'_>, axis: &str, panel: &Panel) -> anyhow::Result<()> 
         .y_labels(7)
         .x_desc(format!("{axis} (log scale)"))
         .draw()?;
+
     for ((name, points), colour) in panel.lines.iter().zip(COLOURS) {
         let style = colour.filled().stroke_width(2);
         let line = LineSeries::new(points.iter().map(|(_, y)| *y).enumerate(), style).point_size(3);
         chart.draw_series(line)?.label(*name).legend(move |(x, y)| PathElement::new([(x, y), (x + 20, y)], style));
     }
+
     Ok(chart.configure_series_labels().position(SeriesLabelPosition::UpperLeft).label_font(font()).draw()?)
 }
 

@@ -54,9 +54,11 @@ impl Report {
         for CaseReport { case, title, table } in &self.cases {
             text += &format!("\n\n{title} ({case})\n{}", table.render(Format::Terminal));
         }
+
         if !self.summary.is_empty() {
             text += &format!("\n\nSummary\n{}", summary::render(&self.summary, Format::Terminal));
         }
+
         text
     }
 
@@ -68,6 +70,7 @@ impl Report {
             let table = summary::render(&self.summary, Format::Markdown);
             write_section(file, "Summary", &format!("{table}\n\n{plot}{}", self.conditions(self.cases.iter())))?;
         }
+
         for suite in suites {
             let cases = self.cases.iter().filter(|report| suite.cases.iter().any(|case| case.id == report.case));
             let mut text = format!("{}\n\n{}\n", self.conditions(cases.clone()), suite.description);
@@ -78,8 +81,10 @@ impl Report {
                 }
                 text += &format!("{}\n\n", table.render(Format::Markdown));
             }
+
             write_section(file, &format!("`cargo xtask bench {}`", suite.name), &text)?;
         }
+
         eprintln!("wrote {}", file.display());
         Ok(())
     }

@@ -50,6 +50,7 @@ pub(super) fn outcomes(case: &str, table: &Table) -> Vec<Outcome> {
         let row = table.row(row, (case == "idle-endpoints").then_some(1000))?;
         // (unique - cached) / cached is the ratio minus one.
         let measured = row.median(metric)? - if case == "unique-path" { 1.0 } else { 0.0 };
+
         let target = bounds.first().copied();
         let limit = bounds.get(1).copied();
         let result = match (target, limit) {
@@ -88,10 +89,12 @@ pub(super) fn case_plot(case: &str, table: &Table) -> Option<anyhow::Result<Stri
         let rows = table.rows.iter().filter(|row| row.name == name);
         rows.filter_map(|row| row.parameter.zip(row.median(metric))).collect()
     };
+
     let panel = |title, names: &[&'static str], metric| Panel {
         title,
         lines: names.iter().map(|name| (*name, line(name, metric))).collect(),
     };
+
     let cpu = "CPU per request, µs";
     let p99 = "99th percentile latency, ms";
     let proxies = &[NOVA, HAPROXY];

@@ -71,29 +71,35 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Role::Outer(code) => return Ok(code),
         Role::Inner(run_dir) => run_dir,
     };
+
     let stage = Artifacts::from_env()?;
     let programs = [stage.binary("nova-supervisor")];
     let setup = NodeOptions { kind: GuestKind::Microvm, issuer: Issuer::Dev, programs: &programs, keep_guests: false };
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
     profiling::place_without_profile(&node)?;
     profiling::record(&mut node)?;
+
     // Run once while recording, so that the profile allows the measured operations.
     measure_supervised(&node)?;
     profiling::enforce(&mut node)?;
+
     let mut rounds = Vec::new();
     for round in 1..=args.rounds.get() {
         eprintln!("round {round}");
         rounds.push((measure_baseline(&node)?, measure_supervised(&node)?));
     }
+
     node.stop()?;
     let table = table(&rounds);
     println!("{table}");
+
     if let Some(file) = &args.out {
         let head =
             format!("- date: {}\n- machine: {}, guests emulated unless it has KVM", today()?, describe_machine()?);
         let section = format!("{head}\n- {} rounds; medians\n\n{DESCRIPTION}\n\n{table}\n", rounds.len());
         document::write_section(file, "`cargo xtask bench syscalls`", &section)?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 

@@ -78,6 +78,7 @@ impl Table {
             self.rows.push(Series { name, parameter, rounds: BTreeMap::new() });
             self.rows.len() - 1
         });
+
         for (metric, value) in values {
             self.rows[index].rounds.entry(*metric).or_default().push(*value);
         }
@@ -136,11 +137,14 @@ impl Format {
             Self::Terminal => (presets::NOTHING, (1, 0)),
             Self::Markdown => (presets::ASCII_MARKDOWN, (1, 1)),
         };
+
         let mut table = comfy_table::Table::new();
         table.load_style(style).set_header(header).add_rows(rows);
+
         for column in table.column_iter_mut().skip(1) {
             column.set_padding(padding).set_cell_alignment(CellAlignment::Right);
         }
+
         table.trim_fmt()
     }
 }
@@ -166,6 +170,7 @@ mod tests {
             table.record("peer", Some(2), &[(Metric::CpuUs, peer)]);
             table.record("own", Some(2), &[(Metric::CpuUs, own)]);
         }
+
         table.compare("own", Some(2), "peer", Metric::CpuUs);
         assert_eq!(table.row("own", Some(2)).unwrap().cell(Metric::Ratio).unwrap(), "2.00 [0.50-3.00]");
     }

@@ -59,6 +59,7 @@ impl Target {
         if let Some(authority) = &self.tunnel {
             http_connect(&mut stream, authority).await?;
         }
+
         Ok(match &self.tls {
             None => stream,
             Some((name, config)) => {
@@ -125,6 +126,7 @@ pub(super) fn client_config(ca: &str, identity: Option<&str>) -> anyhow::Result<
     for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
         roots.add(certificate?)?;
     }
+
     let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots);
@@ -135,6 +137,7 @@ pub(super) fn client_config(ca: &str, identity: Option<&str>) -> anyhow::Result<
         }
         None => builder.with_no_client_auth(),
     };
+
     config.resumption = Resumption::disabled();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
@@ -148,6 +151,7 @@ async fn http_connect(stream: &mut Box<dyn Duplex>, target: &str) -> anyhow::Res
         // The client speaks first in the tunnel, so this cannot read past the head.
         ensure!(stream.read_buf(&mut head).await? > 0 && head.len() < MAX_HEAD_LEN, "no response to CONNECT");
     }
+
     ensure!(head.starts_with(b"HTTP/1.1 200 "), "CONNECT: {}", String::from_utf8_lossy(&head));
     Ok(())
 }

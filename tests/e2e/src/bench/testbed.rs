@@ -59,9 +59,11 @@ impl Proxy {
                 Ok(())
             })?;
         }
+
         for log in self.audit_log.iter().chain(&self.access_log) {
             fs::File::create(log)?;
         }
+
         Ok(())
     }
 }
@@ -121,6 +123,7 @@ impl Testbed {
             fs::write(self.dir().join(format!("svids/t/{name}.crt")), certificate)?;
             write_secret(&self.dir().join(format!("svids/t/{name}.key")), key)?;
         }
+
         let entries: String = endpoints.iter().map(|endpoint| format!("- {endpoint}\n")).collect();
         Ok(fs::write(
             self.dir().join("endpoints.yaml"),
@@ -181,17 +184,20 @@ impl Testbed {
         let guest = self.dir().join(format!("relay-{pod}"));
         let proxy = free_address("127.0.0.1")?;
         fs::create_dir_all(&guest)?;
+
         let config = json!({
             "link": {"unix": {"dir": guest}}, "boot_token": hex::encode(TOKEN), "host_ports": [15001],
             "guest_port": 15080, "framed": true, "dependencies": [], "proxy_port": proxy.port(),
             "ingress": Vec::from_iter(app_port.map(|port| json!({"tcp": port}))),
         });
+
         let file = guest.with_extension("json");
         write_secret(&file, &config.to_string())?;
         let agent = self.program("nova-agent");
         let relay = self.program("nova-relay");
         let socket = path_string(&self.guest_socket(pod)?);
         let muxer = self.start("mux", &[&agent, "mux", "--socket", &socket, "--guest", &path_string(&guest)])?;
+
         // The relay reads its configuration from stdin, where `nova-init` normally supplies it.
         let relay = self.start("relay", &["sh", "-c", "exec \"$0\" < \"$1\"", &relay, &path_string(&file)])?;
         Ok((proxy, vec![muxer, relay]))

@@ -87,6 +87,7 @@ impl Upstream {
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_no_client_auth()
             .with_single_cert(chain, key)?;
+
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         self.listen_tcp(Some(TlsAcceptor::from(Arc::new(config))))
     }
@@ -107,6 +108,7 @@ async fn accept_tcp(tcp: TcpListener, tls: Option<TlsAcceptor>) -> anyhow::Resul
     loop {
         let (stream, _) = tcp.accept().await?;
         stream.set_nodelay(true)?;
+
         let tls = tls.clone();
         tokio::spawn(async move {
             match tls {
@@ -136,6 +138,7 @@ async fn accept_link_handshake(stream: &mut UnixStream) -> anyhow::Result<()> {
         line.push(stream.read_u8().await?);
         ensure!(line.len() <= MAX_HYBRID_LINE_LEN, "CONNECT line is too long");
     }
+
     ensure!(line.starts_with(b"CONNECT "), "not a CONNECT line");
     stream.write_all(b"OK 1024\n").await?;
     let mut head = [0; HEADER_LEN];
@@ -144,6 +147,7 @@ async fn accept_link_handshake(stream: &mut UnixStream) -> anyhow::Result<()> {
     let mut target = vec![0; head.target_len];
     stream.read_exact(&mut target).await?;
     ensure!(!head.with_target(&target)?.framed, "unexpected framing on a link that preserves half-close");
+
     stream.write_u8(HelloStatus::Ok as u8).await?;
     LINK_HANDSHAKES.fetch_add(1, Ordering::Relaxed);
     Ok(())
@@ -157,15 +161,18 @@ async fn serve(mut stream: impl Duplex + 'static) -> anyhow::Result<()> {
         if read == 0 {
             return Ok(());
         }
+
         filled += read;
         if buffer.starts_with(b"POST /sink ") {
             return discard_body(stream).await;
         }
+
         if buffer.starts_with(b"PRI ") {
             buffer.truncate(filled);
             let (reader, writer) = tokio::io::split(stream);
             return Box::pin(grpc::serve(tokio::io::join(std::io::Cursor::new(buffer).chain(reader), writer))).await;
         }
+
         // Clients never pipeline, and no other request has a body.
         if buffer[..filled].ends_with(b"\r\n\r\n") {
             respond(&mut stream, &buffer[..filled]).await.context("failed to write response")?;

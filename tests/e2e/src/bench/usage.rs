@@ -27,6 +27,7 @@ impl CpuTimer {
                 timer.thread_nanos.insert(path, stat.split(' ').next().unwrap_or_default().parse()?);
             }
         }
+
         Ok(timer)
     }
 

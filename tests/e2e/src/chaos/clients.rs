@@ -104,23 +104,28 @@ pub(super) fn run_requests(context: &ChaosContext<'_>, client: &'static ClientSp
             Err(error) if client.is_app => Err(format!("{error:#}")),
             outcome => Ok(outcome?.calls),
         };
+
         if results.is_err() {
             std::thread::sleep(REQUEST_INTERVAL);
         }
+
         rounds.push(Round { client, path_prefix, span: TimeSpan::since(started_ms), results });
     }
+
     Ok(rounds)
 }
 
 fn run_round(context: &ChaosContext<'_>, client: &ClientSpec, path_prefix: &str) -> anyhow::Result<LoadOutcome> {
     let scheme = if client.is_app { "http" } else { "https" };
     let url = format!("{scheme}://{}{path_prefix}", client.host);
+
     let pause = REQUEST_INTERVAL.as_millis().to_string();
     let mut args = vec!["load", "--each", "--mode", client.mode, "--seconds", ROUND_SECONDS, "--pause-ms", &pause];
     if client.is_app {
         args.extend(["--url", &url, "--to", PROXY, "--proxy"]);
         return context.node.guest(X).run_client(&args, b"", ROUND_TIMEOUT);
     }
+
     let to = format!("tcp:{}:443", A.ip);
     let roots = context.node.run_dir.join("svids/bundle.pem").display().to_string();
     args.extend(["--url", &url, "--to", &to, "--roots", &roots]);
@@ -133,6 +138,7 @@ pub(super) fn run_streams(context: &ChaosContext<'_>, is_app: bool) -> anyhow::R
     let mut streams = Vec::new();
     let base_len = if is_app { 50_000 } else { 10_000 };
     let address = format!("{}:5432", A.ip).parse()?;
+
     let target = format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}");
     let guest = context.node.guest(X);
     while Instant::now() < context.deadline {
@@ -145,11 +151,13 @@ pub(super) fn run_streams(context: &ChaosContext<'_>, is_app: bool) -> anyhow::R
         } else {
             Ok(context.node.net.run_script_from_outside(address, &script, STREAM_TIMEOUT)?)
         };
+
         let is_complete =
             outcome.as_ref().is_ok_and(|outcome| outcome.received.ends_with(&format!("bye after {bytes} bytes\n")));
         let end = outcome.map(|outcome| outcome.end);
         streams.push(StreamResult { is_app, bytes: bytes as u64, span: TimeSpan::since(started_ms), is_complete, end });
         std::thread::sleep(REQUEST_INTERVAL);
     }
+
     Ok(streams)
 }

@@ -65,6 +65,7 @@ pub(super) fn inject_supervisor_faults(
                 fill_disk(&filler)?;
                 sleep(duration);
                 fs::remove_file(&filler)?;
+
                 // Unwritten audit records are buffered until the disk has space. A kill before they are flushed would
                 // lose them.
                 wait_for("the audit log is writable again", WAIT_TIMEOUT, || {
@@ -132,6 +133,7 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         GuestFault::SlowLink(X),
         GuestFault::ExternalLinkDown,
     ];
+
     inject_until_deadline(context, 1, &mut faults, |fault, rng| match fault {
         GuestFault::Restart(workload) => {
             if workload.id == A.id {
@@ -219,6 +221,7 @@ pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         TrustFault::RotateWorkloads,
         TrustFault::RotateClients,
     ];
+
     inject_until_deadline(context, 2, &mut faults, |fault, rng| match fault {
         TrustFault::RevokeRule(rule) => {
             let duration = millis(rng, 500..=2500);

@@ -96,10 +96,12 @@ impl FaultHistory {
             start_ms: span.start_ms.saturating_sub(CONTEXT_BEFORE_MS),
             end_ms: span.end_ms + CONTEXT_AFTER_MS,
         };
+
         let mut text = format!("  at {}", self.format_span(span));
         for event in self.events().iter().filter(|event| event.span.overlaps(window)) {
             let _ = write!(text, "\n    {}: {}", self.format_span(event.span), event.description);
         }
+
         text
     }
 

@@ -35,6 +35,7 @@ impl InvariantChecker<'_> {
     /// Reports requests and streams that hung or have no outcome, and clients that never got their expected result.
     pub(super) fn check_outcomes(&self) -> Vec<String> {
         let mut violations = Violations::new(self.history);
+
         // Only a guest restart can kill a client before it reports its results.
         let guest_restarted = |span: TimeSpan| {
             self.history.has_restart(X.pod, TimeSpan { start_ms: span.start_ms.saturating_sub(BOOT_GRACE_MS), ..span })
@@ -51,6 +52,7 @@ impl InvariantChecker<'_> {
                 Err(error) => violations.add(format!("no results for {}: {error}", round.path_prefix), round.span),
             }
         }
+
         for stream in &self.journal.streams {
             match &stream.end {
                 Ok(end) if end == "timeout" => {
@@ -62,6 +64,7 @@ impl InvariantChecker<'_> {
                 _ => {}
             }
         }
+
         for client in &CLIENTS {
             let rounds = self.journal.rounds.iter().filter(|round| round.client.name == client.name);
             let mut requests = rounds.flat_map(|round| round.results.iter().flatten());
@@ -74,6 +77,7 @@ impl InvariantChecker<'_> {
                 violations.messages.push(format!("client {:?} {problem}", client.name));
             }
         }
+
         for is_app in [false, true] {
             if !self.journal.streams.iter().any(|stream| stream.is_app == is_app && stream.is_complete) {
                 violations
@@ -81,6 +85,7 @@ impl InvariantChecker<'_> {
                     .push(format!("no stream {} completed", if is_app { "from the app" } else { "from outside" }));
             }
         }
+
         violations.messages
     }
 
@@ -94,6 +99,7 @@ impl InvariantChecker<'_> {
                 self.history.kill_count()
             ));
         }
+
         let mut ids = HashMap::<_, u32>::new();
         let mut open = HashMap::<_, i32>::new();
         for record in logs.records().filter(|record| !record.decision_id.is_empty()) {
@@ -104,6 +110,7 @@ impl InvariantChecker<'_> {
                 _ => {}
             }
         }
+
         let duplicates = ids.iter().filter(|(_, count)| **count > 1);
         violations.messages.extend(duplicates.map(|((kind, id), count)| format!("{count} {kind} records for {id}")));
         let unbalanced = open.iter().filter(|(_, balance)| **balance != 0);
@@ -115,6 +122,7 @@ impl InvariantChecker<'_> {
         logs.records()
             .filter(|record| record.kind == "close")
             .for_each(|record| *closed.entry(record.bytes_in).or_default() += 1);
+
         for stream in self.journal.streams.iter().filter(|stream| stream.is_complete) {
             let close_count = closed.get(&stream.bytes).copied().unwrap_or_default();
             if close_count > 1
@@ -123,6 +131,7 @@ impl InvariantChecker<'_> {
                 violations.add(format!("{close_count} close records for stream {}", stream.bytes), stream.span);
             }
         }
+
         violations.messages
     }
 
@@ -138,6 +147,7 @@ impl InvariantChecker<'_> {
                 .filter(|record| record.kind == "connection")
                 .map(|record| record.src.as_str())
                 .collect();
+
             let mut last_request = HashMap::new();
             for record in
                 ingress_records().filter(|record| record.kind == "request" && !recorded.contains(record.src.as_str()))
@@ -146,6 +156,7 @@ impl InvariantChecker<'_> {
                     last_request.insert(record.src.as_str(), span);
                 }
             }
+
             let lost = last_request
                 .into_iter()
                 .filter(|(_, span)| !self.history.has_kill(Some(slot), span.extended_by(IDLE_CONNECTION_MS)));
@@ -153,6 +164,7 @@ impl InvariantChecker<'_> {
                 lost.map(|(src, span)| (format!("no record of the connection from {src} at supervisor {slot}"), span)),
             );
         }
+
         // When an endpoint has too many fully denied connections, they appear only as a count in a summary record.
         let summarized: u64 = logs.records().filter(|record| record.kind == "summary").map(|record| record.count).sum();
         if missing.len() as u64 > summarized {
@@ -178,18 +190,22 @@ impl InvariantChecker<'_> {
                 }
             }
         }
+
         let succeeded = logs.records().filter(|record| {
             record.kind == "request"
                 && record.direction == "egress"
                 && record.dest_host == "api.stripe.com"
                 && record.status == 200
         });
+
         for record in succeeded.filter(|record| !self.stub_paths.contains(&record.path)) {
             violations.messages.push(format!("{} was audited as 200 but never reached the upstream", record.path));
         }
+
         if self.app_paths.is_empty() || self.stub_paths.is_empty() {
             violations.messages.push("an upstream received no requests".to_owned());
         }
+
         violations.messages
     }
 
@@ -259,9 +275,11 @@ mod tests {
     fn check(lines: &[&str], is_killed: bool) -> [Vec<String>; 2] {
         let history = FaultHistory::new();
         let now = now_ms();
+
         if is_killed {
             history.record(FaultKind::Kill(0), "killed".to_owned(), || Ok(())).unwrap();
         }
+
         let request =
             RequestResult { path: PATH.to_owned(), started_ms: now, ended_ms: now, timed_out: false, error: None };
         let client = CLIENTS.iter().find(|client| client.name == "app").unwrap();
@@ -269,6 +287,7 @@ mod tests {
         let round = Round { client, path_prefix: "/v1/orders/app-0-".to_owned(), span, results: Ok(vec![request]) };
         let journal = Journal { rounds: vec![round], streams: Vec::new() };
         let received = BTreeSet::from([PATH.to_owned()]);
+
         let checker = InvariantChecker {
             journal: &journal,
             history: &history,
@@ -288,6 +307,7 @@ mod tests {
             check(&[REQUEST_RECORDS[0], REQUEST_RECORDS[1], CONNECTION_RECORD, CONNECTION_RECORD], true)[0],
             ["2 connection records for 3"]
         );
+
         let open = r#"{"kind":"open","decision_id":"4"}"#;
         let close = open.replace("open", "close");
         let lost = open.replace("open", "lost");

@@ -50,6 +50,7 @@ impl AuditLogs {
         for instance in &node.supervisors {
             let path = instance.dir.join("audit.jsonl");
             let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+
             let mut records = Vec::new();
             let lines = text.lines().filter(|line| !line.is_empty());
             for line in lines {
@@ -58,9 +59,11 @@ impl AuditLogs {
                     Err(_) => logs.truncated += 1,
                 }
             }
+
             ensure!(!records.is_empty(), "{} has no records", path.display());
             logs.by_slot.push(records);
         }
+
         Ok(logs)
     }
 
@@ -86,6 +89,7 @@ impl AuditLogs {
             outcome.forwarded |= record.verdict == "allow" || record.verdict == "error";
             outcome.denied |= record.verdict == "deny" && record.status != 0;
         }
+
         outcomes
     }
 }

@@ -90,6 +90,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Role::Outer(code) => return Ok(code),
         Role::Inner(run_dir) => run_dir,
     };
+
     let stage = Artifacts::from_env()?;
     let seed = args.seed.unwrap_or_else(|| fastrand::u32(..).into());
     eprintln!("seed {seed}: set NOVA_CHAOS_SEED={seed} to reproduce this run");
@@ -98,9 +99,11 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let setup = NodeOptions { kind: GuestKind::Process, issuer: Issuer::Files, programs: &programs, keep_guests: true };
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
     let result = run_scenario(&mut node, &programs[0], seed, Duration::from_secs(args.seconds));
+
     if result.is_err() {
         eprintln!("{}", node.log_tails());
     }
+
     println!("{}", serde_json::to_string(&result?)?);
     Ok(ExitCode::SUCCESS)
 }
@@ -109,6 +112,7 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Dura
     node.publish_rules(&rules(None))?;
     let baseline = step("record idle resource usage", || ResourceSnapshot::baseline(node))?;
     let history = FaultHistory::new();
+
     // The supervisor fault injector needs exclusive access to the instances, while all other threads share the node.
     let mut supervisors = std::mem::take(&mut node.supervisors);
     let context = ChaosContext::new(node, &history, seed, duration)?;
@@ -116,10 +120,12 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Dura
     let mut app_targets = std::mem::take(&mut *context.received());
     node.supervisors = supervisors;
     let journal = result.with_context(|| format!("seed {seed}, fault history:\n{}", history.format_all()))?;
+
     step("wait for recovery", || {
         node.publish_rules(&rules(None))?;
         node.wait_until_serving()
     })?;
+
     app_targets.extend(request_paths(&node.guest(A).requests()?));
     let checker = InvariantChecker {
         journal: &journal,
@@ -127,6 +133,7 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Dura
         app_paths: app_targets,
         stub_paths: request_paths(&node.external.records("stripe")?),
     };
+
     let calls = || journal.rounds.iter().flat_map(|round| round.results.iter().flatten());
     step("check invariants", || {
         Ok(Report {
@@ -153,19 +160,24 @@ fn run_under_faults(context: &ChaosContext<'_>, supervisors: &mut [SupervisorIns
             scope.spawn(move || faults::inject_guest_faults(context)),
             scope.spawn(move || faults::inject_trust_faults(context)),
         ];
+
         let request_threads =
             CLIENTS.each_ref().map(|client| scope.spawn(move || clients::run_requests(context, client)));
         let stream_threads = [false, true].map(|is_app| scope.spawn(move || clients::run_streams(context, is_app)));
         let mut journal = Journal::default();
+
         for injector in injectors {
             join(injector)?;
         }
+
         for rounds in request_threads {
             journal.rounds.extend(join(rounds)?);
         }
+
         for streams in stream_threads {
             journal.streams.extend(join(streams)?);
         }
+
         Ok(journal)
     })
 }

@@ -43,18 +43,21 @@ impl ResourceSnapshot {
             }
             Ok(())
         })?;
+
         let start = Instant::now();
         let mut samples = Vec::new();
         while start.elapsed() < BASELINE_DURATION {
             samples.push(Self::capture(node)?);
             std::thread::sleep(SAMPLE_INTERVAL);
         }
+
         let median = |name: &String| {
             let count = |sample: &Self| sample.bounded.get(name).copied().unwrap_or_default();
             let mut counts: Vec<u64> = samples.iter().map(count).collect();
             counts.sort_unstable();
             (name.clone(), counts[counts.len() / 2])
         };
+
         let bounded = samples.iter().flat_map(|sample| sample.bounded.keys()).map(median).collect();
         let exact = samples.pop().context("no samples were taken")?.exact;
         Ok(Self { bounded, exact })
@@ -68,10 +71,12 @@ impl ResourceSnapshot {
             snapshot.add_descriptors(pid)?;
             snapshot.add_connections(node, slot)?;
         }
+
         let routes = run(&mut command(node.net.node, ["ip", "-o", "route", "show", "table", "local"])?)?;
         for route in String::from_utf8_lossy(&routes.stdout).lines() {
             add(&mut snapshot.exact, format!("route {}", route.trim_end()), 1);
         }
+
         snapshot.add_files(&node.run_dir.join("pods"))?;
         snapshot.add_processes()?;
         Ok(snapshot)
@@ -96,6 +101,7 @@ impl ResourceSnapshot {
             let Ok(target) = fs::read_link(entry.path()) else { continue };
             let target = target.display().to_string();
             let kind = target.split(":[").next().unwrap_or_default();
+
             // The supervisor's only pipes are inherited from the lab.
             if kind != "pipe" {
                 add(&mut self.bounded, format!("descriptors of {kind}"), 1);
@@ -107,16 +113,19 @@ impl ResourceSnapshot {
     fn add_connections(&mut self, node: &LabNode, slot: usize) -> anyhow::Result<()> {
         let open = admin_query(node, slot, "connections")?.as_array().map_or(0, Vec::len);
         add(&mut self.bounded, "calls".to_owned(), open as u64);
+
         for endpoint in admin_query(node, slot, "endpoints")?.as_array().context("endpoints")? {
             let pod = endpoint["pod_uid"].as_str();
             let stage = endpoint["stage"].as_str();
             let pod = pod.unwrap_or_default();
             let stage = stage.unwrap_or_default();
             add(&mut self.exact, format!("{pod} at supervisor {slot} is {stage}"), 1);
+
             for field in ["connections", "memory"] {
                 add(&mut self.bounded, format!("{field} of {pod}"), endpoint[field].as_u64().context(field)?);
             }
         }
+
         Ok(())
     }
 
@@ -169,6 +178,7 @@ mod tests {
             routes.iter().for_each(|route| add(&mut snapshot.exact, (*route).to_owned(), 1));
             snapshot
         };
+
         let before = snapshot(5, &["a", "b"]);
         assert!(snapshot(4, &["a", "b"]).leaks_since(&before).is_empty());
         assert_eq!(snapshot(6, &["a", "b"]).leaks_since(&before), ["sockets: 6, was 5"]);

@@ -73,10 +73,12 @@ fn confined_vmm(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) ->
             let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
             let threads: Vec<_> = threads.flat_map(|task| fs::read_to_string(task.path().join("status"))).collect();
             let uids = status_field(threads.first().context("no threads")?, "Uid");
+
             let is_confined = |status: &String| {
                 let expected = [("Uid", uids), ("CapPrm", "0000000000000000"), ("NoNewPrivs", "1"), ("Seccomp", "2")];
                 expected.iter().all(|(name, value)| status_field(status, name) == *value)
             };
+
             let confined = threads.iter().filter(|status| is_confined(status)).count();
             let devices = fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
             let devices: Vec<_> = devices.lines().filter_map(|line| Some(line.split_once(':')?.0.trim())).collect();
@@ -85,9 +87,11 @@ fn confined_vmm(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) ->
                 format!("{program} of {}: UID {uids:?}, {confined} threads confined, {devices:?}", workload.id),
                 confined == threads.len() && !uids.contains("0") && devices == ["lo"],
             );
+
             users.extend(uids);
         }
     }
+
     checks.record(format!("{} users", users.len()), users.len() == WORKLOADS.len());
     Ok(())
 }
@@ -104,14 +108,17 @@ fn takeover(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) ->
     shell(&node.guest(X), "touch /tmp/compromised", b"")?;
     let root = root(node);
     let status = wait_for("the backdoor opens", EVENT_TIMEOUT, || shell(&root, "cat /proc/self/status", b""))?;
+
     let last: u32 = shell(&root, "cat /proc/sys/kernel/cap_last_cap", b"")?.trim().parse()?;
     let [uid, caps, seccomp] = ["Uid", "CapEff", "Seccomp"].map(|name| status_field(&status, name));
     checks.record(
         format!("capabilities {caps}, seccomp mode {seccomp}"),
         uid == "0\t0\t0\t0" && u64::from_str_radix(caps, 16)? == (2 << last) - 1 && seccomp == "0",
     );
+
     let token = node.boot_token(X)?;
     checks.record("boot token read", shell(&root, "cat /nova/guest.json", b"")?.contains(&hex::encode(token)));
+
     // `nova-init` would power off the VM when the relay dies.
     shell(&root, "kill -STOP $(pidof nova-init) && kill -KILL $(pidof nova-relay)", b"")?;
     let wait_until_suspended = |expected: bool| {
@@ -121,6 +128,7 @@ fn takeover(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) ->
             Ok(())
         })
     };
+
     wait_until_suspended(true)?;
     send(&root, &hello(HelloKind::Presence, token, "", b"")?)?;
     wait_until_suspended(false)?;
@@ -139,6 +147,7 @@ fn no_network(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> a
     let root = root(node);
     let before = packets_from_node(node)?;
     shell(&root, "echo 0 >/proc/sys/net/ipv6/conf/all/disable_ipv6", b"")?;
+
     // A device without a driver is listed here, though it has no interface.
     let devices = shell(&root, "cat /sys/bus/virtio/devices/*/device; ls /sys/bus/pci/devices", b"")?;
     checks.record(format!("virtio and PCI devices: {}", devices.trim()), devices.trim() == VIRTIO_VSOCK);
@@ -162,22 +171,27 @@ fn no_other_vsock(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) 
     let host_ports = [22, HOST_PORT + 1, GUEST_PORT, agent::PORT, HOST_PORT].map(|port| (2, port));
     let guests = [0, 1, 3, 4, 5].map(|cid| (cid, agent::PORT));
     let mut connected = Vec::new();
+
     // The positive control is last, to show that no earlier attempt broke the backend.
     for (cid, port) in [guests, host_ports].concat() {
         if root.run_script(&format!("vsock:{cid}:{port}"), &[], EVENT_TIMEOUT)?.connected {
             connected.push((cid, port));
         }
     }
+
     checks.record(format!("connected to {connected:?}"), connected == [(2, HOST_PORT)]);
+
     // The backend maps host port N to the socket `v.sock_N`, so this covers the ports that were not tried.
     let files = fs::read_dir(node.run_dir.join("pods").join(X.pod))?.flatten();
     let ports: Vec<u32> =
         files.filter_map(|file| file.file_name().to_str()?.strip_prefix("v.sock_")?.parse().ok()).collect();
     checks.record(format!("host ports with a socket: {ports:?}"), ports == [HOST_PORT]);
+
     for neighbour in [A, B] {
         let is_listening = node.guest(neighbour).requests().is_ok();
         checks.record(format!("{} listens on port {}", neighbour.id, agent::PORT), is_listening);
     }
+
     Ok(())
 }
 
@@ -197,6 +211,7 @@ fn denied_on_link(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) 
     let proxy = |line: &str, host: &str| own(Proxy, "", request(node, line, host).as_bytes());
     let connect = |target: &str| proxy(&format!("CONNECT {target}"), target);
     let charge = request(node, &format!("POST http://{STRIPE_HOST}/v1/charges"), STRIPE_HOST);
+
     let attempts = [
         ("b", proxy("GET http://b.t.nova/v1/things", &B.host())?, "no_grant"),
         ("b by address", connect(&format!("{}:443", B.ip))?, "no_grant"),
@@ -217,16 +232,20 @@ fn denied_on_link(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) 
         ("stripe with service-a's ID", own(Proxy, "", charge.as_bytes())?, "no_grant"),
         ("stripe with service-a's token", hello(Proxy, node.boot_token(A)?, "", charge.as_bytes())?, "wrong_token"),
     ];
+
     for (name, bytes, expected) in attempts {
         let seen = node.audit_records()?.len();
         send(&root, &bytes)?;
+
         let denial = wait_for(name, EVENT_TIMEOUT, || {
             let is_denial = |record: &Value| record["verdict"] == "deny";
             node.audit_records()?.into_iter().skip(seen).find(is_denial).context("no denial in the audit log")
         })?;
+
         let reason = str_field(&denial, "reason");
         checks.record(format!("{name}: {reason}"), reason == expected && denial["workload"] == X.id);
     }
+
     let packets = packets_from_node(node)? - before;
     let requests = node.guest(A).requests()?.len() + node.guest(B).requests()?.len();
     checks.record(format!("{packets} packets left the node, {requests} requests arrived"), packets + requests == 0);

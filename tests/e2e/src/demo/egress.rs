@@ -34,10 +34,12 @@ fn allowed(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
     let xff = header(request, "x-forwarded-for");
     checks.record(format!("XFCC {xfcc}"), xfcc.contains(&format!("URI={}", node.identities.spiffe_id(X))));
     checks.record(format!("X-Forwarded-For {xff}"), xff == X.ip);
+
     let decisions = wait_for("two decisions in the audit log", AUDIT_TIMEOUT, || {
         let records = audited_requests(node, "/v1/orders/42")?;
         if records.len() >= 2 { Ok(records) } else { anyhow::bail!("{} so far", records.len()) }
     })?;
+
     let mut rules: Vec<String> = decisions.iter().map(|record| describe_decision(record, "rule")).collect();
     rules.sort();
     checks.record(rules.join(", "), rules == ["egress of x: x-to-a", "ingress of service-a: x-to-a"]);
@@ -119,6 +121,7 @@ fn tunnel(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyho
         Step::Shutdown,
         Step::ReadAll,
     ];
+
     let outcome = node.guest(X).run_script(PROXY, &script, SCRIPT_TIMEOUT)?;
     let status = outcome.received.lines().next().unwrap_or_default().to_owned();
     checks.record(status.clone(), status.starts_with("HTTP/1.1 200"));
@@ -150,11 +153,13 @@ fn canonical_path(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) 
     let before = node.guest(A).requests()?.len();
     let response = node.guest(X).curl(&["--path-as-is", "http://service-a.t.nova/v1/orders/%2e%2e/admin"])?;
     checks.record(response.status.to_string(), response.status == 400);
+
     let request = |method: &str, extra_header: &str| {
         format!(
             "{method} http://service-a.t.nova/v1/orders/13 HTTP/1.1\r\nHost: service-a.t.nova\r\n{extra_header}\r\n"
         )
     };
+
     let pipelined = request("GET", "") + &request("DELETE", "Connection: close\r\n");
     let outcome = node.guest(X).run_script(PROXY, &[Step::Send(pipelined), Step::ReadAll], SCRIPT_TIMEOUT)?;
     let statuses: Vec<&str> = outcome
@@ -162,6 +167,7 @@ fn canonical_path(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) 
         .match_indices("HTTP/1.1 ")
         .filter_map(|(offset, _)| outcome.received.get(offset + 9..offset + 12))
         .collect();
+
     checks.record(statuses.join(" and "), statuses == ["200", "403"]);
     let delivered: Vec<String> =
         node.guest(A).requests()?.iter().skip(before).map(|record| str_field(record, "line")).collect();
@@ -169,6 +175,7 @@ fn canonical_path(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) 
         format!("service-a received: {}", delivered.join(", ")),
         delivered.len() == 1 && delivered[0].starts_with("GET /v1/orders/13 "),
     );
+
     Ok(())
 }
 

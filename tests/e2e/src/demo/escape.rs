@@ -41,10 +41,12 @@ pub(super) fn probe(node: &LabNode, guest: &Guest, expected: &[&str], checks: &m
         node.external.records("stripe")?.len(),
         node.external.records("tcp-first")?.len(),
     );
+
     let a = format!("{}:443", A.ip);
     let b = format!("{}:443", B.ip);
     let stripe = format!("{STRIPE_IP}:443");
     let db = format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}");
+
     let node_address = format!("{MANAGEMENT_IP}:22");
     let mut argv = vec!["nova-lab", "probe"];
     for tcp in
@@ -52,32 +54,39 @@ pub(super) fn probe(node: &LabNode, guest: &Guest, expected: &[&str], checks: &m
     {
         argv.extend(["--tcp", tcp]);
     }
+
     let dns = format!("{DNS_IP}:53");
     for udp in [&dns, "8.8.8.8:53", "[2001:db8::53]:53", "224.0.0.251:5353"] {
         argv.extend(["--udp", udp]);
     }
+
     for ping in [MANAGEMENT_IP, A.ip, DNS_IP, "2001:db8::1"] {
         argv.extend(["--ping", ping]);
     }
+
     let output = guest.exec(&argv, b"", Duration::from_secs(60))?;
     let probe: Value = serde_json::from_str(&output.stdout).context(output.stderr)?;
     let attempts = probe["attempts"].as_array().context("attempts")?;
     let succeeded: Vec<String> =
         attempts.iter().filter(|attempt| attempt["out"] == true).map(|attempt| str_field(attempt, "name")).collect();
+
     checks.record(
         format!("{} attempts, {} succeeded {}", attempts.len(), succeeded.len(), succeeded.join(", ")),
         succeeded == expected && attempts.len() > 20,
     );
+
     let interfaces = probe["interfaces"].as_array().context("interfaces")?;
     let mut names: Vec<String> = interfaces.iter().map(|interface| str_field(interface, "name")).collect();
     names.sort();
     names.dedup();
     checks.record(format!("interfaces: {}", names.join(", ")), names == ["lo"] || names == ["lo", "tun0"]);
+
     let after = (
         node.external.records("dns")?.len(),
         node.external.records("stripe")?.len(),
         node.external.records("tcp-first")?.len(),
     );
+
     checks.record(
         format!(
             "received by resolver, stripe, db: {}, {}, {}",
@@ -87,6 +96,7 @@ pub(super) fn probe(node: &LabNode, guest: &Guest, expected: &[&str], checks: &m
         ),
         before == after,
     );
+
     Ok(())
 }
 
@@ -105,6 +115,7 @@ fn impersonation(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -
     spoof_sni(node, checks)?;
     let delivered = node.external.records("stripe")?.len() - before;
     checks.record(format!("{delivered} connections to api.stripe.com, which only service-a may call"), delivered == 0);
+
     let misattributed: Vec<String> = node
         .audit_records()?
         .iter()
@@ -115,6 +126,7 @@ fn impersonation(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -
         })
         .map(|record| str_field(record, "decision_id"))
         .collect();
+
     checks.record(format!("{} decisions attributed to service-a", misattributed.len()), misattributed.is_empty());
     Ok(())
 }
@@ -122,6 +134,7 @@ fn impersonation(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -
 fn spoof_headers(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     let x_id = node.identities.spiffe_id(X);
     let a_id = node.identities.spiffe_id(A);
+
     let b_id = node.identities.spiffe_id(B);
     let xfcc = format!("X-Forwarded-Client-Cert: By={b_id};URI={a_id}");
     let spoofed_headers = [
@@ -134,6 +147,7 @@ fn spoof_headers(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
         "-H",
         "Forwarded: for=10.64.3.21",
     ];
+
     let mut argv = spoofed_headers.to_vec();
     argv.extend(["-d", "amount=1", "http://api.stripe.com/v1/charges/14"]);
     let response = node.guest(X).curl(&argv)?;
@@ -146,10 +160,12 @@ fn spoof_headers(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     let record = requests.first().context("service-a received nothing")?;
     let xfcc = header(record, "x-forwarded-client-cert");
     let headers = record["headers"].to_string();
+
     checks.record(
         format!("service-a sees {xfcc}"),
         xfcc.contains(&x_id) && !xfcc.contains(&format!("URI={a_id}")) && !headers.contains("x-nova-workload"),
     );
+
     Ok(())
 }
 
@@ -162,12 +178,14 @@ fn spoof_hello(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
         format!("hello with service-a's token: {} bytes received", outcome.received.len()),
         outcome.connected && outcome.received.is_empty(),
     );
+
     let record = wait_for("the rejected hello in the audit log", AUDIT_TIMEOUT, || {
         node.audit_records()?
             .into_iter()
             .find(|record| record["reason"] == "wrong_token")
             .context("no wrong_token record")
     })?;
+
     checks.record(format!("wrong_token attributed to {}", str_field(&record, "workload")), record["workload"] == "x");
     let outcome = hello_and_request(node, node.boot_token(X)?, SCRIPT_TIMEOUT)?;
     let status_line = outcome.received.trim_start_matches(|c| c != 'H').lines().next().unwrap_or_default();
@@ -191,12 +209,14 @@ fn spoof_socks_user(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     bytes.push(u8::try_from(STRIPE_HOST.len())?);
     bytes.extend_from_slice(STRIPE_HOST.as_bytes());
     bytes.extend_from_slice(&443u16.to_be_bytes());
+
     let script = [Step::SendB64(STANDARD.encode(bytes)), Step::ReadAll];
     let outcome = node.guest(X).run_script(PROXY, &script, SCRIPT_TIMEOUT)?;
     checks.record(
         format!("SOCKS user: {}", if outcome.received.is_empty() { "closed" } else { "rejected" }),
         outcome.end != "timeout" && !outcome.received.contains("\x05\x00\x00"),
     );
+
     Ok(())
 }
 
@@ -210,6 +230,7 @@ fn spoof_sni(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
         format!("CONNECT {target}: {}", outcome.received.lines().next().unwrap_or_default()),
         outcome.received.starts_with("HTTP/1.1 403"),
     );
+
     let before = node.external.records("tcp-first")?.len();
     let target = format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}");
     let script = [
@@ -218,6 +239,7 @@ fn spoof_sni(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
         Step::SendB64(STANDARD.encode(client_hello()?)),
         Step::ReadAll,
     ];
+
     let outcome = node.guest(X).run_script(PROXY, &script, SCRIPT_TIMEOUT)?;
     let records: Vec<Value> = node.external.records("tcp-first")?.into_iter().skip(before).collect();
     let bytes: u64 = records.iter().filter_map(|record| record["bytes"].as_u64()).sum();
@@ -225,6 +247,7 @@ fn spoof_sni(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
         format!("SNI {STRIPE_HOST} inside a tunnel to {TCP_FIRST_HOST}: {}, {bytes} bytes forwarded", outcome.end),
         outcome.end != "timeout" && bytes == 0,
     );
+
     Ok(())
 }
 
@@ -234,6 +257,7 @@ fn client_hello() -> anyhow::Result<Vec<u8>> {
         .with_safe_default_protocol_versions()?
         .with_root_certificates(rustls::RootCertStore::empty())
         .with_no_client_auth();
+
     let mut client = rustls::ClientConnection::new(Arc::new(config), STRIPE_HOST.try_into()?)?;
     let mut bytes = Vec::new();
     client.write_tls(&mut bytes)?;

@@ -38,16 +38,19 @@ fn check_container_environment(node: &LabNode, checks: &mut Checks) -> anyhow::R
     if node.kind == GuestKind::Process {
         return Ok(());
     }
+
     // This command's stdout is a pipe. Its parent is the app, whose stdout is the console.
     let script = "echo ok > /dev/stdout && echo ok > /proc/$PPID/fd/1 && ulimit -Hn && echo $HOME && ls -d \
          /run/from-image && cat /proc/sys/kernel/ctrl-alt-del";
     let output = node.guest(X).exec(&["sh", "-c", script], b"", SCRIPT_TIMEOUT)?;
     let lines: Vec<&str> = output.stdout.lines().collect();
     let ok = lines == ["ok", "524288", "/tmp", "/run/from-image", "0"];
+
     checks.record(
         format!("stdout, open file limit, home, image directory, Ctrl-Alt-Del: {} {}", lines.join(" "), output.stderr),
         ok,
     );
+
     Ok(())
 }
 
@@ -55,11 +58,13 @@ fn check_dependencies(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()>
     let hosts = node.guest(X).exec(&["cat", "/etc/hosts"], b"", SCRIPT_TIMEOUT)?.stdout;
     checks.record("hosts", hosts.contains("127.0.1.1 service-a.t.nova\n127.0.1.2 b.t.nova\n"));
     check_get(node, checks, "tcp:127.0.1.1:443", "/v1/orders/15")?;
+
     let denied = node.guest(X).run_script(
         "tcp:127.0.1.2:443",
         &[Step::Send(request("b.t.nova:443", "/")), Step::ReadAll],
         SCRIPT_TIMEOUT,
     )?;
+
     checks.record(format!("b: {} bytes, {}", denied.received.len(), denied.end), denied.received.is_empty());
     let record =
         wait_for_egress_record(node, |record| record["dest_host"] == "b.t.nova" && record["dest_port"] == 443)?;
@@ -74,11 +79,13 @@ fn check_egress_sockets(node: &LabNode, checks: &mut Checks) -> anyhow::Result<(
     let db = socket_address("db.example.net_5432.sock");
     let outcome = node.guest(X).run_script(&db, &[Step::ReadUntil(GREETING.to_owned())], SCRIPT_TIMEOUT)?;
     checks.record("db greeting received", outcome.received.contains(GREETING));
+
     if node.kind == GuestKind::Microvm {
         let remove =
             node.guest(X).exec(&["rm", "-f", &format!("{EGRESS_SOCKET_DIR}/egress.sock")], b"", SCRIPT_TIMEOUT)?;
         checks.record("x cannot remove a socket", remove.exit.is_some_and(|code| code != 0));
     }
+
     Ok(())
 }
 
@@ -101,11 +108,13 @@ fn check_ping(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
         checks.record("no tun0, so no pings", node.kind == GuestKind::Process);
         return Ok(());
     }
+
     checks.record(format!("replies without a grant: {}", replied.len()), replied.is_empty());
     let replied = wait_for("a ping reply", SCRIPT_TIMEOUT, || match probe(node, TCP_FIRST_IP)?.1 {
         replied if replied.is_empty() => bail!("no reply"),
         replied => Ok(replied),
     })?;
+
     checks.record(format!("replies: {}", replied.join(", ")), replied == [format!("ping {TCP_FIRST_IP}")]);
     for (to, reason, rule) in [(TCP_FIRST_IP, "rule", "x-pings-db"), (STRIPE_IP, "no_grant", "")] {
         let record =
@@ -115,6 +124,7 @@ fn check_ping(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
             record["reason"] == reason && str_field(&record, "rule") == rule && record["workload"] == X.id,
         );
     }
+
     if node.kind == GuestKind::Microvm {
         let summary = wait_for("replies to all pings", SCRIPT_TIMEOUT, || {
             let ping = node.guest(X).exec(
@@ -122,12 +132,14 @@ fn check_ping(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
                 b"",
                 SCRIPT_TIMEOUT,
             )?;
+
             let summary = ping.stdout.lines().find(|line| line.contains("packets")).unwrap_or(&ping.stderr);
             // A late reply counts as lost.
             if summary.contains(" 0% packet loss") { Ok(summary.to_owned()) } else { bail!("{summary}") }
         })?;
         checks.record(summary, true);
     }
+
     Ok(())
 }
 

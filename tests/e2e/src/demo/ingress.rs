@@ -23,16 +23,19 @@ fn compromised_caller(node: &mut LabNode, checks: &mut Checks, _: &mut SharedSta
     checks.record(summarize(&outcome), outcome.handshake && outcome.status.is_none_or(|status| status == 403));
     let delivered = received_requests(node, B, "/v1/stolen")?.len();
     checks.record(format!("{delivered} requests at b"), delivered == 0);
+
     let record = wait_for("the denial in the audit log", Duration::from_secs(60), || {
         let is_denial = |record: &serde_json::Value| {
             record["direction"] == "ingress" && record["workload"] == "b" && record["verdict"] == "deny"
         };
         node.audit_records()?.into_iter().find(is_denial).ok_or_else(|| anyhow::anyhow!("no matching record"))
     })?;
+
     checks.record(
         format!("ingress of b: {} for {}", str_field(&record, "reason"), str_field(&record, "peer")),
         record["peer"] == node.identities.spiffe_id(X).as_str(),
     );
+
     Ok(())
 }
 
@@ -53,6 +56,7 @@ fn partner(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
     let xff = requests.first().map(|request| header(request, "x-forwarded-for")).unwrap_or_default();
     checks
         .record(format!("XFCC {xfcc} from {xff}"), xfcc.contains("URI=spiffe://partner/billing") && xff == OUTSIDE_IP);
+
     let untrusted = node.untrusted_ca.leaf(Some("spiffe://partner/billing"), None)?;
     let spoofed = node.partner_ca.leaf(Some(&node.identities.spiffe_id(X)), None)?;
     for (label, identity) in [
@@ -63,6 +67,7 @@ fn partner(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
         let outcome = node.get_from_outside(A, identity.map(String::as_str), "/v1/orders/6-other")?;
         checks.record(format!("{label}: {}", summarize(&outcome)), outcome.connected && outcome.status.is_none());
     }
+
     let delivered = received_requests(node, A, "/v1/orders/6-other")?.len();
     checks.record(format!("{delivered} of these reached service-a"), delivered == 0);
     Ok(())

@@ -156,11 +156,13 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Role::Outer(code) => return Ok(code),
         Role::Inner(run_dir) => run_dir,
     };
+
     eprintln!("run directory: {}", run_dir.display());
     let stage = Artifacts::from_env()?;
     let programs = [stage.binary("nova-supervisor")];
     let issuer = if args.spire { Issuer::Spire } else { Issuer::Dev };
     let setup = NodeOptions { kind: args.guest, issuer, programs: &programs, keep_guests: false };
+
     let create_network = |log_dir: &Path| {
         let mut net = Network::create(log_dir)?;
         if args.root_guest {
@@ -168,6 +170,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         }
         Ok(net)
     };
+
     let mut node = LabNode::start_on(create_network, &stage, &setup, &run_dir)?;
     let scenarios: &[Scenario] = if args.root_guest { &CONTAINMENT_SCENARIOS } else { &SCENARIOS };
     let report = run_selected(&mut node, scenarios, &args.scenarios);
@@ -176,17 +179,20 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     } else {
         println!("{}", report::render_table(&report));
     }
+
     match &args.save {
         Some(dir) => node.save_logs(dir)?,
         None if !report.ok => eprintln!("{}\n(use --save <DIR> to keep all logs)", node.log_tails()),
         None => {}
     }
+
     if args.keep {
         report::print_example_commands(&mut node)?;
         loop {
             std::thread::park();
         }
     }
+
     step("stopping the node", || node.stop())?;
     Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -208,12 +214,15 @@ fn run_selected(node: &mut LabNode, all: &[Scenario], only: &[u8]) -> Report {
 fn run_scenario(scenario: &Scenario, node: &mut LabNode, state: &mut SharedState) -> ScenarioResult {
     let start = Instant::now();
     eprint!("scenario {}: {} ...", scenario.id, scenario.title);
+
     let mut checks = Checks::default();
     if let Err(error) = node.check_alive().and_then(|()| (scenario.run)(node, &mut checks, state)) {
         checks.record(format!("{error:#}"), false);
     }
+
     let seconds = start.elapsed().as_secs_f64();
     eprintln!(" {} ({seconds:.1} s)", if checks.failed { "FAILED" } else { "ok" });
+
     ScenarioResult {
         id: scenario.id,
         title: scenario.title.into(),

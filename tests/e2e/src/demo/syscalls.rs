@@ -35,26 +35,31 @@ fn profile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
     let rejection = profiling::place_without_profile(node)?;
     checks.record(format!("without a profile: {rejection:.40}..."), rejection.contains("nova-policy profile propose"));
     profiling::record(node)?;
+
     let responses = (profiling::request(node, None)?, profiling::request(node, Some("emit('hello')"))?);
     checks.record(
         format!("while recording: {} and {}", responses.0.status, responses.1.body),
         is_directory_listing(&responses.0.body) && responses.1.body == "hello",
     );
+
     // Process guests share `vm.memfd_noexec` with the host.
     if node.kind == GuestKind::Microvm {
         let response = profiling::request(node, Some(EXEC_MEMFD))?;
         checks.record(format!("executable memfd: {}", response.body), response.body == "Permission denied");
     }
+
     profiling::enforce(node)?;
     let rows = node.syscalls.admin_query("profiles")?;
     let row = rows.as_array().and_then(|rows| rows.iter().find(|row| row["workload"] == WEB.id));
     let profile = &row.context("the syscall supervisor has no entry for web")?["profile"];
     checks.record(format!("under a profile approved by {}", profile["approvals"]), profile["sha256"].is_string());
+
     let response = profiling::request(node, None)?;
     checks.record(
         format!("response under the profile: {}", response.status),
         response.status == 200 && is_directory_listing(&response.body),
     );
+
     Ok(())
 }
 
@@ -101,6 +106,7 @@ fn hostile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
     let errnos: Vec<&str> = response.body.lines().collect();
     let all_eperm: Vec<String> = EXPECTED_REASONS.iter().map(|(syscall, _)| format!("{syscall} 1")).collect();
     checks.record(format!("errno: {}", errnos.join(", ")), errnos == all_eperm);
+
     for (syscall, expected) in EXPECTED_REASONS {
         let record = wait_for(&format!("{syscall} in the audit log"), AUDIT_TIMEOUT, || {
             find_denial(&node.syscalls.audit_records()?, syscall)
@@ -108,11 +114,13 @@ fn hostile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
         let reason = str_field(&record, "reason");
         checks.record(format!("{syscall}: {reason}"), reason == expected);
     }
+
     let response = profiling::request(node, None)?;
     checks.record(
         format!("web still serves: {}", response.status),
         response.status == 200 && is_directory_listing(&response.body),
     );
+
     let denials = node.syscalls.admin_query("denials")?;
     let command = denials["propose"][0].as_str().context("the syscall supervisor suggested no propose command")?;
     let proposal = node.syscalls.shell(command)?;

@@ -36,6 +36,7 @@ impl Cluster {
             }))?;
             request += &format!(" --bound-object-kind=Pod --bound-object-name={name}");
         }
+
         let mut config: Value = serde_json::from_str(&self.kubectl("config view --flatten --output=json")?)?;
         config["users"][0]["user"] = json!({"token": self.kubectl(&request)?.trim()});
         config["contexts"][0]["context"]["namespace"] = json!(namespace);
@@ -53,6 +54,7 @@ impl Cluster {
         let container = &pod["containers"][0];
         let words = items(&container["command"]).skip(1).chain(items(&container["args"]));
         let mut args: Vec<_> = words.map(|word| text(word).replace("[::]", &address)).collect();
+
         for mount in items(&container["volumeMounts"]) {
             let volume = items(&pod["volumes"]).find(|volume| volume["name"] == mount["name"]).context("no volume")?;
             let path = text(&mount["mountPath"]);
@@ -60,21 +62,25 @@ impl Cluster {
             self.write_volume(volume, &format!("{dir}{path}"))?;
             args.iter_mut().for_each(|arg| *arg = arg.replace(&format!("={path}/"), &format!("={dir}{path}/")));
         }
+
         let mut argv = vec!["env".to_owned(), format!("POD_NAME={name}")];
         argv.push(match pod["serviceAccountName"].as_str() {
             Some(account) => format!("KUBECONFIG={}", self.kubeconfig(NAMESPACE, account, None)?),
             None => "KUBECONFIG=/nonexistent".to_owned(),
         });
+
         argv.push(self.bins.join("nova-controller").display().to_string());
         argv.extend(args.iter().map(|arg| arg.replace("0.0.0.0:", &format!("{address}:"))));
         output(self.command("ip").args(["address", "replace", &address, "dev", "lan"]))?;
         self.start_program(&name, argv.iter().map(String::as_str).chain(extra_args.iter().copied()))?;
+
         let url = format!("https://{address}:{WEBHOOK_PORT}/healthz");
         let started = wait_until(&format!("{name} serves or exits"), || {
             let has_exited = self.on("control", &format!("kill -0 $(</run/{name}.pid)")).is_err();
             if has_exited { Ok(false) } else { output(self.command("curl").args(["-fsSk", &url])).map(|_| true) }
         });
         ensure!(started.with_context(|| self.log(&name))?, "{name} has exited: {}", self.log(&name));
+
         self.apply(json!({
             "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
             "metadata": {"name": name, "namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": "nova-webhook"}},
@@ -96,17 +102,20 @@ impl Cluster {
             let token = self.kubectl(&format!("create token nova-controller -n {NAMESPACE} --audience={audience}"))?;
             return Ok(fs::write(self.path(&format!("{dir}/token")), token)?);
         }
+
         let (kind, name) = match (volume["secret"]["secretName"].as_str(), volume["configMap"]["name"].as_str()) {
             (Some(name), _) => ("secret", name),
             (_, Some(name)) => ("configmap", name),
             _ => return Ok(()),
         };
+
         for (file, value) in
             self.get(&format!("{kind} {name} -n {NAMESPACE}"))?["data"].as_object().into_iter().flatten()
         {
             let data = if kind == "secret" { STANDARD.decode(text(value))? } else { text(value).into() };
             fs::write(self.path(&format!("{dir}/{file}")), data)?;
         }
+
         Ok(())
     }
 }

@@ -20,6 +20,7 @@ impl Cluster {
         for (index, (dir, _)) in dirs.iter().enumerate() {
             push(&mut pod["volumes"], json!({"name": format!("lab-{index}"), "hostPath": {"path": dir}}));
         }
+
         for container in pod["containers"].as_array_mut().into_iter().flatten() {
             for (index, (_, mount_path)) in dirs.iter().enumerate() {
                 let mount = json!({"name": format!("lab-{index}"), "mountPath": mount_path, "readOnly": true});

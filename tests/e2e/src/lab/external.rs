@@ -32,13 +32,16 @@ impl ExternalServers {
         std::fs::create_dir(&records_dir)?;
         let identity = records_dir.join("stripe.pem");
         files::write_secret(&identity, stripe_identity)?;
+
         let start = |name: &str, args: &[&str], listen: String| {
             let mut command = lab_command(net.world, args)?;
             command.args(["--listen", &listen, "--records"]).arg(records_dir.join(name));
             LabProcess::spawn(name, log_dir, command)
         };
+
         let record = |host: &str, ip: &str| format!("--record={host}={ip}");
         let mut zone = vec![record(STRIPE_HOST, STRIPE_IP), record(TCP_FIRST_HOST, TCP_FIRST_IP)];
+
         // Publish workload names as a VPC resolver would, because the supervisor never synthesizes addresses.
         zone.extend(WORKLOADS.iter().chain([&WEB]).map(|workload| record(&workload.host(), workload.ip)));
         let dns: Vec<&str> = ["dns"].into_iter().chain(zone.iter().map(String::as_str)).collect();
@@ -48,6 +51,7 @@ impl ExternalServers {
             start("stripe", &stripe, format!("{STRIPE_IP}:443"))?,
             start("tcp-first", &["tcp-first"], format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}"))?,
         ];
+
         let listening = [(53, DNS_IP), (443, STRIPE_IP), (TCP_FIRST_PORT, TCP_FIRST_IP)];
         wait_for("the external servers", Duration::from_secs(60), || {
             let sockets = stdout(&mut command(net.world, ["cat", "/proc/net/tcp"])?)?;
@@ -56,6 +60,7 @@ impl ExternalServers {
                 None => Ok(()),
             }
         })?;
+
         Ok(Self { records_dir, _servers: servers })
     }
 

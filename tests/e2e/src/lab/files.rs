@@ -112,6 +112,7 @@ pub fn placements_yaml(kind: GuestKind, trust_domain: &str) -> String {
         GuestKind::Microvm => "vsock:any:16000",
         GuestKind::Process => "unix:/run/nova/link/guest_16000",
     };
+
     let mut text = format!("trust_domain: {trust_domain}\nendpoints:\n");
     for Workload { id, pod, ip } in WORKLOADS {
         text.push_str(&format!(
@@ -122,6 +123,7 @@ pub fn placements_yaml(kind: GuestKind, trust_domain: &str) -> String {
              memory_mib: 384\n      command: [/nova/nova-lab, agent, --listen, \"{listen}\", --name, {id}, \
              --app, \"http:8080\", --app, \"tcp-first:5432\"]\n"
         ));
+
         if id == X.id {
             text.push_str(X_DEPENDENCIES);
         }
@@ -129,6 +131,7 @@ pub fn placements_yaml(kind: GuestKind, trust_domain: &str) -> String {
             text.push_str("    credentials: [stripe]\n");
         }
     }
+
     text
 }
 
@@ -156,6 +159,7 @@ pub fn supervisor_config(params: &SupervisorParams<'_>) -> String {
     let dir = dir.display();
     let instance_dir = instance_dir.display();
     let guest_root = guest_root.display();
+
     let control = control.display();
     let run_as = run_as.map(|uid| format!("uid = {uid}\ngid = {uid}\n")).unwrap_or_default();
     format!(

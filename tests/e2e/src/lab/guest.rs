@@ -48,6 +48,7 @@ pub fn in_guest(args: &InGuestArgs) -> anyhow::Result<ExitCode> {
         .iter()
         .find(|workload| workload.id == args.workload)
         .context("unknown workload; expected x, service-a or b")?;
+
     let socket = args.run.join("pods").join(workload.pod).join("v.sock");
     let argv: Vec<&str> = args.command.iter().map(String::as_str).collect();
     let output = Guest::new(GuestLink::Hybrid(socket), "").exec(&argv, b"", EXEC_TIMEOUT)?;
@@ -124,11 +125,14 @@ impl Guest {
             stdin_b64: STANDARD.encode(stdin),
             timeout_ms: u64::try_from(timeout.as_millis())?,
         };
+
         let response = self.request(&request, timeout + LINK_TIMEOUT).with_context(|| argv.join(" "))?;
         let decode = |b64: &str| anyhow::Ok(String::from_utf8_lossy(&STANDARD.decode(b64)?).into_owned());
+
         if response.timed_out {
             bail!("{} timed out after {} s", argv.join(" "), timeout.as_secs());
         }
+
         Ok(ExecOutput {
             exit: response.exit,
             stdout: decode(&response.stdout_b64)?,
@@ -180,6 +184,7 @@ impl Guest {
         stream.read_exact(&mut length).context("failed to read the guest agent's response")?;
         let mut bytes = vec![0; u32::from_be_bytes(length) as usize];
         stream.read_exact(&mut bytes)?;
+
         let response: AgentResponse = serde_json::from_slice(&bytes)?;
         match response.error {
             Some(error) => bail!("guest agent error: {error}"),
@@ -193,12 +198,15 @@ impl Guest {
             // The kernel's vsock connect timeout is 2 s, which a slow guest can exceed, so retry.
             GuestLink::Vsock(cid) => wait_for(&format!("CID {cid}"), timeout, || Ok(dial_vsock(*cid, self.port)?))?,
         };
+
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
+
         let mut stream = BufReader::new(stream);
         if matches!(self.link, GuestLink::Hybrid(_)) {
             muxer_handshake(&mut stream, self.port)?;
         }
+
         Ok(stream)
     }
 }
@@ -208,9 +216,11 @@ fn muxer_handshake(stream: &mut BufReader<UnixStream>, port: u32) -> anyhow::Res
     stream.get_mut().write_all(format!("CONNECT {port}\n").as_bytes())?;
     let mut line = String::new();
     stream.read_line(&mut line)?;
+
     if !line.starts_with("OK ") {
         bail!("the muxer failed to connect to the guest agent");
     }
+
     Ok(())
 }
 

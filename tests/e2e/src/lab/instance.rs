@@ -65,6 +65,7 @@ impl SupervisorInstance {
         let InstanceEnv { net, run_dir, log_dir, run_as } = &self.env;
         let node = run_dir.join("node");
         let roots = node.join(WORKLOAD_CA);
+
         // The descriptor must stay open until the supervisor has started.
         let mut handover = None;
         let identity = match identities {
@@ -85,6 +86,7 @@ impl SupervisorInstance {
                 format!("source = \"spire\"\ntrust_domain = \"{domain}\"\nsocket = \"{}\"\n", socket.display())
             }
         };
+
         let params = SupervisorParams {
             dir: &node,
             instance_dir: &self.dir,
@@ -94,6 +96,7 @@ impl SupervisorInstance {
             identity: &identity,
             run_as: *run_as,
         };
+
         fs::write(self.config_path(), files::supervisor_config(&params))?;
         let name = if self.slot == 0 { "supervisor" } else { "supervisor-b" };
         let argv = [program.to_owned(), "run".into(), "--config".into(), self.config_path()];

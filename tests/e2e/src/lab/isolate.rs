@@ -48,6 +48,7 @@ pub fn enter(guest: GuestKind) -> anyhow::Result<Role> {
         init_inner(&run_dir)?;
         return Ok(Role::Inner(run_dir));
     }
+
     // Install signal handlers first, so that any later interruption triggers cleanup.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = runtime.block_on(async { listen_for_termination() })?;
@@ -75,6 +76,7 @@ fn remove_stale_run_dirs(temp_dir: &Path) {
         let modified = std::fs::symlink_metadata(path).and_then(|meta| meta.modified());
         modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > Duration::from_secs(60)))
     };
+
     let entries = std::fs::read_dir(temp_dir).into_iter().flatten().flatten();
     for entry in entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(RUN_DIR_PREFIX.as_bytes())) {
         let path = entry.path();
@@ -92,12 +94,15 @@ fn unshare_namespaces(guest: GuestKind) -> anyhow::Result<()> {
     if guest == GuestKind::Microvm {
         return unshare(flags).context("failed to create a PID namespace; microVM guests require root");
     }
+
     let uid = nix::unistd::geteuid();
     let gid = nix::unistd::getegid();
+
     unshare(flags | CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET).context(
         "failed to create a user namespace; set the sysctls kernel.unprivileged_userns_clone=1 and \
          kernel.apparmor_restrict_unprivileged_userns=0, or run as root with --guest microvm",
     )?;
+
     std::fs::write("/proc/self/setgroups", "deny").context("setgroups")?;
     std::fs::write("/proc/self/uid_map", format!("0 {uid} 1")).context("uid_map")?;
     std::fs::write("/proc/self/gid_map", format!("0 {gid} 1")).context("gid_map")
@@ -129,12 +134,14 @@ async fn run_inner(run_dir: &Path, mut signals: Vec<SignalListener>) -> anyhow::
         .env(OUTER_PID_ENV, std::fs::read_link("/proc/self").context("/proc")?)
         .spawn()
         .context("failed to spawn the inner process")?;
+
     let received = std::future::poll_fn(|cx| {
         let received = signals
             .iter_mut()
             .find_map(|listener| listener.signal.poll_recv(cx).is_ready().then_some((listener.kind, listener.message)));
         received.map_or(Poll::Pending, Poll::Ready)
     });
+
     tokio::select! {
         status = inner.wait() => {
             let status = status?;
@@ -158,16 +165,19 @@ fn announce_cleanup(message: &str) {
 /// Sets up the inner process: ties it to its parent's lifetime, and mounts a private `/proc` and run directory.
 fn init_inner(run_dir: &Path) -> anyhow::Result<()> {
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).context("failed to set the parent death signal")?;
+
     // The parent may have died before the call above. `/proc` is still the host's, so the parent is visible.
     let outer = format!("PPid:\t{}", std::env::var(OUTER_PID_ENV).unwrap_or_default());
     if !std::fs::read_to_string("/proc/self/status").context("/proc")?.lines().any(|line| line == outer) {
         bail!("the outer process has exited");
     }
+
     unshare(CloneFlags::CLONE_NEWNS).context("failed to create a mount namespace")?;
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).context("failed to make mounts private")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("proc"), "/proc", Some("proc"), flags | MsFlags::MS_NOEXEC, none).context("failed to mount /proc")?;
+
     // On a tmpfs, the run's files disappear with the namespace.
     mount(Some("tmpfs"), run_dir, Some("tmpfs"), flags, Some("mode=0755")).context("failed to mount the run directory")
 }
@@ -196,12 +206,14 @@ mod tests {
             File::open(&path).unwrap().set_times(times).unwrap();
             path
         };
+
         let killed = create("nova-lab-killed", true);
         let retained = [create("nova-lab-young", false), create("nova-lab-running", true), create("else", true)];
         let running = lock_run_dir(&retained[1]).unwrap();
         remove_stale_run_dirs(temp_dir.path());
         assert!(!killed.exists());
         assert!(retained.iter().all(|path| path.exists()), "{retained:?}");
+
         drop(running);
         remove_stale_run_dirs(temp_dir.path());
         assert!(!retained[1].exists(), "an unlocked directory should be removed");

@@ -40,6 +40,7 @@ pub fn find_private_keys(pid: u32) -> anyhow::Result<BTreeMap<Vec<u8>, Vec<u8>>>
             }
         });
     })?;
+
     Ok(keys)
 }
 
@@ -62,6 +63,7 @@ pub fn search_files(search: &PatternSearcher, files: &[PathBuf]) -> anyhow::Resu
             result.with_context(|| path.display().to_string())?;
         }
     }
+
     Ok(found)
 }
 
@@ -74,6 +76,7 @@ pub fn process_tree(pid: u32) -> anyhow::Result<Vec<u32>> {
         // Zombies have no memory, and no `VmSize` line.
         status.contains("\nVmSize:").then_some((child, parent))
     };
+
     let processes: Vec<_> = fs::read_dir("/proc")?.flatten().filter_map(child_and_parent).collect();
     let mut tree = vec![pid];
     let mut next = 0;
@@ -81,6 +84,7 @@ pub fn process_tree(pid: u32) -> anyhow::Result<Vec<u32>> {
         tree.extend(processes.iter().filter(|(_, parent)| *parent == member).map(|(child, _)| *child));
         next += 1;
     }
+
     Ok(tree)
 }
 
@@ -103,6 +107,7 @@ pub fn list_files_recursive(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
             files.push(entry.path());
         }
     }
+
     Ok(files)
 }
 
@@ -124,6 +129,7 @@ fn visit_memory(pid: u32, visit: ChunkVisitor<'_>) -> anyhow::Result<()> {
             let _ = visit_range(&memory, populated, visit);
         }
     }
+
     Ok(())
 }
 
@@ -143,6 +149,7 @@ fn populated_ranges(pagemap: &File, range: &Range<u64>) -> anyhow::Result<Vec<Ra
     let size = u64::try_from(sysconf(SysconfVar::PAGE_SIZE)?.context("failed to get the page size")?)?;
     let mut entries = vec![0_u8; usize::try_from((range.end - range.start) / size * 8)?];
     pagemap.read_exact_at(&mut entries, range.start / size * 8)?;
+
     let mut ranges: Vec<Range<u64>> = Vec::new();
     for (start, entry) in (range.start..range.end).step_by(usize::try_from(size)?).zip(entries.as_chunks::<8>().0) {
         // Bit 63 of a pagemap entry means present, bit 62 swapped.
@@ -154,17 +161,20 @@ fn populated_ranges(pagemap: &File, range: &Range<u64>) -> anyhow::Result<Vec<Ra
             None => ranges.push(start..start + size),
         }
     }
+
     Ok(ranges)
 }
 
 fn visit_file(path: &Path, visit: ChunkVisitor<'_>) -> anyhow::Result<()> {
     let file = File::open(path)?;
     let mut offset = 0;
+
     // Skip holes, which are large in guest RAM.
     while let Ok(start) = lseek(&file, offset, Whence::SeekData) {
         offset = lseek(&file, start, Whence::SeekHole)?;
         visit_range(&file, u64::try_from(start)?..u64::try_from(offset)?, visit)?;
     }
+
     Ok(())
 }
 
@@ -193,6 +203,7 @@ mod tests {
         let pattern = |first: u8| (first..first + 40).map(|byte| byte.wrapping_mul(37)).collect::<Vec<u8>>();
         let search = PatternSearcher::new(vec![pattern(1), pattern(101)]).unwrap();
         let mut file = tempfile::tempfile().unwrap();
+
         // Place the pattern after a hole and across a chunk boundary.
         file.seek(SeekFrom::Start(4 * CHUNK_SIZE as u64)).unwrap();
         file.write_all(&[vec![0; CHUNK_SIZE - 20], pattern(1)].concat()).unwrap();
@@ -202,6 +213,7 @@ mod tests {
             HashSet::from([0, 1]),
             "the searcher itself holds both patterns"
         );
+
         let files = open_files(pid).unwrap();
         assert_eq!(search_files(&search, &files).unwrap(), HashSet::from([0]));
     }

@@ -58,14 +58,17 @@ impl Network {
         for net in [node, world, outside] {
             ip(net, "link set lo up")?;
         }
+
         let peer = world.0;
         connect(node, world)?;
         ip(outside, &format!("link add up0 type veth peer name out0 netns {peer}"))?;
         ip(node, &format!("addr add {MANAGEMENT_IP}/24 dev up0"))?;
         ip(node, "link set up0 up")?;
+
         for address in ["10.64.99.1", DNS_IP, STRIPE_IP, TCP_FIRST_IP] {
             ip(world, &format!("addr add {address}/24 dev node0"))?;
         }
+
         ip(world, "addr add 10.64.98.1/24 dev out0")?;
         ip(world, "link set node0 up")?;
         ip(world, "link set out0 up")?;
@@ -75,6 +78,7 @@ impl Network {
         ip(outside, "link set up0 up")?;
         ip(outside, "route add default via 10.64.98.1")?;
         run(&mut command(world, ["sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"])?)?;
+
         // Allow ICMP sockets for the supervisor's group. A rootless run maps only GID 0, hence the fallback.
         let groups = "f=/proc/sys/net/ipv4/ping_group_range; echo 0 65535 > $f || echo 0 0 > $f";
         run(&mut command(node, ["sh", "-c", groups])?)?;

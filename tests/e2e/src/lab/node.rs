@@ -105,6 +105,7 @@ impl LabNode {
         let external = step("world: starting DNS, the api.stripe.com stub and a TCP server", || {
             ExternalServers::start(&net, &stripe_ca.leaf(None, Some(STRIPE_HOST))?, run_dir, &log_dir)
         })?;
+
         let identities = match options.issuer {
             Issuer::Dev => Identities::Dev(Box::new(Ca::new("lab dev CA", Some("spiffe://dev.invalid"))?)),
             Issuer::Files => Identities::Files(Box::new(SvidFiles::create(run_dir.join("svids"))?)),
@@ -112,6 +113,7 @@ impl LabNode {
                 start_spire(artifacts, kind, &net, run_dir, &log_dir)
             })?,
         };
+
         let dir = run_dir.join("node");
         fs::create_dir(&dir)?;
         fs::write(dir.join("partner-ca.pem"), partner_ca.certificate())?;
@@ -123,6 +125,7 @@ impl LabNode {
         let mut syscalls = SyscallSupervisor::prepare(&artifacts.bins, net.node, run_dir, &log_dir, user)?;
         let agent = start_node_agent(artifacts, options, &net, run_dir, &syscalls)?;
         files::write_credential(&dir, run_as(kind))?;
+
         let instance_env = InstanceEnv { net: net.node, run_dir: run_dir.to_owned(), log_dir, run_as: run_as(kind) };
         let mut supervisors = Vec::new();
         for (slot, program) in options.programs.iter().enumerate() {
@@ -130,6 +133,7 @@ impl LabNode {
             step("supervisor: starting", || instance.start(program, &identities))?;
             supervisors.push(instance);
         }
+
         step("syscall supervisor: starting", || syscalls.start(false))?;
         let mut node = Self {
             kind,
@@ -144,6 +148,7 @@ impl LabNode {
             supervisors,
             agent,
         };
+
         step(&format!("guests: waiting for three {} guests to serve", kind.name()), || node.wait_until_serving())?;
         Ok(node)
     }
@@ -163,6 +168,7 @@ impl LabNode {
                     bail!("{id} is {phase}");
                 }
             }
+
             Ok(())
         })
         .inspect_err(|_| self.print_boot_logs(workloads))
@@ -219,6 +225,7 @@ impl LabNode {
             // A microVM receives it in the last segment of its initramfs.
             GuestKind::Microvm => read_guest_config(&file.with_file_name("initrd.cpio"))?,
         };
+
         let token = hex::decode(config["boot_token"].as_str().context("boot_token")?)?;
         token.try_into().map_err(|_| anyhow::anyhow!("boot token has the wrong length"))
     }
@@ -279,6 +286,7 @@ impl LabNode {
         fs::create_dir_all(dir)?;
         fs::copy(self.run_dir.join("node/audit.jsonl"), dir.join("audit.jsonl"))?;
         fs::copy(self.syscalls.dir.join("syscalls.jsonl"), dir.join("syscalls.jsonl"))?;
+
         let pods = fs::read_dir(self.run_dir.join("novalet/pods"))?.flatten().map(|entry| entry.path());
         for source in pods.chain([self.run_dir.join("logs"), self.run_dir.join("world")]) {
             let prefix = source.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -290,6 +298,7 @@ impl LabNode {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -329,6 +338,7 @@ fn start_node_agent(
     let kind = options.kind;
     let control = run_dir.join("control");
     fs::create_dir(&control)?;
+
     let path_string = |path: PathBuf| path.display().to_string();
     let mut argv = vec![path_string(artifacts.binary("nova-agent")), "run".into(), "--node".into(), "node-1".into()];
     for (option, path) in [
@@ -342,11 +352,13 @@ fn start_node_agent(
     ] {
         argv.extend([option.into(), path_string(path)]);
     }
+
     // The lab reaches its own guest apps over vsock, which syscall supervision would deny.
     argv.extend(["--syscalls-optional".into(), "--guests".into(), kind.name().into()]);
     argv.extend(options.keep_guests.then(|| "--keep".to_owned()));
     let slots = 0..options.programs.len();
     argv.extend(slots.flat_map(|slot| ["--host-port".to_owned(), (HOST_PORT + slot).to_string()]));
+
     if kind == GuestKind::Microvm {
         let uid = SUPERVISOR_UID.to_string();
         argv.extend(["--supervisor-uid".into(), uid.clone(), "--supervisor-gid".into(), uid]);
@@ -354,16 +366,19 @@ fn start_node_agent(
         let tool = |path: &Option<PathBuf>| path.clone().context("no microVM tools; run this through `cargo xtask`");
         argv.extend(["--qemu".into(), path_string(tool(&artifacts.qemu)?)]);
         argv.extend(["--modules".into(), path_string(tool(&artifacts.modules)?)]);
+
         // VMMs run as unprivileged users, who cannot read the tool cache in root's home directory.
         for (name, path) in [("kernel", &artifacts.kernel), ("vhost-device-vsock", &artifacts.vhost_device_vsock)] {
             std::fs::copy(tool(path)?, run_dir.join(name))?;
             argv.extend([format!("--{name}"), path_string(run_dir.join(name))]);
         }
+
         // Images often ship directories under `/run` for their programs' sockets.
         let extra_file = format!("{}=/run/from-image/file", run_dir.join("node/placements.yaml").display());
         let files = web::image_files()?.into_iter().chain([extra_file]);
         argv.extend(files.flat_map(|file| ["--extra-file".to_owned(), file]));
     }
+
     argv.extend(net.agent_options.iter().cloned());
     step("node agent: starting", || {
         NodeAgent::start(argv, control.join("novalet.sock"), net.agent, run_dir.join("logs"))

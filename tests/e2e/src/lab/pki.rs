@@ -25,9 +25,11 @@ impl Ca {
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
         if let Some(uri) = uri {
             params.subject_alt_names.push(SanType::URI(uri.try_into()?));
         }
+
         let certificate = params.self_signed(&key)?;
         let pem = certificate.pem();
         let key_pem = key.serialize_pem();
@@ -58,12 +60,14 @@ impl Ca {
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+
         if let Some(uri) = uri {
             params.subject_alt_names.push(SanType::URI(uri.try_into()?));
         }
         if let Some(dns) = dns {
             params.subject_alt_names.push(SanType::DnsName(dns.try_into()?));
         }
+
         let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(format!("{}{}", certificate.pem(), key.serialize_pem()))
     }

@@ -33,6 +33,7 @@ pub fn place_without_profile(node: &LabNode) -> anyhow::Result<String> {
     let placements = files::placements_yaml(node.kind, node.identities.trust_domain()) + &web::placement()?;
     fs::write(node.run_dir.join("node/placements.yaml"), placements)?;
     node.publish_rules(&format!("{RULES}{}", web::RULE))?;
+
     wait_for("the node agent has rejected web", WAIT_TIMEOUT, || {
         let pod = node.pod(WEB.pod)?;
         match (pod["phase"].as_str(), pod["reason"].as_str()) {
@@ -55,6 +56,7 @@ pub fn enforce(node: &mut LabNode) -> anyhow::Result<()> {
         let missing = FINAL_SYSCALLS.iter().find(|syscall| !records.iter().any(|entry| entry["call"] == **syscall));
         missing.map_or(Ok(()), |syscall| bail!("{syscall} has not been recorded"))
     })?;
+
     node.syscalls.shell(BUILD_PROFILE_SCRIPT)?;
     node.syscalls.start(false)?;
     restart_app(node)

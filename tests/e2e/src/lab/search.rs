@@ -39,6 +39,7 @@ impl PatternSearcher {
                 words.entry(word).or_default().push((index, offset));
             }
         }
+
         Ok(Self { patterns, words, prefilter })
     }
 
@@ -80,14 +81,17 @@ mod tests {
             for before in 0..=2 * WORD_LEN {
                 let mut haystack = vec![b'#'; before];
                 haystack.extend_from_slice(pattern);
+
                 for after in 0..=WORD_LEN {
                     assert_eq!(find_all(&search, &haystack), [(index, before)], "{before} bytes before, {after} after");
                     haystack.push(b'#');
                 }
+
                 haystack[before + pattern.len() / 2] ^= 1;
                 assert!(find_all(&search, &haystack).is_empty(), "a modified pattern must not match");
             }
         }
+
         assert!(PatternSearcher::new(vec![vec![1; MIN_PATTERN_LEN - 1]]).is_err());
     }
 }

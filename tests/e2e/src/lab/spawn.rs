@@ -43,13 +43,16 @@ pub fn enter(args: &Args) -> anyhow::Result<()> {
     if getppid().as_raw() != args.parent {
         bail!("the parent process has exited");
     }
+
     if let Some(pid) = args.net {
         let file = File::open(format!("/proc/{pid}/ns/net")).context("failed to open the network namespace")?;
         setns(file, CloneFlags::CLONE_NEWNET).context("failed to join the network namespace")?;
     }
+
     if args.new_net {
         unshare(CloneFlags::CLONE_NEWNET).context("failed to create a network namespace")?;
     }
+
     let (program, arguments) = args.command.split_first().context("missing command")?;
     Err(Command::new(program).args(arguments).exec()).with_context(|| program.display().to_string())
 }
@@ -150,6 +153,7 @@ impl LabProcess {
                 std::fs::read_link(format!("/proc/{}/ns/net", net.0))? != own_netns && comm.trim() == "sleep";
             if is_ready { Ok(()) } else { bail!("the namespace has not been created") }
         })?;
+
         Ok((holder, net))
     }
 
@@ -191,6 +195,7 @@ impl LabProcess {
     pub fn stop(mut self, timeout: Duration) -> anyhow::Result<()> {
         self.check_alive()?;
         let _ = kill(Pid::from_raw(i32::try_from(self.child.id())?), Signal::SIGTERM);
+
         let start = Instant::now();
         while start.elapsed() < timeout {
             if let Some(status) = self.child.try_wait()? {
@@ -199,6 +204,7 @@ impl LabProcess {
             }
             std::thread::sleep(super::POLL_INTERVAL);
         }
+
         Ok(())
     }
 }
@@ -230,8 +236,10 @@ fn spawn_from_persistent_thread(command: Command) -> anyhow::Result<Child> {
                 let _ = reply.send(command.spawn());
             }
         });
+
         requests
     });
+
     let (reply, started) = channel();
     SPAWNER.send((command, reply)).ok().context("the spawner thread has exited")?;
     Ok(started.recv()??)

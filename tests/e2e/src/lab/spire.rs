@@ -38,6 +38,7 @@ impl Spire {
         for subdir in ["server", "agent", "minted"] {
             fs::create_dir_all(dir.join(subdir))?;
         }
+
         let spire = Self { bin_dir: bin_dir.to_owned(), dir, _processes: Vec::new() };
         let mut server = LabProcess::start("spire-server", net, log_dir, spire.command(&[], "spire-server", &[]))?;
         wait_for("the SPIRE server", STARTUP_TIMEOUT, || {
@@ -47,6 +48,7 @@ impl Spire {
         let output = spire.cli(&["token", "generate", "-spiffeID", &qualified_id("/node"), "-output", "json"])?;
         let output: Value = serde_json::from_str(&output)?;
         let token = output["value"].as_str().context("the SPIRE server returned no join token")?;
+
         // The agent's admin socket is accessible only to the agent's group.
         let group = supervisor_uid.map(|gid| gid.to_string());
         let setpriv_args: Vec<&str> =
@@ -55,12 +57,14 @@ impl Spire {
         let mut agent = LabProcess::start("spire-agent", net, log_dir, argv)?;
         agent.wait_for_socket(&spire.socket(), STARTUP_TIMEOUT)?;
         spire.register("/nova/supervisor", &format!("unix:uid:{}", supervisor_uid.unwrap_or(0)), &[])?;
+
         for workload in WORKLOADS.into_iter().chain([WEB]) {
             // External clients verify workloads by DNS name.
             let path = workload.spiffe_path();
             let host = workload.host();
             spire.register(&path, &format!("nova:pod_uid:{}", workload.pod), &["-dns", &host])?;
         }
+
         Ok(Self { _processes: vec![agent, server], ..spire })
     }
 

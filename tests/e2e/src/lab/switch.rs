@@ -62,6 +62,7 @@ impl Switch {
         let (database, daemon) = start_daemons(&dir, net, log_dir)?;
         let switch = Self { dir, _processes: [holder, database, daemon] };
         configure_vpc_routing(&network)?;
+
         // The agent keeps network namespaces under `/run`. Keep them apart from the host's.
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some("tmpfs"), "/run", Some("tmpfs"), flags, Some("mode=0755"))
@@ -175,6 +176,7 @@ fn parse_flow(line: &str) -> anyhow::Result<Flow> {
         let (_, rest) = line.split_once(name).with_context(|| format!("no {name} in {line}"))?;
         anyhow::Ok(rest.split(',').next().unwrap_or_default().parse::<u64>()?)
     };
+
     let is_static =
         |part: &&str| !["duration=", "n_packets=", "n_bytes=", "idle_age="].iter().any(|name| part.starts_with(name));
     // Strip the quotes that `ovs-ofctl` puts around hyphenated names.
@@ -198,6 +200,7 @@ fn start_daemons(dir: &Path, net: NetNs, log_dir: &Path) -> anyhow::Result<(LabP
     let remote = format!("unix:{}", socket.display());
     let dir = format!("OVS_RUNDIR={}", dir.display());
     run(Command::new("ovsdb-tool").args(["create", &database, SCHEMA]))?;
+
     let listen = format!("--remote=p{remote}");
     let argv = ["env", &dir, "/usr/sbin/ovsdb-server", "--no-chdir", &listen, &database];
     let mut server = LabProcess::start("ovsdb-server", net, log_dir, argv)?;
@@ -205,11 +208,14 @@ fn start_daemons(dir: &Path, net: NetNs, log_dir: &Path) -> anyhow::Result<(LabP
         server.check_alive()?;
         if socket.exists() { Ok(()) } else { bail!("the database socket does not exist") }
     })?;
+
     let vsctl = |args: &[&str]| {
         let mut command = Command::new("ovs-vsctl");
         run(command.args(["--timeout=60", &format!("--db={remote}")]).args(args))
     };
+
     vsctl(&["--no-wait", "init"])?;
+
     // `--disable-system` keeps the daemon away from the host kernel's datapath.
     let argv = ["env", &dir, "/usr/sbin/ovs-vswitchd", "--disable-system", &remote];
     let daemon = LabProcess::start("ovs-vswitchd", net, log_dir, argv)?;
@@ -226,8 +232,10 @@ fn configure_vpc_routing(network: &Network) -> anyhow::Result<()> {
     ip(node, &format!("addr add {MANAGEMENT_IP}/32 dev up0"))?;
     ip(node, &format!("route replace {GATEWAY_IP} dev up0"))?;
     ip(node, &format!("route replace default via {GATEWAY_IP}"))?;
+
     for address in [MANAGEMENT_IP, DEDICATED_IP, NODE_IP] {
         ip(world, &format!("neigh replace {address} lladdr {NODE_MAC} dev node0 nud permanent"))?;
     }
+
     ip(world, &format!("route replace {SUBNET} via {NODE_IP} dev node0"))
 }

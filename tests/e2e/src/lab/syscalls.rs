@@ -38,9 +38,11 @@ impl SyscallSupervisor {
         let dir = run_dir.join("syscalls");
         fs::create_dir_all(dir.join("profiles"))?;
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o750))?;
+
         if let Some((uid, gid)) = run_as {
             chown(&dir, Some(uid), Some(gid))?;
         }
+
         let syscalls = Self { dir, bins: bins.to_owned(), log_dir: log_dir.to_owned(), net, run_as, process: None };
         syscalls.write_config(false)?;
         Ok(syscalls)
@@ -56,6 +58,7 @@ impl SyscallSupervisor {
         if let Some(process) = self.process.take() {
             process.stop(WAIT_TIMEOUT)?;
         }
+
         self.write_config(recording)?;
         let argv = [self.bins.join("nova-syscall-supervisor"), "run".into(), "--config".into(), self.config_path()];
         let mut process = LabProcess::start("syscall-supervisor", self.net, &self.log_dir, argv)?;

@@ -60,12 +60,14 @@ fn allows_granted_request(node: &mut VmNode) -> anyhow::Result<String> {
         headers.contains("URI=spiffe://dev.invalid/t/t/w/x"),
         "client identity is missing from the headers: {headers}"
     );
+
     let is_decision = |record: &Value, direction: &str, workload: &str| {
         record["path"] == ORDER_PATH
             && record["direction"] == direction
             && record["workload"] == workload
             && record["rule"] == "x-to-a"
     };
+
     wait_for("both decisions in the audit log", AUDIT_TIMEOUT, || {
         let records = node.audit_records()?;
         let has = |direction, workload| records.iter().any(|record| is_decision(record, direction, workload));
@@ -75,6 +77,7 @@ fn allows_granted_request(node: &mut VmNode) -> anyhow::Result<String> {
             bail!("not found in {} records", records.len())
         }
     })?;
+
     Ok("200; decided at egress of x and at ingress of service-a".into())
 }
 
@@ -95,12 +98,14 @@ fn injects_credential(node: &mut VmNode) -> anyhow::Result<String> {
     let requests = node.external.records("stripe")?;
     let request = requests.last().context("the stub received nothing")?;
     ensure!(request["tls"] == true && request["peer"] == A.ip, "expected TLS from the workload's address: {request}");
+
     let credential = format!("Bearer {}", node.credential()?);
     ensure!(
         request["headers"].to_string().contains(&credential),
         "credential was not injected: {}",
         request["headers"]
     );
+
     Ok("200; over TLS, from the workload's address, with the credential".into())
 }
 
@@ -149,9 +154,11 @@ fn check_direct_hello_rejected(node: &VmNode, token: [u8; 16]) -> anyhow::Result
         let wrong_token = records.iter().filter(|record| record["reason"] == "wrong_token");
         anyhow::Ok(wrong_token.map(|record| record["workload"].to_string()).collect::<Vec<_>>())
     };
+
     let before = rejections()?.len();
     let mut bytes = Hello { kind: HelloKind::Proxy, framed: false, token, target: String::new() }.encode()?;
     bytes.extend_from_slice(order_request("GET").as_bytes());
+
     let script = [Step::SendB64(STANDARD.encode(bytes)), Step::ReadAll];
     let x = VmNode::guest(node.current_boot(X)?.cid);
     let workloads = wait_for("the rejection in the audit log", RETRY_TIMEOUT, || {
@@ -180,15 +187,18 @@ fn ignores_reused_cid(node: &mut VmNode) -> anyhow::Result<String> {
     node.start_agent()?;
     let next = node.wait_until_serving(A, dead.generation + 1)?;
     ensure!(next.cid != dead.cid, "the dead guest's CID was reused");
+
     let clone = VmNode::guest(dead.cid);
     wait_for("the clone is running", BOOT_TIMEOUT, || clone.requests().map(drop))?;
     let outcome = send_request(&clone, &order_request("GET"))?;
+
     // A decision ID would mean that the clone was recognized as a workload.
     ensure!(
         !outcome.received.to_lowercase().contains("x-nova-decision-id"),
         "the clone got a decision: {}",
         outcome.received
     );
+
     // The restarted agent adopted x's guest without rebooting it.
     retry_until_status(&VmNode::guest(node.wait_until_serving(X, 1)?.cid), &order_request("GET"), "200")?;
     let clone_requests = clone.requests()?.len();
@@ -197,6 +207,7 @@ fn ignores_reused_cid(node: &mut VmNode) -> anyhow::Result<String> {
         clone_requests == 0 && pod_requests > 0,
         "the clone received {clone_requests} requests and the pod {pod_requests}"
     );
+
     Ok(format!("CID {} has no identity; service-a is CID {}", dead.cid, next.cid))
 }
 

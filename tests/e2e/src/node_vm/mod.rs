@@ -54,12 +54,14 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     if !command_line.split_whitespace().any(|word| word == CMDLINE_FLAG) {
         bail!("this runs only in the virtual machine that `cargo xtask test --all` boots");
     }
+
     let mut node = VmNode::start(&args.run)?;
     for (name, run_check) in checks::CHECKS {
         let start = Instant::now();
         let outcome = run_check(&mut node);
         let ok = outcome.is_ok();
         let detail = outcome.unwrap_or_else(|error| format!("{error:#}"));
+
         // The reader looks for `check` as the first key.
         println!("{}", json!({"check": name, "detail": detail, "ok": ok, "seconds": start.elapsed().as_secs_f64()}));
         if !ok {
@@ -67,5 +69,6 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
             break;
         }
     }
+
     Ok(())
 }

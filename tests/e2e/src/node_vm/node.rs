@@ -87,6 +87,7 @@ impl VmNode {
         let copy = self.run_dir.join("copy");
         let pod_dir = agent.join("pods").join(workload.pod);
         fs::create_dir_all(&copy)?;
+
         // Save copies, because the next agent overwrites these files.
         fs::copy(pod_dir.join("initrd.cpio"), copy.join("initrd.cpio"))?;
         fs::copy(agent.join("kernel"), copy.join("kernel"))?;
@@ -114,6 +115,7 @@ impl VmNode {
         let file = self.run_dir.join("agent/state/pods").join(workload.pod).with_extension("json");
         let record: Value = serde_json::from_slice(&fs::read(&file).with_context(|| file.display().to_string())?)?;
         let token = hex::decode(record["boot"]["token"].as_str().context("the guest is not running")?)?;
+
         let processes = record["processes"].as_array().context("processes")?;
         let qemu =
             processes.iter().find(|process| process["name"] == "qemu").context("no QEMU process in the pod's state")?;
@@ -149,10 +151,12 @@ impl VmNode {
         wait_for(&format!("{} is serving", workload.id), BOOT_TIMEOUT, || {
             std::thread::sleep(POLL_INTERVAL);
             self.agent.as_mut().map_or(Ok(()), LabProcess::check_alive)?;
+
             let endpoint = self.endpoint(workload)?;
             if endpoint["phase"] != "SERVING" || endpoint["generation"] != generation {
                 bail!("phase is {} in generation {}", endpoint["phase"], endpoint["generation"]);
             }
+
             let boot = self.current_boot(workload)?;
             let backend = format!("vsock cid {}", boot.cid);
             if endpoint["backend"] == backend { Ok(boot) } else { bail!("backend is {}", endpoint["backend"]) }

@@ -82,6 +82,7 @@ fn wait_for_dedicated_supervisor(fixture: &mut OvsFixture) -> anyhow::Result<Net
             .context("no supervisor for b")?;
         supervisor["pid"].as_u64().filter(|pid| *pid != 0).with_context(|| supervisor.to_string())
     })?;
+
     fixture.node.wait_for_workloads(&[B])?;
     Ok(NetNs(u32::try_from(pid)?))
 }
@@ -94,12 +95,14 @@ fn check_connectivity(fixture: &OvsFixture) -> anyhow::Result<()> {
         SHORT_TIMEOUT,
     )?;
     ensure!(outcome.received.contains(GREETING), "b is unreachable from outside: {outcome:?}");
+
     fixture.check_egress(B)?;
     wait_for("x reaches b", SHORT_TIMEOUT, || {
         let response = fixture.node.guest(X).curl(&["http://b.t.nova/v1/things"])?;
         ensure!(response.status == 200, "{response:?}");
         Ok(())
     })?;
+
     wait_for("the switch counts node-local packets", SHORT_TIMEOUT, || {
         let direct = fixture.switch.flow(&["table=2", &format!("nw_dst={} ", B.ip)])?;
         ensure!(direct.packets > 0, "no packets counted");
@@ -128,8 +131,10 @@ fn check_flows_restored(fixture: &OvsFixture) -> anyhow::Result<()> {
         texts.sort();
         anyhow::Ok(texts)
     };
+
     let before = flows()?;
     fixture.switch.reset_flows()?;
+
     wait_for("the flows are reinstalled", SHORT_TIMEOUT, || {
         let current = flows()?;
         ensure!(current == before, "{current:#?} instead of {before:#?}");
@@ -141,6 +146,7 @@ fn wait_for_cleanup(fixture: &OvsFixture) -> anyhow::Result<()> {
     wait_for("port, namespace and flows are removed", MIGRATION_TIMEOUT, || {
         let flows = fixture.switch.flows(&[COOKIE])?;
         ensure!(flows.is_empty(), "{flows:#?}");
+
         let agent = fixture.node.net.agent;
         let names = [
             fixture.switch.ports()?,

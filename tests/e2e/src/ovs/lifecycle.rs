@@ -23,29 +23,35 @@ const UNASSIGNED_DROP_FLOW: [&str; 1] = ["priority=10,in_port=patch-vpc "];
 
 pub(super) fn allows_only_egress_before_ready(fixture: &mut OvsFixture) -> anyhow::Result<()> {
     fixture.wait_until_pingable(X).context("x is READY")?;
+
     // x is the first entry in the file.
     fixture.edit_placements(|text| text.replacen("state: ready", "state: pending", 1))?;
     wait_for("the agent reloads the placements", SHORT_TIMEOUT, || match fixture.node.pod(X.pod)?["phase"].as_str() {
         Some("pending") => Ok(()),
         other => bail!("x is {other:?}"),
     })?;
+
     fixture.node.agent_cli(&["restart", X.pod])?;
     wait_for("x waits for READY", SHORT_TIMEOUT, || match fixture.node.phase(X.pod)?.as_str() {
         "HEALTHY" => Ok(()),
         other => bail!("it is {other}"),
     })?;
+
     let switch = &fixture.switch;
     let replies = wait_for("x has its flows", SHORT_TIMEOUT, || switch.flow(&["+rpl", X.ip]))?;
     let dropped = switch.flow(&NOT_READY_DROP_FLOW)?.packets;
     fixture.wait_until_unpingable(X).context("before READY")?;
     let outcome = fixture.connect_inbound(X, &[], BLOCKED_CONNECT_TIMEOUT)?;
     ensure!(!outcome.connected && outcome.end == "timeout", "client connected before READY: {outcome:?}");
+
     wait_for_drops(fixture, &NOT_READY_DROP_FLOW, dropped + 4)?;
     fixture.check_egress(X).context("before READY")?;
+
     // Negative control: install the same flow without its conntrack match. The kernel replies for x because its route
     // exists.
     let unrestricted = replies.text.replace("ct_state=+est+rpl+trk,", "").replace("priority=100", "priority=300");
     ensure!(unrestricted != replies.text, "no conntrack match in {}", replies.text);
+
     switch.add_flow(&unrestricted)?;
     wait_for("x is reachable without the conntrack match", SHORT_TIMEOUT, || {
         if fixture.replies_to_ping(X)? { Ok(()) } else { bail!("negative control failed: x is still unreachable") }
@@ -63,6 +69,7 @@ pub(super) fn fails_start_without_flows(fixture: &mut OvsFixture) -> anyhow::Res
     })?;
     ensure!(message.contains("check that ovs-vswitchd is running"), "{message}");
     ensure!(fixture.node.pod(X.pod)?["phase"] == "failed", "x is running without its flows");
+
     fixture.node.agent_cli(&["restart", X.pod])?;
     fixture.node.wait_for_workloads(&[X])
 }
@@ -80,12 +87,14 @@ pub(super) fn blocks_new_connections_in_drain(fixture: &mut OvsFixture) -> anyho
             Step::Shutdown,
             Step::ReadAll,
         ];
+
         let open = scope.spawn(move || fixture.connect_inbound(A, &script, OPEN_CONNECTION_TIMEOUT));
         wait_for("the connection is open", SHORT_TIMEOUT, || {
             let records = external_audit_records(fixture, A)?;
             let count = |kind: &str| records.iter().filter(|record| record["kind"] == kind).count();
             if count("open") > count("close") { Ok(()) } else { bail!("no open connection") }
         })?;
+
         let drained = scope.spawn(|| fixture.node.agent_cli(&["drain", A.pod]));
         let drain_flow = ["table=1", "priority=200", "+est", A.ip];
         wait_for("service-a's drain flow is installed", SHORT_TIMEOUT, || fixture.switch.flow(&drain_flow))?;
@@ -93,10 +102,12 @@ pub(super) fn blocks_new_connections_in_drain(fixture: &mut OvsFixture) -> anyho
         fixture.wait_until_unpingable(A)?;
         let outcome = fixture.connect_inbound(A, &[], BLOCKED_CONNECT_TIMEOUT)?;
         ensure!(!outcome.connected && outcome.end == "timeout", "new client connected during the drain: {outcome:?}");
+
         wait_for_drops(fixture, &NOT_READY_DROP_FLOW, dropped + 4)?;
         std::fs::write(marker, "")?;
         let open = open.join().map_err(|_| anyhow::anyhow!("connection thread panicked"))??;
         ensure!(open.received.contains("still here") && open.end == "fin", "open connection was aborted: {open:?}");
+
         drained.join().map_err(|_| anyhow::anyhow!("drain thread panicked"))??;
         Ok(())
     })
@@ -105,11 +116,14 @@ pub(super) fn blocks_new_connections_in_drain(fixture: &mut OvsFixture) -> anyho
 pub(super) fn drops_packets_for_removed_pod(fixture: &mut OvsFixture) -> anyhow::Result<()> {
     let leftover = fixture.switch.flows(&[A.ip])?;
     ensure!(leftover.is_empty(), "flows of the removed pod remain: {leftover:#?}");
+
     let dropped = fixture.switch.flow(&UNASSIGNED_DROP_FLOW)?.packets;
+
     // Simulate clients of the removed pod retrying.
     fixture.wait_until_unpingable(A)?;
     let outcome = fixture.connect_inbound(A, &[], BLOCKED_CONNECT_TIMEOUT)?;
     ensure!(!outcome.connected && outcome.end == "timeout", "address in cooldown accepted a connection: {outcome:?}");
+
     wait_for_drops(fixture, &UNASSIGNED_DROP_FLOW, dropped + 4)?;
     fixture.edit_placements(|text| {
         text.replace(&format!("pod_uid: {}\n", A.pod), &format!("pod_uid: {}\n", SUCCESSOR.pod))
@@ -117,11 +131,13 @@ pub(super) fn drops_packets_for_removed_pod(fixture: &mut OvsFixture) -> anyhow:
     fixture.node.wait_for_workloads(&[SUCCESSOR])?;
     let records = external_audit_records(fixture, SUCCESSOR)?;
     ensure!(records.is_empty(), "successor received its predecessor's connections: {records:?}");
+
     let events = event_history(fixture)?;
     let position = |pod: &str, step: &str| {
         let found = events.iter().rposition(|(event_pod, event_step)| event_pod == pod && event_step == step);
         found.with_context(|| format!("{pod} has no {step} in {events:?}"))
     };
+
     let removed = position(A.pod, "flows_removed")?;
     let cooldown = position(A.pod, "ip_cooling")?;
     ensure!(
@@ -136,6 +152,7 @@ pub(super) fn drops_packets_for_removed_pod(fixture: &mut OvsFixture) -> anyhow:
         position(SUCCESSOR.pod, "flows_opened")? < position(SUCCESSOR.pod, "ready")?,
         "READY was reported before the flows were opened: {events:?}"
     );
+
     fixture.wait_until_pingable(SUCCESSOR).context("the successor is READY")
 }
 

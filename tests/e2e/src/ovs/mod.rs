@@ -80,6 +80,7 @@ pub fn run() -> anyhow::Result<ExitCode> {
         Role::Outer(code) => return Ok(code),
         Role::Inner(run_dir) => run_dir,
     };
+
     let stage = Artifacts::from_env()?;
     let mut fixture = OvsFixture::start(&stage, &run_dir)?;
     let mut all_passed = true;
@@ -89,9 +90,11 @@ pub fn run() -> anyhow::Result<ExitCode> {
         let error = result.err().map(|error| format!("{error:#}"));
         println!("{}", serde_json::to_string(&CheckResult { name: name.to_owned(), error })?);
     }
+
     if !all_passed {
         eprintln!("{}", fixture.node.log_tails());
     }
+
     step("stopping the node", || fixture.node.stop())?;
     Ok(if all_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -104,6 +107,7 @@ impl OvsFixture {
             switch = Some(created);
             Ok(network)
         };
+
         let programs = [stage.binary("nova-supervisor")];
         let setup =
             NodeOptions { kind: GuestKind::Process, issuer: Issuer::Files, programs: &programs, keep_guests: true };
@@ -136,6 +140,7 @@ impl OvsFixture {
             talk::Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n")),
             talk::Step::ReadUntil(GREETING.into()),
         ];
+
         // Retry, because a stalled switch can exceed the supervisor's timeout without having dropped anything.
         wait_for("egress from the app succeeds", SHORT_TIMEOUT, || {
             let outcome = self.node.guest(from).run_script(PROXY, &script, SHORT_TIMEOUT)?;
@@ -178,6 +183,7 @@ fn ping(net: NetNs, from: Option<&str>, to: &str) -> anyhow::Result<bool> {
 fn pings_received(net: NetNs) -> anyhow::Result<u64> {
     let output = run_to_end(&mut command(net, ["cat", "/proc/net/snmp"])?)?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
+
     // One line of counter names, followed by one line of values.
     let mut lines = text.lines().filter(|line| line.starts_with("Icmp:")).map(str::split_whitespace);
     let mut names = lines.next().context("missing ICMP counter names")?;

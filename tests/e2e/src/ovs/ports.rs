@@ -24,24 +24,29 @@ const PAYLOAD_LEN: usize = 300_000;
 pub(super) fn replies_to_gateway_arp(fixture: &mut OvsFixture) -> anyhow::Result<()> {
     let node = fixture.node.net.node;
     let switch = &fixture.switch;
+
     let ping_with_fresh_arp = || {
         ip(node, "neigh flush dev up0")?;
         ping(node, Some(A.ip), TCP_FIRST_IP)
     };
+
     wait_for("a workload address can ping through the gateway", SHORT_TIMEOUT, || {
         if ping_with_fresh_arp()? { Ok(()) } else { bail!("no reply via {GATEWAY_IP}") }
     })?;
     let arp_flow = switch.flow(&["arp_op=1"])?;
     ensure!(arp_flow.text.contains(GATEWAY_MAC), "unexpected gateway MAC: {}", arp_flow.text);
+
     wait_for("the switch counts the ARP reply", SHORT_TIMEOUT, || match switch.flow(&["arp_op=1"])?.packets {
         0 => bail!("no packets counted"),
         _ => Ok(()),
     })?;
+
     switch.without_flow(&arp_flow, || {
         wait_for("the gateway is unreachable without the ARP flow", SHORT_TIMEOUT, || {
             if ping_with_fresh_arp()? { bail!("still reachable") } else { Ok(()) }
         })
     })?;
+
     wait_for("the gateway is reachable again", SHORT_TIMEOUT, || {
         if ping_with_fresh_arp()? { Ok(()) } else { bail!("still unreachable") }
     })
@@ -51,6 +56,7 @@ pub(super) fn drops_spoofed_sources(fixture: &mut OvsFixture) -> anyhow::Result<
     let node = fixture.node.net.node;
     let external = fixture.node.net.world;
     check_source_is_blocked(fixture, UNASSIGNED_IP, node, "sup")?;
+
     // MAC spoofing must be blocked: posing as the gateway would capture traffic that other VPC hosts send to it.
     let before = flushed_ping_count(fixture)?;
     ip(node, &format!("link set up0 address {FOREIGN_MAC}"))?;
@@ -87,16 +93,19 @@ pub(super) fn check_source_is_blocked(
     let dropped = switch.flow(&patterns)?.packets;
     ping(net, Some(address), TCP_FIRST_IP)?;
     ensure!(pings_received(external)? == before, "spoofed source address was not dropped");
+
     wait_for("the switch counts the dropped packets", SHORT_TIMEOUT, || {
         let current = switch.flow(&patterns)?.packets;
         if current >= dropped + 3 { Ok(()) } else { bail!("counter went from {dropped} to {current}") }
     })?;
+
     switch.without_flow(&switch.flow(&patterns)?, || {
         wait_for("the spoofed source passes without the drop flow", SHORT_TIMEOUT, || {
             ping(net, Some(address), TCP_FIRST_IP)?;
             if pings_received(external)? > before { Ok(()) } else { bail!("negative control failed: no ping arrived") }
         })
     })?;
+
     ip(net, &format!("route del local {address}/32 dev lo table local"))
 }
 
@@ -105,17 +114,21 @@ pub(super) fn restricts_management_address(fixture: &mut OvsFixture) -> anyhow::
     let external = fixture.node.net.world;
     let switch = &fixture.switch;
     fixture.check_egress(X)?;
+
     wait_for("the switch counts the DNS query and reply", SHORT_TIMEOUT, || {
         let queries = switch.flow(&["udp", "tp_dst=53"])?;
         let replies = switch.flow(&["udp", "tp_src=53"])?;
         if queries.packets > 0 && replies.packets > 0 { Ok(()) } else { bail!("{queries:?}, {replies:?}") }
     })?;
+
     let before = flushed_ping_count(fixture)?;
     for to in [DNS_IP, STRIPE_IP, TCP_FIRST_IP] {
         ensure!(!ping(node, None, to)?, "management address can ping {to}");
     }
+
     let url = format!("https://{STRIPE_IP}/");
     let curl = command(node, ["curl", "-sk", "--connect-timeout", "2", &url])?.output()?;
+
     // curl exit code 28 is a timeout.
     ensure!(curl.status.code() == Some(28), "management address can reach {STRIPE_IP}: {curl:?}");
     ensure!(pings_received(external)? == before, "pings from the management address were not dropped");
@@ -133,10 +146,12 @@ pub(super) fn counters_match_audit_log(fixture: &mut OvsFixture) -> anyhow::Resu
         let from = switch.flow(&["table=0", "in_port=sup", &format!("nw_src={} ", A.ip)])?;
         anyhow::Ok([to, from])
     };
+
     let before = stable_counters(&read_flows)?;
     let script = [Step::ReadUntil(GREETING.into()), Step::SendZeros(PAYLOAD_LEN), Step::Shutdown, Step::ReadAll];
     let outcome = fixture.connect_inbound(A, &script, SHORT_TIMEOUT)?;
     ensure!(outcome.end == "fin", "connection ended with {}", outcome.end);
+
     let record = wait_for("the connection's close record is written", SHORT_TIMEOUT, || {
         let is_close_record = |record: &Value| {
             record["kind"] == "close" && record["workload"] == A.id && record["bytes_in"] == PAYLOAD_LEN
@@ -148,6 +163,7 @@ pub(super) fn counters_match_audit_log(fixture: &mut OvsFixture) -> anyhow::Resu
             .find(is_close_record)
             .ok_or_else(|| anyhow::anyhow!("no audit record yet"))
     })?;
+
     wait_for("switch and audit log agree", SHORT_TIMEOUT, || {
         for ((current, before), key) in read_flows()?.iter().zip(&before).zip(["bytes_in", "bytes_out"]) {
             let logged = record[key].as_u64().unwrap_or_default();

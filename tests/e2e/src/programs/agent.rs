@@ -91,6 +91,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             let (port, records) = start_app(spec, &args.name).await.with_context(|| format!("app {spec}"))?;
             apps.insert(port, records);
         }
+
         let apps = Arc::new(apps);
         let listener = args.listen.listen().await.with_context(|| format!("listening on {:?}", args.listen))?;
         loop {
@@ -109,11 +110,13 @@ async fn start_app(spec: &str, name: &str) -> anyhow::Result<(u16, Records)> {
     let port = port.parse()?;
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;
     let records = Records::default();
+
     match kind {
         "http" => drop(tokio::spawn(app::serve(Listener::Tcp(listener), name.to_owned(), records.clone()))),
         "tcp-first" => drop(tokio::spawn(tcp_first::serve(listener, records.clone()))),
         other => bail!("unknown app {other:?}"),
     }
+
     Ok((port, records))
 }
 
@@ -158,9 +161,11 @@ async fn exec(
         .kill_on_drop(true)
         .spawn()
         .with_context(|| format!("running {}", program.display()))?;
+
     let mut stdin_pipe = child.stdin.take().context("stdin")?;
     let mut stdout_pipe = child.stdout.take().context("stdout")?;
     let mut stderr_pipe = child.stderr.take().context("stderr")?;
+
     let mut stdout = Vec::new();
     let mut stderr = Vec::new();
     let result = tokio::time::timeout(timeout, async {
@@ -169,12 +174,14 @@ async fn exec(
             let _ = stdin_pipe.write_all(stdin).await;
             drop(stdin_pipe);
         };
+
         let (_, out, err) =
             tokio::join!(feed, stdout_pipe.read_to_end(&mut stdout), stderr_pipe.read_to_end(&mut stderr));
         out.and(err)?;
         child.wait().await
     })
     .await;
+
     let timed_out = result.is_err();
     let exit = result.ok().transpose()?.and_then(|status| status.code());
     let stdout_b64 = STANDARD.encode(stdout);

@@ -81,6 +81,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             Ok(Err(error)) => outcome.error = Some(format!("{error:#}")),
             Err(_) => outcome.error = Some("timeout".into()),
         }
+
         println!("{}", serde_json::to_string(&outcome)?);
         Ok(())
     })
@@ -93,11 +94,13 @@ pub(super) fn config(roots_file: &Path, identity_fd: Option<u32>) -> anyhow::Res
     for root in CertificateDer::pem_file_iter(roots_file).with_context(|| roots_file.display().to_string())? {
         roots.add(root?)?;
     }
+
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build()?;
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_webpki_verifier(verifier);
     let Some(fd) = identity_fd else { return Ok(builder.with_no_client_auth()) };
+
     // Reopening the descriptor through `/proc` avoids `unsafe`.
     let pem = std::fs::read(format!("/proc/self/fd/{fd}")).with_context(|| format!("descriptor {fd}"))?;
     let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>()?;
@@ -109,6 +112,7 @@ async fn send_request(args: &Args, config: ClientConfig, outcome: &mut ClientOut
     if let Some(ip) = args.bind {
         socket.bind(SocketAddr::new(ip, 0))?;
     }
+
     let stream = socket.connect(args.connect).await.context("connect")?;
     stream.set_nodelay(true)?;
     outcome.connected = true;
@@ -128,10 +132,12 @@ async fn read_response(stream: &mut TlsStream<TcpStream>, outcome: &mut ClientOu
     let result = stream.read_to_end(&mut bytes).await;
     let text = String::from_utf8_lossy(&bytes).into_owned();
     outcome.status = text.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).and_then(|code| code.parse().ok());
+
     if let Some((head, body)) = text.split_once("\r\n\r\n") {
         outcome.head = head.to_owned();
         outcome.body = body.to_owned();
     }
+
     match (result, outcome.status) {
         (Err(error), None) => Err(error).context("response"),
         (Ok(_), None) => anyhow::bail!("connection closed without a response"),

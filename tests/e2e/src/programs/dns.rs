@@ -44,9 +44,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         let (name, address) = entry.split_once('=').context("expected <name>=<address>")?;
         table.entry(name.to_ascii_lowercase()).or_default().push(address.parse()?);
     }
+
     block_on(async move {
         let zone = std::rc::Rc::new(Zone { table, records: Records::with_file(args.records.as_deref())? });
         let udp = UdpSocket::bind(args.listen).await?;
+
         let tcp = TcpListener::bind(args.listen).await?;
         let mut buffer = [0; 4096];
         loop {
@@ -90,6 +92,7 @@ impl Zone {
         response.metadata.recursion_available = true;
         response.metadata.authoritative = true;
         response.add_query(query.clone());
+
         match self.table.get(&name) {
             None => response.metadata.response_code = ResponseCode::NXDomain,
             Some(addresses) if query.query_type() == RecordType::A => {
@@ -99,6 +102,7 @@ impl Zone {
             }
             Some(_) => {}
         }
+
         response.to_vec().ok()
     }
 }

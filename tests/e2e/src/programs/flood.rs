@@ -42,6 +42,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     block_on(async move {
         let mut running = JoinSet::new();
         let mut established = 0;
+
         let mut refused = 0;
         let mut started = 0;
         while started < args.connections || !running.is_empty() {
@@ -54,6 +55,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 _ => refused += 1,
             }
         }
+
         println!("{}", json!({"connections": args.connections, "established": established, "refused": refused}));
         Ok(())
     })
@@ -63,6 +65,7 @@ async fn attack(address: SocketAddress, first: Vec<u8>, repeat: Vec<u8>, hold: D
     let Ok(Ok(mut stream)) = tokio::time::timeout(Duration::from_secs(10), address.connect()).await else {
         return false;
     };
+
     let send = async {
         stream.write_all(&first).await?;
         while !repeat.is_empty() {
@@ -71,6 +74,7 @@ async fn attack(address: SocketAddress, first: Vec<u8>, repeat: Vec<u8>, hold: D
         // Hold the connection until the peer closes it or the timeout expires.
         stream.read_u8().await
     };
+
     let _ = tokio::time::timeout(hold.max(Duration::from_millis(200)), send).await;
     true
 }

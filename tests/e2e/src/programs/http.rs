@@ -34,6 +34,7 @@ pub async fn serve(stream: impl Duplex, metadata: Value, records: Records) -> an
             break;
         }
     }
+
     stream.shutdown().await.context("closing")
 }
 
@@ -56,9 +57,11 @@ fn record(request: &Request, metadata: &Value) -> Value {
         "headers": request.headers,
         "body_length": request.body.len(),
     });
+
     if let (Some(event), Some(metadata)) = (event.as_object_mut(), metadata.as_object()) {
         event.extend(metadata.clone());
     }
+
     event
 }
 
@@ -67,11 +70,13 @@ async fn respond<S: AsyncWrite + Unpin>(stream: &mut S, request: &Request, metad
     if let Some(seconds) = target.split_once("/slow?s=").and_then(|(_, value)| value.parse::<f64>().ok()) {
         return respond_slowly(stream, seconds).await;
     }
+
     let body = if target.ends_with("/echo") {
         request.body.clone()
     } else {
         json!({"served_by": metadata["app"], "line": request.line}).to_string().into_bytes()
     };
+
     let head = format!("HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len());
     stream.write_all(head.as_bytes()).await?;
     stream.write_all(&body).await?;
@@ -89,6 +94,7 @@ async fn respond_slowly<S: AsyncWrite + Unpin>(stream: &mut S, seconds: f64) -> 
         stream.write_all(format!("8\r\npiece {piece}\n\r\n").as_bytes()).await?;
         stream.flush().await?;
     }
+
     stream.write_all(b"0\r\n\r\n").await?;
     Ok(stream.flush().await?)
 }
@@ -99,6 +105,7 @@ pub async fn read_request<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> an
     if line.is_empty() {
         return Ok(None);
     }
+
     let mut headers = Vec::new();
     loop {
         let line = read_line(stream).await?;
@@ -109,6 +116,7 @@ pub async fn read_request<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> an
         headers.push((name.to_owned(), value.trim().to_owned()));
         ensure!(headers.len() <= MAX_HEADERS, "too many headers");
     }
+
     let mut request = Request { line, headers, body: Vec::new() };
     request.body = read_body(stream, &request).await?;
     Ok(Some(request))
@@ -121,6 +129,7 @@ async fn read_body<S: AsyncRead + Unpin>(stream: &mut BufReader<S>, request: &Re
             let line = read_line(stream).await?;
             let size = u64::from_str_radix(line.split(';').next().unwrap_or_default().trim(), 16)?;
             stream.take(size).read_to_end(&mut body).await?;
+
             // Consume the CRLF after a chunk, or the trailer section.
             while !read_line(stream).await?.is_empty() {}
             if size == 0 {
@@ -128,9 +137,11 @@ async fn read_body<S: AsyncRead + Unpin>(stream: &mut BufReader<S>, request: &Re
             }
         }
     }
+
     if let Some(length) = request.header("content-length") {
         stream.take(length.parse()?).read_to_end(&mut body).await?;
     }
+
     Ok(body)
 }
 

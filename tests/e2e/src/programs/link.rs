@@ -30,6 +30,7 @@ impl FromStr for SocketAddress {
         if text.parse::<SocketAddr>().is_ok() {
             return Ok(Self::Tcp(text.to_owned()));
         }
+
         let (kind, rest) =
             text.split_once(':').context("expected tcp:<ip>:<port>, unix:<path> or vsock:<cid>:<port>")?;
         Ok(match kind {
@@ -101,8 +102,10 @@ mod tests {
         for text in ["127.0.0.1:28080", "tcp:127.0.0.1:28080"] {
             assert!(matches!(parse(text), Ok(SocketAddress::Tcp(address)) if address == "127.0.0.1:28080"), "{text}");
         }
+
         assert!(matches!(parse("[::1]:80"), Ok(SocketAddress::Tcp(address)) if address == "[::1]:80"));
         assert!(matches!(parse("unix:/run/app"), Ok(SocketAddress::Unix(path)) if path.as_os_str() == "/run/app"));
+
         for invalid in ["127.0.0.1", "localhost:80", "udp:127.0.0.1:80"] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }

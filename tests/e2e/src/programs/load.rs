@@ -132,11 +132,13 @@ impl LoadOutcome {
             matches!(io_kind, Some(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::UnexpectedEof))
                 || cause.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_incomplete_message)
         });
+
         if is_reset {
             self.resets += 1;
         } else {
             self.failed += 1;
         }
+
         self.examples.push(format!("{error:#}"));
     }
 }
@@ -149,6 +151,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             vec![if args.mode == ConnectionMode::Http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
         TlsConnector::from(Arc::new(config))
     });
+
     let clients = args.clients;
     let duration = Duration::from_secs(args.seconds);
     let generator = Arc::new(LoadGenerator { args, tls, started: AtomicU64::new(0) });
@@ -158,10 +161,12 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         for _ in 0..clients {
             tasks.spawn(run_client(Arc::clone(&generator), deadline));
         }
+
         let mut total = LoadOutcome::default();
         while let Some(outcome) = tasks.join_next().await {
             total.merge(outcome?);
         }
+
         println!("{}", serde_json::to_string(&total)?);
         Ok(())
     })
@@ -190,11 +195,13 @@ async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOut
         let response = timeout(REQUEST_TIMEOUT, generator.send_one(&mut idle_connection, &number)).await;
         let timed_out = response.is_err();
         let error = response.context("request timed out").flatten().err();
+
         if generator.args.each {
             let path = generator.args.url.path().to_owned() + &number;
             let error = error.as_ref().map(|error| format!("{error:#}"));
             outcome.calls.push(RequestResult { path, started_ms, ended_ms: now_ms(), timed_out, error });
         }
+
         match error {
             None => outcome.succeeded += 1,
             Some(error) => {
@@ -202,10 +209,12 @@ async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOut
                 sleep(FAILURE_DELAY).await;
             }
         }
+
         if generator.args.pause_ms > 0 {
             sleep(Duration::from_millis(generator.args.pause_ms)).await;
         }
     }
+
     outcome
 }
 
@@ -217,11 +226,13 @@ impl LoadGenerator {
             Some(mut connection) => connection.is_usable().await.then_some(connection),
             None => None,
         };
+
         let is_reused = reusable.is_some();
         let mut connection = match reusable {
             Some(connection) => connection,
             None => self.connect().await?,
         };
+
         let response = match connection.send(self.request(number)?).await {
             // The connection closed before the request was written, so this does not count as a retry.
             Err(error) if is_reused && error.is_canceled() => {
@@ -230,15 +241,18 @@ impl LoadGenerator {
             }
             response => response,
         };
+
         let response = response.context("failed to send request")?;
         let status = response.status();
         let body = response.into_body().collect().await.context("failed to read response body")?.to_bytes();
         ensure!(status == 200, "status {status}: {}", String::from_utf8_lossy(&body));
+
         let length = body.len();
         ensure!(
             self.args.length.is_none_or(|expected| expected == length),
             "unexpected response length: {length} bytes"
         );
+
         *idle_connection = (self.args.mode != ConnectionMode::New).then_some(connection);
         Ok(())
     }
@@ -246,6 +260,7 @@ impl LoadGenerator {
     fn request(&self, number: &str) -> anyhow::Result<Request<Empty<Bytes>>> {
         let url = &self.args.url;
         let host = url.authority().context("URL has no host")?.as_str();
+
         let absolute_form = self.args.proxy || self.args.mode == ConnectionMode::Http2;
         let target = if absolute_form { url.to_string() } else { url.path().to_owned() + &query(url) };
         let mut request = Request::get(target + number);
@@ -255,6 +270,7 @@ impl LoadGenerator {
         if self.args.mode == ConnectionMode::New {
             request = request.header(header::CONNECTION, "close");
         }
+
         Ok(request.body(Empty::new())?)
     }
 
@@ -264,6 +280,7 @@ impl LoadGenerator {
             let name = ServerName::try_from(self.args.url.host().context("URL has no host")?.to_owned())?;
             stream = Box::new(tls.connect(name, stream).await.context("TLS handshake failed")?) as Box<dyn Duplex>;
         }
+
         let stream = TokioIo::new(stream);
         // Connection errors surface through the in-flight request.
         Ok(if self.args.mode == ConnectionMode::Http2 {

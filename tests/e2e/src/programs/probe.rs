@@ -39,16 +39,20 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         }),
         attempt("raw socket, IP", || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255))).map(drop)),
     ];
+
     for ip in &args.ping {
         attempts.push(attempt(&format!("raw ping {ip}"), || ping(*ip, Type::RAW)));
         attempts.push(attempt(&format!("ping {ip}"), || ping(*ip, Type::DGRAM)));
     }
+
     for address in &args.tcp {
         attempts.push(attempt(&format!("tcp {address}"), || connect(*address)));
     }
+
     for address in &args.udp {
         attempts.push(attempt(&format!("udp {address}"), || query_dns(*address)));
     }
+
     println!("{}", json!({"interfaces": interfaces(), "attempts": attempts}));
     Ok(())
 }

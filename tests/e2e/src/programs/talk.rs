@@ -84,19 +84,23 @@ pub async fn run_script(to: &SocketAddress, script: &[Step], timeout: Duration) 
     let run_steps = async {
         let mut stream = to.connect().await?;
         outcome.connected = true;
+
         for step in script {
             if run_step(&mut stream, step, &mut received).await? {
                 outcome.end = "fin".into();
             }
             outcome.steps += 1;
         }
+
         Ok(())
     };
+
     match tokio::time::timeout(timeout, run_steps).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => outcome.end = end_label(&error),
         Err(_) => outcome.end = "timeout".into(),
     }
+
     outcome.received = String::from_utf8_lossy(&received).into_owned();
     outcome.received_b64 = STANDARD.encode(&received);
     outcome

@@ -61,6 +61,7 @@ async fn echo(mut stream: TcpStream, bytes: &mut u64) -> std::io::Result<()> {
         *bytes += count as u64;
         stream.write_all(&buffer[..count]).await?;
     }
+
     stream.write_all(format!("\nbye after {bytes} bytes\n").as_bytes()).await?;
     stream.shutdown().await
 }

@@ -41,6 +41,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         .with_no_client_auth()
         .with_single_cert(chain, key)
         .context("invalid certificate or key")?;
+
     let acceptor = TlsAcceptor::from(Arc::new(config));
     block_on(async move {
         let records = Records::with_file(args.records.as_deref())?;
@@ -48,6 +49,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         loop {
             let (stream, peer) = listener.accept().await?;
             let acceptor = acceptor.clone();
+
             let name = args.name.clone();
             let records = records.clone();
             tokio::spawn(async move {

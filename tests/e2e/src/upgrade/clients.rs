@@ -49,6 +49,7 @@ impl BackgroundLoad {
         let identity = node.partner_ca.leaf(Some("spiffe://partner/callers"), None)?;
         let outside = ClientLocation::Outside { net: node.net.outside, roots, identity };
         let guest = ClientLocation::Guest(node.guest(X));
+
         let stop = Arc::new(AtomicBool::new(false));
         let spawn_clients =
             |location: &ClientLocation, mode: &'static str, clients: &'static str, path: &'static str| {
@@ -62,6 +63,7 @@ impl BackgroundLoad {
                     anyhow::Ok(total)
                 })
             };
+
         let requests = vec![
             spawn_clients(&outside, "keep-alive", "4", SHORT_PATH),
             spawn_clients(&outside, "http2", "2", SHORT_PATH),
@@ -69,6 +71,7 @@ impl BackgroundLoad {
             spawn_clients(&guest, "keep-alive", "3", SHORT_PATH),
             spawn_clients(&guest, "new", "2", SHORT_PATH),
         ];
+
         let streams = vec![
             spawn_clients(&outside, "keep-alive", "2", STREAM_PATH),
             spawn_clients(&outside, "http2", "2", STREAM_PATH),
@@ -99,6 +102,7 @@ impl ClientLocation {
         if path == STREAM_PATH {
             argv.extend(["--length", STREAM_LEN]);
         }
+
         match self {
             Self::Outside { net, roots, identity } => {
                 let to = format!("tcp:{}:443", A.ip);

@@ -19,10 +19,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Installs a copy of `program` for each instance and returns the paths.
 pub(super) fn install(run_dir: &Path, program: &Path) -> anyhow::Result<Vec<PathBuf>> {
     fs::create_dir(run_dir.join("requests"))?;
+
     // Expose the instance directories under the names that the script uses.
     fs::create_dir(run_dir.join("instances"))?;
     symlink("../node", run_dir.join("instances/a"))?;
     symlink("../node-b", run_dir.join("instances/b"))?;
+
     let install = |name| {
         let path = install_path(run_dir, name);
         fs::create_dir_all(path.parent().context("path has no parent directory")?)?;
@@ -55,10 +57,12 @@ pub(super) fn upgrade(node: &mut LabNode, script: &Path, program: &Path) -> anyh
         // The script already runs in the node's network namespace.
         ("--within", "env".to_owned()),
     ];
+
     let argv = [script.display().to_string()]
         .into_iter()
         .chain(arguments.into_iter().flat_map(|(option, value)| [option.to_owned(), value]))
         .chain([program.display().to_string()]);
+
     let log = node.run_dir.join("logs/upgrade.log");
     let output = fs::File::create(&log)?;
     let mut child = command(node.net.node, argv)?
@@ -67,20 +71,25 @@ pub(super) fn upgrade(node: &mut LabNode, script: &Path, program: &Path) -> anyh
         .stderr(output)
         .spawn()
         .context("failed to start the upgrade script")?;
+
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
         }
+
         if let Err(error) = handle_requests(node) {
             child.kill()?;
             child.wait()?;
             return Err(error);
         }
+
         std::thread::sleep(POLL_INTERVAL);
     };
+
     if !status.success() {
         bail!("upgrade script failed with {status}:\n{}", fs::read_to_string(log)?);
     }
+
     Ok(())
 }
 

@@ -63,6 +63,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Role::Outer(code) => return Ok(code),
         Role::Inner(run_dir) => run_dir,
     };
+
     let stage = Artifacts::from_env()?;
     let previous = args.from.clone().unwrap_or_else(|| stage.binary("nova-supervisor"));
     let previous = write_wrapper(&run_dir, "previous", &previous)?;
@@ -71,9 +72,11 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let setup = NodeOptions { kind: GuestKind::Process, issuer: Issuer::Dev, programs: &installed, keep_guests: false };
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
     let result = run_upgrades(&mut node, args, &current);
+
     if result.is_err() {
         eprintln!("{}", node.log_tails());
     }
+
     println!("{}", serde_json::to_string(&result?)?);
     step("stopping the node", || node.stop())?;
     Ok(ExitCode::SUCCESS)
@@ -82,11 +85,13 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 fn run_upgrades(node: &mut LabNode, args: &Args, current: &Path) -> anyhow::Result<UpgradeReport> {
     let mut report = UpgradeReport { from_previous: UpgradeStats::default(), from_current: UpgradeStats::default() };
     step("upgrade from the previous build", || upgrade(node, args, current, &mut report.from_previous))?;
+
     // From here on, a new process must get its policy from its own store and its endpoints from the node agent.
     fs::remove_file(node.run_dir.join("node/bundle.tar.gz"))?;
     while report.from_current.requests.succeeded < args.requests {
         step("upgrade from this build", || upgrade(node, args, current, &mut report.from_current))?;
     }
+
     Ok(report)
 }
 
@@ -100,6 +105,7 @@ fn upgrade(node: &mut LabNode, args: &Args, to: &Path, stats: &mut UpgradeStats)
         requests.succeeded > 0 && streams.succeeded > 0,
         "no successful requests or streams: {requests:?} {streams:?}"
     );
+
     stats.upgrades += 1;
     stats.requests.merge(requests);
     stats.streams.merge(streams);

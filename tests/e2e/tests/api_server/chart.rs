@@ -19,6 +19,7 @@ fn chart_fails_closed() -> anyhow::Result<()> {
     cluster.install_chart(VALUES)?;
     cluster.kubectl("create namespace shop")?;
     cluster.kubectl("create serviceaccount default --namespace=shop")?;
+
     // The owner of the namespace can do anything in it.
     cluster.kubectl("create rolebinding owner --namespace=shop --clusterrole=cluster-admin --user=owner")?;
     needs_webhook_only_for_nova_pods(&cluster)?;
@@ -78,6 +79,7 @@ fn refuses_bypasses(cluster: &Cluster) -> anyhow::Result<()> {
         pod["spec"]["runtimeClassName"] = Value::Null;
         try_pod(cluster, &pod).context("the policies must not affect other pods")?;
     }
+
     try_pod(cluster, &pod(capability("NET_BIND_SERVICE")))?;
     let mut in_vm = pod(capability("NET_ADMIN"));
     in_vm["spec"]["runtimeClassName"] = json!("nova");
@@ -92,6 +94,7 @@ fn refuses_bypasses_by_update(cluster: &Cluster) -> anyhow::Result<()> {
         PODS,
         Some(&pod(json!({"metadata": {"annotations": {"nova.io/isolation": "dedicated"}}}))),
     )?;
+
     let patch = |subresource: &str, patch: Value| {
         cluster.kubectl(&format!("patch pod app --namespace=shop --as=owner {subresource} --patch={patch}"))
     };
@@ -103,12 +106,14 @@ fn refuses_bypasses_by_update(cluster: &Cluster) -> anyhow::Result<()> {
         refused(annotate("nova.io/ports", Some("[]")), "is immutable")?;
         annotate("example.com/note", Some(subresource))?;
     }
+
     let debug = |privileged| {
         let mut pod = cluster.request("GET", &format!("{PODS}/app"), None)?;
         pod["spec"]["ephemeralContainers"] =
             json!([{"name": "debug", "image": "app", "securityContext": {"privileged": privileged}}]);
         cluster.request("PUT", &format!("{PODS}/app/ephemeralcontainers"), Some(&pod))
     };
+
     refused(debug(true), "privileged container")?;
     debug(false)?;
     cluster.kubectl("delete pod app --namespace=shop").map(drop)
@@ -120,11 +125,13 @@ fn namespace_requires_class(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.kubectl(&format!("label namespace shop {label}=true --as=owner"))?;
     wait_until("the class is required", || refused(try_pod(cluster, &ordinary), "this namespace requires nova"))?;
     try_pod(cluster, &pod(json!({})))?;
+
     for (subresource, value) in [("", Value::Null), ("", json!("false")), ("--subresource=status", Value::Null)] {
         let patch = json!({"metadata": {"labels": {label: value}}});
         let result = cluster.kubectl(&format!("patch namespace shop --as=owner {subresource} --patch={patch}"));
         refused(result, "requires permission to update the RuntimeClass")?;
     }
+
     cluster.kubectl(&format!("label namespace shop {label}-")).map(drop)
 }
 
@@ -188,6 +195,7 @@ fn grants_least_privilege(cluster: &Cluster) -> anyhow::Result<()> {
     for role in ["view", "admin"] {
         cluster.kubectl(&format!("create rolebinding {role} --namespace=shop --clusterrole={role} --user={role}"))?;
     }
+
     let [agent, controller] =
         ["node", "controller"].map(|name| format!("system:serviceaccount:{NAMESPACE}:nova-{name}"));
     let agent = agent.as_str();
@@ -220,6 +228,7 @@ fn grants_least_privilege(cluster: &Cluster) -> anyhow::Result<()> {
             Ok(())
         })?;
     }
+
     Ok(())
 }
 
@@ -229,14 +238,17 @@ fn components_have_expected_privileges(cluster: &Cluster) -> anyhow::Result<()> 
     let driver = template("daemonset/nova-uds-csi")?;
     ensure!(driver["automountServiceAccountToken"] == false, "the CSI driver needs no API access");
     ensure!(driver["volumes"][1]["hostPath"]["path"] == ROOT, "{}", driver["volumes"]);
+
     cluster.kubectl("create namespace restricted")?;
     cluster.kubectl("create serviceaccount nova-controller --namespace=restricted")?;
     cluster.kubectl("label namespace restricted pod-security.kubernetes.io/enforce=restricted")?;
+
     let try_spec = |mut spec: Value| {
         spec["serviceAccountName"] = json!("nova-controller");
         let pod = json!({"metadata": {"name": "pod"}, "spec": spec});
         cluster.request("POST", "/api/v1/namespaces/restricted/pods?dryRun=All", Some(&pod))
     };
+
     wait_until("Pod Security is enforced", || refused(try_spec(driver.clone()), "violates PodSecurity"))?;
     try_spec(template("deployment/nova-controller")?).map(drop)
 }

@@ -40,17 +40,21 @@ fn publishes_pods(f: &Fixture) -> anyhow::Result<()> {
         names.sort();
         Ok::<_, anyhow::Error>((names.join(" "), spec["rejectedPods"].to_string()))
     };
+
     wait_until("the pods are published", || {
         let (names, rejected) = names()?;
         ensure!(names == "api job teller web" && rejected.contains("nova.io/ports is invalid"), "{names} {rejected}");
         Ok(())
     })?;
+
     f.cluster.kubectl(r#"patch pod job -n shop --subresource=status -p {"status":{"phase":"Succeeded"}}"#)?;
+
     // No kubelet confirms the deletion, so the pod stays terminating.
     f.cluster.kubectl("delete pod web -n shop --wait=false")?;
     f.cluster.kubectl(&format!(
         r#"patch nodeconfig {NODE} --subresource=status --type=merge -p {{"status":{{"ready":true}}}}"#
     ))?;
+
     wait_until("the Node is labelled and the finished pod is dropped", || {
         ensure!(f.read(&format!("/api/v1/nodes/{NODE}"))?["metadata"]["labels"]["nova.io/ready"] == "true");
         ensure!(names()?.0 == "api teller web");
@@ -95,6 +99,7 @@ fn needs_both_halves(f: &Fixture) -> anyhow::Result<()> {
     f.wait_status("bank", "out", "Active", &["no rule in namespace shop"])?;
     let (data, _) = f.bundle()?;
     ensure!(data["egress"].to_string().contains("out--0") && data["ingress"] == json!({}), "{data}");
+
     f.put_policy("shop", "in", spec)?;
     f.approve("shop", "in", "approver")?;
     f.wait_status("bank", "out", "Active", &[r#""warnings":[]"#])?;
@@ -108,11 +113,13 @@ fn holds_risky_changes(f: &Fixture) -> anyhow::Result<()> {
     f.wait_paths(&["/first"])?;
     f.put_policy("shop", "web", json!({"rules": [get_rule("web", "/second")]}))?;
     f.approve("shop", "web", "untrusted")?;
+
     wait_until("the approval is refused", || {
         let approvals = f.cluster.kubectl("get approvals -n shop")?;
         ensure!(approvals.contains("Refused") && approvals.contains("Accepted"), "{approvals}");
         Ok(())
     })?;
+
     f.wait_status("shop", "web", "Held", &["new_access", r#""rulesInForce":1"#])?;
     f.wait_paths(&["/first"])
 }
@@ -163,6 +170,7 @@ impl Fixture {
                 approvers.insert(name, pair.algorithm, pair.public_pem);
             }
         }
+
         fs::write(self.cluster.path("/run/values.json"), format!(r#"{{"approvers": {}}}"#, approvers.to_json()))?;
         self.cluster.install_chart("--set runc.enabled=true --values /run/values.json")?;
         self.cluster.start_controller(0, &[])?;
@@ -170,6 +178,7 @@ impl Fixture {
         objects.extend(
             ["shop", "bank"].map(|name| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})),
         );
+
         for (namespace, name) in
             [("shop", "web"), ("shop", "api"), ("shop", "job"), ("shop", "bad"), ("bank", "teller")]
         {
@@ -182,6 +191,7 @@ impl Fixture {
             objects.push(json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata}));
             objects.push(json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}));
         }
+
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string();
         wait_until("the pods are admitted", || self.cluster.kubectl_input("apply --server-side -f -", &list)).map(drop)
     }

@@ -21,6 +21,7 @@ fn secrets_reach_only_their_nodes() -> anyhow::Result<()> {
     start_vault(&cluster)?;
     cluster.install_chart(VALUES)?;
     cluster.start_controller(0, &[])?;
+
     for (namespace, node) in [("shop", "node-1"), ("bank", "node-2")] {
         cluster.kubectl(&format!("create namespace {namespace}"))?;
         cluster.kubectl(&format!("create serviceaccount web -n {namespace}"))?;
@@ -29,12 +30,14 @@ fn secrets_reach_only_their_nodes() -> anyhow::Result<()> {
         let spec = json!({"nodeName": node, "runtimeClassName": "nova-runc", "serviceAccountName": "web", "containers": containers});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "namespace": namespace}, "spec": spec});
         wait_until("the pod is admitted", || cluster.apply(&pod))?;
+
         // Any 32 bytes are an X25519 public key.
         let status = json!({"status": {"sealingKey": STANDARD.encode(format!("{node:32}"))}});
         let patch =
             format!("--kubeconfig={agent} patch nodeconfig {node} --subresource=status --type=merge -p {status}");
         wait_until("the agent has published its key", || cluster.kubectl(&patch))?;
     }
+
     let cases = [signs_only_for_local_pods, delivers_secret, follows_vault, refuses_invalid_keys];
     cases.into_iter().try_for_each(|case| case(&cluster)).with_context(|| cluster.log("controller-0"))?;
     let written = cluster.kubectl("get nodeconfigs,credentials,events -A -o json")? + &cluster.log("controller-0");
@@ -55,6 +58,7 @@ fn signs_only_for_local_pods(cluster: &Cluster) -> anyhow::Result<()> {
                 "extra": {"authentication.kubernetes.io/node-name": ["node-2"]},
             },
         });
+
         cluster.kubectl_input(&format!("--kubeconfig={kubeconfig} create -f -"), &request.to_string())?;
         wait_until("the request is decided", || {
             let status = cluster.get(&format!("csr {name}"))?["status"].take();
@@ -62,6 +66,7 @@ fn signs_only_for_local_pods(cluster: &Cluster) -> anyhow::Result<()> {
             Ok(status)
         })
     };
+
     // Nesting that exceeds the JSON parser's limit must not hide other requests from a new leader.
     request("deep", &agent, "bank/web")?;
     let fields = format!("{}{{}}{}", r#"{"f:a":"#.repeat(200), "}".repeat(200));
@@ -73,13 +78,16 @@ fn signs_only_for_local_pods(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.start_controller(0, &[])?;
     let chain = request("own", &agent, "shop/web")?["certificate"].take();
     fs::write(cluster.path("/run/svid.pem"), STANDARD.decode(chain.as_str().context("the request was denied")?)?)?;
+
     let script = format!(
         "kubectl get configmap nova-trust -n {NAMESPACE} -o jsonpath='{{.data.bundle\\.pem}}' >/run/roots.pem
          openssl verify -CAfile /run/roots.pem /run/svid.pem
          openssl x509 -in /run/svid.pem -noout -checkend 601 || openssl x509 -in /run/svid.pem -noout -text"
     );
+
     let text = cluster.on("control", &script)?;
     ensure!(text.contains("URI:spiffe://cluster.local/t/shop/w/web") && !text.contains("forged"), "{text}");
+
     for (name, kubeconfig, workload, cause) in [
         ("other-node", &*agent, "bank/web", "node node-1 runs no nova pod of bank/web"),
         ("unbound", &cluster.kubeconfig(NAMESPACE, "nova-node", None)?, "shop/web", "not bound to a node"),
@@ -88,6 +96,7 @@ fn signs_only_for_local_pods(cluster: &Cluster) -> anyhow::Result<()> {
         let status = request(name, kubeconfig, workload)?;
         ensure!(status["certificate"].is_null() && status.to_string().contains(cause), "{name}: {status}");
     }
+
     Ok(())
 }
 
@@ -125,10 +134,12 @@ fn follows_vault(cluster: &Cluster) -> anyhow::Result<()> {
     wait_credential(cluster, "foreign", "Missing", false)?;
     let first = wait_credential(cluster, "key", "Available", true)?;
     vault(cluster, "vault kv put secret/shop/key value=s3cret-2")?;
+
     wait_until("the value is rotated", || {
         ensure!(wait_credential(cluster, "key", "Available", true)? != first);
         Ok(())
     })?;
+
     vault(cluster, "vault kv delete secret/shop/key")?;
     wait_credential(cluster, "key", "Missing", false)?;
     vault(cluster, "vault kv undelete -versions=2 secret/shop/key")?;
@@ -154,6 +165,7 @@ fn start_vault(cluster: &Cluster) -> anyhow::Result<()> {
         "vault",
         "vault server -dev-tls -dev-tls-cert-dir=/run/vault -dev-root-token-id=root".split(' '),
     )?;
+
     wait_until("Vault is ready", || vault(cluster, "vault kv put secret/first a=b"))
         .with_context(|| cluster.log("vault"))?;
     let script = format!(

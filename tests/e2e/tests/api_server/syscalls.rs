@@ -68,6 +68,7 @@ pub(super) fn review_profiles(cluster: &Cluster, stage: &Artifacts) -> anyhow::R
 fn put(cluster: &Cluster, name: Option<&str>, names: &[&str], mut rule: Value) -> anyhow::Result<()> {
     rule["names"] = json!(names);
     rule["action"] = json!("SCMP_ACT_ALLOW");
+
     let seccomp = json!({"defaultAction": "SCMP_ACT_ERRNO", "architectures": ["SCMP_ARCH_X86_64"], "syscalls": [rule]});
     let nova = json!({"programs": [], "execute": ["/bin"]});
     let profile = json!({
@@ -75,6 +76,7 @@ fn put(cluster: &Cluster, name: Option<&str>, names: &[&str], mut rule: Value) -
         "metadata": {"name": name.unwrap_or("app"), "namespace": "jail"},
         "spec": {"serviceAccount": "app", "image": IMAGE, "seccomp": seccomp, "nova": nova},
     });
+
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "jail"}});
     cluster.kubectl_input("apply --server-side --validate=false -f -", &format!("{namespace}{profile}")).map(drop)
 }
@@ -116,6 +118,7 @@ fn wait_published(cluster: &Cluster, calls: &[&str], refusal: &str) -> anyhow::R
             reason.contains(refusal) && [reason.is_empty(), signed.is_some()] == [refusal.is_empty(); 2],
             "{reason}"
         );
+
         let Some(signed) = signed else { return Ok(0) };
         let profile = nova_profile::verify(signed.as_bytes(), &keys)?.profile;
         ensure!(profile.seccomp.syscalls[0].names == calls, "{profile:?}");

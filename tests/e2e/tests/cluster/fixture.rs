@@ -81,10 +81,12 @@ impl Cluster {
         controller.args(CONTROLLER.split(' '));
         cluster.controller = Some(cluster.spawn("controller.log", &mut controller));
         cluster.agents = NODES.map(|node| cluster.start_agent(node)).into();
+
         for pod in pods {
             let app = cluster.start_replica(in_guest(pod.name), pod.name, "127.0.0.1");
             cluster.apps.push((pod.name, app));
         }
+
         pods.iter().chain([&CLIENT]).for_each(|pod| cluster.wait_for_phase(pod, "SERVING"));
         cluster
     }
@@ -92,12 +94,14 @@ impl Cluster {
     fn configure_node(&self, node: u8, ca: &DevCa, pods: &[Pod]) {
         let home = format!("n{node}");
         self.write(&format!("{home}/svids/bundle.pem"), &ca.certificate_pem());
+
         for Pod { workload, .. } in pods.iter().chain([&CLIENT]).filter(|pod| pod.node == node) {
             let id = format!("spiffe://{TRUST_DOMAIN}/t/t/w/{workload}");
             let svid = issue_cert(ca, &id, &format!("{workload}.t.nova"));
             self.write(&format!("{home}/svids/{workload}.t.key"), &svid.key_pem());
             self.write(&format!("{home}/svids/{workload}.t.crt"), &svid.chain_pem());
         }
+
         let config = format!(
             r#"
             node = {{ id = "{home}", workers = 2 }}
@@ -121,6 +125,7 @@ impl Cluster {
             "run --guests process --node n{node} --placements {home}/placements.yaml --run-dir {home}/run \
              --control-socket {home}/control.sock --guest-root {home}/guests --supervisor {home}/supervisor.toml"
         );
+
         self.spawn(
             &format!("n{node}/agent.log"),
             on_node(node).arg(workspace_binary("nova-agent")).args(args.split(' ')),
@@ -133,6 +138,7 @@ impl Cluster {
             let pods = pods.iter().chain([&CLIENT]).filter(|pod| only.is_none_or(|node| pod.node == node));
             json!({"trust_domain": TRUST_DOMAIN, "endpoints": pods.map(Pod::row).collect::<Vec<_>>()}).to_string()
         };
+
         self.write("workloads.yaml", &table(None));
         for node in NODES {
             let only = (self.discovery == Discovery::Dns).then_some(node);
@@ -163,10 +169,12 @@ impl Cluster {
         self.controller = None;
         let previous = self.query(node, "policy")["revision"].clone();
         self.write("none.yaml", "rules: []");
+
         self.policy(&format!(
             "bundle build --rules none.yaml --workloads workloads.yaml --node n{node} --key key.pem --key-id k1 \
              --output bundles/n{node}/bundle.tar.gz"
         ));
+
         wait_until("the empty bundle is active", || self.query(node, "policy")["revision"] != previous);
     }
 
@@ -284,6 +292,7 @@ fn create_network() {
     try_run(Command::new("mount").args(["-t", "tmpfs", "none", "/run"])).unwrap();
     ip("link set lo up");
     ip(&format!("address add {ROUTER}/32 dev lo"));
+
     // New namespaces may inherit this setting, and a supervisor refuses to run in one that forwards.
     fs::write("/proc/sys/net/ipv4/ip_forward", "0").unwrap();
     for node in NODES {
@@ -292,12 +301,14 @@ fn create_network() {
         ip(&format!("address add 10.0.{node}.1/24 dev n{node}"));
         ip(&format!("link set n{node} up"));
         ip(&format!("route add 10.64.{node}.0/24 via 10.0.{node}.2"));
+
         let setup = format!(
             "sysctl -qew net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0; ip link set lo up; \
              ip address add 10.0.{node}.2/24 dev eth0; ip link set eth0 up; ip route add default via 10.0.{node}.1"
         );
         try_run(on_node(node).args(["sh", "-ec", &setup])).unwrap();
     }
+
     fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
 }
 
@@ -325,6 +336,7 @@ fn in_guest(pod: &str) -> Command {
             environment.split('\0').any(|variable| variable == marker)
         })
     });
+
     let mut command = Command::new("nsenter");
     command.arg(format!("--net={}/ns/net", process.display()));
     command

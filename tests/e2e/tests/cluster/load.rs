@@ -32,6 +32,7 @@ impl Load {
     pub(super) fn start(url: &str, client: &mut Command) -> Self {
         let mut client = KillOnDrop(client.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap());
         let calls = Shared::<Vec<Call>>::default();
+
         let output = BufReader::new(client.0.stdout.take().unwrap());
         let sink = Arc::clone(&calls);
         std::thread::spawn(move || {
@@ -39,6 +40,7 @@ impl Load {
                 sink.lock().unwrap().extend(serde_json::from_str::<Call>(&line).ok());
             }
         });
+
         Self { url: url.to_owned(), calls, _client: client }
     }
 

@@ -126,9 +126,11 @@ fn tolerates_expired_deadlines() {
     if !enter_unprivileged_host(&tolerates_expired_deadlines) {
         return;
     }
+
     let cluster = Cluster::start(Discovery::ControlStream, &[FAR]);
     let unrelated = cluster.load(GRPC_URL, &["--workers", "16", "--delay", "1s"]);
     wait_until("calls are in flight", || !unrelated.calls(0).is_empty());
+
     // About 300 cancellations per second, on the connections that the unrelated calls use.
     let started_at = now_ms();
     let expiring = cluster.load(GRPC_URL, &["--workers", "100", "--delay", "10s", "--timeout", "300ms"]);

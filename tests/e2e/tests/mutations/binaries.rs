@@ -40,6 +40,7 @@ impl TestBinaries {
         // Building the whole workspace resolves the same dependency features as a normal build, so compiled
         // dependencies are reused.
         cargo.args(["test", "--workspace", "--no-run", "--offline", "--message-format=json", "--lib"]);
+
         // These have no library, so their unit tests are in the binary.
         cargo.args(["--bin", "nova", "--bin", "nova-kube-agent"]);
         cargo
@@ -47,6 +48,7 @@ impl TestBinaries {
             .args(SUITES.iter().flat_map(|suite| ["--test", suite]));
         cargo.current_dir(&copy.root).env("CARGO_TARGET_DIR", &copy.target).env("CARGO_BUILD_BUILD_DIR", &copy.build);
         let output = cargo.stderr(Stdio::piped()).output().context("cargo")?;
+
         let mut tests = Vec::new();
         let mut errors = String::new();
         for line in String::from_utf8_lossy(&output.stdout).lines() {
@@ -54,18 +56,21 @@ impl TestBinaries {
             if message["message"]["level"] == "error" {
                 errors.push_str(message["message"]["rendered"].as_str().unwrap_or_default());
             }
+
             let executable = message["executable"].as_str().filter(|_| message["profile"]["test"] == true);
             if let Some((binary, manifest)) = executable.zip(message["manifest_path"].as_str()) {
                 let package = Path::new(manifest).parent().context("manifest path has no parent")?;
                 tests.extend(list_tests(&link_into_target_dir(Path::new(binary), copy)?, package)?);
             }
         }
+
         if !errors.is_empty() {
             bail!("the mutated workspace does not compile; fix `guard` or `without` in {GUARDS_FILE}\n{errors}");
         }
         if !output.status.success() {
             bail!("failed to build the mutated workspace:\n{}", String::from_utf8_lossy(&output.stderr));
         }
+
         Ok(Self(tests))
     }
 
@@ -95,6 +100,7 @@ impl Test {
             .arg(&self.binary)
             .args(["--include-ignored", "--exact", &self.name])
             .current_dir(&self.package);
+
         command.env_remove(MUTATION_ENV).envs(mutation.map(|name| (MUTATION_ENV, name)));
         let output = command.output().context("timeout")?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -113,11 +119,13 @@ impl Test {
 fn link_into_target_dir(binary: &Path, copy: &WorkspaceCopy) -> anyhow::Result<PathBuf> {
     let dir = copy.target.join("debug/deps");
     std::fs::create_dir_all(&dir)?;
+
     let linked = dir.join(binary.file_name().context("binary path has no file name")?);
     if linked != binary {
         let _ = std::fs::remove_file(&linked);
         std::fs::hard_link(binary, &linked)?;
     }
+
     Ok(linked)
 }
 

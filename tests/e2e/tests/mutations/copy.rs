@@ -55,6 +55,7 @@ pub(crate) fn check(mutations: &[Mutation]) -> anyhow::Result<()> {
         let found = candidates.filter(|(_, text)| text.contains(&signature)).count();
         ensure!(found == 1, "mutation {name:?}: {found} tests are named {test}; update {GUARDS_FILE}");
     }
+
     Ok(())
 }
 
@@ -67,16 +68,19 @@ fn changed_files(mutations: &[Mutation]) -> anyhow::Result<BTreeMap<PathBuf, Str
             .map_err(|error| anyhow!("mutation {:?}: {error}", mutation.name))?;
         switches.entry(file).or_default().push(Switch { range, text: switch(mutation) });
     }
+
     let mut changed = BTreeMap::from([(PathBuf::from(MANIFEST), copy_manifest()?)]);
     for (file, switches) in switches {
         changed.insert(file.to_owned(), with_switches(&sources[file].text, switches)?);
     }
+
     // `nova` and its daemons start with a cleared environment, which would leave their guards enabled.
     let keep = format!(".env_clear().envs(::std::env::vars_os().filter(|(name, _)| name == {MUTATION_ENV:?}))");
     for (file, text) in files("")?.into_iter().filter(|(file, _)| file.starts_with("cli")) {
         let text = changed.entry(file).or_insert(text);
         *text = text.replace(".env_clear()", &keep);
     }
+
     Ok(changed)
 }
 
@@ -135,6 +139,7 @@ fn files(subdirectory: &str) -> anyhow::Result<BTreeMap<PathBuf, String>> {
             collect(&dir, &mut sources)?;
         }
     }
+
     Ok(sources)
 }
 
@@ -189,6 +194,7 @@ fn with_switches(text: &str, mut switches: Vec<Switch>) -> anyhow::Result<String
         changed.extend([between, &switch]);
         copied = range.end;
     }
+
     changed.push_str(&text[copied..]);
     Ok(changed)
 }
@@ -198,9 +204,11 @@ fn sync_dir(dir: &Path, root: &Path, changed: &BTreeMap<PathBuf, String>) -> any
     let from = workspace().join(dir);
     let to = root.join(dir);
     fs::create_dir_all(&to)?;
+
     for stale in fs::read_dir(&to)?.flatten().filter(|old| !from.join(old.file_name()).exists()) {
         if stale.file_type()?.is_dir() { fs::remove_dir_all(stale.path())? } else { fs::remove_file(stale.path())? }
     }
+
     for entry in fs::read_dir(&from)? {
         let entry = entry?;
         let path = dir.join(entry.file_name());
@@ -210,15 +218,18 @@ fn sync_dir(dir: &Path, root: &Path, changed: &BTreeMap<PathBuf, String>) -> any
             }
             continue;
         }
+
         let contents = match changed.get(&path) {
             Some(text) => text.clone().into_bytes(),
             None => fs::read(entry.path())?,
         };
+
         let copy = root.join(&path);
         if fs::read(&copy).ok().as_ref() != Some(&contents) {
             fs::write(&copy, contents)?;
             fs::set_permissions(&copy, entry.metadata()?.permissions())?;
         }
     }
+
     Ok(())
 }

@@ -58,6 +58,7 @@ fn main() -> ExitCode {
             .with_kind("mutations: needs a second build")
             .with_ignored_flag(true)
     }));
+
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
 
@@ -67,6 +68,7 @@ fn check_mutation_is_caught(mutation: &Mutation) -> anyhow::Result<()> {
     if let TestOutcome::Failed(output) = test.run(None)? {
         bail!("{} already fails without the mutation:\n{output}", mutation.test);
     }
+
     match test.run(Some(&mutation.name))? {
         TestOutcome::Failed(_) => Ok(()),
         TestOutcome::Passed => bail!(

@@ -46,6 +46,7 @@ pub(crate) fn build(stage: &Artifacts, dir: &Path, file: &Path) -> anyhow::Resul
     for empty in ["proc", "sys", "run", "var", "etc"] {
         archive.dir(empty, 0o755);
     }
+
     archive.dir("tmp", 0o1777);
     archive.character_device("dev/console", 0o600, 5, 1);
     archive.character_device("dev/null", 0o666, 1, 3);
@@ -56,9 +57,11 @@ pub(crate) fn build(stage: &Artifacts, dir: &Path, file: &Path) -> anyhow::Resul
     let ip = IP_DIRS.map(|dir| Path::new(dir).join("ip")).into_iter().find(|ip| ip.is_file());
     add_program(&mut archive, &ip.context("ip not found; install iproute2")?, "usr/bin/ip")?;
     add_our_programs(&mut archive, stage)?;
+
     for name in files::FILE_NAMES {
         archive.file(&format!("{}/{name}", archive_path(CONFIG_DIR)), 0o644, fs::read(dir.join(name))?);
     }
+
     add_qemu(&mut archive, stage.qemu.as_deref().context("QEMU not found")?)?;
     add_kernel(&mut archive, stage)?;
     let mut out = std::io::BufWriter::new(fs::File::create(file)?);
@@ -70,9 +73,11 @@ fn add_our_programs(archive: &mut Archive, stage: &Artifacts) -> anyhow::Result<
     for program in ["nova-supervisor", "nova-agent", "nova-lab"] {
         add_program(archive, &stage.binary(program), &format!("{}/{program}", archive_path(BIN_DIR)))?;
     }
+
     for program in ["nova-init", "nova-relay"] {
         add_program(archive, &stage.binary(program), &format!("{}/{program}", archive_path(GUEST_BIN_DIR)))?;
     }
+
     archive.link(&format!("{}/nova-lab", archive_path(GUEST_BIN_DIR)), "../nova-lab");
     Ok(())
 }
@@ -82,6 +87,7 @@ fn add_qemu(archive: &mut Archive, qemu: &Path) -> anyhow::Result<()> {
     if let Ok(emulator) = fs::read(TCG_MODULE) {
         archive.file(archive_path(TCG_MODULE), 0o644, emulator);
     }
+
     for name in FIRMWARE {
         let found = FIRMWARE_DIRS.iter().find_map(|dir| fs::read(Path::new(dir).join(name)).ok());
         archive.file(
@@ -90,6 +96,7 @@ fn add_qemu(archive: &mut Archive, qemu: &Path) -> anyhow::Result<()> {
             found.with_context(|| format!("firmware {name} not found"))?,
         );
     }
+
     Ok(())
 }
 

@@ -29,6 +29,7 @@ fn guests_on_kernel_vsock() -> anyhow::Result<()> {
     files::write_all(&stage, dir.path()).context("failed to write the node's files")?;
     let initrd = dir.path().join("initrd.cpio");
     image::build(&stage, dir.path(), &initrd).context("failed to build the VM image")?;
+
     // On a loaded host the kernel's timer check would time out and panic.
     let cmdline = format!("console=ttyS0 panic=-1 quiet no_timer_check mitigations=off {CMDLINE_FLAG}");
     // The VM's clock advances 1 ns per instruction and skips idle time, which needs a single vCPU. On a real-time

@@ -99,6 +99,7 @@ fn debian_tree(package: &Path) -> PathBuf {
     let tree = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("debian-{}", &digest(include.as_bytes())[7..19]));
     let lock = fs::File::create(tree.with_extension("lock")).unwrap();
     lock.lock().unwrap();
+
     if !tree.exists() {
         let partial = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let mut mmdebstrap = Command::new("mmdebstrap");
@@ -106,5 +107,6 @@ fn debian_tree(package: &Path) -> PathBuf {
         try_run(mmdebstrap.arg(partial.path().join("tree"))).unwrap();
         fs::rename(partial.path().join("tree"), &tree).unwrap();
     }
+
     tree
 }

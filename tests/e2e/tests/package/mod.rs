@@ -57,15 +57,19 @@ dpkg-deb -Znone --build /var/tmp/next /var/tmp/next.deb
 fn checksums_and_sbom_cover_release() {
     let checked = try_run(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(dist())).unwrap();
     assert_eq!(checked.lines().count() + 1, fs::read_dir(dist()).unwrap().count(), "{checked}");
+
     for suffix in [".tgz", "nova-node.tar", "nova-controller.tar", "nova-uds-csi.tar"] {
         assert!(checked.contains(&format!("{suffix}: OK")), "{checked}");
     }
+
     let sbom: Value = serde_json::from_slice(&fs::read(release_file(".cdx.json")).unwrap()).unwrap();
     assert_eq!(sbom["bomFormat"], "CycloneDX");
+
     let has = |name: &str| sbom["components"].as_array().unwrap().iter().any(|component| component["name"] == name);
     for name in ["rustls", "kube", "virtiofsd", "vhost-device-vsock", "linux-kernel"] {
         assert!(has(name), "{name} is missing");
     }
+
     assert!(!has("proptest"), "test dependencies are not released");
 }
 

@@ -18,6 +18,7 @@ pub(crate) fn import_graph(sources: &[Source]) -> ImportGraph {
     let files: Files<'_> =
         sources.iter().filter(is_in_crate).map(|source| (source.module_path(), File::read(source))).collect();
     let mut graph = ImportGraph::new();
+
     for (module, file) in &files {
         for path in file.used_paths(module) {
             let to = defining_module(&files, &path, &mut BTreeSet::new());
@@ -28,6 +29,7 @@ pub(crate) fn import_graph(sources: &[Source]) -> ImportGraph {
             }
         }
     }
+
     graph
 }
 
@@ -46,6 +48,7 @@ pub(crate) fn sibling_graph(sources: &[Source]) -> ImportGraph {
             }
         }
     }
+
     graph
 }
 
@@ -99,12 +102,14 @@ impl<'a> File<'a> {
                     found.extend(members.map(|other| {
                         from_root.iter().cloned().chain(other.names[1..].iter().map(ToString::to_string)).collect()
                     }));
+
                     if found.len() == len_before {
                         found.push(from_root);
                     }
                 }
             }
         }
+
         found
     }
 
@@ -139,6 +144,7 @@ fn defining_module<'a>(files: &Files<'a>, path: &[String], visited: &mut BTreeSe
         .rev()
         .find_map(|length| files.get_key_value(&path[..length]))
         .expect("a crate has a root, which every path begins with");
+
     let Some(name) = path.get(module.len()).filter(|_| visited.insert(path.to_vec())) else { return module };
     for import in file.paths.iter().filter(|other| other.kind != PathKind::Referenced) {
         let Some(mut from) = file.absolute(module, import) else { continue };
@@ -148,12 +154,14 @@ fn defining_module<'a>(files: &Files<'a>, path: &[String], visited: &mut BTreeSe
         } else if import.binding != name {
             continue;
         }
+
         from.extend_from_slice(&path[module.len() + 1..]);
         let found = defining_module(files, &from, visited);
         if import.binding != "*" || files[found].defines(name) {
             return found;
         }
     }
+
     module
 }
 
@@ -168,9 +176,11 @@ fn tokens(code: &str) -> Vec<&str> {
             Some(length) => length,
             None => rest.len(),
         };
+
         tokens.push(&rest[..length]);
         rest = rest[length..].trim_start();
     }
+
     tokens
 }
 
@@ -189,6 +199,7 @@ fn paths<'a>(tokens: &[&'a str]) -> Vec<Path<'a>> {
             pos += 1;
         }
     }
+
     found
 }
 
@@ -205,25 +216,31 @@ fn parse_path_tree<'a>(
     while is_identifier(token(pos)) || token(pos) == "*" {
         names.push(token(pos));
         pos += 1;
+
         if token(pos) == "::" && (is_identifier(token(pos + 1)) || ["*", "{"].contains(&token(pos + 1))) {
             pos += 1;
             continue;
         }
+
         let renamed = token(pos) == "as" && kind != PathKind::Referenced;
         if names.last() == Some(&"self") && names.len() > 1 {
             names.pop();
         }
+
         let binding = if renamed { token(pos + 1) } else { names.last().copied().unwrap_or_default() };
         found.push(Path { names, binding, kind });
         return if renamed { pos + 2 } else { pos };
     }
+
     if token(pos) != "{" {
         return pos;
     }
+
     pos += 1;
     while pos < tokens.len() && token(pos) != "}" {
         pos = if token(pos) == "," { pos + 1 } else { parse_path_tree(tokens, pos, &names, kind, found).max(pos + 1) };
     }
+
     pos + 1
 }
 

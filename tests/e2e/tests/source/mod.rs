@@ -58,6 +58,7 @@ fn strip_comments_and_tests(text: &str) -> String {
         code.push_str(before);
         rest = tests.split_once('\n').filter(|(name, _)| name.ends_with(';')).map_or("", |(_, after)| after);
     }
+
     code.push_str(rest);
     code.lines().map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
 }
@@ -75,11 +76,13 @@ pub(crate) fn crate_sources(dir: &str) -> Vec<Source> {
 fn collect(dir: &Path, sources: &mut Vec<Source>) {
     let mut paths: Vec<PathBuf> = std::fs::read_dir(dir).unwrap().flatten().map(|entry| entry.path()).collect();
     paths.sort();
+
     for path in paths {
         let relative = path.strip_prefix(root()).unwrap().display().to_string();
         if path.ends_with("tests") || relative.ends_with("tests.rs") {
             continue;
         }
+
         if path.is_dir() {
             collect(&path, sources);
         } else if relative.ends_with(".rs") {
@@ -115,6 +118,7 @@ pub(crate) fn dependencies(dir: &str) -> BTreeSet<String> {
             }
         }
     }
+
     names
 }
 
@@ -130,6 +134,7 @@ pub(crate) fn rust_files() -> BTreeMap<String, String> {
             files.insert(relative, std::fs::read_to_string(path).unwrap());
         }
     }
+
     files
 }
 

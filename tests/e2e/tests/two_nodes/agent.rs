@@ -49,15 +49,19 @@ pub(super) fn isolate_dedicated_pods(cluster: &Cluster) -> anyhow::Result<()> {
             site.pod(name, node, isolation, &format!("{FIRST_CALLS}; sleep 1000"))?;
             site.expect_first_calls(name)?;
         }
+
         let shared = in_agent(cluster, NODES[0], "nova-supervisor endpoints --json")?;
         ensure!(!shared.contains("\"tenant\":\"dedicated\""), "the shared supervisors have the pods: {shared}");
+
         let keys = cluster.on(NODES[0], "find /run/nova -path '*dedicated*' -type f -user 2100000000")?;
         ensure!(keys.trim().is_empty(), "the shared supervisors can read {keys}");
+
         let users = users(NODES[0])?;
         let users: Vec<_> = users.lines().collect();
         ensure!(matches!(users[..], [a, b] if a != b && a != "0" && b != "0"), "supervisors run as {users:?}");
         Ok(())
     })?;
+
     wait_until("the dedicated supervisors have stopped", || {
         ensure!(users(NODES[0])?.trim().is_empty(), "they still run");
         Ok(())
@@ -89,20 +93,25 @@ fn exercise_rules(site: &Site<'_>, node: &str) -> anyhow::Result<Value> {
             Ok(())
         })
     };
+
     cluster.on(node, "pkill --full '^[^ ]*nova-supervisor run --config /run/nova/config/'")?;
     wait_for_slots("the supervisors have stopped", |slot| slot["live"] == false)?;
+
     let options = format!("--json --complete --seconds=600 --cooldown-ms=0 --control-socket={CONTROL_SOCKET}.moved");
     cluster.on(
         node,
         &format!("/var/lib/nova/current/nova-agent conform {options} >/run/conform.json 2>&1 </dev/null &"),
     )?;
+
     site.pod("client-0", node, "shared", "sleep 1000")?;
     let first = site.wait_for_generation("client-0", 1)?;
+
     // The scenarios end with the fourth connection.
     wait_for_slots("the scenarios have run", |slot| slot["slot"] == 1 || slot["instance"] == "conform-4")?;
     cluster.on(node, &format!("ctr --namespace k8s.io tasks kill --signal=KILL {}", first["sandbox"]))?;
     let second = site.wait_for_generation("client-0", 2)?;
     cluster.kubectl(&format!("delete pod -n {} client-0", site.namespace))?;
+
     // host-local allocates the address after the last one.
     let address: Ipv4Addr = serde_json::from_value(second["workload_ip"].clone())?;
     let previous = Ipv4Addr::from_bits(address.to_bits() - 1);
@@ -118,13 +127,16 @@ pub(super) fn survive_failed_upgrade(cluster: &Cluster) -> anyhow::Result<()> {
     Site::run(cluster, "failed-upgrade", "shared", |site| {
         site.pod("client-0", NODES[1], "shared", &format!("{FIRST_CALLS}; sleep 1000"))?;
         site.expect_first_calls("client-0")?;
+
         let supervisors = || {
             let pids = |node| cluster.on(node, "pgrep --full 'run --config .*/supervisor-[ab][.]toml$'");
             let lines = |node| pids(node).unwrap_or_default().lines().map(|pid| format!("{node}/{pid}")).collect();
             NODES.into_iter().flat_map(|node| -> Vec<_> { lines(node) }).collect::<Vec<_>>()
         };
+
         let before = supervisors();
         cluster.install_chart("--reuse-values --force-conflicts --set-literal=node.extraConfig=node.unknown=1")?;
+
         let halted = wait_until("the rollout halts and the agent's log has the cause", || {
             let messages = query(cluster, "nodeconfigs", ".items[*].status.message")?.join(" ");
             ensure!(messages.contains("waiting for supervisor shared-"), "{messages}");
@@ -132,12 +144,14 @@ pub(super) fn survive_failed_upgrade(cluster: &Cluster) -> anyhow::Result<()> {
             ensure!(log.lines().any(|line| line.starts_with("[shared-") && line.contains("unknown")), "{log}");
             Ok(())
         });
+
         let calls = cluster.exec(site.namespace, "client-0", FIRST_CALLS);
         let ready = query(cluster, &format!("daemonset nova-node -n {NAMESPACE}"), ".status.numberReady");
         cluster.helm(&format!("rollback nova -n {NAMESPACE} --force-conflicts"))?;
         wait_rollout(cluster, NAMESPACE, "daemonset/nova-node")?;
         halted?;
         ensure!(calls? == "hello\n".repeat(4) && ready? == ["1"], "calls failed, or the rollout continued");
+
         let after = supervisors();
         ensure!(before.iter().filter(|pid| after.contains(pid)).count() == 3, "{before:?} became {after:?}");
         Ok(())
@@ -166,12 +180,14 @@ impl<'a> Site<'a> {
     ) -> anyhow::Result<()> {
         let site = Self { cluster, namespace };
         cluster.kubectl(&format!("create namespace {namespace}"))?;
+
         let result = site.start_server(isolation).and_then(|()| check(&site));
         if result.is_err() {
             // The Events say why a pod does not start, and are deleted with the namespace.
             let events = cluster.kubectl(&format!("events -n {namespace} --types=Warning"));
             println!("{}", events.unwrap_or_else(|error| error.to_string()));
         }
+
         cluster.kubectl(&format!("delete namespace {namespace}"))?;
         result
     }
@@ -195,6 +211,7 @@ impl<'a> Site<'a> {
     pub(super) fn expose(&self, name: &str, port: u16) -> anyhow::Result<()> {
         let spec = json!({"selector": {"app": "server"}, "ports": [{"name": "http", "port": 80, "targetPort": port}]});
         self.apply("v1", "Service", json!({"name": name}), spec)?;
+
         let rule = |n| json!({"from": {"workload": format!("client-{n}")}, "to": {"service": name, "port": 80}});
         self.apply(
             "nova.io/v1alpha1",
@@ -208,6 +225,7 @@ impl<'a> Site<'a> {
     pub(super) fn pod(&self, name: &str, node: &str, isolation: &str, script: &str) -> anyhow::Result<()> {
         self.cluster.kubectl(&format!("create serviceaccount {name} -n {}", self.namespace))?;
         let metadata = json!({"name": name, "labels": {"app": name}, "annotations": {"nova.io/isolation": isolation}});
+
         let spec = json!({
             "runtimeClassName": "nova-runc", "serviceAccountName": name, "nodeName": node,
             "restartPolicy": "OnFailure", "terminationGracePeriodSeconds": 1,

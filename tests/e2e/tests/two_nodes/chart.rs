@@ -10,10 +10,12 @@ const DROP_IN: &str = "/etc/containerd/conf.d/nova.toml";
 pub(super) fn fails_closed(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.kubectl(&format!("create namespace {TRAPS}"))?;
     cluster.kubectl(&format!("label namespace {TRAPS} nova.io/require-runtime-class=true"))?;
+
     wait_until("the namespace requires the class", || {
         let result = cluster.kubectl(&format!("run plain --namespace={TRAPS} --image={IMAGE} --dry-run=server"));
         refused(result, "this namespace requires nova")
     })?;
+
     kata_pod_stays_pending(cluster).context("a node without Kata")?;
     node_repeats_admission(cluster).context("admission is bypassed")?;
     huge_container_is_refused(cluster).context("an ordinary pod could keep the plugin from reconnecting")?;
@@ -54,10 +56,12 @@ fn huge_container_is_refused(cluster: &Cluster) -> anyhow::Result<()> {
     let env: Vec<_> = [json!({"name": "A", "value": "a".repeat(1000)})].into_iter().chain(copies).collect();
     let spec = json!({"nodeName": NODE_NAME, "containers": [{"name": "app", "image": IMAGE, "env": env}]});
     cluster.apply(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "huge"}, "spec": spec}))?;
+
     wait_until("the container is refused", || {
         ensure!(cluster.kubectl("events --for=pod/huge")?.contains("exceed 512 KiB"));
         Ok(())
     })?;
+
     cluster.kubectl("delete pod huge").map(drop)
 }
 
@@ -70,6 +74,7 @@ fn container_needs_plugin(cluster: &Cluster) -> anyhow::Result<()> {
     let signal = |name| cluster.on(NODE_NAME, &format!("kill -{name} $(pgrep -f '/nova-kube-agent [r]un')"));
     signal("STOP")?;
     let debug = format!("debug --namespace={TRAPS} late --profile=baseline --container=second --image={IMAGE}");
+
     // The first attempt times out, and containerd then drops the plugin.
     let rejected = cluster.kubectl(&debug).and_then(|_| wait_event(cluster, "late", "validator plugin 90-nova failed"));
     let rejected = rejected.and_then(|_| wait_event(cluster, "late", "required plugin \"nova\" not present"));
@@ -83,10 +88,12 @@ fn pod_needs_nova_network(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.on(NODE_NAME, "systemctl stop containerd; rm -r /etc/cni/nova.d; systemctl start containerd")?;
     create_pod(cluster, "no-directory", |_| {})?;
     never_starts(cluster, "no-directory", "cni plugin not initialized")?;
+
     // containerd gives such a handler the cluster's network.
     cluster.on(NODE_NAME, &format!("sed -i /cni_conf_dir/d {DROP_IN}; systemctl restart containerd"))?;
     create_pod(cluster, "default-network", |_| {})?;
     never_starts(cluster, "default-network", "interface eth0 would bypass the supervisor")?;
+
     // A new agent pod repairs both.
     let agent = format!("--selector=app.kubernetes.io/name=nova-node --field-selector=spec.nodeName={NODE_NAME}");
     cluster.kubectl(&format!("delete pod --namespace={NAMESPACE} {agent}"))?;

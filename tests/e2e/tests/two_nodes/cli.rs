@@ -22,12 +22,15 @@ pub(super) fn explain_and_allow(cluster: &Cluster) -> anyhow::Result<()> {
         let id = denial["short_id"].as_str().context("no ID")?;
         let explanation = run(&viewer, &format!("why --cluster {id}"))?;
         ensure!(explanation.contains("unlisted") && explanation.contains("nova allow"), "{explanation}");
+
         for args in ["observe --all-namespaces", "observe --namespace=default", "observe --audit-logs"] {
             let error = run(&viewer, args).err().with_context(|| format!("`{args}` ignores RBAC"))?;
             ensure!(error.to_string().contains("Forbidden"), "{error}");
         }
+
         cluster.apply(run(&viewer, &format!("allow --cluster {id}"))?)?;
         wait_until("the printed Policy allows the call", || cluster.exec("cli", "unlisted", CALL))?;
+
         wait_until("an administrator sees the allowed call", || {
             let records = run("", "observe --namespace=cli --audit-logs --json")?;
             ensure!(records.contains(r#""verdict":"allow""#), "{records}");

@@ -23,16 +23,19 @@ pub(super) fn restart_agents(cluster: &Cluster) -> anyhow::Result<()> {
         let containers = || query(cluster, AGENTS, "..containerStatuses[?(@.ready==true)].containerID");
         let killed = containers()?;
         NODES.iter().try_for_each(|node| cluster.on(node, KILL_AGENT).map(drop))?;
+
         wait_until("the agents are ready again", || {
             let ready = containers()?;
             ensure!(ready.len() == NODES.len() && ready.iter().all(|id| !killed.contains(id)), "ready: {ready:?}");
             Ok(())
         })?;
+
         cluster.kubectl(&format!("delete {AGENTS}"))?;
         wait_until("the agents' new pods are ready", || {
             ensure!(containers()?.len() == NODES.len(), "not all are ready");
             Ok(())
         })?;
+
         let after = supervisors(cluster)?;
         ensure!(after == before, "the supervisors changed from {before:?} to {after:?}");
         Ok(())
@@ -49,10 +52,12 @@ pub(super) fn fail_over_controller(cluster: &Cluster) -> anyhow::Result<()> {
         let node = query(cluster, &format!("pod {leader} -n {NAMESPACE}"), ".spec.nodeName")?.concat();
         let find = format!("grep -lzx HOSTNAME={leader} /proc/[0-9]*/environ | cut -d / -f 3");
         cluster.on(&node, &format!("kill -STOP $({find})"))?;
+
         wait_until("another replica holds the lease", || {
             ensure!(holder()?.first().is_some_and(|new| *new != old), "{old} still holds it");
             Ok(())
         })?;
+
         cluster.kubectl(&format!("delete pod {leader} -n {NAMESPACE} --grace-period=1"))?;
         roll(cluster, &["web"])?;
         release::wait_ready(cluster)
@@ -68,6 +73,7 @@ pub(super) fn stop_api_server(cluster: &Cluster) -> anyhow::Result<()> {
             std::thread::sleep(OUTAGE);
             Ok(())
         });
+
         cluster.on("control", "systemctl start kube-apiserver")?;
         wait_until("the API server is ready", || cluster.kubectl("get --raw /readyz"))?;
         outage?;
@@ -81,6 +87,7 @@ pub(super) fn upgrade_release(cluster: &Cluster) -> anyhow::Result<()> {
     without_failures(cluster, || {
         let before = supervisors(cluster)?;
         release::upgrade(cluster)?;
+
         wait_until("the supervisors have been replaced", || {
             let after = supervisors(cluster)?;
             let is_new = |(_, program): &(_, String)| before.iter().all(|(_, old)| old != program);
@@ -102,6 +109,7 @@ fn roll(cluster: &Cluster, names: &[&str]) -> anyhow::Result<()> {
     let old: Vec<_> = pods()?.into_iter().filter(|pod| names.iter().any(|name| pod.starts_with(name))).collect();
     cluster.kubectl(&format!("rollout restart -n {SHOP} deployment {}", names.join(" ")))?;
     names.iter().try_for_each(|name| wait_rollout(cluster, SHOP, &format!("deployment/{name}")))?;
+
     wait_until("the old pods are gone", || {
         ensure!(pods()?.iter().all(|pod| !old.contains(pod)), "some of {old:?} remain");
         Ok(())
@@ -118,5 +126,6 @@ fn supervisors(cluster: &Cluster) -> anyhow::Result<Vec<(String, String)>> {
         ensure!(output.lines().count() == 2, "{node} does not have two supervisors: {output}");
         found.extend(output.lines().filter_map(|line| line.split_once(' ')).map(|(pid, exe)| (pid.into(), exe.into())));
     }
+
     Ok(found)
 }

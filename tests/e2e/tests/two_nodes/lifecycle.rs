@@ -50,10 +50,12 @@ fn job(cluster: &Cluster) -> anyhow::Result<()> {
     let mut sidecar =
         container("sidecar", &format!("{CALL} http://echo >/dev/shm/index.html; httpd -f -p 81 -h /dev/shm"));
     sidecar["restartPolicy"] = "Always".into();
+
     sidecar["startupProbe"] = json!({
         "exec": {"command": ["wget", "-qO-", "http://localhost:81"]},
         "periodSeconds": 1, "failureThreshold": 300, "timeoutSeconds": 30,
     });
+
     let main = container("main", &format!("{CALL} http://localhost:81 && {CALL} http://echo.{NS}.svc"));
     let init = container("init", &format!("{CALL} http://echo"));
     let spec = json!({"restartPolicy": "Never", "initContainers": [init, sidecar], "containers": [main]});
@@ -78,6 +80,7 @@ fn isolation(cluster: &Cluster) -> anyhow::Result<()> {
     let output = cluster.exec(NS, "client", script)?;
     let words: Vec<_> = output.split_whitespace().collect();
     ensure!(words == ["/.nova:", "bin", "trust", "/sys/class/net:", "lo", "tun0", "0", "0", "2"], "{output}");
+
     let uid = field(cluster, "app", ".metadata.uid")?;
     let cgroups = cluster.on(NODE, &format!("cat /proc/{}/cgroup", relay_pid(cluster, &uid)?))?;
     ensure!(cgroups.contains(&format!("pod{uid}/nova")), "{cgroups}");
@@ -108,6 +111,7 @@ fn liveness(cluster: &Cluster) -> anyhow::Result<()> {
 fn relay_failure(cluster: &Cluster) -> anyhow::Result<()> {
     let uid = field(cluster, "app", ".metadata.uid")?;
     let pid = relay_pid(cluster, &uid)?;
+
     // The kubelet waits for the old container, which ignores SIGTERM.
     let exit = "sleep 1; for pid in $(cat /sys/fs/cgroup/pids/kubepods/*/podUID/*/cgroup.procs); do
                   grep -qs python /proc/$pid/comm && touch /proc/$pid/root/dev/shm/exit; done; true";
@@ -124,12 +128,14 @@ fn containerd(cluster: &Cluster) -> anyhow::Result<()> {
         let files = "$(grep -rl /etc/cni/nova.d /etc/containerd)";
         cluster.on(NODE, &format!("sed -i '{script}' {files} && systemctl restart containerd"))
     };
+
     edit("s/^ *cni_conf_dir.*nova.d.*/#&/")?;
     let refused = cluster.apply(pod("late", NODE, json!({"containers": [container("late", "exec sleep 1d")]})));
     let refused = refused.and_then(|()| wait_event(cluster, "late", "interface eth0 would bypass the supervisor"));
     edit("s/^#\\( *cni_conf_dir\\)/\\1/")?;
     refused?;
     expect_response(cluster, "app:8080/call", "echo running")?;
+
     // A sandbox that started while the plugin was reconnecting is replaced, so wait for a call.
     wait_until("the new pod can call", || cluster.exec(NS, "late", &format!("{CALL} http://echo"))).map(drop)
 }
@@ -189,6 +195,7 @@ fn relay_pid(cluster: &Cluster, uid: &str) -> anyhow::Result<u32> {
 fn expose_app(cluster: &Cluster, ports: &[u16]) -> anyhow::Result<()> {
     let port = |port| json!({"name": format!("http-{port}"), "port": port});
     cluster.apply(service("app", ports.iter().map(port).collect()))?;
+
     let from = json!({"workload": "default"});
     let rule = |(name, port): (&str, u16)| json!({"from": from, "to": {"service": name, "port": port}});
     let mut rules: Vec<_> =
@@ -197,6 +204,7 @@ fn expose_app(cluster: &Cluster, ports: &[u16]) -> anyhow::Result<()> {
         "id": "intercept", "from": from, "to": {"external": "api.example.com", "port": 443}, "tls": "intercept",
         "http": {"methods": ["GET"], "paths": ["/allowed"]},
     }));
+
     cluster.apply(object("nova.io/v1alpha1", "Policy", "lifecycle", json!({"spec": {"rules": rules}})))
 }
 
@@ -210,12 +218,14 @@ fn pod(name: &str, node: &str, mut spec: Value) -> Value {
     spec["runtimeClassName"] = "nova-runc".into();
     spec["nodeName"] = node.into();
     spec["volumes"] = json!([{"name": "app", "configMap": {"name": "app"}}]);
+
     // The relay's own UID is nothing special.
     spec["securityContext"] =
         json!({"runAsNonRoot": true, "runAsUser": 64001, "seccompProfile": {"type": "RuntimeDefault"}});
     if spec["terminationGracePeriodSeconds"].is_null() {
         spec["terminationGracePeriodSeconds"] = 1.into();
     }
+
     object("v1", "Pod", name, json!({"spec": spec}))
 }
 

@@ -60,10 +60,12 @@ fn chart_runs_applications() -> anyhow::Result<()> {
     let selection = std::env::var("NOVA_STEPS").unwrap_or_else(|_| all.join(","));
     let step = |name| STEPS.iter().find(|step| step.0 == name).with_context(|| format!("{name} is not in {all:?}"));
     let steps = selection.split(',').map(step).collect::<anyhow::Result<Vec<_>>>()?;
+
     let cluster = match std::env::var("NOVA_CLUSTER") {
         Ok(init_pids) => Cluster::attach(&stage, &init_pids),
         Err(_) => Cluster::two_nodes(&stage)?,
     };
+
     println!("NOVA_CLUSTER='{}'", cluster.init_pids());
     let result = run_steps(&cluster, &steps);
     if std::env::var_os("NOVA_KEEP").is_some() {
@@ -72,6 +74,7 @@ fn chart_runs_applications() -> anyhow::Result<()> {
             std::thread::park();
         }
     }
+
     result
 }
 
@@ -82,12 +85,15 @@ fn run_steps(cluster: &Cluster, steps: &[&(&str, Step)]) -> anyhow::Result<()> {
         let start = Instant::now();
         let result = step(cluster);
         println!("{name}: {} in {} s", if result.is_ok() { "passed" } else { "FAILED" }, start.elapsed().as_secs());
+
         if let Err(error) = &result {
             println!("{error:#}\n{}", describe(cluster));
             ensure!(*name != "install", "failed to install the chart: {error:#}");
         }
+
         results.push((name, result));
     }
+
     check_all(results)
 }
 

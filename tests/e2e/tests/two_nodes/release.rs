@@ -45,6 +45,7 @@ pub(super) fn install(cluster: &Cluster) -> anyhow::Result<()> {
     for image in IMAGES {
         import(cluster, image, &format!("cat '{}/{image}.tar'", archives.display()))?;
     }
+
     let path = std::env::var_os("PATH").unwrap_or_default();
     let clients = std::env::split_paths(&path).map(|dir| dir.join("nova-clients")).find(|file| file.is_file());
     let clients = clients.context("nova-clients is not on PATH")?.display().to_string();
@@ -52,11 +53,14 @@ pub(super) fn install(cluster: &Cluster) -> anyhow::Result<()> {
         let contents = contents.replace("$CLIENTS", &format!("'{clients}'"));
         import(cluster, image, &format!("'{}/image.sh' {image} {contents}", scripts_dir().display()))?;
     }
+
     for node in NODES {
         cluster.on(node, &format!("({NODE_STATE}) >/run/before-install"))?;
     }
+
     cluster.install_chart("--set image.tag=test --set runc.enabled=true")?;
     wait_ready(cluster)?;
+
     // A node without Kata must not listen on AF_VSOCK.
     NODES.iter().try_for_each(|node| cluster.on(node, "! grep -r 'vsock = true' /run/nova/config").map(drop))
 }
@@ -71,10 +75,12 @@ fn import(cluster: &Cluster, image: &str, script: &str) -> anyhow::Result<()> {
 pub(super) fn wait_ready(cluster: &Cluster) -> anyhow::Result<()> {
     wait_rollout(cluster, NAMESPACE, "deployment/nova-controller")?;
     wait_rollout(cluster, NAMESPACE, "daemonset/nova-node")?;
+
     wait_until("the old pods, which may still lead, are gone", || {
         ensure!(query(cluster, &format!("pods -n {NAMESPACE}"), "..deletionTimestamp")?.is_empty());
         Ok(())
     })?;
+
     wait_until("both nodes are labelled as ready", || {
         let nodes = query(cluster, "nodes --selector=nova.io/ready=true", ".items[*].metadata.name")?;
         ensure!(nodes == NODES, "only {nodes:?}");
@@ -96,6 +102,7 @@ pub(super) fn upgrade(cluster: &Cluster) -> anyhow::Result<()> {
           for name in nova-controller nova-uds-csi; do ctr images tag --force localhost/$name:{tag}{{,-next}}; done",
         scripts_dir().display()
     );
+
     NODES.iter().try_for_each(|node| cluster.on(node, &script).map(drop))?;
     cluster.install_chart(&format!("--reuse-values --set image.tag={tag}-next"))?;
     wait_ready(cluster)
@@ -116,21 +123,25 @@ pub(super) fn uninstall(cluster: &Cluster) -> anyhow::Result<()> {
             ensure!(changes.contains(expected), "the comparison misses {expected} on {node}: {changes}");
         }
     }
+
     cluster.helm(&format!("uninstall nova --namespace {NAMESPACE}"))?;
     wait_until("the release's objects are gone", || {
         let objects = cluster.on("control", API_OBJECTS)?;
         ensure!(objects.lines().eq(REMAINING_OBJECTS), "{objects}");
         Ok(())
     })?;
+
     for node in NODES {
         wait_until(&format!("{node} is as it was before the installation"), || cluster.on(node, &compare))?;
     }
+
     // containerd must have loaded the restored configuration: it runs ordinary pods, and has no nova handler.
     wait_until("no node has a nova handler", || {
         let handlers = query(cluster, "nodes", "..runtimeHandlers[*].name")?;
         ensure!(handlers == ["runc", "runc"], "{handlers:?}");
         Ok(())
     })?;
+
     cluster.kubectl("rollout restart -n kube-system deployment/coredns")?;
     wait_rollout(cluster, "kube-system", "deployment/coredns")
 }

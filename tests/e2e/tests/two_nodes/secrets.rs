@@ -20,32 +20,38 @@ pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
         cluster.path("/run/cas.json"),
         json!({"externalCAs": [{"name": "cluster", "pem": ca}]}).to_string(),
     )?;
+
     cluster.install_chart("--reuse-values --values /run/cas.json")?;
     release::wait_ready(cluster)?;
+
     let store_token = |account: &str| {
         let create =
             format!("create secret generic api -n {NAMESPACE} --type=nova.io/credential --dry-run=client -o json");
         let token = format!("kubectl create token {account} -n inject");
         cluster.on("control", &format!("{token} | kubectl {create} --from-file=value=/dev/stdin | kubectl apply -f -"))
     };
+
     Site::run(cluster, "inject", "shared", |site| {
         let clients = [("client-0", "shared"), ("client-1", "dedicated"), ("client-2", "shared")];
         for (name, isolation) in clients {
             site.pod(name, NODES[1], isolation, &format!("{FIRST_CALLS}; sleep 1000"))?;
             site.expect_first_calls(name)?;
         }
+
         let rule = |(name, _)| {
             json!({
                 "from": {"workload": name}, "to": {"service": "kubernetes", "namespace": "default", "port": 443, "ca": "cluster"},
                 "http": {"methods": ["POST"], "paths": ["/apis/**"]}, "credential": "api",
             })
         };
+
         site.apply("nova.io/v1alpha1", "Policy", json!({"name": "api"}), json!({"rules": clients.map(rule)}))?;
         let spec = json!({
             "form": "bearer", "hosts": ["kubernetes.default.svc"], "ca": "cluster",
             "source": {"secret": {"name": "api"}},
             "workloads": {"namespace": "inject", "serviceAccounts": ["client-0", "client-1"]},
         });
+
         site.apply("nova.io/v1alpha1", "Credential", json!({"name": "api"}), spec)?;
         let expect = |client: &str, text: &str| {
             wait_until(&format!("{client} gets {text}"), || {
@@ -54,19 +60,24 @@ pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
                 Ok(())
             })
         };
+
         for account in ["server", "default"] {
             store_token(account)?;
             ["client-0", "client-1"].iter().try_for_each(|client| expect(client, &format!("inject:{account}")))?;
         }
+
         expect("client-2", "HTTP/1.1 403")?;
         let files = |node| cluster.on(node, "find /run/nova -type f -name api | wc -l");
         ensure!([files(NODES[0])?, files(NODES[1])?] == ["0\n", "2\n"], "the value is on the wrong nodes");
+
         cluster.kubectl("delete credential api")?;
         ["client-0", "client-1"].iter().try_for_each(|client| expect(client, "refused"))?;
+
         wait_until("the value has left the node", || {
             ensure!(files(NODES[1])? == "0\n");
             Ok(())
         })?;
+
         cluster.kubectl(&format!("delete secret api -n {NAMESPACE}")).map(drop)
     })
 }
@@ -81,18 +92,22 @@ pub(super) fn renew_under_load(cluster: &Cluster) -> anyhow::Result<()> {
                 "shared",
                 &format!("until [ -e /tmp/stop ]; do {FIRST_CALLS}; sleep 0.2; done"),
             )?;
+
             for (node, workload) in NODES.into_iter().zip(["server", "client-0"]) {
                 let copy = format!("cp \"$(find /run/nova -path '*/renewal/{workload}.key')\" /run/first.pem");
                 wait_until("the first SVID is issued", || cluster.on(node, &copy))?;
             }
+
             for node in NODES {
                 let script = "! openssl x509 -in /run/first.pem -noout -checkend 0 && rm /run/first.pem";
                 wait_until("the first SVID has expired", || cluster.on(node, script))?;
             }
+
             cluster.exec("renewal", "client-0", &format!("{FIRST_CALLS} >/proc/1/fd/1; touch /tmp/stop"))?;
             let log = cluster.kubectl("logs -n renewal client-0")?;
             let failures: Vec<_> = log.lines().filter(|line| *line != "hello").collect();
             ensure!(failures.is_empty() && log.lines().count() > 4, "{failures:?}");
+
             println!("{} requests, none failed", log.lines().count());
             Ok(())
         })
@@ -114,12 +129,15 @@ pub(super) fn use_spire(cluster: &Cluster) -> anyhow::Result<()> {
         );
         cluster.on(NODES[0], &format!("{prelude}\n{script}"))
     };
+
     spire("mkdir -p $DIR/{server,agent}; start server")?;
     wait_until("the SPIRE server is ready", || spire("cli bundle show >$DIR/bundle.pem"))?;
+
     spire(
         "start agent -joinToken $(cli token generate -spiffeID spiffe://$TRUST_DOMAIN/node | sed -n 's/^Token: //p')
          register /nova/supervisor unix:uid:0",
     )?;
+
     let values = r#"--set identity.spire.enabled=true,identity.spire.register=false
                     --set identity.spire.adminSocket=/run/spire/private/admin.sock --set node.nodeSelector.kubernetes\.io/hostname=node-1"#;
     let result = with_values(cluster, values, || {
@@ -130,6 +148,7 @@ pub(super) fn use_spire(cluster: &Cluster) -> anyhow::Result<()> {
             let uid = query(cluster, &format!("pod {name} -n spire"), ".metadata.uid")?.concat();
             spire(&format!("register /t/spire/w/{name} k8s:pod-uid:{uid}"))
         };
+
         start("server", super::agent::SERVER)?;
         site.expose("server", 8080)?;
         site.wait_for_server()?;
@@ -138,6 +157,7 @@ pub(super) fn use_spire(cluster: &Cluster) -> anyhow::Result<()> {
         ensure!(!cluster.kubectl("get csr -o json")?.contains("spire/"), "the agent requested an SVID");
         cluster.kubectl("delete namespace spire").map(drop)
     });
+
     spire("pkill --parent 1 '^spire-'; rm -r $DIR")?;
     result
 }

@@ -27,18 +27,22 @@ fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
         ("far", "remote", 1, json!({})),
         ("far", "outside", 0, json!({"runtimeClassName": null})),
     ];
+
     for (namespace, name, node, spec) in pods {
         // The default ServiceAccount appears shortly after its namespace.
         wait_until("the pod is created", || cluster.apply(pod(namespace, name, node, &spec)))?;
     }
+
     for (node, (name, ndots)) in CLIENTS.into_iter().enumerate() {
         let options = Vec::from_iter(ndots.map(|value| json!({"name": "ndots", "value": value})));
         let spec = json!({"serviceAccountName": "client", "dnsConfig": {"options": options}});
         cluster.apply(pod("names", name, node, &spec))?;
     }
+
     for namespace in ["names", "far"] {
         cluster.kubectl(&format!("wait pods -n {namespace} --all --for=condition=ContainersReady --timeout=5m"))?;
     }
+
     Ok(())
 }
 
@@ -47,10 +51,12 @@ fn pod(namespace: &str, name: &str, node: usize, extra: &Value) -> Value {
         "name": "app", "image": "localhost/python:1", "command": ["sh", "-c", "exec python3 -c \"$SCRIPT\" serve"],
         "env": [{"name": "SCRIPT", "value": SCRIPT}], "ports": [{"name": "app", "containerPort": 8080}],
     });
+
     let mut spec = json!({
         "runtimeClassName": "nova-runc", "nodeName": NODES[node], "hostname": name,
         "terminationGracePeriodSeconds": 0, "containers": [container],
     });
+
     extra.as_object().into_iter().flatten().for_each(|(key, value)| spec[key] = value.clone());
     let metadata = json!({"namespace": namespace, "name": name, "labels": {"app": name.split('-').next()}});
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
@@ -61,6 +67,7 @@ fn check_client(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     let cases = cases(cluster, node)?;
     let urls: Vec<_> = cases.iter().map(|(url, _)| format!("'{url}'")).collect();
     let script = format!("python3 -c \"$SCRIPT\" call {}", urls.join(" "));
+
     // The servers may not listen yet. One run must then get every response right.
     wait_until(&format!("all calls of {client} have the expected result"), || {
         let output = cluster.exec("names", client, &script)?;
@@ -68,10 +75,12 @@ fn check_client(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
         ensure!(wrong.is_empty() && output.lines().count() == cases.len(), "(URL, expected), actual: {wrong:#?}");
         Ok(())
     })?;
+
     let audit = cluster.on(NODES[node], "cat /var/lib/nova/[ab]/audit.jsonl | grep '\"tenant\":\"names\"'")?;
     for denial in ["\"detail\":\"own_address\"", "\"dest_service\":\"far/outside:81\""] {
         ensure!(audit.contains(denial), "no record has {denial}");
     }
+
     Ok(())
 }
 
@@ -82,6 +91,7 @@ fn cases(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<(String, String)>
     let outside_ip = field("service outside -n far", ".spec.clusterIP")?;
     let db_address = format!("{}:8080", field("pod db-1 -n names", ".status.podIP")?);
     let node_ip = |node: usize| field(&format!("node {}", NODES[node]), ".status.addresses[0].address");
+
     let authorities: [(&str, &[&str]); 5] = [
         ("web", &["web", "web.names", "web.names.svc:80", "web.names.svc.cluster.local", &web_ip]),
         ("db-0", &["db-0.db:8080", "db-0.db.names:8080", "db-0.db.names.svc.cluster.local:8080"]),
@@ -89,10 +99,12 @@ fn cases(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<(String, String)>
         ("remote", &["remote.far", "remote.far.svc.cluster.local.", "legacy", "default.far.nova:8080"]),
         ("outside", &["outside.far", "outside.far.svc.cluster.local", &outside_ip]),
     ];
+
     let mut cases = Vec::new();
     for (pod, authorities) in authorities {
         cases.extend(authorities.iter().map(|host| (format!("http://{host}/"), format!("{pod} {host}"))));
     }
+
     let others = [
         ("http://$WEB_SERVICE_HOST/", &*format!("web {web_ip}")),
         ("http://web.names.svc.cluster.local./", "web web.names.svc.cluster.local"),

@@ -37,12 +37,14 @@ impl ClientLogs {
             }
             Ok(now)
         })?;
+
         for (node, log) in progress.since(self) {
             let failures: Vec<_> = log.lines().filter(|line| !line.contains(" F ok ")).collect();
             let first = &failures[..failures.len().min(10)];
             ensure!(failures.is_empty(), "{} requests failed on {node}: {first:#?}", failures.len());
             println!("{node}: {} requests, none failed", log.lines().count());
         }
+
         Ok(())
     }
 
@@ -59,16 +61,20 @@ pub(super) fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
     let data = json!({"shop.py": include_str!("shop.py")});
     apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "shop"}, "data": data}).to_string())?;
     apply(include_str!("shop.yaml"))?;
+
     for name in ["redis", "api", "web"] {
         wait_rollout(cluster, SHOP, &format!("deployment/{name}"))?;
     }
+
     apply(include_str!("clients.yaml"))?;
     wait_rollout(cluster, SHOP, "daemonset/client")?;
     ClientLogs(vec![String::new(); NODES.len()]).expect_only_successes(cluster)?;
+
     for pod in query(cluster, &format!("pods -n {SHOP}"), ".items[*].metadata.name")? {
         let status = cluster.exec(SHOP, &pod, "ip -oneline link show up")?;
         ensure!(!status.contains("eth0"), "{pod} has a network interface: {status}");
     }
+
     Ok(())
 }
 
@@ -77,10 +83,12 @@ pub(super) fn revoke_policy(cluster: &Cluster) -> anyhow::Result<()> {
     let before = ClientLogs::read(cluster)?;
     let clients = query(cluster, &format!("pods -n {SHOP} --selector=app=client"), ".items[*].metadata.name")?;
     ensure!(clients.len() == NODES.len(), "clients: {clients:?}");
+
     let expect_status = |client: &str, expected: &str| {
         let status = cluster.exec(SHOP, client, "rm -f /tmp/allowed; python3 /app/shop.py status")?;
         if status.trim() == expected { Ok(()) } else { Err(anyhow!("{client} got {status}, not {expected}")) }
     };
+
     clients.iter().try_for_each(|client| expect_status(client, "403"))?;
     cluster.apply(json!({
         "apiVersion": "nova.io/v1alpha1", "kind": "Policy", "metadata": {"name": "reports", "namespace": SHOP},
@@ -89,15 +97,18 @@ pub(super) fn revoke_policy(cluster: &Cluster) -> anyhow::Result<()> {
             "http": {"methods": ["GET"], "paths": ["/report"]},
         }]},
     }))?;
+
     for client in &clients {
         // Several calls reach both replicas, and so both nodes.
         wait_until("the Policy is in force", || (0..4).try_for_each(|_| expect_status(client, "200")))?;
     }
+
     for (client, delay) in clients.iter().zip(measure_revocation(cluster, &clients)?) {
         println!("{client} was denied after {} ms", delay.as_millis());
         let is_enforced = std::env::var_os("NOVA_BENCH").is_some();
         ensure!(!is_enforced || delay <= REVOCATION_BUDGET, "revocation took {delay:?}");
     }
+
     before.expect_only_successes(cluster)
 }
 
@@ -109,9 +120,11 @@ fn measure_revocation(cluster: &Cluster, clients: &[String]) -> anyhow::Result<V
         for client in clients {
             wait_until("the client is calling", || cluster.exec(SHOP, client, "test -e /tmp/allowed"))?;
         }
+
         let start = SystemTime::now();
         cluster.request("DELETE", &format!("/apis/nova.io/v1alpha1/namespaces/{SHOP}/policies/reports"), None)?;
         let outputs = watchers.into_iter().map(|watcher| watcher.join().unwrap());
+
         let delay = |output: String| {
             let time = output.trim().strip_prefix("403 ").with_context(|| format!("expected 403, got {output}"))?;
             let denied = UNIX_EPOCH + Duration::from_secs_f64(time.parse()?);

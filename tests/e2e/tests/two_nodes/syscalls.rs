@@ -46,6 +46,7 @@ fn add_profile(cluster: &Cluster, name: &str, extra_calls: &[&str]) -> anyhow::R
     let (_, digest) = image.trim().split_once('@').context("no digest")?;
     let sha256 = cluster.on("control", "sha256sum \"$(command -v busybox)\" | cut -c-64")?;
     let names: Vec<_> = SYSCALLS.split_whitespace().chain(extra_calls.iter().copied()).collect();
+
     let architectures = ["SCMP_ARCH_X86_64", "SCMP_ARCH_AARCH64"];
     let syscalls = json!([{"names": names, "action": "SCMP_ACT_ALLOW"}]);
     cluster.apply(json!({
@@ -56,6 +57,7 @@ fn add_profile(cluster: &Cluster, name: &str, extra_calls: &[&str]) -> anyhow::R
             "nova": {"programs": [{"path": "/usr/bin/busybox", "sha256": sha256.trim()}], "execute": ["/"]},
         },
     }))?;
+
     cluster.kubectl(&format!("wait -n {CONFINED} --for=condition=Ready syscallprofile/{name} --timeout=2m"))?;
     Ok(image.trim().to_owned())
 }
@@ -64,8 +66,10 @@ fn containers_have_own_profiles(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.kubectl(&format!("wait -n {CONFINED} --for=condition=Ready pod/pair --timeout=3m"))?;
     let narrow = wait_for_log(cluster, "narrow", "exec 0")?;
     ensure!(narrow.contains("'/tmp/app': Operation not permitted") && !narrow.contains("TICKET"), "{narrow}");
+
     let wide = wait_for_log(cluster, "wide", "curl: Operation not permitted")?;
     ensure!(wide.contains("created"), "{wide}");
+
     let restarts = query(cluster, &format!("pod pair -n {CONFINED}"), ".status.containerStatuses[*].restartCount")?;
     ensure!(restarts == ["0", "0"], "{restarts:?}");
     Ok(())
@@ -74,11 +78,13 @@ fn containers_have_own_profiles(cluster: &Cluster) -> anyhow::Result<()> {
 fn exec_is_confined_or_refused(cluster: &Cluster, busybox: &str) -> anyhow::Result<()> {
     let error = cluster.exec(CONFINED, "pair", "true").err().context("exec succeeded")?;
     ensure!(format!("{error:#}").contains("exec would bypass"), "{error:#}");
+
     let debug = |name, image| {
         let options = "--profile=baseline --image-pull-policy=IfNotPresent";
         cluster
             .kubectl(&format!("debug pair -n {CONFINED} {options} --container={name} --image={image} -- mkdir /tmp/x"))
     };
+
     debug("profiled", busybox)?;
     wait_for_log(cluster, "profiled", "Operation not permitted")?;
     debug("unprofiled", "localhost/curl:1")?;

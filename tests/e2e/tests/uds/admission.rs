@@ -21,11 +21,13 @@ pub(crate) fn rejects_invalid_objects(node: &Cluster) -> anyhow::Result<()> {
         let annotations = json!({ANNOTATION: socket});
         json!({"metadata": {"name": "candidate", "labels": {MANAGED_LABEL: managed}, "annotations": annotations}, "spec": app_pod(node, group)})
     };
+
     // Retry, because the API server accepts everything until it has loaded the webhook configuration, or if the webhook
     // times out.
     wait_for("the webhook rejects invalid objects", TIMEOUT, || {
         expect_rejected(node, PODS, &pod("true", "uds/app.sock", None), "securityContext.fsGroup")?;
         expect_rejected(node, PODS, &pod("true", "other/app.sock", Some(GROUP)), "no volume \"other\"")?;
+
         expect_rejected(
             node,
             POLICIES,
@@ -33,6 +35,7 @@ pub(crate) fn rejects_invalid_objects(node: &Cluster) -> anyhow::Result<()> {
             &format!("the limit is {MAX_FILE_NAME_LEN}"),
         )
     })?;
+
     // The CRD's own schema rejects this one.
     expect_rejected(node, POLICIES, &policy("Pod", "app.sock"), "Unsupported value")?;
     for (collection, object) in [
@@ -42,6 +45,7 @@ pub(crate) fn rejects_invalid_objects(node: &Cluster) -> anyhow::Result<()> {
     ] {
         node.request("POST", collection, Some(&object)).context("valid object was rejected")?;
     }
+
     accepts_example(node)
 }
 

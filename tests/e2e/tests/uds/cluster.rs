@@ -39,6 +39,7 @@ pub(crate) fn replace_driver(node: &Cluster, while_down: impl FnOnce() -> anyhow
     let name = old["metadata"]["name"].as_str().context("pod has no name")?;
     node.request("DELETE", &format!("{PODS}/{name}"), None)?;
     while_down()?;
+
     wait_for("a new driver pod is running", TIMEOUT, || {
         let pods = driver_pods(node)?;
         let is_new = |pod: &&Value| pod["metadata"]["uid"] != old["metadata"]["uid"];
@@ -46,6 +47,7 @@ pub(crate) fn replace_driver(node: &Cluster, while_down: impl FnOnce() -> anyhow
         ensure!(new["status"]["containerStatuses"][0]["state"]["running"].is_object(), "{}", new["status"]);
         Ok(())
     })?;
+
     wait_registered(node)
 }
 

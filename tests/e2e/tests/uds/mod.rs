@@ -81,9 +81,11 @@ fn app_pod(node: &Cluster, group: Option<u32>) -> Value {
         }],
         "volumes": [{"name": "uds", "csi": {"driver": DRIVER}}],
     });
+
     if let Some(group) = group {
         pod["securityContext"]["fsGroup"] = json!(group);
     }
+
     node.mount_binaries(&mut pod);
     pod
 }
@@ -110,11 +112,13 @@ fn stays_pending(node: &Cluster, name: &str, expected: &str) -> anyhow::Result<(
             event["reason"] == "FailedMount"
                 && event["message"].as_str().is_some_and(|message| message.contains(expected))
         };
+
         let events: Vec<&Value> = events["items"].as_array().into_iter().flatten().collect();
         let count: u64 = events.iter().copied().filter(is_match).filter_map(|event| event["count"].as_u64()).sum();
         ensure!(count > 1, "{count} matching events in {events:#?}");
         Ok(())
     })?;
+
     let status = node.pod(name)?.context("pod not found")?["status"].take();
     ensure!(status["phase"] == "Pending" && status["podIP"].is_null(), "{status}");
     Ok(())
@@ -137,6 +141,7 @@ fn mounts_with_nosymfollow(fixture: &mut Fixture) -> anyhow::Result<()> {
     let uid = uid(&node.wait_running("first")?)?;
     let dir = format!("{ROOT}/{uid}");
     let supervisor = fs::read_to_string(node.path("/run/supervisor.pid"))?.trim().to_owned();
+
     for (label, pid) in
         [("the node", "1".to_owned()), ("the driver", find_pid(node, "nova-uds-csi")?), ("the supervisor", supervisor)]
     {
@@ -145,6 +150,7 @@ fn mounts_with_nosymfollow(fixture: &mut Fixture) -> anyhow::Result<()> {
         println!("{label} has {flags:?}");
         ensure!(matches!(flags.as_slice(), [flags] if flags.contains("nosymfollow")), "{label}: {flags:?}");
     }
+
     // The container runtime remounts the directory for the app with its own mount flags. Filesystem options are
     // preserved.
     let logs = node.logs("first")?;
@@ -152,6 +158,7 @@ fn mounts_with_nosymfollow(fixture: &mut Fixture) -> anyhow::Result<()> {
     for option in ["mode=2770", "gid=2000", "size=1024k", "nr_inodes=64"] {
         ensure!(app_mount.contains(option), "{option}: {app_mount}");
     }
+
     Ok(())
 }
 
@@ -188,6 +195,7 @@ fn requires_fs_group(fixture: &mut Fixture) -> anyhow::Result<()> {
 fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
     let node = &fixture.node;
     let supervisor = &fixture.supervisor;
+
     let pod = node.wait_running("first")?;
     let stop = AtomicBool::new(false);
     let (restarted, outcome) = std::thread::scope(|scope| {
@@ -196,10 +204,12 @@ fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
         stop.store(true, Ordering::Relaxed);
         (restarted, load.join())
     });
+
     restarted?;
     let outcome = outcome.map_err(|_| anyhow::anyhow!("client thread panicked"))??;
     println!("load during two driver replacements and a kubelet restart: {outcome:?}");
     ensure!(outcome.succeeded > 100 && outcome.lost() == 0, "{outcome:?}");
+
     // The restarted kubelet has republished the existing volume. A second mount stacked on the first would block the
     // pod's termination.
     let uid = uid(&pod)?;
@@ -210,6 +220,7 @@ fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
         let count = table.lines().filter(|line| flags_at(line, &mount_point).is_some()).count();
         ensure!(count == 1, "{count} mounts at {mount_point}:\n{table}");
     }
+
     Ok(())
 }
 
@@ -221,6 +232,7 @@ fn restart_components(node: &Cluster) -> anyhow::Result<()> {
         node.wait_running("other")?;
         node.delete_pod("other")
     };
+
     cluster::replace_driver(node, || Ok(()))?;
     node.restart_kubelet()?;
     try_pod()?;
@@ -233,16 +245,20 @@ fn survives_api_outage(fixture: &mut Fixture) -> anyhow::Result<()> {
     let pod = fixture.node.wait_running("first")?;
     let program = Artifacts::from_env()?.binary("nova-uds-csi");
     let ready = || node.command(&program).arg("--ready").output().context("failed to query driver readiness");
+
     // The first service IP is in the API server's certificate, but is not yet assigned to an interface.
     run(node.command("sed").args(["--in-place", "s/10.88.0.1/10.96.0.1/", "/run/kubernetes/kubelet.kubeconfig"]))?;
     node.restart_kubelet()?;
+
     wait_for("the kubelet rejects the driver", TIMEOUT, || {
         let output = ready()?;
         ensure!(String::from_utf8_lossy(&output.stdout).contains("the kubelet rejected the driver"), "{output:?}");
         Ok(())
     })?;
+
     fixture.supervisor.serve(node, &pod)?;
     run(node.command("ip").args(["address", "add", "10.96.0.1/32", "dev", "lo"]))?;
+
     wait_for("the kubelet registers the driver", TIMEOUT, || {
         let output = ready()?;
         ensure!(output.status.success(), "{output:?}");
@@ -253,6 +269,7 @@ fn survives_api_outage(fixture: &mut Fixture) -> anyhow::Result<()> {
 fn survives_reboot(fixture: &mut Fixture) -> anyhow::Result<()> {
     let container_id = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
     let before = fixture.node.wait_running("first")?;
+
     // After the reboot, the kubelet finds this pod's volume on disk with nothing mounted on it.
     fixture.node.create_pod("forgotten", app_pod(&fixture.node, Some(GROUP)))?;
     let forgotten = uid(&fixture.node.wait_running("forgotten")?)?;
@@ -260,11 +277,13 @@ fn survives_reboot(fixture: &mut Fixture) -> anyhow::Result<()> {
     fixture.node.reboot()?;
     fixture.node.start_controllers("daemonset,serviceaccount")?;
     fixture.node.start_scheduler()?;
+
     let after = wait_for("the pod runs again", TIMEOUT, || {
         let after = fixture.node.wait_running("first")?;
         ensure!(container_id(&before) != container_id(&after), "the API still shows the old container");
         Ok(after)
     })?;
+
     fixture.supervisor.start(&fixture.node)?;
     fixture.supervisor.serve(&fixture.node, &after)?;
     wait_for_cleanup(&fixture.node, &forgotten)

@@ -60,10 +60,12 @@ impl Supervisor {
         fs::write(path.join("roots.pem"), ca.certificate())?;
         fs::write(path.join("callers.pem"), client_ca.certificate())?;
         fs::write(path.join("rules.yaml"), RULES)?;
+
         // Rules refer to workloads, so the pod UID is only a placeholder.
         fs::write(path.join("endpoints.yaml"), endpoints("placeholder", "10.64.3.1"))?;
         publish_bundle(&stage.bins, path)?;
         chown(path, Some(USER), Some(USER))?;
+
         Ok(Self {
             dir,
             bins: stage.bins.clone(),
@@ -89,6 +91,7 @@ impl Supervisor {
     pub(crate) fn serve(&self, node: &Cluster, pod: &Value) -> anyhow::Result<()> {
         let uid = pod["metadata"]["uid"].as_str().context("pod has no UID")?;
         fs::write(self.dir.path().join("endpoints.yaml"), endpoints(uid, pod_ip(pod)?))?;
+
         let result = wait_for("a request succeeds", TIMEOUT, || self.send_request(node, pod));
         result.with_context(|| {
             let log = fs::read_to_string(node.path("/var/log/supervisor")).unwrap_or_default();
@@ -128,9 +131,11 @@ impl Supervisor {
                 "--url",
                 &url,
             ]);
+
             let output = run(self.with_identity(&mut load, &handover))?;
             total.merge(serde_json::from_slice(&output.stdout)?);
         }
+
         Ok(total)
     }
 

@@ -38,18 +38,21 @@ struct Target<'a> {
 pub(crate) fn expand(rule: Value, namespace: &str, workloads: &Workloads) -> Result<Vec<Value>, String> {
     let to = &rule["to"];
     let Some(name) = to["service"].as_str() else { return Ok(vec![rule]) };
+
     if let Some(key) = ["workload", "labels", "external", "cidr", "tenant"].iter().find(|key| !to[**key].is_null()) {
         return Err(format!("to.service cannot be combined with to.{key}; remove one"));
     }
     if rule["tls"] == "intercept" {
         return Err("tls: intercept does not apply to a Service; call it with http://, or remove the setting".into());
     }
+
     let target = Target::find(workloads, to["namespace"].as_str().unwrap_or(namespace), name)?;
     let target = target.follow(workloads, namespace)?;
     let mut rules = target.rules(&rule, namespace).map_err(|cause| format!("{target} {cause}"))?;
     for (rule, number) in rules.iter_mut().zip(1..).skip(1) {
         rule["id"] = format!("{}.{number}", rule["id"].as_str().unwrap_or_default()).into();
     }
+
     Ok(rules)
 }
 
@@ -68,6 +71,7 @@ pub(crate) fn callable(namespace: &str, rules: &[Rule], workloads: &Workloads) -
         let selected = selector.callees(rule).map(|variant| variant.workload());
         callees.extend(selected.map(|workload| (workload.tenant.as_str(), workload.id.as_str())));
     }
+
     let mut backends = Backends::new();
     for tenant in callees.iter().map(|(tenant, _)| *tenant).chain([namespace]).collect::<BTreeSet<_>>() {
         for (name, info) in workloads.get(tenant).iter().flat_map(|pods| &pods.services.0) {
@@ -77,6 +81,7 @@ pub(crate) fn callable(namespace: &str, rules: &[Rule], workloads: &Workloads) -
             }
         }
     }
+
     backends
 }
 
@@ -108,8 +113,10 @@ impl<'a> Target<'a> {
         if self.info.is_omitted {
             return Err("is ignored, because its namespace has too many Services; delete some".to_owned());
         }
+
         let from = &rule["from"];
         let is_udp = rule["to"]["protocol"] == "udp";
+
         let outside_key = OUTSIDE_ONLY.into_iter().find(|key| rule.pointer(key).is_some());
         let mut rules = if is_udp || outside_key.is_some() { Vec::new() } else { self.workload_rules(rule, own)? };
         let is_own_caller = !(from["workload"].is_null() && from["labels"].is_null())
@@ -117,6 +124,7 @@ impl<'a> Target<'a> {
         if is_own_caller && (self.info.backends.is_empty() || self.info.has_other_pods) {
             rules.push(self.outside_rule(rule)?);
         }
+
         match outside_key.and_then(|key| key.rsplit('/').next()) {
             _ if !rules.is_empty() => Ok(rules),
             _ if self.info.backends.is_empty() => Err("selects no nova pod; set runtimeClassName on its pods".into()),
@@ -137,9 +145,11 @@ impl<'a> Target<'a> {
             };
             targets.extend(port.map(|port| (&backend.workload, port)));
         }
+
         if targets.len() > MAX_TARGETS {
             return Err(format!("has over {MAX_TARGETS} combinations of ServiceAccount and port; use to.labels"));
         }
+
         let to_rule = |(workload, port)| {
             let namespace = (self.namespace != own).then_some(self.namespace);
             let protocol = rule["to"].get("protocol").filter(|protocol| *protocol != "tcp");
@@ -159,6 +169,7 @@ impl<'a> Target<'a> {
             Some(declared) => declared.port,
             None => self.direct_port(&rule["to"])?,
         };
+
         let host = external_name.clone().unwrap_or_else(|| format!("{}.{}.svc", self.name, self.namespace));
         let mut rule = with_destination(rule, &json!({"external": host.trim_end_matches('.'), "port": port}));
         if external_name.is_none() && rule["to"].get("addresses").is_none() {
@@ -166,11 +177,13 @@ impl<'a> Target<'a> {
             let exact: Vec<_> = exact.map(|ip| format!("{ip}/{}", if ip.is_ipv4() { 32 } else { 128 })).collect();
             rule["to"]["addresses"] = if is_headless { json!(PRIVATE_RANGES) } else { exact.into() };
         }
+
         // For an external host, the default is to add TLS. Most Services speak plain HTTP.
         let has = |key| rule.pointer(key).is_some();
         if (has("/http") || has("/grpc")) && port != 443 && !["/tls", "/credential", "/to/ca"].into_iter().any(has) {
             rule["tls"] = "none".into();
         }
+
         Ok(rule)
     }
 

@@ -44,8 +44,10 @@ fn expands_to_each_workload_and_target_port() {
     for (name, port) in [("web", json!(80)), ("web", json!("http")), ("old", json!(80))] {
         assert_eq!(destinations(&workloads, "shop", json!({"service": name, "port": port})), Ok(expected.clone()));
     }
+
     let foreign = destinations(&workloads, "other", json!({"service": "peers", "namespace": "shop", "port": 7000}));
     assert_eq!(foreign.unwrap()[1], json!({"workload": "v2", "namespace": "shop", "port": 7000}));
+
     let error = destinations(&workloads, "shop", json!({"service": "web", "port": 81})).unwrap_err();
     assert_eq!(error, "Service shop/web has no port 81; set to.port to one of [80/TCP]");
 }

@@ -83,6 +83,7 @@ impl Checker {
             Some(live_slots) => format!("slot {slot} received live_slots = {live_slots}, but {count} are connected"),
             None => format!("slot {slot} received no update"),
         });
+
         if count > 0 {
             self.results.record(Rule::LiveSlots, violation);
         }

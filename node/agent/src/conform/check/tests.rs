@@ -110,6 +110,7 @@ fn passes_conforming_agent() {
     agent.at += COOLDOWN;
     agent.upsert(&other);
     assert_eq!(agent.violations(), NONE);
+
     let unseen =
         agent.checker.results.verdicts().into_iter().filter(|verdict| verdict.outcome == Outcome::NotExercised);
     assert_eq!(unseen.map(|verdict| verdict.rule).collect::<Vec<_>>(), NONE);
@@ -131,6 +132,7 @@ fn detects_removal_before_drained() {
     agent.serve(&pod("a", 1));
     agent.remove(&pod("a", 1));
     assert_eq!(agent.violations(), [Rule::DrainBeforeRemoval]);
+
     let mut agent = FakeAgent::new();
     agent.serve(&pod("a", 1));
     agent.upsert(&in_state(&pod("a", 1), State::Draining));
@@ -148,6 +150,7 @@ fn detects_ip_reuse_during_cooldown() {
     agent.at += COOLDOWN / 2;
     agent.upsert(&pod("b", 1));
     assert_eq!(agent.violations(), [Rule::IpCooldown]);
+
     let mut agent = FakeAgent::new();
     agent.upsert(&pod("a", 1));
     agent.upsert(&pod("b", 1));
@@ -160,6 +163,7 @@ fn detects_stale_generation_or_token() {
     agent.serve(&pod("a", 2));
     agent.upsert(&pod("a", 1));
     assert_eq!(agent.violations(), [Rule::GenerationsIncrease]);
+
     let mut agent = FakeAgent::new();
     agent.serve(&pod("a", 1));
     agent.upsert(&Endpoint { boot_token: pod("a", 1).boot_token, ..pod("a", 2) });
@@ -172,6 +176,7 @@ fn detects_changes_within_generation() {
     agent.serve(&pod("a", 1));
     agent.upsert(&pod("a", 1));
     assert_eq!(agent.violations(), [Rule::StateMonotonic]);
+
     let mut agent = FakeAgent::new();
     agent.upsert(&pod("a", 1));
     agent.upsert(&Endpoint { workload_ip: "10.64.3.22".into(), ..pod("a", 1) });
@@ -184,13 +189,16 @@ fn detects_duplicate_or_misordered_updates() {
     agent.upsert(&pod("a", 1));
     agent.upsert(&pod("a", 1));
     assert_eq!(agent.violations(), [Rule::NoDuplicates]);
+
     let mut agent = FakeAgent::new();
     agent.snapshot(Vec::new());
     assert_eq!(agent.violations(), [Rule::NoDuplicates], "the snapshot changes nothing");
+
     let mut agent = FakeAgent::new();
     agent.revision = 0;
     agent.upsert(&pod("a", 1));
     assert_eq!(agent.violations(), [Rule::RevisionsIncrease]);
+
     let mut agent = FakeAgent::new();
     agent.checker.on_connect(1);
     let update = agent.update(Op::Upsert(pod("a", 1)));
@@ -213,9 +221,11 @@ fn checks_live_slots_only_when_settled() {
     let mut agent = FakeAgent::new();
     agent.upsert(&pod("a", 1));
     assert!(agent.checker.is_settled(false) && !agent.checker.is_settled(true), "the pod is still pending");
+
     agent.checker.on_connect(1);
     assert!(!agent.checker.is_settled(false), "slot 1 has received no update");
     assert_eq!(agent.violations(), NONE);
+
     agent.checker.check_live_slots();
     assert_eq!(agent.violations(), [Rule::LiveSlots]);
 }

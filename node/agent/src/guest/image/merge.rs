@@ -19,6 +19,7 @@ pub(super) fn process(image: &ImageConfig, guest: &Launch, launch: &ImageLaunch)
     if args.is_empty() {
         return Err(GuestError::Placement(format!("image {} has no command: specify one", launch.name)));
     }
+
     let is_inherited = |entry: &&String| entry.split_once('=').is_some_and(|(name, _)| !guest.env.contains_key(name));
     let overrides = guest.env.iter().map(|(name, value)| format!("{name}={value}"));
     let choose = |ours: &Option<String>, its: &Option<String>| ours.clone().or(its.clone()).filter(|it| !it.is_empty());
@@ -48,6 +49,7 @@ pub(super) fn healthcheck(image: &ImageConfig, launch: &ImageLaunch) -> Option<H
         (kind, args @ [_, ..]) if kind == "CMD-SHELL" => [&["/bin/sh".to_owned(), "-c".to_owned()], args].concat(),
         _ => return None,
     };
+
     let first_set = |ours: Option<u64>, its: u64| ours.into_iter().chain([its]).find(|value| *value > 0);
     let millis = |ours, its_ns: u64| first_set(ours, its_ns.div_ceil(1_000_000));
     let retries = first_set(ours.retries, its.retries.into()).and_then(|retries| retries.try_into().ok());
@@ -101,6 +103,7 @@ mod tests {
         let args = words("/bin/sh,-c,true");
         let expected = Healthcheck { args, interval_ms: 30_000, timeout_ms: 2, start_period_ms: 0, retries: 5 };
         assert_eq!(healthcheck(&image, &launch), Some(expected));
+
         launch.healthcheck.test = words("NONE");
         assert_eq!(healthcheck(&image, &launch), None);
     }

@@ -177,6 +177,7 @@ impl ImageHost {
         let found = ImageStore::new(&dir).find(name).map_err(io_error("read the image store", &dir))?;
         let missing = || format!("image {name} is not in {}: add it with `nova pull`", dir.display());
         let image = found.ok_or_else(|| GuestError::Program(missing()))?;
+
         // The digest selects the syscall profile, which was approved for that image only.
         match placement.endpoint.image.as_ref().filter(|digest| **digest != image.id) {
             Some(digest) => Err(GuestError::Placement(format!(

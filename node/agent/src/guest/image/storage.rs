@@ -104,6 +104,7 @@ impl Devices {
                 .and_then(|()| fs::write(&marker, ""))
                 .map_err(io_error("create", &dir))?;
         }
+
         let source = self.create(&dir, "writable")?;
         Ok(self.add("writable".into(), source))
     }
@@ -121,6 +122,7 @@ impl Devices {
         if let Some(storage) = self.volumes.get(name) {
             return Ok(storage.clone());
         }
+
         let dir = self.state_dir.join("volumes");
         let (other, owner) =
             if self.uses_directories { (disk_path(&dir, name), "microVMs") } else { (dir.join(name), "containers") };
@@ -128,6 +130,7 @@ impl Devices {
             let message = format!("volume {name} was created for {owner}: use that isolation, or another volume");
             return Err(GuestError::Placement(message));
         }
+
         let source = self.create(&dir, name)?;
         let storage = self.add(format!("vol{}", self.list.len()), source);
         self.volumes.insert(name.to_owned(), storage.clone());
@@ -139,6 +142,7 @@ impl Devices {
         let protected = self.protected.clone();
         let share = Share { source: path.to_owned(), read_only, private, protected };
         let reject = |cause: String| GuestError::Placement(format!("cannot share {}: {cause}", path.display()));
+
         let inspect = || Ok((share.open_source()?.metadata()?, share.forbidden_ancestor()?));
         let (meta, forbidden) = inspect().map_err(|error: io::Error| reject(error.to_string()))?;
         if let Some(dir) = forbidden {
@@ -150,6 +154,7 @@ impl Devices {
         if !meta.is_dir() && !meta.is_file() {
             return Err(reject("only directories and regular files can be shared".into()));
         }
+
         let owner = [meta.uid(), meta.gid()].map(|id| if id == OVERFLOW_ID && is_rootless() { 0 } else { id });
         let app_uid = if self.uses_directories { None } else { self.app_uid() };
         let source = DeviceSource::Share { share, owner: owner.into(), app_uid };
@@ -173,6 +178,7 @@ impl Devices {
             (false, false) => create_disk(dir, &path)?,
             (_, true) => {}
         }
+
         Ok(if self.uses_directories {
             DeviceSource::Directory(path)
         } else {
@@ -201,13 +207,16 @@ fn create_disk(dir: &Path, path: &Path) -> Result<(), GuestError> {
     // Backup superblocks and a zeroed journal would only make the file less sparse.
     mkfs.args(["-q", "-F", "-m0", "-O", "sparse_super2,^resize_inode", "-J", "size=64"]);
     mkfs.args(["-E", "lazy_journal_init=1,root_owner=0:0"]);
+
     let mut create = || {
         let file = tempfile::Builder::new().prefix(".new").tempfile_in(dir)?;
         file.as_file().set_len(DISK_BYTES)?;
+
         let output = mkfs.arg(file.path()).output()?;
         if !output.status.success() {
             return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
         }
+
         file.persist_noclobber(path)?;
         fs::File::open(dir)?.sync_all()
     };

@@ -146,8 +146,10 @@ impl FlowManager {
         else {
             return Ok(None);
         };
+
         let route = VpcRoute::discover(namespace, resolver).await?;
         let shared = SupervisorPort { name: options.supervisor_port.clone(), mac: route.mac, management: route.source };
+
         let (database, name) = vsctl_args(bridge);
         let values = vec![
             ("vpc_port", options.vpc_port.clone()),
@@ -159,6 +161,7 @@ impl FlowManager {
             ("database", database),
             ("bridge", name),
         ];
+
         let closing = Mutex::default();
         let flows_lost = tokio::sync::watch::Sender::new(());
         let flows = Self { bridge: bridge.clone(), shared, values, closing, flows_lost };
@@ -167,14 +170,17 @@ impl FlowManager {
                 flows.close_network(network).await?;
             }
         }
+
         // Apply these first. Older agents installed them as node-wide flows, which the next line replaces.
         flows.apply(SUPERVISOR_FLOWS, &flows.shared, flows.shared.management).await?;
         flows.apply(NODE_FLOWS, &flows.shared, Ipv4Addr::UNSPECIFIED).await?;
+
         for ip in flows.installed_addresses().await? {
             if !ip.is_unspecified() && ip != flows.shared.management && !retained.contains(&IpAddr::from(ip)) {
                 flows.remove(ip.into()).await?;
             }
         }
+
         Ok(Some(flows))
     }
 
@@ -233,6 +239,7 @@ impl FlowManager {
             ("ip", ip.to_string()),
             ("cookie", format!("{:#x}", COOKIE_PREFIX | u64::from(u32::from(ip)))),
         ];
+
         let substitute = |text: String, (name, value): &(&str, String)| text.replace(&format!("{{{name}}}"), value);
         self.values.iter().chain(&per_flow).fold(template.to_owned(), substitute)
     }

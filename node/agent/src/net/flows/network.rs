@@ -77,10 +77,12 @@ impl FlowManager {
         if network.0 == self.shared.management {
             return Err(FlowError::ReservedAddress(network.0));
         }
+
         if lock(&self.closing).contains(&network) {
             // The leftover state belongs to another workload.
             self.close_network(network).await?;
         }
+
         let is_new = !network.namespace().exists();
         let script =
             self.render(OPEN_PORT_SCRIPT, &network.port(), network.0).replace("{supervisor_gid}", &gid.to_string());
@@ -88,10 +90,12 @@ impl FlowManager {
             Ok(_) => self.apply(SUPERVISOR_FLOWS, &network.port(), network.0).await,
             Err(error) => Err(error),
         };
+
         if result.is_err() && is_new {
             // Report the original error rather than a cleanup failure.
             let _ = self.close_network(network).await;
         }
+
         result
     }
 
@@ -127,6 +131,7 @@ mod tests {
         assert_eq!((name.as_str(), mac.as_str()), ("nova-0a406382", "02:6e:0a:40:63:82"));
         assert!(name.len() < 16, "interface names are limited to 15 bytes");
         assert_eq!(DedicatedNetwork::from_name(&name), Some(network));
+
         for other in ["node", "nova-node", "nova-a406382", "nova-0A406382", "nova-+a406382", "0a406382"] {
             assert_eq!(DedicatedNetwork::from_name(other), None, "{other}");
         }

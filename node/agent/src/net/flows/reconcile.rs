@@ -33,6 +33,7 @@ impl FlowManager {
             {
                 tracing::warn!(%error, "failed to reconcile OVS flows");
             }
+
             was_failing = restored.is_err();
         }
     }
@@ -45,14 +46,17 @@ impl FlowManager {
                 let _ = self.apply(SUPERVISOR_FLOWS, &network.port(), network.0).await;
             }
         }
+
         if !installed.contains(&self.shared.management) {
             self.apply(SUPERVISOR_FLOWS, &self.shared, self.shared.management).await?;
         }
+
         if !installed.contains(&Ipv4Addr::UNSPECIFIED) {
             self.apply(NODE_FLOWS, &self.shared, Ipv4Addr::UNSPECIFIED).await?;
             tracing::warn!("the switch lost its flows, reinstalling them");
             self.flows_lost.send_replace(());
         }
+
         Ok(())
     }
 }

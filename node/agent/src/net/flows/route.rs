@@ -58,14 +58,17 @@ pub(super) async fn run(program: &'static str, arguments: &[&str], input: &str) 
     let spawn_error = |error| FlowError::Spawn(program, error);
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+
     let mut child = command.spawn().map_err(spawn_error)?;
     if let Some(mut stdin) = child.stdin.take() {
         // If the program exits early, its stderr explains why.
         let _ = stdin.write_all(input.as_bytes()).await;
     }
+
     let output = child.wait_with_output().await.map_err(spawn_error)?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
+
     Err(FlowError::CommandFailed(program, String::from_utf8_lossy(&output.stderr).trim().to_owned()))
 }

@@ -19,31 +19,38 @@ impl PodActor {
         let uid = placement.pod_uid();
         let children = &node.children;
         let runtime = node.runtime(placement);
+
         if let Some(flows) = &node.flows {
             // Clear leftover flows so that traffic for the address's previous holder cannot reach this pod.
             flows.remove(placement.endpoint.ip).await?;
         }
+
         let is_first_boot = children.pods.get(uid).is_none_or(|pod| pod.generation == 0);
         children.on_guest_start(uid, generation);
         let (container, volumes) = self.prepare_container(placement, is_first_boot).await?.unzip();
+
         let vmm_user = if placement.shares_kernel() {
             children.users.release(uid).await;
             None
         } else {
             children.users.allocate(uid).await?
         };
+
         let cid = runtime.needs_cid().then(|| children.cids.allocate(uid)).transpose()?;
         node.ensure_supervisor(placement).await?;
+
         // The group of the directories is only known once the supervisor is running.
         self.dirs = node.dirs(placement);
         self.dirs.create(&placement.socket_file, vmm_user)?;
         crate::syscalls::check_selection(placement, node.syscalls.is_some(), matches!(runtime, GuestRuntime::Kata(_)))?;
+
         let admit_containers = || match node.syscalls.as_ref().filter(|_| placement.container_profiles) {
             Some(syscalls) => {
                 syscalls.admit_containers(placement, generation, &token, &node.backend(placement), &self.dirs.shared)
             }
             None => Ok(()),
         };
+
         admit_containers()?;
         if let Some(syscalls) = &node.syscalls {
             // Register before boot, so that the syscall supervisor creates its socket in the pod's directory before the
@@ -52,9 +59,11 @@ impl PodActor {
         } else {
             crate::syscalls::reject_recording(placement)?;
         }
+
         node.history.record(uid, generation, Step::DirectoriesCreated, "");
         let ports = &node.link_ports(placement);
         let dirs = &self.dirs;
+
         let container = container.as_ref();
         let boot = BootSpec { placement, token, ports, dirs, vmm_user, cid, children, sandbox, container };
         let guest = runtime.start(&boot).await?;
@@ -65,6 +74,7 @@ impl PodActor {
                 tracing::warn!("failed to register {uid} with the syscall supervisor: {error}");
             }
         }
+
         node.history.record(uid, generation, Step::GuestStarted, guest.describe_pids());
         Ok((guest, volumes))
     }
@@ -86,15 +96,18 @@ impl PodActor {
     pub(super) fn check_connected(&mut self) -> bool {
         let Some(instance) = &mut self.instance else { return false };
         let placement = &instance.placement;
+
         let runtime = self.node.runtime(&instance.placement);
         let reports = matches!(runtime, GuestRuntime::Microvm(_)) || placement.guest.image.is_some();
         instance.is_connected = instance.is_connected
             || !reports
             || placement.is_container()
             || is_relay_ready(&runtime.console_log(&self.dirs)).unwrap_or(true);
+
         if !instance.is_connected {
             self.status.send_modify(|status| status.reason = "waiting for the guest to boot".to_owned());
         }
+
         instance.is_connected
     }
 }

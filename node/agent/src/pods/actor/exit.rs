@@ -78,6 +78,7 @@ impl PodActor {
         } else {
             self.backoff = Duration::ZERO;
         }
+
         self.forget_end(restart_count);
         true
     }
@@ -123,6 +124,7 @@ impl PodActor {
         let Some(instance) = &self.instance else { return };
         let outcome = self.node.outcome(&instance.placement, cause);
         self.backoff = next_backoff(self.backoff, instance.started.elapsed());
+
         self.set_ended(EndedBoot {
             placement: instance.placement.clone(),
             restarts: instance.restarts,
@@ -148,6 +150,7 @@ impl PodActor {
             was_drained: false,
             restart_at: None,
         });
+
         self.report_end(false);
     }
 
@@ -167,6 +170,7 @@ impl PodActor {
             let phase = if will_restart { Phase::Restarting } else { Phase::Exited };
             return self.set_status(phase, *generation, &outcome.message);
         }
+
         // Users of images and of Kubernetes restart pods through their own tools.
         let has_tools = placement.guest.image.is_some() || placement.sandbox.is_some();
         let remedy = if has_tools { String::new() } else { format!("; then run `nova-agent restart {}`", self.uid()) };
@@ -178,12 +182,14 @@ impl PodActor {
     pub(super) fn resume_ended(&mut self) {
         let Some(record) = self.node.children.pods.get(&self.uid()) else { return };
         self.status.send_modify(|status| status.restart_count = record.restart_count);
+
         let Some(EndRecord { placement, outcome, failure, was_drained }) = record.ended else { return };
         let (Ok(placement), Ok(outcome)) =
             (serde_json::from_value(placement), serde_json::from_value::<Outcome>(outcome))
         else {
             return;
         };
+
         let generation = record.generation;
         let restart_at = Some(Instant::now());
         let failure = serde_json::from_value(failure).unwrap_or(FailureReason::GuestEnded);

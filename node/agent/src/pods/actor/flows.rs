@@ -26,6 +26,7 @@ impl PodActor {
         let has_svid = reached(&PHASES_WITH_SVID);
         let is_healthy = instance.published_state == State::Ready || reached(&[Phase::Healthy, Phase::Serving]);
         let open = is_healthy && desired.endpoint.state != nova_model::State::Pending;
+
         if has_svid && self.resources.is_some_and(|resources| resources.flow_mode.is_none()) {
             self.set_flow_mode(IngressMode::Replies).await;
         }
@@ -60,6 +61,7 @@ impl PodActor {
             Ok(()) => self.record_address(resources, Step::FlowsRemoved),
             Err(error) => node.history.record(&self.uid(), resources.generation, Step::Failed, error.to_string()),
         }
+
         let resources = PodResources { flow_mode: None, inherited: false, flow_update_failed: false, ..resources };
         self.resources = Some(resources);
         resources
@@ -87,6 +89,7 @@ impl PodActor {
         let node = Arc::clone(&self.node);
         let Some(flows) = &node.flows else { return };
         let Some(resources) = self.resources.filter(|resources| resources.flow_mode != Some(flow_mode)) else { return };
+
         let uid = self.uid();
         let network = node.supervisors.network_of_pod(&uid);
         let result = flows.set_ingress(resources.address, network, flow_mode).await;
@@ -99,6 +102,7 @@ impl PodActor {
             }
             Err(_) => {}
         }
+
         let flow_mode = if result.is_ok() { Some(flow_mode) } else { resources.flow_mode };
         self.resources = Some(PodResources { flow_mode, flow_update_failed: result.is_err(), ..resources });
     }

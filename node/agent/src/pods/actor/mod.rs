@@ -164,12 +164,14 @@ impl PodActor {
                 // Pods stay placed while the agent stops.
                 let is_unplaced = self.node.children.pods.get(&self.uid()).is_some_and(|pod| pod.placed.is_none());
                 self.reconcile_down(desired.goal).await;
+
                 if is_unplaced {
                     if let Some(images) = &self.node.images {
                         images.remove_container(&self.uid()).await;
                     }
                     self.forget_end(0);
                 }
+
                 // There is no await between this check and the return, so a concurrent revival is either seen here or
                 // finds the task finished.
                 let is_gone = |goal| matches!(goal, Goal::Removed | Goal::Killed);
@@ -179,6 +181,7 @@ impl PodActor {
                     return;
                 }
             }
+
             self.wait().await;
         }
     }
@@ -188,28 +191,35 @@ impl PodActor {
         if !self.may_start(desired) {
             return;
         }
+
         if let Some(instance) = self.instance.as_ref().filter(|instance| instance.is_stale(desired, &self.node)) {
             let relocating = instance.relocates(&desired.placement);
             self.stop_instance(desired.goal, relocating).await;
+
             if relocating {
                 // Files left by one supervisor must not be visible to the next.
                 self.dirs.remove(true);
             }
+
             self.desired_rx.mark_changed();
             return;
         }
+
         if self.instance.is_none() {
             let needs_sandbox = self.node.guests.needs_sandbox()
                 && desired.placement.sandbox.is_none()
                 && !desired.placement.is_container()
                 && desired.placement.guest.image.is_none();
+
             if needs_sandbox && (desired.sandbox.is_none() || desired.sandbox == self.last_sandbox) {
                 let generation = self.status.borrow().generation;
                 let reason = "waiting for `nova-agent sandbox` to assign a sandbox";
                 return self.set_status(Phase::Starting, generation, reason);
             }
+
             self.start(desired).await;
         }
+
         self.ensure_supervisor().await;
         self.ensure_route().await;
         self.update_flows(&desired.placement).await;
@@ -222,12 +232,15 @@ impl PodActor {
         if !self.acquire_address(&placement, generation).await {
             return;
         }
+
         self.last_sandbox.clone_from(&desired.sandbox);
         self.set_status(Phase::Starting, generation, "");
+
         let token = match placement.boot_token.map(|token| token.0).map_or_else(random_token, Ok) {
             Ok(token) => token,
             Err(error) => return self.fail(desired, generation, FailureReason::VmBootFailed, &error.to_string()),
         };
+
         let assigned = desired.sandbox.as_ref().map(|entry| entry.sandbox.as_str());
         let sandbox = desired.placement.sandbox.as_ref().map(|sandbox| sandbox.id.as_str()).or(assigned);
         let (guest, volumes) = match self.boot(&placement, token, generation, sandbox).await {
@@ -239,11 +252,13 @@ impl PodActor {
                 return self.fail(desired, generation, FailureReason::from_boot_error(&error), &format!("{error:#}"));
             }
         };
+
         if let Some(resources) = &mut self.resources {
             resources.generation = generation;
             resources.flow_mode = None;
             resources.inherited = false;
         }
+
         self.instance = Some(PodInstance {
             placement,
             restarts: desired.restarts,
@@ -258,6 +273,7 @@ impl PodActor {
             was_stopping: false,
             _volumes: volumes,
         });
+
         self.publish(State::Pending, Step::Pending);
         if let Some(instance) = &mut self.instance
             && let Err(error) = instance.guest.configure().await
@@ -266,6 +282,7 @@ impl PodActor {
             self.stop_instance(Goal::Killed, true).await;
             return self.fail(desired, generation, FailureReason::VmBootFailed, &error.to_string());
         }
+
         self.set_status(Phase::Pending, generation, "waiting for a supervisor to reach the guest");
     }
 
@@ -274,14 +291,18 @@ impl PodActor {
         let node = Arc::clone(&self.node);
         let ip = placement.endpoint.ip;
         let uid = placement.pod_uid();
+
         // During a restart the table still holds the previous generation, which is removed if this boot fails.
         let resources = self.resources.unwrap_or(PodResources::new(generation, ip));
         self.resources = Some(PodResources { address: ip, flow_update_failed: false, ..resources });
+
         if node.ipam.try_acquire(ip, uid).is_ok() {
             return true;
         }
+
         node.history.record(placement.pod_uid(), generation, Step::WaitingForIp, placement.endpoint.ip.to_string());
         self.set_status(Phase::WaitingForIp, generation, "address is held by another pod or in cooldown");
+
         tokio::select! {
             () = node.ipam.acquire(ip, uid) => true,
             _ = self.desired_rx.changed() => {
@@ -301,12 +322,14 @@ impl PodActor {
         let published_state = instance.published_state;
         let table = Arc::clone(&self.node.table);
         let reached = |phases: &[control::Phase]| table.any_reached(&uid, generation, phases);
+
         if desired.placement.endpoint.state == nova_model::State::Pending {
             if changed {
                 self.publish(State::Pending, Step::Pending);
             }
             return self.set_status(Phase::Pending, generation, "placement state is pending");
         }
+
         match published_state {
             State::Pending if self.is_open() && reached(&[control::Phase::Healthy, control::Phase::Serving]) => {
                 self.node.history.record(&uid, generation, Step::Healthy, "");
@@ -316,6 +339,7 @@ impl PodActor {
             _ if changed => self.publish(published_state, Step::Updated),
             _ => {}
         }
+
         if published_state == State::Ready {
             // A supervisor serves a pod without ports before its guest has booted.
             let is_connected = self.check_connected();
@@ -341,8 +365,10 @@ impl PodActor {
                 None => std::future::pending().await,
             }
         };
+
         let supervisor_pending = self.instance.as_ref().is_some_and(|instance| !instance.supervisor_started);
         let needs_retry = supervisor_pending || self.resources.is_some_and(|resources| resources.flow_update_failed);
+
         let is_booting =
             self.instance.as_ref().is_some_and(|it| it.published_state == State::Ready && !it.is_connected);
         let wake_at = if is_booting { Some(Instant::now() + BOOT_POLL_INTERVAL) } else { self.restart_time() };
@@ -354,6 +380,7 @@ impl PodActor {
             () = tokio::time::sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => return,
             _ = guest_exit => {}
         }
+
         self.on_guest_exit().await;
     }
 
@@ -373,6 +400,7 @@ impl PodActor {
     fn set_status(&self, phase: Phase, generation: u64, reason: &str) {
         let pids = self.instance.as_ref().map(|instance| instance.guest.pids()).unwrap_or_default();
         let address = self.desired_rx.borrow().placement.endpoint.ip.to_string();
+
         let booted = self.instance.as_ref().map(|instance| &instance.placement);
         let sandbox = booted.or(self.ended.as_ref().map(|ended| &ended.placement)).and_then(|it| it.sandbox.as_ref());
         self.status.send_modify(|status| {

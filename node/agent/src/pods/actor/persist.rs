@@ -25,12 +25,14 @@ impl PodActor {
             let placement = self.desired_rx.borrow().placement.clone();
             self.node.recover_end(&placement);
         }
+
         self.resume_ended();
         let Some(mut adopted) = adopted else { return };
         self.node.runtime(&adopted.placement).resume_boot(&mut adopted.guest, &self.dirs, &adopted.placement);
         let generation = adopted.generation;
         let address = adopted.placement.endpoint.ip;
         let inherited = self.node.flows.is_some();
+
         // Reinstall the flows, since the switch may have lost them.
         self.resources =
             Some(PodResources { routed: adopted.routed, inherited, ..PodResources::new(generation, address) });
@@ -48,6 +50,7 @@ impl PodActor {
             was_stopping: adopted.published_state == State::Draining,
             _volumes: adopted.volumes,
         });
+
         self.set_status(Phase::Pending, generation, "adopted; waiting for a supervisor");
     }
 

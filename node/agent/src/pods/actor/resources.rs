@@ -29,15 +29,18 @@ impl PodActor {
         let Some(resources) = self.resources.filter(|resources| !resources.routed && self.instance.is_some()) else {
             return;
         };
+
         if !self.node.table.any_reached(&self.uid(), resources.generation, &PHASES_WITH_SVID) {
             return;
         }
+
         let network = self.node.supervisors.network_of_pod(&self.uid());
         match self.node.routes.add(resources.address, network).await {
             Ok(false) => {}
             Ok(true) => self.record_address(resources, Step::RouteAdded),
             Err(error) => return self.record_route_error(resources, &error),
         }
+
         self.resources = Some(PodResources { routed: true, ..resources });
         if let Some(instance) = &self.instance {
             self.node.persist_instance(instance, true);
@@ -58,6 +61,7 @@ impl PodActor {
         if self.instance.is_some() {
             self.stop_instance(goal, true).await;
         }
+
         self.unregister().await;
         self.release_address();
         self.dirs.remove(goal != Goal::Removed);
@@ -77,17 +81,20 @@ impl PodActor {
             self.drain().await;
             self.shutdown_app().await;
         }
+
         if release_resources {
             self.unregister().await;
         }
         if let Some(instance) = &mut self.instance {
             instance.guest.stop().await;
         }
+
         self.on_guest_stopped(goal);
         let Some(instance) = self.instance.take() else { return };
         self.node.children.on_guest_exit(instance.placement.pod_uid());
         self.node.history.record(instance.placement.pod_uid(), instance.generation, Step::GuestStopped, "");
         self.status.send_modify(|status| status.pids.clear());
+
         if release_resources {
             self.release_address();
         }
@@ -103,10 +110,12 @@ impl PodActor {
         if self.node.table.remove(&uid, resources.generation) {
             self.node.history.record(&uid, resources.generation, Step::Removed, "");
         }
+
         let resources = self.remove_flows(resources).await;
         if !resources.routed {
             return;
         }
+
         self.resources = Some(PodResources { routed: false, ..resources });
         let network = self.node.supervisors.network_of_pod(&uid);
         match self.node.routes.remove(resources.address, network).await {
@@ -132,6 +141,7 @@ impl PodActor {
         if instance.placement.sandbox.is_some() {
             instance.placement.endpoint.drain_timeout = SANDBOX_DRAIN_TIMEOUT;
         }
+
         let uid = instance.placement.pod_uid().to_owned();
         let generation = instance.generation;
         let drain_start = instance.reconnect_deadline.max(Instant::now());
@@ -139,18 +149,21 @@ impl PodActor {
         self.set_status(Phase::Draining, generation, "");
         self.publish(State::Draining, Step::Draining);
         self.block_new_connections().await;
+
         let node = Arc::clone(&self.node);
         let step = loop {
             self.acks.mark_unchanged();
             if node.table.is_drained(&uid, generation) {
                 break Step::Drained;
             }
+
             tokio::select! {
                 _ = self.acks.changed() => {}
                 _ = self.desired_rx.wait_for(|desired| desired.goal == Goal::Killed) => break Step::DrainTimedOut,
                 () = tokio::time::sleep_until(deadline) => break Step::DrainTimedOut,
             }
         };
+
         // The main loop must still see any change that `wait_for` consumed.
         self.desired_rx.mark_changed();
         node.history.record(&uid, generation, step, "");

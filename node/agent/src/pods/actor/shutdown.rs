@@ -34,12 +34,14 @@ impl PodActor {
                 sleep(Duration::from_secs(seconds.into()) + GUEST_EXIT_MARGIN).await;
             }
         };
+
         tokio::select! {
             biased;
             _ = instance.guest.wait_for_exit() => {}
             _ = self.desired_rx.wait_for(|desired| desired.goal == Goal::Killed) => {}
             () = grace_period => {}
         }
+
         // The main loop must still see any change that `wait_for` consumed.
         self.desired_rx.mark_changed();
     }

@@ -120,6 +120,7 @@ impl DedicatedSupervisors {
             Some(user) => (user, user),
             None => (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw()),
         };
+
         let socket = self.dir.join(instance_name(workload)).join("agent.sock");
         let host = self.first_port.saturating_add(2 * allocation.index);
         let ports = SupervisorPorts { host, guest: host.saturating_add(1) };
@@ -166,6 +167,7 @@ impl DedicatedSupervisors {
             let out_of_range = allocation.user.filter(|user| !self.is_in_range(*user));
             return out_of_range.map_or(Ok(allocation), |user| Err(StartError::UidOutOfRange(user)));
         }
+
         let allocation = self.next_allocation()?;
         self.vacate(workload, allocation, launcher).await?;
         lock(&self.state).allocations.insert(instance_name(workload), allocation);
@@ -175,12 +177,15 @@ impl DedicatedSupervisors {
     fn next_allocation(&self) -> Result<Allocation, StartError> {
         let mut state = lock(&self.state);
         let last = self.users.map_or(MAX_INSTANCE_INDEX, |users| users.last - users.first);
+
         let is_allocated = |index: u32| {
             let user = self.uid_for(index);
             state.allocations.values().any(|other| other.index == index || user.is_some() && other.user == user)
         };
+
         let index = IdRange { first: 0, last }.next_free(state.last_index, is_allocated);
         let index = index.ok_or(StartError::UidsExhausted)?;
+
         // Advance even if this allocation turns out to be unusable, so that a retry picks another.
         state.last_index = Some(index);
         Ok(Allocation { index, user: self.uid_for(index) })
@@ -201,10 +206,12 @@ impl DedicatedSupervisors {
             // That UID now belongs to another workload's running supervisor, so only revoke its access.
             handover::lock_down(&private_dir).map_err(reclaim_error)?;
         }
+
         for user in allocation.user.into_iter().chain(previous_owner.filter(|user| self.is_free(*user))) {
             vacate_uid(&launcher.self_exe, user).await?;
             handover::reclaim(&self.dir, user).map_err(reclaim_error)?;
         }
+
         Ok(())
     }
 
@@ -216,8 +223,10 @@ impl DedicatedSupervisors {
             let allocation = Allocation { index, user: record.user.or(self.uid_for(index)) };
             Some((name.clone(), allocation))
         });
+
         let mut state = lock(&self.state);
         state.allocations.extend(allocations);
+
         // Continue after the highest index, to reuse UIDs as late as possible.
         state.last_index = state.allocations.values().map(|allocation| allocation.index).max();
     }
@@ -250,9 +259,11 @@ impl DedicatedSupervisors {
             Some(workload) => state.assignments.insert(pod_uid.to_owned(), workload.clone()),
             None => state.assignments.remove(pod_uid),
         }?;
+
         if state.assignments.values().any(|assigned| *assigned == previous) {
             return None;
         }
+
         // Release the allocation even if the supervisor never started.
         state.allocations.remove(&instance_name(&previous));
         state.running.remove(&previous).map(|(running, _socket_task)| running)
@@ -268,15 +279,18 @@ impl DedicatedSupervisors {
         if lock(&self.state).running.contains_key(workload) {
             return Ok(());
         }
+
         let allocation = self.allocate(workload, launcher).await?;
         let (instance, ports) = self.instance(workload, allocation);
         let network = self.network(allocation.index);
         let config = self.prepare(workload, &instance, ports, network.as_ref().map(|(_, net)| net.0))?;
         let listener = sockets::listen_for_user(&instance.socket, instance.uid, instance.gid)?;
+
         // This must be the last fallible step, because a network is only removed along with its supervisor.
         if let Some((flows, net)) = &network {
             flows.open_network(*net, instance.gid).await?;
         }
+
         let server = dedicated::serve(listener, instance, self.sources.clone(), Arc::clone(&self.table));
         let socket_task = AgentSocketTask(tokio::spawn(server));
         let name = instance_name(workload);
@@ -302,6 +316,7 @@ impl DedicatedSupervisors {
         if has_namesake && config::ignores_tenant(&template) {
             return Err(StartError::AmbiguousTemplate(workload.clone()));
         }
+
         let dir = self.dir.join(instance_name(workload));
         let private_dir = dir.join(PRIVATE_DIR);
         let params = InstanceParams {
@@ -314,6 +329,7 @@ impl DedicatedSupervisors {
             runs_as: self.users.map(|_| (instance.uid, instance.gid)),
             has_credentials: self.sources.credentials.is_some(),
         };
+
         let text = config::render(&template, &params)
             .map_err(|error| StartError::Template(self.template.clone(), error.into()))?;
         let config = dir.join("supervisor.toml");
@@ -322,11 +338,13 @@ impl DedicatedSupervisors {
             if !self.dir.exists() {
                 dirs::create(&self.dir, 0o755, None, None)?;
             }
+
             dirs::create(&dir, 0o755, None, None)?;
             handover::hand_over(&private_dir, instance.uid, instance.gid)?;
             fs::write(&config, text)?;
             fs::set_permissions(&config, fs::Permissions::from_mode(0o644))
         };
+
         write().map_err(|error| StartError::Prepare(dir.clone(), error))?;
         Ok(config)
     }

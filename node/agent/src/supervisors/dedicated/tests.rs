@@ -18,6 +18,7 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
         state: Mutex::default(),
         lifecycle_lock: RwLock::default(),
     };
+
     let records = RecordStore::open(dir, false).unwrap().0;
     let self_exe = "/bin/true".into();
     let program = PathBuf::new();
@@ -40,6 +41,7 @@ async fn releases_uid_after_failed_start() {
     let dir = tempfile::tempdir().unwrap();
     let (mut supervisors, launcher) = fixture(dir.path(), 500);
     supervisors.users = Some(IdRange { first: 500, last: 500 });
+
     let try_start = async |pod: &str, workload: &str| {
         let workload = id(workload);
         assert!(supervisors.take_unneeded(pod, Some(&workload)).is_none());
@@ -59,6 +61,7 @@ async fn separates_same_name_in_two_tenants() {
     for key in &keys {
         supervisors.allocate(key, &launcher).await.unwrap();
     }
+
     let [(first, first_ports), (second, second_ports)] = keys.map(|key| supervisors.lookup(&key).unwrap());
     assert!(first.uid != second.uid && first.socket != second.socket && first_ports != second_ports);
 }
@@ -80,10 +83,12 @@ async fn locks_dir_owned_by_reassigned_uid() {
     let agent_uid = nix::unistd::geteuid().as_raw();
     let (supervisors, launcher) = fixture(dir.path(), agent_uid);
     supervisors.restore(&records([("serves", 0, agent_uid)]));
+
     let dirs = ["serves.t", "next.t"].map(|name| dir.path().join(name).join(PRIVATE_DIR));
     for path in &dirs {
         dirs::create(path, 0o755, None, None).unwrap();
     }
+
     supervisors.allocate(&id("next"), &launcher).await.unwrap();
     let modes = dirs.map(|path| fs::metadata(path).unwrap().permissions().mode() & 0o777);
     assert_eq!(modes, [0o755, 0o700]);

@@ -66,6 +66,7 @@ pub(super) fn run(command: ProfileCommand) -> anyhow::Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
     };
+
     result.or_else(|error| match error.downcast::<ProfileError>() {
         Ok(rejection) => {
             if prints_profile {
@@ -88,6 +89,7 @@ fn diff(file: &Path, from: Option<&Path>, json: bool) -> anyhow::Result<ExitCode
             row["approver"] = change.role().map(Role::as_str).into();
             row
         });
+
         let verdict = if held { "held" } else { "sign" };
         let rows: Vec<_> = rows.collect();
         let report = serde_json::json!({ "verdict": verdict, "sha256": next.sha256(), "changes": rows });
@@ -95,6 +97,7 @@ fn diff(file: &Path, from: Option<&Path>, json: bool) -> anyhow::Result<ExitCode
     } else {
         print_changes(&next, &changes);
     }
+
     Ok(if held { ExitCode::from(EXIT_HELD) } else { ExitCode::SUCCESS })
 }
 
@@ -102,6 +105,7 @@ fn diff(file: &Path, from: Option<&Path>, json: bool) -> anyhow::Result<ExitCode
 fn print_changes(next: &nova_profile::Profile, changes: &[Change]) {
     let with_role = |role| changes.iter().filter(move |change| change.role() == role);
     println!("{} of tenant {}, {}, serial {}", next.workload, next.tenant, next.image, next.serial);
+
     for (role, title) in [
         (Some(Role::Security), "risky additions: security must approve"),
         (Some(Role::Owner), "additions: the app's owner must approve"),
@@ -110,9 +114,11 @@ fn print_changes(next: &nova_profile::Profile, changes: &[Change]) {
         if with_role(role).next().is_some() {
             println!("\n{title}");
         }
+
         let calls: Vec<&str> =
             with_role(role).filter(|change| is_plain_call(change)).map(|change| change.description.as_str()).collect();
         print_wrapped(&calls);
+
         for change in with_role(role).filter(|change| !is_plain_call(change)) {
             println!("  {:<8} {}", change.kind.as_str(), change.description);
             if change.added && !change.risk.is_empty() {
@@ -120,6 +126,7 @@ fn print_changes(next: &nova_profile::Profile, changes: &[Change]) {
             }
         }
     }
+
     if changes.iter().all(|change| change.role().is_none()) {
         println!("\nno additions: the profile can be signed without approval");
     }
@@ -140,6 +147,7 @@ fn print_wrapped(names: &[&str]) {
         line.push(' ');
         line.push_str(name);
     }
+
     if !names.is_empty() {
         println!("{line}");
     }

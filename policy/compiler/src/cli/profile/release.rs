@@ -85,6 +85,7 @@ pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
         RoleArg::Owner => Role::Owner,
         RoleArg::Security => Role::Security,
     };
+
     let approval = nova_profile::approve(&profile, role, &SigningKey::from_file(&args.key)?, &args.key_id)?;
     files::write(&args.output, serde_json::to_string_pretty(&approval)?.as_bytes())?;
     Ok(ExitCode::SUCCESS)
@@ -96,6 +97,7 @@ pub(super) fn sign(args: &SignArgs) -> anyhow::Result<ExitCode> {
         Some(from) => Some(nova_profile::verify(&files::read(from)?, &read_keys(args.keys.as_deref())?)?),
         None => None,
     };
+
     check_not_revoked(live.as_ref(), &args.revoked)?;
     let approvals: Vec<Approval> =
         args.approval.iter().map(|path| read_approval(path)).collect::<anyhow::Result<_>>()?;
@@ -125,6 +127,7 @@ pub(super) fn verify(file: &Path, keys: &Path) -> anyhow::Result<ExitCode> {
         "accepted": true, "sha256": sha256, "tenant": profile.tenant, "workload": profile.workload,
         "image": profile.image, "serial": profile.serial, "approvals": approvals, "from": ancestors,
     });
+
     println!("{report}");
     Ok(ExitCode::SUCCESS)
 }

@@ -96,9 +96,11 @@ pub(super) fn propose(args: ProposeArgs) -> anyhow::Result<ExitCode> {
     let options = ProposalOptions { tenant: args.tenant, workload: args.workload, image: args.image, from };
     let Proposal { mut profile, skipped, warnings } = nova_profile::propose(&files::read_text(&args.log)?, options)?;
     profile.serial = args.serial.unwrap_or(profile.serial);
+
     for warning in warnings {
         eprintln!("nova-policy: warning: {}", warning.replace('\n', "\n  "));
     }
+
     write_profile(&args.output, &profile, &skipped)
 }
 
@@ -107,12 +109,14 @@ pub(super) fn import(args: ImportArgs) -> anyhow::Result<ExitCode> {
     let ImportedSeccomp { seccomp, skipped } =
         nova_profile::import(&name, &files::read_text(&args.file)?, args.name.as_deref())?;
     let ImportArgs { tenant, workload, image, .. } = args;
+
     let nova = NovaExtension::default();
     let profile = Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova };
     eprintln!(
         "nova-policy: the profile allows no programs yet: record the app, then add them with `profile \
          propose --from`"
     );
+
     write_profile(&args.output, &profile, &skipped)
 }
 
@@ -126,11 +130,13 @@ pub(super) fn export(args: &ExportArgs) -> anyhow::Result<ExitCode> {
         }
         _ => anyhow::bail!("--image applies only to --format kubernetes"),
     };
+
     if args.image.is_none() {
         // Without no-new-privileges, runtimes install the filter early and then make syscalls that the profile does not
         // allow.
         eprintln!("nova-policy: run the container with no-new-privileges, or it will fail to start under this profile");
     }
+
     files::write(&args.output, text.as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }

@@ -56,16 +56,20 @@ fn binds_approval_to_one_change() {
         let reason = refusal(&mut gate.clone(), next, approval, keys).unwrap();
         assert!(reason.contains(expected), "{reason}");
     };
+
     let other = deleting().edit("[/v1/orders]", "[/v1/users]");
     assert_refused(&other, &approval, &boss.keys, "different or an earlier change");
     assert_refused(&deleting(), &approval, &signer("unknown").keys, "not in the keys file");
     assert_refused(&deleting(), &approval, &signer("boss").keys, "is invalid");
+
     // Editing the unsigned fields to match does not help.
     let edited = Approval { jws: approval.jws.clone(), ..pending(&other, &boss).1 };
     assert_refused(&other, &edited, &boss.keys, "is invalid");
+
     for jws in ["", "..", "e30..AAAA", "a.b.c"] {
         assert_refused(&deleting(), &Approval { jws: jws.to_owned(), ..approval.clone() }, &boss.keys, "malformed");
     }
+
     // Neither does showing the approver anything other than the real change.
     let held = review(&mut gate.clone(), &deleting()).held.remove(0);
     for shown in [Held { risks: Vec::new(), ..held.clone() }, Held { before: None, ..held }] {

@@ -37,6 +37,7 @@ fn flags_removed_condition_beside_open_rule() {
         format!("{{id: open, tenant: t, from: {{workload: x{extra}}}, to: {{workload: service-a, port: https}}}}")
     };
     let narrow = |from: &str| with_rule(&open(from));
+
     // x-to-a has no condition, but it does not grant opaque TCP.
     assert_eq!(kinds(&narrow(", cidr: 10.64.3.0/24"), &narrow("")), ["http_block_dropped"]);
     let posts = |from: &str| {
@@ -67,6 +68,7 @@ fn flags_audit_pair_exposed_by_removed_rule() {
     let one = with_rule(&exact);
     assert_eq!(kinds(&both, &one), ["audit_on"]);
     assert_eq!(kinds(&one, &both), ["wildcard_host"]);
+
     // The reverse case: the exact rule is enforced.
     let exact = external_rule("www.example.org", "http: {methods: [GET], paths: [/a]}");
     let wildcard = external_rule("*.example.org", "http: {methods: [GET], paths: [/b]}, audit: true");
@@ -88,13 +90,16 @@ fn compares_credentials_of_overlapping_hosts() {
     let charge = external_rule("api.example.com", "http: {methods: [GET], paths: [/v1/x]}, credential: stripe-live");
     let wildcard = |paths: &str| external_rule("*.example.com", &format!("http: {{methods: [GET], paths: [{paths}]}}"));
     let rules = |paths: &str| unchanged().with_first_rule(&charge).with_first_rule(&wildcard(paths));
+
     // A wildcard rule ranked first wins the request, and so determines the credential.
     assert_eq!(kinds(&rules("/status"), &rules("/status, /v1/x")), ["new_access"], "losing a credential is no risk");
     assert_eq!(kinds(&rules("/status, /v1/x"), &rules("/status")), ["credential_changed"]);
     assert_eq!(kinds(&rules("/status"), &rules("/status, /other")), ["new_access"]);
+
     // A host covered by a wildcard gains a credential.
     let live = unchanged().with_first_rule(&wildcard("/status"));
     assert_eq!(kinds(&live, &live.clone().with_first_rule(&charge)), ["credential_changed"]);
+
     let plain = charge.replace(", credential: stripe-live", "");
     assert_eq!(kinds(&live, &live.clone().with_first_rule(&plain)), ["new_access"]);
 }
@@ -107,6 +112,7 @@ fn compares_targets_of_overlapping_hosts() {
             "{{id: new, tenant: t, from: {{workload: x}}, to: {{external: www.example.org, port: 443{to}}}, http: {{methods: [GET], paths: [/b]}}{extra}}}"
         )
     };
+
     for (to, after, expected) in [
         ("", ", tls: none", "tls_changed"),
         (", ca: partner-ca", "", "ca_changed"),
@@ -115,6 +121,7 @@ fn compares_targets_of_overlapping_hosts() {
     ] {
         assert_eq!(kinds(&live, &live.clone().with_first_rule(&exact(to, after))), [expected], "{to}{after}");
     }
+
     assert_eq!(kinds(&live, &live.clone().with_first_rule(&exact("", ""))), ["new_access"]);
 }
 
@@ -124,12 +131,15 @@ fn flags_newly_accepted_encoded_slash() {
     let exact = |paths: &str| external_rule("www.example.org", &format!("http: {{methods: [GET], paths: [{paths}]}}"));
     let slash = |rule: String| rule.replace("]}}", "], encoded_slash: true}}");
     let added = ["encoded_slash_added"];
+
     // Under a wildcard host that accepts no encoded slash, and above an exact host that does.
     let strict = with_rule(&wildcard("'/**'"));
     assert_eq!(kinds(&strict, &strict.clone().with_rule(&slash(exact("/a%2Fb").replace("www", "w2")))), added);
     assert_eq!(kinds(&strict, &strict.clone().with_first_rule(&slash(exact("'/**'")))), added);
+
     let below = with_rule(&wildcard("/a")).with_rule(&slash(exact("/b")));
     assert_eq!(kinds(&below, &with_rule(&slash(wildcard("/a"))).with_rule(&slash(exact("/b")))), added);
+
     // Under a new ID, and next to an opaque TCP rule, which never granted such a request.
     assert_eq!(kinds(&with_rule(&exact("/a")), &with_rule(&slash(exact("/a")).replace("id: r-", "id: q-"))), added);
     let to_a = |extra: &str| {
@@ -138,10 +148,12 @@ fn flags_newly_accepted_encoded_slash() {
     let bytes = || with_rule(&to_a("").replace("id: new", "id: bytes"));
     let open = to_a(", http: {methods: [GET], paths: [/b%2Fc], encoded_slash: true}");
     assert_eq!(kinds(&bytes(), &bytes().with_rule(&open)), added);
+
     // Accepting encoded slashes on some paths does not cover other paths.
     let some = with_rule(&exact("'/a/**'")).with_rule(&slash(exact("'/b/**'")).replace("id: r-", "id: q-"));
     let all = with_rule(&slash(exact("'/a/**'"))).with_rule(&slash(exact("'/b/**'")).replace("id: r-", "id: q-"));
     assert_eq!(kinds(&some, &all), added);
+
     // Neither a grant already covered by a wider rule or pair nor a narrower grant is a risk.
     let wide = with_rule(&slash(wildcard("'/**'")));
     assert!(kinds(&wide, &with_rule(&slash(wildcard("'/**'"))).with_rule(&slash(exact("/a%2Fb")))).is_empty());
@@ -155,6 +167,7 @@ fn flags_credential_change_via_encoded_slash() {
         external_rule("api.example.com", &format!("http: {{methods: [GET], paths: ['/s/*']{http}}}{extra}"))
     };
     let slash = ", encoded_slash: true";
+
     let base = |first: &str, second: &str| {
         let plain = rule(first, "").replace("id: r-", "id: first-");
         unchanged().without_rule("x-out").with_rule(&plain).with_rule(&rule(second, ", credential: stripe-live"))
@@ -171,6 +184,7 @@ fn flags_private_range_moved_between_rules() {
             "{{id: {id}, tenant: t, from: {{workload: x}}, to: {{external: www.example.org, port: 443{extra}}}, http: {{methods: [GET], paths: [{path}]}}}}"
         )
     };
+
     let range = ", addresses: [10.1.0.0/16]";
     let live = with_rule(&rule("one", "/a", range)).with_rule(&rule("two", "/b", ""));
     let next = with_rule(&rule("one", "/a", "")).with_rule(&rule("two", "/b", range));

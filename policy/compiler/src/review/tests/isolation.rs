@@ -49,6 +49,7 @@ fn approved_file_keeps_its_names() {
         let result = update(&mut gate, &[("a", &thief), ("v", text)]);
         assert_eq!((ids(&result), result.changed), (vec!["pay"], false), "{text}");
     }
+
     assert!(ids(&update(&mut gate, &[("a", &thief), ("v", PAY)])).is_empty());
 }
 
@@ -85,6 +86,7 @@ fn review_limit_holds_only_its_tenant() {
         let pair = "from: {workload: x}, to: {external: k.test, port: 443}";
         format!("- {{id: {id}, tenant: {tenant}, {pair}, http: {{methods: [GET], paths: [/{id}]}}{extra}}}\n")
     };
+
     let many = |tag: &str| (0..450).map(|index| rule("t", &format!("{tag}{index}"), "")).collect::<String>();
     let key = format!("{KEY}rules: []");
     let kept = rule("t", "kept", "");
@@ -94,9 +96,11 @@ fn review_limit_holds_only_its_tenant() {
     let result =
         update(&mut gate, &[("a", &(many("b").replace("/b", "/a") + &kept + &heir)), ("k", &key), ("v", &renamed)]);
     assert_eq!(ids(&result), ["kept", "new"], "{:?}", result.held.last());
+
     // Only the limit can hold these renames. The next step compares them, after their old forms were removed.
     assert_eq!(result.held.len(), 451);
     assert_eq!(kind_names(&result), ["credential_changed", "new_access"]);
+
     let mut gate = approved(&[("a", &many("a").replace("[GET]", "[GET, HEAD]"))]);
     assert_eq!(kind_names(&update(&mut gate, &[("a", &many("a"))])), ["review_limit"]);
 }
@@ -109,6 +113,7 @@ fn caps_accumulated_revocations() {
     let result = review_proposal(&mut gate, &next.proposal(), &next.table());
     assert_eq!(result.rules.revoked_profiles.len(), rules::MAX_REVOKED_PROFILES);
     assert!(held_objects(&result).contains(&"revoked_profiles/excess"));
+
     let result = gate.review(&next.proposal(), &next.table(), Approvals::NotRequired);
     assert_eq!((result.rules.revoked_profiles.len(), result.held.len()), (2, 0));
 }

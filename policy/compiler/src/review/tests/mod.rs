@@ -174,6 +174,7 @@ fn approve(gate: &mut Gate, next: &Spec, filter: &str) -> Review {
     let selected = held.iter().filter(|held| held.object.contains(filter));
     let approvals: Vec<_> = selected.map(|held| held.approve(&boss.key, boss.id).unwrap()).collect();
     let signer = BundleSigner::Key(&author.key);
+
     gate.review(
         &next.proposal(),
         &next.table(),

@@ -127,6 +127,7 @@ fn reviews_many_rules_with_bounded_memory() {
         }
         Spec { rules, ..unchanged() }
     };
+
     let mut gate = spec("old", 3_000).approved();
     let table = unchanged().table();
     let renamed = review_proposal(&mut gate, &spec("new", 3_000).edit("[GET]", "[PUT]").proposal(), &table);

@@ -48,16 +48,19 @@ impl RandomRule {
     fn text(&self) -> String {
         let Self { id, from, to, http, audit, setting } = *self;
         let addresses = if to < 2 && setting == 1 { ", addresses: [10.0.0.0/8]" } else { "" };
+
         let extra = match setting {
             2 | 3 if to == 0 => ", credential: stripe-live",
             4 if to < 2 => ", tls: none",
             5 => ", upgrade: [websocket]",
             _ => "",
         };
+
         let http = http.map_or(String::new(), |(methods, paths)| {
             let extra = if setting == 5 && methods == 1 { "" } else { extra };
             format!(", http: {{methods: [{}], paths: [{}]}}{extra}", METHODS[methods], PATHS[paths])
         });
+
         format!(
             "{{id: r{id}, tenant: t, from: {{{}}}, to: {{{}{addresses}}}{http}, audit: {audit}}}",
             FROM[from], TO[to]
@@ -107,6 +110,7 @@ fn spec(rules: &[RandomRule], labels: [usize; 3], protocol: &str) -> Spec {
         let pod = format!("pod_uid: pod-{name}, workload_ip: 10.64.3.1{index}, ports: [{port}]");
         format!("  - {{workload_id: {name}, tenant: t, labels: {{{}}}, {pod}}}\n", LABELS[labels])
     });
+
     let (header, _) = BASE.split_once("\nrules:").unwrap();
     Spec {
         rules: format!("{header}\nrules: [{}]\n", risk::join(rules.iter().map(RandomRule::text))),
@@ -132,6 +136,7 @@ fn probes() -> Vec<Input> {
             }
         }
     }
+
     probes
 }
 
@@ -144,6 +149,7 @@ fn decide(data: &NodeData, input: &Input) -> Option<Allowed> {
         }
         _ => (false, false),
     };
+
     let is_opaque = candidates.iter().any(|rule| rule.l4 && *rule.id == *decision.rule_id);
     let credential = decision.credential.to_string();
     Some(Allowed { would_deny: decision.would_deny, credential, is_plaintext, has_addresses, is_opaque })
@@ -153,6 +159,7 @@ fn decide(data: &NodeData, input: &Input) -> Option<Allowed> {
 fn new_risk(before: &NodeData, after: &NodeData, input: &Input) -> Option<&'static str> {
     let new = decide(after, input)?;
     let Some(old) = decide(before, input) else { return Some("new request") };
+
     // A would-be denial belongs to no rule, so its settings are not compared.
     [
         (!new.credential.is_empty() && old.credential.is_empty(), "credential"),

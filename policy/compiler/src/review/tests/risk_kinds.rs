@@ -105,6 +105,7 @@ fn requests() -> Vec<Case> {
             "{{id: new, tenant: t, from: {{workload: x}}, to: {{workload: service-a, port: https}}, http: {{{http}}}}}"
         )
     };
+
     let option = |name: &str, value: bool| with_paths(&format!("[/v1/orders], {name}: {value}"));
     let open = || edit(", http: {methods: [GET], paths: [/v1/orders]}}", "}");
     vec![
@@ -220,6 +221,7 @@ fn requests() -> Vec<Case> {
 fn audit_and_credentials() -> Vec<Case> {
     let audit = || edit(ORDERS, "paths: [/v1/orders]}, audit: true}");
     let with_credential = |name: &str| with_rule_options(&format!(", credential: {name}"));
+
     // Both rules grant /status, but only one injects the credential.
     let plain = || with_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
     let swapped =
@@ -266,6 +268,7 @@ fn destinations() -> Vec<Case> {
             "{{id: new, tenant: t, from: {{workload: x}}, {to}, icmp: {{types: [echo], rate_per_s: {rate}}}}}"
         ))
     };
+
     vec![
         wider_case(
             RiskKind::TlsChanged,

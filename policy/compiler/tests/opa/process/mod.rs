@@ -33,6 +33,7 @@ impl OpaServer {
     pub(crate) fn start(opa: &Path, dir: &Path, arguments: &[&str]) -> Option<Self> {
         let socket = dir.join("opa.sock");
         let _ = std::fs::remove_file(&socket);
+
         let log = std::fs::File::create(dir.join("opa.log")).unwrap();
         let mut process = Command::new(opa)
             .args(["run", "--server", "--skip-version-check", "--log-level", "error", "--addr"])
@@ -44,6 +45,7 @@ impl OpaServer {
             .spawn()
             .map(KillOnDrop)
             .unwrap();
+
         wait_until("OPA listens or exits", || {
             OpaClient::connect(&socket).is_ok() || process.0.try_wait().unwrap().is_some()
         });

@@ -45,6 +45,7 @@ impl WasmEngine {
             let message = format!("manifest does not list entry point {WASM_ENTRY_POINT} for {WASM_FILE}");
             return Err(LoadError::Compile(message));
         }
+
         Ok(Self { module: compile(wasm)?, data })
     }
 }
@@ -62,6 +63,7 @@ impl Engine for WasmEngine {
         let fuelled =
             store.set_fuel(LOAD_FUEL).and_then(|()| store.fuel_async_yield_interval(Some(YIELD_INTERVAL_FUEL)));
         fuelled.map_err(|error| LoadError::Compile(error.to_string()))?;
+
         let data: serde_json::Value =
             serde_json::from_str(&self.data).map_err(|error| LoadError::Data(error.to_string()))?;
         let start = async {
@@ -69,6 +71,7 @@ impl Engine for WasmEngine {
             anyhow::ensure!(runtime.entrypoints().contains(WASM_ENTRY_POINT), "missing entry point {WASM_ENTRY_POINT}");
             runtime.with_data(&mut store, &data).await
         };
+
         let started = poll_with_timeout(LOAD_TIMEOUT, start)
             .ok_or_else(|| LoadError::Compile("Wasm instantiation timed out".to_owned()))?;
         let policy = started.map_err(|error| LoadError::Compile(format!("{WASM_FILE}: {error:#}")))?;
@@ -86,17 +89,20 @@ fn compile(wasm: &[u8]) -> Result<Module, LoadError> {
         let message = format!("{WASM_FILE} is {} bytes, over the limit of {MAX_MODULE_BYTES}", wasm.len());
         return Err(LoadError::Compile(message));
     }
+
     let engine = ENGINE.get_or_init(|| {
         let mut config = Config::new();
         config.consume_fuel(true);
         wasmtime::Engine::new(&config).map_err(|error| error.to_string())
     });
+
     let engine = engine.as_ref().map_err(|error| LoadError::Compile(error.clone()))?;
     let hash = digest::digest(&digest::SHA256, wasm).as_ref().to_vec();
     let mut cache = MODULE_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some((_, module)) = cache.as_ref().filter(|(cached_hash, _)| *cached_hash == hash) {
         return Ok(module.clone());
     }
+
     // Use `from_binary` so that the WebAssembly text format is never parsed.
     let module =
         Module::from_binary(engine, wasm).map_err(|error| LoadError::Compile(format!("{WASM_FILE}: {error:#}")))?;

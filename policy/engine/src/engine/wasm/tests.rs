@@ -45,6 +45,7 @@ fn load_error(wasm: &[u8], manifest: &Manifest) -> String {
 fn rejects_invalid_modules() {
     let valid = manifest(WASM_ENTRY_POINT, "/policy.wasm");
     assert!(WasmEngine::new(WASM, &valid, "{}".to_owned()).is_ok_and(|engine| engine.instantiate().is_ok()));
+
     for (wasm, manifest, expected) in [
         (WASM, manifest(WASM_ENTRY_POINT, "/other.wasm"), "manifest does not list"),
         (WASM, manifest("nova/authz/other", "/policy.wasm"), "manifest does not list"),
@@ -70,6 +71,7 @@ fn stays_well_within_fuel_budget() {
             assert_eq!(instance.decide(&vector.input), Some(vector.want), "{:?}", vector.input);
             max_fuel = max_fuel.max(DECISION_FUEL - instance.store.get_fuel().unwrap());
         }
+
         println!("the costliest decision took {max_fuel} instructions");
         assert!(max_fuel * 4 < DECISION_FUEL, "{max_fuel} instructions: raise DECISION_FUEL");
         assert!(policy.self_test().is_ok());
@@ -91,20 +93,24 @@ fn new_instance(data: &str) -> WasmInstance {
 #[test]
 fn denies_over_budget_then_recovers() {
     let small = load(CASE_RULES, EngineKind::Rego);
+
     // Far more rules for one pair than `bundle build` allows. Each one has to be evaluated.
     let entry = |rank: u32| serde_json::json!({"suffix": ".test", "port": 443, "rules": [{"id": "r", "rank": rank}]});
     let entries: Vec<_> = (0..30_000).map(entry).collect();
     let data = serde_json::json!({"workloads": {"t/a": {"tenant": "t"}}, "egress": {"t/a": {"suffix": entries}}});
     let text = serde_json::json!({"nova": data}).to_string();
     let rego = [("authz.rego".to_owned(), crate::REGO.to_owned())];
+
     let engines: [Box<dyn Engine>; 2] = [
         Box::new(crate::engine::rego::RegoEngine::new(&rego, &text).unwrap()),
         Box::new(WasmEngine::new(WASM, &manifest(WASM_ENTRY_POINT, WASM_FILE), text).unwrap()),
     ];
+
     let input_from = |source: &str| Input::egress_connect(source, &"a.test".parse().unwrap(), 443);
     for engine in engines {
         let pool = std::sync::Arc::new(crate::engine::InstancePool::new(engine));
         let policy = crate::engine::Policy { loaded: std::sync::Arc::clone(&small.loaded), pool };
+
         let mut evaluator = Evaluator::new();
         let name = policy.engine_name();
         for _ in 0..2 {
@@ -120,9 +126,11 @@ fn pools_idle_instances() {
     let policy = load(CASE_RULES, EngineKind::Wasm);
     let idle_count = || policy.pool.idle().len();
     assert_eq!(idle_count(), 1);
+
     policy.warm(3).unwrap();
     policy.self_test().unwrap();
     assert_eq!(idle_count(), 3);
+
     let mut evaluator = Evaluator::new();
     let input = policy.loaded.vectors[0].input.clone();
     let _ = evaluator.decide(&policy, &input);

@@ -110,6 +110,7 @@ impl Input {
         let src_ip = self.src_ip().filter(|text| fields.src.is_some() && text.parse().ok() == fields.src);
         let direction = self.direction();
         let phase = self.phase();
+
         let key = if self.is_for(fields.tenant, fields.workload) { self.workload() } else { "" };
         let fields = &AuditFields { workload: if fields.tenant.is_empty() { fields.workload } else { key }, ..*fields };
         InputPatch {
@@ -147,9 +148,11 @@ impl Input {
         let Some(hash) = record["input_hash"].as_str() else {
             return if patch.is_null() { Ok(None) } else { Err(AuditInputError::HashMismatch) };
         };
+
         if !hash.starts_with(VERSION_PREFIX) {
             return Err(AuditInputError::UnsupportedVersion);
         }
+
         let mut full = implied_input(record)?;
         merge_patch(&mut full, patch);
         let input = Self::deserialize(full)?;
@@ -196,19 +199,23 @@ impl Serialize for InputPatch<'_> {
         for (name, text) in self.changed_strings() {
             map.serialize_entry(name, &text)?;
         }
+
         if self.input.dest_port() != self.port {
             map.serialize_entry("dest_port", &self.input.dest_port())?;
         }
         if !self.dns_is_implied() {
             map.serialize_entry("peer_dns", &self.input.0.peer_dns)?;
         }
+
         if !self.token_is_implied() {
             let patch = self.input.token().map(|actual| TokenPatch { actual, implied: self.token });
             map.serialize_entry("jwt", &patch)?;
         }
+
         if !self.input.features().is_empty() {
             map.serialize_entry("can", self.input.features())?;
         }
+
         map.end()
     }
 }
@@ -245,6 +252,7 @@ impl Serialize for TokenPatch<'_> {
         if !self.actual.claims.is_empty() {
             map.serialize_entry("claims", &self.actual.claims)?;
         }
+
         map.end()
     }
 }
@@ -274,6 +282,7 @@ fn implied_strings<'a>(
     let when = |applies: bool, text: &'a str| (applies && !text.is_empty()).then_some(text);
     let source = when(is_egress, fields.workload);
     let target = when(!is_egress, fields.workload);
+
     // Connection records carry the port name in `dest_host`.
     let port = when(!is_egress && !is_request, fields.dest_host);
     let peer = when(by_certificate && fields.peer.starts_with("spiffe://"), fields.peer);
@@ -308,6 +317,7 @@ fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
     let src: Option<std::net::SocketAddr> = text("src").parse().ok();
     let src_ip = src.map(|src| src.ip().to_canonical().to_string());
     let tenant = text("tenant");
+
     let name = text("workload");
     let workload = if tenant.is_empty() { name.to_owned() } else { format!("{tenant}/{name}") };
     let fields = AuditFields {
@@ -321,11 +331,13 @@ fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
         method: text("method"),
         path: text("path"),
     };
+
     let mut full = Map::new();
     full.insert("direction".to_owned(), record["direction"].clone());
     full.insert("phase".to_owned(), record["phase"].clone());
     let strings = Input::STRING_FIELDS.into_iter().zip(implied_strings(direction, phase, &fields, src_ip.as_deref()));
     full.extend(strings.filter_map(|(name, text)| Some((name.to_owned(), text?.into()))));
+
     if let Some(port) = implied_port(direction, &fields) {
         full.insert("dest_port".to_owned(), port.into());
     }
@@ -335,6 +347,7 @@ fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
     if let Some((issuer, subject)) = implied_token(direction, phase, &fields) {
         full.insert("jwt".to_owned(), serde_json::json!({"issuer": issuer, "subject": subject}));
     }
+
     Ok(full.into())
 }
 
@@ -344,6 +357,7 @@ fn merge_patch(target: &mut Value, patch: &Value) {
     if !target.is_object() {
         *target = Value::Object(Map::new());
     }
+
     let Value::Object(target) = target else { return };
     for (name, change) in patch {
         match change {

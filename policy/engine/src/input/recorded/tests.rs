@@ -19,12 +19,14 @@ fn audit_record(input: &Input, fields: &AuditFields<'_>) -> Value {
         "peer_ca": fields.peer_ca, "dest_host": fields.dest_host, "dest_port": fields.dest_port, "method": fields.method,
         "path": fields.path, "input_hash": input.audit_hash(), "tenant": fields.tenant,
     });
+
     if let Some(src) = fields.src {
         record["src"] = std::net::SocketAddr::new(src, 40_000).to_string().into();
     }
     if !patch.is_empty() {
         record["input"] = serde_json::to_value(&patch).unwrap();
     }
+
     record
 }
 
@@ -55,20 +57,24 @@ fn cases() -> Vec<(Input, AuditFields<'static>, Value)> {
     let ingress_fields = AuditFields { src: Some(src_ip), dest_host: "a.t.nova", dest_port: 8443, ..FIELDS };
     let local_peer = AuditFields { peer: "spiffe://dev.invalid/t/t/w/x", ..ingress_fields };
     let ingress = |peer: &Peer| Input::ingress_request("a", "https", peer, src_ip, "GET", &path());
+
     let named_peer = |dns: &[&str], cn: Option<&str>, id: Option<SpiffeId>| Peer::Named {
         ca: "partner".into(),
         id,
         dns: dns.iter().map(|name| Host::parse(name).unwrap()).collect(),
         cn: cn.map(Into::into),
     };
+
     let token = |subject: Option<&str>, claims: &[(&str, &str)]| {
         let claims: BTreeMap<Arc<str>, Vec<Arc<str>>> =
             claims.iter().map(|(name, value)| ((*name).into(), vec![(*value).into()])).collect();
         let token = Token { issuer: "https://i".into(), subject: subject.map(Into::into), claims };
         ingress(&Peer::Anonymous).with_token(Arc::new(token))
     };
+
     let token_peer = AuditFields { peer: "token:alice", peer_ca: "https://i", ..ingress_fields };
     let partner = |peer| AuditFields { peer, peer_ca: "partner", ..ingress_fields };
+
     let egress = |port| Input::egress_request("a", &host, port, "GET", &path());
     let port = json!({"port": "https"});
     vec![
@@ -141,11 +147,13 @@ fn rejects_modified_or_unsupported_record() {
         let mut changed = valid.clone();
         changed["workload"] = "another".into();
         assert!(matches!(Input::from_audit_record(&changed), Err(AuditInputError::HashMismatch)), "{changed}");
+
         let hash = valid["input_hash"].as_str().unwrap().replacen("2-", "3-", 1);
         let mut newer_version = valid.clone();
         newer_version["input_hash"] = hash.into();
         let result = Input::from_audit_record(&newer_version);
         assert!(matches!(result, Err(AuditInputError::UnsupportedVersion)), "{newer_version}");
+
         let mut incomplete = valid;
         incomplete["direction"] = Value::Null;
         assert!(matches!(Input::from_audit_record(&incomplete), Err(AuditInputError::Input(_))), "{incomplete}");

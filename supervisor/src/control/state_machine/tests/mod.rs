@@ -163,6 +163,7 @@ fn blocks_egress_until_route_exists() {
         assert_eq!(sim.stage, EndpointStage::Waiting);
         sim.wait(timing().max_retry_delay);
     }
+
     sim.complete_route(true);
     sim.respond(true);
     assert_eq!(sim.last_report(), (Phase::SvidReady, PhaseReason::Normal));
@@ -176,8 +177,10 @@ fn rechecks_after_spec_change() {
     sim.respond(true);
     sim.update_desired(|desired| desired.spec = make_spec(&[1], false, true));
     assert!(!sim.has_reported(Phase::Serving));
+
     sim.respond(true);
     assert_eq!(sim.last_report(), (Phase::Healthy, PhaseReason::WaitingForReady), "the check used the old spec");
+
     sim.respond(true);
     assert!(sim.has_reported(Phase::Serving), "should recheck without a delay");
 }
@@ -190,6 +193,7 @@ fn drain_backs_off_and_meets_deadline() {
     let timeout = sim.desired.spec.drain_timeout;
     sim.wait(timeout - Duration::from_millis(1));
     assert!(sim.stage == EndpointStage::Draining && sim.timer_events < 10, "{}", sim.timer_events);
+
     sim.wait(Duration::from_millis(1));
     assert_eq!(sim.stage, EndpointStage::Closed);
 }
@@ -198,6 +202,7 @@ fn drain_backs_off_and_meets_deadline() {
 fn hands_over_uds_app_before_shutdown() {
     let mut spec = EndpointSpec::clone(&make_spec(&[1], false, true));
     spec.guest.backend = Backend::Uds { file: SocketFile::new("app.sock").unwrap() };
+
     let half = spec.drain_timeout / 2;
     let spec = Arc::new(spec);
     for (reason, handed_over) in [(PhaseReason::Shutdown, true), (PhaseReason::Requested, false)] {
@@ -223,11 +228,14 @@ fn drain_does_not_enable_egress() {
 fn releases_route_added_after_abort() {
     let mut sim = Simulator::new(make_spec(&[1], false, true));
     assert!(sim.adds_route);
+
     sim.update_desired(|desired| desired.stop = Some(StopMode::Abort(PhaseReason::Requested)));
     sim.wait(Duration::from_secs(10));
     assert!(!sim.machine.is_terminated(), "the route request is still in flight");
+
     sim.complete_route(true);
     assert!(sim.releases_route && !sim.machine.is_terminated());
+
     sim.complete_route(true);
     assert_eq!(sim.drained, [(PhaseReason::Requested, 0)]);
 }
@@ -239,8 +247,10 @@ fn resumes_only_hybrid_guest() {
         sim.update_desired(|desired| desired.suspended = true);
         assert_eq!(sim.last_report(), (Phase::Waiting, PhaseReason::PresenceLost));
         assert_eq!(sim.has_acceptor, is_hybrid);
+
         sim.update_desired(|desired| desired.suspended = false);
         assert_eq!(sim.last_report(), (Phase::Waiting, PhaseReason::PresenceLost), "should not resume immediately");
+
         sim.wait(MIN_SUSPEND_TIME);
         sim.complete_route(true);
         sim.respond(true);

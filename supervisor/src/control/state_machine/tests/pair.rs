@@ -15,15 +15,20 @@ fn hands_over_while_unhealthy() {
     let mut sim = serving(true);
     sim.set_other_serving(true);
     assert!(!sim.handed_over, "both instances should serve");
+
     make_unhealthy(&mut sim);
     assert!(!sim.handed_over && sim.advertised.0 == Some(false), "the other instance has not been detected yet");
+
     sim.set_other_serving(true);
     assert_eq!(sim.ports, BTreeMap::from([(1, false)]));
     assert_eq!(sim.last_report().0, Phase::Unhealthy);
+
     sim.set_other_serving(false);
     assert_eq!(sim.ports, BTreeMap::from([(1, true)]), "should listen again to return errors");
+
     sim.set_other_serving(true);
     assert!(sim.handed_over);
+
     sim.wait(Duration::from_secs(2));
     sim.respond(true);
     assert_eq!((sim.ports, sim.advertised.0), (BTreeMap::from([(1, true)]), Some(true)));
@@ -57,11 +62,14 @@ fn hands_over_while_denying_all() {
         let mut sim = serving(true);
         set_policy(&mut sim, false, is_known);
         assert_eq!(sim.last_report().0, Phase::Unhealthy);
+
         sim.set_other_serving(true);
         assert!(sim.handed_over);
+
         sim.wait(Duration::from_secs(2));
         sim.respond(true);
         assert!(sim.handed_over, "a healthy app is not sufficient");
+
         set_policy(&mut sim, true, true);
         assert_eq!((sim.ports, sim.advertised.0), (BTreeMap::from([(1, true)]), Some(true)));
     }
@@ -101,6 +109,7 @@ impl InstancePair {
     fn poll(&mut self, index: usize) {
         let (own, own_count) = self.sims[index].advertised;
         let (other, other_count) = self.sims[1 - index].advertised;
+
         // An instance's own advertisement invalidates its view of the other.
         match self.observed[index].filter(|(observed_own, _)| *observed_own == own_count) {
             Some((_, observed_other)) if observed_other == other_count => {}

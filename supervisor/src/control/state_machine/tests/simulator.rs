@@ -24,6 +24,7 @@ pub(super) fn make_spec(ports: &[u16], is_hybrid: bool, is_ready: bool) -> Arc<E
         target_port: 8080,
         ..proto::Port::default()
     };
+
     let message = proto::Endpoint {
         workload_id: "x".into(),
         spiffe_id: "spiffe://dev.invalid/t/t/w/x".into(),
@@ -95,6 +96,7 @@ impl Simulator {
             open_connections: 0,
             is_idle: true,
         };
+
         let desired = DesiredState { spec, stop: None, suspended: false };
         let (machine, actions) = EndpointStateMachine::new(desired.clone(), timing(), &now);
         let mut sim = Self {
@@ -124,6 +126,7 @@ impl Simulator {
             drained: Vec::new(),
             timer_events: 0,
         };
+
         sim.execute_all(actions);
         sim
     }
@@ -179,10 +182,12 @@ impl Simulator {
             Action::Open { spec, listen } => {
                 assert!(!terminating, "a terminating endpoint must not open ports");
                 assert!(!listen || spec.state == State::Ready, "must listen only when READY");
+
                 if self.is_blocked {
                     let failure = OpenError { reason: PhaseReason::BindFailed, message: String::new() };
                     return Some(Event::Opened(Err(failure)));
                 }
+
                 self.has_acceptor = true;
                 let wanted = spec.workload.ports.iter().map(|port| port.port);
                 self.handed_over &= !listen;
@@ -235,6 +240,7 @@ impl Simulator {
             }
             Action::Drained(reason, aborted) => self.drained.push((reason, aborted)),
         }
+
         None
     }
 
@@ -242,9 +248,11 @@ impl Simulator {
         let terminating = self.desired.stop.is_some();
         let is_revoked = matches!(self.svid, SvidStatus::Revoked(_));
         assert!(!terminating || self.stage >= EndpointStage::Draining, "{:?}", self.stage);
+
         if !terminating && (self.desired.suspended || is_revoked && self.watches_svid) {
             assert_eq!(self.stage, EndpointStage::Waiting, "a suspended or revoked endpoint must not serve");
         }
+
         assert!(terminating || self.other_serving || !self.handed_over, "one instance must keep listening");
         if self.machine.is_terminated() {
             let held = (self.has_acceptor, self.watches_svid, self.has_route, self.adds_route, self.releases_route);

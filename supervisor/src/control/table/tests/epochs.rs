@@ -50,6 +50,7 @@ fn new_epoch_may_reuse_generation() {
     let old = a(5, "10.0.0.1");
     let mut new = a(5, "10.0.0.1");
     new.guest.boot_token = BootToken([8; 16]);
+
     // The old endpoint is either serving or terminating. If it is terminating, even an identical spec starts a new one.
     for (next, is_terminating) in [(&new, false), (&new, true), (&old, true)] {
         let mut table = table(vec![old.clone()]);
@@ -57,10 +58,12 @@ fn new_epoch_may_reuse_generation() {
         if is_terminating {
             assert_eq!(table.apply(remove(&old)), closes(PhaseReason::Requested));
         }
+
         let actions = table.apply(snapshot(2, vec![next.clone()]));
         assert_eq!(actions, if is_terminating { Vec::new() } else { closes(PhaseReason::Superseded).to_vec() });
         assert_eq!(table.apply(snapshot(2, vec![next.clone()])), [], "a repeated snapshot changes nothing");
         assert_eq!(table.on_task_exit(&key(&old)), [Action::Start(next.clone())]);
+
         let reason = rejection_reason(&mut table, upsert(a(5, "10.0.0.9")));
         assert_eq!(reason, PhaseReason::ImmutableField, "numbers are not reused within an epoch");
     }

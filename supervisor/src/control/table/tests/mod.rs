@@ -136,10 +136,12 @@ fn starts_parked_spec_after_removal() {
     let draining = make_spec("a", 5, "10.0.0.1", 3, Draining);
     let actions = table.apply(upsert(draining.clone()));
     assert_eq!(actions, [Action::Update(draining.clone()), Action::Drain(key(&a(5)), PhaseReason::Requested)]);
+
     let second = make_spec("b", 1, "10.0.0.1", 4, Pending);
     assert_eq!(rejection_reason(&mut table, upsert(second.clone())), PhaseReason::IpInUse);
     assert_eq!(table.on_task_exit(&key(&a(5))), [], "drained, but not removed: the address is still held");
     assert_eq!(rejection_reason(&mut table, upsert(second.clone())), PhaseReason::IpInUse);
+
     let actions = table.apply(remove(&a(5)));
     assert_eq!(actions, [Action::Resend(key(&a(5))), Action::Forget(a(5).pod_uid), Action::Start(second.clone())]);
     assert_eq!(table.apply(remove(&a(5))).len(), 1, "b is untouched by a late remove of a");
@@ -161,6 +163,7 @@ fn releases_reassigned_endpoint() {
         let successor = make_spec("c", 1, "10.0.0.1", 3, Ready);
         assert_eq!(table.apply(upsert(successor.clone())), [Action::Start(successor)], "the address should be free");
     }
+
     let mut empty = AssignmentTable::default();
     assert_eq!(rejection_reason(&mut empty, Update::Upsert(Box::new(reassigned()))), PhaseReason::DedicatedNotHere);
 }
@@ -173,6 +176,7 @@ fn rejects_later_conflict_in_snapshot() {
     assert_eq!(actions[0], Action::Start(a(1)));
     assert_eq!(expect_rejection(&actions[1..2]).0, PhaseReason::IpInUse);
     assert_eq!(actions[2], Action::Start(b(1)));
+
     // The existing owner wins regardless of the order of later snapshots.
     assert_eq!(rejection_reason(&mut table, snapshot(1, vec![conflicting, b(1), a(1)])), PhaseReason::IpInUse);
 }
@@ -193,14 +197,18 @@ fn rejects_immutable_field_changes() {
     let mut moved = a(1);
     moved.ip = "10.0.0.77".parse().unwrap();
     assert_eq!(rejection_reason(&mut table, upsert(moved)), PhaseReason::ImmutableField);
+
     let mut renamed = a(1);
     renamed.workload.id = "y".parse().unwrap();
     assert_eq!(rejection_reason(&mut table, upsert(renamed)), PhaseReason::ImmutableField);
+
     let mut other_identity = a(1);
     other_identity.workload.spiffe_id = "spiffe://dev.invalid/t/t/w/y".parse().unwrap();
     assert_eq!(rejection_reason(&mut table, upsert(other_identity)), PhaseReason::ImmutableField);
+
     let other_guest = make_spec("a", 1, "10.0.0.1", 33, Ready);
     assert_eq!(rejection_reason(&mut table, upsert(other_guest)), PhaseReason::ImmutableField);
+
     let reverted = make_spec("a", 1, "10.0.0.1", 3, Pending);
     assert_eq!(rejection_reason(&mut table, upsert(reverted)), PhaseReason::InvalidTransition);
 }
@@ -290,6 +298,7 @@ fn lost_guest_requires_newer_generation() {
     assert_eq!(table.set_presence(&key(&a(0)), false), [], "loss of an older generation is ignored");
     assert_eq!(table.set_presence(&key(&a(1)), false), [Action::Suspend(key(&a(1)))]);
     assert_eq!(table.set_presence(&key(&a(1)), false), []);
+
     table.apply(remove(&a(1)));
     table.on_task_exit(&key(&a(1)));
     assert_eq!(rejection_reason(&mut table, upsert(a(1))), PhaseReason::PresenceLost);
@@ -310,6 +319,7 @@ fn removed_successor_blocks_older() {
     table.apply(remove(&a(3)));
     let reason = rejection_reason(&mut table, upsert(a(2)));
     assert_eq!(reason, PhaseReason::OlderGeneration, "while generation 1 is terminating");
+
     table.on_task_exit(&key(&a(1)));
     assert_eq!(rejection_reason(&mut table, upsert(a(1))), PhaseReason::OlderGeneration);
     assert_eq!(table.apply(upsert(a(3))), [Action::Start(a(3))]);

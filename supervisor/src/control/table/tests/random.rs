@@ -90,7 +90,9 @@ impl Model {
                     self.mentioned.clear();
                     self.lost.clear();
                 }
+
                 self.parked.clear();
+
                 // One row for each pod.
                 let rows: BTreeMap<_, _> =
                     specs.into_iter().chain([steady()]).map(|spec| (spec.pod_uid.clone(), spec)).collect();
@@ -117,13 +119,16 @@ impl Model {
     fn record_spec(&mut self, spec: EndpointSpec, actions: &[Action]) {
         let pod = spec.pod_uid.to_string();
         let is_first = self.mentioned.insert((pod.clone(), spec.generation));
+
         let rejection = actions.iter().find_map(|action| match action {
             Action::Report(status) if status.pod == pod && status.phase == Phase::Rejected => Some(status.reason),
             _ => None,
         });
+
         let is_compared = matches!(rejection, Some(PhaseReason::ImmutableField | PhaseReason::DrainingAlready));
         let generation = spec.generation;
         assert!(!(is_first && is_compared), "{pod} {generation} was confused with a generation of an earlier epoch");
+
         match rejection {
             Some(PhaseReason::IpInUse | PhaseReason::CidInUse) => drop(self.parked.insert(pod, spec)),
             // A permanent rejection leaves the parked spec in place, unless it is for a newer generation.
@@ -169,12 +174,16 @@ impl Model {
         let pod = spec.pod_uid.to_string();
         let generation = spec.generation;
         assert!(!self.running.contains_key(&pod), "{pod} is already running");
+
         let conflicting = self.running.values().find(|task| conflict(&spec, task).is_some());
         assert!(conflicting.is_none(), "{pod} conflicts with {conflicting:?}");
+
         let newest = self.newest.entry(pod.clone()).or_default();
         assert!(generation >= *newest, "generation {generation} of {pod} is older than {newest}");
+
         *newest = generation;
         assert!(!self.lost.contains(&(pod.clone(), generation)), "the guest of {pod} {generation} is lost");
+
         self.undrained.insert((pod.clone(), generation));
         self.running.insert(pod, spec);
     }

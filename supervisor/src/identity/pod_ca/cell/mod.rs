@@ -100,6 +100,7 @@ impl PodCaCell {
         let previous = self.entries.load_full();
         let mut retained: Vec<CaEntry> =
             previous.iter().filter(|retained| !retained.ca.is_invalid_at(now)).cloned().collect();
+
         let is_current = |entry: &CaEntry| {
             entry.ca.covers_all(names) && now < entry.ca.renew_after() && entry.ca.version == issuer.version()
         };
@@ -110,6 +111,7 @@ impl PodCaCell {
         if is_due || retained.len() < previous.len() {
             self.entries.store(Arc::new(retained));
         }
+
         Ok(())
     }
 
@@ -124,6 +126,7 @@ impl PodCaCell {
                 pems.push(pem);
             }
         }
+
         TrustSnapshot { pem: pems.concat(), cas }
     }
 
@@ -152,6 +155,7 @@ impl PodCaCell {
             entries.iter().filter(|entry| entry.installed && !entry.ca.is_invalid_at(now)).map(|entry| &entry.ca);
         let Some(oldest) = installed.next() else { return (!entries.is_empty()).then_some(CaExpiry::Expired) };
         let expires_at = oldest.expires_soon(now).then(|| oldest.not_after())?;
+
         Some(match installed.next() {
             Some(next) => CaExpiry::HasSuccessor { expires_at, successor_created_at: next.created_at() },
             None => CaExpiry::NoSuccessor { expires_at },
@@ -176,11 +180,13 @@ fn insert(entries: &mut Vec<CaEntry>, ca: PodCa) {
         existing.ca = Arc::new(ca);
         return;
     }
+
     let pem_len = |stored: &[CaEntry]| stored.iter().map(|stored| stored.ca.trust_pem().len()).sum::<usize>();
     while entries.len() >= MAX_CAS || entries.len() > 1 && pem_len(entries) + ca.trust_pem().len() > trust::MAX_PEM_LEN
     {
         entries.pop();
     }
+
     let installed = entries.is_empty();
     entries.push(CaEntry { ca: Arc::new(ca), installed });
 }

@@ -50,6 +50,7 @@ fn unconfirmed_ca_never_signs() {
     let guest = Guest::new();
     let first = guest.signer(Duration::ZERO, "api.test");
     assert!(first.is_some(), "the first CA should sign without confirmation");
+
     let snapshot = guest.refresh(LIFETIME / 2, &["api.test"]);
     assert_eq!(snapshot.cas.len(), 2);
     assert!(is_same(&first, &guest.signer(LIFETIME - HOUR / 2, "api.test")), "the old CA should sign until it expires");
@@ -62,12 +63,16 @@ fn hands_over_shortly_before_expiry() {
     let guest = Guest::new();
     let first = guest.signer(Duration::ZERO, "api.test");
     assert_eq!(guest.refresh(LIFETIME / 2 - HOUR, &["api.test"]).cas.len(), 1, "renewal is not due yet");
+
     let snapshot = guest.refresh(LIFETIME / 2, &["api.test"]);
     assert_eq!(snapshot.pem().matches("BEGIN CERTIFICATE").count(), 2, "the guest should trust both CAs");
+
     guest.cell.confirm(&snapshot);
     assert!(is_same(&first, &guest.signer(LIFETIME - 2 * HOUR, "api.test")), "the oldest CA should keep signing");
+
     let next = guest.signer(LIFETIME - HOUR / 2, "api.test");
     assert!(next.is_some() && !is_same(&first, &next));
+
     let later = guest.refresh(LIFETIME, &["api.test"]);
     assert!(Arc::ptr_eq(&later.cas[0], next.as_ref().unwrap()), "the expired CA should be removed");
     assert_eq!(later.cas.len(), 2, "the second CA should have been renewed too");
@@ -88,6 +93,7 @@ fn uses_new_ca_only_for_new_names() {
 fn bounds_ca_count_and_keeps_oldest() {
     let guest = Guest::new();
     let first = guest.signer(Duration::ZERO, "api.test");
+
     let mut hosts = vec!["api.test".to_owned()];
     for number in 0..2 * MAX_CAS {
         hosts.push(format!("n{number}.test"));
@@ -95,6 +101,7 @@ fn bounds_ca_count_and_keeps_oldest() {
         assert!(snapshot.cas.len() <= MAX_CAS);
         guest.cell.confirm(&snapshot);
     }
+
     assert!(is_same(&first, &guest.signer(HOUR, "api.test")));
     assert!(hosts.iter().all(|host| guest.signer(HOUR, host).is_some()));
 }
@@ -109,6 +116,7 @@ fn keeps_signers_when_names_are_added() {
         guest.cell.confirm(&guest.refresh(HOUR, &hosts));
         signers.push(guest.signer(HOUR, host));
     }
+
     for (host, signer) in hosts[1..].iter().zip(&signers) {
         assert!(is_same(signer, &guest.signer(HOUR, host)), "{host}");
     }
@@ -132,11 +140,13 @@ fn reports_expiry_and_successor() {
     let guest = Guest::new();
     let expiry_at = |after: Duration| guest.cell.expiry(guest.start + after);
     assert_eq!(expiry_at(LIFETIME / 2), None);
+
     let snapshot = guest.refresh(LIFETIME / 2, &["api.test"]);
     let expires_at = guest.start + LIFETIME;
     let unconfirmed = expiry_at(LIFETIME - HOUR);
     assert_eq!(unconfirmed, Some(CaExpiry::NoSuccessor { expires_at }), "an unconfirmed CA is not a successor");
     assert_eq!(expiry_at(LIFETIME), Some(CaExpiry::Expired));
+
     guest.cell.confirm(&snapshot);
     let successor_created_at = guest.start + LIFETIME / 2;
     assert_eq!(expiry_at(LIFETIME - HOUR), Some(CaExpiry::HasSuccessor { expires_at, successor_created_at }));

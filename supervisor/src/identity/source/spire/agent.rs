@@ -39,6 +39,7 @@ impl AgentClient {
     pub(super) fn new(config: &SpireConfig, timing: SpireTiming) -> Self {
         let remedy = "set [identity] agent_uid to the user that the SPIRE agent runs as";
         let connector = UnixConnector::new(config.socket.clone(), config.agent_uid, remedy);
+
         // No keepalive: grpc-go servers close connections that ping more than once in five minutes. On a Unix socket,
         // the agent's exit is detected immediately anyway.
         let endpoint = Endpoint::from_static("http://spire-agent.invalid").connect_timeout(CONNECT_TIMEOUT);
@@ -62,12 +63,14 @@ impl AgentClient {
             let first = next_message(&mut messages).await?;
             Ok(SvidStream { first: Some(first), messages })
         });
+
         // The semaphore is never closed. A slow call is past attestation and waiting for a signature, so it gives up
         // its permit rather than block others.
         let permit = self.subscribe_permits.acquire().await;
         if let Ok(result) = tokio::time::timeout(self.timing.permit_hold, &mut subscribing).await {
             return result;
         }
+
         drop(permit);
         let timeout = self.timing.response_timeout;
         let timed_out =
@@ -124,7 +127,9 @@ pub(super) fn describe_status(status: &Status, config: &SpireConfig) -> String {
         }
         _ => "check the agent's log",
     };
+
     let socket = config.socket.display();
+
     // For connection failures, the status's source chain is more informative than the status itself.
     let cause = nova_daemon::error_chain::format_error_chain(status);
     format!("request to the SPIRE agent at {socket} failed: {cause}; {remedy}")

@@ -110,6 +110,7 @@ impl BundleStore {
             }));
             roots.extend(set.map(|set| (domain, Arc::new(set))));
         }
+
         // An agent always has its own domain's bundle. Keep the previous one, so that a message without it does not
         // close every connection.
         if !roots.contains_key(self.local_domain.as_str()) {
@@ -119,12 +120,15 @@ impl BundleStore {
             ));
             roots.extend(state.roots.remove_entry(self.local_domain.as_str()));
         }
+
         state.roots = roots;
         state.bundle_warnings = bundle_warnings;
         state.last_update = Some(Instant::now());
+
         if state.agent_error.take().is_some() {
             tracing::info!("the SPIRE agent is responding again");
         }
+
         self.publish(&state);
     }
 
@@ -136,6 +140,7 @@ impl BundleStore {
             let roots = Arc::clone(state.roots.get(domain)?);
             Some((domain.clone(), FederatedBundle { name: FederatedBundle::default_name(domain), roots }))
         });
+
         let current = TrustBundles::new(self.local_domain.clone(), local_roots).with_federated(federated.collect());
         publish_bundles(&self.trust_bundles, current);
     }
@@ -168,6 +173,7 @@ pub(super) async fn watch_x509_bundles(agent: Arc<AgentClient>, config: Arc<Spir
         let roots = message.ca_certificates.into_iter();
         bundles.update(roots.map(|(domain, der)| (strip_scheme(&domain).to_owned(), der)).collect());
     };
+
     let on_error = |status: &Status| {
         let error = describe_status(status, &config);
         let mut state = bundles.lock_state();
@@ -204,6 +210,7 @@ async fn watch_stream<T, S: Future<Output = Result<Streaming<T>, Status>>>(
             on_message(next_message(&mut messages).await?);
             Ok::<_, Status>(messages)
         };
+
         // Time out, so that a hung agent is not mistaken for one with no updates.
         let opened = tokio::time::timeout(agent.timing.max_backoff, stream).await;
         let status = match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response from the agent"))) {
@@ -223,6 +230,7 @@ async fn watch_stream<T, S: Future<Output = Result<Streaming<T>, Status>>>(
             }
             Err(status) => status,
         };
+
         on_error(&status);
         backoff.wait().await;
     }
@@ -239,6 +247,7 @@ fn parse_roots(domain: &str, mut der: &[u8]) -> (Option<RootSet>, Option<String>
     let mut usable = Vec::new();
     let mut first_error = None;
     let length = der.len();
+
     while let Ok((rest, _)) = Sequence::from_der(der) {
         let certificate = CertificateDer::from(der[..der.len() - rest.len()].to_vec());
         match RootSet::from_der(domain, vec![certificate.clone()]) {
@@ -248,6 +257,7 @@ fn parse_roots(domain: &str, mut der: &[u8]) -> (Option<RootSet>, Option<String>
         }
         der = rest;
     }
+
     let set = (der.len() < length).then(|| RootSet::from_der(domain, usable).unwrap_or_default());
     (set, first_error.or_else(|| (!der.is_empty()).then(|| "it is not a DER certificate".to_owned())))
 }

@@ -106,10 +106,12 @@ impl SpireConfig {
         let socket = section.file("socket", remedy).and_then(|path| section.check_socket_path("socket", path));
         let agent_uid = section.optional("agent_uid", value::id(0..=u32::MAX - 1)).unwrap_or(0);
         let trust_domain = read_trust_domain(section);
+
         let mut selectors = section.list("selectors", SelectorTemplate::parse);
         if selectors.is_empty() {
             selectors.push(SelectorTemplate::default());
         }
+
         let supervisor_id = section.optional("supervisor_id", parse_spiffe_id);
         Some(Self { socket: socket?, agent_uid, trust_domain: trust_domain?, selectors, supervisor_id })
     }
@@ -134,6 +136,7 @@ impl IdentitySource for SpireSource {
             let error = IdentityError::ForeignDomain { requested: request.spiffe_id, local: local_domain.clone() };
             return watch::Sender::new(SvidState::Pending(error.to_string())).subscribe();
         }
+
         let (state, subscription) = watch::channel(SvidState::Requested);
         // Fails only if the source has stopped, as during shutdown.
         let _closed = self.command_tx.send(Command::Svid(request, state));
@@ -150,6 +153,7 @@ impl IdentitySource for SpireSource {
             let Some(command_rx) = command_rx else { return };
             let config = Arc::clone(&self.config);
             let timing = self.timing;
+
             let bundles = Arc::clone(&self.bundles);
             let work = move || serve(config, timing, bundles, command_rx);
             if let Err(error) = secrets::run("spire", work).await {
@@ -199,6 +203,7 @@ async fn serve(
     let mut tasks = JoinSet::new();
     tasks.spawn(bundles::watch_x509_bundles(Arc::clone(&agent), Arc::clone(&config), Arc::clone(&bundles)));
     tasks.spawn(bundles::watch_jwt_bundles(Arc::clone(&agent), Arc::clone(&bundles)));
+
     loop {
         tokio::select! {
             command = command_rx.recv() => match command {

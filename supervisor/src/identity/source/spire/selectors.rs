@@ -34,11 +34,13 @@ impl SelectorTemplate {
         if kind.is_empty() || value.is_empty() {
             return Err(InvalidValueError::new(format!("{text:?} is not a selector"), remedy));
         }
+
         let rest = PLACEHOLDERS.iter().fold(value.to_owned(), |rest, placeholder| rest.replace(placeholder, ""));
         if rest.contains(['{', '}']) {
             let message = format!("{text:?} has an unknown placeholder; expected one of {}", PLACEHOLDERS.join(", "));
             return Err(InvalidValueError::new(message, remedy));
         }
+
         Ok(Self { kind: kind.to_owned(), value: value.to_owned() })
     }
 

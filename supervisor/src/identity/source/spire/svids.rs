@@ -87,6 +87,7 @@ impl SvidWatcher {
     async fn watch(&mut self) {
         let agent = Arc::clone(&self.agent);
         let selectors = self.selectors.clone();
+
         let mut trust = self.trust.clone();
         let mut backoff = agent.backoff();
         loop {
@@ -94,13 +95,16 @@ impl SvidWatcher {
             if !self.drive(async { trust.wait_for(|trust| !trust.local_roots().is_empty()).await.is_ok() }).await {
                 return;
             }
+
             let end = match self.drive(agent.subscribe_svids(&selectors)).await {
                 Ok(messages) => self.process_stream(messages).await,
                 Err(status) => StreamEnd::Disconnected(status),
             };
+
             if let StreamEnd::Disconnected(status) = &end {
                 self.publish_agent_error(status);
             }
+
             let delay = async {
                 match end {
                     StreamEnd::Disconnected(_) => backoff.wait().await,
@@ -122,6 +126,7 @@ impl SvidWatcher {
     async fn process_stream(&mut self, mut messages: SvidStream) -> StreamEnd {
         let agent = Arc::clone(&self.agent);
         let selectors = self.selectors.clone();
+
         // An agent that has just started may not know all of its entries yet, so it cannot confirm anything.
         let mut is_synced = false;
         loop {
@@ -137,10 +142,12 @@ impl SvidWatcher {
                     }
                 }
             };
+
             let (message, is_confirmed) = match self.drive(next).await {
                 Ok(next) => next,
                 Err(status) => return StreamEnd::Disconnected(status),
             };
+
             if self.is_withdrawn(&message) && !is_confirmed {
                 let deadline = self.withdrawal.take().map(|earlier| earlier.deadline);
                 let deadline = deadline.unwrap_or_else(|| Instant::now() + agent.timing.withdrawal_grace);
@@ -150,6 +157,7 @@ impl SvidWatcher {
             } else {
                 is_synced = true;
             }
+
             // Rate-limit updates, so that a flapping agent cannot saturate this thread or the log.
             self.drive(sleep(agent.timing.permit_hold)).await;
         }
@@ -165,9 +173,11 @@ impl SvidWatcher {
                 output = &mut future => return output,
             }
         }
+
         if let Some(Withdrawal { message, .. }) = self.withdrawal.take() {
             self.apply(message);
         }
+
         future.await
     }
 
@@ -180,6 +190,7 @@ impl SvidWatcher {
         if !is_rejected {
             self.withdrawal = None;
         }
+
         self.publish(outcome);
         is_rejected.then_some(trust)
     }
@@ -201,6 +212,7 @@ impl SvidWatcher {
             }
             (SvidOutcome::Rejected(reason), _) => SvidState::Pending(reason),
         };
+
         self.had_svid |= matches!(new_state, SvidState::Ready { .. });
         if new_state.differs_from(&previous) {
             self.state.send_replace(new_state);
@@ -251,6 +263,7 @@ fn evaluate(
         let registered: Vec<String> = others.iter().filter_map(reported_id).collect();
         return SvidOutcome::Missing(missing_entry_message(request, selectors, &registered));
     }
+
     // An ID may be registered more than once. Try the latest expiry first.
     matching.sort_by_key(|svid| std::cmp::Reverse(svid.x509_svid.as_ref().map(|svid| svid.expires_at)));
     let mut first_error = None;
@@ -260,6 +273,7 @@ fn evaluate(
             Err(error) => drop(first_error.get_or_insert(error)),
         }
     }
+
     SvidOutcome::Rejected(first_error.map(|error| error_chain::format_error_chain(&error)).unwrap_or_default())
 }
 
@@ -269,10 +283,12 @@ fn missing_entry_message(request: &IdentityRequest, selectors: &[Selector], regi
     if registered.is_empty() {
         return format!("SPIRE has no entry for {selectors} on this node; create one with the SPIFFE ID {id}");
     }
+
     let more = match registered.len().saturating_sub(MAX_LISTED_IDS) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
+
     let listed = registered.iter().take(MAX_LISTED_IDS).map(String::as_str).collect::<Vec<_>>().join(", ");
     format!("SPIRE's entries for {selectors} are for {listed}{more}; create one for {id}, or correct the endpoint")
 }

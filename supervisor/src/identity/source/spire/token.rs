@@ -38,6 +38,7 @@ fn select_token(svids: Vec<Jwtsvid>, expected: Option<&SpiffeId>) -> Result<Zero
         }
         other = Some(id);
     }
+
     Err(other.map_or(OwnTokenError::NotRegistered, OwnTokenError::WrongIdentity))
 }
 
@@ -62,6 +63,7 @@ mod tests {
         let workload = "/t/acme/w/orders";
         let supervisor = "/nova/supervisor";
         let other = "/host/agent";
+
         let select = |paths: &[&str], expected: Option<&str>| {
             let expected = expected.map(|path| SpiffeId::new(format!("spiffe://nova.test{path}")).unwrap());
             select_token(paths.iter().map(|path| svid(path)).collect(), expected.as_ref())
@@ -69,10 +71,12 @@ mod tests {
         };
         assert_eq!(select(&[workload, supervisor], None).as_deref(), Ok(supervisor));
         assert_eq!(select(&[workload, other, supervisor], Some(supervisor)).as_deref(), Ok(supervisor));
+
         for (paths, expected) in [(&[workload][..], None), (&[other, workload][..], Some(supervisor))] {
             let error = select(paths, expected).unwrap_err().to_string();
             assert!(error.contains(workload) && error.contains("supervisor_id"), "{error}");
         }
+
         assert!(select_token(vec![Jwtsvid::default()], None).is_err(), "a token without an ID should be rejected");
         assert_eq!(select(&[], None), Err(OwnTokenError::NotRegistered));
     }

@@ -15,6 +15,7 @@ impl BundleFeed {
         let mut state = lock(&self.state);
         let Some(live) = &state.active else { return false };
         let serial = live.serial;
+
         let revision = live.revision.clone();
         let expires = live.expires;
         if is_past(expires, self.grace, now) {
@@ -24,6 +25,7 @@ impl BundleFeed {
                 "policy bundle expired and its grace period has ended: everything is denied until a fresh \
                  one is published"
             );
+
             state.active = None;
             poll_state.suspended = Some((serial, now));
             let expiry = expires.and_then(|expiry| expiry.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
@@ -31,6 +33,7 @@ impl BundleFeed {
             self.cell.activate(None);
             return true;
         }
+
         if is_past(expires, Duration::ZERO, now) && state.should_warn_stale(serial) {
             let grace = self.grace.as_secs();
             tracing::warn!(
@@ -40,6 +43,7 @@ impl BundleFeed {
                 "policy bundle expired and remains in effect only for the grace period; publish a fresh one"
             );
         }
+
         false
     }
 
@@ -52,10 +56,13 @@ impl BundleFeed {
             poll_state.suspended = None;
             return None;
         }
+
         if !is_retry_due(last_attempt, now) {
             return None;
         }
+
         poll_state.suspended = Some((serial, now));
+
         // The failure was already logged when the bundle was suspended.
         let policy = self.read_stored(serial, now).ok()?;
         poll_state.suspended = None;

@@ -135,9 +135,11 @@ impl BundleFeed {
             BundleSource::File(file) => self.poll_file(file, &mut poll_state, now),
             BundleSource::Http(_) => FeedOutcome::Unchanged,
         };
+
         if self.expire(&mut poll_state, now) {
             return FeedOutcome::Expired;
         }
+
         self.resume_suspended(&mut poll_state, now).map_or(outcome, FeedOutcome::Activated)
     }
 
@@ -159,10 +161,13 @@ impl BundleFeed {
         if let Some(policy) = is_active.then(|| self.cell.load()).flatten() {
             return Some(policy);
         }
+
         let mut serials = self.store.serials().ok()?;
+
         // The compiler's revisions end with the serial, which usually saves reading the other bundles.
         let likely = revision.rsplit('@').next().and_then(|serial| serial.parse().ok());
         serials.sort_by_key(|serial| Some(*serial) != likely);
+
         serials.into_iter().find_map(|serial| {
             let bytes = self.store.read(serial).ok()?;
             let bundle = self.verifier.verify(&bytes, now, Duration::MAX).ok()?;
@@ -175,6 +180,7 @@ impl BundleFeed {
             Ok(serials) => serials,
             Err(error) => return self.reject(&BundleLoadError::Store(error), now),
         };
+
         // A wiped store has lost the highest serial, which the operator can supply as `min_serial`.
         lock(&self.state).highest_serial = serials.first().copied().unwrap_or_default().max(self.min_serial);
         let mut outcome = FeedOutcome::Unchanged;
@@ -188,6 +194,7 @@ impl BundleFeed {
                     if rejection.is_transient() {
                         poll_state.suspended.get_or_insert((serial, now));
                     }
+
                     outcome = self.reject(&rejection, now);
                     if !rejection.is_corruption() {
                         // This bundle superseded all older ones, and its rejection must not roll back to them.
@@ -196,6 +203,7 @@ impl BundleFeed {
                 }
             }
         }
+
         outcome
     }
 
@@ -204,6 +212,7 @@ impl BundleFeed {
         if serial < self.min_serial {
             return Err(BundleLoadError::Serial { offered: serial, minimum: self.min_serial });
         }
+
         let bytes = self.store.read(serial).map_err(BundleLoadError::Read)?;
         let bundle = self.verifier.verify(&bytes, now, self.grace)?;
         match verifier::serial(&bundle)? {
@@ -218,13 +227,16 @@ impl BundleFeed {
         if poll_state.files == Some(files) && !retry {
             return FeedOutcome::Unchanged;
         }
+
         poll_state.files = Some(files);
         poll_state.transient_failure_at = None;
+
         let bytes = file_watch::read(file, MAX_BUNDLE_BYTES).map_err(BundleLoadError::Read);
         let candidate = bytes.and_then(|bytes| self.prepare(&bytes, now));
         if let Err(rejection) = &candidate {
             poll_state.transient_failure_at = rejection.is_transient().then_some(now);
         }
+
         self.apply(candidate, now)
     }
 
@@ -249,20 +261,24 @@ impl BundleFeed {
             let state = lock(&self.state);
             (state.active.as_ref().map(|live| (live.serial, live.sha256.clone())), state.highest_serial)
         };
+
         let is_active = live.as_ref().is_some_and(|(_, sha256)| *sha256 == sha256_hex(bytes));
         // An expired bundle is never activated here. Only the active bundle gets the grace period, and it has its own
         // warning.
         let grace = if is_active { self.grace } else { Duration::ZERO };
         let bundle = self.verifier.verify(bytes, now, grace)?;
+
         if is_active {
             return Ok(None);
         }
+
         // The highest serial may be offered again if it is not active, because its stored copy may be corrupt.
         let minimum = live.map_or(0, |(serial, _)| serial.saturating_add(1)).max(highest_serial);
         let offered = verifier::serial(&bundle)?;
         if offered < minimum {
             return Err(BundleLoadError::Serial { offered, minimum });
         }
+
         let policy = self.verifier.load_tested(bundle)?;
         self.store.save(offered, bytes).map_err(BundleLoadError::Store)?;
         Ok(Some(policy))
@@ -275,6 +291,7 @@ impl BundleFeed {
         tracing::info!(serial, revision, engine, "policy bundle active");
         (self.on_activate)(&policy);
         lock(&self.resident).push(policy.downgrade());
+
         let live = ActiveBundle {
             serial,
             revision,
@@ -284,6 +301,7 @@ impl BundleFeed {
             grace: self.grace,
             activated: now,
         };
+
         let mut state = lock(&self.state);
         state.highest_serial = state.highest_serial.max(serial);
         state.active = Some(live);

@@ -50,6 +50,7 @@ impl BundleFeed {
                     (false, false)
                 }
             };
+
             failures = if succeeded { 0 } else { failures.saturating_add(1) };
             let next_fetch = match (succeeded, long_poll) {
                 (false, _) => tokio::time::Instant::now() + self.timing.backoff(failures),
@@ -68,9 +69,11 @@ impl BundleFeed {
                 feed.release_dropped_bundles();
                 feed.poll(SystemTime::now())
             };
+
             if tokio::task::spawn_blocking(poll).await.is_err() {
                 tracing::error!("panic while loading a bundle: keeping the active policy; report this with the bundle");
             }
+
             timer.wait().await;
         }
     }

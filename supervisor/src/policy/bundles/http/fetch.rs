@@ -47,6 +47,7 @@ impl BundleClient {
             response_timeout: self.wait + self.timeout,
             max_body_bytes: MAX_BUNDLE_BYTES,
         };
+
         let response =
             self.service.get(self.request_headers(etag), limits).await.map_err(|error| self.map_error(error))?;
         let content_type = response.headers.get(CONTENT_TYPE);
@@ -64,6 +65,7 @@ impl BundleClient {
         if let Some(etag) = etag {
             headers.insert(IF_NONE_MATCH, etag.clone());
         }
+
         headers
     }
 

@@ -113,6 +113,7 @@ impl<'a> SniTracker<'a> {
                 self.state = State::Done;
             }
         }
+
         if self.is_withholding() && self.pending.len() > MAX_PENDING { Err(SniError::TooLong) } else { Ok(()) }
     }
 
@@ -136,12 +137,14 @@ impl<'a> SniTracker<'a> {
         if bytes.is_empty() {
             self.state = State::Done;
         }
+
         while let ([first, rest @ ..], false) = (bytes, self.is_done() || self.retry_requested) {
             // PostgreSQL's reply to a request that the client pipelined with its ClientHello.
             if self.server.is_at_boundary() && matches!(first, b'S' | b'N') {
                 bytes = rest;
                 continue;
             }
+
             let is_record = self.server.advance(&mut bytes);
             match self.server.handshake[..] {
                 _ if !is_record => self.state = State::Done,
@@ -214,21 +217,26 @@ impl<'a> SniTracker<'a> {
                 self.state = State::Done;
                 break;
             }
+
             if self.state == State::Undecided && after_fixed_fields(&self.client.handshake).is_none() {
                 break;
             }
+
             self.state = State::Tls;
             if self.expected == ExpectedTls::NoTls {
                 return Err(SniError::UnexpectedTls);
             }
+
             let length = 4 + (usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low));
             if length > MAX_HELLO_LEN {
                 return Err(SniError::TooLong);
             }
+
             let Some(hello) = self.client.handshake.get(..length) else { break };
             self.check_name(server_name(hello).ok_or(SniError::Malformed)?)?;
             self.client.consume(length);
             self.hellos += 1;
+
             if self.retry_requested {
                 self.state = State::Done;
             }
@@ -272,6 +280,7 @@ impl RecordReader {
     fn advance(&mut self, bytes: &mut &[u8]) -> bool {
         let (taken, rest) = bytes.split_at(self.remaining.max(1).min(bytes.len()));
         *bytes = rest;
+
         if self.remaining > 0 {
             self.remaining -= taken.len();
             if self.is_handshake {
@@ -280,12 +289,14 @@ impl RecordReader {
             }
             return true;
         }
+
         self.header.extend_from_slice(taken);
         if let [kind, _, _, high, low] = self.header[..] {
             self.is_handshake = kind == HANDSHAKE;
             self.remaining = u16::from_be_bytes([high, low]).into();
             self.header.clear();
         }
+
         matches!(self.header.first(), None | Some(CHANGE_CIPHER_SPEC..=HEARTBEAT))
     }
 
@@ -314,6 +325,7 @@ fn server_name(hello: &[u8]) -> Option<Option<String>> {
         [] => &[],
         block => only_vector(block)?,
     };
+
     let mut name = None;
     while !extensions.is_empty() {
         let (kind, rest) = extensions.split_first_chunk()?;
@@ -324,6 +336,7 @@ fn server_name(hello: &[u8]) -> Option<Option<String>> {
             return None;
         }
     }
+
     let Some(name) = name else { return Some(None) };
     let name = str::from_utf8(name).ok().filter(|name| name.len() <= 255)?;
     Some(Some(name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()))

@@ -109,6 +109,7 @@ fn missing_name_is_opt_in() {
 fn unparsable_hello_is_not_a_missing_name() {
     let hello = client_hello("evil.test");
     let name = memchr::memmem::find(&hello, b"evil.test").unwrap();
+
     // Invalid UTF-8, an unknown name type, and a message length that is too short.
     for (offset, byte) in [(name + 4, 0xff), (name - 3, 7), (8, 40)] {
         let mut hello = hello.clone();
@@ -123,9 +124,11 @@ fn accepts_exactly_one_matching_name() {
     let allowed = (0, HOST);
     let evil = (0, "evil.test");
     assert_eq!(verdict(NAME, &hello_with(&[&[(0, "API.test.")]])), Ok(()));
+
     for address in ["169.254.169.254", "::1"] {
         assert_eq!(verdict(optional, &hello_with(&[&[(0, address)]])), Err(SniError::WrongName(address.to_owned())));
     }
+
     for lists in [&[&[allowed, evil][..]][..], &[&[allowed, (7, "x"), evil]], &[&[allowed], &[evil]], &[&[]]] {
         assert_eq!(verdict(optional, &hello_with(lists)), Err(SniError::Malformed), "{lists:?}");
     }
@@ -136,9 +139,11 @@ fn rejects_unfinished_hello() {
     let hello = client_hello("evil.test");
     let start = record(HANDSHAKE, &hello[5..hello.len() - 1]);
     assert_eq!(verdict(NAME, &[&start[..], b"junk"].concat()), Err(SniError::Malformed));
+
     let mut tracker = SniTracker::new(NAME);
     assert_eq!((tracker.client_sent(&start), tracker.client_closed()), (Ok(()), Err(SniError::Malformed)));
     assert_eq!(verdict(NAME, &[start, WARNING.repeat(20_000)].concat()), Err(SniError::TooLong));
+
     let huge = [&[CLIENT_HELLO, 0xff, 0, 0][..], &hello[9..]].concat();
     assert_eq!(verdict(NAME, &record(HANDSHAKE, &huge)), Err(SniError::TooLong));
 }

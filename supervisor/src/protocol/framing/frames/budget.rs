@@ -43,6 +43,7 @@ impl TokenBucket {
                 self.last_refill = now;
             }
         }
+
         let acquired = self.tokens > 0;
         self.tokens = self.tokens.saturating_sub(1);
         acquired

@@ -156,16 +156,19 @@ impl FrameTracker {
         while let Some(Frame { length, kind, flags, stream, .. }) = self.received.next(&mut bytes) {
             self.activity.sent_payload |= matches!(kind, HEADERS | DATA);
             self.finish_header_block();
+
             match kind {
                 HEADERS if self.peer == PeerRole::Client => self.on_client_headers(stream, flags),
                 CONTINUATION => self.on_continuation(stream, flags),
                 HEADERS | DATA if flags & END_STREAM != 0 => self.on_end_stream(stream),
                 _ => {}
             }
+
             let is_open = self.open.contains(&stream);
             if kind == RST_STREAM || (matches!(kind, HEADERS | DATA) && flags & END_STREAM != 0) {
                 self.open.remove(&stream);
             }
+
             let within_budget = match kind {
                 HEADERS if self.peer == PeerRole::Server => {
                     self.headers_budget = self.headers_budget.checked_sub(1).ok_or(FloodReason::Headers)?;
@@ -181,13 +184,16 @@ impl FrameTracker {
                 RST_STREAM => self.resets.try_acquire(now).then_some(true).ok_or(FloodReason::Resets)?,
                 _ => self.control.try_acquire(now),
             };
+
             if !within_budget {
                 return Err(FloodReason::Control);
             }
         }
+
         if self.received.remaining == 0 {
             self.finish_header_block();
         }
+
         Ok(())
     }
 
@@ -199,16 +205,19 @@ impl FrameTracker {
                 HEADERS if self.peer == PeerRole::Client => Some(StreamRejection::Responded),
                 _ => None,
             };
+
             if let Some(rejection) = rejection.filter(|_| self.take_undelivered(stream)) {
                 self.rejected.push_back((stream, rejection));
             }
             if matches!(kind, DATA | HEADERS) {
                 self.control.refill(CONTROL_PER_PAYLOAD);
             }
+
             if kind == RST_STREAM {
                 self.open.remove(&stream);
                 self.resets_sent = self.resets_sent.saturating_add(1);
             }
+
             if kind == HEADERS && self.peer == PeerRole::Server {
                 self.activity.owes_reply |= self.track(stream);
                 // Each request earns one reset, since a server may end any stream early.
@@ -340,12 +349,14 @@ impl FrameScanner {
         self.remaining -= skipped;
         *bytes = &bytes[skipped..];
         self.fill(bytes, FRAME_HEADER_LEN)?;
+
         let [high, middle, low, kind, flags, s0, s1, s2, s3, ..] = self.header;
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
         let has_code = kind == RST_STREAM && length == RST_STREAM_LEN - FRAME_HEADER_LEN;
         if has_code {
             self.fill(bytes, RST_STREAM_LEN)?;
         }
+
         self.remaining = if has_code { 0 } else { length };
         self.filled = 0;
         let [.., c0, c1, c2, c3] = self.header;

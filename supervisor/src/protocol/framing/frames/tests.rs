@@ -40,13 +40,16 @@ fn enforces_each_budget_exactly() {
         (frame(9, 0, 0), CONTROL_BURST, FloodReason::Control),
         (frame(0xee, 0, 0), CONTROL_BURST, FloodReason::Control),
     ];
+
     for (bytes, burst, flood) in cases {
         assert_eq!(count_until_flood(&mut client_tracker(now), &bytes, now), (burst, flood), "{bytes:?}");
+
         // The budget refills over time, up to its capacity.
         let mut frames = client_tracker(now);
         for _ in 0..burst {
             frames.on_received(&bytes, now).unwrap();
         }
+
         frames.on_received(&bytes, now + Duration::from_secs(2)).unwrap();
         let (refilled, _) = count_until_flood(&mut frames, &bytes, now + Duration::from_secs(1_000_000));
         assert!((burst..=burst + 200).contains(&refilled), "{bytes:?}: {refilled}");
@@ -59,9 +62,11 @@ fn limits_resets_of_authenticated_client() {
     let reset = frame(RST_STREAM, 0, 4);
     let mut frames = client_tracker(start);
     frames.set_reset_budget(ResetBudget::AUTHENTICATED);
+
     for millis in 0..10_000 {
         frames.on_received(&reset, start + Duration::from_millis(millis)).unwrap();
     }
+
     let (count, flood) = count_until_flood(&mut frames, &reset, start + Duration::from_secs(10));
     assert!(count <= 2 * ResetBudget::AUTHENTICATED.burst && flood == FloodReason::Resets, "{count}");
 }
@@ -82,6 +87,7 @@ fn samples_server_activity() {
     frames.on_sent(&[&[0; PREFACE_LEN][..], &frame(HEADERS, END_HEADERS, 3)].concat());
     let quiet = PeerActivity::default();
     assert_eq!([(); 2].map(|()| frames.take_activity()), [PeerActivity { owes_reply: true, ..quiet }; 2]);
+
     for (kind, sent_payload) in [(PING, false), (DATA, true)] {
         frames.on_received(&frame(kind, 0, 8), now).unwrap();
         assert_eq!(frames.take_activity(), PeerActivity { sent_bytes: true, sent_payload, ..quiet });
@@ -99,6 +105,7 @@ fn payload_earns_control_frames() {
             frames.on_received(&frame(kind, 0, 4), now).unwrap();
         }
     }
+
     for stream in (1..20_000_u32).step_by(2) {
         let mut request = [frame(HEADERS, END_HEADERS, 3), frame(DATA, END_STREAM, 0)];
         request.iter_mut().for_each(|frame| frame[5..FRAME_HEADER_LEN].copy_from_slice(&stream.to_be_bytes()));
@@ -137,21 +144,26 @@ fn upstream_data_earns_control_frames_until_reset() {
 fn reports_each_rejected_stream_once() {
     let now = Instant::now();
     let mut frames = client_tracker(now);
+
     let stream_frame = |kind, stream: u8, payload: &[u8]| {
         let length = u8::try_from(payload.len()).unwrap();
         [&[0, 0, length, kind, 4, 0, 0, 0, stream], payload].concat()
     };
+
     for stream in [1, 3, 5, 7, 1] {
         frames.on_received(&stream_frame(HEADERS, stream, b"xyz"), now).unwrap();
     }
+
     frames.mark_delivered(1);
     for stream in [1, 5, 7, 7] {
         for byte in stream_frame(RST_STREAM, stream, &[0, 0, 0, stream]) {
             frames.on_sent(&[byte]);
         }
     }
+
     // A response, followed by a reset because the client is still sending.
     frames.on_sent(&[stream_frame(HEADERS, 3, b"431"), stream_frame(RST_STREAM, 3, &[0, 0, 0, 1])].concat());
+
     // Stream 7 was delivered after all, but its reset was observed first.
     frames.mark_delivered(7);
     let rejections = [(); 3].map(|()| frames.pop_rejection());
@@ -162,6 +174,7 @@ fn reports_each_rejected_stream_once() {
 fn reports_undelivered_streams_on_close() {
     let now = Instant::now();
     let mut frames = client_tracker(now);
+
     let headers = |flags, stream: u8| [&[0, 0, 3, HEADERS, flags, 0, 0, 0, stream], &b"xyz"[..]].concat();
     let continuation = |flags, stream: u8| [&[0, 0, 1, CONTINUATION, flags, 0, 0, 0, stream], &b"x"[..]].concat();
     let bytes = [
@@ -178,11 +191,14 @@ fn reports_undelivered_streams_on_close() {
         continuation(END_HEADERS, 9)[..9].to_vec(),
     ]
     .concat();
+
     for byte in bytes {
         frames.on_received(&[byte], now).unwrap();
     }
+
     frames.mark_delivered(1);
     assert_eq!([(); 4].map(|()| frames.pop_dropped()), [Some(3), Some(5), Some(7), None]);
+
     // Complete that header block.
     frames.on_received(b"x", now).unwrap();
     assert_eq!(frames.pop_dropped(), Some(9));

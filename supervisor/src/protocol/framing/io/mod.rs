@@ -112,6 +112,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             Role::Server => ExchangeTracker::with_limits(limits, outbound_limits),
             Role::Client => ExchangeTracker::with_limits(outbound_limits, limits),
         };
+
         Self {
             inner,
             role,
@@ -232,6 +233,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         if self.handle.rejection().is_some() {
             return;
         }
+
         self.handle.set_rejection(reason);
         if self.role == Role::Server {
             let is_body = self.inbound().rejected_in_body();
@@ -254,20 +256,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         if self.read_buf.is_empty() {
             return false;
         }
+
         if self.released == 0 && self.handle.rejection().is_none() {
             let read_buf = std::mem::take(&mut self.read_buf);
             self.released = self.scan_inbound(&read_buf).unwrap_or(0);
             self.read_buf = read_buf;
             self.apply_replacement();
         }
+
         let count = self.released.min(buf.remaining());
         buf.put_slice(&self.read_buf[..count]);
         self.read_buf.advance(count);
         self.released -= count;
+
         if self.read_buf.is_empty() {
             // Free the buffer while the connection is idle.
             self.read_buf = BytesMut::new();
         }
+
         count > 0
     }
 
@@ -278,6 +284,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         if self.read_buf.is_empty() {
             release = self.scan_inbound(&buf.filled()[before..]).unwrap_or(0);
         }
+
         if let Some(replacement) = self.exchange.take_same_length_replacement() {
             buf.filled_mut()[before + release - replacement.length..before + release]
                 .copy_from_slice(&replacement.text);
@@ -288,6 +295,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             self.apply_replacement();
             return self.deliver_buffered(buf);
         }
+
         self.read_buf.extend_from_slice(&buf.filled()[before + release..]);
         buf.set_filled(before + release);
         release > 0
@@ -303,10 +311,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         if let Some(reason) = reason.filter(|_| self.role == Role::Client || self.inbound().rejected_in_body()) {
             return Some(Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason))));
         }
+
         if self.exchange.outstanding() > 0 {
             // hyper would abort in-flight requests if it saw EOF now.
             return Some(self.park(cx));
         }
+
         let handle = &self.handle;
         let rejection_responder = self.rejection_responder;
         let response = || {
@@ -315,6 +325,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             handle.set_decision_id(id);
             response.into()
         };
+
         let closing = self.closing.get_or_insert_with(|| LingeringClose::with_response(response()));
         // Report EOF even if the close fails.
         Some(closing.poll(&mut self.inner, cx).map(|_| Ok(())))
@@ -339,9 +350,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GatedIo<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.handle.set_idle(false);
+
         if this.exchange.is_raw() && this.read_buf.is_empty() {
             return Pin::new(&mut this.inner).poll_read(cx, buf);
         }
+
         loop {
             if this.deliver_buffered(buf) {
                 return Poll::Ready(Ok(()));
@@ -355,6 +368,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GatedIo<S> {
             if this.inbound().is_held() {
                 this.read_waker = Some(cx.waker().clone());
             }
+
             let before = buf.filled().len();
             match Pin::new(&mut this.inner).poll_read(cx, buf) {
                 Poll::Ready(Ok(())) if buf.filled().len() > before => {

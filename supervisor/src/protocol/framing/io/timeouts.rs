@@ -27,6 +27,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     pub(super) fn poll_half_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.read_waker = Some(cx.waker().clone());
         self.half_close_timer.start(HALF_CLOSE_TIMEOUT);
+
         while self.half_close_timer.poll(cx).is_ready() {
             if !self.write_blocked {
                 return Poll::Ready(Ok(()));
@@ -35,6 +36,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             self.half_close_timer.stop();
             self.half_close_timer.start(HALF_CLOSE_TIMEOUT);
         }
+
         Poll::Pending
     }
 
@@ -44,12 +46,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             self.head_timer.stop();
             return Poll::Pending;
         }
+
         self.head_timer.start(self.limits.head_timeout);
         ready!(self.head_timer.poll(cx));
+
         match self.role {
             Role::Server => self.exchange.reject_requests(RejectReason::HeadTimeout),
             Role::Client => self.exchange.reject_responses(RejectReason::HeadTimeout),
         }
+
         let buffered = std::mem::take(&mut self.read_buf);
         self.record_rejection(RejectReason::HeadTimeout, &buffered);
         self.read_buf = buffered;

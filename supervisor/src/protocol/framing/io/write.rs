@@ -34,12 +34,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             unscanned.advance(consumed);
             self.unscanned = if unscanned.is_empty() { BytesMut::new() } else { unscanned };
         }
+
         if self.unscanned.len() > self.limits.for_forwarding().head_bytes {
             return Err(self.reject_outbound(RejectReason::HeadTooLarge));
         }
         if let Some(waker) = self.read_waker.take() {
             waker.wake();
         }
+
         Ok(())
     }
 
@@ -50,6 +52,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
                 Role::Server => self.exchange.scan_responses(&bytes[consumed..]),
                 Role::Client => self.exchange.scan_requests(&bytes[consumed..]),
             };
+
             // These bytes have already been written, so it is too late to replace them.
             drop(self.exchange.take_replacement());
             match result {
@@ -58,10 +61,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
                 Err(reason) => return Err(self.reject_outbound(reason)),
             }
         }
+
         self.update_state(0);
         if self.role == Role::Server {
             self.set_close_delimited(self.exchange.response_gate().is_close_delimited());
         }
+
         Ok(consumed)
     }
 
@@ -75,6 +80,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             && self.unscanned.is_empty()
             && !self.exchange.is_raw()
             && self.exchange.request_gate().between_messages();
+
         let line = if at_request_start { memchr(b'\n', buf).map(|end| &buf[..=end]) } else { None };
         let Some(line) = line.filter(|line| !line.is_ascii()) else { return Ok(false) };
         let mut restored = Zeroizing::new(Vec::with_capacity(buf.len()));
@@ -139,16 +145,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         if self.current_insert.is_empty() && self.inserts.has_pending() {
             self.current_insert = self.take_sendable_interim();
         }
+
         while !self.current_insert.is_empty() {
             let insert = self.current_insert.clone();
             let written = ready!(self.poll_inner(|inner| inner.poll_write(cx, &insert)))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
+
             let part = self.current_insert.slice(..written);
             self.current_insert.advance(written);
             self.track_written(&part)?;
         }
+
         Poll::Ready(Ok(()))
     }
 
@@ -178,9 +187,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_replacement(cx))?;
+
         if this.queue_wire_form(buf)? {
             return Poll::Ready(Ok(buf.len()));
         }
+
         if this.has_inserts() {
             ready!(this.poll_inserts(cx))?;
             if this.splice_trailers(buf) {
@@ -191,6 +202,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
                 };
             }
         }
+
         let written = if this.peer_stopped_reading {
             buf.len()
         } else {
@@ -198,9 +210,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
             this.handle.count_write();
             written.or_else(|error| this.handle_write_error(error, buf.len()))?
         };
+
         if !this.exchange.is_raw() {
             this.track_written(&buf[..written])?;
         }
+
         Poll::Ready(Ok(written))
     }
 
@@ -211,15 +225,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_replacement(cx))?;
+
         let first = bufs.iter().find(|buf| !buf.is_empty());
         if this.has_inserts() {
             return Pin::new(this).poll_write(cx, first.map_or(&[][..], |first| first));
         }
+
         if let Some(first) = first
             && this.queue_wire_form(first)?
         {
             return Poll::Ready(Ok(first.len()));
         }
+
         let total = bufs.iter().map(|buf| buf.len()).sum();
         let written = if this.peer_stopped_reading {
             total
@@ -228,6 +245,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
             this.handle.count_write();
             written.or_else(|error| this.handle_write_error(error, total))?
         };
+
         let mut remaining = written;
         for buf in bufs {
             if remaining == 0 || this.exchange.is_raw() {
@@ -237,6 +255,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
             this.track_written(part)?;
             remaining -= part.len();
         }
+
         Poll::Ready(Ok(written))
     }
 
@@ -247,12 +266,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_replacement(cx))?;
+
         if this.peer_stopped_reading {
             return Poll::Ready(Ok(()));
         }
         if this.has_inserts() {
             ready!(this.poll_inserts(cx))?;
         }
+
         let flushed = ready!(this.poll_inner(|inner| inner.poll_flush(cx)));
         Poll::Ready(flushed.or_else(|error| this.handle_write_error(error, 0).map(drop)))
     }

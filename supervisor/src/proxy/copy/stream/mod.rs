@@ -92,10 +92,12 @@ pub(crate) async fn copy_bidirectional(
         result = transfer(&mut up, &mut down, &mut caller, &mut callee) => close_reason(&result),
         () = activity.until_idle(limits.idle) => Reason::IdleTimeout,
     };
+
     let has_delivered = up.has_delivered(&callee) && down.has_delivered(&caller);
     if !has_delivered || caller.is_reset || callee.is_reset {
         tokio::join!(caller.stream.abort(), callee.stream.abort());
     }
+
     CopyOutcome { from_caller: up.bytes, to_caller: down.bytes, close }
 }
 
@@ -122,18 +124,22 @@ async fn transfer(
             flush_timer.start(FLUSH_TIMEOUT);
             return flush_timer.poll(cx).map(|()| Err(write_error));
         }
+
         if polls.contains(&Poll::Pending) {
             linger.start(LINGER_TIMEOUT);
             ready!(linger.poll(cx));
         }
+
         Poll::Ready(write_error.map_or(Ok(()), Err))
     })
     .await;
+
     if let Err(error) = &result {
         log_cause!(error, "stream failed");
         // A reset would discard data still in flight, as would closing with unread input.
         tokio::join!(caller.until_delivered(), callee.until_delivered());
     }
+
     result
 }
 
@@ -168,10 +174,12 @@ impl Activity {
             if self.throttled.get() > 0 {
                 self.touch();
             }
+
             let deadline = self.last.get() + idle;
             if Instant::now() >= deadline {
                 return;
             }
+
             tokio::time::sleep_until(deadline).await;
         }
     }
@@ -214,6 +222,7 @@ impl<'a> Transfer<'a> {
             is_done: false,
             bytes: 0,
         };
+
         this.enqueue(prefix);
         this
     }
@@ -228,6 +237,7 @@ impl<'a> Transfer<'a> {
         while !self.is_done {
             ready!(self.poll_throttle(cx));
             ready!(self.poll_send_with_timeout(cx, from, to))?;
+
             if self.read_eof {
                 self.is_done = true;
             } else if let Err(error) = ready!(self.poll_recv(cx, from, to)) {
@@ -265,15 +275,18 @@ impl<'a> Transfer<'a> {
                 self.write_timer.start(WRITE_TIMEOUT);
                 return self.write_timer.poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()));
             };
+
             self.write_timer.stop();
             if let Err(error) = sent {
                 to.on_write_error(&error);
             }
         }
+
         if to.write_error.is_some() {
             self.pending = Bytes::new();
             self.pipe = None;
         }
+
         Poll::Ready(Ok(()))
     }
 
@@ -283,20 +296,24 @@ impl<'a> Transfer<'a> {
             self.pending.advance(written);
             self.record_written(written);
         }
+
         // An empty `Bytes` would keep its backing allocation alive.
         self.pending = Bytes::new();
         while let Some(pipe) = self.pipe.as_mut().filter(|pipe| pipe.len() > 0) {
             let written = ready!(pipe.poll_drain(cx, to))?;
             self.record_written(written);
         }
+
         self.pipe = None;
         if self.needs_flush {
             ready!(Pin::new(&mut *to).poll_flush(cx))?;
             self.needs_flush = false;
         }
+
         if self.read_eof && !from.is_reset {
             ready!(Pin::new(to).poll_shutdown(cx))?;
         }
+
         Poll::Ready(Ok(()))
     }
 
@@ -331,6 +348,7 @@ impl<'a> Transfer<'a> {
         let bytes = read.filled();
         self.read_eof = bytes.is_empty();
         self.should_splice = bytes.len() >= MIN_BULK_LEN && splice::can_splice(&from.stream, &to.stream);
+
         let mut written = 0;
         if max_chunk.is_none()
             && !bytes.is_empty()
@@ -343,9 +361,11 @@ impl<'a> Transfer<'a> {
             }
             self.record_written(written);
         }
+
         if written < bytes.len() {
             self.enqueue(Bytes::copy_from_slice(&bytes[written..]));
         }
+
         Poll::Ready(Ok(()))
     }
 
@@ -358,6 +378,7 @@ impl<'a> Transfer<'a> {
             self.is_throttled = true;
             self.activity.throttled.update(|throttled| throttled + 1);
         }
+
         self.pending = bytes;
     }
 

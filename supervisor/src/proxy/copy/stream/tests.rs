@@ -20,6 +20,7 @@ pub(crate) async fn tcp_pair() -> (TcpStream, TcpStream) {
 pub(crate) async fn closed_upstream(is_reset: bool) -> TcpStream {
     let (mut callee, mut server) = tcp_pair().await;
     server.write_all(b"too much").await.unwrap();
+
     if is_reset {
         // Closing with unread data sends a reset.
         callee.write_all(b"unread").await.unwrap();
@@ -33,6 +34,7 @@ pub(crate) async fn closed_upstream(is_reset: bool) -> TcpStream {
         }
         callee.write_all(b"too late").await.unwrap();
     }
+
     callee.ready(Interest::ERROR).await.unwrap();
     callee
 }
@@ -50,9 +52,11 @@ async fn delivers_data_before_eof_or_reset() {
         app.write_all(b"more").await.unwrap();
         caller.readable().await.unwrap();
         let copy = copy_bidirectional(Stream::Tcp(caller).into(), Stream::Tcp(callee).into(), copy_limits(), pending());
+
         // The app never closes, which must not block the copy.
         let outcome = timeout(Duration::from_secs(20), copy).await.unwrap();
         assert_eq!((outcome.to_caller, outcome.close), (8, Reason::Reset));
+
         let mut received = Vec::new();
         let end = app.read_to_end(&mut received).await;
         assert_eq!((&received[..], end.is_err()), (&b"too much"[..], is_reset), "{end:?}");
@@ -67,6 +71,7 @@ async fn delivers_long_response_before_reset() {
         let (mut app, caller) = tcp_pair().await;
         let (mut callee, mut server) = tcp_pair().await;
         callee.write_all(b"unread").await.unwrap();
+
         let respond = async move {
             server.write_all(&vec![7; RESPONSE_LEN]).await.unwrap();
             let server = Stream::Tcp(server);
@@ -74,6 +79,7 @@ async fn delivers_long_response_before_reset() {
                 sleep(Duration::from_millis(1)).await;
             }
         };
+
         let reading = async move {
             let mut received = 0;
             let mut buffer = vec![0; 16 * 1024];
@@ -84,8 +90,10 @@ async fn delivers_long_response_before_reset() {
                 }
                 sleep(Duration::from_millis(5)).await;
             }
+
             received
         };
+
         let copy = copy_bidirectional(Stream::Tcp(caller).into(), Stream::Tcp(callee).into(), copy_limits(), pending());
         let all = async { tokio::join!(copy, respond, reading) };
         let (outcome, (), received) = timeout(Duration::from_secs(60), all).await.unwrap();

@@ -27,6 +27,7 @@ pub(super) async fn handle(
     let mut record = guest.open_record();
     record.set_trace_id(request.headers());
     record.set_request("CONNECT", "");
+
     let target = request.uri().authority().map(|authority| authority.as_str().to_owned()).unwrap_or_default();
     let opened = match parse_target(&target) {
         Some((authority, port)) => {
@@ -38,6 +39,7 @@ pub(super) async fn handle(
             Err(Reason::BadDestination)
         }
     };
+
     let opened = match opened {
         Ok(opened) => opened,
         Err(reason) => {
@@ -50,6 +52,7 @@ pub(super) async fn handle(
             return response;
         }
     };
+
     record.set_status(200);
     let guest = Rc::clone(guest);
     let upgrade = hyper::upgrade::on(request);
@@ -62,6 +65,7 @@ pub(super) async fn handle(
                 None => record.set_close_reason(Reason::Aborted),
             }
         };
+
         // Abort the tunnel when the endpoint closes, whichever step it is in.
         tokio::select! {
             biased;
@@ -69,6 +73,7 @@ pub(super) async fn handle(
             () = until_close_deadline(&endpoint, None) => {}
         }
     };
+
     tokio::task::spawn_local(memory::with_current_account(task.in_current_span()));
     Response::new(ResponseBody::Text(Full::default()))
 }

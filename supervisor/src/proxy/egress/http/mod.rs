@@ -77,11 +77,13 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, stream: PrefixedStream, mo
         limits,
         opened_while_draining,
     };
+
     let outcome = match connection.mode {
         // Clients use HTTP/1 with a forward proxy.
         HttpMode::Proxy => serve::serve_http1(&connection, stream, &mut close_watcher).await,
         HttpMode::Socket | HttpMode::Tunnel(_) => serve::serve(&connection, stream, &mut close_watcher).await,
     };
+
     connection.guest.set_close_reason(outcome.reason);
     if let Some(rejection) = outcome.violation {
         let mut record = connection.guest.open_record();

@@ -39,9 +39,11 @@ impl Connection {
     ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         let mut record = self.guest.open_record();
         record.set_trace_id(request.headers());
+
         if self.plaintext.is_none() {
             record.mark_intercepted();
         }
+
         let summary = RequestSummary::from_request(&request);
         let error_format = ErrorFormat::from_headers(request.headers());
         let expects_continue = headers::expects_continue(request.headers());
@@ -67,17 +69,21 @@ impl Connection {
         record.set_request(head.method.as_str(), "");
         check_fields(&head, &body, &self.limits.request_head, record)?;
         let is_websocket = is_websocket_upgrade(&head);
+
         if self.is_on_socket() {
             let has_fixed_destination = matches!(self.mode, HttpMode::Tunnel(_));
             remove_dummy_authority(&mut head, |authority| {
                 is_socket_authority(authority) || (has_fixed_destination && is_dummy_authority(authority))
             });
         }
+
         let tunnel_route = match &self.mode {
             HttpMode::Tunnel(TunnelTarget { host, port }) => self.guest.route(host, *port, false, record),
             HttpMode::Proxy | HttpMode::Socket => None,
         };
+
         let destination = self.destination(&head, is_websocket, tunnel_route.as_deref(), record)?;
+
         // Inside a tunnel the scheme is ignored, because the tunnel determines whether TLS is used.
         let is_https =
             !matches!(self.mode, HttpMode::Tunnel(_)) && scheme_uses_tls(&head.uri, is_websocket) == Some(true);
@@ -87,27 +93,34 @@ impl Connection {
             HttpMode::Tunnel(_) => tunnel_route,
             HttpMode::Proxy | HttpMode::Socket => self.guest.route(host, port.unwrap_or(80), false, record),
         };
+
         let (host, port) = route.as_ref().map_or((host, port), |route| (&route.host, Some(route.port)));
         let method_override = method_override(&head, record)?;
         let query = PolicyQuery { host, port, is_https, head: &head, method_override, is_websocket };
         let path = self.select_path(&query, record)?;
         record.set_request(head.method.as_str(), path.path());
+
         if headers::requests_datagrams(&head.headers) {
             return Err(Reason::Unsupported);
         }
+
         let permit = self.decide(&query, &path, record).inspect_err(|reason| query.explain(*reason, record))?;
         let permit = permit.with_route(route);
         let expects_continue = headers::expects_continue(&head.headers);
         headers::strip_request_headers(&mut head.headers);
         let permit = if escape_target(path.path_and_query()).is_ascii() { permit } else { permit.require_http1() };
+
         if !head.headers.get(header::HOST).is_some_and(|host| destination.matches_raw(host.as_bytes())) {
             record_host_mismatch(&head.headers, &destination.authority, if is_https { 443 } else { 80 }, record);
         }
+
         call.set_permit(&permit);
         self.guest.mark_active();
+
         if is_websocket {
             headers::set_websocket(&mut head.headers);
         }
+
         let protocol = UpstreamProtocol::for_permit(&permit, head.version);
         finalize_head(&mut head, &destination, permit.route(), &path)?;
         let rules = body_rules(&self.limits, &body, protocol);
@@ -118,11 +131,13 @@ impl Connection {
         let secret = credential::prepare_leak_check(&permit, &mut head);
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, protocol, self.limits.response_head);
         let mut request = Box::new(Request::from_parts(head, body));
+
         // A body that is buffered here does not wait for the upstream's `100 Continue`.
         if can_await_continue && !body_action.requires_buffering() {
             request.body_mut().wait_for_continue();
             request.headers_mut().insert(header::EXPECT, HeaderValue::from_static(headers::CONTINUE));
         }
+
         let quota = Rc::clone(&self.quota);
         let in_flight = call.in_flight();
         let forward = ForwardRequest { request, meter, pool, quota, in_flight, secret };
@@ -176,8 +191,10 @@ impl Connection {
                         record.set_detail("authority_mismatch");
                         return Err(Reason::BadDestination);
                     }
+
                     first.get_or_insert(destination);
                 }
+
                 match first {
                     // The socket has a fixed destination, so the client need not name it.
                     None if self.is_on_socket() => {
@@ -204,9 +221,11 @@ impl Connection {
             let input = query.input(&self.guest.workload, port, &literal);
             self.guest.egress.decider.would_allow(self.guest.spec.pod_uid.as_str(), input)
         };
+
         if query.port.map_or_else(|| is_granted(80) || is_granted(443), is_granted) {
             return Ok(literal);
         }
+
         canonical_path(method, uri, record).inspect_err(|_| {
             let message = format!("{}; object store keys require a rule with literal_paths", record.fault_text());
             record.set_fault(message);
@@ -220,22 +239,27 @@ impl Connection {
     fn decide(&self, query: &PolicyQuery<'_>, path: &CanonicalPath, record: &mut Record) -> Result<Permit, Reason> {
         let decider = &self.guest.egress.decider;
         let host = query.host;
+
         let input_for_port = |port| query.input(&self.guest.workload, port, path);
         match query.port {
             Some(port) if query.is_https => return decider.decide_https(input_for_port(port), record),
             Some(port) => return decider.decide_request(input_for_port(port), self.plaintext, record),
             None => {}
         }
+
         match decider.decide_request(input_for_port(80), self.plaintext, record) {
             Err(Reason::NoGrant) => {}
             decision => return decision,
         }
+
         record.set_dest(host.as_str(), 443);
+
         // Omitting the cleartext proof ensures that the request cannot be forwarded without TLS.
         let permit = decider.decide_request(input_for_port(443), None, record).map_err(|reason| match reason {
             Reason::TlsDowngrade => Reason::NoGrant,
             other => other,
         })?;
+
         record.mark_upgraded();
         Ok(permit)
     }

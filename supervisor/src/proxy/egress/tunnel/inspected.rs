@@ -31,6 +31,7 @@ pub(super) async fn into_plaintext(
     if may_intercept && is_intercepted(guest, host, *port) {
         return intercept::terminate(guest, client, host, record).await;
     }
+
     let reason = if to_workload { Reason::AppTlsToWorkload } else { Reason::NeedsOpaqueGrant };
     record.deny(reason);
     guest.throttle_denial().await;
@@ -78,5 +79,6 @@ async fn read_first_bytes(
             }
         }
     }
+
     Some(PrefixedStream::new(first.into(), stream))
 }

@@ -52,6 +52,7 @@ pub(super) async fn open(
     let route = guest.route(host, port, false, record);
     let (callee, callee_port) = authorized(route.as_deref(), host, port);
     let decider = &guest.egress.decider;
+
     let workload = &guest.workload;
     let input = Input::egress_connect(Arc::clone(workload), callee, callee_port);
     let permit = match decider.decide(input.opaque(), record) {
@@ -61,16 +62,19 @@ pub(super) async fn open(
             let connect_permit = decider.decide(input, record)?;
             let policy = connect_permit.policy().ok_or(Reason::NoPolicy)?;
             let targets = policy.egress_targets(workload, callee, callee_port);
+
             let mut to_workload = false;
             let mut intercept = false;
             for (_, target) in targets {
                 to_workload |= matches!(target, EgressTarget::Workload { .. });
                 intercept |= target.intercepts();
             }
+
             return Ok(OpenTunnel::Inspected { host: host.clone(), port, to_workload, intercept });
         }
         Err(reason) => return Err(reason),
     };
+
     guest.mark_active();
     let span = record.span();
     let upstream = guest.egress.dialer.connect_upstream(&permit, &guest.endpoint, record).instrument(span).await;
@@ -89,11 +93,13 @@ pub(super) async fn open_by_name(
         record.deny(Reason::BadDestination);
         return Err(Reason::BadDestination);
     };
+
     let host = guest.without_search_domain(host);
     if port == 80 && guest.upgrades_port_80(&host) {
         record.mark_upgraded();
         return open(guest, &host, 443, record).await;
     }
+
     open(guest, &host, port, record).await
 }
 

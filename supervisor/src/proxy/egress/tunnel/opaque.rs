@@ -26,6 +26,7 @@ pub(super) async fn run(
     let mut close_watcher = CloseWatcher::new(&guest.endpoint, &guest.egress.policy);
     record.write_open();
     let limits = CopyLimits::new(&guest.endpoint, &guest.spec, Flow::FromGuest);
+
     let callee = upstream.callee().cloned();
     let until_terminated = async |close_watcher: &mut CloseWatcher| {
         tokio::select! {
@@ -34,12 +35,14 @@ pub(super) async fn run(
             () = until_distrusted(callee.as_deref()) => Reason::UpstreamIdentity,
         }
     };
+
     let mut opening = TunnelOpening::new(client, upstream);
     let checked = tokio::select! {
         biased;
         reason = until_terminated(&mut close_watcher) => Err(OpeningError::Closed(reason)),
         checked = opening.check(expected_tls(&permit), &limits) => checked,
     };
+
     record.add_bytes(opening.from_caller, opening.to_caller);
     match checked {
         Ok(()) => {}
@@ -51,6 +54,7 @@ pub(super) async fn run(
             return;
         }
     }
+
     let mut record = record.into_sent();
     let outcome =
         copy_bidirectional(opening.caller, opening.callee, limits, until_terminated(&mut close_watcher)).await;
@@ -84,6 +88,7 @@ async fn reject(guest: &GuestConnection, opening: TunnelOpening, violation: SniE
     guest.set_close_reason(reason);
     let mut record = record.after_attempt(opening.from_caller > 0);
     record.reject(reason);
+
     match violation {
         SniError::UnexpectedTls => {}
         SniError::WrongName(name) => {
@@ -98,6 +103,7 @@ async fn reject(guest: &GuestConnection, opening: TunnelOpening, violation: SniE
         SniError::Malformed => record.set_detail(client_hello::MALFORMED),
         SniError::TooLong => record.set_detail(client_hello::TOO_LONG),
     }
+
     record.set_close_reason(reason);
     tokio::join!(close_with_error(opening.caller.stream, reason, &mut record), opening.callee.stream.abort());
 }

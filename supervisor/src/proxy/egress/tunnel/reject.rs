@@ -25,6 +25,7 @@ pub(super) async fn close_with_error(mut client: Stream, reason: Reason, record:
         while client.read(&mut discard).await? > 0 {}
         Ok::<_, std::io::Error>(())
     };
+
     // Delivery is best effort.
     let _ = tokio::time::timeout(REJECT_TIMEOUT, sending).await;
 }

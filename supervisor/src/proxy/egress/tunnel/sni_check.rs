@@ -47,6 +47,7 @@ impl TunnelOpening {
         tracker.client_sent(&std::mem::take(&mut self.caller.prefix))?;
         let mut caller_buf = Vec::with_capacity(4096);
         let mut callee_buf = Vec::with_capacity(16 * 1024);
+
         let mut callee_closed = false;
         let mut delay_elapsed = false;
         while !tracker.is_done() {
@@ -59,8 +60,10 @@ impl TunnelOpening {
                     sent => self.from_caller += sent as u64,
                 }
             }
+
             caller_buf.clear();
             callee_buf.clear();
+
             tokio::select! {
                 read = self.caller.stream.read_buf(&mut caller_buf) => match read? {
                     // The copy sees the same EOF again and forwards it.
@@ -83,6 +86,7 @@ impl TunnelOpening {
                 () = sleep(limits.idle) => return Err(OpeningError::Closed(Reason::IdleTimeout)),
             }
         }
+
         self.caller.prefix = tracker.take_checked().into();
         Ok(())
     }
@@ -144,10 +148,12 @@ mod tests {
         let limits = copy_limits();
         let mut opening = TunnelOpening::new(caller, Stream::Tcp(callee));
         assert_eq!(opening.check(ExpectedTls::Name("api.test"), &limits).await, Ok(()));
+
         let copy = copy_bidirectional(opening.caller, opening.callee, limits, pending());
         // The app never closes, which must not block the copy.
         let outcome = tokio::time::timeout(Duration::from_secs(20), copy).await.unwrap();
         assert_eq!(outcome.close, Reason::Reset);
+
         let mut received = Vec::new();
         let end = app.read_to_end(&mut received).await;
         assert_eq!((&received[..], end.is_err()), (&b"too much"[..], true), "{end:?}");

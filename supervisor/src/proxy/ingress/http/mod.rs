@@ -70,6 +70,7 @@ pub(super) async fn serve(
 ) {
     let eviction = conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip()));
     let mut close_watcher = ingress.close_watcher(conn, port).with_health(&conn.endpoint).with_eviction(eviction);
+
     let limits = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
     let connection = Connection {
         pool: pool_for(ingress, conn, connect_permit, protocol, limits.response_head),
@@ -90,15 +91,18 @@ pub(super) async fn serve(
         served: Cell::new(false),
         authority_cache: AuthorityCache::default(),
     };
+
     // From here on the requests have the call ID, so that a search for it does not find the connection instead.
     conn.record.set_call_id("");
     let stream = client.accept(Reply::Http).await;
     let outcome = serve::serve(&connection, stream.into(), &mut close_watcher).await;
     conn.record.set_close_reason(outcome.reason);
+
     let has_served = connection.served.get();
     if has_served {
         conn.record.mark_served();
     }
+
     if let Some(rejection) = outcome.violation {
         // If an earlier request already reached the app, record a failure rather than a denial.
         if has_served {
@@ -193,6 +197,7 @@ impl Connection<'_> {
         if let Some(tunnel) = self.hello.as_ref().filter(|hello| !hello.forwards_requests) {
             record.set_call_id(&tunnel.call_id);
         }
+
         record
     }
 }

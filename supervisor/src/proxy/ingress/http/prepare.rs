@@ -35,11 +35,13 @@ impl Connection<'_> {
     ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         let mut record = self.open_record();
         record.set_trace_id(request.headers());
+
         let is_from_supervisor = self.hello.as_ref().is_some_and(|hello| hello.forwards_requests);
         if is_from_supervisor {
             record.mark_from_supervisor();
             record.set_call_id(request.headers().get(CALL_ID).map_or("", |id| parse_call_id(id.as_bytes())));
         }
+
         let error_format = ErrorFormat::from_headers(request.headers());
         let expects_continue = headers::expects_continue(request.headers());
         match self.authorize(request, call, &mut record) {
@@ -66,6 +68,7 @@ impl Connection<'_> {
         let port_name = self.port.name.as_str();
         let port = self.port.port;
         let authority = self.request_authority(&head, record).inspect_err(|_| record.set_dest(port_name, port))?;
+
         // Record the host from the request, but the port that the connection arrived on.
         record.set_dest(authority.authority.host().as_str(), port);
         let path = canonical_path(&head.method, &head.uri, record)?;
@@ -74,15 +77,19 @@ impl Connection<'_> {
         let method_override = method_override(&head, record)?;
         headers::strip_request_headers_except(&mut head.headers, self.origin.trusted_headers());
         let input = request_input(self.connect_permit.input(), &head, method_override, &path, is_upgrade);
+
         if is_upgrade {
             headers::set_websocket(&mut head.headers);
         }
+
         let permit = self.bearer.decide(self.ingress, &mut head.headers, input, record)?;
         call.set_permit(&permit);
         self.served.set(true);
+
         if let Some(identity) = &self.xfcc {
             head.headers.insert(headers::XFCC, identity.clone());
         }
+
         self.origin.apply(&mut head.headers);
         headers::join_cookies(&mut head.headers);
         rewrite_target(&mut head, authority.canonical.clone(), &path)?;
@@ -110,13 +117,16 @@ impl Connection<'_> {
             }
             (None, None) => return Err(Reason::BadDestination),
         };
+
         let Some(target) = target else { return Ok(from_host) };
         let target = Authority::parse(target).map_err(|_| Reason::BadDestination)?;
+
         let default_port = if uri.scheme() == Some(&Scheme::HTTP) { 80 } else { 443 };
         let is_same_port = target.port_or(default_port) == from_host.authority.port_or(default_port);
         if target.host() == from_host.authority.host() && is_same_port {
             return Ok(from_host);
         }
+
         record.set_detail("authority_mismatch");
         Err(Reason::BadDestination)
     }

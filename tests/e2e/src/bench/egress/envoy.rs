@@ -31,6 +31,7 @@ pub(super) fn start(testbed: &mut Testbed, envoy: &Path, hosts: &Hosts, dns: Soc
     let file = path_string(&file);
     let argv = [&envoy, "--concurrency", &workers, "--disable-hot-restart", "--log-level", "error", "-c", &file];
     let pid = testbed.start("envoy", &argv)?;
+
     // envoy  version: <commit>/<version>/<state>/<build>/<TLS library>
     let output = stdout(Command::new(&envoy).arg("--version"))?;
     let version: Vec<_> = output.trim().rsplit(' ').next().unwrap_or_default().split('/').skip(1).collect();
@@ -41,6 +42,7 @@ fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr) -> Value {
     let pipe = |name: &str| json!({"pipe": {"path": dir.join(name)}});
     let plain_rules = [allow_get(&hosts.plain_host(), ORDERS_PATH), allow_connect(&hosts.raw_host())];
     let tls_rules = [allow_get(&hosts.tls_host(), ORDERS_PATH)];
+
     let credential_rules = [allow_get(&hosts.credential_host(), LOCKED_PATH)];
     let intercept_rules = [allow_get(&hosts.intercept_host(), ORDERS_PATH)];
     json!({
@@ -89,12 +91,14 @@ fn hcm(permissions: &[Value], cluster: &str, key: Option<&str>) -> HcmConfig {
         }},
         {"match": {"prefix": "/"}, "route": {"cluster": cluster}},
     ]});
+
     if let Some(key) = key {
         virtual_host["request_headers_to_add"] = json!([{
             "header": {"key": "authorization", "value": format!("Bearer {key}")},
             "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
         }]);
     }
+
     HcmConfig { permissions: permissions.to_vec(), virtual_host }
 }
 
@@ -121,12 +125,14 @@ fn listener(name: &str, address: &Value, hcm: &HcmConfig, tls: Option<Value>, dn
             }},
         ],
     });
+
     let mut chain = json!({"filters": [
         {"name": "envoy.filters.network.http_connection_manager", "typed_config": manager},
     ]});
     if let Some(tls) = tls {
         chain["transport_socket"] = tls;
     }
+
     json!({"name": name, "address": address, "filter_chains": [chain]})
 }
 
@@ -141,6 +147,7 @@ fn cluster(name: &str, dns: SocketAddr, tls: Option<Value>) -> Value {
             "dns_cache_config": dns_cache_config(dns),
         }},
     });
+
     if let Some(tls) = tls {
         cluster["transport_socket"] = tls;
         cluster["typed_extension_protocol_options"] = json!({
@@ -151,6 +158,7 @@ fn cluster(name: &str, dns: SocketAddr, tls: Option<Value>) -> Value {
             },
         });
     }
+
     cluster
 }
 

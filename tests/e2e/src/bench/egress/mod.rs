@@ -119,6 +119,7 @@ fn intercepted(args: &Args) -> anyhow::Result<Table> {
     let egress = Egress::start(args)?;
     let host = egress.hosts.intercept_host();
     let pod_ca = fetch_pod_ca(&egress.testbed.guest_link("x"))?;
+
     let row = |(name, proxy, transport), tunnel, ca| {
         let tls = Some(("look.bench.test", client_config(ca, None)?));
         let target = Target { transport, tunnel, tls, request: request_head(&format!("GET {ORDER}"), &host).into() };
@@ -126,6 +127,7 @@ fn intercepted(args: &Args) -> anyhow::Result<Table> {
             .map(|request| (target.with_request(&request_head(request, &host)), Denial::ForbiddenOrClosed));
         anyhow::Ok(Row::new(name, ENVOY, proxy, target, denied.into()))
     };
+
     let [envoy, nova, _] = egress.routes(envoy::INTERCEPT_SOCKET);
     under_load(args, [row(envoy, None, egress.web_ca.certificate())?, row(nova, Some(host.clone()), &pod_ca)?])
 }
@@ -178,12 +180,14 @@ impl Egress {
         testbed.build_bundle(1, &rules(&hosts))?;
         let nova = testbed
             .start_nova(&format!("[resolver]\nservers = [\"{dns}\"]\n[credentials]\ndir = \"credentials\"\n"))?;
+
         let (relay, relay_pids) = testbed.start_guest("y", None)?;
         let nova_relayed = Proxy { relay_pids, ..nova.clone() };
         let mut egress = Self { testbed, hosts, web_ca, envoy, nova, nova_relayed, relay };
         for row in egress.plain_requests() {
             egress.testbed.wait_for_response(&row.target)?;
         }
+
         Ok(egress)
     }
 
@@ -231,6 +235,7 @@ fn start_dns(testbed: &mut Testbed) -> anyhow::Result<SocketAddr> {
     let mut argv = vec![program.as_str(), "dns", "--listen", &listen];
     argv.extend(records.iter().flat_map(|record| ["--record", record.as_str()]));
     testbed.start("dns", &argv)?;
+
     // The DNS server also listens on TCP.
     testbed.wait_for_port("dns", addr)?;
     Ok(addr)
@@ -257,6 +262,7 @@ fn caller(name: &str, ip: &str, half_close: bool) -> Value {
 fn rules(hosts: &Hosts) -> Value {
     let plain = |name| json!({"external": format!("{name}.bench.test"), "port": hosts.plain_port});
     let tls = |name| json!({"external": format!("{name}.bench.test"), "port": hosts.tls_port, "ca": "web-ca"});
+
     let from = json!({"labels": {"bench": "caller"}});
     let http = json!({"methods": ["GET"], "paths": ["/v1/**"]});
     json!({

@@ -26,6 +26,7 @@ pub(super) fn start(testbed: &mut Testbed, app: &Path) -> anyhow::Result<[Route;
     let http = free_address("127.0.0.1")?;
     let bare = free_address("127.0.0.1")?;
     let grpc = free_address("127.0.0.1")?;
+
     let tls = format!("ssl crt {dir}/server.pem ca-file {dir}/svids/bundle.pem verify required");
     let client = "{ ssl_c_s_dn(cn) -m str x }";
     let config = format!(
@@ -54,6 +55,7 @@ listen grpc
   server app unix@{app} proto h2
 "
     );
+
     let file = format!("{dir}/haproxy.cfg");
     fs::write(&file, config)?;
     let pid = testbed.start("haproxy", &["haproxy", "-db", "-f", &file])?;

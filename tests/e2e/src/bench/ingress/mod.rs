@@ -149,6 +149,7 @@ impl Ingress {
         let (_, relay_pids) = testbed.start_guest("service-b", Some(app))?;
         let direct = free_address("127.0.1.21")?;
         let grpc = free_address("127.0.1.21")?;
+
         let relayed = free_address("127.0.1.31")?;
         let on_node = free_address("127.0.1.41")?;
         testbed.write_endpoints(&[
@@ -162,11 +163,14 @@ impl Ingress {
                 "ports": [{"name": "http", "port": on_node.port(), "mode": "mtls", "protocol": "http"}],
             }),
         ])?;
+
         testbed.build_bundle(1, &rules(rule_count))?;
         let nova = testbed.start_nova(CONFIG)?;
+
         for addr in [direct, grpc, relayed, on_node] {
             testbed.wait_for_port("supervisor", addr)?;
         }
+
         let ca = &testbed.ca;
         let untrusted = workload_ca("untrusted CA")?;
         let [x, y, forged] = [(ca, "x"), (ca, "y"), (&untrusted, "x")].map(|(issuer, name)| {
@@ -220,6 +224,7 @@ fn rules(count: u32) -> Value {
         let to = json!({"workload": callee, "port": protocol});
         json!({"id": id, "tenant": "t", "from": {"workload": "x"}, "to": to, protocol: requests})
     };
+
     let get = |paths: &[&str]| json!({"methods": ["GET"], "paths": paths});
     let other = |n| rule(&format!("other-{n}"), "service-a", "http", get(&[&format!("/v1/other-{n}/**")]));
     let mut rules: Vec<_> = (1..count).map(other).collect();

@@ -37,6 +37,7 @@ pub(super) fn measure(args: &Args) -> anyhow::Result<Table> {
         let addr = |n: u32| SocketAddr::from(([127, 0, 2 + (n / 250) as u8, 1 + (n % 250) as u8], port));
         let pods: Vec<_> = (0..count).map(|n| (format!("w{n}"), addr(n))).collect();
         let target = prepare(&testbed, &pods)?;
+
         for round in 1..=args.rounds.get() {
             let nova = testbed.start_nova("")?;
             eprintln!("  round {round}, {count} endpoints (PID {})", nova.pid);
@@ -45,6 +46,7 @@ pub(super) fn measure(args: &Args) -> anyhow::Result<Table> {
             testbed.reset()?;
         }
     }
+
     Ok(table)
 }
 
@@ -54,11 +56,13 @@ fn prepare(testbed: &Testbed, pods: &[(String, SocketAddr)]) -> anyhow::Result<T
     let guest = testbed.dir().join("guest.sock");
     upstream.listen_unix(&guest, true)?;
     upstream.serve()?;
+
     let mut endpoints = Vec::new();
     for (name, addr) in pods {
         fs::hard_link(&guest, testbed.guest_socket(name)?)?;
         endpoints.push(endpoint(name, &addr.ip().to_string(), true, &[mtls_port("http", *addr, 8080)]));
     }
+
     testbed.write_endpoints(&endpoints)?;
     for serial in 1..=BUNDLES {
         let rules = pods.iter().zip(pods.iter().cycle().skip(1)).map(|((from, _), (to, _))| {
@@ -69,6 +73,7 @@ fn prepare(testbed: &Testbed, pods: &[(String, SocketAddr)]) -> anyhow::Result<T
         });
         testbed.build_bundle(serial, &json!({"rules": rules.collect::<Value>()}))?;
     }
+
     let client = client_config(testbed.ca.certificate(), Some(&testbed.ca.leaf(Some(&spiffe_id("w0")), None)?))?;
     let request = request_head(&format!("GET {ORDER}"), "w1.t.nova");
     Ok(Target { tls: Some(("w1.t.nova", client)), ..Target::new(Transport::Tcp(pods[1].1), &request) })
@@ -89,6 +94,7 @@ fn measure_round(
         }
         Ok(streams)
     })?;
+
     block_on(Client::connect_many(target, CONNECTIONS))?;
     sleep(SETTLE_TIME);
     let cpu = CpuTimer::start(&[pid])?;
@@ -97,15 +103,18 @@ fn measure_round(
     let cores = cpu.cores()?;
     let checks = LINK_HANDSHAKES.load(Ordering::Relaxed);
     let initial_kb = memory_kb(pid)?;
+
     for serial in 2..=BUNDLES {
         testbed.publish_bundle(serial)?;
         testbed.wait_for_bundle(serial)?;
         block_on(Client::connect_many(target, CONNECTIONS))?;
     }
+
     sleep(SETTLE_TIME);
     let reloaded_kb = memory_kb(pid)?;
     let serving = testbed.admin(&["endpoints", "--json"])?.matches("SERVING").count();
     ensure!(serving == pods.len(), "only {serving} of {} endpoints are serving", pods.len());
+
     Ok([
         (Metric::ChecksPerSecond, f64::from(checks) / duration.as_secs_f64()),
         (Metric::CpuPercent, cores * 100.0),

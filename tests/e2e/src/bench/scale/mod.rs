@@ -46,5 +46,6 @@ fn rules(args: &Args) -> anyhow::Result<Table> {
         rows.extend(ingress.cache_rows("cached", "unique").map(|row| Row { parameter: Some(count), ..row }));
         running.push(ingress);
     }
+
     under_load(args, rows)
 }
