@@ -68,20 +68,26 @@ pub async fn run_with(
     // Start watching before the first read, so that no change is missed.
     let mut watcher = FileWatcher::default();
     watcher.next(|| file_watch::versions(options.placements.clone())).await;
-    let load_initial = |path: &Path| initial_placements(path, &options);
-    let placements = options.placements.as_deref().map(load_initial).transpose()?;
+    let placements = match &options.placements {
+        Some(path) => Some(initial_placements(path, &options)?),
+        None => None,
+    };
+
     let _lock = create_dirs(&options)?;
     let (children, previous) = ChildRegistry::open(&options.run_dir, &options.children)
         .context("failed to read the previous agent's state")?;
-    let placed_ips = placements.iter().flatten().map(|placement| placement.endpoint.ip);
     let supervisors: SupervisorState =
         RecordStore::open(&options.run_dir.join("state/supervisors"), options.children.keep)?;
+
+    let placed_ips = placements.iter().flatten().map(|placement| placement.endpoint.ip);
     let networks = supervisors::adoptable_networks(&supervisors.1, options.switch.dedicated_ip);
     let retained_ips = placed_ips.chain(pods::adoptable_addresses(&previous)).chain(networks).collect();
-    let flows =
-        FlowManager::open(&options.switch, options.supervisor_netns.as_deref(), &retained_ips).await?.map(Arc::new);
+    let flows = FlowManager::open(&options.switch, options.supervisor_netns.as_deref(), &retained_ips).await?;
+    let flows = flows.map(Arc::new);
+
     let node = Arc::new(build_node(&options, children, supervisors, flows)?);
     let previous = node.adopt_all(previous).await;
+
     let result = serve(&options, node, previous, placements, watcher, source).await;
     clean_up(&options);
     result
@@ -106,11 +112,14 @@ async fn serve(
     let own_uid = nix::unistd::geteuid().as_raw();
     let mut uids = options.supervisor_uid.clone();
     uids.push(own_uid);
+
     let listener = sockets::listen(&options.control_socket, 0o660, options.supervisor_gid)?;
     let admin_listener = sockets::listen(&options.run_dir.join(admin::SOCKET_NAME), 0o600, None)?;
     let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+
     node.supervisors.start_shared();
     node.supervisors.stop_orphans().await;
+
     let agent = Arc::new(Agent::new(Arc::clone(&node)));
     agent.pods().resume(previous);
 
@@ -124,8 +133,11 @@ async fn serve(
     let mut servers = serve_dedicated(options, &node.table)?;
     servers.spawn(server::serve(listener, uids, Arc::clone(&node.table)));
     let mut background = spawn_background_tasks(&agent, Arc::clone(&node), options, watcher);
-    background.extend(replicas.map(ReplicaSource::run));
+    if let Some(replicas) = replicas {
+        background.spawn(replicas.run());
+    }
     let admin_server = tokio::spawn(admin::server::serve(admin_listener, Arc::clone(&agent)));
+
     tracing::info!(socket = %options.control_socket.display(), "ready for supervisor connections");
     watchdog::notify_ready();
 
@@ -168,7 +180,10 @@ fn spawn_background_tasks(
     options: &RunOptions,
     watcher: FileWatcher,
 ) -> JoinSet<Infallible> {
-    let mut tasks: JoinSet<Infallible> = node.flows.iter().map(|flows| Arc::clone(flows).reconcile_forever()).collect();
+    let mut tasks = JoinSet::new();
+    if let Some(flows) = &node.flows {
+        tasks.spawn(Arc::clone(flows).reconcile_forever());
+    }
     tasks.spawn(capability::monitor(node, agent.missing_capabilities().clone()));
 
     if let (Some(socket), Some(name)) = (options.controller_options.controller.clone(), options.node.clone()) {
@@ -224,31 +239,39 @@ fn build_node(
     flows: Option<Arc<FlowManager>>,
 ) -> anyhow::Result<Node> {
     // If guests survive a restart, keep the syscall supervisor's existing state so that it never sees them disappear.
-    let open = if options.children.keep { SyscallIntegration::open } else { SyscallIntegration::new };
-    let syscalls = options.syscalls.as_deref().map(|config| open(config, options.syscalls_optional));
-    let syscalls = syscalls.transpose()?;
+    let syscalls = match &options.syscalls {
+        Some(config) if options.children.keep => Some(SyscallIntegration::open(config, options.syscalls_optional)?),
+        Some(config) => Some(SyscallIntegration::new(config, options.syscalls_optional)?),
+        None => None,
+    };
+
     let table = Arc::new(EndpointTable::new(now_ms()));
     let self_exe = std::env::current_exe().context("failed to locate the agent executable")?;
     let bin_dir = options.guest_bin_dir.clone().unwrap_or_else(|| self_exe.with_file_name(""));
     let process = ProcessGuests { self_exe, bin_dir, hide: options.hidden_dirs() };
-    let open_images =
-        |dir| ImageHost::open(dir, &options.images, GuestRuntime::Process(process.clone()), options.private_dirs());
+
+    let supervisors = build_supervisors(options, supervisors, &table, flows.as_ref())?;
+    let guests = build_guests(options, process.clone())?;
+    let images = match &options.images.state_dir {
+        Some(dir) => {
+            Some(ImageHost::open(dir, &options.images, GuestRuntime::Process(process), options.private_dirs())?)
+        }
+        None => None,
+    };
+
+    let routes = build_routes(options);
+    let cooldown = Duration::from_millis(options.ip_cooldown_ms);
+    let ipam =
+        Ipam::open(cooldown, &options.run_dir.join("state/addresses")).context("failed to read IP cooldown state")?;
 
     Ok(Node {
-        supervisors: build_supervisors(options, supervisors, &table, flows.as_ref())?,
+        supervisors,
         table,
-        guests: build_guests(options, process.clone())?,
-        images: options.images.state_dir.as_deref().map(open_images).transpose()?,
-        routes: match options
-            .routes
-            .map_or_else(|| options.supervisors.has_external_routes(), |mode| mode == RouteMode::External)
-        {
-            true => Routes::External(options.supervisor_netns.clone()),
-            false => Routes::Managed,
-        },
+        guests,
+        images,
+        routes,
         flows,
-        ipam: Ipam::open(Duration::from_millis(options.ip_cooldown_ms), &options.run_dir.join("state/addresses"))
-            .context("failed to read IP cooldown state")?,
+        ipam,
         history: History::default(),
         ports: LinkPorts {
             host: options.host_port.clone(),
@@ -268,6 +291,14 @@ fn build_node(
     })
 }
 
+fn build_routes(options: &RunOptions) -> Routes {
+    let is_external = match options.routes {
+        Some(mode) => mode == RouteMode::External,
+        None => options.supervisors.has_external_routes(),
+    };
+    if is_external { Routes::External(options.supervisor_netns.clone()) } else { Routes::Managed }
+}
+
 fn build_supervisors(
     options: &RunOptions,
     (records, previous): SupervisorState,
@@ -275,10 +306,10 @@ fn build_supervisors(
     flows: Option<&Arc<FlowManager>>,
 ) -> anyhow::Result<Supervisors> {
     let config = &options.supervisors;
-    let dedicated =
-        config.dedicated_config.clone().zip(config.dedicated_dir.clone()).map(|(template, dir)| DedicatedSupervisors {
-            template,
-            dir,
+    let dedicated = match (&config.dedicated_config, &config.dedicated_dir) {
+        (Some(template), Some(dir)) => Some(DedicatedSupervisors {
+            template: template.clone(),
+            dir: dir.clone(),
             users: config.dedicated_users,
             first_port: config.dedicated_port,
             switch: flows.cloned().zip(options.switch.dedicated_ip),
@@ -287,7 +318,9 @@ fn build_supervisors(
             table: Arc::clone(table),
             state: Mutex::default(),
             lifecycle_lock: tokio::sync::RwLock::default(),
-        });
+        }),
+        _ => None,
+    };
 
     let launcher = SupervisorLauncher {
         self_exe: std::env::current_exe().context("failed to locate the agent executable")?,
@@ -309,35 +342,34 @@ fn build_guests(options: &RunOptions, process: ProcessGuests) -> anyhow::Result<
         GuestKind::None => GuestRuntime::None,
         GuestKind::Kata => GuestRuntime::Kata(options.kata.build(process)?),
         GuestKind::Process => {
-            let bin_dir = &process.bin_dir;
-            let shim = options.syscalls.is_some().then_some("nova-shim");
-            for program in ["nova-init", "nova-relay"].into_iter().chain(shim) {
-                if !bin_dir.join(program).exists() {
-                    bail!(
-                        "{} is missing: build the guest programs, or set --guest-bin-dir",
-                        bin_dir.join(program).display()
-                    );
-                }
+            require_guest_program(&process.bin_dir, "nova-init")?;
+            require_guest_program(&process.bin_dir, "nova-relay")?;
+            if options.syscalls.is_some() {
+                require_guest_program(&process.bin_dir, "nova-shim")?;
             }
-
             GuestRuntime::Process(process)
         }
         GuestKind::Microvm => {
             let image = options.microvm.image(process.bin_dir)?;
             let backend = options.microvm.backend(process.self_exe)?;
             let runs_images = options.images.state_dir.is_some();
-            GuestRuntime::Microvm(Box::new(Microvm::prepare(backend, image, &options.run_dir, runs_images)?))
+            let microvm = Microvm::prepare(backend, image, &options.run_dir, runs_images)?;
+            GuestRuntime::Microvm(Box::new(microvm))
         }
     })
+}
+
+fn require_guest_program(bin_dir: &Path, name: &str) -> anyhow::Result<()> {
+    let path = bin_dir.join(name);
+    if !path.exists() {
+        bail!("{} is missing: build the guest programs, or set --guest-bin-dir", path.display());
+    }
+    Ok(())
 }
 
 /// Creates the run directory and guest root, and locks the run directory. The lock is released when the process exits.
 fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     let run = &options.run_dir;
-    let create = |path: &Path, mode, uid, gid| {
-        dirs::create(path, mode, uid, gid).with_context(|| format!("failed to create {}", path.display()))
-    };
-
     if fs::metadata(run).is_ok_and(|meta| meta.uid() != nix::unistd::geteuid().as_raw()) {
         bail!("{} is owned by another user: set --run-dir to a directory that you own", run.display());
     }
@@ -345,7 +377,7 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     // VMMs running as their own users must traverse it to reach their files. Everything else in it is inaccessible to
     // them.
     let mode = if options.children.vmm_users.is_some() { 0o711 } else { 0o700 };
-    create(run, mode, None, None)?;
+    create_dir(run, mode, None, None)?;
 
     let lock = fs::File::create(run.join("lock")).context("failed to create the lock file")?;
     if lock.try_lock().is_err() {
@@ -357,7 +389,8 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     let has_other_users = !options.dedicated.is_empty()
         || options.supervisors.dedicated_users.is_some()
         || options.children.vmm_users.is_some();
-    create(&options.guest_root, if has_other_users { 0o751 } else { 0o750 }, None, options.supervisor_gid)?;
+    let guest_root_mode = if has_other_users { 0o751 } else { 0o750 };
+    create_dir(&options.guest_root, guest_root_mode, None, options.supervisor_gid)?;
 
     if let [uid] = options.supervisor_uid[..]
         && nix::unistd::geteuid().is_root()
@@ -365,7 +398,7 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
         // The default `[node] run_dir`, which supervisors that start unprivileged cannot create in the guest root.
         let path = options.guest_root.join(".supervisor");
         if !path.exists() {
-            create(&path, 0o700, Some(uid), None)?;
+            create_dir(&path, 0o700, Some(uid), None)?;
         }
     }
 
@@ -374,9 +407,13 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
         // Remove leftovers from an agent that was killed.
         let _ = fs::remove_dir_all(&pods);
     }
+    create_dir(&pods, mode, None, None)?;
 
-    create(&pods, mode, None, None)?;
     Ok(lock)
+}
+
+fn create_dir(path: &Path, mode: u32, uid: Option<u32>, gid: Option<u32>) -> anyhow::Result<()> {
+    dirs::create(path, mode, uid, gid).with_context(|| format!("failed to create {}", path.display()))
 }
 
 /// Removes this run's sockets and temporary files. Keeps pod logs for debugging, and the state that the next agent

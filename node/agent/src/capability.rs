@@ -42,7 +42,8 @@ pub(crate) async fn monitor(node: Arc<Node>, missing: watch::Sender<Vec<MissingC
         missing.send_if_modified(|previous| {
             let changed = *previous != current;
             if changed {
-                tracing::info!(missing = ?current.iter().map(|capability| &capability.message).collect::<Vec<_>>(), "node capabilities changed");
+                let messages: Vec<_> = current.iter().map(|capability| &capability.message).collect();
+                tracing::info!(missing = ?messages, "node capabilities changed");
                 *previous = current;
             }
             changed

@@ -58,7 +58,10 @@ impl SocketStatus {
     /// Returns a human-readable explanation if the request was rejected.
     pub(crate) fn rejection_message(&self) -> Option<String> {
         let Self { requested, path, reason, remedy, .. } = self;
-        path.is_none().then(|| format!("not delivering to socket {requested}: {reason}; {remedy}"))
+        if path.is_some() {
+            return None;
+        }
+        Some(format!("not delivering to socket {requested}: {reason}; {remedy}"))
     }
 }
 
@@ -105,9 +108,12 @@ impl SocketDelivery {
     /// Returns the number of pods rejected so far for each reason, including zeros.
     pub(crate) fn rejection_counts(&self) -> BTreeMap<String, u64> {
         let rejections = lock(&self.rejections);
-        let count =
-            |reason: UdsRejectReason| (reason.to_string(), rejections.counts.get(&reason).copied().unwrap_or(0));
-        UdsRejectReason::ALL.into_iter().map(count).collect()
+        let mut counts = BTreeMap::new();
+        for reason in UdsRejectReason::ALL {
+            let count = rejections.counts.get(&reason).copied().unwrap_or(0);
+            counts.insert(reason.to_string(), count);
+        }
+        counts
     }
 }
 

@@ -89,7 +89,6 @@ impl History {
         if events.len() == MAX_EVENTS {
             events.pop_front();
         }
-
         events.push_back(event);
     }
 
@@ -101,5 +100,6 @@ impl History {
 
 /// Returns the current Unix time in milliseconds.
 pub fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }

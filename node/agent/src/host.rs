@@ -11,11 +11,13 @@ pub fn find_in(dirs: impl IntoIterator<Item = PathBuf>, program: &str) -> Option
 /// Returns the cloud kernel with the highest version in `dir`.
 pub fn newest_kernel(dir: &Path) -> Option<PathBuf> {
     let names = fs::read_dir(dir).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    let version = |name: &String| -> Vec<u32> {
-        name.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect()
-    };
-    let newest = names.filter(|name| name.starts_with("vmlinuz-") && name.contains("-cloud-")).max_by_key(version)?;
+    let kernels = names.filter(|name| name.starts_with("vmlinuz-") && name.contains("-cloud-"));
+    let newest = kernels.max_by_key(|name| version_numbers(name))?;
     Some(dir.join(newest))
+}
+
+fn version_numbers(name: &str) -> Vec<u32> {
+    name.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect()
 }
 
 /// Returns whether this process is in a user namespace that maps only some IDs, whose root is not the host's.
@@ -30,8 +32,12 @@ pub fn start_time(pid: u32) -> Option<String> {
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
 
     // Fields 3 (state) and 22 (starttime) in proc(5). Zombies do not count as running.
-    let state = fields.next().filter(|state| !matches!(*state, "Z" | "X"));
-    let ticks = state.and_then(|_| fields.nth(18))?;
+    let state = fields.next()?;
+    if matches!(state, "Z" | "X") {
+        return None;
+    }
+    let ticks = fields.nth(18)?;
+
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(format!("{} {ticks}", boot.trim()))
 }

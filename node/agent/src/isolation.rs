@@ -22,9 +22,14 @@ pub(crate) enum IsolationError {
 /// Rejects UID ranges that overlap each other or a supervisor's ID, and dedicated supervisors that are attached to the
 /// switch without their own addresses.
 pub(crate) fn check(options: &RunOptions) -> Result<(), IsolationError> {
-    let ranges =
-        [("--vmm-users", options.children.vmm_users), ("--dedicated-users", options.supervisors.dedicated_users)];
-    let ranges: Vec<(&str, IdRange)> = ranges.into_iter().filter_map(|(name, range)| Some((name, range?))).collect();
+    let mut ranges: Vec<(&str, IdRange)> = Vec::new();
+    if let Some(range) = options.children.vmm_users {
+        ranges.push(("--vmm-users", range));
+    }
+    if let Some(range) = options.supervisors.dedicated_users {
+        ranges.push(("--dedicated-users", range));
+    }
+
     if let [(_, first), (_, second)] = ranges[..]
         && first.overlaps(&second)
     {

@@ -22,7 +22,9 @@ pub fn load(path: &Path, node: Option<&str>, trust_domain: Option<&str>) -> Resu
         let error = InvalidFieldError::new("", format!("failed to read: {error}"), "pass a readable placements file");
         Report { problems: vec![diagnostic(&file, Position::default(), String::new(), error)] }
     })?;
-    parse(&file, decode_utf8(&file, &bytes)?, node, trust_domain)
+
+    let text = decode_utf8(&file, &bytes)?;
+    parse(&file, text, node, trust_domain)
 }
 
 /// Like [`load`], but parses `text`.
@@ -41,7 +43,8 @@ pub fn parse(file: &str, text: &str, node: Option<&str>, trust_domain: Option<&s
         }
     }
 
-    report.into_result().map(|()| placements)
+    report.into_result()?;
+    Ok(placements)
 }
 
 /// Prints the file's diagnostics to stderr.

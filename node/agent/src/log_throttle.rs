@@ -18,7 +18,8 @@ pub(crate) struct LogThrottle(Mutex<Option<Instant>>);
 impl LogThrottle {
     /// Returns whether a rejection should be logged now.
     pub(crate) fn should_log(&self) -> bool {
-        let (mut last, now) = (lock(&self.0), Instant::now());
+        let mut last = lock(&self.0);
+        let now = Instant::now();
         let should_log = last.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL);
         if should_log {
             *last = Some(now);

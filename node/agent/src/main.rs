@@ -20,11 +20,14 @@ use nova_daemon::terminal::print;
 static ALLOCATOR: AccountingAllocator = AccountingAllocator;
 
 fn main() -> ExitCode {
-    dispatch(Cli::parse().command).unwrap_or_else(|error| {
-        // stderr may be a closed pipe.
-        let _ = writeln!(stderr(), "nova-agent: {error:#}");
-        ExitCode::FAILURE
-    })
+    match dispatch(Cli::parse().command) {
+        Ok(code) => code,
+        Err(error) => {
+            // stderr may be a closed pipe.
+            let _ = writeln!(stderr(), "nova-agent: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
 fn dispatch(command: Command) -> anyhow::Result<ExitCode> {

@@ -59,7 +59,8 @@ impl Placement {
     /// # Errors
     /// Returns the errors in `spec`, each with its field and remedy.
     pub fn new(validator: &mut Validator, spec: PodSpec) -> Result<Self, SpecError> {
-        Ok(validator.validate(spec)?.try_into()?)
+        let row = validator.validate(spec)?;
+        Ok(row.try_into()?)
     }
 
     /// Returns the pod UID, which is also the name of its directory under the guest root.
@@ -107,6 +108,7 @@ impl Placement {
             PortTarget::Socket(file) if self.is_container() => Some(file),
             _ => None,
         })?;
+
         let volumes = &self.socket.volumes;
         let volume = volumes.iter().find(|volume| volume.is_csi).or(volumes.first());
         Some(format!("{}/{file}", volume.map_or("uds", |volume| volume.name.as_str())))
@@ -143,12 +145,19 @@ impl Placement {
         // A new generation closes connections to the old socket. Only containers have a host socket, regardless of
         // policy.
         let request = self.requested_socket().map(|(_, request)| request);
-        let socket = self.is_container().then_some((request, &self.socket.volumes));
+        let socket = if self.is_container() { Some((request, &self.socket.volumes)) } else { None };
+
         let mut targets = self.ingress_targets();
-        targets.retain(|target| !self.accepts_any_port() || !matches!(target, PortTarget::Tcp(_)));
+        if self.accepts_any_port() {
+            targets.retain(|target| !matches!(target, PortTarget::Tcp(_)));
+        }
         let link = (self.dedicated, &self.socket_file, self.half_close, socket, targets, &self.sandbox);
+
         let mut guest = Launch { restart: RestartPolicy::No, ..self.guest.clone() };
-        guest.image.iter_mut().for_each(|image| image.attach = false);
+        if let Some(image) = &mut guest.image {
+            image.attach = false;
+        }
+
         (&workload.id, &workload.tenant, ip, image, dependencies, guest, link)
     }
 }
@@ -202,8 +211,12 @@ impl TryFrom<StoredPlacement> for Placement {
 
     fn try_from(stored: StoredPlacement) -> Result<Self, SpecError> {
         let mut validator = Validator::new(&stored.trust_domain);
-        stored.socket_policy.map_or(Ok(()), |policy| validator.add_policy(policy))?;
-        Ok(Self { sandbox: stored.sandbox, ..Self::new(&mut validator, stored.pod)? })
+        if let Some(policy) = stored.socket_policy {
+            validator.add_policy(policy)?;
+        }
+
+        let placement = Self::new(&mut validator, stored.pod)?;
+        Ok(Self { sandbox: stored.sandbox, ..placement })
     }
 }
 

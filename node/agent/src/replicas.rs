@@ -27,8 +27,9 @@ impl ReplicaSource {
     ///
     /// Returns `None` if there is no table, or no node name to tell other nodes' rows apart.
     pub(crate) async fn open(options: &RunOptions, table: &Arc<EndpointTable>) -> anyhow::Result<Option<Self>> {
-        let path = options.workloads.clone().or_else(|| options.placements.clone());
-        let Some((path, node)) = path.zip(options.node.clone()) else { return Ok(None) };
+        let Some(path) = options.workloads.clone().or_else(|| options.placements.clone()) else { return Ok(None) };
+        let Some(node) = options.node.clone() else { return Ok(None) };
+
         let trust_domain = options.supervisors.trust_domain.as_deref().unwrap_or(DEV_TRUST_DOMAIN).to_owned();
         let mut source = Self { path, node, trust_domain, table: Arc::clone(table), watcher: FileWatcher::default() };
         source.publish_next().await.context("failed to load the workload table")?;
@@ -49,7 +50,8 @@ impl ReplicaSource {
         let bytes = file_watch::read(&self.path, MAX_FILE_BYTES as u64)?;
 
         let file = self.path.display().to_string();
-        let (rows, report) = nova_model::parse_all(&file, decode_utf8(&file, &bytes)?, &self.trust_domain);
+        let text = decode_utf8(&file, &bytes)?;
+        let (rows, report) = nova_model::parse_all(&file, text, &self.trust_domain);
         if let Some(first) = report.problems.first() {
             anyhow::ensure!(!rows.endpoints.is_empty(), "{report}");
             tracing::warn!(count = report.problems.len(), %first, "skipped invalid rows of the workload table");

@@ -36,7 +36,8 @@ pub enum SandboxKind {
 impl Sandbox {
     /// Describes the sandbox whose main process is `pid`. Returns `None` if that process has exited.
     pub fn new(id: String, kind: SandboxKind, pid: u32) -> Option<Self> {
-        Some(Self { id, kind, process: ProcessRecord::from_pid("sandbox", pid, PathBuf::new())? })
+        let process = ProcessRecord::from_pid("sandbox", pid, PathBuf::new())?;
+        Some(Self { id, kind, process })
     }
 
     pub fn is_running(&self) -> bool {

@@ -94,9 +94,9 @@ async fn run_session(
     update_tx: &mpsc::Sender<Result<EndpointUpdate, Status>>,
 ) -> Result<(), Status> {
     let mut hello = read_hello(&mut acks).await?;
+
     // The socket determines which workload a supervisor serves. Its hello is not trusted.
-    let names = hello.dedicated_workload.parse::<WorkloadRef>().ok().zip(dedicated.parse().ok());
-    if hello.dedicated_workload != *dedicated && !names.is_some_and(|(claimed, served)| claimed.overlaps(&served)) {
+    if !may_be_same_workload(&hello.dedicated_workload, dedicated) {
         if log_throttle.should_log() {
             let requested = truncate_for_log(&hello.dedicated_workload);
             tracing::warn!(requested, served = dedicated, "rejected a supervisor on another workload's socket");
@@ -117,6 +117,17 @@ async fn run_session(
     table.leave(id);
     tracing::info!("supervisor disconnected");
     result
+}
+
+/// Returns whether the workload that a supervisor claims matches the one that its socket serves.
+fn may_be_same_workload(claimed: &str, served: &str) -> bool {
+    if claimed == served {
+        return true;
+    }
+
+    let Ok(claimed) = claimed.parse::<WorkloadRef>() else { return false };
+    let Ok(served) = served.parse::<WorkloadRef>() else { return false };
+    claimed.overlaps(&served)
 }
 
 async fn pump(

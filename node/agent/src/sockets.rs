@@ -36,9 +36,9 @@ pub enum SocketError {
 pub fn listen(path: &Path, mode: u32, gid: Option<u32>) -> Result<UnixListener, SocketError> {
     check_dir(parent_dir(path), |meta| meta.mode() & 0o002 == 0)?;
     remove_stale(path)?;
+
     let listener = UnixListener::bind(path).map_err(io_error("listen on", path))?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(io_error("set the mode of", path))?;
-
     if let Some(gid) = gid {
         std::os::unix::fs::chown(path, None, Some(gid)).map_err(io_error("set the group of", path))?;
     }

@@ -22,12 +22,13 @@ pub enum ClientError {
 pub fn send_request(run_dir: &Path, request: &AdminRequest) -> Result<AdminResponse, ClientError> {
     let path = run_dir.join(SOCKET_NAME);
     let mut stream = UnixStream::connect(&path).map_err(|source| ClientError::NotRunning { path, source })?;
+
     let mut text = serde_json::to_string(request).map_err(|error| ClientError::Disconnected(error.into()))?;
     text.push('\n');
     stream.write_all(text.as_bytes()).map_err(ClientError::Disconnected)?;
+
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).map_err(ClientError::Disconnected)?;
-
     let response: AdminResponse =
         serde_json::from_str(&line).map_err(|error| ClientError::Disconnected(error.into()))?;
     match response.error {

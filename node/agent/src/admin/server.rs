@@ -43,7 +43,6 @@ async fn handle_connection(stream: UnixStream, agent: &Agent) {
 
         let mut text = serde_json::to_string(&response).unwrap_or_default();
         text.push('\n');
-
         if write.write_all(text.as_bytes()).await.is_err() {
             return;
         }
@@ -137,9 +136,12 @@ fn all_in_phase(pods: &[PodStatus], phase: Phase, pod_uid: Option<&str>) -> bool
 }
 
 fn timeout_message(status: &NodeStatus, pod_uid: Option<&str>) -> String {
-    if let Some(uid) = pod_uid.filter(|uid| status.pods.iter().all(|pod| pod.status.pod_uid != *uid)) {
+    if let Some(uid) = pod_uid
+        && status.pods.iter().all(|pod| pod.status.pod_uid != uid)
+    {
         return format!("timed out: no pod {uid} on this node; set --pod to a pod that `nova-agent status` lists");
     }
+
     let pods = status.pods.iter().map(|pod| format!("{} is {:?}", pod.status.pod_uid, pod.status.phase).to_lowercase());
     format!("timed out: {}; see `nova-agent status` for details", pods.collect::<Vec<_>>().join(", "))
 }

@@ -43,6 +43,7 @@ impl CidAllocator {
 
         let cid = GUEST_CIDS.next_free(Some(last), |cid| state.by_pod.values().any(|taken| *taken == cid));
         let cid = cid.ok_or(CidError::Exhausted)?;
+
         state.by_pod.insert(pod_uid.to_owned(), cid);
         state.last = Some(cid);
         Ok(cid)

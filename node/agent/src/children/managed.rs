@@ -45,9 +45,10 @@ impl ManagedProcess {
     ) -> io::Result<Self> {
         let out = std::fs::OpenOptions::new().create(true).append(true).open(log)?;
         let (mut release_tx, release_rx) = UnixStream::pair()?;
+        let stdin = if launch.is_detached() { Stdio::from(OwnedFd::from(release_rx)) } else { Stdio::null() };
         let child = Command::new(self_exe)
             .args(launch.to_args())
-            .stdin(if launch.is_detached() { Stdio::from(OwnedFd::from(release_rx)) } else { Stdio::null() })
+            .stdin(stdin)
             .stdout(out.try_clone()?)
             .stderr(out)
             .kill_on_drop(!launch.is_detached())
@@ -175,7 +176,10 @@ async fn monitor_pidfd(process: AsyncFd<OwnedFd>, stop: oneshot::Receiver<()>, g
 }
 
 fn describe(status: io::Result<std::process::ExitStatus>) -> String {
-    status.map_or_else(|error| error.to_string(), |status| status.to_string())
+    match status {
+        Ok(status) => status.to_string(),
+        Err(error) => error.to_string(),
+    }
 }
 
 #[cfg(test)]

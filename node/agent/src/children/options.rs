@@ -38,8 +38,10 @@ impl IdRange {
 
     /// Returns the first free ID after `last_allocated`, wrapping around, so that IDs are reused as late as possible.
     pub(crate) fn next_free(&self, last_allocated: Option<u32>, is_taken: impl Fn(u32) -> bool) -> Option<u32> {
-        let start =
-            last_allocated.filter(|last| self.contains(*last) && *last < self.last).map_or(self.first, |last| last + 1);
+        let start = match last_allocated {
+            Some(last) if self.contains(last) && last < self.last => last + 1,
+            _ => self.first,
+        };
         (start..=self.last).chain(self.first..start).find(|id| !is_taken(*id))
     }
 }
@@ -53,9 +55,13 @@ impl FromStr for IdRange {
     type Err = ParseIdRangeError;
 
     fn from_str(text: &str) -> Result<Self, ParseIdRangeError> {
-        let parsed = text.split_once('-').and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
-        let (first, last) =
-            parsed.filter(|(first, last)| 0 < *first && first <= last && *last < u32::MAX).ok_or(ParseIdRangeError)?;
+        let (first, last) = text.split_once('-').ok_or(ParseIdRangeError)?;
+        let first: u32 = first.parse().map_err(|_| ParseIdRangeError)?;
+        let last: u32 = last.parse().map_err(|_| ParseIdRangeError)?;
+
+        if first == 0 || first > last || last == u32::MAX {
+            return Err(ParseIdRangeError);
+        }
         Ok(Self { first, last })
     }
 }

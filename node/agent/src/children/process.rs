@@ -1,8 +1,8 @@
 //! A persistent process identity, which lets an agent find a process that is not its child.
 
-use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use nova_daemon::sys::register;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -38,8 +38,11 @@ impl ProcessRecord {
     pub(super) fn open_pidfd(&self) -> Option<AsyncFd<OwnedFd>> {
         let pid = Pid::from_raw(i32::try_from(self.pid).ok()?)?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
+
         // Verify after opening: if the PID still belongs to this process, it did when the pidfd was created.
-        self.is_running().then_some(())?;
+        if !self.is_running() {
+            return None;
+        }
         register(pidfd).ok()
     }
 }
@@ -61,10 +64,15 @@ impl ProcessMarkers {
     pub(super) fn create(&self, process: &ProcessRecord) -> PathBuf {
         let ProcessRecord { name, pid, started, .. } = process;
         let marker = self.0.join(format!("{name} {pid} {started}"));
-        if let Err(error) = fs::create_dir_all(&self.0).and_then(|()| fs::write(&marker, "")) {
+        if let Err(error) = self.write(&marker) {
             tracing::warn!(%error, "failed to write {}: fix this before restarting the agent", marker.display());
         }
         marker
+    }
+
+    fn write(&self, marker: &Path) -> io::Result<()> {
+        fs::create_dir_all(&self.0)?;
+        fs::write(marker, "")
     }
 }
 

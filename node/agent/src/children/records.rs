@@ -39,6 +39,7 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
         if !keep {
             return Ok((Self { dir: None, records: Mutex::default() }, previous));
         }
+
         fs::create_dir_all(dir)?;
         fs::set_permissions(dir, fs::Permissions::from_mode(0o700))?;
         Ok((Self { dir: Some(dir.to_owned()), records: Mutex::new(previous.clone()) }, previous))

@@ -16,8 +16,11 @@ impl ProcessMarkers {
     /// Stops all marked processes that are not in `known`. These exist when a previous agent's record was corrupted or
     /// never written.
     pub(crate) async fn stop_strays(&self, known: &[ProcessRecord]) {
+        let Ok(entries) = fs::read_dir(&self.0) else { return };
+
         let mut strays = Vec::new();
-        for marker in fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        for entry in entries.flatten() {
+            let marker = entry.path();
             let process = parse_marker(&marker).filter(ProcessRecord::is_running);
             let is_known = process.as_ref().is_some_and(|process| known.iter().any(|known| is_same(known, process)));
             if !is_known {
@@ -30,7 +33,9 @@ impl ProcessMarkers {
 }
 
 async fn stop_stray(process: Option<ProcessRecord>, marker: PathBuf) {
-    if let Some(mut managed) = process.and_then(|process| ManagedProcess::adopt(&process, GRACE_PERIOD)) {
+    if let Some(process) = process
+        && let Some(mut managed) = ManagedProcess::adopt(&process, GRACE_PERIOD)
+    {
         tracing::warn!(pid = managed.pid(), "stopping stray {} process that has no readable record", managed.name());
         managed.stop().await;
     }
@@ -38,7 +43,7 @@ async fn stop_stray(process: Option<ProcessRecord>, marker: PathBuf) {
 }
 
 fn is_same(a: &ProcessRecord, b: &ProcessRecord) -> bool {
-    (a.pid, &a.started) == (b.pid, &b.started)
+    a.pid == b.pid && a.started == b.started
 }
 
 #[cfg(test)]

@@ -63,6 +63,7 @@ impl UidAllocator {
 
         let user = range.next_free(state.last, |user| state.by_pod.values().any(|taken| *taken == user));
         let user = user.ok_or(UidError::Exhausted)?;
+
         state.by_pod.insert(pod_uid.to_owned(), user);
         state.last = Some(user);
         Ok(Some(user))

@@ -110,12 +110,14 @@ impl VmOptions {
 
         let kernel = self.kernel()?;
         let name = kernel.file_name().unwrap_or_default().to_string_lossy();
-        match name.strip_prefix("vmlinuz-") {
-            Some(version) => {
-                let beside = kernel.ancestors().nth(2).map(|root| root.join("lib/modules").join(version));
-                Ok(beside.filter(|dir| dir.is_dir()).unwrap_or_else(|| Path::new("/lib/modules").join(version)))
-            }
-            None => bail!("failed to determine the version of {}: set --modules", kernel.display()),
+        let Some(version) = name.strip_prefix("vmlinuz-") else {
+            bail!("failed to determine the version of {}: set --modules", kernel.display());
+        };
+
+        let beside = kernel.ancestors().nth(2).map(|root| root.join("lib/modules").join(version));
+        match beside {
+            Some(dir) if dir.is_dir() => Ok(dir),
+            _ => Ok(Path::new("/lib/modules").join(version)),
         }
     }
 

@@ -268,14 +268,14 @@ impl RunOptions {
     pub fn parse_embedded(args: &[&str]) -> Result<Self, clap::Error> {
         let command = Self::augment_args(clap::Command::new("run").no_binary_name(true));
         let command = command.mut_arg("placements", |arg| arg.required_unless_present(Resettable::Reset));
-        Self::from_arg_matches(&command.try_get_matches_from(args)?)
+        let matches = command.try_get_matches_from(args)?;
+        Self::from_arg_matches(&matches)
     }
 
     /// Makes all paths absolute, since guests and helpers run in other working directories.
     pub(crate) fn make_absolute(&mut self) -> std::io::Result<()> {
         let paths = [&mut self.control_socket, &mut self.guest_root, &mut self.run_dir];
         let optional = [&mut self.placements, &mut self.guest_bin_dir, &mut self.syscalls, &mut self.uds_root];
-
         let images = [&mut self.images.state_dir, &mut self.images.crun, &mut self.images.virtiofsd];
         let lists = self.hide.iter_mut().chain(&mut self.images.protect).chain(&mut self.workloads);
         for path in paths.into_iter().chain(optional.into_iter().chain(images).flatten()).chain(lists) {

@@ -22,8 +22,17 @@ pub(super) fn violation(slot: u32, op: &Op) -> Option<String> {
         Op::Upsert(_) | Op::Remove(_) => return None,
     };
 
-    let mut names = entries.iter().map(|entry| &entry.workload).chain(removed);
-    let mut addresses = entries.iter().flat_map(|entry| &entry.addresses);
-    let invalid_name = names.find_map(|name| Some(name.parse::<WorkloadKey>().err()?.to_string()));
-    invalid_name.or_else(|| addresses.find_map(|text| Some(nova_model::parse_pod_ip(text).err()?.to_string())))
+    for name in entries.iter().map(|entry| &entry.workload).chain(removed) {
+        if let Err(error) = name.parse::<WorkloadKey>() {
+            return Some(error.to_string());
+        }
+    }
+
+    for address in entries.iter().flat_map(|entry| &entry.addresses) {
+        if let Err(error) = nova_model::parse_pod_ip(address) {
+            return Some(error.to_string());
+        }
+    }
+
+    None
 }

@@ -154,16 +154,17 @@ impl RuleResults {
     }
 
     pub(super) fn verdicts(&self) -> Vec<Verdict> {
-        let verdict = |rule: Rule| {
-            let (title, remedy, trigger) = rule.text();
-            let (outcome, observed, remedy) = match self.0.get(&rule) {
-                None => (Outcome::NotExercised, String::new(), trigger),
-                Some(None) => (Outcome::Passed, String::new(), ""),
-                Some(Some(observed)) => (Outcome::Failed, observed.clone(), remedy),
-            };
-            Verdict { rule, title, outcome, observed, remedy }
+        Rule::VARIANTS.iter().map(|rule| self.verdict(*rule)).collect()
+    }
+
+    fn verdict(&self, rule: Rule) -> Verdict {
+        let (title, remedy, trigger) = rule.text();
+        let (outcome, observed, remedy) = match self.0.get(&rule) {
+            None => (Outcome::NotExercised, String::new(), trigger),
+            Some(None) => (Outcome::Passed, String::new(), ""),
+            Some(Some(observed)) => (Outcome::Failed, observed.clone(), remedy),
         };
-        Rule::VARIANTS.iter().copied().map(verdict).collect()
+        Verdict { rule, title, outcome, observed, remedy }
     }
 }
 

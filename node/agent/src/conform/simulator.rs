@@ -44,7 +44,8 @@ pub(super) struct Simulator<'a> {
     checker: Checker,
     steps: VecDeque<Step>,
     streams: BTreeMap<u32, SyncStream>,
-    events: (mpsc::Sender<StreamEvent>, mpsc::Receiver<StreamEvent>),
+    events_tx: mpsc::Sender<StreamEvent>,
+    events_rx: mpsc::Receiver<StreamEvent>,
     scheduled: Vec<ScheduledStatus>,
     opened: u64,
     start: Instant,
@@ -57,12 +58,14 @@ impl<'a> Simulator<'a> {
     pub(super) fn new(options: &'a ConformOptions) -> Self {
         let cooldown = Duration::from_millis(options.cooldown_ms);
         let now = Instant::now();
+        let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         Self {
             options,
             checker: Checker::new(Expectations { cooldown, dedicated: options.dedicated.clone() }),
             steps: scenario_steps(&options.scenario),
             streams: BTreeMap::new(),
-            events: mpsc::channel(EVENT_QUEUE_CAPACITY),
+            events_tx,
+            events_rx,
             scheduled: Vec::new(),
             opened: 0,
             start: now,
@@ -82,7 +85,7 @@ impl<'a> Simulator<'a> {
             tokio::select! {
                 // Process updates that have already arrived before sending the next status.
                 biased;
-                Some(event) = self.events.1.recv() => self.handle_event(event).await,
+                Some(event) = self.events_rx.recv() => self.handle_event(event).await,
                 () = sleep_until(next) => {
                     self.send_due_statuses().await;
                     self.advance().await;
@@ -104,7 +107,7 @@ impl<'a> Simulator<'a> {
 
     async fn connect(&mut self, slot: u32) -> anyhow::Result<()> {
         self.last_step = Instant::now();
-        let stream = SyncStream::open(self.options, slot, self.opened + 1, self.events.0.clone()).await?;
+        let stream = SyncStream::open(self.options, slot, self.opened + 1, self.events_tx.clone()).await?;
         self.opened += 1;
         self.checker.on_connect(slot);
         self.streams.insert(slot, stream);
@@ -147,16 +150,17 @@ impl<'a> Simulator<'a> {
         let options = self.options;
         let delta = self.checker.on_update(self.start.elapsed(), slot, update);
         let removals = delta.removed.iter().map(|key| vec![responses::for_removal(key)]);
-
         let changes = delta.changed.iter().map(|endpoint| responses::for_endpoint(endpoint, &options.scenario));
+
         let now = Instant::now();
         for statuses in removals.chain(changes) {
             // The new statuses supersede any still scheduled for this pod.
             self.scheduled.retain(|entry| {
                 entry.slot != slot || statuses.iter().all(|(_, status)| status.pod_uid != entry.status.pod_uid)
             });
-            let schedule = |(delay, status)| ScheduledStatus { at: now + delay, slot, status };
-            self.scheduled.extend(statuses.into_iter().map(schedule));
+            for (delay, status) in statuses {
+                self.scheduled.push(ScheduledStatus { at: now + delay, slot, status });
+            }
         }
 
         if let Some(stream) = self.streams.get(&slot) {
@@ -203,11 +207,14 @@ impl<'a> Simulator<'a> {
 }
 
 fn scenario_steps(scenarios: &[Scenario]) -> VecDeque<Step> {
-    let steps_of = |scenario: &Scenario| match scenario {
-        Scenario::SecondSlot => vec![Step::Connect(1)],
-        Scenario::LostStream => vec![Step::Reconnect(0)],
-        Scenario::Restart => vec![Step::Disconnect(0), Step::Connect(0)],
-        Scenario::NoSvid | Scenario::NeverHealthy | Scenario::NeverDrained => Vec::new(),
-    };
-    scenarios.iter().flat_map(steps_of).collect()
+    let mut steps = VecDeque::new();
+    for scenario in scenarios {
+        match scenario {
+            Scenario::SecondSlot => steps.push_back(Step::Connect(1)),
+            Scenario::LostStream => steps.push_back(Step::Reconnect(0)),
+            Scenario::Restart => steps.extend([Step::Disconnect(0), Step::Connect(0)]),
+            Scenario::NoSvid | Scenario::NeverHealthy | Scenario::NeverDrained => {}
+        }
+    }
+    steps
 }

@@ -55,8 +55,8 @@ impl SyncStream {
         let remedy = "start it, and set --control-socket to its socket";
         let channel =
             channel.with_context(|| format!("failed to connect to the agent at {}: {remedy}", socket.display()))?;
-        let (acks, outgoing) = mpsc::channel(ACK_QUEUE_CAPACITY);
 
+        let (acks, outgoing) = mpsc::channel(ACK_QUEUE_CAPACITY);
         let hello = Hello {
             instance: format!("conform-{number}"),
             slot,
@@ -66,8 +66,8 @@ impl SyncStream {
             accepts_replicas: accepts_replicas(slot),
             accepts_services: false,
         };
-
         acks.send(SupervisorAck { kind: Some(Kind::Hello(hello)) }).await?;
+
         let reader = tokio::spawn(async move {
             let Err(status) = read_updates(channel, outgoing, slot, number, &events).await else { return };
             let _ = events.send(StreamEvent { slot, stream: number, result: Err(status) }).await;

@@ -36,8 +36,7 @@ pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
     record("bad_state", require(endpoint.state() != State::Unspecified, "state is not PENDING, READY or DRAINING"));
     let is_known = ["shared", "dedicated"].contains(&endpoint.isolation.as_str());
     record("unknown_isolation", require(is_known, "isolation is neither shared nor dedicated"));
-    let credentials = endpoint.credentials.iter().try_for_each(|name| check(nova_model::parse_credential_name(name)));
-    record("bad_credential", credentials);
+    record("bad_credential", check_credentials(&endpoint.credentials));
 
     for port in &endpoint.ports {
         record("bad_port", check_port(port));
@@ -89,6 +88,13 @@ fn check_addresses(endpoint: &Endpoint) -> anyhow::Result<()> {
 
 fn check_image(digest: &str) -> anyhow::Result<()> {
     if digest.is_empty() { Ok(()) } else { check(ImageDigest::new(digest)) }
+}
+
+fn check_credentials(names: &[String]) -> anyhow::Result<()> {
+    for name in names {
+        nova_model::parse_credential_name(name)?;
+    }
+    Ok(())
 }
 
 /// Checks a port's target. `socket` is the backend socket of an app on the node.

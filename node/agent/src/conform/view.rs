@@ -77,7 +77,7 @@ impl SlotView {
     }
 
     pub(super) fn live_slots(&self) -> Option<u32> {
-        self.revision.map(|_| self.live_slots)
+        if self.revision.is_some() { Some(self.live_slots) } else { None }
     }
 
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
@@ -139,7 +139,9 @@ impl SlotView {
             None => cx.results.record(Rule::ValidEndpoints, Some(format!("revision {revision} has no operation"))),
         }
 
-        (self.revision, self.epoch, self.live_slots) = (Some(*revision), (*epoch).max(self.epoch), live_slots);
+        self.revision = Some(*revision);
+        self.epoch = self.epoch.max(*epoch);
+        self.live_slots = live_slots;
         delta
     }
 
@@ -147,7 +149,7 @@ impl SlotView {
     fn apply_first_snapshot(&mut self, endpoints: &[Endpoint], is_same_table: bool, cx: &mut CheckContext<'_>) {
         let before = std::mem::take(&mut self.pods);
         for endpoint in endpoints {
-            if let Some(tracked) = before.get(&endpoint.pod_uid).filter(|_| is_same_table) {
+            if is_same_table && let Some(tracked) = before.get(&endpoint.pod_uid) {
                 cx.results.record(Rule::StableOnReconnect, reconnect_violation(&tracked.endpoint, endpoint));
             }
             self.endpoint(endpoint, true, cx, &mut EndpointDelta::default());
@@ -180,6 +182,7 @@ impl SlotView {
         let diagnostics = validate::diagnostics(endpoint);
         let violation = (!diagnostics.is_empty()).then(|| format!("{}: {diagnostics}", label(endpoint)));
         cx.results.record(Rule::ValidEndpoints, violation);
+
         let is_foreign = !is_served_by(&cx.expected.dedicated, endpoint);
         let violation = is_foreign.then(|| format!("{} is {}", label(endpoint), endpoint.isolation));
         cx.results.record(Rule::EndpointIsolation, violation);
@@ -199,6 +202,7 @@ impl SlotView {
         let observed_at = if is_first { Duration::ZERO } else { cx.at };
         let since = same_boot.and_then(|tracked| tracked.draining_since).unwrap_or(observed_at);
         let draining_since = (endpoint.state() == State::Draining).then_some(since);
+
         self.check_boot(endpoint, cx.results);
         self.check_addresses(endpoint, cx);
         self.pods.insert(endpoint.pod_uid.clone(), TrackedEndpoint { endpoint: endpoint.clone(), draining_since });
@@ -207,7 +211,9 @@ impl SlotView {
 
     fn check_boot(&mut self, endpoint: &Endpoint, results: &mut RuleResults) {
         let Endpoint { pod_uid, generation, boot_token, .. } = endpoint;
-        if let Some((last, token)) = self.boots.get(pod_uid).filter(|(last, _)| last != generation) {
+        if let Some((last, token)) = self.boots.get(pod_uid)
+            && last != generation
+        {
             let violation = (generation < last).then(|| format!("{} followed generation {last}", label(endpoint)));
             results.record(Rule::GenerationsIncrease, violation);
 
@@ -230,9 +236,10 @@ impl SlotView {
                 cx.results.record(Rule::IpCooldown, Some(violation));
             }
 
-            let Some((last, since)) = self.released_ips.get(ip).filter(|(last, _)| *last != endpoint.pod_uid) else {
+            let Some((last, since)) = self.released_ips.get(ip) else { continue };
+            if *last == endpoint.pod_uid {
                 continue;
-            };
+            }
 
             let idle_time = cx.at.saturating_sub(*since);
             let violation = (idle_time < cx.expected.cooldown)
@@ -271,8 +278,9 @@ impl SlotView {
             cx.results.record(Rule::RemovedWhenDrained, violation);
         }
 
-        let freed = ips(&tracked.endpoint).map(|ip| (ip.to_owned(), (key.pod_uid.clone(), cx.at)));
-        self.released_ips.extend(freed.collect::<Vec<_>>());
+        for ip in ips(&tracked.endpoint) {
+            self.released_ips.insert(ip.to_owned(), (key.pod_uid.clone(), cx.at));
+        }
         self.pods.remove(&key.pod_uid);
     }
 }
@@ -286,10 +294,11 @@ impl SupervisorReports {
 
 /// Checks a change to an endpoint within one generation.
 fn check_change(before: &Endpoint, after: &Endpoint, results: &mut RuleResults) {
-    let names = [before.state().as_str_name(), after.state().as_str_name()];
-    let violation =
-        (after.state() < before.state()).then(|| format!("{} went from {} to {}", label(after), names[0], names[1]));
+    let from = before.state().as_str_name();
+    let to = after.state().as_str_name();
+    let violation = (after.state() < before.state()).then(|| format!("{} went from {from} to {to}", label(after)));
     results.record(Rule::StateMonotonic, violation);
+
     let field = changed_immutable_field(before, after);
     results.record(Rule::ImmutableFields, field.map(|field| format!("{} changed its {field}", label(after))));
 }

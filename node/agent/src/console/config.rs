@@ -49,8 +49,9 @@ impl MonitorConfig {
 impl GuestAddress {
     /// Opens a connection to `port` in the guest.
     pub(crate) async fn open(&self, port: u32, token: BootToken, kind: HelloKind) -> Result<GuestStream, DialError> {
-        let missing = || DialError::Transport(std::io::ErrorKind::NotFound.into());
-        let (location, _socket_fd) = self.resolve().ok_or_else(missing)?;
+        let Some((location, _socket_fd)) = self.resolve() else {
+            return Err(DialError::Transport(std::io::ErrorKind::NotFound.into()));
+        };
         open(&location.port(port), token, kind, String::new()).await
     }
 
@@ -62,8 +63,11 @@ impl GuestAddress {
         match self {
             Self::Vsock(cid) => Some((GuestLocation::Vsock { cid: *cid }, None)),
             Self::Hybrid { guest_root, pod_uid, file } => {
-                let dir = open_dir(guest_root, &PodUid::new(pod_uid).ok()?).ok()?;
-                let socket_fd = find_in(dir.as_fd(), &SocketFile::new(file).ok()?).ok()?;
+                let pod_uid = PodUid::new(pod_uid).ok()?;
+                let dir = open_dir(guest_root, &pod_uid).ok()?;
+                let file = SocketFile::new(file).ok()?;
+                let socket_fd = find_in(dir.as_fd(), &file).ok()?;
+
                 let socket = format!("/proc/self/fd/{}", socket_fd.as_raw_fd()).into();
                 Some((GuestLocation::Hybrid { socket }, Some(socket_fd)))
             }

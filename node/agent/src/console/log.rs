@@ -43,7 +43,8 @@ impl LogWriter {
 
     /// Appends a record. After an error, the log is intact and later calls may succeed.
     pub(super) fn append(&mut self, time: u64, output: &Message) -> io::Result<()> {
-        let record = [&time.to_be_bytes()[..], &output.encode().map_err(io::Error::other)?].concat();
+        let message = output.encode().map_err(io::Error::other)?;
+        let record = [&time.to_be_bytes()[..], &message].concat();
         let length = record.len() as u64;
         if self.open()?.offset + length > MAX_FILE_LEN {
             self.current = None;
@@ -51,7 +52,10 @@ impl LogWriter {
         }
 
         let LogFile { file, offset } = self.open()?;
-        file.write_all_at(&record, *offset).inspect_err(|_| drop(file.set_len(*offset)))?;
+        if let Err(error) = file.write_all_at(&record, *offset) {
+            let _ = file.set_len(*offset);
+            return Err(error);
+        }
         *offset += length;
         Ok(())
     }
@@ -91,7 +95,11 @@ impl LogReader {
         loop {
             // A file that already has a successor cannot grow after the read below.
             let successor = self.successor()?;
-            let chunks = self.file.as_mut().map(LogFile::read).transpose()?.unwrap_or_default();
+            let chunks = match &mut self.file {
+                Some(file) => file.read()?,
+                None => Vec::new(),
+            };
+
             match successor {
                 Some(file) if chunks.is_empty() => self.file = Some(LogFile { file, offset: 0 }),
                 _ => return Ok(chunks),
@@ -101,12 +109,17 @@ impl LogReader {
 
     /// Opens the oldest file that is newer than the one being read.
     fn successor(&self) -> io::Result<Option<File>> {
-        let open = |name| unless_missing(File::open(self.dir.join(name)));
-        let own_inode = self.file.as_ref().map(|own| own.file.metadata()).transpose()?.map(|own| own.ino());
-        let mut successor = None;
+        let own_inode = match &self.file {
+            Some(own) => Some(own.file.metadata()?.ino()),
+            None => None,
+        };
 
         // Newest first, so that a concurrent rotation yields a file twice instead of hiding one.
-        for file in [open(CURRENT)?, open(PREVIOUS)?].into_iter().flatten() {
+        let current = unless_missing(File::open(self.dir.join(CURRENT)))?;
+        let previous = unless_missing(File::open(self.dir.join(PREVIOUS)))?;
+
+        let mut successor = None;
+        for file in [current, previous].into_iter().flatten() {
             if Some(file.metadata()?.ino()) == own_inode {
                 break;
             }

@@ -52,9 +52,9 @@ pub enum MonitorError {
 
 /// Starts the container described by the configuration file at `path`, and returns once its exit has been recorded.
 pub async fn run(path: &Path) -> Result<(), MonitorError> {
-    let read = || Ok(serde_json::from_slice(&std::fs::read(path)?)?);
-    let config: MonitorConfig = read().map_err(|error| MonitorError::Config(path.to_owned(), error))?;
+    let config = read_config(path).map_err(|error| MonitorError::Config(path.to_owned(), error))?;
     let listener = socket::listen(&config.dir).map_err(|error| MonitorError::Listen(config.dir.clone(), error))?;
+
     let (status_tx, status) = watch::channel(ContainerStatus::default());
     let (attach, attach_rx) = mpsc::channel(1);
     let recorder = Recorder { dir: config.dir.clone(), log: LogWriter::new(&config.dir), status_tx, has_warned: false };
@@ -70,12 +70,19 @@ pub async fn run(path: &Path) -> Result<(), MonitorError> {
     result
 }
 
+fn read_config(path: &Path) -> io::Result<MonitorConfig> {
+    let text = std::fs::read(path)?;
+    Ok(serde_json::from_slice(&text)?)
+}
+
 async fn accept_clients(listener: UnixListener, sessions: &Arc<Sessions>, tasks: &mut JoinSet<()>) -> Infallible {
     loop {
         tokio::select! {
             Some(_) = tasks.join_next() => {}
             accepted = listener.accept(), if tasks.len() < MAX_SESSIONS => match accepted {
-                Ok(stream) => drop(tasks.spawn(serve_client(Arc::clone(sessions), stream))),
+                Ok(stream) => {
+                    tasks.spawn(serve_client(Arc::clone(sessions), stream));
+                }
                 Err(_) => sleep(ACCEPT_RETRY_INTERVAL).await,
             },
         }
@@ -101,9 +108,11 @@ async fn run_container(
     let (size, client) = attached.unzip();
     let (client_reader, mut client_writer) = client.map(|client| (client.reader, client.writer)).unzip();
 
-    let (guest_reader, mut guest_writer) = split(connect_guest(config).await?);
+    let guest = connect_guest(config).await?;
+    let (guest_reader, mut guest_writer) = split(guest);
     Message::Clock(now_ms()).write(&mut guest_writer).await.map_err(MonitorError::Console)?;
     Message::Start(size.unwrap_or_default()).write(&mut guest_writer).await.map_err(MonitorError::Console)?;
+
     let input = pin!(async {
         if let Some(client) = client_reader {
             // The output side notices a broken console.
@@ -116,7 +125,10 @@ async fn run_container(
         never = input => match never {},
     };
 
-    let recorded = recorder.update(|status| (status.exit_code, status.finished_at) = (Some(code), Some(now_ms())));
+    let recorded = recorder.update(|status| {
+        status.exit_code = Some(code);
+        status.finished_at = Some(now_ms());
+    });
     if let Some(client) = &mut client_writer {
         // All output is in the client's socket buffer, which outlives this process. A client that is too slow for this
         // message finds the code in the status.
@@ -144,10 +156,16 @@ async fn forward_input(
     // As under Docker, a pipe is closed with its client, and a terminal stays open.
     let mut must_close = config.stdin && !config.tty;
     while let Ok(message) = client.next().await {
-        must_close &= message != Message::StdinClosed;
+        if message == Message::StdinClosed {
+            must_close = false;
+        }
         message.write(guest).await?;
     }
-    if must_close { Message::StdinClosed.write(guest).await } else { Ok(()) }
+
+    if must_close {
+        Message::StdinClosed.write(guest).await?;
+    }
+    Ok(())
 }
 
 /// Records the guest's messages and passes them to the attached client, until the exit code arrives. A slow client
@@ -173,8 +191,9 @@ async fn forward_output(
 
         // A full disk must not stop the container, and a warning for each write would fill it again.
         if let Err(error) = recorded
-            && !std::mem::replace(&mut recorder.has_warned, true)
+            && !recorder.has_warned
         {
+            recorder.has_warned = true;
             warn!(%error, dir = %recorder.dir.display(), "failed to record the container's output or status");
         }
 
@@ -198,6 +217,11 @@ impl Recorder {
     fn update(&self, change: impl FnOnce(&mut ContainerStatus)) -> io::Result<()> {
         let mut status = self.status_tx.borrow().clone();
         change(&mut status);
-        if self.status_tx.send_replace(status.clone()) == status { Ok(()) } else { status.write(&self.dir) }
+
+        let previous = self.status_tx.send_replace(status.clone());
+        if status != previous {
+            status.write(&self.dir)?;
+        }
+        Ok(())
     }
 }

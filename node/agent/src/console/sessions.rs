@@ -42,7 +42,10 @@ impl Sessions {
         match timeout(REQUEST_TIMEOUT, client.reader.next()).await?? {
             Message::Start(size) => match self.attach.try_send((size, client)) {
                 Ok(()) => Ok(()),
-                Err(error) => error.into_inner().1.refuse("the container has started without this client").await,
+                Err(error) => {
+                    let (_, client) = error.into_inner();
+                    client.refuse("the container has started without this client").await
+                }
             },
             request @ Message::Exec(..) => self.exec(&request, client).await,
             request @ Message::Signal(_) => timeout(REQUEST_TIMEOUT, self.signal(&request)).await?,
@@ -59,10 +62,15 @@ impl Sessions {
             Ok(guest) => split(guest),
             Err(error) => return client.refuse(&format!("failed to open the container's console: {error}")).await,
         };
-
         request.write(&mut guest_writer).await?;
+
         let input = async {
-            while client.reader.next().await?.write(&mut guest_writer).await.is_ok() {}
+            loop {
+                let message = client.reader.next().await?;
+                if message.write(&mut guest_writer).await.is_err() {
+                    break;
+                }
+            }
             // The process has exited, and its last output may still be unread.
             pending().await
         };
@@ -88,6 +96,7 @@ impl Sessions {
         if self.wait_until_running().await {
             let mut guest = self.config.open_console().await.map_err(io::Error::other)?;
             request.write(&mut guest).await?;
+
             // A muxer may discard unsent data when its peer closes, so the guest closes first.
             let _ = MessageReader::new(guest).next().await;
         }

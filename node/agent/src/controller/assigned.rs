@@ -100,20 +100,27 @@ impl AssignmentState {
         let mut previous = std::mem::take(&mut self.placed);
         let mut rejected = Vec::new();
         for (pod_uid, error) in invalid {
-            self.placed.extend(previous.remove_entry(&pod_uid));
+            if let Some(placement) = previous.remove(&pod_uid) {
+                self.placed.insert(pod_uid.clone(), placement);
+            }
             rejected.push(RejectedPod { pod_uid, failure: FailureReason::InvalidSpec, message: error.to_string() });
         }
 
         for placement in valid {
             let pod_uid = placement.pod_uid().to_owned();
-            let node_problem = || capabilities.missing.first().filter(|_| !previous.contains_key(&pod_uid)).cloned();
-            match capabilities.missing_for(&placement).or_else(node_problem) {
-                None => drop(self.placed.insert(pod_uid, placement)),
-                Some(MissingCapability { failure, message }) => {
-                    self.placed.extend(previous.remove_entry(&pod_uid));
-                    rejected.push(RejectedPod { pod_uid, failure, message });
-                }
+            let mut missing = capabilities.missing_for(&placement);
+            if missing.is_none() && !previous.contains_key(&pod_uid) {
+                missing = capabilities.missing.first().cloned();
             }
+            let Some(MissingCapability { failure, message }) = missing else {
+                self.placed.insert(pod_uid, placement);
+                continue;
+            };
+
+            if let Some(placement) = previous.remove(&pod_uid) {
+                self.placed.insert(pod_uid.clone(), placement);
+            }
+            rejected.push(RejectedPod { pod_uid, failure, message });
         }
 
         (self.placed.values().cloned().collect(), rejected)
@@ -123,7 +130,9 @@ impl AssignmentState {
 impl NodeCapabilities<'_> {
     /// Returns a capability specific to `placement` that this node lacks.
     fn missing_for(&self, placement: &Placement) -> Option<MissingCapability> {
-        if let Some(workload) = placement.dedicated_workload().filter(|workload| !(self.has_supervisor_for)(workload)) {
+        if let Some(workload) = placement.dedicated_workload()
+            && !(self.has_supervisor_for)(&workload)
+        {
             let remedy = "add one with --dedicated, or let the agent start them with --dedicated-config";
             let detail = format!("workload {workload} has no dedicated supervisor on this node: {remedy}");
             return Some(MissingCapability { failure: FailureReason::SupervisorUnavailable, message: detail });

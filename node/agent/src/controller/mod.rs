@@ -40,8 +40,10 @@ const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for connecting, for the response to `Sync`, and for queueing a report.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// Initial and maximum reconnect delay.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// Initial reconnect delay.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+/// Maximum reconnect delay.
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// HTTP/2 keepalive interval and timeout, which detect a hung controller.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// Maximum message size in bytes.
@@ -102,6 +104,7 @@ pub(crate) async fn run(agent: Arc<Agent>, socket: PathBuf, node: String, option
 
     // Do not fail pods just because the supervisor is still connecting after startup.
     let _ = timeout(STARTUP_TIMEOUT.min(start_timeout), missing.wait_for(Vec::is_empty)).await;
+
     let uid = options.controller_uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
     let connector = UnixConnector::new(socket.clone(), uid, "set --controller-uid to the controller's user");
 
@@ -119,7 +122,7 @@ pub(crate) async fn run(agent: Arc<Agent>, socket: PathBuf, node: String, option
         reported: ReportTracker::default(),
     };
 
-    let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
+    let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
     loop {
         let Err(error) = client.run_stream(connector.clone()).await;
         let error = error_chain::format_error_chain(&error);
@@ -150,15 +153,18 @@ impl ControllerClient {
     async fn run_stream(&mut self, connector: UnixConnector) -> Result<Infallible, ControllerError> {
         let channel = connect(connector).await?;
         let (reports, outgoing) = mpsc::channel(REPORT_QUEUE_CAPACITY);
+
         self.assigned.reset_stream();
         self.reported.reset_stream();
         self.announced = None;
         self.announce(&reports).await?;
+
         let mut client = NodeControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
         let call = timeout(RPC_TIMEOUT, client.sync(ReceiverStream::new(outgoing)));
         let response = call.await.map_err(|_| ControllerError::Timeout)?;
         let mut updates = response.map_err(|status| ControllerError::Stream(Box::new(status)))?.into_inner();
         tracing::info!(node = self.node, "connected to the controller");
+
         let mut ticks = tokio::time::interval(SYNC_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -166,7 +172,8 @@ impl ControllerClient {
             tokio::select! {
                 update = updates.message() => {
                     let update = update.map_err(|status| ControllerError::Stream(Box::new(status)))?;
-                    self.assigned.apply(update.ok_or(ControllerError::Closed)?)?;
+                    let update = update.ok_or(ControllerError::Closed)?;
+                    self.assigned.apply(update)?;
                     self.has_new_assignments = true;
                 }
                 _ = ticks.tick() => {
@@ -188,6 +195,7 @@ impl ControllerClient {
 
         let (placements, rejected) = self.partition(&missing);
         self.agent.pods().reconcile(placements);
+
         let diagnostics =
             rejected.iter().map(|rejected| format!("{}: {}", rejected.pod_uid, rejected.message)).collect();
         self.agent.set_diagnostics(diagnostics);
@@ -230,7 +238,6 @@ impl ControllerClient {
     async fn report(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), ControllerError> {
         let now = Instant::now();
         let pods = self.agent.pods().status();
-
         let table = &self.agent.node().table;
         let mut pod_reports = Vec::with_capacity(pods.len());
         for pod in &pods {

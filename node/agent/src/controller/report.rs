@@ -41,17 +41,19 @@ pub(super) fn report(pod: &PodStatus, slots: &[SlotEndpointStatus], is_late: boo
         }
     };
 
-    let (reason, message) = problem.map_or_else(
-        || (String::new(), info_message(pod)),
-        |(failure, message)| (failure.as_str().to_owned(), message),
-    );
+    let (reason, message) = match problem {
+        Some((failure, message)) => (failure.as_str().to_owned(), message),
+        None => (String::new(), info_message(pod)),
+    };
     PodReport { pod_uid: pod.pod_uid.clone(), generation: pod.generation, state: state as i32, reason, message }
 }
 
 /// Returns the informational message for a pod that has not failed.
 fn info_message(pod: &PodStatus) -> String {
-    let problem = pod.socket.as_ref().and_then(SocketStatus::rejection_message).filter(|_| pod.reason.is_empty());
-    problem.unwrap_or_else(|| pod.reason.clone())
+    if !pod.reason.is_empty() {
+        return pod.reason.clone();
+    }
+    pod.socket.as_ref().and_then(SocketStatus::rejection_message).unwrap_or_default()
 }
 
 /// Merges rejected assignments into `reports`. An existing pod keeps its state, and any other is reported as failed.
@@ -60,7 +62,10 @@ pub(super) fn add_rejected(reports: &mut Vec<PodReport>, rejected: &[RejectedPod
         let reason = failure.as_str().to_owned();
         let message = message.clone();
         match reports.iter_mut().find(|report| report.pod_uid == *pod_uid) {
-            Some(report) => (report.reason, report.message) = (reason, message),
+            Some(report) => {
+                report.reason = reason;
+                report.message = message;
+            }
             None => {
                 let state = PodState::Failed as i32;
                 reports.push(PodReport { pod_uid: pod_uid.clone(), generation: 0, state, reason, message });
@@ -72,12 +77,14 @@ pub(super) fn add_rejected(reports: &mut Vec<PodReport>, rejected: &[RejectedPod
 /// Returns the failure of a starting pod. Permanent errors count immediately, and others only after the start timeout.
 fn startup_failure(slots: &[SlotEndpointStatus], is_late: bool) -> Option<FailureDetail> {
     let statuses = live_statuses(slots);
-    let is_progressing = |status: &&EndpointStatus| {
-        matches!(status.phase(), EndpointPhase::Healthy | EndpointPhase::Listening | EndpointPhase::Serving)
+    let Some(first) = statuses.first() else {
+        return if is_late { Some(no_supervisor()) } else { None };
     };
-    let Some(first) = statuses.first() else { return is_late.then(no_supervisor) };
 
-    if statuses.iter().any(is_progressing) || !(is_late || statuses.iter().all(|status| is_permanent(status))) {
+    if statuses.iter().any(|status| is_progressing(status)) {
+        return None;
+    }
+    if !is_late && !statuses.iter().all(|status| is_permanent(status)) {
         return None;
     }
 
@@ -90,9 +97,13 @@ fn running_failure(slots: &[SlotEndpointStatus]) -> Option<FailureDetail> {
     if statuses.is_empty() && !slots.iter().any(|slot| slot.live) {
         return Some(no_supervisor());
     }
-    let is_serving = statuses.iter().any(|status| status.phase() == EndpointPhase::Serving);
+
+    if statuses.iter().any(|status| status.phase() == EndpointPhase::Serving) {
+        return None;
+    }
+
     let unhealthy = statuses.iter().find(|status| status.phase() == EndpointPhase::Unhealthy)?;
-    (!is_serving).then(|| (failure_of(unhealthy), status_message(unhealthy)))
+    Some((failure_of(unhealthy), status_message(unhealthy)))
 }
 
 fn live_statuses(slots: &[SlotEndpointStatus]) -> Vec<&EndpointStatus> {
@@ -101,6 +112,10 @@ fn live_statuses(slots: &[SlotEndpointStatus]) -> Vec<&EndpointStatus> {
 
 fn no_supervisor() -> FailureDetail {
     (FailureReason::SupervisorUnavailable, "no supervisor for this pod is connected".to_owned())
+}
+
+fn is_progressing(status: &EndpointStatus) -> bool {
+    matches!(status.phase(), EndpointPhase::Healthy | EndpointPhase::Listening | EndpointPhase::Serving)
 }
 
 fn is_permanent(status: &EndpointStatus) -> bool {
@@ -130,14 +145,22 @@ fn status_message(status: &EndpointStatus) -> String {
 #[derive(Debug, Default)]
 pub(super) struct ReportTracker {
     reports: BTreeMap<String, PodReport>,
-    /// The generation and start time of each starting pod.
-    starts: BTreeMap<String, (u64, Instant)>,
+    starts: BTreeMap<String, PodStart>,
+}
+
+/// The generation and start time of a starting pod.
+#[derive(Clone, Copy, Debug)]
+struct PodStart {
+    generation: u64,
+    at: Instant,
 }
 
 impl ReportTracker {
     /// Invalidates all reports, so that they are resent on a new stream.
     pub(super) fn reset_stream(&mut self) {
-        self.reports.values_mut().for_each(|report| report.state = PodState::Unspecified as i32);
+        for report in self.reports.values_mut() {
+            report.state = PodState::Unspecified as i32;
+        }
     }
 
     /// Returns whether the pod's current generation has been starting for at least `start_timeout`.
@@ -147,12 +170,13 @@ impl ReportTracker {
             return false;
         }
 
-        let start = self.starts.entry(pod.pod_uid.clone()).or_insert((pod.generation, now));
-        if start.0 != pod.generation {
-            *start = (pod.generation, now);
+        let current = PodStart { generation: pod.generation, at: now };
+        let start = self.starts.entry(pod.pod_uid.clone()).or_insert(current);
+        if start.generation != pod.generation {
+            *start = current;
         }
 
-        now.duration_since(start.1) >= start_timeout
+        now.duration_since(start.at) >= start_timeout
     }
 
     /// Returns the reports that have changed, plus a STOPPED report for each pod that has disappeared.

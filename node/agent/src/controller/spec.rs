@@ -57,8 +57,6 @@ fn pod_spec(pod: PodAssignment) -> PodSpec {
 
     let image = present(image);
     let memory_mib = present(memory_mib.into());
-    let dependency =
-        |Dependency { host, port, guest_ip }| DependencySpec { host, port: port.into(), guest_ip: present(guest_ip) };
     PodSpec {
         workload_id,
         tenant,
@@ -68,7 +66,7 @@ fn pod_spec(pod: PodAssignment) -> PodSpec {
         workload_ip,
         ports: ports.into_iter().map(port_spec).collect(),
         drain_timeout_ms: drain_timeout_ms.map(u64::from),
-        dependencies: dependencies.into_iter().map(dependency).collect(),
+        dependencies: dependencies.into_iter().map(dependency_spec).collect(),
         credentials,
         isolation: present(isolation),
         // An assignment must name its runtime class, so an empty one is not treated as absent.
@@ -88,10 +86,14 @@ fn pod_spec(pod: PodAssignment) -> PodSpec {
     }
 }
 
+fn dependency_spec(Dependency { host, port, guest_ip }: Dependency) -> DependencySpec {
+    DependencySpec { host, port: port.into(), guest_ip: present(guest_ip) }
+}
+
 /// An unset target stays 0 and is rejected, because protobuf cannot distinguish an omitted target from one meant to
 /// equal the port.
 fn port_spec(Port { name, port, target_port, mode, protocol, target_unix }: Port) -> PortSpec {
-    let target_port = (target_port != 0 || target_unix.is_empty()).then_some(target_port.into());
+    let target_port = if target_port != 0 || target_unix.is_empty() { Some(target_port.into()) } else { None };
     let target_unix = present(target_unix);
     let protocol = present(protocol);
     PortSpec { name, port: port.into(), target_port, target_unix, mode, protocol, ..PortSpec::default() }

@@ -34,9 +34,9 @@ impl CredentialService {
     }
 
     pub(super) fn handle(&self, method: &Method, path: &str) -> Response<Body> {
-        let result = match path.strip_prefix(PREFIX).filter(|path| *method == Method::GET && self.may_read(path)) {
-            Some(path) => self.read(path),
-            None => {
+        let result = match path.strip_prefix(PREFIX) {
+            Some(path) if *method == Method::GET && self.may_read(path) => self.read(path),
+            _ => {
                 if self.log_throttle.should_log() {
                     let workload = &self.workload;
                     let path = truncate_for_log(path);
@@ -67,15 +67,18 @@ impl CredentialService {
     }
 
     fn read(&self, path: &str) -> Result<Value, (StatusCode, &'static str)> {
-        let file =
-            self.dir.as_ref().ok_or((StatusCode::NOT_FOUND, "start the agent with --credentials-dir"))?.join(path);
-        let (text, version) = read_credential(&file).map_err(|error| {
-            if self.log_throttle.should_log() {
-                tracing::warn!(file = %file.display(), %error, "failed to read credential");
+        let dir = self.dir.as_ref().ok_or((StatusCode::NOT_FOUND, "start the agent with --credentials-dir"))?;
+        let file = dir.join(path);
+
+        match read_credential(&file) {
+            Ok((text, version)) => Ok(json!({"data": {"data": {"value": text}, "metadata": {"version": version}}})),
+            Err(error) => {
+                if self.log_throttle.should_log() {
+                    tracing::warn!(file = %file.display(), %error, "failed to read credential");
+                }
+                Err((StatusCode::NOT_FOUND, "the agent failed to read the credential file; see the agent's log"))
             }
-            (StatusCode::NOT_FOUND, "the agent failed to read the credential file; see the agent's log")
-        })?;
-        Ok(json!({"data": {"data": {"value": text}, "metadata": {"version": version}}}))
+        }
     }
 }
 
@@ -84,8 +87,8 @@ fn read_credential(path: &Path) -> Result<(String, u64), FileError> {
     let file = files::open(path)?;
     let modified = file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
 
-    let mut text =
-        String::from_utf8(files::read_bounded(&file, MAX_CREDENTIAL_SIZE)?).map_err(std::io::Error::other)?;
+    let bytes = files::read_bounded(&file, MAX_CREDENTIAL_SIZE)?;
+    let mut text = String::from_utf8(bytes).map_err(std::io::Error::other)?;
     if text.ends_with('\n') {
         text.pop();
     }

@@ -39,21 +39,18 @@ impl IdentityProxy {
     }
 
     fn spire(&self) -> Result<DelegatedIdentityClient<Channel>, Status> {
-        let missing =
-            || Status::unavailable("this agent has no SVID source: set --spire-socket to SPIRE's admin socket");
-        self.spire.clone().ok_or_else(missing)
+        match &self.spire {
+            Some(spire) => Ok(spire.clone()),
+            None => {
+                Err(Status::unavailable("this agent has no SVID source: set --spire-socket to SPIRE's admin socket"))
+            }
+        }
     }
 
     /// Returns the pods named by `selectors`. Denies requests that select by PID, or anything other than the workload's
     /// own pods.
     fn authorize(&self, selectors: &[Selector], pid: i32) -> Result<Vec<String>, Status> {
-        let workload_pods = pods_of(&self.table, &self.workload);
-        let pod = |selector: &Selector| {
-            let pod = selected_pod(selector)?;
-            workload_pods.iter().find(|uid| *uid == pod).cloned()
-        };
-
-        match selectors.iter().map(pod).collect::<Option<Vec<_>>>() {
+        match self.selected_pods(selectors) {
             Some(pods) if !pods.is_empty() && pid == 0 => Ok(pods),
             _ => {
                 let workload = &self.workload;
@@ -76,14 +73,33 @@ impl IdentityProxy {
         }
     }
 
+    /// Returns the pods named by `selectors`, or `None` if a selector names anything but a pod of this workload.
+    fn selected_pods(&self, selectors: &[Selector]) -> Option<Vec<String>> {
+        let workload_pods = pods_of(&self.table, &self.workload);
+        let mut pods = Vec::new();
+        for selector in selectors {
+            let selected = selected_pod(selector)?;
+            let pod = workload_pods.iter().find(|uid| *uid == selected)?;
+            pods.push(pod.clone());
+        }
+        Some(pods)
+    }
+
     /// Resolves when any of `pods` no longer belongs to this workload on this node.
     fn revoked(&self, pods: Vec<String>) -> impl Future<Output = ()> + Send + use<> {
         let table = Arc::clone(&self.table);
         let workload = self.workload.clone();
         let mut changes = self.table.changes();
         async move {
-            let has_all = |workload_pods: &[String]| pods.iter().all(|pod| workload_pods.contains(pod));
-            while has_all(&pods_of(&table, &workload)) && changes.changed().await.is_ok() {}
+            loop {
+                let workload_pods = pods_of(&table, &workload);
+                if !pods.iter().all(|pod| workload_pods.contains(pod)) {
+                    return;
+                }
+                if changes.changed().await.is_err() {
+                    return;
+                }
+            }
         }
     }
 }
@@ -131,7 +147,8 @@ impl DelegatedIdentity for IdentityProxy {
     ) -> Result<Response<FetchJwtsviDsResponse>, Status> {
         let request = request.into_inner();
         self.authorize(&request.selectors, request.pid)?;
-        Ok(Response::new(self.spire()?.fetch_jwtsvi_ds(request).await?.into_inner()))
+        let svids = self.spire()?.fetch_jwtsvi_ds(request).await?;
+        Ok(Response::new(svids.into_inner()))
     }
 
     async fn subscribe_to_jwt_bundles(

@@ -49,10 +49,11 @@ impl DedicatedInstance {
             if let Some(other) = instances[..index].iter().find(|other| other.workload.name.overlaps(&workload.name)) {
                 return Err(InstanceError::Overlap(other.workload.name.clone(), workload.name.clone()));
             }
-            for (is_unique, kind, &id) in [(uids.insert(uid), "user", uid), (gids.insert(gid), "group", gid)] {
-                if !is_unique {
-                    return Err(InstanceError::SharedId { workload: workload.name.clone(), kind, id });
-                }
+            if !uids.insert(uid) {
+                return Err(InstanceError::SharedId { workload: workload.name.clone(), kind: "user", id: *uid });
+            }
+            if !gids.insert(gid) {
+                return Err(InstanceError::SharedId { workload: workload.name.clone(), kind: "group", id: *gid });
             }
         }
 
@@ -66,11 +67,14 @@ impl FromStr for DedicatedInstance {
     fn from_str(text: &str) -> Result<Self, InstanceError> {
         let (workload, rest) = text.split_once('=').ok_or(InstanceError::Syntax)?;
         let [uid, gid, socket] = rest.splitn(3, ':').collect::<Vec<_>>()[..] else { return Err(InstanceError::Syntax) };
-        let number = |text: &str| text.parse::<u32>().map_err(|_| InstanceError::Syntax);
         if socket.is_empty() {
             return Err(InstanceError::Syntax);
         }
-        Ok(Self { workload: workload.parse()?, uid: number(uid)?, gid: number(gid)?, socket: socket.into() })
+
+        let workload = workload.parse()?;
+        let uid = uid.parse().map_err(|_| InstanceError::Syntax)?;
+        let gid = gid.parse().map_err(|_| InstanceError::Syntax)?;
+        Ok(Self { workload, uid, gid, socket: socket.into() })
     }
 }
 

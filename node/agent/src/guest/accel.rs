@@ -53,16 +53,34 @@ impl Accel {
 
 /// Measures the frequency of the host's TSC in kHz. TCG passes that counter to its guests.
 pub(super) fn measure_tsc_khz() -> Option<u128> {
-    let sample = || {
-        // The fastest attempt was not preempted.
-        let attempts = (0..16).filter_map(|_| Some((read_tsc()?, Instant::now(), read_tsc()?)));
-        attempts.min_by_key(|(before, _, after)| after.wrapping_sub(*before))
-    };
-
-    let (first, start, _) = sample()?;
+    let first = TscSample::fastest()?;
     std::thread::sleep(TSC_INTERVAL);
-    let (last, end, _) = sample()?;
-    Some(u128::from(last.checked_sub(first)?) * 1_000_000 / (end - start).as_nanos())
+    let last = TscSample::fastest()?;
+
+    let cycles = last.counter.checked_sub(first.counter)?;
+    Some(u128::from(cycles) * 1_000_000 / (last.at - first.at).as_nanos())
+}
+
+/// A reading of the TSC and of the monotonic clock.
+struct TscSample {
+    counter: u64,
+    at: Instant,
+    /// Duration of the reading, in cycles.
+    latency: u64,
+}
+
+impl TscSample {
+    /// Returns the fastest of several readings, which was not preempted.
+    fn fastest() -> Option<Self> {
+        (0..16).filter_map(|_| Self::read()).min_by_key(|sample| sample.latency)
+    }
+
+    fn read() -> Option<Self> {
+        let counter = read_tsc()?;
+        let at = Instant::now();
+        let latency = read_tsc()?.wrapping_sub(counter);
+        Some(Self { counter, at, latency })
+    }
 }
 
 /// Returns whether a test boot is worthwhile. Without VMX or SVM, `/dev/kvm` may support only paravirtualized guests,
@@ -85,8 +103,8 @@ fn boots_with_kvm(qemu: &Path, kernel: &Path) -> bool {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn();
-
     let Ok(mut child) = child else { return false };
+
     let deadline = Instant::now() + KVM_PROBE_TIMEOUT;
     while Instant::now() < deadline {
         match child.try_wait() {

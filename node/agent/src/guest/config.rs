@@ -152,7 +152,12 @@ impl GuestConfig {
         // A Kubernetes pod's apps are given no proxy variables.
         let is_pod = placement.sandbox.is_some();
         let ingress: Vec<Ingress> = placement.ingress_targets().into_iter().map(Ingress::from).collect();
-        let free_port = (CONTAINER_PROXY_PORT..u16::MAX).find(|port| !ingress.contains(&Ingress::Tcp(*port)));
+        let proxy_port = if is_pod {
+            (CONTAINER_PROXY_PORT..u16::MAX).find(|port| !ingress.contains(&Ingress::Tcp(*port))).unwrap_or(PROXY_PORT)
+        } else {
+            PROXY_PORT
+        };
+
         Self {
             workload: placement.endpoint.workload.id.to_string(),
             workload_ip: placement.endpoint.ip.to_string(),
@@ -161,7 +166,7 @@ impl GuestConfig {
             host_ports: ports.host.clone(),
             guest_port: ports.guest,
             framed: !placement.half_close && !guest_env.supports_half_close,
-            proxy_port: free_port.filter(|_| is_pod).unwrap_or(PROXY_PORT),
+            proxy_port,
             ingress,
             any_port: placement.accepts_any_port(),
             socket_dir: SOCKET_DIR.to_owned(),
@@ -189,10 +194,15 @@ impl GuestConfig {
 
     /// Replaces the bare app with a container.
     pub(crate) fn with_container(self, container: ContainerConfig) -> Self {
-        let command = Vec::new();
-        let env = BTreeMap::new();
-        let container = Some(container);
-        Self { command, env, container, app_uid: None, capture: true, proxy_port: CONTAINER_PROXY_PORT, ..self }
+        Self {
+            command: Vec::new(),
+            env: BTreeMap::new(),
+            container: Some(container),
+            app_uid: None,
+            capture: true,
+            proxy_port: CONTAINER_PROXY_PORT,
+            ..self
+        }
     }
 }
 

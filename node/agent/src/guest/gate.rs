@@ -45,7 +45,10 @@ impl SocketGate {
     ///
     /// The task ends only when it is stopped or fails, so it is supervised like the guest's processes.
     pub(super) fn open_when_ready(self) -> Option<ManagedProcess> {
-        fs::symlink_metadata(&self.hidden).ok()?;
+        if fs::symlink_metadata(&self.hidden).is_err() {
+            return None;
+        }
+
         let console = self.console.clone();
         Some(ManagedProcess::with_monitor("vsock socket gate", 0, &console, |stop| async move {
             tokio::select! {

@@ -54,7 +54,8 @@ impl KataOptions {
         let settings = match &self.kata_settings {
             Some(path) => {
                 let context = || format!("{} must be a JSON object of settings; see --kata-settings", path.display());
-                serde_json::from_slice(&fs::read(path).with_context(context)?).with_context(context)?
+                let text = fs::read(path).with_context(context)?;
+                serde_json::from_slice(&text).with_context(context)?
             }
             None => Map::new(),
         };
@@ -96,19 +97,21 @@ impl KataGuests {
 
         if let GuestLocation::Hybrid { socket } = &address {
             let pod_socket = boot.dirs.shared.join(&boot.placement.socket_file);
-            link_muxer(socket, &pod_socket, &[&boot.ports.host[..], boot.ports.syscalls.as_slice()].concat())
-                .map_err(io_error("create supervisor links to", socket))?;
+            let ports = [&boot.ports.host[..], boot.ports.syscalls.as_slice()].concat();
+            link_muxer(socket, &pod_socket, &ports).map_err(io_error("create supervisor links to", socket))?;
         }
 
         let guest_env = guest_env(&address);
-        let mut guest = self.guest(ServiceGuest::new(id, address).with_config(boot, guest_env, &self.settings)?);
+        let service = ServiceGuest::new(id, address).with_config(boot, guest_env, &self.settings)?;
+        let mut guest = self.guest(service);
         guest.mirror_trust(boot.dirs, boot.placement);
         Ok(guest)
     }
 
     /// Adopts a sandbox configured by a previous agent process.
     pub(super) async fn adopt(&self, id: &str) -> Result<Guest, GuestError> {
-        Ok(self.guest(ServiceGuest::new(id, locate(&self.dirs, id).await?)))
+        let address = locate(&self.dirs, id).await?;
+        Ok(self.guest(ServiceGuest::new(id, address)))
     }
 
     fn guest(&self, guest: ServiceGuest) -> Guest {
@@ -151,7 +154,10 @@ fn guest_env(address: &GuestLocation) -> GuestEnvironment {
 /// Links the supervisor-side sockets to the muxer's, in both directions.
 fn link_muxer(muxer: &Path, pod_socket: &Path, ports: &[u32]) -> io::Result<()> {
     replace_symlink(pod_socket, muxer)?;
-    ports.iter().try_for_each(|port| replace_symlink(&with_port(muxer, *port), &with_port(pod_socket, *port)))
+    for port in ports {
+        replace_symlink(&with_port(muxer, *port), &with_port(pod_socket, *port))?;
+    }
+    Ok(())
 }
 
 /// Creates a symlink at `from`, replacing an existing symlink but no other kind of file.

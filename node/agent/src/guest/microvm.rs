@@ -67,8 +67,9 @@ pub struct MicrovmOptions {
 pub struct Microvm {
     options: MicrovmOptions,
     image: ImageSpec,
-    /// The initramfs of bare apps, and its path.
-    base: (OnceCell<BaseImage>, PathBuf),
+    /// The initramfs of bare apps.
+    base: OnceCell<BaseImage>,
+    base_path: PathBuf,
     /// Held while the cached initramfs of containers is built or copied.
     lean: Mutex<()>,
     /// The TSC's frequency, for guests that cannot calibrate it. A wrong value makes their clocks drift.
@@ -99,15 +100,15 @@ impl Microvm {
             VsockBackend::Device(program) => (program.as_path(), "install it, or set --vhost-device-vsock"),
             VsockBackend::Kernel => (Path::new(VHOST_VSOCK), "`modprobe vhost_vsock`, or use --vsock device"),
         };
-
         for (path, remedy) in [(options.qemu.as_path(), "install it, or set --qemu"), vsock] {
             if !path.exists() {
                 return Err(GuestError::Program(format!("{} is missing: {remedy}", path.display())));
             }
         }
 
-        let file = run_dir.join("base.cpio");
-        let base = (OnceCell::new_with((!runs_images).then(|| image.build(&file)).transpose()?), file);
+        let base_path = run_dir.join("base.cpio");
+        let base = if runs_images { None } else { Some(image.build(&base_path)?) };
+
         options.accel = options.accel.resolve(&options.qemu, &options.kernel)?;
         options.kernel =
             readable_copy(&options.kernel, &run_dir.join("kernel")).map_err(io_error("copy", &options.kernel))?;
@@ -115,8 +116,9 @@ impl Microvm {
 
         // Under TCG the microvm machine has no reference to calibrate the TSC against, and the kernel hangs.
         let needs_tsc = matches!((options.machine, options.accel), (Machine::Microvm, Accel::Tcg));
-        let tsc_khz = needs_tsc.then(|| measure_tsc_khz().unwrap_or(DEFAULT_TSC_KHZ));
-        Ok(Self { options, image, base, lean: Mutex::default(), tsc_khz })
+        let tsc_khz = if needs_tsc { Some(measure_tsc_khz().unwrap_or(DEFAULT_TSC_KHZ)) } else { None };
+
+        Ok(Self { options, image, base: OnceCell::new_with(base), base_path, lean: Mutex::default(), tsc_khz })
     }
 
     /// Returns the files required to start any guest.
@@ -127,12 +129,12 @@ impl Microvm {
             VsockBackend::Kernel => VHOST_VSOCK.into(),
         };
 
-        [self_exe, qemu, kernel]
-            .into_iter()
-            .chain(self.base.0.get().map(|base| &base.file))
-            .cloned()
-            .chain([vsock])
-            .collect()
+        let mut files = vec![self_exe.clone(), qemu.clone(), kernel.clone()];
+        if let Some(base) = self.base.get() {
+            files.push(base.file.clone());
+        }
+        files.push(vsock);
+        files
     }
 
     pub(super) fn accel(&self) -> Accel {
@@ -145,9 +147,11 @@ impl Microvm {
 
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         boot.require_command()?;
+
         let private_dir = &boot.dirs.private;
         let initrd = private_dir.join("initrd.cpio");
         self.write_initrd(boot, &initrd).await?;
+
         let uplink = boot.dirs.vmm_dir().join("vhost.sock");
         let serial = boot.dirs.console_log();
         chown_vmm_files(boot.vmm_user, &initrd, &serial)
@@ -181,11 +185,13 @@ impl Microvm {
                 let crun = container.crun.clone();
                 let dir = container.cache_dir.clone();
                 let lock = self.lean.lock().await;
-                (off_thread(move || Ok(image.build_lean(&crun, &dir)?)).await?, Some(lock))
+                let base = off_thread(move || Ok(image.build_lean(&crun, &dir)?)).await?;
+                (base, Some(lock))
             }
             None => {
-                let file = self.base.1.clone();
-                (self.base.0.get_or_try_init(|| off_thread(move || Ok(image.build(&file)?))).await?.clone(), None)
+                let file = self.base_path.clone();
+                let base = self.base.get_or_try_init(|| off_thread(move || Ok(image.build(&file)?))).await?;
+                (base.clone(), None)
             }
         };
 
@@ -197,14 +203,15 @@ impl Microvm {
             )));
         }
 
-        Ok(base.write_with_pod_segment(&config_bytes(boot, self.guest_env(&base))?, initrd)?)
+        let config = config_bytes(boot, self.guest_env(&base))?;
+        base.write_with_pod_segment(&config, initrd)?;
+        Ok(())
     }
 
     /// Starts virtiofsd for each of the container's shares, and describes them and its disks to QEMU.
     async fn storage(&self, boot: &BootSpec<'_>) -> Result<Storage, GuestError> {
         let mut storage = Storage::default();
         let bus = self.bus();
-
         let devices = boot.container.map_or(&[][..], |container| &container.devices);
         if devices.len() >= MAX_DEVICES {
             // The vsock device, the image and the writable layer take three slots.
@@ -260,9 +267,13 @@ impl Microvm {
         let vhost = boot.launch("vhost-device-vsock", &self.options.self_exe, device, "vhost.log")?;
         wait_for_socket(uplink, &vhost).await?;
         wait_for_socket(&socket, &vhost).await?;
+
         let gate = SocketGate::new(boot.dirs, &boot.placement.socket_file);
         gate.close().map_err(io_error("rename", &socket))?;
-        Ok(gate.open_when_ready().into_iter().chain([vhost]).collect())
+        match gate.open_when_ready() {
+            Some(gate) => Ok(vec![gate, vhost]),
+            None => Ok(vec![vhost]),
+        }
     }
 
     fn guest_env(&self, base: &BaseImage) -> GuestEnvironment {

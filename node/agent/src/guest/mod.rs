@@ -106,6 +106,7 @@ impl PodDirs {
         dirs::create(&self.private, mode, None, None).map_err(io_error("create", &self.private))?;
         let vmm_dir = self.vmm_dir();
         dirs::create(&vmm_dir, 0o700, vmm_user, vmm_user).map_err(io_error("create", &vmm_dir))?;
+
         let _ = fs::remove_file(self.shared.join(socket_file));
         Ok(())
     }
@@ -134,7 +135,8 @@ impl PodDirs {
             return;
         }
 
-        for entry in fs::read_dir(&self.private).into_iter().flatten().flatten() {
+        let Ok(entries) = fs::read_dir(&self.private) else { return };
+        for entry in entries.flatten() {
             let path = entry.path();
             if path.is_dir() {
                 let _ = fs::remove_dir_all(&path);
@@ -191,14 +193,17 @@ impl BootSpec<'_> {
     /// which gives adopted processes their shutdown order.
     fn launch_monitor(&self, self_exe: &Path) -> Result<Option<ManagedProcess>, GuestError> {
         let Some(Container { config, dir, wait_for_attach, .. }) = self.container else { return Ok(None) };
-        let hybrid = || GuestAddress::Hybrid {
-            guest_root: self.dirs.shared.parent().unwrap_or(&self.dirs.shared).to_owned(),
-            pod_uid: self.placement.pod_uid().to_owned(),
-            file: self.placement.socket_file.clone(),
-        };
 
+        let guest = match self.cid {
+            Some(cid) => GuestAddress::Vsock(cid),
+            None => GuestAddress::Hybrid {
+                guest_root: self.dirs.shared.parent().unwrap_or(&self.dirs.shared).to_owned(),
+                pod_uid: self.placement.pod_uid().to_owned(),
+                file: self.placement.socket_file.clone(),
+            },
+        };
         let monitor = MonitorConfig {
-            guest: self.cid.map_or_else(hybrid, GuestAddress::Vsock),
+            guest,
             console_token: config.console_token,
             dir: dir.clone(),
             wait_for_attach: *wait_for_attach,
@@ -207,7 +212,9 @@ impl BootSpec<'_> {
         };
 
         let path = self.dirs.private.join("monitor.json");
-        write_private(&path, &to_json(&monitor)?)?;
+        let json = to_json(&monitor)?;
+        write_private(&path, &json)?;
+
         let command = vec![self_exe.display().to_string(), console::SUBCOMMAND.into(), path.display().to_string()];
         self.launch(MONITOR, self_exe, Launch::with_private_network(command), "monitor.log").map(Some)
     }
@@ -247,7 +254,10 @@ impl GuestRuntime {
             Self::Microvm(microvm) if !is_container => microvm.start(boot).await,
             Self::Kata(kata) if !is_container => kata.start(boot).await,
             // The pod runs externally, and its relay needs only `guest.json`.
-            _ => process::write_config(boot, ProcessGuests::guest_env("/nova/link")).map(|()| Guest::default()),
+            _ => {
+                process::write_config(boot, ProcessGuests::guest_env("/nova/link"))?;
+                Ok(Guest::default())
+            }
         }
     }
 
@@ -270,20 +280,27 @@ impl GuestRuntime {
     /// no longer running.
     pub(crate) async fn adopt(&self, record: &PodRecord) -> (Guest, Option<GuestError>) {
         // Only in a runc sandbox does the agent own processes.
-        let sandbox = record.boot.as_ref().and_then(|boot| boot.sandbox.as_deref());
-        let sandbox = sandbox.filter(|_| record.processes.is_empty());
-        let (Self::Kata(kata), Some(sandbox)) = (self, sandbox) else { return Guest::adopt(&record.processes) };
-        match kata.adopt(sandbox).await {
-            Ok(guest) => (guest, None),
-            Err(error) => (Guest::default(), Some(error)),
+        if let Self::Kata(kata) = self
+            && let Some(boot) = &record.boot
+            && let Some(sandbox) = &boot.sandbox
+            && record.processes.is_empty()
+        {
+            return match kata.adopt(sandbox).await {
+                Ok(guest) => (guest, None),
+                Err(error) => (Guest::default(), Some(error)),
+            };
         }
+
+        Guest::adopt(&record.processes)
     }
 
     /// Resumes watching an adopted microVM's console, and publishes its socket if the previous agent had not.
     pub(crate) fn resume_boot(&self, guest: &mut Guest, dirs: &PodDirs, placement: &Placement) {
         guest.mirror_trust(dirs, placement);
         if matches!(self, Self::Microvm(_)) && !placement.is_container() {
-            guest.children.extend(SocketGate::new(dirs, &placement.socket_file).open_when_ready());
+            if let Some(gate) = SocketGate::new(dirs, &placement.socket_file).open_when_ready() {
+                guest.children.push(gate);
+            }
             guest.children.push(serial::watch(&dirs.console_log(), placement.guest.image.is_some()));
         }
     }
@@ -300,7 +317,11 @@ impl GuestRuntime {
             Self::Process(process) => process.required_files(),
             Self::Microvm(microvm) => microvm.required_files(),
         };
-        needed.into_iter().find(|path| !path.exists()).map_or(Ok(()), |path| Err(GuestError::MissingFile(path)))
+
+        match needed.into_iter().find(|path| !path.exists()) {
+            Some(path) => Err(GuestError::MissingFile(path)),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the agent allocates a CID for each boot, by which supervisors identify the guest.
@@ -356,7 +377,7 @@ impl Guest {
     /// Starts copying the interception CAs to the host, if this is the VM of a Kubernetes pod.
     fn mirror_trust(&mut self, dirs: &PodDirs, placement: &Placement) {
         let is_kata = placement.sandbox.as_ref().is_some_and(|sandbox| sandbox.kind == SandboxKind::Kata);
-        if let Some(guest) = self.sandbox.as_mut().filter(|_| is_kata) {
+        if is_kata && let Some(guest) = &mut self.sandbox {
             let mirror = guest.trust.insert(trust::TrustMirror::new(guest.address.clone(), dirs));
             self.children.push(mirror.clone().spawn());
         }
@@ -380,6 +401,7 @@ impl Guest {
         if self.children.is_empty() {
             return std::future::pending().await;
         }
+
         let waits = self.children.iter().map(|child| Box::pin(child.wait()));
         futures_util::future::select_all(waits).await.0
     }
@@ -387,14 +409,17 @@ impl Guest {
     /// Describes the exit that ended the guest. Helpers and the monitor exit when the VM does, and not the other way
     /// round, so the VM's exit takes precedence and the monitor's comes last.
     pub(crate) async fn describe_exit(&self) -> String {
-        let has_finished = |child: &ManagedProcess| child.name() == MONITOR && child.has_succeeded();
-        if let Some(first) = self.children.first().filter(|_| !self.children.iter().any(has_finished)) {
+        let has_finished = self.children.iter().any(|child| child.name() == MONITOR && child.has_succeeded());
+        if !has_finished && let Some(first) = self.children.first() {
             let _ = tokio::time::timeout(CAUSE_TIMEOUT, first.wait()).await;
         }
 
         // With `-no-reboot`, this is how QEMU ends after a triple fault, too.
-        if let Some(qemu) = self.children.first().filter(|first| first.name() == QEMU && first.has_succeeded()) {
-            let console = qemu.log().with_file_name(SERIAL_LOG);
+        if let Some(first) = self.children.first()
+            && first.name() == QEMU
+            && first.has_succeeded()
+        {
+            let console = first.log().with_file_name(SERIAL_LOG);
             return format!("the VM crashed or powered off, perhaps for lack of memory, see {}", console.display());
         }
 
@@ -456,16 +481,19 @@ async fn wait_for_socket(path: &Path, child: &ManagedProcess) -> Result<(), Gues
 /// Describes the exit of a process, with the last line of its log. Returns `None` while it is running.
 fn explain_exit(child: &ManagedProcess) -> Option<String> {
     let message = child.exit_message()?;
-    Some(outcome::last_line(child.log()).map_or(message.clone(), |line| format!("{message}: {line}")))
+    match outcome::last_line(child.log()) {
+        Some(line) => Some(format!("{message}: {line}")),
+        None => Some(message),
+    }
 }
 
 /// Serializes the `guest.json` for `boot`.
 fn config_bytes(boot: &BootSpec<'_>, env: config::GuestEnvironment) -> Result<Vec<u8>, GuestError> {
-    let config = GuestConfig::new(boot.placement, &boot.token, boot.ports, env);
-    to_json(&match boot.container {
-        Some(container) => config.with_container(container.config.clone()),
-        None => config,
-    })
+    let mut config = GuestConfig::new(boot.placement, &boot.token, boot.ports, env);
+    if let Some(container) = boot.container {
+        config = config.with_container(container.config.clone());
+    }
+    to_json(&config)
 }
 
 fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>, GuestError> {
@@ -475,8 +503,9 @@ fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>, GuestError> {
 /// Writes a file with mode 0600.
 fn write_private(path: &Path, bytes: &[u8]) -> Result<(), GuestError> {
     let _ = fs::remove_file(path);
-    let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    file.and_then(|mut file| file.write_all(bytes)).map_err(io_error("write", path))
+    let mut file =
+        fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(io_error("write", path))?;
+    file.write_all(bytes).map_err(io_error("write", path))
 }
 
 /// Runs blocking work without stalling the other pods.

@@ -60,13 +60,19 @@ impl Outcome {
 fn parse_console(text: &str) -> Option<Result<u8, &str>> {
     let mut lines = text.lines().rev().filter_map(|line| Some(line.split_once(INIT_PREFIX)?.1.trim_end()));
     let last = lines.next();
-    let earlier = lines.take(3).find(|line| line.contains(ABORT_LINE));
     if let Some(code) = last.and_then(|line| line.strip_prefix(EXIT_LINE)?.parse().ok()) {
-        return Some(earlier.map_or(Ok(code), Err));
+        return match lines.take(3).find(|line| line.contains(ABORT_LINE)) {
+            Some(abort) => Some(Err(abort)),
+            None => Some(Ok(code)),
+        };
     }
 
-    let panic = text.lines().rev().find_map(|line| line.get(line.find(PANIC_LINE)?..));
-    last.and_then(|line| line.strip_prefix(ERROR_LINE)).or(panic).map(Err)
+    if let Some(error) = last.and_then(|line| line.strip_prefix(ERROR_LINE)) {
+        return Some(Err(error));
+    }
+
+    let panic = text.lines().rev().find_map(|line| line.get(line.find(PANIC_LINE)?..))?;
+    Some(Err(panic))
 }
 
 /// Returns the last line of a helper's log, which usually names the cause of its exit.
@@ -76,8 +82,10 @@ pub(super) fn last_line(log: &Path) -> Option<String> {
 
 fn tail(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
+    let start = file.metadata()?.len().saturating_sub(TAIL_BYTES);
+    file.seek(SeekFrom::Start(start))?;
+
     let mut bytes = Vec::new();
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
     file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -9,6 +9,7 @@
 //! Unlike a microVM, this is not a security boundary: the kernel and file system are shared with the host.
 
 use std::fs;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -60,17 +61,26 @@ impl ProcessGuests {
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         boot.require_command()?;
         self.check_requirements(boot)?;
+
         let private_dir = &boot.dirs.private;
         let link = private_dir.join("link");
         create_link_dir(&link)?;
         write_config(boot, Self::guest_env(&format!("{GUEST_RUN}/link")))?;
+
         let socket = boot.dirs.shared.join(&boot.placement.socket_file);
         let mux = self.mux(&socket, &link, boot.ports).no_symlinks_in(&boot.dirs.shared);
         let mux = boot.launch("muxer", &self.self_exe, mux, "mux.log")?;
         wait_for_socket(&socket, &mux).await?;
+
         let monitor = boot.launch_monitor(&self.self_exe)?;
-        let guest = boot.launch("guest", &self.self_exe, self.init(private_dir, link, boot.container), "guest.log")?;
-        Ok(Guest { children: [Some(guest), monitor, Some(mux)].into_iter().flatten().collect(), sandbox: None })
+        let init = self.init(private_dir, link, boot.container);
+        let guest = boot.launch("guest", &self.self_exe, init, "guest.log")?;
+
+        let children = match monitor {
+            Some(monitor) => vec![guest, monitor, mux],
+            None => vec![guest, mux],
+        };
+        Ok(Guest { children, sandbox: None })
     }
 
     /// Explains the failures that the guest could only report as a missing file.
@@ -133,7 +143,8 @@ fn container_mounts(container: &Container) -> ContainerMounts {
 }
 
 pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: GuestEnvironment) -> Result<(), GuestError> {
-    write_private(&boot.dirs.private.join("guest.json"), &config_bytes(boot, guest_env)?)
+    let config = config_bytes(boot, guest_env)?;
+    write_private(&boot.dirs.private.join("guest.json"), &config)
 }
 
 /// Creates the link directory. The relay and the app bind sockets here as different users, so the sticky bit keeps each
@@ -151,14 +162,17 @@ fn has_separate_users() -> bool {
 
 /// Returns whether a `uid_map` covers the relay and app UIDs.
 fn has_uids(map: &str) -> bool {
-    let range = |line: &str| {
-        let mut numbers = line.split_whitespace().map(|number| number.parse::<u64>().ok());
-        let first = numbers.next()??;
-        let _host_first = numbers.next()??;
-        let count = numbers.next()??;
-        Some(first..first.saturating_add(count))
-    };
-    [RELAY_UID, APP_UID].map(u64::from).iter().all(|uid| map.lines().filter_map(range).any(|range| range.contains(uid)))
+    let is_mapped = |uid| map.lines().filter_map(parse_uid_range).any(|range| range.contains(&u64::from(uid)));
+    is_mapped(RELAY_UID) && is_mapped(APP_UID)
+}
+
+/// Returns the UIDs that one line of a `uid_map` makes available inside the namespace.
+fn parse_uid_range(line: &str) -> Option<Range<u64>> {
+    let mut numbers = line.split_whitespace().map(|number| number.parse::<u64>().ok());
+    let first = numbers.next()??;
+    let _host_first = numbers.next()??;
+    let count = numbers.next()??;
+    Some(first..first.saturating_add(count))
 }
 
 #[cfg(test)]

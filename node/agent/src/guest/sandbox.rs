@@ -9,7 +9,7 @@
 //!
 //! Neither process shares a mount namespace with the containers, which therefore cannot reach the link.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nova_kata::shim::GuestLocation;
 use nova_proto::link::CONFIG_PORT;
@@ -25,8 +25,10 @@ use crate::launch::Launch;
 /// Creates the pod's [`EXPORT_DIR`].
 pub(super) fn create_export_dir(boot: &BootSpec<'_>) -> Result<(), GuestError> {
     let export = boot.dirs.private.join(EXPORT_DIR);
-    let create = |dir: &PathBuf| dirs::create(dir, 0o755, None, None).map_err(io_error("create", dir));
-    [export.clone(), export.join("bin"), export.join("trust")].iter().try_for_each(create)
+    for dir in [export.clone(), export.join("bin"), export.join("trust")] {
+        dirs::create(&dir, 0o755, None, None).map_err(io_error("create", &dir))?;
+    }
+    Ok(())
 }
 
 /// Starts the muxer and `nova-init` of a runc pod. Both are charged to the pod's cgroup.

@@ -40,10 +40,12 @@ pub(super) fn watch(console: &Path, must_boot: bool) -> ManagedProcess {
 
             // The file system may not support holes, and the guest is of more use than the space.
             let _ = trim(&path);
-            if deadline.take_if(|deadline| *deadline < Instant::now()).is_some()
-                && !is_relay_ready(&path).unwrap_or(true)
-            {
-                return format!("not ready after {BOOT_TIMEOUT:?}");
+
+            if deadline.is_some_and(|deadline| deadline < Instant::now()) {
+                if !is_relay_ready(&path).unwrap_or(true) {
+                    return format!("not ready after {BOOT_TIMEOUT:?}");
+                }
+                deadline = None;
             }
         }
     })

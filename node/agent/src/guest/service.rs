@@ -3,7 +3,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
 use nova_daemon::error_chain;
 use nova_kata::push::{PushOutcome, push};
 use nova_kata::shim::GuestLocation;
@@ -43,28 +42,32 @@ impl ServiceGuest {
         settings: &Map<String, Value>,
     ) -> Result<Self, GuestError> {
         let json_error = |error: serde_json::Error| GuestError::Program(error.to_string());
-        let mut config: Map<String, Value> =
-            serde_json::from_slice(&config_bytes(boot, guest_env)?).map_err(json_error)?;
-        config.retain(|key, _| !APP_KEYS.contains(&key.as_str()));
+        let bytes = config_bytes(boot, guest_env)?;
+        let mut config: Map<String, Value> = serde_json::from_slice(&bytes).map_err(json_error)?;
 
+        config.retain(|key, _| !APP_KEYS.contains(&key.as_str()));
         if boot.placement.sandbox.is_some() {
             config.insert("trust_dir".to_owned(), SANDBOX_TRUST_DIR.into());
         }
-
         config.extend(settings.clone());
+
         let ready_timeout_s = config.get("ready_timeout_s").and_then(Value::as_u64).unwrap_or(READY_TIMEOUT_S.into());
         let timeout = CONFIG_PUSH_TIMEOUT + Duration::from_secs(ready_timeout_s);
-        Ok(Self { config: serde_json::to_vec(&config).map_err(json_error)?, timeout, ..self })
+        let config = serde_json::to_vec(&config).map_err(json_error)?;
+        Ok(Self { config, timeout, ..self })
     }
 
     /// Pushes the configuration to the guest. On failure the sandbox must be destroyed without starting any container.
     pub(super) async fn configure(&mut self) -> Result<(), GuestError> {
         let config = std::mem::take(&mut self.config);
         let reason = match push(&self.address, &config, self.timeout).await {
-            PushOutcome::Ready => match OptionFuture::from(self.trust.as_ref().map(TrustMirror::update)).await {
-                Some(Err(error)) => format!("failed to copy the interception CAs from the guest: {error}"),
-                _ => return Ok(()),
-            },
+            PushOutcome::Ready => {
+                let Some(trust) = &self.trust else { return Ok(()) };
+                match trust.update().await {
+                    Ok(()) => return Ok(()),
+                    Err(error) => format!("failed to copy the interception CAs from the guest: {error}"),
+                }
+            }
             PushOutcome::Rejected(reason) => format!("guest rejected its configuration: {reason}"),
             PushOutcome::Unreachable(error) => {
                 format!("guest did not listen for its configuration: {error}; check its console for nova-init output")

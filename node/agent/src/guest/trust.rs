@@ -55,7 +55,9 @@ impl TrustMirror {
         let mut stream = nova_daemon::guest::connect(&self.guest.port(EXPORT_PORT)).await?;
         let mut header = [0; HEADER_LEN];
         stream.read_exact(&mut header).await?;
-        let mut pem = vec![0; parse_header(header).map_err(io::Error::other)?];
+        let length = parse_header(header).map_err(io::Error::other)?;
+
+        let mut pem = vec![0; length];
         stream.read_exact(&mut pem).await?;
         String::from_utf8(pem).map_err(io::Error::other)
     }

@@ -47,17 +47,17 @@ pub(super) async fn serve(
         format!("--socket-path={}", socket.display()),
         format!("--shared-dir={}", view.display()),
     ];
-
     // Without `CAP_FSETID`, a write clears the file's setuid and setgid bits.
     command.extend(["--sandbox=namespace", "--modcaps=-mknod:-setfcap:-fsetid", "--log-level=error"].map(String::from));
-    let ids = |path| SubordinateIds::from_id_map(&fs::read_to_string(path).ok()?);
 
     // The group of an app that is not root is unknown here, so all groups map to the owner's.
-    let gids = ids("/proc/self/gid_map").filter(|_| app_uid.is_none());
-    for (kind, rules) in
-        [("uid", id_rules(uid, app_uid, ids("/proc/self/uid_map"))), ("gid", id_rules(gid, None, gids))]
-    {
-        command.extend(rules.iter().map(|rule| format!("--translate-{kind}={rule}")));
+    let gids = if app_uid.is_none() { SubordinateIds::read("/proc/self/gid_map") } else { None };
+    let uids = SubordinateIds::read("/proc/self/uid_map");
+    for rule in id_rules(uid, app_uid, uids) {
+        command.push(format!("--translate-uid={rule}"));
+    }
+    for rule in id_rules(gid, None, gids) {
+        command.push(format!("--translate-gid={rule}"));
     }
 
     let launch = Launch::with_private_network(command).with_share(share.clone(), &view);
@@ -85,18 +85,25 @@ fn id_rules(owner: u32, app: Option<u32>, ids: Option<SubordinateIds>) -> Vec<St
         ("host", offset + 1, 1, end - 1),
         ("host", owner, app, 1),
     ];
-
     let rules = rules.into_iter().filter(|(.., count)| *count > 0);
     rules.map(|(kind, from, to, count)| format!("{kind}:{from}:{to}:{count}")).collect()
 }
 
 impl SubordinateIds {
+    fn read(path: &str) -> Option<Self> {
+        let map = fs::read_to_string(path).ok()?;
+        Self::from_id_map(&map)
+    }
+
     /// Parses the agent's `uid_map` or `gid_map`. `unshare --map-auto` maps the subordinate IDs from 1 on.
     fn from_id_map(map: &str) -> Option<Self> {
-        map.lines().find_map(|line| match line.split_whitespace().flat_map(str::parse).collect::<Vec<u32>>()[..] {
-            [0, 0, u32::MAX] => Some(UNUSED_IDS),
-            [1, _, count] => Some(Self { offset: 0, end: count.checked_add(1)? }),
-            _ => None,
+        map.lines().find_map(|line| {
+            let fields: Vec<u32> = line.split_whitespace().flat_map(str::parse).collect();
+            match fields[..] {
+                [0, 0, u32::MAX] => Some(UNUSED_IDS),
+                [1, _, count] => Some(Self { offset: 0, end: count.checked_add(1)? }),
+                _ => None,
+            }
         })
     }
 }

@@ -51,7 +51,11 @@ fn become_user(user: u32) -> nix::Result<()> {
     let uid = Uid::from_raw(user);
     let gid = Gid::from_raw(user);
     // Join the group that owns `/dev/kvm`, unless that is root's group.
-    let kvm = fs::metadata(KVM_DEVICE).ok().map(|device| device.gid()).filter(|group| *group != 0).map(Gid::from_raw);
+    let kvm = match fs::metadata(KVM_DEVICE) {
+        Ok(device) if device.gid() != 0 => Some(Gid::from_raw(device.gid())),
+        _ => None,
+    };
+
     setgroups(kvm.as_slice())?;
     setresgid(gid, gid, gid)?;
     setresuid(uid, uid, uid)

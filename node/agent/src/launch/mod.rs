@@ -211,7 +211,9 @@ impl Launch {
             None => wait_for_start_signal()?,
         }
 
-        launch.cgroup.as_deref().map_or(Ok(()), sandbox::enter_cgroup)?;
+        if let Some(cgroup) = &launch.cgroup {
+            sandbox::enter_cgroup(cgroup)?;
+        }
         launch.enter_network()?;
 
         if let Network::OfSandbox(view) = &launch.network {
@@ -237,7 +239,10 @@ impl Launch {
         if let Some((share, target)) = &launch.share {
             unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
             mounts::make_private()?;
-            share::open_views(&[share])?.iter().try_for_each(|view| share::mount_view(view, target))?;
+            let views = share::open_views(&[share])?;
+            for view in views {
+                share::mount_view(&view, target)?;
+            }
             confine::enter_file_server()?;
         }
 
@@ -280,7 +285,9 @@ impl Launch {
             }
 
             confine::enter(self.user)?;
-            if let Some(parent) = self.parent.filter(|_| self.user.is_some()) {
+            if self.user.is_some()
+                && let Some(parent) = self.parent
+            {
                 // Changing user cleared the parent-death signal.
                 die_with_parent(parent, Signal::SIGKILL)?;
             }

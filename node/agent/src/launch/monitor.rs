@@ -67,12 +67,16 @@ fn wait_for_exit(child: &mut Child, signals: &SigSet, timeout: Option<Duration>)
             let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(1);
             return Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)));
         }
+
         match (signals.wait()?, timeout) {
             (Signal::SIGCHLD, _) => {}
             (Signal::SIGTERM | Signal::SIGINT, Some(timeout)) => {
                 // The child has not been reaped, so its PID cannot have been reused.
-                kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
-                alarm::set(u32::try_from(timeout.as_secs())?.max(1));
+                let pid = i32::try_from(child.id())?;
+                kill(Pid::from_raw(pid), Signal::SIGTERM)?;
+
+                let seconds = u32::try_from(timeout.as_secs())?;
+                alarm::set(seconds.max(1));
             }
             _ => child.kill()?,
         }

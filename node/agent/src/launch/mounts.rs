@@ -66,10 +66,14 @@ pub(super) fn replace_run(stage: &Path, dirs: &[(String, PathBuf)]) -> anyhow::R
     make_slave()?;
     fs::create_dir_all(stage).context("cannot create the staging directory")?;
     tmpfs(stage, "mode=0755")?;
+
     let nova = stage.join("nova");
     fs::create_dir(&nova)?;
     set_mode(&nova, 0o755)?;
-    dirs.iter().try_for_each(|(name, dir)| bind_dir(dir, &nova.join(name)))?;
+    for (name, dir) in dirs {
+        bind_dir(dir, &nova.join(name))?;
+    }
+
     bind(stage, Path::new("/run"))
 }
 
@@ -87,6 +91,7 @@ impl Mounts {
         make_private()?;
         fs::create_dir_all(&self.stage).context("cannot create the staging directory")?;
         tmpfs(&self.stage, "mode=0755")?;
+
         let nova = self.stage.join("nova");
         let hosts = nova.join("hosts");
         fs::create_dir(&nova)?;
@@ -95,12 +100,13 @@ impl Mounts {
         set_mode(&hosts, 0o644)?;
         fs::copy(&self.config, nova.join("guest.json")).context("cannot copy guest.json")?;
         self.mount_socket_dir(&nova.join("sockets"))?;
+
         let programs = nova.join("bin");
         bind_dir(&self.programs, &programs)?;
         let read_only = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | locked_flags(&programs)?;
         mount(NONE, &programs, NONE, read_only, NONE).context("cannot make the programs read-only")?;
-        bind_dir(&self.link, &nova.join("link"))?;
 
+        bind_dir(&self.link, &nova.join("link"))?;
         if let Some(container) = &self.container {
             container.apply(&nova)?;
         }
@@ -111,7 +117,6 @@ impl Mounts {
         for dir in self.hide.iter().filter(|dir| dir.exists()) {
             tmpfs(dir, "mode=0755,size=4k")?;
         }
-
         tmpfs(Path::new("/tmp"), "mode=1777")?;
 
         // The kernel rejects a new procfs if parts of /proc are masked, as in a container. The old one will do.
@@ -135,9 +140,13 @@ impl ContainerMounts {
     fn apply(&self, nova: &Path) -> anyhow::Result<()> {
         umask(Mode::from_bits_truncate(0o022));
         nix::unistd::setsid().context("cannot leave the agent's session")?;
-        let views = share::open_views(&self.shares.iter().map(|(_, share)| share).collect::<Vec<_>>())?;
+
+        let shares: Vec<&Share> = self.shares.iter().map(|(_, share)| share).collect();
+        let views = share::open_views(&shares)?;
+
         fs::write(nova.join("crun"), "")?;
         bind(&self.crun, &nova.join("crun"))?;
+
         let storage = nova.join("storage");
         fs::create_dir(&storage)?;
         set_mode(&storage, 0o700)?;
@@ -145,7 +154,6 @@ impl ContainerMounts {
         for (name, dir) in &self.directories {
             bind_dir(dir, &storage.join(name))?;
         }
-
         for ((name, _), view) in self.shares.iter().zip(&views) {
             fs::create_dir(storage.join(name))?;
             share::mount_view(view, &storage.join(name))?;

@@ -45,10 +45,14 @@ impl Launch {
 pub(super) fn enter_cgroup(parent: &Path) -> anyhow::Result<()> {
     let groups = find_cgroups(Path::new(CGROUP_ROOT), parent);
     ensure!(!groups.is_empty(), "the pod's cgroup {} does not exist in {CGROUP_ROOT}", parent.display());
-    groups.iter().map(|group| group.join(LEAF)).try_for_each(|leaf| {
-        let entered = fs::create_dir_all(&leaf).and_then(|()| fs::write(leaf.join("cgroup.procs"), "0"));
-        entered.with_context(|| format!("cannot enter the cgroup {}", leaf.display()))
-    })
+
+    for group in groups {
+        let leaf = group.join(LEAF);
+        let context = || format!("cannot enter the cgroup {}", leaf.display());
+        fs::create_dir_all(&leaf).with_context(context)?;
+        fs::write(leaf.join("cgroup.procs"), "0").with_context(context)?;
+    }
+    Ok(())
 }
 
 /// Returns the directory of `cgroup` in the v2 hierarchy at `root`, or in each v1 hierarchy below it.

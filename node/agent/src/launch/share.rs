@@ -75,8 +75,13 @@ impl Share {
     }
 
     fn clone_source(&self) -> anyhow::Result<OwnedFd> {
-        let tree = clone_tree(self.open_source()?, Path::new(""))?;
-        let attributes = MOUNT_ATTR_NODEV | MOUNT_ATTR_NOSUID | if self.read_only { MOUNT_ATTR_RDONLY } else { 0 };
+        let source = self.open_source()?;
+        let tree = clone_tree(source, Path::new(""))?;
+
+        let mut attributes = MOUNT_ATTR_NODEV | MOUNT_ATTR_NOSUID;
+        if self.read_only {
+            attributes |= MOUNT_ATTR_RDONLY;
+        }
         set_mount_attributes(tree.as_fd(), attributes).context("mount_setattr, which needs Linux 5.12, failed")?;
         Ok(tree)
     }
@@ -103,8 +108,7 @@ pub(super) fn open_views(shares: &[&Share]) -> anyhow::Result<Vec<OwnedFd>> {
     }
 
     for path in &pins {
-        let pin = clone_tree(CWD, path).and_then(|tree| attach(&tree, path));
-        pin.with_context(|| format!("failed to pin {}", path.display()))?;
+        pin(path).with_context(|| format!("failed to pin {}", path.display()))?;
     }
 
     for path in &read_only {
@@ -121,9 +125,10 @@ pub(super) fn open_views(shares: &[&Share]) -> anyhow::Result<Vec<OwnedFd>> {
         cover(path).with_context(|| format!("failed to hide {}", path.display()))?;
     }
 
-    let open =
-        |share: &&Share| share.clone_source().with_context(|| format!("cannot share {}", share.source.display()));
-    let views = shares.iter().map(open).collect();
+    let views = shares
+        .iter()
+        .map(|share| share.clone_source().with_context(|| format!("cannot share {}", share.source.display())))
+        .collect();
 
     for path in covered.into_iter().chain(read_only.iter().rev()) {
         umount2(path, MntFlags::MNT_DETACH).with_context(|| format!("failed to unmount {}", path.display()))?;
@@ -139,9 +144,15 @@ fn private_paths(dirs: &[PathBuf], mounts: &MountTable) -> BTreeSet<PathBuf> {
         if let Some(home) = mounts.containing(&path) {
             let in_fs = home.root.join(path.strip_prefix(&home.mount_point).unwrap_or(&path));
             for other in mounts.iter().filter(|other| other.device == home.device) {
-                let whole = in_fs.strip_prefix(&other.root).map(|rest| other.mount_point.join(rest));
-                paths.extend(whole.ok().filter(|alias| is_same_file(alias, &path)));
-                paths.extend(other.root.starts_with(&in_fs).then(|| other.mount_point.clone()));
+                if let Ok(rest) = in_fs.strip_prefix(&other.root) {
+                    let alias = other.mount_point.join(rest);
+                    if is_same_file(&alias, &path) {
+                        paths.insert(alias);
+                    }
+                }
+                if other.root.starts_with(&in_fs) {
+                    paths.insert(other.mount_point.clone());
+                }
             }
         }
         paths.insert(path);
@@ -173,6 +184,11 @@ pub(super) fn mount_view(tree: &OwnedFd, target: &Path) -> anyhow::Result<()> {
 fn clone_tree(dir: impl AsFd, path: &Path) -> io::Result<OwnedFd> {
     let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
     Ok(open_tree(dir, path, clone | OpenTreeFlags::AT_SYMLINK_NOFOLLOW | OpenTreeFlags::AT_EMPTY_PATH)?)
+}
+
+fn pin(path: &Path) -> io::Result<()> {
+    let tree = clone_tree(CWD, path)?;
+    attach(&tree, path)
 }
 
 fn protect(path: &Path) -> io::Result<()> {
@@ -207,7 +223,9 @@ fn resolve(path: &Path, entries: &mut BTreeSet<PathBuf>, symlinks: &mut usize) -
             entries.insert(resolved.clone());
         }
 
-        if let Some(target) = resolved.read_link().ok().filter(|_| *symlinks < MAX_SYMLINKS) {
+        if let Ok(target) = resolved.read_link()
+            && *symlinks < MAX_SYMLINKS
+        {
             *symlinks += 1;
             resolved.pop();
             resolved = resolve(&resolved.join(target), entries, symlinks);
@@ -218,8 +236,9 @@ fn resolve(path: &Path, entries: &mut BTreeSet<PathBuf>, symlinks: &mut usize) -
 }
 
 fn is_same_file(a: &Path, b: &Path) -> bool {
-    let identity = |path: &Path| path.symlink_metadata().ok().map(|meta| (meta.dev(), meta.ino()));
-    identity(a).is_some() && identity(a) == identity(b)
+    let Ok(a) = a.symlink_metadata() else { return false };
+    let Ok(b) = b.symlink_metadata() else { return false };
+    a.dev() == b.dev() && a.ino() == b.ino()
 }
 
 #[cfg(test)]

@@ -14,16 +14,9 @@ const INSTRUCTION_SIZE: usize = size_of::<sock_filter>();
 /// requires.
 pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
     nix::sys::prctl::set_no_new_privs()?;
+
     let (chunks, _) = program.as_chunks::<INSTRUCTION_SIZE>();
-
-    let decode = |[code0, code1, jt, jf, k @ ..]: &[u8; INSTRUCTION_SIZE]| sock_filter {
-        code: u16::from_ne_bytes([*code0, *code1]),
-        jt: *jt,
-        jf: *jf,
-        k: u32::from_ne_bytes(*k),
-    };
-
-    let mut instructions: Vec<sock_filter> = chunks.iter().map(decode).collect();
+    let mut instructions: Vec<sock_filter> = chunks.iter().map(decode_instruction).collect();
     // An oversized program gets length 0, which the kernel rejects.
     let program =
         sock_fprog { len: c_ushort::try_from(instructions.len()).unwrap_or(0), filter: instructions.as_mut_ptr() };
@@ -34,6 +27,11 @@ pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
     let result =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, no_flags, ptr::from_ref(&program)) };
     if result < 0 { Err(Errno::last().into()) } else { Ok(()) }
+}
+
+fn decode_instruction(bytes: &[u8; INSTRUCTION_SIZE]) -> sock_filter {
+    let [code0, code1, jt, jf, k @ ..] = *bytes;
+    sock_filter { code: u16::from_ne_bytes([code0, code1]), jt, jf, k: u32::from_ne_bytes(k) }
 }
 
 /// Reads the time stamp counter, if the processor has one.

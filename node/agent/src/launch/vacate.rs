@@ -36,23 +36,25 @@ pub struct VacateError {
 /// # Errors
 /// Fails if a process may have survived. The UID must not be reassigned in that case.
 pub async fn vacate_uid(self_exe: &Path, user: u32) -> Result<(), VacateError> {
-    let run_helper = async {
-        loop {
-            let mut command = Command::new(self_exe);
-            command.args([SUBCOMMAND, &user.to_string()]).stdin(Stdio::null()).kill_on_drop(true);
+    match timeout(Duration::from_secs(KILL_TIMEOUT_SECS.into()), run_helper(self_exe, user)).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(cause)) => Err(VacateError { user, cause }),
+        Err(elapsed) => Err(VacateError { user, cause: elapsed.into() }),
+    }
+}
 
-            match command.status().await {
-                Ok(status) if status.success() => return Ok(()),
-                // The target processes can kill the helper first, so retry.
-                Ok(status) if status.signal().is_some() => {}
-                Ok(status) => return Err(io::Error::other(status.to_string())),
-                Err(error) => return Err(error),
-            }
+async fn run_helper(self_exe: &Path, user: u32) -> io::Result<()> {
+    loop {
+        let mut command = Command::new(self_exe);
+        command.args([SUBCOMMAND, &user.to_string()]).stdin(Stdio::null()).kill_on_drop(true);
+        match command.status().await {
+            Ok(status) if status.success() => return Ok(()),
+            // The target processes can kill the helper first, so retry.
+            Ok(status) if status.signal().is_some() => {}
+            Ok(status) => return Err(io::Error::other(status.to_string())),
+            Err(error) => return Err(error),
         }
-    };
-
-    let result = timeout(Duration::from_secs(KILL_TIMEOUT_SECS.into()), run_helper).await;
-    result.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|cause| VacateError { user, cause })
+    }
 }
 
 /// Entry point of the helper process, which must be single-threaded.
@@ -71,6 +73,7 @@ pub fn kill_user_processes(user: u32) -> anyhow::Result<()> {
     caps.effective.remove(CapabilitySet::KILL);
     caps.permitted.remove(CapabilitySet::KILL);
     set_capabilities(None, caps).context("cannot drop CAP_KILL")?;
+
     let root = Uid::from_raw(0);
     let uid = Uid::from_raw(user);
     setresuid(uid, uid, root).with_context(|| format!("cannot switch to user {user}: run nova-agent as root"))?;

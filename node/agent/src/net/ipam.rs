@@ -46,9 +46,10 @@ impl LeaseRecord {
     /// Returns the remaining cooldown. A lease that was still held gets the full cooldown, since its pod may have
     /// exited at any time while the agent was down.
     fn remaining_cooldown(&self, cooldown: Duration) -> Duration {
-        let time_until = |until: u64| Duration::from_millis(until.saturating_sub(now_ms()));
+        let Some(until) = self.cooldown_until_ms else { return cooldown };
+        let remaining = Duration::from_millis(until.saturating_sub(now_ms()));
         // Clamp in case the clock was set back.
-        self.cooldown_until_ms.map_or(cooldown, time_until).min(cooldown)
+        remaining.min(cooldown)
     }
 }
 

@@ -85,22 +85,24 @@ fn apply_in_namespace(namespace: Option<PathBuf>, ip: IpAddr, op: RouteOp) -> Re
         setns(file, CloneFlags::CLONE_NEWNET).map_err(|error| RouteError::Namespace(error.into()))?;
     }
 
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(RouteError::Namespace)?.block_on(async {
-        let (connection, netlink, _) = rtnetlink::new_connection().map_err(RouteError::Namespace)?;
-        tokio::spawn(connection);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(RouteError::Namespace)?;
+    runtime.block_on(apply(ip, op))
+}
 
-        let (result, noop_errno) = match op {
-            RouteOp::Add => (netlink.route().add(route_message(ip)).execute().await, nix::errno::Errno::EEXIST),
-            RouteOp::Remove => (netlink.route().del(route_message(ip)).execute().await, nix::errno::Errno::ESRCH),
-        };
+async fn apply(ip: IpAddr, op: RouteOp) -> Result<bool, RouteError> {
+    let (connection, netlink, _) = rtnetlink::new_connection().map_err(RouteError::Namespace)?;
+    tokio::spawn(connection);
 
-        match result {
-            Ok(()) => Ok(true),
-            Err(rtnetlink::Error::NetlinkError(message)) if message.raw_code() == -(noop_errno as i32) => Ok(false),
-            Err(error) => Err(RouteError::Kernel(error)),
-        }
-    })
+    let (result, noop_errno) = match op {
+        RouteOp::Add => (netlink.route().add(route_message(ip)).execute().await, nix::errno::Errno::EEXIST),
+        RouteOp::Remove => (netlink.route().del(route_message(ip)).execute().await, nix::errno::Errno::ESRCH),
+    };
+
+    match result {
+        Ok(()) => Ok(true),
+        Err(rtnetlink::Error::NetlinkError(message)) if message.raw_code() == -(noop_errno as i32) => Ok(false),
+        Err(error) => Err(RouteError::Kernel(error)),
+    }
 }
 
 fn route_message(ip: IpAddr) -> RouteMessage {

@@ -40,6 +40,13 @@ pub(crate) struct AdoptedGuest {
     pub(super) volumes: Option<VolumeClaim>,
 }
 
+/// The validated record of a boot that can be adopted.
+struct AdoptableBoot {
+    placement: Placement,
+    token: BootToken,
+    published_state: State,
+}
+
 /// Returns the addresses of guests that may be adopted.
 pub(crate) fn adoptable_addresses(records: &BTreeMap<String, PodRecord>) -> impl Iterator<Item = IpAddr> {
     let boots = records.values().filter_map(|record| record.boot.as_ref());
@@ -55,8 +62,8 @@ impl Node {
         let pod_processes = records.values().flat_map(|record| record.processes.iter().cloned());
         let known: Vec<ProcessRecord> = pod_processes.chain(self.supervisors.orphan_processes()).collect();
         self.children.markers.stop_strays(&known).await;
-        let mut pods = Vec::new();
 
+        let mut pods = Vec::new();
         let mut adopted = Vec::new();
         let mut cleanups = Vec::new();
         for (pod_uid, record) in records {
@@ -64,24 +71,33 @@ impl Node {
             let desired = DesiredState::from_record(&pod_uid, record.placed.as_ref());
 
             let (guest, missing) = self.guests.adopt(&record).await;
-            let exited = missing.map(|error| format_error_chain(&error));
-            match exited.map_or_else(|| self.check_adoptable(&pod_uid, &record), Err) {
-                Ok((placement, token, published_state)) => {
+            let adoptable = match missing {
+                Some(error) => Err(format_error_chain(&error)),
+                None => self.check_adoptable(&pod_uid, &record),
+            };
+
+            match adoptable {
+                Ok(AdoptableBoot { placement, token, published_state }) => {
                     // An externally started VM reports its own CID.
                     if let Some(cid) = guest.cid().or_else(|| record.boot.as_ref()?.cid) {
                         self.children.cids.reserve(&pod_uid, cid);
                     }
 
+                    adopted.push(placement.clone());
+                    match desired {
+                        Some(desired) => pods.push(desired),
+                        None => pods.push(DesiredState { goal: Goal::Removed, ..DesiredState::new(placement.clone()) }),
+                    }
+
                     let routed = record.boot.is_some_and(|boot| boot.routed.is_some());
                     let generation = record.generation;
-                    adopted.push(placement.clone());
-                    let removed = || DesiredState { goal: Goal::Removed, ..DesiredState::new(placement.clone()) };
-                    pods.push(desired.unwrap_or_else(removed));
                     let volumes = self.images.as_ref().and_then(|images| images.claim_volumes(&placement).ok());
                     self.adopt(AdoptedGuest { placement, guest, generation, token, published_state, routed, volumes });
                 }
                 Err(reason) => {
-                    pods.extend(desired);
+                    if let Some(desired) = desired {
+                        pods.push(desired);
+                    }
                     cleanups.push(self.abandon(pod_uid, record, guest, reason));
                 }
             }
@@ -107,6 +123,7 @@ impl Node {
         let ports = self.link_ports(placement);
         let guests = self.runtime(placement).name();
         let mut link = json!({"host": ports.host, "guest": ports.guest, "syscalls": ports.syscalls, "guests": guests});
+
         let workload = self.managed_workload(placement);
         if let Some(network) = workload.and_then(|workload| self.supervisors.network_of(&workload)) {
             link[NETWORK_KEY] = json!(network);
@@ -115,11 +132,12 @@ impl Node {
         link
     }
 
-    /// Checks that a recorded boot can be adopted. Returns its placement, boot token and last published state, or the
-    /// reason why not.
-    fn check_adoptable(&self, pod_uid: &str, record: &PodRecord) -> Result<(Placement, BootToken, State), String> {
-        let boot = record.boot.as_ref().filter(|_| record.ended.is_none());
-        let Some(boot) = boot else { return Err("guest had not started or was about to stop".into()) };
+    /// Checks that a recorded boot can be adopted, or returns the reason why not.
+    fn check_adoptable(&self, pod_uid: &str, record: &PodRecord) -> Result<AdoptableBoot, String> {
+        let boot = match &record.boot {
+            Some(boot) if record.ended.is_none() => boot,
+            _ => return Err("guest had not started or was about to stop".into()),
+        };
         let token = boot.token.as_deref().ok_or("previous agent ran without --keep")?;
 
         if !self.children.outlive_agent {
@@ -131,8 +149,10 @@ impl Node {
         let token = hex::decode(token).ok().and_then(|token| token.try_into().ok()).map(BootToken);
         let token = token.ok_or("invalid stored boot token")?;
 
-        let published_state = State::try_from(boot.published_state).ok().filter(|state| *state != State::Unspecified);
-        let published_state = published_state.ok_or("invalid stored endpoint state")?;
+        let published_state = match State::try_from(boot.published_state) {
+            Ok(State::Unspecified) | Err(_) => return Err("invalid stored endpoint state".into()),
+            Ok(state) => state,
+        };
         if placement.sandbox.is_some() && published_state == State::Pending {
             return Err("guest may not have received its configuration".into());
         }
@@ -147,15 +167,15 @@ impl Node {
 
         // Lease the address last, so that no failure path has to release it.
         self.ipam.try_acquire(placement.endpoint.ip, pod_uid).map_err(|_| "address is held by another pod")?;
-        Ok((placement, token, published_state))
+        Ok(AdoptableBoot { placement, token, published_state })
     }
 
     fn adopt(&self, adopted: AdoptedGuest) {
         let AdoptedGuest { placement, guest, generation, token, published_state, .. } = &adopted;
         let pod_uid = placement.pod_uid().to_owned();
-
         let generation = *generation;
         let backend = self.backend(placement);
+
         if let Some(syscalls) = &self.syscalls {
             syscalls.register_adopted(placement, generation, &token.0, &backend);
         }
@@ -163,8 +183,13 @@ impl Node {
         // Its supervisors are still serving it but have not reconnected yet. An external dedicated supervisor has at
         // least slot 0.
         let slots = if placement.dedicated { 1 } else { self.ports.host.len() };
-        let name = |key| self.external_supervisor(&key).map_or(key.to_string(), |own| own.workload.name.to_string());
-        let dedicated = placement.dedicated_workload().map(name).unwrap_or_default();
+        let dedicated = match placement.dedicated_workload() {
+            Some(workload) => match self.external_supervisor(&workload) {
+                Some(supervisor) => supervisor.workload.name.to_string(),
+                None => workload.to_string(),
+            },
+            None => String::new(),
+        };
         for slot in (0..2).take(slots) {
             self.table.register_disconnected(SlotKey { dedicated: dedicated.clone(), slot });
         }
@@ -180,7 +205,8 @@ impl Node {
         let placement = record.boot.as_ref().and_then(|boot| Placement::deserialize(&boot.placement).ok());
         let was_known = record.boot.is_some() || record.ended.is_some();
 
-        if let Some((flows, placement)) = self.flows.as_ref().zip(placement)
+        if let Some(flows) = &self.flows
+            && let Some(placement) = placement
             && let Err(error) = flows.remove(placement.endpoint.ip).await
         {
             self.history.record(&pod_uid, record.generation, Step::Failed, error.to_string());
@@ -191,6 +217,7 @@ impl Node {
             self.record_abandoned(&record, &reason);
             self.history.record(&pod_uid, record.generation, Step::GuestStopped, format!("not adopted: {reason}"));
             self.children.on_guest_exit(&pod_uid);
+
             let shared = self.guest_root.join(&pod_uid);
             PodDirs { shared, private: self.run_dir.join("pods").join(&pod_uid), gid: None }.remove(true);
         }
@@ -198,14 +225,18 @@ impl Node {
         self.children.users.release(&pod_uid).await;
         if let Some(boot) = record.boot
             && let Some(address) = boot.routed
-            && let Err(error) =
-                self.routes.remove(address, DedicatedNetwork::deserialize(&boot.link[NETWORK_KEY]).ok()).await
         {
-            self.history.record(&pod_uid, record.generation, Step::Failed, error.to_string());
+            let network = DedicatedNetwork::deserialize(&boot.link[NETWORK_KEY]).ok();
+            if let Err(error) = self.routes.remove(address, network).await {
+                self.history.record(&pod_uid, record.generation, Step::Failed, error.to_string());
+            }
         }
 
         // A record without a placement can also be one that was unreadable, and then the container must survive.
-        if let Some(images) = self.images.as_ref().filter(|_| record.placed.is_none() && was_known) {
+        if record.placed.is_none()
+            && was_known
+            && let Some(images) = &self.images
+        {
             images.remove_container(&pod_uid).await;
         }
 
@@ -218,9 +249,11 @@ impl Node {
         let booted = record.boot.as_ref().map(|boot| &boot.placement);
         let placement = booted.or(record.placed.as_ref().map(|placed| &placed.placement));
         let Some(placement) = placement.and_then(|placement| Placement::deserialize(placement).ok()) else { return };
-        let has_run =
-            self.container_status(&placement).map_or(booted.is_some(), |status| status != ContainerStatus::default());
 
+        let has_run = match self.container_status(&placement) {
+            Some(status) => status != ContainerStatus::default(),
+            None => booted.is_some(),
+        };
         if record.ended.is_none() && has_run {
             let outcome = self.outcome(&placement, &format!("the guest did not outlast the agent's restart: {reason}"));
             let was_drained = record.placed.as_ref().is_some_and(|placed| placed.is_drained);

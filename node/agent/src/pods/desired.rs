@@ -47,6 +47,21 @@ impl DesiredState {
         self.goal == Goal::AsPlaced && self.placement.endpoint.state != State::Draining
     }
 
+    pub(super) fn set_placement(&mut self, next: Placement) {
+        // A pod stopped by the operator stays stopped until its placement changes. For an image, only a change that
+        // would reboot it counts, since others accompany changes to policy.
+        let current = &self.placement;
+        let is_changed = match next.guest.image {
+            Some(_) => current.needs_restart(&next) || current.endpoint.generation < next.endpoint.generation,
+            None => *current != next,
+        };
+        if is_changed || self.goal == Goal::Removed {
+            self.goal = Goal::AsPlaced;
+        }
+
+        self.placement = next;
+    }
+
     /// Restores the state persisted by a previous agent process. Returns `None` if the pod was being removed or the
     /// record is invalid.
     pub(super) fn from_record(pod_uid: &str, placed: Option<&DesiredPlacement>) -> Option<Self> {
@@ -68,8 +83,12 @@ impl DesiredState {
     }
 
     fn to_record(&self) -> Option<DesiredPlacement> {
-        let placed = || DesiredPlacement { placement: json!(self.placement), is_drained: self.goal == Goal::Stopped };
-        matches!(self.goal, Goal::AsPlaced | Goal::Stopped).then(placed)
+        let is_drained = match self.goal {
+            Goal::AsPlaced => false,
+            Goal::Stopped => true,
+            Goal::Removed | Goal::Killed => return None,
+        };
+        Some(DesiredPlacement { placement: json!(self.placement), is_drained })
     }
 }
 

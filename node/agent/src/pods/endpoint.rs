@@ -22,12 +22,19 @@ pub(super) fn endpoint(
     socket: Option<&SocketStatus>,
 ) -> control::Endpoint {
     let endpoint = &placement.endpoint;
-    let file = socket.and_then(SocketStatus::file);
-    let backend = file.map_or_else(|| wire_backend(backend), |file| WireBackend::Uds(UdsCarrier { file }));
+    let isolation = if placement.dedicated { "dedicated" } else { "shared" };
+    let backend = match socket.and_then(SocketStatus::file) {
+        Some(file) => WireBackend::Uds(UdsCarrier { file }),
+        None => wire_backend(backend),
+    };
 
     // A container without a usable socket falls back to a relay. Omit its request, or supervisors would treat it as a
     // guest asking for an unsupported delivery.
-    let requested = socket.filter(|socket| socket.path.is_some() || !placement.is_container());
+    let delivery = match socket {
+        Some(socket) if socket.path.is_some() || !placement.is_container() => socket.requested.clone(),
+        _ => String::new(),
+    };
+
     control::Endpoint {
         workload_id: endpoint.workload.id.to_string(),
         spiffe_id: endpoint.workload.spiffe_id.to_string(),
@@ -35,16 +42,16 @@ pub(super) fn endpoint(
         generation,
         workload_ip: endpoint.ip.to_string(),
         ports: endpoint.workload.ports.iter().map(|entry| port(entry, &endpoint.health)).collect(),
-        isolation: if placement.dedicated { "dedicated" } else { "shared" }.to_owned(),
+        isolation: isolation.to_owned(),
         state: state as i32,
-        limits: (endpoint.limits != Limits::default()).then(|| limits(&endpoint.limits)),
+        limits: if endpoint.limits == Limits::default() { None } else { Some(limits(&endpoint.limits)) },
         dependencies: endpoint.dependencies.iter().map(dependency).collect(),
         credentials: endpoint.credentials.iter().cloned().collect(),
         boot_token: token.to_vec(),
         image_digest: endpoint.image.as_ref().map(ToString::to_string).unwrap_or_default(),
         drain_timeout_ms: Some(u32::try_from(endpoint.drain_timeout.as_millis()).unwrap_or(u32::MAX)),
         backend: Some(backend),
-        delivery: requested.map(|socket| socket.requested.clone()).unwrap_or_default(),
+        delivery,
         ..control::Endpoint::default()
     }
 }
@@ -74,6 +81,7 @@ fn port(port: &Port, plan: &HealthPlan) -> control::Port {
     };
 
     let protocol = if port.protocol == Protocol::Tcp { "raw" } else { port.protocol.as_str() };
+    let has_default_health = port.health == HealthCheck::Connect && *plan == HealthPlan::default();
     control::Port {
         name: port.name.to_string(),
         port: port.port.into(),
@@ -87,8 +95,7 @@ fn port(port: &Port, plan: &HealthPlan) -> control::Port {
         strip_token: port.tls.strip_token,
         proxy_protocol_v2: port.proxy_v2,
         trusted_proxies: port.trusted_proxies.iter().map(trusted_proxy).collect(),
-        health: (port.health != HealthCheck::Connect || *plan != HealthPlan::default())
-            .then(|| health(&port.health, plan)),
+        health: if has_default_health { None } else { Some(health(&port.health, plan)) },
     }
 }
 

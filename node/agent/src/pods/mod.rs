@@ -149,8 +149,13 @@ impl Node {
     }
 
     fn container_status(&self, placement: &Placement) -> Option<ContainerStatus> {
-        let images = self.images.as_ref().filter(|_| placement.guest.image.is_some())?;
-        Some(ContainerStatus::read_or_explain(&images.container_dir(placement.pod_uid())))
+        match &self.images {
+            Some(images) if placement.guest.image.is_some() => {
+                let dir = images.container_dir(placement.pod_uid());
+                Some(ContainerStatus::read_or_explain(&dir))
+            }
+            _ => None,
+        }
     }
 
     /// Determines how the pod's last boot ended. `cause` applies if the guest has not reported that.
@@ -186,8 +191,13 @@ impl Node {
     /// Fails if the pod's external supervisor has a bare name and serves another tenant. Such a pod must not enter the
     /// endpoint table, which would show it to that supervisor.
     fn check_external_supervisor(&self, placement: &Placement) -> Result<(), StartError> {
-        let is_taken = |key: &WorkloadKey| self.external_supervisor(key).is_some_and(|own| !own.workload.admits(key));
-        placement.dedicated_workload().filter(is_taken).map_or(Ok(()), |key| Err(StartError::AmbiguousName(key)))
+        if let Some(workload) = placement.dedicated_workload()
+            && let Some(supervisor) = self.external_supervisor(&workload)
+            && !supervisor.workload.admits(&workload)
+        {
+            return Err(StartError::AmbiguousName(workload));
+        }
+        Ok(())
     }
 
     /// Ensures that the pod's supervisor is running, if the agent manages it.
@@ -270,7 +280,9 @@ impl Pods {
 
     /// Starts actors for the pods persisted by a previous agent process.
     pub(crate) fn resume(&mut self, persisted: Vec<DesiredState>) {
-        persisted.into_iter().for_each(|desired| self.start(desired));
+        for desired in persisted {
+            self.start(desired);
+        }
     }
 
     /// Reconciles the node's pods with `placements`: starts new pods, updates changed ones and drains missing ones.
@@ -285,24 +297,7 @@ impl Pods {
 
         for placement in placements {
             match self.handles.get(placement.pod_uid()) {
-                Some(handle) => self.set_desired(handle, |desired| {
-                    // A pod stopped by the operator stays stopped until its placement changes. For an image, only a
-                    // change that would reboot it counts, since others accompany changes to policy.
-                    let current = &desired.placement;
-                    let next = &placement;
-                    let is_changed = match next.guest.image {
-                        Some(_) => {
-                            current.needs_restart(next) || current.endpoint.generation < next.endpoint.generation
-                        }
-                        None => current != next,
-                    };
-
-                    if is_changed || desired.goal == Goal::Removed {
-                        desired.goal = Goal::AsPlaced;
-                    }
-
-                    desired.placement = placement;
-                }),
+                Some(handle) => self.set_desired(handle, |desired| desired.set_placement(placement)),
                 None => {
                     let desired = DesiredState::new(placement);
                     self.node.persist_desired(&desired);
@@ -357,9 +352,11 @@ impl Pods {
     /// If `graceful`, the pods drain in the background and the result is empty. Otherwise they are killed and their
     /// tasks are returned.
     pub(crate) fn stop_all(&mut self, graceful: bool) -> Vec<JoinHandle<()>> {
+        let goal = if graceful { Goal::Removed } else { Goal::Killed };
         for handle in self.handles.values() {
-            handle.update(|desired| desired.goal = if graceful { Goal::Removed } else { Goal::Killed });
+            handle.update(|desired| desired.goal = goal);
         }
+
         if graceful {
             return Vec::new();
         }

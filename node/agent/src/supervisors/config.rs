@@ -70,23 +70,28 @@ pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<Stri
         node.extend([("uid", uid.into()), ("gid", gid.into())]);
     }
     set(&mut table, "node", node)?;
+
     table.remove("endpoints");
     set(&mut table, "endpoints", vec![("control", socket()), ("novalet_uid", agent_uid.into())])?;
     set(&mut table, "policy", vec![("store", private_path("store"))])?;
+
     let is_spire = table.get("identity").and_then(|identity| identity.get("source")?.as_str()) == Some("spire");
     if is_spire {
         // Use the node agent's socket. A direct SPIRE delegate could fetch every workload's keys.
         set(&mut table, "identity", vec![("socket", socket()), ("agent_uid", agent_uid.into())])?;
     }
+
     if params.has_credentials {
         table.remove("credentials");
         let vault = format!("unix://{}", params.instance.socket.display());
         set(&mut table, "credentials", vec![("vault", vault.into()), ("vault_uid", agent_uid.into())])?;
     }
+
     let SupervisorPorts { host, guest } = params.ports;
     let guests =
         vec![("root", path_value(params.guest_root)), ("host_port", host.into()), ("guest_port", guest.into())];
     set(&mut table, "guests", guests)?;
+
     let has_managed_routes = table.get("routes").and_then(|routes| routes.get("mode")?.as_str()) == Some("managed");
     if has_managed_routes && params.address.is_none() {
         // Instances with different run directories would remove each other's routes as stale.
@@ -96,6 +101,7 @@ pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<Stri
         // Override any bind address copied from the shared configuration.
         set(&mut table, "resolver", vec![("bind", address.to_string().into())])?;
     }
+
     set(&mut table, "audit", vec![("file", private_path("audit.jsonl"))])?;
     set(&mut table, "admin", vec![("socket", private_path("admin.sock"))])?;
     Ok(toml::to_string(&table)?)

@@ -21,8 +21,14 @@ pub(super) fn owner(path: &Path) -> Option<u32> {
 /// Reclaims the private directories under `dir` that `user` owns, so that the UID's next holder cannot access them. The
 /// user must have no running processes.
 pub(super) fn reclaim(dir: &Path, user: u32) -> io::Result<()> {
-    let dirs = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path().join(PRIVATE_DIR));
-    dirs.filter(|private_dir| owner(private_dir) == Some(user)).try_for_each(|private_dir| lock_down(&private_dir))
+    let Ok(entries) = fs::read_dir(dir) else { return Ok(()) };
+    for entry in entries.flatten() {
+        let private_dir = entry.path().join(PRIVATE_DIR);
+        if owner(&private_dir) == Some(user) {
+            lock_down(&private_dir)?;
+        }
+    }
+    Ok(())
 }
 
 /// Restricts a directory to the agent. Open descriptors can no longer be used to modify it.

@@ -138,7 +138,12 @@ impl SupervisorMonitor {
         }
 
         loop {
-            let reason = match process.take().map_or_else(|| self.spawn(&name), Ok) {
+            let started = match process.take() {
+                Some(adopted) => Ok(adopted),
+                None => self.spawn(&name),
+            };
+
+            let reason = match started {
                 Ok(mut child) => {
                     self.status.send_modify(|status| status.pid = child.pid());
                     let exit = tokio::select! {
@@ -149,7 +154,10 @@ impl SupervisorMonitor {
 
                     child.stop().await;
                     self.launcher.kill_leftovers(&name, self.user).await;
-                    self.status.send_modify(|status| (status.pid, status.is_outdated) = (0, false));
+                    self.status.send_modify(|status| {
+                        status.pid = 0;
+                        status.is_outdated = false;
+                    });
 
                     match exit {
                         Some(exit_reason) => exit_reason,
@@ -212,13 +220,15 @@ impl SupervisorMonitor {
 
     /// Returns the program and the configuration text that a new process would start with.
     fn inputs(&self, name: &str) -> Option<(PathBuf, String)> {
-        Some((self.program(name), std::fs::read_to_string(&self.config).ok()?))
+        let text = std::fs::read_to_string(&self.config).ok()?;
+        Some((self.program(name), text))
     }
 
     fn spawn(&self, name: &str) -> std::io::Result<ManagedProcess> {
         let SupervisorLauncher { self_exe, namespace, run_dir, records, .. } = &*self.launcher;
         let logs = run_dir.join("supervisors");
         std::fs::create_dir_all(&logs)?;
+
         let path_arg = |path: &Path| path.display().to_string();
         let command = vec![path_arg(&self.program(name)), "run".into(), "--config".into(), path_arg(&self.config)];
         let namespace = self.dedicated_network.map(DedicatedNetwork::namespace).or_else(|| namespace.clone());

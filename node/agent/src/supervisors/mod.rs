@@ -89,8 +89,11 @@ impl Supervisors {
             dedicated.restore(&orphans);
         }
 
-        let syscalls = syscalls.map(|config| (SYSCALL_SUPERVISOR.to_owned(), config));
-        let configs = (0..).map(shared_name).zip(shared).chain(syscalls).collect();
+        let mut configs: Vec<_> = (0..).map(shared_name).zip(shared).collect();
+        if let Some(config) = syscalls {
+            configs.push((SYSCALL_SUPERVISOR.to_owned(), config));
+        }
+
         let launcher = Arc::new(launcher);
         let orphans = Mutex::new(orphans);
         Self { launcher, configs, shared: Mutex::default(), dedicated, orphans }
@@ -98,24 +101,34 @@ impl Supervisors {
 
     /// Starts or adopts the shared supervisors.
     pub(crate) fn start_shared(&self) {
-        let running = self.configs.iter().map(|(name, config)| {
+        let mut running = Vec::new();
+        for (name, config) in &self.configs {
             let orphan = self.take_orphan(name);
-            ManagedSupervisor::new(&self.launcher, name.clone(), String::new(), config.clone(), None, None, orphan)
-        });
-        let running: Vec<ManagedSupervisor> = running.collect();
+            let supervisor =
+                ManagedSupervisor::new(&self.launcher, name.clone(), String::new(), config.clone(), None, None, orphan);
+            running.push(supervisor);
+        }
+
         lock(&self.shared).extend(running);
     }
 
     /// Drains and stops the named shared or syscall supervisor, and starts it with the current program and
     /// configuration. Returns at once; [`SupervisorStatus::is_outdated`] is cleared when the old process has exited.
     pub fn replace(&self, name: &str) {
-        lock(&self.shared).iter().filter(|running| running.status().name == name).for_each(ManagedSupervisor::replace);
+        for supervisor in lock(&self.shared).iter() {
+            if supervisor.status().name == name {
+                supervisor.replace();
+            }
+        }
     }
 
     /// Starts a workload's dedicated supervisor ahead of its pods, or lets it stop with the last of them.
     pub async fn reserve(&self, workload: &WorkloadKey, is_reserved: bool) -> anyhow::Result<()> {
         // The key contains a slash, so it cannot be a pod's UID.
-        Ok(self.assign(&workload.to_string(), is_reserved.then_some(workload)).await?)
+        let key = workload.to_string();
+        let assigned = if is_reserved { Some(workload) } else { None };
+        self.assign(&key, assigned).await?;
+        Ok(())
     }
 
     /// Returns whether the agent starts supervisors for dedicated workloads that have no external one.
@@ -136,7 +149,8 @@ impl Supervisors {
     /// Returns the dedicated network of the supervisor assigned to a pod.
     pub(crate) fn network_of_pod(&self, pod_uid: &str) -> Option<DedicatedNetwork> {
         let dedicated = self.dedicated.as_ref()?;
-        dedicated.network_of(&dedicated.assigned_workload(pod_uid)?)
+        let workload = dedicated.assigned_workload(pod_uid)?;
+        dedicated.network_of(&workload)
     }
 
     /// Assigns `pod_uid` to the supervisor of `workload`, starting it if necessary, and stops supervisors that no pod
@@ -188,7 +202,9 @@ impl Supervisors {
 
     pub fn status(&self) -> Vec<SupervisorStatus> {
         let mut all: Vec<SupervisorStatus> = lock(&self.shared).iter().map(ManagedSupervisor::status).collect();
-        all.extend(self.dedicated.iter().flat_map(DedicatedSupervisors::status));
+        if let Some(dedicated) = &self.dedicated {
+            all.extend(dedicated.status());
+        }
         all
     }
 
@@ -219,6 +235,6 @@ pub(crate) fn adoptable_networks(
 ) -> impl Iterator<Item = IpAddr> {
     orphans.values().filter_map(move |record| {
         let network = DedicatedNetwork::from_index(first?, record.index?);
-        (record.network == Some(network)).then_some(network.0.into())
+        if record.network == Some(network) { Some(network.0.into()) } else { None }
     })
 }

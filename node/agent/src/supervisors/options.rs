@@ -68,21 +68,28 @@ impl SupervisorOptions {
     /// Defaults the trust domain to that of the supervisor configuration. Call this only once, so that a later edit of
     /// the file cannot change every pod's identity.
     pub(crate) fn resolve_trust_domain(&mut self) {
-        let configured =
-            || parse_trust_domain(self.first_config()?.get("identity")?.get("trust_domain")?.as_str()?).ok();
-        self.trust_domain = self.trust_domain.clone().or_else(configured);
+        if self.trust_domain.is_none() {
+            self.trust_domain = self.configured_trust_domain();
+        }
+    }
+
+    fn configured_trust_domain(&self) -> Option<String> {
+        let config = self.first_config()?;
+        let trust_domain = config.get("identity")?.get("trust_domain")?.as_str()?;
+        parse_trust_domain(trust_domain).ok()
     }
 
     /// Returns whether the supervisor configuration leaves routes to the agent, which is the supervisor's default.
     pub(crate) fn has_external_routes(&self) -> bool {
-        let is_external = |table: Table| {
-            table.get("routes").and_then(|routes| routes.get("mode")?.as_str()).is_none_or(|mode| mode == "external")
-        };
-        self.first_config().is_some_and(is_external)
+        let Some(config) = self.first_config() else { return false };
+        let mode = config.get("routes").and_then(|routes| routes.get("mode")?.as_str());
+        mode.is_none_or(|mode| mode == "external")
     }
 
     fn first_config(&self) -> Option<Table> {
-        fs::read_to_string(self.supervisor.first().or(self.dedicated_config.as_ref())?).ok()?.parse().ok()
+        let path = self.supervisor.first().or(self.dedicated_config.as_ref())?;
+        let text = fs::read_to_string(path).ok()?;
+        text.parse().ok()
     }
 
     /// Returns the path of the supervisor binary.

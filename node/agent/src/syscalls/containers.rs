@@ -27,8 +27,11 @@ impl SyscallIntegration {
         if let Some((uid, _)) = self.config()?.run_as {
             grant_access(dir, uid).map_err(|error| SyscallError::Acl(dir.to_owned(), error.into()))?;
         }
+
         let row = endpoint_entry(placement, generation, token, backend);
-        self.update(|rows| drop(rows.insert(placement.pod_uid().to_owned(), row)))
+        self.update(|rows| {
+            rows.insert(placement.pod_uid().to_owned(), row);
+        })
     }
 
     /// Returns the ticket for a container of `image` in a running pod.
@@ -36,17 +39,24 @@ impl SyscallIntegration {
     /// # Errors
     /// Fails unless the syscall supervisor has the image's profile and a connection from the pod's forwarder.
     pub async fn ticket(&self, pod_uid: &str, image: ImageDigest) -> Result<Ticket, SyscallError> {
-        let token = lock(&self.rows).get(pod_uid).and_then(|row| hex::decode(row["boot_token"].as_str()?).ok());
-        let token = token.and_then(|token| token.try_into().ok()).ok_or(SyscallError::NoForwarder)?;
+        let token = self.boot_token(pod_uid).ok_or(SyscallError::NoForwarder)?;
 
         let socket = self.config()?.socket;
         let rows = ready::profiles(&socket).await.map_err(|error| SyscallError::Unavailable(socket, error))?;
         let mut rows = rows.as_array().into_iter().flatten();
         match rows.find(|row| row["pod_uid"] == pod_uid && row["image"] == image.as_str()) {
-            Some(row) if row["connected"] == true => Ok(Ticket::derive(BootToken(token), image)),
+            Some(row) if row["connected"] == true => Ok(Ticket::derive(token, image)),
             Some(_) => Err(SyscallError::Pending("connection from the pod")),
             None => Err(SyscallError::Pending("valid profile for the image")),
         }
+    }
+
+    /// Returns the boot token of a registered pod.
+    fn boot_token(&self, pod_uid: &str) -> Option<BootToken> {
+        let rows = lock(&self.rows);
+        let text = rows.get(pod_uid)?["boot_token"].as_str()?;
+        let bytes = hex::decode(text).ok()?;
+        bytes.try_into().ok().map(BootToken)
     }
 
     /// Makes the syscall supervisor read its files now, without waiting for the result.
@@ -81,8 +91,14 @@ fn grant_access(dir: &Path, uid: u32) -> rustix::io::Result<()> {
     const VERSION: u32 = 2;
     // The tags and permissions of the owner, the named user, the group, the mask and others. Only the second uses the ID.
     const ENTRIES: [[u16; 2]; 5] = [[0x01, 7], [0x02, 7], [0x04, 7], [0x10, 7], [0x20, 0]];
-    let entry = |entry: [u16; 2]| entry.into_iter().flat_map(u16::to_le_bytes).chain(uid.to_le_bytes());
-    let acl: Vec<u8> = VERSION.to_le_bytes().into_iter().chain(ENTRIES.into_iter().flat_map(entry)).collect();
+
+    let mut acl = VERSION.to_le_bytes().to_vec();
+    for [tag, permissions] in ENTRIES {
+        acl.extend(tag.to_le_bytes());
+        acl.extend(permissions.to_le_bytes());
+        acl.extend(uid.to_le_bytes());
+    }
+
     lsetxattr(dir, "system.posix_acl_access", &acl, XattrFlags::empty())
 }
 

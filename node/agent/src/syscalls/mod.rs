@@ -117,8 +117,10 @@ impl SyscallIntegration {
         let endpoint = &placement.endpoint;
         let Some(image) = &endpoint.image else {
             reject_recording(placement)?;
-            let has_no_need = self.optional || placement.container_profiles;
-            return if has_no_need { Ok(()) } else { Err(SyscallError::NoImage(endpoint.workload.id.clone())) };
+            if self.optional || placement.container_profiles {
+                return Ok(());
+            }
+            return Err(SyscallError::NoImage(endpoint.workload.id.clone()));
         };
 
         let config = self.config()?;
@@ -130,7 +132,9 @@ impl SyscallIntegration {
         }
 
         let row = endpoint_entry(placement, generation, token, backend);
-        self.update(|rows| drop(rows.insert(placement.pod_uid().to_owned(), row)))
+        self.update(|rows| {
+            rows.insert(placement.pod_uid().to_owned(), row);
+        })
     }
 
     /// Registers an adopted guest without writing the endpoints file.
@@ -152,7 +156,11 @@ impl SyscallIntegration {
         if !lock(&self.rows).contains_key(pod_uid) {
             return;
         }
-        if let Err(error) = self.update(|rows| drop(rows.remove(pod_uid))) {
+
+        let result = self.update(|rows| {
+            rows.remove(pod_uid);
+        });
+        if let Err(error) = result {
             tracing::warn!("failed to unregister {pod_uid} from the syscall supervisor: {error}");
         }
     }
@@ -254,7 +262,7 @@ fn endpoint_entry(placement: &Placement, generation: u64, token: &[u8; 16], back
 fn assigned_owner(path: &Path) -> Option<(u32, u32)> {
     let dir = parent_dir(path).metadata().ok()?;
     let file = path.symlink_metadata().ok()?;
-    (dir.uid() == 0 && dir.mode() & 0o022 == 0).then(|| (file.uid(), file.gid()))
+    if dir.uid() == 0 && dir.mode() & 0o022 == 0 { Some((file.uid(), file.gid())) } else { None }
 }
 
 /// Atomically replaces a file. Only `reader` can read the result, because it contains boot tokens.

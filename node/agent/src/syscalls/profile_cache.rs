@@ -21,9 +21,11 @@ impl ProfileCache {
 
         // Hold the lock while loading, so that concurrent pod starts do not repeat the work.
         let mut cached = lock(&self.0);
-        let current = cached.take().filter(|(cached_versions, _)| *cached_versions == versions);
-        let profiles =
-            current.map_or_else(|| Arc::new(ProfileStore::new(&config.profiles, &config.node)), |(_, current)| current);
+        let profiles = match cached.take() {
+            Some((cached_versions, profiles)) if cached_versions == versions => profiles,
+            _ => Arc::new(ProfileStore::new(&config.profiles, &config.node)),
+        };
+
         let diagnostics = profiles.refresh().iter().map(ToString::to_string).collect();
         *cached = Some((versions, Arc::clone(&profiles)));
         (profiles, diagnostics)

@@ -30,7 +30,8 @@ pub enum ProbeError {
 
 /// Queries readiness on the admin socket.
 pub(super) async fn check(socket: &Path) -> Result<(), ProbeError> {
-    if request(socket, "ready").await?["ready"] == true { Ok(()) } else { Err(ProbeError::NotReady) }
+    let response = request(socket, "ready").await?;
+    if response["ready"] == true { Ok(()) } else { Err(ProbeError::NotReady) }
 }
 
 /// Lists the endpoints and their active profiles.
@@ -55,6 +56,7 @@ pub(super) async fn request_reload(socket: PathBuf) {
 async fn query(socket: &Path, op: &str) -> io::Result<AdminResponse> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(format!("{{\"op\":\"{op}\"}}\n").as_bytes()).await?;
+
     let mut line = Vec::new();
     BufReader::new(stream.take(MAX_RESPONSE_LEN)).read_until(b'\n', &mut line).await?;
     Ok(serde_json::from_slice(&line)?)

@@ -113,7 +113,10 @@ impl EndpointTable {
             if is_visible(key, &endpoint) {
                 return Some(Op::Upsert(endpoint.clone()));
             }
-            previous.as_ref().filter(|old| is_visible(key, old)).map(|old| Op::Remove(endpoint_key(old)))
+            match &previous {
+                Some(old) if is_visible(key, old) => Some(Op::Remove(endpoint_key(old))),
+                _ => None,
+            }
         });
 
         drop(inner);
@@ -131,6 +134,7 @@ impl EndpointTable {
         inner.revision += 1;
         inner.publish(|Session { key, .. }| is_visible(key, &old).then(|| Op::Remove(endpoint_key(&old))));
         inner.acks.retain(|(uid, _), _| uid != pod_uid);
+
         drop(inner);
         self.notify();
         true
@@ -141,8 +145,8 @@ impl EndpointTable {
         let mut inner = lock(&self.inner);
         let changed = replicas.iter().filter(|(workload, ips)| inner.replicas.get(workload) != Some(ips));
         let removed = inner.replicas.keys().filter(|workload| !replicas.contains_key(workload));
-        let upsert = changed.map(to_replicas).collect();
 
+        let upsert = changed.map(to_replicas).collect();
         let remove = removed.map(ToString::to_string).collect();
         let update = proto::ReplicaUpdate { upsert, remove };
         if update == proto::ReplicaUpdate::default() {
@@ -152,6 +156,7 @@ impl EndpointTable {
         inner.replicas = replicas;
         inner.revision += 1;
         inner.publish(|session| session.accepts_replicas.then(|| Op::Replicas(update.clone())));
+
         drop(inner);
         self.notify();
     }
@@ -160,6 +165,7 @@ impl EndpointTable {
     pub fn join(&self, hello: Hello) -> (SessionId, mpsc::Receiver<EndpointUpdate>) {
         let key = SlotKey { dedicated: hello.dedicated_workload, slot: hello.slot };
         let (updates, receiver) = mpsc::channel(SESSION_QUEUE_LEN);
+
         let mut inner = lock(&self.inner);
         let previous_count = inner.live_slots(&key);
         inner.sessions.retain(|_, session| session.key != key);
@@ -171,9 +177,9 @@ impl EndpointTable {
             applied: 0,
             live: true,
         };
-
         inner.slots.insert(key.clone(), info);
         inner.acks.retain(|(_, slot), _| *slot != key);
+
         inner.next_session += 1;
         let id = SessionId(inner.next_session);
         let Hello { accepts_replicas, accepts_services, .. } = hello;
@@ -235,12 +241,13 @@ impl EndpointTable {
         let inner = lock(&self.inner);
         let Some(endpoint) = inner.endpoints.get(pod_uid) else { return Vec::new() };
 
-        let status_in = |(key, info): (&SlotKey, &SlotInfo)| {
+        let mut statuses = Vec::new();
+        for (key, info) in inner.slots.iter().filter(|(key, _)| is_visible(key, endpoint)) {
             let status =
                 inner.acks.get(&(pod_uid.to_owned(), key.clone())).filter(|status| status.generation == generation);
-            SlotEndpointStatus { slot: key.clone(), live: info.live, status: status.cloned() }
-        };
-        inner.slots.iter().filter(|(key, _)| is_visible(key, endpoint)).map(status_in).collect()
+            statuses.push(SlotEndpointStatus { slot: key.clone(), live: info.live, status: status.cloned() });
+        }
+        statuses
     }
 
     /// Returns whether any connected slot reports one of `phases`.
@@ -308,11 +315,18 @@ impl Inner {
     /// as `key`.
     fn publish_slot_count(&mut self, key: &SlotKey) {
         self.revision += 1;
-        let peers = self.sessions.iter().filter(|(_, session)| session.key.dedicated == key.dedicated);
-        let overflowed: Vec<SessionId> = peers
-            .filter(|(_, session)| session.updates.try_send(self.snapshot(&session.key)).is_err())
-            .map(|(id, _)| *id)
-            .collect();
+
+        let mut overflowed = Vec::new();
+        for (id, session) in &self.sessions {
+            if session.key.dedicated != key.dedicated {
+                continue;
+            }
+            let snapshot = self.snapshot(&session.key);
+            if session.updates.try_send(snapshot).is_err() {
+                overflowed.push(*id);
+            }
+        }
+
         self.close_sessions(&overflowed);
     }
 
@@ -336,11 +350,15 @@ impl Inner {
 
     /// Sends each session its view of a change, and closes sessions whose queue is full.
     fn publish(&mut self, op_for: impl Fn(&Session) -> Option<Op>) {
-        let overflows = |session: &Session| {
-            op_for(session).is_some_and(|op| session.updates.try_send(self.update(op, &session.key)).is_err())
-        };
-        let overflowed = self.sessions.iter().filter(|(_, session)| overflows(session));
-        let overflowed: Vec<SessionId> = overflowed.map(|(id, _)| *id).collect();
+        let mut overflowed = Vec::new();
+        for (id, session) in &self.sessions {
+            let Some(op) = op_for(session) else { continue };
+            let update = self.update(op, &session.key);
+            if session.updates.try_send(update).is_err() {
+                overflowed.push(*id);
+            }
+        }
+
         self.close_sessions(&overflowed);
     }
 }

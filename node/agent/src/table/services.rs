@@ -34,7 +34,10 @@ impl EndpointTable {
                     by_name.insert(name, service.clone());
                     update.upsert.push(service);
                 }
-                None => update.remove.extend(by_name.remove(&name).map(|_| name)),
+                None => {
+                    by_name.remove(&name);
+                    update.remove.push(name);
+                }
             }
         }
 
@@ -57,10 +60,11 @@ impl EndpointTable {
     pub fn set_node_addresses(&self, addresses: &BTreeSet<IpAddr>) {
         let addresses = NodeAddresses { addresses: addresses.iter().map(ToString::to_string).collect() };
         let mut inner = lock(&self.inner);
-        if inner.node_addresses.replace(addresses.clone()).as_ref() == Some(&addresses) {
+        if inner.node_addresses.as_ref() == Some(&addresses) {
             return;
         }
 
+        inner.node_addresses = Some(addresses.clone());
         inner.revision += 1;
         inner.publish(|session| session.accepts_services.then(|| Op::NodeAddresses(addresses.clone())));
         drop(inner);

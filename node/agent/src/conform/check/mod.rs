@@ -77,16 +77,17 @@ impl Checker {
     /// expected.
     pub(super) fn check_live_slots(&mut self) {
         let count = self.reports.connected.len();
+        if count == 0 {
+            return;
+        }
+
         let mut connected = self.reports.connected.iter().filter_map(|slot| Some((slot, self.views.get(slot)?)));
         let stale = connected.find(|(_, view)| !self.has_current_slot_count(view));
         let violation = stale.map(|(slot, view)| match view.live_slots() {
             Some(live_slots) => format!("slot {slot} received live_slots = {live_slots}, but {count} are connected"),
             None => format!("slot {slot} received no update"),
         });
-
-        if count > 0 {
-            self.results.record(Rule::LiveSlots, violation);
-        }
+        self.results.record(Rule::LiveSlots, violation);
     }
 
     fn has_current_slot_count(&self, view: &SlotView) -> bool {

@@ -15,27 +15,36 @@ pub(super) fn process(image: &ImageConfig, guest: &Launch, launch: &ImageLaunch)
     let uses_cmd = guest.command.is_empty() && launch.entrypoint.is_none();
     let entrypoint = launch.entrypoint.as_ref().unwrap_or(&image.entrypoint);
     let entrypoint: &[String] = if *entrypoint == [""] { &[] } else { entrypoint };
-    let args = [entrypoint, if uses_cmd { &image.cmd } else { &guest.command }].concat();
+    let command: &[String] = if uses_cmd { &image.cmd } else { &guest.command };
+    let args = [entrypoint, command].concat();
     if args.is_empty() {
         return Err(GuestError::Placement(format!("image {} has no command: specify one", launch.name)));
     }
 
     let is_inherited = |entry: &&String| entry.split_once('=').is_some_and(|(name, _)| !guest.env.contains_key(name));
     let overrides = guest.env.iter().map(|(name, value)| format!("{name}={value}"));
-    let choose = |ours: &Option<String>, its: &Option<String>| ours.clone().or(its.clone()).filter(|it| !it.is_empty());
     Ok(Process {
         args,
         env: image.env.iter().filter(is_inherited).cloned().chain(overrides).collect(),
-        workdir: choose(&launch.workdir, &image.workdir),
-        user: choose(&launch.user, &image.user),
+        workdir: override_or_inherit(launch.workdir.as_deref(), image.workdir.as_deref()),
+        user: override_or_inherit(launch.user.as_deref(), image.user.as_deref()),
         tty: launch.tty,
         stdin: launch.stdin,
     })
 }
 
+/// Returns the placement's value, or else the image's. An empty value clears the setting.
+fn override_or_inherit(placement: Option<&str>, image: Option<&str>) -> Option<String> {
+    placement.or(image).filter(|value| !value.is_empty()).map(str::to_owned)
+}
+
 pub(super) fn stop_signal(image: &ImageConfig, launch: &ImageLaunch) -> Result<u8, GuestError> {
+    if let Some(signal) = launch.stop_signal {
+        return Ok(signal);
+    }
+
     let name = image.stop_signal.as_deref().unwrap_or("TERM");
-    launch.stop_signal.or(parse_signal(name).ok()).ok_or_else(|| {
+    parse_signal(name).map_err(|_| {
         GuestError::Placement(format!("the image's STOPSIGNAL {name:?} is not a signal: set guest.stop_signal"))
     })
 }
@@ -44,13 +53,13 @@ pub(super) fn stop_signal(image: &ImageConfig, launch: &ImageLaunch) -> Result<u
 pub(super) fn healthcheck(image: &ImageConfig, launch: &ImageLaunch) -> Option<Healthcheck> {
     let ours = &launch.healthcheck;
     let its = image.healthcheck.clone().unwrap_or_default();
-    let args = match (if ours.test.is_empty() { &its.test } else { &ours.test }).split_first()? {
+    let test = if ours.test.is_empty() { &its.test } else { &ours.test };
+    let args = match test.split_first()? {
         (kind, args @ [_, ..]) if kind == "CMD" => args.to_vec(),
         (kind, args @ [_, ..]) if kind == "CMD-SHELL" => [&["/bin/sh".to_owned(), "-c".to_owned()], args].concat(),
         _ => return None,
     };
 
-    let first_set = |ours: Option<u64>, its: u64| ours.into_iter().chain([its]).find(|value| *value > 0);
     let millis = |ours, its_ns: u64| first_set(ours, its_ns.div_ceil(1_000_000));
     let retries = first_set(ours.retries, its.retries.into()).and_then(|retries| retries.try_into().ok());
     Some(Healthcheck {
@@ -60,6 +69,15 @@ pub(super) fn healthcheck(image: &ImageConfig, launch: &ImageLaunch) -> Option<H
         start_period_ms: millis(ours.start_period_ms, its.start_period_ns).unwrap_or(0),
         retries: retries.unwrap_or(DEFAULT_HEALTH_RETRIES),
     })
+}
+
+/// Returns the placement's value, or else the image's, ignoring zeros.
+fn first_set(placement: Option<u64>, image: u64) -> Option<u64> {
+    match placement {
+        Some(value) if value > 0 => Some(value),
+        _ if image > 0 => Some(image),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -94,6 +94,7 @@ impl ImageHost {
         for path in ["containers", "volumes", "initramfs"].map(|name| dir.join(name)) {
             dirs::create(&path, 0o700, None, None).map_err(io_error("create", &path))?;
         }
+
         let claims = VolumeClaims::default();
         Ok(Self { options: options.clone(), dir: dir.to_owned(), sandbox, private, claims })
     }
@@ -104,12 +105,19 @@ impl ImageHost {
 
     /// Reserves the pod's volume disks, which two kernels must not mount at once.
     pub(crate) fn claim_volumes(&self, placement: &Placement) -> Result<VolumeClaim, GuestError> {
-        let mounts = placement.guest.image.iter().filter(|image| !image.shares_kernel).flat_map(|image| &image.mounts);
-        let names = mounts.filter_map(|mount| match &mount.source {
-            MountSource::Volume(name) => Some(name.as_str()),
-            _ => None,
-        });
-        self.claims.claim(&format!("{} (pod {})", placement.endpoint.workload.id, placement.pod_uid()), names.collect())
+        let mut names = Vec::new();
+        if let Some(image) = &placement.guest.image
+            && !image.shares_kernel
+        {
+            for mount in &image.mounts {
+                if let MountSource::Volume(name) = &mount.source {
+                    names.push(name.as_str());
+                }
+            }
+        }
+
+        let holder = format!("{} (pod {})", placement.endpoint.workload.id, placement.pod_uid());
+        self.claims.claim(&holder, names)
     }
 
     /// Checks that the node permits the pod, and creates its file systems.
@@ -123,10 +131,12 @@ impl ImageHost {
         ContainerStatus::reset(&dir).map_err(io_error("reset the status in", &dir))?;
         self.check_permissions(launch)?;
         let image = self.find_image(placement, launch)?;
+
         let process = merge::process(&image.config, &placement.guest, launch)?;
         let stop_signal = merge::stop_signal(&image.config, launch)?;
         let healthcheck = merge::healthcheck(&image.config, launch);
         let crun = find_program("crun", self.options.crun.as_deref())?;
+
         let mut console_token = [0; 16];
         getrandom::fill(&mut console_token).map_err(|error| GuestError::Program(error.to_string()))?;
 
@@ -137,10 +147,13 @@ impl ImageHost {
         let mounts = launch.mounts.clone();
         let (root, mounts, devices) = off_thread(move || {
             let mounts = mounts.iter().map(|mount| devices.mount(mount)).collect::<Result<_, _>>()?;
-            let root = RootFs { image: devices.image()?, writable: devices.writable(&container_dir)? };
-            Ok((root, mounts, devices.into_list()))
+            let image = devices.image()?;
+            let writable = devices.writable(&container_dir)?;
+            Ok((RootFs { image, writable }, mounts, devices.into_list()))
         })
         .await?;
+
+        let runtime = if launch.shares_kernel { "/run/nova/crun" } else { "/nova/crun" };
         let config = ContainerConfig {
             console_token,
             root,
@@ -152,8 +165,9 @@ impl ImageHost {
             stop_timeout_s: launch.stop_timeout_s,
             healthcheck,
             millicpus: launch.millicpus,
-            runtime: if launch.shares_kernel { "/run/nova/crun" } else { "/nova/crun" }.into(),
+            runtime: runtime.into(),
         };
+
         let wait_for_attach = launch.attach && is_first_boot;
         let virtiofsd = self.options.virtiofsd.clone();
         Ok(Container { config, dir, devices, wait_for_attach, crun, virtiofsd, cache_dir: self.dir.join("initramfs") })
@@ -175,16 +189,18 @@ impl ImageHost {
         let name = &launch.name;
         let dir = self.dir.join("images");
         let found = ImageStore::new(&dir).find(name).map_err(io_error("read the image store", &dir))?;
-        let missing = || format!("image {name} is not in {}: add it with `nova pull`", dir.display());
-        let image = found.ok_or_else(|| GuestError::Program(missing()))?;
+        let Some(image) = found else {
+            let message = format!("image {name} is not in {}: add it with `nova pull`", dir.display());
+            return Err(GuestError::Program(message));
+        };
 
         // The digest selects the syscall profile, which was approved for that image only.
-        match placement.endpoint.image.as_ref().filter(|digest| **digest != image.id) {
-            Some(digest) => Err(GuestError::Placement(format!(
+        match &placement.endpoint.image {
+            Some(digest) if *digest != image.id => Err(GuestError::Placement(format!(
                 "guest.image {name} has the ID {}, but the endpoint's image is {digest}: make them equal",
                 image.id
             ))),
-            None => Ok(image),
+            _ => Ok(image),
         }
     }
 
@@ -199,11 +215,13 @@ impl ImageHost {
 
 /// Returns the configured path of a program, or searches for it.
 pub(super) fn find_program(name: &str, configured: Option<&Path>) -> Result<PathBuf, GuestError> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let dirs = std::env::split_paths(&path).chain(SYSTEM_DIRS.map(PathBuf::from));
-    let found = match configured {
-        Some(path) => Some(path.to_owned()).filter(|path| path.is_file()),
-        None => crate::host::find_in(dirs, name),
-    };
-    found.ok_or_else(|| GuestError::MissingFile(configured.unwrap_or(Path::new(name)).to_owned()))
+    match configured {
+        Some(path) if path.is_file() => Ok(path.to_owned()),
+        Some(path) => Err(GuestError::MissingFile(path.to_owned())),
+        None => {
+            let path = std::env::var_os("PATH").unwrap_or_default();
+            let dirs = std::env::split_paths(&path).chain(SYSTEM_DIRS.map(PathBuf::from));
+            crate::host::find_in(dirs, name).ok_or_else(|| GuestError::MissingFile(name.into()))
+        }
+    }
 }

@@ -71,13 +71,16 @@ impl Devices {
         user: Option<&str>,
         image: Image,
     ) -> Self {
-        let state_dir = dir.to_owned();
-        let private = private.to_vec();
-        let user = user.map(str::to_owned);
-        let protected = protected.to_vec();
-        let list = Vec::new();
-        let volumes = BTreeMap::new();
-        Self { state_dir, uses_directories, private, protected, user, image, list, volumes }
+        Self {
+            state_dir: dir.to_owned(),
+            uses_directories,
+            private: private.to_vec(),
+            protected: protected.to_vec(),
+            user: user.map(str::to_owned),
+            image,
+            list: Vec::new(),
+            volumes: BTreeMap::new(),
+        }
     }
 
     pub(super) fn into_list(self) -> Vec<Device> {
@@ -100,9 +103,8 @@ impl Devices {
         let marker = dir.join(self.image.id.as_str());
         if !marker.exists() {
             remove_tree(&dir)?;
-            dirs::create(&dir, 0o700, None, None)
-                .and_then(|()| fs::write(&marker, ""))
-                .map_err(io_error("create", &dir))?;
+            dirs::create(&dir, 0o700, None, None).map_err(io_error("create", &dir))?;
+            fs::write(&marker, "").map_err(io_error("create", &dir))?;
         }
 
         let source = self.create(&dir, "writable")?;
@@ -143,8 +145,8 @@ impl Devices {
         let share = Share { source: path.to_owned(), read_only, private, protected };
         let reject = |cause: String| GuestError::Placement(format!("cannot share {}: {cause}", path.display()));
 
-        let inspect = || Ok((share.open_source()?.metadata()?, share.forbidden_ancestor()?));
-        let (meta, forbidden) = inspect().map_err(|error: io::Error| reject(error.to_string()))?;
+        let meta = share.open_source().and_then(|file| file.metadata()).map_err(|error| reject(error.to_string()))?;
+        let forbidden = share.forbidden_ancestor().map_err(|error| reject(error.to_string()))?;
         if let Some(dir) = forbidden {
             return Err(reject(format!("{} is private to the node; share another path", dir.display())));
         }
@@ -166,24 +168,31 @@ impl Devices {
     /// again.
     fn app_uid(&self) -> Option<u32> {
         let name = self.user.as_deref()?.split(':').next()?;
-        let look_up = || find_uid(&read_passwd(&self.image.root)?, name);
-        name.parse().ok().or_else(look_up).filter(|uid| (1..u32::MAX).contains(uid))
+        let uid = match name.parse() {
+            Ok(uid) => uid,
+            Err(_) => {
+                let passwd = read_passwd(&self.image.root)?;
+                find_uid(&passwd, name)?
+            }
+        };
+        if (1..u32::MAX).contains(&uid) { Some(uid) } else { None }
     }
 
     /// Returns the disk or directory `name` in `dir`, creating it if it is missing.
     fn create(&self, dir: &Path, name: &str) -> Result<DeviceSource, GuestError> {
-        let path = if self.uses_directories { dir.join(name) } else { disk_path(dir, name) };
-        match (self.uses_directories, path.exists()) {
-            (true, false) => dirs::create(&path, 0o755, None, None).map_err(io_error("create", &path))?,
-            (false, false) => create_disk(dir, &path)?,
-            (_, true) => {}
+        if self.uses_directories {
+            let path = dir.join(name);
+            if !path.exists() {
+                dirs::create(&path, 0o755, None, None).map_err(io_error("create", &path))?;
+            }
+            return Ok(DeviceSource::Directory(path));
         }
 
-        Ok(if self.uses_directories {
-            DeviceSource::Directory(path)
-        } else {
-            DeviceSource::Disk { path, read_only: false }
-        })
+        let path = disk_path(dir, name);
+        if !path.exists() {
+            create_disk(dir, &path)?;
+        }
+        Ok(DeviceSource::Disk { path, read_only: false })
     }
 
     fn add(&mut self, name: String, source: DeviceSource) -> Storage {
@@ -225,20 +234,30 @@ fn create_disk(dir: &Path, path: &Path) -> Result<(), GuestError> {
 
 /// Reads the start of an image's `/etc/passwd`.
 fn read_passwd(image: &Path) -> Option<Vec<u8>> {
-    let mut unsquashfs = Command::new(find_program("unsquashfs", None).ok()?);
+    let program = find_program("unsquashfs", None).ok()?;
+    let mut unsquashfs = Command::new(program);
     unsquashfs.arg("-cat").arg(image).arg("etc/passwd").stdout(std::process::Stdio::piped());
     let mut child = unsquashfs.spawn().ok()?;
+
     let mut passwd = Vec::new();
-    let read = child.stdout.take().and_then(|output| output.take(1 << 20).read_to_end(&mut passwd).ok());
+    let was_read = match child.stdout.take() {
+        Some(output) => output.take(1 << 20).read_to_end(&mut passwd).is_ok(),
+        None => false,
+    };
+
     let _ = child.kill();
     let _ = child.wait();
-    read.map(|_| passwd)
+    if was_read { Some(passwd) } else { None }
 }
 
 /// Looks up a user in a passwd(5) file, whose comment fields may have any encoding.
 fn find_uid(passwd: &[u8], name: &str) -> Option<u32> {
     let passwd = String::from_utf8_lossy(passwd);
-    passwd.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok())
+    passwd.lines().find_map(|line| {
+        let fields = line.strip_prefix(name)?.strip_prefix(':')?;
+        let uid = fields.split(':').nth(1)?;
+        uid.parse().ok()
+    })
 }
 
 pub(super) fn remove_tree(dir: &Path) -> Result<(), GuestError> {

@@ -141,13 +141,13 @@ impl FlowManager {
         namespace: Option<&Path>,
         retained: &BTreeSet<IpAddr>,
     ) -> Result<Option<Self>, FlowError> {
-        let (Some(bridge), Some(gateway_mac), Some(resolver)) =
-            (&options.bridge, &options.gateway_mac, options.resolver)
+        let SwitchOptions { bridge: Some(bridge), gateway_mac: Some(gateway_mac), resolver: Some(resolver), .. } =
+            options
         else {
             return Ok(None);
         };
 
-        let route = VpcRoute::discover(namespace, resolver).await?;
+        let route = VpcRoute::discover(namespace, *resolver).await?;
         let shared = SupervisorPort { name: options.supervisor_port.clone(), mac: route.mac, management: route.source };
 
         let (database, name) = vsctl_args(bridge);
@@ -161,10 +161,10 @@ impl FlowManager {
             ("database", database),
             ("bridge", name),
         ];
-
         let closing = Mutex::default();
         let flows_lost = tokio::sync::watch::Sender::new(());
         let flows = Self { bridge: bridge.clone(), shared, values, closing, flows_lost };
+
         for network in flows.networks().await {
             if !retained.contains(&IpAddr::from(network.0)) {
                 flows.close_network(network).await?;
@@ -194,7 +194,8 @@ impl FlowManager {
         mode: IngressMode,
     ) -> Result<(), FlowError> {
         let port = network.map(DedicatedNetwork::port);
-        self.apply(mode.template(), port.as_ref().unwrap_or(&self.shared), self.check_workload_ip(ip)?).await
+        let ip = self.check_workload_ip(ip)?;
+        self.apply(mode.template(), port.as_ref().unwrap_or(&self.shared), ip).await
     }
 
     /// Removes all flows and conntrack entries of `ip`, so that replies to this workload cannot reach the address's
@@ -202,6 +203,7 @@ impl FlowManager {
     pub async fn remove(&self, ip: IpAddr) -> Result<(), FlowError> {
         let ip = self.check_workload_ip(ip)?;
         self.apply(REMOVE_FLOWS, &self.shared, ip).await?;
+
         let zone = format!("zone={CONNTRACK_ZONE}");
         for filter in [format!("ct_nw_src={ip}"), format!("ct_nw_dst={ip}")] {
             run("ovs-ofctl", &[TIMEOUT_ARG, "ct-flush", &self.bridge, &zone, &filter], "").await?;
@@ -228,7 +230,8 @@ impl FlowManager {
 
     async fn apply(&self, template: &str, port: &SupervisorPort, ip: Ipv4Addr) -> Result<(), FlowError> {
         let flows = self.render(template, port, ip);
-        run("ovs-ofctl", &[TIMEOUT_ARG, "--bundle", "add-flows", &self.bridge, "-"], &flows).await.map(drop)
+        run("ovs-ofctl", &[TIMEOUT_ARG, "--bundle", "add-flows", &self.bridge, "-"], &flows).await?;
+        Ok(())
     }
 
     fn render(&self, template: &str, port: &SupervisorPort, ip: Ipv4Addr) -> String {
@@ -240,8 +243,11 @@ impl FlowManager {
             ("cookie", format!("{:#x}", COOKIE_PREFIX | u64::from(u32::from(ip)))),
         ];
 
-        let substitute = |text: String, (name, value): &(&str, String)| text.replace(&format!("{{{name}}}"), value);
-        self.values.iter().chain(&per_flow).fold(template.to_owned(), substitute)
+        let mut text = template.to_owned();
+        for (name, value) in self.values.iter().chain(&per_flow) {
+            text = text.replace(&format!("{{{name}}}"), value);
+        }
+        text
     }
 }
 

@@ -50,8 +50,10 @@ impl DedicatedNetwork {
     }
 
     fn from_name(name: &str) -> Option<Self> {
-        let address = u32::from_str_radix(name.strip_prefix(PREFIX)?, 16).ok()?;
-        Some(Self(address.into())).filter(|network| network.name() == name)
+        let hex = name.strip_prefix(PREFIX)?;
+        let address = u32::from_str_radix(hex, 16).ok()?;
+        let network = Self(address.into());
+        if network.name() == name { Some(network) } else { None }
     }
 }
 
@@ -64,10 +66,10 @@ pub(super) fn namespaces() -> impl Iterator<Item = DedicatedNetwork> {
 impl FlowManager {
     /// Lists all networks, including partial ones: ports survive a reboot, but namespaces do not.
     pub(super) async fn networks(&self) -> BTreeSet<DedicatedNetwork> {
+        let command = self.render(LIST_PORTS_COMMAND, &self.shared, self.shared.management);
         // Errors are ignored, because a node without dedicated supervisors does not need access to OVSDB.
-        let ports =
-            run("sh", &["-euc", &self.render(LIST_PORTS_COMMAND, &self.shared, self.shared.management)], "").await;
-        ports.unwrap_or_default().lines().filter_map(DedicatedNetwork::from_name).chain(namespaces()).collect()
+        let ports = run("sh", &["-euc", &command], "").await.unwrap_or_default();
+        ports.lines().filter_map(DedicatedNetwork::from_name).chain(namespaces()).collect()
     }
 
     /// Creates `network` for a supervisor with group `gid` if it does not exist, and installs its port's flows.
@@ -102,7 +104,9 @@ impl FlowManager {
     /// Removes the network of an exited supervisor, along with anything left in it.
     pub(crate) async fn close_network(&self, network: DedicatedNetwork) -> Result<(), FlowError> {
         lock(&self.closing).insert(network);
-        run("sh", &["-euc", &self.render(CLOSE_PORT_SCRIPT, &network.port(), network.0)], "").await?;
+        let script = self.render(CLOSE_PORT_SCRIPT, &network.port(), network.0);
+        run("sh", &["-euc", &script], "").await?;
+
         // Remove the flows last. Without them, the port would get the bridge's default forwarding.
         self.remove(network.0.into()).await?;
         lock(&self.closing).remove(&network);

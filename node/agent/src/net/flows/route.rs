@@ -51,7 +51,9 @@ async fn query_ip<T: DeserializeOwned>(namespace: Option<&Path>, args: &[&str]) 
         Some(net) => run("nsenter", &[[net.as_str(), "ip", "-json"].as_slice(), args].concat(), "").await?,
         None => run("ip", &[["-json"].as_slice(), args].concat(), "").await?,
     };
-    Ok(serde_json::from_str::<Vec<T>>(&output).unwrap_or_default().into_iter().next())
+
+    let results: Vec<T> = serde_json::from_str(&output).unwrap_or_default();
+    Ok(results.into_iter().next())
 }
 
 pub(super) async fn run(program: &'static str, arguments: &[&str], input: &str) -> Result<String, FlowError> {

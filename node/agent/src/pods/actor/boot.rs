@@ -6,6 +6,7 @@ use super::PodActor;
 use crate::guest::{BootSpec, Container, Guest, GuestError, GuestRuntime, VolumeClaim, is_relay_ready};
 use crate::history::Step;
 use crate::placement::Placement;
+use crate::syscalls::SyscallError;
 
 impl PodActor {
     pub(super) async fn boot(
@@ -36,7 +37,7 @@ impl PodActor {
             children.users.allocate(uid).await?
         };
 
-        let cid = runtime.needs_cid().then(|| children.cids.allocate(uid)).transpose()?;
+        let cid = if runtime.needs_cid() { Some(children.cids.allocate(uid)?) } else { None };
         node.ensure_supervisor(placement).await?;
 
         // The group of the directories is only known once the supervisor is running.
@@ -44,14 +45,7 @@ impl PodActor {
         self.dirs.create(&placement.socket_file, vmm_user)?;
         crate::syscalls::check_selection(placement, node.syscalls.is_some(), matches!(runtime, GuestRuntime::Kata(_)))?;
 
-        let admit_containers = || match node.syscalls.as_ref().filter(|_| placement.container_profiles) {
-            Some(syscalls) => {
-                syscalls.admit_containers(placement, generation, &token, &node.backend(placement), &self.dirs.shared)
-            }
-            None => Ok(()),
-        };
-
-        admit_containers()?;
+        self.admit_containers(placement, generation, &token)?;
         if let Some(syscalls) = &node.syscalls {
             // Register before boot, so that the syscall supervisor creates its socket in the pod's directory before the
             // guest connects.
@@ -61,16 +55,16 @@ impl PodActor {
         }
 
         node.history.record(uid, generation, Step::DirectoriesCreated, "");
+
         let ports = &node.link_ports(placement);
         let dirs = &self.dirs;
-
         let container = container.as_ref();
         let boot = BootSpec { placement, token, ports, dirs, vmm_user, cid, children, sandbox, container };
         let guest = runtime.start(&boot).await?;
         if let Some(cid) = guest.cid() {
             children.cids.reserve(uid, cid);
             // The CID of an externally started VM has only now become known.
-            if let Err(error) = admit_containers() {
+            if let Err(error) = self.admit_containers(placement, generation, &token) {
                 tracing::warn!("failed to register {uid} with the syscall supervisor: {error}");
             }
         }
@@ -79,24 +73,37 @@ impl PodActor {
         Ok((guest, volumes))
     }
 
+    /// Registers the pod with the syscall supervisor, if its containers have profiles.
+    fn admit_containers(&self, placement: &Placement, generation: u64, token: &[u8; 16]) -> Result<(), SyscallError> {
+        if placement.container_profiles
+            && let Some(syscalls) = &self.node.syscalls
+        {
+            let backend = self.node.backend(placement);
+            syscalls.admit_containers(placement, generation, token, &backend, &self.dirs.shared)?;
+        }
+        Ok(())
+    }
+
     async fn prepare_container(
         &self,
         placement: &Placement,
         is_first_boot: bool,
     ) -> Result<Option<(Container, VolumeClaim)>, GuestError> {
         let Some(launch) = &placement.guest.image else { return Ok(None) };
-        let no_store = || GuestError::Placement("guest.image needs an image store: set --state-dir".to_owned());
-        let images = self.node.images.as_ref().ok_or_else(no_store)?;
+        let Some(images) = &self.node.images else {
+            return Err(GuestError::Placement("guest.image needs an image store: set --state-dir".to_owned()));
+        };
         self.node.runtime(placement).check_image(placement)?;
+
         let volumes = images.claim_volumes(placement)?;
-        Ok(Some((images.prepare(placement, launch, is_first_boot).await?, volumes)))
+        let container = images.prepare(placement, launch, is_first_boot).await?;
+        Ok(Some((container, volumes)))
     }
 
     /// Returns whether the guest has started its relay. Only VMs and containers take long enough to report it.
     pub(super) fn check_connected(&mut self) -> bool {
         let Some(instance) = &mut self.instance else { return false };
         let placement = &instance.placement;
-
         let runtime = self.node.runtime(&instance.placement);
         let reports = matches!(runtime, GuestRuntime::Microvm(_)) || placement.guest.image.is_some();
         instance.is_connected = instance.is_connected

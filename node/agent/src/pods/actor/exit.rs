@@ -85,8 +85,14 @@ impl PodActor {
 
     pub(super) fn forget_end(&mut self, restart_count: u32) {
         self.ended = None;
-        self.node.children.pods.update(&self.uid(), |pod| (pod.ended, pod.restart_count) = (None, restart_count));
-        self.status.send_modify(|status| (status.exit_code, status.restart_count) = (None, restart_count));
+        self.node.children.pods.update(&self.uid(), |pod| {
+            pod.ended = None;
+            pod.restart_count = restart_count;
+        });
+        self.status.send_modify(|status| {
+            status.exit_code = None;
+            status.restart_count = restart_count;
+        });
     }
 
     /// Returns when the restart policy starts the pod, if it does.
@@ -95,7 +101,7 @@ impl PodActor {
         let desired = self.desired_rx.borrow();
         let policy = desired.placement.guest.restart;
         let count = self.status.borrow().restart_count;
-        ended.restart_at.filter(|_| desired.is_up() && should_restart(policy, ended.outcome.exit_code, count))
+        if desired.is_up() && should_restart(policy, ended.outcome.exit_code, count) { ended.restart_at } else { None }
     }
 
     /// Handles a guest that has ended by itself.
@@ -104,6 +110,7 @@ impl PodActor {
         let cause = instance.guest.describe_exit().await;
         instance.guest.stop_container().await;
         self.record_end(&cause, false);
+
         let goal = self.desired_rx.borrow().goal;
         self.stop_instance(goal, true).await;
     }
@@ -124,12 +131,13 @@ impl PodActor {
         let Some(instance) = &self.instance else { return };
         let outcome = self.node.outcome(&instance.placement, cause);
         self.backoff = next_backoff(self.backoff, instance.started.elapsed());
+        let restart_at = if outcome.is_start_error { None } else { Some(Instant::now() + self.backoff) };
 
         self.set_ended(EndedBoot {
             placement: instance.placement.clone(),
             restarts: instance.restarts,
             generation: instance.generation,
-            restart_at: (!outcome.is_start_error).then(|| Instant::now() + self.backoff),
+            restart_at,
             outcome,
             failure: FailureReason::GuestEnded,
             was_drained,
@@ -160,6 +168,7 @@ impl PodActor {
             let step = if ended.outcome.exit_code.is_some() { Step::Exited } else { Step::Failed };
             self.node.history.record(&self.uid(), ended.generation, step, ended.outcome.message.as_str());
         }
+
         self.status.send_modify(|status| status.exit_code = ended.outcome.exit_code);
         self.ended = Some(ended);
     }
@@ -184,16 +193,16 @@ impl PodActor {
         self.status.send_modify(|status| status.restart_count = record.restart_count);
 
         let Some(EndRecord { placement, outcome, failure, was_drained }) = record.ended else { return };
-        let (Ok(placement), Ok(outcome)) =
-            (serde_json::from_value(placement), serde_json::from_value::<Outcome>(outcome))
-        else {
-            return;
-        };
+        let Ok(placement) = serde_json::from_value(placement) else { return };
+        let Ok(outcome) = serde_json::from_value::<Outcome>(outcome) else { return };
 
         let generation = record.generation;
         let restart_at = Some(Instant::now());
         let failure = serde_json::from_value(failure).unwrap_or(FailureReason::GuestEnded);
-        self.status.send_modify(|status| (status.exit_code, status.generation) = (outcome.exit_code, generation));
+        self.status.send_modify(|status| {
+            status.exit_code = outcome.exit_code;
+            status.generation = generation;
+        });
         self.ended = Some(EndedBoot { placement, restarts: 0, generation, outcome, failure, was_drained, restart_at });
     }
 }

@@ -31,7 +31,8 @@ impl PodActor {
             self.set_flow_mode(IngressMode::Replies).await;
         }
         if self.resources.is_some_and(|resources| resources.flow_mode.is_some()) {
-            self.set_flow_mode(if open { IngressMode::All } else { IngressMode::Replies }).await;
+            let mode = if open { IngressMode::All } else { IngressMode::Replies };
+            self.set_flow_mode(mode).await;
         }
     }
 
@@ -55,8 +56,12 @@ impl PodActor {
     /// Removes the pod's flows. If this fails, `boot` removes them before the address is reused.
     pub(super) async fn remove_flows(&mut self, resources: PodResources) -> PodResources {
         let node = Arc::clone(&self.node);
+        let Some(flows) = &node.flows else { return resources };
         let has_flows = resources.flow_mode.is_some() || resources.inherited;
-        let Some(flows) = node.flows.as_ref().filter(|_| has_flows) else { return resources };
+        if !has_flows {
+            return resources;
+        }
+
         match flows.remove(resources.address).await {
             Ok(()) => self.record_address(resources, Step::FlowsRemoved),
             Err(error) => node.history.record(&self.uid(), resources.generation, Step::Failed, error.to_string()),
@@ -82,13 +87,19 @@ impl PodActor {
 
     /// Marks the flows as missing so that the next reconciliation reinstalls them.
     pub(super) fn invalidate_flows(&mut self) {
-        self.resources = self.resources.map(|resources| PodResources { flow_mode: None, inherited: true, ..resources });
+        if let Some(resources) = &mut self.resources {
+            resources.flow_mode = None;
+            resources.inherited = true;
+        }
     }
 
     async fn set_flow_mode(&mut self, flow_mode: IngressMode) {
         let node = Arc::clone(&self.node);
         let Some(flows) = &node.flows else { return };
-        let Some(resources) = self.resources.filter(|resources| resources.flow_mode != Some(flow_mode)) else { return };
+        let Some(resources) = self.resources else { return };
+        if resources.flow_mode == Some(flow_mode) {
+            return;
+        }
 
         let uid = self.uid();
         let network = node.supervisors.network_of_pod(&uid);

@@ -113,12 +113,20 @@ impl PodInstance {
 
     /// Returns whether `next` changes a field that is immutable within a generation, such as the identity.
     fn changes_immutable_field(&self, next: &Placement, node: &Node) -> bool {
-        let to_endpoint = |placement: &Placement| {
-            let backend = node.backend(placement);
-            let socket = node.delivery.resolve(placement);
-            endpoint(placement, self.generation, &self.token, self.published_state, &backend, socket.as_ref())
-        };
-        self.placement != *next && changed_immutable_field(&to_endpoint(&self.placement), &to_endpoint(next)).is_some()
+        if self.placement == *next {
+            return false;
+        }
+
+        let before = self.endpoint_for(&self.placement, node);
+        let after = self.endpoint_for(next, node);
+        changed_immutable_field(&before, &after).is_some()
+    }
+
+    /// Returns the endpoint that this boot would publish for `placement`.
+    fn endpoint_for(&self, placement: &Placement, node: &Node) -> control::Endpoint {
+        let backend = node.backend(placement);
+        let socket = node.delivery.resolve(placement);
+        endpoint(placement, self.generation, &self.token, self.published_state, &backend, socket.as_ref())
     }
 }
 
@@ -164,7 +172,6 @@ impl PodActor {
                 // Pods stay placed while the agent stops.
                 let is_unplaced = self.node.children.pods.get(&self.uid()).is_some_and(|pod| pod.placed.is_none());
                 self.reconcile_down(desired.goal).await;
-
                 if is_unplaced {
                     if let Some(images) = &self.node.images {
                         images.remove_container(&self.uid()).await;
@@ -192,10 +199,11 @@ impl PodActor {
             return;
         }
 
-        if let Some(instance) = self.instance.as_ref().filter(|instance| instance.is_stale(desired, &self.node)) {
+        if let Some(instance) = &self.instance
+            && instance.is_stale(desired, &self.node)
+        {
             let relocating = instance.relocates(&desired.placement);
             self.stop_instance(desired.goal, relocating).await;
-
             if relocating {
                 // Files left by one supervisor must not be visible to the next.
                 self.dirs.remove(true);
@@ -210,7 +218,6 @@ impl PodActor {
                 && desired.placement.sandbox.is_none()
                 && !desired.placement.is_container()
                 && desired.placement.guest.image.is_none();
-
             if needs_sandbox && (desired.sandbox.is_none() || desired.sandbox == self.last_sandbox) {
                 let generation = self.status.borrow().generation;
                 let reason = "waiting for `nova-agent sandbox` to assign a sandbox";
@@ -236,7 +243,7 @@ impl PodActor {
         self.last_sandbox.clone_from(&desired.sandbox);
         self.set_status(Phase::Starting, generation, "");
 
-        let token = match placement.boot_token.map(|token| token.0).map_or_else(random_token, Ok) {
+        let token = match boot_token(&placement) {
             Ok(token) => token,
             Err(error) => return self.fail(desired, generation, FailureReason::VmBootFailed, &error.to_string()),
         };
@@ -317,6 +324,7 @@ impl PodActor {
         let Some(instance) = &mut self.instance else { return };
         let changed = instance.placement != desired.placement;
         instance.placement = desired.placement.clone();
+
         let uid = instance.placement.pod_uid().to_owned();
         let generation = instance.generation;
         let published_state = instance.published_state;
@@ -388,11 +396,13 @@ impl PodActor {
         let Some(instance) = &mut self.instance else { return };
         instance.published_state = state;
         self.node.persist_instance(instance, self.resources.is_some_and(|resources| resources.routed));
+
         let backend = self.node.backend(&instance.placement);
         let socket = self.node.delivery.resolve(&instance.placement);
         let entry =
             endpoint(&instance.placement, instance.generation, &instance.token, state, &backend, socket.as_ref());
         self.node.table.upsert(entry);
+
         self.status.send_modify(|status| status.socket = socket);
         self.node.history.record(instance.placement.pod_uid(), instance.generation, step, "");
     }
@@ -401,8 +411,12 @@ impl PodActor {
         let pids = self.instance.as_ref().map(|instance| instance.guest.pids()).unwrap_or_default();
         let address = self.desired_rx.borrow().placement.endpoint.ip.to_string();
 
-        let booted = self.instance.as_ref().map(|instance| &instance.placement);
-        let sandbox = booted.or(self.ended.as_ref().map(|ended| &ended.placement)).and_then(|it| it.sandbox.as_ref());
+        let booted = match &self.instance {
+            Some(instance) => Some(&instance.placement),
+            None => self.ended.as_ref().map(|ended| &ended.placement),
+        };
+        let sandbox = booted.and_then(|placement| placement.sandbox.as_ref());
+
         self.status.send_modify(|status| {
             status.sandbox = sandbox.map(|sandbox| sandbox.id.clone());
             status.phase = phase;
@@ -415,7 +429,13 @@ impl PodActor {
     }
 }
 
-fn random_token() -> Result<[u8; 16], getrandom::Error> {
+/// Returns the placement's fixed boot token, or else a random one.
+fn boot_token(placement: &Placement) -> Result<[u8; 16], getrandom::Error> {
+    if let Some(token) = placement.boot_token {
+        return Ok(token.0);
+    }
+
     let mut token = [0; 16];
-    getrandom::fill(&mut token).map(|()| token)
+    getrandom::fill(&mut token)?;
+    Ok(token)
 }

@@ -29,6 +29,7 @@ impl PodActor {
         self.resume_ended();
         let Some(mut adopted) = adopted else { return };
         self.node.runtime(&adopted.placement).resume_boot(&mut adopted.guest, &self.dirs, &adopted.placement);
+
         let generation = adopted.generation;
         let address = adopted.placement.endpoint.ip;
         let inherited = self.node.flows.is_some();
@@ -57,7 +58,11 @@ impl PodActor {
     /// Ensures that an adopted guest's dedicated supervisor is running. Failures are retried indefinitely, since an
     /// operator may fix the cause.
     pub(super) async fn ensure_supervisor(&mut self) {
-        let Some(instance) = self.instance.as_mut().filter(|instance| !instance.supervisor_started) else { return };
+        let Some(instance) = &mut self.instance else { return };
+        if instance.supervisor_started {
+            return;
+        }
+
         match self.node.ensure_supervisor(&instance.placement).await {
             Ok(()) => instance.supervisor_started = true,
             Err(error) => self.status.send_modify(|status| status.reason = format_error_chain(&error)),

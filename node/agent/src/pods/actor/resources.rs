@@ -26,10 +26,10 @@ pub(super) const PHASES_WITH_SVID: [control::Phase; 5] = [
 impl PodActor {
     /// Adds the route once a supervisor holds the SVID, after which the pod may make outbound calls.
     pub(super) async fn ensure_route(&mut self) {
-        let Some(resources) = self.resources.filter(|resources| !resources.routed && self.instance.is_some()) else {
+        let Some(resources) = self.resources else { return };
+        if resources.routed || self.instance.is_none() {
             return;
-        };
-
+        }
         if !self.node.table.any_reached(&self.uid(), resources.generation, &PHASES_WITH_SVID) {
             return;
         }
@@ -65,11 +65,14 @@ impl PodActor {
         self.unregister().await;
         self.release_address();
         self.dirs.remove(goal != Goal::Removed);
+
         let uid = self.uid();
         self.node.children.users.release(&uid).await;
         self.node.children.cids.release(&uid);
+
         let _cannot_fail = self.node.supervisors.assign(&uid, None).await;
         self.node.supervisors.stop_orphans().await;
+
         let generation = self.status.borrow().generation;
         self.set_status(Phase::Stopped, generation, "");
     }
@@ -146,6 +149,7 @@ impl PodActor {
         let generation = instance.generation;
         let drain_start = instance.reconnect_deadline.max(Instant::now());
         let deadline = drain_start + instance.placement.endpoint.drain_timeout + self.node.drain_margin;
+
         self.set_status(Phase::Draining, generation, "");
         self.publish(State::Draining, Step::Draining);
         self.block_new_connections().await;

@@ -23,9 +23,12 @@ const GUEST_EXIT_MARGIN: Duration = Duration::from_secs(10);
 impl PodActor {
     /// Asks the app to stop and waits until the guest exits, the wait times out or the pod is killed.
     pub(super) async fn shutdown_app(&mut self) {
+        let Some(instance) = &self.instance else { return };
         // Apps in externally started guests are stopped by their runtime.
-        let has_app = |it: &&PodInstance| !it.guest.pids().is_empty() && it.placement.sandbox.is_none();
-        let Some(instance) = self.instance.as_ref().filter(has_app) else { return };
+        if instance.guest.pids().is_empty() || instance.placement.sandbox.is_some() {
+            return;
+        }
+
         let node = Arc::clone(&self.node);
         let grace_period = async {
             if request_stop(&node, instance).await {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
@@ -164,8 +164,12 @@ impl DedicatedSupervisors {
     async fn allocate(&self, workload: &WorkloadKey, launcher: &SupervisorLauncher) -> Result<Allocation, StartError> {
         let existing = lock(&self.state).allocations.get(&instance_name(workload)).copied();
         if let Some(allocation) = existing {
-            let out_of_range = allocation.user.filter(|user| !self.is_in_range(*user));
-            return out_of_range.map_or(Ok(allocation), |user| Err(StartError::UidOutOfRange(user)));
+            if let Some(user) = allocation.user
+                && !self.is_in_range(user)
+            {
+                return Err(StartError::UidOutOfRange(user));
+            }
+            return Ok(allocation);
         }
 
         let allocation = self.next_allocation()?;
@@ -207,7 +211,8 @@ impl DedicatedSupervisors {
             handover::lock_down(&private_dir).map_err(reclaim_error)?;
         }
 
-        for user in allocation.user.into_iter().chain(previous_owner.filter(|user| self.is_free(*user))) {
+        let free_owner = previous_owner.filter(|user| self.is_free(*user));
+        for user in allocation.user.into_iter().chain(free_owner) {
             vacate_uid(&launcher.self_exe, user).await?;
             handover::reclaim(&self.dir, user).map_err(reclaim_error)?;
         }
@@ -218,14 +223,12 @@ impl DedicatedSupervisors {
     /// Restores the allocations of a previous agent process. Guests depend on the ports, and running supervisors keep
     /// their UIDs.
     pub(super) fn restore(&self, records: &BTreeMap<String, SupervisorRecord>) {
-        let allocations = records.iter().filter_map(|(name, record)| {
-            let index = record.index?;
-            let allocation = Allocation { index, user: record.user.or(self.uid_for(index)) };
-            Some((name.clone(), allocation))
-        });
-
         let mut state = lock(&self.state);
-        state.allocations.extend(allocations);
+        for (name, record) in records {
+            let Some(index) = record.index else { continue };
+            let user = record.user.or(self.uid_for(index));
+            state.allocations.insert(name.clone(), Allocation { index, user });
+        }
 
         // Continue after the highest index, to reuse UIDs as late as possible.
         state.last_index = state.allocations.values().map(|allocation| allocation.index).max();
@@ -241,7 +244,9 @@ impl DedicatedSupervisors {
     pub(super) async fn release(&self, name: &str, record: &SupervisorRecord, launcher: &SupervisorLauncher) {
         lock(&self.state).allocations.remove(name);
         launcher.kill_leftovers(name, record.user.filter(|user| self.is_free(*user))).await;
-        if let Some(((flows, _), net)) = self.switch.as_ref().zip(record.network) {
+        if let Some((flows, _)) = &self.switch
+            && let Some(net) = record.network
+        {
             managed::remove_network(flows, net).await;
         }
     }
@@ -256,9 +261,9 @@ impl DedicatedSupervisors {
     fn take_unneeded(&self, pod_uid: &str, workload: Option<&WorkloadKey>) -> Option<ManagedSupervisor> {
         let mut state = lock(&self.state);
         let previous = match workload {
-            Some(workload) => state.assignments.insert(pod_uid.to_owned(), workload.clone()),
-            None => state.assignments.remove(pod_uid),
-        }?;
+            Some(workload) => state.assignments.insert(pod_uid.to_owned(), workload.clone())?,
+            None => state.assignments.remove(pod_uid)?,
+        };
 
         if state.assignments.values().any(|assigned| *assigned == previous) {
             return None;
@@ -293,9 +298,14 @@ impl DedicatedSupervisors {
 
         let server = dedicated::serve(listener, instance, self.sources.clone(), Arc::clone(&self.table));
         let socket_task = AgentSocketTask(tokio::spawn(server));
+
         let name = instance_name(workload);
         let Allocation { index, user } = allocation;
-        launcher.records.update(&name, |record| (record.index, record.user) = (Some(index), user));
+        launcher.records.update(&name, |record| {
+            record.index = Some(index);
+            record.user = user;
+        });
+
         let running =
             ManagedSupervisor::new(launcher, name, workload.to_string(), config, network, user, take_orphan());
         lock(&self.state).running.insert(workload.clone(), (running, socket_task));
@@ -326,26 +336,27 @@ impl DedicatedSupervisors {
             address,
             private_dir: &private_dir,
             guest_root: &self.guest_root,
-            runs_as: self.users.map(|_| (instance.uid, instance.gid)),
+            runs_as: if self.users.is_some() { Some((instance.uid, instance.gid)) } else { None },
             has_credentials: self.sources.credentials.is_some(),
         };
-
         let text = config::render(&template, &params)
             .map_err(|error| StartError::Template(self.template.clone(), error.into()))?;
+
+        self.write_files(&dir, instance, &text).map_err(|error| StartError::Prepare(dir, error))
+    }
+
+    /// Creates the instance's directory `dir`, writes its configuration there, and returns that file's path.
+    fn write_files(&self, dir: &Path, instance: &DedicatedInstance, text: &str) -> io::Result<PathBuf> {
+        // Instances must be able to traverse both levels. An existing directory keeps the operator's permissions.
+        if !self.dir.exists() {
+            dirs::create(&self.dir, 0o755, None, None)?;
+        }
+        dirs::create(dir, 0o755, None, None)?;
+        handover::hand_over(&dir.join(PRIVATE_DIR), instance.uid, instance.gid)?;
+
         let config = dir.join("supervisor.toml");
-        let write = || {
-            // Instances must be able to traverse both levels. An existing directory keeps the operator's permissions.
-            if !self.dir.exists() {
-                dirs::create(&self.dir, 0o755, None, None)?;
-            }
-
-            dirs::create(&dir, 0o755, None, None)?;
-            handover::hand_over(&private_dir, instance.uid, instance.gid)?;
-            fs::write(&config, text)?;
-            fs::set_permissions(&config, fs::Permissions::from_mode(0o644))
-        };
-
-        write().map_err(|error| StartError::Prepare(dir.clone(), error))?;
+        fs::write(&config, text)?;
+        fs::set_permissions(&config, fs::Permissions::from_mode(0o644))?;
         Ok(config)
     }
 
