@@ -87,9 +87,11 @@ async fn connect_with_retry(address: &GuestAddress, deadline: Instant) -> io::Re
 async fn exchange(mut stream: UnixStream, header: &[u8], config: &[u8]) -> io::Result<PushResponse> {
     stream.write_all(header).await?;
     stream.write_all(config).await?;
+
     let mut header = [0; RESPONSE_HEADER_LEN];
     stream.read_exact(&mut header).await?;
     let header = PushResponse::parse_header(header).map_err(io::Error::other)?;
+
     let mut text = vec![0; header.text_len];
     stream.read_exact(&mut text).await?;
     Ok(header.with_text(&text))

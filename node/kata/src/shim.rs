@@ -91,11 +91,10 @@ pub async fn locate(dirs: &[PathBuf], sandbox: &str) -> Result<GuestLocation, Sh
         let result = timeout(REQUEST_TIMEOUT, fetch_agent_url(&dir.join(sandbox).join(MONITOR_SOCKET))).await;
         match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(response) => {
-                let unknown = || ShimError::UnsupportedUrl {
+                return parse_agent_url(&response).ok_or_else(|| ShimError::UnsupportedUrl {
                     sandbox: sandbox.to_owned(),
                     response: response.chars().take(200).collect(),
-                };
-                return parse_agent_url(&response).ok_or_else(unknown);
+                });
             }
             // Try the next directory, and prefer reporting any error other than `NotFound`.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -109,6 +108,7 @@ pub async fn locate(dirs: &[PathBuf], sandbox: &str) -> Result<GuestLocation, Sh
 async fn fetch_agent_url(socket: &Path) -> io::Result<String> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(AGENT_URL_REQUEST).await?;
+
     let mut raw = Vec::new();
     stream.take(MAX_RESPONSE_LEN).read_to_end(&mut raw).await?;
 
@@ -143,7 +143,7 @@ fn parse_response(raw: &[u8]) -> Option<(u16, &[u8])> {
 
     let Some(length) = find_header("content-length") else { return Some((status, body)) };
     let length: usize = std::str::from_utf8(length.value).ok()?.parse().ok()?;
-    (length == body.len()).then_some((status, body))
+    if length == body.len() { Some((status, body)) } else { None }
 }
 
 /// Parses `vsock://<cid>:<port>` or `hvsock://<path>:<port>`. The port belongs to kata-agent and is ignored.
@@ -170,7 +170,10 @@ fn parse_agent_url(url: &str) -> Option<GuestLocation> {
 }
 
 fn parse_u32(text: &str) -> Option<u32> {
-    text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 /// Returns whether `text` is a valid sandbox ID, which rules out path traversal.

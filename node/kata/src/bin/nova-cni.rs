@@ -32,7 +32,10 @@ fn main() -> ExitCode {
 
 /// Prints `output` and returns `code`, or a failure if stdout cannot be written.
 fn print(output: &str, code: ExitCode) -> ExitCode {
-    writeln!(io::stdout(), "{output}").map_or(ExitCode::FAILURE, |()| code)
+    match writeln!(io::stdout(), "{output}") {
+        Ok(()) => code,
+        Err(_) => ExitCode::FAILURE,
+    }
 }
 
 fn run(args: &CniArgs) -> Result<Option<Value>, CniError> {

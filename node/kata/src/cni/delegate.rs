@@ -71,13 +71,15 @@ impl<'a> Delegate<'a> {
         if !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte)) {
             return Err(CniError::new(ErrorCode::InvalidEnvironment, format!("CNI_CONTAINERID {id:?} is invalid")));
         }
+
         let outer = format!("{}-{id}", netns::SUPERVISOR_NETNS).into();
         Ok(Self { args, config, runtime_config, outer, state_file: format!("{STATE_DIR}/{id}.json").into() })
     }
 
     /// Attaches the pod and returns its address. After a failure the runtime calls `DEL`, which cleans up.
     pub(super) fn add(&self) -> Result<Ipv4Addr, CniError> {
-        let mut attachment = Attachment { network: load_network(&self.config.conf_dir)?, result: None, ip: None };
+        let network = load_network(&self.config.conf_dir)?;
+        let mut attachment = Attachment { network, result: None, ip: None };
         self.wait_for_agent()?;
         self.save(&attachment)?;
         netns::create(&self.outer, async |_| Ok(())).map_err(io_error("create the pod's outer namespace"))?;
@@ -90,13 +92,14 @@ impl<'a> Delegate<'a> {
 
         let no_address =
             |cause| CniError::new(ErrorCode::Ipam, "the cluster's CNI returned no usable address").with_details(cause);
-        let ip = addresses(&output).map_err(no_address)?.into_iter().find_map(|ip| match ip {
+        let addresses = addresses(&output).map_err(no_address)?;
+        let ip = addresses.into_iter().find_map(|ip| match ip {
             IpAddr::V4(ip) => Some(ip),
             IpAddr::V6(_) => None,
         });
-
         attachment.ip = ip;
         self.save(&attachment)?;
+
         let ip = ip.ok_or_else(|| no_address(String::new()))?;
         netns::attach(&self.outer, &self.args.interface, ip).map_err(io_error("connect the pod to the supervisors"))?;
         Ok(ip)
@@ -114,7 +117,9 @@ impl<'a> Delegate<'a> {
         };
 
         // Detach before the address is released, and so before another pod can get it.
-        if let Some(ip) = attachment.ip.filter(|_| netns::exists(&self.outer)) {
+        if let Some(ip) = attachment.ip
+            && netns::exists(&self.outer)
+        {
             netns::detach(&self.outer, ip).map_err(io_error("disconnect the pod from the supervisors"))?;
         }
 
@@ -130,8 +135,11 @@ impl<'a> Delegate<'a> {
     }
 
     pub(super) fn check(&self) -> Result<(), CniError> {
-        let attachment = self.saved().filter(|attachment| attachment.ip.is_some() && netns::exists(&self.outer));
-        let attachment = attachment.ok_or_else(|| CniError::new(ErrorCode::UnknownContainer, "pod is not attached"))?;
+        let attachment = match self.saved() {
+            Some(attachment) if attachment.ip.is_some() && netns::exists(&self.outer) => attachment,
+            _ => return Err(CniError::new(ErrorCode::UnknownContainer, "pod is not attached")),
+        };
+
         if attachment.network.has_prev_result() {
             for plugin in &attachment.network.plugins {
                 self.call("CHECK", &attachment, plugin)?;
@@ -148,7 +156,9 @@ impl<'a> Delegate<'a> {
         config["name"] = json!(network.name);
         config["cniVersion"] = json!(network.version);
 
-        if let Some(result) = result.as_ref().filter(|_| command == "ADD" || network.has_prev_result()) {
+        if let Some(result) = result
+            && (command == "ADD" || network.has_prev_result())
+        {
             config["prevResult"] = result.clone();
         }
 
@@ -160,22 +170,17 @@ impl<'a> Delegate<'a> {
 
         let namespace = if netns::exists(&self.outer) { &self.outer } else { Path::new("") };
         let name = config["type"].as_str().unwrap_or_default();
-        Plugin::find(name, &self.args.path, config.to_string().as_bytes())?.in_namespace(namespace).call(command)
+        let text = config.to_string();
+        let plugin = Plugin::find(name, &self.args.path, text.as_bytes())?;
+        plugin.in_namespace(namespace).call(command)
     }
 
     /// Blocks until the node can serve the pod, so that its first call succeeds.
     fn wait_for_agent(&self) -> Result<(), CniError> {
         let uid = self.args.extra.split(';').find_map(|pair| pair.strip_prefix("K8S_POD_UID="));
         let uid = uid.ok_or_else(|| CniError::new(ErrorCode::InvalidEnvironment, "CNI_ARGS has no K8S_POD_UID"))?;
-        let request = || {
-            let mut agent = UnixStream::connect(AGENT_SOCKET)?;
-            agent.set_read_timeout(Some(AGENT_TIMEOUT))?;
-            agent.write_all(format!("{uid}\n").as_bytes())?;
-            let response = BufReader::new(agent.take(MAX_RESPONSE_LEN)).lines().next();
-            response.unwrap_or(Err(io::ErrorKind::UnexpectedEof.into()))
-        };
 
-        match request() {
+        match query_agent(uid) {
             Ok(response) if response == "ok" => Ok(()),
             Ok(reason) => Err(CniError::new(ErrorCode::TryAgain, reason)),
             Err(error) => Err(CniError::new(ErrorCode::TryAgain, "the nova node agent is not responding")
@@ -197,7 +202,8 @@ impl<'a> Delegate<'a> {
     }
 
     fn saved(&self) -> Option<Attachment> {
-        serde_json::from_slice(&fs::read(&self.state_file).ok()?).ok()
+        let text = fs::read(&self.state_file).ok()?;
+        serde_json::from_slice(&text).ok()
     }
 }
 
@@ -206,6 +212,16 @@ impl NetworkList {
     fn has_prev_result(&self) -> bool {
         self.version.split('.').map_while(|part| part.parse::<u32>().ok()).ge([0, 4])
     }
+}
+
+/// Sends a pod UID to the node agent and returns its response.
+fn query_agent(uid: &str) -> io::Result<String> {
+    let mut agent = UnixStream::connect(AGENT_SOCKET)?;
+    agent.set_read_timeout(Some(AGENT_TIMEOUT))?;
+    agent.write_all(format!("{uid}\n").as_bytes())?;
+
+    let response = BufReader::new(agent.take(MAX_RESPONSE_LEN)).lines().next();
+    response.unwrap_or(Err(io::ErrorKind::UnexpectedEof.into()))
 }
 
 /// Loads the configuration that containerd uses for ordinary pods: the first file by name.
@@ -220,20 +236,23 @@ fn load_network(dir: &Path) -> Result<NetworkList, CniError> {
     let entries = fs::read_dir(dir).map_err(|error| invalid(format!("{error}; install a CNI plugin")))?;
     let path = entries.flatten().map(|entry| entry.path()).filter(is_config).min();
     let path = path.ok_or_else(|| invalid("the directory has no configuration; install a CNI plugin".to_owned()))?;
-    let parse = || -> io::Result<NetworkList> {
-        let mut config: Map<String, Value> = serde_json::from_slice(&fs::read(&path)?)?;
-        if !config.contains_key("plugins") {
-            config.insert("plugins".to_owned(), json!([config]));
-        }
-        Ok(serde_json::from_value(config.into())?)
-    };
 
-    let network = parse().map_err(|error| invalid(format!("{}: {error}", path.display())))?;
+    let network = read_network(&path).map_err(|error| invalid(format!("{}: {error}", path.display())))?;
     if network.plugins.iter().any(|plugin| plugin.get("type").is_some_and(|name| name == "nova-cni")) {
         return Err(invalid(format!("{} uses nova-cni itself; move it to another directory", path.display())));
     }
 
     Ok(network)
+}
+
+/// Reads a configuration list. A single plugin's configuration becomes a list of one.
+fn read_network(path: &Path) -> io::Result<NetworkList> {
+    let text = fs::read(path)?;
+    let mut config: Map<String, Value> = serde_json::from_slice(&text)?;
+    if !config.contains_key("plugins") {
+        config.insert("plugins".to_owned(), json!([config]));
+    }
+    Ok(serde_json::from_value(config.into())?)
 }
 
 fn io_error(action: &str) -> impl FnOnce(io::Error) -> CniError {

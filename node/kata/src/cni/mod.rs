@@ -80,24 +80,43 @@ pub fn execute(args: &CniArgs, configuration: &[u8]) -> Result<Option<Value>, Cn
 fn dispatch(args: &CniArgs, network: &NetworkConfig, configuration: &[u8]) -> Result<Option<Value>, CniError> {
     args.check(matches!(args.command.as_str(), "ADD" | "CHECK"))?;
     let ipam = Plugin::find(&network.ipam.program, &args.path, configuration);
-    let delegate = network.delegate.as_ref().map(|config| Delegate::new(args, config, &network.runtime_config));
-    match (args.command.as_str(), delegate.transpose()?) {
+    let delegate = match &network.delegate {
+        Some(config) => Some(Delegate::new(args, config, &network.runtime_config)?),
+        None => None,
+    };
+
+    match (args.command.as_str(), delegate) {
         ("ADD", _) if network.prev_result.is_some() => {
             Err(CniError::new(ErrorCode::InvalidConfig, "nova-cni is chained after another plugin").with_details(
                 "a supervised pod has no network interface: remove all other plugins from this network's list",
             ))
         }
-        ("ADD", Some(delegate)) => Ok(Some(result(&[delegate.add()?.into()], &network.version))),
+        ("ADD", Some(delegate)) => {
+            let ip = delegate.add()?;
+            Ok(Some(result(&[ip.into()], &network.version)))
+        }
         ("ADD", None) => add(network, &ipam?).map(Some),
-        ("DEL", Some(delegate)) => delegate.del().map(|()| None),
-        ("DEL", None) => ipam?.call("DEL").map(|_| None),
+        ("DEL", Some(delegate)) => {
+            delegate.del()?;
+            Ok(None)
+        }
+        ("DEL", None) => {
+            ipam?.call("DEL")?;
+            Ok(None)
+        }
         ("CHECK", _) if network.version == VERSION_WITHOUT_CHECK => Err(CniError::new(
             ErrorCode::IncompatibleVersion,
             format!("cniVersion {VERSION_WITHOUT_CHECK} does not support CHECK"),
         )),
-        ("CHECK", Some(delegate)) => delegate.check().map(|()| None),
+        ("CHECK", Some(delegate)) => {
+            delegate.check()?;
+            Ok(None)
+        }
         // There is no interface to check. The guest and the supervisor hold the address.
-        ("CHECK", None) => ipam?.call("CHECK").map(|_| None),
+        ("CHECK", None) => {
+            ipam?.call("CHECK")?;
+            Ok(None)
+        }
         (other, _) => {
             Err(CniError::new(ErrorCode::InvalidEnvironment, format!("CNI_COMMAND {other:?} is not supported"))
                 .with_details("supported commands are ADD, DEL, CHECK and VERSION"))
@@ -107,15 +126,19 @@ fn dispatch(args: &CniArgs, network: &NetworkConfig, configuration: &[u8]) -> Re
 
 fn add(network: &NetworkConfig, ipam: &Plugin<'_>) -> Result<Value, CniError> {
     let allocated = ipam.call("ADD")?;
-    build_result(&allocated, &network.version).map_err(|cause| {
-        // The runtime never learns of this address, so release it here. A failure would recur on the runtime's DEL.
-        let _ = ipam.call("DEL");
-        CniError::new(ErrorCode::Ipam, "the IPAM plugin returned no usable address").with_details(cause)
-    })
+    match build_result(&allocated, &network.version) {
+        Ok(result) => Ok(result),
+        Err(cause) => {
+            // The runtime never learns of this address, so release it here. A failure would recur on the runtime's DEL.
+            let _ = ipam.call("DEL");
+            Err(CniError::new(ErrorCode::Ipam, "the IPAM plugin returned no usable address").with_details(cause))
+        }
+    }
 }
 
 fn build_result(allocated: &[u8], version: &str) -> Result<Value, String> {
-    Ok(result(&addresses(allocated)?, version))
+    let addresses = addresses(allocated)?;
+    Ok(result(&addresses, version))
 }
 
 /// Builds the CNI result. It lists no interfaces, so the runtime attributes the addresses to the pod.

@@ -99,46 +99,89 @@ pub(super) fn attach(outer: &Path, interface: &str, ip: Ipv4Addr) -> io::Result<
     ensure_supervisor_netns()?;
     let supervisors = File::open(SUPERVISOR_NETNS)?;
     let name = format!("nova{:08x}", ip.to_bits());
+
     enter(outer, async |netlink| {
-        let mtu = link(&netlink, interface).await?.attributes.iter().find_map(|attribute| match attribute {
-            LinkAttribute::Mtu(mtu) => Some(*mtu),
-            _ => None,
-        });
-        let mtu = mtu.ok_or(Errno::ENODATA)?;
+        let mtu = link_mtu(&netlink, interface).await?;
         sysctls(&[("ip_forward", "1"), ("conf/all/accept_local", "1"), ("conf/all/rp_filter", "0")])?;
         sysctls(&[("conf/default/rp_filter", "0"), (&format!("conf/{interface}/rp_filter"), "0")])?;
-        let peer = LinkMessageBuilder::<LinkUnspec>::new().name(&name).address(MAC_ADDRESS.into()).mtu(mtu);
-        let peer = InfoVeth::Peer(peer.arp(false).setns_by_fd(supervisors.as_raw_fd()).build());
-        let veth = LinkVeth::new(OUTER_LINK, &name).set_info_data(InfoData::Veth(peer));
-        let veth = veth.index(OUTER_INDEX).address(MAC_ADDRESS.into()).mtu(mtu).arp(false).up();
-        netlink.link().add(veth.build()).execute().await.map_err(os_error)?;
-        add_default_route(&netlink, OUTER_INDEX, FORWARD_TABLE).await?;
 
-        let mut rules = Vec::from([IpProtocol::Tcp, IpProtocol::Udp, IpProtocol::Icmp].map(|protocol| {
-            let mut rule = lookup(&netlink, 10, FORWARD_TABLE).destination_prefix(ip, 32);
-            rule.message_mut().attributes.push(RuleAttribute::IpProtocol(protocol));
-            rule
-        }));
-        let discard =
-            |priority, from| lookup(&netlink, priority, 0).action(RuleAction::Blackhole).input_interface(from);
-        // The supervisors may send only from the pod's address, and the cluster cannot use the namespace as a router.
-        rules.push(lookup(&netlink, 20, MAIN_TABLE).input_interface(OUTER_LINK).source_prefix(ip, 32));
-        rules.extend([discard(30, OUTER_LINK), discard(LOCAL_PRIORITY + 1, interface)]);
-        for rule in rules {
-            rule.execute().await.map_err(os_error)?;
-        }
+        add_veth_pair(&netlink, &name, &supervisors, mtu).await?;
+        add_default_route(&netlink, OUTER_INDEX, FORWARD_TABLE).await?;
+        add_outer_rules(&netlink, interface, ip).await?;
         demote_local_table(&netlink).await
     })?;
 
-    enter(Path::new(SUPERVISOR_NETNS), async |netlink| {
-        let index = link(&netlink, &name).await?.header.index;
-        netlink.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await.map_err(os_error)?;
-        add_default_route(&netlink, index, ip.to_bits()).await?;
-        let local = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(ip, 32).output_interface(index);
-        let local = local.kind(RouteType::Local).scope(RouteScope::Host).table_id(LOCAL_TABLE);
-        netlink.route().add(local.build()).execute().await.map_err(os_error)?;
-        ignore(source_rule(&netlink, ip).execute().await.map_err(os_error), &[Errno::EEXIST])
-    })
+    enter(Path::new(SUPERVISOR_NETNS), async |netlink| configure_supervisor_link(&netlink, &name, ip).await)
+}
+
+async fn link_mtu(netlink: &Handle, name: &str) -> io::Result<u32> {
+    let link = link(netlink, name).await?;
+    for attribute in &link.attributes {
+        if let LinkAttribute::Mtu(mtu) = attribute {
+            return Ok(*mtu);
+        }
+    }
+    Err(Errno::ENODATA.into())
+}
+
+/// Creates [`OUTER_LINK`] in the current namespace, with its peer in `peer_netns`.
+async fn add_veth_pair(netlink: &Handle, peer_name: &str, peer_netns: &File, mtu: u32) -> io::Result<()> {
+    let peer = LinkMessageBuilder::<LinkUnspec>::new()
+        .name(peer_name)
+        .address(MAC_ADDRESS.into())
+        .mtu(mtu)
+        .arp(false)
+        .setns_by_fd(peer_netns.as_raw_fd())
+        .build();
+    let veth = LinkVeth::new(OUTER_LINK, peer_name)
+        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+        .index(OUTER_INDEX)
+        .address(MAC_ADDRESS.into())
+        .mtu(mtu)
+        .arp(false)
+        .up()
+        .build();
+
+    netlink.link().add(veth).execute().await.map_err(os_error)
+}
+
+/// Adds the routing rules that forward the pod's traffic between `interface` and the supervisors.
+async fn add_outer_rules(netlink: &Handle, interface: &str, ip: Ipv4Addr) -> io::Result<()> {
+    let mut rules = Vec::new();
+    for protocol in [IpProtocol::Tcp, IpProtocol::Udp, IpProtocol::Icmp] {
+        let mut rule = lookup(netlink, 10, FORWARD_TABLE).destination_prefix(ip, 32);
+        rule.message_mut().attributes.push(RuleAttribute::IpProtocol(protocol));
+        rules.push(rule);
+    }
+
+    // The supervisors may send only from the pod's address, and the cluster cannot use the namespace as a router.
+    rules.push(lookup(netlink, 20, MAIN_TABLE).input_interface(OUTER_LINK).source_prefix(ip, 32));
+    rules.push(lookup(netlink, 30, 0).action(RuleAction::Blackhole).input_interface(OUTER_LINK));
+    rules.push(lookup(netlink, LOCAL_PRIORITY + 1, 0).action(RuleAction::Blackhole).input_interface(interface));
+
+    for rule in rules {
+        rule.execute().await.map_err(os_error)?;
+    }
+    Ok(())
+}
+
+/// Brings up the supervisors' end of the veth pair, and routes `ip` through it.
+async fn configure_supervisor_link(netlink: &Handle, name: &str, ip: Ipv4Addr) -> io::Result<()> {
+    let index = link(netlink, name).await?.header.index;
+    netlink.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await.map_err(os_error)?;
+    add_default_route(netlink, index, ip.to_bits()).await?;
+
+    let local = RouteMessageBuilder::<Ipv4Addr>::new()
+        .destination_prefix(ip, 32)
+        .output_interface(index)
+        .kind(RouteType::Local)
+        .scope(RouteScope::Host)
+        .table_id(LOCAL_TABLE)
+        .build();
+    netlink.route().add(local).execute().await.map_err(os_error)?;
+
+    let added = source_rule(netlink, ip).execute().await.map_err(os_error);
+    ignore(added, &[Errno::EEXIST])
 }
 
 /// Undoes [`attach`]. It does nothing when repeated, because by then `ip` may belong to another pod.
@@ -149,7 +192,6 @@ pub(super) fn detach(outer: &Path, ip: Ipv4Addr) -> io::Result<()> {
             let rule = source_rule(&netlink, ip).message_mut().clone();
             netlink.rule().del(rule).execute().await.map_err(os_error)
         });
-
         ignore(removed, &[Errno::ENOENT])?;
 
         // This also removes the peer and its routes.
@@ -169,7 +211,9 @@ fn lookup(netlink: &Handle, priority: u32, table: u32) -> RuleAddRequest<Ipv4Add
 
 async fn demote_local_table(netlink: &Handle) -> io::Result<()> {
     lookup(netlink, LOCAL_PRIORITY, LOCAL_TABLE).execute().await.map_err(os_error)?;
-    netlink.rule().del(lookup(netlink, 0, LOCAL_TABLE).message_mut().clone()).execute().await.map_err(os_error)
+
+    let original = lookup(netlink, 0, LOCAL_TABLE).message_mut().clone();
+    netlink.rule().del(original).execute().await.map_err(os_error)
 }
 
 async fn add_default_route(netlink: &Handle, index: u32, table: u32) -> io::Result<()> {
@@ -184,7 +228,10 @@ async fn link(netlink: &Handle, name: &str) -> io::Result<LinkMessage> {
 
 /// Sets keys under `net.ipv4` in the calling thread's namespace.
 fn sysctls(settings: &[(&str, &str)]) -> io::Result<()> {
-    settings.iter().try_for_each(|(key, value)| fs::write(Path::new("/proc/sys/net/ipv4").join(key), value))
+    for (key, value) in settings {
+        fs::write(Path::new("/proc/sys/net/ipv4").join(key), value)?;
+    }
+    Ok(())
 }
 
 fn enter(path: &Path, run: impl AsyncFnOnce(Handle) -> io::Result<()> + Send) -> io::Result<()> {
@@ -199,7 +246,8 @@ fn with_netlink(
 ) -> io::Result<()> {
     let thread = || {
         switch()?;
-        tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(async {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+        runtime.block_on(async {
             let (connection, netlink, _) = rtnetlink::new_connection()?;
             tokio::spawn(connection);
             run(netlink).await

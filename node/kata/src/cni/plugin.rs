@@ -76,7 +76,10 @@ impl<'a> Plugin<'a> {
             .spawn()
             .map_err(io_error)?;
 
-        let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(self.configuration));
+        let written = match child.stdin.take() {
+            Some(mut stdin) => stdin.write_all(self.configuration),
+            None => Ok(()),
+        };
         let output = child.wait_with_output().map_err(io_error)?;
         if !output.status.success() {
             return Err(self.parse_error(&output.stdout, &output.status.to_string()));
@@ -107,7 +110,8 @@ pub(super) fn addresses(result: &[u8]) -> Result<Vec<IpAddr>, String> {
     let mut addresses = Vec::new();
     for Allocation { address } in ips {
         let ip = address.split_once('/').map_or(address.as_str(), |(ip, _)| ip);
-        addresses.push(ip.parse::<IpAddr>().map_err(|_| format!("invalid address {address:?}"))?);
+        let ip: IpAddr = ip.parse().map_err(|_| format!("invalid address {address:?}"))?;
+        addresses.push(ip);
     }
 
     if !addresses.iter().any(IpAddr::is_ipv4) {
