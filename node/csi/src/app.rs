@@ -72,14 +72,17 @@ pub(crate) async fn run(config: Config) -> Result<(), AppError> {
     let Config { paths, node, provisioner, broker: broker_options } = config;
     let metrics = Arc::new(DriverMetrics::default());
     let mut servers = Servers::default();
+
     // Bind the admin socket first. If another instance is running, this fails before its other sockets are replaced.
     servers.serve_admin(&paths.admin(), ComponentRegistry::new(vec![Arc::clone(&metrics) as _]))?;
+
     warn_about_private_mounts([&provisioner.root, &paths.kubelet.join("pods")]);
     let client = ClientIds { uid: broker_options.client_uid, gid: broker_options.client_gid };
     if broker_options.broker_socket.is_some() {
         check_client(client)?;
         provisioner.restrict_root(broker_options.supervisor_gid)?;
     }
+
     let broker = Arc::new(Broker::new(provisioner.root.clone(), broker_options.supervisor_uid, client));
     let plugin = CsiPlugin {
         name: paths.driver.clone(),
@@ -89,11 +92,11 @@ pub(crate) async fn run(config: Config) -> Result<(), AppError> {
         pod_locks: PodLocks::default(),
         metrics: Arc::clone(&metrics),
     };
-
     if let Some(path) = broker_options.broker_socket {
         servers.serve_broker(&path, broker_options.supervisor_gid, broker)?;
     }
     let csi_socket = servers.serve_csi(&paths.csi(), plugin)?;
+
     // Register last, since the kubelet calls the driver as soon as it finds this socket.
     let registrar = Registrar::new(&paths.driver, paths.csi().display().to_string(), metrics);
     let registration = paths.registration();
@@ -106,6 +109,7 @@ pub(crate) async fn run(config: Config) -> Result<(), AppError> {
         error = servers.wait_for_failure() => Err(error.into()),
         never = registrar.serve(&registration, listener) => match never {},
     };
+
     nova_daemon::watchdog::notify_stopping();
     // The driver is now unregistered, so the kubelet sends no more requests and the other sockets can close.
     servers.shutdown().await;

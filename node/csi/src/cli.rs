@@ -57,10 +57,13 @@ struct Options {
 
 /// Parses the command line and runs the driver or an admin query.
 pub fn run() -> ExitCode {
-    dispatch(Options::parse()).unwrap_or_else(|error| {
-        eprintln!("{error}");
-        error.exit_code()
-    })
+    match dispatch(Options::parse()) {
+        Ok(code) => code,
+        Err(error) => {
+            eprintln!("{error}");
+            error.exit_code()
+        }
+    }
 }
 
 fn dispatch(options: Options) -> Result<ExitCode, CliError> {
@@ -80,18 +83,21 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
         return admin.metrics(&AdminRequest::Metrics);
     }
 
-    let missing = || CliError::BadInput("--node-id is missing: set it to the Kubernetes name of this node".to_owned());
-    let node = options.node_id.ok_or_else(missing)?;
+    let Some(node) = options.node_id else {
+        return Err(CliError::BadInput("--node-id is missing: set it to the Kubernetes name of this node".to_owned()));
+    };
     let provisioner = VolumeProvisioner { root: options.root, size: options.size, inodes: options.inodes };
     logging::init().map_err(|error| CliError::BadInput(error.to_string()))?;
 
     // Each pod with egress sockets needs several descriptors, and containers start with a limit of 1024.
     let raised = privileges::raise_file_limit();
     raised.map_err(|error| CliError::Failure(format!("cannot raise the open file limit: {error}")))?;
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CliError::Failure(format!("failed to start the Tokio runtime: {error}")))?;
-    let result = runtime.block_on(app::run(Config { paths, node, provisioner, broker: options.broker }));
-    result.map(|()| ExitCode::SUCCESS).map_err(|error| CliError::Failure(format_error_chain(&error)))
+    let config = Config { paths, node, provisioner, broker: options.broker };
+    runtime.block_on(app::run(config)).map_err(|error| CliError::Failure(format_error_chain(&error)))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Replaces the admin client's remedy for an unreachable socket, which names options that the driver does not have.
@@ -129,9 +135,10 @@ fn parse_size(text: &str) -> Result<u64, String> {
     let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
 
     // tmpfs treats 0 as unlimited.
-    bytes
-        .filter(|bytes| (1..=MAX_VOLUME_SIZE).contains(bytes))
-        .ok_or_else(|| "expected a size from 1 byte to 1Gi, such as 1Mi".to_owned())
+    match bytes {
+        Some(bytes @ 1..=MAX_VOLUME_SIZE) => Ok(bytes),
+        _ => Err("expected a size from 1 byte to 1Gi, such as 1Mi".to_owned()),
+    }
 }
 
 #[cfg(test)]

@@ -28,10 +28,15 @@ pub(crate) struct DriverMetrics {
 impl Default for DriverMetrics {
     /// Initializes every series to zero, so that the first increment is visible as a change.
     fn default() -> Self {
-        let calls = [VolumeOp::Publish, VolumeOp::Unpublish].into_iter();
-        let series = calls.flat_map(|call| STATUS_CODES.map(|code| ((call, code), 0)));
+        let mut calls = HashMap::new();
+        for call in [VolumeOp::Publish, VolumeOp::Unpublish] {
+            for code in STATUS_CODES {
+                calls.insert((call, code), 0);
+            }
+        }
+
         let unregistered = Some("the kubelet has not discovered the driver yet".to_owned());
-        Self { calls: Mutex::new(series.collect()), unregistered: Mutex::new(unregistered) }
+        Self { calls: Mutex::new(calls), unregistered: Mutex::new(unregistered) }
     }
 }
 

@@ -75,10 +75,15 @@ impl CsiPlugin {
     /// Logs and counts a request.
     fn record(&self, call: VolumeOp, target: &str, outcome: &Result<(), Status>) {
         match outcome {
-            Ok(()) => tracing::info!(?call, target_path = target, "request succeeded"),
-            Err(status) => tracing::warn!(?call, target_path = target, error = status.message(), "request failed"),
+            Ok(()) => {
+                tracing::info!(?call, target_path = target, "request succeeded");
+                self.metrics.count(call, Code::Ok);
+            }
+            Err(status) => {
+                tracing::warn!(?call, target_path = target, error = status.message(), "request failed");
+                self.metrics.count(call, status.code());
+            }
         }
-        self.metrics.count(call, outcome.as_ref().map_or_else(Status::code, |()| Code::Ok));
     }
 }
 
@@ -119,7 +124,8 @@ impl Node for CsiPlugin {
         let request = request.into_inner();
         let outcome = self.publish(&request).await;
         self.record(VolumeOp::Publish, &request.target_path, &outcome);
-        outcome.map(|()| Response::new(NodePublishVolumeResponse {}))
+        outcome?;
+        Ok(Response::new(NodePublishVolumeResponse {}))
     }
 
     async fn node_unpublish_volume(
@@ -129,7 +135,8 @@ impl Node for CsiPlugin {
         let request = request.into_inner();
         let outcome = self.unpublish(&request).await;
         self.record(VolumeOp::Unpublish, &request.target_path, &outcome);
-        outcome.map(|()| Response::new(NodeUnpublishVolumeResponse {}))
+        outcome?;
+        Ok(Response::new(NodeUnpublishVolumeResponse {}))
     }
 
     async fn node_get_capabilities(

@@ -104,24 +104,28 @@ impl VolumeProvisioner {
 
     /// Unmounts and removes the volume of `pod`. Succeeds if it is already gone.
     pub fn remove(&self, pod: &PodUid) -> Result<(), ProvisionError> {
-        let dir = self.dir(pod);
-        mounts::unmount(&dir).map_err(io_error("unmount", &dir))?;
-        mounts::remove_dir(&dir).map_err(io_error("remove", &dir))
+        remove_volume(&self.dir(pod))
     }
 
     fn mount(&self, dir: &Path, gid: u32) -> Result<(), ProvisionError> {
         let options = format!("{MODE_OPTION},uid=0,gid={gid},size={},nr_inodes={}", self.size, self.inodes);
         let options = CString::new(options).map_err(|error| io_error("mount", dir)(error.into()))?;
-        let mounted = rustix::mount::mount(MOUNT_SOURCE, dir, "tmpfs", MOUNT_FLAGS, options.as_c_str());
-        let mounted = mounted.map_err(|error| match error {
-            Errno::INVAL => ProvisionError::UnsupportedKernel(dir.to_owned()),
-            other => io_error("mount", dir)(other.into()),
-        });
 
-        mounted.and_then(|()| verify_path(dir)).inspect_err(|_| {
-            let _ = mounts::unmount(dir).and_then(|()| mounts::remove_dir(dir));
-        })
+        let result = match rustix::mount::mount(MOUNT_SOURCE, dir, "tmpfs", MOUNT_FLAGS, options.as_c_str()) {
+            Ok(()) => verify_path(dir),
+            Err(Errno::INVAL) => Err(ProvisionError::UnsupportedKernel(dir.to_owned())),
+            Err(error) => Err(io_error("mount", dir)(error.into())),
+        };
+        if result.is_err() {
+            let _ = remove_volume(dir);
+        }
+        result
     }
+}
+
+fn remove_volume(dir: &Path) -> Result<(), ProvisionError> {
+    mounts::unmount(dir).map_err(io_error("unmount", dir))?;
+    mounts::remove_dir(dir).map_err(io_error("remove", dir))
 }
 
 fn verify_path(dir: &Path) -> Result<(), ProvisionError> {

@@ -57,11 +57,12 @@ impl Publisher {
             return Ok(());
         }
 
-        bind(&dir, path).map_err(|error| {
+        if let Err(error) = bind(&dir, path) {
             // The kubelet will not unpublish a volume that failed to publish, so clean up now.
             let _ = self.provisioner.remove(pod);
-            io_error("mount the volume at", path)(error).into()
-        })
+            return Err(io_error("mount the volume at", path)(error).into());
+        }
+        Ok(())
     }
 
     /// Removes the volume at `target` if present, and the pod's directory once it is unused.
@@ -94,8 +95,9 @@ fn find_published<'t>(table: &'t MountTable, pod_mount: &'t Mount, pod: &PodUid)
 
 fn bind(dir: &Path, target: &Path) -> io::Result<()> {
     fs::create_dir_all(target)?;
-    rustix::mount::mount_bind(dir, target).map_err(|error| {
+    if let Err(error) = rustix::mount::mount_bind(dir, target) {
         let _ = mounts::remove_dir(target);
-        error.into()
-    })
+        return Err(error.into());
+    }
+    Ok(())
 }

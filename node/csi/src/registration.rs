@@ -21,8 +21,9 @@ use crate::socket::{self, SocketGuard};
 use crate::wire::registration::registration_server::{Registration, RegistrationServer};
 use crate::wire::registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
 
-/// Minimum and maximum delay before registering again after a rejection.
-const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+/// Initial delay before registering again after a rejection.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The kubelet plugin registration service.
 pub(crate) struct Registrar {
@@ -48,8 +49,7 @@ impl Registrar {
     /// its pod.
     pub(crate) async fn serve(self, path: &Path, mut bound: (UnixListener, SocketGuard)) -> Infallible {
         let registrar = Arc::new(self);
-        let [min, max] = RETRY_DELAYS;
-        let mut backoff = Backoff::new(min, max);
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         loop {
             let (listener, guard) = bound;
             let service = RegistrationServer::from_arc(Arc::clone(&registrar));

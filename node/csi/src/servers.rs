@@ -65,8 +65,10 @@ impl Servers {
 
     /// Starts the admin server. Fails if another driver instance is serving it.
     pub(crate) fn serve_admin(&mut self, path: &Path, components: Arc<ComponentRegistry>) -> Result<(), ServerError> {
-        // A failure here is reported by `bind`.
-        let _ = path.parent().map(fs::create_dir_all);
+        if let Some(dir) = path.parent() {
+            // A failure here is reported by `bind`.
+            let _ = fs::create_dir_all(dir);
+        }
         let socket = AdminSocket::bind(path)?;
         let shutdown = stopped(self.stop.subscribe());
 

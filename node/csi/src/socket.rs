@@ -25,23 +25,25 @@ pub(crate) struct SocketGuard {
 
 /// Listens on `path` with mode 0600. Replaces a stale socket, but no other kind of file.
 pub(crate) fn listen(path: &Path) -> Result<(UnixListener, SocketGuard), SocketError> {
-    let bind = || {
-        if let Some(dir) = path.parent() {
-            fs::create_dir_all(dir)?;
-        }
+    bind(path).map_err(|source| SocketError { path: path.to_owned(), source })
+}
 
-        match fs::symlink_metadata(path) {
-            Ok(meta) if meta.file_type().is_socket() => fs::remove_file(path)?,
-            Ok(_) => return Err(io::Error::other("path exists and is not a socket; remove it")),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
-        }
+fn bind(path: &Path) -> io::Result<(UnixListener, SocketGuard)> {
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir)?;
+    }
 
-        let listener = UnixListener::bind(path)?;
-        fs::set_permissions(path, Permissions::from_mode(0o600))?;
-        Ok((listener, SocketGuard::new(path, &fs::symlink_metadata(path)?)))
-    };
-    bind().map_err(|source| SocketError { path: path.to_owned(), source })
+    match fs::symlink_metadata(path) {
+        Ok(meta) if meta.file_type().is_socket() => fs::remove_file(path)?,
+        Ok(_) => return Err(io::Error::other("path exists and is not a socket; remove it")),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    let meta = fs::symlink_metadata(path)?;
+    Ok((listener, SocketGuard::new(path, &meta)))
 }
 
 impl SocketGuard {

@@ -123,7 +123,9 @@ impl Target {
         let mut parts = path.iter().rev();
         let [last, _volume, kind, volumes, owner] =
             std::array::from_fn(|_| parts.next().and_then(|part| part.to_str()));
-        (last, kind, volumes) == (Some("mount"), Some("kubernetes.io~csi"), Some("volumes"))
+        last == Some("mount")
+            && kind == Some("kubernetes.io~csi")
+            && volumes == Some("volumes")
             && owner == Some(pod.as_str())
     }
 }
@@ -168,8 +170,10 @@ fn mount_gid(capability: Option<&VolumeCapability>) -> Result<u32, RequestError>
     }
 
     // `u32::MAX` is the invalid GID, -1.
-    let gid = mount.volume_mount_group.parse::<u32>().ok().filter(|gid| *gid != u32::MAX);
-    gid.ok_or_else(|| RequestError::InvalidGroup(mount.volume_mount_group.clone()))
+    match mount.volume_mount_group.parse::<u32>() {
+        Ok(gid) if gid != u32::MAX => Ok(gid),
+        _ => Err(RequestError::InvalidGroup(mount.volume_mount_group.clone())),
+    }
 }
 
 #[cfg(test)]

@@ -33,11 +33,14 @@ impl ClientIds {
         let gid = getegid();
         let caps = capabilities(None)?;
 
-        if (uid.as_raw(), gid.as_raw()) == (self.uid, self.gid) {
+        if uid.as_raw() == self.uid && gid.as_raw() == self.gid {
             return Ok(work());
         }
 
-        let outcome = self.assume(caps).map(|()| work());
+        let outcome = match self.assume(caps) {
+            Ok(()) => Ok(work()),
+            Err(error) => Err(error),
+        };
 
         // The real and saved uid are unchanged, which allows switching back.
         set_thread_res_uid(None, uid, None)?;

@@ -45,8 +45,8 @@ impl Listeners {
     ) -> Result<OwnedFd, BrokerError> {
         let mut listeners = self.lock();
         let key = (pod.clone(), file.clone());
-        if let Some(listener) =
-            listeners.get_mut(&key).filter(|existing| socket_file::inode_at(dir, file) == Some(existing.inode))
+        if let Some(listener) = listeners.get_mut(&key)
+            && socket_file::inode_at(dir, file) == Some(listener.inode)
         {
             listener.last_requested = Instant::now();
             self.issued().insert(listener.inode, (pod.clone(), listener.last_requested));
@@ -69,10 +69,13 @@ impl Listeners {
 
     /// Returns whether `socket` is one of the broker's listeners for `pod`, under any name.
     pub(super) fn is_broker_socket(&self, pod: &PodUid, socket: BorrowedFd<'_>) -> bool {
+        if socket_file::is_marked(socket) {
+            return true;
+        }
+
+        let Some(inode) = socket_file::inode_of(socket) else { return false };
         // Compare the pod too, since device numbers of unmounted file systems are reused.
-        socket_file::is_marked(socket)
-            || socket_file::inode_of(socket)
-                .is_some_and(|inode| self.issued().get(&inode).is_some_and(|(owner, _)| owner == pod))
+        self.issued().get(&inode).is_some_and(|(owner, _)| owner == pod)
     }
 
     pub(super) fn release_pod(&self, pod: &PodUid) {
@@ -90,12 +93,12 @@ impl Listeners {
                 Err(error) => return error != BrokerError::Absent,
             };
 
-            let is_fresh = listener.last_requested.elapsed() < LISTENER_TTL;
-            if !is_fresh {
+            if listener.last_requested.elapsed() >= LISTENER_TTL {
                 socket_file::remove(dir.as_fd(), file, listener.inode);
+                return false;
             }
 
-            is_fresh && socket_file::inode_at(dir.as_fd(), file) == Some(listener.inode)
+            socket_file::inode_at(dir.as_fd(), file) == Some(listener.inode)
         });
     }
 

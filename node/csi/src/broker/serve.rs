@@ -35,7 +35,8 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 /// # Errors
 /// Fails if the socket cannot be registered with the runtime.
 pub async fn serve(socket: &BrokerSocket, broker: Arc<Broker>) -> io::Result<()> {
-    let listener = UnixListener::new(socket.socket.as_fd().try_clone_to_owned()?.into())?;
+    let fd = socket.socket.as_fd().try_clone_to_owned()?;
+    let listener = UnixListener::new(fd.into())?;
     let mut accept_loop = AcceptPressure::default().accept_loop();
 
     let mut pending = PendingConnections::default();
@@ -82,8 +83,12 @@ async fn handle_connection(broker: &Broker, client: Socket) -> io::Result<()> {
     let uid = peer::uid(&client)?;
     let client = client.register()?;
     let request = read_request(&client).await?;
+
     let response = if broker.supervisors.contains(&uid) {
-        BrokerRequest::decode(&request).map_err(|_| BrokerError::Forbidden).and_then(|request| broker.handle(&request))
+        match BrokerRequest::decode(&request) {
+            Ok(request) => broker.handle(&request),
+            Err(_) => Err(BrokerError::Forbidden),
+        }
     } else {
         tracing::debug!(uid, "rejected a request from an unauthorized user");
         Err(BrokerError::Forbidden)
@@ -102,7 +107,10 @@ async fn read_request(client: &AsyncFd<Socket>) -> io::Result<Vec<u8>> {
 }
 
 fn send_response(client: &Socket, response: &Result<Socket, BrokerError>) -> io::Result<()> {
-    let message = encode_response(response.as_ref().err().map_or(Ok(()), |error| Err(*error)));
+    let message = match response {
+        Ok(_) => encode_response(Ok(())),
+        Err(error) => encode_response(Err(*error)),
+    };
     let fds: Vec<_> = response.iter().map(AsFd::as_fd).collect();
 
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

@@ -74,17 +74,23 @@ pub(super) fn listen(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<(OwnedFd,
     let staging_name = format!(".mesh-{:x}", now.as_nanos());
     mkdirat(dir, &staging_name, Mode::RWXU).map_err(to_broker_error)?;
 
-    let bound = open_staging_dir(dir, &staging_name).and_then(|staging| {
-        let bound = bind_staged(&staging)
-            .and_then(|bound| renameat(&staging, STAGING_NAME, dir, file.as_str()).map(|()| bound));
-        if bound.is_err() {
-            let _ = unlinkat(&staging, STAGING_NAME, AtFlags::empty());
-        }
-        bound
-    });
-
+    let bound = bind_through_staging(dir, &staging_name, file);
     let _ = unlinkat(dir, &staging_name, AtFlags::REMOVEDIR);
     bound.map_err(to_broker_error)
+}
+
+/// Binds a listener in the staging directory and moves it to `file`, leaving the staging directory empty.
+fn bind_through_staging(
+    dir: BorrowedFd<'_>,
+    staging_name: &str,
+    file: &SocketFile,
+) -> rustix::io::Result<(OwnedFd, Inode)> {
+    let staging = open_staging_dir(dir, staging_name)?;
+    let bound = bind_and_move(&staging, dir, file);
+    if bound.is_err() {
+        let _ = unlinkat(&staging, STAGING_NAME, AtFlags::empty());
+    }
+    bound
 }
 
 /// Opens the staging directory, verifying that the app has not replaced it.
@@ -97,11 +103,12 @@ fn open_staging_dir(dir: BorrowedFd<'_>, staging_name: &str) -> rustix::io::Resu
     if is_ours { Ok(staging) } else { Err(Errno::LOOP) }
 }
 
-fn bind_staged(staging: &OwnedFd) -> rustix::io::Result<(OwnedFd, Inode)> {
+fn bind_and_move(staging: &OwnedFd, dir: BorrowedFd<'_>, file: &SocketFile) -> rustix::io::Result<(OwnedFd, Inode)> {
     // `O_NONBLOCK` is shared by all holders, and none may block in accept(2) after another took the connection.
     let socket = unix_socket(SocketType::STREAM)?;
     let path = format!("/proc/self/fd/{}/{STAGING_NAME}", staging.as_raw_fd());
-    bind(&socket, &SocketAddrUnix::new(&path)?)?;
+    let address = SocketAddrUnix::new(&path)?;
+    bind(&socket, &address)?;
 
     match lsetxattr(&path, MARKER_XATTR, &[], XattrFlags::empty()) {
         // The kernel lacks xattr support, or the driver is only root in a user namespace. `Listeners` then tracks the
@@ -114,6 +121,8 @@ fn bind_staged(staging: &OwnedFd) -> rustix::io::Result<(OwnedFd, Inode)> {
     chmodat(staging, STAGING_NAME, Mode::from_raw_mode(SOCKET_MODE), AtFlags::empty())?;
     let stat = statat(staging, STAGING_NAME, AtFlags::SYMLINK_NOFOLLOW)?;
     rustix::net::listen(&socket, BACKLOG)?;
+
+    renameat(staging, STAGING_NAME, dir, file.as_str())?;
     Ok((socket, (stat.st_dev, stat.st_ino)))
 }
 
