@@ -59,8 +59,10 @@ impl Archive {
         for (index, (path, entry)) in self.entries.iter().enumerate() {
             written += write_entry(out, index + 1, path, entry)?;
         }
+
         written += write_entry(out, 0, TRAILER, &Entry::default())?;
-        pad(out, written, BLOCK_SIZE).map(|_| ())
+        pad(out, written, BLOCK_SIZE)?;
+        Ok(())
     }
 
     fn add(&mut self, path: &str, entry: Entry) {
@@ -86,11 +88,13 @@ fn write_entry(out: &mut impl Write, inode: usize, path: &str, entry: &Entry) ->
     let fields = [inode, entry.mode, 0, 0, links, 0, size, 0, 0, major, minor, name_size, 0];
     let fields: String = fields.map(|field| format!("{field:08x}")).concat();
     let header = format!("070701{fields}{path}\0");
+
     out.write_all(header.as_bytes())?;
-    let mut written = header.len() + pad(out, header.len(), 4)?;
+    let header_padding = pad(out, header.len(), 4)?;
     out.write_all(&entry.data)?;
-    written += entry.data.len();
-    Ok(written + pad(out, entry.data.len(), 4)?)
+    let data_padding = pad(out, entry.data.len(), 4)?;
+
+    Ok(header.len() + header_padding + entry.data.len() + data_padding)
 }
 
 fn pad(out: &mut impl Write, written: usize, alignment: usize) -> io::Result<usize> {

@@ -23,19 +23,24 @@ fn has_interpreter(file: &[u8]) -> Option<bool> {
         return None;
     }
 
-    let table = usize::try_from(u64::from_le_bytes(file.get(32..40)?.try_into().ok()?)).ok()?;
-    let entry_size = usize::from(u16::from_le_bytes(file.get(54..56)?.try_into().ok()?));
-    let count = usize::from(u16::from_le_bytes(file.get(56..58)?.try_into().ok()?));
+    let table = u64::from_le_bytes(bytes_at(file, 32)?);
+    let table = usize::try_from(table).ok()?;
+    let entry_size = usize::from(u16::from_le_bytes(bytes_at(file, 54)?));
+    let count = usize::from(u16::from_le_bytes(bytes_at(file, 56)?));
 
     for index in 0..count {
         let offset = table.checked_add(index.checked_mul(entry_size)?)?;
-        let kind = u32::from_le_bytes(file.get(offset..offset.checked_add(4)?)?.try_into().ok()?);
+        let kind = u32::from_le_bytes(bytes_at(file, offset)?);
         if kind == PT_INTERP {
             return Some(true);
         }
     }
 
     Some(false)
+}
+
+fn bytes_at<const N: usize>(file: &[u8], offset: usize) -> Option<[u8; N]> {
+    file.get(offset..)?.first_chunk().copied()
 }
 
 #[cfg(test)]

@@ -66,7 +66,8 @@ impl<R: Read + Seek> Tree<R> {
         for entry in archive.entries_with_seek()? {
             let mut entry = entry?;
             let path = clean(&entry.path()?);
-            let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };
+            let Some(parent) = path.parent() else { continue };
+            let Some(name) = path.file_name() else { continue };
 
             // Whiteouts affect only lower layers, so they are applied before any addition.
             match name.as_bytes().strip_prefix(WHITEOUT_PREFIX) {
@@ -74,12 +75,19 @@ impl<R: Read + Seek> Tree<R> {
                 Some(b"" | b"." | b"..") => return Err(at(&path, invalid("invalid whiteout"))),
                 Some(name) => remove(&mut self.entries, &parent.join(OsStr::from_bytes(name))),
                 None if entry.header().entry_type().is_pax_global_extensions() => {}
-                None => added.push((Inode::read(&mut entry, self.layers.len()).map_err(|e| at(&path, e))?, path)),
+                None => {
+                    let inode = Inode::read(&mut entry, self.layers.len()).map_err(|error| at(&path, error))?;
+                    added.push((inode, path));
+                }
             }
         }
 
         self.layers.push(layer);
-        added.into_iter().try_for_each(|(inode, path)| self.add(&path, inode).map_err(|error| at(&path, error)))
+        for (inode, path) in added {
+            self.add(&path, inode).map_err(|error| at(&path, error))?;
+        }
+
+        Ok(())
     }
 
     /// Writes the tree as a tar archive. Device nodes are left out, because they would bypass the container's `/dev`.
@@ -107,9 +115,11 @@ impl<R: Read + Seek> Tree<R> {
     fn add(&mut self, path: &Path, inode: Inode) -> io::Result<()> {
         let inode = match inode.kind {
             EntryType::Link => {
-                let target = self.entries.get(&self.resolve(&clean(&inode.target))?);
-                let target = target.filter(|target| !target.kind.is_dir());
-                Rc::clone(target.ok_or_else(|| invalid("the hard link's target is not a file in the image"))?)
+                let target_path = self.resolve(&clean(&inode.target))?;
+                match self.entries.get(&target_path) {
+                    Some(target) if !target.kind.is_dir() => Rc::clone(target),
+                    _ => return Err(invalid("the hard link's target is not a file in the image")),
+                }
             }
             _ => Rc::new(inode),
         };
@@ -134,6 +144,7 @@ impl<R: Read + Seek> Tree<R> {
         if bytes.contains(&0) || path.iter().any(|name| name.len() > MAX_NAME_LEN) {
             return Err(invalid("invalid file name"));
         }
+
         self.budget.spend(bytes.len() + size_of::<Inode>())?;
         self.entries.insert(path, inode);
         Ok(())
@@ -150,7 +161,10 @@ impl<R: Read + Seek> Tree<R> {
                 return Err(invalid("the path is too long or has too many symbolic links"));
             }
 
-            if let Some(link) = self.entries.get(&resolved).filter(|it| it.kind.is_symlink() && !pending.is_empty()) {
+            if let Some(link) = self.entries.get(&resolved)
+                && link.kind.is_symlink()
+                && !pending.is_empty()
+            {
                 self.budget.spend(link.target.as_os_str().len())?;
                 followed += 1;
                 resolved.pop();
@@ -186,7 +200,8 @@ impl Inode {
             kind => return Err(invalid(&format!("entries of type {kind:?} are not supported"))),
         };
 
-        let target = entry.link_name_bytes().filter(|_| kind.is_symlink() || kind.is_hard_link()).unwrap_or_default();
+        let is_link = kind.is_symlink() || kind.is_hard_link();
+        let target = if is_link { entry.link_name_bytes().unwrap_or_default() } else { Default::default() };
         if (kind.is_symlink() && target.is_empty()) || target.len() > MAX_PATH_LEN || target.contains(&0) {
             return Err(invalid("invalid link target"));
         }
@@ -250,10 +265,13 @@ impl Inode {
     /// Copies the contents, padded to a tar block.
     fn copy(&self, layer: &mut (impl Read + Seek), output: &mut impl Write) -> io::Result<()> {
         layer.seek(SeekFrom::Start(self.offset))?;
-        if io::copy(&mut layer.take(self.size), output)? != self.size {
+        let copied = io::copy(&mut layer.take(self.size), output)?;
+        if copied != self.size {
             return Err(invalid("the layer is truncated"));
         }
-        output.write_all(&[0; 512][..(self.size.wrapping_neg() % 512) as usize])
+
+        let padding = (self.size.wrapping_neg() % 512) as usize;
+        output.write_all(&[0; 512][..padding])
     }
 }
 
@@ -272,7 +290,9 @@ fn is_kept_xattr(name: &str) -> bool {
 /// Makes `path` relative to the root, which `..` cannot leave.
 pub fn clean(path: &Path) -> PathBuf {
     let mut cleaned = PathBuf::new();
-    path.components().for_each(|component| step(&mut cleaned, component));
+    for component in path.components() {
+        step(&mut cleaned, component);
+    }
     cleaned
 }
 
@@ -294,7 +314,9 @@ fn remove_children(entries: &mut BTreeMap<PathBuf, Rc<Inode>>, dir: &Path) {
     // Paths sort by component, so descendants directly follow their directory.
     let following = entries.range(dir.to_owned()..).map(|(path, _)| path).skip_while(|path| *path == dir);
     let children: Vec<PathBuf> = following.take_while(|path| path.starts_with(dir)).cloned().collect();
-    children.iter().for_each(|child| _ = entries.remove(child));
+    for child in children {
+        entries.remove(&child);
+    }
 }
 
 fn invalid(message: &str) -> io::Error {
@@ -311,7 +333,9 @@ struct Budget(Cell<usize>);
 
 impl Budget {
     fn spend(&self, bytes: usize) -> io::Result<()> {
-        self.0.set(self.0.get().checked_sub(bytes).ok_or_else(|| invalid("too many files, or oversized headers"))?);
+        let remaining =
+            self.0.get().checked_sub(bytes).ok_or_else(|| invalid("too many files, or oversized headers"))?;
+        self.0.set(remaining);
         Ok(())
     }
 }
@@ -325,7 +349,8 @@ struct Metered<'a, R> {
 impl<R: Read> Read for Metered<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.inner.read(buffer)?;
-        self.budget.spend(length).map(|()| length)
+        self.budget.spend(length)?;
+        Ok(length)
     }
 }
 

@@ -101,8 +101,11 @@ impl ImageSpec {
         }
 
         let loaded = self.add_modules(&mut archive)?;
+
         let mut out = create(file, 0o644)?;
-        archive.write(&mut out).and_then(|()| out.flush()).map_err(io_error(file))?;
+        archive.write(&mut out).map_err(io_error(file))?;
+        out.flush().map_err(io_error(file))?;
+
         Ok(BaseImage { file: file.to_path_buf(), modules: loaded })
     }
 
@@ -121,11 +124,14 @@ impl ImageSpec {
             programs.iter().map(|name| self.bin_dir.join(name)).chain(others.into_iter().chain(roots).map(Into::into));
         let version = |path: PathBuf| path.metadata().ok().map(|meta| (meta.ino(), meta.ctime(), meta.ctime_nsec()));
         let key = format!("{:?} {:?}", self.machine, inputs.map(version).collect::<Vec<_>>());
-        let file = cache_dir.join("lean.cpio");
 
+        let file = cache_dir.join("lean.cpio");
         let index = cache_dir.join("lean.json");
-        let cached = fs::read(&index).ok().and_then(|json| serde_json::from_slice::<(String, _)>(&json).ok());
-        if let Some((_, modules)) = cached.filter(|(cached, _)| *cached == key && file.exists()) {
+        if let Ok(json) = fs::read(&index)
+            && let Ok((cached_key, modules)) = serde_json::from_slice::<(String, _)>(&json)
+            && cached_key == key
+            && file.exists()
+        {
             return Ok(BaseImage { file, modules });
         }
 
@@ -141,8 +147,12 @@ impl ImageSpec {
 
         let names = [self.machine.modules(), &CONTAINER_MODULES].concat();
         let modules = add_modules(&mut archive, &self.modules, &names, MODULE_DIR)?;
+
         let mut out = create(&file, 0o644)?;
-        archive.write(&mut out).and_then(|()| out.into_inner()?.sync_all()).map_err(io_error(&file))?;
+        archive.write(&mut out).map_err(io_error(&file))?;
+        out.flush().map_err(io_error(&file))?;
+        out.get_ref().sync_all().map_err(io_error(&file))?;
+
         fs::write(&index, serde_json::json!([key, modules]).to_string()).map_err(io_error(&index))?;
         Ok(BaseImage { file, modules })
     }
@@ -190,9 +200,11 @@ impl BaseImage {
         let mut out = create(file, 0o600)?;
         let mut base = fs::File::open(&self.file).map_err(io_error(&self.file))?;
         io::copy(&mut base, &mut out).map_err(io_error(file))?;
+
         let mut segment = cpio::Archive::default();
         segment.file("nova/guest.json", 0o600, guest_json);
-        segment.write(&mut out).and_then(|()| out.flush()).map_err(io_error(file))
+        segment.write(&mut out).map_err(io_error(file))?;
+        out.flush().map_err(io_error(file))
     }
 }
 
@@ -258,7 +270,8 @@ fn add_file(archive: &mut cpio::Archive, file: &Path, dest: &str) -> Result<(), 
 }
 
 fn add_libraries(archive: &mut cpio::Archive, program: &Path) -> Result<(), ImageError> {
-    for library in elf::libraries(&run(Command::new("ldd").arg(program))?) {
+    let listing = run(Command::new("ldd").arg(program))?;
+    for library in elf::libraries(&listing) {
         let guest_path = library.trim_start_matches('/').to_owned();
         if !archive.contains(&guest_path) {
             archive.file(&guest_path, 0o755, read(Path::new(&library))?);

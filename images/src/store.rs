@@ -114,18 +114,27 @@ impl ImageStore {
             Ok(id) => Some(id),
             Err(_) => self.names()?.remove(&normalize(name)).map(|named| named.id),
         };
-
         let Some(id) = id else { return Ok(None) };
+
         let dir = self.image_dir(&id);
         let Some(json) = unless_missing(fs::read(dir.join(CONFIG)))? else { return Ok(None) };
-        Ok(Some(Image { id, root: dir.join(ROOT), config: ImageConfig::parse(&json)? }))
+        let config = ImageConfig::parse(&json)?;
+        Ok(Some(Image { id, root: dir.join(ROOT), config }))
     }
 
     /// Returns the IDs of all images.
     pub fn ids(&self) -> io::Result<Vec<ImageDigest>> {
-        let entries = unless_missing(fs::read_dir(&self.dir))?.into_iter().flatten().collect::<io::Result<Vec<_>>>()?;
-        let id = |entry: &fs::DirEntry| ImageDigest::new(format!("sha256:{}", entry.file_name().display())).ok();
-        Ok(entries.iter().filter_map(id).collect())
+        let Some(entries) = unless_missing(fs::read_dir(&self.dir))? else { return Ok(Vec::new()) };
+
+        let mut ids = Vec::new();
+        for entry in entries {
+            let name = entry?.file_name();
+            if let Ok(id) = ImageDigest::new(format!("sha256:{}", name.display())) {
+                ids.push(id);
+            }
+        }
+
+        Ok(ids)
     }
 
     /// Returns all names, [normalized](normalize).
@@ -185,17 +194,18 @@ impl ImageStore {
         match fs::rename(&dir, self.image_dir(id)) {
             // A concurrent builder has added the same image.
             Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
-            renamed => renamed.and_then(|()| File::open(&self.dir)?.sync_all()),
+            Err(error) => Err(error),
+            Ok(()) => File::open(&self.dir)?.sync_all(),
         }
     }
 
     /// Removes an image and its names. `remove_tree` must be able to delete files of subordinate user IDs.
     pub fn remove(&self, id: &ImageDigest, remove_tree: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
-        let (lock, trash) = (self.lock()?, self.dir.join("trash"));
-        let empty_trash = || fs::read_dir(&trash)?.try_for_each(|entry| remove_tree(&entry?.path()));
-        empty_trash()?;
+        let lock = self.lock()?;
+        let trash = self.dir.join("trash");
+        empty_dir(&trash, &remove_tree)?;
         unless_missing(fs::rename(self.image_dir(id), trash.join("image")))?;
-        empty_trash()?;
+        empty_dir(&trash, &remove_tree)?;
         drop(lock);
 
         // Last, because a full disk has no room for the new list.
@@ -209,13 +219,20 @@ impl ImageStore {
         let parent = self.image_dir(&image.id).join("unpacked");
         create_dir(&parent, PRIVATE)?;
 
-        let maps = fs::read_to_string("/proc/self/uid_map")? + &fs::read_to_string("/proc/self/gid_map")?;
+        let uid_map = fs::read_to_string("/proc/self/uid_map")?;
+        let gid_map = fs::read_to_string("/proc/self/gid_map")?;
+        let maps = uid_map + &gid_map;
         let root = parent.join(maps.split_whitespace().collect::<Vec<_>>().join("-"));
+
         let lock = lock_dir(&parent)?;
         if !root.exists() {
             let partial = root.with_extension("partial");
             unless_missing(fs::remove_dir_all(&partial))?;
-            unpack_squashfs(&image.root, &partial).inspect_err(|_| _ = fs::remove_dir_all(&partial))?;
+            if let Err(error) = unpack_squashfs(&image.root, &partial) {
+                let _ = fs::remove_dir_all(&partial);
+                return Err(error);
+            }
+
             rustix::fs::syncfs(&lock)?;
             fs::rename(&partial, &root)?;
         }
@@ -249,8 +266,10 @@ impl ImageConfig {
         struct Document {
             config: Option<ImageConfig>,
         }
+
         let invalid = |error| io::Error::other(format!("invalid image configuration: {error}"));
-        Ok(serde_json::from_slice::<Document>(json).map_err(invalid)?.config.unwrap_or_default())
+        let document: Document = serde_json::from_slice(json).map_err(invalid)?;
+        Ok(document.config.unwrap_or_default())
     }
 }
 
@@ -296,13 +315,20 @@ fn write_squashfs(tree: Tree<impl Read + Seek>, path: &Path) -> io::Result<()> {
 
 /// Returns a command that runs as root of a user namespace, if that is necessary and possible.
 fn as_root(program: &str) -> Command {
-    let unshare = || {
-        let mut command = Command::new("unshare");
-        command.args(["--map-root-user", program]);
-        command
-    };
-    let works = || unshare().arg("-version").output().is_ok_and(|output| output.status.success());
-    if !rustix::process::geteuid().is_root() && works() { unshare() } else { Command::new(program) }
+    if rustix::process::geteuid().is_root() {
+        return Command::new(program);
+    }
+
+    match in_user_namespace(program).arg("-version").output() {
+        Ok(output) if output.status.success() => in_user_namespace(program),
+        _ => Command::new(program),
+    }
+}
+
+fn in_user_namespace(program: &str) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", program]);
+    command
 }
 
 /// Extraction cannot leave `dir`, because [`Tree`] has no duplicate names and no entries below symbolic links.
@@ -338,9 +364,18 @@ fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(dir, Permissions::from_mode(mode))
 }
 
+fn empty_dir(dir: &Path, remove_tree: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        remove_tree(&entry?.path())?;
+    }
+
+    Ok(())
+}
+
 fn lock_dir(dir: &Path) -> io::Result<File> {
     let file = File::open(dir)?;
-    file.lock().map(|()| file)
+    file.lock()?;
+    Ok(file)
 }
 
 /// Go writes empty lists and maps as `null`.
