@@ -67,25 +67,29 @@ fn stop(home: &Home) -> anyhow::Result<()> {
     let agent = node::status(home).ok().map(|status| status.pid);
     if agent.is_some() {
         // As under Docker, workloads with these policies start again with the node.
-        let resumes =
-            |workload: &Workload| matches!(workload.guest.restart.as_deref(), Some("always" | "unless-stopped"));
-        lifecycle::stop_all(home, &Workload::list(home)?.into_iter().filter(|w| !resumes(w)).collect::<Vec<_>>())?;
+        let mut workloads = Workload::list(home)?;
+        workloads.retain(|workload| !matches!(workload.guest.restart.as_deref(), Some("always" | "unless-stopped")));
+        lifecycle::stop_all(home, &workloads)?;
     }
 
     let _lock = home.lock()?;
-    let terminate = |pid: u32| {
-        node::signal(pid, Signal::SIGTERM);
-        node::wait_for_exit(pid)
-    };
-
-    node::daemon_pid(home).map(terminate).transpose()?;
+    if let Some(pid) = node::daemon_pid(home) {
+        terminate(pid)?;
+    }
     if let Some(agent) = agent {
         node::request(home, &AdminRequest::Stop)?;
         node::wait_for_exit(agent)?;
     }
+    if let Some(pid) = syscall_supervisor_pid(home) {
+        terminate(pid)?;
+    }
 
-    syscall_supervisor_pid(home).map(terminate).transpose()?;
     node::remove_tree(&home.join("node/node.pid"))
+}
+
+fn terminate(pid: u32) -> anyhow::Result<()> {
+    node::signal(pid, Signal::SIGTERM);
+    node::wait_for_exit(pid)
 }
 
 fn syscall_supervisor_pid(home: &Home) -> Option<u32> {
@@ -109,14 +113,19 @@ impl Service {
     /// Fails if the daemon exited without ever responding, so that the command that is waiting can report why.
     fn check(&mut self, home: &Home, is_responding: bool) -> anyhow::Result<()> {
         self.has_responded |= is_responding;
-        match self.child.as_mut().map(Child::try_wait).transpose()? {
-            Some(None) => return Ok(()),
-            Some(Some(exit)) if !self.has_responded => bail!("{} failed to start ({exit})", self.name),
-            _ => self.child = None,
+
+        if let Some(child) = &mut self.child {
+            let Some(exit) = child.try_wait()? else { return Ok(()) };
+            if !self.has_responded {
+                bail!("{} failed to start ({exit})", self.name);
+            }
+            self.child = None;
         }
 
         if !is_responding {
-            self.child = Some((self.command)(home)?.spawn().with_context(|| format!("failed to start {}", self.name))?);
+            let mut command = (self.command)(home)?;
+            let child = command.spawn().with_context(|| format!("failed to start {}", self.name))?;
+            self.child = Some(child);
             self.has_responded = false;
         }
 
@@ -126,14 +135,17 @@ impl Service {
 
 fn serve(home: &Home) -> anyhow::Result<()> {
     detach();
+
     let path = home.join("node/node.pid");
     let mut pid_file = File::options().create(true).write(true).truncate(false).open(path)?;
     // Clients briefly take the lock to probe it.
     if node::poll(Duration::from_millis(100), || Ok(pid_file.try_lock().ok()))?.is_none() {
         return Ok(());
     }
+
     pid_file.set_len(0)?;
     pid_file.write_all(std::process::id().to_string().as_bytes())?;
+
     node::refresh(home, &home.lock()?)?;
 
     // On its own thread, because it may wait for the daemons that this one restarts.
@@ -141,6 +153,7 @@ fn serve(home: &Home) -> anyhow::Result<()> {
     thread::spawn(move || maintain_forever(&maintained));
     let guarded = home.clone();
     thread::spawn(move || guard_space_forever(&guarded));
+
     let mut agent = Service::new("the node agent", node::agent_command);
     let mut syscalls = Service::new("the syscall supervisor", node::syscall_supervisor_command);
     let mut pids = Vec::new();
@@ -159,8 +172,12 @@ fn serve(home: &Home) -> anyhow::Result<()> {
 
         thread::sleep(if syscalls_pid.is_some() { CHECK_INTERVAL } else { CHECK_INTERVAL / 10 });
     }
+
     // The state directory was deleted, so no command can reach these processes any more.
-    pids.into_iter().for_each(|pid| node::signal(pid, Signal::SIGKILL));
+    for pid in pids {
+        node::signal(pid, Signal::SIGKILL);
+    }
+
     Ok(())
 }
 
@@ -169,7 +186,11 @@ fn detach() {
     let _ = nix::unistd::setsid();
     let entries = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let inherited: Vec<i32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    inherited.into_iter().filter(|fd| *fd > 2).for_each(|fd| _ = nix::unistd::close(fd));
+    for fd in inherited {
+        if fd > 2 {
+            let _ = nix::unistd::close(fd);
+        }
+    }
 }
 
 fn maintain_forever(home: &Home) {
@@ -177,7 +198,9 @@ fn maintain_forever(home: &Home) {
     loop {
         thread::sleep(MAINTENANCE_INTERVAL);
         let refreshed = home.lock().and_then(|lock| node::refresh(home, &lock));
-        for error in [refreshed, lifecycle::collect_garbage(home)].into_iter().filter_map(Result::err) {
+        let collected = lifecycle::collect_garbage(home);
+
+        for error in [refreshed, collected].into_iter().filter_map(Result::err) {
             if last_logged.is_none_or(|logged| logged.elapsed() > Duration::from_secs(600)) {
                 output::note(&format!("nova: maintenance failed: {error:#}"));
                 last_logged = Some(Instant::now());
@@ -186,39 +209,61 @@ fn maintain_forever(home: &Home) {
     }
 }
 
+/// A measurement of the workloads' storage, in bytes.
+struct StorageSample {
+    /// The sizes by pod UID.
+    sizes: BTreeMap<String, u64>,
+    /// The free space when they were measured.
+    free: u64,
+}
+
+impl StorageSample {
+    fn growth_since(&self, earlier: &Self, workload: &Workload) -> Option<u64> {
+        let size = self.sizes.get(&workload.pod_uid)?;
+        let earlier_size = earlier.sizes.get(&workload.pod_uid)?;
+        size.checked_sub(*earlier_size)
+    }
+}
+
 /// While free space is below the floor and shrinking, kills the workload whose storage grows the most.
 fn guard_space_forever(home: &Home) {
-    // The sizes by pod UID, and the free space when they were measured.
-    let mut last: Option<(BTreeMap<String, u64>, u64)> = None;
+    let mut last: Option<StorageSample> = None;
     loop {
         let space = Space::measure(home);
         // The least growth that counts. It keeps a full but idle disk from being measured over and over.
         let step = space.reserve() / 16;
         if !space.is_low() {
             last = None;
-        } else if let Some((_, free)) = last.as_mut().filter(|(_, free)| space.free + step > *free) {
-            *free = space.free.max(*free);
+        } else if let Some(last) = &mut last
+            && space.free + step > last.free
+        {
+            last.free = last.free.max(space.free);
         } else {
             let workloads = Workload::list(home).unwrap_or_default();
-            let sizes: BTreeMap<_, _> =
-                workloads.iter().map(|it| (it.pod_uid.clone(), storage_size(home, it))).collect();
-            let growth = |it: &Workload| sizes[&it.pod_uid].checked_sub(*last.as_ref()?.0.get(&it.pod_uid)?);
+            let sizes = workloads.iter().map(|it| (it.pod_uid.clone(), storage_size(home, it))).collect();
+            let sample = StorageSample { sizes, free: space.free };
 
-            let is_running =
-                |it: &&Workload| node::status(home).is_ok_and(|node| !State::new(home, &node, it).is_finished());
-            let growing = workloads.iter().filter(|it| growth(it) >= Some(step / 2)).filter(is_running);
+            let growth = |it: &Workload| sample.growth_since(last.as_ref()?, it);
+            let growing = workloads.iter().filter(|it| growth(it) >= Some(step / 2) && is_running(home, it));
             if let Some(workload) = growing.max_by_key(|it| growth(it)) {
                 lifecycle::kill_for_space(home, workload);
                 output::note(&format!("nova: killed {}, which was filling the disk", workload.name));
             }
 
-            last = Some((sizes, space.free));
+            last = Some(sample);
         }
 
         let released = disk::adjust_reserve(home);
-        last.iter_mut().for_each(|(_, free)| *free += released);
+        if let Some(last) = &mut last {
+            last.free += released;
+        }
+
         thread::sleep(SPACE_INTERVAL);
     }
+}
+
+fn is_running(home: &Home, workload: &Workload) -> bool {
+    node::status(home).is_ok_and(|status| !State::new(home, &status, workload).is_finished())
 }
 
 /// Returns the bytes that a workload's writable layer, log and volumes occupy.

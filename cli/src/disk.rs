@@ -65,9 +65,15 @@ pub(crate) fn adjust_reserve(home: &Home) -> u64 {
     let space = Space::measure(home);
     let path = home.join(RESERVE);
     let size = fs::metadata(&path).map_or(0, |metadata| metadata.len());
+
     if size < space.reserve() && space.free > space.floor + space.reserve() {
-        let _ = open(&path).map(|file| nix::fcntl::posix_fallocate(file, 0, space.reserve().cast_signed()));
-    } else if space.free < size / 4 && open(&path).and_then(|file| file.set_len(size / 2)).is_ok() {
+        if let Ok(file) = open(&path) {
+            let _ = nix::fcntl::posix_fallocate(file, 0, space.reserve().cast_signed());
+        }
+    } else if space.free < size / 4
+        && let Ok(file) = open(&path)
+        && file.set_len(size / 2).is_ok()
+    {
         return size / 2;
     }
 
@@ -80,7 +86,12 @@ fn open(path: &Path) -> io::Result<File> {
 
 impl Write for FloorWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if Space::new(fstatvfs(self.0)?).is_low() { Err(Errno::ENOSPC.into()) } else { self.0.write(bytes) }
+        let stat = fstatvfs(self.0)?;
+        if Space::new(stat).is_low() {
+            return Err(Errno::ENOSPC.into());
+        }
+
+        self.0.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::path::Path;
 
 use anyhow::Context;
 use nova_daemon::files::unless_missing;
@@ -45,23 +46,29 @@ impl Forward {
     /// Writes the record, which counts until the result is dropped or this process exits.
     pub(crate) fn claim(&self, home: &Home, _lock: &StateLock) -> anyhow::Result<File> {
         let path = home.join("workloads").join(&self.name).with_extension(EXTENSION);
-        let write = || -> io::Result<File> {
-            let mut file = File::create_new(&path)?;
-            file.lock()?;
-            file.write_all(&serde_json::to_vec(self)?).map(|()| file)
-        };
-        write().with_context(|| format!("failed to write {}", path.display()))
+        self.write_locked(&path).with_context(|| format!("failed to write {}", path.display()))
+    }
+
+    fn write_locked(&self, path: &Path) -> io::Result<File> {
+        let mut file = File::create_new(path)?;
+        file.lock()?;
+
+        let record = serde_json::to_vec(self)?;
+        file.write_all(&record)?;
+        Ok(file)
     }
 }
 
 /// Returns the running forwards, and deletes the records of those that have ended.
 pub(crate) fn running(home: &Home, _lock: &StateLock) -> anyhow::Result<Vec<Forward>> {
-    let mut forwards = Vec::new();
-    let mut paths: Vec<_> =
-        fs::read_dir(home.join("workloads"))?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
-
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(home.join("workloads"))? {
+        paths.push(entry?.path());
+    }
     // A stable order keeps the bundle from being signed again.
     paths.sort();
+
+    let mut forwards = Vec::new();
     for path in paths.iter().filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)) {
         let Some(file) = unless_missing(File::open(path))? else { continue };
         if !matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock)) {

@@ -61,8 +61,15 @@ pub(crate) enum Destination {
 
 impl Grant {
     pub(crate) fn new(scheme: Scheme, to: Destination, port: Option<u16>) -> Self {
-        let (methods, options, addresses) = Default::default();
-        Self { scheme, to, port, methods, path: None, options, addresses }
+        Self {
+            scheme,
+            to,
+            port,
+            methods: BTreeSet::new(),
+            path: None,
+            options: BTreeSet::new(),
+            addresses: BTreeSet::new(),
+        }
     }
 
     /// Returns whether the supervisor decides each request, instead of copying the connection's bytes.
@@ -87,15 +94,18 @@ impl Grant {
     fn read_option(&mut self, word: &str) -> anyhow::Result<()> {
         if let Some(list) = word.strip_prefix(ADDRESSES) {
             for text in list.split(',') {
-                self.addresses.insert(parse_range(text).with_context(|| format!("{text:?} is not an IP range"))?);
+                let range = parse_range(text).with_context(|| format!("{text:?} is not an IP range"))?;
+                self.addresses.insert(range);
             }
             return Ok(());
         }
 
         let known = [[WEBSOCKET, SNI_OPTIONAL].as_slice(), &Ambiguity::ALL.map(Ambiguity::option)].concat();
-        let option = known.iter().find(|option| **option == word);
-        let unknown = || format!("unknown option {word:?}; the options are {ADDRESSES}CIDR, {}", known.join(", "));
-        self.options.insert(option.with_context(unknown)?);
+        let Some(option) = known.iter().find(|option| **option == word) else {
+            bail!("unknown option {word:?}; the options are {ADDRESSES}CIDR, {}", known.join(", "));
+        };
+
+        self.options.insert(option);
         Ok(())
     }
 
@@ -178,8 +188,12 @@ impl FromStr for Grant {
 
         let mut grant = parse_target(target)?;
         grant.methods = methods.iter().flat_map(|list| list.split(',')).map(str::to_ascii_uppercase).collect();
-        options.iter().try_for_each(|word| grant.read_option(word))?;
-        grant.check().map(|()| grant)
+        for word in options {
+            grant.read_option(word)?;
+        }
+
+        grant.check()?;
+        Ok(grant)
     }
 }
 
@@ -194,21 +208,27 @@ fn parse_target(target: &str) -> anyhow::Result<Grant> {
         _ => bail!("unknown scheme {name:?}; write HOST:PORT for any protocol over TCP"),
     };
 
-    let (authority, path) = rest.split_at(default_port.and(rest.find('/')).unwrap_or(rest.len()));
+    let (authority, path) = match rest.find('/') {
+        Some(slash) if default_port.is_some() => rest.split_at(slash),
+        _ => (rest, ""),
+    };
     ensure!(!path.contains(['?', '#']), "rules do not match a query or fragment, so remove it");
 
-    let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
-        Some((host, port)) => (host, Some(parse_port(port)?)),
-        None => (authority, default_port),
+    let (host, port) = match authority.rsplit_once(':') {
+        Some((host, port)) if !authority.ends_with(']') => (host, Some(parse_port(port)?)),
+        _ => (authority, default_port),
     };
 
     let bracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     ensure!(bracketed.is_some() || !host.contains(':'), "an IPv6 address needs brackets");
 
-    let mut grant = Grant::new(scheme, bracketed.unwrap_or(host).parse()?, port);
+    let destination = bracketed.unwrap_or(host).parse()?;
     ensure!(port.is_some() || name != "tcp" || target == rest, "the port is missing");
 
-    grant.path = Some(path.to_owned()).filter(|path| !path.is_empty());
+    let mut grant = Grant::new(scheme, destination, port);
+    if !path.is_empty() {
+        grant.path = Some(path.to_owned());
+    }
     if Ambiguity::EscapedSlash.is_in(path) {
         grant.options.insert(Ambiguity::EscapedSlash.option());
     }
@@ -251,13 +271,21 @@ impl fmt::Display for Grant {
         };
 
         write!(f, "{prefix}{}", self.to)?;
-        if let Some(port) = self.port.filter(|_| self.port != default_port) {
+        if let Some(port) = self.port
+            && self.port != default_port
+        {
             write!(f, ":{port}")?;
         }
-
         f.write_str(self.path.as_deref().unwrap_or_default())?;
-        self.options.iter().try_for_each(|option| write!(f, " {option}"))?;
-        if self.addresses.is_empty() { Ok(()) } else { write!(f, " {ADDRESSES}{}", join(&self.addresses, ",")) }
+
+        for option in &self.options {
+            write!(f, " {option}")?;
+        }
+        if !self.addresses.is_empty() {
+            write!(f, " {ADDRESSES}{}", join(&self.addresses, ","))?;
+        }
+
+        Ok(())
     }
 }
 

@@ -38,11 +38,18 @@ impl Home {
     /// Returns the path of the directory, which may not exist.
     pub(crate) fn locate() -> anyhow::Result<PathBuf> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        variable(VARIABLE)
-            .or_else(|| geteuid().is_root().then(|| "/var/lib/nova".into()))
-            .or_else(|| variable("XDG_DATA_HOME").map(|dir| dir.join("nova")))
-            .or_else(|| variable("HOME").map(|dir| dir.join(".local/share/nova")))
-            .context("no state directory: set NOVA_HOME")
+        if let Some(dir) = variable(VARIABLE) {
+            return Ok(dir);
+        }
+        if geteuid().is_root() {
+            return Ok("/var/lib/nova".into());
+        }
+        if let Some(dir) = variable("XDG_DATA_HOME") {
+            return Ok(dir.join("nova"));
+        }
+
+        let dir = variable("HOME").context("no state directory: set NOVA_HOME")?;
+        Ok(dir.join(".local/share/nova"))
     }
 
     pub(crate) fn at(dir: &Path) -> anyhow::Result<Self> {
@@ -52,6 +59,7 @@ impl Home {
         let mode = if geteuid().is_root() { 0o711 } else { 0o700 };
         DirBuilder::new().recursive(true).mode(mode).create(dir).with_context(context)?;
         let dir = dir.canonicalize().with_context(context)?;
+
         let metadata = fs::metadata(&dir)?;
         ensure!(
             metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o022 == 0,
@@ -93,19 +101,25 @@ impl Home {
         let context = || format!("failed to read {}; repair or delete the file", self.join(name).display());
         match fs::read(self.join(name)) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(T::default()),
-            text => serde_json::from_slice(&text.with_context(context)?).with_context(context),
+            Err(error) => Err(error).with_context(context),
+            Ok(text) => serde_json::from_slice(&text).with_context(context),
         }
     }
 
     pub(crate) fn write_json(&self, _lock: &StateLock, name: &str, value: &impl Serialize) -> anyhow::Result<()> {
-        write_private(&self.join(name), &serde_json::to_vec_pretty(value)?).map(drop)
+        let json = serde_json::to_vec_pretty(value)?;
+        write_private(&self.join(name), &json)?;
+        Ok(())
     }
 
     /// Waits for exclusive access to the workload records and the files derived from them.
     pub(crate) fn lock(&self) -> anyhow::Result<StateLock> {
         let path = self.join("node/state.lock");
-        let file = File::create(&path).and_then(|file| file.lock().map(|()| file));
-        Ok(StateLock { _file: file.with_context(|| format!("failed to lock {}", path.display()))? })
+        let context = || format!("failed to lock {}", path.display());
+
+        let file = File::create(&path).with_context(context)?;
+        file.lock().with_context(context)?;
+        Ok(StateLock { _file: file })
     }
 }
 

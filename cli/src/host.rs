@@ -13,7 +13,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use nix::unistd::geteuid;
 use nova_agent::host::{find_in, newest_kernel};
 
@@ -68,7 +68,9 @@ pub(crate) fn restrict_path() -> anyhow::Result<()> {
     if env::var_os("PATH").as_ref() == Some(&path) {
         return Ok(());
     }
-    let error = Command::new(env::current_exe()?).arg0("nova").args(env::args_os().skip(1)).env("PATH", path).exec();
+
+    let exe = env::current_exe()?;
+    let error = Command::new(exe).arg0("nova").args(env::args_os().skip(1)).env("PATH", path).exec();
     Err(error).context("failed to re-execute nova")
 }
 
@@ -76,9 +78,18 @@ pub(crate) fn restrict_path() -> anyhow::Result<()> {
 pub(crate) fn protected_paths() -> anyhow::Result<Vec<PathBuf>> {
     let exe = env::current_exe()?;
     let mut paths = own_dirs();
-    let link = exe.ancestors().nth(3).map(|prefix| prefix.join("bin/nova"));
-    paths.extend(link.filter(|link| link.canonicalize().is_ok_and(|target| target == exe)));
-    paths.extend(kernel().into_iter().flat_map(|kernel| [kernel.image.with_file_name(""), kernel.modules]));
+
+    if let Some(prefix) = exe.ancestors().nth(3) {
+        let link = prefix.join("bin/nova");
+        if link.canonicalize().is_ok_and(|target| target == exe) {
+            paths.push(link);
+        }
+    }
+    if let Ok(kernel) = kernel() {
+        paths.push(kernel.image.with_file_name(""));
+        paths.push(kernel.modules);
+    }
+
     Ok(paths)
 }
 
@@ -99,16 +110,21 @@ pub(crate) fn kernel() -> anyhow::Result<Kernel> {
             .context("no guest kernel is installed: run `nova doctor` for instructions")?,
     };
 
-    let version = image.file_name().and_then(OsStr::to_str).and_then(|name| name.strip_prefix("vmlinuz-"));
-    let modules = image.ancestors().nth(2).zip(version).map(|(root, version)| root.join("lib/modules").join(version));
-    let modules = modules.filter(|modules| modules.is_dir() && image.is_file()).with_context(|| {
-        format!(
+    match modules_dir(&image) {
+        Some(modules) if modules.is_dir() && image.is_file() => Ok(Kernel { image, modules }),
+        _ => bail!(
             "{} is not a kernel with modules: set {KERNEL_VARIABLE} to DIR/boot/vmlinuz-VERSION, where \
              DIR/lib/modules/VERSION exists",
             image.display()
-        )
-    })?;
-    Ok(Kernel { image, modules })
+        ),
+    }
+}
+
+/// Maps `DIR/boot/vmlinuz-VERSION` to `DIR/lib/modules/VERSION`.
+fn modules_dir(image: &Path) -> Option<PathBuf> {
+    let version = image.file_name()?.to_str()?.strip_prefix("vmlinuz-")?;
+    let root = image.ancestors().nth(2)?;
+    Some(root.join("lib/modules").join(version))
 }
 
 /// Returns a command that runs `program` as root: the real one, or that of a new user namespace. The namespace
@@ -135,7 +151,12 @@ pub(crate) fn has_subordinate_ids() -> bool {
 
 fn unshare(with_subordinate_ids: bool) -> anyhow::Result<Command> {
     let mut command = Command::new(require("unshare")?);
-    command.args(["--user", "--map-root-user"]).args(with_subordinate_ids.then_some("--map-auto")).arg("--");
+    command.args(["--user", "--map-root-user"]);
+    if with_subordinate_ids {
+        command.arg("--map-auto");
+    }
+    command.arg("--");
+
     Ok(command)
 }
 

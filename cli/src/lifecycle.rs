@@ -114,7 +114,8 @@ fn pod<'a>(status: &'a NodeStatus, workload: &Workload) -> Option<&'a PodSummary
 
 /// Returns the current state, restarting the node if necessary.
 pub(crate) fn state(home: &Home, workload: &Workload) -> anyhow::Result<State> {
-    Ok(State::new(home, &node::ensure_running(home)?, workload))
+    let status = node::ensure_running(home)?;
+    Ok(State::new(home, &status, workload))
 }
 
 /// Returns whether the workload is running or about to run.
@@ -159,14 +160,22 @@ pub(crate) fn wait_until_started(home: &Home, workload: &Workload) -> anyhow::Re
 
 /// Waits until the workload has no guest, and returns its final state.
 pub(crate) fn wait_until_finished(home: &Home, workload: &Workload) -> anyhow::Result<State> {
-    let finished = node::poll(TIMEOUT, || Ok(Some(state(home, workload)?).filter(State::is_finished)))?;
+    let finished = node::poll(TIMEOUT, || {
+        let state = state(home, workload)?;
+        Ok(state.is_finished().then_some(state))
+    })?;
     finished.with_context(|| format!("timed out waiting for {} to stop: see `nova node status`", workload.name))
 }
 
 /// Fails if a host address of the workload is unavailable. The supervisor would keep retrying instead.
 pub(crate) fn check_published_ports(workload: &Workload) -> anyhow::Result<()> {
     // All are held at once, so that they also conflict with each other.
-    workload.published.iter().map(|port| listen(port.listen)).collect::<anyhow::Result<Vec<_>>>().map(drop)
+    let mut listeners = Vec::new();
+    for port in &workload.published {
+        listeners.push(listen(port.listen)?);
+    }
+
+    Ok(())
 }
 
 /// Listens on a host address that the user chose.
@@ -183,7 +192,8 @@ pub(crate) fn listen(addr: SocketAddr) -> anyhow::Result<TcpListener> {
 
 pub(crate) fn stop(home: &Home, names: &[String]) -> anyhow::Result<()> {
     let stopped = for_each_name(home, names, |workload| stop_one(home, workload));
-    stopped.and(collect_garbage(home))
+    let collected = collect_garbage(home);
+    stopped.and(collected)
 }
 
 /// Sends each workload its stop signal, and waits until all have exited.
@@ -210,7 +220,8 @@ fn kill(home: &Home, workload: &Workload) {
     thread::scope(|scope| {
         let drain = scope.spawn(|| node::request(home, &AdminRequest::Drain { pod_uid: workload.pod_uid.clone() }));
         let _ = node::poll(TIMEOUT, || {
-            kill_guest(&node::status(home)?, workload);
+            let status = node::status(home)?;
+            kill_guest(&status, workload);
             Ok(drain.is_finished().then_some(()))
         });
     });
@@ -218,8 +229,12 @@ fn kill(home: &Home, workload: &Workload) {
 
 /// Kills the workload's monitor, upon which the agent kills its guest.
 fn kill_guest(status: &NodeStatus, workload: &Workload) {
-    let pids = pod(status, workload).into_iter().flat_map(|pod| &pod.status.pids);
-    pids.filter(|(name, _)| name == "monitor").for_each(|(_, pid)| node::signal(*pid, Signal::SIGKILL));
+    let Some(pod) = pod(status, workload) else { return };
+    for (name, pid) in &pod.status.pids {
+        if name == "monitor" {
+            node::signal(*pid, Signal::SIGKILL);
+        }
+    }
 }
 
 fn disk_full_marker(home: &Home, workload: &Workload) -> PathBuf {
@@ -240,22 +255,32 @@ pub(crate) fn start_one(home: &Home, workload: &Workload) -> anyhow::Result<()> 
         check_published_ports(workload)?;
         node::remove_tree(&disk_full_marker(home, workload))?;
 
-        let generation = || anyhow::Ok(pod(&node::status(home)?, workload).map(|pod| pod.status.generation));
-        let previous = generation()?;
+        let previous = generation(home, workload)?;
         let restarted = if profile::enforce(home, &workload.name)? {
-            node::poll(TIMEOUT, || Ok((generation()? != previous).then_some(())))?.context("timed out")
+            let changed = node::poll(TIMEOUT, || {
+                let current = generation(home, workload)?;
+                Ok((current != previous).then_some(()))
+            })?;
+            changed.context("timed out")
         } else {
             node::request(home, &AdminRequest::Restart { pod_uid: workload.pod_uid.clone() }).map(drop)
         };
         restarted.with_context(|| format!("failed to start {}", workload.name))?;
     }
+
     wait_until_started(home, workload)
+}
+
+fn generation(home: &Home, workload: &Workload) -> anyhow::Result<Option<u64>> {
+    let status = node::status(home)?;
+    Ok(pod(&status, workload).map(|pod| pod.status.generation))
 }
 
 pub(crate) fn restart(home: &Home, names: &[String]) -> anyhow::Result<()> {
     for_each_name(home, names, |workload| {
         let _claim = claim(home, workload)?;
-        stop_one(home, workload).and_then(|()| start_one(home, workload))
+        stop_one(home, workload)?;
+        start_one(home, workload)
     })
 }
 
@@ -266,7 +291,8 @@ fn wait_for_pod(home: &Home, workload: &Workload) -> anyhow::Result<State> {
         match pod(&status, workload) {
             Some(_) => Ok(Some(State::new(home, &status, workload))),
             None if !status.errors.is_empty() || workload.damage.is_some() => Ok(Some(State::Stopped)),
-            None => Ok((!workload.path(home).exists()).then_some(State::Stopped)),
+            None if !workload.path(home).exists() => Ok(Some(State::Stopped)),
+            None => Ok(None),
         }
     })?;
     state.with_context(|| format!("the node agent does not know {}: see `nova node status`", workload.name))
@@ -282,21 +308,27 @@ pub(crate) fn rm(home: &Home, args: &RmArgs) -> anyhow::Result<()> {
 
     for_each_name(home, &names, |workload| {
         let name = &workload.name;
-        let is_finished = || match state(home, workload) {
-            // The node may be unable to start.
-            Err(_) if Space::measure(home).is_low() && container_status(home, workload).exit_code.is_some() => Ok(true),
-            state => state.map(|state| state.is_finished()),
-        };
-        ensure!(args.force || is_finished()?, "{name} is running: stop it, or use --force");
+        ensure!(args.force || has_finished(home, workload)?, "{name} is running: stop it, or use --force");
         remove(home, std::slice::from_ref(workload))
     })
+}
+
+fn has_finished(home: &Home, workload: &Workload) -> anyhow::Result<bool> {
+    match state(home, workload) {
+        Ok(state) => Ok(state.is_finished()),
+        // The node may be unable to start.
+        Err(_) if Space::measure(home).is_low() && container_status(home, workload).exit_code.is_some() => Ok(true),
+        Err(error) => Err(error),
+    }
 }
 
 /// Kills the workloads, and deletes their rules, secrets, logs and writable layers. Named volumes are kept. If the disk
 /// stays full, their rules and secrets are left to [`collect_garbage`].
 pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
     let lock = home.lock()?;
-    workloads.iter().try_for_each(|workload| workload.set_removed(home, &lock, true))?;
+    for workload in workloads {
+        workload.set_removed(home, &lock, true)?;
+    }
     drop(lock);
 
     if Space::measure(home).is_low() {
@@ -313,8 +345,14 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
     }
 
     let lock = home.lock()?;
-    // Another command may have finished the removal and reused the name.
-    workloads.iter().filter(|it| it.removed_path(home).exists()).try_for_each(|it| delete_files(home, &lock, it))
+    for workload in workloads {
+        // Another command may have finished the removal and reused the name.
+        if workload.removed_path(home).exists() {
+            delete_files(home, &lock, workload)?;
+        }
+    }
+
+    Ok(())
 }
 
 /// Publishes the removal of the workloads, and waits until their guests are gone.
@@ -324,8 +362,12 @@ fn withdraw(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
 
     let is_gone = node::poll(TIMEOUT, || {
         let status = node::ensure_running(home)?;
-        workloads.iter().for_each(|workload| kill_guest(&status, workload));
-        Ok(workloads.iter().all(|workload| pod(&status, workload).is_none()).then_some(()))
+        for workload in workloads {
+            kill_guest(&status, workload);
+        }
+
+        let are_gone = workloads.iter().all(|workload| pod(&status, workload).is_none());
+        Ok(are_gone.then_some(()))
     })?;
     is_gone.context("timed out waiting for the node agent to remove the workload: see `nova node status`")
 }
@@ -339,21 +381,24 @@ fn delete_files(home: &Home, lock: &StateLock, workload: &Workload) -> anyhow::R
     node::remove_secrets(home, workload)?;
     profile::release(home, lock, workload)?;
     delete_storage(home, workload)?;
-    [claim_path(home, workload), workload.removed_path(home)].iter().try_for_each(|path| node::remove_tree(path))
+    node::remove_tree(&claim_path(home, workload))?;
+    node::remove_tree(&workload.removed_path(home))
 }
 
 /// Finishes interrupted removals, and removes `--rm` workloads that have exited and that no command is waiting for.
 pub(crate) fn collect_garbage(home: &Home) -> anyhow::Result<()> {
     let mut garbage = Vec::new();
     for workload in Workload::all(home)? {
-        let is_claimed = || File::open(claim_path(home, &workload)).is_ok_and(|file| file.try_lock().is_err());
         let is_garbage = if workload.is_removed {
             // A new record is also marked as removed, but only while its creator holds the lock.
-            home.lock().map(|_lock| workload.removed_path(home).exists())?
+            let _lock = home.lock()?;
+            workload.removed_path(home).exists()
         } else {
-            workload.auto_remove && !is_claimed() && state(home, &workload)?.is_finished()
+            workload.auto_remove && !is_claimed(home, &workload) && state(home, &workload)?.is_finished()
         };
-        garbage.extend(is_garbage.then_some(workload));
+        if is_garbage {
+            garbage.push(workload);
+        }
     }
 
     if garbage.is_empty() { Ok(()) } else { remove(home, &garbage) }
@@ -364,6 +409,10 @@ pub(crate) fn claim(home: &Home, workload: &Workload) -> anyhow::Result<File> {
     let file = File::create(claim_path(home, workload))?;
     file.lock_shared()?;
     Ok(file)
+}
+
+fn is_claimed(home: &Home, workload: &Workload) -> bool {
+    File::open(claim_path(home, workload)).is_ok_and(|file| file.try_lock().is_err())
 }
 
 fn claim_path(home: &Home, workload: &Workload) -> PathBuf {
@@ -377,13 +426,14 @@ fn for_each_name(
     task: impl Fn(&Workload) -> anyhow::Result<()> + Sync,
 ) -> anyhow::Result<()> {
     let workloads: Vec<_> = names.iter().map(|name| Workload::find(home, name)).collect();
-    let run = |found: &anyhow::Result<Workload>| match found {
-        Ok(workload) => task(workload).map(|()| format!("{}\n", workload.name)).map_err(|error| format!("{error:#}")),
-        Err(error) => Err(format!("{error:#}")),
-    };
+    let results = in_parallel(&workloads, |found| -> Result<String, String> {
+        let workload = found.as_ref().map_err(|error| format!("{error:#}"))?;
+        task(workload).map_err(|error| format!("{error:#}"))?;
+        Ok(format!("{}\n", workload.name))
+    });
 
     let mut errors = Vec::new();
-    for result in in_parallel(&workloads, run) {
+    for result in results {
         match result {
             Ok(line) => output::print(&line)?,
             Err(error) => errors.push(error),

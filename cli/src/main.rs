@@ -124,32 +124,44 @@ enum Command {
 fn main() -> ExitCode {
     // Secrets and keys pass through buffers that are not otherwise zeroed.
     nova_alloc::enable_wipe_on_free();
+
     let command = Cli::try_parse().unwrap_or_else(|error| usage::exit(error)).command;
     let failure = if matches!(command, Command::Run(_) | Command::Exec(_)) { EXIT_NOT_RUN } else { 1 };
 
-    let success = |()| ExitCode::SUCCESS;
-    let result = match command {
-        // These need no local node, and keep the user's `PATH` for kubectl and its plugins.
-        Command::Observe(args) if args.cluster.is_selected() => observe::observe_cluster(&args).map(success),
-        Command::Why(args) if args.cluster.is_selected() => observe::why_in_cluster(&args).map(success),
-        Command::Allow(args) if args.cluster.is_selected() => observe::allow_in_cluster(&args).map(success),
-        Command::Completions { shell } => manual::print_completions(shell).map(success),
-        Command::Man { dir } => manual::write_pages(&dir).map(success),
-        Command::Doctor(args) => doctor::run(&args),
-        command => Home::open().and_then(|home| {
-            let is_daemon = matches!(command, Command::Node(daemon::NodeCommand::Run));
-            let result = dispatch(&home, command);
-            if !is_daemon {
-                disk::warn_if_low(&home);
-            }
-            result
-        }),
-    };
+    match execute(command) {
+        Ok(code) => code,
+        Err(error) => {
+            output::note(&format!("nova: {error:#}"));
+            ExitCode::from(failure)
+        }
+    }
+}
 
-    result.unwrap_or_else(|error| {
-        output::note(&format!("nova: {error:#}"));
-        ExitCode::from(failure)
-    })
+fn execute(command: Command) -> anyhow::Result<ExitCode> {
+    match command {
+        // These need no local node, and keep the user's `PATH` for kubectl and its plugins.
+        Command::Observe(args) if args.cluster.is_selected() => observe::observe_cluster(&args)?,
+        Command::Why(args) if args.cluster.is_selected() => observe::why_in_cluster(&args)?,
+        Command::Allow(args) if args.cluster.is_selected() => observe::allow_in_cluster(&args)?,
+        Command::Completions { shell } => manual::print_completions(shell)?,
+        Command::Man { dir } => manual::write_pages(&dir)?,
+        Command::Doctor(args) => return doctor::run(&args),
+        command => return execute_locally(command),
+    }
+
+    Ok(ExitCode::SUCCESS)
+}
+
+fn execute_locally(command: Command) -> anyhow::Result<ExitCode> {
+    let home = Home::open()?;
+    let is_daemon = matches!(command, Command::Node(daemon::NodeCommand::Run));
+
+    let result = dispatch(&home, command);
+    if !is_daemon {
+        disk::warn_if_low(&home);
+    }
+
+    result
 }
 
 fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {

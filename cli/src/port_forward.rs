@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use nix::unistd::{User, getuid};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -20,7 +20,9 @@ use rustls::{ClientConfig, RootCertStore};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use crate::forward::{Forward, ForwardedPort, IDENTITY_PREFIX};
 use crate::home::{Home, StateLock};
@@ -62,17 +64,19 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
     if let Some(damage) = &workload.damage {
         bail!("{damage}");
     }
+
     let state = if node::is_stopped(home) { State::Stopped } else { lifecycle::state(home, &workload)? };
     let State::Running { started_at, .. } = state else {
         ensure!(state.is_finished(), "{name} is starting: try again when `nova ps` shows it as up");
         bail!("{name} is not running: start it with `nova start {name}`");
     };
+
     let listeners = args.ports.iter().map(|port| lifecycle::listen(port.listen)).collect::<anyhow::Result<Vec<_>>>()?;
 
     let lock = home.lock()?;
     let (forward, connector) = prepare(home, &lock, &workload, &args.ports)?;
     let claim = forward.claim(home, &lock)?;
-    let failures = PeerFailures::open(home, &forward.identity)?;
+    let mut failures = PeerFailures::open(home, &forward.identity)?;
     node::apply(home, &lock)?;
     drop(lock);
     wait_for_ports(home, &workload, &forward)?;
@@ -93,13 +97,15 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
 
             bound.push(PublishedPort { listen: listener.local_addr()?, target });
             listener.set_nonblocking(true)?;
-            tokio::spawn(accept(TcpListener::from_std(listener)?, upstream));
+            let listener = TcpListener::from_std(listener)?;
+            tokio::spawn(accept(listener, upstream));
         }
 
         announce(args, &forward, &bound)?;
+
         let (ended_tx, ended) = tokio::sync::oneshot::channel();
         let home = home.clone();
-        watch_workload(home, workload, started_at, failures, ended_tx);
+        thread::spawn(move || ended_tx.send(watch_workload(&home, &workload, started_at, &mut failures)));
 
         tokio::select! {
             _ = interrupt.recv() => Ok(()),
@@ -107,8 +113,11 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
             result = ended => result?,
         }
     });
-    drop((runtime, claim));
-    result.and(home.lock().and_then(|lock| node::apply(home, &lock)))
+
+    drop(runtime);
+    drop(claim);
+    let withdrawn = home.lock().and_then(|lock| node::apply(home, &lock));
+    result.and(withdrawn)
 }
 
 /// As with kubectl, a single number is also the local port.
@@ -129,35 +138,59 @@ fn prepare(
 ) -> anyhow::Result<(Forward, TlsConnector)> {
     let current = Workload::list_with_forwards(home, lock)?.into_iter().find(|it| it.pod_uid == workload.pod_uid);
     let current = current.context("the workload has just been removed")?;
-    let mut taken: BTreeSet<u64> = node::pod(&current).ports.iter().map(|port| port.port).collect();
-    let mut assign = |target: u16| {
-        let number = [target].into_iter().chain((1..=u16::MAX).rev()).find(|number| taken.insert((*number).into()));
-        Ok(ForwardedPort { number: number.context("the workload has no free port")?, target })
-    };
-    let targets = BTreeSet::from_iter(ports.iter().map(|port| port.target));
-    let ports = targets.into_iter().map(&mut assign).collect::<anyhow::Result<_>>()?;
+    let ports = assign_numbers(&current, ports)?;
 
-    let name = format!("forward-{:08x}", getrandom::u32().map_err(anyhow::Error::msg)?);
-    let user = User::from_uid(getuid()).ok().flatten().map_or_else(|| getuid().to_string(), |user| user.name);
+    let suffix = getrandom::u32().map_err(anyhow::Error::msg)?;
+    let name = format!("forward-{suffix:08x}");
+    let user = match User::from_uid(getuid()) {
+        Ok(Some(user)) => user.name,
+        _ => getuid().to_string(),
+    };
     let identity = format!("{IDENTITY_PREFIX}{}.{name}", rules::render::slug(&user));
     let (ca_pem, certificate, key) = node::issue_with_new_ca(&name, &identity)?;
 
+    let node_ca = CertificateDer::from_pem_file(home.join("node/ca.pem")).context("failed to read the node's CA")?;
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(home.join("node/ca.pem")).context("failed to read the node's CA")?)?;
+    roots.add(node_ca)?;
+
     let mut config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![certificate.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into()))?;
     config.enable_sni = false;
-    Ok((Forward { name, pod_uid: workload.pod_uid.clone(), identity, ca_pem, ports }, Arc::new(config).into()))
+
+    let forward = Forward { name, pod_uid: workload.pod_uid.clone(), identity, ca_pem, ports };
+    Ok((forward, Arc::new(config).into()))
+}
+
+/// Gives each target a port number that the workload does not use: its own, or else the highest.
+fn assign_numbers(workload: &Workload, ports: &[PublishedPort]) -> anyhow::Result<Vec<ForwardedPort>> {
+    let mut taken: BTreeSet<u64> = node::pod(workload).ports.iter().map(|port| port.port).collect();
+    let targets: BTreeSet<u16> = ports.iter().map(|port| port.target).collect();
+
+    let mut assigned = Vec::new();
+    for target in targets {
+        let mut candidates = [target].into_iter().chain((1..=u16::MAX).rev());
+        let number = candidates.find(|number| !taken.contains(&u64::from(*number)));
+        let number = number.context("the workload has no free port")?;
+
+        taken.insert(number.into());
+        assigned.push(ForwardedPort { number, target });
+    }
+
+    Ok(assigned)
 }
 
 fn wait_for_ports(home: &Home, workload: &Workload, forward: &Forward) -> anyhow::Result<()> {
     let dedicated = workload.is_dedicated.then_some(&workload.name);
     let instance = node::instances(home).into_iter().find(|instance| instance.workload.as_ref() == dedicated);
-    let has_ports = || instance.as_ref()?.query("endpoints")?.to_string().contains(&forward.name).then_some(());
-    node::poll(SUPERVISOR_TIMEOUT, || Ok(has_ports()))?
-        .context("the supervisor did not open the ports: run `nova doctor`")
+
+    let opened = node::poll(SUPERVISOR_TIMEOUT, || {
+        let endpoints = instance.as_ref().and_then(|instance| instance.query("endpoints"));
+        let has_ports = endpoints.is_some_and(|endpoints| endpoints.to_string().contains(&forward.name));
+        Ok(has_ports.then_some(()))
+    })?;
+    opened.context("the supervisor did not open the ports: run `nova doctor`")
 }
 
 fn announce(args: &PortForwardArgs, forward: &Forward, bound: &[PublishedPort]) -> anyhow::Result<()> {
@@ -176,35 +209,29 @@ fn announce(args: &PortForwardArgs, forward: &Forward, bound: &[PublishedPort]) 
     Ok(())
 }
 
-/// Reports failed connections from a thread, and sends an error to `ended` when this run of the workload is over.
-fn watch_workload(
-    home: Home,
-    workload: Workload,
-    start: u64,
-    mut failures: PeerFailures,
-    ended: tokio::sync::oneshot::Sender<anyhow::Result<()>>,
-) {
-    let mut watch = move || loop {
+/// Reports failed connections, and returns an error when this run of the workload is over.
+fn watch_workload(home: &Home, workload: &Workload, start: u64, failures: &mut PeerFailures) -> anyhow::Result<()> {
+    loop {
         thread::sleep(CHECK_INTERVAL);
-        failures.poll(&workload)?.iter().for_each(|failure| output::note(&format!("nova: {failure}")));
+        for failure in failures.poll(workload)? {
+            output::note(&format!("nova: {failure}"));
+        }
 
         // The workload keeps running while a crashed agent is restarted.
-        let has_ended = match node::status(&home).map(|status| State::new(&home, &status, &workload)) {
+        let has_ended = match node::status(home).map(|status| State::new(home, &status, workload)) {
             Ok(state) => !matches!(state, State::Running { started_at, .. } if started_at == start),
-            Err(_) => node::is_stopped(&home),
+            Err(_) => node::is_stopped(home),
         };
-
-        if has_ended {
-            return Err(anyhow!("{} has stopped, so its ports are no longer forwarded", workload.name));
-        }
-    };
-    thread::spawn(move || ended.send(watch()));
+        ensure!(!has_ended, "{} has stopped, so its ports are no longer forwarded", workload.name);
+    }
 }
 
 async fn accept(listener: TcpListener, upstream: Upstream) {
     loop {
         match listener.accept().await {
-            Ok((client, _)) => drop(tokio::spawn(serve(client, upstream.clone()))),
+            Ok((client, _)) => {
+                tokio::spawn(serve(client, upstream.clone()));
+            }
             Err(error) => {
                 output::note(&format!("nova: failed to accept a connection: {error}"));
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -213,24 +240,9 @@ async fn accept(listener: TcpListener, upstream: Upstream) {
     }
 }
 
-async fn serve(mut client: TcpStream, Upstream { addr, name, connector }: Upstream) {
-    let connect = Box::pin(async {
-        let tcp = loop {
-            match TcpStream::connect(addr).await {
-                // The supervisor is restarting, or is about to listen.
-                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    tokio::time::sleep(CHECK_INTERVAL).await;
-                }
-                tcp => break tcp?,
-            }
-        };
-
-        tcp.set_nodelay(true).and(client.set_nodelay(true))?;
-        connector.connect(name, tcp).await
-    });
-
-    let is_complete = match tokio::time::timeout(SUPERVISOR_TIMEOUT, connect).await.unwrap_or_else(|it| Err(it.into()))
-    {
+async fn serve(mut client: TcpStream, upstream: Upstream) {
+    let connecting = Box::pin(connect(&client, upstream));
+    let is_complete = match timeout(SUPERVISOR_TIMEOUT, connecting).await.unwrap_or_else(|it| Err(it.into())) {
         // The audit log has the cause of a failure from here on.
         Ok(mut tls) => tokio::io::copy_bidirectional(&mut client, &mut tls).await.is_ok(),
         Err(error) => {
@@ -243,4 +255,18 @@ async fn serve(mut client: TcpStream, Upstream { addr, name, connector }: Upstre
         // A reset keeps the client from taking a truncated response for a complete one.
         let _ = rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO));
     }
+}
+
+async fn connect(client: &TcpStream, upstream: Upstream) -> io::Result<TlsStream<TcpStream>> {
+    let tcp = loop {
+        match TcpStream::connect(upstream.addr).await {
+            // The supervisor is restarting, or is about to listen.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => tokio::time::sleep(CHECK_INTERVAL).await,
+            tcp => break tcp?,
+        }
+    };
+
+    tcp.set_nodelay(true)?;
+    client.set_nodelay(true)?;
+    upstream.connector.connect(upstream.name, tcp).await
 }

@@ -54,16 +54,22 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
     }
 
     let workloads = Workload::list(home)?;
-    let status = match (!is_stopped && !workloads.is_empty()).then(|| node::ensure_running(home)).transpose() {
-        // The user needs the names to free space.
-        Err(_) if Space::measure(home).is_low() => None,
-        status => status?,
+    let status = if is_stopped || workloads.is_empty() {
+        None
+    } else {
+        match node::ensure_running(home) {
+            Ok(status) => Some(status),
+            // The user needs the names to free space.
+            Err(_) if Space::measure(home).is_low() => None,
+            Err(error) => return Err(error),
+        }
     };
 
     let mut listings: Vec<_> = workloads.iter().map(|workload| Listing::new(home, status.as_ref(), workload)).collect();
-    // A failure stays visible until the user removes it.
-    listings
-        .retain(|it| args.all || it.problem.is_some() || !matches!(it.state, State::Exited { .. } | State::Stopped));
+    if !args.all {
+        // A failure stays visible until the user removes it.
+        listings.retain(|it| it.problem.is_some() || !matches!(it.state, State::Exited { .. } | State::Stopped));
+    }
 
     if args.json {
         return output::print_json(&listings);
@@ -96,7 +102,11 @@ impl<'a> Listing<'a> {
             (None, None) => State::Failed { error: "the node cannot start on a full disk".to_owned() },
         };
 
-        let problem = workload.damage.clone().or_else(|| lifecycle::supervisor_problem(status?, workload));
+        let mut problem = workload.damage.clone().or_else(|| lifecycle::supervisor_problem(status?, workload));
+        if problem.is_none() && !state.is_finished() {
+            problem = container.error;
+        }
+
         let syscalls = if workload.guest.record_syscalls { "recorded" } else { "enforced" };
         Self {
             name: &workload.name,
@@ -111,7 +121,7 @@ impl<'a> Listing<'a> {
             exposed: &workload.exposed,
             published: &workload.published,
             restart_count: status.map_or(0, |status| lifecycle::restart_count(status, workload)),
-            problem: problem.or(container.error.filter(|_| !state.is_finished())),
+            problem,
             state,
         }
     }
@@ -122,10 +132,13 @@ impl<'a> Listing<'a> {
             ip if ip == Ipv4Addr::LOCALHOST => format!("{}->{target}", listen.port()),
             _ => format!("{listen}->{target}"),
         });
-
         let ports = published.chain(self.exposed.iter().map(|port| port.port.to_string())).collect();
-        let restarts = (self.restart_count > 0).then(|| format!("restarts: {}", self.restart_count));
-        let status = [describe(&self.state)].into_iter().chain(restarts).collect();
+
+        let mut status = vec![describe(&self.state)];
+        if self.restart_count > 0 {
+            status.push(format!("restarts: {}", self.restart_count));
+        }
+
         let columns: [Vec<String>; 4] = [vec![self.name.to_owned()], vec![self.image.to_owned()], status, ports];
         let row = |index: usize| columns.each_ref().map(|column| column.get(index).cloned().unwrap_or_default());
         (0..columns.iter().map(Vec::len).max().unwrap_or(0)).map(row).collect()
@@ -136,7 +149,11 @@ pub(crate) fn describe(state: &State) -> String {
     match state {
         State::Starting => "starting".to_owned(),
         State::Running { started_at, is_healthy } => {
-            let health = is_healthy.map_or("", |is_healthy| if is_healthy { " (healthy)" } else { " (unhealthy)" });
+            let health = match is_healthy {
+                Some(true) => " (healthy)",
+                Some(false) => " (unhealthy)",
+                None => "",
+            };
             format!("up {}{health}", output::age(*started_at))
         }
         State::Restarting { exit_code: Some(exit_code) } => format!("restarting ({exit_code})"),

@@ -1,6 +1,7 @@
 //! The syntax of `--secret`: `NAME@HOST[,HOST][,file=PATH][,header=NAME][,parameter=NAME]`.
 
 use std::collections::BTreeSet;
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
@@ -46,20 +47,14 @@ pub(crate) struct Secret {
 impl Secret {
     /// Parses a flag and reads the value. Errors do not quote a malformed flag, which may contain the value.
     pub(crate) fn read(flag: &str, pod_uid: &str, shared: &SharedPaths) -> anyhow::Result<(Self, Zeroizing<Vec<u8>>)> {
-        let is_variable = |name: &str| {
-            name.starts_with(|first: char| !first.is_ascii_digit())
-                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-        };
-
-        let Some((variable, list)) = flag.split_once('@').filter(|(name, _)| is_variable(name)) else {
+        let Some((variable, list)) = flag.split_once('@').filter(|(name, _)| is_variable_name(name)) else {
             bail!("invalid --secret: expected NAME@HOST, never the value itself; {EXAMPLE}");
         };
 
-        let read = Self::parse(variable, list, pod_uid).and_then(|(secret, file)| {
-            let value = read_value(variable, file, shared)?;
-            Ok((secret, value))
-        });
-        read.with_context(|| format!("invalid --secret {variable}"))
+        let context = || format!("invalid --secret {variable}");
+        let (secret, file) = Self::parse(variable, list, pod_uid).with_context(context)?;
+        let value = read_value(variable, file, shared).with_context(context)?;
+        Ok((secret, value))
     }
 
     pub(crate) fn placeholder(&self) -> String {
@@ -67,16 +62,24 @@ impl Secret {
     }
 
     fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Self, Option<&'a Path>)> {
-        let (mut hosts, mut headers, mut parameters): (BTreeSet<_>, BTreeSet<_>, BTreeSet<_>) = Default::default();
+        let mut hosts = BTreeSet::new();
+        let mut headers = BTreeSet::new();
+        let mut parameters = BTreeSet::new();
         let mut file = None;
         for item in list.split(',') {
             match item.split_once('=') {
                 Some(("file", path)) => file = Some(Path::new(path)),
-                Some(("header", name)) => headers.extend([name.to_ascii_lowercase()]),
-                Some(("parameter", name)) => parameters.extend([name.to_owned()]),
+                Some(("header", name)) => {
+                    headers.insert(name.to_ascii_lowercase());
+                }
+                Some(("parameter", name)) => {
+                    parameters.insert(name.to_owned());
+                }
                 Some(_) => bail!("unknown option; the options are file=PATH, header=NAME and parameter=NAME"),
                 None => match item.parse() {
-                    Ok(Destination::Host(host)) if !host.starts_with('*') => hosts.extend([host]),
+                    Ok(Destination::Host(host)) if !host.starts_with('*') => {
+                        hosts.insert(host);
+                    }
                     _ => bail!(
                         "a host must be a full DNS name such as api.example.com, without a wildcard, scheme or port; \
                          for another port, add --allow https://HOST:PORT"
@@ -99,15 +102,20 @@ impl Secret {
     }
 }
 
+fn is_variable_name(name: &str) -> bool {
+    name.starts_with(|first: char| !first.is_ascii_digit())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+}
+
 fn read_value(variable: &str, file: Option<&Path>, shared: &SharedPaths) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let mut value = Zeroizing::new(Vec::with_capacity(MAX_VALUE_LEN + 3));
     match file {
         // The file may be a pipe, as in `file=/dev/stdin`.
-        Some(path) => shared
-            .open(path)
-            .and_then(|file| std::io::copy(&mut std::io::Read::take(file, MAX_VALUE_LEN as u64 + 3), &mut *value))
-            .map(drop)
-            .with_context(|| format!("failed to read {}", path.display()))?,
+        Some(path) => {
+            let context = || format!("failed to read {}", path.display());
+            let file = shared.open(path).with_context(context)?;
+            io::copy(&mut file.take(MAX_VALUE_LEN as u64 + 3), &mut *value).with_context(context)?;
+        }
         None => {
             let missing =
                 || format!("the variable is not in nova's environment; export {variable}, or append ,file=PATH");

@@ -41,7 +41,8 @@ impl SharedPaths {
 
     /// Returns whether a guest may have written the file at `path`.
     pub(crate) fn contains(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.containing(&self.resolve(path)?).next().is_some())
+        let real = self.resolve(path)?;
+        Ok(self.containing(&real).next().is_some())
     }
 
     /// Opens a file for reading, without following a symlink that [`Self::resolve`] has not checked.
@@ -50,6 +51,7 @@ impl SharedPaths {
         if self.containing(&real).next().is_none() {
             return File::open(real);
         }
+
         // A planted FIFO must not block.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
         Ok(openat2(CWD, real, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?.into())
@@ -78,9 +80,12 @@ impl SharedPaths {
             real.push(component);
 
             // The links in /proc, to which /dev/stdin leads, may name pipes.
-            let Some(target) = real.read_link().ok().filter(|_| !real.starts_with("/proc")) else { continue };
-            *symlinks += 1;
+            if real.starts_with("/proc") {
+                continue;
+            }
+            let Ok(target) = real.read_link() else { continue };
 
+            *symlinks += 1;
             if *symlinks > MAX_SYMLINKS {
                 return Err(rustix::io::Errno::LOOP.into());
             }

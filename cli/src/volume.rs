@@ -47,10 +47,14 @@ pub(crate) fn run(home: &Home, command: &VolumeCommand) -> anyhow::Result<()> {
             });
             output::print(&output::table(["NAME", "SIZE", "USED BY"], rows))
         }
-        VolumeCommand::Rm { names } => names.iter().try_for_each(|name| {
-            ensure!(remove(home, name)?, "no volume {name:?}: see `nova volume ls`");
-            output::print(&format!("{name}\n"))
-        }),
+        VolumeCommand::Rm { names } => {
+            for name in names {
+                let existed = remove(home, name)?;
+                ensure!(existed, "no volume {name:?}: see `nova volume ls`");
+                output::print(&format!("{name}\n"))?;
+            }
+            Ok(())
+        }
     }
 }
 
@@ -65,7 +69,9 @@ pub(crate) fn remove(home: &Home, name: &str) -> anyhow::Result<bool> {
     if let Some(user) = volume.used_by.first() {
         bail!("volume {name} is used by {user}: run `nova rm {user}` first");
     }
-    node::remove_tree(&volume.path).map(|()| true)
+
+    node::remove_tree(&volume.path)?;
+    Ok(true)
 }
 
 /// Returns the disks and directories of a workload's volumes.
@@ -81,7 +87,13 @@ pub(crate) fn anonymous_name(workload: &Workload, index: usize) -> String {
 
 pub(crate) fn remove_anonymous(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     let names: Vec<String> = (0..workload.guest.mounts.len()).map(|index| anonymous_name(workload, index)).collect();
-    list(home)?.iter().filter(|volume| names.contains(&volume.name)).try_for_each(|v| node::remove_tree(&v.path))
+    for volume in list(home)? {
+        if names.contains(&volume.name) {
+            node::remove_tree(&volume.path)?;
+        }
+    }
+
+    Ok(())
 }
 
 fn list(home: &Home) -> anyhow::Result<Vec<Volume>> {

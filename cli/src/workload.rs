@@ -1,7 +1,7 @@
 //! Workload records: what the user asked for, one JSON file per workload.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -116,14 +116,17 @@ impl Workload {
             let path = entry?.path();
             let Some(extension) = path.extension().filter(|it| *it == "json" || *it == REMOVED) else { continue };
 
-            let pod_uid = path.file_stem().unwrap_or_default().to_string_lossy();
-            let workload = match fs::read(&path) {
+            let text = match fs::read(&path) {
                 // Another command has just removed it.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                text => Self::parse(&text.with_context(|| format!("failed to read {}", path.display()))?, &pod_uid),
+                text => text.with_context(|| format!("failed to read {}", path.display()))?,
             };
 
-            let workload = workload.unwrap_or_else(|error| Self::recover(home, &pod_uid, &path, &error));
+            let pod_uid = path.file_stem().unwrap_or_default().to_string_lossy();
+            let workload = match Self::parse(&text, &pod_uid) {
+                Ok(workload) => workload,
+                Err(error) => Self::recover(home, &pod_uid, &path, &error),
+            };
             workloads.push(Self { is_removed: extension == REMOVED, ..workload });
         }
 
@@ -191,8 +194,11 @@ impl Workload {
         if let Some(damage) = &self.damage {
             bail!("{damage}");
         }
+
         let path = if self.is_removed { self.removed_path(home) } else { self.path(home) };
-        write_private(&path, &serde_json::to_vec_pretty(self)?).map(drop)
+        let json = serde_json::to_vec_pretty(self)?;
+        write_private(&path, &json)?;
+        Ok(())
     }
 
     /// Durably marks the saved record as removed, or clears the mark.
@@ -200,7 +206,8 @@ impl Workload {
         let live = self.path(home);
         let removed = self.removed_path(home);
         let (from, to) = if is_removed { (live, removed) } else { (removed, live) };
-        match fs::rename(&from, to).and_then(|()| fs::File::open(home.join("workloads"))?.sync_all()) {
+
+        match rename_record(home, &from, &to) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             renamed => renamed.with_context(|| format!("failed to rename {}", from.display())),
         }
@@ -213,4 +220,10 @@ impl Workload {
     pub(crate) fn path(&self, home: &Home) -> PathBuf {
         home.join("workloads").join(format!("{}.json", self.pod_uid))
     }
+}
+
+/// Renames a record, and syncs its directory.
+fn rename_record(home: &Home, from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    fs::File::open(home.join("workloads"))?.sync_all()
 }

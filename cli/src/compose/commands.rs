@@ -56,14 +56,21 @@ pub(crate) struct DownArgs {
 impl ProjectArgs {
     /// Opens the project and passes it to `read`. Errors name the file.
     fn read<T>(&self, home: &Home, read: impl FnOnce(Project) -> anyhow::Result<T>) -> anyhow::Result<T> {
-        let file = self.file.clone().map_or_else(find_file, Ok)?;
+        let file = match &self.file {
+            Some(file) => file.clone(),
+            None => find_file()?,
+        };
+
         let project = Project::open(home, &file, self.project_name.as_deref());
         project.and_then(read).with_context(|| format!("cannot use {}", file.display()))
     }
 }
 
 pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
-    let (mut plan, project) = args.project.read(home, |project| Ok((project.plan(home, &args.services)?, project)))?;
+    let (mut plan, project) = args.project.read(home, |project| {
+        let plan = project.plan(home, &args.services)?;
+        Ok((plan, project))
+    })?;
     project.document.sources.accept(home, args.project.yes, &describe_access(&project, &plan))?;
     check_node(home, &project, &plan)?;
 
@@ -86,15 +93,21 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
     }
 
     if let Some(planned) = plan.iter().find(|planned| !planned.draft.workload.is_container()) {
-        run::warn_if_emulated(&node::ensure_running(home)?, &planned.draft.workload);
+        let status = node::ensure_running(home)?;
+        run::warn_if_emulated(&status, &planned.draft.workload);
     }
+
     if !args.detach && !args.wait {
         return Runner::run_in_foreground(home, plan);
     }
 
     let mut runner = Runner::detached(home);
     runner.start(plan)?;
-    if args.wait { runner.wait_until_ready(&with_healthcheck) } else { Ok(()) }
+    if args.wait {
+        runner.wait_until_ready(&with_healthcheck)?;
+    }
+
+    Ok(())
 }
 
 pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
@@ -104,6 +117,7 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
         _ => args.project.read(home, |project| {
             let volumes = if args.volumes { project.volumes() } else { Default::default() };
             project.document.check()?;
+
             let names: Vec<_> = volumes.values().map(|volume| format!(", volume {}", volume.name)).collect();
             let effects = output::escape(&format!("this removes project {}{}", project.name, names.concat()));
             project.document.sources.accept(home, args.project.yes, &effects)?;
@@ -134,25 +148,34 @@ fn describe_access(project: &Project, plan: &[PlannedService]) -> String {
         lines.push(format!("{} runs {} in a {}", workload.name, workload.image_name, workload.isolation()));
         for mount in &workload.guest.mounts {
             let mode = if mount.read_only { "ro" } else { "rw" };
-            let source = mount.host_path.iter().chain(&mount.volume);
-            lines.extend(source.map(|source| format!("  mounts {source} ({mode})")));
+            for source in mount.host_path.iter().chain(&mount.volume) {
+                lines.push(format!("  mounts {source} ({mode})"));
+            }
         }
-
-        lines.extend(workload.published.iter().map(|port| format!("  listens on {}", port.listen)));
-        lines.extend(workload.grants.iter().map(|grant| format!("  may call {grant}")));
-        lines
-            .extend(workload.secrets.iter().map(|secret| format!("  sends {} to {:?}", secret.variable, secret.hosts)));
+        for port in &workload.published {
+            lines.push(format!("  listens on {}", port.listen));
+        }
+        for grant in &workload.grants {
+            lines.push(format!("  may call {grant}"));
+        }
+        for secret in &workload.secrets {
+            lines.push(format!("  sends {} to {:?}", secret.variable, secret.hosts));
+        }
     }
 
     let used = project.document.variables.used.borrow();
     let from_host: Vec<_> = used.iter().map(String::as_str).filter(|name| std::env::var_os(name).is_some()).collect();
-    lines.extend((!from_host.is_empty()).then(|| format!("host variables: {}", from_host.join(", "))));
+    if !from_host.is_empty() {
+        lines.push(format!("host variables: {}", from_host.join(", ")));
+    }
+
     lines.iter().map(|line| output::escape(line) + "\n").collect()
 }
 
 /// Checks that the services' names are available and that external volumes exist.
 fn check_node(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
     lifecycle::collect_garbage(home)?;
+
     for Workload { name, project: owner, .. } in Workload::list(home)? {
         if owner.as_ref() != Some(&project.name) && plan.iter().any(|planned| planned.service.name == name) {
             let (origin, command) = match owner {
@@ -175,11 +198,15 @@ fn check_node(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow
 fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut PlannedService) -> anyhow::Result<bool> {
     let image = image::ensure(home, &service.image, PullPolicy::Missing)?;
     run::expose_image_ports(&mut draft.workload, &image);
+
     let host_paths: Vec<_> = draft.workload.guest.mounts.iter().map(|mount| &mount.host_path).collect();
     let settings = (service.arguments(), &service.health_test, host_paths, image.id.as_str());
     let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
-    draft.secrets.iter().for_each(|(_, value)| hash.update(Sha256::digest(value)));
+    for (_, value) in &draft.secrets {
+        hash.update(Sha256::digest(value));
+    }
     draft.workload.service_hash = Some(hex::encode(hash.finalize()));
+
     let inherited = image.config.healthcheck.as_ref().and_then(|check| check.test.first());
     Ok(service.health_test.first().or(inherited).is_some_and(|kind| kind != "NONE"))
 }
@@ -194,10 +221,13 @@ pub(super) fn warnings(
     let missing = project.document.variables.missing.borrow();
     let mut warnings: Vec<_> = missing.iter().map(|name| format!("{name} is not set, so it is empty")).collect();
     warnings.extend(project.document.warnings.take());
+
     all.retain(|workload| plan.iter().all(|planned| planned.service.name != workload.name));
-    let is_orphan = |workload: &&Workload| is_complete && workload.project.as_ref() == Some(&project.name);
-    let orphans = all.iter().filter(is_orphan).map(|orphan| &orphan.name);
-    warnings.extend(orphans.map(|name| format!("{name} is no longer in the file: run `nova rm -f {name}`")));
+    if is_complete {
+        for Workload { name, .. } in all.iter().filter(|workload| workload.project.as_ref() == Some(&project.name)) {
+            warnings.push(format!("{name} is no longer in the file: run `nova rm -f {name}`"));
+        }
+    }
     all.extend(plan.iter().map(|planned| planned.draft.workload.clone()));
 
     for PlannedService { service, draft, .. } in plan {
@@ -218,8 +248,10 @@ pub(super) fn warnings(
             }
         }
 
-        for (grant, cause) in grants.iter().filter_map(|grant| Some((grant, rules::inactive_cause(grant, &all)?))) {
-            warnings.push(format!("`{grant}` in the `x-nova.allow` of {key} has no effect yet: {cause}"));
+        for grant in grants {
+            if let Some(cause) = rules::inactive_cause(grant, &all) {
+                warnings.push(format!("`{grant}` in the `x-nova.allow` of {key} has no effect yet: {cause}"));
+            }
         }
     }
 

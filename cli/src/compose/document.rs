@@ -91,7 +91,13 @@ impl<'a> Node<'a> {
 
     /// Reports the error of `result`.
     pub(super) fn check<T>(&self, result: Result<T, impl Display>) -> Option<T> {
-        result.map_err(|error| self.report(error)).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.report(error);
+                None
+            }
+        }
     }
 
     /// Reports that this value's key is not supported.
@@ -99,6 +105,7 @@ impl<'a> Node<'a> {
         if let Some((_, instead)) = HARMLESS_KEYS.iter().find(|(harmless, _)| *harmless == key) {
             return self.warn(format!("no effect; {instead}"));
         }
+
         let remedy = REMEDIES.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, remedy)| *remedy);
         self.report(format!("not supported; {}", remedy.unwrap_or("docs/guides/compose.md lists the supported keys")));
     }
@@ -126,7 +133,12 @@ impl<'a> Node<'a> {
 
     /// Returns the values of `keys`, and rejects all other keys.
     pub(super) fn only<const N: usize>(&self, keys: [&str; N]) -> [Self; N] {
-        self.fields().iter().filter(|(key, _)| !keys.contains(key)).for_each(|(key, node)| node.reject(key));
+        for (key, node) in self.fields() {
+            if !keys.contains(&key) {
+                node.reject(key);
+            }
+        }
+
         keys.map(|key| self.get(key))
     }
 

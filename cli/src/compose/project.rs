@@ -59,6 +59,7 @@ impl Project {
         let dir = sources.shared.resolve(file.parent().unwrap_or(&file))?;
         let text = sources.read(&dir.join(file.file_name().unwrap_or_default()))?;
         std::env::set_current_dir(&dir)?;
+
         let mut variables = Variables::default();
         let environment =
             std::env::vars_os().map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -69,10 +70,11 @@ impl Project {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {
                 Ok(Default::default())
             }
-            text => text.map_err(Into::into).and_then(|text| variables.parse_env_file(&text)),
+            Err(error) => Err(error.into()),
+            Ok(text) => variables.parse_env_file(&text),
         };
-
         variables.add_defaults(defaults.context("failed to read .env")?);
+
         let document = Document::parse(&text, variables, sources)?;
         Self::new(document, name, &dir.file_name().unwrap_or_default().to_string_lossy())
     }
@@ -143,18 +145,23 @@ impl Project {
         let mut pending = Vec::new();
         for service in select(services, selected)? {
             let node = self.document.root().get("services").get(&service.key);
-            pending.extend(node.check(self.draft(home, &service)).map(|draft| (service, draft)));
+            if let Some(draft) = node.check(self.draft(home, &service)) {
+                pending.push((service, draft));
+            }
         }
-
         self.document.check()?;
+
         let mut plan = Vec::<PlannedService>::new();
         while !pending.is_empty() {
             let depth = plan.last().map_or(0, |last| last.depth + 1);
             let is_planned = |key: &String| plan.iter().any(|planned| planned.service.key == *key);
             let ready: Vec<_> =
                 pending.extract_if(.., |(service, _)| service.depends_on.keys().all(is_planned)).collect();
-            let keys = || pending.iter().map(|(service, _)| service.key.as_str()).collect::<Vec<_>>().join(", ");
-            ensure!(!ready.is_empty(), "`depends_on` has a cycle among {}: remove a dependency", keys());
+            if ready.is_empty() {
+                let keys: Vec<_> = pending.iter().map(|(service, _)| service.key.as_str()).collect();
+                bail!("`depends_on` has a cycle among {}: remove a dependency", keys.join(", "));
+            }
+
             plan.extend(ready.into_iter().map(|(service, draft)| PlannedService { service, draft, depth }));
         }
 
@@ -176,7 +183,8 @@ impl Project {
             workload.expose(ExposedPort { port: published.target, protocol: "tcp".to_owned() });
         }
 
-        draft.check_secrets().map(|()| draft)
+        draft.check_secrets()?;
+        Ok(draft)
     }
 }
 

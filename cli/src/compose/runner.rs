@@ -52,16 +52,24 @@ impl<'a> Runner<'a> {
     /// Starts the services and prints their output until all have exited, or until a signal stops them.
     pub(super) fn run_in_foreground(home: &'a Home, plan: Vec<PlannedService>) -> anyhow::Result<()> {
         watch_signals().context("failed to install signal handlers")?;
+
         let prefix_width = plan.iter().map(|planned| planned.service.name.len()).max();
         let mut runner = Self { prefix_width, ..Self::detached(home) };
-        let mut result = runner.start(plan).and_then(|()| runner.follow());
+
+        let mut result = runner.start(plan);
+        if result.is_ok() {
+            result = runner.follow();
+        }
         if IS_INTERRUPTED.load(Ordering::Relaxed) {
             output::note("nova: stopping the services; press Ctrl-C again to stop waiting");
             result = runner.stop();
         }
 
         runner.print_logs()?;
-        runner.services.iter().try_for_each(|service| observe::print_summary(home, &service.workload))?;
+        for service in &runner.services {
+            observe::print_summary(home, &service.workload)?;
+        }
+
         result
     }
 
@@ -69,30 +77,45 @@ impl<'a> Runner<'a> {
     pub(super) fn start(&mut self, plan: Vec<PlannedService>) -> anyhow::Result<()> {
         for planned in plan {
             let key = planned.service.key.clone();
-            let mut dependencies = planned.service.depends_on.iter();
-            let waited = dependencies.try_for_each(|(key, condition)| self.wait_for(key, *condition));
-            waited.and_then(|()| self.launch(planned)).with_context(|| format!("failed to start service {key}"))?;
+            self.start_service(planned).with_context(|| format!("failed to start service {key}"))?;
         }
 
         let keys: Vec<String> = self.services.iter().map(|service| service.key.clone()).collect();
-        keys.iter().try_for_each(|key| self.wait_for(key, Condition::Started))
+        for key in &keys {
+            self.wait_for(key, Condition::Started)?;
+        }
+
+        Ok(())
     }
 
     /// Waits until the services in `with_healthcheck` are healthy, and fails if any other has exited with an error
     /// or has restarted.
     pub(super) fn wait_until_ready(&mut self, with_healthcheck: &[String]) -> anyhow::Result<()> {
-        with_healthcheck.iter().try_for_each(|key| self.wait_for(key, Condition::Healthy))?;
+        for key in with_healthcheck {
+            self.wait_for(key, Condition::Healthy)?;
+        }
+
         for RunningService { workload: workload @ Workload { name, .. }, earlier_restarts, .. } in &self.services {
             if let State::Exited { exit_code: code @ 1.., .. } | State::Restarting { exit_code: Some(code @ 1..) } =
                 lifecycle::check_booting(self.home, workload)?
             {
                 bail!("{name} exited with code {code}; see `nova logs {name}`");
             }
-            let restarts = lifecycle::restart_count(&node::status(self.home)?, workload);
+
+            let status = node::status(self.home)?;
+            let restarts = lifecycle::restart_count(&status, workload);
             ensure!(restarts <= *earlier_restarts, "{name} has exited and restarted; see `nova logs {name}`");
         }
 
         Ok(())
+    }
+
+    fn start_service(&mut self, planned: PlannedService) -> anyhow::Result<()> {
+        for (key, condition) in &planned.service.depends_on {
+            self.wait_for(key, *condition)?;
+        }
+
+        self.launch(planned)
     }
 
     fn wait_for(&mut self, key: &str, condition: Condition) -> anyhow::Result<()> {
@@ -124,6 +147,7 @@ impl<'a> Runner<'a> {
         let home = self.home;
         let name = &service.name;
         let is_ours = |other: &Workload| other.name == *name && other.project == draft.workload.project;
+
         let mut earlier_restarts = 0;
         let (workload, log) = match Workload::list(home)?.into_iter().find(is_ours) {
             Some(workload) if workload.service_hash == draft.workload.service_hash => {
@@ -132,13 +156,17 @@ impl<'a> Runner<'a> {
                     log.skip_existing()?;
                 }
 
-                output::note(&format!("{name}: {}", if is_active(home, &workload)? { "running" } else { "starting" }));
+                let action = if is_active(home, &workload)? { "running" } else { "starting" };
+                output::note(&format!("{name}: {action}"));
                 lifecycle::start_one(home, &workload)?;
-                earlier_restarts = lifecycle::restart_count(&node::status(home)?, &workload);
+
+                let status = node::status(home)?;
+                earlier_restarts = lifecycle::restart_count(&status, &workload);
                 (workload, log)
             }
             existing => {
-                output::note(&format!("{name}: {}", if existing.is_some() { "recreating" } else { "creating" }));
+                let action = if existing.is_some() { "recreating" } else { "creating" };
+                output::note(&format!("{name}: {action}"));
                 if let Some(outdated) = existing {
                     lifecycle::stop_one(home, &outdated)?;
                     lifecycle::remove(home, &[outdated])?;
@@ -158,6 +186,7 @@ impl<'a> Runner<'a> {
             has_ended: false,
             earlier_restarts,
         });
+
         ensure!(!IS_INTERRUPTED.load(Ordering::Relaxed), "interrupted");
         Ok(())
     }
@@ -173,8 +202,10 @@ impl<'a> Runner<'a> {
     fn stop(&mut self) -> anyhow::Result<()> {
         let mut order: Vec<_> = self.services.iter().map(|service| (service.depth, service.workload.clone())).collect();
         order.sort_by_key(|(depth, _)| Reverse(*depth));
+
         for level in order.chunk_by(|a, b| a.0 == b.0) {
-            lifecycle::stop_all(self.home, &level.iter().map(|(_, workload)| workload.clone()).collect::<Vec<_>>())?;
+            let workloads: Vec<_> = level.iter().map(|(_, workload)| workload.clone()).collect();
+            lifecycle::stop_all(self.home, &workloads)?;
             self.print_logs()?;
         }
         Ok(())
@@ -190,17 +221,25 @@ impl<'a> Runner<'a> {
     /// Prints new output, and reports the services that have ended.
     fn print_logs(&mut self) -> anyhow::Result<()> {
         let Some(width) = self.prefix_width else { return Ok(()) };
+
         for RunningService { workload, log, has_ended, .. } in &mut self.services {
             let name = &workload.name;
             let is_removed = !workload.path(self.home).exists();
             let state = if is_removed { State::Stopped } else { lifecycle::state(self.home, workload)? };
 
-            for lines in std::iter::from_fn(|| log.read().transpose()).take(MAX_READS) {
-                lines?.iter().for_each(|line| print_line(name, width, &line.data));
+            for _ in 0..MAX_READS {
+                let Some(lines) = log.read()? else { break };
+                for line in lines {
+                    print_line(name, width, &line.data);
+                }
             }
 
-            if !std::mem::replace(has_ended, state.is_finished()) && *has_ended {
-                log.take_partial().iter().for_each(|line| print_line(name, width, &line.data));
+            let had_ended = *has_ended;
+            *has_ended = state.is_finished();
+            if *has_ended && !had_ended {
+                for line in log.take_partial() {
+                    print_line(name, width, &line.data);
+                }
                 output::note(&match state {
                     State::Exited { exit_code, .. } => format!("{name}: exited with code {exit_code}"),
                     State::Failed { error } => format!("{name}: failed: {error}"),
@@ -244,5 +283,6 @@ fn watch_signals() -> std::io::Result<()> {
         });
     }
 
-    thread::Builder::new().spawn(move || runtime.block_on(std::future::pending::<()>())).map(drop)
+    thread::Builder::new().spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+    Ok(())
 }

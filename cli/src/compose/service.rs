@@ -52,21 +52,30 @@ impl Service {
         let container_name = node.get("container_name");
         service.name = container_name.text().unwrap_or_else(|| key.to_owned());
 
-        let name = check_flag(format!("--name={}", service.name));
-        service.flags.extend(match container_name.value.is_null() {
-            true => node.check(name.map_err(|error| format!("{error}; rename it, or set `container_name`"))),
-            false => container_name.check(name),
-        });
+        match check_flag(format!("--name={}", service.name)) {
+            Ok(flag) => service.flags.push(flag),
+            Err(error) if container_name.value.is_null() => {
+                node.report(format!("{error}; rename it, or set `container_name`"));
+            }
+            Err(error) => container_name.report(error),
+        }
 
         service.image = node.get("image").required_text().unwrap_or_default();
 
         // `environment` takes precedence.
-        node.get("env_file").items().iter().for_each(|file| service.env_file(file));
+        for file in node.get("env_file").items() {
+            service.env_file(&file);
+        }
+
         for (key, field) in &node.fields() {
             match *key {
                 "container_name" | "image" | "env_file" => {}
                 "command" => service.command(field, &node.get("entrypoint")),
-                "volumes" => field.items().iter().for_each(|mount| _ = service.mount(mount, volumes)),
+                "volumes" => {
+                    for mount in field.items() {
+                        service.mount(&mount, volumes);
+                    }
+                }
                 _ => service.field(key, field),
             }
         }
@@ -78,9 +87,12 @@ impl Service {
 
     /// Returns the arguments of `nova run`. They never become the command line of a process.
     pub(super) fn arguments(&self) -> Vec<String> {
-        let env = self.env.iter().map(|(name, value)| format!("--env={name}={value}"));
-        let flags = ["run", "--detach"].map(str::to_owned).into_iter().chain(self.flags.clone()).chain(env);
-        flags.chain(["--", &self.image, "--"].map(str::to_owned)).chain(self.command.clone()).collect()
+        let mut arguments = vec!["run".to_owned(), "--detach".to_owned()];
+        arguments.extend_from_slice(&self.flags);
+        arguments.extend(self.env.iter().map(|(name, value)| format!("--env={name}={value}")));
+        arguments.extend(["--", &self.image, "--"].map(str::to_owned));
+        arguments.extend_from_slice(&self.command);
+        arguments
     }
 
     fn field(&mut self, key: &str, node: &Node<'_>) {
@@ -96,7 +108,11 @@ impl Service {
                 let period = node.text().and_then(|text| node.check(humantime::parse_duration(&text)));
                 self.flag(node, "stop-timeout", period.map(|period| period.as_secs_f64().ceil().to_string()));
             }
-            "ports" => node.items().iter().for_each(|port| self.flag(port, "publish", published_port(port))),
+            "ports" => {
+                for port in node.items() {
+                    self.flag(&port, "publish", published_port(&port));
+                }
+            }
             "expose" | "tmpfs" => self.flag_each(node, key),
             "read_only" => self.switch(node, "read-only"),
             "tty" => self.switch(node, key),
@@ -149,36 +165,36 @@ impl Service {
     }
 
     fn env_file(&mut self, node: &Node<'_>) {
-        let (path, is_required) = match node.value.is_object().then(|| node.only(["path", "required"])) {
-            Some([path, required]) => (path.required_text(), required.boolean().unwrap_or(true)),
-            None => (node.text(), true),
+        let (path, is_required) = if node.value.is_object() {
+            let [path, required] = node.only(["path", "required"]);
+            (path.required_text(), required.boolean().unwrap_or(true))
+        } else {
+            (node.text(), true)
         };
-
         let Some(path) = path else { return };
+
         let parsed = match node.document.sources.read(path.as_ref()) {
+            Ok(text) => node.document.variables.parse_env_file(&text),
             Err(error) if error.kind() == ErrorKind::NotFound && !is_required => return,
-            text => text.map_err(Into::into).and_then(|text| node.document.variables.parse_env_file(&text)),
+            Err(error) => Err(error.into()),
         };
-        self.env.extend(node.check(parsed.with_context(|| format!("failed to read {path}"))).unwrap_or_default());
+        match parsed.with_context(|| format!("failed to read {path}")) {
+            Ok(variables) => self.env.extend(variables),
+            Err(error) => node.report(error),
+        }
     }
 
     fn mount(&mut self, node: &Node<'_>, volumes: &Volumes) -> Option<()> {
-        let named = |key: &str| {
-            let volume = volumes.get(key).map(|volume| volume.name.clone());
-            node.check(volume.ok_or(format!("declare {key:?} in the top-level `volumes`, or write ./{key} for a path")))
-        };
-
         let is_path = |source: &str| source.starts_with(['/', '.', '~']);
         let (flag, value) = if node.value.is_object() {
             let [kind, source, target, read_only] = node.only(["type", "source", "target", "read_only"]);
             let target = target.required_text()?;
-
             let is_read_only = read_only.boolean() == Some(true);
             let rest = format!("{target}:{}", if is_read_only { "ro" } else { "rw" });
             match (kind.required_text()?.as_str(), source.text()) {
                 ("bind", Some(path)) if is_path(&path) => ("volume", format!("{path}:{rest}")),
                 ("bind", Some(path)) => ("volume", format!("./{path}:{rest}")),
-                ("volume", Some(key)) => ("volume", format!("{}:{rest}", named(&key)?)),
+                ("volume", Some(key)) => ("volume", format!("{}:{rest}", volume_name(node, volumes, &key)?)),
                 ("volume", None) if !is_read_only => ("volume", target),
                 ("tmpfs", None) if !is_read_only => ("tmpfs", target),
                 _ => node.check(Err("expected a bind or volume with a source, or a writable volume or tmpfs"))?,
@@ -190,7 +206,9 @@ impl Service {
             }
 
             match text.split_once(':') {
-                Some((key, rest)) if !is_path(key) => ("volume", format!("{}:{rest}", named(key)?)),
+                Some((key, rest)) if !is_path(key) => {
+                    ("volume", format!("{}:{rest}", volume_name(node, volumes, key)?))
+                }
                 _ => ("volume", text),
             }
         };
@@ -206,8 +224,10 @@ impl Service {
             self.flag(option, &format!("health-{}", key.replace('_', "-")), option.text());
         }
 
-        let shell = test.value.is_string().then(|| "CMD-SHELL".to_owned());
-        self.health_test = shell.into_iter().chain(test.items().iter().filter_map(Node::text)).collect();
+        self.health_test = test.items().iter().filter_map(Node::text).collect();
+        if test.value.is_string() {
+            self.health_test.insert(0, "CMD-SHELL".to_owned());
+        }
 
         match self.health_test.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             _ if disable.boolean() == Some(true) => self.health_test = vec!["NONE".to_owned()],
@@ -219,10 +239,12 @@ impl Service {
 
     fn dependencies(&mut self, node: &Node<'_>) {
         if node.value.is_array() {
-            return self
-                .depends_on
-                .extend(node.items().iter().filter_map(Node::text).map(|key| (key, Condition::Started)));
+            for key in node.items().iter().filter_map(Node::text) {
+                self.depends_on.insert(key, Condition::Started);
+            }
+            return;
         }
+
         for (key, dependency) in node.entries() {
             let [condition] = dependency.only(["condition"]);
             let parsed = match condition.text().as_deref() {
@@ -231,21 +253,40 @@ impl Service {
                 Some("service_completed_successfully") => Ok(Condition::Completed),
                 _ => Err("expected service_started, service_healthy or service_completed_successfully"),
             };
-            self.depends_on.extend(condition.check(parsed).map(|parsed| (key.to_owned(), parsed)));
+            if let Some(parsed) = condition.check(parsed) {
+                self.depends_on.insert(key.to_owned(), parsed);
+            }
         }
     }
 
     fn flag(&mut self, node: &Node<'_>, name: &str, value: Option<String>) {
-        self.flags.extend(value.and_then(|value| node.check(check_flag(format!("--{name}={value}")))));
+        let Some(value) = value else { return };
+        match check_flag(format!("--{name}={value}")) {
+            Ok(flag) => self.flags.push(flag),
+            Err(error) => node.report(error),
+        }
     }
 
     fn flag_each(&mut self, node: &Node<'_>, name: &str) {
-        node.items().iter().for_each(|item| self.flag(item, name, item.text()));
+        for item in node.items() {
+            self.flag(&item, name, item.text());
+        }
     }
 
     fn switch(&mut self, node: &Node<'_>, name: &str) {
-        self.flags.extend((node.boolean() == Some(true)).then(|| format!("--{name}")));
+        if node.boolean() == Some(true) {
+            self.flags.push(format!("--{name}"));
+        }
     }
+}
+
+/// Returns the name on the node of the volume `key`, or reports that it is not declared.
+fn volume_name<'a>(node: &Node<'_>, volumes: &'a Volumes, key: &str) -> Option<&'a str> {
+    let Some(volume) = volumes.get(key) else {
+        node.report(format!("declare {key:?} in the top-level `volumes`, or write ./{key} for a path"));
+        return None;
+    };
+    Some(&volume.name)
 }
 
 /// Parses a flag on its own, so that its error can be attributed to a key.
@@ -263,15 +304,21 @@ fn words(node: &Node<'_>) -> Vec<String> {
     if node.value.is_array() {
         return node.items().iter().filter_map(Node::text).collect();
     }
-    node.text().and_then(|text| node.check(shlex::split(&text).ok_or("a quote is not closed"))).unwrap_or_default()
+
+    let Some(text) = node.text() else { return Vec::new() };
+    let words = shlex::split(&text).ok_or("a quote is not closed");
+    node.check(words).unwrap_or_default()
 }
 
 fn published_port(node: &Node<'_>) -> Option<String> {
     if !node.value.is_object() {
         return node.text();
     }
+
     let [target, published, host_ip, protocol] = node.only(["target", "published", "host_ip", "protocol"]);
     let host_ip = host_ip.text().map(|ip| ip + ":").unwrap_or_default();
     let protocol = protocol.text().unwrap_or_else(|| "tcp".to_owned());
-    Some(format!("{host_ip}{}:{}/{protocol}", published.text().unwrap_or_default(), target.required_text()?))
+    let published = published.text().unwrap_or_default();
+    let target = target.required_text()?;
+    Some(format!("{host_ip}{published}:{target}/{protocol}"))
 }

@@ -18,8 +18,15 @@ const RECORD: &str = "compose-files.json";
 #[derive(Default)]
 pub(super) struct Sources {
     pub(super) shared: SharedPaths,
-    /// The digest of each file, which is `None` if it is missing, and whether it lies in a share.
-    files: RefCell<Vec<(PathBuf, Option<String>, bool)>>,
+    files: RefCell<Vec<SourceFile>>,
+}
+
+struct SourceFile {
+    path: PathBuf,
+    /// `None` if the file is missing.
+    digest: Option<String>,
+    /// Whether the file lies in a share.
+    is_shared: bool,
 }
 
 impl Sources {
@@ -30,18 +37,29 @@ impl Sources {
     pub(super) fn read(&self, path: &Path) -> io::Result<String> {
         let real = self.shared.resolve(path)?;
         let text = self.shared.read(&real);
-        let digest = text.as_ref().ok().map(|text| hex::encode(Sha256::digest(text)));
-        self.files.borrow_mut().push((std::path::absolute(path)?, digest, self.shared.contains(&real)?));
+
+        let file = SourceFile {
+            path: std::path::absolute(path)?,
+            digest: text.as_ref().ok().map(|text| hex::encode(Sha256::digest(text))),
+            is_shared: self.shared.contains(&real)?,
+        };
+        self.files.borrow_mut().push(file);
+
         text
     }
 
     /// Records the files that were read. If one in a share has changed, first prints `effects` and asks, unless `yes`.
     pub(super) fn accept(&self, home: &Home, yes: bool, effects: &str) -> anyhow::Result<()> {
-        let (files, known) = (self.files.borrow(), home.read_json::<BTreeMap<PathBuf, Option<String>>>(RECORD)?);
-        let changed = files.iter().filter(|(path, digest, is_shared)| {
-            *is_shared && known.get(path).and_then(Option::as_ref) != digest.as_ref()
-        });
-        let mut changed: Vec<_> = changed.map(|(path, ..)| output::escape(&path.to_string_lossy())).collect();
+        let files = self.files.borrow();
+        let known: BTreeMap<PathBuf, Option<String>> = home.read_json(RECORD)?;
+
+        let mut changed = Vec::new();
+        for file in files.iter() {
+            let known_digest = known.get(&file.path).and_then(Option::as_ref);
+            if file.is_shared && known_digest != file.digest.as_ref() {
+                changed.push(output::escape(&file.path.to_string_lossy()));
+            }
+        }
         changed.sort();
         changed.dedup();
 
@@ -55,7 +73,7 @@ impl Sources {
 
         let lock = home.lock()?;
         let mut known: BTreeMap<PathBuf, Option<String>> = home.read_json(RECORD)?;
-        known.extend(files.iter().map(|(path, digest, _)| (path.clone(), digest.clone())));
+        known.extend(files.iter().map(|file| (file.path.clone(), file.digest.clone())));
         home.write_json(&lock, RECORD, &known)
     }
 }

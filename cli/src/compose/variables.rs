@@ -39,6 +39,7 @@ impl Variables {
     pub(super) fn parse_env_file(&self, text: &str) -> anyhow::Result<BTreeMap<String, String>> {
         let mut parsed = BTreeMap::new();
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+
         let mut rest = text.trim_start();
         while !rest.is_empty() {
             let line = || format!("line {}", text[..text.len() - rest.len()].matches('\n').count() + 1);
@@ -61,7 +62,9 @@ impl Variables {
         ensure!(is_name, "expected NAME=VALUE");
 
         let Some((before, unquoted)) = line.split_once('=') else {
-            parsed.extend(self.get(name).map(|value| (name.to_owned(), value.clone())));
+            if let Some(value) = self.get(name) {
+                parsed.insert(name.to_owned(), value.clone());
+            }
             return Ok(next_lines);
         };
 
@@ -71,7 +74,10 @@ impl Variables {
                 let (value, rest) = unquote(quoted, '"')?;
                 (self.expand(&value, parsed)?, rest)
             }
-            _ => (self.expand(unquoted.split(" #").next().unwrap_or_default().trim(), parsed)?, next_lines),
+            _ => {
+                let value = unquoted.split(" #").next().unwrap_or_default().trim();
+                (self.expand(value, parsed)?, next_lines)
+            }
         };
 
         parsed.insert(name.to_owned(), value);
@@ -109,16 +115,19 @@ impl Variables {
             None => (value, operation),
         };
 
-        match (operator.split_at_checked(1).filter(|_| !name.is_empty()), value) {
+        let is_bare_name = operation.is_empty() && !name.is_empty();
+        let operator = if name.is_empty() { None } else { operator.split_at_checked(1) };
+        match (operator, value) {
             (Some(("-" | "?", _)), Some(value)) => Ok(value),
             (Some(("-", word)), None) | (Some(("+", word)), Some(_)) => self.expand(word, fallback),
             (Some(("+", _)), None) => Ok(String::new()),
             (Some(("?", "")), None) => bail!("{name} is required: export it, or set it in .env"),
             (Some(("?", message)), None) => bail!("{name} is required: {message}"),
-            (None, value) if operation.is_empty() && !name.is_empty() => Ok(value.unwrap_or_else(|| {
+            (None, Some(value)) if is_bare_name => Ok(value),
+            (None, None) if is_bare_name => {
                 self.missing.borrow_mut().insert(name.to_owned());
-                String::new()
-            })),
+                Ok(String::new())
+            }
             _ => bail!("invalid `${{...}}`: use ${{NAME}} or ${{NAME:-DEFAULT}}, or write a literal $ as $$"),
         }
     }
@@ -134,10 +143,16 @@ fn split_name(text: &str) -> (&str, &str) {
 
 fn split_at_closing_brace(text: &str) -> Option<(&str, &str)> {
     let mut depth = 1;
-    text.split_once(|c| {
-        depth += i32::from(c == '{') - i32::from(c == '}');
-        depth == 0
-    })
+    for (index, c) in text.char_indices() {
+        match c {
+            '{' => depth += 1,
+            '}' if depth == 1 => return Some((&text[..index], &text[index + 1..])),
+            '}' => depth -= 1,
+            _ => {}
+        }
+    }
+
+    None
 }
 
 /// Returns the text up to the closing `quote` without its escapes, and the text after it.

@@ -102,7 +102,10 @@ impl Node {
         for config in configs {
             node.add(Supervisor::new(Daemon::unmanaged(config.display().to_string()), Some(config.clone()), None));
         }
-        sockets.iter().for_each(|socket| node.add(Supervisor::listening_on(socket.clone())));
+        for socket in sockets {
+            node.add(Supervisor::listening_on(socket.clone()));
+        }
+
         node
     }
 
@@ -138,11 +141,8 @@ impl Agent {
 impl Supervisor {
     /// Prefers the admin socket that `config` names, even if the file has other errors.
     fn new(daemon: Daemon, config: Option<PathBuf>, default_socket: Option<PathBuf>) -> Self {
-        let socket = |config: &Path| {
-            let table: toml::Table = fs::read_to_string(config).ok()?.parse().ok()?;
-            Some(config.parent()?.join(table.get("admin")?.get("socket")?.as_str()?))
-        };
-        Self { daemon, socket: config.as_deref().and_then(socket).or(default_socket), config }
+        let socket = config.as_deref().and_then(configured_socket).or(default_socket);
+        Self { daemon, config, socket }
     }
 
     fn listening_on(socket: PathBuf) -> Self {
@@ -160,11 +160,22 @@ impl Daemon {
     }
 }
 
+/// Reads the path of the admin socket from a configuration file.
+fn configured_socket(config: &Path) -> Option<PathBuf> {
+    let text = fs::read_to_string(config).ok()?;
+    let table: toml::Table = text.parse().ok()?;
+    let socket = table.get("admin")?.get("socket")?.as_str()?;
+    Some(config.parent()?.join(socket))
+}
+
 fn file_names(dir: &str) -> impl Iterator<Item = String> {
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok())
 }
 
 /// Counts a path that this user may not examine, so that the missing permission is reported.
 fn may_exist(path: &Path) -> bool {
-    fs::symlink_metadata(path).map_or_else(|error| error.kind() == ErrorKind::PermissionDenied, |_| true)
+    match fs::symlink_metadata(path) {
+        Ok(_) => true,
+        Err(error) => error.kind() == ErrorKind::PermissionDenied,
+    }
 }

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::causes::{CAUSES, classify};
+use super::causes::{CAUSES, Cause, classify};
 use super::discover::{Agent, Daemon, LOCAL_SUPERVISOR, Node, Supervisor};
 use super::{Check, Scope, Status};
 
@@ -38,6 +38,15 @@ struct Examined {
     /// Whether its problems can cause, or follow from, those of any other daemon of the node.
     is_node_wide: bool,
     findings: Vec<Finding>,
+}
+
+/// A finding that can explain later ones.
+struct ReportedCause {
+    /// The index of its daemon.
+    source: usize,
+    explains: &'static [&'static str],
+    /// The index of the check that reports it.
+    check: usize,
 }
 
 /// The response to `ready`.
@@ -81,8 +90,11 @@ pub(super) fn check(mut node: Node, timeout: Duration) -> Vec<Check> {
     }
 
     thread::scope(|scope| {
-        let spawn = |supervisor| scope.spawn(move || supervisor_findings(supervisor, timeout));
-        let threads: Vec<_> = node.supervisors.iter().map(spawn).collect();
+        let mut threads = Vec::new();
+        for supervisor in &node.supervisors {
+            threads.push(scope.spawn(move || supervisor_findings(supervisor, timeout)));
+        }
+
         for (supervisor, thread) in node.supervisors.iter().zip(threads) {
             let findings = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             examined.push(Examined { daemon: supervisor.daemon.clone(), is_node_wide: false, findings });
@@ -106,26 +118,22 @@ pub(super) fn is_agent_down(node: &Node, timeout: Duration) -> bool {
 /// Turns findings into checks, with root causes first and each symptom listed under its cause.
 fn diagnose(examined: &[Examined], is_local: bool) -> Vec<Check> {
     let mut checks: Vec<Check> = Vec::new();
-
-    // For each cause so far: its daemon, what it explains, and the index of the check that reports it.
-    let mut seen: Vec<(usize, &[&str], usize)> = Vec::new();
+    let mut seen: Vec<ReportedCause> = Vec::new();
     for cause in CAUSES {
         for (source, Examined { daemon, is_node_wide, findings }) in examined.iter().enumerate() {
             for finding in findings.iter().filter(|finding| finding.id == cause.id) {
                 // On a developer's machine, it is normal for a workload to fail.
                 let status = if is_local && cause.id.starts_with("app.") { Status::Warn } else { cause.status };
-                let fix = cause.local_fix.filter(|_| is_local).unwrap_or(cause.fix);
-                let fix = fix.replace("{start}", &daemon.start).replace("{log}", &daemon.log);
-                let fix = Some(fix.replace("{subject}", &finding.subject)).filter(|fix| !fix.is_empty());
+                let fix = remedy(cause, daemon, finding, is_local);
 
-                let root = seen.iter().find(|(other, explains, _)| {
-                    (*other == source || *is_node_wide || examined[*other].is_node_wide)
-                        && explains.iter().any(|prefix| cause.id.starts_with(prefix))
+                let root = seen.iter().find(|other| {
+                    let is_related = other.source == source || *is_node_wide || examined[other.source].is_node_wide;
+                    is_related && other.explains.iter().any(|prefix| cause.id.starts_with(prefix))
                 });
 
                 let is_same =
                     |check: &Check| check.id == cause.id && check.detail == finding.detail && check.fix == fix;
-                let index = if let Some((.., index)) = root {
+                let index = if let Some(ReportedCause { check: index, .. }) = root {
                     let root = &mut checks[*index];
                     root.status = root.status.min(status);
                     if !root.symptoms.contains(&finding.detail) {
@@ -141,7 +149,7 @@ fn diagnose(examined: &[Examined], is_local: bool) -> Vec<Check> {
                 };
 
                 if !cause.explains.is_empty() {
-                    seen.push((source, cause.explains, index));
+                    seen.push(ReportedCause { source, explains: cause.explains, check: index });
                 }
             }
         }
@@ -156,6 +164,18 @@ fn diagnose(examined: &[Examined], is_local: bool) -> Vec<Check> {
     checks
 }
 
+/// Fills in the remedy of `cause`, if it has one.
+fn remedy(cause: &Cause, daemon: &Daemon, finding: &Finding, is_local: bool) -> Option<String> {
+    let template = match cause.local_fix {
+        Some(fix) if is_local => fix,
+        _ => cause.fix,
+    };
+
+    let fix =
+        template.replace("{start}", &daemon.start).replace("{log}", &daemon.log).replace("{subject}", &finding.subject);
+    if fix.is_empty() { None } else { Some(fix) }
+}
+
 fn node_check(id: &str, daemon: &Daemon, detail: &str) -> Check {
     Check { id: id.to_owned(), ..Check::new(&daemon.name, Scope::Node, Ok(detail.to_owned())) }
 }
@@ -163,7 +183,8 @@ fn node_check(id: &str, daemon: &Daemon, detail: &str) -> Check {
 fn agent_status(agent: &Agent, timeout: Duration) -> Result<NodeStatus, Finding> {
     let run_dir = agent.run_dir.clone();
     query(agent.run_dir.join(SOCKET_NAME), ["agent.down", "agent.hung"], timeout, move |_| {
-        client::send_request(&run_dir, &AdminRequest::Status)?.status.ok_or_else(|| anyhow!("no status was sent"))
+        let response = client::send_request(&run_dir, &AdminRequest::Status)?;
+        response.status.ok_or_else(|| anyhow!("no status was sent"))
     })
 }
 
@@ -172,22 +193,24 @@ fn agent_findings(status: &NodeStatus, is_local: bool) -> Vec<Finding> {
     let missing = status.missing_prerequisites.iter().map(|missing| {
         Finding::new(if missing.contains("supervisor") { "agent.no_supervisor" } else { "agent.not_ready" }, missing)
     });
+    let pods = status.pods.iter().filter_map(|summary| pod_finding(&summary.status, is_local));
 
-    let pod = |pod: &PodStatus| {
-        let id = match (pod.phase, pod.failure) {
-            (
-                Phase::Failed,
-                Some(FailureReason::SupervisorUnavailable | FailureReason::SvidTimeout | FailureReason::PolicyMissing),
-            ) => "app.blocked",
-            (Phase::Failed, _) => "app.exited",
-            (Phase::Exited | Phase::Restarting, _) if pod.exit_code != Some(0) => "app.exited",
-            _ => return None,
-        };
+    errors.chain(missing).chain(pods).collect()
+}
 
-        let detail = format!("workload {} ({}): {}", pod.workload, pod.pod_uid, pod.reason);
-        Some(Finding::new(id, detail).about(if is_local { &pod.workload } else { &pod.pod_uid }))
+fn pod_finding(pod: &PodStatus, is_local: bool) -> Option<Finding> {
+    let id = match (pod.phase, pod.failure) {
+        (
+            Phase::Failed,
+            Some(FailureReason::SupervisorUnavailable | FailureReason::SvidTimeout | FailureReason::PolicyMissing),
+        ) => "app.blocked",
+        (Phase::Failed, _) => "app.exited",
+        (Phase::Exited | Phase::Restarting, _) if pod.exit_code != Some(0) => "app.exited",
+        _ => return None,
     };
-    errors.chain(missing).chain(status.pods.iter().filter_map(|summary| pod(&summary.status))).collect()
+
+    let detail = format!("workload {} ({}): {}", pod.workload, pod.pod_uid, pod.reason);
+    Some(Finding::new(id, detail).about(if is_local { &pod.workload } else { &pod.pod_uid }))
 }
 
 fn supervisor_findings(supervisor: &Supervisor, timeout: Duration) -> Vec<Finding> {
@@ -198,22 +221,36 @@ fn supervisor_findings(supervisor: &Supervisor, timeout: Duration) -> Vec<Findin
         return findings;
     };
 
-    let queried = query(socket, ["supervisor.down", "supervisor.hung"], timeout, |socket| {
-        Ok(match request(socket, "ready")? {
-            Readiness::Network(ready) => network_findings(ready, &request::<Vec<_>>(socket, "endpoints")?),
-            Readiness::Syscall { checks, warnings } => {
-                let failed = checks.into_iter().filter_map(|(component, problem)| {
-                    Some(Finding::classify(&component, problem?, "supervisor.not_ready"))
-                });
-                // Its warnings have no component, and only those about the audit log have a specific remedy.
-                let warning = |warning| Finding::classify("audit", warning, "supervisor.warning");
-                failed.chain(warnings.into_iter().map(warning)).collect()
-            }
-        })
-    });
+    match query(socket, ["supervisor.down", "supervisor.hung"], timeout, readiness_findings) {
+        Ok(reported) => findings.extend(reported),
+        Err(finding) => findings.push(finding),
+    }
 
-    findings.extend(queried.unwrap_or_else(|finding| vec![finding]));
     findings
+}
+
+fn readiness_findings(socket: &Path) -> anyhow::Result<Vec<Finding>> {
+    match request(socket, "ready")? {
+        Readiness::Network(ready) => {
+            let endpoints: Vec<_> = request(socket, "endpoints")?;
+            Ok(network_findings(ready, &endpoints))
+        }
+        Readiness::Syscall { checks, warnings } => {
+            let mut findings = Vec::new();
+            for (component, problem) in checks {
+                if let Some(problem) = problem {
+                    findings.push(Finding::classify(&component, problem, "supervisor.not_ready"));
+                }
+            }
+
+            // Its warnings have no component, and only those about the audit log have a specific remedy.
+            for warning in warnings {
+                findings.push(Finding::classify("audit", warning, "supervisor.warning"));
+            }
+
+            Ok(findings)
+        }
+    }
 }
 
 /// Parses a configuration file. Unlike `nova-supervisor check`, this does not depend on the user or network namespace.
@@ -222,9 +259,13 @@ fn config_finding(path: &Path) -> Option<Finding> {
         Err(error) => Finding::new("config.unreadable", format!("cannot read {}: {error}", path.display())),
         Ok(text) if text.lines().any(|line| line.trim() == "[profiles]") => {
             // The syscall supervisor's file, which has another schema.
-            Finding::new("config.invalid", text.parse::<toml::Table>().err()?.message())
+            let error = text.parse::<toml::Table>().err()?;
+            Finding::new("config.invalid", error.message())
         }
-        Ok(text) => Finding::new("config.invalid", Config::parse(&text, path).err()?.to_string().replace('\n', "; ")),
+        Ok(text) => {
+            let error = Config::parse(&text, path).err()?;
+            Finding::new("config.invalid", error.to_string().replace('\n', "; "))
+        }
     };
     Some(finding.about(&path.display().to_string()))
 }
@@ -260,16 +301,22 @@ fn endpoint_findings(endpoint: &EndpointView) -> Vec<Finding> {
         _ => Some(("endpoint.failed", reason)),
     };
 
-    let state = kind.map(|(id, subject)| Finding::new(id, format!("{name}: {message} ({reason})")).about(subject));
-    let credentials = lacks.iter().filter_map(|need| need.strip_prefix("credential:")).map(|credential| {
-        Finding::new("credential.missing", format!("{name}: credential {credential} has no value")).about(credential)
-    });
-    state.into_iter().chain(credentials).collect()
+    let mut findings = Vec::new();
+    if let Some((id, subject)) = kind {
+        findings.push(Finding::new(id, format!("{name}: {message} ({reason})")).about(subject));
+    }
+    for credential in lacks.iter().filter_map(|need| need.strip_prefix("credential:")) {
+        let detail = format!("{name}: credential {credential} has no value");
+        findings.push(Finding::new("credential.missing", detail).about(credential));
+    }
+
+    findings
 }
 
 fn request<T: DeserializeOwned>(socket: &Path, op: &str) -> anyhow::Result<T> {
     let response = nova_daemon::admin::send_request(socket, format!("{}\n", json!({"op": op})).as_bytes())?;
-    Ok(serde_json::from_value(response.map_err(|error| anyhow!("{}", error.message))?)?)
+    let value = response.map_err(|error| anyhow!("{}", error.message))?;
+    Ok(serde_json::from_value(value)?)
 }
 
 /// Runs `exchange` with the daemon on `socket`. The thread is abandoned after `timeout`, since even `connect` blocks
@@ -285,34 +332,50 @@ fn query<T: Send + 'static>(
     let (result_tx, result_rx) = mpsc::channel();
 
     let peer_pid = Arc::clone(&pid);
-    let run = move || {
-        let path = socket.display();
+    thread::spawn(move || {
+        let result = query_blocking(&socket, down, &peer_pid, exchange);
+        let _ = result_tx.send(result);
+    });
 
-        // A daemon owns its socket's directory, and could otherwise point root at another service.
-        let is_foreign = |link: &std::fs::Metadata| ![0, nix::unistd::geteuid().as_raw()].contains(&link.uid());
-        if socket.symlink_metadata().is_ok_and(|link| link.is_symlink() && is_foreign(&link)) {
-            return Err(Finding::new("admin.failed", format!("{path} is a symbolic link of another user")));
-        }
+    if let Ok(result) = result_rx.recv_timeout(timeout) {
+        return result;
+    }
 
-        let stream = UnixStream::connect(&socket).map_err(|error| match error.kind() {
-            ErrorKind::PermissionDenied => Finding::new("access.denied", format!("permission denied on {path}")),
-            ErrorKind::NotFound => Finding::new(down, format!("not running: {path} does not exist")),
-            ErrorKind::ConnectionRefused => Finding::new(down, format!("not running: nothing listens on {path}")),
-            _ => Finding::new("admin.failed", format!("failed to connect to {path}: {error}")),
-        })?;
+    let pid = pid.get().map_or("PID".to_owned(), |pid| pid.to_string());
+    Err(Finding::new(hung, format!("no response on {path} within {} s", timeout.as_secs())).about(&pid))
+}
 
-        // The PID is 0 if the daemon is in another PID namespace.
-        let peer = getsockopt(&stream, sockopt::PeerCredentials).ok().map(|peer| peer.pid()).filter(|pid| *pid > 1);
-        peer_pid.get_or_init(|| peer);
-        drop(stream);
-        exchange(&socket).map_err(|error| Finding::new("admin.failed", format!("failed to query {path}: {error:#}")))
-    };
+/// Stores the daemon's PID in `pid` if it is visible, and then runs `exchange`.
+fn query_blocking<T>(
+    socket: &Path,
+    down: &'static str,
+    pid: &OnceLock<i32>,
+    exchange: impl FnOnce(&Path) -> anyhow::Result<T>,
+) -> Result<T, Finding> {
+    let path = socket.display();
 
-    thread::spawn(move || result_tx.send(run()).is_ok());
-    result_rx.recv_timeout(timeout).unwrap_or_else(|_| {
-        let pid = pid.get().copied().flatten().map_or("PID".to_owned(), |pid| pid.to_string());
-        Err(Finding::new(hung, format!("no response on {path} within {} s", timeout.as_secs())).about(&pid))
-    })
+    // A daemon owns its socket's directory, and could otherwise point root at another service.
+    let is_foreign = |link: &std::fs::Metadata| ![0, nix::unistd::geteuid().as_raw()].contains(&link.uid());
+    if socket.symlink_metadata().is_ok_and(|link| link.is_symlink() && is_foreign(&link)) {
+        return Err(Finding::new("admin.failed", format!("{path} is a symbolic link of another user")));
+    }
+
+    let stream = UnixStream::connect(socket).map_err(|error| match error.kind() {
+        ErrorKind::PermissionDenied => Finding::new("access.denied", format!("permission denied on {path}")),
+        ErrorKind::NotFound => Finding::new(down, format!("not running: {path} does not exist")),
+        ErrorKind::ConnectionRefused => Finding::new(down, format!("not running: nothing listens on {path}")),
+        _ => Finding::new("admin.failed", format!("failed to connect to {path}: {error}")),
+    })?;
+
+    // The PID is 0 if the daemon is in another PID namespace.
+    if let Ok(peer) = getsockopt(&stream, sockopt::PeerCredentials)
+        && peer.pid() > 1
+    {
+        let _ = pid.set(peer.pid());
+    }
+    drop(stream);
+
+    exchange(socket).map_err(|error| Finding::new("admin.failed", format!("failed to query {path}: {error:#}")))
 }
 
 impl Finding {

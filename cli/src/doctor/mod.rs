@@ -117,16 +117,24 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
             checks.extend(prerequisites::check(&home));
         }
 
-        checks.extend(health::check(system, timeout).into_iter().map(|check| {
+        for mut check in health::check(system, timeout) {
             // `nova run` does not depend on the operator's node, which this user may not examine.
-            if is_local_user && check.id == "access.denied" { Check { status: Status::Warn, ..check } } else { check }
-        }));
+            if is_local_user && check.id == "access.denied" {
+                check.status = Status::Warn;
+            }
+            checks.push(check);
+        }
     } else {
         checks = health::check(named, timeout);
     }
 
     let report = Report::new(checks);
-    if args.json { output::print_json(&report) } else { output::print(&report.to_text()) }?;
+    if args.json {
+        output::print_json(&report)?;
+    } else {
+        output::print(&report.to_text())?;
+    }
+
     Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -139,7 +147,10 @@ fn check_local_node(home: &Path, timeout: Duration) -> Vec<Check> {
     }
 
     let started = fs::metadata(home.join("node/node.pid")).and_then(|metadata| metadata.modified());
-    if let Some(remaining) = started.ok().and_then(|started| STARTUP_TIMEOUT.checked_sub(started.elapsed().ok()?)) {
+    if let Ok(started) = started
+        && let Ok(elapsed) = started.elapsed()
+        && let Some(remaining) = STARTUP_TIMEOUT.checked_sub(elapsed)
+    {
         let _timed_out = node::poll(remaining, || Ok(health::is_settled(&local, timeout).then_some(())));
     }
 
@@ -159,7 +170,11 @@ impl Check {
             (Err(_), _) => Status::Fail,
         };
 
-        let (detail, fix) = outcome.map_or_else(|(detail, fix)| (detail, Some(fix)), |detail| (detail, None));
+        let (detail, fix) = match outcome {
+            Ok(detail) => (detail, None),
+            Err((detail, fix)) => (detail, Some(fix)),
+        };
+
         let words = name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
         let id = format!("host.{}", words.collect::<Vec<_>>().join("_").to_lowercase());
         Self { id, name: name.to_owned(), status, needed_for, detail, fix, symptoms: Vec::new() }
@@ -213,16 +228,23 @@ fn break_line(line: &str) -> String {
 impl Report {
     fn new(mut checks: Vec<Check>) -> Self {
         checks.sort_by_key(|check| check.status);
-        let has_prerequisites = checks.iter().any(|check| check.needed_for != Scope::Node);
-        let works = |scope| {
-            let is_met = |check: &Check| check.status == Status::Ok || ![Scope::All, scope].contains(&check.needed_for);
-            has_prerequisites.then(|| checks.iter().all(is_met))
-        };
 
-        let microvm = works(Scope::Microvm);
-        let container = works(Scope::Container);
+        let microvm = Self::meets_prerequisites(&checks, Scope::Microvm);
+        let container = Self::meets_prerequisites(&checks, Scope::Container);
+        let may_run_workloads = microvm != Some(false) || container != Some(false);
         let is_broken = checks.iter().any(|check| check.needed_for == Scope::Node && check.status == Status::Fail);
-        Self { ok: !is_broken && (microvm, container) != (Some(false), Some(false)), microvm, container, checks }
+
+        Self { ok: !is_broken && may_run_workloads, microvm, container, checks }
+    }
+
+    /// Returns whether the host has the prerequisites of `scope`, or `None` if none were checked.
+    fn meets_prerequisites(checks: &[Check], scope: Scope) -> Option<bool> {
+        if checks.iter().all(|check| check.needed_for == Scope::Node) {
+            return None;
+        }
+
+        let mut needed = checks.iter().filter(|check| [Scope::All, scope].contains(&check.needed_for));
+        Some(needed.all(|check| check.status == Status::Ok))
     }
 
     /// Lists the problems last, where they stay visible.

@@ -60,13 +60,19 @@ pub(super) fn check(home: &Path) -> Vec<Check> {
     let mut checks = vec![Check::new("nova programs", All, own_programs())];
     checks.extend(PROGRAMS.iter().map(|program| Check::new(program.name, program.scope, program.check())));
     checks.push(Check::new("guest kernel", Microvm, guest_kernel()));
-    checks.extend(kvm().map(|outcome| Check::new("KVM", Optional, outcome)));
-    let namespaces = Check::new("namespaces", All, namespaces());
+    if let Some(outcome) = kvm() {
+        checks.push(Check::new("KVM", Optional, outcome));
+    }
+
+    let namespaces = namespaces();
+    let has_namespaces = namespaces.is_ok();
+    checks.push(Check::new("namespaces", All, namespaces));
 
     // Without namespaces, subordinate IDs cannot be tested.
-    let subordinate_ids = (namespaces.fix.is_none() && !geteuid().is_root()).then(subordinate_ids);
-    checks.push(namespaces);
-    checks.extend(subordinate_ids.map(|outcome| Check::new("subordinate IDs", Container, outcome)));
+    if has_namespaces && !geteuid().is_root() {
+        checks.push(Check::new("subordinate IDs", Container, subordinate_ids()));
+    }
+
     checks.push(Check::new("/dev/net/tun", Container, tun()));
     checks.push(Check::new("Landlock", Optional, landlock()));
     checks.push(Check::new("DNS servers", Optional, dns_servers()));
@@ -134,7 +140,8 @@ fn guest_kernel() -> Outcome {
 
 /// Boots the guest kernel as the node agent does. Returns `None` without QEMU or a kernel.
 fn kvm() -> Option<Outcome> {
-    let (qemu, kernel) = host::find(host::QEMU).zip(host::kernel().ok())?;
+    let qemu = host::find(host::QEMU)?;
+    let kernel = host::kernel().ok()?;
     if Accel::Auto.resolve(&qemu, &kernel.image).ok()? == Accel::Kvm {
         return Some(Ok("boots the guest kernel".to_owned()));
     }
@@ -151,10 +158,9 @@ fn kvm() -> Option<Outcome> {
 }
 
 fn namespaces() -> Outcome {
-    let flags = ["--mount", "--net", "--pid", "--fork", "true"];
-    let create = || anyhow::Ok(host::succeeds(host::as_root(host::require("unshare")?)?.args(flags)));
-    if create().unwrap_or(false) {
-        return Ok(if geteuid().is_root() { "as root" } else { "rootless" }.to_owned());
+    if can_create_namespaces() {
+        let mode = if geteuid().is_root() { "as root" } else { "rootless" };
+        return Ok(mode.to_owned());
     }
 
     let value =
@@ -169,6 +175,12 @@ fn namespaces() -> Outcome {
             problem("failed to create namespaces with unshare", "run nova on the host or in a privileged container")
         }
     }
+}
+
+fn can_create_namespaces() -> bool {
+    let Ok(unshare) = host::require("unshare") else { return false };
+    let Ok(mut command) = host::as_root(unshare) else { return false };
+    host::succeeds(command.args(["--mount", "--net", "--pid", "--fork", "true"]))
 }
 
 fn subordinate_ids() -> Outcome {
@@ -200,8 +212,8 @@ fn tun() -> Outcome {
 }
 
 fn landlock() -> Outcome {
-    match Ruleset::default().set_compatibility(CompatLevel::HardRequirement).handle_access(AccessFs::from_all(ABI::V1))
-    {
+    let ruleset = Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
+    match ruleset.handle_access(AccessFs::from_all(ABI::V1)) {
         Ok(_) => Ok("confines the supervisors".to_owned()),
         Err(_) => problem(
             "not available, so the supervisors' file access is not confined",

@@ -85,7 +85,8 @@ impl Blob {
     /// Reads and verifies a JSON document.
     fn read(&self, reader: impl Read) -> anyhow::Result<Vec<u8>> {
         let bytes = read_document(reader)?;
-        self.verify(&sha256(&bytes)).map(|()| bytes)
+        self.verify(&sha256(&bytes))?;
+        Ok(bytes)
     }
 
     fn verify(&self, actual: &ImageDigest) -> anyhow::Result<()> {
@@ -107,14 +108,20 @@ impl Document {
             if let Some(config) = &self.config {
                 let config = Blob::new(config)?;
                 let layers = self.layers.iter().flatten().map(Blob::new).collect::<anyhow::Result<_>>()?;
-                return Ok(Manifest { id: config.digest.clone().context("no image ID")?, config, layers });
+                let id = config.digest.clone().context("no image ID")?;
+                return Ok(Manifest { id, config, layers });
             }
 
             let manifests =
                 self.manifests.context("unsupported manifest format; push the image with a current tool")?;
-            let blob = Blob::new(select_platform(&manifests)?)?;
-            self = Self::parse(&blob.read(source.open_manifest(&blob)?)?)?;
+            let descriptor = select_platform(&manifests)?;
+            let blob = Blob::new(descriptor)?;
+
+            let reader = source.open_manifest(&blob)?;
+            let json = blob.read(reader)?;
+            self = Self::parse(&json)?;
         }
+
         bail!("the image's indexes are nested too deeply")
     }
 }
@@ -123,12 +130,17 @@ impl Document {
 fn select_platform(manifests: &[Descriptor]) -> anyhow::Result<&Descriptor> {
     let platforms = || manifests.iter().filter_map(|entry| Some((entry, entry.platform().as_ref()?)));
     let native = platforms().filter(|(_, platform)| is_native(platform.os(), platform.architecture()));
-    let best = native.min_by_key(|(_, platform)| platform.variant()).map(|(entry, _)| entry);
-    best.or_else(|| manifests.iter().find(|entry| entry.platform().is_none())).ok_or_else(|| {
-        let names = platforms().map(|(_, platform)| format!("{}/{}", platform.os(), platform.architecture()));
-        // Attestations have this platform.
-        wrong_platform(&names.filter(|name| name != "unknown/unknown").collect::<Vec<_>>().join(", "))
-    })
+    if let Some((entry, _)) = native.min_by_key(|(_, platform)| platform.variant()) {
+        return Ok(entry);
+    }
+    if let Some(entry) = manifests.iter().find(|entry| entry.platform().is_none()) {
+        return Ok(entry);
+    }
+
+    let names = platforms().map(|(_, platform)| format!("{}/{}", platform.os(), platform.architecture()));
+    // Attestations have this platform.
+    let names: Vec<_> = names.filter(|name| name != "unknown/unknown").collect();
+    Err(wrong_platform(&names.join(", ")))
 }
 
 fn is_native(os: &Os, architecture: &Arch) -> bool {
@@ -151,11 +163,14 @@ pub(super) fn import(store: &ImageStore, source: &dyn Source, manifest: &Manifes
     if store.find(manifest.id.as_str())?.is_some() {
         return Ok(());
     }
-    let config = manifest.config.read(source.open(&manifest.config)?)?;
+
+    let reader = source.open(&manifest.config)?;
+    let config = manifest.config.read(reader)?;
     let Contents { architecture, os, rootfs } = serde_json::from_slice(&config).context("not a container image")?;
     if !is_native(&os, &architecture) {
         return Err(wrong_platform(&format!("{os}/{architecture}")));
     }
+
     let diff_ids = rootfs.diff_ids.unwrap_or_default();
     ensure!(diff_ids.len() == manifest.layers.len(), "the manifest and the configuration list different layers");
     ensure!(diff_ids.len() <= MAX_LAYERS, "the image has more than {MAX_LAYERS} layers");
@@ -164,14 +179,20 @@ pub(super) fn import(store: &ImageStore, source: &dyn Source, manifest: &Manifes
     let progress = Progress::start(name, manifest.layers.iter().map(|layer| layer.size).collect());
     let layers = in_parallel(diff_ids.len(), |index| {
         let blob = &manifest.layers[index];
-        let fetch = || fetch_layer(progress.track(source.open(blob)?), blob, &diff_ids[index], &staging);
-        fetch().with_context(|| format!("layer {}", index + 1)).inspect(|_| progress.finish_layer(index))
+        let context = || format!("layer {}", index + 1);
+
+        let reader = source.open(blob).with_context(context)?;
+        let layer = fetch_layer(progress.track(reader), blob, &diff_ids[index], &staging).with_context(context)?;
+        progress.finish_layer(index);
+        Ok(layer)
     })?;
+
     progress.start_conversion();
     let mut tree = Tree::new();
     for (index, layer) in layers.into_iter().enumerate() {
         tree.apply(layer).with_context(|| format!("layer {} is invalid", index + 1))?;
     }
+
     Ok(store.add(&staging, &manifest.id, &config, tree)?)
 }
 
@@ -179,14 +200,9 @@ pub(super) fn import(store: &ImageStore, source: &dyn Source, manifest: &Manifes
 fn fetch_layer(reader: impl Read, blob: &Blob, diff_id: &ImageDigest, staging: &Staging) -> anyhow::Result<File> {
     let file = tempfile::tempfile_in(staging.path())?;
     let mut compressed = Hashed::new(reader.take(blob.size));
-    let mut output = BufWriter::with_capacity(BUFFER_BYTES, FloorWriter(&file));
-    let unpacked = decompress(&mut compressed).and_then(|tar| {
-        let mut tar = Hashed::new(tar);
-        io::copy(&mut tar, &mut output).and_then(|_| output.flush()).map(|()| tar.digest())
-    });
+    let output = BufWriter::with_capacity(BUFFER_BYTES, FloorWriter(&file));
 
-    drop(output);
-    let unpacked = match unpacked {
+    let unpacked = match unpack(&mut compressed, output) {
         Err(error) if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::ConnectionAborted => {
             return Err(error.into());
         }
@@ -198,6 +214,14 @@ fn fetch_layer(reader: impl Read, blob: &Blob, diff_id: &ImageDigest, staging: &
     blob.verify(&compressed.digest())?;
     ensure!(unpacked? == *diff_id, "its contents do not match the diff ID {diff_id}");
     Ok(file)
+}
+
+/// Writes the decompressed data to `output`, and returns its digest.
+fn unpack(compressed: impl Read, mut output: impl Write) -> io::Result<ImageDigest> {
+    let mut tar = Hashed::new(decompress(compressed)?);
+    io::copy(&mut tar, &mut output)?;
+    output.flush()?;
+    Ok(tar.digest())
 }
 
 /// Detects gzip and zstd by their magic numbers, since media types are often wrong. Other data is passed through.
@@ -231,13 +255,26 @@ pub(super) fn sha256(bytes: &[u8]) -> ImageDigest {
 fn in_parallel<T: Send>(count: usize, job: impl Fn(usize) -> anyhow::Result<T> + Sync) -> anyhow::Result<Vec<T>> {
     let next = AtomicUsize::new(0);
     let (sender, receiver) = std::sync::mpsc::channel();
-    let work = || {
-        while let Some(index) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|index| *index < count) {
-            let _ = sender.send((index, job(index).inspect_err(|_| next.store(count, Ordering::Relaxed))));
-        }
-    };
 
-    std::thread::scope(|scope| (0..MAX_CONCURRENT_DOWNLOADS).for_each(|_| _ = scope.spawn(work)));
+    std::thread::scope(|scope| {
+        for _ in 0..MAX_CONCURRENT_DOWNLOADS {
+            scope.spawn(|| {
+                loop {
+                    let index = next.fetch_add(1, Ordering::Relaxed);
+                    if index >= count {
+                        break;
+                    }
+
+                    let result = job(index);
+                    if result.is_err() {
+                        next.store(count, Ordering::Relaxed);
+                    }
+                    let _ = sender.send((index, result));
+                }
+            });
+        }
+    });
+
     let mut results: Vec<_> = receiver.try_iter().collect();
     results.sort_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()

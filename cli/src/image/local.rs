@@ -39,7 +39,12 @@ impl LocalImage {
         let explicit =
             TRANSPORTS.iter().find_map(|name| Some((*name, reference.strip_prefix(name)?.strip_prefix(':')?)));
         let is_path = reference.starts_with(['/', '.']) || ARCHIVE_SUFFIXES.iter().any(|it| reference.ends_with(it));
-        let Some(rest) = explicit.map(|(_, rest)| rest).or(is_path.then_some(reference)) else { return Ok(None) };
+        let rest = match explicit {
+            Some((_, rest)) => rest,
+            None if is_path => reference,
+            None => return Ok(None),
+        };
+
         let (path, tag) = match rest.split_once(':') {
             Some((path, tag)) if !Path::new(rest).exists() => (path, Some(tag.to_owned())),
             _ => (rest, None),
@@ -68,32 +73,34 @@ impl LocalImage {
         store: &ImageStore,
         shared: &SharedPaths,
     ) -> anyhow::Result<(ImageDigest, Vec<String>)> {
-        let finish = |source: &dyn Source, manifest: Manifest, tags| {
-            import(store, source, &manifest, &self.name()).map(|()| (manifest.id, tags))
-        };
         if self.path.is_dir() {
             let layout = Layout(&self.path, shared);
             let index = layout.file("index.json").context("not an OCI layout")?;
-            return finish(&layout, self.select_from_index(index, &layout)?, Vec::new());
+            let manifest = self.select_from_index(index, &layout)?;
+            import(store, &layout, &manifest, &self.name())?;
+            return Ok((manifest.id, Vec::new()));
         }
 
-        let archive = Archive::open(open_regular(&self.path, shared)?, store)?;
+        let file = open_regular(&self.path, shared)?;
+        let archive = Archive::open(file, store)?;
+
         // Since version 25, Docker writes both. Its index may list platforms that the archive lacks.
         let (manifest, tags) = match (archive.member("manifest.json"), archive.member("index.json")) {
             (Ok(manifest), _) => self.select_from_docker(manifest, &archive)?,
             (_, Ok(index)) => (self.select_from_index(index, &archive)?, Vec::new()),
             _ => bail!("the archive has no manifest; create it with `docker save`, not `docker export`"),
         };
-        finish(&archive, manifest, tags)
+
+        import(store, &archive, &manifest, &self.name())?;
+        Ok((manifest.id, tags))
     }
 
     fn select_from_index(&self, index: impl Read, source: &dyn Source) -> anyhow::Result<Manifest> {
-        let mut index = Document::parse(&read_document(index)?)?;
-        let tags = |entry: &Descriptor| {
-            let annotation = |key| entry.annotations().as_ref()?.get(key).cloned();
-            [ANNOTATION_REF_NAME, ANNOTATION_IMAGE_NAME].into_iter().filter_map(annotation).collect()
-        };
-        index.manifests = Some(self.select(index.manifests.unwrap_or_default(), tags)?);
+        let json = read_document(index)?;
+        let mut index = Document::parse(&json)?;
+
+        let selected = self.select(index.manifests.unwrap_or_default(), annotated_tags)?;
+        index.manifests = Some(selected);
         index.resolve(source)
     }
 
@@ -106,23 +113,29 @@ impl LocalImage {
             layers: Option<Vec<String>>,
         }
 
-        let entries = serde_json::from_slice(&read_document(manifest)?).context("invalid manifest.json")?;
+        let json = read_document(manifest)?;
+        let entries = serde_json::from_slice(&json).context("invalid manifest.json")?;
         let mut entries = self.select(entries, |entry: &Entry| entry.repo_tags.clone().unwrap_or_default())?;
         ensure!(entries.len() == 1, "the archive has several images without distinct names; save only one");
-
         let entry = entries.remove(0);
-        let blob = |path: String, digest| anyhow::Ok(Blob { size: archive.member(&path)?.remaining, path, digest });
-        let id = sha256(&read_document(archive.member(&entry.config)?)?);
+
+        let config = archive.member(&entry.config)?;
+        let id = sha256(&read_document(config)?);
         let stem = Path::new(&entry.config).file_stem().unwrap_or_default();
         let named = ImageDigest::new(format!("sha256:{}", stem.display()));
         ensure!(named.is_err() || named.as_ref() == Ok(&id), "the configuration does not match its digest");
 
-        let layers = entry.layers.into_iter().flatten().map(|path| blob(path, None)).collect::<Result<_, _>>()?;
+        let mut layers = Vec::new();
+        for path in entry.layers.unwrap_or_default() {
+            layers.push(archive.blob(path, None)?);
+        }
 
         // A name with a digest, or an ID, must always refer to those contents.
         let mut tags: Vec<String> = entry.repo_tags.iter().flatten().map(|tag| normalize(tag)).collect();
         tags.retain(|tag| !tag.starts_with("sha256:") && tag.parse().is_ok_and(|it: Reference| it.digest().is_none()));
-        Ok((Manifest { config: blob(entry.config, Some(id.clone()))?, id, layers }, tags))
+
+        let config = archive.blob(entry.config, Some(id.clone()))?;
+        Ok((Manifest { id, config, layers }, tags))
     }
 
     /// Keeps the entries with the requested tag. Without one, all must have the same tags, or else `latest` is used.
@@ -138,6 +151,11 @@ impl LocalImage {
         ensure!(!entries.is_empty(), "it has no image {wanted:?}; append `:` and one of these names: {available}");
         Ok(entries)
     }
+}
+
+fn annotated_tags(entry: &Descriptor) -> Vec<String> {
+    let Some(annotations) = entry.annotations() else { return Vec::new() };
+    [ANNOTATION_REF_NAME, ANNOTATION_IMAGE_NAME].into_iter().filter_map(|key| annotations.get(key).cloned()).collect()
 }
 
 /// An OCI image layout.
@@ -168,17 +186,21 @@ impl Archive {
         if file.read_exact_at(&mut magic, 257).is_err() || magic != *b"ustar" {
             let plain = tempfile::tempfile_in(store.stage()?.path())?;
             let mut output = BufWriter::with_capacity(1 << 16, &plain);
-            io::copy(&mut decompress(&file)?, &mut output).and_then(|_| output.flush()).context(DAMAGED)?;
+            io::copy(&mut decompress(&file)?, &mut output).context(DAMAGED)?;
+            output.flush().context(DAMAGED)?;
             drop(output);
             file = plain;
         }
 
-        let members = Self::index(&file).ok().filter(|members| !members.is_empty()).context(DAMAGED)?;
-        Ok(Self { file, members })
+        match Self::index(&file) {
+            Ok(members) if !members.is_empty() => Ok(Self { file, members }),
+            _ => bail!(DAMAGED),
+        }
     }
 
     fn index(mut file: &File) -> io::Result<HashMap<PathBuf, (u64, u64)>> {
         file.rewind()?;
+
         let mut members = HashMap::new();
         let mut links = Vec::new();
         let length = file.metadata()?.len();
@@ -203,16 +225,24 @@ impl Archive {
         }
 
         for (target, path) in links {
-            members.extend(members.get(&target).copied().map(|member| (path, member)));
+            if let Some(&member) = members.get(&target) {
+                members.insert(path, member);
+            }
         }
 
         Ok(members)
     }
 
+    fn blob(&self, path: String, digest: Option<ImageDigest>) -> anyhow::Result<Blob> {
+        let size = self.member(&path)?.remaining;
+        Ok(Blob { path, digest, size })
+    }
+
     fn member(&self, name: &str) -> anyhow::Result<Member<'_>> {
-        let found =
-            self.members.get(&clean(name.as_ref())).with_context(|| format!("the archive has no file {name:?}"));
-        found.map(|&(offset, remaining)| Member { file: &self.file, offset, remaining })
+        let Some(&(offset, remaining)) = self.members.get(&clean(name.as_ref())) else {
+            bail!("the archive has no file {name:?}");
+        };
+        Ok(Member { file: &self.file, offset, remaining })
     }
 }
 
@@ -242,6 +272,8 @@ impl Read for Member<'_> {
 /// Refuses devices and FIFOs, which could block or never end.
 fn open_regular(path: &Path, shared: &SharedPaths) -> anyhow::Result<File> {
     let context = || format!("failed to open {}", path.display());
-    ensure!(fs::metadata(path).with_context(context)?.is_file(), "{} is not a regular file", path.display());
+    let metadata = fs::metadata(path).with_context(context)?;
+    ensure!(metadata.is_file(), "{} is not a regular file", path.display());
+
     shared.open(path).with_context(context)
 }

@@ -79,18 +79,26 @@ struct Listing {
 
 /// Prints the ID of the image. No other command applies an archive's tags, with which it can replace any image.
 pub(crate) fn pull(home: &Home, args: &PullArgs) -> anyhow::Result<()> {
-    let input = args.input.as_ref().map(|file| format!("docker-archive:{file}"));
-    let store = home.images();
+    let reference = match &args.input {
+        Some(file) => format!("docker-archive:{file}"),
+        None => args.image.clone().unwrap_or_default(),
+    };
 
-    let reference = input.or(args.image.clone()).unwrap_or_default();
-    let fetched = fetch(&store, &SharedPaths::load(home)?, &reference, PullPolicy::Always);
-    let (image, tags) = fetched.map_err(|it| explain(home, &reference, &it))?;
+    let store = home.images();
+    let shared = SharedPaths::load(home)?;
+    let fetched = fetch(&store, &shared, &reference, PullPolicy::Always);
+    let (image, tags) = fetched.map_err(|error| explain(home, &reference, &error))?;
+
     for tag in tags {
         let named = NamedImage { id: image.id.clone(), stamp: None };
         let mut previous = None;
-        store.edit_names(|names| previous = names.insert(tag.clone(), named).filter(|it| it.id != image.id))?;
-        let replaced = previous.map(|previous| format!(", which was {}", short_id(&previous.id)));
-        output::note(&format!("Tagged {}{}", output::escape(&tag), replaced.unwrap_or_default()));
+        store.edit_names(|names| previous = names.insert(tag.clone(), named))?;
+
+        let replaced = match previous {
+            Some(previous) if previous.id != image.id => format!(", which was {}", short_id(&previous.id)),
+            _ => String::new(),
+        };
+        output::note(&format!("Tagged {}{replaced}", output::escape(&tag)));
     }
 
     output::print(&format!("{}\n", image.id))
@@ -102,13 +110,16 @@ pub(crate) fn list(home: &Home, args: &ImagesArgs) -> anyhow::Result<()> {
         return output::print_json(&images);
     }
 
-    let rows = images.iter().flat_map(|image| {
-        let names = image.names.iter().map(String::as_str).chain(image.names.is_empty().then_some("<none>"));
+    let unnamed = ["<none>".to_owned()];
+    let mut rows = Vec::new();
+    for image in &images {
+        let names = if image.names.is_empty() { unnamed.as_slice() } else { &image.names };
         let size = DecimalBytes(image.size_bytes);
-        names.map(move |name| {
-            [shorten(name), short_id(&image.id).into(), size.to_string(), output::age(image.pulled_at)]
-        })
-    });
+        for name in names {
+            rows.push([shorten(name), short_id(&image.id).into(), size.to_string(), output::age(image.pulled_at)]);
+        }
+    }
+
     output::print(&output::table(["NAME", "ID", "SIZE", "PULLED"], rows))
 }
 
@@ -119,16 +130,13 @@ pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
     let workloads = Workload::with_storage(home)?;
     let user = |id: &ImageDigest| workloads.iter().find(|it| it.guest.image.as_deref() == Some(id.as_str()));
 
-    let delete = |id: &ImageDigest| {
-        let removed = store.remove(id, |dir| crate::node::remove_tree(dir).map_err(io::Error::other));
-        removed.with_context(|| format!("failed to remove image {}", short_id(id)))?;
-        output::print(&format!("Deleted {}\n", short_id(id)))
-    };
-
     for reference in &args.images {
-        let name = LocalImage::parse(reference, &SharedPaths::default())?;
-        let name = name.map_or_else(|| normalize(reference), |local| local.name());
+        let name = match LocalImage::parse(reference, &SharedPaths::default())? {
+            Some(local) => local.name(),
+            None => normalize(reference),
+        };
         let mut names = store.names()?;
+
         let id = match names.remove(&name) {
             Some(removed) if names.values().any(|other| other.id == removed.id) => {
                 store.edit_names(|names| _ = names.remove(&name))?;
@@ -137,7 +145,8 @@ pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
             }
             Some(removed) => removed.id,
             None => {
-                find_by_id(&store, reference)?.with_context(|| format!("no image {reference}: see `nova images`"))?.id
+                let image = find_by_id(&store, reference)?;
+                image.with_context(|| format!("no image {reference}: see `nova images`"))?.id
             }
         };
 
@@ -145,18 +154,33 @@ pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
             bail!("cannot remove {reference}: workload {name} uses it; run `nova rm {name}` first");
         }
 
-        delete(&id)?;
+        delete(&store, &id)?;
     }
 
-    let is_dangling = |image: &&Listing| args.dangling && image.names.is_empty() && user(&image.id).is_none();
-    listings(&store)?.iter().filter(is_dangling).try_for_each(|image| delete(&image.id))
+    for image in listings(&store)? {
+        if args.dangling && image.names.is_empty() && user(&image.id).is_none() {
+            delete(&store, &image.id)?;
+        }
+    }
+
+    Ok(())
+}
+
+fn delete(store: &ImageStore, id: &ImageDigest) -> anyhow::Result<()> {
+    let removed = store.remove(id, |dir| crate::node::remove_tree(dir).map_err(io::Error::other));
+    removed.with_context(|| format!("failed to remove image {}", short_id(id)))?;
+
+    output::print(&format!("Deleted {}\n", short_id(id)))
 }
 
 /// Returns the image from the store, pulling or importing it if necessary. Local sources are always checked for
 /// changes.
 pub(crate) fn ensure(home: &Home, reference: &str, policy: PullPolicy) -> anyhow::Result<Image> {
-    let fetched = fetch(&home.images(), &SharedPaths::load(home)?, reference, policy);
-    fetched.map(|(image, _)| image).map_err(|error| explain(home, reference, &error))
+    let shared = SharedPaths::load(home)?;
+    match fetch(&home.images(), &shared, reference, policy) {
+        Ok((image, _)) => Ok(image),
+        Err(error) => Err(explain(home, reference, &error)),
+    }
 }
 
 /// Describes a failed pull. All of the cause is escaped, because any part may quote the image or the registry.
@@ -185,8 +209,9 @@ fn fetch(
     let stamp = local.as_ref().and_then(LocalImage::stamp);
 
     let known = store.names()?.remove(&name);
-    let is_current = |known: &&NamedImage| local.is_none() || (stamp.is_some() && known.stamp == stamp);
-    if let Some(known) = known.as_ref().filter(is_current).filter(|_| policy != PullPolicy::Always)
+    if policy != PullPolicy::Always
+        && let Some(known) = &known
+        && (local.is_none() || (stamp.is_some() && known.stamp == stamp))
         && let Some(image) = store.find(known.id.as_str())?
     {
         return Ok((image, Vec::new()));
@@ -204,7 +229,8 @@ fn fetch(
         store.edit_names(|names| _ = names.insert(name, named.clone()))?;
     }
 
-    Ok((store.find(named.id.as_str())?.context("it was removed meanwhile; try again")?, tags))
+    let image = store.find(named.id.as_str())?.context("it was removed meanwhile; try again")?;
+    Ok((image, tags))
 }
 
 /// Returns the image whose ID starts with `reference`.
@@ -217,7 +243,9 @@ fn find_by_id(store: &ImageStore, reference: &str) -> anyhow::Result<Option<Imag
     let mut ids = store.ids()?;
     ids.retain(|id| id.as_str().starts_with(&format!("sha256:{hex}")));
     ensure!(ids.len() <= 1, "several IDs start with {hex}: see `nova images --json`");
-    Ok(ids.first().map(|id| store.find(id.as_str())).transpose()?.flatten())
+
+    let Some(id) = ids.first() else { return Ok(None) };
+    Ok(store.find(id.as_str())?)
 }
 
 /// Returns all images, most recently pulled first.
@@ -226,7 +254,9 @@ fn listings(store: &ImageStore) -> anyhow::Result<Vec<Listing>> {
     let mut images = Vec::new();
     for id in store.ids()? {
         // Another command may be removing it.
-        let Some(root) = store.find(id.as_str())?.and_then(|image| image.root.metadata().ok()) else { continue };
+        let Some(image) = store.find(id.as_str())? else { continue };
+        let Ok(root) = image.root.metadata() else { continue };
+
         let names = all_names.iter().filter(|(_, named)| named.id == id).map(|(name, _)| name.clone()).collect();
         images.push(Listing { id, names, size_bytes: root.len(), pulled_at: root.mtime().unsigned_abs() * 1000 });
     }

@@ -22,6 +22,7 @@ impl Progress {
     pub(super) fn start(name: &str, sizes: Vec<u64>) -> Self {
         let total = sizes.iter().copied().fold(0, u64::saturating_add);
         output::note(&format!("Pulling {name} ({})", DecimalBytes(total)));
+
         let bar = ProgressBar::new(total).with_finish(ProgressFinish::AndClear);
         let bar = bar.with_style(style(BAR)).with_message("Layers");
         Self { bar, sizes }
@@ -43,6 +44,7 @@ impl Progress {
         if self.bar.is_hidden() {
             return output::note("  converting");
         }
+
         self.bar.set_style(style(SPINNER));
         self.bar.set_message("Converting");
         self.bar.enable_steady_tick(TICK_INTERVAL);

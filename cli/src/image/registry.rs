@@ -43,12 +43,15 @@ pub(super) fn pull(store: &ImageStore, name: &str) -> anyhow::Result<ImageDigest
     let reference: Reference =
         name.parse().context("expected [REGISTRY/]NAME[:TAG][@DIGEST] in lower case, oci:DIR or ./ARCHIVE")?;
     let registry = Registry::connect(reference)?;
+
     let document = registry.manifest(&registry.reference)?;
-    let pinned = registry.reference.digest();
-    ensure!(pinned.is_none_or(|digest| digest == sha256(&document).as_str()), "the manifest does not match the digest");
+    if let Some(digest) = registry.reference.digest() {
+        ensure!(digest == sha256(&document).as_str(), "the manifest does not match the digest");
+    }
 
     let manifest = Document::parse(&document)?.resolve(&registry)?;
-    import(store, &registry, &manifest, name).map(|()| manifest.id)
+    import(store, &registry, &manifest, name)?;
+    Ok(manifest.id)
 }
 
 /// A blocking client for one repository.
@@ -87,7 +90,8 @@ impl Registry {
 
     fn manifest(&self, reference: &Reference) -> anyhow::Result<Vec<u8>> {
         let pulled = self.request(self.client.pull_manifest_raw(reference, &self.auth, &MANIFEST_TYPES));
-        read_document(&*pulled.map_err(|error| self.explain(error))?.0)
+        let (body, _digest) = pulled.map_err(|error| self.explain(error))?;
+        read_document(&*body)
     }
 
     /// Waits for a response, unless it takes too much memory.
@@ -96,10 +100,14 @@ impl Registry {
         request: impl Future<Output = oci_client::errors::Result<T>>,
     ) -> oci_client::errors::Result<T> {
         let mut request = pin!(request);
-        let too_large = || OciDistributionError::GenericError(Some("the registry's response is too large".to_owned()));
-        self.runtime.block_on(poll_fn(|cx| match peak_memory_mib() > self.max_memory_mib {
-            true => Poll::Ready(Err(too_large())),
-            false => request.as_mut().poll(cx),
+
+        self.runtime.block_on(poll_fn(|cx| {
+            if peak_memory_mib() > self.max_memory_mib {
+                let message = "the registry's response is too large".to_owned();
+                return Poll::Ready(Err(OciDistributionError::GenericError(Some(message))));
+            }
+
+            request.as_mut().poll(cx)
         }))
     }
 
@@ -139,7 +147,8 @@ impl Source for Registry {
 
     fn open_manifest(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
         let digest = blob.digest.as_ref().context("manifest without a digest")?.to_string();
-        Ok(Box::new(Cursor::new(self.manifest(&self.reference.clone_with_digest(digest))?)))
+        let manifest = self.manifest(&self.reference.clone_with_digest(digest))?;
+        Ok(Box::new(Cursor::new(manifest)))
     }
 }
 
@@ -154,12 +163,13 @@ impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.chunk.position() == self.chunk.get_ref().len() as u64 {
             let Some(chunk) = self.runtime.block_on(self.body.stream.next()) else { break };
-            let failed = |error| {
+            let chunk = chunk.map_err(|error| {
                 let cause = anyhow::Error::new(error).root_cause().to_string();
                 io::Error::new(io::ErrorKind::ConnectionAborted, format!("download failed: {cause}; try again"))
-            };
-            self.chunk = Cursor::new(chunk.map_err(failed)?.into());
+            })?;
+            self.chunk = Cursor::new(chunk.into());
         }
+
         self.chunk.read(buffer)
     }
 }
@@ -193,6 +203,7 @@ fn is_loopback(registry: &str) -> bool {
 /// Reads Docker's `config.json`, or asks the credential helper that it names.
 fn credentials(registry: &str) -> RegistryAuth {
     use CredentialRetrievalError::{ConfigNotFound, ConfigReadError, HelperFailure, NoCredentialConfigured};
+
     let key = if registry == "docker.io" { DOCKER_HUB_KEY } else { registry };
     let problem = match docker_credential::get_credential(key) {
         Ok(DockerCredential::UsernamePassword(user, password)) => return RegistryAuth::Basic(user, password),

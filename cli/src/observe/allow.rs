@@ -43,17 +43,24 @@ impl AllowArgs {
 /// Prints the Policy that allows a call in a cluster. It changes nothing.
 pub(crate) fn allow_in_cluster(args: &AllowArgs) -> anyhow::Result<()> {
     ensure!(!args.yes, "in a cluster, nova only prints the Policy: omit --yes, and pipe it to `kubectl apply -f -`");
+
     let (_copy, logs, event) = args.cluster.find(&args.id)?;
     ensure!(event.is_failure() || event.text("verdict") == "would_deny", "{} was not denied", event.id());
+
     let manifest = manifest::propose(&event, &logs, args.restriction().as_ref());
     let Manifest { yaml, warnings } = manifest.with_context(|| format!("cannot allow {}", event.call()))?;
-    warnings.iter().for_each(|warning| output::note(&format!("Warning: {}.", escape(warning))));
+    for warning in &warnings {
+        output::note(&format!("Warning: {}.", escape(warning)));
+    }
+
     output::print(&yaml)
 }
 
 pub(crate) fn allow(home: &Home, args: &AllowArgs) -> anyhow::Result<()> {
     let logs = log::open_all(home)?;
-    let (text, pending) = plan(home, &logs, &Event::find(&logs, &args.id)?, args.restriction().as_ref())?;
+    let event = Event::find(&logs, &args.id)?;
+
+    let (text, pending) = plan(home, &logs, &event, args.restriction().as_ref())?;
     output::print(&text)?;
     let Some(pending) = pending else { return Ok(()) };
 
@@ -61,7 +68,8 @@ pub(crate) fn allow(home: &Home, args: &AllowArgs) -> anyhow::Result<()> {
         output::confirm("Allow?")?;
     }
 
-    output::print(&pending.apply(home)?)
+    let message = pending.apply(home)?;
+    output::print(&message)
 }
 
 /// A grant for one denial that awaits the user's confirmation.
@@ -85,8 +93,8 @@ pub(super) fn plan(
     ensure!(!event.is_syscall(), "{id} is a system call, which no network rule allows. {}", why::profile_advice(event));
 
     let refusal = || format!("cannot allow {} (see `nova why {id}`)", event.call());
-    let input =
-        Input::from_audit_record(&event.0)?.context("it was rejected before any rule applied").with_context(refusal)?;
+    let input = Input::from_audit_record(&event.0)?;
+    let input = input.context("it was rejected before any rule applied").with_context(refusal)?;
     let proposal = propose(event, &input, logs, only).with_context(refusal)?;
     let Some(workload) = owner(home, event)? else {
         let heading = paragraph(&format!("{name} no longer exists. Add this flag to its next `nova run`:"));
@@ -98,8 +106,9 @@ pub(super) fn plan(
         return Ok((paragraph(&text), None));
     }
 
-    let (changed, yaml) =
-        rules::with_grant(&workload, &proposal.grant, &Workload::list(home)?).with_context(refusal)?;
+    let workloads = Workload::list(home)?;
+    let (changed, yaml) = rules::with_grant(&workload, &proposal.grant, &workloads).with_context(refusal)?;
+
     let text = format!("Grant for {name}:\n{}It becomes:\n{yaml}", describe(&proposal, &id));
     let adds_interception = !rules::intercepted_hosts(&changed).is_subset(&rules::intercepted_hosts(&workload));
     Ok((text, Some(PendingGrant { event: event.clone(), input, grant: proposal.grant, adds_interception })))
@@ -158,6 +167,9 @@ fn paragraph(text: &str) -> String {
 fn save(home: &Home, event: &Event, grant: &Grant) -> anyhow::Result<()> {
     let lock = home.lock()?;
     let workload = owner(home, event)?.context("the workload has just been removed")?;
-    rules::with_grant(&workload, grant, &Workload::list(home)?)?.0.save(home, &lock)?;
+    let workloads = Workload::list(home)?;
+
+    let (changed, _) = rules::with_grant(&workload, grant, &workloads)?;
+    changed.save(home, &lock)?;
     node::apply(home, &lock)
 }

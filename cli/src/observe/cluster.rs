@@ -66,9 +66,15 @@ impl ClusterArgs {
 
     /// Returns the options that repeat this selection, for suggested commands.
     pub(super) fn options(&self, namespace: &str) -> String {
-        let optional = [("context", &self.context), ("audit-logs", &self.audit_logs)].into_iter();
-        let optional = optional.filter_map(|(name, value)| Some(format!(" --{name}={}", value.as_ref()?)));
-        escape(&format!("--namespace={namespace}{}", optional.collect::<String>()))
+        let mut options = format!("--namespace={namespace}");
+        if let Some(context) = &self.context {
+            options += &format!(" --context={context}");
+        }
+        if let Some(nova_namespace) = &self.audit_logs {
+            options += &format!(" --audit-logs={nova_namespace}");
+        }
+
+        escape(&options)
     }
 
     /// Fetches the records and finds a decision. The logs are readable as long as the first value lives.
@@ -94,10 +100,15 @@ impl ClusterArgs {
     }
 
     fn fetch_events(&self) -> anyhow::Result<Vec<String>> {
-        let scope = self.namespace.as_ref().map(|namespace| format!("--namespace={namespace}"));
-        let scope = scope.or(self.all_namespaces.then(|| "--all-namespaces".to_owned()));
+        let scope = match &self.namespace {
+            Some(namespace) => Some(format!("--namespace={namespace}")),
+            None if self.all_namespaces => Some("--all-namespaces".to_owned()),
+            None => None,
+        };
         let arguments = ["get", "events", "--output=json", "--field-selector=involvedObject.kind=Pod"];
-        let list: Value = serde_json::from_slice(&self.kubectl(arguments.into_iter().chain(scope.as_deref()))?)?;
+        let output = self.kubectl(arguments.into_iter().chain(scope.as_deref()))?;
+
+        let list: Value = serde_json::from_slice(&output)?;
         Ok(list["items"].as_array().into_iter().flatten().filter_map(record_of).collect())
     }
 
@@ -116,8 +127,12 @@ impl ClusterArgs {
 
         let mut records = Vec::new();
         for agent in agents.lines() {
-            let command = ["exec", &scope, "--quiet", agent, "--", "nova-kube-agent", "audit"].into_iter();
-            let log = text(self.kubectl(command.chain((!self.all_namespaces).then_some(&*namespace)))?);
+            let mut command = vec!["exec", &scope, "--quiet", agent, "--", "nova-kube-agent", "audit"];
+            if !self.all_namespaces {
+                command.push(&namespace);
+            }
+
+            let log = text(self.kubectl(command)?);
             records.extend(log.lines().map(str::to_owned));
         }
 
@@ -126,7 +141,10 @@ impl ClusterArgs {
 
     fn kubectl<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Vec<u8>> {
         let mut command = Command::new("kubectl");
-        command.args(self.context.iter().map(|context| format!("--context={context}"))).args(arguments);
+        if let Some(context) = &self.context {
+            command.arg(format!("--context={context}"));
+        }
+        command.args(arguments);
 
         // An authentication plugin may prompt.
         match command.stdin(Stdio::inherit()).stderr(Stdio::inherit()).output() {
@@ -151,7 +169,9 @@ impl<'a> ClusterLog<'a> {
     pub(super) fn refresh(&mut self) -> anyhow::Result<()> {
         let records = self.args.fetch()?;
         let added = records.iter().filter(|record| !self.seen.contains(*record));
-        self.file.write_all(added.flat_map(|record| [record, "\n"]).collect::<String>().as_bytes())?;
+        let lines: String = added.flat_map(|record| [record, "\n"]).collect();
+        self.file.write_all(lines.as_bytes())?;
+
         self.seen = records.into_iter().collect();
         Ok(())
     }
@@ -162,5 +182,8 @@ pub(super) fn record_of(event: &Value) -> Option<String> {
     let metadata = &event["metadata"];
     let line = metadata["annotations"][RECORD_ANNOTATION].as_str().filter(|line| !line.contains('\n'))?;
     let record: Value = serde_json::from_str(line).ok()?;
-    (record["tenant"].as_str()? == metadata["namespace"].as_str()?).then(|| line.to_owned())
+
+    let tenant = record["tenant"].as_str()?;
+    let namespace = metadata["namespace"].as_str()?;
+    if tenant == namespace { Some(line.to_owned()) } else { None }
 }

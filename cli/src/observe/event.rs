@@ -56,26 +56,25 @@ impl Event {
             "allow" => matches!(event.text("kind"), "close" | "lost" | "connection") || event.reason() == "connect",
             _ => HANGUP_REASONS.contains(&event.reason()),
         };
-        (!is_redundant).then_some(event)
+        if is_redundant { None } else { Some(event) }
     }
 
     /// Returns the newest record with this decision ID, or with the only short ID that starts with `id`.
     pub(super) fn find(logs: &[Log], id: &str) -> anyhow::Result<Self> {
         ensure!(!id.is_empty(), "the ID is empty: see `nova observe`");
+
         let is_full = id.contains('-');
+        // A second match shows that a prefix is ambiguous.
+        let max_matches = if is_full { 1 } else { 2 };
+
         let mut found = BTreeMap::new();
         for log in logs {
             log.history(|line| {
-                let full = raw_field(line, "decision_id").or_else(|| raw_field(line, "id"));
-                let full = full.filter(|full| if is_full { *full == id } else { short_id(full).starts_with(id) });
-
-                // A prefix only has to be unique among the records that `observe` shows.
-                let parse = || if is_full { serde_json::from_str(line).ok().map(Self) } else { Self::parse(line) };
-                if let Some((full, event)) = full.and_then(|full| Some((full, parse()?))) {
+                if let Some((full, event)) = Self::parse_matching(line, id, is_full) {
                     found.entry(full.to_owned()).or_insert(event);
                 }
 
-                if found.len() > usize::from(!is_full) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if found.len() >= max_matches { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
         }
 
@@ -89,6 +88,19 @@ impl Event {
         }
     }
 
+    /// Returns the decision ID and the record of `line` if it matches `id`, a full ID or the prefix of a short one.
+    fn parse_matching<'a>(line: &'a str, id: &str, is_full: bool) -> Option<(&'a str, Self)> {
+        let full = raw_field(line, "decision_id").or_else(|| raw_field(line, "id"))?;
+        let is_match = if is_full { full == id } else { short_id(full).starts_with(id) };
+        if !is_match {
+            return None;
+        }
+
+        // A prefix only has to be unique among the records that `observe` shows.
+        let event = if is_full { Self(serde_json::from_str(line).ok()?) } else { Self::parse(line)? };
+        Some((full, event))
+    }
+
     /// Returns the callee's record of the call that has the decision ID `id` on the caller's side.
     pub(super) fn by_call_id(logs: &[Log], id: &str) -> anyhow::Result<Option<Self>> {
         Self::newest(logs, ("call_id", id), |_| true)
@@ -96,12 +108,10 @@ impl Event {
 
     /// Returns the newest event that shows whether this pod can reach the same destination.
     pub(super) fn last_contact(&self, logs: &[Log]) -> anyhow::Result<Option<Self>> {
-        let is_same = |other: &Self| {
-            ["pod_uid", "direction", "dest_port"].iter().all(|field| other.0[field] == self.0[field])
-                && other.0["input"]["protocol"] == self.0["input"]["protocol"]
-        };
         self.newest_for_host(logs, |other| {
-            is_same(other) && (other.text("verdict") == "allow" || other.is_destination_failure())
+            let is_same = ["pod_uid", "direction", "dest_port"].iter().all(|field| other.0[field] == self.0[field])
+                && other.0["input"]["protocol"] == self.0["input"]["protocol"];
+            is_same && (other.text("verdict") == "allow" || other.is_destination_failure())
         })
     }
 
@@ -123,12 +133,15 @@ impl Event {
         let mut found = Vec::new();
         for log in logs {
             log.history(|line| {
-                let line = Some(line).filter(|line| raw_field(line, field) == Some(value));
-                let Some(event) = line.and_then(Self::parse).filter(&predicate) else {
-                    return ControlFlow::Continue(());
-                };
-                found.push(event);
-                ControlFlow::Break(())
+                if raw_field(line, field) == Some(value)
+                    && let Some(event) = Self::parse(line)
+                    && predicate(&event)
+                {
+                    found.push(event);
+                    return ControlFlow::Break(());
+                }
+
+                ControlFlow::Continue(())
             })?;
         }
 
@@ -218,12 +231,16 @@ impl Event {
 
     /// Describes the call, its count and any unusual reason in `width` columns.
     pub(super) fn brief(&self, width: usize) -> String {
-        let count = (self.count() > 1).then(|| format!(" x{}", self.count()));
-        let reason = (!PLAIN_REASONS.contains(&self.reason())).then(|| format!(" ({})", escape(self.reason())));
+        let mut suffix = String::new();
+        if self.count() > 1 {
+            suffix += &format!(" x{}", self.count());
+        }
+        if !PLAIN_REASONS.contains(&self.reason()) {
+            suffix += &format!(" ({})", escape(self.reason()));
+        }
+
         let [before, name, after] = self.call_parts();
         let before = output::truncate(&before, "OPTIONS as DELETE ".len());
-        let mut suffix = count.into_iter().chain(reason).collect::<String>();
-
         let after_len = after.len().min(":65535/...".len());
         let spare = width.saturating_sub(before.len() + name.len() + after_len);
         suffix = if suffix.len() > spare && spare < " (abc...".len() {

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use nova_daemon::audit::{decompress, rotations};
@@ -29,6 +29,12 @@ struct Cursor {
     offset: u64,
 }
 
+/// The rotated files on either side of the open file, each newest first.
+struct Rotations {
+    newer: Vec<PathBuf>,
+    older: Vec<PathBuf>,
+}
+
 pub(super) fn open_all(home: &Home) -> anyhow::Result<Vec<Log>> {
     node::audit_logs(home).into_iter().map(Log::open).collect()
 }
@@ -44,8 +50,7 @@ pub(super) fn open_added(home: &Home, logs: &mut Vec<Log>) {
 
 impl Log {
     pub(super) fn open(path: PathBuf) -> anyhow::Result<Self> {
-        let at_end = |file: File| Ok(Cursor { offset: file.metadata()?.len(), file });
-        let current = unless_missing(File::open(&path).and_then(at_end));
+        let current = unless_missing(Cursor::open_at_end(&path));
         let current = current.with_context(|| format!("failed to open {}", path.display()))?;
         Ok(Self { path, current, previous: None })
     }
@@ -60,80 +65,104 @@ impl Log {
     }
 
     /// Visits the lines of the history, newest first, including those of rotated files.
-    pub(super) fn history(&self, mut visit: impl FnMut(&str) -> ControlFlow<()>) -> anyhow::Result<()> {
-        let mut scan = || -> io::Result<()> {
-            if let Some(Cursor { file, offset }) = &self.current
-                && scan_backwards(file, *offset, &mut visit)?.is_break()
-            {
-                return Ok(());
-            }
+    pub(super) fn history(&self, visit: impl FnMut(&str) -> ControlFlow<()>) -> anyhow::Result<()> {
+        self.scan_history(visit)
+            .with_context(|| format!("failed to read {} or one of its rotated files", self.path.display()))
+    }
 
-            for path in self.split_rotations()?.1 {
-                let Some(file) = unless_missing(File::open(path))? else { continue };
-                let flow = match decompress(&file)? {
-                    Some(mut reader) => {
-                        let mut contents = Vec::new();
-                        reader.read_to_end(&mut contents)?;
-                        String::from_utf8_lossy(&contents).rsplit('\n').try_for_each(&mut visit)
-                    }
-                    None => scan_backwards(&file, file.metadata()?.len(), &mut visit)?,
-                };
+    fn scan_history(&self, mut visit: impl FnMut(&str) -> ControlFlow<()>) -> io::Result<()> {
+        if let Some(Cursor { file, offset }) = &self.current
+            && scan_backwards(file, *offset, &mut visit)?.is_break()
+        {
+            return Ok(());
+        }
 
-                if flow.is_break() {
-                    break;
+        for path in self.split_rotations()?.older {
+            let Some(file) = unless_missing(File::open(path))? else { continue };
+            let flow = match decompress(&file)? {
+                Some(mut reader) => {
+                    let mut contents = Vec::new();
+                    reader.read_to_end(&mut contents)?;
+                    String::from_utf8_lossy(&contents).rsplit('\n').try_for_each(&mut visit)
                 }
-            }
+                None => scan_backwards(&file, file.metadata()?.len(), &mut visit)?,
+            };
 
-            Ok(())
-        };
-        scan().with_context(|| format!("failed to read {} or one of its rotated files", self.path.display()))
+            if flow.is_break() {
+                break;
+            }
+        }
+
+        Ok(())
     }
 
     /// Visits the complete lines that were written since the last call, oldest first.
     pub(super) fn poll(&mut self, mut visit: impl FnMut(&str)) -> io::Result<()> {
         let inode = unless_missing(fs::metadata(&self.path))?.map(|metadata| metadata.ino());
-        let open_inode = self.current.as_ref().map(|cursor| cursor.file.metadata()).transpose()?.map(|open| open.ino());
-        if inode != open_inode
+        if inode != self.open_inode()?
             && let Some(file) = unless_missing(File::open(&self.path))?
         {
-            self.previous.iter_mut().try_for_each(|cursor| cursor.drain(&mut visit))?;
+            if let Some(previous) = &mut self.previous {
+                previous.drain(&mut visit)?;
+            }
 
             // A slow reader can miss whole files. The one just opened may have been rotated too.
             let opened = file.metadata()?.ino();
-            for path in self.split_rotations()?.0.into_iter().rev() {
+            for path in self.split_rotations()?.newer.into_iter().rev() {
                 let Some(missed) = unless_missing(File::open(path))? else { continue };
                 if missed.metadata()?.ino() == opened {
                     break;
                 }
-                self.current.iter_mut().try_for_each(|cursor| cursor.drain(&mut visit))?;
+
+                if let Some(current) = &mut self.current {
+                    current.drain(&mut visit)?;
+                }
                 self.current = Some(Cursor { file: missed, offset: 0 });
             }
 
             self.previous = self.current.replace(Cursor { file, offset: 0 });
         }
 
-        self.previous.iter_mut().chain(&mut self.current).try_for_each(|cursor| cursor.drain(&mut visit))
+        for cursor in self.previous.iter_mut().chain(&mut self.current) {
+            cursor.drain(&mut visit)?;
+        }
+
+        Ok(())
     }
 
-    /// Returns the rotated files that are newer and older than the open file, each newest first.
-    fn split_rotations(&self) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
+    fn split_rotations(&self) -> io::Result<Rotations> {
         let paths = rotations(&self.path);
-        let open = self.current.as_ref().map(|cursor| cursor.file.metadata()).transpose()?.map(|open| open.ino());
+        let open = self.open_inode()?;
+
         let index = paths.iter().position(|path| fs::metadata(path).is_ok_and(|other| Some(other.ino()) == open));
         Ok(match index {
-            Some(index) => (paths[..index].to_vec(), paths[index + 1..].to_vec()),
-            None => (Vec::new(), paths),
+            Some(index) => Rotations { newer: paths[..index].to_vec(), older: paths[index + 1..].to_vec() },
+            None => Rotations { newer: Vec::new(), older: paths },
         })
+    }
+
+    fn open_inode(&self) -> io::Result<Option<u64>> {
+        let Some(current) = &self.current else { return Ok(None) };
+        Ok(Some(current.file.metadata()?.ino()))
     }
 }
 
 impl Cursor {
+    fn open_at_end(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let offset = file.metadata()?.len();
+        Ok(Self { file, offset })
+    }
+
     fn drain(&mut self, visit: &mut impl FnMut(&str)) -> io::Result<()> {
         let end = self.file.metadata()?.len();
         while self.offset < end {
             let block = read_range(&self.file, self.offset, end.min(self.offset + BLOCK_SIZE))?;
             let Some(last) = block.iter().rposition(|byte| *byte == b'\n') else { break };
-            String::from_utf8_lossy(&block[..last]).split('\n').for_each(&mut *visit);
+
+            for line in String::from_utf8_lossy(&block[..last]).split('\n') {
+                visit(line);
+            }
             self.offset += last as u64 + 1;
         }
 
@@ -151,19 +180,24 @@ fn scan_backwards(
         let block = read_range(file, start, end)?;
 
         // The first line may begin in the next block to be read.
-        let skipped = block.iter().position(|byte| *byte == b'\n').filter(|_| start > 0).unwrap_or(0);
-        if String::from_utf8_lossy(&block[skipped..]).rsplit('\n').try_for_each(&mut *visit).is_break() {
-            return Ok(ControlFlow::Break(()));
+        let skipped = if start == 0 { 0 } else { block.iter().position(|byte| *byte == b'\n').unwrap_or(0) };
+        for line in String::from_utf8_lossy(&block[skipped..]).rsplit('\n') {
+            if visit(line).is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
         }
 
         end = start + skipped as u64;
     }
+
     Ok(ControlFlow::Continue(()))
 }
 
 fn read_range(file: &File, start: u64, end: u64) -> io::Result<Vec<u8>> {
-    let mut block = vec![0; usize::try_from(end - start).map_err(io::Error::other)?];
-    file.read_exact_at(&mut block, start).map(|()| block)
+    let length = usize::try_from(end - start).map_err(io::Error::other)?;
+    let mut block = vec![0; length];
+    file.read_exact_at(&mut block, start)?;
+    Ok(block)
 }
 
 /// Returns the value of a string field without parsing the line. Only for fields whose values have no escapes.

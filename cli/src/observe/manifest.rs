@@ -31,12 +31,15 @@ pub(super) struct Manifest {
 pub(super) fn propose(event: &Event, logs: &[Log], only: Option<&Restriction<'_>>) -> anyhow::Result<Manifest> {
     ensure!(!event.is_syscall(), "it is a system call; add it to the container's SyscallProfile");
     let input = Input::from_audit_record(&event.0)?.context("it was rejected before any rule applied")?;
+
     let local = Peer::workload(event.text("tenant"), event.text("workload"), None);
     let (caller, callee, service) = match input.direction() {
         Direction::Ingress => {
-            let caller = Peer::from_spiffe_id(event.text("peer")).filter(|_| event.0["peer_ca"].is_null());
-            let remedy = "the client is not a nova pod; write a rule with `from: {cidr}`, `jwt` or `external_ca`";
-            (caller.context(remedy)?, Some(Peer { port: input.dest_port(), ..local }), None)
+            let caller = match Peer::from_spiffe_id(event.text("peer")) {
+                Some(caller) if event.0["peer_ca"].is_null() => caller,
+                _ => bail!("the client is not a nova pod; write a rule with `from: {{cidr}}`, `jwt` or `external_ca`"),
+            };
+            (caller, Some(Peer { port: input.dest_port(), ..local }), None)
         }
         Direction::Egress => {
             let host = event.text("dest_host").strip_suffix(".nova").and_then(|host| host.split_once('.'));
@@ -54,15 +57,18 @@ pub(super) fn propose(event: &Event, logs: &[Log], only: Option<&Restriction<'_>
         return Ok(Manifest { yaml, warnings });
     };
 
-    let conditions = conditions(&requests(event, &input, only)?);
+    let grant = requests(event, &input, only)?;
+    let conditions = conditions(&grant);
     let name = format!("{} to {}", caller.name, target.name);
     let side = |namespace, to: &Peer<'_>| {
         policy(event, namespace, &name, [caller.format(namespace), to.format(namespace)], conditions.clone())
     };
+
     let mut yaml = side(caller.namespace, target);
     let mut warnings = Vec::new();
-
-    if let Some(callee) = callee.as_ref().filter(|callee| callee.namespace != caller.namespace) {
+    if let Some(callee) = &callee
+        && callee.namespace != caller.namespace
+    {
         yaml += &format!("---\n{}", side(callee.namespace, callee));
         warnings.push(format!("the owners of {} must apply the second Policy", callee.namespace));
     }
@@ -81,6 +87,7 @@ fn requests(event: &Event, input: &Input, only: Option<&Restriction<'_>>) -> any
     }
 
     ensure!(!input.is_udp() && !input.is_lookup(), "only TCP to a Service or workload can be proposed");
+
     let scheme = if input.method().is_some() { Scheme::Http } else { Scheme::Tcp };
     let mut grant = Grant::new(scheme, Destination::Workload(String::new()), None);
     proposal::select_requests(&mut grant, input, only)?;
@@ -117,8 +124,14 @@ impl<'a> Peer<'a> {
 
     /// Formats the keys of `from` or `to` for a Policy in `namespace`.
     fn format(&self, namespace: &str) -> String {
-        let other = (self.namespace != namespace).then(|| format!(", namespace: {}", scalar(self.namespace)));
-        let port = self.port.map(|port| format!(", port: {port}"));
-        format!("{}: {}{}{}", self.key, scalar(self.name), other.unwrap_or_default(), port.unwrap_or_default())
+        let mut keys = format!("{}: {}", self.key, scalar(self.name));
+        if self.namespace != namespace {
+            keys += &format!(", namespace: {}", scalar(self.namespace));
+        }
+        if let Some(port) = self.port {
+            keys += &format!(", port: {port}");
+        }
+
+        keys
     }
 }

@@ -54,7 +54,8 @@ pub(crate) struct ObserveArgs {
 
 /// `nova observe`.
 pub(crate) fn observe(home: &Home, args: &ObserveArgs) -> anyhow::Result<()> {
-    print_logs(log::open_all(home)?, args, |logs| {
+    let logs = log::open_all(home)?;
+    print_logs(logs, args, |logs| {
         thread::sleep(FOLLOW_INTERVAL);
         log::open_added(home, logs);
         Ok(())
@@ -88,13 +89,17 @@ fn print_logs(
 
         match io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-            result if !args.follow => return Ok(result?),
             result => result?,
+        }
+        if !args.follow {
+            return Ok(());
         }
 
         text.clear();
         wait(&mut logs)?;
-        logs.iter_mut().try_for_each(|log| log.poll(|line| events.extend(args.select(line))))?;
+        for log in &mut logs {
+            log.poll(|line| events.extend(args.select(line)))?;
+        }
         drop_repeated_failures(&mut events);
     }
 }
@@ -127,12 +132,23 @@ impl ObserveArgs {
     }
 
     fn select(&self, line: &str) -> Option<Event> {
-        let is_selected = self.name.as_deref().is_none_or(|name| raw_field(line, "workload") == Some(name))
-            && (!self.denied || matches!(raw_field(line, "verdict"), Some("deny" | "error")));
-        let event = is_selected.then(|| Event::parse(line))??;
+        if let Some(name) = self.name.as_deref()
+            && raw_field(line, "workload") != Some(name)
+        {
+            return None;
+        }
+        if self.denied && !matches!(raw_field(line, "verdict"), Some("deny" | "error")) {
+            return None;
+        }
+
+        let event = Event::parse(line)?;
+        if self.denied && !event.is_failure() {
+            return None;
+        }
+
         // Among all workloads, a successful call between two of them is listed as the caller's.
         let is_repeated = self.name.is_none() && event.0["call_id"].is_string() && event.outcome() == Outcome::Allowed;
-        (!is_repeated && (!self.denied || event.is_failure())).then_some(event)
+        if is_repeated { None } else { Some(event) }
     }
 }
 

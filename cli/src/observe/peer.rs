@@ -24,8 +24,10 @@ impl PeerFailures {
         let mut causes = BTreeMap::new();
         for log in &mut self.logs {
             log.poll(|line| {
-                let line = Some(line).filter(|line| raw_field(line, "peer") == Some(&self.peer));
-                if let Some(event) = line.and_then(Event::parse).filter(Event::is_failure) {
+                if raw_field(line, "peer") == Some(&self.peer)
+                    && let Some(event) = Event::parse(line)
+                    && event.is_failure()
+                {
                     causes.insert(why::explanation(&event, Some(callee)), event.id());
                 }
             })?;

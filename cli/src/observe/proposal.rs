@@ -42,17 +42,14 @@ pub(super) fn propose(
         "a lookup needs no grant of its own; it works once a connection to the host is granted"
     );
 
-    let to = Destination::from_host(input.host().context("the call has no destination")?)?;
+    let host = input.host().context("the call has no destination")?;
+    let to = Destination::from_host(host)?;
     let mut grant = Grant::new(scheme(event, input, &to), to, input.dest_port());
+
     let mut warnings = Vec::new();
     if let Destination::Range(range) = &grant.to {
         warnings.extend(check_address(range.addr())?);
     }
-
-    let is_off_limits = |other: &Event| {
-        let is_grantable = recorded_address(&other.0).is_some_and(|address| check_address(address).is_ok());
-        other.reason() == "address_forbidden" && !(other.text("detail") == "private" && is_grantable)
-    };
 
     if let Some(other) = event.newest_for_host(logs, is_off_limits)? {
         let address = escape(other.text("dest_addr"));
@@ -62,7 +59,9 @@ pub(super) fn propose(
     match (event.reason(), event.text("detail"), recorded_address(&event.0)) {
         _ if lacks_grant(event) => {}
         ("name_forbidden", "name_labels" | "name_length", _) => {}
-        ("sni_mismatch", "no_name", _) => grant.options.extend([SNI_OPTIONAL]),
+        ("sni_mismatch", "no_name", _) => {
+            grant.options.insert(SNI_OPTIONAL);
+        }
         ("address_forbidden", "private", Some(address)) => {
             warnings.extend(check_address(address)?);
             grant.addresses.insert(address.into());
@@ -82,6 +81,12 @@ pub(super) fn propose(
     }
 
     Ok(Proposal { grant, warnings })
+}
+
+/// Returns whether the call led to an address that is never granted.
+fn is_off_limits(event: &Event) -> bool {
+    let is_grantable = recorded_address(&event.0).is_some_and(|address| check_address(address).is_ok());
+    event.reason() == "address_forbidden" && !(event.text("detail") == "private" && is_grantable)
 }
 
 /// Returns whether the call failed because no rule matched it.
@@ -113,11 +118,16 @@ fn scheme(event: &Event, input: &Input, to: &Destination) -> Scheme {
 
 /// Limits `grant` to exactly the method and path of a request.
 fn copy_request(grant: &mut Grant, input: &Input) -> anyhow::Result<()> {
-    let Some((method, path)) = input.method().zip(input.path()) else { return Ok(()) };
+    let Some(method) = input.method() else { return Ok(()) };
+    let Some(path) = input.path() else { return Ok(()) };
+
     let is_literal = method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
     ensure!(is_literal, "the method cannot be written as an exact grant");
 
-    if let Some(other) = input.method_override().filter(|other| *other != method).map(escape) {
+    if let Some(other) = input.method_override()
+        && other != method
+    {
+        let other = escape(other);
         bail!("the request overrides its method with {other}; to grant both, use --only '{method},{other} /PATH'");
     }
 
@@ -132,6 +142,7 @@ fn copy_request(grant: &mut Grant, input: &Input) -> anyhow::Result<()> {
 
 fn restrict(grant: &mut Grant, input: &Input, only: &Restriction<'_>) -> anyhow::Result<()> {
     ensure!(!matches!(grant.scheme, Scheme::Udp | Scheme::Icmp), "--only applies only to HTTP");
+
     let words: Vec<&str> = only.requests.split_whitespace().collect();
     let (methods, path) = match words.as_slice() {
         [methods, path] if path.starts_with('/') => (methods, path),
@@ -145,14 +156,19 @@ fn restrict(grant: &mut Grant, input: &Input, only: &Restriction<'_>) -> anyhow:
 
     grant.methods = methods.split(',').map(str::to_ascii_uppercase).collect();
     grant.path = Some((*path).to_owned());
-    grant.options.extend(Ambiguity::EscapedSlash.is_in(path).then(|| Ambiguity::EscapedSlash.option()));
+    if Ambiguity::EscapedSlash.is_in(path) {
+        grant.options.insert(Ambiguity::EscapedSlash.option());
+    }
+
     copy_options(grant, input);
     Ok(())
 }
 
 fn copy_options(grant: &mut Grant, input: &Input) {
     grant.options.extend(Ambiguity::all_in(input.path().unwrap_or_default()).map(Ambiguity::option));
-    grant.options.extend(input.upgrade().map(|_| WEBSOCKET));
+    if input.upgrade().is_some() {
+        grant.options.insert(WEBSOCKET);
+    }
 }
 
 /// Refuses addresses of this machine and its workloads, and special ones. Returns a warning for a private address.
@@ -167,7 +183,11 @@ fn check_address(address: IpAddr) -> anyhow::Result<Option<String>> {
     ensure!(!is_node_address(v4)?, "{v4} belongs to this machine or one of its workloads, and is never granted");
 
     let is_private = v4.is_private() || matches!(v4.octets(), [100, 64..=127, ..]);
-    Ok(is_private.then(|| format!("{v4} is on a private network; grant it only if you know what runs there")))
+    if !is_private {
+        return Ok(None);
+    }
+
+    Ok(Some(format!("{v4} is on a private network; grant it only if you know what runs there")))
 }
 
 fn is_node_address(address: Ipv4Addr) -> anyhow::Result<bool> {

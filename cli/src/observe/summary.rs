@@ -22,7 +22,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Prints a summary of the denials of a workload that has just exited to stderr. Prints nothing if there were none.
 pub(crate) fn print_summary(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     wait_for_records(home, workload)?;
-    let text = summarize(&log::open_all(home)?, workload)?;
+
+    let logs = log::open_all(home)?;
+    let text = summarize(&logs, workload)?;
     if !text.is_empty() {
         output::note(&text);
     }
@@ -33,16 +35,17 @@ pub(crate) fn print_summary(home: &Home, workload: &Workload) -> anyhow::Result<
 fn wait_for_records(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     let dedicated = workload.is_dedicated.then_some(&workload.name);
     let instance = node::instances(home).into_iter().find(|instance| instance.workload.as_ref() == dedicated);
+    let Some(instance) = instance else { return Ok(()) };
 
     // A supervisor that does not respond has exited, and has flushed its log if it could.
-    let query = |op: &str| instance.as_ref()?.query(op);
     node::poll(CLOSE_TIMEOUT, || {
-        let open = query("connections").unwrap_or_default();
+        let open = instance.query("connections").unwrap_or_default();
         let mut open = open.as_array().into_iter().flatten();
-        Ok(open.all(|connection| connection["workload"] != *workload.name).then_some(()))
+        let are_closed = open.all(|connection| connection["workload"] != *workload.name);
+        Ok(are_closed.then_some(()))
     })?;
 
-    query("flush_audit");
+    instance.query("flush_audit");
     Ok(())
 }
 
@@ -56,10 +59,12 @@ pub(super) fn summarize(logs: &[Log], workload: &Workload) -> anyhow::Result<Str
     let mut is_cut = false;
     for event in events {
         let key = format!("{} {}", event.reason(), event.call());
-        match groups.iter().position(|(other, _)| *other == key) {
-            Some(index) => groups[index].1.0["count"] = (groups[index].1.count() + event.count()).into(),
-            None if groups.len() < MAX_GROUPS => groups.push((key, event)),
-            None => is_cut = true,
+        if let Some((_, newest)) = groups.iter_mut().find(|(other, _)| *other == key) {
+            newest.0["count"] = (newest.count() + event.count()).into();
+        } else if groups.len() < MAX_GROUPS {
+            groups.push((key, event));
+        } else {
+            is_cut = true;
         }
     }
 
@@ -85,8 +90,12 @@ pub(super) fn summarize(logs: &[Log], workload: &Workload) -> anyhow::Result<Str
 
 /// Judges by the record alone, since searching the logs would delay the end of the run.
 fn is_grantable(event: &Event) -> bool {
-    let has_proposal = |input: Input| propose(event, &input, &[], None).is_ok();
-    !event.is_syscall() && Input::from_audit_record(&event.0).ok().flatten().is_some_and(has_proposal)
+    if event.is_syscall() {
+        return false;
+    }
+
+    let Ok(Some(input)) = Input::from_audit_record(&event.0) else { return false };
+    propose(event, &input, &[], None).is_ok()
 }
 
 /// Returns the workload's latest failed calls, and whether these are all of them.
@@ -102,16 +111,23 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
         let limit = events.len() + MAX_RECORDS;
         log.history(|line| {
             lines += 1;
-            if line.contains(&workload.pod_uid) && matches!(raw_field(line, "verdict"), Some("deny" | "error")) {
-                let is_own =
-                    |event: &Event| event.text("pod_uid") == workload.pod_uid && event.text("direction") != "ingress";
-                events.extend(Event::parse(line).filter(is_own).filter(Event::is_failure));
+            if line.contains(&workload.pod_uid)
+                && matches!(raw_field(line, "verdict"), Some("deny" | "error"))
+                && let Some(event) = Event::parse(line)
+                && event.text("pod_uid") == workload.pod_uid
+                && event.text("direction") != "ingress"
+                && event.is_failure()
+            {
+                events.push(event);
             }
 
-            let is_over_limit = lines >= MAX_LINES || events.len() >= limit;
-            is_complete &= !is_over_limit;
+            if lines >= MAX_LINES || events.len() >= limit {
+                is_complete = false;
+                return ControlFlow::Break(());
+            }
+
             let is_older = raw_field(line, "time").is_some_and(|time| *time < *start);
-            if is_older || is_over_limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if is_older { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
     }
 

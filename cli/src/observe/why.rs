@@ -11,7 +11,7 @@ use super::event::{Event, Outcome};
 use super::log::{self, Log};
 use super::manifest;
 use super::proposal::propose;
-use crate::grant::Destination;
+use crate::grant::{Destination, Grant};
 use crate::home::Home;
 use crate::lifecycle::State;
 use crate::output::{self, escape};
@@ -44,15 +44,25 @@ struct Outlook {
     flag: Option<String>,
 }
 
+/// Why a workload cannot take a call.
+struct CalleeFailure {
+    /// A reason code of the audit log.
+    reason: String,
+    /// The explanation for the user.
+    cause: String,
+}
+
 pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
     let logs = log::open_all(home)?;
     let event = Event::find(&logs, &args.id)?;
-    output::print(&explain(home, &logs, &event, args.json)?)
+    let text = explain(home, &logs, &event, args.json)?;
+    output::print(&text)
 }
 
 /// Returns the output of `nova why`.
 pub(super) fn explain(home: &Home, logs: &[Log], event: &Event, is_json: bool) -> anyhow::Result<String> {
-    let cause = explanation(event, owner(home, event)?.as_ref());
+    let workload = owner(home, event)?;
+    let cause = explanation(event, workload.as_ref());
     let outlook = outlook(home, logs, event)?;
     report(is_json, logs, event, &cause, outlook)
 }
@@ -74,7 +84,8 @@ pub(crate) fn why_in_cluster(args: &WhyArgs) -> anyhow::Result<()> {
     };
 
     let cause = explain_with(&[CLUSTER_EXPLANATIONS, EXPLANATIONS], &event, None);
-    output::print(&report(args.json, &logs, &event, &cause, outlook)?)
+    let text = report(args.json, &logs, &event, &cause, outlook)?;
+    output::print(&text)
 }
 
 fn report(is_json: bool, logs: &[Log], event: &Event, cause: &str, outlook: Outlook) -> anyhow::Result<String> {
@@ -92,8 +103,10 @@ fn report(is_json: bool, logs: &[Log], event: &Event, cause: &str, outlook: Outl
     let heading = format!("{:?}: {}: {}", event.outcome(), escape(event.text("workload")), event.call());
 
     // A few details are sentences of advice for rule authors.
-    let detail = Some(event.text("detail")).filter(|detail| !detail.contains(' ')).unwrap_or_default();
+    let detail = event.text("detail");
+    let detail = if detail.contains(' ') { "" } else { detail };
     let code = [event.reason(), detail].map(escape).join(" ");
+
     let route = describe_route(event, callee.as_ref());
     let text = format!("{heading}\n  at {time} UTC ({})\n{cause}\n{route}{}", code.trim_end(), outlook.text);
     let flag = outlook.flag.map(|flag| format!("  {}\n", escape(&flag))).unwrap_or_default();
@@ -113,9 +126,13 @@ pub(super) fn describe_route(event: &Event, callee: Option<&Event>) -> String {
     if let Some(id) = callee.unwrap_or(event).0["call_id"].as_str() {
         lines.push(format!("The caller's and the callee's records share the ID {}.", escape(id)));
     }
+    if let Some(id) = event.0["trace_id"].as_str() {
+        lines.push(format!("The trace ID is {}.", escape(id)));
+    }
+    if let Some(callee) = callee {
+        lines.push(format!("The callee's record is {}: {}", callee.id(), explanation(callee, None)));
+    }
 
-    lines.extend(event.0["trace_id"].as_str().map(|id| format!("The trace ID is {}.", escape(id))));
-    lines.extend(callee.map(|callee| format!("The callee's record is {}: {}", callee.id(), explanation(callee, None))));
     lines.iter().flat_map(|line| [line, "\n"]).collect()
 }
 
@@ -128,7 +145,8 @@ pub(super) fn owner(home: &Home, event: &Event) -> anyhow::Result<Option<Workloa
 pub(super) fn current_forecast(home: &Home, attempt: &Event, input: &Input) -> anyhow::Result<Forecast> {
     let path = home.join("node/policy/bundle.tar.gz");
     let bundle = std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
-    let policy = Policy::load(nova_engine::dangerous_unverified(&bundle)?)?;
+    let unverified = nova_engine::dangerous_unverified(&bundle)?;
+    let policy = Policy::load(unverified)?;
     Ok(forecast(&policy, input, &attempt.0))
 }
 
@@ -167,11 +185,10 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
 
     // A later call may have shown that the destination is unreachable, or that it has recovered.
     let contact = event.last_contact(logs)?;
-    let supersedes = |contact: &&Event| contact.is_failure() || event.is_destination_failure();
-
     let mut now = current_forecast(home, event, &input)?;
     let mut attempt = event;
-    if let Some(contact) = contact.as_ref().filter(supersedes)
+    if let Some(contact) = &contact
+        && (contact.is_failure() || event.is_destination_failure())
         && (now.verdict != ForecastVerdict::Deny || event.is_destination_failure())
     {
         now = current_forecast(home, contact, &input)?;
@@ -180,7 +197,7 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
 
     let rule = if now.rule.is_empty() { "A rule".to_owned() } else { format!("Rule {}", now.rule) };
     if (now.verdict == ForecastVerdict::Allow || matches!(now.reason.as_str(), "connect" | "callee_unavailable"))
-        && let Some((reason, cause)) = callee_failure(home, logs, event, &input)?
+        && let Some(CalleeFailure { reason, cause }) = callee_failure(home, logs, event, &input)?
     {
         now.verdict = ForecastVerdict::Unknown;
         now.reason = reason;
@@ -199,24 +216,33 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
             (format!("{rule} matches now, but the latest attempt failed: see `nova why {}`.", attempt.id()), None)
         }
         ForecastVerdict::Unknown => ("No grant is missing, so it fails until this cause is fixed.".to_owned(), None),
-        ForecastVerdict::Deny => {
-            let proposal = propose(event, &input, logs, None).and_then(|proposal| {
-                rules::with_grant(&workload, &proposal.grant, &Workload::list(home)?).map(|_| proposal.grant)
-            });
-            match proposal {
-                Ok(grant) => {
-                    (format!("It would be denied again. `nova allow {}` adds:", event.id()), Some(rules::flag(&grant)))
-                }
-                Err(error) => (format!("It would be denied again. No grant is proposed: {error:#}."), None),
+        ForecastVerdict::Deny => match missing_grant(home, logs, event, &input, &workload) {
+            Ok(grant) => {
+                (format!("It would be denied again. `nova allow {}` adds:", event.id()), Some(rules::flag(&grant)))
             }
-        }
+            Err(error) => (format!("It would be denied again. No grant is proposed: {error:#}."), None),
+        },
     };
     Ok(Outlook { forecast: Some(now), text, flag })
 }
 
+/// Returns the grant that `nova allow` would add to `workload`, or why it would refuse.
+fn missing_grant(
+    home: &Home,
+    logs: &[Log],
+    event: &Event,
+    input: &Input,
+    workload: &Workload,
+) -> anyhow::Result<Grant> {
+    let proposal = propose(event, input, logs, None)?;
+    let workloads = Workload::list(home)?;
+    rules::with_grant(workload, &proposal.grant, &workloads)?;
+    Ok(proposal.grant)
+}
+
 /// Returns the reason and the cause if the call is to a workload that cannot take it. The caller's record does not show
 /// the cause, which the callee's supervisor keeps to itself.
-fn callee_failure(home: &Home, logs: &[Log], event: &Event, input: &Input) -> anyhow::Result<Option<(String, String)>> {
+fn callee_failure(home: &Home, logs: &[Log], event: &Event, input: &Input) -> anyhow::Result<Option<CalleeFailure>> {
     let name = match input.host().map(Destination::from_host) {
         _ if event.text("direction") == "ingress" => event.text("workload").to_owned(),
         Some(Ok(Destination::Workload(name))) => name,
@@ -226,16 +252,18 @@ fn callee_failure(home: &Home, logs: &[Log], event: &Event, input: &Input) -> an
     let callee = Workload::find(home, &name)?;
     let state = node::status(home).ok().map(|status| State::new(home, &status, &callee));
     if !matches!(state, Some(State::Running { .. })) {
-        return Ok(Some(("endpoint_not_ready".to_owned(), format!("{name} is not running"))));
+        let cause = format!("{name} is not running");
+        return Ok(Some(CalleeFailure { reason: "endpoint_not_ready".to_owned(), cause }));
     }
 
     let last = Event::newest(logs, ("pod_uid", &callee.pod_uid), |other| {
         let is_same_port = other.text("direction") == "ingress" && other.0["dest_port"] == event.0["dest_port"];
         is_same_port && (other.text("verdict") == "allow" || other.is_destination_failure())
     })?;
+    let Some(last) = last.filter(Event::is_failure) else { return Ok(None) };
 
-    let cause = |last: &Event| format!("the latest call to {name} failed: see `nova why {}`", last.id());
-    Ok(last.filter(Event::is_failure).map(|last| (last.reason().to_owned(), cause(&last))))
+    let cause = format!("the latest call to {name} failed: see `nova why {}`", last.id());
+    Ok(Some(CalleeFailure { reason: last.reason().to_owned(), cause }))
 }
 
 /// Explains the recorded outcome in sentences.
@@ -251,20 +279,38 @@ fn explain_with(tables: &[&str], event: &Event, owner: Option<&Workload>) -> Str
         (None, None) => "its published port".to_owned(),
     };
 
-    let lookup = |code: &str| {
-        tables.iter().flat_map(|table| table.lines()).find_map(|line| line.strip_prefix(code)?.strip_prefix(' '))
-    };
-    let code = if event.outcome() == Outcome::Closed { "after_response" } else { event.reason() };
-    let refined = |field: &str| lookup(&format!("{code}/{}", event.text(field)));
-    let template = refined("detail").or_else(|| refined("direction")).or_else(|| lookup(code));
-    let template = template.or_else(|| lookup("*")).unwrap_or_default();
-    let field = |name: &str| if name == "port" { port.clone() } else { escape(event.text(name)) };
-
     // Text and field names alternate. Substituted values are never scanned again.
-    let parts = template.split(['{', '}']).enumerate();
-    let parts = parts.map(|(index, part)| if index % 2 == 0 { part.to_owned() } else { field(part) });
-    let overridden = event.method_override().map(|method| {
-        format!(" A header or parameter asks the server to execute it as {}, so it needs both methods.", escape(method))
-    });
-    parts.collect::<String>().trim_end().to_owned() + &overridden.unwrap_or_default()
+    let mut text = String::new();
+    for (index, part) in template(tables, event).split(['{', '}']).enumerate() {
+        if index % 2 == 0 {
+            text += part;
+        } else if part == "port" {
+            text += &port;
+        } else {
+            text += &escape(event.text(part));
+        }
+    }
+    text.truncate(text.trim_end().len());
+
+    if let Some(method) = event.method_override().map(escape) {
+        text += &format!(" A header or parameter asks the server to execute it as {method}, so it needs both methods.");
+    }
+
+    text
+}
+
+/// Returns the most specific explanation of `event` in `tables`.
+fn template<'a>(tables: &[&'a str], event: &Event) -> &'a str {
+    let code = if event.outcome() == Outcome::Closed { "after_response" } else { event.reason() };
+    let with_detail = format!("{code}/{}", event.text("detail"));
+    let with_direction = format!("{code}/{}", event.text("direction"));
+
+    for key in [with_detail.as_str(), with_direction.as_str(), code, "*"] {
+        let mut lines = tables.iter().flat_map(|table| table.lines());
+        if let Some(template) = lines.find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')) {
+            return template;
+        }
+    }
+
+    ""
 }

@@ -101,7 +101,8 @@ pub(crate) fn prepare(home: &Home, lock: &StateLock, workload: &mut Workload) ->
 pub(crate) fn enforce(home: &Home, name: &str) -> anyhow::Result<bool> {
     let lock = home.lock()?;
     let mut workload = Workload::find(home, name)?;
-    if std::mem::take(&mut workload.is_recording_approved) {
+    if workload.is_recording_approved {
+        workload.is_recording_approved = false;
         workload.guest.record_syscalls = false;
         workload.is_supervised = false;
     } else if workload.is_supervised {
@@ -129,6 +130,7 @@ fn approve(home: &Home, target: &str, yes: bool) -> anyhow::Result<()> {
     let (image, selected) = select(home, target, &recordings)?;
     let name = image_name(home, &image);
     ensure!(!selected.is_empty(), "no recording of {target}: make one with `nova run --record {name}`");
+
     let active = store::active(home, &image)?;
     let proposal = store::propose(&image, active.as_ref(), &selected)?;
     let changes = additions(active.as_ref(), &proposal.profile);
@@ -138,22 +140,32 @@ fn approve(home: &Home, target: &str, yes: bool) -> anyhow::Result<()> {
         (Some(_), false) => format!("The profile of {name} will also permit:\n{}", describe(&changes)),
         (None, false) => format!("The profile of {name} will permit only:\n{}", describe(&changes)),
     };
+
     let incomplete = selected.iter().filter(|recording| recording.is_incomplete);
     let incomplete = incomplete.map(|it| format!("the recording of {} lacks some syscalls: record again", it.workload));
     text += &section("Recorded, but never permitted", proposal.skipped.iter().cloned());
     text += &section("Warnings", incomplete.chain(proposal.warnings.iter().map(|warning| warning.replace('\n', " "))));
     output::say(&text)?;
+
     if !changes.is_empty() {
         if !yes {
             output::confirm("Approve?")?;
         }
         activate(home, active.as_ref(), proposal.profile)?;
     }
+
     end_recordings(home, &image)?;
     if !changes.is_empty() {
         output::say(&format!("Approved. New runs of {name} are enforced."))?;
     }
-    selected.iter().filter(|it| !pods.contains(&it.pod_uid)).try_for_each(|it| node::remove_tree(&it.path))
+
+    for recording in selected {
+        if !pods.contains(&recording.pod_uid) {
+            node::remove_tree(&recording.path)?;
+        }
+    }
+
+    Ok(())
 }
 
 /// Signs `profile` as the successor of `previous`, and applies it to the workloads that are already enforced.
@@ -203,19 +215,28 @@ fn list(home: &Home, json: bool) -> anyhow::Result<()> {
     let mut warnings = String::new();
     for image in store::images(home, &recordings)? {
         let active = store::active(home, &image)?;
-        let recorded = of_image(&recordings, &image);
-        let proposal = (!recorded.is_empty()).then(|| store::propose(&image, active.as_ref(), &recorded));
         let unenforced: Vec<_> = users(home, &image)?.into_iter().filter(|user| !is_enforced(user)).collect();
-        warnings.extend(
-            unenforced.iter().filter(|_| active.is_some()).map(|user| output::wrap(&unenforced_warning(user)) + "\n"),
-        );
+        if active.is_some() {
+            for user in &unenforced {
+                warnings += &output::wrap(&unenforced_warning(user));
+                warnings.push('\n');
+            }
+        }
+
+        let recorded = of_image(&recordings, &image);
+        let pending = if recorded.is_empty() {
+            0
+        } else {
+            let proposal = store::propose(&image, active.as_ref(), &recorded)?;
+            additions(active.as_ref(), &proposal.profile).len()
+        };
 
         listings.push(Listing {
             unenforced: unenforced.into_iter().map(|user| user.name).collect(),
             name: image_name(home, &image),
             is_enforced: active.is_some(),
             programs: active.as_ref().map_or(0, |profile| profile.nova.programs.len()),
-            pending: proposal.transpose()?.map_or(0, |next| additions(active.as_ref(), &next.profile).len()),
+            pending,
             image,
         });
     }
@@ -237,7 +258,9 @@ fn list(home: &Home, json: bool) -> anyhow::Result<()> {
 }
 
 fn show(home: &Home, target: &str, json: bool) -> anyhow::Result<()> {
-    let (image, _) = select(home, target, &Recording::all(home)?)?;
+    let recordings = Recording::all(home)?;
+    let (image, _) = select(home, target, &recordings)?;
+
     let profile = store::active(home, &image)?;
     let profile = profile.with_context(|| format!("{target} has no approved profile: see `nova profile ls`"))?;
     if json {
@@ -249,7 +272,8 @@ fn show(home: &Home, target: &str, json: bool) -> anyhow::Result<()> {
 }
 
 fn remove(home: &Home, target: &str, keeps_profile: bool) -> anyhow::Result<()> {
-    let (_lock, recordings) = (home.lock()?, Recording::all(home)?);
+    let _lock = home.lock()?;
+    let recordings = Recording::all(home)?;
     let (image, _) = select(home, target, &recordings)?;
     let is_known = store::images(home, &recordings)?.contains(&image);
     ensure!(is_known, "{target} has no profile and no recording: see `nova profile ls`");
@@ -259,8 +283,14 @@ fn remove(home: &Home, target: &str, keeps_profile: bool) -> anyhow::Result<()> 
         bail!("cannot remove them while workload {name} is recorded or enforced: run `nova rm {name}` first");
     }
 
-    of_image(&recordings, &image).iter().try_for_each(|recording| node::remove_tree(&recording.path))?;
-    if keeps_profile { Ok(()) } else { node::remove_tree(&store::profile_path(home, &image)) }
+    for recording in of_image(&recordings, &image) {
+        node::remove_tree(&recording.path)?;
+    }
+    if !keeps_profile {
+        node::remove_tree(&store::profile_path(home, &image))?;
+    }
+
+    Ok(())
 }
 
 /// Resolves a workload, which may have been removed since it was recorded, or an image. Also returns its recordings.
@@ -269,9 +299,11 @@ fn select<'a>(
     target: &str,
     recordings: &'a [Recording],
 ) -> anyhow::Result<(ImageDigest, Vec<&'a Recording>)> {
-    let existing = Workload::find(home, target).ok().as_ref().map(image_of).transpose()?;
-    let recorded = || Some(recordings.iter().rfind(|recording| recording.workload == target)?.image.clone());
-    if let Some(image) = existing.or_else(recorded) {
+    let workload_image = match Workload::find(home, target) {
+        Ok(workload) => Some(image_of(&workload)?),
+        Err(_) => recordings.iter().rfind(|it| it.workload == target).map(|it| it.image.clone()),
+    };
+    if let Some(image) = workload_image {
         let selected = of_image(recordings, &image).into_iter().filter(|it| it.workload == target).collect();
         return Ok((image, selected));
     }
@@ -313,16 +345,12 @@ fn additions(active: Option<&Profile>, next: &Profile) -> Vec<Change> {
 
 /// Summarizes permissions for review, leaving out hashes and syscall arguments unless they are a risk.
 fn describe(changes: &[Change]) -> String {
-    let name = |change: &Change| match change.kind {
-        ChangeKind::Call => change.description.split('(').next().unwrap_or_default().to_owned(),
-        ChangeKind::Program => output::escape(change.description.rsplit_once(' ').unwrap_or_default().0),
-        ChangeKind::Execute => output::escape(&change.description),
-    };
-
-    let names = |kind| changes.iter().filter(move |change| change.kind == kind).map(name).collect::<BTreeSet<_>>();
+    let names = |kind| changes.iter().filter(|change| change.kind == kind).map(short_name).collect::<BTreeSet<_>>();
     let (basic, mut calls): (Vec<_>, Vec<_>) =
         names(ChangeKind::Call).into_iter().partition(|call| nova_profile::is_baseline(call));
-    calls.extend((!basic.is_empty()).then(|| format!("{} basic ones", basic.len())));
+    if !basic.is_empty() {
+        calls.push(format!("{} basic ones", basic.len()));
+    }
 
     let programs = names(ChangeKind::Program);
     let paths = names(ChangeKind::Execute).difference(&programs).cloned().collect();
@@ -335,11 +363,21 @@ fn describe(changes: &[Change]) -> String {
         }
     }
 
-    let risk = |change: &Change| {
-        let subject = if change.kind == ChangeKind::Call { change.description.clone() } else { name(change) };
-        format!("{subject}: {}", change.risk)
-    };
-    text + &section("Risks", changes.iter().filter(|change| !change.risk.is_empty()).map(risk))
+    text + &section("Risks", changes.iter().filter(|change| !change.risk.is_empty()).map(describe_risk))
+}
+
+fn describe_risk(change: &Change) -> String {
+    let subject = if change.kind == ChangeKind::Call { change.description.clone() } else { short_name(change) };
+    format!("{subject}: {}", change.risk)
+}
+
+/// Names a permission without its hash or syscall arguments.
+fn short_name(change: &Change) -> String {
+    match change.kind {
+        ChangeKind::Call => change.description.split('(').next().unwrap_or_default().to_owned(),
+        ChangeKind::Program => output::escape(change.description.rsplit_once(' ').unwrap_or_default().0),
+        ChangeKind::Execute => output::escape(&change.description),
+    }
 }
 
 fn section(title: &str, lines: impl Iterator<Item = String>) -> String {

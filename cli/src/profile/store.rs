@@ -49,8 +49,11 @@ impl Recording {
         let mut recordings = Vec::new();
         for (pod_uid, path) in files(&home.join("node/recordings"), "jsonl")? {
             let context = || format!("failed to read {}; delete it and record again", path.display());
-            recordings.extend(Self::read(pod_uid, &path).with_context(context)?);
+            if let Some(recording) = Self::read(pod_uid, &path).with_context(context)? {
+                recordings.push(recording);
+            }
         }
+
         recordings.sort_by_key(|recording| recording.modified);
         Ok(recordings)
     }
@@ -63,11 +66,16 @@ impl Recording {
         let lines = text.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
         let records: Vec<Value> = lines.map(|line| serde_json::from_slice(line).unwrap_or_default()).collect();
         let (mut calls, gaps): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record["kind"] == "syscall");
+
         let Some(first) = calls.first() else { return Ok(None) };
         let field = |name: &str| first[name].as_str().unwrap_or_default().to_owned();
         let workload = field("workload");
         let image = ImageDigest::new(field("image"))?;
-        calls.iter_mut().for_each(|record| record["workload"] = ANY_WORKLOAD.into());
+
+        for record in &mut calls {
+            record["workload"] = ANY_WORKLOAD.into();
+        }
+
         let log = calls.iter().map(|record| record.to_string() + "\n").collect();
         let is_incomplete = !gaps.is_empty();
         Ok(Some(Self { path: path.to_owned(), pod_uid, workload, image, is_incomplete, log, modified }))
@@ -95,16 +103,19 @@ pub(super) fn images(home: &Home, recordings: &[Recording]) -> anyhow::Result<BT
 
 /// Returns the approved profile of `image`. A damaged one is an error, so that the image never runs unsupervised.
 pub(super) fn active(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<Profile>> {
-    let read = || {
-        let Some(text) = unless_missing(fs::read(profile_path(home, image)))? else { return Ok(None) };
-        let keys = VerifyKeys::from_json(&fs::read_to_string(home.join("node/policy/keys.json"))?)?;
-        let profile = nova_profile::verify(&text, &keys)?.profile;
-        anyhow::ensure!(profile.image == *image, "it is for another image");
-        Ok(Some(profile))
-    };
-
     let id = super::short_id(image);
-    read().with_context(|| format!("the syscall profile of {id} is unusable; remove it with `nova profile rm {id}`"))
+    read_verified(home, image)
+        .with_context(|| format!("the syscall profile of {id} is unusable; remove it with `nova profile rm {id}`"))
+}
+
+fn read_verified(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<Profile>> {
+    let Some(text) = unless_missing(fs::read(profile_path(home, image)))? else { return Ok(None) };
+    let keys = fs::read_to_string(home.join("node/policy/keys.json"))?;
+    let keys = VerifyKeys::from_json(&keys)?;
+
+    let profile = nova_profile::verify(&text, &keys)?.profile;
+    anyhow::ensure!(profile.image == *image, "it is for another image");
+    Ok(Some(profile))
 }
 
 pub(super) fn save(home: &Home, _lock: &StateLock, profile: &Profile) -> anyhow::Result<()> {
@@ -150,7 +161,9 @@ pub(super) fn installed_path(home: &Home, workload: &Workload) -> PathBuf {
 
 fn write_signed(home: &Home, path: &Path, profile: &Profile) -> anyhow::Result<()> {
     let key = SigningKey::from_file(&home.join("node/key.pem"))?;
-    write_private(path, nova_profile::sign_without_approvals(profile, &key, node::KEY_ID)?.as_bytes()).map(drop)
+    let signed = nova_profile::sign_without_approvals(profile, &key, node::KEY_ID)?;
+    write_private(path, signed.as_bytes())?;
+    Ok(())
 }
 
 /// Lists the files of `dir` that have `extension`, with their names without it.

@@ -78,7 +78,8 @@ pub(crate) type SecretValues = Vec<(String, zeroize::Zeroizing<Vec<u8>>)>;
 impl RuleArgs {
     /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
     pub(crate) fn apply_to(&self, home: &Home, workload: &mut Workload) -> anyhow::Result<SecretValues> {
-        let values = self.configure(workload, &SharedPaths::load(home)?)?;
+        let shared = SharedPaths::load(home)?;
+        let values = self.configure(workload, &shared)?;
 
         // The services of a Compose project are created one by one, and may refer to later ones.
         if workload.project.is_none() {
@@ -96,8 +97,9 @@ impl RuleArgs {
 
     fn configure(&self, workload: &mut Workload, shared: &SharedPaths) -> anyhow::Result<SecretValues> {
         for text in &self.allow {
-            let grant = text.parse().and_then(|grant| check_grant(&grant).map(|()| grant));
-            workload.grants.push(grant.map_err(|error| anyhow!("invalid --allow {text:?}: {error:#}\n{EXAMPLES}"))?);
+            let grant =
+                parse_grant(text).map_err(|error| anyhow!("invalid --allow {text:?}: {error:#}\n{EXAMPLES}"))?;
+            workload.grants.push(grant);
         }
 
         // If a URL had a misspelled host, an implied grant would lift the restriction that it was meant to be.
@@ -116,14 +118,20 @@ impl RuleArgs {
             add_secret(workload, secret, implies_grants)?;
         }
 
-        check(workload).map(|()| values)
+        check(workload)?;
+        Ok(values)
     }
 }
 
 /// `nova export`.
 pub(crate) fn export(home: &Home, args: &ExportArgs) -> anyhow::Result<()> {
     let yaml = if args.workloads { workloads_file(home)? } else { render(&Workload::list(home)?) };
-    if args.json { output::print_json(&serde_saphyr::from_str::<Value>(&yaml)?) } else { output::print(&yaml) }
+    if !args.json {
+        return output::print(&yaml);
+    }
+
+    let value: Value = serde_saphyr::from_str(&yaml)?;
+    output::print_json(&value)
 }
 
 /// Returns the shell-quoted flag for a grant.
@@ -145,8 +153,8 @@ pub(crate) fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -
     if !changed.grants.contains(grant) {
         changed.grants.push(grant.clone());
     }
-
     check(&changed)?;
+
     let existing = render::rules_of(workload, all);
     let added = render::rules_of(&changed, all).into_iter().filter(|rule| !existing.contains(rule));
     let yaml = render::list_rules(added);
@@ -159,6 +167,12 @@ pub(crate) fn intercepted_hosts(workload: &Workload) -> BTreeSet<String> {
     grants.iter().filter(|grant| grant.intercepts()).map(|grant| grant.to.to_string()).collect()
 }
 
+fn parse_grant(text: &str) -> anyhow::Result<Grant> {
+    let grant = text.parse()?;
+    check_grant(&grant)?;
+    Ok(grant)
+}
+
 fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
     let Some((_, text)) = PRESETS.iter().find(|(known, _)| *known == name) else {
         bail!("unknown --preset {name:?}: use one of {}", PRESETS.map(|(name, _)| name).join(", "));
@@ -168,8 +182,9 @@ fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
 
 fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> anyhow::Result<()> {
     let variable = &secret.variable;
+    let previous = workload.guest.env.insert(variable.clone(), secret.placeholder());
     ensure!(
-        workload.guest.env.insert(variable.clone(), secret.placeholder()).is_none(),
+        previous.is_none(),
         "invalid --secret {variable}: the variable is already set; remove -e, or list all hosts in one --secret"
     );
 
@@ -199,12 +214,16 @@ fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> 
 /// Explains why a grant to a workload yields no rule.
 pub(crate) fn inactive_cause(grant: &Grant, workloads: &[Workload]) -> Option<String> {
     let Destination::Workload(name) = &grant.to else { return None };
+    if render::exposed_ports(grant, workloads).next().is_some() {
+        return None;
+    }
+
     let port = grant.port.map_or("PORT".to_owned(), |port| port.to_string());
     let expose = format!("--expose {port}{}", if grant.is_inspected() { "/http" } else { "" });
-    match workloads.iter().any(|callee| callee.name == *name) {
-        _ if render::exposed_ports(grant, workloads).next().is_some() => None,
-        true => Some(format!("{name} was not started with {expose}")),
-        false => Some(format!("there is no workload {name}; start it with --name {name} {expose}")),
+    if workloads.iter().any(|callee| callee.name == *name) {
+        Some(format!("{name} was not started with {expose}"))
+    } else {
+        Some(format!("there is no workload {name}; start it with --name {name} {expose}"))
     }
 }
 
@@ -218,8 +237,10 @@ pub(crate) fn check_grant(grant: &Grant) -> anyhow::Result<()> {
 /// Checks that all grants and secrets of a workload become valid rules.
 fn check(workload: &Workload) -> anyhow::Result<()> {
     let grants = plan::effective_grants(workload);
-    if let Some((plain, secure)) = grants.iter().find_map(|grant| Some((grant, plan::conflict(grant, &grants)?))) {
-        bail!("{plain} conflicts with {secure}: a port serves either HTTP or HTTPS, so use one scheme");
+    for plain in &grants {
+        if let Some(secure) = plan::conflict(plain, &grants) {
+            bail!("{plain} conflicts with {secure}: a port serves either HTTP or HTTPS, so use one scheme");
+        }
     }
 
     let no_files = |_: &str| Err(std::io::ErrorKind::NotFound.into());
@@ -234,9 +255,10 @@ fn check(workload: &Workload) -> anyhow::Result<()> {
 fn workloads_file(home: &Home) -> anyhow::Result<String> {
     let path = home.join("node/placements.yaml");
     let context = || format!("failed to read {}; run a workload first", path.display());
-    let mut file: Value = serde_saphyr::from_str(&std::fs::read_to_string(&path).with_context(context)?)?;
-    let is_placeholder = |text: &str| text.strip_prefix(nova_model::PLACEHOLDER).is_some_and(nova_model::is_plain_name);
+    let text = std::fs::read_to_string(&path).with_context(context)?;
+    let mut file: Value = serde_saphyr::from_str(&text)?;
 
+    let is_placeholder = |text: &str| text.strip_prefix(nova_model::PLACEHOLDER).is_some_and(nova_model::is_plain_name);
     for endpoint in file["endpoints"].as_array_mut().into_iter().flatten() {
         if let Some(env) = endpoint.pointer_mut("/guest/env").and_then(Value::as_object_mut) {
             env.retain(|_, value| value.as_str().is_some_and(is_placeholder));

@@ -36,8 +36,11 @@ pub(super) fn effective_grants(workload: &Workload) -> Vec<Grant> {
 
 /// Returns the grant that intercepts TLS where `grant` expects plain HTTP. The rule language rejects such a pair.
 pub(super) fn conflict<'a>(grant: &Grant, grants: &'a [Grant]) -> Option<&'a Grant> {
-    let overlaps = |other: &&Grant| other.intercepts() && (other.covers(grant) || grant.covers(other));
-    grants.iter().filter(|_| grant.scheme == Scheme::Http).find(overlaps)
+    if grant.scheme != Scheme::Http {
+        return None;
+    }
+
+    grants.iter().find(|other| other.intercepts() && (other.covers(grant) || grant.covers(other)))
 }
 
 /// Returns whether one of the grants allows HTTPS to `host`.
@@ -54,6 +57,7 @@ fn with_ports(grant: &Grant) -> Vec<Grant> {
     if grant.port.is_some() || !matches!(grant.to, Destination::Host(_)) {
         return vec![grant.clone()];
     }
+
     let https = Grant { scheme: Scheme::Https, port: Some(HTTPS_PORT), ..grant.clone() };
     let http = Grant { scheme: Scheme::Http, port: Some(HTTP_PORT), options: [].into(), ..grant.clone() };
     vec![https, http]
@@ -63,6 +67,7 @@ fn with_ports(grant: &Grant) -> Vec<Grant> {
 fn intercept_host(grants: &mut Vec<Grant>, host: &str) {
     let ports: Vec<_> =
         grants.iter().filter(|grant| is_https(grant) && grant.to.includes(host)).map(|grant| grant.port).collect();
+
     let mut exact = Vec::new();
     for grant in grants.iter_mut().filter(|grant| grant.to.includes(host) && ports.contains(&grant.port)) {
         // A passthrough rule would take precedence, even as a wildcard.

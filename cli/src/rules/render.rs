@@ -27,25 +27,47 @@ pub(super) struct Rule {
 
 /// Returns the rules file for `workloads`. It covers their grants, secrets, published ports and forwards.
 pub(crate) fn render(workloads: &[Workload]) -> String {
+    let mut cas = String::new();
+    for forward in workloads.iter().flat_map(|workload| &workload.forwards) {
+        let name = &forward.name;
+        cas += &item([format!("name: {name}"), format!("pem_file: {name}")].into_iter());
+    }
+
     let secrets = workloads.iter().flat_map(|workload| &workload.secrets);
     let rules = workloads.iter().flat_map(|workload| rules_of(workload, workloads));
-    let forwards = workloads.iter().flat_map(|workload| &workload.forwards);
-    let ca = |name: &str| item([format!("name: {name}"), format!("pem_file: {name}")].into_iter());
-    let cas: String = forwards.map(|forward| ca(&forward.name)).collect();
-    let cas = if cas.is_empty() { cas } else { section("external_cas", cas) };
-    cas + &section("credentials", secrets.map(credential).collect()) + &section("rules", list_rules(rules))
+
+    let mut yaml = String::new();
+    if !cas.is_empty() {
+        yaml += &section("external_cas", cas);
+    }
+    yaml += &section("credentials", secrets.map(credential).collect());
+    yaml += &section("rules", list_rules(rules));
+    yaml
 }
 
 /// Formats rules as the items of a YAML list.
 pub(super) fn list_rules(rules: impl IntoIterator<Item = Rule>) -> String {
     let mut ids = BTreeSet::new();
-    let format = |rule: Rule| {
-        let base = slug(&rule.name);
-        let numbered = (2u32..).map(|number| format!("{base}-{number}"));
-        let id = [base.clone()].into_iter().chain(numbered).find(|id| ids.insert(id.clone())).unwrap_or_default();
-        item([format!("id: {}", scalar(id)), format!("tenant: {TENANT}")].into_iter().chain(rule.keys))
-    };
-    rules.into_iter().map(format).collect()
+    let mut yaml = String::new();
+    for rule in rules {
+        let id = unused_id(&slug(&rule.name), &ids);
+        yaml += &item([format!("id: {}", scalar(&id)), format!("tenant: {TENANT}")].into_iter().chain(rule.keys));
+        ids.insert(id);
+    }
+
+    yaml
+}
+
+/// Returns the first of `base`, `base-2`, `base-3` and so on that is not taken.
+fn unused_id(base: &str, taken: &BTreeSet<String>) -> String {
+    let mut id = base.to_owned();
+    let mut number = 2;
+    while taken.contains(&id) {
+        id = format!("{base}-{number}");
+        number += 1;
+    }
+
+    id
 }
 
 /// Returns the rules of `workload`, without its grants to ports that none of `workloads` exposes.
@@ -69,7 +91,9 @@ pub(super) fn rules_of(workload: &Workload, workloads: &[Workload]) -> Vec<Rule>
 
         // The listen address determines which clients can connect.
         let mut ranges = vec![if port.listen.is_ipv4() { "0.0.0.0/0" } else { "::/0" }];
-        ranges.extend((port.listen.is_ipv6() && port.listen.ip().is_unspecified()).then_some("0.0.0.0/0"));
+        if port.listen.is_ipv6() && port.listen.ip().is_unspecified() {
+            ranges.push("0.0.0.0/0");
+        }
 
         rules.extend(ranges.into_iter().map(|range| Rule {
             name: format!("host {} to {}", port.listen.port(), workload.name),
@@ -102,9 +126,12 @@ fn egress_rule(workload: &Workload, grant: &Grant, exposed: Option<&ExposedPort>
     let to = destination(grant, exposed.map(ExposedPort::name).or(port.map(|port| port.to_string())));
     let mut keys = vec![format!("from: {{workload: {}}}", scalar(&workload.name)), format!("to: {{{to}}}")];
     keys.extend(conditions(grant));
-    let is_for_host = |secret: &&Secret| matches!(&grant.to, Destination::Host(name) if secret.hosts.contains(name));
-    let secret = workload.secrets.iter().find(is_for_host).filter(|_| grant.intercepts());
-    keys.extend(secret.map(|secret| format!("credential: {}", scalar(&secret.credential))));
+    if grant.intercepts()
+        && let Destination::Host(host) = &grant.to
+        && let Some(secret) = workload.secrets.iter().find(|secret| secret.hosts.contains(host))
+    {
+        keys.push(format!("credential: {}", scalar(&secret.credential)));
+    }
 
     let name = [
         format!("{} to {}", workload.name, grant.to.to_string().replace('*', "any")),
@@ -124,9 +151,12 @@ pub(crate) fn destination(grant: &Grant, port: Option<String>) -> String {
         Destination::Range(range) => format!("cidr: {}", scalar(range)),
     }];
 
-    to.extend(port.map(|port| format!("port: {port}")));
-    to.extend(protocol(grant).map(|protocol| format!("protocol: {protocol}")));
-
+    if let Some(port) = port {
+        to.push(format!("port: {port}"));
+    }
+    if let Some(protocol) = protocol(grant) {
+        to.push(format!("protocol: {protocol}"));
+    }
     if !grant.addresses.is_empty() {
         to.push(format!("addresses: {}", list(IpNet::aggregate(&grant.addresses.iter().copied().collect()))));
     }
@@ -153,30 +183,44 @@ pub(crate) fn conditions(grant: &Grant) -> Vec<String> {
         // Database clients often omit SNI. HTTPS clients do not, and without it a CDN may serve another site.
         let is_optional =
             grant.options.contains(SNI_OPTIONAL) || (grant.scheme == Scheme::Tcp && grant.port != Some(HTTPS_PORT));
-        return (is_host && is_optional).then(|| "sni: optional".to_owned()).into_iter().collect();
+        return if is_host && is_optional { vec!["sni: optional".to_owned()] } else { Vec::new() };
     }
 
     let mut options = grant.options.clone();
     if grant.methods.is_empty() && grant.path.is_none() {
         options.extend(ANY_REQUEST);
     }
-
     let is_upgradable = options.remove(WEBSOCKET);
-    let methods = (!grant.methods.is_empty()).then(|| format!("methods: {}", list(&grant.methods)));
-    let paths = format!("paths: {}", list([grant.path.as_deref().unwrap_or("/**")]));
-    let block = methods.into_iter().chain([paths]).chain(options.iter().map(|option| format!("{option}: true")));
+
+    let mut block = Vec::new();
+    if !grant.methods.is_empty() {
+        block.push(format!("methods: {}", list(&grant.methods)));
+    }
+    block.push(format!("paths: {}", list([grant.path.as_deref().unwrap_or("/**")])));
+    block.extend(options.iter().map(|option| format!("{option}: true")));
+
     let mut keys = vec![format!("http: {{{}}}", join(block, ", "))];
-    keys.extend(is_upgradable.then(|| format!("upgrade: [{WEBSOCKET}]")));
-    keys.extend(is_host.then(|| format!("tls: {}", if grant.intercepts() { "intercept" } else { "none" })));
+    if is_upgradable {
+        keys.push(format!("upgrade: [{WEBSOCKET}]"));
+    }
+    if is_host {
+        let mode = if grant.intercepts() { "intercept" } else { "none" };
+        keys.push(format!("tls: {mode}"));
+    }
+
     keys
 }
 
 fn credential(secret: &Secret) -> String {
-    let lists = [("hosts", &secret.hosts), ("header", &secret.headers), ("parameter", &secret.parameters)];
-    let lists = lists.into_iter().filter(|(_, names)| !names.is_empty());
-    let keys =
-        [format!("name: {}", scalar(&secret.credential)), format!("owner: {TENANT}"), "form: placeholder".into()];
-    item(keys.into_iter().chain(lists.map(|(key, names)| format!("{key}: {}", list(names)))))
+    let mut keys =
+        vec![format!("name: {}", scalar(&secret.credential)), format!("owner: {TENANT}"), "form: placeholder".into()];
+    for (key, names) in [("hosts", &secret.hosts), ("header", &secret.headers), ("parameter", &secret.parameters)] {
+        if !names.is_empty() {
+            keys.push(format!("{key}: {}", list(names)));
+        }
+    }
+
+    item(keys.into_iter())
 }
 
 fn section(key: &str, items: String) -> String {

@@ -153,39 +153,52 @@ impl HealthArgs {
         let spec = HealthcheckSpec {
             test: match &self.health_cmd {
                 Some(command) => vec!["CMD-SHELL".to_owned(), command.clone()],
-                None => self.no_healthcheck.then(|| "NONE".to_owned()).into_iter().collect(),
+                None if self.no_healthcheck => vec!["NONE".to_owned()],
+                None => Vec::new(),
             },
             interval_ms: millis(self.health_interval),
             timeout_ms: millis(self.health_timeout),
             start_period_ms: millis(self.health_start_period),
             retries: self.health_retries,
         };
-        (spec != HealthcheckSpec::default()).then_some(spec)
+
+        if spec == HealthcheckSpec::default() { None } else { Some(spec) }
     }
 }
 
 /// Rewrites each `guest.field: message (remedy: ...)` of a validation error in terms of its flag.
 pub(super) fn explain(error: &SpecError) -> String {
-    let explain_one = |problem: &str| {
-        let (path, message) = problem.split_once(": ").unwrap_or_default();
-        let Some((_, flag)) = FLAGS.iter().find(|(field, _)| path.starts_with(field)) else { return problem.into() };
-        let field = path.rsplit('.').next().unwrap_or(path);
-        let rest = message.strip_prefix(field).map_or_else(|| format!(": {message}"), str::to_owned);
-        format!("{flag}{rest}").replace("in the container sandbox", "with --isolation container")
-    };
-
     let text = format!("{error}; ").replace(" (remedy: ", "; ");
     text.split_terminator("); ").map(explain_one).collect::<Vec<_>>().join("\n  ")
+}
+
+fn explain_one(problem: &str) -> String {
+    let (path, message) = problem.split_once(": ").unwrap_or_default();
+    let Some((_, flag)) = FLAGS.iter().find(|(field, _)| path.starts_with(field)) else { return problem.into() };
+
+    let field = path.rsplit('.').next().unwrap_or(path);
+    let text = match message.strip_prefix(field) {
+        Some(rest) => format!("{flag}{rest}"),
+        None => format!("{flag}: {message}"),
+    };
+    text.replace("in the container sandbox", "with --isolation container")
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {
     let is_label = nova_model::is_plain_name(text) && !text.starts_with('-') && !text.ends_with('-');
     let is_valid = is_label && text != "localhost" && text.starts_with(|c: char| c.is_ascii_lowercase());
-    is_valid.then(|| text.to_owned()).ok_or("the name is a host name: start with a letter, and use a-z, 0-9 and -")
+    if !is_valid {
+        return Err("the name is a host name: start with a letter, and use a-z, 0-9 and -");
+    }
+
+    Ok(text.to_owned())
 }
 
 fn parse_port(text: &str) -> Result<u16, String> {
-    text.parse().ok().filter(|port| *port != 0).ok_or_else(|| format!("{text:?} is not a port from 1 to 65535"))
+    match text.parse() {
+        Ok(0) | Err(_) => Err(format!("{text:?} is not a port from 1 to 65535")),
+        Ok(port) => Ok(port),
+    }
 }
 
 /// Parses `-p`. An absent host port is 0, and is chosen later.
@@ -196,9 +209,15 @@ pub(crate) fn parse_published(text: &str) -> Result<PublishedPort, String> {
 
     let mut fields = text.strip_suffix("/tcp").unwrap_or(text).rsplitn(3, ':');
     let target = parse_port(fields.next().unwrap_or_default())?;
-    let port = fields.next().filter(|port| !matches!(*port, "" | "0")).map_or(Ok(0), parse_port)?;
-    let parse_ip = |ip: &str| ip.trim_matches(['[', ']']).parse().map_err(|_| format!("{ip:?} is not an IP address"));
-    let ip = fields.next().map_or(Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)), parse_ip)?;
+    let port = match fields.next() {
+        None | Some("" | "0") => 0,
+        Some(port) => parse_port(port)?,
+    };
+    let ip = match fields.next() {
+        Some(ip) => ip.trim_matches(['[', ']']).parse().map_err(|_| format!("{ip:?} is not an IP address"))?,
+        None => IpAddr::V4(Ipv4Addr::LOCALHOST),
+    };
+
     Ok(PublishedPort { listen: SocketAddr::new(ip, port), target })
 }
 
@@ -226,9 +245,14 @@ fn parse_volume(text: &str) -> Result<MountSpec, String> {
         _ => return Err(format!("the options {options:?} are not supported; use ro or rw")),
     };
 
-    let is_path = source.contains('/') || source.starts_with(['.', '~']);
-    let (host_path, volume) = if is_path { (Some(source.to_owned()), None) } else { (None, Some(source.to_owned())) };
-    Ok(MountSpec { host_path, volume, read_only, ..parse_tmpfs(target)? })
+    let mut mount = MountSpec { read_only, ..parse_tmpfs(target)? };
+    if source.contains('/') || source.starts_with(['.', '~']) {
+        mount.host_path = Some(source.to_owned());
+    } else {
+        mount.volume = Some(source.to_owned());
+    }
+
+    Ok(mount)
 }
 
 fn parse_tmpfs(target: &str) -> Result<MountSpec, String> {
@@ -240,17 +264,24 @@ fn parse_tmpfs(target: &str) -> Result<MountSpec, String> {
 
 /// Parses a size with Docker's binary units, and returns it in MiB.
 fn parse_memory(text: &str) -> Result<u64, &'static str> {
+    const INVALID: &str = "expected a size of at least 128m, such as 2g";
+
     let text = text.to_ascii_lowercase();
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let power = ["", "k", "m", "g", "t"].iter().position(|known| unit.trim_end_matches(['i', 'b']) == *known);
-    let mib = number.parse::<f64>().ok().zip(power).map(|(number, power)| number * 1024f64.powi(power as i32 - 2));
-    mib.filter(|mib| *mib >= 128.0).map(|mib| mib.ceil() as u64).ok_or("expected a size of at least 128m, such as 2g")
+    let number: f64 = number.parse().map_err(|_| INVALID)?;
+    let unit = unit.trim_end_matches(['i', 'b']);
+    let power = ["", "k", "m", "g", "t"].iter().position(|known| unit == *known).ok_or(INVALID)?;
+
+    let mib = number * 1024f64.powi(power as i32 - 2);
+    if mib >= 128.0 { Ok(mib.ceil() as u64) } else { Err(INVALID) }
 }
 
 /// Parses a number of CPUs, and returns it in thousandths.
 fn parse_cpus(text: &str) -> Result<u64, &'static str> {
-    let cpus = text.parse::<f64>().ok().filter(|cpus| (0.01..=255.0).contains(cpus));
-    cpus.map(|cpus| (cpus * 1000.0).round() as u64).ok_or("expected a number from 0.01 to 255")
+    match text.parse::<f64>() {
+        Ok(cpus) if (0.01..=255.0).contains(&cpus) => Ok((cpus * 1000.0).round() as u64),
+        _ => Err("expected a number from 0.01 to 255"),
+    }
 }
 
 #[cfg(test)]

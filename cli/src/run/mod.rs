@@ -8,7 +8,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use nova_agent::admin::NodeStatus;
 use nova_images::store::Image;
 use nova_model::spec::{GuestSpec, MountSpec, Validator};
@@ -36,16 +36,20 @@ pub(crate) struct Draft {
 
 pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
     terminal::check_terminal(args.interactive && !args.detach, args.tty)?;
-    let (workload, _claim) = create(home, Draft::new(home, &args)?)?;
-    warn_if_emulated(&node::ensure_running(home)?, &workload);
+    let draft = Draft::new(home, &args)?;
+    let (workload, _claim) = create(home, draft)?;
+
+    let status = node::ensure_running(home)?;
+    warn_if_emulated(&status, &workload);
 
     if args.detach {
         if let Err(error) = lifecycle::wait_until_started(home, &workload) {
             let has_reported = lifecycle::container_status(home, &workload).error.is_some();
-            let state = has_reported.then(|| lifecycle::wait_until_finished(home, &workload));
+            let state = if has_reported { lifecycle::wait_until_finished(home, &workload).ok() } else { None };
             discard(home, &workload);
+
             // The command was not executable, or was not found.
-            let Some(Ok(State::Exited { exit_code: code @ (126 | 127), .. })) = state else { return Err(error) };
+            let Some(State::Exited { exit_code: code @ (126 | 127), .. }) = state else { return Err(error) };
             output::note(&format!("nova: {error:#}"));
             return Ok(code.into());
         }
@@ -55,9 +59,15 @@ pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
     }
 
     let check_booting = || lifecycle::check_booting(home, &workload).map(drop);
-    let exit_code = terminal::attach(home, &workload, check_booting).inspect_err(|_| discard(home, &workload))?;
-    let result = finish(home, &workload, exit_code);
+    let exit_code = match terminal::attach(home, &workload, check_booting) {
+        Ok(exit_code) => exit_code,
+        Err(error) => {
+            discard(home, &workload);
+            return Err(error);
+        }
+    };
 
+    let result = finish(home, &workload, exit_code);
     if workload.auto_remove {
         lifecycle::remove(home, &[workload])?;
     }
@@ -68,7 +78,7 @@ pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
 /// Waits until the exit is visible to other commands, and summarizes the denials.
 fn finish(home: &Home, workload: &Workload, exit_code: Option<u8>) -> anyhow::Result<ExitCode> {
     let is_final = workload.guest.restart.is_none() && workload.path(home).exists();
-    let state = is_final.then(|| lifecycle::wait_until_finished(home, workload)).transpose()?;
+    let state = if is_final { Some(lifecycle::wait_until_finished(home, workload)?) } else { None };
 
     if let Err(error) = observe::print_summary(home, workload) {
         output::note(&format!("nova: failed to summarize the denials: {error:#}"));
@@ -105,8 +115,9 @@ impl Draft {
 
         let mut id = [0; 6];
         getrandom::fill(&mut id).map_err(anyhow::Error::msg)?;
-
         let pod_uid = hex::encode(id);
+
+        let shared = SharedPaths::load(home)?;
         let mut workload = Workload {
             name: args.name.clone().unwrap_or_else(|| default_name(image_name, &pod_uid)),
             pod_uid,
@@ -114,7 +125,7 @@ impl Draft {
             guest: GuestSpec {
                 command: command.strip_prefix(&["--".to_owned()]).unwrap_or(command).to_vec(),
                 entrypoint: args.entrypoint.as_ref().map(|one| one.split_terminator('\0').map(Into::into).collect()),
-                env: environment(args, &SharedPaths::load(home)?)?,
+                env: environment(args, &shared)?,
                 workdir: args.workdir.clone(),
                 user: args.user.clone(),
                 memory_mib: args.memory,
@@ -141,15 +152,19 @@ impl Draft {
 
         for (index, mount) in args.volume.iter().chain(&args.tmpfs).enumerate() {
             let host_path = mount.host_path.as_deref().map(absolute_path).transpose()?;
-            let volume = mount.volume.clone().filter(|name| !name.is_empty());
-            let volume = volume.or_else(|| mount.volume.as_ref().map(|_| volume::anonymous_name(&workload, index)));
+            let volume = match mount.volume.as_deref() {
+                Some("") => Some(volume::anonymous_name(&workload, index)),
+                name => name.map(str::to_owned),
+            };
             workload.guest.mounts.push(MountSpec { host_path, volume, ..mount.clone() });
         }
 
         let secrets = args.rules.apply_to(home, &mut workload)?;
         validate(&workload)?;
+
         let draft = Self { workload, secrets, pull: args.pull };
-        draft.check_secrets().map(|()| draft)
+        draft.check_secrets()?;
+        Ok(draft)
     }
 
     /// Fails if the app would receive the value of one of its secrets.
@@ -177,8 +192,13 @@ impl Draft {
 fn validate(workload: &Workload) -> anyhow::Result<()> {
     let mut trial = Workload { host_number: 1, published: Vec::new(), ..workload.clone() };
     trial.guest.image = Some(format!("sha256:{:064}", 0));
+
     let validated = Validator::new(node::TRUST_DOMAIN).validate(node::pod(&trial));
-    validated.map(drop).map_err(|error| anyhow!(args::explain(&error)))
+    if let Err(error) = validated {
+        bail!(args::explain(&error));
+    }
+
+    Ok(())
 }
 
 /// Pulls the image, starts the node and publishes the workload, which then boots. The file is its
@@ -190,9 +210,11 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
             host::require("virtiofsd")?;
         }
     }
+
     let image = image::ensure(home, &workload.image_name, pull)?;
     workload.guest.image = Some(image.id.to_string());
     expose_image_ports(&mut workload, &image);
+
     let status = node::ensure_running(home)?;
     ensure!(
         workload.is_container() || status.guests.starts_with("microvm"),
@@ -206,13 +228,16 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
     let mut others = Workload::all(home)?;
     let name = workload.name.clone();
     ensure!(others.iter().all(|other| other.name != name), "{name} already exists: run `nova rm {name}`, or rename it");
+
     workload.created_at = output::now_ms();
     let is_free = |number: &u8| others.iter().all(|other| other.host_number != *number);
     workload.host_number = (2..=254).find(is_free).context("too many workloads: remove some with `nova rm`")?;
+
     lifecycle::check_published_ports(&workload)?;
     choose_host_ports(&mut workload.published)?;
     create_host_paths(home, &lock, &mut workload.guest.mounts)?;
     profile::prepare(home, &lock, &mut workload)?;
+
     others.retain(|other| !other.is_removed);
     others.push(workload.clone());
     node::compile(&others)?;
@@ -222,9 +247,14 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
     Workload { is_removed: true, ..workload.clone() }.save(home, &lock)?;
     node::store_secrets(home, &workload, &secrets)?;
     workload.set_removed(home, &lock, false)?;
+
     let applied = node::apply(home, &lock);
     drop(lock);
-    applied.inspect_err(|_| discard(home, &workload))?;
+    if let Err(error) = applied {
+        discard(home, &workload);
+        return Err(error);
+    }
+
     Ok((workload, claim))
 }
 
@@ -262,15 +292,21 @@ fn read_env_file(path: &Path, shared: &SharedPaths) -> anyhow::Result<Vec<String
 fn environment(args: &RunArgs, shared: &SharedPaths) -> anyhow::Result<BTreeMap<String, String>> {
     let mut entries = Vec::new();
     for path in &args.env_file {
-        entries.extend(read_env_file(path, shared).with_context(|| format!("failed to read {}", path.display()))?);
+        let lines = read_env_file(path, shared).with_context(|| format!("failed to read {}", path.display()))?;
+        entries.extend(lines);
     }
 
-    let variable = |entry: &str| match entry.split_once('=') {
-        Some((name, value)) => Some((name.to_owned(), value.to_owned())),
+    let mut env = BTreeMap::new();
+    for entry in entries.iter().chain(&args.env) {
         // As under Docker, a variable that nova lacks stays unset.
-        None => Some((entry.to_owned(), std::env::var(entry).ok()?)),
-    };
-    Ok(entries.iter().chain(&args.env).map(String::as_str).filter_map(variable).collect())
+        if let Some((name, value)) = entry.split_once('=') {
+            env.insert(name.to_owned(), value.to_owned());
+        } else if let Ok(value) = std::env::var(entry) {
+            env.insert(entry.clone(), value);
+        }
+    }
+
+    Ok(env)
 }
 
 /// Makes a host path absolute. Shells do not expand the `~` in `-v ~:/src`, so this does.
@@ -286,7 +322,8 @@ fn absolute_path(path: &str) -> anyhow::Result<String> {
 fn create_host_paths(home: &Home, lock: &StateLock, mounts: &mut [MountSpec]) -> anyhow::Result<()> {
     let shared = SharedPaths::load(home)?;
     for path in mounts.iter_mut().filter_map(|mount| mount.host_path.as_mut()) {
-        *path = to_utf8(&shared.resolve(Path::new(path)).with_context(|| format!("cannot share {path}"))?)?;
+        let real = shared.resolve(Path::new(path)).with_context(|| format!("cannot share {path}"))?;
+        *path = to_utf8(&real)?;
         if fs::symlink_metadata(&path).is_err() {
             fs::create_dir_all(&path).with_context(|| format!("failed to create {path}"))?;
         }

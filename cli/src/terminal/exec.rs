@@ -38,18 +38,25 @@ pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
     let workload @ Workload { name, pod_uid, .. } = &Workload::find(home, &args.name)?;
     let is_absolute = args.workdir.as_ref().is_none_or(|dir| dir.starts_with('/'));
     ensure!(is_absolute, "invalid --workdir: use an absolute path");
-    let variable = |entry: &String| match entry.contains('=') {
-        true => Some(entry.clone()),
-        false => std::env::var(entry).ok().map(|value| format!("{entry}={value}")),
-    };
+
+    let mut env = Vec::new();
+    for entry in &args.env {
+        if entry.contains('=') {
+            env.push(entry.clone());
+        } else if let Ok(value) = std::env::var(entry) {
+            env.push(format!("{entry}={value}"));
+        }
+    }
+
     let process = serde_json::to_vec(&Process {
         args: args.command.clone(),
-        env: args.env.iter().filter_map(variable).collect(),
+        env,
         workdir: args.workdir.clone(),
         user: args.user.clone(),
         tty: args.tty,
         stdin: args.interactive,
     })?;
+
     // The message also holds the window size.
     ensure!(process.len() + 4 <= MAX_PAYLOAD_LEN, "the command and its variables exceed 256 KiB: use standard input");
 
@@ -58,6 +65,7 @@ pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
         Ok(())
     };
     let dir = &home.container_dir(pod_uid);
-    let code = Session { dir, exec: Some(process), tty: args.tty, stdin: args.interactive }.run(check_booting)?;
+    let session = Session { dir, exec: Some(process), tty: args.tty, stdin: args.interactive };
+    let code = session.run(check_booting)?;
     code.map(ExitCode::from).with_context(|| format!("{name} stopped before the command ended: see `nova ps --all`"))
 }

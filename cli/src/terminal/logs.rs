@@ -58,21 +58,17 @@ fn print_log(dir: &Path, args: &LogsArgs, is_active: impl Fn() -> anyhow::Result
     // Plain output is printed as it arrives, so that prompts and progress bars appear.
     let is_plain = !args.json && !args.timestamps;
     let mut tail = VecDeque::new();
-    let mut keep = |lines: Vec<LogChunk>| {
-        tail.extend(lines);
-        let excess = tail.len().saturating_sub(args.tail);
-        drop(tail.drain(..excess));
-        if args.tail == usize::MAX { print_lines(tail.drain(..), args) } else { Ok(()) }
-    };
+
     // The bound keeps a workload that writes faster than we print from extending the backlog forever.
     while reader.total_len <= LogReader::CAPACITY
         && let Some(lines) = reader.read()?
     {
-        keep(lines)?;
+        extend_tail(&mut tail, lines, args)?;
     }
     if is_plain || !args.follow {
-        keep(reader.take_partial())?;
+        extend_tail(&mut tail, reader.take_partial(), args)?;
     }
+
     print_lines(tail, args)?;
     if !args.follow {
         return Ok(());
@@ -86,10 +82,26 @@ fn print_log(dir: &Path, args: &LogsArgs, is_active: impl Fn() -> anyhow::Result
             Some(lines) => print_lines(lines, args)?,
             None if !is_running => break,
             None if checked_at.elapsed() < STATUS_INTERVAL => sleep(POLL_INTERVAL),
-            None => (is_running, checked_at) = (is_active()?, Instant::now()),
+            None => {
+                is_running = is_active()?;
+                checked_at = Instant::now();
+            }
         }
     }
+
     Ok(print_lines(reader.take_partial(), args)?)
+}
+
+/// Keeps the last `--tail` lines. Without a limit, it prints them at once.
+fn extend_tail(tail: &mut VecDeque<LogChunk>, lines: Vec<LogChunk>, args: &LogsArgs) -> io::Result<()> {
+    if args.tail == usize::MAX {
+        return print_lines(lines, args);
+    }
+
+    tail.extend(lines);
+    let excess = tail.len().saturating_sub(args.tail);
+    tail.drain(..excess);
+    Ok(())
 }
 
 fn print_lines(lines: impl IntoIterator<Item = LogChunk>, args: &LogsArgs) -> io::Result<()> {
@@ -125,17 +137,25 @@ impl LineReader {
 
     /// Returns the lines that new output completes, or `None` if there is no new output.
     pub(crate) fn read(&mut self) -> io::Result<Option<Vec<LogChunk>>> {
-        let (chunks, mut lines) = (self.log.read()?, Vec::new());
+        let chunks = self.log.read()?;
+        if chunks.is_empty() {
+            return Ok(None);
+        }
+
+        let mut lines = Vec::new();
         for &LogChunk { time, is_stderr, ref data } in &chunks {
             self.total_len += data.len() as u64;
             let partial = &mut self.partial[usize::from(is_stderr)];
             for piece in data.split_inclusive(|byte| *byte == b'\n') {
-                partial.get_or_insert(LogChunk { time, is_stderr, data: Vec::new() }).data.extend(piece);
-                lines.extend(partial.take_if(|line| piece.ends_with(b"\n") || line.data.len() >= MAX_LINE_LEN));
+                let line = partial.get_or_insert(LogChunk { time, is_stderr, data: Vec::new() });
+                line.data.extend(piece);
+                if piece.ends_with(b"\n") || line.data.len() >= MAX_LINE_LEN {
+                    lines.extend(partial.take());
+                }
             }
         }
 
-        Ok((!chunks.is_empty()).then_some(lines))
+        Ok(Some(lines))
     }
 
     /// Discards the output that the log holds now.

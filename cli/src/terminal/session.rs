@@ -61,10 +61,18 @@ pub(super) struct Session<'a> {
     pub(super) stdin: bool,
 }
 
+/// A connection to the monitor that has received its first response.
+struct Connection {
+    first: Message,
+    reader: Reader,
+    writer: Writer,
+}
+
 impl Session<'_> {
     /// Runs the session as described for [`attach`].
     pub(super) fn run(&self, check_booting: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<Option<u8>> {
         check_terminal(self.stdin, self.tty)?;
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let result = runtime.block_on(async {
             let mut signals = Signals::install().context("failed to install signal handlers")?;
@@ -74,7 +82,7 @@ impl Session<'_> {
             };
 
             match opened {
-                Some((first, reader, writer)) => self.relay(first, reader, writer, signals).await,
+                Some(connection) => self.relay(connection, signals).await,
                 None => Ok(None),
             }
         });
@@ -87,7 +95,7 @@ impl Session<'_> {
     async fn wait_for_start(
         &self,
         mut check_booting: impl FnMut() -> anyhow::Result<()>,
-    ) -> anyhow::Result<Option<(Message, Reader, Writer)>> {
+    ) -> anyhow::Result<Option<Connection>> {
         let mut open = pin!(self.open());
         loop {
             if let Ok(opened) = timeout(CHECK_INTERVAL, &mut open).await {
@@ -101,14 +109,15 @@ impl Session<'_> {
     }
 
     /// Waits for the monitor, sends the request and returns the first response.
-    async fn open(&self) -> anyhow::Result<Option<(Message, Reader, Writer)>> {
-        let (reader, mut writer) = split(loop {
+    async fn open(&self) -> anyhow::Result<Option<Connection>> {
+        let stream = loop {
             match console::connect(self.dir).await {
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {}
                 stream => break stream.with_context(|| format!("failed to reach the console in {:?}", self.dir))?,
             }
             sleep(CONNECT_INTERVAL).await;
-        });
+        };
+        let (reader, mut writer) = split(stream);
 
         let request = match &self.exec {
             Some(process) => Message::Exec(window_size(), process.clone()),
@@ -117,18 +126,16 @@ impl Session<'_> {
 
         // If this fails, so does the read.
         let _ = request.write(&mut writer).await;
+
         let mut reader = MessageReader::new(reader);
-        Ok(reader.next().await.ok().map(|first| (first, reader, writer)))
+        let Ok(first) = reader.next().await else { return Ok(None) };
+        Ok(Some(Connection { first, reader, writer }))
     }
 
-    async fn relay(
-        &self,
-        first: Message,
-        reader: Reader,
-        writer: Writer,
-        signals: Signals,
-    ) -> anyhow::Result<Option<u8>> {
-        let raw_mode = (self.tty && self.stdin).then(RawMode::enter).transpose()?;
+    async fn relay(&self, connection: Connection, signals: Signals) -> anyhow::Result<Option<u8>> {
+        let Connection { first, reader, writer } = connection;
+        let raw_mode = if self.tty && self.stdin { Some(RawMode::enter()?) } else { None };
+
         let (control, control_rx) = mpsc::unbounded_channel();
         let mut outcome = Outcome::default();
         tokio::select! {
@@ -137,8 +144,8 @@ impl Session<'_> {
             never = self.forward_resizes(&control) => match never {},
             () = self.forward_signals(signals, &control) => outcome.code = Some(EXIT_KILLED),
         }
-
         drop(raw_mode);
+
         if let Some(text) = outcome.guest_error {
             output::note(&format!("nova: {text}"));
         }
@@ -165,11 +172,15 @@ impl Session<'_> {
                         outcome.write_error = Some(error);
                         self.send_signal(SIGKILL, control).await;
                         let discard = async { while !matches!(reader.next().await, Ok(Message::Exit(_)) | Err(_)) {} };
-                        return timeout(KILL_TIMEOUT, discard).await.unwrap_or_default();
+                        let _ = timeout(KILL_TIMEOUT, discard).await;
+                        return;
                     }
                 }
                 Message::Error(text) => outcome.guest_error = Some(text),
-                Message::Exit(code) => return outcome.code = Some(code),
+                Message::Exit(code) => {
+                    outcome.code = Some(code);
+                    return;
+                }
                 _ => {}
             }
 
@@ -179,16 +190,21 @@ impl Session<'_> {
 
     /// Sends stdin and control messages. Write errors are left to the output side, which has yet to read the exit code.
     async fn copy_input(&self, mut writer: Writer, mut control: mpsc::UnboundedReceiver<Message>) -> Infallible {
-        let mut read = self.stdin.then(|| spawn_blocking(read_input));
+        let mut read = if self.stdin { Some(spawn_blocking(read_input)) } else { None };
         loop {
             let message = tokio::select! {
                 biased;
                 Some(message) = control.recv() => message,
-                Some(result) = async { Some(read.as_mut()?.await) } => {
-                    let data = result.ok().and_then(Result::ok).filter(|data| !data.is_empty());
-                    read = data.is_some().then(|| spawn_blocking(read_input));
-                    data.map_or(Message::StdinClosed, Message::Stdin)
-                }
+                Some(result) = async { Some(read.as_mut()?.await) } => match result {
+                    Ok(Ok(data)) if !data.is_empty() => {
+                        read = Some(spawn_blocking(read_input));
+                        Message::Stdin(data)
+                    }
+                    _ => {
+                        read = None;
+                        Message::StdinClosed
+                    }
+                },
                 else => return pending().await,
             };
             if message.write(&mut writer).await.is_err() {
@@ -202,7 +218,11 @@ impl Session<'_> {
             && let Ok(mut resizes) = unix::signal(SignalKind::from_raw(SIGWINCH as i32))
         {
             // The first message covers changes during the boot.
-            while control.send(Message::Resize(window_size())).is_ok() && resizes.recv().await.is_some() {}
+            while control.send(Message::Resize(window_size())).is_ok() {
+                if resizes.recv().await.is_none() {
+                    break;
+                }
+            }
         }
         pending().await
     }
@@ -213,16 +233,18 @@ impl Session<'_> {
         let mut was_interrupted = false;
         loop {
             let signal = signals.next().await;
-            let is_repeat = signal == SIGINT && std::mem::replace(&mut was_interrupted, true);
+            let is_repeat = signal == SIGINT && was_interrupted;
             self.send_signal(if is_repeat { SIGKILL } else { signal }, control).await;
 
             // In an exec session, a signal can be stuck behind unread input. Ending the session kills the process.
             let may_be_stuck = self.exec.is_some() && self.stdin && [SIGTERM, SIGHUP, SIGQUIT].contains(&signal);
             if is_repeat || may_be_stuck {
-                return timeout(KILL_TIMEOUT, signals.next()).await.map(drop).unwrap_or_default();
+                let _ = timeout(KILL_TIMEOUT, signals.next()).await;
+                return;
             }
 
             if signal == SIGINT {
+                was_interrupted = true;
                 // stderr may be blocked.
                 spawn_blocking(|| output::note("nova: sent SIGINT; press Ctrl-C again to kill the command"));
             }
@@ -256,15 +278,24 @@ struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     fn install() -> io::Result<Self> {
-        let install = |signal| Ok((signal, unix::signal(SignalKind::from_raw(signal as i32))?));
-        FORWARDED_SIGNALS.into_iter().map(install).collect::<io::Result<_>>().map(Self)
+        let mut streams = Vec::new();
+        for signal in FORWARDED_SIGNALS {
+            let stream = unix::signal(SignalKind::from_raw(signal as i32))?;
+            streams.push((signal, stream));
+        }
+
+        Ok(Self(streams))
     }
 
     async fn next(&mut self) -> Signal {
         poll_fn(|cx| {
-            let received =
-                self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
-            received.map_or(Poll::Pending, Poll::Ready)
+            for (signal, stream) in &mut self.0 {
+                if stream.poll_recv(cx).is_ready() {
+                    return Poll::Ready(*signal);
+                }
+            }
+
+            Poll::Pending
         })
         .await
     }

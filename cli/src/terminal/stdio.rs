@@ -58,7 +58,8 @@ pub(crate) fn write_output(is_stderr: bool, mut data: &[u8]) -> io::Result<()> {
     let stderr = stderr();
     let fd = if is_stderr { stderr.as_fd() } else { stdout.as_fd() };
     while !data.is_empty() {
-        data = &data[block_on(fd, PollFlags::OUT, |fd| rustix::io::write(fd, data))?..];
+        let written = block_on(fd, PollFlags::OUT, |fd| rustix::io::write(fd, data))?;
+        data = &data[written..];
     }
     Ok(())
 }

@@ -127,16 +127,19 @@ impl Top {
         let logs = log::open_all(home)?;
         let mut model = Model::default();
         let now = now_ms() / 1000;
-        model.track(Workload::list(home)?.iter().map(|workload| workload.pod_uid.as_str()), now);
+        let workloads = Workload::list(home)?;
+        model.track(workloads.iter().map(|workload| workload.pod_uid.as_str()), now);
 
         for log in &logs {
             let mut older = 0;
             log.history(|line| {
                 let is_old = !raw_field(line, "time").is_some_and(|time| is_recent(unix_second(time), now));
-                older += usize::from(is_old);
+                if is_old {
+                    older += 1;
+                }
 
                 let is_relevant = !is_old || matches!(raw_field(line, "verdict"), Some("deny" | "error"));
-                if let Some(event) = is_relevant.then(|| Event::parse(line)).flatten() {
+                if is_relevant && let Some(event) = Event::parse(line) {
                     model.count(&event, now);
                     model.list(event, true);
                 }
@@ -146,8 +149,10 @@ impl Top {
         }
 
         model.denials.make_contiguous().sort_by(|a, b| b.event.text("time").cmp(a.event.text("time")));
+
         let mut top = Self { logs, model, rows: Vec::new(), is_node_running: false, dialog: None };
-        top.refresh(home).map(|()| top)
+        top.refresh(home)?;
+        Ok(top)
     }
 
     fn refresh(&mut self, home: &Home) -> anyhow::Result<()> {
@@ -166,14 +171,15 @@ impl Top {
             })?;
         }
 
-        let row = |workload: Workload| {
+        self.rows.clear();
+        for workload in workloads {
             let state = status.as_ref().map_or(State::Stopped, |status| State::new(home, status, &workload));
             let stats = self.model.stats(&workload.pod_uid, now.saturating_sub(workload.created_at / 1000));
-            let is_shown = !state.is_finished() || stats.inbound_per_s + stats.outbound_per_s > 0.0;
-            is_shown.then(|| Row { name: workload.name, status: ps::describe(&state), state, stats })
-        };
+            if !state.is_finished() || stats.inbound_per_s + stats.outbound_per_s > 0.0 {
+                self.rows.push(Row { name: workload.name, status: ps::describe(&state), state, stats });
+            }
+        }
 
-        self.rows = workloads.into_iter().filter_map(row).collect();
         self.is_node_running = status.is_some();
         Ok(())
     }
@@ -213,17 +219,16 @@ impl Top {
             (_, KeyCode::Char('q')) => return ControlFlow::Break(()),
             (Some(_), KeyCode::Esc | KeyCode::Enter | KeyCode::Char('n')) => self.dialog = None,
             (Some(Dialog { pending: Some(grant), is_end_visible: true, .. }), KeyCode::Char('y')) => {
-                self.dialog = Some(Dialog::new(grant.apply(home).map(|text| (text, None))));
+                let applied = grant.apply(home);
+                self.dialog = Some(Dialog::new(applied.map(|text| (text, None))));
             }
             (Some(dialog), _) => dialog.scroll = dialog.scroll.saturating_add_signed(rows),
             (None, KeyCode::Esc) => self.model.deselect(),
             (None, KeyCode::Enter | KeyCode::Char('w')) => {
-                let explain = |event| Ok((why::explain(home, &log::open_all(home)?, event, false)?, None));
-                self.dialog = self.model.select(0).map(explain).map(Dialog::new);
+                self.dialog = self.model.select(0).map(|event| Dialog::why(home, event));
             }
             (None, KeyCode::Char('a')) => {
-                let plan = |event| allow::plan(home, &log::open_all(home)?, event, None);
-                self.dialog = self.model.select(0).map(plan).map(Dialog::new);
+                self.dialog = self.model.select(0).map(|event| Dialog::allow(home, event));
             }
             (None, _) if rows != 0 => _ = self.model.select(rows),
             (None, _) => {}
@@ -234,6 +239,16 @@ impl Top {
 }
 
 impl Dialog {
+    fn why(home: &Home, event: &Event) -> Self {
+        let explained = log::open_all(home).and_then(|logs| why::explain(home, &logs, event, false));
+        Self::new(explained.map(|text| (text, None)))
+    }
+
+    fn allow(home: &Home, event: &Event) -> Self {
+        let planned = log::open_all(home).and_then(|logs| allow::plan(home, &logs, event, None));
+        Self::new(planned)
+    }
+
     fn new(result: anyhow::Result<(String, Option<PendingGrant>)>) -> Self {
         let (text, pending) = result.unwrap_or_else(|error| (output::wrap(&format!("{error:#}")), None));
         Self { text, pending, ..Self::default() }

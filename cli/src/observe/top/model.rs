@@ -53,16 +53,20 @@ impl Model {
     /// Sets the pods to count traffic for, and forgets the traffic that has left the window.
     pub(super) fn track<'a>(&mut self, pods: impl Iterator<Item = &'a str>, now: u64) {
         let mut old = std::mem::take(&mut self.traffic);
-        self.traffic = pods.map(|pod| (pod.to_owned(), old.remove(pod).unwrap_or_default())).collect();
-        self.traffic.values_mut().for_each(|buckets| buckets.retain(|second, _| is_recent(*second, now)));
+        for pod in pods {
+            let mut buckets = old.remove(pod).unwrap_or_default();
+            buckets.retain(|second, _| is_recent(*second, now));
+            self.traffic.insert(pod.to_owned(), buckets);
+        }
     }
 
     /// Counts a record in its workload's statistics.
     pub(super) fn count(&mut self, event: &Event, now: u64) {
         let second = unix_second(event.text("time"));
-        let Some(buckets) = self.traffic.get_mut(event.text("pod_uid")).filter(|_| is_recent(second, now)) else {
+        if !is_recent(second, now) {
             return;
-        };
+        }
+        let Some(buckets) = self.traffic.get_mut(event.text("pod_uid")) else { return };
 
         let bucket = buckets.entry(second).or_default();
         match event.outcome() {
@@ -70,7 +74,9 @@ impl Model {
             Outcome::Denied => bucket.denied += event.count(),
             Outcome::Failed => bucket.failed += event.count(),
             Outcome::Allowed | Outcome::Closed => {
-                if let Some(duration) = event.0["duration_us"].as_u64().filter(|_| event.text("kind") == "request") {
+                if event.text("kind") == "request"
+                    && let Some(duration) = event.0["duration_us"].as_u64()
+                {
                     let unit = 10u64.pow(duration.checked_ilog10().unwrap_or(0).saturating_sub(1));
                     *bucket.durations.entry(duration / unit * unit).or_default() += 1;
                 }
@@ -105,7 +111,8 @@ impl Model {
             self.denials.push_front(Denial { key, event });
             if self.denials.len() > MAX_DENIALS {
                 let is_oldest_selected = self.selected_index() == Some(MAX_DENIALS);
-                self.denials.remove(MAX_DENIALS - usize::from(is_oldest_selected));
+                let evicted = if is_oldest_selected { MAX_DENIALS - 1 } else { MAX_DENIALS };
+                self.denials.remove(evicted);
             }
         } else if self.denials.len() < MAX_DENIALS {
             self.denials.push_back(Denial { key, event });
@@ -120,21 +127,12 @@ impl Model {
             *durations.entry(*duration).or_default() += count;
         }
 
-        let percentile = |percent: u64| {
-            let rank = (durations.values().sum::<u64>() * percent).div_ceil(100);
-            let mut seen = 0;
-            durations.iter().find_map(|(duration, count)| {
-                seen += count;
-                (seen >= rank).then_some(*duration)
-            })
-        };
-
         let rate = |count: u64| count as f64 / age.clamp(1, WINDOW_SECS) as f64;
         Stats {
             inbound_per_s: rate(buckets().map(|bucket| bucket.inbound).sum()),
             outbound_per_s: rate(buckets().map(|bucket| bucket.outbound).sum()),
-            p50_us: percentile(50),
-            p99_us: percentile(99),
+            p50_us: percentile(&durations, 50),
+            p99_us: percentile(&durations, 99),
             denied: buckets().map(|bucket| bucket.denied).sum(),
             failed: buckets().map(|bucket| bucket.failed).sum(),
         }
@@ -155,6 +153,22 @@ impl Model {
     pub(super) fn deselect(&mut self) {
         self.selected = None;
     }
+}
+
+/// Returns the nearest-rank percentile of a map from values to their counts.
+fn percentile(histogram: &BTreeMap<u64, u64>, percent: u64) -> Option<u64> {
+    let total: u64 = histogram.values().sum();
+    let rank = (total * percent).div_ceil(100);
+
+    let mut seen = 0;
+    for (value, count) in histogram {
+        seen += count;
+        if seen >= rank {
+            return Some(*value);
+        }
+    }
+
+    None
 }
 
 /// Parses an RFC 3339 time. An invalid one is in the distant past.

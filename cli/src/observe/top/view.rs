@@ -18,7 +18,9 @@ const NAME_WIDTH: usize = 14;
 pub(super) fn draw(frame: &mut Frame<'_>, top: &mut Top) {
     let area = frame.area();
     if area.width < MIN_WIDTH || area.height < MIN_HEIGHT {
-        top.dialog.iter_mut().for_each(|dialog| dialog.is_end_visible = false);
+        if let Some(dialog) = &mut top.dialog {
+            dialog.is_end_visible = false;
+        }
         return frame.render_widget(Paragraph::new(format!("Too small\nNeeds {MIN_WIDTH}x{MIN_HEIGHT}\nq quit")), area);
     }
 
@@ -53,16 +55,17 @@ fn draw_tables(frame: &mut Frame<'_>, area: Rect, top: &Top) {
     let header = |text: String| Line::from(format!("{text:width$}").reversed());
     let columns = ["WORKLOAD", "STATUS", "IN/S", "OUT/S", "P50", "P99", "DENIED", "FAILED"];
     let mut lines = vec![header(workload_columns(columns))];
+
     let room = usize::from(area.height / 2) - 1;
     let shown = if top.rows.len() > room { room - 1 } else { room };
     lines.extend(top.rows.iter().take(shown).map(workload_line));
-
     if top.rows.len() > shown {
         lines.push(format!("and {} more: see `nova top --json`", top.rows.len() - shown).into());
     }
 
     lines.push(Line::default());
     lines.push(header(denial_columns("ID", "AGE", "WORKLOAD", "RESULT") + "CALL"));
+
     let height = u16::try_from(lines.len()).unwrap_or(area.height);
     let [tables, list] = Layout::vertical([Constraint::Length(height), Constraint::Fill(1)]).areas(area);
     frame.render_widget(Paragraph::new(lines), tables);
@@ -79,26 +82,28 @@ fn draw_tables(frame: &mut Frame<'_>, area: Rect, top: &Top) {
 
 fn workload_line(Row { name, status, stats, .. }: &Row) -> Line<'static> {
     let rate = |rate: f64| format!("{rate:.0$}", if rate < 100.0 { 1 } else { 0 });
-    let duration = |micros: Option<u64>| match micros {
-        None => "-".to_owned(),
-        Some(micros @ ..10_000) => format!("{:.1}ms", micros as f64 / 1e3),
-        Some(micros @ ..10_000_000) => format!("{}ms", micros / 1000),
-        Some(micros) => format!("{}s", micros / 1_000_000),
-    };
-
     let cells = [
         truncate(&escape(name), NAME_WIDTH),
         escape(status),
         rate(stats.inbound_per_s),
         rate(stats.outbound_per_s),
-        duration(stats.p50_us),
-        duration(stats.p99_us),
+        format_duration(stats.p50_us),
+        format_duration(stats.p99_us),
         stats.denied.to_string(),
         stats.failed.to_string(),
     ];
 
     let line = Line::from(workload_columns(cells.each_ref().map(String::as_str)));
     if stats.denied + stats.failed > 0 { line.yellow() } else { line }
+}
+
+fn format_duration(micros: Option<u64>) -> String {
+    match micros {
+        None => "-".to_owned(),
+        Some(micros @ ..10_000) => format!("{:.1}ms", micros as f64 / 1e3),
+        Some(micros @ ..10_000_000) => format!("{}ms", micros / 1000),
+        Some(micros) => format!("{}s", micros / 1_000_000),
+    }
 }
 
 fn workload_columns([name, status, inbound, outbound, p50, p99, denied, failed]: [&str; 8]) -> String {
@@ -111,6 +116,7 @@ fn denial_line(event: &Event, is_selected: bool, width: usize) -> Line<'static> 
     let mut start =
         denial_columns(&event.id(), &age, &escape(event.text("workload")), if is_denied { "deny" } else { "error" });
     let call = event.brief(width.saturating_sub(start.len()));
+
     start.replace_range(..1, if is_selected { ">" } else { " " });
     let result = start.split_off(start.len() - "RESULT ".len());
     let line = Line::from(vec![start.into(), if is_denied { result.red() } else { result.yellow() }, call.into()]);
