@@ -66,16 +66,27 @@ pub(crate) struct Health(watch::Sender<BTreeMap<&'static str, String>>);
 impl ClusterDns {
     /// Parses the `resolv.conf` that the kubelet writes for the agent's own pod.
     pub(crate) fn parse(resolv_conf: &str) -> anyhow::Result<Self> {
-        let values = |key| {
-            let lines = resolv_conf.lines().map(str::split_whitespace);
-            lines.filter_map(move |mut words| (words.next() == Some(key)).then_some(words)).flatten()
-        };
-
         // The search list starts with `<namespace>.svc.<domain>` and `svc.<domain>`.
-        let domain = values("search").nth(1).and_then(|suffix| suffix.strip_prefix("svc."));
-        let domain = domain.context("no cluster domain in /etc/resolv.conf: set clusterDomain for the kubelet")?;
-        let servers = values("nameserver").filter_map(|address| address.parse().ok()).collect();
+        let domain = Self::values(resolv_conf, "search")
+            .get(1)
+            .and_then(|suffix| suffix.strip_prefix("svc."))
+            .context("no cluster domain in /etc/resolv.conf: set clusterDomain for the kubelet")?;
+
+        let addresses = Self::values(resolv_conf, "nameserver");
+        let servers = addresses.iter().filter_map(|address| address.parse().ok()).collect();
         Ok(Self { servers, domain: domain.trim_end_matches('.').to_owned() })
+    }
+
+    /// Returns the values on all lines that start with `keyword`.
+    fn values<'a>(resolv_conf: &'a str, keyword: &str) -> Vec<&'a str> {
+        let mut values = Vec::new();
+        for line in resolv_conf.lines() {
+            let mut words = line.split_whitespace();
+            if words.next() == Some(keyword) {
+                values.extend(words);
+            }
+        }
+        values
     }
 }
 
@@ -88,7 +99,9 @@ impl Health {
                 tracing::warn!(component, "{problem}");
                 problems.insert(component, problem);
             }
-            None => drop(problems.remove(component)),
+            None => {
+                problems.remove(component);
+            }
         });
     }
 

@@ -73,6 +73,7 @@ pub(crate) async fn run(context: Context) -> Infallible {
     // The previous window's pods are kept too, because a Job's last call is read after its pod has finished.
     let mut pods = HashMap::new();
     let mut earlier_pods = HashMap::new();
+
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if Instant::now() >= window_end {
@@ -87,14 +88,20 @@ pub(crate) async fn run(context: Context) -> Infallible {
 
         tails = audit_logs().map(|path| (path.clone(), tails.remove(&path).unwrap_or_default())).collect();
         for (path, tail) in &mut tails {
-            while let Some(lines) = tail.read(path).ok().filter(|lines| !lines.is_empty()) {
-                for (line, record) in lines.lines().filter_map(|line| Some((line, Record::parse_failure(line)?))) {
+            while let Ok(lines) = tail.read(path)
+                && !lines.is_empty()
+            {
+                for line in lines.lines() {
+                    let Some(record) = Record::parse_failure(line) else { continue };
                     let pod = pods.get(&record.pod_uid).or_else(|| earlier_pods.get(&record.pod_uid));
-                    let Some((_, name)) = pod.filter(|(namespace, _)| *namespace == record.tenant) else { continue };
-                    if budget.take(&record) {
-                        tokio::spawn(publish(context.client.clone(), record.event(line, name, &context.options.node)));
+                    let Some((namespace, name)) = pod else { continue };
+
+                    if *namespace == record.tenant && budget.take(&record) {
+                        let event = record.event(line, name, &context.options.node);
+                        tokio::spawn(publish(context.client.clone(), event));
                     }
                 }
+
                 tokio::task::yield_now().await;
             }
         }
@@ -166,27 +173,35 @@ impl Record {
     /// Parses a line if it reports a call that was denied or that failed.
     fn parse_failure(line: &str) -> Option<Self> {
         // Most lines are allowed calls. Quotes within values are escaped, so a pod cannot forge this.
-        let record: Self = serde_json::from_str(Some(line).filter(|it| !it.contains(r#""verdict":"allow""#))?).ok()?;
+        if line.contains(r#""verdict":"allow""#) {
+            return None;
+        }
+
+        let record: Self = serde_json::from_str(line).ok()?;
+        if !matches!(&*record.verdict, "deny" | "would_deny" | "error") {
+            return None;
+        }
+
         // The guest's own services connect while it starts and stops.
         let is_startup =
-            (&*record.reason, &*record.kind, &*record.direction) == ("endpoint_not_ready", "connection", "egress");
+            record.reason == "endpoint_not_ready" && record.kind == "connection" && record.direction == "egress";
         let is_routine = is_startup || ROUTINE_REASONS.contains(&&*record.reason) || record.decision_id.is_empty();
-        (matches!(&*record.verdict, "deny" | "would_deny" | "error") && !is_routine).then_some(record)
+        if is_routine { None } else { Some(record) }
     }
 
     fn describe_call(&self) -> String {
-        let [peer, host, method, path, program] =
-            [&self.peer, self.dest_dialed.as_ref().unwrap_or(&self.dest_host), &self.method, &self.path, &self.program]
-                .map(|value| value.escape_default().take(MAX_VALUE_LEN).collect::<String>());
+        let peer = sanitize(&self.peer);
+        let host = sanitize(self.dest_dialed.as_ref().unwrap_or(&self.dest_host));
+        let method = sanitize(&self.method);
+        let path = sanitize(&self.path);
+        let program = sanitize(&self.program);
         let request = if path.starts_with('/') { format!(" ({method} {path})") } else { String::new() };
+
         match &*self.direction {
             "ingress" => {
                 let address = self.src.rsplit_once(':').map_or("", |(address, _)| address);
-                format!(
-                    "call from {} to port {}{request}",
-                    if peer.is_empty() { address } else { &peer },
-                    self.dest_port
-                )
+                let caller = if peer.is_empty() { address } else { &peer };
+                format!("call from {caller} to port {}{request}", self.dest_port)
             }
             "egress" if self.dest_dialed.is_some() || self.dest_port == 0 => format!("call to {host}{request}"),
             "egress" => format!("call to {host}:{}{request}", self.dest_port),
@@ -205,6 +220,7 @@ impl Record {
 
         let call = self.describe_call();
         let note = format!("{summary} {call}: {reason}; see `nova why --namespace={tenant} {decision_id}`");
+
         let mut event = pod_warning(node, [tenant, pod, &self.pod_uid], event_reason, note);
         event.metadata.annotations = Some([(RECORD_ANNOTATION.to_owned(), line.to_owned())].into());
         event
@@ -217,14 +233,22 @@ impl Budget {
         let Record { pod_uid, tenant, reason, .. } = record;
         let call = format!("{pod_uid} {reason} {}", record.describe_call());
         let keys = [call, format!("pod {pod_uid}"), format!("namespace {tenant}"), String::new()];
-        let has_room = keys.iter().zip(LIMITS).all(|(key, limit)| self.0.get(key).is_none_or(|count| *count < limit));
 
-        for key in keys.into_iter().filter(|_| has_room) {
-            *self.0.entry(key).or_default() += 1;
+        let has_room = keys.iter().zip(LIMITS).all(|(key, limit)| self.0.get(key).is_none_or(|count| *count < limit));
+        if !has_room {
+            return false;
         }
 
-        has_room
+        for key in keys {
+            *self.0.entry(key).or_default() += 1;
+        }
+        true
     }
+}
+
+/// Escapes and truncates a value that a pod chose.
+fn sanitize(value: &str) -> String {
+    value.escape_default().take(MAX_VALUE_LEN).collect()
 }
 
 #[cfg(test)]

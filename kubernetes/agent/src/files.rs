@@ -27,10 +27,10 @@ pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32, owner: Option<u32>) ->
 
 /// Creates a directory, or corrects its mode and owner.
 pub(crate) fn create_dir(path: &Path, mode: u32, owner: Option<u32>) -> anyhow::Result<()> {
-    create_missing(path)
-        .and_then(|()| chown(path, owner, owner))
-        .and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode)))
-        .with_context(|| format!("failed to create {}", path.display()))
+    let context = || format!("failed to create {}", path.display());
+    create_missing(path).with_context(context)?;
+    chown(path, owner, owner).with_context(context)?;
+    fs::set_permissions(path, Permissions::from_mode(mode)).with_context(context)
 }
 
 /// Creates missing directories with mode 0755, since supervisors must traverse them.

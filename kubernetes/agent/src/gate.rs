@@ -37,7 +37,9 @@ impl StartGate {
         let mut clients = JoinSet::new();
         loop {
             match listener.accept().await {
-                Ok(stream) => drop(clients.spawn(Arc::clone(&gate).respond(stream))),
+                Ok(stream) => {
+                    clients.spawn(Arc::clone(&gate).respond(stream));
+                }
                 Err(_) => sleep(POLL_INTERVAL).await,
             }
             while clients.try_join_next().is_some() {}
@@ -46,8 +48,13 @@ impl StartGate {
 
     async fn respond(self: Arc<Self>, mut stream: UnixStream) -> std::io::Result<()> {
         let mut uid = String::new();
-        timeout(REQUEST_TIMEOUT, BufReader::new((&mut stream).take(MAX_REQUEST_LEN)).read_line(&mut uid)).await??;
-        let response = self.wait(uid.trim()).await.map_or_else(|reason| reason.replace('\n', " "), |()| "ok".into());
+        let mut reader = BufReader::new((&mut stream).take(MAX_REQUEST_LEN));
+        timeout(REQUEST_TIMEOUT, reader.read_line(&mut uid)).await??;
+
+        let response = match self.wait(uid.trim()).await {
+            Ok(()) => "ok".to_owned(),
+            Err(reason) => reason.replace('\n', " "),
+        };
         stream.write_all(format!("{response}\n").as_bytes()).await
     }
 
@@ -58,6 +65,7 @@ impl StartGate {
             if let Some(reason) = self.context.config.borrow().rejected_pods.get(uid) {
                 return Err(reason.clone());
             }
+
             match self.check(uid, &mut bundle).await {
                 Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 result => return result,
@@ -67,10 +75,16 @@ impl StartGate {
 
     /// `bundle` keeps the first bundle that includes the pod, so that a busy node's later ones cannot delay it.
     async fn check(&self, uid: &str, bundle: &mut Option<RequiredBundle>) -> Result<(), String> {
-        self.context.health.problem().map_or(Ok(()), Err)?;
-        let (config, node) = (Arc::clone(&self.context.config.borrow()), &self.context.options.node);
-        let pod = config.pods.get(uid);
-        let pod = pod.ok_or_else(|| format!("the pod is not in NodeConfig {node}; check that nova-controller runs"))?;
+        if let Some(problem) = self.context.health.problem() {
+            return Err(problem);
+        }
+
+        let config = Arc::clone(&self.context.config.borrow());
+        let Some(pod) = config.pods.get(uid) else {
+            let node = &self.context.options.node;
+            return Err(format!("the pod is not in NodeConfig {node}; check that nova-controller runs"));
+        };
+
         let bundle = match bundle {
             Some(bundle) => bundle,
             None => bundle.insert(RequiredBundle::new(&config, pod)?),

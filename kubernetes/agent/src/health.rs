@@ -39,6 +39,7 @@ impl HealthReporter {
     pub(crate) async fn run(self) -> Infallible {
         let allow_from = ["0.0.0.0/0", "::/0"].iter().filter_map(|network| network.parse().ok()).collect();
         let config = MetricsConfig { listen: self.context.options.listen, allow_from };
+
         let reporter = Arc::new(self);
         let pods = Arc::clone(&reporter.agent);
         let is_workload = move |ip| pods.pods().placements().iter().any(|placement| placement.endpoint.ip == ip);
@@ -65,7 +66,7 @@ impl HealthReporter {
                 let message = self.problem().or_else(|| self.notice.clone()).or_else(|| self.outdated());
                 let message = message.unwrap_or_default();
                 self.context.status.send_if_modified(|status| {
-                    let is_changed = (status.ready, &status.message) != (ready, &message);
+                    let is_changed = status.ready != ready || status.message != message;
                     status.ready = ready;
                     status.message = message;
                     is_changed
@@ -106,6 +107,7 @@ impl Component for HealthReporter {
             let name = if key.dedicated.is_empty() { info.instance } else { key.dedicated };
             Some(async move { (name, admin::query(&socket, "metrics").await, socket) })
         });
+
         for (name, metrics, socket) in Handle::current().block_on(join_all(queries)) {
             let help = "Whether the instance responded on its admin socket.";
             snapshot.gauge("nova_instance_up", help, &[("socket", &socket.display())], metrics.is_ok().into());

@@ -17,7 +17,8 @@ pub(crate) fn run<T: Send>(work: impl FnOnce() -> T + Send) -> anyhow::Result<T>
     let on_host = || {
         // Threads share their root directory, and setns(2) refuses to change a shared one.
         unshare(CloneFlags::CLONE_FS).context("failed to unshare the root directory")?;
-        enter("mnt").map(|()| work())
+        enter("mnt")?;
+        Ok(work())
     };
     std::thread::scope(|scope| scope.spawn(on_host).join()).map_err(|_| anyhow!("a thread on the host panicked"))?
 }
@@ -25,7 +26,10 @@ pub(crate) fn run<T: Send>(work: impl FnOnce() -> T + Send) -> anyhow::Result<T>
 /// Moves this process, which must be single-threaded, out of the container's namespaces and cgroups. The container
 /// runtime kills everything in those cgroups when the container stops.
 pub(crate) fn leave_container() -> anyhow::Result<()> {
-    ["ipc", "uts", "mnt"].into_iter().try_for_each(enter)?;
+    for namespace in ["ipc", "uts", "mnt"] {
+        enter(namespace)?;
+    }
+
     for cgroup in children_cgroups()? {
         // A hierarchy may exist without being mounted on this host.
         if cgroup.parent().is_some_and(Path::exists) {
@@ -47,9 +51,10 @@ pub(crate) fn children_cgroups() -> anyhow::Result<Vec<PathBuf>> {
 
 fn enter(namespace: &str) -> anyhow::Result<()> {
     let path = format!("/proc/1/ns/{namespace}");
-    File::open(&path)
-        .and_then(|file| Ok(setns(file, CloneFlags::empty())?))
-        .with_context(|| format!("failed to enter {path}: the agent needs a privileged container with hostPID"))
+    let context = || format!("failed to enter {path}: the agent needs a privileged container with hostPID");
+
+    let file = File::open(&path).with_context(context)?;
+    setns(file, CloneFlags::empty()).map_err(io::Error::from).with_context(context)
 }
 
 /// Returns the children's cgroup in the hierarchy that a line of `/proc/self/cgroup` describes, or `None` if the

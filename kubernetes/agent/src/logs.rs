@@ -42,11 +42,13 @@ pub(crate) async fn run(agent: Arc<Agent>) -> Infallible {
     let mut tails = BTreeMap::<PathBuf, Tail>::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
+
         let logs = child_logs(&agent);
         tails.retain(|path, _| logs.contains_key(path));
         for (path, child) in logs {
             forward(tails.entry(path.clone()).or_default(), &path, &child);
         }
+
         remove_expired(&audit_files(&agent));
     }
 }
@@ -56,7 +58,9 @@ fn child_logs(agent: &Agent) -> BTreeMap<PathBuf, String> {
     let supervisors = agent.node().supervisors.status().into_iter();
     let mut logs: BTreeMap<_, _> = supervisors.map(|status| (supervisor_log(&status.name), status.name)).collect();
     for pod in agent.pods().status() {
-        logs.extend(["guest.log", "mux.log"].map(|file| (pod.private_dir.join(file), format!("pod {}", pod.pod_uid))));
+        for file in ["guest.log", "mux.log"] {
+            logs.insert(pod.private_dir.join(file), format!("pod {}", pod.pod_uid));
+        }
     }
     logs
 }
@@ -69,6 +73,7 @@ fn forward(tail: &mut Tail, path: &Path, child: &str) {
     for line in tail.read(path).unwrap_or_default().lines() {
         let _ = writeln!(io::stderr(), "[{child}] {}", line.replace(char::is_control, " "));
     }
+
     if fs::metadata(path).is_ok_and(|meta| meta.len() > MAX_LOG_LEN) {
         // Children append, so their next line starts the file.
         let _ = File::create(path);
@@ -78,10 +83,6 @@ fn forward(tail: &mut Tail, path: &Path, child: &str) {
 
 /// Removes the files of dedicated supervisors that stopped long ago. Tenants can create any number of them.
 fn remove_expired(in_use: &[PathBuf]) {
-    let is_recent = |path: &Path| {
-        let age = fs::symlink_metadata(path).and_then(|meta| meta.modified()).map(|time| time.elapsed());
-        age.is_ok_and(|age| age.unwrap_or_default() < DEDICATED_RETENTION)
-    };
     for entry in fs::read_dir(paths::DEDICATED_STATE).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let audit = paths::dedicated_state(&name).join("audit.jsonl");
@@ -91,6 +92,11 @@ fn remove_expired(in_use: &[PathBuf]) {
             let _ = fs::remove_dir_all(entry.path());
         }
     }
+}
+
+fn is_recent(path: &Path) -> bool {
+    let Ok(modified) = fs::symlink_metadata(path).and_then(|meta| meta.modified()) else { return false };
+    modified.elapsed().unwrap_or_default() < DEDICATED_RETENTION
 }
 
 impl Tail {
@@ -111,12 +117,16 @@ impl Tail {
             self.offset = 0;
         }
 
-        let mut bytes = vec![0; usize::try_from(meta.len() - self.offset).unwrap_or(usize::MAX).min(MAX_READ_LEN)];
+        let unread = usize::try_from(meta.len() - self.offset).unwrap_or(usize::MAX);
+        let mut bytes = vec![0; unread.min(MAX_READ_LEN)];
         file.read_exact_at(&mut bytes, self.offset)?;
 
-        // A line that fills the buffer is split, or it would never be read.
-        let unterminated = if bytes.len() == MAX_READ_LEN { MAX_READ_LEN } else { 0 };
-        bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(unterminated, |end| end + 1));
+        match bytes.iter().rposition(|byte| *byte == b'\n') {
+            Some(end) => bytes.truncate(end + 1),
+            // A line that fills the buffer is split, or it would never be read.
+            None if bytes.len() == MAX_READ_LEN => {}
+            None => bytes.clear(),
+        }
         self.offset += bytes.len() as u64;
 
         if bytes.is_empty() && fs::metadata(path).is_ok_and(|current| current.ino() != meta.ino()) {

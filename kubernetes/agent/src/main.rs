@@ -81,14 +81,15 @@ fn main() -> ExitCode {
         },
         Command::Agent(args) => exec_agent(&args),
     };
-    result.map_or_else(
-        |error| {
+
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
             // stderr may be a closed pipe.
             let _ = writeln!(stderr(), "nova-kube-agent: {error:#}");
             ExitCode::FAILURE
-        },
-        |()| ExitCode::SUCCESS,
-    )
+        }
+    }
 }
 
 fn run(options: context::Options) -> anyhow::Result<()> {
@@ -102,6 +103,7 @@ fn run(options: context::Options) -> anyhow::Result<()> {
 
     nova_daemon::logging::init()?;
     enable_wipe_on_free();
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(Box::pin(run::run(options)));
 
@@ -119,6 +121,6 @@ fn exec_agent(args: &[OsString]) -> anyhow::Result<()> {
 }
 
 fn exec(program: &Path, args: impl Iterator<Item = OsString>) -> anyhow::Result<()> {
-    Err(process::Command::new(program).args(args).exec())
-        .with_context(|| format!("failed to run {}", program.display()))
+    let error = process::Command::new(program).args(args).exec();
+    Err(error).with_context(|| format!("failed to run {}", program.display()))
 }

@@ -28,10 +28,13 @@ const PATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns the NodeConfig that the previous agent saw last, or an empty one.
 pub(crate) fn cached() -> NodeConfigSpec {
     let Ok(bytes) = fs::read(cache_file()) else { return NodeConfigSpec::default() };
-    serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-        tracing::warn!(%error, "ignoring the invalid cache {}", cache_file().display());
-        NodeConfigSpec::default()
-    })
+    match serde_json::from_slice(&bytes) {
+        Ok(spec) => spec,
+        Err(error) => {
+            tracing::warn!(%error, "ignoring the invalid cache {}", cache_file().display());
+            NodeConfigSpec::default()
+        }
+    }
 }
 
 /// Publishes every new spec to `config`, and writes `context.status` to the object whenever they differ.
@@ -58,8 +61,11 @@ async fn follow(
             Some(Ok(Some(NodeConfig { spec, status, .. }))) => {
                 let status = Some(status.unwrap_or_default());
                 observed.send_if_modified(|current| std::mem::replace(current, status.clone()) != status);
+
                 if **config.borrow() != spec {
-                    store(&spec).unwrap_or_else(|error| tracing::warn!("{error:#}"));
+                    if let Err(error) = store(&spec) {
+                        tracing::warn!("{error:#}");
+                    }
                     config.send_replace(Arc::new(spec));
                 }
             }
@@ -83,19 +89,20 @@ async fn report(
     let node = &context.options.node;
     let mut desired = context.status.subscribe();
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+
     loop {
         let status = desired.borrow_and_update().clone();
         // A node that is not ready has a message, unless the agent has only just started and cannot tell yet.
         let is_known = status.ready || !status.message.is_empty();
-        if observed.borrow_and_update().as_ref().is_some_and(|current| *current != status) && is_known {
-            let params = PatchParams::default();
-            let patch = Patch::Merge(json!({"status": status}));
-            let patched = async { anyhow::Ok(timeout(PATCH_TIMEOUT, api.patch_status(node, &params, &patch)).await??) };
-            if let Err(error) = patched.await {
-                tracing::warn!(%error, "failed to update the status of NodeConfig {node}");
-                backoff.wait().await;
-                continue;
-            }
+        let is_outdated = observed.borrow_and_update().as_ref().is_some_and(|current| *current != status);
+
+        if is_known
+            && is_outdated
+            && let Err(error) = patch_status(api, node, &status).await
+        {
+            tracing::warn!(%error, "failed to update the status of NodeConfig {node}");
+            backoff.wait().await;
+            continue;
         }
 
         tokio::select! {
@@ -105,8 +112,17 @@ async fn report(
     }
 }
 
+async fn patch_status(api: &Api<NodeConfig>, node: &str, status: &NodeConfigStatus) -> anyhow::Result<()> {
+    let params = PatchParams::default();
+    let patch = Patch::Merge(json!({"status": status}));
+    timeout(PATCH_TIMEOUT, api.patch_status(node, &params, &patch)).await??;
+    Ok(())
+}
+
 fn store(spec: &NodeConfigSpec) -> anyhow::Result<()> {
-    files::write(&cache_file(), &serde_json::to_vec(spec)?, 0o600, None).map(drop)
+    let json = serde_json::to_vec(spec)?;
+    files::write(&cache_file(), &json, 0o600, None)?;
+    Ok(())
 }
 
 fn cache_file() -> PathBuf {

@@ -20,10 +20,14 @@ pub(crate) async fn run(
     mut sandboxes: watch::Receiver<Sandboxes>,
 ) -> Infallible {
     loop {
-        let (config, current) = (Arc::clone(&context.config.borrow_and_update()), agent.pods().placements());
+        let config = Arc::clone(&context.config.borrow_and_update());
+        let current = agent.pods().placements();
         let (placements, errors) =
             join(&config, &sandboxes.borrow_and_update(), &current, &context.options.trust_domain);
-        errors.iter().for_each(|error| tracing::warn!("{error}"));
+
+        for error in &errors {
+            tracing::warn!("{error}");
+        }
         agent.set_diagnostics(errors);
         agent.pods().reconcile(placements);
 
@@ -47,13 +51,20 @@ fn join(
     for (uid, sandbox) in sandboxes {
         let is_same = |old: &&Placement| old.pod_uid() == uid && old.sandbox.as_ref() == Some(&sandbox.sandbox);
         let running = current.iter().find(is_same);
-        let placed = config.pods.get(uid).and_then(|pod| {
-            let placed = place(pod.endpoint.clone(), sandbox, running, trust_domain);
-            placed
-                .map_err(|error| errors.push(format!("invalid pod {}/{}: {error}", pod.endpoint.tenant, pod.name)))
-                .ok()
-        });
-        placements.extend(placed.or_else(|| running.cloned()));
+
+        if let Some(pod) = config.pods.get(uid) {
+            match place(pod.endpoint.clone(), sandbox, running, trust_domain) {
+                Ok(placement) => {
+                    placements.push(placement);
+                    continue;
+                }
+                Err(error) => errors.push(format!("invalid pod {}/{}: {error}", pod.endpoint.tenant, pod.name)),
+            }
+        }
+
+        if let Some(running) = running {
+            placements.push(running.clone());
+        }
     }
 
     (placements, errors)
@@ -69,7 +80,8 @@ fn place(
     let mut validator = Validator::new(trust_domain);
     if let Some(running) = running {
         // These settings would restart the guest, which cuts off a running pod. They apply to new sandboxes.
-        spec.isolation = Some(if running.dedicated { "dedicated" } else { "shared" }.to_owned());
+        let isolation = if running.dedicated { "dedicated" } else { "shared" };
+        spec.isolation = Some(isolation.to_owned());
         validator = Validator::new(running.endpoint.workload.spiffe_id.trust_domain());
     }
 

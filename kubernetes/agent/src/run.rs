@@ -21,21 +21,26 @@ use crate::{files, host, logs, node_config, nri, placements};
 /// Runs until SIGTERM, and leaves the children running for the next agent.
 pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
     let notice = crate::install::kata_problem();
-    let kata_problem = (!options.kata).then(|| "the chart's kata.enabled is false".to_owned()).or(notice.clone());
+    let kata_problem = if options.kata { notice.clone() } else { Some("the chart's kata.enabled is false".to_owned()) };
     // AF_VSOCK is not namespaced and may be unavailable, so only a node that can run Kata listens on it.
     options.kata = kata_problem.is_none();
-    let dns = ClusterDns::parse(&fs::read_to_string("/etc/resolv.conf").context("failed to read /etc/resolv.conf")?)?;
+
+    let resolv_conf = fs::read_to_string("/etc/resolv.conf").context("failed to read /etc/resolv.conf")?;
+    let dns = ClusterDns::parse(&resolv_conf)?;
     let client = kube::Client::try_default().await.context("failed to configure the Kubernetes client")?;
+
     files::create_dir(Path::new(paths::RUN), 0o755, None)?;
     files::create_dir(Path::new(paths::STATE), 0o755, None)?;
     files::create_dir(Path::new(paths::CACHE), 0o700, None)?;
+
     let (config_tx, config) = watch::channel(Arc::new(node_config::cached()));
     let context = Context { options, dns, client, config, status: watch::Sender::default(), health: Health::default() };
     context.status.send_modify(|status| status.kata_problem = kata_problem.unwrap_or_default());
+
     let mut tasks = JoinSet::new();
     tasks.spawn(node_config::run(context.clone(), config_tx));
-
     let secrets = crate::secrets::Secrets::start(&context, &mut tasks).await?;
+
     let mut agent_options = agent_options(&context.options)?;
     crate::syscalls::prepare(&context.options, &mut agent_options)?;
     host::run(nova_kata::cni::ensure_supervisor_netns)?
@@ -56,13 +61,16 @@ fn spawn_sources(context: &Context, agent: &Arc<Agent>, notice: Option<String>, 
     let sandboxes = watch::Sender::new(nri::restore(agent));
     tasks.spawn(placements::run(context.clone(), Arc::clone(agent), sandboxes.subscribe()));
     tasks.spawn(nri::Plugin { context: context.clone(), agent: Arc::clone(agent), sandboxes }.run());
+
     crate::services::spawn(context, &agent.node().table, tasks);
     tasks.spawn(bundles::deliver(context.clone(), Arc::clone(agent)));
     tasks.spawn(bundles::reserve_dedicated(context.clone(), Arc::clone(agent)));
     tasks.spawn(crate::syscalls::report_unconfined(context.clone()));
     tasks.spawn(crate::syscalls::deliver(context.clone(), Arc::clone(agent)));
+
     tasks.spawn(logs::run(Arc::clone(agent)));
     tasks.spawn(crate::events::run(context.clone()));
+
     let (pending, upgrade) = watch::channel(Some("the supervisors are starting".to_owned()));
     tasks.spawn(upgrade::run(Arc::clone(agent), pending));
     tasks.spawn(HealthReporter { context: context.clone(), agent: Arc::clone(agent), upgrade, notice }.run());

@@ -46,6 +46,7 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
 
     let path = Path::new(paths::CONFIG).join("syscalls.toml");
     files::write(&path, config.to_string().as_bytes(), 0o644, None)?;
+
     agent.syscalls = Some(path.clone());
     agent.syscalls_optional = true;
     agent.supervisors.syscall_supervisor = Some(path);
@@ -57,9 +58,12 @@ pub(crate) async fn deliver(Context { mut config, .. }: Context, agent: Arc<Agen
     loop {
         let spec = Arc::clone(&config.borrow_and_update());
         let result = write_profiles(&Path::new(INPUTS).join("profiles"), &spec);
-        if let Some(syscalls) = agent.node().syscalls.as_ref().filter(|_| !matches!(result, Ok(false))) {
+
+        let may_have_changed = matches!(result, Ok(true) | Err(_));
+        if may_have_changed && let Some(syscalls) = &agent.node().syscalls {
             syscalls.reload().await;
         }
+
         if let Err(error) = &result {
             tracing::warn!("failed to update the syscall profiles: {error:#}");
         }
@@ -77,10 +81,11 @@ pub(crate) async fn report_unconfined(Context { mut config, client, options, .. 
         reported.retain(|uid| spec.pods.contains_key(uid));
 
         for (uid, pod) in &spec.pods {
-            let warning = pod.containers.values().find_map(|container| container.warning.clone());
-            if let Some(note) = warning.filter(|_| reported.insert(uid.clone())) {
+            let Some(note) = pod.containers.values().find_map(|container| container.warning.clone()) else { continue };
+            if reported.insert(uid.clone()) {
                 let pod = [&pod.endpoint.tenant, &pod.name, uid].map(String::as_str);
-                events::publish(client.clone(), events::pod_warning(&options.node, pod, "Unconfined", note)).await;
+                let event = events::pod_warning(&options.node, pod, "Unconfined", note);
+                events::publish(client.clone(), event).await;
             }
         }
 
@@ -94,8 +99,9 @@ pub(crate) async fn report_unconfined(Context { mut config, client, options, .. 
 fn write_profiles(dir: &Path, spec: &NodeConfigSpec) -> anyhow::Result<bool> {
     let mut has_changed = false;
     for path in fs::read_dir(dir)?.flatten().map(|entry| entry.path()) {
-        if !spec.syscall_profiles.contains_key(&*path.file_stem().unwrap_or_default().to_string_lossy()) {
-            fs::remove_file(path)?;
+        let name = path.file_stem().unwrap_or_default().to_string_lossy();
+        if !spec.syscall_profiles.contains_key(&*name) {
+            fs::remove_file(&path)?;
             has_changed = true;
         }
     }

@@ -101,16 +101,24 @@ impl Containerd {
     /// Undoes [`Self::configure`].
     pub(super) fn restore(&self) -> anyhow::Result<()> {
         let before = self.read()?;
-        let main = before.main.as_deref().map(|main| imports::remove(main, &self.drop_in)).transpose()?.flatten();
+        let main = match &before.main {
+            Some(main) => imports::remove(main, &self.drop_in)?,
+            None => None,
+        };
         let after = ConfigFiles { main, drop_in: None };
+
         if after != before || Path::new(RESTART_PENDING).exists() {
             fs::write(Path::new(RESTART_PENDING), Some(""))?;
             self.write(&after)?;
             self.restart(&[])?;
         }
 
-        let created = Path::new(&self.drop_in).parent().filter(|_| Path::new(CREATED_DIRECTORY).exists());
-        created.map_or(Ok(()), fs::remove_if_empty)
+        if let Some(dir) = Path::new(&self.drop_in).parent()
+            && Path::new(CREATED_DIRECTORY).exists()
+        {
+            fs::remove_if_empty(dir)?;
+        }
+        Ok(())
     }
 
     /// Writes the drop-in, and imports it if containerd does not load it already.
@@ -124,7 +132,8 @@ impl Containerd {
             return Ok(());
         }
 
-        fs::write(&self.config, Some(&imports::add(main, &self.drop_in)?))?;
+        let main = imports::add(main, &self.drop_in)?;
+        fs::write(&self.config, Some(&main))?;
         drop_in.verify(&self.effective_config()?).context("another containerd setting conflicts; remove it")
     }
 
@@ -146,7 +155,9 @@ impl Containerd {
     }
 
     fn read(&self) -> anyhow::Result<ConfigFiles> {
-        Ok(ConfigFiles { main: fs::read(&self.config)?, drop_in: fs::read(Path::new(&self.drop_in))? })
+        let main = fs::read(&self.config)?;
+        let drop_in = fs::read(Path::new(&self.drop_in))?;
+        Ok(ConfigFiles { main, drop_in })
     }
 
     fn write(&self, files: &ConfigFiles) -> anyhow::Result<()> {
@@ -161,6 +172,7 @@ fn run(words: &[impl AsRef<str>]) -> anyhow::Result<String> {
     let (program, args) = words.split_first().context("the command is empty")?;
     let output = Command::new(program).args(args).env_clear().env("PATH", HOST_PATH).output();
     let output = output.with_context(|| format!("failed to run {program}"))?;
+
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "`{}` failed with {}: {}", words.join(" "), output.status, stderr.trim());
     Ok(String::from_utf8(output.stdout)?)
@@ -169,7 +181,9 @@ fn run(words: &[impl AsRef<str>]) -> anyhow::Result<String> {
 /// Parses the major and minor version from `containerd PACKAGE VERSION REVISION`.
 fn parse_version(output: &str) -> Option<(u32, u32)> {
     let mut numbers = output.split_whitespace().nth(2)?.trim_start_matches('v').split('.');
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+    let major = numbers.next()?.parse().ok()?;
+    let minor = numbers.next()?.parse().ok()?;
+    Some((major, minor))
 }
 
 #[cfg(test)]

@@ -24,15 +24,20 @@ pub(super) struct DropIn(Map<String, Value>);
 impl EffectiveConfig {
     /// Returns the drop-in with the `kata` handler, and with a runc handler if `runc` is set.
     pub(super) fn drop_in(&self, runc: bool, kata: Option<Value>) -> DropIn {
-        let handlers = [(KATA_CLASS, kata), (RUNC_CLASS, runc.then(|| self.runc_handler()))];
-        let with_network = |(name, handler): (&str, Option<Value>)| {
-            let mut handler = handler?;
+        let mut handlers = Map::new();
+        if let Some(kata) = kata {
+            handlers.insert(KATA_CLASS.to_owned(), kata);
+        }
+        if runc {
+            handlers.insert(RUNC_CLASS.to_owned(), self.runc_handler());
+        }
+
+        for handler in handlers.values_mut() {
             handler["cni_conf_dir"] = CNI_CONF_DIR.into();
             // A second network in the directory could give the sandbox an interface.
             handler["cni_max_conf_num"] = 1.into();
-            Some((name.to_owned(), handler))
-        };
-        DropIn(handlers.into_iter().filter_map(with_network).collect())
+        }
+        DropIn(handlers)
     }
 
     pub(super) fn cni_conf_dir(&self) -> anyhow::Result<&str> {
@@ -54,8 +59,8 @@ impl EffectiveConfig {
         let cri = &self.0["plugins"][CRI]["containerd"];
         let candidates = [cri["default_runtime_name"].as_str().unwrap_or_default(), "runc"];
         let base = candidates.iter().map(|name| &cri["runtimes"][name]).find(|base| base["runtime_type"] == RUNC_TYPE);
-        let mut handler = json!({"runtime_type": RUNC_TYPE});
 
+        let mut handler = json!({"runtime_type": RUNC_TYPE});
         for key in ["runtime_path", "base_runtime_spec", "snapshotter", "options"] {
             if let Some(value) = base.and_then(|base| base.get(key)).filter(|value| *value != "") {
                 handler[key] = value.clone();
@@ -69,11 +74,14 @@ impl EffectiveConfig {
 impl DropIn {
     /// Returns the file's text. Its `version` must be that of the main file, because the last one applies to both.
     pub(super) fn render(&self, version: i64) -> anyhow::Result<String> {
+        let cri = if version == 2 { CRI_VERSION_2 } else { CRI };
         let settings = json!({"version": version, "plugins": {
-            (if version == 2 { CRI_VERSION_2 } else { CRI }): {"containerd": {"runtimes": self.0}},
+            cri: {"containerd": {"runtimes": self.0}},
             NRI: {"disable": false, "disable_connections": false, "default_validator": {"enable": true}},
         }});
-        Ok(format!("# Written by nova-kube-agent, and removed by `helm uninstall`.\n{}", toml::to_string(&settings)?))
+
+        let text = toml::to_string(&settings)?;
+        Ok(format!("# Written by nova-kube-agent, and removed by `helm uninstall`.\n{text}"))
     }
 
     /// Checks that no other file overrides a setting that nova needs in order to fail closed.

@@ -47,8 +47,11 @@ pub(super) fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>)
 
 /// Removes a file, link or directory tree, if it exists.
 pub(super) fn remove(path: &Path) -> anyhow::Result<()> {
-    let result = fs::symlink_metadata(path)
-        .and_then(|metadata| if metadata.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) });
+    let result = match fs::symlink_metadata(path) {
+        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
+        Ok(_) => fs::remove_file(path),
+        Err(error) => Err(error),
+    };
     if_exists(result).map(drop).with_context(|| format!("failed to remove {}", path.display()))
 }
 
@@ -57,5 +60,9 @@ pub(super) fn remove_if_empty(dir: &Path) -> anyhow::Result<()> {
 }
 
 fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
 }

@@ -27,7 +27,11 @@ pub(super) fn add(main: Option<&str>, path: &str) -> anyhow::Result<String> {
 
 /// Returns the main file without `path` in its imports, or `None` if [`add`] created it.
 pub(super) fn remove(main: &str, path: &str) -> anyhow::Result<Option<String>> {
-    let mut text = additions(path).iter().fold(main.to_owned(), |text, addition| text.replacen(addition, "", 1));
+    let mut text = main.to_owned();
+    for addition in additions(path) {
+        text = text.replacen(&addition, "", 1);
+    }
+
     // Another tool may have reformatted the file, and containerd stops loading imports at a missing one.
     let mut document: DocumentMut = text.parse()?;
     if let Some(imports) = document.as_table_mut().get_mut("imports").and_then(Item::as_array_mut)
@@ -37,7 +41,7 @@ pub(super) fn remove(main: &str, path: &str) -> anyhow::Result<Option<String>> {
         text = document.to_string();
     }
 
-    Ok(Some(text).filter(|text| text != NEW_FILE))
+    if text == NEW_FILE { Ok(None) } else { Ok(Some(text)) }
 }
 
 /// Returns the text to insert in a file without `imports`, and in one that has it.

@@ -35,16 +35,24 @@ pub(crate) fn kata_problem() -> Option<String> {
 
 /// Returns containerd's settings for the handler. A node without Kata records why, and can still run other classes.
 pub(super) fn configure(options: Option<&KataOptions>) -> anyhow::Result<Option<Value>> {
-    let result = options.map(|options| options.write_config(Path::new(CONFIG_DIR))).transpose();
-    let problem = result.as_ref().err().map(|error| {
-        format!(
-            "class nova is unavailable: {error:#}; install Kata and the guest image, then restart this node's agent"
-        )
-    });
+    let result = match options {
+        Some(options) => options.write_config(Path::new(CONFIG_DIR)).map(Some),
+        None => Ok(None),
+    };
 
-    problem.iter().for_each(|problem| tracing::warn!("{problem}"));
-    fs::write(Path::new(PROBLEM), problem.as_deref())?;
-    Ok(result.unwrap_or_default())
+    match result {
+        Ok(handler) => {
+            fs::remove(Path::new(PROBLEM))?;
+            Ok(handler)
+        }
+        Err(error) => {
+            let remedy = "install Kata and the guest image, then restart this node's agent";
+            let problem = format!("class nova is unavailable: {error:#}; {remedy}");
+            tracing::warn!("{problem}");
+            fs::write(Path::new(PROBLEM), Some(&problem))?;
+            Ok(None)
+        }
+    }
 }
 
 impl KataOptions {
@@ -54,10 +62,14 @@ impl KataOptions {
         }
 
         let base = fs::read(&self.kata_config)?.unwrap_or_default();
-        let mut drop_ins = vec![(dir.join("config.d/zz-nova.toml"), Some(self.drop_in(&base)?))];
+        let own = self.drop_in(&base)?;
+        let mut drop_ins = vec![(dir.join("config.d/zz-nova.toml"), Some(own))];
+
         let base_dir = self.kata_config.canonicalize()?.with_file_name("");
         for path in fs::list(&base_dir.join("config.d"))? {
-            drop_ins.push((dir.join(path.strip_prefix(&base_dir)?), fs::read(&path)?));
+            let relative = path.strip_prefix(&base_dir)?;
+            let text = fs::read(&path)?;
+            drop_ins.push((dir.join(relative), text));
         }
 
         // Pods may be starting, so our drop-in must never be missing.
@@ -66,13 +78,18 @@ impl KataOptions {
             stale.retain(|other| other != path);
             fs::write(path, text.as_deref())?;
         }
+        for path in &stale {
+            fs::remove(path)?;
+        }
 
-        stale.iter().try_for_each(|path| fs::remove(path))?;
         let config = dir.join("configuration.toml");
         fs::write(&config, Some(&base))?;
-        Ok(
-            json!({"runtime_type": "io.containerd.kata.v2", "runtime_path": self.kata_shim, "options": {"ConfigPath": config}}),
-        )
+
+        Ok(json!({
+            "runtime_type": "io.containerd.kata.v2",
+            "runtime_path": self.kata_shim,
+            "options": {"ConfigPath": config},
+        }))
     }
 
     /// Adapts our drop-in to the hypervisor of the `base` configuration.
@@ -80,6 +97,7 @@ impl KataOptions {
         let base: Value = toml::from_str(base).with_context(|| format!("{} is invalid", self.kata_config.display()))?;
         let hypervisor = base["hypervisor"].as_object().and_then(|hypervisors| hypervisors.keys().next());
         let hypervisor = hypervisor.with_context(|| format!("{} has no hypervisor", self.kata_config.display()))?;
+
         let mut drop_in: Value = toml::from_str(DROP_IN)?;
         drop_in["hypervisor"] =
             json!({hypervisor: {"image": self.kata_guest_image, "initrd": "", "enable_annotations": []}});

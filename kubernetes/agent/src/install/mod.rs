@@ -32,10 +32,10 @@ pub(crate) use self::kata::kata_problem;
 use self::release::Release;
 use crate::{host, paths};
 
-/// Everything that `install` and the agent keep in [`paths::STATE`]. The `nova` command keeps root's own secrets and
-/// workloads there too, and those must survive.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Everything that `install` and the agent keep in [`paths::STATE`]. The `nova` command keeps root's own secrets and
+/// workloads there too, and those must survive.
 const STATE_ENTRIES: [&str; 10] =
     ["a", "b", "cache", "dedicated", "syscalls", "kata", "current", "previous", "releases", "install"];
 
@@ -55,7 +55,11 @@ pub(crate) struct Options {
 /// Installs the running image's binaries on the host and configures containerd.
 pub(crate) fn install(options: &Options) -> anyhow::Result<()> {
     nova_daemon::logging::init()?;
-    let release = Release::open(std::env::current_exe()?.parent().context("the executable has no directory")?)?;
+
+    let program = std::env::current_exe()?;
+    let bin_dir = program.parent().context("the executable has no directory")?;
+    let release = Release::open(bin_dir)?;
+
     host::run(|| {
         options.containerd.check_version()?;
         let config = options.containerd.effective_config()?;
@@ -65,7 +69,9 @@ pub(crate) fn install(options: &Options) -> anyhow::Result<()> {
         install_cni(&config)?;
         let kata = kata::configure(options.kata.as_ref())?;
         options.containerd.configure(&config.drop_in(options.runc, kata))?;
-        release::prune(Path::new(paths::STATE), &release::references()?)
+
+        let references = release::references()?;
+        release::prune(Path::new(paths::STATE), &references)
     })?
 }
 
@@ -80,13 +86,18 @@ pub(crate) fn uninstall(options: &Options) -> anyhow::Result<()> {
 
         // A node whose containerd is unsupported never got this far.
         if Path::new(CNI_CONF_DIR).exists() {
-            fs::remove(&cni_plugin(&options.containerd.effective_config()?)?)?;
+            let config = options.containerd.effective_config()?;
+            let plugin = cni_plugin(&config)?;
+            fs::remove(&plugin)?;
         }
-
         fs::remove(Path::new(CNI_CONF_DIR))?;
+
         remove_network_namespaces()?;
         fs::remove(Path::new(paths::RUN))?;
-        STATE_ENTRIES.iter().try_for_each(|name| fs::remove(&Path::new(paths::STATE).join(name)))?;
+
+        for name in STATE_ENTRIES {
+            fs::remove(&Path::new(paths::STATE).join(name))?;
+        }
         fs::remove_if_empty(Path::new(paths::STATE))
     })?
 }
@@ -116,6 +127,7 @@ fn stop_children() -> anyhow::Result<()> {
                 // It may have exited. If not, the removal fails.
                 let _ = kill_process(pid, Signal::KILL);
             }
+
             if let Err(error) = std::fs::remove_dir(&cgroup) {
                 ensure!(Instant::now() < deadline, "failed to remove the cgroup {}: {error}", cgroup.display());
                 std::thread::sleep(POLL_INTERVAL);

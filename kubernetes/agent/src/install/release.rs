@@ -70,7 +70,10 @@ impl Release {
         if !state.join(&relative).exists() {
             fs::replace(&state.join(&relative), |temporary| self.copy_to(temporary))?;
         }
-        if let Some(previous) = std::fs::read_link(state.join(CURRENT)).ok().filter(|target| *target != relative) {
+
+        if let Ok(previous) = std::fs::read_link(state.join(CURRENT))
+            && previous != relative
+        {
             fs::replace(&state.join(PREVIOUS), |temporary| symlink(previous, temporary))?;
         }
 

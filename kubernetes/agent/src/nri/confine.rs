@@ -40,23 +40,35 @@ pub(super) enum ConfineError {
 
 /// Returns the container's ticket if it has a profile. Waits for the controller and the syscall supervisor.
 pub(super) async fn ticket(
-    (context, agent): (&Context, &Agent),
+    context: &Context,
+    agent: &Agent,
     uid: &str,
     container: &Container,
     deadline: Instant,
 ) -> Result<Option<Ticket>, ConfineError> {
-    let attempt = async || {
-        let Some(image) = select(context.config.borrow().pods.get(uid), container)? else { return Ok(None) };
-        let syscalls = agent.node().syscalls.as_ref().ok_or(SyscallError::NoForwarder)?;
-        Ok(Some(timeout_at(deadline, syscalls.ticket(uid, image)).await.map_err(|_| ConfineError::Timeout)??))
-    };
     loop {
-        match attempt().await {
+        match try_ticket(context, agent, uid, container, deadline).await {
             Err(ConfineError::Unlisted | ConfineError::Supervisor(SyscallError::Pending(_)))
                 if Instant::now() + 10 * POLL_INTERVAL < deadline => {}
             result => return result,
         }
         sleep(5 * POLL_INTERVAL).await;
+    }
+}
+
+async fn try_ticket(
+    context: &Context,
+    agent: &Agent,
+    uid: &str,
+    container: &Container,
+    deadline: Instant,
+) -> Result<Option<Ticket>, ConfineError> {
+    let Some(image) = select(context.config.borrow().pods.get(uid), container)? else { return Ok(None) };
+
+    let syscalls = agent.node().syscalls.as_ref().ok_or(SyscallError::NoForwarder)?;
+    match timeout_at(deadline, syscalls.ticket(uid, image)).await {
+        Ok(ticket) => Ok(Some(ticket?)),
+        Err(_) => Err(ConfineError::Timeout),
     }
 }
 
@@ -68,8 +80,9 @@ pub(super) fn adjust(container: &Container, ticket: &Ticket, adjustment: &mut Co
 
 /// Returns the OCI hook that runs [`check_mounts`]. Unlike an NRI request, it cannot be skipped by a timeout.
 pub(super) fn mount_hook(export_dir: &Path, bin_dir: &Path) -> Hooks {
-    let [path, export_dir] = [&bin_dir.join("nova-kube-agent"), export_dir].map(|path| path.display().to_string());
-    Hooks { create_runtime: vec![Hook { args: vec![path.clone(), "check-mounts".to_owned(), export_dir], path }] }
+    let path = bin_dir.join("nova-kube-agent").display().to_string();
+    let args = vec![path.clone(), "check-mounts".to_owned(), export_dir.display().to_string()];
+    Hooks { create_runtime: vec![Hook { path, args }] }
 }
 
 /// Checks that a runc container sees the real `export_dir` and programs, and that no other container can change that.
@@ -79,21 +92,16 @@ pub(super) fn mount_hook(export_dir: &Path, bin_dir: &Path) -> Hooks {
 pub(crate) fn check_mounts(export_dir: &Path) -> anyhow::Result<()> {
     let state: Value = serde_json::from_reader(std::io::stdin())?;
     let bundle = Path::new(state["bundle"].as_str().context("the state has no bundle")?);
-    let config: Value = serde_json::from_slice(&fs::read(bundle.join("config.json"))?)?;
-    let open = |dir: &File, path: &Path, flags| {
-        openat2(dir, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT | flags).map(File::from)
-    };
-    let root = bundle.join(config["root"]["path"].as_str().context("the container has no root")?);
-    let root = open(&File::open(format!("/proc/{}/root", state["pid"]))?, &root, ResolveFlags::empty())?;
+    let config = fs::read(bundle.join("config.json"))?;
+    let config: Value = serde_json::from_slice(&config)?;
 
-    let is_same = |file: &File, source: &Path| match (file.metadata(), fs::metadata(source)) {
-        (Ok(found), Ok(source)) => (found.dev(), found.ino()) == (source.dev(), source.ino()),
-        _ => false,
-    };
+    let root_path = config["root"]["path"].as_str().context("the container has no root")?;
+    let process_root = File::open(format!("/proc/{}/root", state["pid"]))?;
+    let root = open_in_root(&process_root, &bundle.join(root_path), ResolveFlags::empty())?;
 
     let mut sources = config["mounts"].as_array().into_iter().flatten().filter_map(|mount| mount["source"].as_str());
     ensure!(
-        !sources.any(|source| is_same(&root, Path::new(source))),
+        !sources.any(|source| is_same_file(&root, Path::new(source))),
         "a volume is mounted at /: use another mountPath"
     );
 
@@ -102,13 +110,26 @@ pub(crate) fn check_mounts(export_dir: &Path) -> anyhow::Result<()> {
         ["nova-shim", "nova-probe"].map(|name| (Path::new(CONTAINER_BIN_DIR).join(name), bin_dir.join(name)));
     for (path, source) in programs.into_iter().chain([(NOVA_DIR.into(), export_dir.to_owned())]) {
         ensure!(
-            open(&root, &path, ResolveFlags::NO_SYMLINKS).is_ok_and(|file| is_same(&file, &source)),
+            open_in_root(&root, &path, ResolveFlags::NO_SYMLINKS).is_ok_and(|file| is_same_file(&file, &source)),
             "{} is not nova's own: remove the symlink or volume mount that leads into {NOVA_DIR}",
             path.display()
         );
     }
 
     Ok(())
+}
+
+/// Opens `path` with `O_PATH`, as if `root` were the root directory.
+fn open_in_root(root: &File, path: &Path, flags: ResolveFlags) -> rustix::io::Result<File> {
+    let fd = openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT | flags)?;
+    Ok(File::from(fd))
+}
+
+fn is_same_file(file: &File, source: &Path) -> bool {
+    match (file.metadata(), fs::metadata(source)) {
+        (Ok(found), Ok(source)) => found.dev() == source.dev() && found.ino() == source.ino(),
+        _ => false,
+    }
 }
 
 /// Returns the image whose profile confines the container, or `None` if it runs unconfined.
@@ -125,8 +146,11 @@ fn select(pod: Option<&NodePod>, container: &Container) -> Result<Option<ImageDi
 
     // The kubelet can learn of a new image or an ephemeral container before the controller does.
     let image = container.annotations.get(IMAGE_ANNOTATION);
-    let entry = containers.get(&container.name).filter(|entry| Some(&entry.image) == image);
-    let entry = entry.ok_or(ConfineError::Unlisted)?;
+    let entry = containers.get(&container.name).ok_or(ConfineError::Unlisted)?;
+    if Some(&entry.image) != image {
+        return Err(ConfineError::Unlisted);
+    }
+
     match &entry.refusal {
         Some(reason) => Err(ConfineError::Refused(reason.clone())),
         None if entry.confined => pinned_digest(&entry.image).map(Some).ok_or(ConfineError::Unlisted),

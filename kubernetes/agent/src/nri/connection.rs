@@ -26,8 +26,8 @@ where
 {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(&registration().encode()).await?;
-    let mut decoder = Decoder::default();
 
+    let mut decoder = Decoder::default();
     let mut buffer = vec![0; READ_BUFFER_LEN];
     let mut calls = FuturesUnordered::new();
     loop {
@@ -38,15 +38,20 @@ where
                 continue;
             }
         };
-
         if count == 0 {
             return Ok(());
         }
 
         for frame in decoder.push(&buffer[..count]).map_err(io::Error::other)? {
             match frame.channel {
-                Channel::Plugin => calls.push(respond(frame.stream, handle(Request::decode(&*frame.message)?))),
-                Channel::Runtime => check_registration(Response::decode(&*frame.message)?)?,
+                Channel::Plugin => {
+                    let request = Request::decode(&*frame.message)?;
+                    calls.push(respond(frame.stream, handle(request)));
+                }
+                Channel::Runtime => {
+                    let response = Response::decode(&*frame.message)?;
+                    check_registration(response)?;
+                }
             }
         }
     }
@@ -64,8 +69,12 @@ fn registration() -> Frame {
 }
 
 fn check_registration(response: Response) -> io::Result<()> {
-    let error = response.status.filter(|status| status.code != 0);
-    error.map_or(Ok(()), |status| Err(io::Error::other(format!("registration was rejected: {}", status.message))))
+    if let Some(status) = response.status
+        && status.code != 0
+    {
+        return Err(io::Error::other(format!("registration was rejected: {}", status.message)));
+    }
+    Ok(())
 }
 
 async fn respond(stream: u32, call: impl Future<Output = Result<Vec<u8>, String>>) -> Frame {

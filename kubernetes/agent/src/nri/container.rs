@@ -38,8 +38,10 @@ pub(super) fn admit(container: &Container) -> Result<(), ContainerError> {
         return Err(ContainerError::Privileged);
     }
 
-    let reserved = container.mounts.iter().find(|mount| is_reserved(Path::new(&mount.destination)));
-    reserved.map_or(Ok(()), |mount| Err(ContainerError::ReservedPath(mount.destination.clone())))
+    if let Some(mount) = container.mounts.iter().find(|mount| is_reserved(Path::new(&mount.destination))) {
+        return Err(ContainerError::ReservedPath(mount.destination.clone()));
+    }
+    Ok(())
 }
 
 /// Builds the adjustment. `export_dir` is the pod's directory on the host that becomes `/.nova`.
@@ -48,10 +50,12 @@ pub(super) fn adjust(container: &Container, ip: IpAddr, export_dir: &Path, bin_d
 
     // containerd does not pass a container's own profile to plugins, so it could only be replaced, not extended.
     let is_unconfined = container.linux.seccomp_profile.as_ref().is_none_or(|it| it.profile_type == UNCONFINED);
+    let linux = if is_unconfined { Some(LinuxContainerAdjustment { seccomp_policy: deny_vsock() }) } else { None };
+
     ContainerAdjustment {
         mounts: vec![read_only(export_dir, NOVA_DIR), read_only(bin_dir, CONTAINER_BIN_DIR)],
         env: variables.map(|(key, value)| KeyValue { key, value }).collect(),
-        linux: is_unconfined.then(|| LinuxContainerAdjustment { seccomp_policy: deny_vsock() }),
+        linux,
         ..ContainerAdjustment::default()
     }
 }
@@ -73,6 +77,7 @@ fn read_only(source: &Path, destination: &str) -> Mount {
 fn trust_variables(container: &Container, export_dir: &Path) -> impl Iterator<Item = (String, String)> {
     let json = std::fs::read(export_dir.join("trust/variables.json")).unwrap_or_default();
     let variables: BTreeMap<String, String> = serde_json::from_slice(&json).unwrap_or_default();
+
     variables.into_iter().filter_map(|(name, value)| {
         let value = value.replace(SANDBOX_TRUST_DIR, TRUST_DIR);
         match container.env.iter().rev().find_map(|variable| variable.strip_prefix(&name)?.strip_prefix('=')) {

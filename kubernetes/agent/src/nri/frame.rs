@@ -52,8 +52,14 @@ impl Frame {
         let length = |bytes: &[u8]| u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
         let kind = if self.channel == Channel::Plugin { RESPONSE } else { REQUEST };
         let ttrpc = [&length(&self.message)[..], &self.stream.to_be_bytes(), &[kind, 0], &self.message].concat();
-        let part = |part: &[u8]| [&(self.channel as u32).to_be_bytes(), &length(part), part].concat();
-        ttrpc.chunks(MAX_SENT_PART_LEN).flat_map(part).collect()
+
+        let mut encoded = Vec::new();
+        for part in ttrpc.chunks(MAX_SENT_PART_LEN) {
+            encoded.extend_from_slice(&(self.channel as u32).to_be_bytes());
+            encoded.extend_from_slice(&length(part));
+            encoded.extend_from_slice(part);
+        }
+        encoded
     }
 }
 
@@ -84,7 +90,8 @@ impl Decoder {
 
 fn two_words(bytes: &[u8]) -> Option<(u32, u32)> {
     let (first, rest) = bytes.split_first_chunk()?;
-    Some((u32::from_be_bytes(*first), u32::from_be_bytes(*rest.first_chunk()?)))
+    let second = rest.first_chunk()?;
+    Some((u32::from_be_bytes(*first), u32::from_be_bytes(*second)))
 }
 
 /// Removes a header and its payload from `buffer` once both are complete, and returns the payload.
@@ -93,7 +100,12 @@ fn take(buffer: &mut Vec<u8>, header_len: usize, length: u32) -> Result<Option<V
     if length > MAX_MESSAGE_LEN + TTRPC_HEADER_LEN {
         return Err(FrameError::TooLong(length));
     }
-    Ok((buffer.len() >= header_len + length).then(|| buffer.drain(..header_len + length).skip(header_len).collect()))
+
+    let end = header_len + length;
+    if buffer.len() < end {
+        return Ok(None);
+    }
+    Ok(Some(buffer.drain(..end).skip(header_len).collect()))
 }
 
 #[cfg(test)]

@@ -78,6 +78,25 @@ pub(crate) struct Plugin {
     pub(crate) sandboxes: watch::Sender<Sandboxes>,
 }
 
+/// The progress of a connection. containerd sends Configure, then Synchronize, and then the other requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Connecting,
+    Configured,
+    Synchronized,
+}
+
+/// The end of a connection to containerd.
+struct Disconnect {
+    stage: Stage,
+    cause: String,
+}
+
+/// The delay after connections that end before Synchronize.
+struct ResyncBackoff {
+    next: Duration,
+}
+
 /// A failed request. The kubelet shows its text in an Event of the pod.
 #[derive(Debug, thiserror::Error)]
 enum RequestError {
@@ -101,11 +120,14 @@ enum RequestError {
 
 /// Returns the sandboxes of the pods that were adopted from the previous agent.
 pub(crate) fn restore(agent: &Agent) -> Sandboxes {
-    let placements = agent.pods().placements().into_iter();
-    let entry = |placement: nova_agent::Placement| {
-        Some((placement.pod_uid().to_owned(), PodSandbox { ip: placement.endpoint.ip, sandbox: placement.sandbox? }))
-    };
-    placements.filter_map(entry).collect()
+    let mut sandboxes = Sandboxes::new();
+    for placement in agent.pods().placements() {
+        let uid = placement.pod_uid().to_owned();
+        if let Some(sandbox) = placement.sandbox {
+            sandboxes.insert(uid, PodSandbox { ip: placement.endpoint.ip, sandbox });
+        }
+    }
+    sandboxes
 }
 
 impl Plugin {
@@ -119,34 +141,48 @@ impl Plugin {
 
     async fn serve(&self) -> Infallible {
         self.context.health.set(COMPONENT, Some("connecting to containerd".to_owned()));
-        let mut pause = RECONNECT_INTERVAL;
+
+        let mut backoff = ResyncBackoff::new();
         loop {
-            // containerd sends Configure, then Synchronize, and then the other requests.
-            let requests = AtomicUsize::new(0);
-            let handle = |request| async {
-                requests.fetch_add(1, Ordering::Relaxed);
-                self.handle(request).await.map_err(|error| format!("nova: {error}"))
+            let Disconnect { stage, cause } = self.serve_connection().await;
+            if stage == Stage::Synchronized {
+                backoff.reset();
+            }
+
+            let (remedy, delay) = match stage {
+                Stage::Configured => (SYNC_REMEDY, backoff.next_delay()),
+                Stage::Connecting | Stage::Synchronized => (NRI_REMEDY, RECONNECT_INTERVAL),
             };
-
-            let error = connection::serve(Path::new(SOCKET), handle).await.err();
-            let cause = error.map_or("connection closed".to_owned(), |error| error.to_string());
-
-            let (remedy, delay);
-            (remedy, delay, pause) = match requests.into_inner() {
-                0 => (NRI_REMEDY, RECONNECT_INTERVAL, pause),
-                1 => (SYNC_REMEDY, pause, (pause * 4).min(MAX_RESYNC_INTERVAL)),
-                _ => (NRI_REMEDY, RECONNECT_INTERVAL, RECONNECT_INTERVAL),
-            };
-
             self.context.health.set(COMPONENT, Some(format!("not connected to {SOCKET}: {cause}; {remedy}")));
             sleep(delay).await;
         }
+    }
+
+    async fn serve_connection(&self) -> Disconnect {
+        let requests = AtomicUsize::new(0);
+        let handle = |request| async {
+            requests.fetch_add(1, Ordering::Relaxed);
+            self.handle(request).await.map_err(|error| format!("nova: {error}"))
+        };
+
+        let cause = match connection::serve(Path::new(SOCKET), handle).await {
+            Ok(()) => "connection closed".to_owned(),
+            Err(error) => error.to_string(),
+        };
+
+        let stage = match requests.into_inner() {
+            0 => Stage::Connecting,
+            1 => Stage::Configured,
+            _ => Stage::Synchronized,
+        };
+        Disconnect { stage, cause }
     }
 
     /// Withdraws stopped sandboxes, and destroys those whose guest has failed so that the kubelet replaces them.
     async fn reap(&self) -> Infallible {
         loop {
             self.withdraw(|sandbox| !sandbox.is_running());
+
             for (uid, PodSandbox { sandbox, .. }) in &self.sandboxes.borrow().clone() {
                 if let Err(error @ RequestError::Failed(_)) = self.check_running(uid, &sandbox.id) {
                     tracing::warn!(pod = uid, "destroying sandbox {}: {error}", sandbox.id);
@@ -162,16 +198,28 @@ impl Plugin {
         // The margin covers the delivery of the request and the response on a busy node.
         let timeout = Duration::from_nanos(request.timeout_nano.unsigned_abs());
         let deadline = Instant::now() + (timeout * 3 / 4).min(MAX_WAIT);
+
         let payload = &*request.payload;
-        Ok(match request.method.as_str() {
+        match request.method.as_str() {
             "Configure" => {
-                api::ConfigureResponse { events: EVENTS.iter().map(|event| 1 << (event - 1)).sum() }.encode_to_vec()
+                let events = EVENTS.iter().map(|event| 1 << (event - 1)).sum();
+                Ok(api::ConfigureResponse { events }.encode_to_vec())
             }
-            "Synchronize" => self.synchronize(&Message::decode(payload)?).encode_to_vec(),
-            "CreateContainer" => self.create_container(&Message::decode(payload)?, deadline).await?,
-            "StateChange" => self.change_state(&Message::decode(payload)?, deadline).await.map(|()| Vec::new())?,
-            _ => Vec::new(),
-        })
+            "Synchronize" => {
+                let request = api::SynchronizeRequest::decode(payload)?;
+                Ok(self.synchronize(&request).encode_to_vec())
+            }
+            "CreateContainer" => {
+                let request = api::CreateContainerRequest::decode(payload)?;
+                self.create_container(&request, deadline).await
+            }
+            "StateChange" => {
+                let event = api::StateChangeEvent::decode(payload)?;
+                self.change_state(&event, deadline).await?;
+                Ok(Vec::new())
+            }
+            _ => Ok(Vec::new()),
+        }
     }
 
     /// Publishes the sandboxes that started while the plugin was not connected. None is withdrawn here, because a
@@ -193,11 +241,15 @@ impl Plugin {
 
     async fn change_state(&self, event: &api::StateChangeEvent, deadline: Instant) -> Result<(), RequestError> {
         let pod = &event.pod;
+        if !is_nova_class(&pod.runtime_handler) {
+            return Ok(());
+        }
+
         match event.event {
-            _ if !is_nova_class(&pod.runtime_handler) => {}
             api::RUN_POD_SANDBOX => {
                 let sandbox = self.admit(pod)?;
                 pod::check_interfaces(pod)?;
+
                 self.publish(&pod.uid, sandbox);
                 if let Err(error @ RequestError::Failed(_)) = self.wait_until_running(pod, deadline).await {
                     return Err(error);
@@ -209,9 +261,12 @@ impl Plugin {
                 })
                 .await;
             }
-            // The pod's network is removed next, and clients should see their connections close before that.
-            api::STOP_POD_SANDBOX if self.withdraw(|sandbox| sandbox.id == pod.id) => {
-                poll_until(deadline, || async { self.agent.pods().status_of(&pod.uid).is_none() }).await;
+            api::STOP_POD_SANDBOX => {
+                let was_published = self.withdraw(|sandbox| sandbox.id == pod.id);
+                if was_published {
+                    // The pod's network is removed next, and clients should see their connections close before that.
+                    poll_until(deadline, || async { self.agent.pods().status_of(&pod.uid).is_none() }).await;
+                }
             }
             _ => {}
         }
@@ -234,16 +289,20 @@ impl Plugin {
         let sandbox = self.admit(pod)?;
         let container = Message::decode(&**container)?;
         container::admit(&container)?;
+
         let ip = sandbox.ip;
         self.publish(&pod.uid, sandbox);
         let status = self.wait_until_running(pod, deadline).await?;
-        let export_dir = status.private_dir.join(EXPORT_DIR);
 
+        let export_dir = status.private_dir.join(EXPORT_DIR);
         let bin_dir = bin_dir()?;
         let mut adjust = container::adjust(&container, ip, &export_dir, &bin_dir);
-        if let Some(ticket) = confine::ticket((&self.context, &self.agent), &pod.uid, &container, deadline).await? {
+
+        if let Some(ticket) = confine::ticket(&self.context, &self.agent, &pod.uid, &container, deadline).await? {
             confine::adjust(&container, &ticket, &mut adjust);
-            adjust.hooks = (pod.runtime_handler == RUNC_CLASS).then(|| confine::mount_hook(&export_dir, &bin_dir));
+            if pod.runtime_handler == RUNC_CLASS {
+                adjust.hooks = Some(confine::mount_hook(&export_dir, &bin_dir));
+            }
         }
 
         Ok(api::CreateContainerResponse { adjust }.encode_to_vec())
@@ -261,6 +320,7 @@ impl Plugin {
             let rejection = self.context.config.borrow().rejected_pods.get(uid).cloned();
             return Err(RequestError::NotReady(rejection.unwrap_or("the pod is not in this node's NodeConfig".into())));
         };
+
         match (status.sandbox.as_deref() == Some(id), status.phase) {
             (true, Phase::Running) => Ok(status),
             (true, Phase::Failed | Phase::Exited) => Err(RequestError::Failed(status.reason)),
@@ -278,18 +338,42 @@ impl Plugin {
     }
 
     fn publish(&self, uid: &str, sandbox: PodSandbox) {
-        self.sandboxes.send_if_modified(|all| all.insert(uid.to_owned(), sandbox.clone()) != Some(sandbox));
+        self.sandboxes.send_if_modified(|all| {
+            let previous = all.insert(uid.to_owned(), sandbox.clone());
+            previous != Some(sandbox)
+        });
     }
 
     /// Removes the matching sandboxes, and returns whether there were any.
     fn withdraw(&self, matches: impl Fn(&nova_agent::guest::Sandbox) -> bool) -> bool {
-        self.sandboxes.send_if_modified(|all| all.extract_if(.., |_, entry| matches(&entry.sandbox)).count() > 0)
+        self.sandboxes.send_if_modified(|all| {
+            let before = all.len();
+            all.retain(|_, entry| !matches(&entry.sandbox));
+            all.len() < before
+        })
+    }
+}
+
+impl ResyncBackoff {
+    fn new() -> Self {
+        Self { next: RECONNECT_INTERVAL }
+    }
+
+    fn reset(&mut self) {
+        self.next = RECONNECT_INTERVAL;
+    }
+
+    fn next_delay(&mut self) -> Duration {
+        let delay = self.next;
+        self.next = (delay * 4).min(MAX_RESYNC_INTERVAL);
+        delay
     }
 }
 
 /// Returns the release directory, from which the agent runs. It has the same path on the host.
 fn bin_dir() -> Result<PathBuf, RequestError> {
-    Ok(std::env::current_exe().map_err(RequestError::Release)?.with_file_name(""))
+    let program = std::env::current_exe().map_err(RequestError::Release)?;
+    Ok(program.with_file_name(""))
 }
 
 async fn poll_until<F: Future<Output = bool>>(deadline: Instant, is_done: impl Fn() -> F) {

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
@@ -62,17 +62,30 @@ pub(super) fn admit(pod: &api::PodSandbox, allow_host_namespaces: bool) -> Resul
 /// Checks that a new sandbox has no live interface but `lo`. `nova-init` repeats this, also inside a VM.
 pub(super) fn check_interfaces(pod: &api::PodSandbox) -> Result<(), SandboxError> {
     let path = netns(pod)?;
-    // Only this thread enters the namespace.
-    let list = std::thread::Builder::new().spawn(move || -> io::Result<Option<String>> {
-        // The path is the host's, and usually leads through the absolute symlink /var/run.
-        let file = openat2(File::open("/proc/1/root")?, path, OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT)?;
-        setns(file, CloneFlags::CLONE_NEWNET)?;
-        let mut live = getifaddrs()?.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
-        Ok(live.find(|it| !it.flags.contains(InterfaceFlags::IFF_LOOPBACK)).map(|it| it.interface_name))
-    })?;
 
-    let other = list.join().map_err(|_| io::Error::other("the thread panicked"))??;
-    other.map_or(Ok(()), |name| Err(SandboxError::Interface(name)))
+    // Only this thread enters the namespace.
+    let thread = std::thread::Builder::new().spawn(move || find_live_interface(&path))?;
+    let interface = thread.join().map_err(|_| io::Error::other("the thread panicked"))??;
+
+    match interface {
+        Some(name) => Err(SandboxError::Interface(name)),
+        None => Ok(()),
+    }
+}
+
+/// Moves the calling thread into `netns`, and returns an interface other than `lo` that is up.
+fn find_live_interface(netns: &Path) -> io::Result<Option<String>> {
+    // The path is the host's, and usually leads through the absolute symlink /var/run.
+    let host_root = File::open("/proc/1/root")?;
+    let file = openat2(host_root, netns, OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT)?;
+    setns(file, CloneFlags::CLONE_NEWNET)?;
+
+    for interface in getifaddrs()? {
+        if interface.flags.contains(InterfaceFlags::IFF_UP) && !interface.flags.contains(InterfaceFlags::IFF_LOOPBACK) {
+            return Ok(Some(interface.interface_name));
+        }
+    }
+    Ok(None)
 }
 
 fn netns(pod: &api::PodSandbox) -> Result<PathBuf, SandboxError> {

@@ -3,6 +3,7 @@
 //! Without SPIRE, the only client is the proxy in [`nova_agent::dedicated`], which restricts each supervisor to its own pods. A
 //! dedicated supervisor therefore reads no key files, and works the same way with and without SPIRE.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -15,8 +16,10 @@ use nova_proto::delegated_identity as api;
 use nova_proto::delegated_identity::delegated_identity_server::{DelegatedIdentity, DelegatedIdentityServer};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
+use super::layout::Holder;
 use super::svids::Svids;
 
 type Updates<T> = BoxStream<'static, Result<T, Status>>;
@@ -25,6 +28,15 @@ type Updates<T> = BoxStream<'static, Result<T, Status>>;
 pub(super) struct Delegate {
     pub(super) svids: Arc<Svids>,
     pub(super) trust_domain: String,
+}
+
+/// The state of one stream of updates.
+struct Subscription<T, F> {
+    delegate: Delegate,
+    read: F,
+    written: watch::Receiver<()>,
+    pods: watch::Receiver<Option<BTreeMap<String, Holder>>>,
+    last: Option<T>,
 }
 
 impl Delegate {
@@ -45,29 +57,53 @@ impl Delegate {
         &self,
         read: impl Fn(&Self) -> Option<T> + Send + 'static,
     ) -> Response<Updates<T>> {
-        let state = (self.clone(), read, self.svids.written.subscribe(), self.svids.pods.subscribe(), None);
-        let updates = stream::unfold(state, |(this, read, mut written, mut pods, last)| async move {
-            loop {
-                if let Some(next) = read(&this).filter(|next| Some(next) != last.as_ref()) {
-                    return Some((Ok(next.clone()), (this, read, written, pods, Some(next))));
-                }
-                tokio::select! {
-                    _ = written.changed() => {}
-                    _ = pods.changed() => {}
-                }
-            }
+        let subscription = Subscription {
+            delegate: self.clone(),
+            read,
+            written: self.svids.written.subscribe(),
+            pods: self.svids.pods.subscribe(),
+            last: None,
+        };
+
+        let updates = stream::unfold(subscription, |mut subscription| async move {
+            let update = subscription.next_update().await;
+            Some((Ok(update), subscription))
         });
         Response::new(updates.boxed())
     }
 
     fn svid(&self, pod_uid: &str) -> Option<api::X509SvidWithKey> {
-        let holder = self.svids.pods.borrow().as_ref()?.get(pod_uid).filter(|holder| holder.is_dedicated)?.clone();
+        let holder = self.svids.pods.borrow().as_ref()?.get(pod_uid)?.clone();
+        if !holder.is_dedicated {
+            return None;
+        }
+
         let pem = std::fs::read(self.svids.layout.svid(&holder)).ok()?;
         let x509_svid_key = PrivatePkcs8KeyDer::from_pem_slice(&pem).ok()?.secret_pkcs8_der().to_vec();
+
         let path = format!("/t/{}/w/{}", holder.workload.tenant, holder.workload.name);
         let id = Some(api::SpiffeId { trust_domain: self.trust_domain.clone(), path });
         let x509_svid = Some(api::X509Svid { cert_chain: certificates(&pem), id, ..Default::default() });
         Some(api::X509SvidWithKey { x509_svid, x509_svid_key })
+    }
+}
+
+impl<T: Clone + PartialEq, F: Fn(&Delegate) -> Option<T>> Subscription<T, F> {
+    /// Waits until `read` returns a value that differs from the last one.
+    async fn next_update(&mut self) -> T {
+        loop {
+            if let Some(next) = (self.read)(&self.delegate)
+                && self.last.as_ref() != Some(&next)
+            {
+                self.last = Some(next.clone());
+                return next;
+            }
+
+            tokio::select! {
+                _ = self.written.changed() => {}
+                _ = self.pods.changed() => {}
+            }
+        }
     }
 }
 
@@ -83,8 +119,10 @@ impl DelegatedIdentity for Delegate {
     ) -> Result<Response<Self::SubscribeToX509SVIDsStream>, Status> {
         let pod = request.get_ref().selectors.first().and_then(nova_agent::dedicated::selected_pod);
         let pod = pod.ok_or_else(|| Status::invalid_argument("expected a pod UID selector"))?.to_owned();
+
         Ok(self.updates(move |this| {
-            Some(api::SubscribeToX509sviDsResponse { x509_svids: vec![this.svid(&pod)?], federates_with: Vec::new() })
+            let svid = this.svid(&pod)?;
+            Some(api::SubscribeToX509sviDsResponse { x509_svids: vec![svid], federates_with: Vec::new() })
         }))
     }
 
@@ -93,7 +131,8 @@ impl DelegatedIdentity for Delegate {
         _: Request<api::SubscribeToX509BundlesRequest>,
     ) -> Result<Response<Self::SubscribeToX509BundlesStream>, Status> {
         Ok(self.updates(|this| {
-            let roots = certificates(&std::fs::read(this.svids.layout.roots()).ok()?).concat();
+            let pem = std::fs::read(this.svids.layout.roots()).ok()?;
+            let roots = certificates(&pem).concat();
             let ca_certificates = [(format!("spiffe://{}", this.trust_domain), roots)].into();
             Some(api::SubscribeToX509BundlesResponse { ca_certificates })
         }))

@@ -33,8 +33,10 @@ pub(super) struct Layout {
 impl Holder {
     /// Returns `None` unless the names are valid, and therefore safe in paths.
     pub(super) fn new(NodePod { endpoint, .. }: &NodePod) -> Option<Self> {
-        let workload = WorkloadKey { tenant: endpoint.tenant.parse().ok()?, name: endpoint.workload_id.parse().ok()? };
-        Some(Self { workload, is_dedicated: endpoint.isolation.as_deref() == Some("dedicated") })
+        let tenant = endpoint.tenant.parse().ok()?;
+        let name = endpoint.workload_id.parse().ok()?;
+        let is_dedicated = endpoint.isolation.as_deref() == Some("dedicated");
+        Some(Self { workload: WorkloadKey { tenant, name }, is_dedicated })
     }
 }
 
@@ -66,28 +68,43 @@ impl Layout {
 
     /// Replaces a file that only the holder's supervisors, or root on their behalf, can read.
     pub(super) fn write_secret(&self, holder: &Holder, path: &Path, contents: &[u8]) -> anyhow::Result<()> {
-        let owner = (!holder.is_dedicated).then_some(self.supervisor_uid);
-        crate::files::write(path, contents, 0o600, owner).map(drop)
+        let owner = if holder.is_dedicated { None } else { Some(self.supervisor_uid) };
+        crate::files::write(path, contents, 0o600, owner)?;
+        Ok(())
     }
 }
 
 /// Removes everything under `dir` except for the files in `keep` and their directories.
 pub(super) fn prune(dir: &Path, keep: &BTreeSet<PathBuf>) {
-    let remove = |entry: io::Result<fs::DirEntry>| {
-        let (path, is_dir) = entry.and_then(|entry| Ok((entry.path(), entry.file_type()?.is_dir())))?;
-        match (keep.iter().any(|kept| kept.starts_with(&path)), is_dir) {
-            (true, true) => prune(&path, keep),
-            (true, false) => {}
-            (false, true) => fs::remove_dir_all(path)?,
-            (false, false) => fs::remove_file(path)?,
-        }
-
-        Ok(())
-    };
-
-    let result = unless_missing(fs::read_dir(dir))
-        .and_then(|entries| entries.into_iter().flatten().map(remove).fold(Ok(()), Result::and));
-    if let Err(error) = result {
+    if let Err(error) = try_prune(dir, keep) {
         tracing::error!(%error, dir = %dir.display(), "failed to remove unused secrets");
     }
+}
+
+/// Continues after an error, and returns the first one.
+fn try_prune(dir: &Path, keep: &BTreeSet<PathBuf>) -> io::Result<()> {
+    let Some(entries) = unless_missing(fs::read_dir(dir))? else { return Ok(()) };
+
+    let mut result = Ok(());
+    for entry in entries {
+        let pruned = entry.and_then(|entry| prune_entry(&entry, keep));
+        if result.is_ok() {
+            result = pruned;
+        }
+    }
+    result
+}
+
+fn prune_entry(entry: &fs::DirEntry, keep: &BTreeSet<PathBuf>) -> io::Result<()> {
+    let path = entry.path();
+    let is_dir = entry.file_type()?.is_dir();
+    let is_kept = keep.iter().any(|kept| kept.starts_with(&path));
+
+    match (is_kept, is_dir) {
+        (true, true) => prune(&path, keep),
+        (true, false) => {}
+        (false, true) => fs::remove_dir_all(path)?,
+        (false, false) => fs::remove_file(path)?,
+    }
+    Ok(())
 }

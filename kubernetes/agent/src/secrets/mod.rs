@@ -9,7 +9,7 @@ mod svids;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs;
 use std::path::PathBuf;
@@ -63,10 +63,15 @@ impl Secrets {
         tasks: &mut JoinSet<Infallible>,
     ) -> anyhow::Result<Self> {
         let Options { node, namespace, trust_domain, spire_socket, .. } = context.options.clone();
-        let dir = paths::SECRETS.into();
-        let supervisor_uid = paths::SUPERVISOR_UID;
-        let spire = spire_socket;
-        let secrets = Self::open(SecretsConfig { dir, node, namespace, trust_domain, supervisor_uid, spire })?;
+        let secrets = Self::open(SecretsConfig {
+            dir: paths::SECRETS.into(),
+            node,
+            namespace,
+            trust_domain,
+            supervisor_uid: paths::SUPERVISOR_UID,
+            spire: spire_socket,
+        })?;
+
         context.status.send_modify(|status| status.sealing_key = Some(secrets.sealing_key.public_key()));
         tasks.spawn(secrets.clone().run(context.client.clone(), context.config.clone()));
 
@@ -88,18 +93,22 @@ impl Secrets {
 
         let is_tmpfs = statfs(dir)?.filesystem_type() == TMPFS_MAGIC;
         anyhow::ensure!(is_tmpfs, "{} would store keys on disk; mount a tmpfs on the node's /run", dir.display());
+
         let path = dir.join("private/sealing.key");
         let stored = unless_missing(fs::read(&path))?.and_then(|bytes| SealingKey::from_bytes(bytes.into()));
-        let key = stored.map_or_else(SealingKey::generate, Ok)?;
+        let key = match stored {
+            Some(key) => key,
+            None => SealingKey::generate()?,
+        };
         files::write(&path, key.secret_bytes(), 0o600, None)?;
 
-        let layout = Layout { dir: dir.clone(), supervisor_uid: config.supervisor_uid };
-        let (pods, errors, written) = Default::default();
-        Ok(Self {
-            config: config.into(),
-            sealing_key: key.into(),
-            svids: Svids { layout, pods, errors, written }.into(),
-        })
+        let svids = Svids {
+            layout: Layout { dir: dir.clone(), supervisor_uid: config.supervisor_uid },
+            pods: watch::Sender::default(),
+            errors: watch::Sender::default(),
+            written: watch::Sender::default(),
+        };
+        Ok(Self { config: config.into(), sealing_key: key.into(), svids: svids.into() })
     }
 
     /// Keeps all files up to date.
@@ -125,44 +134,63 @@ impl Secrets {
 
     /// Writes the credentials of the node's pods, starts to obtain their SVIDs, and removes all others.
     fn apply(&self, spec: &NodeConfigSpec) {
-        let layout = &self.svids.layout;
-        let mut keep = BTreeSet::new();
+        let mut credentials = BTreeSet::new();
+        let mut holders = BTreeMap::new();
+        for (uid, pod) in &spec.pods {
+            let Some(holder) = Holder::new(pod) else { continue };
+            for name in pod.endpoint.credentials.iter().filter(|name| nova_model::is_plain_name(name)) {
+                credentials.insert((holder.clone(), name.as_str()));
+            }
+            if self.config.spire.is_none() {
+                holders.insert(uid.clone(), holder);
+            }
+        }
 
-        let pods: Vec<_> = spec.pods.iter().filter_map(|(uid, pod)| Some((uid, pod, Holder::new(pod)?))).collect();
-        let listed =
-            pods.iter().flat_map(|(_, pod, holder)| pod.endpoint.credentials.iter().map(move |name| (holder, name)));
-        for (holder, name) in listed.filter(|(_, name)| nova_model::is_plain_name(name)).collect::<BTreeSet<_>>() {
-            let Some(sealed) = spec.credentials.get(name) else { continue };
+        self.write_credentials(spec, &credentials);
+
+        self.svids.pods.send_if_modified(|current| {
+            let previous = current.replace(holders);
+            previous != *current
+        });
+    }
+
+    /// Writes the named credential of each holder, and removes all others.
+    fn write_credentials(&self, spec: &NodeConfigSpec, credentials: &BTreeSet<(Holder, &str)>) {
+        let layout = &self.svids.layout;
+
+        let mut keep = BTreeSet::new();
+        for (holder, name) in credentials {
+            let Some(sealed) = spec.credentials.get(*name) else { continue };
             let context = SealContext { node: &self.config.node, namespace: holder.workload.tenant.as_str(), name };
             let path = layout.credential(holder, name);
 
-            let value = context.open(&self.sealing_key, &sealed.data);
-            let value = value.context("it is sealed to another key, as after a reboot");
-            match value.and_then(|value| layout.write_secret(holder, &path, &value)) {
-                Ok(()) => drop(keep.insert(path)),
+            let written = match context.open(&self.sealing_key, &sealed.data) {
+                Some(value) => layout.write_secret(holder, &path, &value),
+                None => Err(anyhow::anyhow!("it is sealed to another key, as after a reboot")),
+            };
+            match written {
+                Ok(()) => {
+                    keep.insert(path);
+                }
                 Err(error) => tracing::warn!("failed to store credential {name}: {error:#}"),
             }
         }
 
-        [false, true].into_iter().for_each(|is_dedicated| prune(&layout.credential_dir(is_dedicated), &keep));
-        let holders =
-            pods.into_iter().filter(|_| self.config.spire.is_none()).map(|(uid, _, holder)| (uid.clone(), holder));
-        let holders = Some(holders.collect());
-        self.svids.pods.send_if_modified(|current| std::mem::replace(current, holders) != *current);
+        for is_dedicated in [false, true] {
+            prune(&layout.credential_dir(is_dedicated), &keep);
+        }
     }
 
     /// Returns the reason why a pod cannot start yet, if any.
     pub(crate) fn check(&self, pod: &NodePod) -> Result<(), String> {
         let holder = Holder::new(pod).ok_or("the pod's workload has an invalid name")?;
+
         let has_svid = || self.svids.validity(&holder).is_some_and(|validity| validity.not_after > SystemTime::now());
         if self.config.spire.is_none() && !has_svid() {
             let pending = "its CertificateSigningRequest is pending; check that nova-controller is running";
             let errors = self.svids.errors.borrow();
-            return Err(format!(
-                "{} has no SVID: {}",
-                holder.workload,
-                errors.get(&holder).map_or(pending, |error| error)
-            ));
+            let cause = errors.get(&holder).map_or(pending, String::as_str);
+            return Err(format!("{} has no SVID: {cause}", holder.workload));
         }
 
         match pod.endpoint.credentials.iter().find(|name| !self.svids.layout.credential(&holder, name).exists()) {
@@ -176,13 +204,15 @@ impl Secrets {
         loop {
             let mut updates = pin!(watcher::watch_object(api.clone(), TRUST_CONFIG_MAP).default_backoff());
             while let Some(update) = updates.next().await {
-                match update.map(|trust| trust.map(|trust| self.write_trust(&trust))) {
-                    Ok(None | Some(Ok(()))) => {}
-                    Err(error) => tracing::warn!(%error, "failed to watch the ConfigMap {TRUST_CONFIG_MAP}"),
-                    Ok(Some(Err(error))) => {
-                        tracing::error!("failed to store the ConfigMap {TRUST_CONFIG_MAP}: {error:#}");
-                        break;
+                match update {
+                    Ok(Some(trust)) => {
+                        if let Err(error) = self.write_trust(&trust) {
+                            tracing::error!("failed to store the ConfigMap {TRUST_CONFIG_MAP}: {error:#}");
+                            break;
+                        }
                     }
+                    Ok(None) => {}
+                    Err(error) => tracing::warn!(%error, "failed to watch the ConfigMap {TRUST_CONFIG_MAP}"),
                 }
             }
 
@@ -194,8 +224,10 @@ impl Secrets {
         // The keys come last, because they mark the files as complete.
         for (key, path) in [(TRUST_ROOTS, self.svids.layout.roots()), (TRUST_KEYS, self.svids.layout.keys())] {
             let text = trust.data.as_ref().and_then(|data| data.get(key));
-            files::write(&path, text.with_context(|| format!("it has no {key}"))?.as_bytes(), 0o644, None)?;
+            let text = text.with_context(|| format!("it has no {key}"))?;
+            files::write(&path, text.as_bytes(), 0o644, None)?;
         }
+
         self.svids.written.send_replace(());
         Ok(())
     }
@@ -204,8 +236,10 @@ impl Secrets {
     async fn serve_identity(&self) -> Infallible {
         let SecretsConfig { dir, trust_domain, supervisor_uid, spire, .. } = &*self.config;
         let delegate = Delegate { svids: Arc::clone(&self.svids), trust_domain: trust_domain.clone() };
+
         loop {
-            match (nova_agent::sockets::listen(&dir.join("identity.sock"), 0o660, Some(*supervisor_uid)), spire) {
+            let listener = nova_agent::sockets::listen(&dir.join("identity.sock"), 0o660, Some(*supervisor_uid));
+            match (listener, spire) {
                 (Ok(listener), Some(spire)) => delegate::forward(listener, spire, *supervisor_uid).await,
                 (Ok(listener), None) => delegate.clone().serve(listener).await,
                 (Err(error), _) => tracing::error!(%error, "failed to serve SVIDs; retrying"),

@@ -2,6 +2,7 @@
 //!
 //! A key and its chain share one file, so one rename replaces both, and the file is the only state.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::Path;
@@ -64,20 +65,23 @@ impl Svids {
                 _ = pods.changed() => {}
             }
 
-            let wanted = pods.borrow_and_update().clone().map(|pods| pods.into_values().collect::<BTreeSet<_>>());
-            let Some(wanted) = wanted else { continue };
-            running.extract_if(.., |holder, _| !wanted.contains(holder)).for_each(|(_, task)| task.abort());
+            let wanted: BTreeSet<Holder> = match &*pods.borrow_and_update() {
+                Some(pods) => pods.values().cloned().collect(),
+                None => continue,
+            };
+
+            for (_, task) in running.extract_if(.., |holder, _| !wanted.contains(holder)) {
+                task.abort();
+            }
             self.errors.send_modify(|errors| errors.retain(|holder, _| wanted.contains(holder)));
-            let files = wanted.iter().map(|holder| self.layout.svid(holder));
-            let keep = files.flat_map(|key| [key.with_extension("crt"), key]).chain([self.layout.roots()]).collect();
-            [false, true].into_iter().for_each(|is_dedicated| prune(&self.layout.svid_dir(is_dedicated), &keep));
+            self.remove_unused_files(&wanted);
 
             for holder in wanted {
-                running.entry(holder).or_insert_with_key(|holder| {
-                    let (task, handle) = abortable(self.maintain(api, holder.clone()));
+                if let Entry::Vacant(entry) = running.entry(holder) {
+                    let (task, handle) = abortable(self.maintain(api, entry.key().clone()));
                     tasks.push(task);
-                    handle
-                });
+                    entry.insert(handle);
+                }
             }
         }
     }
@@ -96,14 +100,29 @@ impl Svids {
 
         // New roots may not include the issuer.
         let has_new_roots = modified(&self.layout.roots()) > Some(written);
-        Some(Validity { not_after, renew_at: if has_new_roots { SystemTime::UNIX_EPOCH } else { midpoint } })
+        let renew_at = if has_new_roots { SystemTime::UNIX_EPOCH } else { midpoint };
+        Some(Validity { not_after, renew_at })
+    }
+
+    fn remove_unused_files(&self, holders: &BTreeSet<Holder>) {
+        let mut keep = BTreeSet::from([self.layout.roots()]);
+        for holder in holders {
+            let key = self.layout.svid(holder);
+            keep.insert(key.with_extension("crt"));
+            keep.insert(key);
+        }
+
+        for is_dedicated in [false, true] {
+            prune(&self.layout.svid_dir(is_dedicated), &keep);
+        }
     }
 
     async fn maintain(&self, api: &Api<CertificateSigningRequest>, holder: Holder) -> Infallible {
         let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
         let mut written = self.written.subscribe();
         loop {
-            while let Some(due) = self.validity(&holder).map(|validity| Deadline::at(validity.renew_at)) {
+            while let Some(validity) = self.validity(&holder) {
+                let due = Deadline::at(validity.renew_at);
                 tokio::select! {
                     () = due.reached() => break,
                     _ = written.changed() => {}
@@ -131,11 +150,15 @@ impl Svids {
 
         // The link comes first, so that a crash cannot leave an SVID without it.
         crate::files::create_dir(nova_daemon::files::parent_dir(&path), 0o755, None)?;
-        match std::os::unix::fs::symlink(format!("{}.key", holder.workload.name), path.with_extension("crt")) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error.into()),
-            _ => self.layout.write_secret(holder, &path, &[key.serialize_pem().into_bytes(), chain.0].concat())?,
+        let target = format!("{}.key", holder.workload.name);
+        if let Err(error) = std::os::unix::fs::symlink(target, path.with_extension("crt"))
+            && error.kind() != io::ErrorKind::AlreadyExists
+        {
+            return Err(error.into());
         }
 
+        let pem = [key.serialize_pem().into_bytes(), chain.0].concat();
+        self.layout.write_secret(holder, &path, &pem)?;
         self.written.send_replace(());
         Ok(())
     }
@@ -148,26 +171,11 @@ async fn request_chain(
     workload: &WorkloadKey,
     pem: String,
 ) -> anyhow::Result<ByteString> {
-    let metadata = ObjectMeta {
-        generate_name: Some("nova-svid-".to_owned()),
-        annotations: Some([(WORKLOAD_ANNOTATION.to_owned(), workload.to_string())].into()),
-        ..Default::default()
-    };
-
-    let spec = CertificateSigningRequestSpec {
-        request: ByteString(pem.into_bytes()),
-        signer_name: SVID_SIGNER.to_owned(),
-        usages: Some(["digital signature", "client auth", "server auth"].map(str::to_owned).into()),
-        ..Default::default()
-    };
-
-    let request = CertificateSigningRequest { metadata, spec, status: None };
-    let created = async { anyhow::Ok(timeout(CREATE_TIMEOUT, api.create(&PostParams::default(), &request)).await??) };
-    let created = created.await.context("failed to create a CertificateSigningRequest")?;
+    let created = create_request(api, workload, pem).await.context("failed to create a CertificateSigningRequest")?;
     let name = created.name_any();
+
     let mut updates = pin!(watch_object(api.clone(), &name));
     let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
-
     loop {
         let current = match updates.next().await {
             Some(Ok(Some(current))) if current.uid() == created.uid() => current.status.unwrap_or_default(),
@@ -179,9 +187,8 @@ async fn request_chain(
             _ => bail!("CertificateSigningRequest {name} was deleted before it was signed"),
         };
 
-        if let Some(refusal) =
-            current.conditions.into_iter().flatten().find(|it| matches!(&*it.type_, "Denied" | "Failed"))
-        {
+        let mut conditions = current.conditions.into_iter().flatten();
+        if let Some(refusal) = conditions.find(|condition| matches!(&*condition.type_, "Denied" | "Failed")) {
             bail!("CertificateSigningRequest {name} was denied: {}", refusal.message.unwrap_or_default());
         }
 
@@ -189,6 +196,28 @@ async fn request_chain(
             return Ok(chain);
         }
     }
+}
+
+async fn create_request(
+    api: &Api<CertificateSigningRequest>,
+    workload: &WorkloadKey,
+    pem: String,
+) -> anyhow::Result<CertificateSigningRequest> {
+    let metadata = ObjectMeta {
+        generate_name: Some("nova-svid-".to_owned()),
+        annotations: Some([(WORKLOAD_ANNOTATION.to_owned(), workload.to_string())].into()),
+        ..Default::default()
+    };
+    let spec = CertificateSigningRequestSpec {
+        request: ByteString(pem.into_bytes()),
+        signer_name: SVID_SIGNER.to_owned(),
+        usages: Some(["digital signature", "client auth", "server auth"].map(str::to_owned).into()),
+        ..Default::default()
+    };
+    let request = CertificateSigningRequest { metadata, spec, status: None };
+
+    let created = timeout(CREATE_TIMEOUT, api.create(&PostParams::default(), &request)).await??;
+    Ok(created)
 }
 
 fn modified(path: &Path) -> Option<SystemTime> {

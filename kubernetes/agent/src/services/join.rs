@@ -61,16 +61,24 @@ impl Join {
         self.services.apply(event, &mut self.changed, |service| {
             let name = service.name_any();
             let spec = service.spec?;
+
             let cluster_ips = spec.cluster_ips.into_iter().flatten().filter(|ip| ip != "None").collect();
-            let external_name = spec.external_name.filter(|_| spec.type_.as_deref() == Some("ExternalName"));
+            let external_name = match spec.type_.as_deref() {
+                Some("ExternalName") => spec.external_name.unwrap_or_default(),
+                _ => String::new(),
+            };
             let has_selector = spec.selector.is_some_and(|selector| !selector.is_empty());
-            Some((name, ServiceInfo { cluster_ips, external_name: external_name.unwrap_or_default(), has_selector }))
+            Some((name, ServiceInfo { cluster_ips, external_name, has_selector }))
         });
     }
 
     pub(super) fn apply_slice(&mut self, event: Event<EndpointSlice>) {
         self.slices.apply(event, &mut self.changed, |slice| {
-            let service = slice.labels().get(SERVICE_LABEL).filter(|_| slice.address_type != "FQDN")?.clone();
+            if slice.address_type == "FQDN" {
+                return None;
+            }
+
+            let service = slice.labels().get(SERVICE_LABEL)?.clone();
             Some((service, slice.endpoints.into_iter().filter_map(Address::new).collect()))
         });
     }
@@ -83,39 +91,62 @@ impl Join {
 
     /// Returns the Services that have changed, with `None` for a deleted one. Returns `None` before the first sync.
     pub(super) fn take_changes(&mut self) -> Option<Vec<(String, Option<proto::Service>)>> {
-        let changed = (self.services.is_synced && self.slices.is_synced).then(|| std::mem::take(&mut self.changed))?;
-        Some(changed.into_iter().map(|name| (name.clone(), self.charge(&name, self.service(name.clone())))).collect())
+        if !self.services.is_synced || !self.slices.is_synced {
+            return None;
+        }
+
+        let mut changes = Vec::with_capacity(self.changed.len());
+        for name in std::mem::take(&mut self.changed) {
+            let service = self.service(name.clone());
+            let service = self.charge(&name, service);
+            changes.push((name, service));
+        }
+        Some(changes)
     }
 
     /// Counts the new version of a Service towards its namespace's limit. Returns `None` if it does not fit.
     fn charge(&mut self, name: &str, service: Option<proto::Service>) -> Option<proto::Service> {
         let namespace = name.split('/').next().unwrap_or_default();
-        let others = self.sizes.remove(namespace).unwrap_or(0) - self.sizes.remove(name).unwrap_or(0);
+        let old_total = self.sizes.remove(namespace).unwrap_or(0);
+        let old_size = self.sizes.remove(name).unwrap_or(0);
+        let others = old_total - old_size;
+
         let mut size = service.as_ref().map_or(0, Message::encoded_len);
         if others + size > MAX_NAMESPACE_BYTES {
             tracing::warn!("ignoring Service {name}: its namespace has too many Services and endpoints; delete some");
             size = 0;
         }
 
-        let sizes = [(name.to_owned(), size), (namespace.to_owned(), others + size)];
-        self.sizes.extend(sizes.into_iter().filter(|(_, size)| *size > 0));
-        service.filter(|_| size > 0)
+        if others + size > 0 {
+            self.sizes.insert(namespace.to_owned(), others + size);
+        }
+        if size == 0 {
+            return None;
+        }
+
+        self.sizes.insert(name.to_owned(), size);
+        service
     }
 
     fn service(&self, name: String) -> Option<proto::Service> {
         let ServiceInfo { cluster_ips, external_name, has_selector } = self.services.for_service(&name).next()?;
         let known = self.backends.get(&name).map_or(&[][..], Vec::as_slice);
+
         let mut addresses: Vec<_> = self.slices.for_service(&name).flatten().collect();
         // An address can be in two slices while it moves between them.
         addresses.sort_by_key(|address| (&address.ip, !address.is_ready));
         addresses.dedup_by_key(|address| &address.ip);
         addresses.sort_by_key(|address| !address.is_ready);
+
         // As in kube-proxy, terminating pods that still serve are the last resort.
         let has_ready = addresses.first().is_some_and(|address| address.is_ready);
 
         let mut backends: Vec<_> = known.iter().map(to_backend).collect();
         // The other addresses matter only without a cluster IP, since kube-proxy balances otherwise.
-        backends.extend((cluster_ips.is_empty() && external_name.is_empty()).then(proto::ServiceBackend::default));
+        if cluster_ips.is_empty() && external_name.is_empty() {
+            backends.push(proto::ServiceBackend::default());
+        }
+
         for Address { ip, hostname, pod, is_ready, is_serving } in addresses.into_iter().take(MAX_ADDRESSES) {
             let index = known.iter().position(|backend| pod.as_ref().is_some_and(|pod| backend.includes(pod)));
             let Some(backend) = backends.get_mut(index.unwrap_or(known.len())) else { continue };
@@ -126,6 +157,7 @@ impl Join {
                 pod: *has_selector && pod.is_some(),
             });
         }
+
         Some(proto::Service { name, cluster_ips: cluster_ips.clone(), external_name: external_name.clone(), backends })
     }
 }
@@ -144,26 +176,29 @@ impl<T> Store<T> {
             Event::Apply(object) | Event::InitApply(object) => {
                 let key = key(&object);
                 self.unlisted.remove(&key);
-                changed.extend(self.remove(&key));
+                self.remove(&key, changed);
+
                 let Some((service, value)) = trim(object) else { return };
                 let service = format!("{}/{service}", key.0);
                 self.objects.insert((service.clone(), key.1.clone()), value);
                 self.owners.insert(key, service.clone());
                 changed.insert(service);
             }
-            Event::Delete(object) => changed.extend(self.remove(&key(&object))),
+            Event::Delete(object) => self.remove(&key(&object), changed),
             Event::InitDone => {
-                changed.extend(std::mem::take(&mut self.unlisted).iter().filter_map(|key| self.remove(key)));
+                for key in std::mem::take(&mut self.unlisted) {
+                    self.remove(&key, changed);
+                }
                 self.is_synced = true;
             }
         }
     }
 
-    /// Removes an object, and returns its Service.
-    fn remove(&mut self, key: &(String, String)) -> Option<String> {
-        let service = self.owners.remove(key)?;
+    /// Removes an object, and adds its Service to `changed`.
+    fn remove(&mut self, key: &(String, String), changed: &mut BTreeSet<String>) {
+        let Some(service) = self.owners.remove(key) else { return };
         self.objects.remove(&(service.clone(), key.1.clone()));
-        Some(service)
+        changed.insert(service);
     }
 
     fn for_service(&self, service: &str) -> impl Iterator<Item = &T> {
@@ -188,6 +223,10 @@ impl Address {
 }
 
 fn to_backend(backend: &ServiceBackend) -> proto::ServiceBackend {
-    let ports = backend.ports.iter().filter_map(|(from, to)| from.parse().ok().zip(u32::try_from(*to).ok()));
+    let ports = backend.ports.iter().filter_map(|(from, to)| {
+        let from = from.parse::<u32>().ok()?;
+        let to = u32::try_from(*to).ok()?;
+        Some((from, to))
+    });
     proto::ServiceBackend { workload_id: backend.workload.clone(), ports: ports.collect(), addresses: Vec::new() }
 }

@@ -40,8 +40,8 @@ const NOT_SYNCED: &str = "Services and EndpointSlices have not been listed yet; 
 pub(crate) fn spawn(context: &Context, table: &Arc<EndpointTable>, tasks: &mut JoinSet<Infallible>) {
     context.health.set("services", Some(NOT_SYNCED.to_owned()));
     tasks.spawn(publish_services(context.clone(), Arc::clone(table)));
-    publish_node_addresses(table);
 
+    publish_node_addresses(table);
     let table = Arc::clone(table);
     tasks.spawn(async move {
         loop {
@@ -65,6 +65,7 @@ async fn publish_services(mut context: Context, table: Arc<EndpointTable>) -> In
             Some(event) = slices.next() => join.apply_slice(event),
             else => std::future::pending().await,
         }
+
         if let Some(changes) = join.take_changes() {
             table.update_services(&context.dns.domain, changes);
             context.health.set("services", None);
@@ -79,6 +80,7 @@ where
 {
     let events = Box::pin(watcher(Api::<Guarded<K>>::all(client.clone()), watcher::Config::default()));
     let backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+
     futures_util::stream::unfold((events, backoff), |(mut events, mut backoff)| async move {
         loop {
             match events.next().await? {
@@ -106,13 +108,23 @@ fn decode<K: DeserializeOwned>(event: Event<Guarded<K>>) -> serde_json::Result<E
 
 /// The agent is in the host's network namespace, and the supervisors are not.
 fn publish_node_addresses(table: &EndpointTable) {
-    let to_ip = |interface: InterfaceAddress| {
-        let address = interface.address.filter(|_| interface.interface_name != IPVS_INTERFACE)?;
-        let v6 = address.as_sockaddr_in6().map(|v6| v6.ip()).filter(|ip| !ip.is_unicast_link_local());
-        address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip())).or(v6.map(IpAddr::V6))
-    };
     match getifaddrs() {
-        Ok(interfaces) => table.set_node_addresses(&interfaces.filter_map(to_ip).collect::<BTreeSet<_>>()),
+        Ok(interfaces) => table.set_node_addresses(&interfaces.filter_map(node_address).collect::<BTreeSet<_>>()),
         Err(error) => tracing::warn!(%error, "failed to list the node's addresses; keeping the known ones"),
     }
+}
+
+/// Returns the interface's IP address, unless it is a cluster IP or an IPv6 link-local address.
+fn node_address(interface: InterfaceAddress) -> Option<IpAddr> {
+    if interface.interface_name == IPVS_INTERFACE {
+        return None;
+    }
+
+    let address = interface.address?;
+    if let Some(v4) = address.as_sockaddr_in() {
+        return Some(IpAddr::V4(v4.ip()));
+    }
+
+    let v6 = address.as_sockaddr_in6()?.ip();
+    if v6.is_unicast_link_local() { None } else { Some(IpAddr::V6(v6)) }
 }

@@ -35,20 +35,24 @@ pub(crate) struct EndpointView {
 
 /// Sends a request without arguments.
 pub(crate) async fn query<T: DeserializeOwned>(socket: &Path, op: &str) -> Result<T, String> {
-    let exchange = async {
-        let mut stream = UnixStream::connect(socket).await?;
-        stream.write_all(format!("{{\"op\":\"{op}\"}}\n").as_bytes()).await?;
-        let mut line = String::new();
-        BufReader::new(stream.take(MAX_RESPONSE_LEN)).read_line(&mut line).await?;
-
-        match serde_json::from_str(&line)? {
-            AdminResponse::Result(value) => Ok(serde_json::from_value(value)?),
-            AdminResponse::Error(error) => bail!("{}", error.message),
-        }
+    let result = match tokio::time::timeout(QUERY_TIMEOUT, exchange(socket, op)).await {
+        Ok(result) => result,
+        Err(elapsed) => Err(elapsed.into()),
     };
-
-    let result = tokio::time::timeout(QUERY_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     result.map_err(|error| format!("failed to query {}: {error}; see the log of the nova-node pod", socket.display()))
+}
+
+async fn exchange<T: DeserializeOwned>(socket: &Path, op: &str) -> anyhow::Result<T> {
+    let mut stream = UnixStream::connect(socket).await?;
+    stream.write_all(format!("{{\"op\":\"{op}\"}}\n").as_bytes()).await?;
+
+    let mut line = String::new();
+    BufReader::new(stream.take(MAX_RESPONSE_LEN)).read_line(&mut line).await?;
+
+    match serde_json::from_str(&line)? {
+        AdminResponse::Result(value) => Ok(serde_json::from_value(value)?),
+        AdminResponse::Error(error) => bail!("{}", error.message),
+    }
 }
 
 /// Returns the admin sockets of the connected supervisors of a dedicated workload (`TENANT/NAME`), or of the connected
@@ -97,6 +101,7 @@ pub(crate) async fn check_serving(agent: &Agent, pod_uid: &str) -> Result<(), St
 fn check_views(views: &[EndpointView]) -> Result<(), String> {
     let is_reached = |view: &&EndpointView| !view.phase.is_empty() && !view.lacks.iter().any(|need| need == "guest");
     let used: Vec<_> = views.iter().filter(is_reached).filter(|view| view.reason != "shutdown").collect();
+
     if let Some(view) = used.iter().find(|view| view.phase != "SERVING") {
         return Err(format!("the pod's endpoint is {} ({}): {}", view.phase, view.reason, view.message));
     }

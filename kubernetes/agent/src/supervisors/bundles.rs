@@ -42,11 +42,16 @@ struct PolicyError {
 pub(crate) async fn deliver(mut context: Context, agent: Arc<Agent>) -> Infallible {
     loop {
         let config = Arc::clone(&context.config.borrow_and_update());
-        let dedicated =
-            config.dedicated_bundles.iter().filter_map(|(key, bundle)| Some((Some(key.parse().ok()?), bundle)));
+
         let mut problem = None;
-        for (workload, bundle) in config.bundle.iter().map(|bundle| (None, bundle)).chain(dedicated) {
-            if let Err(error) = write(&agent, workload.as_ref(), &bundle.0) {
+        if let Some(bundle) = &config.bundle
+            && let Err(error) = write(&agent, None, &bundle.0)
+        {
+            problem = Some(format!("{error:#}"));
+        }
+        for (key, bundle) in &config.dedicated_bundles {
+            let Ok(workload) = key.parse::<WorkloadKey>() else { continue };
+            if let Err(error) = write(&agent, Some(&workload), &bundle.0) {
                 problem = Some(format!("{error:#}"));
             }
         }
@@ -63,6 +68,7 @@ pub(crate) async fn reserve_dedicated(mut context: Context, agent: Arc<Agent>) -
         let config = Arc::clone(&context.config.borrow_and_update());
         let needed: BTreeSet<WorkloadKey> =
             config.dedicated_bundles.keys().filter_map(|key| key.parse().ok()).collect();
+
         for workload in reserved.union(&needed) {
             if let Err(error) = agent.node().supervisors.reserve(workload, needed.contains(workload)).await {
                 tracing::warn!(%workload, "failed to start a dedicated supervisor: {error:#}");
@@ -77,7 +83,8 @@ pub(crate) async fn reserve_dedicated(mut context: Context, agent: Arc<Agent>) -
 /// Writes a bundle and signals its supervisors. Their own polling would wait until the file stops changing.
 fn write(agent: &Agent, workload: Option<&WorkloadKey>, bundle: &[u8]) -> anyhow::Result<()> {
     let name = workload.map(|key| paths::dedicated_name(key.tenant.as_str(), key.name.as_str()));
-    if !files::write(&paths::bundle(name.as_deref()), bundle, 0o644, None)? {
+    let has_changed = files::write(&paths::bundle(name.as_deref()), bundle, 0o644, None)?;
+    if !has_changed {
         return Ok(());
     }
 
@@ -88,7 +95,8 @@ fn write(agent: &Agent, workload: Option<&WorkloadKey>, bundle: &[u8]) -> anyhow
     for (key, _) in agent.node().table.slots().iter().filter(|(key, info)| key.dedicated == dedicated && info.live) {
         let name = name.clone().unwrap_or_else(|| shared_name(key.slot));
         if let Some(process) = processes.iter().find(|process| process.name == name && process.pid != 0) {
-            let _ = kill(Pid::from_raw(process.pid.try_into()?), Signal::SIGHUP);
+            let pid = Pid::from_raw(process.pid.try_into()?);
+            let _ = kill(pid, Signal::SIGHUP);
         }
     }
 

@@ -20,15 +20,19 @@ pub(crate) fn path(instance: Option<&str>) -> PathBuf {
 
 /// Writes the configuration files, and creates the directories that the supervisors' sandboxes need at startup.
 pub(crate) fn write_all(options: &Options, dns: &ClusterDns) -> anyhow::Result<()> {
-    let write = |instance, table: Table| files::write(&path(instance), table.to_string().as_bytes(), 0o644, None);
     for (slot, instance) in (0..).zip(INSTANCES) {
         files::create_dir(&Path::new(paths::RUN).join(instance), 0o700, Some(SUPERVISOR_UID))?;
         files::create_dir(&paths::instance_state(instance), 0o700, Some(SUPERVISOR_UID))?;
-        write(Some(instance), shared(options, dns, slot, instance))?;
+        write(Some(instance), &shared(options, dns, slot, instance))?;
     }
 
     files::create_dir(nova_daemon::files::parent_dir(&paths::bundle(None)), 0o755, None)?;
-    write(None, dedicated(options, dns)).map(drop)
+    write(None, &dedicated(options, dns))
+}
+
+fn write(instance: Option<&str>, table: &Table) -> anyhow::Result<()> {
+    files::write(&path(instance), table.to_string().as_bytes(), 0o644, None)?;
+    Ok(())
 }
 
 fn shared(options: &Options, dns: &ClusterDns, slot: u32, instance: &str) -> Table {
@@ -89,7 +93,9 @@ fn merge(table: &mut Table, extra: Table) {
     for (key, value) in extra {
         match (table.get_mut(&key), value) {
             (Some(Value::Table(section)), Value::Table(value)) => merge(section, value),
-            (_, value) => drop(table.insert(key, value)),
+            (_, value) => {
+                table.insert(key, value);
+            }
         }
     }
 }

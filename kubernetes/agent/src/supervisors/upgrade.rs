@@ -43,7 +43,8 @@ struct CheckView {
 /// date and equally able to serve.
 pub(crate) async fn run(agent: Arc<Agent>, pending: watch::Sender<Option<String>>) -> Infallible {
     while let Err(step) = advance(&agent).await {
-        if pending.send_replace(Some(step.clone())).as_ref() != Some(&step) {
+        let previous = pending.send_replace(Some(step.clone()));
+        if previous.as_ref() != Some(&step) {
             tracing::info!("{step}");
         }
         sleep(POLL_INTERVAL).await;
@@ -74,8 +75,11 @@ async fn advance(agent: &Agent) -> Result<(), String> {
             return Err(format!("replaced supervisor {}", shared_name(slot)));
         }
 
-        result =
-            result.and(takeover.map_err(|cause| format!("waiting for supervisor {}: {cause}", shared_name(other))));
+        if result.is_ok()
+            && let Err(cause) = takeover
+        {
+            result = Err(format!("waiting for supervisor {}: {cause}", shared_name(other)));
+        }
     }
 
     result
@@ -99,32 +103,51 @@ async fn check_takeover(agent: &Agent, to: u32, from: u32) -> Result<(), String>
     if !agent.node().table.slots().get(&key(to)).is_some_and(|info| info.live && info.applied > 0) {
         return Err("it has not connected; see its lines in the log of the nova-node pod".to_owned());
     }
+
     // An instance that does not respond has no problem that could excuse one of the other instance.
     let current = Abilities::query(&key(from)).await.unwrap_or_default();
-    Abilities::query(&key(to)).await?.check_covers(&current)
+    let successor = Abilities::query(&key(to)).await?;
+    successor.check_covers(&current)
 }
 
 impl Abilities {
     async fn query(key: &SlotKey) -> Result<Self, String> {
         let socket = admin::socket(key).unwrap_or_default();
         let ready: ReadyView = admin::query(&socket, "ready").await?;
-        Ok(Self::new(&ready.checks, &admin::query::<Vec<EndpointView>>(&socket, "endpoints").await?))
+        let endpoints: Vec<EndpointView> = admin::query(&socket, "endpoints").await?;
+        Ok(Self::new(&ready.checks, &endpoints))
     }
 
     fn new(checks: &[CheckView], endpoints: &[EndpointView]) -> Self {
-        let failed = checks.iter().filter(|check| !check.ok).map(|check| format!("its {} check fails", check.name));
-        let lacks = |view: &EndpointView| -> Vec<String> {
-            view.lacks.iter().map(|need| format!("it lacks the {need} of pod {}", view.pod_uid)).collect()
-        };
-        let serving = endpoints.iter().filter(|view| view.phase == "SERVING").map(|view| view.pod_uid.clone());
-        Self { serving: serving.collect(), problems: failed.chain(endpoints.iter().flat_map(lacks)).collect() }
+        let mut problems = BTreeSet::new();
+        for check in checks.iter().filter(|check| !check.ok) {
+            problems.insert(format!("its {} check fails", check.name));
+        }
+
+        let mut serving = BTreeSet::new();
+        for view in endpoints {
+            if view.phase == "SERVING" {
+                serving.insert(view.pod_uid.clone());
+            }
+            for need in &view.lacks {
+                problems.insert(format!("it lacks the {need} of pod {}", view.pod_uid));
+            }
+        }
+
+        Self { serving, problems }
     }
 
     /// Problems that both instances have are ignored, so that one broken pod cannot block an upgrade.
     fn check_covers(&self, other: &Self) -> Result<(), String> {
-        let unserved = other.serving.difference(&self.serving).map(|pod| format!("it does not serve pod {pod}"));
-        let gap = self.problems.difference(&other.problems).cloned().chain(unserved).next();
-        gap.map_or(Ok(()), |gap| Err(format!("{gap}; run `nova-supervisor ready` in the nova-node pod")))
+        const REMEDY: &str = "run `nova-supervisor ready` in the nova-node pod";
+
+        if let Some(problem) = self.problems.difference(&other.problems).next() {
+            return Err(format!("{problem}; {REMEDY}"));
+        }
+        if let Some(pod) = other.serving.difference(&self.serving).next() {
+            return Err(format!("it does not serve pod {pod}; {REMEDY}"));
+        }
+        Ok(())
     }
 }
 
