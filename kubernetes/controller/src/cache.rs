@@ -126,7 +126,9 @@ where
                 Event::Init => listed.clear(),
                 Event::InitApply(object) => {
                     let key = key(&object);
-                    listed.extend(self.decode(&key, object).map(|value| (key, Arc::new(value))));
+                    if let Some(value) = self.decode(&key, object) {
+                        listed.insert(key, Arc::new(value));
+                    }
                 }
                 Event::InitDone => {
                     self.objects.send_replace(Some(Arc::new(std::mem::take(&mut listed))));
@@ -144,14 +146,23 @@ where
     }
 
     fn decode(&self, (namespace, name): &Key, object: Guarded<K>) -> Option<T> {
-        let warn = |error| tracing::warn!(namespace, name, "ignoring a malformed {}: {error}", K::kind(&()));
-        (self.trim)(object.decode().map_err(warn).ok()?)
+        match object.decode() {
+            Ok(object) => (self.trim)(object),
+            Err(error) => {
+                tracing::warn!(namespace, name, "ignoring a malformed {}: {error}", K::kind(&()));
+                None
+            }
+        }
     }
 
     fn set(&self, value: Option<T>, key: Key) {
         self.objects.send_modify(|objects| {
-            let is_stale = |objects: &&mut Objects<T>| objects.get(&key).map(Arc::as_ref) != value.as_ref();
-            let Some(objects) = objects.as_mut().filter(is_stale).map(Arc::make_mut) else { return };
+            let Some(objects) = objects else { return };
+            if objects.get(&key).map(Arc::as_ref) == value.as_ref() {
+                return;
+            }
+
+            let objects = Arc::make_mut(objects);
             match value {
                 Some(value) => objects.insert(key, Arc::new(value)),
                 None => objects.remove(&key),

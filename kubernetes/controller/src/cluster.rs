@@ -101,8 +101,12 @@ impl Caches {
 
 /// Ignores an object that only a finalizer keeps, so that deletion always revokes.
 pub(crate) fn unless_deleted<K: Resource>(mut object: K) -> Option<K> {
+    if object.meta().deletion_timestamp.is_some() {
+        return None;
+    }
+
     object.meta_mut().annotations = None;
-    object.meta().deletion_timestamp.is_none().then_some(object)
+    Some(object)
 }
 
 fn trim_service(Service { metadata: ObjectMeta { name, namespace, .. }, spec, .. }: Service) -> Option<Service> {

@@ -31,101 +31,126 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) struct Election {
     leases: Api<Lease>,
     identity: String,
-    /// The Lease as last seen, and the time when it was first seen like that.
-    observed: (LeaseSpec, Instant),
+    /// The Lease as last seen.
+    observed: LeaseSpec,
+    /// The time when it was first seen like that.
+    observed_at: Instant,
+}
+
+/// The result of an attempt to acquire or renew the Lease.
+enum Attempt {
+    /// This replica holds the Lease, and may lead until this time.
+    HeldUntil(Instant),
+    HeldByOther,
+    /// The request failed, so the holder is unknown.
+    Failed,
 }
 
 impl Election {
     /// `identity` must be unique to this process.
     pub(crate) fn new(leases: Api<Lease>, identity: String) -> Self {
-        Self { leases, identity, observed: (LeaseSpec::default(), Instant::now()) }
+        Self { leases, identity, observed: LeaseSpec::default(), observed_at: Instant::now() }
     }
 
     /// Waits for the Lease, and runs `lead` until the Lease is lost. `lead` must not spawn tasks that write.
     pub(crate) async fn run_term(&mut self, lead: impl Future<Output = Infallible>) {
         let deadline = loop {
-            if let Some(Some(deadline)) = self.attempt().await {
+            if let Attempt::HeldUntil(deadline) = self.attempt().await {
                 break watch::Sender::new(deadline);
             }
             sleep(POLL_INTERVAL).await;
         };
-
         tracing::info!(identity = self.identity, "became the leader");
-        let renew = async {
-            loop {
-                sleep(RENEW_INTERVAL).await;
-                match self.attempt().await {
-                    Some(Some(next)) => _ = deadline.send_replace(next),
-                    Some(None) => return,
-                    None => {}
-                }
-            }
-        };
 
         let mut lead = pin!(lead);
         // The clock is read before every poll, because a timer may fire late in a process that was frozen.
-        let lead = poll_fn(|context| match Instant::now() < *deadline.borrow() {
-            true => lead.as_mut().poll(context).map(|never| match never {}),
-            false => Poll::Ready(()),
+        let lead = poll_fn(|context| {
+            if Instant::now() >= *deadline.borrow() {
+                return Poll::Ready(());
+            }
+            lead.as_mut().poll(context).map(|never| match never {})
         });
 
         tokio::select! {
             biased;
             () = lead => tracing::warn!("stopped leading: failed to renew the Lease in time"),
-            () = renew => tracing::warn!("stopped leading: another replica holds the Lease"),
+            () = self.keep_renewing(&deadline) => tracing::warn!("stopped leading: another replica holds the Lease"),
         }
     }
 
     /// Gives up the Lease if this replica holds it, so that a standby need not wait for its expiry.
     pub(crate) async fn release(self) {
-        let release = async {
-            let mut lease = self.leases.get(LEASE_NAME).await?;
-            if lease.spec.get_or_insert_default().holder_identity.take() == Some(self.identity) {
-                self.leases.replace(LEASE_NAME, &PostParams::default(), &lease).await?;
-            }
-            Ok::<_, kube::Error>(())
-        };
-        if !matches!(timeout(REQUEST_TIMEOUT, release).await, Ok(Ok(()))) {
+        let result = timeout(REQUEST_TIMEOUT, self.try_release()).await;
+        if !matches!(result, Ok(Ok(()))) {
             tracing::warn!("failed to release the Lease; it expires within {LEASE_SECONDS} s");
         }
     }
 
-    /// Returns the end of the term if this replica holds the Lease now. The outer `None` means that this is unknown.
-    async fn attempt(&mut self) -> Option<Option<Instant>> {
+    async fn try_release(self) -> kube::Result<()> {
+        let mut lease = self.leases.get(LEASE_NAME).await?;
+        let holder = lease.spec.get_or_insert_default().holder_identity.take();
+        if holder == Some(self.identity) {
+            self.leases.replace(LEASE_NAME, &PostParams::default(), &lease).await?;
+        }
+        Ok(())
+    }
+
+    /// Extends `deadline` after each renewal. Returns once another replica holds the Lease.
+    async fn keep_renewing(&mut self, deadline: &watch::Sender<Instant>) {
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            match self.attempt().await {
+                Attempt::HeldUntil(next) => {
+                    deadline.send_replace(next);
+                }
+                Attempt::HeldByOther => return,
+                Attempt::Failed => {}
+            }
+        }
+    }
+
+    async fn attempt(&mut self) -> Attempt {
         let deadline = Instant::now() + RENEW_TIMEOUT;
         match timeout(REQUEST_TIMEOUT, self.acquire_or_renew()).await {
-            Ok(Ok(is_held)) => return Some(is_held.then_some(deadline)),
+            Ok(Ok(true)) => return Attempt::HeldUntil(deadline),
+            Ok(Ok(false)) => return Attempt::HeldByOther,
             Ok(Err(kube::Error::Api(status))) if status.is_conflict() || status.is_already_exists() => {}
             Ok(Err(error)) => tracing::warn!("failed to update the Lease {LEASE_NAME}: {error}"),
             Err(_) => tracing::warn!("failed to update the Lease {LEASE_NAME}: timed out"),
         }
 
-        None
+        Attempt::Failed
     }
 
     async fn acquire_or_renew(&mut self) -> kube::Result<bool> {
         let mut lease = self.leases.get_opt(LEASE_NAME).await?.unwrap_or_default();
         // A deleted Lease still counts, because its holder may not have noticed yet.
-        if let Some(spec) = lease.spec.take().filter(|spec| *spec != self.observed.0) {
-            self.observed = (spec, Instant::now());
+        if let Some(spec) = lease.spec.take()
+            && spec != self.observed
+        {
+            self.observed = spec;
+            self.observed_at = Instant::now();
         }
 
-        let mut spec = self.observed.0.clone();
+        let mut spec = self.observed.clone();
         let now = Some(MicroTime(Timestamp::now()));
         let holder = spec.holder_identity.replace(self.identity.clone()).unwrap_or_default();
         if holder != self.identity {
-            if !holder.is_empty() && self.observed.1.elapsed().as_secs() < LEASE_SECONDS.into() {
+            if !holder.is_empty() && self.observed_at.elapsed().as_secs() < LEASE_SECONDS.into() {
                 return Ok(false);
             }
             spec.acquire_time.clone_from(&now);
             spec.lease_transitions = Some(spec.lease_transitions.map_or(0, |count| count.saturating_add(1)));
         }
-
         lease.spec = Some(LeaseSpec { renew_time: now, lease_duration_seconds: Some(LEASE_SECONDS.into()), ..spec });
-        match lease.metadata.name.replace(LEASE_NAME.to_owned()) {
-            Some(_) => self.leases.replace(LEASE_NAME, &PostParams::default(), &lease).await?,
-            None => self.leases.create(&PostParams::default(), &lease).await?,
-        };
+
+        let exists = lease.metadata.name.is_some();
+        lease.metadata.name = Some(LEASE_NAME.to_owned());
+        if exists {
+            self.leases.replace(LEASE_NAME, &PostParams::default(), &lease).await?;
+        } else {
+            self.leases.create(&PostParams::default(), &lease).await?;
+        }
 
         Ok(true)
     }

@@ -70,12 +70,14 @@ impl Keys {
     /// Reads the Secret, and creates it if it does not exist. Of concurrent callers, the first writer wins.
     pub async fn load_or_create(client: &Client, namespace: &str) -> Result<Self, KeysError> {
         let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
-        let secret = match secrets.get_opt(KEYS_SECRET).await? {
-            Some(secret) => secret,
-            None => match secrets.create(&PostParams::default(), &generate()?).await {
-                Err(kube::Error::Api(status)) if status.is_already_exists() => secrets.get(KEYS_SECRET).await?,
-                created => created?,
-            },
+        if let Some(secret) = secrets.get_opt(KEYS_SECRET).await? {
+            return Self::parse(secret);
+        }
+
+        let generated = generate()?;
+        let secret = match secrets.create(&PostParams::default(), &generated).await {
+            Err(kube::Error::Api(status)) if status.is_already_exists() => secrets.get(KEYS_SECRET).await?,
+            created => created?,
         };
         Self::parse(secret)
     }
@@ -87,20 +89,25 @@ impl Keys {
 
     fn parse(secret: Secret) -> Result<Self, KeysError> {
         let entries = Entries(secret.data.into_iter().flatten().map(|(name, data)| (name, data.0.into())).collect());
+
         let mut verify_keys = VerifyKeys::default();
         for name in entries.0.keys().filter(|name| name.starts_with("signing-") && name.ends_with(".key")) {
             entries.signing_key(name, &mut verify_keys)?;
         }
         let (signing, key_id) = entries.signing_key("signing.key", &mut verify_keys)?;
-        Ok(Self { signing, key_id, verify_keys, ca: entries.authority()? })
+
+        let ca = entries.authority()?;
+        Ok(Self { signing, key_id, verify_keys, ca })
     }
 
     /// Creates or repairs the ConfigMap with the public halves.
     pub(crate) async fn publish(&self, client: &Client, namespace: &str) -> Result<(), kube::Error> {
         let data = [(TRUST_KEYS.to_owned(), self.verify_keys.to_json()), (TRUST_ROOTS.into(), self.ca.roots.clone())];
         let trust = ConfigMap { metadata: metadata(TRUST_CONFIG_MAP), data: Some(data.into()), ..Default::default() };
+
         let config_maps = Api::<ConfigMap>::namespaced(client.clone(), namespace);
-        config_maps.patch(TRUST_CONFIG_MAP, &PatchParams::apply(MANAGER).force(), &Patch::Apply(trust)).await.map(drop)
+        config_maps.patch(TRUST_CONFIG_MAP, &PatchParams::apply(MANAGER).force(), &Patch::Apply(trust)).await?;
+        Ok(())
     }
 
     /// Signs an X.509-SVID that does not outlive the CA, and returns its chain in PEM format.
@@ -111,15 +118,20 @@ impl Keys {
         id: &SpiffeId,
         lifetime: Duration,
     ) -> Result<String, rcgen::Error> {
+        let uri = SanType::URI(id.as_str().try_into()?);
+        let host = format!("{}.{}.nova", workload.name, workload.tenant);
+        let dns_name = SanType::DnsName(host.try_into()?);
+
         let mut params = params(workload.name.as_str(), lifetime);
         params.not_after = params.not_after.min(self.ca.not_after.into());
-        let host = format!("{}.{}.nova", workload.name, workload.tenant);
-        params.subject_alt_names = vec![SanType::URI(id.as_str().try_into()?), SanType::DnsName(host.try_into()?)];
+        params.subject_alt_names = vec![uri, dns_name];
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        Ok(params.signed_by(key, &self.ca.issuer)?.pem() + &self.ca.intermediates)
+
+        let leaf = params.signed_by(key, &self.ca.issuer)?;
+        Ok(leaf.pem() + &self.ca.intermediates)
     }
 }
 
@@ -130,14 +142,17 @@ impl Entries {
     }
 
     fn key_pair(&self, name: &str) -> Result<KeyPair, KeysError> {
+        let pem = self.text(name)?;
         // The parser's error may quote the key.
-        KeyPair::from_pem(self.text(name)?).map_err(|_| KeysError::Invalid(name.to_owned(), "is not a PEM private key"))
+        KeyPair::from_pem(pem).map_err(|_| KeysError::Invalid(name.to_owned(), "is not a PEM private key"))
     }
 
     /// Returns a signing key and its ID, and adds its public half to `verify_keys`.
     fn signing_key(&self, name: &str, verify_keys: &mut VerifyKeys) -> Result<(SigningKey, String), KeysError> {
-        let key = SigningKey::from_pem(self.text(name)?.as_bytes())
+        let pem = self.text(name)?;
+        let key = SigningKey::from_pem(pem.as_bytes())
             .map_err(|_| KeysError::Invalid(name.to_owned(), "is not a PKCS#8 P-256, Ed25519 or RSA key"))?;
+
         let pair = self.key_pair(name)?;
         let id = hex::encode(&Sha256::digest(pair.public_key_raw())[..8]);
         verify_keys.insert(&id, key.algorithm(), pair.public_key_pem());
@@ -167,9 +182,11 @@ impl Entries {
             return Err(invalid("has expired or is not valid yet"));
         }
 
-        let (intermediates, roots) = match self.0.contains_key("roots.crt") {
-            true => (chain.as_slice(), self.certificates("roots.crt")?),
-            false => (&chain[..chain.len() - 1], chain[chain.len() - 1..].to_vec()),
+        let (intermediates, roots) = if self.0.contains_key("roots.crt") {
+            (chain.as_slice(), self.certificates("roots.crt")?)
+        } else {
+            let (intermediates, root) = chain.split_at(chain.len() - 1);
+            (intermediates, root.to_vec())
         };
 
         Ok(Authority {

@@ -1,6 +1,6 @@
 //! `nova-controller`: command line and process hardening.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
@@ -87,9 +87,14 @@ fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
 
     let mut sandbox = Sandbox::new(&SandboxConfig { allow_root: true, allow_no_landlock, read: Vec::new() });
     match command {
-        Command::Run(options) => options.files().for_each(|file| sandbox.read(file)),
+        Command::Run(options) => {
+            for file in options.files() {
+                sandbox.read(file);
+            }
+        }
         Command::Webhook(options) => {
-            [&options.certificate, &options.key].into_iter().for_each(|file| sandbox.read(file))
+            sandbox.read(&options.certificate);
+            sandbox.read(&options.key);
         }
         Command::Policies(options) => sandbox.write(&options.file),
         Command::Uninstall(_) => {}
@@ -100,17 +105,22 @@ fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
     }
 
     match sandbox.enter() {
+        Ok(_) => Ok(()),
         Err(SandboxError::NoLandlock) => {
             anyhow::bail!("Landlock is not available; enable it, or pass --allow-no-landlock")
         }
-        result => Ok(result.map(drop)?),
+        Err(error) => Err(error.into()),
     }
 }
 
 /// Allows the files of a client in a pod or with `KUBECONFIG`. Credential plugins cannot run.
 fn allow_api_access(sandbox: &mut Sandbox) {
     match std::env::var_os("KUBECONFIG") {
-        Some(paths) => std::env::split_paths(&paths).for_each(|path: PathBuf| sandbox.read(&path)),
+        Some(paths) => {
+            for path in std::env::split_paths(&paths) {
+                sandbox.read(&path);
+            }
+        }
         None => sandbox.read(Path::new(SERVICE_ACCOUNT_TOKEN)),
     }
     sandbox.resolve("kubernetes.default.svc");

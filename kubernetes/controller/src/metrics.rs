@@ -48,8 +48,13 @@ impl Component for Metrics {
             ("signed_bundles_total", "Bundles signed.", &self.signed_bundles),
             ("errors_total", "Failed writes other than conflicts, and bundles that failed to build.", &self.errors),
         ] {
-            let add = if name.ends_with("_total") { MetricsSnapshot::counter } else { MetricsSnapshot::gauge };
-            add(snapshot, &format!("nova_controller_{name}"), help, &[], value.load(Ordering::Relaxed));
+            let name = format!("nova_controller_{name}");
+            let value = value.load(Ordering::Relaxed);
+            if name.ends_with("_total") {
+                snapshot.counter(&name, help, &[], value);
+            } else {
+                snapshot.gauge(&name, help, &[], value);
+            }
         }
     }
 }

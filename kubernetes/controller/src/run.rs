@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
@@ -10,7 +10,6 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Context;
 use clap::Args;
 use futures_util::FutureExt;
-use futures_util::future::OptionFuture;
 use kube::{Api, Client};
 use nova_bundle::VerifyKeys;
 use nova_daemon::backoff::Backoff;
@@ -92,11 +91,20 @@ impl RunOptions {
     }
 
     fn settings(&self) -> anyhow::Result<Settings> {
-        let read = |path| std::fs::read_to_string(path).with_context(|| format!("failed to read {path:?}"));
-        let approvers = self.approvers.as_ref().map(read).transpose()?;
-        let approvers = approvers.as_deref().map(VerifyKeys::from_json).transpose().context("invalid --approvers")?;
-        let external_cas = self.external_cas.as_ref().map(read).transpose()?;
-        Ok(Settings::new(self.trust_domain.clone(), approvers, external_cas.as_deref().unwrap_or("[]"))?)
+        let approvers = match &self.approvers {
+            Some(path) => {
+                let json = read_file(path)?;
+                Some(VerifyKeys::from_json(&json).context("invalid --approvers")?)
+            }
+            None => None,
+        };
+
+        let external_cas = match &self.external_cas {
+            Some(path) => read_file(path)?,
+            None => "[]".to_owned(),
+        };
+
+        Ok(Settings::new(self.trust_domain.clone(), approvers, &external_cas)?)
     }
 }
 
@@ -118,8 +126,9 @@ pub async fn run(options: RunOptions, shutdown: impl Future<Output = ()>) -> any
     let namespace = options.namespace.clone().unwrap_or_else(|| client.default_namespace().to_owned());
     // Invalid keys must halt a rollout, since a leader without keys could not revoke anything.
     let initial_keys = match timeout(KEYS_TIMEOUT, Keys::load_or_create(&client, &namespace)).await {
+        Ok(Ok(keys)) => Some(Arc::new(keys)),
         Ok(Err(error @ KeysError::Invalid(..))) => return Err(error.into()),
-        result => result.ok().and_then(Result::ok).map(Arc::new),
+        Ok(Err(_)) | Err(_) => None,
     };
 
     let mut watches = Watches::default();
@@ -127,9 +136,12 @@ pub async fn run(options: RunOptions, shutdown: impl Future<Output = ()>) -> any
     let vault = Vault::new(options.vault.clone()).context("failed to configure the Vault client")?;
     let replica =
         Replica { client, namespace, initial_keys, settings, metrics, caches, vault, changed: watches.changed() };
+
     let shutdown = shutdown.shared();
     let webhook = admission::serve(options.webhook.clone(), shutdown.clone());
-    tokio::try_join!(Box::pin(webhook), Box::pin(replica.run(&options, shutdown).map(Ok))).map(drop)
+    let replica = replica.run(&options, shutdown).map(Ok);
+    tokio::try_join!(Box::pin(webhook), Box::pin(replica))?;
+    Ok(())
 }
 
 impl Replica {
@@ -172,19 +184,31 @@ impl Replica {
         let keys = &self.load_keys().await;
         self.metrics.leader.store(1, Ordering::Relaxed);
         self.caches.refresh_rules().await;
+
         let writer = Writer { client: &self.client, metrics: &self.metrics };
         let (statuses, pending) = watch::channel(Arc::default());
-        let namespace = self.namespace.clone();
-        let trust_domain = options.trust_domain.clone();
-        let svids =
-            SignerConfig { namespace, trust_domain, lifetime: (!options.spire).then_some(options.svid_lifetime) };
-        self.vault.iter().for_each(Vault::clear);
+        let svids = SignerConfig {
+            namespace: self.namespace.clone(),
+            trust_domain: options.trust_domain.clone(),
+            lifetime: if options.spire { None } else { Some(options.svid_lifetime) },
+        };
+
+        if let Some(vault) = &self.vault {
+            vault.clear();
+        }
 
         tokio::select! {
-            Some(never) = OptionFuture::from(self.vault.as_ref().map(|vault| vault.run(&self.changed))) => never,
+            never = self.poll_vault() => never,
             never = signer::run(self.client.clone(), Arc::clone(keys), svids) => never,
             never = self.reconcile(keys, &writer, statuses) => never,
             never = self.write_statuses(&writer, pending) => never,
+        }
+    }
+
+    async fn poll_vault(&self) -> Infallible {
+        match &self.vault {
+            Some(vault) => vault.run(&self.changed).await,
+            None => std::future::pending().await,
         }
     }
 
@@ -206,21 +230,28 @@ impl Replica {
             let start = Instant::now();
             self.metrics.synced.store(cluster.is_some().into(), Ordering::Relaxed);
             delay = RESYNC_INTERVAL;
+
             let Some(mut cluster) = cluster else { continue };
             cluster.vault = self.vault.as_ref().map(|vault| vault.snapshot(&cluster.credentials));
 
             let task = tokio::task::spawn_blocking(move || {
                 let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-                (reconciler.reconcile(&cluster, milliseconds(now)), reconciler)
+                let plan = reconciler.reconcile(&cluster, milliseconds(now));
+                (plan, reconciler)
             });
+            let (plan, returned) = match task.await {
+                Ok(output) => output,
+                Err(error) => std::panic::resume_unwind(error.into_panic()),
+            };
+            reconciler = returned;
 
-            let plan;
-            (plan, reconciler) = task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
             self.metrics.reconciles.fetch_add(1, Ordering::Relaxed);
             self.metrics.reconcile_ms.fetch_add(milliseconds(start.elapsed()), Ordering::Relaxed);
 
             // A gate that cannot be stored must not block revocations.
-            if !(writer.write_all(&plan.gates).await & writer.write_all(&plan.nodes).await) {
+            let wrote_gates = writer.write_all(&plan.gates).await;
+            let wrote_nodes = writer.write_all(&plan.nodes).await;
+            if !wrote_gates || !wrote_nodes {
                 delay = RETRY_INTERVAL;
             }
 
@@ -241,9 +272,15 @@ impl Replica {
     }
 }
 
+fn read_file(path: &Path) -> anyhow::Result<String> {
+    std::fs::read_to_string(path).with_context(|| format!("failed to read {path:?}"))
+}
+
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
-    let lifetime = humantime::parse_duration(text).ok().filter(|lifetime| SVID_LIFETIMES.contains(&lifetime.as_secs()));
-    lifetime.ok_or_else(|| "expected a duration from 30s to 365days".to_owned())
+    match humantime::parse_duration(text) {
+        Ok(lifetime) if SVID_LIFETIMES.contains(&lifetime.as_secs()) => Ok(lifetime),
+        _ => Err("expected a duration from 30s to 365days".to_owned()),
+    }
 }
 
 fn milliseconds(duration: Duration) -> u64 {

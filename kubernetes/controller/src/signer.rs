@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,48 +80,64 @@ enum Denial {
 
 /// Publishes the trust ConfigMap and serves requests. Only the leader may run this.
 pub(crate) async fn run(client: Client, keys: Arc<Keys>, config: SignerConfig) -> Infallible {
-    let publish = async || {
-        let mut backoff = Backoff::new(Duration::from_millis(200), PUBLISH_INTERVAL);
-        while let Err(error) = keys.publish(&client, &config.namespace).await {
-            tracing::warn!(%error, "failed to write the ConfigMap {TRUST_CONFIG_MAP}; retrying");
-            backoff.wait().await;
-        }
-    };
-
-    publish().await;
+    publish_trust(&client, &keys, &config.namespace).await;
     let republish = async {
         loop {
             tokio::time::sleep(PUBLISH_INTERVAL).await;
-            publish().await;
+            publish_trust(&client, &keys, &config.namespace).await;
         }
     };
 
     let Some(lifetime) = config.lifetime else { return republish.await };
-    let (lanes, hasher) = Default::default();
-    let signer = Signer { client: client.clone(), keys: keys.clone(), config: config.clone(), lifetime, lanes, hasher };
+    let signer = Signer {
+        client: client.clone(),
+        keys: keys.clone(),
+        config: config.clone(),
+        lifetime,
+        lanes: Default::default(),
+        hasher: RandomState::new(),
+    };
+    tokio::join!(republish, serve(Arc::new(signer))).0
+}
+
+/// Writes the trust ConfigMap, and retries until that succeeds.
+async fn publish_trust(client: &Client, keys: &Keys, namespace: &str) {
+    let mut backoff = Backoff::new(Duration::from_millis(200), PUBLISH_INTERVAL);
+    while let Err(error) = keys.publish(client, namespace).await {
+        tracing::warn!(%error, "failed to write the ConfigMap {TRUST_CONFIG_MAP}; retrying");
+        backoff.wait().await;
+    }
+}
+
+async fn serve(signer: Arc<Signer>) {
+    let api = Api::<Guarded<CertificateSigningRequest>>::all(signer.client.clone());
     let ours = watcher::Config::default().fields(&format!("spec.signerName={SVID_SIGNER}"));
-    let results = Controller::new(Api::<Guarded<CertificateSigningRequest>>::all(client.clone()), ours).run(
+    let results = Controller::new(api, ours).run(
         |request, signer| async move {
-            signer.reconcile(&Guarded::clone(&request).decode().map_err(kube::Error::SerdeError)?).await
+            let request = Guarded::clone(&request).decode().map_err(kube::Error::SerdeError)?;
+            signer.reconcile(&request).await
         },
         |_, _, _| Action::requeue(RETRY_INTERVAL),
-        Arc::new(signer),
+        signer,
     );
 
-    let serve = results.for_each(async |result| match result {
-        Ok(_) | Err(kube::runtime::controller::Error::ObjectNotFound(_)) => {}
-        Err(error) => {
-            let error = nova_daemon::error_chain::format_error_chain(&error);
-            tracing::warn!(error, "failed to process CertificateSigningRequests; retrying");
+    let mut results = pin!(results);
+    while let Some(result) = results.next().await {
+        match result {
+            Ok(_) | Err(kube::runtime::controller::Error::ObjectNotFound(_)) => {}
+            Err(error) => {
+                let error = nova_daemon::error_chain::format_error_chain(&error);
+                tracing::warn!(error, "failed to process CertificateSigningRequests; retrying");
+            }
         }
-    });
-    tokio::join!(republish, serve).0
+    }
 }
 
 impl Signer {
     async fn reconcile(&self, request: &CertificateSigningRequest) -> Result<Action, kube::Error> {
         let api = Api::<CertificateSigningRequest>::all(self.client.clone());
-        let _lane = self.lanes[self.hasher.hash_one(node_of(request)) as usize % LANES].lock().await;
+        let lane = self.hasher.hash_one(node_of(request)) as usize % LANES;
+        let _lane = self.lanes[lane].lock().await;
 
         let is_issued = request.status.as_ref().is_some_and(|status| status.certificate.is_some());
         if !is_issued && !has_condition(request, "Denied") && !has_condition(request, "Failed") {
@@ -133,12 +150,16 @@ impl Signer {
             return Ok(Action::await_change());
         }
 
-        let age = request.creation_timestamp().map(|created| Timestamp::now().duration_since(created.0));
-        if let Some(remaining) = RETENTION.checked_sub(age.and_then(|age| age.try_into().ok()).unwrap_or_default()) {
+        let age = match request.creation_timestamp() {
+            Some(created) => Timestamp::now().duration_since(created.0).try_into().unwrap_or_default(),
+            None => Duration::ZERO,
+        };
+        if let Some(remaining) = RETENTION.checked_sub(age) {
             return Ok(Action::requeue(remaining));
         }
 
-        api.delete(&request.name_any(), &DeleteParams::default()).await.map(|_| Action::await_change())
+        api.delete(&request.name_any(), &DeleteParams::default()).await?;
+        Ok(Action::await_change())
     }
 
     async fn sign(
@@ -149,16 +170,20 @@ impl Signer {
     ) -> Result<Result<String, Denial>, kube::Error> {
         // A consistent read, so there is no cache lag.
         let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
-        let pods = Api::<Guarded<Pod>>::namespaced(self.client.clone(), workload.tenant.as_str());
-        if !pods.list(&on_node).await?.into_iter().flat_map(Guarded::decode).any(|pod| is_live_pod_of(&pod, workload)) {
+        let api = Api::<Guarded<Pod>>::namespaced(self.client.clone(), workload.tenant.as_str());
+        let pods = api.list(&on_node).await?;
+        if !pods.into_iter().flat_map(Guarded::decode).any(|pod| is_live_pod_of(&pod, workload)) {
             return Ok(Err(Denial::NoPod(node.to_owned(), workload.clone())));
         }
 
-        Ok(public_key(&request.spec.request).and_then(|key| {
-            let id = nova_model::spiffe_id(&self.config.trust_domain, &workload.tenant, &workload.name)
-                .map_err(|error| Denial::Signing(error.to_string()))?;
-            self.keys.issue_svid(&key, workload, &id, self.lifetime).map_err(|error| Denial::Signing(error.to_string()))
-        }))
+        Ok(self.issue(request, workload))
+    }
+
+    fn issue(&self, request: &CertificateSigningRequest, workload: &WorkloadKey) -> Result<String, Denial> {
+        let key = public_key(&request.spec.request)?;
+        let id = nova_model::spiffe_id(&self.config.trust_domain, &workload.tenant, &workload.name)
+            .map_err(|error| Denial::Signing(error.to_string()))?;
+        self.keys.issue_svid(&key, workload, &id, self.lifetime).map_err(|error| Denial::Signing(error.to_string()))
     }
 }
 
@@ -171,13 +196,17 @@ fn claimed_workload<'a>(
     if request.spec.username != Some(agent) {
         return Err(Denial::Requester);
     }
+
+    let node = node_of(request).ok_or(Denial::NoNode)?;
     let workload = request.annotations().get(WORKLOAD_ANNOTATION).and_then(|text| text.parse().ok());
-    Ok((node_of(request).ok_or(Denial::NoNode)?, workload.ok_or(Denial::Workload)?))
+    let workload = workload.ok_or(Denial::Workload)?;
+    Ok((node, workload))
 }
 
 fn node_of(request: &CertificateSigningRequest) -> Option<&str> {
+    let node = request.spec.extra.as_ref()?.get(NODE_NAME_EXTRA)?.first()?;
     // An empty name would select the pods that are not scheduled.
-    request.spec.extra.as_ref()?.get(NODE_NAME_EXTRA)?.first().map(String::as_str).filter(|node| !node.is_empty())
+    if node.is_empty() { None } else { Some(node) }
 }
 
 /// Returns whether a pod uses nova and has not finished. A terminating pod still serves and calls out.
@@ -193,9 +222,12 @@ fn is_live_pod_of(pod: &Pod, workload: &WorkloadKey) -> bool {
 
 /// Verifies the request's proof of possession, and returns its key.
 fn public_key(pem: &ByteString) -> Result<rcgen::PublicKey, Denial> {
-    let request = std::str::from_utf8(&pem.0).ok().and_then(|pem| CertificateSigningRequestParams::from_pem(pem).ok());
-    let key = request.map(|request| request.public_key);
-    key.filter(|key| *key.algorithm() == rcgen::PKCS_ECDSA_P256_SHA256).ok_or(Denial::Key)
+    let pem = std::str::from_utf8(&pem.0).map_err(|_| Denial::Key)?;
+    let request = CertificateSigningRequestParams::from_pem(pem).map_err(|_| Denial::Key)?;
+    if *request.public_key.algorithm() != rcgen::PKCS_ECDSA_P256_SHA256 {
+        return Err(Denial::Key);
+    }
+    Ok(request.public_key)
 }
 
 fn has_condition(request: &CertificateSigningRequest, kind: &str) -> bool {
@@ -215,7 +247,8 @@ async fn respond(
     let (kind, reason, message) = match &outcome {
         Ok(_) => ("Approved", "PodOnNode", "the requester's node runs a pod of the workload".to_owned()),
         // `Denied` cannot be added to an approved request.
-        Err(denial) => (if is_approved { "Failed" } else { "Denied" }, "NotAuthorized", denial.to_string()),
+        Err(denial) if is_approved => ("Failed", "NotAuthorized", denial.to_string()),
+        Err(denial) => ("Denied", "NotAuthorized", denial.to_string()),
     };
 
     if let Err(denial) = &outcome {
@@ -224,11 +257,14 @@ async fn respond(
 
     if !has_condition(request, kind) {
         let mut conditions = request.status.clone().and_then(|status| status.conditions).unwrap_or_default();
-        let type_ = kind.into();
-        let status = "True".into();
-        let reason = Some(reason.into());
-        let message = Some(message);
-        conditions.push(CertificateSigningRequestCondition { type_, status, reason, message, ..Default::default() });
+        conditions.push(CertificateSigningRequestCondition {
+            type_: kind.into(),
+            status: "True".into(),
+            reason: Some(reason.into()),
+            message: Some(message),
+            ..Default::default()
+        });
+
         let patch = json!({"metadata": {"uid": request.uid()}, "status": {"conditions": conditions}});
         api.patch_approval(&name, &params, &Patch::Merge(patch)).await?;
     }
@@ -236,9 +272,10 @@ async fn respond(
     if let Ok(chain) = outcome {
         let patch = json!({"metadata": {"uid": request.uid()}, "status": {"certificate": ByteString(chain.into())}});
         match api.patch_status(&name, &params, &Patch::Merge(patch)).await {
+            Ok(_) => {}
             // The certificate is immutable. The cache showed the approval, but not yet the certificate.
             Err(kube::Error::Api(status)) if is_approved && status.is_invalid() => {}
-            result => drop(result?),
+            Err(error) => return Err(error),
         }
     }
 

@@ -47,6 +47,7 @@ pub async fn run(options: UninstallOptions) -> anyhow::Result<()> {
     let stop = Patch::Merge(json!({"spec": {"replicas": 0}}));
     let deployments = Api::<Deployment>::default_namespaced(client.clone());
     if_found(deployments.patch_scale(CONTROLLER, &PatchParams::default(), &stop).await)?;
+
     let deadline = Instant::now() + Duration::from_secs(options.timeout_seconds);
     clean_nodes(&client, deadline).await?;
 
@@ -58,6 +59,7 @@ pub async fn run(options: UninstallOptions) -> anyhow::Result<()> {
     }
 
     remove_node_labels(&client).await?;
+
     let requests = ListParams::default().fields(&format!("spec.signerName={}", names::SVID_SIGNER));
     Api::<Guarded<CertificateSigningRequest>>::all(client.clone())
         .delete_collection(&DeleteParams::default(), &requests)
@@ -75,12 +77,14 @@ async fn refuse_if_in_use(client: &Client) -> anyhow::Result<()> {
     let mut in_use = Vec::new();
     loop {
         let page = Api::<Guarded<Pod>>::all(client.clone()).list(&params).await.context("failed to list pods")?;
-        let is_nova =
-            |pod: &Pod| pod.spec.iter().flat_map(|spec| &spec.runtime_class_name).any(|c| names::is_nova_class(c));
-        let name = |pod: Pod| format!("  {}/{}\n", pod.namespace().unwrap_or_default(), pod.name_any());
-        in_use.extend(page.items.into_iter().flat_map(Guarded::decode).filter(is_nova).map(name));
-        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        for pod in page.items.into_iter().flat_map(Guarded::decode) {
+            let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref());
+            if class.is_some_and(names::is_nova_class) {
+                in_use.push(format!("  {}/{}\n", pod.namespace().unwrap_or_default(), pod.name_any()));
+            }
+        }
 
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
             break;
         }
@@ -114,9 +118,11 @@ async fn clean_nodes(client: &Client, deadline: Instant) -> anyhow::Result<()> {
             "volumes": null,
         }},
     }}));
-
     if_found(daemon_sets.patch(DAEMON_SET, &PatchParams::default(), &patch).await)?;
-    while !daemon_sets.get_opt(DAEMON_SET).await?.is_none_or(|daemon_set| is_rolled_out(&daemon_set)) {
+
+    while let Some(daemon_set) = daemon_sets.get_opt(DAEMON_SET).await?
+        && !is_rolled_out(&daemon_set)
+    {
         if Instant::now() >= deadline {
             return warn_about_unfinished_nodes(client).await;
         }
@@ -127,10 +133,10 @@ async fn clean_nodes(client: &Client, deadline: Instant) -> anyhow::Result<()> {
 }
 
 fn is_rolled_out(daemon_set: &DaemonSet) -> bool {
-    daemon_set.status.as_ref().is_some_and(|status| {
-        let counts = [status.updated_number_scheduled.unwrap_or(0), status.number_ready];
-        status.observed_generation == daemon_set.metadata.generation && counts == [status.desired_number_scheduled; 2]
-    })
+    let Some(status) = &daemon_set.status else { return false };
+    status.observed_generation == daemon_set.metadata.generation
+        && status.updated_number_scheduled.unwrap_or(0) == status.desired_number_scheduled
+        && status.number_ready == status.desired_number_scheduled
 }
 
 async fn warn_about_unfinished_nodes(client: &Client) -> anyhow::Result<()> {

@@ -59,7 +59,7 @@ impl Write {
             resource: ApiResource::erase::<K>(&()),
             object: object.object_ref(&()),
             patch: json!({"metadata": {"resourceVersion": object.resource_version()}, "status": status}),
-            event: (!previous.contains(ready)).then(|| ready.clone()),
+            event: if previous.contains(ready) { None } else { Some(ready.clone()) },
         }))
     }
 
@@ -86,8 +86,13 @@ impl Writer<'_> {
     /// Performs all writes, and returns whether they all succeeded.
     pub(crate) async fn write_all(&self, writes: &[Write]) -> bool {
         let attempts: Vec<_> = writes.iter().map(|write| self.attempt(write).boxed()).collect();
-        let results = stream::iter(attempts).buffer_unordered(MAX_CONCURRENT_WRITES);
-        results.fold(true, |all, is_done| async move { all && is_done }).await
+        let mut results = stream::iter(attempts).buffer_unordered(MAX_CONCURRENT_WRITES);
+
+        let mut all_succeeded = true;
+        while let Some(succeeded) = results.next().await {
+            all_succeeded &= succeeded;
+        }
+        all_succeeded
     }
 
     async fn attempt(&self, write: &Write) -> bool {
@@ -135,16 +140,15 @@ impl Writer<'_> {
             "" => Api::all_with(self.client.clone(), &update.resource),
             _ => Api::namespaced_with(self.client.clone(), namespace, &update.resource),
         };
-
         api.patch_status(name, &PatchParams::default(), &Patch::Merge(&update.patch)).await?;
+
         let Some(Condition { status, reason, message, .. }) = update.event.clone() else { return Ok(()) };
         let type_ = if status == "True" { EventType::Normal } else { EventType::Warning };
         let event = Event { type_, reason, note: Some(message), action: "Reconcile".to_owned(), secondary: None };
 
         // A shared recorder would merge Events that have the same reason, and keep only the first message.
-        if let Err(error) =
-            Recorder::new(self.client.clone(), "nova.io/controller".into()).publish(&event, &update.object).await
-        {
+        let recorder = Recorder::new(self.client.clone(), "nova.io/controller".into());
+        if let Err(error) = recorder.publish(&event, &update.object).await {
             tracing::debug!(namespace, name, "failed to record an Event: {error}");
         }
 
@@ -157,13 +161,14 @@ pub(crate) fn ready_condition(
     object: &ObjectMeta,
     previous: &[Condition],
     is_ready: bool,
-    (reason, message): (&str, &str),
+    reason: &str,
+    message: &str,
 ) -> Condition {
-    let status = if is_ready { "True" } else { "False" }.to_owned();
+    let status = if is_ready { "True" } else { "False" };
     let since = previous.iter().find(|last| last.status == status).map(|last| last.last_transition_time.clone());
     Condition {
         type_: "Ready".to_owned(),
-        status,
+        status: status.to_owned(),
         reason: reason.to_owned(),
         message: shorten(message),
         observed_generation: object.generation,
@@ -174,7 +179,7 @@ pub(crate) fn ready_condition(
 /// Truncates a message that may quote user input.
 pub(crate) fn shorten(message: &str) -> String {
     let end = message.floor_char_boundary(MAX_MESSAGE_LEN);
-    format!("{}{}", &message[..end], if end < message.len() { "..." } else { "" })
+    if end < message.len() { format!("{}...", &message[..end]) } else { message.to_owned() }
 }
 
 /// Returns the metadata of an object that has the name of `owner` and is deleted with it.

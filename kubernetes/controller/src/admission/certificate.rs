@@ -49,7 +49,8 @@ impl CertificateResolver {
     /// Fails if either file is unreadable or invalid, or if they do not match.
     pub(super) fn open(chain: PathBuf, key: PathBuf) -> Result<Self, CertificateError> {
         let resolver = Self { chain, key, current: ArcSwapOption::empty() };
-        resolver.current.store(Some(Arc::new(resolver.load()?)));
+        let certified_key = resolver.load()?;
+        resolver.current.store(Some(Arc::new(certified_key)));
         Ok(resolver)
     }
 

@@ -45,8 +45,10 @@ impl ConnectionSet {
         T: Future<Output = ()> + Send + 'static,
     {
         self.entries.retain(|(task, _)| !task.is_finished());
+
         let last_active = LastActive(Arc::new(Mutex::new(Instant::now())));
-        self.entries.push((self.tasks.spawn(connection(last_active.clone())), last_active));
+        let task = self.tasks.spawn(connection(last_active.clone()));
+        self.entries.push((task, last_active));
     }
 
     /// Waits until capacity may have been freed, evicting an idle connection if the set is full.
@@ -66,6 +68,7 @@ impl ConnectionSet {
             tracing::debug!("connection limit reached; evicting the longest-idle connection");
             idlest.abort();
         }
+
         if self.tasks.join_next().await.is_none() {
             pending::<()>().await;
         }

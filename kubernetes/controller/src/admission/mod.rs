@@ -60,11 +60,15 @@ pub struct WebhookOptions {
 /// # Errors
 /// Fails if the certificate cannot be loaded or the address cannot be bound.
 pub async fn serve(options: WebhookOptions, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
-    let certificate = Arc::new(CertificateResolver::open(options.certificate, options.key)?);
+    let certificate = CertificateResolver::open(options.certificate, options.key)?;
+    let certificate = Arc::new(certificate);
     let tls = server::acceptor(Arc::clone(&certificate))?;
+
     let listener =
         server::listen(options.listen).await.with_context(|| format!("cannot listen on {}", options.listen))?;
-    writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
+    let address = listener.local_addr()?;
+    writeln!(io::stdout(), "listening on {address}")?;
+
     tokio::spawn(ComponentRegistry::new(vec![certificate]).watch());
     let webhook = Webhook::new(ClusterConfig { driver: options.driver, vm_runtime_classes: options.machines });
     server::serve(listener, tls, Arc::new(webhook), shutdown).await;

@@ -26,22 +26,30 @@ pub(super) fn mutate(pod: &mut Value) {
     disable_dns_search(pod);
 
     for list in ["/spec/initContainers", "/spec/containers"] {
-        for container in pod.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
-            let ports = container["ports"].clone();
-            for probe in ["/startupProbe", "/readinessProbe", "/livenessProbe"] {
-                if let Some(probe) = container.pointer_mut(probe) {
-                    let timeout = probe["timeoutSeconds"].as_u64().unwrap_or(1).max(1);
-                    if replace_handler(probe, &ports, Some(timeout)) {
-                        probe["timeoutSeconds"] = timeout.saturating_add(EXEC_MARGIN_SECONDS).into();
-                    }
-                }
-            }
-
-            for hook in ["/lifecycle/postStart", "/lifecycle/preStop"] {
-                container.pointer_mut(hook).map(|hook| replace_handler(hook, &ports, None));
-            }
-
+        let Some(Value::Array(containers)) = pod.pointer_mut(list) else { continue };
+        for container in containers {
+            replace_network_handlers(container);
             confine_commands(container);
+        }
+    }
+}
+
+/// Replaces the network handlers of a container's probes and hooks.
+fn replace_network_handlers(container: &mut Value) {
+    let ports = container["ports"].clone();
+
+    for probe in ["/startupProbe", "/readinessProbe", "/livenessProbe"] {
+        if let Some(probe) = container.pointer_mut(probe) {
+            let timeout = probe["timeoutSeconds"].as_u64().unwrap_or(1).max(1);
+            if replace_handler(probe, &ports, Some(timeout)) {
+                probe["timeoutSeconds"] = timeout.saturating_add(EXEC_MARGIN_SECONDS).into();
+            }
+        }
+    }
+
+    for hook in ["/lifecycle/postStart", "/lifecycle/preStop"] {
+        if let Some(hook) = container.pointer_mut(hook) {
+            replace_handler(hook, &ports, None);
         }
     }
 }
@@ -51,6 +59,7 @@ fn confine_commands(container: &mut Value) {
     if container["image"].as_str().and_then(pinned_digest).is_none() {
         return;
     }
+
     for action in ["startupProbe", "readinessProbe", "livenessProbe", "lifecycle/postStart", "lifecycle/preStop"] {
         let Some(command) = container.pointer_mut(&format!("/{action}/exec/command")) else { continue };
         let words: Vec<String> = serde_json::from_value(command.clone()).unwrap_or_default();
@@ -67,6 +76,7 @@ fn require_plugin(pod: &mut Value) {
     if !plugins.iter().any(|plugin| plugin == NRI_PLUGIN) {
         plugins.push(NRI_PLUGIN.to_owned());
     }
+
     let annotation = json!({"metadata": {"annotations": {REQUIRED_PLUGINS_ANNOTATION: json!(plugins).to_string()}}});
     json_patch::merge(pod, &annotation);
 }
@@ -84,24 +94,39 @@ fn disable_dns_search(pod: &mut Value) {
 /// Replaces the network handler of a probe or hook, and returns whether it had one. Hooks have no `timeout`.
 fn replace_handler(action: &mut Value, ports: &Value, timeout: Option<u64>) -> bool {
     let Some(action) = action.as_object_mut() else { return false };
-    let kinds = [("httpGet", "http"), ("tcpSocket", "tcp"), ("grpc", "grpc")];
-    let Some((handler, kind)) = kinds.into_iter().find_map(|(key, kind)| Some((action.remove(key)?, kind))) else {
-        return false;
-    };
-
-    let mut command = vec![format!("{CONTAINER_BIN_DIR}/nova-probe"), kind.to_owned()];
-    if handler["host"].as_str().is_some_and(|host| !matches!(host, "" | "localhost") && host.parse::<IpAddr>().is_err())
-    {
-        command.insert(1, "--resolve".to_owned());
+    for (key, kind) in [("httpGet", "http"), ("tcpSocket", "tcp"), ("grpc", "grpc")] {
+        if let Some(handler) = action.remove(key) {
+            let command = probe_command(kind, &handler, ports, timeout);
+            action.insert("exec".to_owned(), json!({"command": command}));
+            return true;
+        }
     }
+    false
+}
+
+/// Returns the `nova-probe` command that is equivalent to a network handler.
+fn probe_command(kind: &str, handler: &Value, ports: &Value, timeout: Option<u64>) -> Vec<String> {
+    let mut command = vec![format!("{CONTAINER_BIN_DIR}/nova-probe")];
+    let host = handler["host"].as_str().unwrap_or_default();
+    if !matches!(host, "" | "localhost") && host.parse::<IpAddr>().is_err() {
+        command.push("--resolve".to_owned());
+    }
+    command.push(kind.to_owned());
 
     let named = |name| ports.as_array()?.iter().find(|port| port["name"] == name).map(|port| &port["containerPort"]);
     // An unknown port name is passed on, so that the probe fails with an error as it would without nova.
     let port = handler["port"].as_str().and_then(named).unwrap_or(&handler["port"]);
-    command.push(format!("--port={}", port.as_str().map_or_else(|| port.to_string(), str::to_owned)));
+    match port {
+        Value::String(name) => command.push(format!("--port={name}")),
+        number => command.push(format!("--port={number}")),
+    }
 
     for key in ["host", "path", "service"] {
-        command.extend(handler[key].as_str().filter(|value| !value.is_empty()).map(|value| format!("--{key}={value}")));
+        if let Some(value) = handler[key].as_str()
+            && !value.is_empty()
+        {
+            command.push(format!("--{key}={value}"));
+        }
     }
 
     if handler["scheme"] == "HTTPS" {
@@ -109,7 +134,8 @@ fn replace_handler(action: &mut Value, ports: &Value, timeout: Option<u64>) -> b
     }
 
     for header in handler["httpHeaders"].as_array().into_iter().flatten() {
-        let [name, value] = ["name", "value"].map(|key| header[key].as_str().unwrap_or_default());
+        let name = header["name"].as_str().unwrap_or_default();
+        let value = header["value"].as_str().unwrap_or_default();
         command.push(format!("--header={name}:{value}"));
     }
 
@@ -117,14 +143,15 @@ fn replace_handler(action: &mut Value, ports: &Value, timeout: Option<u64>) -> b
         Some(seconds) => {
             command.push(format!("--timeout={seconds}"));
             // The kubelet expands `$(VAR)` in the command of a probe, but not of a hook.
-            command.iter_mut().for_each(|argument| *argument = argument.replace('$', "$$"));
+            for argument in &mut command {
+                *argument = argument.replace('$', "$$");
+            }
         }
         // The kubelet ignores the status of a hook's response.
         None => command.push("--any-status".to_owned()),
     }
 
-    action.insert("exec".to_owned(), json!({"command": command}));
-    true
+    command
 }
 
 #[cfg(test)]

@@ -87,8 +87,9 @@ impl Pod {
         let request = self.metadata.annotations.get(ANNOTATION).map(String::as_str);
         let socket_volumes: Vec<_> =
             self.spec.volumes.iter().filter_map(|volume| Some((volume, volume.socket_csi(cluster)?))).collect();
-        if let Some(class) =
-            self.spec.runtime_class_name.as_ref().filter(|class| cluster.vm_runtime_classes.contains(class))
+
+        if let Some(class) = &self.spec.runtime_class_name
+            && cluster.vm_runtime_classes.contains(class)
         {
             return validate_vm_pod(class, request, socket_volumes.first().map(|(volume, _)| *volume), cluster);
         }
@@ -106,8 +107,10 @@ impl Pod {
         if let Some(request) = request {
             self.validate_request(request, cluster)?;
         }
-
-        socket_volumes.first().map_or(Ok(()), |(volume, csi)| self.validate_volume(&volume.name, csi, cluster))
+        if let Some((volume, csi)) = socket_volumes.first() {
+            self.validate_volume(&volume.name, csi, cluster)?;
+        }
+        Ok(())
     }
 
     /// Applies the node agent's validation, using a placeholder UID of the real length.
@@ -116,6 +119,7 @@ impl Pod {
             |volume: &Volume| uds::Volume { name: volume.name.clone(), is_csi: volume.socket_csi(cluster).is_some() };
         let volumes: Vec<_> = self.spec.volumes.iter().map(to_uds_volume).collect();
         let uid = PodUid::new("0".repeat(UID_LEN)).ok();
+
         uds::resolve(Path::new(ROOT), uid.as_ref(), &volumes, request).map(drop).map_err(|reason| {
             ValidationError::for_request(&format!("annotation {ANNOTATION}"), request, reason, &cluster.driver)
         })
@@ -162,13 +166,17 @@ impl Volume {
 
 impl Csi {
     fn unsupported_option(&self) -> Option<&'static str> {
-        let is_set = [
-            ("readOnly", self.read_only == Some(true)),
-            ("fsType", self.fs_type.as_ref().is_some_and(|kind| !kind.is_empty())),
-            ("volumeAttributes", !self.volume_attributes.is_empty()),
-            ("nodePublishSecretRef", self.node_publish_secret_ref.is_some()),
-        ];
-        is_set.into_iter().find_map(|(option, is_set)| is_set.then_some(option))
+        if self.read_only == Some(true) {
+            Some("readOnly")
+        } else if self.fs_type.as_ref().is_some_and(|kind| !kind.is_empty()) {
+            Some("fsType")
+        } else if !self.volume_attributes.is_empty() {
+            Some("volumeAttributes")
+        } else if self.node_publish_secret_ref.is_some() {
+            Some("nodePublishSecretRef")
+        } else {
+            None
+        }
     }
 }
 

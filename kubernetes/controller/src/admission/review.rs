@@ -107,11 +107,13 @@ struct GroupKind {
 /// Mutates or validates the object in an `AdmissionReview` request body.
 pub(crate) fn evaluate(cluster: &ClusterConfig, phase: Phase, body: &[u8]) -> Result<Verdict, ReviewError> {
     check_size(body)?;
+
     // The kind may appear after the object, so the body is parsed twice.
     let Review::<IgnoredAny> { api_version, request } = serde_json::from_slice(body)?;
     if api_version != API_VERSION {
         return Err(ReviewError::UnsupportedVersion(api_version));
     }
+
     let mut patch = None;
     let (kind, rejection) = match (request.kind.group.as_str(), request.kind.kind.as_str()) {
         ("", "Pod") if phase == Phase::Mutate => {
@@ -131,6 +133,7 @@ pub(crate) fn evaluate(cluster: &ClusterConfig, phase: Phase, body: &[u8]) -> Re
         }
         (group, kind) => return Err(ReviewError::UnsupportedKind(format!("{kind} of group {group:?}"))),
     };
+
     let object = shorten(&format!("{}/{}", request.namespace, request.name));
     let rejection = rejection.map(|rejection| ValidationError::new(rejection.reason, shorten(&rejection.message)));
     Ok(Verdict { kind, object, rejection, patch, uid: shorten(&request.uid) })
@@ -141,6 +144,7 @@ pub(crate) fn shorten(text: &str) -> String {
     if text.len() <= MAX_TEXT_LEN {
         return text.to_owned();
     }
+
     let head = text.floor_char_boundary(MAX_TEXT_LEN / 2);
     let tail = text.ceil_char_boundary(text.len() - MAX_TEXT_LEN / 2);
     format!("{}...{}", &text[..head], &text[tail..])

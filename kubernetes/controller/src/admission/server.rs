@@ -78,7 +78,10 @@ pub(super) fn acceptor(certificate: Arc<CertificateResolver>) -> Result<TlsAccep
 /// Binds `address`, falling back from `[::]` to `0.0.0.0` on hosts without IPv6.
 pub async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     match TcpListener::bind(address).await {
-        Err(error) => TcpListener::bind(ipv4_fallback(address, &error).ok_or(error)?).await,
+        Err(error) => match ipv4_fallback(address, &error) {
+            Some(fallback) => TcpListener::bind(fallback).await,
+            None => Err(error),
+        },
         listener => listener,
     }
 }
@@ -86,27 +89,30 @@ pub async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// Returns the IPv4 wildcard address if binding the IPv6 wildcard failed with `EAFNOSUPPORT`.
 fn ipv4_fallback(address: SocketAddr, error: &io::Error) -> Option<SocketAddr> {
     let applies = address.ip() == Ipv6Addr::UNSPECIFIED && Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT);
-    applies.then(|| (Ipv4Addr::UNSPECIFIED, address.port()).into())
+    if applies { Some((Ipv4Addr::UNSPECIFIED, address.port()).into()) } else { None }
 }
 
 /// Serves connections until `shutdown` resolves, then drains in-flight requests.
 pub async fn serve(listener: TcpListener, tls: TlsAcceptor, webhook: Arc<Webhook>, shutdown: impl Future<Output = ()>) {
     let (drain_tx, drain_rx) = watch::channel(());
     let mut accept_loop = AcceptPressure::default().accept_loop();
-
     let mut connections = ConnectionSet::default();
     let mut shutdown = pin!(shutdown);
+
     loop {
         tokio::select! {
             () = shutdown.as_mut() => break,
             () = connections.make_room() => {}
             (stream, _) = accept_loop.next("the webhook port", || listener.accept()), if connections.has_capacity() => {
-                connections.spawn(|last_active| serve_connection(stream, tls.clone(), Arc::clone(&webhook), drain_rx.clone(), last_active));
+                connections.spawn(|last_active| {
+                    serve_connection(stream, tls.clone(), Arc::clone(&webhook), drain_rx.clone(), last_active)
+                });
             }
         }
     }
 
-    drop((listener, drain_tx));
+    drop(listener);
+    drop(drain_tx);
     if timeout(REQUEST_TIMEOUT, connections.join_all()).await.is_err() {
         tracing::warn!("drain timed out; closing the remaining connections");
     }
@@ -158,10 +164,16 @@ async fn serve_connection(
 impl Webhook {
     /// Creates a webhook that validates against `cluster`.
     pub fn new(cluster: ClusterConfig) -> Self {
-        let outcomes = || RejectReason::all().map(RejectReason::as_str).chain([ALLOWED]);
-        let zeros = ObjectKind::ALL.into_iter().flat_map(|kind| outcomes().map(move |outcome| ((kind, outcome), 0)));
+        let mut decisions = BTreeMap::new();
+        for kind in ObjectKind::ALL {
+            decisions.insert((kind, ALLOWED), 0);
+            for reason in RejectReason::all() {
+                decisions.insert((kind, reason.as_str()), 0);
+            }
+        }
+
         let large_review_permits = Semaphore::new(MAX_LARGE_REVIEWS);
-        Self { cluster, decisions: Mutex::new(zeros.collect()), large_review_permits }
+        Self { cluster, decisions: Mutex::new(decisions), large_review_permits }
     }
 
     async fn handle(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
@@ -175,21 +187,7 @@ impl Webhook {
     }
 
     async fn review(&self, phase: Phase, body: Incoming) -> Response<Full<Bytes>> {
-        let evaluation = timeout(REQUEST_TIMEOUT, async {
-            let is_small = body.size_hint().upper().is_some_and(|length| length <= SMALL_REVIEW_SIZE);
-            let _permit = if is_small { None } else { Some(self.large_review_permits.acquire().await) };
-
-            // Not `collect`, which keeps every chunk and its read buffer: a client may send chunks of one byte.
-            let mut body = Limited::new(body, MAX_REVIEW_SIZE);
-            let mut bytes = Vec::new();
-            while let Some(frame) = body.frame().await {
-                bytes.extend_from_slice(&frame.map_err(|error| error.to_string())?.into_data().unwrap_or_default());
-            }
-
-            review::evaluate(&self.cluster, phase, &bytes).map_err(|error| review::shorten(&error.to_string()))
-        });
-
-        let verdict = match evaluation.await {
+        let verdict = match timeout(REQUEST_TIMEOUT, self.read_and_evaluate(phase, body)).await {
             Ok(Ok(verdict)) => verdict,
             Ok(Err(problem)) => {
                 tracing::warn!(error = ?problem, "failed to evaluate a review");
@@ -197,11 +195,28 @@ impl Webhook {
             }
             Err(_) => return text(StatusCode::REQUEST_TIMEOUT, "the review took too long"),
         };
-
         self.record(&verdict);
+
         let mut response = text(StatusCode::OK, verdict.to_json().to_string());
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         response
+    }
+
+    async fn read_and_evaluate(&self, phase: Phase, body: Incoming) -> Result<Verdict, String> {
+        let is_small = body.size_hint().upper().is_some_and(|length| length <= SMALL_REVIEW_SIZE);
+        let _permit = if is_small { None } else { Some(self.large_review_permits.acquire().await) };
+
+        // Not `collect`, which keeps every chunk and its read buffer: a client may send chunks of one byte.
+        let mut body = Limited::new(body, MAX_REVIEW_SIZE);
+        let mut bytes = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| error.to_string())?;
+            if let Ok(data) = frame.into_data() {
+                bytes.extend_from_slice(&data);
+            }
+        }
+
+        review::evaluate(&self.cluster, phase, &bytes).map_err(|error| review::shorten(&error.to_string()))
     }
 
     fn record(&self, Verdict { kind, object, rejection, .. }: &Verdict) {
@@ -209,7 +224,9 @@ impl Webhook {
         if rejection.is_some() {
             tracing::info!(kind = kind.as_str(), ?object, reason = outcome, "rejected");
         }
-        *self.decisions.lock().unwrap_or_else(PoisonError::into_inner).entry((*kind, outcome)).or_default() += 1;
+
+        let mut decisions = self.decisions.lock().unwrap_or_else(PoisonError::into_inner);
+        *decisions.entry((*kind, outcome)).or_default() += 1;
     }
 
     fn collect_metrics(&self) -> MetricsSnapshot {

@@ -33,7 +33,9 @@ pub struct PoliciesOptions {
 /// Returns only if there is no cluster configuration or the file cannot be written.
 pub async fn write_policies(PoliciesOptions { file }: PoliciesOptions) -> anyhow::Result<()> {
     let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(GROUP, VERSION, KIND), PLURAL);
-    let api = Api::<Guarded<DynamicObject>>::all_with(Client::try_default().await?, &resource);
+    let client = Client::try_default().await?;
+    let api = Api::<Guarded<DynamicObject>>::all_with(client, &resource);
+
     let writer = reflector::store::Writer::new(resource);
     let store = writer.as_reader();
     let mut events = pin!(watcher::watcher(api, watcher::Config::default()).default_backoff().reflect(writer));
@@ -54,9 +56,7 @@ pub async fn write_policies(PoliciesOptions { file }: PoliciesOptions) -> anyhow
         };
 
         // Parsed one by one, so that a malformed policy cannot hide the others.
-        let parse =
-            |object: &Guarded<DynamicObject>| serde_json::from_value(serde_json::to_value(object.clone().decode()?)?);
-        let mut policies: Vec<EndpointPolicy> = Vec::new();
+        let mut policies = Vec::new();
         for object in objects {
             match parse(&object) {
                 Ok(policy) => policies.push(policy),
@@ -70,7 +70,9 @@ pub async fn write_policies(PoliciesOptions { file }: PoliciesOptions) -> anyhow
 
         let (table, ignored) = PolicyTable::new(&policies);
         warnings.extend(ignored);
-        warnings.difference(&logged).for_each(|warning| tracing::warn!("{warning}"));
+        for warning in warnings.difference(&logged) {
+            tracing::warn!("{warning}");
+        }
         logged = warnings;
 
         if written.as_ref() != Some(&table) {
@@ -80,4 +82,10 @@ pub async fn write_policies(PoliciesOptions { file }: PoliciesOptions) -> anyhow
     }
 
     Ok(())
+}
+
+fn parse(object: &Guarded<DynamicObject>) -> serde_json::Result<EndpointPolicy> {
+    let object = object.clone().decode()?;
+    let json = serde_json::to_value(object)?;
+    serde_json::from_value(json)
 }

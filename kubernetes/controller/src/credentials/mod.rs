@@ -33,8 +33,13 @@ struct Resolved<'a> {
     /// A rules file with only this declaration, or the reason why it is invalid.
     declaration: Result<String, String>,
     value: Value,
-    /// The start and the cause of a Vault outage.
-    outage: Option<(Time, String)>,
+    outage: Option<Outage>,
+}
+
+/// A period during which Vault is unreachable.
+struct Outage {
+    since: Time,
+    cause: String,
 }
 
 enum Value {
@@ -68,7 +73,8 @@ impl<'a> Credentials<'a> {
     /// Returns the valid Credentials of a namespace, each with the name and text of its rules file.
     pub(crate) fn declarations(&self, namespace: &str) -> impl Iterator<Item = (&Arc<Credential>, (String, String))> {
         self.0.get(namespace).into_iter().flatten().filter_map(|Resolved { object, name, declaration, .. }| {
-            Some((*object, (format!("credential/{name}"), declaration.clone().ok()?)))
+            let text = declaration.clone().ok()?;
+            Some((*object, (format!("credential/{name}"), text)))
         })
     }
 
@@ -76,13 +82,17 @@ impl<'a> Credentials<'a> {
     /// pose as the host.
     pub(crate) fn check_ca(&self, namespace: &str, rule: &serde_json::Value) -> Result<(), String> {
         let Some(name) = rule["credential"].as_str() else { return Ok(()) };
-        let credential = self.0.get(namespace).into_iter().flatten().find(|it| it.name == name);
-        match credential.map(|it| &it.object.spec.ca).filter(|ca| json!(ca) != rule["to"]["ca"]) {
-            Some(Some(ca)) => Err(format!("Credential {name} requires the CA {ca}; set to.ca to it")),
-            Some(None) => {
-                Err(format!("Credential {name} names no CA; remove to.ca, or ask an administrator to set it"))
-            }
-            None => Ok(()),
+        let mut candidates = self.0.get(namespace).into_iter().flatten();
+        let Some(credential) = candidates.find(|it| it.name == name) else { return Ok(()) };
+
+        let ca = &credential.object.spec.ca;
+        if json!(ca) == rule["to"]["ca"] {
+            return Ok(());
+        }
+
+        match ca {
+            Some(ca) => Err(format!("Credential {name} requires the CA {ca}; set to.ca to it")),
+            None => Err(format!("Credential {name} names no CA; remove to.ca, or ask an administrator to set it")),
         }
     }
 
@@ -94,9 +104,15 @@ impl<'a> Credentials<'a> {
             for credential in candidates.filter(|it| it.is_bound_to(&endpoint.workload_id)).take(MAX_CREDENTIALS) {
                 let name = &credential.name;
                 endpoint.credentials.push(name.clone());
-                if let Some(key) = key.filter(|_| !spec.credentials.contains_key(name)) {
-                    let sealed = credential.seal(node, key, live.and_then(|live| live.spec.credentials.get(name)));
-                    spec.credentials.extend(sealed.map(|sealed| (name.clone(), sealed)));
+
+                let Some(key) = key else { continue };
+                if spec.credentials.contains_key(name) {
+                    continue;
+                }
+
+                let last = live.and_then(|live| live.spec.credentials.get(name));
+                if let Some(sealed) = credential.seal(node, key, last) {
+                    spec.credentials.insert(name.clone(), sealed);
                 }
             }
         }
@@ -117,8 +133,8 @@ impl Resolved<'_> {
     fn seal(&self, node: &str, key: &ByteString, last: Option<&SealedCredential>) -> Option<SealedCredential> {
         let spec = &self.object.spec;
         let namespace = spec.workloads.namespace.as_str();
-        let origin =
-            hex::encode(Sha256::digest(json!([spec.source, spec.declaration.form, namespace, key]).to_string()));
+        let origin = json!([spec.source, spec.declaration.form, namespace, key]).to_string();
+        let origin = hex::encode(Sha256::digest(origin));
         let last = last.filter(|last| last.origin == origin);
 
         match &self.value {
@@ -136,16 +152,20 @@ impl Resolved<'_> {
         let (is_ready, reason, message) = match (&self.declaration, &self.value, &self.outage) {
             (Err(error), ..) => (false, "Invalid", error.clone()),
             (_, Value::Missing(cause), _) => (false, "Missing", cause.clone()),
-            (.., Some((_, cause))) => (false, "Stale", format!("nodes keep the last value, if any: {cause}")),
+            (.., Some(outage)) => (false, "Stale", format!("nodes keep the last value, if any: {}", outage.cause)),
             (_, Value::Present { .. }, _) => (true, "Available", "the value is available".to_owned()),
             (_, Value::Unknown, _) => return None,
         };
 
         let previous = self.object.status.clone().unwrap_or_default();
-        let ready = ready_condition(&self.object.metadata, &previous.conditions, is_ready, (reason, &message));
-        let unreachable_since = self.outage.as_ref().map(|(since, _)| since.clone());
+        let ready = ready_condition(&self.object.metadata, &previous.conditions, is_ready, reason, &message);
+        let unreachable_since = self.outage.as_ref().map(|outage| outage.since.clone());
         let status = CredentialStatus { conditions: vec![ready.clone()], unreachable_since };
-        (status != previous).then(|| Write::status(&**self.object, &status, &ready, &previous.conditions))
+
+        if status == previous {
+            return None;
+        }
+        Some(Write::status(&**self.object, &status, &ready, &previous.conditions))
     }
 }
 
@@ -158,12 +178,10 @@ fn declare(object: &Credential) -> Result<String, String> {
     let text = json!({"rules": [], "credentials": [entry]}).to_string();
     match nova_policy::rules::parse("", &text, false, &|_| Err(std::io::ErrorKind::NotFound.into())) {
         Ok(_) => Ok(text),
-        Err(report) => Err(report
-            .problems
-            .iter()
-            .map(|it| format!("{}; {}", it.message, it.remedy))
-            .collect::<Vec<_>>()
-            .join(". ")),
+        Err(report) => {
+            let problems: Vec<_> = report.problems.iter().map(|it| format!("{}; {}", it.message, it.remedy)).collect();
+            Err(problems.join(". "))
+        }
     }
 }
 
@@ -173,44 +191,60 @@ fn read(
     secrets: &Objects<StoredSecret>,
     vault: Option<&VaultSnapshot>,
     now: u64,
-) -> (Value, Option<(Time, String)>) {
-    let select = |location: &str, stored: &StoredSecret, key: &Option<String>| match stored
-        .value(key.as_deref(), object.spec.declaration.form == "sigv4")
-    {
-        Ok(data) => Value::Present { version: stored.version.clone(), data },
-        Err(error) => Value::Missing(format!("{location} {error}")),
-    };
+) -> (Value, Option<Outage>) {
+    match &object.spec.source {
+        CredentialSource::Secret { name, key } => (read_secret(object, secrets, name, key.as_deref()), None),
+        CredentialSource::Vault { path, key } => match vault {
+            Some(vault) => read_vault(object, vault, path, key.as_deref(), now),
+            None => (Value::Missing("Vault is not configured; set the chart's vault values".to_owned()), None),
+        },
+    }
+}
 
-    let (path, key, vault) = match (&object.spec.source, vault) {
-        (CredentialSource::Vault { path, key }, Some(vault)) => (path, key, vault),
-        (CredentialSource::Vault { .. }, None) => {
-            return (Value::Missing("Vault is not configured; set the chart's vault values".to_owned()), None);
+fn read_secret(object: &Credential, secrets: &Objects<StoredSecret>, name: &str, key: Option<&str>) -> Value {
+    match secrets.iter().find(|((_, own), _)| own == name) {
+        Some((_, stored)) => select_value(object, &format!("the Secret {name}"), stored, key),
+        None => {
+            Value::Missing(format!("create the Secret {name} with type {CREDENTIAL_SECRET_TYPE} in nova's namespace"))
         }
-        (CredentialSource::Secret { name, key }, _) => {
-            let stored = secrets.iter().find(|((_, own), _)| own == name);
-            let missing = || format!("create the Secret {name} with type {CREDENTIAL_SECRET_TYPE} in nova's namespace");
-            let value = stored.map(|(_, stored)| select(&format!("the Secret {name}"), stored, key));
-            return (value.unwrap_or_else(|| Value::Missing(missing())), None);
-        }
-    };
+    }
+}
 
+fn read_vault(
+    object: &Credential,
+    vault: &VaultSnapshot,
+    path: &str,
+    key: Option<&str>,
+    now: u64,
+) -> (Value, Option<Outage>) {
     match vault.readings.get(path) {
         None => (Value::Unknown, None),
-        Some(Reading::Found(stored)) => (select(path, stored, key), None),
+        Some(Reading::Found(stored)) => (select_value(object, path, stored, key), None),
         Some(Reading::Refused(cause)) => (Value::Missing(cause.clone()), None),
         Some(Reading::Unreachable { cause, since, last }) => {
             // The status carries the start of the outage across failovers.
             let recorded = object.status.as_ref().and_then(|status| status.unreachable_since.clone());
             let since = recorded.unwrap_or(Time(*since));
             let cause = format!("Vault is unavailable: {cause}");
-            let value = match last {
-                _ if now.saturating_sub(since.0.as_second().unsigned_abs()) >= vault.max_stale.as_secs() => {
-                    Value::Missing(format!("the last value has expired: {cause}"))
-                }
-                Some(stored) => select(path, stored, key),
-                None => Value::Unknown,
+
+            let outage_seconds = now.saturating_sub(since.0.as_second().unsigned_abs());
+            let value = if outage_seconds >= vault.max_stale.as_secs() {
+                Value::Missing(format!("the last value has expired: {cause}"))
+            } else if let Some(stored) = last {
+                select_value(object, path, stored, key)
+            } else {
+                Value::Unknown
             };
-            (value, Some((since, cause)))
+            (value, Some(Outage { since, cause }))
         }
+    }
+}
+
+/// Takes the Credential's value from `stored`. Error messages start with `location`.
+fn select_value(object: &Credential, location: &str, stored: &StoredSecret, key: Option<&str>) -> Value {
+    let is_aws = object.spec.declaration.form == "sigv4";
+    match stored.value(key, is_aws) {
+        Ok(data) => Value::Present { version: stored.version.clone(), data },
+        Err(error) => Value::Missing(format!("{location} {error}")),
     }
 }

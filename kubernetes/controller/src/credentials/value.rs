@@ -42,21 +42,29 @@ impl StoredSecret {
         let created = data["metadata"]["created_time"].as_str();
         let version = format!("{version}@{}", created.unwrap_or_default());
 
-        let members = data.get_mut("data").and_then(Value::as_object_mut).map(std::mem::take);
-        let fields = members.into_iter().flatten().filter_map(|member| match member {
-            (key, Value::String(text)) => Some((key, text.into_bytes().into())),
-            _ => None,
-        });
-        Self { version, fields: fields.collect() }
+        let mut fields = BTreeMap::new();
+        if let Some(Value::Object(members)) = data.get_mut("data") {
+            for (key, value) in std::mem::take(members) {
+                if let Value::String(text) = value {
+                    fields.insert(key, Zeroizing::new(text.into_bytes()));
+                }
+            }
+        }
+
+        Self { version, fields }
     }
 
     /// Returns the contents of the credential file. AWS keys may span lines, or be stored as separate fields.
     pub(super) fn value(&self, key: Option<&str>, is_aws: bool) -> Result<Zeroizing<Vec<u8>>, ValueError> {
         let name = key.unwrap_or("value");
-        let value = self.fields.get(name).cloned().or_else(|| self.aws_keys().filter(|_| is_aws && key.is_none()));
+        let value = match self.fields.get(name) {
+            Some(value) => Some(value.clone()),
+            None if is_aws && key.is_none() => self.aws_keys(),
+            None => None,
+        };
         let value = value.ok_or_else(|| ValueError::Missing(name.to_owned()))?;
-        let line = value.strip_suffix(b"\n").unwrap_or(&value);
 
+        let line = value.strip_suffix(b"\n").unwrap_or(&value);
         if line.is_empty() || value.len() > MAX_VALUE_LEN {
             return Err(ValueError::Size);
         }
@@ -66,10 +74,21 @@ impl StoredSecret {
     }
 
     fn aws_keys(&self) -> Option<Zeroizing<Vec<u8>>> {
-        let field = |name| Some((name, std::str::from_utf8(self.fields.get(name)?).ok()?.trim_end()));
-        let keys: BTreeMap<&str, _> = AWS_FIELDS.into_iter().filter_map(field).collect();
+        let mut keys = BTreeMap::new();
+        for name in AWS_FIELDS {
+            if let Some(bytes) = self.fields.get(name)
+                && let Ok(text) = std::str::from_utf8(bytes)
+            {
+                keys.insert(name, text.trim_end());
+            }
+        }
+
         let is_complete = AWS_FIELDS[..2].iter().all(|name| keys.contains_key(name));
-        nova_alloc::with_wipe_on_free(|| serde_json::to_vec(&keys)).ok().map(Zeroizing::new).filter(|_| is_complete)
+        if !is_complete {
+            return None;
+        }
+
+        nova_alloc::with_wipe_on_free(|| serde_json::to_vec(&keys)).ok().map(Zeroizing::new)
     }
 }
 

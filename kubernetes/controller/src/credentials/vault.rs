@@ -90,12 +90,15 @@ impl Vault {
     /// Returns `None` if Vault is not configured.
     pub(crate) fn new(options: VaultOptions) -> Result<Option<Self>, kube::Error> {
         let Some(address) = options.vault_address.clone() else { return Ok(None) };
+
         let mut config = kube::Config::new(address);
         config.root_cert_file = options.vault_ca_file.clone();
         config.default_retry = false;
+        if options.vault_ca_file.is_some() {
+            // The file replaces these roots, so the system's need not be loaded.
+            config.root_cert = Some(Vec::new());
+        }
 
-        // The file replaces these roots, so the system's need not be loaded.
-        config.root_cert = options.vault_ca_file.as_ref().map(|_| Vec::new());
         let http = config.try_into()?;
         Ok(Some(Self { http, options, paths: Default::default(), readings: Default::default() }))
     }
@@ -106,7 +109,11 @@ impl Vault {
             CredentialSource::Vault { path, .. } => Some(path.clone()),
             CredentialSource::Secret { .. } => None,
         });
-        self.paths.send_if_modified(|current| std::mem::replace(current, paths.collect()) != *current);
+        self.paths.send_if_modified(|current| {
+            let previous = std::mem::replace(current, paths.collect());
+            previous != *current
+        });
+
         VaultSnapshot { readings: self.readings.borrow().clone(), max_stale: self.options.vault_max_stale }
     }
 
@@ -126,8 +133,8 @@ impl Vault {
             let session = self.authenticate(token).await;
             let reads = stream::iter(wanted).map(|path| self.refresh(path, &session));
             let readings: BTreeMap<_, _> = reads.buffer_unordered(MAX_CONCURRENT_READS).collect().await;
-            let previous = self.readings.send_replace(Arc::new(readings));
 
+            let previous = self.readings.send_replace(Arc::new(readings));
             if !is_unchanged(&previous, &self.readings.borrow()) {
                 changed.notify_one();
             }
@@ -143,7 +150,13 @@ impl Vault {
             Err(cause) => Err(cause.clone()),
         };
 
-        let reading = result.unwrap_or_else(|cause| match self.readings.borrow().get(&path) {
+        let reading = result.unwrap_or_else(|cause| self.unreachable(&path, cause));
+        (path, reading)
+    }
+
+    /// Returns the result of a failed read, which keeps the last value and the start of the outage.
+    fn unreachable(&self, path: &str, cause: String) -> Reading {
+        match self.readings.borrow().get(path) {
             Some(Reading::Unreachable { since, last, .. }) => {
                 Reading::Unreachable { cause, since: *since, last: last.clone() }
             }
@@ -151,14 +164,14 @@ impl Vault {
                 Reading::Unreachable { cause, since: Timestamp::now(), last: Some(Arc::clone(last)) }
             }
             _ => Reading::Unreachable { cause, since: Timestamp::now(), last: None },
-        });
-        (path, reading)
+        }
     }
 
     async fn read(&self, path: &str, token: &HeaderValue) -> Result<Reading, String> {
         let (status, mut body) = self.send(Method::GET, path, Some(token), Vec::new()).await?;
         // A proxy's error page has neither field. The 404 response for a deleted version has no `errors`.
         let is_from_vault = body.get("errors").or(body.get("lease_id")).is_some();
+
         Ok(match status {
             StatusCode::OK if is_from_vault => Reading::Found(Arc::new(StoredSecret::from_vault(body["data"].take()))),
             StatusCode::NOT_FOUND if is_from_vault => Reading::Refused(format!("{path} does not exist in Vault")),
@@ -175,8 +188,8 @@ impl Vault {
         let file = self.options.vault_token_file.clone().unwrap_or_default();
         let text = std::fs::read_to_string(&file).map(Zeroizing::new);
         let text = text.map_err(|error| format!("failed to read {}: {error}", file.display()))?;
-        let current = if self.options.vault_role.is_some() { previous } else { secret_header(&text) };
 
+        let current = if self.options.vault_role.is_some() { previous } else { secret_header(&text) };
         if let Some(token) = current {
             // Vault refuses this for a token that is not renewable.
             self.send(Method::POST, "auth/token/renew-self", Some(&token), b"{}".to_vec()).await?;
@@ -189,12 +202,14 @@ impl Vault {
         let path = format!("auth/{}/login", self.options.vault_auth_mount);
         let login = json!({"role": role, "jwt": text.trim()}).to_string().into_bytes();
         let (status, body) = self.send(Method::POST, &path, None, login).await?;
+
         let token = body["auth"]["client_token"].as_str().and_then(secret_header);
         token.ok_or_else(|| format!("{path} returned {status}; check the ServiceAccount and audience of role {role}"))
     }
 
     async fn is_valid(&self, token: &HeaderValue) -> Result<bool, String> {
-        match self.send(Method::GET, "auth/token/lookup-self", Some(token), Vec::new()).await?.0 {
+        let (status, _) = self.send(Method::GET, "auth/token/lookup-self", Some(token), Vec::new()).await?;
+        match status {
             StatusCode::OK => Ok(true),
             StatusCode::FORBIDDEN => Ok(false),
             status => Err(format!("the token lookup returned {status}; check that Vault is unsealed")),
@@ -212,9 +227,10 @@ impl Vault {
         let exchange = async {
             let mut request = Request::builder().method(method).uri(format!("/v1/{path}")).body(body.into())?;
             request.headers_mut().insert("x-vault-request", HeaderValue::from_static("true"));
-            request
-                .headers_mut()
-                .extend(token.map(|token| (http::HeaderName::from_static("x-vault-token"), token.clone())));
+            if let Some(token) = token {
+                request.headers_mut().insert("x-vault-token", token.clone());
+            }
+
             let (head, body) = self.http.send(request).await?.into_parts();
             let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes();
             Ok::<_, BoxError>((head.status, serde_json::from_slice(&body).unwrap_or_default()))

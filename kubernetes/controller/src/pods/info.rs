@@ -43,14 +43,14 @@ impl PodInfo {
         if annotations.contains_key(MIRROR_ANNOTATION) {
             return None;
         }
-
         annotations.retain(|key, _| key.starts_with("nova.io/"));
-        let containers = spec.init_containers.into_iter().flatten().chain(spec.containers);
 
+        let containers = spec.init_containers.into_iter().flatten().chain(spec.containers);
         // They can have neither ports nor probes and hooks.
         let ephemeral = spec.ephemeral_containers.into_iter().flatten();
         let containers =
             containers.chain(ephemeral.map(|it| Container { name: it.name, image: it.image, ..Default::default() }));
+
         let pod = Self {
             uid: metadata.uid?,
             namespace: metadata.namespace?,
@@ -76,12 +76,15 @@ impl PodInfo {
 impl ContainerInfo {
     fn new(container: Container) -> Self {
         let Container { name, image, ports, startup_probe, readiness_probe, liveness_probe, lifecycle, .. } = container;
+
         let probes = [startup_probe, readiness_probe, liveness_probe].into_iter().flatten().map(|probe| probe.exec);
         let hooks = lifecycle.into_iter().flat_map(|hooks| [hooks.post_start, hooks.pre_stop]).flatten();
         let mut commands = probes.chain(hooks.map(|hook| hook.exec)).filter_map(|exec| exec?.command);
         let has_unconfined_command = commands.any(|command| !names::is_confined_command(&command));
+
         let tcp = ports.into_iter().flatten().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
         let ports = tcp.filter_map(|port| Some((port.container_port.try_into().ok()?, port.name))).collect();
+
         Self { name, image: image.unwrap_or_default(), ports, has_unconfined_command }
     }
 }

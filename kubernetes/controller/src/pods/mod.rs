@@ -7,6 +7,7 @@ mod services;
 pub(crate) mod tests;
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
@@ -59,8 +60,13 @@ pub(crate) struct Variant {
     pub(crate) ports: Vec<PodPort>,
 }
 
-/// The workload ID, labels and ports of a [`Variant`].
-type VariantKey = (String, BTreeMap<String, String>, Vec<PodPort>);
+/// The attributes that distinguish the variants of a namespace. They sort by workload first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct VariantKey {
+    workload_id: String,
+    labels: BTreeMap<String, String>,
+    ports: Vec<PodPort>,
+}
 
 impl NamespacePods {
     /// Translates the pods of a namespace that has `services`.
@@ -72,9 +78,9 @@ impl NamespacePods {
     ) -> Self {
         let mut members = Vec::new();
         let mut rejected = Vec::new();
-
         let mut variants = BTreeMap::new();
         let pods: Vec<_> = pods.collect();
+
         for &pod in pods.iter().filter(|pod| pod.is_nova() && !pod.node.is_empty()) {
             match Member::new(pod, services, trust_domain, &mut variants) {
                 Ok(member) => members.push(member),
@@ -113,13 +119,14 @@ impl Member {
         let is_stable = |key: &str| !VOLATILE_LABELS.contains(&key) && !key.starts_with(JOB_LABEL_PREFIX);
         let labels = pod.labels.iter().filter(|(key, _)| is_stable(key));
         let labels = labels.map(|(key, value)| (label_text(key), label_text(value))).collect();
-        let key = (spec.workload_id.clone(), labels, ports);
+        let key = VariantKey { workload_id: spec.workload_id.clone(), labels, ports };
 
-        let variant = match variants.get(&key) {
-            Some(variant) => Arc::clone(variant),
-            None => {
-                let variant = Arc::new(Variant::new(&spec, &key, trust_domain)?);
-                Arc::clone(variants.entry(key).or_insert(variant))
+        let variant = match variants.entry(key) {
+            Entry::Occupied(entry) => Arc::clone(entry.get()),
+            Entry::Vacant(entry) => {
+                let variant = Arc::new(Variant::new(&spec, entry.key(), trust_domain)?);
+                entry.insert(Arc::clone(&variant));
+                variant
             }
         };
         Ok(Self { pod: Arc::clone(pod), spec, variant })
@@ -131,7 +138,8 @@ impl Member {
 }
 
 impl Variant {
-    fn new(spec: &PodSpec, (workload_id, labels, ports): &VariantKey, trust_domain: &str) -> Result<Self, String> {
+    fn new(spec: &PodSpec, key: &VariantKey, trust_domain: &str) -> Result<Self, String> {
+        let VariantKey { workload_id, labels, ports } = key;
         let spec = PodSpec {
             workload_id: workload_id.clone(),
             tenant: spec.tenant.clone(),

@@ -44,23 +44,18 @@ pub(super) fn derive(pod: &PodInfo, services: &[&Service]) -> Result<Vec<PodPort
     let declared = || pod.containers.iter().flat_map(|container| &container.ports);
     let targets: Vec<_> = service_ports(pod, services).filter_map(|port| Some((target(pod, port)?, port))).collect();
 
-    let mut add = |number: u16, name: Option<&String>, protocol: Option<Protocol>| {
-        let port = ports.entry(number).or_insert_with(|| PodPort { number, ..PodPort::default() });
-        port.names.extend(name.cloned());
-        port.protocol = port.protocol.or(protocol);
-    };
-
     for (number, port) in &targets {
-        add(*number, None, port.app_protocol.as_deref().map(app_protocol));
+        add_port(&mut ports, *number, None, port.app_protocol.as_deref().map(app_protocol));
     }
 
     for (number, name) in declared() {
-        add(*number, name.as_ref(), name.as_deref().and_then(named_protocol));
+        add_port(&mut ports, *number, name.as_deref(), name.as_deref().and_then(named_protocol));
     }
 
     for (number, port) in &targets {
-        let alias = port.name.as_ref().filter(|_| declared().all(|(_, name)| *name != port.name));
-        add(*number, alias, port.name.as_deref().and_then(named_protocol));
+        let is_name_taken = declared().any(|(_, name)| *name == port.name);
+        let alias = if is_name_taken { None } else { port.name.as_deref() };
+        add_port(&mut ports, *number, alias, port.name.as_deref().and_then(named_protocol));
     }
 
     Ok(ports.into_values().collect())
@@ -103,6 +98,15 @@ impl PodPort {
             ..PortSpec::default()
         }
     }
+}
+
+/// Adds a port, or another name for it. The first protocol wins.
+fn add_port(ports: &mut BTreeMap<u16, PodPort>, number: u16, name: Option<&str>, protocol: Option<Protocol>) {
+    let port = ports.entry(number).or_insert_with(|| PodPort { number, ..PodPort::default() });
+    if let Some(name) = name {
+        port.names.insert(name.to_owned());
+    }
+    port.protocol = port.protocol.or(protocol);
 }
 
 fn annotated(pod: &PodInfo) -> Result<Vec<PodPort>, String> {

@@ -38,18 +38,26 @@ impl Services {
     /// Matches `services` with `pods`, which include those outside nova.
     pub(super) fn new(pods: &[&Arc<PodInfo>], services: &[&Service], previous: &Self) -> Self {
         let mut left = MAX_BYTES;
-        let info = |service: &&Service| {
+        let mut by_name = BTreeMap::new();
+        for service in services {
+            let Some(spec) = &service.spec else { continue };
             let name = service.name_any();
-            let mut info = ServiceInfo::new(service.spec.as_ref()?, pods, previous.0.get(&name));
-            let size = || name.len() + serde_json::to_vec(&info.backends).map_or(0, |json| json.len());
-            match left.checked_sub(if info.backends.is_empty() { 0 } else { size() }) {
-                Some(rest) => left = rest,
-                None => (info.backends, info.is_omitted) = (Vec::new(), true),
+            let mut info = ServiceInfo::new(spec, pods, previous.0.get(&name));
+
+            if !info.backends.is_empty() {
+                let size = name.len() + serde_json::to_vec(&info.backends).map_or(0, |json| json.len());
+                if size <= left {
+                    left -= size;
+                } else {
+                    info.backends = Vec::new();
+                    info.is_omitted = true;
+                }
             }
 
-            Some((name, info))
-        };
-        Self(services.iter().filter_map(info).collect())
+            by_name.insert(name, info);
+        }
+
+        Self(by_name)
     }
 
     /// Restores the result of [`Services::to_stored`], for use as the previous state.
@@ -67,15 +75,21 @@ impl Services {
 
 impl ServiceInfo {
     fn new(spec: &ServiceSpec, pods: &[&Arc<PodInfo>], previous: Option<&Self>) -> Self {
-        let external_name = spec.external_name.clone().filter(|_| spec.type_.as_deref() == Some("ExternalName"));
+        let external_name = match spec.type_.as_deref() {
+            Some("ExternalName") => spec.external_name.clone(),
+            _ => None,
+        };
         let cluster_ips = spec.cluster_ips.iter().flatten().filter(|ip| *ip != "None").cloned().collect();
         let info =
             Self { ports: spec.ports.clone().unwrap_or_default(), cluster_ips, external_name, ..Self::default() };
-        let selector = spec.selector.as_ref().filter(|selector| !selector.is_empty() && info.external_name.is_none());
-        let Some(selector) = selector else { return info };
+
+        let Some(selector) = &spec.selector else { return info };
+        if selector.is_empty() || info.external_name.is_some() {
+            return info;
+        }
+
         let selects = |pod: &&&Arc<PodInfo>| selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value));
         let (nova, others): (Vec<&Arc<PodInfo>>, Vec<_>) = pods.iter().filter(selects).partition(|pod| pod.is_nova());
-
         if nova.is_empty() && others.is_empty() {
             return Self { backends: previous.map(|last| without_pods(&last.backends)).unwrap_or_default(), ..info };
         }
@@ -89,9 +103,13 @@ impl ServiceInfo {
         }
 
         let is_uniform = groups.len() == 1 && others.is_empty();
-        let backend =
-            |((workload, ports), pods)| ServiceBackend { workload, ports, pods: (!is_uniform).then_some(pods) };
-        Self { backends: groups.into_iter().map(backend).collect(), has_other_pods: !others.is_empty(), ..info }
+        let mut backends = Vec::with_capacity(groups.len());
+        for ((workload, ports), pods) in groups {
+            let pods = if is_uniform { None } else { Some(pods) };
+            backends.push(ServiceBackend { workload, ports, pods });
+        }
+
+        Self { backends, has_other_pods: !others.is_empty(), ..info }
     }
 }
 

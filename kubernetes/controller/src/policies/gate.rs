@@ -66,18 +66,14 @@ pub(super) struct Findings {
 impl NamespaceGate {
     /// Restores a stored gate. Without one, nothing is approved. `id` must be random.
     pub(crate) fn restore(stored: Option<&ByteString>, id: &str) -> Self {
-        let decode = |stored: &ByteString| {
-            let mut json = Vec::new();
-            GzDecoder::new(&stored.0[..]).read_to_end(&mut json).ok()?;
-            serde_json::from_slice(&json).ok()
-        };
-
-        let gate = stored.and_then(decode);
-        if stored.is_some() && gate.is_none() {
-            tracing::error!("failed to decode a PolicyState, so the rules of its namespace count as new");
+        let Some(stored) = stored else { return Self(Gate::new(id)) };
+        match Self::decode(stored) {
+            Some(gate) => gate,
+            None => {
+                tracing::error!("failed to decode a PolicyState, so the rules of its namespace count as new");
+                Self(Gate::new(id))
+            }
         }
-
-        Self(gate.unwrap_or_else(|| Gate::new(id)))
     }
 
     /// Puts the valid and approved changes in force. Without `approvers`, every valid change is.
@@ -94,22 +90,20 @@ impl NamespaceGate {
         let mut policies = BTreeMap::new();
         let stored = self.encode();
         for (file, source) in &sources.policies {
-            let warnings = stored.is_none().then(|| UNSTORED_WARNING.to_owned()).into_iter();
+            let mut warnings = Vec::new();
+            if stored.is_none() {
+                warnings.push(UNSTORED_WARNING.to_owned());
+            }
+            warnings.extend_from_slice(&source.warnings);
+
             let errors = errors.remove(file).unwrap_or_default();
-            let warnings = warnings.chain(source.warnings.clone()).collect();
             policies.insert(file.clone(), Findings { errors, warnings, ..Findings::default() });
         }
 
         for rule in &review.rules.rules {
             policies.entry(rule.file.to_string()).or_default().rules_in_force += 1;
         }
-
-        let held: HashMap<&str, &Held> = review.held.iter().map(|held| (held.object.as_str(), held)).collect();
-        let rules = proposal.rules.rules.iter().chain(&review.rules.rules).filter(|_| !held.is_empty());
-        let affected = rules.flat_map(|rule| objects_of(rule).map(|object| (&*rule.file, object)));
-        for (file, object) in affected.collect::<BTreeSet<_>>() {
-            policies.entry(file.to_owned()).or_default().held.extend(held.get(object.as_str()).copied().cloned());
-        }
+        attach_held_changes(&proposal, &review, &mut policies);
 
         Reviewed { rules: review.rules, stored, policies, verdicts }
     }
@@ -118,15 +112,8 @@ impl NamespaceGate {
     fn propose(&self, sources: &Sources) -> (Proposal, BTreeMap<String, Vec<String>>) {
         let approved = self.0.approved();
         let mut errors = check_sizes(sources, &approved);
-        let parse = |errors: &BTreeMap<String, Vec<String>>, unreadable: Report| {
-            let policies = sources.policies.iter().filter(|(file, _)| !errors.contains_key(*file));
-            let policies = policies.filter_map(|(file, source)| Some((file, source.text.as_ref().ok()?)));
-            let files = policies.chain(sources.definitions.iter().map(|(file, text)| (file, text)));
-            let files: Vec<_> = files.map(|(file, text)| SourceText { file, text }).collect();
-            rules::parse_update(&files, unreadable, &approved, false, &|_| Err(std::io::ErrorKind::NotFound.into()))
-        };
 
-        let proposal = parse(&errors, Report::default());
+        let proposal = parse_sources(sources, &approved, &errors, Report::default());
         for problem in proposal.report.problems.iter().filter(|problem| sources.policies.contains_key(&problem.file)) {
             errors.entry(problem.file.clone()).or_default().push(describe(problem));
         }
@@ -135,11 +122,17 @@ impl NamespaceGate {
             return (proposal, errors);
         }
 
-        let unreadable = errors.keys().map(|file| {
-            let (subject, message, remedy) = Default::default();
-            Diagnostic { file: file.clone(), line: 0, column: 0, subject, message, remedy }
+        let problems = errors.keys().map(|file| Diagnostic {
+            file: file.clone(),
+            line: 0,
+            column: 0,
+            subject: String::new(),
+            message: String::new(),
+            remedy: String::new(),
         });
-        (parse(&errors, Report { problems: unreadable.collect() }), errors)
+        let unreadable = Report { problems: problems.collect() };
+        let proposal = parse_sources(sources, &approved, &errors, unreadable);
+        (proposal, errors)
     }
 
     /// Finds the held changes, judges each Approval by them, and applies the valid ones.
@@ -155,25 +148,37 @@ impl NamespaceGate {
         let signed = |approvals| Approvals::Signed { approvals, approvers: approvers.keys, signer };
         let review = self.0.review(proposal, &table, signed(&[]));
         let held: HashMap<&str, &Held> = review.held.iter().map(|held| (held.object.as_str(), held)).collect();
-        let mut valid = Vec::new();
-        let mut budget = MAX_SIGNATURES;
+
         let mut approvals = approvers.approvals.to_vec();
         approvals.sort_by_key(|approval| std::cmp::Reverse(approval.creation_timestamp()));
 
+        let mut valid = Vec::new();
+        let mut budget = MAX_SIGNATURES;
         for object in approvals {
             let uid = object.uid().unwrap_or_default();
-            let mut results: Vec<_> =
-                last.verdicts.get(&uid).filter(|last| last.is_ok()).cloned().into_iter().collect();
+            let mut results = Vec::new();
+            if let Some(Ok(key_id)) = last.verdicts.get(&uid) {
+                results.push(Ok(key_id.clone()));
+            }
+
             for SignedChange { object, sha256, jws } in object.spec.approvals.iter().cloned() {
-                let Some(held) = held.get(object.as_str()).filter(|_| budget > 0) else { continue };
+                if budget == 0 {
+                    break;
+                }
+                let Some(held) = held.get(object.as_str()) else { continue };
+
                 let approval = review::Approval { object, sha256, jws };
                 let result = held.check(&approval, approvers.keys, signer).map_err(|error| error.to_string());
-                valid.extend(result.is_ok().then_some(approval));
+                if result.is_ok() {
+                    valid.push(approval);
+                }
                 results.push(result);
                 budget -= 1;
             }
 
-            verdicts.extend(results.into_iter().min().map(|verdict| (uid, verdict)));
+            if let Some(verdict) = results.into_iter().min() {
+                verdicts.insert(uid, verdict);
+            }
         }
 
         if valid.is_empty() { review } else { self.0.review(proposal, &table, signed(&valid)) }
@@ -181,10 +186,42 @@ impl NamespaceGate {
 
     /// Returns `None` if the gate is too large. The next leader then approves nothing that this one did.
     fn encode(&self) -> Option<ByteString> {
+        let json = serde_json::to_vec(&self.0).ok()?;
+
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        encoder.write_all(&serde_json::to_vec(&self.0).ok()?).ok()?;
-        encoder.finish().ok().filter(|bytes| bytes.len() <= MAX_STORED_BYTES).map(ByteString)
+        encoder.write_all(&json).ok()?;
+        let bytes = encoder.finish().ok()?;
+
+        if bytes.len() <= MAX_STORED_BYTES { Some(ByteString(bytes)) } else { None }
     }
+
+    fn decode(stored: &ByteString) -> Option<Self> {
+        let mut json = Vec::new();
+        GzDecoder::new(&stored.0[..]).read_to_end(&mut json).ok()?;
+        serde_json::from_slice(&json).ok().map(Self)
+    }
+}
+
+/// Parses the definitions, and the Policies that have no entry in `errors`.
+fn parse_sources(
+    sources: &Sources,
+    approved: &rules::Approved<'_>,
+    errors: &BTreeMap<String, Vec<String>>,
+    unreadable: Report,
+) -> Proposal {
+    let mut files = Vec::new();
+    for (file, source) in &sources.policies {
+        if let Ok(text) = &source.text
+            && !errors.contains_key(file)
+        {
+            files.push(SourceText { file, text });
+        }
+    }
+    for (file, text) in &sources.definitions {
+        files.push(SourceText { file, text });
+    }
+
+    rules::parse_update(&files, unreadable, approved, false, &|_| Err(std::io::ErrorKind::NotFound.into()))
 }
 
 /// Returns the errors that precede parsing. The rules in force are charged first, because they stay if a Policy fails.
@@ -196,15 +233,44 @@ fn check_sizes(sources: &Sources, approved: &rules::Approved<'_>) -> BTreeMap<St
 
     let size_in_force = |file: &String| in_force.get(file.as_str()).copied().unwrap_or_default();
     let mut left = MAX_RULE_BYTES.saturating_sub(sources.policies.keys().map(size_in_force).sum());
-    let errors = sources.policies.iter().filter_map(|(file, source)| {
+
+    let mut errors = BTreeMap::new();
+    for (file, source) in &sources.policies {
         let growth = match &source.text {
             Ok(text) => text.len().saturating_sub(size_in_force(file)),
-            Err(error) => return Some((file.clone(), vec![error.clone()])),
+            Err(error) => {
+                errors.insert(file.clone(), vec![error.clone()]);
+                continue;
+            }
         };
-        let too_large = || format!("the rules of this namespace exceed {} MiB; remove some", MAX_RULE_BYTES >> 20);
-        left.checked_sub(growth).map(|rest| left = rest).is_none().then(|| (file.clone(), vec![too_large()]))
-    });
-    errors.collect()
+
+        if growth <= left {
+            left -= growth;
+        } else {
+            let error = format!("the rules of this namespace exceed {} MiB; remove some", MAX_RULE_BYTES >> 20);
+            errors.insert(file.clone(), vec![error]);
+        }
+    }
+
+    errors
+}
+
+/// Adds each held change to the findings of the Policies that it concerns.
+fn attach_held_changes(proposal: &Proposal, review: &review::Review, policies: &mut BTreeMap<String, Findings>) {
+    if review.held.is_empty() {
+        return;
+    }
+
+    let held: HashMap<&str, &Held> = review.held.iter().map(|held| (held.object.as_str(), held)).collect();
+    let rules = proposal.rules.rules.iter().chain(&review.rules.rules);
+    let affected: BTreeSet<_> = rules.flat_map(|rule| objects_of(rule).map(|object| (&*rule.file, object))).collect();
+
+    for (file, object) in affected {
+        let findings = policies.entry(file.to_owned()).or_default();
+        if let Some(&change) = held.get(object.as_str()) {
+            findings.held.push(change.clone());
+        }
+    }
 }
 
 /// Returns the objects whose held changes concern `rule`.
@@ -215,13 +281,19 @@ fn objects_of(rule: &Rule) -> impl Iterator<Item = String> {
 
 /// Returns a table in which each port appears under every name that rules can use for it.
 fn port_table(variants: &[Arc<Variant>]) -> Table {
-    let rows = variants.iter().map(|variant| {
-        let ports = variant.workload().ports.iter().zip(&variant.ports).flat_map(|(port, names)| {
-            names.aliases().filter_map(move |name| Some(Port { name: PortName::new(name).ok()?, ..port.clone() }))
-        });
+    let mut endpoints = Vec::with_capacity(variants.len());
+    for variant in variants {
+        let mut ports = Vec::new();
+        for (port, names) in variant.workload().ports.iter().zip(&variant.ports) {
+            for name in names.aliases().filter_map(|alias| PortName::new(alias).ok()) {
+                ports.push(Port { name, ..port.clone() });
+            }
+        }
+
         let mut row = variant.row.clone();
-        row.endpoint.workload.ports = ports.collect();
-        row
-    });
-    Table { trust_domain: String::new(), endpoints: rows.collect() }
+        row.endpoint.workload.ports = ports;
+        endpoints.push(row);
+    }
+
+    Table { trust_domain: String::new(), endpoints }
 }

@@ -35,26 +35,38 @@ impl<'a> Selector<'a> {
         }
 
         let workloads: BTreeSet<_> = self.callees(rule).map(|variant| variant.workload().key()).collect();
-        let copy = |name: PortName| {
+        let mut copies = Vec::with_capacity(names.len());
+        for name in names {
             let others = workloads.iter().filter(|key| !ports.contains(&((*key).clone(), name.to_string())));
             let mut copy =
                 Rule { excluded_ports: others.map(|key| (key.clone(), name.clone())).collect(), ..rule.clone() };
             if let Destination::Workload { port, .. } | Destination::Labels { port, .. } = &mut copy.to {
                 *port = name;
             }
-            copy
-        };
-        names.into_iter().map(copy).collect()
+            copies.push(copy);
+        }
+
+        copies
     }
 
     /// Returns a ServiceAccount of the rule's own namespace that its labels select, although not all its pods have them.
     pub(super) fn shared_account(&self, rule: &Rule) -> Option<&'a WorkloadId> {
         let sides = [(rule.caller_tenant(), from(rule)), (rule.callee_tenant(), to(rule).map(|(side, _)| side))];
-        sides.into_iter().filter(|(tenant, _)| **tenant == rule.tenant).find_map(|(tenant, side)| {
-            let side = side.filter(|side| matches!(side, Side::Labels(_)))?;
-            let mut accounts = self.select(tenant, Some(side)).map(|variant| &variant.workload().id);
-            accounts.find(|id| self.select(tenant, Some(Side::Name(id))).any(|other| !side.matches(other)))
-        })
+        for (tenant, side) in sides {
+            let Some(side @ Side::Labels(_)) = side else { continue };
+            if *tenant != rule.tenant {
+                continue;
+            }
+
+            for variant in self.select(tenant, Some(side)) {
+                let account = &variant.workload().id;
+                if self.select(tenant, Some(Side::Name(account))).any(|other| !side.matches(other)) {
+                    return Some(account);
+                }
+            }
+        }
+
+        None
     }
 
     /// Adds the pods that `rule` selects to `half`.

@@ -39,13 +39,15 @@ type Expander<'a> = &'a dyn Fn(Value) -> Result<Vec<Value>, String>;
 impl Sources {
     pub(crate) fn new(policies: &[&Arc<Policy>], definitions: Vec<(String, String)>, expand: Expander<'_>) -> Self {
         let mut budget = MAX_EXPANDED_LEN;
-        let mut source = |policy: &Policy| {
+        let mut files = BTreeMap::new();
+        for policy in policies {
             let mut warnings = Vec::new();
             let text = rules_file(policy, expand, budget, &mut warnings);
             budget = budget.saturating_sub(text.as_ref().map_or(0, String::len));
-            Source { text, warnings }
-        };
-        Self { policies: policies.iter().map(|policy| (file_name(policy), source(policy))).collect(), definitions }
+            files.insert(file_name(policy), Source { text, warnings });
+        }
+
+        Self { policies: files, definitions }
     }
 }
 
@@ -74,7 +76,8 @@ pub(crate) fn describe(Diagnostic { subject, message, remedy, .. }: &Diagnostic)
         _ if message.contains("has no port") => format!("add a containerPort or a Service for it; {remedy}"),
         _ => remedy.clone(),
     };
-    format!("{subject}{}{message}; {remedy}", if subject.is_empty() { "" } else { ": " })
+
+    if subject.is_empty() { format!("{message}; {remedy}") } else { format!("{subject}: {message}; {remedy}") }
 }
 
 /// Includes part of the UID, so that a Policy which is deleted and created again inherits no approved form.
@@ -105,17 +108,21 @@ fn rules_file(
         let id = rule.get("id").and_then(Value::as_str).map_or_else(|| index.to_string(), str::to_owned);
         rule.insert("id".to_owned(), id.as_str().into());
 
-        if rule.insert("tenant".to_owned(), namespace.as_str().into()).is_some_and(|own| own != *namespace) {
+        let declared_tenant = rule.insert("tenant".to_owned(), namespace.as_str().into());
+        if declared_tenant.is_some_and(|tenant| tenant != *namespace) {
             return Err(invalid("a rule belongs to the namespace of its Policy; remove `tenant`"));
         }
 
-        let expanded = expand(rule.into()).unwrap_or_else(|reason| {
-            warnings.push(format!("rule {}: {reason}", rule_id(&name, &id)));
-            Vec::new()
-        });
+        let mut line = String::new();
+        match expand(rule.into()) {
+            Ok(rules) => {
+                for rule in rules {
+                    line += &translate(rule, &name).map_err(invalid)?;
+                }
+            }
+            Err(reason) => warnings.push(format!("rule {}: {reason}", rule_id(&name, &id))),
+        }
 
-        let rules = expanded.into_iter().map(|rule| translate(rule, &name).map_err(invalid));
-        let line: String = rules.collect::<Result<_, _>>()?;
         budget = budget.checked_sub(line.len()).ok_or("the rules of this namespace are too large; remove some")?;
         lines.push(line);
     }
@@ -127,7 +134,9 @@ fn rules_file(
 fn translate(mut rule: Value, policy: &str) -> Result<String, &'static str> {
     rule["id"] = rule_id(policy, rule["id"].as_str().unwrap_or_default()).into();
     for side in ["from", "to"] {
-        rule.get_mut(side).and_then(Value::as_object_mut).map_or(Ok(()), translate_side)?;
+        if let Some(Value::Object(side)) = rule.get_mut(side) {
+            translate_side(side)?;
+        }
     }
     Ok(format!("{rule},"))
 }
@@ -146,12 +155,17 @@ fn translate_side(side: &mut Map<String, Value>) -> Result<(), &'static str> {
     }
 
     if let Some(Value::Object(labels)) = side.get_mut("labels") {
-        let text = |value: Value| value.as_str().map(label_text).map_or(value, Value::from);
-        *labels = std::mem::take(labels).into_iter().map(|(key, value)| (label_text(&key), text(value))).collect();
+        for (key, mut value) in std::mem::take(labels) {
+            if let Value::String(text) = &mut value {
+                *text = label_text(text);
+            }
+            labels.insert(label_text(&key), value);
+        }
         selects_pods = true;
     }
 
-    if let Some(port) = side.get_mut("port").filter(|_| selects_pods)
+    if selects_pods
+        && let Some(port) = side.get_mut("port")
         && let Some(number) = port.as_u64().or_else(|| port.as_str()?.parse().ok())
     {
         *port = numbered_port_name(number).into();
@@ -162,10 +176,15 @@ fn translate_side(side: &mut Map<String, Value>) -> Result<(), &'static str> {
 
 /// Returns `POLICY--ID`. A part that has other characters than a rule ID, or is too long, ends in a digest.
 fn rule_id(policy: &str, id: &str) -> String {
-    let fit = |text: &str, max_len| match nova_model::is_plain_name(text) && text.len() <= max_len {
-        true => text.to_owned(),
-        false => names::hashed_label(text, max_len),
-    };
-    let policy = fit(policy, 45);
-    format!("{policy}--{}", fit(id, 61 - policy.len()))
+    let policy = rule_id_part(policy, 45);
+    let id = rule_id_part(id, 61 - policy.len());
+    format!("{policy}--{id}")
+}
+
+fn rule_id_part(text: &str, max_len: usize) -> String {
+    if nova_model::is_plain_name(text) && text.len() <= max_len {
+        text.to_owned()
+    } else {
+        names::hashed_label(text, max_len)
+    }
 }

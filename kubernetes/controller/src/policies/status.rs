@@ -35,7 +35,8 @@ impl Warnings {
     ) -> Self {
         let mut halves: HashMap<_, Half> = HashMap::new();
         for rule in peers {
-            selector.add_half(halves.entry((rule.caller_tenant(), rule.callee_tenant())).or_default(), rule);
+            let half = halves.entry((rule.caller_tenant(), rule.callee_tenant())).or_default();
+            selector.add_half(half, rule);
         }
 
         let mut warnings = Self::default();
@@ -49,7 +50,8 @@ impl Warnings {
                 own.extend(problems.get(id).into_iter().flatten().cloned());
             }
 
-            if let Some(peer) = peer_namespace(rule).filter(|_| !half.is_some_and(|half| selector.overlaps(half, rule)))
+            if let Some(peer) = peer_namespace(rule)
+                && !half.is_some_and(|half| selector.overlaps(half, rule))
             {
                 own.push(format!(
                     "rule {id}: no rule in namespace {peer} allows this call between running pods; both namespaces \
@@ -58,12 +60,12 @@ impl Warnings {
                 ));
             }
 
-            own.extend(selector.shared_account(rule).map(|account| {
-                format!(
+            if let Some(account) = selector.shared_account(rule) {
+                own.push(format!(
                     "rule {id}: the labels select ServiceAccount {account}, so the rule also applies to its pods that \
                      lack them; give each app its own ServiceAccount"
-                )
-            }));
+                ));
+            }
         }
 
         warnings
@@ -94,7 +96,7 @@ pub(crate) fn policy_update(
         _ => ("Active", "all rules are in force".to_owned()),
     };
 
-    let ready = ready_condition(&policy.metadata, &previous.conditions, state == "Active", (state, &message));
+    let ready = ready_condition(&policy.metadata, &previous.conditions, state == "Active", state, &message);
     let needs_approval = findings.held.iter().any(|held| !held.risks.is_empty());
     let status = PolicyStatus {
         state: state.to_owned(),
@@ -107,27 +109,40 @@ pub(crate) fn policy_update(
         held: held_changes(&findings.held),
         approve_with: if needs_approval { approval_commands(policy) } else { Vec::new() },
     };
-    (state, (status != *previous).then(|| Write::status(policy, &status, &ready, &previous.conditions)))
+
+    if status == *previous {
+        return (state, None);
+    }
+    (state, Some(Write::status(policy, &status, &ready, &previous.conditions)))
 }
 
 /// Returns the write that brings the status of `approval` up to date. An accepted one stays so, although it is spent.
 pub(crate) fn approval_update(approval: &Approval, reviewed: &Reviewed, profiles: &Verdicts) -> Option<Write> {
     let previous = approval.status.clone().unwrap_or_default();
     let generation = approval.metadata.generation.unwrap_or_default();
+    if previous.state == "Accepted" && previous.observed_generation == generation {
+        return None;
+    }
+
     let uid = approval.uid()?;
     let (state, message) = match reviewed.verdicts.get(&uid).or(profiles.get(&uid)) {
-        _ if previous.state == "Accepted" && previous.observed_generation == generation => return None,
         Some(Ok(key_id)) => ("Accepted", format!("signed with key {key_id}")),
         Some(Err(reason)) => ("Refused", reason.clone()),
         None => ("Unused", "no such change is held in this namespace".to_owned()),
     };
 
-    let ready = ready_condition(&approval.metadata, &previous.conditions, state == "Accepted", (state, &message));
-    let state = state.to_owned();
-    let message = ready.message.clone();
-    let conditions = vec![ready.clone()];
-    let status = ApprovalStatus { state, message, observed_generation: generation, conditions };
-    (status != previous).then(|| Write::status(approval, &status, &ready, &previous.conditions))
+    let ready = ready_condition(&approval.metadata, &previous.conditions, state == "Accepted", state, &message);
+    let status = ApprovalStatus {
+        state: state.to_owned(),
+        message: ready.message.clone(),
+        observed_generation: generation,
+        conditions: vec![ready.clone()],
+    };
+
+    if status == previous {
+        return None;
+    }
+    Some(Write::status(approval, &status, &ready, &previous.conditions))
 }
 
 fn describe_held(Held { object, risks, waits_for, .. }: &Held) -> String {
@@ -140,11 +155,15 @@ fn describe_held(Held { object, risks, waits_for, .. }: &Held) -> String {
 
 fn held_changes(held: &[Held]) -> Vec<Value> {
     let mut size = 0;
-    let fits = |change: &Value| {
+    let mut changes = Vec::new();
+    for change in held.iter().filter_map(|held| serde_json::to_value(held).ok()) {
         size += change.to_string().len();
-        size <= MAX_HELD_BYTES
-    };
-    held.iter().filter_map(|held| serde_json::to_value(held).ok()).take_while(fits).collect()
+        if size > MAX_HELD_BYTES {
+            break;
+        }
+        changes.push(change);
+    }
+    changes
 }
 
 fn approval_commands(policy: &Policy) -> Vec<String> {

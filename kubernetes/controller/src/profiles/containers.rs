@@ -43,25 +43,21 @@ impl<'a> ProfileIndex<'a> {
         spec: &mut NodeConfigSpec,
     ) {
         // A namespace that the cache lacks is new, and may have the label.
-        let is_required = namespace.is_none_or(|namespace| {
-            namespace
-                .labels
-                .as_ref()
-                .and_then(|labels| labels.get(REQUIRE_PROFILES_LABEL))
-                .is_some_and(|it| it == "true")
-        });
-
+        let is_required = namespace.is_none_or(requires_profiles);
         let previous = live.and_then(|live| live.pods.get(&pod.uid)).map(|pod| &pod.containers);
         let was_confined = previous.is_some_and(|previous| previous.values().any(|last| last.confined));
         let has_profiles = self.0.contains_key(&(pod.namespace.as_str(), pod.service_account.as_str()));
-        let Some(entry) = spec.pods.get_mut(&pod.uid).filter(|_| is_required || has_profiles || was_confined) else {
+        if !(is_required || has_profiles || was_confined) {
             return;
-        };
+        }
 
+        let Some(entry) = spec.pods.get_mut(&pod.uid) else { return };
         for container in &pod.containers {
             let digest = pinned_digest(&container.image);
             let profile = digest.and_then(|digest| self.get(&pod.namespace, &pod.service_account, digest.as_str()));
-            if let Some((profile, signed)) = profile.and_then(|profile| Some((profile, signed(profile)?))) {
+            if let Some(profile) = profile
+                && let Some(signed) = signed(profile)
+            {
                 let hex = profile.spec.image.trim_start_matches("sha256:");
                 let name = format!("{}.{}.{hex}", pod.namespace, entry.endpoint.workload_id);
                 spec.syscall_profiles.entry(name).or_insert_with(|| signed.clone());
@@ -73,6 +69,11 @@ impl<'a> ProfileIndex<'a> {
             entry.containers.insert(container.name.clone(), confinement);
         }
     }
+}
+
+fn requires_profiles(namespace: &ObjectMeta) -> bool {
+    let Some(labels) = &namespace.labels else { return false };
+    labels.get(REQUIRE_PROFILES_LABEL).is_some_and(|value| value == "true")
 }
 
 /// `previous` holds the last decisions about the pod's containers, or is `None` for a pod that is new to its node.

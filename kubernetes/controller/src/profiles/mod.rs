@@ -39,7 +39,8 @@ impl ProfileReviews {
     pub(crate) fn update(
         &mut self,
         cluster: &Cluster,
-        (keys, approvers): (&Keys, Option<&VerifyKeys>),
+        keys: &Keys,
+        approvers: Option<&VerifyKeys>,
         now_ms: u64,
         writes: &mut Vec<Write>,
     ) -> Verdicts {
@@ -53,11 +54,13 @@ impl ProfileReviews {
             let spec = &profile.spec;
             let oldest = index.get(namespace, &spec.service_account, &spec.image).unwrap_or(profile);
             let approvals: Vec<_> = in_namespace(&cluster.approvals, namespace).collect();
+
             let inputs = [input(profile), input(oldest)].into_iter().chain(approvals.iter().copied().map(input));
             let reviewer = Reviewer { keys, approvers, approvals: &approvals, now_ms };
             let mut memo = last.remove(&uid).unwrap_or_default();
             let review = memo.update(inputs.collect(), |_| Arc::new(reviewer.review(profile, oldest)));
             verdicts.extend(review.verdicts.clone());
+
             let warning = warnings.get(&(namespace.as_str(), workload_id(&spec.service_account).as_str())).cloned();
             writes.extend(status_update(profile, &review.status, warning));
             self.0.insert(uid, memo);
@@ -83,17 +86,11 @@ fn published_warnings(cluster: &Cluster) -> HashMap<(&str, &str), String> {
 fn status_update(profile: &SyscallProfile, reviewed: &SyscallProfileStatus, warning: Option<String>) -> Option<Write> {
     let unset = SyscallProfileStatus::default();
     let previous = profile.status.as_ref().unwrap_or(&unset);
-    let condition = |name: &str, holds, text| {
-        let last: Vec<_> = previous.conditions.iter().filter(|last| last.type_ == name).cloned().collect();
-        Condition { type_: name.to_owned(), ..ready_condition(&profile.metadata, &last, holds, text) }
-    };
-
     let is_active = reviewed.state == "Active";
-    let ready = condition("Ready", is_active, (&reviewed.state, &reviewed.message));
-
+    let ready = condition(profile, "Ready", is_active, &reviewed.state, &reviewed.message);
     let covered = match &warning {
-        Some(warning) => condition("Covered", false, ("Unconfined", warning)),
-        None => condition("Covered", true, ("Confined", "no container of the ServiceAccount runs unconfined")),
+        Some(warning) => condition(profile, "Covered", false, "Unconfined", warning),
+        None => condition(profile, "Covered", true, "Confined", "no container of the ServiceAccount runs unconfined"),
     };
 
     let is_warning = is_active && warning.is_some();
@@ -103,5 +100,16 @@ fn status_update(profile: &SyscallProfile, reviewed: &SyscallProfileStatus, warn
         conditions: vec![ready.clone(), covered],
         ..reviewed.clone()
     };
-    (status != *previous).then(|| Write::status(profile, &status, &ready, &previous.conditions))
+
+    if status == *previous {
+        return None;
+    }
+    Some(Write::status(profile, &status, &ready, &previous.conditions))
+}
+
+/// Builds the condition of type `name`, which keeps its transition time if its status is the same.
+fn condition(profile: &SyscallProfile, name: &str, holds: bool, reason: &str, message: &str) -> Condition {
+    let conditions = profile.status.iter().flat_map(|status| &status.conditions);
+    let previous: Vec<_> = conditions.filter(|condition| condition.type_ == name).cloned().collect();
+    Condition { type_: name.to_owned(), ..ready_condition(&profile.metadata, &previous, holds, reason, message) }
 }

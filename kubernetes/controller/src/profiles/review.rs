@@ -46,10 +46,8 @@ impl Reviewer<'_> {
         let (state, message) = if oldest.name_any() == object.name_any() {
             self.update(object, &mut review).unwrap_or_else(|error| ("Invalid", error.replace('\n', "; ")))
         } else {
-            (
-                "Invalid",
-                format!("SyscallProfile {} has the same ServiceAccount and image; delete one", oldest.name_any()),
-            )
+            let other = oldest.name_any();
+            ("Invalid", format!("SyscallProfile {other} has the same ServiceAccount and image; delete one"))
         };
 
         review.status.state = state.to_owned();
@@ -66,11 +64,12 @@ impl Reviewer<'_> {
         // A recreated object has no status, so only the clock keeps its serial above those that nodes have seen.
         let serial = live.as_ref().map_or(0, |live| live.serial.saturating_add(1)).max(self.now_ms);
         let live = live.map(|live| Profile { serial, ..live });
-        review.status.key_id.clone_from(&self.keys.key_id);
 
+        review.status.key_id.clone_from(&self.keys.key_id);
         review.status.signed = match (&live, stored) {
             (Some(_), Some((text, key_id))) if *key_id == self.keys.key_id => Some(text.clone()),
-            (live, _) => live.as_ref().map(|live| self.sign(live)).transpose()?,
+            (Some(live), _) => Some(self.sign(live)?),
+            (None, _) => None,
         };
 
         let next = parse(object, serial)?;
@@ -79,10 +78,8 @@ impl Reviewer<'_> {
             if let Some(held) = self.hold(object, live.as_ref(), &next, &mut review.verdicts) {
                 review.status.held = vec![json!(held)];
                 let added = held.risks.iter().map(|risk| risk.detail.as_str()).collect::<Vec<_>>().join("; ");
-                return Ok((
-                    "Held",
-                    format!("pass this status to `nova-policy approve --kubernetes` to allow: {added}"),
-                ));
+                let message = format!("pass this status to `nova-policy approve --kubernetes` to allow: {added}");
+                return Ok(("Held", message));
             }
 
             review.status.signed = Some(signed);
@@ -101,12 +98,15 @@ impl Reviewer<'_> {
     ) -> Option<Held> {
         let approvers = self.approvers?;
         let held = describe_change(object, live, next)?;
+
         let mut approvals = self.approvals.to_vec();
         approvals.sort_by_key(|approval| std::cmp::Reverse(approval.creation_timestamp()));
 
-        let names_object = |change: &&SignedChange| change.object == held.object;
-        let changes =
-            approvals.iter().filter_map(|own| Some((own.uid()?, own.spec.approvals.iter().find(names_object)?)));
+        let changes = approvals.iter().filter_map(|approval| {
+            let uid = approval.uid()?;
+            let change = approval.spec.approvals.iter().find(|change| change.object == held.object)?;
+            Some((uid, change))
+        });
         for (uid, change) in changes.take(MAX_SIGNATURES) {
             let SignedChange { object, sha256, jws } = change.clone();
             let signer = BundleSigner::Keys(&self.keys.verify_keys);
@@ -114,13 +114,15 @@ impl Reviewer<'_> {
             verdicts.insert(uid, verdict.map_err(|error| error.to_string()));
         }
 
-        (!verdicts.values().any(Result::is_ok)).then_some(held)
+        let is_approved = verdicts.values().any(Result::is_ok);
+        if is_approved { None } else { Some(held) }
     }
 
     /// Returns the signed file without its indentation, which would triple its size.
     fn sign(&self, profile: &Profile) -> Result<String, String> {
-        let signed = nova_profile::sign_without_approvals(profile, &self.keys.signing, &self.keys.key_id);
-        Ok(signed.map_err(|error| error.to_string())?.lines().map(str::trim_start).collect())
+        let signed = nova_profile::sign_without_approvals(profile, &self.keys.signing, &self.keys.key_id)
+            .map_err(|error| error.to_string())?;
+        Ok(signed.lines().map(str::trim_start).collect())
     }
 }
 
@@ -143,10 +145,19 @@ fn parse(object: &SyscallProfile, serial: u64) -> Result<Profile, String> {
 fn describe_change(object: &SyscallProfile, live: Option<&Profile>, next: &Profile) -> Option<Held> {
     let added = nova_profile::compare(live, next).into_iter().filter(|change| change.added);
     let (plain, risky): (Vec<Change>, Vec<Change>) = added.partition(|change| change.risk.is_empty());
-    let plain: Vec<_> = plain.into_iter().map(|change| change.description).collect();
-    let risky = risky.into_iter().map(|change| format!("{} ({})", change.description, change.risk));
-    let details = risky.chain((!plain.is_empty()).then(|| plain.join(", ")));
-    let risks: Vec<_> = details.map(|detail| Risk { kind: RiskKind::NewAccess, detail }).collect();
+
+    let mut risks = Vec::new();
+    for change in risky {
+        let detail = format!("{} ({})", change.description, change.risk);
+        risks.push(Risk { kind: RiskKind::NewAccess, detail });
+    }
+    if !plain.is_empty() {
+        let descriptions: Vec<_> = plain.into_iter().map(|change| change.description).collect();
+        risks.push(Risk { kind: RiskKind::NewAccess, detail: descriptions.join(", ") });
+    }
+    if risks.is_empty() {
+        return None;
+    }
 
     // The serial is left out, because it changes while the profile waits.
     let describe = |profile: &Profile| {
@@ -154,7 +165,7 @@ fn describe_change(object: &SyscallProfile, live: Option<&Profile>, next: &Profi
         format!("ServiceAccount {}, image {}, profile {sha256}", object.spec.service_account, profile.image)
     };
 
-    (!risks.is_empty()).then(|| Held {
+    Some(Held {
         object: format!("profile/{}/{}", next.tenant, object.name_any()),
         nonce: format!("{}/{}", object.uid().unwrap_or_default(), object.metadata.generation.unwrap_or_default()),
         before: live.map(describe),

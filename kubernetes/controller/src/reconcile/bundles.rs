@@ -1,6 +1,6 @@
 //! Merges the fragments of a node's namespaces, and signs the result if the node's bundles are not current.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use k8s_openapi::ByteString;
 use nova_engine::data::NodeData;
@@ -73,21 +73,20 @@ impl<'a> BundleSigner<'a> {
         }
 
         // The previous serial covers for a clock that is behind that of the previous leader.
-        let serial = self.now_ms.max(if live.signing.serial < MAX_SERIAL / 2 { live.signing.serial + 1 } else { 0 });
+        let min_serial = if live.signing.serial < MAX_SERIAL / 2 { live.signing.serial + 1 } else { 0 };
+        let serial = self.now_ms.max(min_serial);
         let Signer { key, key_id, lifetime, engine } = self.signer;
         let options = PublishOptions { key, key_id, serial, now, expires_in: lifetime };
-        let mut excluded = BTreeMap::new();
-        let mut build = |data: &NodeData| {
-            let (bundle, omitted) = build_isolated_bundle(data, engine, &options)?;
-            excluded.extend(omitted);
-            Ok::<_, PublishError>(ByteString(bundle))
-        };
 
         let data = self.merge(contents)?;
-        spec.bundle = Some(build(&data)?);
+        let (bundle, mut excluded) = build_isolated_bundle(&data, engine, &options)?;
+        spec.bundle = Some(ByteString(bundle));
 
         for workload in &contents.dedicated {
-            spec.dedicated_bundles.insert(workload.clone(), build(&data.clone().restrict_to(workload))?);
+            let restricted = data.clone().restrict_to(workload);
+            let (bundle, omitted) = build_isolated_bundle(&restricted, engine, &options)?;
+            spec.dedicated_bundles.insert(workload.clone(), ByteString(bundle));
+            excluded.extend(omitted);
         }
 
         let digest = self.digest(contents, spec);
@@ -100,8 +99,12 @@ impl<'a> BundleSigner<'a> {
 
     fn digest(&self, contents: &Contents<'_>, spec: &NodeConfigSpec) -> [u8; 32] {
         let mut hash = self.common_hash.clone().chain_update(format!("{:?}", (contents.node, &contents.dedicated)));
-        contents.fragments.iter().for_each(|fragment| hash.update(fragment.digest));
-        spec.bundle.iter().chain(spec.dedicated_bundles.values()).for_each(|bundle| hash.update(&bundle.0));
+        for fragment in &contents.fragments {
+            hash.update(fragment.digest);
+        }
+        for bundle in spec.bundle.iter().chain(spec.dedicated_bundles.values()) {
+            hash.update(&bundle.0);
+        }
         hash.finalize().into()
     }
 

@@ -69,12 +69,13 @@ impl Reconciler {
     pub(crate) fn reconcile(&mut self, cluster: &Cluster, now_ms: u64) -> Plan {
         let mut plan = Plan::default();
         let workloads = self.translate_pods(cluster);
-
         let credentials =
             Credentials::resolve(&cluster.credentials, &cluster.secrets, cluster.vault.as_ref(), now_ms / 1000);
+
         let mut reviews = BTreeMap::new();
         for (name, state) in &mut self.namespaces {
-            reviews.insert(name.clone(), state.review(cluster, &workloads, &credentials, &self.settings, &self.keys));
+            let reviewed = state.review(cluster, &workloads, &credentials, &self.settings, &self.keys);
+            reviews.insert(name.clone(), reviewed);
             state.compile(&workloads, &self.settings);
             plan.gates.extend(state.store_gate(cluster));
         }
@@ -82,8 +83,9 @@ impl Reconciler {
         let outages = self.plan_nodes(cluster, &workloads, &credentials, now_ms, &mut plan);
         plan.statuses.extend(credentials.status_updates());
 
-        let authorities = (&*self.keys, self.settings.approvers.as_ref());
-        let verdicts = self.profiles.update(cluster, authorities, now_ms, &mut plan.statuses);
+        let approvers = self.settings.approvers.as_ref();
+        let verdicts = self.profiles.update(cluster, &self.keys, approvers, now_ms, &mut plan.statuses);
+
         let mut states = Vec::new();
         for (name, state) in &mut self.namespaces {
             let outages = outages.get(name).map_or(&[][..], Vec::as_slice);
@@ -102,11 +104,13 @@ impl Reconciler {
         let names: BTreeSet<_> = names.chain(cluster.policy_states.keys().map(|(_, name)| name)).collect();
         self.namespaces.retain(|name, _| names.contains(name));
 
-        let translate = |name: &String| {
+        let mut workloads = Workloads::new();
+        for name in names {
             let state = self.namespaces.entry(name.clone()).or_insert_with(|| NamespaceState::new(name, cluster));
-            (name.clone(), state.translate_pods(cluster, &self.settings))
-        };
-        names.into_iter().map(translate).collect()
+            let pods = state.translate_pods(cluster, &self.settings);
+            workloads.insert(name.clone(), pods);
+        }
+        workloads
     }
 
     /// Plans every node, and returns the reasons why nodes omit the rules of a namespace.
@@ -120,23 +124,30 @@ impl Reconciler {
     ) -> BTreeMap<String, Vec<String>> {
         let nodes = cluster.nodes.iter().map(|((_, name), node)| (name.as_str(), NodeInputs::new(name, node)));
         let mut nodes: BTreeMap<_, _> = nodes.collect();
-        self.namespaces.values().for_each(|state| state.distribute(&mut nodes));
+        for state in self.namespaces.values() {
+            state.distribute(&mut nodes);
+        }
         let nodes: Vec<_> = nodes.into_values().collect();
+
         let planner = NodePlanner::new(cluster, credentials, &self.settings, &self.keys, &self.metrics, now_ms);
         let plans = map_parallel(&nodes, |node| (node.name, planner.plan(node, self.evictions.get(node.name))));
 
         let total = |count: fn(&NamespacePods) -> usize| workloads.values().map(|pods| count(pods) as u64).sum();
         self.metrics.pods.store(total(|pods| pods.members.len()), Ordering::Relaxed);
         self.metrics.rejected_pods.store(total(|pods| pods.rejected.len()), Ordering::Relaxed);
+
         self.evictions.clear();
         let mut outages: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (node, NodePlan { writes, eviction, excluded }) in plans {
             plan.nodes.extend(writes);
-            self.evictions.extend(eviction.map(|eviction| (node.to_owned(), eviction)));
+            if let Some(eviction) = eviction {
+                self.evictions.insert(node.to_owned(), eviction);
+            }
             for (namespace, reason) in excluded {
                 outages.entry(namespace).or_default().push(format!("node {node} omits this namespace: {reason}"));
             }
         }
+
         outages
     }
 }
@@ -151,7 +162,14 @@ fn map_parallel<'a, T: Sync, U: Send>(items: &'a [T], map: impl Fn(&'a T) -> U +
 
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..threads).map(|first| scope.spawn(move || run(first))).collect();
-        let results = workers.into_iter().map(|worker| worker.join());
-        results.flat_map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+
+        let mut results = Vec::with_capacity(items.len());
+        for worker in workers {
+            match worker.join() {
+                Ok(part) => results.extend(part),
+                Err(panic) => std::panic::resume_unwind(panic),
+            }
+        }
+        results
     })
 }

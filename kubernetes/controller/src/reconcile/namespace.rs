@@ -55,17 +55,29 @@ impl NamespaceState {
                 Arc::new(NamespacePods { services: Services::restore(&state.spec.services), ..Default::default() });
         }
 
-        let (sources, reviewed, peers, compiled, callable, warnings) = Default::default();
-        Self { name: name.to_owned(), gate, pods, sources, reviewed, peers, compiled, callable, warnings }
+        Self {
+            name: name.to_owned(),
+            gate,
+            pods,
+            sources: Memo::default(),
+            reviewed: Memo::default(),
+            peers: Memo::default(),
+            compiled: Memo::default(),
+            callable: Memo::default(),
+            warnings: Memo::default(),
+        }
     }
 
     pub(super) fn translate_pods(&mut self, cluster: &Cluster, settings: &Settings) -> Arc<NamespacePods> {
         let pods = || in_namespace(&cluster.pods, &self.name);
         let services = || in_namespace(&cluster.services, &self.name);
-        Arc::clone(self.pods.update(pods().map(input).chain(services().map(input)).collect(), |last| {
+
+        let inputs = pods().map(input).chain(services().map(input)).collect();
+        let translated = self.pods.update(inputs, |last| {
             let services: Vec<_> = services().map(Arc::as_ref).collect();
             Arc::new(NamespacePods::new(pods(), &services, &settings.trust_domain, last))
-        }))
+        });
+        Arc::clone(translated)
     }
 
     pub(super) fn review(
@@ -81,6 +93,7 @@ impl NamespaceState {
         services.extend(service::aliased_namespaces(&self.name, workloads));
         let services = services.into_iter().filter_map(|name| workloads.get(name)).map(input);
         let (bound, mut definitions): (Vec<_>, Vec<_>) = credentials.declarations(&self.name).unzip();
+
         let inputs = policies.iter().copied().map(input).chain(services).chain(bound.into_iter().map(input)).collect();
         let sources = self.sources.update(inputs, |last| {
             definitions.push(("externalCAs".to_owned(), settings.external_cas.clone()));
@@ -91,15 +104,17 @@ impl NamespaceState {
             reuse(last, Sources::new(&policies, definitions, &expand))
         });
 
-        let approvals = in_namespace(&cluster.approvals, &self.name);
         let variants = &self.pods.value.variants;
-        let approvals: Vec<_> = approvals.collect();
+        let approvals: Vec<_> = in_namespace(&cluster.approvals, &self.name).collect();
         let mut inputs = vec![input(sources)];
-        let approvers = settings.approvers.as_ref().map(|approvers| {
-            inputs.extend(approvals.iter().copied().map(input).chain([input(variants)]));
-            Approvers { keys: approvers, signer: &keys.signing, approvals: &approvals, variants }
-        });
+        let mut approvers = None;
+        if let Some(approver_keys) = &settings.approvers {
+            inputs.extend(approvals.iter().copied().map(input));
+            inputs.push(input(variants));
+            approvers = Some(Approvers { keys: approver_keys, signer: &keys.signing, approvals: &approvals, variants });
+        }
         let reviewed = self.reviewed.update(inputs, |last| Arc::new(self.gate.review(sources, approvers, last)));
+
         self.peers.update(vec![input(reviewed)], |_| {
             Arc::new(reviewed.rules.rules.iter().filter_map(policies::peer_namespace).map(str::to_owned).collect())
         });
@@ -110,23 +125,27 @@ impl NamespaceState {
     pub(super) fn store_gate(&self, cluster: &Cluster) -> Option<Write> {
         let live = by_name(&cluster.policy_states, &self.name);
         let gate = &self.reviewed.value.stored;
-        let has_policies = || in_namespace(&cluster.policies, &self.name).next().is_some();
         let services = self.pods.value.services.to_stored();
-        live.map_or_else(has_policies, |live| live.spec.gate != *gate || live.spec.services != services)
-            .then_some(())?;
 
-        let metadata =
-            owned_by("Namespace", by_name(&cluster.namespaces, &self.name)?, live.map(|live| &live.metadata));
-        Some(Write::PolicyState(Box::new(PolicyState {
-            metadata,
-            spec: PolicyStateSpec { gate: gate.clone(), services },
-        })))
+        let needs_write = match live {
+            Some(live) => live.spec.gate != *gate || live.spec.services != services,
+            None => in_namespace(&cluster.policies, &self.name).next().is_some(),
+        };
+        if !needs_write {
+            return None;
+        }
+
+        let namespace = by_name(&cluster.namespaces, &self.name)?;
+        let metadata = owned_by("Namespace", namespace, live.map(|live| &live.metadata));
+        let spec = PolicyStateSpec { gate: gate.clone(), services };
+        Some(Write::PolicyState(Box::new(PolicyState { metadata, spec })))
     }
 
     /// Compiles the rules against the namespace's own pods and the variants of its peers.
     pub(super) fn compile(&mut self, workloads: &Workloads, settings: &Settings) {
         let pods = &self.pods.value;
         let rules = &self.reviewed.value.rules;
+
         let peers = || self.peers.value.iter().filter_map(|name| workloads.get(name));
         let inputs = peers().chain([pods]).map(input).chain([input(&self.reviewed.value)]).collect();
         self.callable.update(inputs, |_| Arc::new(service::callable(&self.name, &rules.rules, workloads)));
@@ -137,6 +156,7 @@ impl NamespaceState {
             let resolved = rules.rules.iter().flat_map(|rule| Selector(workloads).resolve_ports(rule));
             let rules =
                 RuleSet { rules: resolved.collect(), credentials: rules.credentials.clone(), ..RuleSet::default() };
+
             let own = pods.members.iter();
             let own = own.map(|member| Placement { node: Some(member.pod.node.clone()), ..member.variant.row.clone() });
             let rows = own.chain(peers().flat_map(|variants| variants.iter()).map(|variant| variant.row.clone()));
@@ -148,19 +168,22 @@ impl NamespaceState {
     /// Adds the namespace's pods and fragments to the inputs of their nodes.
     pub(super) fn distribute<'a>(&'a self, nodes: &mut BTreeMap<&str, NodeInputs<'a>>) {
         for member in &self.pods.value.members {
-            nodes.get_mut(member.pod.node.as_str()).into_iter().for_each(|node| node.members.push(member));
+            if let Some(node) = nodes.get_mut(member.pod.node.as_str()) {
+                node.members.push(member);
+            }
         }
 
         for (pod, reason) in &self.pods.value.rejected {
-            nodes.get_mut(pod.node.as_str()).into_iter().for_each(|node| node.rejected.push((&pod.uid, reason)));
+            if let Some(node) = nodes.get_mut(pod.node.as_str()) {
+                node.rejected.push((&pod.uid, reason));
+            }
         }
 
         for (node, fragment) in &self.compiled.value.fragments {
-            nodes
-                .get_mut(node.as_str())
-                .into_iter()
-                .for_each(|node| node.services.push((&self.name, &self.callable.value)));
-            nodes.get_mut(node.as_str()).into_iter().for_each(|node| _ = node.fragments.insert(&self.name, fragment));
+            if let Some(node) = nodes.get_mut(node.as_str()) {
+                node.services.push((&self.name, &self.callable.value));
+                node.fragments.insert(&self.name, fragment);
+            }
         }
     }
 
@@ -188,12 +211,13 @@ impl NamespaceState {
         let approvals = in_namespace(&cluster.approvals, &self.name);
         writes.extend(approvals.filter_map(|approval| policies::approval_update(approval, reviewed, profile_verdicts)));
 
-        let states = in_namespace(&cluster.policies, &self.name).map(|policy| {
+        let mut states = Vec::new();
+        for policy in in_namespace(&cluster.policies, &self.name) {
             let (state, write) = policies::policy_update(policy, reviewed, warnings, outages);
             writes.extend(write);
-            state
-        });
-        states.collect()
+            states.push(state);
+        }
+        states
     }
 }
 
@@ -203,8 +227,9 @@ impl CompiledRules {
         for (rule, problem) in compiled.problems() {
             problems.entry(rule.entry.id.clone()).or_default().push(policies::describe(problem));
         }
-
-        problems.values_mut().for_each(Vec::dedup);
+        for messages in problems.values_mut() {
+            messages.dedup();
+        }
 
         // The rows of peers are on the node without a name.
         let nodes = compiled.nodes().filter(|node| !node.is_empty());

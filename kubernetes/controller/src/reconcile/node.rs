@@ -77,10 +77,36 @@ impl<'a> NodeInputs<'a> {
 
     fn hash(&self, now_ms: u64) -> u64 {
         let mut hasher = DefaultHasher::new();
-        self.members.iter().for_each(|member| member.pod.uid.hash(&mut hasher));
-        self.fragments.values().for_each(|fragment| fragment.digest.hash(&mut hasher));
+        for member in &self.members {
+            member.pod.uid.hash(&mut hasher);
+        }
+        for fragment in self.fragments.values() {
+            fragment.digest.hash(&mut hasher);
+        }
         (now_ms / EVICTION_INTERVAL).hash(&mut hasher);
         hasher.finish()
+    }
+
+    /// Returns the reason for each pod that cannot run, by UID, up to [`MAX_REJECTED_BYTES`].
+    fn rejected_pods(&self, evicted: &BTreeSet<String>) -> BTreeMap<String, String> {
+        let invalid = self.rejected.iter().map(|&(uid, reason)| (uid, reason.as_str()));
+        let evicted = self
+            .members
+            .iter()
+            .filter(|member| evicted.contains(&member.pod.namespace))
+            .map(|member| (&member.pod.uid, EVICTION_REASON));
+
+        let mut rejected = BTreeMap::new();
+        let mut size = 0;
+        for (uid, reason) in invalid.chain(evicted) {
+            let reason = shorten(reason);
+            size += stored_size(&(uid, &reason)).unwrap_or(MAX_REJECTED_BYTES);
+            if size >= MAX_REJECTED_BYTES {
+                break;
+            }
+            rejected.insert(uid.clone(), reason);
+        }
+        rejected
     }
 }
 
@@ -105,8 +131,11 @@ impl<'a> NodePlanner<'a> {
 
     pub(super) fn plan(&self, inputs: &NodeInputs<'_>, last: Option<&Eviction>) -> NodePlan {
         let live = by_name(&self.cluster.node_configs, inputs.name);
-        let last = last.filter(|last| last.inputs == inputs.hash(self.now_ms));
-        let mut evicted = last.map(|last| last.namespaces.clone()).unwrap_or_default();
+        let mut evicted = match last {
+            Some(last) if last.inputs == inputs.hash(self.now_ms) => last.namespaces.clone(),
+            _ => BTreeSet::new(),
+        };
+
         let mut spec = match self.fit(inputs, live, &mut evicted) {
             Ok(spec) => spec,
             Err(error) => {
@@ -115,24 +144,24 @@ impl<'a> NodePlanner<'a> {
                 return NodePlan::default();
             }
         };
-        let reason = EVICTION_REASON.to_owned();
-        let evicted_pods = inputs.members.iter().filter(|member| evicted.contains(&member.pod.namespace));
-        let rejected = inputs.rejected.iter().copied().chain(evicted_pods.map(|member| (&member.pod.uid, &reason)));
-        let mut size = 0;
-        spec.rejected_pods.extend(rejected.map(|(uid, reason)| (uid.clone(), shorten(reason))).take_while(|entry| {
-            size += stored_size(entry).unwrap_or(MAX_REJECTED_BYTES);
-            size < MAX_REJECTED_BYTES
-        }));
+        spec.rejected_pods = inputs.rejected_pods(&evicted);
+
         let mut excluded = spec.signing.excluded.clone();
-        excluded.extend(evicted.iter().map(|namespace| (namespace.clone(), reason.clone())));
+        for namespace in &evicted {
+            excluded.insert(namespace.clone(), EVICTION_REASON.to_owned());
+        }
 
         let mut writes = Vec::from_iter(labels(inputs, live));
         let metadata = owned_by("Node", inputs.node, live.map(|live| &live.metadata));
         if live.is_none_or(|live| live.spec != spec || live.metadata != metadata) {
             writes.push(Write::NodeConfig(Box::new(NodeConfig { metadata, spec, status: None })));
         }
-        let eviction =
-            (!evicted.is_empty()).then(|| Eviction { namespaces: evicted, inputs: inputs.hash(self.now_ms) });
+
+        let eviction = if evicted.is_empty() {
+            None
+        } else {
+            Some(Eviction { namespaces: evicted, inputs: inputs.hash(self.now_ms) })
+        };
         NodePlan { writes, eviction, excluded }
     }
 
@@ -153,7 +182,9 @@ impl<'a> NodePlanner<'a> {
 
             if shares.is_empty() {
                 for &namespace in inputs.fragments.keys().filter(|namespace| !evicted.contains(**namespace)) {
-                    shares.insert((stored_size(&self.build(inputs, live, &|other| other == namespace)?)?, namespace));
+                    let alone = self.build(inputs, live, &|other| other == namespace)?;
+                    let size = stored_size(&alone)?;
+                    shares.insert((size, namespace));
                 }
             }
 
@@ -181,6 +212,7 @@ impl<'a> NodePlanner<'a> {
 
         let services = inputs.services.iter().filter(|(namespace, _)| includes(namespace));
         spec.services = services.flat_map(|(_, services)| Backends::clone(services)).collect();
+
         let fragments = inputs.fragments.iter().filter(|(namespace, _)| includes(namespace));
         let dedicated = members.iter().filter(|member| member.is_dedicated());
         let contents = Contents {
@@ -204,11 +236,23 @@ fn stored_size(value: &impl Serialize) -> serde_json::Result<usize> {
 /// Labels a node once its agent is ready. The label stays while the agent is not, because the kubelet and the DaemonSet
 /// controller delete running pods whose node selector no longer matches.
 fn labels(inputs: &NodeInputs<'_>, live: Option<&NodeConfig>) -> Option<Write> {
-    let status = live?.status.as_ref().filter(|status| status.ready)?;
-    let wanted = [(NODE_READY_LABEL, true), (NODE_KATA_LABEL, status.kata_problem.is_empty())];
+    let status = live?.status.as_ref()?;
+    if !status.ready {
+        return None;
+    }
+
     let is_set =
         |label: &str| inputs.node.labels.as_ref().and_then(|own| own.get(label)).is_some_and(|own| own == "true");
-    let missing = wanted.into_iter().filter(|(label, is_wanted)| *is_wanted && !is_set(label));
-    let labels: serde_json::Map<_, _> = missing.map(|(label, _)| (label.to_owned(), "true".into())).collect();
-    (!labels.is_empty()).then(|| Write::NodeLabels { node: inputs.name.to_owned(), labels: labels.into() })
+    let mut labels = serde_json::Map::new();
+    if !is_set(NODE_READY_LABEL) {
+        labels.insert(NODE_READY_LABEL.to_owned(), "true".into());
+    }
+    if status.kata_problem.is_empty() && !is_set(NODE_KATA_LABEL) {
+        labels.insert(NODE_KATA_LABEL.to_owned(), "true".into());
+    }
+
+    if labels.is_empty() {
+        return None;
+    }
+    Some(Write::NodeLabels { node: inputs.name.to_owned(), labels: labels.into() })
 }

@@ -22,6 +22,7 @@ impl Settings {
         let external_cas = format!(r#"{{"rules": [], "external_cas": {}}}"#, external_cas.trim());
         let no_files = |_: &str| Err(std::io::Error::other("files are not supported; use `pem`"));
         let rules = nova_policy::rules::parse("externalCAs", &external_cas, false, &no_files)?;
+
         let table = Table { trust_domain, endpoints: Vec::new() };
         let common_data = Compiled::new(&rules, &table).node_data("");
         Ok(Self { trust_domain: table.trust_domain, approvers, external_cas, common_data })

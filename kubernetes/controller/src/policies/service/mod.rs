@@ -48,6 +48,7 @@ pub(crate) fn expand(rule: Value, namespace: &str, workloads: &Workloads) -> Res
 
     let target = Target::find(workloads, to["namespace"].as_str().unwrap_or(namespace), name)?;
     let target = target.follow(workloads, namespace)?;
+
     let mut rules = target.rules(&rule, namespace).map_err(|cause| format!("{target} {cause}"))?;
     for (rule, number) in rules.iter_mut().zip(1..).skip(1) {
         rule["id"] = format!("{}.{number}", rule["id"].as_str().unwrap_or_default()).into();
@@ -87,26 +88,28 @@ pub(crate) fn callable(namespace: &str, rules: &[Rule], workloads: &Workloads) -
 
 impl<'a> Target<'a> {
     fn find(workloads: &'a Workloads, namespace: &'a str, name: &'a str) -> Result<Self, String> {
-        let info = workloads.get(namespace).and_then(|pods| pods.services.0.get(name));
-        let missing = || match name.contains('.') {
-            true => {
-                format!("to.service must be a name without dots, not {name}; set to.namespace for another namespace")
-            }
-            false => format!("Service {namespace}/{name} does not exist; create it, or check to.namespace"),
-        };
-        Ok(Self { namespace, name, info: info.ok_or_else(missing)? })
+        match workloads.get(namespace).and_then(|pods| pods.services.0.get(name)) {
+            Some(info) => Ok(Self { namespace, name, info }),
+            None if name.contains('.') => Err(format!(
+                "to.service must be a name without dots, not {name}; set to.namespace for another namespace"
+            )),
+            None => Err(format!("Service {namespace}/{name} does not exist; create it, or check to.namespace")),
+        }
     }
 
     /// Follows an `ExternalName` that refers to another Service, once, as supervisors do.
     fn follow(self, workloads: &'a Workloads, own: &str) -> Result<Self, String> {
-        let next = self.info.external_name.as_deref().filter(|_| self.namespace == own).and_then(parse_cluster_name);
-        let target = next.map_or(Ok(self), |(namespace, name)| Self::find(workloads, namespace, name))?;
-        match &target.info.external_name {
-            Some(_) if target.namespace != own => Err(format!(
+        let target = match self.info.external_name.as_deref().and_then(parse_cluster_name) {
+            Some((namespace, name)) if self.namespace == own => Self::find(workloads, namespace, name)?,
+            _ => self,
+        };
+
+        if target.info.external_name.is_some() && target.namespace != own {
+            return Err(format!(
                 "{target} is an ExternalName, which its namespace could point anywhere; create one in this namespace"
-            )),
-            _ => Ok(target),
+            ));
         }
+        Ok(target)
     }
 
     fn rules(&self, rule: &Value, own: &str) -> Result<Vec<Value>, String> {
@@ -116,21 +119,25 @@ impl<'a> Target<'a> {
 
         let from = &rule["from"];
         let is_udp = rule["to"]["protocol"] == "udp";
-
         let outside_key = OUTSIDE_ONLY.into_iter().find(|key| rule.pointer(key).is_some());
         let mut rules = if is_udp || outside_key.is_some() { Vec::new() } else { self.workload_rules(rule, own)? };
+
         let is_own_caller = !(from["workload"].is_null() && from["labels"].is_null())
             && ["namespace", "tenant"].iter().all(|key| from[*key].as_str().is_none_or(|name| name == own));
         if is_own_caller && (self.info.backends.is_empty() || self.info.has_other_pods) {
             rules.push(self.outside_rule(rule)?);
         }
 
-        match outside_key.and_then(|key| key.rsplit('/').next()) {
-            _ if !rules.is_empty() => Ok(rules),
-            _ if self.info.backends.is_empty() => Err("selects no nova pod; set runtimeClassName on its pods".into()),
-            _ if is_udp => Err("selects nova pods, which accept only TCP; remove `protocol`".to_owned()),
-            Some(key) => Err(format!("selects nova pods, to which `{key}` does not apply; remove it")),
-            None => Err("has a targetPort that none of its pods declares; add the containerPort".to_owned()),
+        if !rules.is_empty() {
+            Ok(rules)
+        } else if self.info.backends.is_empty() {
+            Err("selects no nova pod; set runtimeClassName on its pods".into())
+        } else if is_udp {
+            Err("selects nova pods, which accept only TCP; remove `protocol`".to_owned())
+        } else if let Some(key) = outside_key.and_then(|key| key.rsplit('/').next()) {
+            Err(format!("selects nova pods, to which `{key}` does not apply; remove it"))
+        } else {
+            Err("has a targetPort that none of its pods declares; add the containerPort".to_owned())
         }
     }
 
@@ -143,22 +150,24 @@ impl<'a> Target<'a> {
                 Some(declared) => backend.ports.get(&declared.port.to_string()).copied(),
                 None => Some(self.direct_port(&rule["to"])?),
             };
-            targets.extend(port.map(|port| (&backend.workload, port)));
+            if let Some(port) = port {
+                targets.insert((&backend.workload, port));
+            }
         }
 
         if targets.len() > MAX_TARGETS {
             return Err(format!("has over {MAX_TARGETS} combinations of ServiceAccount and port; use to.labels"));
         }
 
-        let to_rule = |(workload, port)| {
-            let namespace = (self.namespace != own).then_some(self.namespace);
-            let protocol = rule["to"].get("protocol").filter(|protocol| *protocol != "tcp");
-            with_destination(
-                rule,
-                &json!({"workload": workload, "namespace": namespace, "port": port, "protocol": protocol}),
-            )
-        };
-        Ok(targets.into_iter().map(to_rule).collect())
+        let namespace = if self.namespace == own { None } else { Some(self.namespace) };
+        let protocol = rule["to"].get("protocol").filter(|protocol| *protocol != "tcp");
+
+        let mut rules = Vec::with_capacity(targets.len());
+        for (workload, port) in targets {
+            let destination = json!({"workload": workload, "namespace": namespace, "port": port, "protocol": protocol});
+            rules.push(with_destination(rule, &destination));
+        }
+        Ok(rules)
     }
 
     fn outside_rule(&self, rule: &Value) -> Result<Value, String> {
@@ -199,13 +208,19 @@ impl<'a> Target<'a> {
     /// Returns the rule's port if callers can dial it although the Service does not declare it.
     fn direct_port(&self, to: &Value) -> Result<i32, String> {
         let mut targets = self.info.backends.iter().flat_map(|backend| backend.ports.values());
-        let number = port_number(to).filter(|port| self.info.cluster_ips.is_empty() || targets.any(|own| own == port));
-        number.ok_or_else(|| {
-            let describe = |port: &ServicePort| format!("{}/{}", port.port, port.protocol.as_deref().unwrap_or("TCP"));
-            let known: Vec<_> = self.info.ports.iter().take(8).map(describe).collect();
-            let cause = to.get("port").map_or("needs a port".to_owned(), |port| format!("has no port {port}"));
-            format!("{cause}; set to.port to one of [{}]", known.join(", "))
-        })
+        if let Some(port) = port_number(to)
+            && (self.info.cluster_ips.is_empty() || targets.any(|own| *own == port))
+        {
+            return Ok(port);
+        }
+
+        let describe = |port: &ServicePort| format!("{}/{}", port.port, port.protocol.as_deref().unwrap_or("TCP"));
+        let known: Vec<_> = self.info.ports.iter().take(8).map(describe).collect();
+        let cause = match to.get("port") {
+            Some(port) => format!("has no port {port}"),
+            None => "needs a port".to_owned(),
+        };
+        Err(format!("{cause}; set to.port to one of [{}]", known.join(", ")))
     }
 }
 
@@ -224,8 +239,11 @@ fn with_destination(rule: &Value, destination: &Value) -> Value {
 }
 
 fn port_number(to: &Value) -> Option<i32> {
-    let port = &to["port"];
-    port.as_u64().or_else(|| port.as_str()?.parse().ok()).and_then(|port| u16::try_from(port).ok()).map(i32::from)
+    let number = match &to["port"] {
+        Value::String(text) => text.parse::<u64>().ok()?,
+        port => port.as_u64()?,
+    };
+    u16::try_from(number).ok().map(i32::from)
 }
 
 /// Returns the namespace and name in `NAME.NAMESPACE.svc.DOMAIN`.
@@ -233,5 +251,5 @@ fn parse_cluster_name(host: &str) -> Option<(&str, &str)> {
     let mut labels = host.split('.');
     let name = labels.next()?;
     let namespace = labels.next()?;
-    (labels.next() == Some("svc")).then_some((namespace, name))
+    if labels.next() == Some("svc") { Some((namespace, name)) } else { None }
 }
