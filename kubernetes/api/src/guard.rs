@@ -83,7 +83,8 @@ impl<'de> DeserializeSeed<'de> for Pruner {
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<Value, D::Error> {
         if self.depth > MAX_DEPTH {
-            return IgnoredAny::deserialize(input).map(|_| Value::Null);
+            IgnoredAny::deserialize(input)?;
+            return Ok(Value::Null);
         }
         input.deserialize_any(Self { depth: self.depth + 1 })
     }
@@ -111,14 +112,19 @@ impl<'de> Visitor<'de> for Pruner {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        std::iter::from_fn(|| items.next_element_seed(self).transpose()).collect()
+        let mut values = Vec::new();
+        while let Some(value) = items.next_element_seed(self)? {
+            values.push(value);
+        }
+        Ok(values.into())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
         while let Some(key) = members.next_key::<String>()? {
             let depth = if self.depth == 2 && key == "managedFields" { usize::MAX } else { self.depth };
-            map.insert(key, members.next_value_seed(Self { depth })?);
+            let value = members.next_value_seed(Self { depth })?;
+            map.insert(key, value);
         }
         Ok(map.into())
     }

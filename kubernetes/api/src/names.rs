@@ -58,7 +58,10 @@ pub fn is_confined_command(command: &[String]) -> bool {
 
 /// Returns the workload ID of a ServiceAccount. It is the same name, unless that is not a valid workload ID.
 pub fn workload_id(service_account: &str) -> String {
-    nova_model::parse_workload_id(service_account).map_or_else(|_| hashed_label(service_account, 63), String::from)
+    match nova_model::parse_workload_id(service_account) {
+        Ok(id) => id.into(),
+        Err(_) => hashed_label(service_account, 63),
+    }
 }
 
 /// Returns a DNS label of at most `max_len` bytes that resembles `text` and ends in 48 bits of its digest.

@@ -98,13 +98,21 @@ fn structural(schema: &Value, definitions: &Value) -> Value {
     }
 
     let Some(fields) = schema.as_object() else { return schema.clone() };
-    let convert = |(key, value): (&String, &Value)| match key.as_str() {
-        // If the API server pruned a misspelled `args`, the rule would allow more. The controller reports it instead.
-        "additionalProperties" => ("x-kubernetes-preserve-unknown-fields".to_owned(), true.into()),
-        "maximum" if value.as_i64().is_none() => ("format".to_owned(), "int64".into()),
-        _ => (key.clone(), structural(value, definitions)),
-    };
 
-    let enum_type = fields.contains_key("enum").then(|| ("type".to_owned(), "string".into()));
-    fields.iter().map(convert).chain(enum_type).collect()
+    let mut converted = Map::new();
+    for (key, value) in fields {
+        let (key, value) = match key.as_str() {
+            // If the API server pruned a misspelled `args`, the rule would allow more. The controller reports it
+            // instead.
+            "additionalProperties" => ("x-kubernetes-preserve-unknown-fields".to_owned(), true.into()),
+            "maximum" if value.as_i64().is_none() => ("format".to_owned(), "int64".into()),
+            _ => (key.clone(), structural(value, definitions)),
+        };
+        converted.insert(key, value);
+    }
+
+    if fields.contains_key("enum") {
+        converted.insert("type".to_owned(), "string".into());
+    }
+    converted.into()
 }

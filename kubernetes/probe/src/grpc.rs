@@ -33,7 +33,8 @@ pub(crate) async fn probe(Options { target, service }: Options) -> anyhow::Resul
     tokio::spawn(connection);
 
     let message = HealthCheckRequest { service: service.unwrap_or_default() }.encode_to_vec();
-    let body = [&[0], &u32::try_from(message.len())?.to_be_bytes()[..], &message].concat();
+    let length = u32::try_from(message.len())?;
+    let body = [&[0], &length.to_be_bytes()[..], &message].concat();
     let request = http::Request::post(format!("http://{authority}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -44,8 +45,9 @@ pub(crate) async fn probe(Options { target, service }: Options) -> anyhow::Resul
 
     // A response without a message has its trailers in the headers.
     let trailers = body.trailers().unwrap_or(&head.headers);
-    let [status, reason] =
-        ["grpc-status", "grpc-message"].map(|name| trailers.get(name).and_then(|it| it.to_str().ok()).unwrap_or("-"));
+    let trailer = |name: &str| trailers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("-");
+    let status = trailer("grpc-status");
+    let reason = trailer("grpc-message");
     ensure!(status == "0", "health check failed with gRPC status {status}: {reason}");
 
     let response = HealthCheckResponse::decode(body.to_bytes().get(PREFIX_LEN..).unwrap_or_default())?;

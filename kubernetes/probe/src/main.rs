@@ -12,7 +12,7 @@ mod web;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{bail, ensure};
 use clap::{Parser, Subcommand};
 
 use crate::target::Target;
@@ -76,5 +76,9 @@ fn run(Cli { probe, resolve, timeout }: Cli) -> anyhow::Result<()> {
 
     // Do not wait for a name lookup that is still blocked.
     runtime.shutdown_background();
-    result.ok().with_context(|| format!("probe timed out after {timeout:?}"))?
+
+    match result {
+        Ok(result) => result,
+        Err(_) => bail!("probe timed out after {timeout:?}"),
+    }
 }

@@ -33,16 +33,19 @@ pub(crate) async fn run(role: Role) -> anyhow::Result<()> {
         Role::Server { port } => {
             let listener = TcpListener::bind(("0.0.0.0", port)).await?;
             loop {
-                tokio::spawn(respond(listener.accept().await?.0));
+                let (stream, _) = listener.accept().await?;
+                tokio::spawn(respond(stream));
             }
         }
         Role::Client(target) => {
             check_interfaces()?;
+
             let deadline = Instant::now() + SERVER_TIMEOUT;
             while let Err(error) = expect(&target, "/allowed", StatusCode::OK).await {
                 ensure!(Instant::now() < deadline, error.context("the allowed request failed"));
                 sleep(RETRY_INTERVAL).await;
             }
+
             expect(&target, "/denied", StatusCode::FORBIDDEN).await.context("the policy is not enforced")
         }
         Role::Interfaces => check_interfaces(),
@@ -61,7 +64,9 @@ fn check_interfaces() -> anyhow::Result<()> {
 
 async fn expect(target: &Target, path: &str, expected: StatusCode) -> anyhow::Result<()> {
     let (stream, authority) = target.connect().await?;
-    let status = web::send(stream, Request::get(path).header("host", authority).body(Empty::new())?).await?.status();
+    let request = Request::get(path).header("host", authority).body(Empty::new())?;
+
+    let status = web::send(stream, request).await?.status();
     ensure!(status == expected, "GET {path} returned {status}");
     Ok(())
 }

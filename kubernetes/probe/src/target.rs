@@ -44,6 +44,8 @@ impl Target {
                 (TcpStream::connect(&addresses[..]).await, addresses[0].to_string())
             }
         };
-        Ok((stream.with_context(|| format!("failed to connect to {authority}"))?, authority))
+
+        let stream = stream.with_context(|| format!("failed to connect to {authority}"))?;
+        Ok((stream, authority))
     }
 }

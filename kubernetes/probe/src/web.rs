@@ -46,8 +46,9 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn probe(options: Options) -> anyhow::Result<()> {
-    let mut path =
-        format!("/{}", utf8_percent_encode(options.path.strip_prefix('/').unwrap_or(&options.path), ESCAPED));
+    let relative = options.path.strip_prefix('/').unwrap_or(&options.path);
+    let mut path = format!("/{}", utf8_percent_encode(relative, ESCAPED));
+
     for _ in 0..MAX_REQUESTS {
         let (stream, authority) = options.target.connect().await?;
         let mut request = Request::get(&path).body(Empty::new())?;
@@ -55,7 +56,9 @@ pub(crate) async fn probe(options: Options) -> anyhow::Result<()> {
 
         let response = if options.tls {
             let name = ServerName::from(stream.peer_addr()?.ip());
-            send(tls_connector()?.connect(name, stream).await.context("TLS handshake failed")?, request).await?
+            let connector = tls_connector()?;
+            let stream = connector.connect(name, stream).await.context("TLS handshake failed")?;
+            send(stream, request).await?
         } else {
             send(stream, request).await?
         };
@@ -65,12 +68,12 @@ pub(crate) async fn probe(options: Options) -> anyhow::Result<()> {
 
         // Servers log an error if the client leaves early. Only the status decides the outcome.
         let _ = Limited::new(response.into_body(), MAX_BODY_SIZE).collect().await;
+
         let Some(next) = redirect else {
             let is_healthy = options.any_status || status.is_success() || status.is_redirection();
             ensure!(is_healthy, "HTTP probe failed with status {status}");
             return Ok(());
         };
-
         path = next;
     }
 
@@ -81,12 +84,16 @@ fn headers(custom: &[String], authority: &str) -> anyhow::Result<HeaderMap> {
     let mut headers = HeaderMap::new();
     for header in custom {
         let (name, value) = header.split_once(':').context("--header must be NAME:VALUE")?;
-        headers.append(name.parse::<HeaderName>()?, value.trim().parse()?);
+        let name: HeaderName = name.parse()?;
+        let value = value.trim().parse()?;
+        headers.append(name, value);
     }
 
     // Apps recognize probes by this user agent, for example to keep them out of access logs.
     for (name, value) in [(HOST, authority), (USER_AGENT, "kube-probe/nova"), (ACCEPT, "*/*"), (CONNECTION, "close")] {
-        if headers.entry(&name).or_insert(HeaderValue::from_str(value)?).is_empty() {
+        let default = HeaderValue::from_str(value)?;
+        let value = headers.entry(&name).or_insert(default);
+        if value.is_empty() {
             headers.remove(name);
         }
     }
@@ -96,10 +103,17 @@ fn headers(custom: &[String], authority: &str) -> anyhow::Result<HeaderMap> {
 
 /// Returns the path to continue at if `response` redirects within the same origin. Any other redirect is a success.
 fn local_redirect(response: &Response<Incoming>, authority: &str, tls: bool) -> Option<String> {
-    let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection())?.to_str().ok()?;
-    let origin = format!("{}://{authority}", if tls { "https" } else { "http" });
+    if !response.status().is_redirection() {
+        return None;
+    }
+
+    let location = response.headers().get(LOCATION)?.to_str().ok()?;
+    let scheme = if tls { "https" } else { "http" };
+    let origin = format!("{scheme}://{authority}");
     let path = location.strip_prefix(&origin).unwrap_or(location);
-    (path.starts_with('/') && !path.starts_with("//") && path.parse::<Uri>().is_ok()).then(|| path.to_owned())
+
+    let is_local = path.starts_with('/') && !path.starts_with("//") && path.parse::<Uri>().is_ok();
+    if is_local { Some(path.to_owned()) } else { None }
 }
 
 pub(crate) async fn send(
