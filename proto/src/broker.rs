@@ -97,12 +97,11 @@ impl BrokerRequest {
             _ => return Err(MalformedMessageError),
         };
 
-        let end = rest
-            .iter()
-            .position(|byte| *byte == 0)
-            .filter(|_| message.len() <= MAX_REQUEST_LEN)
-            .ok_or(MalformedMessageError)?;
+        if message.len() > MAX_REQUEST_LEN {
+            return Err(MalformedMessageError);
+        }
 
+        let end = rest.iter().position(|byte| *byte == 0).ok_or(MalformedMessageError)?;
         let text = |bytes| std::str::from_utf8(bytes).map_err(|_| MalformedMessageError);
         let pod = PodUid::new(text(&rest[..end])?).map_err(|_| MalformedMessageError)?;
         let file = SocketFile::new(text(&rest[end + 1..])?).map_err(|_| MalformedMessageError)?;

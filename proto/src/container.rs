@@ -214,8 +214,12 @@ impl Message {
             Self::Exit(code) => (21, &[*code]),
         };
 
-        let length = u32::try_from(payload.len()).ok().filter(|_| payload.len() <= MAX_PAYLOAD_LEN);
-        Ok([&[kind][..], &length.ok_or(InvalidMessageError)?.to_be_bytes(), payload].concat())
+        if payload.len() > MAX_PAYLOAD_LEN {
+            return Err(InvalidMessageError);
+        }
+
+        let length = u32::try_from(payload.len()).map_err(|_| InvalidMessageError)?;
+        Ok([&[kind][..], &length.to_be_bytes(), payload].concat())
     }
 
     /// Parses the first message in `bytes`. Returns it with its encoded length, or `None` if it is incomplete.

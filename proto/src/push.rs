@@ -59,8 +59,12 @@ pub struct PushResponseHeader {
 /// # Errors
 /// Fails if `length` is zero or exceeds [`MAX_CONFIG_LEN`].
 pub fn encode_header(length: usize) -> Result<[u8; HEADER_LEN], InvalidLengthError> {
-    let valid_length = u32::try_from(length).ok().filter(|_| (1..=MAX_CONFIG_LEN).contains(&length));
-    valid_length.map(u32::to_be_bytes).ok_or(InvalidLengthError)
+    if !(1..=MAX_CONFIG_LEN).contains(&length) {
+        return Err(InvalidLengthError);
+    }
+
+    let length = u32::try_from(length).map_err(|_| InvalidLengthError)?;
+    Ok(length.to_be_bytes())
 }
 
 /// Parses a header and returns the length of the configuration that follows.

@@ -41,7 +41,11 @@ pub struct PemTooLongError;
 
 /// Encodes an update. An empty `pem` means that there is nothing to install.
 pub fn encode(pem: &str) -> Result<Vec<u8>, PemTooLongError> {
-    let length = u32::try_from(pem.len()).ok().filter(|_| pem.len() <= MAX_PEM_LEN).ok_or(PemTooLongError)?;
+    if pem.len() > MAX_PEM_LEN {
+        return Err(PemTooLongError);
+    }
+
+    let length = u32::try_from(pem.len()).map_err(|_| PemTooLongError)?;
     Ok([&length.to_be_bytes(), pem.as_bytes()].concat())
 }
 
