@@ -287,10 +287,8 @@ unsafe impl GlobalAlloc for AccountingAllocator {
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let (Some(old_layout), Some(new_layout)) = (outer_layout(layout, layout.size()), outer_layout(layout, size))
-        else {
-            return ptr::null_mut();
-        };
+        let Some(old_layout) = outer_layout(layout, layout.size()) else { return ptr::null_mut() };
+        let Some(new_layout) = outer_layout(layout, size) else { return ptr::null_mut() };
         // SAFETY: same as in `dealloc`; the header moves with the block.
         unsafe {
             let start = block.sub(header_len(layout));
@@ -435,7 +433,10 @@ mod tests {
             for n in 0..50_u8 {
                 let wide = Box::new(Wide([n; 300]));
                 let double = Box::new(Double(1, 2));
-                assert!(ptr::from_ref(&*wide).addr() % 256 == 0 && ptr::from_ref(&*double).addr() % 16 == 0);
+                assert!(
+                    ptr::from_ref(&*wide).addr().is_multiple_of(256)
+                        && ptr::from_ref(&*double).addr().is_multiple_of(16)
+                );
                 assert!(wide.0.iter().all(|byte| *byte == n) && double.0 + double.1 == 3);
                 assert!(vec![0_u64; 1000].iter().all(|word| *word == 0));
             }

@@ -119,7 +119,10 @@ impl AuthorityRewriter {
                 skipped
             } else if self.block > 0 {
                 let len = self.block.min(bytes.len());
-                bytes[..len].iter_mut().for_each(|byte| self.state = self.state.next(byte, self.replace_all));
+                for byte in &mut bytes[..len] {
+                    self.state = self.state.next(byte, self.replace_all);
+                }
+
                 self.block -= len;
                 if self.block == 0 {
                     self.skip = std::mem::take(&mut self.padding);

@@ -104,7 +104,9 @@ impl ComponentRegistry {
     /// Collects the metrics of all components, and the readiness of the required ones.
     pub fn collect_metrics(&self) -> MetricsSnapshot {
         let mut snapshot = MetricsSnapshot::default();
-        self.0.iter().for_each(|entry| entry.component.collect_metrics(&mut snapshot));
+        for entry in &self.0 {
+            entry.component.collect_metrics(&mut snapshot);
+        }
 
         for (name, problem) in self.required() {
             // Some components are named after their configuration section.

@@ -199,7 +199,11 @@ impl FileWatcher {
 
     /// Waits until the files must be scanned again. Returns `true` if [`check_now`] requested that.
     async fn wait_for_scan(&mut self, directories: &FileVersions) -> bool {
-        let unchanged = self.previous.as_ref().filter(|_| self.previous == self.reported).map_or(0, Vec::len);
+        let unchanged = match &self.previous {
+            Some(files) if self.previous == self.reported => files.len(),
+            _ => 0,
+        };
+
         for _ in 0..=(unchanged / FILES_PER_POLL).min(MAX_IDLE_POLLS) {
             if self.timer.wait().await {
                 return true;

@@ -119,20 +119,21 @@ fn truncate(text: &mut String) {
 /// # Errors
 /// Returns a report that locates the first invalid byte.
 pub fn decode_utf8<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Report> {
-    let to_report = |error: std::str::Utf8Error| {
-        let before = &bytes[..error.valid_up_to()];
-        let line_start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
-        let diagnostic = Diagnostic {
-            file: file.to_owned(),
-            line: 1 + before.iter().filter(|byte| **byte == b'\n').count(),
-            column: 1 + String::from_utf8_lossy(&before[line_start..]).chars().count(),
-            subject: String::new(),
-            message: "this byte is not UTF-8".to_owned(),
-            remedy: "save the file as UTF-8".to_owned(),
-        };
-        Report { problems: vec![diagnostic] }
+    let before = match std::str::from_utf8(bytes) {
+        Ok(text) => return Ok(text),
+        Err(error) => &bytes[..error.valid_up_to()],
     };
-    std::str::from_utf8(bytes).map_err(to_report)
+
+    let line_start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
+    let diagnostic = Diagnostic {
+        file: file.to_owned(),
+        line: 1 + before.iter().filter(|byte| **byte == b'\n').count(),
+        column: 1 + String::from_utf8_lossy(&before[line_start..]).chars().count(),
+        subject: String::new(),
+        message: "this byte is not UTF-8".to_owned(),
+        remedy: "save the file as UTF-8".to_owned(),
+    };
+    Err(Report { problems: vec![diagnostic] })
 }
 
 impl fmt::Display for Report {

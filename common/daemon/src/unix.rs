@@ -182,7 +182,11 @@ impl AsyncWrite for UnixStream {
 
 impl Drop for UnixStream {
     fn drop(&mut self) {
-        let Some(inner) = self.inner.take().filter(|_| self.is_exposed) else { return };
+        let Some(inner) = self.inner.take() else { return };
+        if !self.is_exposed {
+            return;
+        }
+
         // After the shutdown nothing more can be queued. An empty socket is closed here, so that well-behaved peers
         // never wait in the closer's queue behind hostile ones.
         let is_empty =

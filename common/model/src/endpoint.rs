@@ -200,9 +200,11 @@ pub fn parse_dependency_ip(text: &str) -> Result<IpAddr, ValueError> {
 
 /// Validates a credential name: 1 to 63 of `a-z`, `0-9` and `-`.
 pub fn parse_credential_name(text: &str) -> Result<String, ValueError> {
-    is_plain_name(text)
-        .then(|| text.to_owned())
-        .ok_or_else(|| ValueError::CredentialName(text.chars().take(64).collect()))
+    if !is_plain_name(text) {
+        return Err(ValueError::CredentialName(text.chars().take(64).collect()));
+    }
+
+    Ok(text.to_owned())
 }
 
 /// Validates a 16-byte boot token. An all-zero token is rejected as guessable.

@@ -152,7 +152,7 @@ pub fn parse_volume_name(text: &str) -> Result<String, ValueError> {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'))
         && !text.ends_with(".ext4");
     let expected = "a letter or digit followed by letters, digits, '-', '.' and '_', not ending in .ext4";
-    is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax(expected))
+    if is_valid { Ok(text.to_owned()) } else { Err(ValueError::Syntax(expected)) }
 }
 
 #[cfg(test)]

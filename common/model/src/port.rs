@@ -90,7 +90,7 @@ impl Port {
         let port = others.iter().any(|other| other.port == self.port);
         let name = name.then(|| ("name", format!("duplicate port name {:?}", self.name.as_str()), "rename one"));
         let port = port.then(|| ("port", format!("duplicate port {}", self.port), "change one of the numbers"));
-        let listen = self.listen.filter(|_| others.iter().any(|other| other.listen == self.listen));
+        let listen = self.listen.filter(|addr| others.iter().any(|other| other.listen == Some(*addr)));
         let listen = listen.map(|addr| ("listen", format!("duplicate listen address {addr}"), "change one of them"));
         let conflicts = name.into_iter().chain(port).chain(listen);
         conflicts.map(|(key, message, remedy)| InvalidFieldError::new(key, message, remedy)).collect()
@@ -108,7 +108,7 @@ pub fn parse_listen_addr(text: &str) -> Result<SocketAddr, ValueError> {
 pub fn parse_certificate_name(text: &str) -> Result<String, ValueError> {
     let is_valid = (1..=63).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.'));
-    is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax("1 to 63 of a-z, 0-9, '-' and '.'"))
+    if is_valid { Ok(text.to_owned()) } else { Err(ValueError::Syntax("1 to 63 of a-z, 0-9, '-' and '.'")) }
 }
 
 /// Validates a socket file name, which must be a single path segment that cannot escape its directory.
@@ -117,7 +117,7 @@ pub fn parse_socket_file(text: &str) -> Result<String, ValueError> {
         && !matches!(text, "." | "..")
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
     let syntax = "1 to 64 of letters, digits, '-', '_' and '.', but neither '.' nor '..'";
-    is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax(syntax))
+    if is_valid { Ok(text.to_owned()) } else { Err(ValueError::Syntax(syntax)) }
 }
 
 #[cfg(test)]

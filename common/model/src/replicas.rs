@@ -22,8 +22,10 @@ impl Table {
         }
 
         for endpoint in self.endpoints.iter().filter(|row| row.node.is_some()).map(|row| &row.endpoint) {
-            let ready = endpoint.ips().filter(|_| endpoint.state == State::Ready);
-            replicas.entry(endpoint.workload.key()).or_default().extend(ready);
+            let ready = replicas.entry(endpoint.workload.key()).or_default();
+            if endpoint.state == State::Ready {
+                ready.extend(endpoint.ips());
+            }
         }
 
         replicas

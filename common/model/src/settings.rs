@@ -72,10 +72,15 @@ pub(super) fn read<T: Setting>(
     range: RangeInclusive<u64>,
 ) -> Result<T, InvalidFieldError> {
     let in_range = value.as_u64().is_none_or(|number| range.contains(&number));
-    T::read(value).filter(|_| in_range).ok_or_else(|| {
-        let display_value = value.as_str().map_or_else(|| value.to_string(), |text| text.chars().take(40).collect());
-        InvalidFieldError::new(key, format!("{key} {display_value:?} is not in range"), T::remedy(&range))
-    })
+    if in_range && let Some(setting) = T::read(value) {
+        return Ok(setting);
+    }
+
+    let display_value = match value.as_str() {
+        Some(text) => text.chars().take(40).collect(),
+        None => value.to_string(),
+    };
+    Err(InvalidFieldError::new(key, format!("{key} {display_value:?} is not in range"), T::remedy(&range)))
 }
 
 pub(super) fn unknown_key(key: &str, known: &[&str]) -> InvalidFieldError {

@@ -86,7 +86,9 @@ impl FromStr for WorkloadRef {
 
 impl fmt::Display for WorkloadRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.tenant.iter().try_for_each(|tenant| write!(f, "{tenant}/"))?;
+        if let Some(tenant) = &self.tenant {
+            write!(f, "{tenant}/")?;
+        }
         self.name.fmt(f)
     }
 }

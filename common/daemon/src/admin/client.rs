@@ -96,7 +96,9 @@ impl AdminClient {
             merged.gauge("nova_instance_up", help, &[("socket", &socket.display())], up.contains(&socket).into());
         }
 
-        finish((!up.is_empty()).then(|| merged.encode()), results.errors).map(|_| ExitCode::SUCCESS)
+        let text = if up.is_empty() { None } else { Some(merged.encode()) };
+        finish(text, results.errors)?;
+        Ok(ExitCode::SUCCESS)
     }
 
     fn query(&self, request: &impl Serialize) -> Result<QueryResults, CliError> {
@@ -114,7 +116,8 @@ impl AdminClient {
         }
 
         let separator = if self.json { "" } else { "\n" };
-        finish((!texts.is_empty()).then(|| texts.join(separator)), errors)
+        let text = if texts.is_empty() { None } else { Some(texts.join(separator)) };
+        finish(text, errors)
     }
 
     fn format_response(&self, response: &InstanceResponse, render: RenderFn) -> Result<String, serde_json::Error> {

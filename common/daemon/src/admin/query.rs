@@ -102,16 +102,7 @@ pub fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, Admin
     })?;
 
     let timeout = REQUEST_TIMEOUT + Duration::from_secs(5);
-    let to_cli_error = |error: std::io::Error| {
-        let cause = match error.kind() {
-            std::io::ErrorKind::WouldBlock => {
-                format!("timed out after {} s (remedy: kill the daemon if it hangs)", timeout.as_secs())
-            }
-            _ => format!("{error} (remedy: see the daemon's log)"),
-        };
-        CliError::Failure(format!("{display_path} is not responding: {cause}"))
-    };
-
+    let to_cli_error = |error| not_responding(socket, timeout, &error);
     stream.set_read_timeout(Some(timeout)).map_err(to_cli_error)?;
     stream.set_write_timeout(Some(timeout)).map_err(to_cli_error)?;
 
@@ -131,4 +122,14 @@ pub fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, Admin
             "{display_path} sent an invalid admin socket response: {error} (remedy: check --socket)"
         ))),
     }
+}
+
+fn not_responding(socket: &Path, timeout: Duration, error: &std::io::Error) -> CliError {
+    let cause = match error.kind() {
+        std::io::ErrorKind::WouldBlock => {
+            format!("timed out after {} s (remedy: kill the daemon if it hangs)", timeout.as_secs())
+        }
+        _ => format!("{error} (remedy: see the daemon's log)"),
+    };
+    CliError::Failure(format!("{} is not responding: {cause}", socket.display()))
 }

@@ -224,7 +224,7 @@ pub(super) fn verify(files: &[PathBuf], known: Option<&str>) -> Result<VerifyRep
 /// Opens the files that a concurrent rotation could rename. The others can outnumber the descriptor limit.
 fn open_renamable(files: &[PathBuf]) -> Result<Vec<Option<Snapshot>>, (PathBuf, io::Error)> {
     let open = |path: &PathBuf| snapshot(path).map_err(|error| (path.clone(), error));
-    files.iter().map(|path| (!has_final_name(path)).then(|| open(path)).transpose()).collect()
+    files.iter().map(|path| if has_final_name(path) { Ok(None) } else { open(path).map(Some) }).collect()
 }
 
 fn verify_opened(
@@ -373,7 +373,7 @@ fn scan(mut reader: impl BufRead, mut visit: impl FnMut(u64, Segment<'_>)) -> io
     while reader.by_ref().take(MAX_LINE_LEN as u64).read_until(b'\n', &mut chunk)? > 0 {
         number += u64::from(is_line_start);
         let is_complete = is_line_start && strip_newline(&chunk).len() < MAX_LINE_LEN;
-        if let Some(previous) = previous_hash(strip_newline(&chunk)).filter(|_| is_complete) {
+        if is_complete && let Some(previous) = previous_hash(strip_newline(&chunk)) {
             if let Some((start, hasher)) = gap.take() {
                 visit(start, Segment::Gap(hasher.finalize().into()));
             }
@@ -408,7 +408,7 @@ fn location(path: &Path, number: u64) -> String {
 fn previous_hash(text: &[u8]) -> Option<Hash> {
     let text = text.strip_suffix(b"\"}")?;
     let (start, digits) = text.split_at_checked(text.len().checked_sub(2 * size_of::<Hash>())?)?;
-    decode(digits).filter(|_| start.ends_with(PREVIOUS_FIELD))
+    if start.ends_with(PREVIOUS_FIELD) { decode(digits) } else { None }
 }
 
 fn decode(digits: &[u8]) -> Option<Hash> {

@@ -78,7 +78,7 @@ impl LogHealth {
         let problem = outcome.as_ref().err().map(|error| error.to_string().into());
         let is_new = self.last_error.swap(problem.clone()) != problem;
         self.is_failing.store(problem.is_some(), Ordering::Relaxed);
-        outcome.err().filter(|_| is_new)
+        if is_new { outcome.err() } else { None }
     }
 
     /// Records the outcome of rotation and retention, and logs a new error.
@@ -144,8 +144,10 @@ impl FreeSpace {
     /// Queries the free space with `fstatvfs`. Anything other than a regular file counts as unlimited.
     pub(super) fn refresh(&self, file: &File) {
         let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
-        let free = fstatvfs(file).ok().filter(|_| is_file);
-        let free = free.map_or(u64::MAX, |free| free.blocks_available().saturating_mul(free.fragment_size()));
+        let free = match fstatvfs(file) {
+            Ok(stats) if is_file => stats.blocks_available().saturating_mul(stats.fragment_size()),
+            _ => u64::MAX,
+        };
         self.0.store(free, Ordering::Relaxed);
     }
 
@@ -162,14 +164,16 @@ impl FreeSpace {
     /// Returns a warning if free space is low, before new calls are denied.
     pub(super) fn warning(&self) -> Option<String> {
         let free = self.free();
-        (free < WARNING_THRESHOLD).then(|| {
-            format!(
-                "{} MiB are free on the audit log's disk; new calls are denied below {} MiB: archive or \
-                 remove old logs, or set [audit] retain_bytes",
-                free >> 20,
-                RESERVED_BYTES >> 20
-            )
-        })
+        if free >= WARNING_THRESHOLD {
+            return None;
+        }
+
+        Some(format!(
+            "{} MiB are free on the audit log's disk; new calls are denied below {} MiB: archive or \
+             remove old logs, or set [audit] retain_bytes",
+            free >> 20,
+            RESERVED_BYTES >> 20
+        ))
     }
 }
 

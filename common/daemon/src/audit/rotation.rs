@@ -129,7 +129,11 @@ fn parse_suffix(suffix: &str) -> Option<SystemTime> {
 pub fn decompress(file: &File) -> io::Result<Option<impl Read + use<>>> {
     let mut magic = [0; 2];
     file.read_at(&mut magic, 0)?;
-    (magic == GZIP_MAGIC).then(|| file.try_clone().map(MultiGzDecoder::new)).transpose()
+    if magic != GZIP_MAGIC {
+        return Ok(None);
+    }
+
+    Ok(Some(MultiGzDecoder::new(file.try_clone()?)))
 }
 
 #[cfg(test)]

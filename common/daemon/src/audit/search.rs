@@ -120,8 +120,11 @@ fn find_newest(
 
 /// Returns the line containing `offset`, or `None` if that line starts before `text`.
 fn line_around(text: &[u8], offset: usize, is_file_start: bool) -> Option<&[u8]> {
-    let line_start = memrchr(b'\n', &text[..offset]).map(|end| end + 1);
-    let line = &text[line_start.or(is_file_start.then_some(0))?..];
+    let line = match memrchr(b'\n', &text[..offset]) {
+        Some(end) => &text[end + 1..],
+        None if is_file_start => text,
+        None => return None,
+    };
     Some(&line[..memchr(b'\n', line).unwrap_or(line.len())])
 }
 

@@ -66,7 +66,7 @@ pub struct MetricsConfig {
 pub fn metrics(document: &Document<'_>, slot: u8, workload_subnets: &[IpNet]) -> Option<MetricsConfig> {
     let mut section = document.optional_section("metrics");
     let remedy = "use an address of the node itself, such as \"127.0.0.1:9464\"";
-    let address = section.is_present().then(|| section.required("listen", value::listen_address, remedy)).flatten();
+    let address = if section.is_present() { section.required("listen", value::listen_address, remedy) } else { None };
     let mut allow_from = section.list("allow_from", value::subnet);
     if let Some(ip) = address.map(|address| address.ip()) {
         // A wildcard would match every workload address, including those of other instances.

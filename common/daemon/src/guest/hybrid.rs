@@ -110,7 +110,8 @@ impl Future for Handshake {
 impl Drop for Handshake {
     fn drop(&mut self) {
         // Without a runtime, the process is exiting.
-        let (Some(future), Ok(runtime)) = (self.future.take(), Handle::try_current()) else { return };
+        let Some(future) = self.future.take() else { return };
+        let Ok(runtime) = Handle::try_current() else { return };
         if let Some(guard) = DetachedGuard::acquire(std::mem::take(&mut self.path)) {
             runtime.spawn(async move {
                 drop(future.await);

@@ -13,7 +13,10 @@ impl MetricsSnapshot {
     /// Encodes the snapshot in the Prometheus text format, version 0.0.4. Unlike OpenMetrics, this format is also
     /// accepted by the textfile collector of node_exporter.
     pub fn encode(mut self) -> String {
-        self.0.values_mut().for_each(|family| family.samples.sort_by(|a, b| a.labels.cmp(&b.labels)));
+        for family in self.0.values_mut() {
+            family.samples.sort_by(|a, b| a.labels.cmp(&b.labels));
+        }
+
         let mut registry = Registry::default();
         registry.register_collector(Box::new(self));
         let mut text = String::new();

@@ -36,7 +36,10 @@ impl Histogram {
 
 impl AddAssign<&Self> for Histogram {
     fn add_assign(&mut self, other: &Self) {
-        self.counts.iter_mut().zip(other.counts).for_each(|(count, added)| *count += added);
+        for (count, added) in self.counts.iter_mut().zip(other.counts) {
+            *count += added;
+        }
+
         self.sum = self.sum.saturating_add(other.sum);
     }
 }

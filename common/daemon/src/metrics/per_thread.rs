@@ -47,7 +47,9 @@ where
             shard.retain(|workload, _| is_known(workload));
             for (workload, counts) in &*shard {
                 let sums = totals.entry(workload.clone()).or_default();
-                counts.iter().for_each(|(labels, count)| *sums.entry(labels.clone()).or_default() += count);
+                for (labels, count) in counts {
+                    *sums.entry(labels.clone()).or_default() += count;
+                }
             }
         }
 
@@ -68,7 +70,10 @@ impl DecisionLatency {
     /// Adds the sum of all threads to `snapshot`.
     pub fn collect_metrics(&self, snapshot: &mut MetricsSnapshot, name: &str, help: &str) {
         let mut total = Histogram::default();
-        self.0.iter().for_each(|shard| total += &*shard.lock());
+        for shard in self.0.iter() {
+            total += &*shard.lock();
+        }
+
         snapshot.histogram(name, help, &[], &DECISION_BUCKETS, &total);
     }
 }

@@ -56,7 +56,10 @@ impl MetricsSnapshot {
     pub fn merge(&mut self, other: Self, instance_label: Option<(&str, &str)>) {
         let label = instance_label.map(|(name, value)| (name.to_owned(), value.to_owned()));
         for (name, mut family) in other.0 {
-            family.samples.iter_mut().for_each(|sample| sample.labels.extend(label.clone()));
+            for sample in &mut family.samples {
+                sample.labels.extend(label.clone());
+            }
+
             self.family(&name, &family.help).samples.append(&mut family.samples);
         }
     }

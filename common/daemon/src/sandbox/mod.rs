@@ -204,9 +204,16 @@ impl Sandbox {
         let Ok(directory) = std::path::absolute(directory) else { return };
         // A directory that is created later is granted through its nearest ancestor, but never through `/`.
         let existing = directory.ancestors().find(|path| path.exists());
-        let existing = existing.filter(|path| *path == directory || path.parent().is_some());
-        let swappable = directory.ancestors().filter_map(release_directory).filter(|_| rights == READ);
-        self.rules.extend(existing.map(Path::to_owned).into_iter().chain(swappable).map(|path| (path, rights)));
+        if let Some(path) = existing
+            && (path == directory || path.parent().is_some())
+        {
+            self.rules.push((path.to_owned(), rights));
+        }
+
+        if rights == READ {
+            let swappable = directory.ancestors().filter_map(release_directory);
+            self.rules.extend(swappable.map(|path| (path, rights)));
+        }
     }
 }
 
@@ -216,7 +223,11 @@ impl Sandbox {
 /// Symlinks that point outside their directory or are located in `/`, such as `/var/run` and `/lib`, belong to the
 /// system and do not change.
 fn release_directory(link: &Path) -> Option<PathBuf> {
-    let link_dir = link.parent().filter(|_| link.is_symlink())?.canonicalize().ok()?;
+    if !link.is_symlink() {
+        return None;
+    }
+
+    let link_dir = link.parent()?.canonicalize().ok()?;
     let releases = link.canonicalize().ok()?.parent()?.to_owned();
     (link_dir.parent().is_some() && releases.starts_with(link_dir)).then_some(releases)
 }

@@ -119,7 +119,12 @@ fn start_closers() -> Sender<OwnedFd> {
 
 fn close_all(queue: &Mutex<Receiver<OwnedFd>>) {
     let timer = Interrupter::new().inspect_err(|error| tracing::warn!(%error, "failed to create a timer for close(2)"));
-    let interrupt_every = |nanoseconds| timer.iter().for_each(|timer| timer.set_interval(nanoseconds));
+    let interrupt_every = |nanoseconds| {
+        if let Ok(timer) = &timer {
+            timer.set_interval(nanoseconds);
+        }
+    };
+
     loop {
         let Ok(socket) = queue.lock().unwrap_or_else(PoisonError::into_inner).recv() else { return };
         interrupt_every(CLOSE_TIMEOUT_NS);
@@ -193,7 +198,9 @@ impl AsRawFd for Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        if let Some(fd) = self.fd.take().filter(|_| self.is_exposed) {
+        if let Some(fd) = self.fd.take()
+            && self.is_exposed
+        {
             // Fails only if no thread could be started; the socket is then closed here.
             let _ = CLOSER.send(fd);
         }

@@ -40,7 +40,9 @@ impl<'r> NodeDeserializer<'_, 'r> {
     fn read<T>(self, read: impl FnOnce(&mut Reader<'r>) -> Option<T>) -> Option<T> {
         let (reader, malformed) = &mut *self.state.borrow_mut();
         let value = read(reader);
-        malformed.extend(value.is_none().then_some(self.node.position));
+        if value.is_none() {
+            malformed.insert(self.node.position);
+        }
         value
     }
 }

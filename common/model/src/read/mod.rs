@@ -42,9 +42,15 @@ pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
         let mut placement = validator.check(&mut checker, spec, node.position);
         report(&mut row, node, &malformed, SpecError(checker.errors));
         let is_valid = row.report.is_empty() && domain != Some(None);
-        placement.iter_mut().for_each(|placement| validator.register(&mut conflicts, placement));
+
+        if let Some(placement) = &mut placement {
+            validator.register(&mut conflicts, placement);
+        }
         report(&mut row, node, &malformed, SpecError(conflicts.errors));
-        table.endpoints.extend(placement.filter(|_| is_valid));
+
+        if is_valid {
+            table.endpoints.extend(placement);
+        }
         reader.report.append(row_report);
     }
 }

@@ -44,7 +44,10 @@ pub(crate) struct Checker {
 
 impl Checker {
     pub(super) fn finish<T>(self, value: Option<T>) -> Result<T, SpecError> {
-        value.filter(|_| self.errors.is_empty()).ok_or(SpecError(self.errors))
+        match value {
+            Some(value) if self.errors.is_empty() => Ok(value),
+            _ => Err(SpecError(self.errors)),
+        }
     }
 
     pub(super) fn fail(&mut self, key: &'static str, message: impl AsRef<str>, remedy: impl Into<String>) {
@@ -57,7 +60,9 @@ impl Checker {
     }
 
     pub(super) fn report(&mut self, key: &'static str, errors: impl IntoIterator<Item = InvalidFieldError>) {
-        errors.into_iter().for_each(|error| self.fail(key, error.message, error.remedy));
+        for error in errors {
+            self.fail(key, error.message, error.remedy);
+        }
     }
 
     pub(super) fn within<T>(&mut self, segment: Segment, check: impl FnOnce(&mut Self) -> T) -> T {
@@ -152,7 +157,7 @@ impl Checker {
         value: u64,
         range: RangeInclusive<u64>,
     ) -> Option<T> {
-        let number = T::try_from(value).ok().filter(|_| range.contains(&value));
+        let number = if range.contains(&value) { T::try_from(value).ok() } else { None };
         if number.is_none() {
             let remedy = format!("write a whole number from {} to {}", range.start(), range.end());
             self.fail(key, format!("{key} \"{value}\" is not in range"), remedy);

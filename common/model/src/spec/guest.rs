@@ -180,10 +180,13 @@ fn check_syntax(name: &str, value: &str) -> Option<InvalidFieldError> {
 /// Parses an absolute path, dropping `.` and repeated slashes.
 fn absolute_path(text: &str) -> Result<PathBuf, ValueError> {
     let is_valid = text.starts_with('/') && !text.contains('\0');
-    is_valid.then(|| Path::new(text).components().collect()).ok_or(ValueError::Syntax("an absolute path"))
+    if is_valid { Ok(Path::new(text).components().collect()) } else { Err(ValueError::Syntax("an absolute path")) }
 }
 
 fn word(text: &str) -> Result<String, ValueError> {
-    let is_valid = !text.contains(char::is_control);
-    is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax("no control characters"))
+    if text.contains(char::is_control) {
+        return Err(ValueError::Syntax("no control characters"));
+    }
+
+    Ok(text.to_owned())
 }

@@ -66,7 +66,10 @@ impl Validator {
     pub fn validate(&mut self, spec: PodSpec) -> Result<Placement, SpecError> {
         let mut checker = Checker::default();
         let mut placement = self.check(&mut checker, spec, Position::default());
-        placement.iter_mut().for_each(|placement| self.register(&mut checker, placement));
+        if let Some(placement) = &mut placement {
+            self.register(&mut checker, placement);
+        }
+
         checker.finish(placement)
     }
 

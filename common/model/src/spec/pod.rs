@@ -179,7 +179,11 @@ fn limits(c: &mut Checker, spec: &BTreeMap<String, serde_json::Value>) -> Limits
 fn parse_node_name(text: &str) -> Result<String, ValueError> {
     let is_valid = (1..=253).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'));
-    is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax("1 to 253 of letters, digits, '-', '.' and '_'"))
+    if is_valid {
+        Ok(text.to_owned())
+    } else {
+        Err(ValueError::Syntax("1 to 253 of letters, digits, '-', '.' and '_'"))
+    }
 }
 
 fn parse_hex_token(text: &str) -> Result<BootToken, ValueError> {

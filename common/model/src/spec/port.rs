@@ -19,7 +19,10 @@ pub(super) fn ports(c: &mut Checker, specs: &[PortSpec]) -> (Vec<Port>, HealthPl
             spec.health.as_ref().map(|spec| c.within(Segment::Key("health"), |c| health(c, spec))).unzip();
         plans.extend(plan);
         let port = port(c, spec, check.unwrap_or_default())?;
-        port.validate().into_iter().for_each(|error| c.report(error.key, [error]));
+        for error in port.validate() {
+            c.report(error.key, [error]);
+        }
+
         c.report("", port.check_conflicts(earlier));
         Some(port)
     });
@@ -52,7 +55,10 @@ fn port(c: &mut Checker, spec: &PortSpec, health: HealthCheck) -> Option<Port> {
     });
 
     let trusted_proxies = c.list("trusted_proxies", &spec.trusted_proxies, MAX_TRUSTED_PROXIES, |c, proxy, _| {
-        c.count("headers", proxy.headers.len(), MAX_HEADERS).then_some(())?;
+        if !c.count("headers", proxy.headers.len(), MAX_HEADERS) {
+            return None;
+        }
+
         let parse = |from| TrustedProxy::new(from, proxy.headers.iter().map(String::as_str));
         c.parse("from", &proxy.from, "use a range like 10.0.0.0/8, or a SPIFFE ID", parse)
     });

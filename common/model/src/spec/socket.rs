@@ -34,7 +34,8 @@ pub(super) fn selection(c: &mut Checker, spec: &PodSpec, ports: &[Port], is_cont
 
 /// Checks the name of a volume or a socket policy.
 pub(super) fn name(c: &mut Checker, text: &str) -> Option<String> {
-    let parse = |text: &str| (text.len() <= 253).then(|| text.to_owned()).ok_or(ValueError::Syntax("1 to 253 bytes"));
+    let parse =
+        |text: &str| if text.len() <= 253 { Ok(text.to_owned()) } else { Err(ValueError::Syntax("1 to 253 bytes")) };
     c.parse("name", text, "use a name like uds", parse)
 }
 
@@ -58,7 +59,11 @@ fn check_request(
         return Some((UdsRejectReason::RuntimeMismatch, remedy));
     }
 
-    let pod = PodUid::new(pod_uid).ok().filter(|_| !volumes.is_empty())?;
+    if volumes.is_empty() {
+        return None;
+    }
+
+    let pod = PodUid::new(pod_uid).ok()?;
     let reason = uds::resolve(Path::new(uds::ROOT), Some(&pod), volumes, request).err()?;
     let remedy = match reason {
         UdsRejectReason::MultipleVolumes => "keep one volume with csi: true",

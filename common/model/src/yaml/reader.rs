@@ -139,7 +139,8 @@ impl Reader<'_> {
     /// Reads a scalar as an integer or a boolean if possible, and otherwise as a string.
     pub fn scalar(&mut self, node: &Node, field: &str) -> Option<serde_json::Value> {
         let text = self.text(node, field, 64)?;
-        let number = text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse::<u64>().ok()).flatten();
+        let is_numeric = text.bytes().all(|byte| byte.is_ascii_digit());
+        let number = if is_numeric { text.parse::<u64>().ok() } else { None };
         Some(match (&node.value, number) {
             (_, Some(number)) => number.into(),
             (Value::Scalar { plain: true, .. }, None) if text == "true" || text == "false" => (text == "true").into(),
