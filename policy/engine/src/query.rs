@@ -206,7 +206,8 @@ impl Query {
     pub fn map_destination(&mut self, map: impl FnOnce(&str, &Host, u16, bool) -> Option<(Host, u16)>) {
         let Caller::Workload(caller) = &self.from else { return };
         let port = self.port.as_deref().map_or(Ok(HTTP_PORT), parse_port);
-        let (Ok(host), Ok(port)) = (Host::parse(&self.to), port) else { return };
+        let Ok(port) = port else { return };
+        let Ok(host) = Host::parse(&self.to) else { return };
         if let Some((host, port)) = map(caller, &host, port, self.operation == Operation::Udp) {
             self.to = host.to_string();
             self.port = Some(port.to_string());
@@ -278,7 +279,8 @@ impl Query {
         };
 
         let beside = |name: &str, other: &str| {
-            other.split_once('/').filter(|_| !name.contains('/')).map(|(tenant, _)| format!("{tenant}/{name}"))
+            let (tenant, _) = other.split_once('/')?;
+            if name.contains('/') { None } else { Some(format!("{tenant}/{name}")) }
         };
         let to = workload_key(&self.to);
         let Caller::Workload(from) = &self.from else { return Ok((None, local(&to)?)) };

@@ -88,8 +88,10 @@ fn callee_group_rules<'d>(data: &'d NodeData, input: &Input) -> impl Iterator<It
 
 /// Returns the selected ports of the input's destination. A DNS lookup refers to all of them.
 pub(crate) fn callee_ports<'d>(data: &'d NodeData, input: &Input) -> impl Iterator<Item = &'d CalleePort> {
-    let found =
-        input.dest_host().filter(|_| !input.is_udp()).and_then(|host| data.callee_ports(input.workload(), host));
+    let found = match input.dest_host() {
+        Some(host) if !input.is_udp() => data.callee_ports(input.workload(), host),
+        _ => None,
+    };
     let ports = found.into_iter().flat_map(|(_, ports)| ports);
     ports.filter(|port| input.is_lookup() || Some(port.port) == input.dest_port())
 }
@@ -210,14 +212,14 @@ fn decide_mismatch(candidates: &[&RuleEntry], input: &Input) -> Decision {
         rule.audit && rule.credential.is_empty() && all_hold(ConditionScope::Supervisor, rule, input)
     };
     let audit = input.upgrade().is_none() && candidates.iter().all(is_audit_only);
-    match candidates.first().filter(|_| audit) {
-        Some(rule) => Decision {
+    match candidates.first() {
+        Some(rule) if audit => Decision {
             allow: true,
             would_deny: true,
             rule_id: rule.id.as_str().into(),
             credential: "".into(),
             reason: DecisionReason::WouldDeny,
         },
-        None => Decision::deny(DecisionReason::L7Mismatch),
+        _ => Decision::deny(DecisionReason::L7Mismatch),
     }
 }

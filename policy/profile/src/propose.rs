@@ -149,12 +149,14 @@ fn directory_warning(nova: &NovaExtension, path: &str) -> Option<String> {
     }
 
     let contains = |program: &Program| program.path != path && Path::new(&program.path).starts_with(path);
-    nova.programs.iter().any(contains).then(|| {
-        format!(
-            "Landlock allows every program in {path}.\nRenaming or linking a file into it from elsewhere fails with EXDEV.\n\
-             Create such files inside it, or add their source directory to nova.execute."
-        )
-    })
+    if !nova.programs.iter().any(contains) {
+        return None;
+    }
+
+    Some(format!(
+        "Landlock allows every program in {path}.\nRenaming or linking a file into it from elsewhere fails with EXDEV.\n\
+         Create such files inside it, or add their source directory to nova.execute."
+    ))
 }
 
 fn check_single_tenant(records: &[SyscallRecord], workload: &WorkloadId) -> Result<(), ProfileError> {

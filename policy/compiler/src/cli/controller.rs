@@ -124,7 +124,10 @@ pub(super) fn run(args: ControllerArgs) -> anyhow::Result<ExitCode> {
 fn run_once(mut controller: DirectoryController, reporter: &Reporter, json: bool) -> anyhow::Result<ExitCode> {
     controller.poll(true, time::now_ms());
     let outcome = controller.reconcile(time::now_ms())?;
-    reporter.warnings_of(&outcome).iter().for_each(|warning| eprintln!("{warning}"));
+    for warning in reporter.warnings_of(&outcome) {
+        eprintln!("{warning}");
+    }
+
     let status = &outcome.status;
     let written = outcome.written.len();
     let total = outcome.bundles.len();
@@ -210,7 +213,10 @@ impl Reporter {
         }
 
         let warnings = self.warnings_of(&outcome);
-        warnings.difference(&stats.warnings).for_each(|warning| tracing::warn!("{warning}"));
+        for warning in warnings.difference(&stats.warnings) {
+            tracing::warn!("{warning}");
+        }
+
         stats.written += outcome.written.len() as u64;
         stats.failures += outcome.status.failed.len() as u64;
 

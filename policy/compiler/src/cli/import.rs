@@ -32,7 +32,10 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
         (Ok(rules), Some(path)) => files::write(path, rules.as_bytes())?,
         (Ok(rules), None) => print!("{rules}"),
         (Err(diagnostics), _) => {
-            diagnostics.iter().for_each(|diagnostic| eprintln!("{}: {diagnostic}", args.file.display()));
+            for diagnostic in &diagnostics {
+                eprintln!("{}: {diagnostic}", args.file.display());
+            }
+
             eprintln!("{} error(s); nothing was written", diagnostics.len());
             return Ok(ExitCode::from(EXIT_INVALID));
         }

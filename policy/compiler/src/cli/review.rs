@@ -145,7 +145,9 @@ pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
 
     files::write(&args.output, text.as_bytes())?;
     if !files::is_stdio(&args.output) {
-        held.iter().for_each(|held| print_change("APPROVED", held));
+        for held in &held {
+            print_change("APPROVED", held);
+        }
     }
 
     Ok(ExitCode::SUCCESS)
@@ -164,10 +166,15 @@ fn read_table(path: Option<&Path>) -> anyhow::Result<Table> {
 }
 
 fn print_review(held: &[Held], approved: &[(String, String)]) {
-    approved.iter().for_each(|(object, key_id)| println!("APPROVED: {object}, by {key_id}"));
+    for (object, key_id) in approved {
+        println!("APPROVED: {object}, by {key_id}");
+    }
+
     for held in held {
         print_change("HELD", held);
-        held.refused.iter().for_each(|reason| print_wrapped(&format!("  approval refused: {reason}")));
+        if let Some(reason) = &held.refused {
+            print_wrapped(&format!("  approval refused: {reason}"));
+        }
     }
 
     match held.len() {
@@ -178,11 +185,18 @@ fn print_review(held: &[Held], approved: &[(String, String)]) {
 
 fn print_change(verdict: &str, held: &Held) {
     print_wrapped(&format!("{verdict}: {}", held.object));
-    held.risks.iter().for_each(|risk| print_wrapped(&format!("  {}: {}", risk.kind, risk.detail)));
-    held.waits_for.iter().for_each(|object| print_wrapped(&format!("  waits for: {object}")));
+    for risk in &held.risks {
+        print_wrapped(&format!("  {}: {}", risk.kind, risk.detail));
+    }
+
+    if let Some(object) = &held.waits_for {
+        print_wrapped(&format!("  waits for: {object}"));
+    }
     print_wrapped(&format!("  before: {}", held.before.as_deref().unwrap_or("(none)")));
     print_wrapped(&format!("  after:  {}", held.after));
-    held.credential.iter().for_each(|entry| print_wrapped(&format!("  credential: {}", json!(entry))));
+    if let Some(entry) = &held.credential {
+        print_wrapped(&format!("  credential: {}", json!(entry)));
+    }
 }
 
 /// Prints one line, continued with an indent. Control characters are replaced, since they could hide text from an

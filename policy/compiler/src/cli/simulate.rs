@@ -41,7 +41,11 @@ pub(super) struct SimulateArgs {
 
 pub(super) fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
     let (rules, table, report) = args.sources.parse()?;
-    let Some(table) = table.filter(|_| report.is_empty()) else { return Ok(sources::print_diagnostics(&report)) };
+    let table = match table {
+        Some(table) if report.is_empty() => table,
+        _ => return Ok(sources::print_diagnostics(&report)),
+    };
+
     let (mut simulation, mismatches) = Simulation::new(&rules, table);
     for mismatch in &mismatches.problems {
         eprintln!("warning: {mismatch}");
@@ -67,7 +71,7 @@ pub(super) fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
 
 /// Returns a progress bar, which is hidden unless stderr is a terminal.
 fn progress_bar(logs: &[PathBuf]) -> anyhow::Result<ProgressBar> {
-    let size = |path: &PathBuf| Some(path.metadata().ok().filter(|_| !files::is_stdio(path))?.len());
+    let size = |path: &PathBuf| if files::is_stdio(path) { None } else { Some(path.metadata().ok()?.len()) };
     let (bar, template) = match logs.iter().map(size).sum() {
         Some(total) => (ProgressBar::new(total), "Replaying [{bar:30}] {decimal_bytes}/{decimal_total_bytes} {eta}"),
         None => (ProgressBar::no_length(), "Replaying {spinner} {decimal_bytes}"),

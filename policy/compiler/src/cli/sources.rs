@@ -42,7 +42,10 @@ impl SourceArgs {
 
         let compiled = Compiled::new(&rules, &table);
         report.append(compiled.report());
-        report.problems.iter().for_each(|problem| eprintln!("nova-policy: warning: {problem}"));
+        for problem in &report.problems {
+            eprintln!("nova-policy: warning: {problem}");
+        }
+
         let data = compiled.node_data(node);
 
         // This usually means that the name is misspelled.

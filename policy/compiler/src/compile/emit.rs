@@ -141,8 +141,10 @@ fn add_egress(
             for (target, port) in group.into_iter().flat_map(|group| callee_ports(group, fleet)) {
                 let [host, short_name] = target.names();
                 // A short name always refers to the caller's own tenant.
-                let aliases: Vec<String> = (target.tenant == rule.tenant).then_some(short_name).into_iter().collect();
-                aliases.iter().chain([&host]).for_each(|name| add_exact(name, port.port));
+                let aliases = if target.tenant == rule.tenant { vec![short_name] } else { Vec::new() };
+                for name in aliases.iter().chain([&host]) {
+                    add_exact(name, port.port);
+                }
 
                 targets.push(EgressTarget::Workload {
                     workload: target.id.to_string(),
@@ -210,7 +212,9 @@ fn add_ingress(
             }
         }
         Source::Labels(_) => {
-            callers.iter().for_each(|group| add_rule(ingress.groups.entry(group.id.clone()).or_default(), entry));
+            if let Some(group) = callers {
+                add_rule(ingress.groups.entry(group.id.clone()).or_default(), entry);
+            }
         }
         Source::External { ca, name } => {
             add_external_peer(ingress.external.entry(ca.clone()).or_default(), name, entry)
@@ -277,7 +281,9 @@ fn workload_entry(replicas: &[&Workload], own: &[usize], groups: &[Group<'_>]) -
 
 /// Sorts each list by key and merges entries with equal keys. Rules under one key stay in rank order.
 fn sort(data: &mut NodeData) {
-    data.egress.values_mut().for_each(sort_egress);
+    for egress in data.egress.values_mut() {
+        sort_egress(egress);
+    }
     for port in data.ingress.values_mut().flat_map(|ports| ports.values_mut()) {
         merge(&mut port.cidr, |entry| entry.cidr, |entry| &mut entry.rules);
         for peers in port.external.values_mut() {

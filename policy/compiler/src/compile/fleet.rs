@@ -38,7 +38,9 @@ impl<'a> Fleet<'a> {
             }
         }
 
-        by_label.values_mut().for_each(Vec::dedup);
+        for members in by_label.values_mut() {
+            members.dedup();
+        }
         Self { replicas, by_name, by_label, by_node }
     }
 

@@ -78,7 +78,10 @@ impl<'a> Compiled<'a> {
     /// Returns as many of the problems as a report holds.
     pub fn report(&self) -> Report {
         let mut report = Report::default();
-        self.problems().iter().for_each(|(_, diagnostic)| report.push(diagnostic.clone()));
+        for (_, diagnostic) in self.problems() {
+            report.push(diagnostic.clone());
+        }
+
         report.sort();
         report
     }

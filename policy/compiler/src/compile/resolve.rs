@@ -76,7 +76,9 @@ impl<'a> Resolution<'a> {
                 Some(PeerTenant::Caller(_)) => [None, resolved.callees],
                 Some(PeerTenant::Callee(_)) => [resolved.callers, None],
             };
-            own_sides.into_iter().flatten().for_each(|group| rules.entry(group).or_default().push(index));
+            for group in own_sides.into_iter().flatten() {
+                rules.entry(group).or_default().push(index);
+            }
         }
 
         rules
@@ -87,7 +89,9 @@ impl<'a> Resolution<'a> {
         let callees = self.groups.callees(fleet, rule, false);
         let resolved = Resolved { rule, callers, callees, is_disabled: false };
         let mismatches: Vec<_> = self.sides(&resolved).flat_map(|group| group.mismatches.clone()).collect();
-        mismatches.into_iter().for_each(|(message, remedy)| self.report(rule, message, remedy));
+        for (message, remedy) in mismatches {
+            self.report(rule, message, remedy);
+        }
 
         if let Source::External { name: PeerPattern::Uri(uri), .. } = &rule.from
             && !is_foreign_uri(uri, trust_domain)

@@ -169,7 +169,8 @@ impl<'d> Members<'d> {
 fn add_egress_inputs(source: &str, egress: &Egress, inputs: &mut SampleInputs) {
     for (key, rules) in &egress.exact {
         let Some((host, port)) = key.rsplit_once(':') else { continue };
-        let (Ok(host), Ok(port)) = (Host::parse(host), port.parse()) else { continue };
+        let Ok(host) = Host::parse(host) else { continue };
+        let Ok(port) = port.parse() else { continue };
         add_variants(&Input::egress_connect(source, &host, port), rules, inputs);
     }
 
@@ -318,7 +319,9 @@ fn add_variants(connect: &Input, rules: &[RuleEntry], inputs: &mut SampleInputs)
     }
 
     let mut costs = RequestCosts::default();
-    rules.iter().for_each(|rule| _ = costs.add(rule));
+    for rule in rules {
+        costs.add(rule);
+    }
 
     if let Some((cost, rule, segments)) = costs.costliest()
         && inputs.costliest.as_ref().is_none_or(|(max_cost, _)| cost > *max_cost)

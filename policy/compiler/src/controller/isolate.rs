@@ -56,7 +56,9 @@ pub(super) fn build_isolated<T, E: std::error::Error>(
 /// Returns `data` with the rules of only some tenants. Rules only grant access, so the other tenants fail closed.
 fn select_tenants(data: &NodeData, is_selected: impl Fn(&str) -> bool) -> NodeData {
     let mut workloads = data.workloads.clone();
-    workloads.values_mut().filter(|entry| !is_selected(&entry.tenant)).for_each(|entry| entry.groups.clear());
+    for entry in workloads.values_mut().filter(|entry| !is_selected(&entry.tenant)) {
+        entry.groups.clear();
+    }
 
     let selected = data.workloads.iter().filter(|(_, entry)| is_selected(&entry.tenant));
     let subjects: BTreeSet<_> = selected.flat_map(|(key, entry)| entry.groups.iter().chain([key])).collect();

@@ -133,19 +133,23 @@ impl Ledger {
             let is_current = self.bundles.get(id).zip(stored.get(id)).is_some_and(|(record, stored)| {
                 record.inputs == inputs && record.sha256 == stored.sha256 && record.fresh.contains(&now)
             });
-            (!is_current).then(|| (id.clone(), inputs, build(&data, &options)))
+            if is_current { None } else { Some((id.clone(), inputs, build(&data, &options))) }
         });
 
-        let record = |(id, inputs, result): (BundleId, String, Result<(Vec<u8>, Excluded), _>)| {
-            let result = result.map(|(bundle, excluded)| {
-                let fresh = now..now.saturating_add(renewal_delay(&id, lifetime));
-                self.bundles.insert(id.clone(), Record { inputs, sha256: sha256(&[&bundle]), fresh, excluded });
-                self.serial = serial;
-                bundle
-            });
-            (id, result)
-        };
-        signed.into_iter().map(record).collect()
+        let mut results = Vec::with_capacity(signed.len());
+        for (id, inputs, result) in signed {
+            match result {
+                Ok((bundle, excluded)) => {
+                    let fresh = now..now.saturating_add(renewal_delay(&id, lifetime));
+                    self.bundles.insert(id.clone(), Record { inputs, sha256: sha256(&[&bundle]), fresh, excluded });
+                    self.serial = serial;
+                    results.push((id, Ok(bundle)));
+                }
+                Err(error) => results.push((id, Err(error))),
+            }
+        }
+
+        results
     }
 
     /// Returns the bundles to keep current and those to delete. A bundle that is no longer wanted stays for a while,
@@ -225,7 +229,10 @@ fn renewal_delay(id: &BundleId, lifetime: u64) -> u64 {
 
 fn sha256(parts: &[&[u8]]) -> String {
     let mut context = digest::Context::new(&digest::SHA256);
-    parts.iter().for_each(|part| context.update(part));
+    for part in parts {
+        context.update(part);
+    }
+
     hex::encode(context.finish())
 }
 
@@ -267,7 +274,10 @@ impl From<NodeId> for BundleId {
 impl fmt::Display for BundleId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.node.as_str())?;
-        self.only.iter().try_for_each(|workload| write!(f, "/{workload}"))
+        if let Some(workload) = &self.only {
+            write!(f, "/{workload}")?;
+        }
+        Ok(())
     }
 }
 

@@ -116,7 +116,10 @@ impl State {
         }
         let latest = now + if status.failed.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL };
         // An exclusion is a failure, but a retry with the same inputs would not fix it.
-        self.ledger.exclusions().for_each(|(id, tenant, reason)| status.exclude(id, tenant, reason));
+        for (id, tenant, reason) in self.ledger.exclusions() {
+            status.exclude(id, tenant, reason);
+        }
+
         let deadline = self.ledger.next_renewal(now).map_or(latest, |renewal| renewal.min(latest));
         Plan { write, delete, status, deadline }
     }

@@ -35,16 +35,17 @@ pub(super) fn step(
         let Some(after) = proposal.objects.get(&id) else { return };
         let before = approved.get(&id);
         let is_exempt = before.is_some_and(|before| before.source == after.source) || accepted.contains(&id);
-        match (!is_exempt).then(|| find_risk(rules::restore(before).rules)).flatten() {
-            Some(risk) => held.push(Held::new(&id, before.map(|old| old.source.clone()), after.source.clone(), [risk])),
-            None => _ = approved.insert(id, after.clone()),
+        if !is_exempt && let Some(risk) = find_risk(rules::restore(before).rules) {
+            held.push(Held::new(&id, before.map(|old| old.source.clone()), after.source.clone(), [risk]));
+        } else {
+            approved.insert(id, after.clone());
         }
     };
 
     for (name, after) in &proposal.rules.credentials {
         // An unused definition grants nothing, and the approval of the first rule that uses it covers it.
         let find_risk =
-            |old: RuleSet| credential_risk(old.credentials.get(name)?, after).filter(|_| used.contains(name));
+            |old: RuleSet| if used.contains(name) { credential_risk(old.credentials.get(name)?, after) } else { None };
         review(ObjectId::Credential(name.clone()), &find_risk);
     }
 

@@ -111,7 +111,9 @@ impl Grant {
     pub(super) fn connection_changes(&self, other: &Self) -> Vec<Risk> {
         let mut risks = Vec::new();
         let mut compare = |kind, key, before: &str, after: &str| {
-            risks.extend((before != after).then(|| Risk::new(kind, format!("{key} changes from {before} to {after}"))));
+            if before != after {
+                risks.push(Risk::new(kind, format!("{key} changes from {before} to {after}")));
+            }
         };
 
         // An app that may send any bytes already chooses its TLS settings, so inspecting its requests only narrows.

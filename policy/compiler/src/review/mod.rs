@@ -176,7 +176,9 @@ impl Gate {
 fn valid_approvals(held: &mut [Held], approvals: Approvals<'_>) -> BTreeMap<String, String> {
     let Approvals::Signed { approvals, approvers, signer } = approvals else { return BTreeMap::new() };
     let mut by_object: HashMap<&str, Vec<&Approval>> = HashMap::new();
-    approvals.iter().for_each(|approval| by_object.entry(&approval.object).or_default().push(approval));
+    for approval in approvals {
+        by_object.entry(&approval.object).or_default().push(approval);
+    }
 
     let valid = held.iter_mut().filter_map(|held| {
         let approver = held.find_approver(by_object.get(held.object.as_str())?, approvers, signer)?;

@@ -62,7 +62,10 @@ fn segment_covers(own: &String, other: &str) -> bool {
 
 impl fmt::Display for Pattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.segments.iter().try_for_each(|segment| write!(f, "/{segment}"))?;
+        for segment in &self.segments {
+            write!(f, "/{segment}")?;
+        }
+
         match (self.is_prefix, self.segments.is_empty()) {
             (true, _) => f.write_str("/**"),
             (false, true) => f.write_str("*"),

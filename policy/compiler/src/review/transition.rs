@@ -117,13 +117,17 @@ impl<'a> Transition<'a> {
         for (position, grant) in (1..).zip(inputs.proposed) {
             let rank = Some((position, 0));
             let previous = by_id.get(&grant.id).copied();
-            previous.into_iter().for_each(|index| positions[index] = Some(position));
+            if let Some(index) = previous {
+                positions[index] = Some(position);
+            }
 
             match previous.filter(|index| entries[*index].grant.declaration.source == grant.declaration.source) {
                 Some(index) => entries[index] = Entry { rank, ..entry(grant) },
                 None => {
                     let own = entries.len();
-                    previous.into_iter().for_each(|index| entries[index].other_form = Some(own));
+                    if let Some(index) = previous {
+                        entries[index].other_form = Some(own);
+                    }
                     entries.push(Entry { rank, other_form: previous, ..entry(grant) });
                 }
             }
@@ -142,7 +146,9 @@ impl<'a> Transition<'a> {
             }
 
             // Removing a credential or a CA revokes the rules that use it.
-            entry.rank = entry.rank.filter(|_| inputs.definitions.permits(&entry.grant.rule));
+            if entry.rank.is_some() && !inputs.definitions.permits(&entry.grant.rule) {
+                entry.rank = None;
+            }
         }
 
         let index = |entries: &[Entry<'a>]| OverlapIndex::new(entries.iter().map(|entry| &entry.grant.rule));
@@ -344,16 +350,22 @@ impl<'a> Transition<'a> {
     }
 
     fn keep_behind(&mut self, next: usize, previous: usize) {
-        let (Some(rank), Some(other)) = (self.entries[next].rank, self.current_rank(previous)) else { return };
+        let Some(rank) = self.entries[next].rank else { return };
+        let Some(other) = self.current_rank(previous) else { return };
         let detail = format!("moves ahead of rule {}, which has other settings", self.grant(previous).rule.entry.id);
 
         // If a proposed form is held, the order is one more of its risks.
-        let object = self.entries[next].other_form.filter(|_| next < self.known).unwrap_or(next);
+        let object = match self.entries[next].other_form {
+            Some(proposed) if next < self.known => proposed,
+            _ => next,
+        };
         self.held.entry(object).or_insert((rank, Risks::new())).1.insert(Risk::new(RiskKind::RuleOrder, detail));
         self.entries[next].rank = Some(rank.max((other.0, other.1 + 1)));
 
         // The rules that it falls behind must be checked in turn.
-        self.previous_form(next).into_iter().for_each(|index| self.entries[index].is_moved = true);
+        if let Some(index) = self.previous_form(next) {
+            self.entries[index].is_moved = true;
+        }
     }
 
     fn finish(self) -> Outcome {

@@ -48,7 +48,9 @@ pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, lab: bool) {
             _ => DestinationKind::External,
         };
         let misplaced = condition::ALL.iter().filter_map(|condition| condition.validate(&rule.entry, to));
-        misplaced.for_each(|(message, remedy)| reader.fail(rule.position, message, remedy));
+        for (message, remedy) in misplaced {
+            reader.fail(rule.position, message, remedy);
+        }
     }
 
     match &rule.to {

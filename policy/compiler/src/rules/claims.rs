@@ -37,7 +37,9 @@ pub(super) fn resolve(claims: Vec<Claim>, approved: &Approved<'_>, proposal: &mu
         claims.into_iter().partition(|claim| matches!(claim.id, ObjectId::Rule { .. }));
     let mut definitions = winners(definitions, approved, proposal, &mut problems);
     reject_shared_cas(&mut definitions, approved, proposal, &mut problems);
-    definitions.into_iter().for_each(|claim| claim.add_to(proposal));
+    for claim in definitions {
+        claim.add_to(proposal);
+    }
 
     for claim in &mut rules {
         if let Ok((_, Object::Rule(rule))) = &claim.object
@@ -48,7 +50,10 @@ pub(super) fn resolve(claims: Vec<Claim>, approved: &Approved<'_>, proposal: &mu
         }
     }
 
-    winners(rules, approved, proposal, &mut problems).into_iter().for_each(|claim| claim.add_to(proposal));
+    for claim in winners(rules, approved, proposal, &mut problems) {
+        claim.add_to(proposal);
+    }
+
     problems
 }
 
@@ -69,24 +74,27 @@ fn winners(
         }
     }
 
-    let duplicate = |(index, claim): (usize, &Claim)| {
-        if let Some(file) = home(claim).filter(|file| proposal.unparsable.contains(*file)) {
-            return Some(claim.duplicate("last seen", &format!("in {file}, which cannot be read")));
+    let mut duplicates = vec![None; claims.len()];
+    for (index, claim) in claims.iter().enumerate() {
+        if let Some(file) = home(claim)
+            && proposal.unparsable.contains(file)
+        {
+            duplicates[index] = Some(claim.duplicate("last seen", &format!("in {file}, which cannot be read")));
+        } else if let Some((winner, Claim { file, position, .. })) = best.get(&claim.id)
+            && *winner != index
+        {
+            let relation = if *winner < index { "first" } else { "also" };
+            let of_file = if *file == claim.file { String::new() } else { format!(" of {file}") };
+            duplicates[index] = Some(claim.duplicate(relation, &format!("on line {}{of_file}", position.line)));
         }
+    }
 
-        let (own, Claim { file, position, .. }) = best.get(&claim.id).filter(|(winner, _)| *winner != index)?;
-        let of_file = if *file == claim.file { String::new() } else { format!(" of {file}") };
-        Some(
-            claim
-                .duplicate(if *own < index { "first" } else { "also" }, &format!("on line {}{of_file}", position.line)),
-        )
-    };
-
-    let duplicates: Vec<_> = claims.iter().enumerate().map(duplicate).collect();
     let mut winners = Vec::new();
     for (claim, duplicate) in claims.into_iter().zip(duplicates) {
-        winners.extend(duplicate.is_none().then_some(claim));
-        problems.extend(duplicate);
+        match duplicate {
+            Some(diagnostic) => problems.push(diagnostic),
+            None => winners.push(claim),
+        }
     }
 
     winners

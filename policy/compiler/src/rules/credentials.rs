@@ -59,7 +59,9 @@ fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
     };
 
     for key in ["header", "parameter", "body", "region", "service"] {
-        if let Some(node) = map.get(key).filter(|_| !allowed_keys.contains(&key)) {
+        if let Some(node) = map.get(key)
+            && !allowed_keys.contains(&key)
+        {
             reader.fail(node.position, format!("{key} does not apply to form {form}"), "remove it");
         }
     }

@@ -21,13 +21,17 @@ enum Transport {
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> {
     let map = reader.map(node, "to", &KEYS)?;
     for key in ["ca", "addresses", "via"] {
-        if let Some(node) = map.get(key).filter(|_| map.get("external").is_none()) {
+        if let Some(node) = map.get(key)
+            && map.get("external").is_none()
+        {
             reader.fail(node.position, format!("{key} only applies to an external host"), "remove it");
         }
     }
 
     let is_workload = map.get("workload").or(map.get("labels")).is_some();
-    if let Some(node) = map.get("protocol").filter(|_| is_workload) {
+    if let Some(node) = map.get("protocol")
+        && is_workload
+    {
         let remedy = "remove it: workloads are reached over TCP, and each port declares its own protocol";
         reader.fail(node.position, "protocol only applies to an external host or a cidr", remedy);
     }

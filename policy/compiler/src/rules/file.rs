@@ -68,7 +68,9 @@ impl<'a> Collector<'a> {
         self.add_external_cas(&mut file, sections.external_cas);
         self.add_credentials(&mut file, &sections);
         self.add_rules(&mut file, rules);
-        self.proposal.unparsable.extend((!is_well_formed).then(|| name.to_owned()));
+        if !is_well_formed {
+            self.proposal.unparsable.insert(name.to_owned());
+        }
         self.reports.entry(name.to_owned()).or_default().problems.append(&mut file.report.problems);
     }
 
@@ -84,7 +86,10 @@ impl<'a> Collector<'a> {
 
     /// Returns the proposal. Claims that were not resolved are taken as they are.
     pub(super) fn finish(mut self) -> Proposal {
-        self.claims.into_iter().for_each(|claim| claim.add_to(&mut self.proposal));
+        for claim in self.claims {
+            claim.add_to(&mut self.proposal);
+        }
+
         self.proposal.report.problems.extend(self.reports.into_values().flat_map(|report| report.problems));
         self.proposal
     }
@@ -142,12 +147,18 @@ impl<'a> Collector<'a> {
         let object = read(&mut reader);
         let subject = reader.subject;
         file.report.append(report.clone());
-        let Some(id) = id.filter(|_| file.is_well_formed) else { return };
+        let Some(id) = id else { return };
+        if !file.is_well_formed {
+            return;
+        }
 
-        let object = object.filter(|_| report.is_empty()).ok_or(report).map(|(mut source, object)| {
-            source.sort_all_objects();
-            (source.to_string(), object)
-        });
+        let object = match object {
+            Some((mut source, object)) if report.is_empty() => {
+                source.sort_all_objects();
+                Ok((source.to_string(), object))
+            }
+            _ => Err(report),
+        };
         self.claims.push(Claim { id, file: Arc::clone(&file.name), position: node.position, subject, object });
     }
 }

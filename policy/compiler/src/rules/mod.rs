@@ -260,7 +260,10 @@ pub fn parse_update(
     let mut sources = sources.to_vec();
     sources.sort_by_key(|source| source.file);
     let mut collector = file::Collector::new(lab, load);
-    sources.into_iter().for_each(|source| collector.add(source));
+    for source in sources {
+        collector.add(source);
+    }
+
     let mut proposal = collector.resolve(unreadable, approved);
     proposal.report.sort();
     proposal

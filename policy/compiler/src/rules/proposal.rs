@@ -91,7 +91,8 @@ impl Proposal {
 
     /// Returns whether the file of a rule has an invalid rule without a readable identity that matches it.
     fn is_unidentified(&self, id: &ObjectId, last: &Declaration) -> bool {
-        let (ObjectId::Rule { id, .. }, Some(broken)) = (id, self.unidentified.get(&last.file)) else { return false };
+        let ObjectId::Rule { id, .. } = id else { return false };
+        let Some(broken) = self.unidentified.get(&last.file) else { return false };
         let source: serde_json::Value = serde_json::from_str(&last.source).unwrap_or_default();
         broken.contains(&PartialRuleId::Id(id.clone()))
             || source.pointer("/rules/0").is_some_and(|rule| broken.contains(&PartialRuleId::fields_of(rule)))

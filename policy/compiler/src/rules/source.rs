@@ -14,7 +14,9 @@ const KEYS: [&str; 7] = ["workload", "labels", "tenant", "external_ca", "uri", "
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Option<Source> {
     let map = Block::From.map(reader, node, &KEYS)?;
     for key in ["uri", "dns", "cn"] {
-        if let Some(node) = map.get(key).filter(|_| map.get("external_ca").is_none()) {
+        if let Some(node) = map.get(key)
+            && map.get("external_ca").is_none()
+        {
             let message = format!("{key} without external_ca");
             reader.fail(node.position, message, "add external_ca, or name a workload instead");
         }

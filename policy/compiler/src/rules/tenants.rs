@@ -33,7 +33,7 @@ pub(super) fn sole_tenant(rules: Option<&Node>) -> Option<TenantId> {
         _ => None,
     });
     let first = names.next()?;
-    TenantId::new(first).ok().filter(|_| names.all(|name| name == first))
+    if names.all(|name| name == first) { TenantId::new(first).ok() } else { None }
 }
 
 /// Returns the tenant that `side` names, unless it is `owner`.

@@ -110,16 +110,28 @@ fn decide(data: &NodeData, input: &Input) -> Decision {
 
 /// Returns whether the other end of the call is named like a workload, but is not in the table.
 fn has_unknown_peer(data: &NodeData, input: &Input) -> bool {
-    let caller = || input.peer().filter(|_| input.peer_ca() == Some(LOCAL_CA))?.split_once("/t/")?.1.split_once("/w/");
-    let callee = || {
-        let host = input.dest_host()?;
-        match host.strip_suffix(".nova") {
-            Some(name) => name.rsplit_once('.').map(|(name, tenant)| (tenant, name)),
-            None if host.contains(['.', ':']) => None,
-            None => Some((input.workload().split_once('/')?.0, host)),
-        }
-    };
-    caller().or_else(callee).is_some_and(|(tenant, name)| !data.workloads.contains_key(&format!("{tenant}/{name}")))
+    let Some((tenant, name)) = caller_workload(input).or_else(|| callee_workload(input)) else { return false };
+    !data.workloads.contains_key(&format!("{tenant}/{name}"))
+}
+
+/// Returns the tenant and name in the peer's SPIFFE ID, if the local CA issued it.
+fn caller_workload(input: &Input) -> Option<(&str, &str)> {
+    if input.peer_ca() != Some(LOCAL_CA) {
+        return None;
+    }
+
+    let (_, path) = input.peer()?.split_once("/t/")?;
+    path.split_once("/w/")
+}
+
+/// Returns the tenant and name of the destination, if its host is a workload name.
+fn callee_workload(input: &Input) -> Option<(&str, &str)> {
+    let host = input.dest_host()?;
+    match host.strip_suffix(".nova") {
+        Some(name) => name.rsplit_once('.').map(|(name, tenant)| (tenant, name)),
+        None if host.contains(['.', ':']) => None,
+        None => Some((input.workload().split_once('/')?.0, host)),
+    }
 }
 
 /// Returns whether a rule reads more of a token than the record has. The supervisor verifies tokens only on ports with

@@ -94,7 +94,10 @@ pub struct Tally {
 impl Simulation {
     /// Compiles `rules` for all workloads, wherever they run. Also returns the mismatches between rules and workloads.
     pub fn new(rules: &RuleSet, mut table: Table) -> (Self, Report) {
-        table.endpoints.iter_mut().for_each(|row| row.node = None);
+        for row in &mut table.endpoints {
+            row.node = None;
+        }
+
         let compiled = Compiled::new(rules, &table);
         let (open_streams, hasher, outcome) = Default::default();
         let policy = compiled.node_data("");

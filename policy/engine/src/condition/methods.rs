@@ -45,9 +45,13 @@ impl Condition for Methods {
     }
 
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
+        if rule.l4 {
+            return Vec::new();
+        }
+
         let check = |name, method| Check::new(name, join(rule.methods.keys(), ", "), method, allows(rule, method));
         let overridden = input.method_override().map(|overridden| check("method_override", Some(overridden)));
-        [check("method", input.method())].into_iter().chain(overridden).filter(|_| !rule.l4).collect()
+        [check("method", input.method())].into_iter().chain(overridden).collect()
     }
 
     fn remedy(&self, input: &Input) -> Option<String> {

@@ -15,9 +15,12 @@ impl Condition for RequiredFeatures {
     }
 
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
+        if rule.needs.is_empty() {
+            return Vec::new();
+        }
+
         let actual = Some(join(input.features(), ", ")).filter(|actual| !actual.is_empty());
-        let check = || Check::new("supported", rule.needs.join(", "), actual.as_deref(), self.holds(rule, input));
-        (!rule.needs.is_empty()).then(check).into_iter().collect()
+        vec![Check::new("supported", rule.needs.join(", "), actual.as_deref(), self.holds(rule, input))]
     }
 
     fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {

@@ -89,17 +89,25 @@ impl Condition for Paths {
     }
 
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
-        let paths = [("path", input.path())].into_iter();
-        let paths = paths.chain(input.alternate_paths().map(|path| ("path_as_read", Some(path)))).filter(|_| !rule.l4);
-        let path_checks =
-            paths.map(|(name, path)| Check::new(name, rule.format_paths(), path, rule.matches_path(path)));
+        let mut checks = Vec::new();
+        if !rule.l4 {
+            let check = |name, path| Check::new(name, rule.format_paths(), path, rule.matches_path(path));
+            checks.push(check("path", input.path()));
+            checks.extend(input.alternate_paths().map(|path| check("path_as_read", Some(path))));
+        }
 
-        let ambiguity_checks = Ambiguity::all_in(input.path().unwrap_or_default()).map(|ambiguity| {
+        for ambiguity in Ambiguity::all_in(input.path().unwrap_or_default()) {
             let option = ambiguity.option();
             let ok = rule.allows_ambiguity(ambiguity);
-            Check::new(option, format!("a rule with {option}: true"), Some(&format!("{option}: {ok}")), ok)
-        });
-        path_checks.chain(ambiguity_checks).collect()
+            checks.push(Check::new(
+                option,
+                format!("a rule with {option}: true"),
+                Some(&format!("{option}: {ok}")),
+                ok,
+            ));
+        }
+
+        checks
     }
 
     /// If no rule accepts the path, reports an ambiguity that no rule allows, or else its first ambiguity. This takes

@@ -4,7 +4,6 @@
 
 use std::net::IpAddr;
 
-use ipnet::IpNet;
 use nova_model::yaml::{Map, Reader};
 use serde_json::json;
 
@@ -28,7 +27,11 @@ impl Condition for SourceRange {
     }
 
     fn validate(&self, rule: &RuleEntry, to: DestinationKind) -> Option<(String, &'static str)> {
-        let range = rule.src.filter(|_| to != DestinationKind::Workload)?;
+        let range = rule.src?;
+        if to == DestinationKind::Workload {
+            return None;
+        }
+
         let message = format!("cidr {range} in from requires a workload port as the destination");
         Some((message, "remove it: a workload always connects from its own address"))
     }
@@ -38,15 +41,21 @@ impl Condition for SourceRange {
     }
 
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
-        let Some(range) = rule.src.filter(|_| input.direction() == Direction::Ingress) else { return true };
+        let Some(range) = rule.src else { return true };
+        if input.direction() != Direction::Ingress {
+            return true;
+        }
+
         input.src_ip().and_then(|text| text.parse::<IpAddr>().ok()).is_some_and(|address| range.contains(&address))
     }
 
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
-        let range = rule.src.filter(|_| input.direction() == Direction::Ingress);
-        let check =
-            |range: IpNet| Check::new("source_address", range.to_string(), input.src_ip(), self.holds(rule, input));
-        range.map(check).into_iter().collect()
+        match rule.src {
+            Some(range) if input.direction() == Direction::Ingress => {
+                vec![Check::new("source_address", range.to_string(), input.src_ip(), self.holds(rule, input))]
+            }
+            _ => Vec::new(),
+        }
     }
 
     fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {

@@ -65,8 +65,11 @@ impl Condition for BearerToken {
 
     /// Always holds in the connect phase, because the token only arrives with a request.
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
-        let required = rule.jwt.as_ref().filter(|_| input.phase() != Phase::Connect);
-        required.is_none_or(|required| {
+        if input.phase() == Phase::Connect {
+            return true;
+        }
+
+        rule.jwt.as_ref().is_none_or(|required| {
             input.token().is_some_and(|token| {
                 required.matches_issuer(token) && required.matches_subject(token) && required.matches_claims(token)
             })
@@ -74,7 +77,11 @@ impl Condition for BearerToken {
     }
 
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
-        let Some(required) = rule.jwt.as_ref().filter(|_| input.phase() != Phase::Connect) else { return Vec::new() };
+        let Some(required) = &rule.jwt else { return Vec::new() };
+        if input.phase() == Phase::Connect {
+            return Vec::new();
+        }
+
         let token = input.token();
         let ok = |predicate: fn(&TokenEntry, &Token) -> bool| token.is_some_and(|token| predicate(required, token));
 

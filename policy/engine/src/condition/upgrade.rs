@@ -54,9 +54,13 @@ impl Condition for Upgrade {
     }
 
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
-        let requested = input.upgrade().filter(|_| !rule.l4);
-        let allowed = || join(rule.upgrade.keys(), ", ");
-        requested.map(|_| Check::new("upgrade", allowed(), requested, self.holds(rule, input))).into_iter().collect()
+        let requested = input.upgrade();
+        if requested.is_none() || rule.l4 {
+            return Vec::new();
+        }
+
+        let allowed = join(rule.upgrade.keys(), ", ");
+        vec![Check::new("upgrade", allowed, requested, self.holds(rule, input))]
     }
 
     fn remedy(&self, input: &Input) -> Option<String> {
@@ -64,7 +68,11 @@ impl Condition for Upgrade {
     }
 
     fn variations(&self, rule: &RuleEntry, matching: &Input) -> Vec<Input> {
+        if rule.upgrade.is_empty() {
+            return Vec::new();
+        }
+
         let requested = rule.upgrade.keys().map(String::as_str).chain(["no-such-protocol"]);
-        requested.filter(|_| !rule.upgrade.is_empty()).map(|protocol| matching.clone().with_upgrade(protocol)).collect()
+        requested.map(|protocol| matching.clone().with_upgrade(protocol)).collect()
     }
 }

@@ -57,7 +57,10 @@ impl Peers {
 
         self.callers.retain(|_, groups| keep(groups));
         for callees in self.callees.values_mut() {
-            callees.values_mut().for_each(|ports| ports.retain_mut(|port| keep(&mut port.groups)));
+            for ports in callees.values_mut() {
+                ports.retain_mut(|port| keep(&mut port.groups));
+            }
+
             callees.retain(|_, ports| !ports.is_empty());
         }
 
@@ -78,20 +81,27 @@ impl CalleePort {
         caller_tenant: &str,
         (tenant, name): (&str, &str),
     ) -> Option<&EgressTarget> {
-        let build = || {
-            Some(Box::new(EgressTarget::Workload {
-                workload: name.to_owned(),
-                host: format!("{name}.{tenant}.nova"),
-                aliases: (tenant == caller_tenant).then(|| name.to_owned()).into_iter().collect(),
-                spiffe_id: SpiffeId::new(format!("spiffe://{trust_domain}/t/{tenant}/w/{name}")).ok()?,
-                port: self.port,
-                port_name: self.name.clone(),
-                mode: Mode::Mtls,
-                protocol: self.protocol,
-                intercept: self.intercept,
-            }))
-        };
-        self.target.0.get_or_init(build).as_deref()
+        self.target.0.get_or_init(|| self.build_target(trust_domain, caller_tenant, tenant, name)).as_deref()
+    }
+
+    fn build_target(
+        &self,
+        trust_domain: &str,
+        caller_tenant: &str,
+        tenant: &str,
+        name: &str,
+    ) -> Option<Box<EgressTarget>> {
+        Some(Box::new(EgressTarget::Workload {
+            workload: name.to_owned(),
+            host: format!("{name}.{tenant}.nova"),
+            aliases: if tenant == caller_tenant { vec![name.to_owned()] } else { Vec::new() },
+            spiffe_id: SpiffeId::new(format!("spiffe://{trust_domain}/t/{tenant}/w/{name}")).ok()?,
+            port: self.port,
+            port_name: self.name.clone(),
+            mode: Mode::Mtls,
+            protocol: self.protocol,
+            intercept: self.intercept,
+        }))
     }
 }
 

@@ -16,7 +16,11 @@ impl NodeData {
             self.workloads.get_key_value(workload)?
         } else {
             let mut namesakes = self.namesakes(workload);
-            namesakes.next().filter(|_| namesakes.next().is_none())?
+            let only = namesakes.next()?;
+            if namesakes.next().is_some() {
+                return None;
+            }
+            only
         };
         Some((found.0, found.1))
     }
@@ -77,7 +81,9 @@ impl NodeData {
         for (tenant, callees) in &peers.callees {
             for (name, _) in callees.iter().filter(|(_, ports)| ports.iter().any(is_intercepted)) {
                 names.insert(format!("{name}.{tenant}.nova"));
-                names.extend((tenant == own_tenant).then(|| name.clone()));
+                if tenant == own_tenant {
+                    names.insert(name.clone());
+                }
             }
         }
 

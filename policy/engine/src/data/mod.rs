@@ -80,7 +80,10 @@ impl NodeData {
         let callers = self.ingress.values().flat_map(BTreeMap::values).flat_map(|port| port.groups.keys());
         let groups = self.egress.values().flat_map(|table| table.groups.keys()).chain(callers).collect();
         self.peers.retain(|tenant, _| self.workloads.values().any(|entry| entry.tenant == *tenant));
-        self.peers.values_mut().for_each(|peers| peers.retain(&groups));
+        for peers in self.peers.values_mut() {
+            peers.retain(&groups);
+        }
+
         let rules = self.egress.values().flat_map(Egress::rules);
         let used: BTreeSet<&str> = rules.map(|rule| rule.credential.as_str()).collect();
         self.credentials.retain(|name, _| used.contains(name.as_str()));

@@ -86,13 +86,17 @@ fn tls_obstacle(policy: &Policy, input: &Input, record: &Value) -> Option<Obstac
     let is_workload = targets(policy, input).any(|target| matches!(target, EgressTarget::Workload { .. }));
     let opaque = input.opaque();
     let is_opaque = reference::decide(&reference::candidates(policy.data(), &opaque), &opaque).allow;
-    match (!is_opaque && intercepts(policy, input), is_workload) {
-        (true, _) => tunnel_obstacle(policy, input).filter(|_| was_refused),
-        (false, true) => {
-            let hint = "call the workload with http://, or use rules with an http block and `tls: intercept`";
-            Some((ForecastVerdict::Deny, "app_tls_to_workload", hint.to_owned()))
-        }
-        (false, false) => (!is_opaque).then(|| (ForecastVerdict::Deny, "needs_opaque_grant", TLS_HINT.to_owned())),
+    if !is_opaque && intercepts(policy, input) {
+        return if was_refused { tunnel_obstacle(policy, input) } else { None };
+    }
+
+    if is_workload {
+        let hint = "call the workload with http://, or use rules with an http block and `tls: intercept`";
+        Some((ForecastVerdict::Deny, "app_tls_to_workload", hint.to_owned()))
+    } else if is_opaque {
+        None
+    } else {
+        Some((ForecastVerdict::Deny, "needs_opaque_grant", TLS_HINT.to_owned()))
     }
 }
 

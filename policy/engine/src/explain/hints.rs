@@ -12,8 +12,11 @@ pub(super) const TLS_HINT: &str = "if the app calls https://, set `tls: intercep
 
 /// Returns the TCP targets of all rules for the input's destination.
 pub(crate) fn targets<'a>(policy: &'a Policy, input: &'a Input) -> impl Iterator<Item = &'a EgressTarget> {
-    let destination = input.host().zip(input.dest_port()).filter(|_| !input.is_udp()).into_iter();
-    destination.flat_map(|(host, port)| policy.egress_targets(input.workload(), host, port)).map(|(_, target)| target)
+    let destination = if input.is_udp() { None } else { input.host().zip(input.dest_port()) };
+    destination
+        .into_iter()
+        .flat_map(|(host, port)| policy.egress_targets(input.workload(), host, port))
+        .map(|(_, target)| target)
 }
 
 pub(crate) fn intercepts(policy: &Policy, input: &Input) -> bool {
@@ -23,9 +26,10 @@ pub(crate) fn intercepts(policy: &Policy, input: &Input) -> bool {
 /// Returns caveats for a request to an external host. Rules do not inherit from each other, so one that is added for
 /// another path can lack settings that the call needs.
 pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry], decision: &Decision) -> Vec<String> {
-    let Some((host, port)) = input.host().zip(input.dest_port()).filter(|_| input.method().is_some()) else {
+    let Some((host, port)) = input.host().zip(input.dest_port()) else { return Vec::new() };
+    if input.method().is_none() {
         return Vec::new();
-    };
+    }
 
     let target_of = |rule: &RuleEntry| policy.egress_target(input.workload(), &rule.id, host, port);
     let deciding = candidates.iter().find(|rule| *rule.id == *decision.rule_id);
@@ -48,7 +52,7 @@ pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry],
         _ => {}
     }
 
-    let target = deciding.and_then(|rule| target_of(rule).filter(|_| !rule.l4));
+    let target = deciding.and_then(|rule| if rule.l4 { None } else { target_of(rule) });
     if matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, intercept: false, .. })) {
         caveats.push("the app must call http://; for https://, set `tls: intercept`".to_owned());
     }

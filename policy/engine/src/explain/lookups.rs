@@ -25,7 +25,9 @@ pub(super) fn collect<'d>(data: &'d NodeData, input: &Input) -> Lookups<'d> {
     let mut lookups = BTreeMap::new();
     match input.direction() {
         Direction::Egress => {
-            data.egress_tables(input.workload()).for_each(|table| add_egress_lookups(data, table, input, &mut lookups));
+            for table in data.egress_tables(input.workload()) {
+                add_egress_lookups(data, table, input, &mut lookups);
+            }
         }
         Direction::Ingress => add_ingress_lookups(data, input, &mut lookups),
     }

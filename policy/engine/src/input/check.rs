@@ -94,24 +94,6 @@ impl TryFrom<Fields> for Input {
 impl Input {
     /// Rejects missing required fields, and fields of the other direction or another phase.
     fn check_field_presence(self) -> Result<Self, InputError> {
-        let egress = self.direction() == Direction::Egress;
-        let request = self.phase() == Phase::Request;
-        let icmp = self.icmp().is_some();
-
-        // Certificate names are only meaningful under the external CA that verified them.
-        let has_external_ca = !egress && self.peer_ca().is_some_and(|ca| !is_local_ca(ca));
-        let is_permitted = |name| match name {
-            "source" | "dest_host" => egress,
-            "dest_port" => egress && !icmp && !self.is_lookup(),
-            "protocol" => egress && !icmp && !request,
-            "icmp" => egress && !request,
-            "target" | "port" | "src_ip" | "peer" | "peer_ca" => !egress,
-            "peer_dns" | "peer_cn" => has_external_ca,
-            "jwt" => !egress && request,
-            // Method, path and the other per-request fields.
-            _ => request,
-        };
-
         let strings = Self::STRING_FIELDS.into_iter().zip(self.string_fields().map(|text| text.is_some()));
         let others = [
             ("dest_port", self.dest_port().is_some()),
@@ -120,7 +102,7 @@ impl Input {
         ];
 
         for (name, is_present) in strings.chain(others) {
-            match (is_present, is_permitted(name)) {
+            match (is_present, self.permits_field(name)) {
                 (false, true) if REQUIRED_FIELDS.contains(&name) => return Err(InputError::Missing(name)),
                 (true, false) => return Err(InputError::Unexpected(name)),
                 _ => {}
@@ -128,6 +110,25 @@ impl Input {
         }
 
         Ok(self)
+    }
+
+    fn permits_field(&self, name: &str) -> bool {
+        let egress = self.direction() == Direction::Egress;
+        let request = self.phase() == Phase::Request;
+        let icmp = self.icmp().is_some();
+
+        match name {
+            "source" | "dest_host" => egress,
+            "dest_port" => egress && !icmp && !self.is_lookup(),
+            "protocol" => egress && !icmp && !request,
+            "icmp" => egress && !request,
+            "target" | "port" | "src_ip" | "peer" | "peer_ca" => !egress,
+            // Certificate names are only meaningful under the external CA that verified them.
+            "peer_dns" | "peer_cn" => !egress && self.peer_ca().is_some_and(|ca| !is_local_ca(ca)),
+            "jwt" => !egress && request,
+            // Method, path and the other per-request fields.
+            _ => request,
+        }
     }
 }
 

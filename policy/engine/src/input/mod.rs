@@ -338,7 +338,7 @@ impl Input {
     /// Moves a peer identity verified by the local CA into `trust_domain`.
     #[must_use]
     pub fn with_trust_domain(self, trust_domain: &str) -> Self {
-        let local_id = self.peer().filter(|_| self.peer_ca().is_some_and(is_local_ca));
+        let local_id = if self.peer_ca().is_some_and(is_local_ca) { self.peer() } else { None };
         let path = local_id.and_then(|id| id.strip_prefix("spiffe://")?.split_once('/'));
         match path.map(|(_, path)| Arc::<str>::from(format!("spiffe://{trust_domain}/{path}"))) {
             Some(id) => self.modify(|fields| fields.peer = Some(id)),

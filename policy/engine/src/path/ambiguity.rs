@@ -80,7 +80,7 @@ pub(super) fn find_alternates(path: &str) -> Result<Option<Arc<AlternatePaths>>,
         alternates.insert(Ambiguity::EmptySegment.option(), merged);
     }
 
-    Ok((!alternates.is_empty()).then(|| Arc::new(alternates)))
+    if alternates.is_empty() { Ok(None) } else { Ok(Some(Arc::new(alternates))) }
 }
 
 /// Expects normalized input, because the digits of the inner escape may themselves have been encoded.

@@ -287,7 +287,7 @@ fn implied_strings<'a>(
     let port = when(!is_egress && !is_request, fields.dest_host);
     let peer = when(by_certificate && fields.peer.starts_with("spiffe://"), fields.peer);
     let peer_ca = when(by_certificate, if fields.peer_ca.is_empty() { LOCAL_CA } else { fields.peer_ca });
-    let peer_cn = fields.peer.strip_prefix(CN_PREFIX).filter(|_| by_certificate);
+    let peer_cn = if by_certificate { fields.peer.strip_prefix(CN_PREFIX) } else { None };
     let src_ip = when(!is_egress, src_ip.unwrap_or_default());
     let dest_host = when(is_egress, fields.dest_host);
     let method = when(is_request, fields.method);
@@ -300,7 +300,7 @@ fn implied_port(direction: Direction, fields: &AuditFields<'_>) -> Option<u16> {
 }
 
 fn implied_dns<'a>(direction: Direction, fields: &AuditFields<'a>) -> Option<&'a str> {
-    fields.peer.strip_prefix(DNS_PREFIX).filter(|_| direction == Direction::Ingress)
+    if direction == Direction::Ingress { fields.peer.strip_prefix(DNS_PREFIX) } else { None }
 }
 
 /// Returns the implied token issuer and subject.
