@@ -89,10 +89,8 @@ fn store_survives_kill_during_save() {
 
 /// Saves bundles in an endless loop in the child. Does nothing in the parent.
 fn run_store_loop_if_child() {
-    let (Some(store), Some(bundles)) = (std::env::var_os("NOVA_TEST_STORE"), std::env::var_os("NOVA_TEST_BUNDLES"))
-    else {
-        return;
-    };
+    let Some(store) = std::env::var_os("NOVA_TEST_STORE") else { return };
+    let Some(bundles) = std::env::var_os("NOVA_TEST_BUNDLES") else { return };
 
     let store = BundleStore::open(store.as_ref()).unwrap();
     let bundles = PathBuf::from(bundles);

@@ -110,7 +110,11 @@ fn replicas(state: &AdminState) -> Vec<ReplicasView> {
 
 fn connections(state: &AdminState) -> Vec<ConnectionView> {
     let now = Instant::now();
-    let view = |info: ConnectionInfo| ConnectionView {
+    state.connections.list().into_iter().map(|info| connection_view(info, now)).collect()
+}
+
+fn connection_view(info: ConnectionInfo, now: Instant) -> ConnectionView {
+    ConnectionView {
         decision_id: info.decision_id,
         direction: info.direction.as_str().to_owned(),
         workload: info.workload.name.into(),
@@ -118,8 +122,7 @@ fn connections(state: &AdminState) -> Vec<ConnectionView> {
         peer: info.peer,
         target: info.target,
         age_ms: u64::try_from(now.saturating_duration_since(info.opened_at).as_millis()).unwrap_or(u64::MAX),
-    };
-    state.connections.list().into_iter().map(view).collect()
+    }
 }
 
 fn ready(state: &AdminState) -> ReadyView {

@@ -106,25 +106,31 @@ struct ConfigWarnings(Vec<String>);
 
 impl ConfigWarnings {
     fn from_config(config: &Config) -> Self {
-        let dev = (config.node.mode == Mode::Dev).then(|| match config.identity {
-            IdentityConfig::Dev { .. } => {
-                "mode is dev: SVIDs come from an embedded CA that is not trusted anywhere else".to_owned()
-            }
-            _ => "mode is dev: settings that are unsafe outside a lab are allowed".to_owned(),
-        });
+        let mut warnings = Vec::new();
+        if config.node.mode == Mode::Dev {
+            let warning = match config.identity {
+                IdentityConfig::Dev { .. } => {
+                    "mode is dev: SVIDs come from an embedded CA that is not trusted anywhere else"
+                }
+                _ => "mode is dev: settings that are unsafe outside a lab are allowed",
+            };
+            warnings.push(warning.to_owned());
+        }
 
         let ranges = &config.lab_destinations;
-        let lab =
-            (!ranges.is_empty()).then(|| format!("[lab] allow_destinations exempts {ranges:?} from the address guard"));
+        if !ranges.is_empty() {
+            warnings.push(format!("[lab] allow_destinations exempts {ranges:?} from the address guard"));
+        }
 
         let resolver = &config.resolver;
-        let has_resolver = !resolver.servers.is_empty() || !resolver.hosts.is_empty() || resolver.hosts_file.is_some();
-        let no_resolver = (!has_resolver).then(|| {
-            "[resolver] has neither servers nor hosts: only local workloads and those in the replica table \
-             resolve, and other names fail with 502"
-                .to_owned()
-        });
-        Self(dev.into_iter().chain(lab).chain(no_resolver).chain(web_roots_warning().map(str::to_owned)).collect())
+        if resolver.servers.is_empty() && resolver.hosts.is_empty() && resolver.hosts_file.is_none() {
+            let warning = "[resolver] has neither servers nor hosts: only local workloads and those in the replica \
+                           table resolve, and other names fail with 502";
+            warnings.push(warning.to_owned());
+        }
+
+        warnings.extend(web_roots_warning().map(str::to_owned));
+        Self(warnings)
     }
 }
 

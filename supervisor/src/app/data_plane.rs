@@ -206,13 +206,18 @@ impl DataPlane for NodeDataPlane {
         open.current_tx.send_replace(OpenPort::new(Arc::new(new.clone()), stage));
         let old_stages = std::mem::replace(&mut open.stages, vec![stage_tx]);
         drop(open_ports);
-        old_stages.into_iter().for_each(|stage_tx| self.drain_port(endpoint, old, stage_tx));
+        for stage_tx in old_stages {
+            self.drain_port(endpoint, old, stage_tx);
+        }
+
         true
     }
 
     fn close_port(&self, endpoint: &Arc<Endpoint>, port: &Port) {
         let Some(open) = lock(&self.open_ports).remove(&port_key(endpoint, port)) else { return };
-        open.stages.into_iter().for_each(|stage_tx| self.drain_port(endpoint, port, stage_tx));
+        for stage_tx in open.stages {
+            self.drain_port(endpoint, port, stage_tx);
+        }
     }
 
     fn supersede(&self, endpoint: &Arc<Endpoint>, port: &Port) {

@@ -76,9 +76,9 @@ fn desired_sockets(spec: &EndpointSpec, warned: &mut BTreeSet<String>) -> BTreeM
     let mut desired: BTreeMap<_, _> = proxy.into_iter().collect();
     for dependency in &spec.dependencies {
         let target = format!("{}:{}", dependency.host, dependency.port);
-        let file = SocketFile::for_egress(dependency.host.as_str(), dependency.port)
-            .filter(|_| desired.len() <= MAX_DEPENDENCY_SOCKETS);
-        if let Some(file) = file {
+        if let Some(file) = SocketFile::for_egress(dependency.host.as_str(), dependency.port)
+            && desired.len() <= MAX_DEPENDENCY_SOCKETS
+        {
             desired.insert(file, EgressSocket::Dependency(target));
         } else if !warned.contains(&target) {
             let remedy = "the app can reach it through mesh.sock; only the first 16 dependencies get a socket, and \

@@ -165,6 +165,6 @@ impl Component for TcpMigrationCheck {
         let is_off = fs::read_to_string(TCP_MIGRATE_REQ_PATH).is_ok_and(|value| value.trim() == "0");
         let warning = "net.ipv4.tcp_migrate_req is 0: connections that are not yet accepted are reset when an \
              instance stops listening; set it to 1 in this network namespace";
-        is_off.then(|| warning.to_owned()).into_iter().collect()
+        if is_off { vec![warning.to_owned()] } else { Vec::new() }
     }
 }

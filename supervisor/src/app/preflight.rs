@@ -93,16 +93,24 @@ pub fn unserved_endpoints(config: &Config) -> Vec<String> {
 /// Like [`unserved_endpoints`], for placements that a node agent will turn into endpoints.
 pub fn unserved_placements(config: &Config, file: &Path, table: &Table) -> Vec<String> {
     let Ok(inputs) = Inputs::open(config, DevCa::generate) else { return Vec::new() };
-    let unserved_reasons = |placement: &Placement| {
-        let no_socket = config.sockets.is_none() && uses_node_socket(placement);
-        let no_socket =
-            no_socket.then(|| format!("endpoint {}: {}", placement.endpoint.workload.id, delivery::SOCKETS_DISABLED));
-        let bad_address = delivery::address_error(&placement.endpoint, Addressing::from_config(&config.routes));
-        let bad_address = bad_address.map(|(_, error)| format!("endpoint {}: {error}", placement.endpoint.workload.id));
-        let problems = missing_svid(&inputs, &placement.endpoint).into_iter().chain(no_socket).chain(bad_address);
-        problems.map(|problem| format!("{}:{}: {problem}", file.display(), placement.position.line)).collect::<Vec<_>>()
-    };
-    table.endpoints.iter().filter(|placement| is_assigned_here(config, placement)).flat_map(unserved_reasons).collect()
+
+    let mut problems = Vec::new();
+    for placement in table.endpoints.iter().filter(|placement| is_assigned_here(config, placement)) {
+        let endpoint = &placement.endpoint;
+        let location = format!("{}:{}", file.display(), placement.position.line);
+
+        if let Some(problem) = missing_svid(&inputs, endpoint) {
+            problems.push(format!("{location}: {problem}"));
+        }
+        if config.sockets.is_none() && uses_node_socket(placement) {
+            problems.push(format!("{location}: endpoint {}: {}", endpoint.workload.id, delivery::SOCKETS_DISABLED));
+        }
+        if let Some((_, error)) = delivery::address_error(endpoint, Addressing::from_config(&config.routes)) {
+            problems.push(format!("{location}: endpoint {}: {error}", endpoint.workload.id));
+        }
+    }
+
+    problems
 }
 
 fn missing_svid<G>(inputs: &Inputs, endpoint: &Endpoint<G>) -> Option<String> {

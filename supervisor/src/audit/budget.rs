@@ -91,14 +91,16 @@ impl AuditBudgets {
         names.sort_unstable();
         names.dedup();
 
+        if names.is_empty() {
+            return None;
+        }
+
         let megabytes = self.bytes_per_hour() / 1_000_000;
-        (!names.is_empty()).then(|| {
-            format!(
-                "calls of {} are throttled because their audit records exceed {megabytes} MB an hour; check \
-                 their traffic, free space on the log's disk, or set [audit] bytes_per_hour",
-                names.join(", ")
-            )
-        })
+        Some(format!(
+            "calls of {} are throttled because their audit records exceed {megabytes} MB an hour; check \
+             their traffic, free space on the log's disk, or set [audit] bytes_per_hour",
+            names.join(", ")
+        ))
     }
 
     fn bytes_per_hour(&self) -> u64 {

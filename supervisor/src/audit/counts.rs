@@ -105,7 +105,10 @@ impl TrafficCounters {
 
             for direction in [Direction::Ingress, Direction::Egress] {
                 let mut combined = Totals::default();
-                counts.iter().filter(|(key, _)| key.direction == direction).for_each(|(_, totals)| combined += totals);
+                for (_, totals) in counts.iter().filter(|(key, _)| key.direction == direction) {
+                    combined += totals;
+                }
+
                 combined.measure(
                     snapshot,
                     &[("workload", workload), ("tenant", tenant), ("direction", &direction.as_str())],

@@ -196,7 +196,11 @@ impl Component for AuditSink {
     fn problem(&self) -> Option<String> {
         let remedy = "free space on its disk, make its directory writable by the supervisor's user, or move it with \
              [audit] file; restart if its directory was replaced";
-        let cause = self.log.problem().filter(|_| !self.is_writable())?;
+        let cause = self.log.problem()?;
+        if self.is_writable() {
+            return None;
+        }
+
         Some(format!("the audit log cannot be written ({cause}): {remedy}"))
     }
 

@@ -111,8 +111,11 @@ fn find_declaration<'p>(policy: &'p Policy, input: &Input, decision: &Decision) 
 /// Returns whether the call is an egress request sent over TLS that the supervisor originates and verifies against the
 /// destination host name.
 fn is_sent_over_tls(policy: &Policy, input: &Input, decision: &Decision) -> bool {
-    let is_request = (input.direction(), input.phase()) == (Direction::Egress, Phase::Request);
-    let Some((host, port)) = input.host().zip(input.dest_port()).filter(|_| is_request) else { return false };
+    if input.direction() != Direction::Egress || input.phase() != Phase::Request {
+        return false;
+    }
+
+    let Some((host, port)) = input.host().zip(input.dest_port()) else { return false };
     let target = policy.egress_target(input.workload(), &decision.rule_id, host, port);
     matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, .. }))
 }

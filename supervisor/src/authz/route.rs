@@ -41,7 +41,7 @@ impl Router<'_> {
         // Without a rule, the first candidate names the Service in the denial. A workload's own name keeps working.
         choose(granted.collect()).or_else(|| {
             let is_workload_name = host.address().is_none() && self.has_rule(host, port);
-            candidates.into_iter().next().filter(|_| !is_workload_name).map(|candidate| candidate.route)
+            if is_workload_name { None } else { candidates.into_iter().next().map(|candidate| candidate.route) }
         })
     }
 
@@ -70,7 +70,7 @@ impl Router<'_> {
         }
 
         for found in &mut matches {
-            let name = found.service.external_name.as_ref().filter(|_| found.service.is_in(self.tenant()));
+            let name = if found.service.is_in(self.tenant()) { found.service.external_name.as_ref() } else { None };
             let name = name.filter(|name| self.services.is_cluster_name(name));
             if let Some(next) = name.and_then(|name| self.services.find(self.tenant(), name).pop()) {
                 *found = next;
@@ -105,7 +105,10 @@ impl Router<'_> {
         };
 
         // Another tenant must not choose among the caller's external hosts, which may receive credentials.
-        if let Some(host) = service.external_name.as_ref().filter(|_| service.is_in(self.tenant()) && pod.is_none()) {
+        if let Some(host) = &service.external_name
+            && service.is_in(self.tenant())
+            && pod.is_none()
+        {
             return vec![candidate(host, port, 0)];
         }
 

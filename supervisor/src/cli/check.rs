@@ -38,7 +38,7 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
             Err(report) => diagnostics.push(report),
             Ok(table) => {
                 diagnostics.extend(loaded.iter().flat_map(|config| unknown_certificates(file, &table, config)));
-                placement_table = Some((file, table)).filter(|_| Some(file) != endpoints_file);
+                placement_table = if Some(file) == endpoints_file { None } else { Some((file, table)) };
             }
         }
     }
@@ -81,21 +81,23 @@ fn parse(file: &Path, bytes: &[u8], trust_domain: &str) -> Result<nova_model::Ta
 /// Reports ports that name a certificate missing from the configuration. Neither file reveals this error on its own.
 fn unknown_certificates(file: &Path, table: &nova_model::Table, config: &Config) -> Vec<String> {
     let is_configured = |name: &str| config.certificates.iter().any(|certificate| certificate.name == name);
-    let diagnostic = |placement: &nova_model::Placement, port: &nova_model::Port| {
-        let name = port.tls.certificate.as_deref().filter(|name| !is_configured(name))?;
-        Some(format!(
-            "{}:{}: endpoint {}: port {} names certificate {name:?}, which supervisor.toml does not have (remedy: add it to \
-             [[certificates]], or remove the name)",
-            file.display(),
-            placement.position.line,
-            placement.endpoint.workload.id,
-            port.name,
-        ))
-    };
 
     let mut diagnostics = Vec::new();
     for placement in &table.endpoints {
-        diagnostics.extend(placement.endpoint.workload.ports.iter().filter_map(|port| diagnostic(placement, port)));
+        for port in &placement.endpoint.workload.ports {
+            if let Some(name) = port.tls.certificate.as_deref()
+                && !is_configured(name)
+            {
+                diagnostics.push(format!(
+                    "{}:{}: endpoint {}: port {} names certificate {name:?}, which supervisor.toml does not have \
+                     (remedy: add it to [[certificates]], or remove the name)",
+                    file.display(),
+                    placement.position.line,
+                    placement.endpoint.workload.id,
+                    port.name,
+                ));
+            }
+        }
     }
 
     diagnostics

@@ -14,27 +14,27 @@ type Rendered = Result<String, Error>;
 
 pub(super) fn endpoints(response: &Value) -> Rendered {
     let views = Vec::<EndpointView>::deserialize(response)?;
-    let row = |view: EndpointView| {
-        // An unhealthy endpoint keeps its ports open, but does not serve.
-        let state = if view.phase == "UNHEALTHY" { "unhealthy".to_owned() } else { view.stage };
-        let state = match (view.reason.as_str(), view.message.as_str()) {
-            ("", _) => state,
-            (reason, "") => format!("{state} ({reason})"),
-            (reason, message) => format!("{state} ({reason}: {message})"),
-        };
+    let header = ["workload", "pod", "ip", "backend", "state", "ports", "svid ttl", "open", "memory"];
+    Ok(table(header, views.into_iter().map(endpoint_row).collect(), "no endpoints"))
+}
 
-        let open = format!("{}/{}", view.connections, view.max_connections);
-        let pod = format!("{} #{}", view.pod_uid, view.generation);
-
-        // A rejected update has no workload.
-        let has_workload = !view.workload.is_empty();
-        let workload = if has_workload { format!("{}.{}", view.workload, view.tenant) } else { String::new() };
-        let svid = view.svid_ttl_seconds.map(format_duration).unwrap_or_default();
-        [workload, pod, view.ip, view.backend, state, view.ports.join(" "), svid, open, format_mebibytes(view.memory)]
+fn endpoint_row(view: EndpointView) -> [String; 9] {
+    // An unhealthy endpoint keeps its ports open, but does not serve.
+    let state = if view.phase == "UNHEALTHY" { "unhealthy".to_owned() } else { view.stage };
+    let state = match (view.reason.as_str(), view.message.as_str()) {
+        ("", _) => state,
+        (reason, "") => format!("{state} ({reason})"),
+        (reason, message) => format!("{state} ({reason}: {message})"),
     };
 
-    let header = ["workload", "pod", "ip", "backend", "state", "ports", "svid ttl", "open", "memory"];
-    Ok(table(header, views.into_iter().map(row).collect(), "no endpoints"))
+    let open = format!("{}/{}", view.connections, view.max_connections);
+    let pod = format!("{} #{}", view.pod_uid, view.generation);
+
+    // A rejected update has no workload.
+    let has_workload = !view.workload.is_empty();
+    let workload = if has_workload { format!("{}.{}", view.workload, view.tenant) } else { String::new() };
+    let svid = view.svid_ttl_seconds.map(format_duration).unwrap_or_default();
+    [workload, pod, view.ip, view.backend, state, view.ports.join(" "), svid, open, format_mebibytes(view.memory)]
 }
 
 pub(super) fn replicas(response: &Value) -> Rendered {
@@ -189,9 +189,8 @@ pub(super) fn replay(response: &Value) -> Rendered {
         _ => false,
     };
 
-    for (when, explanation) in
-        [("original", view.then.as_ref().filter(|_| !same_revision)), ("current", view.now.as_ref())]
-    {
+    let original = if same_revision { None } else { view.then.as_ref() };
+    for (when, explanation) in [("original", original), ("current", view.now.as_ref())] {
         if let Some(explanation) = explanation {
             let when = if same_revision { "original and current" } else { when };
             let revision = cell(&explanation.decision.revision);

@@ -78,7 +78,9 @@ pub(crate) fn error_response(
     headers.insert(DECISION_ID, decision_id_header(record));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
 
-    if let Some(refusal) = Refusal::from_reason(reason).filter(|_| record.may_report_refusal()) {
+    if let Some(refusal) = Refusal::from_reason(reason)
+        && record.may_report_refusal()
+    {
         headers.insert(REFUSAL, refusal.to_header());
     }
 

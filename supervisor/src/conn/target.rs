@@ -31,7 +31,9 @@ pub fn canonical_path(method: &Method, uri: &Uri, record: &mut Record) -> Result
 
 /// Returns the path of `uri` as an object store reads it, if that differs from [`canonical_path`].
 pub fn literal_path(method: &Method, uri: &Uri) -> Option<CanonicalPath> {
-    CanonicalPath::literal(origin_form(uri).as_bytes()).filter(|_| method_guard::check(method.as_str(), None).is_ok())
+    let path = CanonicalPath::literal(origin_form(uri).as_bytes())?;
+    method_guard::check(method.as_str(), None).ok()?;
+    Some(path)
 }
 
 fn origin_form(uri: &Uri) -> Cow<'_, str> {

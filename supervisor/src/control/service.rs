@@ -178,7 +178,9 @@ impl ControlService {
         if is_snapshot {
             self.services.table.mark_synced();
             // The sender of a snapshot may have restarted and lost all earlier statuses.
-            self.running.values().for_each(|running| running.reporter.resend());
+            for running in self.running.values() {
+                running.reporter.resend();
+            }
         }
     }
 
@@ -266,7 +268,9 @@ impl ControlService {
         if !endpoints.is_empty() {
             self.services.table.insert_all(&endpoints);
         }
-        endpoints.into_iter().for_each(|endpoint| self.spawn_task(endpoint));
+        for endpoint in endpoints {
+            self.spawn_task(endpoint);
+        }
     }
 
     fn spawn_task(&mut self, endpoint: Arc<Endpoint>) {

@@ -138,9 +138,8 @@ impl DirectorySource {
     fn read_missing(&self, names: &[String]) {
         for name in names.iter().filter(|name| !self.entries.load().contains_key(*name)) {
             // Invalid files are reported later, by the file watcher's reload.
-            let (Some(file_version), Ok(value)) = (fingerprint(&self.dir.join(name)), self.read(name)) else {
-                continue;
-            };
+            let Some(file_version) = fingerprint(&self.dir.join(name)) else { continue };
+            let Ok(value) = self.read(name) else { continue };
 
             let file = CachedFile { file_version, credential: from_file(name, value, None) };
             self.entries.rcu(|entries| {
@@ -174,7 +173,10 @@ impl CredentialSource for DirectorySource {
     }
 
     fn wait_for_fetch<'a>(&'a self, workload: &'a Workload, names: &'a BTreeSet<String>) -> BoxFuture<'a, ()> {
-        names.iter().for_each(|name| self.read_missing(&paths(workload, name)));
+        for name in names {
+            self.read_missing(&paths(workload, name));
+        }
+
         ready(()).boxed()
     }
 

@@ -47,17 +47,7 @@ pub(super) fn substitute(
     limit: usize,
 ) -> Result<Option<Zeroizing<Vec<u8>>>, TooLongError> {
     let width = PREFIX.len() + name.len();
-    let offsets = || {
-        // A name that ends in `nova` overlaps a prefix that follows it.
-        let mut end = 0;
-        FINDER.find_iter(text).filter(move |&offset| {
-            let is_match = offset >= end && first_name(&text[offset..]) == Some(name);
-            end = if is_match { offset + width } else { end };
-            is_match
-        })
-    };
-
-    let count = offsets().count();
+    let count = offsets(text, name).count();
     if count == 0 {
         return Ok(None);
     }
@@ -70,7 +60,7 @@ pub(super) fn substitute(
     // Allocate once, because a reallocation would leave copies of the value behind.
     let mut output = Zeroizing::new(Vec::with_capacity(length));
     let mut copied = 0;
-    for offset in offsets() {
+    for offset in offsets(text, name) {
         output.extend_from_slice(&text[copied..offset]);
         output.extend_from_slice(value);
         copied = offset + width;
@@ -80,13 +70,28 @@ pub(super) fn substitute(
     Ok(Some(output))
 }
 
+/// Returns the offsets of the non-overlapping placeholders for `name` in `text`.
+fn offsets(text: &[u8], name: &str) -> impl Iterator<Item = usize> {
+    // A name that ends in `nova` overlaps a prefix that follows it.
+    let mut end = 0;
+    FINDER.find_iter(text).filter(move |&offset| {
+        let is_match = offset >= end && first_name(&text[offset..]) == Some(name);
+        if is_match {
+            end = offset + PREFIX.len() + name.len();
+        }
+        is_match
+    })
+}
+
 /// Returns the name in the first placeholder of a head. Searches headers, Basic credentials, and the target both raw
 /// and percent-decoded.
 pub fn find_in_head(head: &Parts) -> Option<String> {
     find_in_headers(&head.headers).or_else(|| {
         let target = head.uri.path_and_query().map_or("", |target| target.as_str());
-        find_name(target.as_bytes())
-            .or_else(|| target.contains('%').then(|| find_name(&Cow::from(percent_decode_str(target))))?)
+        match find_name(target.as_bytes()) {
+            None if target.contains('%') => find_name(&Cow::from(percent_decode_str(target))),
+            found => found,
+        }
     })
 }
 
@@ -106,7 +111,7 @@ fn find_name(text: &[u8]) -> Option<String> {
 pub(super) fn decode_basic(name: &HeaderName, value: &HeaderValue) -> Option<Vec<u8>> {
     let (scheme, encoded) = value.as_bytes().split_at_checked("Basic ".len())?;
     let is_basic = name == header::AUTHORIZATION && scheme.eq_ignore_ascii_case(b"Basic ");
-    is_basic.then(|| STANDARD.decode(encoded.trim_ascii()).ok()).flatten()
+    if is_basic { STANDARD.decode(encoded.trim_ascii()).ok() } else { None }
 }
 
 #[cfg(test)]

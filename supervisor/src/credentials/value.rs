@@ -91,8 +91,11 @@ impl CredentialValue {
         }
 
         let keys = AwsKeys::parse(line)?;
-        let text =
-            is_printable(line).then(|| SecretBytes::new(line)).transpose().map_err(InvalidCredentialError::Alloc)?;
+        let text = if is_printable(line) {
+            Some(SecretBytes::new(line).map_err(InvalidCredentialError::Alloc)?)
+        } else {
+            None
+        };
         if text.is_none() && keys.is_none() {
             Err(InvalidCredentialError::ControlCharacter)
         } else {

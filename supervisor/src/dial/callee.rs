@@ -87,7 +87,11 @@ impl HttpUpstream {
 
     /// Returns the reason if the callee's supervisor generated this response before any byte reached the app.
     pub(crate) fn refusal(&self, headers: &HeaderMap) -> Option<Reason> {
-        let value = self.is_supervisor().then(|| headers.get(REFUSAL))??;
+        if !self.is_supervisor() {
+            return None;
+        }
+
+        let value = headers.get(REFUSAL)?;
         Refusal::from_header(value).map(Refusal::caller_reason)
     }
 

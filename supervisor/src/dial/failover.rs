@@ -133,7 +133,7 @@ impl Dial<'_> {
     fn order(&self, mut addresses: Vec<Arc<Address>>, selection: &Selection) -> Vec<Arc<Address>> {
         let now = Instant::now();
         let is_workload = matches!(self.target, EgressTarget::Workload { .. });
-        let pick = || is_workload.then(|| self.addresses.pick(&selection.tried, now)).flatten();
+        let pick = || if is_workload { self.addresses.pick(&selection.tried, now) } else { None };
         let first = selection.preferred().cloned().or_else(pick).map(|address| address.addr());
         let position = addresses.iter().position(|address| Some(address.addr()) == first);
         addresses.rotate_left(position.unwrap_or(0));
@@ -163,7 +163,7 @@ impl Dial<'_> {
         let mut latest = None;
         let mut failure = None;
         loop {
-            let stalled = latest.clone().filter(|_| !handshakes.is_empty());
+            let stalled = if handshakes.is_empty() { None } else { latest.clone() };
             tokio::select! {
                 biased;
                 Some((address, result)) = handshakes.next() => {

@@ -185,8 +185,11 @@ impl Dialer {
         let input = permit.input();
         let matches_endpoint = input.direction() == Direction::Ingress
             && input.is_for(spec.workload.tenant.as_str(), spec.workload.id.as_str());
-        let port = input.port().and_then(|name| spec.workload.port(name));
-        let port = port.filter(|_| matches_endpoint).ok_or(UpstreamDialError::new(Reason::EndpointNotReady))?;
+        let port = match input.port().and_then(|name| spec.workload.port(name)) {
+            Some(port) if matches_endpoint => port,
+            _ => return Err(UpstreamDialError::new(Reason::EndpointNotReady)),
+        };
+
         let acquire = endpoint.link_to_guest(from.map(|from| from.ip()));
         let link = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
         let link = link.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, RELAY_LIMIT))?;

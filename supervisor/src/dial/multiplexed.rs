@@ -165,10 +165,12 @@ impl Http2Connection {
 
     /// Reserves a stream if the connection has capacity.
     pub(super) fn try_reserve(&self) -> Option<StreamReservation> {
-        (self.is_open() && self.state.active_streams.get() < self.stream_limit()).then(|| {
-            self.state.active_streams.set(self.state.active_streams.get() + 1);
-            StreamReservation(Rc::clone(&self.state))
-        })
+        if !self.is_open() || self.state.active_streams.get() >= self.stream_limit() {
+            return None;
+        }
+
+        self.state.active_streams.set(self.state.active_streams.get() + 1);
+        Some(StreamReservation(Rc::clone(&self.state)))
     }
 
     /// Returns the concurrent stream limit, or 0 if the connection accepts no streams.

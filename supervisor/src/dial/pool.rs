@@ -206,8 +206,12 @@ impl Pool {
 
     /// Returns an open connection to the selected address or, if no further one may be opened, to any address.
     pub(crate) fn checkout(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
-        let is_full = || self.egress.as_ref().is_some_and(|egress| egress.destination.is_full());
-        self.checkout_selected(requirements).or_else(|| is_full().then(|| self.checkout_other(requirements))?)
+        if let Some(connection) = self.checkout_selected(requirements) {
+            return Some(connection);
+        }
+
+        let is_full = self.egress.as_ref().is_some_and(|egress| egress.destination.is_full());
+        if is_full { self.checkout_other(requirements) } else { None }
     }
 
     /// Returns an open connection for a request that cannot have one to the address it prefers.

@@ -22,8 +22,12 @@ impl Dialer {
         question: &Question,
         caller: &Endpoint,
     ) -> Result<Vec<Record>, UpstreamDialError> {
+        if !permit.input().is_lookup() {
+            return Err(UpstreamDialError::new(Reason::NoGrant));
+        }
+
         let host = permit.input().host().filter(|host| [&question.name, &question.host].contains(host));
-        let host = host.filter(|_| permit.input().is_lookup()).ok_or(UpstreamDialError::new(Reason::NoGrant))?;
+        let host = host.ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         let policy = permit.policy().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         let targets = policy.data().targets_for(permit.input().workload(), host).map(|(_, target)| target);
         let external = targets.filter(|target| matches!(target, EgressTarget::External { .. }));

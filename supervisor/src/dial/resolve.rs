@@ -163,7 +163,9 @@ impl Dialer {
         }
 
         let is_workload = matches!(target, EgressTarget::Workload { .. });
-        if let Some(failure) = forbidden.first().filter(|_| !is_workload || addresses.is_empty()) {
+        if let Some(failure) = forbidden.first()
+            && (!is_workload || addresses.is_empty())
+        {
             return Err(*failure);
         }
 
@@ -242,7 +244,7 @@ impl Dialer {
         // The space prevents collisions with resolved names.
         let fallback_key = format!(" {name}");
         let skips_dns = !self.resolver.has_servers() || caller.dns_cache.get(&fallback_key).is_some();
-        if let Some(local) = skips_dns.then(|| self.local_addresses(workload)).flatten() {
+        if skips_dns && let Some(local) = self.local_addresses(workload) {
             return Ok(local);
         }
 

@@ -16,7 +16,8 @@ pub(super) struct RetryCopy(Request<Option<BodyRecorder<RequestBody>>>);
 
 impl RetryCopy {
     pub(super) fn from_request(request: &mut Request<RequestBody>) -> Self {
-        let mut copy = Request::new((!request.body().is_end_stream()).then(|| request.body_mut().record()));
+        let body = if request.body().is_end_stream() { None } else { Some(request.body_mut().record()) };
+        let mut copy = Request::new(body);
         *copy.method_mut() = request.method().clone();
         *copy.uri_mut() = request.uri().clone();
         *copy.version_mut() = request.version();

@@ -29,10 +29,10 @@ impl Dialer {
             let mut canonical = None;
             let result = self.dial_udp(permit, caller, &mut canonical).await;
             record.set_canonical_name(canonical.as_deref().unwrap_or_default());
-            result.map(|(upstream, addr)| {
-                record.set_dialed_addr(addr);
-                upstream
-            })
+
+            let (upstream, addr) = result?;
+            record.set_dialed_addr(addr);
+            Ok(upstream)
         };
         super::record_dial(record, dial).await
     }

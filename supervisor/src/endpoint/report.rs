@@ -81,11 +81,13 @@ fn endpoint_warning(endpoint: &Arc<Endpoint>) -> Option<String> {
     }
 
     let is_overdue = endpoint.serves_guest() && endpoint.first_contact.is_overdue(Instant::now());
-    is_overdue.then(|| {
-        format!(
-            "{prefix}: the guest has never connected to this instance, so its app cannot make outbound calls \
-             through it; the guest's host_ports must include [guests] host_port, and its VMM's muxer must \
-             have opened that port"
-        )
-    })
+    if !is_overdue {
+        return None;
+    }
+
+    Some(format!(
+        "{prefix}: the guest has never connected to this instance, so its app cannot make outbound calls \
+         through it; the guest's host_ports must include [guests] host_port, and its VMM's muxer must \
+         have opened that port"
+    ))
 }

@@ -144,7 +144,10 @@ impl EndpointTable {
     pub(crate) fn insert_all<'a>(&self, endpoints: impl IntoIterator<Item = &'a Arc<Endpoint>> + Clone) {
         self.current.rcu(|current| {
             let mut next = Endpoints::clone(current);
-            endpoints.clone().into_iter().for_each(|endpoint| next.insert(endpoint));
+            for endpoint in endpoints.clone() {
+                next.insert(endpoint);
+            }
+
             next
         });
     }

@@ -119,7 +119,7 @@ impl GeneralName<'_> {
     /// `admin.example.com`.
     fn may_overlap(self, base: &[u8]) -> bool {
         let parent = base.iter().position(|byte| *byte == b'.').map(|dot| &base[dot..]);
-        let wildcard = self.value.strip_prefix(b"*").filter(|_| self.form == DNS);
+        let wildcard = if self.form == DNS { self.value.strip_prefix(b"*") } else { None };
         self.is_within(base) != Some(false) || wildcard.zip(parent).is_some_and(|(a, b)| a.eq_ignore_ascii_case(b))
     }
 

@@ -142,15 +142,16 @@ impl CrlSet {
     /// Returns an operator warning for each expired CRL.
     pub fn warnings(&self, now: SystemTime) -> Vec<String> {
         let expired = self.in_force(now).filter(|crl| crl.next_update <= now);
-        let warning = |crl: &Arc<Crl>| {
-            let effect = if crl.next_update + self.grace > now {
-                "but is still used during the grace period"
-            } else {
-                "so peers issued by its CA are rejected"
-            };
-            format!("{}: the revocation list has expired, {effect}; publish a fresh one", crl.origin)
+        expired.map(|crl| self.expiry_warning(crl, now)).collect()
+    }
+
+    fn expiry_warning(&self, crl: &Crl, now: SystemTime) -> String {
+        let effect = if crl.next_update + self.grace > now {
+            "but is still used during the grace period"
+        } else {
+            "so peers issued by its CA are rejected"
         };
-        expired.map(warning).collect()
+        format!("{}: the revocation list has expired, {effect}; publish a fresh one", crl.origin)
     }
 
     /// Returns whether both sets have the same CRLs and grace period.

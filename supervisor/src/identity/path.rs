@@ -120,7 +120,10 @@ impl<'a> PeerChain<'a> {
             }
         }
 
-        Err(self.parse_error.clone().filter(|_| error == Error::UnknownIssuer).unwrap_or(error))
+        match &self.parse_error {
+            Some(parse_error) if error == Error::UnknownIssuer => Err(parse_error.clone()),
+            _ => Err(error),
+        }
     }
 
     /// Tries each certificate that `issuer` may have signed, the leaf first.

@@ -6,10 +6,8 @@ use x509_parser::asn1_rs::{Any, Error, FromDer};
 
 /// Returns whether `key` signed the certificate or CRL in `der`.
 pub(super) fn is_signed_by(der: &[u8], key: &SubjectPublicKeyInfoDer<'_>) -> bool {
-    let (Some((message, algorithm, signature)), Ok(key)) = (split_signed(der), RawPublicKeyEntity::try_from(key))
-    else {
-        return false;
-    };
+    let Some((message, algorithm, signature)) = split_signed(der) else { return false };
+    let Ok(key) = RawPublicKeyEntity::try_from(key) else { return false };
     let mut candidates = ALL_VERIFICATION_ALGS.iter().filter(|candidate| *candidate.signature_alg_id() == *algorithm);
     candidates.any(|candidate| key.verify_signature(*candidate, message, signature).is_ok())
 }

@@ -46,7 +46,7 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
 fn decode_utf16(bytes: &[u8]) -> Option<String> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let units: Vec<u16> = pairs.iter().map(|pair| u16::from_be_bytes(*pair)).collect();
-    String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+    if rest.is_empty() { String::from_utf16(&units).ok() } else { None }
 }
 
 /// Backslash-escapes special characters, and hex-escapes UTF-8 bytes that are not printable ASCII.

@@ -97,8 +97,11 @@ fn parse_key(value: serde_json::Value, key_use: KeyUse) -> Option<VerificationKe
         (Some(PublicKeyUse::Other(usage)), KeyUse::Svids) => usage == "jwt-svid",
         _ => false,
     };
+    if !use_matches {
+        return None;
+    }
 
-    let algorithms = use_matches.then(|| supported_algorithms(&jwk)).flatten()?;
+    let algorithms = supported_algorithms(&jwk)?;
     let key = DecodingKey::from_jwk(&jwk).ok()?;
     Some(VerificationKey { id: jwk.common.key_id, algorithms, key })
 }

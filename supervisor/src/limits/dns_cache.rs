@@ -115,7 +115,9 @@ impl DnsCache {
         if entries.len() >= MAX_ENTRIES && !entries.contains_key(name) {
             entries.retain(|_, entry| now < entry.expires_at);
             let soonest = entries.iter().min_by_key(|(_, entry)| entry.expires_at).map(|(name, _)| Arc::clone(name));
-            if let Some(soonest) = soonest.filter(|_| entries.len() >= MAX_ENTRIES) {
+            if let Some(soonest) = soonest
+                && entries.len() >= MAX_ENTRIES
+            {
                 entries.remove(&soonest);
             }
         }

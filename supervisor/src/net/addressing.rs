@@ -50,7 +50,8 @@ impl Addressing {
 
     /// Returns the loopback address that stands for `addr`, or `None` if `addr` is not a nominal workload address.
     pub(crate) fn to_loopback(self, addr: SocketAddr) -> Option<SocketAddr> {
-        let (Self::Loopback { subnet, port }, IpAddr::V4(ip)) = (self, addr.ip()) else { return None };
+        let Self::Loopback { subnet, port } = self else { return None };
+        let IpAddr::V4(ip) = addr.ip() else { return None };
         let [.., host] = ip.octets();
         let [high, low] = addr.port().to_be_bytes();
         (subnet.contains(&ip) && is_host(host)).then(|| SocketAddr::from(([127, host, high, low], port)))
@@ -58,7 +59,8 @@ impl Addressing {
 
     /// Returns the nominal address that a socket address stands for. Other addresses are returned unchanged.
     pub(crate) fn to_nominal(self, addr: SocketAddr) -> SocketAddr {
-        let (Self::Loopback { subnet, port }, IpAddr::V4(ip)) = (self, addr.ip()) else { return addr };
+        let Self::Loopback { subnet, port } = self else { return addr };
+        let IpAddr::V4(ip) = addr.ip() else { return addr };
         let (host, nominal_port) = match ip.octets() {
             [127, host, 0, 0] if is_host(host) => (host, addr.port()),
             [127, host, high, low] if is_host(host) && addr.port() == port => (host, u16::from_be_bytes([high, low])),

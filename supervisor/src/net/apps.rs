@@ -63,17 +63,23 @@ impl AppSockets {
     }
 
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let symlink_warning = self.config.as_ref().is_some_and(|config| config.any_file_system).then(|| {
-            "[sockets] any_file_system: sockets may be on file systems where other processes follow \
-             symlinks; the supervisor itself never does"
-                .to_owned()
-        });
+        let mut warnings = Vec::new();
+        if self.config.as_ref().is_some_and(|config| config.any_file_system) {
+            let warning = "[sockets] any_file_system: sockets may be on file systems where other processes follow \
+                           symlinks; the supervisor itself never does";
+            warnings.push(warning.to_owned());
+        }
 
-        let broker = self.broker().filter(|_| self.broker_unreachable.load(Ordering::Relaxed)).map(|broker| {
+        if let Some(broker) = self.broker()
+            && self.broker_unreachable.load(Ordering::Relaxed)
+        {
             let broker = broker.display();
-            format!("[sockets] broker: no response on {broker}, so apps on the node are unreachable; start the broker")
-        });
-        symlink_warning.into_iter().chain(broker)
+            warnings.push(format!(
+                "[sockets] broker: no response on {broker}, so apps on the node are unreachable; start the broker"
+            ));
+        }
+
+        warnings.into_iter()
     }
 
     async fn open(&self, pod: &PodUid, file: &SocketFile) -> Result<OwnedFd, BrokerError> {

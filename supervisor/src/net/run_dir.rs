@@ -37,24 +37,26 @@ impl RunDir {
     /// Fails if the directory cannot be created or is accessible to another user.
     pub fn open(path: &Path, run_as: Option<(u32, u32)>) -> Result<Self, RunDirError> {
         let uid = privileges::final_uid(run_as);
-        let open = || {
-            if let Some(parent) = path.parent() {
-                fs::create_dir_all(parent)?;
-            }
+        Self::open_private(path, run_as, uid).map_err(|cause| RunDirError { path: path.to_owned(), uid, cause })
+    }
 
-            DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-            let directory =
-                OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path)?;
+    fn open_private(path: &Path, run_as: Option<(u32, u32)>, uid: u32) -> io::Result<Self> {
+        if let Some(parent) = path.parent() {
+            fs::create_dir_all(parent)?;
+        }
 
-            // The other instance may have created it a moment ago.
-            if let Some((uid, gid)) = run_as.filter(|_| is_unclaimed(path)) {
-                fchown(&directory, Some(uid), Some(gid))?;
-            }
+        DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+        let directory = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path)?;
 
-            require_private(&directory.metadata()?, uid)?;
-            Ok(Self(Arc::new(directory)))
-        };
-        open().map_err(|cause| RunDirError { path: path.to_owned(), uid, cause })
+        // The other instance may have created it a moment ago.
+        if let Some((uid, gid)) = run_as
+            && is_unclaimed(path)
+        {
+            fchown(&directory, Some(uid), Some(gid))?;
+        }
+
+        require_private(&directory.metadata()?, uid)?;
+        Ok(Self(Arc::new(directory)))
     }
 
     /// Checks that [`RunDir::open`] would succeed, without modifying anything.

@@ -241,7 +241,8 @@ impl PrefixedStream {
 
     /// Resolves to an error if the stream is monitored and its peer has vanished.
     fn poll_vanished<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
-        let (Some(monitor), Some(tcp)) = (&mut self.monitor, self.inner.tcp()) else { return Poll::Pending };
+        let Some(monitor) = &mut self.monitor else { return Poll::Pending };
+        let Some(tcp) = self.inner.tcp() else { return Poll::Pending };
         ready!(monitor.poll_vanished(tcp, cx));
 
         if let Some(address) = self.inner.address() {

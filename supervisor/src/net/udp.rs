@@ -49,7 +49,10 @@ impl PeerSocket {
             let received = RECEIVE_BUFFER.with_borrow_mut(|buffer| {
                 let (len, sender) = self.socket.try_recv_from(buffer)?;
                 // The kernel queues datagrams from any sender between `bind` and `connect`.
-                io::Result::Ok((sender == self.peer).then(|| read(&buffer[..len])))
+                if sender != self.peer {
+                    return Ok(None);
+                }
+                io::Result::Ok(Some(read(&buffer[..len])))
             });
 
             match received {

@@ -125,7 +125,7 @@ impl Refusal {
 /// Returns `bytes` if they have the form of a decision ID, and otherwise an empty string.
 pub(crate) fn parse_call_id(bytes: &[u8]) -> &str {
     let is_valid = bytes.len() < HELLO_LEN && bytes.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
-    str::from_utf8(bytes).ok().filter(|_| is_valid).unwrap_or_default()
+    if is_valid { str::from_utf8(bytes).unwrap_or_default() } else { "" }
 }
 
 #[cfg(test)]

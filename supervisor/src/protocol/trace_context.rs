@@ -32,14 +32,18 @@ impl TraceId {
         let parent_id = next(16)?;
         let _flags = next(2)?;
         let is_valid = version != 0xff && parent_id != 0 && (version != 0 || fields.next().is_none());
-        NonZeroU128::new(trace_id).filter(|_| is_valid).map(Self)
+        if is_valid { NonZeroU128::new(trace_id).map(Self) } else { None }
     }
 }
 
 /// Unlike `from_str_radix`, rejects upper case and a sign.
 fn parse_hex(digits: &[u8]) -> Option<u128> {
     digits.iter().try_fold(0, |value: u128, digit| {
-        let digit = char::from(*digit).to_digit(16).filter(|_| !digit.is_ascii_uppercase())?;
+        if digit.is_ascii_uppercase() {
+            return None;
+        }
+
+        let digit = char::from(*digit).to_digit(16)?;
         Some((value << 4) | u128::from(digit))
     })
 }

@@ -44,8 +44,11 @@ impl Component for CertificateCell {
 
     fn warnings(&self, now: SystemTime) -> Vec<String> {
         let expired = self.current.load().not_after <= now;
-        let warning = || format!("{} has expired; renew {}", self.name(), self.config.chain.display());
-        expired.then(warning).into_iter().collect()
+        if !expired {
+            return Vec::new();
+        }
+
+        vec![format!("{} has expired; renew {}", self.name(), self.config.chain.display())]
     }
 
     fn watched_files(&self) -> FileVersions {

@@ -121,8 +121,8 @@ fn serve_downloads(mut h2: H2Conn<TlsServer>) {
         for (stream, window) in &mut stream_windows {
             while *window >= 16_384 && connection_window >= 16_384 {
                 let _ = h2.try_send_raw(&encode_frame(DATA, 0, *stream, &CHUNK));
-                *window = *window - 16_384;
-                connection_window = connection_window - 16_384;
+                *window -= 16_384;
+                connection_window -= 16_384;
             }
         }
     }

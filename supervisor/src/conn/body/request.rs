@@ -374,8 +374,11 @@ impl MeteredBody {
 
         match &mut frame {
             Some(Ok(frame)) => {
-                let data = frame.data_ref().filter(|_| !matches!(self.inner, InboundBody::Buffered(..)));
-                self.meter.bytes.set(self.meter.bytes.get() + data.map_or(0, Bytes::len) as u64);
+                if let Some(data) = frame.data_ref()
+                    && !matches!(self.inner, InboundBody::Buffered(..))
+                {
+                    self.meter.bytes.set(self.meter.bytes.get() + data.len() as u64);
+                }
                 self.meter.touch();
                 if let Some(trailers) = frame.trailers_mut() {
                     strip_trailers(trailers);

@@ -268,8 +268,11 @@ fn dependency(proto::Dependency { host, port, guest_ip }: &proto::Dependency) ->
     }
 
     let port = port_number(*port).ok_or("port must be between 1 and 65535")?;
-    let guest_ip = (!guest_ip.is_empty()).then(|| nova_model::parse_dependency_ip(guest_ip)).transpose();
-    let guest_ip = guest_ip.map_err(|error| error.to_string())?;
+    let guest_ip = if guest_ip.is_empty() {
+        None
+    } else {
+        Some(nova_model::parse_dependency_ip(guest_ip).map_err(|error| error.to_string())?)
+    };
     Ok(Dependency { host: name, port, guest_ip })
 }
 

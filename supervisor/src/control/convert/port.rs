@@ -104,10 +104,12 @@ fn port(
         errors.check(PhaseReason::BadPort, parsed)
     });
 
-    let listen = (!listen.is_empty()).then_some(listen).and_then(|addr| {
-        errors
-            .check(PhaseReason::BadPort, parse_listen_addr(&addr).map_err(|error| format!("listen {addr:?}: {error}")))
-    });
+    let listen = if listen.is_empty() {
+        None
+    } else {
+        let addr = parse_listen_addr(&listen).map_err(|error| format!("listen {listen:?}: {error}"));
+        errors.check(PhaseReason::BadPort, addr)
+    };
 
     let trusted_proxies = self::trusted_proxies(&trusted_proxies, errors);
     let target = errors.check(PhaseReason::BadTarget, self::target(target_port, &target_unix, socket));
@@ -155,8 +157,10 @@ fn trusted_proxies(messages: &[proto::TrustedProxy], errors: &mut PortDiagnostic
 fn target(target_port: u32, target_unix: &str, socket: Option<&str>) -> Result<PortTarget, String> {
     if let Some(socket) = socket {
         let is_consistent = target_unix.is_empty() || target_unix == socket;
-        let mismatch = || format!("target_unix {target_unix:?} is not the app's socket, {socket:?}");
-        return is_consistent.then(|| PortTarget::Socket(socket.to_owned())).ok_or_else(mismatch);
+        if !is_consistent {
+            return Err(format!("target_unix {target_unix:?} is not the app's socket, {socket:?}"));
+        }
+        return Ok(PortTarget::Socket(socket.to_owned()));
     }
     match (target_port, target_unix) {
         (0, "") => Err("either target_port or target_unix is required".to_owned()),

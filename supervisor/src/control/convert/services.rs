@@ -37,27 +37,12 @@ fn convert(service: &proto::Service, domain: &str, errors: &mut Errors) -> Optio
     let key: WorkloadKey = errors.check(name, name.parse())?;
     let host = errors.check(name, Host::parse(&format!("{}.{}.svc", key.name, key.tenant)))?;
     let cluster_ips = cluster_ips.iter().filter_map(|text| errors.check(name, text.parse())).collect();
-    let external_name = (!external_name.is_empty()).then(|| errors.check(name, Host::parse(external_name))).flatten();
+    let external_name = if external_name.is_empty() { None } else { errors.check(name, Host::parse(external_name)) };
 
     // DNS cannot resolve an ExternalName that is an address.
     let external_name = external_name.filter(|host| host.address().is_none());
-    let convert_backend = |proto::ServiceBackend { workload_id, ports, addresses }: &proto::ServiceBackend| {
-        let host = if workload_id.is_empty() {
-            host.clone()
-        } else {
-            let workload = errors.check(name, WorkloadId::new(workload_id.as_str()))?;
-            errors.check(name, Host::parse(&format!("{workload}.{}.nova", key.tenant)))?
-        };
 
-        let ports = ports.iter().filter_map(|(from, to)| u16::try_from(*from).ok().zip(u16::try_from(*to).ok()));
-        let addresses = addresses.iter().filter_map(|proto::ServiceAddress { ip, hostname, ready, pod }| {
-            let ip = errors.check(name, parse_pod_ip(ip))?;
-            Some(PodAddress { ip, hostname: hostname.clone(), is_ready: *ready, is_pod: *pod })
-        });
-        Some(Backend { host, ports: ports.collect(), addresses: addresses.collect() })
-    };
-
-    let backends = backends.iter().filter_map(convert_backend).collect();
+    let backends = backends.iter().filter_map(|backend| convert_backend(backend, name, &key, &host, errors)).collect();
     Some(Service {
         name: name.as_str().into(),
         full_name: format!("{host}.{domain}"),
@@ -66,4 +51,28 @@ fn convert(service: &proto::Service, domain: &str, errors: &mut Errors) -> Optio
         external_name,
         backends,
     })
+}
+
+/// Converts a backend of the Service that has the given `name`, `key` and `host`.
+fn convert_backend(
+    backend: &proto::ServiceBackend,
+    name: &str,
+    key: &WorkloadKey,
+    host: &Host,
+    errors: &mut Errors,
+) -> Option<Backend> {
+    let proto::ServiceBackend { workload_id, ports, addresses } = backend;
+    let host = if workload_id.is_empty() {
+        host.clone()
+    } else {
+        let workload = errors.check(name, WorkloadId::new(workload_id.as_str()))?;
+        errors.check(name, Host::parse(&format!("{workload}.{}.nova", key.tenant)))?
+    };
+
+    let ports = ports.iter().filter_map(|(from, to)| u16::try_from(*from).ok().zip(u16::try_from(*to).ok()));
+    let addresses = addresses.iter().filter_map(|proto::ServiceAddress { ip, hostname, ready, pod }| {
+        let ip = errors.check(name, parse_pod_ip(ip))?;
+        Some(PodAddress { ip, hostname: hostname.clone(), is_ready: *ready, is_pod: *pod })
+    });
+    Some(Backend { host, ports: ports.collect(), addresses: addresses.collect() })
 }

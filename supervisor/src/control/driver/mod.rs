@@ -213,7 +213,9 @@ impl EndpointTask {
             let added = spec.ips().try_for_each(|ip| routes.ensure(ip));
             if added.is_err() {
                 // Errors for addresses that were never added are harmless.
-                spec.ips().for_each(|ip| drop(routes.release(ip)));
+                for ip in spec.ips() {
+                    let _ = routes.release(ip);
+                }
             }
             added
         });

@@ -85,10 +85,12 @@ impl AppMonitor {
     /// Restarts the checks of an app that is still starting. A check that began during the boot may hang until its
     /// timeout, and the delay between checks has grown since.
     pub(super) fn on_guest_connected(&mut self, spec: &Arc<EndpointSpec>, timing: &Timing) -> Option<Action> {
-        matches!(self.health.state, HealthState::Starting(_)).then(|| {
-            self.health.delay = timing.min_retry_delay;
-            self.check(spec)
-        })
+        if !matches!(self.health.state, HealthState::Starting(_)) {
+            return None;
+        }
+
+        self.health.delay = timing.min_retry_delay;
+        Some(self.check(spec))
     }
 
     pub(super) fn is_serving(&self) -> bool {
@@ -121,7 +123,7 @@ impl AppMonitor {
         self.health.record(result, &self.spec.health, self.spec.state == nova_model::State::Ready);
         self.pending = PendingOperation::Ports;
         let open = Action::Open { spec: Arc::clone(&self.spec), listen: self.listeners == ListenerState::Open };
-        is_lost.then_some(Action::GuestLost).into_iter().chain([open]).collect()
+        if is_lost { vec![Action::GuestLost, open] } else { vec![open] }
     }
 
     /// Handles the result of opening ports: reports the phase and schedules the next check.

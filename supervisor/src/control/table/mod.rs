@@ -94,7 +94,7 @@ impl AssignmentTable {
         };
 
         // Drop a successor from an earlier epoch that the source has not mentioned since.
-        let next = entry.next().filter(|_| entry.latest.0 == self.epoch).cloned();
+        let next = if entry.latest.0 == self.epoch { entry.next().cloned() } else { None };
         match (next, entry.state) {
             (Some(next), _) => {
                 actions.extend(entry.removed_successor.as_ref().map(drained));

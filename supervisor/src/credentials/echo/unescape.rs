@@ -75,7 +75,10 @@ impl Unescaped {
             };
 
             bytes.extend_from_slice(decoded);
-            decoded.iter().for_each(|_| record_offsets(pos..pos + 1));
+            for _ in decoded {
+                record_offsets(pos..pos + 1);
+            }
+
             pos += length;
         }
 

@@ -145,9 +145,8 @@ impl Injection<'_> {
     }
 
     fn sign_payload(&self, head: &mut Parts, payload: &PayloadHash) -> Result<(), InjectionError> {
-        let (Some(keys), CredentialForm::Sigv4 { region, service }) = (self.credential.value.keys(), self.form) else {
-            return Err(InjectionError::Form);
-        };
+        let Some(keys) = self.credential.value.keys() else { return Err(InjectionError::Form) };
+        let CredentialForm::Sigv4 { region, service } = self.form else { return Err(InjectionError::Form) };
         sigv4::sign(head, payload, keys, region, service, self.now).ok_or(InjectionError::Form)
     }
 

@@ -71,7 +71,11 @@ impl ChunkSigner {
                 }
                 return (trailers.len() <= MAX_TEXT).then_some(end + 1);
             };
-            is_hash(signature).then(|| ("TRAILER", sha256_hex(trailers.as_bytes()), end + 1))?
+            if !is_hash(signature) {
+                return None;
+            }
+
+            ("TRAILER", sha256_hex(trailers.as_bytes()), end + 1)
         } else {
             let (size, _) = line.split_once(";chunk-signature=").filter(|(_, signature)| is_hash(signature))?;
             let size = usize::from_str_radix(size, 16).ok().filter(|size| *size <= MAX_CHUNK)?;

@@ -143,8 +143,10 @@ fn canonical_request(
     let mut names: BTreeSet<&str> =
         head.headers.keys().filter(|name| is_signed(name)).map(HeaderName::as_str).collect();
     // HTTP/2 carries the host in `:authority` instead.
-    let authority = head.uri.authority().filter(|_| !names.contains(header::HOST.as_str()));
-    names.extend(authority.map(|_| header::HOST.as_str()));
+    let authority = if names.contains(header::HOST.as_str()) { None } else { head.uri.authority() };
+    if authority.is_some() {
+        names.insert(header::HOST.as_str());
+    }
 
     // Sign the wire form, since some characters are escaped only to fit into a `Uri`.
     let [path, query] = [head.uri.path(), head.uri.query().unwrap_or_default()].map(unescape_target);
@@ -167,9 +169,9 @@ fn canonical_request(
     for name in names {
         text.push_str(name);
         text.push(':');
-        match authority.filter(|_| name == header::HOST.as_str()) {
-            Some(authority) => text.push_str(authority.as_str()),
-            None => push_values(head.headers.get_all(name), &mut text),
+        match authority {
+            Some(authority) if name == header::HOST.as_str() => text.push_str(authority.as_str()),
+            _ => push_values(head.headers.get_all(name), &mut text),
         }
         text.push('\n');
     }

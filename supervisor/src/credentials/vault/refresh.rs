@@ -33,7 +33,9 @@ pub(super) async fn run(vault: &VaultSource, endpoints: &EndpointTable, identity
         if let Some(round) = schedule.next(wanted, &cache, Instant::now()) {
             let failed = fetch_round(vault, &client, &mut session, &round, &mut cache).await;
             schedule.finish_round(&round, &failed, Instant::now());
-            if let Some(renewal) = session.next_renewal().filter(|_| cache.store_error.is_none()) {
+            if let Some(renewal) = session.next_renewal()
+                && cache.store_error.is_none()
+            {
                 schedule.refresh_by(renewal);
             }
             changed = true;
@@ -101,8 +103,10 @@ async fn fetch_round(
             }
         }
 
-        let outage = errors.first().filter(|_| !is_available && !was_available);
-        store_error = outage.map(|(_, message)| message.clone()).or_else(|| token_error.clone());
+        store_error = match errors.first() {
+            Some((_, message)) if !is_available && !was_available => Some(message.clone()),
+            _ => token_error.clone(),
+        };
 
         if started.elapsed() >= SLOW_ROUND_THRESHOLD {
             cache.store_error.clone_from(&store_error);
@@ -124,7 +128,9 @@ async fn fetch_round(
     };
 
     if is_available || was_available {
-        errors.into_iter().for_each(|(key, message)| cache.record_failure(&key, message));
+        for (key, message) in errors {
+            cache.record_failure(&key, message);
+        }
     }
 
     failed

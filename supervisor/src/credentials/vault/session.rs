@@ -158,6 +158,10 @@ fn parse_auth(body: &[u8]) -> Option<Auth> {
 
 /// Returns the midpoint of a TTL of `seconds`, or `None` if it is unlimited.
 fn renewal_time(seconds: u64) -> Option<Instant> {
+    if seconds == 0 {
+        return None;
+    }
+
     let half = Duration::from_secs(seconds) / 2;
-    Instant::now().checked_add(half.max(MIN_RENEWAL_INTERVAL)).filter(|_| seconds > 0)
+    Instant::now().checked_add(half.max(MIN_RENEWAL_INTERVAL))
 }

@@ -267,7 +267,11 @@ pub async fn send(
             return Err(SendError::Unavailable(copy.and_then(RetryCopy::into_request)));
         }
         Ok(Some(reason)) => return Err(SendError::Failed(reason, "")),
-        Ok(None) => probed.into_iter().for_each(|address| address.report_success()),
+        Ok(None) => {
+            if let Some(address) = probed {
+                address.report_success();
+            }
+        }
         Err(_) => {}
     }
 

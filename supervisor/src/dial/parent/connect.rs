@@ -149,7 +149,7 @@ fn parse_status(head: &[u8]) -> Option<u16> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut response = httparse::Response::new(&mut headers);
     let parsed = response.parse(head).ok()?;
-    response.code.filter(|_| parsed.is_complete())
+    if parsed.is_complete() { response.code } else { None }
 }
 
 #[cfg(test)]

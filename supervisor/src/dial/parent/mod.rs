@@ -97,9 +97,10 @@ impl ParentProxies {
             EgressTarget::External { via: Some(name), .. } => {
                 self.by_name.get(name).map_or(NextHop::Unknown, NextHop::Proxy)
             }
-            EgressTarget::External { via: None, .. } | EgressTarget::Cidr { .. } => {
-                self.default.as_ref().filter(|_| !self.is_direct(host)).map_or(NextHop::Direct, NextHop::Proxy)
-            }
+            EgressTarget::External { via: None, .. } | EgressTarget::Cidr { .. } => match &self.default {
+                Some(proxy) if !self.is_direct(host) => NextHop::Proxy(proxy),
+                _ => NextHop::Direct,
+            },
         }
     }
 

@@ -51,8 +51,13 @@ impl ServiceTable {
         let mut next = if removed.is_some() { Services::clone(&current) } else { Services::default() };
         next.suffix = format!(".svc.{domain}");
         next.version = current.version + 1;
-        removed.into_iter().flatten().for_each(|name| next.remove(name));
-        changed.into_iter().for_each(|service| next.insert(service));
+        for name in removed.into_iter().flatten() {
+            next.remove(name);
+        }
+        for service in changed {
+            next.insert(service);
+        }
+
         self.0.store(Arc::new(next));
     }
 }
@@ -114,7 +119,7 @@ impl Services {
             (name, None, ..) if qualified.is_none() => service(name, tenant).map(whole),
             (first, Some(second), None, _) => {
                 // The name of a pod that is down must not reach a namespace that has the name of its Service.
-                let own = service(second, tenant).filter(|_| qualified.is_none());
+                let own = if qualified.is_none() { service(second, tenant) } else { None };
                 let own = own.filter(|own| own.has_pod(first) || own.is_headless() && second != tenant);
                 own.map_or_else(|| service(first, second).map(whole), |own| pod(own, first))
             }
@@ -125,7 +130,9 @@ impl Services {
 
     fn insert(&mut self, service: Service) {
         self.remove(&service.name);
-        service.cluster_ips.iter().for_each(|ip| self.by_cluster_ip.insert(*ip, Arc::clone(&service.name)));
+        for ip in &service.cluster_ips {
+            self.by_cluster_ip.insert(*ip, Arc::clone(&service.name));
+        }
 
         for ip in service.pod_ips() {
             let mut names = self.by_pod_ip.remove(&ip).unwrap_or_default();

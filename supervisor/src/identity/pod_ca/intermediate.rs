@@ -40,8 +40,10 @@ impl Intermediate {
         let secret = pem::private_key(&display_path(key), &read(key, FileAccess::Secret)?)?;
         let key = EcKey::from_pkcs8(&secret).map_err(|error| invalid(error.to_string()))?;
 
-        let root = certificates.pop().filter(|_| !certificates.is_empty());
-        let root = root.ok_or_else(|| invalid("it contains only one certificate".to_owned()))?;
+        let root = match certificates.pop() {
+            Some(root) if !certificates.is_empty() => root,
+            _ => return Err(invalid("it contains only one certificate".to_owned())),
+        };
         if !is_self_issued(&root) {
             return Err(invalid("its last certificate is not a root".to_owned()));
         }

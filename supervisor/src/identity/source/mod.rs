@@ -53,7 +53,10 @@ impl IdentityConfig {
         let sources = value::one_of(&["dev", "files", "spire"]);
         let remedy = "use \"spire\" or \"files\", or \"dev\" in a lab";
         let Some(source) = section.required("source", sources, remedy) else {
-            SOURCE_KEYS.iter().for_each(|(_, keys)| section.ignore(keys));
+            for (_, keys) in SOURCE_KEYS {
+                section.ignore(keys);
+            }
+
             return None;
         };
 

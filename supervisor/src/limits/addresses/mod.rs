@@ -98,7 +98,10 @@ impl AddressSet {
         let mut state = lock(&self.state);
 
         // The remaining addresses keep their order, so that each still gets its turn.
-        state.addresses.extract_if(.., |address| !new.remove(&address.addr)).for_each(|left| left.retire());
+        for left in state.addresses.extract_if(.., |address| !new.remove(&address.addr)) {
+            left.retire();
+        }
+
         let added = resolved.iter().filter(|addr| new.remove(addr)).take(MAX_ADDRESSES - state.addresses.len());
         state.addresses.extend(added.map(|addr| self.new_address(*addr)));
         state.forbidden = forbidden;
@@ -217,7 +220,11 @@ impl Address {
 
     /// Returns why the address is ejected, if it is.
     pub(crate) fn failure(&self) -> Option<UpstreamDialError> {
-        self.is_ejected().then(|| lock(&self.ejection).map(|ejection| ejection.failure)).flatten()
+        if !self.is_ejected() {
+            return None;
+        }
+
+        lock(&self.ejection).map(|ejection| ejection.failure)
     }
 
     /// Returns a counter that changes when the open connections must take no more requests.

@@ -107,7 +107,9 @@ impl MemoryAccount {
     fn recheck(&self) -> bool {
         let keep_waiting = self.over_budget_for().is_some_and(|elapsed| elapsed < OVER_BUDGET_TIMEOUT);
         if !keep_waiting {
-            self.wakers.take().into_iter().for_each(Waker::wake);
+            for waker in self.wakers.take() {
+                waker.wake();
+            }
         }
         keep_waiting
     }

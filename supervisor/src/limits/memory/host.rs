@@ -47,7 +47,8 @@ fn cgroup_limits(proc_cgroup: &str, root: &Path) -> Vec<u64> {
     let mut limits = Vec::new();
     for line in proc_cgroup.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(group)) = (parts.next(), parts.next()) else { continue };
+        let Some(controllers) = parts.next() else { continue };
+        let Some(group) = parts.next() else { continue };
         let (dir, file) = match controllers {
             "" => (root.to_owned(), "memory.max"),
             _ if controllers.split(',').any(|name| name == "memory") => (root.join("memory"), "memory.limit_in_bytes"),

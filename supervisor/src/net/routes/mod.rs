@@ -142,7 +142,7 @@ impl Component for Routes {
         let has_exited = matches!(self, Self::Managed(helper) if helper.has_exited());
         let warning = "the route helper has exited: new endpoints cannot get routes and old routes are not removed; \
              restart the supervisor";
-        has_exited.then(|| warning.to_owned()).into_iter().collect()
+        if has_exited { vec![warning.to_owned()] } else { Vec::new() }
     }
 }
 

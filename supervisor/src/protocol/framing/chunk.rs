@@ -31,9 +31,8 @@ pub(super) fn parse_chunk_size(input: &[u8], is_response: bool) -> Result<Option
             Ok(Some(ChunkSizeLine { size, length: digits + extra + 2, is_plain: extra == 0 && digits <= MAX_DIGITS }))
         }
         (_, [b'\n', ..]) => Err(RejectReason::BareLf),
-        (_, [other, ..]) => {
-            Err(classify_bad_byte(*other).filter(|_| *other != b'\r').unwrap_or(RejectReason::BadChunk))
-        }
+        (_, [b'\r', ..]) => Err(RejectReason::BadChunk),
+        (_, [other, ..]) => Err(classify_bad_byte(*other).unwrap_or(RejectReason::BadChunk)),
     }
 }
 

@@ -25,7 +25,9 @@ pub fn check_request(head: &request::Parts, limits: &MessageLimits) -> Result<()
     if head.uri.scheme().is_some_and(|scheme| *scheme != Scheme::HTTP && *scheme != Scheme::HTTPS) {
         return Err(RejectReason::BadTarget);
     }
-    if let Some(target) = head.uri.path_and_query().filter(|_| head.method != Method::CONNECT) {
+    if let Some(target) = head.uri.path_and_query()
+        && head.method != Method::CONNECT
+    {
         check_target(head.method.as_str().as_bytes(), target.as_str().as_bytes(), false)?;
     }
 

@@ -167,9 +167,7 @@ impl HeadParser {
         let (version, rest) = line.split_at_checked(8).ok_or(RejectReason::BadStatusLine)?;
         self.is_http11 = parse_version(version)?;
 
-        let (Some(b' '), Some(digits)) = (rest.first(), rest.get(1..4)) else {
-            return Err(RejectReason::BadStatusLine);
-        };
+        let Some([b' ', digits @ ..]) = rest.get(..4) else { return Err(RejectReason::BadStatusLine) };
 
         if !digits.iter().all(u8::is_ascii_digit) || !matches!(rest.get(4), None | Some(b' ')) {
             return Err(RejectReason::BadStatusLine);

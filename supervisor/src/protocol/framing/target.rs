@@ -31,7 +31,8 @@ pub(super) fn check_target(method: &[u8], target: &[u8], allow_ws: bool) -> Resu
 
 fn check_absolute(target: &[u8], allow_ws: bool) -> Result<(), RejectReason> {
     check_bytes(target)?;
-    let mut schemes = SCHEMES.iter().chain(WEBSOCKET_SCHEMES.iter().filter(|_| allow_ws));
+    let websocket_schemes = if allow_ws { &WEBSOCKET_SCHEMES[..] } else { &[] };
+    let mut schemes = SCHEMES.iter().chain(websocket_schemes);
     let rest = schemes.find_map(|scheme| strip_scheme(target, scheme)).ok_or(RejectReason::BadTarget)?;
     let end = rest.iter().position(|&byte| byte == b'/' || byte == b'?').unwrap_or(rest.len());
     if is_authority(&rest[..end], false) { Ok(()) } else { Err(RejectReason::BadTarget) }

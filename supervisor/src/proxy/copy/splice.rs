@@ -80,7 +80,11 @@ impl Pipe {
             if let Some(free) = pipes.free.pop() {
                 return Some(free);
             }
-            let created = (pipes.total < MAX_PIPES_PER_THREAD).then(|| PipeFds::new().ok()).flatten()?;
+            if pipes.total >= MAX_PIPES_PER_THREAD {
+                return None;
+            }
+
+            let created = PipeFds::new().ok()?;
             pipes.total += 1;
             Some(created)
         })?;

@@ -55,8 +55,9 @@ pub(super) async fn complete_injection(
     body_action: BodyAction,
     record: &mut Record,
 ) -> Result<ForwardRequest, Reason> {
-    let Some(injection) = injection_for(permit).filter(|_| body_action.requires_buffering()) else {
-        return Ok(forward);
+    let injection = match injection_for(permit) {
+        Some(injection) if body_action.requires_buffering() => injection,
+        _ => return Ok(forward),
     };
 
     let (mut head, body) = forward.request.into_parts();

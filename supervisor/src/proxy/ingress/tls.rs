@@ -209,7 +209,11 @@ impl TlsTerminator {
 /// matching the behavior of a server without ALPN. On `mtls` ports, `nova/1` wins over both.
 fn select_alpn(config: Arc<ServerConfig>, hello: &ClientHello<'_>, mutual: bool) -> Arc<ServerConfig> {
     let offers = || hello.alpn().into_iter().flatten();
-    let Some(first) = offers().next().filter(|_| config.alpn_protocols.is_empty()) else { return config };
+    let Some(first) = offers().next() else { return config };
+    if !config.alpn_protocols.is_empty() {
+        return config;
+    }
+
     let mut preferred = mutual.then_some(ALPN_NOVA).into_iter().chain([ALPN_HTTP1]);
     let selected = preferred.find(|protocol| offers().any(|offer| offer == *protocol)).unwrap_or(first);
     let mut config = ServerConfig::clone(&config);

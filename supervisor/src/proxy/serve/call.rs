@@ -110,8 +110,11 @@ impl CallState {
 
     /// Returns the permit of the in-progress exchange, if any.
     pub(super) fn active_permit(&self) -> Option<Ref<'_, Permit>> {
-        let permit = self.in_flight.is_active().then(|| self.permit.borrow())?;
-        Ref::filter_map(permit, Option::as_ref).ok()
+        if !self.in_flight.is_active() {
+            return None;
+        }
+
+        Ref::filter_map(self.permit.borrow(), Option::as_ref).ok()
     }
 
     /// Aborts the exchange immediately.
@@ -146,7 +149,10 @@ impl CallState {
         meter: &RequestBodyMeter,
     ) -> Result<Reason, NoResponseError> {
         // The gate reads ahead, so its error may belong to a later pipelined request.
-        let gate_error = self.gate.as_ref().and_then(GateHandle::diagnostic).filter(|_| meter.is_aborted()).cloned();
+        let gate_error = match &self.gate {
+            Some(gate) if meter.is_aborted() => gate.diagnostic().cloned(),
+            _ => None,
+        };
         let Some(error) = gate_error.or_else(|| meter.rejection().map(RejectionDiagnostic::for_trailers)) else {
             match reason {
                 Reason::BodyTimeout => record.reject(reason),
@@ -173,7 +179,11 @@ impl CallState {
 
     /// Returns the gate's error, unless a request's audit record already has it.
     pub(super) fn unrecorded_violation(&self) -> Option<ProtocolViolation> {
-        let gate = self.gate.as_ref().filter(|_| !self.violation_recorded.get())?;
+        if self.violation_recorded.get() {
+            return None;
+        }
+
+        let gate = self.gate.as_ref()?;
         let error = gate.diagnostic()?.clone();
         let decision_id = gate.decision_id().map(str::to_owned);
         Some(ProtocolViolation { detail: error.reason.as_str(), fault: Some(error), decision_id })

@@ -324,7 +324,7 @@ fn flood_outcome(flood: FloodReason) -> ServeOutcome {
 /// for them.
 fn error_outcome(error: &h2::Error) -> ServeOutcome {
     log_cause!(error, "HTTP/2 client connection failed");
-    let error_code = error.reason().filter(|_| error.is_library());
+    let error_code = if error.is_library() { error.reason() } else { None };
     let detail = error_code.map(|code| match code {
         ErrorCode::ENHANCE_YOUR_CALM => "h2_flood",
         ErrorCode::FLOW_CONTROL_ERROR => "h2_flow_control",

@@ -123,7 +123,8 @@ fn slow_client_backpressures_app() {
     let mut idle_polls = 0;
     wait_until("the app stalls", || {
         let total = written.load(Ordering::SeqCst);
-        (last, idle_polls) = (total, if total == last { idle_polls + 1 } else { 0 });
+        idle_polls = if total == last { idle_polls + 1 } else { 0 };
+        last = total;
         idle_polls > 50
     });
     assert!(written.load(Ordering::SeqCst) < 4 * 1024 * 1024, "{written:?}");

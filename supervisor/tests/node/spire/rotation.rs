@@ -68,7 +68,8 @@ fn rotates_under_load_without_failures() {
 
     let rotations = load.rotations();
     let requests = load.requests.load(Ordering::SeqCst);
-    let (failures, outlived) = (load.failures.lock().unwrap(), load.outlived.load(Ordering::SeqCst));
+    let failures = load.failures.lock().unwrap();
+    let outlived = load.outlived.load(Ordering::SeqCst);
     println!(
         "{rotations} rotations, {requests} requests, {} failed, {outlived} connections outlived a rotation, {:.0} s",
         failures.len(),

@@ -17,8 +17,8 @@ pub(crate) fn feed_in_chunks(mut gate: Gate, input: &[u8], chunk_size: usize) ->
         buffered.extend_from_slice(chunk);
         let FeedProgress { release, heads: new_heads, messages: new_messages, rejection } = gate.feed(&buffered);
         released.extend(buffered.drain(..release));
-        heads = heads + new_heads;
-        completed = completed + new_messages;
+        heads += new_heads;
+        completed += new_messages;
 
         if rejection.is_some() {
             return (released, heads, completed, rejection);

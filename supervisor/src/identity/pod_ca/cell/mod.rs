@@ -154,7 +154,10 @@ impl PodCaCell {
         let mut installed =
             entries.iter().filter(|entry| entry.installed && !entry.ca.is_invalid_at(now)).map(|entry| &entry.ca);
         let Some(oldest) = installed.next() else { return (!entries.is_empty()).then_some(CaExpiry::Expired) };
-        let expires_at = oldest.expires_soon(now).then(|| oldest.not_after())?;
+        if !oldest.expires_soon(now) {
+            return None;
+        }
+        let expires_at = oldest.not_after();
 
         Some(match installed.next() {
             Some(next) => CaExpiry::HasSuccessor { expires_at, successor_created_at: next.created_at() },

@@ -174,15 +174,17 @@ pub(super) async fn watch_x509_bundles(agent: Arc<AgentClient>, config: Arc<Spir
         bundles.update(roots.map(|(domain, der)| (strip_scheme(&domain).to_owned(), der)).collect());
     };
 
-    let on_error = |status: &Status| {
-        let error = describe_status(status, &config);
-        let mut state = bundles.lock_state();
-        if state.agent_error.as_ref() != Some(&error) {
-            tracing::warn!("{error}");
-        }
-        state.agent_error = Some(error);
-    };
+    let on_error = |status: &Status| record_agent_error(&bundles, describe_status(status, &config));
     watch_stream(&agent, || agent.subscribe_x509_bundles(), on_message, on_error).await;
+}
+
+/// Stores the latest error, and logs it unless it repeats the previous one.
+fn record_agent_error(bundles: &BundleStore, error: String) {
+    let mut state = bundles.lock_state();
+    if state.agent_error.as_ref() != Some(&error) {
+        tracing::warn!("{error}");
+    }
+    state.agent_error = Some(error);
 }
 
 /// Watches the JWT-SVID signing keys. Never returns, and leaves error reporting to [`watch_x509_bundles`].

@@ -158,7 +158,7 @@ impl BundleFeed {
     /// expired, so use it only for replay.
     pub fn by_revision(&self, revision: &str, now: SystemTime) -> Option<Arc<Policy>> {
         let is_active = lock(&self.state).active.as_ref().is_some_and(|active| active.revision == revision);
-        if let Some(policy) = is_active.then(|| self.cell.load()).flatten() {
+        if is_active && let Some(policy) = self.cell.load() {
             return Some(policy);
         }
 
@@ -171,7 +171,7 @@ impl BundleFeed {
         serials.into_iter().find_map(|serial| {
             let bytes = self.store.read(serial).ok()?;
             let bundle = self.verifier.verify(&bytes, now, Duration::MAX).ok()?;
-            (bundle.manifest().revision == revision).then(|| self.verifier.load(bundle).ok().map(Arc::new)).flatten()
+            if bundle.manifest().revision == revision { self.verifier.load(bundle).ok().map(Arc::new) } else { None }
         })
     }
 
@@ -352,9 +352,9 @@ impl Component for BundleFeed {
 
     fn warnings(&self, now: SystemTime) -> Vec<String> {
         let status = self.status(now);
-        let expiry = status.expires.filter(|_| status.expires_soon);
+        let expiry = if status.expires_soon { status.expires } else { None };
         let expiring = expiry.map(|expiry| format!("the policy bundle expires soon, at {expiry}; publish a fresh one"));
-        let until = status.denies_at.filter(|_| status.stale);
+        let until = if status.stale { status.denies_at } else { None };
         let stale = until.map(|until| {
             format!("the policy bundle has expired and remains in effect only until {until}; publish a fresh one")
         });

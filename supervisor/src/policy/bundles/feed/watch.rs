@@ -42,7 +42,7 @@ impl BundleFeed {
                     let succeeded = matches!(outcome, Ok(FeedOutcome::Activated(_) | FeedOutcome::Unchanged));
                     // Forget the ETag of a rejected bundle so that it is fetched again. The keys, clock or disk may
                     // have been fixed by then.
-                    etag = new_etag.filter(|_| succeeded);
+                    etag = if succeeded { new_etag } else { None };
                     (succeeded, long_poll)
                 }
                 Err(error) => {

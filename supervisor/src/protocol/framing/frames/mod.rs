@@ -179,9 +179,17 @@ impl FrameTracker {
                 // A whole window of data may be in flight when a stream is reset.
                 DATA if length > 0 => true,
                 SETTINGS if flags & ACK == 0 => {
-                    self.settings.try_acquire(now).then_some(true).ok_or(FloodReason::Settings)?
+                    if !self.settings.try_acquire(now) {
+                        return Err(FloodReason::Settings);
+                    }
+                    true
                 }
-                RST_STREAM => self.resets.try_acquire(now).then_some(true).ok_or(FloodReason::Resets)?,
+                RST_STREAM => {
+                    if !self.resets.try_acquire(now) {
+                        return Err(FloodReason::Resets);
+                    }
+                    true
+                }
                 _ => self.control.try_acquire(now),
             };
 
@@ -206,7 +214,9 @@ impl FrameTracker {
                 _ => None,
             };
 
-            if let Some(rejection) = rejection.filter(|_| self.take_undelivered(stream)) {
+            if let Some(rejection) = rejection
+                && self.take_undelivered(stream)
+            {
                 self.rejected.push_back((stream, rejection));
             }
             if matches!(kind, DATA | HEADERS) {

@@ -308,7 +308,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         if reason.is_none() && !is_closed {
             return None;
         }
-        if let Some(reason) = reason.filter(|_| self.role == Role::Client || self.inbound().rejected_in_body()) {
+        if let Some(reason) = reason
+            && (self.role == Role::Client || self.inbound().rejected_in_body())
+        {
             return Some(Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason))));
         }
 
