@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::decider::SyscallDecider;
-use crate::denials::{DenialKey, DenialTotal};
+use crate::denials::DenialTotal;
 use crate::endpoints::AppIdentity;
 use crate::event::{AuditEvent, SyscallOutcome};
 use crate::guests::{GuestHandler, GuestRegistry};
@@ -189,10 +189,11 @@ impl AdminState {
         }
 
         let propose = newest.into_values().filter_map(|app| self.propose_command(app)).collect();
-        let denial = |((workload, call, program, reason), DenialTotal { last_seen, id, count, .. }): (DenialKey, _)| {
-            let last = format_time(last_seen);
-            Denial {
-                last,
+
+        let mut denials = Vec::with_capacity(totals.len());
+        for ((workload, call, program, reason), DenialTotal { last_seen, id, count, .. }) in totals {
+            denials.push(Denial {
+                last: format_time(last_seen),
                 workload: workload.name.into(),
                 tenant: workload.tenant.into(),
                 call,
@@ -200,9 +201,10 @@ impl AdminState {
                 reason,
                 count,
                 id,
-            }
-        };
-        Denials { propose, denials: totals.into_iter().map(denial).collect() }
+            });
+        }
+
+        Denials { propose, denials }
     }
 
     /// Returns the command that proposes a profile covering the app's denials.

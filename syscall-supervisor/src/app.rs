@@ -216,7 +216,7 @@ impl Component for AuditComponent {
 
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
         // If the log is required, this is already reported as the component's problem.
-        let problem = self.problem().filter(|_| !self.required);
+        let problem = if self.required { None } else { self.problem() };
         let warning = problem.map(|problem| format!("the audit log cannot be written: {problem}"));
         warning.into_iter().chain(self.log.warning()).collect()
     }

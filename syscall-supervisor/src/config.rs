@@ -89,14 +89,17 @@ impl Config {
         let document = Document::new(text, path);
         let sections = ["node", "endpoints", "profiles", "recording", "guests", "audit", "admin", "metrics", "sandbox"];
         document.deny_unknown_sections(&sections);
+
         let (node, sandbox) = parse_node(&document);
         let mut section = document.section("endpoints");
         let endpoints = section.file("file", "set it to the path of the endpoints file, such as \"endpoints.yaml\"");
         section.finish();
+
         let profiles = parse_profiles(&document);
         let mut section = document.optional_section("recording");
         let recordings = section.optional_file("dir");
         section.finish();
+
         let guests = parse_guests(&document);
         let audit = parse_audit(&document);
         let socket = config::admin_socket(&document);
@@ -105,23 +108,17 @@ impl Config {
 
         let assemble = || {
             let (node, record, hold, run_as) = node?;
-            let endpoints = endpoints?;
-            let profiles = profiles?;
-            let guests = guests?;
-
-            let audit = audit?;
-            let socket = socket?;
             Some(Self {
                 node,
                 record,
                 recordings,
                 hold,
                 run_as,
-                endpoints,
-                profiles,
-                guests,
-                audit,
-                socket,
+                endpoints: endpoints?,
+                profiles: profiles?,
+                guests: guests?,
+                audit: audit?,
+                socket: socket?,
                 metrics,
                 sandbox,
             })

@@ -24,21 +24,21 @@ pub(crate) fn ready(response: &Value) -> FormatResult {
 }
 
 pub(crate) fn profiles(response: &Value) -> FormatResult {
-    let row = |EndpointProfile { app, pod_uid, connected, profile }: EndpointProfile| {
-        let image = app.image.map(|image| image.to_string()).unwrap_or_default();
-        let [serial, since, approvals, sha256] = match profile {
-            Some(active) => [active.serial.to_string(), active.since, active.approvals.join(", "), active.sha256],
-            None => ["none".to_owned(), String::new(), String::new(), String::new()],
-        };
+    let header = ["workload", "pod", "connected", "serial", "since", "approved by", "image", "profile"];
+    let rows = Vec::<EndpointProfile>::deserialize(response)?.into_iter().map(profile_row).collect();
+    Ok(table(header, rows, "the endpoints file has no endpoints for this node"))
+}
 
-        let workload = format!("{}.{}", app.workload, app.tenant);
-        let connected = yes_no(connected);
-        [workload, pod_uid, connected, serial, since, approvals, short_hash(&image), short_hash(&sha256)]
+fn profile_row(EndpointProfile { app, pod_uid, connected, profile }: EndpointProfile) -> [String; 8] {
+    let image = app.image.map(|image| image.to_string()).unwrap_or_default();
+    let [serial, since, approvals, sha256] = match profile {
+        Some(active) => [active.serial.to_string(), active.since, active.approvals.join(", "), active.sha256],
+        None => ["none".to_owned(), String::new(), String::new(), String::new()],
     };
 
-    let header = ["workload", "pod", "connected", "serial", "since", "approved by", "image", "profile"];
-    let rows = Vec::<EndpointProfile>::deserialize(response)?.into_iter().map(row).collect();
-    Ok(table(header, rows, "the endpoints file has no endpoints for this node"))
+    let workload = format!("{}.{}", app.workload, app.tenant);
+    let connected = yes_no(connected);
+    [workload, pod_uid, connected, serial, since, approvals, short_hash(&image), short_hash(&sha256)]
 }
 
 pub(crate) fn denials(response: &Value) -> FormatResult {
@@ -62,20 +62,20 @@ pub(crate) fn denials(response: &Value) -> FormatResult {
 }
 
 pub(crate) fn waiting(response: &Value) -> FormatResult {
-    let row = |HeldCall { id, since, workload, tenant, event }: HeldCall| {
-        [
-            id.to_string(),
-            since,
-            format!("{workload}.{tenant}"),
-            event.call.clone(),
-            event.program().to_owned(),
-            event.reason,
-        ]
-    };
-
     let header = ["id", "since", "workload", "call", "program", "reason"];
-    let rows = Vec::<HeldCall>::deserialize(response)?.into_iter().map(row).collect();
+    let rows = Vec::<HeldCall>::deserialize(response)?.into_iter().map(waiting_row).collect();
     Ok(table(header, rows, "no syscalls are awaiting approval"))
+}
+
+fn waiting_row(HeldCall { id, since, workload, tenant, event }: HeldCall) -> [String; 6] {
+    [
+        id.to_string(),
+        since,
+        format!("{workload}.{tenant}"),
+        event.call.clone(),
+        event.program().to_owned(),
+        event.reason,
+    ]
 }
 
 pub(crate) fn verdict(response: &Value) -> FormatResult {

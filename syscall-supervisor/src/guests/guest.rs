@@ -241,7 +241,9 @@ impl GuestHandler {
 
     fn audit_guest_denials(&self, call: (u32, u32), timed_out: bool, count: u64) {
         let outcome = denial(if timed_out { reason::UNANSWERED } else { reason::REFUSED_IN_GUEST });
-        if let Some(recording) = self.recording.as_ref().filter(|_| timed_out) {
+        if let Some(recording) = &self.recording
+            && timed_out
+        {
             // These syscalls have already failed in the guest, and are audited below.
             let _ = recording.mark_incomplete(reason::UNANSWERED);
         }

@@ -89,7 +89,9 @@ impl Drop for GuestListener {
         if let Some(socket) = &self.socket {
             let _ = std::fs::remove_file(socket);
         }
-        self.tasks.iter().for_each(AbortHandle::abort);
+        for task in &self.tasks {
+            task.abort();
+        }
         self.guest.journal.finish();
         lock(&self.past_denials).add_removed(&self.guest.endpoint.app, &self.guest.journal);
     }
@@ -139,7 +141,10 @@ impl GuestRegistry {
         // Hold the lock so that a guest removed concurrently is counted exactly once.
         let listeners = self.listeners();
         let mut denials = lock(&self.past_denials).clone();
-        listeners.values().for_each(|entry| denials.add(&entry.guest.endpoint.app, &entry.guest.journal));
+        for entry in listeners.values() {
+            denials.add(&entry.guest.endpoint.app, &entry.guest.journal);
+        }
+
         denials
     }
 
@@ -147,7 +152,9 @@ impl GuestRegistry {
     pub(crate) async fn flush_journals(self: Arc<Self>) {
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            self.list().iter().for_each(|guest| guest.journal.tick());
+            for guest in self.list() {
+                guest.journal.tick();
+            }
         }
     }
 
@@ -286,20 +293,18 @@ impl Component for GuestRegistry {
             return vec![warning.to_owned()];
         }
 
-        let warning = |guest: &Arc<GuestHandler>| {
+        let mut warnings = BTreeSet::new();
+        for guest in self.list() {
             let app = &guest.endpoint.app;
             if guest.endpoint.is_recorded {
-                return Some(format!(
-                    "workload {} is being recorded, so it may make unapproved syscalls",
-                    app.workload
-                ));
+                let warning =
+                    format!("workload {} is being recorded, so it may make unapproved syscalls", app.workload);
+                warnings.insert(warning);
+            } else if !guest.endpoint.has_containers && !self.decider.profiles.has_profile(app) {
+                warnings.insert(decider::missing_profile_message(app));
             }
+        }
 
-            (!guest.endpoint.has_containers && !self.decider.profiles.has_profile(app))
-                .then(|| decider::missing_profile_message(app))
-        };
-
-        let warnings: BTreeSet<String> = self.list().iter().filter_map(warning).collect();
         warnings.into_iter().collect()
     }
 
