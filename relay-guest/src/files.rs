@@ -11,7 +11,11 @@ pub(crate) fn create_world_readable(dir: &Path) -> io::Result<()> {
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
     let missing: Vec<&Path> = dir.ancestors().take_while(is_missing).collect();
     fs::create_dir_all(dir)?;
-    missing.into_iter().try_for_each(|created| fs::set_permissions(created, Permissions::from_mode(0o755)))
+    for created in missing {
+        fs::set_permissions(created, Permissions::from_mode(0o755))?;
+    }
+
+    Ok(())
 }
 
 /// Returns a path that refers to the open file.

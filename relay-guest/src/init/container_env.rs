@@ -64,11 +64,13 @@ impl ImageDirs {
 
     /// Recreates the directories, empty, with their original owners and modes.
     pub(super) fn recreate(&self) -> io::Result<()> {
-        self.0.iter().try_for_each(|(path, metadata)| {
+        for (path, metadata) in &self.0 {
             fs::create_dir_all(path)?;
             chown(path, Some(metadata.uid()), Some(metadata.gid()))?;
-            fs::set_permissions(path, metadata.permissions())
-        })
+            fs::set_permissions(path, metadata.permissions())?;
+        }
+
+        Ok(())
     }
 }
 

@@ -43,8 +43,12 @@ pub fn exec(
     command: &[OsString],
 ) -> Result<Infallible, ExecError> {
     // Read this first, because the parent blocks until it is consumed.
-    let variables: Option<BTreeMap<String, String>> =
-        reads_environment.then(|| serde_json::from_reader(io::stdin())).transpose().map_err(ExecError::Environment)?;
+    let variables: Option<BTreeMap<String, String>> = if reads_environment {
+        Some(serde_json::from_reader(io::stdin()).map_err(ExecError::Environment)?)
+    } else {
+        None
+    };
+
     if retained == INSPECTION_CAPS {
         // The forwarder cannot raise its own priority later. It logs a warning if this failed.
         let _ = crate::sys::set_realtime_priority();

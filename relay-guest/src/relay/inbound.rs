@@ -70,7 +70,11 @@ impl IngressTargets {
     fn find(&self, hello: &Hello) -> Option<IngressTarget> {
         let declared = self.ingress.iter().find(|ingress| matches_hello(ingress, hello)).cloned();
         declared.or_else(|| {
-            let port = hello.target.parse().ok().filter(|_| self.any_port && hello.kind == HelloKind::Tcp)?;
+            if !self.any_port || hello.kind != HelloKind::Tcp {
+                return None;
+            }
+
+            let port = hello.target.parse().ok()?;
             (!self.own_ports.contains(&port)).then_some(IngressTarget::Tcp(port))
         })
     }

@@ -36,7 +36,7 @@ use self::outbound::{Listener, Purpose, listen_tcp};
 use self::router::PacketRouter;
 use self::slots::SupervisorSlots;
 use self::tun::Tun;
-use crate::config::{Dependency, EgressSocket};
+use crate::config::Dependency;
 
 /// Descriptors reserved for listeners, presence connections and the Tokio runtime.
 const SPARE_DESCRIPTORS: usize = 64;
@@ -150,16 +150,18 @@ fn bind_app_ports(config: &RelayConfig) -> Result<Vec<(Listener, Purpose)>, Rela
 }
 
 fn egress_sockets(config: &RelayConfig, sockets: Vec<UnixListener>) -> Result<Vec<(Listener, Purpose)>, RelayError> {
-    let adopt = |(socket, spec): (UnixListener, &EgressSocket)| {
+    let mut listeners = Vec::new();
+    for (socket, spec) in sockets.into_iter().zip(&config.egress_sockets) {
         let listener =
             Listener::unix(socket).map_err(|source| RelayError::Handover { name: spec.name.clone(), source })?;
         let purpose = match &spec.dependency {
             None => Purpose { kind: HelloKind::Unix, target: spec.name.clone() },
             Some(dependency) => Purpose { kind: HelloKind::Dependency, target: dependency.clone() },
         };
-        Ok((listener, purpose))
-    };
-    sockets.into_iter().zip(&config.egress_sockets).map(adopt).collect()
+        listeners.push((listener, purpose));
+    }
+
+    Ok(listeners)
 }
 
 /// Raises `RLIMIT_NOFILE` to two descriptors per connection and returns the number of connections that the resulting

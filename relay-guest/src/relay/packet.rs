@@ -177,9 +177,8 @@ pub(super) fn echo_reply(echo: Echo, to: Ipv4Addr, payload: &[u8]) -> Vec<u8> {
 
 /// Builds the ICMP error that the destination of `offending` would send.
 pub(super) fn unreachable(offending: &[u8], code: DestUnreachableHeader) -> Vec<u8> {
-    let (Ok((header, _)), Some(quote)) = (Ipv4Header::from_slice(offending), offending.get(..QUOTE_LEN)) else {
-        return Vec::new();
-    };
+    let Ok((header, _)) = Ipv4Header::from_slice(offending) else { return Vec::new() };
+    let Some(quote) = offending.get(..QUOTE_LEN) else { return Vec::new() };
     let icmp = ipv4(header.destination.into(), header.source.into()).icmpv4(Icmpv4Type::DestinationUnreachable(code));
     build(|packet| icmp.write_to_vec(packet, quote))
 }

@@ -44,7 +44,7 @@ mod tests {
 
     /// Parses a file with one program header of type `kind`, followed by `path`.
     fn parse_loader(kind: u32, path: &[u8], length: u64) -> Option<Vec<u8>> {
-        let mut header = vec![0; 64];
+        let mut header = [0; 64];
         let mut phdr = vec![0; 56];
         header[..5].copy_from_slice(ELF64_MAGIC);
         header[32..40].copy_from_slice(&64_u64.to_ne_bytes());

@@ -168,9 +168,13 @@ fn find_in_path(name: &OsStr) -> Option<PathBuf> {
     if name.as_bytes().contains(&b'/') {
         return Some(name.into());
     }
+    if name.is_empty() {
+        return None;
+    }
+
     let path = env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
     let is_program = |path: &PathBuf| path.is_file() && rustix::fs::access(path, Access::EXEC_OK).is_ok();
-    env::split_paths(&path).map(|dir| dir.join(name)).find(is_program).filter(|_| !name.is_empty())
+    env::split_paths(&path).map(|dir| dir.join(name)).find(is_program)
 }
 
 /// Connects to the forwarder and checks its credentials.

@@ -95,7 +95,8 @@ impl ThreadFsView {
     /// or a memfd.
     pub(super) fn path_of(&self, file: &OwnedFd) -> Vec<u8> {
         let link_text = |file: &OwnedFd| readlinkat(CWD, proc_fd_path(file), Vec::<u8>::new()).map(CString::into_bytes);
-        let (Ok(path), Ok(root)) = (link_text(file), link_text(&self.root)) else { return Vec::new() };
+        let Ok(path) = link_text(file) else { return Vec::new() };
+        let Ok(root) = link_text(&self.root) else { return Vec::new() };
         let path = path.strip_prefix(root.strip_suffix(b"/").unwrap_or(&root)).unwrap_or_default();
 
         // The link text can be misleading, for example if a file name really ends in " (deleted)", so verify it.

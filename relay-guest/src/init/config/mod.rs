@@ -200,8 +200,12 @@ impl GuestConfig {
 
     /// Returns the group that gives the relay access to the app's sockets, if there are any.
     pub(crate) fn socket_group(&self) -> Option<u32> {
-        let container_group = self.relay_uid.filter(|_| self.container.is_some());
-        self.socket_gid.or(self.app_uid).or(container_group).filter(|_| self.has_sockets())
+        if !self.has_sockets() {
+            return None;
+        }
+
+        let container_group = if self.container.is_some() { self.relay_uid } else { None };
+        self.socket_gid.or(self.app_uid).or(container_group)
     }
 
     pub(crate) fn ready_timeout(&self) -> Duration {

@@ -55,7 +55,9 @@ impl GuestConfig {
         });
 
         if let Err(ConfigError(relay_errors)) = self.for_relay().validate() {
-            relay_errors.into_iter().for_each(|error| errors.require(false, || error));
+            for error in relay_errors {
+                errors.require(false, || error);
+            }
         }
 
         errors.finish()

@@ -21,12 +21,16 @@ const MIN_CPU_QUOTA: u64 = 1000;
 /// Mounts the hierarchy, and exempts `services` from the out-of-memory killer. PID 1 is always exempt.
 ///
 /// A process guest instead hides the host's hierarchy. crun rejects some layouts even when told not to use cgroups.
-pub(super) fn prepare(is_vm: bool, mut services: impl Iterator<Item = Pid>) -> io::Result<()> {
+pub(super) fn prepare(is_vm: bool, services: impl Iterator<Item = Pid>) -> io::Result<()> {
     if !is_vm {
         return Ok(mount(Some("tmpfs"), MOUNT_POINT, Some("tmpfs"), RESTRICTED, Some("mode=0755"))?);
     }
     mount(Some("cgroup2"), MOUNT_POINT, Some("cgroup2"), RESTRICTED, None::<&str>)?;
-    services.try_for_each(|pid| fs::write(format!("/proc/{pid}/oom_score_adj"), "-1000"))
+    for pid in services {
+        fs::write(format!("/proc/{pid}/oom_score_adj"), "-1000")?;
+    }
+
+    Ok(())
 }
 
 /// Returns `linux.resources` of the runtime's configuration.

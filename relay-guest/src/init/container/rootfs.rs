@@ -92,10 +92,15 @@ pub(super) fn seal_programs(forwarder_uid: u32) -> Result<(), ProcessError> {
 
     // A program in a volume or a host directory can be changed from outside anyway.
     let root = RootDir::new(Path::new(ROOT)).map_err(failed_to("open the container's root"))?.without_mounts();
-    paths.iter().try_for_each(|path| match root.open(path) {
-        Ok(file) if file.metadata().is_ok_and(|it| it.is_file()) => bind(&file, &file, true).map_err(mount_error(path)),
-        _ => Ok(()),
-    })
+    for path in &paths {
+        if let Ok(file) = root.open(path)
+            && file.metadata().is_ok_and(|it| it.is_file())
+        {
+            bind(&file, &file, true).map_err(mount_error(path))?;
+        }
+    }
+
+    Ok(())
 }
 
 /// Flushes and unmounts the disks and shares of a microVM.
@@ -132,9 +137,11 @@ fn mount_overlay(layers: &RootFs, is_vm: bool) -> Result<RootDir, ProcessError> 
     }
     .map_err(failed_to("mount the image"))?;
 
-    mount_storage(&layers.writable, &writable)
-        .and_then(|()| ["upper", "work"].iter().try_for_each(|name| fs::create_dir_all(writable.join(name))))
-        .map_err(failed_to("mount the writable layer"))?;
+    let step = "mount the writable layer";
+    mount_storage(&layers.writable, &writable).map_err(failed_to(step))?;
+    for name in ["upper", "work"] {
+        fs::create_dir_all(writable.join(name)).map_err(failed_to(step))?;
+    }
 
     // A user namespace cannot set the default `trusted.*` attributes.
     // Without redirects, which `userxattr` also disables, the directory of a sealed program cannot be renamed.

@@ -103,7 +103,7 @@ impl<'a> Runtime<'a> {
         fs::create_dir(dir)?;
         fs::write(dir.join(SPEC_FILE), spec.to_string())?;
         let mut command = self.command(dir, action);
-        let console = process.tty.then(|| UnixListener::bind(dir.join(CONSOLE_SOCKET))).transpose()?;
+        let console = if process.tty { Some(UnixListener::bind(dir.join(CONSOLE_SOCKET))?) } else { None };
         let pipes = connect_stdio(&mut command, process)?;
         let runtime_exits = self.exits.clone();
         let process_exits = self.exits.clone();
@@ -118,7 +118,10 @@ impl<'a> Runtime<'a> {
 
         let pid = fs::read_to_string(dir.join(PID_FILE))?.trim().parse().map_err(io::Error::other)?;
         let streams = console.map_or(Ok(pipes), |console| receive_terminal(&console, process.stdin))?;
-        if let (Some(terminal), Some(uid)) = (&streams.stdout, spec["user"]["uid"].as_u64().filter(|_| process.tty)) {
+        if process.tty
+            && let Some(terminal) = &streams.stdout
+            && let Some(uid) = spec["user"]["uid"].as_u64()
+        {
             // crun 1.8 gives an exec's terminal to the main process's user, so another could not reopen `/dev/stdout`.
             let _ = chown_terminal(terminal, uid);
         }
@@ -148,7 +151,7 @@ fn connect_stdio(command: &mut Command, process: &Process) -> io::Result<Streams
     let (stdout, stdout_write) = pipe()?;
     let (stderr, stderr_write) = pipe()?;
     command.stdin(if process.stdin { stdin_read.into() } else { null()? }).stdout(stdout_write).stderr(stderr_write);
-    let stdin = process.stdin.then(|| register(stdin)).transpose()?;
+    let stdin = if process.stdin { Some(register(stdin)?) } else { None };
     Ok(Streams { stdin, stdout: Some(register(stdout)?), stderr: Some(register(stderr)?) })
 }
 
@@ -174,7 +177,7 @@ fn receive_terminal(console: &UnixListener, has_input: bool) -> io::Result<Strea
     let mut descriptors = Vec::new();
     recv_with_fds(stream.as_fd(), &mut [0; 64], &mut descriptors)?;
     let terminal = descriptors.pop().ok_or_else(|| io::Error::other("it did not send the terminal"))?;
-    let stdin = has_input.then(|| register(terminal.try_clone()?)).transpose()?;
+    let stdin = if has_input { Some(register(terminal.try_clone()?)?) } else { None };
     Ok(Streams { stdin, stdout: Some(register(terminal)?), stderr: None })
 }
 

@@ -108,7 +108,11 @@ pub(super) fn process(
     let workdir = Path::new("/").join(process.workdir.as_deref().unwrap_or_default());
     root.create_dir(&workdir).map_err(failed_to(format_args!("create the working directory {workdir:?}")))?;
     let groups: Vec<u32> = user.groups.iter().copied().chain(config.socket_group()).collect();
-    let bounding: Vec<&str> = CAPABILITIES.into_iter().chain((!config.syscalls).then_some(CHROOT)).collect();
+
+    let mut bounding = CAPABILITIES.to_vec();
+    if !config.syscalls {
+        bounding.push(CHROOT);
+    }
     let held = if user.uid == 0 { &bounding[..] } else { &[] };
 
     let (_, open_files) = getrlimit(Resource::RLIMIT_NOFILE).map_err(failed_to("read the open file limit"))?;
@@ -145,7 +149,10 @@ fn kernel_mounts(config: &GuestConfig) -> Vec<Value> {
     ];
 
     // Language runtimes size their heaps and thread pools by the limits in it.
-    mounts.extend(config.is_guest_init.then(|| mount("cgroup", "/sys/fs/cgroup", "nosuid,noexec,nodev,ro")));
+    if config.is_guest_init {
+        mounts.push(mount("cgroup", "/sys/fs/cgroup", "nosuid,noexec,nodev,ro"));
+    }
+
     mounts
 }
 
@@ -153,7 +160,7 @@ fn kernel_mounts(config: &GuestConfig) -> Vec<Value> {
 fn command(config: &GuestConfig, process: &Process) -> Vec<String> {
     let forwarder = config.forwarder_uid().to_string();
     let shim = [SHIM, "exec", "--forwarder-uid", &forwarder, "--forwarder-outside", "--"].map(str::to_owned);
-    shim.into_iter().filter(|_| config.syscalls).chain(process.args.iter().cloned()).collect()
+    if config.syscalls { [&shim[..], &process.args].concat() } else { process.args.clone() }
 }
 
 fn environment(config: &GuestConfig, process: &Process, user: &User) -> Vec<String> {

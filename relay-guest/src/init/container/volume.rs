@@ -60,14 +60,18 @@ fn copy(from: &Path, to: &Path, links: &mut HashMap<(u64, u64), PathBuf>) -> io:
     if metadata.is_dir() {
         fs::create_dir(to)?;
         let names: io::Result<Vec<_>> = fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect();
-        names?.iter().try_for_each(|name| copy(&from.join(name), &to.join(name), links))?;
+        for name in names? {
+            copy(&from.join(&name), &to.join(&name), links)?;
+        }
     } else if metadata.is_symlink() {
         symlink(fs::read_link(from)?, to)?;
     } else if let Some(first) = links.get(&inode) {
         return fs::hard_link(first, to);
     } else if metadata.is_file() {
         fs::copy(from, to)?;
-        links.extend((metadata.nlink() > 1).then(|| (inode, to.to_owned())));
+        if metadata.nlink() > 1 {
+            links.insert(inode, to.to_owned());
+        }
     } else {
         return Ok(());
     }

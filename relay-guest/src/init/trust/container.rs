@@ -68,7 +68,10 @@ impl ContainerTrust {
         }
 
         let is_installed = stores.install(&refresher.combined_pem())?;
-        initial.into_iter().for_each(|update| update.ack(is_installed));
+        for update in initial {
+            update.ack(is_installed);
+        }
+
         Ok(Self(Some((refresher, stores))))
     }
 
@@ -139,7 +142,9 @@ impl TrustStores {
                 let _ = root.remove(&local_ca(dir, index));
             }
             // `update-ca-certificates` expects one certificate per file.
-            new.iter().enumerate().try_for_each(|(index, ca)| root.replace(&local_ca(dir, index), ca.as_bytes()))?;
+            for (index, ca) in new.iter().enumerate() {
+                root.replace(&local_ca(dir, index), ca.as_bytes())?;
+            }
         }
 
         Ok(())

@@ -65,7 +65,11 @@ impl TrustDir {
         }
 
         let source = self.dir.join(SYSTEM_BUNDLE);
-        Ok(self.system_paths.iter().try_for_each(|path| mount(Some(&source), path, NONE, MsFlags::MS_BIND, NONE))?)
+        for path in &self.system_paths {
+            mount(Some(&source), path, NONE, MsFlags::MS_BIND, NONE)?;
+        }
+
+        Ok(())
     }
 
     /// Writes the trust files, replacing each one atomically.

@@ -115,14 +115,17 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Op
         refresher.trust_dir = Some(trust_dir);
     }
 
-    initial.into_iter().for_each(|update| update.ack(is_installed));
+    for update in initial {
+        update.ack(is_installed);
+    }
+
     Ok((is_installed.then(|| TrustFiles { dir: dir.clone() }), Some(refresher)))
 }
 
 /// Listens for the node agent if this is a VM in service mode, and returns a future that serves it the CAs.
 pub(super) fn export(config: &GuestConfig) -> io::Result<impl Future<Output = Infallible>> {
-    let dir = config.trust_dir.as_deref().filter(|_| config.is_service() && config.is_vm());
-    let listener = dir.map(|_| config.link.listen(EXPORT_PORT)).transpose()?;
+    let dir = if config.is_service() && config.is_vm() { config.trust_dir.as_deref() } else { None };
+    let listener = if dir.is_some() { Some(config.link.listen(EXPORT_PORT)?) } else { None };
     Ok(async move {
         let Some((listener, dir)) = listener.zip(dir) else { return std::future::pending().await };
         export::serve(listener, dir).await

@@ -120,13 +120,18 @@ impl UdpFlows {
     /// Closes idle flows and returns the destinations of the others.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<Ipv4Addr> {
         self.rejections.retain(|_, expiry| now < *expiry);
-        self.flows.extract_if(|_, flow| now >= flow.last_used() + IDLE_TIMEOUT).for_each(|(_, flow)| flow.close());
+        for (_, flow) in self.flows.extract_if(|_, flow| now >= flow.last_used() + IDLE_TIMEOUT) {
+            flow.close();
+        }
+
         self.flows.keys().map(|addresses| *addresses.destination.ip()).collect()
     }
 
     /// Closes every flow once it has sent its queue.
     pub(super) fn close_all(&mut self) {
-        self.flows.drain().for_each(|(_, flow)| flow.close());
+        for (_, flow) in self.flows.drain() {
+            flow.close();
+        }
     }
 
     fn close_least_recently_used(&mut self) {
