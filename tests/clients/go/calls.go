@@ -20,7 +20,7 @@ import (
 	"time"
 )
 
-// task is the tests/transparency task file, which all clients share.
+// task is the tests/interop task file, which all clients share.
 type task struct {
 	Base    string `json:"base"`
 	Connect string `json:"connect"`
@@ -30,6 +30,7 @@ type task struct {
 	Cert    string `json:"cert"`
 	Key     string `json:"key"`
 	HTTP2   bool   `json:"http2"`
+	FromEnv bool   `json:"from_env"`
 	Calls   []call `json:"calls"`
 }
 
@@ -40,13 +41,14 @@ type call struct {
 	Fields [][2]string `json:"fields"`
 	Body   string      `json:"body"`
 	Sized  bool        `json:"sized"`
+	Expect bool        `json:"expect"`
 	Times  int         `json:"times"`
 }
 
 // callResult is the outcome of a call as observed by the client.
 type callResult struct {
 	Call     string      `json:"call"`
-	Version  int         `json:"version"`
+	Version  float64     `json:"version"`
 	Status   int         `json:"status"`
 	Reason   string      `json:"reason"`
 	Early    []int       `json:"early"`
@@ -90,6 +92,9 @@ func callAll(file string) error {
 }
 
 func (t *task) client() (*http.Client, error) {
+	if t.FromEnv {
+		return http.DefaultClient, nil
+	}
 	protocols := new(http.Protocols)
 	protocols.SetHTTP1(!t.HTTP2)
 	protocols.SetHTTP2(t.HTTP2)
@@ -151,13 +156,14 @@ func (result *callResult) fetch(client *http.Client, t *task, call call) error {
 		return err
 	}
 	defer response.Body.Close()
-	result.Status, result.Version = response.StatusCode, response.ProtoMajor
+	result.Status = response.StatusCode
+	result.Version = float64(10*response.ProtoMajor+response.ProtoMinor) / 10
 	result.Reason = strings.TrimSpace(strings.TrimPrefix(response.Status, fmt.Sprint(response.StatusCode)))
 	result.Fields = headerPairs(response.Header)
 	sum, text := sha256.New(), new(bytes.Buffer)
 	length, err := io.Copy(io.MultiWriter(sum, &prefixWriter{text}), response.Body)
 	result.Length, result.Sum, result.Trailers = int(length), hex.EncodeToString(sum.Sum(nil)), headerPairs(response.Trailer)
-	if response.Header.Get("Content-Type") == "application/json" {
+	if strings.HasSuffix(response.Header.Get("Content-Type"), "json") {
 		result.Text = text.String()
 	}
 	return err
@@ -182,13 +188,16 @@ func (t *task) request(c call) (*http.Request, error) {
 	}
 	// Send the target verbatim, without normalization. HTTP proxies need the absolute form.
 	request.URL.Opaque, request.URL.RawQuery, _ = strings.Cut(c.Target, "?")
-	if t.Proxy != "" && request.URL.Scheme == "http" && !strings.HasPrefix(t.Proxy, "socks") {
+	if (t.Proxy != "" || t.FromEnv) && request.URL.Scheme == "http" && !strings.HasPrefix(t.Proxy, "socks") {
 		request.URL.Opaque = "//" + request.URL.Host + request.URL.Opaque
 	}
 	// The default User-Agent depends on the HTTP version.
 	request.Header.Set("User-Agent", "net/http")
 	for _, field := range c.Fields {
 		request.Header.Add(field[0], field[1])
+	}
+	if c.Expect {
+		request.Header.Set("Expect", "100-continue")
 	}
 	return request, nil
 }

@@ -32,7 +32,7 @@ func (rawCodec) Unmarshal(data []byte, message any) error {
 }
 func (rawCodec) Name() string { return "raw" }
 
-// serveEcho runs the gRPC server for tests/transparency. /test.Echo/Echo echoes each message and
+// serveEcho runs the gRPC server for tests/interop. /test.Echo/Echo echoes each message and
 // all x- metadata. /test.Echo/Fail fails with the status code given in the message. Mirrors
 // ../python/echo.py.
 func serveEcho(port, cert, key string) error {

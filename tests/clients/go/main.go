@@ -18,7 +18,7 @@ const callTimeout = 20 * time.Second
 
 // target holds the destination and the client's credentials.
 type target struct {
-	url, connect, ca, cert, key, protocol, secure, proxy string
+	url, connect, ca, cert, key, proxy string
 }
 
 func main() {
@@ -30,7 +30,7 @@ func main() {
 
 func run(args []string) error {
 	if len(args) == 0 {
-		return errors.New("commands: http, proxy, grpc, calls, echo, grpc-app, https-app, origin, echo-server, replica, load")
+		return errors.New("commands: grpc, calls, echo, grpc-app, https-app, origin, echo-server, replica, load")
 	}
 	flags := flag.NewFlagSet(args[0], flag.ExitOnError)
 	var dest target
@@ -39,8 +39,6 @@ func run(args []string) error {
 	flags.StringVar(&dest.ca, "ca", "", "PEM file of trusted roots")
 	flags.StringVar(&dest.cert, "cert", "", "PEM file of the certificate chain")
 	flags.StringVar(&dest.key, "key", "", "PEM file of the private key")
-	flags.StringVar(&dest.protocol, "protocol", "h1", "h1 or h2")
-	flags.StringVar(&dest.secure, "secure", "", "base URL of an HTTPS server behind the proxy")
 	flags.StringVar(&dest.proxy, "proxy", "", "proxy address")
 	records := flags.String("records", "", "file in which the app records calls")
 	address := flags.String("address", "", "listen address of the app")
@@ -55,10 +53,6 @@ func run(args []string) error {
 		return err
 	}
 	switch args[0] {
-	case "http":
-		return callHTTP(dest)
-	case "proxy":
-		return callThroughProxy(dest)
 	case "grpc":
 		return callGRPC(dest)
 	case "calls":
@@ -111,8 +105,4 @@ func report(call string, fields map[string]any) {
 		panic(err)
 	}
 	fmt.Println(string(line))
-}
-
-func failed(call string, err error) {
-	report(call, map[string]any{"error": err.Error()})
 }

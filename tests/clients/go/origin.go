@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// serveOrigin runs the origin server for tests/transparency. Responses depend only on the request.
+// serveOrigin runs the origin server for tests/interop. Responses depend only on the request.
 // The servers in the other languages implement the same paths.
 func serveOrigin(port, cert, key string) error {
 	protocols := new(http.Protocols)

@@ -39,7 +39,7 @@ import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
-/** Client or server for tests/transparency, run as a source file. */
+/** Client or server for tests/interop, run as a source file. */
 public class Peer {
     public static void main(String[] args) throws Exception {
         Map<String, String> options = new HashMap<>();
@@ -111,7 +111,7 @@ class Calls {
             URI proxy = URI.create(task.get("proxy"));
             builder.proxy(ProxySelector.of(new InetSocketAddress(proxy.getHost(), proxy.getPort())));
         }
-        if (task.get("base").startsWith("https:")) {
+        if (task.get("base").startsWith("https:") && !task.get("ca").isEmpty()) {
             builder.sslContext(Peer.context(task.get("ca"), task.get("cert"), task.get("key")));
         }
         HttpClient client = builder.build();
@@ -127,7 +127,7 @@ class Calls {
         System.exit(0);
     }
 
-    /** Columns of a call: name, method, target, body file, sized flag, repeat count, headers. */
+    /** Columns of a call: name, method, target, body file, sized flag, repeat count, expect flag, headers. */
     static CompletableFuture<String> send(HttpClient client, String[] call) {
         try {
             BodyPublisher body = call[4].isEmpty() ? BodyPublishers.noBody() : BodyPublishers.ofFile(Path.of(call[4]));
@@ -135,8 +135,9 @@ class Calls {
                 body = BodyPublishers.fromPublisher(body);
             }
             var request = HttpRequest.newBuilder(URI.create(task.get("base") + call[3])).method(call[2], body)
+                .expectContinue(call[7].equals("true"))
                 .timeout(Duration.ofSeconds(100));
-            for (int i = 7; i + 1 < call.length; i += 2) {
+            for (int i = 8; i + 1 < call.length; i += 2) {
                 request.header(call[i], call[i + 1]);
             }
             return client.sendAsync(request.build(), HttpResponse.BodyHandlers.ofByteArray())
@@ -151,11 +152,11 @@ class Calls {
             .filter(entry -> !entry.getKey().startsWith(":"))
             .flatMap(entry -> entry.getValue().stream().map(value -> "[" + Peer.quoted(entry.getKey()) + "," + Peer.quoted(value) + "]"))
             .collect(Collectors.joining(","));
-        boolean isJson = response.headers().firstValue("content-type").orElse("").equals("application/json");
+        boolean isJson = response.headers().firstValue("content-type").orElse("").endsWith("json");
         String text = isJson ? ",\"text\":" + Peer.quoted(new String(response.body(), java.nio.charset.StandardCharsets.UTF_8)) : "";
         try {
             String sum = HexFormat.of().formatHex(MessageDigest.getInstance("SHA-256").digest(response.body()));
-            return "\"version\":" + (response.version() == HttpClient.Version.HTTP_2 ? 2 : 1) + ",\"status\":" + response.statusCode()
+            return "\"version\":" + (response.version() == HttpClient.Version.HTTP_2 ? "2" : "1.1") + ",\"status\":" + response.statusCode()
                 + ",\"length\":" + response.body().length + ",\"sum\":\"" + sum + "\",\"fields\":[" + fields + "]" + text;
         } catch (java.security.NoSuchAlgorithmException error) {
             throw new IllegalStateException(error);

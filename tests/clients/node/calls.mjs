@@ -1,4 +1,4 @@
-// Runs a tests/transparency task file with Node's http, https and http2 modules or with fetch.
+// Runs a tests/interop task file with Node's http, tls and http2 modules or with fetch.
 // Prints one JSON line per call.
 
 import { createHash } from "node:crypto";
@@ -6,18 +6,22 @@ import dns from "node:dns";
 import { readFileSync } from "node:fs";
 import http from "node:http";
 import http2 from "node:http2";
-import https from "node:https";
 import net from "node:net";
 import tls from "node:tls";
 import { parseArgs } from "node:util";
+
+const USER_AGENT = "node-test";
 
 const { values } = parseArgs({ options: { task: { type: "string" }, fetch: { type: "boolean" } } });
 const task = JSON.parse(readFileSync(values.task, "utf8"));
 const base = new URL(task.base);
 const secure = base.protocol === "https:";
-const credentials = secure ? { ca: readFileSync(task.ca), servername: base.hostname } : {};
+const credentials = { servername: base.hostname };
+if (task.ca) credentials.ca = readFileSync(task.ca);
 if (task.cert) Object.assign(credentials, { cert: readFileSync(task.cert), key: readFileSync(task.key) });
 
+// Node reads NODE_EXTRA_CA_CERTS itself, but older versions ignore the proxy variables.
+if (task.from_env) task.proxy = process.env.HTTPS_PROXY;
 const inTunnel = task.proxy && (secure || task.tunnel);
 
 /** Connects to the server, or to the proxy if requests are sent in absolute form. */
@@ -41,22 +45,35 @@ const pairs = (raw) => raw.flatMap((name, i) => (i % 2 ? [] : [[name, raw[i + 1]
 /** Returns the length, digest and JSON text of a body. */
 function summarizeBody(parts, fields) {
   const body = Buffer.concat(parts);
-  const isJson = fields.some(([name, value]) => name.toLowerCase() === "content-type" && value === "application/json");
+  const isJson = fields.some(([name, value]) => name.toLowerCase() === "content-type" && value.endsWith("json"));
   const sum = createHash("sha256").update(body).digest("hex");
   return { length: body.length, sum, text: isJson ? body.toString() : undefined };
+}
+
+/** Sends the body and ends the request, after 100 Continue if the call expects it. */
+function sendBody(request, call, payload) {
+  if (call.expect) {
+    request.on("continue", () => request.end(payload));
+    return;
+  }
+  // Write in two parts, so that Node cannot compute a Content-Length.
+  request.write(payload.subarray(0, 1));
+  request.end(payload.subarray(1));
 }
 
 function http1() {
   class DialingAgent extends http.Agent {
     createConnection(_, done) {
-      dial(["http/1.1"]).then((socket) => done(null, socket), done);
+      // By default, Node does not use ALPN.
+      dial(task.from_env ? undefined : ["http/1.1"]).then((socket) => done(null, socket), done);
     }
   }
   const agent = new DialingAgent({ keepAlive: true });
   const send = (call) =>
     new Promise((resolve, reject) => {
       const path = task.proxy && !inTunnel ? `${task.base}${call.target}` : call.target;
-      const headers = { Host: base.host };
+      const headers = { Host: base.host, "User-Agent": USER_AGENT };
+      if (call.expect) headers.Expect = "100-continue";
       for (const [name, value] of call.fields) headers[name] = value;
       const payload = call.body ? readFileSync(call.body) : undefined;
       if (payload && call.sized) headers["Content-Length"] = payload.length;
@@ -70,13 +87,13 @@ function http1() {
         response.on("data", (part) => parts.push(part));
         response.on("end", () => {
           const fields = pairs(response.rawHeaders);
-          const head = { version: 1, status: response.statusCode, reason: response.statusMessage, early, fields };
+          const version = Number(response.httpVersion);
+          const head = { version, status: response.statusCode, reason: response.statusMessage, early, fields };
           resolve({ ...head, trailers: pairs(response.rawTrailers), ...summarizeBody(parts, fields) });
         });
       });
-      // Write in two parts, so that Node cannot compute a Content-Length.
-      if (payload) request.write(payload.subarray(0, 1));
-      request.end(payload?.subarray(1));
+      if (payload) sendBody(request, call, payload);
+      else request.end();
     });
   return { send, close: () => agent.destroy() };
 }
@@ -88,7 +105,8 @@ async function http2session() {
   sessionError.catch(() => {});
   const sendRequest = (call) =>
     new Promise((resolve, reject) => {
-      const head = { ":method": call.method, ":path": call.target };
+      const head = { ":method": call.method, ":path": call.target, "user-agent": USER_AGENT };
+      if (call.expect) head.expect = "100-continue";
       for (const [name, value] of call.fields) head[name.toLowerCase()] = value;
       const payload = call.body ? readFileSync(call.body) : undefined;
       if (payload && call.sized) head["content-length"] = payload.length;
@@ -105,8 +123,7 @@ async function http2session() {
         if (result.status && request.rstCode === 0) resolve({ ...result, ...summarizeBody(parts, result.fields) });
         else reject(new Error(`reset with ${request.rstCode}`));
       });
-      if (payload) request.write(payload.subarray(0, 1));
-      if (payload) request.end(payload.subarray(1));
+      if (payload) sendBody(request, call, payload);
     });
   return { send: (call) => Promise.race([sessionError, sendRequest(call)]), close: () => session.close() };
 }
@@ -124,7 +141,7 @@ function fetchClient() {
     const response = await fetch(`${task.base}${call.target}`, options);
     const fields = [...response.headers];
     const parts = [Buffer.from(await response.arrayBuffer())];
-    const head = { version: 1, status: response.status, reason: response.statusText, early: [], fields };
+    const head = { version: 1.1, status: response.status, reason: response.statusText, early: [], fields };
     return { ...head, trailers: [], ...summarizeBody(parts, fields) };
   };
   return { send, close: () => {} };

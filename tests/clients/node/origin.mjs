@@ -1,4 +1,4 @@
-// Origin server for tests/transparency using http, https or http2. Mirrors ../go/origin.go.
+// Origin server for tests/interop using http, https or http2. Mirrors ../go/origin.go.
 
 import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";

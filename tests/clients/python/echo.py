@@ -1,4 +1,4 @@
-"""gRPC echo server and client for tests/transparency. Mirrors ../go/echo.go."""
+"""gRPC echo server and client for tests/interop. Mirrors ../go/echo.go."""
 
 import argparse
 import hashlib

@@ -1,4 +1,4 @@
-"""Python's built-in HTTP/1.0 file server, for tests/transparency."""
+"""Python's built-in HTTP/1.0 file server, for tests/interop."""
 
 import argparse
 import functools

@@ -1,4 +1,4 @@
-"""aiohttp origin server for tests/transparency. Mirrors ../go/origin.go."""
+"""aiohttp origin server for tests/interop. Mirrors ../go/origin.go."""
 
 import argparse
 import gzip

@@ -43,7 +43,7 @@ fn every_test_file_is_compiled() {
 #[test]
 fn tests_do_not_run_cargo() {
     // The last one runs cargo as a proxy client on a package of its own, and compiles nothing.
-    let allowed = ["xtask/", "tests/e2e/tests/mutations/", "supervisor/tests/node/egress_clients/tools.rs"];
+    let allowed = ["xtask/", "tests/e2e/tests/mutations/", "tests/interop/suites/tools.rs"];
     forbid(&[r#"("CARGO")"#, r#"("cargo")"#], &allowed, "use the binaries of the current build");
 }
 

@@ -33,14 +33,6 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
 /// The system Python. Another interpreter on `PATH` might not see the system's packages.
 pub const PYTHON: &str = "/usr/bin/python3";
 
-/// Returns [`PYTHON`]. Panics if it cannot import `library`.
-pub fn python_with(library: &str) -> PathBuf {
-    let python = Path::new(PYTHON);
-    let result = Command::new(python).args(["-c", &format!("import {library}")]).stderr(Stdio::null()).status();
-    assert!(result.is_ok_and(|status| status.success()), "{PYTHON} cannot import {library}: {REMEDY}");
-    python.to_owned()
-}
-
 /// Returns a command that runs one of the test client scripts with `interpreter`.
 pub fn script(interpreter: &Path, file: &str) -> Command {
     let mut command = Command::new(interpreter);
