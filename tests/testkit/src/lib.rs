@@ -59,6 +59,8 @@ pub mod pki;
 #[cfg(feature = "node")]
 pub mod relay;
 #[cfg(feature = "node")]
+pub mod smuggling;
+#[cfg(feature = "node")]
 pub mod spire;
 #[cfg(feature = "node")]
 pub mod svids;

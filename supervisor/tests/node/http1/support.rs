@@ -3,6 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 
 use nova_supervisor::identity::IssuedCertificate;
+pub(crate) use nova_testkit::smuggling::SMUGGLED;
 use nova_testkit::{
     AppLog, GuestStream, HTTPS_PORT, HttpResponse, Node, NodeOptions, POD_A, TlsClient, read_request,
     read_response_with,
@@ -14,8 +15,6 @@ pub(crate) const ORDER_REQUEST: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: serv
 pub(crate) const POST_HEAD: &str = "POST /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n";
 pub(crate) const CHUNKED_HEAD: &str =
     "POST /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\nTransfer-Encoding: chunked\r\n\r\n";
-/// A request that a server would execute if it disagreed about where the enclosing message ends.
-pub(crate) const SMUGGLED: &str = "GET /v1/orders/SMUGGLED HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
 /// Marks a recorded request that the app received only in part.
 const PARTIAL_PREFIX: &str = "PART OF ";
