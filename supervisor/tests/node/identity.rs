@@ -118,13 +118,19 @@ fn is_rejected(node: &Node) -> bool {
     node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).and_then(|mut tls| tls.read_response()).is_err()
 }
 
+/// Opens and ends a presence connection of service-a, as a guest that exits does.
+fn lose_presence(node: &Node) {
+    let mut presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
+    presence.finish();
+
+    // The supervisor counts a connection before it reads the hello, but closes its own side only afterwards.
+    presence.wait_closed();
+}
+
 #[test]
 fn rebinds_socket_for_next_generation() {
     let node = Node::start();
-    let mut presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
-    wait_until("the presence connection is open", || node.open_connections("service-a") >= 1);
-    presence.finish();
-    drop(presence);
+    lose_presence(&node);
     wait_until("the endpoint is suspended", || node.stage("service-a").as_deref() == Some("waiting"));
     assert!(is_rejected(&node));
 
@@ -140,14 +146,11 @@ fn rebinds_socket_for_next_generation() {
 #[test]
 fn resumes_only_when_relay_reconnects() {
     let node = Node::start();
-    let mut presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
-    wait_until("the presence connection is open", || node.open_connections("service-a") >= 1);
-    presence.finish();
-    drop(presence);
+    lose_presence(&node);
     let is_suspended =
         || node.endpoint("service-a").is_some_and(|row| row["stage"] == "waiting" && row["reason"] == "presence_lost");
     wait_until("the endpoint is suspended", is_suspended);
-    assert!(node.warnings().contains("presence_lost"), "{}", node.warnings());
+    wait_until("the loss is logged", || node.warnings().contains("presence_lost"));
 
     // Neither a token from an earlier boot nor an app request without the relay resumes the endpoint.
     assert!(node.guest(POD_A).dial(5, boot_token(POD_X), "").is_closed());
