@@ -4,10 +4,16 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use nova_e2e::lab::artifacts::Artifacts;
-use nova_e2e::upgrade::UpgradeReport;
+use nova_e2e::upgrade::{UpgradeReport, UpgradeStats};
 use nova_testkit::workspace_root;
 
 use crate::scenario::lab;
+
+/// Even the shortest phase stops two instances, and each stop can reset a handshake.
+const MIN_TOLERATED_RESETS: u64 = 2;
+/// One more reset is tolerated per this many successful requests. The highest rate observed is one in 3,400.
+/// `parts::accept` bounds the rate per closed listener.
+const REQUESTS_PER_RESET: u64 = 2_500;
 
 #[test]
 #[ignore = "system: needs user namespaces and curl"]
@@ -40,14 +46,29 @@ fn upgrade(from: Option<&Path>, requests: u64) -> anyhow::Result<()> {
     ensure!(report.from_current.requests.succeeded >= requests, "too few requests");
 
     for phase in [report.from_previous, report.from_current] {
-        // In about one stop out of several hundred, the kernel resets a TCP handshake that completes just as its
-        // listener closes, even with tcp_migrate_req. `parts::accept` bounds that rate. The client sees the
-        // reset either in `connect` or when it starts the TLS handshake.
-        let resets = ["failed to connect: Connection reset", "TLS handshake failed: Connection reset"];
-        let is_kernel_race =
-            matches!(&phase.requests.examples[..], [only] if resets.iter().any(|reset| only.starts_with(reset)));
-        ensure!(phase.requests.lost() == u64::from(is_kernel_race) && phase.streams.lost() == 0, "{phase:#?}");
+        check_losses(&phase)?;
     }
 
     Ok(())
+}
+
+/// Fails if a stream was lost, or a request was lost for any reason but an occasional handshake reset.
+fn check_losses(phase: &UpgradeStats) -> anyhow::Result<()> {
+    ensure!(phase.streams.lost() == 0, "streams failed: {phase:#?}");
+
+    // Only the first few messages are kept. A failure without a message counts as another error.
+    let requests = &phase.requests;
+    let resets = requests.examples.iter().filter(|error| is_handshake_reset(error)).count() as u64;
+    ensure!(requests.lost() == resets, "requests failed: {phase:#?}");
+
+    let max_resets = MIN_TOLERATED_RESETS + requests.succeeded / REQUESTS_PER_RESET;
+    ensure!(resets <= max_resets, "more than {max_resets} handshakes were reset: {phase:#?}");
+    Ok(())
+}
+
+/// Recognizes a kernel race: a TCP handshake that completes just as its listener closes is reset, even with
+/// `tcp_migrate_req`. The client sees the reset either in `connect` or when it starts the TLS handshake.
+fn is_handshake_reset(error: &str) -> bool {
+    error.starts_with("failed to connect: Connection reset")
+        || error.starts_with("TLS handshake failed: Connection reset")
 }
