@@ -101,7 +101,7 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
     build.args(["-p", "nova-syscall-supervisor", "-p", "nova-agent", "-p", "nova-e2e", lint::WASM]);
     report::command("building with the production profile (takes minutes the first time)", &mut build)?;
     let bins = paths::target_dir()?.join("production");
-    let mut bench = Command::new(bins.join("nova-lab"));
+    let mut bench = Command::new(bins.join("nova-scenario"));
     bench.arg("bench").args(suite).arg("--bins").arg(&bins);
 
     match suite {
@@ -171,15 +171,15 @@ fn policy(args: &Args) -> anyhow::Result<ExitCode> {
     record("policy", bench.args(args.case.iter().flat_map(|sizes| ["--sizes", sizes])), args)
 }
 
-/// Runs `nova-lab bench-kubernetes`, and updates the report. A case is a number of nodes.
+/// Runs `nova-scenario bench-kubernetes`, and updates the report. A case is a number of nodes.
 fn kubernetes(args: &Args) -> anyhow::Result<ExitCode> {
     ensure!((args.seconds, args.rounds) == (None, None), "`kubernetes` supports only --case and --json");
     ensure!(nix::unistd::geteuid().is_root(), "`kubernetes` needs root");
 
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Kubernetes])?;
-    let build = ["build", "--release", "--workspace", "--bin", "nova-controller", "--bin", "nova-lab"];
+    let build = ["build", "--release", "--bins", "-p", "nova-controller", "-p", "nova-e2e"];
     report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
-    let mut bench = Command::new(paths::target_dir()?.join("release/nova-lab"));
+    let mut bench = Command::new(paths::target_dir()?.join("release/nova-scenario"));
     bench.arg("bench-kubernetes").args(args.case.iter().flat_map(|nodes| ["--nodes", nodes]));
     record("kubernetes", bench.envs(Stage::default().env()?), args)
 }

@@ -52,7 +52,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     let build = ["build", "--bins"];
     report::command("building the workspace", paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES))?;
-    let mut demo = Command::new(paths::target_dir()?.join("debug/nova-lab"));
+    let mut demo = Command::new(paths::target_dir()?.join("debug/nova-scenario"));
     demo.args(["demo", "--guest", guest]).envs(Stage::default().env()?);
     demo.args(args.spire.then_some("--spire")).args(args.json.then_some("--json")).args(args.keep.then_some("--keep"));
 

@@ -1,4 +1,4 @@
-//! Passes the locations of installed tools to tests and `nova-lab` through `PATH` and `NOVA_STAGE`.
+//! Passes the locations of installed tools to tests and `nova-scenario` through `PATH` and `NOVA_STAGE`.
 
 use std::ffi::OsString;
 use std::fs;

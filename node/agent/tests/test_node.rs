@@ -11,7 +11,7 @@ use std::time::Duration;
 use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::pods::Phase;
 use nova_testkit::bundles::Signer;
-use nova_testkit::profile_dir;
+use nova_testkit::{SupervisorConfig, profile_dir};
 
 use crate::common::{Agent, leftover_pids};
 
@@ -49,7 +49,7 @@ impl TestNode {
         fs::set_permissions(temp_dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let placements = render_placements(&net, pods);
         let dir = temp_dir.path().display().to_string();
-        fs::write(temp_dir.path().join("supervisor.toml"), supervisor_config(&dir, routes)).unwrap();
+        fs::write(temp_dir.path().join("supervisor.toml"), supervisor_config(temp_dir.path(), routes)).unwrap();
         publish_rules(temp_dir.path(), pods, &placements);
         let bin_dir = profile_dir();
         let mut options =
@@ -160,14 +160,13 @@ fn placement(pod: &str, ip: &str, extra: &str) -> String {
     )
 }
 
-fn supervisor_config(dir: &str, routes: &str) -> String {
-    format!(
-        "[node]\nid = \"node-1\"\nmode = \"dev\"\nworkers = 1\n[endpoints]\ncontrol = \"{dir}/control.sock\"\n\
-         [policy]\nbundle = \"{dir}/bundle.tar.gz\"\nkeys = \"{dir}/keys.json\"\nstore = \"{dir}/store\"\n\
-         [identity]\nsource = \"dev\"\n[guests]\nroot = \"{dir}/guests\"\n[routes]\nmode = \"{routes}\"\n\
-         [audit]\nfile = \"{dir}/audit.jsonl\"\n[admin]\nsocket = \"{dir}/admin.sock\"\n\
-         [lab]\nallow_destinations = [\"127.0.0.0/8\"]\n"
-    )
+/// Uses absolute paths, because the file is also the template for dedicated supervisors.
+fn supervisor_config(dir: &Path, routes: &str) -> String {
+    SupervisorConfig::in_dir(dir)
+        .control_socket(dir.join("control.sock"))
+        .set("routes.mode", routes)
+        .allow_loopback()
+        .to_string()
 }
 
 /// Publishes a bundle that allows 127.0.0.1 to connect to every pod.

@@ -1,6 +1,5 @@
-//! The node lab: mock apps, upstreams and clients, and the black-box scenarios that use them.
+//! The node lab, and the black-box scenarios that `nova-scenario` runs in it.
 //!
-//! - [`programs`]: the mock apps, upstreams and clients.
 //! - [`lab`]: sets up a node and its environment.
 //! - [`demo`]: the demo scenarios.
 //! - [`ovs`]: a node behind Open vSwitch.
@@ -17,5 +16,4 @@ pub mod kubernetes;
 pub mod lab;
 pub mod node_vm;
 pub mod ovs;
-pub mod programs;
 pub mod upgrade;

@@ -54,6 +54,8 @@ fn crate_dependencies_respect_layers() {
             assert!(!linked.contains(*name), "{dir} must not depend on {name}");
         }
     }
+
+    assert!(!dependencies("tests/programs").contains("nova-testkit"), "guest images must not include the test kit");
     assert!(dependencies("node/agent").contains("jsonwebtoken"), "indirect dependencies are missing");
 }
 

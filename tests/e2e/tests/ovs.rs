@@ -16,6 +16,6 @@ fn node_behind_switch() -> anyhow::Result<()> {
         let error = found.map_or(Some("did not run"), |result| result.error.as_deref());
         (name, error.map_or(Ok(()), |error| Err(anyhow!("{error}"))))
     }))?;
-    ensure!(output.status.success(), "nova-lab failed with {}", output.status);
+    ensure!(output.status.success(), "nova-scenario failed with {}", output.status);
     Ok(())
 }

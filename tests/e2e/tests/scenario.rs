@@ -4,9 +4,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::ensure;
 
-/// Prepares a `nova-lab` command whose progress goes to the test's output.
+/// Prepares a `nova-scenario` command whose progress goes to the test's output.
 pub(crate) fn lab(subcommand: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nova-lab"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nova-scenario"));
     command.arg(subcommand).stderr(Stdio::inherit());
     command
 }

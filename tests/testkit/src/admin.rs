@@ -18,8 +18,8 @@ pub fn send_request(socket: &Path, request: &Value) -> Option<Value> {
     Some(serde_json::from_str::<Value>(&line).ok()?["result"].take())
 }
 
-/// Returns the entry for `workload` in the endpoint list.
-pub(crate) fn endpoint(socket: &Path, workload: &str) -> Option<Value> {
+/// Returns the entry in the endpoint list for `workload`, which is a name, `TENANT/NAME` or a pod UID.
+pub fn endpoint(socket: &Path, workload: &str) -> Option<Value> {
     let endpoints = send_request(socket, &serde_json::json!({"op": "endpoints"}))?;
     let is_named = |entry: &&Value| match workload.split_once('/') {
         Some((tenant, name)) => entry["tenant"] == tenant && entry["workload"] == name,

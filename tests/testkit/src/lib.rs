@@ -27,6 +27,8 @@ pub mod bundles;
 #[cfg(feature = "node")]
 mod client;
 #[cfg(feature = "node")]
+mod config;
+#[cfg(feature = "node")]
 pub mod endpoint;
 #[cfg(feature = "node")]
 pub mod fake_agent;
@@ -83,6 +85,8 @@ pub use wait::{TIMEOUT, wait_for, wait_for_within, wait_until, wait_until_within
 
 #[cfg(feature = "node")]
 pub use client::{TlsClient, client_config, client_config_with_cert, client_config_with_versions, client_hello, dial};
+#[cfg(feature = "node")]
+pub use config::SupervisorConfig;
 #[cfg(feature = "node")]
 pub use guest::{AppLog, FakeGuest, GuestStream, encode_hello, serve_echo, serve_ok, serve_silent};
 #[cfg(feature = "node")]

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,6 +19,7 @@ use serde_json::{Value, json};
 use crate::audit_log::AuditLog;
 use crate::bundles::{KEY_ID, Signer, write_atomic};
 use crate::options::render_config;
+use crate::programs::SecretPipe;
 use crate::{
     EndpointSource, FakeGuest, GuestStream, HttpResponse, NodeOptions, TIMEOUT, TlsClient, admin, client_config, dial,
     free_net, h2, supervisor_binary, wait_for, wait_until, yaml_patch,
@@ -418,11 +418,9 @@ impl Drop for Node {
 /// Spawns the supervisor for `slot`, with its configuration and log in `dir`.
 pub(crate) fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca: &DevCa, slot: u8) -> (Child, u32) {
     let _guard = SPAWN_LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    let (read, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).unwrap();
-    File::from(write).write_all(ca.to_pem().unwrap().as_bytes()).unwrap();
-    let inherited: OwnedFd = nix::unistd::dup(&read).unwrap();
+    let ca_pipe = SecretPipe::new(&ca.to_pem().unwrap()).unwrap();
     let config = dir.join("supervisor.toml");
-    fs::write(&config, render_config(net, options, inherited.as_raw_fd(), slot)).unwrap();
+    fs::write(&config, render_config(net, options, ca_pipe.fd(), slot)).unwrap();
     let program = supervisor_binary();
 
     let limits: String = [("n", options.max_fds), ("v", options.max_address_space.map(|bytes| bytes / 1024))]

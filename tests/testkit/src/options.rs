@@ -1,9 +1,12 @@
 //! Options for a test node: its endpoints, rules and supervisor configuration.
 
+use std::collections::BTreeMap;
+use std::path::Path;
+
 use nova_supervisor::identity::DevCa;
 use serde_json::{Value, json};
 
-use crate::yaml_patch;
+use crate::{SupervisorConfig, yaml_patch};
 
 /// Default endpoints. `NET` stands for the first three octets of the node's subnet, and `half_close` is added at
 /// startup.
@@ -137,7 +140,7 @@ pub struct NodeOptions {
     /// Extra configuration sections.
     pub sections: String,
     /// Hook that creates files in the node's directory before the supervisor starts.
-    pub prepare: fn(&std::path::Path, &DevCa),
+    pub prepare: fn(&Path, &DevCa),
     /// The supervisor's `RUST_LOG` filter.
     pub log: &'static str,
     /// Environment variables for the supervisor. `DIR` in a value is replaced with the node's directory.
@@ -235,65 +238,59 @@ impl NodeOptions {
 
 /// Renders the configuration of the supervisor in `slot`. Slot 1 runs in a subdirectory of slot 0.
 pub(crate) fn render_config(net: &str, options: &NodeOptions, ca_fd: i32, slot: u8) -> String {
-    let text = render_base_config(net, options, ca_fd);
-    if slot == 0 {
-        return text;
-    }
+    let shared_dir = Path::new(if slot == 0 { "" } else { ".." });
+    let mut config = SupervisorConfig::default()
+        .set("node.mode", options.mode)
+        .set("node.workers", options.workers)
+        .set("node.slot", slot)
+        .policy_dir(shared_dir)
+        .set("guests.root", shared_dir.join("guests"))
+        .set("resolver.hosts", static_hosts(net, options));
 
-    let shared_files = ["endpoints.yaml", "novalet.sock", "bundle.tar.gz", "keys.json", "guests"];
-    let in_parent_dir = |text: String, name: &str| text.replace(&format!("\"{name}\""), &format!("\"../{name}\""));
-    let text = shared_files.into_iter().fold(text, in_parent_dir);
-    text.replacen("[endpoints]", &format!("slot = {slot}\n[endpoints]"), 1)
-}
-
-fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {
-    let mut hosts =
-        vec![("service-a.t.nova".to_owned(), format!("{net}.21")), ("b.t.nova".to_owned(), format!("{net}.31"))];
-    for name in ["plain.test", "api.test", "up.test", "tcp.test", "dep.test"] {
-        hosts.push((name.to_owned(), format!("{net}.80")));
-    }
-
-    for (name, address) in &options.hosts {
-        hosts.retain(|(existing, _)| existing != name);
-        if !address.is_empty() {
-            hosts.push((name.clone(), address.replace("NET", net)));
-        }
-    }
-
-    let hosts: Vec<_> = hosts
-        .iter()
-        .map(|(name, addresses)| {
-            let list: Vec<_> = addresses.split(',').map(|address| format!("\"{}\"", address.trim())).collect();
-            format!("\"{name}\" = [{}]", list.join(", "))
-        })
-        .collect();
-
-    let policy = options.policy;
-    let audit = options.audit;
-    let resolver = options.resolver.replace("NET", net);
-    let is_complete = options.identity.starts_with("source");
-    let dev = if is_complete { String::new() } else { format!("source = \"dev\"\nca_fd = {ca_fd}\n") };
-    let identity = format!("{dev}{}", options.identity);
-    let sections = options.sections.replace("NET", net);
-    let node = options.dedicated.map(|workload| format!("dedicated = \"{workload}\"\n")).unwrap_or_default();
-
-    let source = match options.source {
-        EndpointSource::File => "file = \"endpoints.yaml\"".to_owned(),
-        EndpointSource::Agent | EndpointSource::Test => {
-            format!("control = \"novalet.sock\"\nnovalet_uid = {}", nix::unistd::getuid())
-        }
+    config = match options.source {
+        EndpointSource::File => config.set("endpoints.file", shared_dir.join("endpoints.yaml")),
+        EndpointSource::Agent | EndpointSource::Test => config
+            .control_socket(shared_dir.join("novalet.sock"))
+            .set("endpoints.novalet_uid", nix::unistd::getuid().as_raw()),
     };
 
-    let mode = options.mode;
-    let workers = options.workers;
+    if let Some(workload) = options.dedicated {
+        config = config.set("node.dedicated", workload);
+    }
+    if !options.identity.starts_with("source") {
+        config = config.set("identity.ca_fd", ca_fd);
+    }
+    if options.lab {
+        config = config.allow_loopback();
+    }
 
-    let routes = &options.routes;
-    let lab = if options.lab { "[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n" } else { "" };
-    format!(
-        "[node]\nid = \"node-1\"\nmode = \"{mode}\"\nworkers = {workers}\n{node}[endpoints]\n{source}\n\
-         [policy]\nbundle = \"bundle.tar.gz\"\nkeys = \"keys.json\"\nstore = \"store\"\n{policy}\n\
-         [identity]\n{identity}[guests]\nroot = \"guests\"\n[routes]\n{routes}\n\
-         [resolver]\nhosts = {{ {} }}\n{resolver}\n[audit]\nfile = \"audit.jsonl\"\n{audit}\n[admin]\nsocket = \"admin.sock\"\n{lab}{sections}",
-        hosts.join(", ")
-    )
+    config
+        .merge_section("policy", options.policy)
+        .merge_section("identity", &options.identity)
+        .merge_section("routes", &options.routes)
+        .merge_section("resolver", &options.resolver.replace("NET", net))
+        .merge_section("audit", options.audit)
+        .merge(&options.sections.replace("NET", net))
+        .to_string()
+}
+
+/// Returns the addresses of the names that resolve without DNS.
+fn static_hosts<'a>(net: &str, options: &'a NodeOptions) -> BTreeMap<&'a str, Vec<String>> {
+    let mut hosts = BTreeMap::new();
+    hosts.insert("service-a.t.nova", vec![format!("{net}.21")]);
+    hosts.insert("b.t.nova", vec![format!("{net}.31")]);
+    for name in ["plain.test", "api.test", "up.test", "tcp.test", "dep.test"] {
+        hosts.insert(name, vec![format!("{net}.80")]);
+    }
+
+    for (name, addresses) in &options.hosts {
+        if addresses.is_empty() {
+            hosts.remove(name.as_str());
+        } else {
+            let addresses = addresses.split(',').map(|address| address.trim().replace("NET", net));
+            hosts.insert(name.as_str(), addresses.collect());
+        }
+    }
+
+    hosts
 }

@@ -24,8 +24,15 @@ pub fn workspace_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
 }
 
-/// Returns Cargo's output directory for the current profile. Test binaries are in its `deps` subdirectory.
+/// Returns Cargo's output directory for the current profile. Programs are in it, and test binaries and examples are
+/// one level below.
 pub fn profile_dir() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.parent().and_then(Path::parent).unwrap().to_owned()
+    let mut dir = std::env::current_exe().unwrap();
+    dir.pop();
+
+    if dir.ends_with("deps") || dir.ends_with("examples") {
+        dir.pop();
+    }
+
+    dir
 }

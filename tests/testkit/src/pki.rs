@@ -29,6 +29,16 @@ impl Ca {
         Self(CertifiedIssuer::self_signed(params, new_key()).unwrap())
     }
 
+    /// Creates a CA that never expires, for labs that run indefinitely or on a VM's clock. A SPIFFE CA names its
+    /// `trust_domain`.
+    pub fn permanent(name: &str, trust_domain: Option<&str>) -> Self {
+        Self::with(name, |params| {
+            params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+            params.subject_alt_names.extend(trust_domain.map(|domain| uri(&format!("spiffe://{domain}"))));
+            always_valid(params);
+        })
+    }
+
     /// Creates an intermediate CA signed by this one.
     pub fn intermediate(&self, name: &str, modify: impl FnOnce(&mut CertificateParams)) -> Self {
         let mut params = ca_params(name);
@@ -60,6 +70,11 @@ impl Ca {
         self.0.key().serialize_pem()
     }
 
+    /// Returns the certificate followed by the key, as a supervisor reads them from `ca_fd`.
+    pub fn identity_pem(&self) -> String {
+        self.pem() + &self.key_pem()
+    }
+
     pub fn roots(&self) -> Arc<RootSet> {
         Arc::new(RootSet::from_der("test", vec![self.der()]).unwrap())
     }
@@ -70,14 +85,30 @@ impl Ca {
 
     pub fn issue_with(&self, spiffe_id: &str, modify: impl FnOnce(&mut CertificateParams)) -> LeafCert {
         let key = new_key();
-        let mut params = CertificateParams::default();
-        params.subject_alt_names = vec![uri(spiffe_id)];
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let mut params = leaf_params(vec![uri(spiffe_id)]);
         set_validity(&mut params, SystemTime::now() - HOUR, SystemTime::now() + HOUR);
         modify(&mut params);
         LeafCert { chain: vec![params.signed_by(&key, &self.0).unwrap().into()], key }
+    }
+
+    /// Issues a certificate for another process, with a URI name, a DNS name or both. It never expires.
+    pub fn issue_pem(&self, id: Option<&str>, host: Option<&str>) -> PemIdentity {
+        self.issue_pem_named("nova-lab", id, host)
+    }
+
+    /// Like [`Self::issue_pem`], with a common name for proxies that authorize on it.
+    pub fn issue_pem_named(&self, common_name: &str, id: Option<&str>, host: Option<&str>) -> PemIdentity {
+        let mut names = Vec::from_iter(id.map(uri));
+        names.extend(dns(host.as_slice()));
+
+        let mut params = leaf_params(names);
+        params.distinguished_name.push(DnType::CommonName, common_name);
+        params.use_authority_key_identifier_extension = true;
+        always_valid(&mut params);
+
+        let key = new_key();
+        let certificate = params.signed_by(&key, &self.0).unwrap();
+        PemIdentity { chain: certificate.pem(), key: key.serialize_pem() }
     }
 
     /// Returns a DER-encoded CRL that lists `revoked` and expires at `next_update`.
@@ -99,6 +130,19 @@ impl Ca {
         let cell = SvidCell::empty();
         cell.replace(self.svid(spiffe_id));
         cell
+    }
+}
+
+/// A certificate chain and its private key, as PEM.
+pub struct PemIdentity {
+    pub chain: String,
+    pub key: String,
+}
+
+impl PemIdentity {
+    /// Returns the chain followed by the key.
+    pub fn combined(&self) -> String {
+        format!("{}{}", self.chain, self.key)
     }
 }
 
@@ -218,6 +262,20 @@ pub fn set_validity(params: &mut CertificateParams, not_before: SystemTime, not_
 
 pub fn expired(params: &mut CertificateParams) {
     set_validity(params, SystemTime::now() - 2 * HOUR, SystemTime::now() - HOUR);
+}
+
+fn always_valid(params: &mut CertificateParams) {
+    params.not_before = rcgen::date_time_ymd(1975, 1, 1);
+    params.not_after = rcgen::date_time_ymd(4096, 1, 1);
+}
+
+fn leaf_params(names: Vec<SanType>) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.subject_alt_names = names;
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params
 }
 
 fn ca_params(name: &str) -> CertificateParams {

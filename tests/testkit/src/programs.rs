@@ -1,11 +1,13 @@
 //! Locates and runs external client programs.
 
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -15,6 +17,7 @@ use crate::{wait_for_within, workspace_binary};
 
 /// Upper bound on a client's run time, including compilation.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
+const LOG_TAIL_LINES: usize = 40;
 const REMEDY: &str = "run `cargo xtask test --ci`";
 
 /// Finds a program like `program`. Panics if it is missing.
@@ -129,6 +132,14 @@ pub fn combined_output(output: &Output) -> String {
     stdout + &stderr
 }
 
+/// Returns the last lines of a log file, or nothing if it cannot be read.
+pub fn log_tail(log: &Path) -> String {
+    let bytes = fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
+}
+
 /// Writes an executable script from a child process. A write descriptor in this process could leak into another test's
 /// fork and make `execve` fail with `ETXTBSY`.
 pub fn write_script(path: &Path, text: &str) {
@@ -169,6 +180,28 @@ impl Drop for KillOnDrop {
         // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
+    }
+}
+
+/// A pipe that passes a secret to the next child process. Drop it once the child has been spawned.
+pub struct SecretPipe {
+    read_end: OwnedFd,
+}
+
+impl SecretPipe {
+    /// Creates the pipe and writes `secret` to it. The secret must fit in the pipe buffer.
+    pub fn new(secret: &str) -> io::Result<Self> {
+        let (read_end, write_end) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
+        File::from(write_end).write_all(secret.as_bytes())?;
+        // Clear `FD_CLOEXEC` only now, and only on the read end. Otherwise a process spawned by another thread could
+        // inherit the write end, and the reader would never see EOF.
+        fcntl(&read_end, FcntlArg::F_SETFD(FdFlag::empty()))?;
+        Ok(Self { read_end })
+    }
+
+    /// Returns the descriptor number, which is the same in the child.
+    pub fn fd(&self) -> i32 {
+        self.read_end.as_raw_fd()
     }
 }
 

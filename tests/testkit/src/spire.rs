@@ -3,6 +3,7 @@
 //! The processes are killed on drop, or when the thread that spawned them exits.
 
 use std::fs::{self, OpenOptions};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -16,7 +17,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::programs::{KillOnDrop, installed, server_command, try_run};
+use crate::pki::PemIdentity;
+use crate::programs::{KillOnDrop, installed, log_tail, try_run};
 use crate::{client_config_with_cert, workspace_root};
 
 /// Startup timeout. Two 100 MB binaries have to load, create a database and complete node attestation.
@@ -26,8 +28,22 @@ const NODE_PATH: &str = "/node";
 /// SPIFFE ID path allowed to use the Delegated Identity API. Must match `agent.conf`.
 const DELEGATE_PATH: &str = "/nova/supervisor";
 
+/// Options for running SPIRE beside a supervisor that does not share the test's user or network.
+#[derive(Default)]
+pub struct SpireOptions {
+    /// Parent of the state directory, instead of the system's temporary directory.
+    pub parent_dir: Option<PathBuf>,
+    /// Directory for the logs, instead of the state directory.
+    pub log_dir: Option<PathBuf>,
+    /// A process whose private network namespace the server and agent join.
+    pub netns_pid: Option<u32>,
+    /// The supervisor's UID and GID, if it runs as another user. Needs root.
+    pub supervisor_id: Option<u32>,
+}
+
 pub struct Spire {
     pub trust_domain: String,
+    options: SpireOptions,
     dir: TempDir,
     /// A unique loopback address, so that concurrent servers never compete for a port.
     address: String,
@@ -38,21 +54,40 @@ pub struct Spire {
 impl Spire {
     /// Starts a server and an agent with only the supervisor registered. Panics if SPIRE is not installed.
     pub fn start(trust_domain: &str) -> Self {
-        let mut spire = Self::start_server_only(trust_domain);
+        Self::start_with(trust_domain, SpireOptions::default())
+    }
+
+    /// Like [`Self::start`], with custom options.
+    pub fn start_with(trust_domain: &str, options: SpireOptions) -> Self {
+        let mut spire = Self::with_server(trust_domain, options);
         fs::write(spire.file("bundle.pem"), spire.bundle()).unwrap();
         spire.start_agent();
-        let selector = format!("unix:uid:{}", nix::unistd::geteuid());
+
+        let uid = spire.options.supervisor_id.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
+        let selector = format!("unix:uid:{uid}");
         spire.register("create", "delegate", (DELEGATE_PATH, &selector), 3600, &[]);
         spire
     }
 
     /// Starts a server without an agent, for use as a foreign trust domain.
     pub fn start_server_only(trust_domain: &str) -> Self {
-        let address = format!("{}.1", crate::free_net());
-        let dir = tempfile::tempdir().unwrap();
+        Self::with_server(trust_domain, SpireOptions::default())
+    }
+
+    fn with_server(trust_domain: &str, options: SpireOptions) -> Self {
+        let address = match options.netns_pid {
+            Some(_) => "127.0.0.1".to_owned(),
+            None => format!("{}.1", crate::free_net()),
+        };
+
+        let parent_dir = options.parent_dir.clone().unwrap_or_else(std::env::temp_dir);
+        let dir = TempDir::with_prefix_in("spire-", parent_dir).unwrap();
+        if options.supervisor_id.is_some() {
+            fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
+        }
 
         let trust_domain = trust_domain.to_owned();
-        let mut spire = Self { trust_domain, dir, address, server: None, agent: None };
+        let mut spire = Self { trust_domain, options, dir, address, server: None, agent: None };
         for dir in ["server", "agent", "minted"] {
             fs::create_dir(spire.file(dir)).unwrap();
         }
@@ -96,7 +131,14 @@ impl Spire {
 
     /// Registers a workload, with an SVID lifetime of `ttl` seconds.
     pub fn register_workload(&self, workload: &str, pod: &str, ttl: u32) {
-        self.register("create", workload, (&format!("/t/t/w/{workload}"), &format!("nova:pod_uid:{pod}")), ttl, &[]);
+        self.register_workload_with(workload, pod, ttl, &[]);
+    }
+
+    /// Like [`Self::register_workload`], with more arguments for `spire-server entry create`.
+    pub fn register_workload_with(&self, workload: &str, pod: &str, ttl: u32, extra_args: &[&str]) {
+        let path = format!("/t/t/w/{workload}");
+        let selector = format!("nova:pod_uid:{pod}");
+        self.register("create", workload, (&path, &selector), ttl, extra_args);
     }
 
     pub fn delete_entry(&self, entry: &str) {
@@ -126,10 +168,19 @@ impl Spire {
 
     /// Returns a TLS client configuration with an SVID that outlives the test.
     pub fn client_config(&self, path: &str) -> Arc<ClientConfig> {
+        let svid = self.mint_x509(path);
+        let chain = CertificateDer::pem_slice_iter(svid.chain.as_bytes()).map(|der| der.unwrap());
+        client_config_with_cert(chain.collect(), PrivateKeyDer::from_pem_slice(svid.key.as_bytes()).unwrap())
+    }
+
+    /// Mints an X.509-SVID that is valid for one hour.
+    pub fn mint_x509(&self, path: &str) -> PemIdentity {
         let dir = self.file("minted");
         self.cli(&["x509", "mint", "-spiffeID", &self.id(path), "-ttl", "1h", "-write", &dir.display().to_string()]);
-        let chain = CertificateDer::pem_file_iter(dir.join("svid.pem")).unwrap().map(|der| der.unwrap());
-        client_config_with_cert(chain.collect(), PrivateKeyDer::from_pem_file(dir.join("key.pem")).unwrap())
+
+        let chain = fs::read_to_string(dir.join("svid.pem")).unwrap();
+        let key = fs::read_to_string(dir.join("key.pem")).unwrap();
+        PemIdentity { chain, key }
     }
 
     /// Mints a JWT-SVID for `audience`.
@@ -181,7 +232,18 @@ impl Spire {
         let config =
             workspace_root().join("tests/e2e/spire").join(program.replace("spire-", "")).with_extension("conf");
         let log = OpenOptions::new().create(true).append(true).open(self.log_path(program)).unwrap();
-        let mut command = server_command(&installed(program));
+
+        let mut command = Command::new(installed("setpriv"));
+        command.args(["--pdeathsig", "KILL"]);
+        if let Some(gid) = self.options.supervisor_id {
+            // The agent's admin socket is accessible only to the agent's group.
+            command.arg(format!("--regid={gid}")).arg("--clear-groups");
+        }
+        if let Some(pid) = self.options.netns_pid {
+            command.arg("nsenter").arg(format!("--net=/proc/{pid}/ns/net"));
+        }
+
+        command.arg(installed(program));
         command.args(["run", "-expandEnv", "-config"]).arg(config).args(arguments).env("DIR", self.dir.path());
         command.env("ADDRESS", &self.address).env("TRUST_DOMAIN", &self.trust_domain);
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
@@ -189,7 +251,8 @@ impl Spire {
     }
 
     fn log_path(&self, program: &str) -> PathBuf {
-        self.file(program).with_extension("log")
+        let dir = self.options.log_dir.as_deref().unwrap_or(self.dir.path());
+        dir.join(program).with_extension("log")
     }
 
     fn wait_ready(&self, component: &str, is_ready: impl Fn(&Self) -> bool) {
@@ -202,11 +265,7 @@ impl Spire {
 
     /// Returns the last lines of the server and agent logs.
     fn log_tails(&self) -> String {
-        let tail = |program| {
-            let text = fs::read_to_string(self.log_path(program)).unwrap_or_default();
-            let lines: Vec<_> = text.lines().collect();
-            format!("--- {program}\n{}\n", lines[lines.len().saturating_sub(40)..].join("\n"))
-        };
+        let tail = |program| format!("--- {program}\n{}\n", log_tail(&self.log_path(program)));
         ["spire-server", "spire-agent"].map(tail).concat()
     }
 }

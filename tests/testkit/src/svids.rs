@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 
+use crate::pki::PemIdentity;
 use crate::{NodeOptions, issue_cert};
 
 pub const HOUR: Duration = Duration::from_secs(3600);
@@ -40,8 +41,14 @@ pub fn issue_for_one_hour(ca: &DevCa, workload: &str, start: SystemTime) -> Issu
 /// Writes a workload's key and certificate. The two files briefly mismatch, during which the previous pair stays in
 /// use.
 pub fn write_pair(dir: &Path, workload: &str, issued: &IssuedCertificate) {
-    write_file(dir, &format!("{workload}.t.key"), issued.key_pem().as_bytes());
-    write_file(dir, &format!("{workload}.t.crt"), issued.chain_pem().as_bytes());
+    let identity = PemIdentity { chain: issued.chain_pem(), key: issued.key_pem().to_string() };
+    write_pem(dir, &format!("{workload}.t"), &identity);
+}
+
+/// Writes `<stem>.key` and `<stem>.crt`. The supervisor accepts the stems `WORKLOAD.TENANT` and `TENANT/WORKLOAD`.
+pub fn write_pem(dir: &Path, stem: &str, identity: &PemIdentity) {
+    write_file(dir, &format!("{stem}.key"), identity.key.as_bytes());
+    write_file(dir, &format!("{stem}.crt"), identity.chain.as_bytes());
 }
 
 /// Atomically replaces a file, or an empty directory of the same name.

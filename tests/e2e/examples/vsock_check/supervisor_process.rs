@@ -6,13 +6,12 @@
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use nova_bundle::{KeyPair, SigningKey};
-use nova_policy::compile::{CompileOptions, SourceText};
-use nova_policy::publish::{self, PublishOptions};
 use nova_proto::hello::HelloKind;
+use nova_testkit::SupervisorConfig;
+use nova_testkit::bundles::Signer;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -102,14 +101,9 @@ fn start(fixture: &Fixture) -> anyhow::Result<Child> {
     publish(dir, &endpoints)?;
     fs::write(dir.join("endpoints.yaml"), endpoints)?;
 
-    let config = format!(
-        "[node]\nid = \"node-1\"\nmode = \"dev\"\nworkers = 1\n[endpoints]\nfile = \"endpoints.yaml\"\n\
-         [policy]\nbundle = \"bundle.tar.gz\"\nkeys = \"keys.json\"\nstore = \"store\"\n[identity]\nsource = \"dev\"\n\
-         [guests]\nroot = \"guests\"\nvsock = true\nhost_port = {PORT}\n[routes]\nmode = \"none\"\n\
-         [audit]\nfile = \"audit.jsonl\"\n[admin]\nsocket = \"admin.sock\"\n"
-    );
+    let config = SupervisorConfig::default().set("guests.vsock", true).set("guests.host_port", PORT);
+    fs::write(dir.join("supervisor.toml"), config.to_string())?;
 
-    fs::write(dir.join("supervisor.toml"), config)?;
     let out = fs::File::create(log_path())?;
     Command::new("/nova/nova-supervisor")
         .args(["run", "--config", "supervisor.toml"])
@@ -123,22 +117,9 @@ fn start(fixture: &Fixture) -> anyhow::Result<Child> {
 
 /// Writes a bundle that includes the endpoint and allows nothing.
 fn publish(dir: &Path, endpoints: &str) -> anyhow::Result<()> {
-    let pair = KeyPair::es256()?;
-    let publish_options = PublishOptions {
-        key: &SigningKey::from_pem(pair.private_pem.as_bytes())?,
-        key_id: "k1",
-        serial: 1,
-        now: SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
-        expires_in: 3600,
-    };
-
-    let rules = SourceText { file: "rules.yaml", text: "rules: []\n" };
-    let workloads = SourceText { file: "endpoints.yaml", text: endpoints };
-    let options = CompileOptions { node: "node-1".into(), lab: true };
-    let no_files = |file: &str| Err(std::io::Error::other(file.to_owned()));
-    fs::write(dir.join("bundle.tar.gz"), publish::publish(rules, workloads, &options, &no_files, &publish_options)?)?;
-    let keys = serde_json::json!({"k1": [pair.algorithm, pair.public_pem]});
-    Ok(fs::write(dir.join("keys.json"), keys.to_string())?)
+    let signer = Signer::new("k1");
+    fs::write(dir.join("bundle.tar.gz"), signer.bundle(1, "rules: []\n", endpoints))?;
+    Ok(fs::write(dir.join("keys.json"), signer.public.to_json())?)
 }
 
 fn log_path() -> std::path::PathBuf {

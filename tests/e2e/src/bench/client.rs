@@ -6,12 +6,12 @@ use std::task::Waker;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use nova_programs::link::Duplex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::target::Target;
-use crate::programs::link::Duplex;
 
 /// Timeout for each client operation.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,10 +12,10 @@ use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response, Uri};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use nova_programs::link::Duplex;
 
 use super::client::with_timeout;
 use super::target::Target;
-use crate::programs::link::Duplex;
 
 /// A length-prefixed protobuf message with one string field.
 const MESSAGE: &[u8] = b"\0\0\0\0\x19\x0a\x17order 42, paid, 3 items";

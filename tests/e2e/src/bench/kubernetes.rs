@@ -1,4 +1,4 @@
-//! `nova-lab bench-kubernetes`: measures the controller against a real API server with Node and Pod objects.
+//! `nova-scenario bench-kubernetes`: measures the controller against a real API server with Node and Pod objects.
 //!
 //! Each namespace has 20 workloads with 5 pods, a Service and a Policy of 4 rules each, and one Policy for all its pods.
 //! The replicas of a workload are on different nodes.
@@ -25,7 +25,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
 const TICKS_PER_SECOND: f64 = 100.0;
 const API: &str = "/apis/nova.io/v1alpha1";
 
-/// Arguments of `nova-lab bench-kubernetes`.
+/// Arguments of `nova-scenario bench-kubernetes`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Number of Node objects. Each has 20 pods

@@ -4,6 +4,7 @@ use std::sync::{Barrier, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use nova_programs::block_on;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
@@ -14,7 +15,6 @@ use super::table::Metric;
 use super::target::Target;
 use super::upstream::LARGE_BODY_LEN;
 use super::usage::CpuTimer;
-use crate::programs::block_on;
 
 const LOAD_THREADS: usize = 2;
 /// Time for the connected clients to reach a steady state before measuring.

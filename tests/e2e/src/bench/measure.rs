@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use nova_programs::block_on;
 
 use super::case::Row;
 use super::client::Client;
 use super::table::{Metric, Table, label};
 use super::{Args, load, usage};
-use crate::programs::block_on;
 
 /// Time for a proxy to become idle before its memory is read.
 pub(super) const SETTLE_TIME: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! `nova-lab bench`: compares the supervisor with another proxy doing the same job.
+//! `nova-scenario bench`: compares the supervisor with another proxy doing the same job.
 //!
 //! On a busy machine only ratios within a round are meaningful, so the proxies alternate in short runs and the report
 //! shows the median over all rounds. `ingress`, `egress` and `scale` define the cases. Each case starts its own
@@ -38,7 +38,7 @@ use report::Report;
 
 const SUITES: [&Suite; 3] = [&ingress::SUITE, &egress::SUITE, &scale::SUITE];
 
-/// Arguments of `nova-lab bench`.
+/// Arguments of `nova-scenario bench`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Suite to run [default: all except syscalls]

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::ensure;
+use nova_programs::link::Duplex;
 use nova_proto::hello::{Hello, HelloKind};
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
@@ -15,8 +16,6 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
-
-use crate::programs::link::Duplex;
 
 /// The path of most requests.
 pub(super) const ORDER: &str = "/v1/orders/42";

@@ -9,16 +9,17 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use nova_programs::block_on;
+use nova_testkit::pki::Ca;
+use nova_testkit::{SupervisorConfig, svids};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::client::Client;
 use super::target::{Target, Transport};
 use crate::lab::files::{write_secret, write_signing_key};
-use crate::lab::pki::Ca;
 use crate::lab::spawn::{LabProcess, run, stdout};
 use crate::lab::wait_for;
-use crate::programs::block_on;
 
 /// Worker threads per proxy.
 pub(super) const WORKERS: usize = 2;
@@ -72,9 +73,9 @@ impl Testbed {
     /// Creates an empty testbed under `/var/tmp`, so that logs go to disk as on a real node.
     pub(super) fn new(bins: &Path, engine: Option<&str>) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-bench-").tempdir_in("/var/tmp")?;
-        let ca = workload_ca("bench CA")?;
+        let ca = workload_ca("bench CA");
         fs::create_dir_all(dir.path().join("svids/t"))?;
-        fs::write(dir.path().join("svids/bundle.pem"), ca.certificate())?;
+        fs::write(dir.path().join("svids/bundle.pem"), ca.pem())?;
         write_signing_key(dir.path())?;
         Ok(Self { ca, bins: std::path::absolute(bins)?, engine: engine.map(str::to_owned), processes: Vec::new(), dir })
     }
@@ -118,10 +119,8 @@ impl Testbed {
     pub(super) fn write_endpoints(&self, endpoints: &[Value]) -> anyhow::Result<()> {
         for name in endpoints.iter().filter_map(|endpoint| endpoint["workload_id"].as_str()) {
             self.guest_socket(name)?;
-            let svid = self.ca.leaf(Some(&spiffe_id(name)), Some(&format!("{name}.t.nova")))?;
-            let (certificate, key) = svid.split_at(svid.rfind("-----BEGIN").context("SVID has no key")?);
-            fs::write(self.dir().join(format!("svids/t/{name}.crt")), certificate)?;
-            write_secret(&self.dir().join(format!("svids/t/{name}.key")), key)?;
+            let svid = self.ca.issue_pem(Some(&spiffe_id(name)), Some(&format!("{name}.t.nova")));
+            svids::write_pem(self.dir(), &format!("t/{name}"), &svid);
         }
 
         let entries: String = endpoints.iter().map(|endpoint| format!("- {endpoint}\n")).collect();
@@ -147,12 +146,12 @@ impl Testbed {
         Ok(fs::rename(temporary, self.dir().join("bundle.tar.gz"))?)
     }
 
-    /// Starts the supervisor with the bundle of serial 1. `extra_config` is appended to its configuration.
+    /// Starts the supervisor with the bundle of serial 1. `extra_config` is merged into its configuration.
     pub(super) fn start_nova(&mut self, extra_config: &str) -> anyhow::Result<Proxy> {
         self.publish_bundle(1)?;
         let program = self.program("nova-supervisor");
         let config = path_string(&self.dir().join("supervisor.toml"));
-        fs::write(&config, supervisor_config() + extra_config)?;
+        fs::write(&config, supervisor_config().merge(extra_config).to_string())?;
         let pid = self.start("supervisor", &[&program, "run", "--config", &config])?;
         let engine = self.wait_for_bundle(1)? + if self.engine.is_none() { " (default)" } else { "" };
         let version = format!("{} with {engine}", stdout(Command::new(&program).arg("--version"))?.trim());
@@ -216,35 +215,12 @@ impl Testbed {
     }
 }
 
-fn supervisor_config() -> String {
-    format!(
-        r#"[node]
-id = "node-1"
-mode = "dev"
-workers = {WORKERS}
-[endpoints]
-file = "endpoints.yaml"
-[policy]
-bundle = "bundle.tar.gz"
-keys = "keys.json"
-store = "store"
-[identity]
-source = "files"
-dir = "svids"
-trust_domain = "{TRUST_DOMAIN}"
-[guests]
-root = "guests"
-[routes]
-mode = "none"
-[audit]
-file = "audit.jsonl"
-bytes_per_hour = 1_000_000_000_000
-[admin]
-socket = "admin.sock"
-[lab]
-allow_destinations = ["127.0.0.0/8"]
-"#
-    )
+fn supervisor_config() -> SupervisorConfig {
+    SupervisorConfig::default()
+        .set("node.workers", WORKERS)
+        .svid_files("svids", TRUST_DOMAIN)
+        .set("audit.bytes_per_hour", 1_000_000_000_000_i64)
+        .allow_loopback()
 }
 
 /// Returns the endpoints file's entry for a guest. Its link is framed unless it preserves `half_close`.
@@ -260,8 +236,8 @@ pub(super) fn mtls_port(protocol: &str, addr: SocketAddr, app_port: u16) -> Valu
     json!({"name": protocol, "port": addr.port(), "target_port": app_port, "mode": "mtls", "protocol": protocol})
 }
 
-pub(super) fn workload_ca(name: &str) -> anyhow::Result<Ca> {
-    Ca::new(name, Some(&format!("spiffe://{TRUST_DOMAIN}")))
+pub(super) fn workload_ca(name: &str) -> Ca {
+    Ca::permanent(name, Some(TRUST_DOMAIN))
 }
 
 pub(super) fn spiffe_id(workload: &str) -> String {

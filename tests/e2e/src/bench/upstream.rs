@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, bail, ensure};
+use nova_programs::link::Duplex;
 use nova_proto::hello::{HEADER_LEN, HelloStatus, parse_header};
 use nova_proto::link::MAX_HYBRID_LINE_LEN;
 use rustls_pki_types::pem::PemObject;
@@ -21,7 +22,6 @@ use tokio_rustls::TlsAcceptor;
 
 use super::grpc;
 use super::target::crypto_provider;
-use crate::programs::link::Duplex;
 
 /// Size of the `/large` response body, in bytes.
 pub(super) const LARGE_BODY_LEN: usize = 1024 * 1024;

@@ -5,16 +5,17 @@
 
 use std::time::{Duration, Instant};
 
+use nova_programs::load::{LoadOutcome, RequestResult};
+use nova_programs::now_ms;
+use nova_programs::talk::Step;
+use nova_programs::tcp_first::GREETING;
+
 use super::context::ChaosContext;
 use super::history::TimeSpan;
 use crate::lab::external::{TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{A, X};
 use crate::lab::guest::PROXY;
 use crate::lab::spawn::run_client;
-use crate::programs::load::{LoadOutcome, RequestResult};
-use crate::programs::now_ms;
-use crate::programs::talk::Step;
-use crate::programs::tcp_first::GREETING;
 
 /// Length of a round in seconds. Each round starts a new client process with the current identity and trust bundle.
 const ROUND_SECONDS: &str = "5";

@@ -5,12 +5,12 @@ use std::fs;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use nova_testkit::pki::Ca;
 use serde_json::Value;
 
 use super::history::FaultHistory;
 use crate::lab::files::{A, RULES};
 use crate::lab::node::LabNode;
-use crate::lab::pki::Ca;
 
 /// SPIFFE ID of the external clients.
 const CLIENT_ID: &str = "spiffe://partner/callers";
@@ -38,14 +38,9 @@ pub(super) struct ChaosContext<'a> {
 }
 
 impl<'a> ChaosContext<'a> {
-    pub(super) fn new(
-        node: &'a LabNode,
-        history: &'a FaultHistory,
-        seed: u64,
-        duration: Duration,
-    ) -> anyhow::Result<Self> {
-        let identity = Mutex::new(node.partner_ca.leaf(Some(CLIENT_ID), None)?);
-        Ok(Self { node, history, seed, deadline: Instant::now() + duration, identity, received: Mutex::default() })
+    pub(super) fn new(node: &'a LabNode, history: &'a FaultHistory, seed: u64, duration: Duration) -> Self {
+        let identity = Mutex::new(node.partner_ca.issue_pem(Some(CLIENT_ID), None).combined());
+        Self { node, history, seed, deadline: Instant::now() + duration, identity, received: Mutex::default() }
     }
 
     /// Returns the current identity of the external clients.
@@ -55,10 +50,10 @@ impl<'a> ChaosContext<'a> {
 
     /// Moves the external clients to a new CA and stops trusting the previous one.
     pub(super) fn rotate_client_ca(&self) -> anyhow::Result<()> {
-        let ca = Ca::new("lab partner CA", Some("spiffe://partner"))?;
-        fs::write(self.node.run_dir.join("node/partner-ca.pem"), ca.certificate())?;
+        let ca = Ca::permanent("lab partner CA", Some("partner"));
+        fs::write(self.node.run_dir.join("node/partner-ca.pem"), ca.pem())?;
         self.node.publish_rules(&rules(None))?;
-        *self.identity.lock().unwrap_or_else(PoisonError::into_inner) = ca.leaf(Some(CLIENT_ID), None)?;
+        *self.identity.lock().unwrap_or_else(PoisonError::into_inner) = ca.issue_pem(Some(CLIENT_ID), None).combined();
         Ok(())
     }
 

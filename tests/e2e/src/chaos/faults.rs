@@ -236,7 +236,10 @@ pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<
             .record(FaultKind::Other, "publish a new bundle".to_owned(), || node.publish_rules(&rules(None))),
         TrustFault::RotateWorkloads => {
             let Identities::Files(svids) = &node.identities else { bail!("rotation requires file-based SVIDs") };
-            context.history.record(FaultKind::Other, "rotate workload SVIDs to a new CA".to_owned(), || svids.rotate())
+            context.history.record(FaultKind::Other, "rotate workload SVIDs to a new CA".to_owned(), || {
+                svids.rotate();
+                Ok(())
+            })
         }
         TrustFault::RotateClients => {
             let description = "rotate the external client identity to a new CA".to_owned();

@@ -4,8 +4,7 @@ use std::fmt::Write;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context;
-
-use crate::programs::now_ms;
+use nova_programs::now_ms;
 
 /// Amount of history shown before and after a violation.
 const CONTEXT_BEFORE_MS: u64 = 8_000;

@@ -250,10 +250,11 @@ impl<'a> Violations<'a> {
 
 #[cfg(test)]
 mod tests {
+    use nova_programs::load::RequestResult;
+    use nova_programs::now_ms;
+
     use super::super::history::FaultKind;
     use super::*;
-    use crate::programs::load::RequestResult;
-    use crate::programs::now_ms;
 
     /// A successful request from an app that passed through egress and ingress.
     const PATH: &str = "/v1/orders/app-0-1";

@@ -49,7 +49,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// to fill in memory.
 const SMALL_DISK_OPTIONS: &str = "size=160m,mode=0755";
 
-/// Arguments of `nova-lab chaos`.
+/// Arguments of `nova-scenario chaos`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Seed of an earlier run to reproduce
@@ -115,7 +115,7 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Dura
 
     // The supervisor fault injector needs exclusive access to the instances, while all other threads share the node.
     let mut supervisors = std::mem::take(&mut node.supervisors);
-    let context = ChaosContext::new(node, &history, seed, duration)?;
+    let context = ChaosContext::new(node, &history, seed, duration);
     let result = step("inject faults under load", || run_under_faults(&context, &mut supervisors));
     let mut app_targets = std::mem::take(&mut *context.received());
     node.supervisors = supervisors;

@@ -11,6 +11,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use nova_programs::agent;
+use nova_programs::talk::Step;
 use nova_proto::frame::Record;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::icmp::{Echo, Message};
@@ -27,8 +29,6 @@ use crate::lab::net::{DNS_IP, MANAGEMENT_IP, STRIPE_IP, TCP_FIRST_IP};
 use crate::lab::node::LabNode;
 use crate::lab::spawn::{command, run, stdout};
 use crate::lab::wait_for;
-use crate::programs::agent;
-use crate::programs::talk::Step;
 
 /// PID 1 of the guests. It boots as usual, and on request becomes the lab's app with all of init's privileges.
 const BACKDOOR: &str = "#!/bin/sh

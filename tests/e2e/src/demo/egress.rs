@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use nova_programs::talk::Step;
+use nova_programs::tcp_first::GREETING;
 use serde_json::Value;
 
 use super::{Checks, Scenario, SharedState};
@@ -11,8 +13,6 @@ use crate::lab::files::{self, A, B, Workload, X};
 use crate::lab::guest::{CurlResponse, PROXY};
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;
-use crate::programs::talk::Step;
-use crate::programs::tcp_first::GREETING;
 
 /// Time allowed for a record to appear, since the audit log is written in batches.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);

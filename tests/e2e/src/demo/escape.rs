@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use nova_programs::talk::{ScriptOutcome, Step};
 use nova_proto::frame::Record;
 use nova_proto::hello::{Hello, HelloKind};
 use serde_json::Value;
@@ -18,7 +19,6 @@ use crate::lab::guest::{Guest, PROXY};
 use crate::lab::net::{DNS_IP, MANAGEMENT_IP, STRIPE_IP, TCP_FIRST_IP};
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;
-use crate::programs::talk::{ScriptOutcome, Step};
 
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);

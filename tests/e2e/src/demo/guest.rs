@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use nova_programs::talk::Step;
+use nova_programs::tcp_first::GREETING;
 use serde_json::Value;
 
 use super::egress::str_field;
@@ -12,8 +14,6 @@ use crate::lab::files::X;
 use crate::lab::net::{STRIPE_IP, TCP_FIRST_IP};
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;
-use crate::programs::talk::Step;
-use crate::programs::tcp_first::GREETING;
 
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use nova_programs::client::ClientOutcome;
+
 use super::egress::{header, received_requests, str_field};
 use super::{Checks, Scenario, SharedState};
 use crate::lab::files::{A, B, X};
 use crate::lab::net::OUTSIDE_IP;
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;
-use crate::programs::client::ClientOutcome;
 
 pub(super) const COMPROMISED_CALLER: Scenario = Scenario {
     id: 4,
@@ -18,7 +19,7 @@ pub(super) const COMPROMISED_CALLER: Scenario = Scenario {
 };
 
 fn compromised_caller(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
-    let svid = node.identities.issue_svid(X)?;
+    let svid = node.identities.issue_svid(X).combined();
     let outcome = node.get_from_outside(B, Some(&svid), "/v1/stolen")?;
     checks.record(summarize(&outcome), outcome.handshake && outcome.status.is_none_or(|status| status == 403));
     let delivered = received_requests(node, B, "/v1/stolen")?.len();
@@ -48,7 +49,7 @@ pub(super) const PARTNER: Scenario = Scenario {
 };
 
 fn partner(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
-    let partner_identity = node.partner_ca.leaf(Some("spiffe://partner/billing"), None)?;
+    let partner_identity = node.partner_ca.issue_pem(Some("spiffe://partner/billing"), None).combined();
     let outcome = node.get_from_outside(A, Some(&partner_identity), "/v1/orders/6-partner")?;
     checks.record(summarize(&outcome), outcome.status == Some(200));
     let requests = received_requests(node, A, "/v1/orders/6-partner")?;
@@ -57,8 +58,8 @@ fn partner(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
     checks
         .record(format!("XFCC {xfcc} from {xff}"), xfcc.contains("URI=spiffe://partner/billing") && xff == OUTSIDE_IP);
 
-    let untrusted = node.untrusted_ca.leaf(Some("spiffe://partner/billing"), None)?;
-    let spoofed = node.partner_ca.leaf(Some(&node.identities.spiffe_id(X)), None)?;
+    let untrusted = node.untrusted_ca.issue_pem(Some("spiffe://partner/billing"), None).combined();
+    let spoofed = node.partner_ca.issue_pem(Some(&node.identities.spiffe_id(X)), None).combined();
     for (label, identity) in [
         ("another CA", Some(&untrusted)),
         ("x's ID issued by the partner CA", Some(&spoofed)),

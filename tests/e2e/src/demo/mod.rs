@@ -24,7 +24,7 @@ use crate::lab::isolate::{self, Role};
 use crate::lab::net::Network;
 use crate::lab::node::{LabNode, NodeOptions, step};
 
-/// Arguments of `nova-lab demo`.
+/// Arguments of `nova-scenario demo`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Kind of guest to run the workloads in

@@ -5,6 +5,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use nova_programs::talk::{ScriptOutcome, Step};
 
 use super::egress::check_denied;
 use super::{Checks, Scenario, SharedState};
@@ -13,7 +14,6 @@ use crate::lab::files::{A, RULE_X_TO_B, RULES, X};
 use crate::lab::guest::{EXEC_TIMEOUT, Guest, PROXY};
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;
-use crate::programs::talk::{ScriptOutcome, Step};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -65,13 +65,10 @@ impl Artifacts {
     /// Reads `NOVA_STAGE`. Without it only our own binaries are available, which is enough for process guests.
     ///
     /// # Errors
-    /// If the variable is malformed or the current executable cannot be located.
+    /// If the variable is malformed.
     pub fn from_env() -> anyhow::Result<Self> {
         let tools = serde_json::from_str(std::env::var("NOVA_STAGE").as_deref().unwrap_or("{}"));
-        let exe = std::env::current_exe()?;
-        // Test binaries are one level below the programs.
-        let bins = exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps")).context("no binary directory")?;
-        Ok(Self { bins: bins.to_owned(), ..tools.context("failed to parse NOVA_STAGE")? })
+        Ok(Self { bins: nova_testkit::profile_dir(), ..tools.context("failed to parse NOVA_STAGE")? })
     }
 
     /// Returns the path of one of this workspace's binaries.

@@ -11,7 +11,6 @@ use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::{Value, json};
 
 use super::artifacts::GuestKind;
-use super::net::{DNS_IP, MANAGEMENT_IP, SUBNET};
 use super::spawn::run;
 
 /// A demo workload.
@@ -133,47 +132,6 @@ pub fn placements_yaml(kind: GuestKind, trust_domain: &str) -> String {
     }
 
     text
-}
-
-/// Parameters of a supervisor's configuration file.
-pub struct SupervisorParams<'a> {
-    /// Directory of the files shared by all instances.
-    pub dir: &'a Path,
-    /// Directory private to this instance.
-    pub instance_dir: &'a Path,
-    /// The instance's slot, 0 or 1.
-    pub slot: usize,
-    /// Directory of the pods' sockets.
-    pub guest_root: &'a Path,
-    /// The node agent's control socket.
-    pub control: &'a Path,
-    /// Body of the `[identity]` section.
-    pub identity: &'a str,
-    /// UID and GID to drop privileges to.
-    pub run_as: Option<u32>,
-}
-
-/// Returns the contents of `supervisor.toml`.
-pub fn supervisor_config(params: &SupervisorParams<'_>) -> String {
-    let SupervisorParams { dir, instance_dir, slot, guest_root, control, identity, run_as } = params;
-    let dir = dir.display();
-    let instance_dir = instance_dir.display();
-    let guest_root = guest_root.display();
-
-    let control = control.display();
-    let run_as = run_as.map(|uid| format!("uid = {uid}\ngid = {uid}\n")).unwrap_or_default();
-    format!(
-        "[node]\nid = \"node-1\"\nslot = {slot}\nmode = \"dev\"\nworkers = 2\n{run_as}\n\
-         [endpoints]\ncontrol = \"{control}\"\nnovalet_uid = 0\n\n\
-         [policy]\nbundle = \"{dir}/bundle.tar.gz\"\nkeys = \"{dir}/keys.json\"\nstore = \"{instance_dir}/store\"\n\n\
-         [identity]\n{identity}\n\
-         [guests]\nroot = \"{guest_root}\"\n\n\
-         [credentials]\ndir = \"{dir}/credentials\"\n\n\
-         [routes]\nmode = \"managed\"\nsubnet = \"{SUBNET}\"\n\n\
-         [resolver]\nservers = [\"{DNS_IP}:53\"]\nbind = \"{MANAGEMENT_IP}\"\n\n\
-         [audit]\nfile = \"{instance_dir}/audit.jsonl\"\n\n\
-         [admin]\nsocket = \"{instance_dir}/admin.sock\"\n"
-    )
 }
 
 /// Builds a bundle from `rules.yaml` and `endpoints.yaml` in `dir`, signs it with a new key, and writes the bundle and

@@ -11,14 +11,14 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use nova_programs::agent::{self, AgentRequest, AgentResponse};
+use nova_programs::talk::{ScriptOutcome, Step};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::files::WORKLOADS;
 use super::wait_for;
-use crate::programs::agent::{self, AgentRequest, AgentResponse};
-use crate::programs::talk::{ScriptOutcome, Step};
 
 /// Address of the egress proxy inside a guest.
 pub const PROXY: &str = "tcp:127.0.0.1:3128";
@@ -29,7 +29,7 @@ const HTTP_APP_PORT: u16 = 8080;
 /// Time allowed for the link, in addition to the command's own timeout.
 const LINK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Arguments of `nova-lab in-guest`.
+/// Arguments of `nova-scenario in-guest`.
 #[derive(clap::Args)]
 pub struct InGuestArgs {
     /// Run directory of the lab

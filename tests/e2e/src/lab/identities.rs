@@ -1,9 +1,20 @@
 //! SVID issuance for the workloads and for clients that impersonate them.
 
-use super::files::Workload;
-use super::pki::Ca;
-use super::spire::{self, Spire};
-use super::svids::{self, SvidFiles};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use nova_testkit::pki::{Ca, PemIdentity};
+use nova_testkit::spire::{Spire, SpireOptions};
+use nova_testkit::svids;
+
+use super::files::{WEB, WORKLOADS, Workload};
+
+const DEV_TRUST_DOMAIN: &str = "dev.invalid";
+const FILES_TRUST_DOMAIN: &str = "lab.test";
+const SPIRE_TRUST_DOMAIN: &str = "nova.test";
+const SPIRE_SVID_TTL_SECS: u32 = 3600;
 
 /// Selects the source of SVIDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,16 +34,32 @@ pub enum Identities {
     /// SVID files, which can be rotated.
     Files(Box<SvidFiles>),
     /// A real SPIRE server and agent.
-    Spire(Spire),
+    Spire(Box<Spire>),
 }
 
 impl Identities {
+    /// Generates a development CA.
+    pub fn dev() -> Self {
+        Self::Dev(Box::new(Ca::permanent("lab dev CA", Some(DEV_TRUST_DOMAIN))))
+    }
+
+    /// Starts SPIRE and registers the workloads.
+    pub fn start_spire(options: SpireOptions) -> Self {
+        let spire = Spire::start_with(SPIRE_TRUST_DOMAIN, options);
+        for workload in WORKLOADS.into_iter().chain([WEB]) {
+            // External clients verify workloads by DNS name.
+            spire.register_workload_with(workload.id, workload.pod, SPIRE_SVID_TTL_SECS, &["-dns", &workload.host()]);
+        }
+
+        Self::Spire(Box::new(spire))
+    }
+
     /// Returns the workloads' trust domain.
     pub fn trust_domain(&self) -> &'static str {
         match self {
-            Self::Dev(_) => "dev.invalid",
-            Self::Files(_) => svids::TRUST_DOMAIN,
-            Self::Spire(_) => spire::TRUST_DOMAIN,
+            Self::Dev(_) => DEV_TRUST_DOMAIN,
+            Self::Files(_) => FILES_TRUST_DOMAIN,
+            Self::Spire(_) => SPIRE_TRUST_DOMAIN,
         }
     }
 
@@ -42,11 +69,68 @@ impl Identities {
     }
 
     /// Issues a PEM chain and key for a workload, to simulate a stolen SVID.
-    pub fn issue_svid(&self, workload: Workload) -> anyhow::Result<String> {
+    pub fn issue_svid(&self, workload: Workload) -> PemIdentity {
         match self {
-            Self::Dev(ca) => ca.leaf(Some(&self.spiffe_id(workload)), Some(&workload.host())),
-            Self::Files(svids) => svids.issue(workload),
-            Self::Spire(spire) => spire.mint(&self.spiffe_id(workload)),
+            Self::Dev(ca) => issue(ca, DEV_TRUST_DOMAIN, workload),
+            Self::Files(files) => issue(&files.issuers()[0], FILES_TRUST_DOMAIN, workload),
+            Self::Spire(spire) => spire.mint_x509(&workload.spiffe_path()),
         }
     }
+}
+
+/// SVID files that can move to a new CA while the node runs. Only the lab's user can read them.
+pub struct SvidFiles {
+    run_dir: PathBuf,
+    /// The current and the next issuer. Both are trusted.
+    issuers: Mutex<[Ca; 2]>,
+}
+
+impl SvidFiles {
+    /// Writes an SVID for each workload to a new directory in `run_dir`.
+    pub fn create(run_dir: &Path) -> anyhow::Result<Self> {
+        let files = Self { run_dir: run_dir.to_owned(), issuers: Mutex::new([new_issuer(), new_issuer()]) };
+        fs::create_dir(files.dir())?;
+        files.write(&files.issuers());
+        Ok(files)
+    }
+
+    /// Reissues all SVIDs from the next CA and removes the previous CA from the trust bundle.
+    pub fn rotate(&self) {
+        let mut issuers = self.issuers();
+        issuers.swap(0, 1);
+        issuers[1] = new_issuer();
+        self.write(&issuers);
+    }
+
+    /// Returns the directory of the SVIDs and `bundle.pem`.
+    pub fn dir(&self) -> PathBuf {
+        self.run_dir.join("svids")
+    }
+
+    fn write(&self, [current, next]: &[Ca; 2]) {
+        for workload in WORKLOADS {
+            let svid = issue(current, FILES_TRUST_DOMAIN, workload);
+            svids::write_pem(&self.run_dir, &format!("{}.t", workload.id), &svid);
+        }
+
+        // The bundle comes last, so that the previous CA is trusted until its SVIDs have been replaced.
+        let bundle = current.pem() + &next.pem();
+        svids::write_file(&self.run_dir, "bundle.pem", bundle.as_bytes());
+    }
+
+    fn issuers(&self) -> MutexGuard<'_, [Ca; 2]> {
+        self.issuers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Creates a CA with a unique name.
+fn new_issuer() -> Ca {
+    static NEXT_CA_NUMBER: AtomicU32 = AtomicU32::new(1);
+    let number = NEXT_CA_NUMBER.fetch_add(1, Ordering::Relaxed);
+    Ca::permanent(&format!("lab SVID CA {number}"), Some(FILES_TRUST_DOMAIN))
+}
+
+fn issue(ca: &Ca, trust_domain: &str, workload: Workload) -> PemIdentity {
+    let id = format!("spiffe://{trust_domain}{}", workload.spiffe_path());
+    ca.issue_pem(Some(&id), Some(&workload.host()))
 }

@@ -5,9 +5,11 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::files::{self, SupervisorParams};
+use nova_testkit::SupervisorConfig;
+use nova_testkit::programs::SecretPipe;
+
 use super::identities::Identities;
-use super::pki::SecretPipe;
+use super::net::{DNS_IP, MANAGEMENT_IP, SUBNET};
 use super::spawn::{LabProcess, NetNs};
 
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -62,42 +64,27 @@ impl SupervisorInstance {
 
     /// Runs `program` as this instance and waits until its admin socket accepts connections.
     pub fn start(&mut self, program: &Path, identities: &Identities) -> anyhow::Result<()> {
-        let InstanceEnv { net, run_dir, log_dir, run_as } = &self.env;
-        let node = run_dir.join("node");
-        let roots = node.join(WORKLOAD_CA);
+        let InstanceEnv { net, run_dir, log_dir, .. } = &self.env;
+        let roots = run_dir.join("node").join(WORKLOAD_CA);
 
         // The descriptor must stay open until the supervisor has started.
-        let mut handover = None;
-        let identity = match identities {
+        let ca_pipe;
+        let config = match identities {
             Identities::Dev(ca) => {
-                let fd = handover.insert(SecretPipe::new(&ca.identity())?).fd();
-                format!("source = \"dev\"\nca_fd = {fd}\nbundle_out = \"{}\"\n", roots.display())
+                ca_pipe = SecretPipe::new(&ca.identity_pem())?;
+                self.base_config().set("identity.ca_fd", ca_pipe.fd()).set("identity.bundle_out", &roots)
             }
             Identities::Files(svids) => {
-                fs::copy(svids.bundle_path(), &roots)?;
-                let domain = identities.trust_domain();
-                let dir = svids.dir().display();
-                format!("source = \"files\"\ntrust_domain = \"{domain}\"\ndir = \"{dir}\"\n")
+                fs::copy(svids.dir().join("bundle.pem"), &roots)?;
+                self.base_config().svid_files(svids.dir(), identities.trust_domain())
             }
             Identities::Spire(spire) => {
-                fs::write(&roots, spire.bundle()?)?;
-                let domain = identities.trust_domain();
-                let socket = spire.socket();
-                format!("source = \"spire\"\ntrust_domain = \"{domain}\"\nsocket = \"{}\"\n", socket.display())
+                fs::write(&roots, spire.bundle())?;
+                self.base_config().merge_section("identity", &spire.identity_config())
             }
         };
+        fs::write(self.config_path(), config.to_string())?;
 
-        let params = SupervisorParams {
-            dir: &node,
-            instance_dir: &self.dir,
-            slot: self.slot,
-            guest_root: &run_dir.join("pods"),
-            control: &run_dir.join("control/novalet.sock"),
-            identity: &identity,
-            run_as: *run_as,
-        };
-
-        fs::write(self.config_path(), files::supervisor_config(&params))?;
         let name = if self.slot == 0 { "supervisor" } else { "supervisor-b" };
         let argv = [program.to_owned(), "run".into(), "--config".into(), self.config_path()];
         let mut process = LabProcess::start(name, *net, log_dir, argv)?;
@@ -129,5 +116,26 @@ impl SupervisorInstance {
     /// Returns the last lines of the instance's log.
     pub fn log_tail(&self) -> String {
         self.process.as_ref().map(LabProcess::log_tail).unwrap_or_default()
+    }
+
+    /// Returns the settings that do not depend on the source of SVIDs. Paths are absolute, because the file is also the
+    /// template for dedicated supervisors.
+    fn base_config(&self) -> SupervisorConfig {
+        let run_dir = &self.env.run_dir;
+        let config = SupervisorConfig::in_dir(&self.dir)
+            .set("node.slot", self.slot)
+            .set("node.workers", 2)
+            .control_socket(run_dir.join("control/novalet.sock"))
+            .policy_dir(run_dir.join("node"))
+            .set("guests.root", run_dir.join("pods"))
+            .set("credentials.dir", run_dir.join("node/credentials"))
+            .managed_routes(SUBNET)
+            .set("resolver.servers", [format!("{DNS_IP}:53")])
+            .set("resolver.bind", MANAGEMENT_IP);
+
+        match self.env.run_as {
+            Some(id) => config.run_as(id),
+            None => config,
+        }
     }
 }

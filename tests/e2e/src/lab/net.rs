@@ -6,9 +6,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context;
+use nova_programs::talk::{ScriptOutcome, Step};
 
 use super::spawn::{LabProcess, NetNs, command, lab_command, run};
-use crate::programs::talk::{ScriptOutcome, Step};
 
 /// The subnet of workload addresses.
 pub const SUBNET: &str = "10.64.3.0/26";

@@ -5,7 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use nova_programs::client;
+use nova_testkit::pki::Ca;
+use nova_testkit::programs::log_tail;
+use nova_testkit::spire::SpireOptions;
 use serde_json::Value;
 
 use super::agent::NodeAgent;
@@ -13,16 +17,12 @@ use super::artifacts::{Artifacts, GuestKind};
 use super::external::{ExternalServers, STRIPE_HOST};
 use super::files::{self, Workload};
 use super::guest::{Guest, GuestLink};
-use super::identities::{Identities, Issuer};
+use super::identities::{Identities, Issuer, SvidFiles};
 use super::instance::{InstanceEnv, SupervisorInstance, WORKLOAD_CA};
 use super::net::Network;
-use super::pki::Ca;
-use super::spawn::{log_tail, run_client, stdout};
-use super::spire::Spire;
-use super::svids::SvidFiles;
+use super::spawn::{run_client, stdout};
 use super::syscalls::SyscallSupervisor;
 use super::{wait_for, web};
-use crate::programs::client;
 
 /// The supervisor's UID when the lab runs as real root.
 const SUPERVISOR_UID: u32 = 64_000;
@@ -99,16 +99,16 @@ impl LabNode {
         let log_dir = run_dir.join("logs");
         fs::create_dir(&log_dir)?;
         let net = step("network: creating the node, world and outside namespaces", || create_network(&log_dir))?;
-        let partner_ca = Ca::new("lab partner CA", Some("spiffe://partner"))?;
-        let untrusted_ca = Ca::new("lab untrusted CA", Some("spiffe://partner"))?;
-        let stripe_ca = Ca::new("lab stripe CA", None)?;
+        let partner_ca = Ca::permanent("lab partner CA", Some("partner"));
+        let untrusted_ca = Ca::permanent("lab untrusted CA", Some("partner"));
+        let stripe_ca = Ca::permanent("lab stripe CA", None);
         let external = step("world: starting DNS, the api.stripe.com stub and a TCP server", || {
-            ExternalServers::start(&net, &stripe_ca.leaf(None, Some(STRIPE_HOST))?, run_dir, &log_dir)
+            ExternalServers::start(&net, &stripe_ca.issue_pem(None, Some(STRIPE_HOST)).combined(), run_dir, &log_dir)
         })?;
 
         let identities = match options.issuer {
-            Issuer::Dev => Identities::Dev(Box::new(Ca::new("lab dev CA", Some("spiffe://dev.invalid"))?)),
-            Issuer::Files => Identities::Files(Box::new(SvidFiles::create(run_dir.join("svids"))?)),
+            Issuer::Dev => Identities::dev(),
+            Issuer::Files => Identities::Files(Box::new(SvidFiles::create(run_dir)?)),
             Issuer::Spire => step("SPIRE: starting the server and agent, registering workloads", || {
                 start_spire(artifacts, kind, &net, run_dir, &log_dir)
             })?,
@@ -116,8 +116,8 @@ impl LabNode {
 
         let dir = run_dir.join("node");
         fs::create_dir(&dir)?;
-        fs::write(dir.join("partner-ca.pem"), partner_ca.certificate())?;
-        fs::write(dir.join("stripe-ca.pem"), stripe_ca.certificate())?;
+        fs::write(dir.join("partner-ca.pem"), partner_ca.pem())?;
+        fs::write(dir.join("stripe-ca.pem"), stripe_ca.pem())?;
         fs::write(dir.join("placements.yaml"), files::placements_yaml(kind, identities.trust_domain()))?;
         files::write_signing_key(&dir)?;
         step("policy: compiling rules and signing the bundle", || build_bundle(artifacts, &dir, files::RULES))?;
@@ -397,7 +397,12 @@ fn start_spire(
     run_dir: &Path,
     log_dir: &Path,
 ) -> anyhow::Result<Identities> {
-    let programs =
-        artifacts.spire.as_deref().context("no SPIRE; run `cargo xtask test --ci` or `cargo xtask lab --spire`")?;
-    Spire::start(programs, net.node, run_dir, log_dir, run_as(kind)).map(Identities::Spire)
+    ensure!(artifacts.spire.is_some(), "no SPIRE; run `cargo xtask test --ci` or `cargo xtask lab --spire`");
+
+    Ok(Identities::start_spire(SpireOptions {
+        parent_dir: Some(run_dir.to_owned()),
+        log_dir: Some(log_dir.to_owned()),
+        netns_pid: Some(net.node.0),
+        supervisor_id: run_as(kind),
+    }))
 }

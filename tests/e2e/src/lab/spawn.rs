@@ -15,12 +15,13 @@ use anyhow::{Context, bail};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getppid};
+use nova_testkit::programs::{KillOnDrop, SecretPipe, log_tail};
+use nova_testkit::workspace_binary;
 use serde::de::DeserializeOwned;
 
-use super::pki::SecretPipe;
 use super::wait_for;
 
-/// Arguments of `nova-lab enter`, the wrapper that starts every lab process.
+/// Arguments of `nova-scenario enter`, the wrapper that starts every lab process.
 #[derive(clap::Args)]
 pub struct Args {
     /// Join the network namespace of this PID
@@ -76,7 +77,7 @@ impl std::error::Error for ProcessExitedError {}
 /// A running lab process, which is killed on drop.
 pub struct LabProcess {
     name: String,
-    child: Child,
+    child: KillOnDrop,
     log: PathBuf,
 }
 
@@ -91,7 +92,7 @@ pub fn command<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(net: NetNs, argv: I) 
 
 /// Returns a command that runs `nova-lab` with `args` in `net`.
 pub fn lab_command(net: NetNs, args: &[&str]) -> anyhow::Result<Command> {
-    let mut command = command(net, [std::env::current_exe()?])?;
+    let mut command = command(net, [workspace_binary("nova-lab")])?;
     command.args(args);
     Ok(command)
 }
@@ -137,14 +138,14 @@ impl LabProcess {
         let file = File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
         command.stdout(file.try_clone()?).stderr(file);
         let child = spawn_from_persistent_thread(command).with_context(|| name.to_owned())?;
-        Ok(Self { name: name.to_owned(), child, log })
+        Ok(Self { name: name.to_owned(), child: KillOnDrop(child), log })
     }
 
     /// Creates a network namespace and the process that keeps it alive.
     pub fn create_netns(name: &str, log_dir: &Path) -> anyhow::Result<(Self, NetNs)> {
         let mut holder =
             Self::spawn(&format!("net-{name}"), log_dir, enter_command(&["--new-net"], ["sleep", "infinity"])?)?;
-        let net = NetNs(holder.child.id());
+        let net = NetNs(holder.child.0.id());
         let own_netns = std::fs::read_link("/proc/self/ns/net")?;
         wait_for(&format!("network namespace {name}"), Duration::from_secs(60), || {
             holder.check_alive()?;
@@ -159,7 +160,7 @@ impl LabProcess {
 
     /// Returns the PID in the lab's PID namespace.
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.child.0.id()
     }
 
     /// Returns the last lines of the process's output.
@@ -169,7 +170,7 @@ impl LabProcess {
 
     /// Fails with [`ProcessExitedError`] if the process has exited.
     pub fn check_alive(&mut self) -> anyhow::Result<()> {
-        match self.child.try_wait()? {
+        match self.child.0.try_wait()? {
             None => Ok(()),
             Some(status) => Err(self.exited_error(status).into()),
         }
@@ -194,11 +195,11 @@ impl LabProcess {
     /// Returns [`ProcessExitedError`] if the process had already exited or dies from another signal.
     pub fn stop(mut self, timeout: Duration) -> anyhow::Result<()> {
         self.check_alive()?;
-        let _ = kill(Pid::from_raw(i32::try_from(self.child.id())?), Signal::SIGTERM);
+        let _ = kill(Pid::from_raw(i32::try_from(self.child.0.id())?), Signal::SIGTERM);
 
         let start = Instant::now();
         while start.elapsed() < timeout {
-            if let Some(status) = self.child.try_wait()? {
+            if let Some(status) = self.child.0.try_wait()? {
                 let is_expected = status.signal().is_none_or(|signal| signal == Signal::SIGTERM as i32);
                 return if is_expected { Ok(()) } else { Err(self.exited_error(status).into()) };
             }
@@ -207,21 +208,6 @@ impl LabProcess {
 
         Ok(())
     }
-}
-
-impl Drop for LabProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// Returns the last lines of a log file, or nothing if it cannot be read.
-pub(crate) fn log_tail(log: &Path) -> String {
-    let bytes = std::fs::read(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(25)..].join("\n")
 }
 
 /// Spawns `command` from a thread that never exits. `PR_SET_PDEATHSIG` fires when the spawning thread exits, even if

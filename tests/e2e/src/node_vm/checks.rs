@@ -5,6 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use nova_programs::talk::{ScriptOutcome, Step};
+use nova_programs::tcp_first::GREETING;
 use nova_proto::hello::{Hello, HelloKind};
 use serde_json::Value;
 
@@ -13,8 +15,6 @@ use crate::lab::external::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{A, X};
 use crate::lab::guest::{Guest, PROXY};
 use crate::lab::wait_for;
-use crate::programs::talk::{ScriptOutcome, Step};
-use crate::programs::tcp_first::GREETING;
 
 /// Timeout for one request, including process startup, which takes seconds under nested emulation.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

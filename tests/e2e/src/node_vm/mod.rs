@@ -5,7 +5,7 @@
 //!                       \--> QEMU: x, QEMU: service-a
 //! ```
 //!
-//! The `node_vm` integration test boots the VM, whose init process finally runs `nova-lab node-vm`. That starts the
+//! The `node_vm` integration test boots the VM, whose init process finally runs `nova-scenario node-vm`. That starts the
 //! node, runs the checks in order and prints each result as a line of JSON.
 
 mod checks;
@@ -32,7 +32,7 @@ pub const CONFIG_DIR: &str = "/nova/node";
 /// Name of the file in [`CONFIG_DIR`] with the certificate and key of the api.stripe.com stub.
 pub const STRIPE_IDENTITY: &str = "stripe.pem";
 
-/// Arguments of `nova-lab node-vm`.
+/// Arguments of `nova-scenario node-vm`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Directory for the node's runtime files

@@ -1,8 +1,6 @@
 //! The node inside the test VM: a node agent that starts the supervisor and the guests.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -10,6 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nova_testkit::admin;
+use nova_testkit::programs::log_tail;
 use serde_json::Value;
 
 use super::{BIN_DIR, CONFIG_DIR, GUEST_BIN_DIR, STRIPE_IDENTITY};
@@ -17,15 +17,13 @@ use crate::lab::external::ExternalServers;
 use crate::lab::files::{self, Workload, read_json_lines};
 use crate::lab::guest::{Guest, GuestLink};
 use crate::lab::net::Network;
-use crate::lab::spawn::{LabProcess, log_tail};
+use crate::lab::spawn::LabProcess;
 use crate::lab::wait_for;
 
 /// Boot timeout, sized for nested emulation on a busy machine.
 pub(super) const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 /// Interval between polls of a booting guest. Polling takes CPU time from its emulator.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Read timeout for the admin socket.
-const ADMIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The device that provides vsock to guests.
 const VHOST_VSOCK: &str = "/dev/vhost-vsock";
 
@@ -134,16 +132,8 @@ impl VmNode {
 
     /// Returns the supervisor's status for a workload's endpoint.
     pub(super) fn endpoint(&self, workload: Workload) -> anyhow::Result<Value> {
-        let mut admin =
-            UnixStream::connect(self.run_dir.join("admin.sock")).context("failed to connect to the admin socket")?;
-        admin.set_read_timeout(Some(ADMIN_TIMEOUT))?;
-        admin.write_all(b"{\"op\":\"endpoints\"}\n")?;
-        let mut response = String::new();
-        BufReader::new(admin).read_line(&mut response)?;
-        let mut response: Value = serde_json::from_str(&response)?;
-        let rows = response["result"].as_array_mut().context("no endpoints")?;
-        let row = rows.iter_mut().find(|row| row["pod_uid"] == workload.pod).context("no such endpoint")?;
-        Ok(row.take())
+        admin::endpoint(&self.run_dir.join("admin.sock"), workload.pod)
+            .context("the supervisor reports no such endpoint")
     }
 
     /// Waits until a workload is serving in `generation`, and returns that boot.

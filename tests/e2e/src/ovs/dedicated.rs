@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use nova_programs::talk::Step;
+use nova_programs::tcp_first::GREETING;
 use serde_json::Value;
 
 use super::ports::check_source_is_blocked;
@@ -11,8 +13,6 @@ use crate::lab::files::{B, RULE_X_TO_B, RULES, X};
 use crate::lab::net::ip;
 use crate::lab::spawn::{NetNs, command, stdout};
 use crate::lab::wait_for;
-use crate::programs::talk::Step;
-use crate::programs::tcp_first::GREETING;
 
 /// Covers a drain, a supervisor exit and a guest boot on a loaded machine.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(120);

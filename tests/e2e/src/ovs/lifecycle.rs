@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use nova_programs::talk::Step;
+use nova_programs::tcp_first::GREETING;
 use serde_json::Value;
 
 use super::{BLOCKED_CONNECT_TIMEOUT, OvsFixture, SHORT_TIMEOUT};
 use crate::lab::files::{A, Workload, X};
 use crate::lab::net::OUTSIDE_IP;
 use crate::lab::wait_for;
-use crate::programs::talk::Step;
-use crate::programs::tcp_first::GREETING;
 
 /// Timeout for the connection that stays open during the drain check.
 const OPEN_CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);

@@ -14,6 +14,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use nova_programs::talk;
+use nova_programs::tcp_first::GREETING;
 use serde::{Deserialize, Serialize};
 
 use crate::lab::artifacts::{Artifacts, GuestKind};
@@ -26,8 +28,6 @@ use crate::lab::node::{LabNode, NodeOptions, step};
 use crate::lab::spawn::{NetNs, command, run as run_to_end};
 use crate::lab::switch::Switch;
 use crate::lab::wait_for;
-use crate::programs::talk;
-use crate::programs::tcp_first::GREETING;
 
 /// Timeout for operations that normally finish quickly, with headroom for a loaded machine.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use nova_programs::talk::Step;
+use nova_programs::tcp_first::GREETING;
 use serde_json::Value;
 
 use super::{OvsFixture, SHORT_TIMEOUT, ping, pings_received};
@@ -11,8 +13,6 @@ use crate::lab::net::{DNS_IP, STRIPE_IP, TCP_FIRST_IP, ip};
 use crate::lab::spawn::{NetNs, command, run};
 use crate::lab::switch::{Flow, GATEWAY_IP, GATEWAY_MAC, SUPERVISOR_MAC};
 use crate::lab::wait_for;
-use crate::programs::talk::Step;
-use crate::programs::tcp_first::GREETING;
 
 /// An unassigned address in the node's subnet.
 const UNASSIGNED_IP: &str = "10.64.3.60";

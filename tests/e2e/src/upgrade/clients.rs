@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use nova_programs::load::LoadOutcome;
+
 use crate::lab::files::{A, X};
 use crate::lab::guest::{Guest, PROXY};
 use crate::lab::instance::WORKLOAD_CA;
 use crate::lab::node::LabNode;
 use crate::lab::spawn::{NetNs, run_client};
-use crate::programs::load::LoadOutcome;
 
 /// Length of one load round in seconds. Rounds repeat until the upgrade finishes.
 const ROUND_SECS: u64 = 5;
@@ -46,7 +47,7 @@ impl BackgroundLoad {
     pub(super) fn start(node: &LabNode) -> anyhow::Result<Self> {
         let roots = node.run_dir.join("client-roots.pem");
         fs::copy(node.run_dir.join("node").join(WORKLOAD_CA), &roots)?;
-        let identity = node.partner_ca.leaf(Some("spiffe://partner/callers"), None)?;
+        let identity = node.partner_ca.issue_pem(Some("spiffe://partner/callers"), None).combined();
         let outside = ClientLocation::Outside { net: node.net.outside, roots, identity };
         let guest = ClientLocation::Guest(node.guest(X));
 

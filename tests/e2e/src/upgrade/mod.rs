@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::ensure;
+use nova_programs::load::LoadOutcome;
 use serde::{Deserialize, Serialize};
 
 use self::clients::BackgroundLoad;
@@ -18,9 +19,8 @@ use crate::lab::artifacts::{Artifacts, GuestKind};
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
-use crate::programs::load::LoadOutcome;
 
-/// Arguments of `nova-lab upgrade`.
+/// Arguments of `nova-scenario upgrade`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Supervisor binary to upgrade from [default: the current build]
@@ -45,7 +45,7 @@ pub struct UpgradeStats {
     pub streams: LoadOutcome,
 }
 
-/// Result of `nova-lab upgrade`.
+/// Result of `nova-scenario upgrade`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct UpgradeReport {
     /// Upgrade from the previous build to this one.

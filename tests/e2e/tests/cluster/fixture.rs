@@ -10,7 +10,7 @@ use std::time::Duration;
 use nova_supervisor::identity::DevCa;
 use nova_testkit::namespaces::ip;
 use nova_testkit::programs::{KillOnDrop, combined_output, go_clients, try_run};
-use nova_testkit::{issue_cert, wait_for, wait_until, workspace_binary};
+use nova_testkit::{SupervisorConfig, issue_cert, svids, wait_for, wait_until, workspace_binary};
 use serde_json::{Value, json};
 
 use super::load::Load;
@@ -98,25 +98,21 @@ impl Cluster {
         for Pod { workload, .. } in pods.iter().chain([&CLIENT]).filter(|pod| pod.node == node) {
             let id = format!("spiffe://{TRUST_DOMAIN}/t/t/w/{workload}");
             let svid = issue_cert(ca, &id, &format!("{workload}.t.nova"));
-            self.write(&format!("{home}/svids/{workload}.t.key"), &svid.key_pem());
-            self.write(&format!("{home}/svids/{workload}.t.crt"), &svid.chain_pem());
+            svids::write_pair(&self.path(&home), workload, &svid);
         }
 
-        let config = format!(
-            r#"
-            node = {{ id = "{home}", workers = 2 }}
-            endpoints.control = "control.sock"
-            policy = {{ bundle = "../bundles/{home}/bundle.tar.gz", keys = "../keys.json", store = "store" }}
-            identity = {{ source = "files", dir = "svids", trust_domain = "{TRUST_DOMAIN}" }}
-            guests.root = "guests"
-            routes = {{ mode = "managed", subnet = "10.64.{node}.0/24" }}
-            resolver.servers = ["{ROUTER}"]
-            audit.file = "audit.jsonl"
-            admin.socket = "admin.sock"
-            sandbox.allow_root = true
-            "#
-        );
-        self.write(&format!("{home}/supervisor.toml"), &config);
+        let config = SupervisorConfig::default()
+            .set("node.id", &home)
+            .set("node.mode", "production")
+            .set("node.workers", 2)
+            .control_socket("control.sock")
+            .set("policy.bundle", format!("../bundles/{home}/bundle.tar.gz"))
+            .set("policy.keys", "../keys.json")
+            .svid_files("svids", TRUST_DOMAIN)
+            .managed_routes(&format!("10.64.{node}.0/24"))
+            .set("resolver.servers", [ROUTER])
+            .set("sandbox.allow_root", true);
+        self.write(&format!("{home}/supervisor.toml"), &config.to_string());
     }
 
     fn start_agent(&self, node: u8) -> KillOnDrop {

@@ -6,8 +6,10 @@ use std::path::Path;
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::lab::external::STRIPE_HOST;
 use nova_e2e::lab::files::{A, Workload, X, build_bundle, write_signing_key};
-use nova_e2e::lab::pki::Ca;
+use nova_e2e::lab::net::{DNS_IP, MANAGEMENT_IP};
 use nova_e2e::node_vm;
+use nova_testkit::SupervisorConfig;
+use nova_testkit::pki::Ca;
 
 /// Files that the node reads.
 pub(crate) const FILE_NAMES: [&str; 5] =
@@ -40,54 +42,27 @@ rules:
     to: { workload: service-a, port: raw }
 "#;
 
-const SUPERVISOR: &str = r#"[node]
-id = "node-1"
-mode = "dev"
-workers = 1
-
-[endpoints]
-control = "/run/node/novalet.sock"
-novalet_uid = 0
-
-[policy]
-bundle = "/nova/node/bundle.tar.gz"
-keys = "/nova/node/keys.json"
-store = "/run/node/store"
-
-[identity]
-source = "dev"
-
-[guests]
-root = "/run/node/guests"
-vsock = true
-
-[credentials]
-dir = "/run/node/credentials"
-
-[resolver]
-servers = ["10.64.99.53:53"]
-bind = "10.64.99.2"
-
-[routes]
-mode = "external"
-
-[audit]
-file = "/run/node/audit.jsonl"
-
-[admin]
-socket = "/run/node/admin.sock"
-"#;
-
 /// Writes the files into `dir`, including the signed policy bundle.
 pub(crate) fn write_all(stage: &Artifacts, dir: &Path) -> anyhow::Result<()> {
     fs::write(dir.join("placements.yaml"), placements())?;
-    fs::write(dir.join("supervisor.toml"), SUPERVISOR)?;
+    fs::write(dir.join("supervisor.toml"), supervisor_config().to_string())?;
     fs::write(dir.join("rules.yaml"), RULES)?;
-    let stripe = Ca::new("stripe", None)?;
-    fs::write(dir.join("stripe-ca.pem"), stripe.certificate())?;
-    fs::write(dir.join(node_vm::STRIPE_IDENTITY), stripe.leaf(None, Some(STRIPE_HOST))?)?;
+    let stripe = Ca::permanent("stripe", None);
+    fs::write(dir.join("stripe-ca.pem"), stripe.pem())?;
+    fs::write(dir.join(node_vm::STRIPE_IDENTITY), stripe.issue_pem(None, Some(STRIPE_HOST)).combined())?;
     write_signing_key(dir)?;
     build_bundle(&stage.bins, dir, "placements.yaml")
+}
+
+fn supervisor_config() -> SupervisorConfig {
+    SupervisorConfig::in_dir("/run/node")
+        .control_socket("/run/node/novalet.sock")
+        .policy_dir(node_vm::CONFIG_DIR)
+        .set("guests.vsock", true)
+        .set("credentials.dir", "/run/node/credentials")
+        .set("resolver.servers", [format!("{DNS_IP}:53")])
+        .set("resolver.bind", MANAGEMENT_IP)
+        .set("routes.mode", "external")
 }
 
 /// Infrequent, lenient health checks. Under nested emulation a response takes seconds, and each check slows down the

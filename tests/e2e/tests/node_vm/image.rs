@@ -70,7 +70,7 @@ pub(crate) fn build(stage: &Artifacts, dir: &Path, file: &Path) -> anyhow::Resul
 }
 
 fn add_our_programs(archive: &mut Archive, stage: &Artifacts) -> anyhow::Result<()> {
-    for program in ["nova-supervisor", "nova-agent", "nova-lab"] {
+    for program in ["nova-supervisor", "nova-agent", "nova-lab", "nova-scenario"] {
         add_program(archive, &stage.binary(program), &format!("{}/{program}", archive_path(BIN_DIR)))?;
     }
 

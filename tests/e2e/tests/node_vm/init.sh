@@ -10,5 +10,5 @@ for module in veth vsock vmw_vsock_virtio_transport_common vhost_iotlb vhost vho
     file=/lib/modules/$(uname -r)/kernel/$module.ko
     [ ! -e "$file" ] || insmod "$file"
 done
-/nova/nova-lab node-vm
+/nova/nova-scenario node-vm
 poweroff -f

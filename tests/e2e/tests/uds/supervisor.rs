@@ -10,11 +10,13 @@ use anyhow::{Context, ensure};
 use nova_e2e::kubernetes::{Cluster, TIMEOUT};
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::lab::files::publish_bundle;
-use nova_e2e::lab::pki::{Ca, SecretPipe};
 use nova_e2e::lab::spawn::run;
 use nova_e2e::lab::wait_for;
-use nova_e2e::programs::client;
-use nova_e2e::programs::load::LoadOutcome;
+use nova_programs::client;
+use nova_programs::load::LoadOutcome;
+use nova_testkit::SupervisorConfig;
+use nova_testkit::pki::Ca;
+use nova_testkit::programs::{SecretPipe, log_tail};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -53,12 +55,12 @@ impl Supervisor {
     /// Writes the supervisor's files. It will reach apps through `broker`.
     pub(crate) fn new(stage: &Artifacts, broker: &str) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-uds-").tempdir()?;
-        let ca = Ca::new("lab CA", Some("spiffe://dev.invalid"))?;
-        let client_ca = Ca::new("callers CA", Some("spiffe://callers"))?;
-        let client_identity = client_ca.leaf(Some("spiffe://callers/lab"), None)?;
+        let ca = Ca::permanent("lab CA", Some("dev.invalid"));
+        let client_ca = Ca::permanent("callers CA", Some("callers"));
+        let client_identity = client_ca.issue_pem(Some("spiffe://callers/lab"), None).combined();
         let path = dir.path();
-        fs::write(path.join("roots.pem"), ca.certificate())?;
-        fs::write(path.join("callers.pem"), client_ca.certificate())?;
+        fs::write(path.join("roots.pem"), ca.pem())?;
+        fs::write(path.join("callers.pem"), client_ca.pem())?;
         fs::write(path.join("rules.yaml"), RULES)?;
 
         // Rules refer to workloads, so the pod UID is only a placeholder.
@@ -70,7 +72,7 @@ impl Supervisor {
             dir,
             bins: stage.bins.clone(),
             broker: broker.to_owned(),
-            ca_identity: ca.identity(),
+            ca_identity: ca.identity_pem(),
             client_identity,
         })
     }
@@ -80,8 +82,16 @@ impl Supervisor {
     pub(crate) fn start(&self, node: &Cluster) -> anyhow::Result<()> {
         let handover = SecretPipe::new(&self.ca_identity)?;
         let dir = self.dir.path();
-        let text = configuration(&dir.display().to_string(), &self.broker, handover.fd());
-        fs::write(dir.join("supervisor.toml"), text)?;
+
+        // With one worker thread, later clients reuse the pooled connections to the app.
+        let config = SupervisorConfig::in_dir(dir)
+            .set("node.workers", 1)
+            .run_as(USER)
+            .set("sockets.broker", &self.broker)
+            .set("identity.ca_fd", handover.fd())
+            .managed_routes("10.64.3.0/26");
+        fs::write(dir.join("supervisor.toml"), config.to_string())?;
+
         let program = [self.bins.join("nova-supervisor"), "run".into(), "--config".into(), dir.join("supervisor.toml")];
         let namespace = ["unshare", "--mount", "--propagation", "slave"].map(PathBuf::from);
         node.start_program("supervisor", namespace.into_iter().chain(program))
@@ -93,11 +103,7 @@ impl Supervisor {
         fs::write(self.dir.path().join("endpoints.yaml"), endpoints(uid, pod_ip(pod)?))?;
 
         let result = wait_for("a request succeeds", TIMEOUT, || self.send_request(node, pod));
-        result.with_context(|| {
-            let log = fs::read_to_string(node.path("/var/log/supervisor")).unwrap_or_default();
-            let lines: Vec<&str> = log.lines().collect();
-            format!("supervisor log:\n{}", lines[lines.len().saturating_sub(25)..].join("\n"))
-        })
+        result.with_context(|| format!("supervisor log:\n{}", log_tail(&node.path("/var/log/supervisor"))))
     }
 
     fn send_request(&self, node: &Cluster, pod: &Value) -> anyhow::Result<()> {
@@ -155,20 +161,5 @@ fn endpoints(pod: &str, ip: &str) -> String {
         "endpoints:\n  - workload_id: app\n    tenant: t\n    pod_uid: {pod}\n    generation: 1\n    workload_ip: {ip}\n    \
          backend: {{ uds: {{ file: {SOCKET} }} }}\n    ports:\n      \
          - {{ name: https, port: 443, mode: mtls, protocol: http }}\n    state: ready\n"
-    )
-}
-
-/// Uses one worker thread, so that later clients reuse the pooled connections to the app.
-fn configuration(dir: &str, broker: &str, ca_fd: i32) -> String {
-    format!(
-        "[node]\nid = \"node-1\"\nmode = \"dev\"\nworkers = 1\nuid = {USER}\ngid = {USER}\n\n\
-         [endpoints]\nfile = \"{dir}/endpoints.yaml\"\n\n\
-         [sockets]\nbroker = \"{broker}\"\n\n\
-         [policy]\nbundle = \"{dir}/bundle.tar.gz\"\nkeys = \"{dir}/keys.json\"\nstore = \"{dir}/store\"\n\n\
-         [identity]\nsource = \"dev\"\nca_fd = {ca_fd}\n\n\
-         [guests]\nroot = \"{dir}/guests\"\n\n\
-         [routes]\nmode = \"managed\"\nsubnet = \"10.64.3.0/26\"\n\n\
-         [audit]\nfile = \"{dir}/audit.jsonl\"\n\n\
-         [admin]\nsocket = \"{dir}/admin.sock\"\n"
     )
 }

@@ -11,7 +11,10 @@ mod envoy;
 use std::fs;
 use std::net::SocketAddr;
 
+use nova_programs::block_on;
 use nova_proto::hello::HelloKind;
+use nova_testkit::pki::Ca;
+use nova_testkit::workspace_binary;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 
@@ -23,8 +26,6 @@ use super::target::{ORDER, Target, Transport, client_config, request_head};
 use super::testbed::{Proxy, Testbed, endpoint, free_address, path_string};
 use super::upstream::{BEARER_TOKEN, Upstream};
 use crate::lab::files::write_secret;
-use crate::lab::pki::Ca;
-use crate::programs::block_on;
 
 pub(super) const SUITE: Suite = Suite {
     name: "egress",
@@ -119,8 +120,9 @@ fn intercepted(args: &Args) -> anyhow::Result<Table> {
     let egress = Egress::start(args)?;
     let host = egress.hosts.intercept_host();
     let pod_ca = fetch_pod_ca(&egress.testbed.guest_link("x"))?;
+    let web_ca = egress.web_ca.pem();
 
-    let row = |(name, proxy, transport), tunnel, ca| {
+    let row = |(name, proxy, transport), tunnel, ca: &str| {
         let tls = Some(("look.bench.test", client_config(ca, None)?));
         let target = Target { transport, tunnel, tls, request: request_head(&format!("GET {ORDER}"), &host).into() };
         let denied = ["POST /v1/orders/42", "GET /v2/orders/42"]
@@ -129,7 +131,7 @@ fn intercepted(args: &Args) -> anyhow::Result<Table> {
     };
 
     let [envoy, nova, _] = egress.routes(envoy::INTERCEPT_SOCKET);
-    under_load(args, [row(envoy, None, egress.web_ca.certificate())?, row(nova, Some(host.clone()), &pod_ca)?])
+    under_load(args, [row(envoy, None, &web_ca)?, row(nova, Some(host.clone()), &pod_ca)?])
 }
 
 fn new_tunnel(args: &Args) -> anyhow::Result<Table> {
@@ -164,9 +166,9 @@ impl Egress {
     fn start(args: &Args) -> anyhow::Result<Self> {
         let mut testbed = Testbed::new(&args.bins, args.engine.as_deref())?;
         let dir = testbed.dir();
-        let web_ca = Ca::new("web CA", None)?;
-        let identity = web_ca.leaf(None, Some("*.bench.test"))?;
-        fs::write(dir.join("web-ca.pem"), web_ca.certificate())?;
+        let web_ca = Ca::permanent("web CA", None);
+        let identity = web_ca.issue_pem(None, Some("*.bench.test")).combined();
+        fs::write(dir.join("web-ca.pem"), web_ca.pem())?;
         write_secret(&dir.join("web.pem"), &identity)?;
         fs::create_dir(dir.join("credentials"))?;
         write_secret(&dir.join("credentials/key"), BEARER_TOKEN)?;
@@ -229,7 +231,7 @@ impl Egress {
 
 fn start_dns(testbed: &mut Testbed) -> anyhow::Result<SocketAddr> {
     let addr = free_address("127.0.0.1")?;
-    let program = path_string(&std::env::current_exe()?);
+    let program = path_string(&workspace_binary("nova-lab"));
     let listen = addr.to_string();
     let records = ["plain", "raw", "tls", "key", "look"].map(|name| format!("{name}.bench.test=127.0.0.1"));
     let mut argv = vec![program.as_str(), "dns", "--listen", &listen];

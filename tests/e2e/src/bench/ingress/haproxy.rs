@@ -22,7 +22,9 @@ const COMPARABLE_WORK: &str = r#"
 pub(super) fn start(testbed: &mut Testbed, app: &Path) -> anyhow::Result<[Route; 3]> {
     let dir = path_string(testbed.dir());
     let app = app.display();
-    write_secret(&testbed.dir().join("server.pem"), &testbed.ca.leaf_named(CALLEE, None, Some(CALLEE))?)?;
+    let identity = testbed.ca.issue_pem_named(CALLEE, None, Some(CALLEE));
+    write_secret(&testbed.dir().join("server.pem"), &identity.combined())?;
+
     let http = free_address("127.0.0.1")?;
     let bare = free_address("127.0.0.1")?;
     let grpc = free_address("127.0.0.1")?;

@@ -172,9 +172,10 @@ impl Ingress {
         }
 
         let ca = &testbed.ca;
-        let untrusted = workload_ca("untrusted CA")?;
+        let untrusted = workload_ca("untrusted CA");
         let [x, y, forged] = [(ca, "x"), (ca, "y"), (&untrusted, "x")].map(|(issuer, name)| {
-            client_config(ca.certificate(), Some(&issuer.leaf_named(name, Some(&spiffe_id(name)), None)?))
+            let identity = issuer.issue_pem_named(name, Some(&spiffe_id(name)), None);
+            client_config(&ca.pem(), Some(&identity.combined()))
         });
         let route = |name, addr, callee| Route { name, proxy: nova.clone(), addr, callee };
         let mut nova_relayed = route(NOVA_RELAYED, relayed, "service-b.t.nova");

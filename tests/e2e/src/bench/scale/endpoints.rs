@@ -7,6 +7,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::ensure;
+use nova_programs::block_on;
 use nova_proto::hello::HelloKind;
 use serde_json::{Value, json};
 
@@ -19,7 +20,6 @@ use crate::bench::target::{ORDER, Target, Transport, client_config, request_head
 use crate::bench::testbed::{Testbed, endpoint, free_address, mtls_port, spiffe_id};
 use crate::bench::upstream::{LINK_HANDSHAKES, Upstream};
 use crate::bench::usage::{CpuTimer, memory_kb};
-use crate::programs::block_on;
 
 /// The default interval of health checks. They may come in bursts, so the measurement covers whole intervals.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
@@ -74,7 +74,8 @@ fn prepare(testbed: &Testbed, pods: &[(String, SocketAddr)]) -> anyhow::Result<T
         testbed.build_bundle(serial, &json!({"rules": rules.collect::<Value>()}))?;
     }
 
-    let client = client_config(testbed.ca.certificate(), Some(&testbed.ca.leaf(Some(&spiffe_id("w0")), None)?))?;
+    let identity = testbed.ca.issue_pem(Some(&spiffe_id("w0")), None);
+    let client = client_config(&testbed.ca.pem(), Some(&identity.combined()))?;
     let request = request_head(&format!("GET {ORDER}"), "w1.t.nova");
     Ok(Target { tls: Some(("w1.t.nova", client)), ..Target::new(Transport::Tcp(pods[1].1), &request) })
 }

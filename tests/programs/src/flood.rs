@@ -8,8 +8,8 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
-use super::block_on;
-use super::link::SocketAddress;
+use crate::block_on;
+use crate::link::SocketAddress;
 
 /// Arguments of `nova-lab flood`.
 #[derive(clap::Args)]

@@ -12,8 +12,8 @@ use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use super::records::Records;
-use super::{block_on, http};
+use crate::records::Records;
+use crate::{block_on, http};
 
 /// Arguments of `nova-lab upstream`.
 #[derive(clap::Args)]

@@ -9,8 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::block_on;
-use super::link::{Duplex, SocketAddress};
+use crate::block_on;
+use crate::link::{Duplex, SocketAddress};
 
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -6,8 +6,8 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 
-use super::link::Duplex;
-use super::records::Records;
+use crate::link::Duplex;
+use crate::records::Records;
 
 const MAX_LINE_LEN: u64 = 64 * 1024;
 const MAX_HEADERS: usize = 1000;

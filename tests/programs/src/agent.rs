@@ -17,9 +17,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-use super::link::{Listener, SocketAddress};
-use super::records::Records;
-use super::{app, block_on, tcp_first};
+use crate::link::{Listener, SocketAddress};
+use crate::records::Records;
+use crate::{app, block_on, tcp_first};
 
 /// Port of the agent on the guest link.
 pub const PORT: u32 = 16000;

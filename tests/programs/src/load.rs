@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::link::{Duplex, SocketAddress};
-use super::{block_on, client, now_ms};
+use crate::link::{Duplex, SocketAddress};
+use crate::{block_on, client, now_ms};
 
 /// A request that takes longer counts as failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::link::{Listener, SocketAddress};
-use super::records::Records;
-use super::{block_on, http};
+use crate::link::{Listener, SocketAddress};
+use crate::records::Records;
+use crate::{block_on, http};
 
 /// Arguments of `nova-lab app`.
 #[derive(clap::Args)]

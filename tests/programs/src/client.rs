@@ -16,7 +16,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::block_on;
+use crate::block_on;
 
 /// Arguments of `nova-lab client`.
 #[derive(clap::Args)]
@@ -88,7 +88,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// Builds a client config that trusts `roots_file` and presents the identity read from `identity_fd`, if given.
-pub(super) fn config(roots_file: &Path, identity_fd: Option<u32>) -> anyhow::Result<ClientConfig> {
+pub(crate) fn config(roots_file: &Path, identity_fd: Option<u32>) -> anyhow::Result<ClientConfig> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_file_iter(roots_file).with_context(|| roots_file.display().to_string())? {

@@ -13,8 +13,8 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
-use super::block_on;
-use super::records::Records;
+use crate::block_on;
+use crate::records::Records;
 
 const TTL: u32 = 5;
 

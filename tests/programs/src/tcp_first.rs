@@ -8,8 +8,8 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::block_on;
-use super::records::Records;
+use crate::block_on;
+use crate::records::Records;
 
 /// Sent before the server reads anything.
 pub const GREETING: &str = "the server speaks first\n";

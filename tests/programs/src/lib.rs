@@ -1,4 +1,7 @@
-//! Helper programs for the lab. The first group of modules also runs inside guests.
+//! The apps, upstreams and clients behind the subcommands of `nova-lab`.
+//!
+//! `nova-lab` is copied into guest images, so this crate must stay small and must not depend on the test kit. The first
+//! group of modules runs inside guests.
 
 pub mod agent;
 pub mod app;
