@@ -9,13 +9,13 @@
 //! | `node/` | Keys, secrets, configuration, the bundle and the daemons' logs |
 //! | `run/`, `guests/` | The node agent's run directory and guest root |
 
-use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use nix::unistd::geteuid;
+use nova_daemon::files::{self, FileMode, ReplaceOptions};
 use nova_images::store::ImageStore;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -140,12 +140,7 @@ pub(crate) fn write_private(path: &Path, contents: &[u8]) -> anyhow::Result<bool
         return Ok(false);
     }
 
-    let write = || -> std::io::Result<()> {
-        let mut file = tempfile::Builder::new().prefix(".new").tempfile_in(path.parent().unwrap_or(path))?;
-        file.as_file().set_permissions(Permissions::from_mode(0o600))?;
-        file.write_all(contents)?;
-        file.as_file().sync_data()?;
-        file.persist(path).map(drop).map_err(|error| error.error)
-    };
-    write().map(|()| true).with_context(|| format!("failed to write {}", path.display()))
+    let options = ReplaceOptions { mode: FileMode::Exact(0o600), ..Default::default() };
+    files::replace(path, contents, options).with_context(|| format!("failed to write {}", path.display()))?;
+    Ok(true)
 }

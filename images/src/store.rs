@@ -12,15 +12,15 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
+use std::io::{self, BufWriter, ErrorKind, Read, Seek};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use nova_daemon::files::unless_missing;
+use nova_daemon::files::{self, ReplaceOptions, unless_missing};
 use nova_proto::ids::ImageDigest;
 use serde::{Deserialize, Deserializer, Serialize};
-use tempfile::{NamedTempFile, TempDir};
+use tempfile::TempDir;
 
 use crate::flatten::Tree;
 
@@ -150,10 +150,10 @@ impl ImageStore {
         let _lock = self.lock()?;
         let mut names = self.names()?;
         edit(&mut names);
-        let mut file = NamedTempFile::new_in(self.dir.join("tmp"))?;
-        file.write_all(&serde_json::to_vec_pretty(&names)?)?;
-        file.as_file().sync_data()?;
-        file.persist(self.dir.join(NAMES)).map(drop).map_err(|error| error.error)
+
+        let temp_path = self.dir.join("tmp").join(NAMES);
+        let options = ReplaceOptions { temp_path: Some(&temp_path), ..Default::default() };
+        files::replace(&self.dir.join(NAMES), &serde_json::to_vec_pretty(&names)?, options)
     }
 
     /// Creates a staging directory, and deletes those whose builders have died.

@@ -3,7 +3,7 @@
 //! | Module | Provides |
 //! |---|---|
 //! | [`config`] | Typed TOML configuration, with all errors and their locations reported together |
-//! | [`files`], [`file_watch`] | Bounded reads of files written by other processes, and change detection |
+//! | [`files`], [`file_watch`] | Bounded reads of files written by other processes, atomic writes and change detection |
 //! | [`mount_table`] | The kernel's mount table |
 //! | [`spelling`] | Suggestions for misspelled names |
 //! | [`audit`] | An audit log that survives rotation and reports when it is not writable |

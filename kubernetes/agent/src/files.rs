@@ -1,12 +1,12 @@
 //! Files and directories with an exact mode and owner, whatever the umask.
 
 use std::fs::{self, Permissions};
-use std::io::{self, Write};
-use std::os::unix::fs::{PermissionsExt, chown, fchown};
+use std::io;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
 use anyhow::Context;
-use nova_daemon::files::parent_dir;
+use nova_daemon::files::{self, FileMode, ReplaceOptions, parent_dir};
 
 /// Replaces a file atomically, creating its directory if needed. Returns `false` if it already has this content.
 pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32, owner: Option<u32>) -> anyhow::Result<bool> {
@@ -14,15 +14,11 @@ pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32, owner: Option<u32>) ->
         return Ok(false);
     }
 
-    let replace = || {
-        create_missing(parent_dir(path))?;
-        let mut file = tempfile::NamedTempFile::new_in(parent_dir(path))?;
-        file.write_all(bytes)?;
-        fchown(&file, owner, owner)?;
-        file.as_file().set_permissions(Permissions::from_mode(mode))?;
-        file.persist(path).map(|_| true).map_err(io::Error::from)
-    };
-    replace().with_context(|| format!("failed to write {}", path.display()))
+    let options = ReplaceOptions { mode: FileMode::Exact(mode), owner: owner.map(|id| (id, id)), ..Default::default() };
+    create_missing(parent_dir(path))
+        .and_then(|()| files::replace(path, bytes, options))
+        .with_context(|| format!("failed to write {}", path.display()))?;
+    Ok(true)
 }
 
 /// Creates a directory, or corrects its mode and owner.

@@ -2,11 +2,10 @@
 //! an old file cannot reactivate an old or revoked profile.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
-use nova_daemon::files;
+use nova_daemon::files::{self, Durability, FileMode, ReplaceOptions};
 
 use super::error::ProfileStoreError;
 
@@ -100,17 +99,21 @@ impl SerialStore {
 }
 
 fn write_atomically(file: &Path, entries: &BTreeMap<String, SerialEntry>) -> io::Result<()> {
-    let mut tmp_path = file.as_os_str().to_owned();
-    tmp_path.push(".new");
-    let mut tmp_file = File::create(&tmp_path)?;
-    tmp_file.write_all(&serde_json::to_vec(entries)?)?;
-    // Without a sync, a power failure could leave an empty file and allow rollbacks.
-    tmp_file.sync_all()?;
-    fs::rename(&tmp_path, file)
+    let temp_path = file.with_added_extension("new");
+    let options = ReplaceOptions {
+        mode: FileMode::Masked(0o666),
+        // Losing a serial in a power failure would allow a rollback.
+        durability: Durability::Durable,
+        temp_path: Some(&temp_path),
+        ..Default::default()
+    };
+    files::replace(file, &serde_json::to_vec(entries)?, options)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

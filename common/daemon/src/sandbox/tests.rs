@@ -59,6 +59,24 @@ fn allows_resizing_pipes() {
 }
 
 #[test]
+#[cfg(feature = "replace")]
+fn allows_replacing_writable_files() {
+    use crate::files::{self, Durability, ReplaceOptions};
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state");
+    let fixed = dir.path().join("state.new");
+
+    for temp_path in [None, Some(fixed.as_path())] {
+        let mut sandbox = sandbox();
+        sandbox.write(&path);
+
+        let options = ReplaceOptions { durability: Durability::Durable, temp_path, ..Default::default() };
+        confined(sandbox, || (), |_| files::replace(&path, b"new", options)).unwrap();
+    }
+}
+
+#[test]
 fn denies_exec_ptrace_and_signals() {
     let attempts = |_| {
         // If this succeeded, the test process would exit with a failure.

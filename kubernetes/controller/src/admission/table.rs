@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
+use nova_daemon::files::{self, FileMode, ReplaceOptions};
 use nova_proto::uds::{self, Origin};
 use serde::{Deserialize, Serialize};
 
@@ -69,10 +70,12 @@ impl PolicyTable {
 
     /// Atomically replaces the file at `path` with the table as JSON.
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
-        let temp_path = path.with_extension("new");
         let mut text = serde_json::to_vec(self)?;
         text.push(b'\n');
-        std::fs::write(&temp_path, text)?;
-        std::fs::rename(&temp_path, path)
+
+        let temp_path = path.with_extension("new");
+        let options =
+            ReplaceOptions { mode: FileMode::Masked(0o666), temp_path: Some(&temp_path), ..Default::default() };
+        files::replace(path, &text, options)
     }
 }

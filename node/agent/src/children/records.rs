@@ -2,13 +2,12 @@
 //! the agent.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::{fmt, fs};
+use std::{fmt, fs, io};
 
-use nova_daemon::files::unless_missing;
+use nova_daemon::files::{self, Durability, ReplaceOptions, unless_missing};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -104,11 +103,9 @@ fn read_all<T: Default + DeserializeOwned>(dir: &Path) -> io::Result<BTreeMap<St
 /// Writes a record atomically. No `fsync` is needed: after a power failure, neither the recorded processes nor any
 /// supervisor that remembers a generation is left.
 fn write<T: Serialize>(dir: &Path, name: &str, record: &T) -> io::Result<()> {
-    // Temporary files are created with mode 0600.
-    let mut file = tempfile::Builder::new().prefix(".new").tempfile_in(dir)?;
-    file.write_all(&serde_json::to_vec(record)?)?;
-    file.persist(dir.join(format!("{name}{EXTENSION}"))).map_err(|error| error.error)?;
-    Ok(())
+    let path = dir.join(format!("{name}{EXTENSION}"));
+    let options = ReplaceOptions { durability: Durability::Volatile, ..Default::default() };
+    files::replace(&path, &serde_json::to_vec(record)?, options)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use nova_daemon::files::unless_missing;
+use nova_daemon::files::{self, Durability, ReplaceOptions, unless_missing};
 use serde::{Deserialize, Serialize};
 
 /// The state of a container's current or latest boot. Times are Unix milliseconds.
@@ -45,17 +45,10 @@ impl ContainerStatus {
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join(Self::FILE);
         let mut text = serde_json::to_vec(self)?;
-        let replace = || {
-            let mut file = tempfile::NamedTempFile::new_in(dir)?;
-            file.write_all(&text)?;
-            if self.exit_code.is_some() {
-                file.as_file().sync_data()?;
-            }
-            file.persist(&path).map_err(|error| error.error)?;
-            if self.exit_code.is_some() { File::open(dir)?.sync_all() } else { Ok(()) }
-        };
+        let durability = if self.exit_code.is_some() { Durability::Durable } else { Durability::Volatile };
+        let options = ReplaceOptions { durability, ..Default::default() };
 
-        replace().or_else(|error: io::Error| {
+        files::replace(&path, &text, options).or_else(|error| {
             let mut file = File::options().write(true).open(&path).map_err(|_| error)?;
             text.resize(text.len().max(usize::try_from(file.metadata()?.len()).unwrap_or(0)), b' ');
             file.write_all(&text)

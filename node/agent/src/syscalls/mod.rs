@@ -9,13 +9,12 @@ mod ready;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::Permissions;
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use nova_daemon::files::parent_dir;
+use nova_daemon::files::{self, Durability, FileMode, ReplaceOptions, parent_dir};
 use nova_daemon::report::Report;
 use nova_model::{Backend, Endpoint, Workload};
 use nova_proto::ids::{ImageDigest, WorkloadId};
@@ -267,16 +266,10 @@ fn assigned_owner(path: &Path) -> Option<(u32, u32)> {
 
 /// Atomically replaces a file. Only `reader` can read the result, because it contains boot tokens.
 fn replace_file(path: &Path, text: &str, reader: Option<(u32, u32)>) -> io::Result<()> {
-    let mut file = tempfile::Builder::new().prefix(".endpoints").tempfile_in(parent_dir(path))?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().set_permissions(Permissions::from_mode(0o400))?;
-
-    if let Some((uid, gid)) = reader {
-        chown(file.path(), Some(uid), Some(gid))?;
-    }
-
-    file.persist(path).map_err(|error| error.error)?;
-    Ok(())
+    // The file is rewritten under a lock whenever a guest starts or stops, and no guest survives a power failure.
+    let durability = Durability::Volatile;
+    let options = ReplaceOptions { mode: FileMode::Exact(0o400), owner: reader, durability, ..Default::default() };
+    files::replace(path, text.as_bytes(), options)
 }
 
 #[cfg(test)]

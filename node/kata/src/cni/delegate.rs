@@ -10,6 +10,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nova_daemon::files::{self, FileMode, ReplaceOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -193,10 +194,9 @@ impl<'a> Delegate<'a> {
         let write = || {
             fs::create_dir_all(STATE_DIR)?;
             // The cluster's configuration may contain credentials.
-            let mut options = fs::File::options();
-            std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600).write(true).create(true).truncate(true);
-            options.open(&temp)?.write_all(&serde_json::to_vec(attachment)?)?;
-            fs::rename(&temp, &self.state_file)
+            let options =
+                ReplaceOptions { mode: FileMode::Masked(0o600), temp_path: Some(&temp), ..Default::default() };
+            files::replace(&self.state_file, &serde_json::to_vec(attachment)?, options)
         };
         write().map_err(io_error("save the pod's state"))
     }

@@ -9,7 +9,7 @@ use anyhow::Context;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nova_bundle::VerifyKeys;
-use nova_daemon::files::{self, FileError};
+use nova_daemon::files::{self, FileError, FileMode, ReplaceOptions};
 
 /// Maximum size of an input file, in bytes.
 const MAX_FILE_SIZE: u64 = 64 * 1024 * 1024;
@@ -125,14 +125,6 @@ fn replace_atomically(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<
     temporary.push(format!(".{}.tmp", std::process::id()));
 
     let temporary = path.with_file_name(temporary);
-    let write = || -> std::io::Result<()> {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, path)
-    };
-
-    // Ignore cleanup errors and report the original one.
-    let written = write().inspect_err(|_| _ = std::fs::remove_file(&temporary));
-    written.with_context(|| format!("cannot write {display_path}"))
+    let options = ReplaceOptions { mode: FileMode::Masked(mode), temp_path: Some(&temporary), ..Default::default() };
+    files::replace(path, content, options).with_context(|| format!("cannot write {display_path}"))
 }

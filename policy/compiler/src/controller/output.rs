@@ -6,15 +6,14 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use nova_bundle::MAX_COMPRESSED;
 use nova_daemon::file_watch::{Fingerprint, fingerprint};
-use nova_daemon::files;
+use nova_daemon::files::{self, Durability, FileMode, ReplaceOptions};
 
 use super::ledger::{BundleId, NodeId, StoredBundle, StoredBundles};
 
@@ -78,18 +77,18 @@ impl OutputDir {
 /// Web servers derive `ETag` and `Last-Modified` from the size and the modification time in whole seconds, so that time
 /// always advances by at least a second.
 pub(super) fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let temporary = path.with_file_name(".new");
-    files::unless_missing(fs::remove_file(&temporary))?;
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
-    file.write_all(content)?;
+    let previous = fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
+    let modified = previous.map(|previous| SystemTime::now().max(previous + Duration::from_secs(1)));
 
-    if let Ok(previous) = fs::metadata(path).and_then(|metadata| metadata.modified()) {
-        file.set_modified(SystemTime::now().max(previous + Duration::from_secs(1)))?;
-    }
-
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    File::open(files::parent_dir(path))?.sync_all()
+    let temp_path = path.with_file_name(".new");
+    let options = ReplaceOptions {
+        mode: FileMode::Masked(mode),
+        modified,
+        durability: Durability::Durable,
+        temp_path: Some(&temp_path),
+        ..Default::default()
+    };
+    files::replace(path, content, options)
 }
 
 fn parse_file_name(node: &NodeId, name: &str) -> Option<BundleId> {

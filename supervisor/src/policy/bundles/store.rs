@@ -10,7 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nova_daemon::file_watch::{self, ReadError};
-use nova_daemon::files;
+use nova_daemon::files::{self, FileMode, ReplaceOptions};
 use thiserror::Error;
 
 use super::MAX_BUNDLE_BYTES;
@@ -105,12 +105,10 @@ impl BundleStore {
     /// A failed write leaves the existing bundles untouched.
     pub fn save(&self, serial: u64, bytes: &[u8]) -> Result<(), StoreError> {
         let temp_path = self.dir.join(format!("{PREFIX}{serial}{TEMP_SUFFIX}"));
-        let result = write_synced(&temp_path, bytes).and_then(|()| fs::rename(&temp_path, self.path(serial)));
-        if let Err(error) = result {
-            // Do not leave a partial file on a disk that may be full.
-            let _ = fs::remove_file(&temp_path);
-            return Err(io_error("write", &temp_path)(error));
-        }
+        // Group-readable, because the node's syscall supervisor reads revoked profiles from here.
+        let options =
+            ReplaceOptions { mode: FileMode::Masked(0o640), temp_path: Some(&temp_path), ..Default::default() };
+        files::replace(&self.path(serial), bytes, options).map_err(io_error("write", &temp_path))?;
 
         File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", &self.dir))?;
         let mut total = 0;
@@ -181,15 +179,6 @@ fn acquire_lock(dir: &Path) -> Result<File, StoreError> {
     let pid = std::process::id().to_string();
     file.set_len(0).and_then(|()| file.write_all(pid.as_bytes())).map_err(io_error("write", &path))?;
     Ok(file)
-}
-
-fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    // Group-readable, because the node's syscall supervisor reads revoked profiles from here.
-    options.write(true).create(true).truncate(true).mode(0o640).custom_flags(nix::libc::O_NOFOLLOW);
-    let mut file = options.open(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
 }
 
 fn parse_serial(name: &str) -> Option<u64> {

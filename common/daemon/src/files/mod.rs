@@ -1,4 +1,4 @@
-//! Bounded reads of files written by other processes.
+//! Bounded reads of files written by other processes, and atomic writes.
 //!
 //! A file is opened once and checked through its descriptor, which avoids a time-of-check race. Pipes, devices and
 //! directories are rejected immediately, since reading one could block forever or exhaust memory.
@@ -12,6 +12,12 @@ use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::unistd::{AccessFlags, eaccess};
 use thiserror::Error;
+
+#[cfg(feature = "replace")]
+pub use self::replace::{Durability, FileMode, ReplaceOptions, replace};
+
+#[cfg(feature = "replace")]
+mod replace;
 
 /// An error reading a file. The message omits the path, which the caller should add.
 #[derive(Debug, Error)]
