@@ -21,7 +21,7 @@
 //! | [`pod_socket`], [`broker`] | Symlink-safe access to an app's socket in its pod directory, directly or through the broker |
 //! | [`guest`], [`pressure`] | Connections to and from guests; accept backoff under resource exhaustion |
 //!
-//! See the `minimal` example for a complete daemon. [`files`], [`mount_table`], [`report`], [`spelling`] and
+//! See `nova-syscall-supervisor` for a complete daemon. [`files`], [`mount_table`], [`report`], [`spelling`] and
 //! [`error_chain`] are available without the `runtime` feature.
 
 #![warn(missing_docs)]

@@ -7,9 +7,11 @@ mod hostile;
 mod metrics;
 mod test_node;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use nova_proto::syscalls::{ExecFile, ExecTarget, SyscallResponse};
 use nova_testkit::programs::combined_output;
-use nova_testkit::wait_until;
+use nova_testkit::{wait_for, wait_until};
 use serde_json::{Value, json};
 
 use test_node::{EPERM, EXECVE, GETPID, MOUNT, NodeOptions, POD_A, POD_B, SOCKET, SYSLOG, TestNode};
@@ -292,6 +294,34 @@ fn check_reports_all_errors() {
     let report = combined_output(&output);
     assert_eq!(output.status.code(), Some(2), "{report}");
     assert!(["b.json", "c.json", "endpoints.yaml"].iter().all(|file| report.contains(file)), "{report}");
+}
+
+#[test]
+fn check_locates_configuration_errors() {
+    let node = TestNode::new(NodeOptions::default());
+    std::fs::write(node.path("syscalls.toml"), "[endpionts]\nfile = \"endpoints.yaml\"\n[audit]\nfile = 7\n").unwrap();
+
+    let output = node.check();
+    let report = combined_output(&output);
+    assert_eq!(output.status.code(), Some(2), "{report}");
+
+    for diagnostic in ["did you mean endpoints?", "endpoints: is missing", "4:8: audit.file: 7 is not a string"] {
+        assert!(report.contains(diagnostic), "{diagnostic}: {report}");
+    }
+}
+
+#[test]
+fn exits_cleanly_on_sigterm() {
+    let mut node = TestNode::allowing_getpid(NodeOptions::default());
+    assert_eq!(node.connect_guest(POD_A).syscall(SYSLOG), EPERM);
+    assert_eq!(node.admin_json("ready", &[])["ready"], true);
+
+    kill(Pid::from_raw(node.process.0.id().cast_signed()), Signal::SIGTERM).unwrap();
+    let status = wait_for("the supervisor to exit", || node.process.0.try_wait().unwrap());
+
+    assert!(status.success(), "{status}");
+    assert_eq!(node.audit_records(&["\"call\":\"syslog\""]).len(), 1);
+    assert!(!node.path("syscalls.sock").exists());
 }
 
 #[test]
