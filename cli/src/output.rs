@@ -3,11 +3,17 @@
 use std::io::{IsTerminal, Write, stderr, stdin};
 
 use anyhow::ensure;
+use comfy_table::{Table, presets};
 pub(crate) use nova_agent::history::now_ms;
 pub(crate) use nova_daemon::terminal::escape;
 use serde::Serialize;
+use textwrap::{Options, WordSeparator, WordSplitter, WrapAlgorithm};
 
 pub(crate) const WIDTH: usize = 80;
+/// Number of spaces between the columns of a table.
+const COLUMN_GAP: u16 = 2;
+/// Columns are not truncated below this width.
+const MIN_COLUMN_WIDTH: usize = 6;
 
 /// Writes to stdout. A closed pipe is not an error.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
@@ -52,28 +58,30 @@ pub(crate) fn truncate(text: &str, width: usize) -> String {
 
 /// Wraps each line at spaces, indenting its continuations. Words stay whole, and are escaped if unprintable.
 pub(crate) fn wrap(text: &str) -> String {
-    let wrap_line = |line: &str| {
-        let indent = line.len() - line.trim_start_matches(' ').len();
-        let mut wrapped = " ".repeat(indent);
-        let mut column = indent;
-        for (index, word) in line[indent..].split(' ').enumerate() {
-            let word = if word.contains(is_unprintable) { escape(word) } else { word.to_owned() };
-            let length = word.chars().count();
-            if index > 0 && column + 1 + length > WIDTH {
-                column = indent + 2;
-                wrapped = wrapped.trim_end().to_owned() + "\n" + &" ".repeat(column);
-            } else if index > 0 {
-                column += 1;
-                wrapped.push(' ');
-            }
-
-            wrapped += &word;
-            column += length;
-        }
-
-        wrapped
-    };
     text.lines().map(wrap_line).collect::<Vec<_>>().join("\n")
+}
+
+fn wrap_line(line: &str) -> String {
+    let text = line.trim_start_matches(' ');
+    let indent = &line[..line.len() - text.len()];
+    let continuation = format!("{indent}  ");
+
+    let words: Vec<String> = text.split(' ').map(escape_if_unprintable).collect();
+    let options = wrap_options().initial_indent(indent).subsequent_indent(&continuation);
+    textwrap::fill(&words.join(" "), options)
+}
+
+fn escape_if_unprintable(word: &str) -> String {
+    if word.contains(is_unprintable) { escape(word) } else { word.to_owned() }
+}
+
+/// Returns options that break only at spaces. The defaults of `textwrap` depend on its Cargo features.
+pub(crate) fn wrap_options() -> Options<'static> {
+    Options::new(WIDTH)
+        .wrap_algorithm(WrapAlgorithm::FirstFit)
+        .word_separator(WordSeparator::AsciiSpace)
+        .word_splitter(WordSplitter::NoHyphenation)
+        .break_words(false)
 }
 
 /// Renders a table of escaped cells. The widest columns are truncated until it fits, except for the first, which
@@ -83,21 +91,32 @@ pub(crate) fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<I
         .into_iter()
         .chain(rows.into_iter().map(|row| row.map(|cell| escape(&cell))))
         .collect();
+    let widths = column_widths(&rows);
 
-    let mut widths: [usize; N] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
-    while widths.iter().sum::<usize>() + 2 * (N - 1) > WIDTH {
-        match widths.iter_mut().skip(1).max().filter(|widest| **widest > 6) {
-            Some(widest) => *widest -= 1,
-            None => break,
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING);
+    for row in &rows {
+        table.add_row(row.iter().zip(widths).map(|(cell, width)| truncate(cell, width)));
+    }
+    for column in table.column_iter_mut() {
+        column.set_padding((0, COLUMN_GAP));
+    }
+
+    table.trim_fmt() + "\n"
+}
+
+fn column_widths<const N: usize>(rows: &[[String; N]]) -> [usize; N] {
+    let mut widths = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    let gaps = usize::from(COLUMN_GAP) * (N - 1);
+
+    while widths.iter().sum::<usize>() + gaps > WIDTH {
+        match widths.iter_mut().skip(1).max() {
+            Some(widest) if *widest > MIN_COLUMN_WIDTH => *widest -= 1,
+            _ => break,
         }
     }
 
-    let line = |row: &[String; N]| {
-        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", truncate(cell, width)));
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
-    };
-    rows.iter().map(line).collect()
+    widths
 }
 
 /// Formats the time since `unix_ms` in its largest unit, such as `5m`.
@@ -107,5 +126,37 @@ pub(crate) fn age(unix_ms: u64) -> String {
         seconds @ ..3600 => format!("{}m", seconds / 60),
         seconds @ ..172_800 => format!("{}h", seconds / 3600),
         seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wraps_only_at_spaces() {
+        let word = "x".repeat(74);
+        assert_eq!(wrap(&format!("  {word} a-b")), format!("  {word} a-b"));
+        assert_eq!(wrap(&format!("  {word} a-bc  d\n\ne")), format!("  {word}\n    a-bc  d\n\ne"));
+        assert_eq!(wrap(&format!("  {word}/{word} a")), format!("  {word}/{word}\n    a"));
+    }
+
+    #[test]
+    fn escapes_only_unprintable_words() {
+        assert_eq!(wrap("café \x1b[2J"), "café \\u{1b}[2J");
+    }
+
+    #[test]
+    fn aligns_columns() {
+        let rows = [["a", "", "80"], ["longer", "1", ""]].map(|row| row.map(str::to_owned));
+        assert_eq!(table(["NAME", "ID", "PORTS"], rows), "NAME    ID  PORTS\na           80\nlonger  1\n");
+        assert_eq!(table(["NAME", "ID"], []), "NAME  ID\n");
+    }
+
+    #[test]
+    fn truncates_all_but_first_column() {
+        let name = "n".repeat(70);
+        let text = table(["NAME", "IMAGE"], [[name.clone(), "i".repeat(20)]]);
+        assert_eq!(text, format!("{:70}  IMAGE\n{name}  iiiii...\n", "NAME"));
     }
 }

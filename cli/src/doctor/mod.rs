@@ -216,13 +216,15 @@ impl Check {
 
 /// Splits an ASCII line that one long word has made too wide.
 fn break_line(line: &str) -> String {
-    let mut text = String::new();
-    let mut rest = line.to_owned();
-    while let Some((head, tail)) = rest.split_at_checked(output::WIDTH).filter(|(_, tail)| !tail.is_empty()) {
-        text += &format!("{head}\n");
-        rest = format!("        {tail}");
+    const INDENT: &str = "        ";
+
+    match line.split_at_checked(output::WIDTH) {
+        Some((head, tail)) if !tail.is_empty() => {
+            let options = output::wrap_options().break_words(true).initial_indent(INDENT).subsequent_indent(INDENT);
+            format!("{head}\n{}\n", textwrap::fill(tail, options))
+        }
+        _ => format!("{line}\n"),
     }
-    text + &rest + "\n"
 }
 
 impl Report {

@@ -2,6 +2,9 @@
 //!
 //! A hung process keeps its sockets open, and the kernel keeps routing connections to it. They only fail over once it
 //! is killed.
+//!
+//! The `sd-notify` and `libsystemd` crates open a blocking socket for each message. With either, a stalled service
+//! manager would block the runtime, and a daemon that is out of file descriptors would miss keep-alives and be killed.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};

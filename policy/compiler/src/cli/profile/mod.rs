@@ -8,6 +8,8 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use nova_profile::{Change, ProfileError, Role};
+use textwrap::core::Word;
+use textwrap::wrap_algorithms::wrap_first_fit;
 
 use super::{EXIT_HELD, files, print_rejection};
 
@@ -138,18 +140,20 @@ fn is_plain_call(change: &Change) -> bool {
 }
 
 fn print_wrapped(names: &[&str]) {
-    let mut line = String::from("  calls   ");
-    for name in names {
-        if line.len() + name.len() > 110 {
-            println!("{line}");
-            line = String::from("          ");
-        }
-        line.push(' ');
-        line.push_str(name);
+    const WIDTH: f64 = 100.0;
+
+    if names.is_empty() {
+        return;
     }
 
-    if !names.is_empty() {
-        println!("{line}");
+    // A call with conditions contains spaces, but must stay on one line.
+    let spaced: Vec<String> = names.iter().map(|name| format!("{name} ")).collect();
+    let words: Vec<Word<'_>> = spaced.iter().map(|name| Word::from(name.as_str())).collect();
+
+    for (index, line) in wrap_first_fit(&words, &[WIDTH]).into_iter().enumerate() {
+        let label = if index == 0 { "calls" } else { "" };
+        let calls: Vec<&str> = line.iter().map(|call| call.word).collect();
+        println!("  {label:<8} {}", calls.join(" "));
     }
 }
 
