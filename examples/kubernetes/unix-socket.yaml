@@ -1,5 +1,5 @@
 # A Service whose pods listen only on a Unix socket. The pod meets the "restricted" Pod Security
-# Standard. See docs/sockets.md.
+# Standard. The chart's node agent does not deliver to such pods; see docs/sockets.md.
 apiVersion: v1
 kind: Service
 metadata:

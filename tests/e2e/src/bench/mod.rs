@@ -38,8 +38,11 @@ use report::Report;
 
 const SUITES: [&Suite; 3] = [&ingress::SUITE, &egress::SUITE, &scale::SUITE];
 
+/// The keep-alive ratio is so noisy that the median of a few rounds can fall on either side of its limit.
+const MIN_PUBLISHED_KEEP_ALIVE_ROUNDS: NonZeroUsize = NonZeroUsize::new(25).unwrap();
+
 /// Arguments of `nova-scenario bench`.
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub struct Args {
     /// Suite to run [default: all except syscalls]
     #[arg(value_parser = ["ingress", "egress", "scale", "syscalls"])]
@@ -96,9 +99,10 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut report = Report::new(args)?;
     for case in cases.filter(|case| args.case.is_empty() || args.case.iter().any(|id| id == case.id)) {
         eprintln!("{}", case.id);
-        let table = (case.run)(args).context(case.id)?;
+        let rounds = args.rounds_for(case.id);
+        let table = (case.run)(&Args { rounds, ..args.clone() }).context(case.id)?;
         ensure!(!table.rows.is_empty(), "--row matches no row of {}", case.id);
-        report.add(case, table);
+        report.add(case, rounds.get(), table);
     }
 
     println!("{}", if args.json { report.to_json()? } else { report.to_text() });
@@ -110,6 +114,14 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 impl Args {
+    fn rounds_for(&self, case: &str) -> NonZeroUsize {
+        if case == "keep-alive" && self.out.is_some() {
+            self.rounds.max(MIN_PUBLISHED_KEEP_ALIVE_ROUNDS)
+        } else {
+            self.rounds
+        }
+    }
+
     fn selects_row(&self, name: &str, parameter: Option<u32>) -> bool {
         self.row.is_empty() || self.row.iter().any(|row| row == name || row.parse().is_ok_and(|n| Some(n) == parameter))
     }
@@ -117,4 +129,27 @@ impl Args {
 
 fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
     Ok(Duration::try_from_secs_f64(text.parse()?)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    #[test]
+    fn publishes_only_long_keep_alive_runs() {
+        let published = Cli::parse_from(["bench", "--bins=.", "--out=benchmarks.md"]).args;
+        assert_eq!(published.rounds_for("keep-alive").get(), 25);
+        assert_eq!(published.rounds_for("grpc").get(), 5);
+
+        let printed = Args { out: None, ..published };
+        assert_eq!(printed.rounds_for("keep-alive").get(), 5);
+    }
 }

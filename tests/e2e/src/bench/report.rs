@@ -28,6 +28,7 @@ pub(super) struct Report {
 struct CaseReport {
     case: &'static str,
     title: &'static str,
+    rounds: usize,
     #[serde(flatten)]
     table: Table,
 }
@@ -39,9 +40,9 @@ impl Report {
         Ok(Self { date: today()?, machine: describe_machine()?, seconds, rounds, summary: vec![], cases: vec![] })
     }
 
-    pub(super) fn add(&mut self, case: &Case, table: Table) {
+    pub(super) fn add(&mut self, case: &Case, rounds: usize, table: Table) {
         self.summary.extend(summary::outcomes(case.id, &table));
-        self.cases.push(CaseReport { case: case.id, title: case.title, table });
+        self.cases.push(CaseReport { case: case.id, title: case.title, rounds, table });
     }
 
     pub(super) fn to_json(&self) -> anyhow::Result<String> {
@@ -51,7 +52,7 @@ impl Report {
     /// Renders the report for a terminal.
     pub(super) fn to_text(&self) -> String {
         let mut text = self.conditions(self.cases.iter());
-        for CaseReport { case, title, table } in &self.cases {
+        for CaseReport { case, title, table, .. } in &self.cases {
             text += &format!("\n\n{title} ({case})\n{}", table.render(Format::Terminal));
         }
 
@@ -74,7 +75,7 @@ impl Report {
         for suite in suites {
             let cases = self.cases.iter().filter(|report| suite.cases.iter().any(|case| case.id == report.case));
             let mut text = format!("{}\n\n{}\n", self.conditions(cases.clone()), suite.description);
-            for CaseReport { case, title, table } in cases {
+            for CaseReport { case, title, table, .. } in cases {
                 text += &format!("### {title} (`{case}`)\n\n");
                 if let Some(svg) = summary::case_plot(case, table) {
                     text += &write_plot(file, case, title, &svg?)?;
@@ -90,12 +91,15 @@ impl Report {
     }
 
     /// Lists the date, the machine and the programs that `cases` measured.
-    fn conditions<'a>(&self, cases: impl Iterator<Item = &'a CaseReport>) -> String {
+    fn conditions<'a>(&self, cases: impl Iterator<Item = &'a CaseReport> + Clone) -> String {
         let Self { date, machine, rounds, seconds, .. } = self;
+        let longer = cases.clone().filter(|report| report.rounds != *rounds);
+        let exceptions: String = longer.map(|report| format!("; {} for `{}`", report.rounds, report.case)).collect();
+
         let versions: BTreeSet<_> = cases.flat_map(|case| &case.table.versions).collect();
         let distinct = versions.iter().filter(|version| !versions.contains(&format!("{version} (default)")));
         let versions: String = distinct.map(|version| format!("\n- {version}")).collect();
-        format!("- date: {date}\n- machine: {machine}\n- rounds: {rounds} of {seconds} s per row{versions}")
+        format!("- date: {date}\n- machine: {machine}\n- rounds: {rounds} of {seconds} s per row{exceptions}{versions}")
     }
 }
 
