@@ -23,7 +23,7 @@ pub fn check(mut data: &[u8]) {
     let mut now = Instant::now();
     while let Some((bytes, rest)) = data.split_first().and_then(|(len, rest)| rest.split_at_checked((*len).into())) {
         data = rest;
-        now = now + Duration::from_secs(3);
+        now += Duration::from_secs(3);
         table.expire(now);
 
         match packet::parse(bytes, WORKLOAD) {

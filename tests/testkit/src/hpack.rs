@@ -136,7 +136,7 @@ fn decode_huffman(bytes: &[u8]) -> String {
     let mut length = 0;
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| u32::from(byte >> shift & 1))) {
         code = code << 1 | bit;
-        length = length + 1;
+        length += 1;
 
         if let Some(index) = HUFFMAN.iter().position(|entry| *entry == (code, length)) {
             text.push(b' ' + u8::try_from(index).unwrap());
