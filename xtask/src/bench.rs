@@ -99,7 +99,7 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
     ]);
 
     build.args(["-p", "nova-syscall-supervisor", "-p", "nova-agent", "-p", "nova-e2e", lint::WASM]);
-    report::command("building with the production profile (takes minutes the first time)", &mut build)?;
+    report::build("building with the production profile", &mut build)?;
     let bins = paths::target_dir()?.join("production");
     let mut bench = Command::new(bins.join("nova-scenario"));
     bench.arg("bench").args(suite).arg("--bins").arg(&bins);
@@ -151,10 +151,7 @@ pub(crate) fn measure_start(release: bool) -> anyhow::Result<StartCost> {
 fn start_command(profile: &str, seconds: f64, rounds: usize) -> anyhow::Result<Command> {
     if profile == "release" {
         let build = ["build", "--release", "--bins", "--example", "bench_start"];
-        report::command(
-            "building a release (takes minutes the first time)",
-            paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES),
-        )?;
+        report::build("building a release", paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES))?;
     }
 
     let mut bench = Command::new(paths::target_dir()?.join(profile).join("examples/bench_start"));
@@ -166,7 +163,7 @@ fn start_command(profile: &str, seconds: f64, rounds: usize) -> anyhow::Result<C
 fn policy(args: &Args) -> anyhow::Result<ExitCode> {
     ensure!((args.seconds, args.rounds) == (None, None), "`policy` supports only --case and --json");
     let build = ["build", "--release", "-p", "nova-policy", "--example", "bench_policy"];
-    report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
+    report::build("building a release", paths::cargo().args(build))?;
     let mut bench = Command::new(paths::target_dir()?.join("release/examples/bench_policy"));
     record("policy", bench.args(args.case.iter().flat_map(|sizes| ["--sizes", sizes])), args)
 }
@@ -178,7 +175,7 @@ fn kubernetes(args: &Args) -> anyhow::Result<ExitCode> {
 
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Kubernetes])?;
     let build = ["build", "--release", "--bins", "-p", "nova-controller", "-p", "nova-e2e"];
-    report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
+    report::build("building a release", paths::cargo().args(build))?;
     let mut bench = Command::new(paths::target_dir()?.join("release/nova-scenario"));
     bench.arg("bench-kubernetes").args(args.case.iter().flat_map(|nodes| ["--nodes", nodes]));
     record("kubernetes", bench.envs(Stage::default().env()?), args)

@@ -103,7 +103,7 @@ fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
     }
 
     build.env("CARGO_TARGET_DIR", &dir).env("RUSTFLAGS", COVERAGE_RUSTFLAGS).env("CARGO_PROFILE_DEV_OPT_LEVEL", "1");
-    report::command("building the targets (minutes the first time)", &mut build)?;
+    report::build("building the targets", &mut build)?;
     Ok(dir.join(host).join("debug"))
 }
 

@@ -69,7 +69,10 @@ pub(crate) fn run(Args { profile, tag }: &Args) -> anyhow::Result<ExitCode> {
     build(profile)?;
     let dir = paths::work_dir("images")?;
     pack(profile, tag, &dir)?;
-    IMAGES.iter().for_each(|image| println!("{}/{}.tar", dir.display(), image.name));
+
+    for image in IMAGES.iter() {
+        println!("{}/{}.tar", dir.display(), image.name);
+    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -80,7 +83,7 @@ pub(crate) fn build(profile: &str) -> anyhow::Result<()> {
     for (package, binary) in IMAGES.iter().flat_map(|image| image.programs) {
         cargo.args(["--package", package, "--bin", binary]);
     }
-    report::command("building the images' programs (takes minutes the first time)", &mut cargo).map(drop)
+    report::build("building the images' programs", &mut cargo).map(drop)
 }
 
 /// Returns the packages that have a program in an image.

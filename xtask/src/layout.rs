@@ -63,13 +63,18 @@ pub(crate) fn build(profile: &str, cargo_args: &[&str]) -> anyhow::Result<()> {
     let mut cargo = paths::cargo();
     cargo.args(["build", "--locked", "--profile", profile]).args(cargo_args);
     cargo.args(PACKAGES.iter().flat_map(|package| ["-p", package]));
-    report::command("building nova, which takes several minutes", &mut cargo).map(drop)
+    report::build("building nova", &mut cargo).map(drop)
+}
+
+/// Returns the names of the programs that [`build`] produces.
+pub(crate) fn own_programs() -> impl Iterator<Item = &'static str> {
+    GUEST_PROGRAMS.into_iter().chain(commands())
 }
 
 /// Returns the paths of all programs in `lib/nova`, as built with `profile`.
 pub(crate) fn programs(profile: &str) -> anyhow::Result<Vec<PathBuf>> {
     let dir = paths::profile_dir(profile)?;
-    let own = GUEST_PROGRAMS.into_iter().chain(commands()).map(|program| dir.join(program));
+    let own = own_programs().map(|program| dir.join(program));
     Ok([VHOST.program()?, VIRTIOFSD.program()?].into_iter().chain(own).collect())
 }
 
@@ -144,7 +149,12 @@ pub(crate) fn files(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(root.join(&dir)).with_context(|| format!("failed to list {}", root.display()))? {
             let entry = entry?;
-            if entry.file_type()?.is_dir() { &mut pending } else { &mut files }.push(dir.join(entry.file_name()));
+            let path = dir.join(entry.file_name());
+            if entry.file_type()?.is_dir() {
+                pending.push(path);
+            } else {
+                files.push(path);
+            }
         }
     }
 
@@ -153,7 +163,10 @@ pub(crate) fn files(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 pub(crate) fn copy_dir(from: &Path, to: &Path) -> anyhow::Result<()> {
-    files(from)?.iter().try_for_each(|path| copy(&from.join(path), &to.join(path), 0o644))
+    for path in files(from)? {
+        copy(&from.join(&path), &to.join(&path), 0o644)?;
+    }
+    Ok(())
 }
 
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {

@@ -22,7 +22,7 @@ pub(crate) fn build() -> anyhow::Result<Option<PathBuf>> {
         report::quiet(git(&paths::root()).args(["clone", "--branch", &tag, "."]).arg(&source))?;
         let mut cargo = paths::cargo();
         cargo.args(["build", "--locked", "--package", PROGRAM, "--target-dir", "target"]).current_dir(&source);
-        report::command(&format!("building {PROGRAM} {tag}"), &mut cargo)?;
+        report::build(&format!("building {PROGRAM} {tag}"), &mut cargo)?;
         fs::rename(source.join("target/debug").join(PROGRAM), dir.join(PROGRAM))?;
         Ok(fs::remove_dir_all(source)?)
     })?;
