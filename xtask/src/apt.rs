@@ -5,6 +5,7 @@ use std::process::Command;
 use std::sync::Once;
 
 use anyhow::{Context, bail};
+use nix::unistd::geteuid;
 
 use crate::cache::Entry;
 use crate::{paths, report};
@@ -28,10 +29,10 @@ if [ ! -e "$policy" ]; then
   trap 'exit 1' INT TERM HUP
   printf '#!/bin/sh\nexit 101\n' > "$policy" && chmod 755 "$policy"
 fi
-apt-get install -y -qq --no-install-recommends "$@"
+DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
 "#;
 
-/// Installs `packages` and returns an error for each that fails.
+/// Installs `packages`, through sudo for an ordinary user, and returns an error for each that fails.
 pub(crate) fn install(packages: &[&'static str]) -> Vec<anyhow::Error> {
     if packages.is_empty() {
         return Vec::new();
@@ -41,22 +42,7 @@ pub(crate) fn install(packages: &[&'static str]) -> Vec<anyhow::Error> {
     }
 
     update_lists();
-    install_with_fallback(packages, |packages| {
-        let mut install = Command::new("sh");
-        install.args(["-c", INSTALL_SCRIPT, "sh"]).args(packages).env("DEBIAN_FRONTEND", "noninteractive");
-        report::command(&format!("installing packages: {}", packages.join(" ")), &mut install).with_context(|| {
-            format!("missing: {}; to install manually: {}", packages.join(" "), manual_command(packages))
-        })?;
-        Ok(())
-    })
-}
-
-/// Updates the package lists once. Failure is ignored, since the existing lists may suffice.
-fn update_lists() {
-    static UPDATED: Once = Once::new();
-    UPDATED.call_once(|| {
-        drop(report::command("updating the package lists", Command::new("apt-get").args(["update", "-qq"])))
-    });
+    install_with_fallback(packages, install_batch)
 }
 
 fn check_can_install(packages: &[&str]) -> anyhow::Result<()> {
@@ -64,15 +50,70 @@ fn check_can_install(packages: &[&str]) -> anyhow::Result<()> {
     if paths::find("apt-get").is_none() {
         bail!("missing: {missing}; apt-get is not available, so install the equivalent packages manually");
     }
-    if !nix::unistd::geteuid().is_root() {
-        bail!("missing: {missing}; run as root: {}", manual_command(packages));
+
+    eprintln!("missing packages:");
+    for row in packages.chunks(3) {
+        eprintln!("  {}", row.join(" "));
     }
 
+    if !can_become_root() {
+        bail!("failed to install packages with sudo; run as root:\n  {}", manual_command(packages));
+    }
+    Ok(())
+}
+
+fn install_batch(packages: &[&'static str]) -> anyhow::Result<()> {
+    let mut install = as_root("sh");
+    install.args(["-c", INSTALL_SCRIPT, "sh"]).args(packages);
+
+    report::command("installing packages", &mut install)
+        .with_context(|| format!("failed to run `{}`", manual_command(packages)))?;
     Ok(())
 }
 
 fn manual_command(packages: &[&str]) -> String {
     format!("apt-get install --no-install-recommends {}", packages.join(" "))
+}
+
+/// Updates the package lists once. Failure is ignored, since the existing lists may suffice.
+fn update_lists() {
+    static UPDATED: Once = Once::new();
+    UPDATED.call_once(|| {
+        if can_become_root() {
+            let _ = report::command("updating the package lists", as_root("apt-get").args(["update", "-qq"]));
+        }
+    });
+}
+
+/// Runs a download that needs current package lists. An ordinary user is asked for sudo only if it fails.
+fn with_package_lists(download: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    if !geteuid().is_root() && download().is_ok() {
+        return Ok(());
+    }
+
+    update_lists();
+    download()
+}
+
+/// Returns whether [`as_root`] works. sudo asks for a password here, where no status line hides its prompt.
+fn can_become_root() -> bool {
+    if geteuid().is_root() {
+        return true;
+    }
+
+    let mut sudo = Command::new("sudo");
+    sudo.args(["--prompt", "[sudo] password for %p, to run apt-get: ", "true"]);
+    sudo.status().is_ok_and(|status| status.success())
+}
+
+fn as_root(program: &str) -> Command {
+    if geteuid().is_root() {
+        return Command::new(program);
+    }
+
+    let mut sudo = Command::new("sudo");
+    sudo.arg(program);
+    sudo
 }
 
 /// Installs all packages at once, falling back to one at a time so that an unavailable package does not block the rest.
@@ -89,11 +130,16 @@ fn install_with_fallback(
 
 /// Unpacks Debian's cloud kernel into the cache. Installing it would change the host's boot kernel.
 pub(crate) fn unpack_kernel() -> anyhow::Result<()> {
-    let remedy = || format!("failed to download a guest kernel; install the package {KERNEL_PACKAGE}");
-    update_lists();
-    let package = [KERNEL_PACKAGE, DEFAULT_KERNEL_PACKAGE].into_iter().find_map(kernel_image).with_context(remedy)?;
-    let install = |dir: &Path| unpack(&format!("downloading {package}"), &[&package], dir);
-    cache_entry(KERNEL_CACHE)?.get_or_install(install).map(drop).with_context(remedy)
+    with_package_lists(download_kernel)
+        .with_context(|| format!("failed to download a guest kernel; install the package {KERNEL_PACKAGE}"))
+}
+
+fn download_kernel() -> anyhow::Result<()> {
+    let package = [KERNEL_PACKAGE, DEFAULT_KERNEL_PACKAGE].into_iter().find_map(kernel_image);
+    let package = package.context("the package lists have no suitable kernel")?;
+
+    cache_entry(KERNEL_CACHE)?.get_or_install(|dir| unpack(&format!("downloading {package}"), &[&package], dir))?;
+    Ok(())
 }
 
 /// Returns the kernel package that a metapackage depends on, if it is recent enough.
@@ -111,15 +157,14 @@ fn is_guest_kernel(release: &str) -> bool {
 
 /// Unpacks the Kubernetes node packages into the cache. Installing them would start their services.
 pub(crate) fn unpack_node() -> anyhow::Result<()> {
-    update_lists();
-    let install = |dir: &Path| unpack("downloading containerd, runc and etcd", &NODE_PACKAGES, dir);
+    let install =
+        |dir: &Path| with_package_lists(|| unpack("downloading containerd, runc and etcd", &NODE_PACKAGES, dir));
     cache_entry("containerd")?.get_or_install(install).map(drop)
 }
 
 /// Unpacks Prometheus and `promtool` into `dir/bin`. Installing them would enable a service.
 pub(crate) fn unpack_prometheus(dir: &Path) -> anyhow::Result<()> {
-    update_lists();
-    unpack("downloading prometheus", &["prometheus"], dir)?;
+    with_package_lists(|| unpack("downloading prometheus", &["prometheus"], dir))?;
     // It has its own package after Debian 12.
     if !dir.join("usr/bin/promtool").exists() {
         unpack("downloading promtool", &["promtool"], dir)?;

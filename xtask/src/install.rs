@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use nix::sys::stat::{Mode, umask};
@@ -42,9 +42,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         ensure!(is_writable, "cannot write to {}: pass another --prefix", dir.display());
     }
 
-    install_packages_with_sudo()?;
     setup::install(&TOOL_SETS)?;
-    let profile = if args.debug { "dev" } else { "release" };
+    let profile = if args.debug { "dev" } else { "from-source" };
     layout::build(profile, &[])?;
     let programs = layout::programs(profile)?;
     let is_upgrade = lib.join("nova").exists();
@@ -59,22 +58,4 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     eprintln!("to check this host, run: nova doctor");
     Ok(ExitCode::SUCCESS)
-}
-
-/// Installs the missing Debian packages for an ordinary user. Without sudo, [`setup::install`] prints the command.
-fn install_packages_with_sudo() -> anyhow::Result<()> {
-    let packages = setup::missing_packages(&TOOL_SETS);
-    if packages.is_empty() || geteuid().is_root() || paths::find("sudo").and(paths::find("apt-get")).is_none() {
-        return Ok(());
-    }
-
-    let install = [&["install", "--yes", "--no-install-recommends"], &packages[..]].concat();
-    for args in [&["update", "-qq"], &install[..]] {
-        eprintln!("running: sudo apt-get {}", args.join(" "));
-        if !Command::new("sudo").arg("apt-get").args(args).status()?.success() {
-            break;
-        }
-    }
-
-    Ok(())
 }

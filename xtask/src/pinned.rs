@@ -9,6 +9,19 @@ use self::Source::{Conda, Crate, Custom, Go};
 use crate::cache::Entry;
 use crate::{apt, paths, report, spire};
 
+/// Dependencies with which tools parse their arguments, configuration and log filter. Optimizing them would take much
+/// of the build time.
+const STARTUP_CRATES: [&str; 8] = [
+    "aho-corasick",
+    "clap_builder",
+    "figment",
+    "regex",
+    "regex-automata",
+    "regex-syntax",
+    "serde_yaml",
+    "unsafe-libyaml",
+];
+
 /// A tool with a fixed version.
 pub(crate) struct Pinned {
     pub(crate) name: &'static str,
@@ -167,15 +180,28 @@ impl Pinned {
                 let package = format!("{package}@v{version}");
                 run("building", paths::go("install")?.arg(package).env("GOBIN", dir.join("bin")))
             }
-            Crate => {
-                let mut cargo = paths::cargo();
-                cargo.args(["install", "--locked", "--version", version, name, "--root"]).arg(dir);
-                // A daemon with a panicked thread must exit rather than appear healthy.
-                run("building", cargo.env_remove("CARGO_TARGET_DIR").env("CARGO_PROFILE_RELEASE_PANIC", "abort"))
-            }
+            Crate => self.build_crate(dir),
             Custom(install) => install(version, dir),
         }?;
         ensure!(self.is_in(&dir.join("bin")), "the package does not contain {}", self.programs.join(", "));
+        Ok(())
+    }
+
+    fn build_crate(&self, dir: &Path) -> anyhow::Result<()> {
+        let Self { name, version, .. } = self;
+        let mut cargo = paths::cargo();
+        cargo.args(["install", "--locked", "--version", version, name, "--root"]).arg(dir);
+        cargo.env_remove("CARGO_TARGET_DIR");
+
+        // A daemon with a panicked thread must exit rather than appear healthy.
+        cargo.env("CARGO_PROFILE_RELEASE_PANIC", "abort");
+        cargo.env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "1");
+        cargo.env("CARGO_PROFILE_RELEASE_STRIP", "true");
+        for dependency in STARTUP_CRATES {
+            cargo.arg(format!("--config=profile.release.package.{dependency}.opt-level=0"));
+        }
+
+        report::build(&format!("building {name} {version}"), &mut cargo)?;
         Ok(())
     }
 

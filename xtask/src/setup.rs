@@ -48,7 +48,7 @@ pub(crate) fn check(needs: &[ToolSet]) -> anyhow::Result<()> {
 }
 
 /// Returns the Debian packages that are not installed.
-pub(crate) fn missing_packages(needs: &[ToolSet]) -> Vec<&'static str> {
+fn missing_packages(needs: &[ToolSet]) -> Vec<&'static str> {
     missing(needs).filter(|tool| matches!(tool, Tool::Package(..))).map(Tool::name).collect()
 }
 
