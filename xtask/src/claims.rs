@@ -50,10 +50,16 @@ pub(crate) fn items() -> anyhow::Result<Vec<Item>> {
     Ok(item)
 }
 
+/// Returns the substrings of test names that all checks select.
+pub(crate) fn test_filters() -> anyhow::Result<Vec<String>> {
+    let checks = items()?.into_iter().flat_map(|item| item.checks);
+    Ok(checks.flat_map(|check| check.tests).collect())
+}
+
 /// Fails if the table names a test that is not among `names`.
 pub(crate) fn check_names(names: &[&str]) -> anyhow::Result<()> {
-    let filters = items()?.into_iter().flat_map(|item| item.checks).flat_map(|check| check.tests);
-    let stale: Vec<_> = filters.filter(|filter| !names.iter().any(|name| name.contains(filter))).collect();
+    let mut stale = test_filters()?;
+    stale.retain(|filter| !names.iter().any(|name| name.contains(filter)));
     ensure!(stale.is_empty(), "no test matches {stale:?}; update xtask/evidence.toml");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask lint`: static checks, which `cargo xtask test --ci` also runs.
+//! `cargo xtask lint`: static checks, which `cargo xtask test` also runs with `--ci` or `--all`.
 
 use std::collections::BTreeSet;
 use std::process::{Command, ExitCode};
@@ -20,16 +20,24 @@ pub(crate) enum Verdict {
     NotRun(&'static str),
 }
 
-type Check = fn() -> anyhow::Result<Verdict>;
+/// One static check.
+pub(crate) struct Check {
+    pub(crate) name: &'static str,
+    pub(crate) run: fn() -> anyhow::Result<Verdict>,
+}
 
-pub(crate) const CHECKS: [(&str, Check); 6] = [
-    ("rustfmt", || rustfmt().map(|()| Passed)),
-    ("clippy", || clippy().map(|()| Passed)),
-    ("rustdoc", || rustdoc().map(|()| Passed)),
-    ("cargo-deny", || execute(deny()?.args(["check", "bans", "licenses", "sources"])).map(|()| Passed)),
-    ("advisories", advisories),
-    ("CSI driver dependencies", || csi_dependencies().map(|()| Passed)),
+/// The checks of `--ci`. The first failure ends a run, so the slowest is last.
+pub(crate) const CHECKS: &[Check] = &[
+    Check { name: "rustfmt", run: rustfmt },
+    Check { name: "CSI driver dependencies", run: csi_dependencies },
+    Check { name: "cargo-deny", run: dependency_policy },
+    Check { name: "advisories", run: advisories },
+    Check { name: "clippy", run: clippy },
 ];
+
+/// Further passes over the same code, which `--ci` leaves to `--all`.
+pub(crate) const EXTRA_CHECKS: &[Check] =
+    &[Check { name: "clippy without wasm", run: clippy_without_wasm }, Check { name: "rustdoc", run: rustdoc }];
 
 /// Crates that may be linked into `nova-uds-csi`, which runs as root on every node.
 const CSI_DEPENDENCIES: [&str; 8] = [
@@ -57,29 +65,41 @@ const CSI_DEPENDENCIES: [&str; 8] = [
 ];
 
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
-    for (name, check) in CHECKS {
-        if let NotRun(reason) = check().context(name)? {
-            println!("{name}: not run: {reason}");
+    for check in CHECKS.iter().chain(EXTRA_CHECKS) {
+        let verdict = (check.run)().context(check.name)?;
+        if let NotRun(reason) = verdict {
+            println!("{}: not run: {reason}", check.name);
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn rustfmt() -> anyhow::Result<()> {
+fn rustfmt() -> anyhow::Result<Verdict> {
     execute(paths::cargo().args(["fmt", "--all", "--check"])).context("run `cargo fmt --all`")
 }
 
 /// Also type-checks the fuzz targets.
-fn clippy() -> anyhow::Result<()> {
+fn clippy() -> anyhow::Result<Verdict> {
     let args = ["clippy", "--workspace", "--all-targets", WASM, "--features=nova-fuzz/targets", "--", "-D", "warnings"];
-    execute(paths::cargo().args(args))?;
-    // The default build has no wasm engine. Only nova-policy has code that depends on the feature.
-    execute(paths::cargo().args(["clippy", "--workspace", "--bin=nova-policy", "--", "-D", "warnings"]))
+    report::build("clippy", paths::cargo().args(args))?;
+    Ok(Passed)
 }
 
-fn rustdoc() -> anyhow::Result<()> {
+/// Checks nova-policy and its dependencies, which contain all product code that depends on the feature.
+fn clippy_without_wasm() -> anyhow::Result<Verdict> {
+    let args = ["clippy", "--workspace", "--bin=nova-policy", "--", "-D", "warnings"];
+    report::build("clippy without wasm", paths::cargo().args(args))?;
+    Ok(Passed)
+}
+
+fn rustdoc() -> anyhow::Result<Verdict> {
     let args = ["doc", "--workspace", "--no-deps", "--lib", "--document-private-items", WASM];
-    execute(paths::cargo().args(args).env("RUSTDOCFLAGS", "-D warnings"))
+    report::build("rustdoc", paths::cargo().args(args).env("RUSTDOCFLAGS", "-D warnings"))?;
+    Ok(Passed)
+}
+
+fn dependency_policy() -> anyhow::Result<Verdict> {
+    execute(deny()?.args(["check", "bans", "licenses", "sources"]))
 }
 
 /// Checks the dependencies against a fresh copy of the RustSec database.
@@ -87,7 +107,7 @@ pub(crate) fn advisories() -> anyhow::Result<Verdict> {
     if report::quiet(deny()?.args(["fetch", "db"])).is_err() {
         return Ok(NotRun("`cargo deny fetch db` failed to fetch the database"));
     }
-    execute(deny()?.args(["check", "advisories"])).map(|()| Passed)
+    execute(deny()?.args(["check", "advisories"]))
 }
 
 fn deny() -> anyhow::Result<Command> {
@@ -96,7 +116,7 @@ fn deny() -> anyhow::Result<Command> {
     Ok(command)
 }
 
-fn csi_dependencies() -> anyhow::Result<()> {
+fn csi_dependencies() -> anyhow::Result<Verdict> {
     let args = ["tree", "--locked", "--package=nova-uds-csi", "--edges=normal,no-proc-macro", "--prefix=none"];
     let tree = report::quiet(paths::cargo().args(args))?;
     let linked: BTreeSet<&str> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
@@ -105,11 +125,11 @@ fn csi_dependencies() -> anyhow::Result<()> {
     let allowed = CSI_DEPENDENCIES.iter().flat_map(|names| names.split_whitespace()).collect();
     let extra: Vec<_> = linked.difference(&allowed).collect();
     ensure!(extra.is_empty(), "{extra:?} not allowed; see `cargo tree --package nova-uds-csi --invert NAME`");
-    Ok(())
+    Ok(Passed)
 }
 
-fn execute(command: &mut Command) -> anyhow::Result<()> {
+fn execute(command: &mut Command) -> anyhow::Result<Verdict> {
     let status = command.stdout(std::io::stderr()).status()?;
     ensure!(status.success(), "{status}");
-    Ok(())
+    Ok(Passed)
 }

@@ -30,7 +30,7 @@ pub(super) struct Group {
 
 /// A prerequisite that cannot be installed.
 #[derive(PartialEq)]
-pub(super) enum HostRequirement {
+pub(crate) enum HostRequirement {
     Root,
     UserNamespaces,
     /// The initial network namespace, which rules out most containers.
@@ -50,10 +50,11 @@ pub(super) const GROUPS: &[Group] = &[
     Group { name: "interop",     tier: Tier::Ci,  host: &[UserNamespaces], tools: &[Namespaces, Lab, Interop, Spire] },
     Group { name: "root",        tier: Tier::Ci,  host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop] },
     Group { name: "stress",      tier: Tier::Ci,  host: &[Root, UserNamespaces], tools: &[Namespaces] },
-    Group { name: "system",      tier: Tier::Ci,  host: &[UserNamespaces], tools: &[Namespaces, Lab, Spire, Switch] },
+    Group { name: "system",      tier: Tier::Ci,  host: &[UserNamespaces], tools: &[Namespaces, Lab, Switch] },
     Group { name: "microvm",     tier: Tier::Ci,  host: &[Root], tools: &[Namespaces, Lab, Microvm] },
     Group { name: "nova",        tier: Tier::Ci,  host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Registry] },
     Group { name: "kubernetes",  tier: Tier::Ci,  host: &[Root], tools: &[Namespaces, Lab, Interop, Kubernetes] },
+    Group { name: "variants",    tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop, Spire, Switch, Microvm, Nova, Registry] },
     Group { name: "long",        tier: Tier::All, host: &[UserNamespaces], tools: &[Namespaces, Lab, Interop] },
     Group { name: "images",      tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Images] },
     Group { name: "containment", tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm] },
@@ -74,7 +75,7 @@ impl Group {
 
 impl HostRequirement {
     /// Fails with the reason if this machine does not qualify.
-    pub(super) fn check(&self) -> anyhow::Result<()> {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
         match *self {
             Root => ensure!(nix::unistd::geteuid().is_root(), "needs root"),
             UserNamespaces => {

@@ -4,16 +4,20 @@
 
 mod group;
 mod list;
+mod rerun;
 mod runner;
 mod summary;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::SystemTime;
 
 use anyhow::{anyhow, ensure};
 
-use self::group::{GROUPS, Group, HostRequirement, Tier};
+pub(crate) use self::group::HostRequirement;
+use self::group::{GROUPS, Group, Tier};
 use self::list::Test;
-use self::runner::Runner;
+use self::runner::{Pass, Runner};
 use self::summary::Summary;
 use crate::pinned::NEXTEST;
 use crate::stage::Stage;
@@ -35,7 +39,7 @@ pub(crate) struct Args {
     /// Run only these groups (see docs/testing.md)
     #[arg(long, value_delimiter = ',', value_parser = Group::named)]
     group: Vec<&'static Group>,
-    /// Run the test binaries as `cargo test` does
+    /// Run the test binaries directly, without timeouts
     #[arg(long)]
     no_nextest: bool,
     /// Print the summary as JSON
@@ -47,9 +51,19 @@ pub(crate) struct Args {
 
 impl Args {
     fn tier(&self) -> Tier {
-        let flags =
-            [(self.ci, Tier::Ci), (self.all, Tier::All)].into_iter().filter_map(|(set, tier)| set.then_some(tier));
-        flags.chain(self.group.iter().map(|group| group.tier)).max().unwrap_or(Tier::Default)
+        let requested = if self.all {
+            Tier::All
+        } else if self.ci {
+            Tier::Ci
+        } else {
+            Tier::Default
+        };
+
+        self.group.iter().map(|group| group.tier).fold(requested, Tier::max)
+    }
+
+    fn is_unfiltered(&self) -> bool {
+        self.group.is_empty() && self.filter.is_empty()
     }
 
     fn matches(&self, test: &Test) -> bool {
@@ -90,8 +104,10 @@ pub(crate) fn run_matching(filter: Vec<String>) -> anyhow::Result<Vec<(String, O
     let args = Args { ci: false, all: true, group: Vec::new(), no_nextest: false, json: false, filter };
     let selected = summary.phase("tools", |summary| select(&args, &all, summary));
     if !selected.is_empty() {
-        let runner = Runner { all: &all, cargo_args, env: other_builds(&selected, cargo_args)?.env()? };
-        summary.phase("tests", |summary| runner.nextest(&NEXTEST.program()?, &selected, summary))?;
+        let env = other_builds(&selected, cargo_args)?.env()?;
+        let nextest = Some(NEXTEST.program()?);
+        let runner = Runner { all: &all, cargo_args, env, nextest, show_output: false };
+        run_passes(&runner, &selected, &mut summary)?;
     }
 
     let matching = all.iter().filter(|test| args.matches(test));
@@ -113,56 +129,125 @@ fn check_claims(all: &[Test]) -> anyhow::Result<()> {
 
 fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
     let tier = args.tier();
-    let unfiltered = args.group.is_empty() && args.filter.is_empty();
-    if unfiltered && tier >= Tier::Ci {
-        summary.phase("lints", |summary| lint::CHECKS.iter().for_each(|(name, check)| summary.check(name, check())));
+    let should_lint = args.is_unfiltered() && tier >= Tier::Ci;
+    if should_lint {
+        summary.phase("lints", |summary| run_lints(tier, summary));
+        if summary.failed > 0 {
+            return Ok(());
+        }
     }
+
     let cargo_args: &[&str] = if tier >= Tier::Ci { &["--workspace", lint::WASM] } else { &["--workspace"] };
     let all = summary.phase("build", |_| list::build(cargo_args))?;
-    if unfiltered && tier >= Tier::Ci {
+    if should_lint {
         summary.check("evidence table", check_claims(&all).map(|()| lint::Verdict::Passed));
+        if summary.failed > 0 {
+            return Ok(());
+        }
     }
-    let (selected, nextest) = summary.phase("tools", |summary| {
-        let fallback = |error: &_| eprintln!("{error:#}\nrunning as `cargo test` does, without per-test timeouts");
-        let nextest = if args.no_nextest { None } else { NEXTEST.program().inspect_err(fallback).ok() };
-        (select(args, &all, summary), nextest)
-    });
+
+    let selected = summary.phase("tools", |summary| select(args, &all, summary));
     ensure!(!selected.is_empty(), "no test to run; check the filter, or add --ci or --all");
+    let nextest = if args.no_nextest { None } else { find_nextest() };
 
     let stage = if tier == Tier::All {
         summary.phase("other builds", |_| other_builds(&selected, cargo_args))?
     } else {
         Stage::default()
     };
-    let mut runner = Runner { all: &all, cargo_args, env: stage.env()? };
-    if tier < Tier::All && std::env::var_os("PROPTEST_RNG_SEED").is_none() {
-        // Fix the seed so that an unrelated counterexample cannot block a change. `--all` uses random seeds.
-        runner.env.push(("PROPTEST_RNG_SEED", "1".into()));
+
+    let mut env = stage.env()?;
+    env.push(("PROPTEST_RNG_SEED", proptest_seed(tier)?.into()));
+    let show_output = std::env::var_os("RUST_TEST_NOCAPTURE").is_some();
+    let runner = Runner { all: &all, cargo_args, env, nextest, show_output };
+
+    let (mutations, tests) = split_group(&selected, "mutations");
+    run_passes(&runner, &tests, summary)?;
+    if !summary.failures.is_empty() {
+        summary.phase("reruns", |summary| rerun::run(&runner, &tests, summary))?;
     }
+
     // The mutations share one build, so they run in one process.
-    let (mutations, tests): (Vec<_>, Vec<_>) = selected.into_iter().partition(|test| test.group.name == "mutations");
-    summary.phase("tests", |summary| match &nextest {
-        Some(nextest) if !tests.is_empty() => runner.nextest(nextest, &tests, summary),
-        _ => runner.libtest(&tests, summary),
-    })?;
-    if unfiltered && tier >= Tier::Ci {
-        summary.phase("doctests", |summary| runner.doctests(summary))?;
-    }
     if !mutations.is_empty() {
-        summary.phase("mutations", |summary| runner.libtest(&mutations, summary))?;
+        let threads = runner::slots()?;
+        summary.phase("mutations", |summary| runner.run_binaries(&mutations, threads, summary))?;
     }
-    if unfiltered {
-        let targets = fuzz::targets()?;
-        if tier < Tier::Ci {
-            summary.group("opa-wasm", None, status(Tier::Ci, tier));
-        }
 
-        summary.group("lints", lint::CHECKS.len(), status(Tier::Ci, tier));
-        summary.group("fuzz", targets.len(), status(Tier::All, tier));
+    if args.is_unfiltered() {
+        run_other_checks(&runner, tier, summary)?;
+    }
+    Ok(())
+}
 
-        if tier == Tier::All {
-            summary.phase("fuzz", |summary| run_fuzzers(&targets, summary))?;
+/// Runs the lints of `tier` until one fails.
+fn run_lints(tier: Tier, summary: &mut Summary) {
+    let extra_checks = if tier == Tier::All { lint::EXTRA_CHECKS } else { &[] };
+    for check in lint::CHECKS.iter().chain(extra_checks) {
+        summary.check(check.name, (check.run)());
+        if summary.failed > 0 {
+            return;
         }
+    }
+}
+
+fn find_nextest() -> Option<PathBuf> {
+    match NEXTEST.program() {
+        Ok(program) => Some(program),
+        Err(error) => {
+            eprintln!("note: {error:#}\nrunning the tests directly, without timeouts");
+            None
+        }
+    }
+}
+
+/// Returns the seed of all property tests, so that a rerun sees the same inputs.
+fn proptest_seed(tier: Tier) -> anyhow::Result<String> {
+    if let Ok(seed) = std::env::var("PROPTEST_RNG_SEED") {
+        return Ok(seed);
+    }
+
+    // An unrelated counterexample must not block a change.
+    if tier < Tier::All {
+        return Ok("1".to_owned());
+    }
+
+    let seed = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+    eprintln!("PROPTEST_RNG_SEED={seed}");
+    Ok(seed.to_string())
+}
+
+/// Returns the tests of `group`, and the others.
+fn split_group<'a>(tests: &[&'a Test], group: &str) -> (Vec<&'a Test>, Vec<&'a Test>) {
+    tests.iter().partition(|test| test.group.name == group)
+}
+
+/// Runs each test once.
+fn run_passes(runner: &Runner<'_>, tests: &[&Test], summary: &mut Summary) -> anyhow::Result<()> {
+    let (stress, others) = split_group(tests, "stress");
+    if !others.is_empty() {
+        summary.phase("tests", |summary| runner.run(Pass::Main, &others, summary))?;
+    }
+    if !stress.is_empty() {
+        summary.phase("stress tests", |summary| runner.run(Pass::Stress, &stress, summary))?;
+    }
+    Ok(())
+}
+
+/// Lists the checks that are in no test binary, and runs those that only `--all` has.
+fn run_other_checks(runner: &Runner<'_>, tier: Tier, summary: &mut Summary) -> anyhow::Result<()> {
+    let targets = fuzz::targets()?;
+
+    if tier < Tier::Ci {
+        summary.group("opa-wasm", None, status(Tier::Ci, tier));
+    }
+    summary.group("lints", lint::CHECKS.len(), status(Tier::Ci, tier));
+    summary.group("extra lints", lint::EXTRA_CHECKS.len(), status(Tier::All, tier));
+    summary.group("doctests", None, status(Tier::All, tier));
+    summary.group("fuzz", targets.len(), status(Tier::All, tier));
+
+    if tier == Tier::All {
+        summary.phase("doctests", |summary| runner.run_doctests(summary))?;
+        summary.phase("fuzz", |summary| run_fuzzers(&targets, summary))?;
     }
     Ok(())
 }
@@ -219,7 +304,7 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
 
     if has("two-nodes") || has("package") {
         // With `--tests`, the features are those of the first build, so only the missing programs are compiled.
-        report::command("building the programs", paths::cargo().args(["build", "--bins", "--tests"]).args(cargo_args))?;
+        report::build("building the programs", paths::cargo().args(["build", "--bins", "--tests"]).args(cargo_args))?;
     }
 
     if has("two-nodes") {
@@ -231,7 +316,7 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
 
     if has("node-vm") {
         // Debug builds are too slow under nested emulation.
-        report::command(
+        report::build(
             "building with --release",
             paths::cargo().args(["build", "--bins", "--release"]).args(paths::WITHOUT_KUBERNETES),
         )?;
@@ -262,7 +347,8 @@ mod tests {
     #[test]
     fn only_reported_tests_pass() -> anyhow::Result<()> {
         let group = Group::named("root")?;
-        let test = |name: &str| Test { binary: "".into(), package: "".into(), name: name.into(), group };
+        let test =
+            |name: &str| Test { binary: "".into(), package: "".into(), name: name.into(), group, is_in_process: true };
         let [passed, lost, twin, skipped] = ["passed", "lost", "twin", "skipped"].map(test);
         let mut summary = Summary::default();
         summary.successes.extend(["passed".to_owned(), "twin".to_owned()]);

@@ -1,148 +1,293 @@
-//! Runs selected tests under cargo-nextest, or under their own harness as `cargo test` does.
+//! Runs selected tests, each in a process of its own, under cargo-nextest or directly.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{self, Sender};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
+use super::group::Tier;
 use super::list::Test;
 use super::summary::Summary;
-use crate::{paths, report};
+use crate::paths;
+use crate::report::{self, Progress};
 
 /// Most tests spend their time waiting. `.config/nextest.toml` gives CPU-bound ones several slots.
 const SLOTS_PER_CORE: usize = 4;
-const SERIAL_GROUPS: [&str; 9] =
-    ["stress", "system", "microvm", "nova", "kubernetes", "long", "images", "containment", "node-vm"];
+/// Groups above the default tier that may run in parallel without nextest's resource limits.
+const LIGHT_GROUPS: [&str; 2] = ["interop", "root"];
 
-/// Settings common to both runners.
+/// Settings common to all passes.
 pub(super) struct Runner<'a> {
     /// Every test that was built, selected or not.
     pub(super) all: &'a [Test],
     pub(super) cargo_args: &'a [&'a str],
     pub(super) env: Vec<(&'static str, OsString)>,
+    /// The cargo-nextest program, which adds timeouts and resource limits.
+    pub(super) nextest: Option<PathBuf>,
+    /// Whether tests that run without nextest print their output as they run, one at a time.
+    pub(super) show_output: bool,
+}
+
+/// One invocation of the runner. Passes do not overlap.
+#[derive(Clone, Copy)]
+pub(super) enum Pass {
+    Main,
+    /// Floods, which would starve the tests that have deadlines.
+    Stress,
+    /// The second attempt of one test.
+    Rerun,
+}
+
+/// The result of one test that ran without nextest.
+struct Attempt<'a> {
+    test: &'a Test,
+    duration: Duration,
+    /// The error contains the test's output.
+    result: anyhow::Result<()>,
+}
+
+/// Tests that several threads take in order.
+struct Queue<'a> {
+    tests: &'a [&'a Test],
+    next: AtomicUsize,
 }
 
 impl Runner<'_> {
-    /// Runs each test in its own process, with timeouts and resource groups.
-    pub(super) fn nextest(&self, program: &Path, selected: &[&Test], summary: &mut Summary) -> anyhow::Result<()> {
-        let names: BTreeSet<&str> = selected.iter().map(|test| test.name.as_str()).collect();
-        let is_selected = |test: &Test| selected.iter().any(|other| std::ptr::eq(*other, test));
-        if let Some(test) = self.all.iter().find(|test| names.contains(test.name.as_str()) && !is_selected(test)) {
-            bail!("tests in different groups are both named {}; rename one", test.name);
+    /// Runs `tests` and adds their results to `summary`. Prints progress and the output of failed tests.
+    pub(super) fn run(&self, pass: Pass, tests: &[&Test], summary: &mut Summary) -> anyhow::Result<()> {
+        if let Some(nextest) = &self.nextest {
+            return self.run_nextest(nextest, pass, tests, summary);
+        }
+        if self.show_output {
+            return self.run_binaries(tests, 1, summary);
         }
 
-        // nextest's store is relative to the workspace, wherever the target directory is.
-        let junit = paths::root().join("target/nextest/default/junit.xml");
-        let lock = std::fs::File::open(paths::root().join(".config/nextest.toml"))?;
-        if lock.try_lock().is_err() {
-            eprintln!("waiting for another test run in this checkout, which writes the same report");
-            lock.lock()?;
-        }
-
-        if junit.exists() {
-            std::fs::remove_file(&junit)?;
-        }
-
-        let mut nextest = Command::new(program);
-        nextest.args([
-            "nextest",
-            "run",
-            "--profile=default",
-            "--retries=0",
-            "--run-ignored=all",
-            "--test-threads",
-            &slots(),
-        ]);
-
-        nextest.args(self.cargo_args).args(["--", "--exact"]).args(names);
-        nextest.current_dir(paths::root()).envs(self.env.clone()).stdin(Stdio::null()).stdout(std::io::stderr());
-        let status = nextest.status().context("failed to run cargo-nextest")?;
-        let xml = std::fs::read_to_string(&junit).with_context(|| format!("nextest ({status}) wrote no report"))?;
-        let passed = read_junit(&xml, summary)?;
-        summary.record(selected.len(), passed, status.success());
+        let (light, heavy): (Vec<&Test>, Vec<&Test>) =
+            tests.iter().partition(|test| test.group.tier == Tier::Default || LIGHT_GROUPS.contains(&test.group.name));
+        self.run_directly(&light, slots()?, summary);
+        self.run_directly(&heavy, 1, summary);
         Ok(())
     }
 
-    /// Runs each binary with its tests as threads.
-    pub(super) fn libtest(&self, selected: &[&Test], summary: &mut Summary) -> anyhow::Result<()> {
-        let summary = Mutex::new(summary);
-        let run = |tests: &[&Test], threads: &str| {
-            tests.chunk_by(|a, b| a.binary == b.binary).try_for_each(|tests| self.run_binary(tests, threads, &summary))
-        };
-
-        // libtest has no resource groups, so CPU-bound tests get a serial pass of their own.
-        let (heavy, light): (Vec<&Test>, Vec<_>) =
-            selected.iter().partition(|test| SERIAL_GROUPS.contains(&test.group.name));
-        // The largest binary runs beside the others, which leave the CPU idle while their last tests finish.
-        let largest = light.chunk_by(|a, b| a.binary == b.binary).max_by_key(|tests| tests.len()).unwrap_or_default();
-        let others: Vec<_> = light.iter().copied().filter(|test| test.binary != largest[0].binary).collect();
-        std::thread::scope(|scope| {
-            let largest = scope.spawn(|| run(largest, &slots()));
-            run(&others, &slots())?;
-            largest.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })?;
-
-        run(&heavy, "1")
+    /// Runs the tests of each binary as threads of one process, and shows all output.
+    pub(super) fn run_binaries(&self, tests: &[&Test], threads: usize, summary: &mut Summary) -> anyhow::Result<()> {
+        for tests in tests.chunk_by(|a, b| a.binary == b.binary) {
+            self.run_binary(tests, threads, summary)?;
+        }
+        Ok(())
     }
 
     /// Runs the doctests, which have no binaries and which nextest does not support.
-    pub(super) fn doctests(&self, summary: &mut Summary) -> anyhow::Result<()> {
-        let output = report::quiet(paths::cargo().args(["test", "--doc"]).args(self.cargo_args))?;
+    pub(super) fn run_doctests(&self, summary: &mut Summary) -> anyhow::Result<()> {
+        let output = report::command("doctests", paths::cargo().args(["test", "--doc"]).args(self.cargo_args))?;
         let passed = output.lines().filter_map(parse_passed_count).sum();
         summary.record(passed, passed, true);
         Ok(())
     }
 
-    fn run_binary(&self, tests: &[&Test], threads: &str, summary: &Mutex<&mut Summary>) -> anyhow::Result<()> {
-        let Some(Test { binary, package, .. }) = tests.first() else { return Ok(()) };
+    fn run_nextest(&self, program: &Path, pass: Pass, tests: &[&Test], summary: &mut Summary) -> anyhow::Result<()> {
+        let names = self.unambiguous_names(tests)?;
+
+        // nextest's store is relative to the workspace, wherever the target directory is.
+        let junit = paths::root().join("target/nextest").join(pass.profile()).join("junit.xml");
+        let _lock = lock_reports()?;
+        if junit.exists() {
+            fs::remove_file(&junit)?;
+        }
+
+        let mut nextest = Command::new(program);
+        nextest.args(["nextest", "run", "--profile", pass.profile(), "--retries=0", "--run-ignored=all"]);
+        nextest.args(["--cargo-quiet", "--color=never", "--status-level=pass"]);
+        nextest.arg(format!("--test-threads={}", slots()?));
+        nextest.args(self.cargo_args).args(["--", "--exact"]).args(names);
+        nextest.current_dir(paths::root()).envs(self.env.clone());
+
+        let mut progress = Progress::start("testing");
+        let mut passed = 0;
+        let output = progress.run(&mut nextest, |progress, line| {
+            if line.trim_start().starts_with("PASS [") {
+                passed += 1;
+                progress.set_count(passed, tests.len(), "passed");
+            } else if !is_nextest_banner(&line) {
+                progress.println(&line);
+            }
+        })?;
+        progress.finish(output.status.success());
+
+        let xml = fs::read_to_string(&junit).with_context(|| format!("nextest ({}) wrote no report", output.status))?;
+        let passed = read_junit(&xml, summary)?;
+        summary.record(tests.len(), passed, output.status.success());
+        Ok(())
+    }
+
+    /// Returns the names of `tests`. Fails if one of them would also select another test.
+    fn unambiguous_names<'t>(&self, tests: &[&'t Test]) -> anyhow::Result<BTreeSet<&'t str>> {
+        let names: BTreeSet<&str> = tests.iter().map(|test| test.name.as_str()).collect();
+        for test in self.all.iter().filter(|test| names.contains(test.name.as_str())) {
+            if !tests.iter().any(|selected| std::ptr::eq(*selected, test)) {
+                bail!("tests in different groups are both named {}; rename one", test.name);
+            }
+        }
+        Ok(names)
+    }
+
+    fn run_directly(&self, tests: &[&Test], threads: usize, summary: &mut Summary) {
+        if tests.is_empty() {
+            return;
+        }
+
+        let queue = &Queue { tests, next: AtomicUsize::new(0) };
+        let (sender, attempts) = mpsc::channel();
+        std::thread::scope(|scope| {
+            for sender in vec![sender; threads] {
+                scope.spawn(move || self.drain_queue(queue, &sender));
+            }
+            record_attempts(&attempts, tests.len(), summary);
+        });
+    }
+
+    fn drain_queue<'t>(&self, queue: &Queue<'t>, attempts: &Sender<Attempt<'t>>) {
+        while let Some(test) = queue.tests.get(queue.next.fetch_add(1, Ordering::Relaxed)) {
+            let start = Instant::now();
+            let result = self.run_test(test);
+
+            if attempts.send(Attempt { test, duration: start.elapsed(), result }).is_err() {
+                return;
+            }
+        }
+    }
+
+    fn run_test(&self, test: &Test) -> anyhow::Result<()> {
+        // A pipe would stay open for as long as any process that the test leaks.
+        let log = tempfile::NamedTempFile::new()?;
+        let mut command = self.command(test);
+        command.arg(&test.name).stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?);
+        let status = command.status()?;
+
+        let bytes = fs::read(log.path())?;
+        let output = String::from_utf8_lossy(&bytes);
+        let passed = output.lines().rev().find_map(parse_passed_count);
+        if !status.success() || passed != Some(1) {
+            bail!("{status}\n{output}");
+        }
+        Ok(())
+    }
+
+    fn run_binary(&self, tests: &[&Test], threads: usize, summary: &mut Summary) -> anyhow::Result<()> {
+        let Some(first) = tests.first() else { return Ok(()) };
+        let mut command = self.command(first);
+        command.arg(format!("--test-threads={threads}"));
+
         // libtest-mimic accepts one filter but any number of skips.
-        let others = self
-            .all
-            .iter()
-            .filter(|test| test.binary == *binary && tests.iter().all(|selected| selected.name != test.name));
+        for other in self.all.iter().filter(|test| test.binary == first.binary) {
+            if tests.iter().all(|test| test.name != other.name) {
+                command.args(["--skip", &other.name]);
+            }
+        }
 
-        let mut command = Command::new(binary);
-        command.args(["--include-ignored", "--exact", "--test-threads", threads]);
-        command.args(others.flat_map(|test| ["--skip", &test.name]));
-        command.current_dir(package).env("CARGO_MANIFEST_DIR", package).envs(self.env.clone());
-        eprintln!("     Running {}", binary.strip_prefix(paths::root()).unwrap_or(binary).display());
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-
-        let mut last_line = String::new();
-        let mut failures = Vec::new();
-        for line in BufReader::new(child.stdout.take().context("no stdout")?).split(b'\n') {
+        let mut child = command.stdout(Stdio::piped()).spawn()?;
+        let stdout = child.stdout.take().context("no stdout")?;
+        let mut passed = 0;
+        for line in BufReader::new(stdout).split(b'\n') {
             let line = String::from_utf8_lossy(&line?).into_owned();
             eprintln!("{line}");
-            let failed = line.strip_prefix("test ").and_then(|line| line.strip_suffix(" ... FAILED"));
-            failures.extend(failed.map(|name| name.trim_end().to_owned()));
-            if !line.is_empty() {
-                last_line = line;
+
+            if let Some(name) = parse_failed_name(&line) {
+                summary.failures.push(name.to_owned());
+            } else if let Some(count) = parse_passed_count(&line) {
+                passed = count;
             }
         }
 
         let status = child.wait()?;
-        let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
-        summary.failures.extend(failures);
-        summary.record(tests.len(), parse_passed_count(&last_line).unwrap_or(0), status.success());
+        summary.record(tests.len(), passed, status.success());
         Ok(())
+    }
+
+    /// Prepares the binary of `test` as `cargo test` does.
+    fn command(&self, test: &Test) -> Command {
+        let mut command = Command::new(&test.binary);
+        command.args(["--include-ignored", "--exact"]).stdin(Stdio::null());
+        command.current_dir(&test.package).env("CARGO_MANIFEST_DIR", &test.package).envs(self.env.clone());
+        command
     }
 }
 
-fn slots() -> String {
+impl Pass {
+    /// Returns its profile in `.config/nextest.toml`.
+    fn profile(self) -> &'static str {
+        match self {
+            Self::Main => "default",
+            Self::Stress => "stress",
+            Self::Rerun => "rerun",
+        }
+    }
+}
+
+/// Returns how many tests may run at once.
+pub(super) fn slots() -> anyhow::Result<usize> {
+    if let Ok(threads) = std::env::var("RUST_TEST_THREADS") {
+        let threads: std::num::NonZeroUsize = threads.parse().context("RUST_TEST_THREADS must be a positive number")?;
+        return Ok(threads.get());
+    }
+
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    std::env::var("RUST_TEST_THREADS").unwrap_or_else(|_| (SLOTS_PER_CORE * cores).to_string())
+    Ok(SLOTS_PER_CORE * cores)
+}
+
+fn lock_reports() -> anyhow::Result<File> {
+    let lock = File::open(paths::root().join(".config/nextest.toml"))?;
+    if lock.try_lock().is_err() {
+        eprintln!("waiting for another test run in this checkout, which writes the same report");
+        lock.lock()?;
+    }
+    Ok(lock)
+}
+
+/// Recognizes the lines around nextest's results. They count every test outside the pass as skipped.
+fn is_nextest_banner(line: &str) -> bool {
+    ["────────────", " Nextest run ID ", "    Starting ", "     Summary ["].iter().any(|start| line.starts_with(start))
+}
+
+fn record_attempts(attempts: &mpsc::Receiver<Attempt<'_>>, total: usize, summary: &mut Summary) {
+    let mut progress = Progress::start("testing");
+    let mut passed = 0;
+
+    while let Some(Attempt { test, duration, result }) = progress.receive(attempts) {
+        summary.time_test(&test.name, duration.as_secs_f64());
+        match result {
+            Ok(()) => {
+                passed += 1;
+                progress.set_count(passed, total, "passed");
+                summary.successes.push(test.name.clone());
+            }
+            Err(error) => {
+                progress.println(&format!("FAIL {}: {error:#}", test.name));
+                summary.failures.push(test.name.clone());
+            }
+        }
+    }
+
+    progress.finish(passed == total);
+    summary.record(total, passed, passed == total);
 }
 
 /// Records durations and the names of failed tests. Returns the number of passed tests.
 fn read_junit(xml: &str, summary: &mut Summary) -> anyhow::Result<usize> {
+    let document = roxmltree::Document::parse(xml)?;
     let mut passed = 0;
-    for case in roxmltree::Document::parse(xml)?.descendants().filter(|node| node.has_tag_name("testcase")) {
+
+    for case in document.descendants().filter(|node| node.has_tag_name("testcase")) {
         let name = case.attribute("name").context("test case without a name")?;
-        summary.time_test(name, case.attribute("time").context("test case without a time")?.parse()?);
+        let seconds = case.attribute("time").context("test case without a time")?;
+        summary.time_test(name, seconds.parse()?);
 
         if case.children().any(|node| ["failure", "error", "skipped"].contains(&node.tag_name().name())) {
             summary.failures.push(name.to_owned());
@@ -155,9 +300,16 @@ fn read_junit(xml: &str, summary: &mut Summary) -> anyhow::Result<usize> {
     Ok(passed)
 }
 
+/// Parses libtest's `test NAME ... FAILED`.
+fn parse_failed_name(line: &str) -> Option<&str> {
+    let name = line.strip_prefix("test ")?.strip_suffix(" ... FAILED")?;
+    Some(name.trim_end())
+}
+
 /// Parses libtest's closing line.
 fn parse_passed_count(line: &str) -> Option<usize> {
-    line.strip_prefix("test result: ")?.split_once(" passed;")?.0.rsplit(' ').next()?.parse().ok()
+    let (before, _) = line.strip_prefix("test result: ")?.split_once(" passed;")?;
+    before.rsplit(' ').next()?.parse().ok()
 }
 
 #[cfg(test)]

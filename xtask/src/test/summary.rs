@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::lint::Verdict;
 
 /// Number of slowest tests that are reported.
-const MAX_SLOWEST: usize = 20;
+const MAX_SLOWEST: usize = 10;
 
 #[derive(Default, Serialize)]
 pub(super) struct Summary {
@@ -19,9 +19,11 @@ pub(super) struct Summary {
     pub(super) skipped: usize,
     /// Names of failed tests and checks.
     pub(super) failures: Vec<String>,
+    /// Names of the tests that failed, and then passed alone. They count as passed.
+    flaky: Vec<String>,
     /// Checks that could not run, with the reasons. They count as skipped.
     not_run: BTreeMap<String, &'static str>,
-    /// Names of the tests that nextest reported as passed.
+    /// Names of the tests that passed at the first attempt.
     #[serde(skip)]
     pub(super) successes: Vec<String>,
     groups: Vec<GroupStatus>,
@@ -68,6 +70,14 @@ impl Summary {
         self.failed += selected.abs_diff(passed).max(usize::from(!success));
     }
 
+    /// Turns the recorded failures of the test `name` into passes.
+    pub(super) fn mark_flaky(&mut self, name: &str) {
+        let count = self.failures.extract_if(.., |failure| failure == name).count();
+        self.failed -= count;
+        self.passed += count;
+        self.flaky.push(name.to_owned());
+    }
+
     /// Adds the result of a check that is not part of a test binary.
     pub(super) fn check(&mut self, name: &str, result: anyhow::Result<Verdict>) {
         match result {
@@ -112,6 +122,10 @@ impl fmt::Display for Summary {
 
         for (name, reason) in &self.not_run {
             writeln!(f, "NOT RUN {name}: {reason}")?;
+        }
+
+        for name in &self.flaky {
+            writeln!(f, "FLAKY   {name}")?;
         }
 
         for name in &self.failures {

@@ -1,0 +1,187 @@
+//! Gives a failed process test a second attempt, alone.
+//!
+//! Such a test depends on the scheduler, so it can fail on a busy machine. An in-process test has no such excuse, and
+//! a security invariant that holds only most of the time does not hold.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use anyhow::Context;
+use serde::Deserialize;
+
+use super::list::Test;
+use super::runner::{Pass, Runner};
+use super::summary::Summary;
+use crate::{claims, paths};
+
+/// More failures than this have a common cause, and rerunning them one at a time would only delay the result.
+const MAX_RERUNS: usize = 10;
+const INVARIANTS_DIR: &str = "docs/invariants";
+const GUARDS_FILE: &str = "tests/e2e/tests/mutations/guards.toml";
+/// Substrings that mark a test as a security test even if no list names it.
+const SECURITY_WORDS: [&str; 10] =
+    ["attack", "bypass", "chaos::", "deputy::", "hostile", "secre", "setuid", "smuggl", "symlink", "tamper"];
+
+/// The tests that the invariants, the mutation guards and the evidence report rely on.
+struct SecurityTests {
+    /// Function names, without their modules.
+    functions: BTreeSet<String>,
+    /// Substrings of full names.
+    substrings: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Guards {
+    mutation: Vec<Mutation>,
+}
+
+#[derive(Deserialize)]
+struct Mutation {
+    test: String,
+}
+
+/// Reruns the eligible failures among `tests`, and marks those that pass as flaky.
+pub(super) fn run(runner: &Runner<'_>, tests: &[&Test], summary: &mut Summary) -> anyhow::Result<()> {
+    let failures: BTreeSet<String> = summary.failures.iter().cloned().collect();
+    if failures.len() > MAX_RERUNS {
+        eprintln!("not rerun: more than {MAX_RERUNS} tests failed");
+        return Ok(());
+    }
+
+    let security_tests = SecurityTests::load()?;
+    for name in failures {
+        // Results are reported by name, which tests in different binaries may share.
+        let namesakes: Vec<&Test> = tests.iter().copied().filter(|test| test.name == name).collect();
+        if namesakes.is_empty() {
+            continue;
+        }
+        if namesakes.iter().any(|test| test.is_in_process) {
+            eprintln!("not rerun (unit test): {name}");
+            continue;
+        }
+        if security_tests.contains(&name) {
+            eprintln!("not rerun (security test): {name}");
+            continue;
+        }
+
+        eprintln!("rerunning {name}");
+        let mut attempt = Summary::default();
+        runner.run(Pass::Rerun, &namesakes, &mut attempt)?;
+
+        if attempt.failed == 0 {
+            summary.mark_flaky(&name);
+        }
+    }
+
+    Ok(())
+}
+
+impl SecurityTests {
+    fn load() -> anyhow::Result<Self> {
+        let mut functions = BTreeSet::new();
+        for page in fs::read_dir(paths::root().join(INVARIANTS_DIR)).context(INVARIANTS_DIR)? {
+            let text = fs::read_to_string(page?.path()).context(INVARIANTS_DIR)?;
+            functions.extend(text.lines().filter_map(linked_function).map(str::to_owned));
+        }
+
+        let text = fs::read_to_string(paths::root().join(GUARDS_FILE)).context(GUARDS_FILE)?;
+        let guards: Guards = toml::from_str(&text).context(GUARDS_FILE)?;
+        for mutation in guards.mutation {
+            functions.insert(function_name(&mutation.test).to_owned());
+        }
+
+        let mut substrings = claims::test_filters()?;
+        substrings.extend(SECURITY_WORDS.map(str::to_owned));
+
+        Ok(Self { functions, substrings })
+    }
+
+    fn contains(&self, name: &str) -> bool {
+        self.functions.contains(function_name(name)) || self.substrings.iter().any(|part| name.contains(part))
+    }
+}
+
+/// Parses a list item that links to a test. `invariants_link_to_existing_tests` enforces the format.
+fn linked_function(line: &str) -> Option<&str> {
+    let (function, _) = line.strip_prefix("- [`")?.split_once('`')?;
+    Some(function)
+}
+
+fn function_name(test: &str) -> &str {
+    test.rsplit("::").next().unwrap_or(test)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::report;
+    use crate::test::group::Group;
+
+    /// A test binary that passes after `$FAILURES` failed attempts.
+    const SCRIPT: &str = r#"#!/bin/sh
+        echo >> attempts
+        [ "$(wc -l < attempts)" -gt "$FAILURES" ] && echo "test result: ok. 1 passed; 0 failed""#;
+
+    struct Case {
+        name: &'static str,
+        is_in_process: bool,
+        failures: usize,
+    }
+
+    const FLAKY: Case = Case { name: "a::b", is_in_process: false, failures: 1 };
+
+    impl Case {
+        #[track_caller]
+        fn check(self, expected_attempts: usize, expected_end: &str) {
+            let dir = tempfile::tempdir().unwrap();
+            // A file that this process wrote could still be open in another thread's fork, and fail with ETXTBSY.
+            let write = ["-c", r#"echo "$0" > test && chmod +x test"#, SCRIPT];
+            report::quiet(Command::new("sh").args(write).current_dir(&dir)).unwrap();
+
+            let test = Test {
+                binary: dir.path().join("test"),
+                package: dir.path().to_owned(),
+                name: self.name.to_owned(),
+                group: Group::named("integration").unwrap(),
+                is_in_process: self.is_in_process,
+            };
+            let env = vec![("FAILURES", self.failures.to_string().into())];
+            let runner = Runner { all: &[], cargo_args: &[], env, nextest: None, show_output: false };
+
+            let mut summary = Summary::default();
+            runner.run(Pass::Main, &[&test], &mut summary).unwrap();
+            run(&runner, &[&test], &mut summary).unwrap();
+
+            assert_eq!(fs::read(dir.path().join("attempts")).unwrap().len(), expected_attempts);
+            assert!(summary.to_string().ends_with(expected_end), "{summary}");
+        }
+    }
+
+    #[test]
+    fn names_flaky_test() {
+        FLAKY.check(2, "FLAKY   a::b\n\n1 passed, 0 failed, 0 skipped");
+    }
+
+    #[test]
+    fn reruns_only_once() {
+        Case { failures: 2, ..FLAKY }.check(2, "FAILED  a::b\n\n0 passed, 1 failed, 0 skipped");
+    }
+
+    #[test]
+    fn never_reruns_unit_test() {
+        Case { is_in_process: true, ..FLAKY }.check(1, "0 passed, 1 failed, 0 skipped");
+    }
+
+    #[test]
+    fn never_reruns_security_test() {
+        let invariant = "a::export_rejects_rules_that_high_bits_bypass";
+        let guard = "a::failure_after_forwarding_is_not_a_refusal";
+        let evidence = "tls_constraints::a";
+
+        for name in [invariant, guard, evidence, "hostile::a"] {
+            Case { name, ..FLAKY }.check(1, "0 passed, 1 failed, 0 skipped");
+        }
+    }
+}
