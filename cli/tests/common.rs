@@ -6,6 +6,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::net::{Ipv4Addr, TcpStream};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use std::time::Duration;
 use nova_testkit::namespaces::{CHILD_ENV, OWN_HOST, enter_own_host, ip};
 use nova_testkit::pki::dns;
 use nova_testkit::programs::{installed, try_run};
-use nova_testkit::{profile_dir, wait_for_within, wait_until, workspace_binary};
+use nova_testkit::{profile_dir, wait_for_within, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::Value;
 
@@ -37,6 +38,7 @@ pub(crate) const HOSTS: [&str; 9] = [
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 /// The test's directory, a bind mount that only its namespace sees.
 const DIR: &str = "/mnt";
+const INTERNET_NETNS: &str = "/mnt/internet/netns";
 const USER: u32 = 65534;
 
 /// The test's host.
@@ -54,6 +56,12 @@ pub(crate) struct Output {
     pub(crate) stderr: String,
 }
 
+/// A file or directory of the machine that is to appear below [`DIR`].
+struct Bind {
+    source: File,
+    target: PathBuf,
+}
+
 impl Host {
     /// Re-executes `test` in new namespaces. Returns `None` in the parent, once the child has passed.
     pub(crate) fn enter<T: Fn()>(test: &T) -> Option<Self> {
@@ -63,20 +71,17 @@ impl Host {
     fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("nova-host").tempdir_in(profile_dir().join("..")).unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
+
+        // Other users may be unable to reach these where they are. They are opened first, because they may be below
+        // the directory that is about to be covered.
+        let binds = open_binds();
         mount(&["--bind"], dir.path(), DIR);
-
-        // Other users may be unable to reach these where they are.
-        mount(&["--bind", "--mkdir"], &profile_dir(), "/mnt/bin");
-        mount(&["--bind", "--mkdir"], kernel().ancestors().nth(2).unwrap(), "/mnt/kernel");
-
-        for subdirectory in ["tools", "user/work", "internet/www"] {
-            fs::create_dir_all(Path::new(DIR).join(subdirectory)).unwrap();
+        for bind in binds {
+            bind.mount();
         }
 
-        for tool in ["virtiofsd", "vhost-device-vsock"] {
-            let link = Path::new("/mnt/tools").join(tool);
-            File::create(&link).unwrap();
-            mount(&["--bind"], &installed(tool), link.to_str().unwrap());
+        for subdirectory in ["user/work", "internet/www"] {
+            fs::create_dir_all(Path::new(DIR).join(subdirectory)).unwrap();
         }
 
         let host = Self { user: None, _dir: dir };
@@ -106,26 +111,29 @@ impl Host {
     #[allow(dead_code, reason = "used by the examples")]
     pub(crate) fn enter_program() -> Self {
         if std::env::var_os(CHILD_ENV).is_none() {
+            let user_namespace = if nix::unistd::geteuid().is_root() { "" } else { "--user --map-root-user" };
+            let script = format!("exec unshare {user_namespace} {OWN_HOST} \"$@\"");
+
             let mut command = Command::new("sh");
-            command.args(["-c", &format!("exec unshare {OWN_HOST} \"$@\""), "sh"]).env(CHILD_ENV, "program");
-            panic!("{}", command.arg(std::env::current_exe().unwrap()).args(std::env::args_os().skip(1)).exec());
+            command.args(["-c", &script, "sh"]).env(CHILD_ENV, "program");
+            command.arg(std::env::current_exe().unwrap()).args(std::env::args_os().skip(1));
+            panic!("{}", command.exec());
         }
+
         Self::new()
     }
 
     fn start_internet(&self) {
-        mount(&["-t", "tmpfs", "--mkdir"], Path::new("tmpfs"), "/run/netns");
-        for command in [
-            "link set lo up",
-            "netns add internet",
-            "link add uplink type veth peer name eth0 netns internet",
-            "address add 11.0.0.1/24 dev uplink",
-            "link set uplink up",
-            "-n internet address add 11.0.0.2/24 dev eth0",
-            "-n internet link set eth0 up",
-            "-n internet link set lo up",
-        ] {
+        // `ip netns` would write to /run, which takes the real root.
+        File::create(INTERNET_NETNS).unwrap();
+        try_run(Command::new("unshare").arg(format!("--net={INTERNET_NETNS}")).arg("true")).unwrap();
+
+        ip(&format!("link add uplink type veth peer name eth0 netns {INTERNET_NETNS}"));
+        for command in ["link set lo up", "address add 11.0.0.1/24 dev uplink", "link set uplink up"] {
             ip(command);
+        }
+        for command in ["link set lo up", "address add 11.0.0.2/24 dev eth0", "link set eth0 up"] {
+            self.internet_ip(command);
         }
 
         replace_file("/etc/resolv.conf", &format!("nameserver {UPSTREAM}\n"));
@@ -142,10 +150,10 @@ impl Host {
             fs::write(self.internet_dir().join(file), text).unwrap();
         }
 
-        let mut dns = self.internet(workspace_binary("nova-lab"));
+        let mut dns = self.internet("/mnt/bin/nova-lab");
         dns.args(["dns", "--listen", &format!("{UPSTREAM}:53"), "--records", "/mnt/internet/queries.jsonl"]);
         let mut web = self.internet("/usr/bin/python3");
-        web.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upstream.py")).arg(self.internet_dir());
+        web.args(["-c", include_str!("upstream.py")]).arg(self.internet_dir());
 
         for server in [dns.args(HOSTS.map(|host| format!("--record={host}={UPSTREAM}"))), &mut web] {
             #[expect(clippy::zombie_processes, reason = "it ends with the PID namespace")]
@@ -158,8 +166,13 @@ impl Host {
     /// Returns a command that runs in the simulated internet.
     pub(crate) fn internet(&self, program: impl AsRef<Path>) -> Command {
         let mut command = Command::new(installed("nsenter"));
-        command.arg("--net=/run/netns/internet").arg(program.as_ref());
+        command.arg(format!("--net={INTERNET_NETNS}")).arg(program.as_ref());
         command
+    }
+
+    /// Runs `ip` with space-separated arguments in the simulated internet.
+    pub(crate) fn internet_ip(&self, args: &str) {
+        try_run(self.internet(installed("ip")).args(args.split(' '))).unwrap();
     }
 
     /// Returns the directory of `ca.pem`, which signs the internet's certificate, and of the files served, `www/`.
@@ -268,6 +281,40 @@ impl Drop for Host {
         // Mount points cannot be deleted.
         let _ = Command::new("umount").args(["--lazy", DIR]).status();
     }
+}
+
+impl Bind {
+    fn open(source: &Path, relative_target: &str) -> Self {
+        let source = File::open(source).unwrap_or_else(|error| panic!("{}: {error}", source.display()));
+        Self { source, target: Path::new(DIR).join(relative_target) }
+    }
+
+    fn mount(self) {
+        if self.source.metadata().unwrap().is_dir() {
+            fs::create_dir_all(&self.target).unwrap();
+        } else {
+            fs::create_dir_all(self.target.parent().unwrap()).unwrap();
+            File::create(&self.target).unwrap();
+        }
+
+        let source = format!("/proc/self/fd/{}", self.source.as_raw_fd());
+        rustix::mount::mount_bind(source, &self.target).unwrap();
+    }
+}
+
+/// Opens nova's programs, its tools and the guest kernel.
+fn open_binds() -> [Bind; 5] {
+    let kernel = kernel();
+    let kernel_name = kernel.file_name().unwrap().to_str().unwrap();
+    let modules = kernel.ancestors().nth(2).unwrap().join("lib/modules");
+
+    [
+        Bind::open(&profile_dir(), "bin"),
+        Bind::open(&installed("virtiofsd"), "tools/virtiofsd"),
+        Bind::open(&installed("vhost-device-vsock"), "tools/vhost-device-vsock"),
+        Bind::open(&kernel, &format!("kernel/boot/{kernel_name}")),
+        Bind::open(&modules, "kernel/lib/modules"),
+    ]
 }
 
 /// Returns the guest kernel that xtask has provided.

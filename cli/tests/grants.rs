@@ -105,7 +105,7 @@ fn why_reports_unavailable_callee() {
 fn private_addresses_are_granted_singly() {
     let Some(host) = Host::enter(&private_addresses_are_granted_singly) else { return };
     ip("address add 10.200.0.1/24 dev uplink");
-    ip("-n internet address add 10.200.0.2/24 dev eth0");
+    host.internet_ip("address add 10.200.0.2/24 dev eth0");
     let records = ["corp.test=10.200.0.2", "node.test=10.200.0.1", "cloud.test=169.254.169.254"];
     let mut dns = host.internet(workspace_binary("nova-lab"));
     dns.args(["dns", "--listen", "10.200.0.2:53"]).args(records.map(|record| format!("--record={record}")));

@@ -284,8 +284,22 @@ fn volume_survives_killed_vmm() {
 
 #[test]
 #[ignore = "nova: needs root, crun and QEMU"]
-fn demo_tells_its_story_in_under_60_lines() {
-    let output = try_run(&mut Command::new(nova_testkit::profile_dir().join("examples/demo"))).unwrap();
+fn demo_runs_as_ordinary_user() {
+    let Some(host) = Host::enter(&demo_runs_as_ordinary_user).map(Host::rootless) else { return };
+    // The demo keeps its files beside the directory of the programs.
+    try_run(Command::new("chown").args(["nobody", "/mnt"])).unwrap();
+
+    check_demo(host.program("/mnt/bin/examples/demo").env("PATH", "/mnt/tools:/usr/bin:/bin"));
+}
+
+#[test]
+#[ignore = "variants: needs root, crun and QEMU"]
+fn demo_runs_as_root() {
+    check_demo(&mut Command::new(nova_testkit::profile_dir().join("examples/demo")));
+}
+
+fn check_demo(demo: &mut Command) {
+    let output = try_run(demo).unwrap();
     assert!(output.contains("$ nova allow") && output.lines().count() < 60, "{output}");
     assert!(output.lines().all(|line| line.len() <= 80), "{output}");
 }

@@ -6,17 +6,34 @@ use std::process::{Command, ExitCode};
 use anyhow::ensure;
 
 use crate::stage::Stage;
-use crate::tools::ToolSet::{Lab, Microvm, Namespaces, Nova, Registry};
-use crate::{paths, report, setup};
+use crate::test::HostRequirement::{Root, UserNamespaces};
+use crate::tools::ToolSet::{Demo, Lab, Microvm, Namespaces, Nova};
+use crate::{layout, paths, report, setup};
 
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
     ensure!(
-        nix::unistd::geteuid().is_root(),
-        "the demo needs root to simulate the internet; `nova` itself does not, see `cargo xtask install`"
+        Root.check().is_ok() || UserNamespaces.check().is_ok(),
+        "this user cannot create user namespaces\nenable them (see docs/testing.md#the-demo), or run the demo as root"
     );
 
-    setup::install(&[Namespaces, Lab, Microvm, Nova, Registry])?;
-    let build = ["build", "--bins", "--example", "demo"];
-    report::command("building the workspace", paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES))?;
-    Err(Command::new(paths::target_dir()?.join("debug/examples/demo")).envs(Stage::default().env()?).exec().into())
+    setup::install(&[Namespaces, Lab, Microvm, Nova, Demo])?;
+    build(&["nova-lab"])?;
+
+    let mut demo = Command::new(paths::target_dir()?.join("debug/examples/demo"));
+    demo.envs(Stage::default().env()?);
+    Err(demo.exec().into())
+}
+
+/// Builds the demo, nova's programs and `test_programs` so that `cargo xtask test` can reuse every crate.
+///
+/// Cargo resolves features from the selected packages, and includes their dev-dependencies if it builds an example or
+/// a test. This therefore selects the whole workspace, as the tests do, and limits the build by naming its targets.
+pub(crate) fn build(test_programs: &[&str]) -> anyhow::Result<()> {
+    let mut cargo = paths::cargo();
+    cargo.args(["build", "--workspace", "--example=demo"]);
+    cargo.args(layout::own_programs().map(|program| format!("--bin={program}")));
+    cargo.args(test_programs.iter().map(|program| format!("--bin={program}")));
+
+    report::build("building nova", &mut cargo)?;
+    Ok(())
 }

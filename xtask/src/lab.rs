@@ -7,7 +7,7 @@ use anyhow::bail;
 
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{paths, report, setup};
+use crate::{demo, paths, setup};
 
 /// Arguments of `cargo xtask lab`.
 #[derive(clap::Args)]
@@ -50,8 +50,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         setup::install(&[ToolSet::Spire])?;
     }
 
-    let build = ["build", "--bins"];
-    report::command("building the workspace", paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES))?;
+    demo::build(&["nova-lab", "nova-scenario"])?;
+
     let mut demo = Command::new(paths::target_dir()?.join("debug/nova-scenario"));
     demo.args(["demo", "--guest", guest]).envs(Stage::default().env()?);
     demo.args(args.spire.then_some("--spire")).args(args.json.then_some("--json")).args(args.keep.then_some("--keep"));

@@ -6,7 +6,8 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package};
 use self::ToolSet::{
-    Bench, Cluster, Dist, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
+    Bench, Cluster, Demo, Dist, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch,
+    Systemd,
 };
 use crate::pinned::{self, Pinned};
 use crate::{apt, paths, report};
@@ -16,12 +17,14 @@ use crate::{apt, paths, report};
 pub(crate) enum ToolSet {
     /// util-linux and iproute2
     Namespaces,
-    /// Programs that the demo and the examples call
+    /// Programs that the lab and the examples call
     Lab,
     /// QEMU and a guest kernel
     Microvm,
     /// Programs that `nova` runs, besides QEMU
     Nova,
+    /// The servers that the demo puts into images
+    Demo,
     /// A container registry, image tools, and the servers in test images
     Registry,
     /// Builders of the images in the compatibility table
@@ -81,10 +84,10 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop], Package("dig", "bind9-dnsutils")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Namespaces], Package("sysctl", "procps")),
-    (&[Interop, Registry], Package("nginx", "nginx")),
+    (&[Demo, Interop, Registry], Package("nginx", "nginx")),
     (&[Interop], Package("apache2", "apache2-bin")),
     // `redis-server` is the same binary as `redis-check-rdb`.
-    (&[Interop, Registry], Package("redis-check-rdb", "redis-tools")),
+    (&[Demo, Interop, Registry], Package("redis-check-rdb", "redis-tools")),
     (&[Interop], Package("pg_ctlcluster", "postgresql")),
     (&[Interop], Package("node", "nodejs")),
     (&[Interop], Package("npm", "npm")),
