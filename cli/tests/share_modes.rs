@@ -42,7 +42,7 @@ fn check_owners_and_modes(host: &Host, subordinate_id: u32) {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and QEMU"]
+#[ignore = "variants: needs root, crun and QEMU"]
 fn maps_users_and_refuses_setuid() {
     let Some(host) = Host::enter(&maps_users_and_refuses_setuid) else { return };
     check_owners_and_modes(&host, 2_100_000_999);

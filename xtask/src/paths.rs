@@ -8,9 +8,10 @@ use anyhow::Context;
 
 use crate::report;
 
-/// Common to all Go builds, so that they share Go's build cache. `-O0` saves a minute on SPIRE's SQLite.
+/// Common to all Go builds, so that they share Go's build cache. The programs are only test peers, so they
+/// are built without inlining (`-l`), and SPIRE's SQLite without optimization.
 pub(crate) const GO_ENV: [(&str, &str); 2] =
-    [("GOFLAGS", "-trimpath -buildvcs=false -gcflags=all=-dwarf=false -ldflags=-s"), ("CGO_CFLAGS", "-O0")];
+    [("GOFLAGS", "-trimpath -buildvcs=false '-gcflags=all=-l -dwarf=false' -ldflags=-s"), ("CGO_CFLAGS", "-O0")];
 
 /// Selects every package except those in `kubernetes/`, whose dependencies take minutes to build.
 pub(crate) const WITHOUT_KUBERNETES: [&str; 4] =
@@ -62,6 +63,8 @@ pub(crate) fn search_path() -> Vec<PathBuf> {
 pub(crate) fn go(subcommand: &str) -> anyhow::Result<Command> {
     let mut go = Command::new(find("go").context("install Go from https://go.dev/dl to build it")?);
     go.arg(subcommand).envs(GO_ENV);
+    // The compiler spends much of its time collecting garbage.
+    go.env("GOGC", "400");
     Ok(go)
 }
 

@@ -34,7 +34,7 @@ fn busybox() {
 }
 
 #[test]
-#[ignore = "nova: needs root, QEMU, crun, docker-registry and nginx"]
+#[ignore = "variants: needs root, QEMU, crun, docker-registry and nginx"]
 fn nginx() {
     let Some(host) = Host::enter(&nginx) else { return };
     let config = "user nobody nogroup; pid /tmp/nginx.pid; error_log /var/log/nginx/error.log notice; events {}
@@ -61,7 +61,7 @@ fn nginx() {
 }
 
 #[test]
-#[ignore = "nova: needs root, QEMU, crun, docker-registry and Redis"]
+#[ignore = "variants: needs root, QEMU, crun, docker-registry and Redis"]
 fn redis() {
     let Some(host) = Host::enter(&redis) else { return };
     let entrypoint = "#!/bin/sh -e\nfind . ! -user nobody -exec chown nobody {} +

@@ -66,7 +66,7 @@ fn call_during_flood(node: &Node, before: usize) {
 }
 
 #[test]
-#[ignore = "root: needs root to read the supervisor's /proc/PID/fd"]
+#[ignore = "stress: needs root and a free CPU core"]
 fn serves_neighbour_during_connection_flood() {
     raise_fd_limit();
     let plan = NodeOptions::default().with_limits("x", json!({"max_connections": 50}));

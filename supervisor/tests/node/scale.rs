@@ -76,7 +76,7 @@ async fn cpu_per_endpoint(
 }
 
 #[tokio::test]
-#[ignore = "stress: needs root and a free CPU core"]
+#[ignore = "variants: needs root and a free CPU core"]
 async fn cost_per_endpoint_stays_constant() {
     raise_fd_limit();
     let node = Node::start_with(NodeOptions { source: EndpointSource::Test, workers: 1, ..NodeOptions::default() });

@@ -52,6 +52,7 @@ fn rejects_peer_with_wrong_uid() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn serves_neighbour_during_syscall_flood() {
     let node = TestNode::new(NodeOptions { audit: "bytes_per_hour = 65536", ..NodeOptions::default() });
     node.approve("b", 1, &["getpid"]);

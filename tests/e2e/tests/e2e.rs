@@ -25,15 +25,22 @@ fn process_guests() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "system: needs SPIRE"]
+#[ignore = "variants: needs SPIRE"]
 fn process_guests_with_spire() -> anyhow::Result<()> {
     demo(GuestKind::Process, &["--spire"], SCENARIO_COUNT)
 }
 
 #[test]
-#[ignore = "microvm: needs root and QEMU"]
+#[ignore = "variants: needs root and QEMU"]
 fn microvm_guests() -> anyhow::Result<()> {
     demo(GuestKind::Microvm, &[], SCENARIO_COUNT)
+}
+
+/// Runs an allowed call and the attempts to bypass the supervisor.
+#[test]
+#[ignore = "microvm: needs root and QEMU"]
+fn microvm_guest_has_no_bypass() -> anyhow::Result<()> {
+    demo(GuestKind::Microvm, &["--scenarios=1,8"], 2)
 }
 
 #[test]
@@ -49,25 +56,25 @@ fn cleans_up_after_sigint() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "system: needs user namespaces and curl"]
+#[ignore = "variants: needs user namespaces and curl"]
 fn cleans_up_after_sigterm() -> anyhow::Result<()> {
     check_cleanup(GuestKind::Process, Signal::SIGTERM)
 }
 
 #[test]
-#[ignore = "system: needs user namespaces and curl"]
+#[ignore = "variants: needs user namespaces and curl"]
 fn cleans_up_after_sighup() -> anyhow::Result<()> {
     check_cleanup(GuestKind::Process, Signal::SIGHUP)
 }
 
 #[test]
-#[ignore = "system: needs user namespaces and curl"]
+#[ignore = "variants: needs user namespaces and curl"]
 fn cleans_up_after_sigkill() -> anyhow::Result<()> {
     check_cleanup(GuestKind::Process, Signal::SIGKILL)
 }
 
 #[test]
-#[ignore = "microvm: needs root and QEMU"]
+#[ignore = "variants: needs root and QEMU"]
 fn cleans_up_microvms_after_sigkill() -> anyhow::Result<()> {
     check_cleanup(GuestKind::Microvm, Signal::SIGKILL)
 }

@@ -84,7 +84,7 @@ fn engines_agree_on_random_inputs() {
 }
 
 #[test]
-#[ignore = "interop: needs OPA"]
+#[ignore = "variants: needs OPA"]
 fn opa_agrees_on_random_inputs() {
     let program = process::find_opa();
     let dir = tempfile::tempdir().unwrap();

@@ -218,7 +218,7 @@ impl Attacker {
 }
 
 #[test]
-#[ignore = "stress: needs a free CPU core"]
+#[ignore = "variants: needs a free CPU core"]
 fn survives_memory_exhaustion_attacks() {
     let fixture = Fixture::start();
     for attack in &ATTACKS {
