@@ -18,9 +18,42 @@ use crate::{claims, paths};
 const MAX_RERUNS: usize = 10;
 const INVARIANTS_DIR: &str = "docs/invariants";
 const GUARDS_FILE: &str = "tests/e2e/tests/mutations/guards.toml";
-/// Substrings that mark a test as a security test even if no list names it.
-const SECURITY_WORDS: [&str; 10] =
-    ["attack", "bypass", "chaos::", "deputy::", "hostile", "secre", "setuid", "smuggl", "symlink", "tamper"];
+/// Substrings that mark a test as a security test even if no list names it. When in doubt, add one.
+const SECURITY_WORDS: &[&str] = &[
+    "attack",
+    "bypass",
+    "cannot",
+    "chaos::",
+    "credential",
+    "denie",
+    "deputy::",
+    "e2e::microvm_guest",
+    "e2e::process_guests",
+    "escape",
+    "fail_closed",
+    "fails_closed",
+    "forg",
+    "hides",
+    "hostile",
+    "isolat",
+    "leak",
+    "malicious",
+    "never",
+    "only_own",
+    "refuse",
+    "reject",
+    "revo",
+    "sandbox",
+    "secre",
+    "setuid",
+    "smuggl",
+    "spoof",
+    "stolen",
+    "symlink",
+    "tamper",
+    "untrusted",
+    "wipe",
+];
 
 /// The tests that the invariants, the mutation guards and the evidence report rely on.
 struct SecurityTests {
@@ -91,7 +124,7 @@ impl SecurityTests {
         }
 
         let mut substrings = claims::test_filters()?;
-        substrings.extend(SECURITY_WORDS.map(str::to_owned));
+        substrings.extend(SECURITY_WORDS.iter().copied().map(str::to_owned));
 
         Ok(Self { functions, substrings })
     }
@@ -176,8 +209,8 @@ mod tests {
 
     #[test]
     fn never_reruns_security_test() {
-        let invariant = "a::export_rejects_rules_that_high_bits_bypass";
-        let guard = "a::failure_after_forwarding_is_not_a_refusal";
+        let invariant = "a::only_authz_calls_the_engine";
+        let guard = "a::requires_printable_ascii_target";
         let evidence = "tls_constraints::a";
 
         for name in [invariant, guard, evidence, "hostile::a"] {
