@@ -22,7 +22,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Interop])?;
     let mut cargo = paths::cargo();
-    cargo.args(["test", "--quiet", "--workspace", "--test", "transparency", "--", "--table"]).args(&args.only);
+    cargo.args(["test", "--quiet", "--workspace", "--test", "interop", "--", "--table"]).args(&args.only);
     cargo.envs(Stage::default().env()?);
     let status = cargo.args(args.json.then_some("--json")).status().context("cargo test")?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
