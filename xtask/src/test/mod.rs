@@ -194,7 +194,7 @@ fn find_nextest() -> Option<PathBuf> {
     match NEXTEST.program() {
         Ok(program) => Some(program),
         Err(error) => {
-            eprintln!("note: {error:#}\nrunning the tests directly, without timeouts");
+            eprintln!("note: {error:#}\nit is optional: the same tests run without it, but have no timeouts");
             None
         }
     }
