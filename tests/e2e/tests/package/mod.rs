@@ -14,6 +14,10 @@ use self::machine::Machine;
 
 const UNITS: &str = "nova-supervisor@a nova-supervisor@b nova-syscall-supervisor nova-agent";
 
+/// Capability masks, as in `/proc/PID/status`.
+const NET_BIND_SERVICE: &str = "0000000000000400";
+const NET_ADMIN: &str = "0000000000001000";
+
 const PLACEMENTS: &str = r#"
 endpoints:
   - workload_id: web
@@ -100,6 +104,7 @@ fn package_lifecycle() {
     run_image_as_new_user(&machine);
     start_node(&machine);
     start_pod(&machine);
+    assert_eq!(supervisor_capabilities(&machine, "Prm|Eff|Bnd"), [NET_BIND_SERVICE]);
     machine.run("runuser --login user --command 'nova doctor' > /tmp/doctor; grep '^warn  access.denied' /tmp/doctor");
     upgrade(&machine);
 
@@ -118,6 +123,9 @@ fn tarball_starts_node() {
     machine.run("sed -i 's|--trust-domain|--syscalls /etc/nova/syscalls.toml &|' /etc/nova/agent.env");
     start_node(&machine);
     machine.run("runuser -u nova-syscalls -- cat /run/nova/syscall-endpoints.yaml");
+
+    use_managed_routes(&machine);
+    assert_eq!(supervisor_capabilities(&machine, "Prm|Eff"), [NET_BIND_SERVICE, NET_ADMIN]);
 }
 
 fn boot() -> Machine {
@@ -166,6 +174,27 @@ fn start_pod(machine: &Machine) {
         {WAIT_UNTIL_SERVING}",
         guide_commands("### Publish a policy")
     ));
+}
+
+fn use_managed_routes(machine: &Machine) {
+    machine.run(&format!(
+        r#"systemctl stop nova-agent
+        sed -i 's|^mode = "external"|mode = "managed"\nsubnet = "10.64.3.0/24"|' /etc/nova/supervisor-?.toml
+        {}"#,
+        guide_commands("### Run without an agent")
+    ));
+}
+
+/// Returns the distinct masks of these capability sets, over all processes of both supervisor units.
+fn supervisor_capabilities(machine: &Machine, sets: &str) -> Vec<String> {
+    let masks = machine.run(&format!(
+        r#"for instance in a b; do
+            cgroup=$(systemctl show --value --property ControlGroup nova-supervisor@$instance)
+            pids=$(grep . "/sys/fs/cgroup$cgroup/cgroup.procs")
+            for pid in $pids; do grep -E '^Cap({sets}):' /proc/$pid/status; done
+        done | cut -f 2 | sort -u"#
+    ));
+    masks.lines().map(str::to_owned).collect()
 }
 
 fn upgrade(machine: &Machine) {

@@ -13,6 +13,11 @@ pub(super) const SERVER: &str = "echo hello >/tmp/index.html; httpd -p 8081 -h /
 pub(super) const FIRST_CALLS: &str = "for call in 1 2 3 4; do wget -q -O - http://server 2>&1 & done; wait";
 const AGENTS: &str = "--selector=app.kubernetes.io/name=nova-node";
 const CONTROL_SOCKET: &str = "/run/nova/control.sock";
+/// Prints the distinct masks of the permitted, effective and bounding sets of all supervisors on a node.
+const SUPERVISOR_CAPABILITIES: &str = r"
+    for pid in $(pgrep --full '^[^ ]*nova-supervisor '); do grep -E '^Cap(Prm|Eff|Bnd):' /proc/$pid/status; done |
+        cut -f 2 | sort -u";
+const NET_BIND_SERVICE: &str = "0000000000000400";
 
 /// A namespace with a server on the first node, which the workloads `client-0` to `client-3` may call.
 pub(super) struct Site<'a> {
@@ -59,6 +64,9 @@ pub(super) fn isolate_dedicated_pods(cluster: &Cluster) -> anyhow::Result<()> {
         let users = users(NODES[0])?;
         let users: Vec<_> = users.lines().collect();
         ensure!(matches!(users[..], [a, b] if a != b && a != "0" && b != "0"), "supervisors run as {users:?}");
+
+        let masks = cluster.on(NODES[0], SUPERVISOR_CAPABILITIES)?;
+        ensure!(masks.trim() == NET_BIND_SERVICE, "the supervisors have the capabilities {masks}");
         Ok(())
     })?;
 
