@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
-use crate::{paths, report};
+use crate::{lint, paths, report};
 
 const BIN_DIR: &str = "usr/local/bin";
 const CA_ROOTS: &str = "etc/ssl/certs/ca-certificates.crt";
@@ -79,11 +79,17 @@ pub(crate) fn run(Args { profile, tag }: &Args) -> anyhow::Result<ExitCode> {
 /// Builds the programs of all images.
 pub(crate) fn build(profile: &str) -> anyhow::Result<()> {
     let mut cargo = paths::cargo();
-    cargo.args(["build", "--locked", "--profile", profile]);
-    for (package, binary) in IMAGES.iter().flat_map(|image| image.programs) {
-        cargo.args(["--package", package, "--bin", binary]);
+    cargo.args(["build", "--locked", "--profile", profile]).args(package_args());
+    for (_, binary) in IMAGES.iter().flat_map(|image| image.programs) {
+        cargo.args(["--bin", binary]);
     }
     report::build("building the images' programs", &mut cargo).map(drop)
+}
+
+/// Returns cargo's arguments for the images' packages and features. The controller needs opa-wasm as the supervisor
+/// does, because it tests each bundle before publishing it.
+fn package_args() -> impl Iterator<Item = &'static str> {
+    packages().flat_map(|package| ["--package", package]).chain([lint::WASM])
 }
 
 /// Returns the packages that have a program in an image.
@@ -204,6 +210,17 @@ fn write_tar<W: Write>(files: &[Entry], output: W) -> anyhow::Result<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The cluster tests cannot show this, because they pack the programs of the workspace's build.
+    #[test]
+    fn images_include_opa_wasm() -> anyhow::Result<()> {
+        let mut cargo = paths::cargo();
+        cargo.args(["tree", "--locked", "--edges=normal", "--invert=opa-wasm"]).args(package_args());
+        let dependents = report::quiet(&mut cargo)?;
+
+        assert!(dependents.contains("nova-kube-supervisor") && dependents.contains("nova-controller"), "{dependents}");
+        Ok(())
+    }
 
     #[test]
     fn index_leads_to_layer_by_digest() -> anyhow::Result<()> {

@@ -13,6 +13,9 @@ image:
 # The SPIFFE trust domain of all workloads. Do not change it after installation.
 trustDomain: cluster.local
 
+# The supervisors' policy engine: `rego` for regorus, or `wasm` for opa-wasm. See docs/reference/bundles.md.
+policyEngine: rego
+
 identity:
   # Lifetime of the workloads' certificates, which are renewed after about half of it. It is also the longest that a
   # connection between workloads lasts.

@@ -17,6 +17,7 @@ use nova_daemon::component::ComponentRegistry;
 use nova_daemon::config::MetricsConfig;
 use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::metrics_server::MetricsServer;
+use nova_policy::publish::EngineKind;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -55,6 +56,9 @@ pub struct RunOptions {
     /// JSON list of the external CAs that rules can name
     #[arg(long, value_name = "FILE")]
     external_cas: Option<PathBuf>,
+    /// Engine that evaluates the bundles
+    #[arg(long, value_enum, default_value = "rego")]
+    engine: EngineKind,
     /// Serve /metrics to any client on this address
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<SocketAddr>,
@@ -104,7 +108,7 @@ impl RunOptions {
             None => "[]".to_owned(),
         };
 
-        Ok(Settings::new(self.trust_domain.clone(), approvers, &external_cas)?)
+        Ok(Settings::new(self.trust_domain.clone(), approvers, self.engine, &external_cas)?)
     }
 }
 

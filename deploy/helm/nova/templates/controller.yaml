@@ -59,6 +59,7 @@ spec:
             {{- end }}
             {{- if include "nova.classes" . }}
             - --trust-domain={{ .Values.trustDomain }}
+            - --engine={{ .Values.policyEngine }}
             - --external-cas=/config/external-cas.json
             - {{ ternary "--spire" (print "--svid-lifetime=" .Values.identity.lifetime) .Values.identity.spire.enabled }}
             {{- if $vault }}

@@ -6,7 +6,7 @@ use k8s_openapi::ByteString;
 use nova_engine::data::NodeData;
 use nova_kube_api::node_config::{NodeConfigSpec, SigningRecord};
 use nova_policy::controller::{Signer, build_isolated_bundle};
-use nova_policy::publish::{EngineKind, MAX_SERIAL, PublishError, PublishOptions};
+use nova_policy::publish::{MAX_SERIAL, PublishError, PublishOptions};
 use sha2::{Digest, Sha256};
 
 use super::settings::Settings;
@@ -49,7 +49,7 @@ impl Fragment {
 
 impl<'a> BundleSigner<'a> {
     pub(super) fn new(settings: &'a Settings, keys: &'a Keys, now_ms: u64) -> Self {
-        let signer = Signer { key: &keys.signing, key_id: &keys.key_id, lifetime: LIFETIME, engine: EngineKind::Rego };
+        let signer = Signer { key: &keys.signing, key_id: &keys.key_id, lifetime: LIFETIME, engine: settings.engine };
         let common_hash = Sha256::new().chain_update(signer.digest()).chain_update(&settings.external_cas);
         let common_hash = common_hash.chain_update(&settings.trust_domain);
         Self { signer, common_data: &settings.common_data, common_hash, now_ms }

@@ -5,11 +5,13 @@ use nova_daemon::report::Report;
 use nova_engine::data::NodeData;
 use nova_model::Table;
 use nova_policy::compile::Compiled;
+use nova_policy::publish::EngineKind;
 
 pub(crate) struct Settings {
     pub(crate) trust_domain: String,
     /// The keys that approve risky changes. `None` turns approvals off.
     pub(crate) approvers: Option<VerifyKeys>,
+    pub(super) engine: EngineKind,
     /// A rules file with only the external CAs.
     pub(super) external_cas: String,
     /// The policy data of a node without pods.
@@ -18,13 +20,18 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// `external_cas` is a JSON list, as in a rules file.
-    pub(crate) fn new(trust_domain: String, approvers: Option<VerifyKeys>, external_cas: &str) -> Result<Self, Report> {
+    pub(crate) fn new(
+        trust_domain: String,
+        approvers: Option<VerifyKeys>,
+        engine: EngineKind,
+        external_cas: &str,
+    ) -> Result<Self, Report> {
         let external_cas = format!(r#"{{"rules": [], "external_cas": {}}}"#, external_cas.trim());
         let no_files = |_: &str| Err(std::io::Error::other("files are not supported; use `pem`"));
         let rules = nova_policy::rules::parse("externalCAs", &external_cas, false, &no_files)?;
 
         let table = Table { trust_domain, endpoints: Vec::new() };
         let common_data = Compiled::new(&rules, &table).node_data("");
-        Ok(Self { trust_domain: table.trust_domain, approvers, external_cas, common_data })
+        Ok(Self { trust_domain: table.trust_domain, approvers, engine, external_cas, common_data })
     }
 }

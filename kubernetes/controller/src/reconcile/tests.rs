@@ -31,7 +31,8 @@ impl World {
             }
         }
 
-        let settings = Settings::new("example.org".to_owned(), None, "[]").unwrap();
+        let settings =
+            Settings::new("example.org".to_owned(), None, nova_policy::publish::EngineKind::Rego, "[]").unwrap();
         let reconciler = Reconciler::new(settings.into(), Keys::for_tests().into(), Arc::default());
         Self { cluster, reconciler, now_ms: 1_800_000_000_000 }
     }

@@ -6,6 +6,7 @@ mod agent;
 mod chart;
 mod cli;
 mod disruptions;
+mod engine;
 mod lifecycle;
 mod release;
 mod secrets;
@@ -47,6 +48,7 @@ const STEPS: &[(&str, Step)] = &[
     ("credentials", secrets::inject_credential),
     ("renewal", secrets::renew_under_load),
     ("spire", secrets::use_spire),
+    ("wasm", engine::switch_to_wasm),
     ("conform", agent::conform),
     ("failed-upgrade", agent::survive_failed_upgrade),
     ("uninstall", release::uninstall),
