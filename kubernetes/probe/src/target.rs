@@ -7,7 +7,7 @@ use clap::Args;
 use tokio::net::TcpStream;
 
 /// Variable with the pod's address, which the node agent sets in every container.
-const POD_IP_VARIABLE: &str = "NOVA_POD_IP";
+const POD_IP_VARIABLE: &str = "NOVA_WORKLOAD_IP";
 
 #[derive(Args)]
 pub(crate) struct Target {

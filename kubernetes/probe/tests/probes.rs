@@ -12,7 +12,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 /// Runs a probe from a pod with the address 127.0.0.2, and returns its error message.
 fn probe(port: u16, arguments: &str) -> Option<String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nova-probe"));
-    command.env("NOVA_POD_IP", "127.0.0.2").args(arguments.split(' ')).arg(format!("--port={port}"));
+    command.env("NOVA_WORKLOAD_IP", "127.0.0.2").args(arguments.split(' ')).arg(format!("--port={port}"));
     let output = command.output().unwrap();
     (!output.status.success()).then(|| String::from_utf8(output.stderr).unwrap())
 }

@@ -46,7 +46,7 @@ pub(super) fn admit(container: &Container) -> Result<(), ContainerError> {
 
 /// Builds the adjustment. `export_dir` is the pod's directory on the host that becomes `/.nova`.
 pub(super) fn adjust(container: &Container, ip: IpAddr, export_dir: &Path, bin_dir: &Path) -> ContainerAdjustment {
-    let variables = trust_variables(container, export_dir).chain([("NOVA_POD_IP".to_owned(), ip.to_string())]);
+    let variables = trust_variables(container, export_dir).chain([("NOVA_WORKLOAD_IP".to_owned(), ip.to_string())]);
 
     // containerd does not pass a container's own profile to plugins, so it could only be replaced, not extended.
     let is_unconfined = container.linux.seccomp_profile.as_ref().is_none_or(|it| it.profile_type == UNCONFINED);
@@ -153,12 +153,15 @@ mod tests {
             let env = adjust(&container, IP, dir.path(), dir.path()).env;
             env.iter().map(|variable| format!("{}={}", variable.key, variable.value)).collect()
         };
-        assert_eq!(variables(), ["NOVA_POD_IP=10.0.0.5"]);
+        assert_eq!(variables(), ["NOVA_WORKLOAD_IP=10.0.0.5"]);
 
         let json = r#"{"JAVA_TOOL_OPTIONS": "-D", "PIP_CERT": "x", "PIP": "/run/nova/trust/bundle.pem"}"#;
         std::fs::create_dir(dir.path().join("trust")).unwrap();
         std::fs::write(dir.path().join("trust/variables.json"), json).unwrap();
-        assert_eq!(variables(), ["JAVA_TOOL_OPTIONS=-D -X", "PIP=/.nova/trust/bundle.pem", "NOVA_POD_IP=10.0.0.5"]);
+        assert_eq!(
+            variables(),
+            ["JAVA_TOOL_OPTIONS=-D -X", "PIP=/.nova/trust/bundle.pem", "NOVA_WORKLOAD_IP=10.0.0.5"]
+        );
     }
 
     #[test]
