@@ -8,6 +8,7 @@ mod cli;
 mod disruptions;
 mod engine;
 mod lifecycle;
+mod outside;
 mod release;
 mod secrets;
 mod services;
@@ -40,6 +41,7 @@ const STEPS: &[(&str, Step)] = &[
     ("lifecycle", lifecycle::run),
     ("traps", chart::fails_closed),
     ("service-names", services::resolve_names),
+    ("outside", outside::exchange_traffic),
     ("first-call", agent::first_call),
     ("new-port", agent::add_port),
     ("dedicated", agent::isolate_dedicated_pods),
