@@ -1,5 +1,6 @@
 //! HTTP and HTTPS probes.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
@@ -55,7 +56,8 @@ pub(crate) async fn probe(options: Options) -> anyhow::Result<()> {
         *request.headers_mut() = headers(&options.header, &authority)?;
 
         let response = if options.tls {
-            let name = ServerName::from(stream.peer_addr()?.ip());
+            // The name is not verified, and rustls sends no SNI for an address.
+            let name = ServerName::from(Ipv4Addr::LOCALHOST);
             let connector = tls_connector()?;
             let stream = connector.connect(name, stream).await.context("TLS handshake failed")?;
             send(stream, request).await?

@@ -3,6 +3,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
 use std::process::Command;
 use std::sync::{Arc, mpsc};
 
@@ -48,6 +49,19 @@ fn http_follows_the_kubelet() {
     assert!(probe(port, "http --path=/302/500").unwrap().contains("status 500"));
     assert!(probe(port, &format!("http --path={}/200", "/302".repeat(10))).unwrap().contains("10 redirects"));
     assert_eq!(probe(port, "http --path=/500 --any-status"), None);
+}
+
+#[test]
+fn probes_unix_socket() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("app.sock");
+    let arguments = format!("http --path=/200 --host=web --socket={}", path.display());
+    assert!(probe(80, &arguments).unwrap().contains("app.sock"));
+
+    let listener = UnixListener::bind(path).unwrap();
+    let server = std::thread::spawn(move || respond(listener.accept().unwrap().0));
+    assert_eq!(probe(80, &arguments), None);
+    assert!(server.join().unwrap().contains("Host: web:80"));
 }
 
 #[test]
