@@ -131,6 +131,12 @@ impl Placement {
         self.sandbox.is_some() || self.guest.image.is_some()
     }
 
+    /// Returns whether this is a Kubernetes pod with a volume of the socket driver. Its relay connects to any socket in
+    /// that volume, so ports can change their target while the guest runs.
+    pub(crate) fn has_socket_volume(&self) -> bool {
+        self.sandbox.is_some() && self.socket.volumes.iter().any(|volume| volume.is_csi)
+    }
+
     /// Returns whether changing from `self` to `next` requires rebooting the guest.
     pub(crate) fn needs_restart(&self, next: &Self) -> bool {
         self.boot_settings() != next.boot_settings()
@@ -148,9 +154,10 @@ impl Placement {
         let socket = if self.is_container() { Some((request, &self.socket.volumes)) } else { None };
 
         let mut targets = self.ingress_targets();
-        if self.accepts_any_port() {
-            targets.retain(|target| !matches!(target, PortTarget::Tcp(_)));
-        }
+        targets.retain(|target| match target {
+            PortTarget::Tcp(_) => !self.accepts_any_port(),
+            PortTarget::Socket(_) => !self.has_socket_volume(),
+        });
         let link = (self.dedicated, &self.socket_file, self.half_close, socket, targets, &self.sandbox);
 
         let mut guest = Launch { restart: RestartPolicy::No, ..self.guest.clone() };

@@ -30,6 +30,7 @@ pub mod net;
 pub mod privileges;
 mod push;
 mod root_dir;
+mod socket_volume;
 mod sockets;
 pub mod source;
 mod stop;
@@ -81,6 +82,8 @@ pub enum InitError {
     Hosts { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Sockets(#[from] SocketError),
+    #[error("failed to prepare the socket volume: {0}; replace the pod to get an empty volume")]
+    SocketVolume(#[source] io::Error),
     #[error(
         "failed to write the trusted CA certificates to trust_dir: {0}; set it to a directory that nova-init \
          can write to"
@@ -178,7 +181,11 @@ async fn start_services(config: &GuestConfig, children: &mut Children) -> Result
         environment::write_hosts(path, config).map_err(|source| InitError::Hosts { path: path.clone(), source })?;
     }
 
-    let relay_fds = RelayFds { sockets: sockets::bind_all(config)?, tun: tun::prepare(config).await? };
+    let mut relay_fds =
+        RelayFds { sockets: sockets::bind_all(config)?, tun: tun::prepare(config).await?, socket_volume: None };
+    if let Some(path) = &config.socket_volume {
+        relay_fds.socket_volume = Some(socket_volume::prepare(path, config).map_err(InitError::SocketVolume)?);
+    }
     children.start_relay(config, relay_fds).await?;
 
     if config.is_guest_init || config.container.is_some() {

@@ -126,7 +126,7 @@ fn load_module(path: &Path) -> io::Result<()> {
 ///
 /// The setgid bit gives them a group that the relay is in, so mode 0660 is enough. `nosymfollow` keeps the app from
 /// redirecting the relay, and the size limits keep it from exhausting memory.
-fn mount_socket_dir(path: &Path, group: Option<u32>) -> io::Result<()> {
+pub(super) fn mount_socket_dir(path: &Path, group: Option<u32>) -> io::Result<()> {
     fs::create_dir_all(path)?;
     let options = format!("mode=2770,uid=0,gid={},size=1m,nr_inodes=64", group.unwrap_or(0));
     Ok(mount(Some("tmpfs"), path, Some("tmpfs"), RESTRICTED | NO_SYMLINKS, Some(options.as_str()))?)

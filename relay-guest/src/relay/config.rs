@@ -49,6 +49,9 @@ pub struct RelayConfig {
     /// Directory of the ingress sockets.
     #[serde(default = "default_socket_dir")]
     pub socket_dir: PathBuf,
+    /// Whether `nova-init` passes the descriptors of a pod's socket volume, which then replaces `socket_dir`.
+    #[serde(default)]
+    pub has_socket_volume: bool,
     /// Upstreams that get a dedicated local listener.
     #[serde(default)]
     pub dependencies: Vec<Dependency>,

@@ -32,13 +32,28 @@ pub struct RelayFds {
     pub sockets: Vec<UnixListener>,
     /// The TUN device for pings and capture, if `tun_source` is configured.
     pub tun: Option<OwnedFd>,
+    /// Set if the configuration has `has_socket_volume`.
+    pub socket_volume: Option<SocketVolumeFds>,
+}
+
+/// The relay's access to a pod's socket volume.
+#[derive(Debug)]
+pub struct SocketVolumeFds {
+    /// The egress socket in the volume.
+    pub egress: UnixListener,
+    /// The channel over which `nova-init` connects to the app's sockets.
+    pub broker: UnixStream,
 }
 
 impl RelayFds {
     /// Sends the descriptors and the configuration, then closes the stream.
     pub fn send(&self, mut stream: UnixStream, config: &[u8]) -> io::Result<()> {
         let sockets = self.sockets.iter().map(AsFd::as_fd);
-        let fds: Vec<BorrowedFd<'_>> = sockets.chain(self.tun.as_ref().map(AsFd::as_fd)).collect();
+        let mut fds: Vec<BorrowedFd<'_>> = sockets.chain(self.tun.as_ref().map(AsFd::as_fd)).collect();
+        if let Some(SocketVolumeFds { egress, broker }) = &self.socket_volume {
+            fds.extend([egress.as_fd(), broker.as_fd()]);
+        }
+
         for batch in fds.chunks(MAX_FDS_PER_MESSAGE) {
             send_with_fds(&stream, b' ', batch)?;
         }
@@ -47,7 +62,8 @@ impl RelayFds {
 
     /// Assigns received descriptors to their roles. Fails if their number does not match the configuration.
     pub fn from_fds(config: &RelayConfig, descriptors: Vec<OwnedFd>) -> io::Result<Self> {
-        let expected = config.egress_sockets.len() + usize::from(config.tun_source.is_some());
+        let volume_fds = if config.has_socket_volume { 2 } else { 0 };
+        let expected = config.egress_sockets.len() + usize::from(config.tun_source.is_some()) + volume_fds;
         let received = descriptors.len();
         if received != expected {
             let detail =
@@ -57,7 +73,12 @@ impl RelayFds {
 
         let mut descriptors = descriptors.into_iter();
         let sockets = descriptors.by_ref().take(config.egress_sockets.len()).map(UnixListener::from).collect();
-        Ok(Self { sockets, tun: descriptors.next() })
+        let tun = if config.tun_source.is_some() { descriptors.next() } else { None };
+        let socket_volume = match (descriptors.next(), descriptors.next()) {
+            (Some(egress), Some(broker)) => Some(SocketVolumeFds { egress: egress.into(), broker: broker.into() }),
+            _ => None,
+        };
+        Ok(Self { sockets, tun, socket_volume })
     }
 }
 
@@ -126,7 +147,7 @@ mod tests {
         let paths: Vec<_> = (0..300).map(|number| dir.path().join(number.to_string())).collect();
         let sockets = paths.iter().map(|path| UnixListener::bind(path).unwrap()).collect();
         let (sender, receiver) = UnixStream::pair().unwrap();
-        let sent = std::thread::spawn(move || RelayFds { sockets, tun: None }.send(sender, b"{}"));
+        let sent = std::thread::spawn(move || RelayFds { sockets, ..RelayFds::default() }.send(sender, b"{}"));
         let (text, descriptors) = receive(receiver.as_fd()).unwrap();
         sent.join().unwrap().unwrap();
         assert_eq!(text.trim_ascii(), b"{}");

@@ -15,17 +15,18 @@ use nova_proto::framed::Channel;
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::ids::BootToken;
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::broker::BrokerClient;
 use super::budget::{ConnectionBudget, ConnectionPermit};
 use super::config::{CALLER_IP, RelayConfig};
 use super::copy::copy;
 use super::link::{LinkListener, connect_unix};
 use super::outbound::ACCEPT_RETRY_DELAY;
 use super::stream::Stream;
-use crate::config::IngressTarget;
+use crate::config::{IngressTarget, is_socket_name};
 
 /// Timeout from accept to the end of the hello, so that half-open connections do not hold descriptors. Generous,
 /// because the host may be opening a thousand connections at once.
@@ -47,6 +48,8 @@ pub(crate) struct IngressTargets {
     /// Ports of the relay's loopback listeners. A caller that reached one could call out as this workload.
     own_ports: Vec<u16>,
     socket_dir: PathBuf,
+    /// Set if the pod has a socket volume.
+    broker: Option<BrokerClient>,
     workload_ip: Option<Ipv4Addr>,
     /// Whether a socket permission error has been logged. It is logged only once, since health checks would flood the
     /// log.
@@ -54,13 +57,14 @@ pub(crate) struct IngressTargets {
 }
 
 impl IngressTargets {
-    pub(crate) fn new(config: &RelayConfig) -> Self {
+    pub(crate) fn new(config: &RelayConfig, broker: Option<BrokerClient>) -> Self {
         Self {
             token: config.boot_token,
             ingress: config.ingress.clone(),
             any_port: config.any_port,
             own_ports: config.dependencies.iter().map(|it| it.port).chain([config.proxy_port]).collect(),
             socket_dir: config.socket_dir.clone(),
+            broker,
             workload_ip: config.workload_ip,
             logged_permission_error: AtomicBool::new(false),
         }
@@ -68,6 +72,11 @@ impl IngressTargets {
 
     /// Returns the target that `hello` asks for, if the host may connect to it.
     fn find(&self, hello: &Hello) -> Option<IngressTarget> {
+        // An EndpointPolicy can name another socket while the pod runs.
+        if self.broker.is_some() && hello.kind == HelloKind::Socket && is_socket_name(&hello.target) {
+            return Some(IngressTarget::Socket(hello.target.clone()));
+        }
+
         let declared = self.ingress.iter().find(|ingress| matches_hello(ingress, hello)).cloned();
         declared.or_else(|| {
             if !self.any_port || hello.kind != HelloKind::Tcp {
@@ -77,6 +86,13 @@ impl IngressTargets {
             let port = hello.target.parse().ok()?;
             (!self.own_ports.contains(&port)).then_some(IngressTarget::Tcp(port))
         })
+    }
+
+    async fn connect_socket(&self, name: &str) -> io::Result<UnixStream> {
+        match &self.broker {
+            Some(broker) => broker.connect(name).await,
+            None => connect_unix(&self.socket_dir.join(name)).await,
+        }
     }
 
     /// Maps a connect error to the status sent to the host. A missing or stale socket is treated like a closed port,
@@ -144,7 +160,7 @@ async fn connect(
         let permit = budget.inbound().await;
         let app = match declared {
             IngressTarget::Tcp(port) => connect_app(targets.workload_ip, *port).await.map(Stream::Tcp),
-            IngressTarget::Socket(name) => connect_unix(&targets.socket_dir.join(name)).await.map(Stream::Unix),
+            IngressTarget::Socket(name) => targets.connect_socket(name).await.map(Stream::Unix),
         };
         app.map(|app| (app, permit))
     });
@@ -205,7 +221,7 @@ mod tests {
 
         let config: RelayConfig = serde_json::from_value(config).unwrap();
         let find = |config: &RelayConfig, kind, target: &str| {
-            IngressTargets::new(config).find(&Hello { kind, framed: true, token: [0; 16], target: target.into() })
+            IngressTargets::new(config, None).find(&Hello { kind, framed: true, token: [0; 16], target: target.into() })
         };
         assert_eq!(find(&config, HelloKind::Tcp, "3128"), Some(IngressTarget::Tcp(3128)));
 

@@ -23,7 +23,7 @@ use crate::sys::disable_fd_passing;
 pub(crate) const BACKLOG: i32 = 4096;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Retry delay when a Unix socket's backlog is full.
-const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(20);
+pub(super) const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl HostLink {
     /// Connects to `port` on the host. If the port is closed, some muxers take two seconds to report it.

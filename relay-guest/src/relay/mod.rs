@@ -1,5 +1,6 @@
 //! The in-guest relay, which forwards connections between the app and the supervisor.
 
+pub(crate) mod broker;
 mod budget;
 pub mod capture;
 pub mod config;
@@ -25,8 +26,10 @@ use futures_util::future::OptionFuture;
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nova_proto::hello::HelloKind;
+use nova_proto::uds::EGRESS_SOCKET;
 use tokio::task::JoinSet;
 
+use self::broker::BrokerClient;
 use self::budget::ConnectionBudget;
 use self::capture::Capture;
 use self::config::RelayConfig;
@@ -36,7 +39,7 @@ use self::outbound::{Listener, Purpose, listen_tcp};
 use self::router::PacketRouter;
 use self::slots::SupervisorSlots;
 use self::tun::Tun;
-use crate::config::Dependency;
+use crate::config::{Dependency, EgressSocket};
 
 /// Descriptors reserved for listeners, presence connections and the Tokio runtime.
 const SPARE_DESCRIPTORS: usize = 64;
@@ -86,12 +89,22 @@ impl Relay {
             );
         }
         let mut listeners = bind_app_ports(&config)?;
-        listeners.extend(egress_sockets(&config, handover.sockets)?);
+        for (socket, spec) in handover.sockets.into_iter().zip(&config.egress_sockets) {
+            listeners.push(adopt_egress_socket(socket, spec)?);
+        }
+
+        let mut broker = None;
+        if let Some(volume) = handover.socket_volume {
+            let spec = EgressSocket { name: EGRESS_SOCKET.to_owned(), dependency: None };
+            listeners.push(adopt_egress_socket(volume.egress, &spec)?);
+            broker = Some(BrokerClient::new(volume.broker));
+        }
+
         let port = config.guest_port;
         let listener = config.link.listen(port).map_err(|source| RelayError::Link { port, source })?;
 
         let mut tasks = JoinSet::new();
-        tasks.spawn(inbound::serve(listener, IngressTargets::new(&config), budget.clone()));
+        tasks.spawn(inbound::serve(listener, IngressTargets::new(&config, broker), budget.clone()));
         for (listener, purpose) in listeners {
             tasks.spawn(outbound::serve(listener, purpose, Arc::clone(&slots), budget.clone()));
         }
@@ -149,19 +162,13 @@ fn bind_app_ports(config: &RelayConfig) -> Result<Vec<(Listener, Purpose)>, Rela
     std::iter::once(proxy).chain(config.dependencies.iter().map(dependency)).map(bind).collect()
 }
 
-fn egress_sockets(config: &RelayConfig, sockets: Vec<UnixListener>) -> Result<Vec<(Listener, Purpose)>, RelayError> {
-    let mut listeners = Vec::new();
-    for (socket, spec) in sockets.into_iter().zip(&config.egress_sockets) {
-        let listener =
-            Listener::unix(socket).map_err(|source| RelayError::Handover { name: spec.name.clone(), source })?;
-        let purpose = match &spec.dependency {
-            None => Purpose { kind: HelloKind::Unix, target: spec.name.clone() },
-            Some(dependency) => Purpose { kind: HelloKind::Dependency, target: dependency.clone() },
-        };
-        listeners.push((listener, purpose));
-    }
-
-    Ok(listeners)
+fn adopt_egress_socket(socket: UnixListener, spec: &EgressSocket) -> Result<(Listener, Purpose), RelayError> {
+    let listener = Listener::unix(socket).map_err(|source| RelayError::Handover { name: spec.name.clone(), source })?;
+    let purpose = match &spec.dependency {
+        None => Purpose { kind: HelloKind::Unix, target: spec.name.clone() },
+        Some(dependency) => Purpose { kind: HelloKind::Dependency, target: dependency.clone() },
+    };
+    Ok((listener, purpose))
 }
 
 /// Raises `RLIMIT_NOFILE` to two descriptors per connection and returns the number of connections that the resulting

@@ -112,6 +112,7 @@ impl Guest {
             framed,
             proxy_port: free_port(),
             ingress: vec![IngressTarget::Tcp(app_port), IngressTarget::Socket("app.sock".into())],
+            has_socket_volume: false,
             socket_dir: dir.path().to_owned(),
             dependencies: vec![Dependency {
                 host: "db.t.nova".into(),

@@ -19,6 +19,7 @@ mod connection;
 mod container;
 mod frame;
 mod pod;
+mod socket_volume;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -297,6 +298,14 @@ impl Plugin {
         let export_dir = status.private_dir.join(EXPORT_DIR);
         let bin_dir = bin_dir()?;
         let mut adjust = container::adjust(&container, ip, &export_dir, &bin_dir);
+
+        if pod.runtime_handler != RUNC_CLASS {
+            // The placement outlives the pod's entry in the NodeConfig.
+            let placements = self.agent.pods().placements();
+            if let Some(placement) = placements.iter().find(|placement| placement.pod_uid() == pod.uid) {
+                adjust.mounts.extend(socket_volume::guest_mounts(&pod.uid, &placement.socket.volumes, &container));
+            }
+        }
 
         if let Some(ticket) = confine::ticket(&self.context, &self.agent, &pod.uid, &container, deadline).await? {
             confine::adjust(&container, &ticket, &mut adjust);

@@ -13,10 +13,11 @@ use std::path::Path;
 
 use nova_kata::shim::GuestLocation;
 use nova_proto::link::CONFIG_PORT;
+use nova_proto::uds;
 use serde_json::Map;
 
 use super::process::{GUEST_RUN, create_link_dir};
-use super::service::ServiceGuest;
+use super::service::{RUNC_SOCKET_DIR, ServiceGuest};
 use super::trust::EXPORT_DIR;
 use super::{BootSpec, Guest, GuestError, ProcessGuests, io_error, wait_for_socket};
 use crate::dirs;
@@ -50,7 +51,12 @@ pub(super) async fn start_runc(
     let config_socket = format!("guest_{CONFIG_PORT}");
     let command = [format!("{GUEST_RUN}/bin/nova-init"), format!("--config=unix:{guest_link}/{config_socket}")];
     let trust = private.join(EXPORT_DIR).join("trust");
-    let mounts = [("bin", programs.bin_dir.clone()), ("link", link.clone()), ("trust", trust)];
+    let mut mounts = vec![("bin", programs.bin_dir.clone()), ("link", link.clone()), ("trust", trust)];
+    if boot.placement.has_socket_volume() {
+        // The kubelet mounts a pod's volumes before it creates the sandbox.
+        mounts.push((RUNC_SOCKET_DIR, Path::new(uds::ROOT).join(boot.placement.pod_uid())));
+    }
+
     let init = Launch::in_sandbox(command.into(), netns, private.join("stage"), mounts).in_cgroup(cgroup);
     let init = boot.launch("guest", &programs.self_exe, init, "guest.log")?;
     wait_for_socket(&socket, &mux).await?;

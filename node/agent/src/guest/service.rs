@@ -9,13 +9,20 @@ use nova_kata::shim::GuestLocation;
 use serde_json::{Map, Value};
 
 use super::config::{GuestEnvironment, READY_TIMEOUT_S};
+use super::process::GUEST_RUN;
 use super::trust::{SANDBOX_TRUST_DIR, TrustMirror};
 use super::{BootSpec, GuestError, config_bytes};
+use crate::placement::Placement;
+use crate::sandbox::{Sandbox, SandboxKind};
 
 /// Time allowed for a guest to accept its configuration, on top of the relay and forwarder readiness timeout.
 const CONFIG_PUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// `guest.json` keys that only apply when nova-init starts the app. In a sandbox the container runtime starts it.
 const APP_KEYS: [&str; 7] = ["command", "env", "app_uid", "egress_dir", "hosts_file", "socket_dir", "trust_dir"];
+/// The directory in which kata-agent keeps the tmpfs of each mount of type `ephemeral`, under both shims.
+const KATA_EPHEMERAL_DIR: &str = "/run/kata-containers/sandbox/ephemeral";
+/// Name of a runc pod's socket volume in [`GUEST_RUN`].
+pub(super) const RUNC_SOCKET_DIR: &str = "sockets";
 
 /// The guest of a sandbox.
 pub(super) struct ServiceGuest {
@@ -49,6 +56,9 @@ impl ServiceGuest {
         if boot.placement.sandbox.is_some() {
             config.insert("trust_dir".to_owned(), SANDBOX_TRUST_DIR.into());
         }
+        if boot.placement.has_socket_volume() {
+            config.insert("socket_volume".to_owned(), socket_volume_dir(boot.placement).into());
+        }
         config.extend(settings.clone());
 
         let ready_timeout_s = config.get("ready_timeout_s").and_then(Value::as_u64).unwrap_or(READY_TIMEOUT_S.into());
@@ -75,6 +85,14 @@ impl ServiceGuest {
             PushOutcome::DestroyVm(reason) => error_chain::format_error_chain(&reason),
         };
         Err(GuestError::Program(reason))
+    }
+}
+
+/// Returns the path of the pod's socket volume as `nova-init` sees it.
+fn socket_volume_dir(placement: &Placement) -> String {
+    match &placement.sandbox {
+        Some(Sandbox { kind: SandboxKind::Runc { .. }, .. }) => format!("{GUEST_RUN}/{RUNC_SOCKET_DIR}"),
+        _ => format!("{KATA_EPHEMERAL_DIR}/{}", placement.pod_uid()),
     }
 }
 

@@ -67,6 +67,9 @@ pub struct GuestConfig {
     pub socket_dir: PathBuf,
     /// Group shared by the relay and the app for the ingress sockets. Defaults to the app's group.
     pub socket_gid: Option<u32>,
+    /// Directory of a pod's socket volume, which replaces `socket_dir` and gets an egress socket. The supervisor may
+    /// connect to any other socket in it. In a VM, `nova-init` mounts a tmpfs there.
+    pub socket_volume: Option<PathBuf>,
     /// Upstreams that get a dedicated local listener.
     #[serde(default)]
     pub dependencies: Vec<Dependency>,
@@ -247,6 +250,7 @@ impl GuestConfig {
             ingress: self.ingress.clone(),
             any_port: self.any_port,
             socket_dir: self.socket_dir.clone(),
+            has_socket_volume: self.socket_volume.is_some(),
             dependencies: self.dependencies.clone(),
             max_connections: self.max_connections,
             egress_sockets: self.egress_sockets(),
