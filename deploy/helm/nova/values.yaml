@@ -105,10 +105,11 @@ controller:
   resources:
     requests: {cpu: 50m, memory: 128Mi}
 
-# The CSI driver for Unix sockets, and the EndpointPolicy resource. See docs/sockets.md. To install nothing else, also
+# The CSI driver for Unix sockets, and the EndpointPolicy resource. See docs/sockets.md. To install nothing else,
 # set kata.enabled=false.
 csi:
-  enabled: false
+  enabled: true
+  # The kubelet's --root-dir, which k0s and MicroK8s change.
   kubeletRoot: /var/lib/kubelet
   # Further options of nova-uds-csi, such as those of the socket broker.
   extraArgs: []

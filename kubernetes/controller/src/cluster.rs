@@ -14,11 +14,14 @@ use nova_kube_api::syscall_profile::SyscallProfile;
 use crate::cache::{Cache, Objects, Watches};
 use crate::credentials::{StoredSecret, VaultSnapshot};
 use crate::pods::PodInfo;
+use crate::sockets::policy::EndpointPolicy;
 
 /// The caches that every replica keeps, so that a new leader can start at once.
 pub(crate) struct Caches {
     pods: Cache<PodInfo>,
     services: Cache<Service>,
+    /// `None` in an installation without the CSI driver.
+    endpoint_policies: Option<Cache<EndpointPolicy>>,
     namespaces: Cache<ObjectMeta>,
     nodes: Cache<ObjectMeta>,
     node_configs: Cache<NodeConfig>,
@@ -35,6 +38,7 @@ pub(crate) struct Caches {
 pub(crate) struct Cluster {
     pub(crate) pods: Objects<PodInfo>,
     pub(crate) services: Objects<Service>,
+    pub(crate) endpoint_policies: Objects<EndpointPolicy>,
     pub(crate) namespaces: Objects<ObjectMeta>,
     pub(crate) nodes: Objects<ObjectMeta>,
     pub(crate) node_configs: Objects<NodeConfig>,
@@ -49,12 +53,17 @@ pub(crate) struct Cluster {
 }
 
 impl Caches {
-    pub(crate) fn start(client: &Client, namespace: &str, watches: &mut Watches) -> Self {
+    pub(crate) fn start(client: &Client, namespace: &str, has_endpoint_policies: bool, watches: &mut Watches) -> Self {
         let values = Config::default().fields(&format!("type={CREDENTIAL_SECRET_TYPE}"));
         let unfinished = Config::default().fields("status.phase!=Succeeded,status.phase!=Failed");
         Self {
             pods: watches.add(Api::all(client.clone()), unfinished, PodInfo::trim),
             services: watches.add(Api::all(client.clone()), Config::default(), trim_service),
+            endpoint_policies: if has_endpoint_policies {
+                Some(watches.add(Api::all(client.clone()), Config::default(), unless_deleted))
+            } else {
+                None
+            },
             namespaces: watches.add(Api::all(client.clone()), Config::default(), trim_metadata::<Namespace>),
             nodes: watches.add(Api::all(client.clone()), Config::default(), trim_metadata::<Node>),
             node_configs: watches.add(Api::all(client.clone()), Config::default().page_size(50), Some),
@@ -74,6 +83,10 @@ impl Caches {
         Some(Cluster {
             pods: self.pods.get()?,
             services: self.services.get()?,
+            endpoint_policies: match &self.endpoint_policies {
+                Some(cache) => cache.get()?,
+                None => Objects::default(),
+            },
             namespaces: self.namespaces.get()?,
             nodes: self.nodes.get()?,
             node_configs: self.node_configs.get()?,

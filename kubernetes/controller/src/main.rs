@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use nova_alloc::enable_wipe_on_free;
-use nova_controller::admission::{self, PoliciesOptions, WebhookOptions};
+use nova_controller::admission::{self, WebhookOptions};
 use nova_controller::run::{self, RunOptions};
 use nova_controller::uninstall::{self, UninstallOptions};
 use nova_daemon::config::SandboxConfig;
@@ -36,8 +36,6 @@ enum Command {
     Run(Box<RunOptions>),
     /// Run only the admission webhook, without access to the API server
     Webhook(WebhookOptions),
-    /// Maintain a file with the effective EndpointPolicy of each service
-    Policies(PoliciesOptions),
     /// Clean up the nodes and the controller's objects before `helm uninstall`
     Uninstall(UninstallOptions),
 }
@@ -67,10 +65,6 @@ fn start(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
             Command::Run(options) => Box::pin(run::run(*options, shutdown.wait())).await,
             Command::Webhook(options) => admission::serve(options, shutdown.wait()).await,
             Command::Uninstall(options) => Box::pin(uninstall::run(options)).await,
-            Command::Policies(options) => tokio::select! {
-                result = admission::write_policies(options) => result,
-                () = shutdown.wait() => Ok(()),
-            },
         }
     });
 
@@ -96,7 +90,6 @@ fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
             sandbox.read(&options.certificate);
             sandbox.read(&options.key);
         }
-        Command::Policies(options) => sandbox.write(&options.file),
         Command::Uninstall(_) => {}
     }
 

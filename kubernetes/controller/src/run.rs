@@ -68,6 +68,9 @@ pub struct RunOptions {
     /// Issue no SVIDs, because SPIRE does
     #[arg(long)]
     spire: bool,
+    /// Apply EndpointPolicies, whose CRD must be installed
+    #[arg(long)]
+    endpoint_policies: bool,
     #[command(flatten)]
     vault: VaultOptions,
     #[command(flatten)]
@@ -136,7 +139,7 @@ pub async fn run(options: RunOptions, shutdown: impl Future<Output = ()>) -> any
     };
 
     let mut watches = Watches::default();
-    let caches = Caches::start(&client, &namespace, &mut watches);
+    let caches = Caches::start(&client, &namespace, options.endpoint_policies, &mut watches);
     let vault = Vault::new(options.vault.clone()).context("failed to configure the Vault client")?;
     let replica =
         Replica { client, namespace, initial_keys, settings, metrics, caches, vault, changed: watches.changed() };

@@ -6,9 +6,12 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"strings"
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/health"
+	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/interop"
 	testgrpc "google.golang.org/grpc/interop/grpc_testing"
 	"google.golang.org/grpc/metadata"
@@ -23,13 +26,18 @@ type recorder struct {
 }
 
 // serveGRPC runs the gRPC interop test server with reflection, as a guest app or an external host.
-// It prints its port and serves until killed.
+// The address is HOST:PORT or unix://PATH. It prints its port, if it has one, and serves until killed.
 func serveGRPC(address, records string) error {
 	file, err := os.OpenFile(records, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
 		return err
 	}
-	listener, err := net.Listen("tcp4", address)
+	network := "tcp4"
+	if path, isSocket := strings.CutPrefix(address, "unix://"); isSocket {
+		network = "unix"
+		address = path
+	}
+	listener, err := net.Listen(network, address)
 	if err != nil {
 		return err
 	}
@@ -37,7 +45,10 @@ func serveGRPC(address, records string) error {
 	server := grpc.NewServer(grpc.UnaryInterceptor(recorder.unary), grpc.StreamInterceptor(recorder.stream))
 	testgrpc.RegisterTestServiceServer(server, interop.NewTestServer())
 	reflection.Register(server)
-	fmt.Println(listener.Addr().(*net.TCPAddr).Port)
+	healthgrpc.RegisterHealthServer(server, health.NewServer())
+	if tcp, isTCP := listener.Addr().(*net.TCPAddr); isTCP {
+		fmt.Println(tcp.Port)
+	}
 	return server.Serve(listener)
 }
 

@@ -15,6 +15,7 @@ spec:
     - name: v1
       served: true
       storage: true
+      subresources: {status: {}}
       additionalPrinterColumns:
         - name: Service
           type: string
@@ -22,6 +23,9 @@ spec:
         - name: Socket
           type: string
           jsonPath: .spec.udsSocket
+        - name: State
+          type: string
+          jsonPath: .status.conditions[0].reason
       schema:
         openAPIV3Schema:
           type: object
@@ -54,3 +58,19 @@ spec:
                   minLength: 3
                   maxLength: 64
                   pattern: ^[^/]+/[^/]+$
+            status:
+              type: object
+              properties:
+                conditions:
+                  description: The Ready condition, which is false if the policy does not apply to all its pods.
+                  type: array
+                  items:
+                    type: object
+                    required: [type, status, reason, message, lastTransitionTime]
+                    properties:
+                      type: {type: string}
+                      status: {type: string}
+                      reason: {type: string}
+                      message: {type: string}
+                      observedGeneration: {type: integer, format: int64}
+                      lastTransitionTime: {type: string, format: date-time}

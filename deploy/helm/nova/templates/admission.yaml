@@ -71,7 +71,8 @@ spec:
         key in ['k8s.v1.cni.cncf.io/networks', 'v1.multus-cni.io/default-network']))
     - name: immutable
       expression: >-
-        variables.changed.filter(key, key == 'required-plugins.noderesource.dev/pod' || key.matches(r'^([^/]*\.)?nova\.io/'))
+        variables.changed.filter(key, key in ['required-plugins.noderesource.dev/pod', 'endpoint.aether.io/uds-socket'] ||
+        key.matches(r'^([^/]*\.)?nova\.io/'))
   validations:
     - expression: size(variables.forbidden) == 0
       messageExpression: "'the annotation ' + variables.forbidden[0] + ' could bypass the supervisor; remove it'"

@@ -57,7 +57,12 @@ spec:
             {{- if .Values.controller.allowNoLandlock }}
             - --allow-no-landlock
             {{- end }}
-            {{- if include "nova.classes" . }}
+            {{- if not (include "nova.classes" .) }}
+            - --machine-class=nova
+            {{- else }}
+            {{- if .Values.csi.enabled }}
+            - --endpoint-policies
+            {{- end }}
             - --trust-domain={{ .Values.trustDomain }}
             - --engine={{ .Values.policyEngine }}
             - --external-cas=/config/external-cas.json

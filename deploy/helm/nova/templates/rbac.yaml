@@ -18,6 +18,10 @@ rules:
     resources: [certificatesigningrequests/approval, certificatesigningrequests/status]
     verbs: [update, patch]
   - {apiGroups: [certificates.k8s.io], resources: [signers], resourceNames: [nova.io/svid], verbs: [approve, sign]}
+  {{- if .Values.csi.enabled }}
+  - {apiGroups: [config.aether.io], resources: [endpointpolicies], verbs: [list, watch]}
+  - {apiGroups: [config.aether.io], resources: [endpointpolicies/status], verbs: [patch]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -58,5 +62,8 @@ metadata:
   labels: {rbac.authorization.k8s.io/aggregate-to-{{ $role }}: "true"}
 rules:
   - {apiGroups: [nova.io], resources: [policies, syscallprofiles], verbs: [{{ $verbs }}]}
+  {{- if $.Values.csi.enabled }}
+  - {apiGroups: [config.aether.io], resources: [endpointpolicies], verbs: [{{ $verbs }}]}
+  {{- end }}
 {{- end }}
 {{- end }}

@@ -49,8 +49,11 @@ webhooks:
   {{- range $kind := list "pods" "policies" }}
   - name: {{ $kind }}.admission.aether.io
     {{- if eq $kind "pods" }}
-    objectSelector:
-      matchLabels: {aether.io/managed: "true"}
+    matchConditions:
+      - name: in-mesh
+        expression: >-
+          object.spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc'] ||
+          object.metadata.?labels[?'aether.io/managed'].orValue('') == 'true'
     rules:
       - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE], scope: Namespaced}
     {{- else }}
@@ -60,7 +63,7 @@ webhooks:
     clientConfig:
       service: {namespace: {{ $.Release.Namespace }}, name: nova-webhook, path: /validate}
       caBundle: {{ get $tls "ca.crt" }}
-    # Admit objects while the webhook is down. The node validates them again.
+    # Admit objects while the webhook is down. The controller and the driver validate them again.
     failurePolicy: Ignore
     timeoutSeconds: 5
     sideEffects: None

@@ -1,9 +1,8 @@
-//! The admission webhook, and the watcher of `EndpointPolicy` objects.
+//! The admission webhook.
 //!
 //! ```text
 //! kubectl apply --> API server --/mutate----> adapts nova pods                mutate
-//!                        |     --/validate--> checks Unix socket settings     pod, policy
-//!                        '-------watch------> selects the effective policy    table --> file
+//!                              --/validate--> checks Unix socket settings     pod
 //! ```
 //!
 //! The webhook is not a security boundary. The chart's ValidatingAdmissionPolicies check its output, and the components
@@ -14,12 +13,8 @@ mod connections;
 mod meta;
 mod mutate;
 pub mod pod;
-pub mod policy;
-mod rejection;
 mod review;
 pub mod server;
-mod table;
-mod watch;
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -33,7 +28,6 @@ use nova_daemon::component::ComponentRegistry;
 use self::certificate::CertificateResolver;
 use self::pod::ClusterConfig;
 use self::server::Webhook;
-pub use self::watch::{PoliciesOptions, write_policies};
 
 /// Options of the webhook server.
 #[derive(Debug, Clone, Args)]
@@ -50,8 +44,8 @@ pub struct WebhookOptions {
     /// Name of the CSI driver that provides socket volumes
     #[arg(long, default_value = nova_proto::uds::DRIVER)]
     driver: String,
-    /// Runtime class whose pods are virtual machines (may be repeated)
-    #[arg(long = "machine-class", default_value = nova_kube_api::names::KATA_CLASS)]
+    /// Runtime class of VMs that another node agent serves (may be repeated)
+    #[arg(long = "machine-class")]
     machines: Vec<String>,
 }
 

@@ -1,22 +1,22 @@
 //! Validates the Unix socket settings of a pod.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
-use nova_proto::ids::PodUid;
-use nova_proto::uds::{self, ANNOTATION, MANAGED_LABEL, ROOT, UID_LEN};
+use nova_kube_api::names::is_nova_class;
+use nova_proto::uds::{self, ANNOTATION, MANAGED_LABEL};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::meta::Metadata;
-use super::rejection::{RejectReason, ValidationError};
+use crate::rejection::{RejectReason, ValidationError};
+use crate::sockets::socket_file;
 
 /// Cluster-specific names used in validation.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
     /// Name of the CSI driver that provides socket volumes.
     pub driver: String,
-    /// Runtime classes whose pods are virtual machines.
+    /// Runtime classes of VMs that another node agent serves. Only the chart's agent gives a VM a socket volume.
     pub vm_runtime_classes: Vec<String>,
 }
 
@@ -80,7 +80,9 @@ struct Mount {
 impl Pod {
     /// Checks that a node could deliver to the pod's requested socket. Pods outside the mesh always pass.
     pub fn validate(&self, cluster: &ClusterConfig) -> Result<(), ValidationError> {
-        if self.metadata.labels.get(MANAGED_LABEL).is_none_or(|value| value != "true") {
+        let is_nova = self.spec.runtime_class_name.as_deref().is_some_and(is_nova_class);
+        let is_labelled = self.metadata.labels.get(MANAGED_LABEL).is_some_and(|value| value == "true");
+        if !is_nova && !is_labelled {
             return Ok(());
         }
 
@@ -113,16 +115,11 @@ impl Pod {
         Ok(())
     }
 
-    /// Applies the node agent's validation, using a placeholder UID of the real length.
     fn validate_request(&self, request: &str, cluster: &ClusterConfig) -> Result<(), ValidationError> {
         let to_uds_volume =
             |volume: &Volume| uds::Volume { name: volume.name.clone(), is_csi: volume.socket_csi(cluster).is_some() };
         let volumes: Vec<_> = self.spec.volumes.iter().map(to_uds_volume).collect();
-        let uid = PodUid::new("0".repeat(UID_LEN)).ok();
-
-        uds::resolve(Path::new(ROOT), uid.as_ref(), &volumes, request).map(drop).map_err(|reason| {
-            ValidationError::for_request(&format!("annotation {ANNOTATION}"), request, reason, &cluster.driver)
-        })
+        socket_file(&format!("annotation {ANNOTATION}"), request, &volumes, &cluster.driver).map(drop)
     }
 
     /// Checks for settings that the CSI driver would reject at pod start.

@@ -9,8 +9,8 @@ use thiserror::Error;
 
 use super::mutate;
 use super::pod::{ClusterConfig, Pod};
-use super::policy::{self, EndpointPolicy};
-use super::rejection::ValidationError;
+use crate::rejection::ValidationError;
+use crate::sockets::policy::{self, EndpointPolicy};
 
 const API_VERSION: &str = "admission.k8s.io/v1";
 
@@ -128,7 +128,8 @@ pub(crate) fn evaluate(cluster: &ClusterConfig, phase: Phase, body: &[u8]) -> Re
             (ObjectKind::Pod, pod.and_then(|pod| pod.validate(cluster).err()))
         }
         (policy::GROUP, policy::KIND) => {
-            let policy = parse_object::<EndpointPolicy>(body)?.filter(|policy| !policy.metadata.is_deleting());
+            let policy =
+                parse_object::<EndpointPolicy>(body)?.filter(|policy| policy.metadata.deletion_timestamp.is_none());
             (ObjectKind::Policy, policy.and_then(|policy| policy.validate().err()))
         }
         (group, kind) => return Err(ReviewError::UnsupportedKind(format!("{kind} of group {group:?}"))),

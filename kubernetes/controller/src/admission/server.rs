@@ -32,8 +32,8 @@ use tokio_rustls::TlsAcceptor;
 use super::certificate::CertificateResolver;
 use super::connections::{ConnectionSet, LastActive};
 use super::pod::ClusterConfig;
-use super::rejection::RejectReason;
 use super::review::{self, ObjectKind, Phase, Verdict};
+use crate::rejection::RejectReason;
 
 /// Request path of the validating webhook.
 pub const PATH: &str = "/validate";

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use nova_kube_api::names;
+use nova_proto::uds;
 
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
@@ -18,10 +19,11 @@ pub(crate) struct PodInfo {
     pub(crate) service_account: String,
     pub(crate) runtime_class: String,
     pub(crate) labels: BTreeMap<String, String>,
-    /// The `nova.io/` annotations.
+    /// The `nova.io/` annotations, and the request for a Unix socket.
     pub(crate) annotations: BTreeMap<String, String>,
     /// Init containers, then regular and ephemeral ones.
     pub(crate) containers: Vec<ContainerInfo>,
+    pub(crate) volumes: Vec<uds::Volume>,
     pub(crate) grace_seconds: u64,
 }
 
@@ -43,7 +45,7 @@ impl PodInfo {
         if annotations.contains_key(MIRROR_ANNOTATION) {
             return None;
         }
-        annotations.retain(|key, _| key.starts_with("nova.io/"));
+        annotations.retain(|key, _| key.starts_with("nova.io/") || key == uds::ANNOTATION);
 
         let containers = spec.init_containers.into_iter().flatten().chain(spec.containers);
         // They can have neither ports nor probes and hooks.
@@ -61,6 +63,7 @@ impl PodInfo {
             labels: metadata.labels.unwrap_or_default(),
             annotations,
             containers: containers.map(ContainerInfo::new).collect(),
+            volumes: spec.volumes.into_iter().flatten().map(trim_volume).collect(),
             grace_seconds: spec.termination_grace_period_seconds.unwrap_or_default().unsigned_abs(),
         };
 
@@ -87,4 +90,8 @@ impl ContainerInfo {
 
         Self { name, image: image.unwrap_or_default(), ports, has_unconfined_command }
     }
+}
+
+fn trim_volume(Volume { name, csi, .. }: Volume) -> uds::Volume {
+    uds::Volume { name, is_csi: csi.is_some_and(|csi| csi.driver == uds::DRIVER) }
 }

@@ -3,6 +3,7 @@
 mod info;
 mod ports;
 mod services;
+mod sockets;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -18,6 +19,7 @@ use nova_model::spec::{PodSpec, Validator};
 pub(crate) use self::info::{ContainerInfo, PodInfo};
 pub(crate) use self::ports::{PodPort, numbered_port_name};
 pub(crate) use self::services::{Backends, ServiceInfo, Services};
+pub(crate) use self::sockets::SocketPolicies;
 use crate::memo::reuse;
 
 /// Range of the drain timeout in seconds. It also applies when a supervisor is upgraded, so a pod's grace period must
@@ -42,6 +44,7 @@ pub(crate) struct NamespacePods {
     /// The distinct variants, sorted by workload. Scaling or moving a workload keeps this allocation.
     pub(crate) variants: Arc<Vec<Arc<Variant>>>,
     pub(crate) services: Services,
+    pub(crate) sockets: SocketPolicies,
 }
 
 /// A pod that can run.
@@ -73,6 +76,7 @@ impl NamespacePods {
     pub(crate) fn new<'a>(
         pods: impl Iterator<Item = &'a Arc<PodInfo>>,
         services: &[&Service],
+        mut sockets: SocketPolicies,
         trust_domain: &str,
         previous: &Self,
     ) -> Self {
@@ -82,14 +86,14 @@ impl NamespacePods {
         let pods: Vec<_> = pods.collect();
 
         for &pod in pods.iter().filter(|pod| pod.is_nova() && !pod.node.is_empty()) {
-            match Member::new(pod, services, trust_domain, &mut variants) {
+            match Member::new(pod, services, &mut sockets, trust_domain, &mut variants) {
                 Ok(member) => members.push(member),
                 Err(reason) => rejected.push((Arc::clone(pod), reason)),
             }
         }
 
         let variants = reuse(&previous.variants, variants.into_values().collect());
-        Self { members, rejected, variants, services: Services::new(&pods, services, &previous.services) }
+        Self { members, rejected, variants, sockets, services: Services::new(&pods, services, &previous.services) }
     }
 }
 
@@ -97,6 +101,7 @@ impl Member {
     fn new(
         pod: &Arc<PodInfo>,
         services: &[&Service],
+        sockets: &mut SocketPolicies,
         trust_domain: &str,
         variants: &mut BTreeMap<VariantKey, Arc<Variant>>,
     ) -> Result<Self, String> {
@@ -106,7 +111,7 @@ impl Member {
         }
 
         let ports = ports::derive(pod, services)?;
-        let spec = PodSpec {
+        let mut spec = PodSpec {
             workload_id: names::workload_id(&pod.service_account),
             tenant: pod.namespace.clone(),
             pod_uid: pod.uid.clone(),
@@ -115,6 +120,7 @@ impl Member {
             isolation,
             ..PodSpec::default()
         };
+        sockets.apply(pod, &mut spec).map_err(|error| error.message)?;
 
         let is_stable = |key: &str| !VOLATILE_LABELS.contains(&key) && !key.starts_with(JOB_LABEL_PREFIX);
         let labels = pod.labels.iter().filter(|(key, _)| is_stable(key));
@@ -144,7 +150,7 @@ impl Variant {
             workload_id: workload_id.clone(),
             tenant: spec.tenant.clone(),
             labels: labels.clone(),
-            ports: spec.ports.clone(),
+            ports: ports.iter().map(PodPort::spec).collect(),
             pod_uid: "any".to_owned(),
             workload_ip: PLACEHOLDER_IP.to_owned(),
             ..PodSpec::default()

@@ -22,7 +22,7 @@ fn translate(patch: &Value, service_specs: &[Value]) -> Result<Member, String> {
     let service = |spec| serde_json::from_value::<Service>(json!({"spec": spec})).unwrap();
     let services: Vec<_> = service_specs.iter().map(service).collect();
     let pod = Arc::new(pod("web", patch).unwrap());
-    Member::new(&pod, &Vec::from_iter(&services), "example.org", &mut BTreeMap::new())
+    Member::new(&pod, &Vec::from_iter(&services), &mut SocketPolicies::default(), "example.org", &mut BTreeMap::new())
 }
 
 fn port_names(member: &Member) -> Vec<&str> {

@@ -100,6 +100,7 @@ impl Reconciler {
 
     fn translate_pods(&mut self, cluster: &Cluster) -> Workloads {
         let keys = cluster.pods.keys().chain(cluster.services.keys()).chain(cluster.policies.keys());
+        let keys = keys.chain(cluster.endpoint_policies.keys());
         let names = keys.chain(cluster.approvals.keys()).map(|(namespace, _)| namespace);
         let names: BTreeSet<_> = names.chain(cluster.policy_states.keys().map(|(_, name)| name)).collect();
         self.namespaces.retain(|name, _| names.contains(name));

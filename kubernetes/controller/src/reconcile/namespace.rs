@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::credentials::Credentials;
 use crate::keys::Keys;
 use crate::memo::{Input, Memo, input, reuse};
-use crate::pods::{Backends, NamespacePods, Services, Workloads};
+use crate::pods::{Backends, NamespacePods, Services, SocketPolicies, Workloads};
 use crate::policies::{self, Approvers, NamespaceGate, Reviewed, Selector, Sources, Warnings, service};
 use crate::profiles::Verdicts;
 use crate::writes::{Write, owned_by};
@@ -71,11 +71,13 @@ impl NamespaceState {
     pub(super) fn translate_pods(&mut self, cluster: &Cluster, settings: &Settings) -> Arc<NamespacePods> {
         let pods = || in_namespace(&cluster.pods, &self.name);
         let services = || in_namespace(&cluster.services, &self.name);
+        let policies = || in_namespace(&cluster.endpoint_policies, &self.name);
 
-        let inputs = pods().map(input).chain(services().map(input)).collect();
+        let inputs = pods().map(input).chain(services().map(input)).chain(policies().map(input)).collect();
         let translated = self.pods.update(inputs, |last| {
             let services: Vec<_> = services().map(Arc::as_ref).collect();
-            Arc::new(NamespacePods::new(pods(), &services, &settings.trust_domain, last))
+            let sockets = SocketPolicies::new(policies().map(Arc::as_ref), &services);
+            Arc::new(NamespacePods::new(pods(), &services, sockets, &settings.trust_domain, last))
         });
         Arc::clone(translated)
     }
@@ -210,6 +212,9 @@ impl NamespaceState {
 
         let approvals = in_namespace(&cluster.approvals, &self.name);
         writes.extend(approvals.filter_map(|approval| policies::approval_update(approval, reviewed, profile_verdicts)));
+
+        let endpoint_policies = in_namespace(&cluster.endpoint_policies, &self.name);
+        writes.extend(endpoint_policies.filter_map(|policy| self.pods.value.sockets.status_update(policy)));
 
         let mut states = Vec::new();
         for policy in in_namespace(&cluster.policies, &self.name) {

@@ -1,6 +1,6 @@
 //! Checks that the chart's EndpointPolicy definition agrees with the webhook.
 
-use nova_controller::admission::policy::{GROUP, KIND, PLURAL, SOCKET_LEN_BOUNDS, VERSION};
+use nova_controller::sockets::policy::{GROUP, KIND, PLURAL, SOCKET_LEN_BOUNDS, VERSION};
 use nova_testkit::{workspace_root, yaml_patch};
 use serde_json::json;
 

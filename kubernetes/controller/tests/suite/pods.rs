@@ -114,11 +114,11 @@ fn rejects_volumes_the_driver_would_reject() {
 #[test]
 fn rejects_host_socket_for_vm_pod() {
     let webhook = Webhook::start();
-    let mut vm_pod = pod_with("/spec/runtimeClassName", json!("nova"));
+    let mut vm_pod = pod_with("/spec/runtimeClassName", json!("kata"));
 
     let message = |field: &str| {
         format!(
-            "a pod of runtime class \"nova\" is a virtual machine and cannot use a host socket; remove \
+            "a pod of runtime class \"kata\" is a virtual machine and cannot use a host socket; remove \
              {field}, and set target_unix on the pod's ports instead"
         )
     };
@@ -130,6 +130,19 @@ fn rejects_host_socket_for_vm_pod() {
     vm_pod["spec"]["volumes"][0] = json!({"name": "uds", "emptyDir": {"medium": "Memory"}});
     assert_eq!(rejection(&webhook, &vm_pod), None);
     assert_eq!(rejection(&webhook, &pod_with("/spec/runtimeClassName", json!("runc"))), None);
+}
+
+#[test]
+fn validates_nova_pods_without_label() {
+    let webhook = Webhook::start();
+    for class in ["nova", "nova-runc"] {
+        let mut pod = pod_with("/spec/runtimeClassName", json!(class));
+        pod["metadata"]["labels"] = json!({});
+        assert_eq!(rejection(&webhook, &pod), None);
+
+        pod["spec"]["securityContext"] = json!({});
+        assert!(rejection(&webhook, &pod).is_some());
+    }
 }
 
 #[test]

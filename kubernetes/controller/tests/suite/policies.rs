@@ -1,6 +1,6 @@
 //! Tests for `EndpointPolicy` validation and its rejection messages.
 
-use nova_controller::admission::policy::{GROUP, KIND};
+use nova_controller::sockets::policy::{GROUP, KIND};
 use serde_json::{Value, json};
 
 use crate::support::Webhook;

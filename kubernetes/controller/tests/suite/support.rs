@@ -54,7 +54,7 @@ impl Webhook {
         let (certificate, key) = write_certificate(dir.path());
         let mut command = admission_command();
         command
-            .args(["webhook", "--webhook-listen=127.0.0.1:0", "--webhook-certificate"])
+            .args(["webhook", "--machine-class=kata", "--webhook-listen=127.0.0.1:0", "--webhook-certificate"])
             .arg(certificate)
             .arg("--webhook-key")
             .arg(key);

@@ -6,7 +6,7 @@ use nova_e2e::lab::artifacts::Artifacts;
 use nova_proto::uds::ROOT;
 use serde_json::{Value, json};
 
-const VALUES: &str = "--set runc.enabled=true,csi.enabled=true,metrics.enabled=true";
+const VALUES: &str = "--set runc.enabled=true,metrics.enabled=true";
 const PODS: &str = "/api/v1/namespaces/shop/pods";
 const REQUIRED_PLUGINS: &str = "required-plugins.noderesource.dev/pod";
 
@@ -103,6 +103,7 @@ fn refuses_bypasses_by_update(cluster: &Cluster) -> anyhow::Result<()> {
         refused(annotate("required-plugins.noderesource.dev/container.app", Some("[]")), "could bypass")?;
         refused(annotate(REQUIRED_PLUGINS, None), "is immutable")?;
         refused(annotate("nova.io/isolation", Some("shared")), "is immutable")?;
+        refused(annotate(nova_proto::uds::ANNOTATION, Some("uds/admin.sock")), "is immutable")?;
         refused(annotate("nova.io/ports", Some("[]")), "is immutable")?;
         annotate("example.com/note", Some(subresource))?;
     }

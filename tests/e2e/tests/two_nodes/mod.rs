@@ -13,6 +13,7 @@ mod release;
 mod secrets;
 mod services;
 mod shop;
+mod sockets;
 mod syscalls;
 
 use std::time::Instant;
@@ -42,6 +43,7 @@ const STEPS: &[(&str, Step)] = &[
     ("traps", chart::fails_closed),
     ("service-names", services::resolve_names),
     ("outside", outside::exchange_traffic),
+    ("sockets", sockets::run_examples),
     ("first-call", agent::first_call),
     ("new-port", agent::add_port),
     ("dedicated", agent::isolate_dedicated_pods),

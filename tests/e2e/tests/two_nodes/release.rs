@@ -46,9 +46,7 @@ pub(super) fn install(cluster: &Cluster) -> anyhow::Result<()> {
         import(cluster, image, &format!("cat '{}/{image}.tar'", archives.display()))?;
     }
 
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let clients = std::env::split_paths(&path).map(|dir| dir.join("nova-clients")).find(|file| file.is_file());
-    let clients = clients.context("nova-clients is not on PATH")?.display().to_string();
+    let clients = clients_binary()?;
     for (image, contents) in TEST_IMAGES {
         let contents = contents.replace("$CLIENTS", &format!("'{clients}'"));
         import(cluster, image, &format!("'{}/image.sh' {image} {contents}", scripts_dir().display()))?;
@@ -65,6 +63,13 @@ pub(super) fn install(cluster: &Cluster) -> anyhow::Result<()> {
     NODES.iter().try_for_each(|node| cluster.on(node, "! grep -r 'vsock = true' /run/nova/config").map(drop))
 }
 
+/// Returns the path of the Go test clients.
+pub(super) fn clients_binary() -> anyhow::Result<String> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let clients = std::env::split_paths(&path).map(|dir| dir.join("nova-clients")).find(|file| file.is_file());
+    Ok(clients.context("nova-clients is not on PATH")?.display().to_string())
+}
+
 /// Imports the archive that `script` prints on both nodes.
 fn import(cluster: &Cluster, image: &str, script: &str) -> anyhow::Result<()> {
     let script = format!("{script} | ctr --namespace k8s.io images import --digests --base-name localhost/{image} -");
@@ -75,6 +80,7 @@ fn import(cluster: &Cluster, image: &str, script: &str) -> anyhow::Result<()> {
 pub(super) fn wait_ready(cluster: &Cluster) -> anyhow::Result<()> {
     wait_rollout(cluster, NAMESPACE, "deployment/nova-controller")?;
     wait_rollout(cluster, NAMESPACE, "daemonset/nova-node")?;
+    wait_rollout(cluster, NAMESPACE, "daemonset/nova-uds-csi")?;
 
     wait_until("the old pods, which may still lead, are gone", || {
         ensure!(query(cluster, &format!("pods -n {NAMESPACE}"), "..deletionTimestamp")?.is_empty());

@@ -4,7 +4,6 @@ use anyhow::{Context, bail, ensure};
 use nova_e2e::kubernetes::{Cluster, TIMEOUT};
 use nova_e2e::lab::wait_for;
 use nova_proto::uds::{ANNOTATION, MANAGED_LABEL, MAX_FILE_NAME_LEN};
-use nova_testkit::workspace_root;
 use serde_json::{Value, json};
 
 use super::{GROUP, app_pod};
@@ -46,7 +45,7 @@ pub(crate) fn rejects_invalid_objects(node: &Cluster) -> anyhow::Result<()> {
         node.request("POST", collection, Some(&object)).context("valid object was rejected")?;
     }
 
-    accepts_example(node)
+    Ok(())
 }
 
 fn policy(kind: &str, file: &str) -> Value {
@@ -65,16 +64,4 @@ fn expect_rejected(node: &Cluster, collection: &str, object: &Value, expected: &
             Ok(())
         }
     }
-}
-
-/// Checks that the documented example is accepted. Retries until a controller has created the namespace's service
-/// account.
-fn accepts_example(node: &Cluster) -> anyhow::Result<()> {
-    node.request("POST", "/api/v1/namespaces", Some(&json!({"metadata": {"name": "shop"}})))?;
-    node.kubectl("label namespace shop pod-security.kubernetes.io/enforce=restricted")?;
-    let example = std::fs::read_to_string(workspace_root().join("examples/kubernetes/unix-socket.yaml"))?;
-    wait_for("the example is accepted", TIMEOUT, || {
-        node.kubectl_input("create --dry-run=server --filename=-", &example)
-    })
-    .map(drop)
 }

@@ -18,7 +18,7 @@ const PODS: &str = "/api/v1/namespaces/nova-system/pods";
 /// Installs the chart. The driver's pod starts once Kubernetes' controllers are running.
 pub(crate) fn apply(node: &Cluster) -> anyhow::Result<()> {
     let broker = format!("--broker-socket={BROKER},--supervisor-uid={USER},--supervisor-gid={USER}");
-    node.install_chart(&format!("--set kata.enabled=false,csi.enabled=true --set csi.extraArgs={{{broker}}}"))?;
+    node.install_chart(&format!("--set kata.enabled=false --set csi.extraArgs={{{broker}}}"))?;
     let mut daemon_set = node.get(&format!("daemonset {DAEMON_SET} --namespace={NAMESPACE}"))?;
     node.mount_binaries(&mut daemon_set["spec"]["template"]["spec"]);
     node.kubectl_input("replace --filename=-", &daemon_set.to_string()).map(drop)

@@ -26,7 +26,13 @@ fn services() -> Vec<Service> {
 
 fn shop(pods: &[Arc<PodInfo>], previous: &NamespacePods) -> Workloads {
     let services = services();
-    let pods = NamespacePods::new(pods.iter(), &Vec::from_iter(&services), "test.invalid", previous);
+    let pods = NamespacePods::new(
+        pods.iter(),
+        &Vec::from_iter(&services),
+        crate::pods::SocketPolicies::default(),
+        "test.invalid",
+        previous,
+    );
     [("shop".to_owned(), Arc::new(pods))].into()
 }
 

@@ -1,10 +1,12 @@
 //! The `EndpointPolicy` resource, which configures socket delivery for all pods of a service.
 
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use nova_proto::uds;
 use serde::Deserialize;
 
-use super::meta::Metadata;
-use super::rejection::{RejectReason, ValidationError};
+use super::parse_file;
+use crate::rejection::{RejectReason, ValidationError};
 
 /// API group of the resource.
 pub const GROUP: &str = "config.aether.io";
@@ -19,12 +21,19 @@ pub const PLURAL: &str = "endpointpolicies";
 pub const SOCKET_LEN_BOUNDS: (usize, usize) = (3, 64);
 
 /// An `EndpointPolicy` object.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct EndpointPolicy {
     /// Name and namespace.
-    pub metadata: Metadata,
+    pub metadata: ObjectMeta,
     spec: Option<Spec>,
+    pub(crate) status: Status,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Status {
+    pub(crate) conditions: Vec<Condition>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -77,8 +86,30 @@ impl EndpointPolicy {
             return Err(ValidationError::new(RejectReason::Socket(uds::UdsRejectReason::BadRequest), message));
         }
 
-        uds::check_request(uds_socket)
+        parse_file(uds_socket)
             .map_err(|reason| ValidationError::for_request("spec.udsSocket", uds_socket, reason, uds::DRIVER))?;
         Ok(Delivery { service: &target_ref.name, socket: uds_socket })
+    }
+}
+
+impl k8s_openapi::Resource for EndpointPolicy {
+    type Scope = NamespaceResourceScope;
+
+    const API_VERSION: &'static str = "config.aether.io/v1";
+    const GROUP: &'static str = GROUP;
+    const KIND: &'static str = KIND;
+    const URL_PATH_SEGMENT: &'static str = PLURAL;
+    const VERSION: &'static str = VERSION;
+}
+
+impl k8s_openapi::Metadata for EndpointPolicy {
+    type Ty = ObjectMeta;
+
+    fn metadata(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
     }
 }
