@@ -27,25 +27,27 @@ pub struct NodeConfigSpec {
     pub dedicated_bundles: BTreeMap<String, ByteString>,
     /// The backends of the Services in nova that the node's pods may call, by `NAMESPACE/NAME`.
     pub services: BTreeMap<String, Vec<ServiceBackend>>,
-    /// The record from which any replica of the controller can tell whether the bundles are current.
+    /// The record from which any replica of the controller can tell whether `bundle` is current.
     pub signing: SigningRecord,
+    /// The same for each dedicated bundle.
+    pub dedicated_signing: BTreeMap<String, SigningRecord>,
     /// The values of the credentials that the pods list, by name.
     pub credentials: BTreeMap<String, crate::sealed::SealedCredential>,
     /// The signed syscall profiles of the pods' containers, by `TENANT.WORKLOAD.<hex image digest>`.
     pub syscall_profiles: BTreeMap<String, String>,
 }
 
-/// The inputs and validity of a node's bundles.
+/// The inputs and validity of a bundle.
 #[derive(Debug, Clone, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SigningRecord {
-    /// Hex SHA-256 digest of the bundles and of everything that they were built from.
+    /// Hex SHA-256 digest of the bundle and of everything that it was built from.
     pub digest: String,
-    /// The bundles' serial number.
+    /// The bundle's serial number.
     pub serial: u64,
     /// Time of the next renewal, in Unix seconds.
     pub renew_at: u64,
-    /// The namespaces whose rules the bundles omit, each with the reason.
+    /// The namespaces whose rules the bundle omits, each with the reason.
     pub excluded: BTreeMap<String, String>,
 }
 

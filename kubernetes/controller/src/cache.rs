@@ -183,6 +183,29 @@ pub(crate) fn by_name<'a, T>(objects: &'a Objects<T>, name: &str) -> Option<&'a 
     objects.get(&(String::new(), name.to_owned())).map(Arc::as_ref)
 }
 
+/// Returns the keys of the objects that were added, replaced or removed between two snapshots.
+pub(crate) fn changed_keys<'a, T>(old: &'a Objects<T>, new: &'a Objects<T>) -> Vec<&'a Key> {
+    if Arc::ptr_eq(old, new) {
+        return Vec::new();
+    }
+
+    let mut changed = Vec::new();
+    let mut old = old.iter().peekable();
+    for (key, object) in new.iter() {
+        while let Some((removed, _)) = old.next_if(|(other, _)| *other < key) {
+            changed.push(removed);
+        }
+
+        let previous = old.next_if(|(other, _)| *other == key);
+        if !previous.is_some_and(|(_, previous)| Arc::ptr_eq(previous, object)) {
+            changed.push(key);
+        }
+    }
+
+    changed.extend(old.map(|(removed, _)| removed));
+    changed
+}
+
 fn key(object: &impl ResourceExt) -> Key {
     (object.namespace().unwrap_or_default(), object.name_any())
 }

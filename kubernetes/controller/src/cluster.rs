@@ -1,5 +1,7 @@
 //! The objects that a reconciliation reads.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::{Namespace, Node, Service};
 use kube::api::{ObjectMeta, PartialObjectMeta};
 use kube::runtime::watcher::Config;
@@ -11,7 +13,7 @@ use nova_kube_api::node_config::NodeConfig;
 use nova_kube_api::policy::{Policy, PolicyState};
 use nova_kube_api::syscall_profile::SyscallProfile;
 
-use crate::cache::{Cache, Objects, Watches};
+use crate::cache::{Cache, Objects, Watches, by_name, changed_keys, in_namespace};
 use crate::credentials::{StoredSecret, VaultSnapshot};
 use crate::pods::PodInfo;
 use crate::sockets::policy::EndpointPolicy;
@@ -34,7 +36,7 @@ pub(crate) struct Caches {
 }
 
 /// A snapshot of the [`Caches`].
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Cluster {
     pub(crate) pods: Objects<PodInfo>,
     pub(crate) services: Objects<Service>,
@@ -50,6 +52,49 @@ pub(crate) struct Cluster {
     /// The Secrets of nova's namespace that Credentials can refer to.
     pub(crate) secrets: Objects<StoredSecret>,
     pub(crate) vault: Option<VaultSnapshot>,
+}
+
+/// The parts of the cluster that differ between two snapshots.
+#[derive(Default)]
+pub(crate) struct Changes {
+    /// The namespaces that must be compiled again.
+    pub(crate) namespaces: BTreeSet<String>,
+    /// The namespaces with a changed object that goes into their nodes' NodeConfigs without being compiled.
+    pub(crate) node_inputs: BTreeSet<String>,
+    pub(crate) nodes: BTreeSet<String>,
+}
+
+impl Cluster {
+    /// Compares two snapshots, apart from the Credentials and their values.
+    pub(crate) fn changes_since(&self, last: &Self) -> Changes {
+        // Exhaustive, so that a new kind cannot be forgotten.
+        #[rustfmt::skip]
+        let Self {
+            pods, services, namespaces, nodes, node_configs, policies, policy_states, approvals, profiles,
+            endpoint_policies, credentials: _, secrets: _, vault: _,
+        } = self;
+
+        let mut changes = Changes::default();
+        changes.namespaces.extend(changed_scopes(&last.pods, pods));
+        changes.namespaces.extend(changed_scopes(&last.services, services));
+        changes.namespaces.extend(changed_scopes(&last.endpoint_policies, endpoint_policies));
+        changes.namespaces.extend(changed_scopes(&last.policies, policies));
+        changes.namespaces.extend(changed_scopes(&last.policy_states, policy_states));
+        changes.namespaces.extend(changed_scopes(&last.approvals, approvals));
+        changes.node_inputs.extend(changed_scopes(&last.namespaces, namespaces));
+        changes.node_inputs.extend(changed_scopes(&last.profiles, profiles));
+        changes.nodes.extend(changed_scopes(&last.nodes, nodes));
+        changes.nodes.extend(changed_scopes(&last.node_configs, node_configs));
+        changes
+    }
+
+    /// Returns whether a namespace exists. The caches are independent, so its objects count too.
+    pub(crate) fn has_namespace(&self, name: &str) -> bool {
+        by_name(&self.namespaces, name).is_some()
+            || in_namespace(&self.pods, name).next().is_some()
+            || in_namespace(&self.services, name).next().is_some()
+            || in_namespace(&self.policies, name).next().is_some()
+    }
 }
 
 impl Caches {
@@ -120,6 +165,12 @@ pub(crate) fn unless_deleted<K: Resource>(mut object: K) -> Option<K> {
 
     object.meta_mut().annotations = None;
     Some(object)
+}
+
+/// Returns the namespace of each changed object, or its name if it is cluster-scoped.
+fn changed_scopes<T>(old: &Objects<T>, new: &Objects<T>) -> Vec<String> {
+    let keys = changed_keys(old, new).into_iter();
+    keys.map(|(namespace, name)| if namespace.is_empty() { name.clone() } else { namespace.clone() }).collect()
 }
 
 fn trim_service(Service { metadata: ObjectMeta { name, namespace, .. }, spec, .. }: Service) -> Option<Service> {

@@ -1,7 +1,7 @@
 //! nova's Kubernetes controller. See `docs/reference/kubernetes.md`.
 //!
 //! ```text
-//! API server --watch--> cache --snapshot--> reconcile --plan--> writes --> PolicyStates, NodeConfigs, statuses
+//! API server --watch--> cache --snapshot--> reconcile --jobs--> writes --> PolicyStates, NodeConfigs, statuses
 //!     |                                     pods, policies      (only while `election` holds the Lease)
 //!     '------review---> admission
 //! ```

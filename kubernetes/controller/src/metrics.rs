@@ -43,8 +43,8 @@ impl Component for Metrics {
             ("rejected_pods", "Pods that cannot run.", &self.rejected_pods),
             ("held_policies", "Policies that wait for approval.", &self.held_policies),
             ("invalid_policies", "Policies with errors.", &self.invalid_policies),
-            ("reconciles_total", "Reconciliations.", &self.reconciles),
-            ("reconcile_milliseconds_total", "Duration of reconciliations, without writes.", &self.reconcile_ms),
+            ("reconciles_total", "Reconciliation jobs.", &self.reconciles),
+            ("reconcile_milliseconds_total", "Duration of reconciliation jobs, without writes.", &self.reconcile_ms),
             ("signed_bundles_total", "Bundles signed.", &self.signed_bundles),
             ("errors_total", "Failed writes other than conflicts, and bundles that failed to build.", &self.errors),
         ] {

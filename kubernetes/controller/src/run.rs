@@ -9,7 +9,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context;
 use clap::Args;
-use futures_util::FutureExt;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use kube::{Api, Client};
 use nova_bundle::VerifyKeys;
 use nova_daemon::backoff::Backoff;
@@ -18,25 +19,25 @@ use nova_daemon::config::MetricsConfig;
 use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::metrics_server::MetricsServer;
 use nova_policy::publish::EngineKind;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::admission::{self, WebhookOptions};
 use crate::cache::Watches;
-use crate::cluster::Caches;
+use crate::cluster::{Caches, Cluster};
 use crate::credentials::{Vault, VaultOptions};
 use crate::election::{Election, unique_id};
 use crate::keys::{Keys, KeysError};
 use crate::metrics::Metrics;
-use crate::reconcile::{Reconciler, Settings};
+use crate::reconcile::{Job, Reconciler, Settings};
 use crate::signer::{self, SignerConfig};
-use crate::writes::{Write, Writer};
+use crate::writes::Writer;
 
 /// Time for which changes are collected before a reconciliation.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(25);
 const KEYS_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time between two reconciliations, which renew the bundles that are due.
+/// Interval at which everything is reconciled, which renews the bundles that are due.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Range of SVID lifetimes in seconds. A shorter one could expire before a renewal has reached the supervisors.
 const SVID_LIFETIMES: std::ops::RangeInclusive<u64> = 30..=365 * 24 * 3600;
@@ -193,7 +194,6 @@ impl Replica {
         self.caches.refresh_rules().await;
 
         let writer = Writer { client: &self.client, metrics: &self.metrics };
-        let (statuses, pending) = watch::channel(Arc::default());
         let svids = SignerConfig {
             namespace: self.namespace.clone(),
             trust_domain: options.trust_domain.clone(),
@@ -207,8 +207,7 @@ impl Replica {
         tokio::select! {
             never = self.poll_vault() => never,
             never = signer::run(self.client.clone(), Arc::clone(keys), svids) => never,
-            never = self.reconcile(keys, &writer, statuses) => never,
-            never = self.write_statuses(&writer, pending) => never,
+            never = self.reconcile(keys, &writer) => never,
         }
     }
 
@@ -219,64 +218,95 @@ impl Replica {
         }
     }
 
-    async fn reconcile(
-        &self,
-        keys: &Arc<Keys>,
-        writer: &Writer<'_>,
-        statuses: watch::Sender<Arc<Vec<Write>>>,
-    ) -> Infallible {
-        let mut reconciler = Reconciler::new(Arc::clone(&self.settings), Arc::clone(keys), Arc::clone(&self.metrics));
-        let mut delay = Duration::ZERO;
+    /// Runs the reconciler's jobs. They are futures of this one, so that none writes after the term has ended.
+    async fn reconcile(&self, keys: &Arc<Keys>, writer: &Writer<'_>) -> Infallible {
+        let mut reconciler = self.start_reconciler(keys, writer).await;
+        let mut jobs = FuturesUnordered::new();
+        let mut snapshot = Box::pin(self.next_snapshot());
+        let mut retry = Box::pin(sleep(RETRY_INTERVAL));
+        let mut resync = Box::pin(sleep(RESYNC_INTERVAL));
+
         loop {
-            let _ = timeout(delay, self.changed.notified()).await;
+            let is_synced = self.caches.snapshot().is_some();
+            self.metrics.synced.store(is_synced.into(), Ordering::Relaxed);
+            while is_synced && let Some(job) = reconciler.next_job() {
+                jobs.push(self.run_job(job, writer));
+            }
+
+            tokio::select! {
+                Some((job, is_written)) = jobs.next() => reconciler.finish(job, is_written),
+                cluster = &mut snapshot => {
+                    reconciler = compute(move || {
+                        reconciler.update(cluster, now_ms());
+                        reconciler
+                    })
+                    .await;
+                    snapshot.set(self.next_snapshot());
+                }
+                () = &mut retry => {
+                    reconciler.retry();
+                    retry.set(sleep(RETRY_INTERVAL));
+                }
+                () = &mut resync => {
+                    reconciler.resync();
+                    // Values from Vault expire without a change.
+                    self.changed.notify_one();
+                    resync.set(sleep(RESYNC_INTERVAL));
+                }
+            }
+        }
+    }
+
+    async fn start_reconciler(&self, keys: &Arc<Keys>, writer: &Writer<'_>) -> Reconciler {
+        self.changed.notify_one();
+        let cluster = self.next_snapshot().await;
+        self.metrics.synced.store(1, Ordering::Relaxed);
+
+        let mut reconciler = Reconciler::new(Arc::clone(&self.settings), Arc::clone(keys), Arc::clone(&self.metrics));
+        let (gates, reconciler) = compute(move || (reconciler.start(cluster, now_ms()), reconciler)).await;
+
+        // The first job of each namespace repeats a write that fails here.
+        writer.write_all(&gates).await;
+        reconciler
+    }
+
+    /// Waits for a change, and for the caches to be synced.
+    async fn next_snapshot(&self) -> Cluster {
+        loop {
+            self.changed.notified().await;
             sleep(COALESCE_INTERVAL).await;
 
             // The snapshot includes the changes of the last interval.
             self.changed.notified().now_or_never();
-            let cluster = self.caches.snapshot();
-            let start = Instant::now();
-            self.metrics.synced.store(cluster.is_some().into(), Ordering::Relaxed);
-            delay = RESYNC_INTERVAL;
-
-            let Some(mut cluster) = cluster else { continue };
-            cluster.vault = self.vault.as_ref().map(|vault| vault.snapshot(&cluster.credentials));
-
-            let task = tokio::task::spawn_blocking(move || {
-                let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-                let plan = reconciler.reconcile(&cluster, milliseconds(now));
-                (plan, reconciler)
-            });
-            let (plan, returned) = match task.await {
-                Ok(output) => output,
-                Err(error) => std::panic::resume_unwind(error.into_panic()),
-            };
-            reconciler = returned;
-
-            self.metrics.reconciles.fetch_add(1, Ordering::Relaxed);
-            self.metrics.reconcile_ms.fetch_add(milliseconds(start.elapsed()), Ordering::Relaxed);
-
-            // A gate that cannot be stored must not block revocations.
-            let wrote_gates = writer.write_all(&plan.gates).await;
-            let wrote_nodes = writer.write_all(&plan.nodes).await;
-            if !wrote_gates || !wrote_nodes {
-                delay = RETRY_INTERVAL;
-            }
-
-            statuses.send_replace(Arc::new(plan.statuses));
-        }
-    }
-
-    /// Writes the latest statuses beside the reconciliations, so that thousands of them do not delay a revocation.
-    async fn write_statuses(&self, writer: &Writer<'_>, mut pending: watch::Receiver<Arc<Vec<Write>>>) -> Infallible {
-        loop {
-            let _ = pending.changed().await;
-            let writes = Arc::clone(&pending.borrow_and_update());
-            if !writer.write_all(&writes).await {
-                sleep(RETRY_INTERVAL / 4).await;
-                self.changed.notify_one();
+            if let Some(mut cluster) = self.caches.snapshot() {
+                cluster.vault = self.vault.as_ref().map(|vault| vault.snapshot(&cluster.credentials));
+                return cluster;
             }
         }
     }
+
+    /// Returns the job, and whether all its writes succeeded.
+    async fn run_job(&self, mut job: Job, writer: &Writer<'_>) -> (Job, bool) {
+        let start = Instant::now();
+        let (writes, job) = compute(move || (job.run(now_ms()), job)).await;
+        self.metrics.reconciles.fetch_add(1, Ordering::Relaxed);
+        self.metrics.reconcile_ms.fetch_add(milliseconds(start.elapsed()), Ordering::Relaxed);
+
+        let is_written = writer.write_all(&writes).await;
+        (job, is_written)
+    }
+}
+
+/// Runs `work` on a thread of its own, so that the Lease is renewed meanwhile.
+async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(output) => output,
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}
+
+fn now_ms() -> u64 {
+    milliseconds(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
 fn read_file(path: &Path) -> anyhow::Result<String> {

@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 
 use crate::metrics::Metrics;
 
-const MAX_CONCURRENT_WRITES: usize = 16;
+/// Maximum number of requests that one job has in flight.
+const MAX_CONCURRENT_WRITES: usize = 8;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length in bytes of a status message. It is also the note of an Event, which may have 1,024.
 const MAX_MESSAGE_LEN: usize = 1000;
@@ -36,7 +37,7 @@ pub(crate) enum Write {
 pub(crate) struct StatusUpdate {
     resource: ApiResource,
     object: ObjectReference,
-    patch: Value,
+    pub(crate) patch: Value,
     /// The condition to report as an Event once the status is written.
     event: Option<Condition>,
 }
@@ -77,7 +78,7 @@ impl Write {
 }
 
 impl StatusUpdate {
-    fn key(&self) -> (&str, &str) {
+    pub(crate) fn key(&self) -> (&str, &str) {
         (self.object.namespace.as_deref().unwrap_or_default(), self.object.name.as_deref().unwrap_or_default())
     }
 }

@@ -272,6 +272,36 @@ spec:
                 default: {}
                 description: The signed bundles of dedicated supervisors, by `TENANT/NAME` of the workload.
                 type: object
+              dedicatedSigning:
+                additionalProperties:
+                  description: The inputs and validity of a bundle.
+                  properties:
+                    digest:
+                      default: ""
+                      description: Hex SHA-256 digest of the bundle and of everything that it was built from.
+                      type: string
+                    excluded:
+                      additionalProperties:
+                        type: string
+                      default: {}
+                      description: The namespaces whose rules the bundle omits, each with the reason.
+                      type: object
+                    renewAt:
+                      default: 0
+                      description: Time of the next renewal, in Unix seconds.
+                      format: uint64
+                      minimum: 0.0
+                      type: integer
+                    serial:
+                      default: 0
+                      description: The bundle's serial number.
+                      format: uint64
+                      minimum: 0.0
+                      type: integer
+                  type: object
+                default: {}
+                description: The same for each dedicated bundle.
+                type: object
               pods:
                 additionalProperties:
                   description: A pod that is scheduled to the node and has not finished.
@@ -384,18 +414,18 @@ spec:
                   renewAt: 0
                   serial: 0
                 description: >-
-                  The record from which any replica of the controller can tell whether the
-                  bundles are current.
+                  The record from which any replica of the controller can tell whether `bundle`
+                  is current.
                 properties:
                   digest:
                     default: ""
-                    description: Hex SHA-256 digest of the bundles and of everything that they were built from.
+                    description: Hex SHA-256 digest of the bundle and of everything that it was built from.
                     type: string
                   excluded:
                     additionalProperties:
                       type: string
                     default: {}
-                    description: The namespaces whose rules the bundles omit, each with the reason.
+                    description: The namespaces whose rules the bundle omits, each with the reason.
                     type: object
                   renewAt:
                     default: 0
@@ -405,7 +435,7 @@ spec:
                     type: integer
                   serial:
                     default: 0
-                    description: The bundles' serial number.
+                    description: The bundle's serial number.
                     format: uint64
                     minimum: 0.0
                     type: integer

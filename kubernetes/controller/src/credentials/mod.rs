@@ -3,7 +3,7 @@
 mod value;
 mod vault;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::ByteString;
@@ -24,11 +24,13 @@ pub(crate) use self::vault::{Vault, VaultOptions, VaultSnapshot};
 use crate::cache::Objects;
 use crate::writes::{Write, ready_condition};
 
-/// The Credentials of one reconciliation, by the namespace that they are bound to.
-pub(crate) struct Credentials<'a>(BTreeMap<&'a str, Vec<Resolved<'a>>>);
+/// The Credentials of one snapshot, by the namespace that they are bound to.
+#[derive(Default)]
+pub(crate) struct Credentials(BTreeMap<String, Vec<Resolved>>);
 
-struct Resolved<'a> {
-    object: &'a Arc<Credential>,
+#[derive(PartialEq)]
+struct Resolved {
+    object: Arc<Credential>,
     name: String,
     /// A rules file with only this declaration, or the reason why it is invalid.
     declaration: Result<String, String>,
@@ -37,11 +39,13 @@ struct Resolved<'a> {
 }
 
 /// A period during which Vault is unreachable.
+#[derive(PartialEq)]
 struct Outage {
     since: Time,
     cause: String,
 }
 
+#[derive(PartialEq)]
 enum Value {
     Present {
         version: String,
@@ -53,10 +57,10 @@ enum Value {
     Unknown,
 }
 
-impl<'a> Credentials<'a> {
+impl Credentials {
     /// `now` is the Unix time in seconds.
     pub(crate) fn resolve(
-        objects: &'a Objects<Credential>,
+        objects: &Objects<Credential>,
         secrets: &Objects<StoredSecret>,
         vault: Option<&VaultSnapshot>,
         now: u64,
@@ -64,17 +68,33 @@ impl<'a> Credentials<'a> {
         let mut by_namespace: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for object in objects.values() {
             let (value, outage) = read(object, secrets, vault, now);
-            let resolved = Resolved { object, name: object.name_any(), declaration: declare(object), value, outage };
-            by_namespace.entry(object.spec.workloads.namespace.as_str()).or_default().push(resolved);
+            let resolved = Resolved {
+                object: Arc::clone(object),
+                name: object.name_any(),
+                declaration: declare(object),
+                value,
+                outage,
+            };
+            by_namespace.entry(object.spec.workloads.namespace.clone()).or_default().push(resolved);
         }
         Self(by_namespace)
+    }
+
+    /// Returns the namespaces whose Credentials or values differ from those in `last`.
+    pub(crate) fn changed_namespaces(&self, last: &Self) -> Vec<String> {
+        self.0.keys().chain(last.0.keys()).filter(|name| self.0.get(*name) != last.0.get(*name)).cloned().collect()
+    }
+
+    /// Returns, for each Credential of a namespace, an opaque form of the settings that say where it may be sent.
+    pub(crate) fn terms(&self, namespace: &str) -> BTreeSet<String> {
+        self.0.get(namespace).into_iter().flatten().map(Resolved::terms).collect()
     }
 
     /// Returns the valid Credentials of a namespace, each with the name and text of its rules file.
     pub(crate) fn declarations(&self, namespace: &str) -> impl Iterator<Item = (&Arc<Credential>, (String, String))> {
         self.0.get(namespace).into_iter().flatten().filter_map(|Resolved { object, name, declaration, .. }| {
             let text = declaration.clone().ok()?;
-            Some((*object, (format!("credential/{name}"), text)))
+            Some((object, (format!("credential/{name}"), text)))
         })
     }
 
@@ -96,11 +116,19 @@ impl<'a> Credentials<'a> {
         }
     }
 
-    /// Lists each pod's credentials in `spec`, and adds their values. A value that `live` has is not sealed again.
-    pub(crate) fn fill(&self, node: &str, live: Option<&NodeConfig>, spec: &mut NodeConfigSpec) {
+    /// Lists the credentials of a namespace's pods in `spec`, and adds their values. A value that `live` has is not
+    /// sealed again. `terms` are the [`Self::terms`] of the rules in `spec`.
+    pub(crate) fn fill(
+        &self,
+        namespace: &str,
+        terms: &BTreeSet<String>,
+        node: &str,
+        live: Option<&NodeConfig>,
+        spec: &mut NodeConfigSpec,
+    ) {
         let key = live.and_then(|live| live.status.as_ref()?.sealing_key.as_ref());
-        for endpoint in spec.pods.values_mut().map(|pod| &mut pod.endpoint) {
-            let candidates = self.0.get(endpoint.tenant.as_str()).into_iter().flatten();
+        for endpoint in spec.pods.values_mut().map(|pod| &mut pod.endpoint).filter(|it| it.tenant == namespace) {
+            let candidates = self.0.get(namespace).into_iter().flatten();
             for credential in candidates.filter(|it| it.is_bound_to(&endpoint.workload_id)).take(MAX_CREDENTIALS) {
                 let name = &credential.name;
                 endpoint.credentials.push(name.clone());
@@ -111,26 +139,36 @@ impl<'a> Credentials<'a> {
                 }
 
                 let last = live.and_then(|live| live.spec.credentials.get(name));
-                if let Some(sealed) = credential.seal(node, key, last) {
+                if let Some(sealed) = credential.seal(node, key, last, terms) {
                     spec.credentials.insert(name.clone(), sealed);
                 }
             }
         }
     }
 
-    /// Returns the writes that bring the statuses up to date.
-    pub(crate) fn status_updates(&self) -> impl Iterator<Item = Write> {
-        self.0.values().flatten().filter_map(Resolved::status_update)
+    /// Returns the writes that bring the statuses of a namespace's Credentials up to date.
+    pub(crate) fn status_updates(&self, namespace: &str) -> impl Iterator<Item = Write> {
+        self.0.get(namespace).into_iter().flatten().filter_map(Resolved::status_update)
     }
 }
 
-impl Resolved<'_> {
+impl Resolved {
     fn is_bound_to(&self, workload: &str) -> bool {
         let mut accounts = self.object.spec.workloads.service_accounts.iter();
         self.declaration.is_ok() && accounts.any(|account| workload_id(account) == workload)
     }
 
-    fn seal(&self, node: &str, key: &ByteString, last: Option<&SealedCredential>) -> Option<SealedCredential> {
+    fn terms(&self) -> String {
+        json!([self.name, self.object.spec.declaration, self.object.spec.ca]).to_string()
+    }
+
+    fn seal(
+        &self,
+        node: &str,
+        key: &ByteString,
+        last: Option<&SealedCredential>,
+        terms: &BTreeSet<String>,
+    ) -> Option<SealedCredential> {
         let spec = &self.object.spec;
         let namespace = spec.workloads.namespace.as_str();
         let origin = json!([spec.source, spec.declaration.form, namespace, key]).to_string();
@@ -139,6 +177,8 @@ impl Resolved<'_> {
 
         match &self.value {
             Value::Present { version, .. } if last.is_some_and(|last| last.version == *version) => last.cloned(),
+            // The rules lag behind the Credential, and could send a new value to its previous hosts.
+            Value::Present { .. } if !terms.contains(&self.terms()) => last.cloned(),
             Value::Present { version, data } => {
                 let data = SealContext { node, namespace, name: &self.name }.seal(key, data)?;
                 Some(SealedCredential { origin, version: version.clone(), data })
@@ -165,7 +205,7 @@ impl Resolved<'_> {
         if status == previous {
             return None;
         }
-        Some(Write::status(&**self.object, &status, &ready, &previous.conditions))
+        Some(Write::status(&*self.object, &status, &ready, &previous.conditions))
     }
 }
 

@@ -65,6 +65,7 @@ pub(super) enum Reading {
 }
 
 /// The results at one moment.
+#[derive(Clone)]
 pub(crate) struct VaultSnapshot {
     pub(super) readings: Readings,
     /// Time for which values stay in use during an outage.

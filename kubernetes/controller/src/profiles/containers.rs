@@ -9,18 +9,18 @@ use nova_kube_api::names::REQUIRE_PROFILES_LABEL;
 use nova_kube_api::node_config::NodeConfigSpec;
 use nova_kube_api::syscall_profile::{Confinement, SyscallProfile, pinned_digest};
 
-use crate::cache::Objects;
+use crate::cache::{Objects, in_namespace};
 use crate::pods::{ContainerInfo, PodInfo};
 
-/// The profiles that apply, by namespace and ServiceAccount, then by image digest.
-pub(crate) struct ProfileIndex<'a>(HashMap<(&'a str, &'a str), BTreeMap<&'a str, &'a Arc<SyscallProfile>>>);
+/// The profiles that apply in one namespace, by ServiceAccount and then by image digest.
+pub(crate) struct ProfileIndex<'a>(HashMap<&'a str, BTreeMap<&'a str, &'a Arc<SyscallProfile>>>);
 
 impl<'a> ProfileIndex<'a> {
     /// Of several profiles for one ServiceAccount and image, the oldest applies.
-    pub(crate) fn new(profiles: &'a Objects<SyscallProfile>) -> Self {
+    pub(crate) fn new(profiles: &'a Objects<SyscallProfile>, namespace: &'a str) -> Self {
         let mut index: HashMap<_, BTreeMap<_, _>> = HashMap::new();
-        for ((namespace, _), profile) in profiles.iter() {
-            let images = index.entry((namespace.as_str(), profile.spec.service_account.as_str())).or_default();
+        for profile in in_namespace(profiles, namespace) {
+            let images = index.entry(profile.spec.service_account.as_str()).or_default();
             let oldest = images.entry(profile.spec.image.as_str()).or_insert(profile);
             if profile.creation_timestamp() < oldest.creation_timestamp() {
                 *oldest = profile;
@@ -30,14 +30,14 @@ impl<'a> ProfileIndex<'a> {
         Self(index)
     }
 
-    pub(super) fn get(&self, namespace: &'a str, account: &'a str, image: &str) -> Option<&'a Arc<SyscallProfile>> {
-        self.0.get(&(namespace, account))?.get(image).copied()
+    pub(super) fn get(&self, account: &str, image: &str) -> Option<&'a Arc<SyscallProfile>> {
+        self.0.get(account)?.get(image).copied()
     }
 
     /// Completes the entry of `pod` in `spec`, and adds its profiles. `live` is the spec that the node has now.
     pub(crate) fn fill(
         &self,
-        pod: &'a PodInfo,
+        pod: &PodInfo,
         namespace: Option<&ObjectMeta>,
         live: Option<&NodeConfigSpec>,
         spec: &mut NodeConfigSpec,
@@ -46,7 +46,7 @@ impl<'a> ProfileIndex<'a> {
         let is_required = namespace.is_none_or(requires_profiles);
         let previous = live.and_then(|live| live.pods.get(&pod.uid)).map(|pod| &pod.containers);
         let was_confined = previous.is_some_and(|previous| previous.values().any(|last| last.confined));
-        let has_profiles = self.0.contains_key(&(pod.namespace.as_str(), pod.service_account.as_str()));
+        let has_profiles = self.0.contains_key(pod.service_account.as_str());
         if !(is_required || has_profiles || was_confined) {
             return;
         }
@@ -54,7 +54,7 @@ impl<'a> ProfileIndex<'a> {
         let Some(entry) = spec.pods.get_mut(&pod.uid) else { return };
         for container in &pod.containers {
             let digest = pinned_digest(&container.image);
-            let profile = digest.and_then(|digest| self.get(&pod.namespace, &pod.service_account, digest.as_str()));
+            let profile = digest.and_then(|digest| self.get(&pod.service_account, digest.as_str()));
             if let Some(profile) = profile
                 && let Some(signed) = signed(profile)
             {

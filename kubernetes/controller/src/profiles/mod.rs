@@ -12,21 +12,18 @@ mod review;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
-use nova_bundle::VerifyKeys;
 use nova_kube_api::names::workload_id;
 use nova_kube_api::syscall_profile::{SyscallProfile, SyscallProfileStatus};
 
 pub(crate) use self::containers::ProfileIndex;
-pub(crate) use self::review::Verdicts;
-use self::review::{Review, Reviewer};
-use crate::cache::in_namespace;
-use crate::cluster::Cluster;
-use crate::keys::Keys;
+use self::review::Review;
+pub(crate) use self::review::{Reviewer, Verdicts};
+use crate::cache::{Objects, in_namespace};
 use crate::memo::{Memo, input};
 use crate::writes::{Write, ready_condition};
 
@@ -35,52 +32,38 @@ use crate::writes::{Write, ready_condition};
 pub(crate) struct ProfileReviews(BTreeMap<String, Memo<Review>>);
 
 impl ProfileReviews {
-    /// Reviews the profiles that have changed, and adds the status updates to `writes`.
+    /// Reviews the changed profiles of a namespace, and adds the status updates to `writes`. `unconfined` has a warning
+    /// for each workload with an unconfined container.
     pub(crate) fn update(
         &mut self,
-        cluster: &Cluster,
-        keys: &Keys,
-        approvers: Option<&VerifyKeys>,
-        now_ms: u64,
+        profiles: &Objects<SyscallProfile>,
+        namespace: &str,
+        reviewer: &Reviewer<'_>,
+        unconfined: &BTreeMap<String, String>,
         writes: &mut Vec<Write>,
     ) -> Verdicts {
-        let index = ProfileIndex::new(&cluster.profiles);
-        let warnings = published_warnings(cluster);
+        let index = ProfileIndex::new(profiles, namespace);
 
         let mut last = std::mem::take(&mut self.0);
         let mut verdicts = Verdicts::new();
-        for ((namespace, _), profile) in cluster.profiles.iter() {
+        for profile in in_namespace(profiles, namespace) {
             let uid = profile.uid().unwrap_or_default();
             let spec = &profile.spec;
-            let oldest = index.get(namespace, &spec.service_account, &spec.image).unwrap_or(profile);
-            let approvals: Vec<_> = in_namespace(&cluster.approvals, namespace).collect();
+            let oldest = index.get(&spec.service_account, &spec.image).unwrap_or(profile);
 
-            let inputs = [input(profile), input(oldest)].into_iter().chain(approvals.iter().copied().map(input));
-            let reviewer = Reviewer { keys, approvers, approvals: &approvals, now_ms };
+            let approvals = reviewer.approvals.iter().copied().map(input);
+            let inputs = [input(profile), input(oldest)].into_iter().chain(approvals);
             let mut memo = last.remove(&uid).unwrap_or_default();
             let review = memo.update(inputs.collect(), |_| Arc::new(reviewer.review(profile, oldest)));
             verdicts.extend(review.verdicts.clone());
 
-            let warning = warnings.get(&(namespace.as_str(), workload_id(&spec.service_account).as_str())).cloned();
+            let warning = unconfined.get(&workload_id(&spec.service_account)).cloned();
             writes.extend(status_update(profile, &review.status, warning));
             self.0.insert(uid, memo);
         }
 
         verdicts
     }
-}
-
-/// Returns one warning about an unconfined container for each tenant and workload that has any.
-fn published_warnings(cluster: &Cluster) -> HashMap<(&str, &str), String> {
-    let mut warnings = HashMap::new();
-    for pod in cluster.node_configs.values().flat_map(|config| config.spec.pods.values()) {
-        if let Some(warning) = pod.containers.values().find_map(|container| container.warning.as_ref()) {
-            let workload = (pod.endpoint.tenant.as_str(), pod.endpoint.workload_id.as_str());
-            warnings.entry(workload).or_insert_with(|| format!("pod {}: {warning}", pod.name));
-        }
-    }
-
-    warnings
 }
 
 fn status_update(profile: &SyscallProfile, reviewed: &SyscallProfileStatus, warning: Option<String>) -> Option<Write> {

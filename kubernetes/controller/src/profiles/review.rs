@@ -23,12 +23,12 @@ const MAX_SIGNATURES: usize = 32;
 pub(crate) type Verdicts = BTreeMap<String, Result<String, String>>;
 
 /// The inputs that the reviews in one namespace share.
-pub(super) struct Reviewer<'a> {
-    pub(super) keys: &'a Keys,
+pub(crate) struct Reviewer<'a> {
+    pub(crate) keys: &'a Keys,
     /// `None` turns approvals off.
-    pub(super) approvers: Option<&'a VerifyKeys>,
-    pub(super) approvals: &'a [&'a Arc<Approval>],
-    pub(super) now_ms: u64,
+    pub(crate) approvers: Option<&'a VerifyKeys>,
+    pub(crate) approvals: &'a [&'a Arc<Approval>],
+    pub(crate) now_ms: u64,
 }
 
 /// The result of a review.

@@ -35,7 +35,12 @@ fn fill(
     let profiles = Arc::new(profiles.iter().map(entry).collect());
     let labels = Some([(REQUIRE_PROFILES_LABEL.to_owned(), is_required.to_string())].into());
     let mut spec = NodeConfigSpec { pods: [("uid".to_owned(), NodePod::default())].into(), ..Default::default() };
-    ProfileIndex::new(&profiles).fill(&pod, Some(&ObjectMeta { labels, ..Default::default() }), live, &mut spec);
+    ProfileIndex::new(&profiles, "shop").fill(
+        &pod,
+        Some(&ObjectMeta { labels, ..Default::default() }),
+        live,
+        &mut spec,
+    );
     spec
 }
 

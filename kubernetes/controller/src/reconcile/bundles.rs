@@ -1,117 +1,163 @@
-//! Merges the fragments of a node's namespaces, and signs the result if the node's bundles are not current.
+//! Merges fragments of policy data, and signs the result unless the previous bundle is current.
 
-use std::collections::BTreeSet;
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering;
 
 use k8s_openapi::ByteString;
 use nova_engine::data::NodeData;
 use nova_kube_api::node_config::{NodeConfigSpec, SigningRecord};
 use nova_policy::controller::{Signer, build_isolated_bundle};
-use nova_policy::publish::{MAX_SERIAL, PublishError, PublishOptions};
+use nova_policy::publish::{MAX_SERIAL, PublishError, PublishOptions, build_bundle};
 use sha2::{Digest, Sha256};
 
-use super::settings::Settings;
-use crate::keys::Keys;
+use super::context::Context;
 
 /// Validity period of bundles in seconds. They are renewed after a quarter to a half of it.
 const LIFETIME: u64 = 24 * 3600;
+/// Maximum size of a fragment. It bounds the time that one namespace adds to building and loading a shared bundle,
+/// which the size of the NodeConfig does not, because repetitive data compresses well.
+const MAX_FRAGMENT_BYTES: usize = 8 << 20;
 
 /// The policy data of one namespace on one node. It is kept as JSON, which takes a fraction of the memory.
 pub(super) struct Fragment {
     json: Vec<u8>,
     pub(super) digest: [u8; 32],
+    /// The result of [`BundleSigner::measure`].
+    bundle_size: OnceLock<usize>,
 }
 
-/// Signs the bundles of one reconciliation.
+/// A bundle, with the record from which any replica can tell whether it is current.
+#[derive(Clone, PartialEq)]
+pub(super) struct SignedBundle {
+    pub(super) archive: ByteString,
+    pub(super) record: SigningRecord,
+}
+
+/// Signs the bundles of one node.
 pub(super) struct BundleSigner<'a> {
+    context: &'a Context,
+    node: &'a str,
     signer: Signer<'a>,
-    common_data: &'a NodeData,
-    /// A hash of the inputs that all nodes share.
+    /// A hash of the inputs that all its bundles share.
     common_hash: Sha256,
     now_ms: u64,
 }
 
-/// The contents of a node's bundles.
-pub(super) struct Contents<'a> {
-    pub(super) node: &'a str,
-    pub(super) fragments: Vec<&'a Fragment>,
-    /// The workloads with a dedicated supervisor, as `TENANT/NAME`.
-    pub(super) dedicated: BTreeSet<String>,
-}
-
 impl Fragment {
-    pub(super) fn new(data: &NodeData) -> Self {
+    /// Returns `None` if the data exceeds [`MAX_FRAGMENT_BYTES`].
+    pub(super) fn new(data: &NodeData) -> Option<Self> {
         // The data has only string keys, so it always serializes.
         let mut json = serde_json::to_vec(data).unwrap_or_default();
+        if json.len() > MAX_FRAGMENT_BYTES {
+            return None;
+        }
+
         json.shrink_to_fit();
-        Self { digest: Sha256::digest(&json).into(), json }
+        Some(Self { digest: Sha256::digest(&json).into(), json, bundle_size: OnceLock::new() })
+    }
+}
+
+impl PartialEq for Fragment {
+    fn eq(&self, other: &Self) -> bool {
+        self.digest == other.digest
+    }
+}
+
+impl SignedBundle {
+    pub(super) fn shared(spec: &NodeConfigSpec) -> Option<Self> {
+        Some(Self { archive: spec.bundle.clone()?, record: spec.signing.clone() })
+    }
+
+    pub(super) fn dedicated(spec: &NodeConfigSpec, workload: &str) -> Option<Self> {
+        let archive = spec.dedicated_bundles.get(workload)?.clone();
+        let record = spec.dedicated_signing.get(workload).cloned().unwrap_or_default();
+        Some(Self { archive, record })
+    }
+
+    /// Chooses between the bundle in the cache, which may lag, and the last one that this leader has signed.
+    pub(super) fn newest(published: Option<Self>, signed: Option<Self>) -> Option<Self> {
+        published.into_iter().chain(signed).max_by_key(|bundle| bundle.record.serial)
     }
 }
 
 impl<'a> BundleSigner<'a> {
-    pub(super) fn new(settings: &'a Settings, keys: &'a Keys, now_ms: u64) -> Self {
+    pub(super) fn new(context: &'a Context, node: &'a str, now_ms: u64) -> Self {
+        let Context { settings, keys, .. } = context;
         let signer = Signer { key: &keys.signing, key_id: &keys.key_id, lifetime: LIFETIME, engine: settings.engine };
         let common_hash = Sha256::new().chain_update(signer.digest()).chain_update(&settings.external_cas);
-        let common_hash = common_hash.chain_update(&settings.trust_domain);
-        Self { signer, common_data: &settings.common_data, common_hash, now_ms }
+        let common_hash = common_hash.chain_update(format!("{:?}", [settings.trust_domain.as_str(), node]));
+        Self { context, node, signer, common_hash, now_ms }
     }
 
-    /// Sets the bundles of `spec`, to those of `live` if they are current. Returns the number of new bundles.
-    pub(super) fn fill(
+    /// Returns the bundle of the shared supervisors, which is `last` if that is current.
+    pub(super) fn shared(
         &self,
-        contents: &Contents<'_>,
-        live: &NodeConfigSpec,
-        spec: &mut NodeConfigSpec,
-    ) -> Result<usize, PublishError> {
+        fragments: &[&Fragment],
+        last: Option<SignedBundle>,
+    ) -> Result<SignedBundle, PublishError> {
+        let mut inputs = self.common_hash.clone();
+        for fragment in fragments {
+            inputs.update(fragment.digest);
+        }
+
+        match last {
+            Some(last) if self.is_current(&last, &inputs) => Ok(last),
+            _ => self.sign(&self.merge(fragments)?, inputs, last.as_ref()),
+        }
+    }
+
+    /// Returns the bundle of a dedicated supervisor, which is `last` if that is current.
+    pub(super) fn dedicated(&self, data: &NodeData, last: Option<SignedBundle>) -> Result<SignedBundle, PublishError> {
+        let inputs = self.common_hash.clone().chain_update(serde_json::to_vec(data)?);
+        match last {
+            Some(last) if self.is_current(&last, &inputs) => Ok(last),
+            _ => self.sign(data, inputs, last.as_ref()),
+        }
+    }
+
+    /// Returns the size in base64 of a bundle with only this fragment.
+    pub(super) fn measure(&self, fragment: &Fragment) -> Result<usize, PublishError> {
+        if let Some(size) = fragment.bundle_size.get() {
+            return Ok(*size);
+        }
+
+        let archive = build_bundle(&self.merge(&[fragment])?, &self.options(0))?;
+        Ok(*fragment.bundle_size.get_or_init(|| archive.len().div_ceil(3) * 4))
+    }
+
+    fn is_current(&self, SignedBundle { archive, record }: &SignedBundle, inputs: &Sha256) -> bool {
         let now = self.now_ms / 1000;
         // A renewal that is too far ahead was planned by a wrong clock.
-        let is_fresh = (now + 1..=now + LIFETIME).contains(&live.signing.renew_at);
-        if is_fresh && live.signing.digest == hex::encode(self.digest(contents, live)) {
-            spec.bundle = live.bundle.clone();
-            spec.dedicated_bundles = live.dedicated_bundles.clone();
-            spec.signing = live.signing.clone();
-            return Ok(0);
-        }
-
-        // The previous serial covers for a clock that is behind that of the previous leader.
-        let min_serial = if live.signing.serial < MAX_SERIAL / 2 { live.signing.serial + 1 } else { 0 };
-        let serial = self.now_ms.max(min_serial);
-        let Signer { key, key_id, lifetime, engine } = self.signer;
-        let options = PublishOptions { key, key_id, serial, now, expires_in: lifetime };
-
-        let data = self.merge(contents)?;
-        let (bundle, mut excluded) = build_isolated_bundle(&data, engine, &options)?;
-        spec.bundle = Some(ByteString(bundle));
-
-        for workload in &contents.dedicated {
-            let restricted = data.clone().restrict_to(workload);
-            let (bundle, omitted) = build_isolated_bundle(&restricted, engine, &options)?;
-            spec.dedicated_bundles.insert(workload.clone(), ByteString(bundle));
-            excluded.extend(omitted);
-        }
-
-        let digest = self.digest(contents, spec);
-        // Bundles that are signed together are not renewed together.
-        let jitter = u64::from(u16::from_le_bytes([digest[0], digest[1]])) % (LIFETIME / 4);
-        spec.signing =
-            SigningRecord { digest: hex::encode(digest), serial, renew_at: now + LIFETIME / 4 + jitter, excluded };
-        Ok(1 + contents.dedicated.len())
+        let is_fresh = (now + 1..=now + LIFETIME).contains(&record.renew_at);
+        is_fresh && record.digest == hex::encode(inputs.clone().chain_update(&archive.0).finalize())
     }
 
-    fn digest(&self, contents: &Contents<'_>, spec: &NodeConfigSpec) -> [u8; 32] {
-        let mut hash = self.common_hash.clone().chain_update(format!("{:?}", (contents.node, &contents.dedicated)));
-        for fragment in &contents.fragments {
-            hash.update(fragment.digest);
-        }
-        for bundle in spec.bundle.iter().chain(spec.dedicated_bundles.values()) {
-            hash.update(&bundle.0);
-        }
-        hash.finalize().into()
+    fn sign(&self, data: &NodeData, inputs: Sha256, last: Option<&SignedBundle>) -> Result<SignedBundle, PublishError> {
+        // The previous serial covers for a clock that is behind that of the previous leader.
+        let previous = last.map(|last| last.record.serial).filter(|serial| *serial < MAX_SERIAL / 2);
+        let serial = self.now_ms.max(previous.map_or(0, |serial| serial + 1));
+
+        let options = self.options(serial);
+        let (archive, excluded) = build_isolated_bundle(data, self.signer.engine, &options)?;
+        self.context.metrics.signed_bundles.fetch_add(1, Ordering::Relaxed);
+
+        let digest = inputs.chain_update(&archive).finalize();
+        // Bundles that are signed together are not renewed together.
+        let jitter = u64::from(u16::from_le_bytes([digest[0], digest[1]])) % (LIFETIME / 4);
+        let renew_at = options.now + LIFETIME / 4 + jitter;
+        let record = SigningRecord { digest: hex::encode(digest), serial, renew_at, excluded };
+        Ok(SignedBundle { archive: ByteString(archive), record })
+    }
+
+    fn options(&self, serial: u64) -> PublishOptions<'a> {
+        let Signer { key, key_id, lifetime, .. } = self.signer;
+        PublishOptions { key, key_id, serial, now: self.now_ms / 1000, expires_in: lifetime }
     }
 
     /// Every key starts with the name of its tenant, or is the name of a Credential, so no fragment replaces another.
-    fn merge(&self, contents: &Contents<'_>) -> serde_json::Result<NodeData> {
-        let mut data = NodeData { node: contents.node.to_owned(), ..self.common_data.clone() };
-        for fragment in &contents.fragments {
+    pub(super) fn merge(&self, fragments: &[&Fragment]) -> serde_json::Result<NodeData> {
+        let mut data = NodeData { node: self.node.to_owned(), ..self.context.settings.common_data.clone() };
+        for fragment in fragments {
             #[rustfmt::skip]
             let NodeData {
                 egress, ingress, targets, workloads, peers, credentials,

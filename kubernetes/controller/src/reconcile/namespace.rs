@@ -2,23 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use nova_daemon::error_chain::format_error_chain;
 use nova_kube_api::policy::{PolicyState, PolicyStateSpec};
 use nova_model::{Placement, Table};
 use nova_policy::compile::Compiled;
 use nova_policy::rules::RuleSet;
 
-use super::bundles::Fragment;
-use super::node::NodeInputs;
-use super::settings::Settings;
+use super::bundles::{BundleSigner, Fragment};
+use super::context::{Context, set_result};
+use super::node::NodeFindings;
+use super::share::{Share, Shares};
 use crate::cache::{by_name, in_namespace};
 use crate::cluster::Cluster;
-use crate::credentials::Credentials;
-use crate::keys::Keys;
 use crate::memo::{Input, Memo, input, reuse};
-use crate::pods::{Backends, NamespacePods, Services, SocketPolicies, Workloads};
+use crate::pods::{Backends, NamespacePods, Services, SocketPolicies};
 use crate::policies::{self, Approvers, NamespaceGate, Reviewed, Selector, Sources, Warnings, service};
-use crate::profiles::Verdicts;
+use crate::profiles::{ProfileReviews, Reviewer};
 use crate::writes::{Write, owned_by};
 
 /// The gate of a namespace, and the last result of each step.
@@ -34,12 +35,28 @@ pub(super) struct NamespaceState {
     /// The Services that the namespace's nodes need.
     callable: Memo<Backends>,
     warnings: Memo<Warnings>,
+    profiles: ProfileReviews,
+    /// The snapshot that the next report describes. The caches may have newer objects by then.
+    snapshot: Arc<Cluster>,
+    /// The namespaces whose results the steps use.
+    pub(super) dependencies: BTreeSet<String>,
+    pub(super) shares: Shares,
+    pub(super) counts: Counts,
+}
+
+/// A namespace's part of the controller's gauges.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Counts {
+    pub(super) pods: u64,
+    pub(super) rejected_pods: u64,
+    pub(super) held_policies: u64,
+    pub(super) invalid_policies: u64,
 }
 
 #[derive(Default)]
 struct CompiledRules {
     /// The policy data for each node that runs a pod of the namespace.
-    fragments: BTreeMap<String, Fragment>,
+    fragments: BTreeMap<String, Arc<Fragment>>,
     /// The compiler's problems, by rule ID.
     problems: BTreeMap<String, Vec<String>>,
 }
@@ -65,34 +82,46 @@ impl NamespaceState {
             compiled: Memo::default(),
             callable: Memo::default(),
             warnings: Memo::default(),
+            profiles: ProfileReviews::default(),
+            snapshot: Arc::default(),
+            dependencies: BTreeSet::new(),
+            shares: Shares::new(),
+            counts: Counts::default(),
         }
     }
 
-    pub(super) fn translate_pods(&mut self, cluster: &Cluster, settings: &Settings) -> Arc<NamespacePods> {
+    /// Translates the pods, and adds them to `context` for the next steps.
+    pub(super) fn translate_pods(&mut self, context: &mut Context) {
+        let Context { cluster, settings, .. } = &*context;
         let pods = || in_namespace(&cluster.pods, &self.name);
         let services = || in_namespace(&cluster.services, &self.name);
         let policies = || in_namespace(&cluster.endpoint_policies, &self.name);
 
         let inputs = pods().map(input).chain(services().map(input)).chain(policies().map(input)).collect();
-        let translated = self.pods.update(inputs, |last| {
+        self.pods.update(inputs, |last| {
             let services: Vec<_> = services().map(Arc::as_ref).collect();
             let sockets = SocketPolicies::new(policies().map(Arc::as_ref), &services);
             Arc::new(NamespacePods::new(pods(), &services, sockets, &settings.trust_domain, last))
         });
-        Arc::clone(translated)
+        self.export_pods(context);
     }
 
-    pub(super) fn review(
-        &mut self,
-        cluster: &Cluster,
-        workloads: &Workloads,
-        credentials: &Credentials<'_>,
-        settings: &Settings,
-        keys: &Keys,
-    ) -> Arc<Reviewed> {
+    /// Lets other namespaces use the translated pods. Returns whether they have changed.
+    pub(super) fn export_pods(&self, context: &mut Context) -> bool {
+        set_result(&mut context.workloads, &self.name, &self.pods.value)
+    }
+
+    /// Lets other namespaces use the rules in force. Returns whether they have changed.
+    pub(super) fn export_review(&self, context: &mut Context) -> bool {
+        set_result(&mut context.reviews, &self.name, &self.reviewed.value)
+    }
+
+    pub(super) fn review(&mut self, context: &Context) {
+        let Context { cluster, workloads, credentials, settings, keys, .. } = context;
         let policies: Vec<_> = in_namespace(&cluster.policies, &self.name).collect();
         let mut services = policies::service_namespaces(&policies, &self.name);
         services.extend(service::aliased_namespaces(&self.name, workloads));
+        self.dependencies = services.iter().copied().map(str::to_owned).collect();
         let services = services.into_iter().filter_map(|name| workloads.get(name)).map(input);
         let (bound, mut definitions): (Vec<_>, Vec<_>) = credentials.declarations(&self.name).unzip();
 
@@ -120,7 +149,10 @@ impl NamespaceState {
         self.peers.update(vec![input(reviewed)], |_| {
             Arc::new(reviewed.rules.rules.iter().filter_map(policies::peer_namespace).map(str::to_owned).collect())
         });
-        Arc::clone(reviewed)
+        self.dependencies.extend(self.peers.value.iter().cloned());
+        self.dependencies.remove(&self.name);
+
+        self.snapshot = Arc::clone(cluster);
     }
 
     /// Returns the write that persists the gate. A namespace that never had a Policy needs none.
@@ -144,7 +176,8 @@ impl NamespaceState {
     }
 
     /// Compiles the rules against the namespace's own pods and the variants of its peers.
-    pub(super) fn compile(&mut self, workloads: &Workloads, settings: &Settings) {
+    pub(super) fn compile(&mut self, context: &Context) {
+        let Context { workloads, settings, .. } = context;
         let pods = &self.pods.value;
         let rules = &self.reviewed.value.rules;
 
@@ -167,38 +200,53 @@ impl NamespaceState {
         });
     }
 
-    /// Adds the namespace's pods and fragments to the inputs of their nodes.
-    pub(super) fn distribute<'a>(&'a self, nodes: &mut BTreeMap<&str, NodeInputs<'a>>) {
+    /// Divides the compiled namespace among its nodes. With `now_ms`, it also signs the dedicated bundles.
+    pub(super) fn divide(&mut self, context: &Context, now_ms: Option<u64>) {
+        let mut shares: BTreeMap<&str, Share> = BTreeMap::new();
         for member in &self.pods.value.members {
-            if let Some(node) = nodes.get_mut(member.pod.node.as_str()) {
-                node.members.push(member);
-            }
+            shares.entry(&member.pod.node).or_default().add_member(member);
         }
-
         for (pod, reason) in &self.pods.value.rejected {
-            if let Some(node) = nodes.get_mut(pod.node.as_str()) {
-                node.rejected.push((&pod.uid, reason));
-            }
+            shares.entry(&pod.node).or_default().rejected.insert(pod.uid.clone(), reason.clone());
         }
 
-        for (node, fragment) in &self.compiled.value.fragments {
-            if let Some(node) = nodes.get_mut(node.as_str()) {
-                node.services.push((&self.name, &self.callable.value));
-                node.fragments.insert(&self.name, fragment);
+        let credential_terms = Arc::new(context.credentials.terms(&self.name));
+        let previous = std::mem::take(&mut self.shares);
+        for (node, mut share) in shares {
+            share.fragment = self.compiled.value.fragments.get(node).cloned();
+            share.services = Arc::clone(&self.callable.value);
+            share.credential_terms = Arc::clone(&credential_terms);
+
+            let last = previous.get(node);
+            let live = by_name(&context.cluster.node_configs, node).map(|live| &live.spec);
+            if let Some(now_ms) = now_ms
+                && let Err(error) = share.sign(&BundleSigner::new(context, node, now_ms), last.map(Arc::as_ref), live)
+            {
+                tracing::error!(node, "failed to build a dedicated bundle: {}", format_error_chain(&error));
+                context.metrics.errors.fetch_add(1, Ordering::Relaxed);
             }
+
+            let share = match last {
+                Some(last) => reuse(last, share),
+                None => Arc::new(share),
+            };
+            self.shares.insert(node.to_owned(), share);
         }
     }
 
-    /// Adds the status updates to `writes`, and returns the state of each Policy.
-    pub(super) fn report(
-        &mut self,
-        cluster: &Cluster,
-        workloads: &Workloads,
-        reviews: &BTreeMap<String, Arc<Reviewed>>,
-        outages: &[String],
-        profile_verdicts: &Verdicts,
-        writes: &mut Vec<Write>,
-    ) -> Vec<&'static str> {
+    /// Reviews the SyscallProfiles, and returns all status updates. `findings` are those of the namespace's nodes.
+    pub(super) fn report(&mut self, context: &Context, findings: &[NodeFindings], now_ms: u64) -> Vec<Write> {
+        let Context { workloads, reviews, settings, keys, .. } = context;
+        let cluster = std::mem::take(&mut self.snapshot);
+        let outages: Vec<_> = findings.iter().filter_map(|node| node.outage.clone()).collect();
+        let unconfined = findings.iter().flat_map(|node| node.unconfined.clone()).collect();
+
+        let mut writes = Vec::new();
+        let approvals: Vec<_> = in_namespace(&cluster.approvals, &self.name).collect();
+        let reviewer = Reviewer { keys, approvers: settings.approvers.as_ref(), approvals: &approvals, now_ms };
+        let verdicts = self.profiles.update(&cluster.profiles, &self.name, &reviewer, &unconfined, &mut writes);
+        writes.extend(context.credentials.status_updates(&self.name));
+
         let reviewed = &self.reviewed.value;
         let compiled = &self.compiled.value;
 
@@ -210,19 +258,22 @@ impl NamespaceState {
             Arc::new(Warnings::new(&reviewed.rules.rules, &compiled.problems, halves, &Selector(workloads)))
         });
 
-        let approvals = in_namespace(&cluster.approvals, &self.name);
-        writes.extend(approvals.filter_map(|approval| policies::approval_update(approval, reviewed, profile_verdicts)));
+        for approval in &approvals {
+            writes.extend(policies::approval_update(approval, reviewed, &verdicts));
+        }
 
         let endpoint_policies = in_namespace(&cluster.endpoint_policies, &self.name);
         writes.extend(endpoint_policies.filter_map(|policy| self.pods.value.sockets.status_update(policy)));
 
-        let mut states = Vec::new();
+        let NamespacePods { members, rejected, .. } = &*self.pods.value;
+        self.counts = Counts { pods: members.len() as u64, rejected_pods: rejected.len() as u64, ..Counts::default() };
         for policy in in_namespace(&cluster.policies, &self.name) {
-            let (state, write) = policies::policy_update(policy, reviewed, warnings, outages);
+            let (state, write) = policies::policy_update(policy, reviewed, warnings, &outages);
             writes.extend(write);
-            states.push(state);
+            self.counts.held_policies += u64::from(state == "Held");
+            self.counts.invalid_policies += u64::from(state == "Invalid");
         }
-        states
+        writes
     }
 }
 
@@ -237,8 +288,12 @@ impl CompiledRules {
         }
 
         // The rows of peers are on the node without a name.
-        let nodes = compiled.nodes().filter(|node| !node.is_empty());
-        let fragments = nodes.map(|node| (node.to_owned(), Fragment::new(&compiled.node_data(node)))).collect();
+        let mut fragments = BTreeMap::new();
+        for node in compiled.nodes().filter(|node| !node.is_empty()) {
+            if let Some(fragment) = Fragment::new(&compiled.node_data(node)) {
+                fragments.insert(node.to_owned(), Arc::new(fragment));
+            }
+        }
         Self { fragments, problems }
     }
 }

@@ -1,5 +1,11 @@
 //! Tests of whole reconciliations, by the decisions of the resulting bundles.
 
+mod fairness;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
 use nova_engine::input::{Input, Peer};
@@ -8,18 +14,30 @@ use nova_kube_api::names::REQUIRE_PROFILES_LABEL;
 use nova_kube_api::node_config::{NodeConfigSpec, NodeConfigStatus};
 use nova_kube_api::policy::Policy;
 use nova_kube_api::sealed::{SealContext, SealingKey};
+use nova_policy::publish::EngineKind;
 use nova_proto::ids::SpiffeId;
 use serde_json::{Value, json};
 
 use super::*;
 use crate::cache::{Objects, by_name};
+use crate::cluster::Cluster;
 use crate::credentials::StoredSecret;
+use crate::keys::Keys;
+use crate::metrics::Metrics;
+use crate::writes::Write;
 
 /// A cluster with the namespaces `shop` and `bank` and the nodes `n1` and `n2`, whose writes all succeed.
 struct World {
     cluster: Cluster,
+    settings: Arc<Settings>,
+    keys: Arc<Keys>,
+    metrics: Arc<Metrics>,
     reconciler: Reconciler,
     now_ms: u64,
+    /// The NodeConfigs that the last reconciliation wrote, in order.
+    written: Vec<String>,
+    /// The last status of each object, by `NAMESPACE/NAME`.
+    statuses: BTreeMap<String, Value>,
 }
 
 impl World {
@@ -31,10 +49,12 @@ impl World {
             }
         }
 
-        let settings =
-            Settings::new("example.org".to_owned(), None, nova_policy::publish::EngineKind::Rego, "[]").unwrap();
-        let reconciler = Reconciler::new(settings.into(), Keys::for_tests().into(), Arc::default());
-        Self { cluster, reconciler, now_ms: 1_800_000_000_000 }
+        let settings = Arc::new(Settings::new("example.org".to_owned(), None, EngineKind::Rego, "[]").unwrap());
+        let keys = Arc::new(Keys::for_tests());
+        let metrics = Arc::<Metrics>::default();
+        let reconciler = Reconciler::new(Arc::clone(&settings), Arc::clone(&keys), Arc::clone(&metrics));
+        let now_ms = 1_800_000_000_000;
+        Self { cluster, settings, keys, metrics, reconciler, now_ms, written: Vec::new(), statuses: BTreeMap::new() }
     }
 
     fn pod(&mut self, name: &str, patch: Value) {
@@ -50,28 +70,65 @@ impl World {
 
     /// Reconciles, and returns the nodes whose NodeConfig changed.
     fn reconcile(&mut self) -> Vec<String> {
-        let plan = self.reconciler.reconcile(&self.cluster, self.now_ms);
-        let mut nodes = Vec::new();
-        for write in plan.gates.into_iter().chain(plan.nodes) {
+        self.written.clear();
+        while let Some(job) = self.next_job() {
+            self.complete(job);
+        }
+        BTreeSet::from_iter(self.written.clone()).into_iter().collect()
+    }
+
+    fn next_job(&mut self) -> Option<Job> {
+        self.reconciler.update(self.cluster.clone(), self.now_ms);
+        self.reconciler.retry();
+        self.reconciler.next_job()
+    }
+
+    fn complete(&mut self, mut job: Job) {
+        let writes = job.run(self.now_ms);
+        self.write(writes);
+        self.reconciler.finish(job, true);
+    }
+
+    /// Completes jobs until one matches, and returns that one as if it were still running.
+    fn run_until(&mut self, matches: impl Fn(&Job) -> bool) -> Job {
+        loop {
+            let job = self.next_job().unwrap();
+            if matches(&job) {
+                return job;
+            }
+            self.complete(job);
+        }
+    }
+
+    fn write(&mut self, writes: Vec<Write>) {
+        for write in writes {
             match write {
                 Write::PolicyState(state) => put(&mut self.cluster.policy_states, "", &state.name_any(), *state),
                 Write::NodeConfig(mut config) => {
                     let live = by_name(&self.cluster.node_configs, &config.name_any());
                     config.status = live.and_then(|live| live.status.clone());
-                    nodes.push(config.name_any());
+                    self.written.push(config.name_any());
                     put(&mut self.cluster.node_configs, "", &config.name_any(), *config);
                 }
-                _ => {}
+                Write::Status(update) => {
+                    let (namespace, name) = update.key();
+                    self.statuses.insert(format!("{namespace}/{name}"), update.patch["status"].clone());
+                }
+                Write::NodeLabels { .. } => {}
             }
         }
-
-        nodes.sort();
-        nodes
     }
 
     fn fail_over(&mut self) {
-        let Reconciler { settings, keys, .. } = &self.reconciler;
-        self.reconciler = Reconciler::new(Arc::clone(settings), Arc::clone(keys), Arc::default());
+        self.reconciler =
+            Reconciler::new(Arc::clone(&self.settings), Arc::clone(&self.keys), Arc::clone(&self.metrics));
+        let gates = self.reconciler.start(self.cluster.clone(), self.now_ms);
+        self.write(gates);
+    }
+
+    /// Returns the number of bundles that were signed since the last call.
+    fn take_signed(&self) -> u64 {
+        self.metrics.signed_bundles.swap(0, Ordering::Relaxed)
     }
 
     fn spec(&self) -> &NodeConfigSpec {
@@ -190,6 +247,7 @@ fn signs_only_changed_nodes() {
     assert!(world.spec().signing.serial > serial);
 
     world.now_ms += 12 * 3_600_000;
+    world.reconciler.resync();
     assert_eq!(world.reconcile(), ["n1", "n2"]);
 }
 
@@ -261,6 +319,23 @@ fn credential_is_sealed_for_bound_workloads_only() {
     let context = SealContext { node: "n1", namespace: "shop", name: "key" };
     assert_eq!(*context.open(&key, &spec.credentials["key"].data).unwrap(), b"s3cret");
     assert!(bind("*.test").credentials.is_empty());
+
+    // While the namespace's rules lag, nodes get no value for other hosts than before.
+    let mut moved = by_name(&world.cluster.credentials, "key").unwrap().clone();
+    moved.spec.declaration.hosts = vec!["other.test".to_owned()];
+    put(&mut world.cluster.credentials, "", "key", moved);
+    let slow = world.run_until(|job| job.name == "shop");
+    world.reconcile();
+    assert!(world.spec().credentials.is_empty());
+    world.complete(slow);
+    world.reconcile();
+    assert!(world.spec().credentials.contains_key("key"));
+
+    // Nor can the namespace delay the removal of its Credential.
+    world.cluster.credentials = Objects::default();
+    let _slow = world.run_until(|job| job.name == "shop");
+    world.reconcile();
+    assert!(world.spec().credentials.is_empty());
 }
 
 #[test]

@@ -1,0 +1,92 @@
+//! The contribution of one namespace to one node. The namespace's own job prepares it, so that the node's job, for
+//! which other namespaces wait, has a bounded amount of work.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use nova_kube_api::node_config::NodeConfigSpec;
+use nova_model::spec::PodSpec;
+use nova_policy::publish::PublishError;
+use serde::Serialize;
+
+use super::bundles::{BundleSigner, Fragment, SignedBundle};
+use crate::pods::{Backends, Member, PodInfo};
+
+/// Maximum size of a spec as JSON. etcd accepts 1.5 MiB, and the status and the rejected pods need room too.
+pub(super) const MAX_SPEC_BYTES: usize = 1 << 20;
+
+/// The shares of a node by namespace, or those of a namespace by node.
+pub(super) type Shares = BTreeMap<String, Arc<Share>>;
+
+#[derive(Default, PartialEq)]
+pub(super) struct Share {
+    pub(super) members: Vec<(Arc<PodInfo>, PodSpec)>,
+    /// The reason for each pod that cannot run, by UID.
+    pub(super) rejected: BTreeMap<String, String>,
+    /// `None` if there are no members, or if the data is too large.
+    pub(super) fragment: Option<Arc<Fragment>>,
+    /// The Services that the members may call.
+    pub(super) services: Arc<Backends>,
+    /// The [terms](crate::credentials::Credentials::terms) with which the fragment was compiled.
+    pub(super) credential_terms: Arc<BTreeSet<String>>,
+    /// The workloads with a dedicated supervisor, as `TENANT/NAME`.
+    pub(super) dedicated: BTreeSet<String>,
+    /// Their bundles. Until a new leader has checked them, the node keeps those that it has.
+    pub(super) bundles: Option<BTreeMap<String, SignedBundle>>,
+    /// The approximate number of bytes that the members and bundles take in a NodeConfig.
+    size: usize,
+}
+
+impl Share {
+    pub(super) fn add_member(&mut self, member: &Member) {
+        let containers: Vec<_> = member.pod.containers.iter().map(|it| [&it.name, &it.image]).collect();
+        self.size += stored_size(&(&member.spec, containers)).unwrap_or(MAX_SPEC_BYTES);
+
+        if member.is_dedicated() {
+            self.dedicated.insert(member.variant.workload().key().to_string());
+        }
+        self.members.push((Arc::clone(&member.pod), member.spec.clone()));
+    }
+
+    /// Returns whether no NodeConfig could hold this share.
+    pub(super) fn is_oversized(&self) -> bool {
+        self.size > MAX_SPEC_BYTES || (self.fragment.is_none() && !self.members.is_empty())
+    }
+
+    /// Sets the dedicated bundles, and signs those that are not current in the `last` share or the `live` spec.
+    pub(super) fn sign(
+        &mut self,
+        signer: &BundleSigner<'_>,
+        last: Option<&Self>,
+        live: Option<&NodeConfigSpec>,
+    ) -> Result<(), PublishError> {
+        let mut bundles = BTreeMap::new();
+        if let Some(fragment) = &self.fragment
+            && !self.dedicated.is_empty()
+        {
+            let data = signer.merge(&[fragment])?;
+            for workload in &self.dedicated {
+                if self.is_oversized() {
+                    break;
+                }
+
+                let published = live.and_then(|live| SignedBundle::dedicated(live, workload));
+                let signed = last.and_then(|last| last.bundles.as_ref()?.get(workload)).cloned();
+                let restricted = data.clone().restrict_to(workload);
+                let bundle = signer.dedicated(&restricted, SignedBundle::newest(published, signed))?;
+
+                self.size += stored_size(&bundle.archive)?;
+                bundles.insert(workload.clone(), bundle);
+            }
+        }
+
+        self.bundles = Some(bundles);
+        Ok(())
+    }
+}
+
+/// Returns the size of `value` in etcd. The API server's JSON encoder escapes five characters that ours does not.
+pub(super) fn stored_size(value: &impl Serialize) -> serde_json::Result<usize> {
+    let json = serde_json::to_string(value)?;
+    Ok(json.len() + 5 * json.matches(['<', '>', '&', '\u{2028}', '\u{2029}']).count())
+}
