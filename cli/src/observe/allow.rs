@@ -44,7 +44,8 @@ impl AllowArgs {
 pub(crate) fn allow_in_cluster(args: &AllowArgs) -> anyhow::Result<()> {
     ensure!(!args.yes, "in a cluster, nova only prints the Policy: omit --yes, and pipe it to `kubectl apply -f -`");
 
-    let (_copy, logs, event) = args.cluster.find(&args.id)?;
+    let (copy, logs, event) = args.cluster.find(&args.id)?;
+    copy.check_origin(&event)?;
     ensure!(event.is_failure() || event.text("verdict") == "would_deny", "{} was not denied", event.id());
 
     let manifest = manifest::propose(&event, &logs, args.restriction().as_ref());

@@ -47,7 +47,14 @@ pub(super) struct ClusterLog<'a> {
     /// Has no name, so nothing is left behind after Ctrl-C.
     file: File,
     /// The records of the last fetch.
-    seen: HashSet<String>,
+    seen: HashSet<NodeRecord>,
+}
+
+/// An audit record, with the node that supplied it.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct NodeRecord {
+    pub(super) node: String,
+    pub(super) line: String,
 }
 
 impl ClusterArgs {
@@ -90,16 +97,16 @@ impl ClusterArgs {
         Ok((copy, logs, event))
     }
 
-    fn fetch(&self) -> anyhow::Result<Vec<String>> {
+    fn fetch(&self) -> anyhow::Result<Vec<NodeRecord>> {
         let mut records = match &self.audit_logs {
             Some(nova_namespace) => self.fetch_logs(nova_namespace)?,
             None => self.fetch_events()?,
         };
-        records.sort_by(|a, b| raw_field(a, "time").cmp(&raw_field(b, "time")));
+        records.sort_by(|a, b| raw_field(&a.line, "time").cmp(&raw_field(&b.line, "time")));
         Ok(records)
     }
 
-    fn fetch_events(&self) -> anyhow::Result<Vec<String>> {
+    fn fetch_events(&self) -> anyhow::Result<Vec<NodeRecord>> {
         let scope = match &self.namespace {
             Some(namespace) => Some(format!("--namespace={namespace}")),
             None if self.all_namespaces => Some("--all-namespaces".to_owned()),
@@ -112,7 +119,7 @@ impl ClusterArgs {
         Ok(list["items"].as_array().into_iter().flatten().filter_map(record_of).collect())
     }
 
-    fn fetch_logs(&self, nova_namespace: &str) -> anyhow::Result<Vec<String>> {
+    fn fetch_logs(&self, nova_namespace: &str) -> anyhow::Result<Vec<NodeRecord>> {
         let text = |output: Vec<u8>| String::from_utf8_lossy(&output).into_owned();
         let namespace = match &self.namespace {
             Some(namespace) => namespace.clone(),
@@ -122,18 +129,19 @@ impl ClusterArgs {
         let namespace = format!("--namespace={}", if namespace.is_empty() { "default" } else { &namespace });
         let scope = format!("--namespace={nova_namespace}");
         let agents = ["--selector=app.kubernetes.io/name=nova-node", "--field-selector=status.phase=Running"];
-        let agents = text(self.kubectl(["get", "pods", "--output=name", &scope].into_iter().chain(agents))?);
+        let columns = r#"--output=jsonpath={range .items[*]}{.metadata.name} {.spec.nodeName}{"\n"}{end}"#;
+        let agents = text(self.kubectl(["get", "pods", columns, &scope].into_iter().chain(agents))?);
         ensure!(!agents.is_empty(), "no nova-node pod runs in {nova_namespace}: use --audit-logs=NOVA_NAMESPACE");
 
         let mut records = Vec::new();
-        for agent in agents.lines() {
+        for (agent, node) in agents.lines().filter_map(|line| line.split_once(' ')) {
             let mut command = vec!["exec", &scope, "--quiet", agent, "--", "nova-kube-agent", "audit"];
             if !self.all_namespaces {
                 command.push(&namespace);
             }
 
             let log = text(self.kubectl(command)?);
-            records.extend(log.lines().map(str::to_owned));
+            records.extend(log.lines().map(|line| NodeRecord { node: node.to_owned(), line: line.to_owned() }));
         }
 
         Ok(records)
@@ -165,11 +173,28 @@ impl<'a> ClusterLog<'a> {
         Ok((copy, log))
     }
 
+    /// Checks that a decision comes from a node of its workload. Admission has checked that for an Event, but a node can
+    /// put anything in its own log.
+    pub(super) fn check_origin(&self, event: &Event) -> anyhow::Result<()> {
+        let node = reporter(&self.seen, event)?;
+        if self.args.audit_logs.is_none() {
+            return Ok(());
+        }
+
+        let config = self.args.kubectl(["get", "nodeconfigs.nova.io", "--output=json", node])?;
+        ensure!(
+            runs_workload(&serde_json::from_slice(&config)?, event),
+            "node {node} reported {} but does not run its workload, so it may be forged: repeat the call",
+            event.id()
+        );
+        Ok(())
+    }
+
     /// Fetches the records again, and appends the new ones to the log.
     pub(super) fn refresh(&mut self) -> anyhow::Result<()> {
         let records = self.args.fetch()?;
         let added = records.iter().filter(|record| !self.seen.contains(*record));
-        let lines: String = added.flat_map(|record| [record, "\n"]).collect();
+        let lines: String = added.flat_map(|record| [record.line.as_str(), "\n"]).collect();
         self.file.write_all(lines.as_bytes())?;
 
         self.seen = records.into_iter().collect();
@@ -177,13 +202,42 @@ impl<'a> ClusterLog<'a> {
     }
 }
 
-/// Extracts the audit record of an Event. A namespace's users may create Events, so it can speak only for that namespace.
-pub(super) fn record_of(event: &Value) -> Option<String> {
+/// Extracts the audit record of an Event. It can speak only for the Event's namespace.
+pub(super) fn record_of(event: &Value) -> Option<NodeRecord> {
     let metadata = &event["metadata"];
     let line = metadata["annotations"][RECORD_ANNOTATION].as_str().filter(|line| !line.contains('\n'))?;
     let record: Value = serde_json::from_str(line).ok()?;
 
     let tenant = record["tenant"].as_str()?;
     let namespace = metadata["namespace"].as_str()?;
-    if tenant == namespace { Some(line.to_owned()) } else { None }
+    let node = event["reportingInstance"].as_str()?.to_owned();
+    if tenant == namespace { Some(NodeRecord { node, line: line.to_owned() }) } else { None }
+}
+
+/// Returns the node that supplied `event`. Fails if another one uses the same ID, as a forgery would to replace it.
+pub(super) fn reporter<'a>(records: &'a HashSet<NodeRecord>, event: &Event) -> anyhow::Result<&'a str> {
+    let is_source = |record: &&NodeRecord| serde_json::from_str::<Value>(&record.line).is_ok_and(|own| own == event.0);
+    let sources: Vec<_> = records.iter().filter(is_source).collect();
+    let source = *sources.first().context("no node has reported this decision")?;
+
+    // With duplicate keys, lines that are found under different IDs can parse to the same record.
+    let ids: HashSet<_> = sources.iter().map(|source| decision_id(&source.line)).collect();
+    if let Some(other) =
+        records.iter().find(|other| other.node != source.node && ids.contains(&decision_id(&other.line)))
+    {
+        let nodes = escape(&format!("{} and {}", source.node, other.node));
+        bail!("nodes {nodes} both reported {}, so one has forged it: tell the cluster's administrator", event.id());
+    }
+    Ok(&source.node)
+}
+
+/// Returns whether a NodeConfig has a pod of the workload that recorded `event`.
+pub(super) fn runs_workload(config: &Value, event: &Event) -> bool {
+    let pods = config["spec"]["pods"].as_object().into_iter().flatten();
+    let mut endpoints = pods.map(|(_, pod)| &pod["endpoint"]);
+    endpoints.any(|own| own["tenant"] == event.text("tenant") && own["workload_id"] == event.text("workload"))
+}
+
+fn decision_id(line: &str) -> Option<&str> {
+    raw_field(line, "decision_id").or_else(|| raw_field(line, "id"))
 }

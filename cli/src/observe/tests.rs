@@ -304,8 +304,26 @@ fn proposes_policies() {
 fn ignores_events_about_other_namespaces() {
     let event = |namespace: &str| {
         let annotations = json!({nova_daemon::audit::RECORD_ANNOTATION: json!({"tenant": "bank"}).to_string()});
-        json!({"metadata": {"namespace": namespace, "annotations": annotations}})
+        json!({"metadata": {"namespace": namespace, "annotations": annotations}, "reportingInstance": "n1"})
     };
     assert!(cluster::record_of(&event("bank")).is_some());
     assert_eq!(cluster::record_of(&event("shop")), None);
+}
+
+#[test]
+fn rejects_decision_of_another_node() {
+    let decision = |tenant, workload| Event(json!({"decision_id": "a-1", "tenant": tenant, "workload": workload}));
+    let record = |node: &str, event: &Event| cluster::NodeRecord { node: node.to_owned(), line: event.0.to_string() };
+    let genuine = decision("shop", "web");
+    let forged = decision("shop", "api");
+
+    let mut records = [record("n1", &genuine)].into();
+    assert_eq!(cluster::reporter(&records, &genuine).unwrap(), "n1");
+    records.insert(record("n2", &forged));
+    assert!(cluster::reporter(&records, &forged).is_err());
+
+    let config = json!({"spec": {"pods": {"uid": {"endpoint": {"tenant": "shop", "workload_id": "web"}}}}});
+    assert!(cluster::runs_workload(&config, &genuine));
+    assert!(!cluster::runs_workload(&config, &forged));
+    assert!(!cluster::runs_workload(&config, &decision("bank", "web")));
 }

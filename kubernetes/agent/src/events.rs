@@ -26,6 +26,7 @@ use crate::paths::{self, INSTANCES};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Period of [`LIMITS`].
 const WINDOW: Duration = Duration::from_secs(300);
 /// Maximum number of Events per window for identical calls of a pod, for a pod, for a namespace and for the node.
@@ -136,9 +137,19 @@ pub(crate) fn pod_warning(node: &str, [namespace, name, uid]: [&str; 3], reason:
     }
 }
 
+/// Creates an Event. It repeats a refused request once, because the webhook's cache of pods may lag.
 pub(crate) async fn publish(client: kube::Client, event: Event) {
     let events = Api::namespaced(client, event.metadata.namespace.as_deref().unwrap_or_default());
-    match tokio::time::timeout(REQUEST_TIMEOUT, events.create(&PostParams::default(), &event)).await {
+    let params = PostParams::default();
+    let create = || tokio::time::timeout(REQUEST_TIMEOUT, events.create(&params, &event));
+
+    let mut result = create().await;
+    if matches!(result, Ok(Err(kube::Error::Api(_)))) {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        result = create().await;
+    }
+
+    match result {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => tracing::info!(%error, "failed to create an Event"),
         Err(_) => tracing::info!("timed out creating an Event"),

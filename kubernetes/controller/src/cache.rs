@@ -87,6 +87,12 @@ impl<T> Cache<T> {
     }
 }
 
+impl<T> Clone for Cache<T> {
+    fn clone(&self) -> Self {
+        Self { objects: self.objects.clone(), relist: self.relist.clone() }
+    }
+}
+
 impl<K, T> Reflector<K, T>
 where
     K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,

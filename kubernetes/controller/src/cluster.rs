@@ -20,7 +20,7 @@ use crate::sockets::policy::EndpointPolicy;
 
 /// The caches that every replica keeps, so that a new leader can start at once.
 pub(crate) struct Caches {
-    pods: Cache<PodInfo>,
+    pub(crate) pods: Cache<PodInfo>,
     services: Cache<Service>,
     /// `None` in an installation without the CSI driver.
     endpoint_policies: Option<Cache<EndpointPolicy>>,

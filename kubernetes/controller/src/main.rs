@@ -63,7 +63,7 @@ fn start(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
         let mut shutdown = ShutdownSignal::install()?;
         match command {
             Command::Run(options) => Box::pin(run::run(*options, shutdown.wait())).await,
-            Command::Webhook(options) => admission::serve(options, shutdown.wait()).await,
+            Command::Webhook(options) => admission::serve(options, None, shutdown.wait()).await,
             Command::Uninstall(options) => Box::pin(uninstall::run(options)).await,
         }
     });

@@ -15,12 +15,17 @@ pub enum RejectReason {
     SubPath,
     /// The policy does not target a service in its namespace.
     BadTarget,
+    /// A Policy, SyscallProfile or Credential does not parse.
+    Malformed,
+    /// An agent's Event is not about a pod of its node.
+    ForeignPod,
 }
 
 impl RejectReason {
     /// Returns every reason, so that counters can start at zero.
     pub fn all() -> impl Iterator<Item = Self> {
-        let local = [Self::NoFsGroup, Self::VolumeOptions, Self::SubPath, Self::BadTarget];
+        let local =
+            [Self::NoFsGroup, Self::VolumeOptions, Self::SubPath, Self::BadTarget, Self::Malformed, Self::ForeignPod];
         UdsRejectReason::ALL.into_iter().map(Self::Socket).chain(local)
     }
 
@@ -32,6 +37,8 @@ impl RejectReason {
             Self::VolumeOptions => "volume_options",
             Self::SubPath => "sub_path",
             Self::BadTarget => "bad_target",
+            Self::Malformed => "malformed",
+            Self::ForeignPod => "foreign_pod",
         }
     }
 }

@@ -22,7 +22,7 @@ use nova_policy::publish::EngineKind;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::admission::{self, WebhookOptions};
+use crate::admission::{self, PodDirectory, WebhookOptions};
 use crate::cache::Watches;
 use crate::cluster::{Caches, Cluster};
 use crate::credentials::{Vault, VaultOptions};
@@ -141,12 +141,13 @@ pub async fn run(options: RunOptions, shutdown: impl Future<Output = ()>) -> any
 
     let mut watches = Watches::default();
     let caches = Caches::start(&client, &namespace, options.endpoint_policies, &mut watches);
+    let pods = PodDirectory::start(&client, caches.pods.clone(), &mut watches);
     let vault = Vault::new(options.vault.clone()).context("failed to configure the Vault client")?;
     let replica =
         Replica { client, namespace, initial_keys, settings, metrics, caches, vault, changed: watches.changed() };
 
     let shutdown = shutdown.shared();
-    let webhook = admission::serve(options.webhook.clone(), shutdown.clone());
+    let webhook = admission::serve(options.webhook.clone(), Some(pods), shutdown.clone());
     let replica = replica.run(&options, shutdown).map(Ok);
     tokio::try_join!(Box::pin(webhook), Box::pin(replica))?;
     Ok(())

@@ -135,6 +135,25 @@ spec:
     - expression: >-
         object.metadata.name == object.handler || ![object.metadata.name, object.handler].exists(n, n in ['nova', 'nova-runc'])
       message: admission recognizes nova pods by class name, so nova's handlers and classes must have the same name
+{{ include "nova.admissionPolicy" "nova-events" }}
+spec:
+  matchConstraints:
+    # A node also has the credentials of its kubelet, which may create and patch any Event.
+    resourceRules:
+      - {apiGroups: ["", events.k8s.io], apiVersions: [v1], resources: [events], operations: [CREATE, UPDATE]}
+  matchConditions:
+    - name: nova-event
+      expression: >-
+        [dyn(object), dyn(oldObject)].exists(event, event != null && (
+        'nova.io/audit-record' in event.metadata.?annotations.orValue({}) ||
+        event.?reportingController.orValue('') == 'nova.io/agent' ||
+        event.?reportingComponent.orValue('') == 'nova.io/agent' ||
+        event.?source.?component.orValue('') == 'nova.io/agent' ||
+        event.?deprecatedSource.?component.orValue('') == 'nova.io/agent'))
+  validations:
+    - expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:nova-node'
+      message: only nova's agents may write Events that have their name or an audit record
+      reason: Forbidden
 {{ include "nova.admissionPolicy" "nova-agents" }}
 spec:
   matchConstraints:

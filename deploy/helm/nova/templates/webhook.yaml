@@ -39,6 +39,35 @@ webhooks:
     reinvocationPolicy: IfNeeded
     sideEffects: None
     admissionReviewVersions: [v1]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: nova-resources}
+webhooks:
+  - name: resources.nova.io
+    rules:
+      - {apiGroups: [nova.io], apiVersions: ["*"], resources: [policies, syscallprofiles, credentials], operations: [CREATE, UPDATE]}
+    # Deleting an object, which may involve updating its finalizers, must not depend on the webhook.
+    matchConditions:
+      - {name: new-spec, expression: "oldObject == null || object.?spec != oldObject.?spec"}
+    clientConfig:
+      service: {namespace: {{ .Release.Namespace }}, name: nova-webhook, path: /validate}
+      caBundle: {{ get $tls "ca.crt" }}
+    failurePolicy: Fail
+    sideEffects: None
+    admissionReviewVersions: [v1]
+  - name: events.nova.io
+    rules:
+      - {apiGroups: [events.k8s.io], apiVersions: [v1], resources: [events], operations: [CREATE]}
+    matchConditions:
+      - {name: agent, expression: "request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:nova-node'"}
+      - {name: about-pod, expression: "object.?regarding.?kind.orValue('') == 'Pod' || has(object.metadata.annotations)"}
+    clientConfig:
+      service: {namespace: {{ .Release.Namespace }}, name: nova-webhook, path: /validate}
+      caBundle: {{ get $tls "ca.crt" }}
+    failurePolicy: Fail
+    sideEffects: None
+    admissionReviewVersions: [v1]
 {{- end }}
 {{- if .Values.csi.enabled }}
 ---

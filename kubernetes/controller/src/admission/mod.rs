@@ -3,13 +3,17 @@
 //! ```text
 //! kubectl apply --> API server --/mutate----> adapts nova pods                mutate
 //!                              --/validate--> checks Unix socket settings     pod
+//!                                             parses nova's resources         review
+//!                                             checks the agents' Events       event
 //! ```
 //!
-//! The webhook is not a security boundary. The chart's ValidatingAdmissionPolicies check its output, and the components
-//! that place, mount and dial a pod validate socket settings again. See `docs/sockets.md` for the rationale of each rule.
+//! Except for Events, the webhook is not a security boundary. The chart's ValidatingAdmissionPolicies check its output,
+//! the controller parses resources again, and the components that place, mount and dial a pod validate socket settings
+//! again. See `docs/sockets.md` for the rationale of those rules.
 
 mod certificate;
 mod connections;
+mod event;
 mod meta;
 mod mutate;
 pub mod pod;
@@ -26,6 +30,7 @@ use clap::Args;
 use nova_daemon::component::ComponentRegistry;
 
 use self::certificate::CertificateResolver;
+pub use self::event::PodDirectory;
 use self::pod::ClusterConfig;
 use self::server::Webhook;
 
@@ -49,11 +54,15 @@ pub struct WebhookOptions {
     machines: Vec<String>,
 }
 
-/// Serves the webhook until `shutdown` resolves, then drains the requests in flight.
+/// Serves the webhook until `shutdown` resolves, then drains the requests in flight. Reviews of Events need `pods`.
 ///
 /// # Errors
 /// Fails if the certificate cannot be loaded or the address cannot be bound.
-pub async fn serve(options: WebhookOptions, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+pub async fn serve(
+    options: WebhookOptions,
+    pods: Option<PodDirectory>,
+    shutdown: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     let certificate = CertificateResolver::open(options.certificate, options.key)?;
     let certificate = Arc::new(certificate);
     let tls = server::acceptor(Arc::clone(&certificate))?;
@@ -64,7 +73,7 @@ pub async fn serve(options: WebhookOptions, shutdown: impl Future<Output = ()>) 
     writeln!(io::stdout(), "listening on {address}")?;
 
     tokio::spawn(ComponentRegistry::new(vec![certificate]).watch());
-    let webhook = Webhook::new(ClusterConfig { driver: options.driver, vm_runtime_classes: options.machines });
+    let webhook = Webhook::new(ClusterConfig { driver: options.driver, vm_runtime_classes: options.machines }, pods);
     server::serve(listener, tls, Arc::new(webhook), shutdown).await;
     Ok(())
 }

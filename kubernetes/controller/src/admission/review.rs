@@ -2,19 +2,22 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use nova_kube_api::guard::Guarded;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use thiserror::Error;
 
+use super::event::PodDirectory;
 use super::mutate;
 use super::pod::{ClusterConfig, Pod};
-use crate::rejection::ValidationError;
+use crate::rejection::{RejectReason, ValidationError};
 use crate::sockets::policy::{self, EndpointPolicy};
+use crate::{credentials, policies, profiles};
 
 const API_VERSION: &str = "admission.k8s.io/v1";
 
-/// Maximum number of JSON values in a review. Three bytes such as `{},` can parse into a hundred, so the size of the
+/// Maximum number of JSON values in an object. Three bytes such as `{},` can parse into a hundred, so the size of the
 /// body does not bound memory. A pod with a thousand environment variables has about ten thousand values.
 const MAX_VALUES: usize = 100_000;
 /// Maximum length of a JSON string in bytes. Kubernetes limits all annotations of an object to 256 KiB.
@@ -26,18 +29,27 @@ const MAX_TEXT_LEN: usize = 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ObjectKind {
     Pod,
+    EndpointPolicy,
     Policy,
+    SyscallProfile,
+    Credential,
+    Event,
 }
 
 impl ObjectKind {
     /// Every kind, for initializing metrics.
-    pub(crate) const ALL: [Self; 2] = [Self::Pod, Self::Policy];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Pod, Self::EndpointPolicy, Self::Policy, Self::SyscallProfile, Self::Credential, Self::Event];
 
     /// Returns the Kubernetes kind name.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Pod => "Pod",
-            Self::Policy => policy::KIND,
+            Self::EndpointPolicy => policy::KIND,
+            Self::Policy => "Policy",
+            Self::SyscallProfile => "SyscallProfile",
+            Self::Credential => "Credential",
+            Self::Event => "Event",
         }
     }
 }
@@ -54,7 +66,7 @@ pub(crate) enum ReviewError {
         "unsupported AdmissionReview version {0:?}; set admissionReviewVersions: [v1] in the webhook configuration"
     )]
     UnsupportedVersion(String),
-    #[error("{0} is not supported; list only pods and endpointpolicies in the webhook's rules")]
+    #[error("{0} is not supported; remove it from the webhook's rules")]
     UnsupportedKind(String),
 }
 
@@ -105,7 +117,12 @@ struct GroupKind {
 }
 
 /// Mutates or validates the object in an `AdmissionReview` request body.
-pub(crate) fn evaluate(cluster: &ClusterConfig, phase: Phase, body: &[u8]) -> Result<Verdict, ReviewError> {
+pub(crate) fn evaluate(
+    cluster: &ClusterConfig,
+    pods: Option<&PodDirectory>,
+    phase: Phase,
+    body: &[u8],
+) -> Result<Verdict, ReviewError> {
     check_size(body)?;
 
     // The kind may appear after the object, so the body is parsed twice.
@@ -130,7 +147,16 @@ pub(crate) fn evaluate(cluster: &ClusterConfig, phase: Phase, body: &[u8]) -> Re
         (policy::GROUP, policy::KIND) => {
             let policy =
                 parse_object::<EndpointPolicy>(body)?.filter(|policy| policy.metadata.deletion_timestamp.is_none());
-            (ObjectKind::Policy, policy.and_then(|policy| policy.validate().err()))
+            (ObjectKind::EndpointPolicy, policy.and_then(|policy| policy.validate().err()))
+        }
+        ("nova.io", "Policy") => (ObjectKind::Policy, check_resource(body, policies::validate)?),
+        ("nova.io", "SyscallProfile") => {
+            (ObjectKind::SyscallProfile, check_resource(body, |profile| profiles::parse(profile, 1))?)
+        }
+        ("nova.io", "Credential") => (ObjectKind::Credential, check_resource(body, credentials::declare)?),
+        ("events.k8s.io", "Event") if let Some(pods) = pods => {
+            let event = parse_object(body)?.unwrap_or_default();
+            (ObjectKind::Event, pods.check(&event).err())
         }
         (group, kind) => return Err(ReviewError::UnsupportedKind(format!("{kind} of group {group:?}"))),
     };
@@ -154,6 +180,7 @@ pub(crate) fn shorten(text: &str) -> String {
 /// Enforces [`MAX_VALUES`] and [`MAX_STRING_LEN`] for all fields at once, before the parser allocates anything.
 fn check_size(body: &[u8]) -> Result<(), ReviewError> {
     let mut values = 0;
+    let mut depth = 0;
     let mut string_start = None;
     let mut bytes = body.iter().enumerate();
     while let Some((offset, byte)) = bytes.next() {
@@ -161,7 +188,14 @@ fn check_size(body: &[u8]) -> Result<(), ReviewError> {
             (b'"', None) => string_start = Some(offset),
             (b'"', Some(_)) => string_start = None,
             (b'\\', Some(_)) => _ = bytes.next(),
-            (b',' | b'[' | b'{', None) => values += 1,
+            (b'[' | b'{', None) => {
+                depth += 1;
+                values += 1;
+            }
+            (b']' | b'}', None) => depth -= 1,
+            // Each field of the request counts by itself, or `oldObject` would keep a large Policy from being edited.
+            (b',', None) if depth <= 2 => values = 0,
+            (b',', None) => values += 1,
             _ => {}
         }
         if values > MAX_VALUES || string_start.is_some_and(|start| offset - start > MAX_STRING_LEN) {
@@ -170,6 +204,19 @@ fn check_size(body: &[u8]) -> Result<(), ReviewError> {
     }
 
     Ok(())
+}
+
+/// Decodes the object as the controller's caches do, and passes it to the controller's parser.
+fn check_resource<K: DeserializeOwned, T>(
+    body: &[u8],
+    parse: fn(&K) -> Result<T, String>,
+) -> Result<Option<ValidationError>, ReviewError> {
+    let Some(object) = parse_object::<Guarded<K>>(body)? else { return Ok(None) };
+    let error = match object.decode() {
+        Ok(object) => parse(&object).err(),
+        Err(error) => Some(format!("{error}; see `kubectl explain`")),
+    };
+    Ok(error.map(|message| ValidationError::new(RejectReason::Malformed, message)))
 }
 
 fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, ReviewError> {

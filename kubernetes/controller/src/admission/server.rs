@@ -26,11 +26,13 @@ use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
+use tokio::task::block_in_place;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::certificate::CertificateResolver;
 use super::connections::{ConnectionSet, LastActive};
+use super::event::PodDirectory;
 use super::pod::ClusterConfig;
 use super::review::{self, ObjectKind, Phase, Verdict};
 use crate::rejection::RejectReason;
@@ -45,6 +47,8 @@ const ALLOWED: &str = "allowed";
 const MAX_REVIEW_SIZE: usize = 7 << 20;
 /// Maximum number of large reviews read concurrently.
 const MAX_LARGE_REVIEWS: usize = 4;
+/// Maximum number of threads that evaluate reviews, which compete with the reconciliation for CPU.
+const MAX_EVALUATIONS: usize = 2;
 /// Reviews up to this many bytes need no permit, since every connection can afford one. Most are this small, so slow
 /// clients cannot delay them.
 const SMALL_REVIEW_SIZE: u64 = 64 << 10;
@@ -58,8 +62,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The webhook's request handler.
 pub struct Webhook {
     cluster: ClusterConfig,
+    pods: Option<PodDirectory>,
     decisions: Mutex<BTreeMap<(ObjectKind, &'static str), u64>>,
     large_review_permits: Semaphore,
+    evaluation_permits: Semaphore,
 }
 
 /// Builds a TLS acceptor that always uses the current certificate.
@@ -163,7 +169,7 @@ async fn serve_connection(
 
 impl Webhook {
     /// Creates a webhook that validates against `cluster`.
-    pub fn new(cluster: ClusterConfig) -> Self {
+    pub fn new(cluster: ClusterConfig, pods: Option<PodDirectory>) -> Self {
         let mut decisions = BTreeMap::new();
         for kind in ObjectKind::ALL {
             decisions.insert((kind, ALLOWED), 0);
@@ -173,7 +179,8 @@ impl Webhook {
         }
 
         let large_review_permits = Semaphore::new(MAX_LARGE_REVIEWS);
-        Self { cluster, decisions: Mutex::new(decisions), large_review_permits }
+        let evaluation_permits = Semaphore::new(MAX_EVALUATIONS);
+        Self { cluster, pods, decisions: Mutex::new(decisions), large_review_permits, evaluation_permits }
     }
 
     async fn handle(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
@@ -216,7 +223,10 @@ impl Webhook {
             }
         }
 
-        review::evaluate(&self.cluster, phase, &bytes).map_err(|error| review::shorten(&error.to_string()))
+        // Parsing rules takes long enough to stall the watches, and with them the revocations of other tenants.
+        let _thread = self.evaluation_permits.acquire().await;
+        let result = block_in_place(|| review::evaluate(&self.cluster, self.pods.as_ref(), phase, &bytes));
+        result.map_err(|error| review::shorten(&error.to_string()))
     }
 
     fn record(&self, Verdict { kind, object, rejection, .. }: &Verdict) {

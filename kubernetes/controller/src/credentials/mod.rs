@@ -209,7 +209,8 @@ impl Resolved {
     }
 }
 
-fn declare(object: &Credential) -> Result<String, String> {
+/// Returns a rules file with only the declaration of `object`, or the reason why it is invalid.
+pub(crate) fn declare(object: &Credential) -> Result<String, String> {
     let mut entry = json!(object.spec.declaration);
     entry["name"] = json!(object.name_any());
     entry["tenant"] = json!(object.spec.workloads.namespace);

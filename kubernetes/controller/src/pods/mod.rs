@@ -7,8 +7,8 @@ mod sockets;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
@@ -45,6 +45,8 @@ pub(crate) struct NamespacePods {
     pub(crate) variants: Arc<Vec<Arc<Variant>>>,
     pub(crate) services: Services,
     pub(crate) sockets: SocketPolicies,
+    /// The namespaces that this one's Policies name as callers. Only they may learn about its Services.
+    pub(crate) callers: Arc<BTreeSet<String>>,
 }
 
 /// A pod that can run.
@@ -93,7 +95,14 @@ impl NamespacePods {
         }
 
         let variants = reuse(&previous.variants, variants.into_values().collect());
-        Self { members, rejected, variants, sockets, services: Services::new(&pods, services, &previous.services) }
+        Self {
+            members,
+            rejected,
+            variants,
+            services: Services::new(&pods, services, &previous.services),
+            sockets,
+            callers: Arc::default(),
+        }
     }
 }
 

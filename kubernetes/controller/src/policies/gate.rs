@@ -10,14 +10,14 @@ use flate2::write::GzEncoder;
 use k8s_openapi::ByteString;
 use kube::ResourceExt;
 use nova_bundle::{SigningKey, VerifyKeys};
-use nova_daemon::report::{Diagnostic, Report};
+use nova_daemon::report::Report;
 use nova_kube_api::approval::{Approval, SignedChange};
 use nova_model::{Port, Table};
 use nova_policy::review::{self, Approvals, BundleSigner, Gate, Held};
 use nova_policy::rules::{self, ObjectId, Proposal, Rule, RuleSet, SourceText};
 use nova_proto::ids::PortName;
 
-use super::source::{Sources, describe};
+use super::source::{Sources, describe, unreadable};
 use crate::pods::Variant;
 
 /// Maximum size of the rules of a namespace, about 10,000 ordinary ones. It bounds the delay that one namespace can
@@ -108,30 +108,30 @@ impl NamespaceGate {
         Reviewed { rules: review.rules, stored, policies, verdicts }
     }
 
-    /// Parses the files. A Policy with any error counts as unreadable, so all its rules keep their approved form.
+    /// Parses the files. A Policy that is malformed or too large counts as unreadable, so all its rules keep their
+    /// approved form. In any other, the invalid rules count as removed: admission has accepted the edit, so its
+    /// revocations must take effect.
     fn propose(&self, sources: &Sources) -> (Proposal, BTreeMap<String, Vec<String>>) {
         let approved = self.0.approved();
         let mut errors = check_sizes(sources, &approved);
+        let mut skipped: BTreeSet<_> = errors.keys().cloned().collect();
 
-        let proposal = parse_sources(sources, &approved, &errors, Report::default());
+        let mut proposal = parse_sources(sources, &approved, &skipped, Report::default());
         for problem in proposal.report.problems.iter().filter(|problem| sources.policies.contains_key(&problem.file)) {
             errors.entry(problem.file.clone()).or_default().push(describe(problem));
         }
+        let failed: BTreeSet<_> =
+            proposal.invalid.keys().filter(|id| !proposal.objects.contains_key(*id)).cloned().collect();
 
-        if errors.is_empty() {
-            return (proposal, errors);
+        skipped.extend(errors.keys().filter(|file| !sources.policies[*file].is_well_formed()).cloned());
+        if !skipped.is_empty() {
+            proposal = parse_sources(sources, &approved, &skipped, unreadable(skipped.iter().map(String::as_str)));
         }
 
-        let problems = errors.keys().map(|file| Diagnostic {
-            file: file.clone(),
-            line: 0,
-            column: 0,
-            subject: String::new(),
-            message: String::new(),
-            remedy: String::new(),
-        });
-        let unreadable = Report { problems: problems.collect() };
-        let proposal = parse_sources(sources, &approved, &errors, unreadable);
+        // The second pass accepts unknown references, because an unreadable file might declare them.
+        proposal.rules.rules.retain(|rule| !failed.contains(&rule.object_id()));
+        proposal.objects.retain(|id, _| !failed.contains(id));
+        proposal.invalid.retain(|id, _| !matches!(id, ObjectId::Rule { .. }));
         (proposal, errors)
     }
 
@@ -202,17 +202,17 @@ impl NamespaceGate {
     }
 }
 
-/// Parses the definitions, and the Policies that have no entry in `errors`.
+/// Parses the definitions, and the Policies that are not `skipped`.
 fn parse_sources(
     sources: &Sources,
     approved: &rules::Approved<'_>,
-    errors: &BTreeMap<String, Vec<String>>,
+    skipped: &BTreeSet<String>,
     unreadable: Report,
 ) -> Proposal {
     let mut files = Vec::new();
     for (file, source) in &sources.policies {
         if let Ok(text) = &source.text
-            && !errors.contains_key(file)
+            && !skipped.contains(file)
         {
             files.push(SourceText { file, text });
         }

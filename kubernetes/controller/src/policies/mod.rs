@@ -13,5 +13,5 @@ mod status;
 
 pub(crate) use self::gate::{Approvers, NamespaceGate, Reviewed};
 pub(crate) use self::select::{Selector, peer_namespace};
-pub(crate) use self::source::{Sources, describe, service_namespaces};
+pub(crate) use self::source::{Sources, caller_namespaces, describe, service_namespaces, validate};
 pub(crate) use self::status::{Warnings, approval_update, policy_update};

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kube::ResourceExt;
-use nova_daemon::report::Diagnostic;
+use nova_daemon::report::{Diagnostic, Report};
 use nova_kube_api::names::{self, PORTS_ANNOTATION};
 use nova_kube_api::policy::Policy;
+use nova_policy::rules::{self, SourceText};
 use serde_json::{Map, Value};
 
+use super::service;
 use crate::pods::{label_text, numbered_port_name};
 
 /// Maximum size of a rule before a Service expands it.
@@ -31,6 +33,8 @@ pub(super) struct Source {
     pub(super) text: Result<String, String>,
     /// The reasons why rules were omitted.
     pub(super) warnings: Vec<String>,
+    /// The result of [`standalone_file`].
+    standalone: Result<String, String>,
 }
 
 /// Replaces a rule by any number of rules, or returns the reason why it grants nothing.
@@ -44,11 +48,29 @@ impl Sources {
             let mut warnings = Vec::new();
             let text = rules_file(policy, expand, budget, &mut warnings);
             budget = budget.saturating_sub(text.as_ref().map_or(0, String::len));
-            files.insert(file_name(policy), Source { text, warnings });
+            files.insert(file_name(policy), Source { text, warnings, standalone: standalone_file(policy) });
         }
 
         Self { policies: files, definitions }
     }
+}
+
+impl Source {
+    /// Returns whether the Policy passes [`validate`], so that its errors are due to other objects.
+    pub(super) fn is_well_formed(&self) -> bool {
+        self.standalone.as_ref().is_ok_and(|text| check_syntax(text).is_ok())
+    }
+}
+
+/// Checks everything about a Policy that does not depend on other objects, which may be applied after it.
+pub(crate) fn validate(policy: &Policy) -> Result<(), String> {
+    check_syntax(&standalone_file(policy)?)
+}
+
+/// Returns the namespaces that `policies` name in `from`.
+pub(crate) fn caller_namespaces<'a>(policies: impl Iterator<Item = &'a Arc<Policy>>) -> BTreeSet<String> {
+    let sources = policies.flat_map(|policy| &policy.spec.rules).map(|rule| &rule["from"]);
+    sources.filter_map(|from| from["namespace"].as_str().or(from["tenant"].as_str())).map(str::to_owned).collect()
 }
 
 /// Returns the namespaces of the Services that `policies` name.
@@ -83,6 +105,37 @@ pub(crate) fn describe(Diagnostic { subject, message, remedy, .. }: &Diagnostic)
 /// Includes part of the UID, so that a Policy which is deleted and created again inherits no approved form.
 pub(super) fn file_name(policy: &Policy) -> String {
     format!("{}#{:.8}", policy.name_any(), policy.metadata.uid.as_deref().unwrap_or_default())
+}
+
+/// Returns the report that tells the parser that `files` exist, but that their objects are unknown.
+pub(super) fn unreadable<'a>(files: impl IntoIterator<Item = &'a str>) -> Report {
+    let problems = files.into_iter().map(|file| Diagnostic {
+        file: file.to_owned(),
+        line: 0,
+        column: 0,
+        subject: String::new(),
+        message: String::new(),
+        remedy: String::new(),
+    });
+    Report { problems: problems.collect() }
+}
+
+/// Returns the rules file of a Policy, with placeholders for its Services.
+fn standalone_file(policy: &Policy) -> Result<String, String> {
+    let mut omitted = Vec::new();
+    let text = rules_file(policy, &service::expand_placeholder, MAX_EXPANDED_LEN, &mut omitted)?;
+    if omitted.is_empty() { Ok(text) } else { Err(omitted.join(". ")) }
+}
+
+fn check_syntax(text: &str) -> Result<(), String> {
+    let source = SourceText { file: "policy", text };
+    let no_files = |_: &str| Err(std::io::ErrorKind::NotFound.into());
+    // With unreadable definitions, the parser accepts any name of a credential or CA.
+    let proposal = rules::parse_available(&[source], unreadable(["definitions"]), false, &no_files);
+
+    let problems = proposal.report.problems.iter().filter(|problem| problem.file == source.file);
+    let errors: Vec<_> = problems.map(describe).collect();
+    if errors.is_empty() { Ok(()) } else { Err(errors.join(". ")) }
 }
 
 fn rules_file(

@@ -22,7 +22,7 @@ use nova_kube_api::syscall_profile::{SyscallProfile, SyscallProfileStatus};
 
 pub(crate) use self::containers::ProfileIndex;
 use self::review::Review;
-pub(crate) use self::review::{Reviewer, Verdicts};
+pub(crate) use self::review::{Reviewer, Verdicts, parse};
 use crate::cache::{Objects, in_namespace};
 use crate::memo::{Memo, input};
 use crate::writes::{Write, ready_condition};

@@ -126,7 +126,8 @@ impl Reviewer<'_> {
     }
 }
 
-fn parse(object: &SyscallProfile, serial: u64) -> Result<Profile, String> {
+/// Returns the profile that `object` describes, or the reason why it is invalid.
+pub(crate) fn parse(object: &SyscallProfile, serial: u64) -> Result<Profile, String> {
     let spec = &object.spec;
     let profile: Value = json!({
         "version": nova_profile::VERSION, "tenant": object.namespace(), "workload": workload_id(&spec.service_account),

@@ -97,11 +97,16 @@ impl NamespaceState {
         let services = || in_namespace(&cluster.services, &self.name);
         let policies = || in_namespace(&cluster.endpoint_policies, &self.name);
 
-        let inputs = pods().map(input).chain(services().map(input)).chain(policies().map(input)).collect();
+        let callers = policies::caller_namespaces(in_namespace(&cluster.policies, &self.name));
+        let callers = reuse(&self.pods.value.callers, callers);
+
+        let inputs = pods().map(input).chain(services().map(input)).chain(policies().map(input));
+        let inputs = inputs.chain([input(&callers)]).collect();
         self.pods.update(inputs, |last| {
             let services: Vec<_> = services().map(Arc::as_ref).collect();
             let sockets = SocketPolicies::new(policies().map(Arc::as_ref), &services);
-            Arc::new(NamespacePods::new(pods(), &services, sockets, &settings.trust_domain, last))
+            let translated = NamespacePods::new(pods(), &services, sockets, &settings.trust_domain, last);
+            Arc::new(NamespacePods { callers, ..translated })
         });
         self.export_pods(context);
     }

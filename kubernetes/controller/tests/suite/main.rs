@@ -4,5 +4,6 @@
 mod manifests;
 mod pods;
 mod policies;
+mod resources;
 mod support;
 mod webhook;

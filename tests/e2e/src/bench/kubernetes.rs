@@ -159,6 +159,7 @@ fn populate(cluster: &Cluster, nodes: usize, namespaces: usize) -> anyhow::Resul
     cluster.install_chart("--set runc.enabled=true")?;
 
     // The pods are created before the controller starts, in the form that its webhook would give them.
+    cluster.kubectl("delete validatingwebhookconfiguration nova-resources")?;
     cluster.kubectl("delete mutatingwebhookconfiguration nova")?;
     let create = |options: &str, items: Vec<Value>| {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string();

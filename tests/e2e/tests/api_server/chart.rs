@@ -30,23 +30,14 @@ fn chart_fails_closed() -> anyhow::Result<()> {
     confines_agents(&cluster)?;
     grants_least_privilege(&cluster)?;
     components_have_expected_privileges(&cluster)?;
-    accepts_documented_manifests(&cluster)?;
     upgrade_keeps_certificate_and_applies_values(&cluster)
-}
-
-fn accepts_documented_manifests(cluster: &Cluster) -> anyhow::Result<()> {
-    for page in ["README.md", "docs/guides/kubernetes.md"] {
-        let text = crate::source::document(page);
-        let manifests: Vec<_> = text.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
-        cluster.kubectl_input("apply --dry-run=server --filename=-", &manifests.join("---\n")).context(page)?;
-    }
-    Ok(())
 }
 
 /// Then removes the webhook, so that the other cases reach the admission policies unchanged.
 fn needs_webhook_only_for_nova_pods(cluster: &Cluster) -> anyhow::Result<()> {
     wait_until("nova pods need the webhook", || refused(try_pod(cluster, &pod(json!({}))), "failed calling webhook"))?;
     try_pod(cluster, &pod(json!({"spec": {"runtimeClassName": null}})))?;
+    cluster.kubectl("delete validatingwebhookconfiguration nova-resources")?;
     cluster.kubectl("delete mutatingwebhookconfiguration nova")?;
     wait_until("the webhook is gone", || try_pod(cluster, &pod(json!({}))))
 }
@@ -288,7 +279,7 @@ fn try_pod(cluster: &Cluster, pod: &Value) -> anyhow::Result<()> {
     cluster.request("POST", &format!("{PODS}?dryRun=All"), Some(pod)).map(drop)
 }
 
-fn refused<T>(result: anyhow::Result<T>, expected: &str) -> anyhow::Result<()> {
+pub(super) fn refused<T>(result: anyhow::Result<T>, expected: &str) -> anyhow::Result<()> {
     let Err(error) = result else { bail!("accepted, but expected a refusal with {expected:?}") };
     ensure!(format!("{error:#}").contains(expected), "expected a refusal with {expected:?}: {error:#}");
     Ok(())

@@ -173,6 +173,8 @@ impl Fixture {
 
         fs::write(self.cluster.path("/run/values.json"), format!(r#"{{"approvers": {}}}"#, approvers.to_json()))?;
         self.cluster.install_chart("--set runc.enabled=true --values /run/values.json")?;
+        // The controller must also cope with objects that were stored without validation.
+        self.cluster.kubectl("delete validatingwebhookconfiguration nova-resources")?;
         self.cluster.start_controller(0, &[])?;
         let mut objects = vec![json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": NODE}})];
         objects.extend(

@@ -5,3 +5,4 @@ mod controller;
 mod endpoint_policies;
 mod secrets;
 mod syscalls;
+mod validation;

@@ -129,7 +129,7 @@ fn wait_event(cluster: &Cluster, pod: &str, text: &str) -> anyhow::Result<String
     })
 }
 
-fn refused(result: anyhow::Result<String>, expected: &str) -> anyhow::Result<()> {
+pub(super) fn refused(result: anyhow::Result<String>, expected: &str) -> anyhow::Result<()> {
     let Err(error) = result else { bail!("succeeded, but expected a refusal with {expected:?}") };
     ensure!(format!("{error:#}").contains(expected), "expected a refusal with {expected:?}: {error:#}");
     Ok(())

@@ -15,6 +15,7 @@ mod services;
 mod shop;
 mod sockets;
 mod syscalls;
+mod tenants;
 
 use std::time::Instant;
 
@@ -49,6 +50,7 @@ const STEPS: &[(&str, Step)] = &[
     ("dedicated", agent::isolate_dedicated_pods),
     ("syscalls", syscalls::enforce_profiles),
     ("cli", cli::explain_and_allow),
+    ("tenants", tenants::isolate_control_plane),
     ("credentials", secrets::inject_credential),
     ("renewal", secrets::renew_under_load),
     ("spire", secrets::use_spire),

@@ -39,22 +39,53 @@ pub(crate) fn expand(rule: Value, namespace: &str, workloads: &Workloads) -> Res
     let to = &rule["to"];
     let Some(name) = to["service"].as_str() else { return Ok(vec![rule]) };
 
-    if let Some(key) = ["workload", "labels", "external", "cidr", "tenant"].iter().find(|key| !to[**key].is_null()) {
-        return Err(format!("to.service cannot be combined with to.{key}; remove one"));
-    }
-    if rule["tls"] == "intercept" {
-        return Err("tls: intercept does not apply to a Service; call it with http://, or remove the setting".into());
-    }
+    check_settings(&rule, name)?;
 
-    let target = Target::find(workloads, to["namespace"].as_str().unwrap_or(namespace), name)?;
-    let target = target.follow(workloads, namespace)?;
+    let owner = to["namespace"].as_str().unwrap_or(namespace);
+    let (owner, name) = follow_alias(workloads, namespace, owner, name);
+    let target = Target::find(workloads, owner, name);
 
-    let mut rules = target.rules(&rule, namespace).map_err(|cause| format!("{target} {cause}"))?;
+    let is_admitted = owner == namespace || workloads.get(owner).is_some_and(|pods| pods.callers.contains(namespace));
+    let mut rules = if is_admitted {
+        let target = target?;
+        target.rules(&rule, namespace).map_err(|cause| format!("{target} {cause}"))?
+    } else {
+        // A Service outside nova needs no agreement. Anything else would disclose the namespace's Services, ports or
+        // ServiceAccounts, through warnings, held changes or the number of rules in force.
+        let outside = target.ok().filter(|target| target.info.backends.is_empty());
+        outside.and_then(|target| target.rules(&rule, namespace).ok()).ok_or_else(|| {
+            format!(
+                "no rule in namespace {owner} allows this call; add a Policy there that names namespace {namespace} \
+                 or, for a Service outside nova, check its name and port"
+            )
+        })?
+    };
+
     for (rule, number) in rules.iter_mut().zip(1..).skip(1) {
         rule["id"] = format!("{}.{number}", rule["id"].as_str().unwrap_or_default()).into();
     }
 
     Ok(rules)
+}
+
+/// Expands a rule as if its Service existed and suited it, so that the parser can check everything else.
+pub(super) fn expand_placeholder(rule: Value) -> Result<Vec<Value>, String> {
+    let to = &rule["to"];
+    let Some(name) = to["service"].as_str() else { return Ok(vec![rule]) };
+    check_settings(&rule, name)?;
+
+    let is_named = to["port"].as_str().is_some_and(|port| port.contains(char::is_alphabetic));
+    let port = if is_named { Some(443) } else { port_number(to) };
+    let port = port.ok_or("to.port is missing or invalid; set it to the number or name of a Service port")?;
+
+    let has = |key| rule.pointer(key).is_some();
+    let is_tcp = to.get("protocol").is_none_or(|protocol| protocol == "tcp");
+    let destination = if !is_tcp || OUTSIDE_ONLY.into_iter().any(has) || has("/http/literal_paths") {
+        json!({"external": "service.namespace.svc", "port": port})
+    } else {
+        json!({"workload": "service", "namespace": to["namespace"], "port": port, "protocol": null})
+    };
+    Ok(vec![with_destination(&rule, &destination)])
 }
 
 /// Returns the namespaces of the Services that the `ExternalName` Services of `namespace` may refer to.
@@ -90,29 +121,16 @@ impl<'a> Target<'a> {
     fn find(workloads: &'a Workloads, namespace: &'a str, name: &'a str) -> Result<Self, String> {
         match workloads.get(namespace).and_then(|pods| pods.services.0.get(name)) {
             Some(info) => Ok(Self { namespace, name, info }),
-            None if name.contains('.') => Err(format!(
-                "to.service must be a name without dots, not {name}; set to.namespace for another namespace"
-            )),
             None => Err(format!("Service {namespace}/{name} does not exist; create it, or check to.namespace")),
         }
     }
 
-    /// Follows an `ExternalName` that refers to another Service, once, as supervisors do.
-    fn follow(self, workloads: &'a Workloads, own: &str) -> Result<Self, String> {
-        let target = match self.info.external_name.as_deref().and_then(parse_cluster_name) {
-            Some((namespace, name)) if self.namespace == own => Self::find(workloads, namespace, name)?,
-            _ => self,
-        };
-
-        if target.info.external_name.is_some() && target.namespace != own {
-            return Err(format!(
-                "{target} is an ExternalName, which its namespace could point anywhere; create one in this namespace"
-            ));
-        }
-        Ok(target)
-    }
-
     fn rules(&self, rule: &Value, own: &str) -> Result<Vec<Value>, String> {
+        if self.info.external_name.is_some() && self.namespace != own {
+            return Err(
+                "is an ExternalName, which its namespace could point anywhere; create one in this namespace".into()
+            );
+        }
         if self.info.is_omitted {
             return Err("is ignored, because its namespace has too many Services; delete some".to_owned());
         }
@@ -227,6 +245,33 @@ impl<'a> Target<'a> {
 impl std::fmt::Display for Target<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Service {}/{}", self.namespace, self.name)
+    }
+}
+
+/// Rejects the settings that suit no Service.
+fn check_settings(rule: &Value, name: &str) -> Result<(), String> {
+    let to = &rule["to"];
+    if let Some(key) = ["workload", "labels", "external", "cidr", "tenant"].iter().find(|key| !to[**key].is_null()) {
+        return Err(format!("to.service cannot be combined with to.{key}; remove one"));
+    }
+    if rule["tls"] == "intercept" {
+        return Err("tls: intercept does not apply to a Service; call it with http://, or remove the setting".into());
+    }
+    if name.contains('.') {
+        return Err(format!(
+            "to.service must be a name without dots, not {name}; set to.namespace for another namespace"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the namespace and name of the Service that a rule of `own` reaches. Like supervisors, it follows an
+/// `ExternalName` of `own` that refers to another Service, once.
+fn follow_alias<'a>(workloads: &'a Workloads, own: &str, namespace: &'a str, name: &'a str) -> (&'a str, &'a str) {
+    let info = workloads.get(namespace).and_then(|pods| pods.services.0.get(name));
+    match info.and_then(|info| parse_cluster_name(info.external_name.as_ref()?)) {
+        Some(target) if namespace == own => target,
+        _ => (namespace, name),
     }
 }
 

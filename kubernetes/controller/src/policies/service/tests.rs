@@ -33,6 +33,7 @@ fn shop(pods: &[Arc<PodInfo>], previous: &NamespacePods) -> Workloads {
         "test.invalid",
         previous,
     );
+    let pods = NamespacePods { callers: Arc::new(["other".to_owned()].into()), ..pods };
     [("shop".to_owned(), Arc::new(pods))].into()
 }
 

@@ -1,5 +1,6 @@
 //! Tests of whole reconciliations, by the decisions of the resulting bundles.
 
+mod disclosure;
 mod fairness;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -229,6 +230,18 @@ fn invalid_policy_keeps_its_form_until_deleted() {
 
     world.policy("shop", "recreated", broken);
     assert!(!world.admits("shop/web", "shop/api", "http-8080"));
+}
+
+#[test]
+fn unknown_reference_keeps_no_removed_rule() {
+    let mut world = shop();
+    let to = json!({"external": "a.test", "port": 443});
+    let typo = json!({"from": {"workload": "web"}, "to": to, "http": {"paths": ["/"]}, "credential": "strpie"});
+    world.policy("shop", "1", json!([typo, rule("api", "web", json!("http"))]));
+
+    assert!(!world.admits("shop/web", "shop/api", "http-8080"));
+    assert!(world.admits("shop/api", "shop/web", "http-8080"));
+    assert_eq!(world.statuses["shop/p"]["state"], "Invalid");
 }
 
 #[test]
