@@ -99,7 +99,8 @@ controller:
   replicas: 2
   # Lets the controller start on a kernel without Landlock. See docs/reference/sandbox.md.
   allowNoLandlock: false
-  # Root on a replica's node can obtain all keys and credentials, so choose nodes without tenant pods.
+  # Root on a replica's node can obtain all keys and credentials, so choose nodes without tenant pods. One label must
+  # start with node-restriction.kubernetes.io/, which a node cannot give itself.
   nodeSelector: {}
   tolerations: []
   resources:
@@ -122,6 +123,8 @@ metrics:
 # The pods of `helm test`.
 test:
   tolerations: []
+  # Namespaces besides nova's own whose pods may run on the nodes of controller.nodeSelector.
+  trustedNamespaces: [kube-system]
 
 uninstall:
   # How long `helm uninstall` waits for nodes to clean up. Keep it below Helm's --timeout.

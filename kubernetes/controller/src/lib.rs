@@ -16,6 +16,7 @@ mod election;
 pub mod keys;
 mod memo;
 mod metrics;
+pub mod placement;
 mod pods;
 mod policies;
 mod profiles;

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use nova_alloc::enable_wipe_on_free;
 use nova_controller::admission::{self, WebhookOptions};
+use nova_controller::placement::{self, PlacementOptions};
 use nova_controller::run::{self, RunOptions};
 use nova_controller::uninstall::{self, UninstallOptions};
 use nova_daemon::config::SandboxConfig;
@@ -36,6 +37,8 @@ enum Command {
     Run(Box<RunOptions>),
     /// Run only the admission webhook, without access to the API server
     Webhook(WebhookOptions),
+    /// Check that the controller is pinned to nodes without tenant pods
+    CheckPlacement(PlacementOptions),
     /// Clean up the nodes and the controller's objects before `helm uninstall`
     Uninstall(UninstallOptions),
 }
@@ -64,6 +67,7 @@ fn start(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
         match command {
             Command::Run(options) => Box::pin(run::run(*options, shutdown.wait())).await,
             Command::Webhook(options) => admission::serve(options, None, shutdown.wait()).await,
+            Command::CheckPlacement(options) => Box::pin(placement::check(options)).await,
             Command::Uninstall(options) => Box::pin(uninstall::run(options)).await,
         }
     });
@@ -90,7 +94,7 @@ fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
             sandbox.read(&options.certificate);
             sandbox.read(&options.key);
         }
-        Command::Uninstall(_) => {}
+        Command::CheckPlacement(_) | Command::Uninstall(_) => {}
     }
 
     if !matches!(command, Command::Webhook(_)) {

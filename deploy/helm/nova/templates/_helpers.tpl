@@ -11,10 +11,19 @@ imagePullPolicy: {{ $root.Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
 
+{{/* A component's node selector as JSON, without the keys that are set to null. Takes the component's values. */}}
+{{- define "nova.nodeSelector" -}}
+{{- $selector := dict }}
+{{- range $key, $value := .nodeSelector }}
+{{- if not (kindIs "invalid" $value) }}{{ $_ := set $selector $key (toString $value) }}{{ end }}
+{{- end }}
+{{- toJson $selector }}
+{{- end }}
+
 {{/* Pod settings of all components. Takes the root context and the component's values. */}}
 {{- define "nova.pod" -}}
 enableServiceLinks: false
-nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (last .).nodeSelector | toJson }}
+nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (include "nova.nodeSelector" (last .) | fromJson) | toJson }}
 tolerations: {{ toJson (last .).tolerations }}
 {{- with (first .).Values.image.pullSecrets }}
 imagePullSecrets: [{{ range . }}{name: {{ quote . }}}, {{ end }}]

@@ -6,6 +6,7 @@ kind: ClusterRole
 metadata: {name: nova-controller}
 rules:
   - {apiGroups: [""], resources: [pods, services, namespaces], verbs: [list, watch]}
+  # The admission policy nova-node-labels restricts the patches to nova's labels.
   - {apiGroups: [""], resources: [nodes], verbs: [list, watch, patch]}
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create]}
   - {apiGroups: [nova.io], resources: [policies, approvals, credentials, syscallprofiles], verbs: [list, watch]}

@@ -3,6 +3,7 @@
 mod chart;
 mod controller;
 mod endpoint_policies;
+mod placement;
 mod secrets;
 mod syscalls;
 mod validation;

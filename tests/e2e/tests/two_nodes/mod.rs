@@ -9,6 +9,7 @@ mod disruptions;
 mod engine;
 mod lifecycle;
 mod outside;
+mod placement;
 mod release;
 mod secrets;
 mod services;
@@ -55,6 +56,7 @@ const STEPS: &[(&str, Step)] = &[
     ("renewal", secrets::renew_under_load),
     ("spire", secrets::use_spire),
     ("wasm", engine::switch_to_wasm),
+    ("placement", placement::pin_controller),
     ("conform", agent::conform),
     ("failed-upgrade", agent::survive_failed_upgrade),
     ("uninstall", release::uninstall),
