@@ -38,6 +38,16 @@ const REFERENCE_PREFIXES: [&str; 6] = ["/", "./", "$", "arn:", "vault:", "file:"
 /// Values of flags such as `ALLOW_EMPTY_PASSWORD`.
 const BOOLEAN_VALUES: [&str; 8] = ["true", "false", "yes", "no", "on", "off", "0", "1"];
 
+/// Describes the secret that an environment variable holds, such as "a private key", without quoting it. Returns `None`
+/// for other values, including credential placeholders.
+pub fn classify_secret(name: &str, value: &str) -> Option<&'static str> {
+    if placeholder_credential(value).is_some() {
+        return None;
+    }
+
+    classify_by_value(value).or_else(|| classify_by_name(name, value, &BTreeSet::new()))
+}
+
 /// Returns a diagnostic if a variable holds a secret, or a placeholder that the pod may not use. The diagnostic never
 /// includes the secret.
 ///

@@ -8,6 +8,8 @@ pub const NODE_READY_LABEL: &str = "nova.io/ready";
 pub const NODE_KATA_LABEL: &str = "nova.io/kata";
 /// Namespace label. If `true`, every container in the namespace needs a syscall profile, and exec is refused.
 pub const REQUIRE_PROFILES_LABEL: &str = "nova.io/require-syscall-profiles";
+/// Namespace label. If `true`, it implies [`REQUIRE_PROFILES_LABEL`], and admission accepts only hardened Kata pods.
+pub const STRICT_LABEL: &str = "nova.io/strict";
 /// Pod annotation: `shared` (the default) or `dedicated`.
 pub const ISOLATION_ANNOTATION: &str = "nova.io/isolation";
 /// Pod annotation: a JSON list that adds ports or sets their mode and protocol.

@@ -7,6 +7,8 @@ use nova_proto::uds::{MAX_FILE_NAME_LEN, UdsRejectReason};
 pub enum RejectReason {
     /// No node would accept the socket request.
     Socket(UdsRejectReason),
+    /// An environment variable in a strict namespace holds a secret.
+    SecretValue,
     /// The pod has no `fsGroup`, so the app could not use the volume.
     NoFsGroup,
     /// The volume has options that the driver does not support.
@@ -24,8 +26,15 @@ pub enum RejectReason {
 impl RejectReason {
     /// Returns every reason, so that counters can start at zero.
     pub fn all() -> impl Iterator<Item = Self> {
-        let local =
-            [Self::NoFsGroup, Self::VolumeOptions, Self::SubPath, Self::BadTarget, Self::Malformed, Self::ForeignPod];
+        let local = [
+            Self::SecretValue,
+            Self::NoFsGroup,
+            Self::VolumeOptions,
+            Self::SubPath,
+            Self::BadTarget,
+            Self::Malformed,
+            Self::ForeignPod,
+        ];
         UdsRejectReason::ALL.into_iter().map(Self::Socket).chain(local)
     }
 
@@ -33,6 +42,7 @@ impl RejectReason {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Socket(reason) => reason.as_str(),
+            Self::SecretValue => "secret_value",
             Self::NoFsGroup => "no_fs_group",
             Self::VolumeOptions => "volume_options",
             Self::SubPath => "sub_path",

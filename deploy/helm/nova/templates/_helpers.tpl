@@ -59,6 +59,19 @@ subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ $namespace }}
 {{- end }}
 {{- end }}
 
+{{/*
+The match condition of a strict namespace: a new pod, or an update that changes an image or adds a container. Other
+updates start no new code, and must keep working for pods that predate the label.
+*/}}
+{{- define "nova.startsContainer" -}}
+name: starts-container
+expression: >-
+  oldObject == null
+  {{- range list "containers" "initContainers" "ephemeralContainers" }} ||
+  object.spec.?{{ . }}.orValue([]).map(c, c.image) != oldObject.spec.?{{ . }}.orValue([]).map(c, c.image)
+  {{- end }}
+{{- end }}
+
 {{/* The head of a ValidatingAdmissionPolicy, after its binding. Takes the name. */}}
 {{- define "nova.admissionPolicy" -}}
 ---

@@ -95,15 +95,82 @@ spec:
       matchLabels: {nova.io/require-syscall-profiles: "true"}
     resourceRules:
       - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE]}
+  validations:
+    - expression: object.spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc']
+      message: this namespace requires syscall profiles; set runtimeClassName to {{ include "nova.classes" . | replace " " " or " }}
+{{- range $label := list "require-syscall-profiles" "strict" }}
+{{ include "nova.admissionPolicy" (printf "nova-%s-exec" $label) }}
+spec:
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {nova.io/{{ $label }}: "true"}
+    resourceRules:
       - {apiGroups: [""], apiVersions: [v1], resources: [pods/exec], operations: [CONNECT]}
   validations:
-    - expression: request.operation != 'CONNECT'
+    - expression: "false"
       message: >-
         this namespace requires syscall profiles, which exec would bypass; use kubectl debug with an image that has a
         SyscallProfile
       reason: Forbidden
-    - expression: request.operation != 'CREATE' || dyn(object).spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc']
-      message: this namespace requires syscall profiles; set runtimeClassName to {{ include "nova.classes" . | replace " " " or " }}
+{{- end }}
+{{ include "nova.admissionPolicy" "nova-strict" }}
+spec:
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {nova.io/strict: "true"}
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods, pods/ephemeralcontainers], operations: [CREATE, UPDATE]}
+  matchConditions:
+    - {{ include "nova.startsContainer" . | indent 6 | trim }}
+  {{- $lists := list "containers" "initContainers" "ephemeralContainers" }}
+  variables:
+    - {name: hostPaths, expression: "object.spec.?volumes.orValue([]).filter(v, has(v.hostPath)).map(v, v.name)"}
+    - {name: runAsNonRoot, expression: "object.spec.?securityContext.?runAsNonRoot.orValue(false)"}
+    - {name: runAsUser, expression: "object.spec.?securityContext.?runAsUser.orValue(-1)"}
+    # The changes that each container needs. They form one message, because the API server reports only one failure.
+    {{- range $lists }}
+    - name: {{ . }}
+      expression: >-
+        object.spec.?{{ . }}.orValue([]).map(c, {'name': string(c.name), 'changes': ([
+        c.?securityContext.?runAsNonRoot.orValue(variables.runAsNonRoot) ? '' : 'set securityContext.runAsNonRoot to true',
+        c.?securityContext.?runAsUser.orValue(variables.runAsUser) != 0 ? '' : 'set securityContext.runAsUser above 0',
+        !c.?securityContext.?allowPrivilegeEscalation.orValue(true) ? '' : 'set securityContext.allowPrivilegeEscalation to false',
+        'ALL' in c.?securityContext.?capabilities.?drop.orValue([]) ? '' : 'set securityContext.capabilities.drop to [ALL]',
+        size(c.?securityContext.?capabilities.?add.orValue([])) == 0 ? '' : 'remove securityContext.capabilities.add',
+        c.?securityContext.?readOnlyRootFilesystem.orValue(false) ? '' : 'set securityContext.readOnlyRootFilesystem to true',
+        c.image.matches('@sha256:[0-9a-f]{64}$') ? '' : 'set image to NAME@sha256:... with the digest of a SyscallProfile'] +
+        c.?env.orValue([]).filter(e, e.?valueFrom.?secretKeyRef.hasValue())
+        .map(e, 'replace env[' + e.name + '].valueFrom.secretKeyRef with a Credential') +
+        c.?envFrom.orValue([]).filter(e, has(e.secretRef)).map(e, 'replace envFrom.secretRef with a Credential'))
+        .filter(change, change != '').join(', ')}).filter(c, c.changes != '')
+    {{- end }}
+  validations:
+    - expression: object.spec.?runtimeClassName.orValue('') == 'nova'
+      message: >-
+        this namespace is strict; set spec.runtimeClassName to nova
+        {{- if not .Values.kata.enabled }}, which needs the chart's kata.enabled{{ end }}
+    # The exceptions in the chart's admission values do not apply here.
+    {{- range list "hostPID" "hostIPC" }}
+    - expression: "!object.spec.?{{ . }}.orValue(false)"
+      message: this namespace is strict; remove spec.{{ . }}
+    {{- end }}
+    - expression: size(variables.hostPaths) == 0
+      messageExpression: "'this namespace is strict; remove spec.volumes[' + variables.hostPaths[0] + '].hostPath'"
+    {{- range $lists }}
+    - expression: size(variables.{{ . }}) == 0
+      messageExpression: >-
+        'this namespace is strict; in spec.{{ . }}[' + variables.{{ . }}[0].name + '], ' + variables.{{ . }}[0].changes
+      # Replaces a message of over 5 KiB, which only the environment can cause.
+      message: this namespace is strict; in spec.{{ . }}, replace each secretKeyRef and secretRef with a Credential
+    {{- end }}
+{{ include "nova.admissionPolicy" "nova-strict-label" }}
+spec:
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [namespaces], operations: [CREATE, UPDATE]}
+  validations:
+    - expression: object.metadata.?labels[?'nova.io/strict'].orValue('false') in ['true', 'false']
+      message: this value would enforce nothing; set the label nova.io/strict to true or false
 {{ include "nova.admissionPolicy" "nova-profile-status" }}
 spec:
   matchConstraints:

@@ -1,15 +1,18 @@
 {{- with .Values.identity.spire }}
 {{- if and .enabled .register (include "nova.classes" $) }}
+{{- range $name, $label := dict "nova-workloads" "require-runtime-class" "nova-strict-workloads" "strict" }}
+---
 apiVersion: spire.spiffe.io/v1alpha1
 kind: ClusterSPIFFEID
-metadata: {name: nova-workloads}
+metadata: {name: {{ $name }}}
 spec:
-  className: {{ quote .className }}
+  className: {{ quote $.Values.identity.spire.className }}
   spiffeIDTemplate: {{ print "spiffe://" $.Values.trustDomain "/t/{{ .PodMeta.Namespace }}/w/{{ .PodSpec.ServiceAccountName }}" | quote }}
   dnsNameTemplates: [{{ quote "{{ .PodSpec.ServiceAccountName }}.{{ .PodMeta.Namespace }}.nova" }}]
   # Elsewhere, a pod outside nova could fetch a workload's SVID and bypass its egress rules.
   namespaceSelector:
-    matchLabels: {nova.io/require-runtime-class: "true"}
+    matchLabels: {nova.io/{{ $label }}: "true"}
+{{- end }}
 ---
 # List this ID in the SPIRE agent's authorized_delegates.
 apiVersion: spire.spiffe.io/v1alpha1

@@ -68,6 +68,20 @@ webhooks:
     failurePolicy: Fail
     sideEffects: None
     admissionReviewVersions: [v1]
+  # Looks for secrets in literal values. The admission policy nova-strict checks everything else.
+  - name: environment.nova.io
+    namespaceSelector:
+      matchLabels: {nova.io/strict: "true"}
+    rules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods, pods/ephemeralcontainers], operations: [CREATE, UPDATE]}
+    matchConditions:
+      - {{ include "nova.startsContainer" . | indent 8 | trim }}
+    clientConfig:
+      service: {namespace: {{ .Release.Namespace }}, name: nova-webhook, path: /validate-environment}
+      caBundle: {{ get $tls "ca.crt" }}
+    failurePolicy: Fail
+    sideEffects: None
+    admissionReviewVersions: [v1]
 {{- end }}
 {{- if .Values.csi.enabled }}
 ---

@@ -7,12 +7,15 @@
 //!                                             checks the agents' Events       event
 //! ```
 //!
+//! In strict namespaces, `/validate-environment` also looks for secrets in a pod's variables (`environment`).
+//!
 //! Except for Events, the webhook is not a security boundary. The chart's ValidatingAdmissionPolicies check its output,
 //! the controller parses resources again, and the components that place, mount and dial a pod validate socket settings
 //! again. See `docs/sockets.md` for the rationale of those rules.
 
 mod certificate;
 mod connections;
+mod environment;
 mod event;
 mod meta;
 mod mutate;

@@ -8,6 +8,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use thiserror::Error;
 
+use super::environment::PodEnvironment;
 use super::event::PodDirectory;
 use super::mutate;
 use super::pod::{ClusterConfig, Pod};
@@ -88,6 +89,8 @@ pub(crate) struct Verdict {
 pub(crate) enum Phase {
     Mutate,
     Validate,
+    /// The additional validation of pods in strict namespaces.
+    ValidateEnvironment,
 }
 
 #[derive(Deserialize)]
@@ -139,6 +142,10 @@ pub(crate) fn evaluate(
             mutate::mutate(&mut pod);
             patch = Some(serde_json::to_vec(&json_patch::diff(&original, &pod))?);
             (ObjectKind::Pod, None)
+        }
+        ("", "Pod") if phase == Phase::ValidateEnvironment => {
+            let pod = parse_object::<PodEnvironment>(body)?;
+            (ObjectKind::Pod, pod.and_then(|pod| pod.validate().err()))
         }
         ("", "Pod") => {
             let pod = parse_object::<Pod>(body)?.filter(|pod| !pod.metadata.is_deleting());

@@ -41,6 +41,8 @@ use crate::rejection::RejectReason;
 pub const PATH: &str = "/validate";
 /// Request path of the mutating webhook.
 pub const MUTATE_PATH: &str = "/mutate";
+/// Path of the validating webhook for strict namespaces.
+const ENVIRONMENT_PATH: &str = "/validate-environment";
 /// Outcome label of admitted objects.
 const ALLOWED: &str = "allowed";
 /// Maximum review size in bytes: the new and old object at up to 3 MiB each, plus the envelope.
@@ -187,6 +189,7 @@ impl Webhook {
         match (request.method(), request.uri().path()) {
             (&Method::POST, PATH) => self.review(Phase::Validate, request.into_body()).await,
             (&Method::POST, MUTATE_PATH) => self.review(Phase::Mutate, request.into_body()).await,
+            (&Method::POST, ENVIRONMENT_PATH) => self.review(Phase::ValidateEnvironment, request.into_body()).await,
             (&Method::GET, "/healthz") => text(StatusCode::OK, "ready"),
             (&Method::GET, "/metrics") => text(StatusCode::OK, self.collect_metrics().encode()),
             _ => text(StatusCode::NOT_FOUND, format!("POST an AdmissionReview to {PATH}")),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
-use nova_kube_api::names::REQUIRE_PROFILES_LABEL;
+use nova_kube_api::names::{REQUIRE_PROFILES_LABEL, STRICT_LABEL};
 use nova_kube_api::node_config::NodeConfigSpec;
 use nova_kube_api::syscall_profile::{Confinement, SyscallProfile, pinned_digest};
 
@@ -73,7 +73,10 @@ impl<'a> ProfileIndex<'a> {
 
 fn requires_profiles(namespace: &ObjectMeta) -> bool {
     let Some(labels) = &namespace.labels else { return false };
-    labels.get(REQUIRE_PROFILES_LABEL).is_some_and(|value| value == "true")
+    [REQUIRE_PROFILES_LABEL, STRICT_LABEL]
+        .into_iter()
+        .filter_map(|label| labels.get(label))
+        .any(|value| value == "true")
 }
 
 /// `previous` holds the last decisions about the pod's containers, or is `None` for a pod that is new to its node.

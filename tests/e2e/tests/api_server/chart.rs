@@ -265,7 +265,7 @@ fn pod(change: Value) -> Value {
     pod
 }
 
-fn merge(target: &mut Value, change: Value) {
+pub(super) fn merge(target: &mut Value, change: Value) {
     match change {
         Value::Object(fields) => fields.into_iter().for_each(|(key, value)| merge(&mut target[key], value)),
         value => *target = value,

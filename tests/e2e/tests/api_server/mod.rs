@@ -5,5 +5,6 @@ mod controller;
 mod endpoint_policies;
 mod placement;
 mod secrets;
+mod strict;
 mod syscalls;
 mod validation;

@@ -15,6 +15,7 @@ mod secrets;
 mod services;
 mod shop;
 mod sockets;
+mod strict;
 mod syscalls;
 mod tenants;
 
@@ -50,6 +51,7 @@ const STEPS: &[(&str, Step)] = &[
     ("new-port", agent::add_port),
     ("dedicated", agent::isolate_dedicated_pods),
     ("syscalls", syscalls::enforce_profiles),
+    ("strict", strict::enforce_label),
     ("cli", cli::explain_and_allow),
     ("tenants", tenants::isolate_control_plane),
     ("credentials", secrets::inject_credential),

@@ -23,8 +23,8 @@ pub(super) fn enforce_profiles(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 fn run_cases(cluster: &Cluster) -> anyhow::Result<()> {
-    let busybox = add_profile(cluster, "busybox", &[])?;
-    let curl = add_profile(cluster, "curl", &["mkdir", "mkdirat"])?;
+    let busybox = add_profile(cluster, CONFINED, "busybox", &[])?;
+    let curl = add_profile(cluster, CONFINED, "curl", &["mkdir", "mkdirat"])?;
     let pods = include_str!("syscalls.yaml").replace("BUSYBOX", &busybox).replace("CURL", &curl);
     wait_until("the pods are admitted", || cluster.kubectl_input(&format!("apply -n {CONFINED} --filename=-"), &pods))?;
     containers_have_own_profiles(cluster)?;
@@ -41,7 +41,12 @@ fn run_cases(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Creates the profile of `localhost/<name>`, which lists only busybox as a program. Returns the pinned image.
-fn add_profile(cluster: &Cluster, name: &str, extra_calls: &[&str]) -> anyhow::Result<String> {
+pub(super) fn add_profile(
+    cluster: &Cluster,
+    namespace: &str,
+    name: &str,
+    extra_calls: &[&str],
+) -> anyhow::Result<String> {
     let image = cluster.on("node-1", &format!("ctr -n k8s.io images ls -q | grep localhost/{name}@"))?;
     let (_, digest) = image.trim().split_once('@').context("no digest")?;
     let sha256 = cluster.on("control", "sha256sum \"$(command -v busybox)\" | cut -c-64")?;
@@ -50,7 +55,7 @@ fn add_profile(cluster: &Cluster, name: &str, extra_calls: &[&str]) -> anyhow::R
     let architectures = ["SCMP_ARCH_X86_64", "SCMP_ARCH_AARCH64"];
     let syscalls = json!([{"names": names, "action": "SCMP_ACT_ALLOW"}]);
     cluster.apply(json!({
-        "apiVersion": "nova.io/v1alpha1", "kind": "SyscallProfile", "metadata": {"name": name, "namespace": CONFINED},
+        "apiVersion": "nova.io/v1alpha1", "kind": "SyscallProfile", "metadata": {"name": name, "namespace": namespace},
         "spec": {
             "serviceAccount": "default", "image": digest,
             "seccomp": {"defaultAction": "SCMP_ACT_ERRNO", "architectures": architectures, "syscalls": syscalls},
@@ -58,7 +63,7 @@ fn add_profile(cluster: &Cluster, name: &str, extra_calls: &[&str]) -> anyhow::R
         },
     }))?;
 
-    cluster.kubectl(&format!("wait -n {CONFINED} --for=condition=Ready syscallprofile/{name} --timeout=2m"))?;
+    cluster.kubectl(&format!("wait -n {namespace} --for=condition=Ready syscallprofile/{name} --timeout=2m"))?;
     Ok(image.trim().to_owned())
 }
 
