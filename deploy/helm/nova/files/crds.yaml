@@ -705,6 +705,12 @@ spec:
                           description: Port number. Pods and Services also accept a port name.
                           nullable: true
                           x-kubernetes-int-or-string: true
+                        port_numbers:
+                          description: The numbers that a pod's named port may have.
+                          items:
+                            type: integer
+                          nullable: true
+                          type: array
                         protocol:
                           description: "For external and cidr: tcp (the default), udp or icmp."
                           nullable: true

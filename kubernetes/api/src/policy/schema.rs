@@ -84,6 +84,12 @@ fn to() -> Value {
             "nullable": true,
             "description": "Port number. Pods and Services also accept a port name.",
         },
+        "port_numbers": {
+            "type": "array",
+            "items": {"type": "integer"},
+            "nullable": true,
+            "description": "The numbers that a pod's named port may have.",
+        },
         "protocol": text("For external and cidr: tcp (the default), udp or icmp."),
         "ca": text("Name of the external CA that issues the external host's certificate."),
         "addresses": texts("Private ranges that the external host may resolve to."),

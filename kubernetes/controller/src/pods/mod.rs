@@ -17,7 +17,7 @@ use nova_model::Placement;
 use nova_model::spec::{PodSpec, Validator};
 
 pub(crate) use self::info::{ContainerInfo, PodInfo};
-pub(crate) use self::ports::{PodPort, numbered_port_name};
+pub(crate) use self::ports::{PodPort, is_numbered_port_name, numbered_port_name};
 pub(crate) use self::services::{Backends, ServiceInfo, Services};
 pub(crate) use self::sockets::SocketPolicies;
 use crate::memo::reuse;

@@ -66,6 +66,11 @@ pub(crate) fn numbered_port_name(number: impl std::fmt::Display) -> String {
     format!("port-{number}")
 }
 
+/// Returns whether `name` has the form of [`numbered_port_name`]. No manifest can give such a name to a port.
+pub(crate) fn is_numbered_port_name(name: &str) -> bool {
+    name.strip_prefix("port-").is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
 impl PodPort {
     /// Returns the name of the endpoint's port, such as `http-8080`.
     pub(crate) fn endpoint_name(&self) -> String {
@@ -103,7 +108,9 @@ impl PodPort {
 /// Adds a port, or another name for it. The first protocol wins.
 fn add_port(ports: &mut BTreeMap<u16, PodPort>, number: u16, name: Option<&str>, protocol: Option<Protocol>) {
     let port = ports.entry(number).or_insert_with(|| PodPort { number, ..PodPort::default() });
-    if let Some(name) = name {
+    if let Some(name) = name
+        && !is_numbered_port_name(name)
+    {
         port.names.insert(name.to_owned());
     }
     port.protocol = port.protocol.or(protocol);

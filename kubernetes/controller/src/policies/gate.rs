@@ -18,7 +18,7 @@ use nova_policy::rules::{self, ObjectId, Proposal, Rule, RuleSet, SourceText};
 use nova_proto::ids::PortName;
 
 use super::source::{Sources, describe, unreadable};
-use crate::pods::Variant;
+use crate::pods::{Variant, is_numbered_port_name};
 
 /// Maximum size of the rules of a namespace, about 10,000 ordinary ones. It bounds the delay that one namespace can
 /// cause for the revocations of others.
@@ -78,12 +78,12 @@ impl NamespaceGate {
 
     /// Puts the valid and approved changes in force. Without `approvers`, every valid change is.
     pub(crate) fn review(&mut self, sources: &Sources, approvers: Option<Approvers<'_>>, last: &Reviewed) -> Reviewed {
-        let (proposal, mut errors) = self.propose(sources);
+        let (mut proposal, mut errors) = self.propose(sources);
         self.0.accept_definitions(&proposal);
 
         let mut verdicts = BTreeMap::new();
         let review = match approvers {
-            Some(approvers) => self.review_signed(&proposal, &approvers, last, &mut verdicts),
+            Some(approvers) => self.review_signed(&mut proposal, &approvers, last, &mut verdicts),
             None => self.0.review(&proposal, &port_table(&[]), Approvals::NotRequired),
         };
 
@@ -138,12 +138,14 @@ impl NamespaceGate {
     /// Finds the held changes, judges each Approval by them, and applies the valid ones.
     fn review_signed(
         &mut self,
-        proposal: &Proposal,
+        proposal: &mut Proposal,
         approvers: &Approvers<'_>,
         last: &Reviewed,
         verdicts: &mut BTreeMap<String, Result<String, String>>,
     ) -> review::Review {
         let table = port_table(approvers.variants);
+        self.0.pin_port_numbers(proposal, &table, |name| is_numbered_port_name(name.as_str()));
+
         let signer = BundleSigner::Key(approvers.signer);
         let signed = |approvals| Approvals::Signed { approvals, approvers: approvers.keys, signer };
         let review = self.0.review(proposal, &table, signed(&[]));

@@ -183,6 +183,35 @@ fn address_rule_never_applies_to_mtls_replica() {
 }
 
 #[test]
+fn keeps_rule_off_unlisted_port_number() {
+    let rules = parse(
+        "- {id: a, tenant: t, from: {workload: a}, to: {labels: {env: prod}, port: web, port_numbers: [80, 443]}}\n\
+         - {id: x, tenant: t, from: {workload: x}, to: {labels: {env: prod}, port: web, port_numbers: [80]}}\n",
+    );
+
+    let (data, problems) = compile(&rules, &table(&[("t/x", "n1", WEB), ("t/a", "n1", WEB), ("t/b", "n1", PROD)]));
+    assert_eq!(problems, ["x"]);
+
+    let policy = load_policy(&data);
+    for (from, expected) in [("t/a", Connect), ("t/x", NoGrant)] {
+        let call = [egress(from, "b", 443), ingress(from, "t/b")];
+        assert_eq!(call.map(|input| decide(&policy, &input)), [expected; 2], "{from}");
+    }
+}
+
+#[test]
+fn unlisted_port_number_keeps_pair_enforced() {
+    let rules = "
+- {id: a, tenant: t, from: {workload: x}, to: {workload: b, port: web}, http: {paths: [/b]}, audit: true}
+- {id: b, tenant: t, from: {workload: x}, to: {workload: b, port: web, port_numbers: [80]}, http: {paths: [/a]}}
+";
+    let (policy, _) = load(rules, &[("t/x", "n1", WEB), ("t/b", "n1", WEB)]);
+
+    let input = Input::egress_request("t/x", &host("b"), 443, "GET", &path("/a"));
+    assert_eq!(decide(&policy, &input), L7Mismatch);
+}
+
+#[test]
 fn keeps_rule_off_excluded_port() {
     let mut rules = parse(
         "- {id: held, tenant: t, from: {workload: x}, to: {labels: {env: prod}, port: web}}\n\

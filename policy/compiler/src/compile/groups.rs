@@ -29,8 +29,9 @@ pub(super) struct Group<'a> {
 pub(super) struct PortFilter<'a> {
     pub(super) name: &'a PortName,
     rule: &'a Rule,
-    /// Whether a `grpc` rule also selects `http` ports.
-    any_requests: bool,
+    /// Whether the rule only keeps its pairs out of audit mode. A `grpc` rule then also selects `http` ports, and
+    /// `port_numbers` does not apply.
+    is_audit_guard: bool,
 }
 
 /// All groups, identified by index.
@@ -57,15 +58,15 @@ impl<'a> Groups<'a> {
         Some(self.resolve(fleet, rule.caller_tenant(), selector, None))
     }
 
-    /// Returns the group of a rule's callees, or `None` if they are not workloads. With `any_requests`, a `grpc` rule
-    /// also selects `http` ports.
-    pub(super) fn callees(&mut self, fleet: &Fleet<'a>, rule: &'a Rule, any_requests: bool) -> Option<usize> {
+    /// Returns the group of a rule's callees, or `None` if they are not workloads. See [`PortFilter`] for
+    /// `is_audit_guard`.
+    pub(super) fn callees(&mut self, fleet: &Fleet<'a>, rule: &'a Rule, is_audit_guard: bool) -> Option<usize> {
         let (selector, name) = match &rule.to {
             Destination::Workload { workload, port } => (Selector::Name(workload), port),
             Destination::Labels { labels, port } => (Selector::Labels(labels), port),
             Destination::External { .. } | Destination::Cidr { .. } | Destination::Icmp { .. } => return None,
         };
-        Some(self.resolve(fleet, rule.callee_tenant(), selector, Some(PortFilter { name, rule, any_requests })))
+        Some(self.resolve(fleet, rule.callee_tenant(), selector, Some(PortFilter { name, rule, is_audit_guard })))
     }
 
     fn resolve(
@@ -102,7 +103,8 @@ impl<'a> Group<'a> {
 
         let Some(filter) = self.port else { return self.members = found };
         for index in found.into_iter().filter(|index| !filter.excludes(fleet.workload(*index))) {
-            if fleet.ports(index, filter.name.as_str()).any(|port| filter.accepts(port)) {
+            let is_compatible = fleet.ports(index, filter.name.as_str()).any(|port| filter.accepts(port));
+            if is_compatible && filter.unlisted_number(fleet, index).is_none() {
                 self.members.push(index);
             }
             if self.mismatches.len() < MAX_MISMATCHES {
@@ -120,12 +122,23 @@ impl PortFilter<'_> {
 
     /// Returns whether the callers' TLS is terminated.
     pub(super) fn intercepts(&self) -> bool {
-        self.rule.intercept && !self.any_requests
+        self.rule.intercept && !self.is_audit_guard
     }
 
     fn incompatibility(&self, port: &Port) -> Option<(&'static str, &'static str)> {
-        let as_grpc = self.any_requests && port.protocol == Protocol::Http;
+        let as_grpc = self.is_audit_guard && port.protocol == Protocol::Http;
         incompatibility(self.rule, port.mode, if as_grpc { Protocol::Grpc } else { port.protocol })
+    }
+
+    fn numbers(&self) -> Option<&BTreeSet<u16>> {
+        if self.is_audit_guard { None } else { self.rule.port_numbers.as_ref() }
+    }
+
+    /// Returns a number of the workload's port that the rule does not list. One replica with such a number excludes
+    /// the workload, because ingress is decided by port name.
+    fn unlisted_number(&self, fleet: &Fleet<'_>, index: usize) -> Option<u16> {
+        let listed = self.numbers()?;
+        fleet.ports(index, self.name.as_str()).map(|port| port.port).find(|number| !listed.contains(number))
     }
 
     fn excludes(&self, workload: &Workload) -> bool {
@@ -136,7 +149,7 @@ impl PortFilter<'_> {
     /// Describes everything that the filter depends on, so that rules with equal definitions can share a group.
     fn definition(&self) -> String {
         let rule = self.rule;
-        let block = match (rule.entry.l4, rule.grpc && !self.any_requests) {
+        let block = match (rule.entry.l4, rule.grpc && !self.is_audit_guard) {
             (true, _) => "any",
             (false, true) => "grpc",
             (false, false) => "http",
@@ -144,13 +157,19 @@ impl PortFilter<'_> {
 
         let intercept = if self.intercepts() { ",intercept" } else { "" };
         let own = if rule.excluded_ports.is_empty() { String::new() } else { format!(",{}", rule.object_id()) };
-        format!("{}({:?},{block}{intercept}{own})", self.name, caller_kind(rule))
+        let numbers = self.numbers().map(|numbers| format!(",{numbers:?}")).unwrap_or_default();
+        format!("{}({:?},{block}{intercept}{numbers}{own})", self.name, caller_kind(rule))
     }
 
     /// Returns a message and a remedy if the workload lacks the port, or if the rule is invalid for one replica's port.
     fn mismatch(&self, fleet: &Fleet<'_>, index: usize) -> Option<(String, String)> {
         let id = &fleet.workload(index).id;
         let name = self.name.as_str();
+        if let Some(number) = self.unlisted_number(fleet, index) {
+            let message = format!("port {name} of {id} has the number {number}, which is not in port_numbers");
+            return Some((message, "add the number, or approve the held change that adds it".to_owned()));
+        }
+
         if fleet.ports(index, name).next().is_some() {
             let (message, remedy) = fleet.ports(index, name).find_map(|port| self.incompatibility(port))?;
             return Some((format!("port {name} of {id} {message}"), remedy.to_owned()));

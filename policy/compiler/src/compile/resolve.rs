@@ -46,7 +46,8 @@ impl<'a> Resolution<'a> {
             let guards_audit =
                 audited.contains(&rule.tenant) && !(rule.entry.audit && rule.entry.credential.is_empty());
             let has_mismatch = resolution.sides(&resolved).any(|group| !group.mismatches.is_empty());
-            if guards_audit && rule.grpc && has_mismatch && resolved.callees.is_some() {
+            let skips_ports = rule.grpc || rule.port_numbers.is_some();
+            if guards_audit && skips_ports && has_mismatch && resolved.callees.is_some() {
                 let callees = resolution.groups.callees(fleet, rule, true);
                 resolution.emit(Resolved { callees, is_disabled: true, ..resolved }, &mut budget);
             }

@@ -16,6 +16,7 @@ mod definitions;
 mod grant;
 mod held;
 mod pattern;
+mod pinning;
 mod ports;
 mod precedence;
 mod risk;
@@ -27,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use nova_model::Table;
+use nova_proto::ids::PortName;
 use serde::{Deserialize, Serialize};
 
 use self::grant::Grant;
@@ -89,6 +91,15 @@ impl Gate {
     pub fn accept_definitions(&mut self, proposal: &Proposal) {
         let definitions = proposal.objects.iter().filter(|(id, _)| !matches!(id, ObjectId::Rule { .. }));
         self.definitions.extend(definitions.map(|(id, declaration)| (id.clone(), declaration.clone())));
+    }
+
+    /// Gives the rules of `proposal` the `port_numbers` that their port names have in `table`, so that another number
+    /// needs approval. For drivers whose table is not trusted.
+    ///
+    /// A rule is unchanged if it has `port_numbers`, if its port belongs to another tenant, or if `has_fixed_number`
+    /// returns `true` for its port.
+    pub fn pin_port_numbers(&self, proposal: &mut Proposal, table: &Table, has_fixed_number: fn(&PortName) -> bool) {
+        pinning::pin(proposal, &self.rules, table, has_fixed_number);
     }
 
     /// Puts the harmless and the approved changes of `proposal` in force. Repeating a review changes nothing.

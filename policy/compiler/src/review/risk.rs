@@ -46,7 +46,7 @@ pub enum RiskKind {
     AuditOn,
     /// A new pair is in audit mode, which allows requests that match no rule.
     NewAuditPair,
-    /// A port's new mode or protocol widens a rule.
+    /// A port's new number, mode or protocol widens a rule.
     PortChanged,
     /// A CA's certificates or a destination's CA changed.
     CaChanged,

@@ -22,6 +22,7 @@ pub(super) fn covers_shared(own: &Rule, left: &Rule, right: &Rule) -> bool {
     let either = |test: &dyn Fn(&Rule) -> bool| test(left) || test(right);
     has_same_tenants(own, left)
         && either(&|other| destination_covers(&own.to, &other.to))
+        && either(&|other| port_numbers_cover(own, other))
         && either(&|other| source_covers(&own.from, &other.from))
         && either(&|other| address_covers(own, other))
         && either(&|other| token_covers(own, other))
@@ -52,6 +53,11 @@ pub(super) fn source_covers(own: &Source, other: &Source) -> bool {
 /// Compares the `cidr` conditions on callers that are identified in another way.
 pub(super) fn address_covers(own: &Rule, other: &Rule) -> bool {
     own.entry.src.is_none_or(|own| other.entry.src.is_some_and(|other| own.contains(&other)))
+}
+
+pub(super) fn port_numbers_cover(own: &Rule, other: &Rule) -> bool {
+    let Some(own) = &own.port_numbers else { return true };
+    other.port_numbers.as_ref().is_some_and(|other| own.is_superset(other))
 }
 
 pub(super) fn token_covers(own: &Rule, other: &Rule) -> bool {

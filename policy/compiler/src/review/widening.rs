@@ -79,7 +79,15 @@ fn pair_risks(rule: &Rule, related: &[&Grant]) -> Vec<Risk> {
     };
     let address = is_looser(scope::address_covers).then(|| Risk::new(RiskKind::WiderRange, "admits more addresses"));
     let token = is_looser(scope::token_covers).then(|| Risk::new(RiskKind::WiderPeer, "admits more tokens"));
-    [from, to, address, token].into_iter().flatten().collect()
+    let port = is_looser(scope::port_numbers_cover).then(|| port_number_risk(rule));
+    [from, to, address, token, port].into_iter().flatten().collect()
+}
+
+fn port_number_risk(rule: &Rule) -> Risk {
+    match &rule.port_numbers {
+        Some(numbers) => Risk::new(RiskKind::PortChanged, format!("allows the port numbers {}", join(numbers))),
+        None => Risk::new(RiskKind::PortChanged, "allows any port number"),
+    }
 }
 
 /// Returns the risks of the opaque traffic, write methods and wildcard paths that `granting` do not allow.

@@ -1,15 +1,17 @@
 //! Parses the `to` side of a rule.
 
+use std::collections::BTreeSet;
+
 use nova_model::yaml::{Map, Node, Reader};
 use nova_proto::ids::PortName;
 
-use super::Destination;
 use super::names::{parse_host_pattern, read_ca_name, read_name};
 use super::source::read_workload_id;
+use super::{Destination, MAX_PORT_NUMBERS};
 
 /// Valid keys of `to`.
-pub(super) const KEYS: [&str; 10] =
-    ["workload", "labels", "tenant", "external", "cidr", "protocol", "port", "ca", "addresses", "via"];
+pub(super) const KEYS: [&str; 11] =
+    ["workload", "labels", "tenant", "external", "cidr", "protocol", "port", "port_numbers", "ca", "addresses", "via"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Transport {
@@ -55,6 +57,17 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> 
             None
         }
     }
+}
+
+/// Reads the optional `port_numbers` of `node`, from which `to` was read.
+pub(super) fn read_port_numbers(reader: &mut Reader<'_>, node: &Node, to: &Destination) -> Option<BTreeSet<u16>> {
+    let list = reader.any_map(node, "to")?.get("port_numbers")?;
+    if !matches!(to, Destination::Workload { .. } | Destination::Labels { .. }) {
+        reader.fail(list.position, "port_numbers only applies to a workload", "remove it");
+    }
+
+    let items = reader.list(list, "port_numbers", MAX_PORT_NUMBERS);
+    Some(items.iter().filter_map(|item| reader.port(item, "port_numbers")).collect())
 }
 
 /// Reports each of `keys` that `map` contains. Returns `None` if there is one.

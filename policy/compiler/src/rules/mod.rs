@@ -50,6 +50,9 @@ pub struct RuleSet {
     pub revoked_profiles: BTreeSet<String>,
 }
 
+/// Maximum length of a rule's `port_numbers`.
+pub(crate) const MAX_PORT_NUMBERS: usize = 64;
+
 /// A validated rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
@@ -71,6 +74,8 @@ pub struct Rule {
     pub intercept: bool,
     /// Whether a ClientHello without SNI is accepted.
     pub sni_optional: bool,
+    /// The numbers that the workload port in `to` may have. `None` allows any.
+    pub port_numbers: Option<BTreeSet<u16>>,
     /// Ports that `to` selects but to which the rule must not apply. Set by the change gate.
     pub excluded_ports: BTreeSet<(WorkloadKey, PortName)>,
     /// Name of the rules file.

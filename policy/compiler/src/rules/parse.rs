@@ -57,6 +57,7 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
     let to = to?;
     let (tls, intercept) = requests::read_tls(reader, &map, &to, !entry.l4);
     let sni_optional = requests::read_sni_optional(reader, &map, &to, !entry.l4);
+    let port_numbers = map.get("to").and_then(|node| destination::read_port_numbers(reader, node, &to));
     entry.id = id?.to_string();
     let tenant = tenant?;
 
@@ -72,6 +73,7 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
         tls,
         intercept,
         sni_optional,
+        port_numbers,
         excluded_ports: Default::default(),
         file: Arc::clone(file),
         position,

@@ -18,7 +18,7 @@ credentials: [{name: k, form: bearer, hosts: [a.example.com], owner: o}]
 rules:
 ";
 const VALID_RULES: [&str; 21] = [
-    "from: {workload: x, tenant: t}, to: {labels: {app: a}, tenant: t, port: https}",
+    "from: {workload: x, tenant: t}, to: {labels: {app: a}, tenant: t, port: https, port_numbers: [443]}",
     "from: {workload: x}, to: {external: '*.example.com', port: 8125, protocol: udp, addresses: [10.0.0.0/8]}",
     "from: {workload: x}, to: {external: a.example.com, port: 443, protocol: tcp}",
     "from: {workload: x}, to: {cidr: 10.0.0.0/8, port: 123, protocol: udp}",

@@ -26,7 +26,14 @@ fn controller_publishes_policies() -> anyhow::Result<()> {
     let stage = Artifacts::from_env()?;
     let fixture = Fixture { cluster: Cluster::api_server(&stage)?, stage };
     fixture.install()?;
-    let cases = [publishes_pods, reports_statuses, needs_both_halves, holds_risky_changes, survives_failover];
+    let cases = [
+        publishes_pods,
+        reports_statuses,
+        needs_both_halves,
+        holds_new_port_number,
+        holds_risky_changes,
+        survives_failover,
+    ];
     let profiles: fn(&Fixture) -> _ = |f| super::syscalls::review_profiles(&f.cluster, &f.stage);
     let logs = || format!("{}\n{}", fixture.cluster.log("controller-0"), fixture.cluster.log("controller-1"));
     cases.into_iter().chain([profiles]).try_for_each(|case| case(&fixture)).with_context(logs)
@@ -105,6 +112,33 @@ fn needs_both_halves(f: &Fixture) -> anyhow::Result<()> {
     f.wait_status("bank", "out", "Active", &[r#""warnings":[]"#])?;
     ensure!(f.bundle()?.0["ingress"].to_string().contains("in--0"));
     Ok(())
+}
+
+fn holds_new_port_number(f: &Fixture) -> anyhow::Result<()> {
+    let expose = |number: u16| {
+        let metadata = json!({"name": "data", "namespace": "shop"});
+        let spec = json!({"selector": {"app": "api"}, "ports": [{"name": "data", "port": 80, "targetPort": number}]});
+        f.cluster.apply(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}))
+    };
+
+    // The rule is approved while no port has its name.
+    let rule = json!({"from": {"workload": "web"}, "to": {"workload": "api", "port": "data"}});
+    f.put_policy("shop", "data", json!({"rules": [rule]}))?;
+    f.approve("shop", "data", "approver")?;
+    f.wait_status("shop", "data", "Active", &[])?;
+
+    expose(9000)?;
+    f.wait_status("shop", "data", "Held", &["allows the port numbers 9000"])?;
+    ensure!(!f.bundle()?.0["ingress"].to_string().contains("data--0"));
+
+    f.approve("shop", "data", "approver")?;
+    wait_until("the rule applies to the port", || {
+        ensure!(f.bundle()?.0["ingress"]["shop/api"]["tcp-9000"].to_string().contains("data--0"));
+        Ok(())
+    })?;
+
+    expose(9001)?;
+    f.wait_status("shop", "data", "Held", &["allows the port numbers 9000, 9001"]).map(drop)
 }
 
 fn holds_risky_changes(f: &Fixture) -> anyhow::Result<()> {

@@ -2,6 +2,7 @@
 
 mod disclosure;
 mod fairness;
+mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -58,3 +58,14 @@ fn bounds_remembered_ports() {
     let _ = review(&mut gate, &with_rule(OPEN).without_workloads());
     assert_eq!(Vec::from_iter(gate.ports.keys()), ["t/service-a/health", "t/service-a/https", "t/service-a/raw"]);
 }
+
+#[test]
+fn only_more_port_numbers_need_approval() {
+    let listing = |numbers: &str| edit("port: https}", &format!("port: https, port_numbers: [{numbers}]}}"));
+    let live = listing("443");
+
+    for wider in [listing("443, 9000"), unchanged()] {
+        assert_eq!(kinds(&live, &wider), ["port_changed"]);
+        assert!(kinds(&wider, &live).is_empty());
+    }
+}
