@@ -140,6 +140,30 @@ fn ingress_uses_non_loopback_source() {
     }
 }
 
+#[test]
+#[ignore = "userns: needs user namespaces"]
+fn reaches_only_listed_loopback_ports() {
+    if std::env::var_os(APP_ENV).is_none() {
+        let mut guest = guest("");
+        guest.use_test_as_app();
+        guest.config["any_port"] = true.into();
+        guest.config["loopback_ports"] = json!([8002]);
+        let (stdout, _) = guest.expect_exit(0);
+        return assert!(stdout.contains("1 passed"), "{stdout}");
+    }
+
+    let link = PathBuf::from(std::env::var_os("DIR").unwrap()).join("guest_15080");
+    for (ip, port, is_reached) in
+        [(Ipv4Addr::UNSPECIFIED, 8001, true), (Ipv4Addr::LOCALHOST, 8002, true), (Ipv4Addr::LOCALHOST, 8003, false)]
+    {
+        let _app = TcpListener::bind((ip, port)).unwrap();
+        let mut host = UnixStream::connect(&link).unwrap();
+        let hello = Hello { kind: HelloKind::Tcp, framed: false, token: TOKEN, target: port.to_string() };
+        host.write_all(&hello.encode().unwrap()).unwrap();
+        assert_eq!(read_exact(&host, 1) == [0], is_reached, "{ip}:{port}");
+    }
+}
+
 fn require_tun() {
     File::options().read(true).write(true).open("/dev/net/tun").expect("this test requires access to /dev/net/tun");
 }

@@ -54,7 +54,8 @@ fn join(
 
         if let Some(pod) = config.pods.get(uid) {
             match place(pod.endpoint.clone(), sandbox, running, trust_domain) {
-                Ok(placement) => {
+                Ok(mut placement) => {
+                    placement.loopback_ports.clone_from(&pod.loopback_ports);
                     placements.push(placement);
                     continue;
                 }

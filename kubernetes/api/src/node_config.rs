@@ -60,6 +60,10 @@ pub struct NodePod {
     /// The endpoint, without the address and backend, which only the node knows.
     #[schemars(schema_with = "crate::any_object")]
     pub endpoint: PodSpec,
+    /// The ports on which connections also reach an app that listens only on 127.0.0.1.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "Vec<i32>")]
+    pub loopback_ports: Vec<u16>,
     /// All containers by name, if the pod is subject to syscall profiles. Then no others may start.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub containers: BTreeMap<String, crate::syscall_profile::Confinement>,

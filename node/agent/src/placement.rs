@@ -34,6 +34,8 @@ pub struct Placement {
     pub socket: SocketSelection,
     /// The sandbox of a Kubernetes pod. It is not part of the spec, since only the node knows it.
     pub sandbox: Option<Sandbox>,
+    /// The ports on which a Kubernetes pod exposes a listener on `127.0.0.1`. A change applies from the next boot.
+    pub loopback_ports: Vec<u16>,
     source: SourceSpec,
 }
 
@@ -51,6 +53,8 @@ struct StoredPlacement {
     pod: PodSpec,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sandbox: Option<Sandbox>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    loopback_ports: Vec<u16>,
 }
 
 impl Placement {
@@ -208,6 +212,7 @@ impl TryFrom<nova_model::Placement> for Placement {
             guest,
             socket,
             sandbox: None,
+            loopback_ports: Vec::new(),
             source,
         })
     }
@@ -223,15 +228,15 @@ impl TryFrom<StoredPlacement> for Placement {
         }
 
         let placement = Self::new(&mut validator, stored.pod)?;
-        Ok(Self { sandbox: stored.sandbox, ..placement })
+        Ok(Self { sandbox: stored.sandbox, loopback_ports: stored.loopback_ports, ..placement })
     }
 }
 
 impl From<Placement> for StoredPlacement {
-    fn from(Placement { endpoint, socket, sandbox, source: SourceSpec(pod), .. }: Placement) -> Self {
+    fn from(Placement { endpoint, socket, sandbox, loopback_ports, source: SourceSpec(pod), .. }: Placement) -> Self {
         let policy = |(name, uds_socket)| SocketPolicySpec { name, workload_id: pod.workload_id.clone(), uds_socket };
         let trust_domain = endpoint.workload.spiffe_id.trust_domain().to_owned();
-        Self { trust_domain, socket_policy: socket.policy.map(policy), pod, sandbox }
+        Self { trust_domain, socket_policy: socket.policy.map(policy), pod, sandbox, loopback_ports }
     }
 }
 

@@ -46,6 +46,9 @@ pub struct RelayConfig {
     /// Whether the supervisor may also connect to TCP ports that are not in `ingress`, except the relay's own.
     #[serde(default)]
     pub any_port: bool,
+    /// The only ports on which the relay falls back from `workload_ip` to `127.0.0.1`. `None` means all.
+    #[serde(default)]
+    pub loopback_ports: Option<Vec<u16>>,
     /// Directory of the ingress sockets.
     #[serde(default = "default_socket_dir")]
     pub socket_dir: PathBuf,

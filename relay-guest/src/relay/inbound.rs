@@ -45,6 +45,7 @@ pub(crate) struct IngressTargets {
     token: BootToken,
     ingress: Vec<IngressTarget>,
     any_port: bool,
+    loopback_ports: Option<Vec<u16>>,
     /// Ports of the relay's loopback listeners. A caller that reached one could call out as this workload.
     own_ports: Vec<u16>,
     socket_dir: PathBuf,
@@ -62,6 +63,7 @@ impl IngressTargets {
             token: config.boot_token,
             ingress: config.ingress.clone(),
             any_port: config.any_port,
+            loopback_ports: config.loopback_ports.clone(),
             own_ports: config.dependencies.iter().map(|it| it.port).chain([config.proxy_port]).collect(),
             socket_dir: config.socket_dir.clone(),
             broker,
@@ -159,7 +161,7 @@ async fn connect(
     let connected = timeout(CONNECT_TIMEOUT, async {
         let permit = budget.inbound().await;
         let app = match declared {
-            IngressTarget::Tcp(port) => connect_app(targets.workload_ip, *port).await.map(Stream::Tcp),
+            IngressTarget::Tcp(port) => connect_app(targets, *port).await.map(Stream::Tcp),
             IngressTarget::Socket(name) => targets.connect_socket(name).await.map(Stream::Unix),
         };
         app.map(|app| (app, permit))
@@ -174,13 +176,15 @@ fn matches_hello(ingress: &IngressTarget, hello: &Hello) -> bool {
     }
 }
 
-/// Connects to the app on the workload address, which covers a wildcard bind, falling back to loopback.
-async fn connect_app(workload_ip: Option<Ipv4Addr>, port: u16) -> io::Result<TcpStream> {
-    let Some(workload_ip) = workload_ip else {
+/// Connects to the app on the workload address, which covers a wildcard bind, falling back to loopback if allowed.
+async fn connect_app(targets: &IngressTargets, port: u16) -> io::Result<TcpStream> {
+    let Some(workload_ip) = targets.workload_ip else {
         return connect_tcp(Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST, port).await;
     };
+
+    let allows_loopback = targets.loopback_ports.as_ref().is_none_or(|ports| ports.contains(&port));
     match connect_tcp(CALLER_IP, workload_ip, port).await {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+        Err(error) if allows_loopback && error.kind() == io::ErrorKind::ConnectionRefused => {
             connect_tcp(CALLER_IP, Ipv4Addr::LOCALHOST, port).await
         }
         connected => connected,

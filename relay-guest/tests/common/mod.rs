@@ -105,6 +105,7 @@ impl Guest {
         let app_port = app.local_addr().unwrap().port();
         let mut config = RelayConfig {
             any_port: false,
+            loopback_ports: None,
             boot_token: BootToken(TOKEN),
             link: HostLink::Unix { dir: dir.path().to_owned() },
             host_ports: vec![15001],

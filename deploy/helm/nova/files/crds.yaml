@@ -362,6 +362,12 @@ spec:
                       description: The endpoint, without the address and backend, which only the node knows.
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
+                    loopbackPorts:
+                      description: The ports on which connections also reach an app that listens only on 127.0.0.1.
+                      items:
+                        format: int32
+                        type: integer
+                      type: array
                     name:
                       default: ""
                       description: The pod's name. Its namespace is the endpoint's tenant.

@@ -25,6 +25,8 @@ pub(crate) struct PodPort {
     pub(crate) names: BTreeSet<String>,
     mode: Option<Mode>,
     protocol: Option<Protocol>,
+    /// Whether connections also reach an app that listens only on `127.0.0.1`.
+    pub(crate) loopback: bool,
     tls12: bool,
     strip_token: bool,
     proxy_protocol_v2: bool,

@@ -177,9 +177,8 @@ impl NodePlanner<'_> {
         let live = self.live.map(|live| &live.spec);
 
         let profiles = ProfileIndex::new(&cluster.profiles, namespace);
-        for (pod, endpoint) in &share.members {
-            let entry = NodePod { name: pod.name.clone(), endpoint: endpoint.clone(), ..NodePod::default() };
-            spec.pods.insert(pod.uid.clone(), entry);
+        for (pod, entry) in &share.members {
+            spec.pods.insert(pod.uid.clone(), entry.clone());
             profiles.fill(pod, by_name(&cluster.namespaces, namespace), live, spec);
         }
 

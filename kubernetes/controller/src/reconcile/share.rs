@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use nova_kube_api::node_config::NodeConfigSpec;
-use nova_model::spec::PodSpec;
+use nova_kube_api::node_config::{NodeConfigSpec, NodePod};
 use nova_policy::publish::PublishError;
 use serde::Serialize;
 
@@ -20,7 +19,7 @@ pub(super) type Shares = BTreeMap<String, Arc<Share>>;
 
 #[derive(Default, PartialEq)]
 pub(super) struct Share {
-    pub(super) members: Vec<(Arc<PodInfo>, PodSpec)>,
+    pub(super) members: Vec<(Arc<PodInfo>, NodePod)>,
     /// The reason for each pod that cannot run, by UID.
     pub(super) rejected: BTreeMap<String, String>,
     /// `None` if there are no members, or if the data is too large.
@@ -45,7 +44,14 @@ impl Share {
         if member.is_dedicated() {
             self.dedicated.insert(member.variant.workload().key().to_string());
         }
-        self.members.push((Arc::clone(&member.pod), member.spec.clone()));
+
+        let entry = NodePod {
+            name: member.pod.name.clone(),
+            endpoint: member.spec.clone(),
+            loopback_ports: member.variant.ports.iter().filter(|port| port.loopback).map(|port| port.number).collect(),
+            ..NodePod::default()
+        };
+        self.members.push((Arc::clone(&member.pod), entry));
     }
 
     /// Returns whether no NodeConfig could hold this share.

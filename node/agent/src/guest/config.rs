@@ -47,6 +47,9 @@ pub(crate) struct GuestConfig {
     /// Whether the supervisor may also connect to other TCP ports.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub any_port: bool,
+    /// The only ports on which the relay falls back from `workload_ip` to `127.0.0.1`. `None` means all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub loopback_ports: Option<Vec<u16>>,
     pub socket_dir: String,
     /// Upstreams that get a dedicated local listener.
     pub dependencies: Vec<Dependency>,
@@ -169,6 +172,8 @@ impl GuestConfig {
             proxy_port,
             ingress,
             any_port: placement.accepts_any_port(),
+            // Software for Kubernetes relies on loopback listeners being private to the pod.
+            loopback_ports: is_pod.then(|| placement.loopback_ports.clone()),
             socket_dir: SOCKET_DIR.to_owned(),
             dependencies: dependencies.collect(),
             egress_dir: EGRESS_DIR.to_owned(),

@@ -62,6 +62,9 @@ pub struct GuestConfig {
     /// Whether the supervisor may also connect to TCP ports that are not in `ingress`, except the relay's own.
     #[serde(default)]
     pub any_port: bool,
+    /// The only ports on which the relay falls back from `workload_ip` to `127.0.0.1`. `None` means all.
+    #[serde(default)]
+    pub loopback_ports: Option<Vec<u16>>,
     /// Directory of the ingress sockets.
     #[serde(default = "default_socket_dir")]
     pub socket_dir: PathBuf,
@@ -249,6 +252,7 @@ impl GuestConfig {
             proxy_port: self.proxy_port,
             ingress: self.ingress.clone(),
             any_port: self.any_port,
+            loopback_ports: self.loopback_ports.clone(),
             socket_dir: self.socket_dir.clone(),
             has_socket_volume: self.socket_volume.is_some(),
             dependencies: self.dependencies.clone(),

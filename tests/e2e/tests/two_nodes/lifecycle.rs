@@ -40,7 +40,9 @@ fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
     app["readinessProbe"] = probe("grpc", json!({"port": 9000}), 3, 10);
     app["livenessProbe"] = probe("httpGet", json!({"port": 8080, "path": "/healthz"}), 3, 2);
     app["livenessProbe"]["terminationGracePeriodSeconds"] = 1.into();
-    cluster.apply(pod("app", NODE, json!({"containers": [app], "terminationGracePeriodSeconds": 300})))?;
+    let mut app = pod("app", NODE, json!({"containers": [app], "terminationGracePeriodSeconds": 300}));
+    app["metadata"]["annotations"]["nova.io/ports"] = r#"[{"port": 8083, "loopback": true}]"#.into();
+    cluster.apply(app)?;
     ["client", "app"].iter().try_for_each(|pod| wait_ready(cluster, pod))?;
     wait_serving(cluster)
 }

@@ -105,3 +105,14 @@ fn approved_numbers_survive_scaling_to_zero() {
     world.cluster.pods = pods;
     assert!(reaches(&mut world, 5000));
 }
+
+#[test]
+fn only_annotation_exposes_loopback() {
+    let mut world = shop();
+    let annotations = json!({"nova.io/ports": r#"[{"port": 7000, "loopback": true}, {"port": 7001}]"#});
+    world.pod("api", json!({"metadata": {"annotations": annotations}}));
+    put_service(&mut world, "api", "data", json!(9000));
+
+    world.reconcile();
+    assert_eq!(world.spec().pods["api"].loopback_ports, [7000]);
+}
