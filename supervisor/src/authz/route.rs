@@ -7,6 +7,9 @@
 //! | `ExternalName` in the caller's tenant | That host, or the Service that it names |
 //!
 //! The rules only select among these. Nothing here grants access.
+//!
+//! A destination that a rule names as an external host or address is evaluated as it is, unless the call can use mTLS
+//! under a workload rule. Adding a rule therefore never turns such a call into plaintext.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -65,7 +68,7 @@ impl Router<'_> {
     fn find(&self, host: &Host, port: u16) -> Vec<Match<'_>> {
         let mut matches = self.services.find(self.tenant(), host);
         let is_cluster_ip = matches.first().is_some_and(|found| found.pod.is_none());
-        if matches.is_empty() || self.is_named_by_rule(host, port, is_cluster_ip) {
+        if matches.is_empty() || self.is_authenticated_name(host) {
             return Vec::new();
         }
 
@@ -77,10 +80,35 @@ impl Router<'_> {
             }
         }
 
+        if self.is_named_by_rule(host, port, is_cluster_ip) {
+            matches.retain(|found| self.has_workload_rule(found, port));
+        }
         matches
     }
 
-    /// Returns whether a rule names `host` as an external host or address, which no Service may capture.
+    /// Returns whether a rule makes the supervisor verify the server of `host`, which no Service may then replace. A
+    /// name such as `example.dev` can mean both a public host and a Service.
+    fn is_authenticated_name(&self, host: &Host) -> bool {
+        if host.as_str().ends_with(".svc") || self.services.is_cluster_name(host) {
+            return false;
+        }
+
+        self.targets(host).any(|target| match target {
+            EgressTarget::Workload { host: own, .. } => own == host.as_str(),
+            EgressTarget::External { .. } | EgressTarget::Cidr { .. } => target.originates_tls(),
+        })
+    }
+
+    /// Returns whether a call to the Service or pod reaches a workload and port for which the caller has a rule.
+    fn has_workload_rule(&self, Match { service, pod }: &Match<'_>, port: u16) -> bool {
+        let alias = Alias { service: Arc::clone(&service.name), pod: pod.clone(), port };
+        service.workloads(&alias).any(|(backend, target_port)| {
+            let is_destination = pod.is_none() || backend.addresses(pod.as_ref()).next().is_some();
+            is_destination && self.has_rule(&backend.host, target_port)
+        })
+    }
+
+    /// Returns whether a rule names `host` as an external host or address, or by the full name of a workload.
     ///
     /// A range does not cover cluster IPs: kube-proxy would forward the call to an address that was never checked.
     fn is_named_by_rule(&self, host: &Host, dialed_port: u16, is_cluster_ip: bool) -> bool {

@@ -7,6 +7,7 @@ mod service;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
@@ -15,7 +16,8 @@ use nova_model::host::Host;
 pub use self::service::{Alias, Backend, PodAddress, Route, Service};
 use super::shards::ShardedMap;
 
-/// Maximum Services of other tenants that are considered for one pod address. Any tenant can list any address.
+/// Maximum Services of each other tenant that are considered for one pod address. Any tenant can list any address, so
+/// a shared limit would let it hide the pod of another.
 const MAX_FOREIGN_CLAIMS: usize = 16;
 
 /// The current [`Services`]. Reads take no lock, and an update copies only the shards it changes.
@@ -77,10 +79,10 @@ impl Services {
         }
 
         let Some(names) = self.by_pod_ip.get(&address) else { return Vec::new() };
-        let start: Arc<str> = format!("{tenant}/").into();
-        let end: Arc<str> = format!("{tenant}0").into();
-        let foreign = names.range(..start.clone()).chain(names.range(end.clone()..)).take(MAX_FOREIGN_CLAIMS);
-        let services = names.range(start..end).chain(foreign).filter_map(|name| self.by_name.get(name));
+        let own = in_tenant(names, tenant);
+        let others = tenants(names).filter(|other| *other != tenant);
+        let foreign = others.flat_map(|other| in_tenant(names, other).take(MAX_FOREIGN_CLAIMS));
+        let services = own.chain(foreign).filter_map(|name| self.by_name.get(name));
         services.map(|service| Match { service, pod: Some(host.clone()) }).collect()
     }
 
@@ -159,5 +161,53 @@ impl Services {
                 self.by_pod_ip.insert(ip, names);
             }
         }
+    }
+}
+
+/// Returns the distinct tenants of `names`, without visiting every name.
+fn tenants(names: &BTreeSet<Arc<str>>) -> impl Iterator<Item = &str> {
+    let first = names.first().map(|name| tenant_of(name));
+    std::iter::successors(first, |tenant| names.range(name_range(tenant).end..).next().map(|name| tenant_of(name)))
+}
+
+fn in_tenant<'a>(names: &'a BTreeSet<Arc<str>>, tenant: &str) -> impl Iterator<Item = &'a Arc<str>> {
+    names.range(name_range(tenant))
+}
+
+/// Returns the range of all `<tenant>/<name>`. In ASCII, `0` follows `/`.
+fn name_range(tenant: &str) -> Range<Arc<str>> {
+    format!("{tenant}/").into()..format!("{tenant}0").into()
+}
+
+fn tenant_of(name: &str) -> &str {
+    name.split('/').next().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claims_cannot_hide_another_tenants_pod() {
+        let host = Host::parse("10.0.0.1").unwrap();
+        let names = (0..40).map(|number| format!("a/s{number}")).chain(["a-b/web".into(), "b/web".into()]);
+
+        let mut services = Services::default();
+        for name in names {
+            let pod = PodAddress { ip: host.address().unwrap(), hostname: String::new(), is_ready: true, is_pod: true };
+            let backend = Backend { host: host.clone(), ports: Default::default(), addresses: vec![pod] };
+            services.insert(Service {
+                name: name.into(),
+                host: host.clone(),
+                full_name: String::new(),
+                cluster_ips: Vec::new(),
+                external_name: None,
+                backends: vec![backend],
+            });
+        }
+
+        let found = services.find("caller", &host);
+        assert_eq!(found.len(), MAX_FOREIGN_CLAIMS + 2);
+        assert!(found.iter().any(|found| found.service.is_in("b")));
     }
 }

@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 
 use nova_proto::control::NodeAddresses;
 use nova_proto::control::endpoint_update::Op;
-use nova_testkit::{HTTPS_PORT, NodeOptions, POD_X, client_hello, wait_until};
+use nova_testkit::{HTTPS_PORT, NodeOptions, POD_X, Upstream, client_hello, wait_until};
 
 use super::{Fixture, ORDER, external_name, service};
 use crate::names::support::{self, start_echo};
@@ -27,6 +27,50 @@ fn service_never_captures_host_or_address_of_a_rule() {
     wait_until("the calls reach their hosts", || servers.each_ref().map(|server| server.accepted()) == [2, 1]);
     assert!(fixture.dial("tcp.test", HTTPS_PORT).is_none());
     fixture.node.expect_record(&[("reason", "no_grant"), ("dest_host", "tcp.test")]);
+}
+
+#[test]
+fn added_rule_never_downgrades_mtls() {
+    let rules = "
+  - {id: pods, tenant: t, from: {workload: x}, to: {cidr: NET.64/26, port: 8443}}
+  - {id: cluster-ip, tenant: t, from: {workload: x}, to: {cidr: NET.92/32, port: 80}}
+  - {id: short, tenant: t, from: {workload: x}, to: {external: web.t, port: 80}}
+  - {id: pod, tenant: t, from: {workload: x}, to: {external: pod-81.web, port: 22}}
+  - {id: outside, tenant: t, from: {workload: x}, to: {external: web.t.svc, port: 80, addresses: [NET.0/24]}}
+  - {id: zone, tenant: t, from: {workload: x}, to: {external: '*.k8s.test', port: 80}, http: {methods: [GET]}}
+";
+    let mut fixture = Fixture::start(NodeOptions::default().with_rules(rules));
+    let pod = fixture.start_pod("service-a", 81);
+    let cluster_ip = fixture.node.ip(92);
+    let web =
+        service("t/web", Some(&cluster_ip), vec![fixture.backend("service-a", &[81]), fixture.backend("", &[82])]);
+    fixture.upsert(vec![web, external_name("t/old", "web.t.svc.k8s.test")]);
+
+    for host in [&cluster_ip, "web.t", "web.t.svc", "web.t.svc.k8s.test", "old.t.svc.k8s.test"] {
+        assert_eq!(fixture.get(host, 80, "web", ORDER), 200, "{host}");
+    }
+    for host in [&fixture.node.ip(81), "pod-81.web", "pod-81.web.t.svc.k8s.test"] {
+        assert_eq!(fixture.get(host, HTTPS_PORT, "web", ORDER), 200, "{host}");
+        assert_eq!(fixture.get(host, HTTPS_PORT, "web", "/denied"), 403, "{host}");
+    }
+    assert_eq!(pod.log.requests().len(), 8);
+
+    // The range still applies to a pod outside nova.
+    let _outside = Upstream::http(&fixture.node.addr(82, HTTPS_PORT));
+    assert_eq!(fixture.get(&fixture.node.ip(82), HTTPS_PORT, "web", "/denied"), 200);
+}
+
+#[test]
+fn service_never_replaces_verified_host() {
+    let rule = "
+  - {id: public, tenant: t, from: {workload: x}, to: {external: web.t, port: 443}, http: {paths: [/public]}}
+";
+    let mut fixture = Fixture::start(NodeOptions::default().with_rules(rule));
+    fixture.upsert(vec![service("t/web", Some("10.96.0.5"), vec![fixture.backend("service-a", &[21])])]);
+
+    assert_eq!(fixture.get("web.t", 80, "web.t", ORDER), 403);
+    fixture.node.expect_record(&[("reason", "l7_mismatch"), ("dest_host", "web.t")]);
+    assert_eq!(fixture.get("web.t.svc", 80, "web", ORDER), 200);
 }
 
 #[test]
