@@ -123,7 +123,9 @@ impl Grant {
         match (&self.to, self.scheme, self.port) {
             (Destination::Range(IpNet::V4(_)), Scheme::Icmp, None) => Ok(()),
             (_, Scheme::Icmp, _) => bail!("icmp:// takes an IPv4 address or range, without a port"),
-            (Destination::Workload(_), Scheme::Https, _) => bail!("call workloads with http://; nova adds mutual TLS"),
+            (Destination::Workload(_), Scheme::Https, _) => {
+                bail!("call workloads with http://; nova adds mutual TLS. For an app with its own TLS, allow NAME:PORT")
+            }
             (Destination::Workload(_), Scheme::Udp, _) => bail!("UDP between workloads is not supported"),
             (Destination::Range(_), _, None) | (_, Scheme::Udp, None) => bail!("the port is missing"),
             (Destination::Range(_), ..) if self.intercepts() => bail!("inspecting HTTPS needs a host name"),

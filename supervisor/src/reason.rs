@@ -329,7 +329,8 @@ impl PublicReason {
             Self::MissingToken => "send a bearer token from an issuer that this service trusts",
             Self::InvalidToken => "the bearer token is not valid here; get a fresh one for this audience",
             Self::UseHttp => {
-                "the supervisor adds mutual TLS itself; call this workload with http:// instead of https://"
+                "the supervisor adds mutual TLS itself; call this workload with http:// instead of https://, or set \
+                 its port's protocol to tcp"
             }
             Self::Malformed => "the request is malformed or ambiguous and was not forwarded",
             Self::EscapedSlash => {

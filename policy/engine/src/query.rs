@@ -72,8 +72,11 @@ pub enum QueryError {
     /// The destination is neither a workload nor a valid host.
     #[error("{0:?} is neither a workload nor a host")]
     Host(String, #[source] HostError),
-    /// An `https://` URL names a workload whose rules do not intercept TLS.
-    #[error("the supervisor refuses the app's TLS to workload {0}: call http://, or set `tls: intercept`")]
+    /// An `https://` URL names a workload's HTTP port whose rules do not intercept TLS.
+    #[error(
+        "the supervisor refuses the app's TLS to workload {0}: call http://, set the port's protocol to tcp, or \
+         set `tls: intercept`"
+    )]
     TlsToWorkload(String),
     /// The caller is not a workload, SPIFFE ID or IP address.
     #[error("{0:?} is not a workload, SPIFFE ID or IP address")]
@@ -231,7 +234,7 @@ impl Query {
         if self.uses_tls != Some(true) || hints::intercepts(policy, &connect) {
             return Ok(self.apply_operation(connect));
         }
-        if hints::targets(policy, &connect).any(|target| matches!(target, EgressTarget::Workload { .. })) {
+        if hints::is_http_port(policy, &connect) {
             return Err(QueryError::TlsToWorkload(self.to.clone()));
         }
         Ok(connect.opaque())

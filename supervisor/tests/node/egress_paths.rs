@@ -5,8 +5,9 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 
 use nova_testkit::{
-    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_B, POD_X, Upstream, assert_fields, boot_token, client_config,
-    has_fields, issue_cert, read_head, read_request, read_response, wait_until,
+    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, assert_fields, boot_token,
+    client_config, client_hello, has_fields, issue_cert, read_head, read_request, read_response, serve_echo,
+    wait_until,
 };
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
 
@@ -258,17 +259,20 @@ fn requires_sni_to_match_tunnel_host() {
 }
 
 #[test]
-fn rejects_app_tls_to_workload() {
+fn passes_app_tls_to_tcp_port() {
     let node = Node::start();
-    let link = node.open_tunnel(POD_X, "service-a.t.nova:7443");
-    let client = ClientConnection::new(client_config(None), "service-a.t.nova".try_into().unwrap());
-    let mut tls = StreamOwned::new(client.unwrap(), link);
-    assert!(tls.write_all(b"x").and_then(|()| tls.flush()).is_err() || tls.read(&mut [0]).is_err());
+    node.guest(POD_A).serve(serve_echo);
+    let hello = client_hello("any.test");
 
-    node.expect_record(&[("kind", "close"), ("reason", "app_tls_to_workload")]);
-    assert!(node.app_requests().is_empty());
+    let mut link = node.open_tunnel(POD_X, "service-a.t.nova:7443");
+    link.send(&hello);
+    link.finish();
+    assert_eq!(link.read_remaining().unwrap(), hello);
+}
 
-    // TLS is also rejected in a tunnel with HTTP rules, which could not inspect it.
+#[test]
+fn rejects_app_tls_under_http_rules() {
+    let node = Node::start();
     let mut link = node.open_tunnel(POD_X, "service-a.t.nova:8443");
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
     link.wait_closed();

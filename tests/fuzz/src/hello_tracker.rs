@@ -50,7 +50,7 @@ pub fn check(data: &[u8]) {
         for name in server_names(&forwarded, checked_hellos) {
             match expected {
                 ExpectedTls::Any => {}
-                ExpectedTls::NoTls => assert!(forwarded.starts_with(&POSTGRES_REQUEST), "TLS for {name} was forwarded"),
+                ExpectedTls::NoTls => panic!("TLS for {name} was forwarded"),
                 ExpectedTls::Name(_) | ExpectedTls::NameIfPresent(_) => assert_eq!(name, HOST),
                 ExpectedTls::NameOrService { .. } => assert!([HOST, "db.shop.svc", "db"].contains(&&*name), "{name}"),
             }

@@ -44,7 +44,8 @@ struct TrustedProxy {
 pub(super) fn derive(pod: &PodInfo, services: &[&Service]) -> Result<Vec<PodPort>, String> {
     let mut ports: BTreeMap<u16, PodPort> = annotated(pod)?.into_iter().map(|port| (port.number, port)).collect();
     let declared = || pod.containers.iter().flat_map(|container| &container.ports);
-    let targets: Vec<_> = service_ports(pod, services).filter_map(|port| Some((target(pod, port)?, port))).collect();
+    let mut targets: Vec<_> =
+        service_ports(pod, services).filter_map(|port| Some((target(pod, port)?, port))).collect();
 
     for (number, port) in &targets {
         add_port(&mut ports, *number, None, port.app_protocol.as_deref().map(app_protocol));
@@ -54,6 +55,8 @@ pub(super) fn derive(pod: &PodInfo, services: &[&Service]) -> Result<Vec<PodPort
         add_port(&mut ports, *number, name.as_deref(), name.as_deref().and_then(named_protocol));
     }
 
+    // A port that Services name both `http` and `https` may serve both, which only `tcp` can carry.
+    targets.sort_by_key(|(_, port)| port.name.as_deref().and_then(named_protocol) != Some(Protocol::Tcp));
     for (number, port) in &targets {
         let is_name_taken = declared().any(|(_, name)| *name == port.name);
         let alias = if is_name_taken { None } else { port.name.as_deref() };
@@ -165,6 +168,7 @@ fn named_protocol(name: &str) -> Option<Protocol> {
     match name.split('-').next()? {
         "grpc" if !name.starts_with("grpc-web") => Some(Protocol::Grpc),
         "http" | "grpc" => Some(Protocol::Http),
+        "https" | "tls" => Some(Protocol::Tcp),
         _ => None,
     }
 }

@@ -50,6 +50,19 @@ fn ports_come_from_sidecars_and_services() {
 }
 
 #[test]
+fn https_ports_carry_app_tls() {
+    let declared = json!([{"name": "https", "containerPort": 3}, {"name": "http", "containerPort": 4}]);
+    let patch = json!({"spec": {"containers": [{"name": "app", "ports": declared}]}});
+    let service = json!({"selector": {"app": "web"}, "ports": [
+        {"name": "https", "port": 1},
+        {"name": "http-both", "port": 80, "targetPort": 2}, {"name": "https-both", "port": 443, "targetPort": 2},
+        {"name": "http", "port": 3},
+        {"name": "https-offloaded", "port": 4},
+    ]});
+    assert_eq!(port_names(&translate(&patch, &[service]).unwrap()), ["tcp-1", "tcp-2", "tcp-3", "http-4"]);
+}
+
+#[test]
 fn annotation_sets_mode_and_protocol() {
     let patch = with_ports(r#"[{"port": 8080, "mode": "tcp"}, {"port": 443, "mode": "tls", "protocol": "grpc"}]"#);
     assert_eq!(port_names(&translate(&patch, &[]).unwrap()), ["grpc-443-tls", "http-8080-plain"]);

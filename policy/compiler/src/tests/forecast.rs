@@ -67,3 +67,23 @@ fn forecast_allows_only_calls_that_would_work() {
         assert!(now.verdict == verdict && now.hint.contains(hint), "{call} after {reason}: {now:?}");
     }
 }
+
+#[test]
+fn app_tls_needs_tcp_port() {
+    let rules = "rules: [{id: db, tenant: t, from: {workload: x}, to: {workload: db, port: main}}]";
+    let record = json!({"verdict": "deny", "reason": "app_tls_to_workload"});
+    let url: Query = "x -> https://db.t.nova:8443/".parse().unwrap();
+
+    for (protocol, verdict) in [("tcp", Allow), ("http", Deny)] {
+        let endpoints = format!(
+            "endpoints:
+- {{workload_id: x, tenant: t, pod_uid: p, workload_ip: 10.0.0.1}}
+- {{workload_id: db, tenant: t, pod_uid: q, workload_ip: 10.0.0.2,
+   ports: [{{name: main, port: 8443, mode: mtls, protocol: {protocol}}}]}}"
+        );
+        let policy = policy(rules, &endpoints, "n");
+
+        assert_eq!(forecast(&policy, &input(&policy, "db:8443 opaque"), &record).verdict, verdict);
+        assert_eq!(url.inputs(&policy, &|_| Vec::new()).is_ok(), verdict == Allow);
+    }
+}

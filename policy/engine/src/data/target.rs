@@ -92,6 +92,12 @@ impl EgressTarget {
         }
     }
 
+    /// Returns whether this is a workload's port with protocol `tcp`. Its supervisor parses nothing, so the apps can use
+    /// their own TLS inside the mTLS connection.
+    pub fn is_opaque_port(&self) -> bool {
+        matches!(self, Self::Workload { protocol: Protocol::Tcp, .. })
+    }
+
     /// Returns whether this target is reached over UDP.
     pub fn is_udp(&self) -> bool {
         matches!(self, Self::External { udp: true, .. } | Self::Cidr { udp: true, .. })

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::hints::{TLS_HINT, intercepts, targets};
+use super::hints::{TLS_HINT, intercepts, is_http_port, targets};
 use crate::data::{EgressTarget, UpstreamTls};
 use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
@@ -83,15 +83,15 @@ fn tls_obstacle(policy: &Policy, input: &Input, record: &Value) -> Option<Obstac
         return None;
     }
 
-    let is_workload = targets(policy, input).any(|target| matches!(target, EgressTarget::Workload { .. }));
     let opaque = input.opaque();
     let is_opaque = reference::decide(&reference::candidates(policy.data(), &opaque), &opaque).allow;
     if !is_opaque && intercepts(policy, input) {
         return if was_refused { tunnel_obstacle(policy, input) } else { None };
     }
 
-    if is_workload {
-        let hint = "call the workload with http://, or use rules with an http block and `tls: intercept`";
+    if is_http_port(policy, input) {
+        let hint = "call the workload with http://, set its port's protocol to tcp, or use rules with an http block \
+                    and `tls: intercept`";
         Some((ForecastVerdict::Deny, "app_tls_to_workload", hint.to_owned()))
     } else if is_opaque {
         None

@@ -23,6 +23,12 @@ pub(crate) fn intercepts(policy: &Policy, input: &Input) -> bool {
     targets(policy, input).any(EgressTarget::intercepts)
 }
 
+/// Returns whether the destination is a workload's `http` or `grpc` port, which cannot carry the app's own TLS.
+pub(crate) fn is_http_port(policy: &Policy, input: &Input) -> bool {
+    let is_workload = targets(policy, input).any(|target| matches!(target, EgressTarget::Workload { .. }));
+    is_workload && !targets(policy, input).any(EgressTarget::is_opaque_port)
+}
+
 /// Returns caveats for a request to an external host. Rules do not inherit from each other, so one that is added for
 /// another path can lack settings that the call needs.
 pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry], decision: &Decision) -> Vec<String> {

@@ -127,12 +127,11 @@ fn send_client_hello(mut link: GuestStream) -> String {
 
 #[test]
 fn rejects_app_tls_to_workload_with_hint() {
-    // Port 8443 has an L7 rule, and port 7443 has an opaque one.
-    let any_path = json!({"http": {"methods": ["GET"], "paths": null}});
-    let node = Node::start_with(NodeOptions::default().edit_rule("x-to-a", any_path));
-    for port in [HTTPS_PORT, 7443] {
+    // The port's protocol is http, so a rule without an http block does not help.
+    for http in [json!({"methods": ["GET"], "paths": null}), json!(null)] {
+        let node = Node::start_with(NodeOptions::default().edit_rule("x-to-a", json!({"http": http})));
         let mut link = node.connect_proxy(POD_X);
-        link.send(format!("CONNECT service-a.t.nova:{port} HTTP/1.1\r\nHost: a\r\n\r\n"));
+        link.send(format!("CONNECT service-a.t.nova:{HTTPS_PORT} HTTP/1.1\r\nHost: a\r\n\r\n"));
         assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
 
         let text = send_client_hello(link);
@@ -144,9 +143,8 @@ fn rejects_app_tls_to_workload_with_hint() {
         let id = header(head, "x-nova-decision-id").unwrap();
         let record = node.wait_for_record(|record| record["decision_id"] == *id && record["kind"] != "open");
         assert_fields(&record, &[("reason", "app_tls_to_workload"), ("verdict", "deny")]);
+        node.wait_idle(&["x"]);
     }
-
-    node.wait_idle(&["x"]);
 
     // For an external host with L7 rules, using TLS may be legitimate, so the app gets a TLS alert instead.
     let fixture = Fixture::start();

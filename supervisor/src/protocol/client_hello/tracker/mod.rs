@@ -43,9 +43,9 @@ pub enum ExpectedTls<'a> {
     /// A ClientHello for `host`, or for the `ExternalName` Service that leads to it, by its full or single-label name.
     /// Other forms, such as `<service>.<namespace>`, could be the name of another site on the same server.
     NameOrService { host: &'a str, service: &'a str, is_optional: bool },
-    /// None, because the supervisor adds mTLS. TLS that PostgreSQL negotiates inside its own protocol is allowed.
+    /// None, because the callee's supervisor parses the stream as HTTP.
     NoTls,
-    /// Any, because the rule grants an IP address or a Service.
+    /// Any, because the rule grants an IP address, a Service or a workload's `tcp` port.
     Any,
 }
 
@@ -187,9 +187,6 @@ impl<'a> SniTracker<'a> {
         match self.client.header[..] {
             [CHANGE_CIPHER_SPEC..=HEARTBEAT] => self.state = State::Undecided,
             // SSLRequest and GSSENCRequest, from "Message Formats" in PostgreSQL's protocol documentation.
-            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] if self.expected == ExpectedTls::NoTls => {
-                self.state = State::Done
-            }
             [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f | 0x30] => self.client.header.clear(),
             // Servers disagree on where a request with another length ends.
             [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] => return Err(SniError::Malformed),

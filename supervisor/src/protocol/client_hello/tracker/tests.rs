@@ -92,7 +92,7 @@ fn checks_name_after_postgres_requests() {
         assert_eq!(verdict(NAME, &[&preamble[..], &good].concat()), Ok(()));
         assert_eq!(verdict(NAME, &[&preamble[..], &evil].concat()), wrong_name());
         assert_eq!(verdict(NAME, &[&preamble[..], b"\0\0\0\x10\0\x03\0\0user\0u\0\0"].concat()), Ok(()));
-        assert_eq!(verdict(ExpectedTls::NoTls, &[preamble, good].concat()), Ok(()));
+        assert_eq!(verdict(ExpectedTls::NoTls, &[preamble, good].concat()), Err(SniError::UnexpectedTls));
     }
     assert_eq!(verdict(NAME, &[0, 0, 0, 9, 0x04, 0xd2, 0x16, 0x2f, 0]), Err(SniError::Malformed));
 }

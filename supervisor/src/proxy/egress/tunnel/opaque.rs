@@ -40,7 +40,7 @@ pub(super) async fn run(
     let checked = tokio::select! {
         biased;
         reason = until_terminated(&mut close_watcher) => Err(OpeningError::Closed(reason)),
-        checked = opening.check(expected_tls(&permit), &limits) => checked,
+        checked = opening.check(expected_tls(guest, &permit), &limits) => checked,
     };
 
     record.add_bytes(opening.from_caller, opening.to_caller);
@@ -63,9 +63,10 @@ pub(super) async fn run(
     guest.set_close_reason(outcome.close);
 }
 
-fn expected_tls(permit: &Permit) -> ExpectedTls<'_> {
+fn expected_tls<'p>(guest: &GuestConnection, permit: &'p Permit) -> ExpectedTls<'p> {
     let host = permit.input().host().map_or("", Host::as_str);
     match permit.target() {
+        Some(EgressTarget::Workload { port, .. }) if has_opaque_replica(guest, permit, *port) => ExpectedTls::Any,
         Some(EgressTarget::Workload { .. }) => ExpectedTls::NoTls,
         Some(EgressTarget::Cidr { .. }) => ExpectedTls::Any,
         Some(EgressTarget::External { sni_optional, .. }) if let Some(route) = permit.route() => {
@@ -80,6 +81,14 @@ fn expected_tls(permit: &Permit) -> ExpectedTls<'_> {
         Some(EgressTarget::External { sni_optional: true, .. }) => ExpectedTls::NameIfPresent(host),
         Some(EgressTarget::External { .. }) | None => ExpectedTls::Name(host),
     }
+}
+
+/// Returns whether some replica of the callee gives `port` the protocol `tcp`. Apps that share a workload can differ,
+/// and the permit has only the first target.
+fn has_opaque_replica(guest: &GuestConnection, permit: &Permit, port: u16) -> bool {
+    let Some(policy) = guest.egress.decider.current_policy() else { return false };
+    let Some(host) = permit.input().host() else { return false };
+    policy.egress_targets(&guest.workload, host, port).any(|(_, target)| target.is_opaque_port())
 }
 
 /// Records the violation, sends the client an error, and closes both sides.
