@@ -10,6 +10,7 @@ mod engine;
 mod lifecycle;
 mod outside;
 mod placement;
+mod ports;
 mod release;
 mod secrets;
 mod services;
@@ -47,6 +48,7 @@ const STEPS: &[(&str, Step)] = &[
     ("service-names", services::resolve_names),
     ("outside", outside::exchange_traffic),
     ("sockets", sockets::run_examples),
+    ("ports", ports::run),
     ("first-call", agent::first_call),
     ("new-port", agent::add_port),
     ("dedicated", agent::isolate_dedicated_pods),
