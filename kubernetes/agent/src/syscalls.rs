@@ -10,7 +10,7 @@ use std::time::Duration;
 use nova_agent::Agent;
 use nova_agent::cli::RunOptions;
 use nova_kube_api::node_config::NodeConfigSpec;
-use toml::toml;
+use toml::{Table, toml};
 
 use crate::context::{Context, Options};
 use crate::paths::{self, SUPERVISOR_UID};
@@ -36,6 +36,7 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
         endpoints = { file = (format!("{INPUTS}/endpoints.yaml")) }
         guests = { root = (paths::GUESTS), vsock = (options.kata) }
         audit = { file = (text(paths::syscall_audit_file())), retain_bytes = (crate::logs::AUDIT_RETAIN_BYTES) }
+        sandbox = (sandbox_section(&options.extra_config))
         admin = { socket = (text(run.join("syscalls.sock"))) }
 
         [profiles]
@@ -51,6 +52,13 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
     agent.syscalls_optional = true;
     agent.supervisors.syscall_supervisor = Some(path);
     Ok(())
+}
+
+/// Takes the one setting of the supervisors' `[sandbox]` that describes the node. The others could expose their keys.
+fn sandbox_section(extra_config: &Table) -> Table {
+    let Some(toml::Value::Table(mut section)) = extra_config.get("sandbox").cloned() else { return Table::new() };
+    section.retain(|key, _| key == "allow_no_landlock");
+    section
 }
 
 /// Keeps the profile directory equal to the NodeConfig.
@@ -116,6 +124,13 @@ fn write_profiles(dir: &Path, spec: &NodeConfigSpec) -> anyhow::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn inherits_only_landlock_exception() {
+        let extra_config = toml! { sandbox = { allow_no_landlock = true, read = ["/etc/keys"] } };
+        assert_eq!(sandbox_section(&extra_config), toml! { allow_no_landlock = true });
+        assert!(sandbox_section(&Table::new()).is_empty());
+    }
 
     #[test]
     fn removes_profiles_that_left_the_node_config() {
