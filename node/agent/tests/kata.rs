@@ -1,9 +1,6 @@
 //! Tests for Kata Containers pods, using a fake shim and a real `nova-init` behind the emulated muxer.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::os::unix::net::UnixListener;
-use std::path::Path;
 
 use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, NodeStatus};
@@ -13,31 +10,12 @@ use nova_agent::mux::Mux;
 use nova_agent::pods::Phase as PodPhase;
 use nova_proto::control::State;
 use nova_proto::control::endpoint_update::Op;
+use nova_testkit::kata::FakeShim;
 use nova_testkit::programs::WaitingInit;
 use nova_testkit::workspace_binary;
 use serde_json::json;
 
 use crate::common::{Agent, placement};
-
-/// Spawns a fake Kata shim for a sandbox whose VM is reachable through `muxer`.
-fn spawn_fake_shim(dir: &Path, muxer: &Path) {
-    fs::create_dir_all(dir).unwrap();
-    let listener = UnixListener::bind(dir.join("shim-monitor.sock")).unwrap();
-
-    let url = format!("hvsock://{}:1024", muxer.display());
-    let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{url}", url.len());
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let mut request = Vec::new();
-            let mut byte = [0];
-            while !request.ends_with(b"\r\n\r\n") && stream.read_exact(&mut byte).is_ok() {
-                request.extend(byte);
-            }
-            // The client may already have disconnected.
-            let _result = stream.write_all(response.as_bytes());
-        }
-    });
-}
 
 #[tokio::test]
 #[ignore = "userns: needs user namespaces"]
@@ -49,7 +27,7 @@ async fn starts_containers_only_in_fresh_guest() {
         fs::create_dir(path(name)).unwrap();
     }
     for sandbox in ["shims/one", "shims/two"] {
-        spawn_fake_shim(&path(sandbox), &path("vm/clh.sock"));
+        FakeShim::with_muxer(&path(sandbox), &path("vm/clh.sock"));
     }
     let settings = json!({
         "link": {"unix": {"dir": path("guest")}}, "relay": workspace_binary("nova-relay"), "relay_uid": null,
@@ -100,7 +78,7 @@ async fn attaches_sandbox_after_ip_cooldown() {
     // State left behind by a killed agent.
     fs::write(addresses.join("10.64.3.21.json"), r#"{"pod": "b", "cooldown_until_ms": null}"#).unwrap();
     fs::create_dir(root.join("vm")).unwrap();
-    spawn_fake_shim(&root.join("shims/one"), &root.join("vm/clh.sock"));
+    FakeShim::with_muxer(&root.join("shims/one"), &root.join("vm/clh.sock"));
     let shims = root.join("shims").display().to_string();
     let args = ["--guests", "kata", "--kata-shims", shims.as_str(), "--ip-cooldown-ms", "5000"];
     let placements = placement("a", "10.64.3.21", "");

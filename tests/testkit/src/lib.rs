@@ -8,6 +8,7 @@
 
 mod audit_schema;
 mod free_port;
+pub mod kata;
 pub mod kernel;
 pub mod latency;
 pub mod namespaces;
