@@ -206,7 +206,7 @@ async fn supervise(
 ) -> Result<i32, InitError> {
     start_services(config, children).await?;
     let (trust, refresher) = trust::prepare(config).await.map_err(InitError::Trust)?;
-    let export = trust::export(config)?;
+    let export = trust::export(config, refresher.as_ref())?;
 
     let app = if config.is_service() {
         None

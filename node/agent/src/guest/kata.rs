@@ -26,8 +26,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::config::{GuestEnvironment, Link};
 use super::sandbox::{create_export_dir, start_runc};
 use super::service::ServiceGuest;
-use super::{BootSpec, Guest, GuestError, ProcessGuests, io_error};
+use super::trust::TrustMirror;
+use super::{BootSpec, Guest, GuestError, PodDirs, ProcessGuests, io_error};
 use crate::children::ManagedProcess;
+use crate::placement::Placement;
 use crate::sandbox::{Sandbox, SandboxKind};
 
 /// Time allowed for the shim to finish creating a sandbox.
@@ -103,24 +105,32 @@ impl KataGuests {
 
         let guest_env = guest_env(&address);
         let service = ServiceGuest::new(id, address).with_config(boot, guest_env, &self.settings)?;
-        let mut guest = self.guest(service);
-        guest.mirror_trust(boot.dirs, boot.placement);
+        let mut guest = Guest { children: Vec::new(), sandbox: Some(service) };
+        self.attach(&mut guest, boot.dirs, boot.placement);
         Ok(guest)
     }
 
     /// Adopts a sandbox configured by a previous agent process.
     pub(super) async fn adopt(&self, id: &str) -> Result<Guest, GuestError> {
         let address = locate(&self.dirs, id).await?;
-        Ok(self.guest(ServiceGuest::new(id, address)))
+        Ok(Guest { children: Vec::new(), sandbox: Some(ServiceGuest::new(id, address)) })
     }
 
-    fn guest(&self, guest: ServiceGuest) -> Guest {
+    /// Gives a new or adopted VM of a Kubernetes pod its trust mirror, and watches the shim of any other VM.
+    pub(super) fn attach(&self, guest: &mut Guest, dirs: &PodDirs, placement: &Placement) {
+        let Some(service) = &mut guest.sandbox else { return };
+        if placement.sandbox.is_some() {
+            // Such a placement is withdrawn when its VMM exits.
+            service.trust = Some(TrustMirror::new(service.address.clone(), dirs));
+            return;
+        }
+
         let kata = self.clone();
-        let sandbox = guest.id.clone();
+        let sandbox = service.id.clone();
         let monitor = |stop| async move { kata.watch(&sandbox, stop).await };
         // The agent owns no process here. The guest ends when its shim does.
         let machine = ManagedProcess::with_monitor("sandbox", 0, Path::new("the container runtime's log"), monitor);
-        Guest { children: vec![machine], sandbox: Some(guest) }
+        guest.children.push(machine);
     }
 
     /// Waits until the sandbox is gone or `stop` fires, and returns the reason.

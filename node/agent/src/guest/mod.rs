@@ -296,7 +296,10 @@ impl GuestRuntime {
 
     /// Resumes watching an adopted microVM's console, and publishes its socket if the previous agent had not.
     pub(crate) fn resume_boot(&self, guest: &mut Guest, dirs: &PodDirs, placement: &Placement) {
-        guest.mirror_trust(dirs, placement);
+        if let Self::Kata(kata) = self {
+            kata.attach(guest, dirs, placement);
+            guest.mirror_trust();
+        }
         if matches!(self, Self::Microvm(_)) && !placement.is_container() {
             if let Some(gate) = SocketGate::new(dirs, &placement.socket_file).open_when_ready() {
                 guest.children.push(gate);
@@ -368,18 +371,19 @@ impl Guest {
     ///
     /// On error, nothing may be run in the sandbox.
     pub(crate) async fn configure(&mut self) -> Result<(), GuestError> {
-        match &mut self.sandbox {
-            Some(sandbox) => sandbox.configure().await,
-            None => Ok(()),
-        }
+        let Some(sandbox) = &mut self.sandbox else { return Ok(()) };
+        sandbox.configure().await?;
+
+        self.mirror_trust();
+        Ok(())
     }
 
     /// Starts copying the interception CAs to the host, if this is the VM of a Kubernetes pod.
-    fn mirror_trust(&mut self, dirs: &PodDirs, placement: &Placement) {
-        let is_kata = placement.sandbox.as_ref().is_some_and(|sandbox| sandbox.kind == SandboxKind::Kata);
-        if is_kata && let Some(guest) = &mut self.sandbox {
-            let mirror = guest.trust.insert(trust::TrustMirror::new(guest.address.clone(), dirs));
-            self.children.push(mirror.clone().spawn());
+    fn mirror_trust(&mut self) {
+        if let Some(sandbox) = &mut self.sandbox
+            && let Some(mirror) = sandbox.trust.take()
+        {
+            self.children.push(mirror.spawn());
         }
     }
 

@@ -4,7 +4,7 @@
 //! `update-ca-certificates`. They are also stored where that program looks for local CAs, so a regenerated bundle keeps
 //! them. Those copies identify the CAs to remove at the next update or boot.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -60,8 +60,7 @@ impl ContainerTrust {
         let bundles = configured.into_iter().chain(SYSTEM_BUNDLE_PATHS).map(PathBuf::from).collect();
         let stores = TrustStores { dir: dir.clone(), root: root.to_owned(), bundles };
 
-        let mut refresher =
-            TrustRefresher { subscription: CaSubscription::start(config), latest: BTreeMap::new(), trust_dir: None };
+        let mut refresher = TrustRefresher::new(CaSubscription::start(config));
         let initial = refresher.initial_updates(config.host_ports.len(), config.ready_timeout()).await;
         if initial.is_empty() {
             return Err(TrustError::NoSupervisor(config.ready_timeout_s));

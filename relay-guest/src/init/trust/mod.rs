@@ -30,6 +30,7 @@ use std::time::Duration;
 use nova_proto::trust::SYSTEM_BUNDLE_PATHS;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 pub(super) use self::container::ContainerTrust;
@@ -82,8 +83,7 @@ pub struct TrustFiles {
 /// without one. The second applies later updates, and is `None` only if `trust_dir` is unset.
 pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Option<TrustRefresher>)> {
     let Some(dir) = &config.trust_dir else { return Ok((None, None)) };
-    let mut refresher =
-        TrustRefresher { subscription: CaSubscription::start(config), latest: BTreeMap::new(), trust_dir: None };
+    let mut refresher = TrustRefresher::new(CaSubscription::start(config));
     let initial = refresher.initial_updates(config.host_ports.len(), FIRST_UPDATE_TIMEOUT).await;
     if initial.is_empty() {
         eprintln!(
@@ -115,6 +115,7 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Op
         refresher.trust_dir = Some(trust_dir);
     }
 
+    refresher.exported.send_replace(pem);
     for update in initial {
         update.ack(is_installed);
     }
@@ -123,12 +124,21 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Op
 }
 
 /// Listens for the node agent if this is a VM in service mode, and returns a future that serves it the CAs.
-pub(super) fn export(config: &GuestConfig) -> io::Result<impl Future<Output = Infallible>> {
-    let dir = if config.is_service() && config.is_vm() { config.trust_dir.as_deref() } else { None };
-    let listener = if dir.is_some() { Some(config.link.listen(EXPORT_PORT)?) } else { None };
+pub(super) fn export(
+    config: &GuestConfig,
+    refresher: Option<&TrustRefresher>,
+) -> io::Result<impl Future<Output = Infallible> + use<>> {
+    let server = match refresher {
+        Some(refresher) if config.is_service() && config.is_vm() => {
+            let listener = config.link.listen(EXPORT_PORT)?;
+            Some(export::serve(listener, refresher.exported.subscribe()))
+        }
+        _ => None,
+    };
+
     Ok(async move {
-        let Some((listener, dir)) = listener.zip(dir) else { return std::future::pending().await };
-        export::serve(listener, dir).await
+        let Some(server) = server else { return std::future::pending().await };
+        server.await
     })
 }
 
@@ -141,9 +151,15 @@ pub struct TrustRefresher {
     latest: BTreeMap<u32, String>,
     /// `None` if the app started without a CA, in which case no environment variable points to the files.
     trust_dir: Option<TrustDir>,
+    /// The PEM of all instances, for the node agent.
+    exported: watch::Sender<String>,
 }
 
 impl TrustRefresher {
+    fn new(subscription: CaSubscription) -> Self {
+        Self { subscription, latest: BTreeMap::new(), trust_dir: None, exported: watch::Sender::default() }
+    }
+
     /// Installs each update from the supervisors. Never returns.
     pub async fn run(mut self) -> Infallible {
         while let Some(update) = self.subscription.next().await {
@@ -161,6 +177,9 @@ impl TrustRefresher {
                 );
             }
 
+            if is_new {
+                self.exported.send_replace(pem);
+            }
             update.ack(installed);
         }
         // Only reached if all subscription tasks have exited, which they never do on their own.

@@ -140,7 +140,7 @@ mod tests {
         let (updates_tx, updates) = mpsc::channel(1);
         updates_tx.send(CaUpdate { port: 15002, pem: String::new(), ack: oneshot::channel().0 }).await.unwrap();
         let subscription = CaSubscription { updates, _tasks: JoinSet::new() };
-        let mut refresher = TrustRefresher { subscription, latest: [].into(), trust_dir: None };
+        let mut refresher = TrustRefresher::new(subscription);
         let start = Instant::now();
         assert_eq!(refresher.initial_updates(2, Duration::from_secs(5)).await.len(), 1);
         assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
