@@ -34,13 +34,13 @@ mod socket_volume;
 mod sockets;
 pub mod source;
 mod stop;
+mod sysctl;
 pub mod trust;
 mod tun;
 
 use std::convert::Infallible;
-use std::fs::OpenOptions;
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use nix::sys::prctl;
@@ -61,8 +61,6 @@ use crate::relay::handover::RelayFds;
 const EXIT_STOPPED: i32 = 0;
 /// Time allowed for the app to exit after SIGTERM.
 const APP_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The sysctl that controls executable memfds. A value of 2 forbids them regardless of flags.
-const MEMFD_NOEXEC_PATH: &str = "/proc/sys/vm/memfd_noexec";
 
 /// An error that prevents the guest from running.
 #[derive(Debug, thiserror::Error)]
@@ -191,8 +189,10 @@ async fn start_services(config: &GuestConfig, children: &mut Children) -> Result
     if config.is_guest_init || config.container.is_some() {
         eprintln!("{RELAY_READY}");
     }
+
+    sysctl::apply(config);
     if config.syscalls {
-        start_forwarder(config, children).await?;
+        children.start_forwarder(config).await?;
     }
 
     Ok(())
@@ -246,46 +246,10 @@ async fn supervise(
     Ok(code)
 }
 
-async fn start_forwarder(config: &GuestConfig, children: &mut Children) -> Result<(), StartError> {
-    // Landlock is the backstop if a syscall's arguments change after the decision, but it does not cover memfds. The
-    // sysctl is machine-wide, so it is only set when `nova-init` is the VM's init.
-    if config.is_guest_init
-        && let Err(error) = disable_memfd_exec(Path::new(MEMFD_NOEXEC_PATH))
-    {
-        eprintln!(
-            "nova-init: failed to disable memfd execution: {error}; only the node's syscall policy blocks it \
-             now; use Linux 6.3 or later in the guest"
-        );
-    }
-    children.start_forwarder(config).await
-}
-
-/// Sets `vm.memfd_noexec` to 2. The file is not created, so a kernel without the sysctl reports `ENOENT` instead of a
-/// permission error.
-fn disable_memfd_exec(sysctl: &Path) -> io::Result<()> {
-    OpenOptions::new().write(true).open(sysctl)?.write_all(b"2")
-}
-
 /// Keeps the app's CA bundle up to date. Never returns.
 async fn refresh_trust(refresher: Option<trust::TrustRefresher>) -> Infallible {
     match refresher {
         Some(refresher) => refresher.run().await,
         None => std::future::pending().await,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disables_memfd_exec_if_supported() {
-        let dir = tempfile::tempdir().unwrap();
-        let sysctl = dir.path().join("memfd_noexec");
-        let missing = disable_memfd_exec(&sysctl).unwrap_err();
-        assert!(missing.kind() == io::ErrorKind::NotFound && !sysctl.exists(), "{missing}");
-        std::fs::write(&sysctl, "0").unwrap();
-        disable_memfd_exec(&sysctl).unwrap();
-        assert_eq!(std::fs::read(&sysctl).unwrap(), b"2");
     }
 }
