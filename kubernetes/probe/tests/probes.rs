@@ -1,10 +1,11 @@
 //! Runs `nova-probe` against servers on loopback.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::{Arc, mpsc};
 
 use rustls::pki_types::PrivateKeyDer;
@@ -101,4 +102,24 @@ async fn grpc_requires_serving() {
     assert_eq!(server, None);
     assert!(down.unwrap().contains("NOT_SERVING"));
     assert!(unknown.unwrap().contains("gRPC status 5"));
+}
+
+fn self_test(args: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_nova-probe")).arg("self-test").args(args).output().unwrap()
+}
+
+#[test]
+fn trust_check_needs_public_roots() {
+    const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
+    let dir = tempfile::tempdir().unwrap();
+    let args = ["trust", dir.path().to_str().unwrap()];
+    fs::write(dir.path().join("ca.pem"), CERTIFICATE).unwrap();
+
+    fs::write(dir.path().join("bundle.pem"), format!("{CERTIFICATE}\n")).unwrap();
+    let output = self_test(&args);
+    assert!(!output.status.success());
+    assert!(String::from_utf8_lossy(&output.stderr).contains("no public CA"), "{output:?}");
+
+    fs::write(dir.path().join("bundle.pem"), CERTIFICATE.repeat(2)).unwrap();
+    assert!(self_test(&args).status.success());
 }

@@ -1,6 +1,10 @@
-//! The client and server of `helm test`, so that it needs no image besides nova's own.
+//! The containers of `helm test`, so that it needs no image besides nova's own.
 
-use std::path::Path;
+mod memory;
+mod sys;
+mod vsock;
+
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -16,6 +20,8 @@ use crate::web;
 
 /// Time for the server's pod to start, which may include an image pull and a VM boot.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time for the interception rule to reach the pod.
+const TRUST_TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand)]
@@ -26,6 +32,20 @@ pub(crate) enum Role {
     Client(Target),
     /// Expect no network interface
     Interfaces,
+    /// Expect AF_VSOCK and io_uring to be denied
+    Vsock {
+        /// Only warn if AF_VSOCK is allowed
+        #[arg(long)]
+        exempt: bool,
+    },
+    /// Succeed if the 32-bit socketcall is allowed
+    Socketcall,
+    /// Expect public roots beside the interception CAs
+    Trust { dir: PathBuf },
+    /// Use memory once `survive` runs in the same pod
+    Allocate { mebibytes: usize },
+    /// Expect the pod to outlive `allocate`
+    Survive,
 }
 
 pub(crate) async fn run(role: Role) -> anyhow::Result<()> {
@@ -49,7 +69,35 @@ pub(crate) async fn run(role: Role) -> anyhow::Result<()> {
             expect(&target, "/denied", StatusCode::FORBIDDEN).await.context("the policy is not enforced")
         }
         Role::Interfaces => check_interfaces(),
+        Role::Vsock { exempt } => vsock::check(exempt),
+        Role::Socketcall => vsock::try_socketcall(),
+        Role::Trust { dir } => check_trust(&dir).await,
+        Role::Allocate { mebibytes } => {
+            memory::allocate(mebibytes).await;
+            Ok(())
+        }
+        Role::Survive => memory::observe().await,
     }
+}
+
+async fn check_trust(dir: &Path) -> anyhow::Result<()> {
+    let bundle = dir.join("bundle.pem");
+    let deadline = Instant::now() + TRUST_TIMEOUT;
+    while !bundle.exists() {
+        ensure!(Instant::now() < deadline, "the pod got no interception CA: see the log of this node's nova-node pod");
+        sleep(RETRY_INTERVAL).await;
+    }
+
+    ensure!(
+        count_certificates(&bundle)? > count_certificates(&dir.join("ca.pem"))?,
+        "a pod with an interception rule trusts no public CA: install ca-certificates on the node"
+    );
+    Ok(())
+}
+
+fn count_certificates(path: &Path) -> anyhow::Result<usize> {
+    let pem = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
+    Ok(pem.matches("-----BEGIN CERTIFICATE-----").count())
 }
 
 /// Checks for routes rather than devices, because loaded tunnel modules add unusable devices to every namespace.
