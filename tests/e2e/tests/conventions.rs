@@ -1,5 +1,6 @@
 //! Checks that keep the test suite itself trustworthy.
 
+use std::collections::BTreeMap;
 use std::fs;
 
 use crate::source::{root, rust_files};
@@ -18,12 +19,37 @@ fn invariants_link_to_existing_tests() {
         for link in links {
             let parts = link.strip_prefix("- [`").and_then(|link| link.strip_suffix(')')?.split_once("`](../../"));
             let (test, file) = parts.unwrap_or_else(|| panic!("malformed link: {link}"));
-            let source = fs::read_to_string(root().join(file)).unwrap_or_else(|error| panic!("{link}: {error}"));
-            let (before, _) = source.split_once(&format!("fn {test}(")).unwrap_or_else(|| panic!("stale link: {link}"));
-            let attributes = before.rsplit("\n\n").next().unwrap_or_default();
-            assert!(attributes.contains("#[test]") || attributes.contains("#[tokio::test"), "not a test: {link}");
+            assert_is_test(test, file);
         }
     }
+}
+
+#[test]
+fn conformance_links_to_existing_code() {
+    let page = fs::read_to_string(root().join("docs/design-conformance.md")).unwrap();
+    let steps = fs::read_to_string(root().join("tests/e2e/tests/two_nodes/mod.rs")).unwrap();
+
+    let tests: BTreeMap<&str, &str> =
+        page.lines().filter_map(|line| line.strip_prefix("[`")?.split_once("`]: ../")).collect();
+    for (test, file) in &tests {
+        assert_is_test(test, file);
+    }
+
+    let mut row_count = 0;
+    for line in page.lines() {
+        let cells: Vec<&str> = line.split('|').collect();
+        let ["", section, code, evidence, _deviations, ""] = cells[..] else { continue };
+        row_count += 1;
+
+        for path in code_spans(code) {
+            assert!(root().join(path).exists(), "{section}: {path} does not exist");
+        }
+        for name in code_spans(evidence) {
+            let is_step = steps.contains(&format!("(\"{name}\", "));
+            assert!(is_step || tests.contains_key(name), "{section}: {name} is not a linked test or a two-node step");
+        }
+    }
+    assert!(row_count > 50, "found only {row_count} rows");
 }
 
 /// With `autotests = false`, cargo silently leaves out a file that `tests/main.rs` does not declare.
@@ -50,6 +76,18 @@ fn tests_do_not_run_cargo() {
 #[test]
 fn tests_do_not_skip_at_run_time() {
     forbid(&["SKIPPED", r#"("CI")"#, "ignorable_test"], &[], r#"use #[ignore = "GROUP: needs ..."]"#);
+}
+
+fn assert_is_test(name: &str, file: &str) {
+    let source = fs::read_to_string(root().join(file)).unwrap_or_else(|error| panic!("{file}: {error}"));
+    let (before, _) = source.split_once(&format!("fn {name}(")).unwrap_or_else(|| panic!("{name} is not in {file}"));
+    let attributes = before.rsplit("\n\n").next().unwrap_or_default();
+    assert!(attributes.contains("#[test]") || attributes.contains("#[tokio::test"), "{name} in {file} is not a test");
+}
+
+/// Returns the text between each pair of backticks.
+fn code_spans(markdown: &str) -> impl Iterator<Item = &str> {
+    markdown.split('`').skip(1).step_by(2)
 }
 
 fn forbid(tokens: &[&str], allowed: &[&str], remedy: &str) {
