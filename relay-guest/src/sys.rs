@@ -41,6 +41,13 @@ pub(crate) fn set_realtime_priority() -> io::Result<()> {
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
+/// Sets `FD_CLOEXEC` on all descriptors but the standard streams. Requires Linux 5.11.
+pub(crate) fn close_inherited_fds_on_exec() -> io::Result<()> {
+    // SAFETY: the call takes no pointers, and with this flag it closes no descriptor that other code may own.
+    let ret = unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
+    if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Attaches `file`, an open `/dev/net/tun`, to a new TUN device with virtio-net headers and checksum offload. The device
 /// is removed when its last descriptor closes.
 pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::Result<()> {

@@ -3,6 +3,7 @@
 //! ```text
 //! bin/{nova,nova-agent,...} -> ../lib/nova/
 //! lib/nova/{nova,nova-agent,...,virtiofsd,vhost-device-vsock,upgrade.sh}
+//! lib/nova/prestart/nova-init           the hook for Kata guests
 //! lib/nova/kernel/{boot/vmlinuz-VERSION,lib/modules/VERSION}
 //! lib/{systemd/system,sysusers.d,tmpfiles.d}
 //! share/{man,bash-completion,fish,zsh}
@@ -88,6 +89,9 @@ pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyho
     for program in programs.iter().chain([&source.join("deploy/upgrade/upgrade.sh")]) {
         copy(program, &lib.join(program.file_name().unwrap_or_default()), 0o755)?;
     }
+
+    // kata-agent ignores a hook that is a symlink.
+    copy(&lib.join("nova-init"), &lib.join("prestart/nova-init"), 0o755)?;
 
     for name in commands() {
         replace(&root.join("bin").join(name), |temporary| symlink(format!("../lib/nova/{name}"), temporary))?;

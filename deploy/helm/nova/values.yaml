@@ -50,14 +50,15 @@ approvers: {}
 # Certificate authorities that rules can name for external hosts, as {name, pem} or {name, federated}.
 externalCAs: []
 
-# RuntimeClass `nova`: each pod runs in a Kata Containers VM. The paths are on the node, and default to those of
-# kata-deploy. A node that lacks one of the files gets no pods of this class.
+# RuntimeClass `nova`: each pod runs in a Kata Containers VM. A node gets pods of this class once it has Kata, which you
+# can install before or after nova. See docs/kata.md.
 kata:
   enabled: true
-  shim: /opt/kata/bin/containerd-shim-kata-v2
-  config: /opt/kata/share/defaults/kata-containers/configuration-qemu.toml
-  # Kata's guest image plus the nova binaries. See docs/kata.md.
-  guestImage: /opt/kata/share/kata-containers/nova.img
+  # The directory on the node that Kata is installed in.
+  prefix: /opt/kata
+  # Kata's configuration file on the node, which also selects the shim. Defaults to that of runtime-rs for QEMU, or else
+  # that of the Go runtime.
+  config: ""
   # Added to each pod's resource requests.
   overhead: {cpu: 250m, memory: 320Mi}
 

@@ -9,6 +9,8 @@ use anyhow::Context as _;
 use nova_kube_api::node_config::{NodeConfigSpec, NodeConfigStatus};
 use tokio::sync::watch;
 
+use crate::install::kata::KataOptions;
+
 /// Options of `nova-kube-agent run`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Options {
@@ -24,6 +26,8 @@ pub(crate) struct Options {
     /// Accept Kata guests, which connect over AF_VSOCK
     #[arg(long)]
     pub(crate) kata: bool,
+    #[command(flatten)]
+    pub(crate) kata_paths: KataOptions,
     /// Accept pods with hostPID or hostIPC
     #[arg(long)]
     pub(crate) allow_host_namespaces: bool,

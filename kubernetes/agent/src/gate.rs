@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use nova_agent::Agent;
 use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_kube_api::names::KATA_CLASS;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -84,6 +85,13 @@ impl StartGate {
             let node = &self.context.options.node;
             return Err(format!("the pod is not in NodeConfig {node}; check that nova-controller runs"));
         };
+
+        // A node keeps its label, and so still receives pods, if its Kata installation breaks.
+        if pod.runtime_class == KATA_CLASS
+            && let Some(message) = crate::kata::unavailable_message(&self.context.status.borrow())
+        {
+            return Err(message);
+        }
 
         let bundle = match bundle {
             Some(bundle) => bundle,

@@ -31,8 +31,8 @@ pub(crate) struct HealthReporter {
     pub(crate) agent: Arc<Agent>,
     /// The step that the replacement of supervisors is at, until it is complete.
     pub(crate) upgrade: watch::Receiver<Option<String>>,
-    /// A limitation that does not affect readiness.
-    pub(crate) notice: Option<String>,
+    /// Whether the class `nova` is enabled.
+    pub(crate) expects_kata: bool,
 }
 
 impl HealthReporter {
@@ -63,7 +63,7 @@ impl HealthReporter {
             }
 
             if ready || last_ready.elapsed() > GRACE_PERIOD {
-                let message = self.problem().or_else(|| self.notice.clone()).or_else(|| self.outdated());
+                let message = self.problem().or_else(|| self.kata_notice()).or_else(|| self.outdated());
                 let message = message.unwrap_or_default();
                 self.context.status.send_if_modified(|status| {
                     let is_changed = status.ready != ready || status.message != message;
@@ -75,6 +75,14 @@ impl HealthReporter {
 
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Reports a problem with Kata, which does not affect readiness because other classes still work.
+    fn kata_notice(&self) -> Option<String> {
+        if !self.expects_kata {
+            return None;
+        }
+        crate::kata::unavailable_message(&self.context.status.borrow())
     }
 
     /// Reports a dedicated supervisor that an upgrade has left running, since no second instance could take over.

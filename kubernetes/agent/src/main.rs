@@ -17,6 +17,7 @@ mod gate;
 mod health;
 mod host;
 mod install;
+mod kata;
 mod logs;
 mod node_config;
 mod nri;
@@ -27,6 +28,7 @@ mod secrets;
 mod services;
 mod supervisors;
 mod syscalls;
+mod tables;
 
 use std::ffi::OsString;
 use std::io::{Write, stderr};

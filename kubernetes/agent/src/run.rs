@@ -8,22 +8,28 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use nova_agent::Agent;
 use nova_agent::cli::RunOptions;
+use nova_kube_api::node_config::NodeConfigStatus;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::context::{ClusterDns, Context, Health, Options};
 use crate::gate::StartGate;
 use crate::health::HealthReporter;
+use crate::kata::KataMonitor;
 use crate::paths::{self, DEDICATED_UIDS, INSTANCES, SUPERVISOR_UID};
 use crate::supervisors::{bundles, config, upgrade};
 use crate::{files, host, logs, node_config, nri, placements};
 
 /// Runs until SIGTERM, and leaves the children running for the next agent.
 pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
-    let notice = crate::install::kata_problem();
-    let kata_problem = if options.kata { notice.clone() } else { Some("the chart's kata.enabled is false".to_owned()) };
-    // AF_VSOCK is not namespaced and may be unavailable, so only a node that can run Kata listens on it.
-    options.kata = kata_problem.is_none();
+    let status = watch::Sender::new(NodeConfigStatus::default());
+    let kata = if options.kata {
+        Some(KataMonitor::start(options.kata_paths.clone(), status.clone()).await)
+    } else {
+        status.send_modify(|status| status.kata_problem = "the chart's kata.enabled is false".to_owned());
+        None
+    };
+    options.kata = kata.as_ref().is_some_and(KataMonitor::needs_vsock);
 
     let resolv_conf = fs::read_to_string("/etc/resolv.conf").context("failed to read /etc/resolv.conf")?;
     let dns = ClusterDns::parse(&resolv_conf)?;
@@ -34,8 +40,7 @@ pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
     files::create_dir(Path::new(paths::CACHE), 0o700, None)?;
 
     let (config_tx, config) = watch::channel(Arc::new(node_config::cached()));
-    let context = Context { options, dns, client, config, status: watch::Sender::default(), health: Health::default() };
-    context.status.send_modify(|status| status.kata_problem = kata_problem.unwrap_or_default());
+    let context = Context { options, dns, client, config, status, health: Health::default() };
 
     let mut tasks = JoinSet::new();
     tasks.spawn(node_config::run(context.clone(), config_tx));
@@ -49,7 +54,7 @@ pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
 
     nova_agent::app::run_with(agent_options, async |agent| {
         // Pods have been adopted, and supervisors connect once this closure returns.
-        spawn_sources(&context, agent, notice, &mut tasks);
+        spawn_sources(&context, agent, kata, &mut tasks);
         let listener = nova_agent::sockets::listen(Path::new(paths::CNI_SOCKET), 0o600, None)?;
         tasks.spawn(StartGate { context: context.clone(), agent: Arc::clone(agent), secrets }.serve(listener));
         Ok(tasks)
@@ -57,7 +62,7 @@ pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
     .await
 }
 
-fn spawn_sources(context: &Context, agent: &Arc<Agent>, notice: Option<String>, tasks: &mut JoinSet<Infallible>) {
+fn spawn_sources(context: &Context, agent: &Arc<Agent>, kata: Option<KataMonitor>, tasks: &mut JoinSet<Infallible>) {
     let sandboxes = watch::Sender::new(nri::restore(agent));
     tasks.spawn(placements::run(context.clone(), Arc::clone(agent), sandboxes.subscribe()));
     tasks.spawn(nri::Plugin { context: context.clone(), agent: Arc::clone(agent), sandboxes }.run());
@@ -73,7 +78,12 @@ fn spawn_sources(context: &Context, agent: &Arc<Agent>, notice: Option<String>, 
 
     let (pending, upgrade) = watch::channel(Some("the supervisors are starting".to_owned()));
     tasks.spawn(upgrade::run(Arc::clone(agent), pending));
-    tasks.spawn(HealthReporter { context: context.clone(), agent: Arc::clone(agent), upgrade, notice }.run());
+
+    let expects_kata = kata.is_some();
+    if let Some(kata) = kata {
+        tasks.spawn(kata.run(upgrade.clone()));
+    }
+    tasks.spawn(HealthReporter { context: context.clone(), agent: Arc::clone(agent), upgrade, expects_kata }.run());
 }
 
 fn agent_options(options: &Options) -> anyhow::Result<RunOptions> {

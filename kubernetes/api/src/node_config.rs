@@ -57,6 +57,8 @@ pub struct SigningRecord {
 pub struct NodePod {
     /// The pod's name. Its namespace is the endpoint's tenant.
     pub name: String,
+    /// The pod's `runtimeClassName`.
+    pub runtime_class: String,
     /// The endpoint, without the address and backend, which only the node knows.
     #[schemars(schema_with = "crate::any_object")]
     pub endpoint: PodSpec,

@@ -12,7 +12,6 @@ use nova_proto::control::State;
 use nova_proto::control::endpoint_update::Op;
 use nova_testkit::kata::FakeShim;
 use nova_testkit::programs::WaitingInit;
-use nova_testkit::workspace_binary;
 use serde_json::json;
 
 use crate::common::{Agent, placement};
@@ -30,8 +29,7 @@ async fn starts_containers_only_in_fresh_guest() {
         FakeShim::with_muxer(&path(sandbox), &path("vm/clh.sock"));
     }
     let settings = json!({
-        "link": {"unix": {"dir": path("guest")}}, "relay": workspace_binary("nova-relay"), "relay_uid": null,
-        "ready_timeout_s": 60,
+        "link": {"unix": {"dir": path("guest")}}, "relay_uid": null, "ready_timeout_s": 60,
     });
     fs::write(path("settings.json"), settings.to_string()).unwrap();
     let [shims, settings] = ["shims", "settings.json"].map(|name| path(name).display().to_string());

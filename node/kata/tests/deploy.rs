@@ -1,9 +1,8 @@
 //! Tests for the Kata deployment files that this project's programs consume.
 
 use std::fs;
-use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::path::PathBuf;
+use std::process::Command;
 
 use nova_testkit::programs::write_script;
 use nova_testkit::workspace_root;
@@ -69,72 +68,4 @@ fn socket_rule_denies_vsock_with_any_high_bits() {
     for high in [0, 1 << 32, u64::MAX << 32] {
         assert_eq!([1, 2, 10, 16, 40].map(|family| allows(high | family)), [true, true, true, true, false]);
     }
-}
-
-/// Runs `add-to-guest.sh` on a root filesystem whose `/sbin/init` is a symlink to `init`.
-fn add_to_guest(root: &Path, init: &str) -> Output {
-    let programs = root.join("programs");
-    for dir in [&programs, &root.join("fs/sbin")] {
-        fs::create_dir_all(dir).unwrap();
-    }
-
-    for program in ["nova-init", "nova-relay", "nova-shim"] {
-        fs::write(programs.join(program), program).unwrap();
-    }
-
-    symlink(init, root.join("fs/sbin/init")).unwrap();
-    let output = Command::new(deploy_dir().join("add-to-guest.sh")).arg(root.join("fs")).arg(&programs).output();
-    output.unwrap()
-}
-
-/// Returns the host path of the `/nova` program that `line` executes.
-fn program_path(line: &str, root: &Path) -> PathBuf {
-    let program = line.split(['=', '(', ' ']).find(|word| word.starts_with("/nova/")).unwrap();
-    root.join("fs").join(program.trim_start_matches('/'))
-}
-
-#[test]
-fn installs_systemd_service() {
-    let root = tempfile::tempdir().unwrap();
-    let units = root.path().join("fs/usr/lib/systemd/system");
-    fs::create_dir_all(&units).unwrap();
-    fs::write(units.join("kata-containers.target"), "").unwrap();
-    let output = add_to_guest(root.path(), "/usr/lib/systemd/systemd");
-    assert!(output.status.success(), "{output:?}");
-
-    let service = fs::read_to_string(units.join("kata-containers.target.wants/nova-init.service")).unwrap();
-    let line = service.lines().find(|line| line.starts_with("ExecStart=")).unwrap();
-    assert!(program_path(line, root.path()).exists() && line.ends_with("--config vsock:15079"), "{line}");
-    assert!(!root.path().join("fs/init").exists(), "/init should not exist under systemd");
-}
-
-#[test]
-fn wraps_init_without_systemd() {
-    let root = tempfile::tempdir().unwrap();
-    let first = add_to_guest(root.path(), "/usr/bin/kata-agent");
-
-    let guest = root.path().join("fs");
-    let second =
-        Command::new(deploy_dir().join("add-to-guest.sh")).args([&guest, &root.path().join("programs")]).output();
-    for output in [first, second.unwrap()] {
-        assert!(output.status.success(), "{output:?}");
-    }
-
-    // The kernel runs `/sbin/init` from a disk and `/init` from an initrd.
-    for init_path in ["sbin/init", "init"] {
-        let script = fs::read_to_string(guest.join(init_path)).unwrap();
-        let line = script.lines().find(|line| line.contains("--config vsock:15079")).unwrap();
-        assert!(program_path(line, root.path()).exists(), "{line}");
-        let exec_line = script.lines().find(|line| line.starts_with("exec ")).unwrap();
-        let agent = fs::read_link(program_path(exec_line, root.path())).unwrap();
-        assert_eq!(agent, Path::new("/usr/bin/kata-agent"), "{exec_line}");
-    }
-}
-
-#[test]
-fn rejects_dir_that_is_not_a_rootfs() {
-    let empty = tempfile::tempdir().unwrap();
-    let output = Command::new(deploy_dir().join("add-to-guest.sh")).args([empty.path(), empty.path()]).output();
-    assert!(!output.unwrap().status.success());
-    assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 }

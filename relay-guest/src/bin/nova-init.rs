@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use nova_relay::init::source::ConfigSource;
-use nova_relay::init::{self, privileges};
+use nova_relay::init::{self, prestart, privileges};
 use rustix::thread::CapabilitySet;
 
 /// Exit code when guest setup fails (`EX_CONFIG` in sysexits.h).
@@ -57,6 +57,12 @@ enum Action {
     /// Make device nodes in the container's root unusable (an OCI hook)
     #[command(hide = true)]
     DisableDevices,
+    /// Start the service in a Kata guest (a hook of kata-agent)
+    #[command(hide = true)]
+    Prestart,
+    /// Run the service, and power off when it ends
+    #[command(hide = true)]
+    Watchdog,
 }
 
 fn main() -> ExitCode {
@@ -75,12 +81,22 @@ fn main() -> ExitCode {
                 ExitCode::from(EXIT_SETUP_FAILED)
             }
         },
+        Some(Action::Prestart) => match prestart::run_hook() {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => setup_failed(&error),
+        },
+        Some(Action::Watchdog) => {
+            let Err(error) = prestart::run_watchdog();
+            setup_failed(&error)
+        }
         None => match init::run(&cli.config) {
             Ok(code) => ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)),
-            Err(error) => {
-                eprintln!("nova-init: error: {error}");
-                ExitCode::from(EXIT_SETUP_FAILED)
-            }
+            Err(error) => setup_failed(&error),
         },
     }
+}
+
+fn setup_failed(error: &dyn std::error::Error) -> ExitCode {
+    eprintln!("nova-init: error: {error}");
+    ExitCode::from(EXIT_SETUP_FAILED)
 }

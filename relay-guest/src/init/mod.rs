@@ -27,6 +27,7 @@ mod container_env;
 pub mod environment;
 mod mounts;
 pub mod net;
+pub mod prestart;
 pub mod privileges;
 mod push;
 mod root_dir;

@@ -372,6 +372,10 @@ spec:
                       default: ""
                       description: The pod's name. Its namespace is the endpoint's tenant.
                       type: string
+                    runtimeClass:
+                      default: ""
+                      description: The pod's `runtimeClassName`.
+                      type: string
                   type: object
                 default: {}
                 description: The node's pods, by UID.

@@ -39,9 +39,7 @@ spec:
             - --runc
             {{- end }}
             {{- if .Values.kata.enabled }}
-            - {{ print "--kata-shim=" .Values.kata.shim | quote }}
-            - {{ print "--kata-config=" .Values.kata.config | quote }}
-            - {{ print "--kata-guest-image=" .Values.kata.guestImage | quote }}
+            - --kata
             {{- end }}
           securityContext: {privileged: true, readOnlyRootFilesystem: true}
       containers:
@@ -56,6 +54,10 @@ spec:
             - --listen={{ ternary "0.0.0.0" "127.0.0.1" .Values.metrics.enabled }}:{{ .Values.node.port }}
             {{- if .Values.kata.enabled }}
             - --kata
+            - {{ print "--kata-prefix=" .Values.kata.prefix | quote }}
+            {{- with .Values.kata.config }}
+            - {{ print "--kata-config=" . | quote }}
+            {{- end }}
             {{- end }}
             {{- if .Values.identity.spire.enabled }}
             - --spire-socket=/run/spire/{{ base .Values.identity.spire.adminSocket }}

@@ -1,135 +1,373 @@
 //! Derives the `nova` handler from the node's Kata Containers installation. See `docs/kata.md`.
+//!
+//! containerd's settings name only files in [`HANDLER_DIR`], so Kata can come and change without a restart of containerd.
 
+use std::collections::BTreeMap;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
-use serde_json::{Value, json};
+use anyhow::{Context, bail, ensure};
+use serde::Deserialize;
+use serde_json::json;
+use toml::{Table, toml};
 
 use super::fs;
+use crate::tables::merge;
 
-/// Our copy of Kata's configuration. Kata reads drop-ins only from the `config.d` next to the main file.
-const CONFIG_DIR: &str = "/var/lib/nova/kata";
-/// The reason why the node has no `nova` handler.
-const PROBLEM: &str = "/var/lib/nova/install/kata-problem";
+/// The directory with the handler's shim and configuration.
+pub(crate) const HANDLER_DIR: &str = "/var/lib/nova/kata";
+/// Name of the link to Kata's shim.
+const SHIM: &str = "containerd-shim-kata-v2";
+/// Name of Kata's configuration, merged with its drop-ins and ours. A single file can be replaced atomically.
+const CONFIG: &str = "configuration.toml";
 const DROP_IN: &str = include_str!("../../../../deploy/kata/10-nova.toml");
+/// Devices without which Kata cannot start QEMU, and how to get them.
+const DEVICES: [(&str, &str); 2] = [
+    ("/dev/kvm", "use a node with hardware or nested virtualization"),
+    ("/dev/vhost-vsock", "load the kernel module vhost_vsock"),
+];
 
-/// Paths of a Kata installation on the host.
-#[derive(Debug, clap::Args)]
-#[group(requires_all = ["kata_shim", "kata_config", "kata_guest_image"])]
-pub(super) struct KataOptions {
-    /// Add the handler nova, with this containerd shim
-    #[arg(long, required = false)]
-    kata_shim: PathBuf,
-    /// Kata's configuration.toml
-    #[arg(long, required = false)]
-    kata_config: PathBuf,
-    /// Kata's guest image with the nova binaries added
-    #[arg(long, required = false)]
-    kata_guest_image: PathBuf,
+/// Kata's default runtime since version 4.0.
+const RUNTIME_RS: Runtime = Runtime {
+    shim: "runtime-rs/bin/containerd-shim-kata-v2",
+    config: "share/defaults/kata-containers/runtime-rs/configuration-qemu-runtime-rs.toml",
+    guest_mounts: "/run/kata-containers/shared/containers/passthrough/sandbox-mounts",
+};
+const RUNTIME_GO: Runtime = Runtime {
+    shim: "bin/containerd-shim-kata-v2",
+    config: "share/defaults/kata-containers/configuration-qemu.toml",
+    guest_mounts: "/run/kata-containers/shared/containers/sandbox-mounts",
+};
+
+/// Where to look for Kata on the host.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct KataOptions {
+    /// The directory that Kata is installed in
+    #[arg(long, value_name = "DIR", default_value = "/opt/kata")]
+    kata_prefix: PathBuf,
+    /// Kata's configuration [default: that for QEMU, preferring runtime-rs]
+    #[arg(long, value_name = "FILE")]
+    kata_config: Option<PathBuf>,
 }
 
-/// Returns why `install` could not set up Kata on this node, if it was asked to.
-pub(crate) fn kata_problem() -> Option<String> {
-    fs::read(Path::new(PROBLEM)).unwrap_or_else(|error| Some(format!("{error:#}")))
+/// A Kata installation that nova supports.
+#[derive(Debug)]
+pub(crate) struct Installation {
+    runtime: Runtime,
+    shim: PathBuf,
+    /// The site's configuration, including its drop-ins.
+    config: Table,
+    bind_mounts: Vec<String>,
 }
 
-/// Returns containerd's settings for the handler. A node without Kata records why, and can still run other classes.
-pub(super) fn configure(options: Option<&KataOptions>) -> anyhow::Result<Option<Value>> {
-    let result = match options {
-        Some(options) => options.write_config(Path::new(CONFIG_DIR)).map(Some),
-        None => Ok(None),
-    };
+/// One of Kata's two shim implementations.
+#[derive(Debug, Clone, Copy)]
+struct Runtime {
+    /// Path of the shim below the prefix.
+    shim: &'static str,
+    /// Path of its configuration for QEMU below the prefix.
+    config: &'static str,
+    /// The guest's directory in which each of `sandbox_bind_mounts` appears under its base name.
+    guest_mounts: &'static str,
+}
 
-    match result {
-        Ok(handler) => {
-            fs::remove(Path::new(PROBLEM))?;
-            Ok(handler)
-        }
-        Err(error) => {
-            let remedy = "install Kata and the guest image, then restart this node's agent";
-            let problem = format!("class nova is unavailable: {error:#}; {remedy}");
-            tracing::warn!("{problem}");
-            fs::write(Path::new(PROBLEM), Some(&problem))?;
-            Ok(None)
-        }
+/// The keys of Kata's configuration that nova depends on.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Settings {
+    hypervisor: BTreeMap<String, HypervisorSettings>,
+    runtime: RuntimeSettings,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct HypervisorSettings {
+    path: String,
+    kernel: String,
+    image: String,
+    initrd: String,
+    virtio_fs_daemon: String,
+    shared_fs: String,
+    guest_hook_path: String,
+    rootless: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RuntimeSettings {
+    /// Selects a `hypervisor` section. Only runtime-rs has this key, and requires it.
+    hypervisor_name: Option<String>,
+    sandbox_bind_mounts: Vec<String>,
+}
+
+/// Returns containerd's settings for the handler, which are the same with and without Kata.
+pub(super) fn handler() -> serde_json::Value {
+    let dir = Path::new(HANDLER_DIR);
+    json!({
+        "runtime_type": "io.containerd.kata.v2",
+        "runtime_path": dir.join(SHIM),
+        "options": {"ConfigPath": dir.join(CONFIG)},
+    })
+}
+
+/// Returns whether the handler in `dir` has ever been configured, so that Kata pods may be running.
+pub(crate) fn is_configured(dir: &Path) -> bool {
+    dir.join(SHIM).is_symlink()
+}
+
+/// Checks that the host can run Kata's VMs.
+pub(crate) fn check_devices() -> anyhow::Result<()> {
+    for (device, remedy) in DEVICES {
+        ensure!(Path::new(device).exists(), "{device} does not exist; {remedy}");
     }
+    Ok(())
 }
 
 impl KataOptions {
-    fn write_config(&self, dir: &Path) -> anyhow::Result<Value> {
-        for path in [&self.kata_shim, &self.kata_config, &self.kata_guest_image] {
-            ensure!(path.exists(), "{} does not exist", path.display());
-        }
+    /// Finds the installation. The error names the missing file or the unsupported setting, and a remedy.
+    pub(crate) fn detect(&self) -> anyhow::Result<Installation> {
+        let path = self.config_path()?;
+        let config = read_config(&path)?;
 
-        let base = fs::read(&self.kata_config)?.unwrap_or_default();
-        let own = self.drop_in(&base)?;
-        let mut drop_ins = vec![(dir.join("config.d/zz-nova.toml"), Some(own))];
+        let settings: Settings = config.clone().try_into().with_context(|| format!("{} is invalid", path.display()))?;
+        settings.check().with_context(|| format!("cannot use {}", path.display()))?;
 
-        let base_dir = self.kata_config.canonicalize()?.with_file_name("");
-        for path in fs::list(&base_dir.join("config.d"))? {
-            let relative = path.strip_prefix(&base_dir)?;
-            let text = fs::read(&path)?;
-            drop_ins.push((dir.join(relative), text));
-        }
+        let runtime = if settings.runtime.hypervisor_name.is_some() { RUNTIME_RS } else { RUNTIME_GO };
+        let shim = self.kata_prefix.join(runtime.shim);
+        ensure!(shim.exists(), "{} does not exist; install it, or set the chart's kata.prefix", shim.display());
 
-        // Pods may be starting, so our drop-in must never be missing.
-        let mut stale = fs::list(&dir.join("config.d"))?;
-        for (path, text) in &drop_ins {
-            stale.retain(|other| other != path);
-            fs::write(path, text.as_deref())?;
-        }
-        for path in &stale {
-            fs::remove(path)?;
-        }
-
-        let config = dir.join("configuration.toml");
-        fs::write(&config, Some(&base))?;
-
-        Ok(json!({
-            "runtime_type": "io.containerd.kata.v2",
-            "runtime_path": self.kata_shim,
-            "options": {"ConfigPath": config},
-        }))
+        Ok(Installation { runtime, shim, config, bind_mounts: settings.runtime.sandbox_bind_mounts })
     }
 
-    /// Adapts our drop-in to the hypervisor of the `base` configuration.
-    fn drop_in(&self, base: &str) -> anyhow::Result<String> {
-        let base: Value = toml::from_str(base).with_context(|| format!("{} is invalid", self.kata_config.display()))?;
-        let hypervisor = base["hypervisor"].as_object().and_then(|hypervisors| hypervisors.keys().next());
-        let hypervisor = hypervisor.with_context(|| format!("{} has no hypervisor", self.kata_config.display()))?;
+    fn config_path(&self) -> anyhow::Result<PathBuf> {
+        if let Some(path) = &self.kata_config {
+            ensure!(path.exists(), "{} does not exist; create it, or change the chart's kata.config", path.display());
+            return Ok(path.clone());
+        }
 
-        let mut drop_in: Value = toml::from_str(DROP_IN)?;
-        drop_in["hypervisor"] =
-            json!({hypervisor: {"image": self.kata_guest_image, "initrd": "", "enable_annotations": []}});
-        Ok(toml::to_string(&drop_in)?)
+        for runtime in [RUNTIME_RS, RUNTIME_GO] {
+            let path = self.kata_prefix.join(runtime.config);
+            if path.exists() && self.kata_prefix.join(runtime.shim).exists() {
+                return Ok(path);
+            }
+        }
+
+        let prefix = self.kata_prefix.display();
+        bail!("Kata for QEMU is not installed in {prefix}; install it, or set the chart's kata.prefix")
+    }
+}
+
+impl Installation {
+    /// Makes the handler in `dir` start new pods with this installation, and with the programs in `release`.
+    pub(crate) fn configure(self, dir: &Path, release: &Path) -> anyhow::Result<()> {
+        let Self { runtime, shim, mut config, mut bind_mounts } = self;
+        let name = release.file_name().context("the release directory has no name")?;
+        let hook_path = format!("{}/{}", runtime.guest_mounts, name.display());
+        bind_mounts.push(release.display().to_string());
+
+        let paths = toml! {
+            hypervisor = { qemu = { guest_hook_path = (hook_path) } }
+            runtime = { sandbox_bind_mounts = (bind_mounts) }
+        };
+        merge(&mut config, DROP_IN.parse()?);
+        merge(&mut config, paths);
+
+        let text = format!("# Written by nova-kube-agent. Edit Kata's own configuration instead.\n{config}");
+        fs::write(&dir.join(CONFIG), Some(&text))?;
+
+        let link = dir.join(SHIM);
+        if !link.read_link().is_ok_and(|target| target == shim) {
+            tracing::info!("the class nova now uses {}", shim.display());
+            fs::replace(&link, |temporary| symlink(&shim, temporary))?;
+        }
+        Ok(())
+    }
+}
+
+impl Settings {
+    fn check(&self) -> anyhow::Result<()> {
+        // The Go runtime uses any one of the sections.
+        let names: Vec<_> = match &self.runtime.hypervisor_name {
+            Some(name) => vec![name],
+            None => self.hypervisor.keys().collect(),
+        };
+
+        // Other VMMs connect through Unix sockets that only root can reach.
+        if let Some(name) = names.into_iter().find(|name| *name != "qemu") {
+            bail!("hypervisor {name} is unsupported; set the chart's kata.config to a configuration for QEMU");
+        }
+
+        self.hypervisor.get("qemu").context("it has no [hypervisor.qemu] section; add one")?.check()
+    }
+}
+
+impl HypervisorSettings {
+    fn check(&self) -> anyhow::Result<()> {
+        const REMEDY: &str = "change it, or set the chart's kata.config to a changed copy";
+
+        ensure!(self.guest_hook_path.is_empty(), "guest_hook_path must be empty, because nova needs it; {REMEDY}");
+        ensure!(self.shared_fs == "virtio-fs", "shared_fs is {:?}, not \"virtio-fs\"; {REMEDY}", self.shared_fs);
+        ensure!(!self.rootless, "rootless = true is unsupported; {REMEDY}");
+
+        // kata-deploy unpacks one component at a time.
+        for file in [&self.path, &self.kernel, &self.image, &self.initrd, &self.virtio_fs_daemon] {
+            ensure!(file.is_empty() || Path::new(file).exists(), "{file} does not exist; complete Kata's installation");
+        }
+        Ok(())
+    }
+}
+
+/// Reads a configuration as Kata does: resolves symlinks, and applies the adjacent `config.d` in name order.
+fn read_config(path: &Path) -> anyhow::Result<Table> {
+    let path = path.canonicalize().with_context(|| format!("failed to resolve {}", path.display()))?;
+
+    let mut config = read_table(&path)?;
+    for drop_in in fs::list(&path.with_file_name("config.d"))? {
+        merge(&mut config, read_table(&drop_in)?);
+    }
+    Ok(config)
+}
+
+fn read_table(path: &Path) -> anyhow::Result<Table> {
+    let text = fs::read(path)?.with_context(|| format!("{} does not exist", path.display()))?;
+    match text.parse::<Table>() {
+        Ok(table) => Ok(table),
+        // The full error quotes the file, which readers of the node's status must not see.
+        Err(error) => bail!("{} is not valid TOML: {}; correct it", path.display(), error.message()),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
 
-    #[test]
-    fn overrides_kata_network_and_image() {
-        let root = tempfile::tempdir().unwrap();
-        let path = |name: &str| root.path().join(name);
-        let options =
-            KataOptions { kata_shim: path("shim"), kata_config: path("clh.toml"), kata_guest_image: path("nova.img") };
-        for (name, text) in [("shim", ""), ("clh.toml", "[hypervisor.clh]"), ("config.d/50-site.toml", "")] {
-            fs::write(&path(name), Some(text)).unwrap();
-        }
-        let error = options.write_config(&path("out")).unwrap_err();
-        assert!(error.to_string().ends_with("nova.img does not exist"), "{error}");
+    const GO_CONFIG: &str = "[hypervisor.qemu]\nshared_fs = 'virtio-fs'\nenable_annotations = ['kernel_params']\n\
+                             [runtime]\ninternetworking_model = 'tcfilter'\n";
 
-        for name in ["nova.img", "out/config.d/stale.toml"] {
-            fs::write(&path(name), Some("")).unwrap();
+    /// A directory with kata-deploy's layout, and the handler's directory.
+    struct Host(TempDir);
+
+    impl Host {
+        fn new() -> Self {
+            Self(tempfile::tempdir().unwrap())
         }
-        let handler = options.write_config(&path("out")).unwrap();
-        assert_eq!(handler["options"]["ConfigPath"], json!(path("out/configuration.toml")));
-        let drop_ins = fs::list(&path("out/config.d")).unwrap();
-        assert_eq!(drop_ins, [path("out/config.d/50-site.toml"), path("out/config.d/zz-nova.toml")]);
-        let ours: Value = toml::from_str(&fs::read(&drop_ins[1]).unwrap().unwrap()).unwrap();
-        assert_eq!(ours["runtime"]["internetworking_model"], "none");
-        assert_eq!(ours["hypervisor"]["clh"]["image"], json!(path("nova.img")));
+
+        fn path(&self, name: &str) -> PathBuf {
+            self.0.path().join(name)
+        }
+
+        fn write(&self, name: &str, text: &str) {
+            fs::write(&self.path(name), Some(text)).unwrap();
+        }
+
+        fn install_go(&self) {
+            self.write(RUNTIME_GO.shim, "");
+            self.write(RUNTIME_GO.config, GO_CONFIG);
+        }
+
+        fn install_rs(&self) {
+            self.write(RUNTIME_RS.shim, "");
+            self.write("runtimes/qemu.toml", &format!("{GO_CONFIG}hypervisor_name = 'qemu'"));
+            fs::replace(&self.path(RUNTIME_RS.config), |link| symlink(self.path("runtimes/qemu.toml"), link)).unwrap();
+        }
+
+        fn detect(&self, config: Option<&str>) -> anyhow::Result<Installation> {
+            KataOptions { kata_prefix: self.path(""), kata_config: config.map(|name| self.path(name)) }.detect()
+        }
+
+        fn configure(&self, release: &str) -> Table {
+            self.detect(None).unwrap().configure(&self.path("handler"), Path::new(release)).unwrap();
+            read_config(&self.path("handler").join(CONFIG)).unwrap()
+        }
+
+        fn shim(&self) -> PathBuf {
+            self.path("handler").join(SHIM).read_link().unwrap()
+        }
+    }
+
+    fn hook_path(config: &Table) -> &str {
+        config["hypervisor"]["qemu"]["guest_hook_path"].as_str().unwrap()
+    }
+
+    #[test]
+    fn follows_installation_and_upgrades() {
+        let host = Host::new();
+        assert!(host.detect(None).is_err());
+
+        host.install_go();
+        let config = host.configure("/releases/1");
+        assert_eq!(host.shim(), host.path(RUNTIME_GO.shim));
+        assert_eq!(hook_path(&config), "/run/kata-containers/shared/containers/sandbox-mounts/1");
+
+        host.install_rs();
+        let config = host.configure("/releases/2");
+        assert_eq!(host.shim(), host.path(RUNTIME_RS.shim));
+        assert_eq!(hook_path(&config), "/run/kata-containers/shared/containers/passthrough/sandbox-mounts/2");
+        assert_eq!(config["runtime"]["sandbox_bind_mounts"], vec!["/releases/2"].into());
+    }
+
+    #[test]
+    fn stays_configured_while_kata_is_missing() {
+        let host = Host::new();
+        host.install_rs();
+        assert!(!is_configured(&host.path("handler")));
+
+        host.configure("/releases/1");
+        fs::remove(&host.shim()).unwrap();
+        assert!(is_configured(&host.path("handler")));
+    }
+
+    #[test]
+    fn explicit_config_selects_its_shim() {
+        let host = Host::new();
+        host.install_go();
+        host.install_rs();
+
+        assert_eq!(host.detect(Some(RUNTIME_GO.config)).unwrap().shim, host.path(RUNTIME_GO.shim));
+        assert!(host.detect(Some("missing.toml")).is_err());
+    }
+
+    #[test]
+    fn site_drop_ins_cannot_add_network() {
+        let host = Host::new();
+        host.install_rs();
+        host.write("runtimes/config.d/10-site.toml", "hypervisor.qemu.default_memory = 512");
+        host.write(
+            "runtimes/config.d/zzz.toml",
+            "[runtime]\ninternetworking_model = 'macvtap'\nsandbox_bind_mounts = ['/site:ro']",
+        );
+
+        let config = host.configure("/releases/1");
+        assert_eq!(config["runtime"]["internetworking_model"], "none".into());
+        assert_eq!(config["runtime"]["sandbox_bind_mounts"], vec!["/site:ro", "/releases/1"].into());
+        assert_eq!(config["hypervisor"]["qemu"]["default_memory"], 512.into());
+        assert_eq!(config["hypervisor"]["qemu"]["enable_annotations"], Vec::<String>::new().into());
+    }
+
+    #[test]
+    fn names_unsupported_settings() {
+        let host = Host::new();
+        // A working Go runtime must not hide the problem.
+        host.install_go();
+        host.install_rs();
+
+        for (setting, expected) in [
+            ("runtime.hypervisor_name = 'dragonball'", "hypervisor dragonball"),
+            ("hypervisor.qemu.guest_hook_path = '/hooks'", "guest_hook_path"),
+            ("hypervisor.qemu.shared_fs = 'none'", "shared_fs is \"none\""),
+            ("hypervisor.qemu.rootless = true", "rootless"),
+            ("hypervisor.qemu.image = '/missing.img'", "/missing.img"),
+            ("[hypervisor", "site.toml is not valid"),
+        ] {
+            host.write("runtimes/config.d/site.toml", setting);
+            let problem = format!("{:#}", host.detect(None).unwrap_err());
+            assert!(problem.contains(expected), "{problem}");
+        }
+
+        host.write("clh.toml", "[hypervisor.clh]");
+        let problem = format!("{:#}", host.detect(Some("clh.toml")).unwrap_err());
+        assert!(problem.contains("hypervisor clh"), "{problem}");
     }
 }

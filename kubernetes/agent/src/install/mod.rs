@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! /var/lib/nova/releases/HASH/       the image's binaries; `current` links to the newest      release
-//! /var/lib/nova/kata/                Kata's configuration with our drop-in                    kata
+//! /var/lib/nova/kata/                Kata's shim and configuration, which the agent updates   kata
 //! /etc/cni/nova.d/, CNI_BIN/nova-cni the network of nova's handlers
 //! /etc/containerd/conf.d/nova.toml   the handlers and NRI                                     containerd, drop_in
 //! /etc/containerd/config.toml        one entry in `imports`, if needed                        imports
@@ -12,7 +12,7 @@ mod containerd;
 mod drop_in;
 mod fs;
 mod imports;
-mod kata;
+pub(crate) mod kata;
 mod release;
 
 use std::os::unix::fs::symlink;
@@ -27,8 +27,6 @@ use serde_json::json;
 
 use self::containerd::Containerd;
 use self::drop_in::{CNI_CONF_DIR, EffectiveConfig};
-use self::kata::KataOptions;
-pub(crate) use self::kata::kata_problem;
 use self::release::Release;
 use crate::{host, paths};
 
@@ -48,8 +46,9 @@ pub(crate) struct Options {
     /// Add the handler nova-runc
     #[arg(long)]
     runc: bool,
-    #[command(flatten)]
-    kata: Option<KataOptions>,
+    /// Add the handler nova, which works once the node has Kata
+    #[arg(long)]
+    kata: bool,
 }
 
 /// Installs the running image's binaries on the host and configures containerd.
@@ -67,7 +66,7 @@ pub(crate) fn install(options: &Options) -> anyhow::Result<()> {
 
         // Before the handlers, because containerd gives their pods the default network if it has no other.
         install_cni(&config)?;
-        let kata = kata::configure(options.kata.as_ref())?;
+        let kata = if options.kata { Some(kata::handler()) } else { None };
         options.containerd.configure(&config.drop_in(options.runc, kata))?;
 
         let references = release::references()?;

@@ -92,7 +92,9 @@ impl Release {
             copy.sync_all()?;
         }
 
-        Ok(())
+        // Kata shares this directory with its guests, where kata-agent runs the hooks that are regular files.
+        std::fs::create_dir(dir.join("prestart"))?;
+        std::fs::hard_link(dir.join("nova-init"), dir.join("prestart/nova-init"))
     }
 }
 
@@ -104,9 +106,9 @@ mod tests {
 
     fn install(state: &Path, content: &str) -> PathBuf {
         let image = tempfile::tempdir().unwrap();
-        std::fs::write(image.path().join("nova-cni"), content).unwrap();
+        std::fs::write(image.path().join("nova-init"), content).unwrap();
         Release::open(image.path()).unwrap().install(state).unwrap();
-        assert_eq!(std::fs::read_to_string(state.join("current/nova-cni")).unwrap(), content);
+        assert_eq!(std::fs::read_to_string(state.join("current/prestart/nova-init")).unwrap(), content);
         state.join(std::fs::read_link(state.join(CURRENT)).unwrap())
     }
 

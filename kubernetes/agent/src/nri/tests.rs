@@ -1,5 +1,5 @@
-//! The Kata step, from NRI requests to a real supervisor. A QEMU microVM with `nova-init` in service mode stands in for
-//! Kata's VM, and a thread for its shim.
+//! The Kata step, from NRI requests to a real supervisor. A QEMU microVM stands in for Kata's VM, a shell on its console
+//! for kata-agent, and a thread for the shim.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -30,14 +30,72 @@ const RULES: &str = "rules:
   - {id: out, tenant: t, from: {workload: app}, to: {external: api.example.com, port: 443},
      http: {methods: [GET], paths: [/]}, tls: intercept}
 ";
-/// Does the work of Kata's init and agent. The "container" calls out by name whenever a client connects to it.
-const BOOT_SCRIPT: &str = "#!/bin/sh
+/// Does the work of Kata's init, and then runs each line from the console. nova's programs are only where Kata would
+/// share them. The "container" calls out by name whenever a client connects to it.
+const BOOT_SCRIPT: &str = r#"#!/bin/sh
 mount -t proc proc /proc; mount -t devtmpfs dev /dev
 for module in MODULES; do insmod $module; done
 echo nameserver 10.96.0.10 >/etc/resolv.conf; echo hosts: dns >/etc/nsswitch.conf
+
+shared=/run/kata-containers/shared/containers/passthrough/sandbox-mounts/release
+mkdir -p $shared/prestart; chmod 750 $shared/..
+mv /nova/nova-* $shared; mv /init $shared/nova-init; ln $shared/nova-init $shared/prestart
+
 nc -ll -p 3128 -e sh -c 'wget -O- http://denied.example.com/ 2>&1' &
-exec /init --config vsock:15079
-";
+stty -echo; echo booted
+while read -r line; do output=$(eval "$line" 2>&1); echo "<output>$output</output>"; done
+"#;
+/// Runs the hook as kata-agent does. The shell waits until the output is closed, also on the leaked descriptor.
+const RUN_HOOK: &str = "echo {} | env -i $shared/prestart/nova-init prestart 5>&1";
+
+/// The VM, with the console on QEMU's standard streams.
+struct Vm {
+    qemu: KillOnDrop,
+    _muxer: KillOnDrop,
+    console: PathBuf,
+}
+
+impl Vm {
+    fn console(&self) -> String {
+        fs::read_to_string(&self.console).unwrap()
+    }
+
+    fn send(&self, command: &str) {
+        writeln!(self.qemu.0.stdin.as_ref().unwrap(), "{command}").unwrap();
+    }
+
+    /// Runs one line of shell as root in the guest, and returns its output.
+    fn run(&self, command: &str) -> String {
+        let start = self.console().len();
+        self.send(command);
+
+        nova_testkit::wait_for(command, || {
+            let console = self.console();
+            let (_, rest) = console[start..].split_once("<output>")?;
+            let (output, _) = rest.split_once("</output>")?;
+            Some(output.replace('\r', ""))
+        })
+    }
+}
+
+#[test]
+#[ignore = "microvm: needs root and QEMU"]
+fn kata_guest_ends_with_nova_init() {
+    if !enter_own_host(&kata_guest_ends_with_nova_init) {
+        return;
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut vm = boot_vm(dir.path());
+    assert_eq!(vm.run(RUN_HOOK), "");
+    wait_until("the service listens", || vm.console().contains("waiting for configuration"));
+
+    vm.send("for pid in $(pidof nova-init); do grep -q watchdog /proc/$pid/cmdline || kill -9 $pid; done");
+    nova_testkit::wait_for("the VM powers off", || vm.qemu.0.try_wait().unwrap());
+    assert!(vm.console().contains("Power down"), "{}", vm.console());
+
+    nix::mount::umount(&dir.path().join("netns")).unwrap();
+}
 
 #[test]
 #[ignore = "microvm: needs root and QEMU"]
@@ -59,20 +117,32 @@ fn microvm_serves_as_kata_pod() {
         let plugin = start_agent(dir, config).await;
         tokio::select! {
             never = plugin.reap() => match never {},
-            () = Box::pin(run_pod(&plugin, dir, vm[0].0.id(), &config_tx)) => {}
+            () = Box::pin(run_pod(&plugin, dir, &vm, &config_tx)) => {}
         }
     });
 
     nix::mount::umount(&dir.join("netns")).unwrap();
 }
 
-async fn run_pod(plugin: &Plugin, dir: &Path, vmm_pid: u32, config: &watch::Sender<Arc<NodeConfigSpec>>) {
+async fn run_pod(plugin: &Plugin, dir: &Path, vm: &Vm, config: &watch::Sender<Arc<NodeConfigSpec>>) {
+    let vmm_pid = vm.qemu.0.id();
     let pod = sandbox(dir, "one", vmm_pid);
     let host_pod = api::PodSandbox::default();
     assert_eq!(create_container(plugin, &host_pod).await.unwrap(), api::ContainerAdjustment::default());
     let event = api::StateChangeEvent { event: api::RUN_POD_SANDBOX, pod: pod.clone() };
     call(plugin, "StateChange", event).await.unwrap();
+
+    // Kata ignores a failed hook, so only the plugin keeps containers out of a guest without nova-init.
+    let error = call(plugin, "CreateContainer", container_request(&pod)).await.unwrap_err();
+    assert!(matches!(error, RequestError::NotReady(_)), "{error}");
+
+    assert_eq!(vm.run(RUN_HOOK), "");
     let adjustment = create_container(plugin, &pod).await.unwrap();
+
+    // The container's own hook adds nothing to the watchdog, the service and the relay.
+    assert_eq!(vm.run(RUN_HOOK), "");
+    let scores = vm.run("for pid in $(pidof nova-init nova-relay); do cat /proc/$pid/oom_score_adj; done");
+    assert_eq!(scores.lines().collect::<Vec<_>>(), ["-1000"; 3]);
 
     let bundle = adjustment.env.iter().find(|variable| variable.key == "SSL_CERT_FILE").expect("no CA was delivered");
     let bundle = bundle.value.replace(&adjustment.mounts[0].destination, &adjustment.mounts[0].source);
@@ -105,8 +175,7 @@ async fn run_pod(plugin: &Plugin, dir: &Path, vmm_pid: u32, config: &watch::Send
     assert!(is_destroyed && nova_agent::host::start_time(vmm_pid).is_none());
 }
 
-/// Retries as the kubelet does.
-async fn create_container(plugin: &Plugin, pod: &api::PodSandbox) -> Result<api::ContainerAdjustment, RequestError> {
+fn container_request(pod: &api::PodSandbox) -> api::CreateContainerRequest {
     let sysfs = api::Mount {
         destination: "/sys".into(),
         kind: "sysfs".into(),
@@ -115,7 +184,12 @@ async fn create_container(plugin: &Plugin, pod: &api::PodSandbox) -> Result<api:
     };
 
     let container = api::Container { mounts: vec![sysfs], ..api::Container::default() }.encode_to_vec();
-    let request = api::CreateContainerRequest { pod: pod.clone(), container };
+    api::CreateContainerRequest { pod: pod.clone(), container }
+}
+
+/// Retries as the kubelet does.
+async fn create_container(plugin: &Plugin, pod: &api::PodSandbox) -> Result<api::ContainerAdjustment, RequestError> {
+    let request = container_request(pod);
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match call(plugin, "CreateContainer", request.clone()).await {
@@ -216,8 +290,8 @@ fn start_supervisor(dir: &Path) -> KillOnDrop {
     spawn(Command::new(supervisor_binary()).args(["run", "--config"]).arg(dir.join("supervisor.toml")))
 }
 
-/// Boots the VM in the network namespace `netns`. Returns QEMU and its muxer.
-fn boot_vm(dir: &Path) -> [KillOnDrop; 2] {
+/// Boots the VM in the network namespace `netns`.
+fn boot_vm(dir: &Path) -> Vm {
     let stage = std::env::var("NOVA_STAGE").expect("run this test with `cargo xtask test --ci`");
     let stage: Value = serde_json::from_str(&stage).unwrap();
     let tool = |name: &str| PathBuf::from(stage[name].as_str().unwrap());
@@ -235,18 +309,21 @@ fn boot_vm(dir: &Path) -> [KillOnDrop; 2] {
     let muxer = spawn(Command::new(tool("vhost_device_vsock")).args(args).current_dir(dir));
     wait_until("the muxer listens", || dir.join("vhost.sock").exists());
     let args = "-nodefaults -display none -no-reboot -accel tcg -m 256 -machine q35,memory-backend=mem -initrd initrd \
-                -object memory-backend-memfd,id=mem,size=256M,share=on -serial file:console \
+                -object memory-backend-memfd,id=mem,size=256M,share=on -serial stdio \
                 -chardev socket,id=vsock,path=vhost.sock -device vhost-user-vsock-pci,chardev=vsock -append";
     let mut qemu = Command::new("unshare");
     qemu.arg("--net=netns").arg(tool("qemu")).arg("-kernel").arg(tool("kernel")).args(args.split(' '));
-    let qemu =
-        spawn(qemu.arg("console=ttyS0 quiet panic=-1 mitigations=off no_timer_check rdinit=/boot").current_dir(dir));
-    let console = || fs::read_to_string(dir.join("console")).unwrap_or_default();
+    qemu.arg("console=ttyS0 quiet panic=-1 mitigations=off no_timer_check rdinit=/boot").current_dir(dir);
+
+    let console = dir.join("console");
+    qemu.stdin(Stdio::piped()).stdout(fs::File::create(&console).unwrap());
+    let vm = Vm { qemu: KillOnDrop(qemu.spawn().unwrap()), _muxer: muxer, console };
+
     wait_until_within(BOOT_TIMEOUT, "the VM boots", || {
-        console().contains("waiting for") || console().contains("panic")
+        vm.console().contains("booted") || vm.console().contains("panic")
     });
-    assert!(console().contains("waiting for"), "{}", console());
-    [qemu, muxer]
+    assert!(vm.console().contains("booted"), "{}", vm.console());
+    vm
 }
 
 fn spawn(command: &mut Command) -> KillOnDrop {

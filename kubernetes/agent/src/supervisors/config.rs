@@ -2,11 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use toml::{Table, Value, toml};
+use toml::{Table, toml};
 
 use crate::context::{ClusterDns, Options};
 use crate::files;
 use crate::paths::{self, INSTANCES, SUPERVISOR_UID};
+use crate::tables::merge;
 
 /// Selects a pod's registration entry in SPIRE.
 const POD_SELECTOR: &str = "k8s:pod-uid:{pod_uid}";
@@ -85,18 +86,6 @@ fn common(options: &Options, dns: &ClusterDns) -> Table {
         routes = { mode = "none" }
         // The supervisors' network namespace has no address of its own.
         resolver = { servers = (servers), bind = "workload" }
-    }
-}
-
-/// Merges tables recursively. Any other value in `extra` replaces the one in `table`.
-fn merge(table: &mut Table, extra: Table) {
-    for (key, value) in extra {
-        match (table.get_mut(&key), value) {
-            (Some(Value::Table(section)), Value::Table(value)) => merge(section, value),
-            (_, value) => {
-                table.insert(key, value);
-            }
-        }
     }
 }
 

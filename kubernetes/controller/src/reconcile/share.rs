@@ -47,6 +47,7 @@ impl Share {
 
         let entry = NodePod {
             name: member.pod.name.clone(),
+            runtime_class: member.pod.runtime_class.clone(),
             endpoint: member.spec.clone(),
             loopback_ports: member.variant.ports.iter().filter(|port| port.loopback).map(|port| port.number).collect(),
             ..NodePod::default()

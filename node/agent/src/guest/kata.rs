@@ -154,7 +154,7 @@ fn guest_env(address: &GuestLocation) -> GuestEnvironment {
         is_guest_init: false,
         separate_users: true,
         has_tun: false,
-        bin_dir: "/nova".into(),
+        bin_dir: String::new(),
         is_emulated: false,
         // Kernel vsock propagates half-close.
         supports_half_close: matches!(address, GuestLocation::Vsock { .. }),

@@ -23,6 +23,8 @@ const APP_KEYS: [&str; 7] = ["command", "env", "app_uid", "egress_dir", "hosts_f
 const KATA_EPHEMERAL_DIR: &str = "/run/kata-containers/sandbox/ephemeral";
 /// Name of a runc pod's socket volume in [`GUEST_RUN`].
 pub(super) const RUNC_SOCKET_DIR: &str = "sockets";
+/// `guest.json` keys that keep their defaults. In a sandbox, nova-init finds these programs beside itself.
+const PROGRAM_KEYS: [&str; 2] = ["relay", "shim"];
 
 /// The guest of a sandbox.
 pub(super) struct ServiceGuest {
@@ -52,7 +54,7 @@ impl ServiceGuest {
         let bytes = config_bytes(boot, guest_env)?;
         let mut config: Map<String, Value> = serde_json::from_slice(&bytes).map_err(json_error)?;
 
-        config.retain(|key, _| !APP_KEYS.contains(&key.as_str()));
+        config.retain(|key, _| !APP_KEYS.contains(&key.as_str()) && !PROGRAM_KEYS.contains(&key.as_str()));
         if boot.placement.sandbox.is_some() {
             config.insert("trust_dir".to_owned(), SANDBOX_TRUST_DIR.into());
         }

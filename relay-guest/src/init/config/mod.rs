@@ -147,7 +147,7 @@ pub enum GuestConfigError {
 }
 
 fn default_relay() -> PathBuf {
-    PathBuf::from("/nova/nova-relay")
+    find_program("nova-relay")
 }
 
 fn default_ready_timeout_s() -> u32 {
@@ -159,7 +159,15 @@ fn default_syscall_port() -> u32 {
 }
 
 fn default_shim() -> PathBuf {
-    PathBuf::from("/nova/nova-shim")
+    find_program("nova-shim")
+}
+
+/// Looks beside `nova-init`, and then in `/nova`, where an initramfs has its programs.
+fn find_program(name: &str) -> PathBuf {
+    match std::env::current_exe().map(|init| init.with_file_name(name)) {
+        Ok(sibling) if sibling.exists() => sibling,
+        _ => Path::new("/nova").join(name),
+    }
 }
 
 impl GuestConfig {

@@ -34,7 +34,7 @@ pub(super) fn uninstall_is_refused_while_in_use(cluster: &Cluster) -> anyhow::Re
 
 fn kata_pod_stays_pending(cluster: &Cluster) -> anyhow::Result<()> {
     let nodes = cluster.kubectl("get nodeconfigs")?;
-    ensure!(nodes.contains("class nova is unavailable: /opt/kata/bin/containerd-shim-kata-v2 does not"), "{nodes}");
+    ensure!(nodes.contains("class nova is unavailable: Kata for QEMU is not installed in /opt/kata"), "{nodes}");
     create_pod(cluster, "kata", |spec| (spec["runtimeClassName"], spec["nodeName"]) = (json!("nova"), Value::Null))?;
     never_starts(cluster, "kata", "didn't match Pod's node affinity/selector")
 }
