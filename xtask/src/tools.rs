@@ -96,7 +96,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Images, Interop], Package("javac", "default-jdk-headless")),
     (&[Switch], Package("ovs-vswitchd", "openvswitch-switch")),
     (&[Switch], Package("ethtool", "ethtool")),
-    (&[Nova], Package("crun", "crun")),
+    (&[Microvm, Nova], Package("crun", "crun")),
     (&[Nova], Package("mksquashfs", "squashfs-tools")),
     (&[Nova], Package("mkfs.ext4", "e2fsprogs")),
     (&[Nova], Package("newuidmap", "uidmap")),

@@ -61,6 +61,12 @@ kata:
   config: ""
   # Added to each pod's resource requests.
   overhead: {cpu: 250m, memory: 320Mi}
+  # Keeps ordinary pods from controlling Kata VMs. On all of nova's nodes, unprivileged containers without a seccomp
+  # profile lose AF_VSOCK, io_uring and the 32-bit socketcall. See docs/kata.md#security.
+  vsockGuard:
+    enabled: true
+    # Pods in these namespaces can act as any Kata pod on their node.
+    exemptNamespaces: []
 
 # RuntimeClass `nova-runc`: pods share the node's kernel, so a kernel exploit bypasses the supervisor.
 runc:

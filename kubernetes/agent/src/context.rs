@@ -28,6 +28,8 @@ pub(crate) struct Options {
     pub(crate) kata: bool,
     #[command(flatten)]
     pub(crate) kata_paths: KataOptions,
+    #[command(flatten)]
+    pub(crate) vsock: VsockGuardOptions,
     /// Accept pods with hostPID or hostIPC
     #[arg(long)]
     pub(crate) allow_host_namespaces: bool,
@@ -40,6 +42,17 @@ pub(crate) struct Options {
     /// Address for /healthz, /readyz and /metrics
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9464")]
     pub(crate) listen: SocketAddr,
+}
+
+/// Selects the ordinary pods that are kept from connecting to Kata VMs.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct VsockGuardOptions {
+    /// Deny AF_VSOCK to ordinary pods that have no seccomp profile
+    #[arg(long)]
+    pub(crate) vsock_guard: bool,
+    /// Leave this namespace's ordinary pods unchanged (may be repeated)
+    #[arg(long, value_name = "NAMESPACE", requires = "vsock_guard")]
+    pub(crate) vsock_guard_exempt: Vec<String>,
 }
 
 /// The state that the agent's tasks share.

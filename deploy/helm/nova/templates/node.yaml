@@ -62,6 +62,12 @@ spec:
             {{- if .Values.identity.spire.enabled }}
             - --spire-socket=/run/spire/{{ base .Values.identity.spire.adminSocket }}
             {{- end }}
+            {{- if and .Values.kata.enabled .Values.kata.vsockGuard.enabled }}
+            - --vsock-guard
+            {{- range .Values.kata.vsockGuard.exemptNamespaces }}
+            - {{ print "--vsock-guard-exempt=" . | quote }}
+            {{- end }}
+            {{- end }}
             {{- if or .Values.admission.allowHostPID .Values.admission.allowHostIPC }}
             - --allow-host-namespaces
             {{- end }}

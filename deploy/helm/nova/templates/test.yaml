@@ -1,9 +1,15 @@
 {{- /* `helm test`. It has a namespace of its own, because nova pods cannot run in the release's. */}}
 {{- with $classes := include "nova.classes" . }}
 {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- /* The logs of a pod that has passed hold its warnings. */}}
+{{- $podHook := merge (dict "helm.sh/hook-weight" "1" "helm.sh/hook-output-log-policy" "hook-succeeded,hook-failed") $hook }}
 apiVersion: v1
 kind: Namespace
-metadata: {name: nova-test, annotations: {{ merge (dict "helm.sh/hook-weight" "-1") $hook | toJson }}}
+metadata:
+  name: nova-test
+  # Some containers must have no seccomp profile.
+  labels: {pod-security.kubernetes.io/enforce: baseline}
+  annotations: {{ merge (dict "helm.sh/hook-weight" "-1") $hook | toJson }}
 {{- range $class := splitList " " $classes }}
 {{- $metadata := dict "name" $class "namespace" "nova-test" "annotations" $hook | toJson }}
 ---
@@ -19,6 +25,8 @@ metadata: {{ $metadata }}
 spec:
   rules:
     - {from: {workload: {{ $class }}}, to: {workload: {{ $class }}, port: 8080}, http: {methods: [GET], paths: [/allowed]}}
+    # Never called. It gives the pods an interception CA.
+    - {from: {workload: {{ $class }}}, to: {external: nova-test.example.com, port: 443}, tls: intercept, http: {methods: [GET], paths: [/]}}
 ---
 apiVersion: v1
 kind: Service
@@ -36,31 +44,77 @@ spec:
   template:
     metadata: {labels: {server: {{ $class }}}}
     spec:
-      {{- include "nova.testPod" (list $ $class "server, '8080'") | nindent 6 }}
+      {{- include "nova.testPod" (list $ $class) | nindent 6 }}
+      containers:
+        {{- include "nova.testContainer" (list $ "server" "server, '8080'") | nindent 8 }}
           readinessProbe: {httpGet: {port: 8080}, periodSeconds: 2, timeoutSeconds: 5}
 {{- end }}
 ---
 apiVersion: v1
 kind: Pod
-metadata:
-  name: {{ $class }}
-  namespace: nova-test
-  annotations: {{ merge (dict "helm.sh/hook-weight" "1" "helm.sh/hook-output-log-policy" "hook-failed") $hook | toJson }}
+metadata: {name: {{ $class }}, namespace: nova-test, annotations: {{ toJson $podHook }}}
 spec:
   restartPolicy: Never
-  {{- $args := ternary (printf "client, --host=%s.nova-test, --port=80" $class) "interfaces" (empty $.Values.approvers) }}
-  {{- include "nova.testPod" (list $ $class $args) | nindent 2 }}
+  {{- include "nova.testPod" (list $ $class) | nindent 2 }}
+  containers:
+    {{- include "nova.testContainer" (list $ "no-profile" "vsock") | nindent 4 }}
+    {{- include "nova.testContainer" (list $ "runtime-default" "vsock") | nindent 4 }}
+    {{- if $.Values.approvers }}
+    {{- include "nova.testContainer" (list $ "interfaces" "interfaces") | nindent 4 }}
+    {{- else }}
+    {{- include "nova.testContainer" (list $ "client" (printf "client, --host=%s.nova-test, --port=80" $class)) | nindent 4 }}
+    {{- include "nova.testContainer" (list $ "trust" "trust, /.nova/trust") | nindent 4 }}
+    {{- end }}
+---
+# A Guaranteed pod, whose processes the kernel kills last. runtime-rs makes its VM barely larger than the limits.
+apiVersion: v1
+kind: Pod
+metadata: {name: {{ $class }}-memory, namespace: nova-test, annotations: {{ toJson $podHook }}}
+spec:
+  restartPolicy: Never
+  {{- include "nova.testPod" (list $ $class) | nindent 2 }}
+  initContainers:
+    {{- include "nova.testContainer" (list $ "allocate" "allocate, '512'") | nindent 4 }}
+      restartPolicy: Always
+      resources: {limits: {cpu: 500m, memory: 368Mi}}
+  containers:
+    {{- include "nova.testContainer" (list $ "survive" "survive") | nindent 4 }}
+      resources: {limits: {cpu: 250m, memory: 32Mi}}
+{{- end }}
+{{- if $.Values.kata.enabled }}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: ordinary, namespace: nova-test, annotations: {{ toJson $podHook }}}
+spec:
+  restartPolicy: Never
+  tolerations: {{ toJson $.Values.test.tolerations }}
+  nodeSelector: {nova.io/ready: "true"}
+  affinity:
+    nodeAffinity:
+      preferredDuringSchedulingIgnoredDuringExecution:
+        - {weight: 100, preference: {matchExpressions: [{key: nova.io/kata, operator: In, values: ["true"]}]}}
+  containers:
+    {{- $guard := $.Values.kata.vsockGuard }}
+    {{- $isGuarded := and $guard.enabled (not (has "nova-test" $guard.exemptNamespaces)) }}
+    {{- include "nova.testContainer" (list $ "no-profile" (ternary "vsock" "vsock, --exempt" $isGuarded)) | nindent 4 }}
+    {{- include "nova.testContainer" (list $ "runtime-default" "vsock") | nindent 4 }}
 {{- end }}
 {{- end }}
 
+{{- /* Takes the root context and the class. */}}
 {{- define "nova.testPod" -}}
-runtimeClassName: {{ index . 1 }}
-serviceAccountName: {{ index . 1 }}
+runtimeClassName: {{ last . }}
+serviceAccountName: {{ last . }}
 tolerations: {{ toJson (first .).Values.test.tolerations }}
 terminationGracePeriodSeconds: 1
-containers:
-  - name: test
-    {{- include "nova.image" (list (first .) "nova-node") | nindent 4 }}
-    {{- include "nova.restricted" . | nindent 4 }}
-    command: [nova-probe, self-test, {{ last . }}]
+{{- end }}
+
+{{- /* Takes the root context, the name and the arguments. Only the container `no-profile` has no seccomp profile. */}}
+{{- define "nova.testContainer" -}}
+{{- $context := (include "nova.restricted" . | fromYaml).securityContext -}}
+- name: {{ index . 1 }}
+  {{- include "nova.image" (list (first .) "nova-node") | nindent 2 }}
+  securityContext: {{ ternary (omit $context "seccompProfile") $context (eq (index . 1) "no-profile") | toJson }}
+  command: [nova-probe, self-test, {{ last . }}]
 {{- end }}

@@ -1,6 +1,6 @@
 //! The fields of ttrpc's `request.proto` and NRI 0.11's `api.proto` that the plugin uses.
 //!
-//! Containers stay encoded until their pod is known to be nova's, so that no other pod can fail on a decoding error.
+//! Only containers of nova pods are decoded in full, so that no other pod can fail on text that is not UTF-8.
 
 use std::collections::BTreeMap;
 
@@ -46,6 +46,7 @@ messages! {
     }
     SynchronizeRequest {
         1: message, repeated => pods: Vec<PodSandbox>,
+        2: message, repeated => containers: Vec<ContainerSummary>,
         3: bool => more: bool,
     }
     SynchronizeResponse {
@@ -88,8 +89,22 @@ messages! {
         9: message, repeated => mounts: Vec<Mount>,
         11: message, required => linux: LinuxContainer,
     }
+    // The fields of `Container` that hold no text from the pod or its image.
+    ContainerSummary {
+        2: string => pod_sandbox_id: String,
+        11: message, required => linux: LinuxContainer,
+        12: uint32 => pid: u32,
+    }
     LinuxContainer {
+        3: message, required => resources: LinuxResources,
         7: message, optional => seccomp_profile: Option<SecurityProfile>,
+    }
+    LinuxResources {
+        7: message, repeated => devices: Vec<LinuxDeviceCgroup>,
+    }
+    LinuxDeviceCgroup {
+        1: bool => allow: bool,
+        2: string => kind: String,
     }
     SecurityProfile {
         1: int32 => profile_type: i32,

@@ -1,4 +1,4 @@
-//! Checks a container of a nova pod, and adds nova's mounts, variables and seccomp rule to it.
+//! Checks a container of a nova pod, and adds nova's mounts and variables to it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,18 +7,12 @@ use std::path::{Component, Path};
 use nova_agent::guest::SANDBOX_TRUST_DIR;
 use nova_kube_api::names::CONTAINER_BIN_DIR;
 
-use super::api::{
-    Container, ContainerAdjustment, KeyValue, LinuxContainerAdjustment, LinuxSeccomp, LinuxSeccompArg, LinuxSyscall,
-    Mount,
-};
+use super::api::{Container, ContainerAdjustment, KeyValue, Mount};
 
 /// A mount point directly under the root, so that the container cannot rename it and supply its own programs.
 pub(super) const NOVA_DIR: &str = "/.nova";
 const TRUST_DIR: &str = "/.nova/trust";
 const JAVA_OPTIONS: &str = "JAVA_TOOL_OPTIONS";
-/// `SecurityProfile.ProfileType.UNCONFINED`
-const UNCONFINED: i32 = 1;
-const AF_VSOCK: u64 = 40;
 
 /// The reason that a container cannot run under nova.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,14 +42,9 @@ pub(super) fn admit(container: &Container) -> Result<(), ContainerError> {
 pub(super) fn adjust(container: &Container, ip: IpAddr, export_dir: &Path, bin_dir: &Path) -> ContainerAdjustment {
     let variables = trust_variables(container, export_dir).chain([("NOVA_WORKLOAD_IP".to_owned(), ip.to_string())]);
 
-    // containerd does not pass a container's own profile to plugins, so it could only be replaced, not extended.
-    let is_unconfined = container.linux.seccomp_profile.as_ref().is_none_or(|it| it.profile_type == UNCONFINED);
-    let linux = if is_unconfined { Some(LinuxContainerAdjustment { seccomp_policy: deny_vsock() }) } else { None };
-
     ContainerAdjustment {
         mounts: vec![read_only(export_dir, NOVA_DIR), read_only(bin_dir, CONTAINER_BIN_DIR)],
         env: variables.map(|(key, value)| KeyValue { key, value }).collect(),
-        linux,
         ..ContainerAdjustment::default()
     }
 }
@@ -89,29 +78,8 @@ fn trust_variables(container: &Container, export_dir: &Path) -> impl Iterator<It
     })
 }
 
-/// Returns a profile that denies only `AF_VSOCK`, and the calls that create sockets without `socket(2)`.
-fn deny_vsock() -> LinuxSeccomp {
-    let deny = |names: &[&str], args| {
-        let names = names.iter().map(|name| (*name).to_owned()).collect();
-        LinuxSyscall { names, action: "SCMP_ACT_ERRNO".into(), args }
-    };
-
-    // The kernel ignores the upper half of the argument.
-    let family =
-        LinuxSeccompArg { index: 0, value: u32::MAX.into(), value_two: AF_VSOCK, op: "SCMP_CMP_MASKED_EQ".into() };
-
-    // Calls of an architecture that is not listed kill the process.
-    let compat = if cfg!(target_arch = "aarch64") { "SCMP_ARCH_ARM" } else { "SCMP_ARCH_X86" };
-    LinuxSeccomp {
-        default_action: "SCMP_ACT_ALLOW".into(),
-        architectures: vec![compat.into()],
-        syscalls: vec![deny(&["socket"], vec![family]), deny(&["socketcall", "io_uring_setup"], Vec::new())],
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::api::{LinuxContainer, SecurityProfile};
     use super::*;
 
     const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 5));
@@ -162,15 +130,5 @@ mod tests {
             variables(),
             ["JAVA_TOOL_OPTIONS=-D -X", "PIP=/.nova/trust/bundle.pem", "NOVA_WORKLOAD_IP=10.0.0.5"]
         );
-    }
-
-    #[test]
-    fn never_replaces_a_seccomp_profile() {
-        let is_replaced = |profile_type: Option<i32>| {
-            let seccomp_profile = profile_type.map(|profile_type| SecurityProfile { profile_type });
-            let container = Container { linux: LinuxContainer { seccomp_profile }, ..Container::default() };
-            adjust(&container, IP, Path::new("/none"), Path::new("/none")).linux.is_some()
-        };
-        assert_eq!([None, Some(UNCONFINED), Some(0), Some(2)].map(is_replaced), [true, true, false, false]);
     }
 }

@@ -20,6 +20,7 @@ mod container;
 mod frame;
 mod pod;
 mod socket_volume;
+mod vsock;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -33,13 +34,14 @@ use nova_agent::guest::EXPORT_DIR;
 use nova_agent::pods::{Phase, PodStatus};
 use nova_kube_api::names::{RUNC_CLASS, is_nova_class};
 use prost::{DecodeError, Message};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub(crate) use self::confine::check_mounts;
 use self::container::ContainerError;
 pub(crate) use self::pod::PodSandbox;
 use self::pod::SandboxError;
+use self::vsock::UnguardedScan;
 use crate::context::Context;
 
 const SOCKET: &str = "/run/nri/nri.sock";
@@ -161,9 +163,10 @@ impl Plugin {
 
     async fn serve_connection(&self) -> Disconnect {
         let requests = AtomicUsize::new(0);
+        let scan = Mutex::default();
         let handle = |request| async {
             requests.fetch_add(1, Ordering::Relaxed);
-            self.handle(request).await.map_err(|error| format!("nova: {error}"))
+            self.handle(request, &scan).await.map_err(|error| format!("nova: {error}"))
         };
 
         let cause = match connection::serve(Path::new(SOCKET), handle).await {
@@ -195,7 +198,7 @@ impl Plugin {
         }
     }
 
-    async fn handle(&self, request: api::Request) -> Result<Vec<u8>, RequestError> {
+    async fn handle(&self, request: api::Request, scan: &Mutex<UnguardedScan>) -> Result<Vec<u8>, RequestError> {
         // The margin covers the delivery of the request and the response on a busy node.
         let timeout = Duration::from_nanos(request.timeout_nano.unsigned_abs());
         let deadline = Instant::now() + (timeout * 3 / 4).min(MAX_WAIT);
@@ -208,7 +211,8 @@ impl Plugin {
             }
             "Synchronize" => {
                 let request = api::SynchronizeRequest::decode(payload)?;
-                Ok(self.synchronize(&request).encode_to_vec())
+                let mut scan = scan.lock().await;
+                Ok(self.synchronize(&request, &mut scan).encode_to_vec())
             }
             "CreateContainer" => {
                 let request = api::CreateContainerRequest::decode(payload)?;
@@ -225,7 +229,7 @@ impl Plugin {
 
     /// Publishes the sandboxes that started while the plugin was not connected. None is withdrawn here, because a
     /// running sandbox has no PID in the request if its shim is slow to respond.
-    fn synchronize(&self, request: &api::SynchronizeRequest) -> api::SynchronizeResponse {
+    fn synchronize(&self, request: &api::SynchronizeRequest, scan: &mut UnguardedScan) -> api::SynchronizeResponse {
         for pod in request.pods.iter().filter(|pod| is_nova_class(&pod.runtime_handler)) {
             // CreateContainer reports the error.
             if let Ok(sandbox) = self.admit(pod) {
@@ -233,7 +237,9 @@ impl Plugin {
             }
         }
 
+        scan.add(&self.context.options.vsock, request);
         if !request.more {
+            std::mem::take(scan).report();
             self.context.health.set(COMPONENT, None);
         }
 
@@ -284,7 +290,9 @@ impl Plugin {
             return Err(RequestError::TooLarge);
         }
         if !is_nova_class(&pod.runtime_handler) {
-            return Ok(Vec::new());
+            let linux = vsock::adjust_ordinary(&self.context.options.vsock, pod, container)?;
+            let adjust = api::ContainerAdjustment { linux, ..Default::default() };
+            return Ok(api::CreateContainerResponse { adjust }.encode_to_vec());
         }
 
         let sandbox = self.admit(pod)?;
@@ -298,6 +306,7 @@ impl Plugin {
         let export_dir = status.private_dir.join(EXPORT_DIR);
         let bin_dir = bin_dir()?;
         let mut adjust = container::adjust(&container, ip, &export_dir, &bin_dir);
+        adjust.linux = vsock::adjust_nova(pod, &container.linux);
 
         if pod.runtime_handler != RUNC_CLASS {
             // The placement outlives the pod's entry in the NodeConfig.

@@ -4,15 +4,17 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::{Args, FromArgMatches};
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, setns, unshare};
 use nova_agent::cli::RunOptions;
 use nova_images::{ImageSpec, Machine};
 use nova_kube_api::node_config::{NodeConfigSpec, NodePod};
 use nova_testkit::bundles::Signer;
+use nova_testkit::kata::{ADJUSTED_SPEC, FakeShim};
 use nova_testkit::namespaces::{enter_own_host, ip};
 use nova_testkit::programs::KillOnDrop;
 use nova_testkit::{TIMEOUT, profile_dir, supervisor_binary, wait_until, wait_until_within};
@@ -47,6 +49,9 @@ while read -r line; do output=$(eval "$line" 2>&1); echo "<output>$output</outpu
 "#;
 /// Runs the hook as kata-agent does. The shell waits until the output is closed, also on the leaked descriptor.
 const RUN_HOOK: &str = "echo {} | env -i $shared/prestart/nova-init prestart 5>&1";
+/// Prepares the guest for crun, which needs a read-only copy of itself where memfds cannot be executed.
+const CRUN_SETUP: &str = "mkdir -p /sealed /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup; \
+                          mount -t ramfs none /sealed; cp /bin/crun /sealed; mount -o remount,ro /sealed";
 
 /// The VM, with the console on QEMU's standard streams.
 struct Vm {
@@ -109,26 +114,39 @@ fn microvm_serves_as_kata_pod() {
     ip("link set lo up");
     ip(&format!("address add {POD_IP} dev lo"));
     let vm = boot_vm(dir);
-    let _helpers = start_supervisor(dir);
+    let mut supervisor = start_supervisor(dir);
+    let node_mounts = fs::File::open("/proc/self/ns/mnt").unwrap();
 
     let (config_tx, config) = watch::channel(node_config(&[]));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let plugin = start_agent(dir, config).await;
+        hide_root_certificates();
         tokio::select! {
             never = plugin.reap() => match never {},
-            () = Box::pin(run_pod(&plugin, dir, &vm, &config_tx)) => {}
+            () = Box::pin(run_pod(&plugin, dir, &vm, &config_tx, &mut supervisor)) => {}
         }
     });
 
+    unshare(CloneFlags::CLONE_FS).unwrap();
+    setns(node_mounts, CloneFlags::CLONE_NEWNS).unwrap();
     nix::mount::umount(&dir.join("netns")).unwrap();
 }
 
-async fn run_pod(plugin: &Plugin, dir: &Path, vm: &Vm, config: &watch::Sender<Arc<NodeConfigSpec>>) {
+async fn run_pod(
+    plugin: &Plugin,
+    dir: &Path,
+    vm: &Vm,
+    config: &watch::Sender<Arc<NodeConfigSpec>>,
+    supervisor: &mut KillOnDrop,
+) {
+    let shim = start_shim(dir, "one");
     let vmm_pid = vm.qemu.0.id();
     let pod = sandbox(dir, "one", vmm_pid);
     let host_pod = api::PodSandbox::default();
-    assert_eq!(create_container(plugin, &host_pod).await.unwrap(), api::ContainerAdjustment::default());
+    let ordinary = create_container(plugin, &host_pod).await.unwrap();
+    assert!(ordinary.mounts.is_empty() && ordinary.env.is_empty());
+
     let event = api::StateChangeEvent { event: api::RUN_POD_SANDBOX, pod: pod.clone() };
     call(plugin, "StateChange", event).await.unwrap();
 
@@ -147,7 +165,11 @@ async fn run_pod(plugin: &Plugin, dir: &Path, vm: &Vm, config: &watch::Sender<Ar
     let bundle = adjustment.env.iter().find(|variable| variable.key == "SSL_CERT_FILE").expect("no CA was delivered");
     let bundle = bundle.value.replace(&adjustment.mounts[0].destination, &adjustment.mounts[0].source);
     let ca = fs::read_to_string(Path::new(&bundle).with_file_name("ca.pem")).unwrap();
-    assert!(ca.contains("CERTIFICATE") && fs::read_to_string(bundle).unwrap().contains(&ca));
+    assert!(ca.contains("CERTIFICATE") && fs::read_to_string(&bundle).unwrap().contains(&ca));
+
+    let trust_dir = Path::new(&bundle).parent().unwrap();
+    let status = Command::new(profile_dir().join("nova-probe")).args(["self-test", "trust"]).arg(trust_dir).status();
+    assert!(status.unwrap().success());
 
     // A Service adds a port after the guest has been configured.
     config.send_replace(node_config(&[3128]));
@@ -163,9 +185,15 @@ async fn run_pod(plugin: &Plugin, dir: &Path, vm: &Vm, config: &watch::Sender<Ar
     wait_until("the call is audited", || fs::read_to_string(&audit).unwrap().contains("denied.example.com"));
     assert_eq!(plugin.check_running(UID, "one").unwrap().generation, 1);
 
+    check_recorded_mounts(&adjustment);
+    check_syscalls(vm, &adjustment, &ordinary);
+    check_ca_update(dir, supervisor, &trust_dir.join("ca.pem")).await;
+    assert_eq!(shim.request_count(), 1, "the agent polls the shim");
+
     // The second sandbox leads to the same VM, which then refuses the push.
+    start_shim(dir, "two");
     let pod = sandbox(dir, "two", vmm_pid);
-    let request = api::SynchronizeRequest { pods: vec![pod.clone(), host_pod], more: true };
+    let request = api::SynchronizeRequest { pods: vec![pod.clone(), host_pod], containers: Vec::new(), more: true };
     assert!(api::SynchronizeResponse::decode(&*call(plugin, "Synchronize", request).await.unwrap()).unwrap().more);
     assert_eq!(plugin.sandboxes.borrow()[UID].sandbox.id, "two");
     let error = create_container(plugin, &pod).await.unwrap_err();
@@ -173,6 +201,102 @@ async fn run_pod(plugin: &Plugin, dir: &Path, vm: &Vm, config: &watch::Sender<Ar
     let mut sandboxes = plugin.sandboxes.subscribe();
     let is_destroyed = tokio::time::timeout(TIMEOUT, sandboxes.wait_for(Sandboxes::is_empty)).await.is_ok();
     assert!(is_destroyed && nova_agent::host::start_time(vmm_pid).is_none());
+}
+
+/// Leaves this thread without CA files, like the agent's container. PID 1 keeps them.
+fn hide_root_certificates() {
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    for dir in ["/etc/ssl", "/etc/pki"] {
+        if Path::new(dir).exists() {
+            mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+        }
+    }
+}
+
+/// Checks that the mounts still have the form that worked under Kata.
+fn check_recorded_mounts(adjustment: &api::ContainerAdjustment) {
+    let recorded: Value = serde_json::from_str(ADJUSTED_SPEC).unwrap();
+    for expected in recorded["mounts"].as_array().unwrap() {
+        let mount = adjustment.mounts.iter().find(|mount| expected["destination"] == mount.destination).unwrap();
+        assert_eq!(expected["type"], mount.kind);
+        assert_eq!(expected["options"], json!(mount.options));
+    }
+    assert_eq!(adjustment.hooks, None, "Kata would run a hook on the node");
+}
+
+/// Runs the self test of `helm test` under the plugin's seccomp profiles, and under defective ones.
+fn check_syscalls(vm: &Vm, kata: &api::ContainerAdjustment, ordinary: &api::ContainerAdjustment) {
+    assert_eq!(vm.run("cat /proc/sys/vm/memfd_noexec"), "2");
+    assert_eq!(vm.run(CRUN_SETUP), "");
+
+    let kata = with_kata_errno(oci_seccomp(kata));
+    expect_self_test(vm, &kata, &["warning: socket(AF_VSOCK) is blocked", "exit 0"]);
+
+    let recorded: Value = serde_json::from_str(ADJUSTED_SPEC).unwrap();
+    let recorded = with_kata_errno(recorded["seccomp"].clone());
+    expect_self_test(vm, &recorded, &["warning", "io_uring_setup returns 0", "exit 1"]);
+
+    // From here on, the VM stands in for a node.
+    assert_eq!(vm.run("echo 0 >/proc/sys/kernel/io_uring_disabled"), "");
+    expect_self_test(vm, &oci_seccomp(ordinary), &["exit 0"]);
+    expect_self_test(vm, &kata, &["warning", "may use io_uring", "exit 1"]);
+    expect_self_test(vm, &json!({"defaultAction": "SCMP_ACT_ALLOW"}), &["may open AF_VSOCK", "exit 1"]);
+    assert_eq!(vm.run("/rootfs/nova-probe self-test socketcall; echo exit $?"), "exit 0");
+}
+
+/// Converts the adjustment's profile as containerd does.
+fn oci_seccomp(adjustment: &api::ContainerAdjustment) -> Value {
+    let policy = &adjustment.linux.as_ref().expect("no seccomp profile").seccomp_policy;
+    let mut syscalls = Vec::new();
+    for rule in &policy.syscalls {
+        let mut args = Vec::new();
+        for arg in &rule.args {
+            args.push(json!({"index": arg.index, "value": arg.value, "valueTwo": arg.value_two, "op": arg.op}));
+        }
+        syscalls.push(json!({"names": rule.names, "action": rule.action, "args": args}));
+    }
+
+    json!({"defaultAction": policy.default_action, "architectures": policy.architectures, "syscalls": syscalls})
+}
+
+/// Turns each missing `errnoRet` into 0, as Kata 4.1 does in `src/libs/protocols/src/trans.rs`.
+fn with_kata_errno(mut seccomp: Value) -> Value {
+    for rule in seccomp["syscalls"].as_array_mut().unwrap() {
+        rule.as_object_mut().unwrap().entry("errnoRet").or_insert(json!(0));
+    }
+    seccomp
+}
+
+/// Runs the self test in a container of the guest. `expected` has a part of each line of its output.
+fn expect_self_test(vm: &Vm, seccomp: &Value, expected: &[&str]) {
+    let spec = json!({
+        "ociVersion": "1.0.0",
+        "root": {"path": "/rootfs"},
+        "mounts": [
+            {"destination": "/proc", "type": "proc", "source": "proc"},
+            {"destination": "/dev", "type": "tmpfs", "source": "tmpfs"},
+        ],
+        "process": {"args": ["/nova-probe", "self-test", "vsock"], "cwd": "/", "user": {"uid": 0, "gid": 0}},
+        "linux": {"namespaces": [{"type": "mount"}, {"type": "pid"}], "seccomp": seccomp},
+    });
+    let crun = "/sealed/crun --cgroup-manager=disabled run --no-pivot test";
+    let output = vm.run(&format!("cd /tmp; echo '{spec}' >config.json; {crun} </dev/null; echo exit $?"));
+
+    assert_eq!(output.lines().count(), expected.len(), "{output}");
+    for (line, part) in output.lines().zip(expected) {
+        assert!(line.contains(part), "expected {part:?} in {output}");
+    }
+}
+
+/// Replaces the supervisor, and waits for its new CA.
+async fn check_ca_update(dir: &Path, supervisor: &mut KillOnDrop, ca_file: &Path) {
+    let old = fs::read(ca_file).unwrap();
+    supervisor.0.kill().unwrap();
+    supervisor.0.wait().unwrap();
+    *supervisor = spawn_supervisor(dir);
+
+    poll_until(Instant::now() + TIMEOUT, || async { fs::read(ca_file).unwrap() != old }).await;
+    assert!(fs::read(ca_file).unwrap() != old, "the new CA was not delivered");
 }
 
 fn container_request(pod: &api::PodSandbox) -> api::CreateContainerRequest {
@@ -202,20 +326,15 @@ async fn create_container(plugin: &Plugin, pod: &api::PodSandbox) -> Result<api:
 async fn call(plugin: &Plugin, method: &str, request: impl Message) -> Result<Vec<u8>, RequestError> {
     let method = method.to_owned();
     let payload = request.encode_to_vec();
-    plugin.handle(api::Request { service: String::new(), method, payload, timeout_nano: 2_000_000_000 }).await
+    let request = api::Request { service: String::new(), method, payload, timeout_nano: 2_000_000_000 };
+    plugin.handle(request, &Mutex::default()).await
 }
 
-/// Describes a sandbox, and starts its shim.
-fn sandbox(dir: &Path, id: &str, pid: u32) -> api::PodSandbox {
-    fs::create_dir_all(dir.join("shims").join(id)).unwrap();
-    let listener = UnixListener::bind(dir.join("shims").join(id).join("shim-monitor.sock")).unwrap();
-    let response = format!("HTTP/1.0 200 OK\r\n\r\nhvsock://{}/vm.sock:1024", dir.display());
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let _ = stream.read(&mut [0; 1024]).and_then(|_| stream.write_all(response.as_bytes()));
-        }
-    });
+fn start_shim(dir: &Path, id: &str) -> FakeShim {
+    FakeShim::with_muxer(&dir.join("shims").join(id), &dir.join("vm.sock"))
+}
 
+fn sandbox(dir: &Path, id: &str, pid: u32) -> api::PodSandbox {
     let path = dir.join("netns").display().to_string();
     let namespaces =
         ["network", "pid", "ipc"].map(|kind| api::LinuxNamespace { kind: kind.into(), path: path.clone() });
@@ -243,7 +362,7 @@ fn node_config(ports: &[u16]) -> Arc<NodeConfigSpec> {
 }
 
 async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -> Plugin {
-    fs::write(dir.join("settings.json"), r#"{"ready_timeout_s": 120}"#).unwrap();
+    fs::write(dir.join("settings.json"), r#"{"ready_timeout_s": 120, "syscalls": true}"#).unwrap();
     let args = "--guests=kata --ip-cooldown-ms=0 --run-dir=DIR/run --control-socket=DIR/control.sock \
                 --guest-root=DIR/guests --kata-shims=DIR/shims --kata-settings=DIR/settings.json";
     let args = args.replace("DIR", &dir.display().to_string());
@@ -255,7 +374,7 @@ async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -
         Ok(JoinSet::new())
     }));
 
-    let args = ["run", "--node=node-1", "--namespace=nova", "--trust-domain=dev.invalid"];
+    let args = ["run", "--node=node-1", "--namespace=nova", "--trust-domain=dev.invalid", "--vsock-guard"];
     let options = Options::from_arg_matches(&Options::augment_args(clap::Command::new("run")).get_matches_from(args));
     let context = Context {
         options: options.unwrap(),
@@ -287,6 +406,10 @@ fn start_supervisor(dir: &Path) -> KillOnDrop {
                   policy = {bundle = 'bundle.tar.gz', keys = 'keys.json', store = 'store'}\nidentity.source = 'dev'\n\
                   guests.root = 'guests'\nroutes.mode = 'none'\naudit.file = 'audit.jsonl'\nadmin.socket = 'admin.sock'";
     fs::write(dir.join("supervisor.toml"), config).unwrap();
+    spawn_supervisor(dir)
+}
+
+fn spawn_supervisor(dir: &Path) -> KillOnDrop {
     spawn(Command::new(supervisor_binary()).args(["run", "--config"]).arg(dir.join("supervisor.toml")))
 }
 
@@ -302,6 +425,8 @@ fn boot_vm(dir: &Path) -> Vm {
     let image = image.build(&dir.join("initrd")).unwrap();
     let mut script = nova_images::cpio::Archive::default();
     script.file("boot", 0o755, BOOT_SCRIPT.replace("MODULES", &image.modules.join(" ")));
+    nova_images::add_program(&mut script, &nova_testkit::programs::installed("crun"), "bin/crun").unwrap();
+    nova_images::add_program(&mut script, &profile_dir().join("nova-probe"), "rootfs/nova-probe").unwrap();
     script.write(&mut fs::File::options().append(true).open(&image.file).unwrap()).unwrap();
     fs::write(dir.join("netns"), "").unwrap();
 

@@ -19,6 +19,7 @@ mod sockets;
 mod strict;
 mod syscalls;
 mod tenants;
+mod vsock;
 
 use std::time::Instant;
 
@@ -54,6 +55,7 @@ const STEPS: &[(&str, Step)] = &[
     ("dedicated", agent::isolate_dedicated_pods),
     ("syscalls", syscalls::enforce_profiles),
     ("strict", strict::enforce_label),
+    ("vsock-guard", vsock::guard_ordinary_pods),
     ("cli", cli::explain_and_allow),
     ("tenants", tenants::isolate_control_plane),
     ("credentials", secrets::inject_credential),

@@ -116,8 +116,10 @@ pub(super) fn upgrade(cluster: &Cluster) -> anyhow::Result<()> {
 
 pub(super) fn run_helm_test(cluster: &Cluster) -> anyhow::Result<()> {
     // The nodes have no Kata, so leave out the objects of the class `nova`.
-    let output = cluster.helm(&format!("test nova --namespace {NAMESPACE} --filter !name=nova"))?;
+    let command = format!("helm test nova --namespace {NAMESPACE} --filter '!name=nova,!name=nova-memory' 2>&1");
+    let output = cluster.on("control", &command)?;
     ensure!(output.contains("Succeeded"), "the chart ran no test: {output}");
+    ensure!(output.contains("the pod has survived"), "Helm does not show the logs, which hold the warnings: {output}");
     Ok(())
 }
 
