@@ -54,7 +54,7 @@ fn guide_sets_node_label_and_seccomp() {
     assert!(guide.contains(&command), "guide does not set node label {label}");
 
     let settings = read(deploy_dir().join("10-nova.toml"));
-    assert!(settings.contains("\ndisable_guest_seccomp = false\n") && guide.contains("\n   seccompDefault: true\n"));
+    assert!(settings.contains("\ndisable_guest_seccomp = false\n") && guide.contains("`seccompDefault: true`"));
 }
 
 #[test]
