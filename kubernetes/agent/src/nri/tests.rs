@@ -47,6 +47,8 @@ nc -ll -p 3128 -e sh -c 'wget -O- http://denied.example.com/ 2>&1' &
 stty -echo; echo booted
 while read -r line; do output=$(eval "$line" 2>&1); echo "<output>$output</output>"; done
 "#;
+/// Runs a program as the pod's user, with its `fsGroup`.
+const AS_APP: &str = "$shared/nova-init exec --uid 1000 --group 2000 --";
 /// Runs the hook as kata-agent does. The shell waits until the output is closed, also on the leaked descriptor.
 const RUN_HOOK: &str = "echo {} | env -i $shared/prestart/nova-init prestart 5>&1";
 /// Prepares the guest for crun, which needs a read-only copy of itself where memfds cannot be executed.
@@ -183,6 +185,10 @@ async fn run_pod(
     let audit = dir.join("audit.jsonl");
     assert!(response.contains("(198.1"), "the name did not resolve to a synthetic address: {response}");
     wait_until("the call is audited", || fs::read_to_string(&audit).unwrap().contains("denied.example.com"));
+
+    mount_socket_volume(vm, &adjustment);
+    check_egress_socket(vm, &audit);
+    check_socket_delivery(vm, config).await;
     assert_eq!(plugin.check_running(UID, "one").unwrap().generation, 1);
 
     check_recorded_mounts(&adjustment);
@@ -299,6 +305,54 @@ async fn check_ca_update(dir: &Path, supervisor: &mut KillOnDrop, ca_file: &Path
     assert!(fs::read(ca_file).unwrap() != old, "the new CA was not delivered");
 }
 
+/// Handles the mount of type `ephemeral` as Kata's shim and agent do, for a pod with `fsGroup: 2000`.
+fn mount_socket_volume(vm: &Vm, adjustment: &api::ContainerAdjustment) {
+    let mount = adjustment.mounts.iter().find(|mount| mount.kind == "ephemeral").expect("the volume is on virtiofs");
+    let name = Path::new(&mount.source).file_name().unwrap().display();
+    let script = format!(
+        "dir=/run/kata-containers/sandbox/ephemeral/{name}; mkdir -p $dir {destination}; \
+         grep -q \" $dir tmpfs\" /proc/mounts || mount -t tmpfs tmpfs $dir; chgrp 2000 $dir; chmod g+s $dir; \
+         mount -o rbind $dir {destination}; ln $shared/nova-lab /bin",
+        destination = mount.destination,
+    );
+    assert_eq!(vm.run(&script), "");
+}
+
+fn check_egress_socket(vm: &Vm, audit: &Path) {
+    let script = json!([{"send": "GET / HTTP/1.1\r\nHost: socket.example.com\r\n\r\n"}, {"read_until": "\r\n"}]);
+    let outcome = vm.run(&format!("printf %s '{script}' | {AS_APP} /bin/nova-lab talk --to unix:/sockets/mesh.sock"));
+    assert!(outcome.contains("HTTP/1.1 403"), "{outcome}");
+    wait_until("the call is audited", || fs::read_to_string(audit).unwrap().contains("socket.example.com"));
+}
+
+/// Moves the port to a socket, as a new EndpointPolicy does. Only the app's user may connect to that socket.
+async fn check_socket_delivery(vm: &Vm, config: &watch::Sender<Arc<NodeConfigSpec>>) {
+    // The inner shell stays, because `nova-init exec` ends the app with its parent.
+    let app = format!("umask 077; {AS_APP} /bin/nova-lab app --name on-socket --listen unix:/sockets/app.sock; exit");
+    assert_eq!(vm.run(&format!("({app}) >/dev/console 2>&1 &")), "");
+
+    config.send_modify(|config| {
+        let pod = Arc::make_mut(config).pods.get_mut(UID).unwrap();
+        pod.endpoint.ports[0].target_unix = Some("app.sock".to_owned());
+    });
+    spawn_blocking(|| wait_until("the app serves on its socket", is_served_on_socket)).await.unwrap();
+
+    assert_eq!(vm.run("cd /sockets; mv app.sock real.sock; ln -s real.sock app.sock"), "");
+    assert!(!is_served_on_socket(), "the relay followed a symlink");
+    assert_eq!(vm.run("cd /sockets; rm app.sock; mv real.sock app.sock"), "");
+    assert!(is_served_on_socket());
+}
+
+fn is_served_on_socket() -> bool {
+    let Ok(mut stream) = TcpStream::connect((POD_IP, 3128)) else { return false };
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+
+    let mut response = String::new();
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: app\r\nConnection: close\r\n\r\n").is_ok()
+        && stream.read_to_string(&mut response).is_ok()
+        && response.contains("on-socket")
+}
+
 fn container_request(pod: &api::PodSandbox) -> api::CreateContainerRequest {
     let sysfs = api::Mount {
         destination: "/sys".into(),
@@ -306,8 +360,14 @@ fn container_request(pod: &api::PodSandbox) -> api::CreateContainerRequest {
         options: vec!["ro".into()],
         ..api::Mount::default()
     };
+    let sockets = api::Mount {
+        destination: "/sockets".into(),
+        kind: "bind".into(),
+        source: format!("/var/lib/kubelet/pods/{UID}/volumes/kubernetes.io~csi/uds/mount"),
+        ..api::Mount::default()
+    };
 
-    let container = api::Container { mounts: vec![sysfs], ..api::Container::default() }.encode_to_vec();
+    let container = api::Container { mounts: vec![sysfs, sockets], ..api::Container::default() }.encode_to_vec();
     api::CreateContainerRequest { pod: pod.clone(), container }
 }
 
@@ -353,7 +413,8 @@ fn endpoint(ports: &[u16]) -> Value {
     let port =
         |port| json!({"name": "late", "port": port, "mode": "tcp", "protocol": "tcp", "health": {"disabled": true}});
     let ports: Vec<Value> = ports.iter().map(port).collect();
-    json!({"workload_id": "app", "tenant": "t", "pod_uid": UID, "workload_ip": POD_IP, "ports": ports})
+    let volumes = json!([{"name": "uds", "csi": true}]);
+    json!({"workload_id": "app", "tenant": "t", "pod_uid": UID, "workload_ip": POD_IP, "ports": ports, "volumes": volumes})
 }
 
 fn node_config(ports: &[u16]) -> Arc<NodeConfigSpec> {
