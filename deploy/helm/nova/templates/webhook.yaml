@@ -51,7 +51,7 @@ webhooks:
     matchConditions:
       - {name: new-spec, expression: "oldObject == null || object.?spec != oldObject.?spec"}
     clientConfig:
-      service: {namespace: {{ .Release.Namespace }}, name: nova-webhook, path: /validate}
+      service: {namespace: {{ .Release.Namespace }}, name: nova-webhook, path: /validate-resource}
       caBundle: {{ get $tls "ca.crt" }}
     failurePolicy: Fail
     sideEffects: None

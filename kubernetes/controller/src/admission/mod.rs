@@ -3,11 +3,11 @@
 //! ```text
 //! kubectl apply --> API server --/mutate----> adapts nova pods                mutate
 //!                              --/validate--> checks Unix socket settings     pod
-//!                                             parses nova's resources         review
 //!                                             checks the agents' Events       event
 //! ```
 //!
 //! In strict namespaces, `/validate-environment` also looks for secrets in a pod's variables (`environment`).
+//! `/validate-resource` parses nova's resources (`review`), under concurrency limits of its own.
 //!
 //! Except for Events, the webhook is not a security boundary. The chart's ValidatingAdmissionPolicies check its output,
 //! the controller parses resources again, and the components that place, mount and dial a pod validate socket settings

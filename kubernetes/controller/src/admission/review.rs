@@ -69,6 +69,8 @@ pub(crate) enum ReviewError {
     UnsupportedVersion(String),
     #[error("{0} is not supported; remove it from the webhook's rules")]
     UnsupportedKind(String),
+    #[error("this path does not accept nova's resources; use /validate-resource in the webhook configuration")]
+    WrongPath,
 }
 
 /// The result of a review.
@@ -91,6 +93,8 @@ pub(crate) enum Phase {
     Validate,
     /// The additional validation of pods in strict namespaces.
     ValidateEnvironment,
+    /// The validation of nova's resources.
+    ValidateResource,
 }
 
 #[derive(Deserialize)]
@@ -156,6 +160,8 @@ pub(crate) fn evaluate(
                 parse_object::<EndpointPolicy>(body)?.filter(|policy| policy.metadata.deletion_timestamp.is_none());
             (ObjectKind::EndpointPolicy, policy.and_then(|policy| policy.validate().err()))
         }
+        // Otherwise a client could have them parsed with the permits of pods.
+        ("nova.io", _) if phase != Phase::ValidateResource => return Err(ReviewError::WrongPath),
         ("nova.io", "Policy") => (ObjectKind::Policy, check_resource(body, policies::validate)?),
         ("nova.io", "SyscallProfile") => {
             (ObjectKind::SyscallProfile, check_resource(body, |profile| profiles::parse(profile, 1))?)

@@ -43,13 +43,15 @@ pub const PATH: &str = "/validate";
 pub const MUTATE_PATH: &str = "/mutate";
 /// Path of the validating webhook for strict namespaces.
 const ENVIRONMENT_PATH: &str = "/validate-environment";
+/// Path of the validating webhook for nova's resources.
+const RESOURCE_PATH: &str = "/validate-resource";
 /// Outcome label of admitted objects.
 const ALLOWED: &str = "allowed";
 /// Maximum review size in bytes: the new and old object at up to 3 MiB each, plus the envelope.
 const MAX_REVIEW_SIZE: usize = 7 << 20;
-/// Maximum number of large reviews read concurrently.
+/// Maximum number of large reviews that a pool reads concurrently.
 const MAX_LARGE_REVIEWS: usize = 4;
-/// Maximum number of threads that evaluate reviews, which compete with the reconciliation for CPU.
+/// Maximum number of threads that evaluate a pool's reviews, which compete with the reconciliation for CPU.
 const MAX_EVALUATIONS: usize = 2;
 /// Reviews up to this many bytes need no permit, since every connection can afford one. Most are this small, so slow
 /// clients cannot delay them.
@@ -66,8 +68,15 @@ pub struct Webhook {
     cluster: ClusterConfig,
     pods: Option<PodDirectory>,
     decisions: Mutex<BTreeMap<(ObjectKind, &'static str), u64>>,
-    large_review_permits: Semaphore,
-    evaluation_permits: Semaphore,
+    /// Even a small Policy can take long to parse, so nova's resources must not queue ahead of pods and Events.
+    resource_pool: PermitPool,
+    default_pool: PermitPool,
+}
+
+/// The concurrency limits of one class of reviews.
+struct PermitPool {
+    large_reviews: Semaphore,
+    evaluations: Semaphore,
 }
 
 /// Builds a TLS acceptor that always uses the current certificate.
@@ -180,9 +189,13 @@ impl Webhook {
             }
         }
 
-        let large_review_permits = Semaphore::new(MAX_LARGE_REVIEWS);
-        let evaluation_permits = Semaphore::new(MAX_EVALUATIONS);
-        Self { cluster, pods, decisions: Mutex::new(decisions), large_review_permits, evaluation_permits }
+        Self {
+            cluster,
+            pods,
+            decisions: Mutex::new(decisions),
+            resource_pool: PermitPool::new(),
+            default_pool: PermitPool::new(),
+        }
     }
 
     async fn handle(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
@@ -190,6 +203,7 @@ impl Webhook {
             (&Method::POST, PATH) => self.review(Phase::Validate, request.into_body()).await,
             (&Method::POST, MUTATE_PATH) => self.review(Phase::Mutate, request.into_body()).await,
             (&Method::POST, ENVIRONMENT_PATH) => self.review(Phase::ValidateEnvironment, request.into_body()).await,
+            (&Method::POST, RESOURCE_PATH) => self.review(Phase::ValidateResource, request.into_body()).await,
             (&Method::GET, "/healthz") => text(StatusCode::OK, "ready"),
             (&Method::GET, "/metrics") => text(StatusCode::OK, self.collect_metrics().encode()),
             _ => text(StatusCode::NOT_FOUND, format!("POST an AdmissionReview to {PATH}")),
@@ -212,9 +226,14 @@ impl Webhook {
         response
     }
 
-    async fn read_and_evaluate(&self, phase: Phase, body: Incoming) -> Result<Verdict, String> {
+    async fn read_and_evaluate<B>(&self, phase: Phase, body: B) -> Result<Verdict, String>
+    where
+        B: Body<Data = Bytes> + Unpin,
+        B::Error: std::error::Error + Send + Sync + 'static,
+    {
+        let pool = if phase == Phase::ValidateResource { &self.resource_pool } else { &self.default_pool };
         let is_small = body.size_hint().upper().is_some_and(|length| length <= SMALL_REVIEW_SIZE);
-        let _permit = if is_small { None } else { Some(self.large_review_permits.acquire().await) };
+        let _permit = if is_small { None } else { Some(pool.large_reviews.acquire().await) };
 
         // Not `collect`, which keeps every chunk and its read buffer: a client may send chunks of one byte.
         let mut body = Limited::new(body, MAX_REVIEW_SIZE);
@@ -227,7 +246,7 @@ impl Webhook {
         }
 
         // Parsing rules takes long enough to stall the watches, and with them the revocations of other tenants.
-        let _thread = self.evaluation_permits.acquire().await;
+        let _thread = pool.evaluations.acquire().await;
         let result = block_in_place(|| review::evaluate(&self.cluster, self.pods.as_ref(), phase, &bytes));
         result.map_err(|error| review::shorten(&error.to_string()))
     }
@@ -253,6 +272,12 @@ impl Webhook {
     }
 }
 
+impl PermitPool {
+    fn new() -> Self {
+        Self { large_reviews: Semaphore::new(MAX_LARGE_REVIEWS), evaluations: Semaphore::new(MAX_EVALUATIONS) }
+    }
+}
+
 fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(text.into()));
     *response.status_mut() = status;
@@ -261,7 +286,24 @@ fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+
+    #[test]
+    fn resources_do_not_delay_other_reviews() {
+        let cluster = ClusterConfig { driver: String::new(), vm_runtime_classes: Vec::new() };
+        let webhook = Webhook::new(cluster, None);
+        webhook.resource_pool.large_reviews.forget_permits(MAX_LARGE_REVIEWS);
+        webhook.resource_pool.evaluations.forget_permits(MAX_EVALUATIONS);
+
+        for size in [1, 1 << 20] {
+            let body = Full::new(Bytes::from(vec![b' '; size]));
+            let waits = |phase| webhook.read_and_evaluate(phase, body.clone()).now_or_never().is_none();
+            assert!(waits(Phase::ValidateResource));
+            assert!(![Phase::Mutate, Phase::Validate, Phase::ValidateEnvironment].into_iter().any(waits));
+        }
+    }
 
     #[test]
     fn falls_back_to_ipv4_wildcard() {

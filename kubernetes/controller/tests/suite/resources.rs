@@ -47,12 +47,22 @@ fn admits_policy_before_its_references() {
 }
 
 #[test]
+fn other_paths_refuse_resources() {
+    let webhook = Webhook::start();
+    let body = review("nova.io", "Policy", &policy(&json!({}))).to_string();
+    for path in ["/mutate", "/validate", "/validate-environment"] {
+        let (status, response) = webhook.request("POST", path, &body);
+        assert!(status == 400 && response.contains("use /validate-resource"), "{path}: {status} {response}");
+    }
+}
+
+#[test]
 fn admits_edit_of_large_policy() {
     let mut large = policy(&json!({}));
     large["status"] = json!({"held": vec![0; 60_000]});
     let mut update = review("nova.io", "Policy", &large);
     update["request"]["oldObject"] = large;
 
-    let (_, response) = Webhook::start().request("POST", "/validate", &update.to_string());
+    let (_, response) = Webhook::start().request("POST", "/validate-resource", &update.to_string());
     assert!(response.contains(r#""allowed":true"#), "{response}");
 }

@@ -112,7 +112,8 @@ impl Webhook {
     /// Submits `object` for review. Returns the rejection message, or `None` if it is admitted.
     pub(crate) fn rejection(&self, group: &str, kind: &str, object: &Value) -> Option<String> {
         // The API server appends its timeout as a query parameter.
-        let (status, body) = self.request("POST", "/validate?timeout=5s", &review(group, kind, object).to_string());
+        let path = if group == "nova.io" { "/validate-resource?timeout=5s" } else { "/validate?timeout=5s" };
+        let (status, body) = self.request("POST", path, &review(group, kind, object).to_string());
         assert_eq!(status, 200, "{body}");
 
         let reply: Value = serde_json::from_str(&body).unwrap();
