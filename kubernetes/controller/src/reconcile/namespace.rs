@@ -220,7 +220,6 @@ impl NamespaceState {
         for (node, mut share) in shares {
             share.fragment = self.compiled.value.fragments.get(node).cloned();
             share.services = Arc::clone(&self.callable.value);
-            share.credential_terms = Arc::clone(&credential_terms);
 
             let last = previous.get(node);
             let live = by_name(&context.cluster.node_configs, node).map(|live| &live.spec);
@@ -229,6 +228,10 @@ impl NamespaceState {
             {
                 tracing::error!(node, "failed to build a dedicated bundle: {}", format_error_chain(&error));
                 context.metrics.errors.fetch_add(1, Ordering::Relaxed);
+            }
+
+            if !share.lacks_bundles() {
+                share.credential_terms = Arc::clone(&credential_terms);
             }
 
             let share = match last {

@@ -26,7 +26,8 @@ pub(super) struct Share {
     pub(super) fragment: Option<Arc<Fragment>>,
     /// The Services that the members may call.
     pub(super) services: Arc<Backends>,
-    /// The [terms](crate::credentials::Credentials::terms) with which the fragment was compiled.
+    /// The [terms](crate::credentials::Credentials::terms) with which the fragment was compiled. Empty while the node
+    /// keeps older dedicated bundles, whose terms are unknown.
     pub(super) credential_terms: Arc<BTreeSet<String>>,
     /// The workloads with a dedicated supervisor, as `TENANT/NAME`.
     pub(super) dedicated: BTreeSet<String>,
@@ -58,6 +59,11 @@ impl Share {
     /// Returns whether no NodeConfig could hold this share.
     pub(super) fn is_oversized(&self) -> bool {
         self.size > MAX_SPEC_BYTES || (self.fragment.is_none() && !self.members.is_empty())
+    }
+
+    /// Returns whether the node keeps its dedicated bundles, which may have older rules than the fragment.
+    pub(super) fn lacks_bundles(&self) -> bool {
+        self.bundles.is_none() && !self.dedicated.is_empty()
     }
 
     /// Sets the dedicated bundles, and signs those that are not current in the `last` share or the `live` spec.

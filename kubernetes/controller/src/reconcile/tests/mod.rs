@@ -70,6 +70,27 @@ impl World {
         put(&mut self.cluster.policies, namespace, "p", policy);
     }
 
+    /// Binds the Credential `key` to `shop/web`. `version` is that of its Secret.
+    fn credential(&mut self, host: &str, version: &str) {
+        let secret = json!({"metadata": {"resourceVersion": version}, "data": {"value": "czNjcmV0"}});
+        let secret = StoredSecret::from_secret(serde_json::from_value(secret).unwrap()).unwrap();
+        put(&mut self.cluster.secrets, "nova", "key", secret);
+
+        let workloads = json!({"namespace": "shop", "serviceAccounts": ["web"]});
+        let spec =
+            json!({"form": "bearer", "hosts": [host], "workloads": workloads, "source": {"secret": {"name": "key"}}});
+        let credential = serde_json::from_value(json!({"metadata": {"name": "key"}, "spec": spec})).unwrap();
+        put(&mut self.cluster.credentials, "", "key", credential);
+    }
+
+    fn publish_sealing_key(&mut self) -> SealingKey {
+        let key = SealingKey::generate().unwrap();
+        let mut config = by_name(&self.cluster.node_configs, "n1").unwrap().clone();
+        config.status = Some(NodeConfigStatus { sealing_key: Some(key.public_key()), ..Default::default() });
+        put(&mut self.cluster.node_configs, "", "n1", config);
+        key
+    }
+
     /// Reconciles, and returns the nodes whose NodeConfig changed.
     fn reconcile(&mut self) -> Vec<String> {
         self.written.clear();
@@ -307,20 +328,10 @@ fn credential_is_sealed_for_bound_workloads_only() {
     let mut world = shop();
     world.pod("thief", json!({"metadata": {"namespace": "bank"}, "spec": {"serviceAccountName": "web"}}));
     world.reconcile();
-    let key = SealingKey::generate().unwrap();
-    let mut config = by_name(&world.cluster.node_configs, "n1").unwrap().clone();
-    config.status = Some(NodeConfigStatus { sealing_key: Some(key.public_key()), ..Default::default() });
-    put(&mut world.cluster.node_configs, "", "n1", config);
-    let secret = json!({"metadata": {"resourceVersion": "1"}, "data": {"value": "czNjcmV0"}});
-    let secret = StoredSecret::from_secret(serde_json::from_value(secret).unwrap()).unwrap();
-    put(&mut world.cluster.secrets, "nova", "key", secret);
+    let key = world.publish_sealing_key();
 
-    let mut bind = |hosts: &str| {
-        let workloads = json!({"namespace": "shop", "serviceAccounts": ["web"]});
-        let spec =
-            json!({"form": "bearer", "hosts": [hosts], "workloads": workloads, "source": {"secret": {"name": "key"}}});
-        let credential = serde_json::from_value(json!({"metadata": {"name": "key"}, "spec": spec})).unwrap();
-        put(&mut world.cluster.credentials, "", "key", credential);
+    let mut bind = |host: &str| {
+        world.credential(host, "1");
         world.reconcile();
         assert!(world.reconcile().is_empty());
         world.spec().clone()
@@ -350,6 +361,28 @@ fn credential_is_sealed_for_bound_workloads_only() {
     let _slow = world.run_until(|job| job.name == "shop");
     world.reconcile();
     assert!(world.spec().credentials.is_empty());
+}
+
+#[test]
+fn new_value_waits_for_dedicated_bundle() {
+    let mut world = shop();
+    world.pod("web", json!({"metadata": {"annotations": {"nova.io/isolation": "dedicated"}}}));
+    world.publish_sealing_key();
+    world.credential("old.test", "1");
+    world.reconcile();
+    let old = world.spec().credentials["key"].clone();
+
+    for (host, version) in [("old.test", "1"), ("new.test", "2")] {
+        world.credential(host, version);
+        world.fail_over();
+        let slow = world.run_until(|job| job.name == "shop");
+        world.reconcile();
+        assert_eq!(world.spec().credentials["key"].data, old.data);
+
+        world.complete(slow);
+        world.reconcile();
+    }
+    assert_ne!(world.spec().credentials["key"].version, old.version);
 }
 
 #[test]
