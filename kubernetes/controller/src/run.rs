@@ -31,7 +31,7 @@ use crate::keys::{Keys, KeysError};
 use crate::metrics::Metrics;
 use crate::reconcile::{Job, Reconciler, Settings};
 use crate::signer::{self, SignerConfig};
-use crate::writes::Writer;
+use crate::writes::{WriteOutcome, Writer};
 
 /// Time for which changes are collected before a reconciliation.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(25);
@@ -235,7 +235,7 @@ impl Replica {
             }
 
             tokio::select! {
-                Some((job, is_written)) = jobs.next() => reconciler.finish(job, is_written),
+                Some((job, outcome)) = jobs.next() => reconciler.finish(job, outcome),
                 cluster = &mut snapshot => {
                     reconciler = compute(move || {
                         reconciler.update(cluster, now_ms());
@@ -286,15 +286,15 @@ impl Replica {
         }
     }
 
-    /// Returns the job, and whether all its writes succeeded.
-    async fn run_job(&self, mut job: Job, writer: &Writer<'_>) -> (Job, bool) {
+    /// Returns the job, and the worst outcome of its writes.
+    async fn run_job(&self, mut job: Job, writer: &Writer<'_>) -> (Job, WriteOutcome) {
         let start = Instant::now();
         let (writes, job) = compute(move || (job.run(now_ms()), job)).await;
         self.metrics.reconciles.fetch_add(1, Ordering::Relaxed);
         self.metrics.reconcile_ms.fetch_add(milliseconds(start.elapsed()), Ordering::Relaxed);
 
-        let is_written = writer.write_all(&writes).await;
-        (job, is_written)
+        let outcome = writer.write_all(&writes).await;
+        (job, outcome)
     }
 }
 

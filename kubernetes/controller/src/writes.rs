@@ -42,6 +42,15 @@ pub(crate) struct StatusUpdate {
     event: Option<Condition>,
 }
 
+/// The result of a write, ordered from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum WriteOutcome {
+    Written,
+    /// The cache was behind.
+    Conflict,
+    Failed,
+}
+
 /// Performs [`Write`]s.
 pub(crate) struct Writer<'a> {
     pub(crate) client: &'a Client,
@@ -84,30 +93,29 @@ impl StatusUpdate {
 }
 
 impl Writer<'_> {
-    /// Performs all writes, and returns whether they all succeeded.
-    pub(crate) async fn write_all(&self, writes: &[Write]) -> bool {
+    /// Performs all writes, and returns the worst outcome.
+    pub(crate) async fn write_all(&self, writes: &[Write]) -> WriteOutcome {
         let attempts: Vec<_> = writes.iter().map(|write| self.attempt(write).boxed()).collect();
         let mut results = stream::iter(attempts).buffer_unordered(MAX_CONCURRENT_WRITES);
 
-        let mut all_succeeded = true;
-        while let Some(succeeded) = results.next().await {
-            all_succeeded &= succeeded;
+        let mut worst = WriteOutcome::Written;
+        while let Some(outcome) = results.next().await {
+            worst = worst.max(outcome);
         }
-        all_succeeded
+        worst
     }
 
-    async fn attempt(&self, write: &Write) -> bool {
+    async fn attempt(&self, write: &Write) -> WriteOutcome {
         let error = match tokio::time::timeout(WRITE_TIMEOUT, self.write(write)).await {
-            Ok(Ok(())) => return true,
-            // The cache was behind.
-            Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => return false,
+            Ok(Ok(())) => return WriteOutcome::Written,
+            Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => return WriteOutcome::Conflict,
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
 
         tracing::warn!("failed to write {}, retrying: {error}", write.describe());
         self.metrics.errors.fetch_add(1, Ordering::Relaxed);
-        false
+        WriteOutcome::Failed
     }
 
     async fn write(&self, write: &Write) -> kube::Result<()> {

@@ -73,7 +73,7 @@ impl Warnings {
 }
 
 /// Returns the state of `policy`, and the write that brings its status up to date. `outages` are the reasons why nodes
-/// omit the namespace's rules.
+/// lack the namespace's current rules.
 pub(crate) fn policy_update(
     policy: &Policy,
     reviewed: &Reviewed,

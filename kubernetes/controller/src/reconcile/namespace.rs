@@ -12,7 +12,7 @@ use nova_policy::rules::RuleSet;
 
 use super::bundles::{BundleSigner, Fragment};
 use super::context::{Context, set_result};
-use super::node::NodeFindings;
+use super::node::{NodeFindings, update_failure};
 use super::share::{Share, Shares};
 use crate::cache::{by_name, in_namespace};
 use crate::cluster::Cluster;
@@ -246,8 +246,11 @@ impl NamespaceState {
     pub(super) fn report(&mut self, context: &Context, findings: &[NodeFindings], now_ms: u64) -> Vec<Write> {
         let Context { workloads, reviews, settings, keys, .. } = context;
         let cluster = std::mem::take(&mut self.snapshot);
-        let outages: Vec<_> = findings.iter().filter_map(|node| node.outage.clone()).collect();
         let unconfined = findings.iter().flat_map(|node| node.unconfined.clone()).collect();
+
+        let mut outages: Vec<_> = findings.iter().filter_map(|node| node.outage.clone()).collect();
+        let unsigned = self.shares.iter().filter(|(_, share)| share.lacks_bundles());
+        outages.extend(unsigned.map(|(node, _)| update_failure(node)));
 
         let mut writes = Vec::new();
         let approvals: Vec<_> = in_namespace(&cluster.approvals, &self.name).collect();

@@ -15,10 +15,12 @@ use super::context::Context;
 use super::share::{MAX_SPEC_BYTES, Share, Shares, stored_size};
 use crate::cache::by_name;
 use crate::profiles::ProfileIndex;
-use crate::writes::{Write, owned_by, shorten};
+use crate::writes::{Write, WriteOutcome, owned_by, shorten};
 
 /// Maximum size of the published reasons for rejected pods. The others cannot start either.
 const MAX_REJECTED_BYTES: usize = 200 << 10;
+/// Number of consecutive conflicts that make an outage. Single ones are normal, since the agent writes the status.
+pub(super) const MAX_CONFLICTS: u32 = 5;
 const EVICTION_REASON: &str = "the node's size limit is exceeded, and this namespace has the largest share; \
                                use fewer rules, ports or dedicated pods, or spread the pods over more nodes";
 /// Stands in for the error of a bundle, which may quote the rules of other namespaces.
@@ -30,8 +32,19 @@ pub(super) struct NodeState {
     /// The last shared bundle until the cache has it, so that a lagging cache or a failed write does not sign it again.
     signed: Option<SignedBundle>,
     eviction: Eviction,
+    /// Set while the NodeConfig is not up to date.
+    pending: Option<PendingUpdate>,
     /// The findings by namespace.
     pub(super) findings: BTreeMap<String, NodeFindings>,
+}
+
+/// The attempts to update a NodeConfig since it was last up to date.
+#[derive(Default)]
+struct PendingUpdate {
+    /// Whether the last job has built a spec to write.
+    is_built: bool,
+    has_failed: bool,
+    conflicts: u32,
 }
 
 /// The facts about one node that belong in the statuses of one namespace.
@@ -78,6 +91,7 @@ impl NodeState {
             Err(error) => {
                 tracing::error!(node = name, "failed to build the bundle: {}", format_error_chain(&error));
                 context.metrics.errors.fetch_add(1, Ordering::Relaxed);
+                self.pending = Some(PendingUpdate { has_failed: true, ..PendingUpdate::default() });
                 return Vec::new();
             }
         };
@@ -90,8 +104,31 @@ impl NodeState {
         if live.is_none_or(|live| live.spec != spec || live.metadata != metadata) {
             self.signed = SignedBundle::shared(&spec);
             writes.push(Write::NodeConfig(Box::new(NodeConfig { metadata, spec, status: None })));
+            self.pending.get_or_insert_default().is_built = true;
+        } else {
+            self.pending = None;
         }
         writes
+    }
+
+    /// Takes the outcome of the planned writes. After a failure, all namespaces have an outage until a write succeeds.
+    pub(super) fn record_outcome(&mut self, name: &str, shares: &Shares, outcome: WriteOutcome) {
+        let Some(pending) = &mut self.pending else { return };
+        match outcome {
+            WriteOutcome::Written if pending.is_built => {
+                self.pending = None;
+                return;
+            }
+            WriteOutcome::Written => {}
+            WriteOutcome::Conflict => pending.conflicts = pending.conflicts.saturating_add(1),
+            WriteOutcome::Failed => pending.has_failed = true,
+        }
+
+        if pending.has_failed || pending.conflicts >= MAX_CONFLICTS {
+            for namespace in shares.keys() {
+                self.findings.entry(namespace.clone()).or_default().outage = Some(update_failure(name));
+            }
+        }
     }
 }
 
@@ -236,6 +273,14 @@ impl NodePlanner<'_> {
         }
         findings
     }
+}
+
+/// Describes the outage of a node that keeps its previous bundles. The cause may quote other namespaces.
+pub(super) fn update_failure(node: &str) -> String {
+    format!(
+        "node {node} keeps its previous rules: failed to update its NodeConfig; ask an administrator to check \
+         nova-controller and the node's agent"
+    )
 }
 
 /// Labels a node once its agent is ready. The label stays while the agent is not, because the kubelet and the DaemonSet

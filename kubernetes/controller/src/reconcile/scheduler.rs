@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::credentials::Credentials;
 use crate::keys::Keys;
 use crate::metrics::Metrics;
-use crate::writes::Write;
+use crate::writes::{Write, WriteOutcome};
 
 /// Maximum number of namespaces that compute at once, and of those that write statuses. It does not depend on the number
 /// of cores, because the kernel shares those between a long job and a short one.
@@ -169,13 +169,13 @@ impl Reconciler {
         self.next_namespace_job().or_else(|| self.next_node_job()).or_else(|| self.next_status_job())
     }
 
-    /// Takes the results of a job. `is_written` says whether all its writes succeeded.
+    /// Takes the results of a job, and the worst outcome of its writes.
     ///
     /// Nodes get new shares only here, so that a crash cannot bring back a gate that they have already replaced. They
     /// get them even if the gate was not stored, which must not block revocations.
-    pub(crate) fn finish(&mut self, Job { name, context, task }: Job, is_written: bool) {
+    pub(crate) fn finish(&mut self, Job { name, context, task }: Job, outcome: WriteOutcome) {
         match task {
-            Task::Publish(publication) => return self.finish_node(&name, *publication, &context, is_written),
+            Task::Publish(publication) => return self.finish_node(&name, *publication, &context, outcome),
             Task::Compile(state) => {
                 self.distribute(&name, &state.shares);
                 if state.export_pods(&mut self.context) {
@@ -193,7 +193,7 @@ impl Reconciler {
             Task::WriteStatuses(_) => _ = self.writing.remove(&name),
         }
 
-        if !is_written {
+        if outcome != WriteOutcome::Written {
             self.failed.insert(name);
         }
     }
@@ -303,8 +303,9 @@ impl Reconciler {
         metrics.invalid_policies.store(total(|counts| counts.invalid_policies), Ordering::Relaxed);
     }
 
-    fn finish_node(&mut self, name: &str, publication: Publication, used: &Context, is_written: bool) {
-        let Publication { state, owners, waiting, has_writes, .. } = publication;
+    fn finish_node(&mut self, name: &str, publication: Publication, used: &Context, outcome: WriteOutcome) {
+        let Publication { mut state, shares, owners, waiting, has_writes } = publication;
+        state.record_outcome(name, &shares, outcome);
         self.node_jobs -= 1;
 
         // A node that cannot be written must not hold up its namespaces.
@@ -313,7 +314,7 @@ impl Reconciler {
                 *pending -= 1;
             }
         }
-        if !is_written {
+        if outcome != WriteOutcome::Written {
             for owner in &owners {
                 self.node_queue.push(owner, name);
             }

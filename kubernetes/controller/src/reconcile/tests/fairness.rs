@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::{ObjectMeta, World, put, rule, shop};
+use super::{ObjectMeta, World, WriteOutcome, put, rule, shop};
 use crate::reconcile::job::Task;
 
 fn add_pod(world: &mut World, name: &str, node: &str, isolation: &str) {
@@ -108,7 +108,7 @@ fn failed_write_signs_nothing_again() {
     world.policy("shop", "1", json!([]));
     let mut job = world.run_until(|job| job.name == "n1");
     assert_eq!(job.run(world.now_ms).len(), 1);
-    world.reconciler.finish(job, false);
+    world.reconciler.finish(job, WriteOutcome::Failed);
     assert_eq!(revoke(&mut world), 0);
 }
 

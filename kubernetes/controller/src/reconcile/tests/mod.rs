@@ -2,6 +2,7 @@
 
 mod disclosure;
 mod fairness;
+mod outages;
 mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,7 @@ use crate::cluster::Cluster;
 use crate::credentials::StoredSecret;
 use crate::keys::Keys;
 use crate::metrics::Metrics;
-use crate::writes::Write;
+use crate::writes::{Write, WriteOutcome};
 
 /// A cluster with the namespaces `shop` and `bank` and the nodes `n1` and `n2`, whose writes all succeed.
 struct World {
@@ -109,7 +110,7 @@ impl World {
     fn complete(&mut self, mut job: Job) {
         let writes = job.run(self.now_ms);
         self.write(writes);
-        self.reconciler.finish(job, true);
+        self.reconciler.finish(job, WriteOutcome::Written);
     }
 
     /// Completes jobs until one matches, and returns that one as if it were still running.
