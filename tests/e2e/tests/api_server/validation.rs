@@ -17,7 +17,13 @@ fn admission_rejects_typos_and_forgeries() -> anyhow::Result<()> {
     cluster.start_controller(0, &[])?;
     cluster.kubectl("create namespace shop")?;
 
-    let cases = [rejects_typos, accepts_documented_manifests, rejects_forged_events, deletes_without_webhook];
+    let cases = [
+        rejects_typos,
+        accepts_documented_manifests,
+        rejects_forged_events,
+        events_get_no_finalizers,
+        deletes_without_webhook,
+    ];
     cases.into_iter().try_for_each(|case| case(&cluster)).with_context(|| cluster.log("controller-0"))
 }
 
@@ -82,6 +88,25 @@ fn rejects_forged_events(cluster: &Cluster) -> anyhow::Result<()> {
     let pod = json!({"kind": "Pod", "namespace": "shop", "name": "other"});
     create("", &json!({"apiVersion": "v1", "kind": "Event", "metadata": metadata, "involvedObject": pod}))?;
     refused(cluster.kubectl(&format!("annotate event plain -n shop {RECORD}={other}")), "only nova's agents")
+}
+
+/// `nova-events` would refuse the update that removes a finalizer.
+fn events_get_no_finalizers(cluster: &Cluster) -> anyhow::Result<()> {
+    let agent = cluster.kubeconfig(NAMESPACE, "nova-node", Some("node-1"))?;
+    let create = format!("--kubeconfig={agent} create -f - -o jsonpath={{.metadata.name}}");
+    let pod = add_pod(cluster, "collected", "node-1")?;
+    let event = event(&pod, &pod).to_string();
+
+    for (resource, cascade) in [("events", "foreground"), ("events.events.k8s.io", "foreground"), ("events", "orphan")]
+    {
+        let name = wait_until("the Event is admitted", || cluster.kubectl_input(&create, &event))?;
+        let patch = json!({"metadata": {"finalizers": ["example.org/x"]}});
+        refused(cluster.kubectl(&format!("patch event {name} -n shop --type=merge -p {patch}")), "only nova's agents")?;
+
+        cluster.kubectl(&format!("delete {resource} {name} -n shop --cascade={cascade} --wait=false"))?;
+        refused(cluster.kubectl(&format!("get event {name} -n shop")), "NotFound")?;
+    }
+    Ok(())
 }
 
 fn deletes_without_webhook(cluster: &Cluster) -> anyhow::Result<()> {
