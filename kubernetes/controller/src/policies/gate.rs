@@ -27,6 +27,8 @@ const MAX_RULE_BYTES: usize = 2 << 20;
 const MAX_STORED_BYTES: usize = 1 << 20;
 const UNSTORED_WARNING: &str = "the rules of this namespace are too large to store, so they count as new after the \
                                 controller restarts; remove some";
+const OVERSIZED_SERVICES_ERROR: &str = "the rules with to.service expand beyond the size limit of this namespace, so they \
+                                        grant nothing; remove some, or use to.labels";
 /// Maximum number of signatures that one review verifies.
 const MAX_SIGNATURES: usize = 2000;
 
@@ -94,7 +96,7 @@ impl NamespaceGate {
             if stored.is_none() {
                 warnings.push(UNSTORED_WARNING.to_owned());
             }
-            warnings.extend_from_slice(&source.warnings);
+            warnings.extend_from_slice(&source.notes.warnings);
 
             let errors = errors.remove(file).unwrap_or_default();
             policies.insert(file.clone(), Findings { errors, warnings, ..Findings::default() });
@@ -113,25 +115,28 @@ impl NamespaceGate {
     /// revocations must take effect.
     fn propose(&self, sources: &Sources) -> (Proposal, BTreeMap<String, Vec<String>>) {
         let approved = self.0.approved();
-        let mut errors = check_sizes(sources, &approved);
-        let mut skipped: BTreeSet<_> = errors.keys().cloned().collect();
+        let mut errors = BTreeMap::new();
+        let mut texts = select_texts(sources, &approved, &mut errors);
 
-        let mut proposal = parse_sources(sources, &approved, &skipped, Report::default());
+        let mut proposal = parse_sources(sources, &approved, &texts, Report::default());
         for problem in proposal.report.problems.iter().filter(|problem| sources.policies.contains_key(&problem.file)) {
             errors.entry(problem.file.clone()).or_default().push(describe(problem));
         }
         let failed: BTreeSet<_> =
             proposal.invalid.keys().filter(|id| !proposal.objects.contains_key(*id)).cloned().collect();
 
-        skipped.extend(errors.keys().filter(|file| !sources.policies[*file].is_well_formed()).cloned());
+        texts.retain(|file, _| !errors.contains_key(*file) || sources.policies[*file].is_well_formed());
+        let skipped: Vec<_> = errors.keys().map(String::as_str).filter(|file| !texts.contains_key(file)).collect();
         if !skipped.is_empty() {
-            proposal = parse_sources(sources, &approved, &skipped, unreadable(skipped.iter().map(String::as_str)));
+            proposal = parse_sources(sources, &approved, &texts, unreadable(skipped));
         }
 
         // The second pass accepts unknown references, because an unreadable file might declare them.
         proposal.rules.rules.retain(|rule| !failed.contains(&rule.object_id()));
         proposal.objects.retain(|id, _| !failed.contains(id));
         proposal.invalid.retain(|id, _| !matches!(id, ObjectId::Rule { .. }));
+
+        attach_origins(sources, &mut proposal);
         (proposal, errors)
     }
 
@@ -145,6 +150,7 @@ impl NamespaceGate {
     ) -> review::Review {
         let table = port_table(approvers.variants);
         self.0.pin_port_numbers(proposal, &table, |name| is_numbered_port_name(name.as_str()));
+        self.0.apply_revocations(proposal);
 
         let signer = BundleSigner::Key(approvers.signer);
         let signed = |approvals| Approvals::Signed { approvals, approvers: approvers.keys, signer };
@@ -204,20 +210,16 @@ impl NamespaceGate {
     }
 }
 
-/// Parses the definitions, and the Policies that are not `skipped`.
+/// Parses the definitions, and the `texts` of the Policies.
 fn parse_sources(
     sources: &Sources,
     approved: &rules::Approved<'_>,
-    skipped: &BTreeSet<String>,
+    texts: &BTreeMap<&str, &str>,
     unreadable: Report,
 ) -> Proposal {
     let mut files = Vec::new();
-    for (file, source) in &sources.policies {
-        if let Ok(text) = &source.text
-            && !skipped.contains(file)
-        {
-            files.push(SourceText { file, text });
-        }
+    for (file, text) in texts {
+        files.push(SourceText { file, text });
     }
     for (file, text) in &sources.definitions {
         files.push(SourceText { file, text });
@@ -226,8 +228,15 @@ fn parse_sources(
     rules::parse_update(&files, unreadable, approved, false, &|_| Err(std::io::ErrorKind::NotFound.into()))
 }
 
-/// Returns the errors that precede parsing. The rules in force are charged first, because they stay if a Policy fails.
-fn check_sizes(sources: &Sources, approved: &rules::Approved<'_>) -> BTreeMap<String, Vec<String>> {
+/// Returns the text to parse for each Policy that fits the size limit, and adds the errors that precede parsing.
+///
+/// The rules in force are charged first, because they stay if a Policy fails. The rules for Services are charged last
+/// and fail separately, so that a Service with many targets cannot freeze a Policy.
+fn select_texts<'a>(
+    sources: &'a Sources,
+    approved: &rules::Approved<'_>,
+    errors: &mut BTreeMap<String, Vec<String>>,
+) -> BTreeMap<&'a str, &'a str> {
     let mut in_force: HashMap<&str, usize> = HashMap::new();
     for (_, rule) in approved.iter().filter(|(id, _)| matches!(id, ObjectId::Rule { .. })) {
         *in_force.entry(&rule.file).or_default() += rule.source.len();
@@ -236,25 +245,53 @@ fn check_sizes(sources: &Sources, approved: &rules::Approved<'_>) -> BTreeMap<St
     let size_in_force = |file: &String| in_force.get(file.as_str()).copied().unwrap_or_default();
     let mut left = MAX_RULE_BYTES.saturating_sub(sources.policies.keys().map(size_in_force).sum());
 
-    let mut errors = BTreeMap::new();
+    let mut texts = BTreeMap::new();
     for (file, source) in &sources.policies {
-        let growth = match &source.text {
-            Ok(text) => text.len().saturating_sub(size_in_force(file)),
+        let text = match &source.direct {
+            Ok(text) => text,
             Err(error) => {
                 errors.insert(file.clone(), vec![error.clone()]);
                 continue;
             }
         };
 
+        let growth = text.len().saturating_sub(size_in_force(file));
         if growth <= left {
             left -= growth;
+            texts.insert(file.as_str(), text.as_str());
         } else {
             let error = format!("the rules of this namespace exceed {} MiB; remove some", MAX_RULE_BYTES >> 20);
             errors.insert(file.clone(), vec![error]);
         }
     }
 
-    errors
+    for (file, source) in &sources.policies {
+        let Some(expanded) = &source.expanded else { continue };
+        let Some(text) = texts.get_mut(file.as_str()) else { continue };
+
+        let charged = text.len().max(size_in_force(file));
+        match expanded {
+            Ok(expanded) if expanded.len() <= charged + left => {
+                left -= expanded.len().saturating_sub(charged);
+                *text = expanded.as_str();
+            }
+            Ok(_) => errors.entry(file.clone()).or_default().push(OVERSIZED_SERVICES_ERROR.to_owned()),
+            Err(error) => errors.entry(file.clone()).or_default().push(error.clone()),
+        }
+    }
+
+    texts
+}
+
+/// Records which Service port each expanded rule stands for.
+fn attach_origins(sources: &Sources, proposal: &mut Proposal) {
+    for (object, declaration) in &mut proposal.objects {
+        if let ObjectId::Rule { id, .. } = object
+            && let Some(source) = sources.policies.get(&declaration.file)
+        {
+            declaration.origin = source.notes.origins.get(id).cloned();
+        }
+    }
 }
 
 /// Adds each held change to the findings of the Policies that it concerns.

@@ -29,12 +29,22 @@ pub(crate) struct Sources {
 
 #[derive(PartialEq)]
 pub(super) struct Source {
-    /// The file's text, or an error that precedes parsing.
-    pub(super) text: Result<String, String>,
-    /// The reasons why rules were omitted.
-    pub(super) warnings: Vec<String>,
+    /// The file without the rules for Services, or an error that precedes parsing. No Service or pod affects it.
+    pub(super) direct: Result<String, String>,
+    /// The file with all rules, if some name a Service.
+    pub(super) expanded: Option<Result<String, String>>,
+    pub(super) notes: Notes,
     /// The result of [`standalone_file`].
     standalone: Result<String, String>,
+}
+
+/// The by-products of expanding a Policy.
+#[derive(Default, PartialEq)]
+pub(super) struct Notes {
+    /// The reasons why rules were omitted.
+    pub(super) warnings: Vec<String>,
+    /// The [`service::origin`] of each rule that a Service expanded to, by rule ID.
+    pub(super) origins: BTreeMap<String, String>,
 }
 
 /// Replaces a rule by any number of rules, or returns the reason why it grants nothing.
@@ -45,10 +55,11 @@ impl Sources {
         let mut budget = MAX_EXPANDED_LEN;
         let mut files = BTreeMap::new();
         for policy in policies {
-            let mut warnings = Vec::new();
-            let text = rules_file(policy, expand, budget, &mut warnings);
-            budget = budget.saturating_sub(text.as_ref().map_or(0, String::len));
-            files.insert(file_name(policy), Source { text, warnings, standalone: standalone_file(policy) });
+            let source = Source::new(policy, expand, budget);
+            if let Some(Ok(text)) = &source.expanded {
+                budget = budget.saturating_sub(text.len());
+            }
+            files.insert(file_name(policy), source);
         }
 
         Self { policies: files, definitions }
@@ -56,6 +67,20 @@ impl Sources {
 }
 
 impl Source {
+    fn new(policy: &Policy, expand: Expander<'_>, budget: usize) -> Self {
+        let omit_services = |rule: Value| if service::is_named_by(&rule) { Ok(Vec::new()) } else { expand(rule) };
+        let mut notes = Notes::default();
+        let direct = rules_file(policy, &omit_services, MAX_EXPANDED_LEN, &mut notes);
+
+        let mut expanded = None;
+        if policy.spec.rules.iter().any(service::is_named_by) {
+            notes = Notes::default();
+            expanded = Some(rules_file(policy, expand, budget, &mut notes));
+        }
+
+        Self { direct, expanded, notes, standalone: standalone_file(policy) }
+    }
+
     /// Returns whether the Policy passes [`validate`], so that its errors are due to other objects.
     pub(super) fn is_well_formed(&self) -> bool {
         self.standalone.as_ref().is_ok_and(|text| check_syntax(text).is_ok())
@@ -122,9 +147,9 @@ pub(super) fn unreadable<'a>(files: impl IntoIterator<Item = &'a str>) -> Report
 
 /// Returns the rules file of a Policy, with placeholders for its Services.
 fn standalone_file(policy: &Policy) -> Result<String, String> {
-    let mut omitted = Vec::new();
-    let text = rules_file(policy, &service::expand_placeholder, MAX_EXPANDED_LEN, &mut omitted)?;
-    if omitted.is_empty() { Ok(text) } else { Err(omitted.join(". ")) }
+    let mut notes = Notes::default();
+    let text = rules_file(policy, &service::expand_placeholder, MAX_EXPANDED_LEN, &mut notes)?;
+    if notes.warnings.is_empty() { Ok(text) } else { Err(notes.warnings.join(". ")) }
 }
 
 fn check_syntax(text: &str) -> Result<(), String> {
@@ -138,12 +163,7 @@ fn check_syntax(text: &str) -> Result<(), String> {
     if errors.is_empty() { Ok(()) } else { Err(errors.join(". ")) }
 }
 
-fn rules_file(
-    policy: &Policy,
-    expand: Expander<'_>,
-    mut budget: usize,
-    warnings: &mut Vec<String>,
-) -> Result<String, String> {
+fn rules_file(policy: &Policy, expand: Expander<'_>, mut budget: usize, notes: &mut Notes) -> Result<String, String> {
     if let Some(key) = policy.spec.unknown.keys().next() {
         return Err(format!("unknown field spec.{key}; check its spelling and indentation"));
     }
@@ -151,12 +171,14 @@ fn rules_file(
     let name = policy.name_any();
     let namespace = policy.namespace().unwrap_or_default();
     let mut lines = Vec::new();
+    let mut origins = BTreeMap::new();
     for (index, rule) in policy.spec.rules.iter().enumerate() {
         let invalid = |cause: &str| format!("spec.rules[{index}]: {cause}");
         if rule.to_string().len() > MAX_RULE_LEN {
             return Err(invalid("the rule exceeds 64 KiB; split it"));
         }
 
+        let origin = service::origin(rule);
         let mut rule = rule.as_object().cloned().ok_or_else(|| invalid("expected an object"))?;
         let id = rule.get("id").and_then(Value::as_str).map_or_else(|| index.to_string(), str::to_owned);
         rule.insert("id".to_owned(), id.as_str().into());
@@ -170,16 +192,20 @@ fn rules_file(
         match expand(rule.into()) {
             Ok(rules) => {
                 for rule in rules {
+                    if let Some(origin) = &origin {
+                        origins.insert(rule_id(&name, rule["id"].as_str().unwrap_or_default()), origin.clone());
+                    }
                     line += &translate(rule, &name).map_err(invalid)?;
                 }
             }
-            Err(reason) => warnings.push(format!("rule {}: {reason}", rule_id(&name, &id))),
+            Err(reason) => notes.warnings.push(format!("rule {}: {reason}", rule_id(&name, &id))),
         }
 
         budget = budget.checked_sub(line.len()).ok_or("the rules of this namespace are too large; remove some")?;
         lines.push(line);
     }
 
+    notes.origins = origins;
     Ok(format!("[{}]", lines.join("\n")))
 }
 

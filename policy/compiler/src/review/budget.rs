@@ -43,6 +43,17 @@ impl<'a> Budget<'a> {
         (left.get() > 0).then_some(found)
     }
 
+    /// Charges for rewriting `grant` and comparing it with `other`, at one unit for each byte that is parsed. Returns
+    /// whether its tenant can afford that.
+    pub(super) fn spend_on_rewrite(&self, grant: &Grant, other: &Grant) -> bool {
+        let Some(left) = self.0.get(grant.rule.tenant.as_str()) else { return false };
+        let parsing = grant.declaration.source.len() + other.declaration.source.len();
+        let paths = grant.paths.len() * other.paths.len() / PATHS_PER_UNIT;
+
+        left.set(left.get().saturating_sub(parsing + paths));
+        left.get() > 0
+    }
+
     /// Returns the tenants that have spent their budget.
     pub(super) fn exhausted(&self) -> Vec<&'a str> {
         self.0.iter().filter(|(_, left)| left.get() == 0).map(|(tenant, _)| *tenant).collect()

@@ -33,7 +33,7 @@ impl Grant {
         let mut source: serde_json::Value = serde_json::from_str(&self.declaration.source).ok()?;
         source.pointer_mut("/rules/0")?.as_object_mut()?.remove("audit");
         source.sort_all_objects();
-        Self::restore(Declaration { file: self.declaration.file.clone(), source: source.to_string() })
+        Self::restore(Declaration { source: source.to_string(), ..self.declaration.clone() })
     }
 
     /// Returns the methods, where `*` stands for all.

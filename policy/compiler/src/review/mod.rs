@@ -19,6 +19,7 @@ mod pattern;
 mod pinning;
 mod ports;
 mod precedence;
+mod revocation;
 mod risk;
 mod scope;
 mod transition;
@@ -100,6 +101,29 @@ impl Gate {
     /// returns `true` for its port.
     pub fn pin_port_numbers(&self, proposal: &mut Proposal, table: &Table, has_fixed_number: fn(&PortName) -> bool) {
         pinning::pin(proposal, &self.rules, table, has_fixed_number);
+    }
+
+    /// Puts the removals and narrowings of `proposal` in force even where they are part of a held rule. For drivers
+    /// that resolve destinations from untrusted objects, or derive IDs from positions.
+    ///
+    /// Call it before [`Self::review`], whose `changed` does not include its changes.
+    pub fn apply_revocations(&mut self, proposal: &Proposal) {
+        let proposed = self.proposed_grants(proposal);
+        for _ in 0..MAX_STEPS {
+            let mut trial = self.clone();
+            let (_, held) = trial.settle(proposal, &proposed, &Accepted::NONE);
+            if held.is_empty() {
+                *self = trial;
+                return;
+            }
+
+            let before = self.rules.clone();
+            let replaced = revocation::replace_held(&before, &proposed, &trial.rules);
+            self.settle(proposal, &replaced, &Accepted::NONE);
+            if self.rules == before {
+                return;
+            }
+        }
     }
 
     /// Puts the harmless and the approved changes of `proposal` in force. Repeating a review changes nothing.

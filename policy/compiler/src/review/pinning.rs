@@ -1,7 +1,7 @@
 //! Writes the current numbers of named ports into proposed rules.
 //!
 //! An approver then signs the numbers with the rule, and a name that gains a number is an ordinary change to the rule:
-//! it is held, and the approved form stays in force.
+//! it is held, and the rule stays in force for the approved numbers.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -156,7 +156,7 @@ impl Claim {
     pub(super) fn add_to(self, proposal: &mut Proposal) {
         match self.object {
             Ok((source, object)) => {
-                proposal.objects.insert(self.id, Declaration { file: self.file.to_string(), source });
+                proposal.objects.insert(self.id, Declaration { file: self.file.to_string(), source, origin: None });
                 match object {
                     Object::ExternalCa(ca) => proposal.rules.external_cas.push(ca),
                     Object::Credential(name, entry) => _ = proposal.rules.credentials.insert(name, entry),

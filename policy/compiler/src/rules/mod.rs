@@ -277,7 +277,7 @@ pub fn parse_update(
 /// Rebuilds objects that were valid before, in the given order. Their references are not checked.
 pub fn restore<'a>(declarations: impl IntoIterator<Item = &'a Declaration>) -> Proposal {
     let mut collector = file::Collector::new(true, &|_| Err(std::io::ErrorKind::NotFound.into()));
-    for Declaration { file, source } in declarations {
+    for Declaration { file, source, .. } in declarations {
         collector.add(SourceText { file, text: source });
     }
     collector.finish()

@@ -75,6 +75,10 @@ pub struct Declaration {
     pub file: String,
     /// A rules file with only this object, as JSON with sorted keys. It does not depend on any other file.
     pub source: String,
+    /// An opaque key for the reference, such as a Kubernetes Service port, from which a driver resolved a rule's `to`
+    /// and `tls`. `None` if the author wrote them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<String>,
 }
 
 /// The last approved form of each object.

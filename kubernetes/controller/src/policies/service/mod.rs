@@ -14,6 +14,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::ServicePort;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use nova_kube_api::names;
 use nova_policy::rules::{PeerTenant, Rule};
 use serde_json::{Value, json};
 
@@ -26,6 +27,8 @@ const PRIVATE_RANGES: [&str; 4] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/1
 const OUTSIDE_ONLY: [&str; 6] = ["/credential", "/tls", "/sni", "/to/ca", "/to/addresses", "/to/via"];
 /// Maximum rules that one rule expands to. Another namespace may choose the Service's pods.
 const MAX_TARGETS: usize = 32;
+/// Length of an [`origin`], in hex digits.
+const ORIGIN_LEN: usize = 12;
 
 /// A Service that a rule names.
 struct Target<'a> {
@@ -86,6 +89,23 @@ pub(super) fn expand_placeholder(rule: Value) -> Result<Vec<Value>, String> {
         json!({"workload": "service", "namespace": to["namespace"], "port": port, "protocol": null})
     };
     Ok(vec![with_destination(&rule, &destination)])
+}
+
+/// Returns a digest of the settings that select the destinations of a rule, or `None` if it names no Service.
+pub(super) fn origin(rule: &Value) -> Option<String> {
+    if !is_named_by(rule) {
+        return None;
+    }
+
+    let is_outside_only = OUTSIDE_ONLY.into_iter().any(|key| rule.pointer(key).is_some());
+    let mut settings = json!([rule["to"], rule["tls"], is_outside_only]);
+    settings.sort_all_objects();
+    Some(names::hashed_label(&settings.to_string(), ORIGIN_LEN))
+}
+
+/// Returns whether the destination of `rule` is a Service.
+pub(super) fn is_named_by(rule: &Value) -> bool {
+    rule["to"]["service"].is_string()
 }
 
 /// Returns the namespaces of the Services that the `ExternalName` Services of `namespace` may refer to.

@@ -4,6 +4,7 @@ mod disclosure;
 mod fairness;
 mod outages;
 mod ports;
+mod revocations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::sync::atomic::Ordering;
 
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
+use nova_bundle::VerifyKeys;
 use nova_engine::input::{Input, Peer};
 use nova_engine::reference;
 use nova_kube_api::names::REQUIRE_PROFILES_LABEL;
@@ -148,6 +150,16 @@ impl World {
             Reconciler::new(Arc::clone(&self.settings), Arc::clone(&self.keys), Arc::clone(&self.metrics));
         let gates = self.reconciler.start(self.cluster.clone(), self.now_ms);
         self.write(gates);
+    }
+
+    /// Puts the current rules in force, and restarts with approvers.
+    fn require_approvals(&mut self) {
+        self.reconcile();
+
+        let approvers = Some(VerifyKeys::default());
+        self.settings = Arc::new(Settings::new("example.org".to_owned(), approvers, EngineKind::Rego, "[]").unwrap());
+        self.fail_over();
+        self.reconcile();
     }
 
     /// Returns the number of bundles that were signed since the last call.

@@ -1,7 +1,5 @@
 //! Edits of Services and pods cannot extend a rule to another port.
 
-use nova_bundle::VerifyKeys;
-
 use super::*;
 
 /// Returns a world with approvers, in which a rule from `web` to `to` is in force. The Service `api` gives port 5000
@@ -10,16 +8,11 @@ fn approved(to: &Value) -> World {
     let mut world = shop();
     put_service(&mut world, "api", "data", json!(5000));
     world.policy("shop", "1", json!([{"from": {"workload": "web"}, "to": to}]));
-    world.reconcile();
-
-    let approvers = Some(VerifyKeys::default());
-    world.settings = Arc::new(Settings::new("example.org".to_owned(), approvers, EngineKind::Rego, "[]").unwrap());
-    world.fail_over();
-    world.reconcile();
+    world.require_approvals();
     world
 }
 
-fn put_service(world: &mut World, name: &str, port_name: &str, target: Value) {
+pub(super) fn put_service(world: &mut World, name: &str, port_name: &str, target: Value) {
     let ports = json!([{"name": port_name, "port": 80, "targetPort": target}]);
     let spec = json!({"clusterIPs": ["10.96.0.5"], "selector": {"app": "api"}, "ports": ports});
     let service = json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec});
@@ -27,7 +20,7 @@ fn put_service(world: &mut World, name: &str, port_name: &str, target: Value) {
 }
 
 /// Adds a pod that has the labels of `api`, and port 9000 under `port_name`.
-fn add_pod(world: &mut World, account: &str, port_name: &str) {
+pub(super) fn add_pod(world: &mut World, account: &str, port_name: &str) {
     let containers = json!([{"name": "app", "ports": [{"name": port_name, "containerPort": 9000}]}]);
     let spec = json!({"serviceAccountName": account, "containers": containers});
     world.pod("new", json!({"metadata": {"labels": {"app": "api"}}, "spec": spec}));
