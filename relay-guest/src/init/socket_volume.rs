@@ -22,7 +22,8 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, listen, socket_with};
 use rustix::process::{Gid, Uid};
 use rustix::thread::{
-    CapabilitySet, CapabilitySets, set_capabilities, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
+    CapabilitySet, CapabilitySets, capabilities, set_capabilities, set_thread_groups, set_thread_res_gid,
+    set_thread_res_uid,
 };
 
 use super::config::GuestConfig;
@@ -119,14 +120,17 @@ impl Broker {
     }
 }
 
-/// Gives this thread `id` as its effective user and group, and only `CAP_DAC_OVERRIDE`. Apps that authenticate clients
-/// with `SO_PEERCRED` must not see root. The real and saved IDs stay, so the relay cannot signal the thread.
+/// Gives this thread `id` as its effective user and group. Apps that authenticate clients with `SO_PEERCRED`
+/// must not see root. The real and saved IDs stay, so the relay cannot signal the thread.
 fn assume_user(id: u32) -> Result<(), Errno> {
     set_thread_groups(&[])?;
     set_thread_res_gid(None, Gid::from_raw(id), None)?;
     set_thread_res_uid(None, Uid::from_raw(id), None)?;
 
-    let kept = CapabilitySet::DAC_OVERRIDE;
+    // Descriptors in flight are limited per real UID, so root in any runc pod could exhaust ours. Either of these
+    // capabilities lifts the limit (`too_many_unix_fds` in Linux), and some nodes lack the first.
+    let unlimited_fds = CapabilitySet::SYS_RESOURCE | CapabilitySet::SYS_ADMIN;
+    let kept = CapabilitySet::DAC_OVERRIDE | (unlimited_fds & capabilities(None)?.permitted);
     set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() })
 }
 
@@ -150,6 +154,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use rustix::net::sockopt::socket_peercred;
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
     use super::*;
     use crate::relay::broker::BrokerClient;
@@ -212,5 +217,26 @@ mod tests {
 
         let peer = socket_peercred(app.accept().unwrap().0).unwrap();
         assert_eq!([peer.uid.as_raw(), peer.gid.as_raw()], [64001; 2]);
+    }
+
+    #[tokio::test]
+    #[ignore = "root: needs root"]
+    async fn broker_survives_descriptors_in_flight() {
+        const LIMIT: u64 = 200;
+
+        // The broker inherits this real UID. Root's own count would affect other tests.
+        set_thread_res_uid(Uid::from_raw(64002), None, None).unwrap();
+        setrlimit(Resource::Nofile, Rlimit { current: Some(LIMIT), ..getrlimit(Resource::Nofile) }).unwrap();
+
+        let (sender, _receiver) = UnixStream::pair().unwrap();
+        let file = File::open("/dev/null").unwrap();
+        for _ in 0..=LIMIT / 10 {
+            send_with_fds(&sender, 0, &[file.as_fd(); 10]).unwrap();
+        }
+
+        let volume = tempfile::tempdir().unwrap();
+        let _app = UnixListener::bind(volume.path().join("app.sock")).unwrap();
+        let client = BrokerClient::new(start(volume.path(), Some(64001)).unwrap().broker);
+        assert_eq!(error_of(&client, "app.sock").await, None);
     }
 }
