@@ -45,7 +45,7 @@ pub(crate) struct Options {
 }
 
 /// Selects the ordinary pods that are kept from connecting to Kata VMs.
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct VsockGuardOptions {
     /// Deny AF_VSOCK to ordinary pods that have no seccomp profile
     #[arg(long)]
@@ -53,6 +53,9 @@ pub(crate) struct VsockGuardOptions {
     /// Leave this namespace's ordinary pods unchanged (may be repeated)
     #[arg(long, value_name = "NAMESPACE", requires = "vsock_guard")]
     pub(crate) vsock_guard_exempt: Vec<String>,
+    /// containerd handlers with a default seccomp profile. NRI does not report it, and the guard would replace it.
+    #[arg(skip)]
+    pub(crate) seccomp_handlers: Vec<String>,
 }
 
 /// The state that the agent's tasks share.

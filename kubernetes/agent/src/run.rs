@@ -30,6 +30,7 @@ pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
         None
     };
     options.kata = kata.as_ref().is_some_and(KataMonitor::needs_vsock);
+    options.vsock.seccomp_handlers = crate::install::seccomp_handlers()?;
 
     let resolv_conf = fs::read_to_string("/etc/resolv.conf").context("failed to read /etc/resolv.conf")?;
     let dns = ClusterDns::parse(&resolv_conf)?;

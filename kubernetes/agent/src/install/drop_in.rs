@@ -1,8 +1,12 @@
 //! Derives nova's settings from containerd's effective configuration, and checks that they have taken effect.
 
+use std::path::Path;
+
 use anyhow::{Context, ensure};
 use nova_kube_api::names::{KATA_CLASS, RUNC_CLASS};
 use serde_json::{Map, Value, json};
+
+use super::fs;
 
 /// CNI configuration directory of nova's handlers.
 pub(super) const CNI_CONF_DIR: &str = "/etc/cni/nova.d";
@@ -52,6 +56,29 @@ impl EffectiveConfig {
 
     pub(super) fn socket(&self) -> &str {
         self.0["grpc"]["address"].as_str().unwrap_or("/run/containerd/containerd.sock")
+    }
+
+    /// Returns the handlers whose `base_runtime_spec` has a seccomp profile. The default handler is also named `""`.
+    pub(super) fn seccomp_handlers(&self) -> anyhow::Result<Vec<String>> {
+        let cri = &self.0["plugins"][CRI]["containerd"];
+
+        let mut names = Vec::new();
+        for (name, handler) in cri["runtimes"].as_object().into_iter().flatten() {
+            let path = handler["base_runtime_spec"].as_str().unwrap_or_default();
+            let Some(text) = fs::read(Path::new(path))? else { continue };
+
+            let spec: Value = serde_json::from_str(&text).with_context(|| format!("{path} is not valid JSON"))?;
+            if spec["linux"]["seccomp"].is_null() {
+                continue;
+            }
+
+            names.push(name.clone());
+            if cri["default_runtime_name"] == *name {
+                names.push(String::new());
+            }
+        }
+
+        Ok(names)
     }
 
     /// Inherits the cgroup driver, the runc binary and resource limits from the node's own runc handler.
@@ -122,6 +149,23 @@ mod tests {
             json!({"plugins": {CRI: {"containerd": {"default_runtime_name": "gvisor", "runtimes": runtimes}}}});
         let expected = json!({"runtime_type": RUNC_TYPE, "options": {"SystemdCgroup": true}});
         assert_eq!(EffectiveConfig(config).runc_handler(), expected);
+    }
+
+    #[test]
+    fn finds_seccomp_in_base_specs() {
+        let dir = tempfile::tempdir().unwrap();
+        let filtered = dir.path().join("filtered.json");
+        let plain = dir.path().join("plain.json");
+        fs::write(&filtered, Some(r#"{"linux": {"seccomp": {"defaultAction": "SCMP_ACT_ERRNO"}}}"#)).unwrap();
+        fs::write(&plain, Some(r#"{"linux": {}}"#)).unwrap();
+
+        let runtimes = json!({
+            "runc": {"base_runtime_spec": filtered},
+            "crun": {"base_runtime_spec": plain},
+            "runsc": {"base_runtime_spec": ""},
+        });
+        let config = json!({"plugins": {CRI: {"containerd": {"default_runtime_name": "runc", "runtimes": runtimes}}}});
+        assert_eq!(EffectiveConfig(config).seccomp_handlers().unwrap(), ["runc", ""]);
     }
 
     #[test]

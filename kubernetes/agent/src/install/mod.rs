@@ -30,6 +30,8 @@ use self::drop_in::{CNI_CONF_DIR, EffectiveConfig};
 use self::release::Release;
 use crate::{host, paths};
 
+/// A JSON array with the result of [`seccomp_handlers`].
+const SECCOMP_HANDLERS: &str = "/var/lib/nova/install/seccomp-handlers.json";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Everything that `install` and the agent keep in [`paths::STATE`]. The `nova` command keeps root's own secrets and
@@ -63,6 +65,9 @@ pub(crate) fn install(options: &Options) -> anyhow::Result<()> {
         options.containerd.check_version()?;
         let config = options.containerd.effective_config()?;
         release.install(Path::new(paths::STATE))?;
+
+        let handlers = serde_json::to_string(&config.seccomp_handlers()?)?;
+        fs::write(Path::new(SECCOMP_HANDLERS), Some(&handlers))?;
 
         // Before the handlers, because containerd gives their pods the default network if it has no other.
         install_cni(&config)?;
@@ -99,6 +104,13 @@ pub(crate) fn uninstall(options: &Options) -> anyhow::Result<()> {
         }
         fs::remove_if_empty(Path::new(paths::STATE))
     })?
+}
+
+/// Returns the containerd handlers that gave their containers a default seccomp profile when [`install`] last ran.
+pub(crate) fn seccomp_handlers() -> anyhow::Result<Vec<String>> {
+    let remedy = || format!("{SECCOMP_HANDLERS} is missing or invalid; delete the agent's pod to write it again");
+    let text = fs::read(Path::new(SECCOMP_HANDLERS))?.with_context(remedy)?;
+    serde_json::from_str(&text).with_context(remedy)
 }
 
 fn install_cni(config: &EffectiveConfig) -> anyhow::Result<()> {

@@ -83,7 +83,9 @@ fn runs_unfiltered(pid: u32) -> bool {
 
 fn covers_pod(options: &VsockGuardOptions, pod: &PodSandbox) -> bool {
     let is_ordinary = !is_nova_class(&pod.runtime_handler) && !pod.runtime_handler.starts_with(KATA_HANDLER_PREFIX);
-    options.vsock_guard && is_ordinary && !options.vsock_guard_exempt.contains(&pod.namespace)
+    let is_exempt = options.vsock_guard_exempt.contains(&pod.namespace);
+    let has_default_profile = options.seccomp_handlers.contains(&pod.runtime_handler);
+    options.vsock_guard && is_ordinary && !is_exempt && !has_default_profile
 }
 
 fn covers_container(container: &LinuxContainer) -> bool {
@@ -129,7 +131,11 @@ mod tests {
     use super::*;
 
     fn is_guarded(pod: &PodSandbox, linux: LinuxContainer) -> bool {
-        let options = VsockGuardOptions { vsock_guard: true, vsock_guard_exempt: vec!["storage".into()] };
+        let options = VsockGuardOptions {
+            vsock_guard: true,
+            vsock_guard_exempt: vec!["storage".into()],
+            seccomp_handlers: vec!["hardened".into()],
+        };
         let container = ContainerSummary { linux, ..Default::default() };
         adjust_ordinary(&options, pod, &container.encode_to_vec()).unwrap().is_some()
     }
@@ -155,7 +161,10 @@ mod tests {
         let in_vm = PodSandbox { runtime_handler: "kata-qemu".into(), ..Default::default() };
         assert!(!is_guarded(&in_vm, LinuxContainer::default()));
 
-        let disabled = VsockGuardOptions { vsock_guard: false, vsock_guard_exempt: Vec::new() };
+        let hardened = PodSandbox { runtime_handler: "hardened".into(), ..Default::default() };
+        assert!(!is_guarded(&hardened, LinuxContainer::default()));
+
+        let disabled = VsockGuardOptions::default();
         assert_eq!(adjust_ordinary(&disabled, &PodSandbox::default(), &[]), Ok(None));
     }
 
