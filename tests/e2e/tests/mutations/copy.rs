@@ -17,6 +17,9 @@ const MANIFEST: &str = "Cargo.toml";
 /// Directories that the build does not need.
 const EXCLUDED_DIRS: [&str; 2] = [".git", "target"];
 
+/// Sources that start our programs with a cleared environment, which would leave their guards enabled.
+const LAUNCHERS: [&str; 2] = ["cli", "relay-guest/src/init/children.rs"];
+
 pub(crate) struct WorkspaceCopy {
     /// Root of the copied sources.
     pub(crate) root: PathBuf,
@@ -74,9 +77,8 @@ fn changed_files(mutations: &[Mutation]) -> anyhow::Result<BTreeMap<PathBuf, Str
         changed.insert(file.to_owned(), with_switches(&sources[file].text, switches)?);
     }
 
-    // `nova` and its daemons start with a cleared environment, which would leave their guards enabled.
     let keep = format!(".env_clear().envs(::std::env::vars_os().filter(|(name, _)| name == {MUTATION_ENV:?}))");
-    for (file, text) in files("")?.into_iter().filter(|(file, _)| file.starts_with("cli")) {
+    for (file, text) in files("")?.into_iter().filter(|(file, _)| LAUNCHERS.iter().any(|path| file.starts_with(path))) {
         let text = changed.entry(file).or_insert(text);
         *text = text.replace(".env_clear()", &keep);
     }
