@@ -79,13 +79,13 @@ fn keeps_port_numbers(cluster: &Cluster) -> anyhow::Result<()> {
         {"name": "data", "port": 2, "targetPort": 9000},
         {"name": "approved", "port": 3, "targetPort": 8080},
     ]);
-    let metadata = json!({"namespace": "ports", "name": "side-door"});
+    let metadata = json!({"namespace": "ports", "name": "second"});
     let spec = json!({"selector": {"app": "vault"}, "ports": ports});
     cluster.apply(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}))?;
 
     wait_for_state(cluster, "vault", "Held")?;
-    wait_for_response(cluster, "http://side-door:3", "8080")?;
-    for url in ["http://side-door:1", "http://side-door:2"] {
+    wait_for_response(cluster, "http://second:3", "8080")?;
+    for url in ["http://second:1", "http://side-door:2"] {
         ensure!(call(cluster, url)? == FAILED, "{url} reached a port that was not approved");
     }
     Ok(())

@@ -35,7 +35,7 @@ fn port_name_cannot_imitate_number() {
     let mut world = shop();
     world.policy("shop", "1", json!([rule("web", "api", json!(8080))]));
 
-    put_service(&mut world, "side-door", "port-8080", json!(9000));
+    put_service(&mut world, "second", "port-8080", json!(9000));
     assert!(!reaches(&mut world, 9000));
 
     add_pod(&mut world, "api", "port-8080");
@@ -53,7 +53,7 @@ fn approved_port_name_gains_no_number() {
         let name = to["port"].as_str().unwrap();
         let mut world = approved(&to);
 
-        put_service(&mut world, "side-door", name, json!(9000));
+        put_service(&mut world, "second", name, json!(9000));
         assert!(reaches(&mut world, 5000) && !reaches(&mut world, 9000), "{to}");
 
         world.fail_over();
@@ -68,7 +68,7 @@ fn approved_port_name_gains_no_number() {
 #[test]
 fn unused_port_name_gains_no_number() {
     let mut world = approved(&json!({"workload": "api", "port": "later"}));
-    put_service(&mut world, "side-door", "later", json!(9000));
+    put_service(&mut world, "second", "later", json!(9000));
     assert!(!reaches(&mut world, 9000));
 }
 
