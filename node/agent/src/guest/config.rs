@@ -16,8 +16,9 @@ const SOCKET_DIR: &str = "/run/nova/sockets";
 const TRUST_DIR: &str = "/run/nova/trust";
 /// Guest directory of the egress sockets.
 const EGRESS_DIR: &str = "/run/nova/egress";
-/// Relay startup timeout, in seconds.
-pub(super) const READY_TIMEOUT_S: u32 = 10;
+/// Relay startup timeout, in seconds. A Kata guest loads the programs over virtiofs, within its pod's CPU limit and
+/// possibly while all other VMs of the node boot.
+pub(super) const READY_TIMEOUT_S: u32 = 60;
 /// Relay startup timeout under emulation, which may be nested.
 const EMULATED_READY_TIMEOUT_S: u32 = 300;
 /// Port of the relay's HTTP proxy on the guest's loopback.
