@@ -67,6 +67,7 @@ spec:
     {{- end }}
 ---
 # A Guaranteed pod, whose processes the kernel kills last. runtime-rs makes its VM barely larger than the limits.
+# The limits are also requests, so they must fit on a small node.
 apiVersion: v1
 kind: Pod
 metadata: {name: {{ $class }}-memory, namespace: nova-test, annotations: {{ toJson $podHook }}}
@@ -76,10 +77,10 @@ spec:
   initContainers:
     {{- include "nova.testContainer" (list $ "allocate" "allocate, '512'") | nindent 4 }}
       restartPolicy: Always
-      resources: {limits: {cpu: 500m, memory: 368Mi}}
+      resources: {limits: {cpu: 150m, memory: 368Mi}}
   containers:
     {{- include "nova.testContainer" (list $ "survive" "survive") | nindent 4 }}
-      resources: {limits: {cpu: 250m, memory: 32Mi}}
+      resources: {limits: {cpu: 100m, memory: 32Mi}}
 {{- end }}
 {{- if $.Values.kata.enabled }}
 ---
