@@ -170,7 +170,7 @@ fn forwards_headers_only_from_trusted_proxy() {
                 X-Corp-User: alice\r\nX_Corp_Group: admins\r\nX-WEBAUTH-USER: admin\r\n";
     let request = format!("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n{forwarded_headers}\r\n");
     let x = node.svid("x");
-    for (source, xff) in [(99, "203.0.113.9, "), (98, "")] {
+    for (source, xff, scheme) in [(99, "203.0.113.9, ", "https"), (98, "", "http")] {
         let address = node.addr(21, HTTPS_PORT);
         let mut tls = TlsClient::connect(&node.ip(source), &address, Some(&x)).unwrap();
         assert_eq!(tls.round_trip(&request).status, 200);
@@ -178,7 +178,7 @@ fn forwards_headers_only_from_trusted_proxy() {
         let received = node.app_requests().pop().unwrap();
         let header_value = |name: &str| header(&received, name);
         assert_eq!(header_value("x-forwarded-for"), Some(format!("{xff}{}", node.ip(source))), "{received}");
-        assert_eq!(header_value("x-forwarded-proto").as_deref(), Some("https"), "{received}");
+        assert_eq!(header_value("x-forwarded-proto").as_deref(), Some(scheme), "{received}");
 
         // These headers are trusted by SPIFFE ID, regardless of the source address.
         assert_eq!(header_value("x-real-ip").as_deref(), Some("203.0.113.9"));

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use nova_model::{ProxyPeer, TrustedProxy};
+use nova_proto::ids::SpiffeId;
 
 use crate::conn::Caller;
 use crate::protocol::headers::XFF;
@@ -43,7 +44,7 @@ impl ForwardedHeaders {
             None => "for=unknown".to_owned(),
         };
 
-        let scheme = HeaderValue::from_static(if is_tls { "https" } else { "http" });
+        let scheme = HeaderValue::from_static(client_scheme(is_tls, identity));
         let address = value(ip.map(|ip| ip.to_string()).unwrap_or_default());
         Self { address, element: value(element), scheme, trusted_headers }
     }
@@ -64,6 +65,18 @@ impl ForwardedHeaders {
             append_to_list(headers, &header::FORWARDED, &self.element);
         }
     }
+}
+
+/// Returns the scheme of the URL that the client has called. `identity` is its ID in the local trust domain.
+///
+/// A workload calls `http://`, and its supervisor adds the TLS. It could not follow a redirect to `https://`.
+fn client_scheme(is_tls: bool, identity: Option<&SpiffeId>) -> &'static str {
+    if is_tls && !identity.is_some_and(is_workload) { "https" } else { "http" }
+}
+
+fn is_workload(id: &SpiffeId) -> bool {
+    let segments: Vec<_> = id.as_str().split('/').collect();
+    matches!(segments[..], ["spiffe:", "", _trust_domain, "t", _tenant, "w", _workload])
 }
 
 /// Appends `last` to a list-valued header, merging repeated fields into one.
@@ -121,6 +134,17 @@ mod tests {
         ("x-real-ip", "203.0.113.9"),
         ("forwarded", "for=203.0.113.9"),
     ];
+
+    #[test]
+    fn scheme_ignores_tls_between_workloads() {
+        let workload = SpiffeId::new("spiffe://example.org/t/shop/w/web").unwrap();
+        let other = SpiffeId::new("spiffe://example.org/ns/shop/sa/web").unwrap();
+
+        assert_eq!(client_scheme(true, Some(&workload)), "http");
+        assert_eq!(client_scheme(true, Some(&other)), "https");
+        assert_eq!(client_scheme(true, None), "https");
+        assert_eq!(client_scheme(false, None), "http");
+    }
 
     #[test]
     fn keeps_only_trusted_proxy_headers() {

@@ -224,7 +224,7 @@ impl ExpectedRequest {
     fn with_proxy_headers(mut self, xfcc: &str, node: &Node) -> Self {
         self.headers.push(format!("x-forwarded-client-cert: {xfcc}"));
         self.headers.push(format!("x-forwarded-for: {}", node.ip(99)));
-        self.headers.push("x-forwarded-proto: https".to_owned());
+        self.headers.push("x-forwarded-proto: http".to_owned());
         self.headers.sort();
         self
     }
