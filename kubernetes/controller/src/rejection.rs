@@ -84,7 +84,9 @@ impl ValidationError {
                     file.len()
                 )
             }
-            UdsRejectReason::VolumeNotDeclared => format!("the pod has no volume {volume:?}; {remedy}"),
+            UdsRejectReason::VolumeNotDeclared => format!(
+                "the pod has no volume {volume:?}; use the volume's name instead of its mount path, or {remedy}"
+            ),
             UdsRejectReason::NotCsi => {
                 format!(
                     "volume {volume:?} is of another type, such as emptyDir, in which a symlink could point \

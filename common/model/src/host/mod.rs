@@ -54,7 +54,7 @@ pub enum HostError {
     #[error("the host looks like a number: an IPv4 address must have four decimal octets")]
     Number,
     /// The IPv6 address is invalid or has a zone ID.
-    #[error("the host is not a valid IPv6 address (zones are not allowed)")]
+    #[error("the host contains ':' but is not an IPv6 address; remove any scheme, port or zone")]
     Ipv6,
     /// An IPv6 address lacks brackets, or brackets enclose something else.
     #[error("brackets are required around an IPv6 address and not allowed elsewhere")]

@@ -66,7 +66,10 @@ fn rejects_invalid_socket_annotation() {
             r#"".." is not a valid socket name; use a name such as app.sock, without the mesh. prefix"#.to_owned(),
         ),
         (long.as_str(), "the file name has 55 bytes, but the limit is 54; choose a shorter one".to_owned()),
-        ("other/app.sock", format!(r#"the pod has no volume "other"; {REMEDY}"#)),
+        (
+            "other/app.sock",
+            format!(r#"the pod has no volume "other"; use the volume's name instead of its mount path, or {REMEDY}"#),
+        ),
         ("tmp/app.sock", format!(r#"volume "tmp" {bad_type}; {REMEDY}"#)),
         ("spiffe/app.sock", format!(r#"volume "spiffe" {bad_type}; {REMEDY}"#)),
     ] {
