@@ -85,7 +85,7 @@ fn keeps_port_numbers(cluster: &Cluster) -> anyhow::Result<()> {
 
     wait_for_state(cluster, "vault", "Held")?;
     wait_for_response(cluster, "http://second:3", "8080")?;
-    for url in ["http://second:1", "http://side-door:2"] {
+    for url in ["http://second:1", "http://second:2"] {
         ensure!(call(cluster, url)? == FAILED, "{url} reached a port that was not approved");
     }
     Ok(())
