@@ -19,6 +19,7 @@ fn main() {
     let host = &Host::enter_program();
     build_images(host);
 
+    println!("# The demo sets NOVA_ALLOW_EMULATION=1, so that it also runs without KVM");
     println!("# Three services, each in a microVM without a network device");
     show(host, "nova run -d --name db --record oci:./redis", "db");
     show(host, "nova run -d --name web -p 8080:80 oci:./nginx", "web");

@@ -11,13 +11,14 @@ use anyhow::{Context, anyhow, bail, ensure};
 use nix::sys::signal::Signal;
 use nova_agent::admin::{AdminRequest, NodeStatus, PodSummary};
 use nova_agent::console::ContainerStatus;
+use nova_agent::guest::Accel;
 use nova_agent::pods::Phase;
 use serde::Serialize;
 
 use crate::disk::Space;
 use crate::home::{Home, StateLock};
 use crate::workload::Workload;
-use crate::{node, output, profile, volume};
+use crate::{emulation, node, output, profile, volume};
 
 /// Time allowed for a boot or a removal. Both can take minutes under emulation on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -106,6 +107,11 @@ pub(crate) fn container_status(home: &Home, workload: &Workload) -> ContainerSta
 /// Returns the number of restarts by the workload's restart policy since it was last started by hand.
 pub(crate) fn restart_count(status: &NodeStatus, workload: &Workload) -> u32 {
     pod(status, workload).map_or(0, |pod| pod.status.restart_count)
+}
+
+/// Returns the accelerator of the workload's microVM, while it has one.
+pub(crate) fn accel(status: &NodeStatus, workload: &Workload) -> Option<Accel> {
+    pod(status, workload)?.status.accel
 }
 
 fn pod<'a>(status: &'a NodeStatus, workload: &Workload) -> Option<&'a PodSummary> {
@@ -252,6 +258,7 @@ pub(crate) fn start_one(home: &Home, workload: &Workload) -> anyhow::Result<()> 
             bail!("failed to start {}: {damage}", workload.name);
         }
 
+        emulation::check(home, workload)?;
         check_published_ports(workload)?;
         node::remove_tree(&disk_full_marker(home, workload))?;
 
@@ -278,6 +285,8 @@ fn generation(home: &Home, workload: &Workload) -> anyhow::Result<Option<u64>> {
 
 pub(crate) fn restart(home: &Home, names: &[String]) -> anyhow::Result<()> {
     for_each_name(home, names, |workload| {
+        emulation::check(home, workload)?;
+
         let _claim = claim(home, workload)?;
         stop_one(home, workload)?;
         start_one(home, workload)

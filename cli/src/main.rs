@@ -11,6 +11,7 @@ mod compose;
 mod daemon;
 mod disk;
 mod doctor;
+mod emulation;
 mod forward;
 mod grant;
 mod home;

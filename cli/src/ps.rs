@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use nova_agent::admin::NodeStatus;
+use nova_agent::guest::Accel;
 use serde::Serialize;
 
 use crate::disk::Space;
@@ -32,6 +33,8 @@ struct Listing<'a> {
     image: &'a str,
     image_id: Option<&'a str>,
     isolation: &'a str,
+    /// `kvm` or `tcg`, while it has a microVM.
+    accel: Option<Accel>,
     dedicated: bool,
     /// `recorded` or `enforced`, if its syscalls are supervised.
     syscalls: Option<&'a str>,
@@ -114,6 +117,7 @@ impl<'a> Listing<'a> {
             image: &workload.image_name,
             image_id: workload.guest.image.as_deref(),
             isolation: workload.isolation(),
+            accel: status.and_then(|status| lifecycle::accel(status, workload)),
             dedicated: workload.is_dedicated,
             syscalls: workload.is_supervised.then_some(syscalls),
             project: workload.project.as_deref(),
@@ -126,7 +130,7 @@ impl<'a> Listing<'a> {
         }
     }
 
-    /// Returns the workload's row. Further ports and the restart count continue below it.
+    /// Returns the workload's row. Further ports and details of the status continue below it.
     fn rows(&self) -> Vec<[String; 4]> {
         let published = self.published.iter().map(|PublishedPort { listen, target }| match listen.ip() {
             ip if ip == Ipv4Addr::LOCALHOST => format!("{}->{target}", listen.port()),
@@ -135,6 +139,9 @@ impl<'a> Listing<'a> {
         let ports = published.chain(self.exposed.iter().map(|port| port.port.to_string())).collect();
 
         let mut status = vec![describe(&self.state)];
+        if self.accel == Some(Accel::Tcg) {
+            status.push("emulated".to_owned());
+        }
         if self.restart_count > 0 {
             status.push(format!("restarts: {}", self.restart_count));
         }

@@ -219,6 +219,8 @@ impl Host {
             .env("NOVA_HOME", self.nova_home());
 
         command.env("NOVA_KERNEL", Path::new("/mnt/kernel/boot").join(kernel().file_name().unwrap()));
+        // The test machine may lack KVM.
+        command.env("NOVA_ALLOW_EMULATION", "1");
         command.env("SSL_CERT_FILE", self.internet_dir().join("ca.pem"));
 
         if let Some(user) = self.user {

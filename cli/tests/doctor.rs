@@ -345,8 +345,6 @@ fn diagnoses_local_node() {
     });
     let image = busybox().write(&host.dir().join("busybox"));
     host.nova(&format!("run -d --name web --isolation container {image} sleep 1000"));
-    // Without a working QEMU, each run skips the slow KVM probe.
-    symlink("/bin/false", "/mnt/tools/qemu-system-x86_64").unwrap();
     local.is_satisfied();
     let named = host.nova(&format!("doctor --agent-dir {}/run", host.nova_home().display()));
     assert!(named.contains("ok    supervisor shared-0"), "{named}");

@@ -6,6 +6,7 @@ mod common;
 mod compat;
 mod compose;
 mod doctor;
+mod emulation;
 mod faults;
 mod grants;
 mod images;

@@ -14,7 +14,7 @@ use crate::home::Home;
 use crate::image::{self, PullPolicy};
 use crate::rules;
 use crate::workload::Workload;
-use crate::{lifecycle, node, output, run, volume};
+use crate::{emulation, lifecycle, output, run, volume};
 
 #[derive(clap::Args)]
 struct ProjectArgs {
@@ -39,6 +39,9 @@ pub(crate) struct UpArgs {
     /// Run in the background, and wait until health checks pass
     #[arg(long)]
     wait: bool,
+    /// Without KVM, emulate microVMs, which is not a security boundary [env: NOVA_ALLOW_EMULATION=1]
+    #[arg(long)]
+    allow_emulation: bool,
     /// Start only these services and their dependencies
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
@@ -76,6 +79,7 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
 
     let mut with_healthcheck = Vec::new();
     for planned in &mut plan {
+        planned.draft.set_emulation(args.allow_emulation);
         if resolve_image(home, planned)? {
             with_healthcheck.push(planned.service.key.clone());
         }
@@ -93,8 +97,8 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
     }
 
     if let Some(planned) = plan.iter().find(|planned| !planned.draft.workload.is_container()) {
-        let status = node::ensure_running(home)?;
-        run::warn_if_emulated(&status, &planned.draft.workload);
+        // Before any service is stopped to be recreated.
+        emulation::check(home, &planned.draft.workload)?;
     }
 
     if !args.detach && !args.wait {
@@ -202,6 +206,7 @@ fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut Planne
     let host_paths: Vec<_> = draft.workload.guest.mounts.iter().map(|mount| &mount.host_path).collect();
     let settings = (service.arguments(), &service.health_test, host_paths, image.id.as_str());
     let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
+    hash.update([u8::from(draft.workload.guest.allow_emulation)]);
     for (_, value) in &draft.secrets {
         hash.update(Sha256::digest(value));
     }

@@ -3,6 +3,7 @@
 mod causes;
 mod discover;
 mod health;
+mod kvm;
 mod prerequisites;
 
 use std::fs;
@@ -115,6 +116,9 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
         if is_local_user {
             checks.extend(check_local_node(&home, timeout));
             checks.extend(prerequisites::check(&home));
+
+            let is_agent_hung = checks.iter().any(|check| check.id == "agent.hung");
+            checks.extend(kvm::check(&home, is_agent_hung));
         }
 
         for mut check in health::check(system, timeout) {

@@ -8,7 +8,6 @@ use std::process::{Command, Stdio};
 use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetAttr};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
-use nova_agent::guest::Accel;
 
 use super::Scope::{All, Container, Microvm, Optional};
 use super::{Check, Outcome, Scope, problem};
@@ -60,9 +59,6 @@ pub(super) fn check(home: &Path) -> Vec<Check> {
     let mut checks = vec![Check::new("nova programs", All, own_programs())];
     checks.extend(PROGRAMS.iter().map(|program| Check::new(program.name, program.scope, program.check())));
     checks.push(Check::new("guest kernel", Microvm, guest_kernel()));
-    if let Some(outcome) = kvm() {
-        checks.push(Check::new("KVM", Optional, outcome));
-    }
 
     let namespaces = namespaces();
     let has_namespaces = namespaces.is_ok();
@@ -136,25 +132,6 @@ fn guest_kernel() -> Outcome {
         Ok(_) => Ok(kernel.modules.file_name().unwrap_or_default().display().to_string()),
         Err(error) => problem(format!("cannot read {}: {error}", kernel.image.display()), INSTALL),
     }
-}
-
-/// Boots the guest kernel as the node agent does. Returns `None` without QEMU or a kernel.
-fn kvm() -> Option<Outcome> {
-    let qemu = host::find(host::QEMU)?;
-    let kernel = host::kernel().ok()?;
-    if Accel::Auto.resolve(&qemu, &kernel.image).ok()? == Accel::Kvm {
-        return Some(Ok("boots the guest kernel".to_owned()));
-    }
-
-    let enable = "enable hardware virtualization, or nested virtualization in a VM".to_owned();
-    let (cause, fix) = match open_device("/dev/kvm") {
-        Err(ErrorKind::PermissionDenied) => {
-            ("is not accessible", "sudo usermod -aG kvm $USER  # then log in again".into())
-        }
-        Err(_) => ("is not available", enable),
-        Ok(()) => ("opens, but does not boot the guest kernel", enable),
-    };
-    Some(problem(format!("/dev/kvm {cause}, so microVMs are emulated, which is slow and not a security boundary"), fix))
 }
 
 fn namespaces() -> Outcome {

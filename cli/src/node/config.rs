@@ -173,6 +173,7 @@ pub(crate) fn agent_command(home: &Home) -> anyhow::Result<Command> {
         return Ok(command);
     };
     command.arg("--qemu").arg(qemu).arg("--vhost-device-vsock").arg(vhost_device_vsock);
+    command.args(["--accel", "per-pod"]);
     command.arg("--kernel").arg(kernel.image).arg("--modules").arg(kernel.modules);
     if has_vmm_users(home) {
         let first = Allocation::load(home)?.first_vmm_user;

@@ -110,6 +110,9 @@ pub(crate) struct RunArgs {
     /// `container` shares the host's kernel, and is weaker
     #[arg(long, value_name = "KIND", value_parser = ["microvm", "container"], help_heading = "Isolation")]
     pub(super) isolation: Option<String>,
+    /// Without KVM, emulate the microVM, which is not a security boundary [env: NOVA_ALLOW_EMULATION=1]
+    #[arg(long, help_heading = "Isolation")]
+    pub(super) allow_emulation: bool,
     /// Keep its keys and secrets in a supervisor of its own
     #[arg(long, help_heading = "Isolation")]
     pub(super) dedicated: bool,

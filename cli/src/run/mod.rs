@@ -9,7 +9,6 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
-use nova_agent::admin::NodeStatus;
 use nova_images::store::Image;
 use nova_model::spec::{GuestSpec, MountSpec, Validator};
 
@@ -22,7 +21,7 @@ use crate::lifecycle::{self, State};
 use crate::rules::SecretValues;
 use crate::shares::SharedPaths;
 use crate::workload::{PublishedPort, Workload};
-use crate::{node, observe, output, profile, terminal, volume};
+use crate::{emulation, node, observe, output, profile, terminal, volume};
 
 /// Length from which a secret's value cannot occur in other text by chance.
 const MIN_DISTINCT_SECRET_LEN: usize = 8;
@@ -38,9 +37,6 @@ pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
     terminal::check_terminal(args.interactive && !args.detach, args.tty)?;
     let draft = Draft::new(home, &args)?;
     let (workload, _claim) = create(home, draft)?;
-
-    let status = node::ensure_running(home)?;
-    warn_if_emulated(&status, &workload);
 
     if args.detach {
         if let Err(error) = lifecycle::wait_until_started(home, &workload) {
@@ -101,12 +97,6 @@ fn discard(home: &Home, workload: &Workload) {
     }
 }
 
-pub(crate) fn warn_if_emulated(status: &NodeStatus, workload: &Workload) {
-    if !workload.is_container() && status.accel.as_deref() == Some("tcg") {
-        output::note("nova: warning: no KVM; emulation is slow and is not a security boundary");
-    }
-}
-
 impl Draft {
     pub(crate) fn new(home: &Home, args: &RunArgs) -> anyhow::Result<Self> {
         let (image_name, command) = args.image_and_command.split_first().context("no image was given")?;
@@ -162,9 +152,16 @@ impl Draft {
         let secrets = args.rules.apply_to(home, &mut workload)?;
         validate(&workload)?;
 
-        let draft = Self { workload, secrets, pull: args.pull };
+        let mut draft = Self { workload, secrets, pull: args.pull };
+        draft.set_emulation(args.allow_emulation);
         draft.check_secrets()?;
         Ok(draft)
+    }
+
+    /// Applies `--allow-emulation`, or the variable that stands in for it.
+    pub(crate) fn set_emulation(&mut self, has_flag: bool) {
+        let is_allowed = has_flag || emulation::is_allowed_by_env();
+        self.workload.guest.allow_emulation = is_allowed && !self.workload.is_container();
     }
 
     /// Fails if the app would receive the value of one of its secrets.
@@ -220,6 +217,7 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
         workload.is_container() || status.guests.starts_with("microvm"),
         "the node was started before microVMs were available: run `nova node stop` and try again"
     );
+    emulation::check(home, &workload)?;
     lifecycle::collect_garbage(home)?;
 
     let lock = home.lock()?;

@@ -62,6 +62,8 @@ pub struct ImageLaunch {
     pub shares_kernel: bool,
     /// Whether syscalls are recorded instead of checked against a profile.
     pub record_syscalls: bool,
+    /// Whether the microVM may be emulated if KVM does not work.
+    pub allow_emulation: bool,
 }
 
 /// Overrides of an image's `HEALTHCHECK`.

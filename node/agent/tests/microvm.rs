@@ -49,6 +49,7 @@ fn with_options<T>(extra: &[&str], start: impl FnOnce(&[&str]) -> T) -> T {
 
     let options = [
         ["--guests", "microvm"],
+        ["--accel", "auto"],
         ["--guest-bin-dir", bin_dir],
         ["--qemu", tool("qemu")],
         ["--kernel", tool("kernel")],

@@ -77,6 +77,7 @@ fn reject_image_keys(c: &mut Checker, spec: &GuestSpec) {
         ("healthcheck", spec.healthcheck.is_some()),
         ("sandbox", spec.sandbox.is_some()),
         ("record_syscalls", spec.record_syscalls),
+        ("allow_emulation", spec.allow_emulation),
     ];
     for (key, _) in keys.into_iter().filter(|(_, is_set)| *is_set) {
         c.fail(key, format!("{key} requires guest.image"), "set image, or remove it");
@@ -115,6 +116,7 @@ fn image(c: &mut Checker, spec: &GuestSpec, name: &str) -> ImageLaunch {
         healthcheck,
         shares_kernel,
         record_syscalls: spec.record_syscalls,
+        allow_emulation: spec.allow_emulation,
     }
 }
 

@@ -77,6 +77,8 @@ pub struct GuestSpec {
     pub sandbox: Option<String>,
     /// Whether syscalls are recorded instead of checked against a profile.
     pub record_syscalls: bool,
+    /// Whether the microVM may be emulated if KVM does not work.
+    pub allow_emulation: bool,
 }
 
 /// A mount in a container. With neither `host_path` nor `volume`, it is a tmpfs.

@@ -5,6 +5,7 @@ use comfy_table::{ContentArrangement, Table};
 
 use super::{NodeStatus, PodSummary, SlotAck};
 use crate::delivery::SocketStatus;
+use crate::guest::Accel;
 
 /// Maximum width of the output, in columns.
 const MAX_WIDTH: u16 = 80;
@@ -24,6 +25,9 @@ pub fn format_status(status: &NodeStatus) -> String {
 
         if !pod.reason.is_empty() {
             lines.push(format!("{uid}: {}", pod.reason));
+        }
+        if pod.accel == Some(Accel::Tcg) {
+            lines.push(format!("{uid} is emulated, which is not a security boundary"));
         }
 
         lines.extend(acks.iter().map(|ack| format!("{uid} in supervisor slot {}", format_ack(ack))));

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::guest::{Accel, KvmError};
 use crate::history::Event;
 use crate::pods::{Phase, PodStatus};
 use crate::supervisors::SupervisorStatus;
@@ -30,6 +31,8 @@ pub const SOCKET_NAME: &str = "novalet.sock";
 pub enum AdminRequest {
     /// Returns the status of the node.
     Status,
+    /// Checks whether the next microVM would get KVM.
+    CheckKvm,
     /// Drains a pod and stops its guest.
     Drain { pod_uid: String },
     /// Drains a pod and starts a new guest.
@@ -65,6 +68,9 @@ pub struct AdminResponse {
     /// Set in response to `drain`, `restart` and `sandbox`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<PodStatus>,
+    /// Set in response to `check_kvm`, if KVM does not work.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kvm_error: Option<KvmError>,
 }
 
 /// A snapshot of the node's state.
@@ -74,9 +80,9 @@ pub struct NodeStatus {
     pub pid: u32,
     /// Guest backend: `microvm`, `process`, `kata` or `none`.
     pub guests: String,
-    /// The accelerator of microVMs: `kvm` or `tcg`.
+    /// The best accelerator as of the latest check of KVM. Each pod reports the one that it uses.
     #[serde(default)]
-    pub accel: Option<String>,
+    pub accel: Option<Accel>,
     /// Epoch of the endpoint table.
     pub epoch: u64,
     /// Revision of the endpoint table.

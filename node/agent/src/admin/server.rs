@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::{AdminRequest, AdminResponse, NodeStatus, PodSummary, SlotAck, SlotStatus};
 use crate::agent::Agent;
+use crate::guest::AccelSelector;
 use crate::pods::{Phase, PodResult, PodStatus};
 
 /// Maximum request length in bytes.
@@ -55,6 +56,12 @@ async fn handle_connection(stream: UnixStream, agent: &Agent) {
 async fn handle_request(request: AdminRequest, agent: &Agent) -> AdminResponse {
     match request {
         AdminRequest::Status => AdminResponse::with_status(node_status(agent)),
+        AdminRequest::CheckKvm => {
+            let Some(accel) = agent.node().guests.accel() else {
+                return AdminResponse::from_error("agent does not run microVMs; start it with --guests microvm");
+            };
+            AdminResponse { ok: true, kvm_error: accel.check_kvm().await.err(), ..AdminResponse::default() }
+        }
         AdminRequest::Drain { pod_uid } => {
             let drained = agent.pods().drain(&pod_uid);
             match drained {
@@ -123,7 +130,7 @@ async fn wait_for_phase(agent: &Agent, phase: Phase, pod_uid: Option<&str>, time
         if Instant::now() >= deadline {
             let status = node_status(agent);
             let error = Some(timeout_message(&status, pod_uid));
-            return AdminResponse { ok: false, error, status: Some(status), pod: None };
+            return AdminResponse { ok: false, error, status: Some(status), ..AdminResponse::default() };
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -167,7 +174,7 @@ pub(crate) fn node_status(agent: &Agent) -> NodeStatus {
     NodeStatus {
         pid: std::process::id(),
         guests: node.guests.name().to_owned(),
-        accel: node.guests.accel().map(str::to_owned),
+        accel: node.guests.accel().map(AccelSelector::available),
         epoch,
         revision,
         slots: slots.collect(),

@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
 use nova_images::{ImageSpec, Machine};
 
-use crate::guest::{Accel, MicrovmOptions, VsockBackend};
+use crate::guest::{AccelPolicy, MicrovmOptions, VsockBackend};
 use crate::host;
 
 /// The vsock backend of microVMs.
@@ -60,9 +60,9 @@ pub struct VmOptions {
     /// QEMU machine type
     #[arg(long, value_enum, default_value = "microvm")]
     machine: Machine,
-    /// Accelerator; `auto` tries KVM and falls back to emulation
-    #[arg(long, value_enum, default_value = "auto")]
-    accel: Accel,
+    /// Accelerator; emulation is not a security boundary
+    #[arg(long, value_enum, default_value = "kvm")]
+    accel: AccelPolicy,
 }
 
 impl VmOptions {

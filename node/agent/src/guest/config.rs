@@ -19,8 +19,6 @@ const EGRESS_DIR: &str = "/run/nova/egress";
 /// Relay startup timeout, in seconds. A Kata guest loads the programs over virtiofs, within its pod's CPU limit and
 /// possibly while all other VMs of the node boot.
 pub(super) const READY_TIMEOUT_S: u32 = 60;
-/// Relay startup timeout under emulation, which may be nested.
-const EMULATED_READY_TIMEOUT_S: u32 = 300;
 /// Port of the relay's HTTP proxy on the guest's loopback.
 const PROXY_PORT: u16 = 3128;
 /// The same for containers, where 3128 may be the app's own port.
@@ -188,7 +186,7 @@ impl GuestConfig {
             env: placement.guest.env.clone(),
             trust_dir: TRUST_DIR.to_owned(),
             relay: format!("{}/nova-relay", guest_env.bin_dir),
-            ready_timeout_s: if guest_env.is_emulated { EMULATED_READY_TIMEOUT_S } else { READY_TIMEOUT_S },
+            ready_timeout_s: guest_env.ready_timeout_s,
             // Profiles are looked up by image digest, so an app without one cannot be supervised.
             syscalls: ports.syscalls.is_some() && placement.is_supervised(),
             syscall_port: ports.syscalls,
@@ -225,8 +223,8 @@ pub(crate) struct GuestEnvironment {
     pub has_tun: bool,
     /// Directory of the nova programs, as seen in the guest.
     pub bin_dir: String,
-    /// Whether the CPU is emulated.
-    pub is_emulated: bool,
+    /// Relay startup timeout, in seconds.
+    pub ready_timeout_s: u32,
     /// Whether the link is known to propagate half-close. If not, the placement decides.
     pub supports_half_close: bool,
 }

@@ -155,7 +155,7 @@ fn guest_env(address: &GuestLocation) -> GuestEnvironment {
         separate_users: true,
         has_tun: false,
         bin_dir: String::new(),
-        is_emulated: false,
+        ready_timeout_s: super::config::READY_TIMEOUT_S,
         // Kernel vsock propagates half-close.
         supports_half_close: matches!(address, GuestLocation::Vsock { .. }),
     }

@@ -16,7 +16,7 @@ use std::{fs, io};
 use nova_images::{BaseImage, ImageSpec, Machine};
 use tokio::sync::{Mutex, OnceCell};
 
-use super::accel::measure_tsc_khz;
+use super::accel::{AccelPolicy, AccelSelector, tsc_khz};
 use super::config::{GuestEnvironment, Link};
 use super::gate::SocketGate;
 use super::image::DeviceSource;
@@ -36,8 +36,8 @@ const DEFAULT_MEMORY_MIB: u32 = 256;
 const KERNEL_MIB: u64 = 48;
 /// The `microvm` machine has 24 virtio-mmio slots, but a guest hangs at boot if all are used (QEMU 7.2).
 const MAX_DEVICES: usize = 23;
-/// A typical TSC frequency, for hosts without a TSC.
-const DEFAULT_TSC_KHZ: u128 = 2_600_000;
+/// Relay startup timeout, in seconds. The VM may be emulated or nested.
+const READY_TIMEOUT_S: u32 = 300;
 
 /// The vsock implementation used by microVMs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,11 +58,10 @@ pub struct MicrovmOptions {
     pub vsock: VsockBackend,
     pub kernel: PathBuf,
     pub machine: Machine,
-    /// Requested accelerator.
-    pub accel: Accel,
+    pub accel: AccelPolicy,
 }
 
-/// The microVM backend. All guests on a node share one kernel and one accelerator.
+/// The microVM backend. All guests on a node share one kernel.
 #[derive(Debug)]
 pub struct Microvm {
     options: MicrovmOptions,
@@ -72,8 +71,7 @@ pub struct Microvm {
     base_path: PathBuf,
     /// Held while the cached initramfs of containers is built or copied.
     lean: Mutex<()>,
-    /// The TSC's frequency, for guests that cannot calibrate it. A wrong value makes their clocks drift.
-    tsc_khz: Option<u128>,
+    accel: AccelSelector,
 }
 
 /// The disks and shares of one VM.
@@ -85,8 +83,8 @@ struct Storage {
 }
 
 impl Microvm {
-    /// Probes for a working accelerator, and builds the base image in `run_dir`. On a node that `runs_images`, the
-    /// first bare app builds it instead, so that its tools are not required.
+    /// Checks KVM, and builds the base image in `run_dir`. On a node that `runs_images`, the first bare app builds it
+    /// instead, so that its tools are not required.
     ///
     /// # Errors
     /// Fails if a required program or image component is missing.
@@ -109,16 +107,17 @@ impl Microvm {
         let base_path = run_dir.join("base.cpio");
         let base = if runs_images { None } else { Some(image.build(&base_path)?) };
 
-        options.accel = options.accel.resolve(&options.qemu, &options.kernel)?;
+        if let Err(error) = fs::File::open(&options.kernel) {
+            let message = format!("cannot read the guest kernel {} ({error})", options.kernel.display());
+            return Err(GuestError::Program(format!("{message}: specify one with --kernel")));
+        }
         options.kernel =
             readable_copy(&options.kernel, &run_dir.join("kernel")).map_err(io_error("copy", &options.kernel))?;
-        tracing::info!(accel = <&str>::from(options.accel), machine = ?options.machine, "microVM backend ready");
 
-        // Under TCG the microvm machine has no reference to calibrate the TSC against, and the kernel hangs.
-        let needs_tsc = matches!((options.machine, options.accel), (Machine::Microvm, Accel::Tcg));
-        let tsc_khz = if needs_tsc { Some(measure_tsc_khz().unwrap_or(DEFAULT_TSC_KHZ)) } else { None };
+        let accel = AccelSelector::new(options.accel, options.qemu.clone())?;
+        tracing::info!(accel = ?accel.available(), machine = ?options.machine, "microVM backend ready");
 
-        Ok(Self { options, image, base: OnceCell::new_with(base), base_path, lean: Mutex::default(), tsc_khz })
+        Ok(Self { options, image, base: OnceCell::new_with(base), base_path, lean: Mutex::default(), accel })
     }
 
     /// Returns the files required to start any guest.
@@ -137,8 +136,8 @@ impl Microvm {
         files
     }
 
-    pub(super) fn accel(&self) -> Accel {
-        self.options.accel
+    pub(super) fn accel(&self) -> &AccelSelector {
+        &self.accel
     }
 
     pub(super) fn vsock(&self) -> &VsockBackend {
@@ -147,6 +146,7 @@ impl Microvm {
 
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         boot.require_command()?;
+        let accel = self.accel.select(boot).await?;
 
         let private_dir = &boot.dirs.private;
         let initrd = private_dir.join("initrd.cpio");
@@ -166,7 +166,7 @@ impl Microvm {
         let monitor = boot.launch_monitor(&self.options.self_exe)?;
 
         let devices = [self.vsock_device(boot.cid, &uplink), args].concat();
-        let command = self.qemu(&boot.placement.guest, &initrd, devices, &serial);
+        let command = self.qemu(accel, &boot.placement.guest, &initrd, devices, &serial);
         let mut launch = Launch::with_private_network(command).as_vmm(boot.vmm_user).with_disks(disks);
         if boot.cid.is_some() {
             launch = launch.with_device(Path::new(VHOST_VSOCK));
@@ -284,7 +284,7 @@ impl Microvm {
             separate_users: true,
             has_tun: true,
             bin_dir: "/nova".into(),
-            is_emulated: self.options.accel != Accel::Kvm,
+            ready_timeout_s: READY_TIMEOUT_S,
             supports_half_close: self.options.vsock == VsockBackend::Kernel,
         }
     }
@@ -312,12 +312,20 @@ impl Microvm {
         }
     }
 
-    fn qemu(&self, guest: &nova_model::Launch, initrd: &Path, devices: Vec<String>, serial: &Path) -> Vec<String> {
+    fn qemu(
+        &self,
+        accel: Accel,
+        guest: &nova_model::Launch,
+        initrd: &Path,
+        devices: Vec<String>,
+        serial: &Path,
+    ) -> Vec<String> {
         let memory = if guest.memory_mib == 0 { DEFAULT_MEMORY_MIB } else { guest.memory_mib };
         let cpus = guest.image.as_ref().and_then(|image| image.millicpus).map_or(1, |milli| milli.div_ceil(1000));
 
         let machine = match self.options.machine {
-            Machine::Microvm => "microvm,memory-backend=mem",
+            // Under KVM there is no RTC by default, and the guest kernel waits a second for one.
+            Machine::Microvm => "microvm,rtc=on,memory-backend=mem",
             Machine::Q35 => "q35,memory-backend=mem",
         };
 
@@ -325,7 +333,7 @@ impl Microvm {
         args.extend(
             ["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"].map(String::from),
         );
-        args.extend(self.options.accel.qemu_args().map(String::from));
+        args.extend(accel.qemu_args().map(String::from));
         args.extend(["-smp", &cpus.to_string(), "-machine", machine, "-m"].map(String::from));
         args.push(memory.to_string());
 
@@ -336,16 +344,17 @@ impl Microvm {
         args.extend(["-serial", "chardev:console"].map(String::from));
         args.extend(["-kernel".into(), self.options.kernel.display().to_string()]);
         args.extend(["-initrd".into(), initrd.display().to_string()]);
-        args.extend(["-append".into(), self.kernel_command_line()]);
+        args.extend(["-append".into(), self.kernel_command_line(accel)]);
         args
     }
 
-    fn kernel_command_line(&self) -> String {
+    fn kernel_command_line(&self, accel: Accel) -> String {
+        // Under TCG the microvm machine has no reference to calibrate the TSC against, and the kernel hangs.
+        let needs_tsc = matches!((self.options.machine, accel), (Machine::Microvm, Accel::Tcg));
         // On a busy host the kernel would otherwise reject the TSC, and count timer interrupts, of which many are lost.
-        let clock = self.tsc_khz.map(|khz| format!("tsc_early_khz={khz} tsc=reliable ")).unwrap_or_default();
+        let clock = if needs_tsc { format!("tsc_early_khz={} tsc=reliable ", tsc_khz()) } else { String::new() };
         // The emulator does not speculate, and its timers are late on a busy host.
-        let tuning =
-            if self.options.accel == Accel::Tcg { "mitigations=off no_timer_check cryptomgr.notests " } else { "" };
+        let tuning = if accel == Accel::Tcg { "mitigations=off no_timer_check cryptomgr.notests " } else { "" };
         format!("console=ttyS0 quiet panic=-1 {clock}{tuning}-- --config /nova/guest.json")
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod config;
 mod gate;
 mod image;
 mod kata;
+mod kvm;
 mod microvm;
 mod outcome;
 mod process;
@@ -23,10 +24,12 @@ use std::{fs, io};
 use nova_images::ImageError;
 use nova_kata::shim::{GuestLocation, ShimError};
 
-pub use accel::Accel;
+pub(crate) use accel::AccelSelector;
+pub use accel::{Accel, AccelPolicy};
 pub(crate) use image::VolumeClaim;
 pub use image::{Container, ImageHost, ImageOptions};
 pub use kata::{KataGuests, KataOptions};
+pub use kvm::{KvmError, check_kvm};
 pub use microvm::{Microvm, MicrovmOptions, VsockBackend};
 pub use outcome::Outcome;
 pub use process::ProcessGuests;
@@ -70,6 +73,8 @@ pub enum GuestError {
     /// The placement requires a feature that this kind of guest lacks.
     #[error("{0}")]
     Placement(String),
+    #[error("KVM does not work: {0}; fix: {remedy}", remedy = .0.remedy())]
+    Kvm(KvmError),
     #[error("cannot start guests: {0} is missing; install it")]
     MissingFile(PathBuf),
     /// A process of a guest exited before it could be adopted.
@@ -332,9 +337,9 @@ impl GuestRuntime {
         matches!(self, Self::Microvm(microvm) if *microvm.vsock() == VsockBackend::Kernel)
     }
 
-    /// Returns the name of the microVMs' accelerator.
-    pub(crate) fn accel(&self) -> Option<&'static str> {
-        if let Self::Microvm(microvm) = self { Some(microvm.accel().into()) } else { None }
+    /// Returns the selector of the microVMs' accelerator.
+    pub(crate) fn accel(&self) -> Option<&AccelSelector> {
+        if let Self::Microvm(microvm) = self { Some(microvm.accel()) } else { None }
     }
 
     /// Returns the runtime's name for status output.

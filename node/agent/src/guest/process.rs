@@ -48,7 +48,7 @@ impl ProcessGuests {
             separate_users: has_separate_users(),
             has_tun: has_tun(),
             bin_dir: format!("{GUEST_RUN}/bin"),
-            is_emulated: false,
+            ready_timeout_s: super::config::READY_TIMEOUT_S,
             supports_half_close: false,
         }
     }

@@ -22,7 +22,7 @@ use crate::dedicated::DedicatedInstance;
 use crate::delivery::{SocketDelivery, SocketStatus};
 use crate::failure::FailureReason;
 use crate::guest::config::LinkPorts;
-use crate::guest::{GuestRuntime, ImageHost, Outcome, PodDirs};
+use crate::guest::{Accel, GuestRuntime, ImageHost, Outcome, PodDirs};
 use crate::history::History;
 use crate::lock;
 use crate::net::flows::FlowManager;
@@ -93,6 +93,9 @@ pub struct PodStatus {
     /// ID of the placement's sandbox that `phase` refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sandbox: Option<String>,
+    /// The accelerator of the pod's microVM, while it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accel: Option<Accel>,
     /// Name and PID of each of the pod's processes.
     pub pids: Vec<(String, u32)>,
     /// Directory shared with the supervisor.

@@ -364,6 +364,8 @@ fn start_node_agent(
         argv.extend(["--supervisor-uid".into(), uid.clone(), "--supervisor-gid".into(), uid]);
         argv.extend(["--vmm-users".into(), VMM_UID_RANGE.into()]);
         let tool = |path: &Option<PathBuf>| path.clone().context("no microVM tools; run this through `cargo xtask`");
+        // The machine may lack KVM. The agent logs each guest that it emulates.
+        argv.extend(["--accel".into(), "auto".into()]);
         argv.extend(["--qemu".into(), path_string(tool(&artifacts.qemu)?)]);
         argv.extend(["--modules".into(), path_string(tool(&artifacts.modules)?)]);
 

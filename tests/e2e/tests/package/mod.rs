@@ -141,14 +141,15 @@ fn run_image_as_new_user(machine: &Machine) {
     let output = machine.run(
         "useradd --create-home user
         runuser --login user --command 'set -e; nova doctor; mkdir src; echo shared > src/file
-            nova run --rm -v ./src:/src oci:/mnt/busybox -- sh -c \"cat /src/file; uname -r\"
+            nova run --rm --allow-emulation -v ./src:/src oci:/mnt/busybox -- sh -c \"cat /src/file; uname -r\"
             nova node stop'",
     );
     assert!(output.contains("shared\n") && output.contains("-cloud-amd64\n"), "{output}");
 }
 
-/// Starts the units from the unchanged sample configuration, which has no bundle.
+/// Starts the units from the sample configuration, which has no bundle. The machine has no KVM.
 fn start_node(machine: &Machine) {
+    machine.run("sed -i 's|--trust-domain|--accel auto &|' /etc/nova/agent.env");
     machine.run(&format!(
         "{}
         systemctl enable --now nova-syscall-supervisor

@@ -29,7 +29,7 @@ use super::endpoint::endpoint;
 use super::{DesiredState, Goal, Node, Phase, PodStatus, SandboxAssignment};
 use crate::failure::FailureReason;
 use crate::generation::changed_immutable_field;
-use crate::guest::{Guest, PodDirs, VolumeClaim};
+use crate::guest::{Accel, Guest, PodDirs, VolumeClaim};
 use crate::history::Step;
 use crate::net::flows::IngressMode;
 use crate::placement::Placement;
@@ -419,6 +419,7 @@ impl PodActor {
 
         self.status.send_modify(|status| {
             status.sandbox = sandbox.map(|sandbox| sandbox.id.clone());
+            status.accel = if pids.is_empty() { None } else { Accel::recorded_in(&status.private_dir) };
             status.phase = phase;
             status.failure = None;
             status.generation = generation;

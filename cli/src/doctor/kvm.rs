@@ -1,0 +1,57 @@
+//! Checks that KVM works for this user and for the running node, and that no workload is emulated.
+
+use std::path::Path;
+
+use nova_agent::admin::client::send_request;
+use nova_agent::admin::{AdminRequest, AdminResponse, NodeStatus};
+use nova_agent::guest::{Accel, KvmError};
+
+use super::{Check, Scope, problem};
+use crate::emulation;
+
+pub(super) fn check(home: &Path, is_agent_hung: bool) -> Vec<Check> {
+    let ask = |request| if is_agent_hung { None } else { send_request(&home.join("run"), &request).ok() };
+
+    let mut checks = Vec::from_iter(availability(ask(AdminRequest::CheckKvm)));
+    if let Some(AdminResponse { status: Some(status), .. }) = ask(AdminRequest::Status) {
+        checks.extend(emulated_workloads(&status));
+    }
+    checks
+}
+
+/// Prefers the result of the node, which starts the VMs. Returns `None` without QEMU.
+fn availability(from_node: Option<AdminResponse>) -> Option<Check> {
+    let result = match from_node {
+        Some(response) => response.kvm_error.map_or(Ok(()), Err),
+        None => emulation::check_own_kvm()?,
+    };
+
+    Some(match result {
+        Ok(()) => Check::new("KVM", Scope::Microvm, Ok("runs a test VM".to_owned())),
+        Err(error) => unavailable(&error),
+    })
+}
+
+fn unavailable(error: &KvmError) -> Check {
+    let fix = emulation::remedy(error);
+    if emulation::is_allowed_by_env() {
+        let detail = format!("{error}; NOVA_ALLOW_EMULATION is set, so new microVMs are emulated");
+        return Check::new("KVM", Scope::Optional, problem(detail, fix));
+    }
+
+    let detail = format!("{error}; microVMs start only with --allow-emulation, which is not a security boundary");
+    Check::new("KVM", Scope::Microvm, problem(detail, fix))
+}
+
+fn emulated_workloads(status: &NodeStatus) -> Option<Check> {
+    let emulated = status.pods.iter().filter(|pod| pod.status.accel == Some(Accel::Tcg));
+    let names: Vec<_> = emulated.map(|pod| pod.status.workload.as_str()).collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    let detail = format!("these workloads are emulated, which is not a security boundary: {}", names.join(", "));
+    let condition = if status.accel == Some(Accel::Kvm) { "" } else { "  # once KVM works" };
+    let fix = format!("nova restart {}{condition}", names.join(" "));
+    Some(Check::new("emulation", Scope::Optional, problem(detail, fix)))
+}

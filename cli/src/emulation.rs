@@ -1,0 +1,58 @@
+//! The opt-in to emulated microVMs. It is part of a workload's record, and the node agent enforces it at every boot.
+
+use std::sync::Once;
+
+use anyhow::{Context, bail};
+use nova_agent::admin::AdminRequest;
+use nova_agent::guest::{KvmError, check_kvm};
+
+use crate::home::Home;
+use crate::workload::Workload;
+use crate::{host, node, output};
+
+/// Returns whether the environment stands in for `--allow-emulation`.
+pub(crate) fn is_allowed_by_env() -> bool {
+    std::env::var_os("NOVA_ALLOW_EMULATION").is_some_and(|value| value == "1")
+}
+
+/// Fails with the alternatives if the node would refuse to boot the workload, and warns if it would emulate it.
+pub(crate) fn check(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    static WARNING: Once = Once::new();
+
+    if workload.is_container() || node::ensure_running(home)?.accel.is_none() {
+        return Ok(());
+    }
+
+    let response = node::request(home, &AdminRequest::CheckKvm);
+    let response = response.context("failed to check KVM; after an upgrade, run `nova node stop`")?;
+    let Some(error) = response.kvm_error else { return Ok(()) };
+
+    if workload.guest.allow_emulation {
+        WARNING.call_once(|| output::note("nova: warning: no KVM; emulation is slow and is not a security boundary"));
+        return Ok(());
+    }
+
+    let remedy = remedy(&error);
+    let container = if workload.project.is_some() { "x-nova: {isolation: container}" } else { "--isolation container" };
+    bail!(
+        "KVM does not work: {error}\n\
+         fix: {remedy}\n\
+         or create the workload with weaker isolation:\n  \
+         `{container}` shares the host's kernel\n  \
+         `--allow-emulation` is slow and is not a security boundary"
+    )
+}
+
+/// Returns the remedy for the node's error. A node keeps the groups of the login that started it.
+pub(crate) fn remedy(error: &KvmError) -> &'static str {
+    if matches!(error, KvmError::Denied(_)) && check_own_kvm() == Some(Ok(())) {
+        return "nova node stop  # the node started before you had access";
+    }
+    error.remedy()
+}
+
+/// Checks KVM as a node that this process started would. Returns `None` without QEMU.
+pub(crate) fn check_own_kvm() -> Option<Result<(), KvmError>> {
+    let qemu = host::find(host::QEMU)?;
+    Some(check_kvm(&qemu))
+}
