@@ -18,7 +18,7 @@ use serde::Serialize;
 use crate::disk::Space;
 use crate::home::{Home, StateLock};
 use crate::workload::Workload;
-use crate::{emulation, node, output, profile, volume};
+use crate::{emulation, node, output, profile, trash, volume};
 
 /// Time allowed for a boot or a removal. Both can take minutes under emulation on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -198,8 +198,8 @@ pub(crate) fn listen(addr: SocketAddr) -> anyhow::Result<TcpListener> {
 
 pub(crate) fn stop(home: &Home, names: &[String]) -> anyhow::Result<()> {
     let stopped = for_each_name(home, names, |workload| stop_one(home, workload));
-    let collected = collect_garbage(home);
-    stopped.and(collected)
+    collect_garbage_or_warn(home);
+    stopped
 }
 
 /// Sends each workload its stop signal, and waits until all have exited.
@@ -346,6 +346,7 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
             kill(home, workload);
             delete_storage(home, workload)?;
         }
+        trash::empty(home);
     }
 
     match withdraw(home, workloads) {
@@ -360,7 +361,9 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
             delete_files(home, &lock, workload)?;
         }
     }
+    drop(lock);
 
+    trash::empty(home);
     Ok(())
 }
 
@@ -383,7 +386,7 @@ fn withdraw(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
 
 fn delete_storage(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     volume::remove_anonymous(home, workload)?;
-    node::remove_tree(&home.container_dir(&workload.pod_uid))
+    trash::put(home, &home.container_dir(&workload.pod_uid))
 }
 
 fn delete_files(home: &Home, lock: &StateLock, workload: &Workload) -> anyhow::Result<()> {
@@ -411,6 +414,13 @@ pub(crate) fn collect_garbage(home: &Home) -> anyhow::Result<()> {
     }
 
     if garbage.is_empty() { Ok(()) } else { remove(home, &garbage) }
+}
+
+/// Like [`collect_garbage`], for a command that must work even if another workload cannot be removed.
+pub(crate) fn collect_garbage_or_warn(home: &Home) {
+    if let Err(error) = collect_garbage(home) {
+        output::note(&format!("nova: warning: failed to finish an earlier removal: {error:#}"));
+    }
 }
 
 /// Protects a `--rm` workload from [`collect_garbage`] until the result is dropped or this process exits.

@@ -30,6 +30,7 @@ mod run;
 mod secret;
 mod shares;
 mod terminal;
+mod trash;
 mod usage;
 mod volume;
 mod workload;

@@ -52,8 +52,8 @@ struct Listing<'a> {
 
 pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
     let is_stopped = node::is_stopped(home);
-    if !is_stopped && let Err(error) = lifecycle::collect_garbage(home) {
-        output::note(&format!("nova: warning: failed to finish a removal: {error:#}"));
+    if !is_stopped {
+        lifecycle::collect_garbage_or_warn(home);
     }
 
     let workloads = Workload::list(home)?;

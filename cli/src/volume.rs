@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::home::Home;
 use crate::workload::Workload;
-use crate::{node, output};
+use crate::{output, trash};
 
 const DISK_SUFFIX: &str = ".ext4";
 
@@ -64,13 +64,16 @@ pub(crate) fn exists(home: &Home, name: &str) -> anyhow::Result<bool> {
 
 /// Deletes a volume that no workload uses. Returns whether it existed.
 pub(crate) fn remove(home: &Home, name: &str) -> anyhow::Result<bool> {
-    let _lock = home.lock()?;
+    let lock = home.lock()?;
     let Some(volume) = list(home)?.into_iter().find(|volume| volume.name == name) else { return Ok(false) };
     if let Some(user) = volume.used_by.first() {
         bail!("volume {name} is used by {user}: run `nova rm {user}` first");
     }
 
-    node::remove_tree(&volume.path)?;
+    trash::put(home, &volume.path)?;
+    drop(lock);
+
+    trash::empty(home);
     Ok(true)
 }
 
@@ -89,7 +92,7 @@ pub(crate) fn remove_anonymous(home: &Home, workload: &Workload) -> anyhow::Resu
     let names: Vec<String> = (0..workload.guest.mounts.len()).map(|index| anonymous_name(workload, index)).collect();
     for volume in list(home)? {
         if names.contains(&volume.name) {
-            node::remove_tree(&volume.path)?;
+            trash::put(home, &volume.path)?;
         }
     }
 

@@ -1,6 +1,7 @@
 //! A full disk, damaged files and interrupted stops.
 
 use std::fs;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
@@ -8,6 +9,7 @@ use nix::unistd::Pid;
 use nova_testkit::oci::busybox;
 use nova_testkit::programs::try_run;
 use nova_testkit::wait_until_within;
+use rustix::fs::{Mode, OFlags, mkdirat, open, openat};
 
 use crate::common::{Host, TIMEOUT};
 
@@ -129,4 +131,40 @@ fn reports_wait_for_hung_supervisor() {
     });
     kill(supervisor, Signal::SIGKILL).unwrap();
     assert!(ps.wait().unwrap().success());
+}
+
+/// Nests more directories in `path` than a recursive deletion has stack for.
+fn nest_directories(path: &Path) {
+    let mut dir = open(path, OFlags::DIRECTORY, Mode::empty()).unwrap();
+    for _ in 0..100_000 {
+        mkdirat(&dir, "d", Mode::RWXU).unwrap();
+        dir = openat(&dir, "d", OFlags::DIRECTORY, Mode::empty()).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn leftover_trees_block_nothing() {
+    let Some(host) = Host::enter(&leftover_trees_block_nothing) else { return };
+    let home = host.nova_home();
+    let mount = |path: &Path| try_run(Command::new("mount").args(["--mkdir", "-ttmpfs", "-omode=700", "x"]).arg(path));
+    let run = format!("{} 'ln -s /mnt/user/work /data/link'", run_script(&host, "--name job -v data:/data"));
+    let layer = || home.join("containers").join(host.workload("job")["id"].as_str().unwrap()).join("layer");
+    mount(home).unwrap();
+
+    host.nova(&run);
+    nest_directories(&layer());
+    nest_directories(&home.join("volumes/data"));
+    host.nova("rm job");
+    host.nova("volume rm data");
+    for dir in ["containers", "trash"] {
+        assert_eq!(fs::read_dir(home.join(dir)).unwrap().count(), 0, "{dir}");
+    }
+
+    // A mount point cannot be deleted.
+    host.nova(&run);
+    mount(&layer().join("stuck")).unwrap();
+    assert!(host.try_nova("rm job").stderr.contains("warning: failed to remove"));
+    host.nova("volume rm data");
+    host.nova(&run);
 }

@@ -120,16 +120,12 @@ pub(crate) fn poll<T>(
 
 /// Deletes a file or directory if it exists, including contents that belong to the user's subordinate IDs.
 pub(crate) fn remove_tree(path: &Path) -> anyhow::Result<()> {
-    let is_dir = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir());
-    match if is_dir { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+    match nova_daemon::files::remove_tree(path) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let status = host::as_root("rm")?.args(["-rf", "--one-file-system", "--"]).arg(path).status()?;
             ensure!(status.success(), "failed to remove {}: {error}", path.display());
             Ok(())
         }
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("failed to remove {}", path.display()))
-        }
-        _ => Ok(()),
+        removed => removed.with_context(|| format!("failed to remove {}", path.display())),
     }
 }

@@ -89,7 +89,7 @@ fn remove_expired(in_use: &[PathBuf]) {
         if !in_use.contains(&audit) && !is_recent(&audit) && !is_recent(&entry.path()) {
             let _ = fs::remove_file(supervisor_log(&name));
             let _ = fs::remove_dir_all(parent_dir(&paths::bundle(Some(&name))));
-            let _ = fs::remove_dir_all(entry.path());
+            let _ = nova_daemon::files::remove_tree(&entry.path());
         }
     }
 }

@@ -165,7 +165,7 @@ async fn serve(
 
     if !options.children.keep {
         // Supervisors adopted from a previous agent have been stopped too.
-        let _ = fs::remove_dir_all(options.run_dir.join("state/supervisors"));
+        let _ = nova_daemon::files::remove_tree(&options.run_dir.join("state/supervisors"));
     }
 
     admin_server.abort();
@@ -405,7 +405,7 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     let pods = run.join("pods");
     if !options.children.keep {
         // Remove leftovers from an agent that was killed.
-        let _ = fs::remove_dir_all(&pods);
+        let _ = nova_daemon::files::remove_tree(&pods);
     }
     create_dir(&pods, mode, None, None)?;
 

@@ -13,9 +13,11 @@ use nix::fcntl::OFlag;
 use nix::unistd::{AccessFlags, eaccess};
 use thiserror::Error;
 
+pub use self::remove::remove_tree;
 #[cfg(feature = "replace")]
 pub use self::replace::{Durability, FileMode, ReplaceOptions, replace};
 
+mod remove;
 #[cfg(feature = "replace")]
 mod replace;
 

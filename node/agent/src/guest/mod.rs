@@ -134,9 +134,9 @@ impl PodDirs {
     /// Removes both directories, except for logs if `keep_logs` is set. Files that contain the boot token are always
     /// removed.
     pub fn remove(&self, keep_logs: bool) {
-        let _ = fs::remove_dir_all(&self.shared);
+        let _ = nova_daemon::files::remove_tree(&self.shared);
         if !keep_logs {
-            let _ = fs::remove_dir_all(&self.private);
+            let _ = nova_daemon::files::remove_tree(&self.private);
             return;
         }
 
@@ -144,7 +144,7 @@ impl PodDirs {
         for entry in entries.flatten() {
             let path = entry.path();
             if path.is_dir() {
-                let _ = fs::remove_dir_all(&path);
+                let _ = nova_daemon::files::remove_tree(&path);
             } else if path.extension().is_none_or(|extension| extension != "log") {
                 let _ = fs::remove_file(&path);
             }

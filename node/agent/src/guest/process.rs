@@ -150,7 +150,7 @@ pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: GuestEnvironment) -> 
 /// Creates the link directory. The relay and the app bind sockets here as different users, so the sticky bit keeps each
 /// from replacing the other's.
 pub(super) fn create_link_dir(link: &Path) -> Result<(), GuestError> {
-    let _ = fs::remove_dir_all(link);
+    let _ = nova_daemon::files::remove_tree(link);
     fs::create_dir_all(link).map_err(io_error("create", link))?;
     fs::set_permissions(link, fs::Permissions::from_mode(0o1777)).map_err(io_error("set the mode of", link))
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use nova_daemon::files::unless_missing;
+use nova_daemon::files;
 use nova_images::store::{Image, ImageStore};
 use nova_model::MountSource as Requested;
 use nova_proto::container::{Mount, MountSource, Storage};
@@ -261,7 +261,7 @@ fn find_uid(passwd: &[u8], name: &str) -> Option<u32> {
 }
 
 pub(super) fn remove_tree(dir: &Path) -> Result<(), GuestError> {
-    unless_missing(fs::remove_dir_all(dir)).map(drop).map_err(io_error("remove", dir))
+    files::remove_tree(dir).map_err(io_error("remove", dir))
 }
 
 /// The pod that holds each volume disk.
