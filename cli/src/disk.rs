@@ -2,17 +2,14 @@
 //! audit logs, so workloads and pulls must leave some.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
-use nix::errno::Errno;
-use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
+use nix::sys::statvfs::{Statvfs, statvfs};
 
 use crate::home::Home;
 use crate::output;
 
-/// Bytes to keep free, unless that is more than a tenth of the file system.
-const MAX_FLOOR: u64 = 512 << 20;
 /// Size of a file that is given up if the disk fills regardless.
 const MAX_RESERVE: u64 = 16 << 20;
 const RESERVE: &str = "node/reserve";
@@ -24,9 +21,6 @@ pub(crate) struct Space {
     floor: u64,
 }
 
-/// A writer that reports a full disk at the floor.
-pub(crate) struct FloorWriter<'a>(pub(crate) &'a File);
-
 impl Space {
     pub(crate) fn measure(home: &Home) -> Self {
         statvfs(home.dir()).map(Self::new).unwrap_or_default()
@@ -35,7 +29,7 @@ impl Space {
     fn new(stat: Statvfs) -> Self {
         let free = stat.blocks_available() * stat.fragment_size();
         let total = stat.blocks() * stat.fragment_size();
-        Self { free, floor: MAX_FLOOR.min(total / 10) }
+        Self { free, floor: nova_images::space::floor(total) }
     }
 
     pub(crate) fn is_low(self) -> bool {
@@ -82,19 +76,4 @@ pub(crate) fn adjust_reserve(home: &Home) -> u64 {
 
 fn open(path: &Path) -> io::Result<File> {
     File::options().create(true).write(true).truncate(false).open(path)
-}
-
-impl Write for FloorWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let stat = fstatvfs(self.0)?;
-        if Space::new(stat).is_low() {
-            return Err(Errno::ENOSPC.into());
-        }
-
-        self.0.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
-    }
 }

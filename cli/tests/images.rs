@@ -299,7 +299,7 @@ fn bounds_registry_response() {
         }
     });
 
-    Cache::new().assert_error(&pull, "response is too large");
+    Cache::new().assert_error(&pull, "a manifest or configuration exceeds");
 }
 
 #[test]
@@ -466,5 +466,33 @@ fn survives_full_disk() {
     sh(cache.0.path(), "! cat /dev/zero > home/filler");
     cache.nova("rmi oci:layout");
     cache.assert_empty();
+    sh(cache.0.path(), "umount home");
+}
+
+#[test]
+#[ignore = "nova: needs user namespaces and squashfs-tools"]
+fn image_data_leaves_free_space() {
+    if !enter_mountns(&image_data_leaves_free_space) {
+        return;
+    }
+
+    let cache = Cache::new();
+    let remount = |options| sh(cache.0.path(), &format!("mount --options-mode ignore -o remount,{options} home"));
+    sh(cache.0.path(), "mkdir home; mount -t tmpfs -o mode=700,size=1100k tmpfs home");
+
+    // Each of these would fit, but only by taking the last tenth of the disk.
+    fs::write(cache.path("zeros.tgz"), gzip(&vec![0; 1 << 20])).unwrap();
+    cache.assert_error("pull zeros.tgz", "no space left in");
+
+    let mut random = vec![0; 1 << 20];
+    getrandom::fill(&mut random).unwrap();
+    let pull = format!("pull {}", image_with(random).write(&cache.path("layout")));
+    remount("size=2200k");
+    cache.assert_error(&pull, "no space left in");
+
+    remount("size=4m");
+    let image = cache.store().find(&cache.nova(&pull)).unwrap().unwrap();
+    remount("size=2200k");
+    assert_eq!(cache.store().unpacked(&image).unwrap_err().kind(), std::io::ErrorKind::StorageFull);
     sh(cache.0.path(), "umount home");
 }

@@ -203,3 +203,66 @@ fn start_proxy() -> (String, mpsc::Receiver<String>) {
 
     (url, requests)
 }
+
+/// Starts a plain HTTP server that maps the head of each request to its response.
+fn serve(address: &str, respond: impl Fn(&str) -> String + Send + 'static) {
+    let listener = TcpListener::bind(address).unwrap();
+    thread::spawn(move || {
+        for client in listener.incoming().map(Result::unwrap) {
+            // The first attempt uses TLS.
+            let mut reader = BufReader::new(&client);
+            if reader.fill_buf().unwrap().starts_with(b"G") {
+                let head: Vec<_> = reader.lines().map(Result::unwrap).take_while(|it| !it.is_empty()).collect();
+                let _ = write!(&client, "HTTP/1.0 {}", respond(&head.join("\n")));
+            }
+        }
+    });
+}
+
+fn challenge(realm: &str) -> String {
+    format!("401 Unauthorized\r\nwww-authenticate: Bearer realm=\"{realm}\",service=test\r\n\r\n")
+}
+
+fn redirect(url: &str) -> String {
+    format!("307 Temporary Redirect\r\nlocation: {url}\r\n\r\n")
+}
+
+#[test]
+#[ignore = "nova: needs root, docker-registry and skopeo"]
+fn follows_token_service_and_redirects() {
+    let Some(host) = Host::enter(&follows_token_service_and_redirects) else { return };
+    let storage = Registry::start(&host);
+    storage.push(&image_with(""), "app");
+
+    serve("127.0.0.1:5001", |head| match head.split(' ').nth(1).unwrap() {
+        path if head.contains("Bearer granted") => redirect(&format!("http://127.0.0.1:5002{path}")),
+        _ => challenge("http://localhost:5002/token"),
+    });
+    serve("127.0.0.1:5002", |head| match head.split(' ').nth(1).unwrap() {
+        _ if head.contains("authorization") => "400 Bad Request\r\n\r\n".to_owned(),
+        "/token?scope=repository%3Aapp%3Apull&service=test" => "200 OK\r\n\r\n{\"token\":\"granted\"}".to_owned(),
+        path => redirect(&format!("http://127.0.0.1:{PORT}{path}")),
+    });
+
+    assert_eq!(host.nova("pull localhost:5001/app").trim(), image_with("").id());
+}
+
+#[test]
+#[ignore = "nova: needs root"]
+fn checks_realms_and_redirects() {
+    let Some(host) = Host::enter(&checks_realms_and_redirects) else { return };
+    serve("127.0.0.1:5001", |head| match head.split(' ').nth(1).unwrap() {
+        "/v2/" => "200 OK\r\n\r\n".to_owned(),
+        "/v2/realm/manifests/latest" => challenge("http://169.254.169.254/"),
+        "/v2/both/manifests/latest" => challenge("http://127.0.0.1:5001/token"),
+        _ => redirect("http://169.254.169.254/"),
+    });
+
+    for name in ["realm", "redirect", "both"] {
+        let error = host.error(&format!("pull 127.0.0.1:5001/{name}"));
+        assert!(error.contains("NOVA_PULL_HOSTS=169.254.169.254"), "{error}");
+    }
+
+    let exempt = host.output(host.command("pull 127.0.0.1:5001/realm").env("NOVA_PULL_HOSTS", "169.254.169.254"));
+    assert!(exempt.stderr.contains("failed to reach"), "{exempt:?}");
+}

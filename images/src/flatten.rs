@@ -5,7 +5,7 @@
 //! is a directory that precedes it.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -14,12 +14,18 @@ use std::rc::Rc;
 
 use tar::{Archive, Builder, Entry, EntryType, Header};
 
+use crate::space::Footprint;
+
 /// Bounds the memory for headers and paths. Enough for about a million files.
 const MAX_METADATA_BYTES: usize = 1 << 30;
 /// Linux's `NAME_MAX`, `PATH_MAX` and `MAXSYMLINKS`.
 const MAX_NAME_LEN: usize = 255;
 const MAX_PATH_LEN: usize = 4095;
 const MAX_SYMLINKS: usize = 40;
+/// The block size of common file systems.
+const BLOCK_BYTES: u64 = 4096;
+/// Room for an inode and a directory entry with the longest name.
+const ENTRY_BYTES: u64 = 512;
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
 const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
 
@@ -88,6 +94,20 @@ impl<R: Read + Seek> Tree<R> {
         }
 
         Ok(())
+    }
+
+    /// Estimates the room that the tree takes when it is extracted.
+    pub(crate) fn footprint(&self) -> Footprint {
+        let mut seen = HashSet::new();
+        let mut bytes = self.entries.len() as u64 * ENTRY_BYTES;
+        for inode in self.entries.values() {
+            if seen.insert(Rc::as_ptr(inode)) {
+                bytes = bytes.saturating_add(inode.blocks().saturating_mul(BLOCK_BYTES));
+            }
+        }
+
+        // tmpfs counts each hard link as an inode.
+        Footprint { bytes, inodes: self.entries.len() as u64 }
     }
 
     /// Writes the tree as a tar archive. Device nodes are left out, because they would bypass the container's `/dev`.
@@ -220,6 +240,12 @@ impl Inode {
             offset: entry.raw_file_position(),
             size: entry.size(),
         })
+    }
+
+    fn blocks(&self) -> u64 {
+        let contents = if self.kind.is_file() { self.size.div_ceil(BLOCK_BYTES) } else { 1 };
+        let xattr_bytes: usize = self.xattrs.iter().map(|(name, value)| name.len() + value.len()).sum();
+        contents + (xattr_bytes as u64).div_ceil(BLOCK_BYTES)
     }
 
     fn implied_directory() -> Self {

@@ -13,6 +13,7 @@ pub mod cpio;
 mod elf;
 pub mod flatten;
 mod modules;
+pub mod space;
 pub mod store;
 
 use std::fs;

@@ -3,6 +3,7 @@
 //! | Path | Contents |
 //! |---|---|
 //! | `<hex>/config.json`, `<hex>/root.sqfs` | An image, named by the digest of its configuration |
+//! | `<hex>/footprint.json` | The room that unpacking it takes |
 //! | `<hex>/unpacked/` | Its root as a directory, once per user ID mapping |
 //! | `names.json` | The image that each name refers to |
 //! | `tmp/` | Images under construction, each locked by its builder |
@@ -23,9 +24,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 use tempfile::TempDir;
 
 use crate::flatten::Tree;
+use crate::space::{FloorWriter, Footprint};
 
 const CONFIG: &str = "config.json";
 const ROOT: &str = "root.sqfs";
+const FOOTPRINT: &str = "footprint.json";
 const NAMES: &str = "names.json";
 const PRIVATE: u32 = 0o700;
 
@@ -163,7 +166,7 @@ impl ImageStore {
             let path = entry?.path();
             if File::open(&path).is_ok_and(|entry| entry.try_lock().is_ok()) {
                 // The next builder retries.
-                let _ = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
+                let _ = files::remove_tree(&path);
             }
         }
 
@@ -180,12 +183,18 @@ impl ImageStore {
         tree: Tree<impl Read + Seek>,
     ) -> io::Result<()> {
         ImageConfig::parse(config)?;
+
+        // mksquashfs buffers its input, so the floor on that alone would stop it too late.
+        let footprint = tree.footprint();
+        Footprint { bytes: footprint.bytes.saturating_add(config.len() as u64), inodes: 0 }.check(&self.dir)?;
+
         let dir = staging.path().join("image");
         create_dir(&dir, PRIVATE)?;
         fs::write(dir.join(CONFIG), config)?;
+        fs::write(dir.join(FOOTPRINT), serde_json::to_vec(&footprint)?)?;
         write_squashfs(tree, &dir.join(ROOT))?;
 
-        for (name, mode) in [(CONFIG, 0o600), (ROOT, 0o600), (".", PRIVATE)] {
+        for (name, mode) in [(CONFIG, 0o600), (FOOTPRINT, 0o600), (ROOT, 0o600), (".", PRIVATE)] {
             let file = File::open(dir.join(name))?;
             file.set_permissions(Permissions::from_mode(mode))?;
             file.sync_all()?;
@@ -227,9 +236,11 @@ impl ImageStore {
         let lock = lock_dir(&parent)?;
         if !root.exists() {
             let partial = root.with_extension("partial");
-            unless_missing(fs::remove_dir_all(&partial))?;
+            files::remove_tree(&partial)?;
+
+            let _room = self.reserve_room(image)?;
             if let Err(error) = unpack_squashfs(&image.root, &partial) {
-                let _ = fs::remove_dir_all(&partial);
+                let _ = files::remove_tree(&partial);
                 return Err(error);
             }
 
@@ -238,6 +249,16 @@ impl ImageStore {
         }
 
         Ok(root)
+    }
+
+    /// Checks that there is room to unpack `image`. The lock keeps other images from counting on the same room.
+    fn reserve_room(&self, image: &Image) -> io::Result<File> {
+        let lock = lock_dir(&self.dir.join("tmp"))?;
+        if let Some(json) = unless_missing(fs::read(self.image_dir(&image.id).join(FOOTPRINT)))? {
+            serde_json::from_slice::<Footprint>(&json)?.check(&self.dir)?;
+        }
+
+        Ok(lock)
     }
 
     fn image_dir(&self, id: &ImageDigest) -> PathBuf {
@@ -302,7 +323,7 @@ fn write_squashfs(tree: Tree<impl Read + Seek>, path: &Path) -> io::Result<()> {
 
     let (converted, written) = std::thread::scope(|scope| {
         let converter = scope.spawn(|| run_tool("mksquashfs", command, |_| false));
-        let written = tree.write(BufWriter::with_capacity(1 << 16, output));
+        let written = tree.write(BufWriter::with_capacity(1 << 16, FloorWriter::new(files::parent_dir(path), output)));
         (converter.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), written)
     });
 

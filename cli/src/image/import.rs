@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, bail, ensure};
 use nova_images::flatten::Tree;
+use nova_images::space::FloorWriter;
 use nova_images::store::{ImageStore, Staging};
 use nova_proto::ids::ImageDigest;
 use oci_spec::image::{Arch, Descriptor, Os};
@@ -16,7 +17,6 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use super::progress::Progress;
-use crate::disk::FloorWriter;
 
 /// The limit of containerd and of the reference registry for manifests, doubled for long build histories.
 const MAX_DOCUMENT_BYTES: u64 = 8 << 20;
@@ -200,7 +200,7 @@ pub(super) fn import(store: &ImageStore, source: &dyn Source, manifest: &Manifes
 fn fetch_layer(reader: impl Read, blob: &Blob, diff_id: &ImageDigest, staging: &Staging) -> anyhow::Result<File> {
     let file = tempfile::tempfile_in(staging.path())?;
     let mut compressed = Hashed::new(reader.take(blob.size));
-    let output = BufWriter::with_capacity(BUFFER_BYTES, FloorWriter(&file));
+    let output = BufWriter::with_capacity(BUFFER_BYTES, FloorWriter::new(staging.path(), &file));
 
     let unpacked = match unpack(&mut compressed, output) {
         Err(error) if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::ConnectionAborted => {

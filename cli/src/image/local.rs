@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use nova_images::flatten::clean;
+use nova_images::space::FloorWriter;
 use nova_images::store::{ImageStore, normalize};
 use nova_proto::ids::ImageDigest;
-use oci_client::Reference;
+use oci_spec::distribution::Reference;
 use oci_spec::image::{ANNOTATION_REF_NAME, Descriptor};
 use serde::Deserialize;
 
@@ -184,8 +185,9 @@ impl Archive {
     fn open(mut file: File, store: &ImageStore) -> anyhow::Result<Self> {
         let mut magic = [0; 5];
         if file.read_exact_at(&mut magic, 257).is_err() || magic != *b"ustar" {
-            let plain = tempfile::tempfile_in(store.stage()?.path())?;
-            let mut output = BufWriter::with_capacity(1 << 16, &plain);
+            let staging = store.stage()?;
+            let plain = tempfile::tempfile_in(staging.path())?;
+            let mut output = BufWriter::with_capacity(1 << 16, FloorWriter::new(staging.path(), &plain));
             io::copy(&mut decompress(&file)?, &mut output).context(DAMAGED)?;
             output.flush().context(DAMAGED)?;
             drop(output);

@@ -4,6 +4,7 @@ mod import;
 mod local;
 mod progress;
 mod registry;
+mod transport;
 
 use std::io;
 use std::os::unix::fs::MetadataExt;

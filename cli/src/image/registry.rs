@@ -1,42 +1,34 @@
 //! Pulls from a registry, with Docker's credentials.
 
-use std::future::poll_fn;
 use std::io::{self, Cursor, Read};
-use std::net::Ipv4Addr;
-use std::pin::pin;
-use std::task::Poll;
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, anyhow, ensure};
 use docker_credential::{CredentialRetrievalError, DockerCredential};
-use futures_util::StreamExt;
-use nix::sys::resource::{UsageWho, getrusage};
+use http_auth::{ChallengeParser, ChallengeRef};
+use nova_daemon::files::read_bounded;
 use nova_images::store::ImageStore;
 use nova_proto::ids::ImageDigest;
-use oci_client::client::{ClientConfig, ClientProtocol, SizedStream};
-use oci_client::errors::{OciDistributionError, OciErrorCode};
-use oci_client::secrets::RegistryAuth;
-use oci_client::{Client, Reference, RegistryOperation, manifest};
-use tokio::runtime::Runtime;
+use oci_spec::distribution::Reference;
+use reqwest::blocking::Response;
+use reqwest::header::WWW_AUTHENTICATE;
+use reqwest::{StatusCode, Url};
+use serde::Deserialize;
+use zeroize::Zeroizing;
 
 use super::import::{Blob, Document, Source, import, read_document, sha256};
+use super::transport::{Authorization, Transport, is_loopback};
 use crate::output;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-const READ_TIMEOUT: Duration = Duration::from_secs(120);
-const MANIFEST_TYPES: [&str; 4] = [
-    manifest::OCI_IMAGE_INDEX_MEDIA_TYPE,
-    manifest::OCI_IMAGE_MEDIA_TYPE,
-    manifest::IMAGE_MANIFEST_LIST_MEDIA_TYPE,
-    manifest::IMAGE_MANIFEST_MEDIA_TYPE,
-];
+const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
+    application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
+const ANY_TYPE: &str = "*/*";
 /// The key under which `docker login` stores credentials for Docker Hub.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 /// The user name with which Azure Container Registry accepts an identity token as a password.
 const IDENTITY_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
-/// Bounds the memory for manifests, tokens and error responses, which `oci-client` reads whole. It leaves room for the
-/// largest zstd windows of concurrent layers.
-const MAX_MEMORY_GROWTH_MIB: u64 = 512;
+/// Bounds the memory for a token or an error response.
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
 /// Resolves `name` in its registry, downloads the image if necessary, and returns its ID.
 pub(super) fn pull(store: &ImageStore, name: &str) -> anyhow::Result<ImageDigest> {
@@ -44,7 +36,8 @@ pub(super) fn pull(store: &ImageStore, name: &str) -> anyhow::Result<ImageDigest
         name.parse().context("expected [REGISTRY/]NAME[:TAG][@DIGEST] in lower case, oci:DIR or ./ARCHIVE")?;
     let registry = Registry::connect(reference)?;
 
-    let document = registry.manifest(&registry.reference)?;
+    let version = registry.reference.digest().or(registry.reference.tag()).unwrap_or("latest");
+    let document = registry.manifest(version)?;
     if let Some(digest) = registry.reference.digest() {
         ensure!(digest == sha256(&document).as_str(), "the manifest does not match the digest");
     }
@@ -54,163 +47,167 @@ pub(super) fn pull(store: &ImageStore, name: &str) -> anyhow::Result<ImageDigest
     Ok(manifest.id)
 }
 
-/// A blocking client for one repository.
+/// A client for one repository (OCI distribution specification, "Pull").
 struct Registry {
-    client: Client,
+    transport: Transport,
+    /// The URL of `/v2/`.
+    base: Url,
     reference: Reference,
-    auth: RegistryAuth,
-    runtime: Runtime,
-    max_memory_mib: u64,
+    credentials: Authorization,
+    /// The response to the latest challenge.
+    authorization: Mutex<Authorization>,
 }
+
+/// The response of a token service, which sets at least one field.
+#[derive(Deserialize)]
+struct TokenResponse {
+    token: Option<String>,
+    access_token: Option<String>,
+}
+
+/// A response body whose errors omit the URL.
+struct Download(Response);
 
 impl Registry {
     fn connect(reference: Reference) -> anyhow::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let auth = credentials(reference.registry());
-        let max_memory_mib = peak_memory_mib() + MAX_MEMORY_GROWTH_MIB;
-        let mut registry = Self { client: client(ClientProtocol::Https)?, reference, auth, runtime, max_memory_mib };
-        let mut result = registry.authenticate();
+        let host = reference.resolve_registry();
+        let mut base = Url::parse(&format!("https://{host}/v2/")).context("invalid registry")?;
+        let transport = Transport::new(&base)?;
+        let mut probe = transport.get(&base, ANY_TYPE, &Authorization::Anonymous);
 
         // Like Docker, try plain HTTP if a loopback registry does not speak TLS.
-        if let Err(OciDistributionError::RequestError(error)) = &result
-            && is_loopback(registry.reference.registry())
-            && !format!("{error:?}").contains("Certificate")
-        {
-            registry.client = client(ClientProtocol::Http)?;
-            result = registry.authenticate();
+        if is_loopback(&base) && probe.as_ref().is_err_and(|error| !error.to_string().contains("certificate")) {
+            base = Url::parse(&format!("http://{host}/v2/"))?;
+            probe = transport.get(&base, ANY_TYPE, &Authorization::Anonymous);
         }
 
-        result.map_err(|error| registry.explain(error))?;
+        let credentials = credentials(reference.registry());
+        let registry = Self { transport, base, reference, credentials, authorization: Authorization::Anonymous.into() };
+        registry.authenticate(&probe?)?;
         Ok(registry)
     }
 
-    fn authenticate(&self) -> Result<(), OciDistributionError> {
-        self.request(self.client.auth(&self.reference, &self.auth, RegistryOperation::Pull)).map(drop)
+    /// Returns the manifest or index with this tag or digest.
+    fn manifest(&self, version: &str) -> anyhow::Result<Vec<u8>> {
+        read_document(self.get(&format!("manifests/{version}"), MANIFEST_TYPES)?)
     }
 
-    fn manifest(&self, reference: &Reference) -> anyhow::Result<Vec<u8>> {
-        let pulled = self.request(self.client.pull_manifest_raw(reference, &self.auth, &MANIFEST_TYPES));
-        let (body, _digest) = pulled.map_err(|error| self.explain(error))?;
-        read_document(&*body)
+    /// Requests a path in the repository, and repeats the request once if its token has expired.
+    fn get(&self, path: &str, accept: &str) -> anyhow::Result<Download> {
+        let url = Url::parse(&format!("{}{}/{path}", self.base, self.reference.repository()))?;
+        let authorization = self.authorization.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut response = self.transport.get(&url, accept, &authorization)?;
+
+        if response.status() == StatusCode::UNAUTHORIZED
+            && let Some(authorization) = self.authenticate(&response)?
+        {
+            response = self.transport.get(&url, accept, &authorization)?;
+        }
+
+        if response.status().is_success() { Ok(Download(response)) } else { Err(self.explain(response)) }
     }
 
-    /// Waits for a response, unless it takes too much memory.
-    fn request<T>(
-        &self,
-        request: impl Future<Output = oci_client::errors::Result<T>>,
-    ) -> oci_client::errors::Result<T> {
-        let mut request = pin!(request);
+    /// Obtains and stores the authorization that a response demands, if it has a challenge.
+    fn authenticate(&self, response: &Response) -> anyhow::Result<Option<Authorization>> {
+        // The target of a redirect must not choose where the user's credentials go.
+        let is_from_registry = response.url().origin() == self.base.origin();
+        if !is_from_registry || !response.headers().contains_key(WWW_AUTHENTICATE) {
+            return Ok(None);
+        }
 
-        self.runtime.block_on(poll_fn(|cx| {
-            if peak_memory_mib() > self.max_memory_mib {
-                let message = "the registry's response is too large".to_owned();
-                return Poll::Ready(Err(OciDistributionError::GenericError(Some(message))));
-            }
+        let headers = response.headers().get_all(WWW_AUTHENTICATE).into_iter().flat_map(|value| value.to_str());
+        let mut challenges = headers.flat_map(ChallengeParser::new).flatten();
+        let authorization = match challenges.find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer")) {
+            Some(challenge) => self.fetch_token(&challenge)?,
+            None => self.credentials.clone(),
+        };
 
-            request.as_mut().poll(cx)
-        }))
+        *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = authorization.clone();
+        Ok(Some(authorization))
     }
 
-    fn explain(&self, error: OciDistributionError) -> anyhow::Error {
-        use OciDistributionError::{AuthenticationFailure, RegistryError, RequestError, UnauthorizedError};
-        use OciErrorCode::{ManifestUnknown, NameUnknown, NotFound};
+    fn fetch_token(&self, challenge: &ChallengeRef<'_>) -> anyhow::Result<Authorization> {
+        let realm = parameter(challenge, "realm").unwrap_or_default();
+        let mut url = Url::parse(&realm).context("the registry names no valid token service")?;
+        url.query_pairs_mut().append_pair("scope", &format!("repository:{}:pull", self.reference.repository()));
+        if let Some(service) = parameter(challenge, "service") {
+            url.query_pairs_mut().append_pair("service", &service);
+        }
 
+        let response = self.transport.get(&url, ANY_TYPE, &self.credentials)?;
+        if !response.status().is_success() {
+            return Err(self.explain(response));
+        }
+
+        // A parser's error could quote the token.
+        let body = read_bounded(Download(response), MAX_MESSAGE_BYTES).context("failed to read the token")?;
+        let parsed = serde_json::from_slice::<TokenResponse>(&Zeroizing::new(body)).ok();
+        let token = parsed.and_then(|it| it.token.filter(|token| !token.is_empty()).or(it.access_token));
+        Ok(Authorization::Bearer(token.context("the token service sent no token")?.into()))
+    }
+
+    /// Describes an error response without its URL, which may contain a signature.
+    fn explain(&self, response: Response) -> anyhow::Error {
         let host = self.reference.registry();
-        let is_missing = |code: &OciErrorCode| matches!(code, ManifestUnknown | NameUnknown | NotFound);
-        match error {
-            AuthenticationFailure(_) | UnauthorizedError { .. } => {
-                anyhow!("{host} denied access; check the name, or run `docker login {host}`")
+        let server = response.url().host_str().unwrap_or_default().to_owned();
+        let status = response.status();
+
+        let body = read_bounded(response, MAX_MESSAGE_BYTES).unwrap_or_default();
+        let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+        let detail = body["errors"][0]["message"].as_str().map(|text| format!(" ({text})")).unwrap_or_default();
+
+        match status {
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                anyhow!("{server} denied access{detail}; check the name, or run `docker login {host}`")
             }
-            RegistryError { envelope, .. } if envelope.errors.iter().any(|error| is_missing(&error.code)) => {
-                anyhow!("{host} has no such image; check the name and the tag")
-            }
-            // The URL of a redirect may contain a signature.
-            RequestError(error) => {
-                let cause = anyhow::Error::new(error.without_url()).root_cause().to_string();
-                let is_tls = cause.contains("certificate");
-                let remedy = if is_tls { "set SSL_CERT_FILE to its CA" } else { "check the network and HTTPS_PROXY" };
-                anyhow!("failed to reach {host}: {cause}; {remedy}")
-            }
-            error => anyhow!("{error}"),
+            StatusCode::NOT_FOUND => anyhow!("{host} has no such image; check the name and the tag"),
+            _ => anyhow!("{server} responded with {status}{detail}; try again later"),
         }
     }
 }
 
 impl Source for Registry {
     fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
-        // Passing only the digest ignores a descriptor's `urls`, with which a manifest could reach any host.
-        let digest = blob.digest.as_ref().context("blob without a digest")?.as_str();
-        let response = self.request(self.client.pull_blob_stream(&self.reference, digest));
-        let body = response.map_err(|error| self.explain(error))?;
-        Ok(Box::new(Download { runtime: &self.runtime, body, chunk: Cursor::default() }))
+        // Using only the digest ignores a descriptor's `urls`, with which a manifest could reach any host.
+        let digest = blob.digest.as_ref().context("blob without a digest")?;
+        Ok(Box::new(self.get(&format!("blobs/{digest}"), ANY_TYPE)?))
     }
 
     fn open_manifest(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
-        let digest = blob.digest.as_ref().context("manifest without a digest")?.to_string();
-        let manifest = self.manifest(&self.reference.clone_with_digest(digest))?;
-        Ok(Box::new(Cursor::new(manifest)))
+        let digest = blob.digest.as_ref().context("manifest without a digest")?;
+        Ok(Box::new(Cursor::new(self.manifest(digest.as_str())?)))
     }
 }
 
-/// A response body as a blocking reader.
-struct Download<'a> {
-    runtime: &'a Runtime,
-    body: SizedStream,
-    chunk: Cursor<Vec<u8>>,
-}
-
-impl Read for Download<'_> {
+impl Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.position() == self.chunk.get_ref().len() as u64 {
-            let Some(chunk) = self.runtime.block_on(self.body.stream.next()) else { break };
-            let chunk = chunk.map_err(|error| {
-                let cause = anyhow::Error::new(error).root_cause().to_string();
-                io::Error::new(io::ErrorKind::ConnectionAborted, format!("download failed: {cause}; try again"))
-            })?;
-            self.chunk = Cursor::new(chunk.into());
-        }
-
-        self.chunk.read(buffer)
+        self.0.read(buffer).map_err(|error| {
+            let cause = anyhow::Error::new(error).root_cause().to_string();
+            io::Error::new(io::ErrorKind::ConnectionAborted, format!("download failed: {cause}; try again"))
+        })
     }
 }
 
-/// Returns a client that trusts the system's roots, or those in `SSL_CERT_FILE`. Loopback bypasses proxies, as in Go.
-fn client(protocol: ClientProtocol) -> anyhow::Result<Client> {
-    let non_empty = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let variable = |name: &str| non_empty(name).or_else(|| non_empty(&name.to_lowercase()));
-    let config = ClientConfig {
-        protocol,
-        connect_timeout: Some(CONNECT_TIMEOUT),
-        read_timeout: Some(READ_TIMEOUT),
-        user_agent: concat!("nova/", env!("CARGO_PKG_VERSION")),
-        https_proxy: variable("HTTPS_PROXY"),
-        http_proxy: variable("HTTP_PROXY"),
-        no_proxy: Some(format!("localhost,127.0.0.0/8,{}", variable("NO_PROXY").unwrap_or_default())),
-        ..ClientConfig::default()
-    };
-    Client::try_from(config).context("failed to create an HTTP client; check HTTPS_PROXY and SSL_CERT_FILE")
-}
-
-fn peak_memory_mib() -> u64 {
-    getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.max_rss().unsigned_abs() / 1024)
-}
-
-fn is_loopback(registry: &str) -> bool {
-    let host = registry.split(':').next().unwrap_or_default();
-    host == "localhost" || host.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
+fn parameter(challenge: &ChallengeRef<'_>, name: &str) -> Option<String> {
+    let (_, value) = challenge.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+    Some(value.to_unescaped())
 }
 
 /// Reads Docker's `config.json`, or asks the credential helper that it names.
-fn credentials(registry: &str) -> RegistryAuth {
+fn credentials(registry: &str) -> Authorization {
     use CredentialRetrievalError::{ConfigNotFound, ConfigReadError, HelperFailure, NoCredentialConfigured};
 
     let key = if registry == "docker.io" { DOCKER_HUB_KEY } else { registry };
     let problem = match docker_credential::get_credential(key) {
-        Ok(DockerCredential::UsernamePassword(user, password)) => return RegistryAuth::Basic(user, password),
-        Ok(DockerCredential::IdentityToken(token)) => return RegistryAuth::Basic(IDENTITY_TOKEN_USER.into(), token),
-        Err(ConfigNotFound | ConfigReadError | NoCredentialConfigured) => return RegistryAuth::Anonymous,
+        Ok(DockerCredential::UsernamePassword(user, password)) => {
+            return Authorization::Basic { user, password: password.into() };
+        }
+        Ok(DockerCredential::IdentityToken(token)) => {
+            return Authorization::Basic { user: IDENTITY_TOKEN_USER.into(), password: token.into() };
+        }
+        Err(ConfigNotFound | ConfigReadError | NoCredentialConfigured) => return Authorization::Anonymous,
         Err(HelperFailure { stdout, .. }) if stdout.contains("credentials not found") => {
-            return RegistryAuth::Anonymous;
+            return Authorization::Anonymous;
         }
         // The helper's output may contain secrets.
         Err(HelperFailure { helper, .. }) => format!("{helper} failed"),
@@ -218,5 +215,5 @@ fn credentials(registry: &str) -> RegistryAuth {
     };
 
     output::note(&format!("nova: warning: pulling from {registry} without credentials: {problem}"));
-    RegistryAuth::Anonymous
+    Authorization::Anonymous
 }

@@ -1,0 +1,251 @@
+//! The HTTP client of a pull.
+//!
+//! A registry chooses the URLs of its token service and of its redirects. Each must use HTTPS, and an address that is
+//! no more private than the registry's. A name is resolved once, so connections use the addresses that were checked.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::sys::socket::SockaddrStorage;
+use nova_supervisor::net::ssrf_guard::{AddressGuard, DestinationKind, ForbiddenReason};
+use reqwest::blocking::{Client, Response};
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::{ACCEPT, LOCATION};
+use reqwest::{NoProxy, Proxy, Url, redirect};
+use zeroize::Zeroizing;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
+/// The limit of Go's HTTP client, and so of Docker.
+const MAX_REDIRECTS: usize = 10;
+/// Lists the hosts that are exempt from the checks, separated by commas.
+const TRUSTED_HOSTS_VARIABLE: &str = "NOVA_PULL_HOSTS";
+
+/// A client for one registry and the servers that it refers to.
+pub(super) struct Transport {
+    client: Client,
+    resolver: Arc<PinningResolver>,
+    registry: Url,
+    zone: AddressZone,
+}
+
+/// The contents of an `Authorization` header.
+#[derive(Clone)]
+pub(super) enum Authorization {
+    Anonymous,
+    Basic { user: String, password: Zeroizing<String> },
+    Bearer(Zeroizing<String>),
+}
+
+/// A class of addresses, from the least private to the most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum AddressZone {
+    Public,
+    Private,
+    Host,
+    /// Includes the metadata services of clouds.
+    LinkLocal,
+}
+
+/// The system's resolver, with the first result for each name kept.
+#[derive(Default)]
+struct PinningResolver(Mutex<HashMap<String, Vec<IpAddr>>>);
+
+impl Transport {
+    pub(super) fn new(registry: &Url) -> anyhow::Result<Self> {
+        let resolver = Arc::new(PinningResolver::default());
+        let client = build_client(Arc::clone(&resolver))
+            .context("failed to create an HTTP client; check HTTPS_PROXY and SSL_CERT_FILE")?;
+
+        let zones = resolver.zones(registry)?;
+        let mut zone = zones.into_iter().min().unwrap_or(AddressZone::Public);
+
+        // A proxy resolves the name again, and may get another result.
+        if !is_loopback(registry) && variable("HTTPS_PROXY").or_else(|| variable("ALL_PROXY")).is_some() {
+            zone = zone.min(AddressZone::Private);
+        }
+
+        Ok(Self { client, resolver, registry: registry.clone(), zone })
+    }
+
+    /// Sends a GET request and follows redirects. Only the origin of `first` receives `authorization`.
+    pub(super) fn get(&self, first: &Url, accept: &str, authorization: &Authorization) -> anyhow::Result<Response> {
+        let mut url = first.clone();
+        for _ in 0..=MAX_REDIRECTS {
+            self.check(&url)?;
+
+            let request = self.client.get(url.clone()).header(ACCEPT, accept);
+            let request = match authorization {
+                _ if url.origin() != first.origin() => request,
+                Authorization::Anonymous => request,
+                Authorization::Basic { user, password } => request.basic_auth(user, Some(password.as_str())),
+                Authorization::Bearer(token) => request.bearer_auth(token.as_str()),
+            };
+            let response = request.send().map_err(|error| explain(&url, error))?;
+
+            let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+            let Some(location) = location else { return Ok(response) };
+            url = url.join(&String::from_utf8_lossy(location.as_bytes())).context("invalid redirect")?;
+        }
+
+        bail!("the registry redirected more than {MAX_REDIRECTS} times")
+    }
+
+    fn check(&self, url: &Url) -> anyhow::Result<()> {
+        let host = url.host_str().context("the registry refers to a URL without a host")?;
+        let trusted = std::env::var(TRUSTED_HOSTS_VARIABLE).unwrap_or_default();
+        if url.origin() == self.registry.origin() || trusted.split(',').any(|name| name.trim() == host) {
+            return Ok(());
+        }
+
+        let remedy = format!("if that is expected, set {TRUSTED_HOSTS_VARIABLE}={host}");
+        ensure!(
+            self.resolver.zones(url)?.iter().all(|zone| *zone <= self.zone),
+            "the registry refers to {host}, whose address is more private than its own; {remedy}"
+        );
+        ensure!(
+            url.scheme() == "https" || is_loopback(&self.registry),
+            "the registry refers to {host} without HTTPS; {remedy}"
+        );
+
+        Ok(())
+    }
+}
+
+/// Returns whether the URL names this machine regardless of DNS.
+pub(super) fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default();
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// Returns a client that trusts the system's roots, or those in `SSL_CERT_FILE`. Loopback bypasses proxies, as in Go.
+fn build_client(resolver: Arc<PinningResolver>) -> reqwest::Result<Client> {
+    // The blocking client applies its timeout to each read.
+    let mut builder = Client::builder()
+        .user_agent(concat!("nova/", env!("CARGO_PKG_VERSION")))
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(READ_TIMEOUT)
+        .redirect(redirect::Policy::none())
+        .dns_resolver(resolver);
+
+    let direct = format!("localhost,127.0.0.0/8,{}", variable("NO_PROXY").unwrap_or_default());
+    let proxies = [
+        variable("HTTPS_PROXY").map(Proxy::https),
+        variable("HTTP_PROXY").map(Proxy::http),
+        variable("ALL_PROXY").map(Proxy::all),
+    ];
+    for proxy in proxies.into_iter().flatten() {
+        builder = builder.proxy(proxy?.no_proxy(NoProxy::from_string(&direct)));
+    }
+
+    builder.build()
+}
+
+/// Returns a proxy variable, which may also be in lower case.
+fn variable(name: &str) -> Option<String> {
+    [name, &name.to_lowercase()].into_iter().flat_map(std::env::var).find(|value| !value.is_empty())
+}
+
+/// Describes a failed request without its URL, which may contain a signature.
+fn explain(url: &Url, error: reqwest::Error) -> anyhow::Error {
+    let cause = anyhow::Error::new(error.without_url()).root_cause().to_string();
+    let is_tls = cause.contains("certificate");
+    let remedy = if is_tls { "set SSL_CERT_FILE to its CA" } else { "check the network and HTTPS_PROXY" };
+    anyhow::anyhow!("failed to reach {}: {cause}; {remedy}", url.host_str().unwrap_or_default())
+}
+
+impl AddressZone {
+    fn of(address: IpAddr, interfaces: &[InterfaceAddress]) -> Self {
+        let address = address.to_canonical();
+        match AddressGuard::default().check(address, DestinationKind::External) {
+            _ if interfaces.iter().any(|interface| ip_of(interface.address) == Some(address)) => Self::Host,
+            Err(ForbiddenReason::Loopback | ForbiddenReason::Unspecified) => Self::Host,
+            Err(ForbiddenReason::LinkLocal | ForbiddenReason::Metadata) => Self::LinkLocal,
+            Err(_) => Self::Private,
+            Ok(()) if interfaces.iter().any(|interface| is_ipv6_neighbour(address, interface)) => Self::Private,
+            Ok(()) => Self::Public,
+        }
+    }
+}
+
+/// Returns whether `address` is on the interface's IPv6 network, whose addresses are global even in a home.
+fn is_ipv6_neighbour(address: IpAddr, interface: &InterfaceAddress) -> bool {
+    match (address, ip_of(interface.address), ip_of(interface.netmask)) {
+        (IpAddr::V6(address), Some(IpAddr::V6(own)), Some(IpAddr::V6(mask))) => address & mask == own & mask,
+        _ => false,
+    }
+}
+
+fn ip_of(address: Option<SockaddrStorage>) -> Option<IpAddr> {
+    let address = address?;
+    match address.as_sockaddr_in() {
+        Some(v4) => Some(v4.ip().into()),
+        None => Some(address.as_sockaddr_in6()?.ip().into()),
+    }
+}
+
+impl PinningResolver {
+    /// Returns the zone of each address of the URL's host. Only a proxy can reach a name that has none.
+    fn zones(&self, url: &Url) -> anyhow::Result<Vec<AddressZone>> {
+        let interfaces: Vec<_> = getifaddrs().context("failed to list the host's addresses")?.collect();
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+
+        // A proxy may resolve these names even if the system does not (RFC 6761, section 6.3).
+        if host.trim_end_matches('.').rsplit('.').next() == Some("localhost") && self.lookup(host).is_empty() {
+            return Ok(vec![AddressZone::Host]);
+        }
+
+        Ok(self.lookup(host).into_iter().map(|address| AddressZone::of(address, &interfaces)).collect())
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "a pull blocks, and checks the addresses")]
+    fn lookup(&self, host: &str) -> Vec<IpAddr> {
+        let mut pinned = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let resolve = || (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect();
+        pinned.entry(host.to_owned()).or_insert_with(resolve).clone()
+    }
+}
+
+impl Resolve for PinningResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        let addresses = self.lookup(name.as_str());
+        Box::pin(async move {
+            if addresses.is_empty() {
+                return Err(format!("failed to resolve {}", name.as_str()).into());
+            }
+
+            let addresses: Addrs = Box::new(addresses.into_iter().map(|address| SocketAddr::new(address, 0)));
+            Ok(addresses)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn allows(registry: &str, url: &str) -> bool {
+        let transport = Transport::new(&registry.parse().unwrap()).unwrap();
+        let addresses = ["11.0.0.3", "10.9.9.9"].map(|address| address.parse().unwrap());
+        transport.resolver.0.lock().unwrap().insert("mixed.test".to_owned(), addresses.into());
+        transport.check(&url.parse().unwrap()).is_ok()
+    }
+
+    #[test]
+    fn registry_cannot_refer_inward() {
+        for host in ["localhost", "0x7f.1", "0.0.0.0", "[::1]", "[::ffff:127.0.0.1]", "10.9.9.9", "mixed.test"] {
+            assert!(!allows("https://11.0.0.2", &format!("https://{host}")), "{host}");
+        }
+        assert!(!allows("https://11.0.0.2", "http://11.0.0.2"));
+        assert!(!allows("https://10.9.9.8", "https://127.0.0.1"));
+        assert!(!allows("https://localhost:5000", "http://169.254.169.254"));
+
+        assert!(allows("https://11.0.0.2", "https://11.0.0.3"));
+        assert!(allows("https://10.9.9.8", "https://mixed.test"));
+        assert!(allows("https://localhost:5000", "http://127.0.0.1:5001"));
+    }
+}
