@@ -1,6 +1,7 @@
 //! Formatting that is shared by all commands. Output fits 80 columns.
 
 use std::io::{IsTerminal, Write, stderr, stdin};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::ensure;
 use comfy_table::{Table, presets};
@@ -14,6 +15,20 @@ pub(crate) const WIDTH: usize = 80;
 const COLUMN_GAP: u16 = 2;
 /// Columns are not truncated below this width.
 const MIN_COLUMN_WIDTH: usize = 6;
+/// Undoes the terminal states that can hide text, without clearing the screen (see xterm's "Control Sequences").
+const TERMINAL_RESET: &str = concat!(
+    // CAN and ST end an unfinished sequence or string.
+    "\x18\x1b\\",
+    // Leave printer, VT52 and synchronized output modes.
+    "\x1b[4i\x1b<\x1b[?2026l",
+    // Reset the margins, character set, attributes and wrapping. Not all terminals have the soft reset, DECSTR.
+    "\x1b7\x1b[r\x1b8\x1b[!p\x0f\x1b(B\x1b[m\x1b[?7h",
+    // Restore the default colours, and erase below the cursor.
+    "\x1b]110\x1b\\\x1b]111\x1b\\\x1b[J",
+);
+
+/// Set once a workload's output may have changed the state of the terminal.
+static NEEDS_TERMINAL_RESET: AtomicBool = AtomicBool::new(false);
 
 /// Writes to stdout. A closed pipe is not an error.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
@@ -40,7 +55,16 @@ pub(crate) fn confirm(prompt: &str) -> anyhow::Result<()> {
 
 /// Writes a wrapped message to stderr, which may be closed.
 pub(crate) fn note(text: &str) {
-    let _ = writeln!(stderr(), "{}", wrap(text));
+    let needs_reset = NEEDS_TERMINAL_RESET.load(Ordering::Relaxed) && stderr().is_terminal();
+    let reset = if needs_reset { TERMINAL_RESET } else { "" };
+    let _ = writeln!(stderr(), "{reset}{}", wrap(text));
+}
+
+/// Makes each later [`note`] reset the terminal if `data` has ESC, SO or a C1 control that starts a sequence.
+pub(crate) fn watch_workload_output(data: &[u8]) {
+    if data.iter().any(|byte| matches!(byte, 0x0e | 0x1b | 0x90 | 0x98 | 0x9b..=0x9f)) {
+        NEEDS_TERMINAL_RESET.store(true, Ordering::Relaxed);
+    }
 }
 
 /// Returns whether `c` is a control character or is otherwise invisible, such as a bidirectional override.

@@ -224,3 +224,24 @@ fn prints_and_follows_logs() {
     assert_eq!(follower.wait(), Some(0));
     follower.expect("boot\nboot\ndone\n");
 }
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn resets_terminal_before_summary() {
+    let Some(host) = Host::enter(&resets_terminal_before_summary) else { return };
+    let args = format!(r#"{} sh -c 'wget -q api.example.com; printf "\033[8m\033Pend"'"#, run(&host, "--rm"));
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let master = File::from(openpt(flags).unwrap());
+    unlockpt(&master).unwrap();
+
+    let terminal = ioctl_tiocgptpeer(&master, flags).unwrap();
+    let command = Background::with_output(host.command(&args), terminal, master);
+    let summary = wait_for_within(TIMEOUT, "the summary appears", || {
+        let output = command.output();
+        let (_, rest) = output.split_once("Pend")?;
+        Some(rest.split_once("nova")?.0.to_owned())
+    });
+    assert!(summary.contains("\x18\x1b\\") && summary.contains("\x1b[m"), "{summary:?}");
+
+    assert!(!host.try_nova(&args).stderr.contains('\x1b'), "a file needs no reset");
+}

@@ -167,6 +167,7 @@ impl Session<'_> {
             let is_stderr = matches!(message, Message::Stderr(_));
             match message {
                 Message::Stdout(data) | Message::Stderr(data) => {
+                    output::watch_workload_output(&data);
                     let written = spawn_blocking(move || write_output(is_stderr, &data)).await;
                     if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
                         outcome.write_error = Some(error);
