@@ -5,7 +5,8 @@
 //! | `images/`, `volumes/`, `containers/` | The node agent's state directory |
 //! | `workloads/` | One [record](crate::workload) per workload |
 //! | `profiles/` | Approved syscall profiles, by image |
-//! | `shares.json`, `compose-files.json` | Paths that were [shared](crate::shares); digests of Compose files |
+//! | `shares.json`, `approvals.json` | Paths that were [shared](crate::shares); the access of Compose projects |
+//! | `trash/` | Files that are [being deleted](crate::trash) |
 //! | `node/` | Keys, secrets, configuration, the bundle and the daemons' logs |
 //! | `run/`, `guests/` | The node agent's run directory and guest root |
 

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use crate::grant::Destination;
+use crate::grant::{Destination, join};
 use crate::shares::SharedPaths;
 
 /// The headers in which common SDKs send API keys. Others are excluded because a server may store them, as it does
@@ -39,6 +39,8 @@ pub(crate) struct Secret {
     pub(crate) credential: String,
     /// The app's environment variable that holds the placeholder.
     pub(crate) variable: String,
+    /// The real path of the file that the value is from, if it is not from the variable.
+    pub(crate) file: Option<PathBuf>,
     pub(crate) hosts: BTreeSet<String>,
     pub(crate) headers: BTreeSet<String>,
     pub(crate) parameters: BTreeSet<String>,
@@ -52,9 +54,30 @@ impl Secret {
         };
 
         let context = || format!("invalid --secret {variable}");
-        let (secret, file) = Self::parse(variable, list, pod_uid).with_context(context)?;
-        let value = read_value(variable, file, shared).with_context(context)?;
+        let (mut secret, file) = Self::parse(variable, list, pod_uid).with_context(context)?;
+        if let Some(file) = file {
+            secret.file = Some(shared.resolve(file).with_context(context)?);
+        }
+
+        let value = read_value(variable, secret.file.as_deref(), shared).with_context(context)?;
         Ok((secret, value))
+    }
+
+    /// Describes the source, the hosts and every option, for the user's approval.
+    pub(crate) fn describe(&self) -> String {
+        let Self { credential: _, variable, file, hosts, headers, parameters } = self;
+        let mut text = match file {
+            Some(path) => format!("the secret in {path:?}"),
+            None => format!("your secret {variable}"),
+        };
+
+        text += &format!(" to {}", join(hosts, ", "));
+        if !headers.iter().eq(HEADERS) {
+            text.extend(headers.iter().map(|name| format!(", in the header {name:?}")));
+        }
+        text.extend(parameters.iter().map(|name| format!(", in the parameter {name:?}")));
+
+        text
     }
 
     pub(crate) fn placeholder(&self) -> String {
@@ -98,7 +121,7 @@ impl Secret {
         let hash = hex::encode(&Sha256::digest(format!("{pod_uid} {variable}"))[..6]);
         let name = variable.to_ascii_lowercase().replace('_', "-");
         let credential = format!("{name:.40}-{hash}").trim_start_matches('-').to_owned();
-        Ok((Self { credential, variable: variable.to_owned(), hosts, headers, parameters }, file))
+        Ok((Self { credential, variable: variable.to_owned(), file: None, hosts, headers, parameters }, file))
     }
 }
 
@@ -113,7 +136,7 @@ fn read_value(variable: &str, file: Option<&Path>, shared: &SharedPaths) -> anyh
         // The file may be a pipe, as in `file=/dev/stdin`.
         Some(path) => {
             let context = || format!("failed to read {}", path.display());
-            let file = shared.open(path).with_context(context)?;
+            let file = shared.open_resolved(path).with_context(context)?;
             io::copy(&mut file.take(MAX_VALUE_LEN as u64 + 3), &mut *value).with_context(context)?;
         }
         None => {

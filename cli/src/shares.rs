@@ -1,31 +1,51 @@
-//! The host paths that guests may have written to, and safe access to files in them.
+//! Safe access to host paths that a guest or the author of a repository may have written to.
 //!
-//! A path stays on record after its workload is removed, because the guest's files and symlinks stay too.
+//! A share stays on record after its workload is removed, because the guest's files and symlinks stay too.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+use nova_daemon::files::{parent_dir, read_bounded};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, mkdirat, openat2};
+use rustix::io::Errno;
 
 use crate::home::{Home, StateLock};
 
 const RECORD: &str = "shares.json";
 /// Linux's `MAXSYMLINKS`.
 const MAX_SYMLINKS: usize = 40;
+/// Bounds the memory for a Compose or environment file, which may be `/dev/zero`.
+const MAX_TEXT_BYTES: u64 = 16 << 20;
+/// Directories that are never a checkout, although `/dev/stdin` can be a Compose file and etckeeper creates `/etc/.git`.
+const SYSTEM_DIRS: [&str; 3] = ["/", "/dev", "/etc"];
+/// The target of `/dev/fd`. Its links may name pipes, so only the kernel can follow them.
+const OWN_DESCRIPTORS: &str = "/proc/self/fd";
 
-/// The directories and files that have ever been shared writable.
+/// The untrusted parts of the host's file system: paths that have ever been shared writable, and checkouts. A checkout
+/// is the working directory or any Git working tree.
 #[derive(Default)]
 pub(crate) struct SharedPaths {
     paths: BTreeSet<PathBuf>,
-    /// The state directory, which is hidden in every share.
-    home: PathBuf,
+    /// `None` if checkouts are trusted.
+    work_dir: Option<PathBuf>,
+    /// The state directory. It is compared by inode, since it may be mounted at several paths.
+    home: Option<Metadata>,
 }
 
 impl SharedPaths {
     pub(crate) fn load(home: &Home) -> anyhow::Result<Self> {
-        Ok(Self { paths: home.read_json(RECORD)?, home: home.dir().to_owned() })
+        // A deleted working directory contains nothing.
+        let work_dir = std::env::current_dir().unwrap_or_default();
+        Ok(Self { paths: home.read_json(RECORD)?, work_dir: Some(work_dir), home: Some(home.dir().metadata()?) })
+    }
+
+    /// Distrusts only shares, for a command that gives nothing to a workload.
+    pub(crate) fn trusting_checkouts(self) -> Self {
+        Self { work_dir: None, ..self }
     }
 
     /// Records more real paths.
@@ -39,76 +59,126 @@ impl SharedPaths {
         home.write_json(lock, RECORD, &self.paths)
     }
 
-    /// Returns whether a guest may have written the file at `path`.
-    pub(crate) fn contains(&self, path: &Path) -> io::Result<bool> {
-        let real = self.resolve(path)?;
-        Ok(self.containing(&real).next().is_some())
+    /// Returns whether the file at the real path is in a share or a checkout.
+    pub(crate) fn contains(&self, real: &Path) -> bool {
+        self.containing(real).next().is_some()
     }
 
     /// Opens a file for reading, without following a symlink that [`Self::resolve`] has not checked.
     pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
-        let real = self.resolve(path)?;
-        if self.containing(&real).next().is_none() {
+        self.open_resolved(&self.resolve(path)?)
+    }
+
+    /// Opens a result of [`Self::resolve`]. Fails if it has gained a symlink since.
+    pub(crate) fn open_resolved(&self, real: &Path) -> io::Result<File> {
+        if parent_dir(real) == Path::new(OWN_DESCRIPTORS) {
             return File::open(real);
         }
 
         // A planted FIFO must not block.
-        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
+        let mut flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOCTTY;
+        flags.set(OFlags::NONBLOCK, self.paths.iter().any(|share| real.starts_with(share)));
         Ok(openat2(CWD, real, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?.into())
     }
 
     pub(crate) fn read(&self, path: &Path) -> io::Result<String> {
-        io::read_to_string(self.open(path)?)
+        read_text(self.open(path)?)
     }
 
     /// Returns the real path of a file, which need not exist.
     ///
     /// # Errors
-    /// Fails if a symlink in a share leads to something that the share does not expose.
+    /// Fails if the path leaves a share or checkout after a symlink in it, or ends in the state directory.
     pub(crate) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.walk(&std::path::absolute(path)?, &mut 0)
-    }
+        let mut links = Vec::new();
+        let real = walk(&std::path::absolute(path)?, &mut links)?;
 
-    fn walk(&self, path: &Path, symlinks: &mut usize) -> io::Result<PathBuf> {
-        let mut real = PathBuf::new();
-        for component in path.components() {
-            if component == Component::ParentDir {
-                real.pop();
-                continue;
-            }
+        if real.ancestors().any(|dir| self.is_home(dir)) {
+            let message =
+                format!("{} is in nova's state directory, which is private: use another path", real.display());
+            return Err(io::Error::other(message));
+        }
 
-            real.push(component);
-
-            // The links in /proc, to which /dev/stdin leads, may name pipes.
-            if real.starts_with("/proc") {
-                continue;
-            }
-            let Ok(target) = real.read_link() else { continue };
-
-            *symlinks += 1;
-            if *symlinks > MAX_SYMLINKS {
-                return Err(rustix::io::Errno::LOOP.into());
-            }
-
-            let target = self.walk(&real.with_file_name("").join(target), symlinks)?;
-            if self.containing(&real).any(|share| !target.starts_with(share) || target.starts_with(&self.home)) {
+        // The end of the path counts, not the link's target: with `a -> .`, the path `a/../b` also leads out.
+        for link in &links {
+            if let Some(dir) = self.containing(parent_dir(link)).find(|dir| !real.starts_with(dir)) {
                 return Err(io::Error::other(format!(
-                    "a workload may have planted the symlink {}, which leads out of its share: delete it, or if you \
-                     created it, use its target {}",
-                    real.display(),
-                    target.display()
+                    "the symlink {} leads out of {}, and a repository or workload may have planted it: delete it, or \
+                     if you created it, use its target {}",
+                    link.display(),
+                    dir.display(),
+                    real.display()
                 )));
             }
-
-            real = target;
         }
 
         Ok(real)
     }
 
-    fn containing(&self, real: &Path) -> impl Iterator<Item = &PathBuf> {
-        self.paths.iter().filter(move |share| real.starts_with(share))
+    fn containing<'a>(&self, real: &'a Path) -> impl Iterator<Item = &'a Path> {
+        real.ancestors().filter(|dir| self.paths.contains(*dir) || self.is_checkout(dir))
     }
+
+    fn is_checkout(&self, dir: &Path) -> bool {
+        let Some(work_dir) = &self.work_dir else { return false };
+        !SYSTEM_DIRS.map(Path::new).contains(&dir) && (dir == work_dir || dir.join(".git").exists())
+    }
+
+    fn is_home(&self, dir: &Path) -> bool {
+        let Some(home) = &self.home else { return false };
+        dir.metadata().is_ok_and(|dir| dir.dev() == home.dev() && dir.ino() == home.ino())
+    }
+}
+
+pub(crate) fn read_text(file: File) -> io::Result<String> {
+    String::from_utf8(read_bounded(file, MAX_TEXT_BYTES)?).map_err(io::Error::other)
+}
+
+/// Creates the missing directories of a real path. Fails if it has gained a symlink since it was resolved.
+pub(crate) fn create_missing(real: &Path) -> io::Result<()> {
+    let mut dir = rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    for name in real.iter().skip(1).map(Path::new) {
+        dir = match open_or_create(&dir, name) {
+            Err(Errno::LOOP) => return Err(io::Error::other("a symlink has appeared in it: check it, and try again")),
+            opened => opened?,
+        };
+    }
+
+    Ok(())
+}
+
+fn open_or_create(dir: &OwnedFd, name: &Path) -> Result<OwnedFd, Errno> {
+    let open = || openat2(dir, name, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS);
+    match open() {
+        Err(Errno::NOENT) => mkdirat(dir, name, Mode::from_raw_mode(0o777)).and_then(|()| open()),
+        opened => opened,
+    }
+}
+
+/// Resolves an absolute path, and adds each symlink that it follows to `links`.
+fn walk(path: &Path, links: &mut Vec<PathBuf>) -> io::Result<PathBuf> {
+    let mut real = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            real.pop();
+            continue;
+        }
+
+        real.push(component);
+        if real == Path::new("/proc/self") || real.starts_with(OWN_DESCRIPTORS) {
+            continue;
+        }
+        let Ok(target) = real.read_link() else { continue };
+
+        links.push(real.clone());
+        if links.len() > MAX_SYMLINKS {
+            return Err(Errno::LOOP.into());
+        }
+
+        real = walk(&real.with_file_name("").join(target), links)?;
+    }
+
+    Ok(real)
 }
 
 #[cfg(test)]
@@ -122,6 +192,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().canonicalize().unwrap().join(name);
         std::fs::create_dir_all(path("share/sub")).unwrap();
+        std::fs::create_dir_all(path("share/nova")).unwrap();
 
         for (link, target) in [
             ("own", "share"),
@@ -135,12 +206,44 @@ mod tests {
             symlink(target, path(link)).unwrap();
         }
 
-        let shared = SharedPaths { paths: [path("share")].into(), home: path("share/nova") };
+        let shared =
+            SharedPaths { paths: [path("share")].into(), work_dir: None, home: path("share/nova").metadata().ok() };
         assert_eq!(shared.resolve(&path("own/inside/new")).unwrap(), path("share/sub/new"));
         assert_eq!(shared.resolve(&path("share/../private")).unwrap(), path("private"));
 
         for name in ["out/new", "chain", "missing/../out", "key", "environ", "loop"] {
             assert!(shared.resolve(&path("own").join(name)).is_err(), "{name}");
         }
+    }
+
+    #[test]
+    fn path_in_checkout_stays_inside() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().canonicalize().unwrap().join(name);
+        std::fs::create_dir_all(path("work")).unwrap();
+        std::fs::create_dir_all(path("clone/.git")).unwrap();
+        let shared = SharedPaths { work_dir: Some(path("work")), ..SharedPaths::default() };
+
+        for checkout in [path("work"), path("clone")] {
+            symlink("../private", checkout.join("out")).unwrap();
+            symlink(".", checkout.join("here")).unwrap();
+
+            assert_eq!(shared.resolve(&checkout.join("here/data")).unwrap(), checkout.join("data"));
+            assert!(shared.resolve(&checkout.join("out")).is_err());
+            assert!(shared.resolve(&checkout.join("here/../private")).is_err());
+            assert!(create_missing(&checkout.join("here/new")).is_err());
+        }
+    }
+
+    #[test]
+    fn refuses_state_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let shared = SharedPaths::load(&Home::at(dir.path()).unwrap()).unwrap();
+
+        for prefix in ["", "/proc/self/root", "/missing/.."] {
+            let path = format!("{prefix}{}/workloads/new", dir.path().display());
+            assert!(shared.resolve(path.as_ref()).is_err(), "{path}");
+        }
+        assert!(shared.resolve(&dir.path().join("..")).is_ok());
     }
 }

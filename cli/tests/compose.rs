@@ -44,13 +44,13 @@ fn write_project(host: &Host, compose: &str) {
 fn manages_a_project() {
     let Some(host) = Host::enter(&manages_a_project) else { return };
     write_project(&host, COMPOSE);
-    host.nova("up -f shop/compose.yaml --wait");
+    host.nova("up -y -f shop/compose.yaml --wait");
     Background::spawn(host.command("logs -f web")).expect("hello seeded\n");
     let ids = || ["db", "web"].map(|name| host.workload(name)["id"].clone());
     let before = ids();
-    assert!(host.error("up -d -f shop/compose.yaml -p other").contains("taken by a workload of project shop"));
+    assert!(host.error("up -y -d -f shop/compose.yaml -p other").contains("taken by a workload of project shop"));
 
-    let mut up = host.command("up");
+    let mut up = host.command("up -y");
     up.current_dir(host.dir().join("shop/busybox")).env("GREETING", "changed");
     let mut up = Background::spawn(up);
     up.expect("web  | changed seeded\n");
@@ -77,13 +77,13 @@ fn holds_back_dependents_of_failed_service() {
         ("/ready], interval: 100ms, retries: 1000", "/never], interval: 100ms", "db is unhealthy", "web"),
     ] {
         write_project(&host, &COMPOSE.replace(from, to));
-        let message = host.error("up -d -f shop/compose.yaml");
+        let message = host.error("up -y -d -f shop/compose.yaml");
         assert!(message.contains(error) && host.workload(dependent).is_null(), "{message}");
     }
 
     // It fails once, and is healthy after its restart.
     let flaky = COMPOSE.replace("sleep 0.3; cp", "test -e /once || { touch /once; exit 1; }; cp");
     write_project(&host, &flaky.replace("expose: [80]", "restart: always").replace(", allow: [db]", ""));
-    let message = host.error("up --wait -f shop/compose.yaml");
+    let message = host.error("up -y --wait -f shop/compose.yaml");
     assert!(message.contains("db has exited and restarted") || message.contains("db exited with code 1"), "{message}");
 }

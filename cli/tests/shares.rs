@@ -1,7 +1,7 @@
 //! Files that a guest can write through a share must not give it more access.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{lchown, symlink};
 
 use nova_testkit::oci::busybox;
 use nova_testkit::programs::write_script;
@@ -64,13 +64,15 @@ fn service_cannot_change_its_project_unnoticed() {
     write("../key", "sk-0123456789");
     write("docker-compose.yml", compose);
     write("app.env", "");
-    host.nova("up");
+    assert!(host.error("up").contains("--yes"));
+    host.nova("up --yes");
+    write("app.env", "HARMLESS=1");
     host.nova("up");
 
     for (name, text, effect) in [
-        ("app.env", "LOOT=$HOME", "host variables: HOME"),
-        (".env", "COMPOSE_PROJECT_NAME=work", ".env"),
-        ("docker-compose.yml", &compose.replace("'.:/src'", "'~:/src'"), "mounts /mnt/user"),
+        ("app.env", "LOOT=$HOME", "app: read your variable HOME"),
+        (".env", "LOOT=$NOVA_HOME", "all services: read your variable NOVA_HOME"),
+        ("docker-compose.yml", &compose.replace("'.:/src'", "'~:/src'"), "read and write /mnt/user "),
     ] {
         write(name, text);
         let error = host.error("up");
@@ -78,7 +80,9 @@ fn service_cannot_change_its_project_unnoticed() {
         host.nova("up --yes");
     }
 
+    host.nova("up --yes -p other");
     write(".env", "COMPOSE_PROJECT_NAME=other");
+    assert!(host.error("up").contains("--yes"));
     assert!(host.error("down -v").contains("--yes"));
 
     write("app.env", "LOOT=<sk-0123456789>");
@@ -87,4 +91,67 @@ fn service_cannot_change_its_project_unnoticed() {
 
     write("compose.yaml", compose);
     assert!(host.error("up --yes").contains("both"));
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn approves_only_access_that_was_shown() {
+    let Some(host) = Host::enter(&approves_only_access_that_was_shown) else { return };
+    let image = busybox().write(&host.dir().join("busybox"));
+    let clone = host.dir().join("clone");
+    let write = |mounts: &str| {
+        let base = format!("image: '{image}', command: 'true', x-nova: {{ isolation: container }}");
+        let yaml = format!("services: {{ db: {{ {base} }}, app: {{ {base}, volumes: [{mounts}] }} }}");
+        fs::create_dir_all(&clone).unwrap();
+        fs::write(clone.join("compose.yaml"), yaml).unwrap();
+    };
+    let up = "up -f clone/compose.yaml";
+
+    write("'~/new:/new'");
+    host.nova(&format!("{up} --yes db"));
+    host.nova("down --yes -f clone/compose.yaml");
+    assert!(host.error(up).contains("read and write /mnt/user/new"));
+    assert!(!fs::exists("/mnt/user/new").unwrap());
+
+    // Access that was removed does not come back unasked.
+    host.nova(&format!("{up} --yes app"));
+    write("");
+    host.nova(up);
+    write("'~/new:/new'");
+    assert!(host.error(up).contains("read and write /mnt/user/new"));
+
+    fs::remove_dir_all(&clone).unwrap();
+    write("");
+    if clone.metadata().unwrap().created().is_ok() {
+        assert!(host.error(up).contains("--yes"));
+    }
+}
+
+#[test]
+#[ignore = "nova: needs root"]
+fn yes_does_not_lift_refusals() {
+    let Some(host) = Host::enter(&yes_does_not_lift_refusals) else { return };
+    let write = |keys: &str| {
+        let yaml = format!("services: {{ app: {{ <<: {{ image: i }}, {keys} }} }}");
+        fs::write(host.dir().join("compose.yaml"), yaml).unwrap();
+    };
+    symlink("../private", host.dir().join("out")).unwrap();
+
+    for (path, refusal) in [("./out/x", "leads out of"), ("$NOVA_HOME/workloads/x.json", "state directory")] {
+        for keys in
+            ["volumes: ['PATH:/x:ro']", "env_file: PATH", "image: PATH", "x-nova: { secrets: 'K@a.test,file=PATH' }"]
+        {
+            write(&keys.replace("PATH", path));
+            assert!(host.error("up --yes").contains(refusal), "{keys} with {path}");
+        }
+    }
+    assert!(host.error("run -v ./out:/out i").contains("its target /mnt/user/private"));
+
+    write("");
+    fs::write(host.dir().join(".env"), "").unwrap();
+    for name in [".env", "compose.yaml"] {
+        lchown(host.dir().join(name), Some(4243), None).unwrap();
+        assert!(host.error("up --yes").contains(&format!("{name}: another user (UID 4243)")));
+    }
+    assert!(host.error("up -f compose.yaml").contains("asks for this access"));
 }

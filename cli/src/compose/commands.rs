@@ -6,9 +6,11 @@ use std::slice;
 use anyhow::{Context, bail, ensure};
 use sha2::{Digest, Sha256};
 
+use super::approval;
 use super::project::{PlannedService, Project, find_file};
 use super::runner::Runner;
-use super::service::Condition;
+use super::service::{Condition, Volumes};
+use super::sources::Sources;
 use crate::grant::Destination;
 use crate::home::Home;
 use crate::image::{self, PullPolicy};
@@ -24,9 +26,6 @@ struct ProjectArgs {
     /// Name of the project [default: the file's directory]
     #[arg(short, long, value_name = "NAME")]
     project_name: Option<String>,
-    /// Accept changes to files that a workload can write
-    #[arg(short, long)]
-    yes: bool,
 }
 
 #[derive(clap::Args)]
@@ -39,6 +38,9 @@ pub(crate) struct UpArgs {
     /// Run in the background, and wait until health checks pass
     #[arg(long)]
     wait: bool,
+    /// Approve the access that the project asks for
+    #[arg(short, long)]
+    yes: bool,
     /// Without KVM, emulate microVMs, which is not a security boundary [env: NOVA_ALLOW_EMULATION=1]
     #[arg(long)]
     allow_emulation: bool,
@@ -54,6 +56,9 @@ pub(crate) struct DownArgs {
     /// Also delete the project's named volumes
     #[arg(short, long)]
     volumes: bool,
+    /// Do not ask if the project was started from another file
+    #[arg(short, long)]
+    yes: bool,
 }
 
 impl ProjectArgs {
@@ -64,7 +69,8 @@ impl ProjectArgs {
             None => find_file()?,
         };
 
-        let project = Project::open(home, &file, self.project_name.as_deref());
+        let sources = Sources::enter(home, &file, self.file.is_none());
+        let project = sources.and_then(|sources| Project::open(sources, self.project_name.as_deref()));
         project.and_then(read).with_context(|| format!("cannot use {}", file.display()))
     }
 }
@@ -74,7 +80,8 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
         let plan = project.plan(home, &args.services)?;
         Ok((plan, project))
     })?;
-    project.document.sources.accept(home, args.project.yes, &describe_access(&project, &plan))?;
+
+    approval::obtain(home, &project, &plan, args.yes)?;
     check_node(home, &project, &plan)?;
 
     let mut with_healthcheck = Vec::new();
@@ -122,9 +129,9 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
             let volumes = if args.volumes { project.volumes() } else { Default::default() };
             project.document.check()?;
 
-            let names: Vec<_> = volumes.values().map(|volume| format!(", volume {}", volume.name)).collect();
-            let effects = output::escape(&format!("this removes project {}{}", project.name, names.concat()));
-            project.document.sources.accept(home, args.project.yes, &effects)?;
+            if !args.yes && !project.is_named_by_user {
+                confirm_removal(home, &project, &volumes)?;
+            }
             Ok((project.name, volumes))
         })?,
     };
@@ -145,40 +152,29 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Lists what the services get from the host, without the values of variables.
-fn describe_access(project: &Project, plan: &[PlannedService]) -> String {
-    let mut lines = Vec::new();
-    for workload in plan.iter().map(|planned| &planned.draft.workload) {
-        lines.push(format!("{} runs {} in a {}", workload.name, workload.image_name, workload.isolation()));
-        for mount in &workload.guest.mounts {
-            let mode = if mount.read_only { "ro" } else { "rw" };
-            for source in mount.host_path.iter().chain(&mount.volume) {
-                lines.push(format!("  mounts {source} ({mode})"));
-            }
-        }
-        for port in &workload.published {
-            lines.push(format!("  listens on {}", port.listen));
-        }
-        for grant in &workload.grants {
-            lines.push(format!("  may call {grant}"));
-        }
-        for secret in &workload.secrets {
-            lines.push(format!("  sends {} to {:?}", secret.variable, secret.hosts));
-        }
+/// Asks before a file removes a project that it has not started. A service may have changed the name in the file.
+fn confirm_removal(home: &Home, project: &Project, volumes: &Volumes) -> anyhow::Result<()> {
+    if approval::approved(home, project)?.is_some() {
+        return Ok(());
     }
 
-    let used = project.document.variables.used.borrow();
-    let from_host: Vec<_> = used.iter().map(String::as_str).filter(|name| std::env::var_os(name).is_some()).collect();
-    if !from_host.is_empty() {
-        lines.push(format!("host variables: {}", from_host.join(", ")));
+    let name = &project.name;
+    let mut exists = Workload::list(home)?.iter().any(|workload| workload.project.as_ref() == Some(name));
+    for volume in volumes.values().filter(|volume| !volume.is_external) {
+        exists |= volume::exists(home, &volume.name)?;
     }
 
-    lines.iter().map(|line| output::escape(line) + "\n").collect()
+    if exists {
+        output::note(&format!("nova: project {name} was started from another file, or with -p"));
+        output::confirm("Remove it?")?;
+    }
+
+    Ok(())
 }
 
 /// Checks that the services' names are available and that external volumes exist.
 fn check_node(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
-    lifecycle::collect_garbage(home)?;
+    lifecycle::collect_garbage_or_warn(home);
 
     for Workload { name, project: owner, .. } in Workload::list(home)? {
         if owner.as_ref() != Some(&project.name) && plan.iter().any(|planned| planned.service.name == name) {
@@ -204,7 +200,7 @@ fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut Planne
     run::expose_image_ports(&mut draft.workload, &image);
 
     let host_paths: Vec<_> = draft.workload.guest.mounts.iter().map(|mount| &mount.host_path).collect();
-    let settings = (service.arguments(), &service.health_test, host_paths, image.id.as_str());
+    let settings = (service.arguments(), &service.health_test, &service.mounts, host_paths, image.id.as_str());
     let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
     hash.update([u8::from(draft.workload.guest.allow_emulation)]);
     for (_, value) in &draft.secrets {

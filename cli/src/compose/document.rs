@@ -7,6 +7,7 @@ use std::fmt::Display;
 use anyhow::bail;
 use serde_json::Value;
 
+use super::access::{Access, AccessSet, ServiceAccess};
 use super::sources::Sources;
 use super::variables::Variables;
 
@@ -40,6 +41,8 @@ pub(super) struct Document {
     root: Value,
     pub(super) variables: Variables,
     pub(super) sources: Sources,
+    /// The host variables and files that were used to evaluate it.
+    pub(super) inputs: RefCell<AccessSet>,
     problems: RefCell<Vec<String>>,
     pub(super) warnings: RefCell<BTreeSet<String>>,
 }
@@ -54,11 +57,29 @@ impl Document {
         };
 
         let root = serde_saphyr::from_str_with_options(text, options)?;
-        Ok(Self { root, variables, sources, problems: RefCell::default(), warnings: RefCell::default() })
+        Ok(Self {
+            root,
+            variables,
+            sources,
+            inputs: RefCell::default(),
+            problems: RefCell::default(),
+            warnings: RefCell::default(),
+        })
     }
 
     pub(super) fn root(&self) -> Node<'_> {
         Node { value: &self.root, path: String::new(), document: self }
+    }
+
+    /// Records the host variables and files that were used since the last call as inputs of `service`, or of all.
+    pub(super) fn attribute_inputs(&self, service: Option<&str>) {
+        let names = self.variables.used.take().into_iter();
+        let variables = names.filter(|name| self.variables.is_from_host(name)).map(Access::Variable);
+        let files = self.sources.used.take().into_iter().map(Access::Read);
+
+        for access in variables.chain(files) {
+            self.inputs.borrow_mut().insert(ServiceAccess { service: service.map(str::to_owned), access });
+        }
     }
 
     /// Fails with all problems that have been reported.

@@ -1,5 +1,7 @@
 //! `nova up` and `nova down`. Each service of a Compose file becomes the flags of one `nova run --detach`.
 
+mod access;
+mod approval;
 mod commands;
 mod document;
 mod project;

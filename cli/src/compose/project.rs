@@ -21,6 +21,8 @@ const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.ya
 pub(super) struct Project {
     pub(super) name: String,
     pub(super) document: Document,
+    /// Whether its name is from the command line, as opposed to its files or directory.
+    pub(super) is_named_by_user: bool,
 }
 
 /// A service that is ready to be created.
@@ -52,20 +54,16 @@ pub(super) fn find_file() -> anyhow::Result<PathBuf> {
 }
 
 impl Project {
-    /// Reads `file`, and enters its directory, which all paths in it are relative to.
-    pub(super) fn open(home: &Home, file: &Path, name: Option<&str>) -> anyhow::Result<Self> {
-        let sources = Sources::new(home)?;
-        let file = std::path::absolute(file)?;
-        let dir = sources.shared.resolve(file.parent().unwrap_or(&file))?;
-        let text = sources.read(&dir.join(file.file_name().unwrap_or_default()))?;
-        std::env::set_current_dir(&dir)?;
+    /// Reads the Compose file and `.env`.
+    pub(super) fn open(sources: Sources, name: Option<&str>) -> anyhow::Result<Self> {
+        let dir = sources.dir().to_owned();
+        let text = sources.read_compose_file()?;
 
-        let mut variables = Variables::default();
         let environment =
             std::env::vars_os().map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        variables.add_defaults(environment.flatten());
+        let mut variables = Variables::from_host(environment.flatten());
 
-        let defaults = match sources.read(Path::new(".env")) {
+        let defaults = match sources.read_discovered(Path::new(".env")) {
             // Python's virtual environments are often directories of this name.
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {
                 Ok(Default::default())
@@ -80,6 +78,7 @@ impl Project {
     }
 
     pub(super) fn new(mut document: Document, name: Option<&str>, dir_name: &str) -> anyhow::Result<Self> {
+        let is_named_by_user = name.is_some();
         let is_valid = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
         let default = dir_name.to_ascii_lowercase().replace(|c| !is_valid(c), "");
         let name = (name.map(str::to_owned))
@@ -94,7 +93,7 @@ impl Project {
         );
 
         document.variables.add_defaults([("COMPOSE_PROJECT_NAME".to_owned(), name.clone())]);
-        Ok(Self { name, document })
+        Ok(Self { name, document, is_named_by_user })
     }
 
     pub(super) fn volumes(&self) -> Volumes {
@@ -106,7 +105,12 @@ impl Project {
             }
             let is_external = external.boolean() == Some(true);
             let default = || if is_external { key.to_owned() } else { format!("{}_{key}", self.name) };
-            volumes.insert(key.to_owned(), Volume { name: name.text().unwrap_or_else(default), is_external });
+            let name = name.text().unwrap_or_else(default);
+            if let Err(error) = nova_model::parse_volume_name(&name) {
+                node.report(format!("invalid name {name:?}: {error}; to share a path, list it under a service"));
+            }
+
+            volumes.insert(key.to_owned(), Volume { name, is_external });
         }
 
         volumes
@@ -117,7 +121,10 @@ impl Project {
         let volumes = self.volumes();
         let mut services = Vec::<Service>::new();
         for (key, node) in section.entries() {
+            self.document.attribute_inputs(None);
             let service = Service::parse(key, &node, &volumes);
+            self.document.attribute_inputs(Some(key));
+
             for other in service.depends_on.keys().filter(|other| section.value.get(other).is_none()) {
                 node.get("depends_on").report(format!("there is no service {other:?}"));
             }
@@ -170,6 +177,7 @@ impl Project {
 
     fn draft(&self, home: &Home, service: &Service) -> anyhow::Result<Draft> {
         let mut args = RunArgs::try_parse_from(service.arguments())?;
+        args.volume.clone_from(&service.mounts);
         args.project = Some(self.name.clone());
 
         let mut draft = Draft::new(home, &args)?;

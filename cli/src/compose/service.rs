@@ -6,9 +6,10 @@ use std::io::ErrorKind;
 
 use anyhow::Context;
 use clap::Parser;
+use nova_model::spec::MountSpec;
 
 use super::document::Node;
-use crate::run::{INERT_MOUNT_OPTIONS, RunArgs};
+use crate::run::{INERT_MOUNT_OPTIONS, RunArgs, parse_tmpfs, parse_volume};
 
 /// A service of a Compose file.
 #[derive(Default)]
@@ -21,6 +22,8 @@ pub(super) struct Service {
     pub(super) depends_on: BTreeMap<String, Condition>,
     /// `healthcheck.test`, whose exec form has no flag.
     pub(super) health_test: Vec<String>,
+    /// `volumes`. As flags, a name could pass for a path.
+    pub(super) mounts: Vec<MountSpec>,
     flags: Vec<String>,
     env: BTreeMap<String, String>,
     command: Vec<String>,
@@ -185,35 +188,12 @@ impl Service {
     }
 
     fn mount(&mut self, node: &Node<'_>, volumes: &Volumes) -> Option<()> {
-        let is_path = |source: &str| source.starts_with(['/', '.', '~']);
-        let (flag, value) = if node.value.is_object() {
-            let [kind, source, target, read_only] = node.only(["type", "source", "target", "read_only"]);
-            let target = target.required_text()?;
-            let is_read_only = read_only.boolean() == Some(true);
-            let rest = format!("{target}:{}", if is_read_only { "ro" } else { "rw" });
-            match (kind.required_text()?.as_str(), source.text()) {
-                ("bind", Some(path)) if is_path(&path) => ("volume", format!("{path}:{rest}")),
-                ("bind", Some(path)) => ("volume", format!("./{path}:{rest}")),
-                ("volume", Some(key)) => ("volume", format!("{}:{rest}", volume_name(node, volumes, &key)?)),
-                ("volume", None) if !is_read_only => ("volume", target),
-                ("tmpfs", None) if !is_read_only => ("tmpfs", target),
-                _ => node.check(Err("expected a bind or volume with a source, or a writable volume or tmpfs"))?,
-            }
-        } else {
-            let text = node.text()?;
-            for option in text.split([':', ',']).skip(2).filter(|option| INERT_MOUNT_OPTIONS.contains(option)) {
-                node.warn(format!("`{option}` has no effect; mounts are always consistent and never relabeled"));
-            }
+        let mut mount = if node.value.is_object() { long_mount(node)? } else { short_mount(node)? };
+        if let Some(key) = mount.volume.as_deref().filter(|key| !key.is_empty()) {
+            mount.volume = Some(volume_name(node, volumes, key)?.to_owned());
+        }
 
-            match text.split_once(':') {
-                Some((key, rest)) if !is_path(key) => {
-                    ("volume", format!("{}:{rest}", volume_name(node, volumes, key)?))
-                }
-                _ => ("volume", text),
-            }
-        };
-
-        self.flag(node, flag, Some(value));
+        self.mounts.push(mount);
         Some(())
     }
 
@@ -278,6 +258,33 @@ impl Service {
             self.flags.push(format!("--{name}"));
         }
     }
+}
+
+/// Parses `[SOURCE:]TARGET[:OPTIONS]`.
+fn short_mount(node: &Node<'_>) -> Option<MountSpec> {
+    let text = node.text()?;
+    for option in text.split([':', ',']).skip(2).filter(|option| INERT_MOUNT_OPTIONS.contains(option)) {
+        node.warn(format!("`{option}` has no effect; mounts are always consistent and never relabeled"));
+    }
+
+    node.check(parse_volume(&text))
+}
+
+/// Parses a mount that is written as a mapping.
+fn long_mount(node: &Node<'_>) -> Option<MountSpec> {
+    let [kind, source, target, read_only] = node.only(["type", "source", "target", "read_only"]);
+    let mut mount = node.check(parse_tmpfs(&target.required_text()?))?;
+    mount.read_only = read_only.boolean() == Some(true);
+
+    match (kind.required_text()?.as_str(), source.text().filter(|source| !source.is_empty())) {
+        ("bind", Some(path)) => mount.host_path = Some(path),
+        ("volume", Some(key)) => mount.volume = Some(key),
+        ("volume", None) if !mount.read_only => mount.volume = Some(String::new()),
+        ("tmpfs", None) if !mount.read_only => {}
+        _ => return node.check(Err("expected a bind or volume with a source, or a writable volume or tmpfs")),
+    }
+
+    Some(mount)
 }
 
 /// Returns the name on the node of the volume `key`, or reports that it is not declared.

@@ -1,79 +1,82 @@
-//! The files that define a project. A service that can write to one must not be able to change the project unnoticed.
+//! The files that define a project.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::io;
+use std::collections::BTreeSet;
+use std::fs::Metadata;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest, Sha256};
+use nix::unistd::geteuid;
+use nova_daemon::files::parent_dir;
 
 use crate::home::Home;
-use crate::output;
-use crate::shares::SharedPaths;
-
-/// The digest of each file when it was last used.
-const RECORD: &str = "compose-files.json";
+use crate::shares::{SharedPaths, read_text};
 
 /// A reader that remembers the files of a project.
 #[derive(Default)]
 pub(super) struct Sources {
+    /// The Compose file, in its real directory.
+    pub(super) file: PathBuf,
+    /// Whether nova found that file, rather than the user naming it.
+    is_discovered: bool,
     pub(super) shared: SharedPaths,
-    files: RefCell<Vec<SourceFile>>,
-}
-
-struct SourceFile {
-    path: PathBuf,
-    /// `None` if the file is missing.
-    digest: Option<String>,
-    /// Whether the file lies in a share.
-    is_shared: bool,
+    /// The real paths of the files that [`Self::read`] has returned.
+    pub(super) used: RefCell<BTreeSet<PathBuf>>,
 }
 
 impl Sources {
-    pub(super) fn new(home: &Home) -> anyhow::Result<Self> {
-        Ok(Self { shared: SharedPaths::load(home)?, files: RefCell::default() })
+    /// Enters the directory of the Compose file, which all paths in it are relative to.
+    pub(super) fn enter(home: &Home, file: &Path, is_discovered: bool) -> anyhow::Result<Self> {
+        let dir = SharedPaths::load(home)?.resolve(parent_dir(file))?;
+        std::env::set_current_dir(&dir)?;
+
+        let file = dir.join(file.file_name().unwrap_or_default());
+        Ok(Self { file, is_discovered, shared: SharedPaths::load(home)?, used: RefCell::default() })
     }
 
+    pub(super) fn dir(&self) -> &Path {
+        parent_dir(&self.file)
+    }
+
+    pub(super) fn read_compose_file(&self) -> io::Result<String> {
+        if self.is_discovered { self.read_discovered(&self.file) } else { self.shared.read(&self.file) }
+    }
+
+    /// Reads a file that the project names.
     pub(super) fn read(&self, path: &Path) -> io::Result<String> {
         let real = self.shared.resolve(path)?;
-        let text = self.shared.read(&real);
+        let text = read_text(self.shared.open_resolved(&real)?)?;
 
-        let file = SourceFile {
-            path: std::path::absolute(path)?,
-            digest: text.as_ref().ok().map(|text| hex::encode(Sha256::digest(text))),
-            is_shared: self.shared.contains(&real)?,
-        };
-        self.files.borrow_mut().push(file);
-
-        text
+        self.used.borrow_mut().insert(real);
+        Ok(text)
     }
 
-    /// Records the files that were read. If one in a share has changed, first prints `effects` and asks, unless `yes`.
-    pub(super) fn accept(&self, home: &Home, yes: bool, effects: &str) -> anyhow::Result<()> {
-        let files = self.files.borrow();
-        let known: BTreeMap<PathBuf, Option<String>> = home.read_json(RECORD)?;
-
-        let mut changed = Vec::new();
-        for file in files.iter() {
-            let known_digest = known.get(&file.path).and_then(Option::as_ref);
-            if file.is_shared && known_digest != file.digest.as_ref() {
-                changed.push(output::escape(&file.path.to_string_lossy()));
-            }
-        }
-        changed.sort();
-        changed.dedup();
-
-        if !changed.is_empty() {
-            let list = changed.join("\n  ");
-            output::note(&format!("nova: a workload may have made the latest changes to:\n  {list}\n{effects}"));
-            if !yes {
-                output::confirm("Use these files?")?;
-            }
+    /// Reads a file that nova uses because of its name. Any user can create one in a directory such as `/tmp`.
+    pub(super) fn read_discovered(&self, path: &Path) -> io::Result<String> {
+        if path.is_dir() {
+            return Err(ErrorKind::IsADirectory.into());
         }
 
-        let lock = home.lock()?;
-        let mut known: BTreeMap<PathBuf, Option<String>> = home.read_json(RECORD)?;
-        known.extend(files.iter().map(|file| (file.path.clone(), file.digest.clone())));
-        home.write_json(&lock, RECORD, &known)
+        self.check_owner(&path.symlink_metadata()?)?;
+        let file = self.shared.open(path)?;
+        self.check_owner(&file.metadata()?)?;
+
+        read_text(file)
+    }
+
+    /// Accepts the user, root, the caller of sudo, and the owner of a Compose file that the user has named.
+    fn check_owner(&self, metadata: &Metadata) -> io::Result<()> {
+        let owner = metadata.uid();
+        let is_sudo_caller = geteuid().is_root() && std::env::var("SUDO_UID") == Ok(owner.to_string());
+        let is_author = !self.is_discovered && self.file.metadata()?.uid() == owner;
+        if owner == geteuid().as_raw() || owner == 0 || is_sudo_caller || is_author {
+            return Ok(());
+        }
+
+        Err(io::Error::other(format!(
+            "another user (UID {owner}) owns it: remove it, or if you trust that user's project, name its Compose \
+             file with --file"
+        )))
     }
 }

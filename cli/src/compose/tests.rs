@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use nova_model::spec::HealthcheckSpec;
 
+use super::access::AccessSet;
+use super::approval::{describe, growth, requested};
 use super::commands::warnings;
 use super::document::Document;
 use super::project::{PlannedService, Project};
@@ -12,9 +14,7 @@ use super::variables::Variables;
 use crate::home::Home;
 
 fn variables() -> Variables {
-    let mut variables = Variables::default();
-    variables.add_defaults([("SET", "value"), ("EMPTY", "")].map(|(name, value)| (name.into(), value.into())));
-    variables
+    Variables::from_host([("SET", "value"), ("EMPTY", "")].map(|(name, value)| (name.into(), value.into())))
 }
 
 fn project(yaml: &str) -> Project {
@@ -44,6 +44,64 @@ fn interpolates_variables() {
     assert_eq!(Vec::from_iter(variables.missing.take()), ["MISSING"]);
     for text in ["${SET", "${}", "${SET:}", "${SET/a/b}", "${SETé}", "${EMPTY:?}", "${UNSET?why}"] {
         assert!(variables.interpolate(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn bounds_expansion() {
+    let text = format!("A=x\n{}", "A=$A$A\n".repeat(24));
+    assert!(variables().parse_env_file(&text).is_err());
+}
+
+/// Returns the access of a service with these keys.
+fn access(keys: &str) -> AccessSet {
+    let project = project(&format!(
+        "volumes: {{ other: {{ external: true }} }}
+services: {{ a: {{ <<: {{ image: 'i:1', volumes: ['/srv:/s:ro'] }}, {keys} }}, b: {{ image: i, command: $SET }} }}"
+    ));
+    requested(&project, &plan(&project, &[]).unwrap()).unwrap()
+}
+
+#[test]
+fn shows_each_kind_of_access() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "SET").unwrap();
+    let path = file.path().canonicalize().unwrap();
+    let with_file = |text: &str| text.replace("FILE", path.to_str().unwrap());
+
+    for (keys, expected) in [
+        ("image: 'localhost:8200/x'", "run the image localhost:8200/x"),
+        ("image: 'oci:/srv/../private'", "run the image oci:/private"),
+        ("volumes: ['/srv:/s']", "read and write /srv"),
+        ("volumes: ['/srv/..:/s:ro']", "read /\n"),
+        (r#"volumes: ["/a\n\e[2K:/s"]"#, r"/a\n\u{1b}[2K"),
+        ("volumes: ['other:/s:ro']", "read the external volume other"),
+        ("ports: ['0.0.0.0:80:80']", "listen on 0.0.0.0:80, which"),
+        ("environment: [SET]", "read your variable SET"),
+        ("user: '${UNSET:-${SET:+x}}'", "read your variable SET"),
+        ("env_file: FILE", "read your variable SET\n    read the variables in FILE"),
+        ("x-nova: { isolation: container }", "host's kernel"),
+        ("x-nova: { presets: pypi }", "https://pypi.org"),
+        ("x-nova: { secrets: 'K@a.test,file=FILE,header=x' }", r#"in "FILE" to a.test, in the header "x""#),
+    ] {
+        let shown = describe(&growth(&access(""), &access(&with_file(keys))));
+        assert!(shown.starts_with("  a:\n") && shown.contains(&with_file(expected)), "{keys}: {shown}");
+    }
+}
+
+#[test]
+fn harmless_edits_need_no_approval() {
+    let edited = access("image: 'i:2', command: x, environment: [A=1, UNSET], volumes: ['/srv/a:/b:ro', /tmp]");
+    assert_eq!(describe(&growth(&access(""), &edited)), "");
+}
+
+#[test]
+fn volume_name_is_never_a_path() {
+    for name in ["../private", "/etc", "~", ".", "a/b", "a:b", ""] {
+        let yaml =
+            format!("volumes: {{ v: {{ name: '{name}' }} }}\nservices: {{ a: {{ image: i, volumes: [v:/v] }} }}");
+        let error = plan(&project(&yaml), &[]).err().unwrap();
+        assert!(error.contains("volumes.v: invalid name"), "{error}");
     }
 }
 

@@ -7,9 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 
+/// Linux's `MAX_ARG_STRLEN`, times eight. Each line of an environment file can double the length of a value.
+const MAX_VALUE_LEN: usize = 1 << 20;
+
 /// The variables of a project.
 #[derive(Default)]
 pub(super) struct Variables {
+    /// The environment of `nova`, which takes precedence.
+    host: BTreeMap<String, String>,
     values: BTreeMap<String, String>,
     /// Variables that were used without being set.
     pub(super) missing: RefCell<BTreeSet<String>>,
@@ -18,6 +23,14 @@ pub(super) struct Variables {
 }
 
 impl Variables {
+    pub(super) fn from_host(environment: impl IntoIterator<Item = (String, String)>) -> Self {
+        Self { host: environment.into_iter().collect(), ..Self::default() }
+    }
+
+    pub(super) fn is_from_host(&self, name: &str) -> bool {
+        self.host.contains_key(name)
+    }
+
     /// Adds the variables that are not set yet.
     pub(super) fn add_defaults(&mut self, values: impl IntoIterator<Item = (String, String)>) {
         for (name, value) in values {
@@ -27,7 +40,7 @@ impl Variables {
 
     pub(super) fn get(&self, name: &str) -> Option<&String> {
         self.used.borrow_mut().insert(name.to_owned());
-        self.values.get(name)
+        self.host.get(name).or(self.values.get(name))
     }
 
     /// Expands `$$`, `$NAME` and `${NAME}` with an optional `-`, `?` or `+` operator.
@@ -99,6 +112,7 @@ impl Variables {
             };
 
             expanded += &self.evaluate(expression, fallback)?;
+            ensure!(expanded.len() <= MAX_VALUE_LEN, "the value exceeds 1 MiB: mount it as a file");
             text = rest;
         }
 

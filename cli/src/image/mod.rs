@@ -13,6 +13,7 @@ use anyhow::{Context, bail, ensure};
 use indicatif::DecimalBytes;
 use nova_images::store::{Image, ImageStore, NamedImage, normalize};
 use nova_proto::ids::ImageDigest;
+use oci_spec::distribution::Reference;
 use serde::Serialize;
 
 pub(crate) use self::import::parse_platform;
@@ -86,7 +87,8 @@ pub(crate) fn pull(home: &Home, args: &PullArgs) -> anyhow::Result<()> {
     };
 
     let store = home.images();
-    let shared = SharedPaths::load(home)?;
+    // Nix and Bazel leave their archives behind symlinks.
+    let shared = SharedPaths::load(home)?.trusting_checkouts();
     let fetched = fetch(&store, &shared, &reference, PullPolicy::Always);
     let (image, tags) = fetched.map_err(|error| explain(home, &reference, &error))?;
 
@@ -182,6 +184,19 @@ pub(crate) fn ensure(home: &Home, reference: &str, policy: PullPolicy) -> anyhow
         Ok((image, _)) => Ok(image),
         Err(error) => Err(explain(home, reference, &error)),
     }
+}
+
+/// Returns the origin of an image: its real path, or its repository without the tag and digest.
+pub(crate) fn source(reference: &str, shared: &SharedPaths) -> anyhow::Result<String> {
+    let local = LocalImage::parse(reference, shared).with_context(|| format!("cannot use the image {reference}"))?;
+    if let Some(local) = local {
+        return Ok(local.name());
+    }
+
+    Ok(match normalize(reference).parse::<Reference>() {
+        Ok(name) if !reference.starts_with("sha256:") => format!("{}/{}", name.registry(), name.repository()),
+        _ => reference.to_owned(),
+    })
 }
 
 /// Describes a failed pull. All of the cause is escaped, because any part may quote the image or the registry.

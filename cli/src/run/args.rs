@@ -84,7 +84,7 @@ pub(crate) struct RunArgs {
     pub(super) entrypoint: Option<String>,
     /// Mount a host path or a named volume
     #[arg(short, long, value_name = "SOURCE:TARGET[:ro]", value_parser = parse_volume, help_heading = "Container")]
-    pub(super) volume: Vec<MountSpec>,
+    pub(crate) volume: Vec<MountSpec>,
     /// Mount an empty tmpfs
     #[arg(long, value_name = "TARGET", value_parser = parse_tmpfs, help_heading = "Container")]
     pub(super) tmpfs: Vec<MountSpec>,
@@ -234,7 +234,7 @@ pub(super) fn parse_exposed(text: &str) -> Result<ExposedPort, String> {
 }
 
 /// Parses `-v`. An anonymous volume has an empty name, and a host path is still relative.
-fn parse_volume(text: &str) -> Result<MountSpec, String> {
+pub(crate) fn parse_volume(text: &str) -> Result<MountSpec, String> {
     let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
         [target] => ("", target, "rw"),
         [source, target] if !source.is_empty() => (source, target, "rw"),
@@ -258,7 +258,7 @@ fn parse_volume(text: &str) -> Result<MountSpec, String> {
     Ok(mount)
 }
 
-fn parse_tmpfs(target: &str) -> Result<MountSpec, String> {
+pub(crate) fn parse_tmpfs(target: &str) -> Result<MountSpec, String> {
     if !target.starts_with('/') || target.contains(':') {
         return Err(format!("the target {target:?} must be an absolute path, without options"));
     }

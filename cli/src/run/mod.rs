@@ -3,7 +3,7 @@
 mod args;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::ExitCode;
@@ -13,13 +13,13 @@ use nova_images::store::Image;
 use nova_model::spec::{GuestSpec, MountSpec, Validator};
 
 pub(crate) use self::args::parse_published;
-pub(crate) use self::args::{INERT_MOUNT_OPTIONS, RunArgs};
+pub(crate) use self::args::{INERT_MOUNT_OPTIONS, RunArgs, parse_tmpfs, parse_volume};
 use crate::home::{Home, StateLock};
 use crate::host::{self, MicrovmTools};
 use crate::image::{self, PullPolicy};
 use crate::lifecycle::{self, State};
 use crate::rules::SecretValues;
-use crate::shares::SharedPaths;
+use crate::shares::{self, SharedPaths};
 use crate::workload::{PublishedPort, Workload};
 use crate::{emulation, node, observe, output, profile, terminal, volume};
 
@@ -141,7 +141,7 @@ impl Draft {
         };
 
         for (index, mount) in args.volume.iter().chain(&args.tmpfs).enumerate() {
-            let host_path = mount.host_path.as_deref().map(absolute_path).transpose()?;
+            let host_path = mount.host_path.as_deref().map(|path| real_path(path, &shared)).transpose()?;
             let volume = match mount.volume.as_deref() {
                 Some("") => Some(volume::anonymous_name(&workload, index)),
                 name => name.map(str::to_owned),
@@ -218,7 +218,7 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
         "the node was started before microVMs were available: run `nova node stop` and try again"
     );
     emulation::check(home, &workload)?;
-    lifecycle::collect_garbage(home)?;
+    lifecycle::collect_garbage_or_warn(home);
 
     let lock = home.lock()?;
     // `nova rmi` takes the same lock.
@@ -233,7 +233,7 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
 
     lifecycle::check_published_ports(&workload)?;
     choose_host_ports(&mut workload.published)?;
-    create_host_paths(home, &lock, &mut workload.guest.mounts)?;
+    create_host_paths(home, &lock, &workload.guest.mounts)?;
     profile::prepare(home, &lock, &mut workload)?;
 
     others.retain(|other| !other.is_removed);
@@ -271,16 +271,18 @@ fn default_name(image: &str, pod_uid: &str) -> String {
     format!("{base}-{}", &pod_uid[..6])
 }
 
-fn read_env_file(path: &Path, shared: &SharedPaths) -> anyhow::Result<Vec<String>> {
+/// Reads an `--env-file`. `flags` are the values of `-e`.
+fn read_env_file(path: &Path, flags: &[String], shared: &SharedPaths) -> anyhow::Result<Vec<String>> {
     let real = shared.resolve(path)?;
     let text = shared.read(&real)?;
     let lines = text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let entries: Vec<_> = lines.map(str::to_owned).collect();
 
-    if let Some(name) = entries.iter().find(|entry| !entry.contains('=') && std::env::var_os(entry).is_some()) {
+    for name in entries.iter().filter(|entry| !entry.contains('=') && std::env::var_os(entry).is_some()) {
         ensure!(
-            !shared.contains(&real)?,
-            "a workload may have added the line {name}, which copies a host variable: remove it, or pass -e {name}"
+            flags.contains(name) || !shared.contains(&real),
+            "a repository or workload may have added the line {name}, which copies a host variable: remove it, or \
+             pass -e {name}"
         );
     }
 
@@ -290,7 +292,8 @@ fn read_env_file(path: &Path, shared: &SharedPaths) -> anyhow::Result<Vec<String
 fn environment(args: &RunArgs, shared: &SharedPaths) -> anyhow::Result<BTreeMap<String, String>> {
     let mut entries = Vec::new();
     for path in &args.env_file {
-        let lines = read_env_file(path, shared).with_context(|| format!("failed to read {}", path.display()))?;
+        let lines =
+            read_env_file(path, &args.env, shared).with_context(|| format!("failed to read {}", path.display()))?;
         entries.extend(lines);
     }
 
@@ -307,28 +310,26 @@ fn environment(args: &RunArgs, shared: &SharedPaths) -> anyhow::Result<BTreeMap<
     Ok(env)
 }
 
-/// Makes a host path absolute. Shells do not expand the `~` in `-v ~:/src`, so this does.
-fn absolute_path(path: &str) -> anyhow::Result<String> {
+/// Resolves the host path of a mount. Shells do not expand the `~` in `-v ~:/src`, so this does.
+fn real_path(path: &str, shared: &SharedPaths) -> anyhow::Result<String> {
     let expanded = match path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) {
         Some(rest) => std::env::var("HOME").context("failed to expand ~: HOME is not set")? + rest,
         None => path.to_owned(),
     };
-    to_utf8(&std::path::absolute(expanded)?)
+
+    let real = shared.resolve(Path::new(&expanded)).with_context(|| format!("cannot share {path}"))?;
+    to_utf8(&real)
 }
 
-/// Resolves symlinks, creates missing host directories as Docker does, and records the writable paths.
-fn create_host_paths(home: &Home, lock: &StateLock, mounts: &mut [MountSpec]) -> anyhow::Result<()> {
-    let shared = SharedPaths::load(home)?;
-    for path in mounts.iter_mut().filter_map(|mount| mount.host_path.as_mut()) {
-        let real = shared.resolve(Path::new(path)).with_context(|| format!("cannot share {path}"))?;
-        *path = to_utf8(&real)?;
-        if fs::symlink_metadata(&path).is_err() {
-            fs::create_dir_all(&path).with_context(|| format!("failed to create {path}"))?;
-        }
+/// Creates missing host directories as Docker does, and records the writable paths. They are not resolved again, since
+/// the user may have approved them.
+fn create_host_paths(home: &Home, lock: &StateLock, mounts: &[MountSpec]) -> anyhow::Result<()> {
+    for path in mounts.iter().filter_map(|mount| mount.host_path.as_ref()) {
+        shares::create_missing(Path::new(path)).with_context(|| format!("cannot share {path}"))?;
     }
 
     let writable = mounts.iter().filter(|mount| !mount.read_only);
-    shared.add(home, lock, writable.filter_map(|mount| Some(mount.host_path.as_ref()?.into())))
+    SharedPaths::load(home)?.add(home, lock, writable.filter_map(|mount| Some(mount.host_path.as_ref()?.into())))
 }
 
 fn to_utf8(path: &Path) -> anyhow::Result<String> {

@@ -1,0 +1,82 @@
+//! The access that a project can ask for.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// Something that a service gets from outside its guest. Paths are real, and values of variables are never included.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Access {
+    /// A repository or a local path. The image may be private, and its pull uses the user's logins.
+    Image(String),
+    /// A grant in the syntax of `--allow`.
+    Call(String),
+    Listen(SocketAddr),
+    Volume {
+        name: String,
+        is_external: bool,
+        is_writable: bool,
+    },
+    HostKernel,
+    Variable(String),
+    /// A [description](crate::secret::Secret::describe) of a secret.
+    Secret(String),
+    Read(PathBuf),
+    Mount {
+        path: PathBuf,
+        is_writable: bool,
+    },
+}
+
+/// Access for one service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct ServiceAccess {
+    /// The service's key, or `None` for all services.
+    pub(super) service: Option<String>,
+    pub(super) access: Access,
+}
+
+pub(super) type AccessSet = BTreeSet<ServiceAccess>;
+
+impl ServiceAccess {
+    /// Returns whether this allows at least as much as `other`.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        self.service == other.service && self.access.covers(&other.access)
+    }
+}
+
+impl Access {
+    fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Mount { path, is_writable }, Self::Mount { path: inner, is_writable: writes }) => {
+                inner.starts_with(path) && is_writable >= writes
+            }
+            _ => self == other,
+        }
+    }
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verb = |is_writable: bool| if is_writable { "read and write" } else { "read" };
+        match self {
+            Self::Image(source) => write!(f, "run the image {source}"),
+            Self::Call(grant) => write!(f, "call {grant}"),
+            Self::Listen(address) if address.ip().is_loopback() => write!(f, "listen on {address}"),
+            Self::Listen(address) => write!(f, "listen on {address}, which other machines can reach"),
+            Self::Volume { name, is_external, is_writable } => {
+                let kind = if *is_external { "external volume" } else { "volume" };
+                write!(f, "{} the {kind} {name}", verb(*is_writable))
+            }
+            Self::HostKernel => f.write_str("run as a container on the host's kernel, without a microVM"),
+            Self::Variable(name) => write!(f, "read your variable {name}"),
+            Self::Secret(description) => write!(f, "send {description}"),
+            Self::Read(path) => write!(f, "read the variables in {}", path.display()),
+            Self::Mount { path, is_writable } => write!(f, "{} {}", verb(*is_writable), path.display()),
+        }
+    }
+}
