@@ -46,7 +46,7 @@ fn forwards_srv_and_txt_for_granted_names() {
             let mut response = Message::from_vec(&buffer[..length]).unwrap().into_response();
             let data = match response.queries[0].query_type {
                 RecordType::SRV => RData::SRV(SRV::new(0, 5, 5432, Name::from_ascii("tcp.test.").unwrap())),
-                _ => RData::TXT(TXT::new(vec!["x".repeat(250); 3])),
+                _ => RData::TXT(TXT::try_new([[b'x'; 250]; 3].into_iter()).unwrap()),
             };
             response.add_answer(Record::from_rdata(response.queries[0].name.clone(), 30, data));
             server.send_to(&response.to_vec().unwrap(), peer).unwrap();

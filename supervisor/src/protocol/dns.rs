@@ -138,7 +138,11 @@ mod tests {
             |message| message.metadata.op_code = OpCode::Notify,
             |message| message.queries.push(message.queries[0].clone()),
             |message| {
-                message.additionals.push(Record::from_rdata(Name::root(), 1, RData::TXT(TXT::new(vec!["x".into()]))))
+                message.additionals.push(Record::from_rdata(
+                    Name::root(),
+                    1,
+                    RData::TXT(TXT::try_new([*b"x"].into_iter()).unwrap()),
+                ))
             },
         ];
         for change in changes {

@@ -203,7 +203,7 @@ mod tests {
     fn truncates_long_answers_only_over_udp() {
         let record = |data| Record::from_rdata(name("api.test."), 5, data);
         let mut upstream = Message::response(0, OpCode::Query);
-        upstream.add_answer(record(RData::TXT(TXT::new(vec!["x".repeat(255); 3]))));
+        upstream.add_answer(record(RData::TXT(TXT::try_new([[b'x'; 255]; 3].into_iter()).unwrap())));
         upstream.add_additional(record(RData::A(A::new(203, 0, 113, 9))));
         let bytes = upstream.to_vec().unwrap();
         let udp = forward(Transport::Udp, Some(&bytes));

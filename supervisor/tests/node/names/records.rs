@@ -18,7 +18,7 @@ fn name(text: &str) -> Name {
 fn answer(record_type: RecordType) -> RData {
     match record_type {
         RecordType::SRV => RData::SRV(SRV::new(0, 5, 27017, name("shard.dns.test."))),
-        _ => RData::TXT(TXT::new(vec!["replicaSet=rs0".to_owned()])),
+        _ => RData::TXT(TXT::try_new([*b"replicaSet=rs0"].into_iter()).unwrap()),
     }
 }
 
