@@ -16,7 +16,7 @@ pub(crate) fn put(home: &Home, path: &Path) -> anyhow::Result<()> {
     rename_into(&home.join(DIR), path).or_else(|_| node::remove_tree(path))
 }
 
-/// Deletes the entries that no other command is deleting. A failure is a warning, and the next call tries again.
+/// Deletes the entries that no other command is deleting. A failure is a warning, and the next call retries.
 pub(crate) fn empty(home: &Home) {
     for entry in fs::read_dir(home.join(DIR)).into_iter().flatten().flatten() {
         let claim = File::open(entry.path());

@@ -159,7 +159,7 @@ fn explain(url: &Url, error: reqwest::Error) -> anyhow::Error {
 }
 
 impl AddressZone {
-    fn of(address: IpAddr, interfaces: &[InterfaceAddress]) -> Self {
+    fn classify(address: IpAddr, interfaces: &[InterfaceAddress]) -> Self {
         let address = address.to_canonical();
         match AddressGuard::default().check(address, DestinationKind::External) {
             _ if interfaces.iter().any(|interface| ip_of(interface.address) == Some(address)) => Self::Host,
@@ -199,7 +199,7 @@ impl PinningResolver {
             return Ok(vec![AddressZone::Host]);
         }
 
-        Ok(self.lookup(host).into_iter().map(|address| AddressZone::of(address, &interfaces)).collect())
+        Ok(self.lookup(host).into_iter().map(|address| AddressZone::classify(address, &interfaces)).collect())
     }
 
     #[expect(clippy::disallowed_methods, reason = "a pull blocks, and checks the addresses")]
