@@ -688,6 +688,12 @@ spec:
                             type: string
                           nullable: true
                           type: array
+                        aliases:
+                          description: "For workload: host names that replace its short name. Prefer a Service."
+                          items:
+                            type: string
+                          nullable: true
+                          type: array
                         ca:
                           description: Name of the external CA that issues the external host's certificate.
                           nullable: true

@@ -90,6 +90,7 @@ fn to() -> Value {
             "nullable": true,
             "description": "The numbers that a pod's named port may have.",
         },
+        "aliases": texts("For workload: host names that replace its short name. Prefer a Service."),
         "protocol": text("For external and cidr: tcp (the default), udp or icmp."),
         "ca": text("Name of the external CA that issues the external host's certificate."),
         "addresses": texts("Private ranges that the external host may resolve to."),

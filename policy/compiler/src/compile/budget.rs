@@ -42,10 +42,14 @@ impl<'a> Budget<'a> {
         let new_groups = sides.iter().filter(|index| !self.groups.contains(&(&rule.tenant, **index)));
         let selectors = new_groups.map(|index| &groups.all[*index]).filter(|group| group.is_selector);
         let members: usize = selectors.map(|group| group.members.len() * (group.id.len() + 3)).sum();
-        let used = self.bytes.entry(&rule.tenant).or_default();
 
         // Serialization cannot fail.
-        let total = *used + members + serde_json::to_vec(&rule.entry).map_or(0, |json| json.len());
+        let entry = serde_json::to_vec(&rule.entry).map_or(0, |json| json.len());
+        // Each alias has its own copy of the entry.
+        let aliases: usize = rule.aliases.iter().flatten().map(|alias| 2 * alias.len() + entry).sum();
+        let used = self.bytes.entry(&rule.tenant).or_default();
+
+        let total = *used + members + aliases + entry;
         if total > MAX_TENANT_BYTES {
             let message = format!("this rule takes the tenant over the limit of {} MiB", MAX_TENANT_BYTES >> 20);
             return Err((message, "use fewer distinct selectors, or list fewer paths"));

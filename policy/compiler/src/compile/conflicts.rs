@@ -1,5 +1,5 @@
 //! Detects rules with the same source and external destination that differ in credential, TLS mode, CA, proxy or
-//! request type.
+//! request type, and rules that give one host name two meanings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,12 +37,18 @@ const INTERCEPTION: SharedSetting = SharedSetting {
     value_of: |rule| (!rule.entry.l4).then(|| rule.intercept.to_string()),
 };
 
+/// For each caller, a host name is either one workload or an external host.
+const CALLEE: SharedSetting =
+    SharedSetting { name: "callee", remedy: "remove the name from `aliases`", value_of: callee };
+
 /// The tenant, the host or suffix, the port, and the index of a setting. The index after the last one of
 /// [`SHARED_SETTINGS`] stands for [`INTERCEPTION`] by a wildcard, and the next for that by the hosts below it.
 type Slot<'a> = (&'a str, &'a str, u16, usize);
 
 const WILDCARD: usize = SHARED_SETTINGS.len();
 const COVERED: usize = WILDCARD + 1;
+/// The index of [`CALLEE`], whose slots have port 0.
+const NAMED: usize = COVERED + 1;
 
 /// A value that a rule has for a setting.
 struct Claim<'a> {
@@ -102,6 +108,22 @@ impl<'a> Conflicts<'a> {
 }
 
 fn claims(rule: &Rule) -> Vec<Claim<'_>> {
+    let mut claims = external_claims(rule);
+    let Some(value) = (CALLEE.value_of)(rule) else { return claims };
+
+    let names = match &rule.to {
+        Destination::External { host: HostPattern::Exact(host), .. } => vec![host.as_str()],
+        _ => rule.callee_aliases(),
+    };
+    for name in names {
+        let slot = (rule.tenant.as_str(), name, 0, NAMED);
+        claims.push(Claim { setting: &CALLEE, value: value.clone(), own: slot, opposite: slot });
+    }
+
+    claims
+}
+
+fn external_claims(rule: &Rule) -> Vec<Claim<'_>> {
     let Destination::External { host, port, udp: false, .. } = &rule.to else { return Vec::new() };
     let name = match host {
         HostPattern::Exact(host) => host.as_str(),
@@ -120,6 +142,15 @@ fn claims(rule: &Rule) -> Vec<Claim<'_>> {
     let covered = suffixes.map(|suffix| claim(&INTERCEPTION, suffix, COVERED, WILDCARD));
     let wildcard = name.starts_with('.').then(|| claim(&INTERCEPTION, name, WILDCARD, COVERED));
     shared.chain(covered).chain(wildcard).flatten().collect()
+}
+
+/// Returns an empty name for an external host.
+fn callee(rule: &Rule) -> Option<String> {
+    match &rule.to {
+        Destination::Workload { workload, .. } => Some(format!("{}/{workload}", rule.callee_tenant())),
+        Destination::External { .. } => Some(String::new()),
+        _ => None,
+    }
 }
 
 fn credential(rule: &Rule) -> Option<String> {

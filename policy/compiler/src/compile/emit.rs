@@ -139,9 +139,8 @@ fn add_egress(
         (_, Some(group)) if group.is_selector => add_rule(egress.groups.entry(group.id.clone()).or_default(), entry),
         (Destination::Workload { .. } | Destination::Labels { .. }, group) => {
             for (target, port) in group.into_iter().flat_map(|group| callee_ports(group, fleet)) {
-                let [host, short_name] = target.names();
-                // A short name always refers to the caller's own tenant.
-                let aliases = if target.tenant == rule.tenant { vec![short_name] } else { Vec::new() };
+                let [host, _] = target.names();
+                let aliases: Vec<_> = rule.callee_aliases().into_iter().map(str::to_owned).collect();
                 for name in aliases.iter().chain([&host]) {
                     add_exact(name, port.port);
                 }

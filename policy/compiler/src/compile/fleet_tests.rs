@@ -89,6 +89,31 @@ fn cross_tenant_call_needs_both_rules() {
 }
 
 #[test]
+fn alias_has_one_meaning_per_caller() {
+    let rules = "
+- {id: x-a, tenant: t, from: {workload: x}, to: {workload: a, port: web, aliases: [db, db.example.com]}}
+- {id: y-b, tenant: t, from: {workload: y}, to: {workload: b, port: web, aliases: [db]}}
+- {id: x-b, tenant: t, from: {workload: x}, to: {workload: b, port: web, aliases: [db]}}
+- {id: x-out, tenant: t, from: {workload: x}, to: {external: db.example.com, port: 443}}
+";
+    let (policy, problems) = load(rules, &["t/x", "t/y", "t/a", "t/b"].map(|key| (key, "n1", WEB)));
+    assert_eq!(problems, ["x-b", "x-out"]);
+
+    let reasons = ["db", "b.t.nova", "b", "db.example.com"].map(|name| decide(&policy, &egress("t/y", name, 443)));
+    assert_eq!(reasons, [Connect, Connect, NoGrant, NoGrant]);
+}
+
+#[test]
+fn rejects_reserved_aliases() {
+    for alias in ["localhost", "10.0.0.1", "api.bank.nova", "'*.example.com'"] {
+        let to = format!("{{workload: a, port: web, aliases: [{alias}]}}");
+        let text = format!("- {{id: r, tenant: t, from: {{workload: x}}, to: {to}}}");
+        let report = rules::parse("rules.yaml", &text, false, &|_| Ok(Vec::new())).err().unwrap();
+        assert!(report.to_string().contains("aliases"), "{report}");
+    }
+}
+
+#[test]
 fn queries_name_tenants() {
     let rows = [("a/x", "n1", PROD), ("b/x", "n1", PROD), ("a/api", "n1", PROD), ("b/api", "n1", PROD)];
     let (policy, _) =

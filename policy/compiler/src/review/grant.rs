@@ -139,9 +139,9 @@ impl Grant {
 
     /// Returns a key that is equal for rules with the same pairs, privileges, connection settings and audit mode.
     pub(super) fn settings_key(&self) -> String {
-        let Rule { tenant, peer_tenant, from, to, port_numbers, entry, sni_optional, .. } = &self.rule;
+        let Rule { tenant, peer_tenant, from, to, port_numbers, aliases, entry, sni_optional, .. } = &self.rule;
         let settings = (self.tls_mode(), self.rule.tls, sni_optional, entry.l4, entry.audit, &entry.credential);
-        format!("{:?}", (tenant, peer_tenant, from, to, port_numbers, settings, &entry.icmp))
+        format!("{:?}", (tenant, peer_tenant, from, to, port_numbers, aliases, settings, &entry.icmp))
     }
 
     fn tls_mode(&self) -> &'static str {

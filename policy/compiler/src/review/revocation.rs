@@ -126,6 +126,7 @@ fn may_keep(grant: &Arc<Grant>, previous: &Grant) -> bool {
         && new.peer_tenant == old.peer_tenant
         && new.from == old.from
         && new.to == old.to
+        && new.aliases == old.aliases
         && new.port_numbers == old.port_numbers;
     if is_same_pair {
         return true;

@@ -23,6 +23,7 @@ pub(super) fn covers_shared(own: &Rule, left: &Rule, right: &Rule) -> bool {
     has_same_tenants(own, left)
         && either(&|other| destination_covers(&own.to, &other.to))
         && either(&|other| port_numbers_cover(own, other))
+        && either(&|other| aliases_cover(own, other))
         && either(&|other| source_covers(&own.from, &other.from))
         && either(&|other| address_covers(own, other))
         && either(&|other| token_covers(own, other))
@@ -58,6 +59,16 @@ pub(super) fn address_covers(own: &Rule, other: &Rule) -> bool {
 pub(super) fn port_numbers_cover(own: &Rule, other: &Rule) -> bool {
     let Some(own) = &own.port_numbers else { return true };
     other.port_numbers.as_ref().is_some_and(|other| own.is_superset(other))
+}
+
+/// A new alias can divert calls that were meant for another destination.
+fn aliases_cover(own: &Rule, other: &Rule) -> bool {
+    if own.aliases == other.aliases {
+        return true;
+    }
+
+    let known = own.callee_aliases();
+    other.callee_aliases().iter().all(|alias| known.contains(alias))
 }
 
 pub(super) fn token_covers(own: &Rule, other: &Rule) -> bool {

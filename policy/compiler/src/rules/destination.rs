@@ -5,13 +5,25 @@ use std::collections::BTreeSet;
 use nova_model::yaml::{Map, Node, Reader};
 use nova_proto::ids::PortName;
 
-use super::names::{parse_host_pattern, read_ca_name, read_name};
+use super::names::{parse_alias, parse_host_pattern, read_ca_name, read_name};
 use super::source::read_workload_id;
-use super::{Destination, MAX_PORT_NUMBERS};
+use super::{Destination, MAX_ALIASES, MAX_PORT_NUMBERS};
 
 /// Valid keys of `to`.
-pub(super) const KEYS: [&str; 11] =
-    ["workload", "labels", "tenant", "external", "cidr", "protocol", "port", "port_numbers", "ca", "addresses", "via"];
+pub(super) const KEYS: [&str; 12] = [
+    "workload",
+    "labels",
+    "tenant",
+    "external",
+    "cidr",
+    "protocol",
+    "port",
+    "port_numbers",
+    "aliases",
+    "ca",
+    "addresses",
+    "via",
+];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Transport {
@@ -68,6 +80,17 @@ pub(super) fn read_port_numbers(reader: &mut Reader<'_>, node: &Node, to: &Desti
 
     let items = reader.list(list, "port_numbers", MAX_PORT_NUMBERS);
     Some(items.iter().filter_map(|item| reader.port(item, "port_numbers")).collect())
+}
+
+/// Reads the optional `aliases` of `node`, from which `to` was read.
+pub(super) fn read_aliases(reader: &mut Reader<'_>, node: &Node, to: &Destination) -> Option<BTreeSet<String>> {
+    let list = reader.any_map(node, "to")?.get("aliases")?;
+    if !matches!(to, Destination::Workload { .. }) {
+        reader.fail(list.position, "aliases only applies to `workload`", "remove it");
+    }
+
+    let items = reader.list(list, "aliases", MAX_ALIASES);
+    Some(items.iter().filter_map(|item| reader.parse_with(item, "aliases", "use another name", parse_alias)).collect())
 }
 
 /// Reports each of `keys` that `map` contains. Returns `None` if there is one.

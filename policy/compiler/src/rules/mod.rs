@@ -50,6 +50,8 @@ pub struct RuleSet {
     pub revoked_profiles: BTreeSet<String>,
 }
 
+/// Maximum length of a rule's `aliases`.
+pub const MAX_ALIASES: usize = 64;
 /// Maximum length of a rule's `port_numbers`.
 pub(crate) const MAX_PORT_NUMBERS: usize = 64;
 
@@ -76,6 +78,8 @@ pub struct Rule {
     pub sni_optional: bool,
     /// The numbers that the workload port in `to` may have. `None` allows any.
     pub port_numbers: Option<BTreeSet<u16>>,
+    /// The host names that replace the short name of the workload in `to`.
+    pub aliases: Option<BTreeSet<String>>,
     /// Ports that `to` selects but to which the rule must not apply. Set by the change gate.
     pub excluded_ports: BTreeSet<(WorkloadKey, PortName)>,
     /// Name of the rules file.
@@ -93,6 +97,16 @@ impl Rule {
     /// Returns the tenant in which `to` selects workloads.
     pub fn callee_tenant(&self) -> &TenantId {
         if let Some(PeerTenant::Callee(tenant)) = &self.peer_tenant { tenant } else { &self.tenant }
+    }
+
+    /// Returns the host names of the workload in `to`, apart from `NAME.TENANT.nova`.
+    pub(crate) fn callee_aliases(&self) -> Vec<&str> {
+        match (&self.aliases, &self.to) {
+            (Some(aliases), _) => aliases.iter().map(String::as_str).collect(),
+            // A short name always refers to the caller's own tenant.
+            (None, Destination::Workload { workload, .. }) if self.peer_tenant.is_none() => vec![workload.as_str()],
+            (None, _) => Vec::new(),
+        }
     }
 
     /// Returns a diagnostic at this rule's position.

@@ -108,3 +108,21 @@ pub(super) fn parse_host_pattern(text: &str) -> Result<HostPattern, HostPatternE
 
     Ok(if wildcard { HostPattern::Suffix(format!(".{host}")) } else { HostPattern::Exact(host) })
 }
+
+/// Parses another host name for a workload. Rejects names of the node and metadata services, and `NAME.TENANT.nova`.
+pub(super) fn parse_alias(text: &str) -> Result<String, HostPatternError> {
+    let host = Host::parse(text)?;
+    if host.address().is_some() {
+        return Err(HostPatternError::IpAddress);
+    }
+    if host.is_special_name() {
+        return Err(HostPatternError::SpecialName);
+    }
+
+    let labels: Vec<_> = host.as_str().split('.').collect();
+    if matches!(labels[..], [_, _, "nova"]) {
+        return Err(HostPatternError::WorkloadName);
+    }
+
+    Ok(host.to_string())
+}

@@ -7,7 +7,9 @@ use nova_engine::condition::{Block, RuleEntry};
 use nova_model::yaml::{Node, Reader};
 use nova_proto::ids::{RuleId, is_sha256};
 
-use super::{Destination, ExternalCa, MAX_PEM_BYTES, PemLoader, Rule, destination, names, requests, source, tenants};
+use super::{
+    Destination, ExternalCa, MAX_PEM_BYTES, PeerTenant, PemLoader, Rule, destination, names, requests, source, tenants,
+};
 
 /// Maximum number of revoked profiles in a file, and in a bundle.
 pub(crate) const MAX_REVOKED_PROFILES: usize = 10_000;
@@ -58,11 +60,20 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
     let (tls, intercept) = requests::read_tls(reader, &map, &to, !entry.l4);
     let sni_optional = requests::read_sni_optional(reader, &map, &to, !entry.l4);
     let port_numbers = map.get("to").and_then(|node| destination::read_port_numbers(reader, node, &to));
+    let aliases = map.get("to").and_then(|node| destination::read_aliases(reader, node, &to));
     entry.id = id?.to_string();
     let tenant = tenant?;
 
     let position = map.position;
     let peer_tenant = tenants::read_peer(reader, &map, &tenant)?;
+    if aliases.is_some() && matches!(peer_tenant, Some(PeerTenant::Caller(_))) {
+        reader.fail(
+            position,
+            "aliases only applies to the caller's side",
+            "move it to the rule of the caller's tenant",
+        );
+    }
+
     Some(Rule {
         tenant,
         peer_tenant,
@@ -74,6 +85,7 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
         intercept,
         sni_optional,
         port_numbers,
+        aliases,
         excluded_ports: Default::default(),
         file: Arc::clone(file),
         position,

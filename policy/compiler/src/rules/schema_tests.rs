@@ -24,7 +24,7 @@ const VALID_RULES: [&str; 21] = [
     "from: {workload: x}, to: {cidr: 10.0.0.0/8, port: 123, protocol: udp}",
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {methods: [GET], paths: [/a]}, audit: true",
     "from: {labels: {app: a}}, to: {labels: {app: a}, port: https}",
-    "from: {workload: x, cidr: 10.0.0.0/8}, to: {workload: service-a, port: https}",
+    "from: {workload: x, cidr: 10.0.0.0/8}, to: {workload: service-a, port: https, aliases: [a, a.internal]}",
     "from: {external_ca: p, uri: 'spiffe://partner/*', cidr: 10.0.0.0/8}, to: {workload: service-a, port: https}",
     "from: {external_ca: p, dns: '*.partner.example'}, to: {workload: service-a, port: https}",
     "from: {external_ca: p, cn: Some Robot}, to: {workload: service-a, port: https}",

@@ -69,3 +69,10 @@ fn only_more_port_numbers_need_approval() {
         assert!(kinds(&wider, &live).is_empty());
     }
 }
+
+#[test]
+fn only_more_aliases_need_approval() {
+    let aliased = edit("port: https}", "port: https, aliases: [service-a, db]}");
+    assert!(!kinds(&unchanged(), &aliased).is_empty());
+    assert!(kinds(&aliased, &unchanged()).is_empty());
+}
