@@ -35,6 +35,9 @@ pub struct ContainerConfig {
     pub root: RootFs,
     /// Whether the root file system is read-only.
     pub read_only: bool,
+    /// The container's host name, then its other names in `/etc/hosts`. If empty, it is named after the workload.
+    #[serde(default)]
+    pub hostnames: Vec<String>,
     /// The main process.
     pub process: Process,
     /// Whether a process may start as UID 0. User names are resolved in the guest, so only it can check this.

@@ -36,6 +36,8 @@ pub struct ImageLaunch {
     pub name: String,
     /// Replaces `ENTRYPOINT` and discards `CMD`.
     pub entrypoint: Option<Vec<String>>,
+    /// The container's host name, then its other names in `/etc/hosts`. If empty, it is named after the workload.
+    pub hostnames: Vec<String>,
     /// Replaces `WORKDIR`.
     pub workdir: Option<String>,
     /// Replaces `USER`.

@@ -23,7 +23,7 @@ const PASSWD_PATH: &str = "/etc/passwd";
 
 /// Renders the hosts file. The guest has no resolver, so the proxy resolves all other names.
 pub(super) fn render_hosts(config: &GuestConfig) -> String {
-    let mut text = format!("127.0.0.1 localhost\n{} {}\n", config.workload_ip, config.workload);
+    let mut text = format!("127.0.0.1 localhost\n{} {}\n", config.workload_ip, config.hostnames().join(" "));
     for dependency in &config.dependencies {
         let _ = writeln!(text, "{} {}", dependency.guest_ip, dependency.host);
     }

@@ -8,12 +8,16 @@ use nova_daemon::report::InvalidFieldError;
 use super::checker::{Checker, MAX_TEXT_LEN, Segment};
 use super::types::{GuestSpec, HealthcheckSpec, MountSpec};
 use crate::env::{check_placeholder, check_variable};
+use crate::host::Host;
 use crate::{ImageLaunch, Launch, Mount, MountSource, ValueError, parse_signal, parse_volume_name};
 
 const MAX_ARGUMENTS: usize = 4096;
 /// Linux's `MAX_ARG_STRLEN`, the limit on one argument or variable.
 const MAX_ARGUMENT_LEN: usize = 128 * 1024;
 const MAX_MOUNTS: usize = 64;
+const MAX_HOSTNAMES: usize = 32;
+/// Linux's `HOST_NAME_MAX`.
+const MAX_HOSTNAME_LEN: usize = 64;
 const DEFAULT_MEMORY_MIB: u32 = 256;
 const DEFAULT_IMAGE_MEMORY_MIB: u32 = 512;
 const DEFAULT_STOP_TIMEOUT_S: u32 = 10;
@@ -64,6 +68,7 @@ pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<S
 fn reject_image_keys(c: &mut Checker, spec: &GuestSpec) {
     let keys = [
         ("entrypoint", spec.entrypoint.is_some()),
+        ("hostnames", !spec.hostnames.is_empty()),
         ("workdir", spec.workdir.is_some()),
         ("user", spec.user.is_some()),
         ("millicpus", spec.millicpus.is_some()),
@@ -103,6 +108,9 @@ fn image(c: &mut Checker, spec: &GuestSpec, name: &str) -> ImageLaunch {
     ImageLaunch {
         name: c.parse("image", name, "use the name or ID of an image", word).unwrap_or_default(),
         entrypoint: spec.entrypoint.as_ref().map(|args| arguments(c, "entrypoint", args)),
+        hostnames: c.list("hostnames", &spec.hostnames, MAX_HOSTNAMES, |c, text, _| {
+            c.parse("hostnames", text, "use a name like db", hostname)
+        }),
         workdir: workdir.cloned(),
         user: spec.user.as_ref().and_then(|text| c.parse("user", text, "use USER or USER:GROUP", word)),
         millicpus: spec.millicpus.and_then(|millicpus| c.number("millicpus", millicpus, 10..=255_000)),
@@ -183,6 +191,15 @@ fn check_syntax(name: &str, value: &str) -> Option<InvalidFieldError> {
 fn absolute_path(text: &str) -> Result<PathBuf, ValueError> {
     let is_valid = text.starts_with('/') && !text.contains('\0');
     if is_valid { Ok(Path::new(text).components().collect()) } else { Err(ValueError::Syntax("an absolute path")) }
+}
+
+fn hostname(text: &str) -> Result<String, ValueError> {
+    let is_name = Host::parse(text).is_ok_and(|host| host.address().is_none());
+    if !is_name || text.len() > MAX_HOSTNAME_LEN {
+        return Err(ValueError::Syntax("a host name of at most 64 characters"));
+    }
+
+    Ok(text.to_owned())
 }
 
 fn word(text: &str) -> Result<String, ValueError> {

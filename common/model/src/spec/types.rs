@@ -61,6 +61,7 @@ pub struct GuestSpec {
     pub restart: Option<String>,
     // The remaining keys require `image`.
     pub entrypoint: Option<Vec<String>>,
+    pub hostnames: Vec<String>,
     pub workdir: Option<String>,
     pub user: Option<String>,
     pub millicpus: Option<u64>,

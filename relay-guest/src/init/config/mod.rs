@@ -171,6 +171,14 @@ fn find_program(name: &str) -> PathBuf {
 }
 
 impl GuestConfig {
+    /// Returns the names of the app's own address. There is at least one, and the first is the app's host name.
+    pub(crate) fn hostnames(&self) -> &[String] {
+        match &self.container {
+            Some(container) if !container.hostnames.is_empty() => &container.hostnames,
+            _ => std::slice::from_ref(&self.workload),
+        }
+    }
+
     /// Reads and validates the configuration at `path`, or on stdin if `path` is `-`.
     ///
     /// # Errors

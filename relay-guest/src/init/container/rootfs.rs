@@ -161,7 +161,7 @@ fn mount_overlay(layers: &RootFs, is_vm: bool) -> Result<RootDir, ProcessError> 
 fn write_etc(root: &RootDir, config: &GuestConfig) -> io::Result<()> {
     let resolver = if config.capture { format!("nameserver {RESOLVER}\noptions ndots:0\n") } else { String::new() };
     root.replace(Path::new("/etc/resolv.conf"), resolver.as_bytes())?;
-    root.replace(Path::new("/etc/hostname"), format!("{}\n", config.workload).as_bytes())?;
+    root.replace(Path::new("/etc/hostname"), format!("{}\n", config.hostnames()[0]).as_bytes())?;
     root.replace(Path::new("/etc/hosts"), (render_hosts(config) + IPV6_HOSTS).as_bytes())
 }
 

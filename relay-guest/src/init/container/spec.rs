@@ -74,7 +74,7 @@ pub(super) fn container(
     Ok(json!({
         "ociVersion": "1.0.2",
         "root": {"path": ROOT, "readonly": container.read_only},
-        "hostname": config.workload,
+        "hostname": config.hostnames()[0],
         "process": process,
         "mounts": kernel_mounts(config),
         "hooks": {"createContainer": [{"path": init, "args": ["nova-init", "disable-devices"]}]},
@@ -169,7 +169,7 @@ fn environment(config: &GuestConfig, process: &Process, user: &User) -> Vec<Stri
     let defaults = [
         ("PATH", Some(PATH)),
         ("HOME", Some(&user.home)),
-        ("HOSTNAME", Some(&config.workload)),
+        ("HOSTNAME", Some(&config.hostnames()[0])),
         ("TERM", process.tty.then_some("xterm")),
         ("NOVA_WORKLOAD_IP", Some(&workload_ip)),
         (EGRESS_SOCKET_VAR, socket.as_deref().and_then(Path::to_str)),

@@ -158,6 +158,7 @@ impl ImageHost {
             console_token,
             root,
             read_only: launch.read_only,
+            hostnames: launch.hostnames.clone(),
             process,
             allow_root: self.options.allow_root_images,
             mounts,
