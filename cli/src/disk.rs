@@ -47,7 +47,7 @@ pub(crate) fn warn_if_low(home: &Home) {
     if space.is_low() {
         output::note(&format!(
             "nova: warning: the disk of {} is full ({} left), so calls may be denied without a record: free space with \
-             `nova rm -f`, `nova volume rm` or `nova rmi`",
+             `nova rm -fv`, `nova volume rm` or `nova rmi`",
             home.dir().display(),
             indicatif::HumanBytes(space.free)
         ));

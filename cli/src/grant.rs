@@ -53,10 +53,53 @@ pub(crate) enum Scheme {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Destination {
-    Workload(String),
+    Workload(WorkloadRef),
     /// A canonical DNS name, which may start with `*.`.
     Host(String),
     Range(IpNet),
+}
+
+/// A workload as a grant names it. It need not exist.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct WorkloadRef {
+    /// The name of a service, or of a workload of `nova run`.
+    pub(crate) name: String,
+    pub(crate) scope: Scope,
+}
+
+/// The workloads among which a name is looked up.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// `NAME`: the caller's project, or the workloads of `nova run` if it has none.
+    #[default]
+    Own,
+    /// `NAME.local.nova`: the workloads of `nova run`.
+    Standalone,
+    /// `NAME.PROJECT.local.nova`.
+    Project(String),
+}
+
+impl WorkloadRef {
+    /// Parses a canonical host name. Returns `None` for an external host.
+    pub(crate) fn parse(host: &str) -> Option<Self> {
+        let labels: Vec<_> = host.strip_suffix(WORKLOAD_SUFFIX).unwrap_or(host).split('.').collect();
+        let scope = match (labels.as_slice(), host.ends_with(WORKLOAD_SUFFIX)) {
+            ([_], false) => Scope::Own,
+            ([_], true) => Scope::Standalone,
+            ([_, project], true) => Scope::Project((*project).to_owned()),
+            _ => return None,
+        };
+        Some(Self { name: labels[0].to_owned(), scope })
+    }
+
+    /// Returns the project that this refers to for a caller in the project `own`.
+    pub(crate) fn project<'a>(&'a self, own: Option<&'a str>) -> Option<&'a str> {
+        match &self.scope {
+            Scope::Own => own,
+            Scope::Standalone => None,
+            Scope::Project(project) => Some(project),
+        }
+    }
 }
 
 impl Grant {
@@ -143,11 +186,10 @@ impl Destination {
              server as a workload, and allow it by name"
         );
 
-        let name = host.as_str().strip_suffix(WORKLOAD_SUFFIX).unwrap_or(host.as_str());
-        Ok(match host.address() {
-            Some(address) => Self::Range(address.into()),
-            None if name.contains('.') => Self::Host(host.to_string()),
-            None => Self::Workload(nova_model::parse_workload_id(name)?.to_string()),
+        Ok(match (host.address(), WorkloadRef::parse(host.as_str())) {
+            (Some(address), _) => Self::Range(address.into()),
+            (None, Some(workload)) => Self::Workload(workload),
+            (None, None) => Self::Host(host.to_string()),
         })
     }
 
@@ -245,10 +287,21 @@ fn parse_range(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
+impl fmt::Display for WorkloadRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.scope {
+            Scope::Own => f.write_str(&self.name),
+            Scope::Standalone => write!(f, "{}{WORKLOAD_SUFFIX}", self.name),
+            Scope::Project(project) => write!(f, "{}.{project}{WORKLOAD_SUFFIX}", self.name),
+        }
+    }
+}
+
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Workload(name) | Self::Host(name) => f.write_str(name),
+            Self::Workload(workload) => workload.fmt(f),
+            Self::Host(name) => f.write_str(name),
             Self::Range(range) => {
                 let is_address = range.prefix_len() == range.max_prefix_len();
                 let text = if is_address { range.addr().to_string() } else { range.to_string() };

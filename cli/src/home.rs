@@ -7,6 +7,7 @@
 //! | `profiles/` | Approved syscall profiles, by image |
 //! | `shares.json`, `approvals.json` | Paths that were [shared](crate::shares); the access of Compose projects |
 //! | `trash/` | Files that are [being deleted](crate::trash) |
+//! | `projects.json`, `volumes.json` | The directory of each [project](crate::projects); the project of each [volume](crate::volume) |
 //! | `node/` | Keys, secrets, configuration, the bundle and the daemons' logs |
 //! | `run/`, `guests/` | The node agent's run directory and guest root |
 

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
@@ -36,6 +36,9 @@ pub(crate) struct RmArgs {
     /// Kill workloads that are running
     #[arg(short, long)]
     force: bool,
+    /// Also delete their anonymous volumes
+    #[arg(short, long)]
+    volumes: bool,
     #[command(flatten)]
     names: Names,
 }
@@ -184,6 +187,31 @@ pub(crate) fn check_published_ports(workload: &Workload) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Warns if `workload` and a running one can write to the same host files without seeing each other's locks, which
+/// virtiofs keeps inside a microVM.
+pub(crate) fn warn_of_overlapping_shares(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    for other in Workload::list(home)?.iter().filter(|other| other.pod_uid != workload.pod_uid) {
+        let share_kernel = workload.is_container() && other.is_container();
+        if !share_kernel
+            && let Some(path) = overlapping_share(workload, other)
+            && is_active(home, other)?
+        {
+            output::note(&format!(
+                "nova: warning: {} and {} can both write to {path:?}, but file locks do not leave a microVM, so a \
+                 database there can be corrupted: keep it in a volume, or share the path with :ro",
+                workload.name, other.name
+            ));
+        }
+    }
+
+    Ok(())
+}
+
+fn overlapping_share<'a>(left: &'a Workload, right: &'a Workload) -> Option<&'a Path> {
+    let can_write = |workload: &Workload, path: &Path| workload.writable_shares().any(|share| path.starts_with(share));
+    left.writable_shares().chain(right.writable_shares()).find(|path| can_write(left, path) && can_write(right, path))
+}
+
 /// Listens on a host address that the user chose.
 pub(crate) fn listen(addr: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(addr).map_err(|error| {
@@ -260,10 +288,11 @@ pub(crate) fn start_one(home: &Home, workload: &Workload) -> anyhow::Result<()> 
 
         emulation::check(home, workload)?;
         check_published_ports(workload)?;
+        warn_of_overlapping_shares(home, workload)?;
         node::remove_tree(&disk_full_marker(home, workload))?;
 
         let previous = generation(home, workload)?;
-        let restarted = if profile::enforce(home, &workload.name)? {
+        let restarted = if profile::enforce(home, &workload.pod_uid)? {
             let changed = node::poll(TIMEOUT, || {
                 let current = generation(home, workload)?;
                 Ok((current != previous).then_some(()))
@@ -308,18 +337,39 @@ fn wait_for_pod(home: &Home, workload: &Workload) -> anyhow::Result<State> {
 }
 
 pub(crate) fn rm(home: &Home, args: &RmArgs) -> anyhow::Result<()> {
-    let mut names = args.names.names.clone();
-    if args.force {
-        // As under Docker, it is not an error if a workload does not exist.
-        let workloads = Workload::list(home)?;
-        names.retain(|name| workloads.iter().any(|workload| workload.name == *name || workload.pod_uid == *name));
+    let mut names = Vec::new();
+    for name in &args.names.names {
+        if Workload::lookup_nearby(home, name)?.is_some() {
+            names.push(name.clone());
+        } else if let Ok(Some(service)) = Workload::lookup(home, name) {
+            // Scripts run `nova rm -f db` before `nova run --name db`.
+            let message = format!("no workload {name:?}: to remove the service of that name, use {}", service.name);
+            ensure!(args.force, message);
+            output::note(&format!("nova: {message}"));
+        } else if !args.force {
+            // As under Docker, a missing workload is an error only without --force.
+            names.push(name.clone());
+        }
     }
 
-    for_each_name(home, &names, |workload| {
-        let name = &workload.name;
-        ensure!(args.force || has_finished(home, workload)?, "{name} is running: stop it, or use --force");
-        remove(home, std::slice::from_ref(workload))
-    })
+    for_each_name(home, &names, |workload| rm_one(home, workload, args))
+}
+
+fn rm_one(home: &Home, workload: &Workload, args: &RmArgs) -> anyhow::Result<()> {
+    let name = &workload.name;
+    ensure!(args.force || has_finished(home, workload)?, "{name} is running: stop it, or use --force");
+    remove(home, std::slice::from_ref(workload))?;
+
+    if args.volumes {
+        volume::remove_anonymous(home, workload)?;
+        trash::empty(home);
+    }
+
+    let Some(project) = &workload.project else { return Ok(()) };
+    match volume::release(home, project, Some(workload.short_name())) {
+        Err(_) if Space::measure(home).is_low() => Ok(()),
+        released => released.map(drop),
+    }
 }
 
 fn has_finished(home: &Home, workload: &Workload) -> anyhow::Result<bool> {
@@ -331,8 +381,8 @@ fn has_finished(home: &Home, workload: &Workload) -> anyhow::Result<bool> {
     }
 }
 
-/// Kills the workloads, and deletes their rules, secrets, logs and writable layers. Named volumes are kept. If the disk
-/// stays full, their rules and secrets are left to [`collect_garbage`].
+/// Kills the workloads, and deletes their rules, secrets, logs and writable layers. Volumes are kept, except the
+/// anonymous ones of `--rm`. If the disk stays full, their rules and secrets are left to [`collect_garbage`].
 pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
     let lock = home.lock()?;
     for workload in workloads {
@@ -385,7 +435,10 @@ fn withdraw(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
 }
 
 fn delete_storage(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    volume::remove_anonymous(home, workload)?;
+    if workload.auto_remove {
+        volume::remove_anonymous(home, workload)?;
+    }
+
     trash::put(home, &home.container_dir(&workload.pod_uid))
 }
 

@@ -19,11 +19,13 @@ mod host;
 mod image;
 mod lifecycle;
 mod manual;
+mod names;
 mod node;
 mod observe;
 mod output;
 mod port_forward;
 mod profile;
+mod projects;
 mod ps;
 mod rules;
 mod run;
@@ -180,7 +182,7 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Start(args) => lifecycle::start(home, &args.names),
         Command::Restart(args) => lifecycle::restart(home, &args.names),
         Command::Rm(args) => lifecycle::rm(home, &args),
-        Command::Observe(args) => observe::observe(home, &args),
+        Command::Observe(args) => observe::observe(home, args),
         Command::Why(args) => observe::why(home, &args),
         Command::Allow(args) => observe::allow(home, &args),
         Command::Export(args) => rules::export(home, &args),

@@ -39,6 +39,7 @@ struct Listing<'a> {
     /// `recorded` or `enforced`, if its syscalls are supervised.
     syscalls: Option<&'a str>,
     project: Option<&'a str>,
+    service: Option<&'a str>,
     created_at: u64,
     exposed: &'a [ExposedPort],
     published: &'a [PublishedPort],
@@ -121,6 +122,7 @@ impl<'a> Listing<'a> {
             dedicated: workload.is_dedicated,
             syscalls: workload.is_supervised.then_some(syscalls),
             project: workload.project.as_deref(),
+            service: workload.service.as_ref().map(|service| service.name.as_str()),
             created_at: workload.created_at,
             exposed: &workload.exposed,
             published: &workload.published,

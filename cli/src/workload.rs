@@ -1,5 +1,6 @@
 //! Workload records: what the user asked for, one JSON file per workload.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -10,12 +11,15 @@ use nova_model::spec::{GuestSpec, PodSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::forward::{self, Forward};
-use crate::grant::Grant;
+use crate::grant::{Grant, Scope, WorkloadRef, join};
 use crate::home::{Home, StateLock, write_private};
+use crate::projects::ProjectDirs;
 use crate::secret::Secret;
 
 /// The tenant of all local workloads.
 pub(crate) const TENANT: &str = "local";
+/// The random bytes of a pod UID, which is their hexadecimal form.
+pub(crate) const POD_UID_BYTES: usize = 6;
 /// The extension of a record that is being removed. Renaming a file needs no free space.
 const REMOVED: &str = "removed";
 
@@ -23,7 +27,7 @@ const REMOVED: &str = "removed";
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Workload {
-    /// The workload ID in rules and audit records, and its host name.
+    /// The workload ID in rules and audit records. It is unique on the node.
     pub(crate) name: String,
     /// Never reused, unlike the name.
     pub(crate) pod_uid: String,
@@ -52,6 +56,7 @@ pub(crate) struct Workload {
     pub(crate) auto_remove: bool,
     /// The Compose project that it belongs to.
     pub(crate) project: Option<String>,
+    pub(crate) service: Option<ServiceNames>,
     /// Hash of the Compose service that it was created from.
     pub(crate) service_hash: Option<String>,
     /// Set while it is being removed, so that an interrupted removal is finished later.
@@ -63,6 +68,17 @@ pub(crate) struct Workload {
     /// The last placement of a damaged record. It stays in force, since the agent deletes an unplaced pod's files.
     #[serde(skip)]
     pub(crate) last_placement: Option<PodSpec>,
+}
+
+/// The host names of a service within its project, in canonical form.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ServiceNames {
+    /// The single label by which grants refer to it.
+    pub(crate) name: String,
+    /// Its `container_name`, `hostname` and network aliases.
+    pub(crate) aliases: BTreeSet<String>,
+    /// The names that only this service has for others, each with the other's `name`.
+    pub(crate) links: BTreeMap<String, String>,
 }
 
 /// A port for other workloads.
@@ -95,6 +111,22 @@ impl Workload {
 
     pub(crate) fn is_container(&self) -> bool {
         self.isolation() == "container"
+    }
+
+    /// Returns its name within its project, or among the workloads of `nova run`.
+    pub(crate) fn short_name(&self) -> &str {
+        self.service.as_ref().map_or(&self.name, |service| &service.name)
+    }
+
+    /// Returns the reference that means this workload in any project.
+    pub(crate) fn qualified_name(&self) -> WorkloadRef {
+        let scope = self.project.clone().map_or(Scope::Standalone, Scope::Project);
+        WorkloadRef { name: self.short_name().to_owned(), scope }
+    }
+
+    pub(crate) fn writable_shares(&self) -> impl Iterator<Item = &Path> {
+        let writable = self.guest.mounts.iter().filter(|mount| !mount.read_only);
+        writable.filter_map(|mount| mount.host_path.as_deref()).map(Path::new)
     }
 
     /// Offers `port` to other workloads, unless its number is already offered.
@@ -183,10 +215,48 @@ impl Workload {
         Ok(workloads)
     }
 
-    /// Returns the workload with this name or pod UID.
+    /// Like [`Self::lookup`], and fails if there is none.
     pub(crate) fn find(home: &Home, name: &str) -> anyhow::Result<Self> {
-        let found = Self::list(home)?.into_iter().find(|workload| workload.name == name || workload.pod_uid == name);
-        found.with_context(|| format!("no workload {name:?}: see `nova ps --all`"))
+        Self::lookup(home, name)?.with_context(|| format!("no workload {name:?}: see `nova ps --all`"))
+    }
+
+    /// Returns the workload with this name or pod UID, or else the service of this name. In a project's directory,
+    /// only that project's services count.
+    ///
+    /// # Errors
+    /// Fails if the name is ambiguous.
+    pub(crate) fn lookup(home: &Home, name: &str) -> anyhow::Result<Option<Self>> {
+        let all = Self::list(home)?;
+        let exact = all.iter().find(|workload| workload.pod_uid == name);
+        let exact = exact.or_else(|| all.iter().find(|workload| workload.name == name));
+        if exact.is_some_and(|workload| workload.project.is_none() || workload.pod_uid == name) {
+            return Ok(exact.cloned());
+        }
+
+        let dirs = ProjectDirs::load(home)?;
+        let current = dirs.current();
+        let is_in_scope = |workload: &Self| workload.is_in(&current) || (current.is_empty() && exact.is_none());
+        let is_service = |workload: &Self| workload.short_name().eq_ignore_ascii_case(name) && is_in_scope(workload);
+
+        // Another project's `container_name` must not capture a command for one of these services.
+        let found: Vec<_> = all.iter().filter(|workload| workload.name == name || is_service(workload)).collect();
+        if found.len() > 1 {
+            let choices = found.iter().map(|it| if it.name == name { &it.pod_uid } else { &it.name });
+            bail!("{name} is ambiguous: use {}", join(choices, " or "));
+        }
+
+        Ok(found.into_iter().next().cloned())
+    }
+
+    /// Like [`Self::lookup`], but accepts the name of a service only in its project's directory.
+    pub(crate) fn lookup_nearby(home: &Home, name: &str) -> anyhow::Result<Option<Self>> {
+        let dirs = ProjectDirs::load(home)?;
+        let is_exact = Self::list(home)?.iter().any(|workload| workload.name == name || workload.pod_uid == name);
+        if is_exact || !dirs.current().is_empty() { Self::lookup(home, name) } else { Ok(None) }
+    }
+
+    fn is_in(&self, projects: &[&str]) -> bool {
+        self.project.as_deref().is_some_and(|project| projects.contains(&project))
     }
 
     /// Writes the record. It takes effect with the next [`crate::node::apply`].

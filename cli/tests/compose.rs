@@ -46,9 +46,8 @@ fn manages_a_project() {
     write_project(&host, COMPOSE);
     host.nova("up -y -f shop/compose.yaml --wait");
     Background::spawn(host.command("logs -f web")).expect("hello seeded\n");
-    let ids = || ["db", "web"].map(|name| host.workload(name)["id"].clone());
+    let ids = || ["shop-db", "shop-web"].map(|name| host.workload(name)["id"].clone());
     let before = ids();
-    assert!(host.error("up -y -d -f shop/compose.yaml -p other").contains("taken by a workload of project shop"));
 
     let mut up = host.command("up -y");
     up.current_dir(host.dir().join("shop/busybox")).env("GREETING", "changed");
@@ -78,7 +77,7 @@ fn holds_back_dependents_of_failed_service() {
     ] {
         write_project(&host, &COMPOSE.replace(from, to));
         let message = host.error("up -y -d -f shop/compose.yaml");
-        assert!(message.contains(error) && host.workload(dependent).is_null(), "{message}");
+        assert!(message.contains(error) && host.workload(&format!("shop-{dependent}")).is_null(), "{message}");
     }
 
     // It fails once, and is healthy after its restart.

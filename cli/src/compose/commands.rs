@@ -3,20 +3,20 @@
 use std::path::PathBuf;
 use std::slice;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use sha2::{Digest, Sha256};
 
 use super::approval;
+use super::ownership;
 use super::project::{PlannedService, Project, find_file};
 use super::runner::Runner;
 use super::service::{Condition, Volumes};
 use super::sources::Sources;
-use crate::grant::Destination;
 use crate::home::Home;
 use crate::image::{self, PullPolicy};
 use crate::rules;
 use crate::workload::Workload;
-use crate::{emulation, lifecycle, output, run, volume};
+use crate::{emulation, lifecycle, names, output, run, volume};
 
 #[derive(clap::Args)]
 struct ProjectArgs {
@@ -53,7 +53,7 @@ pub(crate) struct UpArgs {
 pub(crate) struct DownArgs {
     #[command(flatten)]
     project: ProjectArgs,
-    /// Also delete the project's named volumes
+    /// Also delete the project's volumes, except external ones
     #[arg(short, long)]
     volumes: bool,
     /// Do not ask if the project was started from another file
@@ -70,8 +70,12 @@ impl ProjectArgs {
         };
 
         let sources = Sources::enter(home, &file, self.file.is_none());
-        let project = sources.and_then(|sources| Project::open(sources, self.project_name.as_deref()));
-        project.and_then(read).with_context(|| format!("cannot use {}", file.display()))
+        let project = sources.and_then(|sources| Project::open(home, sources, self.project_name.as_deref()));
+        let context = || format!("cannot use {}", file.display());
+        let project = project.with_context(context)?;
+
+        ownership::check_name(home, &project)?;
+        read(project).with_context(context)
     }
 }
 
@@ -82,10 +86,12 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
     })?;
 
     approval::obtain(home, &project, &plan, args.yes)?;
-    check_node(home, &project, &plan)?;
+    lifecycle::collect_garbage(home)?;
+    check_volumes(home, &project)?;
 
     let mut with_healthcheck = Vec::new();
     for planned in &mut plan {
+        planned.draft.ownership = Some(project.ownership());
         planned.draft.set_emulation(args.allow_emulation);
         if resolve_image(home, planned)? {
             with_healthcheck.push(planned.service.key.clone());
@@ -108,6 +114,7 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
         emulation::check(home, &planned.draft.workload)?;
     }
 
+    ownership::claim_name(home, &project)?;
     if !args.detach && !args.wait {
         return Runner::run_in_foreground(home, plan);
     }
@@ -140,13 +147,15 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
     for workload in Workload::list(home)?.iter().rev().filter(|workload| workload.project.as_ref() == Some(&name)) {
         lifecycle::stop_one(home, workload)?;
         lifecycle::remove(home, slice::from_ref(workload))?;
-        output::note(&format!("{}: removed", workload.name));
+        output::note(&format!("{}: removed", workload.short_name()));
     }
 
-    for volume in volumes.values().filter(|volume| !volume.is_external) {
-        if volume::remove(home, &volume.name)? {
-            output::note(&format!("volume {}: removed", volume.name));
-        }
+    if args.volumes {
+        return ownership::remove_volumes(home, &name, &volumes);
+    }
+
+    for volume in volume::release(home, &name, None)? {
+        output::note(&format!("volume {volume}: kept, but the next `nova up` gets a new one"));
     }
 
     Ok(())
@@ -172,23 +181,15 @@ fn confirm_removal(home: &Home, project: &Project, volumes: &Volumes) -> anyhow:
     Ok(())
 }
 
-/// Checks that the services' names are available and that external volumes exist.
-fn check_node(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
-    lifecycle::collect_garbage_or_warn(home);
-
-    for Workload { name, project: owner, .. } in Workload::list(home)? {
-        if owner.as_ref() != Some(&project.name) && plan.iter().any(|planned| planned.service.name == name) {
-            let (origin, command) = match owner {
-                Some(owner) => (format!("project {owner}"), format!("nova down -p {owner}")),
-                None => ("`nova run`".to_owned(), format!("nova rm -f {name}")),
-            };
-            bail!("the name {name} is taken by a workload of {origin}: run `{command}`, or set `container_name`");
-        }
-    }
-
-    for volume in project.volumes().values().filter(|volume| volume.is_external) {
+/// Checks that external volumes exist, and that no other belongs to another project.
+fn check_volumes(home: &Home, project: &Project) -> anyhow::Result<()> {
+    for volume in project.volumes().values() {
         let name = &volume.name;
-        ensure!(volume::exists(home, name)?, "the external volume {name} does not exist: see `nova volume ls`");
+        if volume.is_external {
+            ensure!(volume::exists(home, name)?, "the external volume {name} does not exist: see `nova volume ls`");
+        } else {
+            project.volume_owners.check(name, &project.name)?;
+        }
     }
 
     Ok(())
@@ -197,12 +198,14 @@ fn check_node(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow
 /// Pulls the service's image and sets its hash. Returns whether it has a health check.
 fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut PlannedService) -> anyhow::Result<bool> {
     let image = image::ensure(home, &service.image, PullPolicy::Missing)?;
-    run::expose_image_ports(&mut draft.workload, &image);
+    run::apply_image(&mut draft.workload, &image)?;
 
     let host_paths: Vec<_> = draft.workload.guest.mounts.iter().map(|mount| &mount.host_path).collect();
     let settings = (service.arguments(), &service.health_test, &service.mounts, host_paths, image.id.as_str());
     let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
     hash.update([u8::from(draft.workload.guest.allow_emulation)]);
+    let Workload { name, service: names, grants, guest, .. } = &draft.workload;
+    hash.update(serde_json::to_vec(&(name, names, grants, &guest.hostnames))?);
     for (_, value) in &draft.secrets {
         hash.update(Sha256::digest(value));
     }
@@ -223,7 +226,9 @@ pub(super) fn warnings(
     let mut warnings: Vec<_> = missing.iter().map(|name| format!("{name} is not set, so it is empty")).collect();
     warnings.extend(project.document.warnings.take());
 
-    all.retain(|workload| plan.iter().all(|planned| planned.service.name != workload.name));
+    all.retain(|workload| {
+        plan.iter().all(|planned| planned.draft.workload.qualified_name() != workload.qualified_name())
+    });
     if is_complete {
         for Workload { name, .. } in all.iter().filter(|workload| workload.project.as_ref() == Some(&project.name)) {
             warnings.push(format!("{name} is no longer in the file: run `nova rm -f {name}`"));
@@ -235,22 +240,19 @@ pub(super) fn warnings(
         let key = &service.key;
         let grants = &draft.workload.grants;
 
-        if service.name != *key && plan.len() > 1 {
-            warnings.push(format!("other services must call {key} by its `container_name`, {}", service.name));
-        }
-
         // A job that has completed cannot be called.
         let is_callee = |other: &&PlannedService| {
             service.depends_on.get(&other.service.key).is_some_and(|condition| *condition != Condition::Completed)
         };
-        for name in plan.iter().filter(is_callee).map(|callee| &callee.service.name) {
-            if grants.iter().all(|grant| grant.to != Destination::Workload(name.clone())) {
+        for callee in plan.iter().filter(is_callee).map(|callee| &callee.draft.workload) {
+            if !grants.iter().any(|grant| names::is_grant_to(grant, &draft.workload, callee)) {
+                let name = callee.short_name();
                 warnings.push(format!("{key} depends on {name} but cannot call it: add {name} to its `x-nova.allow`"));
             }
         }
 
         for grant in grants {
-            if let Some(cause) = rules::inactive_cause(grant, &all) {
+            if let Some(cause) = rules::inactive_cause(grant, &draft.workload, &all) {
                 warnings.push(format!("`{grant}` in the `x-nova.allow` of {key} has no effect yet: {cause}"));
             }
         }

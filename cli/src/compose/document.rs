@@ -12,9 +12,9 @@ use super::sources::Sources;
 use super::variables::Variables;
 
 /// Remedies for unsupported keys. Others get a general one.
-const REMEDIES: [(&[&str], &str); 12] = [
+const REMEDIES: [(&[&str], &str); 11] = [
     (&["build"], "build the image with Docker, run `docker save` and `nova load`, and name it in `image`"),
-    (&["networks", "links", "external_links"], "remove it; services reach each other by name under `x-nova.allow`"),
+    (&["external_links"], "add SERVICE.PROJECT.local.nova to `x-nova.allow`, and call that name"),
     (&["network_mode", "extra_hosts"], "remove it, and list the destinations in `x-nova.allow`"),
     (&["dns", "dns_search", "dns_opt"], "remove it; the node resolves the names in `x-nova.allow`"),
     (&["secrets"], "use `x-nova.secrets` for API keys, or mount the file in `volumes`"),
@@ -22,7 +22,6 @@ const REMEDIES: [(&[&str], &str); 12] = [
     (&["deploy"], "use `mem_limit`, `cpus` and `restart`; a service has one replica"),
     (&["extends", "include"], "use YAML anchors, or flatten the file with `docker compose config`"),
     (&["profiles"], "remove it, and name the services to start: `nova up SERVICE...`"),
-    (&["hostname"], "use `container_name`"),
     (&["cap_add", "cap_drop", "privileged", "devices", "security_opt"], "remove it; privileges are fixed"),
     (&["x-nova"], "put it directly under a service"),
 ];

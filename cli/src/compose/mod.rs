@@ -4,6 +4,8 @@ mod access;
 mod approval;
 mod commands;
 mod document;
+mod naming;
+mod ownership;
 mod project;
 mod runner;
 mod service;

@@ -1,5 +1,6 @@
 //! Finds and validates a Compose file, and orders its services.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -7,12 +8,15 @@ use anyhow::{Context, bail, ensure};
 use clap::Parser;
 
 use super::document::Document;
+use super::naming;
 use super::service::{Service, Volume, Volumes};
 use super::sources::Sources;
 use super::variables::Variables;
 use crate::home::Home;
-use crate::run::{Draft, RunArgs};
-use crate::workload::ExposedPort;
+use crate::names;
+use crate::run::{Draft, Ownership, RunArgs};
+use crate::volume::VolumeOwners;
+use crate::workload::{ExposedPort, Workload};
 
 /// The default file names.
 const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
@@ -21,8 +25,11 @@ const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.ya
 pub(super) struct Project {
     pub(super) name: String,
     pub(super) document: Document,
+    /// The resolved directory of its file.
+    pub(super) dir: PathBuf,
     /// Whether its name is from the command line, as opposed to its files or directory.
     pub(super) is_named_by_user: bool,
+    pub(super) volume_owners: VolumeOwners,
 }
 
 /// A service that is ready to be created.
@@ -55,7 +62,7 @@ pub(super) fn find_file() -> anyhow::Result<PathBuf> {
 
 impl Project {
     /// Reads the Compose file and `.env`.
-    pub(super) fn open(sources: Sources, name: Option<&str>) -> anyhow::Result<Self> {
+    pub(super) fn open(home: &Home, sources: Sources, name: Option<&str>) -> anyhow::Result<Self> {
         let dir = sources.dir().to_owned();
         let text = sources.read_compose_file()?;
 
@@ -74,11 +81,13 @@ impl Project {
         variables.add_defaults(defaults.context("failed to read .env")?);
 
         let document = Document::parse(&text, variables, sources)?;
-        Self::new(document, name, &dir.file_name().unwrap_or_default().to_string_lossy())
+        let project = Self::new(document, name, &dir)?;
+        Ok(Self { volume_owners: VolumeOwners::load(home)?, ..project })
     }
 
-    pub(super) fn new(mut document: Document, name: Option<&str>, dir_name: &str) -> anyhow::Result<Self> {
+    pub(super) fn new(mut document: Document, name: Option<&str>, dir: &Path) -> anyhow::Result<Self> {
         let is_named_by_user = name.is_some();
+        let dir_name = dir.file_name().unwrap_or_default().to_string_lossy();
         let is_valid = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
         let default = dir_name.to_ascii_lowercase().replace(|c| !is_valid(c), "");
         let name = (name.map(str::to_owned))
@@ -93,7 +102,7 @@ impl Project {
         );
 
         document.variables.add_defaults([("COMPOSE_PROJECT_NAME".to_owned(), name.clone())]);
-        Ok(Self { name, document, is_named_by_user })
+        Ok(Self { name, document, dir: dir.to_owned(), is_named_by_user, volume_owners: VolumeOwners::default() })
     }
 
     pub(super) fn volumes(&self) -> Volumes {
@@ -104,7 +113,13 @@ impl Project {
                 driver.report("only `local` is supported; mount other storage on the host, and share its path");
             }
             let is_external = external.boolean() == Some(true);
-            let default = || if is_external { key.to_owned() } else { format!("{}_{key}", self.name) };
+            let default = || {
+                if is_external {
+                    key.to_owned()
+                } else {
+                    naming::volume_name(&self.name, key, &node, &self.volume_owners)
+                }
+            };
             let name = name.text().unwrap_or_else(default);
             if let Err(error) = nova_model::parse_volume_name(&name) {
                 node.report(format!("invalid name {name:?}: {error}; to share a path, list it under a service"));
@@ -117,7 +132,15 @@ impl Project {
     }
 
     fn services(&self) -> Vec<Service> {
-        let [section, ..] = self.document.root().only(["services", "volumes", "name", "version"]);
+        let [section, networks, ..] = self.document.root().only(["services", "networks", "volumes", "name", "version"]);
+        for (_, network) in networks.entries() {
+            let [driver] = network.only(["driver"]);
+            if driver.text().is_some_and(|driver| driver != "bridge") {
+                driver.report("only `bridge` is supported; remove it, and list the destinations in `x-nova.allow`");
+            }
+        }
+
+        let mut name_owners = BTreeMap::new();
         let volumes = self.volumes();
         let mut services = Vec::<Service>::new();
         for (key, node) in section.entries() {
@@ -126,14 +149,20 @@ impl Project {
             self.document.attribute_inputs(Some(key));
 
             for other in service.depends_on.keys().filter(|other| section.value.get(other).is_none()) {
-                node.get("depends_on").report(format!("there is no service {other:?}"));
+                let field = if service.naming.linked.contains(other) { "links" } else { "depends_on" };
+                node.get(field).report(format!("there is no service {other:?}"));
             }
 
-            if let Some(other) = services.iter().find(|other| other.name == service.name) {
-                node.report(format!("{} is also named {}; change `container_name`", other.key, other.name));
+            let name = &service.naming.names.name;
+            if let Some(other) = name_owners.insert(name.clone(), key.to_owned()) {
+                node.report(format!("{other} also has the host name {name}; rename one of them"));
             }
 
             services.push(service);
+        }
+
+        for Service { key, naming, .. } in &mut services {
+            naming.claim_aliases(key, &section.get(key), &mut name_owners);
         }
 
         if services.is_empty() {
@@ -143,16 +172,23 @@ impl Project {
         services
     }
 
+    pub(super) fn ownership(&self) -> Ownership {
+        let own = self.volumes().into_values().filter(|volume| !volume.is_external);
+        Ownership { project: self.name.clone(), dir: self.dir.clone(), volumes: own.map(|it| it.name).collect() }
+    }
+
     /// Returns the `selected` services, or all if that is empty, with their dependencies first.
     ///
     /// # Errors
     /// Fails with all problems of the file.
     pub(super) fn plan(&self, home: &Home, selected: &[String]) -> anyhow::Result<Vec<PlannedService>> {
         let services = self.services();
+        let named = self.name_workloads(home, &services)?;
+
         let mut pending = Vec::new();
         for service in select(services, selected)? {
             let node = self.document.root().get("services").get(&service.key);
-            if let Some(draft) = node.check(self.draft(home, &service)) {
+            if let Some(draft) = node.check(self.draft(home, &service, &named)) {
                 pending.push((service, draft));
             }
         }
@@ -175,13 +211,34 @@ impl Project {
         Ok(plan)
     }
 
-    fn draft(&self, home: &Home, service: &Service) -> anyhow::Result<Draft> {
+    /// Returns a workload for each service, with only its names.
+    fn name_workloads(&self, home: &Home, services: &[Service]) -> anyhow::Result<Vec<Workload>> {
+        let mut all = Workload::list(home)?;
+        let existing = all.len();
+        for Service { naming, .. } in services {
+            all.push(Workload {
+                name: naming.workload_name(&self.name, &all)?,
+                project: Some(self.name.clone()),
+                service: Some(naming.names.clone()),
+                ..Workload::default()
+            });
+        }
+
+        Ok(all.split_off(existing))
+    }
+
+    fn draft(&self, home: &Home, service: &Service, named: &[Workload]) -> anyhow::Result<Draft> {
+        let own = named.iter().find(|workload| workload.short_name() == service.naming.names.name);
         let mut args = RunArgs::try_parse_from(service.arguments())?;
         args.volume.clone_from(&service.mounts);
         args.project = Some(self.name.clone());
+        args.name = own.map(|workload| workload.name.clone());
 
         let mut draft = Draft::new(home, &args)?;
         let workload = &mut draft.workload;
+        workload.service = Some(service.naming.names.clone());
+        workload.guest.hostnames = service.naming.hostnames();
+        workload.grants = workload.grants.iter().map(|grant| names::canonical(grant, workload, named)).collect();
         if !service.health_test.is_empty() {
             workload.guest.healthcheck.get_or_insert_default().test.clone_from(&service.health_test);
         }

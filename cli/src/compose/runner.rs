@@ -53,7 +53,7 @@ impl<'a> Runner<'a> {
     pub(super) fn run_in_foreground(home: &'a Home, plan: Vec<PlannedService>) -> anyhow::Result<()> {
         watch_signals().context("failed to install signal handlers")?;
 
-        let prefix_width = plan.iter().map(|planned| planned.service.name.len()).max();
+        let prefix_width = plan.iter().map(|planned| planned.draft.workload.short_name().len()).max();
         let mut runner = Self { prefix_width, ..Self::detached(home) };
 
         let mut result = runner.start(plan);
@@ -143,11 +143,16 @@ impl<'a> Runner<'a> {
     }
 
     /// Creates the service's workload, or reuses one with the same hash.
-    fn launch(&mut self, PlannedService { service, draft, depth }: PlannedService) -> anyhow::Result<()> {
+    fn launch(&mut self, PlannedService { service, mut draft, depth }: PlannedService) -> anyhow::Result<()> {
         let home = self.home;
-        let name = &service.name;
-        let is_ours = |other: &Workload| other.name == *name && other.project == draft.workload.project;
+        let name = draft.workload.short_name().to_owned();
 
+        // Before the old workload is removed, which then keeps running if this fails.
+        if let Some(ownership) = &draft.ownership {
+            ownership.apply_to(home, &mut draft.workload)?;
+        }
+
+        let is_ours = |other: &Workload| other.qualified_name() == draft.workload.qualified_name();
         let mut earlier_restarts = 0;
         let (workload, log) = match Workload::list(home)?.into_iter().find(is_ours) {
             Some(workload) if workload.service_hash == draft.workload.service_hash => {
@@ -223,7 +228,7 @@ impl<'a> Runner<'a> {
         let Some(width) = self.prefix_width else { return Ok(()) };
 
         for RunningService { workload, log, has_ended, .. } in &mut self.services {
-            let name = &workload.name;
+            let name = workload.short_name();
             let is_removed = !workload.path(self.home).exists();
             let state = if is_removed { State::Stopped } else { lifecycle::state(self.home, workload)? };
 

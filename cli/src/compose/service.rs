@@ -9,6 +9,7 @@ use clap::Parser;
 use nova_model::spec::MountSpec;
 
 use super::document::Node;
+use super::naming::Naming;
 use crate::run::{INERT_MOUNT_OPTIONS, RunArgs, parse_tmpfs, parse_volume};
 
 /// A service of a Compose file.
@@ -16,8 +17,7 @@ use crate::run::{INERT_MOUNT_OPTIONS, RunArgs, parse_tmpfs, parse_volume};
 pub(super) struct Service {
     /// Its key in `services`.
     pub(super) key: String,
-    /// The name of its workload.
-    pub(super) name: String,
+    pub(super) naming: Naming,
     pub(super) image: String,
     pub(super) depends_on: BTreeMap<String, Condition>,
     /// `healthcheck.test`, whose exec form has no flag.
@@ -52,17 +52,7 @@ impl Service {
     /// Parses a service. Problems are reported to the document, and their values are left out.
     pub(super) fn parse(key: &str, node: &Node<'_>, volumes: &Volumes) -> Self {
         let mut service = Self { key: key.to_owned(), ..Self::default() };
-        let container_name = node.get("container_name");
-        service.name = container_name.text().unwrap_or_else(|| key.to_owned());
-
-        match check_flag(format!("--name={}", service.name)) {
-            Ok(flag) => service.flags.push(flag),
-            Err(error) if container_name.value.is_null() => {
-                node.report(format!("{error}; rename it, or set `container_name`"));
-            }
-            Err(error) => container_name.report(error),
-        }
-
+        service.naming = Naming::parse(key, node);
         service.image = node.get("image").required_text().unwrap_or_default();
 
         // `environment` takes precedence.
@@ -72,7 +62,7 @@ impl Service {
 
         for (key, field) in &node.fields() {
             match *key {
-                "container_name" | "image" | "env_file" => {}
+                "container_name" | "hostname" | "networks" | "links" | "image" | "env_file" => {}
                 "command" => service.command(field, &node.get("entrypoint")),
                 "volumes" => {
                     for mount in field.items() {
@@ -81,6 +71,10 @@ impl Service {
                 }
                 _ => service.field(key, field),
             }
+        }
+
+        for key in &service.naming.linked {
+            service.depends_on.entry(key.clone()).or_insert(Condition::Started);
         }
 
         // The order of keys must not affect the hash.

@@ -18,7 +18,7 @@ fn variables() -> Variables {
 }
 
 fn project(yaml: &str) -> Project {
-    Project::new(Document::parse(yaml, variables(), Default::default()).unwrap(), None, "My.Shop").unwrap()
+    Project::new(Document::parse(yaml, variables(), Default::default()).unwrap(), None, "My.Shop".as_ref()).unwrap()
 }
 
 fn plan(project: &Project, selected: &[&str]) -> Result<Vec<PlannedService>, String> {
@@ -189,7 +189,7 @@ services:
 #[test]
 fn reports_all_problems_at_once() {
     let yaml = r#"
-networks: { back: }
+networks: { back: { internal: true } }
 x-nova: { allow: [example.com] }
 volumes: { nfs: { driver_opts: { type: nfs } } }
 services:
@@ -198,7 +198,7 @@ services:
     ports: ["53:53/udp", { target: 80, mode: host }]
     volumes: [undeclared:/data, { type: bind, source: /, target: /a, bind: { propagation: shared } }]
     healthcheck: { test: [curl] }
-    container_name: my_web
+    container_name: my/web
     depends_on: { ghost: { condition: service_started, restart: true } }
     x-nova: { alow: [db], isolation: none }
   my_db: { image: redis, environment: ["A=${UNSET:?}"], x-nova: { presets: [unknown] } }
@@ -210,8 +210,12 @@ services:
     let web = "build container_name depends_on depends_on.ghost.restart healthcheck.test image ports[0] \
                ports[1].mode volumes[0] volumes[1].bind x-nova.alow x-nova.isolation";
     let web: Vec<_> = web.split(' ').map(|path| format!("services.web.{path}")).collect();
-    let db = "services.my_db services.my_db services.my_db.environment[0]";
-    assert_eq!(paths.join(" "), format!("networks {db} {} volumes.nfs.driver_opts x-nova", web.join(" ")), "{error}");
+    let db = "services.my_db services.my_db.environment[0]";
+    assert_eq!(
+        paths.join(" "),
+        format!("networks.back.internal {db} {} volumes.nfs.driver_opts x-nova", web.join(" ")),
+        "{error}"
+    );
     assert!(error.contains("build: not supported; build the image") && error.contains("one of microvm, container"));
 }
 
@@ -259,6 +263,33 @@ fn dependency_grants_nothing() {
 
     let expected = "web depends on db but cannot call it: add db to its `x-nova.allow`";
     assert_eq!(warnings(&project, &plan, Vec::new(), true), [expected]);
+}
+
+#[test]
+fn aliases_divert_no_other_name() {
+    let project = project(
+        "services:
+           a: { image: i, expose: [443], hostname: db, networks: { default: { aliases: [api.example.com, x.y] } } }
+           db: { image: i, expose: [443], container_name: myshop-a }
+           web: { image: i, x-nova: { allow: [x.y, db, 'https://api.example.com'] } }",
+    );
+
+    let all: Vec<_> = plan(&project, &[]).unwrap().into_iter().map(|planned| planned.draft.workload).collect();
+    let aliases = |callee| Vec::from_iter(crate::names::aliases(&all[2], callee, &all));
+    assert_eq!(aliases(&all[0]), ["a", "x.y"]);
+    assert_eq!(aliases(&all[1]), ["db", "myshop-a", "myshop-db"]);
+    assert_eq!(all[2].grants[0].to_string(), "a");
+}
+
+#[test]
+fn short_name_stays_in_project() {
+    let workload = |yaml| plan(&project(yaml), &[]).unwrap().remove(0).draft.workload;
+    let web = workload("services: { web: { image: i, x-nova: { allow: [db, db.local.nova] } } }");
+    let own = workload("services: { db: { image: i, expose: [80] } }");
+    let foreign = workload("{ name: local, services: { db: { image: i, container_name: db, expose: [80] } } }");
+
+    assert!(crate::rules::render(&[web.clone(), own]).contains("workload: myshop-db"));
+    assert!(crate::rules::render(&[web, foreign]).contains("rules: []"));
 }
 
 #[test]

@@ -96,7 +96,7 @@ pub(super) fn plan(
     let refusal = || format!("cannot allow {} (see `nova why {id}`)", event.call());
     let input = Input::from_audit_record(&event.0)?;
     let input = input.context("it was rejected before any rule applied").with_context(refusal)?;
-    let proposal = propose(event, &input, logs, only).with_context(refusal)?;
+    let mut proposal = propose(event, &input, logs, only).with_context(refusal)?;
     let Some(workload) = owner(home, event)? else {
         let heading = paragraph(&format!("{name} no longer exists. Add this flag to its next `nova run`:"));
         return Ok((heading + &describe(&proposal, &id), None));
@@ -108,6 +108,7 @@ pub(super) fn plan(
     }
 
     let workloads = Workload::list(home)?;
+    proposal.resolve(&workload, &workloads);
     let (changed, yaml) = rules::with_grant(&workload, &proposal.grant, &workloads).with_context(refusal)?;
 
     let text = format!("Grant for {name}:\n{}It becomes:\n{yaml}", describe(&proposal, &id));

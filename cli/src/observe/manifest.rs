@@ -89,7 +89,7 @@ fn requests(event: &Event, input: &Input, only: Option<&Restriction<'_>>) -> any
     ensure!(!input.is_udp() && !input.is_lookup(), "only TCP to a Service or workload can be proposed");
 
     let scheme = if input.method().is_some() { Scheme::Http } else { Scheme::Tcp };
-    let mut grant = Grant::new(scheme, Destination::Workload(String::new()), None);
+    let mut grant = Grant::new(scheme, Destination::Workload(Default::default()), None);
     proposal::select_requests(&mut grant, input, only)?;
     Ok(grant)
 }

@@ -27,6 +27,7 @@ pub(crate) use self::top::{TopArgs, top};
 pub(crate) use self::why::{WhyArgs, why, why_in_cluster};
 use crate::home::Home;
 use crate::output::{self, WIDTH, escape};
+use crate::workload::Workload;
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 const CLUSTER_FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
@@ -53,9 +54,16 @@ pub(crate) struct ObserveArgs {
 }
 
 /// `nova observe`.
-pub(crate) fn observe(home: &Home, args: &ObserveArgs) -> anyhow::Result<()> {
+pub(crate) fn observe(home: &Home, mut args: ObserveArgs) -> anyhow::Result<()> {
+    // The records of a removed workload remain.
+    if let Some(name) = &mut args.name
+        && let Some(workload) = Workload::lookup(home, name)?
+    {
+        *name = workload.name;
+    }
+
     let logs = log::open_all(home)?;
-    print_logs(logs, args, |logs| {
+    print_logs(logs, &args, |logs| {
         thread::sleep(FOLLOW_INTERVAL);
         log::open_added(home, logs);
         Ok(())
@@ -175,7 +183,18 @@ fn line(event: &Event) -> String {
 }
 
 fn columns(id: &str, time: &str, name: &str, verdict: &str) -> String {
-    format!("{id:8} {time:8} {:NAME_WIDTH$} {verdict:6} ", output::truncate(name, NAME_WIDTH))
+    format!("{id:8} {time:8} {:NAME_WIDTH$} {verdict:6} ", shorten(name))
+}
+
+/// Cuts out the middle of a long name, since the services of a project differ only in the end.
+fn shorten(name: &str) -> String {
+    let length = name.chars().count();
+    if length <= NAME_WIDTH {
+        return name.to_owned();
+    }
+
+    let end: String = name.chars().skip(length - NAME_WIDTH / 2).collect();
+    output::truncate(name, NAME_WIDTH / 2) + &end
 }
 
 fn json_line(mut event: Event) -> String {

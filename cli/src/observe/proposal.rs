@@ -13,7 +13,8 @@ use super::log::Log;
 use crate::grant::{Destination, Grant, SNI_OPTIONAL, Scheme, WEBSOCKET};
 use crate::node;
 use crate::output::escape;
-use crate::rules;
+use crate::workload::Workload;
+use crate::{names, rules};
 
 /// The user's own choice of requests, from `--only`.
 pub(super) struct Restriction<'a> {
@@ -24,6 +25,20 @@ pub(super) struct Restriction<'a> {
 pub(super) struct Proposal {
     pub(super) grant: Grant,
     pub(super) warnings: Vec<String>,
+}
+
+impl Proposal {
+    /// Resolves the name that `caller` dialed, and warns if it leads out of the caller's project.
+    pub(super) fn resolve(&mut self, caller: &Workload, all: &[Workload]) {
+        self.grant = names::canonical(&self.grant, caller, all);
+
+        let own = caller.project.as_deref();
+        if let Destination::Workload(to) = &self.grant.to
+            && to.project(own) != own
+        {
+            self.warnings.push(format!("{} and {to} are not in the same project", caller.name));
+        }
+    }
 }
 
 /// Returns the grant that makes the call work.

@@ -11,12 +11,12 @@ use super::event::{Event, Outcome};
 use super::log::{self, Log};
 use super::manifest;
 use super::proposal::propose;
-use crate::grant::{Destination, Grant};
+use crate::grant::Grant;
 use crate::home::Home;
 use crate::lifecycle::State;
 use crate::output::{self, escape};
 use crate::workload::Workload;
-use crate::{forward, node, rules};
+use crate::{forward, names, node, rules};
 
 /// Explanations by reason, or by reason and either detail or direction: `CODE SENTENCES`, where `{field}` is a field
 /// of the record, and `{port}` names the port of an inbound call.
@@ -197,7 +197,7 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
 
     let rule = if now.rule.is_empty() { "A rule".to_owned() } else { format!("Rule {}", now.rule) };
     if (now.verdict == ForecastVerdict::Allow || matches!(now.reason.as_str(), "connect" | "callee_unavailable"))
-        && let Some(CalleeFailure { reason, cause }) = callee_failure(home, logs, event, &input)?
+        && let Some(CalleeFailure { reason, cause }) = callee_failure(home, logs, event, &input, &workload)?
     {
         now.verdict = ForecastVerdict::Unknown;
         now.reason = reason;
@@ -234,23 +234,31 @@ fn missing_grant(
     input: &Input,
     workload: &Workload,
 ) -> anyhow::Result<Grant> {
-    let proposal = propose(event, input, logs, None)?;
+    let mut proposal = propose(event, input, logs, None)?;
     let workloads = Workload::list(home)?;
+    proposal.resolve(workload, &workloads);
     rules::with_grant(workload, &proposal.grant, &workloads)?;
     Ok(proposal.grant)
 }
 
 /// Returns the reason and the cause if the call is to a workload that cannot take it. The caller's record does not show
 /// the cause, which the callee's supervisor keeps to itself.
-fn callee_failure(home: &Home, logs: &[Log], event: &Event, input: &Input) -> anyhow::Result<Option<CalleeFailure>> {
-    let name = match input.host().map(Destination::from_host) {
-        _ if event.text("direction") == "ingress" => event.text("workload").to_owned(),
-        Some(Ok(Destination::Workload(name))) => name,
-        _ => return Ok(None),
+fn callee_failure(
+    home: &Home,
+    logs: &[Log],
+    event: &Event,
+    input: &Input,
+    owner: &Workload,
+) -> anyhow::Result<Option<CalleeFailure>> {
+    let all = Workload::list(home)?;
+    let callee = match input.host() {
+        _ if event.text("direction") == "ingress" => Some(owner),
+        Some(host) if !names::is_external(host.as_str(), owner) => names::resolve(host.as_str(), owner, &all),
+        _ => None,
     };
+    let Some(callee @ Workload { name, .. }) = callee else { return Ok(None) };
 
-    let callee = Workload::find(home, &name)?;
-    let state = node::status(home).ok().map(|status| State::new(home, &status, &callee));
+    let state = node::status(home).ok().map(|status| State::new(home, &status, callee));
     if !matches!(state, Some(State::Running { .. })) {
         let cause = format!("{name} is not running");
         return Ok(Some(CalleeFailure { reason: "endpoint_not_ready".to_owned(), cause }));

@@ -299,9 +299,11 @@ fn select<'a>(
     target: &str,
     recordings: &'a [Recording],
 ) -> anyhow::Result<(ImageDigest, Vec<&'a Recording>)> {
-    let workload_image = match Workload::find(home, target) {
-        Ok(workload) => Some(image_of(&workload)?),
-        Err(_) => recordings.iter().rfind(|it| it.workload == target).map(|it| it.image.clone()),
+    let workload = Workload::lookup_nearby(home, target)?;
+    let target = workload.as_ref().map_or(target, |workload| &workload.name);
+    let workload_image = match &workload {
+        Some(workload) => Some(image_of(workload)?),
+        None => recordings.iter().rfind(|it| it.workload == target).map(|it| it.image.clone()),
     };
     if let Some(image) = workload_image {
         let selected = of_image(recordings, &image).into_iter().filter(|it| it.workload == target).collect();

@@ -15,12 +15,12 @@ use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::Value;
 
 pub(crate) use self::render::render;
-use crate::grant::{Destination, Grant, Scheme};
+use crate::grant::{Destination, Grant, Scheme, Scope, WorkloadRef};
 use crate::home::Home;
-use crate::output;
 use crate::secret::Secret;
 use crate::shares::SharedPaths;
 use crate::workload::{ExposedPort, Workload};
+use crate::{names, output};
 
 /// Each file lists grants in the syntax of `--allow`, one per line.
 const PRESETS: [(&str, &str); 6] = [
@@ -46,6 +46,8 @@ pub(crate) struct RuleArgs {
     /// For example: db, db:5432, example.com, '*.example.com', 10.1.0.0/16:22, udp://ntp.example.com:123 or 'GET,POST
     /// https://api.example.com/v1/**'. Append ' addresses=CIDR' for a name with private addresses, or ' websocket' to
     /// allow upgrades.
+    ///
+    /// A service of a Compose project is SERVICE.PROJECT.local.nova.
     #[arg(long, value_name = "GRANT")]
     pub(crate) allow: Vec<String>,
     /// Allow downloads from a registry: apt, cargo, github-read, go, npm or pypi
@@ -86,7 +88,7 @@ impl RuleArgs {
             let mut workloads = Workload::list(home)?;
             workloads.push(workload.clone());
             for grant in &workload.grants {
-                if let Some(cause) = inactive_cause(grant, &workloads) {
+                if let Some(cause) = inactive_cause(grant, workload, &workloads) {
                     output::note(&format!("nova: warning: {} has no effect yet: {cause}", flag(grant)));
                 }
             }
@@ -145,7 +147,7 @@ pub(crate) fn flag(grant: &Grant) -> String {
 /// Returns `workload` with one more grant, and the YAML of the rules that this adds or changes.
 pub(crate) fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -> anyhow::Result<(Workload, String)> {
     check_grant(grant)?;
-    if let Some(cause) = inactive_cause(grant, all) {
+    if let Some(cause) = inactive_cause(grant, workload, all) {
         bail!(cause);
     }
 
@@ -211,27 +213,64 @@ fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> 
     Ok(())
 }
 
-/// Explains why a grant to a workload yields no rule.
-pub(crate) fn inactive_cause(grant: &Grant, workloads: &[Workload]) -> Option<String> {
-    let Destination::Workload(name) = &grant.to else { return None };
-    if render::exposed_ports(grant, workloads).next().is_some() {
-        return None;
-    }
-
+/// Explains why `caller`'s grant to a workload yields no rule.
+pub(crate) fn inactive_cause(grant: &Grant, caller: &Workload, all: &[Workload]) -> Option<String> {
+    let Destination::Workload(to) = &grant.to else { return None };
+    let name = &to.name;
     let port = grant.port.map_or("PORT".to_owned(), |port| port.to_string());
     let expose = format!("--expose {port}{}", if grant.is_inspected() { "/http" } else { "" });
-    if workloads.iter().any(|callee| callee.name == *name) {
-        Some(format!("{name} was not started with {expose}"))
-    } else {
-        Some(format!("there is no workload {name}; start it with --name {name} {expose}"))
+
+    if let Some(callee) = all.iter().find(|callee| names::is_grant_to(grant, caller, callee)) {
+        let has_port = render::exposed_ports(grant, callee).next().is_some();
+        return if has_port { None } else { Some(format!("{to} was not started with {expose}")) };
+    }
+
+    let project = to.project(caller.project.as_deref());
+    let mut cause = match project {
+        Some(project) => format!("project {project} has no service {name}"),
+        None => format!("there is no workload {name}; start it with --name {name} {expose}"),
+    };
+
+    if let Some(other) = all.iter().find(|other| other.name == *name || other.short_name() == name) {
+        let origin = other.project.as_ref().map_or("`nova run`".to_owned(), |project| format!("project {project}"));
+        let remedy = format!("{name} of {origin} must be allowed and called as {}", other.qualified_name());
+        cause = if project.is_some() { format!("{cause}; {remedy}") } else { remedy };
+    }
+
+    Some(cause)
+}
+
+/// Lists the workloads whose existing grants now lead to the new workload `callee`, except those of its own project.
+pub(crate) fn note_callers(callee: &Workload, all: &[Workload]) {
+    let mut callers = Vec::new();
+    for caller in all.iter().filter(|caller| caller.name != callee.name) {
+        let is_sibling = callee.project.is_some() && caller.project == callee.project;
+        let grants = caller.grants.iter().filter(|grant| names::is_grant_to(grant, caller, callee));
+        let mut ports = grants.flat_map(|grant| render::exposed_ports(grant, callee));
+        if !is_sibling && ports.next().is_some() {
+            callers.push(caller.name.as_str());
+        }
+    }
+
+    if !callers.is_empty() {
+        output::note(&format!(
+            "nova: existing grants let these workloads call {}: {}",
+            callee.name,
+            callers.join(", ")
+        ));
     }
 }
 
 /// Checks one grant with the rule compiler.
 pub(crate) fn check_grant(grant: &Grant) -> anyhow::Result<()> {
-    let name = if let Destination::Workload(name) = &grant.to { name } else { "app" };
+    let name = "app".to_owned();
+    let mut grant = grant.clone();
+    if let Destination::Workload(to) = &mut grant.to {
+        *to = WorkloadRef { name: name.clone(), scope: Scope::Own };
+    }
+
     let exposed = vec![ExposedPort { port: grant.port.unwrap_or(1), protocol: "http".to_owned() }];
-    check(&Workload { name: name.to_owned(), exposed, grants: vec![grant.clone()], ..Workload::default() })
+    check(&Workload { name, exposed, grants: vec![grant], ..Workload::default() })
 }
 
 /// Checks that all grants and secrets of a workload become valid rules.

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use ipnet::IpNet;
+use nova_policy::rules::MAX_ALIASES;
 
 use super::plan;
 use crate::grant::{ANY_REQUEST, Destination, Grant, HTTPS_PORT, SNI_OPTIONAL, Scheme, WEBSOCKET, join};
-use crate::output;
 use crate::secret::Secret;
 use crate::workload::{ExposedPort, TENANT, Workload};
+use crate::{names, output};
 
 const PINGS_PER_SECOND: u32 = 10;
 /// Leaves room for a counter within the 63 characters of a rule ID.
@@ -23,6 +24,14 @@ pub(super) struct Rule {
     name: String,
     /// The lines after `id` and `tenant`.
     keys: Vec<String>,
+}
+
+/// A port of the workload that a grant leads to.
+struct CalleePort<'a> {
+    workload: &'a str,
+    exposed: &'a ExposedPort,
+    /// The caller's names for the workload.
+    aliases: BTreeSet<String>,
 }
 
 /// Returns the rules file for `workloads`. It covers their grants, secrets, published ports and forwards.
@@ -76,10 +85,10 @@ pub(super) fn rules_of(workload: &Workload, workloads: &[Workload]) -> Vec<Rule>
     let mut rules = Vec::new();
     for grant in grants.iter().filter(|grant| plan::conflict(grant, &grants).is_none()) {
         let ports: Vec<_> = match grant.to {
-            Destination::Workload(_) => exposed_ports(grant, workloads).map(Some).collect(),
+            Destination::Workload(_) => callee_ports(grant, workload, workloads).into_iter().map(Some).collect(),
             _ => vec![None],
         };
-        for rule in ports.into_iter().map(|port| egress_rule(workload, grant, port)) {
+        for rule in ports.into_iter().map(|port| egress_rule(workload, grant, port.as_ref())) {
             if !rules.iter().any(|other: &Rule| other.keys == rule.keys) {
                 rules.push(rule);
             }
@@ -112,18 +121,38 @@ pub(super) fn rules_of(workload: &Workload, workloads: &[Workload]) -> Vec<Rule>
     rules
 }
 
-/// Returns the ports that a grant to a workload applies to.
-pub(super) fn exposed_ports<'a>(grant: &'a Grant, workloads: &'a [Workload]) -> impl Iterator<Item = &'a ExposedPort> {
-    let callees =
-        workloads.iter().filter(|callee| matches!(&grant.to, Destination::Workload(to) if *to == callee.name));
-    callees.flat_map(|callee| &callee.exposed).filter(|exposed| {
+/// Returns the ports of `callee` that a grant to it applies to.
+pub(super) fn exposed_ports<'a>(grant: &'a Grant, callee: &'a Workload) -> impl Iterator<Item = &'a ExposedPort> {
+    callee.exposed.iter().filter(|exposed| {
         grant.port.is_none_or(|port| port == exposed.port) && (exposed.protocol != "tcp" || !grant.is_inspected())
     })
 }
 
-fn egress_rule(workload: &Workload, grant: &Grant, exposed: Option<&ExposedPort>) -> Rule {
-    let port = exposed.map(|exposed| exposed.port).or(grant.port);
-    let to = destination(grant, exposed.map(ExposedPort::name).or(port.map(|port| port.to_string())));
+fn callee_ports<'a>(grant: &'a Grant, caller: &Workload, all: &'a [Workload]) -> Vec<CalleePort<'a>> {
+    let Some(callee) = all.iter().find(|callee| names::is_grant_to(grant, caller, callee)) else { return Vec::new() };
+    let aliases = names::aliases(caller, callee, all);
+
+    let ports = exposed_ports(grant, callee);
+    ports.map(|exposed| CalleePort { workload: &callee.name, exposed, aliases: aliases.clone() }).collect()
+}
+
+/// Returns the keys of the `to` of a rule between workloads.
+fn callee_destination(CalleePort { workload, exposed, aliases }: &CalleePort<'_>) -> String {
+    let mut to = format!("workload: {}, port: {}", scalar(workload), exposed.name());
+    if aliases.len() != 1 || !aliases.contains(*workload) {
+        to += &format!(", aliases: {}", list(aliases.iter().take(MAX_ALIASES)));
+    }
+
+    to
+}
+
+fn egress_rule(workload: &Workload, grant: &Grant, callee: Option<&CalleePort<'_>>) -> Rule {
+    let port = callee.map(|callee| callee.exposed.port).or(grant.port);
+    let to = match callee {
+        Some(callee) => callee_destination(callee),
+        None => destination(grant, port.map(|port| port.to_string())),
+    };
+
     let mut keys = vec![format!("from: {{workload: {}}}", scalar(&workload.name)), format!("to: {{{to}}}")];
     keys.extend(conditions(grant));
     if grant.intercepts()

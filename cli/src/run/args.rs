@@ -38,11 +38,11 @@ pub(crate) struct RunArgs {
     pub(super) image_and_command: Vec<String>,
     /// Name of the workload, and its host name for other workloads
     #[arg(long, value_parser = parse_name)]
-    pub(super) name: Option<String>,
+    pub(crate) name: Option<String>,
     /// Run in the background and print the name
     #[arg(short, long)]
     pub(super) detach: bool,
-    /// Remove the workload when it exits
+    /// Remove the workload and its anonymous volumes when it exits
     #[arg(long)]
     pub(super) rm: bool,
     /// Keep standard input open
@@ -187,7 +187,7 @@ fn explain_one(problem: &str) -> String {
     text.replace("in the container sandbox", "with --isolation container")
 }
 
-fn parse_name(text: &str) -> Result<String, &'static str> {
+pub(crate) fn parse_name(text: &str) -> Result<String, &'static str> {
     let is_label = nova_model::is_plain_name(text) && !text.starts_with('-') && !text.ends_with('-');
     let is_valid = is_label && text != "localhost" && text.starts_with(|c: char| c.is_ascii_lowercase());
     if !is_valid {

@@ -5,22 +5,24 @@ mod args;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use nova_images::store::Image;
 use nova_model::spec::{GuestSpec, MountSpec, Validator};
 
-pub(crate) use self::args::parse_published;
 pub(crate) use self::args::{INERT_MOUNT_OPTIONS, RunArgs, parse_tmpfs, parse_volume};
+pub(crate) use self::args::{parse_name, parse_published};
 use crate::home::{Home, StateLock};
 use crate::host::{self, MicrovmTools};
 use crate::image::{self, PullPolicy};
 use crate::lifecycle::{self, State};
-use crate::rules::SecretValues;
+use crate::projects::ProjectDirs;
+use crate::rules::{self, SecretValues};
 use crate::shares::{self, SharedPaths};
-use crate::workload::{PublishedPort, Workload};
+use crate::volume::VolumeOwners;
+use crate::workload::{POD_UID_BYTES, PublishedPort, Workload};
 use crate::{emulation, node, observe, output, profile, terminal, volume};
 
 /// Length from which a secret's value cannot occur in other text by chance.
@@ -30,7 +32,31 @@ const MIN_DISTINCT_SECRET_LEN: usize = 8;
 pub(crate) struct Draft {
     pub(crate) workload: Workload,
     pub(crate) secrets: SecretValues,
+    pub(crate) ownership: Option<Ownership>,
     pull: PullPolicy,
+}
+
+/// The resources that must still belong to a service's project when its workload is created.
+pub(crate) struct Ownership {
+    pub(crate) project: String,
+    pub(crate) dir: PathBuf,
+    pub(crate) volumes: Vec<String>,
+}
+
+impl Ownership {
+    /// Checks the ownership, and gives `workload` the anonymous volumes of its predecessor.
+    pub(crate) fn apply_to(&self, home: &Home, workload: &mut Workload) -> anyhow::Result<()> {
+        let Self { project, dir, volumes } = self;
+        let is_ours = ProjectDirs::load(home)?.get(project) == Some(dir);
+        ensure!(is_ours, "another directory has just started project {project}: choose another name with -p");
+
+        let owners = VolumeOwners::load(home)?;
+        for volume in volumes {
+            owners.check(volume, project)?;
+        }
+
+        volume::inherit(home, &owners, workload)
+    }
 }
 
 pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
@@ -89,9 +115,11 @@ fn finish(home: &Home, workload: &Workload, exit_code: Option<u8>) -> anyhow::Re
 
 /// Removes a workload that never started, so that the corrected command can reuse its name.
 fn discard(home: &Home, workload: &Workload) {
+    // Its anonymous volumes hold no data, unless it is a service that inherited them.
+    let unused = Workload { auto_remove: workload.project.is_none(), ..workload.clone() };
     let status = nova_agent::console::ContainerStatus::read(&home.container_dir(&workload.pod_uid));
     if (workload.auto_remove || status.is_ok_and(|status| status.started_at.is_none()))
-        && let Err(error) = lifecycle::remove(home, std::slice::from_ref(workload))
+        && let Err(error) = lifecycle::remove(home, &[unused])
     {
         output::note(&format!("nova: failed to remove {}: {error:#}", workload.name));
     }
@@ -103,7 +131,7 @@ impl Draft {
         let restart = args.restart.clone().filter(|policy| policy != "no");
         ensure!(!args.rm || restart.is_none(), "--rm conflicts with --restart: remove one of them");
 
-        let mut id = [0; 6];
+        let mut id = [0; POD_UID_BYTES];
         getrandom::fill(&mut id).map_err(anyhow::Error::msg)?;
         let pod_uid = hex::encode(id);
 
@@ -152,7 +180,7 @@ impl Draft {
         let secrets = args.rules.apply_to(home, &mut workload)?;
         validate(&workload)?;
 
-        let mut draft = Self { workload, secrets, pull: args.pull };
+        let mut draft = Self { workload, secrets, ownership: None, pull: args.pull };
         draft.set_emulation(args.allow_emulation);
         draft.check_secrets()?;
         Ok(draft)
@@ -200,7 +228,10 @@ fn validate(workload: &Workload) -> anyhow::Result<()> {
 
 /// Pulls the image, starts the node and publishes the workload, which then boots. The file is its
 /// [claim](lifecycle::claim).
-pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) -> anyhow::Result<(Workload, File)> {
+pub(crate) fn create(
+    home: &Home,
+    Draft { mut workload, secrets, ownership, pull }: Draft,
+) -> anyhow::Result<(Workload, File)> {
     if !workload.is_container() {
         MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
         if workload.guest.mounts.iter().any(|mount| mount.host_path.is_some()) {
@@ -210,7 +241,7 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
 
     let image = image::ensure(home, &workload.image_name, pull)?;
     workload.guest.image = Some(image.id.to_string());
-    expose_image_ports(&mut workload, &image);
+    apply_image(&mut workload, &image)?;
 
     let status = node::ensure_running(home)?;
     ensure!(
@@ -227,6 +258,10 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
     let name = workload.name.clone();
     ensure!(others.iter().all(|other| other.name != name), "{name} already exists: run `nova rm {name}`, or rename it");
 
+    if let Some(ownership) = ownership {
+        ownership.apply_to(home, &mut workload)?;
+    }
+
     workload.created_at = output::now_ms();
     let is_free = |number: &u8| others.iter().all(|other| other.host_number != *number);
     workload.host_number = (2..=254).find(is_free).context("too many workloads: remove some with `nova rm`")?;
@@ -239,6 +274,10 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
     others.retain(|other| !other.is_removed);
     others.push(workload.clone());
     node::compile(&others)?;
+    rules::note_callers(&workload, &others);
+    if workload.project.is_some() || workload.guest.mounts.iter().any(|mount| mount.volume.is_some()) {
+        volume::register(home, &lock, &workload)?;
+    }
 
     let claim = lifecycle::claim(home, &workload)?;
     // Saved as removed first, so that the secrets are cleaned up if this process is killed.
@@ -253,13 +292,18 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
         return Err(error);
     }
 
+    lifecycle::warn_of_overlapping_shares(home, &workload)?;
     Ok((workload, claim))
 }
 
-pub(crate) fn expose_image_ports(workload: &mut Workload, image: &Image) {
+/// Adds the image's `EXPOSE` ports and `VOLUME` mounts. A second call changes nothing.
+pub(crate) fn apply_image(workload: &mut Workload, image: &Image) -> anyhow::Result<()> {
     for port in image.config.exposed_ports.iter().filter_map(|port| args::parse_exposed(port).ok()) {
         workload.expose(port);
     }
+
+    volume::add_image_volumes(workload, image);
+    validate(workload).with_context(|| format!("cannot run {}", workload.image_name))
 }
 
 /// Derives a name such as `redis-3fa2c1` from the image's.

@@ -1,0 +1,167 @@
+//! The host names of services within their project, and the names of their workloads and volumes on the node.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, bail, ensure};
+use nova_model::host::Host;
+use sha2::{Digest, Sha256};
+
+use super::document::Node;
+use crate::rules::render::slug;
+use crate::run::parse_name;
+use crate::volume::VolumeOwners;
+use crate::workload::{ServiceNames, Workload};
+
+/// Leaves room for a [`suffix`] within the 63 characters of a workload's name.
+const MAX_STEM_LEN: usize = 50;
+
+/// The names that a Compose file gives to one service.
+#[derive(Default)]
+pub(super) struct Naming {
+    pub(super) names: ServiceNames,
+    /// The keys of the services in `links`.
+    pub(super) linked: Vec<String>,
+    container_name: Option<String>,
+    hostname: Option<String>,
+}
+
+impl Naming {
+    pub(super) fn parse(key: &str, node: &Node<'_>) -> Self {
+        let mut naming = Self::default();
+        naming.names.name = service_name(key);
+        naming.container_name = naming.alias(&node.get("container_name"));
+
+        let hostname = node.get("hostname");
+        naming.hostname = hostname.text();
+        if naming.hostname.as_deref() != Some("localhost") {
+            naming.alias(&hostname);
+        }
+
+        match parse_alias(key) {
+            Ok(alias) if alias == naming.names.name => {}
+            Ok(alias) => _ = naming.names.aliases.insert(alias),
+            Err(error) => node.warn(format!("{error}; other services must call it {}", naming.names.name)),
+        }
+
+        naming.networks(&node.get("networks"));
+        for link in node.get("links").items() {
+            naming.link(&link);
+        }
+
+        naming
+    }
+
+    /// Returns the names by which the service reaches itself. The first is its host name.
+    pub(super) fn hostnames(&self) -> Vec<String> {
+        let ServiceNames { name, aliases, links } = &self.names;
+        // A name that has gone to another service must not lead here.
+        let hostname = self.hostname.as_ref().or(self.container_name.as_ref().filter(|it| aliases.contains(*it)));
+        let hostname = hostname.unwrap_or(name);
+
+        let others = aliases.iter().chain([name]).filter(|other| *other != hostname && !links.contains_key(*other));
+        [hostname].into_iter().chain(others).cloned().collect()
+    }
+
+    /// Removes the aliases that `owners` gives to other services, and adds the rest to it.
+    pub(super) fn claim_aliases(&mut self, key: &str, node: &Node<'_>, owners: &mut BTreeMap<String, String>) {
+        for alias in self.names.aliases.clone() {
+            let owner = owners.entry(alias.clone()).or_insert_with(|| key.to_owned());
+            if owner != key {
+                node.warn(format!("{owner} is also named {alias}, and receives all calls to that name"));
+                self.names.aliases.remove(&alias);
+            }
+        }
+    }
+
+    /// Returns the name of the service's workload: its `container_name` or `PROJECT-SERVICE`, unless that is taken.
+    pub(super) fn workload_name(&self, project: &str, all: &[Workload]) -> anyhow::Result<String> {
+        let service = &self.names.name;
+        let mut stem = slug(&format!("{project}-{service}"));
+        if parse_name(&stem).is_err() {
+            stem.insert_str(0, "p-");
+        }
+
+        let unique = format!("{stem:.MAX_STEM_LEN$}-{}", suffix(project, service));
+        let chosen = self.container_name.as_deref().and_then(|name| parse_name(name).ok());
+        let candidates = chosen.into_iter().chain([stem, unique]);
+
+        let mut free = None;
+        for name in candidates.filter(|name| nova_model::parse_workload_id(name).is_ok()) {
+            match all.iter().find(|other| other.name == name) {
+                // It may be this service, which must not run twice on the same volumes.
+                Some(Workload { damage: Some(damage), .. }) => bail!("{damage}"),
+                Some(own) if own.project.as_deref() == Some(project) && own.short_name() == service => return Ok(name),
+                Some(_) => {}
+                None => free = free.or(Some(name)),
+            }
+        }
+
+        free.with_context(|| format!("all names for {service} are taken: set `container_name`"))
+    }
+
+    fn alias(&mut self, node: &Node<'_>) -> Option<String> {
+        let alias = node.check(parse_alias(&node.text()?))?;
+        self.names.aliases.insert(alias.clone());
+        Some(alias)
+    }
+
+    fn networks(&mut self, node: &Node<'_>) {
+        if node.value.is_null() {
+            return;
+        }
+
+        node.document.root().get("networks").warn("only aliases take effect; `x-nova.allow` decides who may call");
+        if node.value.is_array() {
+            return;
+        }
+
+        for (_, network) in node.entries() {
+            let [aliases] = network.only(["aliases"]);
+            for alias in aliases.items() {
+                self.alias(&alias);
+            }
+        }
+    }
+
+    fn link(&mut self, node: &Node<'_>) {
+        let Some(text) = node.text() else { return };
+        let Some((key, alias)) = text.split_once(':') else { return self.linked.push(text) };
+
+        self.linked.push(key.to_owned());
+        if let Some(alias) = node.check(parse_alias(alias)) {
+            self.names.links.insert(alias, service_name(key));
+        }
+    }
+}
+
+/// Returns the name of a volume without a `name`: `PROJECT_KEY`, unless that was taken when the volume was created.
+pub(super) fn volume_name(project: &str, key: &str, node: &Node<'_>, owners: &VolumeOwners) -> String {
+    let plain = format!("{project}_{key}");
+    let unique = format!("{plain}-{}", suffix(project, key));
+    if owners.project(&unique) == Some(project) {
+        return unique;
+    }
+    if !owners.is_foreign(&plain, project) {
+        return plain;
+    }
+
+    node.warn(format!("{plain} is not this project's, so {unique} is used; to share it, set `name` and `external`"));
+    unique
+}
+
+/// Returns the single label that stands for the service `key`.
+fn service_name(key: &str) -> String {
+    parse_alias(&key.replace('.', "-")).unwrap_or_else(|_| slug(&format!("service-{key}")))
+}
+
+fn parse_alias(text: &str) -> anyhow::Result<String> {
+    let host = Host::parse(text).with_context(|| format!("{text:?} is not a host name"))?;
+    let is_reserved = host.address().is_some() || host.is_special_name() || host.as_str().ends_with(".nova");
+    ensure!(!is_reserved, "the name {host} is reserved");
+    Ok(host.to_string())
+}
+
+/// Distinguishes pairs that read alike when joined, such as `a-b` and `c` from `a` and `b-c`.
+fn suffix(project: &str, key: &str) -> String {
+    hex::encode(&Sha256::digest(format!("{project}/{key}"))[..3])
+}

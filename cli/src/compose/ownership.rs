@@ -1,0 +1,62 @@
+//! Keeps a project from using or deleting the workloads and volumes of another.
+
+use anyhow::ensure;
+
+use super::project::Project;
+use super::service::Volumes;
+use crate::grant::Destination;
+use crate::home::Home;
+use crate::output;
+use crate::projects::ProjectDirs;
+use crate::volume::{self, VolumeOwners};
+use crate::workload::Workload;
+
+/// Fails if the project's name is in use by another directory, unless the user chose it on the command line.
+pub(super) fn check_name(home: &Home, project: &Project) -> anyhow::Result<()> {
+    let name = &project.name;
+    let dirs = ProjectDirs::load(home)?;
+    let Some(owner) = dirs.get(name).filter(|owner| *owner != project.dir) else { return Ok(()) };
+
+    ensure!(
+        project.is_named_by_user || !is_in_use(home, name)?,
+        "the project name {name} belongs to {owner:?}: choose another with -p or `name`, or pass `-p {name}` to take \
+         over its services and volumes"
+    );
+    Ok(())
+}
+
+/// Binds the project's name to its directory.
+pub(super) fn claim_name(home: &Home, project: &Project) -> anyhow::Result<()> {
+    let lock = home.lock()?;
+    check_name(home, project)?;
+    ProjectDirs::set(home, &lock, &project.name, &project.dir)
+}
+
+/// Deletes the project's anonymous volumes, and those of `declared` that it created.
+pub(super) fn remove_volumes(home: &Home, project: &str, declared: &Volumes) -> anyhow::Result<()> {
+    let owners = VolumeOwners::load(home)?;
+    for name in owners.of_project(project) {
+        let is_deleted = match declared.values().find(|volume| volume.name == name) {
+            Some(volume) => !volume.is_external,
+            None => volume::is_anonymous(name),
+        };
+        if is_deleted && volume::remove(home, name)? {
+            output::note(&format!("volume {name}: removed"));
+        }
+    }
+
+    Ok(())
+}
+
+/// Returns whether a project has workloads, volumes or callers.
+fn is_in_use(home: &Home, project: &str) -> anyhow::Result<bool> {
+    let is_callee = |to: &Destination| matches!(to, Destination::Workload(to) if to.project(None) == Some(project));
+    for workload in Workload::list(home)? {
+        if workload.project.as_deref() == Some(project) || workload.grants.iter().any(|grant| is_callee(&grant.to)) {
+            return Ok(true);
+        }
+    }
+
+    let owners = VolumeOwners::load(home)?;
+    Ok(owners.of_project(project).next().is_some())
+}

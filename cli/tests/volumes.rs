@@ -1,0 +1,99 @@
+//! Anonymous volumes, and shares that cannot hold a database.
+
+use std::fs;
+use std::net::TcpListener;
+
+use nova_testkit::oci::{Layer, busybox};
+use serde_json::json;
+
+use crate::common::Host;
+
+/// Writes an image whose `VOLUME /data` holds a file.
+fn image(host: &Host) -> String {
+    let files = Layer::new().dir("data", 0o755).file("data/seed", 0o644, "");
+    let volumes = json!({"/data/": {}, "x/../data": {}, "/sys/fs/cgroup": {}, "/": {}});
+    busybox().layer(files).config("Volumes", volumes).write(&host.dir().join("image"))
+}
+
+fn count(host: &Host) -> usize {
+    host.json("volume ls --json").as_array().unwrap().len()
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn removes_volumes_as_docker_does() {
+    let Some(host) = Host::enter(&removes_volumes_as_docker_does) else { return };
+    let host = host.rootless();
+    let image = image(&host);
+    let run =
+        |flags| host.nova(&format!("run --isolation container --read-only {flags} {image} cp /data/seed /data/a"));
+
+    run("--rm");
+    run("--name deleted");
+    host.nova("rm -v deleted");
+    assert_eq!(count(&host), 0);
+
+    run("--rm -v anonymous-data:/data");
+    run("--name stopped");
+    run("--name kept");
+    host.nova("rm kept");
+    assert_eq!(count(&host), 3);
+
+    host.nova("volume prune --yes");
+    assert_eq!(count(&host), 2);
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn volumes_survive_recreation() {
+    let Some(host) = Host::enter(&volumes_survive_recreation) else { return };
+    image(&host);
+    let compose = r#"services: { db: {
+        image: "oci:./image", command: sleep 9999, stop_signal: KILL, volumes: [/extra], ports: ["8080:80"],
+        x-nova: { isolation: container } } }"#;
+    let edit = |from, to| fs::write(host.dir().join("compose.yaml"), compose.replace(from, to)).unwrap();
+
+    edit("", "");
+    host.nova("up -d --yes");
+    host.nova("exec db touch /data/row /extra/row");
+
+    edit("container", "microvm");
+    assert!(host.error("up -d --yes").contains("created for the other isolation"));
+    assert_eq!(host.workload("work-db")["state"], "running");
+
+    // This fails between the removal of the old workload and the creation of the new one.
+    let listener = TcpListener::bind("127.0.0.1:8081").unwrap();
+    edit("8080", "8081");
+    assert!(host.error("up -d --yes").contains("failed to listen"));
+    host.nova("volume prune --yes");
+
+    drop(listener);
+    host.nova("up -d --yes");
+    host.nova("exec db ls /data/row /extra/row");
+
+    host.nova("down");
+    host.nova("up -d --yes");
+    assert_eq!(host.nova("exec db ls /data"), "seed\n");
+    assert_eq!(count(&host), 4);
+
+    host.nova("down -v");
+    assert_eq!(count(&host), 0);
+}
+
+#[test]
+#[ignore = "nova: needs root, crun and QEMU"]
+fn microvm_gets_volume_and_lock_warning() {
+    let Some(host) = Host::enter(&microvm_gets_volume_and_lock_warning) else { return };
+    let image = image(&host);
+    let warns = |flags: &str| {
+        let output = host.try_nova(&format!("run -d --read-only {flags} {image} sleep 9999"));
+        assert_eq!(output.code, Some(0), "{output:?}");
+        output.stderr.contains("can both write")
+    };
+
+    assert!(!warns("--isolation container -v ./src:/src"));
+    assert!(!warns("--isolation container -v ./src:/src"));
+    assert!(warns("--name vm -v ./src/db:/db"));
+    assert!(!warns("--isolation container -v ./src:/src:ro -v ./src/db2:/db"));
+    host.nova("exec vm cp /data/seed /data/copy");
+}
