@@ -26,6 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between checks of the free space.
 const SPACE_INTERVAL: Duration = Duration::from_millis(50);
+/// Time allowed for measuring a workload's shares, which can be as large as a home directory.
+const SHARE_SIZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -213,15 +215,32 @@ fn maintain_forever(home: &Home) {
 struct StorageSample {
     /// The sizes by pod UID.
     sizes: BTreeMap<String, u64>,
+    /// The sizes of the writable shares that could be measured, by pod UID.
+    share_sizes: BTreeMap<String, u64>,
     /// The free space when they were measured.
     free: u64,
 }
 
 impl StorageSample {
+    fn measure(home: &Home, workloads: &[Workload], free: u64) -> Self {
+        let mut sample = Self { sizes: BTreeMap::new(), share_sizes: BTreeMap::new(), free };
+        for workload in workloads {
+            sample.sizes.insert(workload.pod_uid.clone(), storage_size(home, workload));
+            if let Some(size) = share_size(home, workload) {
+                sample.share_sizes.insert(workload.pod_uid.clone(), size);
+            }
+        }
+
+        sample
+    }
+
     fn growth_since(&self, earlier: &Self, workload: &Workload) -> Option<u64> {
-        let size = self.sizes.get(&workload.pod_uid)?;
-        let earlier_size = earlier.sizes.get(&workload.pod_uid)?;
-        size.checked_sub(*earlier_size)
+        let id = &workload.pod_uid;
+        let growth = |new: Option<&u64>, old: Option<&u64>| new?.checked_sub(*old?);
+
+        let own = growth(self.sizes.get(id), earlier.sizes.get(id));
+        let shared = growth(self.share_sizes.get(id), earlier.share_sizes.get(id));
+        own.max(shared)
     }
 }
 
@@ -240,8 +259,7 @@ fn guard_space_forever(home: &Home) {
             last.free = last.free.max(space.free);
         } else {
             let workloads = Workload::list(home).unwrap_or_default();
-            let sizes = workloads.iter().map(|it| (it.pod_uid.clone(), storage_size(home, it))).collect();
-            let sample = StorageSample { sizes, free: space.free };
+            let sample = StorageSample::measure(home, &workloads, space.free);
 
             let growth = |it: &Workload| sample.growth_since(last.as_ref()?, it);
             let growing = workloads.iter().filter(|it| growth(it) >= Some(step / 2) && is_running(home, it));
@@ -272,5 +290,28 @@ fn storage_size(home: &Home, workload: &Workload) -> u64 {
     let Ok(mut du) = host::as_root("du") else { return 0 };
     du.args(["-sxB1", "--"]).arg(home.container_dir(&workload.pod_uid)).args(volume::paths(home, workload));
     let report = du.output().map(|output| output.stdout).unwrap_or_default();
-    String::from_utf8_lossy(&report).lines().filter_map(|line| line.split('\t').next()?.parse::<u64>().ok()).sum()
+    total_size(&report)
+}
+
+/// Returns the bytes in a running workload's writable shares on the node's disk, unless measuring them takes too long.
+fn share_size(home: &Home, workload: &Workload) -> Option<u64> {
+    let device = fs::metadata(home.dir()).ok()?.dev();
+    let mut shares: Vec<_> = workload.writable_shares().collect();
+    shares.retain(|path| fs::metadata(path).is_ok_and(|metadata| metadata.dev() == device));
+    if shares.is_empty() || !is_running(home, workload) {
+        return None;
+    }
+
+    let mut du = host::as_root("timeout").ok()?;
+    du.arg(SHARE_SIZE_TIMEOUT.as_secs().to_string());
+    du.args(["du", "-sxB1", "--exclude"]).arg(home.dir()).arg("--").args(shares);
+
+    // du exits with 1 if it could not read some files.
+    let output = du.output().ok()?;
+    matches!(output.status.code(), Some(0 | 1)).then(|| total_size(&output.stdout))
+}
+
+/// Adds up the lines of a report of du(1).
+fn total_size(report: &[u8]) -> u64 {
+    String::from_utf8_lossy(report).lines().filter_map(|line| line.split('\t').next()?.parse::<u64>().ok()).sum()
 }

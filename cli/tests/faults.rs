@@ -59,6 +59,24 @@ fn survives_full_disk() {
 
 #[test]
 #[ignore = "nova: needs root and crun"]
+fn kills_workload_that_fills_a_mount() {
+    let Some(host) = Host::enter(&kills_workload_that_fills_a_mount) else { return };
+    let disk = host.nova_home().parent().unwrap();
+    try_run(Command::new("mount").args(["--mkdir", "-t", "tmpfs", "-o", "size=128m,mode=755", "tmpfs"]).arg(disk))
+        .unwrap();
+    host.nova(&format!("{} 'sleep 9999'", run_script(&host, "-d --name idle")));
+
+    for mount in ["/data".to_owned(), format!("{}/share:/data", disk.display())] {
+        let run = run_script(&host, &format!("-d --name hog -v {mount}"));
+        host.nova(&format!("{run} 'while :; do cat /dev/zero >> /data/big 2>&-; sleep 0.1; done'"));
+        wait_for_state(&host, "hog", "failed");
+        assert_eq!(host.workload("idle")["state"], "running");
+        host.nova("rm -fv hog");
+    }
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
 fn damaged_files_affect_one_workload() {
     let Some(host) = Host::enter(&damaged_files_affect_one_workload) else { return };
     let path =
