@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, ensure};
 
 use self::Verdict::{NotRun, Passed};
-use crate::pinned::DENY;
+use crate::pinned::{BUNDLED, DENY};
 use crate::{paths, report};
 
 /// The feature set that CI both lints and tests.
@@ -102,11 +102,19 @@ fn dependency_policy() -> anyhow::Result<Verdict> {
     execute(deny()?.args(["check", "bans", "licenses", "sources"]))
 }
 
-/// Checks the dependencies against a fresh copy of the RustSec database.
+/// Checks the lock files of the workspace and of the bundled programs against a fresh copy of the RustSec database.
 pub(crate) fn advisories() -> anyhow::Result<Verdict> {
     if report::quiet(deny()?.args(["fetch", "db"])).is_err() {
         return Ok(NotRun("`cargo deny fetch db` failed to fetch the database"));
     }
+
+    for tool in BUNDLED {
+        let mut command = deny()?;
+        command.args(["--locked", "--exclude-dev", "--manifest-path"]).arg(tool.crate_source()?.join("Cargo.toml"));
+        command.args(["check", "--disable-fetch", "--config"]).arg(paths::root().join("xtask/deny-bundled.toml"));
+        report::quiet(command.arg("advisories")).context(tool.name)?;
+    }
+
     execute(deny()?.args(["check", "advisories"]))
 }
 

@@ -74,3 +74,10 @@ pub(crate) fn work_dir(name: &str) -> anyhow::Result<PathBuf> {
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
     Ok(dir)
 }
+
+/// Finds the source that cargo has unpacked for `NAME-VERSION`.
+pub(crate) fn source_dir(id: &str) -> Option<PathBuf> {
+    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(std::env::home_dir()?.join(".cargo")));
+    let registries = std::fs::read_dir(home?.join("registry/src")).ok()?;
+    registries.flatten().map(|registry| registry.path().join(id)).find(|dir| dir.is_dir())
+}

@@ -120,7 +120,7 @@ pub(crate) const VHOST: Pinned =
     Pinned { name: "vhost-device-vsock", version: "0.3.0", programs: &["vhost-device-vsock"], sources: &[Crate] };
 /// The server for shared directories. Debian 12 has only QEMU's older implementation, which fails on `microvm`.
 pub(crate) const VIRTIOFSD: Pinned =
-    Pinned { name: "virtiofsd", version: "1.13.2", programs: &["virtiofsd"], sources: &[Crate] };
+    Pinned { name: "virtiofsd", version: "1.14.0", programs: &["virtiofsd"], sources: &[Crate] };
 /// The distribution's version, because conda-forge's package lacks `promtool`.
 pub(crate) const PROMETHEUS: Pinned = Pinned {
     name: "prometheus",
@@ -130,6 +130,9 @@ pub(crate) const PROMETHEUS: Pinned = Pinned {
 };
 pub(crate) const ENVOY: Pinned =
     Pinned { name: "envoy", version: "1.40.0", programs: &["envoy"], sources: &[Custom(envoy)] };
+
+/// The crates whose programs are part of a release.
+pub(crate) const BUNDLED: [Pinned; 2] = [VHOST, VIRTIOFSD];
 
 impl Pinned {
     /// Returns the directory that holds all its programs: in the cache, or else on `PATH`.
@@ -164,6 +167,16 @@ impl Pinned {
     /// Like [`Self::install`], but returns the program that has the tool's name.
     pub(crate) fn program(&self) -> anyhow::Result<PathBuf> {
         Ok(self.install()?.join(self.name))
+    }
+
+    /// Returns the source directory of a tool that is built from a crate, and downloads it if necessary.
+    pub(crate) fn crate_source(&self) -> anyhow::Result<PathBuf> {
+        let Self { name, version, .. } = self;
+        let id = format!("{name}-{version}");
+        if paths::source_dir(&id).is_none() {
+            report::quiet(paths::cargo().arg("info").arg(format!("{name}@{version}")))?;
+        }
+        paths::source_dir(&id).with_context(|| format!("failed to download the source of {id}"))
     }
 
     fn install_from(&self, source: &Source, dir: &Path) -> anyhow::Result<()> {

@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::Context;
 
 use super::{NAME, VERSION};
-use crate::pinned::{SYFT, VHOST, VIRTIOFSD};
+use crate::pinned::{BUNDLED, SYFT};
 use crate::{apt, images, layout, lint, paths, report};
 
 const NOTICE_PREFIXES: [&str; 5] = ["COPYING", "COPYRIGHT", "LICENCE", "LICENSE", "NOTICE"];
@@ -30,13 +30,8 @@ impl Inventory {
         let packages = layout::PACKAGES.into_iter().chain(images::packages());
         let args: Vec<_> = packages.flat_map(|package| ["--package", package]).chain([lint::WASM]).collect();
         let mut projects = vec![Project::read(NAME, paths::root(), &args)?];
-        for tool in [VHOST, VIRTIOFSD] {
-            let id = format!("{}-{}", tool.name, tool.version);
-            if source_dir(&id).is_none() {
-                report::quiet(paths::cargo().arg("info").arg(format!("{}@{}", tool.name, tool.version)))?;
-            }
-            let dir = source_dir(&id).with_context(|| format!("failed to download the source of {id}"))?;
-            projects.push(Project::read(tool.name, dir, &[])?);
+        for tool in BUNDLED {
+            projects.push(Project::read(tool.name, tool.crate_source()?, &[])?);
         }
 
         Ok(Self(projects))
@@ -48,7 +43,7 @@ impl Inventory {
         let mut notices = BTreeMap::<String, BTreeSet<&str>>::new();
         for (id, licence) in self.0.iter().flat_map(|project| &project.crates).collect::<BTreeMap<_, _>>() {
             // The workspace's own crates are not in the registry.
-            let Some(dir) = source_dir(id) else { continue };
+            let Some(dir) = paths::source_dir(id) else { continue };
             writeln!(text, "{id}: {licence}")?;
             for path in layout::files(&dir)?.iter().filter(|path| is_notice(path)) {
                 notices.entry(String::from_utf8_lossy(&fs::read(dir.join(path))?).into()).or_default().insert(id);
@@ -110,13 +105,6 @@ impl Project {
         };
         Ok(Self { name, dir, crates: tree.lines().filter_map(parse).collect() })
     }
-}
-
-/// Finds the source that cargo has unpacked for `NAME-VERSION`.
-fn source_dir(id: &str) -> Option<PathBuf> {
-    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(std::env::home_dir()?.join(".cargo")));
-    let registries = fs::read_dir(home?.join("registry/src")).ok()?;
-    registries.flatten().map(|registry| registry.path().join(id)).find(|dir| dir.is_dir())
 }
 
 fn is_notice(path: &Path) -> bool {

@@ -86,6 +86,12 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if let Err(error) = run_phases(args, &mut summary) {
         summary.fail("test run", &error);
     }
+
+    // Last, so that the tests also run offline.
+    if args.all {
+        summary.require_all_checks();
+    }
+
     println!("{}", if args.json { serde_json::to_string(&summary)? } else { summary.to_string() });
     Ok(if summary.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -90,6 +90,14 @@ impl Summary {
         }
     }
 
+    /// Counts the checks that could not run as failed.
+    pub(super) fn require_all_checks(&mut self) {
+        for (name, reason) in std::mem::take(&mut self.not_run) {
+            self.skipped -= 1;
+            self.fail(&name, &anyhow::anyhow!("a release needs this check, but {reason}"));
+        }
+    }
+
     pub(super) fn fail(&mut self, name: &str, error: &anyhow::Error) {
         eprintln!("error: {name}: {error:#}");
         self.failures.push(name.to_owned());
@@ -146,6 +154,9 @@ mod tests {
         summary.check("advisories", Ok(Verdict::NotRun("offline")));
         assert!(summary.to_string().ends_with("NOT RUN advisories: offline\n\n0 passed, 0 failed, 1 skipped"));
         assert_eq!(serde_json::to_value(&summary)?["not_run"]["advisories"], "offline");
+
+        summary.require_all_checks();
+        assert!(summary.to_string().ends_with("0 passed, 1 failed, 0 skipped"));
         Ok(())
     }
 
