@@ -31,7 +31,7 @@ const MAX_BAD_SIGNATURES: usize = 6;
 #[derive(Clone, Copy)]
 pub(super) struct Root<'a> {
     pub(super) anchor: &'a TrustAnchor<'static>,
-    /// Absent for the roots of the web PKI.
+    /// Absent for the built-in roots of the web PKI.
     pub(super) certificate: Option<&'a CertificateDer<'static>>,
 }
 

@@ -156,9 +156,9 @@ pub(super) fn verify_against(
 /// The trust roots for an external host.
 #[derive(Debug, Clone, Copy)]
 pub enum HostRoots<'a> {
-    /// The roots of the web PKI.
-    Web(&'a [TrustAnchor<'static>]),
-    /// CAs specified by a rule or the configuration.
+    /// The built-in roots of the web PKI, which come without certificates.
+    BuiltIn(&'a [TrustAnchor<'static>]),
+    /// CAs from a rule, the configuration or the system's store.
     Custom(&'a RootSet),
 }
 
@@ -177,7 +177,7 @@ pub fn verify_host(
     let chain =
         PeerChain::new(leaf, intermediates, KeyUsage::server_auth(), time, &crls).map_err(IdentifyError::Chain)?;
     let verified = match roots {
-        HostRoots::Web(anchors) => chain.verify(anchors.iter().map(|anchor| Root { anchor, certificate: None })),
+        HostRoots::BuiltIn(anchors) => chain.verify(anchors.iter().map(|anchor| Root { anchor, certificate: None })),
         HostRoots::Custom(set) => chain.verify(set.roots()),
     };
     verified.map(drop).map_err(|error| to_identify_error(error, "this host"))

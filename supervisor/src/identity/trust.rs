@@ -98,12 +98,17 @@ impl RootSet {
     /// Builds the set for an entry of a policy's `external_cas`, which may include self-signed server certificates.
     /// Fails if a certificate is neither self-signed nor a CA.
     pub(crate) fn from_policy(name: &str, certificates: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
-        let is_self_issued =
-            |der: &CertificateDer<'_>| parse_certificate(der).is_ok_and(|fields| fields.subject() == fields.issuer());
         let (servers, cas): (Vec<_>, Vec<_>) =
             certificates.into_iter().partition(|der| is_self_issued(der) && parse_root(der).is_err());
         let set = if cas.is_empty() && !servers.is_empty() { Self::default() } else { Self::from_der(name, cas)? };
         Ok(Self { servers, ..set })
+    }
+
+    /// Builds a set from the system's store, or returns `None` if nothing in it is usable. A certificate that is not a
+    /// CA is trusted only as itself.
+    pub(crate) fn from_system(mut certificates: Vec<CertificateDer<'static>>) -> Option<Self> {
+        certificates.retain(|der| parse_root(der).is_ok() || is_self_issued(der));
+        Self::from_policy("the system's CA certificates", certificates).ok()
     }
 
     /// Returns whether `certificate` is itself a member of the set.
@@ -274,6 +279,10 @@ fn parse_root(der: &CertificateDer<'static>) -> Result<(TrustAnchor<'static>, (u
     let anchor = anchor_from_trusted_cert(der).map_err(|error| error.to_string())?.to_owned();
     let validity = certificate.validity();
     Ok((anchor, (unix_seconds(system_time(validity.not_before)), unix_seconds(system_time(validity.not_after)))))
+}
+
+fn is_self_issued(der: &CertificateDer<'_>) -> bool {
+    parse_certificate(der).is_ok_and(|fields| fields.subject() == fields.issuer())
 }
 
 fn reject_shared_cas(external: &BTreeMap<String, Arc<RootSet>>) -> Result<(), IdentityError> {

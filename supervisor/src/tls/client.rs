@@ -50,6 +50,15 @@ pub enum ExternalRoots {
     Custom(Arc<RootSet>),
 }
 
+impl ExternalRoots {
+    fn resolve(&self) -> HostRoots<'_> {
+        match self {
+            Self::Web => web_roots(),
+            Self::Custom(set) => HostRoots::Custom(set),
+        }
+    }
+}
+
 /// Builds the client configuration for external hosts: standard chain and DNS name verification, SNI, and no client
 /// certificate.
 ///
@@ -62,9 +71,9 @@ pub fn client_config_for_external(
     alpn: &[&[u8]],
     versions: TlsVersions,
 ) -> Result<Arc<ClientConfig>, Error> {
-    let has_roots = match roots {
-        ExternalRoots::Web => !web_roots().is_empty(),
-        ExternalRoots::Custom(set) => set.has_valid_root(UnixTime::now()),
+    let has_roots = match roots.resolve() {
+        HostRoots::BuiltIn(_) => true,
+        HostRoots::Custom(set) => set.has_valid_root(UnixTime::now()),
     };
 
     if !has_roots {
@@ -134,11 +143,10 @@ impl ServerCertVerifier for HostVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let roots = match &self.0 {
-            ExternalRoots::Web => HostRoots::Web(&web_roots().roots),
-            ExternalRoots::Custom(set) if set.contains(leaf) => return verify_pinned(leaf, name, now),
-            ExternalRoots::Custom(set) => HostRoots::Custom(set),
-        };
+        let roots = self.0.resolve();
+        if matches!(roots, HostRoots::Custom(set) if set.contains(leaf)) {
+            return verify_pinned(leaf, name, now);
+        }
 
         verify_host(leaf, intermediates, roots, now).map_err(to_rustls)?;
         verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;

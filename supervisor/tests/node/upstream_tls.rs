@@ -1,14 +1,14 @@
 //! Verification of upstream certificates, and rejection of malformed HTTP/2 responses.
 
 use std::io::Write;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::DevCa;
 use nova_testkit::h2::{DATA, HEADERS, encode_frame};
-use nova_testkit::pki::Ca;
+use nova_testkit::pki::{Ca, expired};
 use nova_testkit::tls_upstream::{LeafCert, TlsUpstream, dns, server_tls_config, server_tls_config_with_versions, uri};
 use nova_testkit::{
     HTTPS_PORT, HttpResponse, Node, NodeOptions, POD_X, RULES, TIMEOUT, assert_fields, has_fields, hpack_encode,
@@ -432,6 +432,25 @@ fn rule_ca_replaces_system_roots() {
 
     host.set_config(rule_signed);
     assert_eq!(node.send_egress(API_REQUEST).status, 200);
+}
+
+#[test]
+fn rejects_invalid_system_roots() {
+    static ROOTS: LazyLock<[Ca; 3]> = LazyLock::new(|| {
+        [Ca::with("expired", expired), Ca::with("leaf", |params| params.is_ca = IsCa::ExplicitNoCa), Ca::new("valid")]
+    });
+    let node = Node::start_with(NodeOptions {
+        prepare: |dir, _| std::fs::write(dir.join("roots.pem"), ROOTS.each_ref().map(Ca::pem).concat()).unwrap(),
+        env: vec![("SSL_CERT_FILE", "DIR/roots.pem")],
+        ..without_ca()
+    });
+
+    let host = node.api_upstream(&[]);
+    for (root, status) in ROOTS.iter().zip([502, 502, 200]) {
+        let leaf = root.issue_with("spiffe://web/api", |params| params.subject_alt_names = dns(&["api.test"]));
+        host.set_config(leaf.server_config(&[]));
+        assert_eq!(node.send_egress(API_REQUEST).status, status);
+    }
 }
 
 #[test]
