@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::unistd::geteuid;
@@ -30,6 +30,8 @@ const FIRST_VMM_USER: u32 = 1_900_000_000;
 
 /// Total size of the rotated files of each audit log, in bytes.
 const AUDIT_RETAIN_BYTES: u64 = 256 << 20;
+/// Records are kept at least this long, however much any workload logs.
+const AUDIT_RETAIN_MIN_HOURS: u32 = 24;
 
 /// Values that are chosen once per node, so that two nodes on one host do not collide.
 #[derive(Serialize, Deserialize)]
@@ -103,7 +105,7 @@ fn supervisor(home: &Home, dedicated: Option<&str>) -> anyhow::Result<Value> {
         "guests": {"root": home.join("guests")},
         "routes": {"mode": "loopback", "subnet": format!("{}/24", address(0)), "port": Allocation::load(home)?.port},
         "resolver": {"hosts_file": node("policy/hosts")},
-        "audit": {"file": node("shared/audit.jsonl"), "retain_bytes": AUDIT_RETAIN_BYTES},
+        "audit": audit(&node("shared/audit.jsonl")),
         "admin": {"socket": node("shared/admin.sock")},
         "sandbox": sandbox(),
     });
@@ -114,6 +116,10 @@ fn supervisor(home: &Home, dedicated: Option<&str>) -> anyhow::Result<Value> {
     Ok(config)
 }
 
+fn audit(file: &Path) -> Value {
+    json!({"file": file, "retain_bytes": AUDIT_RETAIN_BYTES, "retain_min_hours": AUDIT_RETAIN_MIN_HOURS})
+}
+
 fn syscall_supervisor(home: &Home) -> Value {
     let node = |name: &str| home.join("node").join(name);
     json!({
@@ -122,7 +128,7 @@ fn syscall_supervisor(home: &Home) -> Value {
         "profiles": {"dir": node("syscall-inputs/profiles"), "keys": node("policy/keys.json")},
         "recording": {"dir": node("recordings")},
         "guests": {"root": home.join("guests")},
-        "audit": {"file": node("syscalls/audit.jsonl"), "retain_bytes": AUDIT_RETAIN_BYTES},
+        "audit": audit(&node("syscalls/audit.jsonl")),
         "admin": {"socket": node("syscalls/admin.sock")},
         "sandbox": sandbox(),
     })

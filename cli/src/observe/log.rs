@@ -1,7 +1,7 @@
 //! Reads the node's audit logs, backwards for history and forwards to follow them.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -62,6 +62,19 @@ impl Log {
 
     pub(super) fn path(&self) -> &PathBuf {
         &self.path
+    }
+
+    /// Returns the time at which the history starts, if older records were deleted. The oldest file then begins with
+    /// the record of a rotation.
+    pub(super) fn deleted_before(&self) -> Option<String> {
+        let oldest = rotations(&self.path).pop().unwrap_or_else(|| self.path.clone());
+        let file = File::open(oldest).ok()?;
+        let first = BufReader::new(file.take(BLOCK_SIZE)).lines().next()?.ok()?;
+
+        if raw_field(&first, "kind")? != "rotated" {
+            return None;
+        }
+        raw_field(&first, "time").map(str::to_owned)
     }
 
     /// Visits the lines of the history, newest first, including those of rotated files.

@@ -63,6 +63,11 @@ pub(crate) fn observe(home: &Home, mut args: ObserveArgs) -> anyhow::Result<()> 
     }
 
     let logs = log::open_all(home)?;
+    if let Some(time) = logs.iter().filter_map(Log::deleted_before).max() {
+        let time = escape(time.split('.').next().unwrap_or_default()).replace('T', " ");
+        output::note(&format!("nova: records from before {time} UTC have been deleted"));
+    }
+
     print_logs(logs, &args, |logs| {
         thread::sleep(FOLLOW_INTERVAL);
         log::open_added(home, logs);

@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use nova_daemon::audit::LogHealth;
+use nova_daemon::audit::{LogHealth, LogLimits};
 use nova_daemon::token_bucket::TokenBucket;
 use nova_proto::ids::PodUid;
 
@@ -22,6 +22,12 @@ use crate::sync::lock;
 const FREE_SPACE_DIVISOR: u64 = 20;
 /// Lower bound of the default budget, about 60 records per second.
 const MIN_BYTES_PER_HOUR: u64 = 100_000_000;
+/// With `retain_min_hours`, an endpoint's budget for that whole period is a quarter of the free disk space.
+const RETAINED_SPACE_DIVISOR: u64 = 4;
+/// Lower bound of that budget. It covers about 25,000 requests, which is more than a large `npm install` makes.
+const MIN_RETAINED_BYTES_PER_HOUR: u64 = 16 << 20;
+/// With `retain_min_hours`, denials have a separate budget of this fraction.
+const DENIAL_DIVISOR: u64 = 8;
 /// The token bucket window. An hour's budget can be used in one burst, so an occasionally busy endpoint never waits.
 const HOUR: Duration = Duration::from_secs(3600);
 /// An endpoint with less than this much budget left is named in a warning.
@@ -33,6 +39,7 @@ const CALLER_SHARES: usize = 64;
 /// The budgets of all endpoints, shared by all threads.
 pub(super) struct AuditBudgets {
     hourly: Option<u64>,
+    limits: LogLimits,
     log: Arc<LogHealth>,
     by_pod: Mutex<HashMap<PodUid, Arc<EndpointBudget>>>,
     hasher: RandomState,
@@ -41,13 +48,25 @@ pub(super) struct AuditBudgets {
 pub(super) struct EndpointBudget {
     workload: String,
     bytes: TokenBucket,
+    denials: TokenBucket,
     shares: [TokenBucket; CALLER_SHARES],
+}
+
+impl EndpointBudget {
+    /// Returns whether denials may still be written individually.
+    pub(super) fn admits_denial(&self) -> bool {
+        self.denials.time_to_refill() <= HOUR
+    }
+
+    fn is_refilled(&self) -> bool {
+        self.bytes.time_to_refill().is_zero() && self.denials.time_to_refill().is_zero()
+    }
 }
 
 impl AuditBudgets {
     /// Gives each endpoint `hourly` bytes per hour, or by default a share of the free space on the log's disk.
-    pub(super) fn new(hourly: Option<u64>, log: &Arc<LogHealth>) -> Self {
-        Self { hourly, log: Arc::clone(log), by_pod: Mutex::default(), hasher: RandomState::new() }
+    pub(super) fn new(hourly: Option<u64>, limits: LogLimits, log: &Arc<LogHealth>) -> Self {
+        Self { hourly, limits, log: Arc::clone(log), by_pod: Mutex::default(), hasher: RandomState::new() }
     }
 
     /// Returns the budget of `endpoint`, creating it if necessary.
@@ -58,10 +77,12 @@ impl AuditBudgets {
         }
 
         // Evict endpoints that no thread references and whose bucket has refilled.
-        by_pod.retain(|_, budget| Arc::strong_count(budget) > 1 || !budget.bytes.time_to_refill().is_zero());
+        by_pod.retain(|_, budget| Arc::strong_count(budget) > 1 || !budget.is_refilled());
         let workload = endpoint.workload.key().to_string();
         let shares = std::array::from_fn(|_| TokenBucket::with_window(HOUR));
-        let budget = Arc::new(EndpointBudget { workload, bytes: TokenBucket::with_window(HOUR), shares });
+        let bytes = TokenBucket::with_window(HOUR);
+        let denials = TokenBucket::with_window(HOUR);
+        let budget = Arc::new(EndpointBudget { workload, bytes, denials, shares });
         by_pod.insert(endpoint.pod_uid.clone(), Arc::clone(&budget));
         budget
     }
@@ -71,6 +92,14 @@ impl AuditBudgets {
         let per_second = self.bytes_per_hour() / HOUR.as_secs();
         let _ = budget.bytes.acquire(bytes as u64, per_second);
         let _ = self.share(budget, source).acquire(bytes as u64, per_second / (2 * CALLER_SHARES as u64));
+    }
+
+    /// Charges a written denial, if retention cannot delete it in time to keep the disk from filling.
+    pub(super) fn charge_denial(&self, budget: &EndpointBudget, bytes: usize) {
+        if self.limits.retain_min_hours.is_some() {
+            let per_second = self.bytes_per_hour() / DENIAL_DIVISOR / HOUR.as_secs();
+            let _ = budget.denials.acquire(bytes as u64, per_second);
+        }
     }
 
     /// Returns how long the next call from `source` must wait.
@@ -104,13 +133,19 @@ impl AuditBudgets {
     }
 
     fn bytes_per_hour(&self) -> u64 {
-        self.hourly.unwrap_or_else(|| default_budget(self.log.free_bytes()))
+        self.hourly.unwrap_or_else(|| default_budget(self.log.free_bytes(), self.limits))
     }
 }
 
 /// Returns the default budget in bytes per hour, given `free` bytes on the disk.
-fn default_budget(free: u64) -> u64 {
-    (free / FREE_SPACE_DIVISOR).max(MIN_BYTES_PER_HOUR)
+fn default_budget(free: u64, limits: LogLimits) -> u64 {
+    let LogLimits { retain_bytes: Some(retained), retain_min_hours: Some(hours), .. } = limits else {
+        return (free / FREE_SPACE_DIVISOR).max(MIN_BYTES_PER_HOUR);
+    };
+
+    // One burst must not displace the older records either.
+    let affordable = free / RETAINED_SPACE_DIVISOR / u64::from(hours);
+    affordable.max(MIN_RETAINED_BYTES_PER_HOUR).min(retained / 2)
 }
 
 #[cfg(test)]
@@ -126,7 +161,7 @@ mod tests {
 
     #[test]
     fn throttles_only_endpoint_over_budget() {
-        let budgets = AuditBudgets::new(Some(3_600_000), &Arc::default());
+        let budgets = AuditBudgets::new(Some(3_600_000), LogLimits::default(), &Arc::default());
         let busy = budgets.for_endpoint(&spec("a"));
         let quiet = budgets.for_endpoint(&spec("b"));
 
@@ -147,7 +182,7 @@ mod tests {
 
     #[test]
     fn reserves_share_for_other_callers() {
-        let budgets = AuditBudgets::new(Some(1_000_000_000), &Arc::default());
+        let budgets = AuditBudgets::new(Some(1_000_000_000), LogLimits::default(), &Arc::default());
         let budget = budgets.for_endpoint(&spec("a"));
         budgets.charge(&budget, source(1), 1_010_000_000);
         assert!(budgets.delay(&budget, source(1)) > Duration::from_secs(30));
@@ -165,10 +200,18 @@ mod tests {
     }
 
     #[test]
+    fn derives_default_from_retention() {
+        let limits = LogLimits { retain_bytes: Some(256 << 20), retain_min_hours: Some(24), ..LogLimits::default() };
+        let budgets = [u64::MAX, 6 << 30, 0].map(|free| default_budget(free, limits));
+        assert_eq!(budgets, [128 << 20, 64 << 20, MIN_RETAINED_BYTES_PER_HOUR]);
+    }
+
+    #[test]
     fn derives_default_from_free_space() {
+        let default_budget = |free| default_budget(free, LogLimits::default());
         assert_eq!(default_budget(200_000_000_000), 10_000_000_000);
         assert_eq!([1_000_000_000, 0].map(default_budget), [MIN_BYTES_PER_HOUR; 2]);
-        let on_device = AuditBudgets::new(None, &Arc::default());
+        let on_device = AuditBudgets::new(None, LogLimits::default(), &Arc::default());
         assert!(on_device.bytes_per_hour() > MIN_BYTES_PER_HOUR, "a device has unlimited free space");
     }
 }

@@ -56,20 +56,26 @@ pub(super) struct FloodControl {
 struct EndpointWindow {
     /// Unix time of the last record, in seconds.
     second: u64,
-    /// Number of suppressible records written in that second.
+    /// Number of suppressible records in that second.
     denials: u32,
     budget: Arc<EndpointBudget>,
 }
 
 impl FloodControl {
-    /// Counts `event` and returns true if it is suppressible and this second's `limit` is exhausted. The caller must
-    /// then not write it.
-    pub(super) fn try_suppress(&mut self, event: &AuditEvent, limit: u32) -> bool {
-        let second = unix_time(event.time).as_secs();
-        let is_exhausted = |window: &EndpointWindow| window.second == second && window.denials >= limit;
-        if !is_suppressible(event) || !self.by_pod.get(&event.endpoint.pod_uid).is_some_and(is_exhausted) {
+    /// Counts `event` and returns true if it is suppressible, and this second's `limit` or the endpoint's budget for
+    /// denials is exhausted. The caller must then not write it.
+    pub(super) fn try_suppress(&mut self, event: &AuditEvent, limit: u32, budgets: &AuditBudgets) -> bool {
+        if !is_suppressible(event) {
             return false;
         }
+
+        let Some(window) = self.window(event, budgets) else { return false };
+        if window.denials < limit && window.budget.admits_denial() {
+            return false;
+        }
+
+        // Suppressed denials also count, so that a flood is still delayed when nothing is written.
+        window.denials = window.denials.saturating_add(1);
 
         let endpoint = Arc::clone(&event.endpoint);
         let direction = event.direction;
@@ -81,6 +87,18 @@ impl FloodControl {
 
     /// Accounts for a record of `bytes` bytes that was written.
     pub(super) fn record_write(&mut self, event: &AuditEvent, bytes: usize, budgets: &AuditBudgets) {
+        let Some(window) = self.window(event, budgets) else { return };
+        if is_suppressible(event) {
+            let weight = u32::try_from(bytes.div_ceil(BYTES_PER_DENIAL)).unwrap_or(u32::MAX);
+            window.denials = window.denials.saturating_add(weight);
+            budgets.charge_denial(&window.budget, bytes);
+        } else {
+            budgets.charge(&window.budget, Source::new(event.src.map(|src| src.ip())), bytes);
+        }
+    }
+
+    /// Returns the window of the event's endpoint, advanced to the event's second.
+    fn window(&mut self, event: &AuditEvent, budgets: &AuditBudgets) -> Option<&mut EndpointWindow> {
         let second = unix_time(event.time).as_secs();
         let pod = &event.endpoint.pod_uid;
         if !self.by_pod.contains_key(pod) {
@@ -88,18 +106,13 @@ impl FloodControl {
             self.by_pod.insert(pod.clone(), window);
         }
 
-        let Some(window) = self.by_pod.get_mut(pod) else { return };
+        let window = self.by_pod.get_mut(pod)?;
         if window.second != second {
             window.second = second;
             window.denials = 0;
         }
 
-        if is_suppressible(event) {
-            let weight = u32::try_from(bytes.div_ceil(BYTES_PER_DENIAL)).unwrap_or(u32::MAX);
-            window.denials = window.denials.saturating_add(weight);
-        } else {
-            budgets.charge(&window.budget, Source::new(event.src.map(|src| src.ip())), bytes);
-        }
+        Some(window)
     }
 
     /// Returns the time until this endpoint's denials may be written again, or `None` if they may be now.

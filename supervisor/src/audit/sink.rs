@@ -65,7 +65,7 @@ impl AuditSink {
         let log = AuditLog::open_chained(&config.file, config.limits, AUDIT_LOG)?;
         let threads = u32::try_from(node.workers).unwrap_or(u32::MAX).max(1);
         let denials_per_second = (config.denials_per_second / threads).max(1);
-        let budgets = Arc::new(AuditBudgets::new(config.bytes_per_hour, log.health()));
+        let budgets = Arc::new(AuditBudgets::new(config.bytes_per_hour, config.limits, log.health()));
         let summaries = Arc::new(Mutex::new(Summaries { pending: Vec::new(), last_written: Instant::now() }));
         let required = config.required;
         let counters = Arc::default();
@@ -137,7 +137,7 @@ impl AuditSink {
 
     pub(super) fn write(&self, event: &AuditEvent, immediate: bool) {
         BUFFER.with_borrow_mut(|buffer| {
-            if buffer.flood_control.try_suppress(event, self.denials_per_second) {
+            if buffer.flood_control.try_suppress(event, self.denials_per_second, &self.budgets) {
                 return;
             }
             let bytes = self.log.append(&mut buffer.records, immediate, |out| event.write_line(out));

@@ -9,8 +9,8 @@ use std::time::SystemTime;
 
 use nova_daemon::audit::rotations;
 use nova_testkit::{
-    Node, NodeOptions, POD_X, Upstream, assert_matches_audit_schema, client_hello, supervisor_binary, wait_until,
-    workspace_root,
+    Node, NodeOptions, POD_B, POD_X, Upstream, assert_matches_audit_schema, client_hello, supervisor_binary,
+    wait_until, workspace_root,
 };
 use serde_json::{Value, json};
 
@@ -72,6 +72,24 @@ fn replay_and_recovery_span_rotations() {
 
     node.restart();
     node.expect_record(&[("kind", "lost"), ("decision_id", id)]);
+}
+
+#[test]
+fn retained_denials_have_a_budget() {
+    let node = start_node(
+        "rotate_bytes = 1048576\nretain_bytes = 3000000\nretain_min_hours = 1\ndenials_per_second = 1000000",
+    );
+    let request = format!("GET http://denied.test/{} HTTP/1.1\r\nHost: denied.test\r\n\r\n", "a".repeat(8000));
+
+    let mut link = node.connect_proxy(POD_X);
+    for _ in 0..200 {
+        assert_eq!(link.round_trip(&request).status, 403);
+    }
+    wait_until("denials are summarized", || read_log(&node).contains("summary"));
+
+    node.connect_proxy(POD_B).round_trip(&request);
+    node.expect_record(&[("kind", "request"), ("workload", "b")]);
+    assert!(read_log(&node).len() < 500_000);
 }
 
 #[test]

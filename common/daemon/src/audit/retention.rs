@@ -28,6 +28,8 @@ pub struct LogLimits {
     pub retain_bytes: Option<u64>,
     /// How long a rotated file is kept after its last write.
     pub retain_age: Option<Duration>,
+    /// Hours after its last write during which `retain_bytes` spares a file, so that no flood deletes recent records.
+    pub retain_min_hours: Option<u32>,
 }
 
 /// A record about the log's own files. `kind` is serialized first, which the verifier relies on.
@@ -41,11 +43,13 @@ pub(super) enum FileRecord {
 }
 
 impl LogLimits {
-    /// Reads `rotate_bytes`, `retain_bytes` and `retain_days` from `[audit]`.
+    /// Reads `rotate_bytes`, `retain_bytes`, `retain_days` and `retain_min_hours` from `[audit]`.
     pub fn parse(section: &mut Section<'_>) -> Self {
         let rotate = section.optional("rotate_bytes", value::number(0..=MAX_BYTES)).unwrap_or(DEFAULT_ROTATE_BYTES);
         let retain_bytes = section.optional("retain_bytes", value::number(1..=MAX_BYTES));
         let retain_days = section.optional("retain_days", value::id(1..=MAX_RETAIN_DAYS));
+        let max_hours = 24 * retain_days.unwrap_or(MAX_RETAIN_DAYS);
+        let retain_min_hours = section.optional("retain_min_hours", value::id(1..=max_hours));
 
         if (1..MIN_ROTATE_BYTES).contains(&rotate) {
             let remedy = format!("use at least {MIN_ROTATE_BYTES}, or 0 to turn rotation off");
@@ -63,8 +67,12 @@ impl LogLimits {
             }
         }
 
+        if retain_min_hours.is_some() && retain_bytes.is_none() {
+            section.reject("retain_min_hours", "has no effect without retain_bytes", "remove it, or set retain_bytes");
+        }
+
         let retain_age = retain_days.map(|days| DAY * days);
-        Self { rotate_bytes: Some(rotate).filter(|bytes| *bytes > 0), retain_bytes, retain_age }
+        Self { rotate_bytes: Some(rotate).filter(|bytes| *bytes > 0), retain_bytes, retain_age, retain_min_hours }
     }
 
     /// Returns whether the log must be rotated regardless of its size, so that the records of a quiet log also expire.
@@ -88,7 +96,8 @@ impl LogLimits {
         for (path, metadata) in files {
             let size = metadata.len();
             let age = age(metadata.modified()?, now);
-            let reason = if self.retain_bytes.is_some_and(|limit| total > limit) {
+            let is_recent = self.retain_min_hours.is_some_and(|hours| age < Duration::from_hours(hours.into()));
+            let reason = if !is_recent && self.retain_bytes.is_some_and(|limit| total > limit) {
                 "retain_bytes"
             } else if self.retain_age.is_some_and(|limit| age >= limit) {
                 "retain_days"
@@ -114,7 +123,7 @@ impl FileRecord {
 
 impl Default for LogLimits {
     fn default() -> Self {
-        Self { rotate_bytes: Some(DEFAULT_ROTATE_BYTES), retain_bytes: None, retain_age: None }
+        Self { rotate_bytes: Some(DEFAULT_ROTATE_BYTES), retain_bytes: None, retain_age: None, retain_min_hours: None }
     }
 }
 
@@ -142,7 +151,8 @@ mod tests {
     use crate::config::Document;
 
     /// Every batch of [`write`] fills a file.
-    const ROTATE: LogLimits = LogLimits { rotate_bytes: Some(2000), retain_bytes: None, retain_age: None };
+    const ROTATE: LogLimits =
+        LogLimits { rotate_bytes: Some(2000), retain_bytes: None, retain_age: None, retain_min_hours: None };
 
     fn write(path: &Path, limits: LogLimits, batches: usize) {
         let mut log = LogFile::open(path).unwrap().chained(limits);
@@ -230,6 +240,20 @@ mod tests {
     }
 
     #[test]
+    fn size_limit_spares_recent_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit");
+        let limits = LogLimits { retain_bytes: Some(4000), retain_min_hours: Some(24), ..ROTATE };
+        write(&path, limits, 8);
+        let files = rotations(&path);
+        assert_eq!(files.len(), 8);
+
+        File::open(&files[7]).unwrap().set_modified(SystemTime::now() - 2 * DAY).unwrap();
+        write(&path, limits, 1);
+        assert_eq!(rotations(&path)[1..], files[..7]);
+    }
+
+    #[test]
     fn expires_old_files_and_rotates_quiet_log() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit");
@@ -284,7 +308,9 @@ mod tests {
         assert_eq!(parse("rotate_bytes = 0").unwrap().rotate_bytes, None);
         assert_eq!(parse("retain_days = 2").unwrap().retain_age, Some(2 * DAY));
 
-        for keys in ["rotate_bytes = 64", "retain_bytes = 1000", "rotate_bytes = 0\nretain_days = 1"] {
+        for keys in
+            ["retain_min_hours = 1", "rotate_bytes = 64", "retain_bytes = 1000", "rotate_bytes = 0\nretain_days = 1"]
+        {
             assert_eq!(parse(keys), None, "{keys}");
         }
     }
