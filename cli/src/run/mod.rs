@@ -1,5 +1,6 @@
 //! `nova run`: turns flags into a workload record, publishes it and waits for the workload.
 
+mod address;
 mod args;
 
 use std::collections::BTreeMap;
@@ -263,8 +264,7 @@ pub(crate) fn create(
     }
 
     workload.created_at = output::now_ms();
-    let is_free = |number: &u8| others.iter().all(|other| other.host_number != *number);
-    workload.host_number = (2..=254).find(is_free).context("too many workloads: remove some with `nova rm`")?;
+    address::assign(home, &mut workload, &others)?;
 
     lifecycle::check_published_ports(&workload)?;
     choose_host_ports(&mut workload.published)?;
