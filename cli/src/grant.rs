@@ -15,6 +15,13 @@ use serde::{Deserialize, Serialize};
 pub(crate) const WEBSOCKET: &str = "websocket";
 /// The option that accepts a ClientHello without a server name.
 pub(crate) const SNI_OPTIONAL: &str = "sni_optional";
+/// The option that checks each request, even though all are allowed.
+pub(crate) const INSPECT: &str = "inspect";
+/// The option that removes the app's own credentials from requests.
+pub(crate) const NO_CREDENTIALS: &str = "no_credentials";
+/// The option that denies GET and HEAD requests with a body.
+pub(crate) const NO_GET_BODY: &str = "no_get_body";
+const OPTIONS: [&str; 5] = [WEBSOCKET, SNI_OPTIONAL, INSPECT, NO_CREDENTIALS, NO_GET_BODY];
 /// The options under which an `http` block accepts any request that stock clients send.
 pub(crate) const ANY_REQUEST: [&str; 4] = ["empty_segments", "encoded_percent", "encoded_slash", WEBSOCKET];
 const ADDRESSES: &str = "addresses=";
@@ -36,7 +43,7 @@ pub(crate) struct Grant {
     pub(crate) methods: BTreeSet<String>,
     /// A pattern in the rule language.
     pub(crate) path: Option<String>,
-    /// [`WEBSOCKET`], [`SNI_OPTIONAL`] and the rule language's options for ambiguous paths.
+    /// [`OPTIONS`] and the rule language's options for ambiguous paths.
     pub(crate) options: BTreeSet<&'static str>,
     /// Private ranges that the host may resolve to.
     pub(crate) addresses: BTreeSet<IpNet>,
@@ -127,6 +134,11 @@ impl Grant {
         self.scheme == Scheme::Https && self.is_inspected()
     }
 
+    /// Returns whether the grant limits what its requests may carry.
+    pub(crate) fn is_filtered(&self) -> bool {
+        self.options.contains(NO_CREDENTIALS) || self.options.contains(NO_GET_BODY)
+    }
+
     /// Returns whether this grant's name or wildcard includes all of `other`'s, on the same port and transport.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         let is_same_transport = (self.scheme == Scheme::Udp) == (other.scheme == Scheme::Udp);
@@ -143,7 +155,7 @@ impl Grant {
             return Ok(());
         }
 
-        let known = [[WEBSOCKET, SNI_OPTIONAL].as_slice(), &Ambiguity::ALL.map(Ambiguity::option)].concat();
+        let known = [OPTIONS.as_slice(), &Ambiguity::ALL.map(Ambiguity::option)].concat();
         let Some(option) = known.iter().find(|option| **option == word) else {
             bail!("unknown option {word:?}; the options are {ADDRESSES}CIDR, {}", known.join(", "));
         };
@@ -158,6 +170,7 @@ impl Grant {
         let is_host = matches!(self.to, Destination::Host(_));
         ensure!(is_http || !self.is_inspected(), "methods, paths and request options need http:// or https://");
         ensure!(is_host || self.addresses.is_empty(), "addresses apply only to a host name");
+        ensure!(is_host || !self.is_filtered(), "{NO_CREDENTIALS} and {NO_GET_BODY} apply only to a host name");
         ensure!(
             !self.options.contains(SNI_OPTIONAL) || is_host && self.scheme != Scheme::Udp && !self.is_inspected(),
             "{SNI_OPTIONAL} applies only to TCP connections to a host name, without a method or path"

@@ -1,4 +1,4 @@
-//! The syntax of `--secret`: `NAME@HOST[,HOST][,file=PATH][,header=NAME][,parameter=NAME]`.
+//! The syntax of `--secret`: `NAME@HOST[,HOST][,file=PATH][,header=NAME][,parameter=NAME][,app_credentials=allow]`.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -14,7 +14,7 @@ use crate::grant::{Destination, join};
 use crate::shares::SharedPaths;
 
 /// The headers in which common SDKs send API keys. Others are excluded because a server may store them, as it does
-/// `User-Agent`, and later show the value to the app.
+/// `User-Agent`, and later show the value to the app. The same holds for query parameters.
 const HEADERS: [&str; 10] = [
     "api-key",
     "apikey",
@@ -27,7 +27,6 @@ const HEADERS: [&str; 10] = [
     "x-goog-api-key",
     "x-vault-token",
 ];
-const PARAMETERS: [&str; 5] = ["access_token", "apiKey", "api_key", "apikey", "key"];
 /// The supervisor's limit, in bytes.
 const MAX_VALUE_LEN: usize = 16 * 1024;
 const EXAMPLE: &str = "export API_KEY and pass --secret API_KEY@api.example.com, or append ,file=PATH";
@@ -44,6 +43,9 @@ pub(crate) struct Secret {
     pub(crate) hosts: BTreeSet<String>,
     pub(crate) headers: BTreeSet<String>,
     pub(crate) parameters: BTreeSet<String>,
+    /// Whether the hosts also accept credentials that the app chose.
+    #[serde(default)]
+    pub(crate) allows_app_credentials: bool,
 }
 
 impl Secret {
@@ -65,7 +67,7 @@ impl Secret {
 
     /// Describes the source, the hosts and every option, for the user's approval.
     pub(crate) fn describe(&self) -> String {
-        let Self { credential: _, variable, file, hosts, headers, parameters } = self;
+        let Self { credential: _, variable, file, hosts, headers, parameters, allows_app_credentials } = self;
         let mut text = match file {
             Some(path) => format!("the secret in {path:?}"),
             None => format!("your secret {variable}"),
@@ -76,6 +78,9 @@ impl Secret {
             text.extend(headers.iter().map(|name| format!(", in the header {name:?}")));
         }
         text.extend(parameters.iter().map(|name| format!(", in the parameter {name:?}")));
+        if *allows_app_credentials {
+            text += ", and any credential that the app chooses";
+        }
 
         text
     }
@@ -89,6 +94,7 @@ impl Secret {
         let mut headers = BTreeSet::new();
         let mut parameters = BTreeSet::new();
         let mut file = None;
+        let mut allows_app_credentials = false;
         for item in list.split(',') {
             match item.split_once('=') {
                 Some(("file", path)) => file = Some(Path::new(path)),
@@ -98,7 +104,10 @@ impl Secret {
                 Some(("parameter", name)) => {
                     parameters.insert(name.to_owned());
                 }
-                Some(_) => bail!("unknown option; the options are file=PATH, header=NAME and parameter=NAME"),
+                Some(("app_credentials", "allow")) => allows_app_credentials = true,
+                Some(_) => bail!(
+                    "unknown option; the options are file=PATH, header=NAME, parameter=NAME and app_credentials=allow"
+                ),
                 None => match item.parse() {
                     Ok(Destination::Host(host)) if !host.starts_with('*') => {
                         hosts.insert(host);
@@ -114,14 +123,24 @@ impl Secret {
         ensure!(!hosts.is_empty(), "the host is missing; {EXAMPLE}");
         if headers.is_empty() && parameters.is_empty() {
             headers = HEADERS.map(str::to_owned).into();
-            parameters = PARAMETERS.map(str::to_owned).into();
         }
 
         // The pod UID keeps a workload from receiving the value of a predecessor with the same name.
         let hash = hex::encode(&Sha256::digest(format!("{pod_uid} {variable}"))[..6]);
         let name = variable.to_ascii_lowercase().replace('_', "-");
         let credential = format!("{name:.40}-{hash}").trim_start_matches('-').to_owned();
-        Ok((Self { credential, variable: variable.to_owned(), file: None, hosts, headers, parameters }, file))
+        Ok((
+            Self {
+                credential,
+                variable: variable.to_owned(),
+                file: None,
+                hosts,
+                headers,
+                parameters,
+                allows_app_credentials,
+            },
+            file,
+        ))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 
 use nova_testkit::namespaces::ip;
@@ -137,9 +137,14 @@ fn removed_workload_gets_a_flag_instead_of_a_grant() {
     let id = line.unwrap_or_else(|| panic!("no summary: {output:?}")).split_whitespace().next().unwrap();
     host.nova(&format!("{RUN} -d --name app {image} sleep 9999"));
     let output = host.nova(&format!("allow {id} --yes"));
-    assert!(output.contains("no longer exists") && output.contains("--allow other.example.com:443"), "{output}");
+    assert!(
+        output.contains("no longer exists") && output.contains("--allow 'https://other.example.com inspect'"),
+        "{output}"
+    );
     assert!(!curl(&host, "https://other.example.com"));
-    host.nova(&format!("{RUN} --rm --allow other.example.com:443 {image} curl -fsS https://other.example.com"));
+    host.nova(&format!(
+        "{RUN} --rm --allow 'https://other.example.com inspect' {image} curl -fsS https://other.example.com"
+    ));
 }
 
 #[test]
@@ -153,19 +158,18 @@ fn secret_is_injected_and_never_exported() {
     assert_eq!(host.output(host.command(&run).env("KEY", VALUE)).code, Some(0));
 
     let placeholder = host.nova("exec app -- sh -c 'printf %s $KEY'");
-    assert!(curl(
-        &host,
-        &format!("-H 'x-api-key: {placeholder}' -u {placeholder}: https://api.example.com/v1?key={placeholder}")
-    ));
+    assert!(curl(&host, &format!("-H 'x-api-key: {placeholder}' -u {placeholder}: https://api.example.com/v1")));
     let request = host.requests().pop().unwrap();
-    assert_eq!(
-        (&request["headers"]["x-api-key"], &request["path"]),
-        (&VALUE.into(), &format!("/v1?key={VALUE}").into())
-    );
+    assert_eq!(request["headers"]["x-api-key"], VALUE);
     assert_eq!(request["headers"]["authorization"], "Basic czNjcjN0LXZhbHVlOg==");
     for url in ["https://other.example.com", "http://api.example.com"] {
         let id = denied(&host, &format!("--oauth2-bearer {placeholder} {url}"));
         assert_eq!(verdict_now(&host, &id), "deny");
+    }
+    denied(&host, &format!("https://api.example.com/v1?key={placeholder}"));
+    for url in ["https://api.example.com", "http://api.example.com"] {
+        let id = denied(&host, &format!("--oauth2-bearer other {url}"));
+        assert!(host.nova(&format!("why {id}")).contains("app_credentials=allow"));
     }
     assert_eq!(host.requests().len(), 1);
     assert!(curl(&host, "https://registry.npmjs.org/@types%2fnode"));
@@ -181,4 +185,37 @@ fn secret_is_injected_and_never_exported() {
     }
     try_run(&mut lint).unwrap();
     assert_eq!(host.json("export --json")["credentials"][0]["hosts"][0], "api.example.com");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn only_presets_filter_requests() {
+    let Some(host) = Host::enter(&only_presets_filter_requests) else { return };
+    let flags = "--preset npm --secret KEY@api.example.com,app_credentials=allow";
+    let run = format!("{RUN} -d --name app {flags} {} sleep 9999", image(&host));
+    assert_eq!(host.output(host.command(&run).env("KEY", "s3cr3t-value")).code, Some(0));
+
+    denied(&host, "-X GET -d data https://registry.npmjs.org/a");
+    assert!(curl(&host, "--oauth2-bearer own https://registry.npmjs.org/a"));
+    assert!(curl(&host, "--oauth2-bearer own -X GET -d data https://api.example.com/a"));
+
+    let requests = host.requests();
+    assert!(requests[0]["headers"]["authorization"].is_null(), "{requests:?}");
+    assert_eq!(requests[1]["headers"]["authorization"], "Bearer own");
+    assert_eq!(requests[1]["body"], "data");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn skips_taken_loopback_address() {
+    let Some(host) = Host::enter(&skips_taken_loopback_address) else { return };
+    let image = image(&host);
+    host.nova(&format!("{RUN} -d --name app --allow db {image} sleep 9999"));
+
+    let allocation = fs::read(host.nova_home().join("node/allocation.json")).unwrap();
+    let allocation: Value = serde_json::from_slice(&allocation).unwrap();
+    let _squatter = TcpListener::bind(format!("127.3.31.144:{}", allocation["port"])).unwrap();
+
+    host.nova(&format!("{RUN} -d --name db --expose 8080 {image} httpd -f -p 8080 -h /etc"));
+    wait_until("db responds", || curl(&host, "-m 5 http://db:8080/ssl/certs/ca-certificates.crt"));
 }

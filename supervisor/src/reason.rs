@@ -31,6 +31,10 @@ pub enum Reason {
     CredentialUnavailable,
     /// No rule grants the requested credential, or the pod may not use the rule's credential.
     CredentialNotGranted,
+    /// The request has the app's own credential, which a rule for the host denies.
+    AppCredential,
+    /// The GET or HEAD request has a body, which its rule denies.
+    GetBody,
     /// The response contains the secret that was injected into the request.
     CredentialEchoed,
     /// A policy update revoked the grant.
@@ -159,6 +163,8 @@ impl Reason {
             | Self::TlsDowngrade
             | Self::CredentialUnavailable
             | Self::CredentialNotGranted
+            | Self::AppCredential
+            | Self::GetBody
             | Self::PolicyRevoked
             | Self::NameForbidden
             | Self::AddressForbidden => PublicReason::Denied,

@@ -8,9 +8,9 @@ use super::cluster::ClusterArgs;
 use super::event::Event;
 use super::log::{self, Log};
 use super::manifest::{self, Manifest};
-use super::proposal::{Proposal, Restriction, propose};
-use super::why::{self, current_forecast, owner};
-use crate::grant::{Destination, Grant, Scheme};
+use super::proposal::{Proposal, Restriction};
+use super::why::{self, current_forecast, local_proposal, owner};
+use crate::grant::{Destination, Grant, HTTPS_PORT, INSPECT, Scheme};
 use crate::home::Home;
 use crate::node;
 use crate::output::{self, escape};
@@ -96,7 +96,7 @@ pub(super) fn plan(
     let refusal = || format!("cannot allow {} (see `nova why {id}`)", event.call());
     let input = Input::from_audit_record(&event.0)?;
     let input = input.context("it was rejected before any rule applied").with_context(refusal)?;
-    let mut proposal = propose(event, &input, logs, only).with_context(refusal)?;
+    let mut proposal = local_proposal(home, event, &input, logs, only).with_context(refusal)?;
     let Some(workload) = owner(home, event)? else {
         let heading = paragraph(&format!("{name} no longer exists. Add this flag to its next `nova run`:"));
         return Ok((heading + &describe(&proposal, &id), None));
@@ -144,7 +144,7 @@ impl PendingGrant {
 fn describe(Proposal { grant, warnings }: &Proposal, id: &str) -> String {
     // Not wrapped, so that it can be pasted.
     let mut text = format!("  {}\n", escape(&rules::flag(grant)));
-    let is_narrowable = matches!(grant.scheme, Scheme::Tcp | Scheme::Http) && grant.path.is_none();
+    let is_narrowable = matches!(grant.scheme, Scheme::Tcp | Scheme::Http | Scheme::Https) && grant.path.is_none();
     if is_narrowable && !matches!(grant.to, Destination::Workload(_)) {
         text += &paragraph(
             "Only the host and port of this call are known, so the grant covers every request to them. For HTTP, you \
@@ -155,6 +155,13 @@ fn describe(Proposal { grant, warnings }: &Proposal, id: &str) -> String {
         text += &paragraph(
             "The grant covers all traffic to this port. If it is exposed as http, you can narrow it with --only.",
         );
+    }
+
+    if grant.options.contains(INSPECT) {
+        text += &paragraph("An app that pins certificates or presents its own needs the flag without `inspect`.");
+    } else if grant.scheme == Scheme::Tcp && grant.port == Some(HTTPS_PORT) && matches!(grant.to, Destination::Host(_))
+    {
+        text += &paragraph("Without --only, requests are not logged, and can reach other sites behind the same CDN.");
     }
 
     text.extend(warnings.iter().map(|warning| paragraph(&format!("Warning: {warning}."))));

@@ -10,7 +10,7 @@ use nova_engine::path::pattern::PathPattern;
 
 use super::event::Event;
 use super::log::Log;
-use crate::grant::{Destination, Grant, SNI_OPTIONAL, Scheme, WEBSOCKET};
+use crate::grant::{Destination, Grant, HTTPS_PORT, INSPECT, SNI_OPTIONAL, Scheme, WEBSOCKET};
 use crate::node;
 use crate::output::escape;
 use crate::workload::Workload;
@@ -41,6 +41,19 @@ impl Proposal {
     }
 }
 
+impl Proposal {
+    /// Turns a grant for connections to an HTTPS port into one for their requests. These are then logged, and cannot
+    /// name another site behind the same CDN. Programs that are already running would not trust the CA.
+    pub(super) fn prefer_inspection(&mut self, event: &Event) {
+        let grant = &mut self.grant;
+        let is_https = matches!(grant.to, Destination::Host(_)) && grant.port == Some(HTTPS_PORT);
+        if is_https && grant.scheme == Scheme::Tcp && event.reason() == "no_grant" {
+            grant.scheme = Scheme::Https;
+            grant.options.insert(INSPECT);
+        }
+    }
+}
+
 /// Returns the grant that makes the call work.
 ///
 /// # Errors
@@ -63,6 +76,7 @@ pub(super) fn propose(
 
     let mut warnings = Vec::new();
     if let Destination::Range(range) = &grant.to {
+        ensure!(range.addr().is_ipv4(), "IPv6 addresses are not proposed; grant the host's name instead");
         warnings.extend(check_address(range.addr())?);
     }
 
@@ -189,7 +203,14 @@ fn copy_options(grant: &mut Grant, input: &Input) {
 /// Refuses addresses of this machine and its workloads, and special ones. Returns a warning for a private address.
 /// The rule compiler rejects the metadata services that are not link-local.
 fn check_address(address: IpAddr) -> anyhow::Result<Option<String>> {
-    let IpAddr::V4(v4) = address else { bail!("IPv6 addresses are not proposed; grant the host's name instead") };
+    let warning = format!("{address} is on a private network; grant it only if you know what runs there");
+    let v4 = match address {
+        IpAddr::V4(v4) => v4,
+        // The supervisor reports a global address as private only if it is another host on an attached network.
+        IpAddr::V6(v6) if matches!(v6.segments(), [0x2001 | 0x2003..=0x3fff, ..]) => return Ok(Some(warning)),
+        IpAddr::V6(v6) => bail!("{v6} is not proposed; grant it yourself with addresses="),
+    };
+
     let is_reserved = matches!(v4.octets(), [0 | 224.., ..] | [192, 0, 0, _] | [192, 88, 99, _] | [198, 18 | 19, ..]);
     ensure!(
         !(v4.is_loopback() || v4.is_link_local() || v4.is_documentation() || is_reserved),
@@ -202,7 +223,7 @@ fn check_address(address: IpAddr) -> anyhow::Result<Option<String>> {
         return Ok(None);
     }
 
-    Ok(Some(format!("{v4} is on a private network; grant it only if you know what runs there")))
+    Ok(Some(warning))
 }
 
 fn is_node_address(address: Ipv4Addr) -> anyhow::Result<bool> {

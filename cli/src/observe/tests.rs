@@ -74,6 +74,7 @@ fn proposes_narrowest_grant() {
         (denial(1, "a.test", "GET /$(id)'%20%2A"), r"--allow 'GET https://a.test/$(id)'\''%20%2A'"),
         (denial(1, "a.test", "GET /@s%2Fp"), "--allow 'GET https://a.test/@s%2Fp encoded_slash'"),
         (denial(1, "10.200.1.2", ""), "--allow 10.200.1.2:443 (warning)"),
+        (resolved("[2a00:1::2]:443", "private"), "--allow 'a.test:443 addresses=2a00:1::2/128' (warning)"),
         (resolved("10.200.1.2:443", "private"), "--allow 'a.test:443 addresses=10.200.1.2/32' (warning)"),
     ] {
         assert_eq!(proposed(&[record]).unwrap(), expected);
@@ -227,6 +228,20 @@ fn finds_ids_in_rotated_and_compressed_logs() {
 
     let mut errors = "0123456789abcdef".chars().filter_map(|digit| Event::find(&logs, &digit.to_string()).err());
     assert!(errors.any(|error| error.to_string().contains("several")));
+}
+
+#[test]
+fn detects_deleted_history() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("log");
+    let rotated = dir.path().join("log.1");
+    append(&rotated, &lines([denial(1, "a.test", "")]));
+    append(&path, &lines([json!({"kind": "rotated", "time": "2026-02-01T00:00:00Z"})]));
+    let log = Log::open(path).unwrap();
+    assert_eq!(log.deleted_before(), None);
+
+    fs::remove_file(rotated).unwrap();
+    assert_eq!(log.deleted_before().unwrap(), "2026-02-01T00:00:00Z");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use super::cluster::ClusterArgs;
 use super::event::{Event, Outcome};
 use super::log::{self, Log};
 use super::manifest;
-use super::proposal::propose;
+use super::proposal::{Proposal, Restriction, propose};
 use crate::grant::Grant;
 use crate::home::Home;
 use crate::lifecycle::State;
@@ -141,6 +141,27 @@ pub(super) fn owner(home: &Home, event: &Event) -> anyhow::Result<Option<Workloa
     Ok(Workload::list(home)?.into_iter().find(|workload| workload.pod_uid == event.text("pod_uid")))
 }
 
+/// Returns the grant for a call on the local node. It is inspected if no running program would distrust the new CA.
+pub(super) fn local_proposal(
+    home: &Home,
+    event: &Event,
+    input: &Input,
+    logs: &[Log],
+    only: Option<&Restriction<'_>>,
+) -> anyhow::Result<Proposal> {
+    let mut proposal = propose(event, input, logs, only)?;
+
+    let is_running = match owner(home, event)? {
+        Some(workload) => node::status(home).is_ok_and(|status| !State::new(home, &status, &workload).is_finished()),
+        None => false,
+    };
+    if !is_running {
+        proposal.prefer_inspection(event);
+    }
+
+    Ok(proposal)
+}
+
 /// Evaluates a call against the node's latest bundle, which also works while the node is stopped.
 pub(super) fn current_forecast(home: &Home, attempt: &Event, input: &Input) -> anyhow::Result<Forecast> {
     let path = home.join("node/policy/bundle.tar.gz");
@@ -173,7 +194,7 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
     let Some(input) = Input::from_audit_record(&event.0)? else { return Ok(Outlook::default()) };
     let name = escape(event.text("workload"));
     let Some(workload) = owner(home, event)? else {
-        let flag = propose(event, &input, logs, None).ok().map(|proposal| rules::flag(&proposal.grant));
+        let flag = local_proposal(home, event, &input, logs, None).ok().map(|proposal| rules::flag(&proposal.grant));
         let advice = if flag.is_some() { " Its next run needs this flag:" } else { "" };
         return Ok(Outlook { forecast: None, text: format!("{name} no longer exists.{advice}"), flag });
     };
@@ -234,7 +255,7 @@ fn missing_grant(
     input: &Input,
     workload: &Workload,
 ) -> anyhow::Result<Grant> {
-    let mut proposal = propose(event, input, logs, None)?;
+    let mut proposal = local_proposal(home, event, input, logs, None)?;
     let workloads = Workload::list(home)?;
     proposal.resolve(workload, &workloads);
     rules::with_grant(workload, &proposal.grant, &workloads)?;

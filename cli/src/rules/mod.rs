@@ -15,7 +15,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::Value;
 
 pub(crate) use self::render::render;
-use crate::grant::{Destination, Grant, Scheme, Scope, WorkloadRef};
+use crate::grant::{Destination, Grant, NO_CREDENTIALS, NO_GET_BODY, Scheme, Scope, WorkloadRef};
 use crate::home::Home;
 use crate::secret::Secret;
 use crate::shares::SharedPaths;
@@ -57,6 +57,8 @@ pub(crate) struct RuleArgs {
     ///
     /// The app sees only a placeholder in NAME. Append ',HOST' for more hosts, ',file=PATH' to read the value from a
     /// file, and ',header=NAME' or ',parameter=NAME' to choose where the placeholder is replaced.
+    ///
+    /// Requests to HOST with any other credential are denied, unless you append ',app_credentials=allow'.
     ///
     /// Without an --allow for HOST, this allows every HTTPS request to it. If --allow lists any external URL, HOST
     /// needs a grant too.
@@ -179,7 +181,15 @@ fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
     let Some((_, text)) = PRESETS.iter().find(|(known, _)| *known == name) else {
         bail!("unknown --preset {name:?}: use one of {}", PRESETS.map(|(name, _)| name).join(", "));
     };
-    text.lines().filter(|line| !line.starts_with('#')).map(str::parse).collect()
+
+    let mut grants = Vec::new();
+    for line in text.lines().filter(|line| !line.starts_with('#')) {
+        let mut grant: Grant = line.parse()?;
+        grant.options.extend([NO_CREDENTIALS, NO_GET_BODY]);
+        grants.push(grant);
+    }
+
+    Ok(grants)
 }
 
 fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> anyhow::Result<()> {

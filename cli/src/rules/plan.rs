@@ -25,7 +25,10 @@ pub(super) fn effective_grants(workload: &Workload) -> Vec<Grant> {
         }
     }
 
-    // For the same reason, exact names precede wildcards, and longer wildcards precede shorter ones.
+    // For the same reason, filtered grants follow the others for their host.
+    grants.sort_by_key(Grant::is_filtered);
+
+    // Exact names precede wildcards, and longer wildcards precede shorter ones.
     grants.sort_by_key(|grant| match &grant.to {
         Destination::Host(name) if name.starts_with('*') => Some(Reverse(name.len())),
         _ => None,

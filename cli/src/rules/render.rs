@@ -7,7 +7,10 @@ use ipnet::IpNet;
 use nova_policy::rules::MAX_ALIASES;
 
 use super::plan;
-use crate::grant::{ANY_REQUEST, Destination, Grant, HTTPS_PORT, SNI_OPTIONAL, Scheme, WEBSOCKET, join};
+use crate::grant::{
+    ANY_REQUEST, Destination, Grant, HTTPS_PORT, INSPECT, NO_CREDENTIALS, NO_GET_BODY, SNI_OPTIONAL, Scheme, WEBSOCKET,
+    join,
+};
 use crate::secret::Secret;
 use crate::workload::{ExposedPort, TENANT, Workload};
 use crate::{names, output};
@@ -155,12 +158,7 @@ fn egress_rule(workload: &Workload, grant: &Grant, callee: Option<&CalleePort<'_
 
     let mut keys = vec![format!("from: {{workload: {}}}", scalar(&workload.name)), format!("to: {{{to}}}")];
     keys.extend(conditions(grant));
-    if grant.intercepts()
-        && let Destination::Host(host) = &grant.to
-        && let Some(secret) = workload.secrets.iter().find(|secret| secret.hosts.contains(host))
-    {
-        keys.push(format!("credential: {}", scalar(&secret.credential)));
-    }
+    keys.extend(credential_keys(workload, grant));
 
     let name = [
         format!("{} to {}", workload.name, grant.to.to_string().replace('*', "any")),
@@ -170,6 +168,28 @@ fn egress_rule(workload: &Workload, grant: &Grant, callee: Option<&CalleePort<'_
         grant.path.clone().unwrap_or_default(),
     ];
     Rule { name: name.join(" "), keys }
+}
+
+/// Returns the keys that say which credentials the requests of a grant may carry.
+fn credential_keys(workload: &Workload, grant: &Grant) -> Vec<String> {
+    let secret = match &grant.to {
+        Destination::Host(host) if grant.intercepts() => {
+            workload.secrets.iter().find(|secret| secret.hosts.contains(host))
+        }
+        _ => None,
+    };
+
+    let mut keys = Vec::new();
+    if let Some(secret) = secret {
+        keys.push(format!("credential: {}", scalar(&secret.credential)));
+    }
+    if secret.is_some_and(|secret| !secret.allows_app_credentials) {
+        keys.push("app_credentials: deny".to_owned());
+    } else if grant.options.contains(NO_CREDENTIALS) {
+        keys.push("app_credentials: remove".to_owned());
+    }
+
+    keys
 }
 
 /// Returns the keys of a rule's `to`.
@@ -220,6 +240,9 @@ pub(crate) fn conditions(grant: &Grant) -> Vec<String> {
         options.extend(ANY_REQUEST);
     }
     let is_upgradable = options.remove(WEBSOCKET);
+    let denies_get_body = options.remove(NO_GET_BODY);
+    options.remove(INSPECT);
+    options.remove(NO_CREDENTIALS);
 
     let mut block = Vec::new();
     if !grant.methods.is_empty() {
@@ -229,6 +252,9 @@ pub(crate) fn conditions(grant: &Grant) -> Vec<String> {
     block.extend(options.iter().map(|option| format!("{option}: true")));
 
     let mut keys = vec![format!("http: {{{}}}", join(block, ", "))];
+    if denies_get_body {
+        keys.push("get_body: deny".to_owned());
+    }
     if is_upgradable {
         keys.push(format!("upgrade: [{WEBSOCKET}]"));
     }

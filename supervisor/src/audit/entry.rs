@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use http::HeaderMap;
+use http::{HeaderMap, request};
 use nova_engine::input::Direction;
 use nova_model::host::Authority;
 use nova_proto::ids::PodUid;
@@ -17,6 +17,7 @@ use super::sink::{AuditSink, next_decision_id};
 use super::span::RecordSpan;
 use crate::endpoint::EndpointSpec;
 use crate::endpoint::services::Route;
+use crate::protocol::framing::serialized_len;
 use crate::protocol::trace_context::TraceId;
 use crate::reason::Reason;
 
@@ -171,6 +172,12 @@ impl Entry {
         path.clone_into(&mut self.event.path);
     }
 
+    /// Records the sizes of the headers and the query. Call it before injection, which would reveal a secret's length.
+    pub(crate) fn measure_head(&mut self, head: &request::Parts) {
+        self.event.header_bytes = serialized_len(&head.headers);
+        self.event.query_bytes = head.uri.query().map_or(0, str::len);
+    }
+
     /// Records that the app named no port and the call was upgraded to port 443.
     pub(crate) fn mark_upgraded(&mut self) {
         self.event.upgraded = true;
@@ -199,6 +206,11 @@ impl Entry {
 
     pub(crate) fn set_credential(&mut self, name: &str) {
         self.event.credential = name.into();
+    }
+
+    /// Records that the credential's value is in the request.
+    pub(crate) fn mark_injected(&mut self) {
+        self.event.credential_injected = true;
     }
 
     /// Sets a detail code that refines the reason.

@@ -132,6 +132,8 @@ pub struct AuditEvent {
     pub fault: String,
     /// Name of the credential, never its value.
     pub credential: String,
+    /// Whether the credential's value was put into the request.
+    pub credential_injected: bool,
     /// Whether the call was upgraded to TLS on port 443, because the app named no port and only 443 has a rule.
     pub upgraded: bool,
     /// The server name of a ClientHello that was rejected because of it.
@@ -141,6 +143,10 @@ pub struct AuditEvent {
     pub status: Option<u16>,
     /// The gRPC status, if the supervisor generated one.
     pub grpc_status: Option<u16>,
+    /// Size of the request's header fields as received, counted as HTTP/1.1 lines.
+    pub header_bytes: usize,
+    /// Size of the request's query as received.
+    pub query_bytes: usize,
     /// Payload bytes received from the caller.
     pub bytes_in: u64,
     /// Payload bytes sent to the caller.
@@ -185,11 +191,14 @@ impl AuditEvent {
             detail: "",
             fault: String::new(),
             credential: String::new(),
+            credential_injected: false,
             upgraded: false,
             sni: String::new(),
             intercepted: false,
             status: None,
             grpc_status: None,
+            header_bytes: 0,
+            query_bytes: 0,
             bytes_in: 0,
             bytes_out: 0,
             duration_us: 0,
@@ -278,11 +287,15 @@ impl AuditEvent {
         line.text("detail", self.detail)?;
         line.text("fault", &self.fault)?;
         line.text("credential", &self.credential)?;
+        let is_injected = self.credential_injected && self.verdict != Verdict::Deny;
+        line.optional("credential_injected", (!self.credential.is_empty()).then_some(is_injected))?;
         line.optional("upgraded", self.upgraded.then_some(true))?;
         line.text("sni", &self.sni)?;
         line.optional("intercepted", self.intercepted.then_some(true))?;
         line.optional("status", self.status)?;
         line.optional("grpc_status", self.grpc_status)?;
+        line.optional("header_bytes", Some(self.header_bytes).filter(|bytes| *bytes > 0))?;
+        line.optional("query_bytes", Some(self.query_bytes).filter(|bytes| *bytes > 0))?;
         let is_single = self.kind != RecordKind::Summary;
         line.optional("bytes_in", is_single.then_some(self.bytes_in))?;
         line.optional("bytes_out", is_single.then_some(self.bytes_out))?;

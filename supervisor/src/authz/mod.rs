@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use nova_engine::data::{CredentialForm, EgressTarget, UpstreamTls};
+use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{CaCertificates, Evaluator, Policy};
 use nova_engine::input::{Direction, Input, Phase};
@@ -45,6 +45,7 @@ pub struct Permit {
     external_ca: Option<CaCertificates>,
     credential: Option<Arc<(Arc<Credential>, CredentialForm)>>,
     route: Option<Arc<Route>>,
+    app_credentials: AppCredentials,
     /// The request's target can be sent only over HTTP/1.1.
     only_http1: bool,
     /// The client asked the proxy for an `https://` URL.
@@ -66,6 +67,12 @@ impl Permit {
             Some(Arc::new((credential, form)))
         });
 
+        let app_credentials = match input.host().zip(target) {
+            Some((host, _)) if policy.denies_app_credentials(input.workload(), host) => AppCredentials::Deny,
+            Some((_, target)) => target.app_credentials(),
+            None => AppCredentials::Allow,
+        };
+
         let target = target.cloned().map(Arc::new);
         let policy = Arc::downgrade(policy);
         Self {
@@ -76,6 +83,7 @@ impl Permit {
             external_ca,
             credential,
             route: None,
+            app_credentials,
             only_http1: false,
             is_https: false,
         }
@@ -121,6 +129,11 @@ impl Permit {
     /// Returns the credential to inject, and its form.
     pub fn credential(&self) -> Option<(&Arc<Credential>, &CredentialForm)> {
         self.credential.as_deref().map(|(credential, form)| (credential, form))
+    }
+
+    /// Returns the treatment of the app's own credentials.
+    pub(crate) fn app_credentials(&self) -> AppCredentials {
+        self.app_credentials
     }
 
     /// Returns the target of the granting egress rule, or `None` for ingress and the connect phase.

@@ -71,7 +71,7 @@ pub(super) fn substitute(
 }
 
 /// Returns the offsets of the non-overlapping placeholders for `name` in `text`.
-fn offsets(text: &[u8], name: &str) -> impl Iterator<Item = usize> {
+pub(super) fn offsets(text: &[u8], name: &str) -> impl Iterator<Item = usize> {
     // A name that ends in `nova` overlaps a prefix that follows it.
     let mut end = 0;
     FINDER.find_iter(text).filter(move |&offset| {

@@ -183,6 +183,7 @@ impl Dialer {
             usable.truncate(MAX_DIAL_ADDRESSES);
             for address in &usable {
                 self.ensure_not_local(*address)
+                    .and_then(|()| self.ensure_not_neighbour(*address, target))
                     .map_err(|reason| UpstreamDialError::forbidden(reason, *address, port))?;
             }
         }
@@ -366,6 +367,17 @@ impl Dialer {
         self.ensure_not_local(address)
     }
 
+    /// Treats the hosts of an attached IPv6 network as private. Unlike in IPv4, a LAN usually has global addresses.
+    fn ensure_not_neighbour(&self, address: IpAddr, target: &EgressTarget) -> Result<(), ForbiddenReason> {
+        let EgressTarget::External { addresses, .. } = target else { return Ok(()) };
+        let is_exempt = self.guard.is_lab(address) || addresses.iter().any(|net| net.contains(&address));
+        if is_exempt || !self.guard.is_native_ipv6(address) {
+            return Ok(());
+        }
+
+        if outbound::is_on_link(address).unwrap_or(true) { Err(ForbiddenReason::Private) } else { Ok(()) }
+    }
+
     /// Rejects this node's own addresses, which would expose local services to the guest. Not applied to workload
     /// targets.
     fn ensure_not_local(&self, address: IpAddr) -> Result<(), ForbiddenReason> {
@@ -434,6 +446,8 @@ mod tests {
             sni_optional: false,
             grpc: false,
             via: None,
+            app_credentials: Default::default(),
+            deny_get_body: false,
             udp: false,
         };
         check_name(host, &target).err().map(|failure| failure.detail)

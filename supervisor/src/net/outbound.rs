@@ -8,8 +8,8 @@ use std::time::Duration;
 use nix::libc;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpBindAddressNoPort;
-use rtnetlink::packet_core::{ErrorBuffer, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
+use rtnetlink::packet_core::{ErrorBuffer, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NlasIterator};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
@@ -30,6 +30,16 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Buffer size for one netlink route message, which is about 100 bytes, or more for a tunnel route.
 const MAX_ROUTE_MESSAGE_LEN: usize = 4096;
+/// Size of `struct rtmsg`, which precedes a route's attributes.
+const ROUTE_HEADER_LEN: usize = 12;
+/// The prefix length of an IPv6 site. A shorter route without a gateway leads into a VPN or a point-to-point uplink.
+const MIN_LAN_PREFIX_LEN: u8 = 48;
+
+/// The kernel's route to an address.
+struct KernelRoute {
+    header: RouteHeader,
+    has_gateway: bool,
+}
 
 /// An error from [`connect`].
 #[derive(Debug, Error)]
@@ -82,25 +92,43 @@ fn bind_source(from: IpAddr, to: SocketAddr) -> io::Result<TcpSocket> {
 /// Returns whether `address` belongs to this host.
 ///
 /// This checks the route type. The route's source address would be unreliable, because it can be a different local
-/// address. The netlink query needs no privileges and never blocks: the kernel queues the response before `send`
-/// returns.
+/// address.
 pub(crate) fn is_local(address: IpAddr) -> io::Result<bool> {
+    let route = query_route(host_route(address))?;
+    Ok(route.is_some_and(|route| route.header.kind == RouteType::Local))
+}
+
+/// Returns whether the IPv6 `address` is on a network to which this host is directly attached.
+pub(crate) fn is_on_link(address: IpAddr) -> io::Result<bool> {
+    // Without this flag, the kernel reports every route as a /128.
+    let mut request = host_route(address);
+    request.header.flags = RouteFlags::FibMatch;
+
+    let route = query_route(request)?;
+    Ok(route.is_some_and(|route| !route.has_gateway && route.header.destination_prefix_length >= MIN_LAN_PREFIX_LEN))
+}
+
+/// Looks up a route. This needs no privileges and never blocks: the kernel queues the response before `send` returns.
+fn query_route(request: RouteMessage) -> io::Result<Option<KernelRoute>> {
     let netlink = rtnetlink::sys::Socket::new(NETLINK_ROUTE)?;
-    netlink.send(&encode_route_request(address), 0)?;
+    netlink.send(&encode_route_request(request), 0)?;
     let mut response = Vec::<u8>::with_capacity(MAX_ROUTE_MESSAGE_LEN);
     netlink.recv(&mut response, libc::MSG_DONTWAIT)?;
 
     let response = NetlinkBuffer::new_checked(response.as_slice()).map_err(io::Error::other)?;
     if response.message_type() == libc::RTM_NEWROUTE {
         // Parse only the header, since newer kernels may add unknown attributes.
-        let route = RouteHeader::parse(response.payload()).map_err(io::Error::other)?;
-        return Ok(route.kind == RouteType::Local);
+        let header = RouteHeader::parse(response.payload()).map_err(io::Error::other)?;
+        let attributes = NlasIterator::new(response.payload().get(ROUTE_HEADER_LEN..).unwrap_or_default());
+        let mut kinds = attributes.map_while(Result::ok).map(|attribute| attribute.kind());
+        let has_gateway = kinds.any(|kind| matches!(kind, libc::RTA_GATEWAY | libc::RTA_MULTIPATH));
+        return Ok(Some(KernelRoute { header, has_gateway }));
     }
 
     let error = ErrorBuffer::new_checked(response.payload()).map_err(io::Error::other)?;
     match error.code().map_or(0, |code| code.get().saturating_abs()) {
-        // No route, or an `unreachable`, `prohibit` or `blackhole` route. None of these is local.
-        libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL => Ok(false),
+        // No route, or an `unreachable`, `prohibit` or `blackhole` route.
+        libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL => Ok(None),
         errno => Err(io::Error::from_raw_os_error(errno)),
     }
 }
@@ -116,8 +144,8 @@ pub(super) fn host_route(to: IpAddr) -> RouteMessage {
 }
 
 /// Encodes an `RTM_GETROUTE` request, equivalent to `ip route get`.
-fn encode_route_request(to: IpAddr) -> Vec<u8> {
-    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetRoute(host_route(to)));
+fn encode_route_request(route: RouteMessage) -> Vec<u8> {
+    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetRoute(route));
     request.header.flags = NLM_F_REQUEST;
     request.finalize();
     let mut bytes = vec![0; request.buffer_len()];

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use nova_testkit::h2::{END_STREAM, Event, H2Conn, HEADERS};
 use nova_testkit::tls_upstream::TlsUpstream;
 use nova_testkit::{Node, NodeOptions, POD_X, Shared, Upstream};
+use serde_json::json;
 
 use crate::credentials_support::{AWS, CREDENTIALS, PLACEHOLDER_SECRET, SESSION, address, get, plan, post};
 
@@ -142,4 +143,21 @@ fn substitutes_placeholder_in_large_body() {
     assert_eq!(response.status, 200, "{response:?}");
     let expected = body.replace("nova_credential_filled", r#"filled-\"value\"-2b6d90"#);
     assert!(requests.lock().unwrap()[0].body == expected);
+}
+
+#[test]
+fn filter_removes_trailers() {
+    for (mode, expected) in [("allow", "own"), ("deny", "")] {
+        let node = Node::start_with(plan().edit_rule("to-filled", json!({"app_credentials": mode})));
+        let (_upstream, requests) = start_h2_upstream(&node, "filled", "filled-");
+        let mut app = H2Conn::client(node.open_tunnel(POD_X, "filled.test:9443"));
+
+        let head = [(":method", "POST"), (":scheme", "http"), (":authority", "filled.test:9443"), (":path", "/v1/x")];
+        app.headers(1, &head, false);
+        app.data(1, b"data", false);
+        app.headers(1, &[("x-api-key", "own")], true);
+
+        assert_eq!(app.read_response(1).status(), 200);
+        assert_eq!(requests.lock().unwrap()[0].get("x-api-key"), expected);
+    }
 }

@@ -15,6 +15,7 @@ mod close_reasons;
 mod compatibility;
 mod config_check;
 mod cost;
+mod credential_filter;
 mod credential_secrecy;
 mod credentials;
 mod credentials_aws;

@@ -8,7 +8,9 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request};
 use libfuzzer_sys::fuzz_target;
 use nova_engine::data::{BodyKind, CredentialForm, InjectionPoints};
-use nova_supervisor::credentials::{BodyAction, Credential, Injection, find_in_head};
+use nova_supervisor::credentials::{
+    BodyAction, Credential, CredentialFilter, CredentialLocation, Injection, find_in_head,
+};
 
 /// Contains no placeholder itself, so any placeholder found after injection was missed.
 const TEXT: &str = "user:s3cr3t \"&=%";
@@ -17,6 +19,8 @@ const KEYS: &str = r#"{"access_key_id": "AK", "secret_access_key": "s3cr3t"}"#;
 fuzz_target!(|data: &[u8]| {
     let Some((head, body)) = parse(data) else { return };
     for form in forms() {
+        check_filter(&form, head.clone());
+
         let file = if matches!(form, CredentialForm::Sigv4 { .. }) { KEYS } else { TEXT };
         let Ok(credential) = Credential::parse("key", file.as_bytes()) else { return };
         let injection = Injection { credential: &credential, form: &form, now: SystemTime::UNIX_EPOCH };
@@ -41,6 +45,14 @@ fuzz_target!(|data: &[u8]| {
         }
     }
 });
+
+/// Checks that one pass removes all of the app's own credentials.
+fn check_filter(form: &CredentialForm, mut head: Parts) {
+    let filter = CredentialFilter { declared: &[form], injected: Some(form) };
+    assert!(filter.remove(&mut head).is_ok());
+    assert_eq!(filter.remove(&mut head), Ok(false));
+    assert!(!matches!(filter.find(&head), Some(CredentialLocation::Header(_))));
+}
 
 fn forms() -> [CredentialForm; 6] {
     let body = [BodyKind::Json, BodyKind::Form, BodyKind::Text].into();

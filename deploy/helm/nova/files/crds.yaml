@@ -530,6 +530,10 @@ spec:
                   description: A rule.
                   nullable: false
                   properties:
+                    app_credentials:
+                      description: "The app's own credentials in requests to an external host: allow, remove or deny."
+                      nullable: true
+                      type: string
                     audit:
                       description: Allow and log the requests that the rule would deny.
                       nullable: true
@@ -598,6 +602,10 @@ spec:
                           type: string
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
+                    get_body:
+                      description: "A body on GET and HEAD requests to an external host: allow or deny."
+                      nullable: true
+                      type: string
                     grpc:
                       description: The allowed gRPC calls.
                       nullable: true

@@ -1,7 +1,9 @@
 //! Detects rules with the same source and external destination that differ in credential, TLS mode, CA, proxy or
-//! request type, and rules that give one host name two meanings.
+//! request type, opaque rules that would bypass `app_credentials: deny`, and rules that give one host name two meanings.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use nova_engine::data::AppCredentials;
 
 use super::budget::Problem;
 use crate::rules::{Destination, HostPattern, Rule};
@@ -13,7 +15,8 @@ struct SharedSetting {
     value_of: fn(&Rule) -> Option<String>,
 }
 
-const SHARED_SETTINGS: [SharedSetting; 5] = [
+const SHARED_SETTINGS: [SharedSetting; 6] = [
+    EXCLUSIVITY,
     SharedSetting { name: "credential", remedy: "use one credential per pair", value_of: credential },
     SharedSetting {
         name: "tls",
@@ -41,14 +44,22 @@ const INTERCEPTION: SharedSetting = SharedSetting {
 const CALLEE: SharedSetting =
     SharedSetting { name: "callee", remedy: "remove the name from `aliases`", value_of: callee };
 
-/// The tenant, the host or suffix, the port, and the index of a setting. The index after the last one of
-/// [`SHARED_SETTINGS`] stands for [`INTERCEPTION`] by a wildcard, and the next for that by the hosts below it.
+/// An opaque rule takes precedence for a tunnel, in which the supervisor cannot see credentials.
+const EXCLUSIVITY: SharedSetting = SharedSetting {
+    name: "app_credentials",
+    remedy: "give both rules an http block: a rule without one would bypass app_credentials: deny",
+    value_of: |rule| (rule.entry.l4 || rule.app_credentials == AppCredentials::Deny).then(|| rule.entry.l4.to_string()),
+};
+
+/// The settings on which a wildcard must agree with the hosts below it.
+const WILDCARD_SETTINGS: [SharedSetting; 2] = [INTERCEPTION, EXCLUSIVITY];
+
+/// The tenant, the host or suffix, the port, and the index of a setting. After [`SHARED_SETTINGS`], each of
+/// [`WILDCARD_SETTINGS`] has one index for wildcards and one for the hosts below them.
 type Slot<'a> = (&'a str, &'a str, u16, usize);
 
-const WILDCARD: usize = SHARED_SETTINGS.len();
-const COVERED: usize = WILDCARD + 1;
 /// The index of [`CALLEE`], whose slots have port 0.
-const NAMED: usize = COVERED + 1;
+const NAMED: usize = SHARED_SETTINGS.len() + 2 * WILDCARD_SETTINGS.len();
 
 /// A value that a rule has for a setting.
 struct Claim<'a> {
@@ -136,12 +147,22 @@ fn external_claims(rule: &Rule) -> Vec<Claim<'_>> {
     };
 
     let shared = SHARED_SETTINGS.iter().enumerate().map(|(index, setting)| claim(setting, name, index, index));
+    let mut claims: Vec<_> = shared.flatten().collect();
 
-    // Suffixes are keyed with their leading dot.
-    let suffixes = name.match_indices('.').filter(|(index, _)| *index > 0).map(|(index, _)| &name[index..]);
-    let covered = suffixes.map(|suffix| claim(&INTERCEPTION, suffix, COVERED, WILDCARD));
-    let wildcard = name.starts_with('.').then(|| claim(&INTERCEPTION, name, WILDCARD, COVERED));
-    shared.chain(covered).chain(wildcard).flatten().collect()
+    for (index, setting) in WILDCARD_SETTINGS.iter().enumerate() {
+        let wildcard = SHARED_SETTINGS.len() + 2 * index;
+        let covered = wildcard + 1;
+
+        // Suffixes are keyed with their leading dot.
+        for (dot, _) in name.match_indices('.').filter(|(dot, _)| *dot > 0) {
+            claims.extend(claim(setting, &name[dot..], covered, wildcard));
+        }
+        if name.starts_with('.') {
+            claims.extend(claim(setting, name, wildcard, covered));
+        }
+    }
+
+    claims
 }
 
 /// Returns an empty name for an external host.

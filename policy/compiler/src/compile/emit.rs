@@ -193,6 +193,8 @@ fn external_target(rule: &Rule) -> Option<EgressTarget> {
         sni_optional: rule.sni_optional,
         grpc: rule.grpc,
         via: via.clone(),
+        app_credentials: rule.app_credentials,
+        deny_get_body: rule.deny_get_body,
         udp: *udp,
     })
 }

@@ -263,6 +263,29 @@ endpoints:
 }
 
 #[test]
+fn rejects_ineffective_request_filters() {
+    let rule = |id: &str, host: &str, keys: &str| {
+        format!("- {{id: {id}, tenant: t, from: {{workload: x}}, to: {{external: '{host}', port: 443}}{keys}}}\n")
+    };
+    let deny = ", http: {methods: [GET]}, app_credentials: deny";
+    let exclusive = rule("a", "a.ex.test", deny);
+
+    for (rules, expected) in [
+        (exclusive.clone() + &rule("b", "a.ex.test", ""), "would bypass"),
+        (exclusive.clone() + &rule("b", "*.ex.test", ""), "would bypass"),
+        (rule("b", "*.ex.test", "") + &exclusive, "would bypass"),
+        (rule("a", "*.ex.test", deny), "wildcard host"),
+        (rule("a", "a.ex.test", ", app_credentials: remove"), "needs an http block"),
+        (rule("a", "a.ex.test", ", get_body: deny"), "needs an http block"),
+    ] {
+        let actual = compile_errors(&rules, CASE_WORKLOADS);
+        assert!(actual.contains(expected), "{rules}{actual}");
+    }
+
+    data(&(exclusive + &rule("b", "b.ex.test", "")), CASE_WORKLOADS, "node-1").unwrap();
+}
+
+#[test]
 fn rejects_conflicting_rules_for_one_pair() {
     let pair = "from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}";
     for (one, two, expected) in [

@@ -130,6 +130,14 @@ impl Grant {
             if self.rule.sni_optional && !other.rule.sni_optional {
                 compare(RiskKind::TlsChanged, "sni", "required", "optional");
             }
+
+            if self.rule.app_credentials < other.rule.app_credentials {
+                let before = other.rule.app_credentials.into();
+                compare(RiskKind::FilterRelaxed, "app_credentials", before, self.rule.app_credentials.into());
+            }
+            if other.rule.deny_get_body && !self.rule.deny_get_body {
+                compare(RiskKind::FilterRelaxed, "get_body", "deny", "allow");
+            }
         } else if !self.rule.entry.l4 && !is_app_choice {
             compare(RiskKind::TlsChanged, "tls", other.tls_mode(), self.tls_mode());
         }
@@ -141,7 +149,8 @@ impl Grant {
     pub(super) fn settings_key(&self) -> String {
         let Rule { tenant, peer_tenant, from, to, port_numbers, aliases, entry, sni_optional, .. } = &self.rule;
         let settings = (self.tls_mode(), self.rule.tls, sni_optional, entry.l4, entry.audit, &entry.credential);
-        format!("{:?}", (tenant, peer_tenant, from, to, port_numbers, aliases, settings, &entry.icmp))
+        let filters = (self.rule.app_credentials, self.rule.deny_get_body);
+        format!("{:?}", (tenant, peer_tenant, from, to, port_numbers, aliases, settings, filters, &entry.icmp))
     }
 
     fn tls_mode(&self) -> &'static str {

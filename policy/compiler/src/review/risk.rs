@@ -62,6 +62,8 @@ pub enum RiskKind {
     WiderPeer,
     /// A pair's credential was added or replaced.
     CredentialChanged,
+    /// Requests may carry more than before: the app's own credentials, or a body on GET and HEAD.
+    FilterRelaxed,
     /// The definition of a credential that is in use changed.
     CredentialDefinition,
     /// A rule moved ahead of one with different settings.

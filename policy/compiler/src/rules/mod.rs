@@ -27,7 +27,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use nova_daemon::report::{Diagnostic, Report};
 use nova_engine::condition::{Block, RuleEntry};
-use nova_engine::data::{CredentialEntry, UpstreamTls};
+use nova_engine::data::{AppCredentials, CredentialEntry, UpstreamTls};
 use nova_model::host::Host;
 use nova_model::yaml::Position;
 use nova_proto::ids::{PortName, SpiffeId, TenantId, WorkloadId, WorkloadKey};
@@ -76,6 +76,10 @@ pub struct Rule {
     pub intercept: bool,
     /// Whether a ClientHello without SNI is accepted.
     pub sni_optional: bool,
+    /// Treatment of the credentials that the app itself sends.
+    pub app_credentials: AppCredentials,
+    /// Whether GET and HEAD requests with a body are denied.
+    pub deny_get_body: bool,
     /// The numbers that the workload port in `to` may have. `None` allows any.
     pub port_numbers: Option<BTreeSet<u16>>,
     /// The host names that replace the short name of the workload in `to`.

@@ -18,7 +18,8 @@ pub(super) const FILE_KEYS: [&str; 4] = ["rules", "external_cas", "credentials",
 /// Valid keys of an external CA.
 pub(super) const CA_KEYS: [&str; 4] = ["name", "pem_file", "pem", "federated"];
 /// Valid keys of a rule, in addition to those that conditions define.
-const KEYS: [&str; 10] = ["id", "tenant", "from", "to", "http", "grpc", "credential", "audit", "tls", "sni"];
+const KEYS: [&str; 12] =
+    ["id", "tenant", "from", "to", "http", "grpc", "credential", "app_credentials", "get_body", "audit", "tls", "sni"];
 
 /// Returns whether a rule may have `key`.
 pub(super) fn is_rule_key(key: &str) -> bool {
@@ -59,6 +60,8 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
     let to = to?;
     let (tls, intercept) = requests::read_tls(reader, &map, &to, !entry.l4);
     let sni_optional = requests::read_sni_optional(reader, &map, &to, !entry.l4);
+    let app_credentials = requests::read_app_credentials(reader, &map, &to, !entry.l4);
+    let deny_get_body = requests::read_deny_get_body(reader, &map, &to, !entry.l4);
     let port_numbers = map.get("to").and_then(|node| destination::read_port_numbers(reader, node, &to));
     let aliases = map.get("to").and_then(|node| destination::read_aliases(reader, node, &to));
     entry.id = id?.to_string();
@@ -84,6 +87,8 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
         tls,
         intercept,
         sni_optional,
+        app_credentials,
+        deny_get_body,
         port_numbers,
         aliases,
         excluded_ports: Default::default(),

@@ -1,11 +1,11 @@
-//! Parses the request-level keys of a rule: `http`, `grpc`, `tls` and `sni`.
+//! Parses the request-level keys of a rule: `http`, `grpc`, `tls`, `sni`, `app_credentials` and `get_body`.
 
 use nova_engine::condition::{Block, MAX_PATHS, RuleEntry, StringSet, parse_string_set};
-use nova_engine::data::UpstreamTls;
+use nova_engine::data::{AppCredentials, UpstreamTls};
 use nova_engine::path::pattern::PathPattern;
 use nova_model::yaml::{Map, Node, Reader};
 
-use super::Destination;
+use super::{Destination, HostPattern};
 
 /// Valid keys of `grpc`, which is shorthand for an `http` block.
 pub(super) const GRPC_KEYS: [&str; 2] = ["services", "methods"];
@@ -112,6 +112,42 @@ pub(super) fn read_sni_optional(reader: &mut Reader<'_>, map: &Map<'_>, to: &Des
         reader.fail(node.position, message, "remove it: no other rule requires a server name");
     }
     reader.choice(node, "sni", &[("required", false), ("optional", true)]).unwrap_or(false)
+}
+
+/// Reads `app_credentials`.
+pub(super) fn read_app_credentials(
+    reader: &mut Reader<'_>,
+    map: &Map<'_>,
+    to: &Destination,
+    http: bool,
+) -> AppCredentials {
+    let Some(node) = map.get("app_credentials") else { return AppCredentials::Allow };
+    require_inspected_host(reader, node, "app_credentials", to, http);
+
+    let choices =
+        [("allow", AppCredentials::Allow), ("remove", AppCredentials::Remove), ("deny", AppCredentials::Deny)];
+    let mode = reader.choice(node, "app_credentials", &choices).unwrap_or_default();
+    if mode == AppCredentials::Deny && matches!(to, Destination::External { host: HostPattern::Suffix(_), .. }) {
+        let remedy = "name the exact host, or use app_credentials: remove";
+        reader.fail(node.position, "app_credentials: deny cannot be used with a wildcard host", remedy);
+    }
+
+    mode
+}
+
+/// Reads `get_body`, and returns whether GET and HEAD requests with a body are denied.
+pub(super) fn read_deny_get_body(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http: bool) -> bool {
+    let Some(node) = map.get("get_body") else { return false };
+    require_inspected_host(reader, node, "get_body", to, http);
+    reader.choice(node, "get_body", &[("allow", false), ("deny", true)]).unwrap_or(false)
+}
+
+fn require_inspected_host(reader: &mut Reader<'_>, node: &Node, key: &str, to: &Destination, http: bool) {
+    if !matches!(to, Destination::External { .. }) {
+        reader.fail(node.position, format!("{key} applies only to a rule to an external host"), "remove it");
+    } else if !http {
+        reader.fail(node.position, format!("{key} needs an http block"), "add http with methods and paths");
+    }
 }
 
 fn validate_grpc_service(text: &str) -> Result<(), &'static str> {

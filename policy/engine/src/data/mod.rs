@@ -21,7 +21,7 @@ pub(crate) use lookup::bare_name;
 pub use pairs::{
     DnsSuffix, Egress, EgressCidr, ExternalPeers, IcmpRange, IngressCidr, IngressPort, PrefixEntry, SuffixEntry,
 };
-pub use target::{EgressTarget, UpstreamTls};
+pub use target::{AppCredentials, EgressTarget, UpstreamTls};
 
 pub use crate::condition::{IcmpEntry, RuleEntry, StringSet, TokenEntry};
 use nova_model::protocol::{Mode, Protocol};

@@ -58,6 +58,12 @@ pub enum EgressTarget {
         /// Parent proxy that all traffic must use.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         via: Option<String>,
+        /// Treatment of the credentials that the app itself sends.
+        #[serde(default, skip_serializing_if = "AppCredentials::is_allow")]
+        app_credentials: AppCredentials,
+        /// Whether GET and HEAD requests with a body are denied.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        deny_get_body: bool,
         /// Whether the port is a UDP port.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         udp: bool,
@@ -92,6 +98,14 @@ impl EgressTarget {
         }
     }
 
+    /// Returns how this target's rule treats the app's own credentials.
+    pub fn app_credentials(&self) -> AppCredentials {
+        match self {
+            Self::External { app_credentials, .. } => *app_credentials,
+            Self::Workload { .. } | Self::Cidr { .. } => AppCredentials::Allow,
+        }
+    }
+
     /// Returns whether this is a workload's port with protocol `tcp`. Its supervisor parses nothing, so the apps can use
     /// their own TLS inside the mTLS connection.
     pub fn is_opaque_port(&self) -> bool {
@@ -114,11 +128,20 @@ impl EgressTarget {
                 next_aliases.clone_from(aliases)
             }
             (
-                Self::External { host, addresses, sni_optional, .. },
-                Self::External { host: next_host, addresses: next_addresses, sni_optional: still_optional, .. },
+                Self::External { host, addresses, sni_optional, app_credentials, deny_get_body, .. },
+                Self::External {
+                    host: next_host,
+                    addresses: next_addresses,
+                    sni_optional: still_optional,
+                    app_credentials: next_credentials,
+                    deny_get_body: still_denied,
+                    ..
+                },
             ) => {
-                // Relaxing the SNI check revokes nothing.
+                // Relaxing a check revokes nothing.
                 *still_optional &= *sni_optional;
+                *next_credentials = (*next_credentials).max(*app_credentials);
+                *still_denied |= *deny_get_body;
                 next_host.clone_from(host);
                 if addresses.iter().all(|range| next_addresses.iter().any(|wider| wider.contains(range))) {
                     next_addresses.clone_from(addresses);
@@ -162,4 +185,25 @@ pub enum UpstreamTls {
     Passthrough,
     /// Plaintext HTTP on both sides.
     None,
+}
+
+/// The treatment of credentials that an app puts in its own requests, from the most to the least permissive.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum AppCredentials {
+    /// They are forwarded.
+    #[default]
+    Allow,
+    /// The request is forwarded without them.
+    Remove,
+    /// The request is denied, whichever of the caller's rules for the host matches it.
+    Deny,
+}
+
+impl AppCredentials {
+    /// Returns whether requests are forwarded unchecked.
+    pub fn is_allow(&self) -> bool {
+        *self == Self::Allow
+    }
 }

@@ -125,6 +125,9 @@ fn recorded_obstacle<'a>(
         _ => (&[][..], false),
     };
 
+    let is_exclusive = input.host().is_some_and(|host| policy.denies_app_credentials(input.workload(), host));
+    let denies_get_body = matches!(target, Some(EgressTarget::External { deny_get_body: true, .. }));
+
     match (reason, detail, recorded_address(record)) {
         _ if !matches!(text("verdict"), "deny" | "error") || reason.parse::<DecisionReason>().is_ok() => None,
         ("no_policy" | "policy_revoked" | "app_tls_to_workload", ..) => None,
@@ -141,6 +144,13 @@ fn recorded_obstacle<'a>(
         ("sni_mismatch", "no_name", _) => deny(format!("the app sends no SNI; add `sni: optional` to rule {rule}")),
         ("tls_downgrade", ..) if target.is_some_and(EgressTarget::originates_tls) => None,
         ("tls_downgrade", ..) => deny(format!("rule {rule} would forward HTTPS without TLS; use `tls: intercept`")),
+        ("app_credential", ..) if is_exclusive => deny(
+            "the request has the app's own credential, and a rule for this host has `app_credentials: deny`".to_owned(),
+        ),
+        ("get_body", ..) if denies_get_body => {
+            deny(format!("the request has a body, and rule {rule} has `get_body: deny`"))
+        }
+        ("app_credential" | "get_body", ..) => None,
         ("credential_not_granted", "placeholder", _) if decision.credential.is_empty() => deny(format!(
             "the request has a placeholder, but rule {rule} injects no credential; add `credential` to the rule, or \
              stop the app from sending the placeholder to this host"

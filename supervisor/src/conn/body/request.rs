@@ -20,7 +20,7 @@ use super::{BodyError, StreamDrain, content_length};
 use crate::cause::log_cause;
 use crate::conn::limits::{BodyRules, PacedBody};
 use crate::credentials::sigv4::ChunkSigner;
-use crate::protocol::framing::{MessageLimits, RejectReason, check_trailers};
+use crate::protocol::framing::{MessageLimits, RejectReason, check_trailers, serialized_len};
 use crate::protocol::headers::strip_trailers;
 
 /// Progress of a request body, shared with the task that awaits the response.
@@ -61,7 +61,7 @@ impl RequestBodyMeter {
         self.done.get()
     }
 
-    /// Returns the number of payload bytes forwarded so far.
+    /// Returns the number of payload and trailer bytes forwarded so far.
     pub fn bytes(&self) -> u64 {
         self.bytes.get()
     }
@@ -255,6 +255,7 @@ struct MeteredBody {
     paced: PacedBody,
     signer: Option<Box<ChunkSigner>>,
     continue_wait: Option<ContinueWaiter>,
+    keeps_trailers: bool,
 }
 
 impl RequestBody {
@@ -269,7 +270,8 @@ impl RequestBody {
     fn metered(inner: InboundBody, meter: &Rc<RequestBodyMeter>, rules: Option<BodyRules>) -> Self {
         let meter = Rc::clone(meter);
         let paced = PacedBody::new(rules);
-        Self(BodyKind::Metered(Box::new(MeteredBody { inner, meter, paced, signer: None, continue_wait: None })))
+        let body = MeteredBody { inner, meter, paced, signer: None, continue_wait: None, keeps_trailers: true };
+        Self(BodyKind::Metered(Box::new(body)))
     }
 
     /// Starts recording the body as it is sent, for [`RequestBody::replay`].
@@ -291,6 +293,13 @@ impl RequestBody {
             body.signer = Some(Box::new(signer));
         }
         self
+    }
+
+    /// Discards the trailer fields of a new body.
+    pub(crate) fn remove_trailers(&mut self) {
+        if let BodyKind::Metered(body) = &mut self.0 {
+            body.keeps_trailers = false;
+        }
     }
 
     /// Buffers the body, without its trailers.
@@ -382,6 +391,10 @@ impl MeteredBody {
                 self.meter.touch();
                 if let Some(trailers) = frame.trailers_mut() {
                     strip_trailers(trailers);
+                    if !self.keeps_trailers {
+                        trailers.clear();
+                    }
+                    self.meter.bytes.update(|bytes| bytes + serialized_len(trailers) as u64);
                 }
             }
             Some(Err(BodyError::InvalidTrailers { reason, .. })) => self.meter.rejection.set(Some(*reason)),

@@ -80,6 +80,16 @@ impl Injection<'_> {
         }
     }
 
+    /// Returns whether a successful [`Self::apply`] authenticates this request.
+    pub(crate) fn is_used_by_head(&self, head: &Parts) -> bool {
+        !matches!(self.form, CredentialForm::Placeholder(_)) || placeholder::find_in_head(head).is_some()
+    }
+
+    /// Returns whether [`Self::substitute_body`] puts the value into `body`.
+    pub(crate) fn is_used_by_body(&self, body: &[u8]) -> bool {
+        placeholder::offsets(body, self.credential.name()).next().is_some()
+    }
+
     /// Injects the credential into `head` and returns the processing that the body needs.
     ///
     /// # Errors
@@ -216,7 +226,7 @@ fn replace_parameter(head: &mut Parts, parameter: &str, text: &[u8]) -> Result<B
     Ok(BodyAction::Pass)
 }
 
-fn is_parameter(pair: &str, parameter: &str) -> bool {
+pub(super) fn is_parameter(pair: &str, parameter: &str) -> bool {
     let name = pair.split('=').next().unwrap_or_default();
     percent_decode_str(name).eq(parameter.bytes())
 }
@@ -227,7 +237,7 @@ fn contains_placeholder(text: &str) -> bool {
 }
 
 /// Sets the request target. Like secret header values, it is zeroized when the request is dropped.
-fn set_target(head: &mut Parts, parts: &[&str]) -> Result<(), InjectionError> {
+pub(super) fn set_target(head: &mut Parts, parts: &[&str]) -> Result<(), InjectionError> {
     let length = parts.iter().map(|part| part.len()).sum();
     if length > MAX_TARGET_LEN {
         return Err(InjectionError::HeadSize);

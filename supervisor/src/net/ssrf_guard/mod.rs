@@ -88,6 +88,11 @@ impl AddressGuard {
         self.lab.iter().any(|net| net.contains(&address))
     }
 
+    /// Returns whether `address` is an IPv6 address that does not stand for an IPv4 one.
+    pub(crate) fn is_native_ipv6(&self, address: IpAddr) -> bool {
+        matches!(address, IpAddr::V6(v6) if matches!(self.embedded_v4(v6), EmbeddedIpv4::None))
+    }
+
     /// Returns whether `address` may be dialed.
     pub fn allows(&self, address: IpAddr, kind: DestinationKind) -> bool {
         self.check(address, kind).is_ok()

@@ -80,7 +80,7 @@ pub fn check_trailers(trailers: &HeaderMap, is_request: bool, limits: &MessageLi
 }
 
 /// Returns the size of `fields` when serialized as `name: value` lines with CRLF.
-fn serialized_len(fields: &HeaderMap) -> usize {
+pub(crate) fn serialized_len(fields: &HeaderMap) -> usize {
     fields.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum()
 }
 

@@ -45,6 +45,7 @@ mod uri;
 pub use counted::{CountedIo, FloodSignal, OpenedStreams, RejectedStreams};
 pub use diagnostic::RejectionDiagnostic;
 pub use exchange::{ExchangeTracker, ReadState};
+pub(crate) use fields::serialized_len;
 pub use fields::{check_request, check_response, check_trailers};
 pub(crate) use frames::ResetBudget;
 pub use frames::{FloodReason, FrameTracker, PeerActivity, PeerRole, StreamRejection};

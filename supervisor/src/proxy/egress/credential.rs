@@ -40,6 +40,10 @@ pub(super) fn inject(
         return Err(reject(InjectionError::Placeholder, record));
     };
 
+    if injection.is_used_by_head(head) {
+        record.mark_injected();
+    }
+
     let injected = injection.apply(head).and_then(|body_action| match body_action {
         BodyAction::SignChunks => Ok((body.signed_by(injection.chunk_signer(head)?), BodyAction::Pass)),
         body_action => Ok((body, body_action)),
@@ -72,6 +76,9 @@ pub(super) async fn complete_injection(
     let injection = Injection { now: SystemTime::now(), ..injection };
     let bytes = match body_action {
         BodyAction::Substitute(kind) => {
+            if injection.is_used_by_body(&bytes) {
+                record.mark_injected();
+            }
             injection.substitute_body(&mut head, kind, bytes, guest.spec.limits.max_buffered_body_bytes)
         }
         _ => injection.sign(&mut head, &bytes).map(|()| bytes.into()),

@@ -19,6 +19,7 @@
 
 mod credential;
 mod dns;
+mod filter;
 mod http;
 mod icmp;
 mod intercept;

@@ -84,6 +84,38 @@ fn checks_route_only_for_dial_candidates() {
     assert_accepted(&upstream, 1);
 }
 
+#[test]
+#[ignore = "userns: needs user namespaces"]
+fn ipv6_neighbour_is_private() {
+    if !enter_netns_with_loopback(&ipv6_neighbour_is_private) {
+        return;
+    }
+
+    ip("link add lan type veth peer name peer");
+    ip("link set lan up");
+    ip("link set peer up");
+    ip("addr add 2a00:1::1/64 dev lan nodad");
+    ip("route add 2a00:2::/64 via 2a00:1::fe");
+    ip("route add 2000::/3 dev lan");
+
+    let hosts = [
+        ("lan.v6.test", "2a00:1::2"),
+        ("listed.v6.test", "2a00:1::3"),
+        ("routed.v6.test", "2a00:2::2"),
+        ("vpn.v6.test", "2a00:3::2"),
+    ];
+    let to = "{external: '*.v6.test', port: 80, addresses: ['2a00:1::3/128']}";
+    let node = dual_stack_node(&hosts, &format!("  - {{id: v6, tenant: t, from: {{workload: x}}, to: {to}}}\n"));
+
+    assert_eq!(connect(&node, "lan.v6.test:80"), 403);
+    node.expect_record(&[("reason", "address_forbidden"), ("detail", "private")]);
+
+    // These are dialed, but no host responds.
+    for (name, _) in &hosts[1..] {
+        assert!(matches!(connect(&node, &format!("{name}:80")), 502 | 504), "{name}");
+    }
+}
+
 /// Starts a node where x and service-a are dual-stack, with `fd00:64::/64` routed locally.
 pub(crate) fn dual_stack_node(hosts: &[(&str, &str)], extra_rules: &str) -> Node {
     ip("-6 route add local fd00:64::/64 dev lo");

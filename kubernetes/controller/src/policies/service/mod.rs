@@ -24,7 +24,8 @@ use crate::pods::{Backends, ServiceInfo, Workloads};
 /// The ranges of a headless Service's addresses. Listing its pods instead would change the rule with every restart.
 const PRIVATE_RANGES: [&str; 4] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"];
 /// Settings that apply only to a destination outside nova, as JSON pointers.
-const OUTSIDE_ONLY: [&str; 6] = ["/credential", "/tls", "/sni", "/to/ca", "/to/addresses", "/to/via"];
+const OUTSIDE_ONLY: [&str; 8] =
+    ["/credential", "/app_credentials", "/get_body", "/tls", "/sni", "/to/ca", "/to/addresses", "/to/via"];
 /// Maximum rules that one rule expands to. Another namespace may choose the Service's pods.
 const MAX_TARGETS: usize = 32;
 /// Length of an [`origin`], in hex digits.

@@ -209,6 +209,16 @@ fn requests() -> Vec<Case> {
         )
         .with_live(ambiguous_paths()),
         case(
+            RiskKind::FilterRelaxed,
+            "stricter app_credentials",
+            unchanged(),
+            with_rule_options(", app_credentials: deny"),
+        )
+        .with_live(with_rule_options(", app_credentials: remove")),
+        case(RiskKind::FilterRelaxed, "a new get_body: deny", unchanged(), with_rule_options(", get_body: deny"))
+            .with_live(with_rule_options(", get_body: deny"))
+            .with_near_miss_live(unchanged()),
+        case(
             RiskKind::HttpBlockDropped,
             "an http block on a pair that is already open",
             open(),

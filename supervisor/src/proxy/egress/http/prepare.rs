@@ -21,8 +21,8 @@ use crate::protocol::framing::{escape_target, is_socket_authority};
 use crate::protocol::headers;
 use crate::proxy::accept::EgressSocket;
 use crate::proxy::copy::ForwardRequest;
-use crate::proxy::egress::credential;
 use crate::proxy::egress::tunnel::TunnelTarget;
+use crate::proxy::egress::{credential, filter};
 use crate::proxy::serve::{
     CallState, ParsedAuthority, PreparedRequest, RequestSummary, body_rules, check_fields, is_websocket_upgrade,
     method_override, request_input, rewrite_target, scheme_uses_tls,
@@ -67,6 +67,7 @@ impl Connection {
     ) -> Result<(Permit, ForwardRequest, BodyAction), Reason> {
         let (mut head, body) = request.into_parts();
         record.set_request(head.method.as_str(), "");
+        record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
         let is_websocket = is_websocket_upgrade(&head);
 
@@ -126,7 +127,13 @@ impl Connection {
         let rules = body_rules(&self.limits, &body, protocol);
         let can_await_continue =
             expects_continue && protocol != UpstreamProtocol::Http2 && matches!(body, InboundBody::Http1(_));
-        let (body, meter) = RequestBody::new(body, rules);
+        filter::apply(&permit, &mut head, &body, record)?;
+        let (mut body, meter) = RequestBody::new(body, rules);
+        if !permit.app_credentials().is_allow() {
+            // Servers may merge trailers into the headers.
+            body.remove_trailers();
+        }
+
         let (body, body_action) = credential::inject(&permit, &mut head, body, record)?;
         let secret = credential::prepare_leak_check(&permit, &mut head);
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, protocol, self.limits.response_head);

@@ -64,6 +64,7 @@ impl Connection<'_> {
     ) -> Result<(Permit, ForwardRequest), Reason> {
         let (mut head, body) = request.into_parts();
         record.set_request(head.method.as_str(), "");
+        record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
         let port_name = self.port.name.as_str();
         let port = self.port.port;
