@@ -15,6 +15,8 @@ pub(super) enum Access {
     Image(String),
     /// A grant in the syntax of `--allow`.
     Call(String),
+    /// A grant to a workload outside the project.
+    CallOtherWorkload(String),
     Listen(SocketAddr),
     Volume {
         name: String,
@@ -66,6 +68,7 @@ impl fmt::Display for Access {
         match self {
             Self::Image(source) => write!(f, "run the image {source}"),
             Self::Call(grant) => write!(f, "call {grant}"),
+            Self::CallOtherWorkload(grant) => write!(f, "call {grant}, a workload outside this project"),
             Self::Listen(address) if address.ip().is_loopback() => write!(f, "listen on {address}"),
             Self::Listen(address) => write!(f, "listen on {address}, which other machines can reach"),
             Self::Volume { name, is_external, is_writable } => {

@@ -1,7 +1,7 @@
 //! The user's approval of a project's access.
 //!
 //! The author of a Compose file, or a service that can write to it, is not the user. The access is taken from the
-//! drafts that are then created, so edits after the question have no effect.
+//! drafts that are then created, so edits after the prompt have no effect.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::access::{Access, AccessSet, ServiceAccess};
 use super::project::{PlannedService, Project};
 use super::service::Volumes;
+use crate::grant::{Destination, Grant, Scope};
 use crate::home::Home;
 use crate::{image, output};
 
@@ -123,7 +124,7 @@ fn workload_access(project: &Project, planned: &PlannedService, volumes: &Volume
     let image = image::source(&workload.image_name, &project.document.sources.shared)?;
 
     let mut access = vec![Access::Image(image)];
-    access.extend(workload.grants.iter().map(|grant| Access::Call(grant.to_string())));
+    access.extend(workload.grants.iter().map(grant_access));
     access.extend(workload.published.iter().map(|port| Access::Listen(port.listen)));
     access.extend(workload.secrets.iter().map(|secret| Access::Secret(secret.describe())));
     if workload.is_container() {
@@ -143,6 +144,13 @@ fn workload_access(project: &Project, planned: &PlannedService, volumes: &Volume
     }
 
     Ok(access)
+}
+
+fn grant_access(grant: &Grant) -> Access {
+    match &grant.to {
+        Destination::Workload(callee) if callee.scope != Scope::Own => Access::CallOtherWorkload(grant.to_string()),
+        _ => Access::Call(grant.to_string()),
+    }
 }
 
 fn save(home: &Home, approval: Approval) -> anyhow::Result<()> {

@@ -81,7 +81,9 @@ fn shows_each_kind_of_access() {
         ("user: '${UNSET:-${SET:+x}}'", "read your variable SET"),
         ("env_file: FILE", "read your variable SET\n    read the variables in FILE"),
         ("x-nova: { isolation: container }", "host's kernel"),
+        ("x-nova: { allow: db.bank.local.nova }", "call db.bank.local.nova, a workload outside"),
         ("x-nova: { presets: pypi }", "https://pypi.org"),
+        ("x-nova: { secrets: 'K@a.test,file=FILE,app_credentials=allow' }", "any credential that the app chooses"),
         ("x-nova: { secrets: 'K@a.test,file=FILE,header=x' }", r#"in "FILE" to a.test, in the header "x""#),
     ] {
         let shown = describe(&growth(&access(""), &access(&with_file(keys))));
