@@ -70,7 +70,8 @@ impl Accel {
         match self {
             Self::Kvm => kvm::QEMU_ARGS,
             // The translation cache otherwise grows to 1 GiB per guest.
-            Self::Tcg => ["-accel", "tcg,tb-size=128", "-cpu", "max,vmx=off,svm=off"],
+            // Without SVM, QEMU 7.2 also drops the CPUID leaves of the cache sizes, and glibc then miscopies memory.
+            Self::Tcg => ["-accel", "tcg,tb-size=128", "-cpu", "max,vmx=off,svm=off,min-xlevel=0x8000000a"],
         }
     }
 }
