@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixStream;
-use std::process::{Child, Command};
+use std::process::Child;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
-use nix::sys::socket::{getsockopt, sockopt};
 use nova_agent::admin::{AdminRequest, display};
 
 use crate::disk::{self, Space};
@@ -82,9 +80,6 @@ fn stop(home: &Home) -> anyhow::Result<()> {
         node::request(home, &AdminRequest::Stop)?;
         node::wait_for_exit(agent)?;
     }
-    if let Some(pid) = syscall_supervisor_pid(home) {
-        terminate(pid)?;
-    }
 
     node::remove_tree(&home.join("node/node.pid"))
 }
@@ -94,39 +89,29 @@ fn terminate(pid: u32) -> anyhow::Result<()> {
     node::wait_for_exit(pid)
 }
 
-fn syscall_supervisor_pid(home: &Home) -> Option<u32> {
-    let stream = UnixStream::connect(node::syscall_socket(home)).ok()?;
-    getsockopt(&stream, sockopt::PeerCredentials).ok()?.pid().try_into().ok()
-}
-
-/// A daemon that is restarted whenever it does not respond. It may have been started by a previous `nova node run`.
-struct Service {
-    name: &'static str,
-    command: fn(&Home) -> anyhow::Result<Command>,
+/// The node agent, which is restarted whenever it does not respond. A previous `nova node run` may have started it.
+#[derive(Default)]
+struct AgentProcess {
     child: Option<Child>,
     has_responded: bool,
 }
 
-impl Service {
-    fn new(name: &'static str, command: fn(&Home) -> anyhow::Result<Command>) -> Self {
-        Self { name, command, child: None, has_responded: false }
-    }
-
-    /// Fails if the daemon exited without ever responding, so that the command that is waiting can report why.
+impl AgentProcess {
+    /// Fails if the agent exited without ever responding, so that the command that is waiting can report why.
     fn check(&mut self, home: &Home, is_responding: bool) -> anyhow::Result<()> {
         self.has_responded |= is_responding;
 
         if let Some(child) = &mut self.child {
             let Some(exit) = child.try_wait()? else { return Ok(()) };
             if !self.has_responded {
-                bail!("{} failed to start ({exit})", self.name);
+                bail!("the node agent failed to start ({exit})");
             }
             self.child = None;
         }
 
         if !is_responding {
-            let mut command = (self.command)(home)?;
-            let child = command.spawn().with_context(|| format!("failed to start {}", self.name))?;
+            let mut command = node::agent_command(home)?;
+            let child = command.spawn().context("failed to start the node agent")?;
             self.child = Some(child);
             self.has_responded = false;
         }
@@ -156,23 +141,19 @@ fn serve(home: &Home) -> anyhow::Result<()> {
     let guarded = home.clone();
     thread::spawn(move || guard_space_forever(&guarded));
 
-    let mut agent = Service::new("the node agent", node::agent_command);
-    let mut syscalls = Service::new("the syscall supervisor", node::syscall_supervisor_command);
+    let mut agent = AgentProcess::default();
     let mut pids = Vec::new();
     while pid_file.metadata()?.nlink() > 0 {
         let status = node::status(home).ok();
-        let syscalls_pid = syscall_supervisor_pid(home);
         agent.check(home, status.is_some())?;
 
-        // The agent creates the guest root and the endpoints file.
         if let Some(status) = status {
-            syscalls.check(home, syscalls_pid.is_some())?;
             let guests = status.pods.iter().flat_map(|pod| &pod.status.pids).map(|(_, pid)| *pid);
             let supervisors = status.supervisors.iter().map(|supervisor| supervisor.pid);
-            pids = [status.pid].into_iter().chain(syscalls_pid).chain(supervisors).chain(guests).collect();
+            pids = [status.pid].into_iter().chain(supervisors).chain(guests).collect();
         }
 
-        thread::sleep(if syscalls_pid.is_some() { CHECK_INTERVAL } else { CHECK_INTERVAL / 10 });
+        thread::sleep(if agent.has_responded { CHECK_INTERVAL } else { CHECK_INTERVAL / 10 });
     }
 
     // The state directory was deleted, so no command can reach these processes any more.

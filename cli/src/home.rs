@@ -12,11 +12,12 @@
 //! | `run/`, `guests/` | The node agent's run directory and guest root |
 
 use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use nix::unistd::geteuid;
+use nova_agent::launch::Role;
 use nova_daemon::files::{self, FileMode, ReplaceOptions};
 use nova_images::store::ImageStore;
 use serde::Serialize;
@@ -57,7 +58,7 @@ impl Home {
     pub(crate) fn at(dir: &Path) -> anyhow::Result<Self> {
         let context = || format!("failed to create {}; set NOVA_HOME to a directory that you own", dir.display());
 
-        // Under root, VMMs run as other users and must traverse it.
+        // The packaged daemons run as other users, and keep their state below the default of root.
         let mode = if geteuid().is_root() { 0o711 } else { 0o700 };
         DirBuilder::new().recursive(true).mode(mode).create(dir).with_context(context)?;
         let dir = dir.canonicalize().with_context(context)?;
@@ -136,13 +137,42 @@ pub(crate) fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
     created.with_context(|| format!("failed to create {}", dir.display()))
 }
 
-/// Atomically and durably replaces `path` with a file of mode 0600. Returns whether the contents changed.
+/// Creates a directory for a supervisor's jail.
+pub(crate) fn create_supervisor_dir(dir: &Path) -> anyhow::Result<()> {
+    create_private_dir(dir)?;
+    give_to_supervisors(dir)
+}
+
+/// Makes the supervisors' user the owner of `path` and its contents. Only on a root node do they have their own user.
+pub(crate) fn give_to_supervisors(path: &Path) -> anyhow::Result<()> {
+    let Some(user) = Role::Supervisor.default_user() else { return Ok(()) };
+    let context = || format!("failed to change the owner of {}", path.display());
+
+    let metadata = path.symlink_metadata().with_context(context)?;
+    if metadata.uid() == user {
+        return Ok(());
+    }
+
+    // The directory comes last, so that no supervisor can change it meanwhile.
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path).with_context(context)? {
+            give_to_supervisors(&entry?.path())?;
+        }
+    }
+    lchown(path, Some(user), Some(user)).with_context(context)
+}
+
+/// Atomically and durably replaces `path` with a file of mode 0600, which belongs to the supervisors if its directory
+/// does. Returns whether the contents changed.
 pub(crate) fn write_private(path: &Path, contents: &[u8]) -> anyhow::Result<bool> {
     if fs::read(path).is_ok_and(|current| current == contents) {
         return Ok(false);
     }
 
-    let options = ReplaceOptions { mode: FileMode::Exact(0o600), ..Default::default() };
+    let dir_owner = files::parent_dir(path).metadata().ok().map(|dir| dir.uid());
+    let user = Role::Supervisor.default_user().filter(|user| Some(*user) == dir_owner);
+
+    let options = ReplaceOptions { mode: FileMode::Exact(0o600), owner: user.zip(user), ..Default::default() };
     files::replace(path, contents, options).with_context(|| format!("failed to write {}", path.display()))?;
     Ok(true)
 }

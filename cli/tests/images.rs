@@ -52,6 +52,11 @@ impl Cache {
         ImageStore::new(&self.path("home/images"))
     }
 
+    fn unpack(&self, image: &nova_images::store::Image) -> std::io::Result<PathBuf> {
+        let launcher = nova_testkit::workspace_binary("nova-agent");
+        self.store().unpacked(image, &nova_agent::guest::JailedTools { launcher })
+    }
+
     #[track_caller]
     fn assert_empty(&self) {
         assert_eq!(self.nova("images --json"), "[]");
@@ -122,7 +127,7 @@ fn flattens_like_umoci() {
         .symlink("far", &format!("/./{long}//"));
     let cache = Cache::new();
     let id = cache.nova(&format!("pull {}", lower.layer(upper).write(&cache.path("layout"))));
-    let ours = cache.store().unpacked(&cache.store().find(&id).unwrap().unwrap()).unwrap();
+    let ours = cache.unpack(&cache.store().find(&id).unwrap().unwrap()).unwrap();
     sh(cache.0.path(), "umask 022; umoci unpack --image layout:latest bundle");
 
     let list = "find . -printf '%p %y %m %U:%G %l\\n' -type f -printf '%p %n %T@\\n' -exec cksum {} + | sort";
@@ -154,7 +159,7 @@ fn hostile_layer_stays_in_cache() {
         .file(&format!("{}{target}/relative", "../".repeat(12)), 0o644, "");
 
     let id = cache.nova(&format!("pull {}", Image::new().layer(links).layer(writes).write(&cache.path("layout"))));
-    let root = cache.store().unpacked(&cache.store().find(&id).unwrap().unwrap()).unwrap();
+    let root = cache.unpack(&cache.store().find(&id).unwrap().unwrap()).unwrap();
     assert_eq!(sh(&root.join(&target[1..]), "ls"), "absolute\nrelative\nthrough\n");
 
     cache.nova(&format!("rmi {id}"));
@@ -173,7 +178,7 @@ fn other_users_cannot_read_images() {
 
     sh(cache.0.path(), "chmod 711 home");
     let image = cache.store().find(&reference).unwrap().unwrap();
-    let setuid = cache.store().unpacked(&image).unwrap().join("setuid");
+    let setuid = cache.unpack(&image).unwrap().join("setuid");
     assert_eq!(setuid.metadata().unwrap().mode() & 0o7777, 0o4755);
 
     let can_read = |path: &Path| try_run(Command::new("cksum").arg(path).uid(65534).gid(65534)).is_ok();
@@ -191,7 +196,7 @@ fn unpacks_with_one_mapped_user() {
     let layer = Layer::new().dir("tmp", 0o1777).owner(999, 999).dir("data", 0o755).symlink("data/link", "app");
     let image = Image::new().layer(layer.file("data/app", 0o4755, "app"));
     let id = cache.nova(&format!("pull {}", image.write(&cache.path("layout"))));
-    let root = cache.store().unpacked(&cache.store().find(&id).unwrap().unwrap()).unwrap();
+    let root = cache.unpack(&cache.store().find(&id).unwrap().unwrap()).unwrap();
     assert_eq!(sh(&root, "stat -c '%a %u' tmp data/app; cat data/link"), "1777 0\n755 0\napp");
 }
 
@@ -412,27 +417,30 @@ fn keeps_image_that_a_workload_uses() {
 fn survives_concurrent_and_killed_pulls() {
     let cache = Cache::new();
     let pull = format!("pull {}", image_with("contents").write(&cache.path("layout")));
-    // This converter blocks until the test writes to `gate`.
-    let script =
-        format!("#!/bin/sh\ntouch started.$$; read -r _ < gate; exec {} \"$@\"", installed("mksquashfs").display());
+    // This converter can reach only its output. It marks that file, and blocks until the test empties it.
+    let wait = "echo started > $2; while test -s $2; do sleep 0.1; done";
+    let script = format!("#!/bin/sh\n{wait}; exec {} \"$@\"", installed("mksquashfs").display());
     write_script(&cache.path("mksquashfs"), &script);
-    sh(cache.0.path(), "mkfifo gate");
-    let start = |count: usize| {
+
+    let marked =
+        || sh(cache.0.path(), "grep -slx started home/images/tmp/.tmp*/image/root.sqfs || true").trim().to_owned();
+    let start = || {
+        let earlier = marked();
         let mut command = cache.command(&pull);
         command.env("NOVA_PATH", cache.0.path()).process_group(0);
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        wait_until("it converts", || sh(cache.0.path(), "ls").matches("started").count() == count);
+        wait_until("it converts", || marked().lines().any(|output| output != earlier));
         child
     };
-    let mut killed = start(1);
+    let mut killed = start();
     sh(cache.0.path(), &format!("kill -KILL -{}", killed.id()));
     killed.wait().unwrap();
     assert_eq!((cache.nova("images --json").as_str(), cache.staged()), ("[]", 1));
 
-    let mut slow = start(2);
+    let mut slow = start();
     let id = cache.nova(&pull);
     assert_eq!(cache.staged(), 1, "only the running pull has a staging directory");
-    fs::write(cache.path("gate"), "\n").unwrap();
+    fs::write(cache.path(&marked()), "").unwrap();
     assert!(slow.wait().unwrap().success());
     assert_eq!((cache.store().ids().unwrap().len(), cache.staged()), (1, 0));
     assert!(cache.store().find(&id).unwrap().unwrap().root.is_file());
@@ -462,7 +470,7 @@ fn survives_full_disk() {
     resize("2560k");
     let image = cache.store().find(&cache.nova(&pull)).unwrap().unwrap();
     resize("1536k");
-    cache.store().unpacked(&image).unwrap_err();
+    cache.unpack(&image).unwrap_err();
     sh(cache.0.path(), "! cat /dev/zero > home/filler");
     cache.nova("rmi oci:layout");
     cache.assert_empty();
@@ -493,6 +501,6 @@ fn image_data_leaves_free_space() {
     remount("size=4m");
     let image = cache.store().find(&cache.nova(&pull)).unwrap().unwrap();
     remount("size=2200k");
-    assert_eq!(cache.store().unpacked(&image).unwrap_err().kind(), std::io::ErrorKind::StorageFull);
+    assert_eq!(cache.unpack(&image).unwrap_err().kind(), std::io::ErrorKind::StorageFull);
     sh(cache.0.path(), "umount home");
 }

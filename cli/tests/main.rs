@@ -10,6 +10,7 @@ mod emulation;
 mod faults;
 mod grants;
 mod images;
+mod jail;
 mod layers;
 mod port_forward;
 mod profiles;

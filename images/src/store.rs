@@ -106,6 +106,29 @@ pub struct Staging {
     _lock: File,
 }
 
+/// One run of a program of squashfs-tools.
+#[derive(Debug)]
+pub struct Tool<'a> {
+    /// The program's name.
+    pub program: &'a str,
+    pub args: &'a [&'a str],
+    /// The only file that it reads, besides stdin.
+    pub input: Option<&'a Path>,
+    /// The only file or directory that it writes. It already exists.
+    pub output: Option<&'a Path>,
+    /// Whether it restores the owners and capabilities of files.
+    pub extracts: bool,
+}
+
+/// The confinement of the programs that parse images.
+pub trait ToolRunner {
+    /// Returns a command that runs `tool`, which must see itself as root.
+    ///
+    /// # Errors
+    /// Fails if the program is not installed.
+    fn command(&self, tool: &Tool<'_>) -> io::Result<Command>;
+}
+
 impl ImageStore {
     pub fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned() }
@@ -181,6 +204,7 @@ impl ImageStore {
         id: &ImageDigest,
         config: &[u8],
         tree: Tree<impl Read + Seek>,
+        tools: &dyn ToolRunner,
     ) -> io::Result<()> {
         ImageConfig::parse(config)?;
 
@@ -192,7 +216,7 @@ impl ImageStore {
         create_dir(&dir, PRIVATE)?;
         fs::write(dir.join(CONFIG), config)?;
         fs::write(dir.join(FOOTPRINT), serde_json::to_vec(&footprint)?)?;
-        write_squashfs(tree, &dir.join(ROOT))?;
+        write_squashfs(tree, &dir.join(ROOT), tools)?;
 
         for (name, mode) in [(CONFIG, 0o600), (FOOTPRINT, 0o600), (ROOT, 0o600), (".", PRIVATE)] {
             let file = File::open(dir.join(name))?;
@@ -223,7 +247,7 @@ impl ImageStore {
 
     /// Returns the image's root as a directory, unpacking it on first use. The caller must be root in its user
     /// namespace. Files whose owner is not mapped there belong to root and lose their setuid and setgid bits.
-    pub fn unpacked(&self, image: &Image) -> io::Result<PathBuf> {
+    pub fn unpacked(&self, image: &Image, tools: &dyn ToolRunner) -> io::Result<PathBuf> {
         // Keeps other users of the host away from the image's setuid programs and world-writable directories.
         let parent = self.image_dir(&image.id).join("unpacked");
         create_dir(&parent, PRIVATE)?;
@@ -239,7 +263,7 @@ impl ImageStore {
             files::remove_tree(&partial)?;
 
             let _room = self.reserve_room(image)?;
-            if let Err(error) = unpack_squashfs(&image.root, &partial) {
+            if let Err(error) = unpack_squashfs(&image.root, &partial, tools) {
                 let _ = files::remove_tree(&partial);
                 return Err(error);
             }
@@ -310,14 +334,14 @@ pub fn normalize(name: &str) -> String {
     if has_version { name.to_owned() } else { format!("{name}:latest") }
 }
 
-fn write_squashfs(tree: Tree<impl Read + Seek>, path: &Path) -> io::Result<()> {
-    // Version 4.5 ignores `-root-uid` for tar input, and makes its caller the owner of the root directory.
-    let mut command = as_root("mksquashfs");
-    command.arg("-").arg(path).args(["-tar", "-comp", "lz4", "-mem", "256M", "-quiet", "-no-progress"]);
-    command.args(["-exit-on-error", "-root-mode", "755", "-root-uid", "0", "-root-gid", "0"]);
+fn write_squashfs(tree: Tree<impl Read + Seek>, path: &Path, tools: &dyn ToolRunner) -> io::Result<()> {
+    File::create(path)?;
+    let name = path.to_string_lossy();
+    let mut args = vec!["-", &name, "-noappend", "-tar", "-comp", "lz4", "-mem", "256M", "-quiet", "-no-progress"];
+    args.extend(["-exit-on-error", "-root-mode", "755", "-root-uid", "0", "-root-gid", "0"]);
 
-    // It would change the files' timestamps, which invalidates Python's bytecode caches.
-    command.env_remove("SOURCE_DATE_EPOCH");
+    let tool = Tool { program: "mksquashfs", args: &args, input: None, output: Some(path), extracts: false };
+    let mut command = tools.command(&tool)?;
     let (input, output) = io::pipe()?;
     command.stdin(input);
 
@@ -334,28 +358,13 @@ fn write_squashfs(tree: Tree<impl Read + Seek>, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns a command that runs as root of a user namespace, if that is necessary and possible.
-fn as_root(program: &str) -> Command {
-    if rustix::process::geteuid().is_root() {
-        return Command::new(program);
-    }
+fn unpack_squashfs(image: &Path, dir: &Path, tools: &dyn ToolRunner) -> io::Result<()> {
+    fs::create_dir(dir)?;
+    let args = &["-quiet", "-no-progress", "-force", "-dest", &dir.to_string_lossy(), &image.to_string_lossy()];
+    let tool = Tool { program: "unsquashfs", args, input: Some(image), output: Some(dir), extracts: true };
+    let mut command = tools.command(&tool)?;
+    command.stdin(Stdio::null());
 
-    match in_user_namespace(program).arg("-version").output() {
-        Ok(output) if output.status.success() => in_user_namespace(program),
-        _ => Command::new(program),
-    }
-}
-
-fn in_user_namespace(program: &str) -> Command {
-    let mut command = Command::new("unshare");
-    command.args(["--map-root-user", program]);
-    command
-}
-
-/// Extraction cannot leave `dir`, because [`Tree`] has no duplicate names and no entries below symbolic links.
-fn unpack_squashfs(image: &Path, dir: &Path) -> io::Result<()> {
-    let mut command = Command::new("unsquashfs");
-    command.args(["-quiet", "-no-progress", "-dest"]).arg(dir).arg(image).stdin(Stdio::null());
     let is_unmapped = |line: &str| line.contains("failed to change uid and gid") && line.ends_with("Invalid argument");
     run_tool("unsquashfs", command, |line| {
         is_unmapped(line) || (line.starts_with("write_xattr") && !line.contains("No space left"))
@@ -364,9 +373,7 @@ fn unpack_squashfs(image: &Path, dir: &Path) -> io::Result<()> {
 
 /// Runs a program of squashfs-tools. It may fail with status 2 (non-fatal errors) if all its messages are harmless.
 fn run_tool(name: &str, mut command: Command, is_harmless: impl Fn(&str) -> bool) -> io::Result<()> {
-    let missing =
-        |error| io::Error::other(format!("failed to run {name}: {error}; install squashfs-tools 4.5 or later"));
-    let output = command.output().map_err(missing)?;
+    let output = command.output().map_err(|error| io::Error::other(format!("failed to run {name}: {error}")))?;
     let messages = String::from_utf8_lossy(&output.stderr);
     let error = messages.lines().find(|line| !line.is_empty() && !is_harmless(line));
 

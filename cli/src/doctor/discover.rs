@@ -4,8 +4,11 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use nova_agent::SYSCALL_SUPERVISOR;
+
 /// The name of the local node's shared supervisor, until the agent has identified it.
 pub(super) const LOCAL_SUPERVISOR: &str = "supervisor";
+const SYSCALL_SUPERVISOR_NAME: &str = "syscall supervisor";
 const CONFIG_DIR: &str = "/etc/nova";
 const RUN_DIR: &str = "/run/nova";
 const AGENT_DIR: &str = "/run/nova-agent";
@@ -53,7 +56,7 @@ impl Node {
             agent: Some(Agent { daemon: daemon("node agent"), run_dir: home.join("run") }),
             supervisors: vec![
                 supervisor(LOCAL_SUPERVISOR, "node/supervisor.toml"),
-                supervisor("syscall supervisor", "node/syscalls.toml"),
+                supervisor(SYSCALL_SUPERVISOR_NAME, "node/syscalls.toml"),
             ],
             home: Some(home.to_owned()),
         }
@@ -72,7 +75,9 @@ impl Node {
         let mut node = Self::default();
         for name in names {
             let (label, unit, config) = match name.as_str() {
-                "syscalls" => ("syscall supervisor".into(), "nova-syscall-supervisor".into(), "syscalls.toml".into()),
+                "syscalls" => {
+                    (SYSCALL_SUPERVISOR_NAME.into(), "nova-syscall-supervisor".into(), "syscalls.toml".into())
+                }
                 _ => {
                     (format!("supervisor {name}"), format!("nova-supervisor@{name}"), format!("supervisor-{name}.toml"))
                 }
@@ -130,7 +135,11 @@ impl Agent {
         let config = command.split('\0').skip_while(|arg| *arg != "--config").nth(1);
 
         let daemon = Daemon {
-            name: format!("supervisor {name}"),
+            name: if name == SYSCALL_SUPERVISOR {
+                SYSCALL_SUPERVISOR_NAME.to_owned()
+            } else {
+                format!("supervisor {name}")
+            },
             start: "wait for the node agent to restart it".to_owned(),
             log: self.run_dir.join(format!("supervisors/{name}.log")).display().to_string(),
         };

@@ -68,8 +68,9 @@ pub(super) fn check(mut node: Node, timeout: Duration) -> Vec<Check> {
                     let supervisor = agent.supervisor(&managed.name, managed.pid);
                     if managed.pid == 0 {
                         // The agent knows why, so the local node's own entry for it adds nothing.
-                        node.supervisors
-                            .retain(|known| !managed.dedicated.is_empty() || known.daemon.name != LOCAL_SUPERVISOR);
+                        let is_shared = managed.name == nova_agent::shared_name(0);
+                        let local_name = if is_shared { LOCAL_SUPERVISOR } else { &supervisor.daemon.name };
+                        node.supervisors.retain(|known| known.daemon.name != local_name);
                         let findings =
                             vec![Finding::new("supervisor.down", format!("not running: {}", managed.reason))];
                         examined.push(Examined { daemon: supervisor.daemon, is_node_wide: false, findings });

@@ -8,6 +8,7 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, bail, ensure};
+use nova_agent::guest::JailedTools;
 use nova_images::flatten::Tree;
 use nova_images::space::FloorWriter;
 use nova_images::store::{ImageStore, Staging};
@@ -17,6 +18,7 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use super::progress::Progress;
+use crate::host;
 
 /// The limit of containerd and of the reference registry for manifests, doubled for long build histories.
 const MAX_DOCUMENT_BYTES: u64 = 8 << 20;
@@ -193,7 +195,8 @@ pub(super) fn import(store: &ImageStore, source: &dyn Source, manifest: &Manifes
         tree.apply(layer).with_context(|| format!("layer {} is invalid", index + 1))?;
     }
 
-    Ok(store.add(&staging, &manifest.id, &config, tree)?)
+    let tools = JailedTools { launcher: host::require("nova-agent")? };
+    Ok(store.add(&staging, &manifest.id, &config, tree, &tools)?)
 }
 
 /// Decompresses a layer into an unnamed file, and verifies it before and after.

@@ -9,6 +9,7 @@ use std::{fs, thread};
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nova_agent::SYSCALL_SUPERVISOR;
 use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, AdminResponse, NodeStatus};
 use nova_agent::host::start_time;
@@ -73,10 +74,11 @@ pub(crate) fn instances(home: &Home) -> Vec<Instance> {
     [None].into_iter().chain(dedicated).map(|workload| Instance::new(home, workload)).collect()
 }
 
-/// Returns the supervisors that are running, with their PIDs. One that is still starting is waited for, since it may
-/// have read its inputs already but cannot handle signals yet.
+/// Returns the network supervisors that are running, with their PIDs. One that is still starting is waited for, since it
+/// may have read its inputs already but cannot handle signals yet.
 pub(super) fn live_instances(home: &Home, status: &NodeStatus) -> Vec<(Instance, u32)> {
-    let running = status.supervisors.iter().filter(|supervisor| supervisor.pid != 0);
+    let running =
+        status.supervisors.iter().filter(|supervisor| supervisor.pid != 0 && supervisor.name != SYSCALL_SUPERVISOR);
     let instances = running.map(|supervisor| {
         (Instance::new(home, supervisor.dedicated.split_once('/').map(|(_, name)| name.to_owned())), supervisor.pid)
     });

@@ -3,18 +3,17 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use nix::unistd::geteuid;
-use nova_agent::host::is_rootless;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use nova_agent::launch::Role;
 use nova_model::spec::{HealthSpec, PodSpec, PortSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::forward::Forward;
-use crate::home::{Home, write_private};
+use crate::home::{Home, give_to_supervisors, write_private};
 use crate::host::{self, MicrovmTools};
 use crate::workload::{TENANT, Workload};
 
@@ -86,10 +85,15 @@ pub(crate) fn loopback_addr(home: &Home, workload: &Workload, port: u16) -> anyh
 /// Writes the daemons' configuration files. Returns whether the supervisors' changed, as it does with the host's DNS
 /// servers.
 pub(super) fn write(home: &Home) -> anyhow::Result<bool> {
-    let write = |path, config: Value| write_private(&home.join(path), toml::to_string(&config)?.as_bytes());
-    write("node/syscalls.toml", syscall_supervisor(home))?;
-    write("node/dedicated.toml", supervisor(home, Some("{workload}"))?)?;
-    write("node/supervisor.toml", supervisor(home, None)?)
+    write_toml(&home.join("node/syscalls.toml"), &syscall_supervisor(home))?;
+    write_toml(&home.join("node/dedicated.toml"), &supervisor(home, Some("{workload}"))?)?;
+    write_toml(&home.join("node/supervisor.toml"), &supervisor(home, None)?)
+}
+
+fn write_toml(path: &Path, config: &Value) -> anyhow::Result<bool> {
+    let has_changed = write_private(path, toml::to_string(config)?.as_bytes())?;
+    give_to_supervisors(path)?;
+    Ok(has_changed)
 }
 
 /// Builds the shared supervisor's configuration, or the template in which the agent fills in a dedicated one's paths.
@@ -97,8 +101,8 @@ fn supervisor(home: &Home, dedicated: Option<&str>) -> anyhow::Result<Value> {
     let node = |name: &str| home.join("node").join(name);
     let secrets = secrets_dir(home, dedicated);
     let mut config = json!({
-        "node": {"id": NODE_ID, "mode": "production"},
-        "endpoints": {"control": node("control.sock")},
+        "node": node_section(),
+        "endpoints": {"control": node("control/agent.sock")},
         "policy": {"bundle": node("policy/bundle.tar.gz"), "keys": node("policy/keys.json"), "store": node("shared/store")},
         "identity": {"source": "files", "trust_domain": TRUST_DOMAIN, "dir": secrets.join("svids")},
         "credentials": {"dir": secrets.join("credentials")},
@@ -109,6 +113,8 @@ fn supervisor(home: &Home, dedicated: Option<&str>) -> anyhow::Result<Value> {
         "admin": {"socket": node("shared/admin.sock")},
         "sandbox": sandbox(),
     });
+    config["node"]["run_dir"] = json!(node("shared/run"));
+
     let servers = dns_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     if !servers.is_empty() {
         config["resolver"]["servers"] = json!(servers);
@@ -123,7 +129,7 @@ fn audit(file: &Path) -> Value {
 fn syscall_supervisor(home: &Home) -> Value {
     let node = |name: &str| home.join("node").join(name);
     json!({
-        "node": {"id": NODE_ID, "mode": "production"},
+        "node": node_section(),
         "endpoints": {"file": node("syscall-inputs/endpoints.yaml")},
         "profiles": {"dir": node("syscall-inputs/profiles"), "keys": node("policy/keys.json")},
         "recording": {"dir": node("recordings")},
@@ -134,7 +140,14 @@ fn syscall_supervisor(home: &Home) -> Value {
     })
 }
 
-/// The daemons keep the user's ID, which is 0 in their user namespace, and drop all capabilities.
+fn node_section() -> Value {
+    match Role::Supervisor.default_user() {
+        Some(user) => json!({"id": NODE_ID, "mode": "production", "uid": user, "gid": user}),
+        None => json!({"id": NODE_ID, "mode": "production"}),
+    }
+}
+
+/// Without root, the daemons keep the user's ID, which is 0 in their user namespace. Their jails need no Landlock.
 fn sandbox() -> Value {
     json!({"allow_root": true, "allow_no_landlock": true})
 }
@@ -144,21 +157,34 @@ pub(crate) fn dns_servers(resolv_conf: &str) -> Vec<IpAddr> {
     resolv_conf.lines().filter_map(server).collect()
 }
 
-pub(crate) fn syscall_supervisor_command(home: &Home) -> anyhow::Result<Command> {
-    let mut command = host::as_root(host::require("nova-syscall-supervisor")?)?;
-    command.args(["run", "--config"]).arg(home.join("node/syscalls.toml"));
-    Ok(command)
+/// Copies the host's root certificates for the supervisors, whose jails have neither `/etc` nor the user's files.
+fn write_system_roots(home: &Home) -> anyhow::Result<PathBuf> {
+    let mut text = String::new();
+    for certificate in rustls_native_certs::load_native_certs().certs {
+        let encoded = BASE64_STANDARD.encode(certificate);
+        writeln!(text, "-----BEGIN CERTIFICATE-----\n{encoded}\n-----END CERTIFICATE-----")?;
+    }
+
+    let path = home.join("node/policy/system-roots.pem");
+    write_private(&path, text.as_bytes())?;
+    Ok(path)
 }
 
 pub(crate) fn agent_command(home: &Home) -> anyhow::Result<Command> {
     let mut command = host::as_root(host::require("nova-agent")?)?;
     command.args(["run", "--keep", "--node", NODE_ID, "--syscalls-optional", "--ip-cooldown-ms", "0"]);
     command.args(["--allow-root-images", "--allow-container-sandbox", "--allow-host-mounts"]);
+    command.arg("--jail-supervisors").env("SSL_CERT_FILE", write_system_roots(home)?);
+    if let Some(user) = Role::Supervisor.default_user() {
+        command.arg(format!("--supervisor-uid={user}")).arg(format!("--supervisor-gid={user}"));
+    }
+
     for (flag, path) in [
         ("--placements", "node/placements.yaml"),
-        ("--control-socket", "node/control.sock"),
+        ("--control-socket", "node/control/agent.sock"),
         ("--supervisor", "node/supervisor.toml"),
         ("--syscalls", "node/syscalls.toml"),
+        ("--syscall-supervisor", "node/syscalls.toml"),
         ("--dedicated-config", "node/dedicated.toml"),
         ("--dedicated-dir", "node/dedicated"),
         ("--guest-root", "guests"),
@@ -181,17 +207,11 @@ pub(crate) fn agent_command(home: &Home) -> anyhow::Result<Command> {
     command.arg("--qemu").arg(qemu).arg("--vhost-device-vsock").arg(vhost_device_vsock);
     command.args(["--accel", "per-pod"]);
     command.arg("--kernel").arg(kernel.image).arg("--modules").arg(kernel.modules);
-    if has_vmm_users(home) {
+    if Role::Vmm.default_user().is_some() {
         let first = Allocation::load(home)?.first_vmm_user;
         command.arg("--vmm-users").arg(format!("{first}-{}", first + VMM_USERS - 1));
     }
     Ok(command)
-}
-
-/// Returns whether each VMM gets its own user. That takes the real root, and a state directory that others can reach.
-fn has_vmm_users(home: &Home) -> bool {
-    let is_traversable = |dir| fs::metadata(dir).is_ok_and(|metadata| metadata.mode() & 0o001 != 0);
-    geteuid().is_root() && !is_rootless() && home.dir().ancestors().all(is_traversable)
 }
 
 /// Renders the supervisors' hosts file: the workloads, then the host's own entries.

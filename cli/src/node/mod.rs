@@ -1,19 +1,19 @@
 //! The local node: the production daemons, with generated keys and configuration.
 //!
 //! ```text
-//! nova node run --> nova-syscall-supervisor
-//!               \-> nova-agent --keep --> nova-supervisor, guests
+//! nova node run --> nova-agent --keep --> nova-supervisor, nova-syscall-supervisor, guests
 //! ```
 //!
-//! Any of these processes can be killed. `nova node run` (see [`crate::daemon`]) restarts its children, the agent
-//! adopts or restarts its own, and the next command restarts `nova node run`.
+//! Any of these processes can be killed. `nova node run` (see [`crate::daemon`]) restarts the agent, the agent
+//! adopts or restarts its children, and the next command restarts `nova node run`.
 //!
-//! A supervisor's sandbox covers the whole directory of each file that it uses, so they are kept apart:
+//! A supervisor's jail has the whole directory of each file that it uses, so they are kept apart:
 //!
 //! | Under `node/` | Contents | Visible to |
 //! |---|---|---|
 //! | `.` | Signing keys, configuration, rules and placements | No supervisor |
-//! | `policy/` | Bundle, verification keys, hosts file | All supervisors |
+//! | `policy/` | Bundle, verification keys, hosts file, root certificates | All supervisors |
+//! | `control/` | The agent's control socket | The shared supervisor |
 //! | `secrets/NAME/` | SVIDs and credentials | One network supervisor |
 //! | `shared/`, `dedicated/NAME.TENANT/own/` | Audit log, admin socket, bundle store | One network supervisor |
 //! | `syscalls/`, `syscall-inputs/` | Audit log and admin socket; profiles and endpoints | The syscall supervisor |
@@ -32,16 +32,15 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use nix::sys::signal::Signal;
 use nova_agent::admin::NodeStatus;
-use nova_agent::host::start_time;
+use nova_agent::host::{start_time, stop_signal};
+use nova_agent::shared_name;
 
 pub(crate) use self::client::{
     audit_logs, instances, poll, query, remove_tree, request, signal, status, syscall_socket,
 };
 pub(crate) use self::config::{
     KEY_ID, TRUST_DOMAIN, address, agent_command, dns_servers, host_name, loopback_addr, pod,
-    syscall_supervisor_command,
 };
 pub(crate) use self::pki::issue_with_new_ca;
 pub(crate) use self::publish::{apply, compile, remove_secrets, store_secrets};
@@ -80,11 +79,12 @@ pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
         }
         let Ok(status) = status(home) else { return Ok(None) };
         let is_synced = status.slots.iter().any(|slot| slot.live && slot.dedicated.is_empty());
-        problem = match status.supervisors.first() {
-            Some(supervisor) if supervisor.pid == 0 => supervisor.reason.clone(),
-            _ if is_synced => "the syscall supervisor is not responding".to_owned(),
-            _ => "the supervisor is not responding".to_owned(),
-        };
+        problem =
+            match status.supervisors.iter().find(|supervisor| supervisor.pid == 0 && supervisor.dedicated.is_empty()) {
+                Some(supervisor) => supervisor.reason.clone(),
+                _ if is_synced => "the syscall supervisor is not responding".to_owned(),
+                _ => "the supervisor is not responding".to_owned(),
+            };
         Ok((is_synced && UnixStream::connect(syscall_socket(home)).is_ok()).then_some(status))
     })?;
     started.with_context(|| format!("failed to start the node: {problem}\n{}", log_tail(home, log_start)))
@@ -127,16 +127,18 @@ pub(crate) fn daemon_pid_in(home: &Path) -> Option<u32> {
 
 /// Creates or renews all inputs of the daemons. Supervisors restart if their configuration has changed.
 pub(crate) fn refresh(home: &Home, lock: &StateLock) -> anyhow::Result<()> {
-    for dir in ["policy", "shared", "dedicated", "syscalls", "syscall-inputs/profiles", "recordings"] {
-        home::create_private_dir(&home.join("node").join(dir))?;
+    home::create_private_dir(&home.join("node/dedicated"))?;
+    for dir in ["policy", "control", "shared", "syscalls", "syscall-inputs", "syscall-inputs/profiles", "recordings"] {
+        home::create_supervisor_dir(&home.join("node").join(dir))?;
     }
+
     pki::create(home)?;
     let has_changed = config::write(home)?;
     apply(home, lock)?;
     if has_changed && let Ok(status) = status(home) {
         // The agent restarts it. Dedicated supervisors keep the configuration that they started with.
-        let shared = status.supervisors.iter().filter(|supervisor| supervisor.dedicated.is_empty());
-        shared.for_each(|supervisor| signal(supervisor.pid, Signal::SIGTERM));
+        let shared = status.supervisors.iter().filter(|supervisor| supervisor.name == shared_name(0));
+        shared.for_each(|supervisor| signal(supervisor.pid, stop_signal(supervisor.pid)));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use nova_policy::publish::EngineKind;
 use super::client::{self, Instance};
 use super::config::{self, KEY_ID, NODE_ID};
 use super::pki;
-use crate::home::{Home, StateLock, create_private_dir, write_private};
+use crate::home::{Home, StateLock, create_supervisor_dir, write_private};
 use crate::output::now_ms;
 use crate::rules::{self, SecretValues};
 use crate::workload::Workload;
@@ -80,7 +80,7 @@ pub(crate) fn apply(home: &Home, lock: &StateLock) -> anyhow::Result<()> {
 /// Stores the values of a workload's secrets where only its supervisor reads them.
 pub(crate) fn store_secrets(home: &Home, workload: &Workload, values: &SecretValues) -> anyhow::Result<()> {
     let dir = secrets_dir(home, workload).join("credentials");
-    create_private_dir(&dir)?;
+    create_supervisor_dir(&dir)?;
     values.iter().try_for_each(|(credential, value)| write_private(&dir.join(credential), value).map(drop))
 }
 
@@ -103,7 +103,7 @@ fn write_identities(home: &Home, workloads: &[Workload]) -> anyhow::Result<bool>
     let dirs = workloads.iter().map(|workload| secrets_dir(home, workload)).chain([config::secrets_dir(home, None)]);
     let mut has_changed = false;
     for dir in BTreeSet::from_iter(dirs) {
-        ["svids", "credentials"].iter().try_for_each(|name| create_private_dir(&dir.join(name)))?;
+        ["svids", "credentials"].iter().try_for_each(|name| create_supervisor_dir(&dir.join(name)))?;
         has_changed |= pki::install_roots(home, &dir.join("svids"))?;
     }
     for workload in workloads {

@@ -2,6 +2,7 @@
 
 mod address;
 mod args;
+mod exposure;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -292,6 +293,7 @@ pub(crate) fn create(
         return Err(error);
     }
 
+    exposure::warn(home, &workload);
     lifecycle::warn_of_overlapping_shares(home, &workload)?;
     Ok((workload, claim))
 }

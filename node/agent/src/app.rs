@@ -314,6 +314,7 @@ fn build_supervisors(
             first_port: config.dedicated_port,
             switch: flows.cloned().zip(options.switch.dedicated_ip),
             guest_root: options.guest_root.clone(),
+            is_jailed: config.jail_supervisors,
             sources: sources(options),
             table: Arc::clone(table),
             state: Mutex::default(),
@@ -327,6 +328,7 @@ fn build_supervisors(
         program: config.program()?,
         namespace: options.supervisor_netns.clone(),
         run_dir: options.run_dir.clone(),
+        is_jailed: config.jail_supervisors,
         records,
     };
     Ok(Supervisors::new(launcher, config.supervisor.clone(), config.syscall_supervisor.clone(), dedicated, previous))
@@ -374,21 +376,15 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
         bail!("{} is owned by another user: set --run-dir to a directory that you own", run.display());
     }
 
-    // VMMs running as their own users must traverse it to reach their files. Everything else in it is inaccessible to
-    // them.
-    let mode = if options.children.vmm_users.is_some() { 0o711 } else { 0o700 };
-    create_dir(run, mode, None, None)?;
+    create_dir(run, 0o700, None, None)?;
 
     let lock = fs::File::create(run.join("lock")).context("failed to create the lock file")?;
     if lock.try_lock().is_err() {
         bail!("another nova-agent is running in {}: stop it with `nova-agent stop --run-dir {0}`", run.display());
     }
 
-    // Dedicated supervisors and VMMs share no group, so let others traverse the root. Each can open only its own pod's
-    // directory.
-    let has_other_users = !options.dedicated.is_empty()
-        || options.supervisors.dedicated_users.is_some()
-        || options.children.vmm_users.is_some();
+    // Dedicated supervisors share no group, so let others traverse the root. Each can open only its own pods' directories.
+    let has_other_users = !options.dedicated.is_empty() || options.supervisors.dedicated_users.is_some();
     let guest_root_mode = if has_other_users { 0o751 } else { 0o750 };
     create_dir(&options.guest_root, guest_root_mode, None, options.supervisor_gid)?;
 
@@ -407,7 +403,7 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
         // Remove leftovers from an agent that was killed.
         let _ = nova_daemon::files::remove_tree(&pods);
     }
-    create_dir(&pods, mode, None, None)?;
+    create_dir(&pods, 0o700, None, None)?;
 
     Ok(lock)
 }

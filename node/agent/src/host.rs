@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use nix::sys::signal::Signal;
+
 /// Returns the first file named `program` in `dirs`. Relative directories are ignored.
 pub fn find_in(dirs: impl IntoIterator<Item = PathBuf>, program: &str) -> Option<PathBuf> {
     dirs.into_iter().map(|dir| dir.join(program)).find(|path| path.is_absolute() && path.is_file())
@@ -40,4 +42,17 @@ pub fn start_time(pid: u32) -> Option<String> {
 
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(format!("{} {ticks}", boot.trim()))
+}
+
+/// Returns the signal that stops the process `pid`: SIGTERM, or SIGKILL while it does not handle that.
+///
+/// The two then have the same effect, except that PID 1 of a jail ignores the former. See pid_namespaces(7).
+pub fn stop_signal(pid: u32) -> Signal {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+
+    let is_init = field("NSpid:").ends_with("\t1");
+    let masks = ["SigCgt:", "SigBlk:"].map(|name| u64::from_str_radix(field(name).trim(), 16).unwrap_or(0));
+    let is_handled = masks.iter().any(|mask| mask & (1 << (Signal::SIGTERM as u32 - 1)) != 0);
+    if is_init && !is_handled { Signal::SIGKILL } else { Signal::SIGTERM }
 }

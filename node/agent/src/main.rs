@@ -15,6 +15,10 @@ use nova_agent::{app, conform, console, load};
 use nova_alloc::{AccountingAllocator, enable_wipe_on_free};
 use nova_daemon::logging;
 use nova_daemon::terminal::print;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The exit code that shells report for SIGTERM.
+const TERMINATED: u8 = 143;
 
 #[global_allocator]
 static ALLOCATOR: AccountingAllocator = AccountingAllocator;
@@ -42,11 +46,11 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         }
         Command::Mux { socket, guest, host_port } => {
             logging::init()?;
-            runtime()?.block_on(Mux { socket, guest, host_ports: host_port }.run())?;
+            return runtime()?.block_on(until_terminated(Mux { socket, guest, host_ports: host_port }.run()));
         }
         Command::Monitor { config } => {
             logging::init()?;
-            runtime()?.block_on(console::run(&config))?;
+            return runtime()?.block_on(until_terminated(console::run(&config)));
         }
         Command::Conform(options) => return runtime()?.block_on(conform::run(&options)),
         Command::Check { file, placements } => return check(&file.or(placements).unwrap_or_default()),
@@ -73,6 +77,17 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
 /// spawned from the main thread.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("failed to start the Tokio runtime")
+}
+
+/// Runs `task` until it ends or SIGTERM arrives, which PID 1 of a jail would otherwise ignore.
+async fn until_terminated<E: Into<anyhow::Error>>(
+    task: impl Future<Output = Result<(), E>>,
+) -> anyhow::Result<ExitCode> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        result = task => result.map(|()| ExitCode::SUCCESS).map_err(Into::into),
+        _ = terminate.recv() => Ok(ExitCode::from(TERMINATED)),
+    }
 }
 
 fn check(placements: &Path) -> anyhow::Result<ExitCode> {

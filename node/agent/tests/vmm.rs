@@ -1,26 +1,80 @@
 //! Tests that a VMM is confined to the resources of its own guest.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use nova_agent::children::{IdRange, UidAllocator};
-use nova_agent::guest::PodDirs;
-use nova_agent::launch::Launch;
+use nova_agent::launch::{Jail, Launch, Role};
 
-use crate::common::{ROOTLESS, agent_command};
+use crate::common::ROOTLESS;
 
-/// UIDs of two VMMs.
-const VMM_UIDS: [u32; 2] = [70_011, 70_012];
+const VMM_UID: u32 = 70_011;
 
-/// Runs `command` under the same confinement as a VMM.
-fn run_as_vmm(wrapper: &[&str], user: Option<u32>, command: &[&str]) -> Output {
-    let command = command.iter().map(|word| (*word).to_owned()).collect();
-    let launch = Launch::with_private_network(command).as_vmm(user);
-    let argv = [wrapper, &[env!("CARGO_BIN_EXE_nova-agent")]].concat();
-    Command::new(argv[0]).args(&argv[1..]).args(launch.to_args()).output().unwrap()
+/// Describes a shell in `jail` that runs `script`, with `dir` as `$0`.
+fn shell(mut jail: Jail, script: &str, dir: &Path) -> Launch {
+    jail.system("/usr/bin");
+    let command = ["/bin/sh", "-c", script, dir.to_str().unwrap()].map(str::to_owned);
+    Launch::with_private_network(command.into()).in_jail(jail)
+}
+
+/// Performs `launch` under the command `wrapper`, and returns its output.
+fn run(wrapper: &[&str], launch: &Launch) -> String {
+    let jailed = launch.to_jailed_command(Path::new(env!("CARGO_BIN_EXE_nova-agent")));
+    let mut command = Command::new(wrapper[0]);
+    command.args(&wrapper[1..]).arg(jailed.get_program()).args(jailed.get_args()).env("SECRET", "1");
+
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    lossy(&output.stdout)
+}
+
+/// Checks which of several operations succeed in a VMM's jail.
+fn check_file_access(wrapper: &[&str], user: Option<u32>) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
+    for name in ["own", "own/hidden", "input", "other"] {
+        fs::create_dir(path(name)).unwrap();
+        fs::write(path(name).join("file"), "").unwrap();
+        chown(path(name), user, user).unwrap();
+        chown(path(name).join("file"), user, user).unwrap();
+    }
+    symlink(path("input"), path("own/link")).unwrap();
+    symlink(path("other"), path("redirected")).unwrap();
+
+    let mut jail = Jail::new(Role::Vmm, user);
+    jail.read(path("input"));
+    jail.write(path("own"));
+    jail.write(path("redirected"));
+    jail.hide(path("own/hidden"));
+
+    let allowed = ["cat input/file", "touch own/new", "test $$ = 1"];
+    let denied = [
+        "cat other/file",
+        "cat redirected/file",
+        "cat own/link/file",
+        "cat own/hidden/file",
+        "mv own/hidden own/moved",
+        "touch input/new",
+        "chmod 666 input/file",
+        "touch /new",
+        "ls /etc/passwd",
+        "ls /proc/self",
+        "printenv SECRET",
+        "ln -s / own/root",
+        "mkfifo own/fifo",
+        "mkdir own/dir",
+        "cp /usr/bin/true own && own/true",
+        "chmod 0 own/file && cat own/file",
+    ];
+    let attempts = allowed.iter().chain(&denied).map(|attempt| format!("{attempt} && echo '{attempt}'"));
+    let script = format!("cd $0; {}; true", attempts.collect::<Vec<_>>().join("; "));
+
+    let output = run(wrapper, &shell(jail, &script, dir.path()));
+    assert_eq!(output.lines().collect::<Vec<_>>(), allowed);
 }
 
 fn lossy(bytes: &[u8]) -> String {
@@ -30,12 +84,10 @@ fn lossy(bytes: &[u8]) -> String {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn enforces_seccomp_filter() {
-    let status = run_as_vmm(&ROOTLESS, None, &["/bin/cat", "/proc/self/status"]);
-    let stdout = lossy(&status.stdout);
-    assert!(stdout.contains("Seccomp:\t2") && stdout.contains("NoNewPrivs:\t1"), "{stdout}{}", lossy(&status.stderr));
-    // `unshare` is blocked by the filter, and harmless if it is not.
-    let namespace = run_as_vmm(&ROOTLESS, None, &["/usr/bin/unshare", "--uts", "/bin/true"]);
-    assert!(!namespace.status.success() && lossy(&namespace.stderr).contains("not permitted"), "{namespace:?}");
+    // Without the filter, this needs no capability.
+    let launch = shell(Jail::new(Role::Vmm, None), "unshare --user true 2>&1 || true", Path::new("/"));
+    let output = run(&ROOTLESS, &launch);
+    assert!(output.contains("not permitted"), "{output}");
 }
 
 #[test]
@@ -44,11 +96,9 @@ fn passes_open_device_to_vmm() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let device = tempfile::NamedTempFile::new().expect("a file that only root can open");
     fs::write(device.path(), "the device\n").unwrap();
-    let path = device.path().to_str().unwrap();
-    let command = ["/bin/sh", "-c", "cat; test -r \"$0\" || echo closed", path].map(str::to_owned).to_vec();
-    let launch = Launch::with_private_network(command).as_vmm(Some(VMM_UIDS[0])).with_device(device.path());
-    let output = agent_command().args(launch.to_args()).output().unwrap();
-    assert_eq!(lossy(&output.stdout), "the device\nclosed\n", "{}", lossy(&output.stderr));
+
+    let launch = shell(Jail::new(Role::Vmm, Some(VMM_UID)), "cat; test -r $0 || echo closed", device.path());
+    assert_eq!(run(&["env"], &launch.with_device(device.path())), "the device\nclosed\n");
 }
 
 #[tokio::test]
@@ -68,40 +118,29 @@ async fn kills_leftover_processes_before_uid_reuse() {
     unrelated.kill().and_then(|()| unrelated.wait()).unwrap();
 }
 
-fn create_pod_dirs(root: &Path, pod: &str, user: u32) -> PodDirs {
-    let dirs = PodDirs { shared: root.join("guests").join(pod), private: root.join("run").join(pod), gid: Some(0) };
-    dirs.create("v.sock", Some(user)).unwrap();
-    dirs
+#[test]
+#[ignore = "root: needs root"]
+fn restricts_vmm_to_own_dirs() {
+    check_file_access(&["env"], Some(VMM_UID));
+}
+
+#[test]
+#[ignore = "userns: needs user namespaces"]
+fn restricts_rootless_vmm_to_own_dirs() {
+    check_file_access(&ROOTLESS, None);
 }
 
 #[test]
 #[ignore = "root: needs root"]
-fn restricts_vmm_to_own_dirs() {
-    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
-    let dir = tempfile::tempdir().unwrap();
-    let root = dir.path();
-    fs::set_permissions(root, fs::Permissions::from_mode(0o755)).unwrap();
-    let [own, other] = [("a", VMM_UIDS[0]), ("b", VMM_UIDS[1])].map(|(pod, user)| create_pod_dirs(root, pod, user));
+fn never_runs_as_host_root() {
+    for role in [Role::Vmm, Role::VsockBackend, Role::Monitor, Role::ImageExtractor, Role::Supervisor] {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).unwrap();
+        let mut jail = Jail::new(role, None);
+        jail.write(dir.path());
 
-    // As created by the agent: traversable, but not listable.
-    for parent in ["guests", "run"] {
-        fs::set_permissions(root.join(parent), fs::Permissions::from_mode(0o711)).unwrap();
+        run(&["env"], &shell(jail, ": > $0/file", dir.path()));
+        let file = dir.path().join("file").metadata().unwrap();
+        assert!(file.uid() != 0 && file.gid() != 0, "{role:?}");
     }
-
-    let admin_socket = root.join("run/novalet.sock");
-    let vhost_socket = other.vmm_dir().join("vhost.sock");
-    let sockets = [own.shared.join("v.sock"), other.shared.join("v.sock"), vhost_socket, admin_socket.clone()];
-    let _listeners: Vec<_> = sockets.iter().map(|path| std::os::unix::net::UnixListener::bind(path).unwrap()).collect();
-    fs::set_permissions(&admin_socket, fs::Permissions::from_mode(0o600)).unwrap();
-    std::os::unix::fs::chown(&sockets[0], Some(VMM_UIDS[0]), None).unwrap();
-
-    // Connecting to a Unix socket requires write permission on its file.
-    let script = "id -u; for path; do test -w \"$path\" && echo \"$path\"; done; true";
-    let paths = sockets.iter().map(|path| path.to_str().unwrap());
-    let dir_paths = [own.vmm_dir(), other.shared.clone(), root.join("run"), root.join("guests")];
-    let dir_paths = dir_paths.iter().map(|path| path.to_str().unwrap());
-    let command: Vec<&str> = ["/bin/sh", "-c", script, "sh"].into_iter().chain(paths).chain(dir_paths).collect();
-    let output = run_as_vmm(&["env"], Some(VMM_UIDS[0]), &command);
-    let expected = format!("{}\n{}\n{}\n", VMM_UIDS[0], sockets[0].display(), own.vmm_dir().display());
-    assert_eq!(lossy(&output.stdout), expected, "{}", lossy(&output.stderr));
 }

@@ -92,6 +92,32 @@ pub fn filter_for_vmm(arch: Arch) -> Vec<u8> {
     program.into_iter().flat_map(Instruction::to_bytes).collect()
 }
 
+/// Returns a filter that lets a process create only regular files and sockets.
+///
+/// The node reads and deletes what a jailed process leaves behind. A symlink could redirect it, and a FIFO block it.
+pub fn filter_for_special_files(arch: Arch) -> Vec<u8> {
+    skip_syscalls(arch, &["symlink", "symlinkat", "link", "linkat", "mknod", "mknodat", "mkdir", "mkdirat"], EPERM)
+}
+
+/// Returns a filter under which a process takes itself for root.
+///
+/// unsquashfs restores owners only as UID 0, whatever its capabilities. mksquashfs 4.5 ignores `-root-uid` for tar input,
+/// and makes its own user the owner of the root directory.
+pub fn filter_for_image_tool(arch: Arch) -> Vec<u8> {
+    skip_syscalls(arch, &["getuid", "geteuid", "getgid", "getegid"], 0)
+}
+
+/// Returns a filter that makes the named syscalls fail with `errno`, or return 0 if that is 0.
+fn skip_syscalls(arch: Arch, names: &[&str], errno: u16) -> Vec<u8> {
+    let mut program = prologue(arch, RET_KILL_PROCESS);
+    for number in names.iter().filter_map(|name| arch.syscall_number(name)) {
+        program.extend([jump(BPF_JEQ, number, 0, 1), ret(RET_ERRNO | u32::from(errno))]);
+    }
+
+    program.push(ret(RET_ALLOW));
+    program.into_iter().flat_map(Instruction::to_bytes).collect()
+}
+
 /// Returns the filter for virtiofsd, which refuses to give a file a mode that changes the user or group on `exec`.
 ///
 /// A filter cannot tell files from directories, so the latter cannot be given such a mode either.

@@ -3,8 +3,10 @@
 //!
 //! Only the host may connect to the relay. On `AF_VSOCK` this is enforced with the kernel-reported peer CID.
 
+use std::fs::Permissions;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -40,7 +42,14 @@ impl HostLink {
     pub fn listen(&self, port: u32) -> io::Result<LinkListener> {
         match self {
             Self::Vsock { host_cid } => Ok(LinkListener::Vsock { listener: listen_vsock(port)?, host_cid: *host_cid }),
-            Self::Unix { dir } => LinkListener::bind_unix(&dir.join(format!("guest_{port}"))),
+            Self::Unix { dir } => {
+                let path = dir.join(format!("guest_{port}"));
+                let listener = LinkListener::bind_unix(&path)?;
+
+                // The muxer is another user and has no capabilities. As on vsock, each connection needs a token.
+                std::fs::set_permissions(&path, Permissions::from_mode(0o666))?;
+                Ok(listener)
+            }
         }
     }
 }

@@ -7,9 +7,11 @@ use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
 
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rustix::process::pidfd_send_signal;
@@ -18,7 +20,8 @@ use tokio::process::{Child, Command};
 use tokio::sync::{oneshot, watch};
 
 use super::{ProcessMarkers, ProcessRecord};
-use crate::launch::Launch;
+use crate::host::stop_signal;
+use crate::launch::{Launch, UNSHARE_ERROR};
 
 /// A named process monitored by a background task. Dropping the handle stops the process.
 #[derive(Debug)]
@@ -28,6 +31,12 @@ pub struct ManagedProcess {
     log: PathBuf,
     stop: Option<oneshot::Sender<()>>,
     exit_rx: watch::Receiver<Option<String>>,
+}
+
+/// Shows a jailed child that the agent is running.
+struct ParentGuard {
+    _stdin_peer: UnixStream,
+    _thread: mpsc::Sender<()>,
 }
 
 impl ManagedProcess {
@@ -45,17 +54,16 @@ impl ManagedProcess {
     ) -> io::Result<Self> {
         let out = std::fs::OpenOptions::new().create(true).append(true).open(log)?;
         let (mut release_tx, release_rx) = UnixStream::pair()?;
-        let stdin = if launch.is_detached() { Stdio::from(OwnedFd::from(release_rx)) } else { Stdio::null() };
-        let child = Command::new(self_exe)
-            .args(launch.to_args())
-            .stdin(stdin)
-            .stdout(out.try_clone()?)
-            .stderr(out)
-            .kill_on_drop(!launch.is_detached())
-            .spawn()?;
+        let mut command = Command::new(self_exe);
+        command.args(launch.to_args()).kill_on_drop(!launch.is_detached());
+        command.stdin(OwnedFd::from(release_rx)).stdout(out.try_clone()?).stderr(out);
+
+        let (parent_thread, released) = mpsc::channel();
+        let child = if launch.is_jailed() { spawn_as_init(command, released)? } else { command.spawn()? };
 
         let pid = child.id().unwrap_or_default();
         let mut marker = None;
+        let mut parent = None;
         if launch.is_detached() {
             // If it has already exited, the reason is in its log.
             if let Some(process) = ProcessRecord::from_pid(name, pid, log.to_owned()) {
@@ -63,11 +71,14 @@ impl ManagedProcess {
                 persist(process);
             }
             let _ = release_tx.write_all(b"!");
+        } else if launch.is_jailed() {
+            parent = Some(ParentGuard { _stdin_peer: release_tx, _thread: parent_thread });
         }
 
         let grace_period = launch.grace_period();
         Ok(Self::with_monitor(name, pid, log, |stop| async move {
             let exit_status = reap(child, stop, grace_period).await;
+            drop(parent);
             if let Some(marker) = marker {
                 let _ = std::fs::remove_file(marker);
             }
@@ -79,7 +90,7 @@ impl ManagedProcess {
     pub(crate) fn adopt(process: &ProcessRecord, grace_period: Duration) -> Option<Self> {
         let handle = process.open_pidfd()?;
         Some(Self::with_monitor(&process.name, process.pid, &process.log, |stop| {
-            monitor_pidfd(handle, stop, grace_period)
+            monitor_pidfd(handle, process.pid, stop, grace_period)
         }))
     }
 
@@ -140,6 +151,29 @@ impl ManagedProcess {
     }
 }
 
+/// Spawns `command` as PID 1 of a new PID namespace.
+///
+/// unshare(2) affects all later children of the calling thread, so a new thread calls it. That thread stays until the
+/// sender of `released` is dropped, because its exit triggers the child's parent-death signal.
+fn spawn_as_init(mut command: Command, released: mpsc::Receiver<()>) -> io::Result<Child> {
+    let runtime = tokio::runtime::Handle::current();
+    let (child_tx, child_rx) = mpsc::channel();
+
+    thread::Builder::new().name("jail-parent".to_owned()).spawn(move || {
+        let _context = runtime.enter();
+        let child = match unshare(CloneFlags::CLONE_NEWPID) {
+            Ok(()) => command.spawn(),
+            Err(error) => Err(io::Error::other(format!("{UNSHARE_ERROR}: {error}"))),
+        };
+        drop(command);
+
+        let _ = child_tx.send(child);
+        let _ = released.recv();
+    })?;
+
+    child_rx.recv().map_err(io::Error::other)?
+}
+
 async fn reap(mut child: Child, stop: oneshot::Receiver<()>, grace_period: Duration) -> String {
     tokio::select! {
         status = child.wait() => return describe(status),
@@ -147,8 +181,8 @@ async fn reap(mut child: Child, stop: oneshot::Receiver<()>, grace_period: Durat
     }
 
     // The child has not been reaped, so its PID cannot have been reused.
-    if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-        let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+    if let Some(pid) = child.id() {
+        let _ = kill(Pid::from_raw(pid.cast_signed()), stop_signal(pid));
     }
     if let Ok(status) = tokio::time::timeout(grace_period, child.wait()).await {
         return describe(status);
@@ -158,7 +192,12 @@ async fn reap(mut child: Child, stop: oneshot::Receiver<()>, grace_period: Durat
     describe(child.wait().await)
 }
 
-async fn monitor_pidfd(process: AsyncFd<OwnedFd>, stop: oneshot::Receiver<()>, grace_period: Duration) -> String {
+async fn monitor_pidfd(
+    process: AsyncFd<OwnedFd>,
+    pid: u32,
+    stop: oneshot::Receiver<()>,
+    grace_period: Duration,
+) -> String {
     // Only the parent can obtain the exit status.
     let exit_status = "status unknown: started by a previous agent".to_owned();
     tokio::select! {
@@ -166,7 +205,11 @@ async fn monitor_pidfd(process: AsyncFd<OwnedFd>, stop: oneshot::Receiver<()>, g
         _ = stop => {}
     }
 
-    let _ = pidfd_send_signal(process.get_ref(), rustix::process::Signal::TERM);
+    let signal = match stop_signal(pid) {
+        Signal::SIGKILL => rustix::process::Signal::KILL,
+        _ => rustix::process::Signal::TERM,
+    };
+    let _ = pidfd_send_signal(process.get_ref(), signal);
     if tokio::time::timeout(grace_period, process.readable()).await.is_err() {
         let _ = pidfd_send_signal(process.get_ref(), rustix::process::Signal::KILL);
         let _ = process.readable().await;

@@ -20,7 +20,7 @@ pub enum UidError {
 /// Allocates VMM UIDs round-robin.
 #[derive(Debug)]
 pub struct UidAllocator {
-    /// `None` if VMMs run as the agent's user.
+    /// `None` if all VMMs have the same user.
     range: Option<IdRange>,
     /// The agent's executable, used to kill processes left behind by a VMM.
     self_exe: PathBuf,
@@ -40,7 +40,7 @@ impl UidAllocator {
     }
 
     /// Returns the UID for the pod's next boot, after killing any process that still runs as it. The pod keeps the UID
-    /// until it is released. Returns `None` if VMMs run as the agent's user.
+    /// until it is released. Returns `None` if all VMMs have the same user.
     ///
     /// # Errors
     /// Fails if the range is exhausted, or if processes of the UID's previous holder may have survived. In the latter
@@ -72,11 +72,6 @@ impl UidAllocator {
     /// Returns the UID allocated to the pod's VMM, if any.
     pub fn get(&self, pod_uid: &str) -> Option<u32> {
         lock(&self.state).by_pod.get(pod_uid).copied()
-    }
-
-    /// Returns the peer UID that supervisors see on connections from the pod's guest.
-    pub(crate) fn peer_uid(&self, pod_uid: &str) -> u32 {
-        self.get(pod_uid).unwrap_or_else(|| nix::unistd::geteuid().as_raw())
     }
 
     /// Records the UID of a running VMM. Returns `false` if it does not fit the configured range, in which case the VMM
@@ -118,7 +113,7 @@ mod tests {
         users.release("a").await;
         assert_eq!((users.allocate("c").await.unwrap(), users.allocate("d").await.unwrap()), (Some(12), Some(10)));
         assert!(matches!(users.allocate("e").await, Err(UidError::Exhausted)));
-        assert_eq!(users.peer_uid("b"), 11);
+        assert_eq!(users.get("b"), Some(11));
         assert!(users.reserve("b", Some(11)) && !users.reserve("x", Some(13)) && !users.reserve("x", None));
     }
 
@@ -132,9 +127,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn uses_agent_uid_without_range() {
+    async fn allocates_nothing_without_range() {
         let users = UidAllocator::new(None, "/bin/false".into());
         assert_eq!(users.allocate("a").await.unwrap(), None);
-        assert_eq!(users.peer_uid("a"), nix::unistd::geteuid().as_raw());
+        assert_eq!(users.get("a"), None);
     }
 }

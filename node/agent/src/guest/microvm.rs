@@ -1,8 +1,7 @@
 //! QEMU microVM guests.
 //!
-//! QEMU runs without a NIC, in a loopback-only network namespace, under a seccomp filter and, if VMM users are
-//! configured, as a per-pod user. Its vsock is served by the kernel or by a similarly confined `vhost-device-vsock`
-//! process.
+//! QEMU runs without a NIC, in a [jail](Jail) and, if VMM users are configured, as a per-pod user. Its vsock is served by
+//! the kernel or by a `vhost-device-vsock` process in a jail of its own.
 //!
 //! ```text
 //! --vsock device   supervisor == <guest root>/<pod>/v.sock ==> vhost-device-vsock == vhost-user ==> QEMU
@@ -24,12 +23,16 @@ use super::{
     Accel, BootSpec, Guest, GuestError, config_bytes, io_error, off_thread, serial, virtiofs, wait_for_socket,
 };
 use crate::children::ManagedProcess;
-use crate::launch::Launch;
+use crate::launch::{Jail, Launch, Role};
 
 /// Guest CID used with `vhost-device-vsock`. It is private to that process, so all guests can share it.
 const DEVICE_GUEST_CID: u32 = 3;
 /// The kernel's vhost vsock device. Restricted to root because it can reach every guest.
 const VHOST_VSOCK: &str = "/dev/vhost-vsock";
+/// QEMU's own seccomp filter. Unlike the jail's, it is installed after `exec`, and can deny that too.
+const QEMU_SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
+/// The directories of QEMU's modules and firmware, below its installation prefix.
+const QEMU_DIRS: [&str; 5] = ["lib", "share/qemu", "share/qemu-firmware", "share/seabios", "share/qboot"];
 /// Guest memory in MiB if the placement does not specify it.
 const DEFAULT_MEMORY_MIB: u32 = 256;
 /// A lower bound on the memory that the guest kernel reserves.
@@ -79,6 +82,8 @@ pub struct Microvm {
 struct Storage {
     args: Vec<String>,
     disks: Vec<(PathBuf, bool)>,
+    /// The sockets of the helpers.
+    sockets: Vec<PathBuf>,
     helpers: Vec<ManagedProcess>,
 }
 
@@ -162,12 +167,22 @@ impl Microvm {
             VsockBackend::Kernel => Vec::new(),
         };
 
-        let Storage { args, disks, helpers } = self.storage(boot).await?;
+        let Storage { args, disks, sockets, helpers } = self.storage(boot).await?;
         let monitor = boot.launch_monitor(&self.options.self_exe)?;
+
+        let mut jail = self.qemu_jail(accel, boot.vmm_user);
+        jail.read(&initrd);
+        jail.write(&serial);
+        for socket in sockets {
+            jail.read(socket);
+        }
+        if boot.cid.is_none() {
+            jail.read(&uplink);
+        }
 
         let devices = [self.vsock_device(boot.cid, &uplink), args].concat();
         let command = self.qemu(accel, &boot.placement.guest, &initrd, devices, &serial);
-        let mut launch = Launch::with_private_network(command).as_vmm(boot.vmm_user).with_disks(disks);
+        let mut launch = Launch::with_private_network(command).in_jail(jail).with_disks(disks);
         if boot.cid.is_some() {
             launch = launch.with_device(Path::new(VHOST_VSOCK));
         }
@@ -176,6 +191,25 @@ impl Microvm {
         let watcher = serial::watch(&serial, boot.container.is_some());
         let children = [qemu].into_iter().chain(monitor).chain(backend).chain(helpers).chain([watcher]);
         Ok(Guest { children: children.collect(), sandbox: None })
+    }
+
+    /// Returns a jail with the files that QEMU needs for any guest.
+    fn qemu_jail(&self, accel: Accel, user: Option<u32>) -> Jail {
+        let mut jail = Jail::new(Role::Vmm, user);
+        jail.read(&self.options.kernel);
+        if accel == Accel::Kvm {
+            jail.device("/dev/kvm");
+        }
+
+        if let Ok(program) = self.options.qemu.canonicalize()
+            && let Some(prefix) = program.ancestors().nth(2)
+        {
+            for dir in QEMU_DIRS {
+                jail.system(prefix.join(dir));
+            }
+        }
+
+        jail
     }
 
     async fn write_initrd(&self, boot: &BootSpec<'_>, initrd: &Path) -> Result<(), GuestError> {
@@ -234,9 +268,10 @@ impl Microvm {
                 DeviceSource::Share { share, owner, app_uid } => {
                     let exe = &self.options.self_exe;
                     let (helper, socket) = virtiofs::serve(boot, exe, name, share, *owner, *app_uid).await?;
-                    let socket = format!("socket,id={name},path={}", escape(&socket));
+                    let chardev = format!("socket,id={name},path={}", escape(&socket));
                     let device = format!("vhost-user-fs-{bus},chardev={name},tag={name}");
-                    storage.args.extend(["-chardev".into(), socket, "-device".into(), device]);
+                    storage.args.extend(["-chardev".into(), chardev, "-device".into(), device]);
+                    storage.sockets.push(socket);
                     storage.helpers.push(helper);
                 }
                 DeviceSource::Directory(_) => {}
@@ -263,7 +298,11 @@ impl Microvm {
             format!("--uds-path={}", socket.display()),
         ];
 
-        let device = Launch::with_private_network(command).no_symlinks_in(&boot.dirs.shared).as_vmm(boot.vmm_user);
+        let mut jail = Jail::new(Role::VsockBackend, boot.vmm_user);
+        jail.write(&boot.dirs.shared);
+        jail.write(boot.dirs.vmm_dir());
+
+        let device = Launch::with_private_network(command).in_jail(jail);
         let vhost = boot.launch("vhost-device-vsock", &self.options.self_exe, device, "vhost.log")?;
         wait_for_socket(uplink, &vhost).await?;
         wait_for_socket(&socket, &vhost).await?;
@@ -333,6 +372,7 @@ impl Microvm {
         args.extend(
             ["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"].map(String::from),
         );
+        args.extend(["-sandbox", QEMU_SANDBOX].map(String::from));
         args.extend(accel.qemu_args().map(String::from));
         args.extend(["-smp", &cpus.to_string(), "-machine", machine, "-m"].map(String::from));
         args.push(memory.to_string());
@@ -364,7 +404,7 @@ fn escape(path: &Path) -> String {
     path.display().to_string().replace(',', ",,")
 }
 
-/// Copies the kernel to a world-readable path, since VMM users may not have access to the original directory.
+/// Copies the kernel to a world-readable file, since VMM users may not have access to the original.
 fn readable_copy(kernel: &Path, copy: &Path) -> io::Result<PathBuf> {
     fs::copy(kernel, copy)?;
     fs::set_permissions(copy, fs::Permissions::from_mode(0o644))?;

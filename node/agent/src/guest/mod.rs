@@ -16,7 +16,7 @@ mod trust;
 mod virtiofs;
 
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
@@ -27,7 +27,7 @@ use nova_kata::shim::{GuestLocation, ShimError};
 pub(crate) use accel::AccelSelector;
 pub use accel::{Accel, AccelPolicy};
 pub(crate) use image::VolumeClaim;
-pub use image::{Container, ImageHost, ImageOptions};
+pub use image::{Container, ImageHost, ImageOptions, JailedTools};
 pub use kata::{KataGuests, KataOptions};
 pub use kvm::{KvmError, check_kvm};
 pub use microvm::{Microvm, MicrovmOptions, VsockBackend};
@@ -39,7 +39,7 @@ pub use trust::{EXPORT_DIR, SANDBOX_TRUST_DIR};
 use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
 use crate::console::{self, GuestAddress, MonitorConfig};
 use crate::dirs;
-use crate::launch::Launch;
+use crate::launch::{Jail, Launch, Role};
 use crate::placement::Placement;
 pub use crate::sandbox::{Sandbox, SandboxKind};
 use config::{GuestConfig, LinkPorts};
@@ -96,6 +96,8 @@ pub struct PodDirs {
     pub private: PathBuf,
     /// Group of the shared directory.
     pub gid: Option<u32>,
+    /// A symlink to the shared directory, if that is in the guest root of a jailed dedicated supervisor.
+    pub alias: Option<PathBuf>,
 }
 
 impl PodDirs {
@@ -104,11 +106,15 @@ impl PodDirs {
     ///
     /// `vmm_user` owns the shared directory and the `vmm` subdirectory, where the VMM creates its sockets.
     pub fn create(&self, socket_file: &str, vmm_user: Option<u32>) -> Result<(), GuestError> {
+        // A supervisor may have moved another pod's alias here.
+        let _ = fs::remove_file(&self.shared);
         dirs::create(&self.shared, 0o2770, vmm_user, self.gid).map_err(io_error("create", &self.shared))?;
+        if let Some(alias) = &self.alias {
+            let _ = nova_daemon::files::remove_tree(alias);
+            symlink(&self.shared, alias).map_err(io_error("create", alias))?;
+        }
 
-        // Let the VMM's user traverse the directory to reach its own files.
-        let mode = if vmm_user.is_some() { 0o711 } else { 0o700 };
-        dirs::create(&self.private, mode, None, None).map_err(io_error("create", &self.private))?;
+        dirs::create(&self.private, 0o700, None, None).map_err(io_error("create", &self.private))?;
         let vmm_dir = self.vmm_dir();
         dirs::create(&vmm_dir, 0o700, vmm_user, vmm_user).map_err(io_error("create", &vmm_dir))?;
 
@@ -135,6 +141,10 @@ impl PodDirs {
     /// removed.
     pub fn remove(&self, keep_logs: bool) {
         let _ = nova_daemon::files::remove_tree(&self.shared);
+        if let Some(alias) = &self.alias {
+            let _ = fs::remove_file(alias);
+        }
+
         if !keep_logs {
             let _ = nova_daemon::files::remove_tree(&self.private);
             return;
@@ -173,7 +183,7 @@ pub struct BootSpec<'a> {
     pub ports: &'a LinkPorts,
     /// The pod's directories, already created.
     pub dirs: &'a PodDirs,
-    /// UID of the VMM, or `None` to use the agent's.
+    /// UID of the guest's jailed processes, or `None` to use the agent's.
     pub vmm_user: Option<u32>,
     /// The guest's CID, if the runtime needs one.
     pub cid: Option<u32>,
@@ -219,9 +229,18 @@ impl BootSpec<'_> {
         let path = self.dirs.private.join("monitor.json");
         let json = to_json(&monitor)?;
         write_private(&path, &json)?;
+        lchown(&path, self.vmm_user, self.vmm_user).map_err(io_error("change the owner of", &path))?;
+        chown_files(dir, self.vmm_user).map_err(io_error("change the owner of", dir))?;
+
+        let role = if self.cid.is_some() { Role::VsockMonitor } else { Role::Monitor };
+        let mut jail = Jail::new(role, self.vmm_user);
+        jail.read(&path);
+        jail.read(&self.dirs.shared);
+        jail.write(dir);
+        jail.hide(dir.join(image::LAYER_DIR));
 
         let command = vec![self_exe.display().to_string(), console::SUBCOMMAND.into(), path.display().to_string()];
-        self.launch(MONITOR, self_exe, Launch::with_private_network(command), "monitor.log").map(Some)
+        self.launch(MONITOR, self_exe, Launch::with_private_network(command).in_jail(jail), "monitor.log").map(Some)
     }
 
     /// Starts one of the guest's processes, with an empty log.
@@ -515,6 +534,17 @@ fn write_private(path: &Path, bytes: &[u8]) -> Result<(), GuestError> {
     let mut file =
         fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(io_error("write", path))?;
     file.write_all(bytes).map_err(io_error("write", path))
+}
+
+/// Gives `dir` and its files, but not its subdirectories, to `user`.
+fn chown_files(dir: &Path, user: Option<u32>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() {
+            lchown(entry.path(), user, user)?;
+        }
+    }
+    lchown(dir, user, user)
 }
 
 /// Runs blocking work without stalling the other pods.

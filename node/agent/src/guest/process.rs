@@ -18,7 +18,7 @@ use nova_images::{APP_UID, RELAY_UID};
 use super::config::{GuestEnvironment, Link, LinkPorts};
 use super::image::DeviceSource;
 use super::{BootSpec, Container, Guest, GuestError, config_bytes, io_error, wait_for_socket, write_private};
-use crate::launch::{ContainerMounts, Launch, Mounts};
+use crate::launch::{ContainerMounts, Jail, Launch, Mounts, Role};
 
 /// Directory that the launcher populates inside a process guest.
 pub(crate) const GUEST_RUN: &str = "/run/nova";
@@ -68,7 +68,16 @@ impl ProcessGuests {
         write_config(boot, Self::guest_env(&format!("{GUEST_RUN}/link")))?;
 
         let socket = boot.dirs.shared.join(&boot.placement.socket_file);
-        let mux = self.mux(&socket, &link, boot.ports).no_symlinks_in(&boot.dirs.shared);
+        let mux = self.mux(&socket, &link, boot.ports);
+        let mux = if boot.container.is_some() {
+            let mut jail = Jail::new(Role::Muxer, boot.vmm_user);
+            jail.write(&boot.dirs.shared);
+            jail.write(&link);
+            mux.in_jail(jail)
+        } else {
+            mux.no_symlinks_in(&boot.dirs.shared)
+        };
+
         let mux = boot.launch("muxer", &self.self_exe, mux, "mux.log")?;
         wait_for_socket(&socket, &mux).await?;
 

@@ -2,11 +2,11 @@
 //! before running it.
 //!
 //! ```text
-//! nova-agent --spawn--> launch: PDEATHSIG, net namespace --exec--> muxer
-//! nova-agent --spawn--> launch: PDEATHSIG, net namespace, setuid, seccomp --exec--> QEMU, vhost-device-vsock
+//! nova-agent --spawn--> launch: PDEATHSIG, net namespace --exec--> muxer of a bare app or a runc pod
+//! nova-agent --spawn--> launch: PDEATHSIG, net namespace, jail --exec--> QEMU, vsock backend, monitor, image tool
 //! nova-agent --spawn--> launch: PDEATHSIG, net and mount namespaces, the view of a share, seccomp --exec--> virtiofsd
-//! nova-agent --spawn--> launch: PDEATHSIG, net, mount and PID namespaces
-//!                          \--spawn--> PID 1: PDEATHSIG, mounts --exec--> nova-init
+//! nova-agent --spawn--> launch: PDEATHSIG, net, mount and PID namespaces, mounts
+//!                          \--spawn--> PID 1: PDEATHSIG --exec--> nova-init
 //! nova-agent --spawn--> launch: PDEATHSIG, stays as monitor
 //!                          \--spawn--> supervisor (changes user, which clears its own PDEATHSIG)
 //! ```
@@ -18,8 +18,11 @@
 //! if the agent dies first.
 
 mod confine;
+mod jail;
+mod jailed;
 mod monitor;
 mod mounts;
+mod overlay;
 mod sandbox;
 mod share;
 mod sys;
@@ -27,7 +30,6 @@ mod vacate;
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -37,11 +39,12 @@ use anyhow::{Context, bail};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::Signal;
 use nix::unistd::{getpid, getppid};
-use rustix::io::{FdFlags, fcntl_setfd};
 use serde::{Deserialize, Serialize};
 
+pub use jail::{Jail, Role};
 pub use mounts::Mounts;
 pub(crate) use mounts::{ContainerMounts, STORAGE_DIR};
+use overlay::Overlays;
 pub(crate) use share::FILE_NAME as SHARED_FILE_NAME;
 pub use share::Share;
 pub(crate) use sys::read_tsc;
@@ -56,7 +59,7 @@ const SUPERVISOR_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Extra time allowed for the monitor process above a supervisor.
 const MONITOR_MARGIN: Duration = Duration::from_secs(3);
 /// Error message for a failed `unshare(2)`.
-const UNSHARE_ERROR: &str =
+pub(crate) const UNSHARE_ERROR: &str =
     "cannot create namespaces: run nova-agent as root, or inside `unshare --user --map-root-user --net --mount`";
 
 /// Describes how to start a child process.
@@ -86,12 +89,8 @@ pub struct Launch {
     /// A share, and the directory at which the child sees it.
     #[serde(default)]
     share: Option<(Share, PathBuf)>,
-    /// Whether to apply the VMM seccomp filter.
     #[serde(default)]
-    is_vmm: bool,
-    /// UID and GID to switch to.
-    #[serde(default)]
-    user: Option<u32>,
+    jail: Option<Jail>,
     /// The pod cgroup below which the child runs.
     #[serde(default)]
     cgroup: Option<PathBuf>,
@@ -130,8 +129,7 @@ impl Launch {
             device: None,
             disks: Vec::new(),
             share: None,
-            is_vmm: false,
-            user: None,
+            jail: None,
             cgroup: None,
         }
     }
@@ -151,19 +149,13 @@ impl Launch {
         Self { mounts: Some(mounts), ..self }
     }
 
-    /// Confines the child as a VMM process: `AF_VSOCK` and unneeded syscalls are blocked, and it runs as `user` if set.
-    #[must_use]
-    pub fn as_vmm(self, user: Option<u32>) -> Self {
-        Self { is_vmm: true, user, ..self }
-    }
-
-    /// Passes `device` as stdin, so the child's user does not need permission to open it.
+    /// Passes `device` as stdin, so that a jailed child's user does not need permission to open it.
     #[must_use]
     pub fn with_device(self, device: &Path) -> Self {
         Self { device: Some(device.to_owned()), ..self }
     }
 
-    /// Passes disk images to QEMU as descriptors, so that its user needs no access to their directories.
+    /// Passes disk images to QEMU as descriptors, so that its user needs no access to them.
     #[must_use]
     pub(crate) fn with_disks(self, disks: Vec<(PathBuf, bool)>) -> Self {
         Self { disks, ..self }
@@ -201,14 +193,21 @@ impl Launch {
     /// # Errors
     /// Fails if a namespace or mount cannot be set up, or the program cannot be executed.
     pub fn run(json: &str) -> anyhow::Result<ExitCode> {
-        let launch: Self = serde_json::from_str(json).context("invalid launch description")?;
+        let mut launch: Self = serde_json::from_str(json).context("invalid launch description")?;
         if launch.inner {
             return launch.run_inner();
         }
 
+        if launch.is_detached() {
+            wait_for_start_signal()?;
+        }
+        if let Some(jail) = launch.jail.take() {
+            return launch.run_jailed(jail);
+        }
+
         match launch.parent {
             Some(parent) => die_with_parent(parent, launch.parent_death_signal())?,
-            None => wait_for_start_signal()?,
+            None => leave_session()?,
         }
 
         if let Some(cgroup) = &launch.cgroup {
@@ -221,14 +220,15 @@ impl Launch {
             mounts::replace_run(&view.stage, &view.mounts)?;
         }
 
-        if launch.mounts.is_some() {
+        if let Some(mounts) = &launch.mounts {
             let others = CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
             unshare(CloneFlags::CLONE_NEWNS | others).context(UNSHARE_ERROR)?;
-            return launch.monitor_child(None);
+            let overlays = mounts.apply()?;
+            return launch.monitor_child(None, &overlays);
         }
 
         if launch.is_supervisor() && launch.parent.is_some() {
-            return launch.monitor_child(Some(SUPERVISOR_GRACE_PERIOD));
+            return launch.monitor_child(Some(SUPERVISOR_GRACE_PERIOD), &Overlays::default());
         }
 
         if let Some(dir) = &launch.without_links {
@@ -271,45 +271,9 @@ impl Launch {
 
     fn exec(self) -> anyhow::Result<ExitCode> {
         let Some((program, args)) = self.command.split_first() else { bail!("command is empty") };
-        let input = match &self.device {
-            Some(device) => Stdio::from(open_device(device)?),
-            None => Stdio::null(),
-        };
-
-        let error = if self.is_vmm {
-            let file = File::open(program).with_context(|| format!("cannot open {program}"))?;
-            let mut command = confine::command(program, &file);
-            let disks = self.disks.iter().map(open_disk).collect::<anyhow::Result<Vec<_>>>()?;
-            for (set, disk) in disks.iter().enumerate() {
-                command.args(["-add-fd", &format!("fd={},set={set}", disk.as_raw_fd())]);
-            }
-
-            confine::enter(self.user)?;
-            if self.user.is_some()
-                && let Some(parent) = self.parent
-            {
-                // Changing user cleared the parent-death signal.
-                die_with_parent(parent, Signal::SIGKILL)?;
-            }
-
-            command.args(args).stdin(input).exec()
-        } else {
-            Command::new(program).args(args).stdin(input).exec()
-        };
+        let error = Command::new(program).args(args).stdin(Stdio::null()).exec();
         Err(error).with_context(|| format!("cannot run {program}"))
     }
-}
-
-/// Opens a disk image, and leaves it open across `exec`.
-fn open_disk((path, read_only): &(PathBuf, bool)) -> anyhow::Result<File> {
-    let file = File::options().read(true).write(!read_only).open(path);
-    let file = file.with_context(|| format!("cannot open {}", path.display()))?;
-    fcntl_setfd(&file, FdFlags::empty())?;
-    Ok(file)
-}
-
-fn open_device(path: &Path) -> anyhow::Result<File> {
-    File::options().read(true).write(true).open(path).with_context(|| format!("cannot open {}", path.display()))
 }
 
 fn die_with_parent(parent: i32, signal: Signal) -> anyhow::Result<()> {
@@ -323,8 +287,11 @@ fn die_with_parent(parent: i32, signal: Signal) -> anyhow::Result<()> {
 
 /// Blocks until the agent has recorded this process, so that nothing runs untracked.
 fn wait_for_start_signal() -> anyhow::Result<()> {
-    io::stdin().read_exact(&mut [0]).context("parent process has exited")?;
-    // Detach from the terminal so that its signals do not reach the child.
+    io::stdin().read_exact(&mut [0]).context("parent process has exited")
+}
+
+/// Detaches from the terminal, so that its signals do not reach the child.
+fn leave_session() -> anyhow::Result<()> {
     nix::unistd::setsid().context("cannot leave the parent's session")?;
     Ok(())
 }

@@ -10,6 +10,7 @@ use nix::sys::stat::{Mode, umask};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use serde::{Deserialize, Serialize};
 
+use super::overlay::Overlays;
 use super::share::{self, Share};
 
 const NONE: Option<&str> = None;
@@ -85,9 +86,15 @@ pub(super) fn remount_nosymfollow(dir: &Path) -> anyhow::Result<()> {
     mount(NONE, dir, NONE, flags, NONE).with_context(|| format!("cannot remount {} with nosymfollow", dir.display()))
 }
 
+/// Mounts the procfs of the caller's PID namespace.
+pub(super) fn mount_procfs() {
+    // The kernel rejects a new procfs if parts of /proc are masked, as in a container. The old one will do.
+    let _ = mount(Some("proc"), "/proc", Some("proc"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, NONE);
+}
+
 impl Mounts {
     /// Sets up the guest's mounts. `/run` is staged elsewhere first, because its sources may be under `/run` or `/tmp`.
-    pub(super) fn apply(&self) -> anyhow::Result<()> {
+    pub(super) fn apply(&self) -> anyhow::Result<Overlays> {
         make_private()?;
         fs::create_dir_all(&self.stage).context("cannot create the staging directory")?;
         tmpfs(&self.stage, "mode=0755")?;
@@ -107,9 +114,10 @@ impl Mounts {
         mount(NONE, &programs, NONE, read_only, NONE).context("cannot make the programs read-only")?;
 
         bind_dir(&self.link, &nova.join("link"))?;
-        if let Some(container) = &self.container {
-            container.apply(&nova)?;
-        }
+        let overlays = match &self.container {
+            Some(container) => container.apply(&nova)?,
+            None => Overlays::default(),
+        };
 
         bind(&hosts, Path::new("/etc/hosts"))?;
         bind(&self.stage, Path::new("/run"))?;
@@ -119,9 +127,8 @@ impl Mounts {
         }
         tmpfs(Path::new("/tmp"), "mode=1777")?;
 
-        // The kernel rejects a new procfs if parts of /proc are masked, as in a container. The old one will do.
-        let _ = mount(Some("proc"), "/proc", Some("proc"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, NONE);
-        std::env::set_current_dir("/").context("cannot change directory to /")
+        std::env::set_current_dir("/").context("cannot change directory to /")?;
+        Ok(overlays)
     }
 
     /// Mounts the directory for the app's ingress sockets. As in a microVM, the relay has group access and cannot
@@ -136,10 +143,9 @@ impl Mounts {
 }
 
 impl ContainerMounts {
-    /// Adds the mounts to `nova`, the staged `/run/nova`, and drops the agent's umask and terminal.
-    fn apply(&self, nova: &Path) -> anyhow::Result<()> {
+    /// Adds the mounts to `nova`, the staged `/run/nova`, and drops the agent's umask.
+    fn apply(&self, nova: &Path) -> anyhow::Result<Overlays> {
         umask(Mode::from_bits_truncate(0o022));
-        nix::unistd::setsid().context("cannot leave the agent's session")?;
 
         let shares: Vec<&Share> = self.shares.iter().map(|(_, share)| share).collect();
         let views = share::open_views(&shares)?;
@@ -154,12 +160,24 @@ impl ContainerMounts {
         for (name, dir) in &self.directories {
             bind_dir(dir, &storage.join(name))?;
         }
-        for ((name, _), view) in self.shares.iter().zip(&views) {
-            fs::create_dir(storage.join(name))?;
-            share::mount_view(view, &storage.join(name))?;
+
+        let empty = storage.join("empty");
+        fs::create_dir(&empty)?;
+
+        let mut overlays = Overlays::default();
+        for ((name, share), view) in self.shares.iter().zip(&views) {
+            let target = storage.join(name);
+            fs::create_dir(&target)?;
+            share::mount_view(view, &target)?;
+
+            if share.read_only {
+                overlays.cover_share(&target, &empty).with_context(|| {
+                    format!("cannot share {} read-only through overlayfs; use a microVM", share.source.display())
+                })?;
+            }
         }
 
-        Ok(())
+        Ok(overlays)
     }
 }
 

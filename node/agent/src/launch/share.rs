@@ -181,7 +181,7 @@ pub(super) fn mount_view(tree: &OwnedFd, target: &Path) -> anyhow::Result<()> {
 }
 
 /// Clones the mounts at `path`, or at `dir` if that is empty. A final symlink is not followed.
-fn clone_tree(dir: impl AsFd, path: &Path) -> io::Result<OwnedFd> {
+pub(super) fn clone_tree(dir: impl AsFd, path: &Path) -> io::Result<OwnedFd> {
     let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
     Ok(open_tree(dir, path, clone | OpenTreeFlags::AT_SYMLINK_NOFOLLOW | OpenTreeFlags::AT_EMPTY_PATH)?)
 }
@@ -198,11 +198,12 @@ fn protect(path: &Path) -> io::Result<()> {
 }
 
 /// Attaches a detached mount tree. A symlink at `target` is not followed.
-fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
+pub(super) fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
     Ok(move_mount(tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
-fn cover(path: &Path) -> nix::Result<()> {
+/// Mounts an empty directory or `/dev/null` on `path`.
+pub(super) fn cover(path: &Path) -> nix::Result<()> {
     if path.is_dir() {
         return mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::MS_RDONLY, Some("mode=0755"));
     }

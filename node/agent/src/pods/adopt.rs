@@ -219,7 +219,7 @@ impl Node {
             self.children.on_guest_exit(&pod_uid);
 
             let shared = self.guest_root.join(&pod_uid);
-            PodDirs { shared, private: self.run_dir.join("pods").join(&pod_uid), gid: None }.remove(true);
+            PodDirs { shared, private: self.run_dir.join("pods").join(&pod_uid), gid: None, alias: None }.remove(true);
         }
 
         self.children.users.release(&pod_uid).await;

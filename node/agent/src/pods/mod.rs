@@ -24,6 +24,7 @@ use crate::failure::FailureReason;
 use crate::guest::config::LinkPorts;
 use crate::guest::{Accel, GuestRuntime, ImageHost, Outcome, PodDirs};
 use crate::history::History;
+use crate::launch::Role;
 use crate::lock;
 use crate::net::flows::FlowManager;
 use crate::net::ipam::Ipam;
@@ -179,7 +180,28 @@ impl Node {
             },
             None => self.gid,
         };
-        PodDirs { shared: self.guest_root.join(pod_uid), private: self.run_dir.join("pods").join(pod_uid), gid }
+
+        let shared = self.guest_root_of(placement).join(pod_uid);
+        let alias = Some(self.guest_root.join(pod_uid)).filter(|alias| *alias != shared);
+        PodDirs { shared, private: self.run_dir.join("pods").join(pod_uid), gid, alias }
+    }
+
+    /// Returns the guest root of the pod's supervisor.
+    fn guest_root_of(&self, placement: &Placement) -> PathBuf {
+        let dedicated = self.managed_workload(placement).and_then(|workload| self.supervisors.guest_root_of(&workload));
+        dedicated.unwrap_or_else(|| self.guest_root.clone())
+    }
+
+    /// Returns the user of the pod's VMM, muxer and monitor, or `None` if it is the agent's.
+    fn vmm_user(&self, placement: &Placement) -> Option<u32> {
+        let is_jailed = match self.runtime(placement) {
+            GuestRuntime::Microvm(_) => !placement.is_container(),
+            GuestRuntime::Process(_) => placement.shares_kernel(),
+            GuestRuntime::None | GuestRuntime::Kata(_) => false,
+        };
+
+        let default = if is_jailed { Role::Vmm.default_user() } else { None };
+        self.children.users.get(placement.pod_uid()).or(default)
     }
 
     /// Returns the pod's workload if the agent is responsible for running its dedicated supervisor.
@@ -229,7 +251,7 @@ impl Node {
             Some(cid) => Backend::Vsock { cid },
             None => Backend::Hybrid {
                 file: placement.socket_file.clone(),
-                vmm_uid: Some(self.children.users.peer_uid(pod_uid)),
+                vmm_uid: Some(self.vmm_user(placement).unwrap_or_else(|| nix::unistd::geteuid().as_raw())),
                 half_close: placement.half_close,
             },
         }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-use super::SupervisorRecord;
+use super::{SupervisorRecord, jail};
 use crate::children::{ManagedProcess, ProcessMarkers, ProcessRecord, RecordStore};
 use crate::launch::{Launch, vacate_uid};
 use crate::net::flows::{DedicatedNetwork, FlowManager};
@@ -34,6 +34,8 @@ pub struct SupervisorLauncher {
     pub namespace: Option<PathBuf>,
     /// The agent's run directory, which holds the supervisor logs.
     pub run_dir: PathBuf,
+    /// Whether supervisors run in [jails](jail).
+    pub is_jailed: bool,
     /// Records persisted for the next agent process.
     pub records: RecordStore<SupervisorRecord>,
 }
@@ -232,7 +234,11 @@ impl SupervisorMonitor {
         let path_arg = |path: &Path| path.display().to_string();
         let command = vec![path_arg(&self.program(name)), "run".into(), "--config".into(), path_arg(&self.config)];
         let namespace = self.dedicated_network.map(DedicatedNetwork::namespace).or_else(|| namespace.clone());
-        let launch = Launch::supervisor(command, namespace);
+        let mut launch = Launch::supervisor(command, namespace);
+        if self.launcher.is_jailed {
+            launch = launch.in_jail(jail::from_config(&self.config, name == SYSCALL_SUPERVISOR)?);
+        }
+
         let launch = if records.is_persistent() { launch.detached() } else { launch };
         let log = logs.join(format!("{name}.log"));
 

@@ -14,6 +14,7 @@
 mod config;
 mod dedicated;
 mod handover;
+mod jail;
 mod managed;
 mod options;
 
@@ -139,6 +140,13 @@ impl Supervisors {
     /// Returns a workload's managed supervisor, or `None` if no pod needs it yet or it is external.
     pub(crate) fn dedicated_for(&self, workload: &WorkloadKey) -> Option<(DedicatedInstance, SupervisorPorts)> {
         self.dedicated.as_ref()?.lookup(workload)
+    }
+
+    /// Returns the guest root of a workload's managed supervisor.
+    pub(crate) fn guest_root_of(&self, workload: &WorkloadKey) -> Option<PathBuf> {
+        let dedicated = self.dedicated.as_ref()?;
+        let (_, ports) = dedicated.lookup(workload)?;
+        Some(dedicated.guest_root_for(ports))
     }
 
     /// Returns the dedicated network of a workload's supervisor, or `None` if it uses the shared one.

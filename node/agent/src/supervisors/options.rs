@@ -26,9 +26,12 @@ pub struct SupervisorOptions {
     /// Supervisor binary [default: `nova-supervisor` next to the agent]
     #[arg(long, value_name = "PATH")]
     pub supervisor_program: Option<PathBuf>,
-    /// Configuration of a syscall supervisor to run. Only for programs that embed the agent.
-    #[arg(skip)]
+    /// Configuration of a syscall supervisor to run. Only for `nova` and programs that embed the agent.
+    #[arg(long, hide = true)]
     pub syscall_supervisor: Option<PathBuf>,
+    /// Run each supervisor in a jail. Only for `nova`: the jail has just the paths that its configurations use.
+    #[arg(long, hide = true, conflicts_with = "dedicated_users")]
+    pub jail_supervisors: bool,
     /// Configuration template for dedicated supervisors
     ///
     /// Starts a supervisor for each dedicated workload that is not listed with --dedicated.

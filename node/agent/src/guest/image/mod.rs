@@ -9,6 +9,7 @@
 
 mod merge;
 mod storage;
+mod tools;
 
 use std::path::{Path, PathBuf};
 
@@ -17,8 +18,9 @@ use nova_images::store::{Image, ImageStore};
 use nova_model::{ImageLaunch, MountSource};
 use nova_proto::container::{ContainerConfig, RootFs};
 
-pub(crate) use self::storage::{Device, DeviceSource, VolumeClaim};
+pub(crate) use self::storage::{Device, DeviceSource, LAYER_DIR, VolumeClaim};
 use self::storage::{Devices, VolumeClaims};
+pub use self::tools::JailedTools;
 use super::{GuestError, GuestRuntime, io_error, off_thread};
 use crate::console::ContainerStatus;
 use crate::dirs;

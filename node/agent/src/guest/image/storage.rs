@@ -7,20 +7,23 @@ use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use nova_daemon::files;
-use nova_images::store::{Image, ImageStore};
+use nova_images::store::{Image, ImageStore, Tool, ToolRunner};
 use nova_model::MountSource as Requested;
 use nova_proto::container::{Mount, MountSource, Storage};
 
 use super::find_program;
+use super::tools::JailedTools;
 use crate::guest::{GuestError, io_error};
 use crate::host::is_rootless;
 use crate::launch::{SHARED_FILE_NAME, STORAGE_DIR, Share};
 use crate::{dirs, lock};
 
+/// The subdirectory of a container's directory that holds its writable layer.
+pub(crate) const LAYER_DIR: &str = "layer";
 /// Capacity of a disk. The file is sparse, and starts at less than 1 MiB.
 const DISK_BYTES: u64 = 64 << 30;
 /// The owner that a user namespace shows for files of unmapped users.
@@ -89,7 +92,8 @@ impl Devices {
 
     pub(super) fn image(&mut self) -> Result<Storage, GuestError> {
         let source = if self.uses_directories {
-            let unpacked = ImageStore::new(&self.state_dir.join("images")).unpacked(&self.image);
+            let store = ImageStore::new(&self.state_dir.join("images"));
+            let unpacked = JailedTools::of_agent().and_then(|tools| store.unpacked(&self.image, &tools));
             DeviceSource::Directory(unpacked.map_err(io_error("unpack", &self.image.root))?)
         } else {
             DeviceSource::Disk { path: self.image.root.clone(), read_only: true }
@@ -99,7 +103,7 @@ impl Devices {
 
     /// Returns the writable layer in the container's directory. It starts empty whenever the image changes.
     pub(super) fn writable(&mut self, container_dir: &Path) -> Result<Storage, GuestError> {
-        let dir = container_dir.join("layer");
+        let dir = container_dir.join(LAYER_DIR);
         let marker = dir.join(self.image.id.as_str());
         if !marker.exists() {
             remove_tree(&dir)?;
@@ -234,10 +238,10 @@ fn create_disk(dir: &Path, path: &Path) -> Result<(), GuestError> {
 
 /// Reads the start of an image's `/etc/passwd`.
 fn read_passwd(image: &Path) -> Option<Vec<u8>> {
-    let program = find_program("unsquashfs", None).ok()?;
-    let mut unsquashfs = Command::new(program);
-    unsquashfs.arg("-cat").arg(image).arg("etc/passwd").stdout(std::process::Stdio::piped());
-    let mut child = unsquashfs.spawn().ok()?;
+    let args = &["-cat", image.to_str()?, "etc/passwd"];
+    let tool = Tool { program: "unsquashfs", args, input: Some(image), output: None, extracts: false };
+    let mut unsquashfs = JailedTools::of_agent().ok()?.command(&tool).ok()?;
+    let mut child = unsquashfs.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().ok()?;
 
     let mut passwd = Vec::new();
     let was_read = match child.stdout.take() {

@@ -30,12 +30,12 @@ impl PodActor {
         children.on_guest_start(uid, generation);
         let (container, volumes) = self.prepare_container(placement, is_first_boot).await?.unzip();
 
-        let vmm_user = if placement.shares_kernel() {
+        if placement.shares_kernel() {
             children.users.release(uid).await;
-            None
         } else {
-            children.users.allocate(uid).await?
-        };
+            children.users.allocate(uid).await?;
+        }
+        let vmm_user = node.vmm_user(placement);
 
         let cid = if runtime.needs_cid() { Some(children.cids.allocate(uid)?) } else { None };
         node.ensure_supervisor(placement).await?;

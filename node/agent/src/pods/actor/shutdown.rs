@@ -61,7 +61,7 @@ fn guest_address(node: &Node, placement: &Placement) -> GuestAddress {
     match node.children.cids.get(placement.pod_uid()) {
         Some(cid) => GuestAddress::Vsock(cid),
         None => GuestAddress::Hybrid {
-            guest_root: node.guest_root.clone(),
+            guest_root: node.guest_root_of(placement),
             pod_uid: placement.pod_uid().to_owned(),
             file: placement.socket_file.clone(),
         },

@@ -15,10 +15,10 @@ use tokio::task::JoinHandle;
 use super::config::{self, InstanceParams, TemplateError};
 use super::handover::{self, PRIVATE_DIR};
 use super::managed::{ManagedSupervisor, SupervisorLauncher};
-use super::{SupervisorPorts, SupervisorRecord, SupervisorStatus, managed};
+use super::{SupervisorPorts, SupervisorRecord, SupervisorStatus, jail, managed};
 use crate::children::IdRange;
 use crate::dedicated::{self, DedicatedInstance, SecretSources};
-use crate::launch::{VacateError, vacate_uid};
+use crate::launch::{Role, VacateError, vacate_uid};
 use crate::net::flows::{DedicatedNetwork, FlowError, FlowManager};
 use crate::table::EndpointTable;
 use crate::{dirs, lock, sockets};
@@ -69,6 +69,8 @@ pub struct DedicatedSupervisors {
     pub switch: Option<(Arc<FlowManager>, Ipv4Addr)>,
     /// Parent of the pods' socket directories.
     pub guest_root: PathBuf,
+    /// Whether instances run in [jails](jail).
+    pub is_jailed: bool,
     /// Sources of the SVIDs and credentials that the agent serves to instances.
     pub sources: SecretSources,
     /// The endpoint table served to instances.
@@ -116,7 +118,8 @@ impl DedicatedSupervisors {
     }
 
     fn instance(&self, workload: &WorkloadKey, allocation: Allocation) -> (DedicatedInstance, SupervisorPorts) {
-        let (uid, gid) = match allocation.user {
+        let user = if self.is_jailed { Role::Supervisor.default_user() } else { allocation.user };
+        let (uid, gid) = match user {
             Some(user) => (user, user),
             None => (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw()),
         };
@@ -125,6 +128,11 @@ impl DedicatedSupervisors {
         let host = self.first_port.saturating_add(2 * allocation.index);
         let ports = SupervisorPorts { host, guest: host.saturating_add(1) };
         (DedicatedInstance { workload: WorkloadRef::from(workload.clone()).into(), uid, gid, socket }, ports)
+    }
+
+    /// Returns the parent of the directories of the pods that the instance with `ports` serves.
+    pub(super) fn guest_root_for(&self, ports: SupervisorPorts) -> PathBuf {
+        if self.is_jailed { jail::dedicated_root(&self.guest_root, ports.host) } else { self.guest_root.clone() }
     }
 
     /// Returns the default UID for an index. An adopted supervisor may have a different one.
@@ -335,7 +343,7 @@ impl DedicatedSupervisors {
             ports,
             address,
             private_dir: &private_dir,
-            guest_root: &self.guest_root,
+            guest_root: &self.guest_root_for(ports),
             runs_as: if self.users.is_some() { Some((instance.uid, instance.gid)) } else { None },
             has_credentials: self.sources.credentials.is_some(),
         };

@@ -13,6 +13,7 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
         first_port: 15_100,
         switch: None,
         guest_root: dir.to_owned(),
+        is_jailed: false,
         sources: SecretSources::default(),
         table: Arc::new(EndpointTable::new(1)),
         state: Mutex::default(),
@@ -23,7 +24,7 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
     let self_exe = "/bin/true".into();
     let program = PathBuf::new();
     let run_dir = dir.to_owned();
-    (supervisors, Arc::new(SupervisorLauncher { self_exe, program, namespace: None, run_dir, records }))
+    (supervisors, Arc::new(SupervisorLauncher { self_exe, program, namespace: None, run_dir, is_jailed: false, records }))
 }
 
 fn id(workload: &str) -> WorkloadKey {

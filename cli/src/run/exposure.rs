@@ -1,0 +1,61 @@
+//! Warns about the access to the host that a writable share gives a container, and would not give a microVM.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::geteuid;
+use nova_agent::host::is_rootless;
+
+use crate::home::Home;
+use crate::output;
+use crate::workload::Workload;
+
+/// Bounds the search of a share to some milliseconds. Sockets are rarely deep in a tree.
+const MAX_ENTRIES: usize = 10_000;
+
+pub(super) fn warn(home: &Home, workload: &Workload) {
+    if !workload.is_container() {
+        return;
+    }
+
+    let name = &workload.name;
+    let writable = workload.guest.mounts.iter().filter(|mount| !mount.read_only);
+    let shares: Vec<&Path> = writable.filter_map(|mount| mount.host_path.as_deref()).map(Path::new).collect();
+
+    if let Some(socket) = shares.iter().find_map(|share| find_socket(share, home.dir())) {
+        let socket = output::escape(&socket.to_string_lossy());
+        output::note(&format!(
+            "nova: warning: {name} can connect to the socket {socket}, whatever its grants; make the share read-only, \
+             or use a microVM"
+        ));
+    }
+
+    if !shares.is_empty() && geteuid().is_root() && !is_rootless() {
+        output::note(&format!(
+            "nova: warning: {name} can leave setuid root programs in its shares; run nova as an ordinary user, or use \
+             a microVM"
+        ));
+    }
+}
+
+/// Searches `share` breadth-first, except for the directory `hidden`.
+fn find_socket(share: &Path, hidden: &Path) -> Option<PathBuf> {
+    let mut pending = VecDeque::from([share.to_owned()]);
+    let mut remaining = MAX_ENTRIES;
+
+    while let Some(dir) = pending.pop_front() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            remaining = remaining.checked_sub(1)?;
+
+            match entry.file_type() {
+                Ok(kind) if kind.is_socket() => return Some(entry.path()),
+                Ok(kind) if kind.is_dir() && entry.path() != hidden => pending.push_back(entry.path()),
+                _ => {}
+            }
+        }
+    }
+
+    None
+}

@@ -1,0 +1,145 @@
+//! The jail of every process that parses data from a guest or an image.
+//!
+//! A jailed program has its own mount, PID, IPC and UTS namespaces, a session without a terminal and an empty
+//! environment. Its root is an empty read-only tmpfs, with the program, the system's libraries and the paths that the
+//! [`Jail`] lists, each under its path on the host. It never runs as the host's root user. Its [`Role`] decides the rest.
+//!
+//! The agent's child is itself PID 1 of the jail, so the agent signals and adopts it like any other, and killing it
+//! ends everything inside. bubblewrap and crun would each put a resident process in between, and bubblewrap can neither
+//! forward signals nor change the user.
+
+mod kvm;
+mod privileges;
+mod role;
+mod root;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use nix::sched::{CloneFlags, unshare};
+use nix::unistd::{getpid, setsid};
+use serde::{Deserialize, Serialize};
+
+pub use self::role::Role;
+use self::root::Access;
+
+/// The files of the dynamic linker.
+const LIBRARY_PATHS: [&str; 7] =
+    ["/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/local/lib64", "/etc/ld.so.cache"];
+/// The files of a wrapper script, which may run any installed program.
+const SCRIPT_PATHS: [&str; 2] = ["/bin", "/usr"];
+const DEVICES: [&str; 3] = ["/dev/null", "/dev/random", "/dev/urandom"];
+/// The only variables that a jailed program inherits.
+pub(super) const VARIABLES: [&str; 3] = ["RUST_LOG", "RUST_BACKTRACE", "SSL_CERT_FILE"];
+
+/// The user and the files of one jailed program.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Jail {
+    role: Role,
+    /// UID and GID.
+    user: Option<u32>,
+    /// Sorted, so that a directory is mounted before the paths below it.
+    paths: BTreeMap<PathBuf, Access>,
+}
+
+impl Jail {
+    /// Describes a jail without data files. `user` defaults to [`Role::default_user`].
+    pub fn new(role: Role, user: Option<u32>) -> Self {
+        Self { role, user, paths: BTreeMap::new() }
+    }
+
+    /// Adds a read-only file, directory or socket, unless it is already writable. Connecting needs no more.
+    pub fn read(&mut self, path: impl Into<PathBuf>) {
+        self.paths.entry(path.into()).or_insert(Access::Read);
+    }
+
+    /// Adds a writable file or directory. Other jailed programs may write there too, so symlinks are not followed.
+    pub fn write(&mut self, path: impl Into<PathBuf>) {
+        self.paths.insert(path.into(), Access::Write);
+    }
+
+    /// Like [`Self::write`], but symlinks are followed, within the jail.
+    pub(crate) fn write_with_symlinks(&mut self, path: impl Into<PathBuf>) {
+        self.paths.insert(path.into(), Access::WriteWithSymlinks);
+    }
+
+    /// Adds installed software, such as libraries or firmware, if this host has it.
+    pub fn system(&mut self, path: impl Into<PathBuf>) {
+        self.paths.insert(path.into(), Access::System);
+    }
+
+    /// Adds a device, if this host has it.
+    pub(crate) fn device(&mut self, path: impl Into<PathBuf>) {
+        self.paths.insert(path.into(), Access::Device);
+    }
+
+    /// Covers a subdirectory of an added directory. The program can neither open nor replace it.
+    pub fn hide(&mut self, path: impl Into<PathBuf>) {
+        self.paths.insert(path.into(), Access::Hidden);
+    }
+
+    pub(super) fn role(&self) -> Role {
+        self.role
+    }
+
+    /// Moves this process into the jail of `program`, a canonical path. The process must have one thread, and be PID 1
+    /// of a new PID namespace.
+    pub(super) fn enter(mut self, program: &Path) -> anyhow::Result<Entered> {
+        ensure!(getpid().as_raw() == 1, "the jail has no PID namespace");
+        let user = self.user.or_else(|| self.role.default_user());
+
+        // A process group can be signalled across PID namespaces.
+        setsid().context("failed to start a session")?;
+        let namespaces = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
+        unshare(namespaces).context("failed to create the jail's namespaces")?;
+
+        self.add_program(program);
+        root::replace(&self.paths, self.role.needs_procfs())?;
+        if let Some(user) = user {
+            kvm::grant(user).context("failed to create /dev/kvm in the jail, which needs CAP_MKNOD")?;
+        }
+
+        Ok(Entered { role: self.role, user })
+    }
+
+    fn add_program(&mut self, program: &Path) {
+        // Running it from a read-only mount also keeps it from overwriting itself through `/proc/self/exe`.
+        self.system(program);
+
+        for path in LIBRARY_PATHS {
+            self.system(path);
+        }
+        for path in DEVICES {
+            self.device(path);
+        }
+
+        if is_script(program) {
+            for path in SCRIPT_PATHS {
+                self.system(path);
+            }
+        }
+    }
+}
+
+/// A process in its jail that can still open any file there.
+#[must_use]
+pub(super) struct Entered {
+    role: Role,
+    user: Option<u32>,
+}
+
+impl Entered {
+    /// Switches the user, and gives up the capabilities and system calls that the role does not need.
+    pub(super) fn drop_privileges(self) -> anyhow::Result<()> {
+        privileges::drop(self.role, self.user)
+    }
+}
+
+fn is_script(program: &Path) -> bool {
+    let mut magic = [0; 2];
+    let read = File::open(program).and_then(|mut file| file.read_exact(&mut magic));
+    read.is_ok() && magic == *b"#!"
+}

@@ -1,0 +1,100 @@
+//! The user, capabilities and system calls of a jailed program.
+
+use anyhow::Context;
+use landlock::{Ruleset, RulesetAttr, RulesetError, Scope};
+use nix::sys::resource::{Resource, setrlimit};
+use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
+use nova_profile::{filter_for_image_tool, filter_for_special_files, filter_for_vmm};
+use rustix::io::Errno;
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, capabilities, configure_capability_in_ambient_set,
+    remove_capability_from_bounding_set, set_capabilities, set_keep_capabilities, set_no_new_privs,
+};
+
+use super::role::Role;
+use crate::launch::confine::install_filter;
+
+/// Restricts this process, and the program that it executes next, to the needs of `role`.
+pub(super) fn drop(role: Role, user: Option<u32>) -> anyhow::Result<()> {
+    // A core dump would hold a guest's memory or a supervisor's keys.
+    setrlimit(Resource::RLIMIT_CORE, 0, 0).context("failed to disable core dumps")?;
+
+    let kept = needed_capabilities(role) & capabilities(None)?.permitted;
+    limit_bounding_set(kept).context("failed to limit the capability bounding set")?;
+    if let Some(user) = user {
+        set_keep_capabilities(true)?;
+        become_user(user).with_context(|| format!("cannot switch to user {user}: run nova-agent as root"))?;
+    }
+    keep_across_exec(kept).context("failed to drop capabilities")?;
+
+    restrict_syscalls(role)
+}
+
+fn needed_capabilities(role: Role) -> CapabilitySet {
+    match role {
+        Role::Vmm | Role::VsockBackend | Role::Muxer | Role::Monitor | Role::VsockMonitor => CapabilitySet::empty(),
+        // The image store is private to the agent's user.
+        Role::ImageTool => CapabilitySet::DAC_OVERRIDE,
+        Role::ImageExtractor => {
+            CapabilitySet::DAC_OVERRIDE
+                | CapabilitySet::CHOWN
+                | CapabilitySet::FOWNER
+                | CapabilitySet::FSETID
+                | CapabilitySet::SETFCAP
+        }
+        // For published ports below 1024.
+        Role::Supervisor => CapabilitySet::NET_BIND_SERVICE,
+    }
+}
+
+/// Without this, UID 0 of a user namespace would regain all capabilities on `exec`.
+fn limit_bounding_set(kept: CapabilitySet) -> rustix::io::Result<()> {
+    let all = (0..u64::BITS).map(|number| CapabilitySet::from_bits_retain(1 << number));
+    for capability in all.filter(|capability| !kept.contains(*capability)) {
+        match remove_capability_from_bounding_set(capability) {
+            // The kernel knows no further capabilities.
+            Err(Errno::INVAL) => break,
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
+fn become_user(user: u32) -> nix::Result<()> {
+    let uid = Uid::from_raw(user);
+    let gid = Gid::from_raw(user);
+
+    setgroups(&[])?;
+    setresgid(gid, gid, gid)?;
+    setresuid(uid, uid, uid)
+}
+
+fn keep_across_exec(kept: CapabilitySet) -> rustix::io::Result<()> {
+    set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable: kept })?;
+    for capability in kept {
+        configure_capability_in_ambient_set(capability, true)?;
+    }
+    set_no_new_privs(true)
+}
+
+fn restrict_syscalls(role: Role) -> anyhow::Result<()> {
+    match role {
+        Role::Vmm | Role::VsockBackend | Role::Muxer | Role::Monitor => {
+            install_filter(filter_for_special_files)?;
+            install_filter(filter_for_vmm)
+        }
+        Role::VsockMonitor => install_filter(filter_for_special_files),
+        Role::ImageTool | Role::ImageExtractor => {
+            install_filter(filter_for_image_tool)?;
+            install_filter(filter_for_vmm)
+        }
+        Role::Supervisor => deny_abstract_sockets().context("failed to apply the Landlock rules"),
+    }
+}
+
+/// Abstract sockets, such as an X server's, belong to the network namespace, which a supervisor shares with the host.
+/// Does nothing before Linux 6.12.
+fn deny_abstract_sockets() -> Result<(), RulesetError> {
+    Ruleset::default().scope(Scope::AbstractUnixSocket)?.create()?.restrict_self()?;
+    Ok(())
+}

@@ -1,0 +1,108 @@
+//! Starts a program in its [`Jail`].
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+
+use anyhow::{Context, bail, ensure};
+use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::net::{RecvFlags, recv};
+
+use super::jail::{Jail, Role, VARIABLES};
+use super::{Launch, monitor};
+
+impl Launch {
+    /// Runs the child in `jail`. The launcher must be started as PID 1 of a new PID namespace.
+    #[must_use]
+    pub fn in_jail(self, jail: Jail) -> Self {
+        Self { jail: Some(jail), ..self }
+    }
+
+    pub(crate) fn is_jailed(&self) -> bool {
+        self.jail.is_some()
+    }
+
+    /// Returns a command that performs a jailed launch with the agent's executable `launcher`. It is for programs that
+    /// the caller only waits for, and needs no privileges.
+    pub fn to_jailed_command(&self, launcher: &Path) -> Command {
+        let mut command = Command::new("unshare");
+        if !geteuid().is_root() {
+            command.args(["--user", "--map-root-user"]);
+        }
+
+        command.args(["--pid", "--fork", "--kill-child", "--"]).arg(launcher).args(self.to_args());
+        command
+    }
+
+    pub(super) fn run_jailed(self, mut jail: Jail) -> anyhow::Result<ExitCode> {
+        let Some((name, args)) = self.command.split_first() else { bail!("command is empty") };
+        let context = || format!("cannot run {name}");
+        let program = fs::canonicalize(name).with_context(context)?;
+        let device = self.device.as_deref().map(open_device).transpose()?;
+        let role = jail.role();
+
+        for (path, is_read_only) in &self.disks {
+            if *is_read_only {
+                jail.read(path);
+            } else {
+                jail.write(path);
+            }
+        }
+
+        self.enter_network()?;
+        let entered = jail.enter(&program)?;
+        // A descriptor from outside the jail would not be on a read-only mount.
+        let disks = self.disks.iter().map(open_disk).collect::<anyhow::Result<Vec<_>>>()?;
+        entered.drop_privileges()?;
+
+        // Only now, because changing the user clears the signal.
+        if self.parent.is_some() {
+            die_with_agent(self.parent_death_signal())?;
+        }
+
+        let mut command = Command::new(program);
+        command.env_clear();
+        command.envs(std::env::vars_os().filter(|(name, _)| VARIABLES.iter().any(|inherited| name == inherited)));
+        for (set, disk) in disks.iter().enumerate() {
+            command.args(["-add-fd", &format!("fd={},set={set}", disk.as_raw_fd())]);
+        }
+
+        let input = match device {
+            Some(device) => Stdio::from(device),
+            None if role.is_image_tool() => Stdio::inherit(),
+            None => Stdio::null(),
+        };
+        command.args(args).stdin(input);
+
+        if role == Role::VsockBackend {
+            return monitor::run_as_init(command).with_context(context);
+        }
+        Err(command.exec()).with_context(context)
+    }
+}
+
+/// Opens a disk image, and leaves it open across `exec`.
+fn open_disk((path, read_only): &(PathBuf, bool)) -> anyhow::Result<File> {
+    let file = File::options().read(true).write(!read_only).open(path);
+    let file = file.with_context(|| format!("cannot open {}", path.display()))?;
+    fcntl_setfd(&file, FdFlags::empty())?;
+    Ok(file)
+}
+
+fn open_device(path: &Path) -> anyhow::Result<File> {
+    File::options().read(true).write(true).open(path).with_context(|| format!("cannot open {}", path.display()))
+}
+
+fn die_with_agent(signal: Signal) -> anyhow::Result<()> {
+    nix::sys::prctl::set_pdeathsig(signal).context("failed to set the parent-death signal")?;
+
+    // The agent may have died before that call. PID 1 cannot see its parent, but the agent holds the peer of stdin.
+    let received = recv(io::stdin(), &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+    ensure!(!matches!(received, Ok((0, _))), "parent process has exited");
+    Ok(())
+}
