@@ -25,6 +25,8 @@ use crate::lab::artifacts::Artifacts;
 use crate::lab::external::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{A, B, WORKLOADS, X};
 use crate::lab::guest::{EXEC_TIMEOUT, Guest};
+use crate::lab::isolate::is_rootless;
+use crate::lab::memory;
 use crate::lab::net::{DNS_IP, MANAGEMENT_IP, STRIPE_IP, TCP_FIRST_IP};
 use crate::lab::node::LabNode;
 use crate::lab::spawn::{command, run, stdout};
@@ -59,7 +61,7 @@ pub(super) fn backdoor_options(artifacts: &Artifacts, dir: &Path) -> anyhow::Res
 pub(super) const CONFINED_VMM: Scenario = Scenario {
     id: 19,
     title: "inspect every thread of each guest's QEMU and vsock backend from the host",
-    expected: "a user per pod, no capabilities, a seccomp filter, and no network interface but lo",
+    expected: "no capabilities, a seccomp filter, no host files, only lo and, with root, a user per pod",
     run: confined_vmm,
 };
 
@@ -70,7 +72,8 @@ fn confined_vmm(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) ->
         for program in ["qemu", "vhost-device-vsock"] {
             let (_, pid) = programs.iter().find(|(name, _)| name == program).context(program)?;
             // A thread may exit after it was listed.
-            let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+            let processes = memory::process_tree(*pid)?.into_iter();
+            let threads = processes.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task"))).flatten().flatten();
             let threads: Vec<_> = threads.flat_map(|task| fs::read_to_string(task.path().join("status"))).collect();
             let uids = status_field(threads.first().context("no threads")?, "Uid");
 
@@ -85,14 +88,17 @@ fn confined_vmm(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) ->
             let uids: BTreeSet<_> = uids.split('\t').map(str::to_owned).collect();
             checks.record(
                 format!("{program} of {}: UID {uids:?}, {confined} threads confined, {devices:?}", workload.id),
-                confined == threads.len() && !uids.contains("0") && devices == ["lo"],
+                confined == threads.len() && (is_rootless() || !uids.contains("0")) && devices == ["lo"],
             );
+
+            let is_visible = |path| fs::exists(format!("/proc/{pid}/root/{path}"));
+            checks.record("an empty root", is_visible("dev/null")? && !is_visible("etc/passwd")?);
 
             users.extend(uids);
         }
     }
 
-    checks.record(format!("{} users", users.len()), users.len() == WORKLOADS.len());
+    checks.record(format!("{} users", users.len()), is_rootless() || users.len() == WORKLOADS.len());
     Ok(())
 }
 

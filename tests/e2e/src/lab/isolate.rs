@@ -91,8 +91,8 @@ fn remove_stale_run_dirs(temp_dir: &Path) {
 
 fn unshare_namespaces(guest: GuestKind) -> anyhow::Result<()> {
     let flags = CloneFlags::CLONE_NEWPID;
-    if guest == GuestKind::Microvm {
-        return unshare(flags).context("failed to create a PID namespace; microVM guests require root");
+    if guest == GuestKind::Microvm && nix::unistd::geteuid().is_root() {
+        return unshare(flags).context("failed to create a PID namespace");
     }
 
     let uid = nix::unistd::geteuid();
@@ -106,6 +106,12 @@ fn unshare_namespaces(guest: GuestKind) -> anyhow::Result<()> {
     std::fs::write("/proc/self/setgroups", "deny").context("setgroups")?;
     std::fs::write("/proc/self/uid_map", format!("0 {uid} 1")).context("uid_map")?;
     std::fs::write("/proc/self/gid_map", format!("0 {gid} 1")).context("gid_map")
+}
+
+/// Returns whether the inner process is in a user namespace with a single user.
+pub(crate) fn is_rootless() -> bool {
+    let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    map.split_whitespace().skip(2).eq(["1"])
 }
 
 /// A listener for one termination signal.
@@ -185,7 +191,7 @@ fn init_inner(run_dir: &Path) -> anyhow::Result<()> {
 /// Returns the `nsenter` command that enters the namespaces of this lab.
 pub fn nsenter_command(guest: GuestKind) -> String {
     let outer = std::env::var(OUTER_PID_ENV).unwrap_or_default();
-    let user = if guest == GuestKind::Process { " --user --preserve-credentials" } else { "" };
+    let user = if guest == GuestKind::Process || is_rootless() { " --user --preserve-credentials" } else { "" };
     format!("nsenter --target $(pgrep -P {outer}){user} --mount --pid --net --")
 }
 

@@ -359,21 +359,20 @@ fn start_node_agent(
     let slots = 0..options.programs.len();
     argv.extend(slots.flat_map(|slot| ["--host-port".to_owned(), (HOST_PORT + slot).to_string()]));
 
-    if kind == GuestKind::Microvm {
-        let uid = SUPERVISOR_UID.to_string();
+    if let Some(uid) = run_as(kind) {
+        let uid = uid.to_string();
         argv.extend(["--supervisor-uid".into(), uid.clone(), "--supervisor-gid".into(), uid]);
         argv.extend(["--vmm-users".into(), VMM_UID_RANGE.into()]);
+    }
+
+    if kind == GuestKind::Microvm {
         let tool = |path: &Option<PathBuf>| path.clone().context("no microVM tools; run this through `cargo xtask`");
         // The machine may lack KVM. The agent logs each guest that it emulates.
         argv.extend(["--accel".into(), "auto".into()]);
         argv.extend(["--qemu".into(), path_string(tool(&artifacts.qemu)?)]);
         argv.extend(["--modules".into(), path_string(tool(&artifacts.modules)?)]);
-
-        // VMMs run as unprivileged users, who cannot read the tool cache in root's home directory.
-        for (name, path) in [("kernel", &artifacts.kernel), ("vhost-device-vsock", &artifacts.vhost_device_vsock)] {
-            std::fs::copy(tool(path)?, run_dir.join(name))?;
-            argv.extend([format!("--{name}"), path_string(run_dir.join(name))]);
-        }
+        argv.extend(["--kernel".into(), path_string(tool(&artifacts.kernel)?)]);
+        argv.extend(["--vhost-device-vsock".into(), path_string(tool(&artifacts.vhost_device_vsock)?)]);
 
         // Images often ship directories under `/run` for their programs' sockets.
         let extra_file = format!("{}=/run/from-image/file", run_dir.join("node/placements.yaml").display());
@@ -389,7 +388,7 @@ fn start_node_agent(
 
 /// Returns the supervisor's UID, or `None` if it runs as the lab's user.
 fn run_as(kind: GuestKind) -> Option<u32> {
-    (kind == GuestKind::Microvm).then_some(SUPERVISOR_UID)
+    (kind == GuestKind::Microvm && !super::isolate::is_rootless()).then_some(SUPERVISOR_UID)
 }
 
 fn start_spire(
