@@ -66,6 +66,33 @@ fn denies_app_credentials() {
 }
 
 #[test]
+fn tells_credentials_from_cursors() {
+    let node = start("");
+    let _upstream = upstream(&node, "filled");
+    let request = |name| get("filled.test", &format!("/v1/x?{name}=evil"), "");
+
+    for name in ["user[api_key]", "a%5B0%5D%5Bpassword%5D%5B1%5D", "user[token]", "refresh_token", "idToken"] {
+        assert_denied(&node, &request(name));
+    }
+    for name in ["page[token]", "filter[key]", "next_token", "$skiptoken", "pagination_token", "continuation-token"] {
+        assert_eq!(node.send_egress(request(name)).status, 200, "{name}");
+    }
+}
+
+#[test]
+fn ignores_credentials_of_other_workloads() {
+    let to = "to: {external: filled.test, port: 9443, ca: web-ca, addresses: [NET.0/24]}";
+    let options = "http: {methods: [GET]}, app_credentials: deny";
+    let node = start(&format!("- {{id: other, tenant: t, from: {{workload: b}}, {to}, {options}}}\n"));
+    let _upstream = upstream(&node, "filled");
+
+    for (field, status) in [("X-Account: 1\r\n", 200), ("X-Api-Key: 1\r\n", 403)] {
+        let request = get("filled.test", "/v1/x", field);
+        assert_eq!(node.connect_proxy(POD_B).round_trip(&request).status, status, "{field}");
+    }
+}
+
+#[test]
 fn accepts_stock_clients() {
     let node = start("");
     let upstream = upstream(&node, "filled");

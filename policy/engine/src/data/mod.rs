@@ -68,6 +68,15 @@ pub struct NodeData {
 }
 
 impl NodeData {
+    /// Returns the credentials that a workload's rules reference.
+    pub fn credentials_of<'a>(&'a self, workload: &str) -> impl Iterator<Item = &'a CredentialEntry> + use<'a> {
+        let tables = self.subjects(workload).filter_map(|subject| self.egress.get(subject));
+        let named = tables.flat_map(Egress::rules).map(|rule| rule.credential.as_str());
+        let names: BTreeSet<&str> = named.filter(|name| !name.is_empty()).collect();
+
+        names.into_iter().filter_map(|name| self.credentials.get(name))
+    }
+
     /// Restricts the data to one workload's rules and the credentials they reference, for a dedicated supervisor.
     #[must_use]
     pub fn restrict_to(mut self, workload: &str) -> Self {

@@ -13,7 +13,7 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue, header};
 use nova_engine::data::CredentialForm;
 
-use self::names::{fold, fold_parameter};
+use self::names::{any_reading, fold};
 use super::error::InjectionError;
 use super::{forms, placeholder, sigv4};
 
@@ -49,8 +49,7 @@ impl CredentialFilter<'_> {
 
         let query = self.forwarded_query(head.uri.query()?);
         let mut names = query.split(SEPARATORS).filter_map(name_if_app_value);
-        let name =
-            names.find(|name| self.is_parameter(name) || names::is_signed_url_parameter(&fold_parameter(name)))?;
+        let name = names.find(|name| self.is_parameter(name) || any_reading(name, names::is_signed_url_parameter))?;
         Some(CredentialLocation::Parameter(name.to_owned()))
     }
 
@@ -90,8 +89,9 @@ impl CredentialFilter<'_> {
     }
 
     fn is_parameter(&self, name: &str) -> bool {
-        let folded = fold_parameter(name);
-        names::is_parameter(&folded) || self.declared.iter().any(|form| declares_parameter(form, &folded))
+        any_reading(name, |folded| {
+            names::is_parameter(folded) || self.declared.iter().any(|form| declares_parameter(form, folded))
+        })
     }
 
     fn overwrites(&self, name: &HeaderName) -> bool {

@@ -17,6 +17,13 @@ const HEADERS: [&str; 5] = ["fastlykey", "key", "xhoneycombteam", "xinsertkey", 
 const PROTOCOL_TOKENS: [&str; 9] =
     ["amzclient", "continuation", "csrf", "idempotency", "lock", "next", "page", "sync", "xsrf"];
 
+/// Unlike a header, a parameter that ends in `token` is usually a cursor, and APIs have many names for those.
+#[rustfmt::skip]
+const PARAMETER_SUFFIXES: [&str; 22] = [
+    "accounttoken", "actortoken", "admintoken", "apptoken", "assertion", "authenticationtoken", "authorizationtoken",
+    "bottoken", "consumerkey", "deploytoken", "identitytoken", "idtoken", "idtokenhint", "jwttoken", "logintoken",
+    "passwd", "personaltoken", "refreshtoken", "secrettoken", "servicetoken", "subjecttoken", "usertoken",
+];
 /// Google's APIs read headers from `$httpHeaders`.
 const PARAMETERS: [&str; 3] = ["auth", "httpheaders", "key"];
 const SIGNED_URL_PARAMETERS: [&str; 7] =
@@ -30,10 +37,21 @@ pub(super) fn fold(name: impl IntoIterator<Item = u8>) -> String {
     name.into_iter().filter(u8::is_ascii_alphanumeric).map(|byte| char::from(byte.to_ascii_lowercase())).collect()
 }
 
-/// Decodes and folds a parameter's name. PHP stops at a NUL, and many frameworks read `name[0]` as `name`.
-pub(super) fn fold_parameter(name: &str) -> String {
-    let decoded = percent_decode_str(name).skip_while(|byte| !byte.is_ascii_alphanumeric());
-    fold(decoded.take_while(|byte| !matches!(byte, b'\0' | b'[')))
+/// Decodes and folds a parameter's name, and returns whether any reading of it satisfies `is_match`. PHP stops at a NUL,
+/// and many frameworks nest names, so `user[key][0]` is read as `user`, `userkey` and `userkey0`.
+pub(super) fn any_reading(name: &str, is_match: impl Fn(&str) -> bool) -> bool {
+    let decoded: Vec<u8> = percent_decode_str(name).collect();
+    let parts = decoded.split(|byte| matches!(byte, b'\0' | b'[')).map(|part| fold(part.iter().copied()));
+
+    let mut reading = String::new();
+    for part in parts.filter(|part| !part.is_empty()) {
+        reading += &part;
+        if is_match(&reading) {
+            return true;
+        }
+    }
+
+    false
 }
 
 pub(super) fn is_header(name: &str) -> bool {
@@ -43,7 +61,7 @@ pub(super) fn is_header(name: &str) -> bool {
 }
 
 pub(super) fn is_parameter(name: &str) -> bool {
-    ends_with_any(name, &SUFFIXES) || PARAMETERS.contains(&name)
+    ends_with_any(name, &SUFFIXES) || ends_with_any(name, &PARAMETER_SUFFIXES) || PARAMETERS.contains(&name)
 }
 
 /// Returns whether a parameter authorizes a signed URL, such as those that registries redirect downloads to.

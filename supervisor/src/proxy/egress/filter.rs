@@ -46,12 +46,11 @@ pub(super) fn apply(permit: &Permit, head: &mut Parts, body: &InboundBody, recor
     Ok(())
 }
 
-/// Returns the forms of the tenant's credentials for the destination. They show where that host reads a credential,
-/// even if the granting rule injects none.
+/// Returns the forms of the destination's credentials that the caller's rules name. They show where that host reads a
+/// credential, even if the granting rule injects none.
 fn declared_forms<'a>(data: &'a NodeData, input: &Input) -> Vec<&'a CredentialForm> {
-    let Some((_, workload)) = data.find(input.workload()) else { return Vec::new() };
     let Some(host) = input.dest_host() else { return Vec::new() };
 
-    let own = data.credentials.values().filter(|entry| entry.tenant == workload.tenant);
+    let own = data.credentials_of(input.workload());
     own.filter(|entry| entry.hosts.iter().any(|listed| listed == host)).map(|entry| &entry.form).collect()
 }
