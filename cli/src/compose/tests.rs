@@ -48,6 +48,14 @@ fn interpolates_variables() {
 }
 
 #[test]
+fn bounds_nesting() {
+    let nested = |depth| format!("{}x{}", "${A:-".repeat(depth), "}".repeat(depth));
+    assert_eq!(variables().interpolate(&nested(32)).unwrap(), "x");
+    assert!(variables().interpolate(&nested(30_000)).is_err());
+    assert!(variables().parse_env_file(&format!("B={}", nested(33))).is_err());
+}
+
+#[test]
 fn bounds_expansion() {
     let text = format!("A=x\n{}", "A=$A$A\n".repeat(24));
     assert!(variables().parse_env_file(&text).is_err());

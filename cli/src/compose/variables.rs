@@ -9,6 +9,8 @@ use anyhow::{Context, bail, ensure};
 
 /// Linux's `MAX_ARG_STRLEN`, times eight. Each line of an environment file can double the length of a value.
 const MAX_VALUE_LEN: usize = 1 << 20;
+/// Bounds the recursion for defaults such as `${A:-${B}}`.
+const MAX_NESTING: usize = 32;
 
 /// The variables of a project.
 #[derive(Default)]
@@ -102,7 +104,7 @@ impl Variables {
         while let Some((before, after)) = text.split_once('$') {
             expanded += before;
             let (expression, rest) = if let Some(braced) = after.strip_prefix('{') {
-                split_at_closing_brace(braced).context("`${` is not closed: write a literal $ as $$")?
+                split_at_closing_brace(braced)?
             } else if after.starts_with(|c: char| is_name_char(c) && !c.is_ascii_digit()) {
                 split_name(after)
             } else {
@@ -155,18 +157,19 @@ fn split_name(text: &str) -> (&str, &str) {
     text.split_at(text.find(|c| !is_name_char(c)).unwrap_or(text.len()))
 }
 
-fn split_at_closing_brace(text: &str) -> Option<(&str, &str)> {
+fn split_at_closing_brace(text: &str) -> anyhow::Result<(&str, &str)> {
     let mut depth = 1;
     for (index, c) in text.char_indices() {
         match c {
+            '{' if depth == MAX_NESTING => bail!("`${{...}}` has more than {MAX_NESTING} levels of braces: use fewer"),
             '{' => depth += 1,
-            '}' if depth == 1 => return Some((&text[..index], &text[index + 1..])),
+            '}' if depth == 1 => return Ok((&text[..index], &text[index + 1..])),
             '}' => depth -= 1,
             _ => {}
         }
     }
 
-    None
+    bail!("`${{` is not closed: write a literal $ as $$")
 }
 
 /// Returns the text up to the closing `quote` without its escapes, and the text after it.
