@@ -42,7 +42,7 @@ pub struct ContainerConfig {
     pub process: Process,
     /// Whether a process may start as UID 0. User names are resolved in the guest, so only it can check this.
     pub allow_root: bool,
-    /// Additional mounts, parents first.
+    /// Additional mounts. If symlinks give several the same target, the last one applies.
     pub mounts: Vec<Mount>,
     /// Number of the signal that requests shutdown.
     pub stop_signal: u8,

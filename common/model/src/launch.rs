@@ -52,7 +52,7 @@ pub struct ImageLaunch {
     pub attach: bool,
     /// Whether the root file system is read-only.
     pub read_only: bool,
-    /// Additional mounts, parents first.
+    /// Additional mounts. If symlinks give several the same target, the last one applies.
     pub mounts: Vec<Mount>,
     /// Replaces `STOPSIGNAL`.
     pub stop_signal: Option<u8>,

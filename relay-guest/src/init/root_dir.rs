@@ -9,7 +9,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, mkdirat, openat, openat2, readlinkat, renameat, unlinkat};
 use rustix::io::Errno;
@@ -20,6 +20,8 @@ use crate::files::proc_fd_path;
 const MAX_FILE_SIZE: u64 = 4 << 20;
 /// Maximum number of steps when creating a directory, counting missing ancestors and dangling symlinks.
 const MAX_CREATE_STEPS: u32 = 256;
+/// Maximum number of components in a traced lookup, including those of symlinks.
+const MAX_TRACE_STEPS: usize = 256;
 /// Maximum number of attempts at a lookup that the kernel aborts because of a concurrent rename or mount.
 const MAX_LOOKUP_ATTEMPTS: usize = 32;
 const PATH_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
@@ -30,6 +32,14 @@ const CREATE_FLAGS: OFlags = OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::
 pub(super) struct RootDir {
     fd: OwnedFd,
     resolve: ResolveFlags,
+}
+
+/// The route of a path lookup. Its paths are absolute in the root, and have no symlinks.
+#[derive(Debug)]
+pub(super) struct Lookup {
+    /// The directories that it passes through.
+    pub(super) dirs: Vec<PathBuf>,
+    pub(super) end: PathBuf,
 }
 
 impl RootDir {
@@ -55,6 +65,13 @@ impl RootDir {
         let root = fs::read_link(proc_fd_path(&self.fd))?;
         let path = fs::read_link(proc_fd_path(file))?;
         Ok(Path::new("/").join(path.strip_prefix(root).map_err(io::Error::other)?))
+    }
+
+    /// Follows `path`, which need not exist. Stops early in a symlink loop.
+    pub(super) fn trace(&self, path: &Path) -> Lookup {
+        let mut lookup = Lookup { dirs: Vec::new(), end: PathBuf::from("/") };
+        self.follow(path, &mut lookup);
+        lookup
     }
 
     /// Reads a regular file. Devices and FIFOs are never opened.
@@ -98,6 +115,30 @@ impl RootDir {
     /// Opens `path`, creating it as an empty file if it is missing.
     pub(super) fn create_file(&self, path: &Path) -> io::Result<File> {
         self.create(path, false, &mut { MAX_CREATE_STEPS })
+    }
+
+    fn follow(&self, path: &Path, lookup: &mut Lookup) {
+        for component in path.components() {
+            if lookup.dirs.len() == MAX_TRACE_STEPS {
+                return;
+            }
+
+            lookup.dirs.push(lookup.end.clone());
+            match component {
+                Component::RootDir => lookup.end = PathBuf::from("/"),
+                Component::ParentDir => _ = lookup.end.pop(),
+                Component::Normal(name) => match self.read_link(&lookup.end, name) {
+                    Ok(target) => self.follow(&target, lookup),
+                    Err(_) => lookup.end.push(name),
+                },
+                Component::CurDir | Component::Prefix(_) => {}
+            }
+        }
+    }
+
+    fn read_link(&self, dir: &Path, name: &OsStr) -> io::Result<PathBuf> {
+        let target = readlinkat(self.open(dir)?, name, Vec::new())?;
+        Ok(OsStr::from_bytes(target.as_bytes()).into())
     }
 
     fn create(&self, path: &Path, is_dir: bool, steps: &mut u32) -> io::Result<File> {

@@ -98,8 +98,7 @@ fn image(c: &mut Checker, spec: &GuestSpec, name: &str) -> ImageLaunch {
         }
     }
 
-    let mut mounts = c.list("mounts", &spec.mounts, MAX_MOUNTS, mount);
-    mounts.sort_by_key(|mount| mount.target.components().count());
+    let mounts = c.list("mounts", &spec.mounts, MAX_MOUNTS, mount);
     let workdir = spec.workdir.as_ref().filter(|text| c.parse("workdir", text, "use /app", absolute_path).is_some());
     let stop_timeout_s = spec.stop_timeout_s.and_then(|seconds| c.number("stop_timeout_s", seconds, 0..=DAY_S));
     let healthcheck = spec.healthcheck.clone().unwrap_or_default();

@@ -4,6 +4,7 @@
 //! The mounts are made here instead of by the runtime, so that `nova-init` sees the same files as the container and can
 //! check where the image's symlinks lead each target.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,7 +20,7 @@ use super::volume;
 use crate::files::create_world_readable;
 use crate::init::config::GuestConfig;
 use crate::init::environment::render_hosts;
-use crate::init::root_dir::RootDir;
+use crate::init::root_dir::{Lookup, RootDir};
 use crate::relay::capture::RESOLVER;
 use crate::shim::elf;
 use crate::shim::exec::{ExecOptions, executable_paths};
@@ -35,6 +36,14 @@ pub(super) const SHIM: &str = "/.nova-shim";
 /// Paths that the image can neither redirect with a symlink nor cover with a volume.
 const RESERVED: [&str; 4] = ["/proc", "/sys", "/dev", SHIM];
 const IPV6_HOSTS: &str = "::1 localhost ip6-localhost ip6-loopback\n";
+
+/// A mount whose source is ready.
+struct PendingMount<'a> {
+    /// Its position in the configuration.
+    index: usize,
+    mount: &'a Mount,
+    source: File,
+}
 
 /// Mounts the container's root at [`ROOT`]. Blocks while volumes are initialized.
 pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Result<(), ProcessError> {
@@ -53,19 +62,17 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
     let mounts = container.mounts.iter().filter(|mount| !is_shm(mount) || mount.read_only);
 
     // Volumes receive the image's files, so all sources are prepared before any mount hides those.
-    let mut sources = Vec::new();
+    let mut pending = Vec::new();
     for (index, mount) in mounts.enumerate() {
         let source = open_source(mount, &Path::new(STATE_DIR).join(format!("mount{index}")), &root, config);
-        sources.push((source.map_err(mount_error(&mount.target))?, mount.target.as_path(), mount.read_only));
+        pending.push(PendingMount { index, mount, source: source.map_err(mount_error(&mount.target))? });
     }
+
+    mount_parents_first(&root, pending)?;
 
     for (dir, is_read_only) in guest_dirs(config).map_err(failed_to("prepare the socket directory"))? {
-        let source = create_world_readable(dir).and_then(|()| File::open(dir));
-        sources.push((source.map_err(mount_error(dir))?, dir, is_read_only));
-    }
-
-    for (source, target, is_read_only) in sources {
-        mount_in_root(&root, &source, target, is_read_only).map_err(mount_error(target))?;
+        let source = create_world_readable(dir).and_then(|()| File::open(dir)).map_err(mount_error(dir))?;
+        mount_in_root(&root, &source, dir, is_read_only).map_err(mount_error(dir))?;
     }
 
     if config.syscalls {
@@ -191,6 +198,37 @@ fn guest_dirs(config: &GuestConfig) -> io::Result<Vec<(&Path, bool)>> {
         dirs.push((&config.socket_dir, false));
     }
     Ok(dirs)
+}
+
+/// Orders the mounts by where symlinks lead their targets, so that none hides another. Of those with the same real
+/// target, the last in the configuration applies.
+fn mount_parents_first(root: &RootDir, mut pending: Vec<PendingMount<'_>>) -> Result<(), ProcessError> {
+    let mut mounted = BTreeMap::<PathBuf, usize>::new();
+    while !pending.is_empty() {
+        // Each mount can add or hide symlinks.
+        let lookups: Vec<_> = pending.iter().map(|next| root.trace(&next.mount.target)).collect();
+        let next = lookups.iter().position(|lookup| !crosses_other_target(lookup, &lookups)).unwrap_or(0);
+        let PendingMount { index, mount, source } = pending.remove(next);
+        let real = &lookups[next].end;
+
+        if mounted.get(real).is_some_and(|other| *other > index) {
+            continue;
+        }
+
+        mount_in_root(root, &source, &mount.target, mount.read_only).map_err(mount_error(&mount.target))?;
+        if let Some(hidden) = mounted.keys().find(|other| *other != real && other.starts_with(real)) {
+            let message = format!("a symlink makes it hide the mount at {hidden:?}; choose another target");
+            return Err(mount_error(&mount.target)(io::Error::other(message)));
+        }
+
+        mounted.insert(real.clone(), index);
+    }
+
+    Ok(())
+}
+
+fn crosses_other_target(lookup: &Lookup, all: &[Lookup]) -> bool {
+    all.iter().any(|other| !std::ptr::eq(other, lookup) && lookup.dirs.contains(&other.end))
 }
 
 fn mount_in_root(root: &RootDir, source: &File, target: &Path, is_read_only: bool) -> io::Result<()> {
