@@ -9,7 +9,9 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
+use anyhow::Context;
 use nova_daemon::files::{parent_dir, read_bounded};
+use nova_model::spec::MountSpec;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, mkdirat, openat2};
 use rustix::io::Errno;
 
@@ -26,12 +28,14 @@ const SYSTEM_DIRS: [&str; 3] = ["/", "/dev", "/etc"];
 const OWN_DESCRIPTORS: &str = "/proc/self/fd";
 
 /// The untrusted parts of the host's file system: paths that have ever been shared writable, and checkouts. A checkout
-/// is the working directory or any Git working tree.
-#[derive(Default)]
+/// is the working directory, any Git working tree, or a directory that the current command mounts.
+#[derive(Clone, Default)]
 pub(crate) struct SharedPaths {
     paths: BTreeSet<PathBuf>,
     /// `None` if checkouts are trusted.
     work_dir: Option<PathBuf>,
+    /// The real paths that the current command mounts.
+    mounted: BTreeSet<PathBuf>,
     /// The state directory. It is compared by inode, since it may be mounted at several paths.
     home: Option<Metadata>,
 }
@@ -40,12 +44,27 @@ impl SharedPaths {
     pub(crate) fn load(home: &Home) -> anyhow::Result<Self> {
         // A deleted working directory contains nothing.
         let work_dir = std::env::current_dir().unwrap_or_default();
-        Ok(Self { paths: home.read_json(RECORD)?, work_dir: Some(work_dir), home: Some(home.dir().metadata()?) })
+        Ok(Self {
+            paths: home.read_json(RECORD)?,
+            work_dir: Some(work_dir),
+            mounted: BTreeSet::new(),
+            home: Some(home.dir().metadata()?),
+        })
     }
 
     /// Distrusts only shares, for a command that gives nothing to a workload.
     pub(crate) fn trusting_checkouts(self) -> Self {
         Self { work_dir: None, ..self }
+    }
+
+    /// Also distrusts the host paths of `mounts`, such as an unpacked archive.
+    pub(crate) fn with_mounts<'a>(mut self, mounts: impl IntoIterator<Item = &'a MountSpec>) -> Self {
+        let paths = mounts.into_iter().filter_map(|mount| mount.host_path.as_deref());
+        // An invalid path is reported when its mount is used.
+        let real: Vec<_> = paths.filter_map(|path| self.resolve_mount(path).ok()).collect();
+
+        self.mounted.extend(real);
+        self
     }
 
     /// Records more real paths.
@@ -115,13 +134,24 @@ impl SharedPaths {
         Ok(real)
     }
 
+    /// Resolves the host path of a mount. Shells do not expand the `~` in `-v ~:/src`, so this does.
+    pub(crate) fn resolve_mount(&self, path: &str) -> anyhow::Result<PathBuf> {
+        let expanded = match path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) {
+            Some(rest) => std::env::var("HOME").context("failed to expand ~: HOME is not set")? + rest,
+            None => path.to_owned(),
+        };
+
+        self.resolve(Path::new(&expanded)).with_context(|| format!("cannot share {path}"))
+    }
+
     fn containing<'a>(&self, real: &'a Path) -> impl Iterator<Item = &'a Path> {
         real.ancestors().filter(|dir| self.paths.contains(*dir) || self.is_checkout(dir))
     }
 
     fn is_checkout(&self, dir: &Path) -> bool {
         let Some(work_dir) = &self.work_dir else { return false };
-        !SYSTEM_DIRS.map(Path::new).contains(&dir) && (dir == work_dir || dir.join(".git").exists())
+        !SYSTEM_DIRS.map(Path::new).contains(&dir)
+            && (dir == work_dir || self.mounted.contains(dir) || dir.join(".git").exists())
     }
 
     fn is_home(&self, dir: &Path) -> bool {
@@ -206,8 +236,11 @@ mod tests {
             symlink(target, path(link)).unwrap();
         }
 
-        let shared =
-            SharedPaths { paths: [path("share")].into(), work_dir: None, home: path("share/nova").metadata().ok() };
+        let shared = SharedPaths {
+            paths: [path("share")].into(),
+            home: path("share/nova").metadata().ok(),
+            ..SharedPaths::default()
+        };
         assert_eq!(shared.resolve(&path("own/inside/new")).unwrap(), path("share/sub/new"));
         assert_eq!(shared.resolve(&path("share/../private")).unwrap(), path("private"));
 

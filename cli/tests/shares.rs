@@ -155,3 +155,23 @@ fn yes_does_not_lift_refusals() {
     }
     assert!(host.error("up -f compose.yaml").contains("asks for this access"));
 }
+
+#[test]
+#[ignore = "nova: needs root"]
+fn distrusts_mounted_directories() {
+    let Some(host) = Host::enter(&distrusts_mounted_directories) else { return };
+    fs::create_dir(host.dir().join("tar")).unwrap();
+    fs::write(host.dir().join("private"), "A=b").unwrap();
+    symlink("../private", host.dir().join("tar/out")).unwrap();
+
+    for args in ["-v ./tar/out:/o i", "--env-file tar/out i", "--secret K@a.test,file=tar/out i", "./tar/out"] {
+        let error = host.error(&format!("run --isolation container -v ./tar:/src:ro {args}"));
+        assert!(error.contains("leads out of"), "{args}: {error}");
+    }
+
+    for keys in ["image: i, volumes: ['./tar/out:/o']", "image: i, env_file: tar/out", "image: ./tar/out"] {
+        let yaml = format!("services: {{ a: {{ {keys} }}, b: {{ image: i, volumes: ['./tar:/src'] }} }}");
+        fs::write(host.dir().join("compose.yaml"), yaml).unwrap();
+        assert!(host.error("up --yes a").contains("leads out of"), "{keys}");
+    }
+}

@@ -77,6 +77,9 @@ fn volumes_survive_recreation() {
     assert_eq!(count(&host), 4);
 
     host.nova("down -v");
+    assert_eq!(count(&host), 2);
+
+    host.nova("volume prune --yes");
     assert_eq!(count(&host), 0);
 }
 
@@ -96,4 +99,26 @@ fn microvm_gets_volume_and_lock_warning() {
     assert!(warns("--name vm -v ./src/db:/db"));
     assert!(!warns("--isolation container -v ./src:/src:ro -v ./src/db2:/db"));
     host.nova("exec vm cp /data/seed /data/copy");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn image_volume_hides_no_mount() {
+    let Some(host) = Host::enter(&image_volume_hides_no_mount) else { return };
+    let cases = [
+        (json!({"/a/b/link": {}}), "/data"),
+        (json!({"/a/b/link": {}}), "/data/db"),
+        (json!({"/a/b/link": {}, "/a/b": {}}), "/data"),
+        (json!({"/data/db": {}}), "/short"),
+        (json!({"/data/db": {}}), "/dangling"),
+    ];
+
+    for (index, (volumes, target)) in cases.into_iter().enumerate() {
+        let dirs = Layer::new().dir("data", 0o755).dir("data/db", 0o755).dir("a", 0o755).dir("a/b", 0o755);
+        let files = dirs.symlink("a/b/link", "../../data").symlink("short", "/data/db").symlink("dangling", "short/x");
+        let image = busybox().layer(files).config("Volumes", volumes).write(&host.dir().join(format!("image{index}")));
+
+        host.nova(&format!("run --rm --isolation container -v ./kept:{target} {image} touch {target}/{index}"));
+        assert!(host.dir().join(format!("kept/{index}")).exists(), "case {index}");
+    }
 }

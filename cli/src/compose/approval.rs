@@ -90,7 +90,7 @@ pub(super) fn requested(project: &Project, plan: &[PlannedService]) -> anyhow::R
     requested.retain(|item| !is_omitted(item, plan));
 
     for planned in plan {
-        for access in workload_access(project, planned, &volumes)? {
+        for access in workload_access(planned, &volumes)? {
             requested.insert(ServiceAccess { service: Some(planned.service.key.clone()), access });
         }
     }
@@ -119,9 +119,9 @@ fn is_omitted(item: &ServiceAccess, plan: &[PlannedService]) -> bool {
     item.service.as_ref().is_some_and(|key| plan.iter().all(|planned| planned.service.key != *key))
 }
 
-fn workload_access(project: &Project, planned: &PlannedService, volumes: &Volumes) -> anyhow::Result<Vec<Access>> {
+fn workload_access(planned: &PlannedService, volumes: &Volumes) -> anyhow::Result<Vec<Access>> {
     let workload = &planned.draft.workload;
-    let image = image::source(&workload.image_name, &project.document.sources.shared)?;
+    let image = image::source(&workload.image_name, &planned.draft.shared)?;
 
     let mut access = vec![Access::Image(image)];
     access.extend(workload.grants.iter().map(grant_access));

@@ -143,15 +143,18 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
         })?,
     };
 
+    let mut workloads = Workload::list(home)?;
+    workloads.retain(|workload| workload.project.as_ref() == Some(&name));
+
     // Dependencies were created first, unless they have been recreated.
-    for workload in Workload::list(home)?.iter().rev().filter(|workload| workload.project.as_ref() == Some(&name)) {
+    for workload in workloads.iter().rev() {
         lifecycle::stop_one(home, workload)?;
         lifecycle::remove(home, slice::from_ref(workload))?;
         output::note(&format!("{}: removed", workload.short_name()));
     }
 
     if args.volumes {
-        return ownership::remove_volumes(home, &name, &volumes);
+        ownership::remove_volumes(home, &name, &volumes, &workloads)?;
     }
 
     for volume in volume::release(home, &name, None)? {
@@ -197,7 +200,7 @@ fn check_volumes(home: &Home, project: &Project) -> anyhow::Result<()> {
 
 /// Pulls the service's image and sets its hash. Returns whether it has a health check.
 fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut PlannedService) -> anyhow::Result<bool> {
-    let image = image::ensure(home, &service.image, PullPolicy::Missing)?;
+    let image = image::ensure(home, &draft.shared, &service.image, PullPolicy::Missing)?;
     run::apply_image(&mut draft.workload, &image)?;
 
     let host_paths: Vec<_> = draft.workload.guest.mounts.iter().map(|mount| &mount.host_path).collect();

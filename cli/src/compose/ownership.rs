@@ -32,13 +32,21 @@ pub(super) fn claim_name(home: &Home, project: &Project) -> anyhow::Result<()> {
     ProjectDirs::set(home, &lock, &project.name, &project.dir)
 }
 
-/// Deletes the project's anonymous volumes, and those of `declared` that it created.
-pub(super) fn remove_volumes(home: &Home, project: &str, declared: &Volumes) -> anyhow::Result<()> {
+/// Deletes the anonymous volumes of the `removed` workloads, and those of `declared` that the project created.
+pub(super) fn remove_volumes(
+    home: &Home,
+    project: &str,
+    declared: &Volumes,
+    removed: &[Workload],
+) -> anyhow::Result<()> {
+    let mounts = removed.iter().flat_map(|workload| &workload.guest.mounts);
+    let mounted: Vec<_> = mounts.filter_map(|mount| mount.volume.as_deref()).collect();
+
     let owners = VolumeOwners::load(home)?;
     for name in owners.of_project(project) {
         let is_deleted = match declared.values().find(|volume| volume.name == name) {
             Some(volume) => !volume.is_external,
-            None => volume::is_anonymous(name),
+            None => volume::is_anonymous(name) && mounted.contains(&name),
         };
         if is_deleted && volume::remove(home, name)? {
             output::note(&format!("volume {name}: removed"));

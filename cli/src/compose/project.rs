@@ -15,6 +15,7 @@ use super::variables::Variables;
 use crate::home::Home;
 use crate::names;
 use crate::run::{Draft, Ownership, RunArgs};
+use crate::shares::SharedPaths;
 use crate::volume::VolumeOwners;
 use crate::workload::{ExposedPort, Workload};
 
@@ -185,10 +186,13 @@ impl Project {
         let services = self.services();
         let named = self.name_workloads(home, &services)?;
 
+        let shared = SharedPaths::load(home)?.with_mounts(services.iter().flat_map(|service| &service.mounts));
+        self.document.sources.recheck(&shared)?;
+
         let mut pending = Vec::new();
         for service in select(services, selected)? {
             let node = self.document.root().get("services").get(&service.key);
-            if let Some(draft) = node.check(self.draft(home, &service, &named)) {
+            if let Some(draft) = node.check(self.draft(home, &shared, &service, &named)) {
                 pending.push((service, draft));
             }
         }
@@ -227,14 +231,14 @@ impl Project {
         Ok(all.split_off(existing))
     }
 
-    fn draft(&self, home: &Home, service: &Service, named: &[Workload]) -> anyhow::Result<Draft> {
+    fn draft(&self, home: &Home, shared: &SharedPaths, service: &Service, named: &[Workload]) -> anyhow::Result<Draft> {
         let own = named.iter().find(|workload| workload.short_name() == service.naming.names.name);
         let mut args = RunArgs::try_parse_from(service.arguments())?;
         args.volume.clone_from(&service.mounts);
         args.project = Some(self.name.clone());
         args.name = own.map(|workload| workload.name.clone());
 
-        let mut draft = Draft::new(home, &args)?;
+        let mut draft = Draft::new(home, &args, shared.clone())?;
         let workload = &mut draft.workload;
         workload.service = Some(service.naming.names.clone());
         workload.guest.hostnames = service.naming.hostnames();

@@ -20,7 +20,9 @@ pub(super) struct Sources {
     pub(super) file: PathBuf,
     /// Whether nova found that file, rather than the user naming it.
     is_discovered: bool,
-    pub(super) shared: SharedPaths,
+    shared: SharedPaths,
+    /// The paths that were passed to [`Self::read`].
+    requested: RefCell<BTreeSet<PathBuf>>,
     /// The real paths of the files that [`Self::read`] has returned.
     pub(super) used: RefCell<BTreeSet<PathBuf>>,
 }
@@ -32,7 +34,7 @@ impl Sources {
         std::env::set_current_dir(&dir)?;
 
         let file = dir.join(file.file_name().unwrap_or_default());
-        Ok(Self { file, is_discovered, shared: SharedPaths::load(home)?, used: RefCell::default() })
+        Ok(Self { file, is_discovered, shared: SharedPaths::load(home)?, ..Self::default() })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -49,7 +51,17 @@ impl Sources {
         let text = read_text(self.shared.open_resolved(&real)?)?;
 
         self.used.borrow_mut().insert(real);
+        self.requested.borrow_mut().insert(path.to_owned());
         Ok(text)
+    }
+
+    /// Checks the paths of [`Self::read`] again, once `shared` includes the project's mounts.
+    pub(super) fn recheck(&self, shared: &SharedPaths) -> io::Result<()> {
+        for path in self.requested.borrow().iter() {
+            shared.resolve(path)?;
+        }
+
+        Ok(())
     }
 
     /// Reads a file that nova uses because of its name. Any user can create one in a directory such as `/tmp`.

@@ -178,9 +178,8 @@ fn delete(store: &ImageStore, id: &ImageDigest) -> anyhow::Result<()> {
 
 /// Returns the image from the store, pulling or importing it if necessary. Local sources are always checked for
 /// changes.
-pub(crate) fn ensure(home: &Home, reference: &str, policy: PullPolicy) -> anyhow::Result<Image> {
-    let shared = SharedPaths::load(home)?;
-    match fetch(&home.images(), &shared, reference, policy) {
+pub(crate) fn ensure(home: &Home, shared: &SharedPaths, reference: &str, policy: PullPolicy) -> anyhow::Result<Image> {
+    match fetch(&home.images(), shared, reference, policy) {
         Ok((image, _)) => Ok(image),
         Err(error) => Err(explain(home, reference, &error)),
     }

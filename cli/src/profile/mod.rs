@@ -13,6 +13,7 @@ use serde::Serialize;
 use self::store::Recording;
 use crate::home::{Home, StateLock};
 use crate::image::{self, PullPolicy, short_id};
+use crate::shares::SharedPaths;
 use crate::workload::Workload;
 use crate::{node, output};
 
@@ -315,7 +316,7 @@ fn select<'a>(
     let image = match store::images(home, recordings)?.into_iter().find(has_id) {
         Some(image) => image,
         None => {
-            let found = image::ensure(home, target, PullPolicy::Never).ok();
+            let found = image::ensure(home, &SharedPaths::load(home)?, target, PullPolicy::Never).ok();
             found.with_context(|| format!("no workload or image {target}: see `nova profile ls`"))?.id
         }
     };

@@ -81,9 +81,13 @@ pub(crate) type SecretValues = Vec<(String, zeroize::Zeroizing<Vec<u8>>)>;
 
 impl RuleArgs {
     /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
-    pub(crate) fn apply_to(&self, home: &Home, workload: &mut Workload) -> anyhow::Result<SecretValues> {
-        let shared = SharedPaths::load(home)?;
-        let values = self.configure(workload, &shared)?;
+    pub(crate) fn apply_to(
+        &self,
+        home: &Home,
+        shared: &SharedPaths,
+        workload: &mut Workload,
+    ) -> anyhow::Result<SecretValues> {
+        let values = self.configure(workload, shared)?;
 
         // The services of a Compose project are created one by one, and may refer to later ones.
         if workload.project.is_none() {

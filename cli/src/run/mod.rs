@@ -35,6 +35,7 @@ pub(crate) struct Draft {
     pub(crate) workload: Workload,
     pub(crate) secrets: SecretValues,
     pub(crate) ownership: Option<Ownership>,
+    pub(crate) shared: SharedPaths,
     pull: PullPolicy,
 }
 
@@ -63,7 +64,8 @@ impl Ownership {
 
 pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
     terminal::check_terminal(args.interactive && !args.detach, args.tty)?;
-    let draft = Draft::new(home, &args)?;
+    let shared = SharedPaths::load(home)?.with_mounts(&args.volume);
+    let draft = Draft::new(home, &args, shared)?;
     let (workload, _claim) = create(home, draft)?;
 
     if args.detach {
@@ -128,7 +130,7 @@ fn discard(home: &Home, workload: &Workload) {
 }
 
 impl Draft {
-    pub(crate) fn new(home: &Home, args: &RunArgs) -> anyhow::Result<Self> {
+    pub(crate) fn new(home: &Home, args: &RunArgs, shared: SharedPaths) -> anyhow::Result<Self> {
         let (image_name, command) = args.image_and_command.split_first().context("no image was given")?;
         let restart = args.restart.clone().filter(|policy| policy != "no");
         ensure!(!args.rm || restart.is_none(), "--rm conflicts with --restart: remove one of them");
@@ -137,7 +139,6 @@ impl Draft {
         getrandom::fill(&mut id).map_err(anyhow::Error::msg)?;
         let pod_uid = hex::encode(id);
 
-        let shared = SharedPaths::load(home)?;
         let mut workload = Workload {
             name: args.name.clone().unwrap_or_else(|| default_name(image_name, &pod_uid)),
             pod_uid,
@@ -171,7 +172,7 @@ impl Draft {
         };
 
         for (index, mount) in args.volume.iter().chain(&args.tmpfs).enumerate() {
-            let host_path = mount.host_path.as_deref().map(|path| real_path(path, &shared)).transpose()?;
+            let host_path = mount.host_path.as_deref().map(|path| to_utf8(&shared.resolve_mount(path)?)).transpose()?;
             let volume = match mount.volume.as_deref() {
                 Some("") => Some(volume::anonymous_name(&workload, index)),
                 name => name.map(str::to_owned),
@@ -179,10 +180,10 @@ impl Draft {
             workload.guest.mounts.push(MountSpec { host_path, volume, ..mount.clone() });
         }
 
-        let secrets = args.rules.apply_to(home, &mut workload)?;
+        let secrets = args.rules.apply_to(home, &shared, &mut workload)?;
         validate(&workload)?;
 
-        let mut draft = Self { workload, secrets, ownership: None, pull: args.pull };
+        let mut draft = Self { workload, secrets, ownership: None, shared, pull: args.pull };
         draft.set_emulation(args.allow_emulation);
         draft.check_secrets()?;
         Ok(draft)
@@ -232,7 +233,7 @@ fn validate(workload: &Workload) -> anyhow::Result<()> {
 /// [claim](lifecycle::claim).
 pub(crate) fn create(
     home: &Home,
-    Draft { mut workload, secrets, ownership, pull }: Draft,
+    Draft { mut workload, secrets, ownership, shared, pull }: Draft,
 ) -> anyhow::Result<(Workload, File)> {
     if !workload.is_container() {
         MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
@@ -241,7 +242,7 @@ pub(crate) fn create(
         }
     }
 
-    let image = image::ensure(home, &workload.image_name, pull)?;
+    let image = image::ensure(home, &shared, &workload.image_name, pull)?;
     workload.guest.image = Some(image.id.to_string());
     apply_image(&mut workload, &image)?;
 
@@ -354,17 +355,6 @@ fn environment(args: &RunArgs, shared: &SharedPaths) -> anyhow::Result<BTreeMap<
     }
 
     Ok(env)
-}
-
-/// Resolves the host path of a mount. Shells do not expand the `~` in `-v ~:/src`, so this does.
-fn real_path(path: &str, shared: &SharedPaths) -> anyhow::Result<String> {
-    let expanded = match path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) {
-        Some(rest) => std::env::var("HOME").context("failed to expand ~: HOME is not set")? + rest,
-        None => path.to_owned(),
-    };
-
-    let real = shared.resolve(Path::new(&expanded)).with_context(|| format!("cannot share {path}"))?;
-    to_utf8(&real)
 }
 
 /// Creates missing host directories as Docker does, and records the writable paths. They are not resolved again, since
