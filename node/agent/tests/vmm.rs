@@ -84,10 +84,12 @@ fn lossy(bytes: &[u8]) -> String {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn enforces_seccomp_filter() {
-    // Without the filter, this needs no capability.
-    let launch = shell(Jail::new(Role::Vmm, None), "unshare --user true 2>&1 || true", Path::new("/"));
-    let output = run(&ROOTLESS, &launch);
-    assert!(output.contains("not permitted"), "{output}");
+    for role in [Role::Vmm, Role::VsockBackend, Role::Monitor, Role::VsockMonitor, Role::ImageExtractor] {
+        // Without the filter, this needs no capability.
+        let launch = shell(Jail::new(role, None), "unshare --user true 2>&1 || true", Path::new("/"));
+        let output = run(&ROOTLESS, &launch);
+        assert!(output.contains("not permitted"), "{role:?}: {output}");
+    }
 }
 
 #[test]

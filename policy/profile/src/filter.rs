@@ -77,9 +77,18 @@ pub fn plan_for_recording(arch: Arch) -> LaunchPlan {
 /// Syscalls listed in [`never`](nova_proto::syscalls::never) fail without notification, and all others are allowed.
 /// That includes denying `AF_VSOCK` sockets, so a compromised VMM cannot connect to other guests as their host.
 pub fn filter_for_vmm(arch: Arch) -> Vec<u8> {
+    deny_forbidden_syscalls(arch, GUARDS.iter())
+}
+
+/// Like [`filter_for_vmm`], but allows `AF_VSOCK`.
+pub fn filter_for_vsock_client(arch: Arch) -> Vec<u8> {
+    deny_forbidden_syscalls(arch, GUARDS.iter().filter(|guard| guard.call.name != "socket"))
+}
+
+fn deny_forbidden_syscalls<'a>(arch: Arch, guards: impl Iterator<Item = &'a SyscallGuard>) -> Vec<u8> {
     let mut program = prologue(arch, RET_KILL_PROCESS);
     let audit_arch = arch.audit_arch();
-    for guard in &GUARDS {
+    for guard in guards {
         let deny = ret(RET_ERRNO | u32::from(guard.errno));
         program.extend(guard.call.number(audit_arch).into_iter().flat_map(|number| emit_guard(number, guard, deny)));
     }

@@ -7,6 +7,9 @@ use std::path::Path;
 use nova_daemon::files::{self, Durability, ReplaceOptions, unless_missing};
 use serde::{Deserialize, Serialize};
 
+/// Bounds the memory of readers, because the monitor that writes the file is not trusted.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
 /// The state of a container's current or latest boot. Times are Unix milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -25,7 +28,8 @@ impl ContainerStatus {
 
     /// Reads the status in a container's directory. A container that has not started has the default status.
     pub fn read(dir: &Path) -> io::Result<Self> {
-        let Some(text) = unless_missing(std::fs::read(dir.join(Self::FILE)))? else { return Ok(Self::default()) };
+        let Some(file) = unless_missing(File::open(dir.join(Self::FILE)))? else { return Ok(Self::default()) };
+        let text = files::read_bounded(file, MAX_FILE_BYTES).map_err(io::Error::other)?;
         Ok(serde_json::from_slice(&text)?)
     }
 
@@ -53,5 +57,17 @@ impl ContainerStatus {
             text.resize(text.len().max(usize::try_from(file.metadata()?.len()).unwrap_or(0)), b' ');
             file.write_all(&text)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_oversized_file() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(ContainerStatus::FILE), " ".repeat(2 << 20) + "{}").unwrap();
+        ContainerStatus::read(dir.path()).unwrap_err();
     }
 }

@@ -4,7 +4,7 @@ use anyhow::Context;
 use landlock::{Ruleset, RulesetAttr, RulesetError, Scope};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
-use nova_profile::{filter_for_image_tool, filter_for_special_files, filter_for_vmm};
+use nova_profile::{filter_for_image_tool, filter_for_special_files, filter_for_vmm, filter_for_vsock_client};
 use rustix::io::Errno;
 use rustix::thread::{
     CapabilitySet, CapabilitySets, capabilities, configure_capability_in_ambient_set,
@@ -83,7 +83,10 @@ fn restrict_syscalls(role: Role) -> anyhow::Result<()> {
             install_filter(filter_for_special_files)?;
             install_filter(filter_for_vmm)
         }
-        Role::VsockMonitor => install_filter(filter_for_special_files),
+        Role::VsockMonitor => {
+            install_filter(filter_for_special_files)?;
+            install_filter(filter_for_vsock_client)
+        }
         Role::ImageTool | Role::ImageExtractor => {
             install_filter(filter_for_image_tool)?;
             install_filter(filter_for_vmm)
