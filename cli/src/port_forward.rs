@@ -182,11 +182,10 @@ fn assign_numbers(workload: &Workload, ports: &[PublishedPort]) -> anyhow::Resul
 }
 
 fn wait_for_ports(home: &Home, workload: &Workload, forward: &Forward) -> anyhow::Result<()> {
-    let dedicated = workload.is_dedicated.then_some(&workload.name);
-    let instance = node::instances(home).into_iter().find(|instance| instance.workload.as_ref() == dedicated);
+    let instance = node::Instance::of(home, workload);
 
     let opened = node::poll(SUPERVISOR_TIMEOUT, || {
-        let endpoints = instance.as_ref().and_then(|instance| instance.query("endpoints"));
+        let endpoints = instance.query("endpoints");
         let has_ports = endpoints.is_some_and(|endpoints| endpoints.to_string().contains(&forward.name));
         Ok(has_ports.then_some(()))
     })?;

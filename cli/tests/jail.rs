@@ -199,3 +199,15 @@ fn read_only_share_passes_no_connection() {
         wait_until(text, || host.try_nova("exec app cat /ro/plain/file").stdout == text);
     }
 }
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn dedicated_accepts_longest_paths() {
+    let Some(host) = Host::enter(&dedicated_accepts_longest_paths) else { return };
+    let image = busybox().write(&host.dir().join("busybox"));
+
+    let flags = format!("--dedicated --name {}", "n".repeat(63));
+    let mut run = host.command(&format!("{CONTAINER} {flags} {image} wget -q http://other.example.com"));
+    let output = host.output(run.env("NOVA_HOME", format!("/mnt/{}", "h".repeat(55))));
+    assert!(output.code == Some(1) && output.stderr.contains("nova why"), "{output:?}");
+}

@@ -9,15 +9,15 @@ use std::{fs, thread};
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_agent::SYSCALL_SUPERVISOR;
 use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, AdminResponse, NodeStatus};
 use nova_agent::host::start_time;
+use nova_agent::{SYSCALL_SUPERVISOR, dedicated_state_dir};
 use serde_json::{Value, json};
 
 use crate::home::Home;
 use crate::host;
-use crate::workload::TENANT;
+use crate::workload::{TENANT, Workload};
 
 /// Time allowed for a daemon to respond or to load a file, on a heavily loaded host.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,19 +25,24 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A network supervisor of the local node, running or not.
 #[derive(Debug, Clone)]
 pub(crate) struct Instance {
-    /// The workload that it is dedicated to.
-    pub(crate) workload: Option<String>,
     audit_log: PathBuf,
     admin_socket: PathBuf,
 }
 
 impl Instance {
-    fn new(home: &Home, workload: Option<String>) -> Self {
-        let dir = match &workload {
-            Some(workload) => home.join("node/dedicated").join(format!("{workload}.{TENANT}/own")),
+    /// Returns the supervisor that serves `workload`.
+    pub(crate) fn of(home: &Home, workload: &Workload) -> Self {
+        let name = format!("{}.{TENANT}", workload.name);
+        Self::new(home, workload.is_dedicated.then_some(&name))
+    }
+
+    /// Returns the dedicated supervisor with this name, or the shared one.
+    fn new(home: &Home, name: Option<&str>) -> Self {
+        let dir = match name {
+            Some(name) => dedicated_state_dir(&home.join("node/dedicated"), name),
             None => home.join("node/shared"),
         };
-        Self { workload, audit_log: dir.join("audit.jsonl"), admin_socket: dir.join("admin.sock") }
+        Self { audit_log: dir.join("audit.jsonl"), admin_socket: dir.join("admin.sock") }
     }
 
     /// Sends an admin request such as `ready`. Returns `None` if it fails.
@@ -67,11 +72,10 @@ pub(crate) fn audit_logs(home: &Home) -> Vec<PathBuf> {
 }
 
 /// Returns the shared supervisor, followed by the dedicated ones that have left a directory.
-pub(crate) fn instances(home: &Home) -> Vec<Instance> {
+fn instances(home: &Home) -> Vec<Instance> {
     let entries = fs::read_dir(home.join("node/dedicated")).into_iter().flatten().flatten();
-    let dedicated =
-        entries.filter_map(|entry| Some(entry.file_name().to_str()?.split_once('.')?.0.to_owned())).map(Some);
-    [None].into_iter().chain(dedicated).map(|workload| Instance::new(home, workload)).collect()
+    let dedicated = entries.map(|entry| Instance::new(home, Some(&entry.file_name().to_string_lossy())));
+    [Instance::new(home, None)].into_iter().chain(dedicated).collect()
 }
 
 /// Returns the network supervisors that are running, with their PIDs. One that is still starting is waited for, since it
@@ -80,7 +84,8 @@ pub(super) fn live_instances(home: &Home, status: &NodeStatus) -> Vec<(Instance,
     let running =
         status.supervisors.iter().filter(|supervisor| supervisor.pid != 0 && supervisor.name != SYSCALL_SUPERVISOR);
     let instances = running.map(|supervisor| {
-        (Instance::new(home, supervisor.dedicated.split_once('/').map(|(_, name)| name.to_owned())), supervisor.pid)
+        let name = if supervisor.dedicated.is_empty() { None } else { Some(supervisor.name.as_str()) };
+        (Instance::new(home, name), supervisor.pid)
     });
     let becomes_live = |(instance, pid): &(Instance, u32)| {
         let is_live = || if instance.is_listening() { Some(true) } else { start_time(*pid).is_none().then_some(false) };

@@ -37,7 +37,7 @@ use nova_agent::host::{start_time, stop_signal};
 use nova_agent::shared_name;
 
 pub(crate) use self::client::{
-    audit_logs, instances, poll, query, remove_tree, request, signal, status, syscall_socket,
+    Instance, audit_logs, poll, query, remove_tree, request, signal, status, syscall_socket,
 };
 pub(crate) use self::config::{
     KEY_ID, TRUST_DOMAIN, address, agent_command, dns_servers, host_name, loopback_addr, pod,

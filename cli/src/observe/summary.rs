@@ -33,9 +33,7 @@ pub(crate) fn print_summary(home: &Home, workload: &Workload) -> anyhow::Result<
 
 /// Waits until the supervisor has written the workload's last records. Each is queued by the time its connection ends.
 fn wait_for_records(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    let dedicated = workload.is_dedicated.then_some(&workload.name);
-    let instance = node::instances(home).into_iter().find(|instance| instance.workload.as_ref() == dedicated);
-    let Some(instance) = instance else { return Ok(()) };
+    let instance = node::Instance::of(home, workload);
 
     // A supervisor that does not respond has exited, and has flushed its log if it could.
     node::poll(CLOSE_TIMEOUT, || {

@@ -67,5 +67,5 @@ pub(crate) fn dedicated_name(tenant: &str, workload: &str) -> String {
 
 /// Returns the directory with a dedicated supervisor's admin socket, bundle store and audit log.
 pub(crate) fn dedicated_state(name: &str) -> PathBuf {
-    Path::new(DEDICATED_STATE).join(name).join("own")
+    nova_agent::dedicated_state_dir(Path::new(DEDICATED_STATE), name)
 }

@@ -26,6 +26,7 @@ use std::sync::{Arc, Mutex};
 use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 
+pub use dedicated::dedicated_state_dir;
 pub(crate) use dedicated::{DedicatedSupervisors, StartError};
 pub(crate) use managed::SupervisorLauncher;
 pub use managed::SupervisorStatus;

@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use nova_model::WorkloadRef;
 use nova_proto::ids::WorkloadKey;
+use sha2::{Digest, Sha256};
 use tokio::sync::RwLock;
 use tokio::task::JoinHandle;
 
@@ -23,6 +24,10 @@ use crate::net::flows::{DedicatedNetwork, FlowError, FlowManager};
 use crate::table::EndpointTable;
 use crate::{dirs, lock, sockets};
 
+/// The size of `sun_path`, without its terminator.
+const MAX_SOCKET_PATH_LEN: usize = 107;
+/// Length of the name of a directory whose instance has too long a name.
+const SHORT_NAME_LEN: usize = 16;
 /// Highest instance index when no UID range is configured.
 const MAX_INSTANCE_INDEX: u32 = 1000;
 
@@ -124,7 +129,7 @@ impl DedicatedSupervisors {
             None => (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw()),
         };
 
-        let socket = self.dir.join(instance_name(workload)).join("agent.sock");
+        let socket = instance_dir(&self.dir, &instance_name(workload)).join("agent.sock");
         let host = self.first_port.saturating_add(2 * allocation.index);
         let ports = SupervisorPorts { host, guest: host.saturating_add(1) };
         (DedicatedInstance { workload: WorkloadRef::from(workload.clone()).into(), uid, gid, socket }, ports)
@@ -211,7 +216,7 @@ impl DedicatedSupervisors {
         allocation: Allocation,
         launcher: &SupervisorLauncher,
     ) -> Result<(), StartError> {
-        let private_dir = self.dir.join(instance_name(workload)).join(PRIVATE_DIR);
+        let private_dir = instance_dir(&self.dir, &instance_name(workload)).join(PRIVATE_DIR);
         let previous_owner = handover::owner(&private_dir);
         let reclaim_error = |error| StartError::Reclaim(self.dir.clone(), error);
         if previous_owner.is_some_and(|user| self.is_allocated(user)) {
@@ -335,7 +340,7 @@ impl DedicatedSupervisors {
             return Err(StartError::AmbiguousTemplate(workload.clone()));
         }
 
-        let dir = self.dir.join(instance_name(workload));
+        let dir = instance_dir(&self.dir, &instance_name(workload));
         let private_dir = dir.join(PRIVATE_DIR);
         let params = InstanceParams {
             workload,
@@ -380,6 +385,25 @@ impl DedicatedSupervisors {
 /// Returns the name of an instance's directory, record and log.
 pub(super) fn instance_name(workload: &WorkloadKey) -> String {
     format!("{}.{}", workload.name, workload.tenant)
+}
+
+/// Returns the directory below `parent` that holds the audit log and the admin socket of the dedicated supervisor
+/// `name`. The name of an entry of `parent` gives the same result.
+pub fn dedicated_state_dir(parent: &Path, name: &str) -> PathBuf {
+    instance_dir(parent, name).join(PRIVATE_DIR)
+}
+
+/// Returns the directory of an instance. It is named by a hash if its sockets would not fit otherwise.
+fn instance_dir(parent: &Path, name: &str) -> PathBuf {
+    let dir = parent.join(name);
+    let longest_socket = dir.join(PRIVATE_DIR).join("admin.sock");
+    if name.len() <= SHORT_NAME_LEN || longest_socket.as_os_str().len() <= MAX_SOCKET_PATH_LEN {
+        return dir;
+    }
+
+    let mut short_name = hex::encode(Sha256::digest(name));
+    short_name.truncate(SHORT_NAME_LEN);
+    parent.join(short_name)
 }
 
 #[cfg(test)]
