@@ -1,6 +1,5 @@
 //! `nova node`: the background process that keeps the local node running, and the commands that control it.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -12,20 +11,14 @@ use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
 use nova_agent::admin::{AdminRequest, display};
 
-use crate::disk::{self, Space};
 use crate::home::Home;
-use crate::lifecycle::State;
 use crate::workload::Workload;
-use crate::{host, lifecycle, node, output, volume};
+use crate::{disk_guard, lifecycle, node, output};
 
 /// Interval between checks of the daemons.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between renewals. Short, so that the node recovers quickly after a suspend or a change of network.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval between checks of the free space.
-const SPACE_INTERVAL: Duration = Duration::from_millis(50);
-/// Time allowed for measuring a workload's shares, which can be as large as a home directory.
-const SHARE_SIZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -139,7 +132,7 @@ fn serve(home: &Home) -> anyhow::Result<()> {
     let maintained = home.clone();
     thread::spawn(move || maintain_forever(&maintained));
     let guarded = home.clone();
-    thread::spawn(move || guard_space_forever(&guarded));
+    thread::spawn(move || disk_guard::run(&guarded));
 
     let mut agent = AgentProcess::default();
     let mut pids = Vec::new();
@@ -190,109 +183,4 @@ fn maintain_forever(home: &Home) {
             }
         }
     }
-}
-
-/// A measurement of the workloads' storage, in bytes.
-struct StorageSample {
-    /// The sizes by pod UID.
-    sizes: BTreeMap<String, u64>,
-    /// The sizes of the writable shares that could be measured, by pod UID.
-    share_sizes: BTreeMap<String, u64>,
-    /// The free space when they were measured.
-    free: u64,
-}
-
-impl StorageSample {
-    fn measure(home: &Home, workloads: &[Workload], free: u64) -> Self {
-        let mut sample = Self { sizes: BTreeMap::new(), share_sizes: BTreeMap::new(), free };
-        for workload in workloads {
-            sample.sizes.insert(workload.pod_uid.clone(), storage_size(home, workload));
-            if let Some(size) = share_size(home, workload) {
-                sample.share_sizes.insert(workload.pod_uid.clone(), size);
-            }
-        }
-
-        sample
-    }
-
-    fn growth_since(&self, earlier: &Self, workload: &Workload) -> Option<u64> {
-        let id = &workload.pod_uid;
-        let growth = |new: Option<&u64>, old: Option<&u64>| new?.checked_sub(*old?);
-
-        let own = growth(self.sizes.get(id), earlier.sizes.get(id));
-        let shared = growth(self.share_sizes.get(id), earlier.share_sizes.get(id));
-        own.max(shared)
-    }
-}
-
-/// While free space is below the floor and shrinking, kills the workload whose storage grows the most.
-fn guard_space_forever(home: &Home) {
-    let mut last: Option<StorageSample> = None;
-    loop {
-        let space = Space::measure(home);
-        // The least growth that counts. It keeps a full but idle disk from being measured over and over.
-        let step = space.reserve() / 16;
-        if !space.is_low() {
-            last = None;
-        } else if let Some(last) = &mut last
-            && space.free + step > last.free
-        {
-            last.free = last.free.max(space.free);
-        } else {
-            let workloads = Workload::list(home).unwrap_or_default();
-            let sample = StorageSample::measure(home, &workloads, space.free);
-
-            let growth = |it: &Workload| sample.growth_since(last.as_ref()?, it);
-            let growing = workloads.iter().filter(|it| growth(it) >= Some(step / 2) && is_running(home, it));
-            if let Some(workload) = growing.max_by_key(|it| growth(it)) {
-                lifecycle::kill_for_space(home, workload);
-                output::note(&format!("nova: killed {}, which was filling the disk", workload.name));
-            }
-
-            last = Some(sample);
-        }
-
-        let released = disk::adjust_reserve(home);
-        if let Some(last) = &mut last {
-            last.free += released;
-        }
-
-        thread::sleep(SPACE_INTERVAL);
-    }
-}
-
-fn is_running(home: &Home, workload: &Workload) -> bool {
-    node::status(home).is_ok_and(|status| !State::new(home, &status, workload).is_finished())
-}
-
-/// Returns the bytes that a workload's writable layer, log and volumes occupy.
-fn storage_size(home: &Home, workload: &Workload) -> u64 {
-    // Files of a container can belong to the user's subordinate IDs.
-    let Ok(mut du) = host::as_root("du") else { return 0 };
-    du.args(["-sxB1", "--"]).arg(home.container_dir(&workload.pod_uid)).args(volume::paths(home, workload));
-    let report = du.output().map(|output| output.stdout).unwrap_or_default();
-    total_size(&report)
-}
-
-/// Returns the bytes in a running workload's writable shares on the node's disk, unless measuring them takes too long.
-fn share_size(home: &Home, workload: &Workload) -> Option<u64> {
-    let device = fs::metadata(home.dir()).ok()?.dev();
-    let mut shares: Vec<_> = workload.writable_shares().collect();
-    shares.retain(|path| fs::metadata(path).is_ok_and(|metadata| metadata.dev() == device));
-    if shares.is_empty() || !is_running(home, workload) {
-        return None;
-    }
-
-    let mut du = host::as_root("timeout").ok()?;
-    du.arg(SHARE_SIZE_TIMEOUT.as_secs().to_string());
-    du.args(["du", "-sxB1", "--exclude"]).arg(home.dir()).arg("--").args(shares);
-
-    // du exits with 1 if it could not read some files.
-    let output = du.output().ok()?;
-    matches!(output.status.code(), Some(0 | 1)).then(|| total_size(&output.stdout))
-}
-
-/// Adds up the lines of a report of du(1).
-fn total_size(report: &[u8]) -> u64 {
-    String::from_utf8_lossy(report).lines().filter_map(|line| line.split('\t').next()?.parse::<u64>().ok()).sum()
 }

@@ -3,75 +3,149 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use nix::sys::statvfs::{Statvfs, statvfs};
+use nix::sys::statvfs::statvfs;
+use nova_images::space::{floor, inode_floor};
 
 use crate::home::Home;
 use crate::output;
 
-/// Size of a file that is given up if the disk fills regardless.
-const MAX_RESERVE: u64 = 16 << 20;
-const RESERVE: &str = "node/reserve";
+/// The reserves, which are given up if the disk fills regardless.
+const MAX_RESERVE_BYTES: u64 = 16 << 20;
+const MAX_RESERVE_INODES: u64 = 256;
 
-/// The space on a file system, in bytes.
+/// A resource that a file system can run out of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Resource {
+    Bytes,
+    Inodes,
+}
+
+/// The amounts of one [`Resource`].
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Space {
     pub(crate) free: u64,
     floor: u64,
+    /// The full size of the reserve.
+    pub(crate) reserve: u64,
 }
 
 impl Space {
-    pub(crate) fn measure(home: &Home) -> Self {
-        statvfs(home.dir()).map(Self::new).unwrap_or_default()
-    }
-
-    fn new(stat: Statvfs) -> Self {
-        let free = stat.blocks_available() * stat.fragment_size();
-        let total = stat.blocks() * stat.fragment_size();
-        Self { free, floor: nova_images::space::floor(total) }
-    }
-
     pub(crate) fn is_low(self) -> bool {
         self.free < self.floor
     }
+}
 
-    /// Returns the full size of the reserve.
-    pub(crate) fn reserve(self) -> u64 {
-        MAX_RESERVE.min(self.floor)
+impl Resource {
+    pub(crate) const ALL: [Self; 2] = [Self::Bytes, Self::Inodes];
+
+    pub(crate) fn measure(self, home: &Home) -> Space {
+        let Ok(stat) = statvfs(home.dir()) else { return Space::default() };
+        match self {
+            Self::Bytes => {
+                let floor = floor(stat.blocks() * stat.fragment_size());
+                let free = stat.blocks_available() * stat.fragment_size();
+                Space { free, floor, reserve: MAX_RESERVE_BYTES.min(floor) }
+            }
+            Self::Inodes => {
+                let floor = inode_floor(stat.files());
+                Space { free: stat.files_available(), floor, reserve: MAX_RESERVE_INODES.min(floor) }
+            }
+        }
     }
+
+    /// Fills the reserve if there is ample space, or releases half of it if there is hardly any. Returns the amount
+    /// released.
+    pub(crate) fn adjust_reserve(self, home: &Home, space: Space) -> u64 {
+        let path = self.reserve_path(home);
+        let size = self.reserve_size(&path, space.reserve);
+
+        if size < space.reserve && space.free > space.floor + space.reserve {
+            // The next call tries again.
+            let _ = self.resize_reserve(&path, size, space.reserve);
+        } else if space.free < size / 4 && self.resize_reserve(&path, size, size / 2).is_ok() {
+            return size - size / 2;
+        }
+
+        0
+    }
+
+    /// Returns the path of the reserve: one large file, or a directory of empty files that are numbered from 1.
+    fn reserve_path(self, home: &Home) -> PathBuf {
+        match self {
+            Self::Bytes => home.join("node/reserve"),
+            Self::Inodes => home.join("node/inode-reserve"),
+        }
+    }
+
+    fn reserve_size(self, path: &Path, max: u64) -> u64 {
+        match self {
+            Self::Bytes => fs::metadata(path).map_or(0, |metadata| metadata.len()),
+            Self::Inodes => (1..=max).rfind(|number| path.join(number.to_string()).exists()).unwrap_or(0),
+        }
+    }
+
+    fn resize_reserve(self, path: &Path, old: u64, new: u64) -> io::Result<()> {
+        match self {
+            Self::Bytes if new < old => open(path)?.set_len(new)?,
+            Self::Bytes => nix::fcntl::posix_fallocate(open(path)?, 0, new.cast_signed())?,
+            Self::Inodes => {
+                // Without its parents, because the node stops once the state directory is deleted.
+                if !path.exists() {
+                    fs::create_dir(path)?;
+                }
+                for number in old + 1..=new {
+                    open(&path.join(number.to_string()))?;
+                }
+                for number in (new + 1..=old).rev() {
+                    fs::remove_file(path.join(number.to_string()))?;
+                }
+            }
+        }
+
+        Ok(())
+    }
+}
+
+/// Returns whether the disk is short of bytes or inodes.
+pub(crate) fn is_low(home: &Home) -> bool {
+    Resource::ALL.iter().any(|resource| resource.measure(home).is_low())
+}
+
+pub(crate) fn adjust_reserves(home: &Home) {
+    for resource in Resource::ALL {
+        resource.adjust_reserve(home, resource.measure(home));
+    }
+}
+
+/// Creates an empty file, from the reserve if no inode is free.
+pub(crate) fn create_marker(home: &Home, path: &Path) -> io::Result<()> {
+    if File::create(path).is_ok() {
+        return Ok(());
+    }
+
+    let reserve = Resource::Inodes.reserve_path(home);
+    let last = Resource::Inodes.reserve_size(&reserve, MAX_RESERVE_INODES);
+    fs::rename(reserve.join(last.to_string()), path)
 }
 
 pub(crate) fn warn_if_low(home: &Home) {
-    let space = Space::measure(home);
-    if space.is_low() {
-        output::note(&format!(
-            "nova: warning: the disk of {} is full ({} left), so calls may be denied without a record: free space with \
-             `nova rm -fv`, `nova volume rm` or `nova rmi`",
-            home.dir().display(),
-            indicatif::HumanBytes(space.free)
-        ));
-    }
-}
+    let bytes = Resource::Bytes.measure(home);
+    let inodes = Resource::Inodes.measure(home);
+    let left = if bytes.is_low() {
+        indicatif::HumanBytes(bytes.free).to_string()
+    } else if inodes.is_low() {
+        format!("{} inodes", inodes.free)
+    } else {
+        return;
+    };
 
-/// Fills the reserve if there is ample space, or releases half of it if there is hardly any. Returns the bytes released.
-pub(crate) fn adjust_reserve(home: &Home) -> u64 {
-    let space = Space::measure(home);
-    let path = home.join(RESERVE);
-    let size = fs::metadata(&path).map_or(0, |metadata| metadata.len());
-
-    if size < space.reserve() && space.free > space.floor + space.reserve() {
-        if let Ok(file) = open(&path) {
-            let _ = nix::fcntl::posix_fallocate(file, 0, space.reserve().cast_signed());
-        }
-    } else if space.free < size / 4
-        && let Ok(file) = open(&path)
-        && file.set_len(size / 2).is_ok()
-    {
-        return size / 2;
-    }
-
-    0
+    output::note(&format!(
+        "nova: warning: the disk of {} is full ({left} left), so calls may be denied without a record: free space with \
+         `nova rm -fv`, `nova volume rm` or `nova rmi`",
+        home.dir().display(),
+    ));
 }
 
 fn open(path: &Path) -> io::Result<File> {

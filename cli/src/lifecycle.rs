@@ -15,10 +15,9 @@ use nova_agent::guest::Accel;
 use nova_agent::pods::Phase;
 use serde::Serialize;
 
-use crate::disk::Space;
 use crate::home::{Home, StateLock};
 use crate::workload::Workload;
-use crate::{emulation, node, output, profile, trash, volume};
+use crate::{disk, emulation, node, output, profile, trash, volume};
 
 /// Time allowed for a boot or a removal. Both can take minutes under emulation on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -117,7 +116,7 @@ pub(crate) fn accel(status: &NodeStatus, workload: &Workload) -> Option<Accel> {
     pod(status, workload)?.status.accel
 }
 
-fn pod<'a>(status: &'a NodeStatus, workload: &Workload) -> Option<&'a PodSummary> {
+pub(crate) fn pod<'a>(status: &'a NodeStatus, workload: &Workload) -> Option<&'a PodSummary> {
     status.pods.iter().find(|pod| pod.status.pod_uid == workload.pod_uid)
 }
 
@@ -245,7 +244,7 @@ pub(crate) fn stop_one(home: &Home, workload: &Workload) -> anyhow::Result<()> {
 
 /// Kills a workload, and records why for [`State::new`].
 pub(crate) fn kill_for_space(home: &Home, workload: &Workload) {
-    let _ = File::create(disk_full_marker(home, workload));
+    let _ = disk::create_marker(home, &disk_full_marker(home, workload));
     kill(home, workload);
 }
 
@@ -367,7 +366,7 @@ fn rm_one(home: &Home, workload: &Workload, args: &RmArgs) -> anyhow::Result<()>
 
     let Some(project) = &workload.project else { return Ok(()) };
     match volume::release(home, project, Some(workload.short_name())) {
-        Err(_) if Space::measure(home).is_low() => Ok(()),
+        Err(_) if disk::is_low(home) => Ok(()),
         released => released.map(drop),
     }
 }
@@ -376,7 +375,7 @@ fn has_finished(home: &Home, workload: &Workload) -> anyhow::Result<bool> {
     match state(home, workload) {
         Ok(state) => Ok(state.is_finished()),
         // The node may be unable to start.
-        Err(_) if Space::measure(home).is_low() && container_status(home, workload).exit_code.is_some() => Ok(true),
+        Err(_) if disk::is_low(home) && container_status(home, workload).exit_code.is_some() => Ok(true),
         Err(error) => Err(error),
     }
 }
@@ -390,7 +389,7 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
     }
     drop(lock);
 
-    if Space::measure(home).is_low() {
+    if disk::is_low(home) {
         // Publishing needs space.
         for workload in workloads {
             kill(home, workload);
@@ -400,7 +399,7 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
     }
 
     match withdraw(home, workloads) {
-        Err(_) if Space::measure(home).is_low() => return Ok(()),
+        Err(_) if disk::is_low(home) => return Ok(()),
         withdrawn => withdrawn?,
     }
 

@@ -10,6 +10,7 @@
 mod compose;
 mod daemon;
 mod disk;
+mod disk_guard;
 mod doctor;
 mod emulation;
 mod forward;

@@ -6,11 +6,10 @@ use nova_agent::admin::NodeStatus;
 use nova_agent::guest::Accel;
 use serde::Serialize;
 
-use crate::disk::Space;
 use crate::home::Home;
 use crate::lifecycle::{self, State};
 use crate::workload::{ExposedPort, PublishedPort, Workload};
-use crate::{node, output};
+use crate::{disk, node, output};
 
 #[derive(clap::Args)]
 pub(crate) struct PsArgs {
@@ -64,7 +63,7 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
         match node::ensure_running(home) {
             Ok(status) => Some(status),
             // The user needs the names to free space.
-            Err(_) if Space::measure(home).is_low() => None,
+            Err(_) if disk::is_low(home) => None,
             Err(error) => return Err(error),
         }
     };

@@ -59,6 +59,27 @@ fn survives_full_disk() {
 
 #[test]
 #[ignore = "nova: needs root and crun"]
+fn counts_inodes_and_deleted_files() {
+    let Some(host) = Host::enter(&counts_inodes_and_deleted_files) else { return };
+    let host = host.rootless();
+    let options = "size=128m,nr_inodes=6000,mode=700,uid=65534,gid=65534";
+    try_run(Command::new("mount").args(["--mkdir", "-t", "tmpfs", "-o", options, "tmpfs"]).arg(host.nova_home()))
+        .unwrap();
+    host.nova(&format!("{} 'while sleep 0.1; do echo row >> /log; done'", run_script(&host, "-d --name db")));
+
+    for script in [
+        "exec 3> /big; rm /big; while :; do cat /dev/zero >&3 2>&-; sleep 0.1; done",
+        "while :; do i=$((i + 1)); true 2>&- > /$i || sleep 0.1; done",
+    ] {
+        host.nova(&format!("{} '{script}'", run_script(&host, "-d --name hog")));
+        wait_for_state(&host, "hog", "failed");
+        assert_eq!(host.workload("db")["state"], "running");
+        host.nova("rm -f hog");
+    }
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
 fn kills_workload_that_fills_a_mount() {
     let Some(host) = Host::enter(&kills_workload_that_fills_a_mount) else { return };
     let disk = host.nova_home().parent().unwrap();

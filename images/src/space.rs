@@ -29,12 +29,17 @@ pub fn floor(total: u64) -> u64 {
     MAX_FLOOR_BYTES.min(total / 10)
 }
 
+/// Returns the inodes to keep free on a file system that has `total` of them.
+pub fn inode_floor(total: u64) -> u64 {
+    MAX_FLOOR_INODES.min(total / 10)
+}
+
 impl Footprint {
     /// Fails with `ENOSPC` if the files would take the file system of `dir` below its floor.
     pub(crate) fn check(self, dir: &Path) -> io::Result<()> {
         let stat = statvfs(dir)?;
         let spare_bytes = (stat.f_bavail * stat.f_frsize).saturating_sub(floor(stat.f_blocks * stat.f_frsize));
-        let spare_inodes = stat.f_favail.saturating_sub(MAX_FLOOR_INODES.min(stat.f_files / 10));
+        let spare_inodes = stat.f_favail.saturating_sub(inode_floor(stat.f_files));
 
         // A file system without a limit reports a total of zero.
         let lacks_bytes = stat.f_blocks > 0 && self.bytes > spare_bytes;

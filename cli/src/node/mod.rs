@@ -91,7 +91,7 @@ pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
 }
 
 fn spawn_daemon(home: &Home) -> anyhow::Result<Child> {
-    disk::adjust_reserve(home);
+    disk::adjust_reserves(home);
     let log = File::options().create(true).append(true).open(home.join("node/node.log"))?;
     let inherited = INHERITED_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
     let mut command = Command::new(std::env::current_exe()?);
