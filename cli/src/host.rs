@@ -12,9 +12,11 @@ use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Once;
 
 use anyhow::{Context, bail, ensure};
 use nix::unistd::geteuid;
+use nova_agent::admin::NodeStatus;
 use nova_agent::host::{find_in, newest_kernel};
 
 /// Overrides the guest kernel. Its modules must be in `../lib/modules/VERSION`.
@@ -147,6 +149,24 @@ pub(crate) fn as_root(program: impl AsRef<OsStr>) -> anyhow::Result<Command> {
 /// Returns whether a user namespace can map IDs other than the user's own.
 pub(crate) fn has_subordinate_ids() -> bool {
     geteuid().is_root() || unshare(true).is_ok_and(|mut command| succeeds(command.arg("true")))
+}
+
+/// Warns once if the node's user namespace maps only root. Apps would report no more than `EINVAL`.
+pub(crate) fn warn_without_subordinate_ids(node: &NodeStatus) {
+    static WARNING: Once = Once::new();
+
+    let map = std::fs::read_to_string(format!("/proc/{}/uid_map", node.pid)).unwrap_or_default();
+    let fields: Vec<_> = map.split_whitespace().collect();
+    if geteuid().is_root() || !matches!(fields[..], [_, _, "1"]) {
+        return;
+    }
+
+    WARNING.call_once(|| {
+        crate::output::note(
+            "nova: warning: the node has no subordinate IDs (/etc/subuid, /etc/subgid), so a container cannot switch \
+             users or chown files: add them as `nova doctor` shows, then run `nova node stop`",
+        );
+    });
 }
 
 fn unshare(with_subordinate_ids: bool) -> anyhow::Result<Command> {

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use nova_model::host::Host;
+
 use crate::grant::{Destination, Grant, Scheme, Scope, WorkloadRef};
 use crate::workload::Workload;
 
@@ -37,10 +39,11 @@ pub(crate) fn aliases(caller: &Workload, callee: &Workload, all: &[Workload]) ->
     let mut names = BTreeSet::from([callee.name.clone(), callee.short_name().to_owned()]);
     names.extend(callee.service.iter().flat_map(|service| &service.aliases).cloned());
     names.extend(caller.service.iter().flat_map(|service| service.links.keys()).cloned());
-    for grant in &caller.grants {
-        if let Destination::Workload(to @ WorkloadRef { scope: Scope::Project(_), .. }) = &grant.to {
-            names.insert(to.to_string());
-        }
+
+    // A project's name need not be a DNS label.
+    let qualified = callee.qualified_name().to_string();
+    if callee.project.is_some() && Host::parse(&qualified).is_ok() {
+        names.insert(qualified);
     }
 
     names.retain(|name| resolve(name, caller, all).is_some_and(|found| found.name == callee.name));

@@ -124,6 +124,16 @@ impl VolumeOwners {
         volumes
     }
 
+    /// Returns the project whose service will inherit `volume`, unless that service was recreated without it.
+    fn reserved_by(&self, volume: &str, workloads: &[Workload]) -> Option<&str> {
+        let Owner { project, mount } = self.0.get(volume)?.as_ref()?;
+        let service = &mount.as_ref()?.service;
+
+        let current = workloads.iter().find(|it| it.project.as_ref() == Some(project) && it.short_name() == service);
+        let is_needed = current.is_none_or(|it| it.guest.mounts.iter().any(|m| m.volume.as_deref() == Some(volume)));
+        is_needed.then_some(project.as_str())
+    }
+
     fn save(&self, home: &Home, lock: &StateLock) -> anyhow::Result<()> {
         let owned: BTreeMap<_, _> = self.0.iter().filter(|(_, owner)| owner.is_some()).collect();
         home.write_json(lock, RECORD, &owned)
@@ -161,9 +171,15 @@ pub(crate) fn run(home: &Home, command: &VolumeCommand) -> anyhow::Result<()> {
 
 fn prune(home: &Home, yes: bool) -> anyhow::Result<()> {
     let owners = VolumeOwners::load(home)?;
-    let awaits_service = |name: &str| matches!(owners.0.get(name), Some(Some(Owner { mount: Some(_), .. })));
-    let mut unused = list(home)?;
-    unused.retain(|volume| is_anonymous(&volume.name) && volume.used_by.is_empty() && !awaits_service(&volume.name));
+    let workloads = Workload::list(home)?;
+
+    let mut unused = Vec::new();
+    for volume in list(home)?.into_iter().filter(|volume| is_anonymous(&volume.name) && volume.used_by.is_empty()) {
+        match owners.reserved_by(&volume.name, &workloads) {
+            Some(project) => output::note(&format!("{}: kept for the next `nova up` of {project}", volume.name)),
+            None => unused.push(volume),
+        }
+    }
 
     if !yes && !unused.is_empty() {
         output::confirm(&format!("Delete the data of unused anonymous volumes ({})?", unused.len()))?;

@@ -75,6 +75,8 @@ pub(crate) struct Workload {
 pub(crate) struct ServiceNames {
     /// The single label by which grants refer to it.
     pub(crate) name: String,
+    /// Commands accept this even if it could not become the workload's name.
+    pub(crate) container_name: Option<String>,
     /// Its `container_name`, `hostname` and network aliases.
     pub(crate) aliases: BTreeSet<String>,
     /// The names that only this service has for others, each with the other's `name`.
@@ -221,7 +223,7 @@ impl Workload {
     }
 
     /// Returns the workload with this name or pod UID, or else the service of this name. In a project's directory,
-    /// only that project's services count.
+    /// only that project's services count, except by their `container_name`.
     ///
     /// # Errors
     /// Fails if the name is ambiguous.
@@ -236,10 +238,17 @@ impl Workload {
         let dirs = ProjectDirs::load(home)?;
         let current = dirs.current();
         let is_in_scope = |workload: &Self| workload.is_in(&current) || (current.is_empty() && exact.is_none());
-        let is_service = |workload: &Self| workload.short_name().eq_ignore_ascii_case(name) && is_in_scope(workload);
+        let is_service = |workload: &Self| {
+            let is_named = workload.short_name().eq_ignore_ascii_case(name) || workload.has_container_name(name);
+            is_named && is_in_scope(workload)
+        };
 
         // Another project's `container_name` must not capture a command for one of these services.
-        let found: Vec<_> = all.iter().filter(|workload| workload.name == name || is_service(workload)).collect();
+        let mut found: Vec<_> = all.iter().filter(|workload| workload.name == name || is_service(workload)).collect();
+        if found.is_empty() {
+            found.extend(all.iter().filter(|workload| workload.has_container_name(name)));
+        }
+
         if found.len() > 1 {
             let choices = found.iter().map(|it| if it.name == name { &it.pod_uid } else { &it.name });
             bail!("{name} is ambiguous: use {}", join(choices, " or "));
@@ -251,8 +260,14 @@ impl Workload {
     /// Like [`Self::lookup`], but accepts the name of a service only in its project's directory.
     pub(crate) fn lookup_nearby(home: &Home, name: &str) -> anyhow::Result<Option<Self>> {
         let dirs = ProjectDirs::load(home)?;
-        let is_exact = Self::list(home)?.iter().any(|workload| workload.name == name || workload.pod_uid == name);
+        let all = Self::list(home)?;
+        let is_exact = all.iter().any(|it| it.name == name || it.pod_uid == name || it.has_container_name(name));
         if is_exact || !dirs.current().is_empty() { Self::lookup(home, name) } else { Ok(None) }
+    }
+
+    fn has_container_name(&self, name: &str) -> bool {
+        let own = self.service.as_ref().and_then(|service| service.container_name.as_ref());
+        own.is_some_and(|own| own.eq_ignore_ascii_case(name))
     }
 
     fn is_in(&self, projects: &[&str]) -> bool {

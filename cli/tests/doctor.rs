@@ -364,3 +364,19 @@ fn diagnoses_local_node() {
     kill(agent, Signal::SIGKILL).unwrap();
     local.is_satisfied();
 }
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn run_names_missing_subordinate_ids() {
+    let Some(host) = Host::enter(&run_names_missing_subordinate_ids).map(Host::rootless) else { return };
+    let image = nova_testkit::oci::busybox().write(&host.dir().join("busybox"));
+    let run = format!("run --rm --isolation container -u 999 {image} true");
+
+    fs::write("/etc/subuid", "").unwrap();
+    assert!(host.try_nova(&run).stderr.contains("/etc/subuid"));
+
+    fs::write("/etc/subuid", "nobody:100000:65536\n").unwrap();
+    host.nova("node stop");
+    let output = host.try_nova(&run);
+    assert!(output.code == Some(0) && !output.stderr.contains("/etc/subuid"), "{output:?}");
+}

@@ -54,6 +54,23 @@ fn reports_emulated_microvm() {
     assert!(report.contains("FAIL  KVM") && report.contains("fix: nova restart job"), "{report}");
 }
 
+#[test]
+#[ignore = "nova: needs root and the tools of nova"]
+fn only_creation_needs_opt_in() {
+    let Some(host) = Host::enter(&only_creation_needs_opt_in).map(without_kvm) else { return };
+    let image = busybox().write(&host.dir().join("busybox"));
+    let compose = format!("services: {{ app: {{ image: '{image}', command: sleep 1d, stop_signal: KILL }} }}");
+    fs::write(host.dir().join("compose.yaml"), &compose).unwrap();
+    host.nova("up -d --yes --allow-emulation");
+
+    let output = nova_without_variable(&host, "up -d");
+    assert!(output.code == Some(0) && output.stderr.contains("app: running"), "{output:?}");
+
+    fs::write(host.dir().join("compose.yaml"), compose.replace("1d", "2d")).unwrap();
+    assert!(nova_without_variable(&host, "up -d --yes").stderr.contains("KVM does not work"));
+    assert_eq!(host.workload("work-app")["state"], "running");
+}
+
 /// Switches to an ordinary user that cannot open `/dev/kvm`.
 fn without_kvm(host: Host) -> Host {
     if fs::exists("/dev/kvm").unwrap() {

@@ -1,6 +1,7 @@
 //! The separation of Compose projects, and the names of their services.
 
 use std::fs;
+use std::net::TcpListener;
 
 use nova_testkit::oci::busybox;
 use nova_testkit::wait_for_within;
@@ -68,14 +69,16 @@ fn service_answers_to_all_its_names() {
     db["hostname"] = json!("primary");
     db["networks"] = json!({"default": {"aliases": ["sql.internal"]}});
     let mut web = server("web", &["store"]);
+    web["container_name"] = json!("My_Web");
     web["links"] = json!(["My_DB:linked"]);
     host.nova(&project(&host, "shop", &json!({"services": {"My_DB": db, "web": web, "job": server("job", &[])}})));
 
-    for name in ["My_DB", "store", "primary", "sql.internal", "linked"] {
+    for name in ["My_DB", "store", "primary", "sql.internal", "linked", "my_db.shop.local.nova"] {
         assert_eq!(call(&host, "web", name), "db", "{name}");
         assert_eq!(call(&host, "-e http_proxy=http://127.0.0.1:15003 web", name), "db", "{name}");
     }
     assert_eq!(host.nova("exec store hostname"), "primary\n");
+    assert_eq!(call(&host, "My_Web", "store"), "db");
     assert_eq!(call(&host, "store", "my_db"), "db");
 
     assert_eq!(call(&host, "job", "sql.internal"), "");
@@ -137,4 +140,48 @@ fn joined_names_do_not_collide() {
     host.nova("down -v -f a_b/compose.yaml");
     host.nova(&second);
     assert_eq!(host.nova("exec b-c ls /data"), "second\n");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn checks_ports_before_recreating() {
+    let Some(host) = Host::enter(&checks_ports_before_recreating).map(Host::rootless) else { return };
+    let up = |first: &str, second: &str| {
+        let mut services = json!({"a": server("a", &[]), "b": server("b", &[])});
+        services["a"]["ports"] = json!([format!("{first}:80")]);
+        services["b"]["ports"] = json!([format!("{second}:80")]);
+        project(&host, "shop", &json!({"services": services}))
+    };
+
+    host.nova(&up("8080", "8081"));
+    host.nova("exec a touch /kept");
+
+    let _busy = TcpListener::bind("127.0.0.1:8083").unwrap();
+    for port in ["81", "8083", "8082", "0.0.0.0:8082"] {
+        assert!(host.error(&up("8082", port)).contains("cannot start service b"), "{port}");
+        host.nova("exec a ls /kept");
+    }
+
+    host.nova(&up("0.0.0.0:8081", "8080"));
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn explains_denial_of_recreated_service() {
+    let Some(host) = Host::enter(&explains_denial_of_recreated_service) else { return };
+    let up = |web: Value| host.nova(&project(&host, "shop", &json!({"services": {"web": web}})));
+
+    up(server("old", &[]));
+    call(&host, "web", "other.example.com:8000");
+    let latest = || serde_json::from_str::<Value>(&host.nova("observe web --denied --json -n 1")).ok();
+    let denial = wait_for_within(TIMEOUT, "the denial is logged", latest);
+    let id = denial["short_id"].as_str().unwrap();
+
+    for (allow, advice) in [("a.example.com", "x-nova.allow"), ("other.example.com:8000", "now cover")] {
+        up(server("new", &[allow]));
+        for command in ["why", "allow --yes"] {
+            let text = host.nova(&format!("{command} {id}"));
+            assert!(text.contains("recreated") && text.contains(advice), "{text}");
+        }
+    }
 }

@@ -1,9 +1,9 @@
 //! Anonymous volumes, and shares that cannot hold a database.
 
 use std::fs;
-use std::net::TcpListener;
 
 use nova_testkit::oci::{Layer, busybox};
+use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use serde_json::json;
 
 use crate::common::Host;
@@ -62,12 +62,15 @@ fn volumes_survive_recreation() {
     assert_eq!(host.workload("work-db")["state"], "running");
 
     // This fails between the removal of the old workload and the creation of the new one.
-    let listener = TcpListener::bind("127.0.0.1:8081").unwrap();
-    edit("8080", "8081");
-    assert!(host.error("up -d --yes").contains("failed to listen"));
-    host.nova("volume prune --yes");
+    let frozen = host.dir().join("frozen");
+    fs::create_dir(&frozen).unwrap();
+    mount_bind(&frozen, &frozen).unwrap();
+    mount_remount(&frozen, MountFlags::BIND | MountFlags::RDONLY, "").unwrap();
+    edit("/extra", "/extra, './frozen/new:/new'");
+    assert!(host.error("up -d --yes").contains("cannot share"));
+    assert!(host.try_nova("volume prune --yes").stderr.contains("kept for the next"));
 
-    drop(listener);
+    rustix::mount::unmount(&frozen, rustix::mount::UnmountFlags::DETACH).unwrap();
     host.nova("up -d --yes");
     host.nova("exec db ls /data/row /extra/row");
 
@@ -81,6 +84,13 @@ fn volumes_survive_recreation() {
 
     host.nova("volume prune --yes");
     assert_eq!(count(&host), 0);
+
+    // Another mount replaces an anonymous volume.
+    host.nova("up -d --yes");
+    edit("/extra", "'./extra:/extra'");
+    host.nova("up -d --yes");
+    host.nova("volume prune --yes");
+    assert_eq!(count(&host), 1);
 }
 
 #[test]

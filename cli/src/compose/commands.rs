@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 
 use super::approval;
 use super::ownership;
+use super::ports;
 use super::project::{PlannedService, Project, find_file};
 use super::runner::Runner;
 use super::service::{Condition, Volumes};
@@ -109,12 +110,19 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
         output::note(&format!("nova: warning: {warning}"));
     }
 
-    if let Some(planned) = plan.iter().find(|planned| !planned.draft.workload.is_container()) {
-        // Before any service is stopped to be recreated.
+    // These checks come before any service is stopped to be recreated.
+    let existing = Workload::list(home)?;
+    let blocking = ports::check(home, &plan, &existing)?;
+    let mut created = plan.iter().filter(|planned| !existing.iter().any(|workload| planned.can_reuse(workload)));
+    if let Some(planned) = created.find(|planned| !planned.draft.workload.is_container()) {
         emulation::check(home, &planned.draft.workload)?;
     }
 
     ownership::claim_name(home, &project)?;
+    for workload in &blocking {
+        lifecycle::stop_one(home, workload)?;
+    }
+
     if !args.detach && !args.wait {
         return Runner::run_in_foreground(home, plan);
     }
@@ -206,7 +214,6 @@ fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut Planne
     let host_paths: Vec<_> = draft.workload.guest.mounts.iter().map(|mount| &mount.host_path).collect();
     let settings = (service.arguments(), &service.health_test, &service.mounts, host_paths, image.id.as_str());
     let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
-    hash.update([u8::from(draft.workload.guest.allow_emulation)]);
     let Workload { name, service: names, grants, guest, .. } = &draft.workload;
     hash.update(serde_json::to_vec(&(name, names, grants, &guest.hostnames))?);
     for (_, value) in &draft.secrets {

@@ -6,6 +6,7 @@ mod commands;
 mod document;
 mod naming;
 mod ownership;
+mod ports;
 mod project;
 mod runner;
 mod service;

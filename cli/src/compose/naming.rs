@@ -21,7 +21,6 @@ pub(super) struct Naming {
     pub(super) names: ServiceNames,
     /// The keys of the services in `links`.
     pub(super) linked: Vec<String>,
-    container_name: Option<String>,
     hostname: Option<String>,
 }
 
@@ -29,7 +28,7 @@ impl Naming {
     pub(super) fn parse(key: &str, node: &Node<'_>) -> Self {
         let mut naming = Self::default();
         naming.names.name = service_name(key);
-        naming.container_name = naming.alias(&node.get("container_name"));
+        naming.names.container_name = naming.alias(&node.get("container_name"));
 
         let hostname = node.get("hostname");
         naming.hostname = hostname.text();
@@ -53,9 +52,9 @@ impl Naming {
 
     /// Returns the names by which the service reaches itself. The first is its host name.
     pub(super) fn hostnames(&self) -> Vec<String> {
-        let ServiceNames { name, aliases, links } = &self.names;
+        let ServiceNames { name, container_name, aliases, links } = &self.names;
         // A name that has gone to another service must not lead here.
-        let hostname = self.hostname.as_ref().or(self.container_name.as_ref().filter(|it| aliases.contains(*it)));
+        let hostname = self.hostname.as_ref().or(container_name.as_ref().filter(|it| aliases.contains(*it)));
         let hostname = hostname.unwrap_or(name);
 
         let others = aliases.iter().chain([name]).filter(|other| *other != hostname && !links.contains_key(*other));
@@ -82,7 +81,7 @@ impl Naming {
         }
 
         let unique = format!("{stem:.MAX_STEM_LEN$}-{}", suffix(project, service));
-        let chosen = self.container_name.as_deref().and_then(|name| parse_name(name).ok());
+        let chosen = self.names.container_name.as_deref().and_then(|name| parse_name(name).ok());
         let candidates = chosen.into_iter().chain([stem, unique]);
 
         let mut free = None;

@@ -61,6 +61,19 @@ pub(super) fn find_file() -> anyhow::Result<PathBuf> {
     Ok(file)
 }
 
+impl PlannedService {
+    pub(super) fn owns(&self, workload: &Workload) -> bool {
+        workload.qualified_name() == self.draft.workload.qualified_name()
+    }
+
+    /// Returns whether `workload` is this service, and is up to date. It keeps its opt-in to emulation.
+    pub(super) fn can_reuse(&self, workload: &Workload) -> bool {
+        let wanted = &self.draft.workload;
+        let lacks_opt_in = wanted.guest.allow_emulation && !workload.guest.allow_emulation;
+        self.owns(workload) && workload.service_hash == wanted.service_hash && !lacks_opt_in
+    }
+}
+
 impl Project {
     /// Reads the Compose file and `.env`.
     pub(super) fn open(home: &Home, sources: Sources, name: Option<&str>) -> anyhow::Result<Self> {

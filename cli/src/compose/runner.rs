@@ -143,8 +143,12 @@ impl<'a> Runner<'a> {
     }
 
     /// Creates the service's workload, or reuses one with the same hash.
-    fn launch(&mut self, PlannedService { service, mut draft, depth }: PlannedService) -> anyhow::Result<()> {
+    fn launch(&mut self, planned: PlannedService) -> anyhow::Result<()> {
         let home = self.home;
+        let existing = Workload::list(home)?.into_iter().find(|workload| planned.owns(workload));
+        let is_reusable = existing.as_ref().is_some_and(|workload| planned.can_reuse(workload));
+
+        let PlannedService { service, mut draft, depth } = planned;
         let name = draft.workload.short_name().to_owned();
 
         // Before the old workload is removed, which then keeps running if this fails.
@@ -152,10 +156,9 @@ impl<'a> Runner<'a> {
             ownership.apply_to(home, &mut draft.workload)?;
         }
 
-        let is_ours = |other: &Workload| other.qualified_name() == draft.workload.qualified_name();
         let mut earlier_restarts = 0;
-        let (workload, log) = match Workload::list(home)?.into_iter().find(is_ours) {
-            Some(workload) if workload.service_hash == draft.workload.service_hash => {
+        let (workload, log) = match existing {
+            Some(workload) if is_reusable => {
                 let mut log = LineReader::new(&home.container_dir(&workload.pod_uid));
                 if self.prefix_width.is_some() {
                     log.skip_existing()?;

@@ -286,8 +286,8 @@ fn aliases_divert_no_other_name() {
 
     let all: Vec<_> = plan(&project, &[]).unwrap().into_iter().map(|planned| planned.draft.workload).collect();
     let aliases = |callee| Vec::from_iter(crate::names::aliases(&all[2], callee, &all));
-    assert_eq!(aliases(&all[0]), ["a", "x.y"]);
-    assert_eq!(aliases(&all[1]), ["db", "myshop-a", "myshop-db"]);
+    assert_eq!(aliases(&all[0]), ["a", "a.myshop.local.nova", "x.y"]);
+    assert_eq!(aliases(&all[1]), ["db", "db.myshop.local.nova", "myshop-a", "myshop-db"]);
     assert_eq!(all[2].grants[0].to_string(), "a");
 }
 

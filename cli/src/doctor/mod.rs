@@ -253,6 +253,12 @@ impl Report {
         Some(needed.all(|check| check.status == Status::Ok))
     }
 
+    /// Returns whether microVMs lack at most KVM.
+    fn can_emulate(&self) -> bool {
+        let mut needed = self.checks.iter().filter(|check| [Scope::All, Scope::Microvm].contains(&check.needed_for));
+        needed.all(|check| check.status == Status::Ok || check.id == "host.kvm")
+    }
+
     /// Lists the problems last, where they stay visible.
     fn to_text(&self) -> String {
         let (problems, passed): (Vec<_>, Vec<_>) = self.checks.iter().partition(|check| check.status <= Status::Warn);
@@ -271,6 +277,10 @@ impl Report {
             (None, None) => "The node works, but has warnings.",
             (None, Some((true, true))) => "Workloads can run in microVMs and with --isolation container.",
             (None, Some((true, false))) => "Workloads can run in microVMs.",
+            (None, Some((false, true))) if self.can_emulate() => {
+                "Workloads can run only with --isolation container or --allow-emulation."
+            }
+            (None, Some((false, false))) if self.can_emulate() => "Workloads can run only with --allow-emulation.",
             (None, Some((false, true))) => "Workloads can run only with --isolation container.",
             (None, Some((false, false))) => "Workloads cannot run.",
         };
@@ -292,6 +302,15 @@ mod tests {
         ] {
             let report = Report::new(vec![Check::new("x", scope, problem("broken", "true"))]);
             assert_eq!(report.microvm.zip(report.container), Some(expected));
+        }
+    }
+
+    #[test]
+    fn offers_emulation_only_for_kvm() {
+        for (name, summary) in [("KVM", "only with --allow-emulation.\n"), ("xz", "cannot run.\n")] {
+            let microvm = Check::new(name, Scope::Microvm, problem("broken", "true"));
+            let container = Check::new("x", Scope::Container, problem("broken", "true"));
+            assert!(Report::new(vec![microvm, container]).to_text().ends_with(summary));
         }
     }
 

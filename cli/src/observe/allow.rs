@@ -98,8 +98,9 @@ pub(super) fn plan(
     let input = input.context("it was rejected before any rule applied").with_context(refusal)?;
     let mut proposal = local_proposal(home, event, &input, logs, only).with_context(refusal)?;
     let Some(workload) = owner(home, event)? else {
-        let heading = paragraph(&format!("{name} no longer exists. Add this flag to its next `nova run`:"));
-        return Ok((heading + &describe(&proposal, &id), None));
+        let advice = why::advise_without_owner(home, event, &input, Some(proposal))?;
+        let grant = advice.proposal.map(|proposal| describe(&proposal, &id)).unwrap_or_default();
+        return Ok((paragraph(&advice.text) + &grant, None));
     };
 
     if only.is_none() && current_forecast(home, event, &input)?.verdict != ForecastVerdict::Deny {

@@ -10,6 +10,8 @@ use sha2::{Digest, Sha256};
 use super::log::{Log, raw_field};
 use crate::output::{self, escape};
 
+/// The detail of a request that was forwarded without the app's own credential.
+pub(super) const CREDENTIALS_REMOVED: &str = "app_credentials_removed";
 const SHORT_ID_LEN: usize = 8;
 /// Reasons that the verdict already conveys.
 const PLAIN_REASONS: [&str; 6] = ["rule", "connect", "listed", "recorded", "no_grant", "l7_mismatch"];
@@ -188,6 +190,11 @@ impl Event {
     /// Returns whether the app attempted a call that was denied, or that failed before a response.
     pub(super) fn is_failure(&self) -> bool {
         matches!(self.outcome(), Outcome::Denied | Outcome::Failed)
+    }
+
+    /// Returns whether the server refused a request whose credential was removed. GitHub does so with 404.
+    pub(super) fn lacked_credential(&self) -> bool {
+        self.text("detail") == CREDENTIALS_REMOVED && matches!(self.0["status"].as_u64(), Some(401 | 403 | 404))
     }
 
     /// Returns the method that the request asks the server to execute instead of its own.

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use nova_engine::input::Input;
 
-use super::event::Event;
+use super::event::{CREDENTIALS_REMOVED, Event};
 use super::log::{self, Log, raw_field};
 use super::proposal::propose;
 use crate::home::Home;
@@ -81,6 +81,11 @@ pub(super) fn summarize(logs: &[Log], workload: &Workload) -> anyhow::Result<Str
         text += &format!("These are the latest. See the others with `nova observe --denied {}`.\n", workload.name);
     }
 
+    if groups.iter().any(|(_, event)| event.lacked_credential()) {
+        text += "A preset or no_credentials removed the app's own credential, and the server\n\
+                 refused the request. Pass the credential with `--secret NAME@HOST`.\n";
+    }
+
     let advice =
         if groups.iter().any(|(_, event)| is_grantable(event)) { ", or grant it with `nova allow ID`" } else { "" };
     Ok(format!("{text}Explain one with `nova why ID`{advice}."))
@@ -110,11 +115,11 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
         log.history(|line| {
             lines += 1;
             if line.contains(&workload.pod_uid)
-                && matches!(raw_field(line, "verdict"), Some("deny" | "error"))
+                && (matches!(raw_field(line, "verdict"), Some("deny" | "error")) || line.contains(CREDENTIALS_REMOVED))
                 && let Some(event) = Event::parse(line)
                 && event.text("pod_uid") == workload.pod_uid
                 && event.text("direction") != "ingress"
-                && event.is_failure()
+                && (event.is_failure() || event.lacked_credential())
             {
                 events.push(event);
             }

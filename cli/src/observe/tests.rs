@@ -130,6 +130,20 @@ fn summary_lists_only_failed_calls() {
 }
 
 #[test]
+fn explains_removed_credential() {
+    let workload = Workload { pod_uid: "pod-1".into(), ..Workload::default() };
+    for (status, is_listed) in [(200, false), (401, true), (404, true)] {
+        let fields =
+            json!({"verdict": "allow", "reason": "rule", "detail": "app_credentials_removed", "status": status});
+        let record = with(denial(1, "a.test", "GET /"), &fields);
+
+        let text = summary::summarize(&logs_of([record.clone()]), &workload).unwrap();
+        assert_eq!(text.contains("--secret"), is_listed, "{text}");
+        assert!(why::explanation(&Event(record), None).contains("--secret NAME@a.test"));
+    }
+}
+
+#[test]
 fn call_between_workloads_is_listed_once_and_explained_from_both_ends() {
     let call = |number, caller: Value, callee: Value| {
         let ingress = json!({"direction": "ingress", "workload": "db", "call_id": format!("abc-{number}")});

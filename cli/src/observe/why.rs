@@ -44,6 +44,13 @@ struct Outlook {
     flag: Option<String>,
 }
 
+/// Advice about a call of a removed workload.
+pub(super) struct Advice {
+    pub(super) text: String,
+    /// The grant that `text` introduces.
+    pub(super) proposal: Option<Proposal>,
+}
+
 /// Why a workload cannot take a call.
 struct CalleeFailure {
     /// A reason code of the audit log.
@@ -141,6 +148,36 @@ pub(super) fn owner(home: &Home, event: &Event) -> anyhow::Result<Option<Workloa
     Ok(Workload::list(home)?.into_iter().find(|workload| workload.pod_uid == event.text("pod_uid")))
 }
 
+/// Says where the grant for a removed workload belongs. A service that has its name now is not granted anything,
+/// because the record does not show that it is the same service.
+pub(super) fn advise_without_owner(
+    home: &Home,
+    event: &Event,
+    input: &Input,
+    proposal: Option<Proposal>,
+) -> anyhow::Result<Advice> {
+    let name = escape(event.text("workload"));
+    let all = Workload::list(home)?;
+    let Some(service) = all.iter().find(|other| other.name == name && other.project.is_some()) else {
+        let mut text = format!("{name} no longer exists.");
+        if proposal.is_some() {
+            text += " Add this flag to its next `nova run`, or for a service, its value to `x-nova.allow`:";
+        }
+        return Ok(Advice { text, proposal });
+    };
+
+    let text = format!("{name} has been recreated since.");
+    let Some(mut proposal) = proposal else { return Ok(Advice { text, proposal: None }) };
+    if current_forecast(home, event, input)?.verdict != ForecastVerdict::Deny {
+        return Ok(Advice { text: text + " Its rules now cover this call.", proposal: None });
+    }
+
+    proposal.resolve(service, &all);
+    let key = service.short_name();
+    let text = format!("{text} Add this flag's value to the `x-nova.allow` of {key}, and run `nova up`:");
+    Ok(Advice { text, proposal: Some(proposal) })
+}
+
 /// Returns the grant for a call on the local node. It is inspected if no running program would distrust the new CA.
 pub(super) fn local_proposal(
     home: &Home,
@@ -182,7 +219,7 @@ pub(super) fn profile_advice(event: &Event) -> &'static str {
 }
 
 fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> {
-    if matches!(event.outcome(), Outcome::Closed | Outcome::Unused) {
+    if matches!(event.outcome(), Outcome::Closed | Outcome::Unused) || event.lacked_credential() {
         return Ok(Outlook::default());
     }
 
@@ -192,11 +229,10 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
     }
 
     let Some(input) = Input::from_audit_record(&event.0)? else { return Ok(Outlook::default()) };
-    let name = escape(event.text("workload"));
     let Some(workload) = owner(home, event)? else {
-        let flag = local_proposal(home, event, &input, logs, None).ok().map(|proposal| rules::flag(&proposal.grant));
-        let advice = if flag.is_some() { " Its next run needs this flag:" } else { "" };
-        return Ok(Outlook { forecast: None, text: format!("{name} no longer exists.{advice}"), flag });
+        let proposal = local_proposal(home, event, &input, logs, None).ok();
+        let Advice { text, proposal } = advise_without_owner(home, event, &input, proposal)?;
+        return Ok(Outlook { forecast: None, text, flag: proposal.map(|proposal| rules::flag(&proposal.grant)) });
     };
 
     // The grant of a port-forward ends with its command, so the current bundle says nothing about the next one.

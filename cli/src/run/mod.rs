@@ -252,6 +252,9 @@ pub(crate) fn create(
         "the node was started before microVMs were available: run `nova node stop` and try again"
     );
     emulation::check(home, &workload)?;
+    if workload.is_container() {
+        host::warn_without_subordinate_ids(&status);
+    }
     lifecycle::collect_garbage_or_warn(home);
 
     let lock = home.lock()?;

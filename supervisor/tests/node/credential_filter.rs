@@ -103,6 +103,9 @@ fn accepts_stock_clients() {
         &format!("Authorization: Token token=\"{PLACEHOLDER}\""),
         &basic(PLACEHOLDER, ""),
         &basic("x-access-token", PLACEHOLDER),
+        &basic("christopher-alexander-smith", PLACEHOLDER),
+        &basic("Christopher.Alexander_1984", PLACEHOLDER),
+        &basic(&format!("AC{}", "0a".repeat(16)), PLACEHOLDER),
         &basic("first.last@company.example.com", PLACEHOLDER),
         "Idempotency-Key: 1\r\nX-CSRF-Token: 2\r\nSec-WebSocket-Key: 3\r\nSec-WebSocket-Protocol: graphql-ws",
     ] {
@@ -111,6 +114,19 @@ fn accepts_stock_clients() {
     }
 
     assert!(!upstream.received().concat().contains("evil"));
+}
+
+#[test]
+fn denial_points_to_user_name() {
+    let node = start("");
+    for user in [&"ab".repeat(20), "glpat-aBcdEfg-hiJkl_mnOpqr", "abcdefab-abcd-4abc-abcd-abcdefabcdef"] {
+        let response = node.send_egress(get("filled.test", "/v1/x", &(basic(user, PLACEHOLDER) + "\r\n")));
+        assert!(response.text().contains("user name"), "{response:?}");
+
+        let record = node.egress_record(&response);
+        assert_fields(&record, &[("reason", "app_credential"), ("detail", "basic_user")]);
+        assert!(!record.to_string().contains(user), "{record}");
+    }
 }
 
 #[test]
@@ -154,7 +170,11 @@ fn removes_app_credentials() {
     let fields = "Authorization: Bearer evil\r\nCookie: a=evil\r\nPrivate_Token: evil\r\nAccept: a/b\r\n";
     let response = node.send_egress(get("echo.test", "/x?sig=1&access_token=evil&X-Amz-Credential=2", fields));
     assert_eq!(response.status, 200);
-    node.expect_record(&[("verdict", "allow"), ("detail", "app_credentials_removed")]);
+    let record = node.expect_record(&[("verdict", "allow"), ("detail", "app_credentials_removed")]);
+    assert_eq!(record["status"], 200);
+
+    node.send_egress(get("echo.test", "/x", "Cookie: a=b\r\n"));
+    node.expect_record(&[("verdict", "allow"), ("detail", "cookies_removed")]);
 
     let forwarded = upstream.received().remove(0);
     assert!(forwarded.starts_with("GET /x?sig=1&X-Amz-Credential=2 ") && !forwarded.contains("evil"), "{forwarded}");

@@ -51,7 +51,7 @@ fn check_filter(form: &CredentialForm, mut head: Parts) {
     let filter = CredentialFilter { declared: &[form], injected: Some(form) };
     assert!(filter.remove(&mut head).is_ok());
     assert_eq!(filter.remove(&mut head), Ok(false));
-    assert!(!matches!(filter.find(&head), Some(CredentialLocation::Header(_))));
+    assert!(!matches!(filter.find(&head), Some(CredentialLocation::Header(_) | CredentialLocation::BasicUser)));
 }
 
 fn forms() -> [CredentialForm; 6] {

@@ -19,6 +19,8 @@ use super::{forms, placeholder, sigv4};
 
 /// API keys are longer than this, so a scheme or user name that fits cannot be one.
 const MAX_WORD_LEN: usize = 19;
+/// The longest part of a name such as `first-middle-last`. The random part of a key is longer, or is not all letters.
+const MAX_NAME_PART_LEN: usize = 14;
 /// The fixed strings that APIs expect in the unused half of Basic credentials.
 const BASIC_FILLERS: [&str; 8] = ["", "X", "api_token", "git", "oauth2", "x", "x-access-token", "x-oauth-basic"];
 /// Some servers also split a query at semicolons.
@@ -36,6 +38,8 @@ pub struct CredentialFilter<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub enum CredentialLocation {
     Header(HeaderName),
+    /// The user name of Basic credentials whose password is a placeholder.
+    BasicUser,
     Parameter(String),
 }
 
@@ -43,7 +47,10 @@ impl CredentialFilter<'_> {
     /// Returns the first of the app's own credentials. Cookies are not reported, since clients return those that a CDN
     /// sets without being asked to.
     pub fn find(&self, head: &Parts) -> Option<CredentialLocation> {
-        if let Some((name, _)) = head.headers.iter().find(|(name, value)| self.is_own_header(name, value)) {
+        if let Some((name, value)) = head.headers.iter().find(|(name, value)| self.is_own_header(name, value)) {
+            if has_placeholder_password(name, value) {
+                return Some(CredentialLocation::BasicUser);
+            }
             return Some(CredentialLocation::Header(name.clone()));
         }
 
@@ -169,10 +176,36 @@ fn holds_only_placeholder(name: &HeaderName, value: &HeaderValue) -> bool {
 fn is_basic_placeholder(text: &str) -> bool {
     let (user, password) = text.split_once(':').unwrap_or((text, ""));
     if is_placeholder(password) {
-        return is_placeholder(user) || is_short_word(user) || is_email_address(user);
+        return is_placeholder(user)
+            || is_short_word(user)
+            || is_email_address(user)
+            || is_compound_name(user)
+            || is_twilio_sid(user);
     }
 
     BASIC_FILLERS.contains(&password) && (is_placeholder(user) || BASIC_FILLERS.contains(&user))
+}
+
+fn has_placeholder_password(name: &HeaderName, value: &HeaderValue) -> bool {
+    let Some(decoded) = placeholder::decode_basic(name, value) else { return false };
+    String::from_utf8_lossy(&decoded).split_once(':').is_some_and(|(_, password)| is_placeholder(password))
+}
+
+/// Accepts short words that are joined by punctuation, and up to four final digits.
+fn is_compound_name(text: &str) -> bool {
+    let words = text.trim_end_matches(|c: char| c.is_ascii_digit());
+    text.len() - words.len() <= 4 && words.split(['-', '.', '_']).all(is_name_part)
+}
+
+fn is_name_part(text: &str) -> bool {
+    let rest = text.strip_prefix(|c: char| c.is_ascii_uppercase()).unwrap_or(text);
+    text.len() <= MAX_NAME_PART_LEN && rest.bytes().all(|byte| byte.is_ascii_lowercase())
+}
+
+/// Accepts the identifier of a Twilio account or API key, which is useless without its password.
+fn is_twilio_sid(text: &str) -> bool {
+    let Some(("AC" | "SK", digits)) = text.split_at_checked(2) else { return false };
+    digits.len() == 32 && digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 fn is_placeholder(text: &str) -> bool {
@@ -200,6 +233,7 @@ impl fmt::Display for CredentialLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Header(name) => write!(f, "the header {:.64}", name.as_str()),
+            Self::BasicUser => f.write_str("the Basic user name, which looks like a key"),
             Self::Parameter(name) => write!(f, "the parameter {name:.64}"),
         }
     }

@@ -8,7 +8,7 @@ use nova_engine::input::Input;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::conn::body::InboundBody;
-use crate::credentials::CredentialFilter;
+use crate::credentials::{CredentialFilter, CredentialLocation};
 use crate::reason::Reason;
 
 const GET_BODY_MESSAGE: &str = "a GET or HEAD request to this host cannot have a body; for nova run, grant the request \
@@ -32,15 +32,19 @@ pub(super) fn apply(permit: &Permit, head: &mut Parts, body: &InboundBody, recor
     let declared = declared_forms(policy.data(), permit.input());
     let filter = CredentialFilter { declared: &declared, injected: permit.credential().map(|(_, form)| form) };
 
+    let found = filter.find(head);
     if permit.app_credentials() == AppCredentials::Deny
-        && let Some(location) = filter.find(head)
+        && let Some(location) = &found
     {
+        if *location == CredentialLocation::BasicUser {
+            record.set_detail("basic_user");
+        }
         record.set_fault(format!("the request has the app's own credential in {location}; {APP_CREDENTIAL_REMEDY}"));
         return Err(Reason::AppCredential);
     }
 
     if filter.remove(head).map_err(|_| Reason::BadPath)? {
-        record.set_detail("app_credentials_removed");
+        record.set_detail(if found.is_some() { "app_credentials_removed" } else { "cookies_removed" });
     }
 
     Ok(())
