@@ -60,7 +60,7 @@ fn check_file_access(wrapper: &[&str], user: Option<u32>) {
         "mv own/hidden own/moved",
         "touch input/new",
         "chmod 666 input/file",
-        "touch /new",
+        "touch new",
         "ls /etc/passwd",
         "ls /proc/self",
         "printenv SECRET",
