@@ -8,6 +8,8 @@
 #[path = "../tests/common.rs"]
 mod common;
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use common::{Host, TIMEOUT};
 use nova_testkit::oci::{Layer, busybox};
 use nova_testkit::wait_until_within;
@@ -88,8 +90,16 @@ fn shell(host: &Host, line: &str) -> common::Output {
 fn show(host: &Host, line: &str, expected: &str) {
     println!("$ {line}");
     let output = shell(host, line).stdout;
-    print!("{output}");
+    for line in output.lines().filter(|line| !is_repeated_warning(line)) {
+        println!("{line}");
+    }
     assert!(output.contains(expected) && !output.contains("nova: failed"), "expected {expected:?}");
+}
+
+/// Without KVM, every command that boots a VM prints the same warning.
+fn is_repeated_warning(line: &str) -> bool {
+    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+    line.starts_with("nova: warning: no KVM") && HAS_WARNED.swap(true, Ordering::Relaxed)
 }
 
 fn wait_for_success(host: &Host, line: &str) {
