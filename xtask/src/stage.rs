@@ -21,6 +21,8 @@ pub(crate) struct Stage {
     pub(crate) images: Option<PathBuf>,
     /// Directory of the release files.
     pub(crate) dist: Option<PathBuf>,
+    /// An installation for the prefix `/usr/local`.
+    pub(crate) installation: Option<PathBuf>,
 }
 
 impl Stage {
@@ -47,6 +49,7 @@ impl Stage {
         let path = std::env::join_paths([link_tools()?].into_iter().chain(paths::search_path()))?;
         let mut env = vec![("NOVA_STAGE", stage.to_string().into()), ("PATH", path)];
         env.extend(self.dist.clone().map(|dir| ("NOVA_DIST", dir.into())));
+        env.extend(self.installation.clone().map(|dir| ("NOVA_INSTALLATION", dir.into())));
         env.extend(paths::GO_ENV.map(|(name, value)| (name, value.into())));
         Ok(env)
     }

@@ -6,8 +6,8 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package};
 use self::ToolSet::{
-    Bench, Cluster, Demo, Dist, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch,
-    Systemd,
+    Bench, Cluster, Demo, Dist, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova, Registry, Spire,
+    Switch, Systemd,
 };
 use crate::pinned::{self, Pinned};
 use crate::{apt, paths, report};
@@ -45,6 +45,8 @@ pub(crate) enum ToolSet {
     Dist,
     /// A container with systemd, for testing the Debian package
     Systemd,
+    /// An emulated host with KVM
+    Kvm,
 }
 
 /// An external tool, classified by how it is installed.
@@ -78,7 +80,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop], Package("/usr/lib/python3/dist-packages/h2/config.py", "python3-h2")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/aiohttp/client.py", "python3-aiohttp")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/grpc/__init__.py", "python3-grpcio")),
-    (&[Interop], Package("faketime", "faketime")),
+    (&[Interop, Kvm], Package("faketime", "faketime")),
     (&[Interop], Package("strace", "strace")),
     (&[Interop], Package("ntpdig", "ntpsec-ntpdig")),
     (&[Interop], Package("dig", "bind9-dnsutils")),
@@ -111,7 +113,8 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Registry], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Registry], Package("/usr/lib/python3/dist-packages/ntplib.py", "python3-ntplib")),
     (&[Registry], Package("umoci", "umoci")),
-    (&[Images, Systemd], Package("mmdebstrap", "mmdebstrap")),
+    (&[Images, Kvm, Systemd], Package("mmdebstrap", "mmdebstrap")),
+    (&[Kvm], Package("ssh", "openssh-client")),
     (&[Microvm], Kernel),
     // The guest kernel's modules are compressed.
     (&[Microvm], Package("xz", "xz-utils")),
@@ -132,7 +135,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Cluster], Cached(&pinned::CONTAINERD)),
     (&[Cluster], Cached(&pinned::COREDNS)),
     (&[Cluster], Package("iptables", "iptables")),
-    (&[Cluster, Dist], Package("strip", "binutils")),
+    (&[Cluster, Dist, Kvm], Package("strip", "binutils")),
     (&[Dist], Package("dpkg-shlibdeps", "dpkg-dev")),
     (&[Dist], Cached(&pinned::DEB)),
     (&[Dist], Cached(&pinned::SYFT)),

@@ -11,6 +11,7 @@ mod deputy;
 mod e2e;
 mod examples;
 mod kubernetes;
+mod kvm;
 mod node_vm;
 mod ovs;
 mod package;

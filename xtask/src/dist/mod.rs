@@ -112,6 +112,20 @@ pub(crate) fn package(profile: &str, should_build: bool, output: &Path) -> anyho
     Ok(fs::remove_dir_all(work)?)
 }
 
+/// Installs the programs that are already built as the tarball would, and returns the directory.
+pub(crate) fn unpacked(profile: &str) -> anyhow::Result<PathBuf> {
+    umask(Mode::from_bits_truncate(0o022));
+    let work = paths::work_dir("unpacked")?;
+    let root = work.join("root");
+    if root.exists() {
+        fs::remove_dir_all(&root)?;
+    }
+
+    let programs = strip(&layout::programs(profile)?, &work)?;
+    layout::install(&programs, &root, Path::new("/usr/local"))?;
+    Ok(root)
+}
+
 /// Writes stripped copies into `dir`, and returns their paths.
 fn strip(programs: &[PathBuf], dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let strip = |program: &PathBuf| {

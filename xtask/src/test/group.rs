@@ -7,7 +7,8 @@ use anyhow::{Context, ensure};
 use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
 use crate::report;
 use crate::tools::ToolSet::{
-    self, Cluster, Dist, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
+    self, Cluster, Dist, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch,
+    Systemd,
 };
 
 /// How much of the suite runs. Each tier includes the previous one.
@@ -61,6 +62,7 @@ pub(super) const GROUPS: &[Group] = &[
     Group { name: "node-vm",     tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm] },
     Group { name: "two-nodes",   tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster] },
     Group { name: "package",     tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Dist, Systemd] },
+    Group { name: "kvm",         tier: Tier::All, host: &[Root], tools: &[Microvm, Nova, Kvm] },
     Group { name: "mutations",   tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop, Microvm, Nova] },
 ];
 

@@ -308,7 +308,7 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
         stage.previous = previous::build()?;
     }
 
-    if has("two-nodes") || has("package") {
+    if has("two-nodes") || has("package") || has("kvm") {
         // With `--tests`, the features are those of the first build, so only the missing programs are compiled.
         report::build("building the programs", paths::cargo().args(["build", "--bins", "--tests"]).args(cargo_args))?;
     }
@@ -318,6 +318,9 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
     }
     if has("package") {
         dist::package("dev", false, stage.dist.insert(paths::work_dir("release")?))?;
+    }
+    if has("kvm") {
+        stage.installation = Some(dist::unpacked("dev")?);
     }
 
     if has("node-vm") {
@@ -370,7 +373,8 @@ mod tests {
     fn ci_installs_every_test_tool() {
         for (needs, tool) in TOOLS {
             let is_outside_ci = needs.iter().all(|need| {
-                [ToolSet::Bench, ToolSet::Images, ToolSet::Cluster, ToolSet::Dist, ToolSet::Systemd].contains(need)
+                [ToolSet::Bench, ToolSet::Images, ToolSet::Cluster, ToolSet::Dist, ToolSet::Systemd, ToolSet::Kvm]
+                    .contains(need)
             });
             assert!(is_needed(needs, Tier::Ci) || is_outside_ci, "no group needs {}", tool.name());
         }

@@ -1,0 +1,146 @@
+//! An emulated Debian 13 host that has KVM and the dependencies of nova's package.
+
+use std::fs;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use nova_testkit::programs::{log_tail, try_run};
+use nova_testkit::{free_port, oci, wait_until_within, workspace_root};
+use tempfile::TempDir;
+
+/// Sized for emulation on a busy machine.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(1200);
+
+pub(super) struct Machine {
+    dir: PathBuf,
+    /// QEMU, if this test started it.
+    process: Option<Child>,
+    /// `None` if the machine is kept.
+    temp_dir: Option<TempDir>,
+}
+
+impl Machine {
+    /// Boots a machine. If `NOVA_KVM_HOST` names a directory, the machine in it is reused and left running.
+    pub(super) fn start() -> Self {
+        let mut machine = if let Some(dir) = std::env::var_os("NOVA_KVM_HOST") {
+            Self { dir: dir.into(), process: None, temp_dir: None }
+        } else {
+            let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+            Self { dir: dir.path().to_owned(), process: None, temp_dir: Some(dir) }
+        };
+
+        machine.fill_share();
+        if UnixStream::connect(machine.dir.join("monitor.sock")).is_err() {
+            machine.boot();
+        }
+
+        wait_until_within(BOOT_TIMEOUT, "the host accepts a login", || machine.accepts_login());
+        machine
+    }
+
+    /// Logs in and runs a function of `steps.sh`. Panics with its trace and the logs if it fails.
+    pub(super) fn run_step(&self, user: &str, function: &str) {
+        if let Err(output) = self.ssh(user, &format!("bash /mnt/steps.sh {function}")) {
+            let logs = self.ssh(user, "bash /mnt/steps.sh print_logs").unwrap_or_else(|output| output);
+            panic!("{}\n{logs}\n{output}\nstep {user}:{function} failed", log_tail(&self.dir.join("serial.log")));
+        }
+    }
+
+    /// Writes the files that the machine sees in `/mnt`.
+    fn fill_share(&self) {
+        let share = self.dir.join("share");
+        fs::create_dir_all(share.join("busybox")).unwrap();
+        oci::busybox().write(&share.join("busybox"));
+        fs::copy(script("steps.sh"), share.join("steps.sh")).unwrap();
+
+        let installation = std::env::var_os("NOVA_INSTALLATION").expect("run `cargo xtask test --group kvm`");
+        try_run(Command::new("tar").arg("-cf").arg(share.join("nova.tar")).arg("-C").arg(installation).arg("."))
+            .unwrap();
+        try_run(Command::new("chmod").args(["-R", "a+rX"]).arg(share)).unwrap();
+    }
+
+    fn boot(&mut self) {
+        let image = image();
+        let port = free_port();
+        let config = format!(
+            "HostName 127.0.0.1\nPort {port}\nIdentityFile \"{}/key\"\nIdentitiesOnly yes\nBatchMode yes\n\
+             StrictHostKeyChecking no\nUserKnownHostsFile /dev/null\nLogLevel error\nConnectTimeout 120\n\
+             ServerAliveInterval 120\nKexAlgorithms curve25519-sha256\n",
+            image.display()
+        );
+        fs::write(self.dir.join("ssh_config"), config).unwrap();
+
+        let mut boot = Command::new(script("boot.sh"));
+        boot.arg(image).arg(&self.dir).arg(port.to_string());
+        if self.temp_dir.is_none() {
+            boot.process_group(0);
+        }
+        self.process = Some(boot.spawn().unwrap());
+    }
+
+    fn accepts_login(&mut self) -> bool {
+        if let Some(process) = &mut self.process
+            && let Some(status) = process.try_wait().unwrap()
+        {
+            let logs = ["qemu.log", "serial.log"].map(|name| log_tail(&self.dir.join(name)));
+            panic!("QEMU exited ({status})\n{}", logs.join("\n"));
+        }
+
+        // Each attempt takes CPU time from the boot.
+        std::thread::sleep(Duration::from_secs(1));
+        self.ssh("root", "true").is_ok()
+    }
+
+    fn ssh(&self, user: &str, command: &str) -> Result<String, String> {
+        let mut ssh = Command::new("ssh");
+        ssh.arg("-F").arg(self.dir.join("ssh_config")).args(["-l", user, "kvm-host", command]);
+        try_run(ssh.stdin(Stdio::null()))
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        if self.temp_dir.is_some()
+            && let Some(process) = &mut self.process
+        {
+            process.kill().unwrap();
+            process.wait().unwrap();
+        }
+    }
+}
+
+/// Returns the output of `image.sh`, which is built once for each version of the script and of the dependencies.
+fn image() -> PathBuf {
+    let packages = dependencies().join(",");
+    let inputs = fs::read_to_string(script("image.sh")).unwrap() + &packages;
+    let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let image = cache.join(format!("kvm-host-{}", &oci::digest(inputs.as_bytes())[7..19]));
+
+    let lock = fs::File::create(image.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
+
+    if !image.exists() {
+        let partial = tempfile::tempdir_in(cache).unwrap();
+        try_run(Command::new(script("image.sh")).arg(partial.path()).arg(packages)).unwrap();
+        fs::rename(partial.keep(), &image).unwrap();
+    }
+
+    image
+}
+
+/// Returns the packages that nova's Debian package names as dependencies.
+fn dependencies() -> Vec<String> {
+    let manifest = fs::read_to_string(workspace_root().join("deploy/debian/manifest.toml")).unwrap();
+    let manifest: toml::Table = manifest.parse().unwrap();
+    let depends = manifest["package"]["metadata"]["deb"]["depends"].as_str().unwrap();
+
+    let names = depends.split(',').filter_map(|entry| entry.split_whitespace().next());
+    names.filter(|name| *name != "$auto").map(str::to_owned).collect()
+}
+
+fn script(name: &str) -> PathBuf {
+    workspace_root().join("tests/e2e/tests/kvm").join(name)
+}
