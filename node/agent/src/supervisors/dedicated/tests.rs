@@ -24,7 +24,10 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
     let self_exe = "/bin/true".into();
     let program = PathBuf::new();
     let run_dir = dir.to_owned();
-    (supervisors, Arc::new(SupervisorLauncher { self_exe, program, namespace: None, run_dir, is_jailed: false, records }))
+    (
+        supervisors,
+        Arc::new(SupervisorLauncher { self_exe, program, namespace: None, run_dir, is_jailed: false, records }),
+    )
 }
 
 fn id(workload: &str) -> WorkloadKey {
