@@ -112,7 +112,8 @@ const CHANGE_CIPHER_SPEC: [u8; 6] = [0x14, 3, 3, 0, 1, 1];
 /// Starts a TLS echo server that forces a HelloRetryRequest and appends its raw input to `received`.
 fn start_retry_server(node: &Node, received: &Shared<Vec<u8>>) -> Upstream {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-    provider.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::SECP384R1];
+    // The client supports this group, but sends no key share for it.
+    provider.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::SECP256R1];
 
     let identity = node.web_cert("tcp.test");
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(identity.key_der().to_vec());

@@ -230,13 +230,12 @@ fn ignores_response_for_other_name() {
 }
 
 #[test]
-fn fails_on_malformed_response() {
+fn ignores_malformed_response() {
     for bytes in [&b"\0\0"[..], &[0xff; 600]] {
-        let outcome = dial(move |query, _| {
+        assert_dial_fails("dns_timeout", move |query, _| {
             let mut packet = query.response_with(Vec::new()).to_vec().unwrap()[..2].to_vec();
             packet.extend(bytes);
             vec![packet]
         });
-        assert_eq!((outcome.status, outcome.connections), (502, 0), "{}", outcome.detail);
     }
 }
