@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
 use nova_agent::admin::{AdminRequest, display};
+use nova_local::home::Home;
+use nova_local::{admin, config, records, trash};
+use nova_proto::local::Workload;
 
-use crate::home::Home;
-use crate::workload::Workload;
 use crate::{disk_guard, lifecycle, node, output};
 
 /// Interval between checks of the daemons.
@@ -42,7 +43,8 @@ pub(crate) fn run(home: &Home, command: &NodeCommand) -> anyhow::Result<()> {
         NodeCommand::Start => node::ensure_running(home).map(drop),
         NodeCommand::Stop => stop(home),
         NodeCommand::Status { json } => {
-            let status = node::status(home).ok().context("the node is not running: start it with `nova node start`")?;
+            let status =
+                admin::status(home).ok().context("the node is not running: start it with `nova node start`")?;
             if *json { output::print_json(&status) } else { output::print(&(display::format_status(&status) + "\n")) }
         }
         NodeCommand::Run => serve(home),
@@ -53,14 +55,14 @@ fn stop(home: &Home) -> anyhow::Result<()> {
     // Guests and supervisors outlive a killed agent, and only a new one can find them.
     let has_processes =
         fs::read_dir(home.join("run/state/processes")).is_ok_and(|mut entries| entries.next().is_some());
-    if has_processes && node::status(home).is_err() {
+    if has_processes && admin::status(home).is_err() {
         node::ensure_running(home)?;
     }
 
-    let agent = node::status(home).ok().map(|status| status.pid);
+    let agent = admin::status(home).ok().map(|status| status.pid);
     if agent.is_some() {
         // As under Docker, workloads with these policies start again with the node.
-        let mut workloads = Workload::list(home)?;
+        let mut workloads = records::list(home)?;
         workloads.retain(|workload| !matches!(workload.guest.restart.as_deref(), Some("always" | "unless-stopped")));
         lifecycle::stop_all(home, &workloads)?;
     }
@@ -70,15 +72,15 @@ fn stop(home: &Home) -> anyhow::Result<()> {
         terminate(pid)?;
     }
     if let Some(agent) = agent {
-        node::request(home, &AdminRequest::Stop)?;
+        admin::request::<()>(home, &AdminRequest::Stop)?;
         node::wait_for_exit(agent)?;
     }
 
-    node::remove_tree(&home.join("node/node.pid"))
+    trash::remove_tree(&home.join("node/node.pid"))
 }
 
 fn terminate(pid: u32) -> anyhow::Result<()> {
-    node::signal(pid, Signal::SIGTERM);
+    admin::signal(pid, Signal::SIGTERM);
     node::wait_for_exit(pid)
 }
 
@@ -103,7 +105,7 @@ impl AgentProcess {
         }
 
         if !is_responding {
-            let mut command = node::agent_command(home)?;
+            let mut command = config::agent_command(home)?;
             let child = command.spawn().context("failed to start the node agent")?;
             self.child = Some(child);
             self.has_responded = false;
@@ -119,7 +121,7 @@ fn serve(home: &Home) -> anyhow::Result<()> {
     let path = home.join("node/node.pid");
     let mut pid_file = File::options().create(true).write(true).truncate(false).open(path)?;
     // Clients briefly take the lock to probe it.
-    if node::poll(Duration::from_millis(100), || Ok(pid_file.try_lock().ok()))?.is_none() {
+    if admin::poll(Duration::from_millis(100), || Ok(pid_file.try_lock().ok()))?.is_none() {
         return Ok(());
     }
 
@@ -137,7 +139,7 @@ fn serve(home: &Home) -> anyhow::Result<()> {
     let mut agent = AgentProcess::default();
     let mut pids = Vec::new();
     while pid_file.metadata()?.nlink() > 0 {
-        let status = node::status(home).ok();
+        let status = admin::status(home).ok();
         agent.check(home, status.is_some())?;
 
         if let Some(status) = status {
@@ -151,7 +153,7 @@ fn serve(home: &Home) -> anyhow::Result<()> {
 
     // The state directory was deleted, so no command can reach these processes any more.
     for pid in pids {
-        node::signal(pid, Signal::SIGKILL);
+        admin::signal(pid, Signal::SIGKILL);
     }
 
     Ok(())

@@ -8,12 +8,13 @@ use std::{fs, thread};
 
 use nix::unistd::geteuid;
 use nova_agent::admin::NodeStatus;
+use nova_local::disk::Resource;
+use nova_local::home::Home;
+use nova_local::{admin, host, records, volume};
+use nova_proto::local::Workload;
 
-use crate::disk::Resource;
-use crate::home::Home;
 use crate::lifecycle::{self, State};
-use crate::workload::Workload;
-use crate::{host, node, output, volume};
+use crate::output;
 
 /// Interval between checks of the free space.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -78,8 +79,8 @@ impl Guard<'_> {
     }
 
     fn kill_fastest_growing(&mut self, free: u64) {
-        let Ok(status) = node::status(self.home) else { return };
-        let mut workloads = Workload::list(self.home).unwrap_or_default();
+        let Ok(status) = admin::status(self.home) else { return };
+        let mut workloads = records::list(self.home).unwrap_or_default();
         workloads.retain(|workload| !State::new(self.home, &status, workload).is_finished());
 
         let mut sample = Sample { usage: BTreeMap::new(), free };

@@ -5,10 +5,12 @@ use std::sync::Once;
 use anyhow::{Context, bail};
 use nova_agent::admin::AdminRequest;
 use nova_agent::guest::{KvmError, check_kvm};
+use nova_local::home::Home;
+use nova_local::{admin, host};
+use nova_proto::local::Workload;
+use nova_proto::spec::Runtime;
 
-use crate::home::Home;
-use crate::workload::Workload;
-use crate::{host, node, output};
+use crate::{node, output};
 
 /// Returns whether the environment stands in for `--allow-emulation`.
 pub(crate) fn is_allowed_by_env() -> bool {
@@ -19,13 +21,13 @@ pub(crate) fn is_allowed_by_env() -> bool {
 pub(crate) fn check(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     static WARNING: Once = Once::new();
 
-    if workload.is_container() || node::ensure_running(home)?.accel.is_none() {
+    if workload.runtime() == Runtime::Container || node::ensure_running(home)?.accel.is_none() {
         return Ok(());
     }
 
-    let response = node::request(home, &AdminRequest::CheckKvm);
+    let response = admin::request::<Option<KvmError>>(home, &AdminRequest::CheckKvm);
     let response = response.context("failed to check KVM; after an upgrade, run `nova node stop`")?;
-    let Some(error) = response.kvm_error else { return Ok(()) };
+    let Some(error) = response else { return Ok(()) };
 
     if workload.guest.allow_emulation {
         WARNING.call_once(|| output::note("nova: warning: no KVM; emulation is slow and is not a security boundary"));

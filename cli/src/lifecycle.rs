@@ -13,11 +13,13 @@ use nova_agent::admin::{AdminRequest, NodeStatus, PodSummary};
 use nova_agent::console::ContainerStatus;
 use nova_agent::guest::Accel;
 use nova_agent::pods::Phase;
+use nova_local::home::{Home, StateLock};
+use nova_local::{admin, disk, records, trash, volume};
+use nova_proto::local::Workload;
+use nova_proto::spec::Runtime;
 use serde::Serialize;
 
-use crate::home::{Home, StateLock};
-use crate::workload::Workload;
-use crate::{disk, emulation, node, output, profile, trash, volume};
+use crate::{emulation, node, output, profile};
 
 /// Time allowed for a boot or a removal. Both can take minutes under emulation on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -128,13 +130,16 @@ pub(crate) fn state(home: &Home, workload: &Workload) -> anyhow::Result<State> {
 
 /// Returns whether the workload is running or about to run.
 pub(crate) fn is_active(home: &Home, workload: &Workload) -> anyhow::Result<bool> {
-    Ok(workload.path(home).exists() && !state(home, workload)?.is_finished())
+    Ok(records::path(home, workload).exists() && !state(home, workload)?.is_finished())
 }
 
 /// Returns the supervisor's reason for rejecting the workload's endpoint, or for failing to open one of its ports.
 pub(crate) fn supervisor_problem(status: &NodeStatus, workload: &Workload) -> Option<String> {
     let is_permanent = |phase: &str, reason: &str| phase == "REJECTED" || reason == "bind_failed";
-    let ack = pod(status, workload)?.acks.iter().find(|ack| ack.live && is_permanent(&ack.phase, &ack.reason))?;
+    let ack = pod(status, workload)?
+        .acks
+        .iter()
+        .find(|ack| ack.live && is_permanent(ack.phase.as_str(), ack.reason.as_str()))?;
     Some(format!("{} ({})", ack.message, ack.reason))
 }
 
@@ -142,7 +147,7 @@ pub(crate) fn supervisor_problem(status: &NodeStatus, workload: &Workload) -> Op
 pub(crate) fn check_booting(home: &Home, workload: &Workload) -> anyhow::Result<State> {
     let status = node::ensure_running(home)?;
     if pod(&status, workload).is_none() {
-        ensure!(workload.path(home).exists(), "{} was removed", workload.name);
+        ensure!(records::path(home, workload).exists(), "{} was removed", workload.name);
         ensure!(status.errors.is_empty(), "the node agent rejected {}: {}", workload.name, status.errors.join("; "));
     }
 
@@ -155,7 +160,7 @@ pub(crate) fn check_booting(home: &Home, workload: &Workload) -> anyhow::Result<
 
 /// Waits until the workload's app has started. It may have exited since.
 pub(crate) fn wait_until_started(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    let started = node::poll(TIMEOUT, || {
+    let started = admin::poll(TIMEOUT, || {
         check_booting(home, workload)?;
         match container_status(home, workload) {
             ContainerStatus { started_at: Some(_), .. } => Ok(Some(())),
@@ -168,7 +173,7 @@ pub(crate) fn wait_until_started(home: &Home, workload: &Workload) -> anyhow::Re
 
 /// Waits until the workload has no guest, and returns its final state.
 pub(crate) fn wait_until_finished(home: &Home, workload: &Workload) -> anyhow::Result<State> {
-    let finished = node::poll(TIMEOUT, || {
+    let finished = admin::poll(TIMEOUT, || {
         let state = state(home, workload)?;
         Ok(state.is_finished().then_some(state))
     })?;
@@ -189,8 +194,8 @@ pub(crate) fn check_published_ports(workload: &Workload) -> anyhow::Result<()> {
 /// Warns if `workload` and a running one can write to the same host files without seeing each other's locks, which
 /// virtiofs keeps inside a microVM.
 pub(crate) fn warn_of_overlapping_shares(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    for other in Workload::list(home)?.iter().filter(|other| other.pod_uid != workload.pod_uid) {
-        let share_kernel = workload.is_container() && other.is_container();
+    for other in records::list(home)?.iter().filter(|other| other.pod_uid != workload.pod_uid) {
+        let share_kernel = workload.runtime() == Runtime::Container && other.runtime() == Runtime::Container;
         if !share_kernel
             && let Some(path) = overlapping_share(workload, other)
             && is_active(home, other)?
@@ -236,7 +241,10 @@ pub(crate) fn stop_all(home: &Home, workloads: &[Workload]) -> anyhow::Result<()
 
 pub(crate) fn stop_one(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     if !wait_for_pod(home, workload)?.is_finished() {
-        let drained = node::request(home, &AdminRequest::Drain { pod_uid: workload.pod_uid.clone() });
+        let drained = admin::request::<nova_agent::pods::PodStatus>(
+            home,
+            &AdminRequest::Drain { pod_uid: workload.pod_uid.clone() },
+        );
         drained.with_context(|| format!("failed to stop {}", workload.name))?;
     }
     Ok(())
@@ -251,9 +259,14 @@ pub(crate) fn kill_for_space(home: &Home, workload: &Workload) {
 /// Stops a workload without a grace period, if the agent is running. This needs no free space.
 fn kill(home: &Home, workload: &Workload) {
     thread::scope(|scope| {
-        let drain = scope.spawn(|| node::request(home, &AdminRequest::Drain { pod_uid: workload.pod_uid.clone() }));
-        let _ = node::poll(TIMEOUT, || {
-            let status = node::status(home)?;
+        let drain = scope.spawn(|| {
+            admin::request::<nova_agent::pods::PodStatus>(
+                home,
+                &AdminRequest::Drain { pod_uid: workload.pod_uid.clone() },
+            )
+        });
+        let _ = admin::poll(TIMEOUT, || {
+            let status = admin::status(home)?;
             kill_guest(&status, workload);
             Ok(drain.is_finished().then_some(()))
         });
@@ -265,7 +278,7 @@ fn kill_guest(status: &NodeStatus, workload: &Workload) {
     let Some(pod) = pod(status, workload) else { return };
     for (name, pid) in &pod.status.pids {
         if name == "monitor" {
-            node::signal(*pid, Signal::SIGKILL);
+            admin::signal(*pid, Signal::SIGKILL);
         }
     }
 }
@@ -288,17 +301,21 @@ pub(crate) fn start_one(home: &Home, workload: &Workload) -> anyhow::Result<()> 
         emulation::check(home, workload)?;
         check_published_ports(workload)?;
         warn_of_overlapping_shares(home, workload)?;
-        node::remove_tree(&disk_full_marker(home, workload))?;
+        trash::remove_tree(&disk_full_marker(home, workload))?;
 
         let previous = generation(home, workload)?;
         let restarted = if profile::enforce(home, &workload.pod_uid)? {
-            let changed = node::poll(TIMEOUT, || {
+            let changed = admin::poll(TIMEOUT, || {
                 let current = generation(home, workload)?;
                 Ok((current != previous).then_some(()))
             })?;
             changed.context("timed out")
         } else {
-            node::request(home, &AdminRequest::Restart { pod_uid: workload.pod_uid.clone() }).map(drop)
+            admin::request::<nova_agent::pods::PodStatus>(
+                home,
+                &AdminRequest::Restart { pod_uid: workload.pod_uid.clone() },
+            )
+            .map(drop)
         };
         restarted.with_context(|| format!("failed to start {}", workload.name))?;
     }
@@ -307,7 +324,7 @@ pub(crate) fn start_one(home: &Home, workload: &Workload) -> anyhow::Result<()> 
 }
 
 fn generation(home: &Home, workload: &Workload) -> anyhow::Result<Option<u64>> {
-    let status = node::status(home)?;
+    let status = admin::status(home)?;
     Ok(pod(&status, workload).map(|pod| pod.status.generation))
 }
 
@@ -323,12 +340,12 @@ pub(crate) fn restart(home: &Home, names: &[String]) -> anyhow::Result<()> {
 
 /// Waits until the agent has read the workload's placement, which an interrupted command may not have published.
 fn wait_for_pod(home: &Home, workload: &Workload) -> anyhow::Result<State> {
-    let state = node::poll(TIMEOUT, || {
+    let state = admin::poll(TIMEOUT, || {
         let status = node::ensure_running(home)?;
         match pod(&status, workload) {
             Some(_) => Ok(Some(State::new(home, &status, workload))),
             None if !status.errors.is_empty() || workload.damage.is_some() => Ok(Some(State::Stopped)),
-            None if !workload.path(home).exists() => Ok(Some(State::Stopped)),
+            None if !records::path(home, workload).exists() => Ok(Some(State::Stopped)),
             None => Ok(None),
         }
     })?;
@@ -338,9 +355,9 @@ fn wait_for_pod(home: &Home, workload: &Workload) -> anyhow::Result<State> {
 pub(crate) fn rm(home: &Home, args: &RmArgs) -> anyhow::Result<()> {
     let mut names = Vec::new();
     for name in &args.names.names {
-        if Workload::lookup_nearby(home, name)?.is_some() {
+        if records::lookup_nearby(home, name)?.is_some() {
             names.push(name.clone());
-        } else if let Ok(Some(service)) = Workload::lookup(home, name) {
+        } else if let Ok(Some(service)) = records::lookup(home, name) {
             // Scripts run `nova rm -f db` before `nova run --name db`.
             let message = format!("no workload {name:?}: to remove the service of that name, use {}", service.name);
             ensure!(args.force, message);
@@ -360,8 +377,10 @@ fn rm_one(home: &Home, workload: &Workload, args: &RmArgs) -> anyhow::Result<()>
     remove(home, std::slice::from_ref(workload))?;
 
     if args.volumes {
-        volume::remove_anonymous(home, workload)?;
-        trash::empty(home);
+        for path in volume::anonymous_paths(home, workload)? {
+            trash::put(home, &path)?;
+        }
+        trash::empty(home)?;
     }
 
     let Some(project) = &workload.project else { return Ok(()) };
@@ -385,7 +404,7 @@ fn has_finished(home: &Home, workload: &Workload) -> anyhow::Result<bool> {
 pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
     let lock = home.lock()?;
     for workload in workloads {
-        workload.set_removed(home, &lock, true)?;
+        records::set_removed(home, &workload, true)?;
     }
     drop(lock);
 
@@ -395,7 +414,7 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
             kill(home, workload);
             delete_storage(home, workload)?;
         }
-        trash::empty(home);
+        trash::empty(home)?;
     }
 
     match withdraw(home, workloads) {
@@ -406,13 +425,13 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
     let lock = home.lock()?;
     for workload in workloads {
         // Another command may have finished the removal and reused the name.
-        if workload.removed_path(home).exists() {
+        if records::removed_path(home, workload).exists() {
             delete_files(home, &lock, workload)?;
         }
     }
     drop(lock);
 
-    trash::empty(home);
+    trash::empty(home)?;
     Ok(())
 }
 
@@ -421,7 +440,7 @@ fn withdraw(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
     node::ensure_running(home)?;
     node::apply(home, &home.lock()?)?;
 
-    let is_gone = node::poll(TIMEOUT, || {
+    let is_gone = admin::poll(TIMEOUT, || {
         let status = node::ensure_running(home)?;
         for workload in workloads {
             kill_guest(&status, workload);
@@ -435,28 +454,30 @@ fn withdraw(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
 
 fn delete_storage(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     if workload.auto_remove {
-        volume::remove_anonymous(home, workload)?;
+        for path in volume::anonymous_paths(home, workload)? {
+            trash::put(home, &path)?;
+        }
     }
 
-    trash::put(home, &home.container_dir(&workload.pod_uid))
+    trash::put(home, &home.container_dir(&workload.pod_uid)).map(drop)
 }
 
 fn delete_files(home: &Home, lock: &StateLock, workload: &Workload) -> anyhow::Result<()> {
     node::remove_secrets(home, workload)?;
-    profile::release(home, lock, workload)?;
+    nova_local::profile::release(home, lock, workload)?;
     delete_storage(home, workload)?;
-    node::remove_tree(&claim_path(home, workload))?;
-    node::remove_tree(&workload.removed_path(home))
+    trash::remove_tree(&claim_path(home, workload))?;
+    trash::remove_tree(&records::removed_path(home, workload))
 }
 
 /// Finishes interrupted removals, and removes `--rm` workloads that have exited and that no command is waiting for.
 pub(crate) fn collect_garbage(home: &Home) -> anyhow::Result<()> {
     let mut garbage = Vec::new();
-    for workload in Workload::all(home)? {
+    for workload in records::all(home)? {
         let is_garbage = if workload.is_removed {
             // A new record is also marked as removed, but only while its creator holds the lock.
             let _lock = home.lock()?;
-            workload.removed_path(home).exists()
+            records::removed_path(home, &workload).exists()
         } else {
             workload.auto_remove && !is_claimed(home, &workload) && state(home, &workload)?.is_finished()
         };
@@ -487,7 +508,7 @@ fn is_claimed(home: &Home, workload: &Workload) -> bool {
 }
 
 fn claim_path(home: &Home, workload: &Workload) -> PathBuf {
-    workload.path(home).with_extension("lock")
+    records::path(home, workload).with_extension("lock")
 }
 
 /// Runs `task` for all named workloads, prints those for which it succeeds, and reports every failure.
@@ -496,7 +517,7 @@ fn for_each_name(
     names: &[String],
     task: impl Fn(&Workload) -> anyhow::Result<()> + Sync,
 ) -> anyhow::Result<()> {
-    let workloads: Vec<_> = names.iter().map(|name| Workload::find(home, name)).collect();
+    let workloads: Vec<_> = names.iter().map(|name| records::find(home, name)).collect();
     let results = in_parallel(&workloads, |found| -> Result<String, String> {
         let workload = found.as_ref().map_err(|error| format!("{error:#}"))?;
         task(workload).map_err(|error| format!("{error:#}"))?;

@@ -9,40 +9,31 @@
 
 mod compose;
 mod daemon;
-mod disk;
 mod disk_guard;
 mod doctor;
 mod emulation;
-mod forward;
-mod grant;
-mod home;
-mod host;
 mod image;
 mod lifecycle;
 mod manual;
-mod names;
 mod node;
 mod observe;
 mod output;
 mod port_forward;
 mod profile;
-mod projects;
 mod ps;
 mod rules;
 mod run;
 mod secret;
-mod shares;
 mod terminal;
-mod trash;
 mod usage;
 mod volume;
-mod workload;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-
-use crate::home::Home;
+use nova_local::disk::Resource;
+use nova_local::home::Home;
+use nova_local::host;
 
 #[global_allocator]
 static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAllocator;
@@ -163,7 +154,7 @@ fn execute_locally(command: Command) -> anyhow::Result<ExitCode> {
 
     let result = dispatch(&home, command);
     if !is_daemon {
-        disk::warn_if_low(&home);
+        warn_if_disk_is_low(&home);
     }
 
     result
@@ -200,4 +191,22 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
     }?;
 
     Ok(ExitCode::SUCCESS)
+}
+
+fn warn_if_disk_is_low(home: &Home) {
+    let bytes = Resource::Bytes.measure(home);
+    let inodes = Resource::Inodes.measure(home);
+    let left = if bytes.is_low() {
+        indicatif::HumanBytes(bytes.free).to_string()
+    } else if inodes.is_low() {
+        format!("{} inodes", inodes.free)
+    } else {
+        return;
+    };
+
+    output::note(&format!(
+        "nova: warning: the disk of {} is full ({left} left), so calls may be denied without a record: free space with \
+         `nova rm -fv`, `nova volume rm` or `nova rmi`",
+        home.dir().display(),
+    ));
 }

@@ -14,6 +14,10 @@ use std::{io, thread};
 
 use anyhow::{Context, bail, ensure};
 use nix::unistd::{User, getuid};
+use nova_local::home::{Home, StateLock};
+use nova_local::{admin, config, pki, records, rules};
+use nova_proto::admin::supervisor::{EndpointView, Request};
+use nova_proto::local::{FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, PublishedPort, Workload};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -24,12 +28,9 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::forward::{Forward, ForwardedPort, IDENTITY_PREFIX};
-use crate::home::{Home, StateLock};
 use crate::lifecycle::{self, State};
 use crate::observe::PeerFailures;
-use crate::workload::{PublishedPort, Workload};
-use crate::{node, output, rules, run};
+use crate::{node, output, run};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for the supervisor to open the ports or to accept a connection, on a heavily loaded host.
@@ -59,7 +60,7 @@ struct Upstream {
 }
 
 pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
-    let workload = Workload::find(home, &args.name)?;
+    let workload = records::find(home, &args.name)?;
     let name = &args.name;
     if let Some(damage) = &workload.damage {
         bail!("{damage}");
@@ -75,7 +76,6 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
 
     let lock = home.lock()?;
     let (forward, connector) = prepare(home, &lock, &workload, &args.ports)?;
-    let claim = forward.claim(home, &lock)?;
     let mut failures = PeerFailures::open(home, &forward.identity)?;
     node::apply(home, &lock)?;
     drop(lock);
@@ -90,8 +90,8 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
         for (listener, &PublishedPort { target, .. }) in listeners.into_iter().zip(&args.ports) {
             let port = forward.ports.iter().find(|port| port.target == target).context("the port has no number")?;
             let upstream = Upstream {
-                addr: node::loopback_addr(home, &workload, port.number)?,
-                name: node::host_name(&workload.name).try_into()?,
+                addr: config::loopback_addr(home, &workload, port.number)?,
+                name: config::host_name(&workload.name).try_into()?,
                 connector: connector.clone(),
             };
 
@@ -115,7 +115,6 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
     });
 
     drop(runtime);
-    drop(claim);
     let withdrawn = home.lock().and_then(|lock| node::apply(home, &lock));
     result.and(withdrawn)
 }
@@ -136,7 +135,7 @@ fn prepare(
     workload: &Workload,
     ports: &[PublishedPort],
 ) -> anyhow::Result<(Forward, TlsConnector)> {
-    let current = Workload::list_with_forwards(home, lock)?.into_iter().find(|it| it.pod_uid == workload.pod_uid);
+    let current = records::list(home)?.into_iter().find(|it| it.pod_uid == workload.pod_uid);
     let current = current.context("the workload has just been removed")?;
     let ports = assign_numbers(&current, ports)?;
 
@@ -146,8 +145,8 @@ fn prepare(
         Ok(Some(user)) => user.name,
         _ => getuid().to_string(),
     };
-    let identity = format!("{IDENTITY_PREFIX}{}.{name}", rules::render::slug(&user));
-    let (ca_pem, certificate, key) = node::issue_with_new_ca(&name, &identity)?;
+    let identity = format!("{FORWARD_IDENTITY_PREFIX}{}.{name}", rules::render::slug(&user));
+    let (ca_pem, certificate, key) = pki::issue_with_new_ca(&name, &identity)?;
 
     let node_ca = CertificateDer::from_pem_file(home.join("node/ca.pem")).context("failed to read the node's CA")?;
     let mut roots = RootCertStore::empty();
@@ -159,13 +158,13 @@ fn prepare(
         .with_client_auth_cert(vec![certificate.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into()))?;
     config.enable_sni = false;
 
-    let forward = Forward { name, pod_uid: workload.pod_uid.clone(), identity, ca_pem, ports };
+    let forward = Forward { name, identity, ca_pem, ports };
     Ok((forward, Arc::new(config).into()))
 }
 
 /// Gives each target a port number that the workload does not use: its own, or else the highest.
 fn assign_numbers(workload: &Workload, ports: &[PublishedPort]) -> anyhow::Result<Vec<ForwardedPort>> {
-    let mut taken: BTreeSet<u64> = node::pod(workload).ports.iter().map(|port| port.port).collect();
+    let mut taken: BTreeSet<u64> = config::pod(workload).ports.iter().map(|port| port.port).collect();
     let targets: BTreeSet<u16> = ports.iter().map(|port| port.target).collect();
 
     let mut assigned = Vec::new();
@@ -182,11 +181,11 @@ fn assign_numbers(workload: &Workload, ports: &[PublishedPort]) -> anyhow::Resul
 }
 
 fn wait_for_ports(home: &Home, workload: &Workload, forward: &Forward) -> anyhow::Result<()> {
-    let instance = node::Instance::of(home, workload);
+    let instance = admin::Instance::of(home, workload);
 
-    let opened = node::poll(SUPERVISOR_TIMEOUT, || {
-        let endpoints = instance.query("endpoints");
-        let has_ports = endpoints.is_some_and(|endpoints| endpoints.to_string().contains(&forward.name));
+    let opened = admin::poll(SUPERVISOR_TIMEOUT, || {
+        let endpoints: Vec<EndpointView> = instance.query(&Request::Endpoints).unwrap_or_default();
+        let has_ports = endpoints.iter().flat_map(EndpointView::port_names).any(|name| name.starts_with(&forward.name));
         Ok(has_ports.then_some(()))
     })?;
     opened.context("the supervisor did not open the ports: run `nova doctor`")
@@ -217,7 +216,7 @@ fn watch_workload(home: &Home, workload: &Workload, start: u64, failures: &mut P
         }
 
         // The workload keeps running while a crashed agent is restarted.
-        let has_ended = match node::status(home).map(|status| State::new(home, &status, workload)) {
+        let has_ended = match admin::status(home).map(|status| State::new(home, &status, workload)) {
             Ok(state) => !matches!(state, State::Running { started_at, .. } if started_at == start),
             Err(_) => node::is_stopped(home),
         };

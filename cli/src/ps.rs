@@ -4,12 +4,13 @@ use std::net::Ipv4Addr;
 
 use nova_agent::admin::NodeStatus;
 use nova_agent::guest::Accel;
+use nova_local::home::Home;
+use nova_local::{disk, records};
+use nova_proto::local::{ExposedPort, PublishedPort, Workload};
 use serde::Serialize;
 
-use crate::home::Home;
 use crate::lifecycle::{self, State};
-use crate::workload::{ExposedPort, PublishedPort, Workload};
-use crate::{disk, node, output};
+use crate::{node, output};
 
 #[derive(clap::Args)]
 pub(crate) struct PsArgs {
@@ -56,7 +57,7 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
         lifecycle::collect_garbage_or_warn(home);
     }
 
-    let workloads = Workload::list(home)?;
+    let workloads = records::list(home)?;
     let status = if is_stopped || workloads.is_empty() {
         None
     } else {
@@ -116,7 +117,7 @@ impl<'a> Listing<'a> {
             id: &workload.pod_uid,
             image: &workload.image_name,
             image_id: workload.guest.image.as_deref(),
-            isolation: workload.isolation(),
+            isolation: workload.runtime().into(),
             accel: status.and_then(|status| lifecycle::accel(status, workload)),
             dedicated: workload.is_dedicated,
             syscalls: workload.is_supervised.then_some(syscalls),

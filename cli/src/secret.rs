@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use serde::{Deserialize, Serialize};
+use nova_local::grant::{self, join};
+use nova_local::shares::SharedPaths;
+use nova_proto::local::{Destination, Secret};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
-
-use crate::grant::{Destination, join};
-use crate::shares::SharedPaths;
 
 /// The headers in which common SDKs send API keys. Others are excluded because a server may store them, as it does
 /// `User-Agent`, and later show the value to the app. The same holds for query parameters.
@@ -31,117 +30,98 @@ const HEADERS: [&str; 10] = [
 const MAX_VALUE_LEN: usize = 16 * 1024;
 const EXAMPLE: &str = "export API_KEY and pass --secret API_KEY@api.example.com, or append ,file=PATH";
 
-/// A credential that the supervisor substitutes for a placeholder. The record never holds its value.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Secret {
-    /// Name of the credential in rules and of its file. Unique on the node.
-    pub(crate) credential: String,
-    /// The app's environment variable that holds the placeholder.
-    pub(crate) variable: String,
-    /// The real path of the file that the value is from, if it is not from the variable.
-    pub(crate) file: Option<PathBuf>,
-    pub(crate) hosts: BTreeSet<String>,
-    pub(crate) headers: BTreeSet<String>,
-    pub(crate) parameters: BTreeSet<String>,
-    /// Whether the hosts also accept credentials that the app chose.
-    #[serde(default)]
-    pub(crate) allows_app_credentials: bool,
+/// Parses a flag and reads the value. Errors do not quote a malformed flag, which may contain the value.
+pub(crate) fn read(flag: &str, pod_uid: &str, shared: &SharedPaths) -> anyhow::Result<(Secret, Zeroizing<Vec<u8>>)> {
+    let Some((variable, list)) = flag.split_once('@').filter(|(name, _)| is_variable_name(name)) else {
+        bail!("invalid --secret: expected NAME@HOST, never the value itself; {EXAMPLE}");
+    };
+
+    let context = || format!("invalid --secret {variable}");
+    let (mut secret, file) = parse(variable, list, pod_uid).with_context(context)?;
+    if let Some(file) = file {
+        secret.file = Some(shared.resolve(file).with_context(context)?);
+    }
+
+    let value = read_value(variable, secret.file.as_deref(), shared).with_context(context)?;
+    Ok((secret, value))
 }
 
-impl Secret {
-    /// Parses a flag and reads the value. Errors do not quote a malformed flag, which may contain the value.
-    pub(crate) fn read(flag: &str, pod_uid: &str, shared: &SharedPaths) -> anyhow::Result<(Self, Zeroizing<Vec<u8>>)> {
-        let Some((variable, list)) = flag.split_once('@').filter(|(name, _)| is_variable_name(name)) else {
-            bail!("invalid --secret: expected NAME@HOST, never the value itself; {EXAMPLE}");
-        };
+/// Describes the source, the hosts and every option, for the user's approval.
+pub(crate) fn describe(secret: &Secret) -> String {
+    let Secret { credential: _, variable, file, hosts, headers, parameters, allows_app_credentials } = secret;
+    let mut text = match file {
+        Some(path) => format!("the secret in {path:?}"),
+        None => format!("your secret {variable}"),
+    };
 
-        let context = || format!("invalid --secret {variable}");
-        let (mut secret, file) = Self::parse(variable, list, pod_uid).with_context(context)?;
-        if let Some(file) = file {
-            secret.file = Some(shared.resolve(file).with_context(context)?);
-        }
-
-        let value = read_value(variable, secret.file.as_deref(), shared).with_context(context)?;
-        Ok((secret, value))
+    text += &format!(" to {}", join(hosts, ", "));
+    if !headers.iter().eq(HEADERS) {
+        text.extend(headers.iter().map(|name| format!(", in the header {name:?}")));
+    }
+    text.extend(parameters.iter().map(|name| format!(", in the parameter {name:?}")));
+    if *allows_app_credentials {
+        text += ", and any credential that the app chooses";
     }
 
-    /// Describes the source, the hosts and every option, for the user's approval.
-    pub(crate) fn describe(&self) -> String {
-        let Self { credential: _, variable, file, hosts, headers, parameters, allows_app_credentials } = self;
-        let mut text = match file {
-            Some(path) => format!("the secret in {path:?}"),
-            None => format!("your secret {variable}"),
-        };
+    text
+}
 
-        text += &format!(" to {}", join(hosts, ", "));
-        if !headers.iter().eq(HEADERS) {
-            text.extend(headers.iter().map(|name| format!(", in the header {name:?}")));
-        }
-        text.extend(parameters.iter().map(|name| format!(", in the parameter {name:?}")));
-        if *allows_app_credentials {
-            text += ", and any credential that the app chooses";
-        }
+pub(crate) fn placeholder(secret: &Secret) -> String {
+    format!("{}{}", nova_model::PLACEHOLDER, secret.credential)
+}
 
-        text
-    }
-
-    pub(crate) fn placeholder(&self) -> String {
-        format!("{}{}", nova_model::PLACEHOLDER, self.credential)
-    }
-
-    fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Self, Option<&'a Path>)> {
-        let mut hosts = BTreeSet::new();
-        let mut headers = BTreeSet::new();
-        let mut parameters = BTreeSet::new();
-        let mut file = None;
-        let mut allows_app_credentials = false;
-        for item in list.split(',') {
-            match item.split_once('=') {
-                Some(("file", path)) => file = Some(Path::new(path)),
-                Some(("header", name)) => {
-                    headers.insert(name.to_ascii_lowercase());
-                }
-                Some(("parameter", name)) => {
-                    parameters.insert(name.to_owned());
-                }
-                Some(("app_credentials", "allow")) => allows_app_credentials = true,
-                Some(_) => bail!(
-                    "unknown option; the options are file=PATH, header=NAME, parameter=NAME and app_credentials=allow"
-                ),
-                None => match item.parse() {
-                    Ok(Destination::Host(host)) if !host.starts_with('*') => {
-                        hosts.insert(host);
-                    }
-                    _ => bail!(
-                        "a host must be a full DNS name such as api.example.com, without a wildcard, scheme or port; \
-                         for another port, add --allow https://HOST:PORT"
-                    ),
-                },
+fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Secret, Option<&'a Path>)> {
+    let mut hosts = BTreeSet::new();
+    let mut headers = BTreeSet::new();
+    let mut parameters = BTreeSet::new();
+    let mut file = None;
+    let mut allows_app_credentials = false;
+    for item in list.split(',') {
+        match item.split_once('=') {
+            Some(("file", path)) => file = Some(Path::new(path)),
+            Some(("header", name)) => {
+                headers.insert(name.to_ascii_lowercase());
             }
-        }
-
-        ensure!(!hosts.is_empty(), "the host is missing; {EXAMPLE}");
-        if headers.is_empty() && parameters.is_empty() {
-            headers = HEADERS.map(str::to_owned).into();
-        }
-
-        // The pod UID keeps a workload from receiving the value of a predecessor with the same name.
-        let hash = hex::encode(&Sha256::digest(format!("{pod_uid} {variable}"))[..6]);
-        let name = variable.to_ascii_lowercase().replace('_', "-");
-        let credential = format!("{name:.40}-{hash}").trim_start_matches('-').to_owned();
-        Ok((
-            Self {
-                credential,
-                variable: variable.to_owned(),
-                file: None,
-                hosts,
-                headers,
-                parameters,
-                allows_app_credentials,
+            Some(("parameter", name)) => {
+                parameters.insert(name.to_owned());
+            }
+            Some(("app_credentials", "allow")) => allows_app_credentials = true,
+            Some(_) => bail!(
+                "unknown option; the options are file=PATH, header=NAME, parameter=NAME and app_credentials=allow"
+            ),
+            None => match grant::parse_destination(item) {
+                Ok(Destination::Host(host)) if !host.starts_with('*') => {
+                    hosts.insert(host);
+                }
+                _ => bail!(
+                    "a host must be a full DNS name such as api.example.com, without a wildcard, scheme or port; \
+                         for another port, add --allow https://HOST:PORT"
+                ),
             },
-            file,
-        ))
+        }
     }
+
+    ensure!(!hosts.is_empty(), "the host is missing; {EXAMPLE}");
+    if headers.is_empty() && parameters.is_empty() {
+        headers = HEADERS.map(str::to_owned).into();
+    }
+
+    // The pod UID keeps a workload from receiving the value of a predecessor with the same name.
+    let hash = hex::encode(&Sha256::digest(format!("{pod_uid} {variable}"))[..6]);
+    let name = variable.to_ascii_lowercase().replace('_', "-");
+    let credential = format!("{name:.40}-{hash}").trim_start_matches('-').to_owned();
+    Ok((
+        Secret {
+            credential,
+            variable: variable.to_owned(),
+            file: None,
+            hosts,
+            headers,
+            parameters,
+            allows_app_credentials,
+        },
+        file,
+    ))
 }
 
 fn is_variable_name(name: &str) -> bool {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_agent::admin::AdminRequest;
+use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_policy::publish::build_bundle;
 use nova_testkit::bundles::{KEY_ID, Signer};
 use nova_testkit::namespaces::{enter_netns_with_loopback, enter_own_host, ip, run};
@@ -357,8 +357,9 @@ fn diagnoses_local_node() {
     host.nova("start web");
     local.is_satisfied();
 
-    let status = nova_agent::admin::client::send_request(&host.nova_home().join("run"), &AdminRequest::Status);
-    let agent = Pid::from_raw(status.unwrap().status.unwrap().pid.cast_signed());
+    let status =
+        nova_agent::admin::client::send_request::<NodeStatus>(&host.nova_home().join("run"), &AdminRequest::Status);
+    let agent = Pid::from_raw(status.unwrap().pid.cast_signed());
     kill(agent, Signal::SIGSTOP).unwrap();
     local.reports("agent.hung", "fail", &format!("kill -KILL {agent};"));
     kill(agent, Signal::SIGKILL).unwrap();

@@ -2,14 +2,14 @@
 //!
 //! The host opens one connection to [`crate::link::CONSOLE_PORT`] per session, with a
 //! [`Console`](crate::hello::HelloKind::Console) hello that carries the console token. After the status byte, both
-//! sides exchange [`Message`]s. Half-close is not used. The first message, after an optional [`Message::Clock`],
-//! selects the session:
+//! sides exchange [`Message`]s. Half-close is not used. The first message selects the session:
 //!
 //! | First message | Session |
 //! |---|---|
 //! | [`Message::Start`] | Starts the container and carries its standard streams. Accepted once per boot |
 //! | [`Message::Exec`] | Starts another process in the container and carries its standard streams |
 //! | [`Message::Signal`] | Signals the main process, even while its input is blocked |
+//! | [`Message::Clock`] | Sets a microVM's clock |
 //!
 //! ```text
 //! offset 0    1                   5
@@ -17,6 +17,7 @@
 //! ```
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,31 @@ use serde::{Deserialize, Serialize};
 pub const HEADER_LEN: usize = 5;
 /// Maximum length of a payload, in bytes.
 pub const MAX_PAYLOAD_LEN: usize = 256 * 1024;
+/// Docker's default.
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The settings of a container that reach `nova-init` unchanged. Each field is also a key of a pod's `guest` section.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ContainerOptions {
+    /// The container's host name, then its other names in `/etc/hosts`. If empty, it is named after the workload.
+    pub hostnames: Vec<String>,
+    /// Whether the root file system is read-only.
+    pub read_only: bool,
+    /// Time between the stop signal and `SIGKILL`, in seconds.
+    pub stop_timeout_s: Option<u64>,
+    /// CPU limit, in thousandths of a CPU.
+    pub millicpus: Option<u64>,
+    /// Maximum number of processes and threads, or 0 for no limit. If absent, the node's default applies.
+    pub pids_limit: Option<u64>,
+}
+
+impl ContainerOptions {
+    /// Returns the time between the stop signal and `SIGKILL`.
+    pub fn stop_timeout(&self) -> Duration {
+        self.stop_timeout_s.map_or(DEFAULT_STOP_TIMEOUT, Duration::from_secs)
+    }
+}
 
 /// A container, with the image's configuration and the pod's overrides already merged.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,11 +59,6 @@ pub struct ContainerConfig {
     pub console_token: [u8; 16],
     /// The container's root file system.
     pub root: RootFs,
-    /// Whether the root file system is read-only.
-    pub read_only: bool,
-    /// The container's host name, then its other names in `/etc/hosts`. If empty, it is named after the workload.
-    #[serde(default)]
-    pub hostnames: Vec<String>,
     /// The main process.
     pub process: Process,
     /// Whether a process may start as UID 0. User names are resolved in the guest, so only it can check this.
@@ -46,14 +67,15 @@ pub struct ContainerConfig {
     pub mounts: Vec<Mount>,
     /// Number of the signal that requests shutdown.
     pub stop_signal: u8,
-    /// Time between the stop signal and `SIGKILL`, in seconds.
-    pub stop_timeout_s: u32,
     /// The command that reports the container's health.
     pub healthcheck: Option<Healthcheck>,
-    /// CPU limit, in thousandths of a CPU.
-    pub millicpus: Option<u32>,
+    /// The limits of the container's cgroup. If they are present, a process guest must have a cgroup namespace
+    /// whose root has no processes. A microVM always has cgroups.
+    pub limits: Option<ResourceLimits>,
     /// Path of the OCI runtime in the guest.
     pub runtime: PathBuf,
+    /// The pod's own settings. `limits` has the effective values of those that need a cgroup.
+    pub options: ContainerOptions,
 }
 
 impl std::fmt::Debug for ContainerConfig {
@@ -61,6 +83,18 @@ impl std::fmt::Debug for ContainerConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ContainerConfig").field("root", &self.root).finish_non_exhaustive()
     }
+}
+
+/// Limits on all processes of a container together.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ResourceLimits {
+    /// Memory, in MiB. A microVM derives the limit from its own size instead.
+    pub memory_mib: Option<u64>,
+    /// CPU time, in thousandths of a CPU.
+    pub millicpus: Option<u64>,
+    /// Number of processes and threads.
+    pub pids: Option<u64>,
 }
 
 /// The layers of a container's root, which the guest combines with overlayfs.

@@ -3,6 +3,7 @@
 //! - gRPC (feature `grpc`): the novalet control protocol, the node agent's pod assignment protocol, and SPIRE's
 //!   Delegated Identity API.
 //! - Supervisor to guest: the relay hello, record framing and configuration delivery.
+//! - The daemons' admin sockets.
 //! - Unix sockets of apps on the node, and the socket broker protocol.
 //!
 //! Apart from `framed` and `Hello::read` (feature `io`), the codecs are sans-io. Parsers accept exactly the documented
@@ -10,18 +11,24 @@
 
 #![warn(missing_docs)]
 
+pub mod admin;
 pub mod broker;
 pub mod container;
 pub mod frame;
 #[cfg(feature = "io")]
 pub mod framed;
+pub mod guest;
 #[cfg(feature = "grpc")]
 pub mod health;
 pub mod hello;
 pub mod icmp;
 pub mod ids;
 pub mod link;
+pub mod local;
+pub mod phase;
 pub mod push;
+pub mod serial;
+pub mod spec;
 pub mod syscalls;
 pub mod trust;
 pub mod uds;

@@ -5,8 +5,8 @@ use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 
+use nova_proto::guest::EgressSocket;
 use nova_proto::hello::HelloKind;
-use nova_relay::config::EgressSocket;
 use nova_relay::relay::handover::send_with_fds;
 use rustix::io::Errno;
 
@@ -52,7 +52,7 @@ fn hello_identifies_egress_socket() {
 #[test]
 fn sockets_share_connection_limit() {
     let mut guest = guest(false);
-    guest.config.max_connections = 4;
+    guest.config.settings.max_connections = 4;
     let mut host = guest.host(15001);
     guest.start();
 

@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nova_proto::guest::IngressTarget;
 use nova_proto::hello::{HEADER_LEN, Hello, HelloKind};
-use nova_relay::config::IngressTarget;
 use nova_testkit::{TIMEOUT, free_port, wait_for};
 
 use crate::common::{
@@ -46,7 +46,7 @@ fn denies_guest_only_hello_kinds() {
 fn reports_undeclared_targets_as_absent() {
     let (guest, _host) = Guest::started(true);
     let port = guest.app_port();
-    let proxy = guest.config.proxy_port.to_string();
+    let proxy = guest.config.settings.proxy_port.to_string();
     for target in ["1", &format!("0{port}"), &format!("+{port}"), &format!("127.0.0.1:{port}"), &proxy, "app.sock"] {
         assert_eq!(guest.dial_target(HelloKind::Tcp, target, TOKEN).0, 2, "{target}");
     }
@@ -59,7 +59,7 @@ fn reports_undeclared_targets_as_absent() {
 #[test]
 fn reports_refused_connection() {
     let closed_port = free_port();
-    let mut guest = Guest::new(true, |config| config.ingress.push(IngressTarget::Tcp(closed_port)));
+    let mut guest = Guest::new(true, |config| config.settings.ingress.push(IngressTarget::Tcp(closed_port)));
     guest.start();
     assert_eq!(guest.dial_target(HelloKind::Tcp, &closed_port.to_string(), TOKEN).0, 1);
     assert_eq!(guest.dial_target(HelloKind::Socket, "app.sock", TOKEN).0, 1);
@@ -81,7 +81,7 @@ fn reports_connect_timeout() {
     };
 
     let _backlog: Vec<_> = (0..10).map(dial).collect();
-    let mut guest = Guest::new(true, |config| config.ingress.push(IngressTarget::Tcp(address.port())));
+    let mut guest = Guest::new(true, |config| config.settings.ingress.push(IngressTarget::Tcp(address.port())));
     guest.start();
     assert_eq!(guest.dial_target(HelloKind::Tcp, &address.port().to_string(), TOKEN).0, 4);
 }
@@ -129,7 +129,7 @@ fn resets_app_without_supervisor() {
     guest.start();
 
     // The reset may arrive before `connect` returns.
-    let read = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port)).and_then(|mut app| {
+    let read = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.settings.proxy_port)).and_then(|mut app| {
         app.set_read_timeout(Some(TIMEOUT))?;
         app.read(&mut [0; 1])
     });
@@ -148,7 +148,7 @@ fn sends_exact_hello_bytes() {
         let (proxy, _open) = host.accept_bytes(HEADER_LEN);
         assert_eq!(proxy, [&b"NOVR\x01\x01"[..], &[flags, 0], &TOKEN].concat());
 
-        let port = guest.config.dependencies[0].port;
+        let port = guest.config.settings.dependencies[0].port;
         let target = format!("db.t.nova:{port}");
         let _app = guest.dial_app_side(Ipv4Addr::new(127, 0, 1, 1), port);
         let (dependency, _open) = host.accept_bytes(HEADER_LEN + target.len());
@@ -279,7 +279,7 @@ fn dials_ingress_socket_by_name() {
 fn queues_egress_without_starving_ingress() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard.min(4096), hard).unwrap();
-    let mut guest = Guest::new(true, |config| config.max_connections = 200);
+    let mut guest = Guest::new(true, |config| config.settings.max_connections = 200);
     let mut host = guest.host(15001);
     guest.start();
     let (_presence, _open) = host.accept_bytes(HEADER_LEN);
@@ -307,7 +307,7 @@ fn queues_egress_without_starving_ingress() {
 
 #[test]
 fn fails_over_between_instances() {
-    let mut guest = Guest::new(true, |config| config.host_ports = vec![15001, 15002]);
+    let mut guest = Guest::new(true, |config| config.settings.host_ports = vec![15001, 15002]);
     let mut second = guest.host(15002);
     guest.start();
     let (app, mut supervisor) = guest.egress(&mut second);
@@ -325,7 +325,7 @@ fn fails_over_between_instances() {
 
 #[test]
 fn deprioritizes_dead_instance() {
-    let mut guest = Guest::new(true, |config| config.host_ports = vec![15001, 15002]);
+    let mut guest = Guest::new(true, |config| config.settings.host_ports = vec![15001, 15002]);
     let dead_instance = guest.host(15001);
 
     // Simulates a vsock muxer with no supervisor behind it, which accepts and closes.
@@ -342,7 +342,7 @@ fn deprioritizes_dead_instance() {
 
     wait_for("a connection to reach the live instance", || {
         // The reset may arrive before `connect` returns.
-        let _app = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port));
+        let _app = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.settings.proxy_port));
         let deadline = Instant::now() + Duration::from_millis(100);
         while Instant::now() < deadline {
             if second.listener.accept().is_ok() {
@@ -367,8 +367,8 @@ fn reconnects_presence() {
 #[test]
 fn reports_all_config_errors() {
     let guest = Guest::new(true, |config| {
-        config.host_ports.clear();
-        config.guest_port = 1024;
+        config.settings.host_ports.clear();
+        config.settings.guest_port = 1024;
     });
 
     let mut relay = Command::new(env!("CARGO_BIN_EXE_nova-relay"));

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_proto::push::{MAX_CONFIG_LEN, PushResponse, RESPONSE_HEADER_LEN, encode_header};
-use nova_relay::init::config::GuestConfig;
+use nova_relay::init::config;
 use nova_testkit::programs::write_script;
 use nova_testkit::{TIMEOUT, wait_for, workspace_root};
 use serde_json::{Value, json};
@@ -197,7 +197,7 @@ fn documented_kata_config_is_service() {
     let document = workspace_root().join("docs/kata.md");
     let text = fs::read_to_string(&document).unwrap();
     let example = text.split("```json\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
-    let config = GuestConfig::parse(example.as_bytes(), &document).unwrap();
+    let config = config::parse(example.as_bytes(), &document).unwrap();
     assert!(config.is_service() && config.powers_off());
 }
 

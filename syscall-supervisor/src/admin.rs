@@ -1,14 +1,16 @@
-//! Admin socket requests and responses.
+//! Admin request handlers, and the responses that only this daemon's commands read.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_daemon::admin::{AdminError, ErrorCode};
+use nova_daemon::admin::to_json;
 use nova_daemon::audit;
 use nova_daemon::component::ComponentRegistry;
 use nova_profile::OUTAGE_REASONS;
+use nova_proto::admin::syscalls::{ActiveProfile, EndpointProfile, ReadyView, Request};
+use nova_proto::admin::{AdminError, ErrorCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -21,35 +23,6 @@ use crate::guests::{GuestHandler, GuestRegistry};
 /// Maximum denials in a response. The most recent are kept.
 const MAX_DENIALS: usize = 200;
 
-/// A request on the admin socket.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
-pub(crate) enum AdminRequest {
-    /// Reports whether the node can decide syscalls.
-    Ready,
-    /// Checks the watched files at once, like `SIGHUP`. Responds without waiting for the result.
-    Reload,
-    /// Returns counters and gauges.
-    Metrics,
-    /// Lists endpoints and their profiles.
-    Profiles,
-    /// Lists denied syscalls.
-    Denials,
-    /// Lists syscalls held for approval.
-    Waiting,
-    /// Allows or denies a held syscall.
-    Word {
-        /// The ID reported by `Waiting`.
-        id: u64,
-        allow: bool,
-    },
-    /// Re-evaluates a recorded syscall.
-    Replay {
-        /// The ID of its audit record.
-        id: String,
-    },
-}
-
 /// The state needed to handle admin requests.
 pub(crate) struct AdminState {
     pub(crate) node: String,
@@ -58,35 +31,6 @@ pub(crate) struct AdminState {
     pub(crate) decider: Arc<SyscallDecider>,
     /// Path of the audit log.
     pub(crate) log_path: PathBuf,
-}
-
-/// The response to `Ready`.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Readiness {
-    pub(crate) node: String,
-    pub(crate) ready: bool,
-    /// Each required component and its problem, if any.
-    pub(crate) checks: Vec<(String, Option<String>)>,
-    pub(crate) warnings: Vec<String>,
-}
-
-/// An endpoint and its active profile.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct EndpointProfile {
-    #[serde(flatten)]
-    pub(crate) app: AppIdentity,
-    pub(crate) pod_uid: String,
-    pub(crate) connected: bool,
-    /// Without a profile, only syscalls that the seccomp filter allows outright succeed.
-    pub(crate) profile: Option<ActiveProfile>,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ActiveProfile {
-    pub(crate) sha256: String,
-    pub(crate) serial: u64,
-    pub(crate) approvals: Vec<String>,
-    pub(crate) since: String,
 }
 
 /// The response to `Denials`.
@@ -132,28 +76,22 @@ pub(crate) struct ReplayOutcome {
 
 impl AdminState {
     /// Handles a request. May block while searching the audit log.
-    pub(crate) fn handle(&self, request: AdminRequest) -> Result<Value, AdminError> {
+    pub(crate) fn handle(&self, request: Request) -> Result<Value, AdminError> {
         match request {
-            AdminRequest::Ready => to_json(&self.ready()),
-            AdminRequest::Reload => {
+            Request::Ready => to_json(&ReadyView { node: self.node.clone(), readiness: self.components.readiness() }),
+            Request::Reload => {
                 nova_daemon::file_watch::check_now();
                 Ok(Value::Bool(true))
             }
-            AdminRequest::Metrics => to_json(&self.components.collect_metrics()),
-            AdminRequest::Profiles => {
+            Request::Metrics => to_json(&self.components.collect_metrics()),
+            Request::Profiles => {
                 to_json(&self.guests.list().iter().flat_map(|guest| self.endpoint_profiles(guest)).collect::<Vec<_>>())
             }
-            AdminRequest::Denials => to_json(&self.denials()),
-            AdminRequest::Waiting => to_json(&self.decider.approvals.calls()),
-            AdminRequest::Word { id, allow } => self.resolve_held(id, allow),
-            AdminRequest::Replay { id } => to_json(&self.replay(&id)?),
+            Request::Denials => to_json(&self.denials()),
+            Request::Waiting => to_json(&self.decider.approvals.calls()),
+            Request::Word { id, allow } => self.resolve_held(id, allow),
+            Request::Replay { id } => to_json(&self.replay(&id)?),
         }
-    }
-
-    fn ready(&self) -> Readiness {
-        let checks: Vec<_> = self.components.required().collect();
-        let ready = checks.iter().all(|(_, problem)| problem.is_none());
-        Readiness { node: self.node.clone(), ready, checks, warnings: self.components.warnings(SystemTime::now()) }
     }
 
     /// Returns one row for the guest or, for a pod, one for each profile that its containers can have.
@@ -173,7 +111,16 @@ impl AdminState {
             approvals: approved.approvals.clone(),
             since: format_time(approved.loaded_at),
         });
-        EndpointProfile { app, pod_uid: guest.endpoint.pod_uid.to_string(), connected: guest.is_connected(), profile }
+
+        let AppIdentity { tenant, workload, image } = app;
+        EndpointProfile {
+            tenant,
+            workload,
+            image,
+            pod_uid: guest.endpoint.pod_uid.to_string(),
+            connected: guest.is_connected(),
+            profile,
+        }
     }
 
     fn denials(&self) -> Denials {
@@ -260,12 +207,6 @@ impl From<SyscallOutcome> for ReplayOutcome {
     fn from(SyscallOutcome { verdict, reason, profile, .. }: SyscallOutcome) -> Self {
         Self { verdict: verdict.as_str().to_owned(), reason: reason.to_owned(), profile: profile.to_string() }
     }
-}
-
-fn to_json(response: &impl Serialize) -> Result<Value, AdminError> {
-    let failed =
-        |error| AdminError::new(ErrorCode::Failed, format!("failed to serialize response: {error}"), "report this");
-    serde_json::to_value(response).map_err(failed)
 }
 
 fn format_time(time: SystemTime) -> String {

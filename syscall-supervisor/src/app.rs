@@ -17,6 +17,7 @@ use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::ShutdownSignal;
 use nova_daemon::sandbox::{self, Confinement, Sandbox};
 use nova_daemon::watchdog;
+use nova_proto::admin::Problem;
 use serde::Serialize;
 
 use crate::admin::AdminState;
@@ -51,6 +52,10 @@ pub(crate) enum AppError {
 
 /// Runs the daemon until it receives a shutdown signal.
 pub(crate) fn run(config: &Config) -> Result<(), AppError> {
+    if let Some(interval) = config.file_poll_interval {
+        nova_daemon::file_watch::set_idle_interval(interval);
+    }
+
     privileges::raise_file_limit().map_err(AppError::FileLimit)?;
     privileges::drop(CapabilitySet::empty(), config.run_as)?;
     let confinement = build_sandbox(config).enter()?;
@@ -209,15 +214,16 @@ impl Component for AuditComponent {
         self.required
     }
 
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         let remedy = "free up disk space, or make it writable by the daemon's user";
-        self.log.problem().map(|problem| format!("{problem}; {remedy}"))
+        self.log.problem().map(|problem| Problem::new(problem.code, format!("{problem}; {remedy}")))
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         // If the log is required, this is already reported as the component's problem.
         let problem = if self.required { None } else { self.problem() };
-        let warning = problem.map(|problem| format!("the audit log cannot be written: {problem}"));
+        let warning =
+            problem.map(|problem| Problem::new(problem.code, format!("the audit log cannot be written: {problem}")));
         warning.into_iter().chain(self.log.warning()).collect()
     }
 

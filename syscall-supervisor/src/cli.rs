@@ -8,8 +8,8 @@ use nova_daemon::admin::AdminClient;
 use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::logging;
 use nova_daemon::terminal::{self, CliError, EXIT_CODES};
+use nova_proto::admin::syscalls::Request;
 
-use crate::admin::AdminRequest;
 use crate::config::Config;
 use crate::{app, tables};
 
@@ -77,16 +77,14 @@ pub fn run() -> ExitCode {
     let outcome = match parse_command() {
         Command::Run { config } => run_daemon(&config).map(success),
         Command::Check { config } => check(&config).map(success),
-        Command::Ready(client) => {
-            client.check(&AdminRequest::Ready, tables::ready, |response| response["ready"] == true)
-        }
-        Command::Profiles(client) => client.show(&AdminRequest::Profiles, tables::profiles),
-        Command::Denials(client) => client.show(&AdminRequest::Denials, tables::denials),
-        Command::Waiting(client) => client.show(&AdminRequest::Waiting, tables::waiting),
-        Command::Allow { client, id } => client.show(&AdminRequest::Word { id, allow: true }, tables::verdict),
-        Command::Deny { client, id } => client.show(&AdminRequest::Word { id, allow: false }, tables::verdict),
-        Command::Replay { client, id } => client.find(&AdminRequest::Replay { id }, tables::replay),
-        Command::Metrics(client) => client.metrics(&AdminRequest::Metrics),
+        Command::Ready(client) => client.ready(&Request::Ready, tables::ready),
+        Command::Profiles(client) => client.show(&Request::Profiles, tables::profiles),
+        Command::Denials(client) => client.show(&Request::Denials, tables::denials),
+        Command::Waiting(client) => client.show(&Request::Waiting, tables::waiting),
+        Command::Allow { client, id } => client.show(&Request::Word { id, allow: true }, tables::verdict),
+        Command::Deny { client, id } => client.show(&Request::Word { id, allow: false }, tables::verdict),
+        Command::Replay { client, id } => client.find(&Request::Replay { id }, tables::replay),
+        Command::Metrics(client) => client.metrics(&Request::Metrics),
     };
 
     outcome.unwrap_or_else(|error| {

@@ -24,6 +24,8 @@ pub struct Config {
     pub(crate) hold: Option<Duration>,
     /// The UID and GID to switch to after startup. Requires starting as root.
     pub run_as: Option<(u32, u32)>,
+    /// `[files] poll_interval`.
+    pub(crate) file_poll_interval: Option<Duration>,
     /// Path of the endpoints file.
     pub endpoints: PathBuf,
     /// The location of profiles and their verification keys.
@@ -87,7 +89,8 @@ impl Config {
 
     fn parse(text: &str, path: &Path) -> Result<Self, Report> {
         let document = Document::new(text, path);
-        let sections = ["node", "endpoints", "profiles", "recording", "guests", "audit", "admin", "metrics", "sandbox"];
+        let sections =
+            ["node", "endpoints", "profiles", "recording", "guests", "audit", "admin", "metrics", "sandbox", "files"];
         document.deny_unknown_sections(&sections);
 
         let (node, sandbox) = parse_node(&document);
@@ -104,6 +107,7 @@ impl Config {
         let audit = parse_audit(&document);
         let socket = config::admin_socket(&document);
         let metrics = config::metrics(&document, 0, &[]);
+        let file_poll_interval = config::file_poll_interval(&document);
         document.finish()?;
 
         let assemble = || {
@@ -114,6 +118,7 @@ impl Config {
                 recordings,
                 hold,
                 run_as,
+                file_poll_interval,
                 endpoints: endpoints?,
                 profiles: profiles?,
                 guests: guests?,

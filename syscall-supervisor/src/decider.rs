@@ -170,7 +170,7 @@ pub(crate) fn missing_profile_message(app: &AppIdentity) -> String {
     let AppIdentity { tenant, workload, image } = app;
     let Some(image) = image else {
         return format!(
-            "workload {workload} of tenant {tenant} has no image in the endpoints file; set image: sha256:..."
+            "workload {workload} of tenant {tenant} has no image in the endpoints file; set image_digest: sha256:..."
         );
     };
 

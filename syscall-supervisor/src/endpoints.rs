@@ -117,7 +117,7 @@ fn to_endpoint(file: &str, placement: Placement) -> Result<Endpoint, EndpointsEr
         return Err(EndpointsError::IncompleteGuest { file: file.to_owned(), workload: workload.id });
     };
 
-    let app = AppIdentity { tenant: workload.tenant, workload: workload.id, image: endpoint.image };
+    let app = AppIdentity { tenant: workload.tenant, workload: workload.id, image: endpoint.image_digest };
     Ok(Endpoint {
         app,
         pod_uid,

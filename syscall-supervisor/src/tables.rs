@@ -1,26 +1,19 @@
 //! Formats admin responses as human-readable tables.
 
+use nova_daemon::admin::format_readiness;
 use nova_daemon::terminal::{cell, table};
+use nova_proto::admin::syscalls::{EndpointProfile, ReadyView};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::admin::{Denial, Denials, EndpointProfile, Readiness, Replay, ReplayOutcome};
+use crate::admin::{Denial, Denials, Replay, ReplayOutcome};
 use crate::approval::HeldCall;
 
 type FormatResult = Result<String, serde_json::Error>;
 
 pub(crate) fn ready(response: &Value) -> FormatResult {
-    let Readiness { node, ready, checks, warnings } = Readiness::deserialize(response)?;
-    let mut text = format!("{}: {}\n", if ready { "ready" } else { "not ready" }, cell(node));
-    let row =
-        |(name, problem): (String, Option<String>)| [name, yes_no(problem.is_none()), problem.unwrap_or_default()];
-    text += &table(["check", "ok", "problem"], checks.into_iter().map(row).collect(), "");
-
-    for warning in warnings {
-        text += &format!("warning: {}\n", cell(warning));
-    }
-
-    Ok(text)
+    let view = ReadyView::deserialize(response)?;
+    Ok(format_readiness(&view.node, &view.readiness, ""))
 }
 
 pub(crate) fn profiles(response: &Value) -> FormatResult {
@@ -29,14 +22,15 @@ pub(crate) fn profiles(response: &Value) -> FormatResult {
     Ok(table(header, rows, "the endpoints file has no endpoints for this node"))
 }
 
-fn profile_row(EndpointProfile { app, pod_uid, connected, profile }: EndpointProfile) -> [String; 8] {
-    let image = app.image.map(|image| image.to_string()).unwrap_or_default();
+fn profile_row(row: EndpointProfile) -> [String; 8] {
+    let EndpointProfile { tenant, workload, image, pod_uid, connected, profile } = row;
+    let image = image.map(|image| image.to_string()).unwrap_or_default();
     let [serial, since, approvals, sha256] = match profile {
         Some(active) => [active.serial.to_string(), active.since, active.approvals.join(", "), active.sha256],
         None => ["none".to_owned(), String::new(), String::new(), String::new()],
     };
 
-    let workload = format!("{}.{}", app.workload, app.tenant);
+    let workload = format!("{workload}.{tenant}");
     let connected = yes_no(connected);
     [workload, pod_uid, connected, serial, since, approvals, short_hash(&image), short_hash(&sha256)]
 }

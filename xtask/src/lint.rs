@@ -60,8 +60,8 @@ const CSI_DEPENDENCIES: [&str; 8] = [
     // Metrics encoding.
     "dtoa lock_api parking_lot parking_lot_core prometheus-client scopeguard",
     // Shared by all of the project's daemons.
-    "arc-swap cfg-if humantime ipnet memchr serde serde_core serde_json serde_spanned spiffe subtle thiserror toml \
-     toml_datetime toml_parser toml_writer winnow zeroize zmij",
+    "arc-swap cfg-if humantime ipnet memchr serde serde_core serde_json serde_spanned spiffe strum subtle thiserror \
+     toml toml_datetime toml_parser toml_writer winnow zeroize zmij",
 ];
 
 pub(crate) fn run() -> anyhow::Result<ExitCode> {

@@ -6,14 +6,15 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use nova_local::home::Home;
+use nova_proto::local::{Destination, Grant, Scope};
+use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 
 use super::access::{Access, AccessSet, ServiceAccess};
 use super::project::{PlannedService, Project};
 use super::service::Volumes;
-use crate::grant::{Destination, Grant, Scope};
-use crate::home::Home;
-use crate::{image, output};
+use crate::{image, output, secret};
 
 const RECORD: &str = "approvals.json";
 
@@ -126,8 +127,8 @@ fn workload_access(planned: &PlannedService, volumes: &Volumes) -> anyhow::Resul
     let mut access = vec![Access::Image(image)];
     access.extend(workload.grants.iter().map(grant_access));
     access.extend(workload.published.iter().map(|port| Access::Listen(port.listen)));
-    access.extend(workload.secrets.iter().map(|secret| Access::Secret(secret.describe())));
-    if workload.is_container() {
+    access.extend(workload.secrets.iter().map(|secret| Access::Secret(secret::describe(secret))));
+    if workload.runtime() == Runtime::Container {
         access.push(Access::HostKernel);
     }
 

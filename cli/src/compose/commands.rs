@@ -4,20 +4,19 @@ use std::path::PathBuf;
 use std::slice;
 
 use anyhow::{Context, ensure};
+use nova_local::home::Home;
+use nova_local::{names, records, rules, volume};
+use nova_proto::local::Workload;
+use nova_proto::spec::Runtime;
 use sha2::{Digest, Sha256};
 
-use super::approval;
-use super::ownership;
-use super::ports;
 use super::project::{PlannedService, Project, find_file};
 use super::runner::Runner;
 use super::service::{Condition, Volumes};
 use super::sources::Sources;
-use crate::home::Home;
+use super::{approval, ownership, ports};
 use crate::image::{self, PullPolicy};
-use crate::rules;
-use crate::workload::Workload;
-use crate::{emulation, lifecycle, names, output, run, volume};
+use crate::{emulation, lifecycle, output, run};
 
 #[derive(clap::Args)]
 struct ProjectArgs {
@@ -106,15 +105,15 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
         );
     }
 
-    for warning in warnings(&project, &plan, Workload::list(home)?, args.services.is_empty()) {
+    for warning in warnings(&project, &plan, records::list(home)?, args.services.is_empty()) {
         output::note(&format!("nova: warning: {warning}"));
     }
 
     // These checks come before any service is stopped to be recreated.
-    let existing = Workload::list(home)?;
+    let existing = records::list(home)?;
     let blocking = ports::check(home, &plan, &existing)?;
     let mut created = plan.iter().filter(|planned| !existing.iter().any(|workload| planned.can_reuse(workload)));
-    if let Some(planned) = created.find(|planned| !planned.draft.workload.is_container()) {
+    if let Some(planned) = created.find(|planned| planned.draft.workload.runtime() != Runtime::Container) {
         emulation::check(home, &planned.draft.workload)?;
     }
 
@@ -151,7 +150,7 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
         })?,
     };
 
-    let mut workloads = Workload::list(home)?;
+    let mut workloads = records::list(home)?;
     workloads.retain(|workload| workload.project.as_ref() == Some(&name));
 
     // Dependencies were created first, unless they have been recreated.
@@ -179,7 +178,7 @@ fn confirm_removal(home: &Home, project: &Project, volumes: &Volumes) -> anyhow:
     }
 
     let name = &project.name;
-    let mut exists = Workload::list(home)?.iter().any(|workload| workload.project.as_ref() == Some(name));
+    let mut exists = records::list(home)?.iter().any(|workload| workload.project.as_ref() == Some(name));
     for volume in volumes.values().filter(|volume| !volume.is_external) {
         exists |= volume::exists(home, &volume.name)?;
     }
@@ -215,7 +214,7 @@ fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut Planne
     let settings = (service.arguments(), &service.health_test, &service.mounts, host_paths, image.id.as_str());
     let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
     let Workload { name, service: names, grants, guest, .. } = &draft.workload;
-    hash.update(serde_json::to_vec(&(name, names, grants, &guest.hostnames))?);
+    hash.update(serde_json::to_vec(&(name, names, grants, &guest.options.hostnames))?);
     for (_, value) in &draft.secrets {
         hash.update(Sha256::digest(value));
     }

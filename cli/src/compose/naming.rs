@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, bail, ensure};
+use nova_local::rules::render::slug;
+use nova_local::volume::VolumeOwners;
 use nova_model::host::Host;
+use nova_proto::local::{ServiceNames, Workload};
 use sha2::{Digest, Sha256};
 
 use super::document::Node;
-use crate::rules::render::slug;
 use crate::run::parse_name;
-use crate::volume::VolumeOwners;
-use crate::workload::{ServiceNames, Workload};
 
 /// Leaves room for a [`suffix`] within the 63 characters of a workload's name.
 const MAX_STEM_LEN: usize = 50;

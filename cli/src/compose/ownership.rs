@@ -1,15 +1,15 @@
 //! Keeps a project from using or deleting the workloads and volumes of another.
 
 use anyhow::ensure;
+use nova_local::home::Home;
+use nova_local::projects::ProjectDirs;
+use nova_local::records;
+use nova_local::volume::{self, VolumeOwners};
+use nova_proto::local::{Destination, Workload};
 
 use super::project::Project;
 use super::service::Volumes;
-use crate::grant::Destination;
-use crate::home::Home;
 use crate::output;
-use crate::projects::ProjectDirs;
-use crate::volume::{self, VolumeOwners};
-use crate::workload::Workload;
 
 /// Fails if the project's name is in use by another directory, unless the user chose it on the command line.
 pub(super) fn check_name(home: &Home, project: &Project) -> anyhow::Result<()> {
@@ -59,7 +59,7 @@ pub(super) fn remove_volumes(
 /// Returns whether a project has workloads, volumes or callers.
 fn is_in_use(home: &Home, project: &str) -> anyhow::Result<bool> {
     let is_callee = |to: &Destination| matches!(to, Destination::Workload(to) if to.project(None) == Some(project));
-    for workload in Workload::list(home)? {
+    for workload in records::list(home)? {
         if workload.project.as_deref() == Some(project) || workload.grants.iter().any(|grant| is_callee(&grant.to)) {
             return Ok(true);
         }

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, bail};
+use nova_local::home::Home;
+use nova_proto::local::Workload;
 
 use super::project::PlannedService;
 use super::service::Condition;
-use crate::home::Home;
 use crate::lifecycle;
-use crate::workload::Workload;
 
 /// Fails if a service could not listen. Returns the outdated workloads whose port moves to a service that starts
 /// earlier, and that must therefore stop first.

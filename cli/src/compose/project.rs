@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use clap::Parser;
+use nova_local::home::Home;
+use nova_local::shares::SharedPaths;
+use nova_local::volume::VolumeOwners;
+use nova_local::{names, records};
+use nova_proto::local::{ExposedPort, Workload};
 
 use super::document::Document;
 use super::naming;
 use super::service::{Service, Volume, Volumes};
 use super::sources::Sources;
 use super::variables::Variables;
-use crate::home::Home;
-use crate::names;
 use crate::run::{Draft, Ownership, RunArgs};
-use crate::shares::SharedPaths;
-use crate::volume::VolumeOwners;
-use crate::workload::{ExposedPort, Workload};
 
 /// The default file names.
 const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
@@ -230,7 +230,7 @@ impl Project {
 
     /// Returns a workload for each service, with only its names.
     fn name_workloads(&self, home: &Home, services: &[Service]) -> anyhow::Result<Vec<Workload>> {
-        let mut all = Workload::list(home)?;
+        let mut all = records::list(home)?;
         let existing = all.len();
         for Service { naming, .. } in services {
             all.push(Workload {
@@ -254,7 +254,7 @@ impl Project {
         let mut draft = Draft::new(home, &args, shared.clone())?;
         let workload = &mut draft.workload;
         workload.service = Some(service.naming.names.clone());
-        workload.guest.hostnames = service.naming.hostnames();
+        workload.guest.options.hostnames = service.naming.hostnames();
         workload.grants = workload.grants.iter().map(|grant| names::canonical(grant, workload, named)).collect();
         if !service.health_test.is_empty() {
             workload.guest.healthcheck.get_or_insert_default().test.clone_from(&service.health_test);

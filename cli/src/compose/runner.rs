@@ -6,15 +6,16 @@ use std::thread::{self, sleep};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use nova_local::home::Home;
+use nova_local::{admin, records};
+use nova_proto::local::Workload;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::project::PlannedService;
 use super::service::Condition;
-use crate::home::Home;
 use crate::lifecycle::{self, State, is_active};
 use crate::terminal::{LineReader, write_output};
-use crate::workload::Workload;
-use crate::{node, observe, output, run};
+use crate::{observe, output, run};
 
 /// Delay between checks of the services' states and logs.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -102,7 +103,7 @@ impl<'a> Runner<'a> {
                 bail!("{name} exited with code {code}; see `nova logs {name}`");
             }
 
-            let status = node::status(self.home)?;
+            let status = admin::status(self.home)?;
             let restarts = lifecycle::restart_count(&status, workload);
             ensure!(restarts <= *earlier_restarts, "{name} has exited and restarted; see `nova logs {name}`");
         }
@@ -145,7 +146,7 @@ impl<'a> Runner<'a> {
     /// Creates the service's workload, or reuses one with the same hash.
     fn launch(&mut self, planned: PlannedService) -> anyhow::Result<()> {
         let home = self.home;
-        let existing = Workload::list(home)?.into_iter().find(|workload| planned.owns(workload));
+        let existing = records::list(home)?.into_iter().find(|workload| planned.owns(workload));
         let is_reusable = existing.as_ref().is_some_and(|workload| planned.can_reuse(workload));
 
         let PlannedService { service, mut draft, depth } = planned;
@@ -168,7 +169,7 @@ impl<'a> Runner<'a> {
                 output::note(&format!("{name}: {action}"));
                 lifecycle::start_one(home, &workload)?;
 
-                let status = node::status(home)?;
+                let status = admin::status(home)?;
                 earlier_restarts = lifecycle::restart_count(&status, &workload);
                 (workload, log)
             }
@@ -232,7 +233,7 @@ impl<'a> Runner<'a> {
 
         for RunningService { workload, log, has_ended, .. } in &mut self.services {
             let name = workload.short_name();
-            let is_removed = !workload.path(self.home).exists();
+            let is_removed = !records::path(self.home, workload).exists();
             let state = if is_removed { State::Stopped } else { lifecycle::state(self.home, workload)? };
 
             for _ in 0..MAX_READS {

@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
 use nova_daemon::files::parent_dir;
-
-use crate::home::Home;
-use crate::shares::{SharedPaths, read_text};
+use nova_local::home::Home;
+use nova_local::shares::{SharedPaths, read_text};
 
 /// A reader that remembers the files of a project.
 #[derive(Default)]

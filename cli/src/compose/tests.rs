@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use nova_local::home::Home;
 use nova_model::spec::HealthcheckSpec;
+use nova_proto::spec::Runtime;
 
 use super::access::AccessSet;
 use super::approval::{describe, growth, requested};
@@ -11,7 +13,6 @@ use super::document::Document;
 use super::project::{PlannedService, Project};
 use super::runner::format_line;
 use super::variables::Variables;
-use crate::home::Home;
 
 fn variables() -> Variables {
     Variables::from_host([("SET", "value"), ("EMPTY", "")].map(|(name, value)| (name.into(), value.into())))
@@ -173,10 +174,11 @@ services:
     let env: Vec<_> = guest.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(env, ["FLAG=yes", "FROM_FILE=a b", "MODE=0755", "SET=value", "x-y=1"]);
 
-    let texts = [&guest.workdir, &guest.user, &guest.stop_signal, &guest.sandbox, &guest.restart].map(Option::as_deref);
-    assert_eq!(texts, [Some("/srv"), Some("1000"), Some("SIGQUIT"), Some("microvm"), None]);
-    assert_eq!([guest.stop_timeout_s, guest.memory_mib, guest.millicpus], [60, 1024, 500].map(Some));
-    assert!(guest.read_only && guest.tty && guest.stdin && workload.is_dedicated && !guest.attach);
+    let texts = [&guest.workdir, &guest.user, &guest.stop_signal, &guest.restart].map(Option::as_deref);
+    assert_eq!(texts, [Some("/srv"), Some("1000"), Some("SIGQUIT"), None]);
+    assert_eq!(guest.runtime, Some(Runtime::Microvm));
+    assert_eq!([guest.options.stop_timeout_s, guest.memory_mib, guest.options.millicpus], [60, 1024, 500].map(Some));
+    assert!(guest.options.read_only && guest.tty && guest.stdin && workload.is_dedicated && !guest.attach);
 
     let published: Vec<_> = workload.published.iter().map(|port| format!("{}>{}", port.listen, port.target)).collect();
     assert_eq!(published, ["127.0.0.1:8080>80", "[::1]:8443>443"]);

@@ -1,5 +1,7 @@
 //! The problems that a running node can have, with their remedies. docs/troubleshooting.md lists them all.
 
+use nova_proto::admin::ProblemCode;
+
 use super::Status::{self, Fail, Note, Warn};
 
 /// A kind of problem.
@@ -109,41 +111,32 @@ pub(super) const CAUSES: &[Cause] = &[
     Cause { status: Note, ..warn("supervisor.settings", "") },
 ];
 
-/// Maps the messages of `ready` to IDs: the component, a part of the message, and the ID. The first match applies.
-const MESSAGES: &[(&str, &str, &str)] = &[
-    ("audit", "MiB are free on its disk", "disk.full"),
-    ("audit", "No space left", "disk.full"),
-    ("audit", "MiB are free", "disk.low"),
-    ("audit", "cannot be written", "audit.unwritable"),
-    ("policy", "no policy is active", "policy.inactive"),
-    ("policy", "rejected (bad_signature)", "policy.wrong_key"),
-    ("policy", "rejected (unknown_key)", "policy.wrong_key"),
-    ("policy", "rejected (server_unreachable)", "policy.unreachable"),
-    ("policy", "rejected (server_timeout)", "policy.unreachable"),
-    ("policy", "rejected (store_failed)", "policy.store"),
-    ("policy", "rejected (expired)", "policy.expired"),
-    ("policy", "rejected (", "policy.rejected"),
-    ("policy", "has expired", "policy.expired"),
-    ("policy", "expires soon", "policy.expiring"),
-    ("[identity]", "authorized_delegates", "spire.unauthorized"),
-    ("[identity]", "request to the SPIRE agent", "spire.unavailable"),
-    ("[identity]", "from the SPIRE agent yet", "spire.unavailable"),
-    ("[identity]", "", "identity.invalid"),
-    ("SVIDs", "overdue for renewal", "svid.expiring"),
-    ("[resolver] servers", "", "dns.failing"),
-    ("[credentials]", "the store is unavailable", "vault.unavailable"),
-    ("[credentials]", "swapped to disk", "supervisor.warning"),
-    ("[credentials]", "", "credential.invalid"),
-    ("endpoints", "not connected to the node agent", "agent.disconnected"),
-    ("endpoints", "endpoints file rejected", "endpoints.invalid"),
-    ("endpoints", "has never connected to this instance", "supervisor.warning"),
-    ("configuration", "mode is dev", "supervisor.settings"),
-    ("configuration", "[lab]", "supervisor.settings"),
-];
-
-/// Returns the ID of a message of `ready`, if it has a specific one.
-pub(super) fn classify(component: &str, message: &str) -> Option<&'static str> {
-    MESSAGES.iter().find(|(name, part, _)| *name == component && message.contains(part)).map(|(.., id)| *id)
+/// Returns the ID of a problem that `ready` reports, if it has a specific one.
+pub(super) fn id_of(code: ProblemCode) -> Option<&'static str> {
+    Some(match code {
+        ProblemCode::DiskFull => "disk.full",
+        ProblemCode::DiskLow => "disk.low",
+        ProblemCode::AuditUnwritable => "audit.unwritable",
+        ProblemCode::PolicyInactive => "policy.inactive",
+        ProblemCode::PolicyWrongKey => "policy.wrong_key",
+        ProblemCode::PolicyUnreachable => "policy.unreachable",
+        ProblemCode::PolicyStore => "policy.store",
+        ProblemCode::PolicyExpired => "policy.expired",
+        ProblemCode::PolicyExpiring => "policy.expiring",
+        ProblemCode::PolicyRejected => "policy.rejected",
+        ProblemCode::SpireUnavailable => "spire.unavailable",
+        ProblemCode::SpireUnauthorized => "spire.unauthorized",
+        ProblemCode::IdentityInvalid => "identity.invalid",
+        ProblemCode::SvidExpiring => "svid.expiring",
+        ProblemCode::DnsFailing => "dns.failing",
+        ProblemCode::VaultUnavailable => "vault.unavailable",
+        ProblemCode::CredentialInvalid => "credential.invalid",
+        ProblemCode::AgentDisconnected => "agent.disconnected",
+        ProblemCode::EndpointsInvalid => "endpoints.invalid",
+        ProblemCode::SupervisorUnavailable => "agent.no_supervisor",
+        ProblemCode::LabSettings => "supervisor.settings",
+        ProblemCode::EndpointStatus | ProblemCode::Other => return None,
+    })
 }
 
 const fn fail(id: &'static str, fix: &'static str) -> Cause {
@@ -176,7 +169,13 @@ mod tests {
                 assert!(CAUSES.iter().position(matches).is_some_and(|first| first > index), "{}: {prefix}", cause.id);
             }
         }
-        assert!(MESSAGES.iter().all(|(.., id)| CAUSES.iter().any(|cause| cause.id == *id)));
+    }
+
+    #[test]
+    fn every_code_has_a_cause() {
+        for id in <ProblemCode as strum::VariantArray>::VARIANTS.iter().copied().filter_map(id_of) {
+            assert!(CAUSES.iter().any(|cause| cause.id == id), "{id}");
+        }
     }
 
     #[test]

@@ -8,18 +8,17 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
-use anyhow::anyhow;
 use nix::sys::socket::{getsockopt, sockopt};
-use nova_agent::admin::{AdminRequest, NodeStatus, SOCKET_NAME, client};
+use nova_agent::admin::{AdminRequest, NodeStatus, SOCKET_NAME};
 use nova_agent::failure::FailureReason;
 use nova_agent::pods::{Phase, PodStatus};
-use nova_supervisor::admin::protocol::{EndpointView, ReadyView};
+use nova_daemon::admin::{CallError, call};
+use nova_proto::admin::supervisor::{EndpointView, Prerequisite, Request};
+use nova_proto::admin::{ErrorCode, Problem, ProblemCode, Readiness};
+use nova_proto::phase::{Phase as EndpointPhase, PhaseReason};
 use nova_supervisor::config::Config;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::json;
 
-use super::causes::{CAUSES, Cause, classify};
+use super::causes::{CAUSES, Cause, id_of};
 use super::discover::{Agent, Daemon, LOCAL_SUPERVISOR, Node, Supervisor};
 use super::{Check, Scope, Status};
 
@@ -49,12 +48,10 @@ struct ReportedCause {
     check: usize,
 }
 
-/// The response to `ready`.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Readiness {
-    Network(ReadyView),
-    Syscall { checks: Vec<(String, Option<String>)>, warnings: Vec<String> },
+/// The agent's responses.
+struct AgentState {
+    status: NodeStatus,
+    readiness: Readiness,
 }
 
 /// Checks all daemons. Takes at most twice `timeout`: once for the agent, and once for all supervisors.
@@ -62,8 +59,8 @@ pub(super) fn check(mut node: Node, timeout: Duration) -> Vec<Check> {
     let is_local = node.home.is_some();
     let mut examined = Vec::new();
     if let Some(agent) = node.agent.take() {
-        let mut findings = match agent_status(&agent, timeout) {
-            Ok(status) => {
+        let mut findings = match agent_state(&agent, timeout) {
+            Ok(AgentState { status, readiness }) => {
                 for managed in &status.supervisors {
                     let supervisor = agent.supervisor(&managed.name, managed.pid);
                     if managed.pid == 0 {
@@ -78,7 +75,7 @@ pub(super) fn check(mut node: Node, timeout: Duration) -> Vec<Check> {
                         node.add(supervisor);
                     }
                 }
-                agent_findings(&status, is_local)
+                agent_findings(&status, &readiness, is_local)
             }
             Err(finding) => vec![finding],
         };
@@ -107,13 +104,13 @@ pub(super) fn check(mut node: Node, timeout: Duration) -> Vec<Check> {
 
 /// Returns whether the agent responds and can run workloads.
 pub(super) fn is_settled(node: &Node, timeout: Duration) -> bool {
-    let is_ready = |agent| agent_status(agent, timeout).is_ok_and(|status| status.missing_prerequisites.is_empty());
+    let is_ready = |agent| agent_state(agent, timeout).is_ok_and(|state| state.readiness.ready);
     node.agent.as_ref().is_none_or(is_ready)
 }
 
 /// Returns whether nothing listens on the agent's socket.
 pub(super) fn is_agent_down(node: &Node, timeout: Duration) -> bool {
-    node.agent.as_ref().is_none_or(|agent| agent_status(agent, timeout).is_err_and(|error| error.id == "agent.down"))
+    node.agent.as_ref().is_none_or(|agent| agent_state(agent, timeout).is_err_and(|error| error.id == "agent.down"))
 }
 
 /// Turns findings into checks, with root causes first and each symptom listed under its cause.
@@ -181,22 +178,18 @@ fn node_check(id: &str, daemon: &Daemon, detail: &str) -> Check {
     Check { id: id.to_owned(), ..Check::new(&daemon.name, Scope::Node, Ok(detail.to_owned())) }
 }
 
-fn agent_status(agent: &Agent, timeout: Duration) -> Result<NodeStatus, Finding> {
-    let run_dir = agent.run_dir.clone();
-    query(agent.run_dir.join(SOCKET_NAME), ["agent.down", "agent.hung"], timeout, move |_| {
-        let response = client::send_request(&run_dir, &AdminRequest::Status)?;
-        response.status.ok_or_else(|| anyhow!("no status was sent"))
+fn agent_state(agent: &Agent, timeout: Duration) -> Result<AgentState, Finding> {
+    query(agent.run_dir.join(SOCKET_NAME), ["agent.down", "agent.hung"], timeout, |socket| {
+        Ok(AgentState { status: call(socket, &AdminRequest::Status)?, readiness: call(socket, &AdminRequest::Ready)? })
     })
 }
 
-fn agent_findings(status: &NodeStatus, is_local: bool) -> Vec<Finding> {
-    let errors = status.errors.iter().map(|error| Finding::new("endpoints.invalid", error));
-    let missing = status.missing_prerequisites.iter().map(|missing| {
-        Finding::new(if missing.contains("supervisor") { "agent.no_supervisor" } else { "agent.not_ready" }, missing)
-    });
+fn agent_findings(status: &NodeStatus, readiness: &Readiness, is_local: bool) -> Vec<Finding> {
+    let problems = readiness.failures().chain(&readiness.warnings);
+    let problems = problems.map(|problem| Finding::from_problem(problem, "agent.not_ready"));
     let pods = status.pods.iter().filter_map(|summary| pod_finding(&summary.status, is_local));
 
-    errors.chain(missing).chain(pods).collect()
+    problems.chain(pods).collect()
 }
 
 fn pod_finding(pod: &PodStatus, is_local: bool) -> Option<Finding> {
@@ -230,28 +223,20 @@ fn supervisor_findings(supervisor: &Supervisor, timeout: Duration) -> Vec<Findin
     findings
 }
 
-fn readiness_findings(socket: &Path) -> anyhow::Result<Vec<Finding>> {
-    match request(socket, "ready")? {
-        Readiness::Network(ready) => {
-            let endpoints: Vec<_> = request(socket, "endpoints")?;
-            Ok(network_findings(ready, &endpoints))
-        }
-        Readiness::Syscall { checks, warnings } => {
-            let mut findings = Vec::new();
-            for (component, problem) in checks {
-                if let Some(problem) = problem {
-                    findings.push(Finding::classify(&component, problem, "supervisor.not_ready"));
-                }
-            }
+fn readiness_findings(socket: &Path) -> Result<Vec<Finding>, CallError> {
+    let readiness: Readiness = call(socket, &Request::Ready)?;
+    let endpoints: Vec<EndpointView> = match call(socket, &Request::Endpoints) {
+        // A syscall supervisor has no such request.
+        Err(CallError::Rejected(error)) if error.code == ErrorCode::BadInput => Vec::new(),
+        result => result?,
+    };
 
-            // Its warnings have no component, and only those about the audit log have a specific remedy.
-            for warning in warnings {
-                findings.push(Finding::classify("audit", warning, "supervisor.warning"));
-            }
+    let failed = readiness.failures().map(|problem| Finding::from_problem(problem, "supervisor.not_ready"));
 
-            Ok(findings)
-        }
-    }
+    // The endpoint list has the reasons behind the warnings about endpoints, and is not truncated.
+    let warnings = readiness.warnings.iter().filter(|warning| warning.code != ProblemCode::EndpointStatus);
+    let warnings = warnings.map(|warning| Finding::from_problem(warning, "supervisor.warning"));
+    Ok(failed.chain(warnings).chain(endpoints.iter().flat_map(endpoint_findings)).collect())
 }
 
 /// Parses a configuration file. Unlike `nova-supervisor check`, this does not depend on the user or network namespace.
@@ -271,53 +256,41 @@ fn config_finding(path: &Path) -> Option<Finding> {
     Some(finding.about(&path.display().to_string()))
 }
 
-fn network_findings(ready: ReadyView, endpoints: &[EndpointView]) -> Vec<Finding> {
-    let failed = ready.checks.into_iter().filter(|check| !check.ok);
-    let failed = failed.map(|check| Finding::classify(&check.name, check.message, "supervisor.not_ready"));
-    let components = ready.warning_components.iter().map(String::as_str).chain(std::iter::repeat(""));
-
-    // The endpoint list has the reasons behind the other warnings about endpoints, and is not truncated.
-    let warnings = components
-        .zip(ready.warnings)
-        .filter(|(component, warning)| *component != "endpoints" || classify(component, warning).is_some())
-        .map(|(component, warning)| Finding::classify(component, warning, "supervisor.warning"));
-    failed.chain(warnings).chain(endpoints.iter().flat_map(endpoint_findings)).collect()
-}
-
 fn endpoint_findings(endpoint: &EndpointView) -> Vec<Finding> {
     let EndpointView { workload, pod_uid, phase, reason, message, lacks, .. } = endpoint;
     let name = if workload.is_empty() { format!("pod {pod_uid}") } else { format!("workload {workload} ({pod_uid})") };
 
-    let kind = match reason.as_str() {
-        "" | "waiting_for_ready" | "ordered" | "superseded" | "shutdown" | "drain_timeout" => None,
-        "waiting_for_svid" | "svid_timeout" | "svid_expired" => Some(("svid.missing", workload)),
-        "svid_not_renewed" => Some(("svid.expiring", workload)),
-        "route_missing" => Some(("route.missing", workload)),
-        "waiting_for_policy" => Some(("endpoint.no_policy", workload)),
-        "audit_unavailable" => Some(("endpoint.no_audit", workload)),
-        "presence_lost" => Some(("app.down", workload)),
-        "guest_refused" | "guest_unreachable" | "upstream_timeout" | "waiting_for_backend" => {
-            Some((if phase == "UNHEALTHY" { "app.down" } else { "app.starting" }, workload))
+    let workload = workload.as_str();
+    let kind = match reason {
+        _ if !reason.needs_attention() => None,
+        PhaseReason::WaitingForSvid | PhaseReason::SvidTimeout | PhaseReason::SvidExpired => {
+            Some(("svid.missing", workload))
         }
-        _ => Some(("endpoint.failed", reason)),
+        PhaseReason::SvidNotRenewed => Some(("svid.expiring", workload)),
+        PhaseReason::RouteMissing => Some(("route.missing", workload)),
+        PhaseReason::WaitingForPolicy => Some(("endpoint.no_policy", workload)),
+        PhaseReason::AuditUnavailable => Some(("endpoint.no_audit", workload)),
+        PhaseReason::PresenceLost => Some(("app.down", workload)),
+        PhaseReason::GuestRefused
+        | PhaseReason::GuestUnreachable
+        | PhaseReason::UpstreamTimeout
+        | PhaseReason::WaitingForBackend => {
+            Some((if *phase == EndpointPhase::Unhealthy { "app.down" } else { "app.starting" }, workload))
+        }
+        _ => Some(("endpoint.failed", reason.as_str())),
     };
 
     let mut findings = Vec::new();
     if let Some((id, subject)) = kind {
         findings.push(Finding::new(id, format!("{name}: {message} ({reason})")).about(subject));
     }
-    for credential in lacks.iter().filter_map(|need| need.strip_prefix("credential:")) {
+    for need in lacks {
+        let Prerequisite::Credential(credential) = need else { continue };
         let detail = format!("{name}: credential {credential} has no value");
         findings.push(Finding::new("credential.missing", detail).about(credential));
     }
 
     findings
-}
-
-fn request<T: DeserializeOwned>(socket: &Path, op: &str) -> anyhow::Result<T> {
-    let response = nova_daemon::admin::send_request(socket, format!("{}\n", json!({"op": op})).as_bytes())?;
-    let value = response.map_err(|error| anyhow!("{}", error.message))?;
-    Ok(serde_json::from_value(value)?)
 }
 
 /// Runs `exchange` with the daemon on `socket`. The thread is abandoned after `timeout`, since even `connect` blocks
@@ -326,7 +299,7 @@ fn query<T: Send + 'static>(
     socket: PathBuf,
     [down, hung]: [&'static str; 2],
     timeout: Duration,
-    exchange: impl FnOnce(&Path) -> anyhow::Result<T> + Send + 'static,
+    exchange: impl FnOnce(&Path) -> Result<T, CallError> + Send + 'static,
 ) -> Result<T, Finding> {
     let path = socket.display().to_string();
     let pid = Arc::new(OnceLock::new());
@@ -351,7 +324,7 @@ fn query_blocking<T>(
     socket: &Path,
     down: &'static str,
     pid: &OnceLock<i32>,
-    exchange: impl FnOnce(&Path) -> anyhow::Result<T>,
+    exchange: impl FnOnce(&Path) -> Result<T, CallError>,
 ) -> Result<T, Finding> {
     let path = socket.display();
 
@@ -376,7 +349,7 @@ fn query_blocking<T>(
     }
     drop(stream);
 
-    exchange(socket).map_err(|error| Finding::new("admin.failed", format!("failed to query {path}: {error:#}")))
+    exchange(socket).map_err(|error| Finding::new("admin.failed", format!("admin request failed: {error}")))
 }
 
 impl Finding {
@@ -385,8 +358,8 @@ impl Finding {
         Self { id, detail: detail.into(), subject: String::new() }
     }
 
-    fn classify(component: &str, message: String, default: &'static str) -> Self {
-        Self::new(classify(component, &message).unwrap_or(default), message)
+    fn from_problem(problem: &Problem, default: &'static str) -> Self {
+        Self::new(id_of(problem.code).unwrap_or(default), &problem.message)
     }
 
     fn about(self, subject: &str) -> Self {

@@ -3,28 +3,31 @@
 use std::path::Path;
 
 use nova_agent::admin::client::send_request;
-use nova_agent::admin::{AdminRequest, AdminResponse, NodeStatus};
+use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::guest::{Accel, KvmError};
 
 use super::{Check, Scope, problem};
 use crate::emulation;
 
 pub(super) fn check(home: &Path, is_agent_hung: bool) -> Vec<Check> {
-    let ask = |request| if is_agent_hung { None } else { send_request(&home.join("run"), &request).ok() };
+    if is_agent_hung {
+        return Vec::from_iter(availability(None));
+    }
 
-    let mut checks = Vec::from_iter(availability(ask(AdminRequest::CheckKvm)));
-    if let Some(AdminResponse { status: Some(status), .. }) = ask(AdminRequest::Status) {
+    let run_dir = home.join("run");
+    let kvm_error = send_request::<Option<KvmError>>(&run_dir, &AdminRequest::CheckKvm);
+    let from_node = kvm_error.ok().map(|error| error.map_or(Ok(()), Err));
+
+    let mut checks = Vec::from_iter(availability(from_node));
+    if let Ok(status) = send_request(&run_dir, &AdminRequest::Status) {
         checks.extend(emulated_workloads(&status));
     }
     checks
 }
 
 /// Prefers the result of the node, which starts the VMs. Returns `None` without QEMU.
-fn availability(from_node: Option<AdminResponse>) -> Option<Check> {
-    let result = match from_node {
-        Some(response) => response.kvm_error.map_or(Ok(()), Err),
-        None => emulation::check_own_kvm()?,
-    };
+fn availability(from_node: Option<Result<(), KvmError>>) -> Option<Check> {
+    let result = from_node.or_else(emulation::check_own_kvm)?;
 
     Some(match result {
         Ok(()) => Check::new("KVM", Scope::Microvm, Ok("runs a test VM".to_owned())),

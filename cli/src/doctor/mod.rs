@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use nova_local::home::Home;
+use nova_local::{admin, host};
 use serde::Serialize;
 
 use self::discover::Node;
-use crate::home::Home;
-use crate::{host, node, output};
+use crate::{node, output};
 
 /// How long after its start the local node may still be coming up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -155,7 +156,7 @@ fn check_local_node(home: &Path, timeout: Duration) -> Vec<Check> {
         && let Ok(elapsed) = started.elapsed()
         && let Some(remaining) = STARTUP_TIMEOUT.checked_sub(elapsed)
     {
-        let _timed_out = node::poll(remaining, || Ok(health::is_settled(&local, timeout).then_some(())));
+        let _timed_out = admin::poll(remaining, || Ok(health::is_settled(&local, timeout).then_some(())));
     }
 
     health::check(local, timeout)

@@ -8,10 +8,10 @@ use std::process::{Command, Stdio};
 use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetAttr};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
+use nova_local::{config, host};
 
-use super::Scope::{All, Container, Microvm, Optional};
-use super::{Check, Outcome, Scope, problem};
-use crate::{host, node};
+use super::Scope::{self, All, Container, Microvm, Optional};
+use super::{Check, Outcome, problem};
 
 const INSTALL: &str = "cargo xtask install";
 /// Free space below which a typical image no longer fits, in bytes.
@@ -200,7 +200,7 @@ fn landlock() -> Outcome {
 }
 
 fn dns_servers() -> Outcome {
-    let servers = node::dns_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+    let servers = config::dns_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     if servers.is_empty() {
         return problem("only the names in /etc/hosts resolve", "add a nameserver line to /etc/resolv.conf");
     }

@@ -12,13 +12,13 @@ use nova_agent::guest::JailedTools;
 use nova_images::flatten::Tree;
 use nova_images::space::FloorWriter;
 use nova_images::store::{ImageStore, Staging};
+use nova_local::host;
 use nova_proto::ids::ImageDigest;
 use oci_spec::image::{Arch, Descriptor, Os};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use super::progress::Progress;
-use crate::host;
 
 /// The limit of containerd and of the reference registry for manifests, doubled for long build histories.
 const MAX_DOCUMENT_BYTES: u64 = 8 << 20;

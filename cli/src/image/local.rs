@@ -10,13 +10,13 @@ use anyhow::{Context, bail, ensure};
 use nova_images::flatten::clean;
 use nova_images::space::FloorWriter;
 use nova_images::store::{ImageStore, normalize};
+use nova_local::shares::SharedPaths;
 use nova_proto::ids::ImageDigest;
 use oci_spec::distribution::Reference;
 use oci_spec::image::{ANNOTATION_REF_NAME, Descriptor};
 use serde::Deserialize;
 
 use super::import::{Blob, Document, Manifest, Source, decompress, import, read_document, sha256};
-use crate::shares::SharedPaths;
 
 const TRANSPORTS: [&str; 3] = ["oci", "oci-archive", "docker-archive"];
 const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];

@@ -12,19 +12,19 @@ use std::os::unix::fs::MetadataExt;
 use anyhow::{Context, bail, ensure};
 use indicatif::DecimalBytes;
 use nova_images::store::{Image, ImageStore, NamedImage, normalize};
+use nova_local::home::Home;
+use nova_local::profile::{SHORT_ID_LEN, short_id};
+use nova_local::shares::SharedPaths;
+use nova_local::{records, trash};
 use nova_proto::ids::ImageDigest;
+use nova_proto::local::Workload;
 use oci_spec::distribution::Reference;
 use serde::Serialize;
 
 pub(crate) use self::import::parse_platform;
 use self::local::LocalImage;
-use crate::home::Home;
 use crate::output;
-use crate::shares::SharedPaths;
-use crate::workload::Workload;
 
-/// Hex digits of an ID in listings, and the shortest prefix that selects an image.
-const SHORT_ID_LEN: usize = 12;
 /// The width that the other columns leave.
 const MAX_NAME_WIDTH: usize = 46;
 /// Bounds the text from an image or a registry in an error message.
@@ -130,7 +130,7 @@ pub(crate) fn list(home: &Home, args: &ImagesArgs) -> anyhow::Result<()> {
 pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
     let store = home.images();
     let _lock = home.lock()?;
-    let workloads = Workload::with_storage(home)?;
+    let workloads = records::with_storage(home)?;
     let user = |id: &ImageDigest| workloads.iter().find(|it| it.guest.image.as_deref() == Some(id.as_str()));
 
     for reference in &args.images {
@@ -170,7 +170,7 @@ pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
 }
 
 fn delete(store: &ImageStore, id: &ImageDigest) -> anyhow::Result<()> {
-    let removed = store.remove(id, |dir| crate::node::remove_tree(dir).map_err(io::Error::other));
+    let removed = store.remove(id, |dir| trash::remove_tree(dir).map_err(io::Error::other));
     removed.with_context(|| format!("failed to remove image {}", short_id(id)))?;
 
     output::print(&format!("Deleted {}\n", short_id(id)))
@@ -278,10 +278,6 @@ fn listings(store: &ImageStore) -> anyhow::Result<Vec<Listing>> {
 
     images.sort_by_key(|image| (std::cmp::Reverse(image.pulled_at), image.id.clone()));
     Ok(images)
-}
-
-pub(crate) fn short_id(id: &ImageDigest) -> &str {
-    &id.as_str()["sha256:".len()..][..SHORT_ID_LEN]
 }
 
 /// Cuts the middle out of a long name, since both its ends are significant.

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use zeroize::Zeroizing;
 
 use super::import::{Blob, Document, Source, import, read_document, sha256};
-use super::transport::{Authorization, Transport, is_loopback};
+use super::transport::{Authorization, CertificateError, Transport, is_loopback};
 use crate::output;
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
@@ -76,7 +76,7 @@ impl Registry {
         let mut probe = transport.get(&base, ANY_TYPE, &Authorization::Anonymous);
 
         // Like Docker, try plain HTTP if a loopback registry does not speak TLS.
-        if is_loopback(&base) && probe.as_ref().is_err_and(|error| !error.to_string().contains("certificate")) {
+        if is_loopback(&base) && probe.as_ref().is_err_and(|error| !error.is::<CertificateError>()) {
             base = Url::parse(&format!("http://{host}/v2/"))?;
             probe = transport.get(&base, ANY_TYPE, &Authorization::Anonymous);
         }

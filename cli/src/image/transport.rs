@@ -55,6 +55,11 @@ enum AddressZone {
 #[derive(Default)]
 struct PinningResolver(Mutex<HashMap<String, Vec<IpAddr>>>);
 
+/// A server speaks TLS, but its certificate is not trusted.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; set SSL_CERT_FILE to its CA")]
+pub(super) struct CertificateError(String);
+
 impl Transport {
     pub(super) fn new(registry: &Url) -> anyhow::Result<Self> {
         let resolver = Arc::new(PinningResolver::default());
@@ -152,10 +157,23 @@ fn variable(name: &str) -> Option<String> {
 
 /// Describes a failed request without its URL, which may contain a signature.
 fn explain(url: &Url, error: reqwest::Error) -> anyhow::Error {
-    let cause = anyhow::Error::new(error.without_url()).root_cause().to_string();
-    let is_tls = cause.contains("certificate");
-    let remedy = if is_tls { "set SSL_CERT_FILE to its CA" } else { "check the network and HTTPS_PROXY" };
-    anyhow::anyhow!("failed to reach {}: {cause}; {remedy}", url.host_str().unwrap_or_default())
+    let error = anyhow::Error::new(error.without_url());
+    let message = format!("failed to reach {}: {}", url.host_str().unwrap_or_default(), error.root_cause());
+    if error.chain().any(is_certificate_error) {
+        return CertificateError(message).into();
+    }
+    anyhow::anyhow!("{message}; check the network and HTTPS_PROXY")
+}
+
+/// Looks inside I/O errors, whose `source` skips the error that they wrap.
+fn is_certificate_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
+        Some(inner) => is_certificate_error(inner),
+        None => matches!(
+            error.downcast_ref(),
+            Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented)
+        ),
+    }
 }
 
 impl AddressZone {

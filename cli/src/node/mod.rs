@@ -19,9 +19,6 @@
 //! | `syscalls/`, `syscall-inputs/` | Audit log and admin socket; profiles and endpoints | The syscall supervisor |
 //! | `recordings/` | Syscalls of `--record` runs | The syscall supervisor |
 
-mod client;
-mod config;
-mod pki;
 mod publish;
 
 use std::fs::{self, File};
@@ -35,26 +32,17 @@ use anyhow::{Context, bail};
 use nova_agent::admin::NodeStatus;
 use nova_agent::host::{start_time, stop_signal};
 use nova_agent::shared_name;
+use nova_local::admin::{poll, signal, status, syscall_socket};
+use nova_local::home::{self, Home, StateLock};
+use nova_local::{config, pki};
 
-pub(crate) use self::client::{
-    Instance, audit_logs, poll, query, remove_tree, request, signal, status, syscall_socket,
-};
-pub(crate) use self::config::{
-    KEY_ID, TRUST_DOMAIN, address, agent_command, dns_servers, host_name, loopback_addr, pod,
-};
-pub(crate) use self::pki::issue_with_new_ca;
 pub(crate) use self::publish::{apply, compile, remove_secrets, store_secrets};
-use crate::home::{self, Home, StateLock};
-use crate::{disk, host, output};
+use crate::output;
 
 /// Covers building the initramfs and probing KVM.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a command waits silently for a node that it did not start. A crashed daemon is back sooner.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
-/// The only variables that the daemons inherit. The rest of the environment may hold secrets.
-const INHERITED_VARIABLES: [&str; 6] =
-    ["NOVA_KERNEL", "NOVA_PATH", "RUST_LOG", "SSL_CERT_FILE", "SSL_CERT_DIR", "TMPDIR"];
-
 /// Starts the node unless it is running, and returns its status once it can run workloads.
 pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
     let mut daemon: Option<Child> = None;
@@ -67,7 +55,7 @@ pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
         }
         if daemon_pid(home).is_none() {
             match daemon.as_mut().map(Child::try_wait).transpose()? {
-                None => daemon = Some(spawn_daemon(home)?),
+                None => daemon = Some(nova_local::spawn::spawn(home)?),
                 Some(Some(exit)) if !exit.success() => {
                     bail!("failed to start the node:\n{}", log_tail(home, log_start))
                 }
@@ -88,16 +76,6 @@ pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
         Ok((is_synced && UnixStream::connect(syscall_socket(home)).is_ok()).then_some(status))
     })?;
     started.with_context(|| format!("failed to start the node: {problem}\n{}", log_tail(home, log_start)))
-}
-
-fn spawn_daemon(home: &Home) -> anyhow::Result<Child> {
-    disk::adjust_reserves(home);
-    let log = File::options().create(true).append(true).open(home.join("node/node.log"))?;
-    let inherited = INHERITED_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
-    let mut command = Command::new(std::env::current_exe()?);
-    command.arg0("nova").args(["node", "run"]).current_dir("/").env_clear().envs(inherited);
-    command.env(home::VARIABLE, home.dir()).env("PATH", std::env::join_paths(host::search_path())?);
-    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("failed to start the node")
 }
 
 /// Returns the last lines that the node has logged since `offset`.

@@ -9,17 +9,18 @@ use anyhow::{Context, anyhow};
 use nix::sys::signal::Signal;
 use nova_bundle::SigningKey;
 use nova_engine::data::NodeData;
+use nova_local::admin::{self, Instance};
+use nova_local::config::{self, KEY_ID, NODE_ID};
+use nova_local::home::{Home, StateLock, create_supervisor_dir, write_private};
+use nova_local::{pki, records, rules, trash};
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::controller::{BundleId, Ledger, NodeId, Signer, StoredBundle, StoredBundles};
 use nova_policy::publish::EngineKind;
+use nova_proto::admin::supervisor::{PolicyView, Request};
+use nova_proto::local::Workload;
 
-use super::client::{self, Instance};
-use super::config::{self, KEY_ID, NODE_ID};
-use super::pki;
-use crate::home::{Home, StateLock, create_supervisor_dir, write_private};
 use crate::output::now_ms;
-use crate::rules::{self, SecretValues};
-use crate::workload::Workload;
+use crate::rules::SecretValues;
 
 const BUNDLE_LEDGER: &str = "node/bundle.json";
 const BUNDLE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
@@ -55,7 +56,7 @@ pub(crate) fn compile(workloads: &[Workload]) -> anyhow::Result<Compiled> {
 /// Brings the node in line with the workload records, renewing whatever is due. When this returns, every running
 /// supervisor enforces the new rules.
 pub(crate) fn apply(home: &Home, lock: &StateLock) -> anyhow::Result<()> {
-    let workloads = Workload::list_with_forwards(home, lock)?;
+    let workloads = records::list(home)?;
     let Compiled { rules, placements, data } = compile(&workloads)?;
     let mut has_changed = write_identities(home, &workloads)?;
     has_changed |= write_private(&home.join("node/policy/hosts"), config::hosts(&workloads).as_bytes())?;
@@ -63,16 +64,16 @@ pub(crate) fn apply(home: &Home, lock: &StateLock) -> anyhow::Result<()> {
     let (revision, is_new) = write_bundle(home, lock, &data)?;
 
     // Rules and identities come first, so that a new guest never runs without them.
-    let status = client::status(home).ok();
+    let status = admin::status(home).ok();
     if let Some(status) = status.as_ref().filter(|_| has_changed || is_new) {
-        let instances = client::live_instances(home, status);
-        instances.iter().for_each(|(_, pid)| client::signal(*pid, Signal::SIGHUP));
+        let instances = admin::live_instances(home, status);
+        instances.iter().for_each(|(_, pid)| admin::signal(*pid, Signal::SIGHUP));
         instances.iter().try_for_each(|(instance, _)| wait_for_revision(instance, &revision))?;
     }
     if write_private(&home.join("node/placements.yaml"), placements.as_bytes())?
         && let Some(status) = status
     {
-        client::signal(status.pid, Signal::SIGHUP);
+        admin::signal(status.pid, Signal::SIGHUP);
     }
     Ok(())
 }
@@ -88,11 +89,11 @@ pub(crate) fn store_secrets(home: &Home, workload: &Workload, values: &SecretVal
 pub(crate) fn remove_secrets(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     let dir = secrets_dir(home, workload);
     if workload.is_dedicated {
-        return client::remove_tree(&dir);
+        return trash::remove_tree(&dir);
     }
     let svid = pki::svid_files(&workload.name).map(|name| dir.join("svids").join(name));
     let credentials = config::pod(workload).credentials.into_iter().map(|name| dir.join("credentials").join(name));
-    credentials.chain(svid).try_for_each(|path| client::remove_tree(&path))
+    credentials.chain(svid).try_for_each(|path| trash::remove_tree(&path))
 }
 
 fn secrets_dir(home: &Home, workload: &Workload) -> PathBuf {
@@ -132,11 +133,11 @@ fn write_bundle(home: &Home, lock: &StateLock, data: &NodeData) -> anyhow::Resul
 }
 
 fn wait_for_revision(instance: &Instance, revision: &str) -> anyhow::Result<()> {
-    let is_active = || match instance.query("policy") {
-        Some(policy) => policy["revision"] == revision,
+    let is_active = || match instance.query::<PolicyView>(&Request::Policy) {
+        Some(policy) => policy.revision.as_deref() == Some(revision),
         // A supervisor that has exited loads the current bundle before it serves again.
         None => !instance.is_listening(),
     };
-    client::poll(client::RESPONSE_TIMEOUT, || Ok(is_active().then_some(())))?
+    admin::poll(admin::RESPONSE_TIMEOUT, || Ok(is_active().then_some(())))?
         .context("the supervisor did not activate the new rules: run `nova doctor`")
 }

@@ -3,6 +3,9 @@
 use anyhow::{Context, ensure};
 use nova_engine::explain::ForecastVerdict;
 use nova_engine::input::Input;
+use nova_local::home::Home;
+use nova_local::{records, rules};
+use nova_proto::local::{Destination, Grant, GrantOption, HTTPS_PORT, Scheme, Workload};
 
 use super::cluster::ClusterArgs;
 use super::event::Event;
@@ -10,12 +13,8 @@ use super::log::{self, Log};
 use super::manifest::{self, Manifest};
 use super::proposal::{Proposal, Restriction};
 use super::why::{self, current_forecast, local_proposal, owner};
-use crate::grant::{Destination, Grant, HTTPS_PORT, INSPECT, Scheme};
-use crate::home::Home;
 use crate::node;
 use crate::output::{self, escape};
-use crate::rules;
-use crate::workload::Workload;
 
 #[derive(clap::Args)]
 pub(crate) struct AllowArgs {
@@ -108,7 +107,7 @@ pub(super) fn plan(
         return Ok((paragraph(&text), None));
     }
 
-    let workloads = Workload::list(home)?;
+    let workloads = records::list(home)?;
     proposal.resolve(&workload, &workloads);
     let (changed, yaml) = rules::with_grant(&workload, &proposal.grant, &workloads).with_context(refusal)?;
 
@@ -158,7 +157,7 @@ fn describe(Proposal { grant, warnings }: &Proposal, id: &str) -> String {
         );
     }
 
-    if grant.options.contains(INSPECT) {
+    if grant.options.contains(&GrantOption::Inspect) {
         text += &paragraph("An app that pins certificates or presents its own needs the flag without `inspect`.");
     } else if grant.scheme == Scheme::Tcp && grant.port == Some(HTTPS_PORT) && matches!(grant.to, Destination::Host(_))
     {
@@ -177,9 +176,9 @@ fn paragraph(text: &str) -> String {
 fn save(home: &Home, event: &Event, grant: &Grant) -> anyhow::Result<()> {
     let lock = home.lock()?;
     let workload = owner(home, event)?.context("the workload has just been removed")?;
-    let workloads = Workload::list(home)?;
+    let workloads = records::list(home)?;
 
     let (changed, _) = rules::with_grant(&workload, grant, &workloads)?;
-    changed.save(home, &lock)?;
+    records::save(home, &changed)?;
     node::apply(home, &lock)
 }

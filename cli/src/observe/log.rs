@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use nova_daemon::audit::{decompress, rotations};
 use nova_daemon::files::unless_missing;
-
-use crate::home::Home;
-use crate::node;
+use nova_local::admin;
+use nova_local::home::Home;
 
 /// Bytes read at a time. It exceeds the longest record.
 const BLOCK_SIZE: u64 = 1 << 20;
@@ -36,12 +35,12 @@ struct Rotations {
 }
 
 pub(super) fn open_all(home: &Home) -> anyhow::Result<Vec<Log>> {
-    node::audit_logs(home).into_iter().map(Log::open).collect()
+    admin::audit_logs(home).into_iter().map(Log::open).collect()
 }
 
 /// Adds the logs that have appeared since [`open_all`]. A dedicated supervisor brings its own.
 pub(super) fn open_added(home: &Home, logs: &mut Vec<Log>) {
-    for path in node::audit_logs(home) {
+    for path in admin::audit_logs(home) {
         if logs.iter().all(|log| *log.path() != path) {
             logs.push(Log::from_start(path));
         }

@@ -2,12 +2,12 @@
 
 use anyhow::{Context, bail, ensure};
 use nova_engine::input::{Direction, Input};
+use nova_local::rules::render::{conditions, destination, item, scalar, slug};
+use nova_proto::local::{Destination, Grant, Scheme};
 
 use super::event::Event;
 use super::log::Log;
 use super::proposal::{self, Proposal, Restriction};
-use crate::grant::{Destination, Grant, Scheme};
-use crate::rules::render::{conditions, destination, item, scalar, slug};
 
 /// A workload or Service in a namespace, as a rule names it.
 struct Peer<'a> {

@@ -17,6 +17,10 @@ use std::ops::ControlFlow;
 use std::thread;
 use std::time::Duration;
 
+use nova_local::home::Home;
+use nova_local::records;
+use nova_proto::local::Workload;
+
 pub(crate) use self::allow::{AllowArgs, allow, allow_in_cluster};
 use self::cluster::{ClusterArgs, ClusterLog};
 use self::event::{Event, Outcome};
@@ -25,9 +29,7 @@ pub(crate) use self::peer::PeerFailures;
 pub(crate) use self::summary::print_summary;
 pub(crate) use self::top::{TopArgs, top};
 pub(crate) use self::why::{WhyArgs, why, why_in_cluster};
-use crate::home::Home;
 use crate::output::{self, WIDTH, escape};
-use crate::workload::Workload;
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 const CLUSTER_FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
@@ -57,7 +59,7 @@ pub(crate) struct ObserveArgs {
 pub(crate) fn observe(home: &Home, mut args: ObserveArgs) -> anyhow::Result<()> {
     // The records of a removed workload remain.
     if let Some(name) = &mut args.name
-        && let Some(workload) = Workload::lookup(home, name)?
+        && let Some(workload) = records::lookup(home, name)?
     {
         *name = workload.name;
     }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use nova_local::home::Home;
+use nova_proto::local::Workload;
+
 use super::event::Event;
 use super::log::{self, Log, raw_field};
 use super::why;
-use crate::home::Home;
-use crate::workload::Workload;
 
 /// The audit logs, filtered by the client's identity.
 pub(crate) struct PeerFailures {

@@ -7,14 +7,12 @@ use nova_engine::explain::recorded_address;
 use nova_engine::input::{Direction, Input};
 use nova_engine::path::Ambiguity;
 use nova_engine::path::pattern::PathPattern;
+use nova_local::{config, grant, names, rules};
+use nova_proto::local::{Destination, Grant, GrantOption, HTTPS_PORT, Scheme, Workload};
 
 use super::event::Event;
 use super::log::Log;
-use crate::grant::{Destination, Grant, HTTPS_PORT, INSPECT, SNI_OPTIONAL, Scheme, WEBSOCKET};
-use crate::node;
 use crate::output::escape;
-use crate::workload::Workload;
-use crate::{names, rules};
 
 /// The user's own choice of requests, from `--only`.
 pub(super) struct Restriction<'a> {
@@ -49,7 +47,7 @@ impl Proposal {
         let is_https = matches!(grant.to, Destination::Host(_)) && grant.port == Some(HTTPS_PORT);
         if is_https && grant.scheme == Scheme::Tcp && event.reason() == "no_grant" {
             grant.scheme = Scheme::Https;
-            grant.options.insert(INSPECT);
+            grant.options.insert(GrantOption::Inspect);
         }
     }
 }
@@ -71,7 +69,7 @@ pub(super) fn propose(
     );
 
     let host = input.host().context("the call has no destination")?;
-    let to = Destination::from_host(host)?;
+    let to = grant::destination_of(host)?;
     let mut grant = Grant::new(scheme(event, input, &to), to, input.dest_port());
 
     let mut warnings = Vec::new();
@@ -89,7 +87,7 @@ pub(super) fn propose(
         _ if lacks_grant(event) => {}
         ("name_forbidden", "name_labels" | "name_length", _) => {}
         ("sni_mismatch", "no_name", _) => {
-            grant.options.insert(SNI_OPTIONAL);
+            grant.options.insert(GrantOption::SniOptional);
         }
         ("address_forbidden", "private", Some(address)) => {
             warnings.extend(check_address(address)?);
@@ -101,7 +99,7 @@ pub(super) fn propose(
     select_requests(&mut grant, input, only)?;
 
     // The record stores the grant as text, which must mean the same when it is read back.
-    let read_back: Grant = grant.to_string().parse()?;
+    let read_back = grant::parse(&grant.to_string())?;
     ensure!(read_back == grant, "the call cannot be written as an exact grant");
 
     rules::check_grant(&grant)?;
@@ -186,7 +184,7 @@ fn restrict(grant: &mut Grant, input: &Input, only: &Restriction<'_>) -> anyhow:
     grant.methods = methods.split(',').map(str::to_ascii_uppercase).collect();
     grant.path = Some((*path).to_owned());
     if Ambiguity::EscapedSlash.is_in(path) {
-        grant.options.insert(Ambiguity::EscapedSlash.option());
+        grant.options.insert(GrantOption::EncodedSlash);
     }
 
     copy_options(grant, input);
@@ -194,9 +192,9 @@ fn restrict(grant: &mut Grant, input: &Input, only: &Restriction<'_>) -> anyhow:
 }
 
 fn copy_options(grant: &mut Grant, input: &Input) {
-    grant.options.extend(Ambiguity::all_in(input.path().unwrap_or_default()).map(Ambiguity::option));
+    grant.options.extend(Ambiguity::all_in(input.path().unwrap_or_default()).map(grant::option_for));
     if input.upgrade().is_some() {
-        grant.options.insert(WEBSOCKET);
+        grant.options.insert(GrantOption::Websocket);
     }
 }
 
@@ -231,5 +229,5 @@ fn is_node_address(address: Ipv4Addr) -> anyhow::Result<bool> {
     let is_own = interfaces.any(|interface| {
         interface.address.is_some_and(|own| own.as_sockaddr_in().is_some_and(|own| own.ip() == address))
     });
-    Ok(is_own || address == node::address(address.octets()[3]))
+    Ok(is_own || config::SUBNET.contains(&address))
 }

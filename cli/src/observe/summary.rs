@@ -4,14 +4,15 @@ use std::ops::ControlFlow;
 use std::time::{Duration, UNIX_EPOCH};
 
 use nova_engine::input::Input;
+use nova_local::admin;
+use nova_local::home::Home;
+use nova_proto::admin::supervisor::{ConnectionView, Request};
+use nova_proto::local::Workload;
 
 use super::event::{CREDENTIALS_REMOVED, Event};
 use super::log::{self, Log, raw_field};
 use super::proposal::propose;
-use crate::home::Home;
-use crate::node;
 use crate::output::{self, WIDTH};
-use crate::workload::Workload;
 
 const MAX_GROUPS: usize = 8;
 /// Limits the time that a flood of denials can add to a run.
@@ -33,17 +34,16 @@ pub(crate) fn print_summary(home: &Home, workload: &Workload) -> anyhow::Result<
 
 /// Waits until the supervisor has written the workload's last records. Each is queued by the time its connection ends.
 fn wait_for_records(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    let instance = node::Instance::of(home, workload);
+    let instance = admin::Instance::of(home, workload);
 
     // A supervisor that does not respond has exited, and has flushed its log if it could.
-    node::poll(CLOSE_TIMEOUT, || {
-        let open = instance.query("connections").unwrap_or_default();
-        let mut open = open.as_array().into_iter().flatten();
-        let are_closed = open.all(|connection| connection["workload"] != *workload.name);
+    admin::poll(CLOSE_TIMEOUT, || {
+        let open: Vec<ConnectionView> = instance.query(&Request::Connections).unwrap_or_default();
+        let are_closed = open.iter().all(|connection| connection.workload != workload.name);
         Ok(are_closed.then_some(()))
     })?;
 
-    instance.query("flush_audit");
+    instance.query::<bool>(&Request::FlushAudit);
     Ok(())
 }
 

@@ -4,12 +4,12 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use nova_engine::input::Input;
+use nova_local::rules;
+use nova_proto::local::Workload;
 use serde_json::{Value, json};
 
 use super::proposal::propose;
 use super::*;
-use crate::rules;
-use crate::workload::Workload;
 
 /// Returns the record of a denied connection, or of a denied HTTPS request if `request` is `METHOD PATH`.
 fn denial(number: usize, host: &str, request: &str) -> Value {

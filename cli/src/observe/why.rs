@@ -4,6 +4,9 @@ use anyhow::Context;
 use nova_engine::Policy;
 use nova_engine::explain::{Forecast, ForecastVerdict, describe_addresses, forecast};
 use nova_engine::input::Input;
+use nova_local::home::Home;
+use nova_local::{admin, names, records, rules};
+use nova_proto::local::{FORWARD_IDENTITY_PREFIX, Grant, Workload};
 use serde_json::json;
 
 use super::cluster::ClusterArgs;
@@ -11,12 +14,8 @@ use super::event::{Event, Outcome};
 use super::log::{self, Log};
 use super::manifest;
 use super::proposal::{Proposal, Restriction, propose};
-use crate::grant::Grant;
-use crate::home::Home;
 use crate::lifecycle::State;
 use crate::output::{self, escape};
-use crate::workload::Workload;
-use crate::{forward, names, node, rules};
 
 /// Explanations by reason, or by reason and either detail or direction: `CODE SENTENCES`, where `{field}` is a field
 /// of the record, and `{port}` names the port of an inbound call.
@@ -145,7 +144,7 @@ pub(super) fn describe_route(event: &Event, callee: Option<&Event>) -> String {
 
 /// Returns the workload that made the call. A later one with the same name is a different workload.
 pub(super) fn owner(home: &Home, event: &Event) -> anyhow::Result<Option<Workload>> {
-    Ok(Workload::list(home)?.into_iter().find(|workload| workload.pod_uid == event.text("pod_uid")))
+    Ok(records::list(home)?.into_iter().find(|workload| workload.pod_uid == event.text("pod_uid")))
 }
 
 /// Says where the grant for a removed workload belongs. A service that has its name now is not granted anything,
@@ -157,7 +156,7 @@ pub(super) fn advise_without_owner(
     proposal: Option<Proposal>,
 ) -> anyhow::Result<Advice> {
     let name = escape(event.text("workload"));
-    let all = Workload::list(home)?;
+    let all = records::list(home)?;
     let Some(service) = all.iter().find(|other| other.name == name && other.project.is_some()) else {
         let mut text = format!("{name} no longer exists.");
         if proposal.is_some() {
@@ -189,7 +188,7 @@ pub(super) fn local_proposal(
     let mut proposal = propose(event, input, logs, only)?;
 
     let is_running = match owner(home, event)? {
-        Some(workload) => node::status(home).is_ok_and(|status| !State::new(home, &status, &workload).is_finished()),
+        Some(workload) => admin::status(home).is_ok_and(|status| !State::new(home, &status, &workload).is_finished()),
         None => false,
     };
     if !is_running {
@@ -236,7 +235,7 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
     };
 
     // The grant of a port-forward ends with its command, so the current bundle says nothing about the next one.
-    if event.text("direction") == "ingress" && event.text("peer").starts_with(forward::IDENTITY_PREFIX) {
+    if event.text("direction") == "ingress" && event.text("peer").starts_with(FORWARD_IDENTITY_PREFIX) {
         return Ok(Outlook::default());
     }
 
@@ -292,7 +291,7 @@ fn missing_grant(
     workload: &Workload,
 ) -> anyhow::Result<Grant> {
     let mut proposal = local_proposal(home, event, input, logs, None)?;
-    let workloads = Workload::list(home)?;
+    let workloads = records::list(home)?;
     proposal.resolve(workload, &workloads);
     rules::with_grant(workload, &proposal.grant, &workloads)?;
     Ok(proposal.grant)
@@ -307,7 +306,7 @@ fn callee_failure(
     input: &Input,
     owner: &Workload,
 ) -> anyhow::Result<Option<CalleeFailure>> {
-    let all = Workload::list(home)?;
+    let all = records::list(home)?;
     let callee = match input.host() {
         _ if event.text("direction") == "ingress" => Some(owner),
         Some(host) if !names::is_external(host.as_str(), owner) => names::resolve(host.as_str(), owner, &all),
@@ -315,7 +314,7 @@ fn callee_failure(
     };
     let Some(callee @ Workload { name, .. }) = callee else { return Ok(None) };
 
-    let state = node::status(home).ok().map(|status| State::new(home, &status, callee));
+    let state = admin::status(home).ok().map(|status| State::new(home, &status, callee));
     if !matches!(state, Some(State::Running { .. })) {
         let cause = format!("{name} is not running");
         return Ok(Some(CalleeFailure { reason: "endpoint_not_ready".to_owned(), cause }));

@@ -1,20 +1,20 @@
 //! `nova profile`: turns the recordings of `nova run --record` into syscall profiles, which belong to an image ID.
 
-mod store;
-
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use anyhow::{Context, bail, ensure};
+use nova_local::home::{Home, StateLock};
+use nova_local::profile::store::{self, Recording};
+use nova_local::profile::{image_name, image_of, prepare, short_id};
+use nova_local::shares::SharedPaths;
+use nova_local::{config, records, trash};
 use nova_profile::{Change, ChangeKind, Profile, compare};
 use nova_proto::ids::ImageDigest;
+use nova_proto::local::Workload;
 use serde::Serialize;
 
-use self::store::Recording;
-use crate::home::{Home, StateLock};
-use crate::image::{self, PullPolicy, short_id};
-use crate::shares::SharedPaths;
-use crate::workload::Workload;
+use crate::image::{self, PullPolicy};
 use crate::{node, output};
 
 #[derive(clap::Subcommand)]
@@ -74,34 +74,11 @@ pub(crate) fn run(home: &Home, command: &ProfileCommand) -> anyhow::Result<()> {
     }
 }
 
-/// Sets `is_supervised` for a workload that records or whose image has an approved profile, and installs that profile.
-/// Called before the record is saved, while the node is running.
-pub(crate) fn prepare(home: &Home, lock: &StateLock, workload: &mut Workload) -> anyhow::Result<()> {
-    if !workload.guest.record_syscalls {
-        let image = image_of(workload)?;
-        let Some(profile) = store::active(home, &image)? else {
-            let Some(old) = store::predecessor(home, &image)? else { return Ok(()) };
-            bail!(
-                "{} has changed, and its syscall profile is for the previous image: run it with --record and approve \
-                 the recording, or run `nova profile rm {}` to go without a profile",
-                image_name(home, &image),
-                short_id(&old)
-            );
-        };
-
-        store::save_names(home, lock, &image)?;
-        store::install(home, lock, &profile, workload)?;
-    }
-
-    workload.is_supervised = true;
-    store::reload(home)
-}
-
 /// Applies a profile that was approved after the workload was created. Returns whether its placement has changed, which
 /// makes the agent boot it.
 pub(crate) fn enforce(home: &Home, name: &str) -> anyhow::Result<bool> {
     let lock = home.lock()?;
-    let mut workload = Workload::find(home, name)?;
+    let mut workload = records::find(home, name)?;
     if workload.is_recording_approved {
         workload.is_recording_approved = false;
         workload.guest.record_syscalls = false;
@@ -112,21 +89,16 @@ pub(crate) fn enforce(home: &Home, name: &str) -> anyhow::Result<bool> {
 
     prepare(home, &lock, &mut workload)?;
     if workload.is_supervised {
-        workload.save(home, &lock)?;
+        records::save(home, &workload)?;
         node::apply(home, &lock)?;
     }
 
     Ok(workload.is_supervised)
 }
 
-/// Removes what [`prepare`] installed.
-pub(crate) fn release(home: &Home, _lock: &StateLock, workload: &Workload) -> anyhow::Result<()> {
-    node::remove_tree(&store::installed_path(home, workload))
-}
-
 fn approve(home: &Home, target: &str, yes: bool) -> anyhow::Result<()> {
     // Read first, so that the recording of a pod that is missing here is known to be final.
-    let pods: BTreeSet<String> = Workload::all(home)?.into_iter().map(|workload| workload.pod_uid).collect();
+    let pods: BTreeSet<String> = records::all(home)?.into_iter().map(|workload| workload.pod_uid).collect();
     let recordings = Recording::all(home)?;
     let (image, selected) = select(home, target, &recordings)?;
     let name = image_name(home, &image);
@@ -162,7 +134,7 @@ fn approve(home: &Home, target: &str, yes: bool) -> anyhow::Result<()> {
 
     for recording in selected {
         if !pods.contains(&recording.pod_uid) {
-            node::remove_tree(&recording.path)?;
+            trash::remove_tree(&recording.path)?;
         }
     }
 
@@ -193,7 +165,7 @@ fn end_recordings(home: &Home, image: &ImageDigest) -> anyhow::Result<()> {
     let lock = home.lock()?;
     for mut workload in users(home, image)?.into_iter().filter(|workload| !is_enforced(workload)) {
         workload.is_recording_approved = workload.guest.record_syscalls;
-        workload.save(home, &lock)?;
+        records::save(home, &workload)?;
         output::note(&unenforced_warning(&workload));
     }
     Ok(())
@@ -285,10 +257,10 @@ fn remove(home: &Home, target: &str, keeps_profile: bool) -> anyhow::Result<()> 
     }
 
     for recording in of_image(&recordings, &image) {
-        node::remove_tree(&recording.path)?;
+        trash::remove_tree(&recording.path)?;
     }
     if !keeps_profile {
-        node::remove_tree(&store::profile_path(home, &image))?;
+        trash::remove_tree(&store::profile_path(home, &image))?;
     }
 
     Ok(())
@@ -300,7 +272,7 @@ fn select<'a>(
     target: &str,
     recordings: &'a [Recording],
 ) -> anyhow::Result<(ImageDigest, Vec<&'a Recording>)> {
-    let workload = Workload::lookup_nearby(home, target)?;
+    let workload = records::lookup_nearby(home, target)?;
     let target = workload.as_ref().map_or(target, |workload| &workload.name);
     let workload_image = match &workload {
         Some(workload) => Some(image_of(workload)?),
@@ -330,16 +302,7 @@ fn of_image<'a>(recordings: &'a [Recording], image: &ImageDigest) -> Vec<&'a Rec
 }
 
 fn users(home: &Home, image: &ImageDigest) -> anyhow::Result<Vec<Workload>> {
-    Ok(Workload::list(home)?.into_iter().filter(|it| it.guest.image.as_deref() == Some(image.as_str())).collect())
-}
-
-fn image_of(workload: &Workload) -> anyhow::Result<ImageDigest> {
-    Ok(ImageDigest::new(workload.guest.image.clone().unwrap_or_default())?)
-}
-
-fn image_name(home: &Home, image: &ImageDigest) -> String {
-    let name = store::names_of(home, image).ok().and_then(|mut names| names.next());
-    name.unwrap_or_else(|| short_id(image).to_owned())
+    Ok(records::list(home)?.into_iter().filter(|it| it.guest.image.as_deref() == Some(image.as_str())).collect())
 }
 
 fn additions(active: Option<&Profile>, next: &Profile) -> Vec<Change> {
@@ -407,8 +370,8 @@ mod tests {
         ["node/policy", "node/recordings"].iter().for_each(|dir| fs::create_dir(home.join(dir)).unwrap());
         let pair = KeyPair::es256().unwrap();
         let mut keys = VerifyKeys::default();
-        keys.insert(node::KEY_ID, pair.algorithm, &pair.public_pem);
-        crate::home::write_private(&home.join("node/key.pem"), pair.private_pem.as_bytes()).unwrap();
+        keys.insert(config::KEY_ID, pair.algorithm, &pair.public_pem);
+        nova_local::home::write_private(&home.join("node/key.pem"), pair.private_pem.as_bytes()).unwrap();
         fs::write(home.join("node/policy/keys.json"), keys.to_json()).unwrap();
         (dir, home)
     }

@@ -5,22 +5,15 @@
 //! --secret          --> Secret ---> workload record --plan--> effective grants --render--> rules.yaml
 //! ```
 
-mod plan;
-pub(crate) mod render;
-
-use std::collections::BTreeSet;
-use std::slice;
-
 use anyhow::{Context, anyhow, bail, ensure};
+use nova_local::home::Home;
+use nova_local::rules::{check, check_grant, flag, inactive_cause, plan, render};
+use nova_local::shares::SharedPaths;
+use nova_local::{grant, records};
+use nova_proto::local::{Destination, Grant, GrantOption, Scheme, Secret, Workload};
 use serde_json::Value;
 
-pub(crate) use self::render::render;
-use crate::grant::{Destination, Grant, NO_CREDENTIALS, NO_GET_BODY, Scheme, Scope, WorkloadRef};
-use crate::home::Home;
-use crate::secret::Secret;
-use crate::shares::SharedPaths;
-use crate::workload::{ExposedPort, Workload};
-use crate::{names, output};
+use crate::{output, secret};
 
 /// Each file lists grants in the syntax of `--allow`, one per line.
 const PRESETS: [(&str, &str); 6] = [
@@ -91,7 +84,7 @@ impl RuleArgs {
 
         // The services of a Compose project are created one by one, and may refer to later ones.
         if workload.project.is_none() {
-            let mut workloads = Workload::list(home)?;
+            let mut workloads = records::list(home)?;
             workloads.push(workload.clone());
             for grant in &workload.grants {
                 if let Some(cause) = inactive_cause(grant, workload, &workloads) {
@@ -121,7 +114,7 @@ impl RuleArgs {
 
         let mut values = SecretValues::new();
         for flag in &self.secret {
-            let (secret, value) = Secret::read(flag, &workload.pod_uid, shared)?;
+            let (secret, value) = secret::read(flag, &workload.pod_uid, shared)?;
             values.push((secret.credential.clone(), value));
             add_secret(workload, secret, implies_grants)?;
         }
@@ -133,7 +126,7 @@ impl RuleArgs {
 
 /// `nova export`.
 pub(crate) fn export(home: &Home, args: &ExportArgs) -> anyhow::Result<()> {
-    let yaml = if args.workloads { workloads_file(home)? } else { render(&Workload::list(home)?) };
+    let yaml = if args.workloads { workloads_file(home)? } else { render(&records::list(home)?) };
     if !args.json {
         return output::print(&yaml);
     }
@@ -142,41 +135,8 @@ pub(crate) fn export(home: &Home, args: &ExportArgs) -> anyhow::Result<()> {
     output::print_json(&value)
 }
 
-/// Returns the shell-quoted flag for a grant.
-pub(crate) fn flag(grant: &Grant) -> String {
-    let text = grant.to_string();
-    // Single quotes also prevent history expansion.
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-./:_".contains(&byte));
-    if is_plain { format!("--allow {text}") } else { format!("--allow '{}'", text.replace('\'', r"'\''")) }
-}
-
-/// Returns `workload` with one more grant, and the YAML of the rules that this adds or changes.
-pub(crate) fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -> anyhow::Result<(Workload, String)> {
-    check_grant(grant)?;
-    if let Some(cause) = inactive_cause(grant, workload, all) {
-        bail!(cause);
-    }
-
-    let mut changed = workload.clone();
-    if !changed.grants.contains(grant) {
-        changed.grants.push(grant.clone());
-    }
-    check(&changed)?;
-
-    let existing = render::rules_of(workload, all);
-    let added = render::rules_of(&changed, all).into_iter().filter(|rule| !existing.contains(rule));
-    let yaml = render::list_rules(added);
-    Ok((changed, yaml))
-}
-
-/// Returns the names and wildcards whose TLS is intercepted for `workload`.
-pub(crate) fn intercepted_hosts(workload: &Workload) -> BTreeSet<String> {
-    let grants = plan::effective_grants(workload);
-    grants.iter().filter(|grant| grant.intercepts()).map(|grant| grant.to.to_string()).collect()
-}
-
 fn parse_grant(text: &str) -> anyhow::Result<Grant> {
-    let grant = text.parse()?;
+    let grant = grant::parse(text)?;
     check_grant(&grant)?;
     Ok(grant)
 }
@@ -188,8 +148,8 @@ fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
 
     let mut grants = Vec::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
-        let mut grant: Grant = line.parse()?;
-        grant.options.extend([NO_CREDENTIALS, NO_GET_BODY]);
+        let mut grant = grant::parse(line)?;
+        grant.options.extend([GrantOption::NoCredentials, GrantOption::NoGetBody]);
         grants.push(grant);
     }
 
@@ -198,7 +158,7 @@ fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
 
 fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> anyhow::Result<()> {
     let variable = &secret.variable;
-    let previous = workload.guest.env.insert(variable.clone(), secret.placeholder());
+    let previous = workload.guest.env.insert(variable.clone(), secret::placeholder(&secret));
     ensure!(
         previous.is_none(),
         "invalid --secret {variable}: the variable is already set; remove -e, or list all hosts in one --secret"
@@ -219,89 +179,12 @@ fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> 
                  --allow https://{host} to allow every request to it"
             );
             output::note(&format!("nova: --secret allows every request to https://{host}"));
-            workload.grants.push(format!("https://{host}").parse()?);
+            workload.grants.push(grant::parse(&format!("https://{host}"))?);
         }
     }
 
     workload.secrets.push(secret);
     Ok(())
-}
-
-/// Explains why `caller`'s grant to a workload yields no rule.
-pub(crate) fn inactive_cause(grant: &Grant, caller: &Workload, all: &[Workload]) -> Option<String> {
-    let Destination::Workload(to) = &grant.to else { return None };
-    let name = &to.name;
-    let port = grant.port.map_or("PORT".to_owned(), |port| port.to_string());
-    let expose = format!("--expose {port}{}", if grant.is_inspected() { "/http" } else { "" });
-
-    if let Some(callee) = all.iter().find(|callee| names::is_grant_to(grant, caller, callee)) {
-        let has_port = render::exposed_ports(grant, callee).next().is_some();
-        return if has_port { None } else { Some(format!("{to} was not started with {expose}")) };
-    }
-
-    let project = to.project(caller.project.as_deref());
-    let mut cause = match project {
-        Some(project) => format!("project {project} has no service {name}"),
-        None => format!("there is no workload {name}; start it with --name {name} {expose}"),
-    };
-
-    if let Some(other) = all.iter().find(|other| other.name == *name || other.short_name() == name) {
-        let origin = other.project.as_ref().map_or("`nova run`".to_owned(), |project| format!("project {project}"));
-        let remedy = format!("{name} of {origin} must be allowed and called as {}", other.qualified_name());
-        cause = if project.is_some() { format!("{cause}; {remedy}") } else { remedy };
-    }
-
-    Some(cause)
-}
-
-/// Lists the workloads whose existing grants now lead to the new workload `callee`, except those of its own project.
-pub(crate) fn note_callers(callee: &Workload, all: &[Workload]) {
-    let mut callers = Vec::new();
-    for caller in all.iter().filter(|caller| caller.name != callee.name) {
-        let is_sibling = callee.project.is_some() && caller.project == callee.project;
-        let grants = caller.grants.iter().filter(|grant| names::is_grant_to(grant, caller, callee));
-        let mut ports = grants.flat_map(|grant| render::exposed_ports(grant, callee));
-        if !is_sibling && ports.next().is_some() {
-            callers.push(caller.name.as_str());
-        }
-    }
-
-    if !callers.is_empty() {
-        output::note(&format!(
-            "nova: existing grants let these workloads call {}: {}",
-            callee.name,
-            callers.join(", ")
-        ));
-    }
-}
-
-/// Checks one grant with the rule compiler.
-pub(crate) fn check_grant(grant: &Grant) -> anyhow::Result<()> {
-    let name = "app".to_owned();
-    let mut grant = grant.clone();
-    if let Destination::Workload(to) = &mut grant.to {
-        *to = WorkloadRef { name: name.clone(), scope: Scope::Own };
-    }
-
-    let exposed = vec![ExposedPort { port: grant.port.unwrap_or(1), protocol: "http".to_owned() }];
-    check(&Workload { name, exposed, grants: vec![grant], ..Workload::default() })
-}
-
-/// Checks that all grants and secrets of a workload become valid rules.
-fn check(workload: &Workload) -> anyhow::Result<()> {
-    let grants = plan::effective_grants(workload);
-    for plain in &grants {
-        if let Some(secure) = plan::conflict(plain, &grants) {
-            bail!("{plain} conflicts with {secure}: a port serves either HTTP or HTTPS, so use one scheme");
-        }
-    }
-
-    let no_files = |_: &str| Err(std::io::ErrorKind::NotFound.into());
-    let parsed = nova_policy::rules::parse("", &render(slice::from_ref(workload)), false, &no_files);
-    match parsed.err().and_then(|report| report.problems.into_iter().next()) {
-        Some(problem) => bail!(problem.message),
-        None => Ok(()),
-    }
 }
 
 /// Returns the node's placements. Of the environment, only credential placeholders remain.

@@ -6,9 +6,9 @@ use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
 use nova_engine::reference;
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+use nova_proto::local::{ExposedPort, PublishedPort};
 
 use super::*;
-use crate::workload::PublishedPort;
 
 const WORKLOADS: &str = "endpoints:
 - {workload_id: app, tenant: local, pod_uid: p1, workload_ip: 10.77.0.1,

@@ -4,10 +4,9 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
 use anyhow::bail;
-
-use crate::home::Home;
-use crate::node;
-use crate::workload::Workload;
+use nova_local::config;
+use nova_local::home::Home;
+use nova_proto::local::Workload;
 
 /// Gives `workload` the first host number that is unused, and whose loopback addresses no other program listens on.
 pub(super) fn assign(home: &Home, workload: &mut Workload, others: &[Workload]) -> anyhow::Result<()> {
@@ -28,7 +27,7 @@ pub(super) fn assign(home: &Home, workload: &mut Workload, others: &[Workload]) 
 
 fn taken_address(home: &Home, workload: &Workload) -> anyhow::Result<Option<SocketAddr>> {
     for exposed in &workload.exposed {
-        let addr = node::loopback_addr(home, workload, exposed.port)?;
+        let addr = config::loopback_addr(home, workload, exposed.port)?;
         if TcpListener::bind(addr).is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
             return Ok(Some(addr));
         }

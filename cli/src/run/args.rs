@@ -4,11 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use nova_model::spec::{HealthcheckSpec, MountSpec, SpecError};
+use nova_proto::local::{ExposedPort, PublishedPort};
+use nova_proto::spec::Runtime;
 
 use crate::image::{PullPolicy, parse_platform};
 use crate::rules::RuleArgs;
-use crate::workload::{ExposedPort, PublishedPort};
 
 /// Options of `-v` that have no effect, as under Docker on Linux without SELinux.
 pub(crate) const INERT_MOUNT_OPTIONS: [&str; 5] = ["z", "Z", "cached", "delegated", "consistent"];
@@ -108,8 +110,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "NUMBER", value_parser = parse_cpus, help_heading = "Isolation")]
     pub(super) cpus: Option<u64>,
     /// `container` shares the host's kernel, and is weaker
-    #[arg(long, value_name = "KIND", value_parser = ["microvm", "container"], help_heading = "Isolation")]
-    pub(super) isolation: Option<String>,
+    #[arg(long, value_name = "KIND", value_parser = isolation_parser(), help_heading = "Isolation")]
+    pub(super) isolation: Option<Runtime>,
     /// Without KVM, emulate the microVM, which is not a security boundary [env: NOVA_ALLOW_EMULATION=1]
     #[arg(long, help_heading = "Isolation")]
     pub(super) allow_emulation: bool,
@@ -195,6 +197,19 @@ pub(crate) fn parse_name(text: &str) -> Result<String, &'static str> {
     }
 
     Ok(text.to_owned())
+}
+
+/// Lists the values for the help and for completions.
+fn isolation_parser() -> impl TypedValueParser<Value = Runtime> {
+    PossibleValuesParser::new(["microvm", "container"]).try_map(|text| parse_isolation(&text))
+}
+
+pub(crate) fn parse_isolation(text: &str) -> Result<Runtime, &'static str> {
+    match text {
+        "microvm" => Ok(Runtime::Microvm),
+        "container" => Ok(Runtime::Container),
+        _ => Err("expected one of microvm, container"),
+    }
 }
 
 fn parse_port(text: &str) -> Result<u16, String> {

@@ -7,16 +7,17 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
 use nova_agent::host::is_rootless;
+use nova_local::home::Home;
+use nova_proto::local::Workload;
+use nova_proto::spec::Runtime;
 
-use crate::home::Home;
 use crate::output;
-use crate::workload::Workload;
 
 /// Bounds the search of a share to some milliseconds. Sockets are rarely deep in a tree.
 const MAX_ENTRIES: usize = 10_000;
 
 pub(super) fn warn(home: &Home, workload: &Workload) {
-    if !workload.is_container() {
+    if workload.runtime() != Runtime::Container {
         return;
     }
 

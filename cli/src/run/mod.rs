@@ -12,20 +12,23 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use nova_images::store::Image;
+use nova_local::home::{Home, StateLock};
+use nova_local::host::{self, MicrovmTools};
+use nova_local::projects::ProjectDirs;
+use nova_local::shares::{self, SharedPaths};
+use nova_local::volume::{self, VolumeOwners};
+use nova_local::{config, records};
 use nova_model::spec::{GuestSpec, MountSpec, Validator};
+use nova_proto::container::ContainerOptions;
+use nova_proto::local::{POD_UID_BYTES, PublishedPort, Workload};
+use nova_proto::spec::Runtime;
 
 pub(crate) use self::args::{INERT_MOUNT_OPTIONS, RunArgs, parse_tmpfs, parse_volume};
 pub(crate) use self::args::{parse_name, parse_published};
-use crate::home::{Home, StateLock};
-use crate::host::{self, MicrovmTools};
 use crate::image::{self, PullPolicy};
 use crate::lifecycle::{self, State};
-use crate::projects::ProjectDirs;
-use crate::rules::{self, SecretValues};
-use crate::shares::{self, SharedPaths};
-use crate::volume::VolumeOwners;
-use crate::workload::{POD_UID_BYTES, PublishedPort, Workload};
-use crate::{emulation, node, observe, output, profile, terminal, volume};
+use crate::rules::SecretValues;
+use crate::{emulation, node, observe, output, terminal};
 
 /// Length from which a secret's value cannot occur in other text by chance.
 const MIN_DISTINCT_SECRET_LEN: usize = 8;
@@ -103,7 +106,7 @@ pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
 
 /// Waits until the exit is visible to other commands, and summarizes the denials.
 fn finish(home: &Home, workload: &Workload, exit_code: Option<u8>) -> anyhow::Result<ExitCode> {
-    let is_final = workload.guest.restart.is_none() && workload.path(home).exists();
+    let is_final = workload.guest.restart.is_none() && records::path(home, workload).exists();
     let state = if is_final { Some(lifecycle::wait_until_finished(home, workload)?) } else { None };
 
     if let Err(error) = observe::print_summary(home, workload) {
@@ -150,16 +153,19 @@ impl Draft {
                 workdir: args.workdir.clone(),
                 user: args.user.clone(),
                 memory_mib: args.memory,
-                millicpus: args.cpus,
                 tty: args.tty,
                 stdin: args.interactive,
                 attach: !args.detach,
-                read_only: args.read_only,
                 restart,
                 stop_signal: args.stop_signal.clone(),
-                stop_timeout_s: args.stop_timeout,
+                options: ContainerOptions {
+                    read_only: args.read_only,
+                    stop_timeout_s: args.stop_timeout,
+                    millicpus: args.cpus,
+                    ..ContainerOptions::default()
+                },
                 healthcheck: args.health.to_spec(),
-                sandbox: args.isolation.clone(),
+                runtime: args.isolation,
                 record_syscalls: args.record,
                 ..GuestSpec::default()
             },
@@ -192,7 +198,7 @@ impl Draft {
     /// Applies `--allow-emulation`, or the variable that stands in for it.
     pub(crate) fn set_emulation(&mut self, has_flag: bool) {
         let is_allowed = has_flag || emulation::is_allowed_by_env();
-        self.workload.guest.allow_emulation = is_allowed && !self.workload.is_container();
+        self.workload.guest.allow_emulation = is_allowed && self.workload.runtime() != Runtime::Container;
     }
 
     /// Fails if the app would receive the value of one of its secrets.
@@ -221,7 +227,7 @@ fn validate(workload: &Workload) -> anyhow::Result<()> {
     let mut trial = Workload { host_number: 1, published: Vec::new(), ..workload.clone() };
     trial.guest.image = Some(format!("sha256:{:064}", 0));
 
-    let validated = Validator::new(node::TRUST_DOMAIN).validate(node::pod(&trial));
+    let validated = Validator::new(config::TRUST_DOMAIN).validate(config::pod(&trial));
     if let Err(error) = validated {
         bail!(args::explain(&error));
     }
@@ -235,7 +241,7 @@ pub(crate) fn create(
     home: &Home,
     Draft { mut workload, secrets, ownership, shared, pull }: Draft,
 ) -> anyhow::Result<(Workload, File)> {
-    if !workload.is_container() {
+    if workload.runtime() != Runtime::Container {
         MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
         if workload.guest.mounts.iter().any(|mount| mount.host_path.is_some()) {
             host::require("virtiofsd")?;
@@ -248,19 +254,16 @@ pub(crate) fn create(
 
     let status = node::ensure_running(home)?;
     ensure!(
-        workload.is_container() || status.guests.starts_with("microvm"),
+        workload.runtime() == Runtime::Container || status.guests.starts_with("microvm"),
         "the node was started before microVMs were available: run `nova node stop` and try again"
     );
     emulation::check(home, &workload)?;
-    if workload.is_container() {
-        host::warn_without_subordinate_ids(&status);
-    }
     lifecycle::collect_garbage_or_warn(home);
 
     let lock = home.lock()?;
     // `nova rmi` takes the same lock.
     ensure!(image.root.exists(), "{} was removed meanwhile: run this command again", workload.image_name);
-    let mut others = Workload::all(home)?;
+    let mut others = records::all(home)?;
     let name = workload.name.clone();
     ensure!(others.iter().all(|other| other.name != name), "{name} already exists: run `nova rm {name}`, or rename it");
 
@@ -274,21 +277,20 @@ pub(crate) fn create(
     lifecycle::check_published_ports(&workload)?;
     choose_host_ports(&mut workload.published)?;
     create_host_paths(home, &lock, &workload.guest.mounts)?;
-    profile::prepare(home, &lock, &mut workload)?;
+    nova_local::profile::prepare(home, &lock, &mut workload)?;
 
     others.retain(|other| !other.is_removed);
     others.push(workload.clone());
     node::compile(&others)?;
-    rules::note_callers(&workload, &others);
     if workload.project.is_some() || workload.guest.mounts.iter().any(|mount| mount.volume.is_some()) {
         volume::register(home, &lock, &workload)?;
     }
 
     let claim = lifecycle::claim(home, &workload)?;
     // Saved as removed first, so that the secrets are cleaned up if this process is killed.
-    Workload { is_removed: true, ..workload.clone() }.save(home, &lock)?;
+    records::save(home, &Workload { is_removed: true, ..workload.clone() })?;
     node::store_secrets(home, &workload, &secrets)?;
-    workload.set_removed(home, &lock, false)?;
+    records::set_removed(home, &workload, false)?;
 
     let applied = node::apply(home, &lock);
     drop(lock);

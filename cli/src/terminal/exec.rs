@@ -3,12 +3,13 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
+use nova_local::home::Home;
+use nova_local::records;
 use nova_proto::container::{MAX_PAYLOAD_LEN, Process};
+use nova_proto::local::Workload;
 
 use super::session::Session;
-use crate::home::Home;
 use crate::lifecycle::is_active;
-use crate::workload::Workload;
 
 #[derive(clap::Args)]
 pub(crate) struct ExecArgs {
@@ -35,7 +36,7 @@ pub(crate) struct ExecArgs {
 }
 
 pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
-    let workload @ Workload { name, pod_uid, .. } = &Workload::find(home, &args.name)?;
+    let workload @ Workload { name, pod_uid, .. } = &records::find(home, &args.name)?;
     let is_absolute = args.workdir.as_ref().is_none_or(|dir| dir.starts_with('/'));
     ensure!(is_absolute, "invalid --workdir: use an absolute path");
 

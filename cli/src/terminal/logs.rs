@@ -8,11 +8,12 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::Context;
 use nova_agent::console::{LogChunk, LogReader};
+use nova_local::home::Home;
+use nova_local::records;
+use nova_proto::local::Workload;
 
 use super::stdio::write_output;
-use crate::home::Home;
 use crate::lifecycle;
-use crate::workload::Workload;
 
 /// Delay between reads of a log that has no new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -44,7 +45,7 @@ fn parse_tail(text: &str) -> Result<usize, &'static str> {
 }
 
 pub(crate) fn logs(home: &Home, args: &LogsArgs) -> anyhow::Result<()> {
-    let workload = Workload::find(home, &args.name)?;
+    let workload = records::find(home, &args.name)?;
     match print_log(&home.container_dir(&workload.pod_uid), args, || lifecycle::is_active(home, &workload)) {
         Err(error) if error.downcast_ref().is_some_and(|error: &io::Error| error.kind() == ErrorKind::BrokenPipe) => {
             Ok(())

@@ -12,7 +12,9 @@ use anyhow::{Context, bail};
 use nix::sys::signal::Signal::{self, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
 use nova_agent::console::{self, ContainerStatus};
 use nova_daemon::unix::UnixStream;
+use nova_local::home::Home;
 use nova_proto::container::{Message, MessageReader};
+use nova_proto::local::Workload;
 use tokio::io::{ReadHalf, WriteHalf, split};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::mpsc;
@@ -20,9 +22,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::stdio::{RawMode, check_terminal, read_input, window_size, write_output};
-use crate::home::Home;
 use crate::output;
-use crate::workload::Workload;
 
 /// Delay between attempts to reach the monitor. It adds to the start time of a foreground container.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(5);

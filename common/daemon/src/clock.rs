@@ -4,9 +4,17 @@
 //! the time. A later step by an operator or NTP must not close all connections at once.
 
 use std::convert::Infallible;
+use std::io;
+use std::os::fd::OwnedFd;
 use std::time::{Duration, SystemTime};
 
-use rustix::time::{ClockId, clock_gettime};
+use rustix::io::Errno;
+use rustix::time::{
+    ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime, timerfd_create,
+    timerfd_settime,
+};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 /// Upper bound on one sleep. Timers pause during system suspend, while `CLOCK_BOOTTIME` keeps running.
 const MAX_SLEEP: Duration = Duration::from_mins(10);
@@ -41,6 +49,31 @@ impl Deadline {
         while !self.is_expired() {
             tokio::time::sleep(self.0.saturating_sub(uptime()).min(MAX_SLEEP)).await;
         }
+    }
+}
+
+/// Notifications that the wall clock was set, or that the system has resumed from suspend. See timerfd_create(2).
+#[derive(Debug)]
+pub struct ClockSteps(AsyncFd<OwnedFd>);
+
+impl ClockSteps {
+    /// Starts watching the clock.
+    pub fn new() -> io::Result<Self> {
+        let timer = timerfd_create(TimerfdClockId::Realtime, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
+        let never =
+            Itimerspec { it_interval: Timespec::default(), it_value: Timespec { tv_sec: i64::MAX, tv_nsec: 0 } };
+        timerfd_settime(&timer, TimerfdTimerFlags::ABSTIME | TimerfdTimerFlags::CANCEL_ON_SET, &never)?;
+
+        crate::sys::register(timer).map(Self)
+    }
+
+    /// Waits until there has been a step since the previous call. This method is cancel safe.
+    pub async fn next(&self) -> io::Result<()> {
+        let read = |timer: &OwnedFd| match rustix::io::read(timer, &mut [0; 8]) {
+            Ok(_) | Err(Errno::CANCELED) => Ok(()),
+            Err(error) => Err(error.into()),
+        };
+        self.0.async_io(Interest::READABLE, read).await
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use arc_swap::ArcSwapOption;
+use nova_proto::admin::{Problem, ProblemCode, Readiness, ReadinessCheck};
 use tokio::task::JoinSet;
 
 use crate::error_chain::{BoxError, format_error_chain};
@@ -21,12 +22,12 @@ pub trait Component: Send + Sync + 'static {
     }
 
     /// Describes why a required component is not working, and how to fix it.
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         None
     }
 
     /// Returns warnings for the operator, as complete sentences.
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         Vec::new()
     }
 
@@ -44,6 +45,11 @@ pub trait Component: Send + Sync + 'static {
     /// Describes the failure and the state that remains in effect. It is shown as a warning until a reload succeeds.
     fn reload(&self) -> Result<(), BoxError> {
         Ok(())
+    }
+
+    /// Returns the code of the warning about a failed reload.
+    fn reload_error_code(&self) -> ProblemCode {
+        ProblemCode::Other
     }
 }
 
@@ -79,26 +85,27 @@ impl ComponentRegistry {
         Arc::new(Self(components.into_iter().map(to_entry).collect()))
     }
 
-    /// Returns the name and current problem of each required component.
-    pub fn required(&self) -> impl Iterator<Item = (String, Option<String>)> {
+    /// Returns the response to `ready`.
+    pub fn readiness(&self) -> Readiness {
+        Readiness::new(self.checks().collect(), self.warnings(SystemTime::now()))
+    }
+
+    /// Returns the state of each required component.
+    pub fn checks(&self) -> impl Iterator<Item = ReadinessCheck> {
         let required = self.0.iter().map(|entry| &entry.component).filter(|component| component.is_required());
-        required.map(|component| (component.name(), component.problem()))
+        required.map(|component| ReadinessCheck::new(component.name(), component.problem()))
     }
 
     /// Returns the reload errors and warnings of all components.
-    pub fn warnings(&self, now: SystemTime) -> Vec<String> {
-        self.warnings_by_component(now).into_iter().map(|(_, warning)| warning).collect()
-    }
-
-    /// Like [`Self::warnings`], but pairs each warning with the name of its component.
-    pub fn warnings_by_component(&self, now: SystemTime) -> Vec<(String, String)> {
-        let entry_warnings = |entry: &Entry| {
-            let reload_error = entry.reload_error.load();
-            let reload_error = reload_error.as_deref().map(|error| format!("{}: {error}", entry.component.name()));
-            let warnings = reload_error.into_iter().chain(entry.component.warnings(now));
-            warnings.map(|warning| (entry.component.name(), warning)).collect::<Vec<_>>()
-        };
-        self.0.iter().flat_map(entry_warnings).collect()
+    pub fn warnings(&self, now: SystemTime) -> Vec<Problem> {
+        let mut warnings = Vec::new();
+        for Entry { component, reload_error } in &self.0 {
+            if let Some(error) = reload_error.load().as_deref() {
+                warnings.push(Problem::new(component.reload_error_code(), format!("{}: {error}", component.name())));
+            }
+            warnings.extend(component.warnings(now));
+        }
+        warnings
     }
 
     /// Collects the metrics of all components, and the readiness of the required ones.
@@ -108,30 +115,34 @@ impl ComponentRegistry {
             entry.component.collect_metrics(&mut snapshot);
         }
 
-        for (name, problem) in self.required() {
+        for ReadinessCheck { name, ok, .. } in self.checks() {
             // Some components are named after their configuration section.
             let check = name.trim_matches(['[', ']']);
             let help = "Whether the readiness check passes.";
-            snapshot.gauge("nova_ready", help, &[("check", &check)], problem.is_none().into());
+            snapshot.gauge("nova_ready", help, &[("check", &check)], ok.into());
         }
 
         snapshot
     }
 
     /// Watches the files of all components and reloads them on change. Runs indefinitely.
-    pub async fn watch(self: Arc<Self>) {
-        let mut tasks = JoinSet::new();
-        for index in 0..self.0.len() {
-            let components = Arc::clone(&self);
-            tasks.spawn(async move { components.0[index].watch().await });
+    ///
+    /// [`crate::file_watch::check_now`] covers the components from this call on, even before the future is polled.
+    pub fn watch(self: Arc<Self>) -> impl Future<Output = ()> {
+        let watchers: Vec<_> = self.0.iter().map(|_| FileWatcher::default()).collect();
+        async move {
+            let mut tasks = JoinSet::new();
+            for (index, watcher) in watchers.into_iter().enumerate() {
+                let components = Arc::clone(&self);
+                tasks.spawn(async move { components.0[index].watch(watcher).await });
+            }
+            tasks.join_all().await;
         }
-        tasks.join_all().await;
     }
 }
 
 impl Entry {
-    async fn watch(&self) -> std::convert::Infallible {
-        let mut watcher = FileWatcher::default();
+    async fn watch(&self, mut watcher: FileWatcher) -> std::convert::Infallible {
         let component = &self.component;
         loop {
             watcher.next(|| component.watched_files()).await;
@@ -189,14 +200,14 @@ mod tests {
         let components = ComponentRegistry::new(vec![Arc::new(WordFile(path.clone()))]);
         let watch_task = tokio::spawn(Arc::clone(&components).watch());
 
-        let wait_for_warnings = async |expected: &[&str]| {
+        let wait_for_warnings = async |expected: &[Problem]| {
             while components.warnings(SystemTime::now()) != expected {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
 
         let limit = Duration::from_secs(60);
-        let reload_error = ["word: keeping the previous word: \"bad\" is invalid"];
+        let reload_error = [Problem::other("word: keeping the previous word: \"bad\" is invalid")];
         tokio::time::timeout(limit, wait_for_warnings(&reload_error)).await.unwrap();
         std::fs::write(&path, "good").unwrap();
         tokio::time::timeout(limit, wait_for_warnings(&[])).await.unwrap();

@@ -8,30 +8,32 @@
 //!
 //! A writer that has finished can skip all delays by sending `SIGHUP`, which calls [`check_now`].
 
+use std::convert::Infallible;
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use thiserror::Error;
-use tokio::sync::watch;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::files::{self, FileError, remedy};
 
-/// Interval between polls.
+/// Interval between polls, unless [`set_idle_interval`] has set another for unchanged files.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before unusable files are reread. By then a certificate may have become valid, or descriptors may be
 /// available.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A watcher of unchanged files skips one poll for every this many files.
 const FILES_PER_POLL: usize = 64;
-/// Limits the time between two scans to five seconds.
+/// Limits the time between two scans to five seconds, at the default interval.
 const MAX_IDLE_POLLS: usize = 24;
 
-static CHECK_REQUESTS: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::Sender::new(()));
+static TIMERS: Timers = Timers::new();
+static IDLE_SCHEDULE: OnceLock<Schedule> = OnceLock::new();
 
 /// An error reading a watched file.
 #[derive(Debug, Error)]
@@ -132,24 +134,92 @@ pub enum ReloadReason {
     Retry,
 }
 
+/// Sets the interval at which this process polls unchanged files. Only the first call has an effect.
+pub fn set_idle_interval(interval: Duration) {
+    IDLE_SCHEDULE.get_or_init(|| Schedule { start: Instant::now(), interval });
+}
+
+/// Returns the time until unchanged files are next polled.
+pub fn idle_delay() -> Duration {
+    IDLE_SCHEDULE.get().map_or(POLL_INTERVAL, Schedule::delay)
+}
+
+/// The times of idle polls. All watchers use the same ones, so that they share a wakeup.
+struct Schedule {
+    start: Instant,
+    interval: Duration,
+}
+
+impl Schedule {
+    fn delay(&self) -> Duration {
+        let since_poll = self.start.elapsed().as_nanos() % self.interval.as_nanos();
+        self.interval.saturating_sub(Duration::from_nanos_u128(since_poll))
+    }
+}
+
 /// Makes every watcher in this process check its files immediately, and treat them as completely written.
-pub fn check_now() {
-    CHECK_REQUESTS.send_replace(());
+pub fn check_now() -> Check {
+    TIMERS.check_now()
+}
+
+/// A check in progress. Dropping it does not cancel the check.
+pub struct Check(mpsc::Receiver<Infallible>);
+
+impl Check {
+    /// Waits until each watcher that existed at the request has handled its changes and is waiting again.
+    pub async fn finished(mut self) {
+        self.0.recv().await;
+    }
+}
+
+/// Keeps a [`Check`] unfinished until it is dropped.
+type CheckGuard = mpsc::Sender<Infallible>;
+
+/// The request queues of all [`PollTimer`]s.
+struct Timers(Mutex<Vec<mpsc::UnboundedSender<CheckGuard>>>);
+
+impl Timers {
+    const fn new() -> Self {
+        Self(Mutex::new(Vec::new()))
+    }
+
+    fn subscribe(&self) -> PollTimer {
+        let (sender, requests) = mpsc::unbounded_channel();
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(sender);
+        PollTimer { requests, in_progress: Vec::new() }
+    }
+
+    fn check_now(&self) -> Check {
+        let (guard, finished) = mpsc::channel(1);
+        let mut timers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        timers.retain(|timer| timer.send(guard.clone()).is_ok());
+        Check(finished)
+    }
 }
 
 /// A subscription to [`check_now`]. It also sees a call that was made while it was not waiting.
-pub struct PollTimer(watch::Receiver<()>);
+pub struct PollTimer {
+    requests: mpsc::UnboundedReceiver<CheckGuard>,
+    /// The requests that ended the last wait. The next wait finishes them.
+    in_progress: Vec<CheckGuard>,
+}
 
 impl PollTimer {
-    /// Waits for [`POLL_INTERVAL`], or returns `true` as soon as a check is requested. Cancel-safe.
+    /// Waits for [`idle_delay`], or returns `true` as soon as a check is requested. Cancel-safe.
     pub async fn wait(&mut self) -> bool {
-        tokio::time::timeout(POLL_INTERVAL, self.0.changed()).await.is_ok()
+        self.wait_for(idle_delay()).await
+    }
+
+    async fn wait_for(&mut self, delay: Duration) -> bool {
+        self.in_progress.clear();
+        let requested = self.requests.recv_many(&mut self.in_progress, usize::MAX);
+        tokio::time::timeout(delay, requested).await.is_ok()
     }
 }
 
 impl Default for PollTimer {
     fn default() -> Self {
-        Self(CHECK_REQUESTS.subscribe())
+        TIMERS.subscribe()
     }
 }
 
@@ -189,6 +259,11 @@ impl FileWatcher {
         }
     }
 
+    /// Returns the versions that made [`Self::next`] return last.
+    pub fn reported(&self) -> &[(PathBuf, Option<Fingerprint>)] {
+        self.reported.as_deref().unwrap_or_default()
+    }
+
     /// Returns the current versions of the directories that hold a large set of files.
     fn directories(&self) -> FileVersions {
         let files = self.previous.iter().filter(|files| files.len() >= FILES_PER_POLL).flatten();
@@ -204,8 +279,10 @@ impl FileWatcher {
             _ => 0,
         };
 
+        let is_idle = self.previous == self.reported && self.retry_at.is_none();
         for _ in 0..=(unchanged / FILES_PER_POLL).min(MAX_IDLE_POLLS) {
-            if self.timer.wait().await {
+            let delay = if is_idle { idle_delay() } else { POLL_INTERVAL };
+            if self.timer.wait_for(delay).await {
                 return true;
             }
             if self.is_retry_due() || directories.iter().any(|(path, version)| fingerprint(path) != *version) {
@@ -260,17 +337,31 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn request_skips_poll_interval_and_settling() {
-        let requests = watch::Sender::new(());
-        let mut watcher = FileWatcher { timer: PollTimer(requests.subscribe()), ..FileWatcher::default() };
+        let timers = Timers::new();
+        let mut watcher = FileWatcher { timer: timers.subscribe(), ..FileWatcher::default() };
         let start = Instant::now();
         let size = std::cell::Cell::new(1);
         let growing = || version(size.replace(size.get() + 1));
         watcher.next(growing).await;
         assert!(tokio::time::timeout(POLL_INTERVAL * 5, watcher.next(growing)).await.is_err(), "never stable");
 
-        requests.send_replace(());
+        timers.check_now();
         assert_eq!(watcher.next(growing).await, ReloadReason::Changed);
         assert_eq!(start.elapsed(), POLL_INTERVAL * 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn check_finishes_when_watchers_wait_again() {
+        let timers = Timers::new();
+        let mut timer = timers.subscribe();
+        drop(timers.subscribe());
+
+        let check = timers.check_now();
+        assert!(timer.wait().await);
+        assert!(!check.0.is_closed(), "the files are being read");
+
+        assert!(!timer.wait().await);
+        assert!(check.0.is_closed());
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`config`] | Typed TOML configuration, with all errors and their locations reported together |
 //! | [`files`], [`file_watch`] | Bounded reads of files written by other processes, atomic writes and change detection |
-//! | [`mount_table`] | The kernel's mount table |
+//! | [`mount_table`], [`resolv_conf`] | The kernel's mount table and the host's name servers |
 //! | [`spelling`] | Suggestions for misspelled names |
 //! | [`audit`] | An audit log that survives rotation and reports when it is not writable |
 //! | [`admin`], [`terminal`] | The admin socket, its command-line client, and table output |
@@ -30,6 +30,7 @@ pub mod error_chain;
 pub mod files;
 pub mod mount_table;
 pub mod report;
+pub mod resolv_conf;
 pub mod spelling;
 
 #[cfg(feature = "runtime")]

@@ -20,6 +20,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ipnet::IpNet;
+use nova_proto::admin::Problem;
 use prometheus_client::encoding::prometheus_text;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
@@ -174,12 +175,14 @@ impl Component for MetricsServer {
         "metrics".to_owned()
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         let ip = self.address.ip();
         if (self.is_workload)(ip) {
-            return vec![format!("metrics are not served because {ip} belongs to a workload; change [metrics] listen")];
+            return vec![Problem::other(format!(
+                "metrics are not served because {ip} belongs to a workload; change [metrics] listen"
+            ))];
         }
-        self.bind_error.load().iter().map(|error| self.bind_warning(error)).collect()
+        self.bind_error.load().iter().map(|error| Problem::other(self.bind_warning(error))).collect()
     }
 }
 
@@ -190,8 +193,8 @@ fn metrics(components: &ComponentRegistry) -> Response<String> {
 }
 
 fn readiness(components: &ComponentRegistry) -> Response<String> {
-    let describe = |(name, problem): (String, Option<String>)| Some(format!("{name}: {}\n", problem?));
-    let problems: String = components.required().filter_map(describe).collect();
+    let problems: String =
+        components.checks().filter_map(|check| Some(format!("{}: {}\n", check.name, check.problem?))).collect();
     if problems.is_empty() { text(StatusCode::OK, "ok\n") } else { text(StatusCode::SERVICE_UNAVAILABLE, problems) }
 }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use nova_proto::admin::Problem;
 use tokio::task::coop::unconstrained;
 
 use crate::component::Component;
@@ -42,10 +43,10 @@ impl Component for AcceptPressure {
         true
     }
 
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         let message = "cannot accept connections: out of file descriptors or memory; raise the open file limit \
              (LimitNOFILE), or lower max_connections of the endpoints";
-        (!self.is_clear()).then(|| message.to_owned())
+        (!self.is_clear()).then(|| Problem::other(message))
     }
 }
 

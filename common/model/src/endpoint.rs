@@ -58,7 +58,7 @@ pub struct Endpoint<G = Guest> {
     /// Resource limits and peer timeouts.
     pub limits: Limits,
     /// Digest of the app's image, which selects its syscall profile.
-    pub image: Option<ImageDigest>,
+    pub image_digest: Option<ImageDigest>,
     /// The Unix socket that the pod requested, if any. Informational only: `guest` and the ports determine routing.
     pub delivery: Option<SocketRequest>,
 }
@@ -140,7 +140,7 @@ impl<G> Endpoint<G> {
             dependencies: self.dependencies,
             credentials: self.credentials,
             limits: self.limits,
-            image: self.image,
+            image_digest: self.image_digest,
             delivery: self.delivery,
         }
     }

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use nix::sys::signal::Signal;
-use serde::{Deserialize, Serialize};
+use nova_proto::container::ContainerOptions;
+use nova_proto::spec::{HealthcheckSpec, Runtime};
 
 use crate::ValueError;
 
@@ -21,8 +22,8 @@ pub struct Launch {
     pub memory_mib: u32,
     /// Additional environment variables for the app.
     pub env: BTreeMap<String, String>,
-    /// Whether the app is an externally managed container on the node's kernel rather than a microVM.
-    pub is_container: bool,
+    /// The runtime that the pod asks for.
+    pub runtime: Runtime,
     /// When the pod is started again after its app has ended.
     pub restart: RestartPolicy,
     /// The OCI image to run, if the app is not one of the node's programs.
@@ -36,49 +37,30 @@ pub struct ImageLaunch {
     pub name: String,
     /// Replaces `ENTRYPOINT` and discards `CMD`.
     pub entrypoint: Option<Vec<String>>,
-    /// The container's host name, then its other names in `/etc/hosts`. If empty, it is named after the workload.
-    pub hostnames: Vec<String>,
     /// Replaces `WORKDIR`.
     pub workdir: Option<String>,
     /// Replaces `USER`.
     pub user: Option<String>,
-    /// CPU limit, in thousandths of a CPU.
-    pub millicpus: Option<u32>,
+    /// The memory size that the pod asks for, in MiB. Without a microVM, there is no default.
+    pub memory_limit_mib: Option<u32>,
     /// Whether the standard streams are a pseudo-terminal.
     pub tty: bool,
     /// Whether standard input stays open.
     pub stdin: bool,
     /// Whether the first boot waits for a client to attach.
     pub attach: bool,
-    /// Whether the root file system is read-only.
-    pub read_only: bool,
     /// Additional mounts. If symlinks give several the same target, the last one applies.
     pub mounts: Vec<Mount>,
     /// Replaces `STOPSIGNAL`.
     pub stop_signal: Option<u8>,
-    /// Time between the stop signal and `SIGKILL`, in seconds.
-    pub stop_timeout_s: u32,
     /// Overrides of `HEALTHCHECK`.
     pub healthcheck: HealthcheckSpec,
-    /// Whether the image runs in namespaces on the node's kernel instead of a microVM.
-    pub shares_kernel: bool,
     /// Whether syscalls are recorded instead of checked against a profile.
     pub record_syscalls: bool,
     /// Whether the microVM may be emulated if KVM does not work.
     pub allow_emulation: bool,
-}
-
-/// Overrides of an image's `HEALTHCHECK`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-#[allow(missing_docs, reason = "the fields are the documented keys of an endpoints file")]
-pub struct HealthcheckSpec {
-    /// `[NONE]`, `[CMD, ARG...]` or `[CMD-SHELL, COMMAND]`, as in an image. If empty, the image's test applies.
-    pub test: Vec<String>,
-    pub interval_ms: Option<u64>,
-    pub timeout_ms: Option<u64>,
-    pub start_period_ms: Option<u64>,
-    pub retries: Option<u64>,
+    /// The settings that do not depend on the image.
+    pub options: ContainerOptions,
 }
 
 /// A mount in a container.

@@ -21,6 +21,7 @@ mod health;
 pub mod host;
 mod launch;
 mod limits;
+mod loopback;
 mod port;
 pub mod protocol;
 mod proxies;
@@ -45,6 +46,7 @@ pub use self::error::ValueError;
 pub use self::health::{HealthCheck, HealthPlan};
 pub use self::launch::{ImageLaunch, Launch, Mount, MountSource, RestartPolicy, parse_signal, parse_volume_name};
 pub use self::limits::Limits;
+pub use self::loopback::LoopbackMap;
 pub use self::port::{
     MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_name, parse_listen_addr, parse_socket_file,
 };

@@ -29,7 +29,7 @@ settings! {
         // second.
         lookups_per_second: u32 = 50, "lookups_per_second" in 1..=1_000_000;
         /// Maximum size of a request head, in bytes.
-        // The parser behind the request gate stops at 64 KiB, and browsers need at least 1 KiB.
+        // The parser behind the request validator stops at 64 KiB, and browsers need at least 1 KiB.
         max_header_bytes: usize = 64 * 1024, "max_header_bytes" in 1024..=64 * 1024;
         /// Maximum time from the first byte of a request head to its last.
         header_timeout: Duration = Duration::from_secs(10), "header_timeout_ms" in TIMEOUT_RANGE_MS;
@@ -44,7 +44,7 @@ settings! {
         body_timeout: Duration = Duration::from_mins(1), "body_timeout_ms" in TIMEOUT_RANGE_MS;
         /// Longest wait for response headers after the last byte of the request, and longest pause in a response body.
         // LLM calls and gRPC watches are silent for many minutes, and their clients have deadlines of their own.
-        response_timeout: Duration = Duration::from_hours(1), "response_body_timeout_ms" in TIMEOUT_RANGE_MS;
+        response_timeout: Duration = Duration::from_hours(1), "response_timeout_ms" in TIMEOUT_RANGE_MS;
         /// Largest request body, in bytes, that is buffered to sign it or to replace placeholders in it.
         // The request limits of Amazon Bedrock and other LLM APIs, which take images inline, are 20 to 32 MB.
         max_buffered_body_bytes: usize = 32 << 20, "max_buffered_body_bytes" in 1024..=1 << 30;

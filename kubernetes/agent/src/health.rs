@@ -13,6 +13,8 @@ use nova_daemon::component::{Component, ComponentRegistry};
 use nova_daemon::config::MetricsConfig;
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::metrics_server::MetricsServer;
+use nova_proto::admin::Problem;
+use nova_proto::admin::supervisor::Request;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -63,7 +65,8 @@ impl HealthReporter {
             }
 
             if ready || last_ready.elapsed() > GRACE_PERIOD {
-                let message = self.problem().or_else(|| self.kata_notice()).or_else(|| self.outdated());
+                let message = self.problem().map(|problem| problem.message);
+                let message = message.or_else(|| self.kata_notice()).or_else(|| self.outdated());
                 let message = message.unwrap_or_default();
                 self.context.status.send_if_modified(|status| {
                     let is_changed = status.ready != ready || status.message != message;
@@ -104,8 +107,8 @@ impl Component for HealthReporter {
         true
     }
 
-    fn problem(&self) -> Option<String> {
-        self.context.health.problem().or_else(|| self.upgrade.borrow().clone())
+    fn problem(&self) -> Option<Problem> {
+        self.context.health.problem().or_else(|| self.upgrade.borrow().clone()).map(Problem::other)
     }
 
     /// Merges the metrics of all supervisors, as `nova-supervisor metrics` does. Runs on the blocking pool.
@@ -113,7 +116,7 @@ impl Component for HealthReporter {
         let queries = self.agent.node().table.slots().into_iter().filter_map(|(key, info)| {
             let socket = admin::socket(&key)?;
             let name = if key.dedicated.is_empty() { info.instance } else { key.dedicated };
-            Some(async move { (name, admin::query(&socket, "metrics").await, socket) })
+            Some(async move { (name, admin::query(&socket, Request::Metrics).await, socket) })
         });
 
         for (name, metrics, socket) in Handle::current().block_on(join_all(queries)) {

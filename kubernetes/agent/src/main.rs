@@ -4,16 +4,16 @@
 //! API server --NodeConfig--> node_config --+--> supervisors::bundles --files--> supervisors a and b
 //!                                          +--> placements --> nova_agent --endpoints--^
 //! containerd --NRI--> nri --sandboxes-----------^
-//! containerd --CNI--> nova-cni --> gate: may this pod start?
+//! containerd --CNI--> nova-cni --> cni_wait: may this pod start?
 //! ```
 //!
 //! The agent runs in a container. Its children run on the host, survive it, and are adopted by the next agent. See
 //! `docs/reference/kubernetes.md`.
 
+mod cni_wait;
 mod context;
 mod events;
 mod files;
-mod gate;
 mod health;
 mod host;
 mod install;

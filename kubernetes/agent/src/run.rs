@@ -7,13 +7,15 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use nova_agent::Agent;
-use nova_agent::cli::RunOptions;
+use nova_agent::children::IdRange;
+use nova_agent::cli::{ChildOptions, GuestKind, RouteMode, RunOptions, SupervisorOptions};
 use nova_kube_api::node_config::NodeConfigStatus;
+use nova_proto::link::HOST_PORT;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::cni_wait::CniWaitServer;
 use crate::context::{ClusterDns, Context, Health, Options};
-use crate::gate::StartGate;
 use crate::health::HealthReporter;
 use crate::kata::KataMonitor;
 use crate::paths::{self, DEDICATED_UIDS, INSTANCES, SUPERVISOR_UID};
@@ -47,7 +49,7 @@ pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
     tasks.spawn(node_config::run(context.clone(), config_tx));
     let secrets = crate::secrets::Secrets::start(&context, &mut tasks).await?;
 
-    let mut agent_options = agent_options(&context.options)?;
+    let mut agent_options = agent_options(&context.options);
     crate::syscalls::prepare(&context.options, &mut agent_options)?;
     host::run(nova_kata::cni::ensure_supervisor_netns)?
         .context("failed to create the supervisors' network namespace")?;
@@ -57,7 +59,7 @@ pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
         // Pods have been adopted, and supervisors connect once this closure returns.
         spawn_sources(&context, agent, kata, &mut tasks);
         let listener = nova_agent::sockets::listen(Path::new(paths::CNI_SOCKET), 0o600, None)?;
-        tasks.spawn(StartGate { context: context.clone(), agent: Arc::clone(agent), secrets }.serve(listener));
+        tasks.spawn(CniWaitServer { context: context.clone(), agent: Arc::clone(agent), secrets }.serve(listener));
         Ok(tasks)
     })
     .await
@@ -87,47 +89,32 @@ fn spawn_sources(context: &Context, agent: &Arc<Agent>, kata: Option<KataMonitor
     tasks.spawn(HealthReporter { context: context.clone(), agent: Arc::clone(agent), upgrade, expects_kata }.run());
 }
 
-fn agent_options(options: &Options) -> anyhow::Result<RunOptions> {
-    let user = SUPERVISOR_UID.to_string();
+fn agent_options(options: &Options) -> RunOptions {
     let (first, last) = DEDICATED_UIDS;
-    let mut agent = RunOptions::parse_embedded(&[
-        "--keep",
-        "--guests=kata",
-        "--host-port=15001",
-        "--host-port=15002",
+    let supervisors = SupervisorOptions {
+        supervisor: INSTANCES.map(|instance| config::path(Some(instance))).into(),
+        dedicated_config: Some(config::path(None)),
+        dedicated_dir: Some(paths::DEDICATED_STATE.into()),
+        dedicated_users: Some(IdRange { first, last }),
+        trust_domain: Some(options.trust_domain.clone()),
+        ..SupervisorOptions::default()
+    };
+
+    RunOptions {
+        run_dir: paths::AGENT_RUN.into(),
+        guests: GuestKind::Kata,
+        host_port: vec![HOST_PORT, HOST_PORT + 1],
         // The cluster's CNI allocates the addresses, and nova-cni routes them.
-        "--routes=managed",
-        "--ip-cooldown-ms=0",
-        "--drain-margin-ms=500",
-        &format!("--run-dir={}", paths::AGENT_RUN),
-        &format!("--control-socket={}", paths::CONTROL_SOCKET),
-        &format!("--guest-root={}", paths::GUESTS),
-        &format!("--trust-domain={}", options.trust_domain),
-        &format!("--supervisor-netns={}", paths::NETNS),
-        &format!("--supervisor-uid={user}"),
-        &format!("--supervisor-gid={user}"),
-        &format!("--dedicated-config={}", config::path(None).display()),
-        &format!("--dedicated-dir={}", paths::DEDICATED_STATE),
-        &format!("--dedicated-users={first}-{last}"),
-        &format!("--credentials-dir={}/dedicated", paths::SECRETS),
-    ])?;
-
-    agent.supervisors.supervisor = INSTANCES.map(|instance| config::path(Some(instance))).into();
-    agent.spire_socket = Some(Path::new(paths::SECRETS).join("identity.sock"));
-    Ok(agent)
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::{Args, FromArgMatches};
-
-    use super::*;
-
-    #[test]
-    fn embedded_agent_accepts_its_options() {
-        let args = ["run", "--node=node-1", "--namespace=nova", "--trust-domain=prod.example"];
-        let matches = Options::augment_args(clap::Command::new("run")).get_matches_from(args);
-        let agent = agent_options(&Options::from_arg_matches(&matches).unwrap()).unwrap();
-        assert!(agent.children.keep && agent.placements.is_none());
+        routes: Some(RouteMode::Managed),
+        ip_cooldown_ms: 0,
+        drain_margin_ms: 500,
+        supervisor_netns: Some(paths::NETNS.into()),
+        supervisor_uid: vec![SUPERVISOR_UID],
+        supervisor_gid: Some(SUPERVISOR_UID),
+        credentials_dir: Some(Path::new(paths::SECRETS).join("dedicated")),
+        spire_socket: Some(Path::new(paths::SECRETS).join("identity.sock")),
+        children: ChildOptions { keep: true, ..ChildOptions::default() },
+        supervisors,
+        ..RunOptions::new(paths::CONTROL_SOCKET, paths::GUESTS)
     }
 }

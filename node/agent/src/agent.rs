@@ -67,6 +67,12 @@ impl Agent {
         *self.graceful_shutdown.borrow()
     }
 
+    /// Waits until a graceful shutdown has been requested.
+    pub async fn shutdown_requested(&self) {
+        // The sender lives as long as the agent.
+        let _ = self.graceful_shutdown.subscribe().wait_for(|is_requested| *is_requested).await;
+    }
+
     /// Reloads the placements file and reconciles the pods. An invalid file changes nothing.
     pub(crate) fn reload(&self, path: &Path, node: Option<&str>, trust_domain: Option<&str>) {
         let diagnostics = match load(path, node, trust_domain) {

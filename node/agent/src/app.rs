@@ -21,7 +21,7 @@ use crate::cli::{GuestKind, RouteMode, RunOptions};
 use crate::dedicated::{self, DedicatedInstance, SecretSources};
 use crate::delivery::SocketDelivery;
 use crate::guest::config::LinkPorts;
-use crate::guest::{GuestRuntime, ImageHost, Microvm, ProcessGuests};
+use crate::guest::{GuestDriver, ImageHost, Microvm, ProcessGuests};
 use crate::history::{History, now_ms};
 use crate::load::{load, print_diagnostics};
 use crate::net::flows::FlowManager;
@@ -39,7 +39,7 @@ use crate::{admin, capability, controller, dirs, isolation, server, sockets};
 type SupervisorState = (RecordStore<SupervisorRecord>, BTreeMap<String, SupervisorRecord>);
 
 /// Interval at which the progress of a stop request is polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time allowed at shutdown for admin clients and supervisors to read the final response.
 const SHUTDOWN_LINGER: Duration = Duration::from_millis(500);
 
@@ -74,7 +74,7 @@ pub async fn run_with(
     };
 
     let _lock = create_dirs(&options)?;
-    let (children, previous) = ChildRegistry::open(&options.run_dir, &options.children)
+    let (children, previous) = ChildRegistry::open(&options.run_dir, &options.children, options.helper()?)
         .context("failed to read the previous agent's state")?;
     let supervisors: SupervisorState =
         RecordStore::open(&options.run_dir.join("state/supervisors"), options.children.keep)?;
@@ -184,7 +184,7 @@ fn spawn_background_tasks(
     if let Some(flows) = &node.flows {
         tasks.spawn(Arc::clone(flows).reconcile_forever());
     }
-    tasks.spawn(capability::monitor(node, agent.missing_capabilities().clone()));
+    tasks.spawn(capability::monitor(node, agent.missing_capabilities().clone(), options.healthy_check_interval));
 
     if let (Some(socket), Some(name)) = (options.controller_options.controller.clone(), options.node.clone()) {
         tasks.spawn(controller::run(Arc::clone(agent), socket, name, options.controller_options.clone()));
@@ -223,12 +223,17 @@ async fn reload_on_change(
 
 /// Returns on a signal, or once all pods have drained after a stop request.
 async fn wait_for_stop(agent: &Agent, [terminate, interrupt]: &mut [tokio::signal::unix::Signal; 2]) {
-    while !(agent.is_shutting_down() && agent.pods().is_empty()) {
-        tokio::select! {
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-            _ = terminate.recv() => return,
-            _ = interrupt.recv() => return,
+    let drained = async {
+        agent.shutdown_requested().await;
+        while !agent.pods().is_empty() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
+    };
+
+    tokio::select! {
+        () = drained => {}
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
     }
 }
 
@@ -246,7 +251,7 @@ fn build_node(
     };
 
     let table = Arc::new(EndpointTable::new(now_ms()));
-    let self_exe = std::env::current_exe().context("failed to locate the agent executable")?;
+    let self_exe = options.helper()?;
     let bin_dir = options.guest_bin_dir.clone().unwrap_or_else(|| self_exe.with_file_name(""));
     let process = ProcessGuests { self_exe, bin_dir, hide: options.hidden_dirs() };
 
@@ -254,7 +259,7 @@ fn build_node(
     let guests = build_guests(options, process.clone())?;
     let images = match &options.images.state_dir {
         Some(dir) => {
-            Some(ImageHost::open(dir, &options.images, GuestRuntime::Process(process), options.private_dirs())?)
+            Some(ImageHost::open(dir, &options.images, GuestDriver::Process(process), options.private_dirs())?)
         }
         None => None,
     };
@@ -318,17 +323,18 @@ fn build_supervisors(
             sources: sources(options),
             table: Arc::clone(table),
             state: Mutex::default(),
-            lifecycle_lock: tokio::sync::RwLock::default(),
+            allocation_lock: tokio::sync::Mutex::default(),
         }),
         _ => None,
     };
 
     let launcher = SupervisorLauncher {
-        self_exe: std::env::current_exe().context("failed to locate the agent executable")?,
+        self_exe: options.helper()?,
         program: config.program()?,
         namespace: options.supervisor_netns.clone(),
         run_dir: options.run_dir.clone(),
         is_jailed: config.jail_supervisors,
+        system_roots: config.system_roots.clone(),
         records,
     };
     Ok(Supervisors::new(launcher, config.supervisor.clone(), config.syscall_supervisor.clone(), dedicated, previous))
@@ -339,24 +345,24 @@ fn sources(options: &RunOptions) -> SecretSources {
     SecretSources { spire: options.spire_socket.clone(), credentials: options.credentials_dir.clone() }
 }
 
-fn build_guests(options: &RunOptions, process: ProcessGuests) -> anyhow::Result<GuestRuntime> {
+fn build_guests(options: &RunOptions, process: ProcessGuests) -> anyhow::Result<GuestDriver> {
     Ok(match options.guests {
-        GuestKind::None => GuestRuntime::None,
-        GuestKind::Kata => GuestRuntime::Kata(options.kata.build(process)?),
+        GuestKind::None => GuestDriver::None,
+        GuestKind::Kata => GuestDriver::Kata(options.kata.build(process)?),
         GuestKind::Process => {
             require_guest_program(&process.bin_dir, "nova-init")?;
             require_guest_program(&process.bin_dir, "nova-relay")?;
             if options.syscalls.is_some() {
                 require_guest_program(&process.bin_dir, "nova-shim")?;
             }
-            GuestRuntime::Process(process)
+            GuestDriver::Process(process)
         }
         GuestKind::Microvm => {
             let image = options.microvm.image(process.bin_dir)?;
             let backend = options.microvm.backend(process.self_exe)?;
             let runs_images = options.images.state_dir.is_some();
             let microvm = Microvm::prepare(backend, image, &options.run_dir, runs_images)?;
-            GuestRuntime::Microvm(Box::new(microvm))
+            GuestDriver::Microvm(Box::new(microvm))
         }
     })
 }

@@ -36,7 +36,12 @@ impl MissingCapability {
 }
 
 /// Periodically checks the node and publishes the missing capabilities. Never returns.
-pub(crate) async fn monitor(node: Arc<Node>, missing: watch::Sender<Vec<MissingCapability>>) -> Infallible {
+pub(crate) async fn monitor(
+    node: Arc<Node>,
+    missing: watch::Sender<Vec<MissingCapability>>,
+    healthy_interval: Option<Duration>,
+) -> Infallible {
+    let mut sessions = node.table.session_changes();
     loop {
         let current = check_node(&node).await;
         missing.send_if_modified(|previous| {
@@ -49,7 +54,12 @@ pub(crate) async fn monitor(node: Arc<Node>, missing: watch::Sender<Vec<MissingC
             changed
         });
 
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        match healthy_interval {
+            Some(interval) if missing.borrow().is_empty() => {
+                let _ = tokio::time::timeout(interval, sessions.changed()).await;
+            }
+            _ => tokio::time::sleep(CHECK_INTERVAL).await,
+        }
     }
 }
 

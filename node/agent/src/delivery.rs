@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use nova_proto::spec::Runtime;
 use nova_proto::uds::{self, UdsRejectReason};
 use serde::{Deserialize, Serialize};
 
@@ -85,7 +86,7 @@ impl SocketDelivery {
     }
 
     fn socket_path(&self, placement: &Placement, requested: &str) -> Result<PathBuf, UdsRejectReason> {
-        if !placement.is_container() {
+        if placement.guest.runtime != Runtime::External {
             return Err(UdsRejectReason::RuntimeMismatch);
         }
         let root = self.root.as_deref().ok_or(UdsRejectReason::Disabled)?;
@@ -165,7 +166,7 @@ mod tests {
         let delivery = SocketDelivery::new(Some(ROOT.into()));
         let explicit = format!("{VOLUMES}    uds_socket: uds/own.sock\n");
 
-        let container = |header, extra: &str| make_placement(header, "container", "target_port: 8080", extra);
+        let container = |header, extra: &str| make_placement(header, "external", "target_port: 8080", extra);
         let steps = [container(POLICY, &explicit), container(POLICY, VOLUMES), container("", VOLUMES)];
         let expected = [Some(delivered("own.sock")), Some(delivered("policy.sock")), None];
         for (placement, expected) in steps.iter().zip(expected) {
@@ -181,7 +182,7 @@ mod tests {
     fn runtime_class_selects_delivery() {
         let delivery = SocketDelivery::new(Some(ROOT.into()));
         let [container, guest] =
-            ["container", "nova-runtime"].map(|class| make_placement("", class, "target_unix: app.sock", VOLUMES));
+            ["external", "nova-runtime"].map(|class| make_placement("", class, "target_unix: app.sock", VOLUMES));
         assert_eq!(outcome(&delivery, &container), Some(delivered("app.sock")));
         assert_eq!(outcome(&delivery, &guest), None, "the relay delivers to it");
         assert_eq!(guest.ingress_targets(), [nova_model::PortTarget::Socket("app.sock".into())]);
@@ -201,7 +202,7 @@ mod tests {
     #[test]
     fn counts_each_rejected_pod_once() {
         let delivery = SocketDelivery::new(None);
-        let pod = make_placement("", "container", "target_unix: app.sock", VOLUMES);
+        let pod = make_placement("", "external", "target_unix: app.sock", VOLUMES);
         for _ in 0..100 {
             assert_eq!(outcome(&delivery, &pod), Some((None, "disabled".to_owned())));
         }
@@ -217,7 +218,7 @@ mod tests {
     #[test]
     fn resolves_socket_from_stored_placement() {
         let delivery = SocketDelivery::new(Some(ROOT.into()));
-        let pod = make_placement(POLICY, "container", "target_port: 8080", VOLUMES);
+        let pod = make_placement(POLICY, "external", "target_port: 8080", VOLUMES);
         let mut record = json!(pod);
         let restored = Placement::deserialize(&record).unwrap();
         assert_eq!((&restored, outcome(&delivery, &restored)), (&pod, Some(delivered("policy.sock"))));
@@ -232,7 +233,7 @@ mod tests {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/sockets.md");
         let page = std::fs::read_to_string(page).unwrap();
         let mut examples = page.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next());
-        let example = examples.find(|text| text.contains("runtime_class: container")).unwrap();
+        let example = examples.find(|text| text.contains("runtime_class: external")).unwrap();
         let placement = parse("sockets.md", example, None, None).unwrap().remove(0);
         assert_eq!(outcome(&SocketDelivery::new(Some(ROOT.into())), &placement), Some(delivered("app.sock")));
 

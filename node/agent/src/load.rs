@@ -99,7 +99,7 @@ endpoints:
     credentials: [stripe]
     limits: {max_connections: 7, max_lifetime_ms: 5000, close_at_max_lifetime: true}
     isolation: dedicated
-    image: sha256:1111111111111111111111111111111111111111111111111111111111111111
+    image_digest: sha256:1111111111111111111111111111111111111111111111111111111111111111
     backend: {hybrid: {file: other.sock, half_close: true}}
     guest: {command: [/nova/nova-lab, 'a \"word\": 1'], memory_mib: 512, env: {NUMBER: 1, GREETING: 'ü: {'}}
 ";

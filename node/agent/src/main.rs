@@ -7,10 +7,11 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Parser;
 use nova_agent::admin::client::send_request;
-use nova_agent::admin::{AdminRequest, display};
+use nova_agent::admin::{AdminRequest, NodeStatus, display};
 use nova_agent::cli::{Cli, Command};
 use nova_agent::launch::{Launch, kill_user_processes};
 use nova_agent::mux::Mux;
+use nova_agent::pods::PodStatus;
 use nova_agent::{app, conform, console, load};
 use nova_alloc::{AccountingAllocator, enable_wipe_on_free};
 use nova_daemon::logging;
@@ -57,7 +58,7 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Status { json, agent } => print_status(&agent.run_dir, json)?,
         Command::Wait { phase, pod, timeout, agent } => {
             let timeout_ms = timeout.saturating_mul(1000);
-            send_request(&agent.run_dir, &AdminRequest::Wait { phase, pod_uid: pod, timeout_ms })?;
+            send_request::<()>(&agent.run_dir, &AdminRequest::Wait { phase, pod_uid: pod, timeout_ms })?;
         }
         Command::Drain { pod_uid, agent } => {
             send_and_print(&agent.run_dir, &AdminRequest::Drain { pod_uid }, "drained")?
@@ -105,13 +106,13 @@ fn check(placements: &Path) -> anyhow::Result<ExitCode> {
 }
 
 fn print_status(run_dir: &Path, json: bool) -> anyhow::Result<()> {
-    let Some(status) = send_request(run_dir, &AdminRequest::Status)?.status else { return Ok(()) };
+    let status: NodeStatus = send_request(run_dir, &AdminRequest::Status)?;
     let text = if json { serde_json::to_string(&status)? } else { display::format_status(&status) };
     Ok(print(&(text + "\n"))?)
 }
 
 fn send_and_print(run_dir: &Path, request: &AdminRequest, success_message: &str) -> anyhow::Result<()> {
-    let text = match send_request(run_dir, request)?.pod {
+    let text = match send_request::<Option<PodStatus>>(run_dir, request)? {
         Some(pod) => format!("{} {success_message}, generation {}\n", pod.pod_uid, pod.generation),
         None => format!("{success_message}\n"),
     };

@@ -4,6 +4,7 @@ use nova_daemon::report::InvalidFieldError;
 use nova_model::spec::{PodSpec, SocketPolicySpec, SpecError, Validator};
 use nova_model::{Backend, Endpoint, Launch, PortTarget, RestartPolicy, SocketSelection};
 use nova_proto::ids::{BootToken, WorkloadKey};
+use nova_proto::spec::Runtime;
 use nova_proto::uds::{self, Origin};
 use serde::{Deserialize, Serialize};
 
@@ -77,19 +78,9 @@ impl Placement {
         self.dedicated.then(|| self.endpoint.workload.key())
     }
 
-    /// Returns whether the pod is an externally managed container on the host kernel.
-    pub(crate) fn is_container(&self) -> bool {
-        self.guest.is_container
-    }
-
     /// Returns whether the pod's guest needs the syscall forwarder.
     pub(crate) fn is_supervised(&self) -> bool {
-        self.endpoint.image.is_some() || self.container_profiles
-    }
-
-    /// Returns whether the pod runs an image in the container sandbox.
-    pub(crate) fn shares_kernel(&self) -> bool {
-        self.guest.image.as_ref().is_some_and(|image| image.shares_kernel)
+        self.endpoint.image_digest.is_some() || self.container_profiles
     }
 
     /// Returns the requested host socket, if any, as `(policy name, request)`. The policy name is empty if the request
@@ -109,7 +100,7 @@ impl Placement {
     /// container binds them in its socket volume, so the same spec works for both.
     fn socket_from_ports(&self) -> Option<String> {
         let file = self.endpoint.workload.ports.iter().find_map(|port| match &port.target {
-            PortTarget::Socket(file) if self.is_container() => Some(file),
+            PortTarget::Socket(file) if self.guest.runtime == Runtime::External => Some(file),
             _ => None,
         })?;
 
@@ -150,12 +141,12 @@ impl Placement {
     /// Returns the settings that are fixed while the guest runs: its boot-time configuration, and its supervisor,
     /// because a previous supervisor would still know the boot token.
     fn boot_settings(&self) -> impl PartialEq {
-        let Endpoint { workload, ip, image, dependencies, .. } = &self.endpoint;
+        let Endpoint { workload, ip, image_digest, dependencies, .. } = &self.endpoint;
 
         // A new generation closes connections to the old socket. Only containers have a host socket, regardless of
         // policy.
         let request = self.requested_socket().map(|(_, request)| request);
-        let socket = if self.is_container() { Some((request, &self.socket.volumes)) } else { None };
+        let socket = if self.guest.runtime == Runtime::External { Some((request, &self.socket.volumes)) } else { None };
 
         let mut targets = self.ingress_targets();
         targets.retain(|target| match target {
@@ -169,7 +160,7 @@ impl Placement {
             image.attach = false;
         }
 
-        (&workload.id, &workload.tenant, ip, image, dependencies, guest, link)
+        (&workload.id, &workload.tenant, ip, image_digest, dependencies, guest, link)
     }
 }
 
@@ -185,10 +176,10 @@ impl TryFrom<nova_model::Placement> for Placement {
         }
 
         let guest = launch.unwrap_or_default();
-        if guest.is_container && endpoint.image.is_some() {
-            let message = "image requires a syscall profile, which is not enforced for containers";
-            let remedy = "remove image, or set runtime_class: nova-runtime under guest";
-            return Err(InvalidFieldError::new("image", message, remedy));
+        if guest.runtime == Runtime::External && endpoint.image_digest.is_some() {
+            let message = "image_digest requires a syscall profile, which is not enforced for external pods";
+            let remedy = "remove image_digest, or set runtime_class: nova-runtime under guest";
+            return Err(InvalidFieldError::new("image_digest", message, remedy));
         }
 
         let (socket_file, half_close) = match backend {

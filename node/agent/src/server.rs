@@ -159,6 +159,7 @@ fn handle_ack(table: &EndpointTable, id: SessionId, ack: SupervisorAck) -> Resul
     match ack.kind {
         Some(Kind::Status(status)) => table.acknowledge(id, status),
         Some(Kind::Applied(applied)) => table.record_applied(id, applied.revision),
+        Some(Kind::Reloaded(reloaded)) => table.record_reloaded(id, reloaded),
         Some(Kind::Hello(_)) => return Err(Status::invalid_argument("duplicate hello")),
         None => return Err(Status::invalid_argument("unknown ack kind")),
     }

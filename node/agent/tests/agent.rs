@@ -6,9 +6,11 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 
 use nix::sys::signal::Signal;
+use nova_agent::admin::client::ClientError;
 use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::history::Step;
 use nova_agent::pods::Phase as PodPhase;
+use nova_proto::admin::{ErrorCode, ProblemCode, Readiness};
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
 use nova_testkit::programs::combined_output;
@@ -110,7 +112,7 @@ async fn stops_pod_after_drain_timeout() {
     let mut supervisor = agent.supervisor().await;
     supervisor.first_endpoint().await;
     let reply = agent.admin_request(&AdminRequest::Drain { pod_uid: "a".into() }).unwrap();
-    assert_eq!(reply.pod.unwrap().phase, PodPhase::Stopped);
+    assert_eq!(reply.unwrap().phase, PodPhase::Stopped);
     assert!(steps(&agent.status(), "a").contains(&Step::DrainTimedOut));
     assert!(agent.admin_request(&AdminRequest::Drain { pod_uid: "unknown".into() }).is_err());
 }
@@ -122,14 +124,17 @@ async fn restart_bumps_generation_and_token() {
     let first = supervisor.first_endpoint().await;
     let run_dir = agent.path("run");
     let restart = tokio::task::spawn_blocking(move || {
-        nova_agent::admin::client::send_request(&run_dir, &AdminRequest::Restart { pod_uid: "a".into() })
+        nova_agent::admin::client::send_request::<Option<nova_agent::pods::PodStatus>>(
+            &run_dir,
+            &AdminRequest::Restart { pod_uid: "a".into() },
+        )
     });
     supervisor.complete_drain().await;
     let second = supervisor.next_upsert().await;
     assert_eq!((second.state(), second.generation), (State::Pending, first.generation + 1));
     assert_ne!(second.boot_token, first.boot_token);
 
-    let pod = restart.await.unwrap().unwrap().pod.unwrap();
+    let pod = restart.await.unwrap().unwrap().unwrap();
     assert_eq!((pod.generation, pod.phase), (2, PodPhase::Pending));
 }
 
@@ -309,4 +314,26 @@ async fn publishes_addresses_of_other_nodes() {
     assert_eq!((snapshot.endpoints, snapshot.replicas), (vec![], vec![replica_entry("t/a", &["10.64.4.21"])]));
     agent.write_placements(&(remote("10.64.4.22") + &placement("invalid", "nowhere", "")));
     assert_eq!(supervisor.next().await.op, Some(replicas(&[("t/a", &["10.64.4.22"])])));
+}
+
+#[test]
+fn errors_and_problems_have_codes() {
+    let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
+    for (request, code) in [
+        (AdminRequest::Drain { pod_uid: "unknown".into() }, ErrorCode::NotFound),
+        (AdminRequest::CheckKvm, ErrorCode::BadInput),
+        (
+            AdminRequest::Wait { phase: nova_agent::pods::Phase::Running, pod_uid: None, timeout_ms: 0 },
+            ErrorCode::Timeout,
+        ),
+    ] {
+        let result = agent.admin_request(&request);
+        assert!(matches!(&result, Err(ClientError::Rejected(error)) if error.code == code), "{result:?}");
+    }
+
+    agent.write_placements("  - not a placement\n");
+    agent.until("the file is rejected", |status| !status.errors.is_empty());
+    let readiness: Readiness = agent.call(&AdminRequest::Ready).unwrap();
+    assert_eq!(readiness.failures().next().unwrap().code, ProblemCode::SupervisorUnavailable);
+    assert_eq!(readiness.warnings[0].code, ProblemCode::EndpointsInvalid);
 }

@@ -9,15 +9,16 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_agent::admin::client::{ClientError, send_request};
-use nova_agent::admin::{AdminRequest, AdminResponse, NodeStatus};
+use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::history::Step;
-use nova_agent::pods::Phase as PodPhase;
+use nova_agent::pods::{Phase as PodPhase, PodStatus};
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
 use nova_proto::control::{Endpoint, EndpointStatus, EndpointUpdate, Hello, Phase, State, SupervisorAck};
 use nova_testkit::programs::write_script;
 use nova_testkit::{TIMEOUT, wait_for};
+use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -136,7 +137,12 @@ impl Agent {
         std::fs::rename(temp_path, self.path("placements.yaml")).unwrap();
     }
 
-    pub fn admin_request(&self, request: &AdminRequest) -> Result<AdminResponse, ClientError> {
+    /// Sends a request whose result is a pod or nothing.
+    pub fn admin_request(&self, request: &AdminRequest) -> Result<Option<PodStatus>, ClientError> {
+        self.call(request)
+    }
+
+    pub fn call<T: DeserializeOwned>(&self, request: &AdminRequest) -> Result<T, ClientError> {
         wait_for("the admin socket", || match send_request(&self.path("run"), request) {
             Err(ClientError::NotRunning { .. }) => None,
             result => Some(result),
@@ -144,7 +150,7 @@ impl Agent {
     }
 
     pub fn status(&self) -> NodeStatus {
-        self.admin_request(&AdminRequest::Status).unwrap().status.unwrap()
+        self.call(&AdminRequest::Status).unwrap()
     }
 
     /// Like [`Self::until`], but async, so that a mock supervisor on the same runtime keeps running.

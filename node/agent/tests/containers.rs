@@ -26,7 +26,7 @@ server.serve_forever()
 
 fn container_placement() -> String {
     let entry = placement("a", "10.64.3.21", "    volumes: [{name: uds, csi: true}]\n");
-    entry.replace("{command: [/nova/nova-lab, app]}", "{runtime_class: container}")
+    entry.replace("{command: [/nova/nova-lab, app]}", "{runtime_class: external}")
 }
 
 #[tokio::test]

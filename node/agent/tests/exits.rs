@@ -71,7 +71,7 @@ fn exited_pod_runs_only_once() {
     node.respawn();
     assert_eq!((node.until_exited().generation, node.boots()), (1, 1));
 
-    let drained = node.agent.admin_request(&AdminRequest::Drain { pod_uid: "a".into() }).unwrap().pod.unwrap();
+    let drained = node.agent.admin_request(&AdminRequest::Drain { pod_uid: "a".into() }).unwrap().unwrap();
     assert_eq!((drained.phase, drained.exit_code), (Phase::Stopped, Some(0)));
     node.agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).unwrap();
     assert_eq!((node.until_exited().generation, node.boots()), (2, 2));

@@ -29,18 +29,18 @@ fn failure(guest: &str, extra: &str, flags: &[&str]) -> (Agent, String) {
 
 #[test]
 fn rejects_what_the_node_does_not_permit() {
-    let other_digest = format!("    image: 'sha256:{}'\n", "b".repeat(64));
-    let mount = "image: ID, sandbox: container, mounts: [{host_path: STATE/volumes, target: /x}]";
+    let other_digest = format!("    image_digest: 'sha256:{}'\n", "b".repeat(64));
+    let mount = "image: ID, runtime: container, mounts: [{host_path: STATE/volumes, target: /x}]";
 
-    let sandbox = "--allow-container-sandbox";
+    let containers = "--allow-containers";
     let mounts = "--allow-host-mounts";
     for (guest, extra, flags, expected) in [
         ("image: ID", "", &[][..], "this node has no microVMs"),
-        ("image: ID, sandbox: container", "", &[mounts], sandbox),
-        (mount, "", &[sandbox], mounts),
-        (mount, "", &[sandbox, mounts], "is private to the node"),
-        ("image: nginx, sandbox: container", "", &[sandbox], "image nginx is not in"),
-        ("image: ID, sandbox: container", &other_digest, &[sandbox], "but the endpoint's image is sha256:bbb"),
+        ("image: ID, runtime: container", "", &[mounts], containers),
+        (mount, "", &[containers], mounts),
+        (mount, "", &[containers, mounts], "is private to the node"),
+        ("image: nginx, runtime: container", "", &[containers], "image nginx is not in"),
+        ("image: ID, runtime: container", &other_digest, &[containers], "but image_digest is sha256:bbb"),
     ] {
         let (_agent, reason) = failure(guest, extra, flags);
         assert!(reason.contains(expected), "{guest}: {reason}");

@@ -8,6 +8,7 @@ use nova_agent::failure::FailureReason;
 use nova_agent::history::Step;
 use nova_agent::mux::Mux;
 use nova_agent::pods::Phase as PodPhase;
+use nova_agent::pods::PodStatus;
 use nova_proto::control::State;
 use nova_proto::control::endpoint_update::Op;
 use nova_testkit::kata::FakeShim;
@@ -45,12 +46,12 @@ async fn starts_containers_only_in_fresh_guest() {
     let attach_sandbox = |sandbox: &str| {
         let run_dir = path("run");
         let request = AdminRequest::Sandbox { pod_uid: "a".into(), sandbox: sandbox.into() };
-        tokio::task::spawn_blocking(move || send_request(&run_dir, &request))
+        tokio::task::spawn_blocking(move || send_request::<PodStatus>(&run_dir, &request))
     };
     let attach = attach_sandbox("one");
     let pending = supervisor.next_upsert().await;
     assert_eq!((pending.state(), pending.generation), (State::Pending, 1));
-    let pod = attach.await.unwrap().unwrap().pod.unwrap();
+    let pod = attach.await.unwrap().unwrap();
     assert_eq!(pod.phase, PodPhase::Pending);
     assert!(path("guest/guest_15080").exists(), "relay should be listening");
     assert_eq!(fs::read_link(path("vm/clh.sock_15001")).unwrap(), path("guests/a/v.sock_15001"));
@@ -86,7 +87,7 @@ async fn attaches_sandbox_after_ip_cooldown() {
     };
     agent.eventually("pod exists", |status| !status.pods.is_empty()).await;
     let request = AdminRequest::Sandbox { pod_uid: "a".into(), sandbox: "one".into() };
-    let _attach = tokio::task::spawn_blocking(move || send_request(&root.join("run"), &request));
+    let _attach = tokio::task::spawn_blocking(move || send_request::<PodStatus>(&root.join("run"), &request));
     agent.eventually("pod is waiting for its IP", has_any_step(&[Step::WaitingForIp, Step::Pending])).await;
     agent.write_placements(&placements.replace("port: 443", "port: 8443"));
     agent.eventually("endpoint is published", has_any_step(&[Step::Pending])).await;

@@ -181,7 +181,7 @@ fn drained_pod_stays_stopped_after_restart() {
     let a = &status.pods[0].status;
     assert_eq!((a.pod_uid.as_str(), a.phase, a.generation), ("a", PodPhase::Stopped, 1));
 
-    let started = agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).unwrap().pod.unwrap();
+    let started = agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).unwrap().unwrap();
     assert_eq!(started.generation, 2);
 }
 

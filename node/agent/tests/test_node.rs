@@ -81,7 +81,8 @@ impl TestNode {
     pub fn wait_until_running(&self) -> NodeStatus {
         self.agent.until("all pods are running", |status| {
             let is_serving = |pod: &nova_agent::admin::PodSummary| {
-                pod.status.phase == Phase::Running && pod.acks.iter().any(|ack| ack.live && ack.phase == "SERVING")
+                pod.status.phase == Phase::Running
+                    && pod.acks.iter().any(|ack| ack.live && ack.phase == nova_proto::phase::Phase::Serving)
             };
             !status.pods.is_empty() && status.pods.iter().all(is_serving)
         })

@@ -9,7 +9,9 @@ use nova_daemon::admin::AdminClient;
 use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::terminal::{CliError, EXIT_CODES};
 use nova_daemon::{logging, privileges};
+use nova_proto::admin::Readiness;
 use nova_proto::uds;
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::app::{self, Config, SocketPaths};
@@ -75,8 +77,7 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
     }
 
     if options.ready {
-        let render = |problem: &Value| Ok(problem.as_str().map_or_else(String::new, |problem| format!("{problem}\n")));
-        return admin.check(&AdminRequest::Ready, render, Value::is_null);
+        return admin.ready(&AdminRequest::Ready, render_problems);
     }
 
     if options.metrics {
@@ -98,6 +99,10 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
     let config = Config { paths, node, provisioner, broker: options.broker };
     runtime.block_on(app::run(config)).map_err(|error| CliError::Failure(format_error_chain(&error)))?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn render_problems(response: &Value) -> Result<String, serde_json::Error> {
+    Ok(Readiness::deserialize(response)?.failures().map(|problem| format!("{problem}\n")).collect())
 }
 
 /// Replaces the admin client's remedy for an unreachable socket, which names options that the driver does not have.

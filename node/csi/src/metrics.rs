@@ -5,6 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
+use nova_proto::admin::Problem;
 use tonic::Code;
 
 /// The gRPC codes that a request can return.
@@ -64,8 +65,8 @@ impl Component for DriverMetrics {
         true
     }
 
-    fn problem(&self) -> Option<String> {
-        self.unregistered().clone()
+    fn problem(&self) -> Option<Problem> {
+        self.unregistered().as_ref().map(Problem::other)
     }
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {

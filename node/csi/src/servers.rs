@@ -74,7 +74,7 @@ impl Servers {
 
         let handler = move |request| match request {
             AdminRequest::Metrics => Ok(json!(components.collect_metrics())),
-            AdminRequest::Ready => Ok(json!(components.required().find_map(|(_, problem)| problem))),
+            AdminRequest::Ready => Ok(json!(components.readiness())),
         };
 
         self.spawn(async move { admin::serve(&socket, handler, shutdown).await });

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use nova_proto::serial::InitReport;
 use nova_relay::init::source::ConfigSource;
 use nova_relay::init::{self, prestart, privileges};
 use rustix::thread::CapabilitySet;
@@ -97,6 +98,6 @@ fn main() -> ExitCode {
 }
 
 fn setup_failed(error: &dyn std::error::Error) -> ExitCode {
-    eprintln!("nova-init: error: {error}");
+    eprintln!("{}", InitReport::Failed(&error.to_string()));
     ExitCode::from(EXIT_SETUP_FAILED)
 }

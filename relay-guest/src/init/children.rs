@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
+use nova_proto::guest::GuestConfig;
 use rustix::process::{WaitOptions, wait};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
@@ -20,9 +21,10 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
 
-use super::config::GuestConfig;
+use super::config::forwarder_uid;
 use super::environment::environment;
 use super::trust::TrustFiles;
+use crate::relay::config::RelayConfig;
 use crate::relay::handover::RelayFds;
 use crate::relay::router::FLUSH_TIMEOUT;
 use crate::shim::config::ForwardConfig;
@@ -122,10 +124,10 @@ impl Children {
     /// all its ports.
     pub(crate) async fn start_relay(&mut self, config: &GuestConfig, handover: RelayFds) -> Result<(), StartError> {
         let spawn_error = |source| StartError::Spawn { name: RELAY, source };
-        let text = serde_json::to_vec(&config.for_relay()).map_err(|error| spawn_error(error.into()))?;
+        let text = serde_json::to_vec(&RelayConfig::new(config)).map_err(|error| spawn_error(error.into()))?;
         let groups = group_options(config, config.relay_uid);
-        let mut command =
-            unprivileged_command(config.relay_uid, &groups, &[config.relay.as_os_str()]).map_err(spawn_error)?;
+        let mut command = unprivileged_command(config.relay_uid, &groups, &[config.relay_program.as_os_str()])
+            .map_err(spawn_error)?;
         let (init_end, relay_end) = UnixStream::pair().map_err(spawn_error)?;
         command.env_clear().stdin(OwnedFd::from(relay_end)).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(spawn_error)?;
@@ -142,12 +144,12 @@ impl Children {
     /// Starts the syscall forwarder and waits until it accepts connections from `nova-shim exec`.
     pub(crate) async fn start_forwarder(&mut self, config: &GuestConfig) -> Result<(), StartError> {
         let spawn_error = |source| StartError::Spawn { name: FORWARDER, source };
-        let defaults = ForwardConfig::new(config.boot_token, config.link.clone());
+        let defaults = ForwardConfig::new(config.relay.boot_token, config.relay.link.clone());
         let verdict_timeout_ms = if config.is_service() { POD_VERDICT_TIMEOUT_MS } else { defaults.verdict_timeout_ms };
         let text =
             serde_json::to_vec(&ForwardConfig { host_port: config.syscall_port, verdict_timeout_ms, ..defaults });
         let text = text.map_err(|error| spawn_error(error.into()))?;
-        let forward = [config.shim.as_os_str(), OsStr::new("forward")];
+        let forward = [config.shim_program.as_os_str(), OsStr::new("forward")];
         let mut command = unprivileged_command(config.relay_uid, &["--inspection"], &forward).map_err(spawn_error)?;
         command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(spawn_error)?;
@@ -283,9 +285,14 @@ fn app_command(config: &GuestConfig) -> Vec<OsString> {
         return command.collect();
     }
 
-    let forwarder = config.forwarder_uid().to_string();
-    let shim =
-        [config.shim.clone().into_os_string(), "exec".into(), "--forwarder-uid".into(), forwarder.into(), "--".into()];
+    let forwarder = forwarder_uid(config).to_string();
+    let shim = [
+        config.shim_program.clone().into_os_string(),
+        "exec".into(),
+        "--forwarder-uid".into(),
+        forwarder.into(),
+        "--".into(),
+    ];
     shim.into_iter().chain(command).collect()
 }
 

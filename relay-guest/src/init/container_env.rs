@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::reboot::set_cad_enabled;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nova_proto::guest::GuestConfig;
 
-use super::config::{GuestConfig, are_nested};
+use super::config::are_nested;
 
 /// Symlinks through which a program reopens its standard streams, as web servers do for their logs.
 const STDIO_LINKS: [(&str, &str); 4] = [
@@ -45,7 +46,7 @@ pub(super) struct ImageDirs(Vec<(PathBuf, Metadata)>);
 impl ImageDirs {
     /// Collects the directories below `top`, except nova's own and their ancestors, whose owner could replace them.
     pub(super) fn scan(top: &Path, config: &GuestConfig) -> Self {
-        let reserved = [Some(&config.socket_dir), config.egress_dir.as_ref(), config.trust_dir.as_ref()];
+        let reserved = [Some(&config.relay.socket_dir), config.egress_dir.as_ref(), config.trust_dir.as_ref()];
         let mut found = Vec::new();
         let mut pending = vec![top.to_owned()];
         while let Some(dir) = pending.pop() {

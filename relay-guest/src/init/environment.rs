@@ -7,8 +7,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use nix::unistd::geteuid;
+use nova_proto::guest::GuestConfig;
 
-use super::config::GuestConfig;
 use super::trust::TrustFiles;
 use crate::files::create_world_readable;
 
@@ -24,7 +24,7 @@ const PASSWD_PATH: &str = "/etc/passwd";
 /// Renders the hosts file. The guest has no resolver, so the proxy resolves all other names.
 pub(super) fn render_hosts(config: &GuestConfig) -> String {
     let mut text = format!("127.0.0.1 localhost\n{} {}\n", config.workload_ip, config.hostnames().join(" "));
-    for dependency in &config.dependencies {
+    for dependency in &config.relay.dependencies {
         let _ = writeln!(text, "{} {}", dependency.guest_ip, dependency.host);
     }
     text
@@ -41,7 +41,7 @@ pub(crate) fn write_hosts(path: &Path, config: &GuestConfig) -> io::Result<()> {
 
 /// Builds the app's environment from the built-in variables and the configured overrides. Nothing is inherited.
 pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap<String, String> {
-    let http = format!("http://127.0.0.1:{}", config.proxy_port);
+    let http = format!("http://127.0.0.1:{}", config.relay.proxy_port);
 
     // `127.0.0.1` is listed separately for clients that do not support CIDR ranges.
     let no_proxy = format!("localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,{}", config.workload_ip);
@@ -91,7 +91,7 @@ pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap
 
 /// Returns the system properties that select the proxy: the JVM ignores the usual variables.
 fn java_proxy_options(config: &GuestConfig) -> String {
-    let port = config.proxy_port;
+    let port = config.relay.proxy_port;
     let workload_ip = config.workload_ip;
     format!(
         "-Dhttp.proxyHost=127.0.0.1 -Dhttp.proxyPort={port} -Dhttps.proxyHost=127.0.0.1 -Dhttps.proxyPort={port} \

@@ -45,11 +45,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use nix::sys::prctl;
+use nova_proto::guest::GuestConfig;
 use nova_proto::link::RELAY_READY;
+use nova_proto::serial::InitReport;
 use tokio::sync::oneshot;
 
 use self::children::{Children, EXIT_SERVICE_DIED, StartError};
-use self::config::{GuestConfig, GuestConfigError};
+use self::config::GuestConfigError;
 use self::mounts::MachineError;
 use self::net::NetError;
 use self::push::ConfigListener;
@@ -102,7 +104,7 @@ pub enum InitError {
 pub fn run(source: &ConfigSource) -> Result<i32, InitError> {
     let mut active_config = None;
     let result = match source {
-        ConfigSource::File(path) => GuestConfig::load(path)
+        ConfigSource::File(path) => config::load(path)
             .map_err(InitError::from)
             .and_then(|config| block_on(run_guest(active_config.insert(config), oneshot::channel().0))),
         ConfigSource::Pushed(address) => block_on(run_pushed(address, &mut active_config)),
@@ -112,8 +114,10 @@ pub fn run(source: &ConfigSource) -> Result<i32, InitError> {
     let power_off = active_config.map_or(std::process::id() == 1, |config| should_power_off(&config, &result));
     // The node agent reads the outcome from these lines.
     match &result {
-        Ok(code) if power_off || std::process::id() == 1 => eprintln!("nova-init: guest exited with code {code}"),
-        Err(error) if power_off => eprintln!("nova-init: error: {error}"),
+        Ok(code) if power_off || std::process::id() == 1 => {
+            eprintln!("{}", InitReport::Exited(u8::try_from(*code).unwrap_or(u8::MAX)))
+        }
+        Err(error) if power_off => eprintln!("{}", InitReport::Failed(&error.to_string())),
         _ => {}
     }
 
@@ -219,29 +223,30 @@ async fn supervise(
     // There is no receiver if the configuration came from a file.
     let _ = ready.send(());
     let code = tokio::select! {
-        never = refresh_trust(refresher) => match never {},
-        never = export => match never {},
-        (pid, code) = children.wait_any() => {
-            let service = children.name(pid);
-            match app {
-                Some(app) if pid == app => code,
-                _ => {
-                    eprintln!("nova-init: {service} exited with code {code}: shutting down the guest; start a new one");
-                    // In service mode, containers are still running and one could impersonate the relay, so skip the
-                    // graceful shutdown and kill the rest.
-                    let Some(app) = app else { return Ok(EXIT_SERVICE_DIED.into()) };
-                    // Kill without a grace period: the app could otherwise bind the relay's port and receive the boot
-                    // token from the supervisor.
-                    children.kill(app).await;
-                    EXIT_SERVICE_DIED.into()
+            never = refresh_trust(refresher) => match never {},
+            never = export => match never {},
+            (pid, code) = children.wait_any() => {
+                let service = children.name(pid);
+                match app {
+                    Some(app) if pid == app => code,
+                    _ => {
+                        let cause = format!("{service} exited with code {code}; start a new guest");
+    eprintln!("{}", InitReport::Aborting(&cause));
+                        // In service mode, containers are still running and one could impersonate the relay, so skip the
+                        // graceful shutdown and kill the rest.
+                        let Some(app) = app else { return Ok(EXIT_SERVICE_DIED.into()) };
+                        // Kill without a grace period: the app could otherwise bind the relay's port and receive the boot
+                        // token from the supervisor.
+                        children.kill(app).await;
+                        EXIT_SERVICE_DIED.into()
+                    }
                 }
             }
-        }
-        () = stop.recv() => match app {
-            Some(app) => children.stop(app, APP_STOP_TIMEOUT).await.unwrap_or(EXIT_SERVICE_DIED.into()),
-            None => EXIT_STOPPED,
-        },
-    };
+            () = stop.recv() => match app {
+                Some(app) => children.stop(app, APP_STOP_TIMEOUT).await.unwrap_or(EXIT_SERVICE_DIED.into()),
+                None => EXIT_STOPPED,
+            },
+        };
 
     children.stop_services().await;
     Ok(code)

@@ -11,8 +11,8 @@ use nix::kmod::{ModuleInitFlags, finit_module};
 use nix::mount::{MsFlags, mount};
 use nix::sys::reboot::{RebootMode, reboot};
 use nix::unistd::sethostname;
+use nova_proto::guest::GuestConfig;
 
-use super::config::GuestConfig;
 use super::container_env::{ImageDirs, prepare_container_env};
 
 /// An error setting up the VM.
@@ -52,7 +52,7 @@ pub(crate) fn prepare(config: &GuestConfig) -> Result<(), MachineError> {
     }
 
     if config.has_sockets() {
-        let path = &config.socket_dir;
+        let path = &config.relay.socket_dir;
         mount_socket_dir(path, config.socket_group())
             .map_err(|source| MachineError::SocketDir { path: path.clone(), source })?;
     }

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::{fs, io};
 
 use futures_util::TryStreamExt;
+use nova_proto::guest::GuestConfig;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType, LinkMessage};
 use rtnetlink::packet_route::route::{RouteScope, RouteType};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder, new_connection};
 
-use super::config::GuestConfig;
-use crate::relay::config::CALLER_IP;
+use crate::relay::config::{CALLER_IP, RelayConfig};
 
 /// Sysctls that disable IPv6 on all interfaces, and only on future ones.
 const DISABLE_IPV6: &str = "/proc/sys/net/ipv6/conf/all/disable_ipv6";
@@ -52,13 +52,13 @@ pub async fn prepare(config: &GuestConfig) -> Result<(), NetError> {
 
     // The sysctls do not exist on a kernel without IPv6.
     if Path::new(DISABLE_IPV6).exists() {
-        write_sysctl(if config.capture { DISABLE_FUTURE_IPV6 } else { DISABLE_IPV6 }, "1")?;
+        write_sysctl(if config.relay.capture { DISABLE_FUTURE_IPV6 } else { DISABLE_IPV6 }, "1")?;
     }
 
     // By default only loopback addresses reuse ports in TIME_WAIT, which would cap the relay at 470 connections per
     // second.
     write_sysctl(TCP_TW_REUSE, "1")?;
-    let lowest_port = if config.capture { Some(0) } else { config.for_relay().lowest_privileged_port() };
+    let lowest_port = if config.relay.capture { Some(0) } else { RelayConfig::new(config).lowest_privileged_port() };
     if let Some(port) = lowest_port {
         write_sysctl(UNPRIVILEGED_PORT_START, &port.to_string())?;
     }

@@ -13,15 +13,15 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use nova_proto::guest::{GuestConfig, HostLink};
 use nova_proto::push::{HEADER_LEN, InvalidLengthError, PushResponse, parse_header};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_vsock::VMADDR_CID_HOST;
 
-use super::config::GuestConfig;
+use super::config;
 use super::source::PushAddress;
-use crate::config::HostLink;
 use crate::relay::link::LinkListener;
 use crate::relay::stream::Stream;
 
@@ -44,7 +44,7 @@ impl ConfigListener {
     /// Binds the listener. On `AF_VSOCK`, connections from peers other than the host are closed silently.
     pub(super) fn bind(address: &PushAddress) -> io::Result<Self> {
         let listener = match address {
-            PushAddress::Vsock(port) => HostLink::Vsock { host_cid: VMADDR_CID_HOST }.listen(*port)?,
+            PushAddress::Vsock(port) => LinkListener::bind(&HostLink::Vsock { host_cid: VMADDR_CID_HOST }, *port)?,
             PushAddress::Unix(path) => LinkListener::bind_unix(path)?,
         };
         Ok(Self(listener))
@@ -137,7 +137,7 @@ async fn receive(stream: &mut Stream) -> io::Result<Result<Vec<u8>, InvalidLengt
 }
 
 fn parse_config(text: &[u8]) -> Result<GuestConfig, String> {
-    let config = GuestConfig::parse(text, Path::new(ORIGIN_NAME)).map_err(|error| error.to_string())?;
+    let config = config::parse(text, Path::new(ORIGIN_NAME)).map_err(|error| error.to_string())?;
     if config.is_guest_init {
         let message = "is_guest_init must be false in a pushed configuration, because the guest has already booted";
         return Err(message.into());

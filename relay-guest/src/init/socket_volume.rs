@@ -16,6 +16,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::mpsc;
 
+use nova_proto::guest::GuestConfig;
 use nova_proto::uds::EGRESS_SOCKET;
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
 use rustix::io::Errno;
@@ -26,7 +27,6 @@ use rustix::thread::{
     set_thread_res_uid,
 };
 
-use super::config::GuestConfig;
 use super::mounts::mount_socket_dir;
 use crate::files::remove_if_exists;
 use crate::relay::handover::{SocketVolumeFds, send_with_fds};

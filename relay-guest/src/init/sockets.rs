@@ -8,8 +8,9 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 use nix::sys::socket::{Backlog, listen};
+use nova_proto::guest::GuestConfig;
 
-use super::config::{GuestConfig, are_nested};
+use super::config::are_nested;
 use crate::files::{create_world_readable, remove_if_exists};
 use crate::relay::link::BACKLOG;
 
@@ -41,7 +42,7 @@ pub(crate) fn bind_all(config: &GuestConfig) -> Result<Vec<UnixListener>, Socket
 
     // Validation compared the paths lexically, but symlinks can still nest them.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    if are_nested(&resolve(dir), &resolve(&config.socket_dir)) {
+    if are_nested(&resolve(dir), &resolve(&config.relay.socket_dir)) {
         let message = "a symlink nests it with socket_dir, which the app owns";
         return Err(socket_error(dir)(io::Error::other(message)));
     }
@@ -66,6 +67,7 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
 mod tests {
     use super::*;
     use crate::init::config::tests::sample;
+    use crate::init::config::validate;
 
     #[test]
     fn rejects_symlink_into_socket_dir() {
@@ -74,8 +76,9 @@ mod tests {
         let link = dir.path().join("link");
         fs::create_dir(&app).unwrap();
         std::os::unix::fs::symlink(&app, &link).unwrap();
-        let config = GuestConfig { socket_dir: app, egress_dir: Some(link.join("egress")), ..sample() };
-        assert_eq!(config.validate(), Ok(()), "the paths are lexically disjoint");
+        let mut config = GuestConfig { egress_dir: Some(link.join("egress")), ..sample() };
+        config.relay.socket_dir = app;
+        assert_eq!(validate(&config), Ok(()), "the paths are lexically disjoint");
 
         let error = bind_all(&config).unwrap_err().to_string();
         assert!(error.contains("socket_dir"), "{error}");

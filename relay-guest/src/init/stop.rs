@@ -5,6 +5,7 @@
 use std::io;
 use std::time::Duration;
 
+use nova_proto::guest::GuestConfig;
 use nova_proto::hello::{HEADER_LEN, HelloKind, HelloStatus, parse_header};
 use nova_proto::ids::BootToken;
 use nova_proto::link::STOP_PORT;
@@ -12,7 +13,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
 
-use super::config::GuestConfig;
 use crate::relay::link::LinkListener;
 use crate::relay::stream::Stream;
 
@@ -43,11 +43,11 @@ impl ShutdownRequests {
     /// Also accepts stop requests from the node agent. Call this before starting the app, so that the app cannot bind
     /// the port first.
     pub(super) fn listen(&mut self, config: &GuestConfig) -> io::Result<()> {
-        let listener = config.link.listen(STOP_PORT).map_err(|error| {
+        let listener = LinkListener::bind(&config.relay.link, STOP_PORT).map_err(|error| {
             let hint = "which is reserved for stop requests and must differ from guest_port";
             io::Error::new(error.kind(), format!("cannot listen on port {STOP_PORT}, {hint}: {error}"))
         })?;
-        self.agent = Some(StopListener { listener, token: config.boot_token });
+        self.agent = Some(StopListener { listener, token: config.relay.boot_token });
         Ok(())
     }
 

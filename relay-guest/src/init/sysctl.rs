@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::Path;
 
-use super::config::GuestConfig;
+use nova_proto::guest::GuestConfig;
 
 /// Landlock is the backstop if a syscall's arguments change after the decision, but it does not cover memfds.
 const MEMFD_EXEC: Feature = Feature { name: "memfd execution", sysctl: "vm/memfd_noexec", since: "6.3" };

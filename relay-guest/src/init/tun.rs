@@ -15,13 +15,13 @@ use std::os::fd::OwnedFd;
 use std::{fs, io};
 
 use nix::unistd::getegid;
+use nova_proto::guest::GuestConfig;
 use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::link::LinkAttribute;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RulePortRange};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
-use super::config::GuestConfig;
 use super::net::{NetError, netlink_error, with_netlink, write_sysctl};
 use crate::relay::router::QUEUE_LEN;
 use crate::relay::tun::DEVICE;
@@ -45,7 +45,7 @@ const SOURCE_PROBE_PORT: u16 = 1025;
 /// Creates the TUN device and its routes if the guest needs them, and allows the app to open ICMP sockets. IPv6 must
 /// already be disabled for new interfaces.
 pub(super) async fn prepare(config: &GuestConfig) -> Result<Option<OwnedFd>, NetError> {
-    if !config.icmp && !config.capture {
+    if !config.icmp && !config.relay.capture {
         return Ok(None);
     }
 
@@ -54,7 +54,7 @@ pub(super) async fn prepare(config: &GuestConfig) -> Result<Option<OwnedFd>, Net
 
     // The app's GID equals its UID. Without `app_uid`, it inherits ours.
     let group = config.app_uid.unwrap_or_else(|| getegid().as_raw());
-    let (first_group, last_group) = if config.capture {
+    let (first_group, last_group) = if config.relay.capture {
         with_netlink(async |handle| route_everything(handle, index, config.workload_ip).await).await?;
         mapped_groups(&fs::read_to_string(GID_MAP).unwrap_or_default())
     } else {

@@ -3,16 +3,12 @@
 
 use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::path::PathBuf;
 
-use nova_proto::ids::BootToken;
+use nova_proto::guest::{Dependency, EgressSocket, GuestConfig, IngressTarget, RelaySettings};
 use nova_proto::link::MIN_GUEST_PORT;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{
-    ConfigError, Dependency, Diagnostics, EgressSocket, HostLink, IngressTarget, is_host_name, is_socket_name,
-    token_hex,
-};
+use crate::config::{ConfigError, Diagnostics, is_host_name, is_socket_name};
 
 /// Maximum size of the configuration, in bytes.
 const MAX_CONFIG_SIZE: u64 = 1 << 20;
@@ -27,48 +23,17 @@ const CAPTURE_PORT: u16 = 15_006;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RelayConfig {
-    /// Token sent in every hello and required in every received hello.
-    #[serde(with = "token_hex")]
-    pub boot_token: BootToken,
-    /// Transport to the host.
-    pub link: HostLink,
-    /// Ports of the supervisor instances, slot A first.
-    pub host_ports: Vec<u32>,
-    /// Port on which the relay accepts connections from the supervisor.
-    pub guest_port: u32,
-    /// Whether outbound connections are framed because the link does not propagate half-close.
-    pub framed: bool,
-    /// Port of the app's HTTP proxy and SOCKS5 on 127.0.0.1.
-    pub proxy_port: u16,
-    /// Ports and sockets that the supervisor may connect to.
-    #[serde(default)]
-    pub ingress: Vec<IngressTarget>,
-    /// Whether the supervisor may also connect to TCP ports that are not in `ingress`, except the relay's own.
-    #[serde(default)]
-    pub any_port: bool,
-    /// The only ports on which the relay falls back from `workload_ip` to `127.0.0.1`. `None` means all.
-    #[serde(default)]
-    pub loopback_ports: Option<Vec<u16>>,
-    /// Directory of the ingress sockets.
-    #[serde(default = "default_socket_dir")]
-    pub socket_dir: PathBuf,
+    /// The settings from the node agent.
+    #[serde(flatten)]
+    pub settings: RelaySettings,
     /// Whether `nova-init` passes the descriptors of a pod's socket volume, which then replaces `socket_dir`.
     #[serde(default)]
     pub has_socket_volume: bool,
-    /// Upstreams that get a dedicated local listener.
-    #[serde(default)]
-    pub dependencies: Vec<Dependency>,
-    /// Maximum number of connections, ingress and egress combined.
-    #[serde(default = "default_max_connections")]
-    pub max_connections: usize,
     /// Egress sockets, in the order in which `nova-init` passes their descriptors.
     #[serde(default)]
     pub egress_sockets: Vec<EgressSocket>,
     /// Source address of the app's packets. Set if `nova-init` passes a TUN device.
     pub tun_source: Option<Ipv4Addr>,
-    /// Whether the TUN device carries TCP and UDP as well as pings.
-    #[serde(default)]
-    pub capture: bool,
     /// The workload address. Set if `nova-init` has configured both it and `CALLER_IP`; otherwise the app is dialed
     /// over loopback.
     pub workload_ip: Option<Ipv4Addr>,
@@ -85,15 +50,19 @@ pub enum ReadError {
     Invalid(#[from] ConfigError),
 }
 
-pub(crate) fn default_socket_dir() -> PathBuf {
-    PathBuf::from("/run/nova/sockets")
-}
-
-pub(crate) fn default_max_connections() -> usize {
-    900
-}
-
 impl RelayConfig {
+    /// Describes the relay of `guest`, with the descriptors that `nova-init` opens for it.
+    pub fn new(guest: &GuestConfig) -> Self {
+        let has_tun = guest.icmp || guest.relay.capture;
+        Self {
+            settings: guest.relay.clone(),
+            has_socket_volume: guest.socket_volume.is_some(),
+            egress_sockets: guest.egress_sockets(),
+            tun_source: has_tun.then_some(guest.workload_ip),
+            workload_ip: Some(guest.workload_ip),
+        }
+    }
+
     /// Reads `source` to EOF, then parses and validates it.
     pub fn read(source: impl Read) -> Result<Self, ReadError> {
         let mut text = Vec::new();
@@ -106,25 +75,29 @@ impl RelayConfig {
     /// Validates every field and reports all errors together.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let mut errors = Diagnostics::default();
-        errors.require(!self.host_ports.is_empty(), || "host_ports is empty: add the supervisor's port, 15001".into());
+        errors.require(!self.settings.host_ports.is_empty(), || {
+            "host_ports is empty: add the supervisor's port, 15001".into()
+        });
 
-        errors.require(self.guest_port >= MIN_GUEST_PORT, || {
-            let port = self.guest_port;
+        errors.require(self.settings.guest_port >= MIN_GUEST_PORT, || {
+            let port = self.settings.guest_port;
             format!("guest_port {port} is below {MIN_GUEST_PORT}, so the supervisor will not dial it: use 15080")
         });
 
-        errors.require(self.proxy_port != 0, || "proxy_port is 0: use 3128".into());
-        errors.require((1..=60_000).contains(&self.max_connections), || "max_connections must be 1 to 60000".into());
+        errors.require(self.settings.proxy_port != 0, || "proxy_port is 0: use 3128".into());
+        errors.require((1..=60_000).contains(&self.settings.max_connections), || {
+            "max_connections must be 1 to 60000".into()
+        });
 
-        for ingress in &self.ingress {
+        for ingress in &self.settings.ingress {
             self.check_ingress(ingress, &mut errors);
         }
 
-        for (index, dependency) in self.dependencies.iter().enumerate() {
+        for (index, dependency) in self.settings.dependencies.iter().enumerate() {
             check_dependency(dependency, &mut errors);
             let host = &dependency.host;
             let address = dependency.listen_addr();
-            let is_duplicate = self.dependencies[..index].iter().any(|other| other.listen_addr() == address);
+            let is_duplicate = self.settings.dependencies[..index].iter().any(|other| other.listen_addr() == address);
             errors.require(!is_duplicate, || {
                 format!("dependency {host} shares {address} with another dependency: assign it a unique guest_ip")
             });
@@ -137,8 +110,9 @@ impl RelayConfig {
         match ingress {
             IngressTarget::Tcp(port) => {
                 errors.require(*port != 0, || "ingress has tcp port 0".into());
-                errors
-                    .require(*port != self.proxy_port, || format!("ingress port {port} is the relay's own proxy_port"));
+                errors.require(*port != self.settings.proxy_port, || {
+                    format!("ingress port {port} is the relay's own proxy_port")
+                });
             }
             IngressTarget::Socket(name) => errors.require(is_socket_name(name), || {
                 format!("ingress socket {name:?} must be a single file name in printable ASCII")
@@ -148,23 +122,26 @@ impl RelayConfig {
 
     /// Returns the dependencies that share a port with the app, which then cannot bind that port on all addresses.
     pub(crate) fn conflicting_dependencies(&self) -> impl Iterator<Item = &Dependency> {
-        self.dependencies.iter().filter(|dependency| self.ingress.contains(&IngressTarget::Tcp(dependency.port)))
+        self.settings
+            .dependencies
+            .iter()
+            .filter(|dependency| self.settings.ingress.contains(&IngressTarget::Tcp(dependency.port)))
     }
 
     /// Returns the address of the listener for captured connections. The app cannot bind its port on all addresses, so
     /// the app's declared ports are avoided.
     pub(crate) fn capture_addr(&self) -> SocketAddrV4 {
-        let port = (CAPTURE_PORT..u16::MAX).find(|port| !self.ingress.contains(&IngressTarget::Tcp(*port)));
+        let port = (CAPTURE_PORT..u16::MAX).find(|port| !self.settings.ingress.contains(&IngressTarget::Tcp(*port)));
         SocketAddrV4::new(CALLER_IP, port.unwrap_or(CAPTURE_PORT))
     }
 
     /// Returns the lowest port below 1024 that the relay or the app listens on.
     pub(crate) fn lowest_privileged_port(&self) -> Option<u16> {
-        let tcp = self.ingress.iter().filter_map(|ingress| match ingress {
+        let tcp = self.settings.ingress.iter().filter_map(|ingress| match ingress {
             IngressTarget::Tcp(port) => Some(*port),
             IngressTarget::Socket(_) => None,
         });
-        self.dependencies.iter().map(|dependency| dependency.port).chain(tcp).filter(|port| *port < 1024).min()
+        self.settings.dependencies.iter().map(|dependency| dependency.port).chain(tcp).filter(|port| *port < 1024).min()
     }
 }
 

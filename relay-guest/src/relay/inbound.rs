@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use nova_proto::framed::Channel;
+use nova_proto::guest::IngressTarget;
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::ids::BootToken;
 use tokio::io::AsyncWriteExt;
@@ -26,7 +27,7 @@ use super::copy::copy;
 use super::link::{LinkListener, connect_unix};
 use super::outbound::ACCEPT_RETRY_DELAY;
 use super::stream::Stream;
-use crate::config::{IngressTarget, is_socket_name};
+use crate::config::is_socket_name;
 
 /// Timeout from accept to the end of the hello, so that half-open connections do not hold descriptors. Generous,
 /// because the host may be opening a thousand connections at once.
@@ -60,12 +61,18 @@ pub(crate) struct IngressTargets {
 impl IngressTargets {
     pub(crate) fn new(config: &RelayConfig, broker: Option<BrokerClient>) -> Self {
         Self {
-            token: config.boot_token,
-            ingress: config.ingress.clone(),
-            any_port: config.any_port,
-            loopback_ports: config.loopback_ports.clone(),
-            own_ports: config.dependencies.iter().map(|it| it.port).chain([config.proxy_port]).collect(),
-            socket_dir: config.socket_dir.clone(),
+            token: config.settings.boot_token,
+            ingress: config.settings.ingress.clone(),
+            any_port: config.settings.any_port,
+            loopback_ports: config.settings.loopback_ports.clone(),
+            own_ports: config
+                .settings
+                .dependencies
+                .iter()
+                .map(|it| it.port)
+                .chain([config.settings.proxy_port])
+                .collect(),
+            socket_dir: config.settings.socket_dir.clone(),
             broker,
             workload_ip: config.workload_ip,
             logged_permission_error: AtomicBool::new(false),
@@ -223,7 +230,7 @@ mod tests {
             "dependencies": [{"host": "db.t.nova", "port": 5432, "guest_ip": "127.0.0.1"}],
         });
 
-        let config: RelayConfig = serde_json::from_value(config).unwrap();
+        let mut config: RelayConfig = serde_json::from_value(config).unwrap();
         let find = |config: &RelayConfig, kind, target: &str| {
             IngressTargets::new(config, None).find(&Hello { kind, framed: true, token: [0; 16], target: target.into() })
         };
@@ -234,6 +241,8 @@ mod tests {
         }
 
         assert_eq!(find(&config, HelloKind::Socket, "3128"), None);
-        assert_eq!(find(&RelayConfig { any_port: false, ..config }, HelloKind::Tcp, "3128"), None);
+
+        config.settings.any_port = false;
+        assert_eq!(find(&config, HelloKind::Tcp, "3128"), None);
     }
 }

@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, VsockAddr, bind, listen, socket};
+use nova_proto::guest::HostLink;
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 use tokio::time::sleep;
 use tokio_vsock::{VMADDR_CID_ANY, VsockListener, VsockStream};
 
 use super::stream::Stream;
-use crate::config::HostLink;
 use crate::files::remove_if_exists;
 use crate::sys::disable_fd_passing;
 
@@ -27,36 +27,19 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Retry delay when a Unix socket's backlog is full.
 pub(super) const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-impl HostLink {
-    /// Connects to `port` on the host. If the port is closed, some muxers take two seconds to report it.
-    pub async fn dial(&self, port: u32) -> io::Result<Stream> {
-        match self {
-            Self::Vsock { host_cid } => {
-                Ok(Stream::Vsock(VsockStream::connect(tokio_vsock::VsockAddr::new(*host_cid, port)).await?))
-            }
-            Self::Unix { dir } => Ok(Stream::Unix(connect_unix(&dir.join(format!("host_{port}"))).await?)),
+/// Connects to `port` on the host. If the port is closed, some muxers take two seconds to report it.
+pub(super) async fn dial(link: &HostLink, port: u32) -> io::Result<Stream> {
+    match link {
+        HostLink::Vsock { host_cid } => {
+            Ok(Stream::Vsock(VsockStream::connect(tokio_vsock::VsockAddr::new(*host_cid, port)).await?))
         }
-    }
-
-    /// Listens on `port` for connections from the host.
-    pub fn listen(&self, port: u32) -> io::Result<LinkListener> {
-        match self {
-            Self::Vsock { host_cid } => Ok(LinkListener::Vsock { listener: listen_vsock(port)?, host_cid: *host_cid }),
-            Self::Unix { dir } => {
-                let path = dir.join(format!("guest_{port}"));
-                let listener = LinkListener::bind_unix(&path)?;
-
-                // The muxer is another user and has no capabilities. As on vsock, each connection needs a token.
-                std::fs::set_permissions(&path, Permissions::from_mode(0o666))?;
-                Ok(listener)
-            }
-        }
+        HostLink::Unix { dir } => Ok(Stream::Unix(connect_unix(&dir.join(format!("host_{port}"))).await?)),
     }
 }
 
 /// A listener for connections from the host.
 #[derive(Debug)]
-pub enum LinkListener {
+pub(crate) enum LinkListener {
     /// In a microVM.
     Vsock {
         listener: VsockListener,
@@ -72,13 +55,28 @@ pub enum LinkListener {
 }
 
 impl LinkListener {
+    /// Listens on `port` for connections from the host.
+    pub(crate) fn bind(link: &HostLink, port: u32) -> io::Result<Self> {
+        match link {
+            HostLink::Vsock { host_cid } => Ok(Self::Vsock { listener: listen_vsock(port)?, host_cid: *host_cid }),
+            HostLink::Unix { dir } => {
+                let path = dir.join(format!("guest_{port}"));
+                let listener = Self::bind_unix(&path)?;
+
+                // The muxer is another user and has no capabilities. As on vsock, each connection needs a token.
+                std::fs::set_permissions(&path, Permissions::from_mode(0o666))?;
+                Ok(listener)
+            }
+        }
+    }
+
     /// Listens on the Unix socket at `path`.
     pub(crate) fn bind_unix(path: &Path) -> io::Result<Self> {
         Ok(Self::Unix { listener: listen_unix(path)?, path: path.to_owned() })
     }
 
     /// Accepts the next connection from the host, silently closing those from other peers.
-    pub async fn accept(&self) -> io::Result<Stream> {
+    pub(crate) async fn accept(&self) -> io::Result<Stream> {
         match self {
             Self::Vsock { listener, host_cid } => loop {
                 let (stream, peer) = listener.accept().await?;

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use futures_util::future::OptionFuture;
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nova_proto::guest::{Dependency, EgressSocket};
 use nova_proto::hello::HelloKind;
 use nova_proto::uds::EGRESS_SOCKET;
 use tokio::task::JoinSet;
@@ -35,11 +36,11 @@ use self::capture::Capture;
 use self::config::RelayConfig;
 use self::handover::RelayFds;
 use self::inbound::IngressTargets;
+use self::link::LinkListener;
 use self::outbound::{Listener, Purpose, listen_tcp};
 use self::router::PacketRouter;
 use self::slots::SupervisorSlots;
 use self::tun::Tun;
-use crate::config::{Dependency, EgressSocket};
 
 /// Descriptors reserved for listeners, presence connections and the Tokio runtime.
 const SPARE_DESCRIPTORS: usize = 64;
@@ -77,9 +78,14 @@ impl Relay {
     /// Binds all ports, adopts the descriptors from `nova-init` and starts serving. Must be called within a Tokio
     /// runtime.
     pub fn start(config: RelayConfig, handover: RelayFds) -> Result<Self, RelayError> {
-        let budget = ConnectionBudget::new(raise_nofile_limit(config.max_connections));
-        let framed = config.framed;
-        let slots = Arc::new(SupervisorSlots::new(config.link.clone(), config.boot_token, framed, &config.host_ports));
+        let budget = ConnectionBudget::new(raise_nofile_limit(config.settings.max_connections));
+        let framed = config.settings.framed;
+        let slots = Arc::new(SupervisorSlots::new(
+            config.settings.link.clone(),
+            config.settings.boot_token,
+            framed,
+            &config.settings.host_ports,
+        ));
         // Only a warning, since many apps listen on 127.0.0.1 alone.
         for Dependency { host, port, .. } in config.conflicting_dependencies() {
             tracing::warn!(
@@ -100,8 +106,9 @@ impl Relay {
             broker = Some(BrokerClient::new(volume.broker));
         }
 
-        let port = config.guest_port;
-        let listener = config.link.listen(port).map_err(|source| RelayError::Link { port, source })?;
+        let port = config.settings.guest_port;
+        let listener =
+            LinkListener::bind(&config.settings.link, port).map_err(|source| RelayError::Link { port, source })?;
 
         let mut tasks = JoinSet::new();
         tasks.spawn(inbound::serve(listener, IngressTargets::new(&config, broker), budget.clone()));
@@ -143,7 +150,7 @@ fn start_router(
 ) -> Result<PacketRouter, RelayError> {
     let tun = Arc::new(Tun::new(tun).map_err(|source| RelayError::Handover { name: tun::DEVICE.to_owned(), source })?);
     let address = config.capture_addr();
-    let capture = config.capture.then(|| Capture::start(address, Arc::clone(&tun), Arc::clone(slots), budget));
+    let capture = config.settings.capture.then(|| Capture::start(address, Arc::clone(&tun), Arc::clone(slots), budget));
     let bind_error = |source| RelayError::Bind { address, purpose: "captured connections".into(), source };
     let capture = capture.transpose().map_err(bind_error)?;
     let (pings, ping_relay) = ping::relay(Arc::clone(&tun), workload_ip, Arc::clone(slots));
@@ -152,14 +159,14 @@ fn start_router(
 }
 
 fn bind_app_ports(config: &RelayConfig) -> Result<Vec<(Listener, Purpose)>, RelayError> {
-    let proxy = (SocketAddrV4::new(Ipv4Addr::LOCALHOST, config.proxy_port), HelloKind::Proxy, String::new());
+    let proxy = (SocketAddrV4::new(Ipv4Addr::LOCALHOST, config.settings.proxy_port), HelloKind::Proxy, String::new());
     let dependency = |dependency: &Dependency| (dependency.listen_addr(), HelloKind::Dependency, dependency.target());
     let bind = |(address, kind, target): (SocketAddrV4, HelloKind, String)| {
         let purpose = if target.is_empty() { "the app's proxy".into() } else { format!("dependency {target}") };
         let listener = listen_tcp(address).map_err(|source| RelayError::Bind { address, purpose, source })?;
         Ok((Listener::Tcp(listener), Purpose { kind, target }))
     };
-    std::iter::once(proxy).chain(config.dependencies.iter().map(dependency)).map(bind).collect()
+    std::iter::once(proxy).chain(config.settings.dependencies.iter().map(dependency)).map(bind).collect()
 }
 
 fn adopt_egress_socket(socket: UnixListener, spec: &EgressSocket) -> Result<(Listener, Purpose), RelayError> {

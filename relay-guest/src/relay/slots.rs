@@ -15,13 +15,14 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_proto::framed::Channel;
+use nova_proto::guest::HostLink;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::ids::BootToken;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
+use super::link;
 use super::stream::Stream;
-use crate::config::HostLink;
 
 /// Total connect timeout, divided among the instances.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -159,7 +160,7 @@ impl SupervisorSlots {
 
     async fn dial(&self, slot: &Slot, hello: &[u8]) -> io::Result<Stream> {
         let slot_timeout = DIAL_TIMEOUT / u32::try_from(self.slots.len()).unwrap_or(1);
-        let mut stream = timeout(slot_timeout, self.link.dial(slot.port)).await??;
+        let mut stream = timeout(slot_timeout, link::dial(&self.link, slot.port)).await??;
         timeout(HELLO_TIMEOUT, stream.write_all(hello)).await??;
         Ok(stream)
     }

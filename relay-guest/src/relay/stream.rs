@@ -25,7 +25,7 @@ const MAX_VSOCK_WRITE: usize = 31 * 1024;
 
 /// A connection to the app or to the host.
 #[derive(Debug)]
-pub enum Stream {
+pub(crate) enum Stream {
     /// A TCP connection to the app.
     Tcp(TcpStream),
     /// A Unix connection to the app, or the link of a process guest.
@@ -44,7 +44,7 @@ impl Stream {
     }
 
     /// Waits until the peer has received all written data, or has made no progress for `DRAIN_TIMEOUT`.
-    pub async fn drain(&self) {
+    pub(crate) async fn drain(&self) {
         let mut remaining = u32::MAX;
         let mut last_progress = Instant::now();
         while last_progress.elapsed() < DRAIN_TIMEOUT {

@@ -4,12 +4,13 @@
 use std::io::{self, Read};
 use std::time::Duration;
 
+use nova_proto::guest::{HostLink, token_hex};
 use nova_proto::ids::BootToken;
 use nova_proto::link::SYSCALL_PORT;
 use serde::{Deserialize, Serialize};
 
 use super::socket::DEFAULT_SOCKET;
-use crate::config::{ConfigError, Diagnostics, HostLink, token_hex};
+use crate::config::{ConfigError, Diagnostics};
 
 /// Maximum size of the configuration, in bytes.
 const MAX_CONFIG_SIZE: u64 = 64 * 1024;

@@ -12,9 +12,9 @@ use std::process::{Child, Command, Output, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nova_proto::guest::{Dependency, HostLink, IngressTarget, RelaySettings};
 use nova_proto::hello::{HEADER_LEN, Hello, HelloKind, parse_header};
 use nova_proto::ids::BootToken;
-use nova_relay::config::{Dependency, HostLink, IngressTarget};
 use nova_relay::relay::config::RelayConfig;
 use nova_relay::relay::handover::RelayFds;
 use nova_testkit::programs::KillOnDrop;
@@ -103,7 +103,7 @@ impl Guest {
         let dir = tempfile::tempdir().unwrap();
         let app = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let app_port = app.local_addr().unwrap().port();
-        let mut config = RelayConfig {
+        let settings = RelaySettings {
             any_port: false,
             loopback_ports: None,
             boot_token: BootToken(TOKEN),
@@ -113,7 +113,6 @@ impl Guest {
             framed,
             proxy_port: free_port(),
             ingress: vec![IngressTarget::Tcp(app_port), IngressTarget::Socket("app.sock".into())],
-            has_socket_volume: false,
             socket_dir: dir.path().to_owned(),
             dependencies: vec![Dependency {
                 host: "db.t.nova".into(),
@@ -122,9 +121,13 @@ impl Guest {
                 socket: None,
             }],
             max_connections: 900,
+            capture: false,
+        };
+        let mut config = RelayConfig {
+            settings,
+            has_socket_volume: false,
             egress_sockets: Vec::new(),
             tun_source: None,
-            capture: false,
             workload_ip: None,
         };
 
@@ -178,7 +181,7 @@ impl Guest {
     }
 
     pub(crate) fn dial_proxy(&self) -> TcpStream {
-        self.dial_app_side(Ipv4Addr::LOCALHOST, self.config.proxy_port)
+        self.dial_app_side(Ipv4Addr::LOCALHOST, self.config.settings.proxy_port)
     }
 
     pub(crate) fn dial_app_side(&self, ip: Ipv4Addr, port: u16) -> TcpStream {
@@ -201,7 +204,7 @@ impl Guest {
     /// Connects from the host to `target` and returns the hello status byte along with the stream.
     pub(crate) fn dial_target(&self, kind: HelloKind, target: &str, token: [u8; 16]) -> (u8, UnixStream) {
         let mut stream = self.dial();
-        let hello = Hello { kind, framed: self.config.framed, token, target: target.into() };
+        let hello = Hello { kind, framed: self.config.settings.framed, token, target: target.into() };
         stream.write_all(&hello.encode().unwrap()).unwrap();
         (read_exact(&stream, 1)[0], stream)
     }

@@ -49,8 +49,8 @@ impl Container {
         guest.config["container"] = json!({
             "console_token": CONSOLE_TOKEN,
             "root": {"image": {"directory": guest.path("image")}, "writable": {"directory": guest.path("writable")}},
-            "read_only": false, "process": {"args": ["sh", "-c", script]}, "allow_root": true, "mounts": [],
-            "stop_signal": 15, "stop_timeout_s": 600, "runtime": installed("crun"),
+            "process": {"args": ["sh", "-c", script]}, "allow_root": true, "mounts": [],
+            "stop_signal": 15, "options": {"stop_timeout_s": 600}, "runtime": installed("crun"),
         });
 
         let container = Self { init: None, guest };

@@ -111,7 +111,7 @@ fn stops_with_stop_signal_then_kills() {
     let mut container = Container::new(&format!("trap 'echo bye; exit 3' QUIT; {IDLE}"));
     for (signal, timeout, stdout, code) in [(3, 600, "bye\n", 3), (15, 0, "", 137)] {
         container.config()["stop_signal"] = json!(signal);
-        container.config()["stop_timeout_s"] = json!(timeout);
+        container.config()["options"]["stop_timeout_s"] = json!(timeout);
         let main = container.start();
         main.expect("up\n");
         let exec = container.exec(&json!({"args": ["sh", "-c", IDLE]}));
@@ -199,7 +199,7 @@ fn mounts_volumes_and_shares() {
     assert_eq!((container.read("share/result"), container.read("image/count")), ("out\n".into(), "image\n".into()));
     assert!(!share.join("new").exists() && !container.guest.path("writable/upper/tmpfs/new").exists());
 
-    container.config()["read_only"] = json!(true);
+    container.config()["options"]["read_only"] = json!(true);
     container.config()["process"]["args"][2] =
         json!("touch /app/deps/new /tmpfs/new /dev/shm/new && ! touch /new 2>&-");
     container.run().success();

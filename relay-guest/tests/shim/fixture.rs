@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
+use nova_proto::guest::HostLink;
 use nova_proto::ids::BootToken;
 use nova_proto::syscalls::ticket::{TICKET_VARIABLE, Ticket};
 use nova_proto::syscalls::{HEADER_LEN, SyscallRequest, parse_header};
-use nova_relay::config::HostLink;
 use nova_relay::relay::handover::send_with_fds;
 use nova_relay::shim::config::ForwardConfig;
 use nova_relay::shim::socket::abstract_address;

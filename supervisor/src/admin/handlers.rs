@@ -2,14 +2,15 @@
 
 use std::time::{Instant, SystemTime};
 
-use nova_daemon::admin::{AdminError, ErrorCode};
+use nova_daemon::admin::to_json;
 use nova_model::{Backend, Port};
-use serde::Serialize;
+use nova_proto::admin::AdminError;
+use nova_proto::admin::supervisor::{
+    BudgetView, ConnectionView, EndpointView, IdentityView, MemoryView, Prerequisite, ReadyView, ReplicasView, Request,
+};
+use nova_proto::phase::Phase;
 use serde_json::Value;
 
-use super::protocol::{
-    BudgetView, CheckView, ConnectionView, EndpointView, IdentityView, MemoryView, ReadyView, ReplicasView, Request,
-};
 use super::{AdminState, replay, socket};
 use crate::conn::ConnectionInfo;
 use crate::endpoint::Endpoint;
@@ -34,12 +35,6 @@ pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, Admi
     }
 }
 
-fn to_json(response: &impl Serialize) -> Result<Value, AdminError> {
-    serde_json::to_value(response).map_err(|error| {
-        AdminError::new(ErrorCode::Failed, format!("failed to serialize the response: {error}"), "report this as a bug")
-    })
-}
-
 fn endpoints(state: &AdminState) -> Vec<EndpointView> {
     let table = state.endpoints.load();
     let rejected = state.endpoints.rejections().list().into_iter().map(rejected_view);
@@ -52,7 +47,7 @@ fn endpoint_view(state: &AdminState, endpoint: &Endpoint) -> EndpointView {
     let spec = endpoint.spec();
     let status = endpoint.status.load_full();
     let (phase, reason, message) =
-        status.as_ref().map_or(("", "", ""), |status| (status.phase, status.reason, status.message.as_str()));
+        status.as_ref().map(|status| (status.phase, status.reason, status.message.as_str())).unwrap_or_default();
     EndpointView {
         workload: spec.workload.id.to_string(),
         tenant: spec.workload.tenant.to_string(),
@@ -66,8 +61,8 @@ fn endpoint_view(state: &AdminState, endpoint: &Endpoint) -> EndpointView {
             Backend::Uds { file } => format!("uds {}", file.as_str()),
         },
         stage: endpoint.stage().to_string(),
-        phase: phase.to_owned(),
-        reason: reason.to_owned(),
+        phase,
+        reason,
         message: message.to_owned(),
         ports: spec.workload.ports.iter().map(port).collect(),
         connections: endpoint.open_connections(),
@@ -78,11 +73,11 @@ fn endpoint_view(state: &AdminState, endpoint: &Endpoint) -> EndpointView {
     }
 }
 
-fn missing_resources(state: &AdminState, endpoint: &Endpoint) -> Vec<String> {
+fn missing_resources(state: &AdminState, endpoint: &Endpoint) -> Vec<Prerequisite> {
     let spec = endpoint.spec();
-    let guest = (endpoint.serves_guest() && !endpoint.first_contact.has_connected()).then(|| "guest".to_owned());
+    let guest = (endpoint.serves_guest() && !endpoint.first_contact.has_connected()).then_some(Prerequisite::Guest);
     let absent = spec.credentials.iter().filter(|name| state.credentials.get(&spec.workload, name).is_err());
-    guest.into_iter().chain(absent.map(|name| format!("credential:{name}"))).collect()
+    guest.into_iter().chain(absent.cloned().map(Prerequisite::Credential)).collect()
 }
 
 /// Describes a rejected update. The pod may also be listed with the endpoint as it was before the update.
@@ -91,9 +86,9 @@ fn rejected_view(rejection: EndpointRejection) -> EndpointView {
     EndpointView {
         pod_uid: pod,
         generation,
-        stage: if phase == EndpointRejection::REJECTED { "refused" } else { "waiting" }.to_owned(),
-        phase: phase.to_owned(),
-        reason: reason.to_owned(),
+        stage: if phase == Phase::Rejected { "refused" } else { "waiting" }.to_owned(),
+        phase,
+        reason,
         message,
         ..EndpointView::default()
     }
@@ -126,23 +121,12 @@ fn connection_view(info: ConnectionInfo, now: Instant) -> ConnectionView {
 }
 
 fn ready(state: &AdminState) -> ReadyView {
-    let check = |(name, problem): (String, Option<String>)| CheckView {
-        name,
-        ok: problem.is_none(),
-        message: problem.unwrap_or_default(),
-    };
-
-    let checks: Vec<_> = state.components.required().map(check).collect();
-    let (warning_components, warnings) = state.components.warnings_by_component(SystemTime::now()).into_iter().unzip();
     ReadyView {
         node: state.node.clone(),
-        ready: checks.iter().all(|check| check.ok),
-        checks,
+        readiness: state.components.readiness(),
         connections: budget(state),
         memory: memory(state),
         identity: identity(state),
-        warnings,
-        warning_components,
     }
 }
 

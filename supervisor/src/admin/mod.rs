@@ -1,9 +1,8 @@
 //! The admin API, which reports the node's state and explains its decisions. All requests are read-only.
 //!
-//! [`protocol`] defines the requests and responses. `nova_daemon` provides the admin socket itself.
+//! [`nova_proto::admin::supervisor`] defines the requests and responses. `nova_daemon` provides the socket.
 
 mod handlers;
-pub mod protocol;
 mod replay;
 mod socket;
 mod view;

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_daemon::admin::{AdminError, ErrorCode};
 use nova_daemon::audit;
 use nova_engine::engine::Policy;
 use nova_engine::explain::describe_addresses;
 use nova_engine::input::Input;
 use nova_engine::method_guard;
 use nova_engine::query::{Query, QueryError};
+use nova_proto::admin::supervisor::{DecisionView, EndView, ExplanationView, ReplayView};
+use nova_proto::admin::{AdminError, ErrorCode};
 use serde_json::Value;
 
-use super::protocol::{DecisionView, EndView, ExplanationView, ReplayView};
 use super::{AdminState, view};
 use crate::authz::{Router, attach_features, dry_run};
 

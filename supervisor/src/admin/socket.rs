@@ -3,14 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
-use nova_daemon::admin::{AdminError, ErrorCode};
 use nova_model::Backend;
+use nova_proto::admin::supervisor::SocketView;
+use nova_proto::admin::{AdminError, ErrorCode};
 use nova_proto::broker::BrokerError;
+use nova_proto::phase::PhaseReason;
 use nova_proto::uds::{SocketFile, UdsRejectReason};
 use tokio::runtime::Handle;
 
 use super::AdminState;
-use super::protocol::SocketView;
 use crate::control::delivery::is_mismatched;
 use crate::endpoint::EndpointSpec;
 
@@ -28,7 +29,7 @@ pub(super) fn explain(state: &AdminState, pod: &str) -> Result<SocketView, Admin
     let view = match &spec.guest.backend {
         Backend::Uds { file } => probe(state, &spec, file),
         Backend::Vsock { .. } | Backend::Hybrid { .. } if is_mismatched(&spec) => {
-            let reason = UdsRejectReason::RuntimeMismatch.to_string();
+            let reason = PhaseReason::Socket(UdsRejectReason::RuntimeMismatch);
             return Ok(SocketView { reason, message: RUNTIME_MISMATCH_MESSAGE.to_owned(), ..base_view(&spec) });
         }
         Backend::Vsock { .. } | Backend::Hybrid { .. } => {
@@ -39,9 +40,7 @@ pub(super) fn explain(state: &AdminState, pod: &str) -> Result<SocketView, Admin
     };
 
     let Some(status) = endpoint.status.load_full() else { return Ok(view) };
-    let phase = status.phase.to_owned();
-    let reason = status.reason.to_owned();
-    Ok(SocketView { phase, reason, message: status.message.clone(), ..view })
+    Ok(SocketView { phase: status.phase, reason: status.reason, message: status.message.clone(), ..view })
 }
 
 fn base_view(spec: &EndpointSpec) -> SocketView {
@@ -79,8 +78,8 @@ fn explain_rejected(state: &AdminState, pod: &str) -> Result<SocketView, AdminEr
 
     Ok(SocketView {
         pod_uid: rejection.pod,
-        phase: rejection.phase.to_owned(),
-        reason: rejection.reason.to_owned(),
+        phase: rejection.phase,
+        reason: rejection.reason,
         message: rejection.message,
         ..SocketView::default()
     })

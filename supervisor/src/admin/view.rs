@@ -4,10 +4,10 @@ use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
 use nova_engine::explain::{self, Check, Forecast, RuleEvaluation};
 use nova_engine::input::Input;
+use nova_proto::admin::supervisor::{DecisionView, ExplanationView, RuleView, TestView};
 use serde_json::Value;
 
 use super::AdminState;
-use super::protocol::{DecisionView, ExplanationView, RuleView, TestView};
 use crate::authz::{CredentialDenialReason, check_credential, dry_run};
 
 pub(super) fn decision(policy: &Policy, decision: &Decision) -> DecisionView {

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::metrics_server::MetricsServer;
+use nova_proto::admin::{Problem, ProblemCode};
 
 use super::monitors::{AppSocketMonitor, PodCaExpiryMonitor, SvidMonitor, TcpMigrationCheck};
 use super::worker::SharedState;
@@ -95,14 +96,14 @@ impl Component for ShutdownFlag {
         true
     }
 
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         let is_stopping = self.0.load(Ordering::Relaxed);
-        is_stopping.then(|| "the supervisor is shutting down and accepts no new calls: start it again".to_owned())
+        is_stopping.then(|| Problem::other("the supervisor is shutting down and accepts no new calls: start it again"))
     }
 }
 
 /// Warnings about settings unfit for production, and about missing DNS configuration or system CAs.
-struct ConfigWarnings(Vec<String>);
+struct ConfigWarnings(Vec<Problem>);
 
 impl ConfigWarnings {
     fn from_config(config: &Config) -> Self {
@@ -114,22 +115,26 @@ impl ConfigWarnings {
                 }
                 _ => "mode is dev: settings that are unsafe outside a lab are allowed",
             };
-            warnings.push(warning.to_owned());
+            warnings.push(Problem::new(ProblemCode::LabSettings, warning));
         }
 
         let ranges = &config.lab_destinations;
         if !ranges.is_empty() {
-            warnings.push(format!("[lab] allow_destinations exempts {ranges:?} from the address guard"));
+            warnings.push(Problem::new(
+                ProblemCode::LabSettings,
+                format!("[lab] allow_destinations exempts {ranges:?} from the address guard"),
+            ));
         }
 
         let resolver = &config.resolver;
-        if resolver.servers.is_empty() && resolver.hosts.is_empty() && resolver.hosts_file.is_none() {
+        let has_servers = !resolver.servers.is_empty() || resolver.resolv_conf.is_some();
+        if !has_servers && resolver.hosts.is_empty() && resolver.hosts_file.is_none() {
             let warning = "[resolver] has neither servers nor hosts: only local workloads and those in the replica \
                            table resolve, and other names fail with 502";
-            warnings.push(warning.to_owned());
+            warnings.push(Problem::other(warning));
         }
 
-        warnings.extend(web_roots_warning().map(str::to_owned));
+        warnings.extend(web_roots_warning().map(Problem::other));
         Self(warnings)
     }
 }
@@ -139,7 +144,7 @@ impl Component for ConfigWarnings {
         "configuration".to_owned()
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         self.0.clone()
     }
 }

@@ -16,6 +16,7 @@ use crate::identity::{DevCa, IdentityError, IdentitySource, PodCaIssuer};
 use crate::jwt::{JwksError, RefreshTiming, TokenIssuers};
 use crate::net::dns_health::DnsHealth;
 use crate::net::hosts::StaticHosts;
+use crate::net::name_servers::NameServers;
 use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::Certificates;
 
@@ -29,6 +30,7 @@ pub(super) struct Inputs {
     pub(super) credentials: Arc<Credentials>,
     pub(super) parents: Arc<ParentProxies>,
     pub(super) hosts: Arc<StaticHosts>,
+    pub(super) name_servers: Arc<NameServers>,
     pub(super) dns_health: Arc<DnsHealth>,
 }
 
@@ -64,7 +66,9 @@ impl Inputs {
 
         let parents = diagnostics.record("[[proxies]]", ParentProxies::open(&config.egress));
         let hosts = diagnostics.record("[resolver] hosts_file", StaticHosts::open(&config.resolver));
+        let name_servers = diagnostics.record("[resolver] resolv_conf", NameServers::open(&config.resolver));
         let assemble = || {
+            let name_servers = name_servers?;
             Some(Self {
                 identity: identity?,
                 trust: trust?.into(),
@@ -74,7 +78,8 @@ impl Inputs {
                 credentials: credentials?.into(),
                 parents: parents?.into(),
                 hosts: hosts?.into(),
-                dns_health: DnsHealth::new(&config.resolver).into(),
+                dns_health: DnsHealth::new(&name_servers).into(),
+                name_servers: name_servers.into(),
             })
         };
         assemble().ok_or(diagnostics.0)
@@ -88,6 +93,7 @@ impl Inputs {
         components.extend(self.tokens.iter().map(|issuer| Arc::clone(issuer) as _));
         components.extend(self.parents.iter().map(|parent| Arc::clone(parent) as _));
         components.push(Arc::clone(&self.pod_cas) as _);
+        components.push(Arc::clone(&self.name_servers) as _);
         components.push(Arc::clone(&self.dns_health) as _);
         components
     }

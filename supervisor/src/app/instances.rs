@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
+use nova_daemon::file_watch;
 use tokio::time::sleep;
 
 use crate::audit::AuditSink;
@@ -13,7 +14,7 @@ use crate::control::ControlHandle;
 use crate::net::pair::InstancePair;
 use crate::policy::active::PolicyCell;
 
-/// Interval at which the audit log's health is polled.
+/// Interval at which the audit log's health is polled after a failure.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the audit log must keep failing, or keep working, before traffic moves to the other instance or back.
 const DEBOUNCE_PERIOD: Duration = Duration::from_secs(3);
@@ -47,7 +48,9 @@ pub(super) async fn watch_audit_log(audit: Arc<AuditSink>, policy: Arc<PolicyCel
     let mut writable = Debounce { value: audit.is_writable(), differs_since: None };
     loop {
         policy.set_audit_writable(writable.update(audit.is_writable(), Instant::now()));
-        sleep(POLL_INTERVAL).await;
+
+        let is_steady = writable.value && writable.differs_since.is_none();
+        sleep(if is_steady { file_watch::idle_delay() } else { POLL_INTERVAL }).await;
     }
 }
 

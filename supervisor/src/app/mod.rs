@@ -34,7 +34,7 @@ use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::ShutdownSignal;
 use nova_daemon::sandbox::{Confinement, SandboxError};
 use nova_daemon::watchdog::{self, Watchdog};
-use nova_daemon::{clock, sys};
+use nova_daemon::{clock, file_watch, sys};
 use nova_proto::ids::PodUid;
 use tokio::sync::mpsc;
 
@@ -47,6 +47,7 @@ use crate::audit::{self, AuditSink, LostStreamScan};
 use crate::config::{Config, EndpointSource, RouteConfig};
 use crate::control::client::{AgentClient, InstanceInfo};
 use crate::control::{ControlHandle, PolicyView, Services, Timing};
+use crate::endpoint::table::EndpointTable;
 use crate::identity::{DevCa, IdentityConfig, IdentityError};
 use crate::limits::budget::ConnectionBudget;
 use crate::limits::memory;
@@ -98,6 +99,10 @@ pub enum AppError {
 pub fn run(config: Config) -> Result<(), AppError> {
     let started = Instant::now();
     sys::pin_trim_threshold();
+    if let Some(interval) = config.file_poll_interval {
+        file_watch::set_idle_interval(interval);
+    }
+
     crate::protocol::headers::register_identity_headers(&config.identity_headers);
     let max_open_files = privileges::raise_file_limit().map_err(system_error("failed to raise the open file limit"))?;
     let budget = ConnectionBudget::from_limits(max_open_files, memory::connection_memory_limit());
@@ -184,12 +189,13 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     let audit = Arc::clone(&shared.audit);
     tokio::task::spawn_blocking(move || leftovers.write_lost_records(&audit));
     let (plane, workers) = start_data_plane(config, &shared, pair.clone())?;
-    tokio::spawn(tick_audit_sink(Arc::clone(&shared.audit)));
+    tokio::spawn(tick_audit_sink(Arc::clone(&shared.audit), Arc::clone(&shared.endpoints)));
+    tokio::spawn(forget_old_name_servers(shared.clone()));
     tokio::spawn(instances::watch_audit_log(Arc::clone(&shared.audit), Arc::clone(&shared.policy)));
     tokio::spawn(clock::log_clock_jumps());
     tokio::spawn(memory::trim_periodically(Arc::clone(shared.endpoints.budget().memory())));
     let unknown_cids = plane.unknown_cids();
-    let control = start_control(config, &shared, Arc::clone(&routes), plane, pair, presence_rx);
+    let control = start_control(&shared, Arc::clone(&routes), plane, pair.clone(), presence_rx);
     let stopping = Arc::new(ShutdownFlag::default());
     let pressure = Arc::new(workers.pressure().clone());
     let running: [Arc<dyn Component>; 6] =
@@ -203,6 +209,10 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     }
 
     tokio::spawn(Arc::clone(&components).watch());
+
+    // All file watchers exist by now, so the node agent's first reload request covers them.
+    start_endpoint_source(config, &shared, &control, &feed, pair);
+
     let admin_state = build_admin_state(config, &shared, feed, components);
     let startup_timer = tokio::spawn(startup_time::log_time_to_serving(started, Arc::clone(&shared.endpoints)));
     tracing::info!(node = %config.node.id, instance = %config.node.instance, admin = %admin_socket.path().display(), "serving");
@@ -264,11 +274,22 @@ fn ensure_audit_flushed(audit: &AuditSink, path: &std::path::Path) -> Result<(),
 }
 
 /// Periodically submits the control thread's audit records, which it writes when it rejects guest connections.
-async fn tick_audit_sink(audit: Arc<AuditSink>) {
-    let mut ticks = tokio::time::interval(audit::FLUSH_INTERVAL);
+async fn tick_audit_sink(audit: Arc<AuditSink>, endpoints: Arc<EndpointTable>) {
     loop {
-        ticks.tick().await;
+        let delay = if endpoints.load().is_empty() { file_watch::idle_delay() } else { audit::FLUSH_INTERVAL };
+        tokio::time::sleep(delay).await;
         audit.tick();
+    }
+}
+
+/// Clears the DNS caches whenever the name servers change, since those of a VPN may give other answers.
+async fn forget_old_name_servers(shared: SharedState) {
+    let mut servers = shared.inputs.name_servers.subscribe();
+    while servers.changed().await.is_ok() {
+        shared.inputs.dns_health.reset();
+        for endpoint in shared.endpoints.load().iter() {
+            endpoint.dns_cache.clear();
+        }
     }
 }
 
@@ -290,7 +311,7 @@ fn start_data_plane(
     pair: InstancePair,
 ) -> Result<(NodeDataPlane, Workers), AppError> {
     let worker_state = shared.clone();
-    let workers = Workers::start(config.node.workers, move || WorkerService::new(worker_state.clone()))
+    let workers = Workers::start(config.node.workers, move || Ok(WorkerService::new(worker_state.clone())))
         .map_err(system_error("failed to start the data plane"))?;
     let plane = NodeDataPlane::new(workers.clone(), shared, config, pair);
     if config.guests.vsock {
@@ -313,14 +334,12 @@ async fn feed_watchdog(watchdog: Watchdog, workers: Workers) {
 }
 
 fn start_control(
-    config: &Config,
     shared: &SharedState,
     routes: Arc<Routes>,
     plane: NodeDataPlane,
     pair: InstancePair,
     presence_rx: mpsc::UnboundedReceiver<(PodUid, u64, bool)>,
 ) -> ControlHandle {
-    let timing = Timing::default();
     let (control, service) = ControlHandle::new(Services {
         plane: Arc::new(plane),
         identity: Arc::clone(&shared.inputs.identity),
@@ -330,13 +349,22 @@ fn start_control(
         sockets: Arc::clone(&shared.links.sockets),
         addressing: shared.addressing,
         table: Arc::clone(&shared.endpoints),
-        pair: pair.clone(),
-        timing,
+        pair,
+        timing: Timing::default(),
     });
 
     tokio::spawn(service);
     tokio::spawn(forward_presence(presence_rx, control.clone()));
+    control
+}
 
+fn start_endpoint_source(
+    config: &Config,
+    shared: &SharedState,
+    control: &ControlHandle,
+    feed: &Arc<BundleFeed>,
+    pair: InstancePair,
+) {
     match &config.endpoints {
         EndpointSource::Control { socket, novalet_uid } => {
             let client = AgentClient {
@@ -349,7 +377,8 @@ fn start_control(
                 },
                 control: control.clone(),
                 policy: Arc::clone(&shared.policy) as Arc<dyn PolicyView>,
-                timing,
+                feed: Some(Arc::clone(feed)),
+                timing: Timing::default(),
             };
             tokio::spawn(client.run());
         }
@@ -358,8 +387,6 @@ fn start_control(
             tokio::spawn(preflight::endpoints_file(config, path).run(control.clone()));
         }
     }
-
-    control
 }
 
 async fn forward_presence(mut presence_rx: mpsc::UnboundedReceiver<(PodUid, u64, bool)>, control: ControlHandle) {

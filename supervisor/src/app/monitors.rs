@@ -6,6 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
+use nova_proto::admin::{Problem, ProblemCode};
+use nova_proto::phase::PhaseReason;
 use nova_proto::uds::UdsRejectReason;
 
 use crate::control::delivery::is_mismatched;
@@ -37,7 +39,7 @@ impl Component for SvidMonitor {
         "SVIDs".to_owned()
     }
 
-    fn warnings(&self, now: SystemTime) -> Vec<String> {
+    fn warnings(&self, now: SystemTime) -> Vec<Problem> {
         let svids = self.workload_svids();
         let longest = svids.iter().max_by_key(|(_, svid)| svid.lifetime);
         let too_long =
@@ -64,7 +66,9 @@ impl Component for SvidMonitor {
         let unlocked = svids.iter().filter(|(_, svid)| !svid.is_locked).count();
         let remedy = "raise the locked memory limit (LimitMEMLOCK), and allow the mlock syscall";
         let unlocked = (unlocked > 0).then(|| format!("{unlocked} private keys may be swapped to disk: {remedy}"));
-        too_long.into_iter().chain(overdue).chain(unlocked).collect()
+
+        let overdue = overdue.map(|message| Problem::new(ProblemCode::SvidExpiring, message));
+        too_long.into_iter().chain(unlocked).map(Problem::other).chain(overdue).collect()
     }
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
@@ -92,12 +96,12 @@ impl Component for PodCaExpiryMonitor {
         "interception".to_owned()
     }
 
-    fn warnings(&self, now: SystemTime) -> Vec<String> {
+    fn warnings(&self, now: SystemTime) -> Vec<Problem> {
         // Guests trust the operator's root, and so also every new CA issued under it.
         if self.pod_cas.has_operator_root() {
             return Vec::new();
         }
-        self.endpoints.load().iter().filter_map(|endpoint| expiry_warning(endpoint, now)).collect()
+        self.endpoints.load().iter().filter_map(|endpoint| expiry_warning(endpoint, now)).map(Problem::other).collect()
     }
 }
 
@@ -131,8 +135,8 @@ impl Component for AppSocketMonitor {
         "sockets".to_owned()
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
-        self.sockets.warnings().collect()
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
+        self.sockets.warnings().map(Problem::other).collect()
     }
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
@@ -144,7 +148,7 @@ impl Component for AppSocketMonitor {
         let rejected = self.endpoints.rejections().list();
         let mismatched = self.endpoints.load().iter().filter(|endpoint| is_mismatched(&endpoint.spec())).count();
         for reason in UdsRejectReason::ALL {
-            let count = rejected.iter().filter(|row| row.reason == reason.as_str()).count();
+            let count = rejected.iter().filter(|row| row.reason == PhaseReason::Socket(reason)).count();
             let count = if reason == UdsRejectReason::RuntimeMismatch { count + mismatched } else { count };
             let help = "Endpoints that currently cannot be reached on their requested socket.";
             snapshot.gauge("nova_sockets_refused", help, &[("reason", &reason)], count as u64);
@@ -161,10 +165,10 @@ impl Component for TcpMigrationCheck {
         "TCP request migration".to_owned()
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         let is_off = fs::read_to_string(TCP_MIGRATE_REQ_PATH).is_ok_and(|value| value.trim() == "0");
         let warning = "net.ipv4.tcp_migrate_req is 0: connections that are not yet accepted are reset when an \
              instance stops listening; set it to 1 in this network namespace";
-        if is_off { vec![warning.to_owned()] } else { Vec::new() }
+        if is_off { vec![Problem::other(warning)] } else { Vec::new() }
     }
 }

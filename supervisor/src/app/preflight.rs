@@ -8,6 +8,7 @@ use nova_daemon::admin::AdminSocket;
 use nova_daemon::audit::check_file_type;
 use nova_daemon::{files, privileges, sandbox};
 use nova_model::{Backend, Endpoint, Placement, PortTarget, Table, WorkloadRef};
+use nova_proto::spec::Runtime;
 
 use super::inputs::Inputs;
 pub use super::inputs::{SectionError, error_chain};
@@ -132,8 +133,8 @@ fn uses_node_socket(placement: &Placement) -> bool {
     let has_socket_target =
         placement.endpoint.workload.ports.iter().any(|port| matches!(port.target, PortTarget::Socket(_)));
     let is_requested = has_socket_target || placement.socket.requested.is_some() || placement.socket.policy.is_some();
-    let is_container = placement.launch.as_ref().is_some_and(|launch| launch.is_container);
-    matches!(placement.backend, Some(Backend::Uds { .. })) || is_container && is_requested
+    let is_external = placement.launch.as_ref().is_some_and(|launch| launch.runtime == Runtime::External);
+    matches!(placement.backend, Some(Backend::Uds { .. })) || is_external && is_requested
 }
 
 /// Returns the endpoints file source, configured for this instance.

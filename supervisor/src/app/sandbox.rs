@@ -57,6 +57,7 @@ fn input_paths(config: &Config) -> Vec<&PathBuf> {
 
     paths.extend(config.trust.federated.iter().flat_map(|domain| &domain.bundle).chain(&config.trust.crls));
     paths.extend(&config.resolver.hosts_file);
+    paths.extend(&config.resolver.resolv_conf);
     paths.extend(config.certificates.iter().flat_map(|certificate| [&certificate.chain, &certificate.key]));
     paths.extend(config.interception.intermediate.iter().flat_map(|(chain, key)| [chain, key]));
     paths.extend(config.egress.proxies.iter().flat_map(|proxy| proxy.ca.iter().chain(&proxy.credential)));

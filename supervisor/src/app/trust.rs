@@ -11,6 +11,7 @@ use nova_daemon::file_watch::{FileVersions, versions};
 use nova_engine::data::ExternalPeers;
 use nova_engine::engine::{CaCertificates, Policy};
 use nova_engine::input::LOCAL_CA;
+use nova_proto::admin::{Problem, ProblemCode};
 use rustls_pki_types::CertificateDer;
 
 use crate::config::{FederatedConfig, TrustConfig};
@@ -101,13 +102,18 @@ impl Component for TrustManager {
         true
     }
 
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         self.source.readiness_error()
     }
 
-    fn warnings(&self, now: SystemTime) -> Vec<String> {
+    fn warnings(&self, now: SystemTime) -> Vec<Problem> {
         let crls = Arc::clone(&lock(&self.extra).crls);
-        [self.source.warnings(), crls.warnings(now)].concat()
+        let expired = crls.warnings(now).into_iter().map(|message| Problem::new(ProblemCode::IdentityInvalid, message));
+        self.source.warnings().into_iter().chain(expired).collect()
+    }
+
+    fn reload_error_code(&self) -> ProblemCode {
+        ProblemCode::IdentityInvalid
     }
 
     fn watched_files(&self) -> FileVersions {

@@ -1,6 +1,5 @@
 //! The services that each data-plane thread runs.
 
-use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -89,11 +88,12 @@ pub(super) struct WorkerService {
     decider: Rc<Decider>,
     dialer: Rc<Dialer>,
     audit: Arc<AuditSink>,
+    endpoints: Arc<EndpointTable>,
 }
 
 impl WorkerService {
     /// Creates the services for the current thread. Must be called on its runtime.
-    pub(super) fn new(shared: SharedState) -> io::Result<Self> {
+    pub(super) fn new(shared: SharedState) -> Self {
         let SharedState { endpoints, policy, registry, inputs, .. } = shared;
 
         // Every record updates the sink's reference count, so give each thread its own `Arc` to avoid contention.
@@ -107,10 +107,10 @@ impl WorkerService {
             versions: shared.versions,
             addressing: shared.addressing,
             guard: shared.guard,
-            resolver: Resolver::new(&shared.resolver, inputs.hosts, inputs.dns_health)?,
+            resolver: Resolver::new(&shared.resolver, &inputs.name_servers, inputs.hosts, inputs.dns_health),
         };
 
-        let dialer = Rc::new(Dialer::new(endpoints, shared.links, egress_config));
+        let dialer = Rc::new(Dialer::new(Arc::clone(&endpoints), shared.links, egress_config));
         let context = WorkerContext {
             decider: Rc::clone(&decider),
             dialer: Rc::clone(&dialer),
@@ -123,7 +123,7 @@ impl WorkerService {
             AuthnContext { verifier: shared.verifier, certificates: inputs.certificates, tokens: inputs.tokens };
         let ingress = Rc::new(Ingress::new(context.clone(), authn));
         let egress = Rc::new(Egress::new(context, shared.presence_tx, inputs.pod_cas));
-        Ok(Self { ingress, egress, decider, dialer, audit })
+        Self { ingress, egress, decider, dialer, audit, endpoints }
     }
 }
 
@@ -153,6 +153,10 @@ impl Service for WorkerService {
         memory::tick();
         self.decider.tick();
         self.dialer.tick();
+    }
+
+    fn is_idle(&self) -> bool {
+        self.endpoints.load().is_empty()
     }
 
     fn stopped(&self) {

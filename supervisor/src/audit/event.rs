@@ -126,7 +126,7 @@ pub struct AuditEvent {
     pub rule: String,
     pub verdict: Verdict,
     pub reason: Reason,
-    /// A detail code that refines `reason`, such as one from the request gate.
+    /// A detail code that refines `reason`, such as one from the request validator.
     pub detail: &'static str,
     /// The defect in the request, as reported to its sender.
     pub fault: String,

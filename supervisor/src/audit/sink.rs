@@ -11,6 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
+use nova_proto::admin::Problem;
 use nova_proto::ids::PodUid;
 use nova_proto::ids::WorkloadKey;
 use serde::Serialize;
@@ -193,7 +194,7 @@ impl Component for AuditSink {
         true
     }
 
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         let remedy = "free space on its disk, make its directory writable by the supervisor's user, or move it with \
              [audit] file; restart if its directory was replaced";
         let cause = self.log.problem()?;
@@ -201,12 +202,12 @@ impl Component for AuditSink {
             return None;
         }
 
-        Some(format!("the audit log cannot be written ({cause}): {remedy}"))
+        Some(Problem::new(cause.code, format!("the audit log cannot be written ({cause}): {remedy}")))
     }
 
     /// Warns when the log's disk is nearly full, and about endpoints that exceed their budget.
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
-        self.log.warning().into_iter().chain(self.budgets.warning()).collect()
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
+        self.log.warning().into_iter().chain(self.budgets.warning().map(Problem::other)).collect()
     }
 }
 

@@ -102,7 +102,7 @@ impl Permit {
         self.route.as_deref()
     }
 
-    /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1 gate can write.
+    /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1 validator can write.
     pub(crate) fn require_http1(self) -> Self {
         Self { only_http1: true, ..self }
     }

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use nova_daemon::admin::AdminClient;
 use nova_daemon::terminal::{CliError, EXIT_CODES};
-use nova_supervisor::admin::protocol::Request;
+use nova_proto::admin::supervisor::Request;
 
 pub(crate) use check::load;
 
@@ -90,7 +90,7 @@ impl Command {
             Self::Replicas(client) => client.show(&Request::Replicas, tables::replicas),
             Self::Connections(client) => client.show(&Request::Connections, tables::connections),
             Self::Policy(client) => client.show(&Request::Policy, tables::policy),
-            Self::Ready(client) => client.check(&Request::Ready, tables::ready, |response| response["ready"] == true),
+            Self::Ready(client) => client.ready(&Request::Ready, tables::ready),
             Self::Metrics(client) => client.metrics(&Request::Metrics),
             Self::Explain { client, call } => {
                 if let Some(pod) = call.socket_pod()? {

@@ -2,11 +2,13 @@
 
 use std::fmt::Write;
 
+use nova_daemon::admin::format_readiness;
 use nova_daemon::terminal::{cell, table};
-use nova_supervisor::admin::protocol::{
-    BudgetView, CheckView, ConnectionView, DecisionView, EndView, EndpointView, ExplanationView, IdentityView,
-    MemoryView, ReadyView, ReplayView, ReplicasView, RuleView, SocketView, TestView,
+use nova_proto::admin::supervisor::{
+    BudgetView, ConnectionView, DecisionView, EndView, EndpointView, ExplanationView, IdentityView, MemoryView,
+    PolicyView, ReadyView, ReplayView, ReplicasView, RuleView, SocketView, TestView,
 };
+use nova_proto::phase::Phase;
 use serde::Deserialize;
 use serde_json::{Error, Value};
 
@@ -20,7 +22,7 @@ pub(super) fn endpoints(response: &Value) -> Rendered {
 
 fn endpoint_row(view: EndpointView) -> [String; 9] {
     // An unhealthy endpoint keeps its ports open, but does not serve.
-    let state = if view.phase == "UNHEALTHY" { "unhealthy".to_owned() } else { view.stage };
+    let state = if view.phase == Phase::Unhealthy { "unhealthy".to_owned() } else { view.stage };
     let state = match (view.reason.as_str(), view.message.as_str()) {
         ("", _) => state,
         (reason, "") => format!("{state} ({reason})"),
@@ -57,26 +59,28 @@ pub(super) fn connections(response: &Value) -> Rendered {
 }
 
 pub(super) fn policy(response: &Value) -> Rendered {
-    let field = |name: &str| match &response[name] {
-        Value::String(text) => text.clone(),
-        Value::Null => String::new(),
-        other => other.to_string(),
+    let view = PolicyView::deserialize(response)?;
+    let mut fields = match view.serial {
+        None => vec![("revision", Some("none: everything is denied".to_owned()))],
+        Some(serial) => vec![
+            ("revision", view.revision),
+            ("serial", Some(serial.to_string())),
+            ("engine", view.engine),
+            ("activated", view.activated),
+            ("expires", view.expires),
+            ("denies_at", view.denies_at),
+            ("stale", Some(view.stale.to_string())),
+        ],
     };
 
-    let names = ["revision", "serial", "engine", "activated", "expires", "denies_at", "stale"];
-    let mut rows: Vec<[String; 2]> = names.map(|name| [name.to_owned(), field(name)]).into();
-    if response["serial"].is_null() {
-        rows = vec![["revision".to_owned(), "none: everything is denied".to_owned()]];
+    if let Some(error) = view.last_error {
+        fields.push(("last error", Some(format!("{}: {}", error.reason, error.message))));
+        fields.push(("since", Some(error.time)));
     }
 
-    let error = &response["last_error"];
-    if error.is_object() {
-        let text = |name: &str| error[name].as_str().unwrap_or_default().to_owned();
-        rows.push(["last error".to_owned(), format!("{}: {}", text("reason"), text("message"))]);
-        rows.push(["since".to_owned(), text("time")]);
-    }
-
-    for (reason, count) in response["failures"].as_object().into_iter().flatten() {
+    let mut rows: Vec<_> =
+        fields.into_iter().map(|(name, value)| [name.to_owned(), value.unwrap_or_default()]).collect();
+    for (reason, count) in view.failures {
         rows.push([format!("rejected: {reason}"), count.to_string()]);
     }
 
@@ -85,12 +89,9 @@ pub(super) fn policy(response: &Value) -> Rendered {
 
 pub(super) fn ready(response: &Value) -> Rendered {
     let view = ReadyView::deserialize(response)?;
-    let mut text = format!("{}: {}\n", if view.ready { "ready" } else { "not ready" }, cell(&view.node));
-    let row = |check: CheckView| [check.name, yes_no(check.ok), check.message];
-    text += &table(["check", "ok", "remedy"], view.checks.into_iter().map(row).collect(), "");
 
     let BudgetView { budget, open, guaranteed, shared, shared_open } = view.connections;
-    text += &format!(
+    let mut text = format!(
         "connections: {open} of {budget}; {guaranteed} reserved per endpoint, {shared_open} of {shared} \
          shared in use\n"
     );
@@ -101,11 +102,7 @@ pub(super) fn ready(response: &Value) -> Rendered {
     let trust_domain = cell(trust_domain);
     text += &format!("identity: {source}, trust domain {trust_domain}, roots unconfirmed for {roots_age_seconds} s\n");
 
-    for warning in view.warnings {
-        text += &format!("warning: {}\n", cell(warning));
-    }
-
-    Ok(text)
+    Ok(format_readiness(&view.node, &view.readiness, &text))
 }
 
 pub(super) fn socket(response: &Value) -> Rendered {
@@ -118,8 +115,8 @@ pub(super) fn socket(response: &Value) -> Rendered {
         ("socket", path),
         ("file system", mount),
         ("connection test", if remedy.is_empty() { dial } else { remedy }),
-        ("phase", phase),
-        ("reason", reason),
+        ("phase", phase.to_string()),
+        ("reason", reason.to_string()),
         ("message", message),
     ];
 

@@ -14,11 +14,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv6Net};
 use nova_daemon::audit::LogLimits;
 use nova_daemon::config::{self, SandboxConfig};
 use nova_daemon::report::Report;
-use nova_model::WorkloadRef;
+use nova_model::{LoopbackMap, WorkloadRef};
 
 use crate::identity::IdentityConfig;
 
@@ -49,6 +49,8 @@ pub struct Config {
     pub sockets: Option<SocketConfig>,
     pub routes: RouteConfig,
     pub resolver: ResolverConfig,
+    /// `[files] poll_interval`.
+    pub file_poll_interval: Option<Duration>,
     pub audit: AuditConfig,
     pub admin_socket: PathBuf,
     /// `None` disables the metrics server.
@@ -260,12 +262,7 @@ pub enum RouteConfig {
         subnets: Vec<IpNet>,
     },
     /// Workload addresses are nominal and mapped to loopback addresses. Other traffic uses the host's address.
-    Loopback {
-        /// The nominal addresses, a /24.
-        subnet: Ipv4Net,
-        /// The port of all mapped listeners.
-        port: u16,
-    },
+    Loopback(LoopbackMap),
     /// No routes are needed, because the addresses are already local (loopback).
     None,
 }
@@ -283,8 +280,10 @@ impl RouteConfig {
 /// The `[resolver]` section.
 #[derive(Debug, Clone)]
 pub struct ResolverConfig {
-    /// DNS servers. If empty, only `hosts` and `hosts_file` are used.
+    /// DNS servers. Without these and `resolv_conf`, only `hosts` and `hosts_file` are used.
     pub servers: Vec<SocketAddr>,
+    /// A watched file in resolv.conf(5) format, which takes the place of `servers`.
+    pub resolv_conf: Option<PathBuf>,
     /// Source address for queries.
     pub bind: Option<DnsSource>,
     pub hosts: Vec<(String, Vec<IpAddr>)>,

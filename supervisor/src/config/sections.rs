@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use nova_daemon::audit::LogLimits;
-use nova_daemon::config::{Document, Section, admin_socket, audit_file, metrics, run_as, sandbox};
+use nova_daemon::config::{Document, Section, admin_socket, audit_file, file_poll_interval, metrics, run_as, sandbox};
 use nova_daemon::report::Report;
-use nova_model::DEV_TRUST_DOMAIN;
+use nova_model::{DEV_TRUST_DOMAIN, LoopbackMap};
 use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
 use nova_proto::uds::ROOT;
 
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::identity::IdentityConfig;
 
-const SECTIONS: [&str; 20] = [
+const SECTIONS: [&str; 21] = [
     "node",
     "endpoints",
     "policy",
@@ -40,6 +40,7 @@ const SECTIONS: [&str; 20] = [
     "proxies",
     "interception",
     "headers",
+    "files",
 ];
 
 const DEFAULT_POLL_WAIT: Duration = Duration::from_secs(30);
@@ -85,6 +86,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     let sockets = parse_sockets(document);
     let routes = parse_routes(document, context);
     let resolver = parse_resolver(document);
+    let file_poll_interval = file_poll_interval(document);
     let audit = parse_audit(document);
     let admin_socket = admin_socket(document);
     let metrics = metrics(document, context.slot, routes.as_ref().map_or(&[], RouteConfig::subnets));
@@ -110,6 +112,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
         sockets,
         routes: routes?,
         resolver,
+        file_poll_interval,
         audit: audit?,
         admin_socket: admin_socket?,
         metrics,
@@ -301,12 +304,21 @@ fn parse_loopback_routes(section: &mut Section<'_>, context: NodeContext) -> Opt
     }
     let subnet = section.required("subnet", value::nominal_subnet, "set the subnet of the workload addresses");
     let port = section.required("port", value::number(1..=65_535), "set a TCP port that is unused on this host");
-    Some(RouteConfig::Loopback { subnet: subnet?, port: u16::try_from(port?).ok()? })
+
+    let map = LoopbackMap::new(subnet?, u16::try_from(port?).ok()?);
+    if map.is_none() {
+        section.reject("port", "is too high for one port per /24 of the subnet", "set a lower port");
+    }
+    map.map(RouteConfig::Loopback)
 }
 
 fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
     let mut section = document.optional_section("resolver");
     let servers = section.list("servers", value::dns_server);
+    let resolv_conf = section.optional_file("resolv_conf");
+    if section.has("servers") && section.has("resolv_conf") {
+        section.reject("resolv_conf", "conflicts with servers", "keep only one of them");
+    }
 
     let bind = section.optional("bind", |source| match source.as_str() {
         Some("workload") => Ok(DnsSource::Workload),
@@ -331,7 +343,7 @@ fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
     let timeout = section.optional("timeout", value::duration).unwrap_or(Duration::from_secs(5));
     let nat64 = section.list("nat64", value::nat64);
     section.finish();
-    ResolverConfig { servers, bind, hosts, hosts_file, timeout, nat64 }
+    ResolverConfig { servers, resolv_conf, bind, hosts, hosts_file, timeout, nat64 }
 }
 
 fn parse_audit(document: &Document<'_>) -> Option<AuditConfig> {

@@ -112,8 +112,14 @@ pub(super) fn subnets(value: &DeValue<'_>) -> ParseResult<Vec<IpNet>> {
 /// Parses the subnet of loopback routes.
 pub(super) fn nominal_subnet(value: &DeValue<'_>) -> ParseResult<Ipv4Net> {
     match subnet(value)? {
-        IpNet::V4(net) if net.prefix_len() == 24 && net.network().is_private() => Ok(net),
-        other => Err(InvalidValueError::new(format!("{other} is not a private IPv4 /24"), "write \"10.77.0.0/24\"")),
+        IpNet::V4(net)
+            if nova_model::LoopbackMap::PREFIX_LENGTHS.contains(&net.prefix_len()) && net.network().is_private() =>
+        {
+            Ok(net)
+        }
+        other => {
+            Err(InvalidValueError::new(format!("{other} is not a private IPv4 /16 to /24"), "write \"10.77.0.0/24\""))
+        }
     }
 }
 

@@ -29,7 +29,7 @@ use crate::cause::log_cause;
 use crate::endpoint::{Admission, Endpoint, EndpointSpec};
 use crate::identity::PeerIdentity;
 use crate::net::stream::PrefixedStream;
-use crate::protocol::framing::io::GatedIo;
+use crate::protocol::framing::io::ValidatedIo;
 
 pub use close_watcher::{CloseWatcher, ConnectionEvent, PeerWatcher, until_close_deadline, until_closed};
 pub use interim::InterimResponses;
@@ -119,9 +119,9 @@ pub struct Identified {
 /// Returns `None` if the upgrade failed.
 pub async fn into_raw_stream(upgrade: OnUpgrade) -> Option<PrefixedStream> {
     let upgraded = upgrade.await.inspect_err(|error| log_cause!(error, "protocol upgrade failed")).ok()?;
-    let parts = upgraded.downcast::<TokioIo<GatedIo<PrefixedStream>>>().ok()?;
+    let parts = upgraded.downcast::<TokioIo<ValidatedIo<PrefixedStream>>>().ok()?;
     let (stream, buffered) = parts.io.into_inner().into_parts();
     let (unread, stream) = stream.into_parts();
-    // Concatenate in wire order: hyper's read buffer, the gate's buffer, then the unread part of the old prefix.
+    // Concatenate in wire order: hyper's read buffer, the validator's buffer, then the unread part of the old prefix.
     Some(PrefixedStream::new([parts.read_buf, buffered, unread].concat().into(), stream))
 }

@@ -100,9 +100,9 @@ pub(crate) fn raw_error_response(record: &mut Entry, reason: Reason, call: &str)
     serialize_response(StatusCode::from_u16(public.status()).unwrap_or_default(), record.decision_id(), &body)
 }
 
-/// Serializes the response for a request that the gate rejected. No audit record exists yet, so a new decision ID is
-/// returned with it.
-pub(crate) fn raw_gate_error_response(error: &RejectionDiagnostic) -> (String, Vec<u8>) {
+/// Serializes the response for a request that the validator rejected. No audit record exists yet, so a new decision ID
+/// is returned with it.
+pub(crate) fn raw_framing_error_response(error: &RejectionDiagnostic) -> (String, Vec<u8>) {
     let id = next_decision_id();
     let status = error.reason.status();
     let problem = ProblemDetails {

@@ -4,16 +4,17 @@
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use nova_daemon::backoff::Backoff;
-use nova_daemon::error_chain;
 use nova_daemon::grpc::UnixConnector;
+use nova_daemon::{error_chain, file_watch};
 use nova_model::DedicatedWorkload;
+use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::control as proto;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -24,6 +25,7 @@ use super::plane::{PolicyView, Timing};
 use super::service::ControlHandle;
 use super::status_queue::Status;
 use super::stream::{StreamError, StreamValidator};
+use crate::policy::bundles::BundleFeed;
 
 /// Timeout for connecting and, separately, for the response headers of the RPC.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,6 +57,8 @@ pub struct AgentClient {
     pub control: ControlHandle,
     /// Provides the bundle revision for the `Hello` message.
     pub policy: Arc<dyn PolicyView>,
+    /// Provides the result of a `Reload`. Without it, that operation is not offered.
+    pub feed: Option<Arc<BundleFeed>>,
     pub timing: Timing,
 }
 
@@ -89,10 +93,11 @@ impl AgentClient {
             let error = error_chain::format_error_chain(&error);
             tracing::warn!(%socket, error, "control stream is down; keeping current endpoints and reconnecting");
 
-            self.control.set_source_error(Some(format!(
+            let message = format!(
                 "not connected to the node agent at {socket}, so endpoints are not being updated: {error}; \
                  check that the agent is running"
-            )));
+            );
+            self.control.set_source_error(Some(Problem::new(ProblemCode::AgentDisconnected, message)));
 
             backoff.wait().await;
         }
@@ -117,6 +122,7 @@ impl AgentClient {
             bundle_revision: self.policy.revision(),
             accepts_replicas: true,
             accepts_services: true,
+            accepts_reload: self.feed.is_some(),
         };
 
         send(&acks, Kind::Hello(hello)).await?;
@@ -127,8 +133,10 @@ impl AgentClient {
         tracing::info!(socket = %self.socket.display(), "connected to the node agent");
         self.control.set_source_error(None);
 
+        let (reload_tx, reload_rx) = watch::channel(0);
         tokio::select! {
-            result = self.receive_updates(updates, &acks) => result,
+            result = self.receive_updates(updates, &acks, reload_tx) => result,
+            result = self.reload_on_request(reload_rx, &acks) => result,
             result = self.send_statuses(&acks) => result,
         }
     }
@@ -152,6 +160,7 @@ impl AgentClient {
         &self,
         mut updates: Streaming<proto::EndpointUpdate>,
         acks: &mpsc::Sender<proto::SupervisorAck>,
+        reload_tx: watch::Sender<u64>,
     ) -> Result<Infallible, AgentClientError> {
         let mut validator = StreamValidator::default();
         loop {
@@ -161,6 +170,10 @@ impl AgentClient {
             let is_snapshot = matches!(message.op, Some(proto::endpoint_update::Op::Snapshot(_)));
             validator.check(revision, is_snapshot)?;
             self.control.set_live_slots(message.live_slots);
+
+            if let Some(proto::endpoint_update::Op::Reload(_)) = message.op {
+                reload_tx.send_replace(revision);
+            }
 
             // Addresses come first, so that the first call of a new endpoint can resolve its callee.
             if let Some(op) = &message.op {
@@ -173,6 +186,29 @@ impl AgentClient {
             }
 
             send(acks, Kind::Applied(proto::Applied { revision })).await?;
+        }
+    }
+
+    /// Answers the `Reload` operations whose revisions arrive on `requests`. Those that arrive during a reload share the
+    /// next one.
+    async fn reload_on_request(
+        &self,
+        mut requests: watch::Receiver<u64>,
+        acks: &mpsc::Sender<proto::SupervisorAck>,
+    ) -> Result<Infallible, AgentClientError> {
+        let Some(feed) = &self.feed else { return std::future::pending().await };
+        loop {
+            requests.changed().await.map_err(|_| AgentClientError::Closed)?;
+            let revision = *requests.borrow_and_update();
+            file_watch::check_now().finished().await;
+
+            let status = feed.status(SystemTime::now());
+            let mut reloaded = proto::Reloaded { revision, bundle_serial: status.serial, ..Default::default() };
+            if let Some(error) = status.last_error {
+                reloaded.bundle_reason = error.reason.to_string();
+                reloaded.bundle_message = error.message;
+            }
+            send(acks, Kind::Reloaded(reloaded)).await?;
         }
     }
 

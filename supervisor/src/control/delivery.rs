@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use nova_model::{Backend, PortTarget};
+use nova_proto::phase::PhaseReason;
 use nova_proto::uds::UdsRejectReason;
 
-use super::phase::PhaseReason;
 use super::update::{EndpointError, EndpointResult, Update};
 use crate::endpoint::EndpointSpec;
 use crate::net::addressing::Addressing;

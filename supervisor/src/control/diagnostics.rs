@@ -2,8 +2,8 @@
 
 use nova_model::DedicatedWorkload;
 use nova_proto::ids::WorkloadKey;
+use nova_proto::phase::PhaseReason;
 
-use super::phase::PhaseReason;
 use super::update::{EndpointError, EndpointResult};
 use crate::endpoint::EndpointSpec;
 

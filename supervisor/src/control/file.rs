@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use nova_daemon::file_watch::{self, FileWatcher, ReadError};
 use nova_daemon::report::{self, Report};
 use nova_model::{Backend, DEV_TRUST_DOMAIN, DedicatedWorkload, Guest, Placement, Table};
+use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::ids::BootToken;
+use nova_proto::phase::PhaseReason;
 
 use super::diagnostics::Diagnostics;
-use super::phase::PhaseReason;
 use super::service::ControlHandle;
 use super::update::{EndpointResult, Update};
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
@@ -115,7 +116,8 @@ impl FileSource {
     }
 
     fn report_error(&self, control: &ControlHandle, error: &str) {
-        control.set_source_error(Some(format!("endpoints file rejected, keeping the previous endpoints: {error}")));
+        let message = format!("endpoints file rejected, keeping the previous endpoints: {error}");
+        control.set_source_error(Some(Problem::new(ProblemCode::EndpointsInvalid, message)));
         tracing::error!(
             file = %self.path.display(), "endpoints file rejected, keeping the previous endpoints:\n{error}"
         );
@@ -258,7 +260,7 @@ endpoints:
         let error = source().parse(other.as_bytes()).unwrap_err().to_string();
         assert!(error.contains("the app has one socket for all ports"), "{error}");
 
-        let requested = format!("{text}    uds_socket: uds/app.sock\n    guest: {{runtime_class: container}}\n");
+        let requested = format!("{text}    uds_socket: uds/app.sock\n    guest: {{runtime_class: external}}\n");
         let spec = rows(&requested).remove(0).unwrap();
         assert_eq!(spec.delivery.map(|delivery| delivery.to_string()).as_deref(), Some("uds/app.sock"));
     }

@@ -21,7 +21,6 @@ pub(crate) mod delivery;
 mod diagnostics;
 pub(crate) mod driver;
 pub mod file;
-pub(crate) mod phase;
 pub(crate) mod plane;
 mod presence;
 pub mod service;
@@ -31,7 +30,6 @@ pub(crate) mod stream;
 pub mod table;
 pub(crate) mod update;
 
-pub use self::phase::{Phase, PhaseReason};
 pub use self::plane::{DataPlane, PolicyView, RouteManager, Services, Timing};
 pub use self::service::ControlHandle;
 pub use self::status_queue::StatusQueue;

@@ -4,13 +4,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use nova_proto::admin::Problem;
 use nova_proto::ids::PodUid;
+use nova_proto::phase::{Phase, PhaseReason};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{Id, JoinError, JoinSet};
 
 use super::delivery;
 use super::driver::{CheckScheduler, EndpointTask, StatusReporter};
-use super::phase::{Phase, PhaseReason};
 use super::plane::Services;
 use super::presence::PresenceChanges;
 use super::state_machine::{DesiredState, StopMode};
@@ -68,7 +69,7 @@ impl ControlHandle {
     }
 
     /// Sets or clears the endpoint source error shown on the admin socket.
-    pub(crate) fn set_source_error(&self, error: Option<String>) {
+    pub(crate) fn set_source_error(&self, error: Option<Problem>) {
         self.endpoints.rejections().set_source_error(error);
     }
 
@@ -325,9 +326,14 @@ impl ControlService {
     fn report(&self, status: Status) {
         if status.phase != Phase::Drained {
             let Status { pod, generation, phase, reason, message, .. } = status.clone();
-            let phase = phase.as_str();
-            let reason = reason.as_str();
-            tracing::warn!(pod, generation, phase, reason, message, "endpoint rejected");
+            tracing::warn!(
+                pod,
+                generation,
+                phase = phase.as_str(),
+                reason = reason.as_str(),
+                message,
+                "endpoint rejected"
+            );
             self.services.table.rejections().insert(EndpointRejection { pod, generation, phase, reason, message });
         }
         self.statuses.push(status);

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use nova_proto::phase::{Phase, PhaseReason};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::phase::{Phase, PhaseReason};
 use crate::sync::lock;
 
 /// Maximum number of queued statuses per endpoint. The oldest is dropped first.

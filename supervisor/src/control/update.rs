@@ -3,8 +3,8 @@
 use std::fmt;
 
 use nova_proto::ids::PodUid;
+use nova_proto::phase::PhaseReason;
 
-use super::phase::PhaseReason;
 use crate::endpoint::EndpointSpec;
 
 /// Identifies one generation of a pod.

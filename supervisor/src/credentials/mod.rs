@@ -32,6 +32,7 @@ use nova_daemon::component::Component;
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::FileVersions;
 use nova_model::Workload;
+use nova_proto::admin::{Problem, ProblemCode};
 
 use crate::config::CredentialConfig;
 use crate::endpoint::EndpointSpec;
@@ -158,12 +159,16 @@ impl Component for Credentials {
         "[credentials]".to_owned()
     }
 
-    fn warnings(&self, now: SystemTime) -> Vec<String> {
+    fn warnings(&self, now: SystemTime) -> Vec<Problem> {
         let Some(source) = &self.0 else { return Vec::new() };
         let unlocked = source.cached().iter().filter(|credential| !credential.value.is_locked()).count();
         let remedy = "raise the locked memory limit (LimitMEMLOCK), and allow the mlock syscall";
         let warning = (unlocked > 0).then(|| format!("{unlocked} credentials may be swapped to disk: {remedy}"));
-        source.warnings(now).into_iter().chain(warning).collect()
+        source.warnings(now).into_iter().chain(warning.map(Problem::other)).collect()
+    }
+
+    fn reload_error_code(&self) -> ProblemCode {
+        ProblemCode::CredentialInvalid
     }
 
     fn watched_files(&self) -> FileVersions {

@@ -43,7 +43,7 @@ pub(super) const ZERO_STREAMS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Per-stream send buffer, in bytes, for a server that is not reading.
 const SEND_BUFFER_SIZE: usize = 64 * 1024;
 /// Maximum header list size accepted by h2. h2 treats a larger one as a protocol error, so this is well above any
-/// endpoint's limit, which the gate enforces separately.
+/// endpoint's limit, which the validator enforces separately.
 const MAX_HEADER_LIST_SIZE: u32 = 256 * 1024;
 
 /// A cloneable handle to an HTTP/2 connection that tracks its active streams.

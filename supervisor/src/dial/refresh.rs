@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::limits::dns_cache::{DnsCache, ResolvedName};
-use crate::net::dns::{AddressFamilies, LookupError, Resolver};
+use crate::net::dns::{AddressFamilies, LookupError, WorkloadResolver};
 
 /// How long a dial waits for DNS before it uses a stale answer: the client response timer of RFC 8767.
 const STALE_ANSWER_DELAY: Duration = Duration::from_millis(500);
 
 /// Queries DNS for `name` and caches the answer. Returns the previous answer if the servers fail or are slow.
 pub(super) async fn refresh(
-    resolver: &Resolver,
+    resolver: &WorkloadResolver,
     cache: &Arc<DnsCache>,
     name: &str,
     families: AddressFamilies,
@@ -34,7 +34,7 @@ pub(super) async fn refresh(
 }
 
 async fn query(
-    resolver: Resolver,
+    resolver: WorkloadResolver,
     cache: Arc<DnsCache>,
     name: String,
     families: AddressFamilies,

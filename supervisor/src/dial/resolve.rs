@@ -1,6 +1,5 @@
 //! Resolves a permitted host to the addresses that may be dialed, applying the SSRF guard.
 
-use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +18,7 @@ use crate::endpoint::{Endpoint, EndpointStage};
 use crate::limits::addresses::{Address, AddressSet};
 use crate::limits::dns_cache::ResolvedName;
 use crate::net::addressing::{Addressing, host_ipv6_source};
-use crate::net::dns::{AddressFamilies, LookupError, Resolver};
+use crate::net::dns::{AddressFamilies, LookupError, WorkloadResolver};
 use crate::net::outbound;
 use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
 use crate::reason::Reason;
@@ -336,7 +335,7 @@ impl Dialer {
         found.map_err(|error| UpstreamDialError::from_detail(Reason::ResolveFailed, error.as_str()))
     }
 
-    pub(super) fn resolver_for(&self, caller: &Endpoint) -> Cow<'_, Resolver> {
+    pub(super) fn resolver_for(&self, caller: &Endpoint) -> WorkloadResolver {
         let sources = self.source_addrs(caller);
         self.resolver.for_workload(|server| sources.for_destination(server))
     }

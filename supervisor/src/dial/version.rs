@@ -32,7 +32,7 @@ pub(super) fn to_http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> 
 /// Converts to HTTP/2, with the authority in the URI and no `Host` header.
 pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Result<(), Reason> {
     if !request.uri().path_and_query().is_none_or(|target| target.as_str().is_ascii()) {
-        // Only the HTTP/1.1 gate can restore such a target to its original bytes.
+        // Only the HTTP/1.1 validator can restore such a target to its original bytes.
         return Err(Reason::BadPath);
     }
 

@@ -20,6 +20,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use nova_daemon::token_bucket::TokenBucket;
 /// An endpoint's configuration, from the node agent or a file. [`Endpoint`] is its live state.
 pub use nova_model::Endpoint as EndpointSpec;
+use nova_proto::phase::{Phase, PhaseReason};
 use tokio::sync::{Semaphore, watch};
 
 pub use self::handshake_stats::{HandshakeKind, HandshakeStats, InFlightHandshake};
@@ -112,10 +113,8 @@ pub struct Endpoint {
 /// The status most recently reported to the node agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointStatus {
-    /// The phase name, as in `control.proto`.
-    pub phase: &'static str,
-    /// A reason code from a closed set.
-    pub reason: &'static str,
+    pub phase: Phase,
+    pub reason: PhaseReason,
     pub message: String,
     pub needs_attention: bool,
     /// Whether the app passes its health checks and the policy contains the workload.

@@ -5,6 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use nova_proto::admin::Problem;
+use nova_proto::phase::{Phase, PhaseReason};
+
 use crate::sync::lock;
 
 /// Maximum stored rejections, as protection against a source that sends bogus pods.
@@ -18,15 +21,10 @@ pub struct EndpointRejection {
     /// The generation, as received.
     pub generation: u64,
     /// The phase reported to the source.
-    pub phase: &'static str,
+    pub phase: Phase,
     /// The reason code reported to the source.
-    pub reason: &'static str,
+    pub reason: PhaseReason,
     pub message: String,
-}
-
-impl EndpointRejection {
-    /// The phase of a permanent rejection. Other phases are waiting on a condition.
-    pub(crate) const REJECTED: &str = "REJECTED";
 }
 
 /// The currently rejected endpoint updates.
@@ -36,7 +34,7 @@ pub struct EndpointRejections(Mutex<Inner>);
 #[derive(Default)]
 struct Inner {
     by_pod: BTreeMap<String, EndpointRejection>,
-    source_error: Option<String>,
+    source_error: Option<Problem>,
 }
 
 impl EndpointRejections {
@@ -46,12 +44,12 @@ impl EndpointRejections {
     }
 
     /// Returns the error that prevents the source as a whole from being applied, if any.
-    pub fn source_error(&self) -> Option<String> {
+    pub fn source_error(&self) -> Option<Problem> {
         lock(&self.0).source_error.clone()
     }
 
     /// Sets or clears the error for the source as a whole.
-    pub(crate) fn set_source_error(&self, error: Option<String>) {
+    pub(crate) fn set_source_error(&self, error: Option<Problem>) {
         lock(&self.0).source_error = error;
     }
 

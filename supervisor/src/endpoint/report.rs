@@ -6,9 +6,10 @@ use std::time::{Instant, SystemTime};
 
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
+use nova_proto::admin::{Problem, ProblemCode};
+use nova_proto::phase::Phase;
 
 use super::Endpoint;
-use super::rejections::EndpointRejection;
 use super::table::EndpointTable;
 
 /// Maximum endpoints listed individually in warnings. The rest are only counted.
@@ -19,20 +20,22 @@ impl Component for EndpointTable {
         "endpoints".to_owned()
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
-        let mut warnings: Vec<String> = self.load().iter().filter_map(endpoint_warning).collect();
-        warnings.sort();
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
+        let mut warnings: Vec<Problem> = self.load().iter().filter_map(endpoint_warning).collect();
+        warnings.sort_by(|a, b| a.message.cmp(&b.message));
         let omitted = warnings.len().saturating_sub(MAX_LISTED_ENDPOINTS);
         warnings.truncate(MAX_LISTED_ENDPOINTS);
 
         if omitted > 0 {
-            warnings.push(format!("{omitted} more endpoints have warnings; run `endpoints` to list them all"));
+            let message = format!("{omitted} more endpoints have warnings; run `endpoints` to list them all");
+            warnings.push(Problem::new(ProblemCode::EndpointStatus, message));
         }
 
         warnings.extend(self.rejections().source_error());
         let rejected = rejected_count(self);
         if rejected > 0 {
-            warnings.push(format!("rejected endpoints: {rejected}; run `endpoints` for the reasons"));
+            let message = format!("rejected endpoints: {rejected}; run `endpoints` for the reasons");
+            warnings.push(Problem::new(ProblemCode::EndpointStatus, message));
         }
 
         warnings
@@ -70,14 +73,15 @@ impl Component for EndpointTable {
 }
 
 fn rejected_count(table: &EndpointTable) -> usize {
-    table.rejections().list().iter().filter(|rejection| rejection.phase == EndpointRejection::REJECTED).count()
+    table.rejections().list().iter().filter(|rejection| rejection.phase == Phase::Rejected).count()
 }
 
-fn endpoint_warning(endpoint: &Arc<Endpoint>) -> Option<String> {
+fn endpoint_warning(endpoint: &Arc<Endpoint>) -> Option<Problem> {
     let spec = endpoint.spec();
     let prefix = format!("endpoint {} ({})", spec.workload.id, spec.pod_uid);
     if let Some(status) = endpoint.status.load_full().filter(|status| status.needs_attention) {
-        return Some(format!("{prefix}: {}: {}", status.reason, status.message));
+        let message = format!("{prefix}: {}: {}", status.reason, status.message);
+        return Some(Problem::new(ProblemCode::EndpointStatus, message));
     }
 
     let is_overdue = endpoint.serves_guest() && endpoint.first_contact.is_overdue(Instant::now());
@@ -85,9 +89,9 @@ fn endpoint_warning(endpoint: &Arc<Endpoint>) -> Option<String> {
         return None;
     }
 
-    Some(format!(
+    Some(Problem::other(format!(
         "{prefix}: the guest has never connected to this instance, so its app cannot make outbound calls \
          through it; the guest's host_ports must include [guests] host_port, and its VMM's muxer must \
          have opened that port"
-    ))
+    )))
 }

@@ -196,7 +196,7 @@ pub(crate) mod tests {
             credentials: Default::default(),
             drain_timeout: Duration::from_secs(10),
             limits: Limits::default(),
-            image: None,
+            image_digest: None,
             delivery: None,
         })
     }

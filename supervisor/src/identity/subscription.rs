@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use nova_model::{Endpoint, Workload};
+use nova_proto::admin::Problem;
 use nova_proto::ids::{PodUid, SpiffeId, TenantId, WorkloadId};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
@@ -50,12 +51,12 @@ pub trait IdentitySource: Send + Sync + 'static {
     fn run(self: Arc<Self>) -> BoxFuture<'static, ()>;
 
     /// Returns operator warnings about the source and its roots.
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Problem> {
         Vec::new()
     }
 
     /// Returns the cause and a remedy if the source has no roots at all.
-    fn readiness_error(&self) -> Option<String> {
+    fn readiness_error(&self) -> Option<Problem> {
         None
     }
 

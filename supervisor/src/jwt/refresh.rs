@@ -11,6 +11,7 @@ use http::{HeaderMap, StatusCode};
 use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
+use nova_proto::admin::Problem;
 use tokio::sync::watch;
 
 use super::issuer::TokenIssuer;
@@ -104,8 +105,8 @@ impl Component for TokenIssuer {
         format!("keys of the token issuer {}", self.name)
     }
 
-    fn warnings(&self, now: SystemTime) -> Vec<String> {
-        self.warning(now).into_iter().collect()
+    fn warnings(&self, now: SystemTime) -> Vec<Problem> {
+        self.warning(now).into_iter().map(Problem::other).collect()
     }
 
     fn watched_files(&self) -> FileVersions {

@@ -75,6 +75,10 @@ impl DnsCache {
         lock(&self.entries).remove(name);
     }
 
+    pub(crate) fn clear(&self) {
+        lock(&self.entries).clear();
+    }
+
     /// Charges one lookup against `rate` per second and returns how long it must wait, or `None` if that is too long.
     pub(crate) fn charge_lookup(&self, rate: u64) -> Option<Duration> {
         self.lookup_rate.acquire_within(1, rate, MAX_LOOKUP_DELAY)

@@ -1,6 +1,5 @@
 //! DNS resolution for host names that the policy has already allowed.
 
-use std::borrow::Cow;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -8,15 +7,16 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig as HickoryConfig, ResolverOpts};
 use hickory_resolver::lookup::Lookup;
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use tokio::sync::watch;
 
 use super::dns_health::DnsHealth;
+use super::dns_sockets::ServerSockets;
 use super::hosts::StaticHosts;
+use super::name_servers::NameServers;
 use crate::cause::log_cause;
 use crate::config::{DnsSource, ResolverConfig};
 
@@ -33,16 +33,24 @@ const MAX_PARTIAL_TTL: Duration = Duration::from_secs(1);
 /// that may not know their names.
 const STAGGER_DIVISOR: u32 = 10;
 
-/// A DNS resolver for one data-plane thread. It has no cache: endpoints cache their own results.
-#[derive(Clone)]
+type Client = hickory_resolver::Resolver<ServerSockets>;
+
+/// The node's static names and DNS settings. It has no cache: endpoints cache their own results.
 pub struct Resolver {
     hosts: Arc<StaticHosts>,
     health: Arc<DnsHealth>,
+    servers: watch::Receiver<Arc<[SocketAddr]>>,
+    bind: Option<DnsSource>,
+    timeout: Duration,
+}
+
+/// DNS clients for one workload, with the servers that were current at their creation.
+#[derive(Clone)]
+pub struct WorkloadResolver {
+    health: Arc<DnsHealth>,
     /// One client per server, in configured order. A shared hickory client would query two servers at once and take the
     /// first response, even a failure.
-    servers: Vec<TokioResolver>,
-    /// The servers to query from each workload's own address. If there are any, `servers` is empty.
-    workload_servers: Arc<[SocketAddr]>,
+    servers: Vec<Client>,
     timeout: Duration,
 }
 
@@ -103,41 +111,44 @@ impl LookupError {
 }
 
 impl Resolver {
-    /// Creates a resolver tied to the current Tokio runtime.
-    pub fn new(config: &ResolverConfig, hosts: Arc<StaticHosts>, health: Arc<DnsHealth>) -> io::Result<Self> {
-        let (shared, workload_servers, bind) = match config.bind {
-            None => (&config.servers[..], Arc::default(), None),
-            Some(DnsSource::Address(source)) => (&config.servers[..], Arc::default(), Some(source)),
-            Some(DnsSource::Workload) => (&[][..], config.servers[..].into(), None),
-        };
-
-        let servers = shared.iter().map(|server| build_client(*server, bind, config.timeout));
-        let servers = servers.collect::<io::Result<_>>()?;
-        Ok(Self { hosts, health, servers, workload_servers, timeout: config.timeout })
+    pub fn new(
+        config: &ResolverConfig,
+        servers: &NameServers,
+        hosts: Arc<StaticHosts>,
+        health: Arc<DnsHealth>,
+    ) -> Self {
+        Self { hosts, health, servers: servers.subscribe(), bind: config.bind, timeout: config.timeout }
     }
 
     /// Returns the resolver for one workload. `source` returns the workload's address in the family of a server.
-    pub(crate) fn for_workload(&self, source: impl Fn(IpAddr) -> Option<IpAddr>) -> Cow<'_, Self> {
-        if self.workload_servers.is_empty() {
-            return Cow::Borrowed(self);
-        }
+    pub fn for_workload(&self, source: impl Fn(IpAddr) -> Option<IpAddr>) -> WorkloadResolver {
+        let addresses = Arc::clone(&self.servers.borrow());
+        let servers = addresses.iter().filter_map(|server| self.client(*server, source(server.ip()))).collect();
+        WorkloadResolver { health: Arc::clone(&self.health), servers, timeout: self.timeout }
+    }
 
-        let client = |server: &SocketAddr| {
-            let client = build_client(*server, Some(source(server.ip())?), self.timeout);
-            client.inspect_err(|error| log_cause!(error, %server, "failed to create a DNS client")).ok()
+    fn client(&self, server: SocketAddr, workload_ip: Option<IpAddr>) -> Option<Client> {
+        let bind = match self.bind {
+            None => None,
+            Some(DnsSource::Address(source)) => Some(source),
+            Some(DnsSource::Workload) => Some(workload_ip?),
         };
-        Cow::Owned(Self { servers: self.workload_servers.iter().filter_map(client).collect(), ..self.clone() })
+
+        let client = build_client(server, bind, self.timeout);
+        client.inspect_err(|error| log_cause!(error, %server, "failed to create a DNS client")).ok()
     }
 
     pub(crate) fn has_servers(&self) -> bool {
-        !self.servers.is_empty() || !self.workload_servers.is_empty()
+        !self.servers.borrow().is_empty()
     }
 
     /// Returns the statically configured addresses for `name`, which take the place of a DNS lookup.
     pub(crate) fn static_addresses(&self, name: &str) -> Option<Vec<IpAddr>> {
         self.hosts.get(name)
     }
+}
 
+impl WorkloadResolver {
     /// Resolves `name` with one query per address family and no search domains.
     ///
     /// Fails only if neither family yields an address.
@@ -199,7 +210,7 @@ impl Resolver {
     }
 }
 
-async fn query_server(dns: &TokioResolver, name: &str, record_type: RecordType) -> Result<Lookup, LookupError> {
+async fn query_server(dns: &Client, name: &str, record_type: RecordType) -> Result<Lookup, LookupError> {
     // The trailing dot makes the name absolute, so a search domain cannot turn an allowed name into another.
     let absolute = Name::from_ascii(format!("{name}.")).map_err(|_| LookupError::NoName)?;
     dns.lookup(absolute, record_type).await.map_err(|error| {
@@ -270,14 +281,14 @@ async fn await_second_family(has_addresses: bool, other: impl Future<Output = Lo
     tokio::time::timeout(RESOLUTION_DELAY, other).await.unwrap_or(Err(LookupError::TimedOut))
 }
 
-fn build_client(server: SocketAddr, bind: Option<IpAddr>, timeout: Duration) -> io::Result<TokioResolver> {
+fn build_client(server: SocketAddr, bind: Option<IpAddr>, timeout: Duration) -> io::Result<Client> {
     let mut connections = vec![ConnectionConfig::udp(), ConnectionConfig::tcp()];
     for connection in &mut connections {
         connection.port = server.port();
         connection.bind_addr = bind.map(|ip| SocketAddr::new(ip, 0));
     }
 
-    let server = NameServerConfig::new(server.ip(), true, connections);
+    let name_server = NameServerConfig::new(server.ip(), true, connections);
     let mut options = ResolverOpts::default();
     options.timeout = timeout / 2;
     options.attempts = 1;
@@ -287,8 +298,8 @@ fn build_client(server: SocketAddr, bind: Option<IpAddr>, timeout: Duration) -> 
     options.cache_size = 0;
     options.use_hosts_file = hickory_resolver::config::ResolveHosts::Never;
 
-    let hickory = HickoryConfig::from_parts(None, Vec::new(), vec![server]);
-    TokioResolver::builder_with_config(hickory, TokioRuntimeProvider::default())
+    let hickory = HickoryConfig::from_parts(None, Vec::new(), vec![name_server]);
+    Client::builder_with_config(hickory, ServerSockets::new(server))
         .with_options(options)
         .build()
         .map_err(io::Error::other)

@@ -81,9 +81,14 @@ impl RunDir {
 
 /// Opens a lock file in a run directory, creating it if needed. Lock files are never removed: that would race with opening.
 pub(super) fn open_lock(path: &Path) -> io::Result<File> {
-    // flock(2) needs no write access, so the supervisor's user can lock a file that root created.
-    let flags = libc::O_CREAT | libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    OpenOptions::new().read(true).custom_flags(flags).mode(0o644).open(path)
+    let mut options = OpenOptions::new();
+    options.read(true).custom_flags(libc::O_CREAT | libc::O_NOFOLLOW | libc::O_NONBLOCK).mode(0o644);
+
+    // On NFS, an exclusive lock needs write access. Elsewhere, the supervisor's user can lock a file that root created.
+    match options.clone().write(true).open(path) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => options.open(path),
+        result => result,
+    }
 }
 
 /// Takes an exclusive flock(2), which ends with the process. Returns false if another process holds it.

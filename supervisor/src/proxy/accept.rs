@@ -27,6 +27,10 @@ const JOB_QUEUE_CAPACITY: usize = 4096;
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between calls to [`Service::tick`].
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of ticks without work after which a thread ticks only every [`IDLE_TICK_INTERVAL`]. They write the last audit
+/// records and summaries.
+const TICKS_BEFORE_IDLE: u32 = 20;
+const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A connection handler. Each worker thread creates its own instance, which never leaves the thread.
 pub trait Service: 'static {
@@ -49,6 +53,10 @@ pub trait Service: 'static {
     ) -> impl Future<Output = ()> + 'static;
     /// Runs periodic housekeeping, every 100 ms.
     fn tick(&self);
+    /// Returns whether housekeeping can wait until the thread gets a listener or a connection.
+    fn is_idle(&self) -> bool {
+        false
+    }
     /// Called once, after all of the thread's tasks have been dropped.
     fn stopped(&self);
 }
@@ -204,14 +212,29 @@ fn run<S: Service>(
 
         let _ = started.send(Ok(()));
         let mut tick = tokio::time::interval(TICK_INTERVAL);
+        let mut idle_ticks = 0;
         loop {
             tokio::select! {
                 job = queue.recv() => match job {
                     Some(Job::Stop(done)) => return Some((service, done)),
-                    Some(job) => start_job(&service, job),
+                    Some(job) => {
+                        if idle_ticks == TICKS_BEFORE_IDLE {
+                            tick.reset();
+                        }
+                        idle_ticks = 0;
+                        start_job(&service, job);
+                    }
                     None => return None,
                 },
-                _ = tick.tick() => service.tick(),
+                _ = tick.tick() => {
+                    service.tick();
+
+                    let is_idle = runtime.metrics().num_alive_tasks() == 0 && service.is_idle();
+                    idle_ticks = if is_idle { TICKS_BEFORE_IDLE.min(idle_ticks + 1) } else { 0 };
+                    if idle_ticks == TICKS_BEFORE_IDLE {
+                        tick.reset_after(IDLE_TICK_INTERVAL);
+                    }
+                }
             }
         }
     });

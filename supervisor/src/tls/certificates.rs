@@ -9,6 +9,7 @@ use arc_swap::ArcSwap;
 use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
+use nova_proto::admin::Problem;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
@@ -42,13 +43,13 @@ impl Component for CertificateCell {
         format!("certificate {}", self.config.name)
     }
 
-    fn warnings(&self, now: SystemTime) -> Vec<String> {
+    fn warnings(&self, now: SystemTime) -> Vec<Problem> {
         let expired = self.current.load().not_after <= now;
         if !expired {
             return Vec::new();
         }
 
-        vec![format!("{} has expired; renew {}", self.name(), self.config.chain.display())]
+        vec![Problem::other(format!("{} has expired; renew {}", self.name(), self.config.chain.display()))]
     }
 
     fn watched_files(&self) -> FileVersions {

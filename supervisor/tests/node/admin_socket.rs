@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use nova_daemon::admin::{AdminSocket, AdminSocketError, MAX_CLIENTS, MAX_REQUEST_LEN};
 use nova_daemon::component::{Component, ComponentRegistry};
 use nova_engine::input::Input;
+use nova_proto::admin::Problem;
 use nova_supervisor::admin::{AdminState, serve};
 use nova_supervisor::conn::{ConnectionInfo, ConnectionRegistry};
 use nova_supervisor::identity::{DevCa, DevSource};
@@ -45,13 +46,13 @@ impl Component for FakeAuditLog {
         true
     }
 
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         let is_writable = *self.0.lock().unwrap();
-        (!is_writable).then(|| "free space on the disk of audit.file".to_owned())
+        (!is_writable).then(|| Problem::other("free space on the disk of audit.file"))
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
-        vec!["the dev identity source is in use".to_owned()]
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
+        vec![Problem::other("the dev identity source is in use")]
     }
 }
 

@@ -237,7 +237,7 @@ fn accepts_self_signed_upstream_named_as_ca() {
 
 #[test]
 fn response_header_timeout_is_configurable() {
-    let node = Node::start_with(NodeOptions::default().with_limits("x", json!({"response_body_timeout_ms": 200})));
+    let node = Node::start_with(NodeOptions::default().with_limits("x", json!({"response_timeout_ms": 200})));
     let _upstream = Upstream::start(&node.addr(80, 8080), |mut stream| drop(stream.read_to_end(&mut Vec::new())));
     assert_eq!(node.send_egress(plain_request("GET", "/", "")).status, 504);
 }

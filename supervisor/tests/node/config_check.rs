@@ -274,7 +274,7 @@ fn check_reports_every_unservable_endpoint() {
 
     let placements = "endpoints:\n  - {workload_id: good, tenant: t, pod_uid: good, workload_ip: 10.0.0.3}\n";
     let without_svid = "  - {workload_id: bare, tenant: t, pod_uid: bare, workload_ip: 10.0.0.4, uds_socket: uds/a.sock, \
-        volumes: [{name: uds, csi: true}], guest: {runtime_class: container}}\n";
+        volumes: [{name: uds, csi: true}], guest: {runtime_class: external}}\n";
     let on_other_node = "  - {workload_id: other, tenant: t, pod_uid: other, workload_ip: 10.0.0.5, node: node-2}\n";
     fs::write(path_of("endpoints.yaml"), &good).unwrap();
 

@@ -380,7 +380,7 @@ fn times_out_trickled_body() {
 
 #[test]
 fn aborts_stalled_response_body() {
-    let node = Node::start_with(plan_with_limits("{response_body_timeout_ms: 400}"));
+    let node = Node::start_with(plan_with_limits("{response_timeout_ms: 400}"));
     node.guest(POD_A).serve(|mut link, _| {
         let _ = read_request(&mut link);
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");

@@ -44,7 +44,7 @@ fn assert_rejected(node: &BundleFixture, feed: &BundleFeed, bytes: &[u8], reason
 
     let status = feed.status(now());
     assert_eq!(status.serial, Some(5));
-    assert_eq!(status.last_error.map(|error| error.reason), Some(reason));
+    assert_eq!(status.last_error.map(|error| error.reason).as_deref(), Some(reason));
     assert!(status.failures[reason] > 0);
     assert_eq!(node.stored_files(), ["bundle-5.tar.gz"], "rejected bundles must not be stored");
 }
@@ -280,7 +280,7 @@ fn keeps_expired_bundle_for_grace_period() {
     assert_eq!(node.active_serial(), Some(5));
     assert_eq!(feed.poll(later(2 * HOUR)), FeedOutcome::Expired);
     assert_eq!(node.active_serial(), None, "no policy may be active after the grace period");
-    assert_eq!(feed.status(later(2 * HOUR)).last_error.map(|error| error.reason), Some("expired"));
+    assert_eq!(feed.status(later(2 * HOUR)).last_error.map(|error| error.reason).as_deref(), Some("expired"));
 
     node.publish(&node.bundle_with_ttl(6, ONLY_A, 10 * HOUR));
     assert_eq!(feed.poll(later(2 * HOUR)), FeedOutcome::Activated(6), "a new bundle should restore service");

@@ -413,8 +413,9 @@ fn validates_proxies_and_hides_passwords() {
 #[test]
 fn validates_loopback_routes() {
     for (routes, expected) in [
-        ("mode = \"loopback\"\nsubnet = \"10.77.0.0/16\"\nport = 20000", "is not a private IPv4 /24"),
-        ("mode = \"loopback\"\nsubnet = \"8.8.8.0/24\"\nport = 20000", "is not a private IPv4 /24"),
+        ("mode = \"loopback\"\nsubnet = \"10.76.0.0/15\"\nport = 20000", "is not a private IPv4 /16 to /24"),
+        ("mode = \"loopback\"\nsubnet = \"10.77.0.0/16\"\nport = 65500", "too high"),
+        ("mode = \"loopback\"\nsubnet = \"8.8.8.0/24\"\nport = 20000", "is not a private IPv4 /16 to /24"),
         ("mode = \"loopback\"\nsubnet = \"10.77.0.0/24\"", "port"),
         ("mode = \"none\"\nport = 20000", "routes.port"),
     ] {

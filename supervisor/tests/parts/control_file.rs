@@ -77,7 +77,7 @@ async fn drain_waits_for_active_acceptors() {
     drop(late);
     until("the endpoint is closed", || a.stage() == EndpointStage::Closed).await;
     let status = a.status.load_full().unwrap();
-    assert!(status.reason != "drain_timeout", "{status:?}");
+    assert!(status.reason.as_str() != "drain_timeout", "{status:?}");
 }
 
 #[tokio::test]

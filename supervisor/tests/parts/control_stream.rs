@@ -1,10 +1,11 @@
 //! The control service against a fake node agent and a fake data plane.
 
 use futures_util::FutureExt;
+use nova_proto::admin::ProblemCode;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
-use nova_supervisor::control::{self, EndpointKey, Update, convert};
+use nova_supervisor::control::{EndpointKey, Update, convert};
 use nova_supervisor::endpoint::EndpointStage;
 use nova_supervisor::reason::Reason;
 use tokio::io::AsyncReadExt;
@@ -98,7 +99,7 @@ async fn warns_while_disconnected() {
     let source_error = || node.table.rejections().source_error();
     assert_eq!(source_error(), None);
     drop((session, agent));
-    let is_reported = || source_error().is_some_and(|text| text.contains("not connected to the node agent"));
+    let is_reported = || source_error().is_some_and(|error| error.code == ProblemCode::AgentDisconnected);
     until("the disconnection is reported", is_reported).await;
 }
 
@@ -371,7 +372,8 @@ async fn acknowledges_remove_racing_with_drain() {
     let row = |state| Update::Upsert(Box::new(convert::endpoint(endpoint("a", 1, 11, state), None)));
 
     let key = EndpointKey { pod: "a".parse().unwrap(), generation: 1 };
-    let wait_drained = async || while node.control.statuses().next().await.phase != control::Phase::Drained {};
+    let wait_drained =
+        async || while node.control.statuses().next().await.phase != nova_proto::phase::Phase::Drained {};
     for _ in 0..50 {
         node.control.apply(row(State::Ready)).await;
         node.control.apply(row(State::Draining)).await;

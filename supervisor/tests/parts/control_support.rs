@@ -318,6 +318,7 @@ impl TestNode {
             instance_info: InstanceInfo { instance: "a".into(), slot: 0, dedicated },
             control: self.control.clone(),
             policy: self.policy.clone(),
+            feed: None,
             timing: fast_timing(),
         };
         tokio::spawn(client.run())

@@ -118,12 +118,15 @@ fn logs_in_and_renews_with_jwt_svid() {
     let logins = || vault.request_counts().get("auth/jwt/login").copied().unwrap_or_default();
     wait_until("the login is renewed repeatedly", || logins() >= 3);
     wait_until("there is no store warning", || {
-        !credentials.warnings(SystemTime::now()).iter().any(|warning| warning.contains("store"))
+        !credentials.warnings(SystemTime::now()).iter().any(|warning| warning.message.contains("store"))
     });
     let rejected = start_refresh("missing");
     wait_until("the rejected login is reported with Vault's error", || {
         let parts = ["bound_audiences", "role \"missing\" could not be found"];
-        rejected.warnings(SystemTime::now()).iter().any(|warning| parts.iter().all(|part| warning.contains(part)))
+        rejected
+            .warnings(SystemTime::now())
+            .iter()
+            .any(|warning| parts.iter().all(|part| warning.message.contains(part)))
     });
 }
 
@@ -148,7 +151,10 @@ async fn sends_no_token_to_untrusted_socket() {
     assert_eq!(sent, b"", "no bytes may be sent to an untrusted peer");
 
     wait_until("the untrusted socket is reported", || {
-        credentials.warnings(SystemTime::now()).iter().any(|warning| warning.contains("set [credentials] vault_uid"))
+        credentials
+            .warnings(SystemTime::now())
+            .iter()
+            .any(|warning| warning.message.contains("set [credentials] vault_uid"))
     });
     refresh_task.abort();
 }

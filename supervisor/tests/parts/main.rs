@@ -16,7 +16,6 @@ mod control_support;
 mod credentials_login;
 mod decide;
 mod decide_credentials;
-mod gate;
 mod spire;
 mod tls_chains;
 mod tls_constraints;
@@ -26,6 +25,7 @@ mod tls_peers;
 mod tls_support;
 mod tokens_keys;
 mod tokens_verify;
+mod validator;
 
 /// Runs `task` in the background of a synchronous test, until the returned runtime is dropped.
 fn spawn_on_new_runtime(task: impl Future<Output: Send> + Send + 'static) -> tokio::runtime::Runtime {

@@ -289,7 +289,7 @@ async fn unusable_root_does_not_keep_withdrawn_roots() {
             let roots = |trusted: &TrustBundles| Some(trusted.federated("partner.example")?.roots.to_pem());
             fixture.wait_for_bundles(|trusted| roots(trusted).unwrap_or_default() == expected).await;
         }
-        assert!(fixture.source.warnings().iter().any(|warning| warning.contains("partner.example")));
+        assert!(fixture.source.warnings().iter().any(|warning| warning.message.contains("partner.example")));
     }
 }
 
@@ -413,7 +413,7 @@ async fn survives_agent_outage() {
 
     // A timeout may be reported first.
     let has_warning =
-        || fixture.source.warnings().first().is_some_and(|warning| warning.contains("start the SPIRE agent"));
+        || fixture.source.warnings().first().is_some_and(|warning| warning.message.contains("start the SPIRE agent"));
     wait_until("the agent outage warning", has_warning);
     assert!(fixture.source.readiness_error().is_none(), "cached roots should keep the source ready");
     assert!(!svids.has_changed().unwrap());
@@ -572,7 +572,7 @@ async fn tracks_local_and_federated_roots() {
     fixture.wait_for_bundles(|trusted| trusted.local_roots().to_pem().matches("BEGIN").count() == 2).await;
     fixture.agent.set_bundles(&[(DOMAIN, b"no certificate".to_vec())]);
     wait_until("the malformed bundle warning", || {
-        fixture.source.warnings().iter().any(|warning| warning.contains("ignoring part of the bundle"))
+        fixture.source.warnings().iter().any(|warning| warning.message.contains("ignoring part of the bundle"))
     });
     assert_eq!(fixture.source.trust_bundles().borrow().local_roots().to_pem().matches("BEGIN").count(), 2);
 

@@ -272,7 +272,7 @@ fn failed_reload_keeps_previous_state() {
     fs::write(dir.path().join("bundle.pem"), "half a fi").unwrap();
     write_pair(dir.path(), &LeafCert { key: ca.issue(WORKLOAD_X).key, ..ca.issue(WORKLOAD_X) });
     assert!(!source.reload(ReloadReason::Changed), "reload should fail with an invalid bundle and key pair");
-    assert!(source.warnings().join("").contains("bundle.pem"), "{:?}", source.warnings());
+    assert!(source.warnings()[0].message.contains("bundle.pem"), "{:?}", source.warnings());
     let SvidState::Ready { svid, update_error: Some(error) } = svids.borrow().clone() else {
         panic!("expected the previous SVID with an update error: {:?}", svids.borrow())
     };

@@ -121,7 +121,11 @@ impl Fixture {
     }
 
     fn warning(&self) -> String {
-        self.issuers.iter().flat_map(|issuer| issuer.warnings(SystemTime::now())).collect()
+        self.issuers
+            .iter()
+            .flat_map(|issuer| issuer.warnings(SystemTime::now()))
+            .map(|warning| warning.message)
+            .collect()
     }
 }
 

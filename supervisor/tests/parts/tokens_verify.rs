@@ -328,7 +328,7 @@ fn reloads_jwt_svid_bundle() {
 
     write_bundle("not a bundle");
     wait_until("the invalid bundle warning", || {
-        warnings().iter().any(|text| text.contains("keeping the previous keys"))
+        warnings().iter().any(|warning| warning.message.contains("keeping the previous keys"))
     });
     assert_eq!(verify_error(&second), None);
 }
@@ -342,7 +342,13 @@ fn drops_withdrawn_or_stale_jwt_svid_keys() {
     let verify_error = || issuers.verify(&sign(&key.header(), &svid_claims(), &key), &service_a()).err();
     let publish = |set: String| drop(source.send_replace(set.into_bytes().into()));
     let components = ComponentRegistry::new(issuers.iter().map(|issuer| Arc::clone(issuer) as _).collect());
-    let warnings = |hours| components.warnings(SystemTime::now() + Duration::from_hours(hours)).concat();
+    let warnings = |hours| {
+        components
+            .warnings(SystemTime::now() + Duration::from_hours(hours))
+            .into_iter()
+            .map(|warning| warning.message)
+            .collect::<String>()
+    };
 
     // A source may report an empty key set in either form.
     for empty_set in ["", r#"{"keys": []}"#] {

@@ -19,6 +19,7 @@ use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGues
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
 use nova_model::Backend;
+use nova_proto::admin::Problem;
 use nova_proto::ids::{PodUid, WorkloadId};
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
@@ -150,7 +151,13 @@ impl GuestRegistry {
 
     /// Periodically flushes each guest's aggregated repeats to the audit log.
     pub(crate) async fn flush_journals(self: Arc<Self>) {
+        let mut reloads = self.workload_addresses.subscribe();
         loop {
+            if self.listeners().is_empty() {
+                // The sender lives as long as this registry.
+                let _ = reloads.wait_for(|addresses| addresses.as_ref().is_some_and(|all| !all.is_empty())).await;
+            }
+
             tokio::time::sleep(Duration::from_secs(1)).await;
             for guest in self.list() {
                 guest.journal.tick();
@@ -280,17 +287,17 @@ impl Component for GuestRegistry {
         true
     }
 
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         let root = &self.config.guests.root;
         let describe = |error| format!("{}: {error}; create the directory set in [guests] root", root.display());
-        std::fs::read_dir(root).err().map(describe)
+        std::fs::read_dir(root).err().map(describe).map(Problem::other)
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         if self.decider.is_recording() {
             let warning = "record mode is on: apps may make unapproved syscalls; remove [node] record once recording \
                  is complete";
-            return vec![warning.to_owned()];
+            return vec![Problem::other(warning)];
         }
 
         let mut warnings = BTreeSet::new();
@@ -305,7 +312,7 @@ impl Component for GuestRegistry {
             }
         }
 
-        warnings.into_iter().collect()
+        warnings.into_iter().map(Problem::other).collect()
     }
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {

@@ -23,6 +23,7 @@ use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch::{self, FileVersions};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_profile::Profile;
+use nova_proto::admin::Problem;
 use nova_proto::ids::ImageDigest;
 
 use self::directory::ProfileDirectory;
@@ -167,12 +168,12 @@ impl Component for ProfileStore {
         true
     }
 
-    fn problem(&self) -> Option<String> {
-        self.problem.load().as_deref().cloned()
+    fn problem(&self) -> Option<Problem> {
+        self.problem.load().as_deref().map(Problem::other)
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
-        self.ignored()
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
+        self.ignored().into_iter().map(Problem::other).collect()
     }
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {

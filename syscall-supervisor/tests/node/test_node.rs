@@ -142,7 +142,7 @@ impl TestNode {
 
     /// Rewrites the endpoints file so that the containers of `pod-b` have their own profiles.
     pub(crate) fn give_pod_b_containers(&self) {
-        let text = endpoints_yaml("").replace(&format!("image: \"{}\"", image("b")), "container_profiles: true");
+        let text = endpoints_yaml("").replace(&format!("image_digest: \"{}\"", image("b")), "container_profiles: true");
         write_atomic(&self.path("endpoints.yaml"), text.as_bytes());
     }
 
@@ -269,7 +269,7 @@ fn endpoints_yaml(extra: &str) -> String {
     let row = |workload: &str, address: u8, backend: &str| {
         format!(
             "  - workload_id: {workload}\n    tenant: t\n    pod_uid: pod-{workload}\n    workload_ip: 127.0.0.{address}\n    \
-             image: \"{}\"\n    backend: {{hybrid: {{file: v.sock, half_close: true{backend}}}}}\n    boot_token: \"{}\"\n",
+             image_digest: \"{}\"\n    backend: {{hybrid: {{file: v.sock, half_close: true{backend}}}}}\n    boot_token: \"{}\"\n",
             image(workload),
             "07".repeat(16)
         )

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use nova_profile::SyscallReason;
+use nova_proto::phase::PhaseReason;
 use nova_supervisor::config::Config;
-use nova_supervisor::control::PhaseReason;
 use nova_supervisor::reason::Reason;
 use nova_testkit::programs::stdout_stderr;
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
@@ -544,9 +544,9 @@ fn variant_labels<T: VariantNames>() -> BTreeSet<String> {
     T::VARIANTS.iter().map(|label| (*label).to_owned()).collect()
 }
 
-/// Omits the empty label, and the variants that use the label of the reason they wrap.
+/// Omits the empty label, and the variants whose own label is never reported.
 fn phase_reasons() -> BTreeSet<String> {
-    variant_labels::<PhaseReason>().into_iter().filter(|label| !matches!(&**label, "" | "socket" | "app")).collect()
+    variant_labels::<PhaseReason>().into_iter().filter(|label| !matches!(&**label, "" | "socket" | "unknown")).collect()
 }
 
 /// Returns the strings of the match arms in the file's `reason` method.

@@ -26,7 +26,7 @@ pub fn spec(workload: &str, trust_domain: &str) -> Endpoint {
         credentials: Default::default(),
         drain_timeout: Duration::ZERO,
         limits: Limits::default(),
-        image: None,
+        image_digest: None,
         delivery: None,
     }
 }

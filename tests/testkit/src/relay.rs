@@ -6,10 +6,11 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
-use nova_relay::init::config::GuestConfig;
+use nova_proto::guest::GuestConfig;
 use nova_relay::init::environment::environment;
 use nova_relay::init::trust::{self, TrustFiles};
 use nova_relay::relay::Relay;
+use nova_relay::relay::config::RelayConfig;
 use nova_relay::relay::handover::RelayFds;
 use serde_json::{Value, json};
 
@@ -33,7 +34,7 @@ impl TestRelay {
             runtime.block_on(async {
                 // This relay shares the test's network namespace, which has neither the workload's address nor the
                 // clients'.
-                let mut relay_config = guest_config.for_relay();
+                let mut relay_config = RelayConfig::new(&guest_config);
                 relay_config.workload_ip = None;
                 let mut relay = Relay::start(relay_config, RelayFds::default()).unwrap();
                 let (trust, _keeper) = trust::prepare(&guest_config).await.unwrap();
@@ -47,12 +48,12 @@ impl TestRelay {
 
     /// Returns the `127.0.0.1:port` address of the HTTP and SOCKS5 proxy.
     pub fn proxy_addr(&self) -> String {
-        format!("127.0.0.1:{}", self.config.proxy_port)
+        format!("127.0.0.1:{}", self.config.relay.proxy_port)
     }
 
     /// Returns the socket on which the relay accepts connections from the muxer.
     pub fn inner_socket(&self) -> PathBuf {
-        self.config.socket_dir.join("guest_15080")
+        self.config.relay.socket_dir.join("guest_15080")
     }
 
     /// Returns the environment variables of the guest's app.

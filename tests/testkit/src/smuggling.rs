@@ -1,7 +1,7 @@
 //! HTTP/1 request smuggling attacks on message framing, with the reason for which each must be rejected.
 //!
-//! The supervisor's tests send them to the gate alone (`gate::framing`) and to a running node (`http1::smuggling`). The
-//! default rules allow their methods and path, so only the framing can cause a rejection.
+//! The supervisor's tests send them to the validator alone (`validator::framing`) and to a running node
+//! (`http1::smuggling`). The default rules allow their methods and path, so only the framing can cause a rejection.
 
 use nova_supervisor::protocol::framing::RejectReason::{
     self, BadChunk, BadContentLength, BadHeaderName, BadTransferEncoding, BareCr, BareLf, ControlByte,

@@ -10,6 +10,9 @@ use std::{panic, process, thread};
 
 use anyhow::{Context, ensure};
 use nix::sys::signal::{SigSet, Signal};
+use nova_local::home::Home;
+use nova_local::{admin, records};
+use nova_proto::local::Workload;
 use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyModifiers};
 use ratatui::crossterm::{cursor, execute};
 use serde::Serialize;
@@ -20,11 +23,9 @@ use super::allow::{self, PendingGrant};
 use super::event::Event;
 use super::log::{self, Log, raw_field};
 use super::why;
-use crate::home::Home;
 use crate::lifecycle::State;
 use crate::output::{self, now_ms};
-use crate::workload::Workload;
-use crate::{node, ps};
+use crate::ps;
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// Lines before the window that are searched for denials, per log. It limits the time to start.
@@ -127,7 +128,7 @@ impl Top {
         let logs = log::open_all(home)?;
         let mut model = Model::default();
         let now = now_ms() / 1000;
-        let workloads = Workload::list(home)?;
+        let workloads = records::list(home)?;
         model.track(workloads.iter().map(|workload| workload.pod_uid.as_str()), now);
 
         for log in &logs {
@@ -156,8 +157,8 @@ impl Top {
     }
 
     fn refresh(&mut self, home: &Home) -> anyhow::Result<()> {
-        let workloads = Workload::list(home)?;
-        let status = node::status(home).ok();
+        let workloads = records::list(home)?;
+        let status = admin::status(home).ok();
         let now = now_ms() / 1000;
         self.model.track(workloads.iter().map(|workload| workload.pod_uid.as_str()), now);
         log::open_added(home, &mut self.logs);

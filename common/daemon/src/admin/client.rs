@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use serde::Serialize;
+use nova_proto::admin::Readiness;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::discover;
@@ -37,20 +38,17 @@ impl AdminClient {
     /// # Errors
     /// Fails if no instance responds successfully or stdout is closed.
     pub fn show(&self, request: &impl Serialize, render: RenderFn) -> Result<ExitCode, CliError> {
-        self.check(request, render, |_| true)
+        self.print(self.query(request)?, render)
     }
 
-    /// Like [`Self::show`], but the exit code is 0 only if every response also satisfies `predicate`.
-    pub fn check(
-        &self,
-        request: &impl Serialize,
-        render: RenderFn,
-        predicate: fn(&Value) -> bool,
-    ) -> Result<ExitCode, CliError> {
+    /// Like [`Self::show`], but the exit code is 0 only if every response is a [`Readiness`] whose checks pass.
+    pub fn ready(&self, request: &impl Serialize, render: RenderFn) -> Result<ExitCode, CliError> {
         let results = self.query(request)?;
-        let all_match = results.responses.iter().all(|response| predicate(&response.value));
+        let mut states = results.responses.iter().map(|response| Readiness::deserialize(&response.value));
+        let are_ready = states.all(|state| state.is_ok_and(|state| state.ready));
+
         let code = self.print(results, render)?;
-        Ok(if all_match { code } else { ExitCode::FAILURE })
+        Ok(if are_ready { code } else { ExitCode::FAILURE })
     }
 
     /// Like [`Self::show`], but ignores errors as long as one instance responds. Used to look up an item that only one
@@ -81,7 +79,7 @@ impl AdminClient {
         let mut merged = crate::metrics::MetricsSnapshot::default();
         let mut up = Vec::new();
         for response in &results.responses {
-            match serde::Deserialize::deserialize(&response.value) {
+            match Deserialize::deserialize(&response.value) {
                 Ok(snapshot) => {
                     up.push(&response.socket);
                     merged.merge(snapshot, response.instance.as_deref().map(|name| ("supervisor", name)));
@@ -129,6 +127,25 @@ impl AdminClient {
             (Some(instance), false) => format!("instance {}:\n{}", cell(instance), render(value)?),
         })
     }
+}
+
+/// Formats the response to `ready`. `details` are the daemon's own lines, which precede the warnings.
+pub fn format_readiness(node: &str, readiness: &Readiness, details: &str) -> String {
+    let mut rows = Vec::new();
+    for check in &readiness.checks {
+        let ok = if check.ok { "yes" } else { "NO" };
+        let problem = check.problem.as_ref().map(ToString::to_string).unwrap_or_default();
+        rows.push([check.name.clone(), ok.to_owned(), problem]);
+    }
+
+    let mut text = format!("{}: {}\n", if readiness.ready { "ready" } else { "not ready" }, cell(node));
+    text += &terminal::table(["check", "ok", "remedy"], rows, "");
+    text += details;
+    for warning in &readiness.warnings {
+        text += &format!("warning: {}\n", cell(&warning.message));
+    }
+
+    text
 }
 
 fn version_mismatch(response: &InstanceResponse, error: &serde_json::Error) -> CliError {

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use nova_proto::admin::{AdminError, ErrorCode, Response};
 use rustix::net::{SendFlags, send};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::protocol::{AdminError, AdminResponse, ErrorCode};
 use super::socket::{AdminSocket, is_authorized, own_uid};
 use crate::unix::UnixStream;
 
@@ -72,6 +73,28 @@ pub async fn serve<Q: DeserializeOwned + Send + 'static>(
     }
 }
 
+/// Decodes one request line.
+pub fn parse_request<Q: DeserializeOwned>(request_line: &[u8]) -> Result<Q, AdminError> {
+    serde_json::from_slice(request_line).map_err(|error| {
+        let remedy = "send one JSON object per line, such as {\"op\":\"ready\"}";
+        AdminError::new(ErrorCode::BadInput, format!("invalid request: {error}"), remedy)
+    })
+}
+
+/// Converts a handler's result to JSON.
+pub fn to_json(result: &impl Serialize) -> Result<Value, AdminError> {
+    serde_json::to_value(result).map_err(|error| {
+        AdminError::new(ErrorCode::Failed, format!("failed to serialize the response: {error}"), "report this as a bug")
+    })
+}
+
+/// Encodes one response line.
+pub fn encode_response(response: Result<Value, AdminError>) -> Vec<u8> {
+    let mut bytes = serde_json::to_vec(&Response::from(response)).unwrap_or_default();
+    bytes.push(b'\n');
+    bytes
+}
+
 fn admit<Q: DeserializeOwned + Send + 'static>(
     stream: UnixStream,
     handler: &Arc<impl RequestHandler<Q>>,
@@ -92,7 +115,7 @@ fn admit<Q: DeserializeOwned + Send + 'static>(
     match rejection {
         // A small write to an empty socket buffer does not block.
         Some(error) => {
-            let _ = send(&stream, &encode_line(Err(error)), SendFlags::NOSIGNAL);
+            let _ = send(&stream, &encode_response(Err(error)), SendFlags::NOSIGNAL);
         }
         None => {
             let handler = Arc::clone(handler);
@@ -117,7 +140,7 @@ async fn serve_client<Q: DeserializeOwned + Send + 'static>(
 
         let is_complete = request_line.last() == Some(&b'\n');
         let response = if is_complete { respond(&request_line, &handler).await } else { Err(too_long()) };
-        timeout(REQUEST_TIMEOUT, stream.write_all(&encode_line(response))).await??;
+        timeout(REQUEST_TIMEOUT, stream.write_all(&encode_response(response))).await??;
 
         // After a partial request, the start of the next one is unknown.
         if !is_complete {
@@ -130,30 +153,23 @@ async fn respond<Q: DeserializeOwned + Send + 'static>(
     request_line: &[u8],
     handler: &Arc<impl RequestHandler<Q>>,
 ) -> Result<Value, AdminError> {
-    let request: Q = serde_json::from_slice(request_line).map_err(|error| {
-        let remedy = "send one JSON object per line, such as {\"op\":\"ready\"}";
-        AdminError::new(ErrorCode::BadInput, format!("invalid request: {error}"), remedy)
-    })?;
+    let request: Q = parse_request(request_line)?;
 
     let handler = Arc::clone(handler);
     // A slow handler must not block the other connections on this thread.
     let task = tokio::task::spawn_blocking(move || handler(request));
-    let failed = |message, remedy| Err(AdminError::new(ErrorCode::Failed, message, remedy));
     match timeout(REQUEST_TIMEOUT, task).await {
         Ok(Ok(response)) => response,
-        Ok(Err(_)) => failed("request handler panicked", "see the daemon's log"),
-        Err(_) => failed("request handler timed out", "try again when the node is less busy"),
+        Ok(Err(_)) => Err(AdminError::new(ErrorCode::Failed, "request handler panicked", "see the daemon's log")),
+        Err(_) => Err(AdminError::new(
+            ErrorCode::Timeout,
+            "request handler timed out",
+            "try again when the node is less busy",
+        )),
     }
 }
 
 fn too_long() -> AdminError {
     let message = format!("request is not terminated within {MAX_REQUEST_LEN} bytes");
     AdminError::new(ErrorCode::BadInput, message, "end it with a newline")
-}
-
-fn encode_line(response: Result<Value, AdminError>) -> Vec<u8> {
-    let response = response.map_or_else(AdminResponse::Error, AdminResponse::Result);
-    let mut bytes = serde_json::to_vec(&response).unwrap_or_default();
-    bytes.push(b'\n');
-    bytes
 }

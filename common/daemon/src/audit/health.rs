@@ -1,12 +1,14 @@
 //! Lock-free health state of an audit log.
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use nix::sys::statvfs::fstatvfs;
+use nova_proto::admin::{Problem, ProblemCode};
 
 /// A syscall that takes longer than this is considered stalled: the disk or file server is gone, or the terminal is not
 /// being read. A busy disk can take seconds, so records are held in memory until then.
@@ -25,7 +27,7 @@ pub struct LogHealth {
     /// Writes are failing, or records arrive faster than they can be written.
     is_failing: AtomicBool,
     /// The most recent I/O error.
-    last_error: ArcSwapOption<String>,
+    last_error: ArcSwapOption<Problem>,
     /// Why the last attempt to rotate the log or to delete expired files failed.
     maintenance_error: ArcSwapOption<String>,
     /// Start of the syscall in progress, in milliseconds since [`START`] (at least 1), or 0 if there is none.
@@ -56,14 +58,14 @@ impl LogHealth {
     }
 
     /// Describes why records cannot be written, if that is the case.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(super) fn problem(&self) -> Option<Problem> {
         if self.is_stalled() {
-            return Some("a write has stalled".to_owned());
+            return Some(Problem::new(ProblemCode::AuditUnwritable, "a write has stalled"));
         }
 
         let describe = || match self.last_error.load().as_deref() {
             Some(error) => error.clone(),
-            None => "records are arriving faster than they can be written".to_owned(),
+            None => Problem::new(ProblemCode::AuditUnwritable, "records are arriving faster than they can be written"),
         };
         self.is_failing.load(Ordering::Relaxed).then(describe)
     }
@@ -75,7 +77,7 @@ impl LogHealth {
 
     /// Records the outcome of a write. Returns the error if it differs from the previous one.
     pub(super) fn record_write(&self, outcome: std::io::Result<()>) -> Option<std::io::Error> {
-        let problem = outcome.as_ref().err().map(|error| error.to_string().into());
+        let problem = outcome.as_ref().err().map(|error| write_problem(error).into());
         let is_new = self.last_error.swap(problem.clone()) != problem;
         self.is_failing.store(problem.is_some(), Ordering::Relaxed);
         if is_new { outcome.err() } else { None }
@@ -155,26 +157,38 @@ impl FreeSpace {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Returns an error message if free space has dropped below the reserve.
-    pub(super) fn problem(&self) -> Option<String> {
+    /// Returns a problem if free space has dropped below the reserve.
+    pub(super) fn problem(&self) -> Option<Problem> {
         let free = self.free();
-        (free < RESERVED_BYTES).then(|| format!("only {} MiB are free on its disk", free >> 20))
+        (free < RESERVED_BYTES)
+            .then(|| Problem::new(ProblemCode::DiskFull, format!("only {} MiB are free on its disk", free >> 20)))
     }
 
     /// Returns a warning if free space is low, before new calls are denied.
-    pub(super) fn warning(&self) -> Option<String> {
+    pub(super) fn warning(&self) -> Option<Problem> {
         let free = self.free();
         if free >= WARNING_THRESHOLD {
             return None;
         }
 
-        Some(format!(
-            "{} MiB are free on the audit log's disk; new calls are denied below {} MiB: archive or \
+        Some(Problem::new(
+            ProblemCode::DiskLow,
+            format!(
+                "{} MiB are free on the audit log's disk; new calls are denied below {} MiB: archive or \
              remove old logs, or set [audit] retain_bytes",
-            free >> 20,
-            RESERVED_BYTES >> 20
+                free >> 20,
+                RESERVED_BYTES >> 20
+            ),
         ))
     }
+}
+
+fn write_problem(error: &std::io::Error) -> Problem {
+    let code = match error.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => ProblemCode::DiskFull,
+        _ => ProblemCode::AuditUnwritable,
+    };
+    Problem::new(code, error.to_string())
 }
 
 fn now_ms() -> u64 {

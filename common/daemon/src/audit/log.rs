@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, Instant};
 
+use nova_proto::admin::Problem;
 use serde::Serialize;
 
 use super::health::LogHealth;
@@ -161,13 +162,13 @@ impl AuditLog {
     }
 
     /// Describes why the log is not writable, if that is the case.
-    pub fn problem(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<Problem> {
         self.health.problem().or_else(|| self.health.space.problem())
     }
 
     /// Returns a warning if the log's disk is running out of space, or if rotation or retention fails.
-    pub fn warning(&self) -> Option<String> {
-        self.health.maintenance_warning().or_else(|| self.health.space.warning())
+    pub fn warning(&self) -> Option<Problem> {
+        self.health.maintenance_warning().map(Problem::other).or_else(|| self.health.space.warning())
     }
 
     /// Returns the number of records lost since the log was opened.

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use memchr::memmem::Finder;
 use memchr::{memchr, memrchr};
+use nova_proto::admin::{AdminError, ErrorCode};
 use serde_json::Value;
 
 use super::rotation::{decompress, rotations};
-use crate::admin::{AdminError, ErrorCode, REQUEST_TIMEOUT};
+use crate::admin::REQUEST_TIMEOUT;
 use crate::files;
 
 /// Maximum record length, in bytes. All fields are bounded, so a longer line is not an audit record.

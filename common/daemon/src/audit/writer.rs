@@ -4,6 +4,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
 use super::output::LogFile;
+use crate::file_watch;
 
 /// Approximate maximum number of queued bytes to coalesce into one write.
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
@@ -31,11 +32,15 @@ pub(super) enum WriterMessage {
 
 /// Writes submitted records until every sender has been dropped.
 pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Receiver<WriterMessage>) {
+    let mut is_busy = false;
     loop {
         let message = receiver.try_recv().or_else(|_| {
-            std::thread::sleep(BATCH_DELAY);
-            receiver.recv_timeout(RETRY_INTERVAL)
+            if is_busy {
+                std::thread::sleep(BATCH_DELAY);
+            }
+            receiver.recv_timeout(check_delay(&log))
         });
+        is_busy = message.is_ok();
 
         let is_closed = matches!(message, Err(RecvTimeoutError::Disconnected));
         let flush_request = message.ok().and_then(|message| coalesce(&mut log, message, receiver));
@@ -58,6 +63,13 @@ pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Rece
             return;
         }
     }
+}
+
+/// Returns the time after which the log's path and disk are checked even if no record arrives.
+fn check_delay(log: &LogFile) -> Duration {
+    let health = log.health();
+    let is_writable = health.is_healthy() && health.space.problem().is_none();
+    if is_writable { file_watch::idle_delay().max(RETRY_INTERVAL) } else { RETRY_INTERVAL }
 }
 
 /// Coalesces queued batches so that a flood of small messages needs few writes. Stops at a flush request and returns

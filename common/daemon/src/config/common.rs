@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use ipnet::IpNet;
 
@@ -41,6 +42,14 @@ pub fn run_as(section: &mut Section<'_>) -> Option<(u32, u32)> {
     }
 
     uid.zip(gid)
+}
+
+/// Reads `[files] poll_interval`, the argument of [`crate::file_watch::set_idle_interval`].
+pub fn file_poll_interval(document: &Document<'_>) -> Option<Duration> {
+    let mut section = document.optional_section("files");
+    let interval = section.optional("poll_interval", value::duration);
+    section.finish();
+    interval
 }
 
 /// Reads `[admin] socket`, the path of the admin socket.

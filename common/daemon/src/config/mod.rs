@@ -8,6 +8,8 @@ mod common;
 mod document;
 pub mod value;
 
-pub use common::{MetricsConfig, SandboxConfig, admin_socket, audit_file, metrics, run_as, sandbox};
+pub use common::{
+    MetricsConfig, SandboxConfig, admin_socket, audit_file, file_poll_interval, metrics, run_as, sandbox,
+};
 pub use document::{Document, Parse, Section, read};
 pub use value::InvalidValueError;

@@ -21,6 +21,7 @@ use landlock::{
     RulesetStatus, Scope, make_bitflags, path_beneath_rules,
 };
 use nix::unistd::{AccessFlags, access};
+use nova_proto::admin::Problem;
 
 use crate::component::Component;
 use crate::config::SandboxConfig;
@@ -246,13 +247,13 @@ impl Component for Confinement {
         "sandbox".to_owned()
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         if !self.has_landlock {
-            return vec![NO_LANDLOCK.to_owned()];
+            return vec![Problem::other(NO_LANDLOCK)];
         }
         let warning =
             |path: &PathBuf| format!("{} now leads outside the sandbox; restart this daemon to use it", path.display());
-        self.watched.iter().filter(|path| is_denied(path)).map(warning).collect()
+        self.watched.iter().filter(|path| is_denied(path)).map(warning).map(Problem::other).collect()
     }
 }
 

@@ -167,6 +167,7 @@ fn warns_when_path_leaves_sandbox() {
     };
 
     let warnings = confined(sandbox, change, |confinement| confinement.warnings(SystemTime::now()));
+    let warnings: Vec<_> = warnings.into_iter().map(|warning| warning.message).collect();
     assert!(matches!(&warnings[..], [warning] if warning.contains("etc/keys now leads outside")), "{warnings:?}");
 }
 

@@ -6,13 +6,18 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
+use nova_proto::container::ContainerOptions;
+use serde::Deserialize;
 use serde::de::value::{Error, MapDeserializer, SeqDeserializer};
-use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Visitor};
+use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, Error as _, IntoDeserializer, MapAccess, Visitor};
 
+use crate::spec::{DEFAULT_GUEST, DEFAULT_OPTIONS};
 use crate::yaml::{Map, Node, Position, Reader, Value};
 
 /// The struct that may be written as a string, which is then its first field.
 const SHORTHAND_STRUCT: &str = "TrustedProxySpec";
+/// The key whose struct has a flattened field.
+const GUEST_KEY: &str = "guest";
 
 /// Deserializes `node`, and also returns the positions of the nodes that were replaced.
 pub(super) fn deserialize<T: DeserializeOwned + Default>(
@@ -44,6 +49,48 @@ impl<'r> NodeDeserializer<'_, 'r> {
             malformed.insert(self.node.position);
         }
         value
+    }
+
+    /// Reads a `guest` section. Serde reveals neither the keys nor the types of a flattened struct, so the
+    /// [`ContainerOptions`] are read separately, and passed on as JSON.
+    fn visit_guest<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let keys: Vec<_> = DEFAULT_GUEST.keys().map(String::as_str).collect();
+        let map = self.read(|reader| reader.map(self.node, self.name, &keys));
+
+        let member = |name| Some((name, Self { node: map.as_ref()?.get(name)?, name, ..self }));
+        let members = keys.into_iter().filter_map(member);
+        let (options, nodes): (Vec<_>, Vec<_>) = members.partition(|(name, _)| DEFAULT_OPTIONS.contains_key(*name));
+
+        let options = ContainerOptions::deserialize(MapDeserializer::new(options.into_iter()))?;
+        let options = serde_json::json!(options);
+        let options = DEFAULT_OPTIONS.keys().map(|key| (key.as_str(), &options[key])).collect();
+        visitor.visit_map(GuestMembers { nodes, options })
+    }
+}
+
+/// The unread members of a `guest` section.
+struct GuestMembers<'a, 'r> {
+    nodes: Vec<(&'a str, NodeDeserializer<'a, 'r>)>,
+    options: Vec<(&'a str, &'a serde_json::Value)>,
+}
+
+impl<'de> MapAccess<'de> for GuestMembers<'_, '_> {
+    type Error = Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
+        match (self.nodes.last(), self.options.last()) {
+            (Some(&(key, _)), _) | (None, Some(&(key, _))) => seed.deserialize(key.into_deserializer()).map(Some),
+            (None, None) => Ok(None),
+        }
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+        if let Some((_, node)) = self.nodes.pop() {
+            return seed.deserialize(node);
+        }
+
+        let value = self.options.pop().map(|(_, value)| value.clone());
+        seed.deserialize(value.unwrap_or_default()).map_err(Error::custom)
     }
 }
 
@@ -86,6 +133,10 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'_, '_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.name == GUEST_KEY {
+            return self.visit_guest(visitor);
+        }
+
         let map = self.read(|reader| reader.any_map(self.node, self.name));
         let name = &format!("a value in {}", self.name);
         let members =
@@ -107,9 +158,23 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'_, '_> {
         visitor.visit_map(MapDeserializer::new(fields.iter().filter_map(member)))
     }
 
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        let remedy = format!("write one of: {}", variants.join(", "));
+        let find = |text: &str| variants.iter().find(|it| **it == text).ok_or(format!("{text:?} is not known"));
+        let chosen = self.read(|reader| reader.parse_with(self.node, self.name, &remedy, find));
+
+        let variant = chosen.or(variants.first()).copied().unwrap_or_default();
+        visitor.visit_enum(variant.into_deserializer())
+    }
+
     serde::forward_to_deserialize_any! {
         i8 i16 i32 i64 u8 u16 u32 f32 f64 char str bytes byte_buf unit unit_struct newtype_struct tuple
-        tuple_struct enum identifier ignored_any
+        tuple_struct identifier ignored_any
     }
 }
 

@@ -69,7 +69,7 @@ endpoints:
     pod_uid: 0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c
     workload_ip: 10.0.0.1
     ports: [{name: p, port: 443, target_port: 8080, mode: mtls, protocol: http}]
-    guest: {runtime_class: container}
+    guest: {runtime_class: external}
     volumes: [{name: uds, csi: true}, {name: tmp}]
     uds_socket: uds/app.sock
 ";
@@ -168,11 +168,15 @@ fn diagnostics(extra: &str) -> Vec<String> {
 fn reports_each_error_once() {
     for (extra, expected) in [
         ("guest: {tty: true}", "tty requires guest.image"),
+        ("guest: {read_only: true}", "read_only requires guest.image"),
+        ("guest: {image: a, readonly: true}", "unknown key \"readonly\""),
+        ("guest: {image: a, millicpus: half}", "write a whole number"),
         ("guest: {restart: sometimes}", "on-failure[:RETRIES]"),
-        ("guest: {image: a, runtime_class: container}", "image has no effect"),
-        ("guest: {image: a, sandbox: container, memory_mib: 128}", "memory_mib cannot be enforced"),
+        ("guest: {image: a, runtime_class: external}", "image has no effect"),
+        ("guest: {image: a, pids_limit: 5000000}", "from 0 to 4194304"),
         ("guest: {image: a, env: {K: nova_credential_x}}", "which the pod may not use"),
         ("guest: {image: a, env: {'A=B': c}}", "name or value is not valid"),
+        ("guest: {image: a, runtime: kata}", "write one of: microvm, container"),
         ("guest: {image: a, workdir: app}", "an absolute path"),
         ("guest: {image: a, stop_signal: HALT}", "name or number of a signal"),
         ("guest: {image: a, healthcheck: {test: [curl]}}", "not a health check"),
@@ -258,4 +262,34 @@ fn socket_policy_applies_to_one_tenant() {
     let table = parse("e.yaml", &file("b/w")).unwrap();
     assert_eq!(table.endpoints.iter().map(|row| row.socket.policy.is_some()).collect::<Vec<_>>(), [false, true]);
     assert!(parse("e.yaml", &file("w")).unwrap_err().to_string().contains("socket policy s is ambiguous"));
+}
+
+#[test]
+fn locates_errors_in_container_options() {
+    let text = "\
+endpoints:
+  - workload_id: a
+    tenant: t
+    pod_uid: a
+    workload_ip: 10.64.3.21
+    guest:
+      image: a
+      read_only: maybe
+      millicpus: 1
+";
+    let report = crate::parse("p", text).err().unwrap();
+    let positions: Vec<_> = report.problems.iter().map(|problem| (problem.line, problem.column)).collect();
+    assert_eq!(positions, [(8, 18), (9, 18)]);
+
+    let valid = text.replace("maybe", "true").replace("millicpus: 1", "millicpus: 500");
+    let launch = crate::parse("p", &valid).unwrap().endpoints.remove(0).launch.unwrap();
+    let options = launch.image.unwrap().options;
+    assert_eq!((options.read_only, options.millicpus), (true, Some(500)));
+}
+
+#[test]
+fn rejects_unknown_guest_key_in_json() {
+    let parse = serde_json::from_str::<crate::spec::GuestSpec>;
+    assert!(parse(r#"{"read_only": true}"#).unwrap().options.read_only);
+    assert!(parse(r#"{"readonly": true}"#).is_err());
 }

@@ -2,8 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
+use std::sync::LazyLock;
 
 use nova_daemon::report::InvalidFieldError;
+use nova_proto::container::ContainerOptions;
+use nova_proto::spec::Runtime;
+use serde_json::{Map, Value, json};
 
 use super::checker::{Checker, MAX_TEXT_LEN, Segment};
 use super::types::{GuestSpec, HealthcheckSpec, MountSpec};
@@ -18,31 +22,43 @@ const MAX_MOUNTS: usize = 64;
 const MAX_HOSTNAMES: usize = 32;
 /// Linux's `HOST_NAME_MAX`.
 const MAX_HOSTNAME_LEN: usize = 64;
+/// Linux's `PID_MAX_LIMIT`.
+const MAX_PIDS: u64 = 1 << 22;
 const DEFAULT_MEMORY_MIB: u32 = 256;
 const DEFAULT_IMAGE_MEMORY_MIB: u32 = 512;
-const DEFAULT_STOP_TIMEOUT_S: u32 = 10;
 const DAY_S: u64 = 86_400;
 
+/// The keys of a `guest` section, with their defaults.
+pub(crate) static DEFAULT_GUEST: LazyLock<Map<String, Value>> = LazyLock::new(default_fields::<GuestSpec>);
+/// Those of them that belong to [`ContainerOptions`].
+pub(crate) static DEFAULT_OPTIONS: LazyLock<Map<String, Value>> = LazyLock::new(default_fields::<ContainerOptions>);
+
 pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<String>) -> Launch {
+    let requested = spec.runtime.unwrap_or_default();
+    if matches!(requested, Runtime::Kata | Runtime::External) {
+        c.fail("runtime", format!("a pod cannot select the runtime {requested}"), "write one of: microvm, container");
+    }
+
     // A spec for another runtime must not start here, and ours must not start elsewhere, where the guest would get a
     // network without any policy.
-    let classes = [("nova-runtime", false), ("container", true)];
+    let classes = [("nova-runtime", requested), ("external", Runtime::External)];
     let class = spec.runtime_class.as_ref().and_then(|text| c.choice("runtime_class", text, &classes));
-    let is_container = class.unwrap_or(false);
+    let runtime = class.unwrap_or(requested);
 
     if spec.identity_front {
         let remedy = "remove it: the supervisor terminates TLS for the workload and enforces the policy";
         c.fail("identity_front", "identity_front is incompatible with nova-runtime", remedy);
     }
 
-    let image = spec.image.as_ref().map(|name| image(c, spec, name));
+    let memory_mib = spec.memory_mib.and_then(|mib| c.number("memory_mib", mib, 64..=1_048_576));
+    let image = spec.image.as_ref().map(|name| image(c, spec, name, memory_mib));
     if image.is_none() {
         reject_image_keys(c, spec);
     }
 
     for (key, is_set) in [("image", image.is_some()), ("restart", spec.restart.is_some())] {
-        if is_set && is_container {
-            let message = format!("{key} has no effect with runtime_class: container, which another runtime starts");
+        if is_set && runtime == Runtime::External {
+            let message = format!("{key} has no effect with runtime_class: external, which another runtime starts");
             c.fail(key, message, "remove it, or set runtime_class: nova-runtime");
         }
     }
@@ -53,13 +69,12 @@ pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<S
         check_syntax(name, value).or_else(|| check(name, value, credentials))
     });
 
-    let memory_mib = spec.memory_mib.and_then(|mib| c.number("memory_mib", mib, 64..=1_048_576));
     let restart = spec.restart.as_ref().and_then(|text| c.parse("restart", text, "use one of them", str::parse));
     Launch {
         command: arguments(c, "command", &spec.command),
         memory_mib: memory_mib.unwrap_or(if image.is_some() { DEFAULT_IMAGE_MEMORY_MIB } else { DEFAULT_MEMORY_MIB }),
         env: spec.env.clone(),
-        is_container,
+        runtime,
         restart: restart.unwrap_or_default(),
         image,
     }
@@ -68,62 +83,64 @@ pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<S
 fn reject_image_keys(c: &mut Checker, spec: &GuestSpec) {
     let keys = [
         ("entrypoint", spec.entrypoint.is_some()),
-        ("hostnames", !spec.hostnames.is_empty()),
         ("workdir", spec.workdir.is_some()),
         ("user", spec.user.is_some()),
-        ("millicpus", spec.millicpus.is_some()),
         ("tty", spec.tty),
         ("stdin", spec.stdin),
         ("attach", spec.attach),
-        ("read_only", spec.read_only),
         ("mounts", !spec.mounts.is_empty()),
         ("stop_signal", spec.stop_signal.is_some()),
-        ("stop_timeout_s", spec.stop_timeout_s.is_some()),
         ("healthcheck", spec.healthcheck.is_some()),
-        ("sandbox", spec.sandbox.is_some()),
+        ("runtime", spec.runtime.is_some()),
         ("record_syscalls", spec.record_syscalls),
         ("allow_emulation", spec.allow_emulation),
     ];
-    for (key, _) in keys.into_iter().filter(|(_, is_set)| *is_set) {
+    let values = json!(spec.options);
+    let options = DEFAULT_OPTIONS.iter().map(|(key, default)| (key.as_str(), values[key] != *default));
+
+    for (key, _) in keys.into_iter().chain(options).filter(|(_, is_set)| *is_set) {
         c.fail(key, format!("{key} requires guest.image"), "set image, or remove it");
     }
 }
 
-fn image(c: &mut Checker, spec: &GuestSpec, name: &str) -> ImageLaunch {
-    let sandboxes = [("microvm", false), ("container", true)];
-    let shares_kernel = spec.sandbox.as_ref().and_then(|text| c.choice("sandbox", text, &sandboxes)).unwrap_or(false);
-    for (key, limit) in [("memory_mib", spec.memory_mib), ("millicpus", spec.millicpus)] {
-        if shares_kernel && limit.is_some() {
-            c.fail(key, format!("{key} cannot be enforced in the container sandbox"), "remove it, or use a microVM");
-        }
-    }
-
+fn image(c: &mut Checker, spec: &GuestSpec, name: &str, memory_limit_mib: Option<u32>) -> ImageLaunch {
     let mounts = c.list("mounts", &spec.mounts, MAX_MOUNTS, mount);
     let workdir = spec.workdir.as_ref().filter(|text| c.parse("workdir", text, "use /app", absolute_path).is_some());
-    let stop_timeout_s = spec.stop_timeout_s.and_then(|seconds| c.number("stop_timeout_s", seconds, 0..=DAY_S));
     let healthcheck = spec.healthcheck.clone().unwrap_or_default();
     c.within(Segment::Key("healthcheck"), |c| check_healthcheck(c, &healthcheck));
+    check_options(c, &spec.options);
 
     ImageLaunch {
         name: c.parse("image", name, "use the name or ID of an image", word).unwrap_or_default(),
         entrypoint: spec.entrypoint.as_ref().map(|args| arguments(c, "entrypoint", args)),
-        hostnames: c.list("hostnames", &spec.hostnames, MAX_HOSTNAMES, |c, text, _| {
-            c.parse("hostnames", text, "use a name like db", hostname)
-        }),
         workdir: workdir.cloned(),
         user: spec.user.as_ref().and_then(|text| c.parse("user", text, "use USER or USER:GROUP", word)),
-        millicpus: spec.millicpus.and_then(|millicpus| c.number("millicpus", millicpus, 10..=255_000)),
+        memory_limit_mib,
         tty: spec.tty,
         stdin: spec.stdin,
         attach: spec.attach,
-        read_only: spec.read_only,
         mounts,
         stop_signal: spec.stop_signal.as_ref().and_then(|text| c.parse("stop_signal", text, "use TERM", parse_signal)),
-        stop_timeout_s: stop_timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S),
         healthcheck,
-        shares_kernel,
         record_syscalls: spec.record_syscalls,
         allow_emulation: spec.allow_emulation,
+        options: spec.options.clone(),
+    }
+}
+
+fn check_options(c: &mut Checker, options: &ContainerOptions) {
+    c.list("hostnames", &options.hostnames, MAX_HOSTNAMES, |c, text, _| {
+        c.parse("hostnames", text, "use a name like db", hostname)
+    });
+
+    for (key, value, range) in [
+        ("stop_timeout_s", options.stop_timeout_s, 0..=DAY_S),
+        ("millicpus", options.millicpus, 10..=255_000),
+        ("pids_limit", options.pids_limit, 0..=MAX_PIDS),
+    ] {
+        if let Some(value) = value {
+            c.number::<u64>(key, value, range);
+        }
     }
 }
 
@@ -207,4 +224,8 @@ fn word(text: &str) -> Result<String, ValueError> {
     }
 
     Ok(text.to_owned())
+}
+
+fn default_fields<T: Default + serde::Serialize>() -> Map<String, Value> {
+    json!(T::default()).as_object().cloned().unwrap_or_default()
 }

@@ -15,6 +15,7 @@ use nova_proto::ids::TenantId;
 
 pub use self::checker::SpecError;
 pub(crate) use self::checker::{Checker, Segment};
+pub(crate) use self::guest::{DEFAULT_GUEST, DEFAULT_OPTIONS};
 pub(crate) use self::pod::check_label;
 pub use self::types::*;
 use crate::yaml::Position;

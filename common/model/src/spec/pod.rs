@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::{BootToken, ImageDigest, PodUid, TenantId};
+use nova_proto::spec::Runtime;
 use nova_proto::uds::SocketFile;
 
 use super::checker::{Checker, MAX_TEXT_LEN, Segment};
@@ -47,10 +48,15 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
     }));
     let limits = c.within(Segment::Key("limits"), |c| limits(c, &spec.limits));
 
-    let image = spec.image.as_ref();
-    let image = image.and_then(|text| c.parse("image", text, "use the digest of the app's image", ImageDigest::new));
-    if spec.container_profiles && spec.image.is_some() {
-        c.fail("container_profiles", "image and container_profiles both select syscall profiles", "remove one of them");
+    let image_digest = spec.image_digest.as_ref();
+    let image_digest = image_digest
+        .and_then(|text| c.parse("image_digest", text, "use the digest of the app's image", ImageDigest::new));
+    if spec.container_profiles && spec.image_digest.is_some() {
+        c.fail(
+            "container_profiles",
+            "image_digest and container_profiles both select syscall profiles",
+            "remove one of them",
+        );
     }
 
     let dedicated = spec.isolation.as_ref().and_then(|text| c.choice("isolation", text, &ISOLATIONS)).unwrap_or(false);
@@ -58,10 +64,10 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
     let boot_token = spec.boot_token.as_ref();
     let boot_token = boot_token.and_then(|text| c.parse("boot_token", text, "use 32 hex digits", parse_hex_token));
     let launch = spec.guest.as_ref().map(|spec| c.within(Segment::Key("guest"), |c| launch(c, spec, &credentials)));
-    let is_container = launch.as_ref().is_some_and(|launch| launch.is_container);
+    let is_external = launch.as_ref().is_some_and(|launch| launch.runtime == Runtime::External);
 
     // This needs the ports' original targets, so it must precede the redirection.
-    let socket = socket::selection(c, &spec, &ports, is_container);
+    let socket = socket::selection(c, &spec, &ports, is_external);
     if let Some(Backend::Uds { file }) = &backend {
         port::redirect_to_socket(c, &mut ports, file);
     }
@@ -79,7 +85,7 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
         dependencies,
         credentials,
         limits,
-        image,
+        image_digest,
         delivery: None,
     };
     Some(Placement { endpoint, node, backend, boot_token, dedicated, launch, socket, position, spec })

@@ -13,17 +13,17 @@ use crate::{Port, PortTarget, SocketSelection, ValueError};
 /// Maximum number of volumes per pod.
 const MAX_VOLUMES: usize = 256;
 
-pub(super) fn selection(c: &mut Checker, spec: &PodSpec, ports: &[Port], is_container: bool) -> SocketSelection {
+pub(super) fn selection(c: &mut Checker, spec: &PodSpec, ports: &[Port], is_external: bool) -> SocketSelection {
     let volumes = c.list("volumes", &spec.volumes, MAX_VOLUMES, |c, volume, _| {
         Some(Volume { name: name(c, &volume.name)?, is_csi: volume.csi })
     });
     let requested = spec.uds_socket.as_ref().and_then(|text| request(c, text));
-    let rejection = requested.as_ref().and_then(|text| check_request(text, &volumes, &spec.pod_uid, is_container));
+    let rejection = requested.as_ref().and_then(|text| check_request(text, &volumes, &spec.pod_uid, is_external));
     if let Some((reason, remedy)) = rejection {
         c.fail("uds_socket", format!("uds_socket: {reason}"), remedy);
     }
 
-    let socket_port = ports.iter().find(|port| is_container && matches!(port.target, PortTarget::Socket(_)));
+    let socket_port = ports.iter().find(|port| is_external && matches!(port.target, PortTarget::Socket(_)));
     if socket_port.is_some_and(|first| requested.is_some() || ports.iter().any(|port| port.target != first.target)) {
         let remedy = "set the same target_unix on each port, or set uds_socket and a target_port on each";
         c.fail("ports", "a container serves on one socket, and its ports name several targets", remedy);
@@ -50,11 +50,11 @@ fn check_request(
     request: &str,
     volumes: &[Volume],
     pod_uid: &str,
-    is_container: bool,
+    is_external: bool,
 ) -> Option<(UdsRejectReason, &'static str)> {
-    if !is_container {
+    if !is_external {
         let remedy = "a virtual machine's sockets are in its own kernel: remove uds_socket and name the guest's \
-             socket with target_unix on each port, or set runtime_class: container under guest if it is a \
+             socket with target_unix on each port, or set runtime_class: external under guest if it is a \
              container";
         return Some((UdsRejectReason::RuntimeMismatch, remedy));
     }

@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+pub use nova_proto::spec::{GuestSpec, HealthcheckSpec, MountSpec};
 use serde::{Deserialize, Serialize};
-
-pub use crate::launch::HealthcheckSpec;
 
 /// A pod as requested by a file, a controller or a program.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -32,7 +31,7 @@ pub struct PodSpec {
     pub limits: BTreeMap<String, serde_json::Value>,
     pub isolation: Option<String>,
     pub guest: Option<GuestSpec>,
-    pub image: Option<String>,
+    pub image_digest: Option<String>,
     /// Whether the pod's containers select their syscall profiles by their own images.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub container_profiles: bool,
@@ -45,51 +44,6 @@ impl fmt::Debug for PodSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PodSpec").field("pod_uid", &self.pod_uid).finish_non_exhaustive()
     }
-}
-
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct GuestSpec {
-    /// Name or digest of an OCI image in the node's image store.
-    pub image: Option<String>,
-    pub command: Vec<String>,
-    pub memory_mib: Option<u64>,
-    pub env: BTreeMap<String, String>,
-    pub runtime_class: Option<String>,
-    pub identity_front: bool,
-    /// `no`, `on-failure[:RETRIES]`, `always` or `unless-stopped`.
-    pub restart: Option<String>,
-    // The remaining keys require `image`.
-    pub entrypoint: Option<Vec<String>>,
-    pub hostnames: Vec<String>,
-    pub workdir: Option<String>,
-    pub user: Option<String>,
-    pub millicpus: Option<u64>,
-    pub tty: bool,
-    pub stdin: bool,
-    /// Whether the first boot waits for a client to attach, so that the client misses no output.
-    pub attach: bool,
-    pub read_only: bool,
-    pub mounts: Vec<MountSpec>,
-    pub stop_signal: Option<String>,
-    pub stop_timeout_s: Option<u64>,
-    pub healthcheck: Option<HealthcheckSpec>,
-    /// `microvm` or `container`.
-    pub sandbox: Option<String>,
-    /// Whether syscalls are recorded instead of checked against a profile.
-    pub record_syscalls: bool,
-    /// Whether the microVM may be emulated if KVM does not work.
-    pub allow_emulation: bool,
-}
-
-/// A mount in a container. With neither `host_path` nor `volume`, it is a tmpfs.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct MountSpec {
-    pub host_path: Option<String>,
-    pub volume: Option<String>,
-    pub target: String,
-    pub read_only: bool,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]

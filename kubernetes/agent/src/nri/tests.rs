@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use clap::{Args, FromArgMatches};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
-use nova_agent::cli::RunOptions;
+use nova_agent::cli::{GuestKind, KataOptions, RunOptions};
 use nova_images::{ImageSpec, Machine};
 use nova_kube_api::node_config::{NodeConfigSpec, NodePod};
 use nova_testkit::bundles::Signer;
@@ -424,10 +424,13 @@ fn node_config(ports: &[u16]) -> Arc<NodeConfigSpec> {
 
 async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -> Plugin {
     fs::write(dir.join("settings.json"), r#"{"ready_timeout_s": 120, "syscalls": true}"#).unwrap();
-    let args = "--guests=kata --ip-cooldown-ms=0 --run-dir=DIR/run --control-socket=DIR/control.sock \
-                --guest-root=DIR/guests --kata-shims=DIR/shims --kata-settings=DIR/settings.json";
-    let args = args.replace("DIR", &dir.display().to_string());
-    let agent_options = RunOptions::parse_embedded(&args.split(' ').collect::<Vec<_>>()).unwrap();
+    let agent_options = RunOptions {
+        guests: GuestKind::Kata,
+        ip_cooldown_ms: 0,
+        run_dir: dir.join("run"),
+        kata: KataOptions { kata_shims: vec![dir.join("shims")], kata_settings: Some(dir.join("settings.json")) },
+        ..RunOptions::new(dir.join("control.sock"), dir.join("guests"))
+    };
     let (started, agent) = tokio::sync::oneshot::channel();
 
     tokio::spawn(nova_agent::app::run_with(agent_options, async move |agent| {

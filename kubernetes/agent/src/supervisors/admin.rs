@@ -1,58 +1,23 @@
-//! Queries the supervisors' admin sockets. The types list only the fields in use, so that they can read the responses
-//! of other releases.
+//! Queries the supervisors' admin sockets.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::bail;
 use nova_agent::Agent;
 use nova_agent::pods::Phase;
 use nova_agent::table::SlotKey;
-use nova_daemon::admin::AdminResponse;
-use serde::Deserialize;
+use nova_daemon::admin::call_async;
+use nova_proto::admin::supervisor::{EndpointView, Prerequisite, Request};
+use nova_proto::phase::{Phase as EndpointPhase, PhaseReason};
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 
 use crate::paths::{self, INSTANCES};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A dedicated supervisor may be compromised, so responses are bounded. A full node needs about 100 kB.
-const MAX_RESPONSE_LEN: u64 = 8 << 20;
 
-/// An endpoint as one supervisor sees it.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct EndpointView {
-    pub(crate) pod_uid: String,
-    pub(crate) generation: u64,
-    pub(crate) phase: String,
-    pub(crate) reason: String,
-    pub(crate) message: String,
-    /// Missing prerequisites for outbound calls: `guest` and `credential:<name>`.
-    pub(crate) lacks: Vec<String>,
-}
-
-/// Sends a request without arguments.
-pub(crate) async fn query<T: DeserializeOwned>(socket: &Path, op: &str) -> Result<T, String> {
-    let result = match tokio::time::timeout(QUERY_TIMEOUT, exchange(socket, op)).await {
-        Ok(result) => result,
-        Err(elapsed) => Err(elapsed.into()),
-    };
-    result.map_err(|error| format!("failed to query {}: {error}; see the log of the nova-node pod", socket.display()))
-}
-
-async fn exchange<T: DeserializeOwned>(socket: &Path, op: &str) -> anyhow::Result<T> {
-    let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(format!("{{\"op\":\"{op}\"}}\n").as_bytes()).await?;
-
-    let mut line = String::new();
-    BufReader::new(stream.take(MAX_RESPONSE_LEN)).read_line(&mut line).await?;
-
-    match serde_json::from_str(&line)? {
-        AdminResponse::Result(value) => Ok(serde_json::from_value(value)?),
-        AdminResponse::Error(error) => bail!("{}", error.message),
-    }
+pub(crate) async fn query<T: DeserializeOwned>(socket: &Path, request: Request) -> Result<T, String> {
+    let result = call_async(socket, &request, QUERY_TIMEOUT).await;
+    result.map_err(|error| format!("failed to query a supervisor: {error}; see the log of the nova-node pod"))
 }
 
 /// Returns the admin sockets of the connected supervisors of a dedicated workload (`TENANT/NAME`), or of the connected
@@ -86,7 +51,7 @@ pub(crate) async fn check_serving(agent: &Agent, pod_uid: &str) -> Result<(), St
     let slots = agent.node().table.statuses(pod_uid, pod.generation);
     let mut views = Vec::new();
     for socket in slots.iter().filter(|slot| slot.live).filter_map(|slot| socket(&slot.slot)) {
-        let all: Vec<EndpointView> = query(&socket, "endpoints").await?;
+        let all: Vec<EndpointView> = query(&socket, Request::Endpoints).await?;
         let view = all.into_iter().find(|view| view.pod_uid == pod_uid && view.generation == pod.generation);
         views.push(view.unwrap_or_default());
     }
@@ -99,10 +64,11 @@ pub(crate) async fn check_serving(agent: &Agent, pod_uid: &str) -> Result<(), St
 /// A supervisor that is shutting down, or that the guest has not reached, gets none of the pod's calls. The others
 /// must all be able to serve them.
 fn check_views(views: &[EndpointView]) -> Result<(), String> {
-    let is_reached = |view: &&EndpointView| !view.phase.is_empty() && !view.lacks.iter().any(|need| need == "guest");
-    let used: Vec<_> = views.iter().filter(is_reached).filter(|view| view.reason != "shutdown").collect();
+    let is_reached =
+        |view: &&EndpointView| view.phase != EndpointPhase::Unknown && !view.lacks.contains(&Prerequisite::Guest);
+    let used: Vec<_> = views.iter().filter(is_reached).filter(|view| view.reason != PhaseReason::Shutdown).collect();
 
-    if let Some(view) = used.iter().find(|view| view.phase != "SERVING") {
+    if let Some(view) = used.iter().find(|view| view.phase != EndpointPhase::Serving) {
         return Err(format!("the pod's endpoint is {} ({}): {}", view.phase, view.reason, view.message));
     }
     if let Some(need) = used.iter().flat_map(|view| &view.lacks).next() {
@@ -126,8 +92,13 @@ mod tests {
     use super::*;
 
     fn view(phase: &str, reason: &str, lacks: &[&str]) -> EndpointView {
-        let lacks = lacks.iter().map(ToString::to_string).collect();
-        EndpointView { phase: phase.into(), reason: reason.into(), lacks, ..EndpointView::default() }
+        let lacks = lacks.iter().map(|need| need.to_string().into()).collect();
+        EndpointView {
+            phase: phase.parse().unwrap(),
+            reason: PhaseReason::from_code(reason),
+            lacks,
+            ..EndpointView::default()
+        }
     }
 
     #[test]

@@ -9,8 +9,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_agent::{Agent, shared_name};
 use nova_kube_api::node_config::{NodeConfigSpec, NodePod};
+use nova_proto::admin::supervisor::{PolicyView, Request};
 use nova_proto::ids::WorkloadKey;
-use serde::Deserialize;
 use tokio::time::timeout;
 
 use super::admin;
@@ -25,17 +25,6 @@ pub(crate) struct RequiredBundle {
     /// The pod's workload as `TENANT/NAME` if it is dedicated, or else empty.
     dedicated: String,
     serial: Option<u64>,
-}
-
-#[derive(Deserialize)]
-struct PolicyView {
-    serial: Option<u64>,
-    last_error: Option<PolicyError>,
-}
-
-#[derive(Deserialize)]
-struct PolicyError {
-    message: String,
 }
 
 /// Writes the bundles after every change. A bundle that leaves the NodeConfig stays in force for pods that still run.
@@ -122,7 +111,7 @@ impl RequiredBundle {
     /// Checks that every connected supervisor of the pod has activated this bundle or a newer one.
     pub(crate) async fn check_active(&self, agent: &Agent) -> Result<(), String> {
         for socket in admin::connected(agent, &self.dedicated)? {
-            let policy: PolicyView = admin::query(&socket, "policy").await?;
+            let policy: PolicyView = admin::query(&socket, Request::Policy).await?;
             if policy.serial < self.serial {
                 let cause = policy.last_error.map(|error| format!(": {}", error.message)).unwrap_or_default();
                 return Err(format!("a supervisor has not activated the pod's policy bundle{cause}"));

@@ -10,11 +10,13 @@ use std::time::Duration;
 
 use nova_agent::table::SlotKey;
 use nova_agent::{Agent, SYSCALL_SUPERVISOR, shared_name};
-use serde::Deserialize;
+use nova_proto::admin::supervisor::{EndpointView, Request};
+use nova_proto::admin::{Readiness, ReadinessCheck};
+use nova_proto::phase::Phase;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::admin::{self, EndpointView};
+use super::admin;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for guests to start using a new instance. Relays retry an unavailable one at least every two seconds.
@@ -26,17 +28,6 @@ struct Abilities {
     serving: BTreeSet<String>,
     /// Failed readiness checks, and missing prerequisites for outbound calls.
     problems: BTreeSet<String>,
-}
-
-#[derive(Deserialize)]
-struct ReadyView {
-    checks: Vec<CheckView>,
-}
-
-#[derive(Deserialize)]
-struct CheckView {
-    name: String,
-    ok: bool,
 }
 
 /// Replaces outdated supervisors. `pending` describes the current step, and is `None` once both instances are up to
@@ -113,12 +104,12 @@ async fn check_takeover(agent: &Agent, to: u32, from: u32) -> Result<(), String>
 impl Abilities {
     async fn query(key: &SlotKey) -> Result<Self, String> {
         let socket = admin::socket(key).unwrap_or_default();
-        let ready: ReadyView = admin::query(&socket, "ready").await?;
-        let endpoints: Vec<EndpointView> = admin::query(&socket, "endpoints").await?;
+        let ready: Readiness = admin::query(&socket, Request::Ready).await?;
+        let endpoints: Vec<EndpointView> = admin::query(&socket, Request::Endpoints).await?;
         Ok(Self::new(&ready.checks, &endpoints))
     }
 
-    fn new(checks: &[CheckView], endpoints: &[EndpointView]) -> Self {
+    fn new(checks: &[ReadinessCheck], endpoints: &[EndpointView]) -> Self {
         let mut problems = BTreeSet::new();
         for check in checks.iter().filter(|check| !check.ok) {
             problems.insert(format!("its {} check fails", check.name));
@@ -126,7 +117,7 @@ impl Abilities {
 
         let mut serving = BTreeSet::new();
         for view in endpoints {
-            if view.phase == "SERVING" {
+            if view.phase == Phase::Serving {
                 serving.insert(view.pod_uid.clone());
             }
             for need in &view.lacks {
@@ -156,9 +147,10 @@ mod tests {
     use super::*;
 
     fn instance(is_ready: bool, phase: &str, lacks: &[&str]) -> Abilities {
-        let lacks = lacks.iter().map(ToString::to_string).collect();
-        let pod = EndpointView { pod_uid: "pod-a".into(), phase: phase.into(), lacks, ..EndpointView::default() };
-        Abilities::new(&[CheckView { name: "policy".into(), ok: is_ready }], &[pod])
+        let lacks = lacks.iter().map(|need| need.to_string().into()).collect();
+        let pod =
+            EndpointView { pod_uid: "pod-a".into(), phase: phase.parse().unwrap(), lacks, ..EndpointView::default() };
+        Abilities::new(&[ReadinessCheck { name: "policy".into(), ok: is_ready, problem: None }], &[pod])
     }
 
     #[test]

@@ -1,38 +1,30 @@
 //! Blocking client for the agent's admin socket.
 
-use std::io::{self, BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{AdminRequest, AdminResponse, SOCKET_NAME};
+use nova_daemon::admin::{CallError, call_with_timeout};
+use nova_proto::admin::AdminError;
+use serde::de::DeserializeOwned;
+
+use super::{AdminRequest, SOCKET_NAME};
 
 /// An error from an admin request.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("no nova-agent is listening on {path}: start one with `nova-agent run`, or set --run-dir")]
     NotRunning { path: PathBuf, source: io::Error },
-    /// The connection failed before a complete response arrived.
-    #[error("nova-agent closed the connection without responding; check its log")]
-    Disconnected(#[source] io::Error),
-    #[error("{0}")]
-    Rejected(String),
+    #[error("{0}; check the agent's log, and that it is of this release")]
+    NoResponse(CallError),
+    #[error(transparent)]
+    Rejected(AdminError),
 }
 
-/// Sends `request` to the agent running in `run_dir` and waits for the response.
-pub fn send_request(run_dir: &Path, request: &AdminRequest) -> Result<AdminResponse, ClientError> {
-    let path = run_dir.join(SOCKET_NAME);
-    let mut stream = UnixStream::connect(&path).map_err(|source| ClientError::NotRunning { path, source })?;
-
-    let mut text = serde_json::to_string(request).map_err(|error| ClientError::Disconnected(error.into()))?;
-    text.push('\n');
-    stream.write_all(text.as_bytes()).map_err(ClientError::Disconnected)?;
-
-    let mut line = String::new();
-    BufReader::new(stream).read_line(&mut line).map_err(ClientError::Disconnected)?;
-    let response: AdminResponse =
-        serde_json::from_str(&line).map_err(|error| ClientError::Disconnected(error.into()))?;
-    match response.error {
-        Some(error) if !response.ok => Err(ClientError::Rejected(error)),
-        _ => Ok(response),
-    }
+/// Sends `request` to the agent running in `run_dir` and waits for the result, whose type the request documents.
+pub fn send_request<T: DeserializeOwned>(run_dir: &Path, request: &AdminRequest) -> Result<T, ClientError> {
+    call_with_timeout(&run_dir.join(SOCKET_NAME), request, None).map_err(|error| match error {
+        CallError::Unreachable(path, source) => ClientError::NotRunning { path, source },
+        CallError::Rejected(error) => ClientError::Rejected(error),
+        error => ClientError::NoResponse(error),
+    })
 }

@@ -2,6 +2,7 @@
 
 use comfy_table::presets::{NOTHING, UTF8_BORDERS_ONLY};
 use comfy_table::{ContentArrangement, Table};
+use nova_proto::phase::Phase;
 
 use super::{NodeStatus, PodSummary, SlotAck};
 use crate::delivery::SocketStatus;
@@ -71,7 +72,7 @@ fn wrap(text: &str) -> String {
 }
 
 fn format_ack(ack: &SlotAck) -> String {
-    let phase = if ack.phase.is_empty() { "no status yet" } else { &ack.phase };
+    let phase = if ack.phase == Phase::Unknown { "no status yet" } else { ack.phase.as_str() };
     let detail = [ack.reason.as_str(), ack.message.as_str()].into_iter().filter(|part| !part.is_empty());
     let detail = detail.collect::<Vec<_>>().join(": ");
     if detail.is_empty() { format!("{}: {phase}", ack.slot) } else { format!("{}: {phase} ({detail})", ack.slot) }

@@ -1,13 +1,7 @@
-//! The agent's admin socket protocol: newline-delimited JSON requests and responses.
+//! The agent's admin socket: its requests and results, in the envelope of [`nova_proto::admin`].
 //!
-//! ```text
-//! {"op":"status"}                    {"ok":true,"status":{...}}
-//! {"op":"drain","pod_uid":"pod-a"}   {"ok":true,"pod":{...}}
-//! on failure                         {"ok":false,"error":"..."}
-//! ```
-//!
-//! The response is sent once the operation has completed, which can take minutes. That rules out `nova_daemon::admin`,
-//! which limits requests to 30 seconds and to 16 at a time.
+//! The response is sent once the operation has completed, which can take minutes. That rules out
+//! [`nova_daemon::admin::serve`], which limits requests to 30 seconds and to 16 at a time.
 
 pub mod client;
 pub mod display;
@@ -15,9 +9,10 @@ pub mod server;
 
 use std::collections::BTreeMap;
 
+use nova_proto::phase::{Phase as EndpointPhase, PhaseReason};
 use serde::{Deserialize, Serialize};
 
-use crate::guest::{Accel, KvmError};
+use crate::guest::Accel;
 use crate::history::Event;
 use crate::pods::{Phase, PodStatus};
 use crate::supervisors::SupervisorStatus;
@@ -29,15 +24,17 @@ pub const SOCKET_NAME: &str = "novalet.sock";
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 pub enum AdminRequest {
-    /// Returns the status of the node.
+    /// Returns the [`NodeStatus`].
     Status,
-    /// Checks whether the next microVM would get KVM.
+    /// Returns a [`Readiness`](nova_proto::admin::Readiness) with a failed check for each missing prerequisite.
+    Ready,
+    /// Returns the [`KvmError`](crate::guest::KvmError) that the next microVM would get, if any.
     CheckKvm,
-    /// Drains a pod and stops its guest.
+    /// Drains a pod and stops its guest. Returns its [`PodStatus`].
     Drain { pod_uid: String },
-    /// Drains a pod and starts a new guest.
+    /// Drains a pod and starts a new guest. Returns its [`PodStatus`].
     Restart { pod_uid: String },
-    /// Starts a pod in a Kata Containers sandbox.
+    /// Starts a pod in a Kata Containers sandbox. Returns its [`PodStatus`].
     Sandbox {
         pod_uid: String,
         /// Sandbox ID assigned by the container runtime.
@@ -53,24 +50,6 @@ pub enum AdminRequest {
     },
     /// Drains all pods and stops the agent.
     Stop,
-}
-
-/// A response on the admin socket.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct AdminResponse {
-    pub ok: bool,
-    /// The error message, including a remedy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
-    /// Set in response to `status` and `wait`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub status: Option<NodeStatus>,
-    /// Set in response to `drain`, `restart` and `sandbox`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pod: Option<PodStatus>,
-    /// Set in response to `check_kvm`, if KVM does not work.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub kvm_error: Option<KvmError>,
 }
 
 /// A snapshot of the node's state.
@@ -144,10 +123,8 @@ pub struct SlotAck {
     pub dedicated: String,
     /// Whether the instance is connected.
     pub live: bool,
-    /// Protocol name of the phase, or empty.
-    pub phase: String,
-    /// Machine-readable reason code.
-    pub reason: String,
+    pub phase: EndpointPhase,
+    pub reason: PhaseReason,
     /// Human-readable detail.
     pub message: String,
     pub open_connections: u32,

@@ -3,15 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_daemon::admin::{encode_response, parse_request, to_json};
 use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_proto::admin::{AdminError, ErrorCode, Problem, ProblemCode, Readiness, ReadinessCheck};
+use nova_proto::phase::PhaseReason;
+use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{AdminRequest, AdminResponse, NodeStatus, PodSummary, SlotAck, SlotStatus};
+use super::{AdminRequest, NodeStatus, PodSummary, SlotAck, SlotStatus};
 use crate::agent::Agent;
+use crate::failure::FailureReason;
 use crate::guest::AccelSelector;
-use crate::pods::{Phase, PodResult, PodStatus};
+use crate::pods::{Phase, PodStatus, UnknownPodError};
 
 /// Maximum request length in bytes.
 const MAX_REQUEST_LEN: usize = 4096;
@@ -19,6 +24,7 @@ const MAX_REQUEST_LEN: usize = 4096;
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Poll interval for `wait` and `stop` requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const SEE_STATUS: &str = "see `nova-agent status`";
 
 /// Accepts admin clients until the future is dropped.
 pub async fn serve(listener: UnixListener, agent: Arc<Agent>) {
@@ -37,14 +43,12 @@ async fn handle_connection(stream: UnixStream, agent: &Agent) {
     let mut read = BufReader::new(tokio::io::AsyncReadExt::take(read, MAX_REQUEST_LEN as u64));
     let mut line = String::new();
     while read.read_line(&mut line).await.is_ok_and(|count| count > 0) {
-        let response = match serde_json::from_str(&line) {
+        let response = match parse_request(line.as_bytes()) {
             Ok(request) => handle_request(request, agent).await,
-            Err(error) => AdminResponse::from_error(format!("invalid request: {error}")),
+            Err(error) => Err(error),
         };
 
-        let mut text = serde_json::to_string(&response).unwrap_or_default();
-        text.push('\n');
-        if write.write_all(text.as_bytes()).await.is_err() {
+        if write.write_all(&encode_response(response)).await.is_err() {
             return;
         }
 
@@ -53,44 +57,59 @@ async fn handle_connection(stream: UnixStream, agent: &Agent) {
     }
 }
 
-async fn handle_request(request: AdminRequest, agent: &Agent) -> AdminResponse {
+async fn handle_request(request: AdminRequest, agent: &Agent) -> Result<Value, AdminError> {
     match request {
-        AdminRequest::Status => AdminResponse::with_status(node_status(agent)),
+        AdminRequest::Status => to_json(&node_status(agent)),
+        AdminRequest::Ready => to_json(&readiness(agent)),
         AdminRequest::CheckKvm => {
             let Some(accel) = agent.node().guests.accel() else {
-                return AdminResponse::from_error("agent does not run microVMs; start it with --guests microvm");
+                let remedy = "start it with --guests microvm";
+                return Err(AdminError::new(ErrorCode::BadInput, "agent does not run microVMs", remedy));
             };
-            AdminResponse { ok: true, kvm_error: accel.check_kvm().await.err(), ..AdminResponse::default() }
+            to_json(&accel.check_kvm().await.err())
         }
         AdminRequest::Drain { pod_uid } => {
-            let drained = agent.pods().drain(&pod_uid);
-            match drained {
-                Ok(status_rx) => wait_for_pod(status_rx, |pod| pod.phase == Phase::Stopped).await,
-                Err(error) => AdminResponse::from_error(error.to_string()),
-            }
+            let status_rx = agent.pods().drain(&pod_uid)?;
+            to_json(&wait_for_pod(status_rx, |pod| pod.phase == Phase::Stopped).await?)
         }
         AdminRequest::Restart { pod_uid } => {
-            let restarted = agent.pods().restart(&pod_uid);
-            wait_for_start(restarted).await
+            let status_rx = agent.pods().restart(&pod_uid)?;
+            to_json(&wait_for_start(status_rx).await?)
         }
         AdminRequest::Sandbox { pod_uid, sandbox } => {
             if !agent.node().guests.needs_sandbox() {
-                return AdminResponse::from_error("agent does not use Kata sandboxes; start it with --guests kata");
+                let remedy = "start it with --guests kata";
+                return Err(AdminError::new(ErrorCode::BadInput, "agent does not use Kata sandboxes", remedy));
             }
-            let started = agent.pods().enter_sandbox(&pod_uid, sandbox);
-            wait_for_start(started).await
+            let status_rx = agent.pods().enter_sandbox(&pod_uid, sandbox)?;
+            to_json(&wait_for_start(status_rx).await?)
         }
         AdminRequest::Wait { phase, pod_uid, timeout_ms } => {
-            wait_for_phase(agent, phase, pod_uid.as_deref(), timeout_ms).await
+            wait_for_phase(agent, phase, pod_uid.as_deref(), timeout_ms).await?;
+            Ok(Value::Null)
         }
         AdminRequest::Stop => {
             agent.shut_down_gracefully();
             while !agent.pods().is_empty() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            AdminResponse { ok: true, ..AdminResponse::default() }
+            Ok(Value::Null)
         }
     }
+}
+
+fn readiness(agent: &Agent) -> Readiness {
+    let mut checks = Vec::new();
+    for missing in agent.missing_capabilities().borrow().iter() {
+        let (name, code) = match missing.failure {
+            FailureReason::SupervisorUnavailable => ("supervisors", ProblemCode::SupervisorUnavailable),
+            _ => ("guests", ProblemCode::Other),
+        };
+        checks.push(ReadinessCheck::new(name, Some(Problem::new(code, &missing.message))));
+    }
+
+    let warnings = agent.diagnostics().into_iter().map(|error| Problem::new(ProblemCode::EndpointsInvalid, error));
+    Readiness::new(checks, warnings.collect())
 }
 
 fn has_started(phase: Phase) -> bool {
@@ -98,39 +117,32 @@ fn has_started(phase: Phase) -> bool {
 }
 
 /// Waits until the next generation of a pod has started.
-async fn wait_for_start(pod: PodResult) -> AdminResponse {
-    match pod {
-        Ok(status_rx) => {
-            let old_generation = status_rx.borrow().generation;
-            wait_for_pod(status_rx, |pod| pod.generation > old_generation && has_started(pod.phase)).await
-        }
-        Err(error) => AdminResponse::from_error(error.to_string()),
-    }
+async fn wait_for_start(status_rx: watch::Receiver<PodStatus>) -> Result<PodStatus, AdminError> {
+    let old_generation = status_rx.borrow().generation;
+    wait_for_pod(status_rx, |pod| pod.generation > old_generation && has_started(pod.phase)).await
 }
 
 async fn wait_for_pod(
     mut status_rx: watch::Receiver<PodStatus>,
     is_done: impl Fn(&PodStatus) -> bool,
-) -> AdminResponse {
+) -> Result<PodStatus, AdminError> {
     match tokio::time::timeout(OPERATION_TIMEOUT, status_rx.wait_for(is_done)).await {
-        Ok(Ok(pod)) if pod.phase == Phase::Failed => AdminResponse::from_error(pod.reason.clone()),
-        Ok(Ok(pod)) => AdminResponse { ok: true, pod: Some(pod.clone()), ..AdminResponse::default() },
-        Ok(Err(_)) => AdminResponse::from_error("pod was removed while waiting"),
-        Err(_) => AdminResponse::from_error("operation is still in progress; see `nova-agent status`"),
+        Ok(Ok(pod)) if pod.phase == Phase::Failed => Err(AdminError::new(ErrorCode::Failed, &pod.reason, SEE_STATUS)),
+        Ok(Ok(pod)) => Ok(pod.clone()),
+        Ok(Err(_)) => Err(AdminError::new(ErrorCode::NotFound, "pod was removed while waiting", SEE_STATUS)),
+        Err(_) => Err(AdminError::new(ErrorCode::Timeout, "operation is still in progress", SEE_STATUS)),
     }
 }
 
-async fn wait_for_phase(agent: &Agent, phase: Phase, pod_uid: Option<&str>, timeout_ms: u64) -> AdminResponse {
+async fn wait_for_phase(agent: &Agent, phase: Phase, pod_uid: Option<&str>, timeout_ms: u64) -> Result<(), AdminError> {
     let deadline = Instant::now() + Duration::from_millis(timeout_ms);
     loop {
         if all_in_phase(&agent.pods().status(), phase, pod_uid) {
-            return AdminResponse::with_status(node_status(agent));
+            return Ok(());
         }
 
         if Instant::now() >= deadline {
-            let status = node_status(agent);
-            let error = Some(timeout_message(&status, pod_uid));
-            return AdminResponse { ok: false, error, status: Some(status), ..AdminResponse::default() };
+            return Err(timeout_error(&agent.pods().status(), pod_uid));
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -142,15 +154,16 @@ fn all_in_phase(pods: &[PodStatus], phase: Phase, pod_uid: Option<&str>) -> bool
     selected.peek().is_some() && selected.all(|pod| pod.phase == phase)
 }
 
-fn timeout_message(status: &NodeStatus, pod_uid: Option<&str>) -> String {
+fn timeout_error(pods: &[PodStatus], pod_uid: Option<&str>) -> AdminError {
     if let Some(uid) = pod_uid
-        && status.pods.iter().all(|pod| pod.status.pod_uid != uid)
+        && pods.iter().all(|pod| pod.pod_uid != uid)
     {
-        return format!("timed out: no pod {uid} on this node; set --pod to a pod that `nova-agent status` lists");
+        let remedy = "set --pod to a pod that `nova-agent status` lists";
+        return AdminError::new(ErrorCode::NotFound, format!("timed out: no pod {uid} on this node"), remedy);
     }
 
-    let pods = status.pods.iter().map(|pod| format!("{} is {:?}", pod.status.pod_uid, pod.status.phase).to_lowercase());
-    format!("timed out: {}; see `nova-agent status` for details", pods.collect::<Vec<_>>().join(", "))
+    let phases: Vec<_> = pods.iter().map(|pod| format!("{} is {:?}", pod.pod_uid, pod.phase).to_lowercase()).collect();
+    AdminError::new(ErrorCode::Timeout, format!("timed out: {}", phases.join(", ")), SEE_STATUS)
 }
 
 /// Returns a snapshot of the node's state.
@@ -192,13 +205,12 @@ fn pod_summary(agent: &Agent, status: PodStatus) -> PodSummary {
     let reports = agent.node().table.statuses(&status.pod_uid, status.generation);
     let acks = reports.into_iter().map(|report| {
         let reported = report.status.unwrap_or_default();
-        let phase = if reported.phase == 0 { String::new() } else { reported.phase().as_str_name().to_owned() };
         SlotAck {
             slot: report.slot.slot,
             dedicated: report.slot.dedicated,
             live: report.live,
-            phase,
-            reason: reported.reason,
+            phase: reported.phase().into(),
+            reason: PhaseReason::from_code(&reported.reason),
             message: reported.message,
             open_connections: reported.open_connections,
         }
@@ -206,12 +218,8 @@ fn pod_summary(agent: &Agent, status: PodStatus) -> PodSummary {
     PodSummary { acks: acks.collect(), status }
 }
 
-impl AdminResponse {
-    fn from_error(error: impl Into<String>) -> Self {
-        Self { ok: false, error: Some(error.into()), ..Self::default() }
-    }
-
-    fn with_status(status: NodeStatus) -> Self {
-        Self { ok: true, status: Some(status), ..Self::default() }
+impl From<UnknownPodError> for AdminError {
+    fn from(error: UnknownPodError) -> Self {
+        Self::new(ErrorCode::NotFound, error.to_string(), SEE_STATUS)
     }
 }

@@ -182,7 +182,10 @@ async fn reap(mut child: Child, stop: oneshot::Receiver<()>, grace_period: Durat
 
     // The child has not been reaped, so its PID cannot have been reused.
     if let Some(pid) = child.id() {
-        let _ = kill(Pid::from_raw(pid.cast_signed()), stop_signal(pid));
+        // A stopped process would not handle the first signal until it is continued.
+        for signal in [stop_signal(pid), Signal::SIGCONT] {
+            let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+        }
     }
     if let Ok(status) = tokio::time::timeout(grace_period, child.wait()).await {
         return describe(status);
@@ -210,6 +213,7 @@ async fn monitor_pidfd(
         _ => rustix::process::Signal::TERM,
     };
     let _ = pidfd_send_signal(process.get_ref(), signal);
+    let _ = pidfd_send_signal(process.get_ref(), rustix::process::Signal::CONT);
     if tokio::time::timeout(grace_period, process.readable()).await.is_err() {
         let _ = pidfd_send_signal(process.get_ref(), rustix::process::Signal::KILL);
         let _ = process.readable().await;

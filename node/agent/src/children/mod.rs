@@ -23,7 +23,7 @@ mod users;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -116,7 +116,11 @@ pub struct ChildRegistry {
 
 impl ChildRegistry {
     /// Opens the state in `run_dir`, also returning the pod records left by a previous agent.
-    pub fn open(run_dir: &Path, options: &ChildOptions) -> io::Result<(Self, BTreeMap<String, PodRecord>)> {
+    pub fn open(
+        run_dir: &Path,
+        options: &ChildOptions,
+        helper: PathBuf,
+    ) -> io::Result<(Self, BTreeMap<String, PodRecord>)> {
         let (pods, mut previous) = RecordStore::<PodRecord>::open(&run_dir.join("state/pods"), true)?;
         for record in previous.values_mut().filter(|record| record.is_blank()) {
             // The last generation is lost, but supervisors may remember it. The Unix time exceeds any counted
@@ -125,7 +129,7 @@ impl ChildRegistry {
         }
 
         let markers = ProcessMarkers::new(run_dir);
-        let users = UidAllocator::new(options.vmm_users, std::env::current_exe()?);
+        let users = UidAllocator::new(options.vmm_users, helper);
         Ok((Self { outlive_agent: options.keep, markers, pods, users, cids: CidAllocator::default() }, previous))
     }
 

@@ -9,10 +9,16 @@ use nova_images::{ImageSpec, Machine};
 use crate::guest::{AccelPolicy, MicrovmOptions, VsockBackend};
 use crate::host;
 
+const DEFAULT_QEMU: &str = "/usr/bin/qemu-system-x86_64";
+const DEFAULT_BUSYBOX: &str = "/bin/busybox";
+const DEFAULT_CURL: &str = "/usr/bin/curl";
+const DEFAULT_PING: &str = "/usr/bin/ping";
+
 /// The vsock backend of microVMs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum VsockKind {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum VsockKind {
     /// One vhost-device-vsock process per guest, identified by its socket
+    #[default]
     Device,
     /// Kernel vhost_vsock, as with Kata; guests are identified by CID
     ///
@@ -25,44 +31,44 @@ enum VsockKind {
 pub struct VmOptions {
     /// Guest kernel [default: the installed one, or the newest in /boot]
     #[arg(long)]
-    kernel: Option<PathBuf>,
+    pub kernel: Option<PathBuf>,
     /// Module directory of the guest kernel
     ///
     /// Defaults to `lib/modules/<version>` beside the kernel's directory or in `/`, with the version taken from the
     /// kernel's file name.
     #[arg(long)]
-    modules: Option<PathBuf>,
+    pub modules: Option<PathBuf>,
     /// Extra file to include in the image, with its libraries (repeatable)
     ///
     /// FROM is the host path. TO is the guest path, if different.
     #[arg(long, value_name = "FROM[=TO]")]
-    extra_file: Vec<String>,
+    pub extra_file: Vec<String>,
     /// Path of QEMU
-    #[arg(long, default_value = "/usr/bin/qemu-system-x86_64")]
-    qemu: PathBuf,
+    #[arg(long, default_value = DEFAULT_QEMU)]
+    pub qemu: PathBuf,
     /// Vsock backend
-    #[arg(long, value_enum, default_value = "device")]
-    vsock: VsockKind,
+    #[arg(long, value_enum, default_value_t)]
+    pub vsock: VsockKind,
     /// Path of vhost-device-vsock [default: search PATH and ~/.cargo/bin]
     #[arg(long)]
-    vhost_device_vsock: Option<PathBuf>,
+    pub vhost_device_vsock: Option<PathBuf>,
     /// Static busybox binary for the image
-    #[arg(long, default_value = "/bin/busybox")]
-    busybox: PathBuf,
+    #[arg(long, default_value = DEFAULT_BUSYBOX)]
+    pub busybox: PathBuf,
     /// curl binary to copy into the image with its libraries, if present
-    #[arg(long, default_value = "/usr/bin/curl")]
-    curl: PathBuf,
+    #[arg(long, default_value = DEFAULT_CURL)]
+    pub curl: PathBuf,
     /// iputils ping to copy into the image with its libraries, if present
     ///
     /// The busybox ping requires raw sockets.
-    #[arg(long, default_value = "/usr/bin/ping")]
-    ping: PathBuf,
+    #[arg(long, default_value = DEFAULT_PING)]
+    pub ping: PathBuf,
     /// QEMU machine type
-    #[arg(long, value_enum, default_value = "microvm")]
-    machine: Machine,
+    #[arg(long, value_enum, default_value_t)]
+    pub machine: Machine,
     /// Accelerator; emulation is not a security boundary
-    #[arg(long, value_enum, default_value = "kvm")]
-    accel: AccelPolicy,
+    #[arg(long, value_enum, default_value_t)]
+    pub accel: AccelPolicy,
 }
 
 impl VmOptions {
@@ -132,5 +138,23 @@ impl VmOptions {
             "vhost-device-vsock not found: run `cargo install vhost-device-vsock --version 0.3.0 --locked`, \
              or set --vhost-device-vsock",
         )
+    }
+}
+
+impl Default for VmOptions {
+    fn default() -> Self {
+        Self {
+            kernel: None,
+            modules: None,
+            extra_file: Vec::new(),
+            qemu: DEFAULT_QEMU.into(),
+            vsock: VsockKind::default(),
+            vhost_device_vsock: None,
+            busybox: DEFAULT_BUSYBOX.into(),
+            curl: DEFAULT_CURL.into(),
+            ping: DEFAULT_PING.into(),
+            machine: Machine::default(),
+            accel: AccelPolicy::default(),
+        }
     }
 }

@@ -1,22 +1,26 @@
-//! Command-line interface.
+//! The options of the agent, and their command-line form.
 
 mod microvm;
 
 use std::path::PathBuf;
 
-use clap::builder::Resettable;
-use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
+use anyhow::Context;
+use clap::{Args, Parser, Subcommand, ValueEnum};
 use nova_proto::link;
 
-use crate::children::ChildOptions;
+pub use crate::children::ChildOptions;
 use crate::conform::ConformOptions;
-use crate::controller::ControllerOptions;
+pub use crate::controller::ControllerOptions;
 use crate::dedicated::DedicatedInstance;
-use crate::guest::{ImageOptions, KataOptions};
-use crate::net::flows::SwitchOptions;
+pub use crate::guest::{ImageOptions, KataOptions};
+pub use crate::net::flows::SwitchOptions;
 use crate::pods::Phase;
-use crate::supervisors::SupervisorOptions;
-pub use microvm::VmOptions;
+pub use crate::supervisors::SupervisorOptions;
+pub use microvm::{VmOptions, VsockKind};
+
+const DEFAULT_RUN_DIR: &str = "/run/nova-agent";
+const DEFAULT_IP_COOLDOWN_MS: u64 = 5000;
+const DEFAULT_DRAIN_MARGIN_MS: u64 = 2000;
 
 /// Node agent that runs guests and serves their endpoints to supervisors
 #[derive(Debug, Parser)]
@@ -131,14 +135,15 @@ pub enum Command {
 #[derive(Debug, Args)]
 pub struct AgentDir {
     /// Run directory of the agent
-    #[arg(long, default_value = "/run/nova-agent")]
+    #[arg(long, default_value = DEFAULT_RUN_DIR)]
     pub run_dir: PathBuf,
 }
 
 /// The guest runtime.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum GuestKind {
     /// QEMU microVMs
+    #[default]
     Microvm,
     /// Processes in namespaces, behind the emulated muxer
     Process,
@@ -175,7 +180,7 @@ pub struct RunOptions {
     #[arg(long)]
     pub guest_root: PathBuf,
     /// Directory for the admin socket, logs and images
-    #[arg(long, default_value = "/run/nova-agent")]
+    #[arg(long, default_value = DEFAULT_RUN_DIR)]
     pub run_dir: PathBuf,
     /// Directory to hide from process guests and host mounts (repeatable)
     ///
@@ -183,7 +188,7 @@ pub struct RunOptions {
     #[arg(long)]
     pub hide: Vec<PathBuf>,
     /// Guest runtime
-    #[arg(long, value_enum, default_value = "microvm")]
+    #[arg(long, value_enum, default_value_t)]
     pub guests: GuestKind,
     /// Root directory of the Unix socket CSI driver
     ///
@@ -242,11 +247,17 @@ pub struct RunOptions {
     #[arg(long)]
     pub supervisor_netns: Option<PathBuf>,
     /// Delay before a released IP address is reused, in milliseconds
-    #[arg(long, default_value_t = 5000)]
+    #[arg(long, default_value_t = DEFAULT_IP_COOLDOWN_MS)]
     pub ip_cooldown_ms: u64,
     /// Extra wait for the supervisor after the drain time, in milliseconds
-    #[arg(long, default_value_t = 2000)]
+    #[arg(long, default_value_t = DEFAULT_DRAIN_MARGIN_MS)]
     pub drain_margin_ms: u64,
+    /// Overrides the interval between checks of the node's components while all of them are available.
+    #[arg(skip)]
+    pub healthy_check_interval: Option<std::time::Duration>,
+    /// The program that provides `launch`, `mux`, `monitor` and `vacate`. Defaults to the running one.
+    #[arg(skip)]
+    pub helper: Option<PathBuf>,
     #[command(flatten)]
     pub children: ChildOptions,
     #[command(flatten)]
@@ -264,12 +275,50 @@ pub struct RunOptions {
 }
 
 impl RunOptions {
-    /// Parses the arguments for [`crate::app::run_with`], which needs neither a placements file nor a controller.
-    pub fn parse_embedded(args: &[&str]) -> Result<Self, clap::Error> {
-        let command = Self::augment_args(clap::Command::new("run").no_binary_name(true));
-        let command = command.mut_arg("placements", |arg| arg.required_unless_present(Resettable::Reset));
-        let matches = command.try_get_matches_from(args)?;
-        Self::from_arg_matches(&matches)
+    /// Returns the defaults of `nova-agent run`, without a source of placements, for [`crate::app::run_with`].
+    pub fn new(control_socket: impl Into<PathBuf>, guest_root: impl Into<PathBuf>) -> Self {
+        Self {
+            placements: None,
+            workloads: None,
+            control_socket: control_socket.into(),
+            guest_root: guest_root.into(),
+            run_dir: DEFAULT_RUN_DIR.into(),
+            hide: Vec::new(),
+            guests: GuestKind::default(),
+            uds_root: None,
+            guest_bin_dir: None,
+            syscalls: None,
+            syscalls_optional: false,
+            supervisor_uid: Vec::new(),
+            supervisor_gid: None,
+            dedicated: Vec::new(),
+            spire_socket: None,
+            credentials_dir: None,
+            node: None,
+            host_port: vec![link::HOST_PORT],
+            guest_port: link::GUEST_PORT,
+            routes: None,
+            supervisor_netns: None,
+            ip_cooldown_ms: DEFAULT_IP_COOLDOWN_MS,
+            drain_margin_ms: DEFAULT_DRAIN_MARGIN_MS,
+            healthy_check_interval: None,
+            helper: None,
+            children: ChildOptions::default(),
+            supervisors: SupervisorOptions::default(),
+            controller_options: ControllerOptions::default(),
+            images: ImageOptions::default(),
+            kata: KataOptions::default(),
+            switch: SwitchOptions::default(),
+            microvm: VmOptions::default(),
+        }
+    }
+
+    /// Returns the canonical path of the helper program.
+    pub(crate) fn helper(&self) -> anyhow::Result<PathBuf> {
+        match &self.helper {
+            Some(path) => path.canonicalize().with_context(|| format!("failed to locate {}", path.display())),
+            None => std::env::current_exe().context("failed to locate the agent executable"),
+        }
     }
 
     /// Makes all paths absolute, since guests and helpers run in other working directories.
@@ -299,5 +348,19 @@ impl RunOptions {
         let dirs = [&self.credentials_dir, &self.supervisors.dedicated_dir, &self.uds_root].into_iter().flatten();
         let others = sockets.chain(dirs.map(PathBuf::as_path)).filter_map(|dir| std::path::absolute(dir).ok());
         self.hidden_dirs().into_iter().chain(others).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn typed_defaults_match_flags() {
+        let cli = Cli::parse_from(["nova-agent", "run", "--placements=p", "--control-socket=c", "--guest-root=g"]);
+        let Command::Run(parsed) = cli.command else { panic!("expected the run command") };
+
+        let typed = RunOptions { placements: Some("p".into()), ..RunOptions::new("c", "g") };
+        assert_eq!(format!("{typed:?}"), format!("{parsed:?}"));
     }
 }

@@ -19,6 +19,7 @@ pub(super) fn violation(slot: u32, op: &Op) -> Option<String> {
         Op::Services(_) | Op::NodeAddresses(_) => {
             return Some(format!("slot {slot} received Services or node addresses, but did not set accepts_services"));
         }
+        Op::Reload(_) => return Some(format!("slot {slot} received a Reload, but did not set accepts_reload")),
         Op::Upsert(_) | Op::Remove(_) => return None,
     };
 

@@ -65,6 +65,7 @@ impl SyncStream {
             bundle_revision: String::new(),
             accepts_replicas: accepts_replicas(slot),
             accepts_services: false,
+            accepts_reload: false,
         };
         acks.send(SupervisorAck { kind: Some(Kind::Hello(hello)) }).await?;
 

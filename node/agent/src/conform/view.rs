@@ -135,7 +135,7 @@ impl SlotView {
             }
             Some(Op::Remove(key)) => self.remove(key, cx, &mut delta),
             Some(Op::Replicas(_)) => self.replicas = None,
-            Some(Op::Services(_) | Op::NodeAddresses(_)) => {}
+            Some(Op::Services(_) | Op::NodeAddresses(_) | Op::Reload(_)) => {}
             None => cx.results.record(Rule::ValidEndpoints, Some(format!("revision {revision} has no operation"))),
         }
 

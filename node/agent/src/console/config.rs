@@ -26,6 +26,8 @@ pub(crate) struct MonitorConfig {
     pub(crate) dir: PathBuf,
     /// Whether to start the container only once a client has attached.
     pub(crate) wait_for_attach: bool,
+    /// Whether the guest has its own kernel, whose clock must follow the host's.
+    pub(crate) has_clock: bool,
     pub(crate) tty: bool,
     pub(crate) stdin: bool,
 }

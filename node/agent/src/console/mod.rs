@@ -10,6 +10,7 @@
 //! process of a container that waits for a client. `Exec` and `Signal` sessions wait until the container has started
 //! and are then proxied.
 
+mod clock;
 mod config;
 mod log;
 mod monitor;

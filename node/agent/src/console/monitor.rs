@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_daemon::clock::ClockSteps;
 use nova_daemon::guest::{DialError, GuestStream};
 use nova_daemon::unix::{UnixListener, UnixStream};
 use nova_proto::container::{Message, MessageReader, WindowSize};
@@ -20,8 +21,8 @@ use tracing::{debug, warn};
 use super::config::MonitorConfig;
 use super::log::LogWriter;
 use super::sessions::{Client, Sessions, sanitize};
-use super::socket;
 use super::status::ContainerStatus;
+use super::{clock, socket};
 use crate::history::now_ms;
 
 /// Time after which a container starts without the client that it waits for, which has probably been killed.
@@ -42,6 +43,8 @@ pub enum MonitorError {
     Config(PathBuf, #[source] io::Error),
     #[error("failed to create the console socket in {0}")]
     Listen(PathBuf, #[source] io::Error),
+    #[error("failed to watch the host's clock")]
+    Clock(#[source] io::Error),
     #[error("the guest refused the console")]
     Refused(#[source] DialError),
     #[error("lost the guest's console before the container exited")]
@@ -108,9 +111,15 @@ async fn run_container(
     let (size, client) = attached.unzip();
     let (client_reader, mut client_writer) = client.map(|client| (client.reader, client.writer)).unzip();
 
+    let mut clock_steps = None;
+    if config.has_clock {
+        clock_steps = Some(ClockSteps::new().map_err(MonitorError::Clock)?);
+        let guest = connect_guest(config).await?;
+        clock::send(guest).await.map_err(MonitorError::Console)?;
+    }
+
     let guest = connect_guest(config).await?;
     let (guest_reader, mut guest_writer) = split(guest);
-    Message::Clock(now_ms()).write(&mut guest_writer).await.map_err(MonitorError::Console)?;
     Message::Start(size.unwrap_or_default()).write(&mut guest_writer).await.map_err(MonitorError::Console)?;
 
     let input = pin!(async {
@@ -123,6 +132,7 @@ async fn run_container(
     let code = tokio::select! {
         code = forward_output(guest_reader, &mut recorder, &mut client_writer) => code.map_err(MonitorError::Console)?,
         never = input => match never {},
+        never = clock::follow(config, clock_steps) => match never {},
     };
 
     let recorded = recorder.update(|status| {

@@ -33,8 +33,15 @@ impl Fixture {
         std::fs::create_dir(&dir).unwrap();
         std::fs::create_dir(root.path().join("pod")).unwrap();
         let guest = address(root.path());
-        let config =
-            MonitorConfig { guest, console_token: TOKEN, dir: dir.clone(), wait_for_attach, tty: false, stdin: true };
+        let config = MonitorConfig {
+            guest,
+            console_token: TOKEN,
+            dir: dir.clone(),
+            wait_for_attach,
+            has_clock: true,
+            tty: false,
+            stdin: true,
+        };
         std::fs::write(&path, serde_json::to_vec(&config).unwrap()).unwrap();
         let guest = UnixListener::bind(root.path().join("pod/v.sock")).unwrap();
         Self { _root: root, dir, guest, monitor: tokio::spawn(async move { run(&path).await }) }
@@ -42,6 +49,17 @@ impl Fixture {
 
     /// Accepts a console session, and checks its hello and first message.
     async fn accept(&self, first: Message) -> Peer {
+        if matches!(first, Message::Start(_)) {
+            let mut clock = self.accept_hello().await;
+            assert!(matches!(clock.0.next().await.unwrap(), Message::Clock(_)));
+        }
+
+        let mut peer = self.accept_hello().await;
+        peer.expect([first]).await;
+        peer
+    }
+
+    async fn accept_hello(&self) -> Peer {
         let mut stream = self.guest.accept().await.unwrap();
         let hello = Hello { kind: HelloKind::Console, framed: false, token: TOKEN, target: String::new() };
         let connect = (hybrid_connect(CONSOLE_PORT).into_bytes(), &b"OK 1\n"[..]);
@@ -52,13 +70,7 @@ impl Fixture {
             stream.write_all(response).await.unwrap();
         }
 
-        let mut peer = Peer::new(stream);
-        if matches!(first, Message::Start(_)) {
-            assert!(matches!(peer.0.next().await.unwrap(), Message::Clock(_)));
-        }
-
-        peer.expect([first]).await;
-        peer
+        Peer::new(stream)
     }
 
     async fn client(&self, first: Message) -> Peer {

@@ -138,7 +138,7 @@ impl NodeCapabilities<'_> {
             return Some(MissingCapability { failure: FailureReason::SupervisorUnavailable, message: detail });
         }
 
-        if placement.endpoint.image.is_some() && !self.has_syscalls {
+        if placement.endpoint.image_digest.is_some() && !self.has_syscalls {
             let detail = "the pod requires a syscall profile, but this node has no syscall supervisor: start one, and \
                  pass its configuration with --syscalls";
             return Some(MissingCapability { failure: FailureReason::SyscallProfileMissing, message: detail.into() });

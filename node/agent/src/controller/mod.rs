@@ -50,6 +50,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 const MAX_MESSAGE_SIZE: usize = 32 * 1024 * 1024;
 /// Capacity of the outgoing report queue.
 const REPORT_QUEUE_CAPACITY: usize = 64;
+const DEFAULT_START_TIMEOUT_MS: u64 = 120_000;
 
 /// Options for receiving placements from a controller.
 #[derive(Debug, Clone, Args)]
@@ -68,8 +69,19 @@ pub struct ControllerOptions {
     /// Time before a pod that is not serving is reported as failed
     ///
     /// The agent keeps trying to start the pod afterwards.
-    #[arg(long, value_name = "MS", default_value_t = 120_000)]
+    #[arg(long, value_name = "MS", default_value_t = DEFAULT_START_TIMEOUT_MS)]
     pub start_timeout_ms: u64,
+}
+
+impl Default for ControllerOptions {
+    fn default() -> Self {
+        Self {
+            controller: None,
+            controller_uid: None,
+            node_label: Vec::new(),
+            start_timeout_ms: DEFAULT_START_TIMEOUT_MS,
+        }
+    }
 }
 
 fn parse_label(text: &str) -> Result<(String, String), String> {

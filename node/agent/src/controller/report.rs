@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use nova_proto::control::{EndpointStatus, Phase as EndpointPhase};
 use nova_proto::node::{PodState, PodStatus as PodReport};
+use nova_proto::phase::PhaseReason;
 use tokio::time::Instant;
 
 use super::assigned::RejectedPod;
@@ -14,9 +15,6 @@ use crate::delivery::SocketStatus;
 use crate::failure::FailureReason;
 use crate::pods::{Phase, PodStatus};
 use crate::table::SlotEndpointStatus;
-
-/// Rejection reasons that clear once a conflicting endpoint is removed.
-const TRANSIENT_REASONS: [&str; 2] = ["ip_in_use", "cid_in_use"];
 
 /// A failure reason with a human-readable message.
 type FailureDetail = (FailureReason, String);
@@ -119,17 +117,23 @@ fn is_progressing(status: &EndpointStatus) -> bool {
 }
 
 fn is_permanent(status: &EndpointStatus) -> bool {
-    status.reason == "svid_timeout"
-        || (status.phase() == EndpointPhase::Rejected && !TRANSIENT_REASONS.contains(&status.reason.as_str()))
+    match PhaseReason::from_code(&status.reason) {
+        PhaseReason::SvidTimeout => true,
+        // These clear once the conflicting endpoint is removed.
+        PhaseReason::IpInUse | PhaseReason::CidInUse => false,
+        _ => status.phase() == EndpointPhase::Rejected,
+    }
 }
 
 fn failure_of(status: &EndpointStatus) -> FailureReason {
-    match (status.reason.as_str(), status.phase()) {
-        ("waiting_for_svid" | "svid_timeout" | "svid_expired", _) => FailureReason::SvidTimeout,
-        ("waiting_for_policy", _) => FailureReason::PolicyMissing,
-        ("route_missing", _) => FailureReason::SupervisorRefused,
-        ("audit_unavailable", _) => FailureReason::SupervisorUnavailable,
-        (_, EndpointPhase::SvidReady | EndpointPhase::Unhealthy) | ("presence_lost", _) => {
+    match (PhaseReason::from_code(&status.reason), status.phase()) {
+        (PhaseReason::WaitingForSvid | PhaseReason::SvidTimeout | PhaseReason::SvidExpired, _) => {
+            FailureReason::SvidTimeout
+        }
+        (PhaseReason::WaitingForPolicy, _) => FailureReason::PolicyMissing,
+        (PhaseReason::RouteMissing, _) => FailureReason::SupervisorRefused,
+        (PhaseReason::AuditUnavailable, _) => FailureReason::SupervisorUnavailable,
+        (_, EndpointPhase::SvidReady | EndpointPhase::Unhealthy) | (PhaseReason::PresenceLost, _) => {
             FailureReason::HealthCheckFailed
         }
         _ => FailureReason::SupervisorRefused,

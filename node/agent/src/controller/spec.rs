@@ -79,7 +79,7 @@ fn pod_spec(pod: PodAssignment) -> PodSpec {
             identity_front,
             ..GuestSpec::default()
         }),
-        image: present(image_digest),
+        image_digest: present(image_digest),
         uds_socket: present(uds_socket),
         volumes: volumes.into_iter().map(|Volume { name, csi }| VolumeSpec { name, csi }).collect(),
         ..PodSpec::default()
@@ -193,8 +193,8 @@ mod tests {
             (|spec| spec.env = (0..1025).map(|n| (format!("V{n}"), String::new())).collect(), "guest.env: env has"),
             (|spec| spec.ports[0].target_unix = "a".into(), "ports[0]: a port cannot have both"),
             (
-                |spec| (spec.runtime_class, spec.image_digest) = ("container".into(), format!("sha256:{:064}", 1)),
-                "image: image requires a syscall profile",
+                |spec| (spec.runtime_class, spec.image_digest) = ("external".into(), format!("sha256:{:064}", 1)),
+                "image_digest: image_digest requires a syscall profile",
             ),
         ];
 
@@ -234,7 +234,7 @@ mod tests {
     fn selects_socket_from_spec_or_policy() {
         let mut sent = pod("a", "10.64.3.21");
         let spec = sent.spec.as_mut().unwrap();
-        spec.runtime_class = "container".into();
+        spec.runtime_class = "external".into();
         spec.volumes = vec![Volume { name: "uds".into(), csi: true }];
 
         let policy = |name: &str, uds_socket: &str| SocketPolicy {

@@ -18,9 +18,10 @@ const TSC_INTERVAL: Duration = Duration::from_millis(50);
 const DEFAULT_TSC_KHZ: u128 = 2_600_000;
 
 /// The microVMs of a node that may be emulated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum AccelPolicy {
     /// Require hardware virtualization
+    #[default]
     Kvm,
     /// Without KVM, emulate pods that set `guest.allow_emulation`
     PerPod,

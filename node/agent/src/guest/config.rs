@@ -1,17 +1,20 @@
-//! `guest.json`, the boot configuration of `nova-init`. It contains the boot token, so only the guest's root user may
-//! read it.
+//! Builds the configuration of `nova-init` from a placement.
 
-use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
 
 use nova_images::{APP_UID, RELAY_UID};
 use nova_model::PortTarget;
 use nova_proto::container::ContainerConfig;
-use serde::Serialize;
+use nova_proto::guest::{
+    DEFAULT_MAX_CONNECTIONS, DEFAULT_SOCKET_DIR, Dependency, GuestConfig, HostLink, IngressTarget, RelaySettings,
+};
+use nova_proto::ids::BootToken;
+use nova_proto::link::SYSCALL_PORT;
 
+use super::{BootSpec, GuestError};
 use crate::placement::Placement;
 
-/// Guest directory of the app's sockets.
-const SOCKET_DIR: &str = "/run/nova/sockets";
 /// Guest directory of the trusted CA certificates.
 const TRUST_DIR: &str = "/run/nova/trust";
 /// Guest directory of the egress sockets.
@@ -24,111 +27,6 @@ const PROXY_PORT: u16 = 3128;
 /// The same for containers, where 3128 may be the app's own port.
 const CONTAINER_PROXY_PORT: u16 = 15003;
 
-/// The contents of `guest.json`.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct GuestConfig {
-    /// DNS name of the workload, or its id.
-    pub workload: String,
-    /// Address assigned to the guest's `lo`.
-    pub workload_ip: String,
-    /// The boot token as 32 hex digits.
-    pub boot_token: String,
-    pub link: Link,
-    /// Host ports of the supervisor slots.
-    pub host_ports: Vec<u32>,
-    /// Port on which the relay accepts connections from the supervisor.
-    pub guest_port: u32,
-    /// Whether to frame streams because the muxer does not propagate half-close.
-    pub framed: bool,
-    pub proxy_port: u16,
-    /// Ports and sockets that the supervisor may connect to.
-    pub ingress: Vec<Ingress>,
-    /// Whether the supervisor may also connect to other TCP ports.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub any_port: bool,
-    /// The only ports on which the relay falls back from `workload_ip` to `127.0.0.1`. `None` means all.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub loopback_ports: Option<Vec<u16>>,
-    pub socket_dir: String,
-    /// Upstreams that get a dedicated local listener.
-    pub dependencies: Vec<Dependency>,
-    pub egress_dir: String,
-    /// Whether the app may send pings.
-    pub icmp: bool,
-    /// Hosts file that `nova-init` writes.
-    pub hosts_file: String,
-    /// Modules to load, in order.
-    pub modules: Vec<String>,
-    /// Whether `nova-init` is PID 1 of a VM.
-    pub is_guest_init: bool,
-    /// UID of the relay, or `None` if only UID 0 is mapped.
-    pub relay_uid: Option<u32>,
-    /// UID of the app, or `None` if only UID 0 is mapped.
-    pub app_uid: Option<u32>,
-    pub command: Vec<String>,
-    /// Extra environment variables for the app.
-    pub env: BTreeMap<String, String>,
-    pub trust_dir: String,
-    pub relay: String,
-    /// Relay startup timeout, in seconds.
-    pub ready_timeout_s: u32,
-    /// Whether the node supervises the app's syscalls.
-    pub syscalls: bool,
-    /// Port of the node's syscall supervisor. If unset, the guest uses the default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub syscall_port: Option<u32>,
-    pub shim: String,
-    /// Whether the relay captures the app's TCP, UDP and DNS traffic.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub capture: bool,
-    /// The container to run instead of `command`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub container: Option<ContainerConfig>,
-}
-
-/// The transport between guest and host.
-#[derive(Debug, Clone, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Link {
-    /// `AF_VSOCK`, in a VM.
-    Vsock { host_cid: u32 },
-    /// Unix sockets named `host_<port>` and `guest_<port>`.
-    Unix {
-        /// Directory of the sockets, as seen in the guest.
-        dir: String,
-    },
-}
-
-/// An address on which the app listens.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Ingress {
-    /// A TCP port in the guest.
-    Tcp(u16),
-    /// The file name of a Unix socket.
-    Socket(String),
-}
-
-impl From<PortTarget> for Ingress {
-    fn from(target: PortTarget) -> Self {
-        match target {
-            PortTarget::Tcp(port) => Self::Tcp(port),
-            PortTarget::Socket(file) => Self::Socket(file),
-        }
-    }
-}
-
-/// An upstream that the app reaches through a dedicated local listener.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Dependency {
-    /// Host name, added to the hosts file.
-    pub host: String,
-    /// Port of the upstream and of its listener.
-    pub port: u16,
-    /// Loopback address that the relay listens on.
-    pub guest_ip: String,
-}
-
 /// Ports of the guest link.
 #[derive(Debug, Clone)]
 pub struct LinkPorts {
@@ -140,80 +38,10 @@ pub struct LinkPorts {
     pub syscalls: Option<u32>,
 }
 
-impl GuestConfig {
-    /// Builds the configuration for one boot of a pod.
-    pub(crate) fn new(placement: &Placement, token: &[u8; 16], ports: &LinkPorts, guest_env: GuestEnvironment) -> Self {
-        let dependencies = placement.endpoint.dependencies.iter().map(|dependency| Dependency {
-            host: dependency.host.to_string(),
-            port: dependency.port,
-            guest_ip: dependency.guest_ip.map(|ip| ip.to_string()).unwrap_or_default(),
-        });
-
-        let command = placement.guest.command.iter().map(|arg| guest_env.translate(arg)).collect();
-
-        // A Kubernetes pod's apps are given no proxy variables.
-        let is_pod = placement.sandbox.is_some();
-        let ingress: Vec<Ingress> = placement.ingress_targets().into_iter().map(Ingress::from).collect();
-        let proxy_port = if is_pod {
-            (CONTAINER_PROXY_PORT..u16::MAX).find(|port| !ingress.contains(&Ingress::Tcp(*port))).unwrap_or(PROXY_PORT)
-        } else {
-            PROXY_PORT
-        };
-
-        Self {
-            workload: placement.endpoint.workload.id.to_string(),
-            workload_ip: placement.endpoint.ip.to_string(),
-            boot_token: hex::encode(token),
-            link: guest_env.link,
-            host_ports: ports.host.clone(),
-            guest_port: ports.guest,
-            framed: !placement.half_close && !guest_env.supports_half_close,
-            proxy_port,
-            ingress,
-            any_port: placement.accepts_any_port(),
-            // Software for Kubernetes relies on loopback listeners being private to the pod.
-            loopback_ports: is_pod.then(|| placement.loopback_ports.clone()),
-            socket_dir: SOCKET_DIR.to_owned(),
-            dependencies: dependencies.collect(),
-            egress_dir: EGRESS_DIR.to_owned(),
-            icmp: guest_env.has_tun,
-            hosts_file: "/etc/hosts".into(),
-            modules: guest_env.modules,
-            is_guest_init: guest_env.is_guest_init,
-            relay_uid: guest_env.separate_users.then_some(RELAY_UID),
-            app_uid: guest_env.separate_users.then_some(APP_UID),
-            command,
-            env: placement.guest.env.clone(),
-            trust_dir: TRUST_DIR.to_owned(),
-            relay: format!("{}/nova-relay", guest_env.bin_dir),
-            ready_timeout_s: guest_env.ready_timeout_s,
-            // Profiles are looked up by image digest, so an app without one cannot be supervised.
-            syscalls: ports.syscalls.is_some() && placement.is_supervised(),
-            syscall_port: ports.syscalls,
-            shim: format!("{}/nova-shim", guest_env.bin_dir),
-            capture: is_pod,
-            container: None,
-        }
-    }
-
-    /// Replaces the bare app with a container.
-    pub(crate) fn with_container(self, container: ContainerConfig) -> Self {
-        Self {
-            command: Vec::new(),
-            env: BTreeMap::new(),
-            container: Some(container),
-            app_uid: None,
-            capture: true,
-            proxy_port: CONTAINER_PROXY_PORT,
-            ..self
-        }
-    }
-}
-
 /// Settings that depend on the guest runtime.
 #[derive(Debug, Clone)]
 pub(crate) struct GuestEnvironment {
-    pub link: Link,
+    pub link: HostLink,
     pub modules: Vec<String>,
     /// Whether `nova-init` is PID 1 of a VM.
     pub is_guest_init: bool,
@@ -237,4 +65,106 @@ impl GuestEnvironment {
             None => arg.to_owned(),
         }
     }
+}
+
+/// Builds the configuration for one boot of a pod.
+pub(super) fn build(boot: &BootSpec<'_>, env: &GuestEnvironment) -> Result<GuestConfig, GuestError> {
+    let placement = boot.placement;
+    let IpAddr::V4(workload_ip) = placement.endpoint.ip else {
+        return Err(GuestError::Placement("guests do not support IPv6: use an IPv4 workload_ip".to_owned()));
+    };
+
+    let mut config = GuestConfig {
+        workload: placement.endpoint.workload.id.to_string(),
+        workload_ip,
+        relay: relay_settings(boot, env)?,
+        socket_gid: None,
+        socket_volume: None,
+        egress_dir: Some(EGRESS_DIR.into()),
+        icmp: env.has_tun,
+        hosts_file: Some("/etc/hosts".into()),
+        modules: env.modules.iter().map(PathBuf::from).collect(),
+        is_guest_init: env.is_guest_init,
+        relay_uid: env.separate_users.then_some(RELAY_UID),
+        app_uid: env.separate_users.then_some(APP_UID),
+        command: placement.guest.command.iter().map(|arg| env.translate(arg)).collect(),
+        container: None,
+        on_exit: None,
+        env: placement.guest.env.clone(),
+        trust_dir: Some(TRUST_DIR.into()),
+        relay_program: env.translate("/nova/nova-relay").into(),
+        ready_timeout_s: env.ready_timeout_s,
+        // Profiles are looked up by image digest, so an app without one cannot be supervised.
+        syscalls: boot.ports.syscalls.is_some() && placement.is_supervised(),
+        syscall_port: boot.ports.syscalls.unwrap_or(SYSCALL_PORT),
+        shim_program: env.translate("/nova/nova-shim").into(),
+    };
+
+    if let Some(container) = boot.container {
+        set_container(&mut config, container.config.clone());
+    }
+    Ok(config)
+}
+
+/// Replaces the bare app with a container.
+fn set_container(config: &mut GuestConfig, container: ContainerConfig) {
+    config.command.clear();
+    config.env.clear();
+    config.app_uid = None;
+
+    config.container = Some(container);
+    config.relay.capture = true;
+    config.relay.proxy_port = CONTAINER_PROXY_PORT;
+}
+
+fn relay_settings(boot: &BootSpec<'_>, env: &GuestEnvironment) -> Result<RelaySettings, GuestError> {
+    let placement = boot.placement;
+    let ingress: Vec<_> = placement.ingress_targets().into_iter().map(ingress_target).collect();
+
+    // A Kubernetes pod's apps are given no proxy variables.
+    let is_pod = placement.sandbox.is_some();
+    let proxy_port = if is_pod {
+        (CONTAINER_PROXY_PORT..u16::MAX)
+            .find(|port| !ingress.contains(&IngressTarget::Tcp(*port)))
+            .unwrap_or(PROXY_PORT)
+    } else {
+        PROXY_PORT
+    };
+
+    Ok(RelaySettings {
+        boot_token: BootToken(boot.token),
+        link: env.link.clone(),
+        host_ports: boot.ports.host.clone(),
+        guest_port: boot.ports.guest,
+        framed: !placement.half_close && !env.supports_half_close,
+        proxy_port,
+        ingress,
+        any_port: placement.accepts_any_port(),
+        // Software for Kubernetes relies on loopback listeners being private to the pod.
+        loopback_ports: is_pod.then(|| placement.loopback_ports.clone()),
+        socket_dir: DEFAULT_SOCKET_DIR.into(),
+        dependencies: dependencies(placement)?,
+        max_connections: DEFAULT_MAX_CONNECTIONS,
+        capture: is_pod,
+    })
+}
+
+fn ingress_target(target: PortTarget) -> IngressTarget {
+    match target {
+        PortTarget::Tcp(port) => IngressTarget::Tcp(port),
+        PortTarget::Socket(file) => IngressTarget::Socket(file),
+    }
+}
+
+fn dependencies(placement: &Placement) -> Result<Vec<Dependency>, GuestError> {
+    let mut dependencies = Vec::new();
+    for dependency in &placement.endpoint.dependencies {
+        let host = dependency.host.to_string();
+        let Some(IpAddr::V4(guest_ip)) = dependency.guest_ip else {
+            return Err(GuestError::Placement(format!("dependency {host} has no address in the guest: set guest_ip")));
+        };
+        dependencies.push(Dependency { host, port: dependency.port, guest_ip, socket: None });
+    }
+
+    Ok(dependencies)
 }

@@ -19,11 +19,12 @@ use anyhow::Context;
 use clap::Args;
 use nova_daemon::error_chain;
 use nova_kata::shim::{DEFAULT_SHIM_DIRS, GuestLocation, ShimError, locate};
+use nova_proto::guest::HostLink;
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::config::{GuestEnvironment, Link};
+use super::config::GuestEnvironment;
 use super::sandbox::{create_export_dir, start_runc};
 use super::service::ServiceGuest;
 use super::trust::TrustMirror;
@@ -62,6 +63,12 @@ impl KataOptions {
             None => Map::new(),
         };
         Ok(KataGuests { dirs: self.kata_shims.clone(), settings, programs })
+    }
+}
+
+impl Default for KataOptions {
+    fn default() -> Self {
+        Self { kata_shims: DEFAULT_SHIM_DIRS.map(PathBuf::from).into(), kata_settings: None }
     }
 }
 
@@ -149,7 +156,7 @@ impl KataGuests {
 
 fn guest_env(address: &GuestLocation) -> GuestEnvironment {
     GuestEnvironment {
-        link: Link::Vsock { host_cid: 2 },
+        link: HostLink::Vsock { host_cid: 2 },
         modules: Vec::new(),
         is_guest_init: false,
         separate_users: true,

@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nova_images::{BaseImage, ImageSpec, Machine};
+use nova_proto::guest::HostLink;
 use tokio::sync::{Mutex, OnceCell};
 
 use super::accel::{AccelPolicy, AccelSelector, tsc_khz};
-use super::config::{GuestEnvironment, Link};
-use super::gate::SocketGate;
+use super::boot_socket::BootSocket;
+use super::config::GuestEnvironment;
 use super::image::DeviceSource;
 use super::{
     Accel, BootSpec, Guest, GuestError, config_bytes, io_error, off_thread, serial, virtiofs, wait_for_socket,
@@ -281,7 +282,7 @@ impl Microvm {
         Ok(storage)
     }
 
-    /// Starts `vhost-device-vsock` between the pod's hybrid socket and `uplink`, which QEMU connects to, and gates the
+    /// Starts `vhost-device-vsock` between the pod's hybrid socket and `uplink`, which QEMU connects to, and hides the
     /// hybrid socket.
     async fn serve_vsock(
         &self,
@@ -307,17 +308,17 @@ impl Microvm {
         wait_for_socket(uplink, &vhost).await?;
         wait_for_socket(&socket, &vhost).await?;
 
-        let gate = SocketGate::new(boot.dirs, &boot.placement.socket_file);
-        gate.close().map_err(io_error("rename", &socket))?;
-        match gate.open_when_ready() {
-            Some(gate) => Ok(vec![gate, vhost]),
+        let boot_socket = BootSocket::new(boot.dirs, &boot.placement.socket_file);
+        boot_socket.hide().map_err(io_error("rename", &socket))?;
+        match boot_socket.publish_when_ready() {
+            Some(publisher) => Ok(vec![publisher, vhost]),
             None => Ok(vec![vhost]),
         }
     }
 
     fn guest_env(&self, base: &BaseImage) -> GuestEnvironment {
         GuestEnvironment {
-            link: Link::Vsock { host_cid: 2 },
+            link: HostLink::Vsock { host_cid: 2 },
             modules: base.modules.clone(),
             is_guest_init: true,
             separate_users: true,
@@ -360,7 +361,8 @@ impl Microvm {
         serial: &Path,
     ) -> Vec<String> {
         let memory = if guest.memory_mib == 0 { DEFAULT_MEMORY_MIB } else { guest.memory_mib };
-        let cpus = guest.image.as_ref().and_then(|image| image.millicpus).map_or(1, |milli| milli.div_ceil(1000));
+        let cpus =
+            guest.image.as_ref().and_then(|image| image.options.millicpus).map_or(1, |milli| milli.div_ceil(1000));
 
         let machine = match self.options.machine {
             // Under KVM there is no RTC by default, and the guest kernel waits a second for one.

@@ -1,8 +1,8 @@
 //! Starts and stops the guests that pods run in.
 
 mod accel;
+mod boot_socket;
 pub(crate) mod config;
-mod gate;
 mod image;
 mod kata;
 mod kvm;
@@ -23,11 +23,12 @@ use std::{fs, io};
 
 use nova_images::ImageError;
 use nova_kata::shim::{GuestLocation, ShimError};
+use nova_proto::spec::Runtime;
 
 pub(crate) use accel::AccelSelector;
 pub use accel::{Accel, AccelPolicy};
 pub(crate) use image::VolumeClaim;
-pub use image::{Container, ImageHost, ImageOptions, JailedTools};
+pub use image::{Container, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits};
 pub use kata::{KataGuests, KataOptions};
 pub use kvm::{KvmError, check_kvm};
 pub use microvm::{Microvm, MicrovmOptions, VsockBackend};
@@ -42,8 +43,8 @@ use crate::dirs;
 use crate::launch::{Jail, Launch, Role};
 use crate::placement::Placement;
 pub use crate::sandbox::{Sandbox, SandboxKind};
-use config::{GuestConfig, LinkPorts};
-use gate::SocketGate;
+use boot_socket::BootSocket;
+use config::LinkPorts;
 use service::ServiceGuest;
 
 /// Timeout for the muxer to create the hybrid socket.
@@ -73,6 +74,8 @@ pub enum GuestError {
     /// The placement requires a feature that this kind of guest lacks.
     #[error("{0}")]
     Placement(String),
+    #[error("{0}: remove the limit, use a microVM, or start the agent with --container-cgroup")]
+    Limit(UnenforceableLimitError),
     #[error("KVM does not work: {0}; fix: {remedy}", remedy = .0.remedy())]
     Kvm(KvmError),
     #[error("cannot start guests: {0} is missing; install it")]
@@ -162,9 +165,9 @@ impl PodDirs {
     }
 }
 
-/// The runtime that starts guests.
+/// The driver that starts guests.
 #[derive(Debug)]
-pub enum GuestRuntime {
+pub enum GuestDriver {
     /// Only writes `guest.json`, for an externally started guest.
     None,
     /// A process tree in its own namespaces, behind the emulated muxer.
@@ -222,6 +225,7 @@ impl BootSpec<'_> {
             console_token: config.console_token,
             dir: dir.clone(),
             wait_for_attach: *wait_for_attach,
+            has_clock: self.placement.guest.runtime == Runtime::Microvm,
             tty: config.process.tty,
             stdin: config.process.stdin,
         };
@@ -267,16 +271,18 @@ pub struct Guest {
     sandbox: Option<ServiceGuest>,
 }
 
-impl GuestRuntime {
+impl GuestDriver {
     /// Starts the guest for `boot`, leaving nothing running on failure.
     ///
-    /// A microVM's hybrid socket appears once it has booted. Containers are started externally.
+    /// A microVM's hybrid socket appears once it has booted.
     pub async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
-        let is_container = boot.placement.is_container();
+        let is_external = boot.placement.guest.runtime == Runtime::External;
         match self {
-            Self::Process(process) if !is_container => process.start(boot).await,
-            Self::Microvm(microvm) if !is_container => microvm.start(boot).await,
-            Self::Kata(kata) if !is_container => kata.start(boot).await,
+            Self::Process(process) if !is_external => process.start(boot).await,
+            Self::Microvm(microvm) if !is_external => microvm.start(boot).await,
+            Self::Kata(kata) if !is_external => kata.start(boot).await,
+            // The relay supports only IPv4, so this pod can only serve on a Unix socket.
+            _ if boot.placement.endpoint.ip.is_ipv6() => Ok(Guest::default()),
             // The pod runs externally, and its relay needs only `guest.json`.
             _ => {
                 process::write_config(boot, ProcessGuests::guest_env("/nova/link"))?;
@@ -285,14 +291,26 @@ impl GuestRuntime {
         }
     }
 
-    /// Checks that the runtime can run the pod's image, if it has one.
+    /// Checks that the driver can run the pod's image, if it has one.
     pub(crate) fn check_image(&self, placement: &Placement) -> Result<(), GuestError> {
-        let message = match (self, placement.guest.image.as_ref().map(|image| image.shares_kernel)) {
-            (_, None) | (Self::Microvm(_), Some(false)) | (Self::Process(_), Some(true)) => return Ok(()),
-            (Self::Process(_), _) => "this node has no microVMs: use --guests microvm, or set sandbox: container",
+        if placement.guest.image.is_none() {
+            return Ok(());
+        }
+
+        let message = match (self, placement.guest.runtime) {
+            (Self::Microvm(_), Runtime::Microvm) | (Self::Process(_), Runtime::Container) => return Ok(()),
+            (Self::Process(_), _) => "this node has no microVMs: use --guests microvm, or set runtime: container",
             _ => "guest.image needs an agent that starts guests: use --guests microvm",
         };
         Err(GuestError::Placement(message.to_owned()))
+    }
+
+    /// Returns the runtime that the pod gets on this node.
+    pub(crate) fn runtime(&self, placement: &Placement) -> Runtime {
+        match (self, placement.guest.runtime) {
+            (Self::Kata(_), Runtime::Microvm) if placement.guest.image.is_none() => Runtime::Kata,
+            (_, requested) => requested,
+        }
     }
 
     /// Returns the log to which nova-init writes.
@@ -324,9 +342,9 @@ impl GuestRuntime {
             kata.attach(guest, dirs, placement);
             guest.mirror_trust();
         }
-        if matches!(self, Self::Microvm(_)) && !placement.is_container() {
-            if let Some(gate) = SocketGate::new(dirs, &placement.socket_file).open_when_ready() {
-                guest.children.push(gate);
+        if matches!(self, Self::Microvm(_)) && placement.guest.runtime != Runtime::External {
+            if let Some(publisher) = BootSocket::new(dirs, &placement.socket_file).publish_when_ready() {
+                guest.children.push(publisher);
             }
             guest.children.push(serial::watch(&dirs.console_log(), placement.guest.image.is_some()));
         }
@@ -517,10 +535,7 @@ fn explain_exit(child: &ManagedProcess) -> Option<String> {
 
 /// Serializes the `guest.json` for `boot`.
 fn config_bytes(boot: &BootSpec<'_>, env: config::GuestEnvironment) -> Result<Vec<u8>, GuestError> {
-    let mut config = GuestConfig::new(boot.placement, &boot.token, boot.ports, env);
-    if let Some(container) = boot.container {
-        config = config.with_container(container.config.clone());
-    }
+    let config = config::build(boot, &env)?;
     to_json(&config)
 }
 

@@ -4,18 +4,11 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 
+use nova_proto::serial::InitReport;
 use serde::{Deserialize, Serialize};
 
 use crate::console::ContainerStatus;
 
-/// Prefix of the lines that nova-init writes to the console.
-const INIT_PREFIX: &str = "nova-init: ";
-/// nova-init's last line after a bare app has ended.
-const EXIT_LINE: &str = "guest exited with code ";
-/// Start of nova-init's last line if it has failed.
-const ERROR_LINE: &str = "error: ";
-/// Part of the line with which nova-init reports that it kills the app.
-const ABORT_LINE: &str = "shutting down the guest";
 /// The kernel's line when nova-init cannot run, for example for lack of memory.
 const PANIC_LINE: &str = "Kernel panic";
 const TAIL_BYTES: u64 = 64 * 1024;
@@ -58,17 +51,18 @@ impl Outcome {
 
 /// Returns the exit code or the fatal error at the end of a console log. The app can forge both, but only for itself.
 fn parse_console(text: &str) -> Option<Result<u8, &str>> {
-    let mut lines = text.lines().rev().filter_map(|line| Some(line.split_once(INIT_PREFIX)?.1.trim_end()));
-    let last = lines.next();
-    if let Some(code) = last.and_then(|line| line.strip_prefix(EXIT_LINE)?.parse().ok()) {
-        return match lines.take(3).find(|line| line.contains(ABORT_LINE)) {
-            Some(abort) => Some(Err(abort)),
-            None => Some(Ok(code)),
-        };
-    }
-
-    if let Some(error) = last.and_then(|line| line.strip_prefix(ERROR_LINE)) {
-        return Some(Err(error));
+    let mut reports = text.lines().rev().filter_map(InitReport::parse);
+    match reports.next() {
+        Some(InitReport::Exited(code)) => {
+            for report in reports.take(3) {
+                if let InitReport::Aborting(cause) = report {
+                    return Some(Err(cause));
+                }
+            }
+            return Some(Ok(code));
+        }
+        Some(InitReport::Failed(error)) => return Some(Err(error)),
+        _ => {}
     }
 
     let panic = text.lines().rev().find_map(|line| line.get(line.find(PANIC_LINE)?..))?;
@@ -101,11 +95,11 @@ mod tests {
 
     #[test]
     fn finds_exit_code_or_cause() {
-        let abort = "relay exited with code 9: shutting down the guest";
+        let abort = "relay exited with code 9";
         for (text, expected) in [
             ("no newlinenova-init: guest exited with code 127\r\n[ 2.1] reboot: Power down\r\n", Some(Ok(127))),
             ("nova-init: guest exited with code 1\nnova-init: guest exited with code 0\n", Some(Ok(0))),
-            (&format!("nova-init: {abort}\nnova-init: guest exited with code 70\n"), Some(Err(abort))),
+            (&format!("{}\n{}\n", InitReport::Aborting(abort), InitReport::Exited(70)), Some(Err(abort))),
             ("nova-init: relay ready\nnova-init: error: cannot start x\n", Some(Err("cannot start x"))),
             ("[ 0.9] Kernel panic - out of memory\n[ 1.0] trace\n", Some(Err("Kernel panic - out of memory"))),
             ("nova-init: relay ready\nhello\n", None),

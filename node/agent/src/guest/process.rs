@@ -14,8 +14,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use nova_images::{APP_UID, RELAY_UID};
+use nova_proto::guest::HostLink;
 
-use super::config::{GuestEnvironment, Link, LinkPorts};
+use super::config::{GuestEnvironment, LinkPorts};
 use super::image::DeviceSource;
 use super::{BootSpec, Container, Guest, GuestError, config_bytes, io_error, wait_for_socket, write_private};
 use crate::launch::{ContainerMounts, Jail, Launch, Mounts, Role};
@@ -42,7 +43,7 @@ fn has_tun() -> bool {
 impl ProcessGuests {
     pub(super) fn guest_env(link: &str) -> GuestEnvironment {
         GuestEnvironment {
-            link: Link::Unix { dir: link.to_owned() },
+            link: HostLink::Unix { dir: link.into() },
             modules: Vec::new(),
             is_guest_init: false,
             separate_users: has_separate_users(),
@@ -95,7 +96,7 @@ impl ProcessGuests {
     /// Explains the failures that the guest could only report as a missing file.
     fn check_requirements(&self, boot: &BootSpec<'_>) -> Result<(), GuestError> {
         if boot.container.is_some() {
-            let message = "the container sandbox needs read and write access to /dev/net/tun: run `modprobe tun`, \
+            let message = "a container needs read and write access to /dev/net/tun: run `modprobe tun`, \
                            and `chmod 666 /dev/net/tun`";
             return if has_tun() { Ok(()) } else { Err(GuestError::Program(message.to_owned())) };
         }
@@ -134,7 +135,8 @@ impl ProcessGuests {
             hide: self.hide.clone(),
             container: container.map(container_mounts),
         };
-        Launch::with_private_network(command).with_mounts(mounts)
+        let cgroup = container.and_then(|container| container.cgroup.clone());
+        Launch::with_private_network(command).with_mounts(mounts).with_guest_cgroup(cgroup)
     }
 }
 

@@ -1,30 +1,29 @@
 //! `nova-init` in service mode, which waits in a sandbox for its configuration and starts no app.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use nova_daemon::error_chain;
 use nova_kata::push::{PushOutcome, push};
 use nova_kata::shim::GuestLocation;
+use nova_proto::guest::GuestConfig;
 use serde_json::{Map, Value};
 
-use super::config::{GuestEnvironment, READY_TIMEOUT_S};
+use super::config::{self, GuestEnvironment};
 use super::process::GUEST_RUN;
 use super::trust::{SANDBOX_TRUST_DIR, TrustMirror};
-use super::{BootSpec, GuestError, config_bytes};
+use super::{BootSpec, GuestError, to_json};
 use crate::placement::Placement;
 use crate::sandbox::{Sandbox, SandboxKind};
 
 /// Time allowed for a guest to accept its configuration, on top of the relay and forwarder readiness timeout.
 const CONFIG_PUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// `guest.json` keys that only apply when nova-init starts the app. In a sandbox the container runtime starts it.
-const APP_KEYS: [&str; 7] = ["command", "env", "app_uid", "egress_dir", "hosts_file", "socket_dir", "trust_dir"];
 /// The directory in which kata-agent keeps the tmpfs of each mount of type `ephemeral`, under both shims.
 const KATA_EPHEMERAL_DIR: &str = "/run/kata-containers/sandbox/ephemeral";
 /// Name of a runc pod's socket volume in [`GUEST_RUN`].
 pub(super) const RUNC_SOCKET_DIR: &str = "sockets";
-/// `guest.json` keys that keep their defaults. In a sandbox, nova-init finds these programs beside itself.
-const PROGRAM_KEYS: [&str; 2] = ["relay", "shim"];
 
 /// The guest of a sandbox.
 pub(super) struct ServiceGuest {
@@ -50,23 +49,12 @@ impl ServiceGuest {
         guest_env: GuestEnvironment,
         settings: &Map<String, Value>,
     ) -> Result<Self, GuestError> {
-        let json_error = |error: serde_json::Error| GuestError::Program(error.to_string());
-        let bytes = config_bytes(boot, guest_env)?;
-        let mut config: Map<String, Value> = serde_json::from_slice(&bytes).map_err(json_error)?;
+        let config = service_config(boot, &guest_env)?;
+        let config = with_overrides(&config, settings)
+            .map_err(|error| GuestError::Program(format!("invalid --kata-settings: {error}")))?;
 
-        config.retain(|key, _| !APP_KEYS.contains(&key.as_str()) && !PROGRAM_KEYS.contains(&key.as_str()));
-        if boot.placement.sandbox.is_some() {
-            config.insert("trust_dir".to_owned(), SANDBOX_TRUST_DIR.into());
-        }
-        if boot.placement.has_socket_volume() {
-            config.insert("socket_volume".to_owned(), socket_volume_dir(boot.placement).into());
-        }
-        config.extend(settings.clone());
-
-        let ready_timeout_s = config.get("ready_timeout_s").and_then(Value::as_u64).unwrap_or(READY_TIMEOUT_S.into());
-        let timeout = CONFIG_PUSH_TIMEOUT + Duration::from_secs(ready_timeout_s);
-        let config = serde_json::to_vec(&config).map_err(json_error)?;
-        Ok(Self { config, timeout, ..self })
+        let timeout = CONFIG_PUSH_TIMEOUT + config.ready_timeout();
+        Ok(Self { config: to_json(&config)?, timeout, ..self })
     }
 
     /// Pushes the configuration to the guest. On failure the sandbox must be destroyed without starting any container.
@@ -88,6 +76,38 @@ impl ServiceGuest {
         };
         Err(GuestError::Program(reason))
     }
+}
+
+fn service_config(boot: &BootSpec<'_>, guest_env: &GuestEnvironment) -> Result<GuestConfig, GuestError> {
+    let mut config = GuestConfig {
+        // The container runtime starts the app.
+        command: Vec::new(),
+        env: BTreeMap::new(),
+        app_uid: None,
+        egress_dir: None,
+        hosts_file: None,
+        trust_dir: None,
+        // `nova-init` finds these beside itself.
+        relay_program: PathBuf::new(),
+        shim_program: PathBuf::new(),
+        ..config::build(boot, guest_env)?
+    };
+
+    if boot.placement.sandbox.is_some() {
+        config.trust_dir = Some(SANDBOX_TRUST_DIR.into());
+    }
+    if boot.placement.has_socket_volume() {
+        config.socket_volume = Some(socket_volume_dir(boot.placement).into());
+    }
+    Ok(config)
+}
+
+fn with_overrides(config: &GuestConfig, settings: &Map<String, Value>) -> serde_json::Result<GuestConfig> {
+    let mut merged = serde_json::to_value(config)?;
+    for (key, value) in settings {
+        merged[key] = value.clone();
+    }
+    serde_json::from_value(merged)
 }
 
 /// Returns the path of the pod's socket volume as `nova-init` sees it.

@@ -45,6 +45,7 @@ impl Launch {
         let program = fs::canonicalize(name).with_context(context)?;
         let device = self.device.as_deref().map(open_device).transpose()?;
         let role = jail.role();
+        let system_roots = jail.system_roots.clone();
 
         for (path, is_read_only) in &self.disks {
             if *is_read_only {
@@ -68,6 +69,9 @@ impl Launch {
         let mut command = Command::new(program);
         command.env_clear();
         command.envs(std::env::vars_os().filter(|(name, _)| VARIABLES.iter().any(|inherited| name == inherited)));
+        if let Some(path) = system_roots {
+            command.env("SSL_CERT_FILE", path);
+        }
         for (set, disk) in disks.iter().enumerate() {
             command.args(["-add-fd", &format!("fd={},set={set}", disk.as_raw_fd())]);
         }

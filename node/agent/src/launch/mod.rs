@@ -17,6 +17,7 @@
 //! A detached child has no parent-death signal. It waits until the agent has recorded it for later adoption, and exits
 //! if the agent dies first.
 
+mod cgroup;
 mod confine;
 mod jail;
 mod jailed;
@@ -41,6 +42,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::{getpid, getppid};
 use serde::{Deserialize, Serialize};
 
+use cgroup::GuestCgroup;
 pub use jail::{Jail, Role};
 pub use mounts::Mounts;
 pub(crate) use mounts::{ContainerMounts, STORAGE_DIR};
@@ -94,6 +96,9 @@ pub struct Launch {
     /// The pod cgroup below which the child runs.
     #[serde(default)]
     cgroup: Option<PathBuf>,
+    /// The cgroup directory that is created for a child with `mounts`.
+    #[serde(default)]
+    guest_cgroup: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -131,6 +136,7 @@ impl Launch {
             share: None,
             jail: None,
             cgroup: None,
+            guest_cgroup: None,
         }
     }
 
@@ -147,6 +153,12 @@ impl Launch {
     #[must_use]
     pub(crate) fn with_mounts(self, mounts: Mounts) -> Self {
         Self { mounts: Some(mounts), ..self }
+    }
+
+    /// Gives a child with its own mounts a new cgroup at `dir`, as the root of its cgroup namespace.
+    #[must_use]
+    pub(crate) fn with_guest_cgroup(self, dir: Option<PathBuf>) -> Self {
+        Self { guest_cgroup: dir, ..self }
     }
 
     /// Passes `device` as stdin, so that a jailed child's user does not need permission to open it.
@@ -221,6 +233,7 @@ impl Launch {
         }
 
         if let Some(mounts) = &launch.mounts {
+            let _cgroup = launch.guest_cgroup.as_deref().map(GuestCgroup::create).transpose()?;
             let others = CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
             unshare(CloneFlags::CLONE_NEWNS | others).context(UNSHARE_ERROR)?;
             let overlays = mounts.apply()?;

@@ -12,7 +12,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::{Pid, alarm, getpid};
 
 use super::overlay::Overlays;
-use super::{Launch, leave_session, mounts};
+use super::{Launch, cgroup, leave_session, mounts};
 
 /// The longest time for which a read-only share misses a change on the host, in seconds. virtiofsd uses the same.
 const REFRESH_INTERVAL_SECS: u32 = 1;
@@ -42,6 +42,10 @@ impl Launch {
         nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).context("failed to set the parent-death signal")?;
         ping_parent().context("parent process has exited")?;
         SigSet::all().thread_unblock().context("cannot unblock signals")?;
+
+        if let Some(dir) = &self.guest_cgroup {
+            cgroup::enter(dir).with_context(|| format!("cannot enter the cgroup {}", dir.display()))?;
+        }
         if let Some(mounts) = &self.mounts {
             mounts::mount_procfs();
             if mounts.container.is_some() {

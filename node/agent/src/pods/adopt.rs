@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use nova_daemon::error_chain::format_error_chain;
 use nova_proto::control::State;
 use nova_proto::ids::BootToken;
+use nova_proto::spec::Runtime;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -121,7 +122,7 @@ impl Node {
     /// stay readable by other agent versions.
     pub(super) fn link_record(&self, placement: &Placement) -> Value {
         let ports = self.link_ports(placement);
-        let guests = self.runtime(placement).name();
+        let guests = self.driver(placement).name();
         let mut link = json!({"host": ports.host, "guest": ports.guest, "syscalls": ports.syscalls, "guests": guests});
 
         let workload = self.managed_workload(placement);
@@ -161,7 +162,7 @@ impl Node {
         if boot.link != self.link_record(&placement) {
             return Err("this agent uses different ports or a different guest backend".into());
         }
-        if !placement.shares_kernel() && !self.children.users.reserve(pod_uid, boot.vmm_user) {
+        if placement.guest.runtime != Runtime::Container && !self.children.users.reserve(pod_uid, boot.vmm_user) {
             return Err("VMM user is outside --vmm-users".into());
         }
 

@@ -6,6 +6,7 @@ use nova_model::{Backend, Dependency, HealthCheck, HealthPlan, Limits, Port, Por
 use nova_proto::control::endpoint::Backend as WireBackend;
 use nova_proto::control::port::{Mode as WireMode, Proto};
 use nova_proto::control::{self, HybridVsock, State, UdsCarrier};
+use nova_proto::spec::Runtime;
 use serde_json::Value;
 
 use crate::delivery::SocketStatus;
@@ -31,7 +32,9 @@ pub(super) fn endpoint(
     // A container without a usable socket falls back to a relay. Omit its request, or supervisors would treat it as a
     // guest asking for an unsupported delivery.
     let delivery = match socket {
-        Some(socket) if socket.path.is_some() || !placement.is_container() => socket.requested.clone(),
+        Some(socket) if socket.path.is_some() || placement.guest.runtime != Runtime::External => {
+            socket.requested.clone()
+        }
         _ => String::new(),
     };
 
@@ -48,7 +51,7 @@ pub(super) fn endpoint(
         dependencies: endpoint.dependencies.iter().map(dependency).collect(),
         credentials: endpoint.credentials.iter().cloned().collect(),
         boot_token: token.to_vec(),
-        image_digest: endpoint.image.as_ref().map(ToString::to_string).unwrap_or_default(),
+        image_digest: endpoint.image_digest.as_ref().map(ToString::to_string).unwrap_or_default(),
         drain_timeout_ms: Some(u32::try_from(endpoint.drain_timeout.as_millis()).unwrap_or(u32::MAX)),
         backend: Some(backend),
         delivery,

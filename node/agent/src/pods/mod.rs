@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use nova_model::Backend;
 use nova_proto::ids::WorkloadKey;
+use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -22,7 +23,7 @@ use crate::dedicated::DedicatedInstance;
 use crate::delivery::{SocketDelivery, SocketStatus};
 use crate::failure::FailureReason;
 use crate::guest::config::LinkPorts;
-use crate::guest::{Accel, GuestRuntime, ImageHost, Outcome, PodDirs};
+use crate::guest::{Accel, GuestDriver, ImageHost, Outcome, PodDirs};
 use crate::history::History;
 use crate::launch::Role;
 use crate::lock;
@@ -110,7 +111,7 @@ pub struct PodStatus {
 pub struct Node {
     /// The endpoint table published to supervisors.
     pub table: Arc<EndpointTable>,
-    pub guests: GuestRuntime,
+    pub guests: GuestDriver,
     /// Support for OCI images, if the node has a state directory.
     pub images: Option<ImageHost>,
     pub routes: Routes,
@@ -144,11 +145,13 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the runtime of the pod's guest.
-    fn runtime(&self, placement: &Placement) -> &GuestRuntime {
+    /// Returns the driver of the pod's guest.
+    fn driver(&self, placement: &Placement) -> &GuestDriver {
         match (&self.guests, &self.images) {
-            (GuestRuntime::Microvm(_), Some(images)) if placement.shares_kernel() => &images.sandbox,
-            (runtime, _) => runtime,
+            (GuestDriver::Microvm(_), Some(images)) if placement.guest.runtime == Runtime::Container => {
+                &images.containers
+            }
+            (driver, _) => driver,
         }
     }
 
@@ -164,7 +167,7 @@ impl Node {
 
     /// Determines how the pod's last boot ended. `cause` applies if the guest has not reported that.
     fn outcome(&self, placement: &Placement, cause: &str) -> Outcome {
-        let console = self.runtime(placement).console_log(&self.dirs(placement));
+        let console = self.driver(placement).console_log(&self.dirs(placement));
         Outcome::read(self.container_status(placement).as_ref(), &console, cause)
     }
 
@@ -194,10 +197,10 @@ impl Node {
 
     /// Returns the user of the pod's VMM, muxer and monitor, or `None` if it is the agent's.
     fn vmm_user(&self, placement: &Placement) -> Option<u32> {
-        let is_jailed = match self.runtime(placement) {
-            GuestRuntime::Microvm(_) => !placement.is_container(),
-            GuestRuntime::Process(_) => placement.shares_kernel(),
-            GuestRuntime::None | GuestRuntime::Kata(_) => false,
+        let is_jailed = match self.driver(placement) {
+            GuestDriver::Microvm(_) => placement.guest.runtime != Runtime::External,
+            GuestDriver::Process(_) => placement.guest.runtime == Runtime::Container,
+            GuestDriver::None | GuestDriver::Kata(_) => false,
         };
 
         let default = if is_jailed { Role::Vmm.default_user() } else { None };
@@ -295,7 +298,7 @@ pub type PodResult = Result<watch::Receiver<PodStatus>, UnknownPodError>;
 
 /// An admin request named a pod that is not on this node.
 #[derive(Debug, thiserror::Error)]
-#[error("no pod {0} on this node; see `nova-agent status`")]
+#[error("no pod {0} on this node")]
 pub struct UnknownPodError(String);
 
 impl Pods {

@@ -22,8 +22,15 @@ use crate::launch::{Jail, Role};
 const DEDICATED_ROOTS: &str = ".d";
 
 /// Keys of files that a supervisor reads or connects to. They are replaced while it runs, so it gets their directories.
-const INPUT_FILES: [&str; 6] =
-    ["endpoints.control", "endpoints.file", "policy.bundle", "policy.keys", "profiles.keys", "resolver.hosts_file"];
+const INPUT_FILES: [&str; 7] = [
+    "endpoints.control",
+    "endpoints.file",
+    "policy.bundle",
+    "policy.keys",
+    "profiles.keys",
+    "resolver.hosts_file",
+    "resolver.resolv_conf",
+];
 const INPUT_DIRS: [&str; 3] = ["identity.dir", "credentials.dir", "profiles.dir"];
 /// Keys of paths that a supervisor creates.
 const OUTPUT_FILES: [&str; 4] = ["audit.file", "admin.socket", "policy.store", "node.run_dir"];

@@ -36,6 +36,8 @@ pub struct SupervisorLauncher {
     pub run_dir: PathBuf,
     /// Whether supervisors run in [jails](jail).
     pub is_jailed: bool,
+    /// The root certificates of jailed supervisors, as a PEM file.
+    pub system_roots: Option<PathBuf>,
     /// Records persisted for the next agent process.
     pub records: RecordStore<SupervisorRecord>,
 }
@@ -236,7 +238,11 @@ impl SupervisorMonitor {
         let namespace = self.dedicated_network.map(DedicatedNetwork::namespace).or_else(|| namespace.clone());
         let mut launch = Launch::supervisor(command, namespace);
         if self.launcher.is_jailed {
-            launch = launch.in_jail(jail::from_config(&self.config, name == SYSCALL_SUPERVISOR)?);
+            let mut jail = jail::from_config(&self.config, name == SYSCALL_SUPERVISOR)?;
+            if let Some(roots) = &self.launcher.system_roots {
+                jail.trust(roots);
+            }
+            launch = launch.in_jail(jail);
         }
 
         let launch = if records.is_persistent() { launch.detached() } else { launch };

@@ -30,7 +30,7 @@ pub use dedicated::dedicated_state_dir;
 pub(crate) use dedicated::{DedicatedSupervisors, StartError};
 pub(crate) use managed::SupervisorLauncher;
 pub use managed::SupervisorStatus;
-pub(crate) use options::SupervisorOptions;
+pub use options::SupervisorOptions;
 
 use crate::children::ProcessRecord;
 use crate::dedicated::DedicatedInstance;
@@ -166,32 +166,27 @@ impl Supervisors {
     /// needs any longer.
     pub(crate) async fn assign(&self, pod_uid: &str, workload: Option<&WorkloadKey>) -> Result<(), StartError> {
         let Some(dedicated) = &self.dedicated else { return Ok(()) };
-        let Some(workload) = workload else {
-            let _shared_guard = dedicated.lifecycle_lock.read().await;
-            dedicated.reassign(pod_uid, None).await;
-            return Ok(());
-        };
+        dedicated.reassign(pod_uid, workload).await;
 
-        // Exclusive, because a starting supervisor may reuse the directory or UID of a stopping one.
-        let _exclusive_guard = dedicated.lifecycle_lock.write().await;
-        dedicated.reassign(pod_uid, Some(workload)).await;
+        let Some(workload) = workload else { return Ok(()) };
         dedicated.ensure_running(workload, &self.launcher, || self.take_orphan(&instance_name(workload))).await
     }
 
     /// Stops orphaned supervisors that are no longer needed. One whose workload still has pods keeps serving them, even
     /// if it cannot be adopted yet.
     pub(crate) async fn stop_orphans(&self) {
-        if lock(&self.orphans).is_empty() {
-            return;
-        }
+        let names: Vec<_> = lock(&self.orphans).keys().cloned().collect();
+        for name in names {
+            // Block a start, which would reuse the orphan's directory.
+            let _guard = match &self.dedicated {
+                Some(dedicated) => Some(dedicated.lock_instance(&name).await),
+                None => None,
+            };
+            if self.dedicated.as_ref().is_some_and(|dedicated| dedicated.is_needed(&name)) {
+                continue;
+            }
 
-        // Block starts, which could reuse an orphan's directory or UID.
-        let _shared_guard = match &self.dedicated {
-            Some(dedicated) => Some(dedicated.lifecycle_lock.read().await),
-            None => None,
-        };
-
-        for (name, record) in self.take_unneeded() {
+            let Some(record) = self.take_orphan(&name) else { continue };
             if let Some(process) = &record.process {
                 managed::stop_orphan(&name, process, "no workload needs it").await;
             }
@@ -215,11 +210,6 @@ impl Supervisors {
             all.extend(dedicated.status());
         }
         all
-    }
-
-    fn take_unneeded(&self) -> BTreeMap<String, SupervisorRecord> {
-        let is_needed = |name: &str| self.dedicated.as_ref().is_some_and(|dedicated| dedicated.is_needed(name));
-        lock(&self.orphans).extract_if(.., |name, _| !is_needed(name)).collect()
     }
 
     /// Returns the recorded processes of orphaned supervisors.

@@ -32,6 +32,9 @@ pub struct SupervisorOptions {
     /// Run each supervisor in a jail. Only for `nova`: the jail has just the paths that its configurations use.
     #[arg(long, hide = true, conflicts_with = "dedicated_users")]
     pub jail_supervisors: bool,
+    /// The `SSL_CERT_FILE` of jailed supervisors, which cannot read the host's root certificates.
+    #[arg(skip)]
+    pub system_roots: Option<PathBuf>,
     /// Configuration template for dedicated supervisors
     ///
     /// Starts a supervisor for each dedicated workload that is not listed with --dedicated.
@@ -109,6 +112,23 @@ impl SupervisorOptions {
         }
 
         Ok(program)
+    }
+}
+
+impl Default for SupervisorOptions {
+    fn default() -> Self {
+        Self {
+            supervisor: Vec::new(),
+            supervisor_program: None,
+            syscall_supervisor: None,
+            jail_supervisors: false,
+            system_roots: None,
+            dedicated_config: None,
+            dedicated_dir: None,
+            dedicated_users: None,
+            dedicated_port: DEFAULT_DEDICATED_PORT,
+            trust_domain: None,
+        }
     }
 }
 

@@ -43,9 +43,8 @@ impl SyscallIntegration {
 
         let socket = self.config()?.socket;
         let rows = ready::profiles(&socket).await.map_err(|error| SyscallError::Unavailable(socket, error))?;
-        let mut rows = rows.as_array().into_iter().flatten();
-        match rows.find(|row| row["pod_uid"] == pod_uid && row["image"] == image.as_str()) {
-            Some(row) if row["connected"] == true => Ok(Ticket::derive(token, image)),
+        match rows.iter().find(|row| row.pod_uid == pod_uid && row.image.as_ref() == Some(&image)) {
+            Some(row) if row.connected => Ok(Ticket::derive(token, image)),
             Some(_) => Err(SyscallError::Pending("connection from the pod")),
             None => Err(SyscallError::Pending("valid profile for the image")),
         }
@@ -78,7 +77,7 @@ pub(crate) fn check_selection(
     if placement.container_profiles && !(is_supervised && is_external) {
         return Err(SyscallError::NoContainers(id()));
     }
-    if placement.endpoint.image.is_some() && is_supervised && is_external {
+    if placement.endpoint.image_digest.is_some() && is_supervised && is_external {
         return Err(SyscallError::ExternalApp(id()));
     }
 

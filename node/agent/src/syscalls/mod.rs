@@ -39,18 +39,18 @@ pub enum SyscallError {
     )]
     NoProfile { id: WorkloadId, image: ImageDigest, dir: PathBuf, diagnostics: String },
     #[error(
-        "workload {0} has no image, so no syscall profile applies: set image: sha256:..., or pass \
+        "workload {0} has no image, so no syscall profile applies: set image_digest: sha256:..., or pass \
          --syscalls-optional to run such workloads unsupervised"
     )]
     NoImage(WorkloadId),
     #[error(
-        "workload {0} has record_syscalls, but this node cannot record it: set image: sha256:..., pass --syscalls, \
+        "workload {0} has record_syscalls, but this node cannot record it: set image_digest, pass --syscalls, \
          and set [recording] dir in that file"
     )]
     CannotRecord(WorkloadId),
     #[error("workload {0} has container_profiles, which needs --guests kata and --syscalls: pass them, or remove it")]
     NoContainers(WorkloadId),
-    #[error("workload {0} has an image, but the container runtime starts its app: use container_profiles instead")]
+    #[error("workload {0} has image_digest, but the container runtime starts its app: use container_profiles")]
     ExternalApp(WorkloadId),
     #[error("the pod started before it had any syscall profile, so it has no forwarder: recreate the pod")]
     NoForwarder,
@@ -114,7 +114,7 @@ impl SyscallIntegration {
         backend: &Backend,
     ) -> Result<(), SyscallError> {
         let endpoint = &placement.endpoint;
-        let Some(image) = &endpoint.image else {
+        let Some(image) = &endpoint.image_digest else {
             reject_recording(placement)?;
             if self.optional || placement.container_profiles {
                 return Ok(());
@@ -244,13 +244,13 @@ fn endpoint_entry(placement: &Placement, generation: u64, token: &[u8; 16], back
         "backend": backend,
     });
 
-    match &endpoint.image {
-        Some(image) => entry["image"] = image.as_str().into(),
+    match &endpoint.image_digest {
+        Some(image) => entry["image_digest"] = image.as_str().into(),
         None => entry["container_profiles"] = true.into(),
     }
 
     if is_recorded(placement) {
-        entry["guest"] = json!({"image": endpoint.image, "record_syscalls": true});
+        entry["guest"] = json!({"image": endpoint.image_digest, "record_syscalls": true});
     }
 
     entry
@@ -304,7 +304,7 @@ mod tests {
     }
 
     pub(super) fn image(digit: &str) -> String {
-        format!(", image: \"sha256:{}\"", digit.repeat(64))
+        format!(", image_digest: \"sha256:{}\"", digit.repeat(64))
     }
 
     fn key(id: &str) -> (SigningKey, VerifyKeys) {
@@ -410,7 +410,7 @@ mod tests {
         syscalls.admit(&pod(&image("1")), 3, &TOKEN, &BACKEND).unwrap();
         let entry = rows().remove(0);
         assert_eq!((entry.endpoint.generation, entry.boot_token.map(|token| token.0)), (3, Some(TOKEN)));
-        assert_eq!(entry.endpoint.image, pod(&image("1")).endpoint.image);
+        assert_eq!(entry.endpoint.image_digest, pod(&image("1")).endpoint.image_digest);
         assert_eq!(entry.backend, Some(BACKEND));
         assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o400);
 

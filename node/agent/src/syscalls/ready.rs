@@ -4,66 +4,58 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nova_daemon::admin::{AdminError, AdminResponse};
-use nova_daemon::unix::UnixStream;
-use serde_json::Value;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::time::timeout;
+use nova_daemon::admin::{CallError, call_async};
+use nova_proto::admin::syscalls::{EndpointProfile, Request};
+use nova_proto::admin::{AdminError, Readiness};
 
 /// A supervisor that takes longer than this is not serving its guests either.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum response length in bytes.
-const MAX_RESPONSE_LEN: u64 = 16 * 1024 * 1024;
 
 /// A failed readiness probe. The message continues a sentence about the syscall supervisor.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
     #[error("is not ready; see `nova-syscall-supervisor ready`")]
     NotReady,
-    #[error("rejected the probe: {}; {}", .0.message, .0.remedy)]
+    #[error("rejected the probe: {0}")]
     Rejected(AdminError),
     #[error("is unreachable: {0}; start it and give this agent access to its socket")]
     Unreachable(io::Error),
     #[error("did not respond in time; check its log")]
     Timeout,
+    #[error("sent an invalid response: {0}; restart it with this release")]
+    Invalid(serde_json::Error),
+}
+
+impl From<CallError> for ProbeError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Rejected(error) => Self::Rejected(error),
+            CallError::Timeout(_) => Self::Timeout,
+            CallError::Unreachable(_, error) | CallError::Disconnected(_, error) => Self::Unreachable(error),
+            CallError::Invalid(_, error) => Self::Invalid(error),
+        }
+    }
 }
 
 /// Queries readiness on the admin socket.
 pub(super) async fn check(socket: &Path) -> Result<(), ProbeError> {
-    let response = request(socket, "ready").await?;
-    if response["ready"] == true { Ok(()) } else { Err(ProbeError::NotReady) }
+    let readiness: Readiness = call_async(socket, &Request::Ready, PROBE_TIMEOUT).await?;
+    if readiness.ready { Ok(()) } else { Err(ProbeError::NotReady) }
 }
 
 /// Lists the endpoints and their active profiles.
-pub(super) async fn profiles(socket: &Path) -> Result<Value, ProbeError> {
-    request(socket, "profiles").await
-}
-
-async fn request(socket: &Path, op: &str) -> Result<Value, ProbeError> {
-    match timeout(PROBE_TIMEOUT, query(socket, op)).await {
-        Ok(Ok(AdminResponse::Result(response))) => Ok(response),
-        Ok(Ok(AdminResponse::Error(error))) => Err(ProbeError::Rejected(error)),
-        Ok(Err(error)) => Err(ProbeError::Unreachable(error)),
-        Err(_) => Err(ProbeError::Timeout),
-    }
+pub(super) async fn profiles(socket: &Path) -> Result<Vec<EndpointProfile>, ProbeError> {
+    Ok(call_async(socket, &Request::Profiles, PROBE_TIMEOUT).await?)
 }
 
 /// Asks the supervisor to read the endpoints file now. If that fails, it still notices the change with its next polls.
 pub(super) async fn request_reload(socket: PathBuf) {
-    let _ = timeout(PROBE_TIMEOUT, query(&socket, "reload")).await;
-}
-
-async fn query(socket: &Path, op: &str) -> io::Result<AdminResponse> {
-    let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(format!("{{\"op\":\"{op}\"}}\n").as_bytes()).await?;
-
-    let mut line = Vec::new();
-    BufReader::new(stream.take(MAX_RESPONSE_LEN)).read_until(b'\n', &mut line).await?;
-    Ok(serde_json::from_slice(&line)?)
+    let _ = call_async::<bool>(&socket, &Request::Reload, PROBE_TIMEOUT).await;
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::UnixListener;
 
     use super::*;
@@ -75,8 +67,8 @@ mod tests {
         assert!(matches!(check(&socket).await, Err(ProbeError::Unreachable(_))));
 
         let listener = UnixListener::bind(&socket).unwrap();
-        for (response, is_ready) in [("{\"result\":{\"ready\":true}}", true), ("{\"result\":{\"ready\":false}}", false)]
-        {
+        for is_ready in [true, false] {
+            let response = serde_json::json!({"result": {"ready": is_ready, "checks": [], "warnings": []}});
             let server = async {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = [0; 15];

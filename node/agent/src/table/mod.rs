@@ -3,6 +3,7 @@
 //! The table does no I/O, and each session is a bounded channel. A session receives a snapshot on joining, then deltas
 //! with increasing revisions. A session that falls behind is closed and receives a new snapshot when it reconnects.
 
+mod reload;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, EndpointUpdate,
 use nova_proto::ids::WorkloadKey;
 use tokio::sync::{mpsc, watch};
 
+pub use self::reload::BundleRejected;
 use self::services::Services;
 use crate::lock;
 
@@ -79,6 +81,9 @@ struct Inner {
     slots: BTreeMap<SlotKey, SlotInfo>,
     acks: BTreeMap<(String, SlotKey), EndpointStatus>,
     next_session: u64,
+    /// By pod UID.
+    pod_watchers: BTreeMap<String, watch::Sender<()>>,
+    session_watchers: watch::Sender<()>,
 }
 
 #[derive(Debug)]
@@ -87,6 +92,8 @@ struct Session {
     /// False for an older supervisor, which would close the stream on a `ReplicaUpdate`.
     accepts_replicas: bool,
     accepts_services: bool,
+    /// The latest answer to a `Reload`, or `None` if the supervisor does not accept that operation.
+    reloaded: Option<watch::Sender<proto::Reloaded>>,
     updates: mpsc::Sender<EndpointUpdate>,
 }
 
@@ -107,6 +114,7 @@ impl EndpointTable {
         }
 
         let previous = inner.endpoints.insert(endpoint.pod_uid.clone(), endpoint.clone());
+        inner.notify_pod(&endpoint.pod_uid);
         inner.revision += 1;
 
         inner.publish(|Session { key, .. }| {
@@ -134,6 +142,7 @@ impl EndpointTable {
         inner.revision += 1;
         inner.publish(|Session { key, .. }| is_visible(key, &old).then(|| Op::Remove(endpoint_key(&old))));
         inner.acks.retain(|(uid, _), _| uid != pod_uid);
+        inner.notify_pod(pod_uid);
 
         drop(inner);
         self.notify();
@@ -183,8 +192,11 @@ impl EndpointTable {
         inner.next_session += 1;
         let id = SessionId(inner.next_session);
         let Hello { accepts_replicas, accepts_services, .. } = hello;
-        let session = Session { key: key.clone(), accepts_replicas, accepts_services, updates: updates.clone() };
+        let reloaded = hello.accepts_reload.then(watch::Sender::default);
+        let session =
+            Session { key: key.clone(), accepts_replicas, accepts_services, reloaded, updates: updates.clone() };
         inner.sessions.insert(id, session);
+        inner.notify_session(&key);
 
         if inner.live_slots(&key) == previous_count {
             let _ = updates.try_send(inner.snapshot(&key));
@@ -210,6 +222,7 @@ impl EndpointTable {
         let current =
             inner.endpoints.get(&status.pod_uid).is_some_and(|endpoint| endpoint.generation == status.generation);
         if current {
+            inner.notify_pod(&status.pod_uid);
             inner.acks.insert((status.pod_uid.clone(), key), status);
         }
 
@@ -282,12 +295,37 @@ impl EndpointTable {
         self.changed.subscribe()
     }
 
+    /// Returns a receiver that is notified when a pod's endpoint or its [`Self::statuses`] change.
+    pub fn pod_changes(&self, pod_uid: &str) -> watch::Receiver<()> {
+        let mut inner = lock(&self.inner);
+        inner.pod_watchers.retain(|_, watchers| !watchers.is_closed());
+        inner.pod_watchers.entry(pod_uid.to_owned()).or_default().subscribe()
+    }
+
+    /// Returns a receiver that is notified when a supervisor connects or disconnects.
+    pub fn session_changes(&self) -> watch::Receiver<()> {
+        lock(&self.inner).session_watchers.subscribe()
+    }
+
     fn notify(&self) {
         self.changed.send_modify(|count| *count += 1);
     }
 }
 
 impl Inner {
+    fn notify_pod(&self, pod_uid: &str) {
+        if let Some(watchers) = self.pod_watchers.get(pod_uid) {
+            watchers.send_replace(());
+        }
+    }
+
+    fn notify_session(&self, key: &SlotKey) {
+        self.session_watchers.send_replace(());
+        for endpoint in self.endpoints.values().filter(|endpoint| is_visible(key, endpoint)) {
+            self.notify_pod(&endpoint.pod_uid);
+        }
+    }
+
     fn visible_to(&self, key: &SlotKey) -> Vec<Endpoint> {
         self.endpoints.values().filter(|endpoint| is_visible(key, endpoint)).cloned().collect()
     }
@@ -344,6 +382,7 @@ impl Inner {
                 self.slots.remove(&session.key);
             }
 
+            self.notify_session(&session.key);
             self.publish_slot_count(&session.key);
         }
     }

@@ -20,6 +20,7 @@ use nova_policy::controller::{
     DirectoryConfig, DirectoryController, DirectoryError, InputPaths, NodeId, Outcome, STATUS_FILE,
 };
 use nova_policy::publish::EngineKind;
+use nova_proto::admin::Problem;
 use tokio::task::JoinError;
 
 use super::{EXIT_HELD, files, time};
@@ -271,9 +272,13 @@ impl Component for Reporter {
         true
     }
 
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         let stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
-        stats.error.clone().or_else(|| stats.last.is_none().then(|| "the first reconciliation is running".to_owned()))
+        match (&stats.error, &stats.last) {
+            (Some(error), _) => Some(Problem::other(error)),
+            (None, None) => Some(Problem::other("the first reconciliation is running")),
+            (None, Some(_)) => None,
+        }
     }
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {

@@ -1,15 +1,20 @@
-//! The container's cgroup in a microVM, which keeps the app from taking the memory of the relay and `nova-init`.
+//! The container's cgroup. The relay and `nova-init` stay outside it, so they survive when it reaches a limit.
+//!
+//! The limits are written here, because crun ignores its own failures to set them in a user namespace.
 
+use std::path::Path;
 use std::{fs, io};
 
 use nix::mount::mount;
 use nix::unistd::Pid;
-use serde_json::{Value, json};
+use nova_proto::container::{ContainerConfig, ResourceLimits};
+use nova_proto::guest::GuestConfig;
 
+use crate::cgroup::enable_controllers;
 use crate::init::mounts::RESTRICTED;
 
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
-/// Path of the container's cgroup in the hierarchy. The runtime creates it.
+/// Path of the container's cgroup in the hierarchy.
 pub(super) const PATH: &str = "/container";
 /// Memory left to the relay's buffers and the kernel, in bytes. A small guest leaves a quarter of what is available.
 const RESERVED_MEMORY: u64 = 16 << 20;
@@ -18,30 +23,75 @@ const CPU_PERIOD: u64 = 100_000;
 /// The kernel's lowest CPU quota, in microseconds.
 const MIN_CPU_QUOTA: u64 = 1000;
 
-/// Mounts the hierarchy, and exempts `services` from the out-of-memory killer. PID 1 is always exempt.
-///
-/// A process guest instead hides the host's hierarchy. crun rejects some layouts even when told not to use cgroups.
-pub(super) fn prepare(is_vm: bool, services: impl Iterator<Item = Pid>) -> io::Result<()> {
-    if !is_vm {
-        return Ok(mount(Some("tmpfs"), MOUNT_POINT, Some("tmpfs"), RESTRICTED, Some("mode=0755"))?);
+/// Returns whether the container has a cgroup.
+pub(super) fn is_enabled(config: &GuestConfig, container: &ContainerConfig) -> bool {
+    config.is_guest_init || container.limits.is_some()
+}
+
+/// Mounts the hierarchy and creates the container's cgroup. In a microVM, also exempts `services` from the
+/// out-of-memory killer. PID 1 is always exempt.
+pub(super) fn prepare(
+    config: &GuestConfig,
+    container: &ContainerConfig,
+    services: impl Iterator<Item = Pid>,
+) -> io::Result<()> {
+    let limits = container.limits.unwrap_or_default();
+    let mut memory = limits.memory_mib.map(|mib| mib << 20);
+
+    if config.is_guest_init {
+        for pid in services {
+            fs::write(format!("/proc/{pid}/oom_score_adj"), "-1000")?;
+        }
+
+        let available = counter("/proc/meminfo", "MemAvailable:").ok_or(io::ErrorKind::InvalidData)? << 10;
+        memory = Some(available - RESERVED_MEMORY.min(available / 4));
+    } else {
+        // Hides the host's hierarchy. crun rejects some layouts even when told not to use cgroups.
+        mount(Some("tmpfs"), MOUNT_POINT, Some("tmpfs"), RESTRICTED, Some("mode=0755"))?;
     }
-    mount(Some("cgroup2"), MOUNT_POINT, Some("cgroup2"), RESTRICTED, None::<&str>)?;
-    for pid in services {
-        fs::write(format!("/proc/{pid}/oom_score_adj"), "-1000")?;
+
+    if is_enabled(config, container) {
+        mount(Some("cgroup2"), MOUNT_POINT, Some("cgroup2"), RESTRICTED, None::<&str>)?;
+        create(limits, memory)?;
+    }
+    Ok(())
+}
+
+/// Creates the container's cgroup. `memory` is in bytes.
+fn create(limits: ResourceLimits, memory: Option<u64>) -> io::Result<()> {
+    enable_controllers(Path::new(MOUNT_POINT))?;
+    let dir = format!("{MOUNT_POINT}{PATH}");
+    let dir = Path::new(&dir);
+    fs::create_dir(dir)?;
+
+    if let Some(bytes) = memory {
+        fs::write(dir.join("memory.max"), bytes.to_string())?;
+
+        // The container could otherwise fill the host's swap space.
+        let swap = dir.join("memory.swap.max");
+        if swap.exists() {
+            fs::write(swap, "0")?;
+        }
+    }
+    if let Some(millicpus) = limits.millicpus {
+        let quota = (millicpus * CPU_PERIOD / 1000).max(MIN_CPU_QUOTA);
+        fs::write(dir.join("cpu.max"), format!("{quota} {CPU_PERIOD}"))?;
+    }
+    if let Some(pids) = limits.pids {
+        fs::write(dir.join("pids.max"), pids.to_string())?;
     }
 
     Ok(())
 }
 
-/// Returns `linux.resources` of the runtime's configuration.
-pub(super) fn resources(millicpus: Option<u32>) -> io::Result<Value> {
-    let available = counter("/proc/meminfo", "MemAvailable:").ok_or(io::ErrorKind::InvalidData)? << 10;
-    let mut resources = json!({"memory": {"limit": available - RESERVED_MEMORY.min(available / 4)}});
-    if let Some(millicpus) = millicpus {
-        let quota = (u64::from(millicpus) * CPU_PERIOD / 1000).max(MIN_CPU_QUOTA);
-        resources["cpu"] = json!({"quota": quota, "period": CPU_PERIOD});
+/// Checks that the runtime has placed the process `pid` in the container's cgroup, unless it has been reaped.
+pub(super) fn check_member(pid: i32) -> io::Result<()> {
+    match fs::read_to_string(format!("/proc/{pid}/cgroup")) {
+        Ok(groups) if !groups.contains(&format!("0::{PATH}")) => {
+            Err(io::Error::other("it did not use the container's cgroup"))
+        }
+        _ => Ok(()),
     }
-    Ok(resources)
 }
 
 /// Returns how many of the container's processes the out-of-memory killer has killed.

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nix::sys::signal::Signal;
 use nova_proto::container::{Message, WindowSize};
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::ids::BootToken;
@@ -15,9 +16,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
+use super::cgroup;
 use super::error::{ProcessError, failed_to};
 use super::runtime::{Runtime, Started};
 use super::session::Session;
+use crate::init::children::SIGNAL_BASE;
 use crate::relay::link::LinkListener;
 use crate::relay::stream::Stream;
 
@@ -29,6 +32,9 @@ const MAX_EXECS: u32 = 64;
 const MAX_CONNECTIONS: usize = 128;
 /// Time for exec sessions to deliver their exit codes after the container has ended.
 const EXEC_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// A clock that is ahead by less is not set back, because the host's message may have been delayed.
+const MAX_CLOCK_LEAD: Duration = Duration::from_secs(2);
+const EXIT_KILLED: u8 = SIGNAL_BASE + Signal::SIGKILL as u8;
 
 /// An input to the container's lifecycle.
 #[derive(Debug)]
@@ -93,27 +99,25 @@ impl<'a> Console<'a> {
     async fn serve_connection(&self, mut stream: Stream) -> io::Result<()> {
         timeout(HELLO_TIMEOUT, self.authenticate(&mut stream)).await??;
         let mut session = Session::new(stream);
-        let mut first = session.receive().await?;
-        if let Message::Clock(time_ms) = first {
-            self.advance_clock(Duration::from_millis(time_ms))?;
-            first = session.receive().await?;
-        }
 
-        let event = match first {
+        let event = match session.receive().await? {
+            Message::Clock(time_ms) => return self.set_clock(Duration::from_millis(time_ms)),
             Message::Start(size) if !self.has_main_session.replace(true) => Event::Start(session, size),
             Message::Signal(number) => Event::Signal(number),
             Message::Exec(size, process) => return self.serve_exec(session, size, &process).await,
             _ => {
-                session.finish(Err(ProcessError::new("expected Exec, Signal or this boot's first Start"))).await;
+                session.finish(Err(ProcessError::new("expected Clock, Exec, Signal or this boot's first Start"))).await;
                 return Ok(());
             }
         };
         self.events.send(event).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
-    /// Sets a VM's clock if it is behind the host's, as it is by up to two seconds after it was read from the RTC.
-    fn advance_clock(&self, host_time: Duration) -> io::Result<()> {
-        if self.runtime.config.is_guest_init && UNIX_EPOCH.elapsed().is_ok_and(|now| now < host_time) {
+    /// Sets a VM's clock to the host's.
+    fn set_clock(&self, host_time: Duration) -> io::Result<()> {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let is_correct = (host_time..host_time + MAX_CLOCK_LEAD).contains(&now);
+        if self.runtime.config.is_guest_init && !is_correct {
             clock_settime(ClockId::Realtime, host_time.try_into().map_err(io::Error::other)?)?;
         }
         Ok(())
@@ -130,6 +134,7 @@ impl<'a> Console<'a> {
     /// Serves an exec session. If the host disconnects, the process is dropped and thereby killed.
     async fn serve_exec(&self, mut session: Session, size: WindowSize, process: &[u8]) -> io::Result<()> {
         let permit = self.execs.try_acquire();
+        let earlier_oom_kills = cgroup::oom_kills();
         let started = match permit {
             _ if !self.is_running.get() => Err(ProcessError::new("the container is not running")),
             Err(_) => Err(ProcessError::new(format!("the container already has {MAX_EXECS} exec sessions: end one"))),
@@ -139,7 +144,13 @@ impl<'a> Console<'a> {
         let outcome = match started {
             Ok((process, stdin)) => {
                 session.attach(&process, stdin, async |_| {}).await?;
-                Ok(process.wait().await)
+                match process.wait().await {
+                    code @ EXIT_KILLED if cgroup::oom_kills() > earlier_oom_kills => {
+                        let message = "the container ran out of memory, so the process was killed: give it more memory";
+                        Err(ProcessError { code, message: message.to_owned() })
+                    }
+                    code => Ok(code),
+                }
             }
             Err(error) => Err(error),
         };

@@ -25,11 +25,11 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
 use nova_proto::container::{ContainerConfig, WindowSize};
+use nova_proto::guest::GuestConfig;
 use nova_proto::link::CONSOLE_PORT;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -42,9 +42,10 @@ pub use self::rootfs::disable_devices;
 use self::runtime::Runtime;
 use self::session::{Outcome, Session};
 use super::children::{Children, EXIT_SERVICE_DIED, SIGNAL_BASE};
-use super::config::GuestConfig;
+use super::config::forwarder_uid;
 use super::stop::ShutdownRequests;
 use super::trust::ContainerTrust;
+use crate::relay::link::LinkListener;
 
 const SIGKILL: u8 = Signal::SIGKILL as u8;
 
@@ -58,7 +59,7 @@ pub(super) async fn run<E: Display>(
     let mut children = Children::new()?;
     let mut stop = ShutdownRequests::new()?;
     stop.listen(config)?;
-    let listener = config.link.listen(CONSOLE_PORT)?;
+    let listener = LinkListener::bind(&config.relay.link, CONSOLE_PORT)?;
     let runtime = Runtime::new(config, container, children.exits());
 
     let (events_tx, mut events) = mpsc::channel(1);
@@ -137,19 +138,16 @@ async fn prepare<E: Display>(
     if std::process::id() != 1 {
         return Err(ProcessError::new("nova-init must be PID 1 to run a container: give it PID and mount namespaces"));
     }
-    if container.millicpus.is_some() && !config.is_guest_init {
-        return Err(ProcessError::new("a CPU limit needs a microVM: remove the limit, or use a microVM"));
-    }
 
     let mounted = spawn_blocking(move || rootfs::prepare(&config, &container));
     let started = start_services(children).await;
     mounted.await.map_err(failed_to("mount the container's root"))??;
     started.map_err(ProcessError::new)?;
-    cgroup::prepare(runtime.config.is_guest_init, children.services()).map_err(failed_to("set up cgroups"))?;
+    cgroup::prepare(runtime.config, runtime.container, children.services()).map_err(failed_to("set up cgroups"))?;
     let trust = ContainerTrust::prepare(runtime.config, Path::new(rootfs::ROOT)).await.map_err(ProcessError::new)?;
 
     if runtime.config.syscalls {
-        let forwarder_uid = runtime.config.forwarder_uid();
+        let forwarder_uid = forwarder_uid(runtime.config);
         spawn_blocking(move || rootfs::seal_programs(forwarder_uid))
             .await
             .map_err(failed_to("seal the programs"))??;
@@ -239,7 +237,7 @@ async fn supervise(runtime: &Runtime<'_>, process: &RunningProcess, events: &mut
             Some(event) = events.recv() => match event {
                 Event::Signal(number) => number,
                 Event::Stop if deadline.is_none() => {
-                    deadline = Some(Instant::now() + Duration::from_secs(runtime.container.stop_timeout_s.into()));
+                    deadline = Some(Instant::now() + runtime.container.options.stop_timeout());
                     runtime.container.stop_signal
                 }
                 // No grace period: the container could otherwise take the place of the service.
@@ -255,7 +253,7 @@ async fn supervise(runtime: &Runtime<'_>, process: &RunningProcess, events: &mut
         process.signal(signal);
     };
 
-    if code == SIGNAL_BASE + SIGKILL && !was_killed && runtime.config.is_guest_init && cgroup::oom_kills() > 0 {
+    if code == SIGNAL_BASE + SIGKILL && !was_killed && cgroup::oom_kills() > 0 {
         let message = "the container ran out of memory and was killed: give it more memory".to_owned();
         return Err(ProcessError { code, message });
     }

@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nova_proto::container::{ContainerConfig, Mount, MountSource, RootFs, Storage};
+use nova_proto::guest::GuestConfig;
 use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use super::error::{ProcessError, failed_to};
 use super::volume;
 use crate::files::create_world_readable;
-use crate::init::config::GuestConfig;
 use crate::init::environment::render_hosts;
 use crate::init::root_dir::{Lookup, RootDir};
 use crate::relay::capture::RESOLVER;
@@ -76,7 +76,8 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
     }
 
     if config.syscalls {
-        mount_shim(&root, &config.shim).map_err(failed_to(format_args!("use {}", config.shim.display())))?;
+        mount_shim(&root, &config.shim_program)
+            .map_err(failed_to(format_args!("use {}", config.shim_program.display())))?;
     }
     if config.syscalls && config.is_guest_init {
         seal_runtime(&container.runtime).map_err(failed_to(format_args!("use {}", container.runtime.display())))?;
@@ -85,7 +86,7 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
     Ok(())
 }
 
-/// Returns the options of `/dev/shm` and of tmpfs mounts. In a process guest, no cgroup protects the host's memory.
+/// Returns the options of `/dev/shm` and of tmpfs mounts. A process guest may have no memory limit.
 pub(super) fn tmpfs_options(config: &GuestConfig) -> &'static str {
     if config.is_guest_init { "mode=1777" } else { "mode=1777,size=10%" }
 }
@@ -166,7 +167,8 @@ fn mount_overlay(layers: &RootFs, is_vm: bool) -> Result<RootDir, ProcessError> 
 }
 
 fn write_etc(root: &RootDir, config: &GuestConfig) -> io::Result<()> {
-    let resolver = if config.capture { format!("nameserver {RESOLVER}\noptions ndots:0\n") } else { String::new() };
+    let resolver =
+        if config.relay.capture { format!("nameserver {RESOLVER}\noptions ndots:0\n") } else { String::new() };
     root.replace(Path::new("/etc/resolv.conf"), resolver.as_bytes())?;
     root.replace(Path::new("/etc/hostname"), format!("{}\n", config.hostnames()[0]).as_bytes())?;
     root.replace(Path::new("/etc/hosts"), (render_hosts(config) + IPV6_HOSTS).as_bytes())
@@ -194,8 +196,8 @@ fn open_source(mount: &Mount, dir: &Path, image: &RootDir, config: &GuestConfig)
 fn guest_dirs(config: &GuestConfig) -> io::Result<Vec<(&Path, bool)>> {
     let mut dirs: Vec<_> = config.trust_dir.iter().chain(&config.egress_dir).map(|dir| (dir.as_path(), true)).collect();
     if config.has_sockets() {
-        chown(&config.socket_dir, None, config.socket_group())?;
-        dirs.push((&config.socket_dir, false));
+        chown(&config.relay.socket_dir, None, config.socket_group())?;
+        dirs.push((&config.relay.socket_dir, false));
     }
     Ok(dirs)
 }

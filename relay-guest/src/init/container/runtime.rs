@@ -15,6 +15,7 @@ use std::process::{Command, Stdio};
 
 use nix::unistd::Pid;
 use nova_proto::container::{ContainerConfig, Process, WindowSize};
+use nova_proto::guest::GuestConfig;
 use rustix::fs::{Mode, fchmod};
 use rustix::mount::MountAttrFlags;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer};
@@ -23,10 +24,9 @@ use serde_json::Value;
 use super::error::{EXIT_NOT_STARTED, ProcessError, failed_to};
 use super::process::{RunningProcess, StreamEnd};
 use super::rootfs::{STATE_DIR, clone_mounts};
-use super::spec;
+use super::{cgroup, spec};
 use crate::files::proc_fd_path;
 use crate::init::children::Exits;
-use crate::init::config::GuestConfig;
 use crate::relay::handover::recv_with_fds;
 use crate::sys::register;
 
@@ -126,11 +126,15 @@ impl<'a> Runtime<'a> {
             let _ = chown_terminal(terminal, uid);
         }
 
-        Ok(Ok((RunningProcess::new(Pid::from_raw(pid), process_exits, streams.stdout, streams.stderr), streams.stdin)))
+        let running = RunningProcess::new(Pid::from_raw(pid), process_exits, streams.stdout, streams.stderr);
+        if cgroup::is_enabled(self.config, self.container) {
+            cgroup::check_member(pid)?;
+        }
+        Ok(Ok((running, streams.stdin)))
     }
 
     fn command(&self, dir: &Path, action: &[&str]) -> Command {
-        let cgroup_manager = if self.config.is_guest_init { "cgroupfs" } else { "disabled" };
+        let cgroup_manager = if cgroup::is_enabled(self.config, self.container) { "cgroupfs" } else { "disabled" };
         let mut command = Command::new(&self.container.runtime);
         command.env_clear().current_dir(dir).process_group(0);
         command.arg("--root").arg(Path::new(STATE_DIR).join("runtime")).arg("--log").arg(dir.join(LOG_FILE));

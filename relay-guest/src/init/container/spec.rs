@@ -5,13 +5,14 @@ use std::path::Path;
 
 use nix::sys::resource::{Resource, getrlimit};
 use nova_proto::container::{ContainerConfig, Process, WindowSize};
+use nova_proto::guest::GuestConfig;
 use serde_json::{Value, json};
 
 use super::error::{ProcessError, failed_to};
 use super::rootfs::{ROOT, SHIM, tmpfs_options};
 use super::user::User;
 use super::{cgroup, seccomp};
-use crate::init::config::GuestConfig;
+use crate::init::config::forwarder_uid;
 use crate::init::environment::{EGRESS_SOCKET_VAR, JAVA_OPTIONS_VAR, PATH};
 use crate::init::root_dir::RootDir;
 use crate::init::trust::TrustFiles;
@@ -65,18 +66,18 @@ pub(super) fn container(
         "seccomp": seccomp::profile(),
     });
 
-    if config.is_guest_init {
+    let has_cgroup = cgroup::is_enabled(config, container);
+    if has_cgroup {
         linux["cgroupsPath"] = cgroup::PATH.into();
-        linux["resources"] = cgroup::resources(container.millicpus).map_err(failed_to("read /proc/meminfo"))?;
     }
 
     let init = std::env::current_exe().map_err(failed_to("find nova-init"))?;
     Ok(json!({
         "ociVersion": "1.0.2",
-        "root": {"path": ROOT, "readonly": container.read_only},
+        "root": {"path": ROOT, "readonly": container.options.read_only},
         "hostname": config.hostnames()[0],
         "process": process,
-        "mounts": kernel_mounts(config),
+        "mounts": kernel_mounts(config, has_cgroup),
         "hooks": {"createContainer": [{"path": init, "args": ["nova-init", "disable-devices"]}]},
         "linux": linux,
     }))
@@ -131,7 +132,7 @@ pub(super) fn process(
     }))
 }
 
-fn kernel_mounts(config: &GuestConfig) -> Vec<Value> {
+fn kernel_mounts(config: &GuestConfig, has_cgroup: bool) -> Vec<Value> {
     let mount = |kind: &str, target: &str, options: &str| {
         let options: Vec<&str> = options.split(',').collect();
         json!({"type": kind, "source": kind, "destination": target, "options": options})
@@ -149,7 +150,7 @@ fn kernel_mounts(config: &GuestConfig) -> Vec<Value> {
     ];
 
     // Language runtimes size their heaps and thread pools by the limits in it.
-    if config.is_guest_init {
+    if has_cgroup {
         mounts.push(mount("cgroup", "/sys/fs/cgroup", "nosuid,noexec,nodev,ro"));
     }
 
@@ -158,7 +159,7 @@ fn kernel_mounts(config: &GuestConfig) -> Vec<Value> {
 
 /// Returns the command line, wrapped in `nova-shim exec` if syscall supervision is enabled.
 fn command(config: &GuestConfig, process: &Process) -> Vec<String> {
-    let forwarder = config.forwarder_uid().to_string();
+    let forwarder = forwarder_uid(config).to_string();
     let shim = [SHIM, "exec", "--forwarder-uid", &forwarder, "--forwarder-outside", "--"].map(str::to_owned);
     if config.syscalls { [&shim[..], &process.args].concat() } else { process.args.clone() }
 }

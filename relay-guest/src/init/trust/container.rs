@@ -9,12 +9,12 @@ use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use nova_proto::guest::GuestConfig;
 use nova_proto::trust::SYSTEM_BUNDLE_PATHS;
 
 use super::dir::TrustDir;
 use super::subscription::CaSubscription;
 use super::{ROOTS_VARIABLE, TrustFiles, TrustRefresher, certificates, log_update_error, read_certificates};
-use crate::init::config::GuestConfig;
 use crate::init::root_dir::RootDir;
 
 /// Directory of local CAs on Debian and Alpine. It is created if it is missing, for a later `ca-certificates` package.
@@ -61,7 +61,7 @@ impl ContainerTrust {
         let stores = TrustStores { dir: dir.clone(), root: root.to_owned(), bundles };
 
         let mut refresher = TrustRefresher::new(CaSubscription::start(config));
-        let initial = refresher.initial_updates(config.host_ports.len(), config.ready_timeout()).await;
+        let initial = refresher.initial_updates(config.relay.host_ports.len(), config.ready_timeout()).await;
         if initial.is_empty() {
             return Err(TrustError::NoSupervisor(config.ready_timeout_s));
         }

@@ -27,6 +27,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nova_proto::guest::GuestConfig;
 use nova_proto::trust::SYSTEM_BUNDLE_PATHS;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -37,7 +38,7 @@ pub(super) use self::container::ContainerTrust;
 use self::dir::TrustDir;
 pub use self::export::{EXPORT_PORT, install_exported};
 use self::subscription::{CaSubscription, CaUpdate};
-use super::config::GuestConfig;
+use crate::relay::link::LinkListener;
 
 /// Maximum number of bytes read from the image's CA bundle. The trust directory's tmpfs is sized for the files derived
 /// from it.
@@ -84,7 +85,7 @@ pub struct TrustFiles {
 pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Option<TrustRefresher>)> {
     let Some(dir) = &config.trust_dir else { return Ok((None, None)) };
     let mut refresher = TrustRefresher::new(CaSubscription::start(config));
-    let initial = refresher.initial_updates(config.host_ports.len(), FIRST_UPDATE_TIMEOUT).await;
+    let initial = refresher.initial_updates(config.relay.host_ports.len(), FIRST_UPDATE_TIMEOUT).await;
     if initial.is_empty() {
         eprintln!(
             "nova-init: timed out fetching the interception CA from the supervisor; starting the app without \
@@ -130,7 +131,7 @@ pub(super) fn export(
 ) -> io::Result<impl Future<Output = Infallible> + use<>> {
     let server = match refresher {
         Some(refresher) if config.is_service() && config.is_vm() => {
-            let listener = config.link.listen(EXPORT_PORT)?;
+            let listener = LinkListener::bind(&config.relay.link, EXPORT_PORT)?;
             Some(export::serve(listener, refresher.exported.subscribe()))
         }
         _ => None,

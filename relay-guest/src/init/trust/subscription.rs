@@ -5,6 +5,7 @@
 use std::io;
 use std::time::Duration;
 
+use nova_proto::guest::GuestConfig;
 use nova_proto::hello::HelloKind;
 use nova_proto::trust::{self, INSTALLED, NOT_INSTALLED};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -12,7 +13,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::init::config::GuestConfig;
 use crate::relay::slots::SupervisorSlots;
 
 /// Timeout for the first update on a connection, and for completing any update once it has started.
@@ -40,10 +40,11 @@ pub(super) struct CaUpdate {
 
 impl CaSubscription {
     pub(super) fn start(config: &GuestConfig) -> Self {
-        let (updates_tx, updates) = mpsc::channel(config.host_ports.len().max(1));
+        let (updates_tx, updates) = mpsc::channel(config.relay.host_ports.len().max(1));
         let mut tasks = JoinSet::new();
-        for port in &config.host_ports {
-            let slots = SupervisorSlots::new(config.link.clone(), config.boot_token, config.framed, &[*port]);
+        for port in &config.relay.host_ports {
+            let slots =
+                SupervisorSlots::new(config.relay.link.clone(), config.relay.boot_token, config.relay.framed, &[*port]);
             tasks.spawn(subscribe(slots, *port, updates_tx.clone()));
         }
         Self { updates, _tasks: tasks }
@@ -119,8 +120,8 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::config::HostLink;
     use crate::init::trust::TrustRefresher;
+    use nova_proto::guest::HostLink;
 
     #[tokio::test(start_paused = true)]
     async fn reconnects_promptly_after_long_outage() {

@@ -90,7 +90,7 @@ impl RequestBodyMeter {
         self.last_progress.get().unwrap_or_else(Instant::now)
     }
 
-    /// Returns the validation error that aborted an HTTP/2 body, if any. For HTTP/1, the gate records the error
+    /// Returns the validation error that aborted an HTTP/2 body, if any. For HTTP/1, the validator records the error
     /// instead.
     pub fn rejection(&self) -> Option<RejectReason> {
         self.rejection.get()

@@ -222,8 +222,8 @@ impl ForwardedBody {
         self.finish(reason);
     }
 
-    /// Polls for the next frame and validates trailers. The gate has already checked HTTP/1 trailers, but not HTTP/2
-    /// ones.
+    /// Polls for the next frame and validates trailers. The validator has already checked HTTP/1 trailers, but not
+    /// HTTP/2 ones.
     fn poll_checked(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Some(inner) = &mut self.inner else { return Poll::Ready(None) };
         let source = |cx: &mut Context<'_>| Pin::new(&mut *inner).poll_frame(cx);

@@ -21,13 +21,13 @@ use nova_model::{
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend as ProtoBackend;
 use nova_proto::ids::{BootToken, ImageDigest, InvalidIdError, PodUid, SpiffeId, TenantId, WorkloadId, WorkloadKey};
+use nova_proto::phase::PhaseReason;
 use nova_proto::uds::{SocketFile, SocketRequest};
 use serde_json::Value;
 
 pub(super) use self::replicas::apply_replicas;
 pub(super) use self::services::apply_services;
 use super::diagnostics::Diagnostics;
-use super::phase::PhaseReason;
 use super::stream::StreamError;
 use super::update::{EndpointError, EndpointKey, EndpointResult, Update};
 
@@ -46,7 +46,7 @@ pub fn update(
     let proto::EndpointUpdate { op, revision, epoch, live_slots: _ } = message;
     Ok(Some(match op {
         None => return Err(StreamError::NoOperation(revision)),
-        Some(Op::Replicas(_) | Op::Services(_) | Op::NodeAddresses(_)) => return Ok(None),
+        Some(Op::Replicas(_) | Op::Services(_) | Op::NodeAddresses(_) | Op::Reload(_)) => return Ok(None),
         Some(Op::Snapshot(proto::Snapshot { endpoints, replicas: _, services: _, node_addresses: _ })) => {
             Update::Snapshot {
                 epoch,
@@ -118,7 +118,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
     let credentials = self::credentials(&credentials, diagnostics);
     let drain_timeout = self::drain_timeout(drain_timeout_ms, diagnostics);
 
-    let image = diagnostics.check(PhaseReason::BadImage, image(image_digest));
+    let image_digest = diagnostics.check(PhaseReason::BadImage, parse_image_digest(image_digest));
     let (id, tenant, spiffe_id) = ids?;
     Some(Endpoint {
         workload: Workload { id, tenant, labels: BTreeMap::new(), spiffe_id, ports },
@@ -133,7 +133,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         dependencies,
         credentials,
         limits,
-        image: image?,
+        image_digest: image_digest?,
         delivery: self::delivery(&delivery),
     })
 }
@@ -293,7 +293,7 @@ fn delivery(requested: &str) -> Option<SocketRequest> {
     Some(requested).filter(|requested| requested.len() <= MAX_DELIVERY_LEN)?.parse().ok()
 }
 
-fn image(digest: String) -> Result<Option<ImageDigest>, InvalidIdError> {
+fn parse_image_digest(digest: String) -> Result<Option<ImageDigest>, InvalidIdError> {
     if digest.is_empty() { Ok(None) } else { ImageDigest::new(digest).map(Some) }
 }
 

@@ -8,9 +8,9 @@ use nova_model::{
 use nova_proto::control as proto;
 use nova_proto::control::port::{Mode as ProtoMode, Proto};
 use nova_proto::ids::PortName;
+use nova_proto::phase::PhaseReason;
 
 use super::{Diagnostics, port_number};
-use crate::control::phase::PhaseReason;
 
 /// Converts an endpoint's ports and merges their health check plans. With a `Uds` backend, all ports share the app's
 /// one socket.

@@ -17,7 +17,7 @@ pub(crate) fn apply_replicas(op: &Op, table: &ReplicaTable) {
             let removed: Vec<_> = remove.iter().filter_map(|name| errors.check(name, name.parse())).collect();
             table.update(&removed, convert(upsert, &mut errors));
         }
-        Op::Upsert(_) | Op::Remove(_) | Op::Services(_) | Op::NodeAddresses(_) => {}
+        Op::Upsert(_) | Op::Remove(_) | Op::Services(_) | Op::NodeAddresses(_) | Op::Reload(_) => {}
     }
 
     errors.log("replica entries");

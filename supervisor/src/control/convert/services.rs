@@ -16,7 +16,7 @@ pub(crate) fn apply_services(op: &Op, table: &EndpointTable) {
         Op::Snapshot(snapshot) => (snapshot.services.as_ref(), snapshot.node_addresses.as_ref()),
         Op::Services(update) => (Some(update), None),
         Op::NodeAddresses(node) => (None, Some(node)),
-        Op::Upsert(_) | Op::Remove(_) | Op::Replicas(_) => return,
+        Op::Upsert(_) | Op::Remove(_) | Op::Replicas(_) | Op::Reload(_) => return,
     };
 
     let mut errors = Errors::default();

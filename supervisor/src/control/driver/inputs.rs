@@ -5,10 +5,10 @@ use std::future::pending;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
+use nova_proto::phase::PhaseReason;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::control::phase::PhaseReason;
 use crate::control::state_machine::{DesiredState, Event, StopMode, SvidStatus};
 use crate::identity::Subscription;
 

@@ -4,8 +4,8 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use nova_model::Port;
+use nova_proto::phase::PhaseReason;
 
-use crate::control::phase::PhaseReason;
 use crate::control::plane::DataPlane;
 use crate::control::state_machine::OpenError;
 use crate::endpoint::Endpoint;

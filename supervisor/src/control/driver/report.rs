@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::control::phase::{Phase, PhaseReason};
+use nova_proto::phase::{Phase, PhaseReason};
+
 use crate::control::status_queue::{Status, StatusQueue};
 use crate::control::update::EndpointKey;
 use crate::endpoint::{Endpoint, EndpointStatus};
@@ -75,8 +76,8 @@ impl StatusReporter {
         );
 
         let admin_status = EndpointStatus {
-            phase: phase.as_str(),
-            reason: reason.as_str(),
+            phase,
+            reason,
             message: message.to_owned(),
             needs_attention: reason.needs_attention(),
             is_healthy: matches!(phase, Phase::Healthy | Phase::Serving),

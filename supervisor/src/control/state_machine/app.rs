@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_model::{HealthCheck, HealthPlan, PortTarget};
+use nova_proto::phase::{Phase, PhaseReason};
 use tokio::time::Instant;
 
 use super::events::{Action, Conditions, OpenError, PortCheckError, SvidStatus};
-use crate::control::phase::{Phase, PhaseReason};
 use crate::control::plane::Timing;
 use crate::endpoint::{EndpointSpec, EndpointStage};
 use crate::reason::Reason;
@@ -186,18 +186,18 @@ impl AppMonitor {
         let spec = &self.spec;
         let (phase, reason, message) = match self.health.state {
             HealthState::Starting(PortCheckError::NO_GUEST) => {
-                (Phase::SvidReady, PhaseReason::App(Reason::GuestUnreachable), "the guest has not connected yet")
+                (Phase::SvidReady, PhaseReason::GuestUnreachable, "the guest has not connected yet")
             }
             HealthState::Unhealthy(PortCheckError::NO_GUEST) => {
-                (Phase::Unhealthy, PhaseReason::App(Reason::GuestUnreachable), "the guest is not connected")
+                (Phase::Unhealthy, PhaseReason::GuestUnreachable, "the guest is not connected")
             }
             HealthState::Starting(failure) => {
                 let message = format!("the app is not responding yet on {}", describe_check(spec, failure));
-                return Some((Phase::SvidReady, PhaseReason::App(failure.reason), message));
+                return Some((Phase::SvidReady, failure.phase_reason(), message));
             }
             HealthState::Unhealthy(failure) => {
                 let message = format!("the app is not responding on {}", describe_check(spec, failure));
-                return Some((Phase::Unhealthy, PhaseReason::App(failure.reason), message));
+                return Some((Phase::Unhealthy, failure.phase_reason(), message));
             }
             HealthState::Healthy if self.listeners == ListenerState::Open && now.can_authorize => (
                 Phase::Serving,

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use nova_proto::phase::{Phase, PhaseReason};
 use tokio::time::Instant;
 
-use crate::control::phase::{Phase, PhaseReason};
 use crate::endpoint::{EndpointSpec, EndpointStage};
 use crate::net::routes::RouteError;
 use crate::reason::Reason;
@@ -52,6 +52,15 @@ impl PortCheckError {
     /// The failure of an endpoint whose guest has not been reached.
     pub(crate) const NO_GUEST: Self =
         Self { port: 0, reason: Reason::GuestUnreachable, others_healthy: false, remedy: "" };
+
+    pub(crate) fn phase_reason(self) -> PhaseReason {
+        match self.reason {
+            Reason::GuestUnreachable => PhaseReason::GuestUnreachable,
+            Reason::UpstreamTimeout => PhaseReason::UpstreamTimeout,
+            Reason::LimitConnections => PhaseReason::LimitConnections,
+            _ => PhaseReason::GuestRefused,
+        }
+    }
 }
 
 /// The state of an endpoint's SVID at the identity source.

@@ -39,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_model::Backend;
+use nova_proto::phase::{Phase, PhaseReason};
 use tokio::time::Instant;
 
 use self::app::AppMonitor;
@@ -46,7 +47,6 @@ pub(crate) use self::events::{
     Action, Conditions, DesiredState, Event, OpenError, PortCheckError, StopMode, SvidStatus,
 };
 use self::failover::FailoverState;
-use super::phase::{Phase, PhaseReason};
 use super::plane::Timing;
 use crate::endpoint::EndpointStage;
 use crate::net::routes::RouteError;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use nova_model::Backend;
+use nova_proto::phase::{Phase, PhaseReason};
 use tokio::time::Instant;
 
 use super::events::{Action, Conditions, StopMode};
 use super::{DRAIN_POLL_INTERVAL, EndpointStateMachine, LifecycleState, RouteState};
-use crate::control::phase::{Phase, PhaseReason};
 use crate::endpoint::EndpointStage;
 
 /// During supervisor shutdown, stop accepting outbound calls from an app on the node this long before the drain

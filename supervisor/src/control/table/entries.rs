@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use nova_model::Backend;
 use nova_proto::ids::PodUid;
+use nova_proto::phase::PhaseReason;
 
 use super::EntryState;
-use crate::control::phase::PhaseReason;
 use crate::control::update::EndpointKey;
 use crate::endpoint::EndpointSpec;
 

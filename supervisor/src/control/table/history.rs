@@ -3,9 +3,9 @@
 use std::collections::{HashMap, VecDeque};
 
 use nova_proto::ids::PodUid;
+use nova_proto::phase::PhaseReason;
 
 use super::rules::older_generation;
-use crate::control::phase::PhaseReason;
 use crate::control::update::{EndpointError, EndpointKey};
 use crate::endpoint::EndpointSpec;
 

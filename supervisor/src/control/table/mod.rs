@@ -25,12 +25,12 @@ use std::collections::HashSet;
 
 use nova_model::State;
 use nova_proto::ids::PodUid;
+use nova_proto::phase::PhaseReason;
 
 use self::entries::{Entries, conflict};
 use self::history::History;
 use self::parked::ParkedSpecs;
 use self::rules::{check_in_place, drained, is_different_generation, older_generation};
-use super::phase::PhaseReason;
 use super::status_queue::Status;
 use super::update::{EndpointError, EndpointKey, EndpointResult, Update};
 use crate::endpoint::EndpointSpec;

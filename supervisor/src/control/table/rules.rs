@@ -1,10 +1,10 @@
 //! Rules for in-place updates, and the corresponding rejections.
 
 use nova_model::State;
+use nova_proto::phase::{Phase, PhaseReason};
 
 use super::entries::Entry;
 use super::{Action, EntryState};
-use crate::control::phase::{Phase, PhaseReason};
 use crate::control::status_queue::Status;
 use crate::control::update::{EndpointError, EndpointKey};
 use crate::endpoint::EndpointSpec;
@@ -19,7 +19,7 @@ pub(super) fn check_in_place(entry: &Entry, spec: &EndpointSpec) -> Result<(), E
         ("spiffe_id", current.workload.spiffe_id != new.workload.spiffe_id),
         ("workload_ip", current.ip != new.ip),
         ("additional_ips", current.other_ip != new.other_ip),
-        ("image_digest", current.image != new.image),
+        ("image_digest", current.image_digest != new.image_digest),
         ("backend", current.guest.backend != new.guest.backend && current.state != State::Pending),
         ("boot_token", current.guest.boot_token != new.guest.boot_token && current.state != State::Pending),
     ];

@@ -27,6 +27,7 @@ use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
 use nova_daemon::secrets;
 use nova_model::Workload;
+use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::ids::{TenantId, WorkloadId};
 use tokio::sync::Notify;
 
@@ -86,20 +87,24 @@ impl VaultSource {
         }
     }
 
-    fn describe_errors(&self, cache: &Cache) -> Vec<String> {
-        let max_stale = humantime::format_duration(self.config.max_stale);
-        let store_error = cache.store_error.iter().map(|store_error| {
-            format!(
+    fn describe_errors(&self, cache: &Cache) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        if let Some(store_error) = &cache.store_error {
+            let max_stale = humantime::format_duration(self.config.max_stale);
+            let message = format!(
                 "[credentials]: the store is unavailable: {store_error}; requests are denied if their \
                  credential was never fetched or has not been refreshed for {max_stale}"
-            )
-        });
+            );
+            problems.push(Problem::new(ProblemCode::VaultUnavailable, message));
+        }
 
-        let describe_entry = |(key, entry): (&CacheKey, &CacheEntry)| {
-            let CacheKey { tenant, workload, name } = key;
-            entry.error.as_ref().map(|error| format!("credential {name} of {workload}.{tenant}: {error}"))
-        };
-        store_error.chain(cache.entries.iter().filter_map(describe_entry)).collect()
+        for (CacheKey { tenant, workload, name }, entry) in &cache.entries {
+            let Some(error) = &entry.error else { continue };
+            let message = format!("credential {name} of {workload}.{tenant}: {error}");
+            problems.push(Problem::new(ProblemCode::CredentialInvalid, message));
+        }
+
+        problems
     }
 }
 
@@ -187,7 +192,7 @@ impl Component for VaultSource {
         "credential store".to_owned()
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         self.describe_errors(&self.cache.load())
     }
 

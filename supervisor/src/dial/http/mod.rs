@@ -1,4 +1,4 @@
-//! HTTP client connections to an upstream or a guest's app: HTTP/1.1 behind the gate, one exchange at a time, or
+//! HTTP client connections to an upstream or a guest's app: HTTP/1.1 behind the validator, one exchange at a time, or
 //! multiplexed HTTP/2.
 
 use std::future::poll_fn;
@@ -27,8 +27,8 @@ use crate::limits::addresses::Address;
 use crate::limits::memory;
 use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
-use crate::protocol::framing::io::GatedIo;
-use crate::protocol::framing::{GateHandle, MessageLimits, OpenedStreams, RejectReason};
+use crate::protocol::framing::io::ValidatedIo;
+use crate::protocol::framing::{MessageLimits, OpenedStreams, RejectReason, ValidatorHandle};
 use crate::reason::Reason;
 use crate::tls::{Callee, until_distrusted};
 
@@ -46,8 +46,16 @@ pub struct HttpUpstream {
 }
 
 enum UpstreamKind {
-    Http1 { sender: SendRequest<RequestBody>, gate: GateHandle, lease: SharedLease, callee: Option<Arc<Callee>> },
-    Http2 { connection: Http2Connection, _reservation: StreamReservation },
+    Http1 {
+        sender: SendRequest<RequestBody>,
+        validator: ValidatorHandle,
+        lease: SharedLease,
+        callee: Option<Arc<Callee>>,
+    },
+    Http2 {
+        connection: Http2Connection,
+        _reservation: StreamReservation,
+    },
 }
 
 impl HttpUpstream {
@@ -62,8 +70,8 @@ impl HttpUpstream {
         let peer = Peer::of(&stream);
         let callee = stream.callee().cloned();
         let lease = SharedLease::new(lease);
-        let io = GatedIo::client(PrefixedStream::monitored(stream, SendBacklog::default()), limits);
-        let gate = io.handle();
+        let io = ValidatedIo::client(PrefixedStream::monitored(stream, SendBacklog::default()), limits);
+        let validator = io.handle();
         let mut builder = http1::Builder::new();
 
         // Header names from HTTP/1 keep their case. Our own and those from HTTP/2 get Title-Case, which some servers
@@ -96,7 +104,7 @@ impl HttpUpstream {
         );
 
         tokio::task::spawn_local(memory::with_new_account(task.instrument(span)));
-        Ok(Self { kind: UpstreamKind::Http1 { sender, gate, lease, callee }, pinned_to: None, peer, expires_at })
+        Ok(Self { kind: UpstreamKind::Http1 { sender, validator, lease, callee }, pinned_to: None, peer, expires_at })
     }
 
     pub(super) fn reserve_http2(connection: &Http2Connection) -> Option<Self> {
@@ -114,7 +122,9 @@ impl HttpUpstream {
     /// Returns a marker that later shows whether the request was sent. Call this before sending.
     pub(crate) fn send_marker(&self) -> SendMarker {
         match &self.kind {
-            UpstreamKind::Http1 { gate, .. } => SendMarker::Http1 { gate: gate.clone(), writes: gate.write_count() },
+            UpstreamKind::Http1 { validator, .. } => {
+                SendMarker::Http1 { validator: validator.clone(), writes: validator.write_count() }
+            }
             UpstreamKind::Http2 { connection, .. } => {
                 SendMarker::Http2 { streams: connection.streams(), last_id: connection.last_stream_id() }
             }
@@ -152,7 +162,7 @@ impl HttpUpstream {
     /// serves only one.
     pub(crate) fn is_usable(&self) -> bool {
         match &self.kind {
-            UpstreamKind::Http1 { sender, gate, .. } => !sender.is_closed() && gate.is_reusable(),
+            UpstreamKind::Http1 { sender, validator, .. } => !sender.is_closed() && validator.is_reusable(),
             UpstreamKind::Http2 { .. } => false,
         }
     }
@@ -177,7 +187,7 @@ impl HttpUpstream {
         }
 
         let rejection = match &self.kind {
-            UpstreamKind::Http1 { gate, .. } => gate.rejection(),
+            UpstreamKind::Http1 { validator, .. } => validator.rejection(),
             UpstreamKind::Http2 { .. } => None,
         };
         rejection.map_or((Reason::UpstreamClosed, ""), self::rejection_reason)
@@ -195,7 +205,7 @@ impl HttpUpstream {
 /// a possibly processed request as denied.
 pub enum SendMarker {
     /// The request has the connection to itself. `writes` counts the earlier writes.
-    Http1 { gate: GateHandle, writes: u32 },
+    Http1 { validator: ValidatorHandle, writes: u32 },
     /// Other requests share the connection. `last_id` is the last stream opened before the request.
     Http2 { streams: OpenedStreams, last_id: u32 },
 }
@@ -205,7 +215,7 @@ impl SendMarker {
     /// request's.
     pub(crate) fn was_sent(&self) -> bool {
         match self {
-            Self::Http1 { gate, writes } => gate.write_count() != *writes,
+            Self::Http1 { validator, writes } => validator.write_count() != *writes,
             Self::Http2 { streams, last_id } => streams.last_id() != *last_id,
         }
     }
@@ -251,10 +261,10 @@ pub async fn send(
 
     let mut copy = None;
     let sent = match &mut upstream.kind {
-        UpstreamKind::Http1 { sender, gate, callee, .. } => {
+        UpstreamKind::Http1 { sender, validator, callee, .. } => {
             let may_retry = callee.is_some() || was_idle && request.method().is_safe();
             let copy = may_retry.then_some(&mut copy);
-            send_http1(sender, gate, (request, copy), on_interim, timeout, was_idle).await
+            send_http1(sender, validator, (request, copy), on_interim, timeout, was_idle).await
         }
         UpstreamKind::Http2 { connection, .. } => {
             send_http2(connection, (request, &mut copy), on_interim, timeout, was_idle).await
@@ -286,7 +296,7 @@ pub async fn send(
 /// Saves a copy of the request in `copy`, if one is given.
 async fn send_http1(
     sender: &mut SendRequest<RequestBody>,
-    gate: &GateHandle,
+    validator: &ValidatorHandle,
     (mut request, mut copy): (Box<Request<RequestBody>>, Option<&mut Option<RetryCopy>>),
     on_interim: &impl InterimHandler,
     timeout: &ResponseTimeout<'_>,
@@ -319,7 +329,7 @@ async fn send_http1(
         return Err(SendError::Unsent(Box::new(request)));
     }
 
-    if let Some(rejection) = gate.rejection() {
+    if let Some(rejection) = validator.rejection() {
         let (reason, detail) = rejection_reason(rejection);
         return Err(SendError::Failed(reason, detail));
     }
@@ -392,7 +402,7 @@ impl ExchangeFailureKind {
     }
 }
 
-/// Maps the gate's rejection of a response to an audit reason and detail.
+/// Maps the validator's rejection of a response to an audit reason and detail.
 fn rejection_reason(rejection: RejectReason) -> (Reason, &'static str) {
     let reason = match rejection {
         RejectReason::HeadTimeout => Reason::UpstreamTimeout,

@@ -24,6 +24,7 @@ use arc_swap::ArcSwapOption;
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
+use nova_proto::admin::Problem;
 use rcgen::Issuer;
 use rustls::crypto::aws_lc_rs::sign::any_ecdsa_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -129,16 +130,16 @@ impl Component for PodCaIssuer {
         "[interception]".to_owned()
     }
 
-    fn warnings(&self, now: SystemTime) -> Vec<String> {
+    fn warnings(&self, now: SystemTime) -> Vec<Problem> {
         let intermediate = self.intermediate.load();
         let expiry = intermediate.as_deref().map(|intermediate| intermediate.not_after);
         let Some(expiry) = expiry.filter(|expiry| *expiry < now + EXPIRY_WARNING_PERIOD) else { return Vec::new() };
         let expiry = humantime::format_rfc3339_seconds(expiry);
 
-        vec![format!(
+        vec![Problem::other(format!(
             "[interception] the intermediate or a CA above it expires at {expiry}: replace the chain and \
              key; no restart is needed"
-        )]
+        ))]
     }
 
     fn watched_files(&self) -> FileVersions {

@@ -4,6 +4,7 @@
 //! The bundle and each certificate and key pair are reloaded independently. An unusable one keeps its previous contents
 //! and does not block the others.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -12,7 +13,8 @@ use arc_swap::ArcSwapOption;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_daemon::error_chain;
-use nova_daemon::file_watch::{FileWatcher, POLL_INTERVAL, ReloadReason};
+use nova_daemon::file_watch::{FileWatcher, Fingerprint, POLL_INTERVAL, ReloadReason};
+use nova_proto::admin::{Problem, ProblemCode};
 use tokio::sync::{Notify, watch};
 
 use crate::identity::disk::{FileAccess, display_path, read, versions_with_tenants};
@@ -59,9 +61,8 @@ impl FilesSource {
             return Err(IdentityError::ForeignDomain { requested: request.spiffe_id.clone(), local });
         }
 
-        let IdentityRequest { workload, tenant, .. } = request;
-        let nested = Some(self.dir.join(format!("{tenant}/{workload}.crt"))).filter(|path| path.exists());
-        let certificate = nested.unwrap_or_else(|| self.dir.join(format!("{workload}.{tenant}.crt")));
+        let [nested, flat] = self.certificate_paths(request);
+        let certificate = if nested.exists() { nested } else { flat };
         let key = certificate.with_extension("key");
         let chain = pem::certificates(&display_path(&certificate), &read(&certificate, FileAccess::Public)?)?;
         let key = pem::private_key(&display_path(&key), &read(&key, FileAccess::Secret)?)?;
@@ -69,10 +70,21 @@ impl FilesSource {
         Svid::load(&display_path(&certificate), chain, &key, &request.spiffe_id, bundles.local_roots())
     }
 
+    /// Returns the paths at which a workload's certificate may be, in order of precedence.
+    fn certificate_paths(&self, IdentityRequest { workload, tenant, .. }: &IdentityRequest) -> [PathBuf; 2] {
+        [self.dir.join(format!("{tenant}/{workload}.crt")), self.dir.join(format!("{workload}.{tenant}.crt"))]
+    }
+
     /// Reloads all files after a change, or only the failed ones on a retry. Returns `true` if all are now usable.
     pub fn reload(&self, reason: ReloadReason) -> bool {
+        self.reload_changed(|_| reason == ReloadReason::Changed)
+    }
+
+    /// Reloads the files that have changed or failed, and all SVIDs if the roots have changed.
+    fn reload_changed(&self, has_changed: impl Fn(&Path) -> bool) -> bool {
         let mut all_ok = true;
-        if reason == ReloadReason::Changed || self.bundle_error.load().is_some() {
+        let has_new_roots = has_changed(&self.dir.join("bundle.pem"));
+        if has_new_roots || self.bundle_error.load().is_some() {
             let bundles = read_bundle(&self.dir, &self.trust_domain);
             let bundle_error = bundles.map(|bundles| publish_bundles(&self.bundles, bundles)).err();
             all_ok = bundle_error.is_none();
@@ -80,7 +92,9 @@ impl FilesSource {
         }
 
         self.subscribers.update_all(|request, previous| {
-            if reason == ReloadReason::Retry && matches!(previous, SvidState::Ready { update_error: None, .. }) {
+            let paths = self.certificate_paths(request);
+            let has_new_files = paths.iter().any(|path| has_changed(path) || has_changed(&path.with_extension("key")));
+            if !has_new_roots && !has_new_files && matches!(previous, SvidState::Ready { update_error: None, .. }) {
                 return None;
             }
             let current = self.load_state(request, previous);
@@ -89,6 +103,27 @@ impl FilesSource {
         });
 
         all_ok
+    }
+
+    async fn watch(self: Arc<Self>, mut watcher: FileWatcher) {
+        let mut loaded: HashMap<PathBuf, Option<Fingerprint>> = HashMap::new();
+        loop {
+            tokio::select! {
+                _ = watcher.next(|| versions_with_tenants(&self.dir)) => {}
+                () = self.retry_notify.notified() => {
+                    // Wait a full interval before retrying, since the files may be partially written.
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    watcher.schedule_retry();
+                    continue;
+                }
+            }
+
+            let current: HashMap<_, _> = watcher.reported().iter().cloned().collect();
+            if !self.reload_changed(|path| current.get(path) != loaded.get(path)) {
+                watcher.schedule_retry();
+            }
+            loaded = current;
+        }
     }
 
     /// Reloads an SVID. If its files are unusable, the previous SVID stays in use until it expires.
@@ -119,32 +154,16 @@ impl IdentitySource for FilesSource {
     }
 
     fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        let task = async move {
-            let mut watcher = FileWatcher::default();
-            loop {
-                let is_ok = tokio::select! {
-                    reason = watcher.next(|| versions_with_tenants(&self.dir)) => self.reload(reason),
-                    () = self.retry_notify.notified() => {
-                        // Wait a full interval before retrying, since the files may be partially written.
-                        tokio::time::sleep(POLL_INTERVAL).await;
-                        false
-                    }
-                };
-                if !is_ok {
-                    watcher.schedule_retry();
-                }
-            }
-        };
-        task.boxed()
+        self.watch(FileWatcher::default()).boxed()
     }
 
     fn token_keys(&self) -> Option<TokenKeys> {
         Some(TokenKeys::File(self.dir.join("bundle.json")))
     }
 
-    fn warnings(&self) -> Vec<String> {
-        let bundle_error = self.bundle_error.load();
-        bundle_error.as_deref().map(|error| format!("keeping the previous trust bundle: {error}")).into_iter().collect()
+    fn warnings(&self) -> Vec<Problem> {
+        let Some(error) = self.bundle_error.load_full() else { return Vec::new() };
+        vec![Problem::new(ProblemCode::IdentityInvalid, format!("keeping the previous trust bundle: {error}"))]
     }
 }
 

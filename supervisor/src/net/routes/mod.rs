@@ -28,6 +28,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use ipnet::IpNet;
 use nova_daemon::component::Component;
+use nova_proto::admin::Problem;
 
 use self::wire::{Op, Reply, Request, Status};
 use super::outbound;
@@ -138,11 +139,11 @@ impl Component for Routes {
         "routes".to_owned()
     }
 
-    fn warnings(&self, _now: SystemTime) -> Vec<String> {
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         let has_exited = matches!(self, Self::Managed(helper) if helper.has_exited());
         let warning = "the route helper has exited: new endpoints cannot get routes and old routes are not removed; \
              restart the supervisor";
-        if has_exited { vec![warning.to_owned()] } else { Vec::new() }
+        if has_exited { vec![Problem::other(warning)] } else { Vec::new() }
     }
 }
 

@@ -15,5 +15,4 @@ pub const MAX_BUNDLE_BYTES: u64 = nova_bundle::MAX_COMPRESSED as u64;
 pub use feed::{BundleFeed, FeedOutcome, OnActivate};
 pub use http::{BundleFetchError, FetchTiming};
 pub use rejection::BundleLoadError;
-pub use status::{FeedStatus, LastError};
 pub use store::{BundleStore, StoreError};

@@ -3,6 +3,7 @@
 use nova_bundle::{BundleError, KeyError};
 use nova_daemon::file_watch::ReadError;
 use nova_engine::engine::LoadError;
+use nova_proto::admin::ProblemCode;
 use thiserror::Error;
 
 use super::http::BundleFetchError;
@@ -70,6 +71,19 @@ impl BundleLoadError {
             Self::Misnamed { .. } => "misnamed",
             Self::MissingEngine(error) | Self::Load(error) => error.reason(),
             Self::Store(_) => "store_failed",
+        }
+    }
+
+    /// Returns the category that `ready` reports.
+    pub(super) fn code(&self) -> ProblemCode {
+        match self {
+            Self::Bundle(BundleError::Signature(_) | BundleError::UnknownKey(_)) => ProblemCode::PolicyWrongKey,
+            Self::Bundle(BundleError::Expired(_)) => ProblemCode::PolicyExpired,
+            Self::Fetch(BundleFetchError::Unreachable { .. } | BundleFetchError::TimedOut { .. }) => {
+                ProblemCode::PolicyUnreachable
+            }
+            Self::Store(_) => ProblemCode::PolicyStore,
+            _ => ProblemCode::PolicyRejected,
         }
     }
 

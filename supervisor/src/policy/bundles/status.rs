@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use nova_daemon::metrics::MetricsSnapshot;
-use serde::Serialize;
+use nova_proto::admin::supervisor::{BundleErrorView, PolicyView};
 
 use super::rejection::BundleLoadError;
 
@@ -37,21 +37,21 @@ pub(super) struct FeedState {
     pub(super) active: Option<ActiveBundle>,
     /// The highest serial ever stored. Older bundles are rejected.
     pub(super) highest_serial: u64,
-    failures: BTreeMap<&'static str, u64>,
-    last_error: Option<LastError>,
+    failures: BTreeMap<String, u64>,
+    last_error: Option<BundleErrorView>,
     stale_warned: Option<u64>,
 }
 
 impl FeedState {
     /// Counts a failure. Returns true if it differs from the previous one and should be logged.
     pub(super) fn record_failure(&mut self, rejection: &BundleLoadError, now: SystemTime) -> bool {
-        let reason = rejection.reason();
+        let reason = rejection.reason().to_owned();
         let message = rejection.to_string();
-        *self.failures.entry(reason).or_default() += 1;
+        *self.failures.entry(reason.clone()).or_default() += 1;
 
         let is_repeat = self.last_error.as_ref().is_some_and(|last| last.reason == reason && last.message == message);
         if !is_repeat {
-            self.last_error = Some(LastError { reason, message, time: rfc3339(now) });
+            self.last_error = Some(BundleErrorView { code: rejection.code(), reason, message, time: rfc3339(now) });
         }
 
         !is_repeat
@@ -89,14 +89,14 @@ impl FeedState {
         }
     }
 
-    pub(super) fn status(&self, now: SystemTime) -> FeedStatus {
+    pub(super) fn status(&self, now: SystemTime) -> PolicyView {
         let active = self.active.as_ref();
         let expires = active.and_then(|active| active.expires);
         let denies_at = active.and_then(|active| active.expires?.checked_add(active.grace));
-        FeedStatus {
+        PolicyView {
             revision: active.map(|active| active.revision.clone()),
             serial: active.map(|active| active.serial),
-            engine: active.map(|active| active.engine),
+            engine: active.map(|active| active.engine.to_owned()),
             activated: active.map(|active| rfc3339(active.activated)),
             expires: expires.map(rfc3339),
             denies_at: denies_at.map(rfc3339),
@@ -106,40 +106,6 @@ impl FeedState {
             failures: self.failures.clone(),
         }
     }
-}
-
-/// The active bundle and recent failures.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct FeedStatus {
-    /// Revision of the active bundle. If `None`, everything is denied.
-    pub revision: Option<String>,
-    pub serial: Option<u64>,
-    /// The engine that evaluates the active bundle: `regorus` or `opa-wasm`.
-    pub engine: Option<&'static str>,
-    /// Activation time, in RFC 3339 format.
-    pub activated: Option<String>,
-    /// Expiry time, or `None` if the bundle never expires.
-    pub expires: Option<String>,
-    /// End of the grace period, after which everything is denied.
-    pub denies_at: Option<String>,
-    /// Whether the active bundle is still valid, but overdue for renewal.
-    pub expires_soon: bool,
-    /// Whether the active bundle is past its expiry.
-    pub stale: bool,
-    /// The most recent rejection, unless the feed has recovered since.
-    pub last_error: Option<LastError>,
-    /// Number of rejections since startup, by reason code.
-    pub failures: BTreeMap<&'static str, u64>,
-}
-
-/// The most recent bundle rejection.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct LastError {
-    pub reason: &'static str,
-    /// A human-readable message with a remedy.
-    pub message: String,
-    /// The time of the first occurrence, in RFC 3339 format.
-    pub time: String,
 }
 
 fn rfc3339(time: SystemTime) -> String {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::tracker::Replacement;
-use super::{Gate, GateEvent, MessageLimits, RejectReason, RequestKind};
+use super::{MessageLimits, RejectReason, RequestKind, Validator, ValidatorEvent};
 
 /// Whether more requests can currently be read from a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,11 +15,11 @@ pub enum ReadState {
     Closed,
 }
 
-/// The request and response gates of one connection.
+/// The request and response validators of one connection.
 #[derive(Debug)]
 pub struct ExchangeTracker {
-    requests: Gate,
-    responses: Gate,
+    requests: Validator,
+    responses: Validator,
     /// Requests whose responses have not started.
     pending: VecDeque<RequestKind>,
     current_response: Option<RequestKind>,
@@ -38,8 +38,8 @@ impl ExchangeTracker {
     /// Creates a tracker with separate request and response limits. The pipeline depth comes from the request limits.
     pub(crate) fn with_limits(limits: MessageLimits, response_limits: MessageLimits) -> Self {
         Self {
-            requests: Gate::requests(limits),
-            responses: Gate::responses(response_limits),
+            requests: Validator::requests(limits),
+            responses: Validator::responses(response_limits),
             pending: VecDeque::new(),
             current_response: None,
             limits,
@@ -68,7 +68,7 @@ impl ExchangeTracker {
 
             release += step.release;
             match step.event {
-                GateEvent::Request(kind) => {
+                ValidatorEvent::Request(kind) => {
                     self.pending.push_back(kind);
                     self.replacement = self.requests.take_replacement();
                     if self.replacement.is_some() {
@@ -77,9 +77,9 @@ impl ExchangeTracker {
                         return Ok(release);
                     }
                 }
-                GateEvent::NeedMore if step.release > 0 && release < input.len() => {}
-                GateEvent::NeedMore | GateEvent::Raw => return Ok(release),
-                GateEvent::Response { .. } | GateEvent::End => {}
+                ValidatorEvent::NeedMore if step.release > 0 && release < input.len() => {}
+                ValidatorEvent::NeedMore | ValidatorEvent::Raw => return Ok(release),
+                ValidatorEvent::Response { .. } | ValidatorEvent::End => {}
             }
         }
     }
@@ -102,24 +102,24 @@ impl ExchangeTracker {
 
             release += step.release;
             match step.event {
-                GateEvent::End => self.on_response_end(),
+                ValidatorEvent::End => self.on_response_end(),
                 // Release only the head. The downstream parser stops there, and the rest belongs to the tunnel.
-                GateEvent::Response { .. } if self.responses.is_raw() => {
+                ValidatorEvent::Response { .. } if self.responses.is_raw() => {
                     self.current_response = None;
                     self.requests.switch_to_raw();
                     return Ok(release);
                 }
-                GateEvent::NeedMore if self.responses.has_replacement() => {
+                ValidatorEvent::NeedMore if self.responses.has_replacement() => {
                     self.replacement = self.responses.take_replacement();
                     return Ok(release);
                 }
-                GateEvent::NeedMore if step.release > 0 && release < input.len() => {}
-                GateEvent::NeedMore => {
+                ValidatorEvent::NeedMore if step.release > 0 && release < input.len() => {}
+                ValidatorEvent::NeedMore => {
                     self.saw_close_delimited |= self.responses.is_close_delimited();
                     return Ok(release);
                 }
-                GateEvent::Raw => return Ok(release),
-                GateEvent::Request(_) | GateEvent::Response { .. } => {}
+                ValidatorEvent::Raw => return Ok(release),
+                ValidatorEvent::Request(_) | ValidatorEvent::Response { .. } => {}
             }
         }
     }
@@ -200,20 +200,20 @@ impl ExchangeTracker {
         self.replacement.take_if(|replacement| replacement.text.len() == replacement.length)
     }
 
-    pub(crate) fn request_gate(&self) -> &Gate {
+    pub(crate) fn request_validator(&self) -> &Validator {
         &self.requests
     }
 
-    pub(crate) fn response_gate(&self) -> &Gate {
+    pub(crate) fn response_validator(&self) -> &Validator {
         &self.responses
     }
 
-    /// Rejects the request direction from outside the gate, for example on a timeout.
+    /// Rejects the request direction from outside the validator, for example on a timeout.
     pub(crate) fn reject_requests(&mut self, reason: RejectReason) {
         self.requests.reject(reason);
     }
 
-    /// Rejects the response direction from outside the gate, for example on a timeout.
+    /// Rejects the response direction from outside the validator, for example on a timeout.
     pub(crate) fn reject_responses(&mut self, reason: RejectReason) {
         self.responses.reject(reason);
     }

@@ -1,7 +1,7 @@
 //! Validation of already parsed heads, such as those from HTTP/2.
 //!
 //! Applies the HTTP/1 rules that the parser does not already enforce. A head that passes can be serialized as an HTTP/1
-//! head that passes the gate.
+//! head that passes the validator.
 
 use http::uri::Scheme;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request};

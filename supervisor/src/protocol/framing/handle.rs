@@ -1,4 +1,4 @@
-//! Gate state that is visible to the services behind it.
+//! Validator state that is visible to the services behind it.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32};
@@ -18,11 +18,11 @@ struct HandleState {
     decision_id: OnceLock<String>,
 }
 
-/// A cheaply cloneable, read-only view of a [`super::io::GatedIo`].
+/// A cheaply cloneable, read-only view of a [`super::io::ValidatedIo`].
 #[derive(Debug, Clone, Default)]
-pub struct GateHandle(Arc<HandleState>);
+pub struct ValidatorHandle(Arc<HandleState>);
 
-impl GateHandle {
+impl ValidatorHandle {
     /// Returns why the peer's input was rejected, if it was.
     pub fn rejection(&self) -> Option<RejectReason> {
         RejectReason::from_repr(self.0.rejection.load(Relaxed))

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{HeaderMap, Response};
 
-/// A queue of such output, filled by the services behind a server-side gate.
+/// A queue of such output, filled by the services behind a server-side validator.
 #[derive(Debug, Clone, Default)]
 pub struct InsertQueue(Arc<QueueState>);
 

@@ -1,5 +1,5 @@
-//! The gate: a request smuggling defense that tracks HTTP/1 message framing in front of hyper and rejects anything that
-//! two parsers could interpret differently.
+//! The validator: a request smuggling defense that tracks HTTP/1 message framing in front of hyper and rejects anything
+//! that two parsers could interpret differently.
 //!
 //! It also normalizes two harmless constructs that hyper would reject or count against its limits: request targets that
 //! are not valid URIs, and chunk extensions sent by apps.
@@ -16,12 +16,12 @@
 //!    +--> Rejected (terminal: nothing more is released)
 //! ```
 //!
-//! [`Gate`] is sans-io and does no buffering. It is given the unreleased input and returns how many bytes may be passed
-//! to the next parser. A head, chunk-size line or trailer section is released only once it is complete and valid, while
-//! body bytes are released as they arrive.
+//! [`Validator`] is sans-io and does no buffering. It is given the unreleased input and returns how many bytes may be
+//! passed to the next parser. A head, chunk-size line or trailer section is released only once it is complete and
+//! valid, while body bytes are released as they arrive.
 //!
 //! [`ExchangeTracker`] pairs the requests and responses of one connection, so that responses to HEAD, CONNECT and
-//! upgrades are framed correctly. [`io::GatedIo`] wraps both around a stream.
+//! upgrades are framed correctly. [`io::ValidatedIo`] wraps both around a stream.
 
 mod chunk;
 mod closing;
@@ -49,14 +49,14 @@ pub(crate) use fields::serialized_len;
 pub use fields::{check_request, check_response, check_trailers};
 pub(crate) use frames::ResetBudget;
 pub use frames::{FloodReason, FrameTracker, PeerActivity, PeerRole, StreamRejection};
-pub use handle::GateHandle;
+pub use handle::ValidatorHandle;
 pub use inserts::InsertQueue;
 pub use nova_daemon::authority_rewrite::is_socket_authority;
 pub use rejection::{RejectReason, rejection_response};
-pub use tracker::Gate;
+pub use tracker::Validator;
 pub use uri::{escape_target, unescape_target};
 
-/// Limits on the HTTP messages that a gate accepts.
+/// Limits on the HTTP messages that a validator accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct MessageLimits {
     /// Maximum head size in bytes, from the start line through the terminating empty line.
@@ -133,18 +133,18 @@ impl RequestKind {
     }
 }
 
-/// The result of advancing a gate by at most one event.
+/// The result of advancing a validator by at most one event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GateStep {
+pub struct ValidatorStep {
     /// Number of leading input bytes that may be forwarded.
     pub release: usize,
     /// The event at the end of the released bytes.
-    pub event: GateEvent,
+    pub event: ValidatorEvent,
 }
 
 /// A framing event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GateEvent {
+pub enum ValidatorEvent {
     /// More input is needed.
     NeedMore,
     /// A request head is complete.
@@ -157,7 +157,7 @@ pub enum GateEvent {
     Raw,
 }
 
-/// The result of [`Gate::feed`] for a whole input.
+/// The result of [`Validator::feed`] for a whole input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub struct FeedProgress {

@@ -1,4 +1,4 @@
-//! The closed set of gate rejection reasons. Each name is a metric label and an audit reason.
+//! The closed set of validator rejection reasons. Each name is a metric label and an audit reason.
 
 use strum::{FromRepr, IntoStaticStr, VariantArray};
 

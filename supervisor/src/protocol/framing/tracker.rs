@@ -4,7 +4,7 @@ use super::chunk::{ChunkSizeLine, parse_chunk_end, parse_chunk_size};
 use super::head::{BodyFraming, HeadParser};
 use super::line::{Field, next_line};
 use super::sniff::check_prefix;
-use super::{FeedProgress, GateEvent, GateStep, MessageLimits, RejectReason, RequestKind};
+use super::{FeedProgress, MessageLimits, RejectReason, RequestKind, ValidatorEvent, ValidatorStep};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {
@@ -38,7 +38,7 @@ pub(super) struct Replacement {
 
 /// Tracks and validates message framing in one direction of a connection. See [`super`] for the state diagram.
 #[derive(Debug, Clone)]
-pub struct Gate {
+pub struct Validator {
     side: Side,
     limits: MessageLimits,
     state: State,
@@ -55,14 +55,14 @@ pub struct Gate {
     has_ambiguous_body: bool,
 }
 
-impl Gate {
-    /// Creates a gate for data from a client.
+impl Validator {
+    /// Creates a validator for data from a client.
     pub fn requests(limits: MessageLimits) -> Self {
         Self::new(Side::Requests, limits)
     }
 
-    /// Creates a gate for data from a server. Each response must first be announced with [`Gate::expect`] or
-    /// [`Gate::expect_response_to`].
+    /// Creates a validator for data from a server. Each response must first be announced with [`Validator::expect`] or
+    /// [`Validator::expect_response_to`].
     pub fn responses(limits: MessageLimits) -> Self {
         Self::new(Side::Responses, limits)
     }
@@ -92,7 +92,7 @@ impl Gate {
         self.head = HeadParser::response(request_kind);
     }
 
-    /// Like [`Gate::expect`], for a request without an upgrade.
+    /// Like [`Validator::expect`], for a request without an upgrade.
     pub fn expect_response_to(&mut self, method: &http::Method) {
         self.expect(RequestKind::from_method(method));
     }
@@ -110,11 +110,11 @@ impl Gate {
                 Ok(step) => {
                     progress.release += step.release;
                     match step.event {
-                        GateEvent::Request(_) | GateEvent::Response { .. } => progress.heads += 1,
-                        GateEvent::End => progress.messages += 1,
+                        ValidatorEvent::Request(_) | ValidatorEvent::Response { .. } => progress.heads += 1,
+                        ValidatorEvent::End => progress.messages += 1,
                         // Bytes were released ahead of a rejection, which the next step reports.
-                        GateEvent::NeedMore if step.release > 0 && progress.release < input.len() => {}
-                        GateEvent::NeedMore | GateEvent::Raw => return progress,
+                        ValidatorEvent::NeedMore if step.release > 0 && progress.release < input.len() => {}
+                        ValidatorEvent::NeedMore | ValidatorEvent::Raw => return progress,
                     }
                 }
                 Err(reason) => {
@@ -129,7 +129,7 @@ impl Gate {
     ///
     /// # Errors
     /// Returns the rule that the first unreleased bytes violate. All later calls return the same error.
-    pub fn step(&mut self, input: &[u8]) -> Result<GateStep, RejectReason> {
+    pub fn step(&mut self, input: &[u8]) -> Result<ValidatorStep, RejectReason> {
         self.replacement = None;
         let step = self.advance(input);
         if let Err(reason) = step {
@@ -138,14 +138,14 @@ impl Gate {
         step
     }
 
-    fn advance(&mut self, input: &[u8]) -> Result<GateStep, RejectReason> {
+    fn advance(&mut self, input: &[u8]) -> Result<ValidatorStep, RejectReason> {
         let mut offset = 0;
         loop {
             let rest = &input[offset..];
             match self.state {
                 State::Head if rest.is_empty() => return Ok(need_more(offset)),
                 State::Head => {
-                    return self.scan_head(rest).map(|step| GateStep { release: offset + step.release, ..step });
+                    return self.scan_head(rest).map(|step| ValidatorStep { release: offset + step.release, ..step });
                 }
                 State::Length(remaining) | State::ChunkData(remaining) => {
                     offset += self.skip_body(remaining, rest.len());
@@ -172,9 +172,9 @@ impl Gate {
                     Ok(consumed) => offset += consumed,
                     Err(reason) => return self.reject_after(offset, reason),
                 },
-                State::Ended => return Ok(GateStep { release: offset, event: self.end_message() }),
+                State::Ended => return Ok(ValidatorStep { release: offset, event: self.end_message() }),
                 State::UntilClose => return Ok(need_more(input.len())),
-                State::Raw => return Ok(GateStep { release: input.len(), event: GateEvent::Raw }),
+                State::Raw => return Ok(ValidatorStep { release: input.len(), event: ValidatorEvent::Raw }),
                 State::Held | State::Closed => return Ok(need_more(offset)),
                 State::Rejected { reason, .. } => return Err(reason),
             }
@@ -182,7 +182,7 @@ impl Gate {
     }
 
     /// Returns the offset in `input` at which a chunked message's trailers start, if `input` reaches that far. Does not
-    /// advance the gate.
+    /// advance the validator.
     pub(crate) fn trailers_offset(&self, input: &[u8]) -> Option<usize> {
         let mut lookahead = self.clone();
         let mut offset = 0;
@@ -243,7 +243,7 @@ impl Gate {
         self.state == State::Raw
     }
 
-    /// Returns whether the gate was closed without an error and will release nothing more.
+    /// Returns whether the validator was closed without an error and will release nothing more.
     pub fn is_closed(&self) -> bool {
         self.state == State::Closed
     }
@@ -276,7 +276,7 @@ impl Gate {
         matches!(self.state, State::Rejected { in_body: true, .. })
     }
 
-    /// Puts the gate into the rejected state, for example on a timeout. The first reason is retained.
+    /// Puts the validator into the rejected state, for example on a timeout. The first reason is retained.
     pub(crate) fn reject(&mut self, reason: RejectReason) {
         if self.rejection().is_none() {
             self.state = State::Rejected { reason, in_body: !self.between_messages() };
@@ -299,15 +299,15 @@ impl Gate {
         }
     }
 
-    /// Closes the gate after a failed CONNECT. Any following bytes may be meant for the tunnel and must not be parsed
-    /// as a request.
+    /// Closes the validator after a failed CONNECT. Any following bytes may be meant for the tunnel and must not be
+    /// parsed as a request.
     pub fn close(&mut self) {
         if self.rejection().is_none() {
             self.state = State::Closed;
         }
     }
 
-    fn scan_head(&mut self, input: &[u8]) -> Result<GateStep, RejectReason> {
+    fn scan_head(&mut self, input: &[u8]) -> Result<ValidatorStep, RejectReason> {
         if self.side == Side::Responses && self.request_kind.is_none() {
             return Err(RejectReason::UnsolicitedResponse);
         }
@@ -330,7 +330,7 @@ impl Gate {
         if input.len() > self.limits.head_bytes { Err(RejectReason::HeadTooLarge) } else { Ok(need_more(0)) }
     }
 
-    fn finish_head(&mut self, head: &[u8]) -> Result<GateStep, RejectReason> {
+    fn finish_head(&mut self, head: &[u8]) -> Result<ValidatorStep, RejectReason> {
         let release = head.len();
         let framing = self.head.framing()?;
         self.replacement = self.head.rewritten(head).map(|text| Replacement { length: release, text });
@@ -344,7 +344,7 @@ impl Gate {
                 return Err(RejectReason::TooManyInterim);
             }
             self.head = HeadParser::response(framing.request_kind);
-            return Ok(GateStep { release, event: GateEvent::Response { interim: true } });
+            return Ok(ValidatorStep { release, event: ValidatorEvent::Response { interim: true } });
         }
 
         self.state = match framing.body {
@@ -356,14 +356,14 @@ impl Gate {
         };
 
         if self.side == Side::Responses {
-            return Ok(GateStep { release, event: GateEvent::Response { interim: false } });
+            return Ok(ValidatorStep { release, event: ValidatorEvent::Response { interim: false } });
         }
 
         self.request_kind = Some(framing.request_kind);
-        Ok(GateStep { release, event: GateEvent::Request(framing.request_kind) })
+        Ok(ValidatorStep { release, event: ValidatorEvent::Request(framing.request_kind) })
     }
 
-    fn end_message(&mut self) -> GateEvent {
+    fn end_message(&mut self) -> ValidatorEvent {
         let request_kind = self.request_kind.take();
         self.state = match (self.side, request_kind) {
             (Side::Requests, Some(RequestKind::Connect | RequestKind::Upgrade)) => State::Held,
@@ -372,7 +372,7 @@ impl Gate {
 
         self.head =
             if self.side == Side::Requests { HeadParser::request() } else { HeadParser::response(RequestKind::Plain) };
-        GateEvent::End
+        ValidatorEvent::End
     }
 
     fn skip_body(&mut self, remaining: u64, available: usize) -> usize {
@@ -392,7 +392,7 @@ impl Gate {
     /// error.
     ///
     /// This makes the output independent of how the input was split into reads.
-    fn reject_after(&mut self, offset: usize, reason: RejectReason) -> Result<GateStep, RejectReason> {
+    fn reject_after(&mut self, offset: usize, reason: RejectReason) -> Result<ValidatorStep, RejectReason> {
         self.reject(reason);
         if offset > 0 { Ok(need_more(offset)) } else { Err(reason) }
     }
@@ -439,6 +439,6 @@ impl Gate {
     }
 }
 
-fn need_more(release: usize) -> GateStep {
-    GateStep { release, event: GateEvent::NeedMore }
+fn need_more(release: usize) -> ValidatorStep {
+    ValidatorStep { release, event: ValidatorEvent::NeedMore }
 }

@@ -1,9 +1,9 @@
 //! Escapes target characters that the `http` crate rejects in a URI but that clients send unencoded: `"`, `<`, `>` and
 //! the backtick.
 //!
-//! Between the gates, each is represented by the Unicode code point 128 above it. This is unambiguous because the gate
-//! only accepts ASCII targets. The gate in front of hyper's server escapes them, and the gate behind hyper's client
-//! restores them. In between, use [`unescape_target`] to get the real value.
+//! Between the validators, each is represented by the Unicode code point 128 above it. This is unambiguous because the
+//! validator only accepts ASCII targets. The validator in front of hyper's server escapes them, and the validator
+//! behind hyper's client restores them. In between, use [`unescape_target`] to get the real value.
 
 use std::borrow::Cow;
 
@@ -33,7 +33,7 @@ pub fn escape_target(target: &str) -> Cow<'_, str> {
 
 /// Returns a copy of `head` with its request target escaped.
 pub(super) fn escape_head(head: &[u8]) -> Vec<u8> {
-    // The gate has already verified that this line has an ASCII target.
+    // The validator has already verified that this line has an ASCII target.
     let Some((method, target, rest)) = split_start_line(head) else { return head.to_vec() };
     let target = String::from_utf8_lossy(target);
     [method, escape_target(&target).as_bytes(), rest].join(&b' ')

@@ -106,7 +106,7 @@ pub(crate) fn set_websocket(headers: &mut HeaderMap) {
     headers.insert(header::UPGRADE, HeaderValue::from_static(WEBSOCKET));
 }
 
-/// Returns whether the sender waits for `100 Continue`. The gate rejects all other expectations.
+/// Returns whether the sender waits for `100 Continue`. The validator rejects all other expectations.
 pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
     headers.contains_key(header::EXPECT)
 }

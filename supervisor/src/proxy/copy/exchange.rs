@@ -199,7 +199,7 @@ fn interim_handler(
         strip_response_headers(&mut interim.headers);
         interim.headers.remove(header::CONTENT_LENGTH);
 
-        // HTTP/2 interim responses have not been validated by a gate.
+        // HTTP/2 interim responses have not passed the framing validator.
         if check_response(&interim.headers, &MessageLimits::default()).is_ok() {
             interims.push(Response::from_parts(interim, ()));
         }

@@ -3,7 +3,7 @@
 //! ```text
 //! tcp  --------------------------------\                 /-- raw:  decide(opaque)  -> guest, byte copy
 //!                                       decide(connect) <
-//! mtls -- handshake, exactly one peer --/                 \-- http: per request gate -> path -> decide(request) -> guest
+//! mtls -- handshake, exactly one peer --/                 \-- http: framing -> path -> decide(request) -> guest
 //! tls  -- handshake, no certificate ----/
 //! ```
 //! A caller with no grant is denied at `decide(connect)`, before any application data is parsed. A caller's
@@ -38,6 +38,7 @@ use crate::endpoint::port::{OpenPort, PortStage};
 use crate::endpoint::{Endpoint, EndpointStage};
 use crate::jwt::TokenIssuers;
 use crate::limits::memory::MemoryAccount;
+use crate::net::addressing::Addressing;
 use crate::net::stream::Stream;
 use crate::policy::active::PolicyCell;
 use crate::proxy::serve::WorkerContext;
@@ -80,9 +81,9 @@ impl Ingress {
         CloseWatcher::new(&conn.endpoint, &self.policy).with_port(port).with_peer(peer)
     }
 
-    /// Returns the address that rules, audit records and apps see for either end of a connection to `port`.
-    fn nominal_addr(&self, port: &OpenPort, addr: SocketAddr) -> SocketAddr {
-        if port.spec.listen.is_some() { addr } else { self.dialer.addressing().to_nominal(addr) }
+    /// Returns the mapping to the addresses that rules, audit records and apps see for a connection to `port`.
+    fn addressing(&self, port: &OpenPort) -> Addressing {
+        if port.spec.listen.is_some() { Addressing::Routed } else { self.dialer.addressing() }
     }
 
     /// Serves one connection from accept to close.
@@ -96,7 +97,7 @@ impl Ingress {
         tcp: TcpStream,
         peer_addr: SocketAddr,
     ) {
-        let peer_addr = self.nominal_addr(&port, peer_addr);
+        let peer_addr = self.addressing(&port).nominal_client(peer_addr);
         tokio::select! {
             biased;
             () = self.admit(&endpoint, &port, tcp, peer_addr) => {}

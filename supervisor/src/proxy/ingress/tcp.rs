@@ -43,7 +43,7 @@ pub(super) async fn proxy(
         Err(reason) => return client.refuse(reason).await,
     };
 
-    let to_nominal = |addr| ingress.nominal_addr(port, addr);
+    let to_nominal = |addr| ingress.addressing(port).nominal_listener(addr);
     if port.spec.proxy_v2
         && let Err(reason) = send_proxy_header(&mut guest, &client.stream, peer_addr, &conn.caller, to_nominal).await
     {

@@ -14,8 +14,8 @@ use crate::authz::Permit;
 use crate::conn::body::{InFlight, RequestBodyMeter};
 use crate::credentials;
 use crate::net::stream::PrefixedStream;
-use crate::protocol::framing::io::GatedIo;
-use crate::protocol::framing::{GateHandle, RejectionDiagnostic};
+use crate::protocol::framing::io::ValidatedIo;
+use crate::protocol::framing::{RejectionDiagnostic, ValidatorHandle};
 use crate::reason::Reason;
 
 /// Ends a request without a response, because the client disconnected mid-request or should observe the abort directly.
@@ -34,7 +34,7 @@ pub struct CallState {
     /// Whether the connection must close after the next response.
     is_closing: Cell<bool>,
     /// Source of HTTP/1 parse errors. `None` for HTTP/2.
-    gate: Option<GateHandle>,
+    validator: Option<ValidatorHandle>,
     /// Whether a rejected request body has already been written to that request's audit record.
     violation_recorded: Cell<bool>,
     /// Wakes an HTTP/2 stream once it is aborted.
@@ -62,10 +62,19 @@ impl PendingUpgrade {
 }
 
 impl CallState {
-    pub(super) fn new(side: &impl ProxySide, gate: Option<GateHandle>) -> Self {
+    pub(super) fn new(side: &impl ProxySide, validator: Option<ValidatorHandle>) -> Self {
         let in_flight = Rc::new(InFlight::with_response_rules(side.limits().response_body.clone()));
         let (permit, is_closing, violation_recorded, abort_waker, pending_upgrade, client_upgrade) = Default::default();
-        Self { permit, in_flight, is_closing, gate, violation_recorded, abort_waker, pending_upgrade, client_upgrade }
+        Self {
+            permit,
+            in_flight,
+            is_closing,
+            validator,
+            violation_recorded,
+            abort_waker,
+            pending_upgrade,
+            client_upgrade,
+        }
     }
 
     /// Stores the current request's permit so that it can be re-evaluated on policy changes.
@@ -83,7 +92,8 @@ impl CallState {
     /// A client stops sending when it sees that header, so an incomplete request body triggers it only on an
     /// unsuccessful response.
     pub(super) fn should_close(&self, status: StatusCode) -> bool {
-        self.is_closing.get() || !status.is_success() && self.gate.as_ref().is_some_and(GateHandle::awaits_request_body)
+        self.is_closing.get()
+            || !status.is_success() && self.validator.as_ref().is_some_and(ValidatorHandle::awaits_request_body)
     }
 
     /// Stores the handle for an upgrade. Even if that is denied, hyper hands the connection over instead of closing it.
@@ -98,7 +108,7 @@ impl CallState {
     pub(super) async fn close_denied_upgrade(&self) {
         let Some(on_upgrade) = self.client_upgrade.take() else { return };
         let Ok(upgraded) = on_upgrade.await else { return };
-        if let Ok(parts) = upgraded.downcast::<TokioIo<GatedIo<PrefixedStream>>>() {
+        if let Ok(parts) = upgraded.downcast::<TokioIo<ValidatedIo<PrefixedStream>>>() {
             // Errors are caused by the client, and the connection is closing anyway.
             let _ = parts.io.into_inner().close().await;
         }
@@ -148,12 +158,12 @@ impl CallState {
         reason: Reason,
         meter: &RequestBodyMeter,
     ) -> Result<Reason, NoResponseError> {
-        // The gate reads ahead, so its error may belong to a later pipelined request.
-        let gate_error = match &self.gate {
-            Some(gate) if meter.is_aborted() => gate.diagnostic().cloned(),
+        // The validator reads ahead, so its error may belong to a later pipelined request.
+        let framing_error = match &self.validator {
+            Some(validator) if meter.is_aborted() => validator.diagnostic().cloned(),
             _ => None,
         };
-        let Some(error) = gate_error.or_else(|| meter.rejection().map(RejectionDiagnostic::for_trailers)) else {
+        let Some(error) = framing_error.or_else(|| meter.rejection().map(RejectionDiagnostic::for_trailers)) else {
             match reason {
                 Reason::BodyTimeout => record.reject(reason),
                 Reason::CredentialUnavailable => {
@@ -177,15 +187,15 @@ impl CallState {
         Ok(Reason::Malformed)
     }
 
-    /// Returns the gate's error, unless a request's audit record already has it.
+    /// Returns the validator's error, unless a request's audit record already has it.
     pub(super) fn unrecorded_violation(&self) -> Option<ProtocolViolation> {
         if self.violation_recorded.get() {
             return None;
         }
 
-        let gate = self.gate.as_ref()?;
-        let error = gate.diagnostic()?.clone();
-        let decision_id = gate.decision_id().map(str::to_owned);
+        let validator = self.validator.as_ref()?;
+        let error = validator.diagnostic()?.clone();
+        let decision_id = validator.decision_id().map(str::to_owned);
         Some(ProtocolViolation { detail: error.reason.as_str(), fault: Some(error), decision_id })
     }
 }

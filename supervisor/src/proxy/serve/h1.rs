@@ -1,4 +1,4 @@
-//! The HTTP/1.1 server: hyper, behind the gate that validates message framing.
+//! The HTTP/1.1 server: hyper, behind the framing validator.
 
 use std::future::poll_fn;
 use std::ops::ControlFlow;
@@ -20,25 +20,25 @@ use super::unserved::UnservedGuard;
 use super::{CallState, NoResponseError, ProxySide, ServeOutcome, forward, still_allows, upgrade};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody};
-use crate::conn::reply::raw_gate_error_response;
+use crate::conn::reply::raw_framing_error_response;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::net::stream::PrefixedStream;
 use crate::protocol::framing::InsertQueue;
-use crate::protocol::framing::io::GatedIo;
+use crate::protocol::framing::io::ValidatedIo;
 use crate::protocol::headers::wants_trailers;
 use crate::reason::Reason;
 
 /// How long a connection is idle before hyper is dropped, which frees at least 16 KiB of buffers.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
 
-type ClientIo = Box<GatedIo<PrefixedStream>>;
+type ClientIo = Box<ValidatedIo<PrefixedStream>>;
 
 /// Serves an HTTP/1 connection.
 pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, close_watcher: &mut CloseWatcher) -> ServeOutcome {
     let mut io = Box::new(
-        GatedIo::server(stream, side.limits().request_head)
+        ValidatedIo::server(stream, side.limits().request_head)
             .with_close_delimited_hook(PrefixedStream::set_reset_on_drop)
-            .with_rejection_responder(raw_gate_error_response),
+            .with_rejection_responder(raw_framing_error_response),
     );
 
     let call = CallState::new(side, Some(io.handle()));
@@ -76,7 +76,7 @@ async fn serve_requests(
     io: ClientIo,
     close_watcher: &mut CloseWatcher,
 ) -> ControlFlow<Reason, ClientIo> {
-    let gate = io.handle();
+    let validator = io.handle();
     let inserts = io.inserts();
 
     // The guard is created outside the future because hyper may drop the future unpolled if it reads EOF right after
@@ -97,13 +97,13 @@ async fn serve_requests(
         .serve_connection(TokioIo::new(*io), service)
         .with_upgrades();
 
-    let mut last_write = (gate.write_count(), Instant::now());
+    let mut last_write = (validator.write_count(), Instant::now());
     let mut release = poll_fn(|cx| {
-        if !gate.is_idle() {
+        if !validator.is_idle() {
             return Poll::Pending;
         }
-        if last_write.0 != gate.write_count() {
-            last_write = (gate.write_count(), Instant::now());
+        if last_write.0 != validator.write_count() {
+            last_write = (validator.write_count(), Instant::now());
         }
         call.in_flight.timer.poll_until(last_write.1 + RELEASE_DELAY, cx)
     });

@@ -13,7 +13,7 @@ use crate::protocol::framing::{MessageLimits, RejectionDiagnostic, escape_target
 use crate::protocol::{framing, headers};
 use crate::reason::Reason;
 
-/// Applies to an HTTP/2 request the checks that the gate applies to HTTP/1 on the wire.
+/// Applies to an HTTP/2 request the checks that the validator applies to HTTP/1 on the wire.
 ///
 /// # Errors
 /// Returns [`Reason::Malformed`] and writes the violated rule to the record's detail.

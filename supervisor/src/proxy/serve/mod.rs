@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!          preface or ALPN
-//! stream --+--> HTTP/1: gate, then hyper --+             +--> denied: problem details or gRPC status
+//! stream --+--> HTTP/1: validator, hyper --+             +--> denied: problem details or gRPC status
 //!          |                               +-> request --+
 //!          +--> HTTP/2: streams, one task -+             +--> prepare -> copy::forward -> response
 //! ```

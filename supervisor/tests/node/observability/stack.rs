@@ -26,7 +26,7 @@ admin = {socket = "syscalls.sock"}
 "#;
 const ENDPOINTS: &str = "endpoints: [{workload_id: a, tenant: t, pod_uid: pod-a, workload_ip: 10.0.0.1, node: node-1, \
     backend: {hybrid: {file: v.sock, half_close: true}}, boot_token: '07070707070707070707070707070707', \
-    image: 'sha256:aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa'}]";
+    image_digest: 'sha256:aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa'}]";
 /// Nothing listens on this server.
 const KUBECONFIG: &str = "{current-context: c, contexts: [{name: c, context: {cluster: c}}], \
     clusters: [{name: c, cluster: {server: 'http://127.0.0.1:1'}}]}";

@@ -83,7 +83,7 @@ fn spec(name: &str, cid: u32, ip: &str, boot_token: BootToken) -> anyhow::Result
         credentials: Default::default(),
         drain_timeout: Duration::from_secs(10),
         limits: Limits::default(),
-        image: None,
+        image_digest: None,
         delivery: None,
     })
 }

@@ -60,7 +60,7 @@ pub fn placement() -> anyhow::Result<String> {
     // JSON is valid YAML.
     let command = serde_json::to_string(&[PYTHON.as_slice(), ["-c", app.as_str()].as_slice()].concat())?;
     Ok(format!(
-        "  - workload_id: {}\n    tenant: t\n    pod_uid: {}\n    workload_ip: {}\n    image: \"{IMAGE_DIGEST}\"\n    \
+        "  - workload_id: {}\n    tenant: t\n    pod_uid: {}\n    workload_ip: {}\n    image_digest: \"{IMAGE_DIGEST}\"\n    \
          backend: {{ hybrid: {{ file: v.sock, half_close: false }} }}\n    drain_timeout_ms: 2000\n    ports:\n      \
          - {{ name: https, port: 443, target_port: {PORT}, mode: mtls, protocol: http }}\n    guest:\n      \
          memory_mib: 384\n      command: {command}\n",

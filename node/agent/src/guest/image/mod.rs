@@ -4,9 +4,10 @@
 //! |---|---|
 //! | `images/` | The [image store](nova_images::store) |
 //! | `containers/<pod>/` | The pod's writable layer, output and status, until its placement is removed |
-//! | `volumes/<name>.ext4`, `volumes/<name>/` | Named volumes of microVMs and of the container sandbox |
+//! | `volumes/<name>.ext4`, `volumes/<name>/` | Named volumes of microVMs and of containers |
 //! | `initramfs/` | The cached initramfs of microVMs that run an image |
 
+mod limits;
 mod merge;
 mod storage;
 mod tools;
@@ -17,11 +18,13 @@ use clap::Args;
 use nova_images::store::{Image, ImageStore};
 use nova_model::{ImageLaunch, MountSource};
 use nova_proto::container::{ContainerConfig, RootFs};
+use nova_proto::spec::Runtime;
 
+pub use self::limits::{UnenforceableLimitError, resource_limits};
 pub(crate) use self::storage::{Device, DeviceSource, LAYER_DIR, VolumeClaim};
 use self::storage::{Devices, VolumeClaims};
 pub use self::tools::JailedTools;
-use super::{GuestError, GuestRuntime, io_error, off_thread};
+use super::{GuestError, GuestDriver, io_error, off_thread};
 use crate::console::ContainerStatus;
 use crate::dirs;
 use crate::placement::Placement;
@@ -30,7 +33,7 @@ use crate::placement::Placement;
 const SYSTEM_DIRS: [&str; 3] = ["/usr/sbin", "/sbin", "/usr/libexec"];
 
 /// Options for pods that run an OCI image.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct ImageOptions {
     /// Directory of OCI images, volumes and containers
     ///
@@ -46,9 +49,14 @@ pub struct ImageOptions {
     /// Directory or file that is read-only in host mounts (repeatable)
     #[arg(long, value_name = "PATH", requires = "state_dir")]
     pub protect: Vec<PathBuf>,
-    /// Let pods choose `sandbox: container`, which shares this host's kernel
+    /// Let pods choose `runtime: container`, which shares this host's kernel
     #[arg(long, requires = "state_dir")]
-    pub allow_container_sandbox: bool,
+    pub allow_containers: bool,
+    /// Delegated cgroup v2 directory, without processes, for containers on this host's kernel
+    ///
+    /// Without it, they cannot have memory, CPU or process limits.
+    #[arg(long, value_name = "DIR", requires = "state_dir")]
+    pub container_cgroup: Option<PathBuf>,
     /// Path of crun [default: search PATH]
     #[arg(long, value_name = "PATH", requires = "state_dir")]
     pub crun: Option<PathBuf>,
@@ -62,8 +70,8 @@ pub struct ImageOptions {
 pub struct ImageHost {
     options: ImageOptions,
     dir: PathBuf,
-    /// The runtime of pods with `sandbox: container`.
-    pub(crate) sandbox: GuestRuntime,
+    /// The driver of pods with `runtime: container`.
+    pub(crate) containers: GuestDriver,
     /// Directories that no share may expose.
     private: Vec<PathBuf>,
     claims: VolumeClaims,
@@ -78,6 +86,8 @@ pub struct Container {
     /// The file systems that `config` refers to.
     pub(super) devices: Vec<Device>,
     pub(super) wait_for_attach: bool,
+    /// The cgroup to create for a process guest.
+    pub(super) cgroup: Option<PathBuf>,
     pub(super) crun: PathBuf,
     pub(super) virtiofsd: Option<PathBuf>,
     /// Directory in which the initramfs is cached.
@@ -89,7 +99,7 @@ impl ImageHost {
     pub(crate) fn open(
         dir: &Path,
         options: &ImageOptions,
-        sandbox: GuestRuntime,
+        containers: GuestDriver,
         private: Vec<PathBuf>,
     ) -> Result<Self, GuestError> {
         // Containers create setuid files, which the host's other users must not reach.
@@ -98,7 +108,7 @@ impl ImageHost {
         }
 
         let claims = VolumeClaims::default();
-        Ok(Self { options: options.clone(), dir: dir.to_owned(), sandbox, private, claims })
+        Ok(Self { options: options.clone(), dir: dir.to_owned(), containers, private, claims })
     }
 
     pub(crate) fn container_dir(&self, pod_uid: &str) -> PathBuf {
@@ -109,7 +119,7 @@ impl ImageHost {
     pub(crate) fn claim_volumes(&self, placement: &Placement) -> Result<VolumeClaim, GuestError> {
         let mut names = Vec::new();
         if let Some(image) = &placement.guest.image
-            && !image.shares_kernel
+            && placement.guest.runtime == Runtime::Microvm
         {
             for mount in &image.mounts {
                 if let MountSource::Volume(name) = &mount.source {
@@ -131,8 +141,14 @@ impl ImageHost {
     ) -> Result<Container, GuestError> {
         let dir = self.container_dir(placement.pod_uid());
         ContainerStatus::reset(&dir).map_err(io_error("reset the status in", &dir))?;
-        self.check_permissions(launch)?;
+
+        let runtime = placement.guest.runtime;
+        self.check_permissions(launch, runtime)?;
         let image = self.find_image(placement, launch)?;
+
+        let parent_cgroup = self.options.container_cgroup.as_deref();
+        let limits = resource_limits(launch, runtime, parent_cgroup).map_err(GuestError::Limit)?;
+        let cgroup = limits.and(parent_cgroup).map(|parent| parent.join(format!("pod-{}", placement.pod_uid())));
 
         let process = merge::process(&image.config, &placement.guest, launch)?;
         let stop_signal = merge::stop_signal(&image.config, launch)?;
@@ -144,7 +160,7 @@ impl ImageHost {
 
         let protected = &self.options.protect;
         let user = process.user.as_deref();
-        let mut devices = Devices::new(&self.dir, launch.shares_kernel, &self.private, protected, user, image);
+        let mut devices = Devices::new(&self.dir, runtime == Runtime::Container, &self.private, protected, user, image);
         let container_dir = dir.clone();
         let mounts = launch.mounts.clone();
         let (root, mounts, devices) = off_thread(move || {
@@ -155,33 +171,40 @@ impl ImageHost {
         })
         .await?;
 
-        let runtime = if launch.shares_kernel { "/run/nova/crun" } else { "/nova/crun" };
+        let guest_crun = if runtime == Runtime::Container { "/run/nova/crun" } else { "/nova/crun" };
         let config = ContainerConfig {
             console_token,
             root,
-            read_only: launch.read_only,
-            hostnames: launch.hostnames.clone(),
             process,
             allow_root: self.options.allow_root_images,
             mounts,
             stop_signal,
-            stop_timeout_s: launch.stop_timeout_s,
+            options: launch.options.clone(),
             healthcheck,
-            millicpus: launch.millicpus,
-            runtime: runtime.into(),
+            limits,
+            runtime: guest_crun.into(),
         };
 
         let wait_for_attach = launch.attach && is_first_boot;
         let virtiofsd = self.options.virtiofsd.clone();
-        Ok(Container { config, dir, devices, wait_for_attach, crun, virtiofsd, cache_dir: self.dir.join("initramfs") })
+        Ok(Container {
+            config,
+            dir,
+            devices,
+            wait_for_attach,
+            cgroup,
+            crun,
+            virtiofsd,
+            cache_dir: self.dir.join("initramfs"),
+        })
     }
 
-    fn check_permissions(&self, launch: &ImageLaunch) -> Result<(), GuestError> {
+    fn check_permissions(&self, launch: &ImageLaunch, runtime: Runtime) -> Result<(), GuestError> {
         let has_host_mounts = launch.mounts.iter().any(|mount| matches!(mount.source, MountSource::Host(_)));
         let (setting, flag) = if has_host_mounts && !self.options.allow_host_mounts {
             ("host_path", "--allow-host-mounts")
-        } else if launch.shares_kernel && !self.options.allow_container_sandbox {
-            ("sandbox: container", "--allow-container-sandbox")
+        } else if runtime == Runtime::Container && !self.options.allow_containers {
+            ("runtime: container", "--allow-containers")
         } else {
             return Ok(());
         };
@@ -198,9 +221,9 @@ impl ImageHost {
         };
 
         // The digest selects the syscall profile, which was approved for that image only.
-        match &placement.endpoint.image {
+        match &placement.endpoint.image_digest {
             Some(digest) if *digest != image.id => Err(GuestError::Placement(format!(
-                "guest.image {name} has the ID {}, but the endpoint's image is {digest}: make them equal",
+                "guest.image {name} has the ID {}, but image_digest is {digest}: make them equal",
                 image.id
             ))),
             _ => Ok(image),

@@ -1,4 +1,4 @@
-//! The file systems of a container: disks for a microVM, directories for the container sandbox, and shares for both.
+//! The file systems of a container: disks for a microVM, directories on the host's kernel, and shares for both.
 //!
 //! The host never mounts or parses a disk that a guest has written to.
 

@@ -43,12 +43,14 @@ pub struct Jail {
     user: Option<u32>,
     /// Sorted, so that a directory is mounted before the paths below it.
     paths: BTreeMap<PathBuf, Access>,
+    /// The program's `SSL_CERT_FILE`.
+    pub(super) system_roots: Option<PathBuf>,
 }
 
 impl Jail {
     /// Describes a jail without data files. `user` defaults to [`Role::default_user`].
     pub fn new(role: Role, user: Option<u32>) -> Self {
-        Self { role, user, paths: BTreeMap::new() }
+        Self { role, user, paths: BTreeMap::new(), system_roots: None }
     }
 
     /// Adds a read-only file, directory or socket, unless it is already writable. Connecting needs no more.
@@ -79,6 +81,12 @@ impl Jail {
     /// Covers a subdirectory of an added directory. The program can neither open nor replace it.
     pub fn hide(&mut self, path: impl Into<PathBuf>) {
         self.paths.insert(path.into(), Access::Hidden);
+    }
+
+    /// Makes the certificates in the PEM file at `path` the program's system roots.
+    pub(crate) fn trust(&mut self, path: &Path) {
+        self.read(path);
+        self.system_roots = Some(path.to_owned());
     }
 
     pub(super) fn role(&self) -> Role {

@@ -32,6 +32,8 @@ const COOKIE_PREFIX: u64 = 0x6e6f_7661 << 32;
 const CONNTRACK_ZONE: &str = "28271";
 /// Timeout argument for the OVS tools, in seconds.
 const TIMEOUT_ARG: &str = "--timeout=10";
+const DEFAULT_SUPERVISOR_PORT: &str = "sup";
+const DEFAULT_VPC_PORT: &str = "patch-vpc";
 
 /// Options for nodes whose workloads are behind Open vSwitch.
 #[derive(Debug, Clone, Args)]
@@ -42,10 +44,10 @@ pub struct SwitchOptions {
     #[arg(long = "ovs-bridge", value_name = "BRIDGE", requires = "gateway_mac", requires = "resolver")]
     pub bridge: Option<String>,
     /// Bridge port that leads to the supervisor's network namespace
-    #[arg(long = "ovs-supervisor-port", value_name = "PORT", default_value = "sup")]
+    #[arg(long = "ovs-supervisor-port", value_name = "PORT", default_value = DEFAULT_SUPERVISOR_PORT)]
     pub supervisor_port: String,
     /// Bridge port that leads to the VPC
-    #[arg(long = "ovs-vpc-port", value_name = "PORT", default_value = "patch-vpc")]
+    #[arg(long = "ovs-vpc-port", value_name = "PORT", default_value = DEFAULT_VPC_PORT)]
     pub vpc_port: String,
     /// MAC address of the VPC gateway, used in the switch's ARP replies
     #[arg(long = "ovs-gateway-mac", value_name = "MAC", requires = "bridge")]
@@ -59,6 +61,19 @@ pub struct SwitchOptions {
     /// addresses to this node and not use them elsewhere.
     #[arg(long = "ovs-dedicated-ip", value_name = "IP", requires = "bridge")]
     pub dedicated_ip: Option<Ipv4Addr>,
+}
+
+impl Default for SwitchOptions {
+    fn default() -> Self {
+        Self {
+            bridge: None,
+            supervisor_port: DEFAULT_SUPERVISOR_PORT.to_owned(),
+            vpc_port: DEFAULT_VPC_PORT.to_owned(),
+            gateway_mac: None,
+            resolver: None,
+            dedicated_ip: None,
+        }
+    }
 }
 
 /// The inbound traffic that the switch allows to a workload. Outbound traffic is allowed in every mode.

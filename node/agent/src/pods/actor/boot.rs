@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use nova_proto::spec::Runtime;
+
 use super::PodActor;
-use crate::guest::{BootSpec, Container, Guest, GuestError, GuestRuntime, VolumeClaim, is_relay_ready};
+use crate::guest::{BootSpec, Container, Guest, GuestDriver, GuestError, VolumeClaim, is_relay_ready};
 use crate::history::Step;
 use crate::placement::Placement;
 use crate::syscalls::SyscallError;
@@ -19,7 +21,7 @@ impl PodActor {
         let node = Arc::clone(&self.node);
         let uid = placement.pod_uid();
         let children = &node.children;
-        let runtime = node.runtime(placement);
+        let driver = node.driver(placement);
 
         if let Some(flows) = &node.flows {
             // Clear leftover flows so that traffic for the address's previous holder cannot reach this pod.
@@ -30,20 +32,20 @@ impl PodActor {
         children.on_guest_start(uid, generation);
         let (container, volumes) = self.prepare_container(placement, is_first_boot).await?.unzip();
 
-        if placement.shares_kernel() {
+        if placement.guest.runtime == Runtime::Container {
             children.users.release(uid).await;
         } else {
             children.users.allocate(uid).await?;
         }
         let vmm_user = node.vmm_user(placement);
 
-        let cid = if runtime.needs_cid() { Some(children.cids.allocate(uid)?) } else { None };
+        let cid = if driver.needs_cid() { Some(children.cids.allocate(uid)?) } else { None };
         node.ensure_supervisor(placement).await?;
 
         // The group of the directories is only known once the supervisor is running.
         self.dirs = node.dirs(placement);
         self.dirs.create(&placement.socket_file, vmm_user)?;
-        crate::syscalls::check_selection(placement, node.syscalls.is_some(), matches!(runtime, GuestRuntime::Kata(_)))?;
+        crate::syscalls::check_selection(placement, node.syscalls.is_some(), matches!(driver, GuestDriver::Kata(_)))?;
 
         self.admit_containers(placement, generation, &token)?;
         if let Some(syscalls) = &node.syscalls {
@@ -60,7 +62,7 @@ impl PodActor {
         let dirs = &self.dirs;
         let container = container.as_ref();
         let boot = BootSpec { placement, token, ports, dirs, vmm_user, cid, children, sandbox, container };
-        let guest = runtime.start(&boot).await?;
+        let guest = driver.start(&boot).await?;
         if let Some(cid) = guest.cid() {
             children.cids.reserve(uid, cid);
             // The CID of an externally started VM has only now become known.
@@ -93,7 +95,7 @@ impl PodActor {
         let Some(images) = &self.node.images else {
             return Err(GuestError::Placement("guest.image needs an image store: set --state-dir".to_owned()));
         };
-        self.node.runtime(placement).check_image(placement)?;
+        self.node.driver(placement).check_image(placement)?;
 
         let volumes = images.claim_volumes(placement)?;
         let container = images.prepare(placement, launch, is_first_boot).await?;
@@ -104,12 +106,12 @@ impl PodActor {
     pub(super) fn check_connected(&mut self) -> bool {
         let Some(instance) = &mut self.instance else { return false };
         let placement = &instance.placement;
-        let runtime = self.node.runtime(&instance.placement);
-        let reports = matches!(runtime, GuestRuntime::Microvm(_)) || placement.guest.image.is_some();
+        let driver = self.node.driver(&instance.placement);
+        let reports = matches!(driver, GuestDriver::Microvm(_)) || placement.guest.image.is_some();
         instance.is_connected = instance.is_connected
             || !reports
-            || placement.is_container()
-            || is_relay_ready(&runtime.console_log(&self.dirs)).unwrap_or(true);
+            || placement.guest.runtime == Runtime::External
+            || is_relay_ready(&driver.console_log(&self.dirs)).unwrap_or(true);
 
         if !instance.is_connected {
             self.status.send_modify(|status| status.reason = "waiting for the guest to boot".to_owned());

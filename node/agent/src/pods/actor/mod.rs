@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_proto::control::{self, State};
+use nova_proto::spec::Runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -40,7 +41,7 @@ const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct PodActor {
     node: Arc<Node>,
     desired_rx: watch::Receiver<DesiredState>,
-    acks: watch::Receiver<u64>,
+    acks: watch::Receiver<()>,
     /// Notified when the switch has lost the pod's flows.
     flow_losses: Option<watch::Receiver<()>>,
     status: watch::Sender<PodStatus>,
@@ -144,7 +145,7 @@ impl PodActor {
         status: watch::Sender<PodStatus>,
         dirs: PodDirs,
     ) -> Self {
-        let acks = node.table.changes();
+        let acks = node.table.pod_changes(&status.borrow().pod_uid);
         let flow_losses = node.flows.as_ref().map(|flows| flows.subscribe_flow_loss());
         Self {
             node,
@@ -214,10 +215,8 @@ impl PodActor {
         }
 
         if self.instance.is_none() {
-            let needs_sandbox = self.node.guests.needs_sandbox()
-                && desired.placement.sandbox.is_none()
-                && !desired.placement.is_container()
-                && desired.placement.guest.image.is_none();
+            let needs_sandbox =
+                self.node.guests.runtime(&desired.placement) == Runtime::Kata && desired.placement.sandbox.is_none();
             if needs_sandbox && (desired.sandbox.is_none() || desired.sandbox == self.last_sandbox) {
                 let generation = self.status.borrow().generation;
                 let reason = "waiting for `nova-agent sandbox` to assign a sandbox";

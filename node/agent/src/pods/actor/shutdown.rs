@@ -15,8 +15,8 @@ use crate::pods::{Goal, Node};
 
 /// Time allowed to deliver the stop request. If no app has started, the connection fails immediately.
 const STOP_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after which nova-init kills a bare app, in seconds.
-const APP_STOP_TIMEOUT_S: u32 = 10;
+/// Time after which nova-init kills a bare app.
+const APP_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for the guest to sync its disks and exit after the app has been killed.
 const GUEST_EXIT_MARGIN: Duration = Duration::from_secs(10);
 
@@ -33,8 +33,8 @@ impl PodActor {
         let grace_period = async {
             if request_stop(&node, instance).await {
                 let image = instance.placement.guest.image.as_ref();
-                let seconds = image.map_or(APP_STOP_TIMEOUT_S, |image| image.stop_timeout_s);
-                sleep(Duration::from_secs(seconds.into()) + GUEST_EXIT_MARGIN).await;
+                let stop_timeout = image.map_or(APP_STOP_TIMEOUT, |image| image.options.stop_timeout());
+                sleep(stop_timeout + GUEST_EXIT_MARGIN).await;
             }
         };
 

@@ -10,7 +10,7 @@ use std::{fs, io};
 use nova_model::WorkloadRef;
 use nova_proto::ids::WorkloadKey;
 use sha2::{Digest, Sha256};
-use tokio::sync::RwLock;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::task::JoinHandle;
 
 use super::config::{self, InstanceParams, TemplateError};
@@ -81,8 +81,8 @@ pub struct DedicatedSupervisors {
     /// The endpoint table served to instances.
     pub table: Arc<EndpointTable>,
     pub state: Mutex<DedicatedState>,
-    /// Held shared while stopping instances and exclusively while starting one.
-    pub lifecycle_lock: RwLock<()>,
+    /// Held while an instance is prepared or an orphan's UID is released, but never while waiting for a supervisor.
+    pub allocation_lock: AsyncMutex<()>,
 }
 
 /// Allocations, pod assignments and running instances.
@@ -91,6 +91,8 @@ pub struct DedicatedState {
     /// By [`instance_name`].
     allocations: BTreeMap<String, Allocation>,
     last_index: Option<u32>,
+    /// Held while an instance starts or stops. By [`instance_name`].
+    instance_locks: BTreeMap<String, Arc<AsyncMutex<()>>>,
     assignments: BTreeMap<String, WorkloadKey>,
     running: BTreeMap<WorkloadKey, (ManagedSupervisor, AgentSocketTask)>,
 }
@@ -255,6 +257,7 @@ impl DedicatedSupervisors {
     /// Releases the resources of a stopped orphan. Its leftover processes are killed unless the UID has been
     /// reassigned.
     pub(super) async fn release(&self, name: &str, record: &SupervisorRecord, launcher: &SupervisorLauncher) {
+        let _guard = self.allocation_lock.lock().await;
         lock(&self.state).allocations.remove(name);
         launcher.kill_leftovers(name, record.user.filter(|user| self.is_free(*user))).await;
         if let Some((flows, _)) = &self.switch
@@ -266,25 +269,35 @@ impl DedicatedSupervisors {
 
     /// Updates a pod's assignment, and stops its previous supervisor if no other pod needs it.
     pub(super) async fn reassign(&self, pod_uid: &str, workload: Option<&WorkloadKey>) {
-        if let Some(running) = self.take_unneeded(pod_uid, workload) {
+        let previous = match workload {
+            Some(workload) => lock(&self.state).assignments.insert(pod_uid.to_owned(), workload.clone()),
+            None => lock(&self.state).assignments.remove(pod_uid),
+        };
+        let Some(previous) = previous else { return };
+
+        let name = instance_name(&previous);
+        let _guard = self.lock_instance(&name).await;
+        if self.is_needed(&name) {
+            return;
+        }
+
+        let running = lock(&self.state).running.remove(&previous);
+        if let Some((running, _socket_task)) = running {
             running.stop().await;
         }
+
+        // Only now may another instance take the UID, the ports and the network.
+        lock(&self.state).allocations.remove(&name);
     }
 
-    fn take_unneeded(&self, pod_uid: &str, workload: Option<&WorkloadKey>) -> Option<ManagedSupervisor> {
-        let mut state = lock(&self.state);
-        let previous = match workload {
-            Some(workload) => state.assignments.insert(pod_uid.to_owned(), workload.clone())?,
-            None => state.assignments.remove(pod_uid)?,
+    /// Waits until the named instance is neither starting nor stopping. Other instances are not affected.
+    pub(super) async fn lock_instance(&self, name: &str) -> OwnedMutexGuard<()> {
+        let instance_lock = {
+            let mut state = lock(&self.state);
+            state.instance_locks.retain(|_, held| Arc::strong_count(held) > 1);
+            Arc::clone(state.instance_locks.entry(name.to_owned()).or_default())
         };
-
-        if state.assignments.values().any(|assigned| *assigned == previous) {
-            return None;
-        }
-
-        // Release the allocation even if the supervisor never started.
-        state.allocations.remove(&instance_name(&previous));
-        state.running.remove(&previous).map(|(running, _socket_task)| running)
+        instance_lock.lock_owned().await
     }
 
     /// Starts the workload's supervisor unless it is already running.
@@ -294,10 +307,13 @@ impl DedicatedSupervisors {
         launcher: &Arc<SupervisorLauncher>,
         take_orphan: impl FnOnce() -> Option<SupervisorRecord>,
     ) -> Result<(), StartError> {
+        let name = instance_name(workload);
+        let _guard = self.lock_instance(&name).await;
         if lock(&self.state).running.contains_key(workload) {
             return Ok(());
         }
 
+        let _allocation_guard = self.allocation_lock.lock().await;
         let allocation = self.allocate(workload, launcher).await?;
         let (instance, ports) = self.instance(workload, allocation);
         let network = self.network(allocation.index);
@@ -312,7 +328,6 @@ impl DedicatedSupervisors {
         let server = dedicated::serve(listener, instance, self.sources.clone(), Arc::clone(&self.table));
         let socket_task = AgentSocketTask(tokio::spawn(server));
 
-        let name = instance_name(workload);
         let Allocation { index, user } = allocation;
         launcher.records.update(&name, |record| {
             record.index = Some(index);

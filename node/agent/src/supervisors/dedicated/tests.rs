@@ -17,7 +17,7 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
         sources: SecretSources::default(),
         table: Arc::new(EndpointTable::new(1)),
         state: Mutex::default(),
-        lifecycle_lock: RwLock::default(),
+        allocation_lock: AsyncMutex::default(),
     };
 
     let records = RecordStore::open(dir, false).unwrap().0;
@@ -26,7 +26,15 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
     let run_dir = dir.to_owned();
     (
         supervisors,
-        Arc::new(SupervisorLauncher { self_exe, program, namespace: None, run_dir, is_jailed: false, records }),
+        Arc::new(SupervisorLauncher {
+            self_exe,
+            program,
+            namespace: None,
+            run_dir,
+            is_jailed: false,
+            system_roots: None,
+            records,
+        }),
     )
 }
 

@@ -4,10 +4,10 @@ mod random;
 use nova_proto::control as proto;
 use nova_proto::control::State::{Draining, Pending, Ready};
 use nova_proto::control::endpoint::Backend as ProtoBackend;
+use nova_proto::phase::Phase;
 
 use super::*;
 use crate::control::convert;
-use crate::control::phase::Phase;
 
 fn make_spec(pod: &str, generation: u64, ip: &str, cid: u32, state: proto::State) -> EndpointSpec {
     let message = proto::Endpoint {

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nova_model::State;
+use nova_proto::phase::{Phase, PhaseReason};
 use proptest::prelude::*;
 
 use super::{Action, AssignmentTable, EndpointKey, Update, conflict, make_spec, proto};
-use crate::control::phase::{Phase, PhaseReason};
 use crate::endpoint::EndpointSpec;
 
 const PODS: [&str; 4] = ["a", "b", "c", "d"];

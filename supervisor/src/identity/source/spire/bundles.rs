@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nova_daemon::error_chain;
+use nova_proto::admin::{Problem, ProblemCode};
 use rustls::pki_types::CertificateDer;
 use spire_api::pb::spire::api::agent::delegatedidentity::v1::{
     SubscribeToJwtBundlesResponse, SubscribeToX509BundlesResponse,
 };
 use tokio::sync::watch;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 use x509_parser::asn1_rs::{FromDer, Sequence};
 
 use super::SpireConfig;
@@ -41,7 +42,7 @@ struct BundleState {
     /// When the last X.509 bundle update arrived.
     last_update: Option<Instant>,
     /// The current error from the agent, if any.
-    agent_error: Option<String>,
+    agent_error: Option<Problem>,
     /// Warnings about unusable bundles.
     bundle_warnings: Vec<String>,
 }
@@ -71,19 +72,23 @@ impl BundleStore {
         self.lock_state().last_update.unwrap_or(self.created_at).elapsed()
     }
 
-    pub(super) fn readiness_error(&self) -> Option<String> {
+    pub(super) fn readiness_error(&self) -> Option<Problem> {
         let state = self.lock_state();
-        let no_update_yet = || "no trust bundle received from the SPIRE agent yet".to_owned();
+        let no_update_yet =
+            || Problem::new(ProblemCode::SpireUnavailable, "no trust bundle received from the SPIRE agent yet");
         let has_no_roots = self.trust_bundles.borrow().local_roots().is_empty();
         has_no_roots.then(|| state.agent_error.clone().unwrap_or_else(no_update_yet))
     }
 
-    pub(super) fn warnings(&self) -> Vec<String> {
+    pub(super) fn warnings(&self) -> Vec<Problem> {
         let state = self.lock_state();
         // Before the first update, this is reported as a readiness failure instead.
         let agent_error = state.agent_error.iter().filter(|_| state.last_update.is_some());
-        let with_note = |error: &String| format!("{error}; its last SVIDs and roots stay in use until they expire");
-        agent_error.map(with_note).chain(state.bundle_warnings.iter().cloned()).collect()
+        let with_note = |error: &Problem| {
+            Problem::new(error.code, format!("{error}; its last SVIDs and roots stay in use until they expire"))
+        };
+        let invalid = state.bundle_warnings.iter().map(|message| Problem::new(ProblemCode::IdentityInvalid, message));
+        agent_error.map(with_note).chain(invalid).collect()
     }
 
     /// Creates an empty registration for one endpoint's SVID.
@@ -174,12 +179,18 @@ pub(super) async fn watch_x509_bundles(agent: Arc<AgentClient>, config: Arc<Spir
         bundles.update(roots.map(|(domain, der)| (strip_scheme(&domain).to_owned(), der)).collect());
     };
 
-    let on_error = |status: &Status| record_agent_error(&bundles, describe_status(status, &config));
+    let on_error = |status: &Status| record_agent_error(&bundles, status, &config);
     watch_stream(&agent, || agent.subscribe_x509_bundles(), on_message, on_error).await;
 }
 
 /// Stores the latest error, and logs it unless it repeats the previous one.
-fn record_agent_error(bundles: &BundleStore, error: String) {
+fn record_agent_error(bundles: &BundleStore, status: &Status, config: &SpireConfig) {
+    let code = match status.code() {
+        Code::PermissionDenied => ProblemCode::SpireUnauthorized,
+        _ => ProblemCode::SpireUnavailable,
+    };
+    let error = Problem::new(code, describe_status(status, config));
+
     let mut state = bundles.lock_state();
     if state.agent_error.as_ref() != Some(&error) {
         tracing::warn!("{error}");

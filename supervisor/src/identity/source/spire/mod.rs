@@ -23,6 +23,7 @@ use futures_util::future::BoxFuture;
 use nova_daemon::config::value::{InvalidValueError, ParseResult, text};
 use nova_daemon::config::{Section, value};
 use nova_daemon::secrets;
+use nova_proto::admin::Problem;
 use nova_proto::ids::SpiffeId;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -163,11 +164,11 @@ impl IdentitySource for SpireSource {
         task.boxed()
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Problem> {
         self.bundles.warnings()
     }
 
-    fn readiness_error(&self) -> Option<String> {
+    fn readiness_error(&self) -> Option<Problem> {
         self.bundles.readiness_error()
     }
 

@@ -21,11 +21,13 @@ use nova_daemon::file_watch::{self, Fingerprint, fingerprint};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_engine::engine::Policy;
 use nova_model::WorkloadRef;
+use nova_proto::admin::supervisor::PolicyView;
+use nova_proto::admin::{Problem, ProblemCode};
 
 use super::MAX_BUNDLE_BYTES;
 use super::http::FetchTiming;
 use super::rejection::BundleLoadError;
-use super::status::{ActiveBundle, FeedState, FeedStatus};
+use super::status::{ActiveBundle, FeedState};
 use super::store::{BundleStore, StoreError};
 use super::verifier::{self, Verifier};
 use crate::config::{BundleSource, PolicyConfig};
@@ -150,7 +152,7 @@ impl BundleFeed {
     }
 
     /// Returns the active bundle, its activation time and the last errors.
-    pub fn status(&self, now: SystemTime) -> FeedStatus {
+    pub fn status(&self, now: SystemTime) -> PolicyView {
         lock(&self.state).status(now)
     }
 
@@ -341,27 +343,39 @@ impl Component for BundleFeed {
         true
     }
 
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         if self.cell.load().is_some() {
             return None;
         }
         let error = self.status(SystemTime::now()).last_error.map(|error| error.message);
         let remedy = || "publish a bundle for this node".to_owned();
-        Some(format!("no policy is active, everything is denied: {}", error.unwrap_or_else(remedy)))
+        let message = format!("no policy is active, everything is denied: {}", error.unwrap_or_else(remedy));
+        Some(Problem::new(ProblemCode::PolicyInactive, message))
     }
 
-    fn warnings(&self, now: SystemTime) -> Vec<String> {
+    fn warnings(&self, now: SystemTime) -> Vec<Problem> {
         let status = self.status(now);
-        let expiry = if status.expires_soon { status.expires } else { None };
-        let expiring = expiry.map(|expiry| format!("the policy bundle expires soon, at {expiry}; publish a fresh one"));
-        let until = if status.stale { status.denies_at } else { None };
-        let stale = until.map(|until| {
-            format!("the policy bundle has expired and remains in effect only until {until}; publish a fresh one")
-        });
-        let rejected = status.last_error;
-        let rejected =
-            rejected.map(|error| format!("the last bundle was rejected ({}): {}", error.reason, error.message));
-        expiring.into_iter().chain(stale).chain(rejected).collect()
+        let mut warnings = Vec::new();
+
+        if status.expires_soon
+            && let Some(expiry) = status.expires
+        {
+            let message = format!("the policy bundle expires soon, at {expiry}; publish a fresh one");
+            warnings.push(Problem::new(ProblemCode::PolicyExpiring, message));
+        }
+        if status.stale
+            && let Some(until) = status.denies_at
+        {
+            let message =
+                format!("the policy bundle has expired and remains in effect only until {until}; publish a fresh one");
+            warnings.push(Problem::new(ProblemCode::PolicyExpired, message));
+        }
+        if let Some(error) = status.last_error {
+            let message = format!("the last bundle was rejected ({}): {}", error.reason, error.message);
+            warnings.push(Problem::new(error.code, message));
+        }
+
+        warnings
     }
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {

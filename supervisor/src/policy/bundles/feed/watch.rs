@@ -14,12 +14,16 @@ use crate::sync::lock;
 impl BundleFeed {
     /// Polls the files or the server until the future is dropped. Runs on the control runtime, and loads bundles on its
     /// blocking pool.
-    pub async fn watch(self: Arc<Self>) {
-        match &self.source {
-            BundleSource::File(_) => self.poll_loop().await,
-            BundleSource::Http(source) => {
-                let fetching = self.fetch_loop(source);
-                tokio::join!(Arc::clone(&self).poll_loop(), fetching);
+    pub fn watch(self: Arc<Self>) -> impl Future<Output = ()> {
+        // Created at once, so that a reload request waits for the bundle even if the future has not been polled yet.
+        let timer = PollTimer::default();
+        async move {
+            match &self.source {
+                BundleSource::File(_) => self.poll_loop(timer).await,
+                BundleSource::Http(source) => {
+                    let fetching = self.fetch_loop(source);
+                    tokio::join!(Arc::clone(&self).poll_loop(timer), fetching);
+                }
             }
         }
     }
@@ -61,8 +65,7 @@ impl BundleFeed {
         }
     }
 
-    async fn poll_loop(self: Arc<Self>) {
-        let mut timer = PollTimer::default();
+    async fn poll_loop(self: Arc<Self>, mut timer: PollTimer) {
         loop {
             let feed = Arc::clone(&self);
             let poll = move || {

@@ -1,5 +1,5 @@
-//! An I/O wrapper that applies the gate to a stream. hyper reads only validated bytes, and its writes tell the gate
-//! which responses have been sent.
+//! An I/O wrapper that applies the validator to a stream. hyper reads only validated bytes, and its writes tell the
+//! validator which responses have been sent.
 //!
 //! The wrapper sees both directions, so it needs no outside input. It knows which response belongs to a HEAD request
 //! and whether a CONNECT or upgrade succeeded. After a success, all bytes pass unscanned. HTTP resumes after a declined
@@ -28,8 +28,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::closing::LingeringClose;
 use super::deadline::LazyTimer;
 use super::{
-    ExchangeTracker, Gate, GateHandle, InsertQueue, MessageLimits, ReadState, RejectReason, RejectionDiagnostic,
-    rejection_response,
+    ExchangeTracker, InsertQueue, MessageLimits, ReadState, RejectReason, RejectionDiagnostic, Validator,
+    ValidatorHandle, rejection_response,
 };
 
 /// Size of the first read after an idle period. Most request heads fit.
@@ -48,13 +48,13 @@ pub type RejectionResponder = fn(&RejectionDiagnostic) -> (String, Vec<u8>);
 
 /// A stream whose HTTP/1 framing is validated in both directions.
 #[derive(Debug)]
-pub struct GatedIo<S> {
+pub struct ValidatedIo<S> {
     inner: S,
     role: Role,
     exchange: ExchangeTracker,
     limits: MessageLimits,
-    handle: GateHandle,
-    /// Bytes read but not yet delivered. The first `released` of them have passed the gate.
+    handle: ValidatorHandle,
+    /// Bytes read but not yet delivered. The first `released` of them have passed the validator.
     read_buf: BytesMut,
     released: usize,
     /// Bytes already written that form an incomplete head or chunk-size line.
@@ -79,7 +79,7 @@ pub struct GatedIo<S> {
     replacement: Bytes,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
     /// Wraps the server side of a connection.
     pub fn server(inner: S, limits: MessageLimits) -> Self {
         Self::new(inner, Role::Server, limits)
@@ -118,7 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             role,
             exchange,
             limits,
-            handle: GateHandle::default(),
+            handle: ValidatorHandle::default(),
             read_buf: BytesMut::new(),
             released: 0,
             unscanned: BytesMut::new(),
@@ -137,8 +137,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         }
     }
 
-    /// Returns a read-only handle for the services behind the gate.
-    pub fn handle(&self) -> GateHandle {
+    /// Returns a read-only handle for the services behind the validator.
+    pub fn handle(&self) -> ValidatorHandle {
         self.handle.clone()
     }
 
@@ -193,14 +193,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         is_done && !self.write_blocked && self.closing.is_none()
     }
 
-    fn inbound(&self) -> &Gate {
+    fn inbound(&self) -> &Validator {
         match self.role {
-            Role::Server => self.exchange.request_gate(),
-            Role::Client => self.exchange.response_gate(),
+            Role::Server => self.exchange.request_validator(),
+            Role::Client => self.exchange.response_validator(),
         }
     }
 
-    /// Passes inbound bytes to the gate and returns how many it releases, or `None` if it rejects them.
+    /// Passes inbound bytes to the validator and returns how many it releases, or `None` if it rejects them.
     fn scan_inbound(&mut self, bytes: &[u8]) -> Option<usize> {
         let result = match self.role {
             Role::Server => self.exchange.scan_requests(bytes),
@@ -241,7 +241,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         }
     }
 
-    /// Applies the gate's replacement, if any, to the end of the released bytes.
+    /// Applies the validator's replacement, if any, to the end of the released bytes.
     fn apply_replacement(&mut self) {
         let Some(replacement) = self.exchange.take_replacement() else { return };
         let rest = self.read_buf.split_off(self.released);
@@ -344,11 +344,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     fn is_read_paused(&self) -> bool {
         self.role == Role::Server
             && self.exchange.read_state() == ReadState::Waiting
-            && !(self.read_buf.is_empty() && self.exchange.request_gate().is_held())
+            && !(self.read_buf.is_empty() && self.exchange.request_validator().is_held())
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GatedIo<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ValidatedIo<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.handle.set_idle(false);

@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{GatedIo, RejectReason, Role};
+use super::{RejectReason, Role, ValidatedIo};
 
 /// How long a response may stall after the client has half-closed.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
     /// Returns whether an EOF at this point could be a half-close by a client awaiting its response.
     pub(super) fn may_be_half_close(&self) -> bool {
-        let requests = self.exchange.request_gate();
+        let requests = self.exchange.request_validator();
         let request_complete = requests.between_messages() && !requests.is_held() && self.read_buf.is_empty();
         self.role == Role::Server && request_complete && self.exchange.outstanding() > 0
     }

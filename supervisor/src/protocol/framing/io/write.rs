@@ -1,4 +1,4 @@
-//! The write half of the gated stream. Tracks the messages sent, splices interim responses and trailers into
+//! The write half of the validated stream. Tracks the messages sent, splices interim responses and trailers into
 //! hyper's output, and tolerates a server that has stopped reading.
 
 use std::io;
@@ -10,10 +10,10 @@ use memchr::memchr;
 use tokio::io::{AsyncRead, AsyncWrite};
 use zeroize::Zeroizing;
 
-use super::{GatedIo, LingeringClose, RejectReason, Role};
+use super::{LingeringClose, RejectReason, Role, ValidatedIo};
 use crate::protocol::framing::uri::unescape_head;
 
-impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
     /// Writes to the peer and records whether the write was blocked.
     fn poll_inner<T>(&mut self, write: impl FnOnce(Pin<&mut S>) -> Poll<T>) -> Poll<T> {
         let written = write(Pin::new(&mut self.inner));
@@ -21,7 +21,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         written
     }
 
-    /// Feeds written bytes to the outbound gate.
+    /// Feeds written bytes to the outbound validator.
     fn track_written(&mut self, written: &[u8]) -> io::Result<()> {
         self.half_close_timer.stop();
         if self.unscanned.is_empty() {
@@ -64,7 +64,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
 
         self.update_state(0);
         if self.role == Role::Server {
-            self.set_close_delimited(self.exchange.response_gate().is_close_delimited());
+            self.set_close_delimited(self.exchange.response_validator().is_close_delimited());
         }
 
         Ok(consumed)
@@ -79,7 +79,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         let at_request_start = self.role == Role::Client
             && self.unscanned.is_empty()
             && !self.exchange.is_raw()
-            && self.exchange.request_gate().between_messages();
+            && self.exchange.request_validator().between_messages();
 
         let line = if at_request_start { memchr(b'\n', buf).map(|end| &buf[..=end]) } else { None };
         let Some(line) = line.filter(|line| !line.is_ascii()) else { return Ok(false) };
@@ -165,7 +165,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     /// hyper may still be buffering the response to another request.
     fn take_sendable_interim(&self) -> Bytes {
         let interim = self.inserts.take_interim();
-        let can_send = self.exchange.outstanding() == 1 && self.exchange.response_gate().between_messages();
+        let can_send = self.exchange.outstanding() == 1 && self.exchange.response_validator().between_messages();
         if can_send && self.unscanned.is_empty() { interim.into() } else { Bytes::new() }
     }
 
@@ -183,7 +183,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ValidatedIo<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_replacement(cx))?;

@@ -1,0 +1,112 @@
+//! The node's bundle signing key, its CA and the workloads' SVIDs.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use nova_bundle::VerifyKeys;
+use nova_proto::local::TENANT;
+use rcgen::{
+    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, SanType,
+};
+use zeroize::Zeroizing;
+
+use crate::config::{KEY_ID, TRUST_DOMAIN, host_name};
+use crate::home::{Home, write_private};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const CA_LIFETIME: Duration = DAY.saturating_mul(20 * 365);
+/// A connection between workloads ends when its client's SVID expires, so this is also the longest connection.
+const SVID_LIFETIME: Duration = DAY.saturating_mul(7);
+const SVID_RENEWAL_INTERVAL: Duration = DAY;
+
+/// Creates the signing key and the CA, unless they exist. The public half of each is written last and marks it as
+/// complete.
+pub fn create(home: &Home) -> anyhow::Result<()> {
+    if !home.join("node/policy/keys.json").exists() {
+        let pair = nova_bundle::KeyPair::es256()?;
+        let mut keys = VerifyKeys::default();
+        keys.insert(KEY_ID, pair.algorithm, &pair.public_pem);
+        write_private(&home.join("node/key.pem"), pair.private_pem.as_bytes())?;
+        write_private(&home.join("node/policy/keys.json"), keys.to_json().as_bytes())?;
+    }
+    if !home.join("node/ca.pem").exists() {
+        let key = KeyPair::generate()?;
+        let params = ca_params("nova local CA");
+        write_private(&home.join("node/ca.key"), Zeroizing::new(key.serialize_pem()).as_bytes())?;
+        write_private(&home.join("node/ca.pem"), params.self_signed(&key)?.pem().as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Copies the CA certificate to an identity directory.
+pub fn install_roots(home: &Home, dir: &Path) -> anyhow::Result<bool> {
+    write_private(&dir.join("bundle.pem"), &fs::read(home.join("node/ca.pem"))?)
+}
+
+/// Issues the workload's SVID into `dir` if it is missing or due for renewal. Returns whether it did.
+pub fn renew_svid(home: &Home, dir: &Path, workload: &str) -> anyhow::Result<bool> {
+    let [certificate_path, key_path] = svid_files(workload).map(|name| dir.join(name));
+    if is_fresh(&certificate_path, SVID_RENEWAL_INTERVAL) {
+        return Ok(false);
+    }
+    let read = |path| fs::read_to_string(home.join(path)).with_context(|| format!("failed to read {path}"));
+    let ca_key = KeyPair::from_pem(&Zeroizing::new(read("node/ca.key")?))?;
+    let issuer = Issuer::from_ca_cert_pem(&read("node/ca.pem")?, ca_key)?;
+
+    let key = KeyPair::generate()?;
+    let mut params = params(workload, SVID_LIFETIME);
+    let id = format!("spiffe://{TRUST_DOMAIN}/t/{TENANT}/w/{workload}");
+    params.subject_alt_names = vec![SanType::URI(id.try_into()?), SanType::DnsName(host_name(workload).try_into()?)];
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    write_private(&key_path, Zeroizing::new(key.serialize_pem()).as_bytes())?;
+    write_private(&certificate_path, params.signed_by(&key, &issuer)?.pem().as_bytes())
+}
+
+/// Issues one client certificate from a new CA, whose key is then discarded. Returns the CA's PEM, the certificate and
+/// its key.
+pub fn issue_with_new_ca(name: &str, spiffe_id: &str) -> anyhow::Result<(String, Certificate, KeyPair)> {
+    let ca_key = KeyPair::generate()?;
+    let ca = ca_params(&format!("nova {name} CA"));
+    // The key does not outlive this process, so the certificate need not expire sooner than its CA.
+    let key = KeyPair::generate()?;
+    let mut params = params(name, CA_LIFETIME);
+    params.subject_alt_names = vec![SanType::URI(spiffe_id.try_into()?)];
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    Ok((ca.self_signed(&ca_key)?.pem(), params.signed_by(&key, &Issuer::new(ca, ca_key))?, key))
+}
+
+/// Returns the names of a workload's certificate and key files.
+pub fn svid_files(workload: &str) -> [String; 2] {
+    ["crt", "key"].map(|extension| format!("{workload}.{TENANT}.{extension}"))
+}
+
+/// Returns whether `path` was written within `max_age`. A time in the future means that the clock was set back.
+fn is_fresh(path: &Path, max_age: Duration) -> bool {
+    let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
+    modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age < max_age))
+}
+
+fn ca_params(common_name: &str) -> CertificateParams {
+    let mut params = params(common_name, CA_LIFETIME);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+fn params(common_name: &str, lifetime: Duration) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    let now = SystemTime::now();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    // Backdated, so that a clock correction does not invalidate it.
+    params.not_before = (now - DAY).into();
+    params.not_after = (now + lifetime).into();
+    params
+}

@@ -1,0 +1,38 @@
+//! The directory that each Compose project's name belongs to. A file chooses its own project name, so the name alone
+//! must not give it another project's workloads and volumes.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::home::{Home, StateLock};
+
+const RECORD: &str = "projects.json";
+
+/// The directories of the projects that have been started, by name.
+#[derive(Default, Serialize, Deserialize)]
+pub struct ProjectDirs(BTreeMap<String, PathBuf>);
+
+impl ProjectDirs {
+    pub fn load(home: &Home) -> anyhow::Result<Self> {
+        home.read_json(RECORD)
+    }
+
+    pub fn set(home: &Home, lock: &StateLock, project: &str, dir: &Path) -> anyhow::Result<()> {
+        let mut dirs = Self::load(home)?;
+        dirs.0.insert(project.to_owned(), dir.to_owned());
+        home.write_json(lock, RECORD, &dirs)
+    }
+
+    pub fn get(&self, project: &str) -> Option<&Path> {
+        self.0.get(project).map(PathBuf::as_path)
+    }
+
+    /// Returns the projects of the current directory, or of its nearest parent that has any.
+    pub fn current(&self) -> Vec<&str> {
+        let current = std::env::current_dir().unwrap_or_default();
+        let nearest = self.0.values().filter(|dir| current.starts_with(dir)).max();
+        self.0.iter().filter(|(_, dir)| Some(*dir) == nearest).map(|(project, _)| project.as_str()).collect()
+    }
+}

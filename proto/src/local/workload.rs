@@ -1,0 +1,208 @@
+//! The record of a workload.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Grant, Scope, WorkloadRef};
+use crate::spec::{GuestSpec, Runtime};
+
+/// The tenant of all local workloads.
+pub const TENANT: &str = "local";
+/// The random bytes of a pod UID, which is their hexadecimal form.
+pub const POD_UID_BYTES: usize = 6;
+/// The start of the SPIFFE ID of every forward.
+pub const FORWARD_IDENTITY_PREFIX: &str = "spiffe://port-forward/";
+
+/// Names and values that clients attach to a workload. They have no meaning to the node.
+pub type Labels = BTreeMap<String, String>;
+
+/// A workload with one pod.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Workload {
+    /// The workload ID in rules and audit records. It is unique on the node.
+    pub name: String,
+    /// Chosen at random by the client, and never reused, unlike the name.
+    pub pod_uid: String,
+    /// The client's own metadata.
+    pub labels: Labels,
+    /// Unix milliseconds. Set by the node.
+    pub created_at: u64,
+    /// The last two bytes of the workload address. Set by the node.
+    pub host_number: u16,
+    /// The image as the user named it. `guest.image` is its ID.
+    pub image_name: String,
+    /// The container and its runtime.
+    pub guest: GuestSpec,
+    /// Ports that other workloads may be granted, over mTLS.
+    pub exposed: Vec<ExposedPort>,
+    /// Ports on the host.
+    pub published: Vec<PublishedPort>,
+    /// Running `nova port-forward` commands. Only the node knows them.
+    #[serde(skip)]
+    pub forwards: Vec<Forward>,
+    /// The destinations that it may reach.
+    pub grants: Vec<Grant>,
+    /// The credentials that are added to its requests.
+    pub secrets: Vec<Secret>,
+    /// Whether the syscall supervisor records or enforces its syscalls. Set by the node.
+    pub is_supervised: bool,
+    /// Whether it stops recording at its next start, because its image has since got a profile.
+    pub is_recording_approved: bool,
+    /// Whether it has a supervisor of its own.
+    pub is_dedicated: bool,
+    /// Whether it is removed when it exits.
+    pub auto_remove: bool,
+    /// The Compose project that it belongs to.
+    pub project: Option<String>,
+    /// Its names within that project.
+    pub service: Option<ServiceNames>,
+    /// Hash of the Compose service that it was created from.
+    pub service_hash: Option<String>,
+    /// Set while it is being removed, so that an interrupted removal is finished later.
+    #[serde(skip)]
+    pub is_removed: bool,
+    /// Why its record cannot be used. It then has no grants.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
+}
+
+/// The host names of a service within its project, in canonical form.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ServiceNames {
+    /// The single label by which grants refer to it.
+    pub name: String,
+    /// Commands accept this even if it could not become the workload's name.
+    pub container_name: Option<String>,
+    /// Its `container_name`, `hostname` and network aliases.
+    pub aliases: BTreeSet<String>,
+    /// The names that only this service has for others, each with the other's `name`.
+    pub links: BTreeMap<String, String>,
+}
+
+/// A port for other workloads.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExposedPort {
+    /// The port of the app.
+    pub port: u16,
+    /// `tcp`, `http` or `grpc`. Rules for methods and paths need one of the last two.
+    pub protocol: String,
+}
+
+/// A host address that leads to a port of the workload.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublishedPort {
+    /// With port 0, the node chooses a free one at creation.
+    pub listen: SocketAddr,
+    /// The port of the app.
+    pub target: u16,
+}
+
+/// A credential that the supervisor substitutes for a placeholder. The record never holds its value.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Secret {
+    /// Name of the credential in rules and of its file. Unique on the node.
+    pub credential: String,
+    /// The app's environment variable that holds the placeholder.
+    pub variable: String,
+    /// The real path of the file that the value is from, if it is not from the variable.
+    pub file: Option<PathBuf>,
+    /// The hosts that receive the value.
+    pub hosts: BTreeSet<String>,
+    /// The headers in which the placeholder is replaced.
+    pub headers: BTreeSet<String>,
+    /// The query parameters in which it is replaced.
+    pub parameters: BTreeSet<String>,
+    /// Whether the hosts also accept credentials that the app chose.
+    #[serde(default)]
+    pub allows_app_credentials: bool,
+}
+
+/// The labels that a workload must have, each with its value, or with `None` for any value.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LabelSelector(pub BTreeMap<String, Option<String>>);
+
+/// Access to some ports of one workload, for the holder of one certificate.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Forward {
+    /// `forward-` and a random suffix. It names the CA, the rules and the ports.
+    pub name: String,
+    /// The SPIFFE ID in the client certificate.
+    pub identity: String,
+    /// The certificate's issuer.
+    pub ca_pem: String,
+    /// The added ports.
+    pub ports: Vec<ForwardedPort>,
+}
+
+/// An mTLS port that is added to the workload.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct ForwardedPort {
+    /// Unique within the workload. It equals `target` unless that number is taken.
+    pub number: u16,
+    /// The port of the app.
+    pub target: u16,
+}
+
+impl Forward {
+    /// Returns the ports with their names in rules.
+    pub fn named_ports(&self) -> impl Iterator<Item = (String, &ForwardedPort)> {
+        self.ports.iter().map(|port| (format!("{}-{}", self.name, port.target), port))
+    }
+}
+
+impl LabelSelector {
+    /// Returns whether `labels` include all required ones.
+    pub fn matches(&self, labels: &Labels) -> bool {
+        self.0.iter().all(|(name, required)| match required {
+            Some(value) => labels.get(name) == Some(value),
+            None => labels.contains_key(name),
+        })
+    }
+}
+
+impl ExposedPort {
+    /// Returns the port's name in rules.
+    pub fn name(&self) -> String {
+        format!("port-{}", self.port)
+    }
+}
+
+impl Workload {
+    /// Returns the runtime that `--isolation` selected.
+    pub fn runtime(&self) -> Runtime {
+        self.guest.runtime.unwrap_or_default()
+    }
+
+    /// Returns its name within its project, or among the workloads of `nova run`.
+    pub fn short_name(&self) -> &str {
+        self.service.as_ref().map_or(&self.name, |service| &service.name)
+    }
+
+    /// Returns the reference that means this workload in any project.
+    pub fn qualified_name(&self) -> WorkloadRef {
+        let scope = self.project.clone().map_or(Scope::Standalone, Scope::Project);
+        WorkloadRef { name: self.short_name().to_owned(), scope }
+    }
+
+    /// Returns the host paths that it can write to.
+    pub fn writable_shares(&self) -> impl Iterator<Item = &Path> {
+        let writable = self.guest.mounts.iter().filter(|mount| !mount.read_only);
+        writable.filter_map(|mount| mount.host_path.as_deref()).map(Path::new)
+    }
+
+    /// Offers `port` to other workloads, unless its number is already offered.
+    pub fn expose(&mut self, port: ExposedPort) {
+        if self.exposed.iter().all(|exposed| exposed.port != port.port) {
+            self.exposed.push(port);
+        }
+    }
+
+    /// Returns the published ports with their names in rules.
+    pub fn named_published(&self) -> impl Iterator<Item = (String, &PublishedPort)> {
+        self.published.iter().enumerate().map(|(index, port)| (format!("published-{index}"), port))
+    }
+}
