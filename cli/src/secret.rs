@@ -28,15 +28,20 @@ const HEADERS: [&str; 10] = [
 ];
 /// The supervisor's limit, in bytes.
 const MAX_VALUE_LEN: usize = 16 * 1024;
-const EXAMPLE: &str = "export API_KEY and pass --secret API_KEY@api.example.com, or append ,file=PATH";
+const EXAMPLE: &str = "export API_KEY and write API_KEY@api.example.com, or append ,file=PATH";
 
-/// Parses a flag and reads the value. Errors do not quote a malformed flag, which may contain the value.
-pub(crate) fn read(flag: &str, pod_uid: &str, shared: &SharedPaths) -> anyhow::Result<(Secret, Zeroizing<Vec<u8>>)> {
+/// Parses `flag` and reads the value. Errors name the `setting`, and do not quote `flag`, which may contain the value.
+pub(crate) fn read(
+    setting: &str,
+    flag: &str,
+    pod_uid: &str,
+    shared: &SharedPaths,
+) -> anyhow::Result<(Secret, Zeroizing<Vec<u8>>)> {
     let Some((variable, list)) = flag.split_once('@').filter(|(name, _)| is_variable_name(name)) else {
-        bail!("invalid --secret: expected NAME@HOST, never the value itself; {EXAMPLE}");
+        bail!("invalid {setting}: expected NAME@HOST, never the value itself; {EXAMPLE}");
     };
 
-    let context = || format!("invalid --secret {variable}");
+    let context = || format!("invalid {setting} {variable}");
     let (mut secret, file) = parse(variable, list, pod_uid).with_context(context)?;
     if let Some(file) = file {
         secret.file = Some(shared.resolve(file).with_context(context)?);
@@ -95,7 +100,7 @@ fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Se
                 }
                 _ => bail!(
                     "a host must be a full DNS name such as api.example.com, without a wildcard, scheme or port; \
-                         for another port, add --allow https://HOST:PORT"
+                         for another port, also allow https://HOST:PORT"
                 ),
             },
         }

@@ -211,7 +211,7 @@ fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut Planne
     run::apply_image(&mut draft.workload, &image)?;
 
     let host_paths: Vec<_> = draft.workload.guest.mounts.iter().map(|mount| &mount.host_path).collect();
-    let settings = (service.arguments(), &service.health_test, &service.mounts, host_paths, image.id.as_str());
+    let settings = (service.workload(), &service.rules, host_paths, image.id.as_str());
     let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
     let Workload { name, service: names, grants, guest, .. } = &draft.workload;
     hash.update(serde_json::to_vec(&(name, names, grants, &guest.options.hostnames))?);
@@ -221,7 +221,7 @@ fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut Planne
     draft.workload.service_hash = Some(hex::encode(hash.finalize()));
 
     let inherited = image.config.healthcheck.as_ref().and_then(|check| check.test.first());
-    Ok(service.health_test.first().or(inherited).is_some_and(|kind| kind != "NONE"))
+    Ok(service.healthcheck.test.first().or(inherited).is_some_and(|kind| kind != "NONE"))
 }
 
 /// Returns the differences from Docker that are likely to surprise. `is_complete` says that `plan` has all services.

@@ -29,7 +29,7 @@ const REMEDIES: [(&[&str], &str); 11] = [
 const HARMLESS_KEYS: [(&str, &str); 6] = [
     ("consistency", "mounts are always consistent"),
     ("init", "the command runs as PID 1, unless `entrypoint` names an init such as tini"),
-    ("labels", "nova keeps no labels"),
+    ("labels", "only services have labels"),
     ("logging", "output goes to a rotating log, which `nova logs` reads"),
     ("shm_size", "/dev/shm may use half of the memory"),
     ("start_interval", "checks always run at `interval`"),
@@ -180,6 +180,17 @@ impl<'a> Node<'a> {
             Value::Bool(_) | Value::Number(_) => Some(self.value.to_string()),
             Value::Array(_) | Value::Object(_) => self.check(Err("expected a string; quote it if it contains `: `")),
         }
+    }
+
+    /// Converts a scalar with `parse`, and reports its error.
+    pub(super) fn parse<T, E: Display>(&self, parse: impl FnOnce(&str) -> Result<T, E>) -> Option<T> {
+        let text = self.text()?;
+        self.check(parse(&text))
+    }
+
+    /// Like [`Self::parse`], for each item of a list.
+    pub(super) fn parse_items<T, E: Display>(&self, parse: impl Fn(&str) -> Result<T, E>) -> Vec<T> {
+        self.items().iter().filter_map(|item| item.parse(&parse)).collect()
     }
 
     pub(super) fn required_text(&self) -> Option<String> {

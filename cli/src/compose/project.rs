@@ -5,7 +5,6 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use clap::Parser;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::volume::VolumeOwners;
@@ -17,7 +16,7 @@ use super::naming;
 use super::service::{Service, Volume, Volumes};
 use super::sources::Sources;
 use super::variables::Variables;
-use crate::run::{Draft, Ownership, RunArgs};
+use crate::run::{Draft, Ownership};
 
 /// The default file names.
 const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
@@ -246,26 +245,21 @@ impl Project {
 
     fn draft(&self, home: &Home, shared: &SharedPaths, service: &Service, named: &[Workload]) -> anyhow::Result<Draft> {
         let own = named.iter().find(|workload| workload.short_name() == service.naming.names.name);
-        let mut args = RunArgs::try_parse_from(service.arguments())?;
-        args.volume.clone_from(&service.mounts);
-        args.project = Some(self.name.clone());
-        args.name = own.map(|workload| workload.name.clone());
+        let mut workload = service.workload();
+        workload.project = Some(self.name.clone());
+        workload.name = own.map(|workload| workload.name.clone()).unwrap_or_default();
 
-        let mut draft = Draft::new(home, &args, shared.clone())?;
+        let mut draft = Draft::from_workload(home, workload, &service.rules, shared.clone())?;
         let workload = &mut draft.workload;
         workload.service = Some(service.naming.names.clone());
         workload.guest.options.hostnames = service.naming.hostnames();
         workload.grants = workload.grants.iter().map(|grant| names::canonical(grant, workload, named)).collect();
-        if !service.health_test.is_empty() {
-            workload.guest.healthcheck.get_or_insert_default().test.clone_from(&service.health_test);
-        }
 
         // Under Compose, other services can use a published port without `expose`. Here they still need a grant.
         for published in workload.published.clone() {
             workload.expose(ExposedPort { port: published.target, protocol: "tcp".to_owned() });
         }
 
-        draft.check_secrets()?;
         Ok(draft)
     }
 }

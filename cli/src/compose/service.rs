@@ -1,16 +1,18 @@
-//! Translates a service to the flags of `nova run`.
+//! Translates a service to a workload.
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::Context;
-use clap::Parser;
-use nova_model::spec::MountSpec;
+use nova_model::spec::{HealthcheckSpec, MountSpec};
+use nova_proto::local::{Labels, PublishedPort, Workload};
 
 use super::document::Node;
 use super::naming::Naming;
-use crate::run::{INERT_MOUNT_OPTIONS, RunArgs, parse_tmpfs, parse_volume};
+use crate::image::parse_platform;
+use crate::rules::{self, RuleArgs};
+use crate::run::args::{self, INERT_MOUNT_OPTIONS, parse_tmpfs, parse_volume};
 
 /// A service of a Compose file.
 #[derive(Default)]
@@ -20,13 +22,12 @@ pub(super) struct Service {
     pub(super) naming: Naming,
     pub(super) image: String,
     pub(super) depends_on: BTreeMap<String, Condition>,
-    /// `healthcheck.test`, whose exec form has no flag.
-    pub(super) health_test: Vec<String>,
-    /// `volumes`. As flags, a name could pass for a path.
+    pub(super) healthcheck: HealthcheckSpec,
+    /// `volumes`.
     pub(super) mounts: Vec<MountSpec>,
-    flags: Vec<String>,
-    env: BTreeMap<String, String>,
-    command: Vec<String>,
+    pub(super) rules: RuleArgs,
+    /// The values of the remaining keys.
+    settings: Workload,
 }
 
 /// A state of a service that can be waited for.
@@ -77,44 +78,43 @@ impl Service {
             service.depends_on.entry(key.clone()).or_insert(Condition::Started);
         }
 
-        // The order of keys must not affect the hash.
-        service.flags.sort_by(|a, b| a.split('=').next().cmp(&b.split('=').next()));
         service
     }
 
-    /// Returns the arguments of `nova run`. They never become the command line of a process.
-    pub(super) fn arguments(&self) -> Vec<String> {
-        let mut arguments = vec!["run".to_owned(), "--detach".to_owned()];
-        arguments.extend_from_slice(&self.flags);
-        arguments.extend(self.env.iter().map(|(name, value)| format!("--env={name}={value}")));
-        arguments.extend(["--", &self.image, "--"].map(str::to_owned));
-        arguments.extend_from_slice(&self.command);
-        arguments
+    /// Returns the workload that the service describes, without its names and rules.
+    pub(super) fn workload(&self) -> Workload {
+        let mut workload = self.settings.clone();
+        workload.image_name.clone_from(&self.image);
+        workload.guest.mounts.splice(..0, self.mounts.clone());
+        if self.healthcheck != HealthcheckSpec::default() {
+            workload.guest.healthcheck = Some(self.healthcheck.clone());
+        }
+        workload
     }
 
     fn field(&mut self, key: &str, node: &Node<'_>) {
+        let guest = &mut self.settings.guest;
         match key {
-            // `--entrypoint` takes several arguments if each ends with NUL.
-            "entrypoint" => self.flag(node, key, Some(words(node).into_iter().map(|word| word + "\0").collect())),
-            "environment" => self.environment(node),
-            "working_dir" => self.flag(node, "workdir", node.text()),
-            "user" | "restart" | "cpus" | "platform" => self.flag(node, key, node.text()),
-            "mem_limit" => self.flag(node, "memory", node.text()),
-            "stop_signal" => self.flag(node, "stop-signal", node.text()),
+            "entrypoint" => guest.entrypoint = Some(words(node)),
+            "working_dir" => guest.workdir = node.text(),
+            "user" => guest.user = node.text(),
+            "restart" => guest.restart = node.text(),
+            "cpus" => guest.options.millicpus = node.parse(args::parse_cpus),
+            "mem_limit" => guest.memory_mib = node.parse(args::parse_memory),
+            "stop_signal" => guest.stop_signal = node.text(),
             "stop_grace_period" => {
-                let period = node.text().and_then(|text| node.check(humantime::parse_duration(&text)));
-                self.flag(node, "stop-timeout", period.map(|period| period.as_secs_f64().ceil().to_string()));
+                guest.options.stop_timeout_s = node.parse(args::parse_millis).map(|millis| millis.div_ceil(1000))
             }
-            "ports" => {
-                for port in node.items() {
-                    self.flag(&port, "publish", published_port(&port));
-                }
-            }
-            "expose" | "tmpfs" => self.flag_each(node, key),
-            "read_only" => self.switch(node, "read-only"),
-            "tty" => self.switch(node, key),
-            "stdin_open" => self.switch(node, "interactive"),
-            "healthcheck" => self.healthcheck(node),
+            "tmpfs" => guest.mounts = node.parse_items(parse_tmpfs),
+            "read_only" => guest.options.read_only = node.boolean() == Some(true),
+            "tty" => guest.tty = node.boolean() == Some(true),
+            "stdin_open" => guest.stdin = node.boolean() == Some(true),
+            "labels" => self.settings.labels = labels(node),
+            "ports" => self.settings.published = node.items().iter().filter_map(published_port).collect(),
+            "expose" => self.settings.exposed = node.parse_items(args::parse_exposed),
+            "platform" => _ = node.parse(parse_platform),
+            "environment" => self.environment(node),
+            "healthcheck" => self.healthcheck = healthcheck(node),
             "depends_on" => self.dependencies(node),
             "x-nova" => self.extension(node),
             _ => node.reject(key),
@@ -124,18 +124,18 @@ impl Service {
     fn extension(&mut self, node: &Node<'_>) {
         for (key, field) in &node.fields() {
             match *key {
-                "allow" => self.flag_each(field, key),
-                "presets" => self.flag_each(field, "preset"),
-                "secrets" => self.flag_each(field, "secret"),
-                "isolation" => self.flag(field, key, field.text()),
-                "dedicated" => self.switch(field, key),
+                "allow" => self.rules.allow = field.parse_items(check_grant),
+                "presets" => self.rules.preset = field.parse_items(preset_names).concat(),
+                "secrets" => self.rules.secret = field.items().iter().filter_map(Node::text).collect(),
+                "isolation" => self.settings.guest.runtime = field.parse(args::parse_isolation),
+                "dedicated" => self.settings.is_dedicated = field.boolean() == Some(true),
                 _ => field.report("unknown key; use allow, presets, secrets, isolation or dedicated"),
             }
         }
     }
 
     fn command(&mut self, node: &Node<'_>, entrypoint: &Node<'_>) {
-        self.command = words(node);
+        self.settings.guest.command = words(node);
         let is_empty = *node.value == "" || node.value.as_array().is_some_and(Vec::is_empty);
         if is_empty && entrypoint.value.is_null() {
             node.report("an empty command is not supported; set `entrypoint`, which clears the image's command");
@@ -155,8 +155,8 @@ impl Service {
 
         for (name, value) in entries {
             match value.or_else(|| node.document.variables.get(&name).cloned()) {
-                Some(value) => self.env.insert(name, value),
-                None => self.env.remove(&name),
+                Some(value) => self.settings.guest.env.insert(name, value),
+                None => self.settings.guest.env.remove(&name),
             };
         }
     }
@@ -176,7 +176,7 @@ impl Service {
             Err(error) => Err(error.into()),
         };
         match parsed.with_context(|| format!("failed to read {path}")) {
-            Ok(variables) => self.env.extend(variables),
+            Ok(variables) => self.settings.guest.env.extend(variables),
             Err(error) => node.report(error),
         }
     }
@@ -189,26 +189,6 @@ impl Service {
 
         self.mounts.push(mount);
         Some(())
-    }
-
-    fn healthcheck(&mut self, node: &Node<'_>) {
-        let keys = ["test", "disable", "interval", "timeout", "start_period", "retries"];
-        let [test, disable, options @ ..] = node.only(keys);
-        for (option, key) in options.iter().zip(&keys[2..]) {
-            self.flag(option, &format!("health-{}", key.replace('_', "-")), option.text());
-        }
-
-        self.health_test = test.items().iter().filter_map(Node::text).collect();
-        if test.value.is_string() {
-            self.health_test.insert(0, "CMD-SHELL".to_owned());
-        }
-
-        match self.health_test.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            _ if disable.boolean() == Some(true) => self.health_test = vec!["NONE".to_owned()],
-            [] | ["NONE"] | ["CMD", _, ..] | ["CMD-SHELL", _] => {}
-            ["CMD-SHELL", _, ..] => test.report("CMD-SHELL takes one string; join the words, or use CMD"),
-            _ => test.report("expected a string, or a list that starts with CMD, CMD-SHELL or NONE"),
-        }
     }
 
     fn dependencies(&mut self, node: &Node<'_>) {
@@ -230,26 +210,6 @@ impl Service {
             if let Some(parsed) = condition.check(parsed) {
                 self.depends_on.insert(key.to_owned(), parsed);
             }
-        }
-    }
-
-    fn flag(&mut self, node: &Node<'_>, name: &str, value: Option<String>) {
-        let Some(value) = value else { return };
-        match check_flag(format!("--{name}={value}")) {
-            Ok(flag) => self.flags.push(flag),
-            Err(error) => node.report(error),
-        }
-    }
-
-    fn flag_each(&mut self, node: &Node<'_>, name: &str) {
-        for item in node.items() {
-            self.flag(&item, name, item.text());
-        }
-    }
-
-    fn switch(&mut self, node: &Node<'_>, name: &str) {
-        if node.boolean() == Some(true) {
-            self.flags.push(format!("--{name}"));
         }
     }
 }
@@ -290,14 +250,58 @@ fn volume_name<'a>(node: &Node<'_>, volumes: &'a Volumes, key: &str) -> Option<&
     Some(&volume.name)
 }
 
-/// Parses a flag on its own, so that its error can be attributed to a key.
-fn check_flag(flag: String) -> Result<String, String> {
-    let Err(error) = RunArgs::try_parse_from(["run", &flag, "image"]) else { return Ok(flag) };
-    Err(match (error.source(), error.get(clap::error::ContextKind::ValidValue)) {
-        (Some(cause), _) => cause.to_string(),
-        (None, Some(values)) => format!("expected one of {values}"),
-        (None, None) => error.kind().to_string(),
-    })
+fn healthcheck(node: &Node<'_>) -> HealthcheckSpec {
+    let keys = ["test", "disable", "interval", "timeout", "start_period", "retries"];
+    let [test, disable, interval, timeout, start_period, retries] = node.only(keys);
+
+    let mut words: Vec<_> = test.items().iter().filter_map(Node::text).collect();
+    if test.value.is_string() {
+        words.insert(0, "CMD-SHELL".to_owned());
+    }
+
+    match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        _ if disable.boolean() == Some(true) => words = vec!["NONE".to_owned()],
+        [] | ["NONE"] | ["CMD", _, ..] | ["CMD-SHELL", _] => {}
+        ["CMD-SHELL", _, ..] => {
+            test.report("CMD-SHELL takes one string; join the words, or use CMD");
+            words.clear();
+        }
+        _ => {
+            test.report("expected a string, or a list that starts with CMD, CMD-SHELL or NONE");
+            words.clear();
+        }
+    }
+
+    HealthcheckSpec {
+        test: words,
+        interval_ms: interval.parse(args::parse_millis),
+        timeout_ms: timeout.parse(args::parse_millis),
+        start_period_ms: start_period.parse(args::parse_millis),
+        retries: retries.parse(str::parse),
+    }
+}
+
+/// Parses a list of `KEY[=VALUE]`, or a mapping.
+fn labels(node: &Node<'_>) -> Labels {
+    if node.value.is_array() {
+        return node.parse_items(args::parse_label).into_iter().collect();
+    }
+
+    node.entries().into_iter().map(|(key, value)| (key.to_owned(), value.text().unwrap_or_default())).collect()
+}
+
+fn check_grant(text: &str) -> anyhow::Result<String> {
+    rules::parse_grant(text)?;
+    Ok(text.to_owned())
+}
+
+/// Checks a comma-separated list of presets.
+fn preset_names(text: &str) -> anyhow::Result<Vec<String>> {
+    let names: Vec<_> = text.split(',').map(str::to_owned).collect();
+    for name in &names {
+        rules::preset(name)?;
+    }
+    Ok(names)
 }
 
 /// Returns a list of arguments, or splits a string as a shell would.
@@ -311,15 +315,18 @@ fn words(node: &Node<'_>) -> Vec<String> {
     node.check(words).unwrap_or_default()
 }
 
-fn published_port(node: &Node<'_>) -> Option<String> {
+fn published_port(node: &Node<'_>) -> Option<PublishedPort> {
     if !node.value.is_object() {
-        return node.text();
+        return node.parse(args::parse_published);
     }
 
     let [target, published, host_ip, protocol] = node.only(["target", "published", "host_ip", "protocol"]);
-    let host_ip = host_ip.text().map(|ip| ip + ":").unwrap_or_default();
-    let protocol = protocol.text().unwrap_or_else(|| "tcp".to_owned());
-    let published = published.text().unwrap_or_default();
-    let target = target.required_text()?;
-    Some(format!("{host_ip}{published}:{target}/{protocol}"))
+    if protocol.text().is_some_and(|protocol| protocol != "tcp") {
+        protocol.report("only TCP ports are supported");
+    }
+
+    let ip = host_ip.parse(args::parse_host_ip).unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let port = published.parse(args::parse_host_port).unwrap_or(0);
+    let target = target.check(args::parse_port(&target.required_text()?))?;
+    Some(PublishedPort { listen: SocketAddr::new(ip, port), target })
 }

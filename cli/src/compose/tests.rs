@@ -222,7 +222,7 @@ services:
     let web = "build container_name depends_on depends_on.ghost.restart healthcheck.test image ports[0] \
                ports[1].mode volumes[0] volumes[1].bind x-nova.alow x-nova.isolation";
     let web: Vec<_> = web.split(' ').map(|path| format!("services.web.{path}")).collect();
-    let db = "services.my_db services.my_db.environment[0]";
+    let db = "services.my_db.environment[0] services.my_db.x-nova.presets[0]";
     assert_eq!(
         paths.join(" "),
         format!("networks.back.internal {db} {} volumes.nfs.driver_opts x-nova", web.join(" ")),
@@ -232,16 +232,40 @@ services:
 }
 
 #[test]
+fn errors_name_compose_keys() {
+    for (keys, expected) in [
+        ("working_dir: srv", "services.a: working_dir: expected an absolute path; use /app"),
+        ("stop_grace_period: 48h", "stop_grace_period: \"172800\" is not in range"),
+        ("mem_limit: 1k", "services.a.mem_limit: expected a size"),
+        ("tmpfs: ['/a); b', '/a); b']", "volumes or tmpfs: two mounts have the target \"/a); b\"; remove"),
+        ("ports: [{ target: 80, host_ip: x }]", "services.a.ports[0].host_ip: "),
+        ("x-nova: { allow: ['a.test:port'] }", "services.a.x-nova.allow[0]: "),
+        ("x-nova: { secrets: KEY }", "invalid x-nova.secrets: "),
+    ] {
+        let error = plan(&project(&format!("services: {{ a: {{ image: i, {keys} }} }}")), &[]).err().unwrap();
+        assert!(error.contains(expected) && !error.contains("--"), "{error}");
+    }
+}
+
+#[test]
+fn reads_both_forms_of_labels() {
+    for labels in ["[tier=$SET, bare]", "{ tier: $SET, bare: }"] {
+        let plan = plan(&project(&format!("services: {{ a: {{ image: i, labels: {labels} }} }}")), &[]).unwrap();
+        assert_eq!(serde_json::json!(plan[0].draft.workload.labels), serde_json::json!({"tier": "value", "bare": ""}));
+    }
+}
+
+#[test]
 fn warns_about_harmless_keys() {
     let project = project(
-        "services: { a: { image: i, labels: [x], logging: {}, init: true, shm_size: 1g, platform: linux/amd64,
+        "services: { a: { image: i, logging: {}, init: true, shm_size: 1g, platform: linux/amd64,
            volumes: ['/a:/a:ro,z', { type: tmpfs, target: /b, consistency: cached }],
            healthcheck: { start_interval: 1s } } }",
     );
 
     let warnings = warnings(&project, &plan(&project, &[]).unwrap(), Vec::new(), true);
     let keys: Vec<_> = warnings.iter().map(|line| &line["services.a.".len()..line.find(':').unwrap()]).collect();
-    let expected = "healthcheck.start_interval init labels logging shm_size volumes[0] volumes[1].consistency";
+    let expected = "healthcheck.start_interval init logging shm_size volumes[0] volumes[1].consistency";
     assert_eq!(keys.join(" "), expected);
 }
 

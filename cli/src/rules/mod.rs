@@ -32,7 +32,7 @@ const EXAMPLES: &str = "Examples:
   --allow udp://ntp.example.com:123";
 
 /// The flags of `nova run` that become rules.
-#[derive(Default, clap::Args)]
+#[derive(Default, serde::Serialize, clap::Args)]
 pub(crate) struct RuleArgs {
     /// Allow calls to a workload, host, URL or address
     ///
@@ -71,6 +71,22 @@ pub(crate) struct ExportArgs {
 
 /// Secret values by credential name.
 pub(crate) type SecretValues = Vec<(String, zeroize::Zeroizing<Vec<u8>>)>;
+
+/// The names by which the user knows a workload's settings: its flags, or its Compose keys.
+struct SettingNames {
+    allow: &'static str,
+    secret: &'static str,
+    env: &'static str,
+}
+
+impl SettingNames {
+    fn of(workload: &Workload) -> Self {
+        match workload.project {
+            Some(_) => Self { allow: "x-nova.allow", secret: "x-nova.secrets", env: "environment" },
+            None => Self { allow: "--allow", secret: "--secret", env: "-e" },
+        }
+    }
+}
 
 impl RuleArgs {
     /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
@@ -114,7 +130,7 @@ impl RuleArgs {
 
         let mut values = SecretValues::new();
         for flag in &self.secret {
-            let (secret, value) = secret::read(flag, &workload.pod_uid, shared)?;
+            let (secret, value) = secret::read(SettingNames::of(workload).secret, flag, &workload.pod_uid, shared)?;
             values.push((secret.credential.clone(), value));
             add_secret(workload, secret, implies_grants)?;
         }
@@ -135,15 +151,15 @@ pub(crate) fn export(home: &Home, args: &ExportArgs) -> anyhow::Result<()> {
     output::print_json(&value)
 }
 
-fn parse_grant(text: &str) -> anyhow::Result<Grant> {
+pub(crate) fn parse_grant(text: &str) -> anyhow::Result<Grant> {
     let grant = grant::parse(text)?;
     check_grant(&grant)?;
     Ok(grant)
 }
 
-fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
+pub(crate) fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
     let Some((_, text)) = PRESETS.iter().find(|(known, _)| *known == name) else {
-        bail!("unknown --preset {name:?}: use one of {}", PRESETS.map(|(name, _)| name).join(", "));
+        bail!("unknown preset {name:?}: use one of {}", PRESETS.map(|(name, _)| name).join(", "));
     };
 
     let mut grants = Vec::new();
@@ -157,17 +173,18 @@ fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
 }
 
 fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> anyhow::Result<()> {
+    let SettingNames { allow, secret: setting, env } = SettingNames::of(workload);
     let variable = &secret.variable;
     let previous = workload.guest.env.insert(variable.clone(), secret::placeholder(&secret));
     ensure!(
         previous.is_none(),
-        "invalid --secret {variable}: the variable is already set; remove -e, or list all hosts in one --secret"
+        "invalid {setting} {variable}: the variable is already set; remove it from {env}, or list its hosts together"
     );
 
     for host in &secret.hosts {
         if let Some(other) = workload.secrets.iter().find(|other| other.hosts.contains(host)) {
             bail!(
-                "invalid --secret {variable}: {host} already receives {0}, and a host takes one secret per workload; \
+                "invalid {setting} {variable}: {host} already receives {0}, and a host takes one secret per workload; \
                  if both have the same value, set the app's {variable} to ${0}",
                 other.variable
             );
@@ -175,10 +192,10 @@ fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> 
         if !plan::allows_https(&workload.grants, host) {
             ensure!(
                 implies_grants,
-                "invalid --secret {variable}: no --allow covers https://{host}; check the spelling of both, or add \
-                 --allow https://{host} to allow every request to it"
+                "invalid {setting} {variable}: no {allow} covers https://{host}; check the spelling of both, or add \
+                 {allow} https://{host} to allow every request to it"
             );
-            output::note(&format!("nova: --secret allows every request to https://{host}"));
+            output::note(&format!("nova: {setting} allows every request to https://{host}"));
             workload.grants.push(grant::parse(&format!("https://{host}"))?);
         }
     }

@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::time::Duration;
 
+use anyhow::Context;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use nova_model::spec::{HealthcheckSpec, MountSpec, SpecError};
-use nova_proto::local::{ExposedPort, PublishedPort};
+use nova_model::spec::{GuestSpec, HealthcheckSpec, MountSpec, SpecError};
+use nova_proto::container::ContainerOptions;
+use nova_proto::local::{ExposedPort, PublishedPort, Workload};
 use nova_proto::spec::Runtime;
 
 use crate::image::{PullPolicy, parse_platform};
@@ -14,33 +15,36 @@ use crate::rules::RuleArgs;
 
 /// Options of `-v` that have no effect, as under Docker on Linux without SELinux.
 pub(crate) const INERT_MOUNT_OPTIONS: [&str; 5] = ["z", "Z", "cached", "delegated", "consistent"];
-/// The flags that set each field of a pod spec.
-const FLAGS: [(&str, &str); 14] = [
-    ("guest.command", "the command"),
-    ("guest.entrypoint", "--entrypoint"),
-    ("guest.env", "--env"),
-    ("guest.healthcheck.test", "--health-cmd"),
-    ("guest.healthcheck", "--health-*"),
-    ("guest.memory_mib", "--memory"),
-    ("guest.millicpus", "--cpus"),
-    ("guest.mounts", "--volume or --tmpfs"),
-    ("guest.restart", "--restart"),
-    ("guest.stop_signal", "--stop-signal"),
-    ("guest.stop_timeout_s", "--stop-timeout"),
-    ("guest.user", "--user"),
-    ("guest.workdir", "--workdir"),
-    ("ports", "--expose"),
+/// Fields of a pod spec, each with the flag and the Compose key that set it.
+const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
+    (&["guest", "command"], "the command", "command"),
+    (&["guest", "entrypoint"], "--entrypoint", "entrypoint"),
+    (&["guest", "env"], "--env", "environment"),
+    (&["guest", "healthcheck", "test"], "--health-cmd", "healthcheck.test"),
+    (&["guest", "healthcheck"], "--health-*", "healthcheck"),
+    (&["guest", "memory_mib"], "--memory", "mem_limit"),
+    (&["guest", "millicpus"], "--cpus", "cpus"),
+    (&["guest", "mounts"], "--volume or --tmpfs", "volumes or tmpfs"),
+    (&["guest", "restart"], "--restart", "restart"),
+    (&["guest", "stop_signal"], "--stop-signal", "stop_signal"),
+    (&["guest", "stop_timeout_s"], "--stop-timeout", "stop_grace_period"),
+    (&["guest", "user"], "--user", "user"),
+    (&["guest", "workdir"], "--workdir", "working_dir"),
+    (&["ports"], "--expose", "expose"),
 ];
 
-#[derive(clap::Parser)]
+#[derive(clap::Args)]
 #[command(override_usage = "nova run [OPTIONS] IMAGE [--] [COMMAND]...")]
 pub(crate) struct RunArgs {
     /// The image (a registry name, oci:DIR or an archive), then the command
     #[arg(required = true, trailing_var_arg = true, value_name = "IMAGE")]
-    pub(super) image_and_command: Vec<String>,
+    image_and_command: Vec<String>,
     /// Name of the workload, and its host name for other workloads
     #[arg(long, value_parser = parse_name)]
-    pub(crate) name: Option<String>,
+    name: Option<String>,
+    /// Attach metadata to the workload
+    #[arg(short, long, value_name = "KEY[=VALUE]", value_parser = parse_label)]
+    label: Vec<(String, String)>,
     /// Run in the background and print the name
     #[arg(short, long)]
     pub(super) detach: bool,
@@ -64,10 +68,10 @@ pub(crate) struct RunArgs {
     pub(super) rules: RuleArgs,
     /// Publish a port, on 127.0.0.1 unless an address is given
     #[arg(short, long, value_name = "[[IP:]HOST_PORT:]PORT", value_parser = parse_published)]
-    pub(super) publish: Vec<PublishedPort>,
+    publish: Vec<PublishedPort>,
     /// Offer a port to workloads that --allow this one
     #[arg(long, value_name = "PORT[/http|/grpc]", value_parser = parse_exposed)]
-    pub(super) expose: Vec<ExposedPort>,
+    expose: Vec<ExposedPort>,
 
     /// Set a variable, or pass on nova's own
     #[arg(short, long, value_name = "NAME[=VALUE]", help_heading = "Container")]
@@ -77,73 +81,69 @@ pub(crate) struct RunArgs {
     pub(super) env_file: Vec<PathBuf>,
     /// Working directory
     #[arg(short, long, value_name = "DIR", help_heading = "Container")]
-    pub(super) workdir: Option<String>,
+    workdir: Option<String>,
     /// User and group, as names or numbers
     #[arg(short, long, value_name = "USER[:GROUP]", help_heading = "Container")]
-    pub(super) user: Option<String>,
+    user: Option<String>,
     /// Replace the image's entrypoint and command
     #[arg(long, value_name = "PROGRAM", help_heading = "Container")]
-    pub(super) entrypoint: Option<String>,
+    entrypoint: Option<String>,
     /// Mount a host path or a named volume
     #[arg(short, long, value_name = "SOURCE:TARGET[:ro]", value_parser = parse_volume, help_heading = "Container")]
     pub(crate) volume: Vec<MountSpec>,
     /// Mount an empty tmpfs
     #[arg(long, value_name = "TARGET", value_parser = parse_tmpfs, help_heading = "Container")]
-    pub(super) tmpfs: Vec<MountSpec>,
+    tmpfs: Vec<MountSpec>,
     /// Make the root file system read-only
     #[arg(long, help_heading = "Container")]
-    pub(super) read_only: bool,
+    read_only: bool,
     /// no, on-failure[:RETRIES], always or unless-stopped
     #[arg(long, value_name = "POLICY", help_heading = "Container")]
-    pub(super) restart: Option<String>,
+    restart: Option<String>,
     /// Signal that stops the workload
     #[arg(long, value_name = "SIGNAL", help_heading = "Container")]
-    pub(super) stop_signal: Option<String>,
+    stop_signal: Option<String>,
     /// Time between the stop signal and SIGKILL [default: 10]
     #[arg(long, value_name = "SECONDS", help_heading = "Container")]
-    pub(super) stop_timeout: Option<u64>,
+    stop_timeout: Option<u64>,
 
     /// Memory of the microVM, such as 512m or 2g [default: 512m]
     #[arg(short, long, value_name = "SIZE", value_parser = parse_memory, help_heading = "Isolation")]
-    pub(super) memory: Option<u64>,
+    memory: Option<u64>,
     /// Number of CPUs, such as 0.5 or 2 [default: 1]
     #[arg(long, value_name = "NUMBER", value_parser = parse_cpus, help_heading = "Isolation")]
-    pub(super) cpus: Option<u64>,
+    cpus: Option<u64>,
     /// `container` shares the host's kernel, and is weaker
     #[arg(long, value_name = "KIND", value_parser = isolation_parser(), help_heading = "Isolation")]
-    pub(super) isolation: Option<Runtime>,
+    isolation: Option<Runtime>,
     /// Without KVM, emulate the microVM, which is not a security boundary [env: NOVA_ALLOW_EMULATION=1]
     #[arg(long, help_heading = "Isolation")]
     pub(super) allow_emulation: bool,
     /// Keep its keys and secrets in a supervisor of its own
     #[arg(long, help_heading = "Isolation")]
-    pub(super) dedicated: bool,
+    dedicated: bool,
     /// Record its syscalls for `nova profile approve`
     #[arg(long, help_heading = "Isolation")]
-    pub(super) record: bool,
+    record: bool,
 
     #[command(flatten, next_help_heading = "Health check")]
-    pub(super) health: HealthArgs,
-
-    /// The Compose project that the workload belongs to.
-    #[arg(skip)]
-    pub(crate) project: Option<String>,
+    health: HealthArgs,
 }
 
 #[derive(clap::Args)]
-pub(super) struct HealthArgs {
+struct HealthArgs {
     /// Shell command that checks the workload
     #[arg(long, value_name = "COMMAND")]
     health_cmd: Option<String>,
     /// Time between checks [default: 30s]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
-    health_interval: Option<Duration>,
+    #[arg(long, value_name = "TIME", value_parser = parse_millis)]
+    health_interval: Option<u64>,
     /// Time after which a check has failed [default: 30s]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
-    health_timeout: Option<Duration>,
+    #[arg(long, value_name = "TIME", value_parser = parse_millis)]
+    health_timeout: Option<u64>,
     /// Initial time in which failures do not count
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
-    health_start_period: Option<Duration>,
+    #[arg(long, value_name = "TIME", value_parser = parse_millis)]
+    health_start_period: Option<u64>,
     /// Failures until the workload is unhealthy [default: 3]
     #[arg(long, value_name = "NUMBER")]
     health_retries: Option<u64>,
@@ -152,18 +152,65 @@ pub(super) struct HealthArgs {
     no_healthcheck: bool,
 }
 
+impl RunArgs {
+    /// Returns the workload that the flags describe, without its environment and rules, which depend on the host.
+    pub(super) fn to_workload(&self) -> anyhow::Result<Workload> {
+        let (image_name, command) = self.image_and_command.split_first().context("no image was given")?;
+        let options = ContainerOptions {
+            read_only: self.read_only,
+            stop_timeout_s: self.stop_timeout,
+            millicpus: self.cpus,
+            ..ContainerOptions::default()
+        };
+
+        let guest = GuestSpec {
+            command: command.strip_prefix(&["--".to_owned()]).unwrap_or(command).to_vec(),
+            entrypoint: match self.entrypoint.as_deref() {
+                Some("") => Some(Vec::new()),
+                Some(program) => Some(vec![program.to_owned()]),
+                None => None,
+            },
+            workdir: self.workdir.clone(),
+            user: self.user.clone(),
+            memory_mib: self.memory,
+            tty: self.tty,
+            stdin: self.interactive,
+            attach: !self.detach,
+            mounts: self.volume.iter().chain(&self.tmpfs).cloned().collect(),
+            restart: self.restart.clone(),
+            stop_signal: self.stop_signal.clone(),
+            healthcheck: self.health.to_spec(),
+            runtime: self.isolation,
+            record_syscalls: self.record,
+            options,
+            ..GuestSpec::default()
+        };
+
+        Ok(Workload {
+            name: self.name.clone().unwrap_or_default(),
+            labels: self.label.iter().cloned().collect(),
+            image_name: image_name.clone(),
+            guest,
+            exposed: self.expose.clone(),
+            published: self.publish.clone(),
+            is_dedicated: self.dedicated,
+            auto_remove: self.rm,
+            ..Workload::default()
+        })
+    }
+}
+
 impl HealthArgs {
-    pub(super) fn to_spec(&self) -> Option<HealthcheckSpec> {
-        let millis = |time: Option<Duration>| time.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    fn to_spec(&self) -> Option<HealthcheckSpec> {
         let spec = HealthcheckSpec {
             test: match &self.health_cmd {
                 Some(command) => vec!["CMD-SHELL".to_owned(), command.clone()],
                 None if self.no_healthcheck => vec!["NONE".to_owned()],
                 None => Vec::new(),
             },
-            interval_ms: millis(self.health_interval),
-            timeout_ms: millis(self.health_timeout),
-            start_period_ms: millis(self.health_start_period),
+            interval_ms: self.health_interval,
+            timeout_ms: self.health_timeout,
+            start_period_ms: self.health_start_period,
             retries: self.health_retries,
         };
 
@@ -171,22 +218,34 @@ impl HealthArgs {
     }
 }
 
-/// Rewrites each `guest.field: message (remedy: ...)` of a validation error in terms of its flag.
-pub(super) fn explain(error: &SpecError) -> String {
-    let text = format!("{error}; ").replace(" (remedy: ", "; ");
-    text.split_terminator("); ").map(explain_one).collect::<Vec<_>>().join("\n  ")
+/// Describes the validation errors of `workload` in terms of its flags or Compose keys.
+pub(super) fn explain(error: &SpecError, workload: &Workload) -> String {
+    let mut lines = Vec::new();
+    for field in error.fields() {
+        let Some((_, flag, key)) = FIELD_NAMES.iter().find(|(path, ..)| field.is_within(path)) else {
+            lines.push(field.to_string());
+            continue;
+        };
+
+        let name = if workload.project.is_some() { key } else { flag };
+        lines.push(format!("{name}: {}; {}", field.cause, field.remedy));
+    }
+
+    lines.join("\n  ")
 }
 
-fn explain_one(problem: &str) -> String {
-    let (path, message) = problem.split_once(": ").unwrap_or_default();
-    let Some((_, flag)) = FLAGS.iter().find(|(field, _)| path.starts_with(field)) else { return problem.into() };
+/// Parses `KEY[=VALUE]`. As under Docker, an absent value is empty.
+pub(crate) fn parse_label(text: &str) -> Result<(String, String), &'static str> {
+    match text.split_once('=').unwrap_or((text, "")) {
+        ("", _) => Err("the key is empty; write KEY or KEY=VALUE"),
+        (key, value) => Ok((key.to_owned(), value.to_owned())),
+    }
+}
 
-    let field = path.rsplit('.').next().unwrap_or(path);
-    let text = match message.strip_prefix(field) {
-        Some(rest) => format!("{flag}{rest}"),
-        None => format!("{flag}: {message}"),
-    };
-    text.replace("in the container sandbox", "with --isolation container")
+/// Parses a duration such as `1m30s`, and returns it in milliseconds.
+pub(crate) fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
+    let duration = humantime::parse_duration(text)?;
+    Ok(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 pub(crate) fn parse_name(text: &str) -> Result<String, &'static str> {
@@ -212,11 +271,20 @@ pub(crate) fn parse_isolation(text: &str) -> Result<Runtime, &'static str> {
     }
 }
 
-fn parse_port(text: &str) -> Result<u16, String> {
+pub(crate) fn parse_port(text: &str) -> Result<u16, String> {
     match text.parse() {
         Ok(0) | Err(_) => Err(format!("{text:?} is not a port from 1 to 65535")),
         Ok(port) => Ok(port),
     }
+}
+
+/// Parses the host's side of a published port. If it is empty or 0, the node chooses one.
+pub(crate) fn parse_host_port(text: &str) -> Result<u16, String> {
+    if matches!(text, "" | "0") { Ok(0) } else { parse_port(text) }
+}
+
+pub(crate) fn parse_host_ip(text: &str) -> Result<IpAddr, String> {
+    text.trim_matches(['[', ']']).parse().map_err(|_| format!("{text:?} is not an IP address"))
 }
 
 /// Parses `-p`. An absent host port is 0, and is chosen later.
@@ -227,19 +295,16 @@ pub(crate) fn parse_published(text: &str) -> Result<PublishedPort, String> {
 
     let mut fields = text.strip_suffix("/tcp").unwrap_or(text).rsplitn(3, ':');
     let target = parse_port(fields.next().unwrap_or_default())?;
-    let port = match fields.next() {
-        None | Some("" | "0") => 0,
-        Some(port) => parse_port(port)?,
-    };
+    let port = parse_host_port(fields.next().unwrap_or_default())?;
     let ip = match fields.next() {
-        Some(ip) => ip.trim_matches(['[', ']']).parse().map_err(|_| format!("{ip:?} is not an IP address"))?,
+        Some(ip) => parse_host_ip(ip)?,
         None => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
 
     Ok(PublishedPort { listen: SocketAddr::new(ip, port), target })
 }
 
-pub(super) fn parse_exposed(text: &str) -> Result<ExposedPort, String> {
+pub(crate) fn parse_exposed(text: &str) -> Result<ExposedPort, String> {
     match text.split_once('/').unwrap_or((text, "tcp")) {
         (port, protocol @ ("tcp" | "http" | "grpc")) => {
             Ok(ExposedPort { port: parse_port(port)?, protocol: protocol.to_owned() })
@@ -281,7 +346,7 @@ pub(crate) fn parse_tmpfs(target: &str) -> Result<MountSpec, String> {
 }
 
 /// Parses a size with Docker's binary units, and returns it in MiB.
-fn parse_memory(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse_memory(text: &str) -> Result<u64, &'static str> {
     const INVALID: &str = "expected a size of at least 128m, such as 2g";
 
     let text = text.to_ascii_lowercase();
@@ -295,7 +360,7 @@ fn parse_memory(text: &str) -> Result<u64, &'static str> {
 }
 
 /// Parses a number of CPUs, and returns it in thousandths.
-fn parse_cpus(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse_cpus(text: &str) -> Result<u64, &'static str> {
     match text.parse::<f64>() {
         Ok(cpus) if (0.01..=255.0).contains(&cpus) => Ok((cpus * 1000.0).round() as u64),
         _ => Err("expected a number from 0.01 to 255"),
@@ -332,6 +397,18 @@ mod tests {
         for text in [":/data", "data:relative", "data", ".:/src:rshared", ".:/src:ro,rw"] {
             assert!(source(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn attaches_labels() {
+        use clap::{Args, FromArgMatches};
+
+        let command = RunArgs::augment_args(clap::Command::new("run"));
+        let matches = command.get_matches_from(["run", "-l", "a=old", "-l", "a=b=c", "--label", "bare", "image"]);
+        let workload = RunArgs::from_arg_matches(&matches).unwrap().to_workload().unwrap();
+
+        assert_eq!(serde_json::json!(workload.labels), serde_json::json!({"a": "b=c", "bare": ""}));
+        assert!(parse_label("=value").is_err());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `nova run`: turns flags into a workload record, publishes it and waits for the workload.
 
 mod address;
-mod args;
+pub(crate) mod args;
 mod exposure;
 
 use std::collections::BTreeMap;
@@ -18,16 +18,15 @@ use nova_local::projects::ProjectDirs;
 use nova_local::shares::{self, SharedPaths};
 use nova_local::volume::{self, VolumeOwners};
 use nova_local::{config, records};
-use nova_model::spec::{GuestSpec, MountSpec, Validator};
-use nova_proto::container::ContainerOptions;
+use nova_model::spec::{MountSpec, Validator};
 use nova_proto::local::{POD_UID_BYTES, PublishedPort, Workload};
 use nova_proto::spec::Runtime;
 
-pub(crate) use self::args::{INERT_MOUNT_OPTIONS, RunArgs, parse_tmpfs, parse_volume};
+pub(crate) use self::args::RunArgs;
 pub(crate) use self::args::{parse_name, parse_published};
 use crate::image::{self, PullPolicy};
 use crate::lifecycle::{self, State};
-use crate::rules::SecretValues;
+use crate::rules::{RuleArgs, SecretValues};
 use crate::{emulation, node, observe, output, terminal};
 
 /// Length from which a secret's value cannot occur in other text by chance.
@@ -134,63 +133,48 @@ fn discard(home: &Home, workload: &Workload) {
 
 impl Draft {
     pub(crate) fn new(home: &Home, args: &RunArgs, shared: SharedPaths) -> anyhow::Result<Self> {
-        let (image_name, command) = args.image_and_command.split_first().context("no image was given")?;
-        let restart = args.restart.clone().filter(|policy| policy != "no");
-        ensure!(!args.rm || restart.is_none(), "--rm conflicts with --restart: remove one of them");
+        let mut workload = args.to_workload()?;
+        workload.guest.env = environment(args, &shared)?;
+
+        let mut draft = Self::from_workload(home, workload, &args.rules, shared)?;
+        draft.pull = args.pull;
+        draft.set_emulation(args.allow_emulation);
+        Ok(draft)
+    }
+
+    /// Completes a workload from flags or from a Compose file: names it, resolves its mounts and adds its rules.
+    pub(crate) fn from_workload(
+        home: &Home,
+        mut workload: Workload,
+        rules: &RuleArgs,
+        shared: SharedPaths,
+    ) -> anyhow::Result<Self> {
+        workload.guest.restart.take_if(|policy| policy == "no");
+        let restarts = workload.guest.restart.is_some();
+        ensure!(!workload.auto_remove || !restarts, "--rm conflicts with --restart: remove one of them");
 
         let mut id = [0; POD_UID_BYTES];
         getrandom::fill(&mut id).map_err(anyhow::Error::msg)?;
-        let pod_uid = hex::encode(id);
-
-        let mut workload = Workload {
-            name: args.name.clone().unwrap_or_else(|| default_name(image_name, &pod_uid)),
-            pod_uid,
-            image_name: image_name.clone(),
-            guest: GuestSpec {
-                command: command.strip_prefix(&["--".to_owned()]).unwrap_or(command).to_vec(),
-                entrypoint: args.entrypoint.as_ref().map(|one| one.split_terminator('\0').map(Into::into).collect()),
-                env: environment(args, &shared)?,
-                workdir: args.workdir.clone(),
-                user: args.user.clone(),
-                memory_mib: args.memory,
-                tty: args.tty,
-                stdin: args.interactive,
-                attach: !args.detach,
-                restart,
-                stop_signal: args.stop_signal.clone(),
-                options: ContainerOptions {
-                    read_only: args.read_only,
-                    stop_timeout_s: args.stop_timeout,
-                    millicpus: args.cpus,
-                    ..ContainerOptions::default()
-                },
-                healthcheck: args.health.to_spec(),
-                runtime: args.isolation,
-                record_syscalls: args.record,
-                ..GuestSpec::default()
-            },
-            exposed: args.expose.clone(),
-            published: args.publish.clone(),
-            is_dedicated: args.dedicated,
-            auto_remove: args.rm,
-            project: args.project.clone(),
-            ..Workload::default()
-        };
-
-        for (index, mount) in args.volume.iter().chain(&args.tmpfs).enumerate() {
-            let host_path = mount.host_path.as_deref().map(|path| to_utf8(&shared.resolve_mount(path)?)).transpose()?;
-            let volume = match mount.volume.as_deref() {
-                Some("") => Some(volume::anonymous_name(&workload, index)),
-                name => name.map(str::to_owned),
-            };
-            workload.guest.mounts.push(MountSpec { host_path, volume, ..mount.clone() });
+        workload.pod_uid = hex::encode(id);
+        if workload.name.is_empty() {
+            workload.name = default_name(&workload.image_name, &workload.pod_uid);
         }
 
-        let secrets = args.rules.apply_to(home, &shared, &mut workload)?;
+        let mounts = std::mem::take(&mut workload.guest.mounts);
+        for (index, mut mount) in mounts.into_iter().enumerate() {
+            if let Some(path) = &mut mount.host_path {
+                *path = to_utf8(&shared.resolve_mount(path)?)?;
+            }
+            if mount.volume.as_deref() == Some("") {
+                mount.volume = Some(volume::anonymous_name(&workload, index));
+            }
+            workload.guest.mounts.push(mount);
+        }
+
+        let secrets = rules.apply_to(home, &shared, &mut workload)?;
         validate(&workload)?;
 
-        let mut draft = Self { workload, secrets, ownership: None, shared, pull: args.pull };
-        draft.set_emulation(args.allow_emulation);
+        let draft = Self { workload, secrets, ownership: None, shared, pull: PullPolicy::default() };
         draft.check_secrets()?;
         Ok(draft)
     }
@@ -202,7 +186,7 @@ impl Draft {
     }
 
     /// Fails if the app would receive the value of one of its secrets.
-    pub(crate) fn check_secrets(&self) -> anyhow::Result<()> {
+    fn check_secrets(&self) -> anyhow::Result<()> {
         let guest = &self.workload.guest;
         let health_test = guest.healthcheck.iter().flat_map(|check| &check.test);
         let words = guest.command.iter().chain(guest.entrypoint.iter().flatten()).chain(health_test);
@@ -229,7 +213,7 @@ fn validate(workload: &Workload) -> anyhow::Result<()> {
 
     let validated = Validator::new(config::TRUST_DOMAIN).validate(config::pod(&trial));
     if let Err(error) = validated {
-        bail!(args::explain(&error));
+        bail!(args::explain(&error, workload));
     }
 
     Ok(())

@@ -19,11 +19,15 @@ const MAX_MESSAGE_CHARS: usize = 2_000;
 #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
 pub struct SpecError(pub(crate) Vec<FieldError>);
 
+/// An error in one field of a spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct FieldError {
+pub struct FieldError {
     pub(crate) path: Vec<Segment>,
     pub(crate) message: String,
-    pub(crate) remedy: String,
+    /// The problem, for callers that have their own name for the field.
+    pub cause: String,
+    /// The way to correct it.
+    pub remedy: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +46,21 @@ pub(crate) struct Checker {
     pub(crate) errors: Vec<FieldError>,
 }
 
+impl SpecError {
+    /// Returns the individual errors.
+    pub fn fields(&self) -> &[FieldError] {
+        &self.0
+    }
+}
+
+impl FieldError {
+    /// Returns whether the field is the one that `keys` lead to, or a part of it.
+    pub fn is_within(&self, keys: &[&'static str]) -> bool {
+        let prefix: Vec<_> = keys.iter().copied().map(Segment::Key).collect();
+        self.path.starts_with(&prefix)
+    }
+}
+
 impl Checker {
     pub(super) fn finish<T>(self, value: Option<T>) -> Result<T, SpecError> {
         match value {
@@ -51,11 +70,17 @@ impl Checker {
     }
 
     pub(super) fn fail(&mut self, key: &'static str, message: impl AsRef<str>, remedy: impl Into<String>) {
+        self.fail_with_cause(key, message.as_ref(), message.as_ref(), remedy);
+    }
+
+    /// Like [`Self::fail`], for a `message` that names the key. `cause` says the same without it.
+    fn fail_with_cause(&mut self, key: &'static str, message: &str, cause: &str, remedy: impl Into<String>) {
         if self.errors.len() < MAX_ERRORS {
             let child = Some(Segment::Key(key)).filter(|child| !key.is_empty() && !self.path.contains(child));
             let path = self.path.iter().cloned().chain(child).collect();
-            let message = message.as_ref().chars().take(MAX_MESSAGE_CHARS).collect();
-            self.errors.push(FieldError { path, message, remedy: remedy.into() });
+            let message = message.chars().take(MAX_MESSAGE_CHARS).collect();
+            let cause = cause.chars().take(MAX_MESSAGE_CHARS).collect();
+            self.errors.push(FieldError { path, message, cause, remedy: remedy.into() });
         }
     }
 
@@ -112,14 +137,16 @@ impl Checker {
 
     pub(super) fn count(&mut self, key: &'static str, count: usize, max: usize) -> bool {
         if count > max {
-            self.fail(key, format!("{key} has {count} items"), format!("at most {max} are allowed"));
+            let cause = format!("{count} items");
+            self.fail_with_cause(key, &format!("{key} has {cause}"), &cause, format!("at most {max} are allowed"));
         }
         count <= max
     }
 
     pub(super) fn text<'a>(&mut self, key: &'static str, text: &'a str, max: usize) -> Option<&'a str> {
         if text.len() > max {
-            self.fail(key, format!("{key} is {} bytes long", text.len()), format!("at most {max} bytes"));
+            let cause = format!("{} bytes long", text.len());
+            self.fail_with_cause(key, &format!("{key} is {cause}"), &cause, format!("at most {max} bytes"));
         }
         (text.len() <= max).then_some(text)
     }
@@ -132,12 +159,13 @@ impl Checker {
         remedy: &str,
         parse: impl FnOnce(&'a str) -> Result<T, E>,
     ) -> Option<T> {
-        let message = match parse(self.text(key, text, MAX_TEXT_LEN)?) {
-            _ if text.is_empty() => format!("key {key:?} is missing or empty"),
+        match parse(self.text(key, text, MAX_TEXT_LEN)?) {
+            _ if text.is_empty() => {
+                self.fail_with_cause(key, &format!("key {key:?} is missing or empty"), "the value is empty", remedy)
+            }
             Ok(value) => return Some(value),
-            Err(error) => format!("{key}: {error}"),
-        };
-        self.fail(key, message, remedy);
+            Err(error) => self.fail_with_cause(key, &format!("{key}: {error}"), &error.to_string(), remedy),
+        }
         None
     }
 
@@ -160,7 +188,8 @@ impl Checker {
         let number = if range.contains(&value) { T::try_from(value).ok() } else { None };
         if number.is_none() {
             let remedy = format!("write a whole number from {} to {}", range.start(), range.end());
-            self.fail(key, format!("{key} \"{value}\" is not in range"), remedy);
+            let cause = format!("\"{value}\" is not in range");
+            self.fail_with_cause(key, &format!("{key} {cause}"), &cause, remedy);
         }
         number
     }
@@ -176,7 +205,7 @@ impl Checker {
 
 impl From<InvalidFieldError> for SpecError {
     fn from(InvalidFieldError { key, message, remedy }: InvalidFieldError) -> Self {
-        Self(vec![FieldError { path: vec![Segment::Key(key)], message, remedy }])
+        Self(vec![FieldError { path: vec![Segment::Key(key)], cause: message.clone(), message, remedy }])
     }
 }
 

@@ -13,8 +13,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use nova_proto::ids::TenantId;
 
-pub use self::checker::SpecError;
 pub(crate) use self::checker::{Checker, Segment};
+pub use self::checker::{FieldError, SpecError};
 pub(crate) use self::guest::{DEFAULT_GUEST, DEFAULT_OPTIONS};
 pub(crate) use self::pod::check_label;
 pub use self::types::*;
