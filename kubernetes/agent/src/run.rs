@@ -95,6 +95,7 @@ fn agent_options(options: &Options) -> RunOptions {
         supervisor: INSTANCES.map(|instance| config::path(Some(instance))).into(),
         dedicated_config: Some(config::path(None)),
         dedicated_dir: Some(paths::DEDICATED_STATE.into()),
+        dedicated_secrets: Some(Path::new(paths::SECRETS).join("dedicated")),
         dedicated_users: Some(IdRange { first, last }),
         trust_domain: Some(options.trust_domain.clone()),
         ..SupervisorOptions::default()
@@ -111,8 +112,7 @@ fn agent_options(options: &Options) -> RunOptions {
         supervisor_netns: Some(paths::NETNS.into()),
         supervisor_uid: vec![SUPERVISOR_UID],
         supervisor_gid: Some(SUPERVISOR_UID),
-        credentials_dir: Some(Path::new(paths::SECRETS).join("dedicated")),
-        spire_socket: Some(Path::new(paths::SECRETS).join("identity.sock")),
+        spire_socket: options.spire_socket.as_ref().map(|_| Path::new(paths::SECRETS).join("identity.sock")),
         children: ChildOptions { keep: true, ..ChildOptions::default() },
         supervisors,
         ..RunOptions::new(paths::CONTROL_SOCKET, paths::GUESTS)

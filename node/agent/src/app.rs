@@ -18,7 +18,6 @@ use tokio::task::JoinSet;
 use crate::agent::Agent;
 use crate::children::{ChildRegistry, RecordStore};
 use crate::cli::{GuestKind, RouteMode, RunOptions};
-use crate::dedicated::{self, DedicatedInstance, SecretSources};
 use crate::delivery::SocketDelivery;
 use crate::guest::config::LinkPorts;
 use crate::guest::{GuestDriver, ImageHost, Microvm, ProcessGuests};
@@ -58,7 +57,6 @@ pub async fn run_with(
 ) -> anyhow::Result<()> {
     options.make_absolute()?;
     options.supervisors.resolve_trust_domain();
-    DedicatedInstance::check_unique_ids(&options.dedicated, &options.supervisor_uid, options.supervisor_gid)?;
     isolation::check(&options)?;
 
     // Restrict sockets created by children to owner and group. The setgid directory assigns the supervisor's group.
@@ -130,7 +128,7 @@ async fn serve(
     }
 
     let mut source_tasks = source(&agent).await?;
-    let mut servers = serve_dedicated(options, &node.table)?;
+    let mut servers = JoinSet::new();
     servers.spawn(server::serve(listener, uids, Arc::clone(&node.table)));
     let mut background = spawn_background_tasks(&agent, Arc::clone(&node), options, watcher);
     if let Some(replicas) = replicas {
@@ -194,16 +192,6 @@ fn spawn_background_tasks(
     }
 
     tasks
-}
-
-/// Starts a socket and server task for each dedicated supervisor.
-fn serve_dedicated(options: &RunOptions, table: &Arc<EndpointTable>) -> anyhow::Result<JoinSet<()>> {
-    let mut servers = JoinSet::new();
-    for instance in &options.dedicated {
-        let listener = sockets::listen_for_user(&instance.socket, instance.uid, instance.gid)?;
-        servers.spawn(dedicated::serve(listener, instance.clone(), sources(options), Arc::clone(table)));
-    }
-    Ok(servers)
 }
 
 /// Reloads the placements file whenever it changes. A missing file is ignored, because editors remove it briefly.
@@ -288,7 +276,6 @@ fn build_node(
         guest_root: options.guest_root.clone(),
         run_dir: options.run_dir.clone(),
         gid: options.supervisor_gid,
-        dedicated: options.dedicated.clone(),
         drain_margin: Duration::from_millis(options.drain_margin_ms),
         generations: Mutex::new(BTreeMap::new()),
         children,
@@ -320,7 +307,8 @@ fn build_supervisors(
             switch: flows.cloned().zip(options.switch.dedicated_ip),
             guest_root: options.guest_root.clone(),
             is_jailed: config.jail_supervisors,
-            sources: sources(options),
+            spire: options.spire_socket.clone(),
+            secrets: config.dedicated_secrets.clone(),
             table: Arc::clone(table),
             state: Mutex::default(),
             allocation_lock: tokio::sync::Mutex::default(),
@@ -338,11 +326,6 @@ fn build_supervisors(
         records,
     };
     Ok(Supervisors::new(launcher, config.supervisor.clone(), config.syscall_supervisor.clone(), dedicated, previous))
-}
-
-/// Returns the sources of SVIDs and credentials for dedicated supervisors.
-fn sources(options: &RunOptions) -> SecretSources {
-    SecretSources { spire: options.spire_socket.clone(), credentials: options.credentials_dir.clone() }
 }
 
 fn build_guests(options: &RunOptions, process: ProcessGuests) -> anyhow::Result<GuestDriver> {
@@ -390,7 +373,7 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     }
 
     // Dedicated supervisors share no group, so let others traverse the root. Each can open only its own pods' directories.
-    let has_other_users = !options.dedicated.is_empty() || options.supervisors.dedicated_users.is_some();
+    let has_other_users = options.supervisors.dedicated_users.is_some();
     let guest_root_mode = if has_other_users { 0o751 } else { 0o750 };
     create_dir(&options.guest_root, guest_root_mode, None, options.supervisor_gid)?;
 
@@ -421,9 +404,7 @@ fn create_dir(path: &Path, mode: u32, uid: Option<u32>, gid: Option<u32>) -> any
 /// Removes this run's sockets and temporary files. Keeps pod logs for debugging, and the state that the next agent
 /// needs.
 fn clean_up(options: &RunOptions) {
-    for socket in options.dedicated.iter().map(|instance| &instance.socket).chain([&options.control_socket]) {
-        let _ = fs::remove_file(socket);
-    }
+    let _ = fs::remove_file(&options.control_socket);
     for file in [admin::SOCKET_NAME, "base.cpio", "kernel", "lock"] {
         let _ = fs::remove_file(options.run_dir.join(file));
     }

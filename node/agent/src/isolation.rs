@@ -36,9 +36,7 @@ pub(crate) fn check(options: &RunOptions) -> Result<(), IsolationError> {
         return Err(IsolationError::Overlap);
     }
 
-    let supervisor_ids = options.dedicated.iter().flat_map(|instance| [instance.uid, instance.gid]);
-    let supervisor_ids: Vec<u32> =
-        supervisor_ids.chain(options.supervisor_uid.iter().copied()).chain(options.supervisor_gid).collect();
+    let supervisor_ids: Vec<u32> = options.supervisor_uid.iter().copied().chain(options.supervisor_gid).collect();
     for (flag, range) in ranges {
         if let Some(&id) = supervisor_ids.iter().find(|id| range.contains(**id)) {
             return Err(IsolationError::SupervisorId { flag, id });
@@ -84,7 +82,7 @@ mod tests {
         for (extra, expected) in [
             (vec!["--vmm-users", "600-700"], "overlap"),
             (vec!["--supervisor-uid", "550"], "includes 550"),
-            (vec!["--dedicated", "a=7:600:/s"], "includes 600"),
+            (vec!["--supervisor-gid", "600"], "includes 600"),
         ] {
             let error = check_args(&[&dedicated[..], &extra[..]].concat()).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");

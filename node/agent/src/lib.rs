@@ -13,7 +13,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `table`, `server` | Endpoint table, supervisor acknowledgements and the gRPC server |
-//! | `dedicated` | SVIDs and credentials for dedicated supervisors |
+//! | `dedicated` | Endpoints and the SPIRE proxy for dedicated supervisors |
 //! | `pods`, `ipam`, `history` | Per-pod tasks, address allocation with cooldown, event log |
 //! | `routes`, `flows` | Kernel routes and Open vSwitch flows for workload addresses |
 //! | `guest`, `mux` | Guests, the OCI images that they run, and the emulated vsock muxer |

@@ -41,7 +41,7 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Vacate { user } => kill_user_processes(user)?,
         Command::Run(options) => {
             logging::init()?;
-            // Keys and credentials of dedicated pods pass through HTTP and gRPC buffers that are not otherwise zeroed.
+            // Keys of dedicated pods pass through gRPC buffers that are not otherwise zeroed.
             enable_wipe_on_free();
             runtime()?.block_on(app::run(*options))?;
         }

@@ -1,11 +1,11 @@
-//! Tests that the node agent gives a dedicated supervisor only its own workload's endpoints, SVIDs and credentials.
+//! Tests that the node agent gives a dedicated supervisor only its own workload's endpoints and SVIDs.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use nova_agent::dedicated::{self, DedicatedInstance, SecretSources};
+use nova_agent::dedicated::{self, DedicatedInstance};
 use nova_agent::sockets;
 use nova_agent::table::EndpointTable;
 use nova_proto::control::endpoint_update::Op;
@@ -16,11 +16,9 @@ use nova_proto::delegated_identity::{
     FetchJwtsviDsRequest, Selector, SubscribeToJwtBundlesRequest, SubscribeToX509BundlesRequest,
     SubscribeToX509sviDsRequest, X509SvidWithKey,
 };
+use nova_testkit::TIMEOUT;
 use nova_testkit::fake_spire::{FakeSpireAgent, SvidResponse};
-use nova_testkit::{TIMEOUT, wait_until};
-use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
+use nova_testkit::programs::write_script;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
@@ -52,9 +50,7 @@ impl Fixture {
         let socket = dir.path().join("a.sock");
         let listener = sockets::listen(&socket, 0o600, None).unwrap();
         let instance = DedicatedInstance { workload: "t/service-a".parse().unwrap(), uid, gid: 0, socket };
-        let sources =
-            SecretSources { spire: Some(spire.socket.clone()), credentials: Some(dir.path().join("credentials")) };
-        tokio::spawn(dedicated::serve(listener, instance, sources, Arc::clone(&table)));
+        tokio::spawn(dedicated::serve(listener, instance, Some(spire.socket.clone()), Arc::clone(&table)));
         Self { dir, table, spire }
     }
 
@@ -69,28 +65,6 @@ impl Fixture {
     async fn identity_client(&self) -> DelegatedIdentityClient<Channel> {
         DelegatedIdentityClient::connect(format!("unix://{}", self.socket().display())).await.unwrap()
     }
-
-    fn write_credential(&self, path: &str, value: &str) {
-        let file = self.dir.path().join("credentials").join(path);
-        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
-        std::fs::write(file, value).unwrap();
-    }
-
-    /// Sends a request to the Vault API and returns the response status and body.
-    async fn vault_request(&self, method: &str, path: &str) -> (String, Value) {
-        send_vault_request(&self.socket(), method, path).await
-    }
-}
-
-async fn send_vault_request(socket: &Path, method: &str, path: &str) -> (String, Value) {
-    let mut stream = UnixStream::connect(socket).await.unwrap();
-    let request = format!("{method} {path} HTTP/1.1\r\nHost: vault\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    let status = head.split(' ').nth(1).unwrap().to_owned();
-    (status, serde_json::from_str(body).unwrap())
 }
 
 fn current_uid() -> u32 {
@@ -104,7 +78,6 @@ fn endpoint(workload: &str, isolation: &str) -> Endpoint {
         pod_uid: format!("pod-{workload}"),
         generation: 1,
         isolation: isolation.into(),
-        credentials: vec!["db".into(), "lost".into()],
         ..Endpoint::default()
     }
 }
@@ -129,9 +102,17 @@ fn hello(workload: &str) -> Kind {
     Kind::Hello(Hello { dedicated_workload: workload.into(), ..Hello::default() })
 }
 
-/// Returns the `--dedicated` argument for the workload `own` and the current user.
-fn own_instance(socket: &Path) -> String {
-    format!("own={}:{}:{}", current_uid(), nix::unistd::getegid(), socket.display())
+/// Starts an agent whose dedicated supervisors do nothing. Also returns the socket for that of the workload `own`.
+fn start_agent(placements: &str, extra: &[&str]) -> (Agent, PathBuf) {
+    let dir = tempfile::tempdir().unwrap();
+    let program = dir.path().join("supervisor");
+    write_script(&program, "#!/bin/sh\nexec sleep 600\n");
+
+    let instances = dir.path().join("instances");
+    let mut args = vec!["--dedicated-config", "/dev/null", "--dedicated-dir", instances.to_str().unwrap()];
+    args.extend(["--supervisor-program", program.to_str().unwrap()]);
+    args.extend(extra);
+    (Agent::start_with(dir, &[], placements, &args), instances.join("own.t/agent.sock"))
 }
 
 fn own_selectors() -> Vec<Selector> {
@@ -181,8 +162,6 @@ async fn denies_same_name_in_other_tenant() {
     let spiffe_id = "spiffe://nova.test/t/u/w/service-a".into();
     let pod_uid = "namesake".into();
     fixture.table.upsert(Endpoint { spiffe_id, pod_uid, ..endpoint("service-a", "dedicated") });
-    fixture.write_credential("u/service-a/db", "secret");
-    assert_eq!(fixture.vault_request("GET", "/v1/secret/data/nova/u/service-a/db").await.0, "403");
 
     let request = svid_request(vec![selector("nova", "pod_uid:namesake")]);
     let error = fixture.identity_client().await.subscribe_to_x509svi_ds(request).await.unwrap_err();
@@ -195,21 +174,6 @@ async fn denies_same_name_in_other_tenant() {
 
     let mut other = MockSupervisor::connect_with(&fixture.socket(), hello("u/service-a")).await.unwrap();
     assert_eq!(other.try_next().await.unwrap_err().code(), Code::PermissionDenied);
-}
-
-#[tokio::test]
-async fn bare_name_fails_pod_of_second_tenant() {
-    let dir = tempfile::tempdir().unwrap();
-    let socket = dir.path().join("own.sock");
-    let first = placement("own", "10.64.3.21", "    isolation: dedicated\n");
-    let agent = Agent::start_with(dir, &[], &first, &["--dedicated", &own_instance(&socket)]);
-    MockSupervisor::connect_with(&socket, hello("own")).await.unwrap().first_endpoint().await;
-    let second = first.replace("tenant: t", "tenant: u").replace("pod_uid: own", "pod_uid: u").replace(".21", ".22");
-    agent.write_placements(&(first + &second));
-    agent.until("the pod has failed", |status| status.pods.iter().any(|pod| pod.status.reason.contains("TENANT/NAME")));
-    let mut supervisor = MockSupervisor::connect_with(&socket, hello("own")).await.unwrap();
-    let Some(Op::Snapshot(snapshot)) = supervisor.next().await.op else { panic!("expected a snapshot") };
-    assert_eq!(Vec::from_iter(snapshot.endpoints.iter().map(|pod| &pod.pod_uid)), ["own"]);
 }
 
 #[tokio::test]
@@ -249,53 +213,12 @@ async fn forwards_trust_bundles() {
 #[tokio::test]
 async fn disconnects_other_users() {
     let fixture = Fixture::for_uid(current_uid() + 1);
-    fixture.write_credential("t/service-a/db", "secret");
-    let mut stream = UnixStream::connect(fixture.socket()).await.unwrap();
-    let request = "GET /v1/secret/data/nova/t/service-a/db HTTP/1.1\r\nHost: vault\r\n\r\n";
-
-    // The server may close the connection before reading anything.
-    let _ = stream.write_all(request.as_bytes()).await;
-    let mut response = Vec::new();
-    let _ = timeout(TIMEOUT, stream.read_to_end(&mut response)).await.unwrap();
-    assert_eq!(response, b"");
-
     let connection = DelegatedIdentityClient::connect(format!("unix://{}", fixture.socket().display())).await;
     if let Ok(mut client) = connection {
         assert!(client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.is_err());
     }
 
     assert!(fixture.spire.requests().is_empty());
-}
-
-#[tokio::test]
-async fn serves_only_listed_credentials() {
-    let fixture = Fixture::start();
-    for path in ["t/service-a/db", "t/service-a/other", "t/service-b/db", "u/service-a/db", "db"] {
-        fixture.write_credential(path, &format!("secret of {path}\n"));
-    }
-
-    let (status, body) = fixture.vault_request("GET", "/v1/secret/data/nova/t/service-a/db").await;
-    assert_eq!((status.as_str(), &body["data"]["data"]["value"]), ("200", &Value::from("secret of t/service-a/db")));
-    assert!(body["data"]["metadata"]["version"].as_u64().is_some_and(|version| version > 0), "{body}");
-
-    for path in [
-        "nova/t/service-a/other",
-        "nova/t/service-b/db",
-        "nova/u/service-a/db",
-        "nova/t/service-a/../service-b/db",
-        "nova/t/service-a/%64b",
-        "nova/db",
-        "nova/",
-        "other/t/service-a/db",
-    ] {
-        let (status, response) = fixture.vault_request("GET", &format!("/v1/secret/data/{path}")).await;
-        assert_eq!(status, "403", "{path}");
-        assert!(!response.to_string().contains("secret of"), "{response}");
-    }
-
-    assert_eq!(fixture.vault_request("DELETE", "/v1/secret/data/nova/t/service-a/db").await.0, "403");
-    let (status, _) = fixture.vault_request("GET", "/v1/secret/data/nova/t/service-a/lost").await;
-    assert_eq!(status, "404", "listed credential has no file");
 }
 
 /// Returns whether the writable memory of process `pid` contains `needle`.
@@ -316,39 +239,37 @@ fn memory_contains(pid: u32, needle: &[u8]) -> bool {
 }
 
 #[tokio::test]
-async fn wipes_served_credential_from_memory() {
+async fn wipes_forwarded_key_from_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let socket = dir.path().join("own.sock");
-    let credentials = dir.path().join("credentials");
-    std::fs::create_dir_all(credentials.join("t/own")).unwrap();
+    let spire = FakeSpireAgent::start(&dir.path().join("spire.sock"), "nova.test");
+    let key = b"kept-out-of-memory-7d1c".repeat(10);
+    let svid = X509SvidWithKey { x509_svid: None, x509_svid_key: key.clone() };
+    spire.set_response("nova:pod_uid:own", SvidResponse::Svids(vec![svid], Vec::new()));
 
-    // The file is padded below because its first bytes are read through a stack buffer.
-    let secret = "kept-out-of-memory-7d1c".repeat(10);
-    std::fs::write(credentials.join("t/own/db"), format!("{}{secret}", "-".repeat(100))).unwrap();
-    let instance = own_instance(&socket);
-    let placements = placement("own", "10.64.3.21", "    isolation: dedicated\n    credentials: [db]\n");
-    let credentials = credentials.display().to_string();
-    let args = ["--dedicated", instance.as_str(), "--credentials-dir", credentials.as_str()];
-    let agent = Agent::start_with(dir, &[], &placements, &args);
-    let mut dedicated = MockSupervisor::connect_with(&socket, hello("own")).await.unwrap();
-    dedicated.first_endpoint().await;
-    let (status, body) = send_vault_request(&socket, "GET", "/v1/secret/data/nova/t/own/db").await;
-    assert!(status == "200" && body.to_string().contains(&secret), "{status}");
+    let placements = placement("own", "10.64.3.21", "    isolation: dedicated\n");
+    let (agent, socket) = start_agent(&placements, &["--spire-socket", spire.socket.to_str().unwrap()]);
+    MockSupervisor::connect_with(&socket, hello("own")).await.unwrap().first_endpoint().await;
+
+    let mut client = DelegatedIdentityClient::connect(format!("unix://{}", socket.display())).await.unwrap();
+    let request = svid_request(vec![selector("nova", "pod_uid:own")]);
+    let mut stream = client.subscribe_to_x509svi_ds(request).await.unwrap().into_inner();
+    assert_eq!(next_message(&mut stream).await.unwrap().unwrap().x509_svids[0].x509_svid_key, key);
 
     // Positive control: the scan must find the socket path.
     let pid = agent.child.id();
-    assert!(memory_contains(pid, socket.display().to_string().as_bytes()));
-    wait_until("credential is wiped", || !memory_contains(pid, secret.as_bytes()));
+    assert!(memory_contains(pid, spire.socket.to_str().unwrap().as_bytes()));
+
+    drop(stream);
+    drop(client);
+    agent.write_placements("  []\n");
+    agent.eventually("the key to be wiped", |_| !memory_contains(pid, &key)).await;
 }
 
 #[tokio::test]
 async fn scopes_endpoints_to_dedicated_socket() {
-    let dir = tempfile::tempdir().unwrap();
-    let socket = dir.path().join("own.sock");
-    let instance = own_instance(&socket);
     let placements =
         placement("own", "10.64.3.21", "    isolation: dedicated\n") + &placement("other", "10.64.3.22", "");
-    let agent = Agent::start_with(dir, &[], &placements, &["--dedicated", &instance]);
+    let (agent, socket) = start_agent(&placements, &[]);
     let mut dedicated = MockSupervisor::connect_with(&socket, hello("own")).await.unwrap();
     assert_eq!(dedicated.first_endpoint().await.pod_uid, "own");
 
@@ -377,11 +298,8 @@ async fn scopes_endpoints_to_dedicated_socket() {
 
 #[tokio::test]
 async fn recreates_pod_when_it_becomes_dedicated() {
-    let dir = tempfile::tempdir().unwrap();
-    let socket = dir.path().join("own.sock");
-    let instance = own_instance(&socket);
     let placements = placement("own", "10.64.3.21", "");
-    let agent = Agent::start_with(dir, &[], &placements, &["--dedicated", &instance]);
+    let (agent, socket) = start_agent(&placements, &[]);
     let mut shared = agent.supervisor().await;
     let before = shared.first_endpoint().await;
     let stale_file = agent.path("guests/own/left");

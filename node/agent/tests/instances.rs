@@ -2,8 +2,11 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
+use nova_daemon::files::{self, FileMode, ReplaceOptions};
+use nova_proto::admin::supervisor::{EndpointView, Request};
 use nova_testkit::wait_until;
 
 use crate::common::leftover_pids;
@@ -98,4 +101,40 @@ fn keeps_serving_until_adoption_succeeds() {
     std::fs::rename(&moved, &template).unwrap();
     assert_eq!(TestNode::supervisor_pid(&node.wait_until_running(), "own.t"), dedicated);
     node.stop();
+}
+
+#[test]
+#[ignore = "root: needs root"]
+fn secrets_follow_the_workload_not_the_uid() {
+    let uid = nova_testkit::free_uids();
+    let users = format!("{uid}-{uid}");
+    let args = ["--dedicated-users", &users, "--dedicated-secrets", "DIR/secrets"];
+    let own = ("own", 22, "    isolation: dedicated\n    credentials: [db]\n");
+    let mut node = TestNode::start(&[own], &[&DEDICATED_ARGS[..], &args].concat());
+    node.wait_until_running();
+
+    let socket = node.agent.path("instances/own.t/own/admin.sock");
+    let has_credential =
+        || nova_daemon::admin::call::<Vec<EndpointView>>(&socket, &Request::Endpoints).unwrap()[0].lacks.is_empty();
+    assert!(!has_credential());
+
+    let file = node.agent.path("secrets/own.t/credentials/db");
+    for value in ["the-first-value", "the-rotated-value"] {
+        let options = ReplaceOptions { mode: FileMode::Exact(0o600), ..ReplaceOptions::default() };
+        files::replace(&file, value.as_bytes(), options).unwrap();
+        wait_until("the supervisor can read the file", || succeeds_as(uid, "cat", &file) && has_credential());
+    }
+    assert!(!succeeds_as(uid + 1, "cat", &file));
+    assert!(!succeeds_as(uid, "touch", &file.with_file_name("new")));
+
+    node.set_pods(&[SHARED]);
+    node.agent.until("the supervisor is removed", |status| status.supervisors.len() == 1);
+    node.set_pods(&[NEXT]);
+    node.agent.until("another workload has the UID", |status| status.supervisors.len() == 2);
+    assert!(file.exists() && !succeeds_as(uid, "cat", &file));
+    node.stop();
+}
+
+fn succeeds_as(uid: u32, program: &str, path: &Path) -> bool {
+    Command::new(program).arg(path).uid(uid).gid(uid).output().unwrap().status.success()
 }

@@ -3,13 +3,13 @@
 //! They are kept on tmpfs, so they survive a restart of the agent but never reach a disk. The agent's thread
 //! zeroes all memory that it frees.
 
-mod delegate;
 mod layout;
+mod spire;
 mod svids;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs;
 use std::path::PathBuf;
@@ -30,8 +30,7 @@ use nova_kube_api::sealed::{SealContext, SealingKey};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::delegate::Delegate;
-use self::layout::{Holder, Layout, prune};
+use self::layout::{Holder, Layout};
 use self::svids::Svids;
 use crate::context::Options;
 use crate::{files, paths};
@@ -42,7 +41,6 @@ struct SecretsConfig {
     dir: PathBuf,
     node: String,
     namespace: String,
-    trust_domain: String,
     supervisor_uid: u32,
     /// SPIRE's admin socket, if SPIRE issues the SVIDs.
     spire: Option<PathBuf>,
@@ -62,12 +60,11 @@ impl Secrets {
         context: &crate::context::Context,
         tasks: &mut JoinSet<Infallible>,
     ) -> anyhow::Result<Self> {
-        let Options { node, namespace, trust_domain, spire_socket, .. } = context.options.clone();
+        let Options { node, namespace, spire_socket, .. } = context.options.clone();
         let secrets = Self::open(SecretsConfig {
             dir: paths::SECRETS.into(),
             node,
             namespace,
-            trust_domain,
             supervisor_uid: paths::SUPERVISOR_UID,
             spire: spire_socket,
         })?;
@@ -87,7 +84,7 @@ impl Secrets {
     /// Creates the directories, and loads or generates the sealing key.
     fn open(config: SecretsConfig) -> anyhow::Result<Self> {
         let dir = &config.dir;
-        for (name, mode) in [("", 0o755), ("credentials", 0o755), ("private", 0o700), ("dedicated", 0o700)] {
+        for (name, mode) in [("", 0o755), ("credentials", 0o755), ("private", 0o700), ("dedicated", 0o711)] {
             files::create_dir(&dir.join(name), mode, None)?;
         }
 
@@ -104,7 +101,7 @@ impl Secrets {
 
         let svids = Svids {
             layout: Layout { dir: dir.clone(), supervisor_uid: config.supervisor_uid },
-            pods: watch::Sender::default(),
+            holders: watch::Sender::default(),
             errors: watch::Sender::default(),
             written: watch::Sender::default(),
         };
@@ -128,27 +125,34 @@ impl Secrets {
             never = follow => never,
             never = self.watch_trust(Api::namespaced(client, &self.config.namespace)) => never,
             never = self.svids.run(&requests) => never,
-            never = self.serve_identity() => never,
+            never = self.forward_to_spire() => never,
         }
     }
 
     /// Writes the credentials of the node's pods, starts to obtain their SVIDs, and removes all others.
     fn apply(&self, spec: &NodeConfigSpec) {
         let mut credentials = BTreeSet::new();
-        let mut holders = BTreeMap::new();
-        for (uid, pod) in &spec.pods {
+        let mut holders = BTreeSet::new();
+        for pod in spec.pods.values() {
             let Some(holder) = Holder::new(pod) else { continue };
             for name in pod.endpoint.credentials.iter().filter(|name| nova_model::is_plain_name(name)) {
                 credentials.insert((holder.clone(), name.as_str()));
             }
             if self.config.spire.is_none() {
-                holders.insert(uid.clone(), holder);
+                holders.insert(holder);
             }
+        }
+
+        // A dedicated supervisor starts as soon as it has a bundle.
+        let reserved = spec.dedicated_bundles.keys().filter_map(|key| key.parse().ok());
+        let placed = holders.iter().filter(|holder| holder.is_dedicated).map(|holder| holder.workload.clone());
+        if let Err(error) = self.svids.layout.copy_roots(reserved.chain(placed)) {
+            tracing::error!("failed to store the roots for dedicated supervisors: {error:#}");
         }
 
         self.write_credentials(spec, &credentials);
 
-        self.svids.pods.send_if_modified(|current| {
+        self.svids.holders.send_if_modified(|current| {
             let previous = current.replace(holders);
             previous != *current
         });
@@ -176,9 +180,7 @@ impl Secrets {
             }
         }
 
-        for is_dedicated in [false, true] {
-            prune(&layout.credential_dir(is_dedicated), &keep);
-        }
+        layout.prune_credentials(&keep);
     }
 
     /// Returns the reason why a pod cannot start yet, if any.
@@ -228,21 +230,21 @@ impl Secrets {
             files::write(&path, text.as_bytes(), 0o644, None)?;
         }
 
+        self.svids.layout.copy_roots([])?;
         self.svids.written.send_replace(());
         Ok(())
     }
 
-    /// Serves the Delegated Identity API, from SPIRE or from the files.
-    async fn serve_identity(&self) -> Infallible {
-        let SecretsConfig { dir, trust_domain, supervisor_uid, spire, .. } = &*self.config;
-        let delegate = Delegate { svids: Arc::clone(&self.svids), trust_domain: trust_domain.clone() };
+    /// Forwards the Delegated Identity API, if SPIRE issues the SVIDs.
+    async fn forward_to_spire(&self) -> Infallible {
+        let SecretsConfig { dir, supervisor_uid, spire, .. } = &*self.config;
+        let Some(spire) = spire else { return std::future::pending().await };
 
         loop {
             let listener = nova_agent::sockets::listen(&dir.join("identity.sock"), 0o660, Some(*supervisor_uid));
-            match (listener, spire) {
-                (Ok(listener), Some(spire)) => delegate::forward(listener, spire, *supervisor_uid).await,
-                (Ok(listener), None) => delegate.clone().serve(listener).await,
-                (Err(error), _) => tracing::error!(%error, "failed to serve SVIDs; retrying"),
+            match listener {
+                Ok(listener) => spire::forward(listener, spire, *supervisor_uid).await,
+                Err(error) => tracing::error!(%error, "failed to serve SVIDs; retrying"),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }

@@ -28,7 +28,7 @@ use rustls::pki_types::pem::PemObject;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::layout::{Holder, Layout, prune};
+use super::layout::{Holder, Layout};
 
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -37,8 +37,8 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The SVIDs of the node.
 pub(super) struct Svids {
     pub(super) layout: Layout,
-    /// The holder of each pod, by UID. `None` until the node's pods are known.
-    pub(super) pods: watch::Sender<Option<BTreeMap<String, Holder>>>,
+    /// The holders that need an SVID. `None` until the node's pods are known.
+    pub(super) holders: watch::Sender<Option<BTreeSet<Holder>>>,
     /// The error of each holder whose last request failed.
     pub(super) errors: watch::Sender<BTreeMap<Holder, String>>,
     /// Notified when an SVID or the roots have been written.
@@ -54,27 +54,24 @@ pub(super) struct Validity {
 impl Svids {
     /// Keeps an SVID for each holder, and removes all others.
     pub(super) async fn run(&self, api: &Api<CertificateSigningRequest>) -> Infallible {
-        let mut pods = self.pods.subscribe();
+        let mut holders = self.holders.subscribe();
         let mut tasks = FuturesUnordered::new();
         let mut running = BTreeMap::<Holder, AbortHandle>::new();
-        pods.mark_changed();
+        holders.mark_changed();
 
         loop {
             tokio::select! {
                 Some(_aborted) = tasks.next() => continue,
-                _ = pods.changed() => {}
+                _ = holders.changed() => {}
             }
 
-            let wanted: BTreeSet<Holder> = match &*pods.borrow_and_update() {
-                Some(pods) => pods.values().cloned().collect(),
-                None => continue,
-            };
+            let Some(wanted) = holders.borrow_and_update().clone() else { continue };
 
             for (_, task) in running.extract_if(.., |holder, _| !wanted.contains(holder)) {
                 task.abort();
             }
             self.errors.send_modify(|errors| errors.retain(|holder, _| wanted.contains(holder)));
-            self.remove_unused_files(&wanted);
+            self.layout.prune_svids(&wanted);
 
             for holder in wanted {
                 if let Entry::Vacant(entry) = running.entry(holder) {
@@ -102,19 +99,6 @@ impl Svids {
         let has_new_roots = modified(&self.layout.roots()) > Some(written);
         let renew_at = if has_new_roots { SystemTime::UNIX_EPOCH } else { midpoint };
         Some(Validity { not_after, renew_at })
-    }
-
-    fn remove_unused_files(&self, holders: &BTreeSet<Holder>) {
-        let mut keep = BTreeSet::from([self.layout.roots()]);
-        for holder in holders {
-            let key = self.layout.svid(holder);
-            keep.insert(key.with_extension("crt"));
-            keep.insert(key);
-        }
-
-        for is_dedicated in [false, true] {
-            prune(&self.layout.svid_dir(is_dedicated), &keep);
-        }
     }
 
     async fn maintain(&self, api: &Api<CertificateSigningRequest>, holder: Holder) -> Infallible {

@@ -10,7 +10,6 @@ fn open(dir: &Path) -> Secrets {
         dir: dir.to_owned(),
         node: "n1".to_owned(),
         namespace: "nova-system".to_owned(),
-        trust_domain: "cluster.test".to_owned(),
         supervisor_uid: nix::unistd::geteuid().as_raw(),
         spire: Some(dir.join("spire.sock")),
     })
@@ -59,8 +58,33 @@ fn shared_supervisors_get_no_dedicated_credential() {
     let dir = tmpfs();
     let secrets = open(dir.path());
     secrets.apply(&spec(&secrets, "shop", "dedicated"));
-    assert!(dir.path().join("dedicated/shop/web/key").exists() && is_empty(&dir.path().join("credentials")));
-    assert_eq!(dir.path().join("dedicated").metadata().unwrap().mode() & 0o777, 0o700);
+    let own = dir.path().join("dedicated/web.shop/credentials");
+    assert_eq!(own.join("shop/key").metadata().unwrap().mode() & 0o777, 0o600);
+    assert!(is_empty(&dir.path().join("credentials")));
+
+    secrets.apply(&NodeConfigSpec::default());
+    assert!(is_empty(&own));
+}
+
+#[test]
+fn dedicated_dir_follows_roots_and_loses_unused_key() {
+    let dir = tmpfs();
+    let secrets = open(dir.path());
+    let dedicated_bundles = [("shop/web".to_owned(), Default::default())].into();
+    secrets.apply(&NodeConfigSpec { dedicated_bundles, ..Default::default() });
+
+    let roots = dir.path().join("dedicated/web.shop/svids/bundle.pem");
+    for text in ["old", "new"] {
+        let data = [TRUST_ROOTS, TRUST_KEYS].map(|key| (key.to_owned(), text.to_owned()));
+        secrets.write_trust(&ConfigMap { data: Some(data.into()), ..Default::default() }).unwrap();
+        assert_eq!(fs::read_to_string(&roots).unwrap(), text);
+    }
+
+    let layout = &secrets.svids.layout;
+    let holder = Holder { workload: "shop/web".parse().unwrap(), is_dedicated: true };
+    layout.write_secret(&holder, &layout.svid(&holder), b"key").unwrap();
+    layout.prune_svids(&BTreeSet::new());
+    assert!(roots.exists() && !layout.svid(&holder).exists());
 }
 
 #[test]

@@ -58,13 +58,17 @@ fn shared(options: &Options, dns: &ClusterDns, slot: u32, instance: &str) -> Tab
     table
 }
 
-/// Builds the template that `nova_agent` completes for each workload. SVIDs and credentials come through a socket that
-/// serves only that workload's.
+/// Builds the template that `nova_agent` completes for each workload, with the paths of its SVIDs and credentials.
 fn dedicated(options: &Options, dns: &ClusterDns) -> Table {
     let bundle = text(&paths::bundle(Some(&paths::dedicated_name("{tenant}", "{workload}"))));
+    let identity = match options.spire_socket {
+        Some(_) => toml! { source = "spire" selectors = (POD_SELECTOR) },
+        None => toml! { source = "files" },
+    };
+
     let mut table = toml! {
         policy = { bundle = (bundle) }
-        identity = { source = "spire", selectors = (POD_SELECTOR) }
+        identity = (identity)
     };
 
     let mut extra = options.extra_config.clone();

@@ -11,7 +11,6 @@ use nova_proto::link;
 pub use crate::children::ChildOptions;
 use crate::conform::ConformOptions;
 pub use crate::controller::ControllerOptions;
-use crate::dedicated::DedicatedInstance;
 pub use crate::guest::{ImageOptions, KataOptions};
 pub use crate::net::flows::SwitchOptions;
 use crate::pods::Phase;
@@ -215,18 +214,9 @@ pub struct RunOptions {
     /// Group given access to the control socket and pod directories
     #[arg(long)]
     pub supervisor_gid: Option<u32>,
-    /// Dedicated supervisor for one workload (repeatable)
-    ///
-    /// Specifies the user and group that it runs as, and the socket on which it receives its endpoints, SVIDs and
-    /// credentials.
-    #[arg(long, value_name = "TENANT/NAME=UID:GID:SOCKET")]
-    pub dedicated: Vec<DedicatedInstance>,
     /// SPIRE agent admin socket, used to fetch SVIDs for dedicated pods
     #[arg(long)]
     pub spire_socket: Option<PathBuf>,
-    /// Credentials of dedicated pods, as `<tenant>/<workload>/<name>`
-    #[arg(long)]
-    pub credentials_dir: Option<PathBuf>,
     /// Name of this node; placements for other nodes are ignored
     #[arg(long)]
     pub node: Option<String>,
@@ -291,9 +281,7 @@ impl RunOptions {
             syscalls_optional: false,
             supervisor_uid: Vec::new(),
             supervisor_gid: None,
-            dedicated: Vec::new(),
             spire_socket: None,
-            credentials_dir: None,
             node: None,
             host_port: vec![link::HOST_PORT],
             guest_port: link::GUEST_PORT,
@@ -342,10 +330,10 @@ impl RunOptions {
     /// Returns the directories that host mounts must not expose. A file is hidden with its directory, because a cover
     /// does not outlast the file's replacement.
     pub(crate) fn private_dirs(&self) -> Vec<PathBuf> {
-        let dedicated = self.dedicated.iter().map(|instance| &instance.socket);
-        let sockets =
-            dedicated.chain([&self.control_socket]).chain(&self.spire_socket).filter_map(|path| path.parent());
-        let dirs = [&self.credentials_dir, &self.supervisors.dedicated_dir, &self.uds_root].into_iter().flatten();
+        let sockets = self.spire_socket.iter().chain([&self.control_socket]).filter_map(|path| path.parent());
+        let dirs = [&self.supervisors.dedicated_secrets, &self.supervisors.dedicated_dir, &self.uds_root]
+            .into_iter()
+            .flatten();
         let others = sockets.chain(dirs.map(PathBuf::as_path)).filter_map(|dir| std::path::absolute(dir).ok());
         self.hidden_dirs().into_iter().chain(others).collect()
     }

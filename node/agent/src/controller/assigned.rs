@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use nova_proto::ids::WorkloadKey;
 use nova_proto::node::assignments::Op;
 use nova_proto::node::{Assignments, PodAssignment, PodKey, Snapshot, SocketPolicy};
 
@@ -34,8 +33,8 @@ pub(super) struct RejectedPod {
 /// The capabilities that this node offers to pods.
 pub(super) struct NodeCapabilities<'a> {
     pub(super) missing: &'a [MissingCapability],
-    /// Returns whether a dedicated workload can get a supervisor on this node.
-    pub(super) has_supervisor_for: &'a dyn Fn(&WorkloadKey) -> bool,
+    /// Whether a dedicated workload can get a supervisor on this node.
+    pub(super) has_dedicated: bool,
     pub(super) has_syscalls: bool,
 }
 
@@ -131,9 +130,9 @@ impl NodeCapabilities<'_> {
     /// Returns a capability specific to `placement` that this node lacks.
     fn missing_for(&self, placement: &Placement) -> Option<MissingCapability> {
         if let Some(workload) = placement.dedicated_workload()
-            && !(self.has_supervisor_for)(&workload)
+            && !self.has_dedicated
         {
-            let remedy = "add one with --dedicated, or let the agent start them with --dedicated-config";
+            let remedy = "start the agent with --dedicated-config";
             let detail = format!("workload {workload} has no dedicated supervisor on this node: {remedy}");
             return Some(MissingCapability { failure: FailureReason::SupervisorUnavailable, message: detail });
         }
@@ -155,7 +154,7 @@ mod tests {
     use super::*;
 
     const HEALTHY_NODE: NodeCapabilities<'static> =
-        NodeCapabilities { missing: &[], has_supervisor_for: &|_| false, has_syscalls: false };
+        NodeCapabilities { missing: &[], has_dedicated: false, has_syscalls: false };
 
     fn pod(uid: &str, ip: u8) -> PodAssignment {
         let spec = ContainerSpec { runtime_class: "nova-runtime".into(), ..ContainerSpec::default() };
@@ -231,8 +230,7 @@ mod tests {
         let failures: Vec<FailureReason> = rejected.iter().map(|rejected| rejected.failure).collect();
         assert_eq!(failures, [FailureReason::SupervisorUnavailable, FailureReason::SyscallProfileMissing]);
 
-        let has_supervisor_for = |workload: &WorkloadKey| workload.name.as_str() == "a";
-        let capable = NodeCapabilities { has_supervisor_for: &has_supervisor_for, has_syscalls: true, ..HEALTHY_NODE };
+        let capable = NodeCapabilities { has_dedicated: true, has_syscalls: true, ..HEALTHY_NODE };
         let (placed, _) = assigned.partition(&capable);
         assert_eq!(uids(&placed), ["a", "b"]);
     }

@@ -19,7 +19,6 @@ use clap::Args;
 use nova_daemon::backoff::Backoff;
 use nova_daemon::error_chain;
 use nova_daemon::grpc::UnixConnector;
-use nova_proto::ids::WorkloadKey;
 use nova_proto::node::node_control_client::NodeControlClient;
 use nova_proto::node::node_report::Kind;
 use nova_proto::node::{Applied, Node, NodeReport};
@@ -226,9 +225,9 @@ impl ControllerClient {
     /// Splits the assignments into those that can be placed now and those that are rejected.
     fn partition(&mut self, missing: &[MissingCapability]) -> (Vec<Placement>, Vec<RejectedPod>) {
         let node = self.agent.node();
-        let has_supervisor_for = |workload: &WorkloadKey| node.has_supervisor_for(workload);
+        let has_dedicated = node.supervisors.manages_dedicated();
         let has_syscalls = node.syscalls.is_some();
-        self.assigned.partition(&NodeCapabilities { missing, has_supervisor_for: &has_supervisor_for, has_syscalls })
+        self.assigned.partition(&NodeCapabilities { missing, has_dedicated, has_syscalls })
     }
 
     /// Sends the node's name and labels, initially and whenever the labels change.

@@ -105,7 +105,7 @@ impl IdentityProxy {
 }
 
 /// Returns the UID in a `nova:pod_uid:<uid>` selector, or in the `k8s:pod-uid:<uid>` of SPIRE's Kubernetes attestor.
-pub fn selected_pod(selector: &Selector) -> Option<&str> {
+fn selected_pod(selector: &Selector) -> Option<&str> {
     match selector.r#type.as_str() {
         "nova" => selector.value.strip_prefix("pod_uid:"),
         "k8s" => selector.value.strip_prefix("pod-uid:"),

@@ -125,7 +125,7 @@ impl Node {
         let guests = self.driver(placement).name();
         let mut link = json!({"host": ports.host, "guest": ports.guest, "syscalls": ports.syscalls, "guests": guests});
 
-        let workload = self.managed_workload(placement);
+        let workload = placement.dedicated_workload();
         if let Some(network) = workload.and_then(|workload| self.supervisors.network_of(&workload)) {
             link[NETWORK_KEY] = json!(network);
         }
@@ -158,7 +158,6 @@ impl Node {
             return Err("guest may not have received its configuration".into());
         }
 
-        self.check_external_supervisor(&placement).map_err(|error| error.to_string())?;
         if boot.link != self.link_record(&placement) {
             return Err("this agent uses different ports or a different guest backend".into());
         }
@@ -181,16 +180,9 @@ impl Node {
             syscalls.register_adopted(placement, generation, &token.0, &backend);
         }
 
-        // Its supervisors are still serving it but have not reconnected yet. An external dedicated supervisor has at
-        // least slot 0.
+        // Its supervisors are still serving it but have not reconnected yet.
         let slots = if placement.dedicated { 1 } else { self.ports.host.len() };
-        let dedicated = match placement.dedicated_workload() {
-            Some(workload) => match self.external_supervisor(&workload) {
-                Some(supervisor) => supervisor.workload.name.to_string(),
-                None => workload.to_string(),
-            },
-            None => String::new(),
-        };
+        let dedicated = placement.dedicated_workload().map(|workload| workload.to_string()).unwrap_or_default();
         for slot in (0..2).take(slots) {
             self.table.register_disconnected(SlotKey { dedicated: dedicated.clone(), slot });
         }

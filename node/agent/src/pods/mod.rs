@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nova_model::Backend;
-use nova_proto::ids::WorkloadKey;
 use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -19,7 +18,6 @@ use tokio::task::JoinHandle;
 
 use crate::children::ChildRegistry;
 use crate::console::ContainerStatus;
-use crate::dedicated::DedicatedInstance;
 use crate::delivery::{SocketDelivery, SocketStatus};
 use crate::failure::FailureReason;
 use crate::guest::config::LinkPorts;
@@ -131,8 +129,6 @@ pub struct Node {
     pub run_dir: PathBuf,
     /// Group of the pods' shared directories.
     pub gid: Option<u32>,
-    /// Externally managed dedicated supervisors.
-    pub dedicated: Vec<DedicatedInstance>,
     /// Supervisors managed by the agent.
     pub supervisors: Supervisors,
     pub children: ChildRegistry,
@@ -177,10 +173,7 @@ impl Node {
         // Access to a guest's socket is access to its relay, so a dedicated pod's directory is restricted to its own
         // supervisor's group.
         let gid = match placement.dedicated_workload() {
-            Some(workload) => match self.external_supervisor(&workload) {
-                Some(instance) => Some(instance.gid),
-                None => self.supervisors.dedicated_for(&workload).map(|(supervisor, _)| supervisor.gid),
-            },
+            Some(workload) => self.supervisors.dedicated_for(&workload).map(|(supervisor, _)| supervisor.gid),
             None => self.gid,
         };
 
@@ -191,7 +184,7 @@ impl Node {
 
     /// Returns the guest root of the pod's supervisor.
     fn guest_root_of(&self, placement: &Placement) -> PathBuf {
-        let dedicated = self.managed_workload(placement).and_then(|workload| self.supervisors.guest_root_of(&workload));
+        let dedicated = placement.dedicated_workload().and_then(|workload| self.supervisors.guest_root_of(&workload));
         dedicated.unwrap_or_else(|| self.guest_root.clone())
     }
 
@@ -207,44 +200,17 @@ impl Node {
         self.children.users.get(placement.pod_uid()).or(default)
     }
 
-    /// Returns the pod's workload if the agent is responsible for running its dedicated supervisor.
-    fn managed_workload(&self, placement: &Placement) -> Option<WorkloadKey> {
-        placement.dedicated_workload().filter(|workload| self.external_supervisor(workload).is_none())
-    }
-
-    fn external_supervisor(&self, workload: &WorkloadKey) -> Option<&DedicatedInstance> {
-        self.dedicated.iter().find(|instance| instance.workload.name.matches(workload))
-    }
-
-    /// Fails if the pod's external supervisor has a bare name and serves another tenant. Such a pod must not enter the
-    /// endpoint table, which would show it to that supervisor.
-    fn check_external_supervisor(&self, placement: &Placement) -> Result<(), StartError> {
-        if let Some(workload) = placement.dedicated_workload()
-            && let Some(supervisor) = self.external_supervisor(&workload)
-            && !supervisor.workload.admits(&workload)
-        {
-            return Err(StartError::AmbiguousName(workload));
-        }
-        Ok(())
-    }
-
     /// Ensures that the pod's supervisor is running, if the agent manages it.
     async fn ensure_supervisor(&self, placement: &Placement) -> Result<(), StartError> {
-        self.check_external_supervisor(placement)?;
-        self.supervisors.assign(placement.pod_uid(), self.managed_workload(placement).as_ref()).await
+        self.supervisors.assign(placement.pod_uid(), placement.dedicated_workload().as_ref()).await
     }
 
     /// Returns the link ports between the pod's guest and its supervisor.
     fn link_ports(&self, placement: &Placement) -> LinkPorts {
-        match self.managed_workload(placement).and_then(|workload| self.supervisors.dedicated_for(&workload)) {
+        match placement.dedicated_workload().and_then(|workload| self.supervisors.dedicated_for(&workload)) {
             Some((_, ports)) => LinkPorts { host: vec![ports.host], guest: ports.guest, syscalls: self.ports.syscalls },
             None => self.ports.clone(),
         }
-    }
-
-    /// Returns whether a dedicated supervisor, managed or external, is available for `workload`.
-    pub(crate) fn has_supervisor_for(&self, workload: &WorkloadKey) -> bool {
-        self.supervisors.manages_dedicated() || self.external_supervisor(workload).is_some()
     }
 
     /// Returns the backend through which supervisors reach and identify the pod's guest.

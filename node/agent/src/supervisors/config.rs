@@ -10,7 +10,7 @@ use std::path::Path;
 use nova_proto::ids::WorkloadKey;
 use toml::{Table, Value};
 
-use super::SupervisorPorts;
+use super::{SupervisorPorts, secrets};
 use crate::dedicated::DedicatedInstance;
 
 /// Template placeholders for the workload, for example in the bundle path.
@@ -19,7 +19,6 @@ const TENANT_PLACEHOLDER: &str = "{tenant}";
 
 /// Per-instance settings.
 pub(super) struct InstanceParams<'a> {
-    pub(super) workload: &'a WorkloadKey,
     pub(super) instance: &'a DedicatedInstance,
     pub(super) ports: SupervisorPorts,
     /// Management address, if the instance has its own network.
@@ -29,8 +28,8 @@ pub(super) struct InstanceParams<'a> {
     pub(super) guest_root: &'a Path,
     /// UID and GID to switch to.
     pub(super) runs_as: Option<(u32, u32)>,
-    /// Whether the agent serves credentials.
-    pub(super) has_credentials: bool,
+    /// Directory of the workload's SVID files and credentials, unless the template names them.
+    pub(super) secrets: Option<&'a Path>,
 }
 
 /// An error in the configuration template.
@@ -53,7 +52,7 @@ pub(super) fn ignores_tenant(template: &str) -> bool {
 
 /// Renders the instance's `supervisor.toml`.
 pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<String, TemplateError> {
-    let WorkloadKey { tenant, name } = params.workload;
+    let WorkloadKey { tenant, name } = &params.instance.workload;
     let expanded = template.replace(WORKLOAD_PLACEHOLDER, name.as_str()).replace(TENANT_PLACEHOLDER, tenant.as_str());
     let mut table = expanded.parse::<Table>()?;
     let agent_uid = nix::unistd::geteuid().as_raw();
@@ -61,7 +60,7 @@ pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<Stri
     let private_path = |name: &str| path_value(&params.private_dir.join(name));
 
     let mut node: Vec<(&str, Value)> = vec![
-        ("dedicated", params.workload.to_string().into()),
+        ("dedicated", params.instance.workload.to_string().into()),
         ("instance", name.as_str().into()),
         ("slot", 0.into()),
         ("run_dir", private_path("run")),
@@ -75,16 +74,18 @@ pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<Stri
     set(&mut table, "endpoints", vec![("control", socket()), ("novalet_uid", agent_uid.into())])?;
     set(&mut table, "policy", vec![("store", private_path("store"))])?;
 
-    let is_spire = table.get("identity").and_then(|identity| identity.get("source")?.as_str()) == Some("spire");
-    if is_spire {
+    let source = table.get("identity").and_then(|identity| identity.get("source")?.as_str()).map(str::to_owned);
+    if source.as_deref() == Some("spire") {
         // Use the node agent's socket. A direct SPIRE delegate could fetch every workload's keys.
         set(&mut table, "identity", vec![("socket", socket()), ("agent_uid", agent_uid.into())])?;
     }
 
-    if params.has_credentials {
+    if let Some(dir) = params.secrets {
         table.remove("credentials");
-        let vault = format!("unix://{}", params.instance.socket.display());
-        set(&mut table, "credentials", vec![("vault", vault.into()), ("vault_uid", agent_uid.into())])?;
+        set(&mut table, "credentials", vec![("dir", path_value(&dir.join(secrets::CREDENTIALS)))])?;
+        if source.as_deref() == Some("files") {
+            set(&mut table, "identity", vec![("dir", path_value(&dir.join(secrets::SVIDS)))])?;
+        }
     }
 
     let SupervisorPorts { host, guest } = params.ports;
@@ -145,18 +146,17 @@ bind = \"10.64.99.2\"
 ";
 
     fn render_table(template: &str) -> Result<Table, TemplateError> {
-        let workload = "service-a".parse().unwrap();
+        let workload = "t/service-a".parse().unwrap();
         let instance =
             DedicatedInstance { workload, uid: 1002, gid: 1002, socket: "/run/own/service-a/agent.sock".into() };
         let params = InstanceParams {
-            workload: &"t/service-a".parse().unwrap(),
             instance: &instance,
             ports: SupervisorPorts { host: 15_100, guest: 15_101 },
             address: Some(Ipv4Addr::new(10, 64, 99, 130)),
             private_dir: Path::new("/run/own/service-a/own"),
             guest_root: Path::new("/run/guests"),
             runs_as: Some((1002, 1002)),
-            has_credentials: true,
+            secrets: Some(Path::new("/run/secrets/a")),
         };
         render(template, &params).map(|text| text.parse::<Table>().unwrap())
     }
@@ -169,7 +169,7 @@ node = {id = \"node-1\", dedicated = \"t/service-a\", instance = \"service-a\", 
 endpoints = {control = \"/run/own/service-a/agent.sock\", novalet_uid = AGENT}
 policy = {bundle = \"/etc/nova/t/service-a.tar.gz\", keys = \"/etc/nova/keys.json\", store = \"/run/own/service-a/own/store\"}
 identity = {source = \"spire\", trust_domain = \"prod.example\", socket = \"/run/own/service-a/agent.sock\", agent_uid = AGENT}
-credentials = {vault = \"unix:///run/own/service-a/agent.sock\", vault_uid = AGENT}
+credentials = {dir = \"/run/secrets/a/credentials\"}
 routes = {mode = \"external\"}
 resolver = {servers = [\"10.64.99.53\"], bind = \"10.64.99.130\"}
 guests = {root = \"/run/guests\", host_port = 15100, guest_port = 15101}
@@ -180,6 +180,12 @@ admin = {socket = \"/run/own/service-a/own/admin.sock\"}
         .parse()
         .unwrap();
         assert_eq!(table, expected);
+    }
+
+    #[test]
+    fn points_files_source_at_private_dir() {
+        let table = render_table("identity = {source = 'files', dir = '/shared'}").unwrap();
+        assert_eq!(table["identity"]["dir"].as_str(), Some("/run/secrets/a/svids"));
     }
 
     #[test]

@@ -7,7 +7,8 @@
 //! | Path | Contents |
 //! |---|---|
 //! | `<dir>/<workload>.<tenant>/supervisor.toml` | The template plus per-instance settings |
-//! | `<dir>/<workload>.<tenant>/agent.sock` | Socket that serves its endpoints, SVIDs and credentials |
+//! | `<dir>/<workload>.<tenant>/agent.sock` | Socket that serves its endpoints, and its SVIDs from SPIRE |
+//! | `<secrets>/<workload>.<tenant>/` | Its SVID files and credentials |
 //! | `<dir>/<workload>.<tenant>/own/` | Its private bundle store, logs and admin socket |
 //! | `/run/netns/nova-<address>` | Its network namespace, if workloads are behind Open vSwitch |
 
@@ -17,6 +18,7 @@ mod handover;
 mod jail;
 mod managed;
 mod options;
+mod secrets;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -133,12 +135,12 @@ impl Supervisors {
         Ok(())
     }
 
-    /// Returns whether the agent starts supervisors for dedicated workloads that have no external one.
+    /// Returns whether the agent starts supervisors for dedicated workloads.
     pub(crate) fn manages_dedicated(&self) -> bool {
         self.dedicated.is_some()
     }
 
-    /// Returns a workload's managed supervisor, or `None` if no pod needs it yet or it is external.
+    /// Returns a workload's managed supervisor, or `None` if no pod needs it yet.
     pub(crate) fn dedicated_for(&self, workload: &WorkloadKey) -> Option<(DedicatedInstance, SupervisorPorts)> {
         self.dedicated.as_ref()?.lookup(workload)
     }

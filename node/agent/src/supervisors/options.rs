@@ -37,7 +37,7 @@ pub struct SupervisorOptions {
     pub system_roots: Option<PathBuf>,
     /// Configuration template for dedicated supervisors
     ///
-    /// Starts a supervisor for each dedicated workload that is not listed with --dedicated.
+    /// Starts a supervisor for each dedicated workload.
     #[arg(long, value_name = "FILE", requires = "dedicated_dir")]
     pub dedicated_config: Option<PathBuf>,
     /// State directory for dedicated supervisors
@@ -45,6 +45,12 @@ pub struct SupervisorOptions {
     /// It and its ancestors must be writable only by the agent and root.
     #[arg(long, value_name = "DIR", requires = "dedicated_config")]
     pub dedicated_dir: Option<PathBuf>,
+    /// SVID files and credentials of dedicated workloads
+    ///
+    /// Each supervisor gets `<workload>.<tenant>/svids` and `<workload>.<tenant>/credentials` in this directory. The
+    /// agent changes the owner of their files.
+    #[arg(long, value_name = "DIR", requires = "dedicated_config")]
+    pub dedicated_secrets: Option<PathBuf>,
     /// UID and GID range for dedicated supervisors, one ID each
     ///
     /// Any other process running under one of these UIDs is killed. If omitted, they run as the agent's user, which is
@@ -64,7 +70,12 @@ pub struct SupervisorOptions {
 impl SupervisorOptions {
     /// Makes all paths absolute, since supervisors run in a different working directory.
     pub(crate) fn make_absolute(&mut self) -> io::Result<()> {
-        let optional = [&mut self.supervisor_program, &mut self.dedicated_config, &mut self.dedicated_dir];
+        let optional = [
+            &mut self.supervisor_program,
+            &mut self.dedicated_config,
+            &mut self.dedicated_dir,
+            &mut self.dedicated_secrets,
+        ];
         for path in self.supervisor.iter_mut().chain(optional.into_iter().flatten()) {
             *path = std::path::absolute(&*path)?;
         }
@@ -125,6 +136,7 @@ impl Default for SupervisorOptions {
             system_roots: None,
             dedicated_config: None,
             dedicated_dir: None,
+            dedicated_secrets: None,
             dedicated_users: None,
             dedicated_port: DEFAULT_DEDICATED_PORT,
             trust_domain: None,

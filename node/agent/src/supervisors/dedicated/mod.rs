@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use nova_model::WorkloadRef;
 use nova_proto::ids::WorkloadKey;
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
 use super::config::{self, InstanceParams, TemplateError};
 use super::handover::{self, PRIVATE_DIR};
 use super::managed::{ManagedSupervisor, SupervisorLauncher};
+use super::secrets::{self, SecretsDir};
 use super::{SupervisorPorts, SupervisorRecord, SupervisorStatus, jail, managed};
 use crate::children::IdRange;
-use crate::dedicated::{self, DedicatedInstance, SecretSources};
+use crate::dedicated::{self, DedicatedInstance};
 use crate::launch::{Role, VacateError, vacate_uid};
 use crate::net::flows::{DedicatedNetwork, FlowError, FlowManager};
 use crate::table::EndpointTable;
@@ -38,8 +38,6 @@ pub(crate) enum StartError {
     UidOutOfRange(u32),
     #[error("no free UID for a dedicated supervisor: widen --dedicated-users")]
     UidsExhausted,
-    #[error("the supervisor that would serve {0} serves another tenant: write --dedicated as TENANT/NAME")]
-    AmbiguousName(WorkloadKey),
     #[error("{0} would share files with another tenant's workload: add {{tenant}} to the paths in --dedicated-config")]
     AmbiguousTemplate(WorkloadKey),
     #[error("cannot read {0}: {1}; check --dedicated-config")]
@@ -76,8 +74,10 @@ pub struct DedicatedSupervisors {
     pub guest_root: PathBuf,
     /// Whether instances run in [jails](jail).
     pub is_jailed: bool,
-    /// Sources of the SVIDs and credentials that the agent serves to instances.
-    pub sources: SecretSources,
+    /// Admin socket of the SPIRE agent.
+    pub spire: Option<PathBuf>,
+    /// Parent of the workloads' [SVID files and credentials](secrets).
+    pub secrets: Option<PathBuf>,
     /// The endpoint table served to instances.
     pub table: Arc<EndpointTable>,
     pub state: Mutex<DedicatedState>,
@@ -94,7 +94,8 @@ pub struct DedicatedState {
     /// Held while an instance starts or stops. By [`instance_name`].
     instance_locks: BTreeMap<String, Arc<AsyncMutex<()>>>,
     assignments: BTreeMap<String, WorkloadKey>,
-    running: BTreeMap<WorkloadKey, (ManagedSupervisor, AgentSocketTask)>,
+    /// Each supervisor, and the tasks that serve its socket and its secrets.
+    running: BTreeMap<WorkloadKey, (ManagedSupervisor, JoinSet<()>)>,
 }
 
 /// The resources reserved for one instance.
@@ -104,16 +105,6 @@ struct Allocation {
     index: u32,
     /// Dedicated UID, or `None` to run as the agent's user.
     user: Option<u32>,
-}
-
-/// The task that serves an instance's agent socket. Aborted on drop.
-#[derive(Debug)]
-struct AgentSocketTask(JoinHandle<()>);
-
-impl Drop for AgentSocketTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 impl DedicatedSupervisors {
@@ -134,7 +125,7 @@ impl DedicatedSupervisors {
         let socket = instance_dir(&self.dir, &instance_name(workload)).join("agent.sock");
         let host = self.first_port.saturating_add(2 * allocation.index);
         let ports = SupervisorPorts { host, guest: host.saturating_add(1) };
-        (DedicatedInstance { workload: WorkloadRef::from(workload.clone()).into(), uid, gid, socket }, ports)
+        (DedicatedInstance { workload: workload.clone(), uid, gid, socket }, ports)
     }
 
     /// Returns the parent of the directories of the pods that the instance with `ports` serves.
@@ -230,6 +221,9 @@ impl DedicatedSupervisors {
         for user in allocation.user.into_iter().chain(free_owner) {
             vacate_uid(&launcher.self_exe, user).await?;
             handover::reclaim(&self.dir, user).map_err(reclaim_error)?;
+            if let Some(parent) = &self.secrets {
+                secrets::revoke(parent, user).map_err(|error| StartError::Reclaim(parent.clone(), error))?;
+            }
         }
 
         Ok(())
@@ -282,7 +276,7 @@ impl DedicatedSupervisors {
         }
 
         let running = lock(&self.state).running.remove(&previous);
-        if let Some((running, _socket_task)) = running {
+        if let Some((running, _tasks)) = running {
             running.stop().await;
         }
 
@@ -325,8 +319,11 @@ impl DedicatedSupervisors {
             flows.open_network(*net, instance.gid).await?;
         }
 
-        let server = dedicated::serve(listener, instance, self.sources.clone(), Arc::clone(&self.table));
-        let socket_task = AgentSocketTask(tokio::spawn(server));
+        let mut tasks = JoinSet::new();
+        if let Some(secrets) = self.secrets_of(&instance) {
+            tasks.spawn(secrets.follow());
+        }
+        tasks.spawn(dedicated::serve(listener, instance, self.spire.clone(), Arc::clone(&self.table)));
 
         let Allocation { index, user } = allocation;
         launcher.records.update(&name, |record| {
@@ -336,7 +333,7 @@ impl DedicatedSupervisors {
 
         let running =
             ManagedSupervisor::new(launcher, name, workload.to_string(), config, network, user, take_orphan());
-        lock(&self.state).running.insert(workload.clone(), (running, socket_task));
+        lock(&self.state).running.insert(workload.clone(), (running, tasks));
         Ok(())
     }
 
@@ -355,22 +352,31 @@ impl DedicatedSupervisors {
             return Err(StartError::AmbiguousTemplate(workload.clone()));
         }
 
+        let secrets = self.secrets_of(instance);
+        if let Some(secrets) = &secrets {
+            secrets.prepare().map_err(|error| StartError::Prepare(secrets.path.clone(), error))?;
+        }
+
         let dir = instance_dir(&self.dir, &instance_name(workload));
         let private_dir = dir.join(PRIVATE_DIR);
         let params = InstanceParams {
-            workload,
             instance,
             ports,
             address,
             private_dir: &private_dir,
             guest_root: &self.guest_root_for(ports),
             runs_as: if self.users.is_some() { Some((instance.uid, instance.gid)) } else { None },
-            has_credentials: self.sources.credentials.is_some(),
+            secrets: secrets.as_ref().map(|secrets| secrets.path.as_path()),
         };
         let text = config::render(&template, &params)
             .map_err(|error| StartError::Template(self.template.clone(), error.into()))?;
 
         self.write_files(&dir, instance, &text).map_err(|error| StartError::Prepare(dir, error))
+    }
+
+    fn secrets_of(&self, instance: &DedicatedInstance) -> Option<SecretsDir> {
+        let path = self.secrets.as_ref()?.join(instance_name(&instance.workload));
+        Some(SecretsDir { path, uid: instance.uid, gid: instance.gid })
     }
 
     /// Creates the instance's directory `dir`, writes its configuration there, and returns that file's path.
@@ -389,7 +395,7 @@ impl DedicatedSupervisors {
     }
 
     pub(super) fn take_all(&self) -> Vec<ManagedSupervisor> {
-        std::mem::take(&mut lock(&self.state).running).into_values().map(|(running, _socket_task)| running).collect()
+        std::mem::take(&mut lock(&self.state).running).into_values().map(|(running, _tasks)| running).collect()
     }
 
     pub(super) fn status(&self) -> Vec<SupervisorStatus> {
