@@ -4,7 +4,7 @@
 use nova_proto::control::{Endpoint, State};
 
 /// Returns the first immutable field that differs between two endpoints of the same generation.
-pub(crate) fn changed_immutable_field(before: &Endpoint, after: &Endpoint) -> Option<&'static str> {
+pub fn changed_immutable_field(before: &Endpoint, after: &Endpoint) -> Option<&'static str> {
     // The guest may be attached while the endpoint is still pending.
     let past_pending = before.state() != State::Pending;
     let changed = [

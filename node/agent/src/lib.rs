@@ -26,7 +26,6 @@
 //! | `placement`, `sandbox`, `load` | Validated pods, their sandboxes, and the placements file |
 //! | `replicas` | Ready addresses of all workloads, from the fleet's workload table |
 //! | `controller`, `capability`, `failure` | Controller protocol and status reporting |
-//! | `conform` | Conformance checker for node agents |
 //! | `admin`, `cli`, `app` | Admin socket, command line and startup |
 
 pub mod admin;
@@ -35,14 +34,13 @@ pub mod app;
 pub mod capability;
 pub mod children;
 pub mod cli;
-pub mod conform;
 pub mod console;
 mod controller;
 pub mod dedicated;
 mod delivery;
 mod dirs;
 pub mod failure;
-mod generation;
+pub mod generation;
 pub mod guest;
 pub mod history;
 pub mod host;

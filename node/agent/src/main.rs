@@ -12,7 +12,7 @@ use nova_agent::cli::{Cli, Command};
 use nova_agent::launch::{Launch, kill_user_processes};
 use nova_agent::mux::Mux;
 use nova_agent::pods::PodStatus;
-use nova_agent::{app, conform, console, load};
+use nova_agent::{app, console, load};
 use nova_alloc::{AccountingAllocator, enable_wipe_on_free};
 use nova_daemon::logging;
 use nova_daemon::terminal::print;
@@ -53,7 +53,6 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
             logging::init()?;
             return runtime()?.block_on(until_terminated(console::run(&config)));
         }
-        Command::Conform(options) => return runtime()?.block_on(conform::run(&options)),
         Command::Check { file, placements } => return check(&file.or(placements).unwrap_or_default()),
         Command::Status { json, agent } => print_status(&agent.run_dir, json)?,
         Command::Wait { phase, pod, timeout, agent } => {

@@ -9,7 +9,6 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use nova_proto::link;
 
 pub use crate::children::ChildOptions;
-use crate::conform::ConformOptions;
 pub use crate::controller::ControllerOptions;
 pub use crate::guest::{ImageOptions, KataOptions};
 pub use crate::net::flows::SwitchOptions;
@@ -94,10 +93,6 @@ pub enum Command {
         #[arg(long, value_name = "FILE", conflicts_with = "file")]
         placements: Option<PathBuf>,
     },
-    /// Check a node agent's conformance by acting as its supervisor
-    ///
-    /// Works with this agent or any other. Place, restart and remove pods while the check runs.
-    Conform(ConformOptions),
     /// Run the emulated hybrid vsock muxer for a process guest
     Mux {
         /// Hybrid vsock socket in the pod's directory

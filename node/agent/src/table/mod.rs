@@ -414,8 +414,8 @@ fn is_visible(key: &SlotKey, endpoint: &Endpoint) -> bool {
     is_served_by(&key.dedicated, endpoint)
 }
 
-/// Like [`is_visible`], given the slot's [`SlotKey::dedicated`].
-pub(crate) fn is_served_by(dedicated: &str, endpoint: &Endpoint) -> bool {
+/// Returns whether the endpoint belongs to the slots with this [`SlotKey::dedicated`].
+pub fn is_served_by(dedicated: &str, endpoint: &Endpoint) -> bool {
     match dedicated.split_once('/') {
         _ if endpoint.isolation != "dedicated" => dedicated.is_empty(),
         Some((tenant, name)) => endpoint.spiffe_id.ends_with(&format!("/t/{tenant}/w/{name}")),

@@ -41,7 +41,7 @@ pub(super) struct Errors {
 impl Errors {
     pub(super) fn log(self, kind: &str) {
         if let Self { count, first: Some(first) } = self {
-            tracing::warn!(count, first, "skipped invalid {kind}; check the node agent with `nova-agent conform`");
+            tracing::warn!(count, first, "skipped invalid {kind}; check the node agent with `nova-conform`");
         }
     }
 

@@ -76,14 +76,13 @@ pub(super) fn isolate_dedicated_pods(cluster: &Cluster) -> anyhow::Result<()> {
     })
 }
 
-/// Lets `nova-agent conform` take the place of the second node's supervisors.
+/// Lets `nova-conform` take the place of the second node's supervisors.
 pub(super) fn conform(cluster: &Cluster) -> anyhow::Result<()> {
     Site::run(cluster, "conform", "shared", |site| {
         // The restarted supervisors cannot connect, but they still confirm the bundle that a new pod waits for.
         cluster.on(NODES[1], &format!("mv {CONTROL_SOCKET} {CONTROL_SOCKET}.moved"))?;
         let report = exercise_rules(site, NODES[1]);
-        let restore =
-            format!("pkill --full '^[^ ]*nova-agent conform' || :; mv {CONTROL_SOCKET}.moved {CONTROL_SOCKET}");
+        let restore = format!("pkill --full '^[^ ]*nova-conform' || :; mv {CONTROL_SOCKET}.moved {CONTROL_SOCKET}");
         cluster.on(NODES[1], &format!("{restore}; rm -f /run/conform.json"))?;
         let report = report?;
         ensure!(report["ok"] == true, "{report:#}");
@@ -105,11 +104,9 @@ fn exercise_rules(site: &Site<'_>, node: &str) -> anyhow::Result<Value> {
     cluster.on(node, "pkill --full '^[^ ]*nova-supervisor run --config /run/nova/config/'")?;
     wait_for_slots("the supervisors have stopped", |slot| slot["live"] == false)?;
 
+    let checker = nova_testkit::profile_dir().join("nova-conform");
     let options = format!("--json --complete --seconds=600 --cooldown-ms=0 --control-socket={CONTROL_SOCKET}.moved");
-    cluster.on(
-        node,
-        &format!("/var/lib/nova/current/nova-agent conform {options} >/run/conform.json 2>&1 </dev/null &"),
-    )?;
+    cluster.on(node, &format!("{} {options} >/run/conform.json 2>&1 </dev/null &", checker.display()))?;
 
     site.pod("client-0", node, "shared", "sleep 1000")?;
     let first = site.wait_for_generation("client-0", 1)?;

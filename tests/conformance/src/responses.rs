@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, Phase, State};
 
-use super::Scenario;
+use crate::Scenario;
 
 /// Simulated duration of SVID issuance, health checks and drains. It exposes agents that do not wait for the status.
 const STEP_DELAY: Duration = Duration::from_millis(300);
@@ -13,7 +13,7 @@ const STEP_DELAY: Duration = Duration::from_millis(300);
 type DelayedStatus = (Duration, EndpointStatus);
 
 /// Returns the statuses to report for a new or changed endpoint.
-pub(super) fn for_endpoint(endpoint: &Endpoint, scenarios: &[Scenario]) -> Vec<DelayedStatus> {
+pub(crate) fn for_endpoint(endpoint: &Endpoint, scenarios: &[Scenario]) -> Vec<DelayedStatus> {
     let delayed = |delay, phase, reason| (delay, status(&endpoint.pod_uid, endpoint.generation, phase, reason));
     let now = Duration::ZERO;
     if endpoint.state() == State::Draining {
@@ -43,7 +43,7 @@ pub(super) fn for_endpoint(endpoint: &Endpoint, scenarios: &[Scenario]) -> Vec<D
 }
 
 /// Returns the status to report for a removed endpoint.
-pub(super) fn for_removal(key: &EndpointKey) -> DelayedStatus {
+pub(crate) fn for_removal(key: &EndpointKey) -> DelayedStatus {
     (Duration::ZERO, status(&key.pod_uid, key.generation, Phase::Drained, "ordered"))
 }
 

@@ -13,8 +13,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use super::ConformOptions;
-use super::replicas::accepts_replicas;
+use crate::ConformOptions;
+use crate::replicas::accepts_replicas;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum message size in bytes, the same as the supervisor's.
@@ -24,24 +24,24 @@ const ACK_QUEUE_CAPACITY: usize = 1024;
 
 /// An update from the agent, or the status with which the stream closed.
 #[derive(Debug)]
-pub(super) struct StreamEvent {
-    pub(super) slot: u32,
+pub(crate) struct StreamEvent {
+    pub(crate) slot: u32,
     /// Number of the stream, which distinguishes successive streams of a slot.
-    pub(super) stream: u64,
-    pub(super) result: Result<EndpointUpdate, Status>,
+    pub(crate) stream: u64,
+    pub(crate) result: Result<EndpointUpdate, Status>,
 }
 
 /// An open `SyncEndpoints` stream, closed on drop.
 #[derive(Debug)]
-pub(super) struct SyncStream {
-    pub(super) number: u64,
+pub(crate) struct SyncStream {
+    pub(crate) number: u64,
     acks: mpsc::Sender<SupervisorAck>,
     reader: JoinHandle<()>,
 }
 
 impl SyncStream {
     /// Connects and sends the hello. Updates from the agent are forwarded to `events`.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         options: &ConformOptions,
         slot: u32,
         number: u64,
@@ -77,7 +77,7 @@ impl SyncStream {
     }
 
     /// Sends an acknowledgement. If the stream has closed, the reader task reports it.
-    pub(super) async fn send(&self, kind: Kind) {
+    pub(crate) async fn send(&self, kind: Kind) {
         let _ = self.acks.send(SupervisorAck { kind: Some(kind) }).await;
     }
 }

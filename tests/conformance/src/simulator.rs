@@ -8,12 +8,12 @@ use nova_proto::control::{Applied, EndpointStatus, EndpointUpdate};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use super::check::Checker;
-use super::responses;
-use super::rules::Verdict;
-use super::stream::{StreamEvent, SyncStream};
-use super::view::Expectations;
-use super::{ConformOptions, Scenario};
+use crate::check::Checker;
+use crate::responses;
+use crate::rules::Verdict;
+use crate::stream::{StreamEvent, SyncStream};
+use crate::view::Expectations;
+use crate::{ConformOptions, Scenario};
 
 /// Time without messages after which the agent is considered idle.
 const IDLE_THRESHOLD: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ struct ScheduledStatus {
 }
 
 /// The simulated supervisors.
-pub(super) struct Simulator<'a> {
+pub(crate) struct Simulator<'a> {
     options: &'a ConformOptions,
     checker: Checker,
     steps: VecDeque<Step>,
@@ -55,7 +55,7 @@ pub(super) struct Simulator<'a> {
 }
 
 impl<'a> Simulator<'a> {
-    pub(super) fn new(options: &'a ConformOptions) -> Self {
+    pub(crate) fn new(options: &'a ConformOptions) -> Self {
         let cooldown = Duration::from_millis(options.cooldown_ms);
         let now = Instant::now();
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
@@ -75,7 +75,7 @@ impl<'a> Simulator<'a> {
     }
 
     /// Runs until the time limit, or until the result is known. Fails if the first connection cannot be made.
-    pub(super) async fn run(mut self) -> anyhow::Result<Vec<Verdict>> {
+    pub(crate) async fn run(mut self) -> anyhow::Result<Vec<Verdict>> {
         let deadline = self.start + Duration::from_secs(self.options.seconds);
         self.connect(0).await?;
 

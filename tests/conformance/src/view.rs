@@ -3,42 +3,43 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use nova_agent::generation::changed_immutable_field;
+use nova_agent::table::is_served_by;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, EndpointKey, EndpointUpdate, Phase, Replicas, State};
+use nova_proto::phase::PhaseReason;
+use nova_supervisor::control::convert;
 
-use super::rules::{Rule, RuleResults};
-use super::validate;
-use crate::generation::changed_immutable_field;
-use crate::table::is_served_by;
+use crate::rules::{Rule, RuleResults};
 
 /// Default drain timeout, the same as the supervisor's.
 const DRAIN_TIMEOUT_MS: u32 = 10_000;
 
 /// A pod UID and generation, which identify one boot.
-pub(super) type BootKey = (String, u64);
+pub(crate) type BootKey = (String, u64);
 
 /// Parameters that the agent is checked against.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Expectations {
+pub(crate) struct Expectations {
     /// Minimum delay before an address is reused.
-    pub(super) cooldown: Duration,
+    pub(crate) cooldown: Duration,
     /// The workload of a dedicated supervisor, or empty for a shared one.
-    pub(super) dedicated: String,
+    pub(crate) dedicated: String,
 }
 
 /// The phases reported by the simulated supervisors, and the set of connected slots.
 #[derive(Debug, Default)]
-pub(super) struct SupervisorReports {
-    pub(super) healthy: BTreeSet<BootKey>,
-    pub(super) last: BTreeMap<(BootKey, u32), Phase>,
-    pub(super) connected: BTreeSet<u32>,
+pub(crate) struct SupervisorReports {
+    pub(crate) healthy: BTreeSet<BootKey>,
+    pub(crate) last: BTreeMap<(BootKey, u32), Phase>,
+    pub(crate) connected: BTreeSet<u32>,
 }
 
 /// The changes in an update that a supervisor must respond to.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct EndpointDelta {
-    pub(super) changed: Vec<Endpoint>,
-    pub(super) removed: Vec<EndpointKey>,
+pub(crate) struct EndpointDelta {
+    pub(crate) changed: Vec<Endpoint>,
+    pub(crate) removed: Vec<EndpointKey>,
 }
 
 #[derive(Debug)]
@@ -49,7 +50,7 @@ struct TrackedEndpoint {
 
 /// The endpoint table as seen by one slot.
 #[derive(Debug, Default)]
-pub(super) struct SlotView {
+pub(crate) struct SlotView {
     /// Last revision received on the current stream.
     revision: Option<u64>,
     epoch: u64,
@@ -64,28 +65,28 @@ pub(super) struct SlotView {
 }
 
 /// The context in which an update is checked.
-pub(super) struct CheckContext<'a> {
-    pub(super) at: Duration,
-    pub(super) expected: &'a Expectations,
-    pub(super) reports: &'a SupervisorReports,
-    pub(super) results: &'a mut RuleResults,
+pub(crate) struct CheckContext<'a> {
+    pub(crate) at: Duration,
+    pub(crate) expected: &'a Expectations,
+    pub(crate) reports: &'a SupervisorReports,
+    pub(crate) results: &'a mut RuleResults,
 }
 
 impl SlotView {
-    pub(super) fn reset_stream(&mut self) {
+    pub(crate) fn reset_stream(&mut self) {
         self.revision = None;
     }
 
-    pub(super) fn live_slots(&self) -> Option<u32> {
+    pub(crate) fn live_slots(&self) -> Option<u32> {
         if self.revision.is_some() { Some(self.live_slots) } else { None }
     }
 
-    pub(super) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         self.pods.values().map(|tracked| &tracked.endpoint)
     }
 
     /// Checks and applies an update, returning its changes.
-    pub(super) fn apply(&mut self, update: &EndpointUpdate, cx: &mut CheckContext<'_>) -> EndpointDelta {
+    pub(crate) fn apply(&mut self, update: &EndpointUpdate, cx: &mut CheckContext<'_>) -> EndpointDelta {
         let EndpointUpdate { op, revision, epoch, live_slots } = update;
         let live_slots = (*live_slots).max(1);
 
@@ -179,9 +180,7 @@ impl SlotView {
             return;
         }
 
-        let diagnostics = validate::diagnostics(endpoint);
-        let violation = (!diagnostics.is_empty()).then(|| format!("{}: {diagnostics}", label(endpoint)));
-        cx.results.record(Rule::ValidEndpoints, violation);
+        cx.results.record(Rule::ValidEndpoints, rejection(endpoint));
 
         let is_foreign = !is_served_by(&cx.expected.dedicated, endpoint);
         let violation = is_foreign.then(|| format!("{} is {}", label(endpoint), endpoint.isolation));
@@ -323,4 +322,17 @@ fn ips(endpoint: &Endpoint) -> impl Iterator<Item = &str> {
 
 fn label(endpoint: &Endpoint) -> String {
     format!("{} (generation {})", endpoint.pod_uid, endpoint.generation)
+}
+
+/// Describes why the endpoint's own supervisor would reject it, if it would.
+fn rejection(endpoint: &Endpoint) -> Option<String> {
+    // Another rule covers an endpoint that is sent to the wrong supervisor.
+    let dedicated = if endpoint.isolation == "dedicated" { endpoint.workload_id.parse().ok() } else { None };
+    let error = convert::endpoint(endpoint.clone(), dedicated.as_ref()).err()?;
+
+    // The backend may be added after the endpoint, but must be present by READY.
+    if error.reason == PhaseReason::WaitingForBackend && endpoint.state() != State::Ready {
+        return None;
+    }
+    Some(format!("{}: {}: {}", label(endpoint), error.reason, error.message))
 }

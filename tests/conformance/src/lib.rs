@@ -13,21 +13,23 @@ mod responses;
 mod rules;
 mod simulator;
 mod stream;
-mod validate;
 mod view;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, ValueEnum};
+use clap::{Parser, ValueEnum};
 use nova_daemon::terminal;
 use serde::Serialize;
 
 pub use self::rules::{Outcome, Rule, Verdict};
 use simulator::Simulator;
 
-/// Options of `nova-agent conform`.
-#[derive(Debug, Clone, Args)]
+/// Check a node agent's conformance by acting as its supervisor
+///
+/// Place, restart and remove pods while the check runs.
+#[derive(Debug, Clone, Parser)]
+#[command(name = "nova-conform", version, max_term_width = 80)]
 pub struct ConformOptions {
     /// The agent's control socket; no other supervisor may be connected
     #[arg(long, value_name = "SOCKET")]

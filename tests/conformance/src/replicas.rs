@@ -4,12 +4,12 @@ use nova_proto::control::endpoint_update::Op;
 use nova_proto::ids::WorkloadKey;
 
 /// Returns whether the simulated supervisor in `slot` accepts replica addresses. Slot 1 acts as an older release.
-pub(super) fn accepts_replicas(slot: u32) -> bool {
+pub(crate) fn accepts_replicas(slot: u32) -> bool {
     slot == 0
 }
 
 /// Describes the first error in the replica addresses that `op` sends to `slot`, if any.
-pub(super) fn violation(slot: u32, op: &Op) -> Option<String> {
+pub(crate) fn violation(slot: u32, op: &Op) -> Option<String> {
     let (entries, removed) = match op {
         Op::Replicas(_) if !accepts_replicas(slot) => {
             return Some(format!("slot {slot} received a ReplicaUpdate, but did not set accepts_replicas"));

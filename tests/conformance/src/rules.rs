@@ -133,11 +133,11 @@ impl Rule {
 
 /// The first violation of each exercised rule, or `None` if it has always held.
 #[derive(Debug, Default)]
-pub(super) struct RuleResults(BTreeMap<Rule, Option<String>>);
+pub(crate) struct RuleResults(BTreeMap<Rule, Option<String>>);
 
 impl RuleResults {
     /// Records that `rule` was exercised, with its violation if any. Only the first violation is kept.
-    pub(super) fn record(&mut self, rule: Rule, violation: Option<String>) {
+    pub(crate) fn record(&mut self, rule: Rule, violation: Option<String>) {
         let first_violation = self.0.entry(rule).or_default();
         if first_violation.is_none() {
             *first_violation = violation;
@@ -145,15 +145,15 @@ impl RuleResults {
     }
 
     /// Returns whether every rule has been exercised at least once.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.0.len() == Rule::VARIANTS.len()
     }
 
-    pub(super) fn has_violation(&self) -> bool {
+    pub(crate) fn has_violation(&self) -> bool {
         self.0.values().any(Option::is_some)
     }
 
-    pub(super) fn verdicts(&self) -> Vec<Verdict> {
+    pub(crate) fn verdicts(&self) -> Vec<Verdict> {
         Rule::VARIANTS.iter().map(|rule| self.verdict(*rule)).collect()
     }
 
