@@ -10,7 +10,7 @@ const MAX_DIAGNOSTICS: usize = 200;
 const MAX_TEXT_LEN: usize = 2_000;
 
 /// An error at a location in a file.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Diagnostic {
     /// The file's path, as shown to the user.
     pub file: String,
@@ -24,6 +24,31 @@ pub struct Diagnostic {
     pub message: String,
     /// A suggested fix.
     pub remedy: String,
+    /// The kind of error, if another component has to recognize it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<DiagnosticCode>,
+}
+
+/// The kinds of [`Diagnostic`] whose remedy depends on the platform.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiagnosticCode {
+    /// `from.workload` names no known workload.
+    UnknownCaller,
+    /// `to.workload` names no known workload.
+    UnknownCallee,
+    /// The callee has no port with the name in `to.port`.
+    UnknownPort,
+    /// The rule names a credential that is not declared.
+    UnknownCredential,
+    /// The rule names an external CA that is not declared.
+    UnknownCa,
+    /// The mode of the callee's port does not suit the rule.
+    PortMode,
+    /// The protocol of the callee's port does not suit the rule.
+    PortProtocol,
+    /// `from` or `to` names no kind of peer, or several.
+    PeerKind,
 }
 
 impl fmt::Display for Diagnostic {
@@ -132,6 +157,7 @@ pub fn decode_utf8<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Report> {
         subject: String::new(),
         message: "this byte is not UTF-8".to_owned(),
         remedy: "save the file as UTF-8".to_owned(),
+        code: None,
     };
     Err(Report { problems: vec![diagnostic] })
 }

@@ -139,6 +139,14 @@ pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) 
     (table, report)
 }
 
+/// Returns the valid rows of a document, as [`parse_all`] does for its text.
+pub fn read_valid_rows(root: &yaml::Node, trust_domain: &str) -> Table {
+    let mut table = Table { trust_domain: trust_domain.to_owned(), endpoints: Vec::new() };
+    let mut reader = Reader { file: "", subject: String::new(), report: &mut Report::default() };
+    read::table(&mut reader, root, &mut table);
+    table
+}
+
 /// Returns whether `text` is a valid name for a credential, owner, external CA or proxy: 1 to 63 of `a-z`, `0-9` and
 /// `-`.
 pub fn is_plain_name(text: &str) -> bool {

@@ -108,11 +108,11 @@ impl RunOptions {
         };
 
         let external_cas = match &self.external_cas {
-            Some(path) => read_file(path)?,
-            None => "[]".to_owned(),
+            Some(path) => serde_json::from_str(&read_file(path)?).context("invalid --external-cas")?,
+            None => Vec::new(),
         };
 
-        Ok(Settings::new(self.trust_domain.clone(), approvers, self.engine, &external_cas)?)
+        Ok(Settings::new(self.trust_domain.clone(), approvers, self.engine, external_cas)?)
     }
 }
 

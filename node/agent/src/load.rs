@@ -56,7 +56,7 @@ pub(crate) fn print_diagnostics(report: &Report, consequence: &str) {
 fn diagnostic(file: &str, position: Position, subject: String, error: InvalidFieldError) -> Diagnostic {
     let Position { line, column } = position;
     let InvalidFieldError { message, remedy, .. } = error;
-    Diagnostic { file: file.to_owned(), line, column, subject, message, remedy }
+    Diagnostic { file: file.to_owned(), line, column, subject, message, remedy, code: None }
 }
 
 #[cfg(test)]

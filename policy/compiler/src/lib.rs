@@ -14,6 +14,7 @@ pub mod publish;
 pub mod review;
 pub mod rules;
 pub mod simulate;
+pub mod spec;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

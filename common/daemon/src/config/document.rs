@@ -28,7 +28,8 @@ pub fn read(path: &Path) -> Result<String, Report> {
     let bytes = files::read(path, MAX_FILE_SIZE).map_err(|error| {
         let message = format!("cannot be read: {error}");
         let remedy = "specify a configuration file that this user can read".to_owned();
-        let diagnostic = Diagnostic { file: file.clone(), line: 0, column: 0, subject: String::new(), message, remedy };
+        let diagnostic =
+            Diagnostic { file: file.clone(), line: 0, column: 0, subject: String::new(), message, remedy, code: None };
         Report { problems: vec![diagnostic] }
     })?;
     report::decode_utf8(&file, &bytes).map(str::to_owned)
@@ -135,7 +136,7 @@ impl<'a> Document<'a> {
 
         let InvalidValueError { message, remedy } = error;
         let file = self.file.display().to_string();
-        let diagnostic = Diagnostic { file, line, column, subject: key.to_owned(), message, remedy };
+        let diagnostic = Diagnostic { file, line, column, subject: key.to_owned(), message, remedy, code: None };
         self.diagnostics.borrow_mut().push((offset, diagnostic));
     }
 

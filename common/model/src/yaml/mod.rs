@@ -34,7 +34,7 @@ impl From<Span> for Position {
 }
 
 /// A node with its position.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Node {
     /// Location of the node in the file.
     pub position: Position,
@@ -43,6 +43,20 @@ pub struct Node {
 }
 
 impl Node {
+    /// Converts a value that does not come from a file. All of its nodes get `position`.
+    pub fn from_value(value: serde_json::Value, position: Position) -> Self {
+        let convert = |value| Self::from_value(value, position);
+        let value = match value {
+            serde_json::Value::Array(items) => Value::List(items.into_iter().map(convert).collect()),
+            serde_json::Value::Object(members) => {
+                Value::Map(members.into_iter().map(|(key, value)| (key, position, convert(value))).collect())
+            }
+            serde_json::Value::String(text) => Value::Scalar { text, plain: false },
+            scalar => Value::Scalar { text: scalar.to_string(), plain: true },
+        };
+        Self { position, value }
+    }
+
     /// Returns whether this is a YAML null, such as the value of a bare `key:`.
     pub fn is_null(&self) -> bool {
         let Value::Scalar { text, plain: true } = &self.value else { return false };
@@ -51,7 +65,7 @@ impl Node {
 }
 
 /// Contents of a YAML node.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub enum Value {
     /// A scalar. `plain` is true if it was not quoted.
     Scalar {

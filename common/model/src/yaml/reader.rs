@@ -1,7 +1,7 @@
 //! Typed access to YAML nodes. Errors are recorded and reading continues, so that one run reports all of them.
 
 use ipnet::IpNet;
-use nova_daemon::report::{Diagnostic, Report};
+use nova_daemon::report::{Diagnostic, DiagnosticCode, Report};
 
 use super::{Node, Position, Value};
 
@@ -38,13 +38,23 @@ impl<'n> Map<'n> {
 impl Reader<'_> {
     /// Records a diagnostic about the current subject.
     pub fn fail(&mut self, position: Position, message: impl Into<String>, remedy: impl Into<String>) {
+        self.record(None, position, message.into(), remedy.into());
+    }
+
+    /// Like [`Self::fail`], for an error that has a code.
+    pub fn fail_with(&mut self, code: DiagnosticCode, position: Position, message: impl Into<String>, remedy: &str) {
+        self.record(Some(code), position, message.into(), remedy.to_owned());
+    }
+
+    fn record(&mut self, code: Option<DiagnosticCode>, position: Position, message: String, remedy: String) {
         self.report.push(Diagnostic {
             file: self.file.to_owned(),
             line: position.line,
             column: position.column,
             subject: self.subject.clone(),
-            message: message.into(),
-            remedy: remedy.into(),
+            message,
+            remedy,
+            code,
         });
     }
 

@@ -1,4 +1,4 @@
-//! Resolves Credentials into declarations for the rule parser, and into sealed values for the nodes of their workloads.
+//! Resolves Credentials into declarations for the compiler, and into sealed values for the nodes of their workloads.
 
 mod value;
 mod vault;
@@ -9,11 +9,12 @@ use std::sync::Arc;
 use k8s_openapi::ByteString;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
-use nova_kube_api::credential::{Credential, CredentialSource, CredentialStatus};
+use nova_kube_api::credential::{Credential, CredentialSource, CredentialStatus, Declaration};
 use nova_kube_api::names::{CREDENTIAL_SECRET_TYPE, workload_id};
 use nova_kube_api::node_config::{NodeConfig, NodeConfigSpec};
 use nova_kube_api::sealed::{SealContext, SealedCredential};
 use nova_model::MAX_CREDENTIALS;
+use nova_policy::spec::{CredentialSpec, RuleSpec, RulesSpec};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
@@ -33,7 +34,7 @@ struct Resolved {
     object: Arc<Credential>,
     name: String,
     /// A rules file with only this declaration, or the reason why it is invalid.
-    declaration: Result<String, String>,
+    declaration: Result<RulesSpec, String>,
     value: Value,
     outage: Option<Outage>,
 }
@@ -90,23 +91,26 @@ impl Credentials {
         self.0.get(namespace).into_iter().flatten().map(Resolved::terms).collect()
     }
 
-    /// Returns the valid Credentials of a namespace, each with the name and text of its rules file.
-    pub(crate) fn declarations(&self, namespace: &str) -> impl Iterator<Item = (&Arc<Credential>, (String, String))> {
+    /// Returns the valid Credentials of a namespace, each with the name and contents of its rules file.
+    pub(crate) fn declarations(
+        &self,
+        namespace: &str,
+    ) -> impl Iterator<Item = (&Arc<Credential>, (String, RulesSpec))> {
         self.0.get(namespace).into_iter().flatten().filter_map(|Resolved { object, name, declaration, .. }| {
-            let text = declaration.clone().ok()?;
-            Some((object, (format!("credential/{name}"), text)))
+            let spec = declaration.clone().ok()?;
+            Some((object, (format!("credential/{name}"), spec)))
         })
     }
 
     /// Checks that a rule verifies its destination as its Credential says. With another CA, the rule's author could
     /// pose as the host.
-    pub(crate) fn check_ca(&self, namespace: &str, rule: &serde_json::Value) -> Result<(), String> {
-        let Some(name) = rule["credential"].as_str() else { return Ok(()) };
+    pub(crate) fn check_ca(&self, namespace: &str, rule: &RuleSpec) -> Result<(), String> {
+        let Some(name) = rule.credential.as_deref() else { return Ok(()) };
         let mut candidates = self.0.get(namespace).into_iter().flatten();
         let Some(credential) = candidates.find(|it| it.name == name) else { return Ok(()) };
 
         let ca = &credential.object.spec.ca;
-        if json!(ca) == rule["to"]["ca"] {
+        if *ca == rule.to.ca {
             return Ok(());
         }
 
@@ -210,15 +214,24 @@ impl Resolved {
 }
 
 /// Returns a rules file with only the declaration of `object`, or the reason why it is invalid.
-pub(crate) fn declare(object: &Credential) -> Result<String, String> {
-    let mut entry = json!(object.spec.declaration);
-    entry["name"] = json!(object.name_any());
-    entry["tenant"] = json!(object.spec.workloads.namespace);
-    entry["owner"] = json!(object.spec.declaration.owner.as_deref().unwrap_or("admin"));
+pub(crate) fn declare(object: &Credential) -> Result<RulesSpec, String> {
+    let Declaration { form, hosts, header, parameter, body, region, service, owner } = object.spec.declaration.clone();
+    let credential = CredentialSpec {
+        name: Some(object.name_any()),
+        tenant: Some(object.spec.workloads.namespace.clone()),
+        owner: Some(owner.unwrap_or_else(|| "admin".to_owned())),
+        form: Some(form),
+        hosts: Some(hosts),
+        header,
+        parameter,
+        body,
+        region,
+        service,
+    };
 
-    let text = json!({"rules": [], "credentials": [entry]}).to_string();
-    match nova_policy::rules::parse("", &text, false, &|_| Err(std::io::ErrorKind::NotFound.into())) {
-        Ok(_) => Ok(text),
+    let spec = RulesSpec { credentials: vec![credential], ..RulesSpec::default() };
+    match nova_policy::rules::validate("", &spec) {
+        Ok(_) => Ok(spec),
         Err(report) => {
             let problems: Vec<_> = report.problems.iter().map(|it| format!("{}; {}", it.message, it.remedy)).collect();
             Err(problems.join(". "))

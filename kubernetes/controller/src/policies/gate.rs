@@ -14,10 +14,10 @@ use nova_daemon::report::Report;
 use nova_kube_api::approval::{Approval, SignedChange};
 use nova_model::{Port, Table};
 use nova_policy::review::{self, Approvals, BundleSigner, Gate, Held};
-use nova_policy::rules::{self, ObjectId, Proposal, Rule, RuleSet, SourceText};
+use nova_policy::rules::{self, ObjectId, Proposal, Rule, RuleSet};
 use nova_proto::ids::PortName;
 
-use super::source::{Sources, describe, unreadable};
+use super::source::{Sources, Translated, describe, unreadable};
 use crate::pods::{Variant, is_numbered_port_name};
 
 /// Maximum size of the rules of a namespace, about 10,000 ordinary ones. It bounds the delay that one namespace can
@@ -110,25 +110,25 @@ impl NamespaceGate {
         Reviewed { rules: review.rules, stored, policies, verdicts }
     }
 
-    /// Parses the files. A Policy that is malformed or too large counts as unreadable, so all its rules keep their
+    /// Validates the files. A Policy that is malformed or too large counts as unreadable, so all its rules keep their
     /// approved form. In any other, the invalid rules count as removed: admission has accepted the edit, so its
     /// revocations must take effect.
     fn propose(&self, sources: &Sources) -> (Proposal, BTreeMap<String, Vec<String>>) {
         let approved = self.0.approved();
         let mut errors = BTreeMap::new();
-        let mut texts = select_texts(sources, &approved, &mut errors);
+        let mut selected = select_rules(sources, &approved, &mut errors);
 
-        let mut proposal = parse_sources(sources, &approved, &texts, Report::default());
+        let mut proposal = validate_sources(sources, &approved, &selected, Report::default());
         for problem in proposal.report.problems.iter().filter(|problem| sources.policies.contains_key(&problem.file)) {
             errors.entry(problem.file.clone()).or_default().push(describe(problem));
         }
         let failed: BTreeSet<_> =
             proposal.invalid.keys().filter(|id| !proposal.objects.contains_key(*id)).cloned().collect();
 
-        texts.retain(|file, _| !errors.contains_key(*file) || sources.policies[*file].is_well_formed());
-        let skipped: Vec<_> = errors.keys().map(String::as_str).filter(|file| !texts.contains_key(file)).collect();
+        selected.retain(|file, _| !errors.contains_key(*file) || sources.policies[*file].is_well_formed());
+        let skipped: Vec<_> = errors.keys().map(String::as_str).filter(|file| !selected.contains_key(file)).collect();
         if !skipped.is_empty() {
-            proposal = parse_sources(sources, &approved, &texts, unreadable(skipped));
+            proposal = validate_sources(sources, &approved, &selected, unreadable(skipped));
         }
 
         // The second pass accepts unknown references, because an unreadable file might declare them.
@@ -210,33 +210,33 @@ impl NamespaceGate {
     }
 }
 
-/// Parses the definitions, and the `texts` of the Policies.
-fn parse_sources(
+/// Validates the definitions, and the `selected` rules of the Policies.
+fn validate_sources(
     sources: &Sources,
     approved: &rules::Approved<'_>,
-    texts: &BTreeMap<&str, &str>,
+    selected: &BTreeMap<&str, &Translated>,
     unreadable: Report,
 ) -> Proposal {
-    let mut files = Vec::new();
-    for (file, text) in texts {
-        files.push(SourceText { file, text });
+    let mut specs = BTreeMap::new();
+    for (file, translated) in selected {
+        specs.insert(*file, &translated.spec);
     }
-    for (file, text) in &sources.definitions {
-        files.push(SourceText { file, text });
+    for (file, spec) in &sources.definitions {
+        specs.insert(file, spec);
     }
 
-    rules::parse_update(&files, unreadable, approved, false, &|_| Err(std::io::ErrorKind::NotFound.into()))
+    rules::validate_update(&specs, unreadable, approved)
 }
 
-/// Returns the text to parse for each Policy that fits the size limit, and adds the errors that precede parsing.
+/// Returns the rules of each Policy that fits the size limit, and adds the errors that precede validation.
 ///
 /// The rules in force are charged first, because they stay if a Policy fails. The rules for Services are charged last
 /// and fail separately, so that a Service with many targets cannot freeze a Policy.
-fn select_texts<'a>(
+fn select_rules<'a>(
     sources: &'a Sources,
     approved: &rules::Approved<'_>,
     errors: &mut BTreeMap<String, Vec<String>>,
-) -> BTreeMap<&'a str, &'a str> {
+) -> BTreeMap<&'a str, &'a Translated> {
     let mut in_force: HashMap<&str, usize> = HashMap::new();
     for (_, rule) in approved.iter().filter(|(id, _)| matches!(id, ObjectId::Rule { .. })) {
         *in_force.entry(&rule.file).or_default() += rule.source.len();
@@ -245,20 +245,20 @@ fn select_texts<'a>(
     let size_in_force = |file: &String| in_force.get(file.as_str()).copied().unwrap_or_default();
     let mut left = MAX_RULE_BYTES.saturating_sub(sources.policies.keys().map(size_in_force).sum());
 
-    let mut texts = BTreeMap::new();
+    let mut selected = BTreeMap::new();
     for (file, source) in &sources.policies {
-        let text = match &source.direct {
-            Ok(text) => text,
+        let rules = match &source.direct {
+            Ok(rules) => rules,
             Err(error) => {
                 errors.insert(file.clone(), vec![error.clone()]);
                 continue;
             }
         };
 
-        let growth = text.len().saturating_sub(size_in_force(file));
+        let growth = rules.size.saturating_sub(size_in_force(file));
         if growth <= left {
             left -= growth;
-            texts.insert(file.as_str(), text.as_str());
+            selected.insert(file.as_str(), rules);
         } else {
             let error = format!("the rules of this namespace exceed {} MiB; remove some", MAX_RULE_BYTES >> 20);
             errors.insert(file.clone(), vec![error]);
@@ -267,20 +267,20 @@ fn select_texts<'a>(
 
     for (file, source) in &sources.policies {
         let Some(expanded) = &source.expanded else { continue };
-        let Some(text) = texts.get_mut(file.as_str()) else { continue };
+        let Some(rules) = selected.get_mut(file.as_str()) else { continue };
 
-        let charged = text.len().max(size_in_force(file));
+        let charged = rules.size.max(size_in_force(file));
         match expanded {
-            Ok(expanded) if expanded.len() <= charged + left => {
-                left -= expanded.len().saturating_sub(charged);
-                *text = expanded.as_str();
+            Ok(expanded) if expanded.size <= charged + left => {
+                left -= expanded.size.saturating_sub(charged);
+                *rules = expanded;
             }
             Ok(_) => errors.entry(file.clone()).or_default().push(OVERSIZED_SERVICES_ERROR.to_owned()),
             Err(error) => errors.entry(file.clone()).or_default().push(error.clone()),
         }
     }
 
-    texts
+    selected
 }
 
 /// Records which Service port each expanded rule stands for.

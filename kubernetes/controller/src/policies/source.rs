@@ -1,20 +1,23 @@
-//! Rewrites Policies as rules files, so that `nova_policy` remains the only parser of rules.
+//! Translates each Policy to the contents of a rules file, so that `nova_policy` remains the only validator of rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kube::ResourceExt;
-use nova_daemon::report::{Diagnostic, Report};
+use nova_daemon::report::{Diagnostic, DiagnosticCode, Report};
 use nova_kube_api::names::{self, PORTS_ANNOTATION};
 use nova_kube_api::policy::Policy;
-use nova_policy::rules::{self, SourceText};
-use serde_json::{Map, Value};
+use nova_policy::rules::{self, Approved, Destination, Rule};
+use nova_policy::spec::{PortRef, RuleSpec, RulesSpec};
+use serde_json::Value;
 
 use super::service;
 use crate::pods::{label_text, numbered_port_name};
 
 /// Maximum size of a rule before a Service expands it.
 const MAX_RULE_LEN: usize = 64 << 10;
+/// Maximum length of an error that quotes a rule, in characters.
+const MAX_ERROR_LEN: usize = 2_000;
 /// Maximum size of a namespace's expanded rules that is kept in memory. The gate has a lower limit.
 const MAX_EXPANDED_LEN: usize = 4 << 20;
 
@@ -24,18 +27,26 @@ pub(crate) struct Sources {
     /// The file of each Policy, by [`file_name`].
     pub(super) policies: BTreeMap<String, Source>,
     /// The external CAs and the namespace's credentials, by file name.
-    pub(super) definitions: Vec<(String, String)>,
+    pub(super) definitions: Vec<(String, RulesSpec)>,
 }
 
 #[derive(PartialEq)]
 pub(super) struct Source {
-    /// The file without the rules for Services, or an error that precedes parsing. No Service or pod affects it.
-    pub(super) direct: Result<String, String>,
+    /// The file without the rules for Services, or an error that precedes validation. No Service or pod affects it.
+    pub(super) direct: Result<Translated, String>,
     /// The file with all rules, if some name a Service.
-    pub(super) expanded: Option<Result<String, String>>,
+    pub(super) expanded: Option<Result<Translated, String>>,
     pub(super) notes: Notes,
     /// The result of [`standalone_file`].
-    standalone: Result<String, String>,
+    standalone: Result<Translated, String>,
+}
+
+/// The rules of a Policy, without the keys that only Kubernetes has.
+#[derive(Default, PartialEq)]
+pub(super) struct Translated {
+    pub(super) spec: RulesSpec,
+    /// The size of the rules as JSON, in which the gate stores them.
+    pub(super) size: usize,
 }
 
 /// The by-products of expanding a Policy.
@@ -48,16 +59,16 @@ pub(super) struct Notes {
 }
 
 /// Replaces a rule by any number of rules, or returns the reason why it grants nothing.
-type Expander<'a> = &'a dyn Fn(Value) -> Result<Vec<Value>, String>;
+type Expander<'a> = &'a dyn Fn(RuleSpec) -> Result<Vec<RuleSpec>, String>;
 
 impl Sources {
-    pub(crate) fn new(policies: &[&Arc<Policy>], definitions: Vec<(String, String)>, expand: Expander<'_>) -> Self {
+    pub(crate) fn new(policies: &[&Arc<Policy>], definitions: Vec<(String, RulesSpec)>, expand: Expander<'_>) -> Self {
         let mut budget = MAX_EXPANDED_LEN;
         let mut files = BTreeMap::new();
         for policy in policies {
             let source = Source::new(policy, expand, budget);
-            if let Some(Ok(text)) = &source.expanded {
-                budget = budget.saturating_sub(text.len());
+            if let Some(Ok(expanded)) = &source.expanded {
+                budget = budget.saturating_sub(expanded.size);
             }
             files.insert(file_name(policy), source);
         }
@@ -68,12 +79,12 @@ impl Sources {
 
 impl Source {
     fn new(policy: &Policy, expand: Expander<'_>, budget: usize) -> Self {
-        let omit_services = |rule: Value| if service::is_named_by(&rule) { Ok(Vec::new()) } else { expand(rule) };
+        let omit_services = |rule: RuleSpec| if rule.to.service.is_some() { Ok(Vec::new()) } else { expand(rule) };
         let mut notes = Notes::default();
         let direct = rules_file(policy, &omit_services, MAX_EXPANDED_LEN, &mut notes);
 
         let mut expanded = None;
-        if policy.spec.rules.iter().any(service::is_named_by) {
+        if policy.spec.rules.iter().any(|rule| rule["to"]["service"].is_string()) {
             notes = Notes::default();
             expanded = Some(rules_file(policy, expand, budget, &mut notes));
         }
@@ -83,13 +94,13 @@ impl Source {
 
     /// Returns whether the Policy passes [`validate`], so that its errors are due to other objects.
     pub(super) fn is_well_formed(&self) -> bool {
-        self.standalone.as_ref().is_ok_and(|text| check_syntax(text).is_ok())
+        self.standalone.as_ref().is_ok_and(|file| check_syntax(&file.spec).is_ok())
     }
 }
 
 /// Checks everything about a Policy that does not depend on other objects, which may be applied after it.
 pub(crate) fn validate(policy: &Policy) -> Result<(), String> {
-    check_syntax(&standalone_file(policy)?)
+    check_syntax(&standalone_file(policy)?.spec)
 }
 
 /// Returns the namespaces that `policies` name in `from`.
@@ -104,23 +115,35 @@ pub(crate) fn service_namespaces<'a>(policies: &[&'a Arc<Policy>], own: &'a str)
     destinations.filter(|to| !to["service"].is_null()).map(|to| to["namespace"].as_str().unwrap_or(own)).collect()
 }
 
-/// Formats a diagnostic of the parser or compiler for the author of a Policy.
-pub(crate) fn describe(Diagnostic { subject, message, remedy, .. }: &Diagnostic) -> String {
+/// Formats a diagnostic of the compiler about `rule` for the author of a Policy.
+pub(crate) fn describe_mismatch(rule: &Rule, problem: &Diagnostic) -> String {
     // The compiler knows only the workloads that have pods.
-    if let Some((side, rest)) = message.split_once("unknown workload ") {
-        let account = rest.replace("in tenant", "in namespace");
-        return format!("{subject}: {side}ServiceAccount {account} has no nova pods now; check the name if it should");
-    }
+    let account = match (problem.code, &rule.from, &rule.to) {
+        (Some(DiagnosticCode::UnknownCaller), rules::Source::Workload(name), _) => {
+            format!("from: ServiceAccount \"{name}\" in namespace \"{}\"", rule.caller_tenant())
+        }
+        (Some(DiagnosticCode::UnknownCallee), _, Destination::Workload { workload, .. }) => {
+            format!("to: ServiceAccount \"{workload}\" in namespace \"{}\"", rule.callee_tenant())
+        }
+        _ => return describe(problem),
+    };
 
-    let remedy = match remedy.as_str() {
-        "declare it under credentials" => "ask an administrator to bind a Credential to this namespace".to_owned(),
-        "add it under external_cas" => "ask an administrator to add it to the chart's externalCAs".to_owned(),
-        _ if remedy.contains("port's protocol") => {
+    format!("{}: {account} has no nova pods now; check the name if it should", problem.subject)
+}
+
+/// Formats a diagnostic for the author of a Policy.
+pub(super) fn describe(Diagnostic { subject, message, remedy, code, .. }: &Diagnostic) -> String {
+    let remedy = match code {
+        Some(DiagnosticCode::UnknownCredential) => {
+            "ask an administrator to bind a Credential to this namespace".to_owned()
+        }
+        Some(DiagnosticCode::UnknownCa) => "ask an administrator to add it to the chart's externalCAs".to_owned(),
+        Some(DiagnosticCode::PortProtocol) => {
             format!("{remedy}; a Service's appProtocol or a port name such as http sets the protocol")
         }
-        _ if remedy.contains("port's mode") => format!("{remedy}; the pod annotation {PORTS_ANNOTATION} sets the mode"),
-        _ if message.contains("exactly one kind") => format!("{remedy}; `workload` names a ServiceAccount"),
-        _ if message.contains("has no port") => format!("add a containerPort or a Service for it; {remedy}"),
+        Some(DiagnosticCode::PortMode) => format!("{remedy}; the pod annotation {PORTS_ANNOTATION} sets the mode"),
+        Some(DiagnosticCode::PeerKind) => format!("{remedy}; `workload` names a ServiceAccount"),
+        Some(DiagnosticCode::UnknownPort) => format!("add a containerPort or a Service for it; {remedy}"),
         _ => remedy.clone(),
     };
 
@@ -132,122 +155,109 @@ pub(super) fn file_name(policy: &Policy) -> String {
     format!("{}#{:.8}", policy.name_any(), policy.metadata.uid.as_deref().unwrap_or_default())
 }
 
-/// Returns the report that tells the parser that `files` exist, but that their objects are unknown.
+/// Returns the report that tells the validator that `files` exist, but that their objects are unknown.
 pub(super) fn unreadable<'a>(files: impl IntoIterator<Item = &'a str>) -> Report {
-    let problems = files.into_iter().map(|file| Diagnostic {
-        file: file.to_owned(),
-        line: 0,
-        column: 0,
-        subject: String::new(),
-        message: String::new(),
-        remedy: String::new(),
-    });
+    let problems = files.into_iter().map(|file| Diagnostic { file: file.to_owned(), ..Diagnostic::default() });
     Report { problems: problems.collect() }
 }
 
 /// Returns the rules file of a Policy, with placeholders for its Services.
-fn standalone_file(policy: &Policy) -> Result<String, String> {
+fn standalone_file(policy: &Policy) -> Result<Translated, String> {
     let mut notes = Notes::default();
-    let text = rules_file(policy, &service::expand_placeholder, MAX_EXPANDED_LEN, &mut notes)?;
-    if notes.warnings.is_empty() { Ok(text) } else { Err(notes.warnings.join(". ")) }
+    let file = rules_file(policy, &service::expand_placeholder, MAX_EXPANDED_LEN, &mut notes)?;
+    if notes.warnings.is_empty() { Ok(file) } else { Err(notes.warnings.join(". ")) }
 }
 
-fn check_syntax(text: &str) -> Result<(), String> {
-    let source = SourceText { file: "policy", text };
-    let no_files = |_: &str| Err(std::io::ErrorKind::NotFound.into());
-    // With unreadable definitions, the parser accepts any name of a credential or CA.
-    let proposal = rules::parse_available(&[source], unreadable(["definitions"]), false, &no_files);
+fn check_syntax(spec: &RulesSpec) -> Result<(), String> {
+    const FILE: &str = "policy";
 
-    let problems = proposal.report.problems.iter().filter(|problem| problem.file == source.file);
+    // With unreadable definitions, the validator accepts any name of a credential or CA.
+    let proposal = rules::validate_update(&[(FILE, spec)].into(), unreadable(["definitions"]), &Approved::new());
+
+    let problems = proposal.report.problems.iter().filter(|problem| problem.file == FILE);
     let errors: Vec<_> = problems.map(describe).collect();
     if errors.is_empty() { Ok(()) } else { Err(errors.join(". ")) }
 }
 
-fn rules_file(policy: &Policy, expand: Expander<'_>, mut budget: usize, notes: &mut Notes) -> Result<String, String> {
+fn rules_file(policy: &Policy, expand: Expander<'_>, budget: usize, notes: &mut Notes) -> Result<Translated, String> {
     if let Some(key) = policy.spec.unknown.keys().next() {
         return Err(format!("unknown field spec.{key}; check its spelling and indentation"));
     }
 
     let name = policy.name_any();
     let namespace = policy.namespace().unwrap_or_default();
-    let mut lines = Vec::new();
+    let mut file = Translated::default();
     let mut origins = BTreeMap::new();
-    for (index, rule) in policy.spec.rules.iter().enumerate() {
+    for (index, written) in policy.spec.rules.iter().enumerate() {
         let invalid = |cause: &str| format!("spec.rules[{index}]: {cause}");
-        if rule.to_string().len() > MAX_RULE_LEN {
-            return Err(invalid("the rule exceeds 64 KiB; split it"));
-        }
+        let mut rule = read_rule(written, &namespace).map_err(|cause| invalid(&cause))?;
+        let id = rule.id.get_or_insert_with(|| index.to_string()).clone();
+        let origin = service::origin(&rule);
 
-        let origin = service::origin(rule);
-        let mut rule = rule.as_object().cloned().ok_or_else(|| invalid("expected an object"))?;
-        let id = rule.get("id").and_then(Value::as_str).map_or_else(|| index.to_string(), str::to_owned);
-        rule.insert("id".to_owned(), id.as_str().into());
-
-        let declared_tenant = rule.insert("tenant".to_owned(), namespace.as_str().into());
-        if declared_tenant.is_some_and(|tenant| tenant != *namespace) {
-            return Err(invalid("a rule belongs to the namespace of its Policy; remove `tenant`"));
-        }
-
-        let mut line = String::new();
-        match expand(rule.into()) {
-            Ok(rules) => {
-                for rule in rules {
-                    if let Some(origin) = &origin {
-                        origins.insert(rule_id(&name, rule["id"].as_str().unwrap_or_default()), origin.clone());
-                    }
-                    line += &translate(rule, &name).map_err(invalid)?;
-                }
+        let expanded = match expand(rule) {
+            Ok(rules) => rules,
+            Err(reason) => {
+                notes.warnings.push(format!("rule {}: {reason}", rule_id(&name, &id)));
+                continue;
             }
-            Err(reason) => notes.warnings.push(format!("rule {}: {reason}", rule_id(&name, &id))),
+        };
+
+        for mut rule in expanded {
+            let id = rule_id(&name, rule.id.as_deref().unwrap_or_default());
+            if let Some(origin) = &origin {
+                origins.insert(id.clone(), origin.clone());
+            }
+            rule.id = Some(id);
+            translate(&mut rule).map_err(invalid)?;
+
+            file.size += serde_json::to_vec(&rule).map_or(0, |json| json.len());
+            file.spec.rules.push(rule);
         }
 
-        budget = budget.checked_sub(line.len()).ok_or("the rules of this namespace are too large; remove some")?;
-        lines.push(line);
+        if file.size > budget {
+            return Err("the rules of this namespace are too large; remove some".to_owned());
+        }
     }
 
     notes.origins = origins;
-    Ok(format!("[{}]", lines.join("\n")))
+    Ok(file)
 }
 
-/// Returns a rule in the syntax of rules files, followed by a comma.
-fn translate(mut rule: Value, policy: &str) -> Result<String, &'static str> {
-    rule["id"] = rule_id(policy, rule["id"].as_str().unwrap_or_default()).into();
-    for side in ["from", "to"] {
-        if let Some(Value::Object(side)) = rule.get_mut(side) {
-            translate_side(side)?;
+/// Reads a rule of a Policy in `namespace`, and sets its tenant.
+fn read_rule(written: &Value, namespace: &str) -> Result<RuleSpec, String> {
+    if written.to_string().len() > MAX_RULE_LEN {
+        return Err("the rule exceeds 64 KiB; split it".to_owned());
+    }
+
+    let mut rule = RuleSpec::from_value(written).map_err(|error| format!("{:.MAX_ERROR_LEN$}", error.to_string()))?;
+    let declared_tenant = rule.tenant.replace(namespace.to_owned());
+    if declared_tenant.is_some_and(|tenant| tenant != namespace) {
+        return Err("a rule belongs to the namespace of its Policy; remove `tenant`".to_owned());
+    }
+
+    Ok(rule)
+}
+
+/// Replaces namespaces, ServiceAccounts, pod labels and port numbers with their names in the workload table.
+fn translate(RuleSpec { from, to, .. }: &mut RuleSpec) -> Result<(), &'static str> {
+    for (namespace, tenant) in [(&mut from.namespace, &mut from.tenant), (&mut to.namespace, &mut to.tenant)] {
+        if let Some(namespace) = namespace.take()
+            && tenant.replace(namespace).is_some()
+        {
+            return Err("`tenant` is the same as `namespace`; remove it");
         }
     }
-    Ok(format!("{rule},"))
-}
 
-fn translate_side(side: &mut Map<String, Value>) -> Result<(), &'static str> {
-    if let Some(namespace) = side.remove("namespace")
-        && side.insert("tenant".to_owned(), namespace).is_some()
-    {
-        return Err("`tenant` is the same as `namespace`; remove it");
-    }
-
-    let mut selects_pods = false;
-    if let Some(Value::String(workload)) = side.get_mut("workload") {
+    for workload in from.workload.iter_mut().chain(&mut to.workload) {
         *workload = names::workload_id(workload);
-        selects_pods = true;
+    }
+    for labels in from.labels.iter_mut().chain(&mut to.labels) {
+        *labels = labels.iter().map(|(key, value)| (label_text(key), label_text(value))).collect();
     }
 
-    if let Some(Value::Object(labels)) = side.get_mut("labels") {
-        for (key, mut value) in std::mem::take(labels) {
-            if let Value::String(text) = &mut value {
-                *text = label_text(text);
-            }
-            labels.insert(label_text(&key), value);
-        }
-        selects_pods = true;
-    }
-
-    if selects_pods
-        && let Some(port) = side.get_mut("port")
-        && let Some(number) = port.as_u64().or_else(|| port.as_str()?.parse().ok())
-    {
-        *port = numbered_port_name(number).into();
+    let selects_pods = to.workload.is_some() || to.labels.is_some();
+    if selects_pods && let Some(number) = to.port.as_ref().and_then(PortRef::number) {
+        to.port = Some(PortRef::Name(numbered_port_name(u64::from(number))));
     }
 
     Ok(())

@@ -84,7 +84,8 @@ impl<'a> BundleSigner<'a> {
     pub(super) fn new(context: &'a Context, node: &'a str, now_ms: u64) -> Self {
         let Context { settings, keys, .. } = context;
         let signer = Signer { key: &keys.signing, key_id: &keys.key_id, lifetime: LIFETIME, engine: settings.engine };
-        let common_hash = Sha256::new().chain_update(signer.digest()).chain_update(&settings.external_cas);
+        let external_cas = serde_json::to_vec(&settings.external_cas).unwrap_or_default();
+        let common_hash = Sha256::new().chain_update(signer.digest()).chain_update(external_cas);
         let common_hash = common_hash.chain_update(format!("{:?}", [settings.trust_domain.as_str(), node]));
         Self { context, node, signer, common_hash, now_ms }
     }

@@ -292,7 +292,7 @@ impl CompiledRules {
     fn new(compiled: &Compiled<'_>) -> Self {
         let mut problems: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (rule, problem) in compiled.problems() {
-            problems.entry(rule.entry.id.clone()).or_default().push(policies::describe(problem));
+            problems.entry(rule.entry.id.clone()).or_default().push(policies::describe_mismatch(rule, problem));
         }
         for messages in problems.values_mut() {
             messages.dedup();

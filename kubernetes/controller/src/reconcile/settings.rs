@@ -6,6 +6,7 @@ use nova_engine::data::NodeData;
 use nova_model::Table;
 use nova_policy::compile::Compiled;
 use nova_policy::publish::EngineKind;
+use nova_policy::spec::{ExternalCaSpec, RulesSpec};
 
 pub(crate) struct Settings {
     pub(crate) trust_domain: String,
@@ -13,22 +14,20 @@ pub(crate) struct Settings {
     pub(crate) approvers: Option<VerifyKeys>,
     pub(super) engine: EngineKind,
     /// A rules file with only the external CAs.
-    pub(super) external_cas: String,
+    pub(super) external_cas: RulesSpec,
     /// The policy data of a node without pods.
     pub(super) common_data: NodeData,
 }
 
 impl Settings {
-    /// `external_cas` is a JSON list, as in a rules file.
     pub(crate) fn new(
         trust_domain: String,
         approvers: Option<VerifyKeys>,
         engine: EngineKind,
-        external_cas: &str,
+        external_cas: Vec<ExternalCaSpec>,
     ) -> Result<Self, Report> {
-        let external_cas = format!(r#"{{"rules": [], "external_cas": {}}}"#, external_cas.trim());
-        let no_files = |_: &str| Err(std::io::Error::other("files are not supported; use `pem`"));
-        let rules = nova_policy::rules::parse("externalCAs", &external_cas, false, &no_files)?;
+        let external_cas = RulesSpec { external_cas, ..RulesSpec::default() };
+        let rules = nova_policy::rules::validate("externalCAs", &external_cas)?;
 
         let table = Table { trust_domain, endpoints: Vec::new() };
         let common_data = Compiled::new(&rules, &table).node_data("");

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nova_daemon::report::DiagnosticCode;
 use nova_model::{Port, Protocol, Workload};
 use nova_proto::ids::{PortName, TenantId, WorkloadId};
 
 use super::fleet::Fleet;
-use crate::rules::{Destination, Rule, Source, caller_kind, incompatibility};
+use crate::rules::{Destination, Incompatibility, Rule, Source, caller_kind, incompatibility};
 
 /// Maximum number of mismatches reported for one side of a rule.
 const MAX_MISMATCHES: usize = 8;
@@ -20,8 +21,16 @@ pub(super) struct Group<'a> {
     pub(super) members: Vec<usize>,
     /// The selected port, if the members are callees.
     pub(super) port: Option<PortFilter<'a>>,
-    /// The message and remedy for each workload or port that is missing or incompatible.
-    pub(super) mismatches: Vec<(String, String)>,
+    /// The first few problems with the selected workloads.
+    pub(super) mismatches: Vec<Mismatch>,
+}
+
+/// A workload or port that is missing or incompatible.
+#[derive(Clone)]
+pub(super) struct Mismatch {
+    pub(super) code: Option<DiagnosticCode>,
+    pub(super) message: String,
+    pub(super) remedy: String,
 }
 
 /// Selects the ports to which a rule applies.
@@ -98,7 +107,13 @@ impl<'a> Group<'a> {
 
         if found.is_empty() {
             let (message, remedy) = selector.no_match(fleet, tenant);
-            self.mismatches.push((format!("{}: {message}", if self.port.is_some() { "to" } else { "from" }), remedy));
+            let side = if self.port.is_some() { "to" } else { "from" };
+            let code = match selector {
+                Selector::Name(_) if self.port.is_some() => Some(DiagnosticCode::UnknownCallee),
+                Selector::Name(_) => Some(DiagnosticCode::UnknownCaller),
+                Selector::Labels(_) => None,
+            };
+            self.mismatches.push(Mismatch { code, message: format!("{side}: {message}"), remedy });
         }
 
         let Some(filter) = self.port else { return self.members = found };
@@ -125,7 +140,7 @@ impl PortFilter<'_> {
         self.rule.intercept && !self.is_audit_guard
     }
 
-    fn incompatibility(&self, port: &Port) -> Option<(&'static str, &'static str)> {
+    fn incompatibility(&self, port: &Port) -> Option<Incompatibility> {
         let as_grpc = self.is_audit_guard && port.protocol == Protocol::Http;
         incompatibility(self.rule, port.mode, if as_grpc { Protocol::Grpc } else { port.protocol })
     }
@@ -161,18 +176,20 @@ impl PortFilter<'_> {
         format!("{}({:?},{block}{intercept}{numbers}{own})", self.name, caller_kind(rule))
     }
 
-    /// Returns a message and a remedy if the workload lacks the port, or if the rule is invalid for one replica's port.
-    fn mismatch(&self, fleet: &Fleet<'_>, index: usize) -> Option<(String, String)> {
+    /// Returns a mismatch if the workload lacks the port, or if the rule is invalid for one replica's port.
+    fn mismatch(&self, fleet: &Fleet<'_>, index: usize) -> Option<Mismatch> {
         let id = &fleet.workload(index).id;
         let name = self.name.as_str();
         if let Some(number) = self.unlisted_number(fleet, index) {
             let message = format!("port {name} of {id} has the number {number}, which is not in port_numbers");
-            return Some((message, "add the number, or approve the held change that adds it".to_owned()));
+            let remedy = "add the number, or approve the held change that adds it".to_owned();
+            return Some(Mismatch { code: None, message, remedy });
         }
 
         if fleet.ports(index, name).next().is_some() {
-            let (message, remedy) = fleet.ports(index, name).find_map(|port| self.incompatibility(port))?;
-            return Some((format!("port {name} of {id} {message}"), remedy.to_owned()));
+            let cause = fleet.ports(index, name).find_map(|port| self.incompatibility(port))?;
+            let message = format!("port {name} of {id} {}", cause.message);
+            return Some(Mismatch { code: Some(cause.code), message, remedy: cause.remedy.to_owned() });
         }
 
         let mut seen = BTreeSet::new();
@@ -181,7 +198,8 @@ impl PortFilter<'_> {
             names if names.is_empty() => format!("add a port to the endpoint of {id}"),
             names => format!("ports of {id}: {names}"),
         };
-        Some((format!("to: workload {id} has no port {name:?}"), remedy))
+        let message = format!("to: workload {id} has no port {name:?}");
+        Some(Mismatch { code: Some(DiagnosticCode::UnknownPort), message, remedy })
     }
 }
 

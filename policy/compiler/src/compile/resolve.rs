@@ -8,7 +8,7 @@ use nova_proto::ids::TenantId;
 use super::budget::Budget;
 use super::conflicts::Conflicts;
 use super::fleet::Fleet;
-use super::groups::{Group, Groups};
+use super::groups::{Group, Groups, Mismatch};
 use crate::rules::{PeerPattern, PeerTenant, Rule, Source, is_foreign_uri};
 
 /// A rule with the groups that it connects. A group is `None` if that side is not a workload.
@@ -90,8 +90,8 @@ impl<'a> Resolution<'a> {
         let callees = self.groups.callees(fleet, rule, false);
         let resolved = Resolved { rule, callers, callees, is_disabled: false };
         let mismatches: Vec<_> = self.sides(&resolved).flat_map(|group| group.mismatches.clone()).collect();
-        for (message, remedy) in mismatches {
-            self.report(rule, message, remedy);
+        for Mismatch { code, message, remedy } in mismatches {
+            self.problems.push((rule, Diagnostic { code, ..rule.diagnostic(message, remedy) }));
         }
 
         if let Source::External { name: PeerPattern::Uri(uri), .. } = &rule.from

@@ -213,7 +213,7 @@ pub(super) fn problem(path: &Path, cause: &str) -> Diagnostic {
     let file = path.display().to_string();
     let message = format!("failed to load: {cause}");
     let remedy = "repair it; until then it changes nothing".to_owned();
-    Diagnostic { file, line: 0, column: 0, subject: String::new(), message, remedy }
+    Diagnostic { file, line: 0, column: 0, subject: String::new(), message, remedy, code: None }
 }
 
 fn list(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {

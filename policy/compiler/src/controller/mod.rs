@@ -150,6 +150,7 @@ fn wanted_bundles(table: &Table, nodes: &[NodeId], status: &mut Status) -> BTree
                 subject: format!("node {:?}", row.node.as_deref().unwrap_or_default()),
                 message: error.to_string(),
                 remedy: "rename the node; it gets no bundle".to_owned(),
+                code: None,
             }),
             None => {}
         }

@@ -16,17 +16,22 @@ pub(super) fn restore_rows(text: &str, valid: &Table, last: &str) -> Option<(Tab
     let last = parse(last)?;
     let rows = merge(rows_of(&root), valid, rows_of(&last))?;
 
-    // The first line has the other keys, and each further line has one row.
-    let settings = ["trust_domain", "socket_policies"].into_iter();
-    let settings = settings.filter_map(|key| Some(format!("{key}: {}, ", to_flow(member(&root, key)?))));
-    let lines = rows.iter().map(|(_, row)| format!(" {},\n", to_flow(row)));
-    let merged = format!("{{{}endpoints: [\n{} ]}}\n", settings.collect::<String>(), lines.collect::<String>());
-    let (mut table, _) = nova_model::parse_all("", &merged, DEV_TRUST_DOMAIN);
-    for row in &mut table.endpoints {
-        // Later diagnostics must point into the user's file.
-        row.position = rows.get(row.position.line.checked_sub(2)?)?.0;
+    // Later diagnostics must point into the user's file.
+    let rows = rows.into_iter().map(|(position, row)| Node { position, value: row.value.clone() });
+    let position = root.position;
+    let endpoints = Node { position, value: Value::List(rows.collect()) };
+
+    let mut members = Vec::new();
+    for key in ["trust_domain", "socket_policies"] {
+        if let Some(setting) = member(&root, key) {
+            members.push((key.to_owned(), position, setting.clone()));
+        }
     }
-    (table.endpoints.len() > valid.endpoints.len()).then_some((table, merged))
+    members.push(("endpoints".to_owned(), position, endpoints));
+
+    let merged = Node { position, value: Value::Map(members) };
+    let table = nova_model::read_valid_rows(&merged, DEV_TRUST_DOMAIN);
+    if table.endpoints.len() > valid.endpoints.len() { Some((table, to_flow(&merged) + "\n")) } else { None }
 }
 
 /// Returns the rows to use, each with its position in `current`, or `None` if all rows are valid.

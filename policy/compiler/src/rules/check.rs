@@ -1,6 +1,7 @@
 //! Rule validation that does not depend on the set of workloads.
 
 use ipnet::IpNet;
+use nova_daemon::report::DiagnosticCode;
 use nova_engine::condition;
 use nova_engine::condition::DestinationKind;
 use nova_engine::data::UpstreamTls;
@@ -93,7 +94,8 @@ pub(crate) fn is_foreign_uri(uri: &UriPattern, trust_domain: &str) -> bool {
 
 fn check_ca_exists(reader: &mut Reader<'_>, rule: &Rule, ca: &str, cas: &[ExternalCa]) {
     if !cas.iter().any(|candidate| candidate.name == ca) {
-        reader.fail(rule.position, format!("unknown external CA {ca:?}"), "add it under external_cas");
+        let message = format!("unknown external CA {ca:?}");
+        reader.fail_with(DiagnosticCode::UnknownCa, rule.position, message, "add it under external_cas");
     }
 }
 
@@ -142,7 +144,8 @@ fn check_credential(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
 
     let declared = set.credentials.get(name);
     if declared.is_none() {
-        reader.fail(rule.position, format!("credential {name:?} is not declared"), "declare it under credentials");
+        let message = format!("credential {name:?} is not declared");
+        reader.fail_with(DiagnosticCode::UnknownCredential, rule.position, message, "declare it under credentials");
     }
 
     if declared.is_some_and(|entry| entry.tenant != rule.tenant.as_str()) {

@@ -179,6 +179,14 @@ impl Claim {
     fn diagnostic(&self, message: String, remedy: &str) -> Diagnostic {
         let Position { line, column } = self.position;
         let subject = self.subject.clone();
-        Diagnostic { file: self.file.to_string(), line, column, subject, message, remedy: remedy.to_owned() }
+        Diagnostic {
+            file: self.file.to_string(),
+            line,
+            column,
+            subject,
+            message,
+            remedy: remedy.to_owned(),
+            code: None,
+        }
     }
 }

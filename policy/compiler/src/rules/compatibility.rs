@@ -1,6 +1,7 @@
 //! The table of caller kinds and request blocks that each port mode and protocol supports. A test keeps the
 //! documentation in sync with it.
 
+use nova_daemon::report::DiagnosticCode;
 use nova_model::{Mode, Protocol};
 
 use super::{Rule, Source};
@@ -58,12 +59,24 @@ pub(crate) fn caller_kind(rule: &Rule) -> CallerKind {
     }
 }
 
-/// Returns a message and a remedy if `rule` is incompatible with a port's mode and protocol.
-pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Option<(&'static str, &'static str)> {
+/// The reason why a rule cannot apply to a port.
+pub(crate) struct Incompatibility {
+    pub(crate) code: DiagnosticCode,
+    /// The rest of a sentence that starts with the port.
+    pub(crate) message: &'static str,
+    pub(crate) remedy: &'static str,
+}
+
+/// Checks `rule` against a port's mode and protocol.
+pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Option<Incompatibility> {
     let row = PORT_SUPPORT.iter().find(|row| (row.mode, row.protocol) == (mode, protocol))?;
     let caller = caller_kind(rule);
     if !row.from.contains(&caller) {
-        return Some(match (caller, mode) {
+        let code = match (caller, mode) {
+            (CallerKind::Token, Mode::Tls) => DiagnosticCode::PortProtocol,
+            _ => DiagnosticCode::PortMode,
+        };
+        let (message, remedy) = match (caller, mode) {
             (CallerKind::Workload | CallerKind::External, _) => (
                 "does not request a client certificate, so it cannot identify its caller",
                 "set the port's mode to mtls, or use a cidr in `from`",
@@ -79,7 +92,8 @@ pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Op
             (CallerKind::Token, Mode::Tls) => {
                 ("has protocol tcp, so tokens are never read", "set the port's protocol to http or grpc")
             }
-        });
+        };
+        return Some(Incompatibility { code, message, remedy });
     }
 
     let block = if rule.grpc { "grpc" } else { "http" };
@@ -87,11 +101,12 @@ pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Op
         return None;
     }
 
-    Some(match (protocol, rule.grpc) {
+    let (message, remedy) = match (protocol, rule.grpc) {
         (Protocol::Tcp, _) => (
             "has protocol tcp: requests are not parsed, so the http block never matches",
             "set the port's protocol to http, or drop the block",
         ),
         _ => ("has protocol http, not grpc", "set the port's protocol to grpc, or use an http block instead of grpc"),
-    })
+    };
+    Some(Incompatibility { code: DiagnosticCode::PortProtocol, message, remedy })
 }

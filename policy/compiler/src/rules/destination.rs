@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use nova_daemon::report::DiagnosticCode;
 use nova_model::yaml::{Map, Node, Reader};
 use nova_proto::ids::PortName;
 
@@ -65,7 +66,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> 
         (None, None, None, Some(node)) => read_cidr(reader, &map, node),
         _ => {
             let remedy = "specify one of workload, labels, external, cidr";
-            reader.fail(map.position, "to must have exactly one kind", remedy);
+            reader.fail_with(DiagnosticCode::PeerKind, map.position, "to must have exactly one kind", remedy);
             None
         }
     }

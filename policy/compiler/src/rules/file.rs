@@ -55,8 +55,13 @@ impl<'a> Collector<'a> {
     pub(super) fn add(&mut self, SourceText { file: name, text }: SourceText<'_>) {
         let mut report = Report::default();
         let root = yaml::parse(name, text, &mut report);
+        self.add_document(name, root.as_ref(), report);
+    }
+
+    /// Adds the objects of a document, whose syntax errors are in `report`.
+    pub(super) fn add_document(&mut self, name: &str, root: Option<&Node>, mut report: Report) {
         let mut reader = Reader { file: name, subject: String::new(), report: &mut report };
-        let sections = root.as_ref().and_then(|root| read_sections(&mut reader, root)).unwrap_or_default();
+        let sections = root.and_then(|root| read_sections(&mut reader, root)).unwrap_or_default();
         let rules = sections.rules.map_or(&[][..], |list| reader.list(list, "rules", MAX_RULES));
         let is_well_formed = reader.report.is_empty();
 
@@ -81,7 +86,10 @@ impl<'a> Collector<'a> {
         for problem in claims::resolve(std::mem::take(&mut self.claims), approved, &mut self.proposal) {
             self.reports.entry(problem.file.clone()).or_default().append(Report { problems: vec![problem] });
         }
-        self.finish()
+
+        let mut proposal = self.finish();
+        proposal.report.sort();
+        proposal
     }
 
     /// Returns the proposal. Claims that were not resolved are taken as they are.

@@ -17,7 +17,7 @@ mod tenants;
 pub(crate) use check::is_foreign_uri;
 pub(crate) use claims::CaKeys;
 pub use compatibility::{CallerKind, PORT_SUPPORT, PortSupport};
-pub(crate) use compatibility::{caller_kind, incompatibility};
+pub(crate) use compatibility::{Incompatibility, caller_kind, incompatibility};
 pub(crate) use parse::MAX_REVOKED_PROFILES;
 pub use proposal::{Approved, Declaration, ObjectId, ParseObjectIdError, PartialRuleId, Proposal, SourceText};
 
@@ -31,6 +31,8 @@ use nova_engine::data::{AppCredentials, CredentialEntry, UpstreamTls};
 use nova_model::host::Host;
 use nova_model::yaml::Position;
 use nova_proto::ids::{PortName, SpiffeId, TenantId, WorkloadId, WorkloadKey};
+
+use crate::spec::RulesSpec;
 
 /// Maximum number of rules in one file.
 pub const MAX_RULES: usize = 100_000;
@@ -117,7 +119,7 @@ impl Rule {
     pub(crate) fn diagnostic(&self, message: String, remedy: String) -> Diagnostic {
         let Position { line, column } = self.position;
         let subject = format!("rule {}", self.entry.id);
-        Diagnostic { file: self.file.to_string(), line, column, subject, message, remedy }
+        Diagnostic { file: self.file.to_string(), line, column, subject, message, remedy, code: None }
     }
 }
 
@@ -287,9 +289,24 @@ pub fn parse_update(
         collector.add(source);
     }
 
-    let mut proposal = collector.resolve(unreadable, approved);
-    proposal.report.sort();
-    proposal
+    collector.resolve(unreadable, approved)
+}
+
+/// Validates `spec` as [`parse`] does a rules file named `file`. The line of a diagnostic is the number of its rule.
+pub fn validate(file: &str, spec: &RulesSpec) -> Result<RuleSet, Report> {
+    let specs = BTreeMap::from([(file, spec)]);
+    let Proposal { rules, report, .. } = validate_update(&specs, Report::default(), &Approved::new());
+    report.into_result().map(|()| rules)
+}
+
+/// Like [`parse_update`], for specs by file name.
+pub fn validate_update(specs: &BTreeMap<&str, &RulesSpec>, unreadable: Report, approved: &Approved<'_>) -> Proposal {
+    let mut collector = file::Collector::new(false, &|_| Err(std::io::ErrorKind::NotFound.into()));
+    for (file, spec) in specs {
+        collector.add_document(file, Some(&spec.to_document()), Report::default());
+    }
+
+    collector.resolve(unreadable, approved)
 }
 
 /// Rebuilds objects that were valid before, in the given order. Their references are not checked.

@@ -8,9 +8,10 @@ use nova_daemon::report::Report;
 use nova_model::yaml;
 use nova_model::yaml::{Node, Value};
 use regex::Regex;
-use serde_json::{Map, Value as Json};
+use serde_json::{Map, Value as Json, json};
 
 use super::{credentials, destination, parse, requests};
+use crate::spec::{RuleSpec, RulesSpec, ShapeError};
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, data};
 
 const PREAMBLE: &str = "external_cas: [{name: p, pem_file: p}]
@@ -110,6 +111,58 @@ fn agrees_with_parser() {
     }
 
     assert!(conforms(&schema, CASE_RULES) && conforms(&schema, "[]") && !conforms(&schema, "rules: 1"));
+}
+
+#[test]
+fn specs_validate_like_files() {
+    // With an unreadable file, any credential or CA may exist.
+    let unreadable = || Report { problems: vec![Default::default()] };
+    for rule in VALID_RULES.into_iter().chain(MALFORMED_RULES) {
+        let text = &format!("[{{id: r, tenant: t, {rule}}}]");
+        let from_file =
+            super::parse_available(&[super::SourceText { file: "f", text }], unreadable(), false, &|_| Ok(Vec::new()));
+        assert_eq!(from_file.objects.len(), usize::from(VALID_RULES.contains(&rule)), "{rule}");
+
+        let written = to_value(&yaml::parse("f", text, &mut Report::default()).unwrap());
+        let spec = RulesSpec { rules: RuleSpec::from_value(&written[0]).into_iter().collect(), ..RulesSpec::default() };
+        let from_spec = super::validate_update(&[("f", &spec)].into(), unreadable(), &super::Approved::new());
+        assert_eq!(from_spec.objects, from_file.objects, "{rule}");
+    }
+}
+
+#[test]
+fn spec_has_every_key_and_rejects_null() {
+    let schema = schema();
+    for block in ["rule", "from", "to", "http", "grpc"] {
+        let keys = schema["$defs"][block]["properties"].as_object().unwrap().keys();
+        for key in keys.filter(|key| !matches!(key.as_str(), "from" | "to")) {
+            let mut rule = json!({"from": {}, "to": {}});
+            let parent = if block == "rule" { &mut rule } else { &mut rule[block] };
+            parent[key] = Json::Null;
+
+            let result = RuleSpec::from_value(&rule);
+            assert!(matches!(&result, Err(ShapeError::NoValue(path)) if path.ends_with(key)), "{key}: {result:?}");
+        }
+    }
+}
+
+#[test]
+fn diagnostics_have_codes() {
+    use nova_daemon::report::DiagnosticCode::*;
+
+    for (code, rule) in [
+        (UnknownCaller, "from: {workload: nobody}, to: {workload: service-a, port: https}"),
+        (UnknownCallee, "from: {workload: x}, to: {workload: nobody, port: https}"),
+        (UnknownPort, "from: {workload: x}, to: {workload: service-a, port: none}"),
+        (UnknownCa, "from: {workload: x}, to: {external: a.test, port: 443, ca: c}"),
+        (UnknownCredential, "from: {workload: x}, to: {external: a.test, port: 443}, http: {}, credential: c"),
+        (PortMode, "from: {cidr: 10.0.0.0/8}, to: {workload: service-a, port: https}"),
+        (PortProtocol, "from: {workload: x}, to: {workload: service-a, port: https}, grpc: {services: [o.O]}"),
+        (PeerKind, "from: {}, to: {workload: service-a, port: https}"),
+    ] {
+        let report = data(&format!("[{{id: r, tenant: t, {rule}}}]"), CASE_WORKLOADS, "node-1").unwrap_err();
+        assert_eq!(report.problems[0].code, Some(code), "{report}");
+    }
 }
 
 #[test]
@@ -215,6 +268,15 @@ fn has_type(kind: &str, node: &Node) -> bool {
         ("boolean", Value::Scalar { text, plain: true }) => text == "true" || text == "false",
         ("object" | "array" | "string" | "boolean", _) => false,
         _ => panic!("unsupported schema type {kind:?}"),
+    }
+}
+
+fn to_value(node: &Node) -> Json {
+    match &node.value {
+        _ if node.is_null() => Json::Null,
+        Value::Scalar { text, .. } => serde_json::from_str(text).unwrap_or_else(|_| json!(text)),
+        Value::List(items) => items.iter().map(to_value).collect(),
+        Value::Map(members) => members.iter().map(|(key, _, value)| (key.clone(), to_value(value))).collect(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Parses the `from` side of a rule.
 
+use nova_daemon::report::DiagnosticCode;
 use nova_engine::condition::{Block, RuleEntry};
 use nova_model::yaml::{Map, Node, Reader};
 use nova_proto::ids::{SpiffeId, WorkloadId};
@@ -33,7 +34,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -
         _ => {
             let remedy = "specify one of workload, labels, external_ca, jwt or cidr; a cidr can also be combined with \
                  any of them";
-            reader.fail(map.position, "from must have exactly one kind", remedy);
+            reader.fail_with(DiagnosticCode::PeerKind, map.position, "from must have exactly one kind", remedy);
             None
         }
     }

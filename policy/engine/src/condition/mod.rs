@@ -7,7 +7,7 @@
 //! ```
 //! Each condition is one module that implements all of the above. The rest of the crate iterates over [`ALL`] and never
 //! names a condition. To add one, write the module, list it in [`ALL`], add its fields to [`RuleEntry`] and mirror it
-//! in the Rego policy and in `nova_policy::review`. Property tests check that the two agree.
+//! in the Rego policy, `nova_policy::spec` and `nova_policy::review`. Property tests check that they agree.
 
 mod icmp;
 mod methods;
@@ -51,7 +51,7 @@ pub const ALL: [&dyn Condition; 7] = [
 pub struct RuleEntry {
     /// Rule ID from the rules file.
     pub id: String,
-    /// Position in the rules file, unique within the bundle. The matching rule with the lowest rank wins.
+    /// Position in the rules file, unique among the rules of a workload. The matching rule with the lowest rank wins.
     pub rank: u32,
     /// Set if the rule has no `http` block. It then matches every request and also allows opaque streams.
     #[serde(skip_serializing_if = "Not::not")]

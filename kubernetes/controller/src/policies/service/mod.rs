@@ -16,16 +16,14 @@ use k8s_openapi::api::core::v1::ServicePort;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use nova_kube_api::names;
 use nova_policy::rules::{PeerTenant, Rule};
-use serde_json::{Value, json};
+use nova_policy::spec::{DestinationSpec, PortRef, RuleSpec, TlsMode, Transport};
+use serde_json::json;
 
 use super::select::Selector;
 use crate::pods::{Backends, ServiceInfo, Workloads};
 
 /// The ranges of a headless Service's addresses. Listing its pods instead would change the rule with every restart.
 const PRIVATE_RANGES: [&str; 4] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"];
-/// Settings that apply only to a destination outside nova, as JSON pointers.
-const OUTSIDE_ONLY: [&str; 8] =
-    ["/credential", "/app_credentials", "/get_body", "/tls", "/sni", "/to/ca", "/to/addresses", "/to/via"];
 /// Maximum rules that one rule expands to. Another namespace may choose the Service's pods.
 const MAX_TARGETS: usize = 32;
 /// Length of an [`origin`], in hex digits.
@@ -39,13 +37,13 @@ struct Target<'a> {
 }
 
 /// Expands a rule of a Policy in `namespace`. The error says why the rule grants nothing.
-pub(crate) fn expand(rule: Value, namespace: &str, workloads: &Workloads) -> Result<Vec<Value>, String> {
-    let to = &rule["to"];
-    let Some(name) = to["service"].as_str() else { return Ok(vec![rule]) };
+pub(crate) fn expand(rule: RuleSpec, namespace: &str, workloads: &Workloads) -> Result<Vec<RuleSpec>, String> {
+    let to = &rule.to;
+    let Some(name) = to.service.as_deref() else { return Ok(vec![rule]) };
 
     check_settings(&rule, name)?;
 
-    let owner = to["namespace"].as_str().unwrap_or(namespace);
+    let owner = to.namespace.as_deref().unwrap_or(namespace);
     let (owner, name) = follow_alias(workloads, namespace, owner, name);
     let target = Target::find(workloads, owner, name);
 
@@ -66,47 +64,40 @@ pub(crate) fn expand(rule: Value, namespace: &str, workloads: &Workloads) -> Res
     };
 
     for (rule, number) in rules.iter_mut().zip(1..).skip(1) {
-        rule["id"] = format!("{}.{number}", rule["id"].as_str().unwrap_or_default()).into();
+        rule.id = Some(format!("{}.{number}", rule.id.as_deref().unwrap_or_default()));
     }
 
     Ok(rules)
 }
 
-/// Expands a rule as if its Service existed and suited it, so that the parser can check everything else.
-pub(super) fn expand_placeholder(rule: Value) -> Result<Vec<Value>, String> {
-    let to = &rule["to"];
-    let Some(name) = to["service"].as_str() else { return Ok(vec![rule]) };
+/// Expands a rule as if its Service existed and suited it, so that the validator can check everything else.
+pub(super) fn expand_placeholder(rule: RuleSpec) -> Result<Vec<RuleSpec>, String> {
+    let to = &rule.to;
+    let Some(name) = to.service.as_deref() else { return Ok(vec![rule]) };
     check_settings(&rule, name)?;
 
-    let is_named = to["port"].as_str().is_some_and(|port| port.contains(char::is_alphabetic));
-    let port = if is_named { Some(443) } else { port_number(to) };
+    let port = match &to.port {
+        Some(PortRef::Name(name)) if name.contains(char::is_alphabetic) => Some(443),
+        _ => port_number(to),
+    };
     let port = port.ok_or("to.port is missing or invalid; set it to the number or name of a Service port")?;
 
-    let has = |key| rule.pointer(key).is_some();
-    let is_tcp = to.get("protocol").is_none_or(|protocol| protocol == "tcp");
-    let destination = if !is_tcp || OUTSIDE_ONLY.into_iter().any(has) || has("/http/literal_paths") {
-        json!({"external": "service.namespace.svc", "port": port})
+    let is_tcp = matches!(to.protocol, None | Some(Transport::Tcp));
+    let has_literal_paths = rule.http.as_ref().is_some_and(|http| http.literal_paths.is_some());
+    if !is_tcp || outside_only_key(&rule).is_some() || has_literal_paths {
+        Ok(vec![to_host(&rule, "service.namespace.svc", port)])
     } else {
-        json!({"workload": "service", "namespace": to["namespace"], "port": port, "protocol": null})
-    };
-    Ok(vec![with_destination(&rule, &destination)])
+        Ok(vec![to_workload(&rule, "service", to.namespace.as_deref(), port)])
+    }
 }
 
 /// Returns a digest of the settings that select the destinations of a rule, or `None` if it names no Service.
-pub(super) fn origin(rule: &Value) -> Option<String> {
-    if !is_named_by(rule) {
-        return None;
-    }
+pub(super) fn origin(rule: &RuleSpec) -> Option<String> {
+    rule.to.service.as_ref()?;
 
-    let is_outside_only = OUTSIDE_ONLY.into_iter().any(|key| rule.pointer(key).is_some());
-    let mut settings = json!([rule["to"], rule["tls"], is_outside_only]);
+    let mut settings = json!([rule.to, rule.tls, outside_only_key(rule).is_some()]);
     settings.sort_all_objects();
     Some(names::hashed_label(&settings.to_string(), ORIGIN_LEN))
-}
-
-/// Returns whether the destination of `rule` is a Service.
-pub(super) fn is_named_by(rule: &Value) -> bool {
-    rule["to"]["service"].is_string()
 }
 
 /// Returns the namespaces of the Services that the `ExternalName` Services of `namespace` may refer to.
@@ -146,7 +137,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    fn rules(&self, rule: &Value, own: &str) -> Result<Vec<Value>, String> {
+    fn rules(&self, rule: &RuleSpec, own: &str) -> Result<Vec<RuleSpec>, String> {
         if self.info.external_name.is_some() && self.namespace != own {
             return Err(
                 "is an ExternalName, which its namespace could point anywhere; create one in this namespace".into()
@@ -156,13 +147,13 @@ impl<'a> Target<'a> {
             return Err("is ignored, because its namespace has too many Services; delete some".to_owned());
         }
 
-        let from = &rule["from"];
-        let is_udp = rule["to"]["protocol"] == "udp";
-        let outside_key = OUTSIDE_ONLY.into_iter().find(|key| rule.pointer(key).is_some());
+        let from = &rule.from;
+        let is_udp = rule.to.protocol == Some(Transport::Udp);
+        let outside_key = outside_only_key(rule);
         let mut rules = if is_udp || outside_key.is_some() { Vec::new() } else { self.workload_rules(rule, own)? };
 
-        let is_own_caller = !(from["workload"].is_null() && from["labels"].is_null())
-            && ["namespace", "tenant"].iter().all(|key| from[*key].as_str().is_none_or(|name| name == own));
+        let is_own_caller = (from.workload.is_some() || from.labels.is_some())
+            && from.namespace.iter().chain(&from.tenant).all(|name| name == own);
         if is_own_caller && (self.info.backends.is_empty() || self.info.has_other_pods) {
             rules.push(self.outside_rule(rule)?);
         }
@@ -173,21 +164,21 @@ impl<'a> Target<'a> {
             Err("selects no nova pod; set runtimeClassName on its pods".into())
         } else if is_udp {
             Err("selects nova pods, which accept only TCP; remove `protocol`".to_owned())
-        } else if let Some(key) = outside_key.and_then(|key| key.rsplit('/').next()) {
+        } else if let Some(key) = outside_key {
             Err(format!("selects nova pods, to which `{key}` does not apply; remove it"))
         } else {
             Err("has a targetPort that none of its pods declares; add the containerPort".to_owned())
         }
     }
 
-    fn workload_rules(&self, rule: &Value, own: &str) -> Result<Vec<Value>, String> {
-        let declared = self.declared_port(&rule["to"]);
+    fn workload_rules(&self, rule: &RuleSpec, own: &str) -> Result<Vec<RuleSpec>, String> {
+        let declared = self.declared_port(&rule.to);
         let backends = &self.info.backends;
         let mut targets = BTreeSet::new();
         for backend in backends {
             let port = match declared {
                 Some(declared) => backend.ports.get(&declared.port.to_string()).copied(),
-                None => Some(self.direct_port(&rule["to"])?),
+                None => Some(self.direct_port(&rule.to)?),
             };
             if let Some(port) = port {
                 targets.insert((&backend.workload, port));
@@ -199,53 +190,48 @@ impl<'a> Target<'a> {
         }
 
         let namespace = if self.namespace == own { None } else { Some(self.namespace) };
-        let protocol = rule["to"].get("protocol").filter(|protocol| *protocol != "tcp");
-
-        let mut rules = Vec::with_capacity(targets.len());
-        for (workload, port) in targets {
-            let destination = json!({"workload": workload, "namespace": namespace, "port": port, "protocol": protocol});
-            rules.push(with_destination(rule, &destination));
-        }
-        Ok(rules)
+        Ok(targets.into_iter().map(|(workload, port)| to_workload(rule, workload, namespace, port)).collect())
     }
 
-    fn outside_rule(&self, rule: &Value) -> Result<Value, String> {
+    fn outside_rule(&self, rule: &RuleSpec) -> Result<RuleSpec, String> {
         let ServiceInfo { cluster_ips, external_name, .. } = self.info;
         let is_headless = cluster_ips.is_empty() && external_name.is_none();
-        let port = match self.declared_port(&rule["to"]) {
+        let port = match self.declared_port(&rule.to) {
             Some(ServicePort { target_port: Some(IntOrString::Int(target)), .. }) if is_headless => *target,
             Some(declared) => declared.port,
-            None => self.direct_port(&rule["to"])?,
+            None => self.direct_port(&rule.to)?,
         };
 
         let host = external_name.clone().unwrap_or_else(|| format!("{}.{}.svc", self.name, self.namespace));
-        let mut rule = with_destination(rule, &json!({"external": host.trim_end_matches('.'), "port": port}));
-        if external_name.is_none() && rule["to"].get("addresses").is_none() {
+        let mut rule = to_host(rule, host.trim_end_matches('.'), port);
+        if external_name.is_none() && rule.to.addresses.is_none() {
             let exact = cluster_ips.iter().filter_map(|ip| ip.parse::<IpAddr>().ok());
             let exact: Vec<_> = exact.map(|ip| format!("{ip}/{}", if ip.is_ipv4() { 32 } else { 128 })).collect();
-            rule["to"]["addresses"] = if is_headless { json!(PRIVATE_RANGES) } else { exact.into() };
+            rule.to.addresses = Some(if is_headless { PRIVATE_RANGES.map(str::to_owned).into() } else { exact });
         }
 
         // For an external host, the default is to add TLS. Most Services speak plain HTTP.
-        let has = |key| rule.pointer(key).is_some();
-        if (has("/http") || has("/grpc")) && port != 443 && !["/tls", "/credential", "/to/ca"].into_iter().any(has) {
-            rule["tls"] = "none".into();
+        let is_inspected = rule.http.is_some() || rule.grpc.is_some();
+        let implies_tls = port == 443 || rule.credential.is_some() || rule.to.ca.is_some();
+        if is_inspected && !implies_tls && rule.tls.is_none() {
+            rule.tls = Some(TlsMode::None);
         }
 
         Ok(rule)
     }
 
     /// Returns the Service's port that has the rule's protocol, and its port's number or name.
-    fn declared_port(&self, to: &Value) -> Option<&'a ServicePort> {
-        let protocol = if to["protocol"] == "udp" { "UDP" } else { "TCP" };
+    fn declared_port(&self, to: &DestinationSpec) -> Option<&'a ServicePort> {
+        let protocol = if to.protocol == Some(Transport::Udp) { "UDP" } else { "TCP" };
         let mut ports = self.info.ports.iter().filter(|port| port.protocol.as_deref().unwrap_or("TCP") == protocol);
         ports.find(|port| {
-            Some(port.port) == port_number(to) || port.name.as_ref().is_some_and(|name| to["port"] == **name)
+            let is_named = matches!(&to.port, Some(PortRef::Name(name)) if port.name.as_ref() == Some(name));
+            is_named || Some(port.port) == port_number(to)
         })
     }
 
     /// Returns the rule's port if callers can dial it although the Service does not declare it.
-    fn direct_port(&self, to: &Value) -> Result<i32, String> {
+    fn direct_port(&self, to: &DestinationSpec) -> Result<i32, String> {
         let mut targets = self.info.backends.iter().flat_map(|backend| backend.ports.values());
         if let Some(port) = port_number(to)
             && (self.info.cluster_ips.is_empty() || targets.any(|own| *own == port))
@@ -255,7 +241,7 @@ impl<'a> Target<'a> {
 
         let describe = |port: &ServicePort| format!("{}/{}", port.port, port.protocol.as_deref().unwrap_or("TCP"));
         let known: Vec<_> = self.info.ports.iter().take(8).map(describe).collect();
-        let cause = match to.get("port") {
+        let cause = match &to.port {
             Some(port) => format!("has no port {port}"),
             None => "needs a port".to_owned(),
         };
@@ -270,12 +256,19 @@ impl std::fmt::Display for Target<'_> {
 }
 
 /// Rejects the settings that suit no Service.
-fn check_settings(rule: &Value, name: &str) -> Result<(), String> {
-    let to = &rule["to"];
-    if let Some(key) = ["workload", "labels", "external", "cidr", "tenant"].iter().find(|key| !to[**key].is_null()) {
+fn check_settings(rule: &RuleSpec, name: &str) -> Result<(), String> {
+    let to = &rule.to;
+    let conflicting = first_set([
+        ("workload", to.workload.is_some()),
+        ("labels", to.labels.is_some()),
+        ("external", to.external.is_some()),
+        ("cidr", to.cidr.is_some()),
+        ("tenant", to.tenant.is_some()),
+    ]);
+    if let Some(key) = conflicting {
         return Err(format!("to.service cannot be combined with to.{key}; remove one"));
     }
-    if rule["tls"] == "intercept" {
+    if rule.tls == Some(TlsMode::Intercept) {
         return Err("tls: intercept does not apply to a Service; call it with http://, or remove the setting".into());
     }
     if name.contains('.') {
@@ -296,20 +289,53 @@ fn follow_alias<'a>(workloads: &'a Workloads, own: &str, namespace: &'a str, nam
     }
 }
 
-/// Replaces the Service in a rule. Other keys are kept, so that the parser reports unknown ones.
-fn with_destination(rule: &Value, destination: &Value) -> Value {
-    let mut rule = rule.clone();
-    json_patch::merge(&mut rule["to"], &json!({"service": null, "namespace": null}));
-    json_patch::merge(&mut rule["to"], destination);
+/// Returns a key of `rule` that applies only to a destination outside nova.
+fn outside_only_key(rule: &RuleSpec) -> Option<&'static str> {
+    first_set([
+        ("credential", rule.credential.is_some()),
+        ("app_credentials", rule.app_credentials.is_some()),
+        ("get_body", rule.get_body.is_some()),
+        ("tls", rule.tls.is_some()),
+        ("sni", rule.sni.is_some()),
+        ("ca", rule.to.ca.is_some()),
+        ("addresses", rule.to.addresses.is_some()),
+        ("via", rule.to.via.is_some()),
+    ])
+}
+
+fn first_set<const N: usize>(keys: [(&'static str, bool); N]) -> Option<&'static str> {
+    keys.into_iter().find(|(_, is_set)| *is_set).map(|(key, _)| key)
+}
+
+/// Replaces the Service in a rule with a workload.
+fn to_workload(rule: &RuleSpec, workload: &str, namespace: Option<&str>, port: i32) -> RuleSpec {
+    let mut rule = without_service(rule, port);
+    rule.to.workload = Some(workload.to_owned());
+    rule.to.namespace = namespace.map(str::to_owned);
+    if rule.to.protocol == Some(Transport::Tcp) {
+        rule.to.protocol = None;
+    }
+
     rule
 }
 
-fn port_number(to: &Value) -> Option<i32> {
-    let number = match &to["port"] {
-        Value::String(text) => text.parse::<u64>().ok()?,
-        port => port.as_u64()?,
-    };
-    u16::try_from(number).ok().map(i32::from)
+/// Replaces the Service in a rule with an external host.
+fn to_host(rule: &RuleSpec, host: &str, port: i32) -> RuleSpec {
+    let mut rule = without_service(rule, port);
+    rule.to.external = Some(host.to_owned());
+    rule
+}
+
+fn without_service(rule: &RuleSpec, port: i32) -> RuleSpec {
+    let mut rule = rule.clone();
+    rule.to.service = None;
+    rule.to.namespace = None;
+    rule.to.port = u16::try_from(port).ok().map(PortRef::Number);
+    rule
+}
+
+fn port_number(to: &DestinationSpec) -> Option<i32> {
+    to.port.as_ref()?.number().map(i32::from)
 }
 
 /// Returns the namespace and name in `NAME.NAMESPACE.svc.DOMAIN`.

@@ -39,8 +39,9 @@ fn shop(pods: &[Arc<PodInfo>], previous: &NamespacePods) -> Workloads {
 
 /// Expands a rule of `namespace`, and returns the destinations.
 fn destinations(workloads: &Workloads, namespace: &str, to: Value) -> Result<Value, String> {
-    let rules = expand(json!({"id": "r", "from": {"workload": "client"}, "to": to}), namespace, workloads)?;
-    Ok(rules.iter().map(|rule| rule["to"].clone()).collect())
+    let rule = from_value(json!({"id": "r", "from": {"workload": "client"}, "to": to})).unwrap();
+    let rules = expand(rule, namespace, workloads)?;
+    Ok(rules.iter().map(|rule| json!(rule.to)).collect())
 }
 
 #[test]

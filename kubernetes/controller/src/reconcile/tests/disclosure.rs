@@ -24,7 +24,8 @@ fn status(world: &mut World) -> Value {
 fn status_hides_namespace_until_it_agrees() {
     for approvers in [None, Some(VerifyKeys::default())] {
         let mut world = World::new();
-        world.settings = Arc::new(Settings::new("example.org".to_owned(), approvers, EngineKind::Rego, "[]").unwrap());
+        world.settings =
+            Arc::new(Settings::new("example.org".to_owned(), approvers, EngineKind::Rego, Vec::new()).unwrap());
         world.fail_over();
 
         let alias = json!({"type": "ExternalName", "externalName": "api.shop.svc.cluster.local"});

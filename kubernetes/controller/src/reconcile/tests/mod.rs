@@ -54,7 +54,7 @@ impl World {
             }
         }
 
-        let settings = Arc::new(Settings::new("example.org".to_owned(), None, EngineKind::Rego, "[]").unwrap());
+        let settings = Arc::new(Settings::new("example.org".to_owned(), None, EngineKind::Rego, Vec::new()).unwrap());
         let keys = Arc::new(Keys::for_tests());
         let metrics = Arc::<Metrics>::default();
         let reconciler = Reconciler::new(Arc::clone(&settings), Arc::clone(&keys), Arc::clone(&metrics));
@@ -157,7 +157,8 @@ impl World {
         self.reconcile();
 
         let approvers = Some(VerifyKeys::default());
-        self.settings = Arc::new(Settings::new("example.org".to_owned(), approvers, EngineKind::Rego, "[]").unwrap());
+        self.settings =
+            Arc::new(Settings::new("example.org".to_owned(), approvers, EngineKind::Rego, Vec::new()).unwrap());
         self.fail_over();
         self.reconcile();
     }
