@@ -103,8 +103,11 @@ impl Json {
 
 /// Escapes a string like Go's `encoding/json` with HTML escaping disabled.
 fn write_string(text: &str, out: &mut String) {
+    let (plain, rest) = split_plain(text);
     out.push('"');
-    for char in text.chars() {
+    out.push_str(plain);
+
+    for char in rest.chars() {
         match char {
             '"' => out.push_str("\\\""),
             '\\' => out.push_str("\\\\"),
@@ -122,6 +125,12 @@ fn write_string(text: &str, out: &mut String) {
     }
 
     out.push('"');
+}
+
+/// Splits `text` after its leading ASCII characters that need no escape, so that they can be copied at once.
+fn split_plain(text: &str) -> (&str, &str) {
+    let end = text.bytes().position(|byte| matches!(byte, ..0x20 | b'"' | b'\\' | 0x80..));
+    text.split_at(end.unwrap_or(text.len()))
 }
 
 struct Parser<'a> {
@@ -268,7 +277,10 @@ impl Parser<'_> {
 
     fn string(&mut self) -> Result<String, JsonError> {
         self.offset += 1;
-        let mut out = String::new();
+        let (plain, _) = split_plain(&self.text[self.offset..]);
+        self.offset += plain.len();
+
+        let mut out = plain.to_owned();
         loop {
             let rest = &self.text[self.offset..];
             let char = rest.chars().next().ok_or_else(|| self.error("unterminated string"))?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use nova_bundle::{BundleError, Claims, SignError, SigningKey};
 use nova_daemon::report::Report;
 use nova_engine::data::NodeData;
-use nova_engine::engine::{LoadError, Policy, VECTORS_FILE, WASM_ENTRY_POINT, WASM_FILE};
+use nova_engine::engine::{LoadError, Policy, TestVector, VECTORS_FILE, WASM_ENTRY_POINT, WASM_FILE};
 use nova_engine::{REGO, WASM};
 use thiserror::Error;
 
@@ -101,6 +101,16 @@ pub fn build_bundle_with_engine(
     engine: EngineKind,
     options: &PublishOptions<'_>,
 ) -> Result<Vec<u8>, PublishError> {
+    build_bundle_with_vectors(data, &test_vectors(data), engine, options)
+}
+
+/// Builds a signed bundle whose self-test consists of `vectors`, for a publisher that knows which rules are new.
+pub fn build_bundle_with_vectors(
+    data: &NodeData,
+    vectors: &[TestVector],
+    engine: EngineKind,
+    options: &PublishOptions<'_>,
+) -> Result<Vec<u8>, PublishError> {
     let expires = options.now.saturating_add(options.expires_in);
     let mut manifest = serde_json::json!({
         "revision": format!("{}@{}", data.node, options.serial),
@@ -114,9 +124,9 @@ pub fn build_bundle_with_engine(
     }
 
     let mut files = BTreeMap::from([
-        ("data.json".to_owned(), serde_json::to_vec(&serde_json::json!({ "nova": data }))?),
+        ("data.json".to_owned(), serde_json::to_vec(&BTreeMap::from([("nova", data)]))?),
         (REGO_FILE.to_owned(), REGO.as_bytes().to_vec()),
-        (VECTORS_FILE.to_owned(), serde_json::to_vec(&test_vectors(data))?),
+        (VECTORS_FILE.to_owned(), serde_json::to_vec(vectors)?),
     ]);
 
     if engine == EngineKind::Wasm {

@@ -2,7 +2,7 @@
 //!
 //! Rules are stored under a *subject*: the `tenant/name` of a local workload, or the ID of a group of them. All maps are
 //! ordered so that serialization is deterministic. A rule is the same object wherever it appears, and its rank is unique
-//! within its tenant, so overlapping lists resolve to one winner instead of a conflict.
+//! among the rules of a workload, so overlapping lists resolve to one winner instead of a conflict.
 
 mod credential;
 mod groups;

@@ -22,13 +22,14 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 pub use evaluator::Evaluator;
-use nova_bundle::{Manifest, VerifiedBundle};
+use nova_bundle::VerifiedBundle;
 use nova_model::DEV_TRUST_DOMAIN;
 use nova_model::host::Host;
 pub use rego::RegoEngine;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::REGO;
 use crate::data::{AppCredentials, EgressTarget, NodeData, SCHEMA};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
@@ -82,7 +83,7 @@ struct InstancePool {
 }
 
 struct LoadedBundle {
-    manifest: Manifest,
+    revision: String,
     serial: u64,
     expires: u64,
     sha256: String,
@@ -202,10 +203,10 @@ impl Policy {
         };
 
         let sha256 = bundle.sha256().to_owned();
-        let manifest = bundle.manifest().clone();
+        let revision = bundle.manifest().revision.clone();
         let loaded = LoadedBundle {
             exclusive_hosts: data.exclusive_hosts(),
-            manifest,
+            revision,
             serial,
             expires,
             sha256,
@@ -218,6 +219,26 @@ impl Policy {
         // Detect an engine that cannot start now, rather than on the first request.
         policy.warm(1)?;
         Ok(policy)
+    }
+
+    /// Loads compiled data with the built-in Rego, to test or explain rules that are in no bundle. Never use the result
+    /// to authorize traffic.
+    pub fn dangerous_unsigned(data: NodeData, vectors: Vec<TestVector>) -> Result<Self, LoadError> {
+        let document =
+            serde_json::to_value(Root { nova: &data }).map_err(|error| LoadError::Data(error.to_string()))?;
+        let engine = RegoEngine::with_data(&[("authz.rego".to_owned(), REGO.to_owned())], document.into())?;
+
+        let loaded = LoadedBundle {
+            revision: String::new(),
+            serial: 0,
+            expires: 0,
+            sha256: String::new(),
+            exclusive_hosts: data.exclusive_hosts(),
+            external_cas: decode_cas(&data)?,
+            data,
+            vectors,
+        };
+        Ok(Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(Box::new(engine))) })
     }
 
     /// Returns the same policy backed by `engine`, without validating it. Intended for conformance tests.
@@ -279,7 +300,7 @@ impl Policy {
 
     /// Returns the bundle revision, for logs and audit records.
     pub fn revision(&self) -> &str {
-        &self.loaded.manifest.revision
+        &self.loaded.revision
     }
 
     /// Returns the serial number, which increases with every publish.
@@ -384,7 +405,7 @@ impl std::fmt::Debug for Policy {
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Root<T> {
     nova: T,
 }
@@ -396,14 +417,19 @@ struct SchemaOnly {
 
 fn read_data(text: &str) -> Result<NodeData, LoadError> {
     let to_error = |error: serde_json::Error| LoadError::Data(error.to_string());
-    // Check the version first, since a newer schema would otherwise fail with a confusing unknown field error.
-    let schema = serde_json::from_str::<Root<SchemaOnly>>(text).map_err(to_error)?.nova.schema;
+    let parsed = serde_json::from_str::<Root<NodeData>>(text);
+
+    // Report the version first, since a newer schema fails with a confusing unknown field error.
+    let schema = match &parsed {
+        Ok(root) => root.nova.schema,
+        Err(_) => serde_json::from_str::<Root<SchemaOnly>>(text).map_err(to_error)?.nova.schema,
+    };
     if schema != SCHEMA {
         return Err(LoadError::Schema(schema));
     }
 
     // Cloning drops spare capacity: most rule lists have one entry, but are deserialized with room for four.
-    serde_json::from_str::<Root<NodeData>>(text).map(|root| root.nova.clone()).map_err(to_error)
+    parsed.map(|root| root.nova.clone()).map_err(to_error)
 }
 
 fn decode_cas(data: &NodeData) -> Result<BTreeMap<String, CaCertificates>, LoadError> {
@@ -416,7 +442,7 @@ fn decode_cas(data: &NodeData) -> Result<BTreeMap<String, CaCertificates>, LoadE
 
 /// Replaces the placeholder trust domain in `json` with the node's.
 fn substitute_trust_domain(json: String, trust_domain: &str) -> String {
-    if trust_domain == DEV_TRUST_DOMAIN {
+    if trust_domain == DEV_TRUST_DOMAIN || !json.contains(DEV_TRUST_DOMAIN) {
         return json;
     }
     let id = |domain: &str| format!("\"spiffe://{domain}/");

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use regorus::Value;
 use regorus::languages::rego::compiler::Compiler;
@@ -15,9 +15,9 @@ use regorus::rvm::vm::RegoVM;
 use regorus::utils::limits::ExecutionTimerConfig;
 
 use super::{EVALUATION_TIMEOUT, Engine, EngineInstance, LoadError};
-use crate::REGO;
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Direction, Input, Phase};
+use crate::modules::is_built_in;
 
 const ENTRY_POINTS: [&str; 3] = ["data.nova.authz.decision", "data.nova.authz.pair", "data.nova.authz.pair_decision"];
 // Indices into `ENTRY_POINTS`.
@@ -38,7 +38,7 @@ const TIME_CHECK_INSTRUCTIONS: u32 = 2_000;
 
 /// Engine that runs Rego on the regorus virtual machine.
 pub struct RegoEngine {
-    program: Program,
+    program: Arc<Program>,
     data: Value,
 }
 
@@ -46,7 +46,11 @@ impl RegoEngine {
     /// Compiles `modules`, given as `(file name, source)`, against the JSON document `data`.
     pub fn new(modules: &[(String, String)], data: &str) -> Result<Self, LoadError> {
         let data = Value::from_json_str(data).map_err(|error| LoadError::Data(error.to_string()))?;
-        Ok(Self { program: compile(modules)?, data })
+        Self::with_data(modules, data)
+    }
+
+    pub(super) fn with_data(modules: &[(String, String)], data: Value) -> Result<Self, LoadError> {
+        Ok(Self { program: load_program(modules)?, data })
     }
 
     fn new_instance(&self) -> Result<RegoInstance, LoadError> {
@@ -56,7 +60,7 @@ impl RegoEngine {
         vm.set_execution_timer_config(Some(ExecutionTimerConfig { limit: EVALUATION_TIMEOUT, check_interval }));
 
         // The VM clones this `Arc` for every rule body, so threads would contend for a shared one.
-        vm.load_program(Arc::new(self.program.clone()));
+        vm.load_program(Arc::new(Program::clone(&self.program)));
         vm.set_data(self.data.clone()).map_err(|error| LoadError::Compile(error.to_string()))?;
         Ok(RegoInstance { vm, strings: InternedStrings::default(), pairs: HashMap::new(), cache_weight: 0 })
     }
@@ -72,6 +76,21 @@ impl Engine for RegoEngine {
     }
 }
 
+/// Compiles `modules`. Nearly every bundle has the built-in policy, which is compiled once per process.
+fn load_program(modules: &[(String, String)]) -> Result<Arc<Program>, LoadError> {
+    static BUILT_IN: OnceLock<Arc<Program>> = OnceLock::new();
+
+    if !is_built_in(modules) {
+        return compile(modules).map(Arc::new);
+    }
+    if let Some(program) = BUILT_IN.get() {
+        return Ok(Arc::clone(program));
+    }
+
+    let program = compile(modules)?;
+    Ok(Arc::clone(BUILT_IN.get_or_init(|| Arc::new(program))))
+}
+
 fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
     let fail = |error: &dyn std::fmt::Display| LoadError::Compile(error.to_string());
     let mut engine = regorus::Engine::new();
@@ -82,8 +101,7 @@ fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
     let compiled = engine.compile_with_entrypoint(&ENTRY_POINTS[DECISION].into()).map_err(|error| fail(&error))?;
 
     // Only the built-in policy is known to keep `pair` independent of the request.
-    let is_built_in = matches!(modules, [(_, text)] if text == REGO);
-    let entry_points = if is_built_in { &ENTRY_POINTS[..] } else { &ENTRY_POINTS[..=DECISION] };
+    let entry_points = if is_built_in(modules) { &ENTRY_POINTS[..] } else { &ENTRY_POINTS[..=DECISION] };
     let program = Compiler::compile_from_policy(&compiled, entry_points).map_err(|error| fail(&error))?;
     let mut program = Arc::unwrap_or_clone(program);
 
@@ -259,6 +277,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::REGO;
     use crate::input::{Peer, Token};
     use crate::path::CanonicalPath;
 

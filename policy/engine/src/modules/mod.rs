@@ -4,10 +4,23 @@ mod complexity;
 
 use nova_bundle::{BundleError, Manifest};
 
+use crate::REGO;
 use crate::modules::complexity::ComplexityBudget;
+
+/// The package of [`REGO`], as a path below `data`.
+const BUILT_IN_PACKAGE: &str = "nova/authz";
+
+/// Returns whether `modules` consists of [`REGO`] alone.
+pub(crate) fn is_built_in(modules: &[(String, String)]) -> bool {
+    matches!(modules, [(_, text)] if text == REGO)
+}
 
 /// Parses every module and checks its package against the manifest's roots.
 pub(super) fn check(modules: &[(String, String)], manifest: &Manifest) -> Result<(), BundleError> {
+    if is_built_in(modules) && manifest.permits(BUILT_IN_PACKAGE) {
+        return Ok(());
+    }
+
     let mut engine = regorus::Engine::new();
     let mut budget = ComplexityBudget::default();
     for (name, text) in modules {

@@ -4,16 +4,19 @@
 //! and renamed, then the directory is synced. No bundle below the highest stored serial is accepted, which prevents
 //! rollback across restarts.
 
+use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use nova_daemon::file_watch::{self, ReadError};
 use nova_daemon::files::{self, FileMode, ReplaceOptions};
 use thiserror::Error;
 
 use super::MAX_BUNDLE_BYTES;
+use crate::sync::lock;
 
 /// Number of bundles that are retained whatever their size, including the active one. Only these can be restored.
 pub(super) const MIN_STORED_BUNDLES: usize = 16;
@@ -54,6 +57,8 @@ pub enum StoreError {
 /// A directory of bundles, locked for exclusive use by this process.
 pub struct BundleStore {
     dir: PathBuf,
+    /// File sizes by serial, which save a `stat` of every stored bundle for each new one.
+    sizes: Mutex<HashMap<u64, u64>>,
     /// Holds the file lock, which the kernel releases however the process exits.
     _lock: File,
 }
@@ -63,7 +68,7 @@ impl BundleStore {
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         Self::create(dir)?;
         check_owner(dir)?;
-        let store = Self { dir: dir.to_owned(), _lock: acquire_lock(dir)? };
+        let store = Self { dir: dir.to_owned(), sizes: Mutex::default(), _lock: acquire_lock(dir)? };
         store.remove_temp_files()?;
         Ok(store)
     }
@@ -111,16 +116,34 @@ impl BundleStore {
         files::replace(&self.path(serial), bytes, options).map_err(io_error("write", &temp_path))?;
 
         File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", &self.dir))?;
+        lock(&self.sizes).insert(serial, bytes.len() as u64);
+        self.prune()
+    }
+
+    fn prune(&self) -> Result<(), StoreError> {
         let mut total = 0;
         for (index, serial) in self.serials()?.into_iter().enumerate() {
-            let path = self.path(serial);
-            total += fs::symlink_metadata(&path).map_err(io_error("stat", &path))?.len();
+            total += self.size(serial)?;
             if index >= MAX_STORED_BUNDLES || (index >= MIN_STORED_BUNDLES && total > MAX_STORED_BYTES) {
+                let path = self.path(serial);
                 fs::remove_file(&path).map_err(io_error("remove", &path))?;
+                lock(&self.sizes).remove(&serial);
             }
         }
 
         Ok(())
+    }
+
+    fn size(&self, serial: u64) -> Result<u64, StoreError> {
+        let mut sizes = lock(&self.sizes);
+        if let Some(size) = sizes.get(&serial) {
+            return Ok(*size);
+        }
+
+        let path = self.path(serial);
+        let size = fs::symlink_metadata(&path).map_err(io_error("stat", &path))?.len();
+        sizes.insert(serial, size);
+        Ok(size)
     }
 
     fn path(&self, serial: u64) -> PathBuf {
