@@ -90,14 +90,14 @@ fn rejects_unsatisfiable_socket_request() {
         ("uds/app.sock", "other/app.sock", "volume_not_declared"),
         ("uds/app.sock", "tmp/app.sock", "not_csi"),
         ("{name: tmp}", "{name: tmp, csi: true}", "multiple_csi_volumes"),
-        ("class: container", "class: nova-runtime", "runtime_mismatch"),
+        ("class: external", "class: nova-runtime", "runtime_mismatch"),
     ] {
         let report = parse("e.yaml", &CONTAINER.replace(from, to)).expect_err(to).to_string();
         let expected = format!("e.yaml:9:17: endpoint a: uds_socket: {reason} (remedy: ");
         assert!(report.starts_with(&expected), "{to}: {report}");
     }
 
-    let virtual_machine = CONTAINER.replace("class: container", "class: nova-runtime");
+    let virtual_machine = CONTAINER.replace("class: external", "class: nova-runtime");
     let report = parse("e.yaml", &virtual_machine).unwrap_err().to_string();
     assert!(report.contains("target_unix"), "the remedy is missing: {report}");
 
@@ -120,7 +120,7 @@ fn requires_single_socket_for_container() {
     }
 
     // A virtual machine may have several.
-    parse_placement(&with_target_unix.replace("ports: [", other).replace("class: container", "class: nova-runtime"));
+    parse_placement(&with_target_unix.replace("ports: [", other).replace("class: external", "class: nova-runtime"));
 }
 
 #[test]
