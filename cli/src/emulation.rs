@@ -21,13 +21,18 @@ pub(crate) fn is_allowed_by_env() -> bool {
 pub(crate) fn check(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     static WARNING: Once = Once::new();
 
-    if workload.runtime() == Runtime::Container || node::ensure_running(home)?.accel.is_none() {
+    if workload.runtime() == Runtime::Container {
         return Ok(());
     }
 
-    let response = admin::request::<Option<KvmError>>(home, &AdminRequest::CheckKvm);
-    let response = response.context("failed to check KVM; after an upgrade, run `nova node stop`")?;
-    let Some(error) = response else { return Ok(()) };
+    node::client(home).ensure_running()?;
+    let error = match admin::request::<Option<KvmError>>(home, &AdminRequest::CheckKvm) {
+        Ok(Some(error)) => error,
+        Ok(None) => return Ok(()),
+        // The node has no microVMs, and says so when it is asked for one.
+        Err(_) if admin::status(home)?.accel.is_none() => return Ok(()),
+        Err(error) => return Err(error).context("failed to check KVM"),
+    };
 
     if workload.guest.allow_emulation {
         WARNING.call_once(|| output::note("nova: warning: no KVM; emulation is slow and is not a security boundary"));

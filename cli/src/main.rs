@@ -1,19 +1,18 @@
 //! `nova`: runs OCI images on a local node, which it starts on first use.
 //!
 //! ```text
-//! flags or Compose file --> workload record --> rules, signed bundle, SVIDs, placements --> nova-agent, supervisors
+//! flags or Compose file --> workload --API--> nova node --> supervisors and guests
 //! ```
 //!
-//! The [workload records](workload) are the only state that commands edit. [`node`] derives the inputs of the
-//! production daemons from them.
+//! Commands parse their input, call the node and print. The node itself is in [`nova_local`].
 
 mod compose;
-mod daemon;
-mod disk_guard;
 mod doctor;
 mod emulation;
+mod events;
 mod image;
 mod lifecycle;
+mod limits;
 mod manual;
 mod node;
 mod observe;
@@ -67,6 +66,12 @@ enum Command {
     Start(lifecycle::Names),
     /// Stop and start workloads
     Restart(lifecycle::Names),
+    /// Send a signal to workloads
+    Kill(lifecycle::KillArgs),
+    /// Wait until workloads exit, and print their exit codes
+    Wait(lifecycle::Names),
+    /// Print changes to workloads as they happen
+    Events(events::EventsArgs),
     /// Remove workloads
     Rm(lifecycle::RmArgs),
     /// Watch request rates, latency and denials
@@ -101,7 +106,7 @@ enum Command {
     Volume(volume::VolumeCommand),
     /// Manage the local node
     #[command(subcommand)]
-    Node(daemon::NodeCommand),
+    Node(node::NodeCommand),
     /// Diagnose this host and its node
     Doctor(doctor::DoctorArgs),
     /// Print a shell's completion script
@@ -150,7 +155,7 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
 
 fn execute_locally(command: Command) -> anyhow::Result<ExitCode> {
     let home = Home::open()?;
-    let is_daemon = matches!(command, Command::Node(daemon::NodeCommand::Run));
+    let is_daemon = matches!(command, Command::Node(node::NodeCommand::Run));
 
     let result = dispatch(&home, command);
     if !is_daemon {
@@ -173,6 +178,9 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Stop(args) => lifecycle::stop(home, &args.names),
         Command::Start(args) => lifecycle::start(home, &args.names),
         Command::Restart(args) => lifecycle::restart(home, &args.names),
+        Command::Kill(args) => lifecycle::kill(home, &args),
+        Command::Wait(args) => lifecycle::wait(home, &args.names),
+        Command::Events(args) => events::run(home, &args),
         Command::Rm(args) => lifecycle::rm(home, &args),
         Command::Observe(args) => observe::observe(home, args),
         Command::Why(args) => observe::why(home, &args),
@@ -185,7 +193,7 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Images(args) => image::list(home, &args),
         Command::Rmi(args) => image::remove(home, &args),
         Command::Volume(command) => volume::run(home, &command),
-        Command::Node(command) => daemon::run(home, &command),
+        Command::Node(command) => node::run(home, &command),
         Command::Completions { shell } => manual::print_completions(shell),
         Command::Man { dir } => manual::write_pages(&dir),
     }?;

@@ -4,9 +4,10 @@
 //! client --TCP--> nova port-forward --mTLS--> supervisor (authorize, audit) --vsock--> relay --> app
 //! ```
 //!
-//! The command is an ordinary external client of the supervisor. [`crate::forward`] describes its grant.
+//! The command is an ordinary external client of the supervisor. It creates a CA of its own, whose keys never leave
+//! its memory, so its grant is unusable as soon as the process ends. The node then withdraws the grant.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,23 +15,23 @@ use std::{io, thread};
 
 use anyhow::{Context, bail, ensure};
 use nix::unistd::{User, getuid};
-use nova_local::home::{Home, StateLock};
-use nova_local::{admin, config, pki, records, rules};
-use nova_proto::admin::supervisor::{EndpointView, Request};
-use nova_proto::local::{FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, PublishedPort, Workload};
+use nova_local::client::{Connection, Reply, StartPolicy};
+use nova_local::home::Home;
+use nova_local::{config, pki, ports, records, rules};
+use nova_proto::local::{FORWARD_IDENTITY_PREFIX, OpenForward, PublishedPort, State, Workload};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::lifecycle::{self, State};
 use crate::observe::PeerFailures;
-use crate::{node, output, run};
+use crate::{lifecycle, node, output, run};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for the supervisor to open the ports or to accept a connection, on a heavily loaded host.
@@ -51,10 +52,22 @@ pub(crate) struct PortForwardArgs {
     json: bool,
 }
 
+/// The supervisor's address for each port of the app. It can change when the node restarts.
+type SupervisorAddrs = BTreeMap<u16, SocketAddr>;
+
+/// The forward as the node knows it.
+struct Registration {
+    request: OpenForward,
+    /// The node keeps the forward while this is open.
+    connection: Connection,
+    addrs: watch::Sender<SupervisorAddrs>,
+}
+
 /// The supervisor's end of one forwarded port.
 #[derive(Clone)]
 struct Upstream {
-    addr: SocketAddr,
+    target: u16,
+    addrs: watch::Receiver<SupervisorAddrs>,
     name: ServerName<'static>,
     connector: TlsConnector,
 }
@@ -66,31 +79,29 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
         bail!("{damage}");
     }
 
-    let state = if node::is_stopped(home) { State::Stopped } else { lifecycle::state(home, &workload)? };
+    let state = lifecycle::status(home, &workload)?.state;
     let State::Running { started_at, .. } = state else {
-        ensure!(state.is_finished(), "{name} is starting: try again when `nova ps` shows it as up");
+        ensure!(!state.is_active(), "{name} is starting: try again when `nova ps` shows it as up");
         bail!("{name} is not running: start it with `nova start {name}`");
     };
 
-    let listeners = args.ports.iter().map(|port| lifecycle::listen(port.listen)).collect::<anyhow::Result<Vec<_>>>()?;
+    let listeners = args.ports.iter().map(|port| ports::listen(port.listen)).collect::<anyhow::Result<Vec<_>>>()?;
 
-    let lock = home.lock()?;
-    let (forward, connector) = prepare(home, &lock, &workload, &args.ports)?;
-    let mut failures = PeerFailures::open(home, &forward.identity)?;
-    node::apply(home, &lock)?;
-    drop(lock);
-    wait_for_ports(home, &workload, &forward)?;
+    let (request, connector) = prepare(home, &workload, &args.ports)?;
+    let mut failures = PeerFailures::open(home, &request.identity)?;
+    let Reply { output: addrs, connection } = register(home, &request)?;
+    let registration = Registration { request, connection, addrs: watch::Sender::new(addrs) };
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let result = runtime.block_on(async {
+    runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
 
         let mut bound = Vec::new();
         for (listener, &PublishedPort { target, .. }) in listeners.into_iter().zip(&args.ports) {
-            let port = forward.ports.iter().find(|port| port.target == target).context("the port has no number")?;
             let upstream = Upstream {
-                addr: config::loopback_addr(home, &workload, port.number)?,
+                target,
+                addrs: registration.addrs.subscribe(),
                 name: config::host_name(&workload.name).try_into()?,
                 connector: connector.clone(),
             };
@@ -101,22 +112,18 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
             tokio::spawn(accept(listener, upstream));
         }
 
-        announce(args, &forward, &bound)?;
+        announce(args, &registration.request, &bound)?;
 
         let (ended_tx, ended) = tokio::sync::oneshot::channel();
         let home = home.clone();
-        thread::spawn(move || ended_tx.send(watch_workload(&home, &workload, started_at, &mut failures)));
+        thread::spawn(move || ended_tx.send(watch_workload(&home, &workload, started_at, registration, &mut failures)));
 
         tokio::select! {
             _ = interrupt.recv() => Ok(()),
             _ = terminate.recv() => Ok(()),
             result = ended => result?,
         }
-    });
-
-    drop(runtime);
-    let withdrawn = home.lock().and_then(|lock| node::apply(home, &lock));
-    result.and(withdrawn)
+    })
 }
 
 /// As with kubectl, a single number is also the local port.
@@ -129,23 +136,14 @@ fn parse_port(text: &str) -> Result<PublishedPort, String> {
 }
 
 /// Creates the grant, and a TLS client that holds its only key.
-fn prepare(
-    home: &Home,
-    lock: &StateLock,
-    workload: &Workload,
-    ports: &[PublishedPort],
-) -> anyhow::Result<(Forward, TlsConnector)> {
-    let current = records::list(home)?.into_iter().find(|it| it.pod_uid == workload.pod_uid);
-    let current = current.context("the workload has just been removed")?;
-    let ports = assign_numbers(&current, ports)?;
-
+fn prepare(home: &Home, workload: &Workload, ports: &[PublishedPort]) -> anyhow::Result<(OpenForward, TlsConnector)> {
     let suffix = getrandom::u32().map_err(anyhow::Error::msg)?;
     let name = format!("forward-{suffix:08x}");
     let user = match User::from_uid(getuid()) {
         Ok(Some(user)) => user.name,
         _ => getuid().to_string(),
     };
-    let identity = format!("{FORWARD_IDENTITY_PREFIX}{}.{name}", rules::render::slug(&user));
+    let identity = format!("{FORWARD_IDENTITY_PREFIX}{}.{name}", rules::slug(&user));
     let (ca_pem, certificate, key) = pki::issue_with_new_ca(&name, &identity)?;
 
     let node_ca = CertificateDer::from_pem_file(home.join("node/ca.pem")).context("failed to read the node's CA")?;
@@ -158,40 +156,17 @@ fn prepare(
         .with_client_auth_cert(vec![certificate.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into()))?;
     config.enable_sni = false;
 
-    let forward = Forward { name, identity, ca_pem, ports };
+    let ports = ports.iter().map(|port| port.target).collect();
+    let forward = OpenForward { id: workload.pod_uid.clone(), name, identity, ca_pem, ports };
     Ok((forward, Arc::new(config).into()))
 }
 
-/// Gives each target a port number that the workload does not use: its own, or else the highest.
-fn assign_numbers(workload: &Workload, ports: &[PublishedPort]) -> anyhow::Result<Vec<ForwardedPort>> {
-    let mut taken: BTreeSet<u64> = config::pod(workload).ports.iter().map(|port| port.port).collect();
-    let targets: BTreeSet<u16> = ports.iter().map(|port| port.target).collect();
-
-    let mut assigned = Vec::new();
-    for target in targets {
-        let mut candidates = [target].into_iter().chain((1..=u16::MAX).rev());
-        let number = candidates.find(|number| !taken.contains(&u64::from(*number)));
-        let number = number.context("the workload has no free port")?;
-
-        taken.insert(number.into());
-        assigned.push(ForwardedPort { number, target });
-    }
-
-    Ok(assigned)
+fn register(home: &Home, request: &OpenForward) -> anyhow::Result<Reply<SupervisorAddrs>> {
+    let reply = node::client(home).open(request.clone(), StartPolicy::UnlessStopped)?;
+    reply.context("the node has stopped, so the ports are no longer forwarded")
 }
 
-fn wait_for_ports(home: &Home, workload: &Workload, forward: &Forward) -> anyhow::Result<()> {
-    let instance = admin::Instance::of(home, workload);
-
-    let opened = admin::poll(SUPERVISOR_TIMEOUT, || {
-        let endpoints: Vec<EndpointView> = instance.query(&Request::Endpoints).unwrap_or_default();
-        let has_ports = endpoints.iter().flat_map(EndpointView::port_names).any(|name| name.starts_with(&forward.name));
-        Ok(has_ports.then_some(()))
-    })?;
-    opened.context("the supervisor did not open the ports: run `nova doctor`")
-}
-
-fn announce(args: &PortForwardArgs, forward: &Forward, bound: &[PublishedPort]) -> anyhow::Result<()> {
+fn announce(args: &PortForwardArgs, forward: &OpenForward, bound: &[PublishedPort]) -> anyhow::Result<()> {
     if args.json {
         return output::print(&format!("{}\n", json!({"identity": forward.identity, "ports": bound})));
     }
@@ -208,19 +183,28 @@ fn announce(args: &PortForwardArgs, forward: &Forward, bound: &[PublishedPort]) 
 }
 
 /// Reports failed connections, and returns an error when this run of the workload is over.
-fn watch_workload(home: &Home, workload: &Workload, start: u64, failures: &mut PeerFailures) -> anyhow::Result<()> {
+fn watch_workload(
+    home: &Home,
+    workload: &Workload,
+    start: u64,
+    mut registration: Registration,
+    failures: &mut PeerFailures,
+) -> anyhow::Result<()> {
     loop {
-        thread::sleep(CHECK_INTERVAL);
+        let has_node_exited = registration.connection.is_readable_within(CHECK_INTERVAL);
         for failure in failures.poll(workload)? {
             output::note(&format!("nova: {failure}"));
         }
 
-        // The workload keeps running while a crashed agent is restarted.
-        let has_ended = match admin::status(home).map(|status| State::new(home, &status, workload)) {
-            Ok(state) => !matches!(state, State::Running { started_at, .. } if started_at == start),
-            Err(_) => node::is_stopped(home),
-        };
-        ensure!(!has_ended, "{} has stopped, so its ports are no longer forwarded", workload.name);
+        let state = lifecycle::status(home, workload)?.state;
+        let is_same_run = matches!(state, State::Running { started_at, .. } if started_at == start);
+        ensure!(is_same_run, "{} has stopped, so its ports are no longer forwarded", workload.name);
+
+        if has_node_exited {
+            let reply = register(home, &registration.request)?;
+            registration.connection = reply.connection;
+            registration.addrs.send_replace(reply.output);
+        }
     }
 }
 
@@ -257,7 +241,8 @@ async fn serve(mut client: TcpStream, upstream: Upstream) {
 
 async fn connect(client: &TcpStream, upstream: Upstream) -> io::Result<TlsStream<TcpStream>> {
     let tcp = loop {
-        match TcpStream::connect(upstream.addr).await {
+        let addr = upstream.addrs.borrow().get(&upstream.target).copied().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        match TcpStream::connect(addr).await {
             // The supervisor is restarting, or is about to listen.
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => tokio::time::sleep(CHECK_INTERVAL).await,
             tcp => break tcp?,

@@ -2,15 +2,12 @@
 
 use std::net::Ipv4Addr;
 
-use nova_agent::admin::NodeStatus;
 use nova_agent::guest::Accel;
 use nova_local::home::Home;
-use nova_local::{disk, records};
-use nova_proto::local::{ExposedPort, PublishedPort, Workload};
+use nova_proto::local::{ExposedPort, LabelSelector, Labels, PublishedPort, State, WorkloadInfo};
 use serde::Serialize;
 
-use crate::lifecycle::{self, State};
-use crate::{node, output};
+use crate::{lifecycle, output};
 
 #[derive(clap::Args)]
 pub(crate) struct PsArgs {
@@ -23,6 +20,30 @@ pub(crate) struct PsArgs {
     /// Print a JSON array
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    filter: FilterArgs,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct FilterArgs {
+    /// Include only workloads that have this label
+    #[arg(short, long, value_name = "label=KEY[=VALUE]", value_parser = parse_filter)]
+    filter: Vec<LabelSelector>,
+}
+
+impl FilterArgs {
+    pub(crate) fn selector(&self) -> LabelSelector {
+        LabelSelector(self.filter.iter().flat_map(|selector| selector.0.clone()).collect())
+    }
+}
+
+fn parse_filter(text: &str) -> Result<LabelSelector, &'static str> {
+    let label = text.strip_prefix("label=").ok_or("the only filter is label=KEY[=VALUE]")?;
+    let required = match label.split_once('=') {
+        Some((key, value)) => (key.to_owned(), Some(value.to_owned())),
+        None => (label.to_owned(), None),
+    };
+    Ok(LabelSelector([required].into()))
 }
 
 /// An entry of `nova ps --json`.
@@ -40,6 +61,7 @@ struct Listing<'a> {
     syscalls: Option<&'a str>,
     project: Option<&'a str>,
     service: Option<&'a str>,
+    labels: &'a Labels,
     created_at: u64,
     exposed: &'a [ExposedPort],
     published: &'a [PublishedPort],
@@ -52,27 +74,13 @@ struct Listing<'a> {
 }
 
 pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
-    let is_stopped = node::is_stopped(home);
-    if !is_stopped {
-        lifecycle::collect_garbage_or_warn(home);
-    }
-
-    let workloads = records::list(home)?;
-    let status = if is_stopped || workloads.is_empty() {
-        None
-    } else {
-        match node::ensure_running(home) {
-            Ok(status) => Some(status),
-            // The user needs the names to free space.
-            Err(_) if disk::is_low(home) => None,
-            Err(error) => return Err(error),
-        }
-    };
-
-    let mut listings: Vec<_> = workloads.iter().map(|workload| Listing::new(home, status.as_ref(), workload)).collect();
+    let workloads = lifecycle::list(home, &args.filter.selector())?;
+    let mut listings: Vec<_> = workloads.iter().map(Listing::new).collect();
     if !args.all {
         // A failure stays visible until the user removes it.
-        listings.retain(|it| it.problem.is_some() || !matches!(it.state, State::Exited { .. } | State::Stopped));
+        listings.retain(|it| {
+            it.problem.is_some() || !matches!(it.state, State::Created | State::Exited { .. } | State::Stopped)
+        });
     }
 
     if args.json {
@@ -96,21 +104,7 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
 }
 
 impl<'a> Listing<'a> {
-    /// `status` is `None` if the node is not running.
-    fn new(home: &Home, status: Option<&NodeStatus>, workload: &'a Workload) -> Self {
-        let container = lifecycle::container_status(home, workload);
-        let state = match (status, container.exit_code) {
-            (Some(status), _) => State::new(home, status, workload),
-            (None, Some(exit_code)) => State::Exited { exit_code, error: container.error.clone() },
-            (None, None) if node::is_stopped(home) => State::Stopped,
-            (None, None) => State::Failed { error: "the node cannot start on a full disk".to_owned() },
-        };
-
-        let mut problem = workload.damage.clone().or_else(|| lifecycle::supervisor_problem(status?, workload));
-        if problem.is_none() && !state.is_finished() {
-            problem = container.error;
-        }
-
+    fn new(WorkloadInfo { workload, status }: &'a WorkloadInfo) -> Self {
         let syscalls = if workload.guest.record_syscalls { "recorded" } else { "enforced" };
         Self {
             name: &workload.name,
@@ -118,17 +112,18 @@ impl<'a> Listing<'a> {
             image: &workload.image_name,
             image_id: workload.guest.image.as_deref(),
             isolation: workload.runtime().into(),
-            accel: status.and_then(|status| lifecycle::accel(status, workload)),
+            accel: status.is_emulated.map(|is_emulated| if is_emulated { Accel::Tcg } else { Accel::Kvm }),
             dedicated: workload.is_dedicated,
             syscalls: workload.is_supervised.then_some(syscalls),
             project: workload.project.as_deref(),
             service: workload.service.as_ref().map(|service| service.name.as_str()),
+            labels: &workload.labels,
             created_at: workload.created_at,
             exposed: &workload.exposed,
             published: &workload.published,
-            restart_count: status.map_or(0, |status| lifecycle::restart_count(status, workload)),
-            problem,
-            state,
+            restart_count: status.restart_count,
+            problem: workload.damage.clone().or_else(|| status.problem.clone()),
+            state: status.state.clone(),
         }
     }
 
@@ -156,6 +151,7 @@ impl<'a> Listing<'a> {
 
 pub(crate) fn describe(state: &State) -> String {
     match state {
+        State::Created => "created".to_owned(),
         State::Starting => "starting".to_owned(),
         State::Running { started_at, is_healthy } => {
             let health = match is_healthy {

@@ -361,9 +361,15 @@ fn diagnoses_local_node() {
         nova_agent::admin::client::send_request::<NodeStatus>(&host.nova_home().join("run"), &AdminRequest::Status);
     let agent = Pid::from_raw(status.unwrap().pid.cast_signed());
     kill(agent, Signal::SIGSTOP).unwrap();
-    local.reports("agent.hung", "fail", &format!("kill -KILL {agent};"));
+    local.reports("agent.hung", "fail", &format!("kill -KILL {agent}; nova node start"));
+
     kill(agent, Signal::SIGKILL).unwrap();
+    local.reports("node.down", "fail", "nova node start");
+    host.nova("node start");
     local.is_satisfied();
+
+    host.nova("node stop");
+    assert_eq!(check(&host.json("doctor --json"), "node")["status"], "ok");
 }
 
 #[test]

@@ -41,6 +41,7 @@ fn survives_full_disk() {
     fill().unwrap();
     host.nova("rm -f hog");
     assert_eq!(host.nova(&format!("{} 'echo ok'", run_script(&host, "--name job"))), "ok\n");
+
     // This removal frees too little to publish it.
     fill().unwrap();
     for command in ["rm -f idle", "ps", "volume rm data"] {
@@ -115,6 +116,10 @@ fn damaged_files_affect_one_workload() {
     fs::write(&record, "{}").unwrap();
     fs::write(host.nova_home().join("workloads/0123456789ab.json"), "half").unwrap();
 
+    // Only a new daemon reads the records.
+    let daemon = host.json("node status --json")["pid"].as_i64().unwrap();
+    kill(Pid::from_raw(daemon.try_into().unwrap()), Signal::SIGKILL).unwrap();
+
     assert!(host.nova("ps").contains(record.to_str().unwrap()));
     assert!(host.workload("empty")["error"].as_str().unwrap().contains("status.json"));
     host.nova("rm empty 0123456789ab");
@@ -163,13 +168,17 @@ fn reports_wait_for_hung_supervisor() {
     kill(supervisor, Signal::SIGSTOP).unwrap();
     wait_until_within(TIMEOUT, "the agent notices", || host.nova("node status").contains("`nova doctor`"));
 
+    assert_eq!(host.workload("idle")["state"], "running");
+
     let errors = host.dir().join("errors");
-    let mut ps = host.command("ps").stdout(Stdio::null()).stderr(fs::File::create(&errors).unwrap()).spawn().unwrap();
-    wait_until_within(TIMEOUT, "ps says why it waits", || {
-        fs::read_to_string(&errors).unwrap().contains("waiting for the node: the supervisor is not responding")
+    let mut run = host.command(&format!("{} true", run_script(&host, "--rm")));
+    let mut run = run.stderr(fs::File::create(&errors).unwrap()).spawn().unwrap();
+    wait_until_within(TIMEOUT, "the command says that it waits", || {
+        fs::read_to_string(&errors).unwrap().contains("waiting for the node")
     });
+
     kill(supervisor, Signal::SIGKILL).unwrap();
-    assert!(ps.wait().unwrap().success());
+    assert!(run.wait().unwrap().success());
 }
 
 /// Nests more directories in `path` than a recursive deletion has stack for.

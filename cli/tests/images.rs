@@ -317,7 +317,7 @@ fn explains_docker_usage_in_terms_of_flags() {
         ("run --sysctl a=b app", "'--sysctl' found Usage:"),
         ("run --platform linux/s390x app", "this host runs only"),
         ("run -w rel app", "nova: --workdir: expected an absolute path; use /app"),
-        ("run -m 1G --isolation container app", "nova: --memory cannot be enforced with --isolation container; remove"),
+        ("run --pids-limit 5000000 app", "nova: --pids-limit"),
         ("run --restart x --tmpfs / app", "--volume or --tmpfs: a mount's target cannot be / or contain ..; use a"),
     ] {
         cache.assert_error(args, expected);

@@ -2,6 +2,7 @@
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod api;
 mod common;
 mod compat;
 mod compose;
@@ -12,6 +13,7 @@ mod grants;
 mod images;
 mod jail;
 mod layers;
+mod name_servers;
 mod port_forward;
 mod profiles;
 mod projects;

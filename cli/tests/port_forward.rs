@@ -42,7 +42,12 @@ fn grant_is_narrow_audited_and_temporary() {
     let started_at = host.workload("web")["started_at"].clone();
     let read = |path: &str| fs::read_to_string(host.nova_home().join(path)).unwrap();
     let errors = || fs::read_to_string(host.dir().join("errors")).unwrap();
-    let is_granted = || read("node/rules.yaml").contains("forward-");
+    let is_granted = || {
+        let mut unpack = host.program("zcat");
+        host.output(unpack.arg(host.nova_home().join("node/inputs/_shared/bundle.tar.gz"))).stdout.contains("forward-")
+    };
+    let has_port =
+        || read(&format!("run/state/pods/{}.json", host.workload("web")["id"].as_str().unwrap())).contains("forward-");
 
     let _busy = TcpListener::bind("127.0.0.1:7000").unwrap();
     assert!(host.error("port-forward web 7000:9000").contains("choose another host port"));
@@ -69,8 +74,9 @@ fn grant_is_narrow_audited_and_temporary() {
     });
     // Even with its key, and past its own egress rules, the other workload is not admitted.
     let port = serde_json::from_str::<Value>(&read("node/allocation.json")).unwrap()["port"].clone();
-    let placements: Value = serde_json::from_str(&read("node/placements.yaml")).unwrap();
-    let number = placements["endpoints"][0]["workload_ip"].as_str().unwrap().rsplit('.').next().unwrap();
+    let status = host.json("node status --json");
+    let pod = status["pods"].as_array().unwrap().iter().find(|pod| pod["workload"] == "web").unwrap();
+    let number = pod["workload_ip"].as_str().unwrap().rsplit('.').next().unwrap();
     let mut curl = Command::new("curl");
     curl.current_dir(host.nova_home().join("node/secrets/_shared/svids"));
     curl.args(["-fsk", "--noproxy", "*", "--cert", "other.local.crt", "--key", "other.local.key"]);
@@ -79,10 +85,10 @@ fn grant_is_narrow_audited_and_temporary() {
         records().iter().any(|it| it["peer"] == "spiffe://nova.local/t/local/w/other" && it["reason"] == "no_grant")
     });
 
-    assert!(is_granted());
+    assert!(is_granted() && has_port());
     child.kill().and_then(|()| child.wait()).unwrap();
     assert!(get("127.0.0.1:9000").is_err());
-    wait_until("the node withdraws the grant", || !is_granted() && !read("node/placements.yaml").contains("forward-"));
+    wait_until("the node withdraws the grant", || !is_granted() && !has_port());
     let refused =
         records().into_iter().find(|it| it["reason"] == "guest_refused" && it["peer"] == announced["identity"]);
     let why = host.nova(&format!("why {}", refused.unwrap()["decision_id"].as_str().unwrap()));
@@ -91,12 +97,14 @@ fn grant_is_narrow_audited_and_temporary() {
     let (mut child, _) = forward(&host, "web 9000");
     assert!(get("127.0.0.1:9000").unwrap().ends_with("hello\n"));
     try_run(Command::new("kill").args(["-INT", &child.id().to_string()])).unwrap();
-    assert!(child.wait().unwrap().success() && !is_granted());
+    assert!(child.wait().unwrap().success());
+    wait_until("the node withdraws the grant", || !is_granted());
     assert!(started_at.is_u64() && host.workload("web")["started_at"] == started_at, "the workload was restarted");
 
     let (mut child, _) = forward(&host, "web 9000");
     host.nova("stop web");
-    assert!(!child.wait().unwrap().success() && errors().contains("web has stopped") && !is_granted());
+    assert!(!child.wait().unwrap().success() && errors().contains("web has stopped"));
+    wait_until("the node withdraws the grant", || !is_granted());
     assert!(host.error("port-forward web 9000").contains("nova start web"));
 }
 
@@ -111,6 +119,11 @@ fn reaches_dedicated_supervisor() {
     let log = host.nova_home().join("node/dedicated/web.local/own/audit.jsonl");
     let identity = announced["identity"].as_str().unwrap();
     wait_until("its own supervisor audits the connection", || fs::read_to_string(&log).unwrap().contains(identity));
+
+    try_run(Command::new("kill").args(["-KILL", &host.json("node status --json")["pid"].to_string()])).unwrap();
+    host.nova("node start");
+    wait_until("the forward is restored", || get("127.0.0.1:9000").is_ok_and(|response| response.ends_with("hello\n")));
+
     host.nova("stop web");
     assert!(!child.wait().unwrap().success());
 }

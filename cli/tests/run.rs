@@ -52,6 +52,29 @@ fn kill_process(pid: &Value) {
 
 #[test]
 #[ignore = "nova: needs root and crun"]
+fn refuses_limits_without_cgroups() {
+    // The host's systemd is outside this PID namespace.
+    let Some(host) = Host::enter(&refuses_limits_without_cgroups) else { return };
+    let image = image(&host);
+
+    for (flag, controller) in [("-m 1g", "memory"), ("--cpus 1", "cpu"), ("--pids-limit 9", "pids")] {
+        let error = host.error(&format!("{RUN} --name app {flag} {image} true"));
+        assert!(error.contains(&format!("{controller} limit")) && error.contains("use a microVM"), "{error}");
+    }
+    host.nova(&format!("{RUN} --name app --pids-limit -1 {image} true"));
+
+    let file = host.dir().join("compose.yaml");
+    let service = format!("image: '{image}', command: sleep 999, x-nova: {{isolation: container}}");
+    fs::write(&file, format!("name: shop\nservices: {{db: {{{service}}}}}")).unwrap();
+    host.nova("up --wait --yes");
+
+    fs::write(&file, format!("name: shop\nservices: {{db: {{{service}, pids_limit: 9}}}}")).unwrap();
+    assert!(host.error("up --wait --yes").contains("pids limit"));
+    host.nova("exec db true");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
 fn applies_image_configuration_and_flags() {
     let Some(host) = Host::enter(&applies_image_configuration_and_flags) else { return };
     let image = busybox()
@@ -191,10 +214,9 @@ fn recovers_from_killed_processes() {
     cli.wait().unwrap();
 
     let started_at = host.workload("web")["started_at"].clone();
-    let daemon = || fs::read_to_string(host.nova_home().join("node/node.pid")).unwrap().parse::<Value>().unwrap();
-    for victims in [&["supervisor"][..], &["agent"], &["daemon"], &["daemon", "agent", "supervisor"]] {
+    for victims in [&["supervisor"][..], &["daemon"], &["daemon", "supervisor"]] {
         let status = host.json("node status --json");
-        let pids = json!({"daemon": daemon(), "agent": status["pid"], "supervisor": status["supervisors"][0]["pid"]});
+        let pids = json!({"daemon": status["pid"], "supervisor": status["supervisors"][0]["pid"]});
         victims.iter().for_each(|victim| kill_process(&pids[victim]));
         assert_eq!(host.nova(&format!("{RUN} --rm {image} echo recovered")), "recovered\n", "{victims:?}");
         assert_eq!(host.workload("web")["started_at"], started_at, "{victims:?}");
@@ -212,16 +234,12 @@ fn renews_bundle_and_svids() {
     let Some(host) = Host::enter(&renews_bundle_and_svids) else { return };
     host.nova(&format!("{RUN} -d --name web -p 8080:80 {} {SERVER}", image(&host)));
     let path = |file| host.nova_home().join("node").join(file);
-    let renewed = [path("policy/bundle.tar.gz"), path("secrets/_shared/svids/web.local.crt")];
+    let renewed = [path("inputs/_shared/bundle.tar.gz"), path("secrets/_shared/svids/web.local.crt")];
     let old = renewed.each_ref().map(|path| fs::read(path).unwrap());
 
-    let mut ledger: serde_json::Value = serde_json::from_slice(&fs::read(path("bundle.json")).unwrap()).unwrap();
-    for record in ledger["bundles"].as_object_mut().unwrap().values_mut() {
-        record["fresh"]["end"] = record["fresh"]["start"].clone();
+    for path in &renewed {
+        fs::File::open(path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     }
-
-    fs::write(path("bundle.json"), ledger.to_string()).unwrap();
-    fs::File::open(&renewed[1]).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
 
     for (path, old) in renewed.iter().zip(old) {
         wait_until_within(TIMEOUT, &format!("{} is renewed", path.display()), || fs::read(path).unwrap() != old);

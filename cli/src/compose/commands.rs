@@ -1,7 +1,6 @@
 //! The commands `nova up` and `nova down`.
 
 use std::path::PathBuf;
-use std::slice;
 
 use anyhow::{Context, ensure};
 use nova_local::home::Home;
@@ -16,7 +15,7 @@ use super::service::{Condition, Volumes};
 use super::sources::Sources;
 use super::{approval, ownership, ports};
 use crate::image::{self, PullPolicy};
-use crate::{emulation, lifecycle, output, run};
+use crate::{emulation, lifecycle, limits, node, output, run};
 
 #[derive(clap::Args)]
 struct ProjectArgs {
@@ -86,7 +85,6 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
     })?;
 
     approval::obtain(home, &project, &plan, args.yes)?;
-    lifecycle::collect_garbage(home)?;
     check_volumes(home, &project)?;
 
     let mut with_healthcheck = Vec::new();
@@ -109,12 +107,18 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
         output::note(&format!("nova: warning: {warning}"));
     }
 
+    // Services with a restart policy start with the node.
+    node::client(home).ensure_running()?;
+
     // These checks come before any service is stopped to be recreated.
     let existing = records::list(home)?;
     let blocking = ports::check(home, &plan, &existing)?;
     let mut created = plan.iter().filter(|planned| !existing.iter().any(|workload| planned.can_reuse(workload)));
     if let Some(planned) = created.find(|planned| planned.draft.workload.runtime() != Runtime::Container) {
         emulation::check(home, &planned.draft.workload)?;
+    }
+    for planned in &plan {
+        limits::check(home, &planned.draft.workload)?;
     }
 
     ownership::claim_name(home, &project)?;
@@ -156,7 +160,7 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
     // Dependencies were created first, unless they have been recreated.
     for workload in workloads.iter().rev() {
         lifecycle::stop_one(home, workload)?;
-        lifecycle::remove(home, slice::from_ref(workload))?;
+        lifecycle::remove(home, workload, false)?;
         output::note(&format!("{}: removed", workload.short_name()));
     }
 

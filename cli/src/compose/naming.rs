@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, bail, ensure};
-use nova_local::rules::render::slug;
+use nova_local::names;
+use nova_local::rules::slug;
 use nova_local::volume::VolumeOwners;
 use nova_model::host::Host;
 use nova_proto::local::{ServiceNames, Workload};
 use sha2::{Digest, Sha256};
 
 use super::document::Node;
-use crate::run::parse_name;
 
 /// Leaves room for a [`suffix`] within the 63 characters of a workload's name.
 const MAX_STEM_LEN: usize = 50;
@@ -76,12 +76,12 @@ impl Naming {
     pub(super) fn workload_name(&self, project: &str, all: &[Workload]) -> anyhow::Result<String> {
         let service = &self.names.name;
         let mut stem = slug(&format!("{project}-{service}"));
-        if parse_name(&stem).is_err() {
+        if names::parse(&stem).is_err() {
             stem.insert_str(0, "p-");
         }
 
         let unique = format!("{stem:.MAX_STEM_LEN$}-{}", suffix(project, service));
-        let chosen = self.names.container_name.as_deref().and_then(|name| parse_name(name).ok());
+        let chosen = self.names.container_name.as_deref().and_then(|name| names::parse(name).ok());
         let candidates = chosen.into_iter().chain([stem, unique]);
 
         let mut free = None;

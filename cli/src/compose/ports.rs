@@ -34,7 +34,8 @@ pub(super) fn check(home: &Home, plan: &[PlannedService], existing: &[Workload])
                 address.set_port(0);
             }
 
-            lifecycle::listen(address).with_context(|| format!("cannot start service {}", planned.service.key))?;
+            nova_local::ports::listen(address)
+                .with_context(|| format!("cannot start service {}", planned.service.key))?;
         }
     }
 

@@ -9,14 +9,14 @@ use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::volume::VolumeOwners;
 use nova_local::{names, records};
-use nova_proto::local::{ExposedPort, Workload};
+use nova_proto::local::{ExposedPort, Ownership, Workload};
 
 use super::document::Document;
 use super::naming;
 use super::service::{Service, Volume, Volumes};
 use super::sources::Sources;
 use super::variables::Variables;
-use crate::run::{Draft, Ownership};
+use crate::run::Draft;
 
 /// The default file names.
 const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
@@ -204,7 +204,7 @@ impl Project {
         let mut pending = Vec::new();
         for service in select(services, selected)? {
             let node = self.document.root().get("services").get(&service.key);
-            if let Some(draft) = node.check(self.draft(home, &shared, &service, &named)) {
+            if let Some(draft) = node.check(self.draft(&shared, &service, &named)) {
                 pending.push((service, draft));
             }
         }
@@ -243,13 +243,13 @@ impl Project {
         Ok(all.split_off(existing))
     }
 
-    fn draft(&self, home: &Home, shared: &SharedPaths, service: &Service, named: &[Workload]) -> anyhow::Result<Draft> {
+    fn draft(&self, shared: &SharedPaths, service: &Service, named: &[Workload]) -> anyhow::Result<Draft> {
         let own = named.iter().find(|workload| workload.short_name() == service.naming.names.name);
         let mut workload = service.workload();
         workload.project = Some(self.name.clone());
         workload.name = own.map(|workload| workload.name.clone()).unwrap_or_default();
 
-        let mut draft = Draft::from_workload(home, workload, &service.rules, shared.clone())?;
+        let mut draft = Draft::from_workload(workload, &service.rules, shared.clone())?;
         let workload = &mut draft.workload;
         workload.service = Some(service.naming.names.clone());
         workload.guest.options.hostnames = service.naming.hostnames();

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use nova_local::home::Home;
-use nova_local::{admin, records};
-use nova_proto::local::Workload;
+use nova_local::{records, volume};
+use nova_proto::local::{State, Workload, WorkloadStatus};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::project::PlannedService;
 use super::service::Condition;
-use crate::lifecycle::{self, State, is_active};
+use crate::lifecycle::{self, is_active};
 use crate::terminal::{LineReader, write_output};
 use crate::{observe, output, run};
 
@@ -97,18 +97,26 @@ impl<'a> Runner<'a> {
         }
 
         for RunningService { workload: workload @ Workload { name, .. }, earlier_restarts, .. } in &self.services {
+            let status = self.checked_status(workload)?;
             if let State::Exited { exit_code: code @ 1.., .. } | State::Restarting { exit_code: Some(code @ 1..) } =
-                lifecycle::check_booting(self.home, workload)?
+                status.state
             {
                 bail!("{name} exited with code {code}; see `nova logs {name}`");
             }
 
-            let status = admin::status(self.home)?;
-            let restarts = lifecycle::restart_count(&status, workload);
-            ensure!(restarts <= *earlier_restarts, "{name} has exited and restarted; see `nova logs {name}`");
+            ensure!(
+                status.restart_count <= *earlier_restarts,
+                "{name} has exited and restarted; see `nova logs {name}`"
+            );
         }
 
         Ok(())
+    }
+
+    fn checked_status(&self, workload: &Workload) -> anyhow::Result<WorkloadStatus> {
+        let status = lifecycle::status(self.home, workload)?;
+        lifecycle::check_boot(workload, &status)?;
+        Ok(status)
     }
 
     fn start_service(&mut self, planned: PlannedService) -> anyhow::Result<()> {
@@ -124,7 +132,7 @@ impl<'a> Runner<'a> {
         let workload = service.with_context(|| format!("{key} was not started"))?.workload.clone();
         let name = &workload.name;
         loop {
-            let problem = match (lifecycle::check_booting(self.home, &workload)?, condition) {
+            let problem = match (self.checked_status(&workload)?.state, condition) {
                 (State::Exited { error: Some(error), .. }, _) => format!("failed: {error}"),
                 (State::Running { .. } | State::Restarting { .. } | State::Exited { .. }, Condition::Started)
                 | (State::Running { is_healthy: Some(true), .. }, Condition::Healthy)
@@ -154,7 +162,7 @@ impl<'a> Runner<'a> {
 
         // Before the old workload is removed, which then keeps running if this fails.
         if let Some(ownership) = &draft.ownership {
-            ownership.apply_to(home, &mut draft.workload)?;
+            volume::apply_ownership(home, ownership, &mut draft.workload)?;
         }
 
         let mut earlier_restarts = 0;
@@ -169,8 +177,7 @@ impl<'a> Runner<'a> {
                 output::note(&format!("{name}: {action}"));
                 lifecycle::start_one(home, &workload)?;
 
-                let status = admin::status(home)?;
-                earlier_restarts = lifecycle::restart_count(&status, &workload);
+                earlier_restarts = lifecycle::status(home, &workload)?.restart_count;
                 (workload, log)
             }
             existing => {
@@ -178,10 +185,12 @@ impl<'a> Runner<'a> {
                 output::note(&format!("{name}: {action}"));
                 if let Some(outdated) = existing {
                     lifecycle::stop_one(home, &outdated)?;
-                    lifecycle::remove(home, &[outdated])?;
+                    lifecycle::remove(home, &outdated, false)?;
                 }
 
-                let (workload, _claim) = run::create(home, draft)?;
+                let workload = run::create(home, draft)?;
+                lifecycle::boot(home, &workload, 0)?;
+
                 let log = LineReader::new(&home.container_dir(&workload.pod_uid));
                 (workload, log)
             }
@@ -233,8 +242,7 @@ impl<'a> Runner<'a> {
 
         for RunningService { workload, log, has_ended, .. } in &mut self.services {
             let name = workload.short_name();
-            let is_removed = !records::path(self.home, workload).exists();
-            let state = if is_removed { State::Stopped } else { lifecycle::state(self.home, workload)? };
+            let state = lifecycle::status(self.home, workload)?.state;
 
             for _ in 0..MAX_READS {
                 let Some(lines) = log.read()? else { break };
@@ -244,7 +252,7 @@ impl<'a> Runner<'a> {
             }
 
             let had_ended = *has_ended;
-            *has_ended = state.is_finished();
+            *has_ended = !state.is_active();
             if *has_ended && !had_ended {
                 for line in log.take_partial() {
                     print_line(name, width, &line.data);

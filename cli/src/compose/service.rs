@@ -100,6 +100,7 @@ impl Service {
             "user" => guest.user = node.text(),
             "restart" => guest.restart = node.text(),
             "cpus" => guest.options.millicpus = node.parse(args::parse_cpus),
+            "pids_limit" => guest.options.pids_limit = node.parse(args::parse_pids_limit),
             "mem_limit" => guest.memory_mib = node.parse(args::parse_memory),
             "stop_signal" => guest.stop_signal = node.text(),
             "stop_grace_period" => {

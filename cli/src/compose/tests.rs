@@ -156,6 +156,7 @@ services:
     stop_grace_period: 1m
     mem_limit: 1g
     cpus: 0.5
+    pids_limit: -1
     tty: true
     stdin_open: "true"
     x-nova: { allow: [db], presets: pypi, isolation: microvm, dedicated: true }
@@ -178,6 +179,7 @@ services:
     assert_eq!(texts, [Some("/srv"), Some("1000"), Some("SIGQUIT"), None]);
     assert_eq!(guest.runtime, Some(Runtime::Microvm));
     assert_eq!([guest.options.stop_timeout_s, guest.memory_mib, guest.options.millicpus], [60, 1024, 500].map(Some));
+    assert_eq!(guest.options.pids_limit, Some(0));
     assert!(guest.options.read_only && guest.tty && guest.stdin && workload.is_dedicated && !guest.attach);
 
     let published: Vec<_> = workload.published.iter().map(|port| format!("{}>{}", port.listen, port.target)).collect();
@@ -311,7 +313,7 @@ fn aliases_divert_no_other_name() {
     );
 
     let all: Vec<_> = plan(&project, &[]).unwrap().into_iter().map(|planned| planned.draft.workload).collect();
-    let aliases = |callee| Vec::from_iter(crate::names::aliases(&all[2], callee, &all));
+    let aliases = |callee| Vec::from_iter(nova_local::names::aliases(&all[2], callee, &all));
     assert_eq!(aliases(&all[0]), ["a", "a.myshop.local.nova", "x.y"]);
     assert_eq!(aliases(&all[1]), ["db", "db.myshop.local.nova", "myshop-a", "myshop-db"]);
     assert_eq!(all[2].grants[0].to_string(), "a");
@@ -324,8 +326,8 @@ fn short_name_stays_in_project() {
     let own = workload("services: { db: { image: i, expose: [80] } }");
     let foreign = workload("{ name: local, services: { db: { image: i, container_name: db, expose: [80] } } }");
 
-    assert!(crate::rules::render(&[web.clone(), own]).contains("workload: myshop-db"));
-    assert!(crate::rules::render(&[web, foreign]).contains("rules: []"));
+    assert!(crate::rules::yaml::file(&nova_local::rules::export(&[web.clone(), own])).contains("workload: myshop-db"));
+    assert!(crate::rules::yaml::file(&nova_local::rules::export(&[web, foreign])).contains("rules: []"));
 }
 
 #[test]

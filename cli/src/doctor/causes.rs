@@ -34,9 +34,17 @@ pub(super) const CAUSES: &[Cause] = &[
     fail("disk.full", "free space on the disk of the audit log, for example by archiving rotated logs")
         .locally("free space with `nova rm -f`, `nova volume rm` or `nova rmi`")
         .explains(&["disk.low", "audit.", "policy.store", "policy.inactive", "endpoint.no_"]),
-    fail("node.down", "nova node start").explains(&["agent.", "supervisor.down", "policy.expir", "svid."]),
+    fail("node.down", "nova node start").explains(&[
+        "agent.",
+        "supervisor.down",
+        "policy.expir",
+        "policy.inactive",
+        "svid.",
+    ]),
     fail("agent.down", "{start}; if it exits again, read {log}").explains(&["agent.disconnected"]),
-    fail("agent.hung", "kill -KILL {subject}; if it does not restart, {start}").explains(&["agent.disconnected"]),
+    fail("agent.hung", "kill -KILL {subject}; if it does not restart, {start}")
+        .locally("kill -KILL {subject}; {start}")
+        .explains(&["agent.disconnected"]),
     fail("supervisor.down", "read {log} for the cause, then {start}").explains(&["agent.no_supervisor", "app.blocked"]),
     fail("supervisor.hung", "kill -KILL {subject}; if it does not restart, {start}")
         .explains(&["agent.no_supervisor", "app.blocked"]),

@@ -19,8 +19,8 @@ const ENABLED_UNITS: &str = "/etc/systemd/system/multi-user.target.wants";
 pub(super) struct Node {
     pub(super) agent: Option<Agent>,
     pub(super) supervisors: Vec<Supervisor>,
-    /// The state directory, if this is the node of `nova run`.
-    pub(super) home: Option<PathBuf>,
+    /// Whether this is the node of `nova run`, whose daemon embeds the agent.
+    pub(super) is_local: bool,
 }
 
 /// A daemon's name in the output, and how to operate it.
@@ -53,12 +53,12 @@ impl Node {
         let daemon = |name: &str| Daemon { name: name.to_owned(), start: "nova node start".into(), log: log.clone() };
         let supervisor = |name, config| Supervisor::new(daemon(name), Some(home.join(config)), None);
         Self {
-            agent: Some(Agent { daemon: daemon("node agent"), run_dir: home.join("run") }),
+            agent: Some(Agent { daemon: daemon("local node"), run_dir: home.join("run") }),
             supervisors: vec![
                 supervisor(LOCAL_SUPERVISOR, "node/supervisor.toml"),
                 supervisor(SYSCALL_SUPERVISOR_NAME, "node/syscalls.toml"),
             ],
-            home: Some(home.to_owned()),
+            is_local: true,
         }
     }
 

@@ -56,10 +56,10 @@ struct AgentState {
 
 /// Checks all daemons. Takes at most twice `timeout`: once for the agent, and once for all supervisors.
 pub(super) fn check(mut node: Node, timeout: Duration) -> Vec<Check> {
-    let is_local = node.home.is_some();
+    let is_local = node.is_local;
     let mut examined = Vec::new();
     if let Some(agent) = node.agent.take() {
-        let mut findings = match agent_state(&agent, timeout) {
+        let findings = match agent_state(&agent, timeout) {
             Ok(AgentState { status, readiness }) => {
                 for managed in &status.supervisors {
                     let supervisor = agent.supervisor(&managed.name, managed.pid);
@@ -77,12 +77,11 @@ pub(super) fn check(mut node: Node, timeout: Duration) -> Vec<Check> {
                 }
                 agent_findings(&status, &readiness, is_local)
             }
+            Err(finding) if is_local && finding.id == "agent.down" => {
+                vec![Finding::new("node.down", "`nova node run` has exited, so nothing is restarted or renewed")]
+            }
             Err(finding) => vec![finding],
         };
-
-        if node.home.as_deref().is_some_and(|home| crate::node::daemon_pid_in(home).is_none()) {
-            findings.push(Finding::new("node.down", "`nova node run` has exited, so nothing is restarted or renewed"));
-        }
 
         examined.insert(0, Examined { daemon: agent.daemon, is_node_wide: true, findings });
     }
@@ -108,9 +107,15 @@ pub(super) fn is_settled(node: &Node, timeout: Duration) -> bool {
     node.agent.as_ref().is_none_or(is_ready)
 }
 
-/// Returns whether nothing listens on the agent's socket.
-pub(super) fn is_agent_down(node: &Node, timeout: Duration) -> bool {
-    node.agent.as_ref().is_none_or(|agent| agent_state(agent, timeout).is_err_and(|error| error.id == "agent.down"))
+/// Returns whether nothing listens on any admin socket of the node.
+pub(super) fn is_stopped(node: &Node, timeout: Duration) -> bool {
+    let agent = node.agent.iter().map(|agent| agent.run_dir.join(SOCKET_NAME));
+    let supervisors = node.supervisors.iter().filter_map(|supervisor| supervisor.socket.clone());
+
+    agent.chain(supervisors).all(|socket| {
+        let connected = query(socket, ["node.down", "agent.hung"], timeout, |_| Ok(()));
+        connected.is_err_and(|finding| finding.id == "node.down")
+    })
 }
 
 /// Turns findings into checks, with root causes first and each symptom listed under its cause.

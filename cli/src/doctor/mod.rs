@@ -5,6 +5,7 @@ mod discover;
 mod health;
 mod kvm;
 mod prerequisites;
+mod systemd;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,11 +13,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use nova_local::home::Home;
-use nova_local::{admin, host};
+use nova_local::{admin, host, pid_file};
 use serde::Serialize;
 
 use self::discover::Node;
-use crate::{node, output};
+use crate::output;
 
 /// How long after its start the local node may still be coming up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -117,6 +118,7 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
         if is_local_user {
             checks.extend(check_local_node(&home, timeout));
             checks.extend(prerequisites::check(&home));
+            checks.extend(systemd::check(&home));
 
             let is_agent_hung = checks.iter().any(|check| check.id == "agent.hung");
             checks.extend(kvm::check(&home, is_agent_hung));
@@ -145,14 +147,17 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
 
 fn check_local_node(home: &Path, timeout: Duration) -> Vec<Check> {
     let local = Node::local(home);
-    // This is also the state after a reboot, which the next command repairs.
-    if node::daemon_pid_in(home).is_none() && health::is_agent_down(&local, timeout) {
+    let is_running = pid_file::read(home).is_some();
+
+    // This is also the state after a reboot, which the next command repairs. A killed daemon leaves its supervisors.
+    if !is_running && health::is_stopped(&local, timeout) {
         let check = Check::new("local node", Scope::Node, Ok("not running; starts on first use".to_owned()));
         return vec![Check { id: "node".to_owned(), ..check }];
     }
 
     let started = fs::metadata(home.join("node/node.pid")).and_then(|metadata| metadata.modified());
-    if let Ok(started) = started
+    if is_running
+        && let Ok(started) = started
         && let Ok(elapsed) = started.elapsed()
         && let Some(remaining) = STARTUP_TIMEOUT.checked_sub(elapsed)
     {

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetAttr};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
-use nova_local::{config, host};
+use nova_local::{file_system, host};
 
 use super::Scope::{self, All, Container, Microvm, Optional};
 use super::{Check, Outcome, problem};
@@ -72,6 +72,7 @@ pub(super) fn check(home: &Path) -> Vec<Check> {
     checks.push(Check::new("/dev/net/tun", Container, tun()));
     checks.push(Check::new("Landlock", Optional, landlock()));
     checks.push(Check::new("DNS servers", Optional, dns_servers()));
+    checks.push(Check::new("file system", All, state_file_system(home)));
     checks.push(Check::new("disk space", Optional, disk_space(home)));
     checks
 }
@@ -200,11 +201,18 @@ fn landlock() -> Outcome {
 }
 
 fn dns_servers() -> Outcome {
-    let servers = config::dns_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+    let servers = nova_daemon::resolv_conf::name_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     if servers.is_empty() {
         return problem("only the names in /etc/hosts resolve", "add a nameserver line to /etc/resolv.conf");
     }
-    Ok(servers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
+    Ok(servers.iter().map(|server| server.ip().to_string()).collect::<Vec<_>>().join(", "))
+}
+
+fn state_file_system(dir: &Path) -> Outcome {
+    match file_system::check(dir) {
+        Ok(()) => Ok("can hold nova's state".to_owned()),
+        Err(error) => problem(error.to_string(), file_system::REMEDY),
+    }
 }
 
 fn disk_space(dir: &Path) -> Outcome {

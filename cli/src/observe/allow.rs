@@ -5,7 +5,7 @@ use nova_engine::explain::ForecastVerdict;
 use nova_engine::input::Input;
 use nova_local::home::Home;
 use nova_local::{records, rules};
-use nova_proto::local::{Destination, Grant, GrantOption, HTTPS_PORT, Scheme, Workload};
+use nova_proto::local::{AddGrant, Destination, Grant, GrantOption, HTTPS_PORT, Scheme};
 
 use super::cluster::ClusterArgs;
 use super::event::Event;
@@ -15,6 +15,7 @@ use super::proposal::{Proposal, Restriction};
 use super::why::{self, current_forecast, local_proposal, owner};
 use crate::node;
 use crate::output::{self, escape};
+use crate::rules::yaml;
 
 #[derive(clap::Args)]
 pub(crate) struct AllowArgs {
@@ -109,8 +110,9 @@ pub(super) fn plan(
 
     let workloads = records::list(home)?;
     proposal.resolve(&workload, &workloads);
-    let (changed, yaml) = rules::with_grant(&workload, &proposal.grant, &workloads).with_context(refusal)?;
+    let (changed, added) = rules::with_grant(&workload, &proposal.grant, &workloads).with_context(refusal)?;
 
+    let yaml = yaml::items(&added);
     let text = format!("Grant for {name}:\n{}It becomes:\n{yaml}", describe(&proposal, &id));
     let adds_interception = !rules::intercepted_hosts(&changed).is_subset(&rules::intercepted_hosts(&workload));
     Ok((text, Some(PendingGrant { event: event.clone(), input, grant: proposal.grant, adds_interception })))
@@ -172,13 +174,11 @@ fn paragraph(text: &str) -> String {
     output::wrap(text) + "\n"
 }
 
-/// Adds the grant to the record, which may have changed during the prompt, and waits until it is in force.
+/// Adds the grant, and waits until it is in force.
 fn save(home: &Home, event: &Event, grant: &Grant) -> anyhow::Result<()> {
-    let lock = home.lock()?;
     let workload = owner(home, event)?.context("the workload has just been removed")?;
-    let workloads = records::list(home)?;
+    let notes = node::client(home).call(AddGrant { id: workload.pod_uid, grant: grant.clone() })?;
 
-    let (changed, _) = rules::with_grant(&workload, grant, &workloads)?;
-    records::save(home, &changed)?;
-    node::apply(home, &lock)
+    node::print_notes(notes);
+    Ok(())
 }

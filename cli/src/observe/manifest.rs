@@ -2,17 +2,18 @@
 
 use anyhow::{Context, bail, ensure};
 use nova_engine::input::{Direction, Input};
-use nova_local::rules::render::{conditions, destination, item, scalar, slug};
+use nova_local::rules::{grant_rule, slug};
+use nova_policy::spec::{DestinationSpec, PortRef, RuleSpec, SourceSpec};
 use nova_proto::local::{Destination, Grant, Scheme};
 
 use super::event::Event;
 use super::log::Log;
 use super::proposal::{self, Proposal, Restriction};
+use crate::rules::yaml::{items, scalar};
 
 /// A workload or Service in a namespace, as a rule names it.
 struct Peer<'a> {
-    /// `workload` or `service`.
-    key: &'static str,
+    is_service: bool,
     namespace: &'a str,
     name: &'a str,
     port: Option<u16>,
@@ -52,16 +53,16 @@ pub(super) fn propose(event: &Event, logs: &[Log], only: Option<&Restriction<'_>
         let Proposal { grant, warnings } = proposal::propose(event, &input, logs, only)?;
         ensure!(!matches!(grant.to, Destination::Workload(_)), "{} is not a Service in {}", grant.to, caller.namespace);
         let name = format!("{} to {}", caller.name, grant.to);
-        let to = destination(&grant, grant.port.map(|port| port.to_string()));
-        let yaml = policy(event, caller.namespace, &name, [caller.format(caller.namespace), to], conditions(&grant));
+        let rule = RuleSpec { from: caller.source(caller.namespace), ..grant_rule(&grant) };
+        let yaml = policy(event, caller.namespace, &name, rule);
         return Ok(Manifest { yaml, warnings });
     };
 
     let grant = requests(event, &input, only)?;
-    let conditions = conditions(&grant);
     let name = format!("{} to {}", caller.name, target.name);
     let side = |namespace, to: &Peer<'_>| {
-        policy(event, namespace, &name, [caller.format(namespace), to.format(namespace)], conditions.clone())
+        let rule = RuleSpec { from: caller.source(namespace), to: to.destination(namespace), ..grant_rule(&grant) };
+        policy(event, namespace, &name, rule)
     };
 
     let mut yaml = side(caller.namespace, target);
@@ -95,17 +96,17 @@ fn requests(event: &Event, input: &Input, only: Option<&Restriction<'_>>) -> any
 }
 
 /// Formats a Policy with one rule. The decision's ID keeps its name from replacing an earlier proposal.
-fn policy(event: &Event, namespace: &str, name: &str, [from, to]: [String; 2], conditions: Vec<String>) -> String {
+fn policy(event: &Event, namespace: &str, name: &str, rule: RuleSpec) -> String {
     let name = slug(name);
-    let name = scalar(format!("{}-{}", name[..name.len().min(40)].trim_end_matches('-'), event.id()));
-    let rule = item([format!("from: {{{from}}}"), format!("to: {{{to}}}")].into_iter().chain(conditions));
+    let name = scalar(&format!("{}-{}", name[..name.len().min(40)].trim_end_matches('-'), event.id()));
+    let rule = items(&[rule]);
     let metadata = format!("metadata:\n  name: {name}\n  namespace: {}", scalar(namespace));
     format!("apiVersion: nova.io/v1alpha1\nkind: Policy\n{metadata}\nspec:\n  rules:\n{rule}")
 }
 
 impl<'a> Peer<'a> {
     fn workload(namespace: &'a str, name: &'a str, port: Option<u16>) -> Self {
-        Self { key: "workload", namespace, name, port }
+        Self { is_service: false, namespace, name, port }
     }
 
     fn from_spiffe_id(id: &'a str) -> Option<Self> {
@@ -119,19 +120,31 @@ impl<'a> Peer<'a> {
     fn from_service(service: &'a str) -> Option<Self> {
         let (namespace, rest) = service.split_once('/')?;
         let (name, port) = rest.split_once(':')?;
-        Some(Self { key: "service", namespace, name, port: Some(port.parse().ok()?) })
+        Some(Self { is_service: true, namespace, name, port: Some(port.parse().ok()?) })
     }
 
-    /// Formats the keys of `from` or `to` for a Policy in `namespace`.
-    fn format(&self, namespace: &str) -> String {
-        let mut keys = format!("{}: {}", self.key, scalar(self.name));
-        if self.namespace != namespace {
-            keys += &format!(", namespace: {}", scalar(self.namespace));
+    /// Returns the `from` of a Policy in `namespace`.
+    fn source(&self, namespace: &str) -> SourceSpec {
+        SourceSpec {
+            workload: Some(self.name.to_owned()),
+            namespace: self.foreign_namespace(namespace),
+            ..SourceSpec::default()
         }
-        if let Some(port) = self.port {
-            keys += &format!(", port: {port}");
-        }
+    }
 
-        keys
+    /// Returns the `to` of a Policy in `namespace`.
+    fn destination(&self, namespace: &str) -> DestinationSpec {
+        let to = DestinationSpec {
+            namespace: self.foreign_namespace(namespace),
+            port: self.port.map(PortRef::Number),
+            ..DestinationSpec::default()
+        };
+
+        let name = Some(self.name.to_owned());
+        if self.is_service { DestinationSpec { service: name, ..to } } else { DestinationSpec { workload: name, ..to } }
+    }
+
+    fn foreign_namespace(&self, own: &str) -> Option<String> {
+        if self.namespace == own { None } else { Some(self.namespace.to_owned()) }
     }
 }

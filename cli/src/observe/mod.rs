@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use nova_local::home::Home;
 use nova_local::records;
-use nova_proto::local::Workload;
 
 pub(crate) use self::allow::{AllowArgs, allow, allow_in_cluster};
 use self::cluster::{ClusterArgs, ClusterLog};

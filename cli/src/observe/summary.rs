@@ -34,7 +34,7 @@ pub(crate) fn print_summary(home: &Home, workload: &Workload) -> anyhow::Result<
 
 /// Waits until the supervisor has written the workload's last records. Each is queued by the time its connection ends.
 fn wait_for_records(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    let instance = admin::Instance::of(home, workload);
+    let instance = admin::Instance::serving(home, workload);
 
     // A supervisor that does not respond has exited, and has flushed its log if it could.
     admin::poll(CLOSE_TIMEOUT, || {

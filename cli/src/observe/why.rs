@@ -1,12 +1,10 @@
 //! `nova why`.
 
-use anyhow::Context;
-use nova_engine::Policy;
 use nova_engine::explain::{Forecast, ForecastVerdict, describe_addresses, forecast};
 use nova_engine::input::Input;
 use nova_local::home::Home;
-use nova_local::{admin, names, records, rules};
-use nova_proto::local::{FORWARD_IDENTITY_PREFIX, Grant, Workload};
+use nova_local::{bundle, names, records, rules};
+use nova_proto::local::{FORWARD_IDENTITY_PREFIX, Grant, State, Workload};
 use serde_json::json;
 
 use super::cluster::ClusterArgs;
@@ -14,7 +12,7 @@ use super::event::{Event, Outcome};
 use super::log::{self, Log};
 use super::manifest;
 use super::proposal::{Proposal, Restriction, propose};
-use crate::lifecycle::State;
+use crate::lifecycle;
 use crate::output::{self, escape};
 
 /// Explanations by reason, or by reason and either detail or direction: `CODE SENTENCES`, where `{field}` is a field
@@ -188,7 +186,7 @@ pub(super) fn local_proposal(
     let mut proposal = propose(event, input, logs, only)?;
 
     let is_running = match owner(home, event)? {
-        Some(workload) => admin::status(home).is_ok_and(|status| !State::new(home, &status, &workload).is_finished()),
+        Some(workload) => lifecycle::is_active(home, &workload)?,
         None => false,
     };
     if !is_running {
@@ -198,12 +196,10 @@ pub(super) fn local_proposal(
     Ok(proposal)
 }
 
-/// Evaluates a call against the node's latest bundle, which also works while the node is stopped.
+/// Evaluates a call against the current records, which also works while the workload or the node is stopped.
 pub(super) fn current_forecast(home: &Home, attempt: &Event, input: &Input) -> anyhow::Result<Forecast> {
-    let path = home.join("node/policy/bundle.tar.gz");
-    let bundle = std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
-    let unverified = nova_engine::dangerous_unverified(&bundle)?;
-    let policy = Policy::load(unverified)?;
+    let name = input.workload().rsplit('/').next().unwrap_or_default();
+    let policy = bundle::preview(name, &records::list(home)?)?;
     Ok(forecast(&policy, input, &attempt.0))
 }
 
@@ -314,8 +310,7 @@ fn callee_failure(
     };
     let Some(callee @ Workload { name, .. }) = callee else { return Ok(None) };
 
-    let state = admin::status(home).ok().map(|status| State::new(home, &status, callee));
-    if !matches!(state, Some(State::Running { .. })) {
+    if !matches!(lifecycle::status(home, callee)?.state, State::Running { .. }) {
         let cause = format!("{name} is not running");
         return Ok(Some(CalleeFailure { reason: "endpoint_not_ready".to_owned(), cause }));
     }

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use anyhow::{Context, bail, ensure};
-use nova_local::home::{Home, StateLock};
+use nova_local::home::Home;
 use nova_local::profile::store::{self, Recording};
-use nova_local::profile::{image_name, image_of, prepare, short_id};
+use nova_local::profile::{image_name, image_of, short_id};
 use nova_local::shares::SharedPaths;
-use nova_local::{config, records, trash};
+use nova_local::{records, trash};
 use nova_profile::{Change, ChangeKind, Profile, compare};
 use nova_proto::ids::ImageDigest;
-use nova_proto::local::Workload;
+use nova_proto::local::{EndRecordings, Workload};
 use serde::Serialize;
 
 use crate::image::{self, PullPolicy};
@@ -72,28 +72,6 @@ pub(crate) fn run(home: &Home, command: &ProfileCommand) -> anyhow::Result<()> {
         ProfileCommand::Show { target, json } => show(home, target, *json),
         ProfileCommand::Rm { target, recordings } => remove(home, target, *recordings),
     }
-}
-
-/// Applies a profile that was approved after the workload was created. Returns whether its placement has changed, which
-/// makes the agent boot it.
-pub(crate) fn enforce(home: &Home, name: &str) -> anyhow::Result<bool> {
-    let lock = home.lock()?;
-    let mut workload = records::find(home, name)?;
-    if workload.is_recording_approved {
-        workload.is_recording_approved = false;
-        workload.guest.record_syscalls = false;
-        workload.is_supervised = false;
-    } else if workload.is_supervised {
-        return Ok(false);
-    }
-
-    prepare(home, &lock, &mut workload)?;
-    if workload.is_supervised {
-        records::save(home, &workload)?;
-        node::apply(home, &lock)?;
-    }
-
-    Ok(workload.is_supervised)
 }
 
 fn approve(home: &Home, target: &str, yes: bool) -> anyhow::Result<()> {
@@ -162,10 +140,11 @@ fn activate(home: &Home, previous: Option<&Profile>, mut profile: Profile) -> an
 
 /// Makes the workloads that record `image` stop doing so when the user next starts them.
 fn end_recordings(home: &Home, image: &ImageDigest) -> anyhow::Result<()> {
-    let lock = home.lock()?;
-    for mut workload in users(home, image)?.into_iter().filter(|workload| !is_enforced(workload)) {
-        workload.is_recording_approved = workload.guest.record_syscalls;
-        records::save(home, &workload)?;
+    if users(home, image)?.iter().any(|workload| workload.guest.record_syscalls) {
+        node::client(home).call(EndRecordings { image: image.clone() })?;
+    }
+
+    for workload in users(home, image)?.into_iter().filter(|workload| !is_enforced(workload)) {
         output::note(&unenforced_warning(&workload));
     }
     Ok(())
@@ -272,7 +251,7 @@ fn select<'a>(
     target: &str,
     recordings: &'a [Recording],
 ) -> anyhow::Result<(ImageDigest, Vec<&'a Recording>)> {
-    let workload = records::lookup_nearby(home, target)?;
+    let workload = records::select_nearby(home, &records::list(home)?, target)?;
     let target = workload.as_ref().map_or(target, |workload| &workload.name);
     let workload_image = match &workload {
         Some(workload) => Some(image_of(workload)?),
@@ -370,7 +349,7 @@ mod tests {
         ["node/policy", "node/recordings"].iter().for_each(|dir| fs::create_dir(home.join(dir)).unwrap());
         let pair = KeyPair::es256().unwrap();
         let mut keys = VerifyKeys::default();
-        keys.insert(config::KEY_ID, pair.algorithm, &pair.public_pem);
+        keys.insert(nova_local::config::KEY_ID, pair.algorithm, &pair.public_pem);
         nova_local::home::write_private(&home.join("node/key.pem"), pair.private_pem.as_bytes()).unwrap();
         fs::write(home.join("node/policy/keys.json"), keys.to_json()).unwrap();
         (dir, home)
@@ -414,7 +393,7 @@ mod tests {
         fs::write(&path, fs::read_to_string(&path).unwrap().replace("/bin/one", "/bin/sh")).unwrap();
         let mut workload = Workload { name: "web".into(), ..Workload::default() };
         workload.guest.image = Some(image.to_string());
-        let error = prepare(&home, &home.lock().unwrap(), &mut workload).unwrap_err();
+        let error = nova_local::profile::prepare(&home, &home.lock().unwrap(), &mut workload).unwrap_err();
         assert!(error.to_string().contains("nova profile rm"), "{error}");
 
         remove(&home, short_id(&image), false).unwrap();

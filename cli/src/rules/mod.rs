@@ -2,16 +2,18 @@
 //!
 //! ```text
 //! --allow, --preset --> Grant  --\
-//! --secret          --> Secret ---> workload record --plan--> effective grants --render--> rules.yaml
+//! --secret          --> Secret ---> workload record --plan--> effective grants --translate--> RulesSpec
 //! ```
 
-use anyhow::{Context, anyhow, bail, ensure};
+pub(crate) mod yaml;
+
+use anyhow::{anyhow, bail, ensure};
 use nova_local::home::Home;
-use nova_local::rules::{check, check_grant, flag, inactive_cause, plan, render};
+use nova_local::rules::{self, check, check_grant, plan};
 use nova_local::shares::SharedPaths;
-use nova_local::{grant, records};
+use nova_local::{config, grant, records};
 use nova_proto::local::{Destination, Grant, GrantOption, Scheme, Secret, Workload};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{output, secret};
 
@@ -90,29 +92,7 @@ impl SettingNames {
 
 impl RuleArgs {
     /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
-    pub(crate) fn apply_to(
-        &self,
-        home: &Home,
-        shared: &SharedPaths,
-        workload: &mut Workload,
-    ) -> anyhow::Result<SecretValues> {
-        let values = self.configure(workload, shared)?;
-
-        // The services of a Compose project are created one by one, and may refer to later ones.
-        if workload.project.is_none() {
-            let mut workloads = records::list(home)?;
-            workloads.push(workload.clone());
-            for grant in &workload.grants {
-                if let Some(cause) = inactive_cause(grant, workload, &workloads) {
-                    output::note(&format!("nova: warning: {} has no effect yet: {cause}", flag(grant)));
-                }
-            }
-        }
-
-        Ok(values)
-    }
-
-    fn configure(&self, workload: &mut Workload, shared: &SharedPaths) -> anyhow::Result<SecretValues> {
+    pub(crate) fn configure(&self, workload: &mut Workload, shared: &SharedPaths) -> anyhow::Result<SecretValues> {
         for text in &self.allow {
             let grant =
                 parse_grant(text).map_err(|error| anyhow!("invalid --allow {text:?}: {error:#}\n{EXAMPLES}"))?;
@@ -142,13 +122,13 @@ impl RuleArgs {
 
 /// `nova export`.
 pub(crate) fn export(home: &Home, args: &ExportArgs) -> anyhow::Result<()> {
-    let yaml = if args.workloads { workloads_file(home)? } else { render(&records::list(home)?) };
-    if !args.json {
-        return output::print(&yaml);
+    let workloads = records::list(home)?;
+    match (args.workloads, args.json) {
+        (false, false) => output::print(&yaml::file(&rules::export(&workloads))),
+        (false, true) => output::print_json(&rules::export(&workloads)),
+        (true, false) => output::print(&serde_saphyr::to_string(&workloads_file(workloads))?),
+        (true, true) => output::print_json(&workloads_file(workloads)),
     }
-
-    let value: Value = serde_saphyr::from_str(&yaml)?;
-    output::print_json(&value)
 }
 
 pub(crate) fn parse_grant(text: &str) -> anyhow::Result<Grant> {
@@ -204,21 +184,33 @@ fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> 
     Ok(())
 }
 
-/// Returns the node's placements. Of the environment, only credential placeholders remain.
-fn workloads_file(home: &Home) -> anyhow::Result<String> {
-    let path = home.join("node/placements.yaml");
-    let context = || format!("failed to read {}; run a workload first", path.display());
-    let text = std::fs::read_to_string(&path).with_context(context)?;
-    let mut file: Value = serde_saphyr::from_str(&text)?;
-
+/// Returns the workload table. Of the environment, only credential placeholders remain.
+fn workloads_file(workloads: Vec<Workload>) -> Value {
     let is_placeholder = |text: &str| text.strip_prefix(nova_model::PLACEHOLDER).is_some_and(nova_model::is_plain_name);
-    for endpoint in file["endpoints"].as_array_mut().into_iter().flatten() {
-        if let Some(env) = endpoint.pointer_mut("/guest/env").and_then(Value::as_object_mut) {
-            env.retain(|_, value| value.as_str().is_some_and(is_placeholder));
-        }
+
+    let mut pods = Vec::new();
+    for mut workload in workloads.into_iter().filter(|workload| workload.damage.is_none()) {
+        workload.guest.env.retain(|_, value| is_placeholder(value));
+        let mut pod = json!(config::pod(&workload));
+        remove_defaults(&mut pod);
+        pods.push(pod);
     }
 
-    Ok(serde_saphyr::to_string(&file)?)
+    json!({"trust_domain": config::TRUST_DOMAIN, "endpoints": pods})
+}
+
+/// Removes absent and default keys, since a workloads file rejects a key without a value.
+fn remove_defaults(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_defaults),
+        Value::Object(map) => map.retain(|key, value| {
+            remove_defaults(value);
+            // An empty entrypoint clears the image's.
+            let is_empty = (*value == json!([]) && key != "entrypoint") || *value == json!({});
+            !(is_empty || matches!(value, Value::Null | Value::Bool(false)))
+        }),
+        _ => {}
+    }
 }
 
 #[cfg(test)]

@@ -42,13 +42,20 @@ fn compile(app: Workload) -> NodeData {
     let exposed =
         [(8000, "http"), (5432, "tcp")].map(|(port, protocol)| ExposedPort { port, protocol: protocol.into() });
     let api = Workload { name: "api".into(), exposed: exposed.into(), ..Workload::default() };
-    let text = render(&[app, api]);
+    let spec = rules::export(&[app, api]);
+    let text = yaml::file(&spec);
     assert!(text.lines().all(|line| line.len() <= output::WIDTH), "{text}");
 
     let rules = SourceText { file: "r", text: &text };
     let workloads = SourceText { file: "w", text: WORKLOADS };
     let compiled = compile_texts(rules, workloads, &CompileOptions::default(), &|_| Ok(Vec::new()));
-    compiled.unwrap_or_else(|report| panic!("{report}\n{text}"))
+    let exported = compiled.unwrap_or_else(|report| panic!("{report}\n{text}"));
+
+    let rules = nova_policy::rules::validate("r", &spec).unwrap();
+    let table = nova_model::parse("w", WORKLOADS).unwrap();
+    let data = nova_policy::compile::compile(&rules, &table, &CompileOptions::default()).unwrap();
+    assert_eq!(data, exported, "the export differs from the rules in force");
+    data
 }
 
 fn data(flags: &[&str]) -> NodeData {
@@ -189,12 +196,12 @@ fn rejects_unusable_secrets() {
     }
 
     assert!(
-        format!("{:#}", Secret::read("NOVA_UNSET@a.test", "p1", &SharedPaths::default()).unwrap_err())
+        format!("{:#}", secret::read("--secret", "NOVA_UNSET@a.test", "p1", &SharedPaths::default()).unwrap_err())
             .contains("export NOVA_UNSET,")
     );
 
     for flag in ["KEY@a.test,file=/dev/null", "KEY@a.test,file=/dev/zero"] {
-        assert!(Secret::read(flag, "p1", &SharedPaths::default()).is_err(), "{flag}");
+        assert!(secret::read("--secret", flag, "p1", &SharedPaths::default()).is_err(), "{flag}");
     }
 }
 

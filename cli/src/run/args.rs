@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use nova_local::names;
 use nova_model::spec::{GuestSpec, HealthcheckSpec, MountSpec, SpecError};
 use nova_proto::container::ContainerOptions;
 use nova_proto::local::{ExposedPort, PublishedPort, Workload};
@@ -25,6 +26,7 @@ const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
     (&["guest", "memory_mib"], "--memory", "mem_limit"),
     (&["guest", "millicpus"], "--cpus", "cpus"),
     (&["guest", "mounts"], "--volume or --tmpfs", "volumes or tmpfs"),
+    (&["guest", "pids_limit"], "--pids-limit", "pids_limit"),
     (&["guest", "restart"], "--restart", "restart"),
     (&["guest", "stop_signal"], "--stop-signal", "stop_signal"),
     (&["guest", "stop_timeout_s"], "--stop-timeout", "stop_grace_period"),
@@ -40,7 +42,7 @@ pub(crate) struct RunArgs {
     #[arg(required = true, trailing_var_arg = true, value_name = "IMAGE")]
     image_and_command: Vec<String>,
     /// Name of the workload, and its host name for other workloads
-    #[arg(long, value_parser = parse_name)]
+    #[arg(long, value_parser = names::parse)]
     name: Option<String>,
     /// Attach metadata to the workload
     #[arg(short, long, value_name = "KEY[=VALUE]", value_parser = parse_label)]
@@ -107,12 +109,16 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SECONDS", help_heading = "Container")]
     stop_timeout: Option<u64>,
 
-    /// Memory of the microVM, such as 512m or 2g [default: 512m]
+    /// Memory limit, such as 512m or 2g [default for microVMs: 512m]
     #[arg(short, long, value_name = "SIZE", value_parser = parse_memory, help_heading = "Isolation")]
     memory: Option<u64>,
-    /// Number of CPUs, such as 0.5 or 2 [default: 1]
+    /// Number of CPUs, such as 0.5 or 2 [default for microVMs: 1]
     #[arg(long, value_name = "NUMBER", value_parser = parse_cpus, help_heading = "Isolation")]
     cpus: Option<u64>,
+    /// Maximum processes and threads, or -1 for no limit [default: 4096]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_pids_limit, help_heading = "Isolation")]
+    #[arg(allow_negative_numbers = true)]
+    pids_limit: Option<u64>,
     /// `container` shares the host's kernel, and is weaker
     #[arg(long, value_name = "KIND", value_parser = isolation_parser(), help_heading = "Isolation")]
     isolation: Option<Runtime>,
@@ -160,6 +166,7 @@ impl RunArgs {
             read_only: self.read_only,
             stop_timeout_s: self.stop_timeout,
             millicpus: self.cpus,
+            pids_limit: self.pids_limit,
             ..ContainerOptions::default()
         };
 
@@ -246,16 +253,6 @@ pub(crate) fn parse_label(text: &str) -> Result<(String, String), &'static str> 
 pub(crate) fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
     let duration = humantime::parse_duration(text)?;
     Ok(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
-}
-
-pub(crate) fn parse_name(text: &str) -> Result<String, &'static str> {
-    let is_label = nova_model::is_plain_name(text) && !text.starts_with('-') && !text.ends_with('-');
-    let is_valid = is_label && text != "localhost" && text.starts_with(|c: char| c.is_ascii_lowercase());
-    if !is_valid {
-        return Err("the name is a host name: start with a letter, and use a-z, 0-9 and -");
-    }
-
-    Ok(text.to_owned())
 }
 
 /// Lists the values for the help and for completions.
@@ -357,6 +354,14 @@ pub(crate) fn parse_memory(text: &str) -> Result<u64, &'static str> {
 
     let mib = number * 1024f64.powi(power as i32 - 2);
     if mib >= 128.0 { Ok(mib.ceil() as u64) } else { Err(INVALID) }
+}
+
+/// Parses a number of processes. As under Docker, -1 means the same as 0: no limit.
+pub(crate) fn parse_pids_limit(text: &str) -> Result<u64, &'static str> {
+    if text == "-1" {
+        return Ok(0);
+    }
+    text.parse().map_err(|_| "expected a number of processes, or -1 for no limit")
 }
 
 /// Parses a number of CPUs, and returns it in thousandths.

@@ -1,33 +1,27 @@
-//! `nova run`: turns flags into a workload record, publishes it and waits for the workload.
+//! `nova run`: turns flags into a workload, has the node create and start it, and waits for it.
 
-mod address;
 pub(crate) mod args;
 mod exposure;
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use nova_images::store::Image;
-use nova_local::home::{Home, StateLock};
+use nova_local::home::Home;
 use nova_local::host::{self, MicrovmTools};
-use nova_local::projects::ProjectDirs;
 use nova_local::shares::{self, SharedPaths};
-use nova_local::volume::{self, VolumeOwners};
-use nova_local::{config, records};
+use nova_local::{config, volume};
 use nova_model::spec::{MountSpec, Validator};
-use nova_proto::local::{POD_UID_BYTES, PublishedPort, Workload};
+use nova_proto::local::{Create, Ownership, POD_UID_BYTES, State, WaitCondition, Workload};
 use nova_proto::spec::Runtime;
 
 pub(crate) use self::args::RunArgs;
-pub(crate) use self::args::{parse_name, parse_published};
+pub(crate) use self::args::parse_published;
 use crate::image::{self, PullPolicy};
-use crate::lifecycle::{self, State};
 use crate::rules::{RuleArgs, SecretValues};
-use crate::{emulation, node, observe, output, terminal};
+use crate::{emulation, lifecycle, limits, node, observe, output, terminal};
 
 /// Length from which a secret's value cannot occur in other text by chance.
 const MIN_DISTINCT_SECRET_LEN: usize = 8;
@@ -41,114 +35,81 @@ pub(crate) struct Draft {
     pull: PullPolicy,
 }
 
-/// The resources that must still belong to a service's project when its workload is created.
-pub(crate) struct Ownership {
-    pub(crate) project: String,
-    pub(crate) dir: PathBuf,
-    pub(crate) volumes: Vec<String>,
-}
-
-impl Ownership {
-    /// Checks the ownership, and gives `workload` the anonymous volumes of its predecessor.
-    pub(crate) fn apply_to(&self, home: &Home, workload: &mut Workload) -> anyhow::Result<()> {
-        let Self { project, dir, volumes } = self;
-        let is_ours = ProjectDirs::load(home)?.get(project) == Some(dir);
-        ensure!(is_ours, "another directory has just started project {project}: choose another name with -p");
-
-        let owners = VolumeOwners::load(home)?;
-        for volume in volumes {
-            owners.check(volume, project)?;
-        }
-
-        volume::inherit(home, &owners, workload)
-    }
-}
-
 pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
     terminal::check_terminal(args.interactive && !args.detach, args.tty)?;
     let shared = SharedPaths::load(home)?.with_mounts(&args.volume);
-    let draft = Draft::new(home, &args, shared)?;
-    let (workload, _claim) = create(home, draft)?;
+    let draft = Draft::new(&args, shared)?;
+    let workload = create(home, draft)?;
 
-    if args.detach {
-        if let Err(error) = lifecycle::wait_until_started(home, &workload) {
-            let has_reported = lifecycle::container_status(home, &workload).error.is_some();
-            let state = if has_reported { lifecycle::wait_until_finished(home, &workload).ok() } else { None };
-            discard(home, &workload);
-
-            // The command was not executable, or was not found.
-            let Some(State::Exited { exit_code: code @ (126 | 127), .. }) = state else { return Err(error) };
-            output::note(&format!("nova: {error:#}"));
-            return Ok(code.into());
-        }
-
-        output::print(&format!("{}\n", workload.name))?;
-        return Ok(ExitCode::SUCCESS);
-    }
-
-    let check_booting = || lifecycle::check_booting(home, &workload).map(drop);
-    let exit_code = match terminal::attach(home, &workload, check_booting) {
-        Ok(exit_code) => exit_code,
-        Err(error) => {
-            discard(home, &workload);
-            return Err(error);
-        }
-    };
-
-    let result = finish(home, &workload, exit_code);
-    if workload.auto_remove {
-        lifecycle::remove(home, &[workload])?;
+    let result = if args.detach { run_detached(home, &workload) } else { run_attached(home, &workload) };
+    if result.is_err() {
+        discard(home, &workload);
     }
 
     result
 }
 
-/// Waits until the exit is visible to other commands, and summarizes the denials.
-fn finish(home: &Home, workload: &Workload, exit_code: Option<u8>) -> anyhow::Result<ExitCode> {
-    let is_final = workload.guest.restart.is_none() && records::path(home, workload).exists();
-    let state = if is_final { Some(lifecycle::wait_until_finished(home, workload)?) } else { None };
+fn run_detached(home: &Home, workload: &Workload) -> anyhow::Result<ExitCode> {
+    lifecycle::boot(home, workload, 0)?;
+    let status = lifecycle::wait_until(home, workload, WaitCondition::Started)?;
+
+    if let Err(error) = lifecycle::check_boot(workload, &status) {
+        // The command was not executable, or was not found.
+        let State::Exited { exit_code: code @ (126 | 127), .. } = status.state else { return Err(error) };
+        output::note(&format!("nova: {error:#}"));
+        discard(home, workload);
+        return Ok(code.into());
+    }
+
+    output::print(&format!("{}\n", workload.name))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn run_attached(home: &Home, workload: &Workload) -> anyhow::Result<ExitCode> {
+    let exit_code = terminal::start_attached(home, workload)?;
+
+    // The exit must be visible to the next command. A workload with a restart policy may never finish.
+    let until = if workload.guest.restart.is_some() { WaitCondition::Started } else { WaitCondition::Finished };
+    let status = lifecycle::wait_until(home, workload, until)?;
 
     if let Err(error) = observe::print_summary(home, workload) {
         output::note(&format!("nova: failed to summarize the denials: {error:#}"));
     }
+    if workload.auto_remove {
+        lifecycle::remove(home, workload, true)?;
+    }
 
-    match (exit_code, state) {
-        (Some(exit_code), _) | (_, Some(State::Exited { exit_code, .. })) => Ok(exit_code.into()),
-        (_, Some(State::Failed { error })) => bail!("{} failed: {error}", workload.name),
+    match (exit_code, status.state) {
+        (Some(exit_code), _) | (_, State::Exited { exit_code, .. }) => Ok(exit_code.into()),
+        (_, State::Failed { error }) if !status.has_started => bail!("failed to start {}: {error}", workload.name),
+        (_, State::Failed { error }) => bail!("{} failed: {error}", workload.name),
         _ => bail!("{} was killed", workload.name),
     }
 }
 
-/// Removes a workload that never started, so that the corrected command can reuse its name.
+/// Removes a workload whose app has never run, so that the corrected command can reuse its name.
 fn discard(home: &Home, workload: &Workload) {
-    // Its anonymous volumes hold no data, unless it is a service that inherited them.
-    let unused = Workload { auto_remove: workload.project.is_none(), ..workload.clone() };
-    let status = nova_agent::console::ContainerStatus::read(&home.container_dir(&workload.pod_uid));
-    if (workload.auto_remove || status.is_ok_and(|status| status.started_at.is_none()))
-        && let Err(error) = lifecycle::remove(home, &[unused])
+    let is_unused = lifecycle::status(home, workload).is_ok_and(|status| !status.has_started && status.generation <= 1);
+    if (workload.auto_remove || is_unused)
+        && let Err(error) = lifecycle::remove(home, workload, true)
     {
-        output::note(&format!("nova: failed to remove {}: {error:#}", workload.name));
+        output::note(&format!("nova: {error:#}"));
     }
 }
 
 impl Draft {
-    pub(crate) fn new(home: &Home, args: &RunArgs, shared: SharedPaths) -> anyhow::Result<Self> {
+    pub(crate) fn new(args: &RunArgs, shared: SharedPaths) -> anyhow::Result<Self> {
         let mut workload = args.to_workload()?;
         workload.guest.env = environment(args, &shared)?;
 
-        let mut draft = Self::from_workload(home, workload, &args.rules, shared)?;
+        let mut draft = Self::from_workload(workload, &args.rules, shared)?;
         draft.pull = args.pull;
         draft.set_emulation(args.allow_emulation);
         Ok(draft)
     }
 
     /// Completes a workload from flags or from a Compose file: names it, resolves its mounts and adds its rules.
-    pub(crate) fn from_workload(
-        home: &Home,
-        mut workload: Workload,
-        rules: &RuleArgs,
-        shared: SharedPaths,
-    ) -> anyhow::Result<Self> {
+    pub(crate) fn from_workload(mut workload: Workload, rules: &RuleArgs, shared: SharedPaths) -> anyhow::Result<Self> {
         workload.guest.restart.take_if(|policy| policy == "no");
         let restarts = workload.guest.restart.is_some();
         ensure!(!workload.auto_remove || !restarts, "--rm conflicts with --restart: remove one of them");
@@ -171,7 +132,7 @@ impl Draft {
             workload.guest.mounts.push(mount);
         }
 
-        let secrets = rules.apply_to(home, &shared, &mut workload)?;
+        let secrets = rules.configure(&mut workload, &shared)?;
         validate(&workload)?;
 
         let draft = Self { workload, secrets, ownership: None, shared, pull: PullPolicy::default() };
@@ -208,10 +169,7 @@ impl Draft {
 
 /// Checks the workload as the node agent will, before the image is pulled.
 fn validate(workload: &Workload) -> anyhow::Result<()> {
-    let mut trial = Workload { host_number: 1, published: Vec::new(), ..workload.clone() };
-    trial.guest.image = Some(format!("sha256:{:064}", 0));
-
-    let validated = Validator::new(config::TRUST_DOMAIN).validate(config::pod(&trial));
+    let validated = Validator::new(config::TRUST_DOMAIN).validate(config::trial_pod(workload));
     if let Err(error) = validated {
         bail!(args::explain(&error, workload));
     }
@@ -219,12 +177,11 @@ fn validate(workload: &Workload) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Pulls the image, starts the node and publishes the workload, which then boots. The file is its
-/// [claim](lifecycle::claim).
+/// Pulls the image, and has the node create the workload.
 pub(crate) fn create(
     home: &Home,
     Draft { mut workload, secrets, ownership, shared, pull }: Draft,
-) -> anyhow::Result<(Workload, File)> {
+) -> anyhow::Result<Workload> {
     if workload.runtime() != Runtime::Container {
         MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
         if workload.guest.mounts.iter().any(|mount| mount.host_path.is_some()) {
@@ -232,60 +189,24 @@ pub(crate) fn create(
         }
     }
 
+    limits::check(home, &workload)?;
+
     let image = image::ensure(home, &shared, &workload.image_name, pull)?;
     workload.guest.image = Some(image.id.to_string());
     apply_image(&mut workload, &image)?;
 
-    let status = node::ensure_running(home)?;
-    ensure!(
-        workload.runtime() == Runtime::Container || status.guests.starts_with("microvm"),
-        "the node was started before microVMs were available: run `nova node stop` and try again"
-    );
     emulation::check(home, &workload)?;
-    lifecycle::collect_garbage_or_warn(home);
+    create_host_paths(&workload.guest.mounts)?;
 
-    let lock = home.lock()?;
-    // `nova rmi` takes the same lock.
-    ensure!(image.root.exists(), "{} was removed meanwhile: run this command again", workload.image_name);
-    let mut others = records::all(home)?;
-    let name = workload.name.clone();
-    ensure!(others.iter().all(|other| other.name != name), "{name} already exists: run `nova rm {name}`, or rename it");
-
-    if let Some(ownership) = ownership {
-        ownership.apply_to(home, &mut workload)?;
+    let mut secret_values = BTreeMap::new();
+    for (credential, value) in secrets {
+        secret_values.insert(credential, str::from_utf8(&value)?.to_owned());
     }
 
-    workload.created_at = output::now_ms();
-    address::assign(home, &mut workload, &others)?;
-
-    lifecycle::check_published_ports(&workload)?;
-    choose_host_ports(&mut workload.published)?;
-    create_host_paths(home, &lock, &workload.guest.mounts)?;
-    nova_local::profile::prepare(home, &lock, &mut workload)?;
-
-    others.retain(|other| !other.is_removed);
-    others.push(workload.clone());
-    node::compile(&others)?;
-    if workload.project.is_some() || workload.guest.mounts.iter().any(|mount| mount.volume.is_some()) {
-        volume::register(home, &lock, &workload)?;
-    }
-
-    let claim = lifecycle::claim(home, &workload)?;
-    // Saved as removed first, so that the secrets are cleaned up if this process is killed.
-    records::save(home, &Workload { is_removed: true, ..workload.clone() })?;
-    node::store_secrets(home, &workload, &secrets)?;
-    records::set_removed(home, &workload, false)?;
-
-    let applied = node::apply(home, &lock);
-    drop(lock);
-    if let Err(error) = applied {
-        discard(home, &workload);
-        return Err(error);
-    }
-
-    exposure::warn(home, &workload);
-    lifecycle::warn_of_overlapping_shares(home, &workload)?;
-    Ok((workload, claim))
+    let created = node::client(home).call(Create { workload: Box::new(workload), secret_values, ownership })?;
+    node::print_notes(created.notes);
+    exposure::warn(home, &created.workload);
+    Ok(created.workload)
 }
 
 /// Adds the image's `EXPOSE` ports and `VOLUME` mounts. A second call changes nothing.
@@ -346,29 +267,18 @@ fn environment(args: &RunArgs, shared: &SharedPaths) -> anyhow::Result<BTreeMap<
     Ok(env)
 }
 
-/// Creates missing host directories as Docker does, and records the writable paths. They are not resolved again, since
-/// the user may have approved them.
-fn create_host_paths(home: &Home, lock: &StateLock, mounts: &[MountSpec]) -> anyhow::Result<()> {
+/// Creates missing host directories as Docker does, with the user's umask. They are not resolved again, since the user
+/// may have approved them.
+fn create_host_paths(mounts: &[MountSpec]) -> anyhow::Result<()> {
     for path in mounts.iter().filter_map(|mount| mount.host_path.as_ref()) {
         shares::create_missing(Path::new(path)).with_context(|| format!("cannot share {path}"))?;
     }
 
-    let writable = mounts.iter().filter(|mount| !mount.read_only);
-    SharedPaths::load(home)?.add(home, lock, writable.filter_map(|mount| Some(mount.host_path.as_ref()?.into())))
+    Ok(())
 }
 
 fn to_utf8(path: &Path) -> anyhow::Result<String> {
     path.to_str().map(str::to_owned).with_context(|| format!("{} is not UTF-8: rename it", path.display()))
-}
-
-fn choose_host_ports(ports: &mut [PublishedPort]) -> anyhow::Result<()> {
-    let mut listeners = Vec::new();
-    for port in ports.iter_mut().filter(|port| port.listen.port() == 0) {
-        let listener = TcpListener::bind(port.listen)?;
-        port.listen = listener.local_addr()?;
-        listeners.push(listener);
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ pub(crate) struct ExecArgs {
 }
 
 pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
-    let workload @ Workload { name, pod_uid, .. } = &records::find(home, &args.name)?;
+    let workload @ Workload { name, .. } = &records::find(home, &args.name)?;
     let is_absolute = args.workdir.as_ref().is_none_or(|dir| dir.starts_with('/'));
     ensure!(is_absolute, "invalid --workdir: use an absolute path");
 
@@ -61,12 +61,7 @@ pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
     // The message also holds the window size.
     ensure!(process.len() + 4 <= MAX_PAYLOAD_LEN, "the command and its variables exceed 256 KiB: use standard input");
 
-    let check_booting = || {
-        ensure!(is_active(home, workload)?, "{name} is not running: see `nova ps --all`, or run `nova start {name}`");
-        Ok(())
-    };
-    let dir = &home.container_dir(pod_uid);
-    let session = Session { dir, exec: Some(process), tty: args.tty, stdin: args.interactive };
-    let code = session.run(check_booting)?;
+    ensure!(is_active(home, workload)?, "{name} is not running: see `nova ps --all`, or run `nova start {name}`");
+    let code = Session { home, workload, exec: Some(process), tty: args.tty, stdin: args.interactive }.run()?;
     code.map(ExitCode::from).with_context(|| format!("{name} stopped before the command ended: see `nova ps --all`"))
 }

@@ -10,7 +10,6 @@ use anyhow::Context;
 use nova_agent::console::{LogChunk, LogReader};
 use nova_local::home::Home;
 use nova_local::records;
-use nova_proto::local::Workload;
 
 use super::stdio::write_output;
 use crate::lifecycle;

@@ -7,5 +7,5 @@ mod stdio;
 
 pub(crate) use exec::{ExecArgs, exec};
 pub(crate) use logs::{LineReader, LogsArgs, logs};
-pub(crate) use session::attach;
+pub(crate) use session::start_attached;
 pub(crate) use stdio::{check_terminal, write_output};

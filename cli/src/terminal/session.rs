@@ -3,31 +3,25 @@
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
 use std::io::{self, ErrorKind};
-use std::path::Path;
-use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use nix::sys::signal::Signal::{self, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
-use nova_agent::console::{self, ContainerStatus};
+use nova_agent::console;
 use nova_daemon::unix::UnixStream;
 use nova_local::home::Home;
 use nova_proto::container::{Message, MessageReader};
-use nova_proto::local::Workload;
+use nova_proto::local::{Attach, Console, ErrorCode, State, WaitCondition, Workload};
 use tokio::io::{ReadHalf, WriteHalf, split};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::stdio::{RawMode, check_terminal, read_input, window_size, write_output};
-use crate::output;
+use crate::{lifecycle, node, output};
 
-/// Delay between attempts to reach the monitor. It adds to the start time of a foreground container.
-const CONNECT_INTERVAL: Duration = Duration::from_millis(5);
-/// Delay between checks that the workload is still booting.
-const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Time after `SIGKILL` at which the command ends even if its streams are blocked.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Exit code of a process that was killed by `SIGKILL`.
@@ -39,22 +33,16 @@ const FORWARDED_SIGNALS: [Signal; 6] = [SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR
 type Reader = MessageReader<ReadHalf<UnixStream>>;
 type Writer = WriteHalf<UnixStream>;
 
-/// Connects this process's streams and signals to the main process of a booting workload, and returns its exit code.
-/// `check_booting` is polled until the container has started, and its error ends the wait.
+/// Starts a new workload, connects this process's streams and signals to its main process, and returns the exit code.
 /// Returns `None` if the monitor disappears first.
-pub(crate) fn attach(
-    home: &Home,
-    workload: &Workload,
-    check_booting: impl FnMut() -> anyhow::Result<()>,
-) -> anyhow::Result<Option<u8>> {
-    let dir = &home.container_dir(&workload.pod_uid);
-    Session { dir, exec: None, tty: workload.guest.tty, stdin: workload.guest.stdin }.run(check_booting)
+pub(crate) fn start_attached(home: &Home, workload: &Workload) -> anyhow::Result<Option<u8>> {
+    Session { home, workload, exec: None, tty: workload.guest.tty, stdin: workload.guest.stdin }.run()
 }
 
 /// A session with one process.
 pub(super) struct Session<'a> {
-    /// The container's directory.
-    pub(super) dir: &'a Path,
+    pub(super) home: &'a Home,
+    pub(super) workload: &'a Workload,
     /// The JSON-encoded process to start, or `None` for the main process.
     pub(super) exec: Option<Vec<u8>>,
     pub(super) tty: bool,
@@ -69,15 +57,15 @@ struct Connection {
 }
 
 impl Session<'_> {
-    /// Runs the session as described for [`attach`].
-    pub(super) fn run(&self, check_booting: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<Option<u8>> {
+    /// Runs the session as described for [`start_attached`].
+    pub(super) fn run(&self) -> anyhow::Result<Option<u8>> {
         check_terminal(self.stdin, self.tty)?;
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let result = runtime.block_on(async {
             let mut signals = Signals::install().context("failed to install signal handlers")?;
             let opened = tokio::select! {
-                opened = self.wait_for_start(check_booting) => opened?,
+                opened = self.wait_for_start() => opened?,
                 signal = signals.next() => bail!("interrupted by {signal} before the command started"),
             };
 
@@ -92,30 +80,34 @@ impl Session<'_> {
         result
     }
 
-    async fn wait_for_start(
-        &self,
-        mut check_booting: impl FnMut() -> anyhow::Result<()>,
-    ) -> anyhow::Result<Option<Connection>> {
-        let mut open = pin!(self.open());
-        loop {
-            if let Ok(opened) = timeout(CHECK_INTERVAL, &mut open).await {
-                return opened;
-            }
-            if let Err(error) = check_booting() {
-                // A short command may have run to its end during the check.
-                return timeout(CHECK_INTERVAL, open).await.unwrap_or(Err(error));
-            }
+    async fn wait_for_start(&self) -> anyhow::Result<Option<Connection>> {
+        if self.exec.is_some() {
+            return self.open().await;
         }
+
+        self.call_node(|home, workload| lifecycle::boot(home, workload, 0)).await?;
+        tokio::select! {
+            biased;
+            opened = self.open() => opened,
+            Err(error) = self.call_node(check_supervisor) => Err(error),
+        }
+    }
+
+    /// Runs blocking calls on another thread, so that a signal can interrupt the wait.
+    async fn call_node<T: Send + 'static>(&self, call: fn(&Home, &Workload) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let home = self.home.clone();
+        let workload = self.workload.clone();
+        spawn_blocking(move || call(&home, &workload)).await?
     }
 
     /// Waits for the monitor, sends the request and returns the first response.
     async fn open(&self) -> anyhow::Result<Option<Connection>> {
-        let stream = loop {
-            match console::connect(self.dir).await {
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {}
-                stream => break stream.with_context(|| format!("failed to reach the console in {:?}", self.dir))?,
+        let Some(Console { socket }) = self.call_node(find_console).await? else { return Ok(None) };
+        let stream = match UnixStream::connect(&socket).await {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
+                return Ok(None);
             }
-            sleep(CONNECT_INTERVAL).await;
+            stream => stream.with_context(|| format!("failed to connect to {}", socket.display()))?,
         };
         let (reader, mut writer) = split(stream);
 
@@ -153,8 +145,6 @@ impl Session<'_> {
         match outcome.write_error {
             Some(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Some(EXIT_BROKEN_PIPE)),
             Some(error) => Err(error).context("failed to write the command's output, so it was killed"),
-            // The monitor does not wait long for a slow client to take the exit code.
-            None if outcome.code.is_none() && self.exec.is_none() => Ok(ContainerStatus::read(self.dir)?.exit_code),
             None => Ok(outcome.code),
         }
     }
@@ -257,10 +247,24 @@ impl Session<'_> {
         let message = Message::Signal(signal as u8);
         if self.exec.is_some() {
             let _ = control.send(message);
-        } else if let Ok(mut monitor) = console::connect(self.dir).await {
+        } else if let Ok(mut monitor) = console::connect(&self.home.container_dir(&self.workload.pod_uid)).await {
             let _ = message.write(&mut monitor).await;
         }
     }
+}
+
+/// Returns `None` if the workload ends before it has a console.
+fn find_console(home: &Home, workload: &Workload) -> anyhow::Result<Option<Console>> {
+    match node::client(home).call_unless_stopped(Attach { id: workload.pod_uid.clone() }) {
+        Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::FailedPrecondition) => Ok(None),
+        console => Ok(console?),
+    }
+}
+
+/// Fails if the supervisor refuses a booting workload. All other failures end the console session.
+fn check_supervisor(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    let status = lifecycle::wait_until(home, workload, WaitCondition::Started)?;
+    if status.state == State::Starting { lifecycle::check_boot(workload, &status) } else { Ok(()) }
 }
 
 /// Sends messages to the process ahead of further input.

@@ -57,13 +57,13 @@ impl Agent {
     }
 
     /// Drains all pods. The agent exits once they have stopped.
-    pub(crate) fn shut_down_gracefully(&self) {
+    pub fn shut_down_gracefully(&self) {
         self.pods().stop_all(true);
         self.graceful_shutdown.send_replace(true);
     }
 
     /// Returns whether a graceful shutdown has been requested.
-    pub(crate) fn is_shutting_down(&self) -> bool {
+    pub fn is_shutting_down(&self) -> bool {
         *self.graceful_shutdown.borrow()
     }
 

@@ -20,7 +20,7 @@ use crate::children::{ChildRegistry, RecordStore};
 use crate::cli::{GuestKind, RouteMode, RunOptions};
 use crate::delivery::SocketDelivery;
 use crate::guest::config::LinkPorts;
-use crate::guest::{GuestDriver, ImageHost, Microvm, ProcessGuests};
+use crate::guest::{GuestDriver, ImageHost, JailedTools, Microvm, ProcessGuests};
 use crate::history::{History, now_ms};
 use crate::load::{load, print_diagnostics};
 use crate::net::flows::FlowManager;
@@ -39,8 +39,10 @@ type SupervisorState = (RecordStore<SupervisorRecord>, BTreeMap<String, Supervis
 
 /// Interval at which the progress of a stop request is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time allowed at shutdown for admin clients and supervisors to read the final response.
-const SHUTDOWN_LINGER: Duration = Duration::from_millis(500);
+/// Time allowed at shutdown for supervisors to apply the last removals.
+const LAST_UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time allowed at shutdown for the admin server, which polls the pods, to answer a stop request.
+const SHUTDOWN_LINGER: Duration = Duration::from_millis(50);
 
 /// Runs the agent until it is stopped. If startup fails, anything already started is cleaned up.
 pub async fn run(options: RunOptions) -> anyhow::Result<()> {
@@ -62,6 +64,9 @@ pub async fn run_with(
     // Restrict sockets created by children to owner and group. The setgid directory assigns the supervisor's group.
     umask(Mode::from_bits_truncate(0o007));
     nova_daemon::process::check_files_on_hangup()?;
+
+    // Each process of a guest takes a descriptor.
+    nova_daemon::privileges::raise_file_limit().context("failed to raise the open file limit")?;
 
     // Start watching before the first read, so that no change is missed.
     let mut watcher = FileWatcher::default();
@@ -158,8 +163,8 @@ async fn serve(
         let _ = task.await;
     }
 
-    tokio::time::sleep(SHUTDOWN_LINGER).await;
-    node.supervisors.stop().await;
+    let _ = tokio::time::timeout(LAST_UPDATE_TIMEOUT, node.table.until_applied()).await;
+    tokio::join!(node.supervisors.stop(), tokio::time::sleep(SHUTDOWN_LINGER));
 
     if !options.children.keep {
         // Supervisors adopted from a previous agent have been stopped too.
@@ -247,7 +252,9 @@ fn build_node(
     let guests = build_guests(options, process.clone())?;
     let images = match &options.images.state_dir {
         Some(dir) => {
-            Some(ImageHost::open(dir, &options.images, GuestDriver::Process(process), options.private_dirs())?)
+            let tools = JailedTools { launcher: process.self_exe.clone() };
+            let containers = GuestDriver::Process(process);
+            Some(ImageHost::open(dir, &options.images, containers, tools, options.private_dirs())?)
         }
         None => None,
     };

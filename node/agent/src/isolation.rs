@@ -17,6 +17,8 @@ pub(crate) enum IsolationError {
     NotMicrovm,
     #[error("--ovs-dedicated-ip is required: each dedicated supervisor on the switch needs its own address")]
     NoDedicatedIp,
+    #[error("jailed supervisors share one user: unset dedicated_users or jail_supervisors")]
+    JailedUsers,
 }
 
 /// Rejects UID ranges that overlap each other or a supervisor's ID, and dedicated supervisors that are attached to the
@@ -44,6 +46,10 @@ pub(crate) fn check(options: &RunOptions) -> Result<(), IsolationError> {
         if !nix::unistd::geteuid().is_root() {
             return Err(IsolationError::NotRoot(flag));
         }
+    }
+
+    if options.supervisors.jail_supervisors && options.supervisors.dedicated_users.is_some() {
+        return Err(IsolationError::JailedUsers);
     }
 
     if options.children.vmm_users.is_some() && options.guests != GuestKind::Microvm {

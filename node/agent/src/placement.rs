@@ -68,6 +68,11 @@ impl Placement {
         Ok(row.try_into()?)
     }
 
+    /// Returns the spec that this was validated from.
+    pub(crate) fn into_spec(self) -> PodSpec {
+        self.source.0
+    }
+
     /// Returns the pod UID, which is also the name of its directory under the guest root.
     pub fn pod_uid(&self) -> &str {
         self.endpoint.pod_uid.as_str()

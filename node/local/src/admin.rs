@@ -1,24 +1,23 @@
-//! Queries and signals the node's daemons.
+//! The admin sockets and audit logs of the supervisors and the agent.
 
-use std::os::unix::net::UnixStream;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, NodeStatus};
-use nova_agent::host::start_time;
-use nova_agent::{SYSCALL_SUPERVISOR, dedicated_state_dir};
+use nova_agent::dedicated_state_dir;
+use nova_daemon::terminal::escape;
 use nova_proto::admin::supervisor::Request;
 use nova_proto::local::{TENANT, Workload};
 use serde::de::DeserializeOwned;
 
 use crate::home::Home;
 
-/// Time allowed for a daemon to respond or to load a file, on a heavily loaded host.
-pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The part of a log that explains a failure to start.
+const LOG_TAIL_LINES: usize = 5;
+const LOG_TAIL_BYTES: usize = 4096;
 
 /// A network supervisor of the local node, running or not.
 #[derive(Debug, Clone)]
@@ -29,7 +28,7 @@ pub struct Instance {
 
 impl Instance {
     /// Returns the supervisor that serves `workload`.
-    pub fn of(home: &Home, workload: &Workload) -> Self {
+    pub fn serving(home: &Home, workload: &Workload) -> Self {
         let name = format!("{}.{TENANT}", workload.name);
         Self::new(home, workload.is_dedicated.then_some(&name))
     }
@@ -46,10 +45,6 @@ impl Instance {
     /// Sends an admin request. Returns `None` if it fails.
     pub fn query<T: DeserializeOwned>(&self, request: &Request) -> Option<T> {
         nova_daemon::admin::call(&self.admin_socket, request).ok()
-    }
-
-    pub fn is_listening(&self) -> bool {
-        UnixStream::connect(&self.admin_socket).is_ok()
     }
 }
 
@@ -71,22 +66,7 @@ fn instances(home: &Home) -> Vec<Instance> {
     [Instance::new(home, None)].into_iter().chain(dedicated).collect()
 }
 
-/// Returns the network supervisors that are running, with their PIDs. One that is still starting is waited for, since it
-/// may have read its inputs already but cannot handle signals yet.
-pub fn live_instances(home: &Home, status: &NodeStatus) -> Vec<(Instance, u32)> {
-    let running =
-        status.supervisors.iter().filter(|supervisor| supervisor.pid != 0 && supervisor.name != SYSCALL_SUPERVISOR);
-    let instances = running.map(|supervisor| {
-        let name = if supervisor.dedicated.is_empty() { None } else { Some(supervisor.name.as_str()) };
-        (Instance::new(home, name), supervisor.pid)
-    });
-    let becomes_live = |(instance, pid): &(Instance, u32)| {
-        let is_live = || if instance.is_listening() { Some(true) } else { start_time(*pid).is_none().then_some(false) };
-        matches!(poll(RESPONSE_TIMEOUT, || Ok(is_live())), Ok(Some(true)))
-    };
-    instances.filter(becomes_live).collect()
-}
-
+/// Sends a request to the embedded agent, without starting the node.
 pub fn request<T: DeserializeOwned>(home: &Home, request: &AdminRequest) -> anyhow::Result<T> {
     Ok(send_request(&home.join("run"), request)?)
 }
@@ -96,11 +76,17 @@ pub fn status(home: &Home) -> anyhow::Result<NodeStatus> {
     request(home, &AdminRequest::Status)
 }
 
-/// Signals a process that the agent has just reported. It may have exited since.
-pub fn signal(pid: u32, signal: Signal) {
-    if pid != 0 {
-        let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
-    }
+/// Returns the last lines that a process has logged since `offset`, escaped and indented.
+pub(crate) fn log_tail(path: &Path, offset: u64) -> String {
+    let Ok(file) = fs::File::open(path) else { return String::new() };
+    let size = file.metadata().map_or(0, |metadata| metadata.len());
+
+    let mut buffer = [0; LOG_TAIL_BYTES];
+    let len = file.read_at(&mut buffer, offset.max(size.saturating_sub(LOG_TAIL_BYTES as u64))).unwrap_or(0);
+    let text = String::from_utf8_lossy(&buffer[..len]);
+
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].iter().map(|line| format!("  {}\n", escape(line))).collect()
 }
 
 /// Calls `probe` until it returns a value, at first every 2 ms and then less often. Returns `None` after `timeout`.

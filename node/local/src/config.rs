@@ -1,30 +1,41 @@
-//! The embedded defaults: configuration files, command lines and placements for the production daemons.
+//! The embedded defaults: the supervisors' configuration, the agent's options, and the pod of a workload.
 
 use std::fmt::Write as _;
-use std::fs;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::time::Duration;
 
+use anyhow::Context;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use ipnet::Ipv4Net;
+use nova_agent::children::IdRange;
+use nova_agent::cli::{GuestKind, ImageOptions, RunOptions, SupervisorOptions, VmOptions};
+use nova_agent::guest::AccelPolicy;
 use nova_agent::launch::Role;
+use nova_model::LoopbackMap;
 use nova_model::spec::{HealthSpec, PodSpec, PortSpec};
 use nova_proto::local::{Forward, TENANT, Workload};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::home::{Home, give_to_supervisors, write_private};
+use crate::home::{Home, create_private_dir, create_supervisor_dir, give_to_supervisors, write_private};
 use crate::host::{self, MicrovmTools};
+use crate::unit;
 
 pub const NODE_ID: &str = "local";
 /// ID of the key that signs bundles and profiles.
 pub const KEY_ID: &str = "local";
 pub const TRUST_DOMAIN: &str = "nova.local";
-/// The workloads' nominal addresses. They are never routed.
-pub const SUBNET: ipnet::Ipv4Net = ipnet::Ipv4Net::new_assert(Ipv4Addr::new(10, 77, 0, 0), 16);
+/// The workloads' nominal addresses. They are never routed, but hide a real network with the same ones.
+pub const SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 77, 0, 0), 20);
+/// The number of loopback ports that stand for [`SUBNET`]: one for each /24.
+const LOOPBACK_PORTS: u16 = 16;
 /// The VMMs of a root node run as users from a random block of this size, above those that distributions assign.
-const VMM_USERS: u32 = 256;
+const VMM_USERS: u32 = 4096;
 const FIRST_VMM_USER: u32 = 1_900_000_000;
+const VMM_USER_BLOCKS: u32 = 32_000;
+/// Interval of the checks that only back up the daemon's notifications. Each one wakes an idle laptop.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Total size of the rotated files of each audit log, in bytes.
 const AUDIT_RETAIN_BYTES: u64 = 256 << 20;
@@ -33,92 +44,120 @@ const AUDIT_RETAIN_MIN_HOURS: u32 = 24;
 
 /// Values that are chosen once per node, so that two nodes on one host do not collide.
 #[derive(Serialize, Deserialize)]
-struct Allocation {
-    /// The loopback port of calls between workloads.
+pub(crate) struct Allocation {
+    /// The first loopback port of calls between workloads.
     port: u16,
     first_vmm_user: u32,
 }
 
 impl Allocation {
-    fn load(home: &Home) -> anyhow::Result<Self> {
-        let path = home.join("node/allocation.json");
-        if let Ok(text) = fs::read(&path) {
-            return Ok(serde_json::from_slice(&text)?);
+    pub(crate) fn load(home: &Home) -> anyhow::Result<Self> {
+        const RECORD: &str = "node/allocation.json";
+        if let Some(allocation) = home.read_json(RECORD)? {
+            return Ok(allocation);
         }
+
         let port = loop {
-            // Below the ephemeral range, where outbound connections cannot occupy it.
-            let port = u16::try_from(10_000 + getrandom::u32().map_err(anyhow::Error::msg)? % 20_000)?;
-            if TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok() {
-                break port;
+            // Below the ephemeral range, where outbound connections cannot occupy them.
+            let first = u16::try_from(10_000 + random_below(20_000)?)?;
+            if (first..first + LOOPBACK_PORTS).all(|port| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok()) {
+                break first;
             }
         };
-        let allocation = Self {
-            port,
-            first_vmm_user: FIRST_VMM_USER + getrandom::u32().map_err(anyhow::Error::msg)? % 500_000 * VMM_USERS,
-        };
-        write_private(&path, &serde_json::to_vec(&allocation)?)?;
+        let allocation = Self { port, first_vmm_user: FIRST_VMM_USER + random_below(VMM_USER_BLOCKS)? * VMM_USERS };
+
+        write_private(&home.join(RECORD), &serde_json::to_vec(&allocation)?)?;
         Ok(allocation)
+    }
+
+    /// Returns the address on which the supervisor serves a port of the workload.
+    pub(crate) fn loopback_addr(&self, workload: &Workload, port: u16) -> anyhow::Result<SocketAddr> {
+        let nominal = SocketAddrV4::new(address(workload.host_number), port);
+        let addr = LoopbackMap::new(SUBNET, self.port).and_then(|map| map.to_loopback(nominal));
+        Ok(addr.with_context(|| format!("{nominal} has no loopback address"))?.into())
     }
 }
 
-/// Returns the directory of the SVIDs and credentials that only `workload`'s supervisor may read, or the shared one's.
-pub fn secrets_dir(home: &Home, dedicated: Option<&str>) -> PathBuf {
+fn random_below(limit: u32) -> anyhow::Result<u32> {
+    Ok(getrandom::u32().map_err(anyhow::Error::msg)? % limit)
+}
+
+/// Returns the workload's name if it has a dedicated supervisor. In this crate, `None` stands for the shared one.
+pub(crate) fn dedicated_name(workload: &Workload) -> Option<&str> {
+    if workload.is_dedicated { Some(&workload.name) } else { None }
+}
+
+/// Returns the directory of one supervisor's SVIDs and credentials.
+pub(crate) fn secrets_dir(home: &Home, dedicated: Option<&str>) -> PathBuf {
     home.join("node/secrets").join(dedicated.unwrap_or("_shared"))
 }
 
+/// Returns the directory of one supervisor's bundle, hosts file and name servers.
+pub(crate) fn inputs_dir(home: &Home, dedicated: Option<&str>) -> PathBuf {
+    home.join("node/inputs").join(dedicated.unwrap_or("_shared"))
+}
+
+pub(crate) fn bundle_path(home: &Home, dedicated: Option<&str>) -> PathBuf {
+    inputs_dir(home, dedicated).join("bundle.tar.gz")
+}
+
+/// Returns the DNS name in a workload's SVID.
 pub fn host_name(workload: &str) -> String {
     format!("{workload}.{TENANT}.nova")
 }
 
-pub fn address(host_number: u16) -> Ipv4Addr {
-    let [a, b, c, _] = SUBNET.addr().octets();
-    Ipv4Addr::new(a, b, c, host_number as u8)
+/// Returns the host numbers that workloads can have, in ascending order.
+pub(crate) fn host_numbers() -> impl Iterator<Item = u16> {
+    (0..LOOPBACK_PORTS * 256).filter(|number| (2..=254).contains(&(number % 256)))
 }
 
-/// Returns the address on which a supervisor with `routes.mode = "loopback"` serves a port of the workload.
-pub fn loopback_addr(home: &Home, workload: &Workload, port: u16) -> anyhow::Result<SocketAddr> {
-    let [high, low] = port.to_be_bytes();
-    Ok(SocketAddr::from(([127, workload.host_number as u8, high, low], Allocation::load(home)?.port)))
+pub(crate) fn address(host_number: u16) -> Ipv4Addr {
+    Ipv4Addr::from_bits(SUBNET.addr().to_bits() | u32::from(host_number))
 }
 
-/// Writes the daemons' configuration files. Returns whether the supervisors' changed, as it does with the host's DNS
-/// servers.
-pub fn write(home: &Home) -> anyhow::Result<bool> {
+/// Writes the supervisors' configuration files, and creates their directories.
+pub(crate) fn write(home: &Home, allocation: &Allocation) -> anyhow::Result<()> {
+    create_private_dir(&home.join("node/dedicated"))?;
+    for dir in ["policy", "control", "shared", "syscalls", "syscall-inputs", "syscall-inputs/profiles", "recordings"] {
+        create_supervisor_dir(&home.join("node").join(dir))?;
+    }
+
     write_toml(&home.join("node/syscalls.toml"), &syscall_supervisor(home))?;
-    write_toml(&home.join("node/dedicated.toml"), &supervisor(home, Some("{workload}"))?)?;
-    write_toml(&home.join("node/supervisor.toml"), &supervisor(home, None)?)
+    write_toml(&home.join("node/dedicated.toml"), &supervisor(home, allocation, Some("{workload}")))?;
+    write_toml(&home.join("node/supervisor.toml"), &supervisor(home, allocation, None))
 }
 
-fn write_toml(path: &Path, config: &Value) -> anyhow::Result<bool> {
-    let has_changed = write_private(path, toml::to_string(config)?.as_bytes())?;
-    give_to_supervisors(path)?;
-    Ok(has_changed)
+fn write_toml(path: &Path, config: &Value) -> anyhow::Result<()> {
+    write_private(path, toml::to_string(config)?.as_bytes())?;
+    give_to_supervisors(path)
 }
 
 /// Builds the shared supervisor's configuration, or the template in which the agent fills in a dedicated one's paths.
-fn supervisor(home: &Home, dedicated: Option<&str>) -> anyhow::Result<Value> {
+fn supervisor(home: &Home, allocation: &Allocation, dedicated: Option<&str>) -> Value {
     let node = |name: &str| home.join("node").join(name);
     let secrets = secrets_dir(home, dedicated);
+    let inputs = inputs_dir(home, dedicated);
+
     let mut config = json!({
         "node": node_section(),
         "endpoints": {"control": node("control/agent.sock")},
-        "policy": {"bundle": node("policy/bundle.tar.gz"), "keys": node("policy/keys.json"), "store": node("shared/store")},
+        "policy": {"bundle": bundle_path(home, dedicated), "keys": node("policy/keys.json"), "store": node("shared/store")},
         "identity": {"source": "files", "trust_domain": TRUST_DOMAIN, "dir": secrets.join("svids")},
         "credentials": {"dir": secrets.join("credentials")},
         "guests": {"root": home.join("guests")},
-        "routes": {"mode": "loopback", "subnet": format!("{}/24", address(0)), "port": Allocation::load(home)?.port},
-        "resolver": {"hosts_file": node("policy/hosts")},
+        "routes": {"mode": "loopback", "subnet": SUBNET, "port": allocation.port},
+        "resolver": {"hosts_file": inputs.join("hosts"), "resolv_conf": inputs.join("resolv.conf")},
         "audit": audit(&node("shared/audit.jsonl")),
         "admin": {"socket": node("shared/admin.sock")},
+        "files": files(),
         "sandbox": sandbox(),
     });
     config["node"]["run_dir"] = json!(node("shared/run"));
+    config
+}
 
-    let servers = dns_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
-    if !servers.is_empty() {
-        config["resolver"]["servers"] = json!(servers);
-    }
-    Ok(config)
+fn files() -> Value {
+    json!({"poll_interval": format!("{}s", IDLE_CHECK_INTERVAL.as_secs())})
 }
 
 fn audit(file: &Path) -> Value {
@@ -135,6 +174,7 @@ fn syscall_supervisor(home: &Home) -> Value {
         "guests": {"root": home.join("guests")},
         "audit": audit(&node("syscalls/audit.jsonl")),
         "admin": {"socket": node("syscalls/admin.sock")},
+        "files": files(),
         "sandbox": sandbox(),
     })
 }
@@ -151,11 +191,6 @@ fn sandbox() -> Value {
     json!({"allow_root": true, "allow_no_landlock": true})
 }
 
-pub fn dns_servers(resolv_conf: &str) -> Vec<IpAddr> {
-    let server = |line: &str| line.trim_start().strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok();
-    resolv_conf.lines().filter_map(server).collect()
-}
-
 /// Copies the host's root certificates for the supervisors, whose jails have neither `/etc` nor the user's files.
 fn write_system_roots(home: &Home) -> anyhow::Result<PathBuf> {
     let mut text = String::new();
@@ -169,67 +204,72 @@ fn write_system_roots(home: &Home) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-pub fn agent_command(home: &Home) -> anyhow::Result<Command> {
-    let mut command = host::as_root(host::require("nova-agent")?)?;
-    command.args(["run", "--keep", "--node", NODE_ID, "--syscalls-optional", "--ip-cooldown-ms", "0"]);
-    command.args(["--allow-root-images", "--allow-containers", "--allow-host-mounts"]);
-    command.arg("--jail-supervisors").env("SSL_CERT_FILE", write_system_roots(home)?);
-    if let Some(user) = Role::Supervisor.default_user() {
-        command.arg(format!("--supervisor-uid={user}")).arg(format!("--supervisor-gid={user}"));
-    }
-
-    for (flag, path) in [
-        ("--placements", "node/placements.yaml"),
-        ("--control-socket", "node/control/agent.sock"),
-        ("--supervisor", "node/supervisor.toml"),
-        ("--syscalls", "node/syscalls.toml"),
-        ("--syscall-supervisor", "node/syscalls.toml"),
-        ("--dedicated-config", "node/dedicated.toml"),
-        ("--dedicated-dir", "node/dedicated"),
-        ("--guest-root", "guests"),
-        ("--run-dir", "run"),
-    ] {
-        command.arg(flag).arg(home.join(path));
-    }
-    command.arg("--state-dir").arg(home.dir()).arg("--hide").arg(home.dir());
-    command.arg("--guest-bin-dir").arg(host::install_dir()?).arg("--crun").arg(host::require("crun")?);
-    for path in host::protected_paths()? {
-        command.arg("--protect").arg(path);
-    }
-    if let Some(virtiofsd) = host::find("virtiofsd") {
-        command.arg("--virtiofsd").arg(virtiofsd);
-    }
-    let Ok(MicrovmTools { qemu, vhost_device_vsock, kernel }) = MicrovmTools::find() else {
-        command.args(["--guests", "process"]);
-        return Ok(command);
+/// Returns the options of the embedded agent.
+pub(crate) fn agent_options(home: &Home, allocation: &Allocation) -> anyhow::Result<RunOptions> {
+    let supervisor_user = Role::Supervisor.default_user();
+    let mut options = RunOptions {
+        node: Some(NODE_ID.to_owned()),
+        helper: Some(host::require("nova-agent")?),
+        run_dir: home.join("run"),
+        hide: vec![home.dir().to_owned()],
+        guests: GuestKind::Process,
+        guest_bin_dir: Some(host::install_dir()?),
+        syscalls: Some(home.join("node/syscalls.toml")),
+        syscalls_optional: true,
+        supervisor_uid: supervisor_user.into_iter().collect(),
+        supervisor_gid: supervisor_user,
+        ip_cooldown_ms: 0,
+        healthy_check_interval: Some(IDLE_CHECK_INTERVAL),
+        supervisors: supervisor_options(home)?,
+        images: image_options(home)?,
+        ..RunOptions::new(home.join("node/control/agent.sock"), home.join("guests"))
     };
-    command.arg("--qemu").arg(qemu).arg("--vhost-device-vsock").arg(vhost_device_vsock);
-    command.args(["--accel", "per-pod"]);
-    command.arg("--kernel").arg(kernel.image).arg("--modules").arg(kernel.modules);
+    options.children.keep = true;
+
+    let Ok(MicrovmTools { qemu, vhost_device_vsock, kernel }) = MicrovmTools::find() else { return Ok(options) };
+    options.guests = GuestKind::Microvm;
+    options.microvm = VmOptions {
+        qemu,
+        vhost_device_vsock: Some(vhost_device_vsock),
+        accel: AccelPolicy::PerPod,
+        kernel: Some(kernel.image),
+        modules: Some(kernel.modules),
+        ..VmOptions::default()
+    };
+
     if Role::Vmm.default_user().is_some() {
-        let first = Allocation::load(home)?.first_vmm_user;
-        command.arg("--vmm-users").arg(format!("{first}-{}", first + VMM_USERS - 1));
+        let first = allocation.first_vmm_user;
+        options.children.vmm_users = Some(IdRange { first, last: first + VMM_USERS - 1 });
     }
-    Ok(command)
+    Ok(options)
 }
 
-/// Renders the supervisors' hosts file: the workloads, then the host's own entries.
-pub fn hosts(workloads: &[Workload]) -> String {
-    let mut text = String::new();
-    for workload in workloads {
-        let _ = writeln!(text, "{} {}", address(workload.host_number), host_name(&workload.name));
-    }
-    text + &fs::read_to_string("/etc/hosts").unwrap_or_default()
+fn supervisor_options(home: &Home) -> anyhow::Result<SupervisorOptions> {
+    Ok(SupervisorOptions {
+        supervisor: vec![home.join("node/supervisor.toml")],
+        syscall_supervisor: Some(home.join("node/syscalls.toml")),
+        dedicated_config: Some(home.join("node/dedicated.toml")),
+        dedicated_dir: Some(home.join("node/dedicated")),
+        jail_supervisors: true,
+        system_roots: Some(write_system_roots(home)?),
+        ..SupervisorOptions::default()
+    })
 }
 
-/// Renders the placements file, as JSON.
-pub fn placements(workloads: &[Workload]) -> anyhow::Result<String> {
-    let placed = workloads.iter().filter(|workload| workload.damage.is_none());
-    let mut pods = serde_json::to_value(placed.map(pod).collect::<Vec<_>>())?;
-    remove_defaults(&mut pods);
-    Ok(serde_json::to_string_pretty(&json!({"trust_domain": TRUST_DOMAIN, "endpoints": pods}))? + "\n")
+fn image_options(home: &Home) -> anyhow::Result<ImageOptions> {
+    Ok(ImageOptions {
+        state_dir: Some(home.dir().to_owned()),
+        allow_root_images: true,
+        allow_containers: true,
+        allow_host_mounts: true,
+        protect: host::protected_paths()?,
+        container_cgroup: unit::container_cgroup(home, std::process::id()),
+        crun: Some(host::require("crun")?),
+        virtiofsd: host::find("virtiofsd"),
+    })
 }
 
+/// Returns the pod that the agent runs for a workload.
 pub fn pod(workload: &Workload) -> PodSpec {
     let port = |name, port: u16, mode: &str, protocol: &str| PortSpec {
         name,
@@ -268,43 +308,9 @@ pub fn pod(workload: &Workload) -> PodSpec {
     }
 }
 
-/// Removes absent and default keys, since the placements file rejects a key without a value.
-fn remove_defaults(value: &mut Value) {
-    match value {
-        Value::Array(items) => items.iter_mut().for_each(remove_defaults),
-        Value::Object(map) => map.retain(|key, value| {
-            remove_defaults(value);
-            // An empty entrypoint clears the image's.
-            let is_empty = (*value == json!([]) && key != "entrypoint") || *value == json!({});
-            !(is_empty || matches!(value, Value::Null | Value::Bool(false)))
-        }),
-        _ => {}
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use nova_proto::local::{ExposedPort, PublishedPort};
-
-    #[test]
-    fn reads_only_usable_name_servers() {
-        let text =
-            "# nameserver 1.1.1.1\nnameserver 127.0.0.53 # stub\nnameserver fe80::1%eth0\nsearch a\nnameserver\t::1";
-        assert_eq!(dns_servers(text), ["127.0.0.53".parse::<IpAddr>().unwrap(), "::1".parse().unwrap()]);
-    }
-
-    #[test]
-    fn placements_preserve_arguments_and_ports() {
-        let mut workload = Workload { name: "web".into(), pod_uid: "p1".into(), host_number: 2, ..Workload::default() };
-        workload.exposed.push(ExposedPort { port: u16::MAX, protocol: "tcp".into() });
-        workload.published.push(PublishedPort { listen: "127.0.0.1:8080".parse().unwrap(), target: u16::MAX });
-        workload.guest.image = Some("busybox".into());
-        workload.guest.entrypoint = Some(Vec::new());
-        workload.guest.command =
-            ["", "null", "a\n\t\"\\ # \u{1b}\u{7f}\u{85}\u{2028}\u{1f600}"].map(String::from).into();
-        workload.guest.env = [("EMPTY", ""), ("NUMBER", "010")].map(|(name, value)| (name.into(), value.into())).into();
-        let table = nova_model::parse("placements", &placements(&[workload.clone()]).unwrap()).unwrap();
-        assert!(table.endpoints[0].spec == pod(&workload));
-    }
+/// Like [`pod`], for validating a workload that may not have its address, ports or image yet.
+pub fn trial_pod(workload: &Workload) -> PodSpec {
+    let mut trial = Workload { host_number: 1, published: Vec::new(), ..workload.clone() };
+    trial.guest.image = Some(format!("sha256:{:064}", 0));
+    pod(&trial)
 }

@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
 use nova_images::space::{floor, inode_floor};
@@ -52,6 +53,20 @@ impl Resource {
                 Space { free: stat.files_available(), floor, reserve: MAX_RESERVE_INODES.min(floor) }
             }
         }
+    }
+
+    /// Returns the time in which a very fast writer could make the space low.
+    pub(crate) fn time_until_low(self, space: Space) -> Duration {
+        // Some file systems have no limit on inodes.
+        if space.floor == 0 {
+            return Duration::MAX;
+        }
+
+        let per_millisecond = match self {
+            Self::Bytes => 8 << 20,
+            Self::Inodes => 500,
+        };
+        Duration::from_millis(space.free.saturating_sub(space.floor) / per_millisecond)
     }
 
     /// Fills the reserve if there is ample space, or releases half of it if there is hardly any. Returns the amount

@@ -3,7 +3,7 @@
 //! | Path | Contents |
 //! |---|---|
 //! | `images/`, `volumes/`, `containers/` | The node agent's state directory |
-//! | `workloads/` | One [record](crate::workload) per workload |
+//! | `workloads/` | One [record](crate::records) per workload |
 //! | `profiles/` | Approved syscall profiles, by image |
 //! | `shares.json`, `approvals.json` | Paths that were [shared](crate::shares); the access of Compose projects |
 //! | `trash/` | Files that are [being deleted](crate::trash) |
@@ -15,13 +15,15 @@ use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use nix::unistd::geteuid;
 use nova_agent::launch::Role;
 use nova_daemon::files::{self, FileMode, ReplaceOptions};
 use nova_images::store::ImageStore;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use crate::file_system;
 
 /// Overrides the location.
 pub const VARIABLE: &str = "NOVA_HOME";
@@ -58,6 +60,10 @@ impl Home {
     pub fn at(dir: &Path) -> anyhow::Result<Self> {
         let context = || format!("failed to create {}; set NOVA_HOME to a directory that you own", dir.display());
 
+        if let Err(error) = file_system::check(dir) {
+            bail!("{error}: {}", file_system::REMEDY);
+        }
+
         // The packaged daemons run as other users, and keep their state below the default of root.
         let mode = if geteuid().is_root() { 0o711 } else { 0o700 };
         DirBuilder::new().recursive(true).mode(mode).create(dir).with_context(context)?;
@@ -90,6 +96,11 @@ impl Home {
         self.0.join(path)
     }
 
+    /// Returns the path of the [API](nova_proto::local) socket, which no jail or share contains.
+    pub fn api_socket(&self) -> PathBuf {
+        self.join("node/api.sock")
+    }
+
     pub fn images(&self) -> ImageStore {
         ImageStore::new(&self.join("images"))
     }
@@ -115,7 +126,8 @@ impl Home {
         Ok(())
     }
 
-    /// Waits for exclusive access to the workload records and the files derived from them.
+    /// Waits for exclusive access to the images, volumes, profiles and approvals. The daemon holds it while it adds or
+    /// deletes a record, so that no command deletes the files of a new workload.
     pub fn lock(&self) -> anyhow::Result<StateLock> {
         let path = self.join("node/state.lock");
         let context = || format!("failed to lock {}", path.display());

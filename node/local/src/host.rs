@@ -149,6 +149,13 @@ pub fn has_subordinate_ids() -> bool {
     geteuid().is_root() || unshare(true).is_ok_and(|mut command| succeeds(command.arg("true")))
 }
 
+/// Returns whether the user namespace of this process has no IDs besides root's.
+pub(crate) fn maps_only_root() -> bool {
+    let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    let fields: Vec<_> = map.split_whitespace().collect();
+    matches!(fields[..], [_, _, "1"])
+}
+
 fn unshare(with_subordinate_ids: bool) -> anyhow::Result<Command> {
     let mut command = Command::new(require("unshare")?);
     command.args(["--user", "--map-root-user"]);

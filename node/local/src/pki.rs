@@ -16,6 +16,9 @@ use zeroize::Zeroizing;
 use crate::config::{KEY_ID, TRUST_DOMAIN, host_name};
 use crate::home::{Home, write_private};
 
+/// The name of the CA certificate in an identity directory.
+pub(crate) const ROOTS_FILE: &str = "bundle.pem";
+
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_LIFETIME: Duration = DAY.saturating_mul(20 * 365);
 /// A connection between workloads ends when its client's SVID expires, so this is also the longest connection.
@@ -24,7 +27,7 @@ const SVID_RENEWAL_INTERVAL: Duration = DAY;
 
 /// Creates the signing key and the CA, unless they exist. The public half of each is written last and marks it as
 /// complete.
-pub fn create(home: &Home) -> anyhow::Result<()> {
+pub(crate) fn create(home: &Home) -> anyhow::Result<()> {
     if !home.join("node/policy/keys.json").exists() {
         let pair = nova_bundle::KeyPair::es256()?;
         let mut keys = VerifyKeys::default();
@@ -42,12 +45,12 @@ pub fn create(home: &Home) -> anyhow::Result<()> {
 }
 
 /// Copies the CA certificate to an identity directory.
-pub fn install_roots(home: &Home, dir: &Path) -> anyhow::Result<bool> {
-    write_private(&dir.join("bundle.pem"), &fs::read(home.join("node/ca.pem"))?)
+pub(crate) fn install_roots(home: &Home, dir: &Path) -> anyhow::Result<bool> {
+    write_private(&dir.join(ROOTS_FILE), &fs::read(home.join("node/ca.pem"))?)
 }
 
 /// Issues the workload's SVID into `dir` if it is missing or due for renewal. Returns whether it did.
-pub fn renew_svid(home: &Home, dir: &Path, workload: &str) -> anyhow::Result<bool> {
+pub(crate) fn renew_svid(home: &Home, dir: &Path, workload: &str) -> anyhow::Result<bool> {
     let [certificate_path, key_path] = svid_files(workload).map(|name| dir.join(name));
     if is_fresh(&certificate_path, SVID_RENEWAL_INTERVAL) {
         return Ok(false);
@@ -83,7 +86,7 @@ pub fn issue_with_new_ca(name: &str, spiffe_id: &str) -> anyhow::Result<(String,
 }
 
 /// Returns the names of a workload's certificate and key files.
-pub fn svid_files(workload: &str) -> [String; 2] {
+pub(crate) fn svid_files(workload: &str) -> [String; 2] {
     ["crt", "key"].map(|extension| format!("{workload}.{TENANT}.{extension}"))
 }
 

@@ -1,7 +1,10 @@
 //! Workload records: what the user asked for, one JSON file per workload.
+//!
+//! Commands also read them, so that they can name a workload and show its logs while the node is stopped.
 
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
@@ -10,6 +13,7 @@ use nova_proto::local::Workload;
 use crate::grant::join;
 use crate::home::{Home, write_private};
 use crate::projects::ProjectDirs;
+use crate::trash;
 
 /// The extension of a record that is being removed. Renaming a file needs no free space.
 const REMOVED: &str = "removed";
@@ -22,7 +26,7 @@ pub fn all(home: &Home) -> anyhow::Result<Vec<Workload>> {
         let Some(extension) = path.extension().filter(|it| *it == "json" || *it == REMOVED) else { continue };
 
         let text = match fs::read(&path) {
-            // Another command has just removed it.
+            // The daemon has just removed it.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             text => text.with_context(|| format!("failed to read {}", path.display()))?,
         };
@@ -48,10 +52,22 @@ fn parse(text: &[u8], pod_uid: &str) -> anyhow::Result<Workload> {
 /// Rebuilds enough of a damaged record to list, stop and remove the workload.
 fn recover(home: &Home, pod_uid: &str, path: &Path, error: &anyhow::Error) -> Workload {
     let mut workload = Workload { name: pod_uid.to_owned(), pod_uid: pod_uid.to_owned(), ..Workload::default() };
-    let _ = home;
+    if let Some(pod) = nova_agent::pods::stored_spec(&home.join("run"), pod_uid) {
+        let address = pod.workload_ip.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
+        let [.., high, low] = address.octets();
+
+        workload.name = pod.workload_id;
+        workload.host_number = u16::from_be_bytes([high, low]);
+        workload.guest = pod.guest.unwrap_or_default();
+        workload.is_supervised = pod.image_digest.is_some();
+        workload.is_dedicated = pod.isolation.is_some();
+    }
 
     let path = path.display();
-    workload.damage = Some(format!("{path} is damaged ({error}): repair it, or run `nova rm -f {}`", workload.name));
+    workload.damage = Some(format!(
+        "{path} is damaged ({error}): repair it and restart the node, or run `nova rm -f {}`",
+        workload.name
+    ));
     workload
 }
 
@@ -68,7 +84,12 @@ pub fn list(home: &Home) -> anyhow::Result<Vec<Workload>> {
 
 /// Like [`lookup`], and fails if there is none.
 pub fn find(home: &Home, name: &str) -> anyhow::Result<Workload> {
-    lookup(home, name)?.with_context(|| format!("no workload {name:?}: see `nova ps --all`"))
+    find_in(home, &list(home)?, name)
+}
+
+/// Like [`find`], among records that have been read.
+pub fn find_in(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Workload> {
+    select(home, all, name)?.with_context(|| format!("no workload {name:?}: see `nova ps --all`"))
 }
 
 /// Returns the workload with this name or pod UID, or else the service of this name. In a project's directory,
@@ -77,7 +98,11 @@ pub fn find(home: &Home, name: &str) -> anyhow::Result<Workload> {
 /// # Errors
 /// Fails if the name is ambiguous.
 pub fn lookup(home: &Home, name: &str) -> anyhow::Result<Option<Workload>> {
-    let all = list(home)?;
+    select(home, &list(home)?, name)
+}
+
+/// Like [`lookup`], among records that have been read.
+pub fn select(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Option<Workload>> {
     let exact = all.iter().find(|workload| workload.pod_uid == name);
     let exact = exact.or_else(|| all.iter().find(|workload| workload.name == name));
     if exact.is_some_and(|workload| workload.project.is_none() || workload.pod_uid == name) {
@@ -106,12 +131,11 @@ pub fn lookup(home: &Home, name: &str) -> anyhow::Result<Option<Workload>> {
     Ok(found.into_iter().next().cloned())
 }
 
-/// Like [`lookup`], but accepts the name of a service only in its project's directory.
-pub fn lookup_nearby(home: &Home, name: &str) -> anyhow::Result<Option<Workload>> {
+/// Like [`select`], but accepts the name of a service only in its project's directory.
+pub fn select_nearby(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Option<Workload>> {
     let dirs = ProjectDirs::load(home)?;
-    let all = list(home)?;
     let is_exact = all.iter().any(|it| it.name == name || it.pod_uid == name || has_container_name(it, name));
-    if is_exact || !dirs.current().is_empty() { lookup(home, name) } else { Ok(None) }
+    if is_exact || !dirs.current().is_empty() { select(home, all, name) } else { Ok(None) }
 }
 
 fn has_container_name(workload: &Workload, name: &str) -> bool {
@@ -124,7 +148,7 @@ fn is_in(workload: &Workload, projects: &[&str]) -> bool {
 }
 
 /// Writes the record.
-pub fn save(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+pub(crate) fn save(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     if let Some(damage) = &workload.damage {
         bail!("{damage}");
     }
@@ -136,7 +160,7 @@ pub fn save(home: &Home, workload: &Workload) -> anyhow::Result<()> {
 }
 
 /// Durably marks the saved record as removed, or clears the mark.
-pub fn set_removed(home: &Home, workload: &Workload, is_removed: bool) -> anyhow::Result<()> {
+pub(crate) fn set_removed(home: &Home, workload: &Workload, is_removed: bool) -> anyhow::Result<()> {
     let live = path(home, workload);
     let removed = removed_path(home, workload);
     let (from, to) = if is_removed { (live, removed) } else { (removed, live) };
@@ -147,11 +171,16 @@ pub fn set_removed(home: &Home, workload: &Workload, is_removed: bool) -> anyhow
     }
 }
 
-pub fn removed_path(home: &Home, workload: &Workload) -> PathBuf {
+/// Deletes a record that is marked as removed.
+pub(crate) fn delete(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    trash::remove_tree(&removed_path(home, workload))
+}
+
+fn removed_path(home: &Home, workload: &Workload) -> PathBuf {
     path(home, workload).with_extension(REMOVED)
 }
 
-pub fn path(home: &Home, workload: &Workload) -> PathBuf {
+fn path(home: &Home, workload: &Workload) -> PathBuf {
     home.join("workloads").join(format!("{}.json", workload.pod_uid))
 }
 

@@ -11,11 +11,12 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{bail, ensure};
 use nova_images::store::Image;
 use nova_model::spec::MountSpec;
-use nova_proto::local::{Notes, POD_UID_BYTES, Workload};
+use nova_proto::local::{Notes, Ownership, POD_UID_BYTES, Workload};
 use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 
 use crate::home::{Home, StateLock};
+use crate::projects::ProjectDirs;
 use crate::{records, trash};
 
 const DISK_SUFFIX: &str = ".ext4";
@@ -155,6 +156,11 @@ pub fn is_anonymous(name: &str) -> bool {
     creator(name).is_some()
 }
 
+/// Returns whether `name` is one of the anonymous volumes that were named for `workload`.
+pub(crate) fn is_created_by(name: &str, workload: &Workload) -> bool {
+    creator(name) == Some(workload.pod_uid.as_str())
+}
+
 /// Returns the pod UID in the name of an anonymous volume.
 fn creator(name: &str) -> Option<&str> {
     let (pod_uid, index) = name.strip_prefix(ANONYMOUS_PREFIX)?.split_once('-')?;
@@ -190,6 +196,20 @@ fn normalize(path: &str) -> PathBuf {
     }
 
     normal
+}
+
+/// Checks the ownership, and gives `workload` the anonymous volumes of its predecessor.
+pub fn apply_ownership(home: &Home, ownership: &Ownership, workload: &mut Workload) -> anyhow::Result<()> {
+    let Ownership { project, dir, volumes } = ownership;
+    let is_ours = ProjectDirs::load(home)?.get(project) == Some(dir);
+    ensure!(is_ours, "another directory has just started project {project}: choose another name with -p");
+
+    let owners = VolumeOwners::load(home)?;
+    for volume in volumes {
+        owners.check(volume, project)?;
+    }
+
+    inherit(home, &owners, workload)
 }
 
 /// Replaces the new anonymous volumes of a service by those that it had at the same targets.

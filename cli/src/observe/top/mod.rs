@@ -11,8 +11,8 @@ use std::{panic, process, thread};
 use anyhow::{Context, ensure};
 use nix::sys::signal::{SigSet, Signal};
 use nova_local::home::Home;
-use nova_local::{admin, records};
-use nova_proto::local::Workload;
+use nova_local::{pid_file, records};
+use nova_proto::local::{LabelSelector, State, WorkloadInfo};
 use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyModifiers};
 use ratatui::crossterm::{cursor, execute};
 use serde::Serialize;
@@ -23,9 +23,8 @@ use super::allow::{self, PendingGrant};
 use super::event::Event;
 use super::log::{self, Log, raw_field};
 use super::why;
-use crate::lifecycle::State;
 use crate::output::{self, now_ms};
-use crate::ps;
+use crate::{lifecycle, ps};
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// Lines before the window that are searched for denials, per log. It limits the time to start.
@@ -157,10 +156,9 @@ impl Top {
     }
 
     fn refresh(&mut self, home: &Home) -> anyhow::Result<()> {
-        let workloads = records::list(home)?;
-        let status = admin::status(home).ok();
+        let workloads = lifecycle::list(home, &LabelSelector::default())?;
         let now = now_ms() / 1000;
-        self.model.track(workloads.iter().map(|workload| workload.pod_uid.as_str()), now);
+        self.model.track(workloads.iter().map(|info| info.workload.pod_uid.as_str()), now);
         log::open_added(home, &mut self.logs);
 
         for log in &mut self.logs {
@@ -173,15 +171,15 @@ impl Top {
         }
 
         self.rows.clear();
-        for workload in workloads {
-            let state = status.as_ref().map_or(State::Stopped, |status| State::new(home, status, &workload));
+        for WorkloadInfo { workload, status } in workloads {
+            let state = status.state;
             let stats = self.model.stats(&workload.pod_uid, now.saturating_sub(workload.created_at / 1000));
-            if !state.is_finished() || stats.inbound_per_s + stats.outbound_per_s > 0.0 {
+            if state.is_active() || stats.inbound_per_s + stats.outbound_per_s > 0.0 {
                 self.rows.push(Row { name: workload.name, status: ps::describe(&state), state, stats });
             }
         }
 
-        self.is_node_running = status.is_some();
+        self.is_node_running = !pid_file::is_stopped(home);
         Ok(())
     }
 

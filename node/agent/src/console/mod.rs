@@ -23,5 +23,5 @@ mod tests;
 pub(crate) use config::{GuestAddress, MonitorConfig, SUBCOMMAND};
 pub use log::{LogChunk, LogReader};
 pub use monitor::{MonitorError, run};
-pub use socket::connect;
+pub use socket::{connect, socket_path};
 pub use status::ContainerStatus;

@@ -20,6 +20,11 @@ pub async fn connect(dir: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(short_path(&dir, SOCKET)).await
 }
 
+/// Returns the path of that monitor's socket.
+pub fn socket_path(dir: &Path) -> PathBuf {
+    dir.join(SOCKET)
+}
+
 /// Replaces the socket of an earlier boot. Clients only ever see a listening socket with mode 0600.
 pub(super) fn listen(dir: &Path) -> io::Result<UnixListener> {
     let dir = File::open(dir)?;

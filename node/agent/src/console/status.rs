@@ -2,8 +2,10 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use nix::fcntl::OFlag;
 use nova_daemon::files::{self, Durability, ReplaceOptions, unless_missing};
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +30,11 @@ impl ContainerStatus {
 
     /// Reads the status in a container's directory. A container that has not started has the default status.
     pub fn read(dir: &Path) -> io::Result<Self> {
-        let Some(file) = unless_missing(File::open(dir.join(Self::FILE)))? else { return Ok(Self::default()) };
+        // The monitor must not be able to block the reader with a FIFO.
+        let flags = OFlag::O_NONBLOCK | OFlag::O_NOFOLLOW;
+        let file = File::options().read(true).custom_flags(flags.bits()).open(dir.join(Self::FILE));
+
+        let Some(file) = unless_missing(file)? else { return Ok(Self::default()) };
         let text = files::read_bounded(file, MAX_FILE_BYTES).map_err(io::Error::other)?;
         Ok(serde_json::from_slice(&text)?)
     }

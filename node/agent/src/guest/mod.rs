@@ -1,6 +1,7 @@
 //! Starts and stops the guests that pods run in.
 
 mod accel;
+mod boot_queue;
 mod boot_socket;
 pub(crate) mod config;
 mod image;

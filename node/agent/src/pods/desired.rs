@@ -1,11 +1,14 @@
 //! The desired state of a pod and its persistence across agent restarts.
 
+use std::path::Path;
+
+use nova_model::spec::PodSpec;
 use nova_model::{RestartPolicy, State};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::Node;
-use crate::children::DesiredPlacement;
+use crate::children::{DesiredPlacement, PodRecord};
 use crate::placement::Placement;
 
 /// The desired state of a pod.
@@ -13,6 +16,8 @@ use crate::placement::Placement;
 pub(crate) struct DesiredState {
     pub(super) placement: Placement,
     pub(super) goal: Goal,
+    /// Whether a stop or a removal skips the drain and the app's grace period.
+    pub(super) is_forced: bool,
     pub(super) restarts: u64,
     /// The sandbox created by the container runtime, for externally started guests.
     pub(super) sandbox: Option<SandboxAssignment>,
@@ -40,11 +45,15 @@ pub(super) enum Goal {
 
 impl DesiredState {
     pub(super) fn new(placement: Placement) -> Self {
-        Self { placement, goal: Goal::AsPlaced, restarts: 0, sandbox: None }
+        Self { placement, goal: Goal::AsPlaced, is_forced: false, restarts: 0, sandbox: None }
     }
 
     pub(super) fn is_up(&self) -> bool {
         self.goal == Goal::AsPlaced && self.placement.endpoint.state != State::Draining
+    }
+
+    pub(super) fn skips_grace_period(&self) -> bool {
+        self.is_forced || self.goal == Goal::Killed
     }
 
     pub(super) fn set_placement(&mut self, next: Placement) {
@@ -97,4 +106,11 @@ impl Node {
     pub(super) fn persist_desired(&self, desired: &DesiredState) {
         self.children.pods.update(desired.placement.pod_uid(), |pod| pod.placed = desired.to_record());
     }
+}
+
+/// Reads the spec with which a pod was last placed on the agent of `run_dir`, which need not be running.
+pub fn stored_spec(run_dir: &Path, pod_uid: &str) -> Option<PodSpec> {
+    let text = std::fs::read(run_dir.join(format!("state/pods/{pod_uid}.json"))).ok()?;
+    let record: PodRecord = serde_json::from_slice(&text).ok()?;
+    Some(Placement::deserialize(record.placed?.placement).ok()?.into_spec())
 }

@@ -36,6 +36,7 @@ use actor::PodActor;
 use adopt::AdoptedGuest;
 pub(crate) use adopt::adoptable_addresses;
 pub(crate) use desired::DesiredState;
+pub use desired::stored_spec;
 use desired::{Goal, SandboxAssignment};
 
 /// A pod's lifecycle phase.
@@ -290,15 +291,48 @@ impl Pods {
         }
 
         for placement in placements {
-            match self.handles.get(placement.pod_uid()) {
-                Some(handle) => self.set_desired(handle, |desired| desired.set_placement(placement)),
-                None => {
-                    let desired = DesiredState::new(placement);
-                    self.node.persist_desired(&desired);
-                    self.start(desired);
-                }
+            self.place(placement);
+        }
+    }
+
+    /// Starts or updates one pod, and leaves the others as they are.
+    pub fn place(&mut self, placement: Placement) {
+        match self.live_handle(placement.pod_uid()) {
+            Some(handle) => self.set_desired(handle, |desired| desired.set_placement(placement)),
+            None => {
+                let desired = DesiredState::new(placement);
+                self.node.persist_desired(&desired);
+                self.start(desired);
             }
         }
+    }
+
+    /// Removes one pod, if it exists, without a grace period. Its [status channel](Self::watch) closes once it is gone.
+    pub fn remove(&mut self, pod_uid: &str) {
+        self.handles.retain(|_, handle| !handle.task.is_finished());
+        let _is_gone = self.change(pod_uid, |desired| {
+            desired.goal = Goal::Removed;
+            desired.is_forced = true;
+        });
+    }
+
+    /// Like [`Self::drain`], without a grace period.
+    pub fn kill(&self, pod_uid: &str) -> PodResult {
+        self.change(pod_uid, |desired| {
+            if desired.goal == Goal::AsPlaced {
+                desired.goal = Goal::Stopped;
+            }
+            desired.is_forced = true;
+        })
+    }
+
+    /// Subscribes to the status of one pod.
+    pub fn watch(&self, pod_uid: &str) -> Option<watch::Receiver<PodStatus>> {
+        Some(self.live_handle(pod_uid)?.status.clone())
+    }
+
+    fn live_handle(&self, pod_uid: &str) -> Option<&PodHandle> {
+        self.handles.get(pod_uid).filter(|handle| !handle.task.is_finished())
     }
 
     /// Returns the current placements.
@@ -370,13 +404,11 @@ impl Pods {
 
     /// Returns the status of one pod, or `None` once it has been removed.
     pub fn status_of(&self, pod_uid: &str) -> Option<PodStatus> {
-        let handle = self.handles.get(pod_uid).filter(|handle| !handle.task.is_finished())?;
-        Some(handle.status.borrow().clone())
+        Some(self.live_handle(pod_uid)?.status.borrow().clone())
     }
 
     fn change(&self, pod_uid: &str, change: impl FnOnce(&mut DesiredState)) -> PodResult {
-        let handle = self.handles.get(pod_uid).filter(|handle| !handle.task.is_finished());
-        let handle = handle.ok_or_else(|| UnknownPodError(pod_uid.to_owned()))?;
+        let handle = self.live_handle(pod_uid).ok_or_else(|| UnknownPodError(pod_uid.to_owned()))?;
         self.set_desired(handle, change);
         Ok(handle.status.clone())
     }
@@ -412,6 +444,7 @@ impl PodHandle {
         self.desired.send_if_modified(|desired| {
             let before = desired.clone();
             change(desired);
+            desired.is_forced &= desired.goal != Goal::AsPlaced;
             *desired != before
         })
     }

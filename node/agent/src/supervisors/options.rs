@@ -26,11 +26,11 @@ pub struct SupervisorOptions {
     /// Supervisor binary [default: `nova-supervisor` next to the agent]
     #[arg(long, value_name = "PATH")]
     pub supervisor_program: Option<PathBuf>,
-    /// Configuration of a syscall supervisor to run. Only for `nova` and programs that embed the agent.
-    #[arg(long, hide = true)]
+    /// Configuration of a syscall supervisor to run.
+    #[arg(skip)]
     pub syscall_supervisor: Option<PathBuf>,
-    /// Run each supervisor in a jail. Only for `nova`: the jail has just the paths that its configurations use.
-    #[arg(long, hide = true, conflicts_with = "dedicated_users")]
+    /// Whether each supervisor runs in a jail, which has only the paths that the local node's configurations use.
+    #[arg(skip)]
     pub jail_supervisors: bool,
     /// The `SSL_CERT_FILE` of jailed supervisors, which cannot read the host's root certificates.
     #[arg(skip)]

@@ -6,6 +6,7 @@
 mod reload;
 mod services;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -95,6 +96,8 @@ struct Session {
     /// The latest answer to a `Reload`, or `None` if the supervisor does not accept that operation.
     reloaded: Option<watch::Sender<proto::Reloaded>>,
     updates: mpsc::Sender<EndpointUpdate>,
+    /// The revision of the last delta that was queued.
+    last_delta: Cell<u64>,
 }
 
 impl EndpointTable {
@@ -193,8 +196,14 @@ impl EndpointTable {
         let id = SessionId(inner.next_session);
         let Hello { accepts_replicas, accepts_services, .. } = hello;
         let reloaded = hello.accepts_reload.then(watch::Sender::default);
-        let session =
-            Session { key: key.clone(), accepts_replicas, accepts_services, reloaded, updates: updates.clone() };
+        let session = Session {
+            key: key.clone(),
+            accepts_replicas,
+            accepts_services,
+            reloaded,
+            updates: updates.clone(),
+            last_delta: Cell::new(0),
+        };
         inner.sessions.insert(id, session);
         inner.notify_session(&key);
 
@@ -307,12 +316,26 @@ impl EndpointTable {
         lock(&self.inner).session_watchers.subscribe()
     }
 
+    /// Waits until the connected supervisors have applied all changes.
+    pub(crate) async fn until_applied(&self) {
+        let mut changes = self.changes();
+        while !lock(&self.inner).is_applied() {
+            // The sender lives as long as the table.
+            let _ = changes.changed().await;
+        }
+    }
+
     fn notify(&self) {
         self.changed.send_modify(|count| *count += 1);
     }
 }
 
 impl Inner {
+    fn is_applied(&self) -> bool {
+        let mut sessions = self.sessions.values();
+        sessions.all(|session| self.slots.get(&session.key).is_none_or(|slot| slot.applied >= session.last_delta.get()))
+    }
+
     fn notify_pod(&self, pod_uid: &str) {
         if let Some(watchers) = self.pod_watchers.get(pod_uid) {
             watchers.send_replace(());
@@ -393,6 +416,7 @@ impl Inner {
         for (id, session) in &self.sessions {
             let Some(op) = op_for(session) else { continue };
             let update = self.update(op, &session.key);
+            session.last_delta.set(self.revision);
             if session.updates.try_send(update).is_err() {
                 overflowed.push(*id);
             }

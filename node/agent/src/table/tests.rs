@@ -201,3 +201,20 @@ fn sends_replica_changes_only_to_supervisors_that_accept_them() {
     assert_eq!(drain(&mut new).into_iter().map(|update| update.op).collect::<Vec<_>>(), [Some(expected)]);
     assert_eq!(drain(&mut old), []);
 }
+
+#[test]
+fn acknowledgement_wakes_only_its_pod() {
+    let table = EndpointTable::new(1);
+    let (id, _updates) = table.join(Hello::default());
+    for pod in ["a", "b"] {
+        table.upsert(Endpoint { pod_uid: pod.into(), ..Endpoint::default() });
+    }
+    let watchers = ["a", "b", "exited"].map(|pod| table.pod_changes(pod));
+    let woken = || watchers.each_ref().map(|watcher| watcher.has_changed().unwrap());
+
+    table.acknowledge(id, EndpointStatus { pod_uid: "a".into(), ..EndpointStatus::default() });
+    assert_eq!(woken(), [true, false, false]);
+
+    table.leave(id);
+    assert_eq!(woken(), [true, true, false]);
+}

@@ -13,7 +13,6 @@ use crate::trash;
 pub const SHORT_ID_LEN: usize = 12;
 
 /// Sets `is_supervised` for a workload that records or whose image has an approved profile, and installs that profile.
-/// Called before the record is saved, while the node is running.
 pub fn prepare(home: &Home, lock: &StateLock, workload: &mut Workload) -> anyhow::Result<()> {
     if !workload.guest.record_syscalls {
         let image = image_of(workload)?;
@@ -32,7 +31,24 @@ pub fn prepare(home: &Home, lock: &StateLock, workload: &mut Workload) -> anyhow
     }
 
     workload.is_supervised = true;
-    store::reload(home)
+    Ok(())
+}
+
+/// Returns whether [`enforce`] may change the workload or fail.
+pub(crate) fn may_change(home: &Home, workload: &Workload) -> bool {
+    let has_profiles = std::fs::read_dir(home.join("profiles")).map_or(true, |mut entries| entries.next().is_some());
+    workload.is_recording_approved || (!workload.is_supervised && has_profiles)
+}
+
+/// Applies a profile that was approved after the workload was created.
+pub(crate) fn enforce(home: &Home, workload: &mut Workload) -> anyhow::Result<()> {
+    if workload.is_recording_approved {
+        workload.is_recording_approved = false;
+        workload.guest.record_syscalls = false;
+        workload.is_supervised = false;
+    }
+
+    prepare(home, &home.lock()?, workload)
 }
 
 /// Removes what [`prepare`] installed.

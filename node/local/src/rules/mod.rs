@@ -1,16 +1,34 @@
 //! The translation of grants and secrets to rules.
 
+mod ids;
 pub mod plan;
-pub mod render;
+mod translate;
 
+use std::borrow::Borrow;
 use std::collections::BTreeSet;
-use std::slice;
 
 use anyhow::bail;
+use nova_policy::spec::{RuleSpec, RulesSpec};
 use nova_proto::local::{Destination, ExposedPort, Grant, Scope, Workload, WorkloadRef};
 
-pub use self::render::render;
-use crate::names;
+pub use self::ids::slug;
+pub use self::translate::{exposed_ports, grant_rule};
+pub(crate) use self::translate::{external_ca, rules_of};
+use crate::names::{self, Directory};
+
+/// Returns the rules of all `workloads` as one file.
+pub fn export(workloads: &[Workload]) -> RulesSpec {
+    let directory = Directory::new(workloads);
+    let mut file = RulesSpec::default();
+    for workload in workloads {
+        let RulesSpec { external_cas, credentials, rules } = rules_of(workload, &directory);
+        file.external_cas.extend(external_cas);
+        file.credentials.extend(credentials);
+        file.rules.extend(rules);
+    }
+
+    file
+}
 
 /// Returns the shell-quoted flag for a grant.
 pub fn flag(grant: &Grant) -> String {
@@ -20,8 +38,8 @@ pub fn flag(grant: &Grant) -> String {
     if is_plain { format!("--allow {text}") } else { format!("--allow '{}'", text.replace('\'', r"'\''")) }
 }
 
-/// Returns `workload` with one more grant, and the YAML of the rules that this adds or changes.
-pub fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -> anyhow::Result<(Workload, String)> {
+/// Returns `workload` with one more grant, and the rules that this adds or changes.
+pub fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -> anyhow::Result<(Workload, Vec<RuleSpec>)> {
     check_grant(grant)?;
     if let Some(cause) = inactive_cause(grant, workload, all) {
         bail!(cause);
@@ -33,10 +51,14 @@ pub fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -> anyho
     }
     check(&changed)?;
 
-    let existing = render::rules_of(workload, all);
-    let added = render::rules_of(&changed, all).into_iter().filter(|rule| !existing.contains(rule));
-    let yaml = render::list_rules(added);
-    Ok((changed, yaml))
+    // A new grant can renumber the workload's other rules.
+    let without_id = |rule: &RuleSpec| RuleSpec { id: None, ..rule.clone() };
+    let directory = Directory::new(all);
+    let existing: Vec<_> = rules_of(workload, &directory).rules.iter().map(without_id).collect();
+
+    let mut added = rules_of(&changed, &directory).rules;
+    added.retain(|rule| !existing.contains(&without_id(rule)));
+    Ok((changed, added))
 }
 
 /// Returns the names and wildcards whose TLS is intercepted for `workload`.
@@ -46,14 +68,16 @@ pub fn intercepted_hosts(workload: &Workload) -> BTreeSet<String> {
 }
 
 /// Explains why `caller`'s grant to a workload yields no rule.
-pub fn inactive_cause(grant: &Grant, caller: &Workload, all: &[Workload]) -> Option<String> {
+pub fn inactive_cause(grant: &Grant, caller: &Workload, all: &[impl Borrow<Workload>]) -> Option<String> {
     let Destination::Workload(to) = &grant.to else { return None };
     let name = &to.name;
     let port = grant.port.map_or("PORT".to_owned(), |port| port.to_string());
     let expose = format!("--expose {port}{}", if grant.is_inspected() { "/http" } else { "" });
 
-    if let Some(callee) = all.iter().find(|callee| names::is_grant_to(grant, caller, callee)) {
-        let has_port = render::exposed_ports(grant, callee).next().is_some();
+    if let Some(callee) =
+        all.iter().map(Borrow::<Workload>::borrow).find(|callee| names::is_grant_to(grant, caller, callee))
+    {
+        let has_port = exposed_ports(grant, callee).next().is_some();
         return if has_port { None } else { Some(format!("{to} was not started with {expose}")) };
     }
 
@@ -63,7 +87,9 @@ pub fn inactive_cause(grant: &Grant, caller: &Workload, all: &[Workload]) -> Opt
         None => format!("there is no workload {name}; start it with --name {name} {expose}"),
     };
 
-    if let Some(other) = all.iter().find(|other| other.name == *name || other.short_name() == name) {
+    if let Some(other) =
+        all.iter().map(Borrow::<Workload>::borrow).find(|other| other.name == *name || other.short_name() == name)
+    {
         let origin = other.project.as_ref().map_or("`nova run`".to_owned(), |project| format!("project {project}"));
         let remedy = format!("{name} of {origin} must be allowed and called as {}", other.qualified_name());
         cause = if project.is_some() { format!("{cause}; {remedy}") } else { remedy };
@@ -93,9 +119,8 @@ pub fn check(workload: &Workload) -> anyhow::Result<()> {
         }
     }
 
-    let no_files = |_: &str| Err(std::io::ErrorKind::NotFound.into());
-    let parsed = nova_policy::rules::parse("", &render(slice::from_ref(workload)), false, &no_files);
-    match parsed.err().and_then(|report| report.problems.into_iter().next()) {
+    let spec = rules_of(workload, &Directory::new([workload]));
+    match nova_policy::rules::validate("", &spec).err().and_then(|report| report.problems.into_iter().next()) {
         Some(problem) => bail!(problem.message),
         None => Ok(()),
     }

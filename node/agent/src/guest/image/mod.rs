@@ -24,7 +24,8 @@ pub use self::limits::{UnenforceableLimitError, resource_limits};
 pub(crate) use self::storage::{Device, DeviceSource, LAYER_DIR, VolumeClaim};
 use self::storage::{Devices, VolumeClaims};
 pub use self::tools::JailedTools;
-use super::{GuestError, GuestDriver, io_error, off_thread};
+use super::boot_queue::BootQueue;
+use super::{GuestDriver, GuestError, io_error, off_thread};
 use crate::console::ContainerStatus;
 use crate::dirs;
 use crate::placement::Placement;
@@ -74,7 +75,9 @@ pub struct ImageHost {
     pub(crate) containers: GuestDriver,
     /// Directories that no share may expose.
     private: Vec<PathBuf>,
+    tools: JailedTools,
     claims: VolumeClaims,
+    pub(crate) boots: BootQueue,
 }
 
 /// One boot of a container.
@@ -100,6 +103,7 @@ impl ImageHost {
         dir: &Path,
         options: &ImageOptions,
         containers: GuestDriver,
+        tools: JailedTools,
         private: Vec<PathBuf>,
     ) -> Result<Self, GuestError> {
         // Containers create setuid files, which the host's other users must not reach.
@@ -108,7 +112,15 @@ impl ImageHost {
         }
 
         let claims = VolumeClaims::default();
-        Ok(Self { options: options.clone(), dir: dir.to_owned(), containers, private, claims })
+        Ok(Self {
+            options: options.clone(),
+            dir: dir.to_owned(),
+            containers,
+            private,
+            tools,
+            claims,
+            boots: BootQueue::new(),
+        })
     }
 
     pub(crate) fn container_dir(&self, pod_uid: &str) -> PathBuf {
@@ -160,7 +172,15 @@ impl ImageHost {
 
         let protected = &self.options.protect;
         let user = process.user.as_deref();
-        let mut devices = Devices::new(&self.dir, runtime == Runtime::Container, &self.private, protected, user, image);
+        let mut devices = Devices::new(
+            &self.dir,
+            runtime == Runtime::Container,
+            &self.private,
+            protected,
+            user,
+            image,
+            self.tools.clone(),
+        );
         let container_dir = dir.clone();
         let mounts = launch.mounts.clone();
         let (root, mounts, devices) = off_thread(move || {

@@ -61,6 +61,7 @@ pub(super) struct Devices {
     protected: Vec<PathBuf>,
     user: Option<String>,
     image: Image,
+    tools: JailedTools,
     list: Vec<Device>,
     volumes: BTreeMap<String, Storage>,
 }
@@ -73,6 +74,7 @@ impl Devices {
         protected: &[PathBuf],
         user: Option<&str>,
         image: Image,
+        tools: JailedTools,
     ) -> Self {
         Self {
             state_dir: dir.to_owned(),
@@ -81,6 +83,7 @@ impl Devices {
             protected: protected.to_vec(),
             user: user.map(str::to_owned),
             image,
+            tools,
             list: Vec::new(),
             volumes: BTreeMap::new(),
         }
@@ -93,7 +96,7 @@ impl Devices {
     pub(super) fn image(&mut self) -> Result<Storage, GuestError> {
         let source = if self.uses_directories {
             let store = ImageStore::new(&self.state_dir.join("images"));
-            let unpacked = JailedTools::of_agent().and_then(|tools| store.unpacked(&self.image, &tools));
+            let unpacked = store.unpacked(&self.image, &self.tools);
             DeviceSource::Directory(unpacked.map_err(io_error("unpack", &self.image.root))?)
         } else {
             DeviceSource::Disk { path: self.image.root.clone(), read_only: true }
@@ -175,7 +178,7 @@ impl Devices {
         let uid = match name.parse() {
             Ok(uid) => uid,
             Err(_) => {
-                let passwd = read_passwd(&self.image.root)?;
+                let passwd = read_passwd(&self.image.root, &self.tools)?;
                 find_uid(&passwd, name)?
             }
         };
@@ -237,10 +240,10 @@ fn create_disk(dir: &Path, path: &Path) -> Result<(), GuestError> {
 }
 
 /// Reads the start of an image's `/etc/passwd`.
-fn read_passwd(image: &Path) -> Option<Vec<u8>> {
+fn read_passwd(image: &Path, tools: &JailedTools) -> Option<Vec<u8>> {
     let args = &["-cat", image.to_str()?, "etc/passwd"];
     let tool = Tool { program: "unsquashfs", args, input: Some(image), output: None, extracts: false };
-    let mut unsquashfs = JailedTools::of_agent().ok()?.command(&tool).ok()?;
+    let mut unsquashfs = tools.command(&tool).ok()?;
     let mut child = unsquashfs.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().ok()?;
 
     let mut passwd = Vec::new();

@@ -10,18 +10,10 @@ use crate::host::find_in;
 use crate::launch::{Jail, Launch, Role};
 
 /// A [`ToolRunner`] whose tools reach only their input and their output.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct JailedTools {
     /// Path of the agent's executable.
     pub launcher: PathBuf,
-}
-
-impl JailedTools {
-    pub(super) fn of_agent() -> io::Result<Self> {
-        // Unlike its path, this still leads to the running executable after an upgrade has replaced it.
-        let launcher = std::fs::canonicalize("/proc/self")?.join("exe");
-        Ok(Self { launcher })
-    }
 }
 
 impl ToolRunner for JailedTools {

@@ -33,7 +33,7 @@ const LIBRARY_PATHS: [&str; 7] =
 const SCRIPT_PATHS: [&str; 2] = ["/bin", "/usr"];
 const DEVICES: [&str; 3] = ["/dev/null", "/dev/random", "/dev/urandom"];
 /// The only variables that a jailed program inherits.
-pub(super) const VARIABLES: [&str; 3] = ["RUST_LOG", "RUST_BACKTRACE", "SSL_CERT_FILE"];
+pub(super) const VARIABLES: [&str; 2] = ["RUST_LOG", "RUST_BACKTRACE"];
 
 /// The user and the files of one jailed program.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -58,11 +58,20 @@ impl PodActor {
 
         node.history.record(uid, generation, Step::DirectoriesCreated, "");
 
+        let turn = match &node.images {
+            Some(images) if container.is_some() => images.boots.next_turn().await,
+            _ => None,
+        };
+
         let ports = &node.link_ports(placement);
         let dirs = &self.dirs;
         let container = container.as_ref();
         let boot = BootSpec { placement, token, ports, dirs, vmm_user, cid, children, sandbox, container };
         let guest = driver.start(&boot).await?;
+        if let Some(turn) = turn {
+            tokio::spawn(turn.hold_until_ready(driver.console_log(dirs)));
+        }
+
         if let Some(cid) = guest.cid() {
             children.cids.reserve(uid, cid);
             // The CID of an externally started VM has only now become known.

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::{PodActor, PodResources};
 use crate::history::Step;
 use crate::net::routes::RouteError;
-use crate::pods::{Goal, Phase};
+use crate::pods::{DesiredState, Goal, Phase};
 
 /// Drain timeout for a sandbox. Its containers have already exited, and its address may be reused at once.
 const SANDBOX_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -163,7 +163,7 @@ impl PodActor {
 
             tokio::select! {
                 _ = self.acks.changed() => {}
-                _ = self.desired_rx.wait_for(|desired| desired.goal == Goal::Killed) => break Step::DrainTimedOut,
+                _ = self.desired_rx.wait_for(DesiredState::skips_grace_period) => break Step::DrainTimedOut,
                 () = tokio::time::sleep_until(deadline) => break Step::DrainTimedOut,
             }
         };

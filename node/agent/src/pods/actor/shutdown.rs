@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::{PodActor, PodInstance};
 use crate::console::GuestAddress;
 use crate::placement::Placement;
-use crate::pods::{Goal, Node};
+use crate::pods::{DesiredState, Node};
 
 /// Time allowed to deliver the stop request. If no app has started, the connection fails immediately.
 const STOP_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ impl PodActor {
         tokio::select! {
             biased;
             _ = instance.guest.wait_for_exit() => {}
-            _ = self.desired_rx.wait_for(|desired| desired.goal == Goal::Killed) => {}
+            _ = self.desired_rx.wait_for(DesiredState::skips_grace_period) => {}
             () = grace_period => {}
         }
 

@@ -57,12 +57,12 @@ async fn releases_uid_after_failed_start() {
 
     let try_start = async |pod: &str, workload: &str| {
         let workload = id(workload);
-        assert!(supervisors.take_unneeded(pod, Some(&workload)).is_none());
+        supervisors.reassign(pod, Some(&workload)).await;
         supervisors.ensure_running(&workload, &launcher, || None).await.unwrap_err().to_string()
     };
     assert!(try_start("pod-a", "a").await.contains("--dedicated-config"));
     assert!(try_start("pod-b", "b").await.contains("--dedicated-users"), "the only UID is still allocated");
-    assert!(supervisors.take_unneeded("pod-a", None).is_none());
+    supervisors.reassign("pod-a", None).await;
     assert!(try_start("pod-b", "b").await.contains("--dedicated-config"), "the UID was released");
 }
 

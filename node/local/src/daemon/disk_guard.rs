@@ -3,21 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, thread};
 
-use nix::unistd::geteuid;
-use nova_agent::admin::NodeStatus;
-use nova_local::disk::Resource;
-use nova_local::home::Home;
-use nova_local::{admin, host, records, volume};
 use nova_proto::local::Workload;
 
-use crate::lifecycle::{self, State};
-use crate::output;
+use super::entry::Entry;
+use super::node::Node;
+use super::tracker;
+use crate::disk::{self, Resource, Space};
+use crate::volume;
 
-/// Interval between checks of the free space.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Bounds of the interval between checks of the free space. It shrinks as the disk fills.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval while no workload is active.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Time allowed for measuring a workload's shares, which can be as large as a home directory.
 const SHARE_SIZE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The unit of `st_blocks`.
@@ -25,7 +27,7 @@ const BLOCK_BYTES: u64 = 512;
 
 /// The guard of one resource. All amounts are in its unit.
 struct Guard<'a> {
-    home: &'a Home,
+    node: &'a Node,
     resource: Resource,
     /// The latest sample since free space fell below the floor.
     last: Option<Sample>,
@@ -46,19 +48,34 @@ struct Usage {
     shares: Option<u64>,
 }
 
-pub(crate) fn run(home: &Home) -> ! {
-    let mut guards = Resource::ALL.map(|resource| Guard { home, resource, last: None });
+/// Starts the guard on a thread of its own, since a measurement can take seconds.
+pub(super) fn spawn(node: &Arc<Node>) -> std::io::Result<()> {
+    let guarded = Arc::clone(node);
+    let thread = thread::Builder::new().name("disk-guard".to_owned()).spawn(move || run(&guarded))?;
+    node.disk_guard.get_or_init(|| thread.thread().clone());
+    Ok(())
+}
+
+fn run(node: &Node) {
+    let mut guards = Resource::ALL.map(|resource| Guard { node, resource, last: None });
     loop {
+        let has_writers = node.entries().iter().any(|entry| entry.is_active());
+        let mut interval = if has_writers { MAX_CHECK_INTERVAL } else { IDLE_CHECK_INTERVAL };
+
         for guard in &mut guards {
-            guard.check();
+            let space = guard.resource.measure(&node.home);
+            guard.check(space);
+            if has_writers {
+                interval = interval.min(guard.resource.time_until_low(space));
+            }
         }
-        thread::sleep(CHECK_INTERVAL);
+
+        thread::park_timeout(interval.max(MIN_CHECK_INTERVAL));
     }
 }
 
 impl Guard<'_> {
-    fn check(&mut self) {
-        let space = self.resource.measure(self.home);
+    fn check(&mut self, space: Space) {
         // The least loss that counts. It keeps a full but idle disk from being measured over and over.
         let step = (space.reserve / 16).max(1);
 
@@ -72,29 +89,27 @@ impl Guard<'_> {
             self.kill_fastest_growing(space.free);
         }
 
-        let released = self.resource.adjust_reserve(self.home, space);
+        let released = self.resource.adjust_reserve(&self.node.home, space);
         if let Some(last) = &mut self.last {
             last.free += released;
         }
     }
 
     fn kill_fastest_growing(&mut self, free: u64) {
-        let Ok(status) = admin::status(self.home) else { return };
-        let mut workloads = records::list(self.home).unwrap_or_default();
-        workloads.retain(|workload| !State::new(self.home, &status, workload).is_finished());
-
         let mut sample = Sample { usage: BTreeMap::new(), free };
-        for workload in &workloads {
-            let own = self.storage_size(workload) + self.deleted_size(&status, workload);
-            sample.usage.insert(workload.pod_uid.clone(), Usage { own, shares: self.share_size(workload) });
+        for entry in self.node.entries().iter().filter(|entry| entry.is_active()) {
+            let workload = entry.workload();
+            let own = self.storage_size(&workload) + self.deleted_size(entry);
+            sample.usage.insert(entry.id.clone(), Usage { own, shares: self.share_size(&workload) });
         }
 
         if let Some(last) = &self.last
-            && let Some(pod_uid) = sample.culprit_since(last)
-            && let Some(workload) = workloads.iter().find(|workload| workload.pod_uid == pod_uid)
+            && let Some(entry) = sample.culprit_since(last).and_then(|id| self.node.find(id))
         {
-            lifecycle::kill_for_space(self.home, workload);
-            output::note(&format!("nova: killed {}, which was filling the disk", workload.name));
+            let _ = disk::create_marker(&self.node.home, &tracker::disk_full_marker(self.node, &entry));
+            if self.node.agent.pods().kill(&entry.id).is_ok() {
+                tracing::warn!(workload = entry.name, "killed the workload, which was filling the disk");
+            }
         }
 
         self.last = Some(sample);
@@ -102,10 +117,9 @@ impl Guard<'_> {
 
     /// Measures a workload's writable layer, log and volumes.
     fn storage_size(&self, workload: &Workload) -> u64 {
-        // Files of a container can belong to the user's subordinate IDs.
-        let Ok(mut du) = host::as_root("du") else { return 0 };
+        let mut du = Command::new("du");
         du.args(["-sx", self.du_unit(), "--"]);
-        du.arg(self.home.container_dir(&workload.pod_uid)).args(volume::paths(self.home, workload));
+        du.arg(self.node.home.container_dir(&workload.pod_uid)).args(volume::paths(&self.node.home, workload));
 
         let report = du.output().map(|output| output.stdout).unwrap_or_default();
         sum_first_column(String::from_utf8_lossy(&report).lines())
@@ -113,16 +127,16 @@ impl Guard<'_> {
 
     /// Measures a workload's writable shares on the node's disk, unless that takes too long.
     fn share_size(&self, workload: &Workload) -> Option<u64> {
-        let device = fs::metadata(self.home.dir()).ok()?.dev();
+        let device = fs::metadata(self.node.home.dir()).ok()?.dev();
         let mut shares: Vec<_> = workload.writable_shares().collect();
         shares.retain(|path| fs::metadata(path).is_ok_and(|metadata| metadata.dev() == device));
         if shares.is_empty() {
             return None;
         }
 
-        let mut du = host::as_root("timeout").ok()?;
+        let mut du = Command::new("timeout");
         du.arg(SHARE_SIZE_TIMEOUT.as_secs().to_string());
-        du.args(["du", "-sx", self.du_unit(), "--exclude"]).arg(self.home.dir()).arg("--").args(shares);
+        du.args(["du", "-sx", self.du_unit(), "--exclude"]).arg(self.node.home.dir()).arg("--").args(shares);
 
         // du exits with 1 if it could not read some files.
         let output = du.output().ok()?;
@@ -140,9 +154,9 @@ impl Guard<'_> {
     }
 
     /// Measures the deleted files that a container, or the file servers of a microVM, hold open.
-    fn deleted_size(&self, status: &NodeStatus, workload: &Workload) -> u64 {
-        let processes = lifecycle::pod(status, workload).into_iter().flat_map(|pod| &pod.status.pids);
-        let writers = processes.filter(|(name, _)| name == "guest" || name == "virtiofsd");
+    fn deleted_size(&self, entry: &Entry) -> u64 {
+        let processes = entry.pod.get().map(|pod| pod.borrow().pids.clone()).unwrap_or_default();
+        let writers = processes.iter().filter(|(name, _)| name == "guest" || name == "virtiofsd");
         let files: BTreeSet<String> = writers.flat_map(|(_, pid)| deleted_files(*pid)).collect();
 
         match self.resource {
@@ -172,11 +186,7 @@ impl Sample {
 
 /// Lists the deleted files that `pid` and its descendants have open, as `BLOCKS<tab>DEVICE:INODE`.
 fn deleted_files(pid: u32) -> Vec<String> {
-    // Only the root of the guest's user namespace can list the descriptors of its other users.
-    let mut find = Command::new(if geteuid().is_root() { "find" } else { "nsenter" });
-    if !geteuid().is_root() {
-        find.args(["--user", "--preserve-credentials", "--target", &pid.to_string(), "find"]);
-    }
+    let mut find = Command::new("find");
 
     // A memfd, such as a guest's memory, is also a file without links.
     find.args(process_tree(pid).iter().map(|pid| format!("/proc/{pid}/fd")));

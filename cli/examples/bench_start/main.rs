@@ -1,16 +1,18 @@
-//! `cargo xtask bench start`: start-up time, memory per pod and the cost of transparent capture.
+//! `cargo xtask bench start`: start-up time, memory per pod, the cost of transparent capture, and how a node scales.
 //!
 //! Each ratio compares two measurements from the same round. The report is Markdown, or JSON with `--json`.
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "a failed measurement ends the benchmark")]
 
 #[allow(dead_code, reason = "shared with the tests")]
-#[path = "../tests/common.rs"]
+#[path = "../../tests/common.rs"]
 mod common;
+mod node;
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -33,18 +35,58 @@ struct Args {
     seconds: u64,
     #[arg(long)]
     json: bool,
+    /// Measure only these rows
+    #[arg(long)]
+    case: Option<Case>,
+    /// Number of workloads beside the measured one
+    #[arg(long, default_value_t = 100)]
+    workloads: usize,
+    /// Number of simultaneous runs
+    #[arg(long, default_value_t = 500)]
+    burst: usize,
+    /// Measure the programs in this directory instead of this build
+    #[arg(long)]
+    programs: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Case {
+    /// The costs of one workload
+    Workload,
+    /// The costs of an empty and of a busy node
+    Node,
 }
 
 fn main() {
     let args = Args::parse();
-    let host = &Host::enter_program();
+    let host = Host::enter_program();
+    if let Some(programs) = &args.programs {
+        rustix::mount::mount_bind(programs, "/mnt/bin").unwrap();
+    }
+
+    let mut accel = "unused".to_owned();
+    let mut results = Vec::new();
+    if args.case != Some(Case::Node) {
+        (accel, results) = measure_workload(&args, &host);
+        // The next node belongs to another user.
+        fs::remove_dir_all("/mnt/user/.local").unwrap();
+    }
+    if args.case != Some(Case::Workload) {
+        results.extend(node::measure(&args, &host.rootless()));
+    }
+
+    report(&args, &accel, &results);
+}
+
+/// Returns the accelerator and the rows.
+fn measure_workload(args: &Args, host: &Host) -> (String, Vec<(String, f64)>) {
     let image = busybox().layer(Layer::new().program("curl")).write(&host.dir().join("image"));
     let run = |isolation| first_output(&mut host.command(&format!("run --rm --isolation {isolation} {image} echo up")));
     // Starts the node and fills the caches.
     let _ = ISOLATIONS.map(run);
     let accel = host.json("node status --json")["accel"].as_str().unwrap().to_owned();
     let mut qemu = bare_qemu(host, &accel);
-    let starts = rounds(&args, "start", || [first_output(&mut qemu), run("microvm"), run("container")]);
+    let starts = rounds(args, "start", || [first_output(&mut qemu), run("microvm"), run("container")]);
     let mut results = vec![
         ("bare QEMU boot to first output (s)".to_owned(), median(&starts, |round| round[0])),
         ("microvm: start to first output (s)".to_owned(), median(&starts, |round| round[1])),
@@ -64,7 +106,7 @@ fn main() {
             host.try_nova(&format!("exec pod {curl} {DOWNLOAD_URL}")).stdout.parse::<f64>().unwrap() / 1048576.0
         };
 
-        let rates = rounds(&args, isolation, || [download("-p -x 127.0.0.1:15003"), download("")]);
+        let rates = rounds(args, isolation, || [download("-p -x 127.0.0.1:15003"), download("")]);
         assert!(rates.iter().flatten().all(|rate| *rate > 0.1), "a download failed: {rates:?}");
 
         results.extend([
@@ -75,7 +117,7 @@ fn main() {
         host.nova("rm --force pod");
     }
     host.nova("node stop");
-    report(&args, &accel, &results);
+    (accel, results)
 }
 
 fn report(args: &Args, accel: &str, results: &[(String, f64)]) {

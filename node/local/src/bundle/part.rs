@@ -1,0 +1,119 @@
+//! The policy data of one workload: its egress, and the ingress from its callers and the host.
+
+use std::collections::{BTreeMap, HashMap};
+
+use nova_daemon::report::Report;
+use nova_engine::data::NodeData;
+use nova_model::Table;
+use nova_model::spec::{PodSpec, Validator};
+use nova_policy::compile::Compiled;
+use nova_policy::rules::{Approved, validate_update};
+use nova_policy::spec::RulesSpec;
+use nova_proto::local::Workload;
+
+use crate::config::{self, NODE_ID, TRUST_DOMAIN};
+use crate::names::Directory;
+use crate::rules::rules_of;
+
+/// The node on which a part's table places the workload's peers, so that the compiler emits nothing for them.
+const PEER_NODE: &str = "peer";
+
+/// The grants between workloads, indexed in both directions.
+pub(super) struct CallGraph<'a> {
+    directory: Directory<'a>,
+    /// The callers of each workload, by their names.
+    callers: HashMap<&'a str, BTreeMap<&'a str, &'a Workload>>,
+}
+
+/// Everything that a [`Part`] is compiled from.
+#[derive(PartialEq)]
+pub(super) struct PartSource {
+    rules: RulesSpec,
+    pod: PodSpec,
+    peers: Vec<PodSpec>,
+}
+
+/// A compiled [`PartSource`].
+pub(super) struct Part {
+    pub(super) source: PartSource,
+    pub(super) data: NodeData,
+    /// The errors of the pods and rules that `data` leaves out, each with its remedy.
+    pub(super) problems: Vec<String>,
+}
+
+impl<'a> CallGraph<'a> {
+    /// Indexes the grants of `active` workloads to any of `all`.
+    pub(super) fn new(active: &[&'a Workload], all: &[&'a Workload]) -> Self {
+        let directory = Directory::new(all.iter().copied());
+        let mut callers: HashMap<_, BTreeMap<_, _>> = HashMap::new();
+        for &caller in active {
+            for callee in directory.callees(caller).into_keys().filter(|callee| *callee != caller.name) {
+                callers.entry(callee).or_default().insert(caller.name.as_str(), caller);
+            }
+        }
+
+        Self { directory, callers }
+    }
+
+    /// Collects the rules that have `workload` on either side, and the pods that they name.
+    pub(super) fn source(&self, workload: &Workload) -> PartSource {
+        let name = workload.name.as_str();
+        let mut rules = rules_of(workload, &self.directory);
+        let mut peers = self.directory.callees(workload);
+        peers.remove(name);
+
+        for (caller_name, caller) in self.callers.get(name).into_iter().flatten() {
+            let granted = rules_of(caller, &self.directory).rules.into_iter();
+            rules.rules.extend(granted.filter(|rule| rule.to.workload.as_deref() == Some(name)));
+            peers.insert(caller_name, caller);
+        }
+
+        PartSource { rules, pod: table_row(workload), peers: peers.into_values().map(table_row).collect() }
+    }
+}
+
+impl PartSource {
+    pub(super) fn compile(self) -> Part {
+        let mut problems = Vec::new();
+        let mut table = Table { trust_domain: TRUST_DOMAIN.to_owned(), endpoints: Vec::new() };
+        let peers = self.peers.iter().map(|peer| PodSpec { node: Some(PEER_NODE.to_owned()), ..peer.clone() });
+        for pod in peers.chain([self.pod.clone()]) {
+            // Rules do not depend on addresses, so the pods are not compared with each other.
+            match Validator::new(TRUST_DOMAIN).validate(pod) {
+                Ok(row) => table.endpoints.push(row),
+                Err(error) => problems.push(error.to_string()),
+            }
+        }
+
+        let proposal = validate_update(&[("", &self.rules)].into(), Report::default(), &Approved::new());
+        let compiled = Compiled::new(&proposal.rules, &table);
+        problems.extend(describe(&proposal.report));
+        problems.extend(describe(&compiled.report()));
+
+        Part { data: compiled.node_data(NODE_ID), source: self, problems }
+    }
+}
+
+impl Part {
+    /// Adds the data to a bundle's. No two parts have a key in common.
+    pub(super) fn add_to(&self, bundle: &mut NodeData) {
+        let NodeData { egress, ingress, targets, workloads, external_cas, credentials, .. } = self.data.clone();
+        bundle.egress.extend(egress);
+        bundle.ingress.extend(ingress);
+        bundle.targets.extend(targets);
+        bundle.workloads.extend(workloads);
+        bundle.external_cas.extend(external_cas);
+        bundle.credentials.extend(credentials);
+    }
+}
+
+/// Formats diagnostics without their locations, which are in no file.
+pub(super) fn describe(report: &Report) -> Vec<String> {
+    report.problems.iter().map(|problem| format!("{}: {}", problem.message, problem.remedy)).collect()
+}
+
+/// Returns the fields of a workload's pod that the compiler needs.
+fn table_row(workload: &Workload) -> PodSpec {
+    let PodSpec { workload_id, tenant, pod_uid, workload_ip, ports, .. } = config::pod(workload);
+    PodSpec { workload_id, tenant, pod_uid, workload_ip, ports, ..PodSpec::default() }
+}

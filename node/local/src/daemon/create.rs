@@ -1,0 +1,185 @@
+//! The creation of a workload.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{anyhow, ensure};
+use nova_agent::guest::GuestDriver;
+use nova_proto::local::{Create, Created, Error, ErrorCode, EventKind, Notes, POD_UID_BYTES, Workload};
+use nova_proto::spec::Runtime;
+
+use super::node::{Node, blocking, failed_precondition, internal, invalid, placement};
+use super::{inputs, remove};
+use crate::grant::{self, join};
+use crate::home::StateLock;
+use crate::shares::SharedPaths;
+use crate::{bundle, names, ports, profile, records, rules, volume};
+
+pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
+    node.defer_if_stopping().await;
+    validate(&request).map_err(invalid)?;
+
+    let has_microvms = matches!(node.agent.node().guests, GuestDriver::Microvm(_));
+    if request.workload.runtime() == Runtime::Microvm && !has_microvms {
+        return Err(failed_precondition(
+            "the node was started before microVMs were available: run `nova node stop`, and repeat this command",
+        ));
+    }
+
+    // A predecessor that is due for removal does not keep the name.
+    if let Some(predecessor) = node.entries().iter().find(|entry| entry.name == request.workload.name) {
+        remove::finish_if_due(node, predecessor).await?;
+    }
+
+    let _lock = node.record_lock.lock().await;
+    if let Some(existing) = node.find(&request.workload.pod_uid)
+        && existing.name == request.workload.name
+    {
+        // The client has lost the response to an earlier attempt.
+        return Ok(Created { workload: Workload::clone(&existing.workload()), notes: Notes::new() });
+    }
+
+    let saving = Arc::clone(node);
+    let created = blocking(move || save(&saving, request)).await?;
+
+    let entry = node.insert(created.workload.clone());
+    node.emit(&entry, EventKind::Created);
+    remove::watch(node, &entry);
+    Ok(created)
+}
+
+/// Checks the names that become paths, and the values that the compiler and the agent do not check.
+fn validate(Create { workload, secret_values, .. }: &Create) -> anyhow::Result<()> {
+    names::parse(&workload.name).map_err(|cause| anyhow!("invalid name {:?}: {cause}", workload.name))?;
+    let id = hex::decode(&workload.pod_uid).unwrap_or_default();
+    let is_valid_id = id.len() == POD_UID_BYTES && hex::encode(id) == workload.pod_uid;
+    ensure!(is_valid_id, "invalid pod UID: use {POD_UID_BYTES} random bytes in lower-case hexadecimal");
+
+    let has_node_fields = workload.damage.is_some() || workload.is_supervised || workload.is_recording_approved;
+    ensure!(!has_node_fields, "only the node sets `damage`, `is_supervised` and `is_recording_approved`: omit them");
+    ensure!(!workload.auto_remove || workload.guest.restart.is_none(), "--rm conflicts with --restart: remove one");
+
+    for grant in &workload.grants {
+        grant::validate(grant)?;
+    }
+
+    let credentials: BTreeSet<_> = workload.secrets.iter().map(|secret| &secret.credential).collect();
+    ensure!(credentials.iter().all(|name| nova_model::is_plain_name(name)), "invalid name of a credential");
+    ensure!(credentials.into_iter().eq(secret_values.keys()), "each secret needs exactly one value");
+    Ok(())
+}
+
+/// Completes the record, checks it against the others, and writes it.
+fn save(node: &Node, Create { workload, secret_values, ownership }: Create) -> Result<Created, Error> {
+    let home = &node.home;
+    let mut workload = *workload;
+    let others: Vec<_> = node.entries().iter().map(|entry| entry.workload()).collect();
+    let others: Vec<&Workload> = others.iter().map(Arc::as_ref).collect();
+    check_unique(node, &workload, &others)?;
+
+    // The commands that delete images, volumes and profiles take the same lock.
+    let lock = home.lock().map_err(internal)?;
+    let image = profile::image_of(&workload).map_err(invalid)?;
+    if home.images().find(image.as_str()).map_err(internal)?.is_none() {
+        let message = format!("the image {} is not in the store: pull it again", workload.image_name);
+        return Err(Error::new(ErrorCode::NotFound, message));
+    }
+    if let Some(ownership) = &ownership {
+        volume::apply_ownership(home, ownership, &mut workload).map_err(failed_precondition)?;
+    }
+
+    workload.created_at = nova_agent::history::now_ms();
+    ports::assign_address(&node.allocation, &mut workload, &others).map_err(failed_precondition)?;
+    ports::choose_published(&mut workload.published, &others).map_err(failed_precondition)?;
+
+    let snapshot = node.snapshot();
+    let mut all = snapshot.all();
+    placement(&workload)?;
+    bundle::check(&workload, &all).map_err(invalid)?;
+    profile::prepare(home, &lock, &mut workload).map_err(failed_precondition)?;
+
+    all.push(&workload);
+    let mut notes = describe_grants(&workload, &all);
+    notes.extend(register_mounts(node, &lock, &workload).map_err(internal)?);
+
+    write_record(node, &workload, &secret_values).map_err(internal)?;
+    Ok(Created { workload, notes })
+}
+
+fn check_unique(node: &Node, workload: &Workload, others: &[&Workload]) -> Result<(), Error> {
+    let Workload { name, pod_uid, secrets, .. } = workload;
+    let mut other_secrets = others.iter().flat_map(|other| &other.secrets);
+
+    let message = if others.iter().any(|other| other.name == *name) {
+        format!("{name} already exists: run `nova rm {name}`, or rename it")
+    } else if node.find(pod_uid).is_some() || node.final_status(pod_uid).is_some() {
+        format!("the pod UID {pod_uid} has been used: choose a new one at random")
+    } else if let Some(taken) = other_secrets.find(|other| secrets.iter().any(|it| it.credential == other.credential)) {
+        format!("another workload has the credential {}: choose another name", taken.credential)
+    } else {
+        return Ok(());
+    };
+    Err(Error::new(ErrorCode::AlreadyExists, message))
+}
+
+/// Records the workload's writable shares, and the owner of its volumes.
+fn register_mounts(node: &Node, lock: &StateLock, workload: &Workload) -> anyhow::Result<Notes> {
+    let home = &node.home;
+    if workload.writable_shares().next().is_some() {
+        SharedPaths::load(home)?.add(home, lock, workload.writable_shares().map(PathBuf::from))?;
+    }
+
+    let mut volumes = workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_deref());
+    if workload.project.is_some() || volumes.any(|name| !volume::is_created_by(name, workload)) {
+        return volume::register(home, lock, workload);
+    }
+    Ok(Notes::new())
+}
+
+fn write_record(node: &Node, workload: &Workload, secret_values: &BTreeMap<String, String>) -> anyhow::Result<()> {
+    let home = &node.home;
+    if secret_values.is_empty() {
+        return records::save(home, workload);
+    }
+
+    // Saved as removed first, so that the next daemon deletes the secrets if this one is killed.
+    records::save(home, &Workload { is_removed: true, ..workload.clone() })?;
+    let stored = inputs::store_secrets(home, workload, secret_values);
+    let result = stored.and_then(|()| records::set_removed(home, workload, false));
+
+    if result.is_err() {
+        inputs::remove(home, workload)?;
+        records::delete(home, workload)?;
+    }
+    result
+}
+
+/// Lists the new workload's grants that lead nowhere yet, and the existing grants that now lead to it.
+fn describe_grants(workload: &Workload, all: &[&Workload]) -> Notes {
+    let mut notes = Notes::new();
+
+    // The services of a Compose project are created one by one, and may refer to later ones.
+    if workload.project.is_none() {
+        for grant in &workload.grants {
+            if let Some(cause) = rules::inactive_cause(grant, workload, all) {
+                notes.push(format!("warning: {} has no effect yet: {cause}", rules::flag(grant)));
+            }
+        }
+    }
+
+    let mut callers = Vec::new();
+    for caller in all.iter().filter(|caller| caller.name != workload.name) {
+        let is_sibling = workload.project.is_some() && caller.project == workload.project;
+        let grants = caller.grants.iter().filter(|grant| names::is_grant_to(grant, caller, workload));
+        let mut ports = grants.flat_map(|grant| rules::exposed_ports(grant, workload));
+        if !is_sibling && ports.next().is_some() {
+            callers.push(&caller.name);
+        }
+    }
+
+    if !callers.is_empty() {
+        notes.push(format!("existing grants let these workloads call {}: {}", workload.name, join(callers, ", ")));
+    }
+    notes
+}

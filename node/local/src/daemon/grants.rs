@@ -1,0 +1,143 @@
+//! Changes to the access of an existing workload: grants and port forwards.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use nova_proto::local::{
+    AddGrant, Error, ErrorCode, EventKind, FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, Grant, Notes, OpenForward,
+    RevokeGrant, State, Workload,
+};
+
+use super::entry::Entry;
+use super::node::{Node, SUPERVISOR_TIMEOUT, failed_precondition, internal, invalid, placement};
+use super::tracker;
+use crate::{bundle, config, grant};
+
+pub(super) async fn add(node: &Node, AddGrant { id, grant }: AddGrant) -> Result<Notes, Error> {
+    grant::validate(&grant).map_err(invalid)?;
+
+    let entry = node.get(&id)?;
+    if node.update(&entry, move |workload, all| insert_grant(workload, grant, all)).await? {
+        node.emit(&entry, EventKind::Granted);
+    }
+
+    publish_if_active(node, &entry).await
+}
+
+fn insert_grant(workload: &mut Workload, grant: Grant, all: &[&Workload]) -> Result<(), Error> {
+    if !workload.grants.contains(&grant) {
+        workload.grants.push(grant);
+    }
+    bundle::check(workload, all).map_err(invalid)
+}
+
+pub(super) async fn revoke(node: &Node, RevokeGrant { id, grant }: RevokeGrant) -> Result<Notes, Error> {
+    let entry = node.get(&id)?;
+    let missing = format!("{} has no grant `{grant}`: see `nova export`", entry.name);
+
+    let has_changed = node.update(&entry, move |workload, all| delete_grant(workload, &grant, all)).await?;
+    if has_changed {
+        node.emit(&entry, EventKind::Revoked);
+        // A former callee is no longer a peer. The caller's supervisor enforces the change until then.
+        for publisher in node.publishers() {
+            publisher.invalidate();
+        }
+    }
+
+    // Also without a change, since an earlier attempt may have ended between saving and publishing.
+    let notes = publish_if_active(node, &entry).await?;
+    if has_changed { Ok(notes) } else { Err(Error::new(ErrorCode::NotFound, missing)) }
+}
+
+fn delete_grant(workload: &mut Workload, grant: &Grant, all: &[&Workload]) -> Result<(), Error> {
+    workload.grants.retain(|other| other != grant);
+    bundle::check(workload, all).map_err(invalid)
+}
+
+async fn publish_if_active(node: &Node, entry: &Entry) -> Result<Notes, Error> {
+    if !entry.is_active() {
+        return Ok(Notes::new());
+    }
+
+    entry
+        .unless_removed(node.publish(entry))
+        .await?
+        .map_err(|error| Error::new(error.code, format!("the change is saved, but is not in force yet: {error}")))
+}
+
+/// Adds a forward. After a success, the caller must [close](close_forward) it.
+pub(super) async fn open_forward(node: &Node, request: OpenForward) -> Result<BTreeMap<u16, SocketAddr>, Error> {
+    let entry = node.get(&request.id)?;
+    if !matches!(tracker::refresh(node, &entry).state, State::Running { .. }) {
+        return Err(entry.not_running());
+    }
+
+    let name = request.name.clone();
+    node.update(&entry, move |workload, all| insert_forward(workload, request, all)).await?;
+
+    let result = activate_forward(node, &entry, &name).await;
+    if result.is_err() {
+        close_forward(node, &entry.id, name).await;
+    }
+    result
+}
+
+fn insert_forward(workload: &mut Workload, request: OpenForward, all: &[&Workload]) -> Result<(), Error> {
+    let OpenForward { name, identity, ca_pem, ports, .. } = request;
+    if !identity.starts_with(FORWARD_IDENTITY_PREFIX) {
+        return Err(invalid(format!("the identity of a forward must start with {FORWARD_IDENTITY_PREFIX}")));
+    }
+    if all.iter().flat_map(|other| &other.forwards).any(|other| other.name == name) {
+        return Err(Error::new(ErrorCode::AlreadyExists, format!("another forward is named {name:?}")));
+    }
+
+    let ports = assign_numbers(workload, ports)?;
+    workload.forwards.push(Forward { name, identity, ca_pem, ports });
+
+    placement(workload)?;
+    bundle::check(workload, all).map_err(invalid)
+}
+
+/// Gives each target a port number that the workload does not use: its own, or else the highest.
+fn assign_numbers(workload: &Workload, targets: BTreeSet<u16>) -> Result<Vec<ForwardedPort>, Error> {
+    let mut taken: BTreeSet<u64> = config::pod(workload).ports.iter().map(|port| port.port).collect();
+
+    let mut assigned = Vec::new();
+    for target in targets {
+        let mut candidates = [target].into_iter().chain((1..=u16::MAX).rev());
+        let number = candidates.find(|number| !taken.contains(&u64::from(*number)));
+        let number = number.ok_or_else(|| failed_precondition("the workload has no free port"))?;
+
+        taken.insert(number.into());
+        assigned.push(ForwardedPort { number, target });
+    }
+
+    Ok(assigned)
+}
+
+async fn activate_forward(node: &Node, entry: &Entry, name: &str) -> Result<BTreeMap<u16, SocketAddr>, Error> {
+    // The rules precede the ports, which refuse connections until the supervisor has opened them.
+    entry.publisher.invalidate();
+    entry.publisher.flush(|| node.snapshot(), SUPERVISOR_TIMEOUT).await?;
+    node.place(entry)?;
+
+    let workload = entry.workload();
+    let mut addrs = BTreeMap::new();
+    for port in workload.forwards.iter().filter(|forward| forward.name == name).flat_map(|forward| &forward.ports) {
+        addrs.insert(port.target, node.allocation.loopback_addr(&workload, port.number).map_err(internal)?);
+    }
+
+    Ok(addrs)
+}
+
+pub(super) async fn close_forward(node: &Node, id: &str, name: String) {
+    let Some(entry) = node.find(id) else { return };
+    let _lock = node.record_lock.lock().await;
+
+    let mut workload = Workload::clone(&entry.workload());
+    workload.forwards.retain(|forward| forward.name != name);
+    entry.set_workload(workload);
+    entry.publisher.invalidate();
+
+    let _is_removed = node.place(&entry);
+}

@@ -1,0 +1,118 @@
+//! The daemon: the only writer of the workload records, and the embedded node agent's source of placements.
+//!
+//! ```text
+//! server --> create, lifecycle, remove, grants --> records on disk
+//!                         |                  \---> publishers --> bundles and SVIDs --> supervisors
+//!                         v
+//!                    node agent --> tracker --> statuses and events
+//! ```
+//!
+//! All tasks share the agent's thread, and file operations run on blocking threads. No lock that two workloads share is
+//! held while waiting for a supervisor or a guest. Guests and supervisors outlive the daemon, and the next one adopts
+//! them.
+
+mod create;
+mod disk_guard;
+mod entry;
+mod grants;
+mod inputs;
+mod lifecycle;
+mod maintenance;
+mod node;
+mod publisher;
+mod remove;
+mod server;
+mod tracker;
+
+use std::convert::Infallible;
+use std::fs::File;
+use std::sync::Arc;
+
+use anyhow::Context;
+use nova_agent::Agent;
+use nova_daemon::unix::UnixListener;
+use nova_proto::local::Workload;
+use tokio::task::JoinSet;
+
+use self::node::Node;
+use crate::config::{self, Allocation};
+use crate::home::Home;
+use crate::{pid_file, pki, records, spawn};
+
+/// Runs the daemon on the main thread until it is stopped. Returns at once if another one is running.
+pub fn run(home: &Home) -> anyhow::Result<()> {
+    spawn::detach();
+    let Some(pid_file) = pid_file::acquire(home)? else { return Ok(()) };
+    nova_daemon::logging::init()?;
+
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    // Secrets and keys also pass through the blocking threads.
+    let runtime = builder.enable_all().on_thread_start(nova_alloc::enable_wipe_on_free).build()?;
+    let result = runtime.block_on(Box::pin(serve(home, &pid_file)));
+
+    // A blocking thread may be emptying the trash, which the next daemon resumes.
+    runtime.shutdown_background();
+    result
+}
+
+async fn serve(home: &Home, pid_file: &File) -> anyhow::Result<()> {
+    // Clients wait in the backlog until the node is ready.
+    let listener = nova_agent::sockets::listen(&home.api_socket(), 0o600, None)?;
+
+    let allocation = Allocation::load(home)?;
+    config::write(home, &allocation)?;
+    pki::create(home)?;
+    let options = config::agent_options(home, &allocation)?;
+
+    let mut embedded = None;
+    let source = async |agent: &Arc<Agent>| {
+        embedded = Some(Arc::clone(agent));
+        start(&Arc::new(Node::new(home, allocation, agent)), listener, pid_file.try_clone()?)
+    };
+    nova_agent::app::run_with(options, source).await?;
+
+    if embedded.is_some_and(|agent| agent.is_shutting_down()) {
+        pid_file::remove(home)?;
+    }
+    Ok(())
+}
+
+/// Restores the workloads and starts the daemon's tasks. It does not yield, so no pod boots before its rules exist.
+fn start(node: &Arc<Node>, listener: UnixListener, pid_file: File) -> anyhow::Result<JoinSet<Infallible>> {
+    for workload in records::all(&node.home).context("failed to read the workload records")? {
+        restore(node, workload);
+    }
+    for pod in node.pod_statuses() {
+        if node.find(&pod.pod_uid).is_none() {
+            node.agent.pods().remove(&pod.pod_uid);
+        }
+    }
+
+    node.write_initial_inputs();
+    disk_guard::spawn(node)?;
+
+    let mut tasks = JoinSet::new();
+    tasks.spawn(maintenance::run(Arc::clone(node), pid_file));
+    tasks.spawn(server::serve(Arc::clone(node), listener));
+    Ok(tasks)
+}
+
+fn restore(node: &Arc<Node>, workload: Workload) {
+    let id = workload.pod_uid.clone();
+    let entry = node.insert(workload);
+    let workload = entry.workload();
+
+    // A power failure can lose the agent's record of a pod, and a stored placement can have the ports of forwards.
+    let was_started = node.agent.pods().status_of(&id).is_some() || node.home.container_dir(&id).exists();
+    if workload.is_removed {
+        node.agent.pods().remove(&id);
+    } else if was_started
+        && workload.damage.is_none()
+        && let Err(error) = node.place(&entry)
+    {
+        tracing::warn!(workload = workload.name, %error, "failed to restore the workload");
+    }
+
+    tracker::track(node, &entry);
+    remove::watch(node, &entry);
+}

@@ -1,0 +1,147 @@
+//! The removal of a workload. It needs no free space, and waits for no publication.
+//!
+//! The record is first marked as removed, so that the next daemon finishes an interrupted removal. The rules stay in
+//! the bundle a little longer, but nothing can use them: a successor with the same name starts after the next one.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nova_proto::local::{Error, Notes, Remove, Workload};
+
+use super::entry::Entry;
+use super::node::{Node, blocking, failed_precondition, internal};
+use super::{inputs, tracker};
+use crate::{profile, records, trash, volume};
+
+pub(super) async fn remove(node: &Arc<Node>, request: Remove) -> Result<Notes, Error> {
+    if node.final_status(&request.id).is_some() {
+        return Ok(Notes::new());
+    }
+
+    let entry = node.get(&request.id)?;
+    if request.force {
+        mark_removed(node, &entry).await?;
+    } else {
+        check_inactive(node, &entry)?;
+    }
+
+    let _operation = entry.operation.lock().await;
+    // A start may have come first.
+    check_inactive(node, &entry)?;
+    finish(node, &entry, request.volumes).await
+}
+
+fn check_inactive(node: &Node, entry: &Entry) -> Result<(), Error> {
+    if !entry.workload().is_removed && tracker::refresh(node, entry).state.is_active() {
+        return Err(failed_precondition(format!("{} is running: stop it, or use --force", entry.name)));
+    }
+    Ok(())
+}
+
+/// Returns whether the workload is to be removed without a further call.
+pub(super) fn is_due(entry: &Entry) -> bool {
+    let workload = entry.workload();
+    workload.is_removed || (workload.auto_remove && entry.status().state.is_finished())
+}
+
+/// Removes the workload in the background once that [is due](is_due).
+pub(super) fn watch(node: &Arc<Node>, entry: &Arc<Entry>) {
+    let workload = entry.workload();
+    if workload.is_removed || workload.auto_remove {
+        tokio::spawn(remove_when_due(Arc::clone(node), Arc::clone(entry)));
+    }
+}
+
+async fn remove_when_due(node: Arc<Node>, entry: Arc<Entry>) {
+    let mut observed = entry.observed.subscribe();
+    while !observed.borrow_and_update().is_gone {
+        if let Err(error) = finish_if_due(&node, &entry).await {
+            tracing::warn!(workload = entry.name, %error, "failed to remove the workload");
+        }
+        let _ = observed.changed().await;
+    }
+}
+
+pub(super) async fn finish_if_due(node: &Arc<Node>, entry: &Entry) -> Result<(), Error> {
+    if !is_due(entry) {
+        return Ok(());
+    }
+
+    let _operation = entry.operation.lock().await;
+    // A restart may have come first.
+    if is_due(entry) {
+        for note in finish(node, entry, false).await? {
+            tracing::warn!(workload = entry.name, "{note}");
+        }
+    }
+    Ok(())
+}
+
+/// Durably marks the workload as removed, and has the agent kill it.
+async fn mark_removed(node: &Node, entry: &Entry) -> Result<(), Error> {
+    let _lock = node.record_lock.lock().await;
+    let workload = entry.workload();
+    if workload.is_removed {
+        return Ok(());
+    }
+
+    let removed = Workload { is_removed: true, ..Workload::clone(&workload) };
+    let home = node.home.clone();
+    blocking(move || records::set_removed(&home, &workload, true).map_err(internal)).await?;
+
+    entry.set_workload(removed);
+    node.agent.pods().remove(&entry.id);
+    Ok(())
+}
+
+/// Removes the workload. The caller holds its operation lock.
+async fn finish(node: &Arc<Node>, entry: &Entry, with_volumes: bool) -> Result<Notes, Error> {
+    if entry.observed.borrow().is_gone {
+        return Ok(Notes::new());
+    }
+
+    mark_removed(node, entry).await?;
+    entry.wait_for_pod(|_| false).await;
+    tracker::refresh(node, entry);
+    entry.publisher.release().await;
+
+    let lock = node.record_lock.lock().await;
+    let deleting = Arc::clone(node);
+    let workload = entry.workload();
+    let trashed = blocking(move || delete_files(&deleting, &workload, with_volumes).map_err(internal)).await?;
+    node.publish_later(entry);
+    node.forget(entry);
+    drop(lock);
+
+    match blocking(|| trash::delete(trashed).map_err(internal)).await {
+        Ok(()) => Ok(Notes::new()),
+        Err(error) => Ok(vec![format!("warning: {error}; delete it to free its space")]),
+    }
+}
+
+/// Deletes the workload's small files and its record. Returns the entries of the trash that hold the rest.
+fn delete_files(node: &Node, workload: &Workload, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
+    let home = &node.home;
+    let lock = home.lock()?;
+    inputs::remove(home, workload)?;
+    profile::release(home, &lock, workload)?;
+
+    if workload.damage.is_some() {
+        let entries = node.entries();
+        let others: Vec<_> = entries.iter().filter(|it| it.id != workload.pod_uid).map(|it| it.workload()).collect();
+        if others.iter().all(|other| other.damage.is_none()) {
+            inputs::remove_orphaned_secrets(home, &others)?;
+        }
+    }
+
+    let mut trashed = Vec::new();
+    if with_volumes || workload.auto_remove {
+        for path in volume::anonymous_paths(home, workload)? {
+            trashed.extend(trash::put(home, &path)?);
+        }
+    }
+    trashed.extend(trash::put(home, &home.container_dir(&workload.pod_uid))?);
+
+    records::delete(home, workload)?;
+    Ok(trashed)
+}

@@ -1,0 +1,80 @@
+//! The host addresses of workloads.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener};
+
+use anyhow::{anyhow, bail};
+use nova_proto::local::{PublishedPort, Workload};
+
+use crate::config::{self, Allocation};
+
+/// Listens on a host address that the user chose.
+pub fn listen(addr: SocketAddr) -> anyhow::Result<TcpListener> {
+    TcpListener::bind(addr).map_err(|error| {
+        let remedy = match error.kind() {
+            ErrorKind::PermissionDenied => "use a host port from 1024 up",
+            ErrorKind::AddrInUse => "stop the program that uses it, or choose another host port",
+            _ => "use an address of this host",
+        };
+        anyhow!("failed to listen on {addr}: {error}; {remedy}")
+    })
+}
+
+/// Fails if a host address of the workload is unavailable. The supervisor would keep retrying instead.
+pub(crate) fn check_published(workload: &Workload) -> anyhow::Result<()> {
+    // All are held at once, so that they also conflict with each other.
+    let mut listeners = Vec::new();
+    for port in &workload.published {
+        listeners.push(listen(port.listen)?);
+    }
+
+    Ok(())
+}
+
+/// Replaces each host port 0 by a free one. It avoids those of `others`, which may not be listening yet.
+pub(crate) fn choose_published(ports: &mut [PublishedPort], others: &[&Workload]) -> anyhow::Result<()> {
+    let taken: BTreeSet<u16> = others.iter().flat_map(|other| &other.published).map(|it| it.listen.port()).collect();
+
+    let mut listeners = Vec::new();
+    for port in ports {
+        while port.listen.port() == 0 {
+            let listener = listen(port.listen)?;
+            let addr = listener.local_addr()?;
+            if !taken.contains(&addr.port()) {
+                port.listen = addr;
+            }
+            listeners.push(listener);
+        }
+    }
+
+    Ok(())
+}
+
+/// Gives `workload` the first host number that is unused, and whose loopback addresses no other program listens on.
+pub(crate) fn assign_address(
+    allocation: &Allocation,
+    workload: &mut Workload,
+    others: &[&Workload],
+) -> anyhow::Result<()> {
+    let taken: BTreeSet<u16> = others.iter().map(|other| other.host_number).collect();
+    for number in config::host_numbers().filter(|number| !taken.contains(number)) {
+        workload.host_number = number;
+        if !has_taken_address(allocation, workload)? {
+            return Ok(());
+        }
+    }
+
+    bail!("the node has no free address: remove some workloads with `nova rm`")
+}
+
+fn has_taken_address(allocation: &Allocation, workload: &Workload) -> anyhow::Result<bool> {
+    for exposed in &workload.exposed {
+        let addr = allocation.loopback_addr(workload, exposed.port)?;
+        if TcpListener::bind(addr).is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
+            return Ok(true);
+        }
+    }
+
+    Ok(false)
+}
