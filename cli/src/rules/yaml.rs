@@ -1,4 +1,4 @@
-//! Formats rules for people to read and commit, with one line per key. No part of nova parses the result.
+//! Formats rules as human-readable YAML, with one line per key.
 
 use nova_local::grant::join;
 use nova_policy::spec::RulesSpec;
