@@ -68,7 +68,9 @@ impl<'a> Runtime<'a> {
     pub(super) async fn run(&self, size: WindowSize) -> Result<Started, ProcessError> {
         let process = &self.container.process;
         let spec = spec::process(self.config, self.container, process, size)?;
-        self.invoke(&["run"], &spec::container(self.config, self.container, &spec)?, process).await
+
+        // A keyring would count against the user's quota of 200 keys, and the seccomp profile denies all use of keys.
+        self.invoke(&["run", "--no-new-keyring"], &spec::container(self.config, self.container, &spec)?, process).await
     }
 
     /// Starts another process in the running container, with the defaults of the main process.

@@ -30,7 +30,7 @@ impl CheckScheduler {
         Self { epoch: Instant::now(), starts: Semaphore::new(CHECKS_PER_TURN) }
     }
 
-    /// Lets running checks advance before more start, since a new bundle makes all of them due at once. No permit is
+    /// Lets running checks advance before more start, since a new bundle can make all of them due at once. No permit is
     /// held during a check, so a hung app delays no other.
     async fn wait_for_turn(&self) {
         let _permit = self.starts.acquire().await;

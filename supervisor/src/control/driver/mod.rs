@@ -56,12 +56,22 @@ impl EndpointTask {
         let endpoint = Arc::clone(&self.endpoint);
         let first_contact = async move { endpoint.first_contact.wait().await };
         inputs.first_contact = Some(first_contact.map(|()| Event::GuestConnected).boxed());
-        let (mut machine, actions) = EndpointStateMachine::new(desired, self.services.timing, &self.now());
+        let mut reconciled = self.now();
+        let (mut machine, actions) = EndpointStateMachine::new(desired, self.services.timing, &reconciled);
         self.execute_all(actions, &mut machine, &mut sockets, &mut inputs);
 
         while !machine.is_terminated() {
             let event = inputs.next(machine.next_timeout(), |svids| self.install_svid(svids)).await;
-            let actions = machine.handle(event, &self.now());
+            let now = self.now();
+            if matches!(event, Event::Policy) {
+                // Most bundles concern other workloads, and must not cost every endpoint a health check.
+                if now.is_in_policy == reconciled.is_in_policy && now.can_authorize == reconciled.can_authorize {
+                    continue;
+                }
+                reconciled = now;
+            }
+
+            let actions = machine.handle(event, &now);
             self.execute_all(actions, &mut machine, &mut sockets, &mut inputs);
         }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::sys;
+use nova_daemon::{file_watch, sys};
 use rustix::process::{Resource, getrlimit};
 use rustix::system::sysinfo;
 
@@ -32,7 +32,9 @@ pub(crate) fn connection_memory_limit() -> usize {
 pub(crate) async fn trim_periodically(memory: Arc<MemoryCounter>) {
     let mut peak = 0;
     loop {
-        tokio::time::sleep(TRIM_INTERVAL).await;
+        let delay = if memory.used() == 0 { file_watch::idle_delay().max(TRIM_INTERVAL) } else { TRIM_INTERVAL };
+        tokio::time::sleep(delay).await;
+
         let used = memory.used();
         peak = used.max(peak);
         if peak - used >= TRIM_THRESHOLD {

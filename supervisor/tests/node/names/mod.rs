@@ -11,6 +11,7 @@ mod netns;
 mod normalization;
 mod ports;
 mod records;
+mod reload;
 mod replicas;
 mod stale;
 pub(crate) mod support;
