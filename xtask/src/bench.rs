@@ -44,7 +44,7 @@ enum Benchmark {
     Isolation,
     /// Recovery from the loss of a node or a replica, against a budget
     Failover,
-    /// Start-up time, memory and capture cost of `nova run` (needs root)
+    /// Start-up, memory, capture and scaling costs of `nova run` (needs root)
     Start,
     /// Cost of a rule change and a pod move, for up to 10,000 workloads
     Policy,
@@ -128,11 +128,11 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `cli/examples/bench_start.rs`, and updates the report.
+/// Runs `cli/examples/bench_start`, and updates the report. The cases are `workload` and `node`.
 fn start(args: &Args) -> anyhow::Result<ExitCode> {
-    ensure!(args.case.is_none(), "`start` has no cases");
     check_start()?;
-    record("start", &mut start_command("release", args.seconds.unwrap_or(6.0), args.rounds.unwrap_or(3))?, args)
+    let mut bench = start_command("release", args.seconds.unwrap_or(6.0), args.rounds.unwrap_or(3))?;
+    record("start", bench.args(args.case.iter().flat_map(|case| ["--case", case])), args)
 }
 
 /// Installs the tools of the `start` benchmark. Fails with the reason if this machine cannot run it.
@@ -144,7 +144,8 @@ pub(crate) fn check_start() -> anyhow::Result<()> {
 /// Runs a short `start` benchmark, on a release build or on the existing build of the tests.
 pub(crate) fn measure_start(release: bool) -> anyhow::Result<StartCost> {
     let profile = if release { "release" } else { "debug" };
-    let json = report::command("measuring start-up", start_command(profile, 3.0, 3)?.arg("--json"))?;
+    let json =
+        report::command("measuring start-up", start_command(profile, 3.0, 3)?.args(["--json", "--case=workload"]))?;
     Ok(StartCost { profile: profile.to_owned(), ..serde_json::from_str(&json)? })
 }
 

@@ -22,6 +22,8 @@ const RUNS_PER_ROUND: u32 = 10;
 const RUN_INTERVAL: Duration = Duration::from_secs(1);
 /// A multiple of the node's timer intervals.
 const IDLE_PERIOD: Duration = Duration::from_secs(10);
+/// Lets the work of earlier commands end.
+const SETTLE_PERIOD: Duration = Duration::from_secs(5);
 /// The soft limit of a login session.
 const MAX_OPEN_FILES: u64 = 1024;
 
@@ -34,6 +36,8 @@ pub(crate) fn measure(args: &Args, host: &Host) -> Vec<(String, f64)> {
     let fixtures = processes();
     host.nova(&run);
     let alone = run_cost(args, host, &run);
+
+    sleep(SETTLE_PERIOD);
     let wakeups = median(&rounds(args, "idle", || wakeups_per_second(&fixtures)), |rate| *rate);
 
     assert_eq!(start_at_once(host, &image, workloads), workloads);
@@ -83,12 +87,11 @@ fn remove_all(host: &Host) {
 
 /// Returns the CPU seconds that one `run` adds to the node's idle use.
 fn run_cost(args: &Args, host: &Host, run: &str) -> f64 {
-    // Lets earlier work end.
-    sleep(IDLE_PERIOD / 2);
+    sleep(SETTLE_PERIOD);
 
     let costs = rounds(args, "CPU of a run", || {
-        let idle = Usage::of(|| sleep(IDLE_PERIOD));
-        let busy = Usage::of(|| {
+        let idle = Usage::measure(|| sleep(IDLE_PERIOD));
+        let busy = Usage::measure(|| {
             for _ in 0..RUNS_PER_ROUND {
                 host.nova(run);
                 sleep(RUN_INTERVAL);
@@ -106,7 +109,7 @@ struct Usage {
 }
 
 impl Usage {
-    fn of(action: impl FnOnce()) -> Self {
+    fn measure(action: impl FnOnce()) -> Self {
         let before = total_cpu_seconds();
         let start = Instant::now();
         action();
