@@ -91,13 +91,6 @@ pub struct EndpointView {
     pub lacks: Vec<Prerequisite>,
 }
 
-impl EndpointView {
-    /// Returns the names of the ports.
-    pub fn port_names(&self) -> impl Iterator<Item = &str> {
-        self.ports.iter().filter_map(|port| port.split(':').next())
-    }
-}
-
 /// A prerequisite for an endpoint's outbound calls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
