@@ -238,7 +238,7 @@ fn reports_invalid_endpoint_reasons() {
     assert_eq!(agent.violations(), [Rule::ValidEndpoints, Rule::EndpointIsolation]);
     let verdicts = agent.checker.results.verdicts();
     let observed = &verdicts.iter().find(|verdict| verdict.rule == Rule::ValidEndpoints).unwrap().observed;
-    assert!(observed.contains("bad_token: ") && observed.contains("bad_ip: "), "{observed}");
+    assert!(observed.contains("boot token") && observed.contains("bad_ip: "), "{observed}");
 }
 
 #[test]
