@@ -66,7 +66,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Lab], Package("curl", "curl")),
     (&[Namespaces], Package("ip", "iproute2")),
     (&[Interop, Microvm, Switch], Package("ping", "iputils-ping")),
-    (&[Lab], Package("openssl", "openssl")),
+    (&[Lab, Kvm], Package("openssl", "openssl")),
     (&[Namespaces], Package("setpriv", "util-linux")),
     (&[Lab], Package("/usr/bin/python3", "python3")),
     (&[Microvm], Package("qemu-system-x86_64", "qemu-system-x86")),

@@ -1,6 +1,7 @@
 //! An emulated Debian 13 host that has KVM and the dependencies of nova's package.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -49,11 +50,48 @@ impl Machine {
         }
     }
 
+    /// Suspends the machine to RAM for nine days, in which the bundle and the SVIDs expire.
+    pub(super) fn suspend(&self) {
+        let date = self.ssh("root", "date -ud '+9 days' '+%d %m %y'").unwrap();
+        // Bash must not hold the script open, because it unmounts the share.
+        let script = r#"bash -c "$(< /mnt/steps.sh)" steps.sh suspend_to_ram"#;
+
+        std::thread::scope(|scope| {
+            let session = scope.spawn(|| self.ssh("root", script).unwrap());
+            let is_suspended = || session.is_finished() || self.monitor("info status").contains("suspended");
+            wait_until_within(BOOT_TIMEOUT, "the host suspends", is_suspended);
+
+            // Registers 7 to 9 hold the date in BCD. Bit 7 of register 11 stops the clock.
+            self.write_rtc(11, "82");
+            for (register, value) in (7..).zip(date.split_whitespace()) {
+                self.write_rtc(register, value);
+            }
+            self.write_rtc(11, "02");
+            self.monitor("system_wakeup");
+        });
+    }
+
+    fn write_rtc(&self, register: u8, hex_value: &str) {
+        self.monitor(&format!("o /b 0x70 {register}"));
+        self.monitor(&format!("o /b 0x71 0x{hex_value}"));
+    }
+
+    /// Runs a command in QEMU's monitor, and returns its output.
+    fn monitor(&self, command: &str) -> String {
+        let mut stream = UnixStream::connect(self.dir.join("monitor.sock")).unwrap();
+        // The empty line ends the line of the next prompt.
+        writeln!(stream, "{command}\n").unwrap();
+
+        let is_prompt = |line: &String| line.starts_with("(qemu)");
+        let lines = BufReader::new(stream).lines().map(Result::unwrap);
+        lines.skip_while(|line| !is_prompt(line)).skip(1).take_while(|line| !is_prompt(line)).collect()
+    }
+
     /// Writes the files that the machine sees in `/mnt`.
     fn fill_share(&self) {
         let share = self.dir.join("share");
         fs::create_dir_all(share.join("busybox")).unwrap();
-        oci::busybox().write(&share.join("busybox"));
+        oci::busybox().layer(oci::Layer::new().program("openssl")).write(&share.join("busybox"));
         fs::copy(script("steps.sh"), share.join("steps.sh")).unwrap();
 
         let installation = std::env::var_os("NOVA_INSTALLATION").expect("run `cargo xtask test --group kvm`");

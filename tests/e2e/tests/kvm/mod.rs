@@ -10,21 +10,37 @@ mod machine;
 
 use self::machine::Machine;
 
+/// The step that also needs QEMU's monitor.
+const SUSPEND: &str = "suspend_to_ram";
+
 /// The user and the function in `steps.sh` of each step. Every step has a login session of its own.
 const STEPS: &[(&str, &str)] = &[
     ("root", "install_nova"),
+    ("root", "start_upstream"),
+    ("user", "names_file_system"),
     ("user", "refuses_without_access"),
     ("root", "grant_access"),
     ("user", "names_outdated_node"),
     ("user", "start_workload"),
     ("user", "uses_kvm"),
     ("root", "user_is_jailed"),
+    ("user", "survives_killed_daemon"),
+    ("user", "limits_containers"),
+    ("root", "serves_after_logout"),
     ("user", "stop_node"),
+    ("root", "user_manager_stops"),
+    ("user", "outlives_scope"),
+    ("root", "stays_in_pid_namespace"),
     ("root", "refuses_without_device"),
     ("root", "create_root_only_device"),
     ("root", "start_workload"),
     ("root", "uses_kvm"),
     ("root", "root_is_jailed"),
+    ("root", "survives_killed_daemon"),
+    ("root", "limits_containers"),
+    ("root", SUSPEND),
+    ("root", "works_after_suspend"),
+    ("root", "follows_clock_back"),
     ("root", "restart_does_not_emulate"),
     ("root", "stop_node"),
 ];
@@ -41,6 +57,10 @@ fn isolates_workloads_and_refuses_emulation() {
 
     for (user, function) in steps {
         eprintln!("step {user}:{function}");
-        machine.run_step(user, function);
+        if function == SUSPEND {
+            machine.suspend();
+        } else {
+            machine.run_step(user, function);
+        }
     }
 }

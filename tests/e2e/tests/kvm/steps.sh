@@ -6,6 +6,9 @@ set -euo pipefail
 shopt -s inherit_errexit
 
 image=oci:/mnt/busybox
+run_container='nova run --isolation container'
+export SSL_CERT_FILE=/srv/ca.pem
+if [ "$UID" = 0 ]; then manager=--system; else manager=--user; fi
 # The users of root's VMMs cannot traverse this path.
 if [ "$UID" = 0 ]; then export NOVA_HOME=/root/.local/share/nova; fi
 
@@ -17,11 +20,43 @@ install_nova() {
   pkill -KILL -f '[/]usr/local/lib/nova|[q]emu-system' || true
   rm -rf {/root,/home/user}/{.local,share}
   usermod --groups '' user
+  loginctl disable-linger user
   create_root_only_device
   chgrp kvm /dev/kvm
   chmod 660 /dev/kvm
 
+  # A login fails while its user's manager is stopping, so the delay must span the gap between steps.
+  loginctl enable-linger root
+  printf '[Login]\nUserStopDelaySec=2\n' > /etc/systemd/logind.conf
+  systemctl restart systemd-logind
+
   tar --extract --no-same-owner --file /mnt/nova.tar --directory /usr/local
+}
+
+# Serves https://api.example.com from a network namespace, because workloads cannot call the host.
+start_upstream() {
+  if [ -e /run/netns/internet ]; then return; fi
+
+  ip netns add internet
+  ip link add internet type veth peer name eth0 netns internet
+  ip address add 11.0.0.1/24 dev internet
+  ip link set internet up
+  ip -n internet address add 11.0.0.2/24 dev eth0
+  ip -n internet link set eth0 up
+  echo '11.0.0.2 api.example.com' >> /etc/hosts
+
+  request='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 365'
+  $request -subj /CN=internet -keyout /srv/ca.key -out "$SSL_CERT_FILE"
+  $request -subj /CN=upstream -keyout /srv/api.key -out /srv/api.pem -CA "$SSL_CERT_FILE" -CAkey /srv/ca.key \
+    -addext subjectAltName=DNS:api.example.com -addext basicConstraints=CA:false
+  systemd-run --property NetworkNamespacePath=/run/netns/internet \
+    openssl s_server -port 443 -cert /srv/api.pem -key /srv/api.key -www
+}
+
+names_file_system() {
+  export NOVA_HOME=/mnt/state
+  contains "$(fails nova run --rm $image true)" '/mnt/state is on 9p' 'set NOVA_HOME'
+  contains "$(fails nova doctor)" 'FAIL file system' 'is on 9p' 'set NOVA_HOME'
 }
 
 refuses_without_access() {
@@ -66,7 +101,8 @@ start_workload() {
 
   # The opt-in must not prefer emulation.
   if [ "$UID" != 0 ]; then export NOVA_ALLOW_EMULATION=1; fi
-  nova run -d --name web --restart always -p 8080:80 -v ./share:/share $image httpd -f -h /share
+  nova run -d --name web --restart always -p 8080:80 -v ./share:/share --pids-limit 100 \
+    --allow 'GET https://api.example.com/status' $image httpd -f -h /share
 }
 
 uses_kvm() {
@@ -78,10 +114,103 @@ uses_kvm() {
     grep -w kvm-clock /sys/devices/system/clocksource/*/available_clocksource
     [ "$(grep -cwE "svm|vmx" /proc/cpuinfo)" = 0 ]
     [ -e /sys/class/rtc/rtc0 ]
+    grep -x 100 /sys/fs/cgroup/pids.max
     echo from-guest > /share/output'
   [ "$(< share/output)" = from-guest ]
 
   eventually 'busybox wget -qO- http://127.0.0.1:8080 | grep from-host'
+}
+
+# The user does not linger, and is not logged in.
+serves_after_logout() {
+  eventually 'loginctl show-user user | grep -x State=closing'
+  # Longer than UserStopDelaySec.
+  sleep 3
+  systemctl is-active "user@$(id -u user)"
+  busybox wget -qO- http://127.0.0.1:8080 | grep from-host
+}
+
+# The control for serves_after_logout. It also shows that a stopped node holds no session.
+user_manager_stops() {
+  eventually "! systemctl is-active user@$(id -u user)"
+}
+
+outlives_scope() {
+  systemd-run $manager --scope --unit editor sh -ec 'nova node start; sleep 1000 > /dev/null 2>&1 &'
+  $run_container -d --name web $image sleep 1000000
+  app=$(pgrep --full '^sleep 1000000')
+
+  systemctl $manager stop editor.scope
+  contains "$(< "/proc/$app/cgroup")" "$(node_units)/containers/"
+  contains "$(nova doctor)" "ok systemd unit $(node_units)" 'warn lingering' enable-linger
+  stop_node
+}
+
+survives_killed_daemon() {
+  unit=$(node_units)
+  survivors=$(find_process qemu-system-x86_64; find_process nova-supervisor)
+  kill -KILL "$(find_daemon)"
+
+  nova node start
+  nova exec web true
+  [ "$(find_process qemu-system-x86_64; find_process nova-supervisor)" = "$survivors" ]
+  [ "$(node_units)" = "$unit" ]
+  contains "$(< "/proc/$(find_daemon)/cgroup")" "$unit/node"
+}
+
+limits_containers() {
+  allocate='dd if=/dev/zero of=/dev/null bs=150M count=1'
+  fork='for _ in $(seq 25); do sleep 1000 & done'
+  daemon=$(find_daemon)
+
+  # The control, with the default limits.
+  $run_container --rm $image sh -ec "grep -x 4096 /sys/fs/cgroup/pids.max; $allocate; $fork"
+  contains "$(fails $run_container --rm -m 128m $image $allocate)" 'ran out of memory'
+
+  $run_container -d --name limited -m 128m --cpus 0.5 --pids-limit 20 $image sleep 1000
+  nova exec limited sh -ec 'cd /sys/fs/cgroup; grep -x "50000 100000" cpu.max; ! echo max > pids.max'
+  contains "$(fails nova exec limited $allocate)" 'ran out of memory'
+  contains "$(fails nova exec limited sh -c "$fork")" "can't fork"
+
+  pod=/sys/fs/cgroup$(cut -d: -f3 "/proc/$(pgrep --newest --full '^sleep 1000$')/cgroup")
+  [ -d "$pod" ]
+  nova rm --force limited
+  eventually "[ ! -e '${pod%/container}' ]"
+
+  [ "$(find_daemon)" = "$daemon" ]
+  nova exec web true
+}
+
+# systemd would take the daemon's PID for that of another process.
+stays_in_pid_namespace() {
+  export NOVA_HOME=/root/.local/private
+  error=$(fails unshare --pid --fork --mount-proc $run_container --rm -m 128m $image true)
+  contains "$error" 'cannot enforce'
+  fails grep systemd $NOVA_HOME/node/node.log
+}
+
+# Machine::suspend advances the RTC and wakes the host. The 9p driver does not survive a suspend.
+suspend_to_ram() {
+  next_week=$(date --date '+7 days' +%s)
+  umount /mnt
+  rmmod 9pnet_virtio
+
+  echo deep > /sys/power/mem_sleep
+  echo mem > /sys/power/state
+
+  modprobe 9pnet_virtio
+  mount /mnt
+  [ "$(date +%s)" -gt "$next_week" ]
+}
+
+works_after_suspend() {
+  eventually has_host_time
+  eventually calls_upstream
+}
+
+follows_clock_back() {
+  date --set '-10 minutes'
+  eventually has_host_time
 }
 
 user_is_jailed() {
@@ -104,11 +233,33 @@ stop_node() {
   nova rm --force web
   nova node stop
   eventually "! pgrep -f '[/]usr/local/lib/nova|[q]emu-system'"
+  eventually '[ -z "$(node_units)" ]'
 }
 
 print_logs() {
   cd ~/.local/share/nova
   tail -n 20 node/node.log run/supervisors/*.log run/pods/*/*.log
+}
+
+has_host_time() {
+  local before guest
+  before=$(date +%s)
+  guest=$(nova exec web date +%s)
+  ((guest >= before - 10 && guest <= $(date +%s) + 10))
+}
+
+# The grant has a path, so the guest checks a certificate of the supervisor against its own clock.
+calls_upstream() {
+  nova exec web sh -c 'printf "GET /status HTTP/1.1\r\nHost: api.example.com\r\nConnection: close\r\n\r\n" |
+    openssl s_client -quiet -verify_return_error api.example.com:443 | grep "^HTTP/1.. 200"'
+}
+
+node_units() {
+  systemctl $manager list-units --all --plain --no-legend 'nova-*.scope' | cut -d' ' -f1
+}
+
+find_daemon() {
+  pgrep --full '^([^ ]*/)?nova node run$'
 }
 
 # usage: check_jails HOME
@@ -117,7 +268,7 @@ check_jails() {
   backend=$(find_process vhost-device-vsock)
   monitor=$(find_process 'nova-agent monitor')
   supervisor=$(find_process nova-supervisor)
-  agent=$(find_process 'nova-agent run')
+  agent=$(find_daemon)
 
   contains "$(ls -l "/proc/$qemu/fd")" kvm-vcpu:0
   contains "$(tr '\0' ' ' < "/proc/$qemu/cmdline")" '-sandbox on'
