@@ -3,7 +3,6 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::bail;
-use nova_local::client::StartPolicy;
 use nova_local::home::Home;
 use nova_proto::local::{Event, EventKind, Watch};
 
@@ -21,13 +20,12 @@ pub(crate) struct EventsArgs {
 }
 
 pub(crate) fn run(home: &Home, args: &EventsArgs) -> anyhow::Result<()> {
-    if let Some(mut reply) = node::client(home).open(Watch { labels: args.filter.selector() }, StartPolicy::Always)? {
-        while let Some(event) = reply.connection.next_event()? {
-            let line = if args.json { serde_json::to_string(&event)? } else { describe(&event) };
-            match write_output(false, format!("{line}\n").as_bytes()) {
-                Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
-                written => written?,
-            }
+    let mut reply = node::client(home).call_and_hold(Watch { labels: args.filter.selector()? })?;
+    while let Some(event) = reply.connection.next_event()? {
+        let line = if args.json { serde_json::to_string(&event)? } else { describe(&event) };
+        match write_output(false, format!("{line}\n").as_bytes()) {
+            Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
+            written => written?,
         }
     }
 

@@ -64,8 +64,14 @@ pub(crate) fn status(home: &Home, workload: &Workload) -> anyhow::Result<Workloa
 
 /// Waits for a condition, or until the workload is removed or the node is stopped.
 pub(crate) fn wait_until(home: &Home, workload: &Workload, until: WaitCondition) -> anyhow::Result<WorkloadStatus> {
-    let waited = node::client(home).call_unless_stopped(Wait { id: workload.pod_uid.clone(), until });
+    let waited = node::client(home).call_unless_stopped(Wait { id: workload.pod_uid.clone(), until, generation: None });
     status_or_fallback(home, workload, waited)
+}
+
+/// Waits until a new workload has finished, or until another command has restarted it.
+pub(crate) fn wait_for_first_exit(home: &Home, workload: &Workload) -> anyhow::Result<WorkloadStatus> {
+    let wait = Wait { id: workload.pod_uid.clone(), until: WaitCondition::Finished, generation: Some(1) };
+    status_or_fallback(home, workload, node::client(home).call_unless_stopped(wait))
 }
 
 fn status_or_fallback(
@@ -150,7 +156,10 @@ fn restart_one(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     emulation::check(home, workload)?;
     limits::check(home, workload)?;
 
-    let restarted = node::client(home).call(Restart { id: workload.pod_uid.clone() });
+    let client = node::client(home);
+    let status = client.call(Inspect { id: workload.pod_uid.clone() })?.status;
+
+    let restarted = client.call(Restart { id: workload.pod_uid.clone(), generation: Some(status.generation) });
     node::print_notes(restarted.with_context(|| format!("failed to start {}", workload.name))?);
     wait_until_started(home, workload)
 }
@@ -165,8 +174,9 @@ pub(crate) fn wait(home: &Home, names: &[String]) -> anyhow::Result<()> {
     // A workload with --rm loses its name when it exits.
     let workloads = names.iter().map(|name| records::find(home, name)).collect::<anyhow::Result<Vec<_>>>()?;
 
-    for workload in workloads {
-        match wait_until(home, &workload, WaitCondition::Finished)?.state {
+    let statuses = in_parallel(&workloads, |workload| wait_until(home, workload, WaitCondition::Finished));
+    for (workload, status) in workloads.iter().zip(statuses) {
+        match status?.state {
             State::Exited { exit_code, .. } => output::print(&format!("{exit_code}\n"))?,
             State::Failed { error } => bail!("{} failed: {error}", workload.name),
             _ => bail!("{} was stopped before it reported an exit code", workload.name),
@@ -215,9 +225,18 @@ fn rm_one(home: &Home, workload: &Workload, args: &RmArgs) -> anyhow::Result<()>
 
 /// Kills and removes a workload. Its anonymous volumes are kept unless `volumes` or `--rm` is set.
 pub(crate) fn remove(home: &Home, workload: &Workload, volumes: bool) -> anyhow::Result<()> {
-    match node::client(home).call_unless_stopped(Remove { id: workload.pod_uid.clone(), force: true, volumes }) {
+    call_remove(home, workload, Remove { id: workload.pod_uid.clone(), force: true, volumes })
+}
+
+/// Waits until a `--rm` workload that has exited is gone, unless another command has restarted it.
+pub(crate) fn finish_auto_removal(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    call_remove(home, workload, Remove { id: workload.pod_uid.clone(), force: false, volumes: true })
+}
+
+fn call_remove(home: &Home, workload: &Workload, call: Remove) -> anyhow::Result<()> {
+    match node::client(home).call_unless_stopped(call) {
         Ok(notes) => node::print_notes(notes.unwrap_or_default()),
-        Err(error) if error.code == ErrorCode::NotFound => {}
+        Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::FailedPrecondition) => {}
         Err(error) => bail!("failed to remove {}: {error}", workload.name),
     }
     Ok(())

@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use anyhow::ensure;
 use nova_agent::guest::Accel;
 use nova_local::home::Home;
 use nova_proto::local::{ExposedPort, LabelSelector, Labels, PublishedPort, State, WorkloadInfo};
@@ -32,8 +33,14 @@ pub(crate) struct FilterArgs {
 }
 
 impl FilterArgs {
-    pub(crate) fn selector(&self) -> LabelSelector {
-        LabelSelector(self.filter.iter().flat_map(|selector| selector.0.clone()).collect())
+    pub(crate) fn selector(&self) -> anyhow::Result<LabelSelector> {
+        let mut selector = LabelSelector::default();
+        for (key, value) in self.filter.iter().flat_map(|filter| &filter.0) {
+            let earlier = selector.0.insert(key.clone(), value.clone());
+            ensure!(earlier.is_none(), "two filters name the label {key:?}, and all must match: remove one");
+        }
+
+        Ok(selector)
     }
 }
 
@@ -74,7 +81,7 @@ struct Listing<'a> {
 }
 
 pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
-    let workloads = lifecycle::list(home, &args.filter.selector())?;
+    let workloads = lifecycle::list(home, &args.filter.selector()?)?;
     let mut listings: Vec<_> = workloads.iter().map(Listing::new).collect();
     if !args.all {
         // A failure stays visible until the user removes it.

@@ -9,12 +9,12 @@ use std::thread;
 
 use nix::sys::signal::{self, kill};
 use nix::unistd::Pid;
-use nova_local::client::{Client, StartPolicy};
+use nova_local::client::Client;
 use nova_local::grant;
 use nova_local::home::Home;
 use nova_proto::local::{
-    AddGrant, Attach, Create, ErrorCode, EventKind, LabelSelector, Remove, RevokeGrant, Signal, Start, State, Wait,
-    WaitCondition, Watch, Workload,
+    AddGrant, Attach, Create, ErrorCode, EventKind, LabelSelector, Remove, Restart, RevokeGrant, Signal, Start, State,
+    Wait, WaitCondition, Watch, Workload,
 };
 use nova_proto::spec::Runtime;
 use nova_testkit::oci::busybox;
@@ -43,11 +43,11 @@ fn prepare(host: &Host, script: &str) -> (Client, Workload) {
 }
 
 fn create(workload: &Workload) -> Create {
-    Create { workload: Box::new(workload.clone()), secret_values: [].into(), ownership: None }
+    Create { workload: Box::new(workload.clone()), secret_values: [].into(), ownership: None, is_provisional: false }
 }
 
 fn wait(client: &Client, until: WaitCondition) -> State {
-    client.call(Wait { id: ID.into(), until }).unwrap().state
+    client.call(Wait { id: ID.into(), until, generation: None }).unwrap().state
 }
 
 fn send(pid: &Value, signal: signal::Signal) {
@@ -65,7 +65,7 @@ fn separates_lifecycle_steps() {
     let (client, mut workload) = prepare(&host, "trap 'exit 7' USR1; echo up; while :; do sleep 0.05; done");
     workload.labels.insert("team".into(), "a".into());
     let labels = LabelSelector([("team".into(), None)].into());
-    let mut watch = client.open(Watch { labels }, StartPolicy::Always).unwrap().unwrap().connection;
+    let mut watch = client.call_and_hold(Watch { labels }).unwrap().connection;
 
     client.call(create(&workload)).unwrap();
     host.nova("start seed");
@@ -105,6 +105,9 @@ fn repeated_calls_run_job_once() {
         client.call(Start { id: ID.into(), generation: Some(0) }).unwrap();
         wait(&client, WaitCondition::Finished);
     }
+
+    client.call(Restart { id: ID.into(), generation: Some(0) }).unwrap();
+    wait(&client, WaitCondition::Finished);
     assert_eq!(host.nova("logs job"), "once\n");
 }
 
@@ -234,9 +237,13 @@ fn prints_events() {
         has("removed")
     });
 
-    host.nova(&format!("{} sleep 9999", run(&host, "-d --name web --health-cmd true --health-interval 1s")));
+    host.nova(&format!(
+        "{} sleep 9999",
+        run(&host, "-d --name web --restart always --health-cmd true --health-interval 1s")
+    ));
     wait_until_within(TIMEOUT, "it is healthy", || has("web healthy"));
     host.nova("kill web");
+    assert_eq!(host.workload("web")["state"], "exited");
     wait_until_within(TIMEOUT, "it has exited", || has("web exited (137)"));
 
     host.nova("node stop");
@@ -251,4 +258,83 @@ fn reports_supervisor_that_keeps_exiting() {
 
     let error = host.error("node start");
     assert!(error.contains("keeps exiting") && error.contains("audit"), "{error}");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn successor_inherits_only_audit_log() {
+    let Some(host) = Host::enter(&successor_inherits_only_audit_log) else { return };
+    let dir = Home::at(host.nova_home()).unwrap().join("node/dedicated/job.local/own");
+    let command = format!("{} true", run(&host, "--rm --name job --dedicated"));
+
+    fs::create_dir_all(dir.join("audit.jsonl")).unwrap();
+    assert!(host.error(&command).contains("keeps exiting"));
+
+    host.nova(&command);
+    assert!(dir.join("audit.jsonl").is_file() && !dir.join("store").exists());
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn stop_cancels_pending_start() {
+    let Some(host) = Host::enter(&stop_cancels_pending_start) else { return };
+    let (client, workload) = prepare(&host, "true");
+    client.call(create(&workload)).unwrap();
+    send(&host.json("node status --json")["supervisors"][0]["pid"], signal::SIGSTOP);
+
+    let start = thread::spawn(move || client.call(Start { id: ID.into(), generation: None }));
+    wait_until_within(TIMEOUT, "the start waits", || host.workload("job")["state"] == "starting");
+    host.nova("stop job");
+    assert_eq!(start.join().unwrap().unwrap_err().code, ErrorCode::FailedPrecondition);
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn revoke_reports_hung_callee() {
+    let Some(host) = Host::enter(&revoke_reports_hung_callee) else { return };
+    let (client, workload) = prepare(&host, "sleep 9999");
+    let grant = grant::parse("db").unwrap();
+    host.nova(&format!("{} sleep 9999", run(&host, "-d --name db --expose 80")));
+    client.call(create(&Workload { is_dedicated: true, grants: vec![grant.clone()], ..workload })).unwrap();
+    host.nova("start job");
+
+    send(&host.json("node status --json")["supervisors"][0]["pid"], signal::SIGSTOP);
+    let notes = client.call(RevokeGrant { id: ID.into(), grant }).unwrap();
+    assert!(notes.concat().contains("old rules"), "{notes:?}");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn removes_abandoned_workload() {
+    let Some(host) = Host::enter(&removes_abandoned_workload) else { return };
+    let (client, workload) = prepare(&host, "true");
+
+    let reply = client.call_and_hold(Create { is_provisional: true, ..create(&workload) }).unwrap();
+    assert_eq!(host.workload("job")["state"], "created");
+    drop(reply);
+    wait_until_within(TIMEOUT, "it is removed", || host.workload("job").is_null());
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn restart_outlives_attached_run() {
+    let Some(host) = Host::enter(&restart_outlives_attached_run) else { return };
+    let mut cli = host.command(&format!("{} sleep 9999", run(&host, "--rm --name job"))).spawn().unwrap();
+    wait_until_within(TIMEOUT, "it runs", || host.workload("job")["state"] == "running");
+
+    host.nova("restart job");
+    assert_eq!(cli.wait().unwrap().code(), Some(137));
+    assert_eq!(host.workload("job")["state"], "running");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn forced_removal_has_exit_code() {
+    let Some(host) = Host::enter(&forced_removal_has_exit_code) else { return };
+    let (client, workload) = prepare(&host, "sleep 9999");
+    client.call(create(&workload)).unwrap();
+    host.nova("start job");
+
+    host.nova("rm -f job");
+    assert_eq!(wait(&client, WaitCondition::Finished), State::Exited { exit_code: 137, error: None });
 }

@@ -188,9 +188,10 @@ impl<'a> Runner<'a> {
                     lifecycle::remove(home, &outdated, false)?;
                 }
 
-                let workload = run::create(home, draft)?;
-                lifecycle::boot(home, &workload, 0)?;
+                let new = run::create(home, draft)?;
+                lifecycle::boot(home, &new.workload, 0)?;
 
+                let workload = new.workload;
                 let log = LineReader::new(&home.container_dir(&workload.pod_uid));
                 (workload, log)
             }

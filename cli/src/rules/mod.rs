@@ -82,7 +82,7 @@ struct SettingNames {
 }
 
 impl SettingNames {
-    fn of(workload: &Workload) -> Self {
+    fn new(workload: &Workload) -> Self {
         match workload.project {
             Some(_) => Self { allow: "x-nova.allow", secret: "x-nova.secrets", env: "environment" },
             None => Self { allow: "--allow", secret: "--secret", env: "-e" },
@@ -110,7 +110,7 @@ impl RuleArgs {
 
         let mut values = SecretValues::new();
         for flag in &self.secret {
-            let (secret, value) = secret::read(SettingNames::of(workload).secret, flag, &workload.pod_uid, shared)?;
+            let (secret, value) = secret::read(SettingNames::new(workload).secret, flag, &workload.pod_uid, shared)?;
             values.push((secret.credential.clone(), value));
             add_secret(workload, secret, implies_grants)?;
         }
@@ -153,7 +153,7 @@ pub(crate) fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
 }
 
 fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> anyhow::Result<()> {
-    let SettingNames { allow, secret: setting, env } = SettingNames::of(workload);
+    let SettingNames { allow, secret: setting, env } = SettingNames::new(workload);
     let variable = &secret.variable;
     let previous = workload.guest.env.insert(variable.clone(), secret::placeholder(&secret));
     ensure!(

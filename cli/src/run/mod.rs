@@ -9,6 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use nova_images::store::Image;
+use nova_local::client::{Connection, Reply};
 use nova_local::home::Home;
 use nova_local::host::{self, MicrovmTools};
 use nova_local::shares::{self, SharedPaths};
@@ -35,11 +36,17 @@ pub(crate) struct Draft {
     pull: PullPolicy,
 }
 
+/// A workload that the node removes if this is dropped before its start, as when the user presses Ctrl-C.
+pub(crate) struct NewWorkload {
+    pub(crate) workload: Workload,
+    _connection: Connection,
+}
+
 pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
     terminal::check_terminal(args.interactive && !args.detach, args.tty)?;
     let shared = SharedPaths::load(home)?.with_mounts(&args.volume);
     let draft = Draft::new(&args, shared)?;
-    let workload = create(home, draft)?;
+    let NewWorkload { workload, _connection } = create(home, draft)?;
 
     let result = if args.detach { run_detached(home, &workload) } else { run_attached(home, &workload) };
     if result.is_err() {
@@ -69,14 +76,16 @@ fn run_attached(home: &Home, workload: &Workload) -> anyhow::Result<ExitCode> {
     let exit_code = terminal::start_attached(home, workload)?;
 
     // The exit must be visible to the next command. A workload with a restart policy may never finish.
-    let until = if workload.guest.restart.is_some() { WaitCondition::Started } else { WaitCondition::Finished };
-    let status = lifecycle::wait_until(home, workload, until)?;
+    let status = match workload.guest.restart {
+        Some(_) => lifecycle::wait_until(home, workload, WaitCondition::Started)?,
+        None => lifecycle::wait_for_first_exit(home, workload)?,
+    };
 
     if let Err(error) = observe::print_summary(home, workload) {
         output::note(&format!("nova: failed to summarize the denials: {error:#}"));
     }
     if workload.auto_remove {
-        lifecycle::remove(home, workload, true)?;
+        lifecycle::finish_auto_removal(home, workload)?;
     }
 
     match (exit_code, status.state) {
@@ -181,7 +190,7 @@ fn validate(workload: &Workload) -> anyhow::Result<()> {
 pub(crate) fn create(
     home: &Home,
     Draft { mut workload, secrets, ownership, shared, pull }: Draft,
-) -> anyhow::Result<Workload> {
+) -> anyhow::Result<NewWorkload> {
     if workload.runtime() != Runtime::Container {
         MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
         if workload.guest.mounts.iter().any(|mount| mount.host_path.is_some()) {
@@ -203,10 +212,12 @@ pub(crate) fn create(
         secret_values.insert(credential, str::from_utf8(&value)?.to_owned());
     }
 
-    let created = node::client(home).call(Create { workload: Box::new(workload), secret_values, ownership })?;
+    let call = Create { workload: Box::new(workload), secret_values, ownership, is_provisional: true };
+    let Reply { output: created, connection } = node::client(home).call_and_hold(call)?;
+
     node::print_notes(created.notes);
     exposure::warn(home, &created.workload);
-    Ok(created.workload)
+    Ok(NewWorkload { workload: created.workload, _connection: connection })
 }
 
 /// Adds the image's `EXPOSE` ports and `VOLUME` mounts. A second call changes nothing.
@@ -219,13 +230,13 @@ pub(crate) fn apply_image(workload: &mut Workload, image: &Image) -> anyhow::Res
     validate(workload).with_context(|| format!("cannot run {}", workload.image_name))
 }
 
-/// Derives a name such as `redis-3fa2c1` from the image's.
+/// Derives a name such as `redis-3fa2c1d0` from the image's. Fewer digits would collide among hundreds of runs.
 fn default_name(image: &str, pod_uid: &str) -> String {
     let repository = image.split('@').next().unwrap_or(image).trim_end_matches('/').rsplit(['/']).next().unwrap_or("");
     let letters = repository.trim_start_matches("oci:").chars().take_while(char::is_ascii_alphanumeric).take(16);
     let base = letters.collect::<String>().to_ascii_lowercase();
     let base = if base.starts_with(|c: char| c.is_ascii_lowercase()) { &base } else { "app" };
-    format!("{base}-{}", &pod_uid[..6])
+    format!("{base}-{}", &pod_uid[..8])
 }
 
 /// Reads an `--env-file`. `flags` are the values of `-e`.
@@ -295,7 +306,7 @@ mod tests {
             ("./2048.tar", "app"),
             ("oci:.", "app"),
         ] {
-            assert_eq!(default_name(image, "0123456789ab"), format!("{base}-012345"));
+            assert_eq!(default_name(image, "0123456789ab"), format!("{base}-01234567"));
         }
     }
 }

@@ -8,6 +8,7 @@ use std::{fs, thread};
 use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::dedicated_state_dir;
+use nova_daemon::files::parent_dir;
 use nova_daemon::terminal::escape;
 use nova_proto::admin::supervisor::Request;
 use nova_proto::local::{TENANT, Workload};
@@ -42,6 +43,19 @@ impl Instance {
         Self { audit_log: dir.join("audit.jsonl"), admin_socket: dir.join("admin.sock") }
     }
 
+    /// Lists everything that the supervisor has written, apart from the files of its audit log.
+    pub(crate) fn state_except_audit_log(&self) -> Vec<PathBuf> {
+        let mut paths = Vec::new();
+        for entry in fs::read_dir(parent_dir(&self.audit_log)).into_iter().flatten().flatten() {
+            let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
+            if !is_file || !entry.file_name().to_string_lossy().starts_with("audit") {
+                paths.push(entry.path());
+            }
+        }
+
+        paths
+    }
+
     /// Sends an admin request. Returns `None` if it fails.
     pub fn query<T: DeserializeOwned>(&self, request: &Request) -> Option<T> {
         nova_daemon::admin::call(&self.admin_socket, request).ok()
@@ -49,7 +63,7 @@ impl Instance {
 }
 
 /// Returns the admin socket of the syscall supervisor.
-pub fn syscall_socket(home: &Home) -> PathBuf {
+pub(crate) fn syscall_socket(home: &Home) -> PathBuf {
     home.join("node/syscalls/admin.sock")
 }
 

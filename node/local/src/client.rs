@@ -35,7 +35,7 @@ pub struct Client {
 pub struct Reply<T> {
     /// The result.
     pub output: T,
-    /// The connection, which `Watch` and `OpenForward` go on using.
+    /// The connection, which `Create`, `Watch` and `OpenForward` continue to use.
     pub connection: Connection,
 }
 
@@ -73,10 +73,12 @@ impl Client {
     /// # Errors
     /// Returns the node's error, `FailedPrecondition` if it has another version, or `Unavailable` if it cannot start.
     pub fn call<C: Call>(&self, call: C) -> Result<C::Output, Error> {
-        match self.open(call, StartPolicy::Always)? {
-            Some(reply) => Ok(reply.output),
-            None => Err(unavailable("the node is not running")),
-        }
+        Ok(self.call_and_hold(call)?.output)
+    }
+
+    /// Like [`Self::call`], and keeps the connection open.
+    pub fn call_and_hold<C: Call>(&self, call: C) -> Result<Reply<C::Output>, Error> {
+        self.open(call, StartPolicy::Always)?.ok_or_else(|| unavailable("the node is not running"))
     }
 
     /// Like [`Self::call`], but returns `None` if the user has stopped the node.
@@ -116,7 +118,7 @@ impl Client {
             return pid_file::remove_stale(&self.home);
         }
 
-        let Some(reply) = self.open(Shutdown {}, StartPolicy::Always)? else { return Ok(()) };
+        let reply = self.call_and_hold(Shutdown {})?;
         let daemon = rustix::net::sockopt::socket_peercred(reply.connection.0.get_ref())?;
         let pid = daemon.pid.as_raw_pid().cast_unsigned();
 
@@ -141,8 +143,11 @@ impl Client {
         }
 
         let response: Option<Response<T, Error>> = connection.read().map_err(unavailable)?;
-        let Some(response) = response else { return Ok(None) };
-        Ok(Some(Reply { output: Result::from(response)?, connection }))
+        match (response, request) {
+            (Some(response), _) => Ok(Some(Reply { output: Result::from(response)?, connection })),
+            (None, Request::Signal(_)) => Err(unavailable("the node has exited, and may not have sent the signal")),
+            (None, _) => Ok(None),
+        }
     }
 
     /// Connects and reads the greeting. Returns `None` if a daemon that this call did not start exits first.

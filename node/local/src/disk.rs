@@ -71,7 +71,7 @@ impl Resource {
 
     /// Fills the reserve if there is ample space, or releases half of it if there is hardly any. Returns the amount
     /// released.
-    pub fn adjust_reserve(self, home: &Home, space: Space) -> u64 {
+    pub(crate) fn adjust_reserve(self, home: &Home, space: Space) -> u64 {
         let path = self.reserve_path(home);
         let size = self.reserve_size(&path, space.reserve);
 
@@ -127,14 +127,14 @@ pub fn is_low(home: &Home) -> bool {
     Resource::ALL.iter().any(|resource| resource.measure(home).is_low())
 }
 
-pub fn adjust_reserves(home: &Home) {
+pub(crate) fn adjust_reserves(home: &Home) {
     for resource in Resource::ALL {
         resource.adjust_reserve(home, resource.measure(home));
     }
 }
 
 /// Creates an empty file, from the reserve if no inode is free.
-pub fn create_marker(home: &Home, path: &Path) -> io::Result<()> {
+pub(crate) fn create_marker(home: &Home, path: &Path) -> io::Result<()> {
     if File::create(path).is_ok() {
         return Ok(());
     }

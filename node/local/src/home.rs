@@ -144,19 +144,19 @@ pub struct StateLock {
     _file: File,
 }
 
-pub fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     created.with_context(|| format!("failed to create {}", dir.display()))
 }
 
 /// Creates a directory for a supervisor's jail.
-pub fn create_supervisor_dir(dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn create_supervisor_dir(dir: &Path) -> anyhow::Result<()> {
     create_private_dir(dir)?;
     give_to_supervisors(dir)
 }
 
 /// Makes the supervisors' user the owner of `path` and its contents. Only on a root node do they have their own user.
-pub fn give_to_supervisors(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn give_to_supervisors(path: &Path) -> anyhow::Result<()> {
     let Some(user) = Role::Supervisor.default_user() else { return Ok(()) };
     let context = || format!("failed to change the owner of {}", path.display());
 

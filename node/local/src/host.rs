@@ -53,7 +53,7 @@ pub fn install_dir() -> anyhow::Result<PathBuf> {
 
 /// Returns the directories in which programs are searched. The caller's `PATH` is ignored, because it often has
 /// entries that a guest can write through a share, such as `.venv/bin`.
-pub fn search_path() -> Vec<PathBuf> {
+pub(crate) fn search_path() -> Vec<PathBuf> {
     own_dirs().into_iter().chain(SYSTEM_DIRS.map(PathBuf::from)).collect()
 }
 
@@ -75,7 +75,7 @@ pub fn restrict_path() -> anyhow::Result<()> {
 }
 
 /// Returns the programs and the guest kernel that no guest may change, including the link `PREFIX/bin/nova`.
-pub fn protected_paths() -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn protected_paths() -> anyhow::Result<Vec<PathBuf>> {
     let exe = env::current_exe()?;
     let mut paths = own_dirs();
 

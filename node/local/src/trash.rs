@@ -4,10 +4,11 @@
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use nix::fcntl::OFlag;
 
 use crate::home::{Home, create_private_dir};
 use crate::host;
@@ -30,7 +31,9 @@ pub fn put(home: &Home, path: &Path) -> anyhow::Result<Option<PathBuf>> {
 pub fn delete(entries: impl IntoIterator<Item = PathBuf>) -> anyhow::Result<()> {
     let mut result = Ok(());
     for entry in entries {
-        let claim = File::open(&entry);
+        // An entry may be a FIFO or a symlink.
+        let claim =
+            File::options().read(true).custom_flags((OFlag::O_NONBLOCK | OFlag::O_NOFOLLOW).bits()).open(&entry);
         if !claim.as_ref().is_ok_and(|file| file.try_lock().is_err()) {
             result = result.and(remove_tree(&entry));
         }

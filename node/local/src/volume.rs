@@ -283,7 +283,7 @@ pub fn release(home: &Home, project: &str, service: Option<&str>) -> anyhow::Res
 }
 
 /// Returns the paths of a workload's anonymous volumes that no other workload mounts.
-pub fn anonymous_paths(home: &Home, workload: &Workload) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn anonymous_paths(home: &Home, workload: &Workload) -> anyhow::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     let mut mounted = workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_deref());
     if workload.project.is_none() && !mounted.any(is_anonymous) {

@@ -78,6 +78,9 @@ pub struct Create {
     /// For a Compose service, the resources that must still belong to its project.
     #[serde(default)]
     pub ownership: Option<Ownership>,
+    /// Whether the workload is removed if this connection closes before it has been started.
+    #[serde(default)]
+    pub is_provisional: bool,
 }
 
 /// The resources of a Compose project.
@@ -126,12 +129,15 @@ pub struct Start {
     pub generation: Option<u64>,
 }
 
-/// [`Stop`] and [`Start`] in one step, between which the workload is not removed automatically.
+/// [`Stop`] and [`Start`], between which the workload is not removed automatically.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Restart {
     /// The workload.
     pub id: String,
+    /// See [`Start::generation`].
+    #[serde(default)]
+    pub generation: Option<u64>,
 }
 
 /// Waits for a condition, without a time limit. For a recently removed workload, it returns the final status.
@@ -142,6 +148,9 @@ pub struct Wait {
     pub id: String,
     /// The condition.
     pub until: WaitCondition,
+    /// If set, the wait also ends once the workload has a later generation.
+    #[serde(default)]
+    pub generation: Option<u64>,
 }
 
 /// The conditions of [`Wait`].
@@ -156,7 +165,7 @@ pub enum WaitCondition {
     Removed,
 }
 
-/// Sends a signal to the main process of a running workload.
+/// Sends a signal to the main process of a running workload. As under Docker, `SIGKILL` also acts as a [`Stop`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Signal {

@@ -2,10 +2,10 @@
 //!
 //! Each message is one line of JSON. The node sends a [`Greeting`], the client sends one [`Request`], and the node
 //! answers with the [result](Call::Output) or an [`Error`] in the envelope of the admin sockets. After [`Watch`], it
-//! goes on to send one [`Event`] per line.
+//! then sends one [`Event`] per line.
 //!
-//! A change that the node has begun is completed even if the client disconnects. Every call can be repeated after a
-//! lost connection.
+//! A change that the node has begun is completed even if the client disconnects. Every call except [`Signal`] can be
+//! repeated after a lost connection.
 
 mod calls;
 mod grant;
@@ -47,7 +47,7 @@ impl Greeting {
 pub struct Error {
     /// The class of the failure, for programs.
     pub code: ErrorCode,
-    /// The cause and the remedy, for people.
+    /// The human-readable cause and remedy.
     pub message: String,
 }
 

@@ -38,6 +38,12 @@ pub fn format_status(status: &NodeStatus) -> String {
 
     for slot in &status.slots {
         let state = if slot.live { "connected" } else { "disconnected" };
+        // A dedicated supervisor receives only some revisions.
+        if !slot.dedicated.is_empty() {
+            lines.push(format!("supervisor of {}: {state}", slot.dedicated));
+            continue;
+        }
+
         let instance = if slot.instance.is_empty() { "has not connected to this agent yet" } else { &slot.instance };
         lines.push(format!(
             "supervisor slot {} ({instance}): {state}, applied {} of {}",

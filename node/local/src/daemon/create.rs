@@ -32,6 +32,7 @@ pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created,
         remove::finish_if_due(node, predecessor).await?;
     }
 
+    let storage = node.lock_storage().await?;
     let _lock = node.record_lock.lock().await;
     if let Some(existing) = node.find(&request.workload.pod_uid)
         && existing.name == request.workload.name
@@ -41,7 +42,7 @@ pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created,
     }
 
     let saving = Arc::clone(node);
-    let created = blocking(move || save(&saving, request)).await?;
+    let created = blocking(move || save(&saving, storage.state(), request)).await?;
 
     let entry = node.insert(created.workload.clone());
     node.emit(&entry, EventKind::Created);
@@ -71,16 +72,21 @@ fn validate(Create { workload, secret_values, .. }: &Create) -> anyhow::Result<(
 }
 
 /// Completes the record, checks it against the others, and writes it.
-fn save(node: &Node, Create { workload, secret_values, ownership }: Create) -> Result<Created, Error> {
+fn save(
+    node: &Node,
+    lock: &StateLock,
+    Create { workload, secret_values, ownership, .. }: Create,
+) -> Result<Created, Error> {
     let home = &node.home;
     let mut workload = *workload;
     let others: Vec<_> = node.entries().iter().map(|entry| entry.workload()).collect();
     let others: Vec<&Workload> = others.iter().map(Arc::as_ref).collect();
     check_unique(node, &workload, &others)?;
 
-    // The commands that delete images, volumes and profiles take the same lock.
-    let lock = home.lock().map_err(internal)?;
     let image = profile::image_of(&workload).map_err(invalid)?;
+    if workload.image_name.is_empty() {
+        workload.image_name = profile::image_name(home, &image);
+    }
     if home.images().find(image.as_str()).map_err(internal)?.is_none() {
         let message = format!("the image {} is not in the store: pull it again", workload.image_name);
         return Err(Error::new(ErrorCode::NotFound, message));
@@ -97,11 +103,11 @@ fn save(node: &Node, Create { workload, secret_values, ownership }: Create) -> R
     let mut all = snapshot.all();
     placement(&workload)?;
     bundle::check(&workload, &all).map_err(invalid)?;
-    profile::prepare(home, &lock, &mut workload).map_err(failed_precondition)?;
+    profile::prepare(home, lock, &mut workload).map_err(failed_precondition)?;
 
     all.push(&workload);
     let mut notes = describe_grants(&workload, &all);
-    notes.extend(register_mounts(node, &lock, &workload).map_err(internal)?);
+    notes.extend(register_mounts(node, lock, &workload).map_err(internal)?);
 
     write_record(node, &workload, &secret_values).map_err(internal)?;
     Ok(Created { workload, notes })

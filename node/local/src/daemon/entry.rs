@@ -19,6 +19,8 @@ pub(super) struct Entry {
     pub(super) pod: OnceLock<watch::Receiver<PodStatus>>,
     /// Held during a start, a stop or a removal.
     pub(super) operation: Mutex<()>,
+    /// The number of stops that are waiting for that lock.
+    pub(super) waiting_stops: watch::Sender<usize>,
     /// The publisher for its supervisor, shared or dedicated.
     pub(super) publisher: Arc<Publisher>,
 }
@@ -42,6 +44,7 @@ impl Entry {
             observed: watch::Sender::default(),
             pod: OnceLock::new(),
             operation: Mutex::default(),
+            waiting_stops: watch::Sender::new(0),
             publisher,
         }
     }
@@ -70,6 +73,18 @@ impl Entry {
             biased;
             _ = record.wait_for(|workload| workload.is_removed) => Err(self.removed()),
             output = task => Ok(output),
+        }
+    }
+
+    /// Like [`Self::unless_removed`], and also gives way to a stop.
+    pub(super) async fn unless_stopped<T>(&self, task: impl Future<Output = T>) -> Result<T, Error> {
+        let mut stops = self.waiting_stops.subscribe();
+        tokio::select! {
+            biased;
+            _ = stops.wait_for(|count| *count > 0) => {
+                Err(Error::new(ErrorCode::FailedPrecondition, format!("{} was stopped", self.name)))
+            }
+            output = self.unless_removed(task) => output,
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use nova_proto::local::{
     AddGrant, Error, ErrorCode, EventKind, FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, Grant, Notes, OpenForward,
@@ -10,6 +11,7 @@ use nova_proto::local::{
 
 use super::entry::Entry;
 use super::node::{Node, SUPERVISOR_TIMEOUT, failed_precondition, internal, invalid, placement};
+use super::publisher::Publisher;
 use super::tracker;
 use crate::{bundle, config, grant};
 
@@ -21,7 +23,7 @@ pub(super) async fn add(node: &Node, AddGrant { id, grant }: AddGrant) -> Result
         node.emit(&entry, EventKind::Granted);
     }
 
-    publish_if_active(node, &entry).await
+    publish_if_active(node, &entry, node.peer_publishers(&entry)).await
 }
 
 fn insert_grant(workload: &mut Workload, grant: Grant, all: &[&Workload]) -> Result<(), Error> {
@@ -35,32 +37,35 @@ pub(super) async fn revoke(node: &Node, RevokeGrant { id, grant }: RevokeGrant) 
     let entry = node.get(&id)?;
     let missing = format!("{} has no grant `{grant}`: see `nova export`", entry.name);
 
-    let has_changed = node.update(&entry, move |workload, all| delete_grant(workload, &grant, all)).await?;
+    // The callee must learn of the change too, although it is no peer afterwards.
+    let peers = node.peer_publishers(&entry);
+
+    let updated = node.update(&entry, move |workload, _| delete_grant(workload, &grant)).await;
+    let has_changed = updated.map_err(|error| {
+        Error::new(error.code, format!("the grant remains: {error}; to end all calls, run `nova stop {}`", entry.name))
+    })?;
     if has_changed {
         node.emit(&entry, EventKind::Revoked);
-        // A former callee is no longer a peer. The caller's supervisor enforces the change until then.
-        for publisher in node.publishers() {
-            publisher.invalidate();
-        }
     }
 
     // Also without a change, since an earlier attempt may have ended between saving and publishing.
-    let notes = publish_if_active(node, &entry).await?;
+    let notes = publish_if_active(node, &entry, peers).await?;
     if has_changed { Ok(notes) } else { Err(Error::new(ErrorCode::NotFound, missing)) }
 }
 
-fn delete_grant(workload: &mut Workload, grant: &Grant, all: &[&Workload]) -> Result<(), Error> {
+/// Never fails, since a revocation must not depend on the validity of the remaining grants.
+fn delete_grant(workload: &mut Workload, grant: &Grant) -> Result<(), Error> {
     workload.grants.retain(|other| other != grant);
-    bundle::check(workload, all).map_err(invalid)
+    Ok(())
 }
 
-async fn publish_if_active(node: &Node, entry: &Entry) -> Result<Notes, Error> {
+async fn publish_if_active(node: &Node, entry: &Entry, peers: Vec<Arc<Publisher>>) -> Result<Notes, Error> {
     if !entry.is_active() {
         return Ok(Notes::new());
     }
 
     entry
-        .unless_removed(node.publish(entry))
+        .unless_removed(node.publish_to(entry, peers))
         .await?
         .map_err(|error| Error::new(error.code, format!("the change is saved, but is not in force yet: {error}")))
 }

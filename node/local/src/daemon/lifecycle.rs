@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
+use nix::sys::signal::Signal::SIGKILL;
 use nova_agent::console;
 use nova_agent::pods::Phase;
 use nova_model::RestartPolicy;
@@ -30,7 +31,7 @@ pub(super) async fn start(node: &Arc<Node>, request: Start) -> Result<Notes, Err
     let _operation = entry.operation.lock().await;
 
     let status = tracker::refresh(node, &entry);
-    if status.state.is_active() || request.generation.is_some_and(|generation| generation < status.generation) {
+    if status.state.is_active() || has_booted_since(request.generation, &status) {
         return Ok(Notes::new());
     }
 
@@ -42,8 +43,16 @@ pub(super) async fn restart(node: &Arc<Node>, request: Restart) -> Result<Notes,
     let entry = node.get(&request.id)?;
     let _operation = entry.operation.lock().await;
 
+    if has_booted_since(request.generation, &tracker::refresh(node, &entry)) {
+        return Ok(Notes::new());
+    }
+
     drain(node, &entry).await;
     boot(node, &entry).await
+}
+
+fn has_booted_since(generation: Option<u64>, status: &WorkloadStatus) -> bool {
+    generation.is_some_and(|generation| generation < status.generation)
 }
 
 pub(super) async fn stop(node: &Arc<Node>, request: Stop) -> Result<(), Error> {
@@ -56,7 +65,10 @@ pub(super) async fn stop(node: &Arc<Node>, request: Stop) -> Result<(), Error> {
 }
 
 async fn stop_entry(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<(), Error> {
+    entry.waiting_stops.send_modify(|count| *count += 1);
     let operation = entry.operation.lock().await;
+    entry.waiting_stops.send_modify(|count| *count -= 1);
+
     drain(node, entry).await;
     drop(operation);
 
@@ -108,7 +120,7 @@ async fn boot(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<Notes, Error> {
 
 async fn publish_and_place(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<Notes, Error> {
     // Rules and identities come first, so that a guest never runs without them.
-    let notes = entry.unless_removed(node.publish(entry)).await??;
+    let notes = entry.unless_stopped(node.publish(entry)).await??;
     if node.agent.is_shutting_down() {
         return Err(Error::new(ErrorCode::Unavailable, "the node is stopping: repeat this command"));
     }
@@ -133,11 +145,15 @@ async fn publish_and_place(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<Notes
 async fn apply_profile(node: &Node, entry: &Entry) -> Result<(), Error> {
     if profile::may_change(&node.home, &entry.workload()) {
         let home = node.home.clone();
-        node.update(entry, move |workload, _| profile::enforce(&home, workload).map_err(failed_precondition)).await?;
+        let storage = entry.unless_stopped(node.lock_storage()).await??;
+        let updated = node.update(entry, move |workload, _| {
+            profile::enforce(&home, storage.state(), workload).map_err(failed_precondition)
+        });
+        updated.await?;
     }
 
     if entry.workload().is_supervised {
-        entry.unless_removed(reload_syscall_supervisor(node)).await??;
+        entry.unless_stopped(reload_syscall_supervisor(node)).await??;
     }
     Ok(())
 }
@@ -209,13 +225,13 @@ pub(super) async fn wait(node: &Node, request: Wait) -> Result<WorkloadStatus, E
     tracker::refresh(node, &entry);
 
     let mut observed = entry.observed.subscribe();
-    let observation = observed.wait_for(|observation| is_met(request.until, observation)).await.map_err(internal)?;
+    let observation = observed.wait_for(|observation| is_met(&request, observation)).await.map_err(internal)?;
     Ok(observation.status.clone())
 }
 
-fn is_met(condition: WaitCondition, Observation { status, is_gone, .. }: &Observation) -> bool {
-    match condition {
-        _ if *is_gone => true,
+fn is_met(request: &Wait, Observation { status, is_gone, .. }: &Observation) -> bool {
+    match request.until {
+        _ if *is_gone || has_booted_since(request.generation, status) => true,
         WaitCondition::Started => !matches!(status.state, State::Created | State::Starting) || status.problem.is_some(),
         WaitCondition::Finished => status.state.is_finished(),
         WaitCondition::Removed => false,
@@ -234,7 +250,9 @@ async fn wait_for_console(node: &Node, entry: &Entry) -> Result<Console, Error> 
     let dir = node.home.container_dir(&entry.id);
     let start = Instant::now();
     while entry.is_active() {
-        if console::connect(&dir).await.is_ok() {
+        // Until the agent has recorded a boot, the next daemon would replace it, along with its console.
+        let is_recorded = entry.pod.get().is_some_and(|pod| pod.borrow().phase != Phase::Starting);
+        if is_recorded && console::connect(&dir).await.is_ok() {
             return Ok(Console { socket: console::socket_path(&dir) });
         }
         sleep(tracker::read_interval(start)).await;
@@ -243,18 +261,28 @@ async fn wait_for_console(node: &Node, entry: &Entry) -> Result<Console, Error> 
     Err(entry.not_running())
 }
 
-pub(super) async fn signal(node: &Node, request: Signal) -> Result<(), Error> {
+pub(super) async fn signal(node: &Arc<Node>, request: Signal) -> Result<(), Error> {
     if !(1..=MAX_SIGNAL).contains(&request.signal) {
         return Err(invalid(format!("invalid signal {}: use a number from 1 to {MAX_SIGNAL}", request.signal)));
     }
 
     let entry = node.get(&request.id)?;
-    if !matches!(tracker::refresh(node, &entry).state, State::Running { .. }) {
-        return Err(entry.not_running());
+    let is_kill = request.signal == SIGKILL as u8;
+    match tracker::refresh(node, &entry).state {
+        State::Running { .. } => send_signal(node, &entry, request.signal).await?,
+        State::Starting | State::Restarting { .. } if is_kill => {}
+        State::Starting | State::Restarting { .. } => {
+            return Err(failed_precondition(format!("{} is starting: wait until it is up, or stop it", entry.name)));
+        }
+        _ => return Err(entry.not_running()),
     }
 
+    if is_kill { stop_entry(node, &entry).await } else { Ok(()) }
+}
+
+async fn send_signal(node: &Node, entry: &Entry, signal: u8) -> Result<(), Error> {
     let mut monitor = console::connect(&node.home.container_dir(&entry.id)).await.map_err(|_| entry.not_running())?;
-    Message::Signal(request.signal).write(&mut monitor).await.map_err(|_| entry.not_running())?;
+    Message::Signal(signal).write(&mut monitor).await.map_err(|_| entry.not_running())?;
 
     // The monitor closes the session once the guest has the signal.
     match timeout(SUPERVISOR_TIMEOUT, MessageReader::new(monitor).next()).await {

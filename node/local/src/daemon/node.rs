@@ -13,13 +13,13 @@ use nova_agent::pods::PodStatus;
 use nova_agent::{Agent, Placement};
 use nova_model::spec::Validator;
 use nova_proto::local::{Error, ErrorCode, Event, EventKind, Notes, Workload, WorkloadStatus};
-use tokio::sync::{Notify, broadcast};
+use tokio::sync::{Notify, OwnedMutexGuard, broadcast};
 
 use super::entry::Entry;
 use super::inputs::Snapshot;
 use super::publisher::Publisher;
 use crate::config::{self, Allocation};
-use crate::home::Home;
+use crate::home::{Home, StateLock};
 use crate::{names, records};
 
 /// Time allowed for a workload's own supervisor to activate a bundle, on a heavily loaded host.
@@ -45,9 +45,23 @@ pub(super) struct Node {
     /// Held while a record is validated against the others and written.
     pub(super) record_lock: tokio::sync::Mutex<()>,
     pub(super) is_stopping: AtomicBool,
+    /// Keeps the tasks that wait for [`Home::lock`] from occupying all blocking threads.
+    storage_queue: Arc<tokio::sync::Mutex<()>>,
     /// Oldest first.
     entries: Mutex<Vec<Arc<Entry>>>,
     tombstones: Mutex<VecDeque<Tombstone>>,
+}
+
+/// Proof of [`Node::lock_storage`].
+pub(super) struct StorageLock {
+    state: StateLock,
+    _turn: OwnedMutexGuard<()>,
+}
+
+impl StorageLock {
+    pub(super) fn state(&self) -> &StateLock {
+        &self.state
+    }
 }
 
 struct Tombstone {
@@ -67,6 +81,7 @@ impl Node {
             disk_guard: OnceLock::new(),
             record_lock: tokio::sync::Mutex::default(),
             is_stopping: AtomicBool::new(false),
+            storage_queue: Arc::default(),
             entries: Mutex::default(),
             tombstones: Mutex::default(),
         }
@@ -144,6 +159,14 @@ impl Node {
         }
     }
 
+    /// Excludes the commands that delete images, volumes and profiles. Take this before the record lock, so that a slow
+    /// command delays no revocation or kill.
+    pub(super) async fn lock_storage(&self) -> Result<StorageLock, Error> {
+        let turn = Arc::clone(&self.storage_queue).lock_owned().await;
+        let home = self.home.clone();
+        blocking(move || Ok(StorageLock { state: home.lock().map_err(internal)?, _turn: turn })).await
+    }
+
     /// Changes and saves a record. `change` runs on a blocking thread, and also receives all current records. Returns
     /// whether the record has changed.
     pub(super) async fn update(
@@ -186,7 +209,11 @@ impl Node {
 
     /// Puts the workload's current rules in force. Fails only if its own supervisor does not confirm them.
     pub(super) async fn publish(&self, entry: &Entry) -> Result<Notes, Error> {
-        let peers = self.peer_publishers(entry);
+        self.publish_to(entry, self.peer_publishers(entry)).await
+    }
+
+    /// Like [`Self::publish`], with the given [peers](Self::peer_publishers).
+    pub(super) async fn publish_to(&self, entry: &Entry, peers: Vec<Arc<Publisher>>) -> Result<Notes, Error> {
         entry.publisher.invalidate();
         for peer in &peers {
             peer.invalidate();
@@ -198,7 +225,7 @@ impl Node {
         own?;
 
         let failures = others.into_iter().filter_map(Result::err);
-        Ok(failures.map(|error| format!("warning: calls between workloads may be denied: {error}")).collect())
+        Ok(failures.map(|error| format!("warning: a caller or callee still has the old rules: {error}")).collect())
     }
 
     /// Leaves the publication of a change to the next round of maintenance, or to an earlier change.
@@ -210,7 +237,7 @@ impl Node {
     }
 
     /// Returns the publishers of the other supervisors that serve an active caller or callee of the workload.
-    fn peer_publishers(&self, entry: &Entry) -> Vec<Arc<Publisher>> {
+    pub(super) fn peer_publishers(&self, entry: &Entry) -> Vec<Arc<Publisher>> {
         let workload = entry.workload();
         let mut publishers: Vec<Arc<Publisher>> = Vec::new();
 

@@ -160,14 +160,26 @@ impl Publisher {
         let earlier_exits = if has_ever_responded { self.process().map_or(0, |process| process.restarts) } else { 0 };
 
         while let Some(process) = self.process() {
-            if process.pid == 0 && process.restarts >= earlier_exits + MAX_EXITS {
-                let log = admin::log_tail(&self.home.join(format!("run/supervisors/{}.log", process.name)), 0);
-                return Err(self.unavailable(&format!("keeps exiting: {}\n{log}", process.reason)));
-            }
+            self.check_exits(&process, earlier_exits)?;
             sleep(PROCESS_CHECK_INTERVAL).await;
         }
 
         Ok(())
+    }
+
+    /// Returns the failure of a dedicated supervisor that keeps exiting. The agent starts one only with its guest.
+    pub(super) fn dedicated_failure(&self) -> Option<Error> {
+        self.dedicated.as_ref()?;
+        self.check_exits(&self.process()?, 0).err()
+    }
+
+    fn check_exits(&self, process: &SupervisorStatus, earlier_exits: u64) -> Result<(), Error> {
+        if process.pid != 0 || process.restarts < earlier_exits + MAX_EXITS {
+            return Ok(());
+        }
+
+        let log = admin::log_tail(&self.home.join(format!("run/supervisors/{}.log", process.name)), 0);
+        Err(self.unavailable(&format!("keeps exiting: {}\n{log}", process.reason)))
     }
 
     fn process(&self) -> Option<SupervisorStatus> {

@@ -6,12 +6,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nova_proto::local::{Error, Notes, Remove, Workload};
+use nova_proto::local::{Error, Notes, Remove, State, Workload};
 
 use super::entry::Entry;
 use super::node::{Node, blocking, failed_precondition, internal};
 use super::{inputs, tracker};
-use crate::{profile, records, trash, volume};
+use crate::home::StateLock;
+use crate::{admin, profile, records, trash, volume};
 
 pub(super) async fn remove(node: &Arc<Node>, request: Remove) -> Result<Notes, Error> {
     if node.final_status(&request.id).is_some() {
@@ -36,6 +37,18 @@ fn check_inactive(node: &Node, entry: &Entry) -> Result<(), Error> {
         return Err(failed_precondition(format!("{} is running: stop it, or use --force", entry.name)));
     }
     Ok(())
+}
+
+/// Removes a workload that its creator has abandoned.
+pub(super) async fn remove_unless_started(node: &Arc<Node>, id: &str) {
+    let Some(entry) = node.find(id) else { return };
+    let _operation = entry.operation.lock().await;
+
+    if entry.status().state == State::Created
+        && let Err(error) = finish(node, &entry, false).await
+    {
+        tracing::warn!(workload = entry.name, %error, "failed to remove the workload");
+    }
 }
 
 /// Returns whether the workload is to be removed without a further call.
@@ -105,10 +118,12 @@ async fn finish(node: &Arc<Node>, entry: &Entry, with_volumes: bool) -> Result<N
     tracker::refresh(node, entry);
     entry.publisher.release().await;
 
+    let storage = node.lock_storage().await?;
     let lock = node.record_lock.lock().await;
     let deleting = Arc::clone(node);
     let workload = entry.workload();
-    let trashed = blocking(move || delete_files(&deleting, &workload, with_volumes).map_err(internal)).await?;
+    let trashed =
+        blocking(move || delete_files(&deleting, storage.state(), &workload, with_volumes).map_err(internal)).await?;
     node.publish_later(entry);
     node.forget(entry);
     drop(lock);
@@ -120,11 +135,15 @@ async fn finish(node: &Arc<Node>, entry: &Entry, with_volumes: bool) -> Result<N
 }
 
 /// Deletes the workload's small files and its record. Returns the entries of the trash that hold the rest.
-fn delete_files(node: &Node, workload: &Workload, with_volumes: bool) -> anyhow::Result<Vec<PathBuf>> {
+fn delete_files(
+    node: &Node,
+    lock: &StateLock,
+    workload: &Workload,
+    with_volumes: bool,
+) -> anyhow::Result<Vec<PathBuf>> {
     let home = &node.home;
-    let lock = home.lock()?;
     inputs::remove(home, workload)?;
-    profile::release(home, &lock, workload)?;
+    profile::release(home, lock, workload)?;
 
     if workload.damage.is_some() {
         let entries = node.entries();
@@ -135,6 +154,12 @@ fn delete_files(node: &Node, workload: &Workload, with_volumes: bool) -> anyhow:
     }
 
     let mut trashed = Vec::new();
+    if workload.is_dedicated {
+        // The supervisor of a successor with the same name gets this directory.
+        for path in admin::Instance::serving(home, workload).state_except_audit_log() {
+            trashed.extend(trash::put(home, &path)?);
+        }
+    }
     if with_volumes || workload.auto_remove {
         for path in volume::anonymous_paths(home, workload)? {
             trashed.extend(trash::put(home, &path)?);

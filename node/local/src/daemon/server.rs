@@ -8,7 +8,7 @@ use std::time::Duration;
 use nix::unistd::geteuid;
 use nova_daemon::unix::{UnixListener, UnixStream};
 use nova_proto::admin::Response;
-use nova_proto::local::{Error, Greeting, MAX_REQUEST_LEN, OpenForward, Request, Watch};
+use nova_proto::local::{Create, Error, Greeting, MAX_REQUEST_LEN, OpenForward, Request, Watch};
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
@@ -48,18 +48,18 @@ impl Connection {
 
         let mut line = Vec::new();
         (&mut self.0).take(MAX_REQUEST_LEN).read_until(b'\n', &mut line).await?;
-        let request = parse(&line);
+        let request = serde_json::from_slice(&line);
         drop(line);
 
         match request {
             Ok(request) => self.dispatch(node, request).await,
-            Err(error) => self.respond::<()>(Err(error)).await,
+            Err(error) => self.respond::<()>(Err(invalid(format!("invalid request: {error}")))).await,
         }
     }
 
     async fn dispatch(&mut self, node: &Arc<Node>, request: Request) -> io::Result<()> {
         match request {
-            Request::Create(call) => self.respond(create::create(node, call).await).await,
+            Request::Create(call) => self.create(node, call).await,
             Request::Start(call) => self.respond(lifecycle::start(node, call).await).await,
             Request::Restart(call) => self.respond(lifecycle::restart(node, call).await).await,
             Request::Signal(call) => self.respond(lifecycle::signal(node, call).await).await,
@@ -77,6 +77,21 @@ impl Connection {
             Request::OpenForward(call) => self.forward(node, call).await,
             Request::Shutdown(_) => self.shut_down(node).await,
         }
+    }
+
+    async fn create(&mut self, node: &Arc<Node>, call: Create) -> io::Result<()> {
+        let id = call.workload.pod_uid.clone();
+        let is_provisional = call.is_provisional;
+
+        let result = create::create(node, call).await;
+        let is_created = result.is_ok();
+        let responded = self.respond(result).await;
+
+        if is_created && is_provisional {
+            self.closed().await;
+            remove::remove_unless_started(node, &id).await;
+        }
+        responded
     }
 
     async fn watch(&mut self, node: &Node, call: &Watch) -> io::Result<()> {
@@ -146,10 +161,4 @@ impl Connection {
     async fn closed(&mut self) {
         let _ = tokio::io::copy_buf(&mut self.0, &mut tokio::io::sink()).await;
     }
-}
-
-fn parse(line: &[u8]) -> Result<Request, Error> {
-    serde_json::from_slice(line).map_err(|error| {
-        invalid(format!("invalid request: {error}; if nova was upgraded, run `nova node stop` to replace the node"))
-    })
 }

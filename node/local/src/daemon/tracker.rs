@@ -20,6 +20,8 @@ use super::node::Node;
 /// file is read during a boot, or while a client is subscribed to events.
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_READ_INTERVAL: Duration = Duration::from_millis(500);
+/// Exit code of a process that was killed by `SIGKILL`, as an app is by a forced removal.
+const EXIT_KILLED: u8 = 137;
 
 /// Begins to follow the workload's pod, if it has a new one.
 pub(super) fn track(node: &Arc<Node>, entry: &Arc<Entry>) {
@@ -62,11 +64,17 @@ pub(super) fn read_interval(start: Instant) -> Duration {
 pub(super) fn refresh(node: &Node, entry: &Entry) -> WorkloadStatus {
     let old = entry.status();
     // The removal deletes the files that the status comes from.
-    if entry.workload().is_removed && !old.state.is_active() {
+    let is_removed = entry.workload().is_removed;
+    if is_removed && !old.state.is_active() {
         return old;
     }
 
-    let new = observe(node, entry);
+    let mut new = observe(node, entry);
+    if is_removed && old.has_started && new.state == State::Stopped {
+        new.state = State::Exited { exit_code: EXIT_KILLED, error: None };
+        new.has_started = true;
+    }
+
     if new != old {
         entry.observed.send_modify(|observed| observed.status = new.clone());
         for kind in events_between(&old, &new) {
@@ -114,7 +122,8 @@ fn observe(node: &Node, entry: &Entry) -> WorkloadStatus {
     };
 
     if status.state.is_active() {
-        status.problem = supervisor_problem(node, &pod);
+        let failure = entry.publisher.dedicated_failure().map(|error| error.message);
+        status.problem = failure.or_else(|| supervisor_problem(node, &pod));
     }
     // An error during the boot is followed by an exit, which reports it.
     if status.state != State::Starting && status.state.is_active() {

@@ -41,14 +41,14 @@ pub(crate) fn may_change(home: &Home, workload: &Workload) -> bool {
 }
 
 /// Applies a profile that was approved after the workload was created.
-pub(crate) fn enforce(home: &Home, workload: &mut Workload) -> anyhow::Result<()> {
+pub(crate) fn enforce(home: &Home, lock: &StateLock, workload: &mut Workload) -> anyhow::Result<()> {
     if workload.is_recording_approved {
         workload.is_recording_approved = false;
         workload.guest.record_syscalls = false;
         workload.is_supervised = false;
     }
 
-    prepare(home, &home.lock()?, workload)
+    prepare(home, lock, workload)
 }
 
 /// Removes what [`prepare`] installed.

@@ -132,7 +132,7 @@ pub fn predecessor(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<Im
     Ok(names_of(home, image)?.filter_map(|name| names.remove(&name)).find(|old| profile_path(home, old).exists()))
 }
 
-pub fn names_of(home: &Home, image: &ImageDigest) -> anyhow::Result<impl Iterator<Item = String>> {
+pub(crate) fn names_of(home: &Home, image: &ImageDigest) -> anyhow::Result<impl Iterator<Item = String>> {
     Ok(home.images().names()?.into_iter().filter(move |(_, named)| named.id == *image).map(|(name, _)| name))
 }
 
@@ -143,7 +143,7 @@ pub fn install(home: &Home, _lock: &StateLock, profile: &Profile, workload: &Wor
 }
 
 /// Makes the syscall supervisor read its files now. It may still be starting.
-pub fn reload(home: &Home) -> anyhow::Result<()> {
+pub(crate) fn reload(home: &Home) -> anyhow::Result<()> {
     let socket = admin::syscall_socket(home);
     let response =
         admin::poll(SUPERVISOR_TIMEOUT, || Ok(nova_daemon::admin::call::<bool>(&socket, &Request::Reload).ok()))?;
@@ -154,7 +154,7 @@ pub fn profile_path(home: &Home, image: &ImageDigest) -> PathBuf {
     home.join("profiles").join(format!("{}.json", image.as_str().trim_start_matches("sha256:")))
 }
 
-pub fn installed_path(home: &Home, workload: &Workload) -> PathBuf {
+pub(crate) fn installed_path(home: &Home, workload: &Workload) -> PathBuf {
     home.join("node/syscall-inputs/profiles").join(format!("{}.json", workload.name))
 }
 

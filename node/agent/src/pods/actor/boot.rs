@@ -5,6 +5,7 @@ use std::sync::Arc;
 use nova_proto::spec::Runtime;
 
 use super::PodActor;
+use crate::console::ContainerStatus;
 use crate::guest::{BootSpec, Container, Guest, GuestDriver, GuestError, VolumeClaim, is_relay_ready};
 use crate::history::Step;
 use crate::placement::Placement;
@@ -28,7 +29,7 @@ impl PodActor {
             flows.remove(placement.endpoint.ip).await?;
         }
 
-        let is_first_boot = children.pods.get(uid).is_none_or(|pod| pod.generation == 0);
+        let is_first_boot = self.is_first_boot(placement);
         children.on_guest_start(uid, generation);
         let (container, volumes) = self.prepare_container(placement, is_first_boot).await?.unzip();
 
@@ -82,6 +83,15 @@ impl PodActor {
 
         node.history.record(uid, generation, Step::GuestStarted, guest.describe_pids());
         Ok((guest, volumes))
+    }
+
+    /// Returns whether this is the pod's first boot, or repeats one that an exit of the agent has interrupted.
+    fn is_first_boot(&self, placement: &Placement) -> bool {
+        let Some(record) = self.node.children.pods.get(placement.pod_uid()) else { return true };
+        let is_restart = record.restart_count > 0 || self.desired_rx.borrow().restarts > 0;
+        let has_reported = self.node.container_status(placement).is_some_and(|it| it != ContainerStatus::default());
+
+        record.generation == 0 || !(is_restart || has_reported)
     }
 
     /// Registers the pod with the syscall supervisor, if its containers have profiles.
