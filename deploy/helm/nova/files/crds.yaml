@@ -345,7 +345,7 @@ spec:
                         drain_timeout_ms: null
                         generation: null
                         guest: null
-                        image: null
+                        image_digest: null
                         isolation: null
                         labels: {}
                         limits: {}
