@@ -403,18 +403,22 @@ decision := denied("needs_opaque_grant") if {
 	count(candidates) > 0
 }
 
-decision := decide_request(pair) if input.phase == "request"
+decision := decide_request(pair, pair.usable) if input.phase == "request"
 
 # The supervisor's entry point for a request whose `pair` it has already evaluated. It trusts
 # `input.pair`, which `decision` never reads.
-pair_decision := decide_request(input.pair)
+pair_decision := decide_request(input.pair, input.pair.usable)
 
-decide_request(rules) := granted(matching[0]) if {
-	matching := [rule | some rule in rules.usable; l7_ok(rule)]
+# `shortlist` has every usable rule that can match the request, in the order of their ranks.
+decide_request(rules, shortlist) := granted(matching[0]) if {
+	matching := [rule | some rule in shortlist; l7_ok(rule)]
 	count(matching) > 0
 } else := denied("no_grant") if {
 	count(rules.candidates) == 0
 } else := would_deny(rules.usable[0]) if {
+	# Redundant fast path, so that a denial does not visit every rule.
+	rules.usable[0].audit == true
+
 	# Audit mode allows an unmatched request only if every candidate is a usable audit rule without a
 	# credential, the request is not an upgrade, and some candidate accepts the path's ambiguities.
 	audited := [rule | some rule in rules.usable; rule.audit == true; object.get(rule, "credential", "") == ""]
@@ -457,3 +461,61 @@ granted(rule) := {
 would_deny(rule) := {"allow": true, "audit": true, "rule_id": rule.id, "credential": "", "reason": "would_deny"}
 
 denied(reason) := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": reason}
+
+# ---- Path index: finds the few rules of a pair that can match a path
+
+# `decision` does not use the index, which costs about as much to build as one request costs without
+# it. The supervisor caches it with the pair. It only rules out, and `l7_ok` decides the rest.
+
+# The supervisor's entry point for a request whose `pair` and `path_index` it has already evaluated.
+indexed_decision := decide_request(input.pair, shortlist) if {
+	parts := split(input.path, "/")
+	positions := {position |
+		some depth in input.index.depths
+		depth <= count(parts)
+		some position in input.index.positions[concat("/", array.slice(parts, 0, depth))]
+	}
+	shortlist := [input.pair.usable[position] | some position in sort(positions)]
+}
+
+# `positions` maps the leading segments of a path to indices into `input.pair.usable`, and `depths`
+# has the numbers of segments in its keys.
+path_index := {"depths": depths, "positions": positions} if {
+	entries := sort({[concat("/", parts), position, count(parts)] |
+		some position, rule in input.pair.usable
+		some prefix in literal_prefixes(rule)
+		parts := whole_segments(prefix)
+	})
+	depths := {entry[2] | some entry in entries}
+	positions := group_by_key(entries)
+}
+
+# If the rule matches a path, then that path with a slash appended starts with one of these.
+literal_prefixes(rule) := [""] if {
+	rule.l4 == true
+} else := array.concat(array.concat(object.get(rule, "prefix", []), exact), wildcard) if {
+	exact := [concat("", [path, "/"]) | some path, _ in rule.exact]
+	patterns := array.concat(object.get(rule, "segs", []), object.get(rule, "segs_prefix", []))
+	wildcard := [before_wildcard(pattern) | some pattern in patterns]
+}
+
+before_wildcard(pattern) := concat("", ["/", concat("/", array.slice(pattern, 0, first)), "/"]) if {
+	wildcards := [i | some i, segment in pattern; segment == "*"]
+	first := wildcards[0]
+	first > 0
+} else := ""
+
+# Long prefixes are cut, which limits the size of the index.
+whole_segments(prefix) := array.slice(parts, 0, count(parts) - 1) if {
+	parts := split(substring(prefix, 0, 128), "/")
+}
+
+# Maps each key to its values, given sorted `[key, value, ...]` entries. A nested comprehension
+# would take quadratic time.
+group_by_key(entries) := groups if {
+	values := [entry[1] | some entry in entries]
+	changes := [i | some i, entry in entries; i > 0; entry[0] != entries[i - 1][0]]
+	starts := array.concat([0], changes)
+	ends := array.concat(changes, [count(entries)])
+	groups := {entries[start][0]: array.slice(values, start, ends[i]) | some i, start in starts}
+}

@@ -2,9 +2,10 @@
 //!
 //! The data is shared by all threads. With the built-in policy, a request is decided in two stages: the Rego rule `pair`
 //! finds the rules for the source and destination, and `pair_decision` matches the request against them. The first
-//! stage does most of the work and is cached. Any other Rego is evaluated through `decision` alone.
+//! stage does most of the work and is cached, together with the `path_index` of a pair that has several rules. Any
+//! other Rego is evaluated through `decision` alone.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroU32;
 use std::sync::{Arc, OnceLock};
 
@@ -19,20 +20,38 @@ use crate::decision::{Decision, DecisionReason};
 use crate::input::{Direction, Input, Phase};
 use crate::modules::is_built_in;
 
-const ENTRY_POINTS: [&str; 3] = ["data.nova.authz.decision", "data.nova.authz.pair", "data.nova.authz.pair_decision"];
+const ENTRY_POINTS: [&str; 5] = [
+    "data.nova.authz.decision",
+    "data.nova.authz.pair",
+    "data.nova.authz.pair_decision",
+    "data.nova.authz.path_index",
+    "data.nova.authz.indexed_decision",
+];
 // Indices into `ENTRY_POINTS`.
 const DECISION: usize = 0;
 const PAIR: usize = 1;
 const PAIR_DECISION: usize = 2;
+const PATH_INDEX: usize = 3;
+const INDEXED_DECISION: usize = 4;
 /// Size limit of a thread's pair cache, in rules and peer names of roughly 100 bytes each. A full cache is cleared.
 const MAX_CACHE_WEIGHT: usize = 16_384;
-/// The weight of a cached pair, apart from its rules and peer names.
+/// Size limit of a thread's path indexes, in rules and paths. Further pairs are searched linearly, because rebuilding
+/// evicted indexes would cost more than they save.
+const MAX_INDEX_WEIGHT: usize = 65_536;
+/// The weight of a cache entry, apart from its rules, paths and peer names.
 const PAIR_WEIGHT: usize = 12;
 /// Instruction limit for one stage of a decision (about 20 ms), after which it is denied.
 ///
 /// Most decisions need a few hundred. Each rule of the pair adds about 100, and each pattern of the same length as the
 /// path adds 20, plus 10 per segment.
 const MAX_INSTRUCTIONS: usize = 200_000;
+/// Instruction limit for building a path index, which takes about 110 per path. A larger pair is searched linearly.
+///
+/// The index adds a tenth to a decision in which it rules nothing out, so a pair that is close to [`MAX_INSTRUCTIONS`]
+/// must not get one.
+const MAX_INDEX_INSTRUCTIONS: usize = MAX_INSTRUCTIONS / 4 * 3;
+/// The same limit per rule, so that an index never costs more than about 20 linear searches.
+const MAX_INDEX_INSTRUCTIONS_PER_RULE: usize = 2_000;
 /// Instructions between timeout checks. Most decisions finish before the first check.
 const TIME_CHECK_INSTRUCTIONS: u32 = 2_000;
 
@@ -62,7 +81,14 @@ impl RegoEngine {
         // The VM clones this `Arc` for every rule body, so threads would contend for a shared one.
         vm.load_program(Arc::new(Program::clone(&self.program)));
         vm.set_data(self.data.clone()).map_err(|error| LoadError::Compile(error.to_string()))?;
-        Ok(RegoInstance { vm, strings: InternedStrings::default(), pairs: HashMap::new(), cache_weight: 0 })
+        Ok(RegoInstance {
+            vm,
+            strings: InternedStrings::default(),
+            pairs: HashMap::new(),
+            indexed: BTreeMap::new(),
+            cache_weight: 0,
+            index_weight: 0,
+        })
     }
 }
 
@@ -119,19 +145,45 @@ fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
     Ok(program)
 }
 
+/// The rules for one source and destination.
+#[derive(Clone)]
+struct Pair {
+    /// The value of the Rego rule `pair`.
+    rules: Value,
+    /// The value of the Rego rule `path_index`, unless there are too few or too many rules.
+    index: Option<Value>,
+    /// Whether these values belong to [`RegoInstance::indexed`].
+    is_shared: bool,
+}
+
+impl Pair {
+    fn weight(&self) -> Option<usize> {
+        let mut weight = self.rules["candidates"].as_set().ok()?.len();
+        if let Some(index) = &self.index {
+            for positions in index["positions"].as_object().ok()?.values() {
+                weight += positions.as_array().ok()?.len();
+            }
+        }
+
+        Some(weight)
+    }
+}
+
 struct RegoInstance {
     vm: RegoVM,
     strings: InternedStrings,
-    /// Values of the Rego rule `pair` for requests without a token, keyed by the connect-phase input.
-    pairs: HashMap<Input, Value>,
+    /// The pairs of requests without a token, keyed by the connect-phase input.
+    pairs: HashMap<Input, Pair>,
+    /// Pairs with several rules, keyed by those rules, so that the many clients of one service share an index.
+    indexed: BTreeMap<Value, Pair>,
     cache_weight: usize,
+    index_weight: usize,
 }
 
 impl RegoInstance {
-    /// Returns the value of the Rego rule `pair` for a request.
-    fn pair(&mut self, request: &Input) -> Option<Value> {
+    fn pair(&mut self, request: &Input) -> Option<Pair> {
         if request.token().is_some() {
-            return self.execute(PAIR, self.strings.to_value(request));
+            return self.evaluate_pair(self.strings.to_value(request));
         }
 
         let key = request.connect();
@@ -142,17 +194,65 @@ impl RegoInstance {
         // Evaluate the key rather than the request, so that one request cannot influence the decision of another.
         let mut input = self.strings.to_value(&key);
         input.as_object_mut().ok()?.insert(self.strings.phase.clone(), self.strings.request.clone());
-        let pair = self.execute(PAIR, input)?;
-        let weight = PAIR_WEIGHT + pair["candidates"].as_set().ok()?.len() + key.peer_dns().len();
+        let pair = self.evaluate_pair(input)?;
+
+        let rules_weight = if pair.is_shared { 0 } else { pair.weight()? };
+        self.reserve(PAIR_WEIGHT + rules_weight + key.peer_dns().len());
+        self.pairs.insert(key, pair.clone());
+        Some(pair)
+    }
+
+    fn evaluate_pair(&mut self, input: Value) -> Option<Pair> {
+        let rules = self.execute(PAIR, input)?;
+        if let Some(pair) = self.indexed.get(&rules) {
+            return Some(pair.clone());
+        }
+
+        let count = rules["candidates"].as_set().ok()?.len();
+        if count < 2 || self.index_weight >= MAX_INDEX_WEIGHT {
+            return Some(Pair { rules, index: None, is_shared: false });
+        }
+
+        let pair = Pair { index: self.build_index(&rules, count), rules: rules.clone(), is_shared: true };
+        self.index_weight += PAIR_WEIGHT + pair.weight()?;
+        self.indexed.insert(rules, pair.clone());
+        Some(pair)
+    }
+
+    fn build_index(&mut self, rules: &Value, count: usize) -> Option<Value> {
+        let mut input = Value::new_object();
+        input.as_object_mut().ok()?.insert(self.strings.pair.clone(), rules.clone());
+
+        self.vm.set_max_instructions(MAX_INDEX_INSTRUCTIONS.min(count * MAX_INDEX_INSTRUCTIONS_PER_RULE));
+        let index = self.execute(PATH_INDEX, input);
+        self.vm.set_max_instructions(MAX_INSTRUCTIONS);
+
+        index.filter(|index| *index != Value::Undefined)
+    }
+
+    /// Makes room in the cache for an entry of this weight.
+    fn reserve(&mut self, weight: usize) {
         self.cache_weight += weight;
 
         if self.cache_weight > MAX_CACHE_WEIGHT {
             self.pairs.clear();
             self.cache_weight = weight;
         }
+    }
 
-        self.pairs.insert(key, pair.clone());
-        Some(pair)
+    fn decide_request(&mut self, request: &Input) -> Option<Value> {
+        let pair = self.pair(request)?;
+        let mut input = self.strings.to_value(request);
+        let fields = input.as_object_mut().ok()?;
+        fields.insert(self.strings.pair.clone(), pair.rules);
+
+        match pair.index {
+            Some(index) if request.path().is_some() => {
+                fields.insert(self.strings.index.clone(), index);
+                self.execute(INDEXED_DECISION, input)
+            }
+            _ => self.execute(PAIR_DECISION, input),
+        }
     }
 
     fn execute(&mut self, entry_point: usize, input: Value) -> Option<Value> {
@@ -163,12 +263,10 @@ impl RegoInstance {
 
 impl EngineInstance for RegoInstance {
     fn decide(&mut self, input: &Input) -> Option<Decision> {
-        let mut value = self.strings.to_value(input);
         let result = if input.phase() == Phase::Request && self.vm.get_entry_point_count() == ENTRY_POINTS.len() {
-            value.as_object_mut().ok()?.insert(self.strings.pair.clone(), self.pair(input)?);
-            self.execute(PAIR_DECISION, value)?
+            self.decide_request(input)?
         } else {
-            self.execute(DECISION, value)?
+            self.execute(DECISION, self.strings.to_value(input))?
         };
         self.strings.parse_decision(&result)
     }
@@ -192,6 +290,7 @@ struct InternedStrings {
     request: Value,
     dest_port: Value,
     pair: Value,
+    index: Value,
     allow: Value,
     audit: Value,
     rule_id: Value,
@@ -212,6 +311,7 @@ impl Default for InternedStrings {
             request: "request".into(),
             dest_port: "dest_port".into(),
             pair: "pair".into(),
+            index: "index".into(),
             allow: "allow".into(),
             audit: "audit".into(),
             rule_id: "rule_id".into(),
@@ -274,17 +374,34 @@ impl InternedStrings {
 
 #[cfg(test)]
 mod tests {
+    use proptest::bool::weighted;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::select;
     use serde_json::json;
 
     use super::*;
     use crate::REGO;
+    use crate::data::RuleEntry;
     use crate::input::{Peer, Token};
     use crate::path::CanonicalPath;
+    use crate::path::pattern::PathPattern;
 
     fn instance(modules: &[&str]) -> RegoInstance {
         let by_address = json!({"id": "address", "rank": 0, "methods": {"GET": true}, "prefix": ["/a/"]});
-        let by_token = json!({"id": "token", "rank": 1, "l4": true, "jwt": {"claims": {}}});
-        let port = json!({"cidr": [{"cidr": "10.0.0.0/8", "rules": [by_address]}], "jwt": {"i": [by_token]}});
+        instance_with_rules(modules, &[by_address])
+    }
+
+    /// Returns an instance with a rule `rN` for the prefix `/aN/`, for each `N` below `count`.
+    fn instance_with_prefixes(count: usize) -> RegoInstance {
+        let rule =
+            |n| json!({"id": format!("r{n}"), "rank": n, "methods": {"GET": true}, "prefix": [format!("/a{n}/")]});
+        instance_with_rules(&[REGO], &(0..count).map(rule).collect::<Vec<_>>())
+    }
+
+    fn instance_with_rules(modules: &[&str], by_address: &[serde_json::Value]) -> RegoInstance {
+        let by_token = json!({"id": "token", "rank": 9999, "l4": true, "jwt": {"claims": {}}});
+        let port = json!({"cidr": [{"cidr": "10.0.0.0/8", "rules": by_address}], "jwt": {"i": [by_token]}});
         let data = json!({"nova": {"workloads": {"t/w": {"tenant": "t"}}, "ingress": {"t/w": {"web": port}}}});
         let modules = modules.iter().enumerate().map(|(index, text)| (format!("{index}.rego"), (*text).to_owned()));
         RegoEngine::new(&modules.collect::<Vec<_>>(), &data.to_string()).unwrap().new_instance().unwrap()
@@ -320,6 +437,96 @@ mod tests {
         assert!(instance.decide(&get([10; 4], "/a/1")).unwrap().allow);
         instance.vm.set_max_instructions(140);
         assert!(instance.decide(&get([10; 4], "/a/2")).unwrap().allow);
+    }
+
+    #[test]
+    fn index_skips_other_prefixes() {
+        let mut instance = instance_with_prefixes(100);
+        instance.pair(&get([10; 4], "/")).unwrap();
+
+        instance.vm.set_max_instructions(180);
+        assert_eq!(&*instance.decide(&get([10; 4], "/a99/1")).unwrap().rule_id, "r99");
+        assert!(!instance.decide(&get([10; 4], "/b/1")).unwrap().allow);
+    }
+
+    #[test]
+    fn clients_share_an_index() {
+        let mut instance = instance_with_prefixes(100);
+        instance.pair(&get([10, 0, 0, 1], "/")).unwrap();
+        let weight = instance.cache_weight;
+
+        assert!(instance.pair(&get([10, 0, 0, 2], "/")).unwrap().index.is_some());
+        assert_eq!(instance.cache_weight, weight + PAIR_WEIGHT);
+    }
+
+    #[test]
+    fn skips_index_for_few_large_rules() {
+        let exact: BTreeMap<_, _> = (0..250).map(|n| (format!("/{n}"), true)).collect();
+        let rules = [0, 1].map(|n| json!({"id": format!("r{n}"), "rank": n, "methods": {"GET": true}, "exact": exact}));
+        let mut instance = instance_with_rules(&[REGO], &rules);
+
+        let request = get([10; 4], "/249");
+        assert!(instance.pair(&request).unwrap().index.is_none());
+        assert_eq!(&*instance.decide(&request).unwrap().rule_id, "r0");
+    }
+
+    #[test]
+    fn never_rebuilds_an_index() {
+        let mut instance = instance_with_prefixes(10);
+        instance.cache_weight = MAX_CACHE_WEIGHT;
+        instance.pair(&get([10; 4], "/")).unwrap();
+        assert_eq!(instance.indexed.len(), 1);
+
+        let mut full = instance_with_prefixes(10);
+        full.index_weight = MAX_INDEX_WEIGHT;
+        assert_eq!(&*full.decide(&get([10; 4], "/a9/1")).unwrap().rule_id, "r9");
+        assert!(full.indexed.is_empty());
+    }
+
+    /// Joins up to three segments, from so few choices that paths often overlap.
+    fn path(choices: &[&str]) -> impl Strategy<Value = String> + use<> {
+        let mut choices: Vec<String> = choices.iter().map(ToString::to_string).collect();
+        // Two of these exceed the length of an index key.
+        choices.push("l".repeat(63));
+        vec(select(choices), 0..4).prop_map(|segments| segments.iter().map(|segment| format!("/{segment}")).collect())
+    }
+
+    fn rule() -> impl Strategy<Value = RuleEntry> {
+        let pattern = (path(&["a", "ab", "*"]), select(&["/**", "/", "/a", "/*"][..]));
+        let parts = (vec(pattern, 1..4), select(&["GET", "PUT", "*"][..]), weighted(0.05), any::<bool>());
+        parts.prop_map(|(patterns, method, l4, encoded_slash)| {
+            let mut rule = RuleEntry { l4, encoded_slash, ..RuleEntry::default() };
+            rule.methods.insert(method.to_owned(), true);
+            for (start, end) in patterns {
+                rule.add_path(PathPattern::parse(&(start + end)).unwrap());
+            }
+            rule
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn index_selects_same_rule(
+            rules in vec(rule(), 2..10),
+            paths in vec((path(&["a", "ab", "a%2Fa"]), select(&["/", "/a", "/a;x"][..])), 12),
+        ) {
+            let mut rules: Vec<_> = rules.iter().map(|rule| json!(rule)).collect();
+            for (position, rule) in rules.iter_mut().enumerate() {
+                rule["id"] = json!(format!("r{position}"));
+                rule["credential"] = json!(format!("c{position}"));
+                rule["rank"] = json!(position * 7 % 11);
+            }
+
+            let mut instance = instance_with_rules(&[REGO], &rules);
+            instance.vm.set_execution_timer_config(None);
+            for (start, end) in paths {
+                let request = get([10; 4], &(start + end));
+                prop_assert!(instance.pair(&request).unwrap().index.is_some());
+
+                let linear = instance.execute(DECISION, instance.strings.to_value(&request)).unwrap();
+                prop_assert_eq!(instance.decide_request(&request).unwrap(), linear, "{:?}", request);
+            }
+        }
     }
 
     #[test]
