@@ -4,9 +4,13 @@
 //! `serde_json` would reformat `1.0` and `1e3` and leave U+2028 unescaped, producing different hashes. The parser is
 //! strict: it accepts a single document with no duplicate members and bounded depth. Evaluation later uses the same
 //! canonical text that was hashed.
+//!
+//! The parser writes canonical text as it reads. A tree of all values would take many times the document's size.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::ops::Range;
 
 use thiserror::Error;
 
@@ -16,16 +20,8 @@ pub const MAX_DEPTH: usize = 64;
 /// A JSON value that preserves the source text of its numbers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Json {
-    /// `null`
-    Null,
-    /// `true` or `false`
-    Bool(bool),
-    /// A number, exactly as written.
-    Number(String),
-    /// A string, with escapes decoded.
-    String(String),
-    /// An array, in source order.
-    Array(Vec<Json>),
+    /// The canonical text of any value, including a nested object.
+    Text(String),
     /// An object, with members in canonical order.
     Object(BTreeMap<String, Json>),
 }
@@ -49,8 +45,8 @@ impl Json {
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
         let text = std::str::from_utf8(bytes)
             .map_err(|error| JsonError { message: "invalid UTF-8", offset: error.valid_up_to() })?;
-        let mut parser = Parser { text, offset: 0 };
-        let value = parser.value(0)?;
+        let mut parser = Parser { text, offset: 0, out: String::with_capacity(text.len()) };
+        let value = parser.document()?;
         parser.skip_whitespace();
 
         if parser.offset != text.len() {
@@ -67,23 +63,21 @@ impl Json {
         out
     }
 
+    /// Returns the members of an object, which it splits on first use, or `None` for any other value.
+    pub(crate) fn members(&mut self) -> Option<&mut BTreeMap<String, Self>> {
+        if let Self::Text(text) = self {
+            *self = Self::parse(text.as_bytes()).ok()?;
+        }
+
+        match self {
+            Self::Object(members) => Some(members),
+            Self::Text(_) => None,
+        }
+    }
+
     fn write(&self, out: &mut String) {
         match self {
-            Self::Null => out.push_str("null"),
-            Self::Bool(value) => out.push_str(if *value { "true" } else { "false" }),
-            Self::Number(text) => out.push_str(text),
-            Self::String(text) => write_string(text, out),
-            Self::Array(items) => {
-                out.push('[');
-                for (index, item) in items.iter().enumerate() {
-                    if index > 0 {
-                        out.push(',');
-                    }
-                    item.write(out);
-                }
-
-                out.push(']');
-            }
+            Self::Text(text) => out.push_str(text),
             Self::Object(members) => {
                 out.push('{');
                 for (index, (name, value)) in members.iter().enumerate() {
@@ -136,9 +130,20 @@ fn split_plain(text: &str) -> (&str, &str) {
 struct Parser<'a> {
     text: &'a str,
     offset: usize,
+    /// The canonical text so far.
+    out: String,
 }
 
-impl Parser<'_> {
+/// A member of an object, and its position in the parser's output.
+struct Member<'a> {
+    name: Cow<'a, str>,
+    /// The offset of the name in the input, for errors.
+    input_offset: usize,
+    start: usize,
+    value: Range<usize>,
+}
+
+impl<'a> Parser<'a> {
     fn error(&self, message: &'static str) -> JsonError {
         JsonError { message, offset: self.offset }
     }
@@ -159,7 +164,21 @@ impl Parser<'_> {
         found
     }
 
-    fn value(&mut self, depth: usize) -> Result<Json, JsonError> {
+    fn document(&mut self) -> Result<Json, JsonError> {
+        self.skip_whitespace();
+        if self.peek() != Some(b'{') {
+            self.value(0)?;
+            return Ok(Json::Text(std::mem::take(&mut self.out)));
+        }
+
+        let mut members = BTreeMap::new();
+        for Member { name, value, .. } in self.members(0)? {
+            members.insert(name.into_owned(), Json::Text(self.out[value].to_owned()));
+        }
+        Ok(Json::Object(members))
+    }
+
+    fn value(&mut self, depth: usize) -> Result<(), JsonError> {
         if depth > MAX_DEPTH {
             return Err(self.error("nesting too deep"));
         }
@@ -168,84 +187,110 @@ impl Parser<'_> {
         match self.peek() {
             Some(b'{') => self.object(depth),
             Some(b'[') => self.array(depth),
-            Some(b'"') => self.string().map(Json::String),
+            Some(b'"') => self.string().map(drop),
             Some(b'-' | b'0'..=b'9') => self.number(),
             _ => self.literal(),
         }
     }
 
-    fn literal(&mut self) -> Result<Json, JsonError> {
+    fn literal(&mut self) -> Result<(), JsonError> {
         let rest = &self.text[self.offset..];
-        for (literal, value) in [("null", Json::Null), ("true", Json::Bool(true)), ("false", Json::Bool(false))] {
+        for literal in ["true", "false", "null"] {
             if rest.starts_with(literal) {
                 self.offset += literal.len();
-                return Ok(value);
+                self.out.push_str(literal);
+                return Ok(());
             }
         }
 
         Err(self.error("expected a JSON value"))
     }
 
-    fn object(&mut self, depth: usize) -> Result<Json, JsonError> {
-        self.offset += 1;
-        let mut members = BTreeMap::new();
-        self.skip_whitespace();
+    fn object(&mut self, depth: usize) -> Result<(), JsonError> {
+        self.out.push('{');
+        let start = self.out.len();
+        let members = self.members(depth)?;
 
-        if self.eat(b'}') {
-            return Ok(Json::Object(members));
-        }
-
-        loop {
-            self.skip_whitespace();
-            if self.peek() != Some(b'"') {
-                return Err(self.error("expected a member name"));
-            }
-
-            let name = self.string()?;
-            self.skip_whitespace();
-
-            if !self.eat(b':') {
-                return Err(self.error("expected ':'"));
-            }
-
-            let value = self.value(depth + 1)?;
-            if members.insert(name, value).is_some() {
-                return Err(self.error("duplicate member"));
-            }
-
-            self.skip_whitespace();
-            if self.eat(b'}') {
-                return Ok(Json::Object(members));
-            }
-            if !self.eat(b',') {
-                return Err(self.error("expected ',' or '}'"));
+        if !members.is_sorted_by_key(|member| member.start) {
+            let unsorted = self.out.split_off(start);
+            for (index, member) in members.iter().enumerate() {
+                if index > 0 {
+                    self.out.push(',');
+                }
+                self.out.push_str(&unsorted[member.start - start..member.value.end - start]);
             }
         }
+
+        self.out.push('}');
+        Ok(())
     }
 
-    fn array(&mut self, depth: usize) -> Result<Json, JsonError> {
+    /// Writes the members of an object in source order, and returns them in canonical order.
+    fn members(&mut self, depth: usize) -> Result<Vec<Member<'a>>, JsonError> {
         self.offset += 1;
-        let mut items = Vec::new();
         self.skip_whitespace();
 
-        if self.eat(b']') {
-            return Ok(Json::Array(items));
-        }
-
-        loop {
-            items.push(self.value(depth + 1)?);
+        let mut members = Vec::new();
+        while !self.eat(b'}') {
+            if !members.is_empty() {
+                self.separator(b',', "expected ',' or '}'")?;
+            }
+            members.push(self.member(depth)?);
             self.skip_whitespace();
-
-            if self.eat(b']') {
-                return Ok(Json::Array(items));
-            }
-            if !self.eat(b',') {
-                return Err(self.error("expected ',' or ']'"));
-            }
         }
+
+        members.sort_by(|left, right| left.name.cmp(&right.name));
+        if let Some([_, second]) = members.array_windows().find(|[first, second]| first.name == second.name) {
+            return Err(JsonError { message: "duplicate member", offset: second.input_offset });
+        }
+        Ok(members)
     }
 
-    fn number(&mut self) -> Result<Json, JsonError> {
+    fn member(&mut self, depth: usize) -> Result<Member<'a>, JsonError> {
+        self.skip_whitespace();
+        if self.peek() != Some(b'"') {
+            return Err(self.error("expected a member name"));
+        }
+
+        let input_offset = self.offset;
+        let start = self.out.len();
+        let name = self.string()?;
+        self.skip_whitespace();
+        self.separator(b':', "expected ':'")?;
+
+        let value_start = self.out.len();
+        self.value(depth + 1)?;
+        Ok(Member { name, input_offset, start, value: value_start..self.out.len() })
+    }
+
+    fn array(&mut self, depth: usize) -> Result<(), JsonError> {
+        self.offset += 1;
+        self.out.push('[');
+        self.skip_whitespace();
+
+        let start = self.out.len();
+        while !self.eat(b']') {
+            if self.out.len() > start {
+                self.separator(b',', "expected ',' or ']'")?;
+            }
+            self.value(depth + 1)?;
+            self.skip_whitespace();
+        }
+
+        self.out.push(']');
+        Ok(())
+    }
+
+    fn separator(&mut self, byte: u8, message: &'static str) -> Result<(), JsonError> {
+        if !self.eat(byte) {
+            return Err(self.error(message));
+        }
+
+        self.out.push(char::from(byte));
+        Ok(())
+    }
+
+    fn number(&mut self) -> Result<(), JsonError> {
         let start = self.offset;
         self.eat(b'-');
 
@@ -264,7 +309,8 @@ impl Parser<'_> {
             self.digits()?;
         }
 
-        Ok(Json::Number(self.text[start..self.offset].to_owned()))
+        self.out.push_str(&self.text[start..self.offset]);
+        Ok(())
     }
 
     fn digits(&mut self) -> Result<(), JsonError> {
@@ -275,12 +321,25 @@ impl Parser<'_> {
         if self.offset == start { Err(self.error("expected a digit")) } else { Ok(()) }
     }
 
-    fn string(&mut self) -> Result<String, JsonError> {
+    /// Writes a string, and returns it with its escapes decoded.
+    fn string(&mut self) -> Result<Cow<'a, str>, JsonError> {
+        let start = self.offset;
         self.offset += 1;
         let (plain, _) = split_plain(&self.text[self.offset..]);
         self.offset += plain.len();
 
-        let mut out = plain.to_owned();
+        if self.eat(b'"') {
+            self.out.push_str(&self.text[start..self.offset]);
+            return Ok(Cow::Borrowed(plain));
+        }
+
+        let decoded = self.decode_rest(plain.to_owned())?;
+        write_string(&decoded, &mut self.out);
+        Ok(Cow::Owned(decoded))
+    }
+
+    /// Appends the rest of a string to `out`.
+    fn decode_rest(&mut self, mut out: String) -> Result<String, JsonError> {
         loop {
             let rest = &self.text[self.offset..];
             let char = rest.chars().next().ok_or_else(|| self.error("unterminated string"))?;
@@ -362,17 +421,40 @@ mod tests {
         let truncated = ["", " ", "{", "\"", "nul"];
         let trailing = ["[1,]", "{\"a\":1,}", "{\"a\":1} {\"b\":2}"];
         let duplicates = ["{\"a\":1,\"a\":2}", "{\"a\":1,\"\\u0061\":2}"];
+        let nested = [r#"[{"a":1,"b":2,"a":3}]"#, r#"[{,"a":1}]"#, r#"[{"a":1"b":2}]"#, "[[,1]]", "[[1 2]]"];
 
         let numbers = ["01", "1.", ".5", "+1", "-", "1e", "NaN"];
         let strings = ["'a'", "\"\t\"", "\"\\x\"", "\"\\u12\""];
-        for bad in [&truncated[..], &trailing, &duplicates, &numbers, &strings, &["a: 1", &deep]].concat() {
+        for bad in [&truncated[..], &trailing, &duplicates, &nested, &numbers, &strings, &["a: 1", &deep]].concat() {
             assert!(Json::parse(bad.as_bytes()).is_err(), "{}", &bad[..bad.len().min(40)]);
         }
 
         assert!(Json::parse(b"\"\xff\"").is_err());
     }
 
+    /// Generates a document whose members are in any order. Escaping changes the order of some names.
+    fn document() -> impl Strategy<Value = String> {
+        let string = || "[a!\"\né]{0,2}".prop_map(|text| serde_json::Value::from(text).to_string());
+        prop_oneof![string(), "null|true|false|-?[1-9]"].prop_recursive(4, 32, 4, move |value| {
+            let items = prop::collection::vec(value.clone(), 0..4);
+            let members = prop::collection::btree_map(string(), value, 0..4);
+            let members =
+                members.prop_map(|all| Vec::from_iter(all.iter().map(|(name, value)| format!("{name} : {value}"))));
+            prop_oneof![
+                items.prop_map(|items| format!("[ {} ]", items.join(" , "))),
+                members.prop_shuffle().prop_map(|members| format!("{{ {} }}", members.join(" , "))),
+            ]
+        })
+    }
+
     proptest! {
+        #[test]
+        fn sorts_like_serde_json(text in document()) {
+            let mut expected: serde_json::Value = serde_json::from_str(&text).unwrap();
+            expected.sort_all_objects();
+            prop_assert_eq!(Json::parse(text.as_bytes()).unwrap().to_canonical(), expected.to_string());
+        }
+
         #[test]
         fn canonical_form_round_trips(text in "[\\[\\]{}:,\"a\\\\u0-9e. -]{0,24}|\\PC{0,12}") {
             if let Ok(json) = Json::parse(text.as_bytes()) {
@@ -385,7 +467,8 @@ mod tests {
 
         #[test]
         fn round_trips_any_string(text: String) {
-            let json = Json::String(text);
+            let json = Json::parse(&serde_json::to_vec(&text).unwrap()).unwrap();
+            prop_assert_eq!(serde_json::from_str::<String>(&json.to_canonical()).unwrap(), text);
             prop_assert_eq!(Json::parse(json.to_canonical().as_bytes()), Ok(json));
         }
     }

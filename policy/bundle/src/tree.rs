@@ -18,19 +18,21 @@ pub(super) fn insert_document(
 
     match wrapped {
         Json::Object(members) => merge(root, members, ""),
-        _ => Err(BundleError::Json("data.json".to_owned(), "the document is not an object".to_owned())),
+        Json::Text(_) => Err(BundleError::Json("data.json".to_owned(), "the document is not an object".to_owned())),
     }
 }
 
 fn merge(target: &mut BTreeMap<String, Json>, source: BTreeMap<String, Json>, prefix: &str) -> Result<(), BundleError> {
-    for (name, value) in source {
+    for (name, mut value) in source {
+        let Some(existing) = target.get_mut(&name) else {
+            target.insert(name, value);
+            continue;
+        };
+
         let path = format!("{prefix}/{name}");
-        match (target.get_mut(&name), value) {
-            (None, value) => {
-                target.insert(name, value);
-            }
-            (Some(Json::Object(old)), Json::Object(new)) => merge(old, new, &path)?,
-            (Some(_), _) => return Err(BundleError::DataConflict(path)),
+        match (existing.members(), value.members()) {
+            (Some(old), Some(new)) => merge(old, std::mem::take(new), &path)?,
+            _ => return Err(BundleError::DataConflict(path)),
         }
     }
     Ok(())
@@ -38,7 +40,7 @@ fn merge(target: &mut BTreeMap<String, Json>, source: BTreeMap<String, Json>, pr
 
 /// Rejects data outside the manifest's roots.
 pub(super) fn check_roots(
-    members: &BTreeMap<String, Json>,
+    members: &mut BTreeMap<String, Json>,
     prefix: &str,
     manifest: &Manifest,
 ) -> Result<(), BundleError> {
@@ -48,8 +50,8 @@ pub(super) fn check_roots(
             continue;
         }
 
-        match value {
-            Json::Object(inner) if manifest.is_ancestor_of_root(&path) => check_roots(inner, &path, manifest)?,
+        match value.members() {
+            Some(inner) if manifest.is_ancestor_of_root(&path) => check_roots(inner, &path, manifest)?,
             _ => return Err(BundleError::OutsideRoots(path)),
         }
     }

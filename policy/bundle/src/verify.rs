@@ -58,9 +58,9 @@ impl VerifiedBundle {
         &self.data
     }
 
-    /// Takes the merged data documents and leaves `null`, so that the tree can be freed before another one is built.
+    /// Takes the merged data documents and leaves an empty object, so that they can be freed early.
     pub fn take_data(&mut self) -> Json {
-        std::mem::replace(&mut self.data, Json::Null)
+        std::mem::replace(&mut self.data, Json::Object(BTreeMap::new()))
     }
 
     /// Returns the Rego modules as `(file name, source)`.
@@ -254,7 +254,7 @@ pub(super) fn read_contents(
         tree::insert_document(&mut data, &path, document)?;
     }
 
-    tree::check_roots(&data, "", &manifest)?;
+    tree::check_roots(&mut data, "", &manifest)?;
     let mut sources = Vec::new();
     let mut other_files = BTreeMap::new();
     for (name, content) in files {
