@@ -195,7 +195,7 @@ impl BundleWriter {
             ..NodeData::default()
         };
         for part in self.parts.values() {
-            part.add_to(&mut data);
+            data.merge(part.data.clone());
         }
 
         data

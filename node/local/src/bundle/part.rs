@@ -94,19 +94,6 @@ impl PartSource {
     }
 }
 
-impl Part {
-    /// Adds the data to a bundle's. No two parts have a key in common.
-    pub(super) fn add_to(&self, bundle: &mut NodeData) {
-        let NodeData { egress, ingress, targets, workloads, external_cas, credentials, .. } = self.data.clone();
-        bundle.egress.extend(egress);
-        bundle.ingress.extend(ingress);
-        bundle.targets.extend(targets);
-        bundle.workloads.extend(workloads);
-        bundle.external_cas.extend(external_cas);
-        bundle.credentials.extend(credentials);
-    }
-}
-
 /// Formats diagnostics without their locations, which are in no file.
 pub(super) fn describe(report: &Report) -> Vec<String> {
     report.problems.iter().map(|problem| format!("{}: {}", problem.message, problem.remedy)).collect()

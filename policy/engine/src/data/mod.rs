@@ -77,6 +77,27 @@ impl NodeData {
         names.into_iter().filter_map(|name| self.credentials.get(name))
     }
 
+    /// Adds a separately compiled part of the same node's data.
+    ///
+    /// An entry replaces one with the same key, so parts must not share a subject, or a tenant that has `peers`.
+    pub fn merge(&mut self, part: Self) {
+        // Exhaustive, so that a new table cannot be forgotten.
+        #[rustfmt::skip]
+        let Self {
+            egress, ingress, targets, workloads, peers, external_cas, credentials, revoked_profiles,
+            schema: _, node: _, trust_domain: _, only: _,
+        } = part;
+
+        self.egress.extend(egress);
+        self.ingress.extend(ingress);
+        self.targets.extend(targets);
+        self.workloads.extend(workloads);
+        self.peers.extend(peers);
+        self.external_cas.extend(external_cas);
+        self.credentials.extend(credentials);
+        self.revoked_profiles.extend(revoked_profiles);
+    }
+
     /// Restricts the data to one workload's rules and the credentials they reference, for a dedicated supervisor.
     #[must_use]
     pub fn restrict_to(mut self, workload: &str) -> Self {
