@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use anyhow::ensure;
 use nova_agent::guest::Accel;
 use nova_local::home::Home;
-use nova_proto::local::{ExposedPort, LabelSelector, Labels, PublishedPort, State, WorkloadInfo};
+use nova_proto::local::{ExposedPort, LabelSelector, Labels, PublishedPort, State, Workload, WorkloadInfo};
 use serde::Serialize;
 
 use crate::{lifecycle, output};
@@ -56,6 +56,8 @@ fn parse_filter(text: &str) -> Result<LabelSelector, &'static str> {
 /// An entry of `nova ps --json`.
 #[derive(Serialize)]
 struct Listing<'a> {
+    #[serde(skip)]
+    workload: &'a Workload,
     name: &'a str,
     id: &'a str,
     image: &'a str,
@@ -74,6 +76,8 @@ struct Listing<'a> {
     published: &'a [PublishedPort],
     #[serde(flatten)]
     state: State,
+    /// Whether it has failed after the kernel killed one of its processes for lack of memory.
+    is_oom_killed: bool,
     /// Restarts by its restart policy since it was last started by hand.
     restart_count: u32,
     /// A damaged file, or why its supervisor does not serve it.
@@ -98,11 +102,12 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
     }
 
     output::print(&output::table(["NAME", "IMAGE", "STATUS", "PORTS"], listings.iter().flat_map(Listing::rows)))?;
-    for Listing { name, state, problem, .. } in &listings {
+    for Listing { workload, name, state, is_oom_killed, problem, .. } in &listings {
         match (state, problem) {
             (_, Some(error)) | (State::Failed { error } | State::Exited { error: Some(error), .. }, _) => {
                 output::say(&format!("{name}: {error}"))?;
             }
+            _ if *is_oom_killed => output::say(&output::out_of_memory(workload))?,
             _ => {}
         }
     }
@@ -114,6 +119,7 @@ impl<'a> Listing<'a> {
     fn new(WorkloadInfo { workload, status }: &'a WorkloadInfo) -> Self {
         let syscalls = if workload.guest.record_syscalls { "recorded" } else { "enforced" };
         Self {
+            workload,
             name: &workload.name,
             id: &workload.pod_uid,
             image: &workload.image_name,
@@ -128,6 +134,7 @@ impl<'a> Listing<'a> {
             created_at: workload.created_at,
             exposed: &workload.exposed,
             published: &workload.published,
+            is_oom_killed: status.is_oom_killed,
             restart_count: status.restart_count,
             problem: workload.damage.clone().or_else(|| status.problem.clone()),
             state: status.state.clone(),
@@ -143,6 +150,9 @@ impl<'a> Listing<'a> {
         let ports = published.chain(self.exposed.iter().map(|port| port.port.to_string())).collect();
 
         let mut status = vec![describe(&self.state)];
+        if self.is_oom_killed {
+            status.push("out of memory".to_owned());
+        }
         if self.accel == Some(Accel::Tcg) {
             status.push("emulated".to_owned());
         }

@@ -307,14 +307,13 @@ impl Bind {
 /// Opens nova's programs, its tools and the guest kernel.
 fn open_binds() -> [Bind; 5] {
     let kernel = kernel();
-    let kernel_name = kernel.file_name().unwrap().to_str().unwrap();
     let modules = kernel.ancestors().nth(2).unwrap().join("lib/modules");
 
     [
         Bind::open(&profile_dir(), "bin"),
         Bind::open(&installed("virtiofsd"), "tools/virtiofsd"),
         Bind::open(&installed("vhost-device-vsock"), "tools/vhost-device-vsock"),
-        Bind::open(&kernel, &format!("kernel/boot/{kernel_name}")),
+        Bind::open(kernel.parent().unwrap(), "kernel/boot"),
         Bind::open(&modules, "kernel/lib/modules"),
     ]
 }

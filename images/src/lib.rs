@@ -22,7 +22,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-pub use modules::Machine;
+pub use modules::{Machine, ModuleFormat};
 
 /// UID of `nova-relay` in the guest.
 pub const RELAY_UID: u32 = 64001;
@@ -62,6 +62,7 @@ pub struct ImageSpec {
     pub ping: Option<PathBuf>,
     /// `/lib/modules/<version>` of the guest kernel.
     pub modules: PathBuf,
+    pub module_format: ModuleFormat,
     /// Machine type, which selects the bus drivers to load.
     pub machine: Machine,
     /// Additional modules to include but not load.
@@ -124,7 +125,7 @@ impl ImageSpec {
         let inputs =
             programs.iter().map(|name| self.bin_dir.join(name)).chain(others.into_iter().chain(roots).map(Into::into));
         let version = |path: PathBuf| path.metadata().ok().map(|meta| (meta.ino(), meta.ctime(), meta.ctime_nsec()));
-        let key = format!("{:?} {:?}", self.machine, inputs.map(version).collect::<Vec<_>>());
+        let key = format!("{:?} {:?} {:?}", self.machine, self.module_format, inputs.map(version).collect::<Vec<_>>());
 
         let file = cache_dir.join("lean.cpio");
         let index = cache_dir.join("lean.json");
@@ -147,7 +148,7 @@ impl ImageSpec {
         }
 
         let names = [self.machine.modules(), &CONTAINER_MODULES].concat();
-        let modules = add_modules(&mut archive, &self.modules, &names, MODULE_DIR)?;
+        let modules = add_modules(&mut archive, &self.modules, &names, self.module_format, MODULE_DIR)?;
 
         let mut out = create(&file, 0o644)?;
         archive.write(&mut out).map_err(io_error(&file))?;
@@ -188,8 +189,8 @@ impl ImageSpec {
 
     fn add_modules(&self, archive: &mut cpio::Archive) -> Result<Vec<String>, ImageError> {
         let extra: Vec<&str> = self.extra_modules.iter().map(String::as_str).collect();
-        add_modules(archive, &self.modules, &extra, MODULE_DIR)?;
-        add_modules(archive, &self.modules, self.machine.modules(), MODULE_DIR)
+        add_modules(archive, &self.modules, &extra, self.module_format, MODULE_DIR)?;
+        add_modules(archive, &self.modules, self.machine.modules(), self.module_format, MODULE_DIR)
     }
 }
 
@@ -247,12 +248,15 @@ pub fn add_modules(
     archive: &mut cpio::Archive,
     dir: &Path,
     names: &[&str],
+    format: ModuleFormat,
     dest: &str,
 ) -> Result<Vec<String>, ImageError> {
     let dir = modules::ModuleDir::open(dir)?;
     let mut added = Vec::new();
     for name in names {
-        if let Some(data) = dir.read(name)? {
+        if let Some(mut data) = dir.read(name)? {
+            format.apply(&mut data);
+
             let file = format!("{dest}/{name}.ko");
             archive.file(&file, 0o644, data);
             added.push(format!("/{file}"));

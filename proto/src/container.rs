@@ -219,6 +219,9 @@ pub enum Message {
     Health(bool),
     /// To the host: why the process did not start or was killed. [`Message::Exit`] follows.
     Error(String),
+    /// To the host: the process has failed after the kernel killed it, or another process of the container, for lack of
+    /// memory. [`Message::Exit`] follows.
+    OutOfMemory,
     /// To the host: the exit code, or 128 plus a signal number. Ends the session. For the main process, all output has
     /// been sent and all file systems are synced, so the VM may be killed.
     Exit(u8),
@@ -249,6 +252,7 @@ impl Message {
             Self::Health(is_healthy) => (19, &[u8::from(*is_healthy)]),
             Self::Error(message) => (20, message.as_bytes()),
             Self::Exit(code) => (21, &[*code]),
+            Self::OutOfMemory => (22, &[]),
         };
 
         if payload.len() > MAX_PAYLOAD_LEN {
@@ -279,6 +283,7 @@ impl Message {
             (19, &[health @ (0 | 1)]) => Self::Health(health == 1),
             (20, text) => Self::Error(String::from_utf8(text.to_vec()).map_err(|_| InvalidMessageError)?),
             (21, &[code]) => Self::Exit(code),
+            (22, []) => Self::OutOfMemory,
             _ => return Err(InvalidMessageError),
         };
         Ok(Some((message, HEADER_LEN + payload.len())))
@@ -357,6 +362,7 @@ mod tests {
             Message::Health(true),
             Message::Health(false),
             Message::Error("no such file".into()),
+            Message::OutOfMemory,
             Message::Exit(137),
         ] {
             let bytes = message.encode().unwrap();

@@ -4,7 +4,7 @@
 //! bin/{nova,nova-agent,...} -> ../lib/nova/
 //! lib/nova/{nova,nova-agent,...,virtiofsd,vhost-device-vsock,upgrade.sh}
 //! lib/nova/prestart/nova-init           the hook for Kata guests
-//! lib/nova/kernel/{boot/vmlinuz-VERSION,lib/modules/VERSION}
+//! lib/nova/kernel/{boot/{vmlinuz,config}-VERSION,lib/modules/VERSION}
 //! lib/{systemd/system,sysusers.d,tmpfiles.d}
 //! share/{man,bash-completion,fish,zsh}
 //! share/doc/nova-runtime                the documentation and licences
@@ -143,6 +143,13 @@ fn install_kernel(image: &Path, modules: &Path, root: &Path) -> anyhow::Result<(
             copy(&modules.join(&path), &destination.join(path), 0o644)?;
         }
     }
+
+    // The agent strips the modules only if this file shows that the kernel does not require signatures.
+    let config = format!("config-{}", modules.file_name().unwrap_or_default().display());
+    if image.with_file_name(&config).exists() {
+        copy(&image.with_file_name(&config), &root.join("boot").join(config), 0o644)?;
+    }
+
     copy(image, &root.join("boot").join(image.file_name().unwrap_or_default()), 0o644)
 }
 

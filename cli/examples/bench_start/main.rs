@@ -1,6 +1,6 @@
 //! `cargo xtask bench start`: start-up time, memory per pod, the cost of transparent capture, and how a node scales.
 //!
-//! Each ratio compares two measurements from the same round. The report is Markdown, or JSON with `--json`.
+//! The report is Markdown, or JSON with `--json`.
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "a failed measurement ends the benchmark")]
 
@@ -8,13 +8,16 @@
 #[path = "../../tests/common.rs"]
 mod common;
 mod node;
+#[path = "../../tests/vm_cost.rs"]
+mod vm_cost;
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use clap::Parser;
 use common::{Host, UPSTREAM};
@@ -22,9 +25,14 @@ use nova_testkit::oci::{Layer, busybox};
 use nova_testkit::programs::installed;
 use nova_testkit::wait_until;
 use serde_json::json;
+use vm_cost::{BootCost, DEFAULT_SIZE, guest_ram_mib};
 
 const ISOLATIONS: [&str; 2] = ["microvm", "container"];
 const DOWNLOAD_URL: &str = "http://files.example.com:8000/large";
+/// Time allowed for a VM to report its free memory to the host.
+const REPORTING_PERIOD: Duration = Duration::from_secs(30);
+/// Rounds of the slow measurements that hardly depend on the machine's load.
+const MAX_SLOW_ROUNDS: usize = 2;
 
 #[derive(Parser)]
 struct Args {
@@ -51,10 +59,35 @@ struct Args {
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Case {
+    /// The instructions and waits of a boot
+    Boot,
     /// The costs of one workload
     Workload,
     /// The costs of an empty and of a busy node
     Node,
+}
+
+/// A measurement, with its value in each round.
+struct Row {
+    name: String,
+    /// In ascending order.
+    values: Vec<f64>,
+}
+
+impl Row {
+    fn new(name: impl Into<String>, values: impl IntoIterator<Item = f64>) -> Self {
+        let mut values: Vec<f64> = values.into_iter().collect();
+        values.sort_by(f64::total_cmp);
+        Self { name: name.into(), values }
+    }
+
+    fn median(&self) -> f64 {
+        self.values[self.values.len() / 2]
+    }
+
+    fn range(&self) -> Option<[f64; 2]> {
+        if let [lowest, .., highest] = self.values[..] { Some([lowest, highest]) } else { None }
+    }
 }
 
 fn main() {
@@ -66,12 +99,16 @@ fn main() {
 
     let mut accel = "unused".to_owned();
     let mut results = Vec::new();
-    if args.case != Some(Case::Node) {
+    let is_selected = |case| args.case.is_none_or(|selected| selected == case);
+    if is_selected(Case::Workload) {
         (accel, results) = measure_workload(&args, &host);
         // The next node belongs to another user.
         fs::remove_dir_all("/mnt/user/.local").unwrap();
     }
-    if args.case != Some(Case::Workload) {
+    if is_selected(Case::Boot) {
+        results.extend(measure_boot(&args));
+    }
+    if is_selected(Case::Node) {
         results.extend(node::measure(&args, &host.rootless()));
     }
 
@@ -79,19 +116,19 @@ fn main() {
 }
 
 /// Returns the accelerator and the rows.
-fn measure_workload(args: &Args, host: &Host) -> (String, Vec<(String, f64)>) {
+fn measure_workload(args: &Args, host: &Host) -> (String, Vec<Row>) {
     let image = busybox().layer(Layer::new().program("curl")).write(&host.dir().join("image"));
     let run = |isolation| first_output(&mut host.command(&format!("run --rm --isolation {isolation} {image} echo up")));
     // Starts the node and fills the caches.
     let _ = ISOLATIONS.map(run);
     let accel = host.json("node status --json")["accel"].as_str().unwrap().to_owned();
     let mut qemu = bare_qemu(host, &accel);
-    let starts = rounds(args, "start", || [first_output(&mut qemu), run("microvm"), run("container")]);
+    let starts = rounds(args.rounds, "start", || [first_output(&mut qemu), run("microvm"), run("container")]);
     let mut results = vec![
-        ("bare QEMU boot to first output (s)".to_owned(), median(&starts, |round| round[0])),
-        ("microvm: start to first output (s)".to_owned(), median(&starts, |round| round[1])),
-        ("microvm: start / bare boot (target: at most 2)".to_owned(), median(&starts, |round| round[1] / round[0])),
-        ("container: start to first output (s; target: under 0.5)".to_owned(), median(&starts, |round| round[2])),
+        Row::new("bare QEMU boot to first output (s)", starts.iter().map(|round| round[0])),
+        Row::new("microvm: start to first output (s)", starts.iter().map(|round| round[1])),
+        Row::new("microvm: start / bare boot", starts.iter().map(|round| round[1] / round[0])),
+        Row::new("container: start to first output (s)", starts.iter().map(|round| round[2])),
     ];
 
     serve_large_file(host);
@@ -99,19 +136,27 @@ fn measure_workload(args: &Args, host: &Host) -> (String, Vec<(String, f64)>) {
         host.nova(&format!(
             "run -d --name pod --isolation {isolation} --allow files.example.com:8000 {image} sleep 1d"
         ));
-        results.push((format!("{isolation}: memory of an idle pod (MiB, PSS)"), pod_memory_mib(host)));
+        let is_microvm = isolation == "microvm";
+        if is_microvm {
+            sleep(REPORTING_PERIOD);
+        }
+
+        results.push(Row::new(format!("{isolation}: memory of an idle pod (MiB, PSS)"), [pod_memory_mib(host)]));
+        if is_microvm {
+            results.extend(measure_guest_ram(args, host));
+        }
 
         let download = |options: &str| {
             let curl = format!("curl -s -o /dev/null -w %{{speed_download}} -m {} {options}", args.seconds);
             host.try_nova(&format!("exec pod {curl} {DOWNLOAD_URL}")).stdout.parse::<f64>().unwrap() / 1048576.0
         };
 
-        let rates = rounds(args, isolation, || [download("-p -x 127.0.0.1:15003"), download("")]);
+        let rates = rounds(args.rounds, isolation, || [download("-p -x 127.0.0.1:15003"), download("")]);
         assert!(rates.iter().flatten().all(|rate| *rate > 0.1), "a download failed: {rates:?}");
 
         results.extend([
-            (format!("{isolation}: proxy port (MiB/s)"), median(&rates, |round| round[0])),
-            (format!("{isolation}: captured / proxy port (target: at least 0.6)"), median(&rates, |r| r[1] / r[0])),
+            Row::new(format!("{isolation}: proxy port (MiB/s)"), rates.iter().map(|round| round[0])),
+            Row::new(format!("{isolation}: captured / proxy port"), rates.iter().map(|round| round[1] / round[0])),
         ]);
 
         host.nova("rm --force pod");
@@ -120,32 +165,63 @@ fn measure_workload(args: &Args, host: &Host) -> (String, Vec<(String, f64)>) {
     (accel, results)
 }
 
-fn report(args: &Args, accel: &str, results: &[(String, f64)]) {
+fn measure_guest_ram(args: &Args, host: &Host) -> [Row; 2] {
+    let before = guest_ram_mib();
+    let ratios = rounds(args.rounds.min(MAX_SLOW_ROUNDS), "freed memory", || {
+        // Unlike a large buffer, a file has small pages, which are harder to return.
+        host.nova("exec pod dd if=/dev/zero of=/dev/shm/file bs=1M count=300");
+        host.nova("exec pod rm /dev/shm/file");
+
+        sleep(REPORTING_PERIOD);
+        guest_ram_mib() / before
+    });
+
+    [
+        Row::new("microvm: guest RAM of an idle pod (MiB)", [before]),
+        Row::new("microvm: RAM 30 s after freeing 300 MiB / before", ratios),
+    ]
+}
+
+fn measure_boot(args: &Args) -> [Row; 2] {
+    let costs = rounds(args.rounds.min(MAX_SLOW_ROUNDS), "boot", || BootCost::measure(Path::new("/mnt/bin")));
+    assert!(costs.iter().all(|cost| cost.has_kaslr));
+
+    [
+        Row::new(
+            "KVM settings: instructions to loaded modules (M)",
+            costs.iter().map(|cost| cost.million_instructions),
+        ),
+        Row::new("KVM settings: timed waits in a boot (s)", costs.iter().map(|cost| cost.timed_waits)),
+    ]
+}
+
+fn report(args: &Args, accel: &str, rows: &[Row]) {
     if args.json {
-        let results: serde_json::Map<_, _> = results.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
-        return println!("{:#}", json!({"accel": accel, "rounds": args.rounds, "results": results}));
+        let mut report = json!({"accel": accel, "rounds": args.rounds});
+        for row in rows {
+            report["results"][&row.name] = json!(row.median());
+            report["ranges"][&row.name] = json!(row.range());
+        }
+        return println!("{report:#}");
     }
 
     let date = humantime::format_rfc3339(std::time::SystemTime::now()).to_string();
     let cores = std::thread::available_parallelism().unwrap();
     println!(
-        "- date: {}\n- machine: {cores} cores, accelerator {accel}\n- {} rounds; medians\n",
+        "- date: {}\n- machine: {cores} cores, accelerator {accel}\n- up to {} rounds; medians and ranges\n",
         &date[..10],
         args.rounds
     );
 
-    println!("| {:60} | {:>8} |\n|{:-<62}|{:->10}|", "measurement", "value", "", ":");
-    results.iter().for_each(|(name, value)| println!("| {name:60} | {value:8.2} |"));
+    println!("| {:48} | {:>7} | {:>15} |\n|{:-<50}|{:->9}|{:->17}|", "measurement", "value", "range", "", ":", ":");
+    for row in rows {
+        let range = row.range().map(|[lowest, highest]| format!("{lowest:.2}-{highest:.2}")).unwrap_or_default();
+        println!("| {:48} | {:7.2} | {range:>15} |", row.name, row.median());
+    }
 }
 
-fn rounds<T>(args: &Args, name: &str, mut measure: impl FnMut() -> T) -> Vec<T> {
-    (1..=args.rounds.max(1)).inspect(|round| eprintln!("{name}, round {round}")).map(|_| measure()).collect()
-}
-
-fn median<T>(rounds: &[T], value: impl Fn(&T) -> f64) -> f64 {
-    let mut values: Vec<f64> = rounds.iter().map(value).collect();
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
+fn rounds<T>(count: usize, name: &str, mut measure: impl FnMut() -> T) -> Vec<T> {
+    (1..=count.max(1)).inspect(|round| eprintln!("{name}, round {round}")).map(|_| measure()).collect()
 }
 
 /// Runs `command`, and returns the seconds until it printed the line `up`.
@@ -170,8 +246,9 @@ fn bare_qemu(host: &Host, accel: &str) -> Command {
     archive.write(&mut File::create(&initrd).unwrap()).unwrap();
     let (cpu, clock) = if accel == "kvm" { ("host", "") } else { ("max", "tsc_early_khz=2600000") };
     let mut qemu = Command::new(installed("qemu-system-x86_64"));
-    qemu.args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio", "-m", "512"]);
-    qemu.args(["-machine", "microvm", "-accel", accel, "-cpu", cpu, "-kernel"]).arg(common::kernel());
+    qemu.args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"]);
+    qemu.args(["-m", &DEFAULT_SIZE.memory_mib.to_string()]);
+    qemu.args(["-machine", "microvm,rtc=on", "-accel", accel, "-cpu", cpu, "-kernel"]).arg(common::kernel());
     qemu.arg("-initrd").arg(initrd).stdin(Stdio::null());
     qemu.arg("-append").arg(format!("console=ttyS0 quiet panic=-1 reboot=t {clock} rdinit=/echo -- up"));
     qemu

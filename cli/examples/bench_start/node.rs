@@ -14,7 +14,7 @@ use nova_testkit::wait_for_within;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::common::{Host, TIMEOUT};
-use crate::{Args, median, rounds};
+use crate::{Args, Row, rounds};
 
 const RUN: &str = "run --isolation container --preset pypi";
 const RUNS_PER_ROUND: u32 = 10;
@@ -27,7 +27,7 @@ const SETTLE_PERIOD: Duration = Duration::from_secs(5);
 /// The soft limit of a login session.
 const MAX_OPEN_FILES: u64 = 1024;
 
-pub(crate) fn measure(args: &Args, host: &Host) -> Vec<(String, f64)> {
+pub(crate) fn measure(args: &Args, host: &Host) -> Vec<Row> {
     setrlimit(Resource::Nofile, Rlimit { current: Some(MAX_OPEN_FILES), ..getrlimit(Resource::Nofile) }).unwrap();
     let image = busybox().write(&host.dir().join("busybox"));
     let run = format!("{RUN} --rm {image} true");
@@ -35,10 +35,10 @@ pub(crate) fn measure(args: &Args, host: &Host) -> Vec<(String, f64)> {
 
     let fixtures = processes();
     host.nova(&run);
-    let alone = run_cost(args, host, &run);
+    let alone = Row::new("container: CPU of one run, all processes (s)", run_cost(args, host, &run));
 
     sleep(SETTLE_PERIOD);
-    let wakeups = median(&rounds(args, "idle", || wakeups_per_second(&fixtures)), |rate| *rate);
+    let wakeups = rounds(args.rounds, "idle", || wakeups_per_second(&fixtures));
 
     assert_eq!(start_at_once(host, &image, workloads), workloads);
     let beside_running = run_cost(args, host, &run);
@@ -54,13 +54,14 @@ pub(crate) fn measure(args: &Args, host: &Host) -> Vec<(String, f64)> {
     remove_all(host);
     host.nova("node stop");
 
+    let baseline = alone.median();
     vec![
-        ("container: CPU of one run, all processes (s)".to_owned(), alone),
-        (format!("CPU beside {workloads} running / alone (target: at most 2)"), beside_running / alone),
-        (format!("CPU beside {workloads} exited / alone (target: at most 1.2)"), beside_exited / alone),
-        ("empty node: wakeups per second (target: at most 10)".to_owned(), wakeups),
-        (format!("{burst} simultaneous runs: failures (target: 0)"), (burst - started) as f64),
-        (format!("{burst} simultaneous runs: time until all run (s)"), burst_seconds),
+        alone,
+        Row::new(format!("CPU beside {workloads} running / alone"), beside_running.iter().map(|cost| cost / baseline)),
+        Row::new(format!("CPU beside {workloads} exited / alone"), beside_exited.iter().map(|cost| cost / baseline)),
+        Row::new("empty node: wakeups per second", wakeups),
+        Row::new(format!("{burst} simultaneous runs: failures"), [(burst - started) as f64]),
+        Row::new(format!("{burst} simultaneous runs: time until all run (s)"), [burst_seconds]),
     ]
 }
 
@@ -85,11 +86,11 @@ fn remove_all(host: &Host) {
     host.nova(&format!("rm --force {}", names(host, "ps --all").join(" ")));
 }
 
-/// Returns the CPU seconds that one `run` adds to the node's idle use.
-fn run_cost(args: &Args, host: &Host, run: &str) -> f64 {
+/// Returns the CPU seconds that one `run` adds to the node's idle use, in each round.
+fn run_cost(args: &Args, host: &Host, run: &str) -> Vec<f64> {
     sleep(SETTLE_PERIOD);
 
-    let costs = rounds(args, "CPU of a run", || {
+    rounds(args.rounds, "CPU of a run", || {
         let idle = Usage::measure(|| sleep(IDLE_PERIOD));
         let busy = Usage::measure(|| {
             for _ in 0..RUNS_PER_ROUND {
@@ -98,8 +99,7 @@ fn run_cost(args: &Args, host: &Host, run: &str) -> f64 {
             }
         });
         (busy.cpu - idle.cpu / idle.elapsed * busy.elapsed) / f64::from(RUNS_PER_ROUND)
-    });
-    median(&costs, |cost| *cost)
+    })
 }
 
 /// Times in seconds.

@@ -98,6 +98,8 @@ impl<'a> Runner<'a> {
 
         for RunningService { workload: workload @ Workload { name, .. }, earlier_restarts, .. } in &self.services {
             let status = self.checked_status(workload)?;
+            ensure!(!status.is_oom_killed, "{}", output::out_of_memory(workload));
+
             if let State::Exited { exit_code: code @ 1.., .. } | State::Restarting { exit_code: Some(code @ 1..) } =
                 status.state
             {
@@ -132,7 +134,8 @@ impl<'a> Runner<'a> {
         let workload = service.with_context(|| format!("{key} was not started"))?.workload.clone();
         let name = &workload.name;
         loop {
-            let problem = match (self.checked_status(&workload)?.state, condition) {
+            let status = self.checked_status(&workload)?;
+            let problem = match (status.state, condition) {
                 (State::Exited { error: Some(error), .. }, _) => format!("failed: {error}"),
                 (State::Running { .. } | State::Restarting { .. } | State::Exited { .. }, Condition::Started)
                 | (State::Running { is_healthy: Some(true), .. }, Condition::Healthy)
@@ -147,6 +150,8 @@ impl<'a> Runner<'a> {
                     continue;
                 }
             };
+
+            ensure!(!status.is_oom_killed, "{}", output::out_of_memory(&workload));
             bail!("{name} {problem}; see `nova logs {name}`");
         }
     }
@@ -243,7 +248,7 @@ impl<'a> Runner<'a> {
 
         for RunningService { workload, log, has_ended, .. } in &mut self.services {
             let name = workload.short_name();
-            let state = lifecycle::status(self.home, workload)?.state;
+            let WorkloadStatus { state, is_oom_killed, .. } = lifecycle::status(self.home, workload)?;
 
             for _ in 0..MAX_READS {
                 let Some(lines) = log.read()? else { break };
@@ -263,6 +268,9 @@ impl<'a> Runner<'a> {
                     State::Failed { error } => format!("{name}: failed: {error}"),
                     _ => format!("{name}: stopped"),
                 });
+                if is_oom_killed {
+                    output::note(&output::out_of_memory(workload));
+                }
             }
         }
 

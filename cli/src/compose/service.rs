@@ -130,7 +130,8 @@ impl Service {
                 "secrets" => self.rules.secret = field.items().iter().filter_map(Node::text).collect(),
                 "isolation" => self.settings.guest.runtime = field.parse(args::parse_isolation),
                 "dedicated" => self.settings.is_dedicated = field.boolean() == Some(true),
-                _ => field.report("unknown key; use allow, presets, secrets, isolation or dedicated"),
+                "max_connections" => self.settings.max_connections = field.parse(nova_model::parse_max_connections),
+                _ => field.report("unknown key; use allow, presets, secrets, isolation, dedicated or max_connections"),
             }
         }
     }

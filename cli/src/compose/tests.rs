@@ -159,7 +159,7 @@ services:
     pids_limit: -1
     tty: true
     stdin_open: "true"
-    x-nova: { allow: [db], presets: pypi, isolation: microvm, dedicated: true }
+    x-nova: { allow: [db], presets: pypi, isolation: microvm, dedicated: true, max_connections: 12000 }
 "#;
 
     let plan = plan(&project(&yaml.replace("ENV_FILE", env_file.path().to_str().unwrap())), &[]).unwrap();
@@ -180,6 +180,7 @@ services:
     assert_eq!(guest.runtime, Some(Runtime::Microvm));
     assert_eq!([guest.options.stop_timeout_s, guest.memory_mib, guest.options.millicpus], [60, 1024, 500].map(Some));
     assert_eq!(guest.options.pids_limit, Some(0));
+    assert_eq!(workload.max_connections, Some(12_000));
     assert!(guest.options.read_only && guest.tty && guest.stdin && workload.is_dedicated && !guest.attach);
 
     let published: Vec<_> = workload.published.iter().map(|port| format!("{}>{}", port.listen, port.target)).collect();

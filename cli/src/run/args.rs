@@ -74,6 +74,9 @@ pub(crate) struct RunArgs {
     /// Offer a port to workloads that --allow this one
     #[arg(long, value_name = "PORT[/http|/grpc]", value_parser = parse_exposed)]
     expose: Vec<ExposedPort>,
+    /// Maximum open connections; one client can hold all but 160 [default: 4096]
+    #[arg(long, value_name = "NUMBER", value_parser = nova_model::parse_max_connections)]
+    max_connections: Option<u64>,
 
     /// Set a variable, or pass on nova's own
     #[arg(short, long, value_name = "NAME[=VALUE]", help_heading = "Container")]
@@ -109,10 +112,10 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SECONDS", help_heading = "Container")]
     stop_timeout: Option<u64>,
 
-    /// Memory limit, such as 512m or 2g [default for microVMs: 512m]
+    /// Memory limit, such as 512m or 2g [default for microVMs: 2g]
     #[arg(short, long, value_name = "SIZE", value_parser = parse_memory, help_heading = "Isolation")]
     memory: Option<u64>,
-    /// Number of CPUs, such as 0.5 or 2 [default for microVMs: 1]
+    /// Number of CPUs, such as 0.5 or 2 [default for microVMs: 2]
     #[arg(long, value_name = "NUMBER", value_parser = parse_cpus, help_heading = "Isolation")]
     cpus: Option<u64>,
     /// Maximum processes and threads, or -1 for no limit [default: 4096]
@@ -200,6 +203,7 @@ impl RunArgs {
             guest,
             exposed: self.expose.clone(),
             published: self.publish.clone(),
+            max_connections: self.max_connections,
             is_dedicated: self.dedicated,
             auto_remove: self.rm,
             ..Workload::default()

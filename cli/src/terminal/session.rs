@@ -168,6 +168,7 @@ impl Session<'_> {
                     }
                 }
                 Message::Error(text) => outcome.guest_error = Some(text),
+                Message::OutOfMemory => outcome.guest_error = Some(output::out_of_memory(self.workload)),
                 Message::Exit(code) => {
                     outcome.code = Some(code);
                     return;

@@ -18,7 +18,7 @@ const REALTIME_SIGNALS: (u8, u8) = (34, 64);
 pub struct Launch {
     /// Command and arguments. With an image, they replace its `CMD`.
     pub command: Vec<String>,
-    /// Memory size of the microVM, in MiB.
+    /// Memory size of the microVM, in MiB. A small node lowers the default of an image.
     pub memory_mib: u32,
     /// Additional environment variables for the app.
     pub env: BTreeMap<String, String>,

@@ -45,7 +45,9 @@ pub use self::env::{PLACEHOLDER, classify_secret};
 pub use self::error::ValueError;
 pub use self::health::{HealthCheck, HealthPlan};
 pub use self::launch::{ImageLaunch, Launch, Mount, MountSource, RestartPolicy, parse_signal, parse_volume_name};
-pub use self::limits::Limits;
+pub use self::limits::{
+    Limits, MaxConnectionsError, RESERVED_RELAY_CONNECTIONS, check_max_connections, parse_max_connections,
+};
 pub use self::loopback::LoopbackMap;
 pub use self::port::{
     MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_name, parse_listen_addr, parse_socket_file,

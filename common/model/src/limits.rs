@@ -4,11 +4,20 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use nova_daemon::report::InvalidFieldError;
+use nova_proto::guest::DEFAULT_MAX_CONNECTIONS;
 
 use super::settings::settings;
 
 /// Valid timeouts in milliseconds. A value above one day is assumed to be in the wrong unit.
 const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 1..=86_400_000;
+/// The values of `max_connections` that a workload's owner may choose. The relay holds a few connections of its own,
+/// and reaches a port of the app from Linux's 28,232 ephemeral ports.
+const OWNER_CONNECTIONS_RANGE: RangeInclusive<u64> = 16..=25_000;
+/// The most connections that a relay accepts as its limit.
+const MAX_RELAY_CONNECTIONS: usize = 60_000;
+
+/// Relay connections that are kept free for health checks, presence and trust.
+pub const RESERVED_RELAY_CONNECTIONS: usize = 20;
 
 settings! {
     /// The limits of one endpoint. In control messages, 0 selects the default.
@@ -16,6 +25,10 @@ settings! {
         /// Maximum number of open connections, ingress and egress combined.
         // Bounds the endpoint's share of the node, independently of how many connections its guest can carry.
         max_connections: usize = 4096, "max_connections" in 1..=100_000;
+        /// Number of connections that the guest's relay and link can carry. The node agent sets it if that is more than
+        /// the relay's default.
+        max_relay_connections: Option<usize> = None,
+            "max_relay_connections" in DEFAULT_MAX_CONNECTIONS as u64..=MAX_RELAY_CONNECTIONS as u64;
         /// Maximum number of connections to one external destination. `None` means `max_connections`.
         max_destination_connections: Option<usize> = None, "max_destination_connections" in 1..=1_000_000;
         /// Maximum number of concurrent TLS handshakes.
@@ -68,6 +81,29 @@ impl Limits {
     pub fn destination_connections(&self) -> usize {
         self.max_destination_connections.unwrap_or(self.max_connections)
     }
+
+    /// Returns `max_relay_connections`, or else the relay capacity that `max_connections` needs.
+    pub fn wanted_relay_connections(&self) -> usize {
+        let needed = self.max_connections + RESERVED_RELAY_CONNECTIONS;
+        self.max_relay_connections.unwrap_or(needed.clamp(DEFAULT_MAX_CONNECTIONS, MAX_RELAY_CONNECTIONS))
+    }
+}
+
+/// A workload's owner chose an invalid connection limit.
+#[derive(Debug, thiserror::Error)]
+#[error("write a whole number from {} to {}", OWNER_CONNECTIONS_RANGE.start(), OWNER_CONNECTIONS_RANGE.end())]
+pub struct MaxConnectionsError;
+
+/// Parses the connection limit of a flag or an annotation.
+pub fn parse_max_connections(text: &str) -> Result<u64, MaxConnectionsError> {
+    let limit = text.parse().map_err(|_| MaxConnectionsError)?;
+    check_max_connections(limit)?;
+    Ok(limit)
+}
+
+/// Checks a connection limit that a workload's owner chose.
+pub fn check_max_connections(limit: u64) -> Result<(), MaxConnectionsError> {
+    if OWNER_CONNECTIONS_RANGE.contains(&limit) { Ok(()) } else { Err(MaxConnectionsError) }
 }
 
 #[cfg(test)]

@@ -73,8 +73,10 @@ runc:
   enabled: false
   overhead: {memory: 20Mi}
 
-# Each of these lets the author of a nova pod reach the node, and so bypass the supervisor.
 admission:
+  # The highest nova.io/max-connections that a pod may set, from 4096 (the default for pods) to 25000.
+  maxConnections: 16384
+  # Each of these lets the author of a nova pod reach the node, and so bypass the supervisor.
   allowHostPath: false
   allowHostPID: false
   allowHostIPC: false

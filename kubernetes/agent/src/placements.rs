@@ -83,6 +83,7 @@ fn place(
         // These settings would restart the guest, which cuts off a running pod. They apply to new sandboxes.
         let isolation = if running.dedicated { "dedicated" } else { "shared" };
         spec.isolation = Some(isolation.to_owned());
+        spec.limits.clone_from(&running.spec().limits);
         validator = Validator::new(running.endpoint.workload.spiffe_id.trust_domain());
     }
 

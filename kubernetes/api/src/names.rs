@@ -12,6 +12,8 @@ pub const REQUIRE_PROFILES_LABEL: &str = "nova.io/require-syscall-profiles";
 pub const STRICT_LABEL: &str = "nova.io/strict";
 /// Pod annotation: `shared` (the default) or `dedicated`.
 pub const ISOLATION_ANNOTATION: &str = "nova.io/isolation";
+/// Pod annotation: the maximum number of open connections.
+pub const MAX_CONNECTIONS_ANNOTATION: &str = "nova.io/max-connections";
 /// Pod annotation: a JSON list that adds ports or sets their mode and protocol.
 pub const PORTS_ANNOTATION: &str = "nova.io/ports";
 /// Pod annotation that makes containerd refuse containers that our NRI plugin has not processed.

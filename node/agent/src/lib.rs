@@ -19,7 +19,7 @@
 //! | `guest`, `mux` | Guests, the OCI images that they run, and the emulated vsock muxer |
 //! | `console` | The monitor: a container's standard streams, log and status |
 //! | `launch`, `children` | Sandboxing of child processes, and adopting them after a restart |
-//! | `host` | Programs, kernels and processes of this host |
+//! | `host`, `path_watch` | Programs, kernels and processes of this host; inotify watches |
 //! | `supervisors` | Supervisors managed by the agent |
 //! | `delivery` | Selection of the container Unix socket that supervisors deliver to |
 //! | `syscalls` | Admission and configuration for syscall supervision |
@@ -50,6 +50,7 @@ pub mod load;
 mod log_throttle;
 pub mod mux;
 pub mod net;
+pub mod path_watch;
 mod placement;
 pub mod pods;
 mod replicas;

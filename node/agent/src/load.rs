@@ -110,6 +110,18 @@ endpoints:
     }
 
     #[test]
+    fn only_larger_relay_needs_restart() {
+        let with_limit = |limit: u32| {
+            let text = VALID.replace("    guest:", &format!("    limits: {{max_connections: {limit}}}\n    guest:"));
+            parse("p.yaml", &text, None, None).unwrap().remove(0)
+        };
+
+        for (from, to, expected) in [(4096, 5000, true), (5000, 4096, false), (100, 880, false)] {
+            assert_eq!(with_limit(from).needs_restart(&with_limit(to)), expected, "{from} to {to}");
+        }
+    }
+
+    #[test]
     fn validates_stored_placement() {
         let stored = json!(parse("p.yaml", VALID, None, None).unwrap()[0]);
         for (key, value) in [("pod_uid", "../a"), ("unknown", "a")] {

@@ -45,9 +45,12 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
             enable_wipe_on_free();
             runtime()?.block_on(app::run(*options))?;
         }
-        Command::Mux { socket, guest, host_port } => {
+        Command::Mux { socket, guest, host_port, max_connections } => {
             logging::init()?;
-            return runtime()?.block_on(until_terminated(Mux { socket, guest, host_ports: host_port }.run()));
+            nova_daemon::privileges::raise_file_limit().context("failed to raise the open file limit")?;
+
+            let mux = Mux { socket, guest, host_ports: host_port, max_connections };
+            return runtime()?.block_on(until_terminated(mux.run()));
         }
         Command::Monitor { config } => {
             logging::init()?;

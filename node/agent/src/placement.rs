@@ -73,6 +73,11 @@ impl Placement {
         self.source.0
     }
 
+    /// Borrows the spec that the placement was validated from.
+    pub fn spec(&self) -> &PodSpec {
+        &self.source.0
+    }
+
     /// Returns the pod UID, which is also the name of its directory under the guest root.
     pub fn pod_uid(&self) -> &str {
         self.endpoint.pod_uid.as_str()
@@ -137,10 +142,22 @@ impl Placement {
         self.sandbox.is_some() && self.socket.volumes.iter().any(|volume| volume.is_csi)
     }
 
+    /// Returns whether the spec has a connection limit of its own, even one that equals the default.
+    pub(crate) fn sets_connection_limit(&self) -> bool {
+        self.source.0.limits.contains_key("max_connections") || self.endpoint.limits.max_relay_connections.is_some()
+    }
+
     /// Returns whether changing from `self` to `next` requires rebooting the guest.
     pub(crate) fn needs_restart(&self, next: &Self) -> bool {
         self.boot_settings() != next.boot_settings()
             || (next.boot_token.is_some() && self.boot_token != next.boot_token)
+            || self.needs_larger_relay(next)
+    }
+
+    /// Returns whether `next` needs more connections than the relay and the muxer were started for.
+    fn needs_larger_relay(&self, next: &Self) -> bool {
+        self.guest.runtime != Runtime::External
+            && next.endpoint.limits.wanted_relay_connections() > self.endpoint.limits.wanted_relay_connections()
     }
 
     /// Returns the settings that are fixed while the guest runs: its boot-time configuration, and its supervisor,

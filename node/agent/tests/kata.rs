@@ -41,7 +41,7 @@ async fn starts_containers_only_in_fresh_guest() {
     assert!(matches!(supervisor.next().await.op, Some(Op::Snapshot(snapshot)) if snapshot.endpoints.is_empty()));
 
     let _guest = WaitingInit::start(&path("guest/guest_15079"));
-    let mux = Mux { socket: path("vm/clh.sock"), guest: path("guest"), host_ports: vec![15001] };
+    let mux = Mux { socket: path("vm/clh.sock"), guest: path("guest"), host_ports: vec![15001], max_connections: 1023 };
     tokio::spawn(mux.run());
     let attach_sandbox = |sandbox: &str| {
         let run_dir = path("run");
@@ -51,6 +51,7 @@ async fn starts_containers_only_in_fresh_guest() {
     let attach = attach_sandbox("one");
     let pending = supervisor.next_upsert().await;
     assert_eq!((pending.state(), pending.generation), (State::Pending, 1));
+    assert_eq!(pending.limits, None, "the relay should keep the capacity that the muxer can carry");
     let pod = attach.await.unwrap().unwrap();
     assert_eq!(pod.phase, PodPhase::Pending);
     assert!(path("guest/guest_15080").exists(), "relay should be listening");
@@ -65,6 +66,23 @@ async fn starts_containers_only_in_fresh_guest() {
     assert!(matches!(supervisor.next().await.op, Some(Op::Remove(_))));
     let status = agent.eventually_in_phase("a", PodPhase::Failed).await;
     assert_eq!(status.pods[0].status.failure, Some(FailureReason::VmBootFailed));
+}
+
+#[tokio::test]
+async fn refuses_limit_above_muxer_cap() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().to_owned();
+    FakeShim::with_muxer(&root.join("shims/one"), &root.join("clh.sock"));
+
+    let shims = root.join("shims").display().to_string();
+    let pod = placement("a", "10.64.3.21", "    limits: {max_connections: 881}\n");
+    let agent = Agent::start_with(dir, &[], &pod, &["--guests", "kata", "--kata-shims", &shims]);
+    agent.eventually_in_phase("a", PodPhase::Starting).await;
+
+    let request = AdminRequest::Sandbox { pod_uid: "a".into(), sandbox: "one".into() };
+    let attach = tokio::task::spawn_blocking(move || send_request::<PodStatus>(&root.join("run"), &request));
+    let error = attach.await.unwrap().unwrap_err().to_string();
+    assert!(error.contains("880 or less"), "{error}");
 }
 
 #[tokio::test]

@@ -298,6 +298,7 @@ pub fn pod(workload: &Workload) -> PodSpec {
         pod_uid: workload.pod_uid.clone(),
         workload_ip: address(workload.host_number).to_string(),
         ports: exposed.chain(published).chain(forwarded).collect(),
+        limits: workload.max_connections.iter().map(|&limit| ("max_connections".to_owned(), limit.into())).collect(),
         // Docker signals the app without waiting for its connections.
         drain_timeout_ms: Some(0),
         credentials: workload.secrets.iter().map(|secret| secret.credential.clone()).collect(),

@@ -18,7 +18,12 @@ pub fn status(home: &Home, workload: &Workload) -> WorkloadStatus {
         None if pid_file::is_stopped(home) => State::Stopped,
         None => State::Failed { error: "the node cannot start on a full disk".to_owned() },
     };
-    WorkloadStatus { state, has_started: container.started_at.is_some(), ..WorkloadStatus::default() }
+    WorkloadStatus {
+        state,
+        has_started: container.started_at.is_some(),
+        is_oom_killed: container.is_oom_killed,
+        ..WorkloadStatus::default()
+    }
 }
 
 /// Marks a workload as removed and deletes its writable layer, which needs no free space. The next daemon finishes the

@@ -61,6 +61,7 @@ fn recover(home: &Home, pod_uid: &str, path: &Path, error: &anyhow::Error) -> Wo
         workload.guest = pod.guest.unwrap_or_default();
         workload.is_supervised = pod.image_digest.is_some();
         workload.is_dedicated = pod.isolation.is_some();
+        workload.max_connections = pod.limits.get("max_connections").and_then(serde_json::Value::as_u64);
     }
 
     let path = path.display();

@@ -10,7 +10,8 @@ use crate::ids::BootToken;
 
 /// Default of [`RelaySettings::socket_dir`].
 pub const DEFAULT_SOCKET_DIR: &str = "/run/nova/sockets";
-/// Default of [`RelaySettings::max_connections`].
+/// Default of [`RelaySettings::max_connections`]. It fits every VMM: the vsock muxers of Firecracker and Cloud
+/// Hypervisor close connections beyond 1,023 (`MAX_CONNECTIONS` in their `vsock/unix/mod.rs`).
 pub const DEFAULT_MAX_CONNECTIONS: usize = 900;
 
 /// The relay's link to the host, and its listeners.

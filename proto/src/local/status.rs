@@ -23,6 +23,9 @@ pub struct WorkloadStatus {
     pub generation: u64,
     /// Whether the app of that boot has started. It may have exited since.
     pub has_started: bool,
+    /// Whether that app has failed after the kernel killed one of its processes for lack of memory.
+    #[serde(default)]
+    pub is_oom_killed: bool,
     /// Restarts by its restart policy since it was last started by a client.
     pub restart_count: u32,
     /// Whether its microVM runs without KVM. `None` while it has no microVM.

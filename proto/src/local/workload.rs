@@ -41,6 +41,9 @@ pub struct Workload {
     pub exposed: Vec<ExposedPort>,
     /// Ports on the host.
     pub published: Vec<PublishedPort>,
+    /// Maximum number of open connections in both directions. `None` selects the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_connections: Option<u64>,
     /// Running `nova port-forward` commands. Only the node knows them.
     #[serde(skip)]
     pub forwards: Vec<Forward>,

@@ -22,6 +22,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
 
 use super::config::forwarder_uid;
+use super::container_env::raise_hard_file_limit;
 use super::environment::environment;
 use super::trust::TrustFiles;
 use crate::relay::config::RelayConfig;
@@ -123,6 +124,9 @@ impl Children {
     /// Starts the relay, sends it its configuration and the descriptors opened as root, and waits until it has bound
     /// all its ports.
     pub(crate) async fn start_relay(&mut self, config: &GuestConfig, handover: RelayFds) -> Result<(), StartError> {
+        // Under Kata, the limit is kata-agent's. If it stays too low, the relay logs a warning.
+        let _ = raise_hard_file_limit();
+
         let spawn_error = |source| StartError::Spawn { name: RELAY, source };
         let text = serde_json::to_vec(&RelayConfig::new(config)).map_err(|error| spawn_error(error.into()))?;
         let groups = group_options(config, config.relay_uid);

@@ -18,7 +18,7 @@ const STDIO_LINKS: [(&str, &str); 4] = [
     ("/dev/stdout", "/proc/self/fd/1"),
     ("/dev/stderr", "/proc/self/fd/2"),
 ];
-/// Hard `RLIMIT_NOFILE` for the app. The kernel gives PID 1 only 4,096.
+/// Hard `RLIMIT_NOFILE` for the app and the relay. The kernel gives PID 1 only 4,096.
 const NOFILE_LIMIT: u64 = 512 * 1024;
 
 /// Sets up stdio symlinks, console ownership, resource limits and Ctrl-Alt-Del. `/dev` and `/proc` must be mounted.
@@ -32,11 +32,16 @@ pub(super) fn prepare_container_env(config: &GuestConfig) -> io::Result<()> {
 
     // The app's stdout is the console, and only its owner can reopen it through `/dev/stdout`.
     fchown(io::stdout(), config.app_uid, None)?;
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, soft, hard.max(NOFILE_LIMIT))?;
+    raise_hard_file_limit()?;
 
     // Turn Ctrl-Alt-Del from the VMM into SIGINT, so that the app can shut down before the machine does.
     Ok(set_cad_enabled(false)?)
+}
+
+/// Raises the hard `RLIMIT_NOFILE` that children inherit. Requires `CAP_SYS_RESOURCE`.
+pub(super) fn raise_hard_file_limit() -> nix::Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, soft, hard.max(NOFILE_LIMIT))
 }
 
 /// Image directories, such as `/run/postgresql`, that a mount is about to hide and that the app lacks permission to

@@ -82,6 +82,10 @@ impl Peer {
         stream.address().map(|address| Self { address: Arc::clone(address), epoch: address.epoch() })
     }
 
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.address, &other.address) && self.epoch == other.epoch
+    }
+
     /// Returns whether the address has left its workload, or another connection to it has died.
     pub(super) fn is_retired(&self) -> bool {
         self.epoch != self.address.epoch()

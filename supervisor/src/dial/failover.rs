@@ -25,7 +25,8 @@ use crate::audit::{Record, SkipAction};
 use crate::authz::Permit;
 use crate::endpoint::Endpoint;
 use crate::limits::addresses::{Address, AddressSet, REFRESH_INTERVAL};
-use crate::limits::circuit_breaker::DialAttempt;
+use crate::limits::circuit_breaker::{DestinationPermit, DialAttempt};
+use crate::limits::dial_queue::Ticket;
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 
@@ -45,6 +46,7 @@ struct Dial<'a> {
     /// If set, the addresses are those of this proxy.
     parent: Option<&'a Arc<ParentProxy>>,
     addresses: &'a AddressSet,
+    capacity: Arc<DestinationPermit>,
     record: RefCell<&'a mut Record>,
 }
 
@@ -65,12 +67,15 @@ impl Dialer {
         permit: &Permit,
         caller: &Endpoint,
         selection: &Selection,
+        ticket: Ticket,
         record: &mut Record,
     ) -> DialResult<Stream> {
         let target = permit.target().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         let parent = self.parents.next_hop(target, destination(permit)?.0).parent()?;
 
+        // Capacity comes first, because a pool may cancel the dial until its ticket is granted.
         let state = caller.circuit_breakers.get(&destination_key(permit));
+        let capacity = Arc::new(reserve_destination(&state, caller, ticket).await?);
         let mut attempt = state.begin_attempt().await.inspect_err(|_| {
             tracing::debug!("circuit breaker is open; reporting the failure of an earlier dial");
             record_unusable(&state.addresses, record);
@@ -78,7 +83,7 @@ impl Dialer {
 
         let addresses = &state.addresses;
         let record = RefCell::new(record);
-        let dial = Dial { dialer: self, permit, caller, target, parent, addresses, record };
+        let dial = Dial { dialer: self, permit, caller, target, parent, addresses, capacity, record };
         dial.run(selection, &mut attempt).await.inspect_err(|failure| {
             if failure.is_destination_down() {
                 attempt.record_failure(*failure);
@@ -157,7 +162,6 @@ impl Dial<'_> {
     ) -> DialResult<Stream> {
         record_unusable(self.addresses, &mut self.record.borrow_mut());
         let mut remaining = self.order(addresses, selection);
-        let capacity = Arc::new(reserve_destination(attempt, self.caller).await?);
         let mut handshakes = FuturesUnordered::new();
 
         let mut latest = None;
@@ -176,7 +180,7 @@ impl Dial<'_> {
                 connected = self.connect_next(&mut remaining, stalled), if !remaining.is_empty() => match connected {
                     Ok((tcp, address)) => {
                         attempt.record_success();
-                        let stream = Stream::Dialled(tcp, Arc::clone(&capacity), Arc::clone(&address));
+                        let stream = Stream::Dialled(tcp, Arc::clone(&self.capacity), Arc::clone(&address));
                         if let Some(parent) = self.parent {
                             return self.tunnel(parent, stream, &address).await;
                         }

@@ -44,7 +44,8 @@ use crate::endpoint::services::Alias;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage, HandshakeKind};
 use crate::limits::addresses::Address;
-use crate::limits::circuit_breaker::{DestinationPermit, DialAttempt};
+use crate::limits::circuit_breaker::{Destination, DestinationPermit};
+use crate::limits::dial_queue::Ticket;
 use crate::limits::links::LinkPermit;
 use crate::net::addressing::Addressing;
 use crate::net::dns::Resolver;
@@ -157,17 +158,14 @@ impl Dialer {
         pool
     }
 
-    /// Closes idle connections that have expired, or whose endpoint is draining, gone, or has dials waiting for relay
-    /// capacity.
+    /// Closes idle connections that have expired, whose endpoint is draining or gone, or whose capacity others need.
     pub fn tick(&self) {
         let endpoints = self.endpoints.load();
         self.http1_fallbacks.tick();
 
         self.pools.tick(|pod, generation| {
             endpoints.get(pod).is_some_and(|endpoint| {
-                endpoint.spec().generation == generation
-                    && endpoint.stage() < EndpointStage::Draining
-                    && !endpoint.has_link_waiters()
+                endpoint.spec().generation == generation && endpoint.stage() < EndpointStage::Draining
             })
         });
     }
@@ -181,6 +179,7 @@ impl Dialer {
         endpoint: &Endpoint,
         spec: &EndpointSpec,
         from: Option<SocketAddr>,
+        ticket: Ticket,
     ) -> Result<(GuestStream, LinkPermit), UpstreamDialError> {
         let input = permit.input();
         let matches_endpoint = input.direction() == Direction::Ingress
@@ -190,7 +189,7 @@ impl Dialer {
             _ => return Err(UpstreamDialError::new(Reason::EndpointNotReady)),
         };
 
-        let acquire = endpoint.link_to_guest(from.map(|from| from.ip()));
+        let acquire = endpoint.link_to_guest(from.map(|from| from.ip()), ticket);
         let link = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
         let link = link.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, RELAY_LIMIT))?;
 
@@ -209,7 +208,7 @@ impl Dialer {
         caller: &Endpoint,
         record: &mut Record,
     ) -> Result<Stream, Reason> {
-        let stream = self.connect_selected(permit, caller, &Selection::default(), record).await?;
+        let stream = self.connect_selected(permit, caller, &Selection::default(), Ticket::default(), record).await?;
         drop(stream.address().map(Address::start_call));
         Ok(stream)
     }
@@ -221,10 +220,11 @@ impl Dialer {
         permit: &Permit,
         caller: &Endpoint,
         selection: &Selection,
+        ticket: Ticket,
         record: &mut Record,
     ) -> Result<Stream, Reason> {
         // Boxed, so that a tunnel's task does not keep the large future's memory.
-        let dial = async |record: &mut Record| Box::pin(self.dial(permit, caller, selection, record)).await;
+        let dial = async |record: &mut Record| Box::pin(self.dial(permit, caller, selection, ticket, record)).await;
         let stream = record_dial(record, dial).await?;
         if let Some(address) = stream.address() {
             record.set_dialed_addr(address.addr());
@@ -289,8 +289,12 @@ impl Dialer {
 }
 
 /// Waits until the caller's connection limit for the destination admits another one.
-async fn reserve_destination(attempt: &DialAttempt, caller: &Endpoint) -> Result<DestinationPermit, UpstreamDialError> {
-    let acquire = attempt.acquire_permit(caller.spec().limits.destination_connections());
+async fn reserve_destination(
+    destination: &Arc<Destination>,
+    caller: &Endpoint,
+    ticket: Ticket,
+) -> Result<DestinationPermit, UpstreamDialError> {
+    let acquire = destination.acquire_permit(caller.spec().limits.destination_connections(), ticket);
     let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
     capacity.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))
 }

@@ -165,11 +165,13 @@ impl Http2Connection {
 
     /// Reserves a stream if the connection has capacity.
     pub(super) fn try_reserve(&self) -> Option<StreamReservation> {
-        if !self.is_open() || self.state.active_streams.get() >= self.stream_limit() {
+        // The first check skips a full connection without taking h2's lock.
+        let active = self.state.active_streams.get();
+        if active >= MAX_STREAMS || active >= self.stream_limit() || !self.is_open() {
             return None;
         }
 
-        self.state.active_streams.set(self.state.active_streams.get() + 1);
+        self.state.active_streams.set(active + 1);
         Some(StreamReservation(Rc::clone(&self.state)))
     }
 
@@ -244,9 +246,13 @@ impl Http2Connection {
         !matches!(readiness, Poll::Ready(Err(_)))
     }
 
+    pub(super) fn is_busy(&self) -> bool {
+        self.state.active_streams.get() > 0
+    }
+
     /// Returns whether the connection is busy or was last used within `idle`.
     pub(super) fn is_fresh(&self, idle: Duration) -> bool {
-        self.state.active_streams.get() > 0 || self.state.last_used.get().elapsed() < idle
+        self.is_busy() || self.state.last_used.get().elapsed() < idle
     }
 }
 

@@ -8,6 +8,7 @@ use crate::audit::Record;
 use crate::authz::Permit;
 use crate::endpoint::Endpoint;
 use crate::limits::circuit_breaker::DestinationPermit;
+use crate::limits::dial_queue::Ticket;
 use crate::net::udp::PeerSocket;
 use crate::reason::Reason;
 
@@ -54,8 +55,9 @@ impl Dialer {
 
         // No handshake shows which family works, so prefer the one that usually does.
         addresses.sort_by_key(SocketAddr::is_ipv6);
-        let mut attempt = caller.circuit_breakers.get(&destination_key(permit)).begin_attempt().await?;
-        let capacity = reserve_destination(&attempt, caller).await?;
+        let state = caller.circuit_breakers.get(&destination_key(permit));
+        let capacity = reserve_destination(&state, caller, Ticket::default()).await?;
+        let mut attempt = state.begin_attempt().await?;
         let mut failure = UpstreamDialError::new(Reason::ResolveFailed);
         for addr in addresses {
             let Some(from) = sources.for_destination(addr.ip()) else { continue };

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::quota::SpareDescriptor;
 use super::{Admission, AdmissionError, Endpoint};
+use crate::limits::dial_queue::Ticket;
 use crate::limits::eviction::EvictionHandle;
 use crate::limits::fair_queue::Source;
 use crate::limits::flow::Flow;
@@ -105,18 +106,13 @@ impl Endpoint {
     }
 
     /// Reserves a connection to the app on behalf of `source`. The caller must apply a timeout.
-    pub(crate) async fn link_to_guest(&self, source: Option<IpAddr>) -> LinkPermit {
-        self.links.acquire_to_guest(Source::new(source)).await
+    pub(crate) async fn link_to_guest(&self, source: Option<IpAddr>, ticket: Ticket) -> LinkPermit {
+        self.links.acquire_to_guest(Source::new(source), ticket).await
     }
 
     #[must_use]
     pub(crate) fn link_from_guest(&self) -> LinkPermit {
         self.links.count_from_guest()
-    }
-
-    /// Returns whether callers are waiting for a connection to the app, so that idle ones should be closed.
-    pub(crate) fn has_link_waiters(&self) -> bool {
-        self.links.has_waiters()
     }
 
     /// Returns whether capacity is scarce enough that connections in direction `flow` should close after their response

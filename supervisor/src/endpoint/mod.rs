@@ -129,6 +129,9 @@ impl Endpoint {
 
     /// Creates an endpoint in the `Waiting` stage, with a share of `budget`.
     pub(crate) fn with_budget(budget: &Arc<ConnectionBudget>, spec: EndpointSpec) -> Arc<Self> {
+        let links = LinkLimiter::new(budget);
+        links.configure(&spec);
+
         Arc::new_cyclic(|weak| Self {
             weak: Weak::clone(weak),
             spec: ArcSwap::from_pointee(spec),
@@ -140,7 +143,7 @@ impl Endpoint {
             evictable: Arc::default(),
             handshakes: Arc::default(),
             interceptions: Arc::default(),
-            links: LinkLimiter::new(budget),
+            links,
             pings: Arc::default(),
             accept_limiter: AcceptLimiter::default(),
             to_guest: TokenBucket::default(),
@@ -169,6 +172,7 @@ impl Endpoint {
 
     /// Replaces the spec within the same generation.
     pub fn update(&self, spec: EndpointSpec) {
+        self.links.configure(&spec);
         self.spec.store(Arc::new(spec));
     }
 

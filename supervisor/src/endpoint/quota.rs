@@ -6,8 +6,9 @@
 //!
 //! | Upstream connection | Charged to |
 //! |---|---|
-//! | A client's first | The client's admission, or a spare descriptor once pooled |
+//! | A client's first | The client's admission |
 //! | Any other, or shared (HTTP/2) | A spare descriptor, else the connection budget, else denied |
+//! | Pooled | A spare descriptor, else the shared budget while half of it is free, else closed |
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -68,17 +69,25 @@ impl UpstreamQuota {
 }
 
 impl Lease {
-    /// Moves the charge to a spare descriptor because the connection has become idle.
+    /// Moves the charge to a spare descriptor or the shared budget, because the connection has become idle.
     ///
     /// # Errors
-    /// Returns the lease unchanged if no spare is left. The connection must then be closed.
+    /// Returns the lease unchanged if neither has room. The connection must then be closed.
     pub(crate) fn into_idle(self) -> Result<Self, Self> {
-        let spare = match &self.0 {
+        let endpoint = match &self.0 {
             ChargedTo::Spare(_) => return Ok(self),
-            ChargedTo::Client(quota) => SpareDescriptor::try_acquire(&quota.endpoint),
-            ChargedTo::Budget(endpoint, _) => SpareDescriptor::try_acquire(endpoint),
+            ChargedTo::Budget(endpoint, BudgetPool::Shared) if endpoint.share.may_keep_borrowing() => return Ok(self),
+            ChargedTo::Client(quota) => &quota.endpoint,
+            ChargedTo::Budget(endpoint, _) => endpoint,
         };
-        spare.map(|spare| Self(ChargedTo::Spare(spare))).ok_or(self)
+
+        if let Some(spare) = SpareDescriptor::try_acquire(endpoint) {
+            return Ok(Self(ChargedTo::Spare(spare)));
+        }
+        if endpoint.share.try_borrow() {
+            return Ok(Self(ChargedTo::Budget(Arc::clone(endpoint), BudgetPool::Shared)));
+        }
+        Err(self)
     }
 
     /// Moves the charge from the client to the endpoint, because the connection is multiplexed and may outlive the
@@ -176,6 +185,7 @@ mod tests {
         let others: Vec<_> = (0..3).map(|_| SpareDescriptor::try_acquire(&endpoint).unwrap()).collect();
         assert!(SpareDescriptor::try_acquire(&endpoint).is_none());
 
+        let _clients: Vec<_> = std::iter::from_fn(|| endpoint.try_admit().ok()).collect();
         let second = SharedLease::new(quota.acquire().unwrap());
         assert!(!second.mark_idle());
         assert!(quota.admission_in_use.get(), "without a spare, the lease stays charged to the client");
@@ -189,9 +199,12 @@ mod tests {
         let endpoint = small_endpoint();
         let leases = acquire_all(&UpstreamQuota::new(&endpoint));
         let idle: Vec<_> = leases.into_iter().filter_map(|lease| lease.into_idle().ok()).collect();
-        assert_eq!(idle.len(), 4, "one idle lease per spare descriptor");
+        assert_eq!(idle.len(), 4 + 3, "the spare descriptors and half of the shared pool");
         let clients: Vec<_> = std::iter::from_fn(|| endpoint.try_admit().ok()).collect();
-        assert_eq!(clients.len(), 12);
+        assert_eq!(clients.len(), 12 - 3);
         assert!(UpstreamQuota::new(&endpoint).acquire().is_ok_and(|lease| lease.into_shared().is_err()));
+
+        let kept: Vec<_> = idle.into_iter().filter_map(|lease| lease.into_idle().ok()).collect();
+        assert_eq!(kept.len(), 4, "borrowed leases should be returned once clients need them");
     }
 }

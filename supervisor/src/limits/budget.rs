@@ -10,6 +10,8 @@
 //! '-- 1/8: listeners and everything else
 //! ```
 //!
+//! Idle upstream connections beyond the spares may fill the shared pool up to half.
+//!
 //! Connection memory is tracked separately, with no per-endpoint guarantee.
 //!
 //! An endpoint's limits and rates apply to the node as a whole, so they are divided among the live instances.
@@ -96,6 +98,10 @@ impl ConnectionBudget {
         self.connections / 2 / self.endpoints.load(Ordering::Relaxed).max(1)
     }
 
+    fn borrowable(&self) -> usize {
+        self.connections / 4
+    }
+
     fn shared(&self, guaranteed: usize) -> usize {
         self.connections - guaranteed * self.endpoints.load(Ordering::Relaxed)
     }
@@ -127,6 +133,16 @@ impl EndpointShare {
             return Some(BudgetPool::Guaranteed);
         }
         try_increment(&self.budget.shared_used, self.budget.shared(guaranteed)).then_some(BudgetPool::Shared)
+    }
+
+    /// Reserves a connection of the shared pool for an idle upstream connection, unless half of the pool is in use.
+    pub(crate) fn try_borrow(&self) -> bool {
+        try_increment(&self.budget.shared_used, self.budget.borrowable())
+    }
+
+    /// Returns whether an idle upstream connection may keep its place in the shared pool.
+    pub(crate) fn may_keep_borrowing(&self) -> bool {
+        self.budget.shared_used.load(Ordering::Relaxed) <= self.budget.borrowable()
     }
 
     /// Returns whether this is the only instance serving the endpoint.

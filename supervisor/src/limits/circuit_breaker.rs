@@ -19,9 +19,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nova_daemon::metrics::MetricsSnapshot;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::addresses::{AddressSet, EjectionCounts, UpstreamDialError};
+use super::dial_queue::{ConnectionLimit, DialQueue, Holder, Ticket, Waiter};
+use super::fair_queue::Source;
 use crate::sync::lock;
 
 /// How long a failure applies to other dials: long enough to break a retry storm, short enough for a restarting server.
@@ -53,11 +55,11 @@ pub(crate) struct Destination {
     pub(crate) addresses: AddressSet,
     probe: Arc<Semaphore>,
     state: Mutex<BreakerState>,
+    /// Changed only while `queue` is locked.
     open: AtomicUsize,
     /// The connection limit that the latest dial applied.
     max_open: AtomicUsize,
-    /// Notified when a connection to the destination closes.
-    closed: Notify,
+    queue: Mutex<DialQueue<DestinationPermit>>,
 }
 
 #[derive(Clone, Copy)]
@@ -149,7 +151,7 @@ impl Destination {
             state: Mutex::new(BreakerState::Unknown),
             open: AtomicUsize::new(0),
             max_open: AtomicUsize::new(usize::MAX),
-            closed: Notify::new(),
+            queue: Mutex::default(),
         }
     }
 
@@ -173,9 +175,49 @@ impl Destination {
         }
     }
 
+    /// Reserves a connection to the destination, waiting while `max` are open. The caller must apply a timeout.
+    pub(crate) async fn acquire_permit(self: &Arc<Self>, max: usize, ticket: Ticket) -> DestinationPermit {
+        let granted = {
+            let mut queue = lock(&self.queue);
+            self.max_open.store(max, Ordering::Relaxed);
+            self.admit_waiters(&mut queue);
+            if !self.is_full() {
+                return self.add(&ticket);
+            }
+            queue.enqueue(Source::GUEST, ticket)
+        };
+
+        match granted.await {
+            Ok(permit) => permit,
+            // Unreachable: the queue only drops senders whose receiver is gone.
+            Err(_) => std::future::pending().await,
+        }
+    }
+
     /// Returns whether a dial would have to wait for a connection to close.
     pub(crate) fn is_full(&self) -> bool {
         self.open.load(Ordering::Relaxed) >= self.max_open.load(Ordering::Relaxed)
+    }
+
+    fn admit_waiters(self: &Arc<Self>, queue: &mut DialQueue<DestinationPermit>) {
+        while !self.is_full()
+            && let Some(waiter) = queue.pop_next(|_| true)
+        {
+            self.admit(waiter);
+        }
+    }
+
+    fn admit(self: &Arc<Self>, waiter: Waiter<DestinationPermit>) {
+        if let Err(mut unused) = waiter.sender.send(self.add(&waiter.ticket)) {
+            unused.0 = None;
+            self.open.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    fn add(self: &Arc<Self>, ticket: &Ticket) -> DestinationPermit {
+        ticket.grant(self, Source::GUEST);
+        self.open.fetch_add(1, Ordering::Relaxed);
+        DestinationPermit(Some(Arc::clone(self)))
     }
 
     /// Returns the cached outcome for a dial that has been waiting since `since`, or `None` if it must probe.
@@ -206,33 +248,33 @@ impl Destination {
 }
 
 /// A reservation against the per-destination connection limit, released on drop.
-pub struct DestinationPermit(Arc<Destination>);
+pub struct DestinationPermit(Option<Arc<Destination>>);
 
 impl Drop for DestinationPermit {
     fn drop(&mut self) {
-        self.0.open.fetch_sub(1, Ordering::Release);
-        self.0.closed.notify_one();
+        let Some(destination) = self.0.take() else { return };
+        let mut queue = lock(&destination.queue);
+        destination.open.fetch_sub(1, Ordering::Relaxed);
+
+        if let Some(waiter) = queue.pop_recipient(|_| !destination.is_full()) {
+            destination.admit(waiter);
+        }
+        destination.admit_waiters(&mut queue);
+    }
+}
+
+impl ConnectionLimit for Destination {
+    fn is_contended(&self) -> bool {
+        self.is_full() && lock(&self.queue).has_waiters()
+    }
+
+    fn offer(&self, source: Source, holder: &Holder) -> bool {
+        // The guest is the only source.
+        self.is_full() && lock(&self.queue).offer(source, holder, |_| 0, |_| true)
     }
 }
 
 impl DialAttempt {
-    /// Reserves a connection to the destination, waiting while `max` are open. The caller must apply a timeout.
-    pub(crate) async fn acquire_permit(&self, max: usize) -> DestinationPermit {
-        self.destination.max_open.store(max, Ordering::Relaxed);
-        let increment = |open: usize| (open < max).then_some(open + 1);
-        while self.destination.open.fetch_update(Ordering::Acquire, Ordering::Relaxed, increment).is_err() {
-            // `Notify` stores one permit, so a close just before this wait is not missed.
-            self.destination.closed.notified().await;
-        }
-
-        // Wake the next waiter if capacity remains.
-        if self.destination.open.load(Ordering::Acquire) < max {
-            self.destination.closed.notify_one();
-        }
-
-        DestinationPermit(Arc::clone(&self.destination))
-    }
-
     /// Marks the destination healthy, releasing all waiting dials.
     pub(crate) fn record_success(&mut self) {
         *lock(&self.destination.state) = BreakerState::Healthy(Instant::now());
@@ -271,7 +313,7 @@ mod tests {
     }
 
     fn try_acquire(breakers: &CircuitBreakers, key: &str) -> Option<DestinationPermit> {
-        begin(breakers, key).acquire_permit(3).now_or_never()
+        breakers.get(key).acquire_permit(3, Ticket::default()).now_or_never()
     }
 
     #[test]
@@ -342,8 +384,8 @@ mod tests {
     fn limits_connections_per_destination() {
         let breakers = CircuitBreakers::default();
         let held: Vec<_> = (0..3).map(|_| try_acquire(&breakers, "a:1").unwrap()).collect();
-        let blocked = begin(&breakers, "a:1");
-        let mut acquire = Box::pin(blocked.acquire_permit(3));
+        let blocked = breakers.get("a:1");
+        let mut acquire = Box::pin(blocked.acquire_permit(3, Ticket::default()));
         assert!(acquire.as_mut().now_or_never().is_none());
         assert!(try_acquire(&breakers, "b:1").is_some(), "another destination");
 

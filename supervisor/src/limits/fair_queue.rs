@@ -66,7 +66,7 @@ impl<T> FairQueue<T> {
 
     /// Sends `permit` to the next waiter, or returns it as `Err` if there is none.
     pub(crate) fn grant(&mut self, mut permit: T) -> Result<(), T> {
-        while let Some((_, waiter)) = self.pop_next(|_| true) {
+        while let Some(waiter) = self.pop_next() {
             match waiter.send(permit) {
                 Ok(()) => return Ok(()),
                 Err(returned) => permit = returned,
@@ -75,15 +75,8 @@ impl<T> FairQueue<T> {
         Err(permit)
     }
 
-    /// Removes and returns the next waiter whose source is eligible.
-    pub(super) fn pop_next(&mut self, is_eligible: impl Fn(Source) -> bool) -> Option<(Source, oneshot::Sender<T>)> {
-        for _ in 0..self.rotation.len() {
-            let source = self.rotation.pop_front()?;
-            if !is_eligible(source) {
-                self.rotation.push_back(source);
-                continue;
-            }
-
+    fn pop_next(&mut self) -> Option<oneshot::Sender<T>> {
+        while let Some(source) = self.rotation.pop_front() {
             let mut queue = self.waiters.remove(&source).unwrap_or_default();
             let waiter = std::iter::from_fn(|| queue.pop_front()).find(|waiter| !waiter.is_closed());
 
@@ -92,8 +85,8 @@ impl<T> FairQueue<T> {
                 self.rotation.push_back(source);
             }
 
-            if let Some(waiter) = waiter {
-                return Some((source, waiter));
+            if waiter.is_some() {
+                return waiter;
             }
         }
         None
@@ -102,11 +95,6 @@ impl<T> FairQueue<T> {
     /// Returns whether `source` has a live waiter.
     pub(crate) fn contains(&self, source: Source) -> bool {
         self.waiters.get(&source).into_iter().flatten().any(|waiter| !waiter.is_closed())
-    }
-
-    /// Returns whether there are no live waiters.
-    pub(super) fn is_empty(&self) -> bool {
-        self.waiters.values().flatten().all(oneshot::Sender::is_closed)
     }
 }
 
@@ -149,9 +137,9 @@ pub(crate) mod tests {
             drop(queue.enqueue(source(1)));
         }
 
-        assert!(queue.is_empty() && queue.waiters.values().all(|waiters| waiters.len() == 1));
+        assert!(!queue.contains(source(1)) && queue.waiters.values().all(|waiters| waiters.len() == 1));
         let mut live = [queue.enqueue(source(1))];
-        assert!(!queue.is_empty() && queue.grant(0).is_ok());
+        assert!(queue.contains(source(1)) && queue.grant(0).is_ok());
         assert_eq!(served(&mut live), [0]);
         assert_eq!(queue.grant(7), Err(7));
         assert!(queue.waiters.is_empty() && queue.rotation.is_empty());

@@ -4,6 +4,7 @@ pub(crate) mod addresses;
 pub(crate) mod arrival;
 pub(crate) mod budget;
 pub(crate) mod circuit_breaker;
+pub(crate) mod dial_queue;
 pub(crate) mod dns_cache;
 pub(crate) mod eviction;
 pub(crate) mod fair_queue;

@@ -74,7 +74,7 @@ fn build_image(stage: &Artifacts, initrd: &Path) {
         modules: stage.modules.clone().expect("no guest kernel; run `cargo xtask test --ci`"),
         machine: Machine::Microvm,
         extra_modules: vec!["vsock_loopback".into()],
-        extra_files: Vec::new(),
+        ..ImageSpec::default()
     };
 
     let base = base.build(&initrd.with_extension("base")).unwrap();

@@ -109,7 +109,7 @@ impl fmt::Display for Report {
         self.items.iter().try_for_each(|item| write!(f, "\n{item}"))?;
         if let Some(StartCost { profile, accel, rounds, results }) = &self.cost {
             writeln!(f, "\n### Measurements\n\nFrom this run: {profile} build, {accel}, medians of {rounds} rounds.")?;
-            writeln!(f, "The targets apply to a release build.\n\n| Measurement | Value |\n|---|--:|")?;
+            writeln!(f, "\n| Measurement | Value |\n|---|--:|")?;
             results.iter().try_for_each(|(name, value)| writeln!(f, "| {name} | {value:.2} |"))?;
         }
 

@@ -145,7 +145,7 @@ fn accepts_ordinary_docker_usage() {
     let mounts = "[{volume: v, target: /a/b}, {target: /a}]";
     let guest = format!("guest: {{image: a, command: [sh, -c, \"{script}\", ''], env: {env}, mounts: {mounts}}}");
     let launch = placement_with(&guest).launch.unwrap();
-    assert_eq!((launch.memory_mib, launch.command.len(), launch.env["PEM"].as_str()), (512, 4, "x\ny"));
+    assert_eq!((launch.memory_mib, launch.command.len(), launch.env["PEM"].as_str()), (2048, 4, "x\ny"));
     assert_eq!(launch.image.unwrap().mounts[0].target.to_str(), Some("/a/b"));
 }
 

@@ -25,7 +25,7 @@ const MAX_HOSTNAME_LEN: usize = 64;
 /// Linux's `PID_MAX_LIMIT`.
 const MAX_PIDS: u64 = 1 << 22;
 const DEFAULT_MEMORY_MIB: u32 = 256;
-const DEFAULT_IMAGE_MEMORY_MIB: u32 = 512;
+const DEFAULT_IMAGE_MEMORY_MIB: u32 = 2048;
 const DAY_S: u64 = 86_400;
 
 /// The keys of a `guest` section, with their defaults.

@@ -78,6 +78,14 @@ spec:
       messageExpression: "'the annotation ' + variables.forbidden[0] + ' could bypass the supervisor; remove it'"
     - expression: oldObject == null || size(variables.immutable) == 0
       messageExpression: "'the annotation ' + variables.immutable[0] + ' is immutable; replace the pod to change it'"
+    # Only on creation, so that existing pods can still be updated after the maximum is lowered.
+    - expression: >-
+        oldObject != null || variables.new.all(key, key != 'nova.io/max-connections' ||
+        (variables.new[key].matches('^[0-9]{1,9}$') && int(variables.new[key]) >= 16 &&
+        int(variables.new[key]) <= {{ int .Values.admission.maxConnections }}))
+      message: >-
+        the annotation nova.io/max-connections must be a whole number from 16 to
+        {{ int .Values.admission.maxConnections }}, which is the chart's admission.maxConnections
 {{ include "nova.admissionPolicy" "nova-required-class" }}
 spec:
   matchConstraints:

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use nova_kube_api::names::{self, ISOLATION_ANNOTATION};
+use nova_kube_api::names::{self, ISOLATION_ANNOTATION, MAX_CONNECTIONS_ANNOTATION};
 use nova_model::Placement;
 use nova_model::spec::{PodSpec, Validator};
 
@@ -130,6 +130,12 @@ impl Member {
             ..PodSpec::default()
         };
         sockets.apply(pod, &mut spec).map_err(|error| error.message)?;
+
+        if let Some(text) = pod.annotations.get(MAX_CONNECTIONS_ANNOTATION) {
+            let limit = nova_model::parse_max_connections(text)
+                .map_err(|remedy| format!("the annotation {MAX_CONNECTIONS_ANNOTATION} is invalid; {remedy}"))?;
+            spec.limits.insert("max_connections".to_owned(), limit.into());
+        }
 
         let is_stable = |key: &str| !VOLATILE_LABELS.contains(&key) && !key.starts_with(JOB_LABEL_PREFIX);
         let labels = pod.labels.iter().filter(|(key, _)| is_stable(key));

@@ -86,6 +86,16 @@ fn rejects_contradictory_settings() {
 }
 
 #[test]
+fn annotation_sets_connection_limit() {
+    let with_limit = |text| translate(&json!({"metadata": {"annotations": {"nova.io/max-connections": text}}}), &[]);
+    assert_eq!(with_limit("12000").unwrap().spec.limits["max_connections"], 12_000);
+
+    for text in ["", "15", "25001", "10k"] {
+        assert!(with_limit(text).is_err_and(|error| error.contains("from 16 to 25000")), "{text}");
+    }
+}
+
+#[test]
 fn accepts_any_account_and_label() {
     let labels = json!({format!("{}.example/key", "a".repeat(100)): "", "pod-template-hash": "1"});
     let mut ids = std::collections::BTreeSet::new();

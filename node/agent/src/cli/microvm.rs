@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
-use nova_images::{ImageSpec, Machine};
+use nova_images::{ImageSpec, Machine, ModuleFormat};
 
 use crate::guest::{AccelPolicy, MicrovmOptions, VsockBackend};
 use crate::host;
@@ -80,6 +80,7 @@ impl VmOptions {
             curl: self.curl.exists().then(|| self.curl.clone()),
             ping: self.ping.exists().then(|| self.ping.clone()),
             modules: self.modules()?,
+            module_format: ModuleFormat::for_kernel(&self.kernel()?),
             machine: self.machine,
             extra_modules: Vec::new(),
             extra_files: self.extra_file.clone(),

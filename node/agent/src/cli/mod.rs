@@ -104,6 +104,9 @@ pub enum Command {
         /// Host ports that the guest may dial, one per supervisor instance
         #[arg(long, default_values_t = [link::HOST_PORT, link::HOST_PORT + 1])]
         host_port: Vec<u32>,
+        /// Maximum connections in both directions
+        #[arg(long, value_name = "NUMBER", default_value_t = 1023)]
+        max_connections: usize,
     },
     /// Kill all processes of a user before its UID is reused (internal)
     #[command(hide = true)]

@@ -13,7 +13,7 @@ use nova_daemon::guest::{DialError, GuestStream};
 use nova_daemon::unix::{UnixListener, UnixStream};
 use nova_proto::container::{Message, MessageReader, WindowSize};
 use tokio::io::{ReadHalf, WriteHalf, split};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -27,8 +27,9 @@ use crate::history::now_ms;
 
 /// Time after which a container starts without the client that it waits for, which has probably been killed.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
-/// Delay between attempts to reach a booting guest. It adds to the start time of every container.
-const CONNECT_INTERVAL: Duration = Duration::from_millis(5);
+/// Delay between attempts to reach a booting guest. A new client also causes an attempt, and the agent connects once
+/// the guest is ready, so this delays only boots that fail or that outlive their agent.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay after a failed `accept`, which is usually a lack of descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for clients to take their last messages once the container has exited.
@@ -62,10 +63,10 @@ pub async fn run(path: &Path) -> Result<(), MonitorError> {
     let (attach, attach_rx) = mpsc::channel(1);
     let recorder = Recorder { dir: config.dir.clone(), log: LogWriter::new(&config.dir), status_tx, has_warned: false };
 
-    let sessions = Arc::new(Sessions { config, status, attach });
+    let sessions = Arc::new(Sessions { config, status, attach, accepted: Notify::new() });
     let mut tasks = JoinSet::new();
     let result = tokio::select! {
-        result = run_container(&sessions.config, attach_rx, recorder) => result,
+        result = run_container(&sessions, attach_rx, recorder) => result,
         never = accept_clients(listener, &sessions, &mut tasks) => match never {},
     };
 
@@ -84,6 +85,7 @@ async fn accept_clients(listener: UnixListener, sessions: &Arc<Sessions>, tasks:
             Some(_) = tasks.join_next() => {}
             accepted = listener.accept(), if tasks.len() < MAX_SESSIONS => match accepted {
                 Ok(stream) => {
+                    sessions.accepted.notify_one();
                     tasks.spawn(serve_client(Arc::clone(sessions), stream));
                 }
                 Err(_) => sleep(ACCEPT_RETRY_INTERVAL).await,
@@ -99,10 +101,11 @@ async fn serve_client(sessions: Arc<Sessions>, stream: UnixStream) {
 }
 
 async fn run_container(
-    config: &MonitorConfig,
+    sessions: &Sessions,
     mut attach_rx: mpsc::Receiver<(WindowSize, Client)>,
     mut recorder: Recorder,
 ) -> Result<(), MonitorError> {
+    let config = &sessions.config;
     let attached = match config.wait_for_attach {
         true => timeout(ATTACH_TIMEOUT, attach_rx.recv()).await.ok().flatten(),
         false => None,
@@ -114,11 +117,11 @@ async fn run_container(
     let mut clock_steps = None;
     if config.has_clock {
         clock_steps = Some(ClockSteps::new().map_err(MonitorError::Clock)?);
-        let guest = connect_guest(config).await?;
+        let guest = connect_guest(sessions).await?;
         clock::send(guest).await.map_err(MonitorError::Console)?;
     }
 
-    let guest = connect_guest(config).await?;
+    let guest = connect_guest(sessions).await?;
     let (guest_reader, mut guest_writer) = split(guest);
     Message::Start(size.unwrap_or_default()).write(&mut guest_writer).await.map_err(MonitorError::Console)?;
 
@@ -148,10 +151,12 @@ async fn run_container(
 }
 
 /// Waits for the guest's console. The agent ends the wait if the guest does not boot.
-async fn connect_guest(config: &MonitorConfig) -> Result<GuestStream, MonitorError> {
+async fn connect_guest(sessions: &Sessions) -> Result<GuestStream, MonitorError> {
     loop {
-        match config.open_console().await {
-            Err(DialError::Transport(_) | DialError::Timeout) => sleep(CONNECT_INTERVAL).await,
+        match sessions.config.open_console().await {
+            Err(DialError::Transport(_) | DialError::Timeout) => {
+                let _ = timeout(CONNECT_INTERVAL, sessions.accepted.notified()).await;
+            }
             result => return result.map_err(MonitorError::Refused),
         }
     }
@@ -195,6 +200,7 @@ async fn forward_output(
             Message::Started => recorder.update(|status| status.started_at = status.started_at.or(Some(now_ms()))),
             Message::Health(is_healthy) => recorder.update(|status| status.is_healthy = Some(*is_healthy)),
             Message::Error(text) => recorder.update(|status| status.error = Some(text.clone())),
+            Message::OutOfMemory => recorder.update(|status| status.is_oom_killed = true),
             Message::Exit(code) => return Ok(*code),
             _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the guest sent a host message")),
         };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use nova_daemon::unix::UnixStream;
 use nova_proto::container::{Message, MessageReader, WindowSize};
 use tokio::io::{ReadHalf, WriteHalf, split};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
 
 use super::config::MonitorConfig;
@@ -32,6 +32,8 @@ pub(super) struct Sessions {
     pub(super) status: watch::Receiver<ContainerStatus>,
     /// Hands the first client that attaches to the monitor, which then closes the channel.
     pub(super) attach: mpsc::Sender<(WindowSize, Client)>,
+    /// Notified of each new client.
+    pub(super) accepted: Notify,
 }
 
 impl Sessions {

@@ -67,7 +67,8 @@ impl Accel {
         serde_json::from_slice(&json).ok()
     }
 
-    pub(super) fn qemu_args(self) -> [&'static str; 4] {
+    /// Returns QEMU's arguments for the accelerator and the CPU model.
+    pub fn qemu_args(self) -> [&'static str; 4] {
         match self {
             Self::Kvm => kvm::QEMU_ARGS,
             // The translation cache otherwise grows to 1 GiB per guest.

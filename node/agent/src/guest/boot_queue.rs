@@ -1,7 +1,6 @@
 //! Limits the number of guests that boot at once.
 //!
-//! The processes of a booting guest poll each other with short timeouts. Hundreds of simultaneous boots would spend the
-//! CPU on polling, and then time out together.
+//! Hundreds of simultaneous boots would share the CPU, and then time out together.
 
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -9,15 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::time::timeout;
 
-use super::is_relay_ready;
+use super::wait_for_relay;
 
 /// More than one, because a boot also waits for I/O.
 const BOOTS_PER_CORE: usize = 4;
 /// Time after which a slow or hung boot no longer delays others.
 const TURN_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A first-in, first-out queue of boots.
 #[derive(Debug)]
@@ -44,15 +42,14 @@ impl BootQueue {
 impl BootTurn {
     /// Keeps the turn until the guest reports its relay on `console`, which needs no supervisor.
     pub(crate) async fn hold_until_ready(self, console: PathBuf) {
-        let deadline = Instant::now() + TURN_TIMEOUT;
-        while Instant::now() < deadline && !is_relay_ready(&console).unwrap_or(true) {
-            sleep(POLL_INTERVAL).await;
-        }
+        let _ = timeout(TURN_TIMEOUT, wait_for_relay(&console)).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::Instant;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

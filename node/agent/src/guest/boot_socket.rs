@@ -13,10 +13,9 @@ use std::{fs, io};
 
 use nova_proto::link::RELAY_READY;
 
-use super::{PodDirs, is_relay_ready};
+use super::{PodDirs, wait_for_relay};
 use crate::children::ManagedProcess;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long the guest's driver has almost certainly started, and the console line was lost or garbled.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -59,17 +58,13 @@ impl BootSocket {
     }
 
     async fn wait_and_publish(&self) -> io::Result<()> {
-        let deadline = tokio::time::Instant::now() + READY_TIMEOUT;
-        while !is_relay_ready(&self.console)? {
-            if tokio::time::Instant::now() >= deadline {
-                tracing::warn!(
-                    console = %self.console.display(),
-                    "guest did not print {RELAY_READY:?} within {READY_TIMEOUT:?}, publishing its socket anyway; \
-                     check the console log, and that nova-init is from this release"
-                );
-                break;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+        match tokio::time::timeout(READY_TIMEOUT, wait_for_relay(&self.console)).await {
+            Ok(result) => result?,
+            Err(_) => tracing::warn!(
+                console = %self.console.display(),
+                "guest did not print {RELAY_READY:?} within {READY_TIMEOUT:?}, publishing its socket anyway; \
+                 check the console log, and that nova-init is from this release"
+            ),
         }
 
         fs::rename(&self.hidden, &self.socket)

@@ -12,6 +12,7 @@ use nova_proto::guest::{
 use nova_proto::ids::BootToken;
 use nova_proto::link::SYSCALL_PORT;
 
+use super::capacity::LinkCapacity;
 use super::{BootSpec, GuestError};
 use crate::placement::Placement;
 
@@ -42,6 +43,7 @@ pub struct LinkPorts {
 #[derive(Debug, Clone)]
 pub(crate) struct GuestEnvironment {
     pub link: HostLink,
+    pub capacity: LinkCapacity,
     pub modules: Vec<String>,
     /// Whether `nova-init` is PID 1 of a VM.
     pub is_guest_init: bool,
@@ -144,7 +146,7 @@ fn relay_settings(boot: &BootSpec<'_>, env: &GuestEnvironment) -> Result<RelaySe
         loopback_ports: is_pod.then(|| placement.loopback_ports.clone()),
         socket_dir: DEFAULT_SOCKET_DIR.into(),
         dependencies: dependencies(placement)?,
-        max_connections: DEFAULT_MAX_CONNECTIONS,
+        max_connections: env.capacity.relay_connections(placement).unwrap_or(DEFAULT_MAX_CONNECTIONS),
         capture: is_pod,
     })
 }

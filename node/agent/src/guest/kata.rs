@@ -24,6 +24,7 @@ use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::capacity::{LinkCapacity, check_capped_link};
 use super::config::GuestEnvironment;
 use super::sandbox::{create_export_dir, start_runc};
 use super::service::ServiceGuest;
@@ -105,6 +106,8 @@ impl KataGuests {
         };
 
         if let GuestLocation::Hybrid { socket } = &address {
+            check_capped_link(boot.placement)?;
+
             let pod_socket = boot.dirs.shared.join(&boot.placement.socket_file);
             let ports = [&boot.ports.host[..], boot.ports.syscalls.as_slice()].concat();
             link_muxer(socket, &pod_socket, &ports).map_err(io_error("create supervisor links to", socket))?;
@@ -157,6 +160,10 @@ impl KataGuests {
 fn guest_env(address: &GuestLocation) -> GuestEnvironment {
     GuestEnvironment {
         link: HostLink::Vsock { host_cid: 2 },
+        capacity: match address {
+            GuestLocation::Vsock { .. } => LinkCapacity::Uncapped,
+            GuestLocation::Hybrid { .. } => LinkCapacity::Capped,
+        },
         modules: Vec::new(),
         is_guest_init: false,
         separate_users: true,

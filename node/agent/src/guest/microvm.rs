@@ -16,10 +16,12 @@ use nova_images::{BaseImage, ImageSpec, Machine};
 use nova_proto::guest::HostLink;
 use tokio::sync::{Mutex, OnceCell};
 
-use super::accel::{AccelPolicy, AccelSelector, tsc_khz};
+use super::accel::{AccelPolicy, AccelSelector};
 use super::boot_socket::BootSocket;
+use super::capacity::LinkCapacity;
 use super::config::GuestEnvironment;
 use super::image::DeviceSource;
+use super::vm_config::{VmConfig, VmSize, bus};
 use super::{
     Accel, BootSpec, Guest, GuestError, config_bytes, io_error, off_thread, serial, virtiofs, wait_for_socket,
 };
@@ -34,12 +36,12 @@ const VHOST_VSOCK: &str = "/dev/vhost-vsock";
 const QEMU_SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
 /// The directories of QEMU's modules and firmware, below its installation prefix.
 const QEMU_DIRS: [&str; 5] = ["lib", "share/qemu", "share/qemu-firmware", "share/seabios", "share/qboot"];
-/// Guest memory in MiB if the placement does not specify it.
-const DEFAULT_MEMORY_MIB: u32 = 256;
 /// A lower bound on the memory that the guest kernel reserves.
 const KERNEL_MIB: u64 = 48;
 /// The `microvm` machine has 24 virtio-mmio slots, but a guest hangs at boot if all are used (QEMU 7.2).
 const MAX_DEVICES: usize = 23;
+/// The vsock device and the balloon.
+const FIXED_DEVICES: usize = 2;
 /// Relay startup timeout, in seconds. The VM may be emulated or nested.
 const READY_TIMEOUT_S: u32 = 300;
 
@@ -190,7 +192,8 @@ impl Microvm {
 
         let qemu = boot.launch(super::QEMU, &self.options.self_exe, launch, "qemu.log")?;
         let watcher = serial::watch(&serial, boot.container.is_some());
-        let children = [qemu].into_iter().chain(monitor).chain(backend).chain(helpers).chain([watcher]);
+        let waker = boot.wake_monitor_when_ready(&serial);
+        let children = [qemu].into_iter().chain(monitor).chain(backend).chain(helpers).chain([watcher]).chain(waker);
         Ok(Guest { children: children.collect(), sandbox: None })
     }
 
@@ -246,11 +249,11 @@ impl Microvm {
     /// Starts virtiofsd for each of the container's shares, and describes them and its disks to QEMU.
     async fn storage(&self, boot: &BootSpec<'_>) -> Result<Storage, GuestError> {
         let mut storage = Storage::default();
-        let bus = self.bus();
+        let bus = bus(self.options.machine);
         let devices = boot.container.map_or(&[][..], |container| &container.devices);
-        if devices.len() >= MAX_DEVICES {
-            // The vsock device, the image and the writable layer take three slots.
-            let message = format!("a microVM has at most {} volumes and host mounts", MAX_DEVICES - 3);
+        if FIXED_DEVICES + devices.len() > MAX_DEVICES {
+            // The image and the writable layer take two more slots.
+            let message = format!("a microVM has at most {} volumes and host mounts", MAX_DEVICES - FIXED_DEVICES - 2);
             return Err(GuestError::Placement(format!("{message}: share a common parent directory")));
         }
 
@@ -325,22 +328,15 @@ impl Microvm {
             has_tun: true,
             bin_dir: "/nova".into(),
             ready_timeout_s: READY_TIMEOUT_S,
+            capacity: LinkCapacity::Uncapped,
             supports_half_close: self.options.vsock == VsockBackend::Kernel,
-        }
-    }
-
-    /// Returns the suffix of the names of virtio devices.
-    fn bus(&self) -> &'static str {
-        match self.options.machine {
-            Machine::Microvm => "device",
-            Machine::Q35 => "pci",
         }
     }
 
     /// Returns the QEMU arguments for the vsock device. The kernel device is passed as stdin because the VMM user
     /// cannot open it.
     fn vsock_device(&self, cid: Option<u32>, uplink: &Path) -> Vec<String> {
-        let bus = self.bus();
+        let bus = bus(self.options.machine);
         match cid {
             Some(cid) => vec!["-device".into(), format!("vhost-vsock-{bus},guest-cid={cid},vhostfd=0")],
             None => vec![
@@ -360,44 +356,21 @@ impl Microvm {
         devices: Vec<String>,
         serial: &Path,
     ) -> Vec<String> {
-        let memory = if guest.memory_mib == 0 { DEFAULT_MEMORY_MIB } else { guest.memory_mib };
-        let cpus =
-            guest.image.as_ref().and_then(|image| image.options.millicpus).map_or(1, |milli| milli.div_ceil(1000));
-
-        let machine = match self.options.machine {
-            // Under KVM there is no RTC by default, and the guest kernel waits a second for one.
-            Machine::Microvm => "microvm,rtc=on,memory-backend=mem",
-            Machine::Q35 => "q35,memory-backend=mem",
-        };
+        let size = VmSize::of_guest(guest, accel, VmSize::of_host());
+        let config = VmConfig { machine: self.options.machine, accel, size, module_format: self.image.module_format };
 
         let mut args = vec![self.options.qemu.display().to_string()];
-        args.extend(
-            ["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"].map(String::from),
-        );
         args.extend(["-sandbox", QEMU_SANDBOX].map(String::from));
         args.extend(accel.qemu_args().map(String::from));
-        args.extend(["-smp", &cpus.to_string(), "-machine", machine, "-m"].map(String::from));
-        args.push(memory.to_string());
+        args.extend(config.machine_args());
 
-        // The vhost-user backend maps guest memory, so it must be shared.
-        args.extend(["-object".into(), format!("memory-backend-memfd,id=mem,size={memory}M,share=on")]);
         args.extend(devices);
         args.extend(["-chardev".into(), format!("file,id=console,path={}", escape(serial))]);
         args.extend(["-serial", "chardev:console"].map(String::from));
         args.extend(["-kernel".into(), self.options.kernel.display().to_string()]);
         args.extend(["-initrd".into(), initrd.display().to_string()]);
-        args.extend(["-append".into(), self.kernel_command_line(accel)]);
+        args.extend(["-append".into(), format!("{} -- --config /nova/guest.json", config.kernel_parameters())]);
         args
-    }
-
-    fn kernel_command_line(&self, accel: Accel) -> String {
-        // Under TCG the microvm machine has no reference to calibrate the TSC against, and the kernel hangs.
-        let needs_tsc = matches!((self.options.machine, accel), (Machine::Microvm, Accel::Tcg));
-        // On a busy host the kernel would otherwise reject the TSC, and count timer interrupts, of which many are lost.
-        let clock = if needs_tsc { format!("tsc_early_khz={} tsc=reliable ", tsc_khz()) } else { String::new() };
-        // The emulator does not speculate, and its timers are late on a busy host.
-        let tuning = if accel == Accel::Tcg { "mitigations=off no_timer_check cryptomgr.notests " } else { "" };
-        format!("console=ttyS0 quiet panic=-1 {clock}{tuning}-- --config /nova/guest.json")
     }
 }
 

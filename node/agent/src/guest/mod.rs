@@ -3,6 +3,7 @@
 mod accel;
 mod boot_queue;
 mod boot_socket;
+mod capacity;
 pub(crate) mod config;
 mod image;
 mod kata;
@@ -15,6 +16,7 @@ mod serial;
 mod service;
 mod trust;
 mod virtiofs;
+mod vm_config;
 
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, lchown, symlink};
@@ -24,10 +26,12 @@ use std::{fs, io};
 
 use nova_images::ImageError;
 use nova_kata::shim::{GuestLocation, ShimError};
+use nova_model::Backend;
 use nova_proto::spec::Runtime;
 
 pub(crate) use accel::AccelSelector;
 pub use accel::{Accel, AccelPolicy};
+pub use capacity::CappedLinkError;
 pub(crate) use image::VolumeClaim;
 pub use image::{Container, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits};
 pub use kata::{KataGuests, KataOptions};
@@ -35,17 +39,20 @@ pub use kvm::{KvmError, check_kvm};
 pub use microvm::{Microvm, MicrovmOptions, VsockBackend};
 pub use outcome::Outcome;
 pub use process::ProcessGuests;
-pub(crate) use serial::is_relay_ready;
+pub(crate) use serial::{is_relay_ready, wait_for_relay};
 pub use trust::{EXPORT_DIR, SANDBOX_TRUST_DIR};
+pub use vm_config::{VmConfig, VmSize};
 
 use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
 use crate::console::{self, GuestAddress, MonitorConfig};
 use crate::dirs;
 use crate::launch::{Jail, Launch, Role};
+use crate::path_watch::PathWatch;
 use crate::placement::Placement;
 pub use crate::sandbox::{Sandbox, SandboxKind};
 use boot_socket::BootSocket;
-use config::LinkPorts;
+use capacity::LinkCapacity;
+use config::{GuestEnvironment, LinkPorts};
 use service::ServiceGuest;
 
 /// Timeout for the muxer to create the hybrid socket.
@@ -77,6 +84,8 @@ pub enum GuestError {
     Placement(String),
     #[error("{0}: remove the limit, use a microVM, or start the agent with --container-cgroup")]
     Limit(UnenforceableLimitError),
+    #[error(transparent)]
+    CappedLink(#[from] CappedLinkError),
     #[error("KVM does not work: {0}; fix: {remedy}", remedy = .0.remedy())]
     Kvm(KvmError),
     #[error("cannot start guests: {0} is missing; install it")]
@@ -248,6 +257,32 @@ impl BootSpec<'_> {
         self.launch(MONITOR, self_exe, Launch::with_private_network(command).in_jail(jail), "monitor.log").map(Some)
     }
 
+    /// Starts a task that wakes the container's monitor once it can reach the guest, which reports on `log`.
+    fn wake_monitor_when_ready(&self, log: &Path) -> Option<ManagedProcess> {
+        let dir = self.container?.dir.clone();
+        let socket = self.dirs.shared.join(&self.placement.socket_file);
+        let has_socket = self.cid.is_none();
+        let console_log = log.to_owned();
+
+        let wake = async move {
+            let _ = wait_for_relay(&console_log).await;
+            if has_socket {
+                wait_for_file(&socket).await;
+            }
+
+            // A monitor that does not listen yet reaches the guest at its first attempt.
+            let _ = console::connect(&dir).await;
+            std::future::pending().await
+        };
+
+        Some(ManagedProcess::with_monitor("monitor waker", 0, log, |stop| async move {
+            tokio::select! {
+                never = wake => never,
+                _ = stop => "stopped".to_owned(),
+            }
+        }))
+    }
+
     /// Starts one of the guest's processes, with an empty log.
     fn launch(&self, name: &str, self_exe: &Path, launch: Launch, log: &str) -> Result<ManagedProcess, GuestError> {
         let pods = &self.children.pods;
@@ -286,7 +321,8 @@ impl GuestDriver {
             _ if boot.placement.endpoint.ip.is_ipv6() => Ok(Guest::default()),
             // The pod runs externally, and its relay needs only `guest.json`.
             _ => {
-                process::write_config(boot, ProcessGuests::guest_env("/nova/link"))?;
+                let env = GuestEnvironment { capacity: LinkCapacity::Capped, ..ProcessGuests::guest_env("/nova/link") };
+                process::write_config(boot, env)?;
                 Ok(Guest::default())
             }
         }
@@ -311,6 +347,17 @@ impl GuestDriver {
         match (self, placement.guest.runtime) {
             (Self::Kata(_), Runtime::Microvm) if placement.guest.image.is_none() => Runtime::Kata,
             (_, requested) => requested,
+        }
+    }
+
+    /// Returns the capacity of the link on which [`GuestDriver::start`] has started the pod's guest.
+    pub(crate) fn link_capacity(&self, placement: &Placement, backend: &Backend) -> LinkCapacity {
+        let is_runc = matches!(placement.sandbox, Some(Sandbox { kind: SandboxKind::Runc { .. }, .. }));
+        match self {
+            _ if placement.guest.runtime == Runtime::External => LinkCapacity::Capped,
+            Self::Process(_) | Self::Microvm(_) => LinkCapacity::Uncapped,
+            Self::Kata(_) if is_runc || matches!(backend, Backend::Vsock { .. }) => LinkCapacity::Uncapped,
+            Self::Kata(_) | Self::None => LinkCapacity::Capped,
         }
     }
 
@@ -508,21 +555,22 @@ impl Guest {
 
 /// Waits for `path` to exist, failing if `child` exits or the timeout expires.
 async fn wait_for_socket(path: &Path, child: &ManagedProcess) -> Result<(), GuestError> {
-    let deadline = tokio::time::Instant::now() + MUXER_TIMEOUT;
+    let message = tokio::select! {
+        biased;
+        () = wait_for_file(path) => return Ok(()),
+        exit = child.wait() => explain_exit(child).unwrap_or(exit),
+        () = tokio::time::sleep(MUXER_TIMEOUT) => {
+            format!("timed out waiting for {} to create {}", child.name(), path.display())
+        }
+    };
+    Err(GuestError::Program(message))
+}
+
+async fn wait_for_file(path: &Path) {
+    let mut watch = PathWatch::new(path.parent().unwrap_or(path));
     while !path.exists() {
-        if let Some(message) = explain_exit(child) {
-            return Err(GuestError::Program(message));
-        }
-
-        if tokio::time::Instant::now() > deadline {
-            let message = format!("timed out waiting for {} to create {}", child.name(), path.display());
-            return Err(GuestError::Program(message));
-        }
-
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        watch.changed().await;
     }
-
-    Ok(())
 }
 
 /// Describes the exit of a process, with the last line of its log. Returns `None` while it is running.

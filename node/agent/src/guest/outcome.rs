@@ -11,6 +11,7 @@ use crate::console::ContainerStatus;
 
 /// The kernel's line when nova-init cannot run, for example for lack of memory.
 const PANIC_LINE: &str = "Kernel panic";
+const OUT_OF_MEMORY: &str = "the container ran out of memory: raise guest.memory_mib";
 const TAIL_BYTES: u64 = 64 * 1024;
 const MAX_LINE_CHARS: usize = 400;
 
@@ -32,8 +33,9 @@ impl Outcome {
     /// Reads the outcome from a container's status, or else from the guest's console. `cause` describes the process
     /// that ended, and applies if the guest reported nothing.
     pub(crate) fn read(container: Option<&ContainerStatus>, console: &Path, cause: &str) -> Self {
-        if let Some(ContainerStatus { exit_code: Some(code), error, started_at, .. }) = container {
-            let error = error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+        if let Some(ContainerStatus { exit_code: Some(code), error, started_at, is_oom_killed, .. }) = container {
+            let error = if *is_oom_killed { Some(OUT_OF_MEMORY) } else { error.as_deref() };
+            let error = error.map(|error| format!(": {error}")).unwrap_or_default();
             let message = format!("exited with code {code}{error}");
             return Self { exit_code: Some(*code), message, is_start_error: started_at.is_none() };
         }

@@ -16,10 +16,12 @@ use std::path::{Path, PathBuf};
 use nova_images::{APP_UID, RELAY_UID};
 use nova_proto::guest::HostLink;
 
-use super::config::{GuestEnvironment, LinkPorts};
+use super::capacity::LinkCapacity;
+use super::config::GuestEnvironment;
 use super::image::DeviceSource;
 use super::{BootSpec, Container, Guest, GuestError, config_bytes, io_error, wait_for_socket, write_private};
 use crate::launch::{ContainerMounts, Jail, Launch, Mounts, Role};
+use crate::mux::NON_RELAY_CONNECTIONS;
 
 /// Directory that the launcher populates inside a process guest.
 pub(crate) const GUEST_RUN: &str = "/run/nova";
@@ -50,6 +52,7 @@ impl ProcessGuests {
             has_tun: has_tun(),
             bin_dir: format!("{GUEST_RUN}/bin"),
             ready_timeout_s: super::config::READY_TIMEOUT_S,
+            capacity: LinkCapacity::Uncapped,
             supports_half_close: false,
         }
     }
@@ -69,7 +72,7 @@ impl ProcessGuests {
         write_config(boot, Self::guest_env(&format!("{GUEST_RUN}/link")))?;
 
         let socket = boot.dirs.shared.join(&boot.placement.socket_file);
-        let mux = self.mux(&socket, &link, boot.ports);
+        let mux = self.mux(&socket, &link, boot);
         let mux = if boot.container.is_some() {
             let mut jail = Jail::new(Role::Muxer, boot.vmm_user);
             jail.write(&boot.dirs.shared);
@@ -86,10 +89,8 @@ impl ProcessGuests {
         let init = self.init(private_dir, link, boot.container);
         let guest = boot.launch("guest", &self.self_exe, init, "guest.log")?;
 
-        let children = match monitor {
-            Some(monitor) => vec![guest, monitor, mux],
-            None => vec![guest, mux],
-        };
+        let waker = boot.wake_monitor_when_ready(&boot.dirs.guest_log());
+        let children = [guest].into_iter().chain(monitor).chain([mux]).chain(waker).collect();
         Ok(Guest { children, sandbox: None })
     }
 
@@ -113,11 +114,14 @@ impl ProcessGuests {
         }
     }
 
-    pub(super) fn mux(&self, socket: &Path, link: &Path, ports: &LinkPorts) -> Launch {
+    pub(super) fn mux(&self, socket: &Path, link: &Path, boot: &BootSpec<'_>) -> Launch {
+        let max_connections = boot.placement.endpoint.limits.wanted_relay_connections() + NON_RELAY_CONNECTIONS;
+
         let mut command = vec![self.self_exe.display().to_string(), "mux".into()];
         command.extend(["--socket".into(), socket.display().to_string()]);
         command.extend(["--guest".into(), link.display().to_string()]);
-        for port in ports.host.iter().chain(&ports.syscalls) {
+        command.extend(["--max-connections".into(), max_connections.to_string()]);
+        for port in boot.ports.host.iter().chain(&boot.ports.syscalls) {
             command.extend(["--host-port".into(), port.to_string()]);
         }
         Launch::with_private_network(command)

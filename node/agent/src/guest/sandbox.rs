@@ -44,7 +44,7 @@ pub(super) async fn start_runc(
     let socket = boot.dirs.shared.join(&boot.placement.socket_file);
     let link = private.join("link");
     create_link_dir(&link)?;
-    let mux = programs.mux(&socket, &link, boot.ports).no_symlinks_in(&boot.dirs.shared).in_cgroup(cgroup);
+    let mux = programs.mux(&socket, &link, boot).no_symlinks_in(&boot.dirs.shared).in_cgroup(cgroup);
     let mux = boot.launch("muxer", &programs.self_exe, mux, "mux.log")?;
 
     let guest_link = format!("{GUEST_RUN}/link");

@@ -10,6 +10,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use tokio::time::{Instant, sleep};
 
 use crate::children::ManagedProcess;
+use crate::path_watch::PathWatch;
 
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which the boot of a container's VM has failed. Emulation may be nested.
@@ -24,6 +25,15 @@ pub(crate) fn is_relay_ready(console: &Path) -> io::Result<bool> {
     let mut text = Vec::new();
     File::open(console)?.take(HEAD_BYTES).read_to_end(&mut text)?;
     Ok(String::from_utf8_lossy(&text).contains(RELAY_READY))
+}
+
+/// Waits until [`is_relay_ready`] holds or fails.
+pub(crate) async fn wait_for_relay(console: &Path) -> io::Result<()> {
+    let mut watch = PathWatch::new(console);
+    while !is_relay_ready(console)? {
+        watch.changed().await;
+    }
+    Ok(())
 }
 
 /// Starts a task that bounds the disk space of the log. If `must_boot` is set, it ends when the boot times out, and so

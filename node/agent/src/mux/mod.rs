@@ -9,22 +9,37 @@
 //! sent before the EOF is delivered, and later data from the other side is lost. Connecting to a port without a
 //! listener yields EOF with no reply.
 
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use nova_daemon::unix::{UnixListener, UnixStream};
 use nova_proto::link;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
-use tokio::sync::Semaphore;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, ReadHalf, WriteHalf, split};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::Instant;
 
 use crate::sockets::{self, SocketError};
 
-/// Per-guest connection limit, matching the hybrid vsock muxers of real VMMs.
-const MAX_CONNECTIONS: usize = 1023;
+/// Connections that a guest needs beyond its relay's: console sessions, syscall requests, and those that are closing.
+pub(crate) const NON_RELAY_CONNECTIONS: usize = 256;
+
+/// Time allowed for a listener with a full backlog to make room.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(8);
+const BACKLOG_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for the `CONNECT` line.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const BUFFER_SIZE: usize = 64 * 1024;
+
+thread_local! {
+    /// Shared by all connections, so that an idle one holds no buffer.
+    static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_SIZE]);
+}
 
 /// A muxer between the host and one process guest.
 #[derive(Debug, Clone)]
@@ -35,6 +50,8 @@ pub struct Mux {
     pub guest: PathBuf,
     /// Host ports that the guest may connect to.
     pub host_ports: Vec<u32>,
+    /// Maximum number of connections in both directions. Further ones are closed.
+    pub max_connections: usize,
 }
 
 impl Mux {
@@ -44,19 +61,23 @@ impl Mux {
     /// Fails if a socket cannot be bound.
     pub async fn run(self) -> Result<(), SocketError> {
         let mux = Arc::new(self);
-        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let permits = Arc::new(Semaphore::new(mux.max_connections.min(Semaphore::MAX_PERMITS)));
         let mut tasks = tokio::task::JoinSet::new();
         for port in &mux.host_ports {
             // The socket is world-writable because the relay runs as another user. The directory is private to the
             // guest.
             let listener = listen_in_guest(&mux.guest.join(format!("host_{port}")))?;
             let target = PathBuf::from(format!("{}_{port}", mux.socket.display()));
-            let forward = move |stream| forward_from_guest(stream, target.clone());
+            let connector = Connector::default();
+            let forward = move |stream| forward_from_guest(stream, target.clone(), connector.clone());
             tasks.spawn(accept(listener, Arc::clone(&permits), forward));
         }
 
         let listener = sockets::listen(&mux.socket, 0o660, None)?;
-        tasks.spawn(accept(listener, permits, move |stream| forward_from_host(stream, mux.guest.clone())));
+        let connector = Connector::default();
+        let forward = move |stream| forward_from_host(stream, mux.guest.clone(), connector.clone());
+        tasks.spawn(accept(listener, permits, forward));
+
         while tasks.join_next().await.is_some() {}
         Ok(())
     }
@@ -93,17 +114,43 @@ where
     }
 }
 
-async fn forward_from_guest(stream: UnixStream, target: PathBuf) {
-    if let Ok(host) = UnixStream::connect(&target).await {
+async fn forward_from_guest(stream: UnixStream, target: PathBuf, connector: Connector) {
+    if let Ok(host) = connector.connect(&target).await {
         copy(stream, host).await;
     }
 }
 
-async fn forward_from_host(mut stream: UnixStream, guest: PathBuf) {
+async fn forward_from_host(mut stream: UnixStream, guest: PathBuf, connector: Connector) {
     let Ok(Some(port)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_connect(&mut stream)).await else { return };
-    let Ok(guest_stream) = UnixStream::connect(guest.join(format!("guest_{port}"))).await else { return };
+    let Ok(guest_stream) = connector.connect(&guest.join(format!("guest_{port}"))).await else { return };
     if stream.write_all(format!("OK {port}\n").as_bytes()).await.is_ok() {
         copy(stream, guest_stream).await;
+    }
+}
+
+/// Connects to Unix sockets, and retries while a burst has filled their backlog.
+#[derive(Clone, Default)]
+struct Connector {
+    /// Held by the one connection that retries, so that thousands do not poll at once.
+    retry_lock: Arc<Mutex<()>>,
+}
+
+impl Connector {
+    async fn connect(&self, path: &Path) -> io::Result<UnixStream> {
+        let deadline = Instant::now() + BACKLOG_TIMEOUT;
+        let mut turn = None;
+        loop {
+            match UnixStream::connect(path).await {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && Instant::now() < deadline => {}
+                result => return result,
+            }
+
+            if turn.is_none() {
+                turn = Some(self.retry_lock.lock().await);
+            } else {
+                tokio::time::sleep(BACKLOG_RETRY_INTERVAL).await;
+            }
+        }
     }
 }
 
@@ -134,13 +181,33 @@ async fn copy(left: UnixStream, right: UnixStream) {
 }
 
 async fn copy_until_eof(mut from: ReadHalf<UnixStream>, mut to: WriteHalf<UnixStream>) {
-    let mut buffer = vec![0; BUFFER_SIZE];
-    while let Ok(count) = from.read(&mut buffer).await {
-        let Some(chunk) = buffer.get(..count).filter(|chunk| !chunk.is_empty()) else { return };
-        if to.write_all(chunk).await.is_err() {
+    while let Ok(Some(unsent)) = poll_fn(|cx| poll_forward(cx, &mut from, &mut to)).await {
+        if to.write_all(&unsent).await.is_err() {
             return;
         }
     }
+}
+
+/// Forwards one chunk. Returns the bytes that could not be written at once, or `None` at EOF.
+fn poll_forward(
+    cx: &mut Context<'_>,
+    from: &mut ReadHalf<UnixStream>,
+    to: &mut WriteHalf<UnixStream>,
+) -> Poll<io::Result<Option<Vec<u8>>>> {
+    READ_BUFFER.with_borrow_mut(|buffer| {
+        let mut chunk = ReadBuf::new(buffer);
+        ready!(Pin::new(from).poll_read(cx, &mut chunk))?;
+        if chunk.filled().is_empty() {
+            return Poll::Ready(Ok(None));
+        }
+
+        let sent = match Pin::new(to).poll_write(cx, chunk.filled())? {
+            Poll::Ready(sent) => sent,
+            Poll::Pending => 0,
+        };
+        let (_, unsent) = chunk.filled().split_at(sent);
+        Poll::Ready(Ok(Some(unsent.to_vec())))
+    })
 }
 
 #[cfg(test)]

@@ -15,8 +15,12 @@ impl TestMux {
         std::fs::create_dir(dir.path().join("pod")).unwrap();
         std::fs::create_dir(dir.path().join("guest")).unwrap();
 
-        let mux =
-            Mux { socket: dir.path().join("pod/v.sock"), guest: dir.path().join("guest"), host_ports: vec![15001] };
+        let mux = Mux {
+            socket: dir.path().join("pod/v.sock"),
+            guest: dir.path().join("guest"),
+            host_ports: vec![15001],
+            max_connections: 1023,
+        };
         let task = tokio::spawn(async move { mux.run().await.unwrap() });
         while UnixStream::connect(dir.path().join("pod/v.sock")).await.is_err() {
             tokio::task::yield_now().await;

@@ -188,7 +188,7 @@ impl Node {
         }
 
         let socket = self.delivery.resolve(placement);
-        self.table.upsert(endpoint(placement, generation, &token.0, *published_state, &backend, socket.as_ref()));
+        self.table.upsert(endpoint(placement, generation, &token.0, *published_state, self, socket.as_ref()));
         self.history.record(&pod_uid, generation, Step::Adopted, guest.describe_pids());
         lock(&self.adopted).insert(pod_uid, adopted);
     }

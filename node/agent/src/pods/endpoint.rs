@@ -9,24 +9,30 @@ use nova_proto::control::{self, HybridVsock, State, UdsCarrier};
 use nova_proto::spec::Runtime;
 use serde_json::Value;
 
+use super::Node;
 use crate::delivery::SocketStatus;
 use crate::placement::Placement;
 
 /// Builds the endpoint message for one boot of `placement`. The app is reached through its host `socket` if it has one,
-/// and through `backend` otherwise.
+/// and through its guest otherwise.
 pub(super) fn endpoint(
     placement: &Placement,
     generation: u64,
     token: &[u8; 16],
     state: State,
-    backend: &Backend,
+    node: &Node,
     socket: Option<&SocketStatus>,
 ) -> control::Endpoint {
     let endpoint = &placement.endpoint;
     let isolation = if placement.dedicated { "dedicated" } else { "shared" };
+
+    let backend = node.backend(placement);
+    let capacity = node.driver(placement).link_capacity(placement, &backend);
+    let limits = Limits { max_relay_connections: capacity.relay_connections(placement), ..endpoint.limits };
+
     let backend = match socket.and_then(SocketStatus::file) {
         Some(file) => WireBackend::Uds(UdsCarrier { file }),
-        None => wire_backend(backend),
+        None => wire_backend(&backend),
     };
 
     // A container without a usable socket falls back to a relay. Omit its request, or supervisors would treat it as a
@@ -47,7 +53,7 @@ pub(super) fn endpoint(
         ports: endpoint.workload.ports.iter().map(|entry| port(entry, &endpoint.health)).collect(),
         isolation: isolation.to_owned(),
         state: state as i32,
-        limits: if endpoint.limits == Limits::default() { None } else { Some(limits(&endpoint.limits)) },
+        limits: if limits == Limits::default() { None } else { Some(wire_limits(&limits)) },
         dependencies: endpoint.dependencies.iter().map(dependency).collect(),
         credentials: endpoint.credentials.iter().cloned().collect(),
         boot_token: token.to_vec(),
@@ -128,7 +134,7 @@ fn dependency(dependency: &Dependency) -> control::Dependency {
 }
 
 /// Converts limits through JSON. Their keys match the message fields, which a test verifies.
-fn limits(limits: &Limits) -> control::Limits {
+fn wire_limits(limits: &Limits) -> control::Limits {
     serde_json::from_value(Value::Object(limits.overrides())).unwrap_or_default()
 }
 
@@ -148,7 +154,7 @@ mod tests {
             let is_set = [Value::from(2048), Value::from(true)].iter().any(|value| all.set(key, value).is_ok());
             assert!(is_set, "{key}");
         }
-        assert_eq!(serde_json::to_value(limits(&all)).unwrap(), Value::Object(all.overrides()));
+        assert_eq!(serde_json::to_value(wire_limits(&all)).unwrap(), Value::Object(all.overrides()));
         assert_eq!(all.overrides().len(), Limits::KEYS.len());
     }
 }

@@ -8,6 +8,7 @@ use anyhow::{anyhow, ensure};
 use nova_agent::guest::GuestDriver;
 use nova_proto::local::{Create, Created, Error, ErrorCode, EventKind, Notes, POD_UID_BYTES, Workload};
 use nova_proto::spec::Runtime;
+use rustix::process::{Resource, getrlimit};
 
 use super::node::{Node, blocking, failed_precondition, internal, invalid, placement};
 use super::{inputs, remove};
@@ -19,6 +20,7 @@ use crate::{bundle, names, ports, profile, records, rules, volume};
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
     node.defer_if_stopping().await;
     validate(&request).map_err(invalid)?;
+    check_file_limit(&request.workload)?;
 
     let has_microvms = matches!(node.agent.node().guests, GuestDriver::Microvm(_));
     if request.workload.runtime() == Runtime::Microvm && !has_microvms {
@@ -61,6 +63,10 @@ fn validate(Create { workload, secret_values, .. }: &Create) -> anyhow::Result<(
     ensure!(!has_node_fields, "only the node sets `damage`, `is_supervised` and `is_recording_approved`: omit them");
     ensure!(!workload.auto_remove || workload.guest.restart.is_none(), "--rm conflicts with --restart: remove one");
 
+    if let Some(limit) = workload.max_connections {
+        nova_model::check_max_connections(limit).map_err(|remedy| anyhow!("invalid max_connections: {remedy}"))?;
+    }
+
     for grant in &workload.grants {
         grant::validate(grant)?;
     }
@@ -69,6 +75,23 @@ fn validate(Create { workload, secret_values, .. }: &Create) -> anyhow::Result<(
     ensure!(credentials.iter().all(|name| nova_model::is_plain_name(name)), "invalid name of a credential");
     ensure!(credentials.into_iter().eq(secret_values.keys()), "each secret needs exactly one value");
     Ok(())
+}
+
+/// Checks that the open file limit, which the supervisors and guests inherit, covers the workload's connections.
+fn check_file_limit(workload: &Workload) -> Result<(), Error> {
+    let Some(connections) = workload.max_connections else { return Ok(()) };
+
+    // A supervisor spends three quarters of its descriptors on connections, at two each.
+    let needed = connections.div_ceil(3) * 8;
+    let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    if needed <= limit {
+        return Ok(());
+    }
+
+    Err(failed_precondition(format!(
+        "{connections} connections need {needed} open files, but the node may open {limit}: lower --max-connections, \
+         or raise `ulimit -Hn` and run `nova node stop`"
+    )))
 }
 
 /// Completes the record, checks it against the others, and writes it.

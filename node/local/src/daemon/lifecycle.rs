@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use nix::sys::signal::Signal::SIGKILL;
 use nova_agent::console;
+use nova_agent::path_watch::PathWatch;
 use nova_agent::pods::Phase;
 use nova_model::RestartPolicy;
 use nova_proto::container::{Message, MessageReader};
@@ -15,7 +16,7 @@ use nova_proto::local::{
     WaitCondition, Workload, WorkloadInfo, WorkloadStatus,
 };
 use nova_proto::spec::Runtime;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use super::entry::{Entry, Observation};
 use super::node::{Node, SUPERVISOR_TIMEOUT, blocking, failed_precondition, internal, invalid};
@@ -248,14 +249,20 @@ async fn wait_for_console(node: &Node, entry: &Entry) -> Result<Console, Error> 
     let _ = observed.wait_for(|observation| observation.status.state != State::Created).await;
 
     let dir = node.home.container_dir(&entry.id);
-    let start = Instant::now();
+    let mut files = PathWatch::new(&dir);
     while entry.is_active() {
         // Until the agent has recorded a boot, the next daemon would replace it, along with its console.
-        let is_recorded = entry.pod.get().is_some_and(|pod| pod.borrow().phase != Phase::Starting);
+        let mut pod = entry.pod.get().cloned();
+        let is_recorded = pod.as_mut().is_some_and(|pod| pod.borrow_and_update().phase != Phase::Starting);
         if is_recorded && console::connect(&dir).await.is_ok() {
             return Ok(Console { socket: console::socket_path(&dir) });
         }
-        sleep(tracker::read_interval(start)).await;
+
+        tokio::select! {
+            () = files.changed() => {}
+            Ok(()) = observed.changed() => {}
+            Some(()) = async { pod?.changed().await.ok() } => {}
+        }
     }
 
     Err(entry.not_running())

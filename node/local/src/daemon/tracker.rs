@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use nova_agent::console::ContainerStatus;
 use nova_agent::guest::Accel;
+use nova_agent::path_watch::PathWatch;
 use nova_agent::pods::{Phase, PodStatus};
 use nova_proto::control;
 use nova_proto::local::{EventKind, State, WorkloadStatus};
 use nova_proto::phase::PhaseReason;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::entry::Entry;
 use super::node::Node;
 
-/// The monitor reports through a file, so that its reports survive the daemon. These bound the interval at which the
-/// file is read during a boot, or while a client is subscribed to events.
-const MIN_READ_INTERVAL: Duration = Duration::from_millis(2);
-const MAX_READ_INTERVAL: Duration = Duration::from_millis(500);
+/// The monitor reports through a file, so that its reports survive the daemon. The file is watched during a boot,
+/// and later read at this interval while a client is subscribed to events.
+const READ_INTERVAL: Duration = Duration::from_millis(500);
 /// Exit code of a process that was killed by `SIGKILL`, as an app is by a forced removal.
 const EXIT_KILLED: u8 = 137;
 
@@ -36,28 +36,23 @@ pub(super) fn track(node: &Arc<Node>, entry: &Arc<Entry>) {
 }
 
 async fn follow(node: Arc<Node>, entry: Arc<Entry>, mut pod: watch::Receiver<PodStatus>) {
-    let mut last_change = Instant::now();
+    let dir = node.home.container_dir(&entry.id);
+    let mut files = PathWatch::new(&dir);
     loop {
-        let must_read = match refresh(&node, &entry).state {
-            State::Starting => true,
-            State::Running { .. } => node.events.receiver_count() > 0,
-            _ => false,
-        };
+        let state = refresh(&node, &entry).state;
+        let must_read = matches!(state, State::Running { .. }) && node.events.receiver_count() > 0;
+        if state != State::Starting {
+            // Releases the inotify watch until the next boot.
+            files = PathWatch::new(&dir);
+        }
 
         tokio::select! {
-            changed = pod.changed() => match changed {
-                Ok(()) => last_change = Instant::now(),
-                Err(_) => return,
-            },
-            () = sleep(read_interval(last_change)), if must_read => {}
+            changed = pod.changed() => if changed.is_err() { return },
+            () = files.changed(), if state == State::Starting => {}
+            () = sleep(READ_INTERVAL), if must_read => {}
             () = node.subscribed.notified() => {}
         }
     }
-}
-
-/// Returns a delay that adds at most a tenth to a wait that began at `start`.
-pub(super) fn read_interval(start: Instant) -> Duration {
-    (start.elapsed() / 10).clamp(MIN_READ_INTERVAL, MAX_READ_INTERVAL)
 }
 
 /// Updates and returns the workload's status, and announces the changes.
@@ -114,6 +109,7 @@ fn observe(node: &Node, entry: &Entry) -> WorkloadStatus {
 
     let container = ContainerStatus::read_or_explain(&node.home.container_dir(&entry.id));
     status.has_started = container.started_at.is_some();
+    status.is_oom_killed = container.is_oom_killed;
     status.is_emulated = pod.accel.map(|accel| accel == Accel::Tcg);
     status.state = if pod.phase == Phase::Stopped && disk_full_marker(node, entry).exists() {
         State::Failed { error: "killed because it was filling the disk".to_owned() }

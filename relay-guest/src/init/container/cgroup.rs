@@ -3,6 +3,7 @@
 //! The limits are written here, because crun ignores its own failures to set them in a user namespace.
 
 use std::path::Path;
+use std::time::Duration;
 use std::{fs, io};
 
 use nix::mount::mount;
@@ -96,7 +97,26 @@ pub(super) fn check_member(pid: i32) -> io::Result<()> {
 
 /// Returns how many of the container's processes the out-of-memory killer has killed.
 pub(super) fn oom_kills() -> u64 {
-    counter(&format!("{MOUNT_POINT}{PATH}/memory.events"), "oom_kill ").unwrap_or(0)
+    statistic("memory.events", "oom_kill ")
+}
+
+/// Returns the CPU time that the container has used.
+pub(super) fn cpu_time() -> Duration {
+    Duration::from_micros(statistic("cpu.stat", "usage_usec "))
+}
+
+/// Returns the size of the container's page cache in bytes, without tmpfs.
+pub(super) fn page_cache() -> u64 {
+    statistic("memory.stat", "active_file ") + statistic("memory.stat", "inactive_file ")
+}
+
+/// Evicts the least recently used `bytes` of the container's page cache. Blocks, and needs Linux 5.19.
+pub(super) fn reclaim(bytes: u64) -> io::Result<()> {
+    fs::write(format!("{MOUNT_POINT}{PATH}/memory.reclaim"), bytes.to_string())
+}
+
+fn statistic(file: &str, prefix: &str) -> u64 {
+    counter(&format!("{MOUNT_POINT}{PATH}/{file}"), prefix).unwrap_or(0)
 }
 
 fn counter(path: &str, prefix: &str) -> Option<u64> {

@@ -7,7 +7,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use nix::sys::signal::Signal;
 use nova_proto::container::{Message, WindowSize};
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::ids::BootToken;
@@ -19,8 +18,7 @@ use tokio::time::timeout;
 use super::cgroup;
 use super::error::{ProcessError, failed_to};
 use super::runtime::{Runtime, Started};
-use super::session::Session;
-use crate::init::children::SIGNAL_BASE;
+use super::session::{ProcessExit, Session};
 use crate::relay::link::LinkListener;
 use crate::relay::stream::Stream;
 
@@ -34,7 +32,6 @@ const MAX_CONNECTIONS: usize = 128;
 const EXEC_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A clock that is ahead by less is not set back, because the host's message may have been delayed.
 const MAX_CLOCK_LEAD: Duration = Duration::from_secs(2);
-const EXIT_KILLED: u8 = SIGNAL_BASE + Signal::SIGKILL as u8;
 
 /// An input to the container's lifecycle.
 #[derive(Debug)]
@@ -144,13 +141,8 @@ impl<'a> Console<'a> {
         let outcome = match started {
             Ok((process, stdin)) => {
                 session.attach(&process, stdin, async |_| {}).await?;
-                match process.wait().await {
-                    code @ EXIT_KILLED if cgroup::oom_kills() > earlier_oom_kills => {
-                        let message = "the container ran out of memory, so the process was killed: give it more memory";
-                        Err(ProcessError { code, message: message.to_owned() })
-                    }
-                    code => Ok(code),
-                }
+                let code = process.wait().await;
+                Ok(ProcessExit { code, is_oom_killed: code != 0 && cgroup::oom_kills() > earlier_oom_kills })
             }
             Err(error) => Err(error),
         };

@@ -13,6 +13,7 @@ mod console;
 mod error;
 mod health;
 mod process;
+mod reclaim;
 mod rootfs;
 mod runtime;
 mod seccomp;
@@ -40,7 +41,7 @@ use self::error::{ProcessError, failed_to};
 use self::process::RunningProcess;
 pub use self::rootfs::disable_devices;
 use self::runtime::Runtime;
-use self::session::{Outcome, Session};
+use self::session::{Outcome, ProcessExit, Session};
 use super::children::{Children, EXIT_SERVICE_DIED, SIGNAL_BASE};
 use super::config::forwarder_uid;
 use super::stop::ShutdownRequests;
@@ -84,7 +85,7 @@ pub(super) async fn run<E: Display>(
         rootfs::unmount();
     }
 
-    let code = outcome.as_ref().map_or_else(|error| error.code, |code| *code);
+    let code = outcome.as_ref().map_or_else(|error| error.code, |exit| exit.code);
     if let Some(session) = session {
         tokio::select! {
             () = session.finish(outcome) => {}
@@ -108,6 +109,7 @@ async fn run_guest<E: Display>(
             let (pid, code) = tokio::select! {
                 exited = children.wait_any() => exited,
                 never = trust.run() => match never {},
+                never = reclaim::drop_idle_cache(), if runtime.config.is_guest_init => match never {},
             };
 
             let service = children.name(pid);
@@ -222,7 +224,9 @@ async fn wait_for_start(
             incomplete => (request, setup) = incomplete,
         }
     };
-    Err((request.map(|(session, _)| session), Ok(SIGNAL_BASE.saturating_add(signal))))
+
+    let exit = ProcessExit { code: SIGNAL_BASE.saturating_add(signal), is_oom_killed: false };
+    Err((request.map(|(session, _)| session), Ok(exit)))
 }
 
 /// Applies signals and stop requests until the main process has exited.
@@ -253,10 +257,7 @@ async fn supervise(runtime: &Runtime<'_>, process: &RunningProcess, events: &mut
         process.signal(signal);
     };
 
-    if code == SIGNAL_BASE + SIGKILL && !was_killed && cgroup::oom_kills() > 0 {
-        let message = "the container ran out of memory and was killed: give it more memory".to_owned();
-        return Err(ProcessError { code, message });
-    }
-
-    failure.map_or(Ok(code), Err)
+    let was_stopped = was_killed || deadline.is_some();
+    let is_oom_killed = code != 0 && !was_stopped && cgroup::oom_kills() > 0;
+    failure.map_or(Ok(ProcessExit { code, is_oom_killed }), Err)
 }

@@ -17,7 +17,7 @@ use nova_proto::guest::GuestConfig;
 use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use super::error::{ProcessError, failed_to};
-use super::volume;
+use super::{reclaim, volume};
 use crate::files::create_world_readable;
 use crate::init::environment::render_hosts;
 use crate::init::root_dir::{Lookup, RootDir};
@@ -114,6 +114,8 @@ pub(super) fn seal_programs(forwarder_uid: u32) -> Result<(), ProcessError> {
 /// Flushes and unmounts the disks and shares of a microVM.
 pub(super) fn unmount() {
     nix::unistd::sync();
+    reclaim::wait_for_discards();
+
     // Fails if nothing was mounted. The data is safe either way.
     let _ = umount2(STATE_DIR, MntFlags::MNT_DETACH);
 }
@@ -269,8 +271,8 @@ fn mount_shim(root: &RootDir, path: &Path) -> io::Result<()> {
 
 fn mount_storage(storage: &Storage, target: &Path) -> io::Result<()> {
     match storage {
-        // The disk is a sparse file, so its inode tables already read as zeros.
-        Storage::Disk(serial) => mount_disk(serial, "ext4", target, MsFlags::empty(), "noinit_itable"),
+        // The disk is a sparse file, so its inode tables already read as zeros, and discards make it shrink.
+        Storage::Disk(serial) => mount_disk(serial, "ext4", target, MsFlags::empty(), "noinit_itable,discard"),
         Storage::Share(tag) => mount_new("virtiofs", tag, target, MsFlags::empty(), ""),
         Storage::Directory(path) => {
             if Path::new(STATE_DIR).starts_with(path.canonicalize()?) {

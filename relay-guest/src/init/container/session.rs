@@ -19,8 +19,15 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of an error message, in characters. It can quote the image.
 const MAX_ERROR_LEN: usize = 4096;
 
-/// The exit code of a process, or why it did not start or was killed.
-pub(super) type Outcome = Result<u8, ProcessError>;
+/// The exit of a process, or why it did not start or `nova-init` killed it.
+pub(super) type Outcome = Result<ProcessExit, ProcessError>;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ProcessExit {
+    pub(super) code: u8,
+    /// Whether the process has failed after an OOM kill in the container. The victim is often a child of it.
+    pub(super) is_oom_killed: bool,
+}
 
 /// An authenticated console connection.
 #[derive(Debug)]
@@ -88,10 +95,18 @@ impl Session {
     pub(super) async fn finish(self, outcome: Outcome) {
         let Self { mut reader, mut writer } = self;
         let send = async {
-            if let Err(error) = &outcome {
-                Message::Error(error.message.chars().take(MAX_ERROR_LEN).collect()).write(&mut writer).await?;
-            }
-            Message::Exit(outcome.unwrap_or_else(|error| error.code)).write(&mut writer).await
+            let code = match outcome {
+                Ok(ProcessExit { code, is_oom_killed: false }) => code,
+                Ok(ProcessExit { code, is_oom_killed: true }) => {
+                    Message::OutOfMemory.write(&mut writer).await?;
+                    code
+                }
+                Err(ProcessError { code, message }) => {
+                    Message::Error(message.chars().take(MAX_ERROR_LEN).collect()).write(&mut writer).await?;
+                    code
+                }
+            };
+            Message::Exit(code).write(&mut writer).await
         };
 
         // If sending fails, the host is gone.

@@ -19,7 +19,7 @@ use etherparse::icmpv4::DestUnreachableHeader;
 use crate::relay::packet::{self, AddressPair, Segment};
 
 /// Maximum number of flows in any state. Further SYNs are dropped, as by a full listen backlog.
-const MAX_FLOWS: usize = 16_384;
+const MAX_FLOWS: usize = 32_768;
 /// Aliases are the upper 32,768 ports of 128 addresses, used in turn so that none is still in `TIME_WAIT`.
 const FIRST_ALIAS: u32 = Ipv4Addr::new(198, 19, 255, 0).to_bits();
 /// Idle timeout of a released flow that has ended. It covers retransmissions of the SYN or FIN.

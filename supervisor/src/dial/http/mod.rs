@@ -24,6 +24,7 @@ use crate::conn::ConnectionTimer;
 use crate::conn::body::{RequestBody, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::endpoint::quota::{Lease, SharedLease, UpstreamQuota};
 use crate::limits::addresses::Address;
+use crate::limits::dial_queue::Ticket;
 use crate::limits::memory;
 use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
@@ -50,6 +51,7 @@ enum UpstreamKind {
         sender: SendRequest<RequestBody>,
         validator: ValidatorHandle,
         lease: SharedLease,
+        ticket: Ticket,
         callee: Option<Arc<Callee>>,
     },
     Http2 {
@@ -65,6 +67,7 @@ impl HttpUpstream {
         stream: Stream,
         limits: MessageLimits,
         lease: Lease,
+        ticket: Ticket,
         expires_at: Instant,
     ) -> Result<Self, Reason> {
         let peer = Peer::of(&stream);
@@ -104,7 +107,8 @@ impl HttpUpstream {
         );
 
         tokio::task::spawn_local(memory::with_new_account(task.instrument(span)));
-        Ok(Self { kind: UpstreamKind::Http1 { sender, validator, lease, callee }, pinned_to: None, peer, expires_at })
+        let kind = UpstreamKind::Http1 { sender, validator, lease, ticket, callee };
+        Ok(Self { kind, pinned_to: None, peer, expires_at })
     }
 
     pub(super) fn reserve_http2(connection: &Http2Connection) -> Option<Self> {
@@ -136,8 +140,15 @@ impl HttpUpstream {
         self.expires_at
     }
 
-    pub(super) fn is_pinned(&self) -> bool {
-        self.pinned_to.is_some()
+    /// Returns the ticket of an HTTP/1.1 connection.
+    pub(super) fn ticket(&self) -> Option<&Ticket> {
+        let UpstreamKind::Http1 { ticket, .. } = &self.kind else { return None };
+        Some(ticket)
+    }
+
+    /// Identifies the only client connection that may use this one. The address is not reused while `self` exists.
+    pub(super) fn pinned_to(&self) -> Option<*const UpstreamQuota> {
+        self.pinned_to.as_ref().map(Weak::as_ptr)
     }
 
     /// Pins an HTTP/1.1 connection to one client connection, because any late bytes on it belong to that client's
@@ -146,11 +157,6 @@ impl HttpUpstream {
         if matches!(self.kind, UpstreamKind::Http1 { .. }) {
             self.pinned_to = Some(Rc::downgrade(quota));
         }
-    }
-
-    /// Returns whether the client connection that owns `quota` may use this connection.
-    pub(super) fn can_serve(&self, quota: &Rc<UpstreamQuota>) -> bool {
-        self.pinned_to.as_ref().is_none_or(|owner| owner.as_ptr() == Rc::as_ptr(quota))
     }
 
     /// Returns `false` if the connection is pinned to a client connection that has closed.
@@ -165,6 +171,12 @@ impl HttpUpstream {
             UpstreamKind::Http1 { sender, validator, .. } => !sender.is_closed() && validator.is_reusable(),
             UpstreamKind::Http2 { .. } => false,
         }
+    }
+
+    /// Waits for hyper to finish the previous exchange, and returns whether the connection has survived it.
+    pub(super) async fn ready(&mut self) -> bool {
+        let UpstreamKind::Http1 { sender, .. } = &mut self.kind else { return true };
+        until_ready(sender).await && self.is_usable()
     }
 
     /// Returns the callee, if the upstream is a workload.
@@ -302,11 +314,8 @@ async fn send_http1(
     timeout: &ResponseTimeout<'_>,
     was_idle: bool,
 ) -> Result<Response<UpstreamBody>, SendError> {
-    if !sender.is_ready() {
-        let ready = tokio::time::timeout(READY_TIMEOUT, sender.ready()).await;
-        if !matches!(ready, Ok(Ok(()))) {
-            return Err(SendError::Unsent(request));
-        }
+    if !until_ready(sender).await {
+        return Err(SendError::Unsent(request));
     }
 
     version::to_http1(&mut request).map_err(|reason| SendError::Failed(reason, ""))?;
@@ -339,6 +348,10 @@ async fn send_http1(
     }
 
     Err(ExchangeFailureKind::Closed.into_send_failure(copy.and_then(Option::take), was_idle))
+}
+
+async fn until_ready(sender: &mut SendRequest<RequestBody>) -> bool {
+    sender.is_ready() || matches!(tokio::time::timeout(READY_TIMEOUT, sender.ready()).await, Ok(Ok(())))
 }
 
 async fn send_http2(

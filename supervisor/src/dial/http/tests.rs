@@ -44,7 +44,7 @@ async fn times_out_early_at_zero_stream_limit() {
         let selection = &Selection::default();
         let needs = ConnectionRequirements { quota: &quota, selection, non_retryable: false, newer_than: None };
         let dial = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
-        let mut first = pool.open(needs, dial).await.unwrap();
+        let mut first = pool.open(needs, |_| dial).await.unwrap().upstream;
         let (mut app, _) = listener.accept().await.unwrap();
         app.write_all(&SETTINGS).await.unwrap();
         let (meter, timer) = &Default::default();

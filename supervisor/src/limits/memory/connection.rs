@@ -135,6 +135,13 @@ pub(crate) fn is_over_budget() -> bool {
     over_budget_for().is_some()
 }
 
+/// Returns whether the current task's source has less than a quarter of its headroom left.
+pub(crate) fn is_scarce() -> bool {
+    let Some(account) = current() else { return false };
+    let memory = &account.source_memory.memory;
+    memory.available() < memory.limit() / 4
+}
+
 /// Applies backpressure to the current task's connection. Poll this before every read.
 ///
 /// Returns `Pending` while the connection is over budget, and `OutOfMemory` if that lasts too long.

@@ -21,6 +21,7 @@ use crate::dial::{
     SendMarker, send,
 };
 use crate::endpoint::quota::UpstreamQuota;
+use crate::limits::dial_queue::Ticket;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::framing::{MessageLimits, RejectReason, check_response};
 use crate::protocol::headers::{is_websocket_upgrade, set_websocket, strip_response_headers};
@@ -95,7 +96,7 @@ pub(crate) async fn forward(
     forward: ForwardRequest,
     mut record: Record,
     is_websocket: bool,
-    open: impl AsyncFn(&Selection, &mut Record) -> Result<Stream, Reason>,
+    open: impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<(Response<ResponseBody>, Option<Box<SwitchedUpstream>>), (AttemptRecord, Reason)> {
     let ForwardRequest { request, meter, pool, quota, in_flight, secret } = forward;
     in_flight.start();
@@ -211,7 +212,7 @@ async fn send_with_retries(
     meter: &RequestBodyMeter,
     (pool, quota): (&Rc<Pool>, &Rc<UpstreamQuota>),
     pending: &mut PendingGuard<'_>,
-    open: impl AsyncFn(&Selection, &mut Record) -> Result<Stream, Reason>,
+    open: impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<(Response<UpstreamBody>, HttpUpstream), Reason> {
     let non_retryable = !(request.method().is_safe() && request.body().is_end_stream());
     let mut selection = Selection::default();
@@ -226,8 +227,8 @@ async fn send_with_retries(
         let (mut upstream, was_idle) = match pool.checkout(requirements) {
             Some(upstream) => (upstream, true),
             // Boxed because dialing is rare, its future is large, and hyper moves every request's future.
-            None => match Box::pin(pool.open(requirements, open(&selection, pending.record))).await {
-                Ok(upstream) => (upstream, false),
+            None => match Box::pin(pool.open(requirements, |ticket| open(&selection, ticket, pending.record))).await {
+                Ok(opened) => (opened.upstream, opened.was_idle),
                 Err(_) if downgraded => return Err(Reason::UpstreamMalformed),
                 Err(reason @ Reason::CalleeDenied) => return Err(reason),
                 Err(reason) => (pool.checkout_other(requirements).ok_or(reason)?, true),

@@ -15,6 +15,7 @@ use crate::cause::log_cause;
 use crate::conn::{Caller, CloseWatcher, Identified};
 use crate::endpoint::port::OpenPort;
 use crate::identity::common_name;
+use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::limits::links::LinkPermit;
 use crate::net::stream::{Stream, write_and_flush};
@@ -73,7 +74,8 @@ async fn open(
     conn.record.mark_served();
     let close_watcher = ingress.close_watcher(conn, port);
 
-    let guest = ingress.dialer.connect_guest(&permit, &conn.endpoint, &conn.spec, conn.caller.addr).await;
+    let guest =
+        ingress.dialer.connect_guest(&permit, &conn.endpoint, &conn.spec, conn.caller.addr, Ticket::default()).await;
     let guest = guest.map_err(|error| {
         conn.record.fail(error.reason);
         conn.record.set_detail(error.detail);

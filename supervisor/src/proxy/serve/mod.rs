@@ -42,6 +42,7 @@ use crate::conn::{CloseWatcher, ConnectionRegistry, HttpLimits};
 use crate::credentials::BodyAction;
 use crate::dial::{Dialer, Selection};
 use crate::endpoint::{Endpoint, EndpointSpec};
+use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
@@ -142,6 +143,7 @@ pub trait ProxySide {
         &self,
         permit: &Permit,
         selection: &Selection,
+        ticket: Ticket,
         record: &mut Record,
     ) -> impl Future<Output = Result<Stream, Reason>>;
 
@@ -275,7 +277,9 @@ async fn forward(
     let span = record.span();
     let is_websocket = permit.input().upgrade().is_some();
 
-    let connect = async |selection: &Selection, record: &mut Record| side.connect(&permit, selection, record).await;
+    let connect = async |selection: &Selection, ticket, record: &mut Record| {
+        side.connect(&permit, selection, ticket, record).await
+    };
     let result = pin!(copy::forward(forward, record, is_websocket, connect)).instrument(span).await;
     match result {
         Ok((response, None)) => Ok(response),

@@ -38,7 +38,7 @@ fn serves_burst_to_local_workload() {
 }
 
 /// Starts an external host that serves HTTP on port 8080 and echoes on port 5432.
-fn start_external_host(fixture: &BurstFixture) {
+pub(crate) fn start_external_host(fixture: &BurstFixture) {
     let (ready_tx, ready_rx) = mpsc::channel();
     let http = fixture.address(80, 8080);
     let raw = fixture.address(80, 5432);

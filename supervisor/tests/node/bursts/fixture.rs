@@ -8,6 +8,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nova_testkit::muxer::target_ports;
@@ -45,15 +46,22 @@ pub(crate) struct BurstFixture {
 /// descriptors.
 static TEST_LOCK: Mutex<()> = Mutex::new(());
 
+/// Connections that the HTTP apps have served. Only the holder of a fixture adds to it.
+pub(crate) static HTTP_CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
+
 impl BurstFixture {
     pub(crate) fn start() -> Self {
+        Self::start_with(NodeOptions::default())
+    }
+
+    pub(crate) fn start_with(options: NodeOptions) -> Self {
         let guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         raise_fd_limit();
 
         let (http, echo) = start_apps();
         let to_http = json!({"target_port": http});
         let to_echo = json!({"target_port": echo});
-        let options = NodeOptions::default()
+        let options = options
             .edit_endpoint("service-a", json!({"ports": {"https": to_http, "raw": to_echo, "wrapped": to_echo}}))
             .edit_endpoint("b", json!({"ports": {"https": to_http}}))
             .with_port(&format!("{{name: edge, port: {EDGE_PORT}, target_port: {http}, mode: tls, protocol: http}}"))
@@ -131,6 +139,7 @@ pub(crate) async fn accept_loop<F: Future<Output = io::Result<()>> + 'static>(
 }
 
 pub(crate) async fn serve_http(mut stream: TcpStream) -> io::Result<()> {
+    HTTP_CONNECTIONS.fetch_add(1, Ordering::Relaxed);
     loop {
         let head = read_head(&mut stream).await?;
         let path = head.split(' ').nth(1).unwrap_or_default();

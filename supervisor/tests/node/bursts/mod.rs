@@ -7,3 +7,4 @@ mod egress;
 mod fixture;
 mod hostile;
 mod ingress;
+mod reuse;

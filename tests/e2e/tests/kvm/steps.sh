@@ -101,7 +101,9 @@ start_workload() {
 
   # The opt-in must not prefer emulation.
   if [ "$UID" != 0 ]; then export NOVA_ALLOW_EMULATION=1; fi
-  nova run -d --name web --restart always -p 8080:80 -v ./share:/share --pids-limit 100 \
+  # This host has one CPU, which bounds the default.
+  if [ "$UID" != 0 ]; then cpus=--cpus=2; else cpus=; fi
+  nova run -d --name web --restart always -p 8080:80 -v ./share:/share --pids-limit 100 $cpus \
     --allow 'GET https://api.example.com/status' $image httpd -f -h /share
 }
 
@@ -114,9 +116,13 @@ uses_kvm() {
     grep -w kvm-clock /sys/devices/system/clocksource/*/available_clocksource
     [ "$(grep -cwE "svm|vmx" /proc/cpuinfo)" = 0 ]
     [ -e /sys/class/rtc/rtc0 ]
+    # Bit 5 is VIRTIO_BALLOON_F_REPORTING.
+    grep "^.....1" /sys/bus/virtio/drivers/virtio_balloon/virtio*/features
+    nproc > /share/cpus
     grep -x 100 /sys/fs/cgroup/pids.max
     echo from-guest > /share/output'
   [ "$(< share/output)" = from-guest ]
+  [ "$(< share/cpus)" = $((UID == 0 ? 1 : 2)) ]
 
   eventually 'busybox wget -qO- http://127.0.0.1:8080 | grep from-host'
 }
@@ -165,7 +171,9 @@ limits_containers() {
 
   # The control, with the default limits.
   $run_container --rm $image sh -ec "grep -x 4096 /sys/fs/cgroup/pids.max; $allocate; $fork"
-  contains "$(fails $run_container --rm -m 128m $image $allocate)" 'ran out of memory'
+  contains "$(fails $run_container --name hungry -m 128m $image $allocate)" 'ran out of memory' --memory
+  nova ps --all --json | jq --exit-status 'any(.name == "hungry" and .is_oom_killed)'
+  nova rm hungry
 
   $run_container -d --name limited -m 128m --cpus 0.5 --pids-limit 20 $image sleep 1000
   nova exec limited sh -ec 'cd /sys/fs/cgroup; grep -x "50000 100000" cpu.max; ! echo max > pids.max'

@@ -8,7 +8,7 @@ use anyhow::Context;
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::node_vm::{BIN_DIR, CONFIG_DIR, GUEST_BIN_DIR};
 use nova_images::cpio::Archive;
-use nova_images::{add_modules, add_program};
+use nova_images::{ModuleFormat, add_modules, add_program};
 
 use super::files;
 
@@ -109,7 +109,7 @@ fn add_kernel(archive: &mut Archive, stage: &Artifacts) -> anyhow::Result<()> {
     };
     archive.file(&format!("boot/{}", name(kernel)?), 0o644, fs::read(kernel)?);
     let modules_dir = format!("lib/modules/{}", name(modules)?);
-    add_modules(archive, modules, &MODULES, &format!("{modules_dir}/kernel"))?;
+    add_modules(archive, modules, &MODULES, ModuleFormat::Original, &format!("{modules_dir}/kernel"))?;
     let built_in = fs::read(modules.join("modules.builtin")).unwrap_or_default();
     archive.file(&format!("{modules_dir}/modules.builtin"), 0o644, built_in);
     Ok(())

@@ -5,6 +5,7 @@
 mod agent;
 mod chart;
 mod cli;
+mod connections;
 mod disruptions;
 mod engine;
 mod lifecycle;
@@ -50,6 +51,7 @@ const STEPS: &[(&str, Step)] = &[
     ("outside", outside::exchange_traffic),
     ("sockets", sockets::run_examples),
     ("ports", ports::run),
+    ("connections", connections::raise_limit),
     ("first-call", agent::first_call),
     ("new-port", agent::add_port),
     ("dedicated", agent::isolate_dedicated_pods),

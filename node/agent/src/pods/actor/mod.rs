@@ -30,13 +30,10 @@ use super::endpoint::endpoint;
 use super::{DesiredState, Goal, Node, Phase, PodStatus, SandboxAssignment};
 use crate::failure::FailureReason;
 use crate::generation::changed_immutable_field;
-use crate::guest::{Accel, Guest, PodDirs, VolumeClaim};
+use crate::guest::{Accel, Guest, PodDirs, VolumeClaim, wait_for_relay};
 use crate::history::Step;
 use crate::net::flows::IngressMode;
 use crate::placement::Placement;
-
-/// Interval at which a booting guest's console is checked.
-const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct PodActor {
     node: Arc<Node>,
@@ -125,9 +122,8 @@ impl PodInstance {
 
     /// Returns the endpoint that this boot would publish for `placement`.
     fn endpoint_for(&self, placement: &Placement, node: &Node) -> control::Endpoint {
-        let backend = node.backend(placement);
         let socket = node.delivery.resolve(placement);
-        endpoint(placement, self.generation, &self.token, self.published_state, &backend, socket.as_ref())
+        endpoint(placement, self.generation, &self.token, self.published_state, node, socket.as_ref())
     }
 }
 
@@ -376,15 +372,26 @@ impl PodActor {
         let supervisor_pending = self.instance.as_ref().is_some_and(|instance| !instance.supervisor_started);
         let needs_retry = supervisor_pending || self.resources.is_some_and(|resources| resources.flow_update_failed);
 
-        let is_booting =
-            self.instance.as_ref().is_some_and(|it| it.published_state == State::Ready && !it.is_connected);
-        let wake_at = if is_booting { Some(Instant::now() + BOOT_POLL_INTERVAL) } else { self.restart_time() };
+        let relay_ready = async {
+            match &self.instance {
+                Some(instance) if instance.published_state == State::Ready && !instance.is_connected => {
+                    wait_for_relay(&self.node.driver(&instance.placement).console_log(&self.dirs)).await
+                }
+                _ => std::future::pending().await,
+            }
+        };
+
+        let wake_at = self.restart_time();
         tokio::select! {
             _ = self.desired_rx.changed() => return self.desired_rx.mark_changed(),
             _ = self.acks.changed() => return,
             () = Self::retry_delay(needs_retry) => return,
             () = Self::flows_lost(&mut self.flow_losses) => return self.invalidate_flows(),
             () = tokio::time::sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => return,
+            _ = relay_ready => {
+                self.check_connected();
+                return;
+            }
             _ = guest_exit => {}
         }
 
@@ -396,10 +403,9 @@ impl PodActor {
         instance.published_state = state;
         self.node.persist_instance(instance, self.resources.is_some_and(|resources| resources.routed));
 
-        let backend = self.node.backend(&instance.placement);
         let socket = self.node.delivery.resolve(&instance.placement);
         let entry =
-            endpoint(&instance.placement, instance.generation, &instance.token, state, &backend, socket.as_ref());
+            endpoint(&instance.placement, instance.generation, &instance.token, state, &self.node, socket.as_ref());
         self.node.table.upsert(entry);
 
         self.status.send_modify(|status| status.socket = socket);

@@ -22,6 +22,7 @@ use crate::credentials::BodyAction;
 use crate::dial::Selection;
 use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
+use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PlaintextProof, PrefixedStream, Stream};
 use crate::proxy::copy::ForwardRequest;
@@ -169,8 +170,14 @@ impl ProxySide for Connection {
         credential::complete_injection(&self.guest, permit, forward, body, record).await
     }
 
-    async fn connect(&self, permit: &Permit, selection: &Selection, record: &mut Record) -> Result<Stream, Reason> {
-        self.guest.egress.dialer.connect_selected(permit, &self.guest.endpoint, selection, record).await
+    async fn connect(
+        &self,
+        permit: &Permit,
+        selection: &Selection,
+        ticket: Ticket,
+        record: &mut Record,
+    ) -> Result<Stream, Reason> {
+        self.guest.egress.dialer.connect_selected(permit, &self.guest.endpoint, selection, ticket, record).await
     }
 }
 

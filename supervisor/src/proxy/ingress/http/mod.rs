@@ -27,6 +27,7 @@ use crate::dial::{Pool, PoolKey, Selection, UpstreamProtocol};
 use crate::endpoint::port::OpenPort;
 use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::{Endpoint, EndpointSpec};
+use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
 use crate::protocol::framing::MessageLimits;
@@ -165,8 +166,14 @@ impl ProxySide for Connection<'_> {
         self.prepare_request(request, call)
     }
 
-    async fn connect(&self, permit: &Permit, _: &Selection, record: &mut Record) -> Result<Stream, Reason> {
-        let dial = self.ingress.dialer.connect_guest(permit, &self.endpoint, &self.spec, self.caller.addr);
+    async fn connect(
+        &self,
+        permit: &Permit,
+        _: &Selection,
+        ticket: Ticket,
+        record: &mut Record,
+    ) -> Result<Stream, Reason> {
+        let dial = self.ingress.dialer.connect_guest(permit, &self.endpoint, &self.spec, self.caller.addr, ticket);
         match dial.await {
             Ok((guest, link)) => Ok(Stream::Guest(Box::new(guest), link)),
             Err(error) => {

@@ -2,18 +2,29 @@
 //!
 //! A connection serves only requests with the same [`PoolKey`]. Within a pool, a request's [`Selection`] restricts it
 //! to the connections of one address.
+//!
+//! At a connection limit, a request waits both for capacity to dial and for a connection of its pool, and takes
+//! whichever comes first. [`crate::limits::dial_queue`] decides when a pool gives up a connection for another pool.
+//! Idle connections are bounded by their leases and by memory, not by a count.
+
+mod idle;
+mod waiters;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
+use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use foldhash::fast::RandomState;
+use futures_util::future::poll_immediate;
 use nova_engine::data::EgressTarget;
 use nova_proto::ids::PodUid;
 use tokio::sync::Semaphore;
 
+use self::idle::IdleConnections;
+use self::waiters::{Waiters, WaitingRequest};
 use super::balance::{Peer, Selection, record_unusable};
 use super::http::HttpUpstream;
 use super::http1_fallback::Http1Fallback;
@@ -26,32 +37,36 @@ use crate::conn::body::ReturnToPool;
 use crate::endpoint::quota::{Lease, UpstreamQuota};
 use crate::identity::not_after;
 use crate::limits::circuit_breaker::Destination;
+use crate::limits::dial_queue::{Holder, Ticket};
+use crate::limits::memory;
 use crate::net::stream::Stream;
 use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
 
-/// Maximum idle connections per address, sized to typical client concurrency. With a lower limit, one in seven requests
-/// from 64 clients had to dial through the guest's relay.
-const MAX_IDLE: usize = 64;
 /// Below 5 s, the shortest keep-alive timeout that servers commonly use.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Stricter idle limit for requests that cannot be retried, since the server may be closing an older connection.
 const NON_RETRYABLE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Idle limit at a contended connection limit. It is no longer than the above, or a request could wait for capacity
+/// that is held by connections it may not use.
+const CONTENDED_IDLE_TIMEOUT: Duration = NON_RETRYABLE_IDLE_TIMEOUT;
 /// Age at which even a busy connection accepts no new requests, since its host name may now resolve elsewhere.
 const MAX_AGE: Duration = Duration::from_mins(5);
+
+/// The pools that hold connections. A tick visits only these, so an idle client's private pool costs nothing.
+type ActivePools = Rc<RefCell<Vec<Weak<Pool>>>>;
 
 /// All connection pools of one thread.
 #[derive(Default)]
 pub struct Pools {
     by_key: RefCell<HashMap<PoolKey, Rc<Pool>, RandomState>>,
-    /// Pools that belong to a single client connection and end with it, each with its target pod and generation.
-    private: RefCell<Vec<(PodUid, u64, Weak<Pool>)>>,
+    active: ActivePools,
 }
 
 impl Pools {
     /// Returns the pool for `key`, creating it if needed.
     pub fn get(&self, key: PoolKey) -> Rc<Pool> {
-        let new = |key: &PoolKey| Rc::new(Pool::new(key.protocol, key.limits));
+        let new = |key: &PoolKey| Rc::new(self.new_pool(&key.pod, key.generation, key.protocol, key.limits));
         Rc::clone(self.by_key.borrow_mut().entry(key).or_insert_with_key(new))
     }
 
@@ -71,7 +86,7 @@ impl Pools {
 
         let is_workload = matches!(permit.target(), Some(EgressTarget::Workload { .. }));
         let egress = Some(EgressPool { target: PoolTarget::new(permit), destination: destination(), is_workload });
-        let pool = Rc::new(Pool { egress, ..Pool::new(key.protocol, key.limits) });
+        let pool = Rc::new(Pool { egress, ..self.new_pool(&key.pod, key.generation, key.protocol, key.limits) });
         by_key.insert(key, Rc::clone(&pool));
         pool
     }
@@ -84,25 +99,47 @@ impl Pools {
         protocol: UpstreamProtocol,
         limits: MessageLimits,
     ) -> Rc<Pool> {
-        let pool = Rc::new(Pool { is_private: true, ..Pool::new(protocol, limits) });
-        self.private.borrow_mut().push((pod.clone(), generation, Rc::downgrade(&pool)));
-        pool
+        Rc::new(Pool { is_private: true, ..self.new_pool(pod, generation, protocol, limits) })
     }
 
     /// Closes expired idle connections and all idle connections of pod generations that are no longer in use, then
     /// drops unused pools.
     pub fn tick(&self, in_use: impl Fn(&PodUid, u64) -> bool) {
-        let idle_timeout =
-            |pod: &PodUid, generation| if in_use(pod, generation) { IDLE_TIMEOUT } else { Duration::ZERO };
-        self.private.borrow_mut().retain(|(pod, generation, pool)| {
-            let pool = pool.upgrade();
-            pool.inspect(|pool| pool.close_idle(idle_timeout(pod, *generation))).is_some()
+        self.active.borrow_mut().retain(|pool| {
+            let Some(pool) = pool.upgrade() else { return false };
+
+            // A cancelled HTTP/2 stream frees its reservation without returning to the pool.
+            pool.serve_waiters();
+            pool.close_idle(if in_use(&pool.pod, pool.generation) { IDLE_TIMEOUT } else { Duration::ZERO });
+            pool.is_active.set(!pool.is_empty());
+            pool.is_active.get()
         });
 
-        self.by_key.borrow_mut().retain(|key, pool| {
-            pool.close_idle(idle_timeout(&key.pod, key.generation));
-            Rc::strong_count(pool) > 1 || !pool.is_empty()
-        });
+        self.by_key.borrow_mut().retain(|_, pool| Rc::strong_count(pool) > 1 || pool.is_active.get());
+    }
+
+    fn new_pool(&self, pod: &PodUid, generation: u64, protocol: UpstreamProtocol, limits: MessageLimits) -> Pool {
+        Pool {
+            pod: pod.clone(),
+            generation,
+            protocol,
+            limits,
+            max_age: MAX_AGE,
+            egress: None,
+            is_private: false,
+            http1_fallback: OnceCell::new(),
+            negotiated_http2: Cell::new(true),
+            idle: RefCell::default(),
+            shared: RefCell::default(),
+            waiters: RefCell::default(),
+            waited_at: Cell::default(),
+            holder: Holder::default(),
+            active_pools: Rc::clone(&self.active),
+            is_active: Cell::new(false),
+            max_streams: MaxConcurrentStreams::default(),
+            dial_lock: Semaphore::new(1),
+            last_failure: Cell::default(),
+        }
     }
 }
 
@@ -120,6 +157,8 @@ pub struct ConnectionRequirements<'a> {
 
 /// A set of interchangeable upstream connections.
 pub struct Pool {
+    pod: PodUid,
+    generation: u64,
     protocol: UpstreamProtocol,
     limits: MessageLimits,
     max_age: Duration,
@@ -131,8 +170,15 @@ pub struct Pool {
     http1_fallback: OnceCell<Http1Fallback>,
     /// Whether the last connection negotiated HTTP/2. Initially true.
     negotiated_http2: Cell<bool>,
-    idle: RefCell<Vec<(HttpUpstream, Instant)>>,
-    shared: RefCell<Vec<Http2Connection>>,
+    idle: RefCell<IdleConnections>,
+    shared: RefCell<Vec<SharedConnection>>,
+    waiters: RefCell<Waiters>,
+    /// When a request last had to wait.
+    waited_at: Cell<Option<Instant>>,
+    holder: Holder,
+    active_pools: ActivePools,
+    /// Whether the pool is listed in `active_pools`.
+    is_active: Cell<bool>,
     max_streams: MaxConcurrentStreams,
     /// Allows one dial at a time when the shared connections are full. The waiters then use streams on the new
     /// connection.
@@ -147,24 +193,19 @@ struct EgressPool {
     is_workload: bool,
 }
 
-impl Pool {
-    fn new(protocol: UpstreamProtocol, limits: MessageLimits) -> Self {
-        Self {
-            protocol,
-            limits,
-            max_age: MAX_AGE,
-            egress: None,
-            is_private: false,
-            http1_fallback: OnceCell::new(),
-            negotiated_http2: Cell::new(true),
-            idle: RefCell::default(),
-            shared: RefCell::default(),
-            max_streams: MaxConcurrentStreams::default(),
-            dial_lock: Semaphore::new(1),
-            last_failure: Cell::default(),
-        }
-    }
+struct SharedConnection {
+    connection: Http2Connection,
+    ticket: Ticket,
+}
 
+/// The result of [`Pool::open`].
+pub struct OpenedUpstream {
+    pub upstream: HttpUpstream,
+    /// Whether another request returned the connection, so that the upstream may already have closed it.
+    pub was_idle: bool,
+}
+
+impl Pool {
     /// Returns the limits for responses on this pool's connections.
     pub fn limits(&self) -> &MessageLimits {
         &self.limits
@@ -240,20 +281,13 @@ impl Pool {
             upstream.filter(|upstream| now < upstream.expires_at())
         };
 
-        if let Some(upstream) = self.shared.borrow().iter().find_map(reserve) {
+        if let Some(upstream) = self.shared.borrow().iter().find_map(|shared| reserve(&shared.connection)) {
             return Some(upstream);
         }
 
         let mut idle = self.idle.borrow_mut();
-        let fits = |(upstream, since): &(HttpUpstream, Instant)| {
-            accepts(upstream.peer.as_ref(), None)
-                && upstream.can_serve(quota)
-                && now.duration_since(*since) < idle_timeout
-        };
-
-        let is_pinned = |idle: &(HttpUpstream, Instant)| idle.0.is_pinned() && fits(idle);
-        while let Some(index) = idle.iter().rposition(is_pinned).or_else(|| idle.iter().rposition(fits)) {
-            let (upstream, _) = idle.remove(index);
+        let fits = |peer: Option<&Peer>, since| accepts(peer, None) && now.duration_since(since) < idle_timeout;
+        while let Some(upstream) = idle.pop(quota, fits) {
             if now < upstream.expires_at() && upstream.is_usable() {
                 return Some(upstream);
             }
@@ -262,23 +296,19 @@ impl Pool {
         None
     }
 
-    /// Opens a connection with `dial`, or reserves a stream on one that another request opened meanwhile.
+    /// Opens a connection with `dial`, or takes one that another request opened or returned meanwhile.
+    ///
+    /// `dial` must reserve capacity with its ticket before it does anything else.
     ///
     /// # Errors
     /// Fails if the quota is exhausted, or the dial or handshake fails.
-    pub async fn open(
-        &self,
+    pub async fn open<F: Future<Output = Result<Stream, Reason>>>(
+        self: &Rc<Self>,
         requirements: ConnectionRequirements<'_>,
-        dial: impl Future<Output = Result<Stream, Reason>>,
-    ) -> Result<HttpUpstream, Reason> {
-        // Acquire the lease first, so that no descriptor is opened beyond the budget.
-        let connect = async {
-            let lease = requirements.quota.acquire()?;
-            self.handshake(dial.await?, lease).await
-        };
-
+        dial: impl FnOnce(Ticket) -> F,
+    ) -> Result<OpenedUpstream, Reason> {
         if !self.is_multiplexed() {
-            return connect.await;
+            return self.connect(requirements, dial).await;
         }
 
         let wait_started = Instant::now();
@@ -286,7 +316,7 @@ impl Pool {
         // The semaphore is never closed, so this cannot fail.
         let permit = self.dial_lock.acquire().await;
         if let Some(upstream) = self.checkout(requirements) {
-            return Ok(upstream);
+            return Ok(OpenedUpstream { upstream, was_idle: false });
         }
 
         // Share the failure of a dial that ended during the wait, or the queue would time out on a dead app one by one.
@@ -303,10 +333,76 @@ impl Pool {
         // The upstream has turned out to speak HTTP/1.1, so each request needs its own connection.
         if !self.is_multiplexed() {
             drop(permit);
-            return connect.await;
+            return self.connect(requirements, dial).await;
         }
 
-        connect.await.inspect_err(|reason| self.last_failure.set(Some((Instant::now(), *reason))))
+        self.connect(requirements, dial)
+            .await
+            .inspect_err(|reason| self.last_failure.set(Some((Instant::now(), *reason))))
+    }
+
+    async fn connect<F: Future<Output = Result<Stream, Reason>>>(
+        self: &Rc<Self>,
+        requirements: ConnectionRequirements<'_>,
+        dial: impl FnOnce(Ticket) -> F,
+    ) -> Result<OpenedUpstream, Reason> {
+        // Acquire the lease first, so that no descriptor is opened beyond the budget.
+        let lease = requirements.quota.acquire()?;
+
+        // A retry needs a new connection, so it competes with its pool for capacity.
+        let is_retry = requirements.newer_than.is_some();
+        let ticket = if is_retry { Ticket::default() } else { self.holder.ticket() };
+
+        let mut dial = pin!(dial(ticket.clone()));
+        let stream = match poll_immediate(&mut dial).await {
+            Some(result) => result?,
+            None if is_retry || ticket.is_granted() => dial.await?,
+            None => tokio::select! {
+                biased;
+                Some(upstream) = self.wait_for_connection(requirements, &ticket) => {
+                    return Ok(OpenedUpstream { upstream, was_idle: true });
+                }
+                result = dial => result?,
+            },
+        };
+
+        let upstream = self.handshake(stream, lease, self.holder.adopt(ticket)).await?;
+        Ok(OpenedUpstream { upstream, was_idle: false })
+    }
+
+    /// Waits for another request to return a connection. Once `ticket` is granted, none arrives.
+    async fn wait_for_connection(
+        &self,
+        requirements: ConnectionRequirements<'_>,
+        ticket: &Ticket,
+    ) -> Option<HttpUpstream> {
+        let ConnectionRequirements { quota, non_retryable, .. } = requirements;
+        let request = Rc::new(WaitingRequest { quota: Rc::clone(quota), non_retryable, ticket: ticket.clone() });
+        self.waited_at.set(Some(Instant::now()));
+
+        let mut was_first = false;
+        loop {
+            let returned = self.waiters.borrow_mut().push(&request, was_first);
+            self.serve_waiters();
+
+            // The request keeps its place in both queues if the upstream closes after its last response.
+            let mut upstream = returned.await.ok()?;
+            if upstream.ready().await {
+                return Some(upstream);
+            }
+            was_first = true;
+        }
+    }
+
+    fn serve_waiters(&self) {
+        self.waiters.borrow_mut().serve(|request| {
+            self.checkout_selected(ConnectionRequirements {
+                quota: &request.quota,
+                selection: &Selection::default(),
+                non_retryable: request.non_retryable,
+                newer_than: None,
+            })
+        });
     }
 
     /// Returns whether new connections are expected to be HTTP/2.
@@ -318,45 +414,84 @@ impl Pool {
         }
     }
 
-    async fn handshake(&self, stream: Stream, lease: Lease) -> Result<HttpUpstream, Reason> {
+    async fn handshake(self: &Rc<Self>, stream: Stream, lease: Lease, ticket: Ticket) -> Result<HttpUpstream, Reason> {
         let is_http2 = self.protocol.is_http2(&stream);
         self.negotiated_http2.set(is_http2);
 
         let expires_at = Instant::now() + certificate_ttl(&stream).min(self.max_age);
         if !is_http2 {
-            return HttpUpstream::new_http1(stream, self.limits, lease, expires_at).await;
+            return HttpUpstream::new_http1(stream, self.limits, lease, ticket, expires_at).await;
         }
 
         let shared =
             Http2Connection::handshake(stream, self.max_streams.clone(), lease.into_shared()?, expires_at).await?;
         let upstream = HttpUpstream::reserve_http2(&shared).ok_or(Reason::UpstreamClosed)?;
-        self.shared.borrow_mut().push(shared);
+        self.shared.borrow_mut().push(SharedConnection { connection: shared, ticket });
+        self.activate();
         Ok(upstream)
     }
 
-    /// Returns a connection to the pool after a successful exchange.
-    pub(crate) fn put(&self, upstream: HttpUpstream) {
-        let mut idle = self.idle.borrow_mut();
-        let to_same_addr = || idle.iter().filter(|(other, _)| other.addr() == upstream.addr()).count();
-        if (idle.len() < MAX_IDLE || to_same_addr() < MAX_IDLE)
-            && upstream.is_usable()
-            && let Some(upstream) = upstream.into_idle(self.is_private)
+    /// Returns a connection to the pool after a successful exchange, and hands it to the oldest waiting request.
+    pub(crate) fn put(self: &Rc<Self>, upstream: HttpUpstream) {
+        if let Some(upstream) = self.keep(upstream) {
+            memory::uncharged(|| self.idle.borrow_mut().push(upstream));
+            self.activate();
+        }
+        self.serve_waiters();
+    }
+
+    /// Prepares a returned connection for reuse, or drops it.
+    fn keep(&self, upstream: HttpUpstream) -> Option<HttpUpstream> {
+        if !upstream.is_usable() || (memory::is_scarce() && !self.idle.borrow().is_empty()) {
+            return None;
+        }
+
+        // A waiter cannot use another client's pinned connection, but it can use its capacity.
+        if let Some(client) = upstream.pinned_to()
+            && self.waiters.borrow_mut().first().is_some_and(|request| Rc::as_ptr(&request.quota) != client)
         {
-            idle.push((upstream, Instant::now()));
+            return None;
+        }
+
+        if upstream.ticket().is_some_and(Ticket::offer) {
+            return None;
+        }
+        upstream.into_idle(self.is_private)
+    }
+
+    fn activate(self: &Rc<Self>) {
+        if !self.is_active.replace(true) {
+            memory::uncharged(|| self.active_pools.borrow_mut().push(Rc::downgrade(self)));
         }
     }
 
-    /// Closes connections that have been idle for `idle_timeout`, have expired or been retired, or are pinned to a
-    /// closed client connection.
+    /// Closes connections that have been idle for `idle_timeout`, have expired or been retired, are pinned to a closed
+    /// client connection, or hold capacity that another pool needs.
     fn close_idle(&self, idle_timeout: Duration) {
         let now = Instant::now();
-        let is_fresh = |since| now.duration_since(since) < idle_timeout;
         let is_live = |expires_at, peer: Option<&Peer>| now < expires_at && !peer.is_some_and(Peer::is_retired);
-        self.idle.borrow_mut().retain(|(upstream, since)| {
-            is_live(upstream.expires_at(), upstream.peer.as_ref()) && upstream.has_live_client() && is_fresh(*since)
+
+        // A pool that was recently short would claim its connections back, unless its waiters cannot use them.
+        let was_short = self.waited_at.get().is_some_and(|at| now.duration_since(at) < IDLE_TIMEOUT);
+        let may_shrink = !was_short || self.waiters.borrow_mut().first().is_some();
+        let must_yield =
+            |ticket: &Ticket, is_surplus: bool| (is_surplus && may_shrink && ticket.is_contended()) || ticket.offer();
+
+        self.idle.borrow_mut().close(now, |upstream, idle_time| {
+            let is_reusable = is_live(upstream.expires_at(), upstream.peer.as_ref())
+                && upstream.is_usable()
+                && upstream.has_live_client()
+                && idle_time < idle_timeout;
+            let is_surplus = idle_time >= CONTENDED_IDLE_TIMEOUT;
+            !is_reusable || upstream.ticket().is_some_and(|ticket| must_yield(ticket, is_surplus))
         });
-        self.shared.borrow_mut().retain(|shared| {
-            is_live(shared.expires_at(), shared.peer()) && shared.is_open() && shared.is_fresh(idle_timeout)
+
+        self.shared.borrow_mut().retain(|SharedConnection { connection, ticket }| {
+            let is_reusable = is_live(connection.expires_at(), connection.peer())
+                && connection.is_open()
+                && connection.is_fresh(idle_timeout);
+            let is_surplus = !connection.is_fresh(CONTENDED_IDLE_TIMEOUT);
+            is_reusable && (connection.is_busy() || !must_yield(ticket, is_surplus))
         });
     }
 
@@ -395,63 +530,4 @@ fn certificate_ttl(stream: &Stream) -> Duration {
 }
 
 #[cfg(test)]
-mod tests {
-    use tokio::net::{TcpListener, TcpStream};
-
-    use super::*;
-    use crate::endpoint::table::tests::endpoint;
-
-    fn quota() -> Rc<UpstreamQuota> {
-        UpstreamQuota::new(&endpoint("a", "10.0.0.1", 3))
-    }
-
-    fn requirements(quota: &Rc<UpstreamQuota>) -> ConnectionRequirements<'_> {
-        ConnectionRequirements { quota, selection: Box::leak(Box::default()), non_retryable: false, newer_than: None }
-    }
-
-    async fn connect(pool: &Pool, listener: &TcpListener) -> HttpUpstream {
-        let addr = listener.local_addr().unwrap();
-        let dial = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
-        pool.open(requirements(&quota()), dial).await.unwrap()
-    }
-
-    #[tokio::test]
-    async fn expires_busy_connection_at_max_age() {
-        assert_eq!(Pool::new(UpstreamProtocol::Http1, MessageLimits::default()).max_age, Duration::from_secs(300));
-        let test = async {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            for protocol in [UpstreamProtocol::Http1, UpstreamProtocol::Http2] {
-                let max_age = Duration::from_millis(400);
-                let pool = Pool { max_age, ..Pool::new(protocol, MessageLimits::default()) };
-                let created = Instant::now();
-                pool.put(connect(&pool, &listener).await);
-
-                let quota = quota();
-                while let Some(upstream) = pool.checkout(requirements(&quota)) {
-                    assert!(created.elapsed() < Duration::from_secs(60), "{protocol:?} connection never expired");
-                    pool.put(upstream);
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
-
-                assert!(created.elapsed() >= max_age, "{protocol:?} connection expired early");
-            }
-        };
-        tokio::task::LocalSet::new().run_until(test).await;
-    }
-
-    #[tokio::test]
-    async fn tick_closes_fresh_idle_connections_of_unused_pod() {
-        let test = async {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let pools = Pools::default();
-            let pod = PodUid::new("pod-a").unwrap();
-            let pool = pools.new_private((&pod, 1), UpstreamProtocol::Http2, MessageLimits::default());
-            drop(connect(&pool, &listener).await);
-            assert!(!pool.is_empty());
-
-            pools.tick(|_, _| false);
-            assert!(pool.is_empty());
-        };
-        tokio::task::LocalSet::new().run_until(test).await;
-    }
-}
+mod tests;
