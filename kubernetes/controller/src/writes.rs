@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, stream};
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, OwnerReference, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ManagedFieldsEntry, OwnerReference, Time};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ApiResource, DynamicObject, ObjectMeta, Patch, PatchParams, PostParams};
+use kube::api::{ApiResource, DynamicObject, ObjectMeta, Patch, PatchParams, PostParams, Request};
 use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Api, Client, Resource, ResourceExt};
 use nova_kube_api::guard::Guarded;
 use nova_kube_api::node_config::NodeConfig;
 use nova_kube_api::policy::PolicyState;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::metrics::Metrics;
@@ -131,16 +130,22 @@ impl Writer<'_> {
         }
     }
 
-    async fn put<K>(&self, object: &K) -> kube::Result<()>
-    where
-        K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + Serialize + DeserializeOwned,
-    {
-        let api = Api::<K>::all(self.client.clone());
+    async fn put<K: Resource<DynamicType = ()> + Clone + Serialize>(&self, object: &K) -> kube::Result<()> {
+        // One empty entry turns off field management. The API server would otherwise track each pod and Service of a
+        // NodeConfig, and send that list with every response and watch event.
+        let mut object = object.clone();
+        object.meta_mut().managed_fields = Some(vec![ManagedFieldsEntry::default()]);
+        let body = serde_json::to_vec(&object).map_err(kube::Error::SerdeError)?;
+
+        let collection = Request::new(K::url_path(&(), None));
         let params = PostParams::default();
-        match object.meta().resource_version {
-            Some(_) => api.replace(&object.name_any(), &params, object).await.map(drop),
-            None => api.create(&params, object).await.map(drop),
-        }
+        let request = match object.meta().resource_version {
+            Some(_) => collection.replace(&object.name_any(), &params, body),
+            None => collection.create(&params, body),
+        };
+
+        // `Api` would decode the response, although the cache gets the same object from its watch.
+        self.client.request_text(request.map_err(kube::Error::BuildRequest)?).await.map(drop)
     }
 
     async fn patch_status(&self, update: &StatusUpdate) -> kube::Result<()> {

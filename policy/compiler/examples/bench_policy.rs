@@ -1,7 +1,9 @@
 //! Measures what the policy controller and a node pay for a fleet's policy. Run it with `cargo xtask bench policy`.
 //!
-//! Each step runs in its own process, so that its peak memory is its own and nothing is cached.
+//! The first table has the changes of a running controller. In the second, each step runs in its own process, so that
+//! its peak memory is its own and nothing is cached.
 
+use std::fmt;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -10,23 +12,43 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use clap::Parser;
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
 use nova_bundle::{KeyPair, SigningKey};
 use nova_engine::engine::Policy;
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::controller::{DirectoryConfig, DirectoryController, InputPaths};
 use nova_policy::publish::{EngineKind, PublishOptions, build_tested_bundle};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tempfile::TempDir;
 
 const WORKLOADS_PER_NODE: usize = 100;
 const WORKLOADS_PER_TEAM: usize = 10;
+const WORKLOADS_PER_FILE: usize = 100;
+const FIRST_FILE: &str = "rules/000.yaml";
 const RULE_SETS: [&str; 2] = ["realistic", "prod to prod"];
 const STEPS: [&str; 5] = ["first build", "rule change", "pod move", "build one", "load one"];
-const NOTES: &str = "\
-- 100 workloads per node. *realistic* has 4 rules per workload and one per team
-  of 10; *prod to prod* has one rule that selects all workloads on both sides.
-- *first build*, *rule change* and *pod move* are each one whole run of the
-  controller, from parsing to self-tested bundles on disk. The last two pass the
-  gate. *build one* parses, compiles, signs and tests the bundle of one node.
+const RUNNING_NOTES: &str = "\
+A running controller with the gate on. One tenant has 100 workloads per node,
+4 rules per workload and one per team of 10. The workload table is one file.
+
+- *split* has one rules file per 100 workloads; *single* has one for all.
+- *narrow* and *remove* edit a rule that concerns one node at every size.
+  *wide* narrows a rule that concerns all nodes.
+- Time runs from the poll that reads the edit until the self-tested bundles, the
+  state and the status are on disk. It excludes 0.2 to 0.4 s of debouncing.
+- Ratios are against the smallest fleet in the same round. Cells give the median
+  and the range. CPU per bundle includes all other work for the change.
+";
+const COLD_NOTES: &str = "\
+New processes, with all rules in one file.
+
+- *realistic* has the rules above; *prod to prod* has one rule that selects all
+  workloads on both sides.
+- *first build*, *rule change* and *pod move* are each one run of the controller
+  with `--once`, from parsing to self-tested bundles on disk. The last two pass
+  the gate. *build one* parses, compiles, signs and tests the bundle of one node.
 - *load one* loads and tests that bundle as a supervisor does. Its memory is the
   growth of the peak; the other rows give the peak of the process.
 ";
@@ -36,6 +58,12 @@ struct Args {
     /// Numbers of workloads
     #[arg(long, value_delimiter = ',', default_value = "100,1000,10000")]
     sizes: Vec<usize>,
+    /// Number of times that each change is made
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u8).range(1..=50))]
+    rounds: u8,
+    /// Measure only the running controller
+    #[arg(long)]
+    running: bool,
     /// Print JSON instead of a table
     #[arg(long)]
     json: bool,
@@ -51,6 +79,52 @@ struct Cost {
     memory_mib: f64,
 }
 
+#[derive(Clone, Copy, PartialEq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+enum Layout {
+    Split,
+    Single,
+}
+
+#[derive(Clone, Copy, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+enum Change {
+    Narrow,
+    Remove,
+    #[strum(serialize = "pod move")]
+    PodMove,
+    Wide,
+}
+
+/// A running controller and its files.
+struct Fleet {
+    dir: TempDir,
+    controller: DirectoryController,
+}
+
+/// The cost of one change.
+struct Sample {
+    ms: f64,
+    cpu_ms: f64,
+    bundles: usize,
+}
+
+#[derive(Serialize)]
+struct Spread {
+    median: f64,
+    min: f64,
+    max: f64,
+}
+
+/// The results, in both output formats.
+#[derive(Default, Serialize)]
+struct Results {
+    #[serde(skip)]
+    text: String,
+    running: Vec<serde_json::Value>,
+    rows: Vec<serde_json::Value>,
+}
+
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     if let Some(step) = &args.step {
@@ -58,40 +132,138 @@ fn main() -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let mut table = format!("{NOTES}\n| rules        | workloads | step        | seconds | bundles | memory MiB |\n");
-    table += "|--------------|-----------|-------------|---------|---------|------------|\n";
+    ensure!(args.sizes.is_sorted() && args.sizes[0] >= 100, "--sizes must ascend from at least 100");
 
-    let mut rows = Vec::new();
+    let mut results = Results::default();
+    results.text += RUNNING_NOTES;
+    results.text += "\n| files | change | workloads | bundles | ms | time ratio | CPU ratio | CPU ms per bundle |\n";
+    results.text += "|---|---|--:|--:|--:|--:|--:|--:|\n";
+    let changes = [Change::Narrow, Change::Remove, Change::PodMove, Change::Wide];
+    measure_running(&args, Layout::Split, &changes, &mut results)?;
+    measure_running(&args, Layout::Single, &[Change::Narrow], &mut results)?;
+
+    if !args.running {
+        measure_cold(&args, &mut results)?;
+    }
+
+    print!("{}", if args.json { format!("{}\n", json!(results)) } else { results.text });
+    Ok(())
+}
+
+fn measure_running(args: &Args, layout: Layout, changes: &[Change], results: &mut Results) -> anyhow::Result<()> {
+    let fleets = args.sizes.iter().map(|size| Fleet::start(*size, layout, args.rounds));
+    let mut fleets = fleets.collect::<anyhow::Result<Vec<_>>>()?;
+
+    for &change in changes {
+        eprintln!("measuring {change} with {layout} rules");
+        let mut rounds: Vec<Vec<Sample>> = Vec::new();
+        for round in 0..args.rounds {
+            rounds.push(fleets.iter_mut().map(|fleet| fleet.measure(change, round)).collect::<Result<_, _>>()?);
+        }
+
+        for (index, size) in args.sizes.iter().enumerate() {
+            let bundles = rounds[0][index].bundles;
+            let ms = Spread::new(rounds.iter().map(|round| round[index].ms));
+            let time_ratio = Spread::new(rounds.iter().map(|round| round[index].ms / round[0].ms));
+            let cpu_ratio = Spread::new(rounds.iter().map(|round| round[index].cpu_ms / round[0].cpu_ms));
+            let per_bundle = Spread::new(rounds.iter().map(|round| round[index].cpu_ms / round[index].bundles as f64));
+
+            let ratios = if index == 0 { "1 | 1".to_owned() } else { format!("{time_ratio:.1} | {cpu_ratio:.1}") };
+            results.text += &format!("| {layout} | {change} | {size} | {bundles} | {ms} | {ratios} | {per_bundle} |\n");
+            results.running.push(json!({
+                "files": layout.to_string(), "change": change.to_string(), "workloads": size, "bundles": bundles,
+                "ms": ms, "time_ratio": time_ratio, "cpu_ratio": cpu_ratio, "cpu_ms_per_bundle": per_bundle,
+            }));
+        }
+    }
+
+    Ok(())
+}
+
+impl Fleet {
+    /// Adopts the rules, and restarts the controller with the gate on.
+    fn start(size: usize, layout: Layout, rounds: u8) -> anyhow::Result<Self> {
+        let mut files = rules("realistic", size);
+        files[0].insert_str(0, &edited_rules(size, rounds));
+        if layout == Layout::Single {
+            files = vec![files.concat()];
+        }
+
+        let dir = write_inputs(&files, size)?;
+        reconcile(&mut open(dir.path(), false)?)?;
+
+        let mut controller = open(dir.path(), true)?;
+        reconcile(&mut controller)?;
+        Ok(Self { dir, controller })
+    }
+
+    fn measure(&mut self, change: Change, round: u8) -> anyhow::Result<Sample> {
+        let dir = self.dir.path();
+        match change {
+            Change::Narrow => edit(dir, FIRST_FILE, &format!("/narrow/{round}, "), "")?,
+            Change::Wide => edit(dir, FIRST_FILE, &format!("/wide/{round}, "), "")?,
+            Change::Remove => edit(dir, FIRST_FILE, &api_rule(round.into()), "")?,
+            Change::PodMove => edit(dir, "workloads.yaml", "node: node-0,", "node: node-1,")?,
+        }
+
+        let cpu_before = cpu_ms()?;
+        let started = Instant::now();
+        let bundles = reconcile(&mut self.controller)?;
+        let sample = Sample { ms: started.elapsed().as_secs_f64() * 1e3, cpu_ms: cpu_ms()? - cpu_before, bundles };
+
+        match change {
+            Change::Narrow | Change::Remove => ensure!(bundles == 1, "{change} wrote {bundles} bundles instead of 1"),
+            Change::PodMove => {
+                edit(dir, "workloads.yaml", "node: node-1,", "node: node-0,")?;
+                reconcile(&mut self.controller)?;
+            }
+            Change::Wide => {}
+        }
+
+        Ok(sample)
+    }
+}
+
+impl Spread {
+    fn new(values: impl Iterator<Item = f64>) -> Self {
+        let mut values: Vec<_> = values.collect();
+        values.sort_by(f64::total_cmp);
+        Self { median: values[values.len() / 2], min: values[0], max: values[values.len() - 1] }
+    }
+}
+
+impl fmt::Display for Spread {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digits = f.precision().unwrap_or(0);
+        write!(f, "{:.digits$} [{:.digits$}-{:.digits$}]", self.median, self.min, self.max)
+    }
+}
+
+fn measure_cold(args: &Args, results: &mut Results) -> anyhow::Result<()> {
+    results.text += &format!("\n{COLD_NOTES}\n");
+    results.text += "| rules        | workloads | step        | seconds | bundles | memory MiB |\n";
+    results.text += "|--------------|-----------|-------------|---------|---------|------------|\n";
+
     for (rules, size) in RULE_SETS.into_iter().flat_map(|rules| args.sizes.iter().map(move |size| (rules, *size))) {
         eprintln!("measuring {rules} with {size} workloads");
         for (step, cost) in STEPS.into_iter().zip(measure(rules, size)?) {
             let Cost { seconds, bundles, memory_mib } = cost;
-            table +=
+            results.text +=
                 &format!("| {rules:12} | {size:9} | {step:11} | {seconds:7.3} | {bundles:7} | {memory_mib:10.1} |\n");
-            rows.push(serde_json::json!({ "rules": rules, "workloads": size, "step": step, "cost": cost }));
+            results.rows.push(json!({ "rules": rules, "workloads": size, "step": step, "cost": cost }));
         }
     }
 
-    print!("{}", if args.json { format!("{}\n", serde_json::json!({ "rows": rows })) } else { table });
     Ok(())
 }
 
 fn measure(rule_set: &str, size: usize) -> anyhow::Result<Vec<Cost>> {
-    let dir = tempfile::tempdir()?;
-    let write = |name: &str, text: &str| fs::write(dir.path().join(name), text);
-    write("key.pem", &KeyPair::es256()?.private_pem)?;
-    fs::set_permissions(dir.path().join("key.pem"), fs::Permissions::from_mode(0o600))?;
-    write("approvers.json", "{}")?;
-    fs::create_dir(dir.path().join("approvals"))?;
-    let rules = rules(rule_set, size);
-    let table = table(size);
-    write("rules.yaml", &rules)?;
-    write("workloads.yaml", &table)?;
+    let dir = write_inputs(&[rules(rule_set, size).concat()], size)?;
 
     let measure_step = |step| {
         match step {
-            "rule change" => write("rules.yaml", &rules.replacen("[GET, POST]", "[GET]", 1))?,
-            "pod move" => write("workloads.yaml", &table.replacen("node: node-0,", "node: node-1,", 1))?,
+            "rule change" => edit(dir.path(), FIRST_FILE, "[GET, POST]", "[GET]")?,
+            "pod move" => edit(dir.path(), "workloads.yaml", "node: node-0,", "node: node-1,")?,
             _ => {}
         }
 
@@ -103,30 +275,52 @@ fn measure(rule_set: &str, size: usize) -> anyhow::Result<Vec<Cost>> {
 }
 
 fn run_step(step: &str) -> anyhow::Result<Cost> {
-    let now_ms = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
     let baseline = if step == "load one" { peak_memory_mib()? } else { 0.0 };
     let started = Instant::now();
 
     let bundles = match step {
-        "build one" => build_one(now_ms).map(|()| 1)?,
+        "build one" => build_one(now_ms()?).map(|()| 1)?,
         "load one" => {
             let bundle = nova_engine::dangerous_unverified(&fs::read("bundles/node-0/bundle.tar.gz")?)?;
             Policy::load(bundle)?.self_test().map(|_| 1)?
         }
-        _ => reconcile(step != "first build", now_ms)?,
+        _ => reconcile(&mut open(Path::new("."), step != "first build")?)?,
     };
     Ok(Cost { seconds: started.elapsed().as_secs_f64(), bundles, memory_mib: peak_memory_mib()? - baseline })
 }
 
-/// Runs the controller once, and returns the number of bundles that it wrote.
-fn reconcile(is_gated: bool, now_ms: u64) -> anyhow::Result<usize> {
-    let gate = is_gated.then(|| ("approvers.json".into(), "approvals".into()));
+fn write_inputs(rule_files: &[String], size: usize) -> anyhow::Result<TempDir> {
+    let dir = tempfile::tempdir()?;
+    let path = |name: &str| dir.path().join(name);
+    fs::write(path("key.pem"), KeyPair::es256()?.private_pem.as_bytes())?;
+    fs::set_permissions(path("key.pem"), fs::Permissions::from_mode(0o600))?;
+    fs::write(path("approvers.json"), "{}")?;
+    fs::create_dir(path("approvals"))?;
+
+    fs::write(path("workloads.yaml"), table(size))?;
+    fs::create_dir(path("rules"))?;
+    for (index, text) in rule_files.iter().enumerate() {
+        fs::write(path(&format!("rules/{index:03}.yaml")), text)?;
+    }
+
+    Ok(dir)
+}
+
+/// Replaces the first occurrence of `old` in a file.
+fn edit(dir: &Path, name: &str, old: &str, new: &str) -> std::io::Result<()> {
+    let text = fs::read_to_string(dir.join(name))?;
+    fs::write(dir.join("new"), text.replacen(old, new, 1))?;
+    fs::rename(dir.join("new"), dir.join(name))
+}
+
+fn open(dir: &Path, is_gated: bool) -> anyhow::Result<DirectoryController> {
+    let gate = is_gated.then(|| (dir.join("approvers.json"), dir.join("approvals")));
     let paths =
-        InputPaths { rules: "rules.yaml".into(), workloads: "workloads.yaml".into(), key: "key.pem".into(), gate };
+        InputPaths { rules: dir.join("rules"), workloads: dir.join("workloads.yaml"), key: dir.join("key.pem"), gate };
 
     let config = DirectoryConfig {
-        state: "state".into(),
-        output: "bundles".into(),
+        state: dir.join("state"),
+        output: dir.join("bundles"),
         nodes: Vec::new(),
         key_id: "k1".to_owned(),
         lifetime: 24 * 3600,
@@ -134,9 +328,14 @@ fn reconcile(is_gated: bool, now_ms: u64) -> anyhow::Result<usize> {
         lab: false,
     };
 
-    let mut controller = DirectoryController::open(paths, config)?;
-    controller.poll(true, now_ms);
-    let outcome = controller.reconcile(now_ms)?;
+    Ok(DirectoryController::open(paths, config)?)
+}
+
+/// Runs one iteration of the loop of `nova-policy controller`, and returns the number of bundles that it wrote.
+fn reconcile(controller: &mut DirectoryController) -> anyhow::Result<usize> {
+    ensure!(controller.poll(true, now_ms()?), "the controller saw no change");
+    let outcome = controller.reconcile(now_ms()?)?;
+
     let status = &outcome.status;
     let problem = status.objects.values().flat_map(|object| &object.problems).chain(&status.problems).next();
     ensure!(
@@ -150,7 +349,7 @@ fn reconcile(is_gated: bool, now_ms: u64) -> anyhow::Result<usize> {
 }
 
 fn build_one(now_ms: u64) -> anyhow::Result<()> {
-    let rules = fs::read_to_string("rules.yaml")?;
+    let rules = fs::read_to_string(FIRST_FILE)?;
     let table = fs::read_to_string("workloads.yaml")?;
     let rules = SourceText { file: "rules", text: &rules };
     let table = SourceText { file: "table", text: &table };
@@ -160,6 +359,15 @@ fn build_one(now_ms: u64) -> anyhow::Result<()> {
     let options = PublishOptions { key, key_id: "k1", serial: now_ms, now: now_ms / 1000, expires_in: 3600 };
     build_tested_bundle(&data, EngineKind::Rego, &options)?;
     Ok(())
+}
+
+fn now_ms() -> anyhow::Result<u64> {
+    Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis().try_into()?)
+}
+
+fn cpu_ms() -> anyhow::Result<f64> {
+    let usage = getrusage(UsageWho::RUSAGE_SELF)?;
+    Ok((usage.user_time() + usage.system_time()).num_microseconds() as f64 / 1e3)
 }
 
 fn peak_memory_mib() -> anyhow::Result<f64> {
@@ -185,30 +393,51 @@ fn table(size: usize) -> String {
     format!("endpoints:\n{}", (0..size).map(row).collect::<String>())
 }
 
-fn rules(rule_set: &str, size: usize) -> String {
+/// Returns the contents of the rules files.
+fn rules(rule_set: &str, size: usize) -> Vec<String> {
     let http = "http: {methods: [GET, POST], paths: ['/v1/**', '/v2/*/detail']}";
-    let rule = |id: &str, from: &str, to: &str, rest: &str| {
-        format!("- {{id: {id}, tenant: t, from: {{{from}}}, to: {{{to}}}, {rest}}}\n")
-    };
     if rule_set == "prod to prod" {
-        return rule("prod", "labels: {env: prod}", "labels: {env: prod}, port: web", http);
+        return vec![rule("prod", "labels: {env: prod}", "labels: {env: prod}, port: web", http)];
     }
 
-    let mut text = String::new();
+    let mut files = vec![String::new(); size.div_ceil(WORKLOADS_PER_FILE)];
     for index in 0..size {
-        let from = format!("workload: w{index}");
+        let text = &mut files[index / WORKLOADS_PER_FILE];
         for offset in [1, 17, 43] {
             let to = format!("workload: w{}, port: web", (index + offset) % size);
-            text += &rule(&format!("w{index}-{offset}"), &from, &to, http);
+            *text += &rule(&format!("w{index}-{offset}"), &format!("workload: w{index}"), &to, http);
         }
-        text += &rule(&format!("w{index}-api"), &from, &format!("external: h{index}.example.com, port: 443"), "");
+        *text += &api_rule(index);
     }
 
     for team in 0..size / WORKLOADS_PER_TEAM {
+        let text = &mut files[team * WORKLOADS_PER_TEAM / WORKLOADS_PER_FILE];
         let labels = format!("labels: {{team: t{team}}}");
         let health = "http: {methods: [GET], paths: ['/health']}";
-        text += &rule(&format!("team-{team}"), &labels, &format!("{labels}, port: web"), health);
+        *text += &rule(&format!("team-{team}"), &labels, &format!("{labels}, port: web"), health);
     }
 
-    text
+    files
+}
+
+/// Returns a rule between two workloads of the first node, and one for all workloads. Each has one path per round.
+fn edited_rules(size: usize, rounds: u8) -> String {
+    let http = |name: &str| {
+        let paths: String = (0..rounds).map(|round| format!("/{name}/{round}, ")).collect();
+        format!("http: {{methods: [GET], paths: [{paths}/last]}}")
+    };
+
+    let neighbour = format!("workload: w{}, port: web", size.div_ceil(WORKLOADS_PER_NODE));
+    let narrow = rule("narrow", "workload: w0", &neighbour, &http("narrow"));
+    let wide = rule("wide", "labels: {env: prod}", "external: logs.example.com, port: 443", &http("wide"));
+    narrow + &wide
+}
+
+fn api_rule(index: usize) -> String {
+    let to = format!("external: h{index}.example.com, port: 443");
+    rule(&format!("w{index}-api"), &format!("workload: w{index}"), &to, "")
+}
+
+fn rule(id: &str, from: &str, to: &str, rest: &str) -> String {
+    format!("- {{id: {id}, tenant: t, from: {{{from}}}, to: {{{to}}}, {rest}}}\n")
 }

@@ -9,7 +9,7 @@ use nova_engine::engine::{LoadError, Policy, TestVector, VECTORS_FILE, WASM_ENTR
 use nova_engine::{REGO, WASM};
 use thiserror::Error;
 
-use crate::compile::{self, CompileOptions, SourceText, test_vectors};
+use crate::compile::{self, CompileOptions, SourceText, sample_vectors, test_vectors};
 use crate::rules::PemLoader;
 
 /// The largest integer that is exact in JSON parsers that use doubles. Far above any timestamp in milliseconds.
@@ -84,18 +84,18 @@ pub fn build_bundle(data: &NodeData, options: &PublishOptions<'_>) -> Result<Vec
     build_bundle_with_engine(data, EngineKind::Rego, options)
 }
 
-/// Like [`build_bundle_with_engine`], but also loads and tests the bundle as a node would.
+/// Builds a signed bundle with [a sample](sample_vectors) of the test vectors, and loads and tests it as a node would.
 pub fn build_tested_bundle(
     data: &NodeData,
     engine: EngineKind,
     options: &PublishOptions<'_>,
 ) -> Result<Vec<u8>, PublishError> {
-    let bundle = build_bundle_with_engine(data, engine, options)?;
+    let bundle = build_bundle_with_vectors(data, &sample_vectors(data), engine, options)?;
     Policy::load(nova_engine::dangerous_unverified(&bundle)?)?.self_test()?;
     Ok(bundle)
 }
 
-/// Builds a signed bundle from compiled data for the given engine.
+/// Builds a signed bundle from compiled data for the given engine, with all its [test vectors](test_vectors).
 pub fn build_bundle_with_engine(
     data: &NodeData,
     engine: EngineKind,

@@ -1,6 +1,7 @@
 //! The statuses of Policies and Approvals.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use kube::ResourceExt;
 use nova_kube_api::approval::{Approval, ApprovalStatus};
@@ -28,9 +29,9 @@ impl Warnings {
     /// Combines the compiler's `problems`, by rule ID, with checks that are specific to Kubernetes. `peers` are the
     /// rules of other namespaces that name this one.
     pub(crate) fn new<'a>(
-        rules: &[Rule],
+        rules: &[Arc<Rule>],
         problems: &BTreeMap<String, Vec<String>>,
-        peers: impl Iterator<Item = &'a Rule>,
+        peers: impl Iterator<Item = &'a Arc<Rule>>,
         selector: &Selector<'_>,
     ) -> Self {
         let mut halves: HashMap<_, Half> = HashMap::new();

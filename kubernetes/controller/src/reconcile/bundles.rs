@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 use k8s_openapi::ByteString;
 use nova_engine::data::NodeData;
 use nova_kube_api::node_config::{NodeConfigSpec, SigningRecord};
+use nova_policy::compile::sample_vectors;
 use nova_policy::controller::{Signer, build_isolated_bundle};
-use nova_policy::publish::{MAX_SERIAL, PublishError, PublishOptions, build_bundle};
+use nova_policy::publish::{EngineKind, MAX_SERIAL, PublishError, PublishOptions, build_bundle_with_vectors};
 use sha2::{Digest, Sha256};
 
 use super::context::Context;
@@ -122,15 +123,21 @@ impl<'a> BundleSigner<'a> {
             return Ok(*size);
         }
 
-        let archive = build_bundle(&self.merge(&[fragment])?, &self.options(0))?;
+        let data = self.merge(&[fragment])?;
+        let archive = build_bundle_with_vectors(&data, &sample_vectors(&data), EngineKind::Rego, &self.options(0))?;
         Ok(*fragment.bundle_size.get_or_init(|| archive.len().div_ceil(3) * 4))
     }
 
-    fn is_current(&self, SignedBundle { archive, record }: &SignedBundle, inputs: &Sha256) -> bool {
+    /// Returns whether a bundle is not due for renewal.
+    pub(super) fn is_fresh(&self, bundle: &SignedBundle) -> bool {
         let now = self.now_ms / 1000;
         // A renewal that is too far ahead was planned by a wrong clock.
-        let is_fresh = (now + 1..=now + LIFETIME).contains(&record.renew_at);
-        is_fresh && record.digest == hex::encode(inputs.clone().chain_update(&archive.0).finalize())
+        (now + 1..=now + LIFETIME).contains(&bundle.record.renew_at)
+    }
+
+    fn is_current(&self, bundle: &SignedBundle, inputs: &Sha256) -> bool {
+        let digest = inputs.clone().chain_update(&bundle.archive.0).finalize();
+        self.is_fresh(bundle) && bundle.record.digest == hex::encode(digest)
     }
 
     fn sign(&self, data: &NodeData, inputs: Sha256, last: Option<&SignedBundle>) -> Result<SignedBundle, PublishError> {
@@ -159,18 +166,7 @@ impl<'a> BundleSigner<'a> {
     pub(super) fn merge(&self, fragments: &[&Fragment]) -> serde_json::Result<NodeData> {
         let mut data = NodeData { node: self.node.to_owned(), ..self.context.settings.common_data.clone() };
         for fragment in fragments {
-            #[rustfmt::skip]
-            let NodeData {
-                egress, ingress, targets, workloads, peers, credentials,
-                schema: _, node: _, trust_domain: _, external_cas: _, revoked_profiles: _, only: _,
-            } = serde_json::from_slice(&fragment.json)?;
-
-            data.egress.extend(egress);
-            data.ingress.extend(ingress);
-            data.targets.extend(targets);
-            data.workloads.extend(workloads);
-            data.peers.extend(peers);
-            data.credentials.extend(credentials);
+            data.merge(serde_json::from_slice(&fragment.json)?);
         }
 
         Ok(data)

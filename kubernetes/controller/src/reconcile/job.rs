@@ -20,6 +20,8 @@ pub(crate) struct Job {
 pub(super) enum Task {
     /// Computes the shares of a namespace, and stores its gate.
     Compile(Box<NamespaceState>),
+    /// Signs the dedicated bundles of a namespace on one node.
+    Sign(Box<NamespaceState>),
     /// Writes the NodeConfig and the labels of a node.
     Publish(Box<Publication>),
     /// Computes the statuses of a namespace.
@@ -47,8 +49,12 @@ impl Job {
                 state.translate_pods(context);
                 state.review(context);
                 state.compile(context);
-                state.divide(context, Some(now_ms));
+                state.divide(context);
                 Vec::from_iter(state.store_gate(&context.cluster))
+            }
+            Task::Sign(state) => {
+                state.sign_next(context, now_ms);
+                Vec::new()
             }
             Task::Publish(publication) => {
                 let writes = publication.state.plan(&self.name, &publication.shares, context, now_ms);

@@ -3,6 +3,7 @@
 //! ```text
 //! compile (per namespace):  pods, Services --> members ------.
 //!                           Policies --> sources --> gate ---+--> a share for each of its nodes
+//! sign (per namespace):     the dedicated bundles of one share at a time
 //! publish (per node):       the latest share of each namespace --> NodeConfig
 //! report (per namespace):   once its nodes have its shares --> statuses
 //! ```
@@ -10,8 +11,9 @@
 //! A tenant chooses how much work its namespace takes, so no job waits for another namespace: it uses that namespace's
 //! last result. Nodes are served in turn among the namespaces that changed them.
 //!
-//! Each step of a namespace is repeated only if its inputs have changed, and a bundle is signed only if its data has.
-//! All of this is a cache: the durable state is in PolicyStates and NodeConfigs.
+//! Each step of a namespace is repeated only if its inputs have changed, data is emitted only for the affected nodes,
+//! and a bundle is signed only if its data has changed. All of this is a cache: the durable state is in PolicyStates and
+//! NodeConfigs.
 
 mod bundles;
 mod context;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use nova_daemon::error_chain::format_error_chain;
 use nova_kube_api::policy::{PolicyState, PolicyStateSpec};
 use nova_model::{Placement, Table};
-use nova_policy::compile::Compiled;
+use nova_policy::compile::{AffectedNodes, Compiled};
 use nova_policy::rules::RuleSet;
 
 use super::bundles::{BundleSigner, Fragment};
@@ -31,6 +31,8 @@ pub(super) struct NamespaceState {
     reviewed: Memo<Reviewed>,
     /// The other namespaces that the rules in force name.
     peers: Memo<BTreeSet<String>>,
+    /// Finds the nodes that a change affects, so that the others keep their fragments.
+    compiler: Compiled,
     compiled: Memo<CompiledRules>,
     /// The Services that the namespace's nodes need.
     callable: Memo<Backends>,
@@ -41,6 +43,8 @@ pub(super) struct NamespaceState {
     /// The namespaces whose results the steps use.
     pub(super) dependencies: BTreeSet<String>,
     pub(super) shares: Shares,
+    /// The new shares that wait for their dedicated bundles, by node. Meanwhile, `shares` has the previous ones.
+    unsigned: BTreeMap<String, Share>,
     pub(super) counts: Counts,
 }
 
@@ -79,6 +83,7 @@ impl NamespaceState {
             sources: Memo::default(),
             reviewed: Memo::default(),
             peers: Memo::default(),
+            compiler: Compiled::default(),
             compiled: Memo::default(),
             callable: Memo::default(),
             warnings: Memo::default(),
@@ -86,6 +91,7 @@ impl NamespaceState {
             snapshot: Arc::default(),
             dependencies: BTreeSet::new(),
             shares: Shares::new(),
+            unsigned: BTreeMap::new(),
             counts: Counts::default(),
         }
     }
@@ -152,7 +158,8 @@ impl NamespaceState {
         let reviewed = self.reviewed.update(inputs, |last| Arc::new(self.gate.review(sources, approvers, last)));
 
         self.peers.update(vec![input(reviewed)], |_| {
-            Arc::new(reviewed.rules.rules.iter().filter_map(policies::peer_namespace).map(str::to_owned).collect())
+            let peers = reviewed.rules.rules.iter().filter_map(|rule| policies::peer_namespace(rule));
+            Arc::new(peers.map(str::to_owned).collect())
         });
         self.dependencies.extend(self.peers.value.iter().cloned());
         self.dependencies.remove(&self.name);
@@ -188,12 +195,12 @@ impl NamespaceState {
 
         let peers = || self.peers.value.iter().filter_map(|name| workloads.get(name));
         let inputs = peers().chain([pods]).map(input).chain([input(&self.reviewed.value)]).collect();
-        self.callable.update(inputs, |_| Arc::new(service::callable(&self.name, &rules.rules, workloads)));
+        self.callable.update(inputs, |last| reuse(last, service::callable(&self.name, &rules.rules, workloads)));
 
         let peers = || peers().map(|pods| &pods.variants);
         let inputs = peers().map(input).chain([input(pods), input(&self.reviewed.value)]).collect();
-        self.compiled.update(inputs, |_| {
-            let resolved = rules.rules.iter().flat_map(|rule| Selector(workloads).resolve_ports(rule));
+        self.compiled.update(inputs, |last| {
+            let resolved = rules.rules.iter().flat_map(|rule| Selector(workloads).resolve_ports(rule)).map(Arc::new);
             let rules =
                 RuleSet { rules: resolved.collect(), credentials: rules.credentials.clone(), ..RuleSet::default() };
 
@@ -201,45 +208,76 @@ impl NamespaceState {
             let own = own.map(|member| Placement { node: Some(member.pod.node.clone()), ..member.variant.row.clone() });
             let rows = own.chain(peers().flat_map(|variants| variants.iter()).map(|variant| variant.row.clone()));
             let table = Table { trust_domain: settings.trust_domain.clone(), endpoints: rows.collect() };
-            Arc::new(CompiledRules::new(&Compiled::new(&rules, &table)))
+
+            let affected = self.compiler.update(&rules, Some(&table));
+            Arc::new(CompiledRules::new(&self.compiler, &affected, last))
         });
     }
 
-    /// Divides the compiled namespace among its nodes. With `now_ms`, it also signs the dedicated bundles.
-    pub(super) fn divide(&mut self, context: &Context, now_ms: Option<u64>) {
+    /// Divides the compiled namespace among its nodes. Shares with dedicated pods wait for [`Self::sign_next`].
+    pub(super) fn divide(&mut self, context: &Context) {
+        let pods = Arc::clone(&self.pods.value);
         let mut shares: BTreeMap<&str, Share> = BTreeMap::new();
-        for member in &self.pods.value.members {
+        for member in &pods.members {
             shares.entry(&member.pod.node).or_default().add_member(member);
         }
-        for (pod, reason) in &self.pods.value.rejected {
+        for (pod, reason) in &pods.rejected {
             shares.entry(&pod.node).or_default().rejected.insert(pod.uid.clone(), reason.clone());
         }
+        self.shares.retain(|node, _| shares.contains_key(node.as_str()));
 
         let credential_terms = Arc::new(context.credentials.terms(&self.name));
-        let previous = std::mem::take(&mut self.shares);
         for (node, mut share) in shares {
             share.fragment = self.compiled.value.fragments.get(node).cloned();
             share.services = Arc::clone(&self.callable.value);
+            share.credential_terms = Arc::clone(&credential_terms);
 
-            let last = previous.get(node);
-            let live = by_name(&context.cluster.node_configs, node).map(|live| &live.spec);
-            if let Some(now_ms) = now_ms
-                && let Err(error) = share.sign(&BundleSigner::new(context, node, now_ms), last.map(Arc::as_ref), live)
-            {
+            if share.lacks_bundles() {
+                self.unsigned.insert(node.to_owned(), share);
+            } else {
+                self.set_share(node.to_owned(), share);
+            }
+        }
+    }
+
+    pub(super) fn has_unsigned_shares(&self) -> bool {
+        !self.unsigned.is_empty()
+    }
+
+    /// Signs dedicated bundles until the share of one node has changed, so that this node need not wait for the rest.
+    pub(super) fn sign_next(&mut self, context: &Context, now_ms: u64) {
+        while let Some((node, mut share)) = self.unsigned.pop_first() {
+            let last = self.shares.get(&node).map(Arc::as_ref);
+            let live = by_name(&context.cluster.node_configs, &node).map(|live| &live.spec);
+            if let Err(error) = share.sign(&BundleSigner::new(context, &node, now_ms), last, live) {
                 tracing::error!(node, "failed to build a dedicated bundle: {}", format_error_chain(&error));
                 context.metrics.errors.fetch_add(1, Ordering::Relaxed);
             }
 
-            if !share.lacks_bundles() {
-                share.credential_terms = Arc::clone(&credential_terms);
+            if self.set_share(node, share) {
+                return;
             }
-
-            let share = match last {
-                Some(last) => reuse(last, share),
-                None => Arc::new(share),
-            };
-            self.shares.insert(node.to_owned(), share);
         }
+    }
+
+    /// Releases the waiting shares. Their nodes keep the dedicated bundles that they have.
+    pub(super) fn skip_signing(&mut self) {
+        for (node, share) in std::mem::take(&mut self.unsigned) {
+            self.set_share(node, share);
+        }
+    }
+
+    /// Sets the share of a node, and returns whether it has changed.
+    fn set_share(&mut self, node: String, mut share: Share) -> bool {
+        if share.lacks_bundles() {
+            share.credential_terms = Arc::default();
+        }
+        if self.shares.get(&node).is_some_and(|last| **last == share) {
+            return false;
+        }
+
+        self.shares.insert(node, Arc::new(share));
+        true
     }
 
     /// Reviews the SyscallProfiles, and returns all status updates. `findings` are those of the namespace's nodes.
@@ -289,7 +327,7 @@ impl NamespaceState {
 }
 
 impl CompiledRules {
-    fn new(compiled: &Compiled<'_>) -> Self {
+    fn new(compiled: &Compiled, affected: &AffectedNodes, last: &Self) -> Self {
         let mut problems: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (rule, problem) in compiled.problems() {
             problems.entry(rule.entry.id.clone()).or_default().push(policies::describe_mismatch(rule, problem));
@@ -301,8 +339,13 @@ impl CompiledRules {
         // The rows of peers are on the node without a name.
         let mut fragments = BTreeMap::new();
         for node in compiled.nodes().filter(|node| !node.is_empty()) {
-            if let Some(fragment) = Fragment::new(&compiled.node_data(node)) {
-                fragments.insert(node.to_owned(), Arc::new(fragment));
+            let fragment = if affected.contains(node) {
+                Fragment::new(&compiled.node_data(node)).map(Arc::new)
+            } else {
+                last.fragments.get(node).cloned()
+            };
+            if let Some(fragment) = fragment {
+                fragments.insert(node.to_owned(), fragment);
             }
         }
         Self { fragments, problems }

@@ -137,21 +137,29 @@ impl NodePlanner<'_> {
     fn fit(&self, last: Option<&SignedBundle>, eviction: &mut Eviction) -> Result<NodeConfigSpec, PublishError> {
         let oversized = self.shares.iter().filter(|(_, share)| share.is_oversized());
         let oversized = oversized.map(|(namespace, _)| namespace.clone()).collect();
-        let inputs = self.hash(&oversized)?;
+        let mut spec = self.assemble(&oversized);
+        let mut size = stored_size(&spec)?;
+
+        let inputs = self.hash(&oversized, size);
         if eviction.inputs != inputs {
-            *eviction = Eviction { namespaces: oversized, inputs };
+            *eviction = Eviction { namespaces: oversized.clone(), inputs };
         }
 
         loop {
             let evicted = &eviction.namespaces;
-            let mut spec = self.assemble(evicted);
-            if stored_size(&spec)? <= MAX_SPEC_BYTES {
+            if *evicted != oversized {
+                spec = self.assemble(evicted);
+                size = stored_size(&spec)?;
+            }
+
+            if size <= MAX_SPEC_BYTES {
                 let fragments = self.included(evicted).filter_map(|(_, share)| share.fragment.as_deref());
                 let bundle = self.signer.shared(&Vec::from_iter(fragments), last.cloned())?;
+                size += stored_size(&bundle.archive)? + stored_size(&bundle.record)?;
                 spec.bundle = Some(bundle.archive);
                 spec.signing = bundle.record;
 
-                if stored_size(&spec)? <= MAX_SPEC_BYTES {
+                if size <= MAX_SPEC_BYTES {
                     return Ok(spec);
                 }
             }
@@ -166,15 +174,15 @@ impl NodePlanner<'_> {
         shares.filter(|(namespace, share)| !share.members.is_empty() && !evicted.contains(*namespace))
     }
 
-    /// Hashes everything that decides which namespaces fit.
-    fn hash(&self, oversized: &BTreeSet<String>) -> serde_json::Result<u64> {
+    /// Hashes everything that decides which namespaces fit. `size` is that of the spec without its bundle.
+    fn hash(&self, oversized: &BTreeSet<String>, size: usize) -> u64 {
         let mut hasher = DefaultHasher::new();
         oversized.hash(&mut hasher);
-        stored_size(&self.assemble(oversized))?.hash(&mut hasher);
+        size.hash(&mut hasher);
         for fragment in self.included(oversized).filter_map(|(_, share)| share.fragment.as_ref()) {
             fragment.digest.hash(&mut hasher);
         }
-        Ok(hasher.finish())
+        hasher.finish()
     }
 
     fn largest(&self, evicted: &BTreeSet<String>) -> Result<Option<String>, PublishError> {
@@ -203,7 +211,9 @@ impl NodePlanner<'_> {
         for (namespace, share) in self.included(evicted) {
             let prefix = format!("{namespace}/");
             for (name, backends) in share.services.iter().filter(|(name, _)| name.starts_with(&prefix)) {
-                spec.services.insert(name.clone(), backends.clone());
+                if spec.services.get(name) != Some(backends) {
+                    spec.services.insert(name.clone(), backends.clone());
+                }
             }
         }
         spec

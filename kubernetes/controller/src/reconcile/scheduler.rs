@@ -1,6 +1,6 @@
 //! Decides which job runs next, and passes the results of jobs on.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,6 +32,8 @@ pub(crate) struct Reconciler {
     namespaces: BTreeMap<String, NamespaceSlot>,
     nodes: BTreeMap<String, NodeSlot>,
     namespace_queue: WorkQueue,
+    /// The namespaces that have more nodes to sign for. They skip the queue, or a revocation would wait once per node.
+    signing: VecDeque<String>,
     node_queue: WorkQueue,
     status_queue: WorkQueue,
     namespace_jobs: usize,
@@ -86,6 +88,7 @@ impl Reconciler {
             namespaces: BTreeMap::new(),
             nodes: BTreeMap::new(),
             namespace_queue: WorkQueue::default(),
+            signing: VecDeque::new(),
             node_queue: WorkQueue::default(),
             status_queue: WorkQueue::default(),
             namespace_jobs: 0,
@@ -108,7 +111,8 @@ impl Reconciler {
             let Some(state) = &mut slot.state else { continue };
             state.review(&self.context);
             state.compile(&self.context);
-            state.divide(&self.context, None);
+            state.divide(&self.context);
+            state.skip_signing();
             state.export_review(&mut self.context);
             gates.extend(state.store_gate(&self.context.cluster));
 
@@ -176,7 +180,7 @@ impl Reconciler {
     pub(crate) fn finish(&mut self, Job { name, context, task }: Job, outcome: WriteOutcome) {
         match task {
             Task::Publish(publication) => return self.finish_node(&name, *publication, &context, outcome),
-            Task::Compile(state) => {
+            Task::Compile(state) | Task::Sign(state) => {
                 self.distribute(&name, &state.shares);
                 if state.export_pods(&mut self.context) {
                     self.mark_dependents(&name);
@@ -203,13 +207,19 @@ impl Reconciler {
             return None;
         }
 
-        let is_ready = |slot: &NamespaceSlot| slot.state.is_some() && matches!(slot.pending_nodes, None | Some(0));
-        let name = self.namespace_queue.pop(|name| self.namespaces.get(name).is_some_and(is_ready))?.name;
+        let name = match self.signing.pop_front() {
+            Some(name) => name,
+            None => {
+                self.namespace_queue.pop(|name| self.namespaces.get(name).is_some_and(NamespaceSlot::is_ready))?.name
+            }
+        };
         let slot = self.namespaces.get_mut(&name)?;
         let state = slot.state.take()?;
         self.namespace_jobs += 1;
 
-        let task = if slot.pending_nodes.take().is_some() {
+        let task = if state.has_unsigned_shares() {
+            Task::Sign(state)
+        } else if slot.pending_nodes.take().is_some() {
             let findings = slot.shares.keys().filter_map(|node| self.nodes.get(node)?.findings.get(&name));
             Task::Report { state, findings: findings.cloned().collect(), statuses: Vec::new() }
         } else {
@@ -258,7 +268,7 @@ impl Reconciler {
         let last = std::mem::replace(&mut slot.shares, shares.clone());
         let nodes = last.keys().chain(shares.keys());
         let changed: BTreeSet<_> = nodes.filter(|node| !is_same(last.get(*node), shares.get(*node))).collect();
-        slot.pending_nodes = Some(changed.len());
+        *slot.pending_nodes.get_or_insert(0) += changed.len();
 
         for node in changed {
             let slot = self.nodes.entry(node.clone()).or_default();
@@ -277,9 +287,12 @@ impl Reconciler {
         let Some(slot) = self.namespaces.get_mut(name) else { return };
         slot.is_dirty |= state.dependencies.iter().any(|peer| !used.agrees_on(&self.context, peer));
         slot.counts = state.counts;
+        let is_signing = state.has_unsigned_shares();
         slot.state = Some(state);
 
-        if slot.is_dirty || slot.pending_nodes.is_some() {
+        if is_signing {
+            self.signing.push_back(name.to_owned());
+        } else if slot.is_dirty || slot.pending_nodes.is_some() {
             self.namespace_queue.push(name, name);
         }
     }
@@ -356,5 +369,13 @@ impl Reconciler {
                 self.namespace_queue.push(name, name);
             }
         }
+    }
+}
+
+impl NamespaceSlot {
+    /// Returns whether the namespace's next job can start. Only a report waits for nodes.
+    fn is_ready(&self) -> bool {
+        let Some(state) = &self.state else { return false };
+        state.has_unsigned_shares() || matches!(self.pending_nodes, None | Some(0))
     }
 }

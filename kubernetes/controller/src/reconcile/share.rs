@@ -74,23 +74,27 @@ impl Share {
         live: Option<&NodeConfigSpec>,
     ) -> Result<(), PublishError> {
         let mut bundles = BTreeMap::new();
-        if let Some(fragment) = &self.fragment
-            && !self.dedicated.is_empty()
-        {
-            let data = signer.merge(&[fragment])?;
-            for workload in &self.dedicated {
-                if self.is_oversized() {
-                    break;
+        let is_unchanged = last.is_some_and(|last| last.fragment == self.fragment);
+        let mut decoded = None;
+
+        for workload in &self.dedicated {
+            let Some(fragment) = self.fragment.as_ref().filter(|_| !self.is_oversized()) else { break };
+            let published = live.and_then(|live| SignedBundle::dedicated(live, workload));
+            let signed = last.and_then(|last| last.bundles.as_ref()?.get(workload));
+
+            let bundle = match SignedBundle::newest(published, signed.cloned()) {
+                Some(newest) if is_unchanged && signed == Some(&newest) && signer.is_fresh(&newest) => newest,
+                newest => {
+                    let data = match &mut decoded {
+                        Some(data) => data,
+                        empty => empty.insert(signer.merge(&[fragment])?),
+                    };
+                    signer.dedicated(&data.clone().restrict_to(workload), newest)?
                 }
+            };
 
-                let published = live.and_then(|live| SignedBundle::dedicated(live, workload));
-                let signed = last.and_then(|last| last.bundles.as_ref()?.get(workload)).cloned();
-                let restricted = data.clone().restrict_to(workload);
-                let bundle = signer.dedicated(&restricted, SignedBundle::newest(published, signed))?;
-
-                self.size += stored_size(&bundle.archive)?;
-                bundles.insert(workload.clone(), bundle);
-            }
+            self.size += stored_size(&bundle.archive)?;
+            bundles.insert(workload.clone(), bundle);
         }
 
         self.bundles = Some(bundles);
@@ -101,5 +105,7 @@ impl Share {
 /// Returns the size of `value` in etcd. The API server's JSON encoder escapes five characters that ours does not.
 pub(super) fn stored_size(value: &impl Serialize) -> serde_json::Result<usize> {
     let json = serde_json::to_string(value)?;
-    Ok(json.len() + 5 * json.matches(['<', '>', '&', '\u{2028}', '\u{2029}']).count())
+    // A search for a single character uses memchr.
+    let counts = ['<', '>', '&', '\u{2028}', '\u{2029}'].map(|escaped| json.matches(escaped).count());
+    Ok(json.len() + 5 * counts.iter().sum::<usize>())
 }

@@ -136,7 +136,7 @@ fn run_once(mut controller: DirectoryController, reporter: &Reporter, json: bool
     let held = status.held.len();
     let invalid = status.invalid_count() + status.problems.len();
     if json {
-        println!("{}", serde_json::to_string_pretty(&outcome)?);
+        println!("{}", String::from_utf8(controller.status_json(&outcome))?);
     } else {
         println!("{written} of {total} bundle(s) written, {held} held, {invalid} invalid");
     }

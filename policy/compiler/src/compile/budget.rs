@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nova_engine::data::{RuleEntry, StringSet};
-use nova_proto::ids::TenantId;
 
 use super::groups::Groups;
+use super::interner::Interner;
 use crate::rules::Rule;
 
 /// Maximum size of one tenant's rule entries and group members. Nodes reject bundles over 64 MiB.
@@ -19,14 +19,27 @@ pub(super) const RULE_COST: usize = 10;
 /// A message and a remedy.
 pub(super) type Problem = (String, &'static str);
 
+/// The resources that one rule needs, apart from its groups.
+#[derive(Clone, Copy)]
+pub(super) struct Charge {
+    /// The interned name of the rule's tenant.
+    pub(super) tenant: usize,
+    /// The interned source and destination.
+    pair: usize,
+    bytes: usize,
+    /// The most that the rule can add to the cost of a decision.
+    max_cost: usize,
+}
+
 /// The resources used by the rules so far.
 #[derive(Default)]
 pub(super) struct Budget<'a> {
-    bytes: BTreeMap<&'a TenantId, usize>,
-    /// The groups that each tenant has paid for.
-    groups: BTreeSet<(&'a TenantId, usize)>,
-    /// The rules for each source and destination.
-    pairs: BTreeMap<String, RequestCosts<'a>>,
+    /// The size of each tenant.
+    bytes: BTreeMap<usize, usize>,
+    /// The selector groups that each tenant has paid for.
+    groups: BTreeSet<(usize, usize)>,
+    /// The rules for each source and destination that may exceed [`MAX_COST`].
+    pairs: BTreeMap<usize, RequestCosts<'a>>,
 }
 
 /// The cost of evaluating a request against a list of rules, by the request's methods and number of path segments.
@@ -36,34 +49,64 @@ pub(super) struct RequestCosts<'a> {
     patterns: BTreeMap<(&'a StringSet, usize), (usize, &'a RuleEntry)>,
 }
 
-impl<'a> Budget<'a> {
-    /// Charges the rule's entry, and the members of its groups unless an earlier rule has the same selectors.
-    pub(super) fn charge_size(&mut self, rule: &'a Rule, sides: &[usize], groups: &Groups<'_>) -> Result<(), Problem> {
-        let new_groups = sides.iter().filter(|index| !self.groups.contains(&(&rule.tenant, **index)));
-        let selectors = new_groups.map(|index| &groups.all[*index]).filter(|group| group.is_selector);
-        let members: usize = selectors.map(|group| group.members.len() * (group.id.len() + 3)).sum();
-
+impl Charge {
+    pub(super) fn new(rule: &Rule, accounts: &mut Interner) -> Self {
         // Serialization cannot fail.
         let entry = serde_json::to_vec(&rule.entry).map_or(0, |json| json.len());
         // Each alias has its own copy of the entry.
         let aliases: usize = rule.aliases.iter().flatten().map(|alias| 2 * alias.len() + entry).sum();
-        let used = self.bytes.entry(&rule.tenant).or_default();
 
-        let total = *used + members + aliases + entry;
+        Self {
+            tenant: accounts.intern(rule.tenant.to_string()),
+            pair: accounts.intern(format!("{} {:?} {:?} {:?}", rule.tenant, rule.peer_tenant, rule.from, rule.to)),
+            bytes: entry + aliases,
+            max_cost: RequestCosts::default().add(&rule.entry),
+        }
+    }
+}
+
+impl<'a> Budget<'a> {
+    /// Prepares for any of `charges`, which were created with `accounts`.
+    pub(super) fn new(charges: impl Iterator<Item = Charge>, accounts: &Interner) -> Self {
+        let mut budget = Self::default();
+        let mut max_costs = vec![0; accounts.len()];
+        for Charge { pair, max_cost, .. } in charges {
+            max_costs[pair] += max_cost;
+            if max_costs[pair] > MAX_COST {
+                budget.pairs.entry(pair).or_default();
+            }
+        }
+
+        budget
+    }
+
+    /// Charges the rule's entry, and the members of its groups unless an earlier rule has the same selectors.
+    pub(super) fn charge_size(
+        &mut self,
+        charge: Charge,
+        sides: impl Iterator<Item = usize>,
+        groups: &Groups,
+    ) -> Result<(), Problem> {
+        let selectors = sides.filter(|index| groups.all[*index].is_selector);
+        let unpaid: Vec<_> = selectors.filter(|index| !self.groups.contains(&(charge.tenant, *index))).collect();
+        let new_groups = unpaid.iter().map(|index| &groups.all[*index]);
+        let members: usize = new_groups.map(|group| group.members.len() * (group.id.len() + 3)).sum();
+
+        let used = self.bytes.entry(charge.tenant).or_default();
+        let total = *used + members + charge.bytes;
         if total > MAX_TENANT_BYTES {
             let message = format!("this rule takes the tenant over the limit of {} MiB", MAX_TENANT_BYTES >> 20);
             return Err((message, "use fewer distinct selectors, or list fewer paths"));
         }
 
         *used = total;
-        self.groups.extend(sides.iter().map(|index| (&rule.tenant, *index)));
+        self.groups.extend(unpaid.into_iter().map(|index| (charge.tenant, index)));
         Ok(())
     }
 
     /// Adds the rule to the cost of deciding a request between its source and destination.
-    pub(super) fn charge_evaluation(&mut self, rule: &'a Rule) -> Result<(), Problem> {
-        let pair = format!("{} {:?} {:?} {:?}", rule.tenant, rule.peer_tenant, rule.from, rule.to);
-        let costs = self.pairs.entry(pair).or_default();
+    pub(super) fn charge_evaluation(&mut self, rule: &'a Rule, charge: Charge) -> Result<(), Problem> {
+        let Some(costs) = self.pairs.get_mut(&charge.pair) else { return Ok(()) };
         if costs.add(&rule.entry) > MAX_COST {
             let message = "the rules for this source and destination are too expensive to evaluate".to_owned();
             return Err((message, "use exact paths and /prefix/** in fewer rules"));

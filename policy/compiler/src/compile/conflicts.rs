@@ -1,11 +1,12 @@
 //! Detects rules with the same source and external destination that differ in credential, TLS mode, CA, proxy or
 //! request type, opaque rules that would bypass `app_credentials: deny`, and rules that give one host name two meanings.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use nova_engine::data::AppCredentials;
 
 use super::budget::Problem;
+use super::interner::Interner;
 use crate::rules::{Destination, HostPattern, Rule};
 
 /// A setting on which all rules of a pair must agree.
@@ -71,34 +72,73 @@ struct Claim<'a> {
     opposite: Slot<'a>,
 }
 
+/// A [`Claim`] with an interned value and slots.
+pub(super) struct InternedClaim {
+    setting: &'static SharedSetting,
+    value: usize,
+    own: usize,
+    opposite: usize,
+}
+
+/// The distinct values in one slot.
+#[derive(Clone, Copy)]
+enum Values {
+    None,
+    One(usize),
+    Several,
+}
+
 /// The settings of the rules accepted so far.
 pub(super) struct Conflicts<'a> {
     /// The values in each slot, over all rules. Callers are compared only where these differ, which is rare.
-    values: BTreeMap<Slot<'a>, BTreeSet<String>>,
+    values: Vec<Values>,
     /// The first rule with each value, by slot and caller.
-    accepted: BTreeMap<(Slot<'a>, usize), BTreeMap<String, &'a Rule>>,
+    accepted: BTreeMap<(usize, usize), Vec<(usize, &'a Rule)>>,
+}
+
+impl InternedClaim {
+    pub(super) fn all_of(rule: &Rule, slots: &mut Interner) -> Box<[Self]> {
+        let text = |(tenant, host, port, setting): Slot<'_>| format!("{tenant} {host} {port} {setting}");
+        let interned = claims(rule).into_iter().map(|claim| Self {
+            setting: claim.setting,
+            value: slots.intern(claim.value),
+            own: slots.intern(text(claim.own)),
+            opposite: slots.intern(text(claim.opposite)),
+        });
+        interned.collect()
+    }
+}
+
+impl Values {
+    fn has_other_than(self, value: usize) -> bool {
+        match self {
+            Self::None => false,
+            Self::One(own) => own != value,
+            Self::Several => true,
+        }
+    }
 }
 
 impl<'a> Conflicts<'a> {
-    /// Prepares for adding any of `rules`.
-    pub(super) fn new(rules: &'a [Rule]) -> Self {
-        let mut values: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for claim in rules.iter().flat_map(claims) {
-            values.entry(claim.own).or_default().insert(claim.value);
+    /// Prepares for adding any of `claims`, which were created with `slots`.
+    pub(super) fn new(claims: impl Iterator<Item = &'a InternedClaim>, slots: &Interner) -> Self {
+        let mut values = vec![Values::None; slots.len()];
+        for claim in claims {
+            let known = &mut values[claim.own];
+            *known = if known.has_other_than(claim.value) { Values::Several } else { Values::One(claim.value) };
         }
         Self { values, accepted: BTreeMap::new() }
     }
 
-    /// Accepts `rule`, unless it conflicts with an accepted rule for one of its `callers`.
-    pub(super) fn add(&mut self, rule: &'a Rule, callers: &[usize]) -> Result<(), Problem> {
-        let mut claims = claims(rule);
-        claims
-            .retain(|claim| self.values.get(&claim.opposite).into_iter().flatten().any(|other| *other != claim.value));
+    /// Accepts `rule`, unless one of its `claims` conflicts with an accepted rule for one of its `callers`.
+    pub(super) fn add(&mut self, rule: &'a Rule, claims: &[InternedClaim], callers: &[usize]) -> Result<(), Problem> {
+        let claims: Vec<_> =
+            claims.iter().filter(|claim| self.values[claim.opposite].has_other_than(claim.value)).collect();
 
         for claim in &claims {
             let mut others =
                 callers.iter().filter_map(|caller| self.accepted.get(&(claim.opposite, *caller))).flatten();
-            if let Some((_, other)) = others.find(|(value, _)| **value != claim.value) {
+            if let Some((_, other)) = others.find(|(value, _)| *value != claim.value) {
                 let file = if other.file == rule.file { String::new() } else { format!("{}, ", other.file) };
                 let id = &other.entry.id;
                 let line = other.position.line;
@@ -111,7 +151,10 @@ impl<'a> Conflicts<'a> {
         }
 
         for (claim, caller) in claims.iter().flat_map(|claim| callers.iter().map(move |caller| (claim, *caller))) {
-            self.accepted.entry((claim.own, caller)).or_default().entry(claim.value.clone()).or_insert(rule);
+            let accepted = self.accepted.entry((claim.own, caller)).or_default();
+            if accepted.iter().all(|(value, _)| *value != claim.value) {
+                accepted.push((claim.value, rule));
+            }
         }
 
         Ok(())

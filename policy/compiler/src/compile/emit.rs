@@ -13,6 +13,7 @@ use nova_proto::ids::TenantId;
 
 use super::fleet::Fleet;
 use super::groups::Group;
+use super::prepare::PreparedRule;
 use super::resolve::{Resolution, Resolved};
 use crate::rules::{Destination, HostPattern, PeerPattern, Rule, RuleSet, Source, UriPattern};
 
@@ -29,14 +30,14 @@ pub(super) struct Local<'a, 'n> {
 }
 
 pub(super) fn node_data(
-    rules: &RuleSet,
-    trust_domain: &str,
-    fleet: &Fleet<'_>,
-    resolution: &Resolution<'_>,
+    definitions: &RuleSet,
+    fleet: &Fleet,
+    groups: &[Group],
+    rules: &[PreparedRule],
+    resolution: &Resolution,
     local: Local<'_, '_>,
 ) -> NodeData {
-    let groups = &resolution.groups.all;
-    let mut data = base_node_data(rules, trust_domain, local.node);
+    let mut data = base_node_data(definitions, &fleet.trust_domain, local.node);
     data.workloads.extend(local.workloads.iter().filter_map(|(replicas, own)| workload_entry(replicas, own, groups)));
 
     // Ranks count only the tenant's rules on this node, so that no other rule shifts them.
@@ -45,27 +46,27 @@ pub(super) fn node_data(
     for (index, subject) in local.rules {
         let resolved = &resolution.rules[index];
         let subject = &groups[subject];
-        let tenant = &resolved.rule.tenant;
+        let rule = &*rules[resolved.rule].rule;
+        let tenant = &rule.tenant;
         let ranks = ranks.entry(tenant).or_default();
         let next = u32::try_from(ranks.len()).unwrap_or(u32::MAX);
-        let mut entry = rule_entry(resolved, *ranks.entry(index).or_insert(next));
+        let mut entry = rule_entry(rule, resolved, *ranks.entry(index).or_insert(next));
         entry.audit &= !resolution.oversized.contains(tenant);
         let peers =
             if subject.port.is_some() { resolved.callers } else { resolved.callees }.map(|peers| &groups[peers]);
         peer_groups.extend(peers.filter(|group| group.is_selector).map(|group| ((tenant, &group.id), group)));
 
-        if let Some(port) = subject.port {
+        if let Some(port) = &subject.port {
             let ingress = data.ingress.entry(subject.id.clone()).or_default().entry(port.name.to_string()).or_default();
-            add_ingress(ingress, resolved.rule, peers, fleet, &entry);
+            add_ingress(ingress, rule, peers, fleet, &entry);
             continue;
         }
 
-        let targets =
-            add_egress(data.egress.entry(subject.id.clone()).or_default(), resolved.rule, peers, fleet, &entry);
+        let targets = add_egress(data.egress.entry(subject.id.clone()).or_default(), rule, peers, fleet, &entry);
         if !resolved.is_disabled && !targets.is_empty() {
             data.targets.entry(subject.id.clone()).or_default().entry(entry.id.clone()).or_default().extend(targets);
         }
-        if let Some(declared) = rules.credentials.get(&entry.credential) {
+        if let Some(declared) = definitions.credentials.get(&entry.credential) {
             data.credentials.entry(entry.credential).or_insert_with(|| declared.clone());
         }
     }
@@ -91,8 +92,8 @@ fn base_node_data(rules: &RuleSet, trust_domain: &str, node: &str) -> NodeData {
     }
 }
 
-fn add_members(peers: &mut Peers, group: &Group<'_>, fleet: &Fleet<'_>) {
-    let Some(filter) = group.port else {
+fn add_members(peers: &mut Peers, group: &Group, fleet: &Fleet) {
+    let Some(filter) = &group.port else {
         for &member in &group.members {
             peers.callers.entry(fleet.workload(member).spiffe_id.to_string()).or_default().push(group.id.clone());
         }
@@ -110,7 +111,7 @@ fn add_members(peers: &mut Peers, group: &Group<'_>, fleet: &Fleet<'_>) {
 }
 
 /// Returns the members of a group of callees, once for each port number under which a replica is reachable.
-fn callee_ports<'a>(group: &Group<'_>, fleet: &Fleet<'a>) -> impl Iterator<Item = (&'a Workload, &'a Port)> {
+fn callee_ports<'a>(group: &Group, fleet: &'a Fleet) -> impl Iterator<Item = (&'a Workload, &'a Port)> {
     let members = group.port.iter().flat_map(|filter| group.members.iter().map(move |member| (filter, *member)));
     members.flat_map(move |(filter, member)| {
         let mut ports: Vec<_> = fleet.ports(member, filter.name.as_str()).filter(|port| filter.accepts(port)).collect();
@@ -124,8 +125,8 @@ fn callee_ports<'a>(group: &Group<'_>, fleet: &Fleet<'a>) -> impl Iterator<Item 
 fn add_egress(
     egress: &mut Egress,
     rule: &Rule,
-    callees: Option<&Group<'_>>,
-    fleet: &Fleet<'_>,
+    callees: Option<&Group>,
+    fleet: &Fleet,
     entry: &RuleEntry,
 ) -> Vec<EgressTarget> {
     let egress = if rule.to.is_udp() { &mut **egress.udp.get_or_insert_default() } else { egress };
@@ -199,13 +200,7 @@ fn external_target(rule: &Rule) -> Option<EgressTarget> {
     })
 }
 
-fn add_ingress(
-    ingress: &mut IngressPort,
-    rule: &Rule,
-    callers: Option<&Group<'_>>,
-    fleet: &Fleet<'_>,
-    entry: &RuleEntry,
-) {
+fn add_ingress(ingress: &mut IngressPort, rule: &Rule, callers: Option<&Group>, fleet: &Fleet, entry: &RuleEntry) {
     match &rule.from {
         Source::Workload(_) => {
             for &member in callers.iter().flat_map(|group| &group.members) {
@@ -244,8 +239,8 @@ fn add_rule(rules: &mut Vec<RuleEntry>, entry: &RuleEntry) {
     rules.push(entry.clone());
 }
 
-fn rule_entry(resolved: &Resolved<'_>, rank: u32) -> RuleEntry {
-    let own = &resolved.rule.entry;
+fn rule_entry(rule: &Rule, resolved: &Resolved, rank: u32) -> RuleEntry {
+    let own = &rule.entry;
     if resolved.is_disabled {
         let id = own.id.clone();
         let needs = vec![DISABLED.to_owned()];
@@ -253,7 +248,7 @@ fn rule_entry(resolved: &Resolved<'_>, rank: u32) -> RuleEntry {
     }
 
     let mut entry = RuleEntry { rank, ..own.clone() };
-    if let Destination::External { via: Some(_), .. } = &resolved.rule.to {
+    if let Destination::External { via: Some(_), .. } = &rule.to {
         entry.needs.push(FEATURE_VIA.to_owned());
     }
 
@@ -261,7 +256,7 @@ fn rule_entry(resolved: &Resolved<'_>, rank: u32) -> RuleEntry {
 }
 
 /// Returns the key and the entry of a workload, given its local replicas and the indices of its groups.
-fn workload_entry(replicas: &[&Workload], own: &[usize], groups: &[Group<'_>]) -> Option<(String, WorkloadEntry)> {
+fn workload_entry(replicas: &[&Workload], own: &[usize], groups: &[Group]) -> Option<(String, WorkloadEntry)> {
     let workload = replicas.first()?;
     let selectors = own.iter().map(|index| &groups[*index]).filter(|group| group.is_selector);
 

@@ -243,7 +243,9 @@ fn keeps_rule_off_excluded_port() {
          - {id: other, tenant: t, from: {workload: a}, to: {labels: {env: prod}, port: web}}\n",
     );
 
-    rules.rules[0].excluded_ports.insert(("t/b".parse().unwrap(), "web".parse().unwrap()));
+    std::sync::Arc::make_mut(&mut rules.rules[0])
+        .excluded_ports
+        .insert(("t/b".parse().unwrap(), "web".parse().unwrap()));
     let (data, problems) = compile(&rules, &table(&[("t/x", "n1", WEB), ("t/a", "n1", PROD), ("t/b", "n1", PROD)]));
     assert!(problems.is_empty());
 

@@ -1,10 +1,11 @@
 //! Resolves the workload names and label selectors in rules to groups. Each distinct one is resolved once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use nova_daemon::report::DiagnosticCode;
 use nova_model::{Port, Protocol, Workload};
-use nova_proto::ids::{PortName, TenantId, WorkloadId};
+use nova_proto::ids::{PortName, TenantId, WorkloadId, WorkloadKey};
 
 use super::fleet::Fleet;
 use crate::rules::{Destination, Incompatibility, Rule, Source, caller_kind, incompatibility};
@@ -13,16 +14,18 @@ use crate::rules::{Destination, Incompatibility, Rule, Source, caller_kind, inco
 const MAX_MISMATCHES: usize = 8;
 
 /// The workloads that one side of a rule selects.
-pub(super) struct Group<'a> {
+pub(super) struct Group {
     /// The key in the node data: `tenant/name` for a named workload, and the selector otherwise.
     pub(super) id: String,
     pub(super) is_selector: bool,
     /// Indices into the [`Fleet`], in ascending order.
     pub(super) members: Vec<usize>,
     /// The selected port, if the members are callees.
-    pub(super) port: Option<PortFilter<'a>>,
+    pub(super) port: Option<PortFilter>,
     /// The first few problems with the selected workloads.
     pub(super) mismatches: Vec<Mismatch>,
+    tenant: TenantId,
+    selector: Selector,
 }
 
 /// A workload or port that is missing or incompatible.
@@ -34,10 +37,9 @@ pub(super) struct Mismatch {
 }
 
 /// Selects the ports to which a rule applies.
-#[derive(Clone, Copy)]
-pub(super) struct PortFilter<'a> {
-    pub(super) name: &'a PortName,
-    rule: &'a Rule,
+pub(super) struct PortFilter {
+    pub(super) name: PortName,
+    rule: Arc<Rule>,
     /// Whether the rule only keeps its pairs out of audit mode. A `grpc` rule then also selects `http` ports, and
     /// `port_numbers` does not apply.
     is_audit_guard: bool,
@@ -45,23 +47,24 @@ pub(super) struct PortFilter<'a> {
 
 /// All groups, identified by index.
 #[derive(Default)]
-pub(super) struct Groups<'a> {
-    pub(super) all: Vec<Group<'a>>,
-    by_definition: BTreeMap<String, usize>,
+pub(super) struct Groups {
+    pub(super) all: Vec<Group>,
+    /// Groups by definition and excluded ports, which can differ between two versions of a rule.
+    by_definition: HashMap<(String, BTreeSet<(WorkloadKey, PortName)>), usize>,
+    by_member: HashMap<usize, Vec<usize>>,
 }
 
-#[derive(Clone, Copy)]
-enum Selector<'a> {
-    Name(&'a WorkloadId),
-    Labels(&'a BTreeMap<String, String>),
+enum Selector {
+    Name(WorkloadId),
+    Labels(BTreeMap<String, String>),
 }
 
-impl<'a> Groups<'a> {
+impl Groups {
     /// Returns the group of a rule's callers, or `None` if they are not workloads.
-    pub(super) fn callers(&mut self, fleet: &Fleet<'a>, rule: &'a Rule) -> Option<usize> {
+    pub(super) fn callers(&mut self, fleet: &Fleet, rule: &Rule) -> Option<usize> {
         let selector = match &rule.from {
-            Source::Workload(name) => Selector::Name(name),
-            Source::Labels(labels) => Selector::Labels(labels),
+            Source::Workload(name) => Selector::Name(name.clone()),
+            Source::Labels(labels) => Selector::Labels(labels.clone()),
             Source::External { .. } | Source::Range(_) | Source::Token(_) => return None,
         };
         Some(self.resolve(fleet, rule.caller_tenant(), selector, None))
@@ -69,37 +72,72 @@ impl<'a> Groups<'a> {
 
     /// Returns the group of a rule's callees, or `None` if they are not workloads. See [`PortFilter`] for
     /// `is_audit_guard`.
-    pub(super) fn callees(&mut self, fleet: &Fleet<'a>, rule: &'a Rule, is_audit_guard: bool) -> Option<usize> {
+    pub(super) fn callees(&mut self, fleet: &Fleet, rule: &Arc<Rule>, is_audit_guard: bool) -> Option<usize> {
         let (selector, name) = match &rule.to {
-            Destination::Workload { workload, port } => (Selector::Name(workload), port),
-            Destination::Labels { labels, port } => (Selector::Labels(labels), port),
+            Destination::Workload { workload, port } => (Selector::Name(workload.clone()), port),
+            Destination::Labels { labels, port } => (Selector::Labels(labels.clone()), port),
             Destination::External { .. } | Destination::Cidr { .. } | Destination::Icmp { .. } => return None,
         };
-        Some(self.resolve(fleet, rule.callee_tenant(), selector, Some(PortFilter { name, rule, is_audit_guard })))
+
+        let filter = PortFilter { name: name.clone(), rule: Arc::clone(rule), is_audit_guard };
+        Some(self.resolve(fleet, rule.callee_tenant(), selector, Some(filter)))
     }
 
-    fn resolve(
-        &mut self,
-        fleet: &Fleet<'a>,
-        tenant: &'a TenantId,
-        selector: Selector<'a>,
-        port: Option<PortFilter<'a>>,
-    ) -> usize {
+    /// Returns the groups that contain a workload.
+    pub(super) fn containing(&self, workload: usize) -> &[usize] {
+        self.by_member.get(&workload).map_or(&[], Vec::as_slice)
+    }
+
+    /// Resolves all groups against `next`. Returns those whose members differ from `previous`, with the old members.
+    pub(super) fn refill(&mut self, previous: &Fleet, next: &Fleet) -> BTreeMap<usize, Vec<usize>> {
+        let unchanged = previous.unchanged_workloads(next);
+        self.by_member.clear();
+
+        let mut changed = BTreeMap::new();
+        for index in 0..self.all.len() {
+            let before = std::mem::take(&mut self.all[index].members);
+            self.fill(next, index);
+
+            let after = self.all[index].members.iter().copied().map(Some);
+            if before.iter().map(|member| unchanged[*member]).ne(after) {
+                changed.insert(index, before);
+            }
+        }
+
+        changed
+    }
+
+    fn resolve(&mut self, fleet: &Fleet, tenant: &TenantId, selector: Selector, port: Option<PortFilter>) -> usize {
         let name = selector.name(tenant);
-        let definition = port.map_or_else(|| name.clone(), |port| format!("{name}:{}", port.definition()));
-        *self.by_definition.entry(definition).or_insert_with_key(|definition| {
-            let is_selector = matches!(selector, Selector::Labels(_));
-            let id = if is_selector { definition.clone() } else { name };
-            let mut group = Group { id, is_selector, members: Vec::new(), port, mismatches: Vec::new() };
-            group.fill(fleet, tenant.as_str(), selector);
-            self.all.push(group);
-            self.all.len() - 1
-        })
+        let definition = port.as_ref().map_or_else(|| name.clone(), |port| format!("{name}:{}", port.definition()));
+        let excluded = port.as_ref().map(|port| port.rule.excluded_ports.clone()).unwrap_or_default();
+        let index = *self.by_definition.entry((definition.clone(), excluded)).or_insert(self.all.len());
+        if index < self.all.len() {
+            return index;
+        }
+
+        let is_selector = matches!(selector, Selector::Labels(_));
+        let id = if is_selector { definition } else { name };
+        let tenant = tenant.clone();
+        self.all.push(Group { id, is_selector, members: Vec::new(), port, mismatches: Vec::new(), tenant, selector });
+        self.fill(fleet, index);
+        index
+    }
+
+    fn fill(&mut self, fleet: &Fleet, index: usize) {
+        self.all[index].fill(fleet);
+        for member in &self.all[index].members {
+            self.by_member.entry(*member).or_default().push(index);
+        }
     }
 }
 
-impl<'a> Group<'a> {
-    fn fill(&mut self, fleet: &Fleet<'a>, tenant: &'a str, selector: Selector<'a>) {
+impl Group {
+    fn fill(&mut self, fleet: &Fleet) {
+        self.mismatches.clear();
+
+        let tenant = self.tenant.as_str();
+        let selector = &self.selector;
         let found = match selector {
             Selector::Name(name) => fleet.find(tenant, name.as_str()).into_iter().collect(),
             Selector::Labels(labels) => fleet.select(tenant, labels),
@@ -116,7 +154,7 @@ impl<'a> Group<'a> {
             self.mismatches.push(Mismatch { code, message: format!("{side}: {message}"), remedy });
         }
 
-        let Some(filter) = self.port else { return self.members = found };
+        let Some(filter) = &self.port else { return self.members = found };
         for index in found.into_iter().filter(|index| !filter.excludes(fleet.workload(*index))) {
             let is_compatible = fleet.ports(index, filter.name.as_str()).any(|port| filter.accepts(port));
             if is_compatible && filter.unlisted_number(fleet, index).is_none() {
@@ -129,7 +167,7 @@ impl<'a> Group<'a> {
     }
 }
 
-impl PortFilter<'_> {
+impl PortFilter {
     /// Returns whether the rule is valid for the mode and protocol of `port`.
     pub(super) fn accepts(&self, port: &Port) -> bool {
         self.incompatibility(port).is_none()
@@ -142,7 +180,7 @@ impl PortFilter<'_> {
 
     fn incompatibility(&self, port: &Port) -> Option<Incompatibility> {
         let as_grpc = self.is_audit_guard && port.protocol == Protocol::Http;
-        incompatibility(self.rule, port.mode, if as_grpc { Protocol::Grpc } else { port.protocol })
+        incompatibility(&self.rule, port.mode, if as_grpc { Protocol::Grpc } else { port.protocol })
     }
 
     fn numbers(&self) -> Option<&BTreeSet<u16>> {
@@ -151,7 +189,7 @@ impl PortFilter<'_> {
 
     /// Returns a number of the workload's port that the rule does not list. One replica with such a number excludes
     /// the workload, because ingress is decided by port name.
-    fn unlisted_number(&self, fleet: &Fleet<'_>, index: usize) -> Option<u16> {
+    fn unlisted_number(&self, fleet: &Fleet, index: usize) -> Option<u16> {
         let listed = self.numbers()?;
         fleet.ports(index, self.name.as_str()).map(|port| port.port).find(|number| !listed.contains(number))
     }
@@ -163,7 +201,7 @@ impl PortFilter<'_> {
 
     /// Describes everything that the filter depends on, so that rules with equal definitions can share a group.
     fn definition(&self) -> String {
-        let rule = self.rule;
+        let rule = &self.rule;
         let block = match (rule.entry.l4, rule.grpc && !self.is_audit_guard) {
             (true, _) => "any",
             (false, true) => "grpc",
@@ -177,7 +215,7 @@ impl PortFilter<'_> {
     }
 
     /// Returns a mismatch if the workload lacks the port, or if the rule is invalid for one replica's port.
-    fn mismatch(&self, fleet: &Fleet<'_>, index: usize) -> Option<Mismatch> {
+    fn mismatch(&self, fleet: &Fleet, index: usize) -> Option<Mismatch> {
         let id = &fleet.workload(index).id;
         let name = self.name.as_str();
         if let Some(number) = self.unlisted_number(fleet, index) {
@@ -203,9 +241,9 @@ impl PortFilter<'_> {
     }
 }
 
-impl<'a> Selector<'a> {
+impl Selector {
     /// Returns `tenant/name` or `tenant{label=value,...}`. Names and labels contain none of the separators.
-    fn name(self, tenant: &TenantId) -> String {
+    fn name(&self, tenant: &TenantId) -> String {
         match self {
             Self::Name(name) => format!("{tenant}/{name}"),
             Self::Labels(labels) => {
@@ -215,7 +253,7 @@ impl<'a> Selector<'a> {
         }
     }
 
-    fn no_match(self, fleet: &Fleet<'a>, tenant: &'a str) -> (String, String) {
+    fn no_match(&self, fleet: &Fleet, tenant: &str) -> (String, String) {
         let (message, remedy) = match self {
             Self::Labels(labels) if labels.is_empty() => {
                 ("an empty selector covers the whole tenant", "name at least one label")

@@ -5,28 +5,39 @@
 //!
 //! ```text
 //! Table --> Fleet --+
-//! RuleSet ----------+--> groups, conflicts, budget --> Compiled --node_data--> NodeData
+//! RuleSet ----------+--> groups, prepared rules --> conflicts, budget --> Compiled --node_data--> NodeData
 //! ```
+//!
+//! Groups and prepared rules survive an update. Conflicts and budgets depend on other rules, so each update checks them
+//! for all rules, in one pass over integers.
 
+mod affected;
 mod budget;
 mod conflicts;
 mod emit;
 mod fleet;
 mod groups;
+mod interner;
+mod prepare;
 mod resolve;
 mod samples;
 
-pub use samples::test_vectors;
+pub use affected::AffectedNodes;
+pub use samples::{sample_vectors, test_vectors};
 
 pub use crate::rules::SourceText;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use nova_daemon::report::{Diagnostic, Report};
 use nova_engine::data::NodeData;
 use nova_model::Table;
 
+use self::affected::affected_groups;
 use self::fleet::Fleet;
+use self::groups::Groups;
+use self::prepare::PreparedRules;
 use self::resolve::Resolution;
 use crate::rules::{self, PemLoader, Rule, RuleSet};
 
@@ -42,36 +53,56 @@ pub struct CompileOptions {
 /// Rules resolved against a workload table, from which the data of any node can be emitted.
 ///
 /// A rule that does not fit the workloads is reported, and grants nothing where it does not fit.
-pub struct Compiled<'a> {
-    rules: &'a RuleSet,
-    trust_domain: &'a str,
-    fleet: Fleet<'a>,
-    resolution: Resolution<'a>,
-    /// The rules that each group has on its members' nodes.
-    rules_by_group: BTreeMap<usize, Vec<usize>>,
-    /// The keys of `rules_by_group` that contain each workload.
-    groups_by_workload: BTreeMap<usize, Vec<usize>>,
+#[derive(Default)]
+pub struct Compiled {
+    /// The objects other than rules.
+    definitions: RuleSet,
+    fleet: Fleet,
+    groups: Groups,
+    rules: PreparedRules,
+    resolution: Resolution,
+    /// The resolved rules that each group has on its members' nodes.
+    rules_by_group: Vec<Vec<usize>>,
 }
 
-impl<'a> Compiled<'a> {
+impl Compiled {
     /// Resolves `rules` against `table`.
-    pub fn new(rules: &'a RuleSet, table: &'a Table) -> Self {
-        let fleet = Fleet::new(table);
-        let resolution = Resolution::new(&rules.rules, &fleet, &table.trust_domain);
-        let rules_by_group = resolution.rules_by_group();
-        let mut groups_by_workload: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    pub fn new(rules: &RuleSet, table: &Table) -> Self {
+        Self::with_fleet(rules, Fleet::new(table))
+    }
 
-        for &group in rules_by_group.keys() {
-            for &member in &resolution.groups.all[group].members {
-                groups_by_workload.entry(member).or_default().push(group);
+    /// Replaces the rules, and the table if one is given. The result is the same as that of [`Self::new`].
+    pub fn update(&mut self, rules: &RuleSet, table: Option<&Table>) -> AffectedNodes {
+        let mut affected = AffectedNodes::default();
+        let mut changed_groups = BTreeMap::new();
+        let previous_fleet = table.map(|table| std::mem::replace(&mut self.fleet, Fleet::new(table)));
+        if let Some(previous) = &previous_fleet {
+            affected.is_all = previous.trust_domain != self.fleet.trust_domain;
+            affected.add_nodes(previous.changed_nodes(&self.fleet));
+
+            changed_groups = self.groups.refill(previous, &self.fleet);
+            for members in changed_groups.values() {
+                affected.add_workloads(previous, members);
             }
         }
 
-        Self { rules, trust_domain: &table.trust_domain, fleet, resolution, rules_by_group, groups_by_workload }
+        affected.is_all |= !has_same_definitions(&self.definitions, rules);
+        let previous = self.resolve(rules);
+        affected.is_all |= previous.oversized != self.resolution.oversized;
+
+        let is_changed = |group| changed_groups.contains_key(&group);
+        for group in affected_groups(&previous.rules, &self.resolution.rules, is_changed) {
+            affected.add_workloads(&self.fleet, &self.groups.all[group].members);
+        }
+
+        if self.rules.is_mostly_stale() {
+            *self = Self::with_fleet(rules, std::mem::take(&mut self.fleet));
+        }
+        affected
     }
 
     /// Returns the problems of each rule, in rule order.
-    pub fn problems(&self) -> &[(&'a Rule, Diagnostic)] {
+    pub fn problems(&self) -> &[(Arc<Rule>, Diagnostic)] {
         &self.resolution.problems
     }
 
@@ -87,38 +118,71 @@ impl<'a> Compiled<'a> {
     }
 
     /// Returns the nodes that the table names, in sorted order.
-    pub fn nodes(&self) -> impl Iterator<Item = &'a str> {
+    pub fn nodes(&self) -> impl Iterator<Item = &str> {
         self.fleet.nodes()
     }
 
     /// Returns the data of `node`. It depends only on the node's workloads, their rules and the peers in those rules,
     /// apart from the external CAs and revoked profiles, which every node gets.
     pub fn node_data(&self, node: &str) -> NodeData {
-        emit::node_data(self.rules, self.trust_domain, &self.fleet, &self.resolution, self.local(node))
+        let local = self.local(node);
+        emit::node_data(&self.definitions, &self.fleet, &self.groups.all, &self.rules.all, &self.resolution, local)
+    }
+
+    fn with_fleet(rules: &RuleSet, fleet: Fleet) -> Self {
+        let mut compiled = Self { fleet, ..Self::default() };
+        compiled.resolve(rules);
+        compiled
+    }
+
+    /// Replaces the rules, and returns the previous resolution.
+    fn resolve(&mut self, set: &RuleSet) -> Resolution {
+        let RuleSet { rules, external_cas, credentials, revoked_profiles } = set;
+        self.definitions.external_cas.clone_from(external_cas);
+        self.definitions.credentials.clone_from(credentials);
+        self.definitions.revoked_profiles.clone_from(revoked_profiles);
+
+        self.rules.update(rules, &mut self.groups, &self.fleet);
+        let resolution = Resolution::new(&self.rules, &mut self.groups, &self.fleet);
+
+        self.rules_by_group.resize_with(self.groups.all.len(), Vec::new);
+        for rules in &mut self.rules_by_group {
+            rules.clear();
+        }
+        for (index, resolved) in resolution.rules.iter().enumerate() {
+            let rule = &self.rules.all[resolved.rule];
+            let callers = resolved.callers.filter(|_| rule.grants_egress);
+            let callees = resolved.callees.filter(|_| rule.grants_ingress);
+            for group in callers.into_iter().chain(callees) {
+                self.rules_by_group[group].push(index);
+            }
+        }
+
+        std::mem::replace(&mut self.resolution, resolution)
     }
 
     /// Returns the workloads of `node` with their groups, and the rules of those groups.
-    fn local<'n>(&self, node: &'n str) -> emit::Local<'a, 'n> {
+    fn local<'n>(&self, node: &'n str) -> emit::Local<'_, 'n> {
         let mut local = emit::Local { node, workloads: Vec::new(), rules: BTreeSet::new() };
         let mut used = BTreeSet::new();
         for (index, replicas) in self.fleet.on_node(node) {
             // The replicas on a node share their rules, so a rule must be valid for the port of each.
             let is_valid = |group: &usize| {
-                let Some(filter) = self.resolution.groups.all[*group].port else { return true };
+                let Some(filter) = &self.groups.all[*group].port else { return true };
                 replicas
                     .iter()
                     .filter_map(|replica| replica.port(filter.name.as_str()))
                     .all(|port| filter.accepts(port))
             };
 
-            let groups: Vec<usize> =
-                self.groups_by_workload.get(&index).into_iter().flatten().copied().filter(is_valid).collect();
+            let mut groups = self.groups.containing(index).to_vec();
+            groups.retain(|group| !self.rules_by_group[*group].is_empty() && is_valid(group));
             used.extend(groups.iter().copied());
             local.workloads.push((replicas, groups));
         }
 
         for group in used {
-            local.rules.extend(self.rules_by_group[&group].iter().map(|rule| (*rule, group)));
+            local.rules.extend(self.rules_by_group[group].iter().map(|rule| (*rule, group)));
         }
 
         local
@@ -152,6 +216,11 @@ pub fn compile_texts(
             Err(report)
         }
     }
+}
+
+fn has_same_definitions(old: &RuleSet, new: &RuleSet) -> bool {
+    let RuleSet { rules: _, external_cas, credentials, revoked_profiles } = new;
+    old.external_cas == *external_cas && old.credentials == *credentials && old.revoked_profiles == *revoked_profiles
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Decides which rules are emitted, and for which groups. A problem with one rule never affects another tenant.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use nova_daemon::report::Diagnostic;
 use nova_proto::ids::TenantId;
@@ -8,13 +9,17 @@ use nova_proto::ids::TenantId;
 use super::budget::Budget;
 use super::conflicts::Conflicts;
 use super::fleet::Fleet;
-use super::groups::{Group, Groups, Mismatch};
-use crate::rules::{PeerPattern, PeerTenant, Rule, Source, is_foreign_uri};
+use super::groups::{Groups, Mismatch};
+use super::prepare::{PreparedRule, PreparedRules};
+use crate::rules::{PeerPattern, Rule, Source, is_foreign_uri};
 
 /// A rule with the groups that it connects. A group is `None` if that side is not a workload.
 #[derive(Clone, Copy)]
-pub(super) struct Resolved<'a> {
-    pub(super) rule: &'a Rule,
+pub(super) struct Resolved {
+    /// The index of the [`PreparedRule`].
+    pub(super) rule: usize,
+    /// See [`PreparedRule::version`].
+    pub(super) version: usize,
     pub(super) callers: Option<usize>,
     pub(super) callees: Option<usize>,
     /// Set if the rule grants nothing, and is emitted only because it keeps its pairs out of audit mode.
@@ -23,108 +28,99 @@ pub(super) struct Resolved<'a> {
 
 /// The rules to emit, in rank order, and the problems with the others.
 #[derive(Default)]
-pub(super) struct Resolution<'a> {
-    pub(super) groups: Groups<'a>,
-    pub(super) rules: Vec<Resolved<'a>>,
-    pub(super) problems: Vec<(&'a Rule, Diagnostic)>,
+pub(super) struct Resolution {
+    pub(super) rules: Vec<Resolved>,
+    pub(super) problems: Vec<(Arc<Rule>, Diagnostic)>,
     /// Tenants over their size limit. Their audit mode is off, because it may depend on an omitted rule.
-    pub(super) oversized: BTreeSet<&'a TenantId>,
+    pub(super) oversized: BTreeSet<TenantId>,
 }
 
-impl<'a> Resolution<'a> {
-    pub(super) fn new(rules: &'a [Rule], fleet: &Fleet<'a>, trust_domain: &str) -> Self {
-        let mut resolution = Self::default();
-        let mut conflicts = Conflicts::new(rules);
+impl Resolved {
+    pub(super) fn sides(self) -> impl Iterator<Item = usize> {
+        self.callers.into_iter().chain(self.callees)
+    }
+}
 
-        let mut budget = Budget::default();
-        let audited: BTreeSet<&TenantId> =
-            rules.iter().filter(|rule| rule.entry.audit).map(|rule| &rule.tenant).collect();
-        for rule in rules {
-            let Some(resolved) = resolution.resolve(rule, fleet, trust_domain) else { continue };
+impl Resolution {
+    pub(super) fn new(rules: &PreparedRules, groups: &mut Groups, fleet: &Fleet) -> Self {
+        let mut resolution = Self { rules: Vec::with_capacity(rules.all.len()), ..Self::default() };
+        let mut conflicts = Conflicts::new(rules.all.iter().flat_map(|rule| &rule.claims), &rules.slots);
+        let mut budget = Budget::new(rules.all.iter().map(|rule| rule.charge), &rules.accounts);
+        let audited: BTreeSet<_> =
+            rules.all.iter().filter(|rule| rule.has_audit).map(|rule| rule.charge.tenant).collect();
+
+        for (index, prepared) in rules.all.iter().enumerate() {
+            let PreparedRule { ref rule, version, callers, callees, charge, .. } = *prepared;
+            let resolved = Resolved { rule: index, version, callers, callees, is_disabled: false };
+            let has_mismatch = resolution.report_mismatches(rule, resolved, groups);
+            if prepared.has_external_caller && !resolution.check_external_caller(rule, &fleet.trust_domain) {
+                continue;
+            }
 
             // Omitting an enforcing rule would let an audit-mode rule of the same pair allow every request.
             let guards_audit =
-                audited.contains(&rule.tenant) && !(rule.entry.audit && rule.entry.credential.is_empty());
-            let has_mismatch = resolution.sides(&resolved).any(|group| !group.mismatches.is_empty());
-            let skips_ports = rule.grpc || rule.port_numbers.is_some();
-            if guards_audit && skips_ports && has_mismatch && resolved.callees.is_some() {
-                let callees = resolution.groups.callees(fleet, rule, true);
-                resolution.emit(Resolved { callees, is_disabled: true, ..resolved }, &mut budget);
+                audited.contains(&charge.tenant) && !(prepared.has_audit && rule.entry.credential.is_empty());
+            let skips_ports = has_mismatch && (rule.grpc || rule.port_numbers.is_some());
+            if guards_audit && skips_ports && callees.is_some() {
+                let callees = groups.callees(fleet, rule, true);
+                resolution.emit(prepared, Resolved { callees, is_disabled: true, ..resolved }, groups, &mut budget);
             }
 
-            let callers = resolved.callers.map_or(&[][..], |index| &resolution.groups.all[index].members);
-            let problem = budget.charge_evaluation(rule).err().or_else(|| conflicts.add(rule, callers).err());
-            let is_disabled = problem.is_some();
+            let callers = callers.map_or(&[][..], |index| &groups.all[index].members);
+            let result =
+                budget.charge_evaluation(rule, charge).and_then(|()| conflicts.add(rule, &prepared.claims, callers));
+            let is_disabled = result.is_err();
 
-            if let Some((message, remedy)) = problem {
+            if let Err((message, remedy)) = result {
                 resolution.report(rule, message, remedy);
             }
             if !is_disabled || guards_audit {
-                resolution.emit(Resolved { is_disabled, ..resolved }, &mut budget);
+                resolution.emit(prepared, Resolved { is_disabled, ..resolved }, groups, &mut budget);
             }
         }
 
         resolution
     }
 
-    /// Returns, for each group, the indices of the rules that are stored on the nodes of its members.
-    pub(super) fn rules_by_group(&self) -> BTreeMap<usize, Vec<usize>> {
-        let mut rules: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-        for (index, resolved) in self.rules.iter().enumerate() {
-            // A tenant can grant only what its own workloads send and accept.
-            let own_sides = match resolved.rule.peer_tenant {
-                None => [resolved.callers, resolved.callees],
-                Some(PeerTenant::Caller(_)) => [None, resolved.callees],
-                Some(PeerTenant::Callee(_)) => [resolved.callers, None],
-            };
-            for group in own_sides.into_iter().flatten() {
-                rules.entry(group).or_default().push(index);
-            }
+    /// Reports the mismatches of both sides, and returns whether there are any.
+    fn report_mismatches(&mut self, rule: &Arc<Rule>, resolved: Resolved, groups: &Groups) -> bool {
+        let count = self.problems.len();
+        for mismatch in resolved.sides().flat_map(|side| &groups.all[side].mismatches) {
+            let Mismatch { code, message, remedy } = mismatch.clone();
+            self.problems.push((Arc::clone(rule), Diagnostic { code, ..rule.diagnostic(message, remedy) }));
         }
 
-        rules
+        self.problems.len() > count
     }
 
-    fn resolve(&mut self, rule: &'a Rule, fleet: &Fleet<'a>, trust_domain: &str) -> Option<Resolved<'a>> {
-        let callers = self.groups.callers(fleet, rule);
-        let callees = self.groups.callees(fleet, rule, false);
-        let resolved = Resolved { rule, callers, callees, is_disabled: false };
-        let mismatches: Vec<_> = self.sides(&resolved).flat_map(|group| group.mismatches.clone()).collect();
-        for Mismatch { code, message, remedy } in mismatches {
-            self.problems.push((rule, Diagnostic { code, ..rule.diagnostic(message, remedy) }));
-        }
-
+    /// Returns whether the external CA of `rule` may issue the identity in `from`, and reports the rule otherwise.
+    fn check_external_caller(&mut self, rule: &Arc<Rule>, trust_domain: &str) -> bool {
         if let Source::External { name: PeerPattern::Uri(uri), .. } = &rule.from
             && !is_foreign_uri(uri, trust_domain)
         {
             let message = format!("an external CA cannot issue identities in the local trust domain {trust_domain}");
             self.report(rule, message, "specify a workload, or an identity in the CA's own trust domain");
-            return None;
+            return false;
         }
 
-        Some(resolved)
+        true
     }
 
-    fn emit(&mut self, resolved: Resolved<'a>, budget: &mut Budget<'a>) {
-        if self.sides(&resolved).any(|group| group.members.is_empty()) {
+    fn emit(&mut self, prepared: &PreparedRule, resolved: Resolved, groups: &Groups, budget: &mut Budget<'_>) {
+        if resolved.sides().any(|side| groups.all[side].members.is_empty()) {
             return;
         }
 
-        let sides: Vec<usize> = resolved.callers.into_iter().chain(resolved.callees).collect();
-        match budget.charge_size(resolved.rule, &sides, &self.groups) {
+        match budget.charge_size(prepared.charge, resolved.sides(), groups) {
             Ok(()) => self.rules.push(resolved),
             Err((message, remedy)) => {
-                self.oversized.insert(&resolved.rule.tenant);
-                self.report(resolved.rule, message, remedy);
+                self.oversized.insert(prepared.rule.tenant.clone());
+                self.report(&prepared.rule, message, remedy);
             }
         }
     }
 
-    fn sides(&self, resolved: &Resolved<'a>) -> impl Iterator<Item = &Group<'a>> {
-        [resolved.callers, resolved.callees].into_iter().flatten().map(|index| &self.groups.all[index])
-    }
-
-    fn report(&mut self, rule: &'a Rule, message: String, remedy: impl Into<String>) {
-        self.problems.push((rule, rule.diagnostic(message, remedy.into())));
+    fn report(&mut self, rule: &Arc<Rule>, message: String, remedy: impl Into<String>) {
+        self.problems.push((Arc::clone(rule), rule.diagnostic(message, remedy.into())));
     }
 }

@@ -1,30 +1,30 @@
 //! The driver that reads its inputs from files, keeps its state in one directory and writes bundles to another.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
-use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use nova_bundle::{KeyError, SigningKey};
 use nova_daemon::error_chain::format_error_chain;
-use nova_daemon::files::unless_missing;
+use nova_daemon::file_watch::{Fingerprint, fingerprint};
 use nova_daemon::report::{Diagnostic, Report};
 use nova_model::{DEV_TRUST_DOMAIN, Table};
-use serde::{Deserialize, Serialize};
-use thiserror::Error;
+use serde::Serialize;
 
+use super::error::{DirectoryError, io_error};
 use super::inputs::{InputFiles, InputPaths, problem};
 use super::ledger::{BundleId, NodeId, Signer, StoredBundles};
-use super::output::{OutputDir, replace};
-use super::status::Status;
+use super::output::OutputDir;
+use super::state_dir::{Restored, StateDir, to_json};
+use super::status::{AllObjects, Status};
 use super::table::restore_rows;
-use super::{Inputs, Plan, RETRY_INTERVAL, State};
+use super::{Inputs, Plan, RETRY_INTERVAL, State, build_isolated_bundle};
 use crate::publish::EngineKind;
-use crate::review::{Approvals, BundleSigner};
+use crate::review::{Approvals, BundleSigner, Gate};
+use crate::rules::RuleCache;
 
 /// Name of the file in the state directory that holds the latest [`Outcome`] as JSON.
 pub const STATUS_FILE: &str = "status.json";
-const STATE_FILE: &str = "state.json";
 /// The last usable workload table, including the rows that were restored into it.
 const TABLE_FILE: &str = "workloads.yaml";
 /// Seconds between checks for missing or damaged bundles.
@@ -36,7 +36,7 @@ pub struct DirectoryConfig {
     pub state: PathBuf,
     /// The directory for the bundles.
     pub output: PathBuf,
-    /// See [`Inputs::nodes`].
+    /// Nodes that get a bundle even if the table does not name them.
     pub nodes: Vec<NodeId>,
     /// See [`Signer::key_id`].
     pub key_id: String,
@@ -54,7 +54,10 @@ pub struct DirectoryController {
     inputs: InputFiles,
     output: OutputDir,
     key: SigningKey,
+    rules: RuleCache,
+    table: Option<LoadedTable>,
     state: State,
+    state_dir: StateDir,
     /// From the last reconciliation to the next, in Unix seconds.
     idle: std::ops::Range<u64>,
     scanned_at: u64,
@@ -75,34 +78,21 @@ pub struct Outcome {
     pub bundles: StoredBundles,
 }
 
-/// An error that prevents a start or a whole reconciliation.
-#[derive(Debug, Error)]
-pub enum DirectoryError {
-    /// A file or directory of the controller cannot be used.
-    #[error("failed to access {}", .0.display())]
-    Io(PathBuf, #[source] io::Error),
-    /// Another process holds the lock.
-    #[error("{} is in use: stop the other controller, and keep the state and output directories apart", .0.display())]
-    Locked(PathBuf),
-    /// The signing key cannot be loaded.
-    #[error("failed to load the signing key")]
-    Key(#[from] KeyError),
-    /// The gate is on, but the record of approved rules is missing or corrupt.
-    #[error(
-        "failed to load the approved rules from {}: {}\nrestore the file from a backup, or review the current rules \
-         and adopt them:\nrun this command with --once and without --approvers and --approvals", .0.display(), .1
-    )]
-    NoState(PathBuf, String),
-    /// The rules or the workload table are unusable, and there is no earlier version.
-    #[error("{0}")]
-    NoInput(Report),
+/// The contents of [`STATUS_FILE`].
+#[derive(Serialize)]
+struct StatusFile<'a> {
+    #[serde(flatten)]
+    outcome: &'a Outcome,
+    objects: AllObjects<'a>,
 }
 
-/// The contents of [`STATE_FILE`].
-#[derive(Serialize, Deserialize)]
-struct Saved<S> {
-    state: S,
-    rule_files: BTreeSet<String>,
+/// A parsed workload table, and the versions of the files that it came from.
+struct LoadedTable {
+    text: Result<Arc<str>, Box<Diagnostic>>,
+    /// The version of [`TABLE_FILE`].
+    saved: Option<Fingerprint>,
+    table: Arc<Table>,
+    problems: Vec<Diagnostic>,
 }
 
 impl DirectoryController {
@@ -114,18 +104,16 @@ impl DirectoryController {
         let key = SigningKey::from_file(&paths.key)?;
         let locks = [lock(&config.state)?, lock(&config.output)?];
 
-        let path = config.state.join(STATE_FILE);
-        let saved = unless_missing(fs::read(&path)).map_err(io_error(&path))?.ok_or("it does not exist".to_owned());
-        let saved = saved.and_then(|bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string()));
-        let Saved { state, rule_files } = match saved {
-            Ok(saved) => saved,
-            Err(cause) if paths.gate.is_some() => return Err(DirectoryError::NoState(path, cause)),
-            Err(cause) => {
+        let state_dir = StateDir::new(config.state.clone());
+        let Restored { gate, ledger, rule_files } = match state_dir.load() {
+            Err(DirectoryError::NoState(path, cause)) if paths.gate.is_none() => {
                 tracing::info!("starting with a new state instead of {}: {cause}", path.display());
                 let mut id = [0; 16];
                 aws_lc_rs::rand::fill(&mut id).map_err(|_| KeyError::Generate)?;
-                Saved { state: State::new(&hex::encode(id)), rule_files: BTreeSet::new() }
+                let gate = Gate::new(&hex::encode(id));
+                Restored { gate, ledger: Default::default(), rule_files: Default::default() }
             }
+            result => result?,
         };
 
         if let Some((_, approvals)) = &paths.gate {
@@ -134,7 +122,21 @@ impl DirectoryController {
 
         let inputs = InputFiles::new(paths, rule_files);
         let output = OutputDir::new(config.output.clone());
-        Ok(Self { config, inputs, output, key, state, idle: 0..0, scanned_at: 0, _locks: locks })
+        let rules = RuleCache::new(config.lab);
+        let state = State::new(gate, ledger);
+        Ok(Self {
+            config,
+            inputs,
+            output,
+            key,
+            rules,
+            table: None,
+            state,
+            state_dir,
+            idle: 0..0,
+            scanned_at: 0,
+            _locks: locks,
+        })
     }
 
     /// Checks the files and the time, and returns whether [`Self::reconcile`] is due. A file is read once it is the
@@ -157,33 +159,36 @@ impl DirectoryController {
     pub fn reconcile(&mut self, now_ms: u64) -> Result<Outcome, DirectoryError> {
         let now = now_ms / 1000;
         self.idle = now..now + RETRY_INTERVAL;
-        let Plan { write, delete, mut status, deadline } = self.plan(now_ms)?;
-        self.save(
-            STATE_FILE,
-            &to_json(&Saved { state: &self.state, rule_files: self.inputs.known_rule_files() }),
-            0o600,
-        )?;
+        let mut plan = self.plan(now_ms)?;
+        let saved = self.state_dir.save(&self.state.gate, &self.state.ledger, self.inputs.known_rule_files())?;
 
-        // The plan's deadline already accounts for its own failures.
-        let planned_failures = status.failed.len();
+        for id in &plan.delete {
+            if let Err(error) = self.output.delete(id) {
+                plan.status.fail(id, &DirectoryError::Io(self.output.path(id), error));
+            }
+        }
+
         let mut written = Vec::new();
-        for (id, bundle) in write {
-            match self.output.write(&id, &bundle) {
-                Ok(()) => written.push(id),
-                Err(error) => status.fail(&id, &DirectoryError::Io(self.output.path(&id), error)),
-            }
-        }
-        for id in delete {
-            if let Err(error) = self.output.delete(&id) {
-                status.fail(&id, &DirectoryError::Io(self.output.path(&id), error));
-            }
-        }
+        let signer = self.config.signer(&self.key);
+        let deadline = self.state.publish(&mut plan, &signer, build_isolated_bundle, |id, bundle| {
+            self.output.write(id, &bundle).map_err(io_error(&self.output.path(id)))?;
+            written.push(id.clone());
+            Ok(())
+        });
+        written.sort();
+        self.state_dir.save_ledger(saved, &self.state.ledger)?;
+
         self.output.scan();
-        let outcome = Outcome { time: now, status, written, bundles: self.output.stored.clone() };
-        self.save(STATUS_FILE, &to_json(&outcome), 0o644)?;
-        let has_io_error = outcome.status.failed.len() > planned_failures;
-        self.idle.end = if has_io_error { deadline.min(self.idle.end) } else { deadline };
+        let outcome = Outcome { time: now, status: plan.status, written, bundles: self.output.stored.clone() };
+        self.state_dir.write(STATUS_FILE, &self.status_json(&outcome), 0o644)?;
+        self.idle.end = deadline;
         Ok(outcome)
+    }
+
+    /// Returns the contents of [`STATUS_FILE`] for the latest outcome.
+    pub fn status_json(&self, outcome: &Outcome) -> Vec<u8> {
+        let objects = AllObjects { status: &outcome.status, proposal: self.rules.proposal() };
+        to_json(&StatusFile { outcome, objects })
     }
 
     fn plan(&mut self, now_ms: u64) -> Result<Plan, DirectoryError> {
@@ -195,7 +200,6 @@ impl DirectoryController {
             Err(error) => problems.push(problem(&self.inputs.paths.key, &format_error_chain(&error))),
         }
 
-        let DirectoryConfig { nodes, key_id, lifetime, engine, lab, .. } = &self.config;
         let gate = self.inputs.approvals(&mut problems);
         let approvals = gate.as_ref().map_or(Approvals::NotRequired, |(approvers, approvals)| Approvals::Signed {
             approvals,
@@ -204,18 +208,42 @@ impl DirectoryController {
         });
 
         self.output.scan();
-        let signer = &Signer { key: &self.key, key_id, lifetime: *lifetime, engine: *engine };
-        let proposal = &self.inputs.proposal(&self.state.approved(), *lab).map_err(DirectoryError::NoInput)?;
-        let stored = &self.output.stored;
-        let inputs = Inputs { proposal, table: &table, nodes, approvals, stored, signer };
-        let mut plan = self.state.reconcile(inputs, now_ms);
+        self.inputs.update_rules(&mut self.rules, &self.state.gate, &mut problems).map_err(DirectoryError::NoInput)?;
+
+        let inputs = Inputs {
+            proposal: self.rules.proposal(),
+            table: &table,
+            nodes: &self.config.nodes,
+            approvals,
+            stored: &self.output.stored,
+            signer: &self.config.signer(&self.key),
+        };
+        let mut plan = self.state.plan(inputs, now_ms);
         plan.status.problems.extend(problems);
         Ok(plan)
     }
 
+    /// Returns the workload table, which is parsed only if its file or the saved copy has changed.
+    fn table(&mut self, problems: &mut Vec<Diagnostic>) -> Result<Arc<Table>, DirectoryError> {
+        let text = self.inputs.text(&self.inputs.paths.workloads).cloned();
+        let saved_path = self.config.state.join(TABLE_FILE);
+
+        let loaded = match self.table.take() {
+            Some(last) if last.text == text && last.saved == fingerprint(&saved_path) => last,
+            _ => {
+                let mut problems = Vec::new();
+                let table = Arc::new(self.parse_table(&mut problems)?);
+                LoadedTable { text, saved: fingerprint(&saved_path), table, problems }
+            }
+        };
+
+        problems.extend_from_slice(&loaded.problems);
+        Ok(Arc::clone(&self.table.insert(loaded).table))
+    }
+
     /// Returns the workload table with its invalid rows in their last valid form, or the last usable table if errors
     /// leave no row.
-    fn table(&self, problems: &mut Vec<Diagnostic>) -> Result<Table, DirectoryError> {
+    fn parse_table(&self, problems: &mut Vec<Diagnostic>) -> Result<Table, DirectoryError> {
         let path = &self.inputs.paths.workloads;
         let parse = |text: &str| nova_model::parse_all(&path.display().to_string(), text, DEV_TRUST_DOMAIN);
         let read_last = || fs::read_to_string(self.config.state.join(TABLE_FILE)).ok();
@@ -227,9 +255,9 @@ impl DirectoryController {
 
                 let merged =
                     if is_valid { None } else { read_last().and_then(|last| restore_rows(text, &table, &last)) };
-                let (table, text) = merged.unwrap_or_else(|| (table, text.to_owned()));
+                let (table, text) = merged.unwrap_or_else(|| (table, text.to_string()));
                 if is_valid || !table.endpoints.is_empty() {
-                    self.save(TABLE_FILE, text.as_bytes(), 0o600)?;
+                    self.state_dir.write(TABLE_FILE, text.as_bytes(), 0o600)?;
                     return Ok(table);
                 }
             }
@@ -240,14 +268,11 @@ impl DirectoryController {
         let last = last.filter(|(table, report)| report.is_empty() || !table.endpoints.is_empty());
         last.map(|(table, _)| table).ok_or_else(|| DirectoryError::NoInput(Report { problems: problems.clone() }))
     }
+}
 
-    /// Writes a file of the state directory, unless it is unchanged.
-    fn save(&self, name: &str, content: &[u8], mode: u32) -> Result<(), DirectoryError> {
-        let path = self.config.state.join(name);
-        if fs::read(&path).is_ok_and(|current| current == content) {
-            return Ok(());
-        }
-        replace(&path, content, mode).map_err(io_error(&path))
+impl DirectoryConfig {
+    fn signer<'a>(&'a self, key: &'a SigningKey) -> Signer<'a> {
+        Signer { key, key_id: &self.key_id, lifetime: self.lifetime, engine: self.engine }
     }
 }
 
@@ -258,13 +283,4 @@ fn lock(dir: &Path) -> Result<File, DirectoryError> {
         Err(TryLockError::WouldBlock) => Err(DirectoryError::Locked(dir.to_owned())),
         Err(TryLockError::Error(error)) => Err(io_error(dir)(error)),
     }
-}
-
-fn to_json(value: &impl Serialize) -> Vec<u8> {
-    // All map keys are strings, so this cannot fail.
-    serde_json::to_vec_pretty(value).unwrap_or_default()
-}
-
-fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DirectoryError {
-    move |error| DirectoryError::Io(path.to_owned(), error)
 }

@@ -6,16 +6,17 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nova_bundle::VerifyKeys;
 use nova_daemon::file_watch::{self, Fingerprint};
 use nova_daemon::files;
-use nova_daemon::report::{self, Diagnostic, Report};
+use nova_daemon::report::{Diagnostic, Report};
 use nova_model::yaml::MAX_FILE_BYTES;
 
-use crate::review::Approval;
-use crate::rules::{self, MAX_PEM_BYTES, Proposal, SourceText};
+use crate::review::{Approval, Gate};
+use crate::rules::{MAX_PEM_BYTES, RuleCache};
 
 /// Time for which a rules file must be absent to count as deleted. Editors and `git checkout` remove files briefly.
 const DELETION_DELAY: Duration = Duration::from_secs(5);
@@ -45,13 +46,14 @@ pub(super) struct InputFiles {
     listing_error: Option<String>,
 }
 
-type Contents = Result<Vec<u8>, String>;
+/// The text of a file, `None` if it is not UTF-8, or an error message.
+type Contents = Result<Option<Arc<str>>, String>;
 
 #[derive(Default)]
 struct WatchedFile {
     /// The version at the previous poll.
     seen: Option<Fingerprint>,
-    /// The version that was last read, with its contents or an error message.
+    /// The version that was last read, with its contents.
     read: Option<(Option<Fingerprint>, Contents)>,
 }
 
@@ -107,22 +109,27 @@ impl InputFiles {
         self.known.keys().cloned().collect()
     }
 
-    /// Parses the rules. A file that is unreadable or recently missing counts as unparsable.
+    /// Parses the changed rules files. A file that is unreadable or recently missing counts as unparsable.
     ///
     /// # Errors
     /// Fails if there has never been a rules file.
-    pub(super) fn proposal(&self, approved: &rules::Approved<'_>, lab: bool) -> Result<Proposal, Report> {
+    pub(super) fn update_rules(
+        &self,
+        cache: &mut RuleCache,
+        gate: &Gate,
+        problems: &mut Vec<Diagnostic>,
+    ) -> Result<(), Report> {
         let listing_problem = self.listing_error.as_ref().map(|error| problem(&self.paths.rules, error));
         if self.known.is_empty() {
             return Err(Report { problems: Vec::from_iter(listing_problem) });
         }
 
         let first = self.rule_files.first().unwrap_or(&self.paths.rules);
-        let mut sources = Vec::new();
+        let mut texts = BTreeMap::new();
         let mut unreadable = Report::default();
         for name in self.known.keys() {
             match self.text(&first.with_file_name(name)) {
-                Ok(text) => sources.push(SourceText { file: name, text }),
+                Ok(text) => _ = texts.insert(name.as_str(), text),
                 Err(problem) => unreadable.problems.push(Diagnostic { file: name.clone(), ..*problem }),
             }
         }
@@ -133,9 +140,9 @@ impl InputFiles {
             Ok(files::read(&first.with_file_name(name), MAX_PEM_BYTES as u64)?)
         };
 
-        let mut proposal = rules::parse_update(&sources, unreadable, approved, lab, &load);
-        proposal.report.problems.extend(listing_problem);
-        Ok(proposal)
+        cache.update(&texts, unreadable, gate.forms(), &load);
+        problems.extend(listing_problem);
+        Ok(())
     }
 
     /// Returns the approvers and the approvals, or `None` if the gate is off. Unusable files approve nothing.
@@ -150,9 +157,9 @@ impl InputFiles {
     }
 
     /// Returns the last settled contents of a file.
-    pub(super) fn text(&self, path: &Path) -> Result<&str, Box<Diagnostic>> {
+    pub(super) fn text(&self, path: &Path) -> Result<&Arc<str>, Box<Diagnostic>> {
         match self.files.get(path).and_then(|file| file.read.as_ref()) {
-            Some((_, Ok(bytes))) => report::decode_utf8("", bytes).map_err(|_| problem(path, "it is not UTF-8").into()),
+            Some((_, Ok(text))) => text.as_ref().ok_or_else(|| problem(path, "it is not UTF-8").into()),
             Some((_, Err(error))) => Err(problem(path, error).into()),
             None => Err(problem(path, "it is missing or still being written").into()),
         }
@@ -204,6 +211,7 @@ impl WatchedFile {
             return false;
         }
         let content = file_watch::read(path, MAX_FILE_BYTES as u64).map_err(|error| error.to_string());
+        let content = content.map(|bytes| String::from_utf8(bytes).ok().map(Arc::from));
         self.read.replace((version, content)) != self.read
     }
 }

@@ -5,6 +5,8 @@ use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 use std::str::FromStr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
 
 use aws_lc_rs::digest;
 use nova_bundle::SigningKey;
@@ -14,7 +16,7 @@ use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 
 use super::isolate::Excluded;
-use crate::publish::{EngineKind, MAX_SERIAL, PublishError, PublishOptions, build_tested_bundle};
+use crate::publish::{EngineKind, MAX_SERIAL, PublishError, PublishOptions};
 
 /// Seconds for which a bundle without workloads is still renewed, beyond one lifetime. A node that is offline for
 /// longer has no usable grants left, unless its `stale_grace` is longer too.
@@ -70,7 +72,7 @@ pub struct Signer<'a> {
 /// The highest serial so far, and the latest version of each bundle.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Ledger {
+pub(super) struct Ledger {
     serial: u64,
     bundles: BTreeMap<BundleId, Record>,
     /// The time since which each bundle has had no workloads, in Unix seconds.
@@ -89,67 +91,89 @@ struct Record {
     /// at renewal.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     excluded: Excluded,
+    /// Whether `inputs` is known to match the current data and signer.
+    #[serde(skip)]
+    is_checked: bool,
 }
 
+/// The bundles that may have to be signed, and the serial that is reserved for them.
+pub(super) struct Batch {
+    candidates: Vec<Candidate>,
+    serial: u64,
+    /// The time of signing, in Unix seconds.
+    pub(super) now: u64,
+}
+
+struct Candidate {
+    id: BundleId,
+    /// The digest of the inputs of the stored bundle, if it is intact and not due for renewal.
+    stored_inputs: Option<String>,
+}
+
+/// A bundle file and the tenants that it leaves out.
+pub(super) type BuildResult = Result<(Vec<u8>, Excluded), PublishError>;
+
 impl Ledger {
-    /// Signs each of `ids` that is not stored as last signed, whose data or signer has changed, or that is due for
-    /// renewal. The ledger must be persisted before the bundles are published.
-    pub fn sign_due(
-        &mut self,
-        ids: &[BundleId],
-        data: impl Fn(&BundleId) -> NodeData + Sync,
-        stored: &StoredBundles,
-        signer: &Signer<'_>,
-        now_ms: u64,
-    ) -> Vec<(BundleId, Result<Vec<u8>, PublishError>)> {
-        let build = |data: &NodeData, options: &PublishOptions<'_>| {
-            Ok((build_tested_bundle(data, signer.engine, options)?, Excluded::new()))
-        };
-        self.sign_due_with(ids, data, build, stored, signer, now_ms)
+    /// Notes that the data or the signer of some bundles may have changed.
+    pub(super) fn invalidate(&mut self, is_affected: impl Fn(&BundleId) -> bool) {
+        for (id, record) in &mut self.bundles {
+            record.is_checked &= !is_affected(id);
+        }
     }
 
-    /// Signs like [`Self::sign_due`], with a `build` function that may leave out tenants.
-    pub(super) fn sign_due_with(
-        &mut self,
-        ids: &[BundleId],
-        data: impl Fn(&BundleId) -> NodeData + Sync,
-        build: impl Fn(&NodeData, &PublishOptions<'_>) -> Result<(Vec<u8>, Excluded), PublishError> + Sync,
-        stored: &StoredBundles,
-        signer: &Signer<'_>,
-        now_ms: u64,
-    ) -> Vec<(BundleId, Result<Vec<u8>, PublishError>)> {
-        // The store covers for a lost ledger, and both cover for a clock that was set back.
-        let highest = stored.values().map(|bundle| bundle.serial).fold(self.serial, u64::max);
-        let serial = now_ms.max(highest.saturating_add(1));
+    /// Reserves a serial for each of `ids` that was invalidated, is not stored as last signed, or is due for renewal.
+    /// The ledger must be persisted before the batch is signed.
+    pub(super) fn reserve(&mut self, ids: Vec<BundleId>, stored: &StoredBundles, now_ms: u64) -> Batch {
         let now = now_ms / 1000;
-
-        let Signer { key, key_id, lifetime, .. } = *signer;
-        let options = PublishOptions { key, key_id, serial, now, expires_in: lifetime };
-        let signer_digest = signer.digest();
-        let signed = filter_map_parallel(ids, |id| {
-            let data = data(id);
-            // The data has only string keys, so it always serializes.
-            let inputs = sha256(&[signer_digest.as_bytes(), &serde_json::to_vec(&data).unwrap_or_default()]);
-            let is_current = self.bundles.get(id).zip(stored.get(id)).is_some_and(|(record, stored)| {
-                record.inputs == inputs && record.sha256 == stored.sha256 && record.fresh.contains(&now)
-            });
-            if is_current { None } else { Some((id.clone(), inputs, build(&data, &options))) }
-        });
-
-        let mut results = Vec::with_capacity(signed.len());
-        for (id, inputs, result) in signed {
-            match result {
-                Ok((bundle, excluded)) => {
-                    let fresh = now..now.saturating_add(renewal_delay(&id, lifetime));
-                    self.bundles.insert(id.clone(), Record { inputs, sha256: sha256(&[&bundle]), fresh, excluded });
-                    self.serial = serial;
-                    results.push((id, Ok(bundle)));
-                }
-                Err(error) => results.push((id, Err(error))),
+        let mut candidates = Vec::new();
+        for id in ids {
+            let is_stored = |record: &&Record| stored.get(&id).is_some_and(|stored| stored.sha256 == record.sha256);
+            let usable = self.bundles.get(&id).filter(is_stored).filter(|record| record.fresh.contains(&now));
+            if !usable.is_some_and(|record| record.is_checked) {
+                candidates.push(Candidate { id, stored_inputs: usable.map(|record| record.inputs.clone()) });
             }
         }
 
-        results
+        if !candidates.is_empty() {
+            // The store covers for a lost ledger, and both cover for a clock that was set back.
+            let highest = stored.values().map(|bundle| bundle.serial).fold(self.serial, u64::max);
+            self.serial = now_ms.max(highest.saturating_add(1));
+        }
+
+        Batch { candidates, serial: self.serial, now }
+    }
+
+    /// Signs the bundles of `batch` that are not current after all, and passes each to `publish` once it is built.
+    pub(super) fn sign(
+        &mut self,
+        batch: &Batch,
+        signer: &Signer<'_>,
+        data: impl Fn(&BundleId) -> NodeData + Sync,
+        build: impl Fn(&NodeData, &PublishOptions<'_>) -> BuildResult + Sync,
+        mut publish: impl FnMut(&BundleId, Result<Vec<u8>, PublishError>),
+    ) {
+        let Batch { serial, now, .. } = *batch;
+        let Signer { key, key_id, lifetime, .. } = *signer;
+        let options = PublishOptions { key, key_id, serial, now, expires_in: lifetime };
+        let signer_digest = signer.digest();
+
+        let build_if_changed = |Candidate { id, stored_inputs }: &Candidate| {
+            let data = data(id);
+            // The data has only string keys, so it always serializes.
+            let inputs = sha256(&[signer_digest.as_bytes(), &serde_json::to_vec(&data).unwrap_or_default()]);
+            if stored_inputs.as_ref() == Some(&inputs) { None } else { Some((inputs, build(&data, &options))) }
+        };
+
+        map_parallel(&batch.candidates, build_if_changed, |Candidate { id, .. }, built| match built {
+            None => _ = self.bundles.entry(id.clone()).and_modify(|record| record.is_checked = true),
+            Some((inputs, Ok((bundle, excluded)))) => {
+                let fresh = now..now.saturating_add(renewal_delay(id, lifetime));
+                let record = Record { inputs, sha256: sha256(&[&bundle]), fresh, excluded, is_checked: true };
+                self.bundles.insert(id.clone(), record);
+                publish(id, Ok(bundle));
+            }
+            Some((_, Err(error))) => publish(id, Err(error)),
+        });
     }
 
     /// Returns the bundles to keep current and those to delete. A bundle that is no longer wanted stays for a while,
@@ -227,7 +251,7 @@ fn renewal_delay(id: &BundleId, lifetime: u64) -> u64 {
     quarter + hasher.finish() % quarter
 }
 
-fn sha256(parts: &[&[u8]]) -> String {
+pub(super) fn sha256(parts: &[&[u8]]) -> String {
     let mut context = digest::Context::new(&digest::SHA256);
     for part in parts {
         context.update(part);
@@ -236,17 +260,28 @@ fn sha256(parts: &[&[u8]]) -> String {
     hex::encode(context.finish())
 }
 
-fn filter_map_parallel<T: Sync, U: Send>(items: &[T], map: impl Fn(&T) -> Option<U> + Sync) -> Vec<U> {
-    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
-    let run = |chunk: &[T]| chunk.iter().filter_map(&map).collect::<Vec<_>>();
-    let mut chunks = items.chunks(items.len().div_ceil(threads).max(1));
+/// Maps `items` on other threads, and consumes each result on this one as soon as it is ready.
+fn map_parallel<T: Sync, U: Send>(items: &[T], map: impl Fn(&T) -> U + Sync, mut consume: impl FnMut(&T, U)) {
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS).min(items.len());
+    let next = &AtomicUsize::new(0);
+    let map = &map;
+
     std::thread::scope(|scope| {
-        let first = chunks.next().unwrap_or_default();
-        let others: Vec<_> = chunks.map(|chunk| scope.spawn(move || run(chunk))).collect();
-        let others = others.into_iter().map(|thread| thread.join());
-        let others = others.flat_map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-        run(first).into_iter().chain(others).collect()
-    })
+        let (sender, results) = mpsc::sync_channel(threads);
+        for sender in vec![sender; threads] {
+            scope.spawn(move || {
+                while let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    if sender.send((item, map(item))).is_err() {
+                        break;
+                    }
+                }
+            });
+        }
+
+        for (item, result) in results {
+            consume(item, result);
+        }
+    });
 }
 
 impl FromStr for NodeId {

@@ -1,43 +1,51 @@
 //! The policy controller, which keeps one signed bundle per node in line with the rules and the workload table.
 //!
 //! ```text
-//!   rules --parse_sources--> Proposal --Gate--> rules in force --compile--> data per node --Ledger--> bundles
+//!   rules ----RuleCache----> Proposal --Gate--> rules in force --compile--> data per node --Ledger--> bundles
 //!                                        ^                          ^                         ^
 //!                                    approvals                workload table            stored bundles
 //! ```
 //!
-//! [`State::reconcile`] does no I/O and reads no clock, so any store can drive it. [`DirectoryController`] is the
-//! driver for files. A driver must:
+//! Each stage keeps its results for the next reconciliation. Only changed files are parsed, only changed rules are
+//! compared and prepared, and only the affected nodes get new data. A restart computes everything again.
 //!
-//! 1. persist the state before it writes the bundles or the status of a [`Plan`]. Then a crash at any point only causes
-//!    some bundles to be signed again, with a higher serial;
-//! 2. reconcile again when an input or a stored bundle changes, and at the plan's deadline;
+//! `State` does no I/O and reads no clock. Its driver, [`DirectoryController`], must:
+//!
+//! 1. persist the state between planning and publishing, so that the approved rules and the serial are durable before
+//!    any bundle is. Then a crash at any point only causes some bundles to be signed again, with a higher serial;
+//! 2. reconcile again when an input or a stored bundle changes, and at the deadline;
 //! 3. pass the last usable table if the current one cannot be read, because an empty table revokes everything.
 
 mod directory;
+mod error;
 mod inputs;
 mod isolate;
 mod ledger;
 mod output;
+#[cfg(test)]
+mod property_tests;
+mod state_dir;
 mod status;
 mod table;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use nova_daemon::report::Diagnostic;
 use nova_engine::data::NodeData;
 use nova_model::Table;
-use serde::{Deserialize, Serialize};
 
-pub use self::directory::{DirectoryConfig, DirectoryController, DirectoryError, Outcome, STATUS_FILE};
+pub use self::directory::{DirectoryConfig, DirectoryController, Outcome, STATUS_FILE};
+pub use self::error::DirectoryError;
 pub use self::inputs::{InputPaths, list_rule_files};
-pub use self::ledger::{BundleId, InvalidNodeIdError, Ledger, NodeId, Signer, StoredBundle, StoredBundles};
+use self::ledger::{Batch, BuildResult, Ledger};
+pub use self::ledger::{BundleId, InvalidNodeIdError, NodeId, Signer, StoredBundle, StoredBundles};
 pub use self::status::{ObjectState, ObjectStatus, Status};
 use crate::compile::Compiled;
 use crate::publish::{EngineKind, PublishError, PublishOptions, build_tested_bundle};
-use crate::review::{Approvals, Gate};
+use crate::review::{Approvals, Gate, SettledPorts};
 use crate::rules::Proposal;
 
 /// Seconds until a bundle that could not be built or written is tried again.
@@ -45,83 +53,108 @@ const RETRY_INTERVAL: u64 = 10;
 /// Maximum number of seconds between two reconciliations.
 const RESYNC_INTERVAL: u64 = 300;
 
-/// Everything that the controller must remember across restarts.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct State {
+/// The state of the controller. The gate and the ledger must survive restarts.
+struct State {
     gate: Gate,
     ledger: Ledger,
+    compiled: Compiled,
+    table: Option<KnownTable>,
+    signer_digest: String,
+}
+
+/// The results that stay valid for as long as the workload table is the same.
+struct KnownTable {
+    table: Arc<Table>,
+    wanted: BTreeSet<BundleId>,
+    problems: Vec<Diagnostic>,
+    ports: SettledPorts,
 }
 
 /// The inputs of one reconciliation.
-pub struct Inputs<'a> {
+struct Inputs<'a> {
     /// The rules as they are written now.
-    pub proposal: &'a Proposal,
-    /// The workloads and their nodes.
-    pub table: &'a Table,
-    /// Nodes that get a bundle even if the table does not name them.
-    pub nodes: &'a [NodeId],
+    proposal: &'a Proposal,
+    /// The workloads and their nodes. Another allocation counts as a change.
+    table: &'a Arc<Table>,
+    /// See [`DirectoryConfig::nodes`]. They are the same in each reconciliation.
+    nodes: &'a [NodeId],
     /// The approvals, and whether they are required.
-    pub approvals: Approvals<'a>,
+    approvals: Approvals<'a>,
     /// The bundles that nodes can fetch now.
-    pub stored: &'a StoredBundles,
+    stored: &'a StoredBundles,
     /// The key and the settings of new bundles.
-    pub signer: &'a Signer<'a>,
+    signer: &'a Signer<'a>,
 }
 
-/// The result of a reconciliation.
+/// The work that is left once the rules are reviewed and compiled.
 #[must_use]
-pub struct Plan {
-    /// Bundles to create or replace.
-    pub write: BTreeMap<BundleId, Vec<u8>>,
+struct Plan {
+    batch: Batch,
     /// Bundles to delete.
-    pub delete: Vec<BundleId>,
-    /// The status of every object.
-    pub status: Status,
-    /// Time of the next reconciliation if nothing changes, in Unix seconds.
-    pub deadline: u64,
+    delete: Vec<BundleId>,
+    status: Status,
 }
 
 impl State {
-    /// Creates a state in which nothing is approved. Approvals are bound to `id`, so it must be random.
-    pub fn new(id: &str) -> Self {
-        Self { gate: Gate::new(id), ledger: Ledger::default() }
+    fn new(gate: Gate, ledger: Ledger) -> Self {
+        Self { gate, ledger, compiled: Compiled::default(), table: None, signer_digest: String::new() }
     }
 
-    /// Returns the objects in force. Pass them to [`parse_update`](crate::rules::parse_update) for the next proposal.
-    pub fn approved(&self) -> crate::rules::Approved<'_> {
-        self.gate.approved()
-    }
-
-    /// Gates, compiles and signs, and advances to the next state. `now_ms` is the Unix time in milliseconds.
-    pub fn reconcile(&mut self, inputs: Inputs<'_>, now_ms: u64) -> Plan {
+    /// Gates and compiles, and reserves a serial. `now_ms` is the Unix time in milliseconds.
+    fn plan(&mut self, inputs: Inputs<'_>, now_ms: u64) -> Plan {
         let Inputs { proposal, table, nodes, approvals, stored, signer } = inputs;
-        let now = now_ms / 1000;
-        let review = self.gate.review(proposal, table, approvals);
-        let compiled = Compiled::new(&review.rules, table);
-        let mut status = Status::new(proposal, &review, &compiled);
+        self.table.take_if(|known| !Arc::ptr_eq(&known.table, table));
+        let new_table = self.table.is_none().then_some(&**table);
+        let known = self.table.get_or_insert_with(|| KnownTable::new(table, nodes));
 
-        let wanted = wanted_bundles(table, nodes, &mut status);
-        let (ids, delete) = self.ledger.retain(wanted, stored, signer.lifetime, now);
-        let data = |id: &BundleId| match (compiled.node_data(id.node.as_str()), &id.only) {
+        let review = self.gate.advance(proposal, table, approvals, &mut known.ports);
+        let affected = self.compiled.update(&review.rules, new_table);
+        let mut status = Status::new(proposal, &review, &self.compiled);
+        status.problems.extend_from_slice(&known.problems);
+
+        let previous_signer = std::mem::replace(&mut self.signer_digest, signer.digest());
+        let has_new_signer = previous_signer != self.signer_digest;
+        self.ledger.invalidate(|id| has_new_signer || affected.contains(id.node.as_str()));
+
+        let (ids, delete) = self.ledger.retain(known.wanted.clone(), stored, signer.lifetime, now_ms / 1000);
+        Plan { batch: self.ledger.reserve(ids, stored, now_ms), delete, status }
+    }
+
+    /// Builds the changed bundles, and writes each as soon as it is ready. Returns the time of the next reconciliation
+    /// if nothing changes, in Unix seconds.
+    fn publish(
+        &mut self,
+        Plan { batch, status, .. }: &mut Plan,
+        signer: &Signer<'_>,
+        build: impl Fn(&NodeData, EngineKind, &PublishOptions<'_>) -> BuildResult + Sync,
+        mut write: impl FnMut(&BundleId, Vec<u8>) -> Result<(), DirectoryError>,
+    ) -> u64 {
+        let data = |id: &BundleId| match (self.compiled.node_data(id.node.as_str()), &id.only) {
             (data, Some(workload)) => data.restrict_to(&workload.to_string()),
             (data, None) => data,
         };
-        let build = |data: &NodeData, options: &PublishOptions<'_>| build_isolated_bundle(data, signer.engine, options);
-        let mut write = BTreeMap::new();
-        for (id, result) in self.ledger.sign_due_with(&ids, data, build, stored, signer, now_ms) {
-            match result {
-                Ok(bundle) => _ = write.insert(id, bundle),
-                Err(error) => status.fail(&id, &error),
-            }
-        }
-        let latest = now + if status.failed.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL };
+        let build = |data: &NodeData, options: &PublishOptions<'_>| build(data, signer.engine, options);
+        self.ledger.sign(batch, signer, data, build, |id, built| match built.map(|bundle| write(id, bundle)) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => status.fail(id, &error),
+            Err(error) => status.fail(id, &error),
+        });
+
+        let latest = batch.now + if status.failed.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL };
         // An exclusion is a failure, but a retry with the same inputs would not fix it.
         for (id, tenant, reason) in self.ledger.exclusions() {
             status.exclude(id, tenant, reason);
         }
 
-        let deadline = self.ledger.next_renewal(now).map_or(latest, |renewal| renewal.min(latest));
-        Plan { write, delete, status, deadline }
+        self.ledger.next_renewal(batch.now).map_or(latest, |renewal| renewal.min(latest))
+    }
+}
+
+impl KnownTable {
+    fn new(table: &Arc<Table>, nodes: &[NodeId]) -> Self {
+        let mut problems = Vec::new();
+        let wanted = wanted_bundles(table, nodes, &mut problems);
+        Self { table: Arc::clone(table), wanted, problems, ports: SettledPorts::default() }
     }
 }
 
@@ -138,12 +171,12 @@ pub fn build_isolated_bundle(
 }
 
 /// Lists a bundle for each node and for each workload with a dedicated supervisor.
-fn wanted_bundles(table: &Table, nodes: &[NodeId], status: &mut Status) -> BTreeSet<BundleId> {
+fn wanted_bundles(table: &Table, nodes: &[NodeId], problems: &mut Vec<Diagnostic>) -> BTreeSet<BundleId> {
     let mut wanted: BTreeSet<_> = nodes.iter().cloned().map(BundleId::from).collect();
     for row in &table.endpoints {
         match row.node.as_deref().map(str::parse::<NodeId>) {
             Some(Ok(node)) => _ = wanted.insert(node.into()),
-            Some(Err(error)) => status.problems.push(Diagnostic {
+            Some(Err(error)) => problems.push(Diagnostic {
                 file: "workload table".to_owned(),
                 line: row.position.line,
                 column: row.position.column,

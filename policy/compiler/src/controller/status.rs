@@ -4,17 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::report::Diagnostic;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use super::ledger::BundleId;
 use crate::compile::Compiled;
 use crate::review::{Held, Review};
-use crate::rules::{ObjectId, Proposal, Rule};
+use crate::rules::{ObjectId, Proposal, RuleSet, match_rules, unmatched};
 
 /// The status of all objects and bundles.
 #[derive(Debug, Serialize)]
 pub struct Status {
-    /// Every object that is declared or in force.
+    /// The objects that are declared or in force, except for those that are active and have no problems.
+    #[serde(skip)]
     pub objects: BTreeMap<ObjectId, ObjectStatus>,
     /// The changes that wait for approval.
     pub held: Vec<Held>,
@@ -27,6 +28,12 @@ pub struct Status {
     ///
     /// A bundle that was published without a tenant's rules is listed as `BUNDLE for tenant TENANT`.
     pub failed: BTreeMap<String, String>,
+}
+
+/// The status of every object that is declared or in force. Those that need attention are serialized first.
+pub(super) struct AllObjects<'a> {
+    pub(super) status: &'a Status,
+    pub(super) proposal: &'a Proposal,
 }
 
 /// The status of one object.
@@ -55,25 +62,22 @@ pub enum ObjectState {
 }
 
 impl Status {
-    pub(super) fn new(proposal: &Proposal, review: &Review, compiled: &Compiled<'_>) -> Self {
-        let active = |id: &ObjectId| (id.clone(), ObjectStatus { state: ObjectState::Active, ..Default::default() });
-        let mut objects: BTreeMap<_, _> = proposal.objects.keys().map(active).collect();
+    pub(super) fn new(proposal: &Proposal, review: &Review, compiled: &Compiled) -> Self {
+        let mut objects = compare_objects(&proposal.rules, &review.rules);
+        let usual = |id: &ObjectId| {
+            if proposal.objects.contains_key(id) { ObjectStatus::ACTIVE } else { ObjectStatus::default() }
+        };
+
         for (id, report) in &proposal.invalid {
-            objects.entry(id.clone()).or_default().problems.clone_from(&report.problems);
+            objects.entry(id.clone()).or_insert_with_key(usual).problems.clone_from(&report.problems);
         }
 
         for id in review.held.iter().filter_map(|held| held.object.parse().ok()) {
-            objects.entry(id).or_default().state = ObjectState::Held;
-        }
-
-        let credentials = review.rules.credentials.keys().cloned().map(ObjectId::Credential);
-        let cas = review.rules.external_cas.iter().map(|ca| ObjectId::ExternalCa(ca.name.clone()));
-        for id in review.rules.rules.iter().map(Rule::object_id).chain(credentials).chain(cas) {
-            objects.entry(id).or_default().in_force = true;
+            objects.entry(id).or_insert_with_key(usual).state = ObjectState::Held;
         }
 
         for (rule, problem) in compiled.problems() {
-            objects.entry(rule.object_id()).or_default().problems.push(problem.clone());
+            objects.entry(rule.object_id()).or_insert_with_key(usual).problems.push(problem.clone());
         }
 
         let attributed: BTreeSet<_> = proposal.invalid.values().flat_map(|report| &report.problems).collect();
@@ -103,5 +107,44 @@ impl Status {
     /// Records that a bundle could not be published.
     pub fn fail(&mut self, id: &BundleId, error: &dyn std::error::Error) {
         self.failed.insert(id.to_string(), format_error_chain(error));
+    }
+}
+
+impl ObjectStatus {
+    const ACTIVE: Self = Self { state: ObjectState::Active, in_force: true, problems: Vec::new() };
+}
+
+/// Returns the objects that are in only one of the two sets.
+fn compare_objects(proposed: &RuleSet, in_force: &RuleSet) -> BTreeMap<ObjectId, ObjectStatus> {
+    let proposed_definitions = definitions(proposed);
+    let definitions_in_force = definitions(in_force);
+    let mut only_proposed = &proposed_definitions - &definitions_in_force;
+    let mut only_in_force = &definitions_in_force - &proposed_definitions;
+
+    let matches = match_rules(&proposed.rules, &in_force.rules);
+    only_proposed.extend(unmatched(&matches, proposed.rules.len()).map(|index| proposed.rules[index].object_id()));
+    for (rule, declared) in in_force.rules.iter().zip(matches) {
+        if declared.is_none() {
+            only_in_force.insert(rule.object_id());
+        }
+    }
+
+    let waiting = only_proposed.into_iter().map(|id| (id, ObjectStatus { in_force: false, ..ObjectStatus::ACTIVE }));
+    let kept = only_in_force.into_iter().map(|id| (id, ObjectStatus { in_force: true, ..ObjectStatus::default() }));
+    waiting.chain(kept).collect()
+}
+
+fn definitions(set: &RuleSet) -> BTreeSet<ObjectId> {
+    let credentials = set.credentials.keys().cloned().map(ObjectId::Credential);
+    let cas = set.external_cas.iter().map(|ca| ObjectId::ExternalCa(ca.name.clone()));
+    credentials.chain(cas).collect()
+}
+
+impl Serialize for AllObjects<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let listed = &self.status.objects;
+        let active = ObjectStatus::ACTIVE;
+        let others = self.proposal.objects.keys().filter(|id| !listed.contains_key(id));
+        serializer.collect_map(listed.iter().chain(others.map(|id| (id, &active))))
     }
 }

@@ -2,6 +2,7 @@
 
 use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
 
+use super::state_dir::StateDir;
 use super::*;
 use crate::publish::EngineKind;
 use crate::review::BundleSigner;
@@ -23,11 +24,17 @@ struct Fixture {
     files: BTreeMap<String, Vec<u8>>,
 }
 
+struct Reconciled {
+    write: BTreeMap<BundleId, Vec<u8>>,
+    status: Status,
+    deadline: u64,
+}
+
 impl Fixture {
     /// Publishes the first bundles of three nodes.
     fn new() -> Self {
         let mut fixture = Self {
-            state: State::new("test"),
+            state: State::new(Gate::new("test"), Ledger::default()),
             rules: vec![("ab.yaml", A_TO_B.to_owned()), ("c.yaml", C_OUT.to_owned())],
             rows: vec![("a", "node: n1"), ("b", "node: n2"), ("c", "node: n3")],
             key: new_key(),
@@ -39,7 +46,7 @@ impl Fixture {
         fixture
     }
 
-    fn reconcile(&mut self) -> Plan {
+    fn reconcile(&mut self) -> Reconciled {
         let row = |(index, (name, rest)): (usize, &(&str, &str))| {
             format!(
                 "- {{workload_id: {name}, tenant: t, pod_uid: p{index}, workload_ip: 10.0.0.1{index}, {rest}, \
@@ -54,7 +61,7 @@ impl Fixture {
         let approvers = &VerifyKeys::default();
         let inputs = Inputs {
             proposal: &propose(&self.rules),
-            table: &nova_model::parse("table", &table).unwrap(),
+            table: &Arc::new(nova_model::parse("table", &table).unwrap()),
             nodes: &[],
             approvals: if self.is_gated {
                 Approvals::Signed { approvals: &[], approvers, signer }
@@ -65,11 +72,17 @@ impl Fixture {
             signer: &Signer { key: &self.key, key_id: "k1", lifetime: LIFETIME, engine: EngineKind::Rego },
         };
 
-        let plan = self.state.reconcile(inputs, self.now * 1000);
-        self.state = serde_json::from_value(serde_json::to_value(&self.state).unwrap()).unwrap();
-        self.files.extend(plan.write.iter().map(|(id, file)| (id.to_string(), file.clone())));
+        let signer = inputs.signer;
+        let mut plan = self.state.plan(inputs, self.now * 1000);
+        let mut write = BTreeMap::new();
+        let deadline = self.state.publish(&mut plan, signer, build_isolated_bundle, |id, bundle| {
+            write.insert(id.clone(), bundle);
+            Ok(())
+        });
+
+        self.files.extend(write.iter().map(|(id, file)| (id.to_string(), file.clone())));
         plan.delete.iter().for_each(|id| drop(self.files.remove(&id.to_string())));
-        plan
+        Reconciled { write, status: plan.status, deadline }
     }
 
     fn written(&mut self) -> Vec<String> {
@@ -85,7 +98,7 @@ impl Fixture {
     }
 }
 
-fn new_key() -> SigningKey {
+pub(super) fn new_key() -> SigningKey {
     SigningKey::from_pem(KeyPair::es256().unwrap().private_pem.as_bytes()).unwrap()
 }
 
@@ -164,7 +177,7 @@ fn serial_survives_clock_step_and_lost_state() {
     fixture.written();
     assert_eq!(fixture.serial("n1"), first + 2);
 
-    fixture.state = State::new("other");
+    fixture.state = State::new(Gate::new("other"), Ledger::default());
     fixture.written();
     assert_eq!(fixture.serial("n1"), first + 3);
 }
@@ -176,7 +189,7 @@ fn bad_objects_do_not_block_revocation() {
     let invalid = (0..300).map(|index| format!("- {{id: bad{index}, tenant: t}}\n")).collect::<String>();
     let held = C_OUT.replace("c-out", "c-wide").replace("c.example", "wide.example");
     fixture.rules = vec![("ab.yaml", invalid + &held), ("c.yaml", "- {id: c-".to_owned())];
-    let Plan { write, status, .. } = fixture.reconcile();
+    let Reconciled { write, status, .. } = fixture.reconcile();
     assert_eq!((write.len(), status.invalid_count(), status.held.len(), status.problems.len()), (2, 301, 1, 1));
     assert!(!fixture.mentions("n1", "a-to-b") && fixture.mentions("n3", "c-out") && !fixture.mentions("n3", "c-wide"));
 
@@ -237,7 +250,7 @@ fn declarations_restore_their_objects() {
 
     for rule in restored.rules.rules {
         let original = proposal.rules.rules.iter().find(|original| original.object_id() == rule.object_id()).unwrap();
-        assert_eq!(crate::rules::Rule { position: original.position, ..rule }, *original);
+        assert_eq!(crate::rules::Rule { position: original.position, ..(*rule).clone() }, **original);
     }
 }
 
@@ -255,11 +268,91 @@ fn remembers_exclusions_until_data_changes() {
         let build = |_: &NodeData, _: &PublishOptions<'_>| {
             Ok((b"bundle".to_vec(), excluded.iter().map(|tenant| (tenant.to_string(), String::new())).collect()))
         };
-        let signed = ledger.sign_due_with(&ids, data, build, &stored, &signer, START * 1000).len();
+        let batch = ledger.reserve(ids.to_vec(), &stored, START * 1000);
+        let mut signed = 0;
+        ledger.sign(&batch, &signer, data, build, |_, _| signed += 1);
         ledger = serde_json::from_value(serde_json::to_value(&ledger).unwrap()).unwrap();
         (signed, ledger.exclusions().count())
     };
     assert_eq!([sign(1, &["e"]), sign(1, &[]), sign(2, &[])], [(1, 1), (0, 1), (1, 0)]);
+}
+
+#[test]
+fn publishes_before_other_bundles_are_built() {
+    let key = new_key();
+    let signer = Signer { key: &key, key_id: "k1", lifetime: LIFETIME, engine: EngineKind::Rego };
+    let ids = ["n1", "n2"].map(|node| BundleId::from(node.parse::<NodeId>().unwrap()));
+    let mut ledger = Ledger::default();
+    let batch = ledger.reserve(ids.to_vec(), &StoredBundles::new(), START * 1000);
+    let reserved = serde_json::to_value(&ledger).unwrap();
+
+    let first = std::sync::OnceLock::new();
+    let data = |id: &BundleId| NodeData { node: id.to_string(), ..NodeData::default() };
+    let build = |data: &NodeData, options: &PublishOptions<'_>| {
+        assert_eq!(reserved["serial"], options.serial);
+        nova_testkit::wait_until("n1 is published", || data.node == "n1" || first.get().is_some());
+        Ok(Default::default())
+    };
+
+    ledger.sign(&batch, &signer, data, build, |id, _| _ = first.set(id.clone()));
+    assert_eq!(first.get(), Some(&ids[0]));
+}
+
+#[test]
+fn change_affects_only_its_nodes() {
+    let table = |node_of_a: &str| {
+        let rows = [("a", 1, node_of_a), ("b", 2, "n2"), ("c", 3, "n3")].map(|(name, ip, node)| {
+            format!(
+                "- {{workload_id: {name}, tenant: t, pod_uid: p{ip}, workload_ip: 10.0.0.{ip}, node: {node}, \
+                 ports: [{{name: web, port: 443, mode: mtls, protocol: http}}]}}\n"
+            )
+        });
+        nova_model::parse("table", &format!("endpoints:\n{}", rows.concat())).unwrap()
+    };
+
+    let mut compiled = Compiled::default();
+    let mut affected = |rules: &[&str], node_of_a| {
+        let affected = compiled.update(&propose(&[("a.yaml", rules.concat())]).rules, Some(&table(node_of_a)));
+        Vec::from_iter(["n1", "n2", "n3", "n4"].into_iter().filter(|node| affected.contains(node)))
+    };
+
+    affected(&[A_TO_B], "n1");
+    assert_eq!(affected(&[C_OUT, A_TO_B], "n1"), ["n3"]);
+    assert_eq!(affected(&[C_OUT, A_TO_B], "n4"), ["n1", "n4"]);
+    assert_eq!(affected(&[C_OUT], "n4"), ["n2", "n4"]);
+}
+
+#[test]
+fn large_state_needs_its_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let table = nova_model::parse("table", "endpoints: []").unwrap();
+    let mut gate = Gate::new("test");
+    let mut state_dir = StateDir::new(dir.path().to_owned());
+    let load = || StateDir::new(dir.path().to_owned()).load();
+
+    // Saves a gate with these rules, and returns the path of the only snapshot.
+    let mut save = |ids: std::ops::Range<usize>| {
+        let rules = ids.map(|id| C_OUT.replace("c-out", &format!("r{id}"))).collect();
+        let _ = gate.review(&propose(&[(&"long".repeat(1_000), rules)]), &table, Approvals::NotRequired);
+        state_dir.save(&gate, &Ledger::default(), BTreeSet::new()).unwrap();
+        assert!(load().unwrap().gate == gate);
+
+        let paths = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+        let [snapshot] = Vec::from_iter(paths.filter(|path| !path.ends_with("state.json"))).try_into().unwrap();
+        snapshot
+    };
+
+    let first = save(0..100);
+    assert_eq!(save(1..101), first);
+    let second = save(100..200);
+    assert_ne!(second, first);
+
+    let damaged = std::fs::read_to_string(&second).unwrap().replace("443", "4443");
+    std::fs::write(&second, damaged).unwrap();
+    assert!(matches!(load(), Err(DirectoryError::NoState(..))));
+
+    std::fs::remove_file(save(100..200)).unwrap();
+    assert!(matches!(load(), Err(DirectoryError::NoState(..))));
 }
 
 #[test]

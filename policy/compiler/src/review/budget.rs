@@ -21,9 +21,11 @@ pub(super) struct Budget<'a>(HashMap<&'a str, Cell<usize>>);
 impl<'a> Budget<'a> {
     /// Creates a budget for the tenants of `grants`. Other tenants have none.
     pub(super) fn new(grants: impl Iterator<Item = &'a Grant>) -> Self {
+        let owners: Vec<&str> = grants.map(|grant| grant.rule.tenant.as_str()).collect();
+
         let mut tenants = HashMap::new();
-        for grant in grants {
-            *tenants.entry(grant.rule.tenant.as_str()).or_insert(Cell::new(BASE)).get_mut() += PER_RULE;
+        for run in owners.chunk_by(PartialEq::eq) {
+            *tenants.entry(run[0]).or_insert(Cell::new(BASE)).get_mut() += PER_RULE * run.len();
         }
         Self(tenants)
     }

@@ -1,5 +1,6 @@
 //! Reviews the objects other than rules: credential declarations, external CAs and the set of revoked profiles.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ pub(super) fn step(
     });
 
     let previous = approved.clone();
-    let used: BTreeSet<&String> = in_force.iter().map(|grant| &grant.rule.entry.credential).collect();
+    let used = LazyCell::new(|| BTreeSet::from_iter(in_force.iter().map(|grant| &grant.rule.entry.credential)));
 
     let mut held = Vec::new();
     let mut review = |id: ObjectId, find_risk: &dyn Fn(RuleSet) -> Option<Risk>| {

@@ -7,20 +7,30 @@ use nova_engine::data::UpstreamTls;
 
 use super::pattern::Pattern;
 use super::risk::{Risk, RiskKind};
-use crate::rules::{self, Declaration, Destination, ObjectId, Rule};
+use super::scope::CallerHash;
+use crate::rules::{self, Declaration, Destination, ObjectId, Rule, RuleSet};
 
 /// A valid rule with its source. It is stored and compared as that source.
 #[derive(Debug)]
 pub(super) struct Grant {
     pub(super) id: ObjectId,
     pub(super) declaration: Declaration,
-    pub(super) rule: Rule,
+    pub(super) rule: Arc<Rule>,
     pub(super) paths: Vec<Pattern>,
+    caller: CallerHash,
+    has_references: bool,
 }
 
 impl Grant {
-    pub(super) fn new(rule: Rule, declaration: Declaration) -> Arc<Self> {
-        Arc::new(Self { id: rule.object_id(), paths: Pattern::all_of(&rule.entry), declaration, rule })
+    pub(super) fn new(rule: Arc<Rule>, declaration: Declaration) -> Arc<Self> {
+        Arc::new(Self {
+            id: rule.object_id(),
+            paths: Pattern::all_of(&rule.entry),
+            caller: CallerHash::new(&rule),
+            has_references: rule.has_references(),
+            declaration,
+            rule,
+        })
     }
 
     /// Parses a stored rule. Returns `None` if this release rejects it.
@@ -34,6 +44,16 @@ impl Grant {
         source.pointer_mut("/rules/0")?.as_object_mut()?.remove("audit");
         source.sort_all_objects();
         Self::restore(Declaration { source: source.to_string(), ..self.declaration.clone() })
+    }
+
+    /// Returns this rule as an entry of an [`OverlapIndex`](super::scope::OverlapIndex).
+    pub(super) fn index_entry(&self) -> (&Rule, CallerHash) {
+        (&self.rule, self.caller)
+    }
+
+    /// Returns whether `definitions` has the credential and the external CAs of this rule, and they permit it.
+    pub(super) fn is_permitted_by(&self, definitions: &RuleSet) -> bool {
+        !self.has_references || definitions.permits(&self.rule)
     }
 
     /// Returns the methods, where `*` stands for all.
@@ -147,7 +167,7 @@ impl Grant {
 
     /// Returns a key that is equal for rules with the same pairs, privileges, connection settings and audit mode.
     pub(super) fn settings_key(&self) -> String {
-        let Rule { tenant, peer_tenant, from, to, port_numbers, aliases, entry, sni_optional, .. } = &self.rule;
+        let Rule { tenant, peer_tenant, from, to, port_numbers, aliases, entry, sni_optional, .. } = &*self.rule;
         let settings = (self.tls_mode(), self.rule.tls, sni_optional, entry.l4, entry.audit, &entry.credential);
         let filters = (self.rule.app_credentials, self.rule.deny_get_body);
         format!("{:?}", (tenant, peer_tenant, from, to, port_numbers, aliases, settings, filters, &entry.icmp))
@@ -165,6 +185,11 @@ impl Grant {
     fn addresses(&self) -> &[ipnet::IpNet] {
         if let Destination::External { addresses, .. } = &self.rule.to { addresses } else { &[] }
     }
+}
+
+/// Returns the rules of `grants`.
+pub(super) fn rules_of(grants: &[Arc<Grant>]) -> impl Iterator<Item = &Arc<Rule>> {
+    grants.iter().map(|grant| &grant.rule)
 }
 
 fn or_none(name: Option<&String>) -> &str {

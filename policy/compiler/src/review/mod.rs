@@ -13,6 +13,7 @@
 
 mod budget;
 mod definitions;
+mod delta;
 mod grant;
 mod held;
 mod pattern;
@@ -32,9 +33,11 @@ use nova_model::Table;
 use nova_proto::ids::PortName;
 use serde::{Deserialize, Serialize};
 
-use self::grant::Grant;
+pub(crate) use self::delta::{GateDelta, GateSnapshot};
+use self::grant::{Grant, rules_of};
 use self::held::Accepted;
 pub use self::held::{Approval, ApprovalError, Approvals, BundleSigner, Held};
+pub(crate) use self::ports::SettledPorts;
 pub use self::risk::{Risk, RiskKind};
 use crate::rules::{self, Approved, Declaration, ObjectId, Proposal, RuleSet};
 
@@ -84,7 +87,12 @@ impl Gate {
 
     /// Returns the form in force of each rule, credential and CA.
     pub fn approved(&self) -> Approved<'_> {
-        self.rules.iter().map(|grant| (&grant.id, &grant.declaration)).chain(&self.definitions).collect()
+        self.forms().collect()
+    }
+
+    /// Returns the entries of [`Self::approved`], unsorted.
+    pub(crate) fn forms(&self) -> impl Iterator<Item = (&ObjectId, &Declaration)> {
+        self.rules.iter().map(|grant| (&grant.id, &grant.declaration)).chain(&self.definitions)
     }
 
     /// Puts the credentials and external CAs of `proposal` in force without approval. For drivers that take them only
@@ -129,6 +137,18 @@ impl Gate {
     /// Puts the harmless and the approved changes of `proposal` in force. Repeating a review changes nothing.
     pub fn review(&mut self, proposal: &Proposal, table: &Table, approvals: Approvals<'_>) -> Review {
         let initial = self.clone();
+        let review = self.advance(proposal, table, approvals, &mut SettledPorts::default());
+        Review { changed: *self != initial, ..review }
+    }
+
+    /// Reviews like [`Self::review`], but always sets `changed`. Reset `settled` whenever `table` changes.
+    pub(crate) fn advance(
+        &mut self,
+        proposal: &Proposal,
+        table: &Table,
+        approvals: Approvals<'_>,
+        settled: &mut SettledPorts,
+    ) -> Review {
         let proposed = self.proposed_grants(proposal);
         let mut accepted = if matches!(approvals, Approvals::NotRequired) { Accepted::All } else { Accepted::NONE };
         let mut approved = Vec::new();
@@ -136,16 +156,16 @@ impl Gate {
         // Approvals apply only at a fixed point, because that is where their changes were described.
         loop {
             let (mut rules, mut held) = self.settle(proposal, &proposed, &accepted);
-            rules.rules = self.rules.iter().map(|grant| grant.rule.clone()).collect();
+            rules.rules = rules_of(&self.rules).cloned().collect();
             held.extend(definitions::step_revoked(&mut self.revoked_profiles, proposal, &accepted));
             rules.revoked_profiles.clone_from(&self.revoked_profiles);
-            held.extend(ports::step(&mut self.ports, (&self.rules, &mut rules.rules), table, &accepted));
+            held.extend(ports::step(&mut self.ports, (&self.rules, &mut rules.rules), table, &accepted, settled));
             held.sort_by(|left, right| left.object.cmp(&right.object));
             self.assign_nonces(&mut held);
 
             let valid = valid_approvals(&mut held, approvals);
             if valid.is_empty() {
-                return Review { rules, held, approved, changed: *self != initial };
+                return Review { rules, held, approved, changed: true };
             }
 
             // Forgetting the nonce spends the approval.
@@ -156,14 +176,21 @@ impl Gate {
     }
 
     fn proposed_grants(&self, proposal: &Proposal) -> Vec<Arc<Grant>> {
-        let in_force: HashMap<_, _> = self.rules.iter().map(|grant| (&grant.id, grant)).collect();
-        let grants = proposal.rules.rules.iter().filter_map(|rule| {
-            let (id, declaration) = proposal.objects.get_key_value(&rule.object_id())?;
-            let same =
-                in_force.get(id).filter(|old| old.declaration == *declaration && old.rule.position == rule.position);
-            Some(same.map_or_else(|| Grant::new(rule.clone(), declaration.clone()), |grant| Arc::clone(grant)))
-        });
-        grants.collect()
+        let proposed = &proposal.rules.rules;
+        let matches = rules::match_rules(rules_of(&self.rules), proposed);
+
+        let mut grants = Vec::with_capacity(proposed.len());
+        for (rule, previous) in proposed.iter().zip(matches) {
+            if let Some(grant) = previous.map(|index| &self.rules[index])
+                && Arc::ptr_eq(&grant.rule, rule)
+            {
+                grants.push(Arc::clone(grant));
+            } else if let Some(declaration) = proposal.objects.get(&rule.object_id()) {
+                grants.push(Grant::new(Arc::clone(rule), declaration.clone()));
+            }
+        }
+
+        grants
     }
 
     /// Steps towards the proposal until nothing changes. Returns the definitions in force and the held changes.

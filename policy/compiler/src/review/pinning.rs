@@ -46,7 +46,7 @@ pub(super) fn pin(
         {
             declaration.source = source;
         }
-        rule.port_numbers = Some(numbers);
+        Arc::make_mut(rule).port_numbers = Some(numbers);
     }
 }
 

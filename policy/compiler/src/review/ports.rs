@@ -3,13 +3,14 @@
 //! A port is accepted as it first appears. It is remembered while its workload is absent, so scaling to zero hides no
 //! change.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use nova_model::{Mode, Protocol, Table, Workload};
 use nova_proto::ids::PortName;
 
-use super::grant::Grant;
+use super::grant::{Grant, rules_of};
 use super::held::{Accepted, Held};
 use super::risk::{Risk, RiskKind, join};
 use super::scope;
@@ -20,13 +21,17 @@ use crate::rules::{Destination, PeerTenant, Rule, incompatibility};
 pub(super) const MAX_ABSENT_PORTS: usize = 20_000;
 
 /// The modes and protocols of one port, of which there are several while replicas differ.
-type PortKinds = BTreeSet<(Mode, Protocol)>;
+pub(super) type PortKinds = BTreeSet<(Mode, Protocol)>;
 
 /// The approved kinds of the ports that rules may apply to, by `TENANT/WORKLOAD/PORT`.
 pub(super) type ApprovedPorts = BTreeMap<String, PortKinds>;
 
 /// The indexes of rules by tenant, port name and the workload that they name, if any.
 type RulesByPort<'a> = HashMap<(&'a str, &'a str, Option<&'a str>), Vec<usize>>;
+
+/// The tenants and port names for which one gate has nothing left to review in one workload table.
+#[derive(Default)]
+pub(crate) struct SettledPorts(Option<Vec<(String, String)>>);
 
 /// A port in the workload table.
 struct TablePort<'a> {
@@ -39,12 +44,18 @@ struct TablePort<'a> {
 /// change would widen is kept off that port.
 pub(super) fn step(
     approved: &mut ApprovedPorts,
-    (in_force, rules): (&[Arc<Grant>], &mut [Rule]),
+    (in_force, rules): (&[Arc<Grant>], &mut [Arc<Rule>]),
     table: &Table,
     accepted: &Accepted,
+    settled: &mut SettledPorts,
 ) -> Vec<Held> {
-    let by_port = index_rules(in_force);
-    let targeted: HashSet<_> = by_port.keys().map(|(tenant, port, _)| (*tenant, *port)).collect();
+    let targeted = targeted_ports(rules_of(in_force));
+    let names: Vec<_> = targeted.iter().map(|&(tenant, port)| (tenant.to_owned(), port.to_owned())).collect();
+    if settled.0.as_ref() == Some(&names) {
+        return Vec::new();
+    }
+
+    let by_port = LazyCell::new(|| index_rules(in_force));
     let ports = table_ports(table, &targeted);
     let mut held = Vec::new();
 
@@ -65,7 +76,7 @@ pub(super) fn step(
         }
 
         for index in selecting.into_iter().filter(|index| must_exclude(&in_force[*index], &widened)) {
-            rules[index].excluded_ports.insert((port.replicas[0].key(), port.name.clone()));
+            Arc::make_mut(&mut rules[index]).excluded_ports.insert((port.replicas[0].key(), port.name.clone()));
         }
 
         // Only the new kinds are described, so that an approval stays valid as a rollout replaces the old replicas.
@@ -79,26 +90,41 @@ pub(super) fn step(
             && (!is_over_limit || ports.contains_key(key) || by_port.contains_key(&(tenant, port, Some(workload))))
     });
 
+    settled.0 = (held.is_empty() && !is_over_limit).then_some(names);
     held
+}
+
+/// Returns the tenant and the name of each port that `rules` admit calls to.
+fn targeted_ports<'a>(rules: impl Iterator<Item = &'a Arc<Rule>>) -> BTreeSet<(&'a str, &'a str)> {
+    let mut ports: Vec<_> = rules.filter_map(|rule| target(rule)).map(|(tenant, port, _)| (tenant, port)).collect();
+    ports.dedup();
+    ports.into_iter().collect()
 }
 
 fn index_rules(in_force: &[Arc<Grant>]) -> RulesByPort<'_> {
     let mut by_port = RulesByPort::new();
-    for (index, rule) in in_force.iter().map(|grant| &grant.rule).enumerate() {
-        let (port, workload) = match &rule.to {
-            // Only the callee's own rules admit calls to a port.
-            _ if matches!(rule.peer_tenant, Some(PeerTenant::Callee(_))) => continue,
-            Destination::Workload { workload, port } => (port, Some(workload.as_str())),
-            Destination::Labels { port, .. } => (port, None),
-            Destination::External { .. } | Destination::Cidr { .. } | Destination::Icmp { .. } => continue,
-        };
-        by_port.entry((rule.tenant.as_str(), port.as_str(), workload)).or_default().push(index);
+    for (index, rule) in rules_of(in_force).enumerate() {
+        if let Some(target) = target(rule) {
+            by_port.entry(target).or_default().push(index);
+        }
     }
 
     by_port
 }
 
-fn table_ports<'a>(table: &'a Table, targeted: &HashSet<(&str, &str)>) -> BTreeMap<String, TablePort<'a>> {
+/// Returns the key of `rule` in [`RulesByPort`].
+fn target(rule: &Rule) -> Option<(&str, &str, Option<&str>)> {
+    let (port, workload) = match &rule.to {
+        // Only the callee's own rules admit calls to a port.
+        _ if matches!(rule.peer_tenant, Some(PeerTenant::Callee(_))) => return None,
+        Destination::Workload { workload, port } => (port, Some(workload.as_str())),
+        Destination::Labels { port, .. } => (port, None),
+        Destination::External { .. } | Destination::Cidr { .. } | Destination::Icmp { .. } => return None,
+    };
+    Some((rule.tenant.as_str(), port.as_str(), workload))
+}
+
+fn table_ports<'a>(table: &'a Table, targeted: &BTreeSet<(&str, &str)>) -> BTreeMap<String, TablePort<'a>> {
     let mut replicas: HashMap<_, Vec<&Workload>> = HashMap::new();
     for workload in table.endpoints.iter().map(|row| &row.endpoint.workload) {
         replicas.entry((workload.tenant.as_str(), workload.id.as_str())).or_default().push(workload);

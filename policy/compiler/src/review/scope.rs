@@ -5,6 +5,7 @@
 
 use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeMap, HashMap};
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use nova_engine::condition::TokenEntry;
 
@@ -161,25 +162,54 @@ type Groups<'r> = HashMap<&'r str, (Vec<usize>, HashMap<&'r str, Vec<usize>>)>;
 
 /// Number of queries that scan all rules before the index is built, which costs about as much.
 const MAX_SCANS: usize = 16;
+/// Number of [`CallerHash`] comparisons that cost as much as one overlap test.
+const HASHES_PER_TEST: usize = 16;
+
+/// A hash of the workload that a rule names in `from`, if any. Rules with different hashes are disjoint.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CallerHash(Option<u64>);
 
 /// An index that finds overlapping rules without comparing all pairs.
 pub(super) struct OverlapIndex<'r> {
     rules: Vec<&'r Rule>,
-    scans: Cell<usize>,
+    callers: Vec<CallerHash>,
+    /// The cost of the scans so far, in overlap tests.
+    scanned: Cell<usize>,
     groups: OnceCell<HashMap<(&'r str, usize), Groups<'r>>>,
 }
 
+impl CallerHash {
+    pub(super) fn new(rule: &Rule) -> Self {
+        let Source::Workload(name) = &rule.from else { return Self(None) };
+
+        let mut hasher = DefaultHasher::new();
+        (rule.tenant.as_str(), name.as_str()).hash(&mut hasher);
+        Self(Some(hasher.finish()))
+    }
+
+    fn may_overlap(self, other: Self) -> bool {
+        self.0.zip(other.0).is_none_or(|(own, other)| own == other)
+    }
+}
+
 impl<'r> OverlapIndex<'r> {
-    pub(super) fn new(rules: impl Iterator<Item = &'r Rule>) -> Self {
-        Self { rules: rules.collect(), scans: Cell::new(0), groups: OnceCell::new() }
+    pub(super) fn new(entries: impl Iterator<Item = (&'r Rule, CallerHash)>) -> Self {
+        let (rules, callers) = entries.unzip();
+        Self { rules, callers, scanned: Cell::new(0), groups: OnceCell::new() }
     }
 
     /// Returns the positions of the rules that may share a pair with `rule`, in ascending order, and the number of
     /// index entries that were visited.
     pub(super) fn search(&self, rule: &'r Rule) -> (Vec<usize>, usize) {
         let is_overlapping = |index: &usize| overlaps(rule, self.rules[*index]);
-        if self.scans.replace(self.scans.get() + 1) < MAX_SCANS {
-            return ((0..self.rules.len()).filter(is_overlapping).collect(), 0);
+        let count = self.rules.len();
+        if self.scanned.get() < MAX_SCANS * count {
+            let caller = CallerHash::new(rule);
+            let mut found: Vec<_> = (0..count).filter(|index| caller.may_overlap(self.callers[*index])).collect();
+            self.scanned.set(self.scanned.get() + found.len().max(count / HASHES_PER_TEST));
+
+            found.retain(is_overlapping);
+            return (found, 0);
         }
 
         let groups = self.groups.get_or_init(|| self.build());

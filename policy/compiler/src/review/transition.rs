@@ -18,12 +18,12 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::budget::Budget;
-use super::grant::Grant;
+use super::grant::{Grant, rules_of};
 use super::held::{Accepted, Held};
 use super::risk::{Risk, RiskKind, Risks, join};
 use super::scope::{self, OverlapIndex};
 use super::{precedence, widening};
-use crate::rules::{ObjectId, Proposal, RuleSet};
+use crate::rules::{Proposal, RuleSet, match_rules};
 
 /// Maximum number of retired rules per tenant and in total. The oldest are forgotten first.
 pub(super) const MAX_RETIRED_PER_TENANT: usize = 1_000;
@@ -112,16 +112,17 @@ impl<'a> Transition<'a> {
         let mut entries: Vec<_> = inputs.in_force.iter().chain(inputs.retired).map(entry).collect();
         let known = entries.len();
 
-        let by_id: HashMap<&ObjectId, usize> = inputs.in_force.iter().map(|grant| &grant.id).zip(0..).collect();
+        let matches = match_rules(rules_of(inputs.in_force), rules_of(inputs.proposed));
         let mut positions = vec![None; inputs.in_force.len()];
-        for (position, grant) in (1..).zip(inputs.proposed) {
+        for ((position, grant), previous) in (1..).zip(inputs.proposed).zip(matches) {
             let rank = Some((position, 0));
-            let previous = by_id.get(&grant.id).copied();
             if let Some(index) = previous {
                 positions[index] = Some(position);
             }
 
-            match previous.filter(|index| entries[*index].grant.declaration.source == grant.declaration.source) {
+            let is_same =
+                |old: &Arc<Grant>| Arc::ptr_eq(old, grant) || old.declaration.source == grant.declaration.source;
+            match previous.filter(|index| is_same(entries[*index].grant)) {
                 Some(index) => entries[index] = Entry { rank, ..entry(grant) },
                 None => {
                     let own = entries.len();
@@ -146,12 +147,12 @@ impl<'a> Transition<'a> {
             }
 
             // Removing a credential or a CA revokes the rules that use it.
-            if entry.rank.is_some() && !inputs.definitions.permits(&entry.grant.rule) {
+            if entry.rank.is_some() && !entry.grant.is_permitted_by(inputs.definitions) {
                 entry.rank = None;
             }
         }
 
-        let index = |entries: &[Entry<'a>]| OverlapIndex::new(entries.iter().map(|entry| &entry.grant.rule));
+        let index = |entries: &[Entry<'a>]| OverlapIndex::new(entries.iter().map(|entry| entry.grant.index_entry()));
         let known_index = index(&entries[..known]);
         let full_index = index(&entries);
         let grants = entries.iter().map(|entry| &**entry.grant);
@@ -164,6 +165,10 @@ impl<'a> Transition<'a> {
     /// Holds the new forms of the `limited` tenants, and assumes that any rule takes over from an overlapping one that
     /// is removed or moved. If even that is too expensive, the rules that could not be checked are suspended.
     fn review_coarsely(&mut self, limited: &HashSet<&str>) {
+        if limited.is_empty() {
+            return;
+        }
+
         let mut own: Vec<_> = (0..self.entries.len()).filter(|index| limited.contains(self.tenant(*index))).collect();
         let budget = Budget::new(own.iter().map(|index| self.grant(*index)));
         let known: Vec<_> = own.iter().copied().filter(|index| *index < self.known).collect();
@@ -210,7 +215,7 @@ impl<'a> Transition<'a> {
         let mut seen = HashSet::new();
         let grants = entries.map(|index| self.grant(index)).filter(|grant| seen.insert(grant.settings_key()));
         let grants: Vec<_> = grants.collect();
-        let index = OverlapIndex::new(grants.iter().map(|grant| &grant.rule));
+        let index = OverlapIndex::new(grants.iter().map(|grant| grant.index_entry()));
         (grants, index)
     }
 
@@ -227,7 +232,7 @@ impl<'a> Transition<'a> {
                 risks = widening::risks(grant, &covering, &related);
             }
 
-            if !risks.is_empty() || !self.inputs.definitions.permits(&grant.rule) {
+            if !risks.is_empty() || !grant.is_permitted_by(self.inputs.definitions) {
                 self.hold(index, risks);
             }
         }
@@ -238,7 +243,7 @@ impl<'a> Transition<'a> {
         self.is_complete = false;
         self.held.entry(index).or_insert((rank, Risks::new())).1.extend(risks);
         let previous = self.entries[index].other_form;
-        if let Some(previous) = previous.filter(|index| self.inputs.definitions.permits(&self.grant(*index).rule)) {
+        if let Some(previous) = previous.filter(|index| self.grant(*index).is_permitted_by(self.inputs.definitions)) {
             self.entries[previous].rank = Some(rank);
         }
     }
@@ -397,7 +402,7 @@ impl<'a> Transition<'a> {
         let name = &grant.rule.entry.credential;
         held.credential = proposal.rules.credentials.get(name).or(definitions.credentials.get(name)).cloned();
 
-        if !definitions.permits(&grant.rule) {
+        if !grant.is_permitted_by(definitions) {
             held.waits_for = Some(join(grant.rule.references()));
         }
 

@@ -10,6 +10,7 @@ use nova_model::yaml::Position;
 use super::{Approved, Declaration, ExternalCa, ObjectId, Proposal, Rule};
 
 /// One declaration of an object in a well-formed file.
+#[derive(Clone)]
 pub(super) struct Claim {
     pub(super) id: ObjectId,
     pub(super) file: Arc<str>,
@@ -20,10 +21,11 @@ pub(super) struct Claim {
 }
 
 /// A parsed object of any kind.
+#[derive(Clone)]
 pub(super) enum Object {
     ExternalCa(ExternalCa),
     Credential(String, CredentialEntry),
-    Rule(Box<Rule>),
+    Rule(Arc<Rule>),
 }
 
 /// The name of the CA that uses each subject and public key.
@@ -160,7 +162,7 @@ impl Claim {
                 match object {
                     Object::ExternalCa(ca) => proposal.rules.external_cas.push(ca),
                     Object::Credential(name, entry) => _ = proposal.rules.credentials.insert(name, entry),
-                    Object::Rule(rule) => proposal.rules.rules.push(*rule),
+                    Object::Rule(rule) => proposal.rules.rules.push(rule),
                 }
             }
             Err(report) => _ = proposal.invalid.insert(self.id, report),

@@ -23,8 +23,14 @@ const MAX_CREDENTIALS: usize = 1_000;
 pub(super) struct Collector<'a> {
     lab: bool,
     load: PemLoader<'a>,
-    proposal: Proposal,
-    claims: Vec<Claim>,
+    pub(super) collected: Collected,
+}
+
+/// The contents of some files, before duplicates and references are resolved.
+#[derive(Default)]
+pub(super) struct Collected {
+    pub(super) proposal: Proposal,
+    pub(super) claims: Vec<Claim>,
     /// The diagnostics of each file.
     reports: BTreeMap<String, Report>,
 }
@@ -48,7 +54,7 @@ struct OpenFile {
 
 impl<'a> Collector<'a> {
     pub(super) fn new(lab: bool, load: PemLoader<'a>) -> Self {
-        Self { lab, load, proposal: Proposal::default(), claims: Vec::new(), reports: BTreeMap::new() }
+        Self { lab, load, collected: Collected::default() }
     }
 
     /// Adds the objects of one file, without checking their references.
@@ -66,7 +72,7 @@ impl<'a> Collector<'a> {
         let is_well_formed = reader.report.is_empty();
 
         if let Some(list) = sections.revoked_profiles {
-            self.proposal.rules.revoked_profiles.extend(parse::read_revoked_profiles(&mut reader, list));
+            self.collected.proposal.rules.revoked_profiles.extend(parse::read_revoked_profiles(&mut reader, list));
         }
 
         let mut file = OpenFile { name: name.into(), is_well_formed, report };
@@ -74,32 +80,9 @@ impl<'a> Collector<'a> {
         self.add_credentials(&mut file, &sections);
         self.add_rules(&mut file, rules);
         if !is_well_formed {
-            self.proposal.unparsable.insert(name.to_owned());
+            self.collected.proposal.unparsable.insert(name.to_owned());
         }
-        self.reports.entry(name.to_owned()).or_default().problems.append(&mut file.report.problems);
-    }
-
-    /// Resolves duplicates and checks references. `unreadable` has a diagnostic for each file that was not added.
-    pub(super) fn resolve(mut self, unreadable: Report, approved: &Approved<'_>) -> Proposal {
-        self.proposal.unparsable.extend(unreadable.problems.iter().map(|problem| problem.file.clone()));
-        self.proposal.report.problems.extend(unreadable.problems);
-        for problem in claims::resolve(std::mem::take(&mut self.claims), approved, &mut self.proposal) {
-            self.reports.entry(problem.file.clone()).or_default().append(Report { problems: vec![problem] });
-        }
-
-        let mut proposal = self.finish();
-        proposal.report.sort();
-        proposal
-    }
-
-    /// Returns the proposal. Claims that were not resolved are taken as they are.
-    pub(super) fn finish(mut self) -> Proposal {
-        for claim in self.claims {
-            claim.add_to(&mut self.proposal);
-        }
-
-        self.proposal.report.problems.extend(self.reports.into_values().flat_map(|report| report.problems));
-        self.proposal
+        self.collected.reports.entry(name.to_owned()).or_default().problems.append(&mut file.report.problems);
     }
 
     fn add_external_cas(&mut self, file: &mut OpenFile, nodes: &[Node]) {
@@ -133,11 +116,11 @@ impl<'a> Collector<'a> {
             self.admit(file, id, node, |reader| {
                 let rule = parse::read_rule(reader, node, &name)?;
                 check::rule(reader, &rule, lab);
-                Some((json!({ "rules": [to_json(node)] }), Object::Rule(Box::new(rule))))
+                Some((json!({ "rules": [to_json(node)] }), Object::Rule(Arc::new(rule))))
             });
 
             if let Some(partial) = partial_id(node) {
-                self.proposal.unidentified.entry(name.to_string()).or_default().insert(partial);
+                self.collected.proposal.unidentified.entry(name.to_string()).or_default().insert(partial);
             }
         }
     }
@@ -167,7 +150,46 @@ impl<'a> Collector<'a> {
             }
             _ => Err(report),
         };
-        self.claims.push(Claim { id, file: Arc::clone(&file.name), position: node.position, subject, object });
+        self.collected.claims.push(Claim {
+            id,
+            file: Arc::clone(&file.name),
+            position: node.position,
+            subject,
+            object,
+        });
+    }
+}
+
+impl Collected {
+    /// Adds the contents of further files, except for their claims.
+    pub(super) fn extend(&mut self, other: &Self) {
+        self.proposal.rules.revoked_profiles.extend(other.proposal.rules.revoked_profiles.clone());
+        self.proposal.unidentified.extend(other.proposal.unidentified.clone());
+        self.proposal.unparsable.extend(other.proposal.unparsable.clone());
+        self.reports.extend(other.reports.clone());
+    }
+
+    /// Resolves duplicates and checks references. `unreadable` has a diagnostic for each file that was not added.
+    pub(super) fn resolve(mut self, unreadable: Report, approved: &Approved<'_>) -> Proposal {
+        self.proposal.unparsable.extend(unreadable.problems.iter().map(|problem| problem.file.clone()));
+        self.proposal.report.problems.extend(unreadable.problems);
+        for problem in claims::resolve(std::mem::take(&mut self.claims), approved, &mut self.proposal) {
+            self.reports.entry(problem.file.clone()).or_default().append(Report { problems: vec![problem] });
+        }
+
+        let mut proposal = self.finish();
+        proposal.report.sort();
+        proposal
+    }
+
+    /// Returns the proposal. Claims that were not resolved are taken as they are.
+    pub(super) fn finish(mut self) -> Proposal {
+        for claim in self.claims {
+            claim.add_to(&mut self.proposal);
+        }
+
+        self.proposal.report.problems.extend(self.reports.into_values().flat_map(|report| report.problems));
+        self.proposal
     }
 }
 

@@ -1,12 +1,14 @@
 //! The rules file. Each rule allows a caller to reach a destination, and compiles to both an egress and an ingress
 //! entry.
 
+mod cache;
 mod check;
 mod claims;
 mod compatibility;
 mod credentials;
 mod destination;
 mod file;
+mod matching;
 mod names;
 mod parse;
 mod proposal;
@@ -14,10 +16,12 @@ mod requests;
 mod source;
 mod tenants;
 
+pub(crate) use cache::RuleCache;
 pub(crate) use check::is_foreign_uri;
 pub(crate) use claims::CaKeys;
 pub use compatibility::{CallerKind, PORT_SUPPORT, PortSupport};
 pub(crate) use compatibility::{Incompatibility, caller_kind, incompatibility};
+pub(crate) use matching::{match_by_key, match_rules, unmatched};
 pub(crate) use parse::MAX_REVOKED_PROFILES;
 pub use proposal::{Approved, Declaration, ObjectId, ParseObjectIdError, PartialRuleId, Proposal, SourceText};
 
@@ -42,8 +46,9 @@ pub const MAX_PEM_BYTES: usize = 1024 * 1024;
 /// A validated rules file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RuleSet {
-    /// Rules in file order, which determines their rank.
-    pub rules: Vec<Rule>,
+    /// Rules in file order, which determines their rank. The gate and the compiler recognize an unchanged rule by its
+    /// address.
+    pub rules: Vec<Arc<Rule>>,
     /// CAs that authenticate external clients and servers.
     pub external_cas: Vec<ExternalCa>,
     /// Credential definitions that rules can reference, by name.
@@ -289,7 +294,7 @@ pub fn parse_update(
         collector.add(source);
     }
 
-    collector.resolve(unreadable, approved)
+    collector.collected.resolve(unreadable, approved)
 }
 
 /// Validates `spec` as [`parse`] does a rules file named `file`. The line of a diagnostic is the number of its rule.
@@ -306,7 +311,7 @@ pub fn validate_update(specs: &BTreeMap<&str, &RulesSpec>, unreadable: Report, a
         collector.add_document(file, Some(&spec.to_document()), Report::default());
     }
 
-    collector.resolve(unreadable, approved)
+    collector.collected.resolve(unreadable, approved)
 }
 
 /// Rebuilds objects that were valid before, in the given order. Their references are not checked.
@@ -315,7 +320,7 @@ pub fn restore<'a>(declarations: impl IntoIterator<Item = &'a Declaration>) -> P
     for Declaration { file, source, .. } in declarations {
         collector.add(SourceText { file, text: source });
     }
-    collector.finish()
+    collector.collected.finish()
 }
 
 /// Returns the JSON Schema of rules files: the skeleton in `schema.json`, with the keys that each condition defines.

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use nova_daemon::report::Report;
 use nova_model::yaml::Reader;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::{Destination, Rule, RuleSet, Source, check, parse};
 
@@ -20,11 +20,11 @@ pub struct SourceText<'a> {
 }
 
 /// The objects that a set of rules files declares.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Proposal {
     /// The valid objects. Rules are ordered by file name, then by position.
     pub rules: RuleSet,
-    /// The declaration of each valid object.
+    /// The declaration of each valid object. That of a rule must not change once a gate has reviewed the rule.
     pub objects: BTreeMap<ObjectId, Declaration>,
     /// The errors of each invalid object. Those of one without a readable ID are only in `report`.
     pub invalid: BTreeMap<ObjectId, Report>,
@@ -37,8 +37,8 @@ pub struct Proposal {
 }
 
 /// The identity of an object, which does not depend on the file that declares it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+#[serde(try_from = "String")]
 pub enum ObjectId {
     /// A rule, written `rule/TENANT/ID`.
     Rule {
@@ -143,6 +143,10 @@ impl Rule {
         ObjectId::Rule { tenant: self.tenant.to_string(), id: self.entry.id.clone() }
     }
 
+    pub(crate) fn has_references(&self) -> bool {
+        self.references().next().is_some()
+    }
+
     /// Returns the credential and the external CAs that this rule names.
     pub fn references(&self) -> impl Iterator<Item = ObjectId> {
         let client_ca = if let Source::External { ca, .. } = &self.from { Some(ca) } else { None };
@@ -176,9 +180,9 @@ impl FromStr for ObjectId {
     }
 }
 
-impl From<ObjectId> for String {
-    fn from(id: ObjectId) -> Self {
-        id.to_string()
+impl Serialize for ObjectId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
     }
 }
 

@@ -11,6 +11,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ServicePort;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -108,7 +109,7 @@ pub(crate) fn aliased_namespaces<'a>(namespace: &str, workloads: &'a Workloads) 
 
 /// Returns the backends that the nodes of `namespace` need, by `NAMESPACE/NAME`: those of its own Services, and of
 /// other Services with a workload that `rules` call.
-pub(crate) fn callable(namespace: &str, rules: &[Rule], workloads: &Workloads) -> Backends {
+pub(crate) fn callable(namespace: &str, rules: &[Arc<Rule>], workloads: &Workloads) -> Backends {
     let selector = Selector(workloads);
     let mut callees = BTreeSet::new();
     for rule in rules.iter().filter(|rule| matches!(rule.peer_tenant, Some(PeerTenant::Callee(_)))) {

@@ -26,8 +26,9 @@ fn revoke(world: &mut World) -> u64 {
 
 #[test]
 fn revocation_overtakes_other_namespace() {
-    let stages: [fn(&Task) -> bool; 3] = [
+    let stages: [fn(&Task) -> bool; 4] = [
         |task| matches!(task, Task::Compile(_)),
+        |task| matches!(task, Task::Sign(_)),
         |task| matches!(task, Task::Report { .. }),
         |task| matches!(task, Task::WriteStatuses(_)),
     ];
@@ -82,6 +83,41 @@ fn signs_only_changed_dedicated_bundles() {
     world.reconciler.resync();
     world.reconcile();
     assert_eq!(world.take_signed(), 5, "three dedicated bundles and two shared ones are renewed");
+}
+
+#[test]
+fn node_does_not_wait_for_others_dedicated_bundles() {
+    let mut world = shop();
+    add_pod(&mut world, "a", "n1", "dedicated");
+    add_pod(&mut world, "b", "n2", "dedicated");
+    world.reconcile();
+
+    allow_host(&mut world, &json!({"labels": {"a": "b"}}));
+    let first = world.run_until(|job| matches!(job.task, Task::Sign(_)));
+    world.complete(first);
+    let slow = world.run_until(|job| matches!(job.task, Task::Sign(_)));
+    assert_eq!(world.reconcile(), ["n1"]);
+    assert!(!world.statuses.contains_key("bank/p"));
+
+    world.complete(slow);
+    assert_eq!(world.reconcile(), ["n2"]);
+    assert_eq!(world.statuses["bank/p"]["state"], "Active");
+}
+
+#[test]
+fn signing_keeps_its_turn() {
+    let mut world = shop();
+    add_pod(&mut world, "a", "n1", "dedicated");
+    add_pod(&mut world, "b", "n2", "dedicated");
+    world.reconcile();
+
+    allow_host(&mut world, &json!({"labels": {"a": "b"}}));
+    let first = world.run_until(|job| matches!(job.task, Task::Sign(_)));
+    world.policy("shop", "1", json!([]));
+    world.reconciler.update(world.cluster.clone(), world.now_ms);
+    world.complete(first);
+
+    assert!(matches!(world.reconciler.next_job().unwrap().task, Task::Sign(_)));
 }
 
 #[test]

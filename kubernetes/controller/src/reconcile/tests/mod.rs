@@ -2,6 +2,7 @@
 
 mod disclosure;
 mod fairness;
+mod incremental;
 mod outages;
 mod ports;
 mod revocations;

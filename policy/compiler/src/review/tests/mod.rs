@@ -203,5 +203,5 @@ fn ids(review: &Review) -> Vec<&str> {
 }
 
 fn in_force<'r>(review: &'r Review, id: &str) -> Option<&'r rules::Rule> {
-    review.rules.rules.iter().find(|rule| rule.entry.id == id)
+    review.rules.rules.iter().find(|rule| rule.entry.id == id).map(|rule| &**rule)
 }
