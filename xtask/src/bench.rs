@@ -1,6 +1,10 @@
-//! `cargo xtask bench`: builds with the `production` profile and runs the lab's benchmarks.
+//! `cargo xtask bench`: builds optimized programs and runs the benchmarks.
+//!
+//! The supervisor is measured as it ships, with the `production` profile. The rest shares one `release` build, which
+//! avoids minutes of link-time optimization per program.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{bail, ensure};
@@ -84,25 +88,21 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
     let tools = if suite == Some("syscalls") { ToolSet::Microvm } else { ToolSet::Bench };
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, tools])?;
 
-    let mut build = paths::cargo();
-    build.args([
-        "build",
-        "--profile",
-        "production",
-        "--bins",
-        "-p",
-        "nova-supervisor",
-        "-p",
-        "nova-policy",
-        "-p",
-        "nova-relay",
-    ]);
+    let mut bench = lab_command()?;
+    bench.args(suite);
 
-    build.args(["-p", "nova-syscall-supervisor", "-p", "nova-agent", "-p", "nova-e2e", lint::WASM]);
-    report::build("building with the production profile", &mut build)?;
-    let bins = paths::target_dir()?.join("production");
-    let mut bench = Command::new(bins.join("nova-scenario"));
-    bench.arg("bench").args(suite).arg("--bins").arg(&bins);
+    if suite != Some("syscalls") {
+        // The compiler needs opa-wasm as well, to test the bundles for that engine.
+        let programs = ["nova-supervisor", "nova-policy"];
+        let mut build = paths::cargo();
+        build.args(["build", "--profile=production", lint::WASM]);
+
+        for program in programs {
+            build.args(["--package", program]);
+            bench.arg("--program").arg(paths::profile_dir("production")?.join(program));
+        }
+        report::build("building with the production profile", &mut build)?;
+    }
 
     match suite {
         Some("syscalls") => bench.envs(Stage::default().env()?),
@@ -128,6 +128,24 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Builds the load generator and the programs that it starts, and prepares `nova-scenario bench`.
+pub(crate) fn lab_command() -> anyhow::Result<Command> {
+    let bins = build_release()?;
+    let mut bench = Command::new(bins.join("nova-scenario"));
+    bench.arg("bench").arg("--bins").arg(&bins);
+    Ok(bench)
+}
+
+/// Builds the programs of all benchmarks and returns their directory. Selecting fewer would change the features of
+/// the dependencies, and so rebuild them for each benchmark.
+fn build_release() -> anyhow::Result<PathBuf> {
+    let mut build = paths::cargo();
+    build.args(["build", "--release"]).args(paths::WITHOUT_KUBERNETES);
+    build.args(["--bins", "--example=bench_start", "--example=bench_policy"]);
+    report::build("building a release", &mut build)?;
+    paths::profile_dir("release")
+}
+
 /// Runs `cli/examples/bench_start`, and updates the report. The cases are `workload` and `node`.
 fn start(args: &Args) -> anyhow::Result<ExitCode> {
     check_start()?;
@@ -151,8 +169,7 @@ pub(crate) fn measure_start(release: bool) -> anyhow::Result<StartCost> {
 
 fn start_command(profile: &str, seconds: f64, rounds: usize) -> anyhow::Result<Command> {
     if profile == "release" {
-        let build = ["build", "--release", "--bins", "--example", "bench_start"];
-        report::build("building a release", paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES))?;
+        build_release()?;
     }
 
     let mut bench = Command::new(paths::target_dir()?.join(profile).join("examples/bench_start"));
@@ -162,23 +179,25 @@ fn start_command(profile: &str, seconds: f64, rounds: usize) -> anyhow::Result<C
 
 /// Runs `policy/compiler/examples/bench_policy.rs`, and updates the report. A case is a list of fleet sizes.
 fn policy(args: &Args) -> anyhow::Result<ExitCode> {
-    ensure!((args.seconds, args.rounds) == (None, None), "`policy` supports only --case and --json");
-    let build = ["build", "--release", "-p", "nova-policy", "--example", "bench_policy"];
-    report::build("building a release", paths::cargo().args(build))?;
-    let mut bench = Command::new(paths::target_dir()?.join("release/examples/bench_policy"));
+    ensure!(args.seconds.is_none(), "`policy` does not support --seconds");
+    let bins = build_release()?;
+    let mut bench = Command::new(bins.join("examples/bench_policy"));
+    bench.args(args.rounds.map(|rounds| format!("--rounds={rounds}")));
     record("policy", bench.args(args.case.iter().flat_map(|sizes| ["--sizes", sizes])), args)
 }
 
 /// Runs `nova-scenario bench-kubernetes`, and updates the report. A case is a number of nodes.
 fn kubernetes(args: &Args) -> anyhow::Result<ExitCode> {
-    ensure!((args.seconds, args.rounds) == (None, None), "`kubernetes` supports only --case and --json");
+    ensure!(args.seconds.is_none(), "`kubernetes` does not support --seconds");
     ensure!(nix::unistd::geteuid().is_root(), "`kubernetes` needs root");
 
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Kubernetes])?;
-    let build = ["build", "--release", "--bins", "-p", "nova-controller", "-p", "nova-e2e"];
-    report::build("building a release", paths::cargo().args(build))?;
-    let mut bench = Command::new(paths::target_dir()?.join("release/nova-scenario"));
+    let build = ["build", "--release", "--workspace", "--bin=nova-controller"];
+    report::build("building the controller", paths::cargo().args(build))?;
+
+    let mut bench = Command::new(build_release()?.join("nova-scenario"));
     bench.arg("bench-kubernetes").args(args.case.iter().flat_map(|nodes| ["--nodes", nodes]));
+    bench.args(args.rounds.map(|rounds| format!("--rounds={rounds}")));
     record("kubernetes", bench.envs(Stage::default().env()?), args)
 }
 

@@ -59,6 +59,8 @@ pub(super) struct Row {
     pub(super) denied: Vec<(Target, Denial)>,
     /// The `kind` of audit record that the supervisor must write for every counted operation.
     pub(super) audit_kind: Option<&'static str>,
+    /// Whether to report new upstream connections.
+    pub(super) counts_dials: bool,
 }
 
 /// The expected form of a denial.
@@ -82,6 +84,17 @@ impl Row {
         let proxy = proxy.clone();
         let pattern = Pattern::KeepAlive;
         let audit_kind = Some("request");
-        Self { name, parameter: None, baseline, proxy, pattern, connections: 64, target, denied, audit_kind }
+        Self {
+            name,
+            parameter: None,
+            baseline,
+            proxy,
+            pattern,
+            connections: 64,
+            target,
+            denied,
+            audit_kind,
+            counts_dials: false,
+        }
     }
 }

@@ -1,18 +1,21 @@
 //! `nova-scenario bench-kubernetes`: measures the controller against a real API server with Node and Pod objects.
 //!
 //! Each namespace has 20 workloads with 5 pods, a Service and a Policy of 4 rules each, and one Policy for all its pods.
-//! The replicas of a workload are on different nodes.
+//! The replicas of a workload are on different nodes. One more namespace has 5 nodes to itself, so that the same rule
+//! change can be measured before and after the rest of the cluster exists.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
+use std::ops::Range;
 use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
-use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::table::{Format, Spread};
 use crate::kubernetes::{Cluster, wait_until};
 use crate::lab::artifacts::Artifacts;
 
@@ -24,6 +27,13 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
 const TICKS_PER_SECOND: f64 = 100.0;
 const API: &str = "/apis/nova.io/v1alpha1";
+const NOTES: &str = "\
+- Cells give the median and the range over the rounds. Times run from the
+  request to the first and the last NodeConfig that a watch reports.
+- *rule* changes one rule of a further namespace, which has 100 pods on 5 nodes
+  of its own. *rule, small* is that change while the cluster has nothing else.
+- *Policy* deletes one workload's Policy, and *wide Policy* one that selects a
+  whole namespace. *pod* adds a replica.";
 
 /// Arguments of `nova-scenario bench-kubernetes`.
 #[derive(clap::Args)]
@@ -31,26 +41,42 @@ pub struct Args {
     /// Number of Node objects. Each has 20 pods
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u16).range(5..))]
     nodes: u16,
+    /// Number of times that each change is measured
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
     /// Print one JSON object instead of a table
     #[arg(long)]
     json: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Step {
+    ColdStart,
+    RuleInSmallCluster,
+    Rule,
+    Pod,
+    Policy,
+    WidePolicy,
+}
+
+/// One round of a step. Times are measured from the request, or from the start of the process.
 #[derive(Serialize)]
-struct Row {
-    step: &'static str,
-    /// From the request, or the start of the process, to the last NodeConfig that a watch reports.
-    seconds: f64,
+struct Sample {
+    first_seconds: f64,
+    last_seconds: f64,
     node_configs: usize,
     cpu_seconds: f64,
-    peak_rss_mib: f64,
 }
+
+type Samples = BTreeMap<Step, Vec<Sample>>;
 
 /// Observes the controller's process and its writes.
 struct Observer<'a> {
     cluster: &'a Cluster,
     writes: Receiver<SystemTime>,
     cpu_seconds: f64,
+    samples: Samples,
 }
 
 /// Runs the benchmark and prints its results.
@@ -58,39 +84,98 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     let cluster = Cluster::api_server(&Artifacts::from_env()?)?;
     let nodes = usize::from(args.nodes);
     let namespaces = usize::from(args.nodes) / REPLICAS;
-    populate(&cluster, nodes, namespaces)?;
-    let mut observer = Observer { cluster: &cluster, writes: watch_node_configs(&cluster)?, cpu_seconds: 0.0 };
-    cluster.start_controller(0, &[])?;
+    install(&cluster)?;
 
-    let start = cluster.path("/run/controller-0.pid").metadata()?.modified()?;
-    let mut rows = vec![observer.measure("cold start", start, nodes)?];
-    let policies = format!("{API}/namespaces/team-0/policies");
-    for (step, method, path, object) in [
-        ("Policy deleted", "DELETE", format!("{policies}/app-0"), None),
-        ("pod added", "POST", "/api/v1/namespaces/team-0/pods".to_owned(), Some(pod(0, 0, REPLICAS, nodes - 1))),
-        ("namespace-wide Policy deleted", "DELETE", format!("{policies}/all"), None),
-    ] {
-        let start = SystemTime::now();
-        cluster.request(method, &path, object.as_ref())?;
-        rows.push(observer.measure(step, start, 1)?);
+    let writes = watch_node_configs(&cluster)?;
+    let mut observer = Observer { cluster: &cluster, writes, cpu_seconds: 0.0, samples: Samples::new() };
+
+    let separate_team = namespaces;
+    populate(&cluster, nodes..nodes + REPLICAS, separate_team..separate_team + 1)?;
+    observer.start_controller(REPLICAS)?;
+    for round in 0..args.rounds {
+        observer.change_rule(Step::RuleInSmallCluster, separate_team, 1000 + round)?;
     }
 
+    cluster.stop_controller(0)?;
+    populate(&cluster, 0..nodes, 0..namespaces)?;
+    let cold_start = observer.start_controller(nodes)?;
+    observer.samples.insert(Step::ColdStart, vec![cold_start]);
+
+    for round in 0..args.rounds {
+        observer.change_rule(Step::Rule, separate_team, 2000 + round)?;
+        observer.add_pod(nodes - 1)?;
+        observer.delete_policy(Step::Policy, "app-0")?;
+        observer.delete_policy(Step::WidePolicy, "all")?;
+    }
+
+    let peak = observer.read_peak_mib()?;
+    let samples = observer.samples;
     let workloads = namespaces * WORKLOADS;
     let pods = namespaces * WORKLOADS * REPLICAS;
     if args.json {
-        println!("{}", json!({"nodes": nodes, "pods": pods, "steps": rows}));
+        println!("{}", json!({"nodes": nodes, "pods": pods, "peak_rss_mib": peak, "steps": samples}));
     } else {
         let rules = workloads * 4 + namespaces;
         let cores = std::thread::available_parallelism()?;
         println!("{nodes} nodes, {pods} pods, {workloads} workloads, {rules} rules, {namespaces} namespaces.");
-        println!("The controller, the API server and etcd share {cores} cores.\n\n{}", table(&rows));
+        println!("The controller, the API server and etcd share {cores} cores.");
+        println!("The controller's peak memory is {peak:.0} MiB.\n\n{NOTES}\n");
+        print_tables(&samples);
     }
 
     Ok(())
 }
 
 impl Observer<'_> {
-    fn measure(&mut self, step: &'static str, start: SystemTime, min_writes: usize) -> anyhow::Result<Row> {
+    fn start_controller(&mut self, new_nodes: usize) -> anyhow::Result<Sample> {
+        self.cluster.start_controller(0, &[])?;
+        self.cpu_seconds = 0.0;
+
+        let start = self.cluster.path("/run/controller-0.pid").metadata()?.modified()?;
+        self.measure(start, new_nodes)
+    }
+
+    /// Sets the port of one workload's external rule.
+    fn change_rule(&mut self, step: Step, team: usize, port: u16) -> anyhow::Result<()> {
+        let path = format!("{API}/namespaces/team-{team}/policies/app-0");
+        let mut policy = self.cluster.request("GET", &path, None)?;
+        policy["spec"]["rules"][3]["to"]["port"] = json!(port);
+
+        let sample = self.request("PUT", &path, Some(&policy))?;
+        self.samples.entry(step).or_default().push(sample);
+        Ok(())
+    }
+
+    /// Measures the creation of a pod, and deletes it again.
+    fn add_pod(&mut self, node: usize) -> anyhow::Result<()> {
+        let pods = "/api/v1/namespaces/team-0/pods";
+        let sample = self.request("POST", pods, Some(&pod(0, 0, REPLICAS, node)))?;
+        self.samples.entry(Step::Pod).or_default().push(sample);
+
+        self.request("DELETE", &format!("{pods}/app-0-{REPLICAS}?gracePeriodSeconds=0"), None).map(drop)
+    }
+
+    /// Measures the deletion of a Policy, and restores it.
+    fn delete_policy(&mut self, step: Step, name: &str) -> anyhow::Result<()> {
+        let policies = format!("{API}/namespaces/team-0/policies");
+        let path = format!("{policies}/{name}");
+        let mut policy = self.cluster.request("GET", &path, None)?;
+
+        let sample = self.request("DELETE", &path, None)?;
+        self.samples.entry(step).or_default().push(sample);
+
+        policy["metadata"] = json!({"name": name});
+        self.request("POST", &policies, Some(&policy)).map(drop)
+    }
+
+    fn request(&mut self, method: &str, path: &str, object: Option<&Value>) -> anyhow::Result<Sample> {
+        self.cpu_seconds = self.read_cpu_seconds()?;
+        let start = SystemTime::now();
+        self.cluster.request(method, path, object)?;
+        self.measure(start, 1)
+    }
+
+    fn measure(&mut self, start: SystemTime, min_writes: usize) -> anyhow::Result<Sample> {
         let writes = (0..min_writes).map(|_| self.writes.recv_timeout(WRITE_TIMEOUT)).collect::<Result<Vec<_>, _>>();
         let mut writes = writes.with_context(|| self.cluster.log("controller-0"))?;
         let before = self.cpu_seconds;
@@ -107,15 +192,18 @@ impl Observer<'_> {
             }
         }
 
-        let status = self.read_proc("status")?;
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
-        Ok(Row {
-            step,
-            seconds: writes.last().context("no write")?.duration_since(start)?.as_secs_f64(),
+        Ok(Sample {
+            first_seconds: writes.first().context("no write")?.duration_since(start)?.as_secs_f64(),
+            last_seconds: writes.last().context("no write")?.duration_since(start)?.as_secs_f64(),
             node_configs: writes.len(),
             cpu_seconds: self.cpu_seconds - before,
-            peak_rss_mib: peak.context("no VmHWM")?.parse::<f64>()? / 1024.0,
         })
+    }
+
+    fn read_peak_mib(&self) -> anyhow::Result<f64> {
+        let status = self.read_proc("status")?;
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
+        Ok(peak.context("no VmHWM")?.parse::<f64>()? / 1024.0)
     }
 
     fn read_cpu_seconds(&self) -> anyhow::Result<f64> {
@@ -127,6 +215,19 @@ impl Observer<'_> {
     fn read_proc(&self, file: &str) -> anyhow::Result<String> {
         let pid = std::fs::read_to_string(self.cluster.path("/run/controller-0.pid"))?;
         Ok(std::fs::read_to_string(self.cluster.path(&format!("/proc/{}/{file}", pid.trim())))?)
+    }
+}
+
+impl Step {
+    fn label(self) -> &'static str {
+        match self {
+            Self::ColdStart => "cold start",
+            Self::RuleInSmallCluster => "rule, small",
+            Self::Rule => "rule",
+            Self::Pod => "pod",
+            Self::Policy => "Policy",
+            Self::WidePolicy => "wide Policy",
+        }
     }
 }
 
@@ -155,31 +256,38 @@ fn watch_node_configs(cluster: &Cluster) -> anyhow::Result<Receiver<SystemTime>>
     Ok(receiver)
 }
 
-fn populate(cluster: &Cluster, nodes: usize, namespaces: usize) -> anyhow::Result<()> {
+fn install(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.install_chart("--set runc.enabled=true")?;
 
     // The pods are created before the controller starts, in the form that its webhook would give them.
     cluster.kubectl("delete validatingwebhookconfiguration nova-resources")?;
     cluster.kubectl("delete mutatingwebhookconfiguration nova")?;
-    let create = |options: &str, items: Vec<Value>| {
-        let list = json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string();
-        cluster.kubectl_input(&format!("create --validate=false --filename=- {options}"), &list).map(drop)
-    };
 
-    create("", (0..nodes).map(|node| object("v1", "Node", None, &format!("node-{node}"), Value::Null)).collect())?;
     let mut probe = pod(0, 0, 0, 0);
     probe["metadata"]["namespace"] = json!("default");
     probe["spec"]["serviceAccountName"] = json!("default");
-    wait_until("the webhook is gone", || create("--dry-run=server", vec![probe.clone()]))?;
+    wait_until("the webhook is gone", || create(cluster, "--dry-run=server", std::slice::from_ref(&probe)))
+}
 
+fn create(cluster: &Cluster, options: &str, items: &[Value]) -> anyhow::Result<()> {
+    let list = json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string();
+    cluster.kubectl_input(&format!("create --validate=false --filename=- {options}"), &list).map(drop)
+}
+
+/// Creates `nodes`, and spreads the pods of `teams` over them.
+fn populate(cluster: &Cluster, nodes: Range<usize>, teams: Range<usize>) -> anyhow::Result<()> {
+    let objects = nodes.clone().map(|node| object("v1", "Node", None, &format!("node-{node}"), Value::Null));
+    create(cluster, "", &Vec::from_iter(objects))?;
+
+    let create_team = |team| create(cluster, "", &namespace(team, &nodes));
+    let load = |first| teams.clone().skip(first).step_by(LOADERS).try_for_each(create_team);
     std::thread::scope(|scope| {
-        let load = |first| (first..namespaces).step_by(LOADERS).try_for_each(|team| create("", namespace(team, nodes)));
         let loaders: Vec<_> = (0..LOADERS).map(|first| scope.spawn(move || load(first))).collect();
         loaders.into_iter().try_for_each(|loader| loader.join().ok().context("a loader panicked")?)
     })
 }
 
-fn namespace(team: usize, nodes: usize) -> Vec<Value> {
+fn namespace(team: usize, nodes: &Range<usize>) -> Vec<Value> {
     let policy = |name: &str, rules| object("nova.io/v1alpha1", "Policy", Some(team), name, json!({"rules": rules}));
     let all = json!({"from": {"labels": {"tier": "app"}}, "to": {"external": "logs.example.com", "port": 443}});
     let mut objects =
@@ -198,7 +306,9 @@ fn namespace(team: usize, nodes: usize) -> Vec<Value> {
         objects.push(object("v1", "Service", Some(team), &name, service));
         objects.push(policy(&name, (1..=3).map(call).chain([external]).collect()));
         let first = (team * WORKLOADS + app) * REPLICAS;
-        objects.extend((0..REPLICAS).map(|replica| pod(team, app, replica, (first + replica) % nodes)));
+        objects.extend(
+            (0..REPLICAS).map(|replica| pod(team, app, replica, nodes.start + (first + replica) % nodes.len())),
+        );
     }
 
     objects
@@ -221,16 +331,33 @@ fn object(version: &str, kind: &str, team: Option<usize>, name: &str, spec: Valu
     json!({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec})
 }
 
-fn table(rows: &[Row]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::ASCII_MARKDOWN);
-    table.set_header(["step", "last bundle s", "nodes", "CPU s", "peak MiB"]);
+fn print_tables(samples: &Samples) {
+    let header = vec!["step", "nodes", "first bundle s", "last bundle s", "CPU ms/node"];
+    let rows = samples.iter().map(|(step, rounds)| row(*step, rounds));
+    println!("{}\n", Format::Markdown.render(header, rows));
 
-    for Row { step, seconds, node_configs, cpu_seconds, peak_rss_mib } in rows {
-        let numbers = [format!("{seconds:.2}"), node_configs.to_string(), format!("{cpu_seconds:.2}")];
-        table.add_row([(*step).to_owned()].into_iter().chain(numbers).chain([format!("{peak_rss_mib:.0}")]));
+    let pairs = || samples[&Step::Rule].iter().zip(&samples[&Step::RuleInSmallCluster]);
+    let ratios = vec![
+        "rule / rule, small".to_owned(),
+        cell(pairs().map(|(large, small)| large.last_seconds / small.last_seconds), 2),
+        cell(pairs().map(|(large, small)| large.cpu_seconds / small.cpu_seconds), 2),
+    ];
+    println!("{}", Format::Markdown.render(vec!["ratio", "last bundle", "CPU"], std::iter::once(ratios)));
+}
+
+fn row(step: Step, rounds: &[Sample]) -> Vec<String> {
+    vec![
+        step.label().to_owned(),
+        rounds.iter().map(|sample| sample.node_configs).max().unwrap_or_default().to_string(),
+        cell(rounds.iter().map(|sample| sample.first_seconds), 2),
+        cell(rounds.iter().map(|sample| sample.last_seconds), 2),
+        cell(rounds.iter().map(|sample| 1000.0 * sample.cpu_seconds / sample.node_configs as f64), 0),
+    ]
+}
+
+fn cell(values: impl Iterator<Item = f64>, decimals: usize) -> String {
+    match Vec::from_iter(values).as_slice() {
+        [single] => format!("{single:.decimals$}"),
+        rounds => format!("{:.decimals$}", Spread::of(rounds)),
     }
-
-    table.column_iter_mut().skip(1).for_each(|column| column.set_cell_alignment(CellAlignment::Right));
-    table
 }

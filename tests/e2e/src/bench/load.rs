@@ -1,5 +1,6 @@
 //! Load generator: drives concurrent clients and samples the proxy's CPU usage.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Barrier, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -13,12 +14,14 @@ use super::client::{Client, with_timeout};
 use super::grpc::GrpcClient;
 use super::table::Metric;
 use super::target::Target;
-use super::upstream::LARGE_BODY_LEN;
+use super::upstream::{CONNECTIONS, LARGE_BODY_LEN};
 use super::usage::CpuTimer;
 
 const LOAD_THREADS: usize = 2;
 /// Time for the connected clients to reach a steady state before measuring.
 const WARM_UP: Duration = Duration::from_millis(200);
+/// Many clients need longer, because the proxy first opens an upstream connection for each.
+const WARM_UP_PER_CONNECTION: Duration = Duration::from_millis(1);
 /// Concurrent calls on each gRPC connection.
 const GRPC_STREAMS: usize = 4;
 
@@ -49,10 +52,11 @@ struct Stats {
 /// Measures one row once.
 pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
     let connected = Barrier::new(LOAD_THREADS + 1);
+    let warm_up = WARM_UP.max(WARM_UP_PER_CONNECTION * u32::try_from(row.connections)?);
     let warm = OnceLock::new();
     let wait_for_window = || {
         connected.wait();
-        let start = *warm.get_or_init(|| Instant::now() + WARM_UP);
+        let start = *warm.get_or_init(|| Instant::now() + warm_up);
         Window { start, end: start + duration }
     };
 
@@ -71,7 +75,10 @@ pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
         sleep_until(window.start);
         let proxy = CpuTimer::start(&[row.proxy.pid])?;
         let relays = CpuTimer::start(&row.proxy.relay_pids)?;
+        let connections = CONNECTIONS.load(Ordering::Relaxed);
+
         sleep_until(window.end);
+        let dials = CONNECTIONS.load(Ordering::Relaxed) - connections;
         let proxy = proxy.cores()?;
         let relays = relays.cores()?;
 
@@ -80,7 +87,11 @@ pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
             total.merge(thread.join().map_err(|_| anyhow!("load generator thread panicked"))??);
         }
 
-        total.into_sample(duration, proxy, relays)
+        let mut sample = total.into_sample(duration, proxy, relays)?;
+        if row.counts_dials {
+            sample.values.push((Metric::Dials, f64::from(dials) / sample.count as f64));
+        }
+        Ok(sample)
     })
 }
 

@@ -38,8 +38,9 @@ use report::Report;
 
 const SUITES: [&Suite; 3] = [&ingress::SUITE, &egress::SUITE, &scale::SUITE];
 
-/// The keep-alive ratio is so noisy that the median of a few rounds can fall on either side of its limit.
-const MIN_PUBLISHED_KEEP_ALIVE_ROUNDS: NonZeroUsize = NonZeroUsize::new(25).unwrap();
+/// Cases whose ratios are so noisy that the median of a few rounds is misleading.
+const NOISY_CASES: [&str; 3] = ["keep-alive", "connections", "rules"];
+const MIN_PUBLISHED_NOISY_ROUNDS: NonZeroUsize = NonZeroUsize::new(25).unwrap();
 
 /// Arguments of `nova-scenario bench`.
 #[derive(Clone, clap::Args)]
@@ -50,6 +51,9 @@ pub struct Args {
     /// Directory containing the release binaries
     #[arg(long)]
     bins: PathBuf,
+    /// Use this file in place of the binary with the same name (repeatable)
+    #[arg(long)]
+    program: Vec<PathBuf>,
     /// Path to the Envoy binary
     #[arg(long, default_value = "envoy")]
     envoy: PathBuf,
@@ -115,8 +119,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 impl Args {
     fn rounds_for(&self, case: &str) -> NonZeroUsize {
-        if case == "keep-alive" && self.out.is_some() {
-            self.rounds.max(MIN_PUBLISHED_KEEP_ALIVE_ROUNDS)
+        if NOISY_CASES.contains(&case) && self.out.is_some() {
+            self.rounds.max(MIN_PUBLISHED_NOISY_ROUNDS)
         } else {
             self.rounds
         }

@@ -1,4 +1,4 @@
-//! The performance targets, and the plots that summarize a run.
+//! The headline ratios of a run, and its plots.
 
 use serde::Serialize;
 
@@ -6,79 +6,86 @@ use super::case::{NOVA, NOVA_RELAYED};
 use super::ingress::{HAPROXY, REGO_UNIQUE, WASM_UNIQUE};
 use super::plot::{self, Panel};
 use super::table::Metric::{
-    self, ConnectionKb, CpuPercent, CpuUs, P50Ms, P99Ms, Ratio, ReloadedRssMib, RssMib, TotalUs,
+    self, CpuPercent, CpuUs, GrowthRatio, P50Ms, P99Ms, P99Ratio, Ratio, ReloadedRssMib, RssMib,
 };
-use super::table::{Format, Table};
+use super::table::{Format, Spread, Table};
 
-/// A line of the summary: label, case, row, metric, and the target followed by any looser limit.
-type Goal = (&'static str, &'static str, &'static str, Metric, &'static [f64]);
+/// The source of a line of the summary.
+struct Headline {
+    label: &'static str,
+    case: &'static str,
+    row: &'static str,
+    parameter: Option<u32>,
+    metric: Metric,
+}
 
-const GOALS: [Goal; 17] = [
-    ("mTLS keep-alive request / HAProxy", "keep-alive", NOVA, Ratio, &[0.95, 1.15]),
-    ("unary gRPC call / HAProxy", "grpc", NOVA, Ratio, &[0.95, 1.15]),
-    ("new mTLS connection / HAProxy", "new-connection", NOVA, Ratio, &[0.33]),
-    ("egress request, plain / Envoy", "plain", NOVA, Ratio, &[0.35]),
-    ("egress request, TLS / Envoy", "tls", NOVA, Ratio, &[0.35]),
-    ("egress request, credential / Envoy", "credential", NOVA, Ratio, &[0.35]),
-    ("egress request, intercepted / Envoy", "intercepted", NOVA, Ratio, &[0.35]),
-    ("new tunnel / Envoy", "new-tunnel", NOVA, Ratio, &[0.6]),
-    ("bulk download / Envoy", "download", NOVA, Ratio, &[0.6]),
-    ("bulk upload / Envoy", "upload", NOVA, Ratio, &[0.6]),
-    ("bulk download, framed / Envoy", "download", NOVA_RELAYED, Ratio, &[0.8]),
-    ("idle mTLS connection, kB", "idle-mtls", NOVA, ConnectionKb, &[30.0]),
-    ("uncached regorus decision / cached request", "unique-path", REGO_UNIQUE, Ratio, &[0.5]),
-    ("uncached opa-wasm decision / cached request", "unique-path", WASM_UNIQUE, Ratio, &[0.5]),
-    ("1,000 idle endpoints, % of a core", "idle-endpoints", NOVA, CpuPercent, &[2.0]),
-    ("1,000 idle endpoints, MiB after 3 reloads", "idle-endpoints", NOVA, ReloadedRssMib, &[100.0]),
-    ("app to app with both relays, CPU us", "app-to-app", NOVA_RELAYED, TotalUs, &[]),
+const HEADLINES: [Headline; 17] = [
+    Headline::new("mTLS keep-alive request / HAProxy", "keep-alive", NOVA),
+    Headline::new("unary gRPC call / HAProxy", "grpc", NOVA),
+    Headline::new("new mTLS connection / HAProxy", "new-connection", NOVA),
+    Headline::new("idle mTLS connection / HAProxy (memory)", "idle-mtls", NOVA),
+    Headline::new("request with 1,000 clients / HAProxy", "connections", NOVA).at(1000, Ratio),
+    Headline::new("request with 1,000 clients / HAProxy (p99)", "connections", NOVA).at(1000, P99Ratio),
+    Headline::new("egress request, plain / Envoy", "plain", NOVA),
+    Headline::new("egress request, TLS / Envoy", "tls", NOVA),
+    Headline::new("egress request, credential / Envoy", "credential", NOVA),
+    Headline::new("egress request, intercepted / Envoy", "intercepted", NOVA),
+    Headline::new("new tunnel / Envoy", "new-tunnel", NOVA),
+    Headline::new("bulk download / Envoy", "download", NOVA),
+    Headline::new("bulk upload / Envoy", "upload", NOVA),
+    Headline::new("bulk download, framed / Envoy", "download", NOVA_RELAYED),
+    Headline::new("new path / repeated path", "unique-path", REGO_UNIQUE),
+    Headline::new("new path / repeated path, with opa-wasm", "unique-path", WASM_UNIQUE),
+    Headline::new("new path under 100 rules / under one", "rules", "unique").at(100, GrowthRatio),
 ];
 
-/// A measured value and its target.
+/// A line of the summary.
 #[derive(Serialize)]
 pub(super) struct Outcome {
     label: &'static str,
-    measured: f64,
-    target: Option<f64>,
-    /// The highest acceptable value, if it differs from the target.
-    limit: Option<f64>,
-    result: &'static str,
+    ratio: Spread,
+    /// The number of failed operations.
+    errors: f64,
 }
 
-/// Compares the results of a case with its targets.
-pub(super) fn outcomes(case: &str, table: &Table) -> Vec<Outcome> {
-    let outcome = |&(label, _, row, metric, bounds): &Goal| {
-        let row = table.row(row, (case == "idle-endpoints").then_some(1000))?;
-        // (unique - cached) / cached is the ratio minus one.
-        let measured = row.median(metric)? - if case == "unique-path" { 1.0 } else { 0.0 };
+impl Headline {
+    const fn new(label: &'static str, case: &'static str, row: &'static str) -> Self {
+        Self { label, case, row, parameter: None, metric: Ratio }
+    }
 
-        let target = bounds.first().copied();
-        let limit = bounds.get(1).copied();
-        let result = match (target, limit) {
-            _ if row.errors() > 0.0 => "errors",
-            (None, _) => "",
-            (Some(target), _) if measured <= target => "met",
-            (_, Some(limit)) if measured <= limit => "in limit",
-            _ => "missed",
-        };
-        Some(Outcome { label, measured, target, limit, result })
-    };
-    GOALS.iter().filter(|goal| goal.1 == case).filter_map(outcome).collect()
+    const fn at(self, parameter: u32, metric: Metric) -> Self {
+        Self { parameter: Some(parameter), metric, ..self }
+    }
+
+    fn outcome(&self, table: &Table) -> Option<Outcome> {
+        let row = table.row(self.row, self.parameter)?;
+        Some(Outcome { label: self.label, ratio: row.spread(self.metric)?, errors: row.errors() })
+    }
+}
+
+impl Outcome {
+    fn cells(&self) -> Vec<String> {
+        // Failed operations are cheap, so they would flatter the ratio.
+        let result = if self.errors > 0.0 { format!("{} errors", self.errors) } else { self.ratio.to_string() };
+        vec![self.label.to_owned(), result]
+    }
+}
+
+/// Returns the lines of the summary that come from a case.
+pub(super) fn outcomes(case: &str, table: &Table) -> Vec<Outcome> {
+    let headlines = HEADLINES.iter().filter(|headline| headline.case == case);
+    headlines.filter_map(|headline| headline.outcome(table)).collect()
 }
 
 pub(super) fn render(outcomes: &[Outcome], format: Format) -> String {
-    let bound = |bound: Option<f64>| bound.map(|bound| bound.to_string()).unwrap_or_default();
-    let rows = outcomes.iter().map(|&Outcome { label, measured, target, limit, result }| {
-        let decimals = if measured < 10.0 { 2 } else { 1 };
-        vec![label.to_owned(), format!("{measured:.decimals$}"), bound(target), bound(limit), result.to_owned()]
-    });
-    format.render(vec!["", "measured", "target", "limit", "result"], rows)
+    format.render(vec!["CPU time, unless noted; lower is better", "ratio [range]"], outcomes.iter().map(Outcome::cells))
 }
 
 /// Plots the CPU ratios against other proxies.
 pub(super) fn comparison_plot(outcomes: &[Outcome]) -> anyhow::Result<String> {
     let groups = [" / HAProxy", " / Envoy"].map(|peer| {
         let outcomes = outcomes.iter().filter(|outcome| outcome.label.ends_with(peer));
-        outcomes.map(|outcome| (outcome.label, outcome.measured)).collect()
+        outcomes.map(|outcome| (outcome.label, outcome.ratio.median)).collect()
     });
     plot::ratios("nova's CPU time / the peer's (lower is better)", &groups)
 }
@@ -117,35 +124,29 @@ pub(super) fn case_plot(case: &str, table: &Table) -> Option<anyhow::Result<Stri
 mod tests {
     use super::*;
 
-    fn judge(case: &str, row: &'static str, values: &[(Metric, f64)]) -> Outcome {
+    fn measured(headline: &Headline, values: &[(Metric, f64)]) -> Outcome {
         let mut table = Table::default();
-        table.record(row, (case == "idle-endpoints").then_some(1000), values);
-        outcomes(case, &table).remove(0)
+        table.record(headline.row, headline.parameter, values);
+        headline.outcome(&table).unwrap()
     }
 
     #[test]
-    fn judges_against_target_and_limit() {
-        for (ratio, expected) in [(0.95, "met"), (1.1, "in limit"), (1.2, "missed")] {
-            assert_eq!(judge("grpc", NOVA, &[(Ratio, ratio)]).result, expected);
-        }
-        assert_eq!(judge("grpc", NOVA, &[(Ratio, 0.1), (Metric::Errors, 1.0)]).result, "errors");
+    fn errors_replace_the_ratio() {
+        let outcome = measured(&HEADLINES[0], &[(Ratio, 0.1), (Metric::Errors, 2.0)]);
+        assert_eq!(outcome.cells()[1], "2 errors");
     }
 
     #[test]
-    fn uncached_cost_excludes_the_request() {
-        assert_eq!(judge("unique-path", WASM_UNIQUE, &[(Ratio, 1.25)]).measured, 0.25);
-    }
-
-    #[test]
-    fn every_goal_has_a_case() {
-        for (_, id, ..) in GOALS {
+    fn every_headline_has_a_case() {
+        for Headline { case: id, .. } in HEADLINES {
             assert!(crate::bench::SUITES.iter().flat_map(|suite| suite.cases).any(|case| case.id == id), "{id}");
         }
     }
 
     #[test]
     fn summary_fits_80_columns() {
-        let text = render(&GOALS.map(|(_, case, row, metric, _)| judge(case, row, &[(metric, 1.1)])), Format::Terminal);
+        let outcomes = HEADLINES.map(|headline| measured(&headline, &[(headline.metric, 10.1)]));
+        let text = render(&outcomes, Format::Terminal);
         assert!(text.lines().all(|line| line.len() <= 80), "{text}");
     }
 }

@@ -1,6 +1,7 @@
 //! The results of one case: a value for each row, metric and round.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use comfy_table::{CellAlignment, presets};
 use serde::Serialize;
@@ -12,6 +13,8 @@ pub(super) enum Metric {
     PerSecond,
     P50Ms,
     P99Ms,
+    /// The p99 latency relative to the baseline row in the same round.
+    P99Ratio,
     /// The proxy's CPU time per operation.
     CpuUs,
     /// The same, including the muxers and relays.
@@ -21,6 +24,10 @@ pub(super) enum Metric {
     ConnectionKb,
     /// CPU time or memory relative to the baseline row in the same round.
     Ratio,
+    /// CPU time relative to the row with the same name and the parameter 1, in the same round.
+    GrowthRatio,
+    /// New upstream connections per operation.
+    Dials,
     ChecksPerSecond,
     CpuPercent,
     RssMib,
@@ -43,6 +50,14 @@ pub(super) struct Series {
     rounds: BTreeMap<Metric, Vec<f64>>,
 }
 
+/// The values of one metric over all rounds.
+#[derive(Serialize)]
+pub(super) struct Spread {
+    pub(super) median: f64,
+    min: f64,
+    max: f64,
+}
+
 #[derive(Clone, Copy)]
 pub(super) enum Format {
     Terminal,
@@ -56,11 +71,14 @@ impl Metric {
             Self::PerSecond => ("per s", 0),
             Self::P50Ms => ("p50 ms", 2),
             Self::P99Ms => ("p99 ms", 2),
+            Self::P99Ratio => ("p99 ratio", 2),
             Self::CpuUs => ("CPU us", 1),
             Self::TotalUs => ("total us", 1),
             Self::InitialKb => ("kB, first half", 1),
             Self::ConnectionKb => ("kB, second half", 1),
             Self::Ratio => ("ratio [range]", 2),
+            Self::GrowthRatio => ("against 1", 2),
+            Self::Dials => ("dials", 3),
             Self::ChecksPerSecond => ("checks/s", 0),
             Self::CpuPercent => ("% of a core", 2),
             Self::RssMib => ("RSS MiB", 0),
@@ -88,8 +106,23 @@ impl Table {
     pub(super) fn compare(&mut self, name: &'static str, parameter: Option<u32>, baseline: &str, metric: Metric) {
         let rounds = |name| self.row(name, parameter)?.rounds.get(&metric);
         let (Some(own), Some(baseline)) = (rounds(name), rounds(baseline)) else { return };
-        let ratios: Vec<_> = own.iter().zip(baseline).map(|(own, baseline)| (Metric::Ratio, own / baseline)).collect();
+        let column = if metric == Metric::P99Ms { Metric::P99Ratio } else { Metric::Ratio };
+        let ratios: Vec<_> = own.iter().zip(baseline).map(|(own, baseline)| (column, own / baseline)).collect();
         self.record(name, parameter, &ratios);
+    }
+
+    /// Records [`Metric::GrowthRatio`] for each round, if both rows were measured.
+    pub(super) fn record_growth(&mut self, name: &'static str, parameter: u32) {
+        let rounds = |parameter| self.row(name, Some(parameter))?.rounds.get(&Metric::CpuUs);
+        let (Some(own), Some(first)) = (rounds(parameter), rounds(1)) else { return };
+        let ratios: Vec<_> = own.iter().zip(first).map(|(own, first)| (Metric::GrowthRatio, own / first)).collect();
+        self.record(name, Some(parameter), &ratios);
+    }
+
+    pub(super) fn remove_column(&mut self, metric: Metric) {
+        for row in &mut self.rows {
+            row.rounds.remove(&metric);
+        }
     }
 
     pub(super) fn row(&self, name: &str, parameter: Option<u32>) -> Option<&Series> {
@@ -117,16 +150,32 @@ impl Series {
         self.rounds.get(&Metric::Errors).into_iter().flatten().sum()
     }
 
+    pub(super) fn spread(&self, metric: Metric) -> Option<Spread> {
+        self.rounds.get(&metric).map(|rounds| Spread::of(rounds))
+    }
+
     fn cell(&self, metric: Metric) -> Option<String> {
-        let median = self.median(metric)?;
-        let rounds = self.rounds.get(&metric)?.iter().copied();
-        let min = rounds.clone().reduce(f64::min)?;
-        let max = rounds.reduce(f64::max)?;
+        let spread = self.spread(metric)?;
         Some(match metric {
-            Metric::Ratio => format!("{median:.2} [{min:.2}-{max:.2}]"),
+            Metric::Ratio | Metric::P99Ratio | Metric::GrowthRatio => spread.to_string(),
             Metric::Errors => self.errors().to_string(),
-            _ => format!("{median:.*}", metric.column().1),
+            _ => format!("{:.*}", metric.column().1, spread.median),
         })
+    }
+}
+
+impl Spread {
+    pub(super) fn of(rounds: &[f64]) -> Self {
+        let min = rounds.iter().copied().fold(f64::NAN, f64::min);
+        let max = rounds.iter().copied().fold(f64::NAN, f64::max);
+        Self { median: median(rounds.to_vec()), min, max }
+    }
+}
+
+impl fmt::Display for Spread {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let decimals = f.precision().unwrap_or(2);
+        write!(f, "{:.decimals$} [{:.decimals$}-{:.decimals$}]", self.median, self.min, self.max)
     }
 }
 

@@ -15,6 +15,7 @@ use nova_testkit::{SupervisorConfig, svids};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::Args;
 use super::client::Client;
 use super::target::{Target, Transport};
 use crate::lab::files::{write_secret, write_signing_key};
@@ -44,6 +45,8 @@ pub(super) struct Testbed {
     /// The CA of all workloads.
     pub(super) ca: Ca,
     bins: PathBuf,
+    /// Replacements for programs in `bins`.
+    programs: Vec<PathBuf>,
     engine: Option<String>,
     processes: Vec<LabProcess>,
     dir: TempDir,
@@ -71,13 +74,16 @@ impl Proxy {
 
 impl Testbed {
     /// Creates an empty testbed under `/var/tmp`, so that logs go to disk as on a real node.
-    pub(super) fn new(bins: &Path, engine: Option<&str>) -> anyhow::Result<Self> {
+    pub(super) fn new(args: &Args, engine: Option<&str>) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-bench-").tempdir_in("/var/tmp")?;
         let ca = workload_ca("bench CA");
         fs::create_dir_all(dir.path().join("svids/t"))?;
         fs::write(dir.path().join("svids/bundle.pem"), ca.pem())?;
         write_signing_key(dir.path())?;
-        Ok(Self { ca, bins: std::path::absolute(bins)?, engine: engine.map(str::to_owned), processes: Vec::new(), dir })
+
+        let bins = std::path::absolute(&args.bins)?;
+        let programs = args.program.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
+        Ok(Self { ca, bins, programs, engine: engine.map(str::to_owned), processes: Vec::new(), dir })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -133,7 +139,7 @@ impl Testbed {
     /// Compiles and signs a bundle for [`Self::publish_bundle`].
     pub(super) fn build_bundle(&self, serial: u32, rules: &Value) -> anyhow::Result<()> {
         fs::write(self.dir().join("rules.yaml"), format!("{rules:#}"))?;
-        let mut build = Command::new(self.bins.join("nova-policy"));
+        let mut build = Command::new(self.program("nova-policy"));
         build.current_dir(self.dir()).args(["bundle", "build", "--rules=rules.yaml", "--workloads=endpoints.yaml"]);
         build.args(["--node=node-1", "--key=signing.pem", "--key-id=lab"]);
         build.args([format!("--serial={serial}"), format!("--output={serial}.tar.gz")]);
@@ -203,7 +209,8 @@ impl Testbed {
     }
 
     fn program(&self, name: &str) -> String {
-        path_string(&self.bins.join(name))
+        let replacement = self.programs.iter().find(|program| program.ends_with(name));
+        path_string(replacement.unwrap_or(&self.bins.join(name)))
     }
 
     /// Polls `probe` until it succeeds, a process exits or [`WAIT_TIMEOUT`] elapses.

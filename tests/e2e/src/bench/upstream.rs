@@ -35,6 +35,8 @@ const BODY: &[u8; 44] = b"{\"order\": 42, \"state\": \"paid\", \"items\": 30}\n"
 
 /// Number of completed link handshakes, which includes the supervisor's health checks.
 pub(super) static LINK_HANDSHAKES: AtomicU32 = AtomicU32::new(0);
+/// Number of connections served on all listeners, which also includes health checks.
+pub(super) static CONNECTIONS: AtomicU32 = AtomicU32::new(0);
 
 /// The upstream's accept loops. Connection errors are ignored because the clients count them.
 pub(super) struct Upstream {
@@ -154,6 +156,8 @@ async fn accept_link_handshake(stream: &mut UnixStream) -> anyhow::Result<()> {
 }
 
 async fn serve(mut stream: impl Duplex + 'static) -> anyhow::Result<()> {
+    CONNECTIONS.fetch_add(1, Ordering::Relaxed);
+
     let mut buffer = vec![0; MAX_HEAD_LEN];
     let mut filled = 0;
     loop {

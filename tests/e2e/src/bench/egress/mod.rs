@@ -164,7 +164,7 @@ fn without_relay([envoy, nova, _]: [Row; 3]) -> Vec<Row> {
 impl Egress {
     /// Starts the upstream and the proxies.
     fn start(args: &Args) -> anyhow::Result<Self> {
-        let mut testbed = Testbed::new(&args.bins, args.engine.as_deref())?;
+        let mut testbed = Testbed::new(args, args.engine.as_deref())?;
         let dir = testbed.dir();
         let web_ca = Ca::permanent("web CA", None);
         let identity = web_ca.issue_pem(None, Some("*.bench.test")).combined();

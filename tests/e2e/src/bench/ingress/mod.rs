@@ -137,7 +137,7 @@ impl Ingress {
 
     /// Starts the upstream and the proxies, with `rule_count` rules for the client on the guest link's HTTP port.
     pub(super) fn start_with(args: &Args, engine: Option<&str>, rule_count: u32) -> anyhow::Result<Self> {
-        let mut testbed = Testbed::new(&args.bins, engine)?;
+        let mut testbed = Testbed::new(args, engine)?;
         let unix = testbed.dir().join("sockets/service-c/app.sock");
         fs::create_dir_all(testbed.dir().join("sockets/service-c"))?;
         let mut upstream = Upstream::new()?;
@@ -190,6 +190,11 @@ impl Ingress {
     /// Returns rows that request `path` through HAProxy and through the supervisor.
     pub(super) fn compare(&self, path: &str) -> [Row; 2] {
         [&self.haproxy, &self.nova].map(|route| self.get(route, path))
+    }
+
+    /// Returns a row that requests `path` from the app on the node, which has no relay to limit its connections.
+    pub(super) fn host_app(&self, path: &str) -> Row {
+        Row { name: "host app", ..self.get(&self.nova_unix, path) }
     }
 
     /// Returns rows with these names that always hit and always miss the supervisor's decision cache.

@@ -32,7 +32,7 @@ pub(super) fn measure(args: &Args) -> anyhow::Result<Table> {
     let mut table = Table::default();
     let duration = HEALTH_INTERVAL.mul_f64(args.seconds.div_duration_f64(HEALTH_INTERVAL).ceil());
     for count in [10, 100, 1000].into_iter().filter(|count| args.selects_row(NOVA, Some(*count))) {
-        let mut testbed = Testbed::new(&args.bins, args.engine.as_deref())?;
+        let mut testbed = Testbed::new(args, args.engine.as_deref())?;
         let port = free_address("127.0.2.1")?.port();
         let addr = |n: u32| SocketAddr::from(([127, 0, 2 + (n / 250) as u8, 1 + (n % 250) as u8], port));
         let pods: Vec<_> = (0..count).map(|n| (format!("w{n}"), addr(n))).collect();

@@ -8,7 +8,7 @@ use super::Args;
 use super::case::{Case, Pattern, Row, Suite};
 use super::ingress::Ingress;
 use super::measure::under_load;
-use super::table::Table;
+use super::table::{Metric, Table};
 use super::target::ORDER;
 
 pub(super) const SUITE: Suite = Suite {
@@ -32,20 +32,38 @@ fn latency(args: &Args) -> anyhow::Result<Table> {
 
 fn connections(args: &Args) -> anyhow::Result<Table> {
     let ingress = Ingress::start(args)?;
-    let rows = [1, 10, 100, 1000].map(|count| {
-        ingress.compare(ORDER).map(|row| Row { parameter: Some(count), connections: count as usize, ..row })
-    });
-    under_load(args, rows.concat())
+    let busy = |count: u32, row| Row { parameter: Some(count), connections: count as usize, counts_dials: true, ..row };
+    let mut rows = Vec::new();
+    for count in [1, 10, 100, 1000] {
+        rows.extend(ingress.compare(ORDER).map(|row| busy(count, row)));
+    }
+    rows.push(busy(1000, ingress.host_app(ORDER)));
+
+    let mut table = under_load(args, rows.clone())?;
+    for row in rows {
+        table.compare(row.name, row.parameter, row.baseline, Metric::P99Ms);
+    }
+
+    // The median follows from the rate, and the table must fit a terminal.
+    table.remove_column(Metric::P50Ms);
+    Ok(table)
 }
 
 fn rules(args: &Args) -> anyhow::Result<Table> {
     let mut running = Vec::new();
     let mut rows = Vec::new();
-    for count in [1, 10, 100] {
+    let counts = [1, 10, 100];
+    for count in counts {
         let ingress = Ingress::start_with(args, args.engine.as_deref(), count)?;
         rows.extend(ingress.cache_rows("cached", "unique").map(|row| Row { parameter: Some(count), ..row }));
         running.push(ingress);
     }
 
-    under_load(args, rows)
+    let mut table = under_load(args, rows)?;
+    for count in counts {
+        table.record_growth("unique", count);
+    }
+
+    table.remove_column(Metric::P50Ms);
+    Ok(table)
 }
