@@ -358,6 +358,6 @@ fn row(step: Step, rounds: &[Sample]) -> Vec<String> {
 fn cell(values: impl Iterator<Item = f64>, decimals: usize) -> String {
     match Vec::from_iter(values).as_slice() {
         [single] => format!("{single:.decimals$}"),
-        rounds => format!("{:.decimals$}", Spread::of(rounds)),
+        rounds => format!("{:.decimals$}", Spread::new(rounds)),
     }
 }

@@ -151,7 +151,7 @@ impl Series {
     }
 
     pub(super) fn spread(&self, metric: Metric) -> Option<Spread> {
-        self.rounds.get(&metric).map(|rounds| Spread::of(rounds))
+        self.rounds.get(&metric).map(|rounds| Spread::new(rounds))
     }
 
     fn cell(&self, metric: Metric) -> Option<String> {
@@ -165,7 +165,7 @@ impl Series {
 }
 
 impl Spread {
-    pub(super) fn of(rounds: &[f64]) -> Self {
+    pub(super) fn new(rounds: &[f64]) -> Self {
         let min = rounds.iter().copied().fold(f64::NAN, f64::min);
         let max = rounds.iter().copied().fold(f64::NAN, f64::max);
         Self { median: median(rounds.to_vec()), min, max }
