@@ -153,11 +153,22 @@ impl Container {
 
     /// Sends a hello and returns the status byte.
     pub(super) fn dial(&self, port: u32, kind: HelloKind, token: [u8; 16]) -> (u8, UnixStream) {
-        let path = self.guest.path(&format!("guest_{port}"));
+        let stream = self.send_hello(port, kind, token);
+        (read_exact(&stream, 1)[0], stream)
+    }
+
+    /// Sends a hello without waiting for the guest to accept the connection.
+    pub(super) fn send_hello(&self, port: u32, kind: HelloKind, token: [u8; 16]) -> UnixStream {
+        let path = self.socket_path(port);
         let mut stream = wait_for("the guest to listen", || UnixStream::connect(&path).ok());
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(&Hello { kind, framed: false, token, target: String::new() }.encode().unwrap()).unwrap();
-        (read_exact(&stream, 1)[0], stream)
+        stream
+    }
+
+    /// Returns the socket of a guest port. It exists while the guest listens.
+    pub(super) fn socket_path(&self, port: u32) -> PathBuf {
+        self.guest.path(&format!("guest_{port}"))
     }
 }
 

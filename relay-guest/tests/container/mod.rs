@@ -7,11 +7,13 @@ mod trust;
 
 use nix::sys::signal::Signal;
 use nova_proto::container::{Message, WindowSize};
+use nova_proto::hello::HelloKind;
+use nova_proto::link::{CONSOLE_PORT, STOP_PORT};
 use nova_testkit::wait_until;
 use serde_json::json;
 
 use self::fixture::{Container, IDLE, SIZE};
-use crate::common::send_signal;
+use crate::common::{TOKEN, send_signal};
 
 #[test]
 #[ignore = "nova: needs root, crun and BusyBox"]
@@ -126,6 +128,41 @@ fn stops_with_stop_signal_then_kills() {
     container.boot();
     container.request_stop();
     assert_eq!(container.wait(), 128 + 15, "a stop request must also work before the start");
+}
+
+#[test]
+#[ignore = "nova: needs root, crun and BusyBox"]
+fn late_stop_keeps_exit_code() {
+    let mut container = Container::new(IDLE);
+
+    // The guest chooses at random between events that are ready together.
+    for _ in 0..10 {
+        let main = container.start();
+        main.expect("up\n");
+
+        // The guest waits for its relay between the container's exit and the report.
+        let relay = container.relay_pid();
+        send_signal(relay, Signal::SIGSTOP);
+        container.open(&Message::Signal(9));
+        wait_until("the console to close", || !container.socket_path(CONSOLE_PORT).exists());
+
+        let _request = container.send_hello(STOP_PORT, HelloKind::Stop, TOKEN);
+        send_signal(relay, Signal::SIGCONT);
+
+        assert_eq!(main.finish().code, 137);
+        assert_eq!(container.wait(), 137);
+    }
+}
+
+#[test]
+#[ignore = "nova: needs root, crun and BusyBox"]
+fn stop_ends_wait_for_stalled_host() {
+    let mut container = Container::new("exit 3");
+    let main = container.start();
+    assert_eq!([main.receive(), main.receive()], [Message::Started, Message::Exit(3)]);
+
+    container.request_stop();
+    assert_eq!(container.wait(), 3);
 }
 
 #[test]

@@ -26,6 +26,8 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
@@ -34,7 +36,7 @@ use nova_proto::guest::GuestConfig;
 use nova_proto::link::CONSOLE_PORT;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use self::console::{Console, Event};
 use self::error::{ProcessError, failed_to};
@@ -49,6 +51,8 @@ use super::trust::ContainerTrust;
 use crate::relay::link::LinkListener;
 
 const SIGKILL: u8 = Signal::SIGKILL as u8;
+/// Time for the host to read the exit code once it has asked the guest to stop.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the container and returns its exit code. `start_services` sets up the network and starts the relay.
 pub(super) async fn run<E: Display>(
@@ -87,13 +91,22 @@ pub(super) async fn run<E: Display>(
 
     let code = outcome.as_ref().map_or_else(|error| error.code, |exit| exit.code);
     if let Some(session) = session {
-        tokio::select! {
-            () = session.finish(outcome) => {}
-            () = stop.recv() => {}
-        }
+        report_outcome(session, outcome, &mut stop).await;
     }
 
     Ok(code.into())
+}
+
+/// Sends the outcome and waits for the host to read it. A stop request limits the wait.
+async fn report_outcome(session: Session, outcome: Outcome, stop: &mut ShutdownRequests) {
+    let mut report = pin!(session.finish(outcome));
+    tokio::select! {
+        () = &mut report => return,
+        () = stop.recv() => {}
+    }
+
+    // The host may have sent the request before it could know of the exit, and still needs the code.
+    let _ = timeout(REPORT_TIMEOUT, report).await;
 }
 
 /// Prepares the guest, then keeps its CAs up to date, watches its services and reaps all processes.
