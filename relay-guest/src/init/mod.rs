@@ -223,30 +223,30 @@ async fn supervise(
     // There is no receiver if the configuration came from a file.
     let _ = ready.send(());
     let code = tokio::select! {
-            never = refresh_trust(refresher) => match never {},
-            never = export => match never {},
-            (pid, code) = children.wait_any() => {
-                let service = children.name(pid);
-                match app {
-                    Some(app) if pid == app => code,
-                    _ => {
-                        let cause = format!("{service} exited with code {code}; start a new guest");
-    eprintln!("{}", InitReport::Aborting(&cause));
-                        // In service mode, containers are still running and one could impersonate the relay, so skip the
-                        // graceful shutdown and kill the rest.
-                        let Some(app) = app else { return Ok(EXIT_SERVICE_DIED.into()) };
-                        // Kill without a grace period: the app could otherwise bind the relay's port and receive the boot
-                        // token from the supervisor.
-                        children.kill(app).await;
-                        EXIT_SERVICE_DIED.into()
-                    }
+        never = refresh_trust(refresher) => match never {},
+        never = export => match never {},
+        (pid, code) = children.wait_any() => {
+            let service = children.name(pid);
+            match app {
+                Some(app) if pid == app => code,
+                _ => {
+                    let cause = format!("{service} exited with code {code}; start a new guest");
+                    eprintln!("{}", InitReport::Aborting(&cause));
+                    // In service mode, containers are still running and one could impersonate the relay, so skip the
+                    // graceful shutdown and kill the rest.
+                    let Some(app) = app else { return Ok(EXIT_SERVICE_DIED.into()) };
+                    // Kill without a grace period: the app could otherwise bind the relay's port and receive the boot
+                    // token from the supervisor.
+                    children.kill(app).await;
+                    EXIT_SERVICE_DIED.into()
                 }
             }
-            () = stop.recv() => match app {
-                Some(app) => children.stop(app, APP_STOP_TIMEOUT).await.unwrap_or(EXIT_SERVICE_DIED.into()),
-                None => EXIT_STOPPED,
-            },
-        };
+        }
+        () = stop.recv() => match app {
+            Some(app) => children.stop(app, APP_STOP_TIMEOUT).await.unwrap_or(EXIT_SERVICE_DIED.into()),
+            None => EXIT_STOPPED,
+        },
+    };
 
     children.stop_services().await;
     Ok(code)

@@ -19,7 +19,7 @@ use super::memory;
 
 /// How long a holder without connections waits before it takes another holder's only one.
 const TURN_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long a holder's queue may stand still before it gets more than its share. Its connections may all be streaming.
+/// How long a holder's queue may stall before it gets more than its share. Its connections may all be streaming.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Holders that one offer considers. The next offer continues with the following ones.
 const MAX_CANDIDATES: usize = 4;

@@ -151,7 +151,7 @@ impl StateDir {
             let Ok(name) = entry.file_name().into_string() else { continue };
             let digest = name.strip_prefix(SNAPSHOT_PREFIX).and_then(|rest| rest.strip_suffix(".json"));
             if digest.is_some_and(is_sha256) && Some(name.as_str()) != current {
-                // The next save tries again.
+                // The next save retries.
                 let _ = fs::remove_file(entry.path());
             }
         }

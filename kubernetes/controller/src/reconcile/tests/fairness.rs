@@ -85,14 +85,20 @@ fn signs_only_changed_dedicated_bundles() {
     assert_eq!(world.take_signed(), 5, "three dedicated bundles and two shared ones are renewed");
 }
 
-#[test]
-fn node_does_not_wait_for_others_dedicated_bundles() {
+/// Leaves a policy change pending for a dedicated pod on each of two nodes.
+fn change_two_dedicated_pods() -> World {
     let mut world = shop();
     add_pod(&mut world, "a", "n1", "dedicated");
     add_pod(&mut world, "b", "n2", "dedicated");
     world.reconcile();
 
     allow_host(&mut world, &json!({"labels": {"a": "b"}}));
+    world
+}
+
+#[test]
+fn node_does_not_wait_for_others_dedicated_bundles() {
+    let mut world = change_two_dedicated_pods();
     let first = world.run_until(|job| matches!(job.task, Task::Sign(_)));
     world.complete(first);
     let slow = world.run_until(|job| matches!(job.task, Task::Sign(_)));
@@ -106,12 +112,7 @@ fn node_does_not_wait_for_others_dedicated_bundles() {
 
 #[test]
 fn signing_keeps_its_turn() {
-    let mut world = shop();
-    add_pod(&mut world, "a", "n1", "dedicated");
-    add_pod(&mut world, "b", "n2", "dedicated");
-    world.reconcile();
-
-    allow_host(&mut world, &json!({"labels": {"a": "b"}}));
+    let mut world = change_two_dedicated_pods();
     let first = world.run_until(|job| matches!(job.task, Task::Sign(_)));
     world.policy("shop", "1", json!([]));
     world.reconciler.update(world.cluster.clone(), world.now_ms);
