@@ -236,11 +236,15 @@ impl<T> DialQueue<T> {
         if !self.rotations.contains_key(&id.source) {
             self.sources.push_back(id.source);
         }
-        if !self.lanes.contains_key(&id) {
-            self.rotations.entry(id.source).or_default().push_back(id);
-        }
 
-        let lane = self.lanes.entry(id).or_insert_with(|| Lane::new(holder.clone()));
+        let lane = self.lanes.entry(id).or_insert_with(|| {
+            self.rotations.entry(id.source).or_default().push_back(id);
+
+            // A busy pool's lane empties and refills while connections are still closing for it.
+            let incoming = self.transfers.iter().filter(|transfer| transfer.to == id).count();
+            Lane::new(holder.clone(), incoming)
+        });
+
         lane.prune();
         if lane.waiters.is_empty() {
             lane.advanced_at = Instant::now();
@@ -309,8 +313,8 @@ impl<T> DialQueue<T> {
 }
 
 impl<T> Lane<T> {
-    fn new(holder: Holder) -> Self {
-        Self { holder, waiters: VecDeque::new(), incoming: 0, advanced_at: Instant::now() }
+    fn new(holder: Holder, incoming: usize) -> Self {
+        Self { holder, waiters: VecDeque::new(), incoming, advanced_at: Instant::now() }
     }
 
     fn share(&self) -> usize {
@@ -397,6 +401,18 @@ mod tests {
         }
 
         assert_eq!(offer_all(&mut queue, &rich) + offer_all(&mut queue, &poor), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn remembers_transfers_to_emptied_lane() {
+        let mut queue = DialQueue::default();
+        let rich = holder(91);
+        let poor = holder(10);
+
+        for expected in [40, 0] {
+            let _waiters = enqueue(&mut queue, 1, &poor, 100);
+            assert_eq!(offer_all(&mut queue, &rich), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

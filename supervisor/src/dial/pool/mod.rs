@@ -372,7 +372,7 @@ impl Pool {
 
     /// Waits for another request to return a connection. Once `ticket` is granted, none arrives.
     async fn wait_for_connection(
-        &self,
+        self: &Rc<Self>,
         requirements: ConnectionRequirements<'_>,
         ticket: &Ticket,
     ) -> Option<HttpUpstream> {
@@ -385,11 +385,20 @@ impl Pool {
             let returned = self.waiters.borrow_mut().push(&request, was_first);
             self.serve_waiters();
 
-            // The request keeps its place in both queues if the upstream closes after its last response.
             let mut upstream = returned.await.ok()?;
-            if upstream.ready().await {
+            let is_ready = !ticket.is_granted() && upstream.ready().await;
+
+            // Another pool may have closed a connection for this dial. If the capacity went back unused, that pool
+            // would reopen the connection only to close it again.
+            if ticket.is_granted() {
+                self.put(upstream);
+                return None;
+            }
+            if is_ready {
                 return Some(upstream);
             }
+
+            // The request keeps its place in both queues if the upstream closes after its last response.
             was_first = true;
         }
     }

@@ -146,6 +146,25 @@ async fn survives_cancellation_after_handover() {
 }
 
 #[tokio::test]
+async fn uses_capacity_granted_after_handover() {
+    let test = async {
+        let upstream = LimitedUpstream::start(2).await;
+        let pool = Rc::new(new_pool(UpstreamProtocol::Http1));
+        let held = upstream.open(&pool, None).await;
+        let capacity = upstream.dial(Ticket::default()).await;
+        let [first, second] = [(); 2].map(|()| upstream.queue(&pool, None));
+
+        pool.put(held.upstream);
+        drop(capacity);
+
+        let first = first.await;
+        assert!(!first.was_idle);
+        assert!(second.await.was_idle);
+    };
+    tokio::task::LocalSet::new().run_until(test).await;
+}
+
+#[tokio::test]
 async fn never_hands_over_pinned_connection() {
     let test = async {
         let upstream = LimitedUpstream::start(1).await;
