@@ -24,6 +24,9 @@ use crate::net::listen::BACKLOG as LISTEN_BACKLOG;
 /// Capacity of a worker's job queue. Each endpoint queues only a few jobs, so a full queue means that the worker is
 /// stuck. Connections that do not fit are closed.
 const JOB_QUEUE_CAPACITY: usize = 4096;
+/// I/O events that a worker takes from the kernel at once. A request passes between several tasks, and behind Tokio's
+/// default of 1,024 others, its state would leave the CPU's cache at every step.
+const MAX_IO_EVENTS: usize = 16;
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between calls to [`Service::tick`].
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -196,7 +199,10 @@ fn run<S: Service>(
     new_service: impl Fn() -> io::Result<S>,
     started: &SyncSender<io::Result<()>>,
 ) {
-    let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
+    let mut builder = Builder::new_current_thread();
+    builder.enable_all().max_io_events_per_tick(MAX_IO_EVENTS);
+
+    let runtime = match builder.build_local(LocalOptions::default()) {
         Ok(runtime) => runtime,
         Err(error) => return drop(started.send(Err(error))),
     };
