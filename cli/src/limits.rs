@@ -1,7 +1,8 @@
-//! An early check of a container's resource limits. The node agent repeats it at every boot.
+//! An early check of a workload's limits, before a command stops or removes anything. The node repeats it.
 
 use anyhow::bail;
 use nova_agent::guest::resource_limits;
+use nova_local::file_limit::FileLimit;
 use nova_local::home::Home;
 use nova_local::{config, pid_file, unit};
 use nova_model::spec::Validator;
@@ -12,6 +13,22 @@ use crate::node;
 
 /// Fails with the alternatives if the node cannot enforce one of the workload's limits.
 pub(crate) fn check(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    check_connections(home, workload)?;
+    check_cgroup(home, workload)
+}
+
+fn check_connections(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    if workload.max_connections.is_none() {
+        return Ok(());
+    }
+
+    // Another session, with another limit, may have started the node.
+    node::client(home).ensure_running()?;
+    let limit = pid_file::read(home.dir()).and_then(FileLimit::of_process);
+    limit.map_or(Ok(()), |limit| limit.check(workload))
+}
+
+fn check_cgroup(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     if workload.runtime() != Runtime::Container {
         return Ok(());
     }

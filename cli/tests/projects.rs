@@ -5,6 +5,7 @@ use std::net::TcpListener;
 
 use nova_testkit::oci::busybox;
 use nova_testkit::wait_for_within;
+use rustix::process::{Resource, Rlimit, setrlimit};
 use serde_json::{Value, json};
 
 use crate::common::{Host, TIMEOUT};
@@ -163,6 +164,25 @@ fn checks_ports_before_recreating() {
     }
 
     host.nova(&up("0.0.0.0:8081", "8080"));
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn checks_file_limit_before_recreating() {
+    let Some(host) = Host::enter(&checks_file_limit_before_recreating).map(Host::rootless) else { return };
+    setrlimit(Resource::Nofile, Rlimit { current: Some(1024), maximum: Some(4096) }).unwrap();
+    let up = |max_connections: u64| {
+        let mut db = server("db", &[]);
+        db["x-nova"]["max_connections"] = max_connections.into();
+        project(&host, "shop", &json!({"services": {"db": db}}))
+    };
+
+    host.nova(&up(1000));
+    host.nova("exec db touch /kept");
+
+    let error = host.error(&up(2000));
+    assert!(error.contains("x-nova.max_connections to 1536"), "{error}");
+    host.nova("exec db ls /kept");
 }
 
 #[test]

@@ -101,6 +101,15 @@ fn is_grantable(event: &Event) -> bool {
     propose(event, &input, &[], None).is_ok()
 }
 
+/// An inbound failure is left to the caller's summary, unless the workload's limits caused it.
+fn is_listed(event: &Event) -> bool {
+    if event.text("direction") == "ingress" {
+        return matches!(event.reason(), "limit_connections" | "limit_process");
+    }
+
+    event.is_failure() || event.lacked_credential()
+}
+
 /// Returns the workload's latest failed calls, and whether these are all of them.
 fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bool)> {
     // Records from different threads are not strictly in order.
@@ -118,8 +127,7 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
                 && (matches!(raw_field(line, "verdict"), Some("deny" | "error")) || line.contains(CREDENTIALS_REMOVED))
                 && let Some(event) = Event::parse(line)
                 && event.text("pod_uid") == workload.pod_uid
-                && event.text("direction") != "ingress"
-                && (event.is_failure() || event.lacked_credential())
+                && is_listed(&event)
             {
                 events.push(event);
             }

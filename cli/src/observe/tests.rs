@@ -127,6 +127,9 @@ fn summary_lists_only_failed_calls() {
     }
 
     assert!(summarize(&json!({})).ends_with("`nova allow ID`."));
+
+    assert_eq!(summarize(&json!({"direction": "ingress"})), "");
+    assert!(summarize(&json!({"direction": "ingress", "reason": "limit_connections"})).ends_with("`nova why ID`."));
 }
 
 #[test]

@@ -26,6 +26,7 @@ pub mod client;
 pub mod config;
 pub mod daemon;
 pub mod disk;
+pub mod file_limit;
 pub mod file_system;
 pub mod grant;
 pub mod home;

@@ -8,10 +8,10 @@ use anyhow::{anyhow, ensure};
 use nova_agent::guest::GuestDriver;
 use nova_proto::local::{Create, Created, Error, ErrorCode, EventKind, Notes, POD_UID_BYTES, Workload};
 use nova_proto::spec::Runtime;
-use rustix::process::{Resource, getrlimit};
 
 use super::node::{Node, blocking, failed_precondition, internal, invalid, placement};
 use super::{inputs, remove};
+use crate::file_limit::FileLimit;
 use crate::grant::{self, join};
 use crate::home::StateLock;
 use crate::shares::SharedPaths;
@@ -20,7 +20,7 @@ use crate::{bundle, names, ports, profile, records, rules, volume};
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
     node.defer_if_stopping().await;
     validate(&request).map_err(invalid)?;
-    check_file_limit(&request.workload)?;
+    FileLimit::current().check(&request.workload).map_err(failed_precondition)?;
 
     let has_microvms = matches!(node.agent.node().guests, GuestDriver::Microvm(_));
     if request.workload.runtime() == Runtime::Microvm && !has_microvms {
@@ -77,23 +77,6 @@ fn validate(Create { workload, secret_values, .. }: &Create) -> anyhow::Result<(
     Ok(())
 }
 
-/// Checks that the open file limit, which the supervisors and guests inherit, covers the workload's connections.
-fn check_file_limit(workload: &Workload) -> Result<(), Error> {
-    let Some(connections) = workload.max_connections else { return Ok(()) };
-
-    // A supervisor spends three quarters of its descriptors on connections, at two each.
-    let needed = connections.div_ceil(3) * 8;
-    let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
-    if needed <= limit {
-        return Ok(());
-    }
-
-    Err(failed_precondition(format!(
-        "{connections} connections need {needed} open files, but the node may open {limit}: lower --max-connections, \
-         or raise `ulimit -Hn` and run `nova node stop`"
-    )))
-}
-
 /// Completes the record, checks it against the others, and writes it.
 fn save(
     node: &Node,
@@ -130,6 +113,7 @@ fn save(
 
     all.push(&workload);
     let mut notes = describe_grants(&workload, &all);
+    notes.extend(FileLimit::current().warning(&workload));
     notes.extend(register_mounts(node, lock, &workload).map_err(internal)?);
 
     write_record(node, &workload, &secret_values).map_err(internal)?;
