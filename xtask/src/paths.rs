@@ -45,7 +45,11 @@ pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
 
 /// Returns the directory of the programs that a Cargo profile builds.
 pub(crate) fn profile_dir(profile: &str) -> anyhow::Result<PathBuf> {
-    Ok(target_dir()?.join(if profile == "dev" { "debug" } else { profile }))
+    Ok(target_dir()?.join(profile_dir_name(profile)))
+}
+
+pub(crate) fn profile_dir_name(profile: &str) -> &str {
+    if profile == "dev" { "debug" } else { profile }
 }
 
 /// Finds a program in [`search_path`], or checks an absolute path.

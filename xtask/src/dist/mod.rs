@@ -1,6 +1,7 @@
 //! `cargo xtask dist`: builds the files of a release.
 
 mod deb;
+mod pgo;
 mod third_party;
 
 use std::fmt::Write;
@@ -12,6 +13,7 @@ use anyhow::Context;
 use nix::sys::stat::{Mode, umask};
 use sha2::{Digest, Sha256};
 
+use self::pgo::OptimizedSupervisors;
 use self::third_party::Inventory;
 use crate::lint::{self, Verdict};
 use crate::pinned::HELM;
@@ -30,9 +32,33 @@ pub(crate) struct Args {
     /// Package the programs that are already built
     #[arg(long)]
     no_build: bool,
+    /// Build the supervisor with profile-guided optimization
+    #[arg(long, conflicts_with = "no_build")]
+    pgo: bool,
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
+}
+
+/// The origin of the programs in the release files.
+pub(crate) enum Programs {
+    AlreadyBuilt,
+    Build,
+    /// Build them, and then replace the supervisors.
+    BuildWith(OptimizedSupervisors),
+}
+
+impl Programs {
+    fn prepare(&self, profile: &str, build: impl FnOnce(&str) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        match self {
+            Self::AlreadyBuilt => Ok(()),
+            Self::Build => build(profile),
+            Self::BuildWith(supervisors) => {
+                build(profile)?;
+                supervisors.install(profile)
+            }
+        }
+    }
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
@@ -42,8 +68,16 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Verdict::NotRun(reason) => format!("not run: {reason}"),
     };
 
+    let programs = if args.pgo {
+        Programs::BuildWith(OptimizedSupervisors::build(&args.profile)?)
+    } else if args.no_build {
+        Programs::AlreadyBuilt
+    } else {
+        Programs::Build
+    };
+
     let dir = paths::target_dir()?.join("dist");
-    package(&args.profile, !args.no_build, &dir)?;
+    package(&args.profile, &programs, &dir)?;
 
     let files = layout::files(&dir)?;
     if args.json {
@@ -58,7 +92,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 /// Replaces the contents of `output` with the release files.
-pub(crate) fn package(profile: &str, should_build: bool, output: &Path) -> anyhow::Result<()> {
+pub(crate) fn package(profile: &str, programs: &Programs, output: &Path) -> anyhow::Result<()> {
     umask(Mode::from_bits_truncate(0o022));
     let work = paths::work_dir("dist")?;
     for dir in [output, &work] {
@@ -69,14 +103,9 @@ pub(crate) fn package(profile: &str, should_build: bool, output: &Path) -> anyho
     }
 
     // The two builds have different features and some programs in common, so each is packed before the next.
-    if should_build {
-        images::build(profile)?;
-    }
-
+    programs.prepare(profile, images::build)?;
     images::pack(profile, VERSION, output)?;
-    if should_build {
-        layout::build(profile, &[lint::WASM])?;
-    }
+    programs.prepare(profile, |profile| layout::build(profile, &[lint::WASM]))?;
 
     let programs = report::step("stripping the programs", || strip(&layout::programs(profile)?, &work))?;
     let inventory = report::step("listing third-party code", Inventory::read)?;

@@ -317,7 +317,7 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
         images::pack("dev", "test", stage.images.insert(paths::work_dir("images")?))?;
     }
     if has("package") {
-        dist::package("dev", false, stage.dist.insert(paths::work_dir("release")?))?;
+        dist::package("dev", &dist::Programs::AlreadyBuilt, stage.dist.insert(paths::work_dir("release")?))?;
     }
     if has("kvm") {
         stage.installation = Some(dist::unpacked("dev")?);
