@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, ErrorKind, Write};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Stdio;
@@ -301,6 +302,27 @@ fn revoke_reports_hung_callee() {
     send(&host.json("node status --json")["supervisors"][0]["pid"], signal::SIGSTOP);
     let notes = client.call(RevokeGrant { id: ID.into(), grant }).unwrap();
     assert!(notes.concat().contains("old rules"), "{notes:?}");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn removal_waits_for_published_port() {
+    let Some(host) = Host::enter(&removal_waits_for_published_port) else { return };
+    let server = format!("{} sleep 9999", run(&host, "-d --name web -p 7000:80"));
+    let is_listening = || TcpStream::connect("127.0.0.1:7000").is_ok();
+
+    host.nova(&server);
+    wait_until_within(TIMEOUT, "the port opens", is_listening);
+    assert!(!host.try_nova("rm --force web").stderr.contains("warning"));
+    assert!(!is_listening());
+
+    host.nova(&server);
+    wait_until_within(TIMEOUT, "the port opens again", is_listening);
+    send(&host.json("node status --json")["supervisors"][0]["pid"], signal::SIGSTOP);
+
+    let stderr = host.try_nova("rm --force web").stderr;
+    assert!(stderr.contains("127.0.0.1:7000 is still in use"), "{stderr}");
+    assert!(host.workload("web").is_null());
 }
 
 #[test]

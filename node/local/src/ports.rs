@@ -3,11 +3,16 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
+use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
 use nova_proto::local::{PublishedPort, Workload};
+use tokio::time::{Instant, sleep};
 
 use crate::config::{self, Allocation};
+
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Listens on a host address that the user chose.
 pub fn listen(addr: SocketAddr) -> anyhow::Result<TcpListener> {
@@ -27,6 +32,19 @@ pub(crate) fn check_published(workload: &Workload) -> anyhow::Result<()> {
     let mut listeners = Vec::new();
     for port in &workload.published {
         listeners.push(listen(port.listen)?);
+    }
+
+    Ok(())
+}
+
+/// Waits until the supervisor has closed the host addresses of a workload that was removed without a drain.
+pub(crate) async fn wait_until_released(workload: &Workload) -> anyhow::Result<()> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    for port in &workload.published {
+        while is_in_use(port.listen) {
+            ensure!(Instant::now() < deadline, "{} is still in use; run `nova doctor`", port.listen);
+            sleep(RELEASE_POLL_INTERVAL).await;
+        }
     }
 
     Ok(())
@@ -71,10 +89,14 @@ pub(crate) fn assign_address(
 fn has_taken_address(allocation: &Allocation, workload: &Workload) -> anyhow::Result<bool> {
     for exposed in &workload.exposed {
         let addr = allocation.loopback_addr(workload, exposed.port)?;
-        if TcpListener::bind(addr).is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
+        if is_in_use(addr) {
             return Ok(true);
         }
     }
 
     Ok(false)
+}
+
+fn is_in_use(addr: SocketAddr) -> bool {
+    TcpListener::bind(addr).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }

@@ -12,7 +12,7 @@ use super::entry::Entry;
 use super::node::{Node, blocking, failed_precondition, internal};
 use super::{inputs, tracker};
 use crate::home::StateLock;
-use crate::{admin, profile, records, trash, volume};
+use crate::{admin, ports, profile, records, trash, volume};
 
 pub(super) async fn remove(node: &Arc<Node>, request: Remove) -> Result<Notes, Error> {
     if node.final_status(&request.id).is_some() {
@@ -20,6 +20,7 @@ pub(super) async fn remove(node: &Arc<Node>, request: Remove) -> Result<Notes, E
     }
 
     let entry = node.get(&request.id)?;
+    let was_active = tracker::refresh(node, &entry).state.is_active();
     if request.force {
         mark_removed(node, &entry).await?;
     } else {
@@ -29,7 +30,13 @@ pub(super) async fn remove(node: &Arc<Node>, request: Remove) -> Result<Notes, E
     let _operation = entry.operation.lock().await;
     // A start may have come first.
     check_inactive(node, &entry)?;
-    finish(node, &entry, request.volumes).await
+    let mut notes = finish(node, &entry, request.volumes).await?;
+
+    // The caller may publish the same ports next, and a busy supervisor closes them late.
+    if was_active && let Err(error) = ports::wait_until_released(&entry.workload()).await {
+        notes.push(format!("warning: {error}"));
+    }
+    Ok(notes)
 }
 
 fn check_inactive(node: &Node, entry: &Entry) -> Result<(), Error> {
