@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use nova_proto::ids::WorkloadKey;
 use sha2::{Digest, Sha256};
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch};
 use tokio::task::JoinSet;
 
 use super::config::{self, InstanceParams, TemplateError};
@@ -96,6 +96,8 @@ pub struct DedicatedState {
     assignments: BTreeMap<String, WorkloadKey>,
     /// Each supervisor, and the tasks that serve its socket and its secrets.
     running: BTreeMap<WorkloadKey, (ManagedSupervisor, JoinSet<()>)>,
+    /// Has one receiver for each instance that is stopping and still holds its allocation.
+    stopping: watch::Sender<()>,
 }
 
 /// The resources reserved for one instance.
@@ -275,6 +277,7 @@ impl DedicatedSupervisors {
             return;
         }
 
+        let _stopping = lock(&self.state).stopping.subscribe();
         let running = lock(&self.state).running.remove(&previous);
         if let Some((running, _tasks)) = running {
             running.stop().await;
@@ -294,8 +297,25 @@ impl DedicatedSupervisors {
         instance_lock.lock_owned().await
     }
 
-    /// Starts the workload's supervisor unless it is already running.
+    /// Starts the workload's supervisor unless it is already running. If no UID is free, it first waits for the
+    /// supervisors that are stopping.
     pub(super) async fn ensure_running(
+        &self,
+        workload: &WorkloadKey,
+        launcher: &Arc<SupervisorLauncher>,
+        take_orphan: impl Fn() -> Option<SupervisorRecord>,
+    ) -> Result<(), StartError> {
+        match self.try_start(workload, launcher, &take_orphan).await {
+            Err(StartError::UidsExhausted) => {}
+            result => return result,
+        }
+
+        let stopping = lock(&self.state).stopping.clone();
+        stopping.closed().await;
+        self.try_start(workload, launcher, take_orphan).await
+    }
+
+    async fn try_start(
         &self,
         workload: &WorkloadKey,
         launcher: &Arc<SupervisorLauncher>,

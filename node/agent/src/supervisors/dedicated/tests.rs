@@ -67,6 +67,28 @@ async fn releases_uid_after_failed_start() {
 }
 
 #[tokio::test]
+async fn waits_for_uid_of_stopping_supervisor() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut supervisors, launcher) = fixture(dir.path(), 500);
+    supervisors.users = Some(IdRange { first: 500, last: 500 });
+
+    let [old, new] = [id("old"), id("new")];
+    supervisors.reassign("pod", Some(&old)).await;
+    supervisors.allocate(&old, &launcher).await.unwrap();
+    let running =
+        ManagedSupervisor::new(&launcher, instance_name(&old), old.to_string(), PathBuf::new(), None, None, None);
+    lock(&supervisors.state).running.insert(old, (running, JoinSet::new()));
+
+    // The runtime has one thread, so the stop cannot finish before the start is polled.
+    let stop = supervisors.reassign("pod", None);
+    let start = supervisors.ensure_running(&new, &launcher, || None);
+    let ((), result) = tokio::join!(biased; stop, start);
+
+    assert!(matches!(result, Err(StartError::ReadTemplate(..))), "{result:?}");
+    assert_eq!(supervisors.lookup(&new).unwrap().0.uid, 500);
+}
+
+#[tokio::test]
 async fn separates_same_name_in_two_tenants() {
     let dir = tempfile::tempdir().unwrap();
     let (supervisors, launcher) = fixture(dir.path(), 500);
