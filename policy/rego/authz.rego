@@ -13,15 +13,19 @@ default decision := {"allow": false, "audit": false, "rule_id": "", "credential"
 
 # ---- Candidates: the rules for this (workload, peer) pair, regardless of the request
 
-# The local workload, as "tenant/name". Its rules are stored under that key and under the IDs of its
-# groups, and all of them belong to its own tenant.
+# The local workload, as "tenant/name", or one of its pods, as "tenant/name@UID". Its rules are stored
+# under that key and under the IDs of its groups, and all of them belong to its own tenant.
 local := input.source if input.direction == "egress"
 
 local := input.target if input.direction == "ingress"
 
-subjects := array.concat([local], object.get(data.nova.workloads[local], "groups", []))
+local_entry := data.nova.workloads[local]
 
-tenant := data.nova.workloads[local].tenant
+local_entry := data.nova.pods[local]
+
+subjects := array.concat([local], object.get(local_entry, "groups", []))
+
+tenant := local_entry.tenant
 
 egress := [table | input.direction == "egress"; some subject in subjects; table := data.nova.egress[subject]]
 
@@ -38,7 +42,7 @@ ingress := [table |
 	table := data.nova.ingress[subject][input.port]
 ]
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "egress"
 	some table in tables
 	some rule in table.exact[destination]
@@ -58,7 +62,7 @@ callee_ports := ports if {
 	ports := data.nova.peers[tenant].callees[labels[1]][labels[0]]
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "egress"
 	some port in callee_ports
 	port.port == input.dest_port
@@ -67,7 +71,7 @@ candidates contains rule if {
 	some rule in table.groups[group]
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "egress"
 	some table in tables
 	some entry in table.suffix
@@ -76,7 +80,7 @@ candidates contains rule if {
 	some rule in entry.rules
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "egress"
 	some table in tables
 	some entry in table.cidr
@@ -87,7 +91,7 @@ candidates contains rule if {
 }
 
 # ICMP has no port and uses a separate list, so a TCP rule can never allow it.
-candidates contains rule if {
+named contains rule if {
 	input.direction == "egress"
 	destination_is_address
 	some table in egress
@@ -100,7 +104,7 @@ candidates contains rule if {
 # A DNS lookup has no port. Every rule that names the host allows it.
 lookup_tables := array.concat(egress, udp) if input.protocol == "dns"
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "egress"
 	some table in lookup_tables
 	some port in callee_ports
@@ -108,7 +112,7 @@ candidates contains rule if {
 	some rule in table.groups[group]
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "egress"
 	some table in lookup_tables
 	prefix := concat("", [input.dest_host, ":"])
@@ -117,7 +121,7 @@ candidates contains rule if {
 	some rule in rules
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "egress"
 	some table in lookup_tables
 	some entry in table.suffix
@@ -126,7 +130,7 @@ candidates contains rule if {
 }
 
 # A local SPIFFE ID matches only if the local trust bundle verified the peer.
-candidates contains rule if {
+named contains rule if {
 	input.direction == "ingress"
 	input.peer_ca in {"", "spiffe"}
 	some table in ingress
@@ -134,7 +138,7 @@ candidates contains rule if {
 	source_ok(rule)
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "ingress"
 	input.peer_ca in {"", "spiffe"}
 	some group in data.nova.peers[tenant].callers[input.peer]
@@ -145,14 +149,14 @@ candidates contains rule if {
 
 # External peers are looked up under their own CA, so a CA cannot assert the identities of another
 # CA or of the local trust domain.
-candidates contains rule if {
+named contains rule if {
 	input.direction == "ingress"
 	some table in ingress
 	some rule in table.external[input.peer_ca].exact[input.peer]
 	source_ok(rule)
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "ingress"
 	some table in ingress
 	some entry in table.external[input.peer_ca].prefix
@@ -161,7 +165,7 @@ candidates contains rule if {
 	source_ok(rule)
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "ingress"
 	some name in input.peer_dns
 	some table in ingress
@@ -169,7 +173,7 @@ candidates contains rule if {
 	source_ok(rule)
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "ingress"
 	some name in input.peer_dns
 	some table in ingress
@@ -179,14 +183,14 @@ candidates contains rule if {
 	source_ok(rule)
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "ingress"
 	some table in ingress
 	some rule in table.external[input.peer_ca].cn[input.peer_cn]
 	source_ok(rule)
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "ingress"
 	anonymous
 	some table in ingress
@@ -195,8 +199,20 @@ candidates contains rule if {
 	some rule in entry.rules
 }
 
+named contains rule if {
+	namespace := input.peer_pod.namespace
+	anonymous
+	some table in ingress
+	some entry in table.pods
+	entry.selector.namespace == namespace
+	satisfied := [name | some name, value in entry.selector.labels; input.peer_pod.labels[name] == value]
+	count(satisfied) == count(entry.selector.labels)
+	some rule in entry.rules
+	source_ok(rule)
+}
+
 # Tokens arrive with requests, so any client from an allowed source address may connect.
-candidates contains rule if {
+named contains rule if {
 	input.direction == "ingress"
 	input.phase == "connect"
 	anonymous
@@ -206,7 +222,7 @@ candidates contains rule if {
 	source_ok(rule)
 }
 
-candidates contains rule if {
+named contains rule if {
 	input.direction == "ingress"
 	input.phase == "request"
 	anonymous
@@ -217,8 +233,27 @@ candidates contains rule if {
 	claims_ok(rule)
 }
 
-# Rules for addresses and tokens apply only to clients without a certificate. A port can become mtls
-# before the bundle changes, and they would then admit any valid certificate.
+# Rules for any public host yield to those that name the destination, so they never bypass a path
+# list or a credential.
+candidates := named if {
+	count(named) > 0
+} else := any_host
+
+any_host contains rule if {
+	some table in tables
+	some rule in table.public[format_int(input.dest_port, 10)]
+	destination_kind == "public"
+}
+
+any_host contains rule if {
+	some table in lookup_tables
+	some rules in table.public
+	some rule in rules
+	destination_kind == "public"
+}
+
+# Rules for addresses, ordinary pods and tokens apply only to clients without a certificate. A workload
+# gains none of them by calling from a matching address.
 anonymous if {
 	object.get(input, "peer_ca", "") in {"", "spiffe"}
 	object.get(input, "peer", "") == ""
@@ -243,6 +278,134 @@ destination := concat(":", [input.dest_host, format_int(input.dest_port, 10)])
 destination_is_address if contains(input.dest_host, ":")
 
 destination_is_address if trim(input.dest_host, "0123456789.") == ""
+
+destination_labels := split(input.dest_host, ".")
+
+# Mirrors `nova_model::host::HostKind`.
+destination_kind := "private" if {
+	destination_is_address
+	private := ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"]
+	count([range | some range in private; net.cidr_contains(range, input.dest_host)]) > 0
+} else := "public" if {
+	destination_is_address
+} else := "host_service" if {
+	endswith(input.dest_host, ".host.internal")
+} else := "short_name" if {
+	count(destination_labels) == 1
+} else := "workload" if {
+	count(destination_labels) == 3
+	destination_labels[2] == "nova"
+} else := "service" if {
+	count(destination_labels) == 3
+	destination_labels[2] == "svc"
+} else := "private" if {
+	destination_labels[count(destination_labels) - 1] in {"nova", "svc"}
+} else := "public" if {
+	count(destination_labels) > 1
+}
+
+destination_tenant := tenant if destination_kind == "short_name"
+
+destination_tenant := destination_labels[1] if destination_kind in {"workload", "service"}
+
+# ---- Tenant settings: a ceiling overrides a grant, and audit mode overrides a denial
+
+# "open" is audit mode for a pair that needs no rule. "audit" applies only to the requests of a pair
+# that has one.
+mode := "ceiling" if {
+	ceilings := data.nova.tenants[tenant].ceilings
+	input.direction == "egress"
+	count([ceiling | some ceiling in ceilings; within(ceiling)]) < count(ceilings)
+} else := "open" if {
+	data.nova.tenants[tenant].audit == true
+	needs_no_rule
+} else := "audit" if {
+	data.nova.tenants[tenant].audit == true
+} else := "enforce"
+
+needs_no_rule if input.direction == "ingress"
+
+needs_no_rule if {
+	destination_kind in {"service", "public"}
+	object.get(input, "icmp", "") == ""
+}
+
+needs_no_rule if {
+	destination_kind == "workload"
+	object.get(input, "protocol", "") != "udp"
+}
+
+needs_no_rule if {
+	data.nova.tenants[tenant].ports[input.dest_host]
+	object.get(input, "protocol", "") != "udp"
+}
+
+within(_) if destination_tenant == tenant
+
+within(ceiling) if {
+	count([entry | some entry in ceiling.deny; has_port(entry); has_host(entry.to)]) == 0
+	allows(ceiling)
+}
+
+allows(ceiling) if object.get(ceiling, "allow", "all") == "all"
+
+allows(ceiling) if {
+	some entry in ceiling.allow
+	has_port(entry)
+	has_host(entry.to)
+}
+
+allows(ceiling) if {
+	input.protocol == "dns"
+	some entry in ceiling.allow
+	has_host(entry.to)
+}
+
+has_port(entry) if count(entry.ports) == 0
+
+has_port(entry) if input.dest_port in entry.ports
+
+has_host(to) if to.external == input.dest_host
+
+has_host(to) if {
+	pattern := to.external
+	startswith(pattern, "*")
+	endswith(input.dest_host, trim_prefix(pattern, "*"))
+	destination_kind == "public"
+}
+
+has_host(to) if {
+	range := to.cidr
+	destination_is_address
+	net.cidr_contains(range, input.dest_host)
+}
+
+has_host(to) if {
+	name := to.tenant
+	other := destination_tenant
+	name in {"*", other}
+}
+
+has_host(to) if {
+	name := to.host_service
+	destination_kind == "host_service"
+	name in {"*", trim_suffix(input.dest_host, ".host.internal")}
+}
+
+# `rules` has the form of `pair`. A request connects in the same way as those that its rules allow.
+apply_mode(rules, result) := result if {
+	rules.mode == "enforce"
+} else := denied("ceiling") if {
+	rules.mode == "ceiling"
+} else := result if {
+	result.allow == true
+} else := result if {
+	input.readings.literal_paths
+} else := would_deny(rules.usable[0]) if {
+	count(rules.usable) > 0
+} else := would_deny({"id": "@audit"}) if {
+	rules.mode == "open"
+} else := result
 
 # ---- Request matching
 
@@ -285,8 +448,16 @@ options_ok(_) if count(required_options) == 0
 
 options_ok(rule) if {
 	count(required_options) > 0
-	satisfied := [option | some option in required_options; rule[option] == true]
+	satisfied := [option | some option in required_options; has_option(rule, option)]
 	count(satisfied) == count(required_options)
+}
+
+has_option(rule, option) if rule[option] == true
+
+# A rule that matches no paths cannot misread one.
+has_option(rule, option) if {
+	rule.l4 == true
+	option != "literal_paths"
 }
 
 readings := [path | some paths in input.readings; some path in paths]
@@ -385,29 +556,30 @@ matched := {rule.rank: rule | some rule in usable; l7_ok(rule)}
 
 # Everything that a request's decision needs from the data. The supervisor caches it for requests
 # without a token, so it must not depend on the method, path or upgrade.
-pair := {"candidates": candidates, "usable": [usable[rank] | some rank in sort(object.keys(usable))]}
+pair := {
+	"mode": mode,
+	"candidates": candidates,
+	"usable": [usable[rank] | some rank in sort(object.keys(usable))],
+}
 
-decision := {"allow": true, "audit": false, "rule_id": "", "credential": "", "reason": "connect"} if {
+decision := apply_mode({"mode": mode, "usable": []}, connection_decision) if input.phase in {"connect", "opaque"}
+
+decision := apply_mode(pair, decide_request(pair, pair.usable)) if input.phase == "request"
+
+connection_decision := {"allow": true, "audit": false, "rule_id": "", "credential": "", "reason": "connect"} if {
 	input.phase == "connect"
 	count(usable) > 0
-}
-
-decision := granted(opaque[min(object.keys(opaque))]) if {
+} else := granted(opaque[min(object.keys(opaque))]) if {
 	input.phase == "opaque"
 	count(opaque) > 0
-}
-
-decision := denied("needs_opaque_grant") if {
+} else := denied("needs_opaque_grant") if {
 	input.phase == "opaque"
-	count(opaque) == 0
 	count(candidates) > 0
-}
-
-decision := decide_request(pair, pair.usable) if input.phase == "request"
+} else := denied("no_grant")
 
 # The supervisor's entry point for a request whose `pair` it has already evaluated. It trusts
 # `input.pair`, which `decision` never reads.
-pair_decision := decide_request(input.pair, input.pair.usable)
+pair_decision := apply_mode(input.pair, decide_request(input.pair, input.pair.usable))
 
 # `shortlist` has every usable rule that can match the request, in the order of their ranks.
 decide_request(rules, shortlist) := granted(matching[0]) if {
@@ -431,7 +603,7 @@ decide_request(rules, shortlist) := granted(matching[0]) if {
 	# The reason is an option that no candidate enables, or else the first required option.
 	missing := [option |
 		some option in required_options
-		count([rule | some rule in rules.candidates; rule[option] == true]) == 0
+		count([rule | some rule in rules.candidates; has_option(rule, option)]) == 0
 	]
 	options := array.concat(missing, required_options)
 }
@@ -468,7 +640,7 @@ denied(reason) := {"allow": false, "audit": false, "rule_id": "", "credential": 
 # it. The supervisor caches it with the pair. It only rules out, and `l7_ok` decides the rest.
 
 # The supervisor's entry point for a request whose `pair` and `path_index` it has already evaluated.
-indexed_decision := decide_request(input.pair, shortlist) if {
+indexed_decision := apply_mode(input.pair, decide_request(input.pair, shortlist)) if {
 	parts := split(input.path, "/")
 	positions := {position |
 		some depth in input.index.depths

@@ -15,6 +15,8 @@ pub enum Reason {
     WouldDeny,
     /// No rule covers this caller and callee.
     NoGrant,
+    /// A ceiling of the caller's tenant forbids the destination.
+    Ceiling,
     /// Rules cover this caller and callee, but none allows the method and path.
     L7Mismatch,
     /// The path contains an encoded slash, which no applicable rule accepts.
@@ -158,6 +160,7 @@ impl Reason {
         match self {
             Self::Rule | Self::Connect | Self::WouldDeny | Self::Done => PublicReason::Ok,
             Self::NoGrant
+            | Self::Ceiling
             | Self::L7Mismatch
             | Self::NeedsOpaqueGrant
             | Self::TlsDowngrade

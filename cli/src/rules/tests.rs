@@ -74,7 +74,7 @@ fn decide(data: &NodeData, call: &str) -> Decision {
         [_] => Input::egress_udp("app", &host, port),
         _ => Input::egress_opaque("app", &host, port),
     };
-    reference::decide(&reference::candidates(data, &input), &input)
+    reference::decide(data, &input)
 }
 
 fn target<'a>(data: &'a NodeData, call: &str) -> &'a EgressTarget {

@@ -29,8 +29,11 @@ mod read;
 mod replicas;
 mod settings;
 pub mod spec;
+mod tenant;
 mod workload;
 pub mod yaml;
+
+use std::collections::BTreeMap;
 
 use nova_daemon::report::Report;
 use nova_proto::ids::BootToken;
@@ -55,6 +58,7 @@ pub use self::port::{
 pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy, TrustedProxyError};
 pub use self::read::read_labels;
 pub use self::replicas::Replicas;
+pub use self::tenant::{Ceiling, CeilingEntry, CeilingTarget, TenantSettings};
 pub use self::workload::{
     DedicatedWorkload, Workload, WorkloadRef, parse_trust_domain, parse_workload_id, spiffe_id, tenant_of,
 };
@@ -77,6 +81,18 @@ pub struct Table {
     pub trust_domain: String,
     /// Endpoints in file order.
     pub endpoints: Vec<Placement>,
+    /// The tenants that have settings, by name. Only the policy compiler uses them.
+    pub tenants: BTreeMap<String, TenantSettings>,
+    /// Whether each running pod has its own entry, so that label selectors match no other pod. Otherwise a pod without
+    /// one has the labels that the workload's entries for its node share.
+    pub lists_every_pod: bool,
+}
+
+impl Table {
+    /// Creates a table without tenant settings.
+    pub fn new(trust_domain: impl Into<String>, endpoints: Vec<Placement>) -> Self {
+        Self { trust_domain: trust_domain.into(), endpoints, tenants: BTreeMap::new(), lists_every_pod: false }
+    }
 }
 
 /// One entry of a [`Table`]: an endpoint, its node and its guest.
@@ -128,10 +144,10 @@ pub fn parse_with_trust_domain(file: &str, text: &str, trust_domain: &str) -> Re
 /// empty and the report is not.
 ///
 /// Whether a row is kept depends on that row alone, so no row can displace another. Rows that share a pod UID, an
-/// address or a CID are reported and all kept: policy uses none of these. To run pods, use [`parse`].
+/// address or a CID are reported and all kept. To run pods, use [`parse`].
 pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) {
     let mut report = Report::default();
-    let mut table = Table { trust_domain: trust_domain.to_owned(), endpoints: Vec::new() };
+    let mut table = Table::new(trust_domain, Vec::new());
     if let Some(root) = yaml::parse(file, text, &mut report) {
         let mut reader = Reader { file, subject: String::new(), report: &mut report };
         read::table(&mut reader, &root, &mut table);
@@ -143,7 +159,7 @@ pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) 
 
 /// Returns the valid rows of a document, as [`parse_all`] does for its text.
 pub fn read_valid_rows(root: &yaml::Node, trust_domain: &str) -> Table {
-    let mut table = Table { trust_domain: trust_domain.to_owned(), endpoints: Vec::new() };
+    let mut table = Table::new(trust_domain, Vec::new());
     let mut reader = Reader { file: "", subject: String::new(), report: &mut Report::default() };
     read::table(&mut reader, root, &mut table);
     table

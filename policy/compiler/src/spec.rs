@@ -86,7 +86,7 @@ pub struct RuleSpec {
 optional_fields! {
     /// The `from` side of a rule.
     SourceSpec {
-        /// Name of one workload.
+        /// Name of one workload, or `*`.
         workload: String,
         /// Labels that select workloads.
         labels: BTreeMap<String, String>,
@@ -94,6 +94,8 @@ optional_fields! {
         tenant: String,
         /// Kubernetes only: the controller replaces it with `tenant`.
         namespace: String,
+        /// Pods outside nova.
+        ordinary_pods: PodSelectorSpec,
         /// Name of the CA that issues the client's certificate.
         external_ca: String,
         /// Pattern for the certificate's SPIFFE ID.
@@ -110,14 +112,16 @@ optional_fields! {
 
     /// The `to` side of a rule.
     DestinationSpec {
-        /// Name of one workload.
+        /// Name of one workload, or `*`.
         workload: String,
         /// Labels that select workloads.
         labels: BTreeMap<String, String>,
         /// Kubernetes only: the controller replaces it with the Service's workloads or host.
         service: String,
-        /// A host name, or `*.` and a suffix.
+        /// A host name, `*.` and a suffix, or `*`.
         external: String,
+        /// Name of a service that the node's operator exposes.
+        host_service: String,
         /// Range of addresses that may be dialed literally.
         cidr: String,
         /// The callees' tenant, if it is not the rule's.
@@ -138,6 +142,14 @@ optional_fields! {
         addresses: Vec<String>,
         /// Name of a parent proxy.
         via: String,
+    }
+
+    /// A selector of pods outside nova.
+    PodSelectorSpec {
+        /// The pods' namespace.
+        namespace: String,
+        /// Labels that the pods have. Defaults to all pods.
+        labels: BTreeMap<String, String>,
     }
 
     /// Requirements on a bearer token.

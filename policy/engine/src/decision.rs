@@ -12,7 +12,7 @@ use crate::path::Ambiguity;
 pub struct Decision {
     /// Whether the connection or request may proceed.
     pub allow: bool,
-    /// Set if it is allowed only because every rule of the pair is in audit mode.
+    /// Set if it is allowed only because the tenant, or every rule of the pair, is in audit mode.
     #[serde(rename = "audit")]
     pub would_deny: bool,
     /// ID of the granting rule. Empty if there is none, and in the connect phase.
@@ -58,7 +58,7 @@ pub enum DecisionReason {
     Rule,
     /// The pair has at least one rule, so the connection is allowed.
     Connect,
-    /// No rule matched, but all rules of the pair are in audit mode.
+    /// No rule matched, but the tenant or all rules of the pair are in audit mode.
     WouldDeny,
     /// The pair has no rule.
     NoGrant,
@@ -75,6 +75,8 @@ pub enum DecisionReason {
     BadPath,
     /// All rules of the pair have an `http` block, but an opaque stream needs one without.
     NeedsOpaqueGrant,
+    /// A ceiling of the tenant forbids the destination.
+    Ceiling,
     /// The engine failed, exceeded its budget or returned an invalid decision.
     EngineError,
 }

@@ -5,29 +5,82 @@
 
 use std::net::IpAddr;
 
+use nova_model::host::{Host, HostKind};
+
 use crate::condition::{self, ConditionScope, RuleEntry, all_hold};
-use crate::data::{CalleePort, Egress, ExternalPeers, IngressPort, NodeData};
+use crate::data::{AUDIT_RULE, CalleePort, Egress, ExternalPeers, IngressPort, NodeData};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Direction, Input, Phase, is_local_ca};
+use crate::path::Ambiguity;
 
 /// Returns the rules that apply to the input's source and destination pair, in rank order.
 pub fn candidates<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
     let mut rules: Vec<&RuleEntry> = match input.direction() {
         Direction::Egress => {
-            let tables = data.egress_tables(input.workload()).filter_map(|table| egress_rules(table, input));
+            let tables = data.egress_tables(input.subject()).filter_map(|table| egress_rules(table, input));
             tables.flatten().chain(callee_group_rules(data, input)).collect()
         }
         Direction::Ingress => port_tables(data, input).flat_map(|port| ingress_rules(data, port, input)).collect(),
     };
 
     rules.retain(|rule| all_hold(ConditionScope::Pair, rule, input));
+    if rules.is_empty() {
+        rules = any_host_rules(data, input);
+    }
+
     rules.sort_by_key(|rule| rule.rank);
     rules.dedup_by_key(|rule| rule.rank);
     rules
 }
 
-/// Decides `input` given its [`candidates`].
-pub fn decide(candidates: &[&RuleEntry], input: &Input) -> Decision {
+/// Decides `input`.
+pub fn decide(data: &NodeData, input: &Input) -> Decision {
+    if data.exceeded_ceiling(input).is_some() {
+        return Decision::deny(DecisionReason::Ceiling);
+    }
+
+    let candidates = candidates(data, input);
+    let decision = decide_by_rules(&candidates, input);
+    if decision.allow { decision } else { decide_in_audit_mode(data, &candidates, input).unwrap_or(decision) }
+}
+
+/// Returns the decision for a call that the rules deny, if its tenant's audit mode allows it.
+fn decide_in_audit_mode(data: &NodeData, candidates: &[&RuleEntry], input: &Input) -> Option<Decision> {
+    if !data.is_in_audit_mode(input.subject()) || has_literal_path(input) {
+        return None;
+    }
+
+    // A request connects in the same way as those that its pair's rules allow.
+    let usable = candidates.iter().find(|rule| all_hold(ConditionScope::Supervisor, rule, input));
+    match usable {
+        Some(rule) if input.phase() == Phase::Request => Some(would_deny(&rule.id)),
+        _ => data.is_open_in_audit_mode(input).then(|| would_deny(AUDIT_RULE)),
+    }
+}
+
+fn has_literal_path(input: &Input) -> bool {
+    Ambiguity::all_in(input.path().unwrap_or_default()).any(|ambiguity| ambiguity == Ambiguity::Literal)
+}
+
+/// Returns the caller's rules for any public host, if the destination is one.
+fn any_host_rules<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
+    if input.host().map(Host::kind) != Some(HostKind::Public) {
+        return Vec::new();
+    }
+
+    let mut found = Vec::new();
+    for (table, is_udp) in data.egress_tables(input.subject()).flat_map(Egress::tables) {
+        for (port, rules) in &table.public {
+            if input.is_lookup() || (is_udp == input.is_udp() && Some(*port) == input.dest_port()) {
+                found.extend(rules);
+            }
+        }
+    }
+
+    found
+}
+
+fn decide_by_rules(candidates: &[&RuleEntry], input: &Input) -> Decision {
     let mut usable = candidates.iter().filter(|rule| all_hold(ConditionScope::Supervisor, rule, input));
     match input.phase() {
         Phase::Connect if usable.next().is_some() => {
@@ -83,13 +136,13 @@ fn egress_rules<'d>(egress: &'d Egress, input: &Input) -> Option<Vec<&'d RuleEnt
 
 /// Looks up the egress rules for the groups of the input's destination.
 fn callee_group_rules<'d>(data: &'d NodeData, input: &Input) -> impl Iterator<Item = &'d RuleEntry> {
-    callee_ports(data, input).flat_map(|port| data.port_rules(input.workload(), port))
+    callee_ports(data, input).flat_map(|port| data.port_rules(input.subject(), port))
 }
 
 /// Returns the selected ports of the input's destination. A DNS lookup refers to all of them.
 pub(crate) fn callee_ports<'d>(data: &'d NodeData, input: &Input) -> impl Iterator<Item = &'d CalleePort> {
     let found = match input.dest_host() {
-        Some(host) if !input.is_udp() => data.callee_ports(input.workload(), host),
+        Some(host) if !input.is_udp() => data.callee_ports(input.subject(), host),
         _ => None,
     };
     let ports = found.into_iter().flat_map(|(_, ports)| ports);
@@ -106,12 +159,12 @@ fn rules_naming<'d>(table: &'d Egress, host: &str) -> impl Iterator<Item = &'d R
 /// Returns whether the decision for an ingress input can depend on the caller's address.
 pub(crate) fn depends_on_source_ip(data: &NodeData, input: &Input) -> bool {
     let has_condition = |port| ingress_rules(data, port, input).iter().any(|rule| rule.src.is_some());
-    port_tables(data, input).any(|port| !port.cidr.is_empty() || has_condition(port))
+    port_tables(data, input).any(|port| !port.cidr.is_empty() || !port.pods.is_empty() || has_condition(port))
 }
 
 /// Returns the ingress tables of the input's port.
 pub fn port_tables<'d>(data: &'d NodeData, input: &Input) -> impl Iterator<Item = &'d IngressPort> {
-    data.port_tables(input.workload(), input.port().unwrap_or_default())
+    data.port_tables(input.subject(), input.port().unwrap_or_default())
 }
 
 fn ingress_rules<'d>(data: &'d NodeData, port: &'d IngressPort, input: &Input) -> Vec<&'d RuleEntry> {
@@ -120,7 +173,7 @@ fn ingress_rules<'d>(data: &'d NodeData, port: &'d IngressPort, input: &Input) -
         && is_local_ca(ca)
     {
         rules.extend(port.peer.get(peer).into_iter().flatten());
-        let groups = data.caller_groups(input.workload(), peer).iter();
+        let groups = data.caller_groups(input.subject(), peer).iter();
         rules.extend(groups.filter_map(|group| port.groups.get(group)).flatten());
     }
 
@@ -136,6 +189,10 @@ fn ingress_rules<'d>(data: &'d NodeData, port: &'d IngressPort, input: &Input) -
         rules.extend(ranges.flat_map(|entry| &entry.rules));
     }
 
+    if let Some(pod) = input.peer_pod() {
+        rules.extend(port.pods.iter().filter(|entry| entry.selector.selects(pod)).flat_map(|entry| &entry.rules));
+    }
+
     match (input.phase(), input.token()) {
         (Phase::Connect, _) => rules.extend(port.jwt.values().flatten()),
         (Phase::Request, Some(token)) => rules.extend(port.jwt.get(&*token.issuer).into_iter().flatten()),
@@ -145,8 +202,8 @@ fn ingress_rules<'d>(data: &'d NodeData, port: &'d IngressPort, input: &Input) -
     rules
 }
 
-/// Returns whether the client has no certificate, which rules for addresses and tokens require. A port can become
-/// `mtls` before the bundle changes, and they would then admit any valid certificate.
+/// Returns whether the client has no certificate, which rules for addresses, ordinary pods and tokens require. A
+/// workload gains none of those by calling from a matching address.
 pub(crate) fn is_anonymous(input: &Input) -> bool {
     input.peer_ca().is_none_or(is_local_ca) && input.peer().is_none_or(str::is_empty)
 }
@@ -177,8 +234,13 @@ fn add_external_rules<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut V
 pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, input: &Input) -> Decision {
     use DecisionReason as Reason;
 
+    let is_audited = decision.would_deny && data.is_in_audit_mode(input.subject());
+    if is_audited || decision.reason == Reason::Ceiling {
+        return decision;
+    }
+
     // Rego that predates UDP would apply the TCP rules.
-    if input.is_udp() && data.egress_tables(input.workload()).all(|egress| egress.udp.is_none()) {
+    if input.is_udp() && data.egress_tables(input.subject()).all(|egress| egress.udp.is_none()) {
         return Decision::deny(Reason::NoGrant);
     }
 
@@ -213,13 +275,11 @@ fn decide_mismatch(candidates: &[&RuleEntry], input: &Input) -> Decision {
     };
     let audit = input.upgrade().is_none() && candidates.iter().all(is_audit_only);
     match candidates.first() {
-        Some(rule) if audit => Decision {
-            allow: true,
-            would_deny: true,
-            rule_id: rule.id.as_str().into(),
-            credential: "".into(),
-            reason: DecisionReason::WouldDeny,
-        },
+        Some(rule) if audit => would_deny(&rule.id),
         _ => Decision::deny(DecisionReason::L7Mismatch),
     }
+}
+
+fn would_deny(rule_id: &str) -> Decision {
+    Decision { allow: true, would_deny: true, rule_id: rule_id.into(), ..Decision::deny(DecisionReason::WouldDeny) }
 }

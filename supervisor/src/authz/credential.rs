@@ -103,7 +103,7 @@ pub(super) fn may_send(policy: &Policy, input: &Input, decision: &Decision) -> b
 fn find_declaration<'p>(policy: &'p Policy, input: &Input, decision: &Decision) -> Option<&'p CredentialEntry> {
     let declaration = policy.data().credentials.get(&*decision.credential)?;
     let host = input.dest_host()?;
-    let (_, workload) = policy.data().find(input.workload())?;
+    let (_, workload) = policy.data().find(input.subject())?;
     let is_own = declaration.tenant == workload.tenant;
     (is_own && declaration.hosts.iter().any(|listed| listed == host)).then_some(declaration)
 }
@@ -116,6 +116,6 @@ fn is_sent_over_tls(policy: &Policy, input: &Input, decision: &Decision) -> bool
     }
 
     let Some((host, port)) = input.host().zip(input.dest_port()) else { return false };
-    let target = policy.egress_target(input.workload(), &decision.rule_id, host, port);
+    let target = policy.egress_target(input.subject(), &decision.rule_id, host, port);
     matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, .. }))
 }

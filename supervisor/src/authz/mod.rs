@@ -56,7 +56,7 @@ impl Permit {
     fn new(policy: &Arc<Policy>, input: Arc<Input>, decision: Decision, credential: Option<Arc<Credential>>) -> Self {
         let destination = input.host().zip(input.dest_port());
         let target =
-            destination.and_then(|(host, port)| policy.egress_target(input.workload(), &decision.rule_id, host, port));
+            destination.and_then(|(host, port)| policy.egress_target(input.subject(), &decision.rule_id, host, port));
         let external_ca = match target {
             Some(EgressTarget::External { ca: Some(name), .. }) => policy.external_cas().get(name).cloned(),
             _ => None,
@@ -68,7 +68,7 @@ impl Permit {
         });
 
         let app_credentials = match input.host().zip(target) {
-            Some((host, _)) if policy.denies_app_credentials(input.workload(), host) => AppCredentials::Deny,
+            Some((host, _)) if policy.denies_app_credentials(input.subject(), host) => AppCredentials::Deny,
             Some((_, target)) => target.app_credentials(),
             None => AppCredentials::Allow,
         };
@@ -178,7 +178,7 @@ impl Permit {
     /// Returns the ping grant, if an ICMP rule granted this permit.
     pub(crate) fn ping(&self) -> Option<PingGrant> {
         let kind = self.input.icmp()?;
-        let rate_per_s = self.policy()?.icmp_rate(self.input.workload(), &self.decision.rule_id, kind)?;
+        let rate_per_s = self.policy()?.icmp_rate(self.input.subject(), &self.decision.rule_id, kind)?;
         Some(PingGrant { address: self.input.dest_host()?.parse().ok()?, rate_per_s })
     }
 }
@@ -345,7 +345,7 @@ impl Decider {
     /// hits the cache.
     fn reevaluate(&self, policy: &Policy, input: &Arc<Input>) -> Decision {
         // All endpoints of a workload get the same decisions, so the workload serves as the cache key.
-        let endpoint = input.workload();
+        let endpoint = input.subject();
         if let Some((_, cached)) = self.cache.borrow_mut().get(endpoint, input) {
             return cached;
         }
@@ -420,6 +420,7 @@ fn to_reason(reason: DecisionReason) -> Reason {
         DecisionReason::Connect => Reason::Connect,
         DecisionReason::WouldDeny => Reason::WouldDeny,
         DecisionReason::NoGrant => Reason::NoGrant,
+        DecisionReason::Ceiling => Reason::Ceiling,
         DecisionReason::L7Mismatch => Reason::L7Mismatch,
         DecisionReason::EscapedSlash => Reason::EscapedSlash,
         DecisionReason::EscapedPercent => Reason::EscapedPercent,

@@ -8,12 +8,14 @@
 //! `2130706433` are rejected because some parsers treat them as addresses and others as names.
 
 mod authority;
+mod kind;
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 pub use authority::{Authority, parse_port};
+pub use kind::{HOST_SERVICE_SUFFIX, HostKind};
 use serde::{Serialize, Serializer};
 use thiserror::Error;
 

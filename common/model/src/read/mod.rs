@@ -7,20 +7,28 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use nova_daemon::report::Report;
+use nova_proto::ids::TenantId;
 
 use self::deserialize::deserialize;
 use crate::spec::{Checker, MAX_POLICIES, Segment, SpecError, Validator, check_label};
 use crate::workload::{parse_trust_domain, parse_workload_id};
 use crate::yaml::{Node, Position, Reader, Value};
-use crate::{MAX_ENDPOINTS, Table};
+use crate::{MAX_ENDPOINTS, Table, TenantSettings};
 
 pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
-    let Some(map) = reader.map(root, "the file", &["trust_domain", "endpoints", "socket_policies"]) else { return };
+    let keys = ["trust_domain", "endpoints", "socket_policies", "tenants"];
+    let Some(map) = reader.map(root, "the file", &keys) else { return };
     let remedy = "use a name like prod.example";
     let domain =
         map.get("trust_domain").map(|node| reader.parse_with(node, "trust_domain", remedy, parse_trust_domain));
     if let Some(Some(domain)) = &domain {
         table.trust_domain.clone_from(domain);
+    }
+
+    if let Some(node) = map.get("tenants") {
+        // Without their ceilings, the workloads could reach more.
+        let Some(tenants) = read_tenants(reader, node) else { return };
+        table.tenants = tenants;
     }
 
     let mut validator = Validator::new(&table.trust_domain);
@@ -53,6 +61,19 @@ pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
         }
         reader.report.append(row_report);
     }
+}
+
+fn read_tenants(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, TenantSettings>> {
+    let mut tenants = BTreeMap::new();
+    for (name, position, settings) in reader.any_map(node, "tenants")?.iter() {
+        if let Err(error) = TenantId::new(name) {
+            reader.fail(position, error.to_string(), "use the name of a tenant");
+            return None;
+        }
+        tenants.insert(name.to_owned(), TenantSettings::read(reader, settings));
+    }
+
+    Some(tenants)
 }
 
 fn subject(row: &Node) -> String {

@@ -334,5 +334,5 @@ fn port_table(variants: &[Arc<Variant>]) -> Table {
         endpoints.push(row);
     }
 
-    Table { trust_domain: String::new(), endpoints }
+    Table::new("", endpoints)
 }

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_policy::rules::{Destination, PeerTenant, Rule, Source};
+use nova_policy::rules::{Destination, PeerTenant, PortPattern, Rule, Source};
 use nova_proto::ids::{PortName, TenantId, WorkloadId, WorkloadKey};
 
-use crate::pods::{Variant, Workloads};
+use crate::pods::{PodPort, Variant, Workloads};
 
 /// A view of the pods that the sides of rules select.
 pub(crate) struct Selector<'a>(pub(crate) &'a Workloads);
@@ -30,7 +30,7 @@ impl<'a> Selector<'a> {
     pub(crate) fn resolve_ports(&self, rule: &Rule) -> Vec<Rule> {
         let ports = self.callee_ports(rule);
         let names: BTreeSet<_> = ports.iter().filter_map(|(_, name)| PortName::new(name.as_str()).ok()).collect();
-        if names.is_empty() {
+        if names.is_empty() || rule.to.workload_port() == Some(&PortPattern::Any) {
             return vec![rule.clone()];
         }
 
@@ -41,7 +41,7 @@ impl<'a> Selector<'a> {
             let mut copy =
                 Rule { excluded_ports: others.map(|key| (key.clone(), name.clone())).collect(), ..rule.clone() };
             if let Destination::Workload { port, .. } | Destination::Labels { port, .. } = &mut copy.to {
-                *port = name;
+                *port = PortPattern::Name(name);
             }
             copies.push(copy);
         }
@@ -51,7 +51,7 @@ impl<'a> Selector<'a> {
 
     /// Returns a ServiceAccount of the rule's own namespace that its labels select, although not all its pods have them.
     pub(super) fn shared_account(&self, rule: &Rule) -> Option<&'a WorkloadId> {
-        let sides = [(rule.caller_tenant(), from(rule)), (rule.callee_tenant(), to(rule).map(|(side, _)| side))];
+        let sides = [(rule.caller_tenant(), from(rule)), (rule.callee_tenant(), to(rule))];
         for (tenant, side) in sides {
             let Some(side @ Side::Labels(_)) = side else { continue };
             if *tenant != rule.tenant {
@@ -84,16 +84,31 @@ impl<'a> Selector<'a> {
 
     /// Returns the selected workloads with their endpoint ports, except for those that the gate holds.
     fn callee_ports(&self, rule: &Rule) -> BTreeSet<(WorkloadKey, String)> {
-        let Some((_, name)) = to(rule) else { return BTreeSet::new() };
-        let ports = self.callees(rule).flat_map(|variant| {
-            let ports = variant.ports.iter().filter(|port| port.aliases().any(|alias| alias == name.as_str()));
-            ports.map(|port| (variant.workload().key(), port.endpoint_name()))
-        });
-        ports.filter(|(key, _)| !rule.excluded_ports.contains(&(key.clone(), name.clone()))).collect()
+        self.selected_ports(rule).into_iter().map(|(key, port)| (key, port.endpoint_name())).collect()
+    }
+
+    /// Returns the numbers of the ports that `rule` selects.
+    pub(super) fn port_numbers(&self, rule: &Rule) -> Vec<u16> {
+        self.selected_ports(rule).into_iter().map(|(_, port)| port.number).collect()
+    }
+
+    fn selected_ports(&self, rule: &Rule) -> Vec<(WorkloadKey, &'a PodPort)> {
+        let name = rule.to.workload_port().and_then(PortPattern::name);
+        let has_name = |port: &&PodPort| name.is_none_or(|name| port.aliases().any(|alias| alias == name.as_str()));
+
+        let mut ports = Vec::new();
+        for variant in self.callees(rule) {
+            let key = variant.workload().key();
+            if name.is_none_or(|name| !rule.excluded_ports.contains(&(key.clone(), name.clone()))) {
+                ports.extend(variant.ports.iter().filter(has_name).map(|port| (key.clone(), port)));
+            }
+        }
+
+        ports
     }
 
     pub(super) fn callees(&self, rule: &Rule) -> impl Iterator<Item = &'a Variant> {
-        self.select(rule.callee_tenant(), to(rule).map(|(side, _)| side))
+        self.select(rule.callee_tenant(), to(rule))
     }
 
     fn select(&self, tenant: &TenantId, side: Option<Side<'_>>) -> impl Iterator<Item = &'a Variant> {
@@ -133,14 +148,14 @@ fn from(rule: &Rule) -> Option<Side<'_>> {
     match &rule.from {
         Source::Workload(id) => Some(Side::Name(id)),
         Source::Labels(labels) => Some(Side::Labels(labels)),
-        Source::External { .. } | Source::Range(_) | Source::Token(_) => None,
+        Source::External { .. } | Source::OrdinaryPods(_) | Source::Range(_) | Source::Token(_) => None,
     }
 }
 
-fn to(rule: &Rule) -> Option<(Side<'_>, &PortName)> {
+fn to(rule: &Rule) -> Option<Side<'_>> {
     match &rule.to {
-        Destination::Workload { workload, port } => Some((Side::Name(workload), port)),
-        Destination::Labels { labels, port } => Some((Side::Labels(labels), port)),
+        Destination::Workload { workload, .. } => Some(Side::Name(workload)),
+        Destination::Labels { labels, .. } => Some(Side::Labels(labels)),
         Destination::External { .. } | Destination::Icmp { .. } | Destination::Cidr { .. } => None,
     }
 }

@@ -207,7 +207,7 @@ impl NamespaceState {
             let own = pods.members.iter();
             let own = own.map(|member| Placement { node: Some(member.pod.node.clone()), ..member.variant.row.clone() });
             let rows = own.chain(peers().flat_map(|variants| variants.iter()).map(|variant| variant.row.clone()));
-            let table = Table { trust_domain: settings.trust_domain.clone(), endpoints: rows.collect() };
+            let table = Table::new(&settings.trust_domain, rows.collect());
 
             let affected = self.compiler.update(&rules, Some(&table));
             Arc::new(CompiledRules::new(&self.compiler, &affected, last))

@@ -29,7 +29,7 @@ impl Settings {
         let external_cas = RulesSpec { external_cas, ..RulesSpec::default() };
         let rules = nova_policy::rules::validate("externalCAs", &external_cas)?;
 
-        let table = Table { trust_domain, endpoints: Vec::new() };
+        let table = Table::new(trust_domain, Vec::new());
         let common_data = Compiled::new(&rules, &table).node_data("");
         Ok(Self { trust_domain: table.trust_domain, approvers, engine, external_cas, common_data })
     }

@@ -75,7 +75,7 @@ impl<'a> CallGraph<'a> {
 impl PartSource {
     pub(super) fn compile(self) -> Part {
         let mut problems = Vec::new();
-        let mut table = Table { trust_domain: TRUST_DOMAIN.to_owned(), endpoints: Vec::new() };
+        let mut table = Table::new(TRUST_DOMAIN, Vec::new());
         let peers = self.peers.iter().map(|peer| PodSpec { node: Some(PEER_NODE.to_owned()), ..peer.clone() });
         for pod in peers.chain([self.pod.clone()]) {
             // Rules do not depend on addresses, so the pods are not compared with each other.

@@ -159,7 +159,7 @@ fn read_json<T: serde::de::DeserializeOwned>(path: &Path, expected: &str) -> any
 
 fn read_table(path: Option<&Path>) -> anyhow::Result<Table> {
     let Some(path) = path else {
-        return Ok(Table { trust_domain: DEV_TRUST_DOMAIN.to_owned(), endpoints: Vec::new() });
+        return Ok(Table::new(DEV_TRUST_DOMAIN, Vec::new()));
     };
     let table = nova_model::parse(&path.display().to_string(), &files::read_text(path)?);
     table.map_err(|report| anyhow::anyhow!("invalid workload table:\n{report}"))

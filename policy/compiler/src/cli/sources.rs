@@ -74,7 +74,7 @@ impl SourceArgs {
         let bytes = files::read(&self.workloads)?;
         Ok(match report::decode_utf8(&name, &bytes) {
             Ok(text) => nova_model::parse_all(&name, text, DEV_TRUST_DOMAIN),
-            Err(report) => (Table { trust_domain: DEV_TRUST_DOMAIN.to_owned(), endpoints: Vec::new() }, report),
+            Err(report) => (Table::new(DEV_TRUST_DOMAIN, Vec::new()), report),
         })
     }
 }

@@ -6,12 +6,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_engine::data::{
     CalleePort, DISABLED, DnsSuffix, Egress, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, IngressCidr,
-    IngressPort, NodeData, Peers, PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry, WorkloadEntry,
+    IngressPods, IngressPort, NodeData, OTHER_PODS, Peers, PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry,
+    WorkloadEntry, pod_subject,
 };
+use nova_model::host::Host;
 use nova_model::{Port, Workload};
 use nova_proto::ids::TenantId;
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, Replica};
 use super::groups::Group;
 use super::prepare::PreparedRule;
 use super::resolve::{Resolution, Resolved};
@@ -24,7 +26,7 @@ const FEATURE_VIA: &str = "via";
 pub(super) struct Local<'a, 'n> {
     pub(super) node: &'n str,
     /// The local replicas of each workload, and its groups.
-    pub(super) workloads: Vec<(Vec<&'a Workload>, Vec<usize>)>,
+    pub(super) workloads: Vec<(Vec<&'a Replica>, Vec<usize>)>,
     /// Each rule with the group of local workloads that is one of its sides.
     pub(super) rules: BTreeSet<(usize, usize)>,
 }
@@ -38,7 +40,13 @@ pub(super) fn node_data(
     local: Local<'_, '_>,
 ) -> NodeData {
     let mut data = base_node_data(definitions, &fleet.trust_domain, local.node);
-    data.workloads.extend(local.workloads.iter().filter_map(|(replicas, own)| workload_entry(replicas, own, groups)));
+    for (replicas, own) in &local.workloads {
+        let selectors: Vec<_> = own.iter().map(|index| &groups[*index]).filter(|group| group.is_selector).collect();
+        add_workload(&mut data, replicas, &selectors, fleet.lists_every_pod);
+    }
+
+    let tenants: BTreeSet<_> = data.workloads.values().map(|entry| &entry.tenant).collect();
+    data.tenants = tenants.into_iter().filter_map(|name| Some((name.clone(), fleet.tenant_entry(name)?))).collect();
 
     // Ranks count only the tenant's rules on this node, so that no other rule shifts them.
     let mut ranks: BTreeMap<&TenantId, BTreeMap<usize, u32>> = BTreeMap::new();
@@ -57,7 +65,8 @@ pub(super) fn node_data(
         peer_groups.extend(peers.filter(|group| group.is_selector).map(|group| ((tenant, &group.id), group)));
 
         if let Some(port) = &subject.port {
-            let ingress = data.ingress.entry(subject.id.clone()).or_default().entry(port.name.to_string()).or_default();
+            let ingress =
+                data.ingress.entry(subject.id.clone()).or_default().entry(port.name.as_str().to_owned()).or_default();
             add_ingress(ingress, rule, peers, fleet, &entry);
             continue;
         }
@@ -141,7 +150,12 @@ fn add_egress(
         (Destination::Workload { .. } | Destination::Labels { .. }, group) => {
             for (target, port) in group.into_iter().flat_map(|group| callee_ports(group, fleet)) {
                 let [host, _] = target.names();
-                let aliases: Vec<_> = rule.callee_aliases().into_iter().map(str::to_owned).collect();
+                let mut aliases: Vec<_> = rule.callee_aliases().into_iter().map(str::to_owned).collect();
+                // A node compares the dialed name with the ceilings, and an alias hides the callee's tenant.
+                if exceeds_ceiling(fleet, &rule.tenant, &host, port.port) {
+                    aliases.clear();
+                }
+
                 for name in aliases.iter().chain([&host]) {
                     add_exact(name, port.port);
                 }
@@ -162,6 +176,7 @@ fn add_egress(
         (Destination::External { host, port, .. }, _) => {
             match host {
                 HostPattern::Exact(host) => add_exact(host.as_str(), *port),
+                host if host.is_any() => add_rule(egress.public.entry(*port).or_default(), entry),
                 HostPattern::Suffix(suffix) => {
                     egress.suffix.push(SuffixEntry { suffix: suffix.clone(), port: *port, rules: rules() });
                 }
@@ -177,6 +192,12 @@ fn add_egress(
     }
 
     targets
+}
+
+fn exceeds_ceiling(fleet: &Fleet, caller: &TenantId, host: &str, port: u16) -> bool {
+    let Some(settings) = fleet.tenants.get(caller.as_str()) else { return false };
+    let Ok(host) = Host::parse(host) else { return true };
+    !settings.ceilings.iter().all(|ceiling| ceiling.permits(caller.as_str(), &host, Some(port)))
 }
 
 fn external_target(rule: &Rule) -> Option<EgressTarget> {
@@ -214,6 +235,9 @@ fn add_ingress(ingress: &mut IngressPort, rule: &Rule, callers: Option<&Group>, 
         }
         Source::External { ca, name } => {
             add_external_peer(ingress.external.entry(ca.clone()).or_default(), name, entry)
+        }
+        Source::OrdinaryPods(selector) => {
+            ingress.pods.push(IngressPods { selector: selector.clone(), rules: vec![entry.clone()] });
         }
         Source::Token(issuer) => add_rule(ingress.jwt.entry(issuer.clone()).or_default(), entry),
         Source::Range(cidr) => ingress.cidr.push(IngressCidr { cidr: *cidr, rules: vec![entry.clone()] }),
@@ -255,24 +279,43 @@ fn rule_entry(rule: &Rule, resolved: &Resolved, rank: u32) -> RuleEntry {
     entry
 }
 
-/// Returns the key and the entry of a workload, given its local replicas and the indices of its groups.
-fn workload_entry(replicas: &[&Workload], own: &[usize], groups: &[Group]) -> Option<(String, WorkloadEntry)> {
-    let workload = replicas.first()?;
-    let selectors = own.iter().map(|index| &groups[*index]).filter(|group| group.is_selector);
+/// Adds a workload with the `selectors` that match all of its local `replicas`, and its pods if their labels matter.
+fn add_workload(data: &mut NodeData, replicas: &[&Replica], selectors: &[&Group], lists_every_pod: bool) {
+    let Some(Replica { workload, .. }) = replicas.first() else { return };
+    let key = workload.key().to_string();
+    let selects_all = |group: &Group| replicas.iter().all(|replica| group.selects(&replica.workload));
+
+    if selectors.iter().any(|group| group.has_labels() && (lists_every_pod || !selects_all(group))) {
+        let mut add_pod = |uid: &str, mut entry: WorkloadEntry| {
+            entry.groups.push(key.clone());
+            data.pods.insert(pod_subject(&key, uid), entry);
+        };
+
+        for Replica { workload, pod_uid, .. } in replicas {
+            add_pod(pod_uid.as_str(), workload_entry(workload, selectors, |group| group.selects(workload)));
+        }
+        if lists_every_pod {
+            add_pod(OTHER_PODS, workload_entry(workload, selectors, |group| !group.has_labels()));
+        }
+    }
 
     // Sorted, so that the order of the rows does not decide between replicas that differ.
-    let ports = replicas.iter().flat_map(|replica| &replica.ports);
+    let ports = replicas.iter().flat_map(|replica| &replica.workload.ports);
     let ports: BTreeSet<_> = ports.map(|port| (port.name.to_string(), port.port, port.mode, port.protocol)).collect();
-    let entry = WorkloadEntry {
+    let ports = ports.into_iter().map(|(name, port, mode, protocol)| (name, PortEntry { port, mode, protocol }));
+
+    let entry = WorkloadEntry { ports: ports.collect(), ..workload_entry(workload, selectors, selects_all) };
+    data.workloads.insert(key, entry);
+}
+
+fn workload_entry(workload: &Workload, selectors: &[&Group], applies: impl Fn(&Group) -> bool) -> WorkloadEntry {
+    let groups: BTreeSet<_> = selectors.iter().filter(|group| applies(group)).map(|group| group.id.clone()).collect();
+    WorkloadEntry {
         tenant: workload.tenant.to_string(),
         spiffe_id: workload.spiffe_id.clone(),
-        groups: selectors.map(|group| group.id.clone()).collect::<BTreeSet<_>>().into_iter().collect(),
-        ports: ports
-            .into_iter()
-            .map(|(name, port, mode, protocol)| (name, PortEntry { port, mode, protocol }))
-            .collect(),
-    };
-    Some((workload.key().to_string(), entry))
+        groups: groups.into_iter().collect(),
+        ports: BTreeMap::new(),
+    }
 }
 
 /// Sorts each list by key and merges entries with equal keys. Rules under one key stay in rank order.
@@ -282,6 +325,7 @@ fn sort(data: &mut NodeData) {
     }
     for port in data.ingress.values_mut().flat_map(|ports| ports.values_mut()) {
         merge(&mut port.cidr, |entry| entry.cidr, |entry| &mut entry.rules);
+        merge(&mut port.pods, |entry| entry.selector.clone(), |entry| &mut entry.rules);
         for peers in port.external.values_mut() {
             merge(&mut peers.prefix, |entry| entry.prefix.clone(), |entry| &mut entry.rules);
             merge(&mut peers.dns_suffix, |entry| entry.suffix.clone(), |entry| &mut entry.rules);

@@ -1,13 +1,19 @@
 //! Indexes the workload table by workload, label and node.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 
-use nova_model::{Port, Table, Workload};
+use nova_engine::data::TenantEntry;
+use nova_model::{Port, Protocol, Table, TenantSettings, Workload};
+use nova_proto::ids::PodUid;
 
 /// The workloads of a table, identified by their index in the order of tenant and name.
 #[derive(Default)]
 pub(super) struct Fleet {
     pub(super) trust_domain: String,
+    pub(super) tenants: BTreeMap<String, TenantSettings>,
+    /// See [`Table::lists_every_pod`].
+    pub(super) lists_every_pod: bool,
     /// The rows of each workload. None of the lists is empty.
     replicas: Vec<Vec<Replica>>,
     /// Workloads by [`label_key`].
@@ -16,8 +22,10 @@ pub(super) struct Fleet {
     by_node: BTreeMap<Option<String>, Vec<(usize, usize)>>,
 }
 
-struct Replica {
-    workload: Workload,
+#[derive(PartialEq)]
+pub(super) struct Replica {
+    pub(super) workload: Workload,
+    pub(super) pod_uid: PodUid,
     node: Option<String>,
 }
 
@@ -27,14 +35,18 @@ impl Fleet {
         for row in &table.endpoints {
             let workload = &row.endpoint.workload;
             let replicas = rows.entry(key(workload)).or_insert_with(|| Vec::with_capacity(1));
-            replicas.push(Replica { workload: workload.clone(), node: row.node.clone() });
+            replicas.push(Replica {
+                workload: workload.clone(),
+                pod_uid: row.endpoint.pod_uid.clone(),
+                node: row.node.clone(),
+            });
         }
         let replicas: Vec<_> = rows.into_values().collect();
 
         let mut by_label = HashMap::<_, Vec<_>>::new();
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
         for (index, rows) in replicas.iter().enumerate() {
-            for (row, Replica { workload, node }) in rows.iter().enumerate() {
+            for (row, Replica { workload, node, .. }) in rows.iter().enumerate() {
                 by_node.entry(node.clone()).or_default().push((index, row));
                 for (name, value) in &workload.labels {
                     by_label.entry(label_key(workload.tenant.as_str(), name, value)).or_default().push(index);
@@ -45,7 +57,14 @@ impl Fleet {
         for members in by_label.values_mut() {
             members.dedup();
         }
-        Self { trust_domain: table.trust_domain.clone(), replicas, by_label, by_node }
+        Self {
+            trust_domain: table.trust_domain.clone(),
+            tenants: table.tenants.clone(),
+            lists_every_pod: table.lists_every_pod,
+            replicas,
+            by_label,
+            by_node,
+        }
     }
 
     /// Returns one replica, for the attributes that all of them share: tenant, name and SPIFFE ID.
@@ -73,20 +92,53 @@ impl Fleet {
 
     /// Returns the workloads of `tenant` of which one replica has all of `labels`.
     pub(super) fn select(&self, tenant: &str, labels: &BTreeMap<String, String>) -> Vec<usize> {
-        let has_labels =
-            |replica: &Workload| labels.iter().all(|(name, value)| replica.labels.get(name) == Some(value));
+        if labels.is_empty() {
+            return self.in_tenant(tenant).collect();
+        }
+
         // Start from the rarest label and filter by the others.
         let keys = labels.iter().map(|(name, value)| label_key(tenant, name, value));
         let candidates = keys.map(|key| self.by_label.get(&key).map_or(&[][..], Vec::as_slice));
         let rarest = candidates.min_by_key(|workloads| workloads.len()).unwrap_or_default();
-        rarest.iter().copied().filter(|index| self.replicas(*index).any(has_labels)).collect()
+        rarest
+            .iter()
+            .copied()
+            .filter(|index| self.replicas(*index).any(|replica| has_labels(replica, labels)))
+            .collect()
     }
 
     /// Returns the names of the workloads of `tenant`.
     pub(super) fn names<'a>(&'a self, tenant: &str) -> impl Iterator<Item = &'a str> {
-        let first = self.replicas.partition_point(|rows| rows[0].workload.tenant.as_str() < tenant);
-        let keys = self.replicas[first..].iter().map(|rows| key(&rows[0].workload));
-        keys.take_while(move |(own, _)| *own == tenant).map(|(_, name)| name)
+        self.in_tenant(tenant).map(|index| self.workload(index).id.as_str())
+    }
+
+    pub(super) fn in_tenant(&self, tenant: &str) -> Range<usize> {
+        let start = self.replicas.partition_point(|rows| rows[0].workload.tenant.as_str() < tenant);
+        let end = self.replicas.partition_point(|rows| rows[0].workload.tenant.as_str() <= tenant);
+        start..end
+    }
+
+    /// Returns what the tenant's nodes need to know about its settings, if it has any.
+    pub(super) fn tenant_entry(&self, tenant: &str) -> Option<TenantEntry> {
+        let settings = self.tenants.get(tenant).filter(|settings| **settings != TenantSettings::default())?;
+        let mut entry =
+            TenantEntry { audit: settings.audit, ceilings: settings.ceilings.clone(), ..Default::default() };
+        if !settings.audit {
+            return Some(entry);
+        }
+
+        for replica in self.in_tenant(tenant).flat_map(|index| self.replicas(index)) {
+            for port in &replica.ports {
+                let ports = entry.ports.entry(replica.id.to_string()).or_default();
+                let protocol = ports.entry(port.port).or_insert(port.protocol);
+                // Only an opaque stream suits replicas that disagree.
+                if *protocol != port.protocol {
+                    *protocol = Protocol::Tcp;
+                }
+            }
+        }
+
+        Some(entry)
     }
 
     pub(super) fn nodes(&self) -> impl Iterator<Item = &str> {
@@ -94,8 +146,8 @@ impl Fleet {
     }
 
     /// Returns the replicas on `node`, by workload.
-    pub(super) fn on_node(&self, node: &str) -> BTreeMap<usize, Vec<&Workload>> {
-        let mut local: BTreeMap<usize, Vec<&Workload>> = BTreeMap::new();
+    pub(super) fn on_node(&self, node: &str) -> BTreeMap<usize, Vec<&Replica>> {
+        let mut local: BTreeMap<usize, Vec<&Replica>> = BTreeMap::new();
         for (index, replica) in self.rows(None).chain(self.rows(Some(node))) {
             local.entry(index).or_default().push(replica);
         }
@@ -124,10 +176,14 @@ impl Fleet {
         variants
     }
 
-    fn rows<'a>(&'a self, node: Option<&str>) -> impl Iterator<Item = (usize, &'a Workload)> {
+    fn rows<'a>(&'a self, node: Option<&str>) -> impl Iterator<Item = (usize, &'a Replica)> {
         let rows = self.by_node.get(&node.map(str::to_owned)).into_iter().flatten();
-        rows.map(|&(index, row)| (index, &self.replicas[index][row].workload))
+        rows.map(|&(index, row)| (index, &self.replicas[index][row]))
     }
+}
+
+pub(super) fn has_labels(replica: &Workload, labels: &BTreeMap<String, String>) -> bool {
+    labels.iter().all(|(name, value)| replica.labels.get(name) == Some(value))
 }
 
 fn key(workload: &Workload) -> (&str, &str) {

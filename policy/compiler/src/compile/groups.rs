@@ -7,8 +7,9 @@ use nova_daemon::report::DiagnosticCode;
 use nova_model::{Port, Protocol, Workload};
 use nova_proto::ids::{PortName, TenantId, WorkloadId, WorkloadKey};
 
-use super::fleet::Fleet;
-use crate::rules::{Destination, Incompatibility, Rule, Source, caller_kind, incompatibility};
+use super::any_port::MAX_COPIES;
+use super::fleet::{Fleet, has_labels};
+use crate::rules::{Destination, Incompatibility, PortPattern, Rule, Source, caller_kind, incompatibility};
 
 /// Maximum number of mismatches reported for one side of a rule.
 const MAX_MISMATCHES: usize = 8;
@@ -38,7 +39,7 @@ pub(super) struct Mismatch {
 
 /// Selects the ports to which a rule applies.
 pub(super) struct PortFilter {
-    pub(super) name: PortName,
+    pub(super) name: PortPattern,
     rule: Arc<Rule>,
     /// Whether the rule only keeps its pairs out of audit mode. A `grpc` rule then also selects `http` ports, and
     /// `port_numbers` does not apply.
@@ -65,7 +66,7 @@ impl Groups {
         let selector = match &rule.from {
             Source::Workload(name) => Selector::Name(name.clone()),
             Source::Labels(labels) => Selector::Labels(labels.clone()),
-            Source::External { .. } | Source::Range(_) | Source::Token(_) => return None,
+            Source::External { .. } | Source::OrdinaryPods(_) | Source::Range(_) | Source::Token(_) => return None,
         };
         Some(self.resolve(fleet, rule.caller_tenant(), selector, None))
     }
@@ -133,6 +134,19 @@ impl Groups {
 }
 
 impl Group {
+    /// Returns whether the labels of a member's pod decide if the group applies to it.
+    pub(super) fn has_labels(&self) -> bool {
+        matches!(&self.selector, Selector::Labels(labels) if !labels.is_empty())
+    }
+
+    /// Returns whether the group applies to this replica of a member.
+    pub(super) fn selects(&self, replica: &Workload) -> bool {
+        match &self.selector {
+            Selector::Name(_) => true,
+            Selector::Labels(labels) => has_labels(replica, labels),
+        }
+    }
+
     fn fill(&mut self, fleet: &Fleet) {
         self.mismatches.clear();
 
@@ -164,6 +178,10 @@ impl Group {
                 self.mismatches.extend(filter.mismatch(fleet, index));
             }
         }
+
+        if filter.is_optional() && !self.members.is_empty() {
+            self.mismatches.clear();
+        }
     }
 }
 
@@ -176,6 +194,11 @@ impl PortFilter {
     /// Returns whether the callers' TLS is terminated.
     pub(super) fn intercepts(&self) -> bool {
         self.rule.intercept && !self.is_audit_guard
+    }
+
+    /// Returns whether a selected workload may lack the port.
+    fn is_optional(&self) -> bool {
+        matches!(self.name, PortPattern::IfDeclared(_))
     }
 
     fn incompatibility(&self, port: &Port) -> Option<Incompatibility> {
@@ -196,7 +219,7 @@ impl PortFilter {
 
     fn excludes(&self, workload: &Workload) -> bool {
         let excluded = &self.rule.excluded_ports;
-        !excluded.is_empty() && excluded.contains(&(workload.key(), self.name.clone()))
+        !excluded.is_empty() && self.name.name().is_some_and(|name| excluded.contains(&(workload.key(), name.clone())))
     }
 
     /// Describes everything that the filter depends on, so that rules with equal definitions can share a group.
@@ -211,13 +234,21 @@ impl PortFilter {
         let intercept = if self.intercepts() { ",intercept" } else { "" };
         let own = if rule.excluded_ports.is_empty() { String::new() } else { format!(",{}", rule.object_id()) };
         let numbers = self.numbers().map(|numbers| format!(",{numbers:?}")).unwrap_or_default();
-        format!("{}({:?},{block}{intercept}{numbers}{own})", self.name, caller_kind(rule))
+        let optional = if self.is_optional() { ",optional" } else { "" };
+        format!("{}({:?},{block}{intercept}{numbers}{optional}{own})", self.name.as_str(), caller_kind(rule))
     }
 
     /// Returns a mismatch if the workload lacks the port, or if the rule is invalid for one replica's port.
     fn mismatch(&self, fleet: &Fleet, index: usize) -> Option<Mismatch> {
         let id = &fleet.workload(index).id;
         let name = self.name.as_str();
+        if self.name == PortPattern::Any {
+            let message = format!("to: port \"*\" matches no port of {id}");
+            let remedy =
+                format!("declare a port that suits the rule, and keep such rules below {MAX_COPIES} ports in all");
+            return Some(Mismatch { code: None, message, remedy });
+        }
+
         if let Some(number) = self.unlisted_number(fleet, index) {
             let message = format!("port {name} of {id} has the number {number}, which is not in port_numbers");
             let remedy = "add the number, or approve the held change that adds it".to_owned();
@@ -255,9 +286,7 @@ impl Selector {
 
     fn no_match(&self, fleet: &Fleet, tenant: &str) -> (String, String) {
         let (message, remedy) = match self {
-            Self::Labels(labels) if labels.is_empty() => {
-                ("an empty selector covers the whole tenant", "name at least one label")
-            }
+            Self::Labels(labels) if labels.is_empty() => ("\"*\" matches no workload", "check that some are running"),
             Self::Labels(_) => ("no workload has these labels", "check the labels of the endpoints"),
             Self::Name(name) => {
                 let remedy = match fleet.names(tenant).take(8).collect::<Vec<_>>().join(", ") {

@@ -12,7 +12,9 @@
 //! for all rules, in one pass over integers.
 
 mod affected;
+mod any_port;
 mod budget;
+mod ceiling;
 mod conflicts;
 mod emit;
 mod fleet;
@@ -23,6 +25,7 @@ mod resolve;
 mod samples;
 
 pub use affected::AffectedNodes;
+pub use ceiling::{Excess, excess};
 pub use samples::{sample_vectors, test_vectors};
 
 pub use crate::rules::SourceText;
@@ -79,6 +82,12 @@ impl Compiled {
         if let Some(previous) = &previous_fleet {
             affected.is_all = previous.trust_domain != self.fleet.trust_domain;
             affected.add_nodes(previous.changed_nodes(&self.fleet));
+
+            for tenant in previous.tenants.keys().chain(self.fleet.tenants.keys()) {
+                if previous.tenant_entry(tenant) != self.fleet.tenant_entry(tenant) {
+                    affected.add_workloads(&self.fleet, &Vec::from_iter(self.fleet.in_tenant(tenant)));
+                }
+            }
 
             changed_groups = self.groups.refill(previous, &self.fleet);
             for members in changed_groups.values() {
@@ -142,7 +151,7 @@ impl Compiled {
         self.definitions.credentials.clone_from(credentials);
         self.definitions.revoked_profiles.clone_from(revoked_profiles);
 
-        self.rules.update(rules, &mut self.groups, &self.fleet);
+        self.rules.update(&any_port::expand(rules, &self.fleet), &mut self.groups, &self.fleet);
         let resolution = Resolution::new(&self.rules, &mut self.groups, &self.fleet);
 
         self.rules_by_group.resize_with(self.groups.all.len(), Vec::new);
@@ -171,12 +180,13 @@ impl Compiled {
                 let Some(filter) = &self.groups.all[*group].port else { return true };
                 replicas
                     .iter()
-                    .filter_map(|replica| replica.port(filter.name.as_str()))
+                    .filter_map(|replica| replica.workload.port(filter.name.as_str()))
                     .all(|port| filter.accepts(port))
             };
 
             let mut groups = self.groups.containing(index).to_vec();
             groups.retain(|group| !self.rules_by_group[*group].is_empty() && is_valid(group));
+            groups.retain(|group| replicas.iter().any(|replica| self.groups.all[*group].selects(&replica.workload)));
             used.extend(groups.iter().copied());
             local.workloads.push((replicas, groups));
         }

@@ -11,7 +11,7 @@ use super::conflicts::Conflicts;
 use super::fleet::Fleet;
 use super::groups::{Groups, Mismatch};
 use super::prepare::{PreparedRule, PreparedRules};
-use crate::rules::{PeerPattern, Rule, Source, is_foreign_uri};
+use crate::rules::{PeerPattern, PortPattern, Rule, Source, is_foreign_uri};
 
 /// A rule with the groups that it connects. A group is `None` if that side is not a workload.
 #[derive(Clone, Copy)]
@@ -60,8 +60,10 @@ impl Resolution {
             // Omitting an enforcing rule would let an audit-mode rule of the same pair allow every request.
             let guards_audit =
                 audited.contains(&charge.tenant) && !(prepared.has_audit && rule.entry.credential.is_empty());
-            let skips_ports = has_mismatch && (rule.grpc || rule.port_numbers.is_some());
-            if guards_audit && skips_ports && callees.is_some() {
+            let is_optional = || matches!(rule.to.workload_port(), Some(PortPattern::IfDeclared(_)));
+            let skips_ports =
+                guards_audit && (has_mismatch || is_optional()) && (rule.grpc || rule.port_numbers.is_some());
+            if skips_ports && callees.is_some() {
                 let callees = groups.callees(fleet, rule, true);
                 resolution.emit(prepared, Resolved { callees, is_disabled: true, ..resolved }, groups, &mut budget);
             }

@@ -115,7 +115,7 @@ fn affordable_vectors(data: &NodeData, first: Option<Input>, rest: impl Iterator
         let matching = match_cost(&input, &candidates);
         if scan + matching <= MAX_VECTOR_COST && matching <= remaining {
             remaining -= matching;
-            vectors.insert(index, TestVector { want: reference::decide(&candidates, &input), input });
+            vectors.insert(index, TestVector { want: reference::decide(data, &input), input });
         }
     }
 
@@ -134,14 +134,15 @@ fn match_cost(input: &Input, candidates: &[&RuleEntry]) -> usize {
 /// Estimates the cost of finding the candidates. The Rego looks up every group of the peer in every table.
 fn scan_cost(data: &NodeData, input: &Input) -> usize {
     let groups = count_peer_groups(data, input).unwrap_or_default();
-    let egress = data.egress_tables(input.workload()).flat_map(Egress::tables).map(|(table, _)| {
+    let egress = data.egress_tables(input.subject()).flat_map(Egress::tables).map(|(table, _)| {
         let scanned_names = if input.is_lookup() { table.exact.len() } else { 0 };
         table.suffix.len() + table.cidr.len() + table.icmp.len() + scanned_names
     });
 
     let ingress = reference::port_tables(data, input).map(|port| {
         let external: usize = port.external.values().map(|peers| peers.prefix.len() + peers.dns_suffix.len()).sum();
-        port.cidr.len() + port.jwt.values().flatten().count() + external
+        let selectors: usize = port.pods.iter().map(|entry| 1 + entry.selector.labels.len()).sum();
+        port.cidr.len() + selectors + port.jwt.values().flatten().count() + external
     });
 
     let table_cost = |entries| 2 * (RULE_COST + entries) + groups;
@@ -180,7 +181,7 @@ struct Callee<'d> {
 impl<'d> Members<'d> {
     fn new(data: &'d NodeData) -> Self {
         let mut members = Self::default();
-        for (key, entry) in &data.workloads {
+        for (key, entry) in data.pods.iter().chain(&data.workloads) {
             members.local.extend(entry.groups.iter().chain([key]).map(|subject| (subject, (&**key, &*entry.tenant))));
         }
 
@@ -221,6 +222,12 @@ fn add_egress_cases<'d>(source: &str, egress: &'d Egress, cases: &mut Cases<'d>)
         // The bare domain is not covered by its own wildcard.
         if let Ok(host) = Host::parse(&entry.suffix[1..]) {
             cases.add_input("bare domain", Input::egress_connect(source, &host, entry.port));
+        }
+    }
+
+    for (port, rules) in &egress.public {
+        if let Ok(host) = Host::parse("any-public-host.example") {
+            cases.add_pair("public host", Input::egress_connect(source, &host, *port), rules);
         }
     }
 
@@ -335,6 +342,10 @@ fn add_ingress_cases<'d>(
     for entry in &port.cidr {
         let input = Input::ingress_connect(target, name, &Peer::Anonymous, entry.cidr.addr());
         cases.add_pair("source range", input, &entry.rules);
+    }
+
+    for entry in &port.pods {
+        cases.add_pair("ordinary pod", connect(&Peer::Pod(entry.selector.clone().into())), &entry.rules);
     }
 
     for rules in port.jwt.values() {

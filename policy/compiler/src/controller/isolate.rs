@@ -60,7 +60,10 @@ fn select_tenants(data: &NodeData, is_selected: impl Fn(&str) -> bool) -> NodeDa
         entry.groups.clear();
     }
 
-    let selected = data.workloads.iter().filter(|(_, entry)| is_selected(&entry.tenant));
+    let mut pods = data.pods.clone();
+    pods.retain(|_, entry| is_selected(&entry.tenant));
+
+    let selected = data.workloads.iter().chain(&data.pods).filter(|(_, entry)| is_selected(&entry.tenant));
     let subjects: BTreeSet<_> = selected.flat_map(|(key, entry)| entry.groups.iter().chain([key])).collect();
     let credentials = data.credentials.iter().filter(|(_, entry)| is_selected(&entry.tenant));
     NodeData {
@@ -72,6 +75,8 @@ fn select_tenants(data: &NodeData, is_selected: impl Fn(&str) -> bool) -> NodeDa
         ingress: select(&data.ingress, subjects.iter().copied()),
         targets: select(&data.targets, subjects.iter().copied()),
         workloads,
+        pods,
+        tenants: select(&data.tenants, data.tenants.keys().filter(|tenant| is_selected(tenant))),
         peers: select(&data.peers, data.peers.keys().filter(|tenant| is_selected(tenant))),
         external_cas: data.external_cas.clone(),
         revoked_profiles: data.revoked_profiles.clone(),

@@ -22,7 +22,7 @@ pub(super) fn restore_rows(text: &str, valid: &Table, last: &str) -> Option<(Tab
     let endpoints = Node { position, value: Value::List(rows.collect()) };
 
     let mut members = Vec::new();
-    for key in ["trust_domain", "socket_policies"] {
+    for key in ["trust_domain", "socket_policies", "tenants"] {
         if let Some(setting) = member(&root, key) {
             members.push((key.to_owned(), position, setting.clone()));
         }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::grant::Grant;
 use super::scope;
-use crate::rules::{Destination, MAX_PORT_NUMBERS, Proposal, Rule};
+use crate::rules::{Destination, MAX_PORT_NUMBERS, PortPattern, Proposal, Rule};
 
 /// The replicas that have each port name, with the port's number.
 type PortsByName<'a> = HashMap<&'a str, Vec<(&'a Workload, u16)>>;
@@ -28,7 +28,7 @@ pub(super) fn pin(
     let ports = index_ports(table);
 
     for rule in &mut proposal.rules.rules {
-        let (Destination::Workload { port, .. } | Destination::Labels { port, .. }) = &rule.to else { continue };
+        let Some(port) = rule.to.workload_port().and_then(PortPattern::name) else { continue };
         if rule.port_numbers.is_some() || *rule.callee_tenant() != rule.tenant || has_fixed_number(port) {
             continue;
         }

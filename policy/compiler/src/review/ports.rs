@@ -14,7 +14,7 @@ use super::grant::{Grant, rules_of};
 use super::held::{Accepted, Held};
 use super::risk::{Risk, RiskKind, join};
 use super::scope;
-use crate::rules::{Destination, PeerTenant, Rule, incompatibility};
+use crate::rules::{CallerKind, Destination, PeerTenant, Rule, caller_kind, incompatibility};
 
 /// Maximum number of remembered ports of absent workloads. Beyond it, only those that a rule names are kept. A selector
 /// also admits any new workload, so forgetting the others allows nothing more.
@@ -121,7 +121,8 @@ fn target(rule: &Rule) -> Option<(&str, &str, Option<&str>)> {
         Destination::Labels { port, .. } => (port, None),
         Destination::External { .. } | Destination::Cidr { .. } | Destination::Icmp { .. } => return None,
     };
-    Some((rule.tenant.as_str(), port.as_str(), workload))
+    // A rule for any port admits new ports of any kind, so no change widens it.
+    Some((rule.tenant.as_str(), port.name()?.as_str(), workload))
 }
 
 fn table_ports<'a>(table: &'a Table, targeted: &BTreeSet<(&str, &str)>) -> BTreeMap<String, TablePort<'a>> {
@@ -155,6 +156,7 @@ fn selecting_rules(port: &TablePort<'_>, by_port: &RulesByPort<'_>, in_force: &[
 
 fn risk(rule: &Rule, before: &PortKinds, after: &PortKinds) -> Option<Risk> {
     let applies = |(mode, protocol): &&(Mode, Protocol)| incompatibility(rule, *mode, *protocol).is_none();
+    let is_plaintext = |mode: &Mode| caller_kind(rule) == CallerKind::Cidr && *mode != Mode::Tls;
     let effect = after.iter().filter(applies).find_map(|(mode, protocol)| {
         let mut old = before.iter().filter(applies).peekable();
         if old.peek().is_none() {
@@ -162,7 +164,7 @@ fn risk(rule: &Rule, before: &PortKinds, after: &PortKinds) -> Option<Risk> {
         } else if *protocol == Protocol::Tcp && old.clone().all(|(_, old)| *old != Protocol::Tcp) {
             Some("allows opaque bytes")
         } else {
-            (*mode == Mode::Tcp && old.all(|(old, _)| *old != Mode::Tcp)).then_some("allows plaintext")
+            (is_plaintext(mode) && !old.any(|(old, _)| is_plaintext(old))).then_some("allows plaintext")
         }
     })?;
     Some(Risk::new(RiskKind::PortChanged, format!("rule {} {effect}", rule.entry.id)))

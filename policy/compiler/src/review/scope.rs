@@ -9,7 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use nova_engine::condition::TokenEntry;
 
-use crate::rules::{Destination, HostPattern, PeerPattern, Rule, Source, UriPattern};
+use crate::rules::{Destination, HostPattern, PeerPattern, PortPattern, Rule, Source, UriPattern};
 
 type Labels = BTreeMap<String, String>;
 
@@ -44,6 +44,8 @@ fn has_same_tenants(left: &Rule, right: &Rule) -> bool {
 pub(super) fn source_covers(own: &Source, other: &Source) -> bool {
     match (own, other) {
         (Source::Labels(own), Source::Labels(other)) => selects(own, other),
+        (Source::Labels(own), Source::Workload(_)) => own.is_empty(),
+        (Source::OrdinaryPods(own), Source::OrdinaryPods(other)) => own.selects(other),
         (Source::Range(own), Source::Range(other)) => own.contains(other),
         (Source::External { ca, name }, Source::External { ca: other_ca, name: other }) => {
             ca == other_ca && peer_covers(name, other)
@@ -84,11 +86,15 @@ pub(super) fn token_covers(own: &Rule, other: &Rule) -> bool {
 
 fn sources_overlap(left: &Source, right: &Source) -> bool {
     use PeerPattern::{CommonName, Uri};
-    use Source::{External, Labels, Range, Token, Workload};
+    use Source::{External, Labels, OrdinaryPods, Range, Token, Workload};
 
     match (left, right) {
         (Labels(left), Labels(right)) => are_compatible(left, right),
         (Labels(_), Workload(_)) | (Workload(_), Labels(_)) | (Range(_), Token(_)) | (Token(_), Range(_)) => true,
+        (OrdinaryPods(left), OrdinaryPods(right)) => {
+            left.namespace == right.namespace && are_compatible(&left.labels, &right.labels)
+        }
+        (OrdinaryPods(_), Range(_) | Token(_)) | (Range(_) | Token(_), OrdinaryPods(_)) => true,
         // A certificate has one SPIFFE ID and one common name, but any number of DNS names.
         (External { ca, name }, External { ca: other_ca, name: other })
             if !matches!((name, other), (Uri(_), Uri(_)) | (CommonName(_), CommonName(_))) =>
@@ -100,9 +106,15 @@ fn sources_overlap(left: &Source, right: &Source) -> bool {
 }
 
 fn destination_covers(own: &Destination, other: &Destination) -> bool {
-    use Destination::{Cidr, External, Icmp, Labels};
+    use Destination::{Cidr, External, Icmp, Labels, Workload};
     match (own, other) {
-        (Labels { labels, port }, Labels { labels: inner, port: other }) => port == other && selects(labels, inner),
+        (Labels { labels, port }, Labels { labels: inner, port: other }) => {
+            port_covers(port, other) && selects(labels, inner)
+        }
+        (Labels { labels, port }, Workload { port: other, .. }) => port_covers(port, other) && labels.is_empty(),
+        (Workload { workload, port }, Workload { workload: inner, port: other }) => {
+            port_covers(port, other) && workload == inner
+        }
         (External { host, port, udp, .. }, External { host: inner, port: other_port, udp: other_udp, .. }) => {
             (port, udp) == (other_port, other_udp) && host_covers(host, inner)
         }
@@ -118,13 +130,21 @@ fn destinations_overlap(left: &Destination, right: &Destination) -> bool {
     use Destination::{Labels, Workload};
     match (left, right) {
         (Labels { labels, port }, Labels { labels: more, port: other }) => {
-            port == other && are_compatible(labels, more)
+            ports_overlap(port, other) && are_compatible(labels, more)
         }
         (Labels { port, .. }, Workload { port: other, .. }) | (Workload { port, .. }, Labels { port: other, .. }) => {
-            port == other
+            ports_overlap(port, other)
         }
         _ => destination_covers(left, right) || destination_covers(right, left),
     }
+}
+
+fn port_covers(own: &PortPattern, other: &PortPattern) -> bool {
+    *own == PortPattern::Any || own.name() == other.name()
+}
+
+fn ports_overlap(left: &PortPattern, right: &PortPattern) -> bool {
+    port_covers(left, right) || port_covers(right, left)
 }
 
 /// Returns whether `labels` has every label of `selector`.
@@ -148,6 +168,8 @@ fn peer_covers(own: &PeerPattern, other: &PeerPattern) -> bool {
 
 fn host_covers(own: &HostPattern, other: &HostPattern) -> bool {
     match (own, other) {
+        // A named host can be more than public: a Service, or an intranet host behind a parent proxy.
+        _ if own.is_any() => other.is_any(),
         (HostPattern::Suffix(suffix), HostPattern::Exact(host)) => host.as_str().ends_with(suffix),
         (HostPattern::Suffix(suffix), HostPattern::Suffix(inner)) => inner.ends_with(suffix),
         (HostPattern::Exact(_), _) => own == other,
@@ -257,7 +279,7 @@ fn requirements<'r>(rule: &'r Rule) -> [Vec<Requirement<'r>>; 2] {
     let from = match &rule.from {
         Source::Workload(id) => vec![("workload name", id.as_str())],
         Source::Labels(labels) => of_labels(labels),
-        Source::External { .. } | Source::Range(_) | Source::Token(_) => Vec::new(),
+        Source::External { .. } | Source::OrdinaryPods(_) | Source::Range(_) | Source::Token(_) => Vec::new(),
     };
 
     let to = match &rule.to {

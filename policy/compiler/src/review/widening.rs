@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use super::grant::Grant;
 use super::risk::{Risk, RiskKind, Risks, join};
 use super::scope;
-use crate::rules::{Destination, HostPattern, PeerPattern, PeerTenant, Rule, Source, UriPattern};
+use crate::rules::{Destination, HostPattern, PeerPattern, PeerTenant, PortPattern, Rule, Source, UriPattern};
 
 /// Read-only methods. All others, including unknown ones, count as writes.
 const READ_METHODS: [&str; 3] = ["GET", "HEAD", "OPTIONS"];
@@ -61,6 +61,8 @@ fn pair_risks(rule: &Rule, related: &[&Grant]) -> Vec<Risk> {
     let callers = |pattern: String| Some(Risk::new(RiskKind::WiderPeer, format!("admits {pattern}")));
     let from = match &rule.from {
         Source::Range(cidr) => range(cidr),
+        Source::OrdinaryPods(selector) => callers(format!("the ordinary pods {selector}")),
+        Source::Labels(labels) if labels.is_empty() => callers(format!("every workload of {}", rule.caller_tenant())),
         Source::External { name: PeerPattern::Uri(UriPattern::Prefix(prefix)), .. } => callers(format!("{prefix}*")),
         Source::External { name: PeerPattern::Dns(HostPattern::Suffix(suffix)), .. } => callers(format!("*{suffix}")),
         Source::Workload(_) | Source::Labels(_) | Source::External { .. } | Source::Token(_) => None,
@@ -68,6 +70,12 @@ fn pair_risks(rule: &Rule, related: &[&Grant]) -> Vec<Risk> {
 
     let to = match &rule.to {
         Destination::Cidr { cidr, .. } | Destination::Icmp { cidr } => range(cidr),
+        Destination::External { host, .. } if host.is_any() => {
+            Some(Risk::new(RiskKind::WildcardHost, "allows any public host"))
+        }
+        to if to.workload_port() == Some(&PortPattern::Any) => {
+            Some(Risk::new(RiskKind::PortChanged, "allows any declared port, including future ones"))
+        }
         Destination::External { host: HostPattern::Suffix(suffix), .. } => {
             Some(Risk::new(RiskKind::WildcardHost, format!("allows *{suffix}")))
         }

@@ -13,7 +13,7 @@ pub enum CallerKind {
     Workload,
     /// `external_ca` with a name, with or without `cidr`.
     External,
-    /// `cidr` alone.
+    /// `cidr` alone, or `ordinary_pods`. Both are identified by their address.
     Cidr,
     /// `jwt`, with or without `cidr`.
     Token,
@@ -32,22 +32,23 @@ pub struct PortSupport {
     pub blocks: &'static [&'static str],
 }
 
-const BY_CERTIFICATE: &[CallerKind] = &[CallerKind::Workload, CallerKind::External];
+const BY_CERTIFICATE_OR_CIDR: &[CallerKind] = &[CallerKind::Workload, CallerKind::External, CallerKind::Cidr];
+const BY_SVID_OR_CIDR: &[CallerKind] = &[CallerKind::Workload, CallerKind::Cidr];
 const BY_CIDR_OR_TOKEN: &[CallerKind] = &[CallerKind::Cidr, CallerKind::Token];
 const BY_CIDR: &[CallerKind] = &[CallerKind::Cidr];
 
 /// Every supported combination. Anything not listed is rejected.
 pub const PORT_SUPPORT: [PortSupport; 9] = [
-    PortSupport { mode: Mode::Mtls, protocol: Protocol::Http, from: BY_CERTIFICATE, blocks: &["http"] },
-    PortSupport { mode: Mode::Mtls, protocol: Protocol::Grpc, from: BY_CERTIFICATE, blocks: &["http", "grpc"] },
-    PortSupport { mode: Mode::Mtls, protocol: Protocol::Tcp, from: BY_CERTIFICATE, blocks: &[] },
+    PortSupport { mode: Mode::Mtls, protocol: Protocol::Http, from: BY_CERTIFICATE_OR_CIDR, blocks: &["http"] },
+    PortSupport { mode: Mode::Mtls, protocol: Protocol::Grpc, from: BY_CERTIFICATE_OR_CIDR, blocks: &["http", "grpc"] },
+    PortSupport { mode: Mode::Mtls, protocol: Protocol::Tcp, from: BY_CERTIFICATE_OR_CIDR, blocks: &[] },
     PortSupport { mode: Mode::Tls, protocol: Protocol::Http, from: BY_CIDR_OR_TOKEN, blocks: &["http"] },
     PortSupport { mode: Mode::Tls, protocol: Protocol::Grpc, from: BY_CIDR_OR_TOKEN, blocks: &["http", "grpc"] },
     // Tokens are carried in requests, which are not parsed on a TCP port.
     PortSupport { mode: Mode::Tls, protocol: Protocol::Tcp, from: BY_CIDR, blocks: &[] },
-    PortSupport { mode: Mode::Tcp, protocol: Protocol::Http, from: BY_CIDR, blocks: &["http"] },
-    PortSupport { mode: Mode::Tcp, protocol: Protocol::Grpc, from: BY_CIDR, blocks: &["http", "grpc"] },
-    PortSupport { mode: Mode::Tcp, protocol: Protocol::Tcp, from: BY_CIDR, blocks: &[] },
+    PortSupport { mode: Mode::Tcp, protocol: Protocol::Http, from: BY_SVID_OR_CIDR, blocks: &["http"] },
+    PortSupport { mode: Mode::Tcp, protocol: Protocol::Grpc, from: BY_SVID_OR_CIDR, blocks: &["http", "grpc"] },
+    PortSupport { mode: Mode::Tcp, protocol: Protocol::Tcp, from: BY_SVID_OR_CIDR, blocks: &[] },
 ];
 
 pub(crate) fn caller_kind(rule: &Rule) -> CallerKind {
@@ -55,7 +56,7 @@ pub(crate) fn caller_kind(rule: &Rule) -> CallerKind {
         Source::Workload(_) | Source::Labels(_) => CallerKind::Workload,
         Source::External { .. } => CallerKind::External,
         Source::Token(_) => CallerKind::Token,
-        Source::Range(_) => CallerKind::Cidr,
+        Source::Range(_) | Source::OrdinaryPods(_) => CallerKind::Cidr,
     }
 }
 
@@ -77,13 +78,9 @@ pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Op
             _ => DiagnosticCode::PortMode,
         };
         let (message, remedy) = match (caller, mode) {
-            (CallerKind::Workload | CallerKind::External, _) => (
+            (CallerKind::Workload | CallerKind::External | CallerKind::Cidr, _) => (
                 "does not request a client certificate, so it cannot identify its caller",
                 "set the port's mode to mtls, or use a cidr in `from`",
-            ),
-            (CallerKind::Cidr, _) => (
-                "is mtls: a cidr alone would admit any valid certificate",
-                "add a workload or an external_ca to the cidr, or set the port's mode to tls or tcp",
             ),
             (CallerKind::Token, Mode::Mtls) => {
                 ("is mtls: its callers are identified by certificate, not by token", "set the port's mode to tls")

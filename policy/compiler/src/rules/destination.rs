@@ -1,21 +1,24 @@
 //! Parses the `to` side of a rule.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use nova_daemon::report::DiagnosticCode;
+use nova_model::host::{HOST_SERVICE_SUFFIX, Host};
+use nova_model::is_plain_name;
 use nova_model::yaml::{Map, Node, Reader};
 use nova_proto::ids::PortName;
 
 use super::names::{parse_alias, parse_host_pattern, read_ca_name, read_name};
-use super::source::read_workload_id;
-use super::{Destination, MAX_ALIASES, MAX_PORT_NUMBERS};
+use super::source::{is_any, read_selector, read_workload_id};
+use super::{Destination, HostPattern, MAX_ALIASES, MAX_PORT_NUMBERS, PortPattern};
 
 /// Valid keys of `to`.
-pub(super) const KEYS: [&str; 12] = [
+pub(super) const KEYS: [&str; 13] = [
     "workload",
     "labels",
     "tenant",
     "external",
+    "host_service",
     "cidr",
     "protocol",
     "port",
@@ -51,21 +54,36 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> 
         reader.fail(node.position, "protocol only applies to an external host or a cidr", remedy);
     }
 
-    match (map.get("workload"), map.get("labels"), map.get("external"), map.get("cidr")) {
-        (Some(node), None, None, None) => {
+    match ["workload", "labels", "external", "host_service", "cidr"].map(|key| map.get(key)) {
+        [Some(node), None, None, None, None] if is_any(node) => {
+            let port = match read_port_pattern(reader, &map)? {
+                PortPattern::Name(name) => PortPattern::IfDeclared(name),
+                other => other,
+            };
+            Some(Destination::Labels { labels: BTreeMap::new(), port })
+        }
+        [Some(node), None, None, None, None] => {
             let workload = read_workload_id(reader, node);
-            let port = read_port_name(reader, &map);
+            let port = read_port_pattern(reader, &map);
             Some(Destination::Workload { workload: workload?, port: port? })
         }
-        (None, Some(node), None, None) => {
-            let labels = nova_model::read_labels(reader, node);
-            let port = read_port_name(reader, &map);
+        [None, Some(node), None, None, None] => {
+            let labels = read_selector(reader, node);
+            let port = read_port_pattern(reader, &map);
             Some(Destination::Labels { labels: labels?, port: port? })
         }
-        (None, None, Some(node), None) => read_external(reader, &map, node),
-        (None, None, None, Some(node)) => read_cidr(reader, &map, node),
+        [None, None, Some(node), None, None] => {
+            let host = read_host_pattern(reader, &map, node);
+            read_external(reader, &map, host)
+        }
+        [None, None, None, Some(node), None] => {
+            let remedy = "use the name that the node's operator has given it";
+            let host = reader.parse_with(node, "host_service", remedy, parse_host_service);
+            read_external(reader, &map, host)
+        }
+        [None, None, None, None, Some(node)] => read_cidr(reader, &map, node),
         _ => {
-            let remedy = "specify one of workload, labels, external, cidr";
+            let remedy = "specify one of workload, labels, external, host_service, cidr";
             reader.fail_with(DiagnosticCode::PeerKind, map.position, "to must have exactly one kind", remedy);
             None
         }
@@ -77,6 +95,8 @@ pub(super) fn read_port_numbers(reader: &mut Reader<'_>, node: &Node, to: &Desti
     let list = reader.any_map(node, "to")?.get("port_numbers")?;
     if !matches!(to, Destination::Workload { .. } | Destination::Labels { .. }) {
         reader.fail(list.position, "port_numbers only applies to a workload", "remove it");
+    } else if to.workload_port() == Some(&PortPattern::Any) {
+        reader.fail(list.position, "port_numbers only applies to a named port", "remove it, or name the port");
     }
 
     let items = reader.list(list, "port_numbers", MAX_PORT_NUMBERS);
@@ -105,9 +125,29 @@ pub(super) fn reject_for_udp(reader: &mut Reader<'_>, map: &Map<'_>, keys: &[&st
     result
 }
 
-fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Destination> {
-    let remedy = "use a DNS name, or *. followed by a name with at least two labels; use `cidr` for addresses";
-    let host = reader.parse_with(node, "external", remedy, parse_host_pattern);
+fn read_host_pattern(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<HostPattern> {
+    if !is_any(node) {
+        let remedy = "use a DNS name, or *. followed by a name with at least two labels; use `cidr` for addresses, and \
+                      \"*\" for any public host";
+        return reader.parse_with(node, "external", remedy, parse_host_pattern);
+    }
+
+    for key in ["ca", "addresses"] {
+        if let Some(node) = map.get(key) {
+            reader.fail(node.position, format!("{key} does not apply to any public host"), "name the host");
+        }
+    }
+    Some(HostPattern::Suffix(String::new()))
+}
+
+fn parse_host_service(name: &str) -> Result<HostPattern, &'static str> {
+    match Host::parse(&format!("{name}{HOST_SERVICE_SUFFIX}")) {
+        Ok(host) if is_plain_name(name) => Ok(HostPattern::Exact(host)),
+        _ => Err("expected a DNS label"),
+    }
+}
+
+fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, host: Option<HostPattern>) -> Option<Destination> {
     let port = read_port_number(reader, map);
 
     let udp = match map.get("protocol") {
@@ -154,13 +194,17 @@ fn read_cidr(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Dest
     Some(Destination::Icmp { cidr: cidr? })
 }
 
-fn read_port_name(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<PortName> {
+fn read_port_pattern(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<PortPattern> {
     let node = reader.require(map, "port", "https")?;
+    if is_any(node) {
+        return Some(PortPattern::Any);
+    }
+
     reader.parse_with(node, "port", "use the port name that the endpoint declares", |text| {
         if text.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err("workload ports are named, not numbered".to_owned());
         }
-        PortName::new(text).map_err(|error| error.to_string())
+        PortName::new(text).map(PortPattern::Name).map_err(|error| error.to_string())
     })
 }
 

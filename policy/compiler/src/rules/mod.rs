@@ -32,12 +32,15 @@ use ipnet::IpNet;
 use nova_daemon::report::{Diagnostic, Report};
 use nova_engine::condition::{Block, RuleEntry};
 use nova_engine::data::{AppCredentials, CredentialEntry, UpstreamTls};
-use nova_model::host::Host;
+use nova_engine::input::OrdinaryPod;
+use nova_model::host::{Host, HostKind};
 use nova_model::yaml::Position;
 use nova_proto::ids::{PortName, SpiffeId, TenantId, WorkloadId, WorkloadKey};
 
 use crate::spec::RulesSpec;
 
+/// The value of `workload`, `port` or `external` that matches any.
+pub const ANY: &str = "*";
 /// Maximum number of rules in one file.
 pub const MAX_RULES: usize = 100_000;
 /// Maximum size of the certificates of one external CA in bytes, far above any real CA list.
@@ -142,7 +145,7 @@ pub enum PeerTenant {
 pub enum Source {
     /// A single workload.
     Workload(WorkloadId),
-    /// Every workload in the tenant that has all of these labels.
+    /// Every pod in the tenant that has all of these labels, of which `workload: "*"` has none.
     Labels(BTreeMap<String, String>),
     /// Clients with a certificate from an external CA.
     External {
@@ -151,7 +154,9 @@ pub enum Source {
         /// The certificate name to match.
         name: PeerPattern,
     },
-    /// Any client in this address range. Only valid on ports without client certificates.
+    /// The pods outside nova that this selector matches.
+    OrdinaryPods(OrdinaryPod),
+    /// Any client without a certificate in this address range.
     Range(IpNet),
     /// Any client that presents a matching token from this issuer. Only valid on ports without client certificates.
     Token(String),
@@ -176,16 +181,16 @@ pub enum Destination {
         /// ID of the callee.
         workload: WorkloadId,
         /// Name of a port that the callee declares.
-        port: PortName,
+        port: PortPattern,
     },
-    /// A port of every workload in the tenant that has all of these labels.
+    /// A port of every pod in the tenant that has all of these labels.
     Labels {
         /// The label selector.
         labels: BTreeMap<String, String>,
         /// Name of the port on each selected workload.
-        port: PortName,
+        port: PortPattern,
     },
-    /// An external host.
+    /// An external host, or a host service under its name in `.host.internal`.
     External {
         /// Exact name or suffix.
         host: HostPattern,
@@ -221,6 +226,45 @@ impl Destination {
     pub fn is_udp(&self) -> bool {
         matches!(self, Self::External { udp: true, .. } | Self::Cidr { udp: true, .. })
     }
+
+    /// Returns the port, if the destination is one or more workloads.
+    pub fn workload_port(&self) -> Option<&PortPattern> {
+        match self {
+            Self::Workload { port, .. } | Self::Labels { port, .. } => Some(port),
+            Self::External { .. } | Self::Cidr { .. } | Self::Icmp { .. } => None,
+        }
+    }
+
+    fn is_host_service(&self) -> bool {
+        let Self::External { host: HostPattern::Exact(host), .. } = self else { return false };
+        matches!(host.kind(), HostKind::HostService(_))
+    }
+}
+
+/// The ports of a workload that a rule applies to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PortPattern {
+    /// The port with this name, which each callee must declare.
+    Name(PortName),
+    /// The port with this name, of those callees that declare one that suits the rule.
+    IfDeclared(PortName),
+    /// Every declared port that suits the rule.
+    Any,
+}
+
+impl PortPattern {
+    /// Returns the name, unless the pattern matches any.
+    pub fn name(&self) -> Option<&PortName> {
+        match self {
+            Self::Name(name) | Self::IfDeclared(name) => Some(name),
+            Self::Any => None,
+        }
+    }
+
+    /// Returns the name, or `*`.
+    pub fn as_str(&self) -> &str {
+        self.name().map_or(ANY, PortName::as_str)
+    }
 }
 
 /// An exact host name or a wildcard.
@@ -228,8 +272,15 @@ impl Destination {
 pub enum HostPattern {
     /// Matches this name only.
     Exact(Host),
-    /// Matches every name with this suffix, which starts with a dot.
+    /// Matches every name with this suffix, which starts with a dot. An empty one stands for any public host.
     Suffix(String),
+}
+
+impl HostPattern {
+    /// Returns whether the pattern stands for any public host.
+    pub fn is_any(&self) -> bool {
+        matches!(self, Self::Suffix(suffix) if suffix.is_empty())
+    }
 }
 
 /// A pattern for SPIFFE IDs issued by an external CA.

@@ -1,6 +1,6 @@
 //! Parses names, host patterns and CA certificates.
 
-use nova_model::host::{Host, HostError};
+use nova_model::host::{HOST_SERVICE_SUFFIX, Host, HostError};
 use nova_model::is_plain_name;
 use nova_model::yaml::{Node, Reader};
 use rustls_pki_types::CertificateDer;
@@ -39,6 +39,8 @@ pub(super) enum HostPatternError {
     SpecialName,
     #[error("names under .nova are workloads: use `workload`")]
     WorkloadName,
+    #[error("names under {HOST_SERVICE_SUFFIX} are host services: use `host_service`")]
+    HostService,
     #[error("a single-label name is a workload's short name")]
     SingleLabel,
     #[error("a wildcard would expose the credential to unlisted hosts")]
@@ -101,6 +103,9 @@ pub(super) fn parse_host_pattern(text: &str) -> Result<HostPattern, HostPatternE
     }
     if host.as_str() == "nova" || host.as_str().ends_with(".nova") {
         return Err(HostPatternError::WorkloadName);
+    }
+    if format!(".{host}").ends_with(HOST_SERVICE_SUFFIX) {
+        return Err(HostPatternError::HostService);
     }
     if !host.as_str().contains('.') {
         return Err(HostPatternError::SingleLabel);

@@ -73,7 +73,11 @@ fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Opti
 
 /// Reads `tls`. Returns the upstream TLS mode and whether the app's own TLS is intercepted.
 pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http: bool) -> (UpstreamTls, bool) {
-    let default = if http { UpstreamTls::Originate } else { UpstreamTls::Passthrough };
+    let default = match http {
+        true if to.is_host_service() => UpstreamTls::None,
+        true => UpstreamTls::Originate,
+        false => UpstreamTls::Passthrough,
+    };
     let Some(node) = map.get("tls") else { return (default, false) };
 
     let choices = [
@@ -86,7 +90,11 @@ pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination,
     let Some((tls, intercept)) = reader.choice(node, "tls", &choices) else { return (default, false) };
     let external = matches!(to, Destination::External { .. });
     let workload = matches!(to, Destination::Workload { .. } | Destination::Labels { .. });
-    if intercept && !(external || workload) {
+    if to.is_host_service() {
+        reader.fail(node.position, "tls does not apply to a host service", "remove it");
+    } else if intercept && matches!(to, Destination::External { host, .. } if host.is_any()) {
+        reader.fail(node.position, "tls: intercept does not apply to any public host", "name the host or its domain");
+    } else if intercept && !(external || workload) {
         reader.fail(node.position, "tls: intercept needs a host or a workload as destination", "remove it");
     } else if intercept && !http {
         let remedy = "add http with methods and paths, or use tls: passthrough";

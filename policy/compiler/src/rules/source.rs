@@ -1,15 +1,18 @@
 //! Parses the `from` side of a rule.
 
+use std::collections::BTreeMap;
+
 use nova_daemon::report::DiagnosticCode;
 use nova_engine::condition::{Block, RuleEntry};
-use nova_model::yaml::{Map, Node, Reader};
-use nova_proto::ids::{SpiffeId, WorkloadId};
+use nova_engine::input::OrdinaryPod;
+use nova_model::yaml::{Map, Node, Reader, Value};
+use nova_proto::ids::{SpiffeId, TenantId, WorkloadId};
 
 use super::names::{parse_host_pattern, read_ca_name};
-use super::{PeerPattern, Source, UriPattern};
+use super::{ANY, PeerPattern, Source, UriPattern};
 
 /// Valid keys of `from`, in addition to those that conditions define.
-const KEYS: [&str; 7] = ["workload", "labels", "tenant", "external_ca", "uri", "dns", "cn"];
+const KEYS: [&str; 8] = ["workload", "labels", "tenant", "ordinary_pods", "external_ca", "uri", "dns", "cn"];
 
 /// Returns the caller, and stores any further conditions on it in `rule`. Returns `None` if any part is invalid.
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Option<Source> {
@@ -24,16 +27,18 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -
     }
 
     Block::From.read(reader, &map, rule)?;
-    match (map.get("workload"), map.get("labels"), map.get("external_ca"), &rule.jwt) {
-        (Some(node), None, None, None) => read_workload_id(reader, node).map(Source::Workload),
-        (None, Some(node), None, None) => nova_model::read_labels(reader, node).map(Source::Labels),
-        (None, None, Some(node), None) => read_external(reader, &map, node),
-        (None, None, None, Some(token)) => Some(Source::Token(token.issuer.clone())),
+    match (map.get("workload"), map.get("labels"), map.get("ordinary_pods"), map.get("external_ca"), &rule.jwt) {
+        (Some(node), None, None, None, None) if is_any(node) => Some(Source::Labels(BTreeMap::new())),
+        (Some(node), None, None, None, None) => read_workload_id(reader, node).map(Source::Workload),
+        (None, Some(node), None, None, None) => read_selector(reader, node).map(Source::Labels),
+        (None, None, Some(node), None, None) => read_ordinary_pods(reader, node).map(Source::OrdinaryPods),
+        (None, None, None, Some(node), None) => read_external(reader, &map, node),
+        (None, None, None, None, Some(token)) => Some(Source::Token(token.issuer.clone())),
         // A CIDR on its own identifies the caller instead of being a condition on it.
-        (None, None, None, None) if rule.src.is_some() => rule.src.take().map(Source::Range),
+        (None, None, None, None, None) if rule.src.is_some() => rule.src.take().map(Source::Range),
         _ => {
-            let remedy = "specify one of workload, labels, external_ca, jwt or cidr; a cidr can also be combined with \
-                 any of them";
+            let remedy = "specify one of workload, labels, ordinary_pods, external_ca, jwt or cidr; a cidr can also be \
+                          combined with any of them";
             reader.fail_with(DiagnosticCode::PeerKind, map.position, "from must have exactly one kind", remedy);
             None
         }
@@ -42,6 +47,36 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -
 
 pub(super) fn read_workload_id(reader: &mut Reader<'_>, node: &Node) -> Option<WorkloadId> {
     reader.parse_with(node, "workload", "use the id of a workload", |text| WorkloadId::new(text))
+}
+
+pub(super) fn is_any(node: &Node) -> bool {
+    matches!(&node.value, Value::Scalar { text, .. } if text == ANY)
+}
+
+/// Reads `labels`. An empty selector is rejected, because it is more often a template's accident than intended.
+pub(super) fn read_selector(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, String>> {
+    let labels = nova_model::read_labels(reader, node)?;
+    if labels.is_empty() {
+        reader.fail(node.position, "labels is empty", "name at least one label, or select all with workload: \"*\"");
+        return None;
+    }
+    Some(labels)
+}
+
+fn read_ordinary_pods(reader: &mut Reader<'_>, node: &Node) -> Option<OrdinaryPod> {
+    let map = reader.map(node, "ordinary_pods", &["namespace", "labels"])?;
+    let namespace = reader.require(&map, "namespace", "monitoring")?;
+    let namespace = reader.parse_with(namespace, "namespace", "name one namespace", |text| TenantId::new(text))?;
+
+    let mut labels = BTreeMap::new();
+    if let Some(node) = map.get("labels") {
+        labels = nova_model::read_labels(reader, node)?;
+        if labels.is_empty() {
+            reader.fail(node.position, "labels is empty", "name at least one label, or remove it to select all");
+        }
+    }
+
+    Some(OrdinaryPod { namespace: namespace.to_string(), labels })
 }
 
 fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Source> {

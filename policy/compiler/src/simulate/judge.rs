@@ -105,7 +105,7 @@ fn recorded_decision(record: &Value) -> Result<(Input, bool), Unjudged> {
 }
 
 fn decide(data: &NodeData, input: &Input) -> Decision {
-    reference::decide(&reference::candidates(data, input), input)
+    reference::decide(data, input)
 }
 
 /// Returns whether the other end of the call is named like a workload, but is not in the table.

@@ -296,7 +296,7 @@ proptest! {
         let nodes = [compile(&rules), compile(&expanded)];
         for input in pairs().iter().flat_map(|pair| phase_inputs(pair, method, path)) {
             let [grouped, named] = nodes.each_ref().map(|data| {
-                let decision = reference::decide(&reference::candidates(data, &input), &input);
+                let decision = reference::decide(data, &input);
                 let destination = input.host().zip(input.dest_port());
                 let target = destination.and_then(|(host, port)| data.target(input.workload(), &decision.rule_id, host, port));
                 (decision.reason, target)

@@ -173,17 +173,17 @@ impl RuleEntry {
         self.segs.iter().map(Vec::len).chain(longer)
     }
 
-    /// Returns whether the rule opts in to `ambiguity`.
+    /// Returns whether the rule opts in to `ambiguity`. A rule that matches no paths cannot misread one.
     fn allows_ambiguity(&self, ambiguity: Ambiguity) -> bool {
         match ambiguity {
             Ambiguity::Literal => self.literal_paths,
-            Ambiguity::EscapedSlash => self.encoded_slash,
-            Ambiguity::EscapedPercent => self.encoded_percent,
-            Ambiguity::EmptySegment => self.empty_segments,
+            Ambiguity::EscapedSlash => self.l4 || self.encoded_slash,
+            Ambiguity::EscapedPercent => self.l4 || self.encoded_percent,
+            Ambiguity::EmptySegment => self.l4 || self.empty_segments,
         }
     }
 
-    /// Returns whether the rule allows every ambiguity in `path`. Rules without an `http` block allow none.
+    /// Returns whether the rule allows every ambiguity in `path`.
     fn allows_ambiguities_in(&self, path: &str) -> bool {
         Ambiguity::all_in(path).all(|ambiguity| self.allows_ambiguity(ambiguity))
     }

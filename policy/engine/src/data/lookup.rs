@@ -1,7 +1,7 @@
 //! Finds the tables that apply to a workload.
 //!
 //! Every function takes the workload as `tenant/name`. A bare name, as written by a person, works if only one workload
-//! of the node has it.
+//! of the node has it. A [`pod_subject`] also finds the rules that select only some of the workload's pods.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +11,16 @@ use super::{
     AppCredentials, CalleePort, DISABLED, Egress, EgressTarget, IngressPort, NodeData, Peers, RuleEntry, WorkloadEntry,
 };
 
+/// Stands for the UID of each pod that [`NodeData::pods`] does not list.
+pub const OTHER_PODS: &str = "*";
+
 impl NodeData {
     /// Returns a workload of this node, and its key in the data.
     pub fn find(&self, workload: &str) -> Option<(&str, &WorkloadEntry)> {
+        if let Some((name, pod)) = workload.split_once('@') {
+            return self.find_pod(name, pod).or_else(|| self.find(name));
+        }
+
         let found = if workload.contains('/') {
             self.workloads.get_key_value(workload)?
         } else {
@@ -25,6 +32,17 @@ impl NodeData {
             only
         };
         Some((found.0, found.1))
+    }
+
+    /// Returns the entry and the key of a pod of `tenant/name`, unless it has the same rules as any other.
+    pub fn find_pod(&self, workload: &str, pod_uid: &str) -> Option<(&str, &WorkloadEntry)> {
+        if self.pods.is_empty() {
+            return None;
+        }
+
+        let get = |uid| self.pods.get_key_value(&pod_subject(workload, uid));
+        let (key, entry) = get(pod_uid).or_else(|| get(OTHER_PODS))?;
+        Some((key, entry))
     }
 
     /// Returns `tenant/name` for a workload of this node.
@@ -55,7 +73,7 @@ impl NodeData {
     /// Returns the dial target of a rule of `source` for `host` and `port`.
     pub fn target(&self, source: &str, rule_id: &str, host: &Host, port: u16) -> Option<&EgressTarget> {
         let named = self.subjects(source).filter_map(|subject| self.targets.get(subject)?.get(rule_id));
-        named.flatten().find(|target| target.covers(host, port)).or_else(|| {
+        named.flatten().find(|target| target.is_any_host() || target.covers(host, port)).or_else(|| {
             let mut selected = self.group_targets(source, host.as_str());
             selected.find(|(rule, target)| *rule == rule_id && target.covers(host, port)).map(|(_, target)| target)
         })
@@ -157,4 +175,14 @@ impl NodeData {
 /// Returns the name in `tenant/name`, or a bare name unchanged.
 pub(crate) fn bare_name(workload: &str) -> &str {
     workload.split_once('/').map_or(workload, |(_, name)| name)
+}
+
+/// Returns `tenant/name@POD_UID`, which names one pod of the workload `tenant/name`.
+pub fn pod_subject(workload: &str, pod_uid: &str) -> String {
+    [workload, "@", pod_uid].concat()
+}
+
+/// Returns the workload of a [`pod_subject`], or a workload unchanged.
+pub(crate) fn without_pod(subject: &str) -> &str {
+    subject.split_once('@').map_or(subject, |(workload, _)| workload)
 }

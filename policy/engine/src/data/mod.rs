@@ -9,6 +9,7 @@ mod groups;
 mod lookup;
 mod pairs;
 mod target;
+mod tenant;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,11 +18,14 @@ use serde::{Deserialize, Serialize};
 
 pub use credential::{BodyKind, CredentialEntry, CredentialForm, InjectionPoints};
 pub use groups::{CalleePort, Peers};
-pub(crate) use lookup::bare_name;
+pub use lookup::{OTHER_PODS, pod_subject};
+pub(crate) use lookup::{bare_name, without_pod};
 pub use pairs::{
-    DnsSuffix, Egress, EgressCidr, ExternalPeers, IcmpRange, IngressCidr, IngressPort, PrefixEntry, SuffixEntry,
+    DnsSuffix, Egress, EgressCidr, ExternalPeers, IcmpRange, IngressCidr, IngressPods, IngressPort, PrefixEntry,
+    SuffixEntry,
 };
-pub use target::{AppCredentials, EgressTarget, UpstreamTls};
+pub use target::{ANY_HOST, AppCredentials, EgressTarget, UpstreamTls};
+pub use tenant::{AUDIT_RULE, TenantEntry};
 
 pub use crate::condition::{IcmpEntry, RuleEntry, StringSet, TokenEntry};
 use nova_model::protocol::{Mode, Protocol};
@@ -49,6 +53,12 @@ pub struct NodeData {
     pub targets: BTreeMap<String, BTreeMap<String, Vec<EgressTarget>>>,
     /// The node's workloads by `tenant/name`.
     pub workloads: BTreeMap<String, WorkloadEntry>,
+    /// The pods whose labels decide their groups, by [`pod_subject`]. Their workload is one of those groups.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pods: BTreeMap<String, WorkloadEntry>,
+    /// The node's tenants that are in audit mode or have ceilings.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tenants: BTreeMap<String, TenantEntry>,
     /// The members of the groups that rules select as peers, by the tenant of those rules.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub peers: BTreeMap<String, Peers>,
@@ -84,7 +94,7 @@ impl NodeData {
         // Exhaustive, so that a new table cannot be forgotten.
         #[rustfmt::skip]
         let Self {
-            egress, ingress, targets, workloads, peers, external_cas, credentials, revoked_profiles,
+            egress, ingress, targets, workloads, pods, tenants, peers, external_cas, credentials, revoked_profiles,
             schema: _, node: _, trust_domain: _, only: _,
         } = part;
 
@@ -92,6 +102,8 @@ impl NodeData {
         self.ingress.extend(ingress);
         self.targets.extend(targets);
         self.workloads.extend(workloads);
+        self.pods.extend(pods);
+        self.tenants.extend(tenants);
         self.peers.extend(peers);
         self.external_cas.extend(external_cas);
         self.credentials.extend(credentials);
@@ -101,12 +113,17 @@ impl NodeData {
     /// Restricts the data to one workload's rules and the credentials they reference, for a dedicated supervisor.
     #[must_use]
     pub fn restrict_to(mut self, workload: &str) -> Self {
-        let subjects: BTreeSet<String> = self.subjects(workload).map(str::to_owned).collect();
+        let mut subjects: BTreeSet<String> = self.subjects(workload).map(str::to_owned).collect();
+        self.pods.retain(|key, _| subjects.contains(without_pod(key)));
+        subjects.extend(self.pods.values().flat_map(|pod| &pod.groups).cloned());
+
         self.only = Some(self.full_name(workload).unwrap_or_else(|| workload.to_owned()));
         self.egress.retain(|subject, _| subjects.contains(subject));
         self.ingress.retain(|subject, _| subjects.contains(subject));
         self.targets.retain(|subject, _| subjects.contains(subject));
         self.workloads.retain(|key, _| subjects.contains(key));
+        self.tenants.retain(|tenant, _| self.workloads.values().any(|entry| entry.tenant == *tenant));
+
         let callers = self.ingress.values().flat_map(BTreeMap::values).flat_map(|port| port.groups.keys());
         let groups = self.egress.values().flat_map(|table| table.groups.keys()).chain(callers).collect();
         self.peers.retain(|tenant, _| self.workloads.values().any(|entry| entry.tenant == *tenant));

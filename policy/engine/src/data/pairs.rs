@@ -6,6 +6,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::condition::RuleEntry;
+use crate::input::OrdinaryPod;
 
 /// The egress rules of one workload or group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +21,9 @@ pub struct Egress {
     /// Rules for wildcard hosts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub suffix: Vec<SuffixEntry>,
+    /// Rules for any public host, by port. They apply only to destinations that no other rule of the caller names.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub public: BTreeMap<u16, Vec<RuleEntry>>,
     /// Rules for address ranges. These match only IP literals.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cidr: Vec<EgressCidr>,
@@ -42,7 +46,7 @@ impl Egress {
         let suffix = self.suffix.iter().map(|entry| &entry.rules);
         let cidr = self.cidr.iter().map(|entry| &entry.rules);
         let icmp = self.icmp.iter().map(|entry| &entry.rules);
-        self.exact.values().chain(suffix).chain(cidr).chain(icmp).flatten()
+        self.exact.values().chain(self.public.values()).chain(suffix).chain(cidr).chain(icmp).flatten()
     }
 }
 
@@ -93,9 +97,12 @@ pub struct IngressPort {
     /// Rules for external peers, by CA name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub external: BTreeMap<String, ExternalPeers>,
-    /// Rules by source address range. Only for ports that do not require a client certificate.
+    /// Rules by source address range, for clients without a certificate.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cidr: Vec<IngressCidr>,
+    /// Rules for pods outside nova, which have no certificate either.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pods: Vec<IngressPods>,
     /// Rules by token issuer. Only for ports that do not require a client certificate.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub jwt: BTreeMap<String, Vec<RuleEntry>>,
@@ -148,6 +155,16 @@ pub struct PrefixEntry {
 pub struct IngressCidr {
     /// Range that must contain the caller's address.
     pub cidr: IpNet,
+    /// Rules in rank order.
+    pub rules: Vec<RuleEntry>,
+}
+
+/// The rules for one selector of pods outside nova.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct IngressPods {
+    /// The namespace and the labels that a pod must have.
+    pub selector: OrdinaryPod,
     /// Rules in rank order.
     pub rules: Vec<RuleEntry>,
 }

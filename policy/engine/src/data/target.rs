@@ -6,6 +6,9 @@ use nova_model::protocol::{Mode, Protocol};
 use nova_proto::ids::SpiffeId;
 use serde::{Deserialize, Serialize};
 
+/// The host pattern for any public host.
+pub const ANY_HOST: &str = "*";
+
 /// The destination and connection settings granted by an egress rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
@@ -34,7 +37,7 @@ pub enum EgressTarget {
     },
     /// An external host.
     External {
-        /// An exact host name, or a wildcard starting with `*.`.
+        /// An exact host name, a wildcard starting with `*.`, or [`ANY_HOST`].
         host: String,
         /// Destination port.
         port: u16,
@@ -112,6 +115,11 @@ impl EgressTarget {
         matches!(self, Self::Workload { protocol: Protocol::Tcp, .. })
     }
 
+    /// Returns whether this target stands for any public host.
+    pub fn is_any_host(&self) -> bool {
+        matches!(self, Self::External { host, .. } if host == ANY_HOST)
+    }
+
     /// Returns whether this target is reached over UDP.
     pub fn is_udp(&self) -> bool {
         matches!(self, Self::External { udp: true, .. } | Self::Cidr { udp: true, .. })
@@ -160,14 +168,14 @@ impl EgressTarget {
         port == *own && self.covers_host(host)
     }
 
-    /// Returns whether this target matches `host` on some port.
+    /// Returns whether this target matches `host` on some port. [`ANY_HOST`] names no host, so it matches none.
     pub fn covers_host(&self, host: &Host) -> bool {
         match self {
             Self::Workload { host: name, aliases, .. } => {
                 host.as_str() == name || aliases.iter().any(|alias| alias == host.as_str())
             }
             Self::External { host: name, .. } => match name.strip_prefix('*') {
-                Some(suffix) => host.as_str().ends_with(suffix),
+                Some(suffix) => !suffix.is_empty() && host.as_str().ends_with(suffix),
                 None => host.as_str() == name,
             },
             Self::Cidr { cidr, .. } => host.address().is_some_and(|address| cidr.contains(&address)),

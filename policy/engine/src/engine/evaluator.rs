@@ -25,7 +25,7 @@ impl Evaluator {
     /// Evaluates `input`. An engine failure or invalid result is a denial with [`DecisionReason::EngineError`].
     pub fn decide(&mut self, policy: &Policy, input: &Input) -> Decision {
         // The bundle's Rego expects `tenant/name`, which a hand-written input may shorten to the name.
-        let key = policy.data().find(input.workload()).map(|(key, _)| key).filter(|key| *key != input.workload());
+        let key = policy.data().find(input.subject()).map(|(key, _)| key).filter(|key| *key != input.subject());
         let rekeyed = key.map(|key| input.clone().with_workload(key));
         let result = self.run(policy, |instance| instance.decide(rekeyed.as_ref().unwrap_or(input)));
         let decision = result.and_then(Decision::validate_engine_output);

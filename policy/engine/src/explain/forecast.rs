@@ -84,7 +84,7 @@ fn tls_obstacle(policy: &Policy, input: &Input, record: &Value) -> Option<Obstac
     }
 
     let opaque = input.opaque();
-    let is_opaque = reference::decide(&reference::candidates(policy.data(), &opaque), &opaque).allow;
+    let is_opaque = reference::decide(policy.data(), &opaque).allow;
     if !is_opaque && intercepts(policy, input) {
         return if was_refused { tunnel_obstacle(policy, input) } else { None };
     }
@@ -114,7 +114,7 @@ fn recorded_obstacle<'a>(
     let deny = |hint: String| Some((ForecastVerdict::Deny, reason, hint));
     let unknown = |hint: String| Some((ForecastVerdict::Unknown, reason, hint));
     let destination = input.host().zip(input.dest_port());
-    let target = destination.and_then(|(host, port)| policy.egress_target(input.workload(), rule, host, port));
+    let target = destination.and_then(|(host, port)| policy.egress_target(input.subject(), rule, host, port));
 
     // No rule is selected for a tunnel whose requests are inspected.
     let target = target.or_else(|| targets(policy, input).next());
@@ -125,7 +125,7 @@ fn recorded_obstacle<'a>(
         _ => (&[][..], false),
     };
 
-    let is_exclusive = input.host().is_some_and(|host| policy.denies_app_credentials(input.workload(), host));
+    let is_exclusive = input.host().is_some_and(|host| policy.denies_app_credentials(input.subject(), host));
     let denies_get_body = matches!(target, Some(EgressTarget::External { deny_get_body: true, .. }));
 
     match (reason, detail, recorded_address(record)) {

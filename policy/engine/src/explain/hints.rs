@@ -15,7 +15,7 @@ pub(crate) fn targets<'a>(policy: &'a Policy, input: &'a Input) -> impl Iterator
     let destination = if input.is_udp() { None } else { input.host().zip(input.dest_port()) };
     destination
         .into_iter()
-        .flat_map(|(host, port)| policy.egress_targets(input.workload(), host, port))
+        .flat_map(|(host, port)| policy.egress_targets(input.subject(), host, port))
         .map(|(_, target)| target)
 }
 
@@ -37,7 +37,7 @@ pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry],
         return Vec::new();
     }
 
-    let target_of = |rule: &RuleEntry| policy.egress_target(input.workload(), &rule.id, host, port);
+    let target_of = |rule: &RuleEntry| policy.egress_target(input.subject(), &rule.id, host, port);
     let deciding = candidates.iter().find(|rule| *rule.id == *decision.rule_id);
     let own = deciding.map(|rule| settings(rule, target_of(rule))).unwrap_or_default();
     let mut caveats = Vec::new();

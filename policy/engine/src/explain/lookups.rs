@@ -25,7 +25,7 @@ pub(super) fn collect<'d>(data: &'d NodeData, input: &Input) -> Lookups<'d> {
     let mut lookups = BTreeMap::new();
     match input.direction() {
         Direction::Egress => {
-            for table in data.egress_tables(input.workload()) {
+            for table in data.egress_tables(input.subject()) {
                 add_egress_lookups(data, table, input, &mut lookups);
             }
         }
@@ -64,6 +64,12 @@ fn add_egress_lookups<'d>(data: &NodeData, egress: &'d Egress, input: &Input, lo
             add_lookup(lookups, &entry.rules, input, check(format!("*{}:{}{protocol}", entry.suffix, entry.port), ok));
         }
 
+        for (granted, rules) in &table.public {
+            let expected = format!("a public host that no other rule names, port {granted}{protocol}");
+            let ok = rules.first().is_some_and(|rule| reference::candidates(data, input).contains(&rule));
+            add_lookup(lookups, rules, input, check(expected, ok));
+        }
+
         for entry in &table.cidr {
             let expected = format!("an address in {}, port {}{protocol}", entry.cidr, entry.port);
             let ok = in_range(&entry.cidr) && is_same_port(Some(entry.port));
@@ -87,7 +93,7 @@ fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Look
     let peer = input.peer().unwrap_or_default();
     let ca = input.peer_ca();
     let address = input.src_ip().and_then(|text| text.parse::<IpAddr>().ok());
-    for (name, port) in data.ingress_tables(input.workload()) {
+    for (name, port) in data.ingress_tables(input.subject()) {
         let same_port = Check::new("port", name.as_str(), input.port(), Some(name.as_str()) == input.port());
         let own_ca = Check::new("peer_ca", LOCAL_CA, ca, ca.is_some_and(is_local_ca));
         for (id, rules) in &port.peer {
@@ -96,7 +102,7 @@ fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Look
         }
 
         for (group, rules) in &port.groups {
-            let ok = data.caller_groups(input.workload(), peer).contains(group);
+            let ok = data.caller_groups(input.subject(), peer).contains(group);
             let check = Check::new("peer", group.as_str(), input.peer(), ok);
             add_lookup(lookups, rules, input, vec![same_port.clone(), own_ca.clone(), check]);
         }
@@ -113,6 +119,13 @@ fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Look
         for entry in &port.cidr {
             let in_range = address.is_some_and(|address| entry.cidr.contains(&address));
             let check = Check::new("source_address", entry.cidr.to_string(), input.src_ip(), in_range);
+            add_lookup(lookups, &entry.rules, input, anonymous().chain([check]).collect());
+        }
+
+        for entry in &port.pods {
+            let actual = input.peer_pod().map(ToString::to_string);
+            let ok = input.peer_pod().is_some_and(|pod| entry.selector.selects(pod));
+            let check = Check::new("peer_pod", entry.selector.to_string(), actual.as_deref(), ok);
             add_lookup(lookups, &entry.rules, input, anonymous().chain([check]).collect());
         }
 

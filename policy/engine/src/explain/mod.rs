@@ -64,7 +64,7 @@ pub struct RuleEvaluation {
 pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     let data = policy.data();
     let candidates = reference::candidates(data, input);
-    let decision = reference::decide(&candidates, input);
+    let decision = reference::decide(data, input);
     let mut rules: Vec<RuleEvaluation> =
         lookups::collect(data, input).values().map(|lookups| evaluate_rule(lookups, input)).collect();
     rules.sort_by_key(|rule| (!rule.candidate, rule.rank));
@@ -221,6 +221,10 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
             format!(
                 "a rule for this pair must have an http block with {options}; all others deny {descriptions} in paths"
             )
+        }
+        (Reason::Ceiling, _) => {
+            let name = data.exceeded_ceiling(input).map_or("", |ceiling| &ceiling.name);
+            format!("the ceiling {name} forbids {}, so no rule can allow it", format_destination(input))
         }
         (Reason::BadPath, _) => {
             "the path is not canonical; a rule for an object store needs `literal_paths: true`".to_owned()

@@ -98,6 +98,7 @@ impl Input {
         let others = [
             ("dest_port", self.dest_port().is_some()),
             ("peer_dns", self.0.peer_dns.is_some()),
+            ("peer_pod", self.0.peer_pod.is_some()),
             ("jwt", self.token().is_some()),
         ];
 
@@ -122,7 +123,7 @@ impl Input {
             "dest_port" => egress && !icmp && !self.is_lookup(),
             "protocol" => egress && !icmp && !request,
             "icmp" => egress && !request,
-            "target" | "port" | "src_ip" | "peer" | "peer_ca" => !egress,
+            "target" | "port" | "src_ip" | "peer" | "peer_ca" | "peer_pod" => !egress,
             // Certificate names are only meaningful under the external CA that verified them.
             "peer_dns" | "peer_cn" => !egress && self.peer_ca().is_some_and(|ca| !is_local_ca(ca)),
             "jwt" => !egress && request,

@@ -3,6 +3,7 @@
 //! `explain` and `replay` read and print its JSON form. Audit records use the encoding in the `recorded` module.
 
 mod check;
+mod pod;
 mod recorded;
 mod token;
 
@@ -14,12 +15,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub use check::InputError;
+pub use pod::OrdinaryPod;
 use recorded::CachedHash;
 pub use recorded::{AuditFields, AuditInputError, InputHash, InputPatch};
 pub use token::Token;
 
 use nova_model::host::Host;
 
+use crate::data::without_pod;
 use crate::path::{AlternatePaths, CanonicalPath};
 
 /// The `peer_ca` value for peers verified by the node's own trust bundle. External CAs may not use this name.
@@ -88,7 +91,9 @@ pub enum Peer {
         /// The common name, if the subject has exactly one.
         cn: Option<Arc<str>>,
     },
-    /// No client certificate, because the port does not request one.
+    /// A client without a certificate that has the address of a pod outside nova.
+    Pod(Arc<OrdinaryPod>),
+    /// Any other client without a certificate.
     Anonymous,
 }
 
@@ -117,6 +122,8 @@ struct Fields {
     peer_dns: Option<Arc<[Arc<str>]>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     peer_cn: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peer_pod: Option<Arc<OrdinaryPod>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     src_ip: Option<Arc<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -184,7 +191,7 @@ impl Input {
             Peer::Local(id) => (Some(id), Some(LOCAL_CA.into())),
             Peer::External { ca, id } => (Some(id), Some(Arc::clone(ca))),
             Peer::Named { ca, id, .. } => (id.as_ref(), Some(Arc::clone(ca))),
-            Peer::Anonymous => (None, None),
+            Peer::Pod(_) | Peer::Anonymous => (None, None),
         };
 
         let (peer_dns, peer_cn) = match peer {
@@ -199,6 +206,7 @@ impl Input {
             peer_ca,
             peer_dns,
             peer_cn,
+            peer_pod: if let Peer::Pod(pod) = peer { Some(Arc::clone(pod)) } else { None },
             src_ip: Some(source_ip.to_canonical().to_string().into()),
             ..Fields::empty(Direction::Ingress, Phase::Connect)
         })
@@ -366,6 +374,11 @@ impl Input {
     ///
     /// A supervisor writes it as `tenant/name`. Hand-written inputs may have only the name.
     pub fn workload(&self) -> &str {
+        without_pod(self.subject())
+    }
+
+    /// Returns [`Input::workload`], followed by `@` and the pod's UID if the rules distinguish the workload's pods.
+    pub fn subject(&self) -> &str {
         let workload = match self.0.direction {
             Direction::Egress => self.0.source.as_deref(),
             Direction::Ingress => self.0.target.as_deref(),
@@ -418,10 +431,11 @@ impl Input {
 
     /// Returns the list and object fields as JSON. Most inputs have none.
     pub(crate) fn structured_fields(&self) -> impl Iterator<Item = (&'static str, serde_json::Value)> {
-        let Fields { peer_dns, can, jwt, readings, .. } = &self.0;
+        let Fields { peer_dns, peer_pod, can, jwt, readings, .. } = &self.0;
         // Serializing strings, and lists and maps of them, cannot fail.
         let fields = [
             ("peer_dns", peer_dns.as_ref().map(|names| json!(names))),
+            ("peer_pod", peer_pod.as_ref().map(|pod| json!(pod))),
             ("can", can.as_ref().map(|features| json!(features))),
             ("jwt", jwt.as_ref().map(|token| json!(token))),
             ("readings", readings.as_ref().map(|readings| json!(readings))),
@@ -452,6 +466,11 @@ impl Input {
     /// Returns the common name in the peer's certificate.
     pub fn peer_cn(&self) -> Option<&str> {
         self.0.peer_cn.as_deref()
+    }
+
+    /// Returns the pod outside nova that has the client's address.
+    pub fn peer_pod(&self) -> Option<&OrdinaryPod> {
+        self.0.peer_pod.as_deref()
     }
 
     /// Returns the request's verified bearer token.
@@ -537,6 +556,7 @@ impl Fields {
             peer_ca: None,
             peer_dns: None,
             peer_cn: None,
+            peer_pod: None,
             src_ip: None,
             jwt: None,
             dest_host: None,

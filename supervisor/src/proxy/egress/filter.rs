@@ -55,6 +55,6 @@ pub(super) fn apply(permit: &Permit, head: &mut Parts, body: &InboundBody, recor
 fn declared_forms<'a>(data: &'a NodeData, input: &Input) -> Vec<&'a CredentialForm> {
     let Some(host) = input.dest_host() else { return Vec::new() };
 
-    let own = data.credentials_of(input.workload());
+    let own = data.credentials_of(input.subject());
     own.filter(|entry| entry.hosts.iter().any(|listed| listed == host)).map(|entry| &entry.form).collect()
 }

@@ -179,7 +179,7 @@ impl World {
         let id = SpiffeId::new(format!("spiffe://example.org/t/{}", caller.replace('/', "/w/"))).unwrap();
         let input = Input::ingress_connect(callee, port, &Peer::Local(id), [10, 0, 0, 1].into());
         let data = data(&self.spec().bundle.as_ref().unwrap().0);
-        reference::decide(&reference::candidates(&data, &input), &input).allow
+        reference::decide(&data, &input).allow
     }
 }
 

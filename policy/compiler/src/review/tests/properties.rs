@@ -142,7 +142,7 @@ fn probes() -> Vec<Input> {
 
 fn decide(data: &NodeData, input: &Input) -> Option<Allowed> {
     let candidates = reference::candidates(data, input);
-    let decision = Some(reference::decide(&candidates, input)).filter(|decision| decision.allow)?;
+    let decision = Some(reference::decide(data, input)).filter(|decision| decision.allow)?;
     let (is_plaintext, has_addresses) = match data.target(input.workload(), &decision.rule_id, input.host()?, 443) {
         Some(EgressTarget::External { tls, addresses, .. }) => {
             (*tls != nova_engine::data::UpstreamTls::Originate, !addresses.is_empty())

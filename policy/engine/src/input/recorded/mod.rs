@@ -166,6 +166,7 @@ impl InputPatch<'_> {
         self.changed_strings().next().is_none()
             && self.input.dest_port() == self.port
             && self.dns_is_implied()
+            && self.input.peer_pod().is_none()
             && self.token_is_implied()
             && self.input.features().is_empty()
     }
@@ -205,6 +206,9 @@ impl Serialize for InputPatch<'_> {
         }
         if !self.dns_is_implied() {
             map.serialize_entry("peer_dns", &self.input.0.peer_dns)?;
+        }
+        if let Some(pod) = self.input.peer_pod() {
+            map.serialize_entry("peer_pod", pod)?;
         }
 
         if !self.token_is_implied() {

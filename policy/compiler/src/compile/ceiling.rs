@@ -1,0 +1,103 @@
+//! Compares a rule with a ceiling, to explain it to the rule's author. Nodes enforce the ceiling on each call.
+
+use ipnet::IpNet;
+use nova_model::host::{Host, HostKind};
+use nova_model::{Ceiling, CeilingTarget};
+
+use crate::rules::{Destination, HostPattern, Rule};
+
+/// The part of a rule's destinations that a ceiling forbids.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Excess {
+    /// The rule is within the ceiling, as far as that can be known without resolving names.
+    None,
+    /// The rule allows only some of its calls.
+    Some,
+    /// The rule grants nothing.
+    All,
+}
+
+/// A set of hosts in a rule.
+enum Hosts<'a> {
+    One(Host),
+    /// The public names with this suffix, or all public hosts if it is empty.
+    Suffix(&'a str),
+    Range(IpNet),
+}
+
+/// Returns how far `rule` exceeds `ceiling`. `callee_ports` are the numbers of its port, if it names workloads.
+pub fn excess(rule: &Rule, callee_ports: &[u16], ceiling: &Ceiling) -> Excess {
+    let caller = rule.tenant.as_str();
+    match &rule.to {
+        Destination::Workload { .. } | Destination::Labels { .. } => {
+            let Ok(host) = Host::parse(&format!("any.{}.nova", rule.callee_tenant())) else { return Excess::None };
+            if !ceiling.permits_lookup(caller, &host) {
+                return Excess::All;
+            }
+
+            let hosts = Hosts::One(host);
+            combine(callee_ports.iter().map(|port| hosts.excess(caller, Some(*port), ceiling)))
+        }
+        Destination::External { host, port, addresses, .. } => {
+            let hosts = match host {
+                HostPattern::Exact(host) => Hosts::One(host.clone()),
+                HostPattern::Suffix(suffix) => Hosts::Suffix(suffix),
+            };
+            let by_name = hosts.excess(caller, Some(*port), ceiling);
+            if matches!(&hosts, Hosts::One(host) if matches!(host.kind(), HostKind::Service { .. })) {
+                return by_name;
+            }
+
+            // The name may also have public addresses.
+            let ranges = addresses.iter().map(|range| Hosts::Range(*range).excess(caller, Some(*port), ceiling));
+            by_name.max(combine(ranges).min(Excess::Some))
+        }
+        Destination::Cidr { cidr, port, .. } => Hosts::Range(*cidr).excess(caller, Some(*port), ceiling),
+        Destination::Icmp { cidr } => Hosts::Range(*cidr).excess(caller, None, ceiling),
+    }
+}
+
+fn combine(parts: impl Iterator<Item = Excess>) -> Excess {
+    parts.reduce(|all, next| if all == next { all } else { Excess::Some }).unwrap_or(Excess::None)
+}
+
+impl Hosts<'_> {
+    fn excess(&self, caller: &str, port: Option<u16>, ceiling: &Ceiling) -> Excess {
+        if let Self::One(host) = self {
+            return if ceiling.permits(caller, host, port) { Excess::None } else { Excess::All };
+        }
+
+        let denied = || ceiling.deny.iter().filter(|entry| entry.has_port(port));
+        let is_some_allowed = ceiling.allows(|entry| entry.has_port(port) && self.overlaps(&entry.to));
+        if !is_some_allowed || denied().any(|entry| self.is_within(&entry.to)) {
+            return Excess::All;
+        }
+
+        let is_all_allowed = ceiling.allows(|entry| entry.has_port(port) && self.is_within(&entry.to));
+        if is_all_allowed && !denied().any(|entry| self.overlaps(&entry.to)) { Excess::None } else { Excess::Some }
+    }
+
+    fn is_within(&self, target: &CeilingTarget) -> bool {
+        match (self, target) {
+            (Self::One(host), _) => target.covers(host),
+            (Self::Range(range), _) => {
+                target.covers(&range.network().into()) && target.covers(&range.broadcast().into())
+            }
+            (Self::Suffix(own), CeilingTarget::External(pattern)) => {
+                pattern.strip_prefix('*').is_some_and(|suffix| own.ends_with(suffix))
+            }
+            (Self::Suffix(_), _) => false,
+        }
+    }
+
+    fn overlaps(&self, target: &CeilingTarget) -> bool {
+        let contains = match (self, target) {
+            (Self::Suffix(own), CeilingTarget::External(pattern)) => pattern.ends_with(own),
+            (Self::Suffix(""), CeilingTarget::Cidr(range)) => Host::from(range.network()).kind() == HostKind::Public,
+            (Self::Range(own), CeilingTarget::Cidr(range)) => own.contains(range),
+            (Self::Range(own), _) => target.covers(&own.network().into()) || target.covers(&own.broadcast().into()),
+            _ => false,
+        };
+        contains || self.is_within(target)
+    }
+}
