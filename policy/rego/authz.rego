@@ -233,11 +233,14 @@ named contains rule if {
 	claims_ok(rule)
 }
 
+candidates contains rule if some rule in named
+
 # Rules for any public host yield to those that name the destination, so they never bypass a path
 # list or a credential.
-candidates := named if {
-	count(named) > 0
-} else := any_host
+candidates contains rule if {
+	count(named) == 0
+	some rule in any_host
+}
 
 any_host contains rule if {
 	some table in tables

@@ -50,6 +50,10 @@ approvers: {}
 # Certificate authorities that rules can name for external hosts, as {name, pem} or {name, federated}.
 externalCAs: []
 
+# Services on each node that rules can grant with `host_service`, as {name, port} or {name, port, address}. The address
+# defaults to the node's own.
+hostServices: []
+
 # RuntimeClass `nova`: each pod runs in a Kata Containers VM. A node gets pods of this class once it has Kata, which you
 # can install before or after nova. See docs/kata.md.
 kata:

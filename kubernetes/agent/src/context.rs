@@ -36,12 +36,35 @@ pub(crate) struct Options {
     /// Fetch SVIDs from the SPIRE agent with this admin socket
     #[arg(long, value_name = "PATH")]
     pub(crate) spire_socket: Option<PathBuf>,
+    /// Let rules grant this address of the node (may be repeated)
+    #[arg(long = "host-service", value_name = "NAME=IP:PORT", value_parser = HostService::parse)]
+    pub(crate) host_services: Vec<HostService>,
     /// TOML to merge into the supervisors' configuration
     #[arg(long, value_name = "TOML", default_value = "", hide_default_value = true)]
     pub(crate) extra_config: toml::Table,
     /// Address for /healthz, /readyz and /metrics
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9464")]
     pub(crate) listen: SocketAddr,
+}
+
+/// An entry of the supervisors' `[[host_services]]`, which they validate further.
+#[derive(Debug, Clone)]
+pub(crate) struct HostService {
+    pub(crate) name: String,
+    pub(crate) address: SocketAddr,
+}
+
+impl HostService {
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        const SYNTAX: &str = "expected NAME=IP:PORT";
+
+        let (name, address) = text.split_once('=').ok_or(SYNTAX)?;
+        let address: SocketAddr = address.parse().map_err(|_| SYNTAX)?;
+        if address.ip().is_loopback() {
+            return Err("pods cannot reach the node's loopback; use another address of the node");
+        }
+        Ok(Self { name: name.to_owned(), address })
+    }
 }
 
 /// Selects the ordinary pods that are kept from connecting to Kata VMs.

@@ -9,8 +9,10 @@
 //! A namespace is a tenant and a ServiceAccount is a workload. See `docs/reference/kubernetes.md`.
 
 pub mod approval;
+pub mod ceiling;
 pub mod credential;
 pub mod guard;
+pub mod inventory;
 pub mod names;
 pub mod node_config;
 pub mod policy;
@@ -29,6 +31,8 @@ pub fn definitions() -> Vec<CustomResourceDefinition> {
         policy::PolicyState::crd(),
         approval::Approval::crd(),
         syscall_profile::SyscallProfile::crd(),
+        ceiling::PolicyCeiling::crd(),
+        inventory::PodInventory::crd(),
     ]
 }
 

@@ -10,6 +10,10 @@ pub const NODE_KATA_LABEL: &str = "nova.io/kata";
 pub const REQUIRE_PROFILES_LABEL: &str = "nova.io/require-syscall-profiles";
 /// Namespace label. If `true`, it implies [`REQUIRE_PROFILES_LABEL`], and admission accepts only hardened Kata pods.
 pub const STRICT_LABEL: &str = "nova.io/strict";
+/// Namespace label. If it is [`AUDIT_MODE`], calls that the namespace's Policies would deny are allowed and logged.
+pub const MODE_LABEL: &str = "nova.io/mode";
+/// The only value of [`MODE_LABEL`].
+pub const AUDIT_MODE: &str = "audit";
 /// Pod annotation: `shared` (the default) or `dedicated`.
 pub const ISOLATION_ANNOTATION: &str = "nova.io/isolation";
 /// Pod annotation: the maximum number of open connections.

@@ -1,6 +1,6 @@
 //! Everything that the controller publishes for one node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use k8s_openapi::ByteString;
 use kube::CustomResource;
@@ -25,8 +25,6 @@ pub struct NodeConfigSpec {
     /// The signed bundles of dedicated supervisors, by `TENANT/NAME` of the workload.
     #[schemars(with = "BTreeMap<String, String>")]
     pub dedicated_bundles: BTreeMap<String, ByteString>,
-    /// The backends of the Services in nova that the node's pods may call, by `NAMESPACE/NAME`.
-    pub services: BTreeMap<String, Vec<ServiceBackend>>,
     /// The record from which any replica of the controller can tell whether `bundle` is current.
     pub signing: SigningRecord,
     /// The same for each dedicated bundle.
@@ -69,26 +67,6 @@ pub struct NodePod {
     /// All containers by name, if the pod is subject to syscall profiles. Then no others may start.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub containers: BTreeMap<String, crate::syscall_profile::Confinement>,
-}
-
-/// The pods of a Service that have the same workload and target ports.
-#[derive(Debug, Clone, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct ServiceBackend {
-    /// The workload, in the Service's namespace.
-    pub workload: String,
-    /// The target port of each TCP port of the Service.
-    pub ports: BTreeMap<String, i32>,
-    /// The names of the pods. Absent if the Service has no others, so that a rolling update changes nothing here.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub pods: Option<BTreeSet<String>>,
-}
-
-impl ServiceBackend {
-    /// Returns whether the Service's pod with this name belongs to the backend.
-    pub fn includes(&self, pod: &str) -> bool {
-        self.pods.as_ref().is_none_or(|pods| pods.contains(pod))
-    }
 }
 
 /// The state of a node. Admission lets only that node's agent write it.

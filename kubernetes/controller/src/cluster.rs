@@ -14,6 +14,7 @@ use nova_kube_api::policy::{Policy, PolicyState};
 use nova_kube_api::syscall_profile::SyscallProfile;
 
 use crate::cache::{Cache, Objects, Watches, by_name, changed_keys, in_namespace};
+use crate::ceilings::ScopedCeiling;
 use crate::credentials::{StoredSecret, VaultSnapshot};
 use crate::pods::PodInfo;
 use crate::sockets::policy::EndpointPolicy;
@@ -25,9 +26,10 @@ pub(crate) struct Caches {
     /// `None` in an installation without the CSI driver.
     endpoint_policies: Option<Cache<EndpointPolicy>>,
     namespaces: Cache<ObjectMeta>,
-    nodes: Cache<ObjectMeta>,
+    pub(crate) nodes: Cache<ObjectMeta>,
     node_configs: Cache<NodeConfig>,
     policies: Cache<Policy>,
+    ceilings: Cache<ScopedCeiling>,
     policy_states: Cache<PolicyState>,
     approvals: Cache<Approval>,
     profiles: Cache<SyscallProfile>,
@@ -45,6 +47,7 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Objects<ObjectMeta>,
     pub(crate) node_configs: Objects<NodeConfig>,
     pub(crate) policies: Objects<Policy>,
+    pub(crate) ceilings: Objects<ScopedCeiling>,
     pub(crate) policy_states: Objects<PolicyState>,
     pub(crate) approvals: Objects<Approval>,
     pub(crate) profiles: Objects<SyscallProfile>,
@@ -71,7 +74,7 @@ impl Cluster {
         #[rustfmt::skip]
         let Self {
             pods, services, namespaces, nodes, node_configs, policies, policy_states, approvals, profiles,
-            endpoint_policies, credentials: _, secrets: _, vault: _,
+            ceilings, endpoint_policies, credentials: _, secrets: _, vault: _,
         } = self;
 
         let mut changes = Changes::default();
@@ -85,6 +88,11 @@ impl Cluster {
         changes.node_inputs.extend(changed_scopes(&last.profiles, profiles));
         changes.nodes.extend(changed_scopes(&last.nodes, nodes));
         changes.nodes.extend(changed_scopes(&last.node_configs, node_configs));
+
+        if !changed_keys(&last.ceilings, ceilings).is_empty() {
+            let keys = pods.keys().chain(policies.keys());
+            changes.namespaces.extend(keys.map(|(namespace, _)| namespace.clone()));
+        }
         changes
     }
 
@@ -100,9 +108,8 @@ impl Cluster {
 impl Caches {
     pub(crate) fn start(client: &Client, namespace: &str, has_endpoint_policies: bool, watches: &mut Watches) -> Self {
         let values = Config::default().fields(&format!("type={CREDENTIAL_SECRET_TYPE}"));
-        let unfinished = Config::default().fields("status.phase!=Succeeded,status.phase!=Failed");
         Self {
-            pods: watches.add(Api::all(client.clone()), unfinished, PodInfo::trim),
+            pods: watches.add(Api::all(client.clone()), unfinished_pods(), PodInfo::trim),
             services: watches.add(Api::all(client.clone()), Config::default(), trim_service),
             endpoint_policies: if has_endpoint_policies {
                 Some(watches.add(Api::all(client.clone()), Config::default(), unless_deleted))
@@ -113,6 +120,8 @@ impl Caches {
             nodes: watches.add(Api::all(client.clone()), Config::default(), trim_metadata::<Node>),
             node_configs: watches.add(Api::all(client.clone()), Config::default().page_size(50), Some),
             policies: watches.add(Api::all(client.clone()), Config::default(), unless_deleted),
+            ceilings: watches
+                .add(Api::all(client.clone()), Config::default(), |it| Some(ScopedCeiling::or_closed(&it))),
             policy_states: watches.add(Api::all(client.clone()), Config::default(), Some),
             profiles: watches.add(Api::all(client.clone()), Config::default(), unless_deleted),
             approvals: watches.add(Api::all(client.clone()), Config::default(), unless_deleted),
@@ -136,6 +145,7 @@ impl Caches {
             nodes: self.nodes.get()?,
             node_configs: self.node_configs.get()?,
             policies: self.policies.get()?,
+            ceilings: self.ceilings.get()?,
             policy_states: self.policy_states.get()?,
             approvals: self.approvals.get()?,
             profiles: self.profiles.get()?,
@@ -149,12 +159,18 @@ impl Caches {
     pub(crate) async fn refresh_rules(&self) {
         tokio::join!(
             self.policies.invalidate(),
+            self.ceilings.invalidate(),
+            self.namespaces.invalidate(),
             self.policy_states.invalidate(),
             self.profiles.invalidate(),
             self.credentials.invalidate(),
             self.secrets.invalidate(),
         );
     }
+}
+
+pub(crate) fn unfinished_pods() -> Config {
+    Config::default().fields("status.phase!=Succeeded,status.phase!=Failed")
 }
 
 /// Ignores an object that only a finalizer keeps, so that deletion always revokes.

@@ -10,9 +10,11 @@
 
 pub mod admission;
 mod cache;
+mod ceilings;
 mod cluster;
 mod credentials;
 mod election;
+mod inventory;
 pub mod keys;
 mod memo;
 mod metrics;

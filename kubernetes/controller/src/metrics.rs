@@ -13,6 +13,7 @@ pub(crate) struct Metrics {
     pub(crate) rejected_pods: AtomicU64,
     pub(crate) held_policies: AtomicU64,
     pub(crate) invalid_policies: AtomicU64,
+    pub(crate) audit_namespaces: AtomicU64,
     pub(crate) reconciles: AtomicU64,
     pub(crate) reconcile_ms: AtomicU64,
     pub(crate) signed_bundles: AtomicU64,
@@ -22,9 +23,15 @@ pub(crate) struct Metrics {
 impl Metrics {
     /// Zeroes the gauges, so that a sum over all replicas is the leader's value.
     pub(crate) fn reset_gauges(&self) {
-        for gauge in
-            [&self.leader, &self.synced, &self.pods, &self.rejected_pods, &self.held_policies, &self.invalid_policies]
-        {
+        for gauge in [
+            &self.leader,
+            &self.synced,
+            &self.pods,
+            &self.rejected_pods,
+            &self.held_policies,
+            &self.invalid_policies,
+            &self.audit_namespaces,
+        ] {
             gauge.store(0, Ordering::Relaxed);
         }
     }
@@ -43,6 +50,7 @@ impl Component for Metrics {
             ("rejected_pods", "Pods that cannot run.", &self.rejected_pods),
             ("held_policies", "Policies that wait for approval.", &self.held_policies),
             ("invalid_policies", "Policies with errors.", &self.invalid_policies),
+            ("audit_namespaces", "Namespaces in audit mode.", &self.audit_namespaces),
             ("reconciles_total", "Reconciliation jobs.", &self.reconciles),
             ("reconcile_milliseconds_total", "Duration of reconciliation jobs, without writes.", &self.reconcile_ms),
             ("signed_bundles_total", "Bundles signed.", &self.signed_bundles),

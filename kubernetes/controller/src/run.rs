@@ -207,6 +207,7 @@ impl Replica {
 
         tokio::select! {
             never = self.poll_vault() => never,
+            never = Box::pin(crate::inventory::run(&self.caches.nodes, &writer)) => never,
             never = signer::run(self.client.clone(), Arc::clone(keys), svids) => never,
             never = self.reconcile(keys, &writer) => never,
         }

@@ -11,6 +11,7 @@ use kube::api::{ApiResource, DynamicObject, ObjectMeta, Patch, PatchParams, Post
 use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Api, Client, Resource, ResourceExt};
 use nova_kube_api::guard::Guarded;
+use nova_kube_api::inventory::PodInventory;
 use nova_kube_api::node_config::NodeConfig;
 use nova_kube_api::policy::PolicyState;
 use serde::Serialize;
@@ -28,6 +29,7 @@ const MAX_MESSAGE_LEN: usize = 1000;
 pub(crate) enum Write {
     NodeConfig(Box<NodeConfig>),
     PolicyState(Box<PolicyState>),
+    PodInventory(Box<PodInventory>),
     NodeLabels { node: String, labels: Value },
     Status(Box<StatusUpdate>),
 }
@@ -76,6 +78,7 @@ impl Write {
         match self {
             Self::NodeConfig(config) => format!("NodeConfig {}", config.name_any()),
             Self::PolicyState(state) => format!("PolicyState {}", state.name_any()),
+            Self::PodInventory(inventory) => format!("PodInventory {}", inventory.name_any()),
             Self::NodeLabels { node, .. } => format!("the labels of Node {node}"),
             Self::Status(update) => {
                 let (namespace, name) = update.key();
@@ -121,6 +124,7 @@ impl Writer<'_> {
         match write {
             Write::NodeConfig(config) => self.put(&**config).await,
             Write::PolicyState(state) => self.put(&**state).await,
+            Write::PodInventory(inventory) => self.put(&**inventory).await,
             Write::NodeLabels { node, labels } => {
                 let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
                 let nodes = Api::<Node>::all(self.client.clone());

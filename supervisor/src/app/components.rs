@@ -9,7 +9,7 @@ use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::metrics_server::MetricsServer;
 use nova_proto::admin::{Problem, ProblemCode};
 
-use super::monitors::{AppSocketMonitor, PodCaExpiryMonitor, SvidMonitor, TcpMigrationCheck};
+use super::monitors::{AppSocketMonitor, AuditModeMonitor, PodCaExpiryMonitor, SvidMonitor, TcpMigrationCheck};
 use super::worker::SharedState;
 use crate::audit::AuditSink;
 use crate::config::{Config, Mode};
@@ -36,6 +36,7 @@ pub(super) fn all(
 
     components.push(Arc::new(TrafficMetrics { audit: Arc::clone(&shared.audit), endpoints: endpoints() }));
     components.push(Arc::new(AppSocketMonitor { sockets: Arc::clone(&shared.links.sockets), endpoints: endpoints() }));
+    components.push(Arc::new(AuditModeMonitor(Arc::clone(&shared.policy))));
     components.extend(inputs.components());
     let source = Arc::clone(&inputs.identity);
     components.push(Arc::new(SvidMonitor { source, endpoints: endpoints(), max_ttl: config.trust.max_ttl }));

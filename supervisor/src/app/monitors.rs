@@ -1,4 +1,4 @@
-//! Components that only report warnings and metrics: for SVIDs, interception CAs, app sockets and kernel settings.
+//! Components that only report warnings and metrics: for SVIDs, CAs, app sockets, audit mode and kernel settings.
 
 use std::fs;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use crate::endpoint::table::EndpointTable;
 use crate::identity::{CaExpiry, IdentitySource, PodCaIssuer, Svid};
 use crate::net::apps::AppSockets;
 use crate::net::listen::TCP_MIGRATE_REQ_PATH;
+use crate::policy::active::PolicyCell;
 
 pub(super) struct SvidMonitor {
     pub(super) source: Arc<dyn IdentitySource>,
@@ -153,6 +154,32 @@ impl Component for AppSocketMonitor {
             let help = "Endpoints that currently cannot be reached on their requested socket.";
             snapshot.gauge("nova_sockets_refused", help, &[("reason", &reason)], count as u64);
         }
+    }
+}
+
+/// A component that reports the tenants whose rules are not enforced.
+pub(super) struct AuditModeMonitor(pub(super) Arc<PolicyCell>);
+
+impl AuditModeMonitor {
+    fn tenants(&self) -> Vec<String> {
+        let Some(policy) = self.0.load() else { return Vec::new() };
+        policy.data().tenants.iter().filter(|(_, entry)| entry.audit).map(|(name, _)| name.clone()).collect()
+    }
+}
+
+impl Component for AuditModeMonitor {
+    fn name(&self) -> String {
+        "audit mode".to_owned()
+    }
+
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
+        let describe = |name| format!("tenant {name} is in audit mode: calls without a rule are logged, and allowed");
+        self.tenants().into_iter().map(describe).map(Problem::other).collect()
+    }
+
+    fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
+        let help = "Tenants whose calls are allowed without a rule.";
+        snapshot.gauge("nova_audit_mode_tenants", help, &[], self.tenants().len() as u64);
     }
 }
 

@@ -59,8 +59,12 @@ impl SharedState {
         let audit = AuditSink::open(&config.audit, &config.node)
             .map_err(|source| AppError::Audit { path: config.audit.file.clone(), source })?;
         let addressing = Addressing::from_config(&config.routes);
+
+        let endpoints = Arc::new(EndpointTable::with_budget(budget));
+        endpoints.services().set_host_services(&config.host_services);
+
         Ok(Self {
-            endpoints: Arc::new(EndpointTable::with_budget(budget)),
+            endpoints,
             policy: Arc::default(),
             audit,
             registry: Arc::default(),

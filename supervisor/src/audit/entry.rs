@@ -91,7 +91,7 @@ impl Entry {
     }
 
     /// Returns the endpoint's spec as of the time the record was opened.
-    pub fn endpoint(&self) -> &EndpointSpec {
+    pub fn endpoint(&self) -> &Arc<EndpointSpec> {
         &self.event.endpoint
     }
 
@@ -125,7 +125,7 @@ impl Entry {
     pub(crate) fn set_route(&mut self, route: &Route) {
         self.set_dest(route.host.as_str(), route.port);
         let dialed = Authority::new(&route.dialed, route.alias.port);
-        self.event.dest.service = Some((Arc::clone(&route.alias.service), dialed));
+        self.event.dest.service = Some((route.service.is_named().then(|| Arc::clone(&route.alias.service)), dialed));
     }
 
     pub(crate) fn set_dialed_addr(&mut self, addr: SocketAddr) {

@@ -58,7 +58,7 @@ pub struct Dest {
     /// The port that the policy evaluated.
     pub port: u16,
     /// The Service, as `tenant/name`, and the name or address by which the app dialed it.
-    pub service: Option<(Arc<str>, Authority)>,
+    pub service: Option<(Option<Arc<str>>, Authority)>,
     /// The address that was connected to.
     pub addr: Option<SocketAddr>,
     /// The name at the end of the CNAME chain.
@@ -264,7 +264,9 @@ impl AuditEvent {
         line.optional("dest_port", Some(self.dest.port).filter(|port| *port > 0))?;
 
         if let Some((service, dialed)) = &self.dest.service {
-            line.value("dest_service", &format_args!("{service}:{}", dialed.port_or(0)))?;
+            if let Some(service) = service {
+                line.value("dest_service", &format_args!("{service}:{}", dialed.port_or(0)))?;
+            }
             line.value("dest_dialed", &format_args!("{dialed}"))?;
         }
 

@@ -4,20 +4,24 @@
 mod cache;
 mod credential;
 mod route;
+mod tenant;
+mod zone;
 
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget, UpstreamTls};
+use nova_engine::data::{AUDIT_RULE, AppCredentials, CredentialForm, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{CaCertificates, Evaluator, Policy};
 use nova_engine::input::{Direction, Input, Phase};
+use nova_model::Ceiling;
 
 use self::cache::DecisionCache;
 pub use self::credential::CredentialDenialReason;
 pub(crate) use self::route::Router;
+pub(crate) use self::zone::{Answer, Zone};
 use crate::audit::{AuditSink, Record, Verdict};
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::credentials::{Credential, Credentials};
@@ -41,6 +45,9 @@ pub struct Permit {
     input: Arc<Input>,
     decision: Decision,
     policy: Weak<Policy>,
+    /// The pod whose rules apply.
+    endpoint: Arc<EndpointSpec>,
+    ceilings: Option<Arc<[Ceiling]>>,
     target: Option<Arc<EgressTarget>>,
     external_ca: Option<CaCertificates>,
     credential: Option<Arc<(Arc<Credential>, CredentialForm)>>,
@@ -53,7 +60,13 @@ pub struct Permit {
 }
 
 impl Permit {
-    fn new(policy: &Arc<Policy>, input: Arc<Input>, decision: Decision, credential: Option<Arc<Credential>>) -> Self {
+    fn new(
+        policy: &Arc<Policy>,
+        endpoint: &Arc<EndpointSpec>,
+        input: Arc<Input>,
+        decision: Decision,
+        credential: Option<Arc<Credential>>,
+    ) -> Self {
         let destination = input.host().zip(input.dest_port());
         let target =
             destination.and_then(|(host, port)| policy.egress_target(input.subject(), &decision.rule_id, host, port));
@@ -73,12 +86,17 @@ impl Permit {
             None => AppCredentials::Allow,
         };
 
-        let target = target.cloned().map(Arc::new);
+        let target =
+            if &*decision.rule_id == AUDIT_RULE { policy.data().audit_target(&input) } else { target.cloned() };
+        let target = target.map(Arc::new);
+        let ceilings = policy.data().ceilings_of(input.subject()).cloned();
         let policy = Arc::downgrade(policy);
         Self {
             input,
             decision,
             policy,
+            endpoint: Arc::clone(endpoint),
+            ceilings,
             target,
             external_ca,
             credential,
@@ -100,6 +118,12 @@ impl Permit {
     /// Returns the route that supplies the destination's addresses, or the `ExternalName` Service that led to it.
     pub(crate) fn route(&self) -> Option<&Route> {
         self.route.as_deref()
+    }
+
+    /// Returns whether the destination's addresses are replicas, among which the supervisor balances.
+    pub(crate) fn has_replicas(&self) -> bool {
+        matches!(self.target(), Some(EgressTarget::Workload { .. }))
+            || self.route().is_some_and(Route::replaces_cluster_ip)
     }
 
     /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1 validator can write.
@@ -148,6 +172,10 @@ impl Permit {
             (Some(before), Some(after)) => (before, after),
             (before, after) => return before.is_none() && after.is_none(),
         };
+        if self.is_audit_only() || new.is_audit_only() {
+            return self.survives_audit_change(before, after);
+        }
+
         let new_cas = new.external_ca();
         let mut old_cas = self.external_ca().into_iter().flat_map(|cas| cas.iter());
         before.is_preserved_by(after) && old_cas.all(|ca| new_cas.is_some_and(|cas| cas.contains(ca)))
@@ -256,7 +284,7 @@ impl Decider {
             return Err(Reason::AuditUnavailable);
         }
 
-        let input = attach_features(input, &self.features);
+        let input = attach_features(for_pod(&policy, input, record.pod_uid().as_str()), &self.features);
         let started = Instant::now();
         let (input, decision) = self.evaluate_cached(&policy, record.pod_uid().as_str(), input);
         self.audit.observe_decision(started.elapsed());
@@ -274,7 +302,7 @@ impl Decider {
         }
 
         record.verdict(verdict, reason);
-        let endpoint = Some(record.endpoint());
+        let endpoint = Some(record.endpoint().as_ref());
         let credential = match credential::for_decision(&policy, &input, &decision, &self.credentials, endpoint) {
             Ok(credential) => credential,
             Err(error) => {
@@ -288,7 +316,7 @@ impl Decider {
             return Err(reason);
         }
 
-        let permit = Permit { is_https, ..Permit::new(&policy, input, decision, credential) };
+        let permit = Permit { is_https, ..Permit::new(&policy, record.endpoint(), input, decision, credential) };
         if plaintext.is_none() && permit.strips_tls() {
             record.deny(Reason::TlsDowngrade);
             return Err(Reason::TlsDowngrade);
@@ -298,9 +326,19 @@ impl Decider {
     }
 
     /// Returns whether the active policy allows `input`, without issuing a permit or writing an audit record.
-    pub(crate) fn would_allow(&self, endpoint: &str, input: Input) -> bool {
-        let input = attach_features(input, &self.features);
-        self.current_policy().is_some_and(|policy| self.evaluate_cached(&policy, endpoint, input).1.allow)
+    pub(crate) fn would_allow(&self, pod_uid: &str, input: Input) -> bool {
+        self.preview(pod_uid, input).is_some_and(|decision| decision.allow)
+    }
+
+    /// Like [`Decider::would_allow`], but audit mode does not count.
+    pub(crate) fn has_grant(&self, pod_uid: &str, input: Input) -> bool {
+        self.preview(pod_uid, input).is_some_and(|decision| decision.allow && !decision.would_deny)
+    }
+
+    fn preview(&self, pod_uid: &str, input: Input) -> Option<Decision> {
+        let policy = self.current_policy()?;
+        let input = attach_features(for_pod(&policy, input, pod_uid), &self.features);
+        Some(self.evaluate_cached(&policy, pod_uid, input).1)
     }
 
     /// Returns whether the active policy still allows `permit`. Without an active policy, new calls are denied but open
@@ -312,15 +350,18 @@ impl Decider {
             return true;
         }
 
-        let decision = self.reevaluate(&policy, &permit.input);
+        let input = Arc::new(for_pod(&policy, Input::clone(&permit.input), permit.endpoint.pod_uid.as_str()));
+        let decision = self.reevaluate(&policy, &input);
+
         // The request was sent with a specific credential. A rule that names a different one authorizes a different
         // call.
         let same_credential =
             permit.credential().is_none_or(|(credential, _)| credential.name() == &*decision.credential);
-        let new_permit = Permit::new(&policy, Arc::clone(&permit.input), decision, None);
+        let new_permit = Permit::new(&policy, &permit.endpoint, input, decision, None);
         new_permit.decision.allow
             && same_credential
             && permit.is_target_preserved_by(&new_permit)
+            && !permit.may_exceed_ceilings_of(&new_permit)
             && credential::may_send(&policy, &new_permit.input, &new_permit.decision)
     }
 
@@ -344,7 +385,7 @@ impl Decider {
     /// Re-evaluates the input of an existing permit. Most open streams and requests share their inputs, so this usually
     /// hits the cache.
     fn reevaluate(&self, policy: &Policy, input: &Arc<Input>) -> Decision {
-        // All endpoints of a workload get the same decisions, so the workload serves as the cache key.
+        // All endpoints with one subject get the same decisions, so it serves as the cache key.
         let endpoint = input.subject();
         if let Some((_, cached)) = self.cache.borrow_mut().get(endpoint, input) {
             return cached;
@@ -367,6 +408,14 @@ impl Decider {
 
     fn evaluate(&self, policy: &Policy, input: &Input) -> Decision {
         uncharged(|| self.engine.borrow_mut().decide(policy, input))
+    }
+}
+
+/// Gives `input` the subject under which `policy` has the rules of this pod.
+fn for_pod(policy: &Policy, input: Input, pod_uid: &str) -> Input {
+    match policy.data().find_pod(input.workload(), pod_uid) {
+        Some((subject, _)) => input.with_workload(subject),
+        None => input,
     }
 }
 

@@ -53,6 +53,8 @@ pub struct ProxyConfig {
     pub ca: Option<PathBuf>,
     /// A file that contains `user:password`.
     pub credential: Option<PathBuf>,
+    /// Whether the proxy may be asked for hosts that no rule names, which it might resolve to private addresses.
+    pub allow_any_host: bool,
 }
 
 /// The address of a parent proxy.
@@ -92,6 +94,7 @@ fn parse_proxies(document: &Document<'_>) -> Vec<ProxyConfig> {
         let url = section.required("url", parse_proxy_url, "use http://host:port or https://host:port");
         let ca = section.optional_file("ca");
         let credential = section.optional_file("credential");
+        let allow_any_host = section.optional("allow_any_host", value::flag).unwrap_or(false);
 
         if ca.is_some() && url.as_ref().is_some_and(|url| !url.tls) {
             section.reject("ca", "has no effect without https://", "remove it, or use an https:// address");
@@ -102,7 +105,7 @@ fn parse_proxies(document: &Document<'_>) -> Vec<ProxyConfig> {
 
         section.finish();
         if let (Some(name), Some(url)) = (name, url) {
-            proxies.push(ProxyConfig { name, url, ca, credential });
+            proxies.push(ProxyConfig { name, url, ca, credential, allow_any_host });
         }
     }
 

@@ -5,6 +5,7 @@
 
 mod credentials;
 mod egress;
+mod host_services;
 mod sections;
 mod tables;
 mod url;
@@ -24,6 +25,8 @@ use crate::identity::IdentityConfig;
 
 pub use credentials::{CredentialConfig, VaultConfig, VaultLogin};
 pub use egress::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
+pub use host_services::HostService;
+pub(crate) use host_services::{METADATA_V4, METADATA_V6};
 pub use url::{ServiceTransport, ServiceUrl};
 
 /// Whether development-only features are allowed.
@@ -66,6 +69,7 @@ pub struct Config {
     /// The source of credential values. If `None`, this node injects no credentials.
     pub credentials: Option<CredentialConfig>,
     pub egress: EgressConfig,
+    pub host_services: Vec<HostService>,
     /// Signing of the per-pod CAs used for TLS interception.
     pub interception: InterceptionConfig,
     /// Additional headers that only the supervisor may set. A trailing `*` matches any suffix.

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::identity::IdentityConfig;
 
-const SECTIONS: [&str; 21] = [
+const SECTIONS: [&str; 22] = [
     "node",
     "endpoints",
     "policy",
@@ -38,6 +38,7 @@ const SECTIONS: [&str; 21] = [
     "credentials",
     "egress",
     "proxies",
+    "host_services",
     "interception",
     "headers",
     "files",
@@ -89,13 +90,16 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     let file_poll_interval = file_poll_interval(document);
     let audit = parse_audit(document);
     let admin_socket = admin_socket(document);
-    let metrics = metrics(document, context.slot, routes.as_ref().map_or(&[], RouteConfig::subnets));
+    let subnets = routes.as_ref().map_or(&[][..], RouteConfig::subnets);
+    let metrics = metrics(document, context.slot, subnets);
     let sandbox = sandbox(document, context.dev);
     let lab_destinations = parse_lab(document, context);
     let certificates = tables::parse_certificates(document);
     let tokens = tables::parse_tokens(document, context.dev);
     let credentials = credentials::parse_credentials(document, context.dev);
     let egress = egress::parse_egress(document);
+    let metrics_port = metrics.as_ref().map(|metrics| metrics.listen.port().saturating_sub(context.slot.into()));
+    let host_services = super::host_services::parse(document, metrics_port, subnets);
     let interception = parse_interception(document, context.dev);
     let identity_headers = parse_identity_headers(document);
 
@@ -122,6 +126,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
         tokens,
         credentials,
         egress,
+        host_services,
         interception,
         identity_headers,
     })

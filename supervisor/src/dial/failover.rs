@@ -94,7 +94,7 @@ impl Dialer {
 
 impl Dial<'_> {
     async fn run(&self, selection: &Selection, attempt: &mut DialAttempt) -> DialResult<Stream> {
-        if !matches!(self.target, EgressTarget::Workload { .. }) {
+        if !self.permit.has_replicas() {
             return self.try_addresses(self.resolve().await?, selection, attempt).await;
         }
 
@@ -137,15 +137,15 @@ impl Dial<'_> {
     /// Returns the addresses to try: the one whose turn it is first, and those that have failed last.
     fn order(&self, mut addresses: Vec<Arc<Address>>, selection: &Selection) -> Vec<Arc<Address>> {
         let now = Instant::now();
-        let is_workload = matches!(self.target, EgressTarget::Workload { .. });
-        let pick = || if is_workload { self.addresses.pick(&selection.tried, now) } else { None };
+        let has_replicas = self.permit.has_replicas();
+        let pick = || if has_replicas { self.addresses.pick(&selection.tried, now) } else { None };
         let first = selection.preferred().cloned().or_else(pick).map(|address| address.addr());
         let position = addresses.iter().position(|address| Some(address.addr()) == first);
         addresses.rotate_left(position.unwrap_or(0));
 
         addresses.sort_by_cached_key(|address| {
             // A workload's address is probed only in its turn, and an external one by any dial.
-            let is_ejected = if is_workload { address.is_ejected() } else { address.is_backing_off(now) };
+            let is_ejected = if has_replicas { address.is_ejected() } else { address.is_backing_off(now) };
             (Some(address.addr()) != first, selection.tried.contains(&address.addr()), is_ejected)
         });
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use nova_engine::data::EgressTarget;
 use nova_engine::engine::CaCertificates;
-use nova_model::PortTarget;
+use nova_model::{Ceiling, PortTarget};
 use nova_proto::ids::PodUid;
 
 use super::parent::NextHop;
@@ -58,12 +58,19 @@ enum Destination {
 /// It is compared instead of being part of the key, which each request would have to copy and hash.
 pub(super) struct PoolTarget {
     target: Option<EgressTarget>,
+    ceilings: Option<Arc<[Ceiling]>>,
+    has_replicas: bool,
     ca: RefCell<Option<CaCertificates>>,
 }
 
 impl PoolTarget {
     pub(super) fn new(permit: &Permit) -> Self {
-        Self { target: permit.target().cloned(), ca: RefCell::new(permit.external_ca().cloned()) }
+        Self {
+            target: permit.target().cloned(),
+            ceilings: permit.ceilings().cloned(),
+            has_replicas: permit.has_replicas(),
+            ca: RefCell::new(permit.external_ca().cloned()),
+        }
     }
 
     /// Returns whether `permit` would open the same connections.
@@ -73,7 +80,10 @@ impl PoolTarget {
             (Some(old), Some(new)) => Arc::ptr_eq(&old, new) || old == *new,
             (old, new) => old.is_none() && new.is_none(),
         };
-        is_same_ca && self.target.as_ref() == permit.target()
+        is_same_ca
+            && self.target.as_ref() == permit.target()
+            && self.ceilings.as_ref() == permit.ceilings()
+            && self.has_replicas == permit.has_replicas()
     }
 }
 

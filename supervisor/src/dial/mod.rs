@@ -21,6 +21,7 @@ mod records;
 mod refresh;
 mod resolve;
 mod retry_copy;
+mod service;
 mod tls;
 mod udp;
 mod version;
@@ -318,8 +319,8 @@ fn destination_key(permit: &Permit) -> String {
     let key = format!("{} {host}:{port}", permit.rule());
     match permit.route().map(|route| &route.alias) {
         None => key,
-        Some(Alias { service, pod: None, port }) => format!("{key}@{service}:{port}"),
-        Some(Alias { service, pod: Some(pod), port }) => format!("{key}@{service}/{pod}:{port}"),
+        Some(Alias { service, pod: None, port, .. }) => format!("{key}@{service}:{port}"),
+        Some(Alias { service, pod: Some(pod), port, .. }) => format!("{key}@{service}/{pod}:{port}"),
     }
 }
 

@@ -17,6 +17,7 @@ impl Dialer {
         let to = permit.ping().ok_or(UpstreamDialError::new(Reason::NoGrant))?.address;
         self.check_ping_target(IpAddr::V4(to))
             .map_err(|reason| UpstreamDialError::forbidden(reason, IpAddr::V4(to), 0))?;
+        self.check_ceilings(permit, IpAddr::V4(to), None)?;
 
         let spec = caller.spec();
         let Some(IpAddr::V4(from)) = spec.ips().find(IpAddr::is_ipv4) else {

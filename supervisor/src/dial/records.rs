@@ -2,6 +2,7 @@
 
 use hickory_resolver::proto::rr::Record;
 use nova_engine::data::EgressTarget;
+use nova_model::host::HostKind;
 
 use super::resolve::check_name;
 use super::{Dialer, UpstreamDialError};
@@ -29,13 +30,22 @@ impl Dialer {
         let host = permit.input().host().filter(|host| [&question.name, &question.host].contains(host));
         let host = host.ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         let policy = permit.policy().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
-        let targets = policy.data().targets_for(permit.input().workload(), host).map(|(_, target)| target);
-        let external = targets.filter(|target| matches!(target, EgressTarget::External { .. }));
+        let targets: Vec<_> = policy.data().targets_for(permit.input().subject(), host).map(|(_, it)| it).collect();
+
+        // The cluster's DNS server would list the Services of other tenants.
+        let is_internal = self.endpoints.services().load().domain().is_some_and(|own| host.as_str().ends_with(own));
+        let is_any_public_host = targets.is_empty() && host.kind() == HostKind::Public && !is_internal;
+
+        let external = targets.into_iter().filter(|target| matches!(target, EgressTarget::External { .. }));
         let checks = external.map(|target| check_name(host.as_str(), target));
 
-        // Workloads have no such records, and their names must not reach a public DNS server.
-        let Some(checked) = checks.reduce(Result::or) else { return Ok(Vec::new()) };
-        checked?;
+        match checks.reduce(Result::or) {
+            _ if matches!(host.kind(), HostKind::HostService(_)) => return Ok(Vec::new()),
+            Some(checked) => checked?,
+            None if is_any_public_host => {}
+            // Workloads have no such records, and their names must not reach a public DNS server.
+            None => return Ok(Vec::new()),
+        }
         drop(policy);
         tokio::time::sleep(caller.charge_lookup().ok_or(UpstreamDialError::new(Reason::LimitNames))?).await;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use nova_engine::data::EgressTarget;
 use nova_model::State;
-use nova_model::host::Host;
+use nova_model::host::{Host, HostKind};
 use nova_proto::ids::{SpiffeId, WorkloadKey};
 
 use super::failure::NO_READY_REPLICA;
@@ -43,7 +43,7 @@ pub(super) struct SourceAddrs {
 /// The addresses of a name, after the SSRF guard has checked them.
 pub(super) struct CheckedAddrs {
     pub(super) allowed: Vec<SocketAddr>,
-    forbidden: Vec<UpstreamDialError>,
+    pub(super) forbidden: Vec<UpstreamDialError>,
 }
 
 impl SourceAddrs {
@@ -84,7 +84,7 @@ impl Dialer {
             Some(parent) => self.resolve_proxy(parent, (host, port), target, caller, sources).await,
         };
 
-        if !matches!(target, EgressTarget::Workload { .. }) {
+        if !permit.has_replicas() {
             return Ok(known.set_external(&checked?.allowed));
         }
         if checked.as_ref().is_err_and(|failure| failure.means_no_address()) {
@@ -104,11 +104,20 @@ impl Dialer {
     ) -> Result<CheckedAddrs, UpstreamDialError> {
         let (host, port) = destination(permit)?;
         let sources = self.source_addrs(caller);
-        let Some(route) = permit.route().filter(|route| !route.is_external_name()) else {
-            return self.resolve_addresses(host, port, target, caller, sources, canonical).await;
-        };
-        let addresses = shuffled(self.endpoints.services().load().addresses(route))?;
-        self.check_addresses(&addresses.addresses, port, target, sources)
+        if let Some(host) = permit.input().host()
+            && matches!((host.kind(), target), (HostKind::HostService(_), EgressTarget::External { .. }))
+        {
+            return self.resolve_host_service(host, port);
+        }
+        if let Some(route) = permit.route().filter(|route| !route.is_external_name()) {
+            return self.resolve_service(permit, route, target, sources);
+        }
+
+        let checked = self.resolve_addresses(host, port, target, caller, sources, canonical).await?;
+        if !matches!(target, EgressTarget::Workload { .. }) {
+            checked.allowed.iter().try_for_each(|addr| self.check_in_cluster(permit, *addr))?;
+        }
+        Ok(checked)
     }
 
     /// Resolves `host` once and checks every resulting address.
@@ -144,7 +153,7 @@ impl Dialer {
     /// A workload's forbidden addresses are left out: they are usually stale, and mTLS authenticates the others. For
     /// any other host, one forbidden address rejects the whole name: a DNS answer that mixes public and private
     /// addresses is an attack or a misconfiguration, and often nothing authenticates the other half.
-    fn check_addresses(
+    pub(super) fn check_addresses(
         &self,
         found: &[IpAddr],
         port: u16,
@@ -414,6 +423,11 @@ pub(super) fn check_name(host: &str, target: &EgressTarget) -> Result<(), Upstre
     let reject = |detail| Err(UpstreamDialError::from_detail(Reason::NameForbidden, detail));
     if Host::parse(host).is_ok_and(|host| host.is_special_name()) {
         return reject("special_name");
+    }
+
+    // The limits keep data out of names, which is pointless if the caller may reach a server of its own.
+    if target.is_any_host() {
+        return Ok(());
     }
 
     let EgressTarget::External { host: granted, .. } = target else { return Ok(()) };

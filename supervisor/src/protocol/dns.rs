@@ -1,7 +1,9 @@
-//! SRV and TXT queries from guests, and their responses (RFC 1035, RFC 2782).
+//! DNS queries from guests, and their responses (RFC 1035, RFC 2782).
 //!
 //! Only a [`Question`] is passed on to the resolver, so a guest cannot send data upstream in the ID, the flags, EDNS
 //! options or the case of a name.
+
+use std::net::IpAddr;
 
 use hickory_resolver::proto::op::{Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_resolver::proto::rr::{DNSClass, Name, Record, RecordType};
@@ -32,6 +34,15 @@ pub struct Question {
     pub record_type: RecordType,
 }
 
+/// A question that only the cluster's zone answers. It is never passed on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AddressQuestion {
+    /// The A records of a name.
+    Forward(Host),
+    /// The PTR records of an address.
+    Reverse(IpAddr),
+}
+
 impl GuestQuery {
     /// Parses a message without its length prefix. Returns `None` unless it is a standard query with one question and
     /// no records other than OPT.
@@ -53,6 +64,16 @@ impl GuestQuery {
         let name = parse_name(&self.query.name)?;
         let host = strip_service(name.as_str()).and_then(parse_host_name).unwrap_or_else(|| name.clone());
         Some(Question { name, host, record_type })
+    }
+
+    /// Returns the question, or `None` unless it asks for A or PTR records in class IN.
+    pub fn address_question(&self) -> Option<AddressQuestion> {
+        let name = &self.query.name;
+        match (self.query.query_class, self.query.query_type) {
+            (DNSClass::IN, RecordType::A) => parse_name(name).map(AddressQuestion::Forward),
+            (DNSClass::IN, RecordType::PTR) => Some(AddressQuestion::Reverse(name.parse_arpa_name().ok()?.addr())),
+            _ => None,
+        }
     }
 
     /// Encodes a response with its length prefix (RFC 1035, section 4.2.2). Each of `answers` gets the queried name as

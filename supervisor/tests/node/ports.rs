@@ -75,7 +75,7 @@ fn aborts_removed_port_after_drain_timeout() {
 }
 
 #[test]
-fn closes_plaintext_when_port_becomes_mtls() {
+fn closes_connections_when_mode_changes() {
     // Longer than the test timeout, so the test fails if the supervisor waits for a drain.
     let node = start_node(3_600_000);
     let _release = node.guest(POD_A).serve_slow_response();
@@ -97,7 +97,7 @@ fn closes_plaintext_when_port_becomes_mtls() {
     node.wait_idle(&["service-a"]);
     let mut plaintext = node.connect_tcp(PLAIN).unwrap();
     plaintext.write_all(GET.as_bytes()).unwrap();
-    assert!(read_response(&mut plaintext).map_or(true, |response| response.status != 200));
+    assert_eq!(read_response(&mut plaintext).unwrap().status, 200, "the `cidr` rule still admits it");
 
     // The port's `cidr` rule does not carry over to clients with a certificate.
     assert!(node.connect_mtls(Some(&node.svid("x")), PLAIN).and_then(|mut tls| tls.try_round_trip(GET)).is_err());

@@ -367,6 +367,25 @@ fn validates_token_issuers() {
 }
 
 #[test]
+fn validates_host_services() {
+    let metrics = "[metrics]\nlisten = \"127.0.0.1:9400\"\n";
+    let text = |address: &str| format!("{VALID}{metrics}[[host_services]]\nname = \"a\"\naddress = \"{address}\"\n");
+
+    for (address, expected) in [
+        ("169.254.169.254:80", "is a metadata service"),
+        ("[::ffff:169.254.169.254]:80", "is a metadata service"),
+        ("[fd00:ec2::254]:80", "is a metadata service"),
+        ("127.0.0.1:9401", "belongs to nova"),
+        ("0.0.0.0:80", "is not one address and port"),
+        ("127.0.0.1", "is not one address and port"),
+    ] {
+        assert_reports(&text(address), 1, &[expected]);
+    }
+
+    assert_eq!(parse(&text("169.254.20.10:53")).unwrap().host_services.len(), 1);
+}
+
+#[test]
 fn validates_proxies_and_hides_passwords() {
     let text = format!(
         "{VALID}[egress]\nproxy = \"undefined\"\ndirect = [\"10.0.0.1/8\", \"a b\"]\n[[proxies]]\nname = \

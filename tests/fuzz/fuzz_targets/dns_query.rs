@@ -7,6 +7,8 @@ use nova_supervisor::protocol::dns::GuestQuery;
 
 fuzz_target!(|data: &[u8]| {
     let Some(query) = GuestQuery::parse(data) else { return };
+    assert!(query.address_question().is_none() || query.question().is_none());
+
     if let Some(question) = query.question() {
         let prefix = question.name.as_str().strip_suffix(question.host.as_str()).expect("a suffix of the name");
         assert!(prefix.len() <= "_fifteen-bytes-x._sctp.".len(), "{question:?}");

@@ -386,37 +386,6 @@ spec:
                 default: {}
                 description: Pods that cannot run, by UID, with the reason and a remedy.
                 type: object
-              services:
-                additionalProperties:
-                  items:
-                    description: The pods of a Service that have the same workload and target ports.
-                    properties:
-                      pods:
-                        description: >-
-                          The names of the pods. Absent if the Service has no others, so that a rolling
-                          update changes nothing here.
-                        items:
-                          type: string
-                        nullable: true
-                        type: array
-                      ports:
-                        additionalProperties:
-                          format: int32
-                          type: integer
-                        default: {}
-                        description: The target port of each TCP port of the Service.
-                        type: object
-                      workload:
-                        default: ""
-                        description: The workload, in the Service's namespace.
-                        type: string
-                    type: object
-                  type: array
-                default: {}
-                description: >-
-                  The backends of the Services in nova that the node's pods may call, by
-                  `NAMESPACE/NAME`.
-                type: object
               signing:
                 default:
                   digest: ""
@@ -543,11 +512,13 @@ spec:
                       nullable: true
                       type: string
                     from:
-                      description: The callers. Set one of workload, labels, external_ca, jwt and cidr.
+                      description: >-
+                        The callers. Set one of workload, labels, ordinary_pods, external_ca, jwt and
+                        cidr.
                       nullable: true
                       properties:
                         cidr:
-                          description: Range of client addresses. By itself, it requires a port with mode tcp or tls.
+                          description: Range of client addresses. By itself, it admits clients outside nova.
                           nullable: true
                           type: string
                         cn:
@@ -585,19 +556,36 @@ spec:
                           additionalProperties:
                             nullable: true
                             type: string
-                          description: Selects each ServiceAccount that has a pod with all of these labels.
+                          description: Selects the pods that have all of these labels.
                           nullable: true
                           type: object
                         namespace:
                           description: "The callers' namespace, which must allow the call too. Default: that of the Policy."
                           nullable: true
                           type: string
+                        ordinary_pods:
+                          description: Pods outside nova, which are identified by their addresses.
+                          nullable: true
+                          properties:
+                            labels:
+                              additionalProperties:
+                                nullable: true
+                                type: string
+                              description: Selects the pods that have all of these labels.
+                              nullable: true
+                              type: object
+                            namespace:
+                              description: "Default: that of the Policy."
+                              nullable: true
+                              type: string
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
                         uri:
                           description: A SPIFFE ID in the client's certificate, or a prefix followed by /*.
                           nullable: true
                           type: string
                         workload:
-                          description: Name of a ServiceAccount.
+                          description: Name of a ServiceAccount, or * for all.
                           nullable: true
                           type: string
                       type: object
@@ -687,7 +675,9 @@ spec:
                       nullable: true
                       type: string
                     to:
-                      description: The destination. Set one of workload, labels, service, external and cidr.
+                      description: >-
+                        The destination. Set one of workload, labels, service, external, host_service
+                        and cidr.
                       nullable: true
                       properties:
                         addresses:
@@ -711,14 +701,20 @@ spec:
                           nullable: true
                           type: string
                         external:
-                          description: A DNS name outside the cluster, or *. followed by a suffix.
+                          description: >-
+                            A DNS name outside the cluster, *. followed by a suffix, or * for any public
+                            host.
+                          nullable: true
+                          type: string
+                        host_service:
+                          description: Name of an entry in the chart's hostServices.
                           nullable: true
                           type: string
                         labels:
                           additionalProperties:
                             nullable: true
                             type: string
-                          description: Selects each ServiceAccount that has a pod with all of these labels.
+                          description: Selects the pods that have all of these labels.
                           nullable: true
                           type: object
                         namespace:
@@ -726,7 +722,9 @@ spec:
                           nullable: true
                           type: string
                         port:
-                          description: Port number. Pods and Services also accept a port name.
+                          description: >-
+                            Port number. Pods and Services also accept a port name, or * for all declared
+                            ports.
                           nullable: true
                           x-kubernetes-int-or-string: true
                         port_numbers:
@@ -748,7 +746,7 @@ spec:
                           nullable: true
                           type: string
                         workload:
-                          description: Name of a ServiceAccount.
+                          description: Name of a ServiceAccount, or * for all.
                           nullable: true
                           type: string
                       type: object
@@ -858,7 +856,7 @@ spec:
                 type: integer
               state:
                 default: ""
-                description: "`Active`, `Held`, `Invalid` or `Degraded`. Held and invalid rules stay in force in their last approved form."
+                description: "`Active`, `Held`, `Limited`, `Invalid` or `Degraded`. Held and invalid rules keep their last approved form."
                 type: string
               warnings:
                 default: []
@@ -909,16 +907,14 @@ spec:
               services:
                 additionalProperties:
                   items:
-                    description: The pods of a Service that have the same workload and target ports.
+                    description: >-
+                      The pods of a Service that have the same workload and target ports, and are all
+                      inside or all outside nova.
                     properties:
-                      pods:
-                        description: >-
-                          The names of the pods. Absent if the Service has no others, so that a rolling
-                          update changes nothing here.
-                        items:
-                          type: string
-                        nullable: true
-                        type: array
+                      ordinary:
+                        default: false
+                        description: Whether the pods are outside nova.
+                        type: boolean
                       ports:
                         additionalProperties:
                           format: int32
@@ -928,7 +924,9 @@ spec:
                         type: object
                       workload:
                         default: ""
-                        description: The workload, in the Service's namespace.
+                        description: >-
+                          The workload, in the Service's namespace. For ordinary pods, the one that they
+                          would have in nova.
                         type: string
                     type: object
                   type: array
@@ -1346,3 +1344,215 @@ spec:
     storage: true
     subresources:
       status: {}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: policyceilings.nova.io
+spec:
+  group: nova.io
+  names:
+    categories:
+    - nova
+    kind: PolicyCeiling
+    plural: policyceilings
+    singular: policyceiling
+  scope: Cluster
+  versions:
+  - name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: Limits the destinations that the nova pods of some namespaces can be granted.
+        properties:
+          spec:
+            properties:
+              allow:
+                description: The only destinations outside its own namespace that a pod can be granted.
+                items:
+                  description: Set one of external, cidr, namespace and host_service.
+                  nullable: true
+                  properties:
+                    cidr:
+                      description: Range of addresses, whether they are dialed or a name resolves to them.
+                      nullable: true
+                      type: string
+                    external:
+                      description: A DNS name, *. followed by a suffix, or * for any public host.
+                      nullable: true
+                      type: string
+                    host_service:
+                      description: Name of a host service, or * for all.
+                      nullable: true
+                      type: string
+                    namespace:
+                      description: The pods and Services of a namespace, or * for all.
+                      nullable: true
+                      type: string
+                    ports:
+                      description: "TCP and UDP ports. Default: all, and ICMP."
+                      items:
+                        type: integer
+                      nullable: true
+                      type: array
+                  type: object
+                  x-kubernetes-preserve-unknown-fields: true
+                nullable: true
+                type: array
+              deny:
+                description: Destinations that cannot be granted, even if allow covers them.
+                items:
+                  description: Set one of external, cidr, namespace and host_service.
+                  nullable: true
+                  properties:
+                    cidr:
+                      description: Range of addresses, whether they are dialed or a name resolves to them.
+                      nullable: true
+                      type: string
+                    external:
+                      description: A DNS name, *. followed by a suffix, or * for any public host.
+                      nullable: true
+                      type: string
+                    host_service:
+                      description: Name of a host service, or * for all.
+                      nullable: true
+                      type: string
+                    namespace:
+                      description: The pods and Services of a namespace, or * for all.
+                      nullable: true
+                      type: string
+                    ports:
+                      description: "TCP and UDP ports. Default: all, and ICMP."
+                      items:
+                        type: integer
+                      nullable: true
+                      type: array
+                  type: object
+                  x-kubernetes-preserve-unknown-fields: true
+                nullable: true
+                type: array
+              namespaceSelector:
+                description: >-
+                  A label selector is a label query over a set of resources. The result of
+                  matchLabels and matchExpressions are ANDed. An empty label selector matches all
+                  objects. A null label selector matches no objects.
+                properties:
+                  matchExpressions:
+                    description: >-
+                      matchExpressions is a list of label selector requirements. The requirements are
+                      ANDed.
+                    items:
+                      description: >-
+                        A label selector requirement is a selector that contains values, a key, and an
+                        operator that relates the key and values.
+                      properties:
+                        key:
+                          description: key is the label key that the selector applies to.
+                          type: string
+                        operator:
+                          description: >-
+                            operator represents a key's relationship to a set of values. Valid operators
+                            are In, NotIn, Exists and DoesNotExist.
+                          type: string
+                        values:
+                          description: >-
+                            values is an array of string values. If the operator is In or NotIn, the values
+                            array must be non-empty. If the operator is Exists or DoesNotExist, the values
+                            array must be empty. This array is replaced during a strategic merge patch.
+                          items:
+                            type: string
+                          type: array
+                      required:
+                      - key
+                      - operator
+                      type: object
+                    type: array
+                  matchLabels:
+                    additionalProperties:
+                      type: string
+                    description: >-
+                      matchLabels is a map of {key,value} pairs. A single {key,value} in the
+                      matchLabels map is equivalent to an element of matchExpressions, whose key field is
+                      "key", the operator is "In", and the values array contains only "value". The
+                      requirements are ANDed.
+                    type: object
+                type: object
+            required:
+            - namespaceSelector
+            type: object
+            x-kubernetes-preserve-unknown-fields: true
+        required:
+        - spec
+        title: PolicyCeiling
+        type: object
+    served: true
+    storage: true
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: podinventories.nova.io
+spec:
+  group: nova.io
+  names:
+    kind: PodInventory
+    plural: podinventories
+    singular: podinventory
+  scope: Cluster
+  versions:
+  - name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: >-
+          The pods of the node with the same name. Written by nova's controller; do not
+          edit.
+        properties:
+          spec:
+            description: >-
+              The pods of the node with the same name. Agents read this instead of Pods,
+              whose specs can contain secrets.
+            properties:
+              pods:
+                default: []
+                description: >-
+                  The nova pods from the time that they are scheduled, and the ordinary pods that
+                  have an address.
+                items:
+                  description: A pod that has not finished.
+                  properties:
+                    dnsName:
+                      description: "`HOSTNAME.SUBDOMAIN`, if a nova pod sets both."
+                      type: string
+                    hostNetwork:
+                      description: Whether the addresses are the node's, and so do not identify the pod.
+                      type: boolean
+                    ips:
+                      default: []
+                      description: The pod's addresses.
+                      items:
+                        type: string
+                      type: array
+                    labels:
+                      additionalProperties:
+                        type: string
+                      description: The labels of an ordinary pod that rules can select.
+                      type: object
+                    namespace:
+                      default: ""
+                      description: The pod's namespace.
+                      type: string
+                    uid:
+                      default: ""
+                      description: The pod's UID.
+                      type: string
+                    workload:
+                      description: The workload of a nova pod. Empty for an ordinary pod.
+                      type: string
+                  type: object
+                type: array
+            type: object
+        required:
+        - spec
+        title: PodInventory
+        type: object
+    served: true
+    storage: true

@@ -50,6 +50,15 @@ spec:
             - --node=$(NODE_NAME)
             - --namespace={{ .Release.Namespace }}
             - {{ print "--extra-config=" .Values.node.extraConfig | quote }}
+            {{- range .Values.hostServices }}
+            {{- if eq (int .port) (int $.Values.node.port) }}
+            {{- fail (printf "hostServices: %s has the port of nova's node agent; change it, or node.port" .name) }}
+            {{- end }}
+            {{- if regexMatch `^(127\.|0\.|169\.254\.169\.254$)` (.address | default "") }}
+            {{- fail (printf "hostServices: %s cannot have a loopback or metadata address; use another one" .name) }}
+            {{- end }}
+            - {{ printf "--host-service=%s=%s:%d" .name (.address | default "$(NODE_IP)") (int .port) | quote }}
+            {{- end }}
             - --trust-domain={{ .Values.trustDomain }}
             - --listen={{ ternary "0.0.0.0" "127.0.0.1" .Values.metrics.enabled }}:{{ .Values.node.port }}
             {{- if .Values.kata.enabled }}
@@ -73,6 +82,7 @@ spec:
             {{- end }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
           ports:
             - {name: metrics, containerPort: {{ .Values.node.port }}}
           # Stops a rollout at the first node that fails.

@@ -9,11 +9,11 @@ rules:
   # The admission policy nova-node-labels restricts the patches to nova's labels.
   - {apiGroups: [""], resources: [nodes], verbs: [list, watch, patch]}
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create]}
-  - {apiGroups: [nova.io], resources: [policies, approvals, credentials, syscallprofiles], verbs: [list, watch]}
+  - {apiGroups: [nova.io], resources: [policies, policyceilings, approvals, credentials, syscallprofiles], verbs: [list, watch]}
   - apiGroups: [nova.io]
     resources: [policies/status, approvals/status, credentials/status, syscallprofiles/status]
     verbs: [update, patch]
-  - {apiGroups: [nova.io], resources: [nodeconfigs, policystates], verbs: [list, watch, create, update]}
+  - {apiGroups: [nova.io], resources: [nodeconfigs, podinventories, policystates], verbs: [list, watch, create, update]}
   - {apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [list, watch, delete]}
   - apiGroups: [certificates.k8s.io]
     resources: [certificatesigningrequests/approval, certificatesigningrequests/status]
@@ -45,6 +45,7 @@ rules:
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create]}
   - {apiGroups: [nova.io], resources: [nodeconfigs], verbs: [get, list, watch]}
+  - {apiGroups: [nova.io], resources: [podinventories], verbs: [list, watch]}
   - {apiGroups: [nova.io], resources: [nodeconfigs/status], verbs: [get, patch]}
   - {apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, list, watch]}
 ---

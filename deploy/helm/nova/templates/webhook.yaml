@@ -46,7 +46,7 @@ metadata: {name: nova-resources}
 webhooks:
   - name: resources.nova.io
     rules:
-      - {apiGroups: [nova.io], apiVersions: ["*"], resources: [policies, syscallprofiles, credentials], operations: [CREATE, UPDATE]}
+      - {apiGroups: [nova.io], apiVersions: ["*"], resources: [policies, policyceilings, syscallprofiles, credentials], operations: [CREATE, UPDATE]}
     # Deleting an object, which may involve updating its finalizers, must not depend on the webhook.
     matchConditions:
       - {name: new-spec, expression: "oldObject == null || object.?spec != oldObject.?spec"}

@@ -1,14 +1,18 @@
-//! Joins Services, EndpointSlices and the controller's backends into the supervisors' Services. Sans-io.
+//! Joins Services, EndpointSlices and PodInventories into the supervisors' Services. Sans-io.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
-use nova_kube_api::node_config::ServiceBackend;
+use nova_agent::table::ServiceChanges;
+use nova_kube_api::inventory::PodInventory;
 use nova_proto::control as proto;
 use prost::Message;
+
+use super::pods::Pods;
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// Maximum addresses of one Service, which bounds its size on every node. Ready ones are preferred.
@@ -16,15 +20,17 @@ const MAX_ADDRESSES: usize = 5000;
 /// Maximum encoded size of one namespace's Services, about 50,000 addresses. A snapshot must fit in 32 MiB.
 const MAX_NAMESPACE_BYTES: usize = 2 * 1024 * 1024;
 
-/// The backends of each Service in nova, by `NAMESPACE/NAME`.
-type Backends = BTreeMap<String, Vec<ServiceBackend>>;
+/// The ports of the addresses in one EndpointSlice, by the name of the Service's port.
+type TargetPorts = BTreeMap<String, u32>;
 
 /// The trimmed objects, and the Services that have changed since they were last published.
 #[derive(Default)]
 pub(super) struct Join {
     services: Store<ServiceInfo>,
     slices: Store<Vec<Address>>,
-    backends: Backends,
+    pods: Pods,
+    /// The name of this node.
+    node: String,
     changed: BTreeSet<String>,
     /// The encoded size of each published Service, and the total of each namespace.
     sizes: BTreeMap<String, usize>,
@@ -46,29 +52,52 @@ struct ServiceInfo {
     cluster_ips: Vec<String>,
     external_name: String,
     has_selector: bool,
+    ports: Vec<proto::ServicePort>,
+    has_affinity: bool,
+    /// Whether the cluster IP leads only to pods on the caller's node.
+    is_node_local: bool,
 }
 
 struct Address {
     ip: String,
     hostname: Option<String>,
-    pod: Option<String>,
+    pod_uid: Option<String>,
+    ports: Arc<TargetPorts>,
+    is_on_node: bool,
     is_ready: bool,
     is_serving: bool,
 }
 
+/// An address of a Service, with its workload. That is empty outside nova.
+struct Member<'a> {
+    address: &'a Address,
+    workload: &'a str,
+}
+
 impl Join {
+    pub(super) fn new(node: &str) -> Self {
+        Self { node: node.to_owned(), ..Self::default() }
+    }
+
     pub(super) fn apply_service(&mut self, event: Event<Service>) {
         self.services.apply(event, &mut self.changed, |service| {
             let name = service.name_any();
             let spec = service.spec?;
 
-            let cluster_ips = spec.cluster_ips.into_iter().flatten().filter(|ip| ip != "None").collect();
+            let cluster_ips: Vec<_> = spec.cluster_ips.into_iter().flatten().filter(|ip| ip != "None").collect();
             let external_name = match spec.type_.as_deref() {
                 Some("ExternalName") => spec.external_name.unwrap_or_default(),
                 _ => String::new(),
             };
-            let has_selector = spec.selector.is_some_and(|selector| !selector.is_empty());
-            Some((name, ServiceInfo { cluster_ips, external_name, has_selector }))
+            let info = ServiceInfo {
+                has_selector: spec.selector.is_some_and(|selector| !selector.is_empty()),
+                ports: spec.ports.into_iter().flatten().filter_map(to_port).collect(),
+                has_affinity: spec.session_affinity.as_deref() == Some("ClientIP"),
+                is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local") && !cluster_ips.is_empty(),
+                cluster_ips,
+                external_name,
+            };
+            Some((name, info))
         });
     }
 
@@ -79,27 +108,32 @@ impl Join {
             }
 
             let service = slice.labels().get(SERVICE_LABEL)?.clone();
-            Some((service, slice.endpoints.into_iter().filter_map(Address::new).collect()))
+            let ports = slice.ports.into_iter().flatten();
+            let ports = ports.filter_map(|port| Some((port.name.unwrap_or_default(), port.port?.try_into().ok()?)));
+            let ports = Arc::new(ports.collect());
+
+            let addresses = slice.endpoints.into_iter().filter_map(|it| Address::new(it, &ports, &self.node));
+            Some((service, addresses.collect()))
         });
     }
 
-    pub(super) fn set_backends(&mut self, backends: &Backends) {
-        let names = backends.keys().chain(self.backends.keys());
-        self.changed.extend(names.filter(|name| backends.get(*name) != self.backends.get(*name)).cloned());
-        self.backends.clone_from(backends);
+    pub(super) fn apply_inventory(&mut self, event: Event<PodInventory>) {
+        for namespace in self.pods.apply(event) {
+            self.changed.extend(self.services.in_namespace(&namespace).cloned());
+        }
     }
 
-    /// Returns the Services that have changed, with `None` for a deleted one. Returns `None` before the first sync.
-    pub(super) fn take_changes(&mut self) -> Option<Vec<(String, Option<proto::Service>)>> {
-        if !self.services.is_synced || !self.slices.is_synced {
+    /// Returns the Services and pods that have changed, or `None` before the first sync.
+    pub(super) fn take_changes(&mut self) -> Option<ServiceChanges> {
+        if !self.services.is_synced || !self.slices.is_synced || !self.pods.is_synced {
             return None;
         }
 
-        let mut changes = Vec::with_capacity(self.changed.len());
+        let mut changes = ServiceChanges { pods: self.pods.take_changes(), ..ServiceChanges::default() };
         for name in std::mem::take(&mut self.changed) {
             let service = self.service(name.clone());
             let service = self.charge(&name, service);
-            changes.push((name, service));
+            changes.services.insert(name, service);
         }
         Some(changes)
     }
@@ -129,36 +163,71 @@ impl Join {
     }
 
     fn service(&self, name: String) -> Option<proto::Service> {
-        let ServiceInfo { cluster_ips, external_name, has_selector } = self.services.for_service(&name).next()?;
-        let known = self.backends.get(&name).map_or(&[][..], Vec::as_slice);
+        let info = self.services.for_service(&name).next()?;
+        let (namespace, _) = name.split_once('/')?;
 
-        let mut addresses: Vec<_> = self.slices.for_service(&name).flatten().collect();
-        // An address can be in two slices while it moves between them.
-        addresses.sort_by_key(|address| (&address.ip, !address.is_ready));
-        addresses.dedup_by_key(|address| &address.ip);
-        addresses.sort_by_key(|address| !address.is_ready);
-
-        // As in kube-proxy, terminating pods that still serve are the last resort.
-        let has_ready = addresses.first().is_some_and(|address| address.is_ready);
-
-        let mut backends: Vec<_> = known.iter().map(to_backend).collect();
-        // The other addresses matter only without a cluster IP, since kube-proxy balances otherwise.
-        if cluster_ips.is_empty() && external_name.is_empty() {
-            backends.push(proto::ServiceBackend::default());
+        // A nova pod is listed seconds before it can be ready, so this is set before kube-proxy could forward to it.
+        let may_have_nova_pods = info.has_selector && self.pods.has_nova_pods(namespace);
+        let mut members = Vec::new();
+        for address in self.slices.for_service(&name).flatten() {
+            let workload = if may_have_nova_pods { self.workload_of(address, namespace) } else { Some("") };
+            members.extend(workload.map(|workload| Member { address, workload }));
         }
 
-        for Address { ip, hostname, pod, is_ready, is_serving } in addresses.into_iter().take(MAX_ADDRESSES) {
-            let index = known.iter().position(|backend| pod.as_ref().is_some_and(|pod| backend.includes(pod)));
-            let Some(backend) = backends.get_mut(index.unwrap_or(known.len())) else { continue };
+        Some(proto::Service {
+            name,
+            cluster_ips: info.cluster_ips.clone(),
+            external_name: info.external_name.clone(),
+            backends: info.backends(members),
+            ports: info.ports.clone(),
+            bypass_cluster_ip: may_have_nova_pods,
+            client_affinity: info.has_affinity,
+        })
+    }
+
+    /// Returns the workload of an address, which is empty for an ordinary pod. Returns `None` unless the controller
+    /// lists the pod.
+    fn workload_of(&self, address: &Address, namespace: &str) -> Option<&str> {
+        let pod = self.pods.get(address.pod_uid.as_ref()?).filter(|pod| pod.namespace == namespace)?;
+        // Only nova pods are listed without an address, and mTLS verifies them.
+        (pod.ips.is_empty() || pod.ips.contains(&address.ip)).then_some(&pod.workload)
+    }
+}
+
+impl ServiceInfo {
+    /// Groups the addresses by workload and target ports.
+    fn backends(&self, mut members: Vec<Member<'_>>) -> Vec<proto::ServiceBackend> {
+        let is_eligible = |address: &Address| address.is_on_node || !self.is_node_local;
+        let is_ready = |member: &Member<'_>| member.address.is_ready && is_eligible(member.address);
+
+        // An address can be in two slices while it moves between them.
+        members.sort_by_key(|member| (&member.address.ip, !member.address.is_ready));
+        members.dedup_by_key(|member| &member.address.ip);
+        members.sort_by_key(|member| !is_ready(member));
+        members.truncate(MAX_ADDRESSES);
+
+        // As in kube-proxy, terminating pods that still serve are the last resort.
+        let has_ready = members.first().is_some_and(is_ready);
+
+        let mut backends = BTreeMap::new();
+        for Member { address, workload } in members {
+            let Address { ip, hostname, ports, .. } = address;
+            let backend = backends.entry((workload, ports)).or_insert_with(|| self.backend(workload, ports));
             backend.addresses.push(proto::ServiceAddress {
                 ip: ip.clone(),
                 hostname: hostname.clone().unwrap_or_else(|| ip.replace(['.', ':'], "-")),
-                ready: if has_ready { *is_ready } else { *is_serving },
-                pod: *has_selector && pod.is_some(),
+                ready: is_eligible(address) && if has_ready { address.is_ready } else { address.is_serving },
+                pod: self.has_selector && address.pod_uid.is_some(),
             });
         }
 
-        Some(proto::Service { name, cluster_ips: cluster_ips.clone(), external_name: external_name.clone(), backends })
+        backends.into_values().collect()
+    }
+
+    fn backend(&self, workload: &str, targets: &TargetPorts) -> proto::ServiceBackend {
+        let tcp = self.ports.iter().filter(|port| !port.udp);
+        let ports = tcp.filter_map(|port| Some((port.port, *targets.get(&port.name)?)));
+        proto::ServiceBackend { workload_id: workload.to_owned(), ports: ports.collect(), addresses: Vec::new() }
     }
 }
 
@@ -201,6 +270,12 @@ impl<T> Store<T> {
         changed.insert(service);
     }
 
+    /// Returns the Service of each object in `namespace`.
+    fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = &String> {
+        let owners = self.owners.range((namespace.to_owned(), String::new())..);
+        owners.take_while(move |((own, _), _)| own == namespace).map(|(_, service)| service)
+    }
+
     fn for_service(&self, service: &str) -> impl Iterator<Item = &T> {
         let objects = self.objects.range((service.to_owned(), String::new())..);
         objects.take_while(move |((own, _), _)| own == service).map(|(_, value)| value)
@@ -208,25 +283,27 @@ impl<T> Store<T> {
 }
 
 impl Address {
-    fn new(endpoint: Endpoint) -> Option<Self> {
+    fn new(endpoint: Endpoint, ports: &Arc<TargetPorts>, node: &str) -> Option<Self> {
         let conditions = endpoint.conditions.unwrap_or_default();
         let is_ready = conditions.ready.unwrap_or(true);
         let pod = endpoint.target_ref.filter(|target| target.kind.as_deref() == Some("Pod"));
         Some(Self {
             ip: endpoint.addresses.into_iter().next()?,
             hostname: endpoint.hostname,
-            pod: pod.and_then(|pod| pod.name),
+            pod_uid: pod.and_then(|pod| pod.uid),
+            ports: Arc::clone(ports),
+            is_on_node: endpoint.node_name.as_deref() == Some(node),
             is_ready,
             is_serving: conditions.serving.unwrap_or(is_ready),
         })
     }
 }
 
-fn to_backend(backend: &ServiceBackend) -> proto::ServiceBackend {
-    let ports = backend.ports.iter().filter_map(|(from, to)| {
-        let from = from.parse::<u32>().ok()?;
-        let to = u32::try_from(*to).ok()?;
-        Some((from, to))
-    });
-    proto::ServiceBackend { workload_id: backend.workload.clone(), ports: ports.collect(), addresses: Vec::new() }
+fn to_port(port: ServicePort) -> Option<proto::ServicePort> {
+    let udp = match port.protocol.as_deref() {
+        None | Some("TCP") => false,
+        Some("UDP") => true,
+        Some(_) => return None,
+    };
+    Some(proto::ServicePort { name: port.name.unwrap_or_default(), port: port.port.try_into().ok()?, udp })
 }

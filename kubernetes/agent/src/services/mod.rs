@@ -1,9 +1,10 @@
-//! Publishes the cluster's Services and this node's addresses to the supervisors.
+//! Publishes the cluster's Services and pods, and this node's addresses to the supervisors.
 //!
-//! Addresses come straight from EndpointSlices, as for kube-proxy, so they stay current without the controller. The
-//! NodeConfig only says which workload and ports are behind each Service.
+//! Addresses come straight from EndpointSlices, as for kube-proxy. The controller's PodInventories say which of them are
+//! nova pods, and of which workload.
 
 mod join;
+mod pods;
 #[cfg(test)]
 mod tests;
 
@@ -51,16 +52,16 @@ pub(crate) fn spawn(context: &Context, table: &Arc<EndpointTable>, tasks: &mut J
     });
 }
 
-async fn publish_services(mut context: Context, table: Arc<EndpointTable>) -> Infallible {
+async fn publish_services(context: Context, table: Arc<EndpointTable>) -> Infallible {
     let mut services = pin!(watch_all(&context.client));
     let mut slices = pin!(watch_all(&context.client));
-    let mut join = Join::default();
-    context.config.mark_changed();
+    let mut inventories = pin!(watch_all(&context.client));
+    let mut join = Join::new(&context.options.node);
 
     loop {
         tokio::select! {
             biased;
-            Ok(()) = context.config.changed() => join.set_backends(&context.config.borrow_and_update().services),
+            Some(event) = inventories.next() => join.apply_inventory(event),
             Some(event) = services.next() => join.apply_service(event),
             Some(event) = slices.next() => join.apply_slice(event),
             else => std::future::pending().await,

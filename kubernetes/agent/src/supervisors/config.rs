@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, toml};
 
-use crate::context::{ClusterDns, Options};
+use crate::context::{ClusterDns, HostService, Options};
 use crate::files;
 use crate::paths::{self, INSTANCES, SUPERVISOR_UID};
 use crate::tables::merge;
@@ -80,7 +80,9 @@ fn dedicated(options: &Options, dns: &ClusterDns) -> Table {
 
 fn common(options: &Options, dns: &ClusterDns) -> Table {
     let servers: Vec<String> = dns.servers.iter().map(ToString::to_string).collect();
+    let host_services: Vec<Table> = options.host_services.iter().map(host_service).collect();
     toml! {
+        host_services = (host_services)
         node = { id = (options.node.as_str()), mode = "production" }
         policy = { keys = (secret("keys.json")) }
         identity = { trust_domain = (options.trust_domain.as_str()) }
@@ -91,6 +93,10 @@ fn common(options: &Options, dns: &ClusterDns) -> Table {
         // The supervisors' network namespace has no address of its own.
         resolver = { servers = (servers), bind = "workload" }
     }
+}
+
+fn host_service(HostService { name, address }: &HostService) -> Table {
+    toml! { name = (name.as_str()) address = (address.to_string()) }
 }
 
 fn secret(name: &str) -> String {

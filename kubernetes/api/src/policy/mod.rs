@@ -1,6 +1,6 @@
 //! The rules of a namespace, and the state of its change gate.
 
-mod schema;
+pub(crate) mod schema;
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,6 @@ use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-
-use crate::node_config::ServiceBackend;
 
 /// Rules that allow calls from and to the nova pods of a namespace. `nova_policy` validates them.
 #[derive(Debug, Clone, Default, PartialEq, CustomResource, Serialize, Deserialize)]
@@ -34,7 +32,7 @@ pub struct PolicySpec {
 #[derive(Debug, Clone, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PolicyStatus {
-    /// `Active`, `Held`, `Invalid` or `Degraded`. Held and invalid rules stay in force in their last approved form.
+    /// `Active`, `Held`, `Limited`, `Invalid` or `Degraded`. Held and invalid rules keep their last approved form.
     pub state: String,
     /// The first error, risk or warning.
     pub message: String,
@@ -68,4 +66,16 @@ pub struct PolicyStateSpec {
     /// The last known backends of each Service, which keep rules unchanged while it is scaled to zero.
     #[serde(default)]
     pub services: BTreeMap<String, Vec<ServiceBackend>>,
+}
+
+/// The pods of a Service that have the same workload and target ports, and are all inside or all outside nova.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, JsonSchema, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceBackend {
+    /// The workload, in the Service's namespace. For ordinary pods, the one that they would have in nova.
+    pub workload: String,
+    /// The target port of each TCP port of the Service.
+    pub ports: BTreeMap<String, i32>,
+    /// Whether the pods are outside nova.
+    pub ordinary: bool,
 }

@@ -37,8 +37,8 @@ fn rule() -> Value {
     let icmp = json!({"types": texts("Only echo."), "rate_per_s": typed("integer", "Maximum messages per second.")});
     let properties = json!({
         "id": text("Audit records name the rule POLICY--ID. Default: its index."),
-        "from": object("The callers. Set one of workload, labels, external_ca, jwt and cidr.", from()),
-        "to": object("The destination. Set one of workload, labels, service, external and cidr.", to()),
+        "from": object("The callers. Set one of workload, labels, ordinary_pods, external_ca, jwt and cidr.", from()),
+        "to": object("The destination. Set one of workload, labels, service, external, host_service and cidr.", to()),
         "http": object("The allowed HTTP requests. Without http or grpc, the rule allows any bytes.", http()),
         "grpc": object("The allowed gRPC calls.", grpc),
         "icmp": object("The allowed ICMP messages, with to.protocol icmp.", icmp),
@@ -58,13 +58,15 @@ fn rule() -> Value {
 }
 
 fn from() -> Value {
+    let pods = json!({"namespace": text("Default: that of the Policy."), "labels": labels()});
     let claims = object("Required claims, each with one value or a list of values.", json!({}));
     let jwt = json!({"issuer": text("The token's issuer."), "subject": text("The token's subject."), "claims": claims});
     json!({
-        "workload": text("Name of a ServiceAccount."),
+        "workload": text("Name of a ServiceAccount, or * for all."),
         "labels": labels(),
         "namespace": text("The callers' namespace, which must allow the call too. Default: that of the Policy."),
-        "cidr": text("Range of client addresses. By itself, it requires a port with mode tcp or tls."),
+        "ordinary_pods": object("Pods outside nova, which are identified by their addresses.", pods),
+        "cidr": text("Range of client addresses. By itself, it admits clients outside nova."),
         "external_ca": text("Name of an external CA in the chart's values. Requires uri, dns or cn."),
         "uri": text("A SPIFFE ID in the client's certificate, or a prefix followed by /*."),
         "dns": text("A DNS name in the client's certificate, or *. followed by a suffix."),
@@ -75,16 +77,17 @@ fn from() -> Value {
 
 fn to() -> Value {
     json!({
-        "workload": text("Name of a ServiceAccount."),
+        "workload": text("Name of a ServiceAccount, or * for all."),
         "labels": labels(),
         "service": text("Name of a Service."),
         "namespace": text("The destination's namespace, which must allow the call too. Default: that of the Policy."),
-        "external": text("A DNS name outside the cluster, or *. followed by a suffix."),
+        "external": text("A DNS name outside the cluster, *. followed by a suffix, or * for any public host."),
+        "host_service": text("Name of an entry in the chart's hostServices."),
         "cidr": text("Range of addresses that may be dialed literally."),
         "port": {
             "x-kubernetes-int-or-string": true,
             "nullable": true,
-            "description": "Port number. Pods and Services also accept a port name.",
+            "description": "Port number. Pods and Services also accept a port name, or * for all declared ports.",
         },
         "port_numbers": {
             "type": "array",
@@ -112,12 +115,12 @@ fn http() -> Value {
 }
 
 fn labels() -> Value {
-    let mut labels = typed("object", "Selects each ServiceAccount that has a pod with all of these labels.");
+    let mut labels = typed("object", "Selects the pods that have all of these labels.");
     labels["additionalProperties"] = json!({"type": "string", "nullable": true});
     labels
 }
 
-fn object(description: &str, properties: Value) -> Value {
+pub(crate) fn object(description: &str, properties: Value) -> Value {
     let mut object = typed("object", description);
     object["x-kubernetes-preserve-unknown-fields"] = true.into();
     object["properties"] = properties;
@@ -130,10 +133,10 @@ fn texts(description: &str) -> Value {
     list
 }
 
-fn text(description: &str) -> Value {
+pub(crate) fn text(description: &str) -> Value {
     typed("string", description)
 }
 
-fn typed(kind: &str, description: &str) -> Value {
+pub(crate) fn typed(kind: &str, description: &str) -> Value {
     json!({"type": kind, "description": description, "nullable": true})
 }

@@ -12,6 +12,7 @@ use super::environment::PodEnvironment;
 use super::event::PodDirectory;
 use super::mutate;
 use super::pod::{ClusterConfig, Pod};
+use crate::ceilings::ScopedCeiling;
 use crate::rejection::{RejectReason, ValidationError};
 use crate::sockets::policy::{self, EndpointPolicy};
 use crate::{credentials, policies, profiles};
@@ -32,6 +33,7 @@ pub(crate) enum ObjectKind {
     Pod,
     EndpointPolicy,
     Policy,
+    PolicyCeiling,
     SyscallProfile,
     Credential,
     Event,
@@ -39,8 +41,15 @@ pub(crate) enum ObjectKind {
 
 impl ObjectKind {
     /// Every kind, for initializing metrics.
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Pod, Self::EndpointPolicy, Self::Policy, Self::SyscallProfile, Self::Credential, Self::Event];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Pod,
+        Self::EndpointPolicy,
+        Self::Policy,
+        Self::PolicyCeiling,
+        Self::SyscallProfile,
+        Self::Credential,
+        Self::Event,
+    ];
 
     /// Returns the Kubernetes kind name.
     pub(crate) fn as_str(self) -> &'static str {
@@ -48,6 +57,7 @@ impl ObjectKind {
             Self::Pod => "Pod",
             Self::EndpointPolicy => policy::KIND,
             Self::Policy => "Policy",
+            Self::PolicyCeiling => "PolicyCeiling",
             Self::SyscallProfile => "SyscallProfile",
             Self::Credential => "Credential",
             Self::Event => "Event",
@@ -163,6 +173,7 @@ pub(crate) fn evaluate(
         // Otherwise a client could have them parsed with the permits of pods.
         ("nova.io", _) if phase != Phase::ValidateResource => return Err(ReviewError::WrongPath),
         ("nova.io", "Policy") => (ObjectKind::Policy, check_resource(body, policies::validate)?),
+        ("nova.io", "PolicyCeiling") => (ObjectKind::PolicyCeiling, check_resource(body, ScopedCeiling::parse)?),
         ("nova.io", "SyscallProfile") => {
             (ObjectKind::SyscallProfile, check_resource(body, |profile| profiles::parse(profile, 1))?)
         }

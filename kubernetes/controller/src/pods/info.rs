@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
+use kube::api::ObjectMeta;
 use nova_kube_api::names;
 use nova_proto::uds;
 
@@ -41,10 +42,11 @@ impl PodInfo {
     /// Returns `None` for a mirror pod, which any kubelet can create in any namespace.
     pub(crate) fn trim(Pod { metadata, spec, .. }: Pod) -> Option<Self> {
         let spec = spec?;
-        let mut annotations = metadata.annotations.unwrap_or_default();
-        if annotations.contains_key(MIRROR_ANNOTATION) {
+        if Self::is_mirror(&metadata) {
             return None;
         }
+
+        let mut annotations = metadata.annotations.unwrap_or_default();
         annotations.retain(|key, _| key.starts_with("nova.io/") || key == uds::ANNOTATION);
 
         let containers = spec.init_containers.into_iter().flatten().chain(spec.containers);
@@ -67,8 +69,18 @@ impl PodInfo {
             grace_seconds: spec.termination_grace_period_seconds.unwrap_or_default().unsigned_abs(),
         };
 
-        // Of other pods, it only matters which Services select them.
-        Some(if pod.is_nova() { pod } else { Self { labels: pod.labels, ..Self::default() } })
+        Some(if pod.is_nova() { pod } else { pod.into_ordinary() })
+    }
+
+    /// Keeps only what decides which Services select the pod, and the workload and ports that it would have in nova.
+    fn into_ordinary(self) -> Self {
+        let ports = self.containers.into_iter().flat_map(|container| container.ports).collect();
+        let containers = vec![ContainerInfo { ports, ..ContainerInfo::default() }];
+        Self { labels: self.labels, service_account: self.service_account, containers, ..Self::default() }
+    }
+
+    pub(crate) fn is_mirror(metadata: &ObjectMeta) -> bool {
+        metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(MIRROR_ANNOTATION))
     }
 
     pub(crate) fn is_nova(&self) -> bool {

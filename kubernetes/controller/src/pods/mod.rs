@@ -13,12 +13,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
 use nova_kube_api::names::{self, ISOLATION_ANNOTATION, MAX_CONNECTIONS_ANNOTATION};
-use nova_model::Placement;
 use nova_model::spec::{PodSpec, Validator};
+use nova_model::{Placement, TenantSettings};
 
 pub(crate) use self::info::{ContainerInfo, PodInfo};
 pub(crate) use self::ports::{PodPort, is_numbered_port_name, numbered_port_name};
-pub(crate) use self::services::{Backends, ServiceInfo, Services};
+pub(crate) use self::services::{ServiceInfo, Services};
 pub(crate) use self::sockets::SocketPolicies;
 use crate::memo::reuse;
 
@@ -47,6 +47,7 @@ pub(crate) struct NamespacePods {
     pub(crate) sockets: SocketPolicies,
     /// The namespaces that this one's Policies name as callers. Only they may learn about its Services.
     pub(crate) callers: Arc<BTreeSet<String>>,
+    pub(crate) settings: Arc<TenantSettings>,
 }
 
 /// A pod that can run.
@@ -102,7 +103,13 @@ impl NamespacePods {
             services: Services::new(&pods, services, &previous.services),
             sockets,
             callers: Arc::default(),
+            settings: Arc::default(),
         }
+    }
+
+    /// Returns whether the rules of `namespace` may be resolved against these Services.
+    pub(crate) fn admits(&self, namespace: &str) -> bool {
+        self.settings.audit || self.callers.contains(namespace)
     }
 }
 
@@ -137,8 +144,7 @@ impl Member {
             spec.limits.insert("max_connections".to_owned(), limit.into());
         }
 
-        let is_stable = |key: &str| !VOLATILE_LABELS.contains(&key) && !key.starts_with(JOB_LABEL_PREFIX);
-        let labels = pod.labels.iter().filter(|(key, _)| is_stable(key));
+        let labels = pod.labels.iter().filter(|(key, _)| is_stable_label(key));
         let labels = labels.map(|(key, value)| (label_text(key), label_text(value))).collect();
         let key = VariantKey { workload_id: spec.workload_id.clone(), labels, ports };
 
@@ -151,6 +157,16 @@ impl Member {
             }
         };
         Ok(Self { pod: Arc::clone(pod), spec, variant })
+    }
+
+    /// Returns the pod's row in the compiler's table.
+    pub(crate) fn row(&self) -> Placement {
+        let mut row = Placement { node: Some(self.pod.node.clone()), ..self.variant.row.clone() };
+        // The node rejects a pod with any other UID.
+        if let Ok(uid) = self.pod.uid.parse() {
+            row.endpoint.pod_uid = uid;
+        }
+        row
     }
 
     pub(crate) fn is_dedicated(&self) -> bool {
@@ -179,6 +195,10 @@ impl Variant {
     pub(crate) fn workload(&self) -> &nova_model::Workload {
         &self.row.endpoint.workload
     }
+}
+
+pub(crate) fn is_stable_label(key: &str) -> bool {
+    !VOLATILE_LABELS.contains(&key) && !key.starts_with(JOB_LABEL_PREFIX)
 }
 
 /// Maps the key or value of a Kubernetes label to one that rules accept. Pods and selectors use the same mapping.

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use kube::ResourceExt;
 use nova_kube_api::names;
-use nova_kube_api::node_config::ServiceBackend;
+use nova_kube_api::policy::ServiceBackend;
 
 use super::info::PodInfo;
 use super::ports::target;
 
-/// Maximum size of the backends of one namespace as JSON. They are copied to the NodeConfigs of its callers.
+/// Maximum size of the backends of one namespace as JSON. They are stored in its PolicyState.
 const MAX_BYTES: usize = 256 << 10;
 
 /// The backends of Services, by name.
@@ -27,9 +27,10 @@ pub(crate) struct ServiceInfo {
     pub(crate) ports: Vec<ServicePort>,
     pub(crate) cluster_ips: Vec<String>,
     pub(crate) external_name: Option<String>,
-    /// The nova pods. While the Service selects no pod at all, these are the last known, so that rules do not change.
+    /// While the Service selects no pod, these are the last known, so that rules do not change.
     pub(crate) backends: Vec<ServiceBackend>,
-    pub(crate) has_other_pods: bool,
+    /// Whether the Service has a selector that matches no pod.
+    pub(crate) is_idle: bool,
     /// Whether `backends` is empty only because the namespace exceeds its limit.
     pub(crate) is_omitted: bool,
 }
@@ -68,8 +69,8 @@ impl Services {
 
     /// Returns the state that the next leader needs for the Services that then have no pods.
     pub(crate) fn to_stored(&self) -> Backends {
-        let in_nova = self.0.iter().filter(|(_, info)| !info.backends.is_empty());
-        in_nova.map(|(name, info)| (name.clone(), without_pods(&info.backends))).collect()
+        let known = self.0.iter().filter(|(_, info)| !info.backends.is_empty());
+        known.map(|(name, info)| (name.clone(), info.backends.clone())).collect()
     }
 }
 
@@ -89,35 +90,33 @@ impl ServiceInfo {
         }
 
         let selects = |pod: &&&Arc<PodInfo>| selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value));
-        let (nova, others): (Vec<&Arc<PodInfo>>, Vec<_>) = pods.iter().filter(selects).partition(|pod| pod.is_nova());
-        if nova.is_empty() && others.is_empty() {
-            return Self { backends: previous.map(|last| without_pods(&last.backends)).unwrap_or_default(), ..info };
+        let backends: BTreeSet<_> = pods.iter().filter(selects).map(|pod| info.backend_of(pod)).collect();
+        if backends.is_empty() {
+            return Self {
+                backends: previous.map(|last| last.backends.clone()).unwrap_or_default(),
+                is_idle: true,
+                ..info
+            };
         }
 
-        let mut groups: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
-        for pod in nova {
-            let tcp = info.ports.iter().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
-            let ports = tcp.filter_map(|port| Some((port.port.to_string(), i32::from(target(pod, port)?))));
-            let key = (names::workload_id(&pod.service_account), ports.collect::<BTreeMap<_, _>>());
-            groups.entry(key).or_default().insert(pod.name.clone());
-        }
-
-        let is_uniform = groups.len() == 1 && others.is_empty();
-        let mut backends = Vec::with_capacity(groups.len());
-        for ((workload, ports), pods) in groups {
-            let pods = if is_uniform { None } else { Some(pods) };
-            backends.push(ServiceBackend { workload, ports, pods });
-        }
-
-        Self { backends, has_other_pods: !others.is_empty(), ..info }
+        Self { backends: backends.into_iter().collect(), ..info }
     }
-}
 
-fn without_pods(backends: &[ServiceBackend]) -> Vec<ServiceBackend> {
-    let copy = |ServiceBackend { workload, ports, .. }: &ServiceBackend| ServiceBackend {
-        workload: workload.clone(),
-        ports: ports.clone(),
-        pods: None,
-    };
-    backends.iter().map(copy).collect()
+    pub(crate) fn has_nova_pods(&self) -> bool {
+        self.backends.iter().any(|backend| !backend.ordinary)
+    }
+
+    pub(crate) fn has_ordinary_pods(&self) -> bool {
+        self.backends.iter().any(|backend| backend.ordinary)
+    }
+
+    fn backend_of(&self, pod: &PodInfo) -> ServiceBackend {
+        let tcp = self.ports.iter().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
+        let ports = tcp.filter_map(|port| Some((port.port.to_string(), i32::from(target(pod, port)?))));
+        ServiceBackend {
+            workload: names::workload_id(&pod.service_account),
+            ports: ports.collect(),
+            ordinary: !pod.is_nova(),
+        }
+    }
 }

@@ -61,6 +61,8 @@ pub(crate) struct Reviewed {
 pub(super) struct Findings {
     pub(super) errors: Vec<String>,
     pub(super) warnings: Vec<String>,
+    /// The IDs of the rules whose lack of effect `warnings` explains.
+    pub(super) explained: BTreeSet<String>,
     pub(super) held: Vec<Held>,
     pub(super) rules_in_force: i64,
 }
@@ -84,10 +86,11 @@ impl NamespaceGate {
         self.0.accept_definitions(&proposal);
 
         let mut verdicts = BTreeMap::new();
-        let review = match approvers {
+        let mut review = match approvers {
             Some(approvers) => self.review_signed(&mut proposal, &approvers, last, &mut verdicts),
             None => self.0.review(&proposal, &port_table(&[]), Approvals::NotRequired),
         };
+        review.withhold(|rule| is_standby(rule, sources));
 
         let mut policies = BTreeMap::new();
         let stored = self.encode();
@@ -99,7 +102,10 @@ impl NamespaceGate {
             warnings.extend_from_slice(&source.notes.warnings);
 
             let errors = errors.remove(file).unwrap_or_default();
-            policies.insert(file.clone(), Findings { errors, warnings, ..Findings::default() });
+            policies.insert(
+                file.clone(),
+                Findings { errors, warnings, explained: source.notes.explained.clone(), ..Findings::default() },
+            );
         }
 
         for rule in &review.rules.rules {
@@ -281,6 +287,12 @@ fn select_rules<'a>(
     }
 
     selected
+}
+
+fn is_standby(rule: &Rule, sources: &Sources) -> bool {
+    // A held rule may have the ID of a rule for the Service's host, which stays in force.
+    let source = sources.policies.get(&*rule.file).filter(|_| rule.to.workload_port().is_some());
+    source.is_some_and(|source| source.notes.standby.contains(&rule.entry.id))
 }
 
 /// Records which Service port each expanded rule stands for.

@@ -49,24 +49,23 @@ impl<'a> Selector<'a> {
         copies
     }
 
-    /// Returns a ServiceAccount of the rule's own namespace that its labels select, although not all its pods have them.
-    pub(super) fn shared_account(&self, rule: &Rule) -> Option<&'a WorkloadId> {
-        let sides = [(rule.caller_tenant(), from(rule)), (rule.callee_tenant(), to(rule))];
-        for (tenant, side) in sides {
-            let Some(side @ Side::Labels(_)) = side else { continue };
-            if *tenant != rule.tenant {
-                continue;
-            }
-
-            for variant in self.select(tenant, Some(side)) {
-                let account = &variant.workload().id;
-                if self.select(tenant, Some(Side::Name(account))).any(|other| !side.matches(other)) {
-                    return Some(account);
-                }
-            }
+    /// Returns a caller's ServiceAccount, if the labels of each side select only some pods of a ServiceAccount.
+    ///
+    /// A node tells its own pods apart, but knows a peer only by its ServiceAccount. Two such rules therefore let the
+    /// callers of each reach the callees of both.
+    pub(super) fn ambiguous_caller(&self, rule: &Rule) -> Option<&'a WorkloadId> {
+        if rule.peer_tenant.is_some() {
+            return None;
         }
 
-        None
+        self.split_account(&rule.tenant, to(rule)?)?;
+        self.split_account(&rule.tenant, from(rule)?)
+    }
+
+    fn split_account(&self, tenant: &TenantId, side: Side<'_>) -> Option<&'a WorkloadId> {
+        let Side::Labels(_) = side else { return None };
+        let mut accounts = self.select(tenant, Some(side)).map(|variant| &variant.workload().id);
+        accounts.find(|account| self.select(tenant, Some(Side::Name(account))).any(|other| !side.matches(other)))
     }
 
     /// Adds the pods that `rule` selects to `half`.
@@ -107,7 +106,7 @@ impl<'a> Selector<'a> {
         ports
     }
 
-    pub(super) fn callees(&self, rule: &Rule) -> impl Iterator<Item = &'a Variant> {
+    fn callees(&self, rule: &Rule) -> impl Iterator<Item = &'a Variant> {
         self.select(rule.callee_tenant(), to(rule))
     }
 

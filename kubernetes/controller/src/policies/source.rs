@@ -7,11 +7,11 @@ use kube::ResourceExt;
 use nova_daemon::report::{Diagnostic, DiagnosticCode, Report};
 use nova_kube_api::names::{self, PORTS_ANNOTATION};
 use nova_kube_api::policy::Policy;
-use nova_policy::rules::{self, Approved, Destination, Rule};
-use nova_policy::spec::{PortRef, RuleSpec, RulesSpec};
+use nova_policy::rules::{self, ANY, Approved, Destination, Rule};
+use nova_policy::spec::{DestinationSpec, PortRef, RuleSpec, RulesSpec, SourceSpec};
 use serde_json::Value;
 
-use super::service;
+use super::service::{self, Expansion};
 use crate::pods::{label_text, numbered_port_name};
 
 /// Maximum size of a rule before a Service expands it.
@@ -56,10 +56,14 @@ pub(super) struct Notes {
     pub(super) warnings: Vec<String>,
     /// The [`service::origin`] of each rule that a Service expanded to, by rule ID.
     pub(super) origins: BTreeMap<String, String>,
+    /// The IDs of the standby rules.
+    pub(super) standby: BTreeSet<String>,
+    /// The IDs of the rules whose lack of effect a warning explains.
+    pub(super) explained: BTreeSet<String>,
 }
 
 /// Replaces a rule by any number of rules, or returns the reason why it grants nothing.
-type Expander<'a> = &'a dyn Fn(RuleSpec) -> Result<Vec<RuleSpec>, String>;
+type Expander<'a> = &'a dyn Fn(RuleSpec) -> Result<Expansion, String>;
 
 impl Sources {
     pub(crate) fn new(policies: &[&Arc<Policy>], definitions: Vec<(String, RulesSpec)>, expand: Expander<'_>) -> Self {
@@ -79,7 +83,8 @@ impl Sources {
 
 impl Source {
     fn new(policy: &Policy, expand: Expander<'_>, budget: usize) -> Self {
-        let omit_services = |rule: RuleSpec| if rule.to.service.is_some() { Ok(Vec::new()) } else { expand(rule) };
+        let omit_services =
+            |rule: RuleSpec| if rule.to.service.is_some() { Ok(Expansion::default()) } else { expand(rule) };
         let mut notes = Notes::default();
         let direct = rules_file(policy, &omit_services, MAX_EXPANDED_LEN, &mut notes);
 
@@ -194,16 +199,18 @@ fn rules_file(policy: &Policy, expand: Expander<'_>, budget: usize, notes: &mut 
         let id = rule.id.get_or_insert_with(|| index.to_string()).clone();
         let origin = service::origin(&rule);
 
-        let expanded = match expand(rule) {
-            Ok(rules) => rules,
-            Err(reason) => {
-                notes.warnings.push(format!("rule {}: {reason}", rule_id(&name, &id)));
-                continue;
-            }
-        };
+        let Expansion { rules, standby, warning } =
+            expand(rule).unwrap_or_else(|reason| Expansion { warning: Some(reason), ..Expansion::default() });
 
-        for mut rule in expanded {
-            let id = rule_id(&name, rule.id.as_deref().unwrap_or_default());
+        let full_id = |rule: &RuleSpec| rule_id(&name, rule.id.as_deref().unwrap_or_default());
+        notes.standby.extend(standby.iter().map(full_id));
+        if let Some(warning) = warning {
+            notes.warnings.push(format!("rule {}: {warning}", rule_id(&name, &id)));
+            notes.explained.extend(rules.iter().map(full_id));
+        }
+
+        for mut rule in rules.into_iter().chain(standby) {
+            let id = full_id(&rule);
             if let Some(origin) = &origin {
                 origins.insert(id.clone(), origin.clone());
             }
@@ -235,7 +242,25 @@ fn read_rule(written: &Value, namespace: &str) -> Result<RuleSpec, String> {
         return Err("a rule belongs to the namespace of its Policy; remove `tenant`".to_owned());
     }
 
+    apply_defaults(&mut rule, namespace);
     Ok(rule)
+}
+
+/// Makes a `namespace` by itself select all its nova pods, and gives `ordinary_pods` the Policy's own.
+fn apply_defaults(RuleSpec { from, to, .. }: &mut RuleSpec, own: &str) {
+    if from.namespace.is_some() && *from == (SourceSpec { namespace: from.namespace.clone(), ..Default::default() }) {
+        from.workload = Some(ANY.to_owned());
+    }
+
+    let whole_namespace =
+        DestinationSpec { namespace: to.namespace.clone(), port: to.port.clone(), ..Default::default() };
+    if to.namespace.is_some() && *to == whole_namespace {
+        to.workload = Some(ANY.to_owned());
+    }
+
+    if let Some(pods) = &mut from.ordinary_pods {
+        pods.namespace.get_or_insert_with(|| own.to_owned());
+    }
 }
 
 /// Replaces namespaces, ServiceAccounts, pod labels and port numbers with their names in the workload table.
@@ -248,7 +273,7 @@ fn translate(RuleSpec { from, to, .. }: &mut RuleSpec) -> Result<(), &'static st
         }
     }
 
-    for workload in from.workload.iter_mut().chain(&mut to.workload) {
+    for workload in from.workload.iter_mut().chain(&mut to.workload).filter(|name| *name != ANY) {
         *workload = names::workload_id(workload);
     }
     for labels in from.labels.iter_mut().chain(&mut to.labels) {

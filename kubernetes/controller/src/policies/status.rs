@@ -6,6 +6,8 @@ use std::sync::Arc;
 use kube::ResourceExt;
 use nova_kube_api::approval::{Approval, ApprovalStatus};
 use nova_kube_api::policy::{Policy, PolicyStatus};
+use nova_model::TenantSettings;
+use nova_policy::compile::{Excess, excess};
 use nova_policy::review::Held;
 use nova_policy::rules::Rule;
 use serde_json::Value;
@@ -21,15 +23,25 @@ const MAX_MESSAGES: usize = 16;
 /// Maximum size of the held changes in a status. The others appear once these are approved.
 const MAX_HELD_BYTES: usize = 256 << 10;
 
-/// The warnings that depend on pods, by the file name of the Policy.
+const AUDIT_WARNING: &str = "the namespace is in audit mode, so calls without a rule are allowed; remove its label \
+                             nova.io/mode to enforce the rules";
+
+/// The warnings that depend on pods and on the namespace's settings.
 #[derive(Default)]
-pub(crate) struct Warnings(BTreeMap<String, Vec<String>>);
+pub(crate) struct Warnings {
+    /// By the file name of the Policy.
+    by_policy: BTreeMap<String, Vec<String>>,
+    /// The rules that a ceiling forbids entirely, likewise.
+    forbidden: BTreeMap<String, Vec<String>>,
+    for_all: Option<String>,
+}
 
 impl Warnings {
     /// Combines the compiler's `problems`, by rule ID, with checks that are specific to Kubernetes. `peers` are the
     /// rules of other namespaces that name this one.
     pub(crate) fn new<'a>(
-        rules: &[Arc<Rule>],
+        reviewed: &Reviewed,
+        settings: &TenantSettings,
         problems: &BTreeMap<String, Vec<String>>,
         peers: impl Iterator<Item = &'a Arc<Rule>>,
         selector: &Selector<'_>,
@@ -40,11 +52,20 @@ impl Warnings {
             selector.add_half(half, rule);
         }
 
-        let mut warnings = Self::default();
-        for rule in rules {
+        let mut warnings = Self { for_all: settings.audit.then(|| AUDIT_WARNING.to_owned()), ..Self::default() };
+        for rule in &reviewed.rules.rules {
             let id = &rule.entry.id;
-            let own = warnings.0.entry(rule.file.to_string()).or_default();
             let half = halves.get(&(rule.caller_tenant(), rule.callee_tenant()));
+
+            // Only a namespace that the peer admits may learn its ports.
+            let ports =
+                if half.is_some() && !settings.ceilings.is_empty() { selector.port_numbers(rule) } else { Vec::new() };
+            warnings.add_ceilings(rule, &ports, settings);
+
+            let own = warnings.by_policy.entry(rule.file.to_string()).or_default();
+            if reviewed.policies.get(&*rule.file).is_some_and(|findings| findings.explained.contains(id)) {
+                continue;
+            }
 
             // The compiler's problems name the peer's workloads, which only a namespace that it admits may learn.
             if peer_namespace(rule).is_none() || half.is_some() {
@@ -61,15 +82,30 @@ impl Warnings {
                 ));
             }
 
-            if let Some(account) = selector.shared_account(rule) {
+            if let Some(account) = selector.ambiguous_caller(rule) {
                 own.push(format!(
-                    "rule {id}: the labels select ServiceAccount {account}, so the rule also applies to its pods that \
-                     lack them; give each app its own ServiceAccount"
+                    "rule {id}: the callees cannot tell the pods of ServiceAccount {account} apart, so they also admit \
+                     those with another rule for the same ServiceAccount and port; give each app its own ServiceAccount"
                 ));
             }
         }
 
         warnings
+    }
+
+    fn add_ceilings(&mut self, rule: &Rule, callee_ports: &[u16], settings: &TenantSettings) {
+        for ceiling in &settings.ceilings {
+            let (messages, effect) = match excess(rule, callee_ports, ceiling) {
+                Excess::None => continue,
+                Excess::Some => (&mut self.by_policy, "some of its destinations"),
+                Excess::All => (&mut self.forbidden, "its destination, so it grants nothing"),
+            };
+
+            messages.entry(rule.file.to_string()).or_default().push(format!(
+                "rule {}: PolicyCeiling {} forbids {effect}; change the rule, or ask a cluster administrator",
+                rule.entry.id, ceiling.name
+            ));
+        }
     }
 }
 
@@ -87,12 +123,15 @@ pub(crate) fn policy_update(
     let findings = reviewed.policies.get(&file).unwrap_or(&none);
     let previous = policy.status.as_ref().unwrap_or(&unset);
 
-    let warnings = outages.iter().chain(&findings.warnings).chain(warnings.0.get(&file).into_iter().flatten());
+    let forbidden = warnings.forbidden.get(&file).map_or(&[][..], Vec::as_slice);
+    let others = findings.warnings.iter().chain(warnings.by_policy.get(&file).into_iter().flatten());
+    let warnings = outages.iter().chain(forbidden).chain(&warnings.for_all).chain(others);
     let warnings: Vec<_> = warnings.take(MAX_MESSAGES).map(|text| shorten(text)).collect();
     let (state, message) = match (findings.errors.first(), findings.held.first(), warnings.first()) {
         (Some(error), ..) => ("Invalid", error.clone()),
         (_, Some(held), _) => ("Held", describe_held(held)),
         (.., Some(outage)) if !outages.is_empty() => ("Degraded", outage.clone()),
+        (.., Some(excess)) if !forbidden.is_empty() => ("Limited", excess.clone()),
         (.., Some(warning)) => ("Active", format!("warning: {warning}")),
         _ => ("Active", "all rules are in force".to_owned()),
     };

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use nova_daemon::error_chain::format_error_chain;
 use nova_kube_api::policy::{PolicyState, PolicyStateSpec};
-use nova_model::{Placement, Table};
+use nova_model::Table;
 use nova_policy::compile::{AffectedNodes, Compiled};
 use nova_policy::rules::RuleSet;
 
@@ -15,9 +15,10 @@ use super::context::{Context, set_result};
 use super::node::{NodeFindings, update_failure};
 use super::share::{Share, Shares};
 use crate::cache::{by_name, in_namespace};
+use crate::ceilings::tenant_settings;
 use crate::cluster::Cluster;
 use crate::memo::{Input, Memo, input, reuse};
-use crate::pods::{Backends, NamespacePods, Services, SocketPolicies};
+use crate::pods::{Member, NamespacePods, Services, SocketPolicies};
 use crate::policies::{self, Approvers, NamespaceGate, Reviewed, Selector, Sources, Warnings, service};
 use crate::profiles::{ProfileReviews, Reviewer};
 use crate::writes::{Write, owned_by};
@@ -34,8 +35,6 @@ pub(super) struct NamespaceState {
     /// Finds the nodes that a change affects, so that the others keep their fragments.
     compiler: Compiled,
     compiled: Memo<CompiledRules>,
-    /// The Services that the namespace's nodes need.
-    callable: Memo<Backends>,
     warnings: Memo<Warnings>,
     profiles: ProfileReviews,
     /// The snapshot that the next report describes. The caches may have newer objects by then.
@@ -55,6 +54,7 @@ pub(super) struct Counts {
     pub(super) rejected_pods: u64,
     pub(super) held_policies: u64,
     pub(super) invalid_policies: u64,
+    pub(super) is_in_audit_mode: bool,
 }
 
 #[derive(Default)]
@@ -85,7 +85,6 @@ impl NamespaceState {
             peers: Memo::default(),
             compiler: Compiled::default(),
             compiled: Memo::default(),
-            callable: Memo::default(),
             warnings: Memo::default(),
             profiles: ProfileReviews::default(),
             snapshot: Arc::default(),
@@ -105,14 +104,16 @@ impl NamespaceState {
 
         let callers = policies::caller_namespaces(in_namespace(&cluster.policies, &self.name));
         let callers = reuse(&self.pods.value.callers, callers);
+        let tenant = tenant_settings(by_name(&cluster.namespaces, &self.name), &cluster.ceilings);
+        let tenant = reuse(&self.pods.value.settings, tenant);
 
         let inputs = pods().map(input).chain(services().map(input)).chain(policies().map(input));
-        let inputs = inputs.chain([input(&callers)]).collect();
+        let inputs = inputs.chain([input(&callers), input(&tenant)]).collect();
         self.pods.update(inputs, |last| {
             let services: Vec<_> = services().map(Arc::as_ref).collect();
             let sockets = SocketPolicies::new(policies().map(Arc::as_ref), &services);
             let translated = NamespacePods::new(pods(), &services, sockets, &settings.trust_domain, last);
-            Arc::new(NamespacePods { callers, ..translated })
+            Arc::new(NamespacePods { callers, settings: tenant, ..translated })
         });
         self.export_pods(context);
     }
@@ -193,21 +194,17 @@ impl NamespaceState {
         let pods = &self.pods.value;
         let rules = &self.reviewed.value.rules;
 
-        let peers = || self.peers.value.iter().filter_map(|name| workloads.get(name));
-        let inputs = peers().chain([pods]).map(input).chain([input(&self.reviewed.value)]).collect();
-        self.callable.update(inputs, |last| reuse(last, service::callable(&self.name, &rules.rules, workloads)));
-
-        let peers = || peers().map(|pods| &pods.variants);
+        let peers = || self.peers.value.iter().filter_map(|name| workloads.get(name)).map(|pods| &pods.variants);
         let inputs = peers().map(input).chain([input(pods), input(&self.reviewed.value)]).collect();
         self.compiled.update(inputs, |last| {
             let resolved = rules.rules.iter().flat_map(|rule| Selector(workloads).resolve_ports(rule)).map(Arc::new);
             let rules =
                 RuleSet { rules: resolved.collect(), credentials: rules.credentials.clone(), ..RuleSet::default() };
 
-            let own = pods.members.iter();
-            let own = own.map(|member| Placement { node: Some(member.pod.node.clone()), ..member.variant.row.clone() });
+            let own = pods.members.iter().map(Member::row);
             let rows = own.chain(peers().flat_map(|variants| variants.iter()).map(|variant| variant.row.clone()));
-            let table = Table::new(&settings.trust_domain, rows.collect());
+            let tenants = [(self.name.clone(), pods.settings.as_ref().clone())].into();
+            let table = Table { tenants, lists_every_pod: true, ..Table::new(&settings.trust_domain, rows.collect()) };
 
             let affected = self.compiler.update(&rules, Some(&table));
             Arc::new(CompiledRules::new(&self.compiler, &affected, last))
@@ -229,7 +226,6 @@ impl NamespaceState {
         let credential_terms = Arc::new(context.credentials.terms(&self.name));
         for (node, mut share) in shares {
             share.fragment = self.compiled.value.fragments.get(node).cloned();
-            share.services = Arc::clone(&self.callable.value);
             share.credential_terms = Arc::clone(&credential_terms);
 
             if share.lacks_bundles() {
@@ -304,7 +300,13 @@ impl NamespaceState {
         let warnings = self.warnings.update(inputs, |_| {
             let halves = peers().flat_map(|peer| &peer.rules.rules);
             let halves = halves.filter(|rule| policies::peer_namespace(rule) == Some(&self.name));
-            Arc::new(Warnings::new(&reviewed.rules.rules, &compiled.problems, halves, &Selector(workloads)))
+            Arc::new(Warnings::new(
+                reviewed,
+                &self.pods.value.settings,
+                &compiled.problems,
+                halves,
+                &Selector(workloads),
+            ))
         });
 
         for approval in &approvals {
@@ -316,6 +318,7 @@ impl NamespaceState {
 
         let NamespacePods { members, rejected, .. } = &*self.pods.value;
         self.counts = Counts { pods: members.len() as u64, rejected_pods: rejected.len() as u64, ..Counts::default() };
+        self.counts.is_in_audit_mode = self.pods.value.settings.audit;
         for policy in in_namespace(&cluster.policies, &self.name) {
             let (state, write) = policies::policy_update(policy, reviewed, warnings, &outages);
             writes.extend(write);

@@ -206,16 +206,6 @@ impl NodePlanner<'_> {
         for (namespace, share) in self.included(evicted) {
             self.add_share(namespace, share, &mut spec);
         }
-
-        // A caller's copy of a Service's backends may be older than that of the Service's own namespace.
-        for (namespace, share) in self.included(evicted) {
-            let prefix = format!("{namespace}/");
-            for (name, backends) in share.services.iter().filter(|(name, _)| name.starts_with(&prefix)) {
-                if spec.services.get(name) != Some(backends) {
-                    spec.services.insert(name.clone(), backends.clone());
-                }
-            }
-        }
         spec
     }
 
@@ -230,7 +220,6 @@ impl NodePlanner<'_> {
         }
 
         credentials.fill(namespace, &share.credential_terms, self.name, self.live, spec);
-        spec.services.extend(share.services.as_ref().clone());
 
         for workload in &share.dedicated {
             let bundle = match &share.bundles {

@@ -9,7 +9,7 @@ use nova_policy::publish::PublishError;
 use serde::Serialize;
 
 use super::bundles::{BundleSigner, Fragment, SignedBundle};
-use crate::pods::{Backends, Member, PodInfo};
+use crate::pods::{Member, PodInfo};
 
 /// Maximum size of a spec as JSON. etcd accepts 1.5 MiB, and the status and the rejected pods need room too.
 pub(super) const MAX_SPEC_BYTES: usize = 1 << 20;
@@ -24,8 +24,6 @@ pub(super) struct Share {
     pub(super) rejected: BTreeMap<String, String>,
     /// `None` if there are no members, or if the data is too large.
     pub(super) fragment: Option<Arc<Fragment>>,
-    /// The Services that the members may call.
-    pub(super) services: Arc<Backends>,
     /// The [terms](crate::credentials::Credentials::terms) with which the fragment was compiled. Empty while the node
     /// keeps older dedicated bundles, whose terms are unknown.
     pub(super) credential_terms: Arc<BTreeSet<String>>,

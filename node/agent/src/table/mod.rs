@@ -19,6 +19,7 @@ use nova_proto::ids::WorkloadKey;
 use tokio::sync::{mpsc, watch};
 
 pub use self::reload::BundleRejected;
+pub use self::services::ServiceChanges;
 use self::services::Services;
 use crate::lock;
 

@@ -1,47 +1,46 @@
-//! Publishes Kubernetes Services and the node's addresses.
+//! Publishes the cluster's Services and pods, and the node's addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use nova_proto::control::endpoint_update::Op;
-use nova_proto::control::{NodeAddresses, Service, ServiceUpdate};
+use nova_proto::control::{NodeAddresses, Pod, Service, ServiceUpdate};
 
 use super::EndpointTable;
 use crate::lock;
 
 /// The published Services.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Services {
     domain: String,
     by_name: BTreeMap<String, Service>,
+    pods: BTreeMap<String, Pod>,
+}
+
+/// Changed Services by name, and changed pods by UID. `None` removes one.
+#[derive(Debug, Default, PartialEq)]
+pub struct ServiceChanges {
+    /// The Services.
+    pub services: BTreeMap<String, Option<Service>>,
+    /// The pods of all nodes.
+    pub pods: BTreeMap<String, Option<Pod>>,
 }
 
 impl EndpointTable {
-    /// Adds or replaces Services by name, removes those that are `None`, and publishes the difference.
+    /// Applies `changes`, and publishes the difference.
     ///
     /// The first call must list all Services, because it replaces those that supervisors have from a previous agent.
-    pub fn update_services(&self, domain: &str, changes: impl IntoIterator<Item = (String, Option<Service>)>) {
+    pub fn update_services(&self, domain: &str, changes: ServiceChanges) {
         let mut inner = lock(&self.inner);
         let complete = inner.services.is_none();
-        let mut update = ServiceUpdate { domain: domain.to_owned(), complete, ..ServiceUpdate::default() };
-        let Services { by_name, .. } =
-            inner.services.get_or_insert_with(|| Services { domain: domain.to_owned(), by_name: BTreeMap::new() });
+        let unchanged = ServiceUpdate { domain: domain.to_owned(), ..ServiceUpdate::default() };
+        let current =
+            inner.services.get_or_insert_with(|| Services { domain: domain.to_owned(), ..Default::default() });
 
-        for (name, service) in changes {
-            match service {
-                service if by_name.get(&name) == service.as_ref() => {}
-                Some(service) => {
-                    by_name.insert(name, service.clone());
-                    update.upsert.push(service);
-                }
-                None => {
-                    by_name.remove(&name);
-                    update.remove.push(name);
-                }
-            }
-        }
-
-        if !complete && update.upsert.is_empty() && update.remove.is_empty() {
+        let mut update = ServiceUpdate { complete, ..unchanged.clone() };
+        apply(&mut current.by_name, changes.services, &mut update.upsert, &mut update.remove);
+        apply(&mut current.pods, changes.pods, &mut update.upsert_pods, &mut update.remove_pods);
+        if update == unchanged {
             return;
         }
 
@@ -75,6 +74,29 @@ impl EndpointTable {
 impl Services {
     pub(super) fn to_update(&self) -> ServiceUpdate {
         let upsert = self.by_name.values().cloned().collect();
-        ServiceUpdate { domain: self.domain.clone(), complete: true, upsert, remove: Vec::new() }
+        let upsert_pods = self.pods.values().cloned().collect();
+        ServiceUpdate { domain: self.domain.clone(), complete: true, upsert, upsert_pods, ..ServiceUpdate::default() }
+    }
+}
+
+/// Applies `changes` to `current`, and lists those that make a difference.
+fn apply<T: Clone + PartialEq>(
+    current: &mut BTreeMap<String, T>,
+    changes: BTreeMap<String, Option<T>>,
+    upserted: &mut Vec<T>,
+    removed: &mut Vec<String>,
+) {
+    for (key, value) in changes {
+        match value {
+            value if current.get(&key) == value.as_ref() => {}
+            Some(value) => {
+                current.insert(key, value.clone());
+                upserted.push(value);
+            }
+            None => {
+                current.remove(&key);
+                removed.push(key);
+            }
+        }
     }
 }

@@ -122,7 +122,7 @@ impl Fleet {
     pub(super) fn tenant_entry(&self, tenant: &str) -> Option<TenantEntry> {
         let settings = self.tenants.get(tenant).filter(|settings| **settings != TenantSettings::default())?;
         let mut entry =
-            TenantEntry { audit: settings.audit, ceilings: settings.ceilings.clone(), ..Default::default() };
+            TenantEntry { audit: settings.audit, ceilings: settings.ceilings.as_slice().into(), ..Default::default() };
         if !settings.audit {
             return Some(entry);
         }

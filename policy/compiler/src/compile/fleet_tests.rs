@@ -190,19 +190,21 @@ fn merges_differing_replicas() {
     assert_eq!(problems, ["split"], "one replica must have all labels");
 
     let calls = [egress("t/x", "api", 443), egress("t/x", "api", 8443), ingress("t/x", "t/api")];
-    assert_eq!(calls.map(|input| decide(&policy, &input)), [Connect; 3]);
+    assert_eq!(
+        calls.map(|input| decide(&policy, &input)),
+        [Connect, Connect, NoGrant],
+        "the local replica lacks v: two"
+    );
 }
 
 #[test]
-fn address_rule_never_applies_to_mtls_replica() {
+fn address_rule_never_admits_workload() {
     let rules = "- {id: lb, tenant: t, from: {cidr: 10.0.0.0/8}, to: {workload: api, port: web}}";
     let plain = "ports: [{name: web, port: 443, mode: tls}]";
-    for ([plain_node, mtls_node], expected) in [(["n1", "n2"], Connect), (["n2", "n1"], NoGrant), (["n1"; 2], NoGrant)]
-    {
+    for [plain_node, mtls_node] in [["n1", "n2"], ["n2", "n1"], ["n1"; 2]] {
         let (policy, problems) = load(rules, &[("t/api", plain_node, plain), ("t/api", mtls_node, WEB)]);
-        assert_eq!(problems, ["lb"]);
-        assert_eq!(decide(&policy, &ingress("", "t/api")), expected);
-        // An mtls replica can start on the node before its bundle changes.
+        assert!(problems.is_empty(), "{problems:?}");
+        assert_eq!(decide(&policy, &ingress("", "t/api")), Connect);
         assert_eq!(decide(&policy, &ingress("u/y", "t/api")), NoGrant);
     }
 }

@@ -39,7 +39,7 @@ use self::held::Accepted;
 pub use self::held::{Approval, ApprovalError, Approvals, BundleSigner, Held};
 pub(crate) use self::ports::SettledPorts;
 pub use self::risk::{Risk, RiskKind};
-use crate::rules::{self, Approved, Declaration, ObjectId, Proposal, RuleSet};
+use crate::rules::{self, Approved, Declaration, ObjectId, Proposal, Rule, RuleSet};
 
 /// Maximum number of steps towards a proposal. Every step is safe by itself, and three normally reach a fixed point.
 const MAX_STEPS: usize = 16;
@@ -76,6 +76,22 @@ pub struct Review {
     pub approved: Vec<(String, String)>,
     /// Whether the gate changed. If so, persist it before publishing `rules` or `held`.
     pub changed: bool,
+}
+
+impl Review {
+    /// Removes the rules that are approved ahead of their use, and must grant nothing yet.
+    pub fn withhold(&mut self, is_unused: impl Fn(&Rule) -> bool) {
+        let rules = &mut self.rules.rules;
+        let mut withheld: Vec<_> = rules.extract_if(.., |rule| is_unused(rule)).collect();
+        withheld.retain(|rule| !rule.entry.audit);
+
+        // The review has counted on them to keep their pairs out of audit mode.
+        for rule in rules.iter_mut().filter(|rule| rule.entry.audit) {
+            if withheld.iter().any(|other| scope::overlaps(rule, other)) {
+                Arc::make_mut(rule).entry.audit = false;
+            }
+        }
+    }
 }
 
 impl Gate {

@@ -156,7 +156,7 @@ fn diagnostics_have_codes() {
         (UnknownPort, "from: {workload: x}, to: {workload: service-a, port: none}"),
         (UnknownCa, "from: {workload: x}, to: {external: a.test, port: 443, ca: c}"),
         (UnknownCredential, "from: {workload: x}, to: {external: a.test, port: 443}, http: {}, credential: c"),
-        (PortMode, "from: {cidr: 10.0.0.0/8}, to: {workload: service-a, port: https}"),
+        (PortMode, "from: {workload: x}, to: {workload: service-a, port: health}"),
         (PortProtocol, "from: {workload: x}, to: {workload: service-a, port: https}, grpc: {services: [o.O]}"),
         (PeerKind, "from: {}, to: {workload: service-a, port: https}"),
     ] {

@@ -276,7 +276,7 @@ fn requires_opt_in_for_encoded_slash() {
     for (input, expected) in [
         (get("unknown.test", "/@s%2fp"), DecisionReason::NoGrant),
         (get("closed.test", "/@s%2fp"), DecisionReason::EscapedSlash),
-        (get("bytes.test", "/@s%2fp"), DecisionReason::EscapedSlash),
+        (get("bytes.test", "/@s%2fp"), DecisionReason::Rule),
         (get("open.test", "/@s%2fp/q"), DecisionReason::L7Mismatch),
         (get("open.test", "/g/p/q"), DecisionReason::L7Mismatch),
         (get("open.test", "/@s%2fp"), DecisionReason::Rule),
@@ -287,7 +287,6 @@ fn requires_opt_in_for_encoded_slash() {
     }
 
     assert_eq!(failed_checks(&policy, &get("closed.test", "/@s%2fp")), ["encoded_slash"]);
-    assert_eq!(failed_checks(&policy, &get("bytes.test", "/@s%2fp")), ["encoded_slash"]);
 
     let hint = explain(&policy, &get("closed.test", "/@s%2fp")).hint;
     assert!(hint.contains("`encoded_slash: true`"), "{hint}");

@@ -5,3 +5,4 @@ mod engine;
 mod forecast;
 mod properties;
 mod query;
+mod tenants;

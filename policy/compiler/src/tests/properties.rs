@@ -281,7 +281,8 @@ proptest! {
                 }
                 let any_match = explained.rules.iter().any(|rule| rule.matches);
                 prop_assert_eq!(any_match, decided.allow && !decided.would_deny, "{}", explained);
-                let accepted = text.contains("encoded_slash: true");
+                let accepts = |rule: &String| rule.contains("encoded_slash: true") || !rule.contains("http:");
+                let accepted = rules.iter().chain(&foreign).any(accepts);
                 prop_assert!(accepted || !has_encoded_slash(&input) || !decided.allow, "{}", explained);
             }
         }

@@ -181,8 +181,3 @@ pub(crate) fn bare_name(workload: &str) -> &str {
 pub fn pod_subject(workload: &str, pod_uid: &str) -> String {
     [workload, "@", pod_uid].concat()
 }
-
-/// Returns the workload of a [`pod_subject`], or a workload unchanged.
-pub(crate) fn without_pod(subject: &str) -> &str {
-    subject.split_once('@').map_or(subject, |(workload, _)| workload)
-}

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 pub use credential::{BodyKind, CredentialEntry, CredentialForm, InjectionPoints};
 pub use groups::{CalleePort, Peers};
+pub(crate) use lookup::bare_name;
 pub use lookup::{OTHER_PODS, pod_subject};
-pub(crate) use lookup::{bare_name, without_pod};
 pub use pairs::{
     DnsSuffix, Egress, EgressCidr, ExternalPeers, IcmpRange, IngressCidr, IngressPods, IngressPort, PrefixEntry,
     SuffixEntry,
@@ -114,7 +114,7 @@ impl NodeData {
     #[must_use]
     pub fn restrict_to(mut self, workload: &str) -> Self {
         let mut subjects: BTreeSet<String> = self.subjects(workload).map(str::to_owned).collect();
-        self.pods.retain(|key, _| subjects.contains(without_pod(key)));
+        self.pods.retain(|key, _| subjects.contains(crate::input::without_pod(key)));
         subjects.extend(self.pods.values().flat_map(|pod| &pod.groups).cloned());
 
         self.only = Some(self.full_name(workload).unwrap_or_else(|| workload.to_owned()));

@@ -1,6 +1,7 @@
 //! Audit mode and ceilings, which apply to a whole tenant.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use nova_model::host::{Host, HostKind};
 use nova_model::{Ceiling, Mode, Protocol};
@@ -23,8 +24,8 @@ pub struct TenantEntry {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, BTreeMap<u16, Protocol>>,
     /// An outbound call must be within all of these.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub ceilings: Vec<Ceiling>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    pub ceilings: Arc<[Ceiling]>,
 }
 
 impl NodeData {
@@ -34,8 +35,8 @@ impl NodeData {
     }
 
     /// Returns the ceilings of the tenant of `workload`.
-    pub fn ceilings_of(&self, workload: &str) -> &[Ceiling] {
-        self.tenant_of(workload).map_or(&[], |(_, entry)| &entry.ceilings)
+    pub fn ceilings_of(&self, workload: &str) -> Option<&Arc<[Ceiling]>> {
+        self.tenant_of(workload).map(|(_, entry)| &entry.ceilings).filter(|ceilings| !ceilings.is_empty())
     }
 
     /// Returns a ceiling that forbids the destination of `input`.

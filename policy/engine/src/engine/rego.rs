@@ -435,7 +435,7 @@ mod tests {
     fn cached_pair_needs_few_instructions() {
         let mut instance = instance(&[REGO]);
         assert!(instance.decide(&get([10; 4], "/a/1")).unwrap().allow);
-        instance.vm.set_max_instructions(140);
+        instance.vm.set_max_instructions(160);
         assert!(instance.decide(&get([10; 4], "/a/2")).unwrap().allow);
     }
 

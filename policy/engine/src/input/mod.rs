@@ -16,13 +16,13 @@ use serde_json::json;
 
 pub use check::InputError;
 pub use pod::OrdinaryPod;
+pub(crate) use pod::without_pod;
 use recorded::CachedHash;
 pub use recorded::{AuditFields, AuditInputError, InputHash, InputPatch};
 pub use token::Token;
 
 use nova_model::host::Host;
 
-use crate::data::without_pod;
 use crate::path::{AlternatePaths, CanonicalPath};
 
 /// The `peer_ca` value for peers verified by the node's own trust bundle. External CAs may not use this name.

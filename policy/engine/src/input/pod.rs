@@ -28,3 +28,8 @@ impl fmt::Display for OrdinaryPod {
         write!(f, "{}{{{}}}", self.namespace, labels.join(","))
     }
 }
+
+/// Returns the workload of a subject of the form `tenant/name@UID`, or a workload unchanged.
+pub(crate) fn without_pod(subject: &str) -> &str {
+    subject.split_once('@').map_or(subject, |(workload, _)| workload)
+}

@@ -1,13 +1,14 @@
-//! Converts Services and the node's addresses. An invalid entry is logged and skipped, and affects no other.
+//! Converts Services, pods and the node's addresses. An invalid entry is logged and skipped, and affects no other.
 
+use nova_engine::input::OrdinaryPod;
 use nova_model::host::Host;
 use nova_model::parse_pod_ip;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
-use nova_proto::ids::{WorkloadId, WorkloadKey};
+use nova_proto::ids::{TenantId, WorkloadId, WorkloadKey};
 
 use super::replicas::Errors;
-use crate::endpoint::services::{Backend, PodAddress, Service};
+use crate::endpoint::services::{Backend, Pod, PodAddress, PodKind, Service, ServiceChanges, ServicePort};
 use crate::endpoint::table::EndpointTable;
 
 /// Applies the Services and node addresses in `op`, if it has any.
@@ -24,16 +25,23 @@ pub(crate) fn apply_services(op: &Op, table: &EndpointTable) {
         table.set_node_addresses(addresses.iter().filter_map(|text| errors.check(text, text.parse())).collect());
     }
 
-    if let Some(proto::ServiceUpdate { domain, complete, upsert, remove }) = services {
-        let changed = upsert.iter().filter_map(|service| convert(service, domain, &mut errors)).collect();
-        table.services().update(domain, (!complete).then_some(remove), changed);
+    if let Some(proto::ServiceUpdate { domain, complete, upsert, remove, upsert_pods, remove_pods }) = services {
+        let changes = ServiceChanges {
+            is_complete: *complete,
+            removed: remove,
+            changed: upsert.iter().filter_map(|service| convert(service, domain, &mut errors)).collect(),
+            removed_pods: remove_pods,
+            changed_pods: upsert_pods.iter().filter_map(|pod| convert_pod(pod, &mut errors)).collect(),
+        };
+        table.services().update(domain, changes);
     }
 
     errors.log("Services or node addresses");
 }
 
 fn convert(service: &proto::Service, domain: &str, errors: &mut Errors) -> Option<Service> {
-    let proto::Service { name, cluster_ips, external_name, backends } = service;
+    let proto::Service { name, cluster_ips, external_name, backends, ports, bypass_cluster_ip, client_affinity } =
+        service;
     let key: WorkloadKey = errors.check(name, name.parse())?;
     let host = errors.check(name, Host::parse(&format!("{}.{}.svc", key.name, key.tenant)))?;
     let cluster_ips = cluster_ips.iter().filter_map(|text| errors.check(name, text.parse())).collect();
@@ -42,15 +50,38 @@ fn convert(service: &proto::Service, domain: &str, errors: &mut Errors) -> Optio
     // DNS cannot resolve an ExternalName that is an address.
     let external_name = external_name.filter(|host| host.address().is_none());
 
-    let backends = backends.iter().filter_map(|backend| convert_backend(backend, name, &key, &host, errors)).collect();
+    let backends: Vec<_> =
+        backends.iter().filter_map(|backend| convert_backend(backend, name, &key, &host, errors)).collect();
     Some(Service {
         name: name.as_str().into(),
         full_name: format!("{host}.{domain}"),
+        bypasses_cluster_ip: *bypass_cluster_ip || backends.iter().any(|backend| backend.host != host),
+        has_affinity: *client_affinity,
+        ports: ports.iter().filter_map(convert_port).collect(),
         host,
         cluster_ips,
         external_name,
         backends,
     })
+}
+
+fn convert_port(proto::ServicePort { name, port, udp }: &proto::ServicePort) -> Option<ServicePort> {
+    Some(ServicePort { name: name.clone(), port: u16::try_from(*port).ok()?, is_udp: *udp })
+}
+
+fn convert_pod(pod: &proto::Pod, errors: &mut Errors) -> Option<Pod> {
+    let proto::Pod { uid, tenant, workload_id, ips, labels, dns_name } = pod;
+    let tenant = errors.check(uid, TenantId::new(tenant.as_str()))?.to_string();
+    let ips = ips.iter().filter_map(|ip| errors.check(uid, parse_pod_ip(ip))).collect();
+
+    let kind = if workload_id.is_empty() {
+        let labels = labels.clone().into_iter().collect();
+        PodKind::Ordinary(OrdinaryPod { namespace: tenant.clone(), labels }.into())
+    } else {
+        let workload = errors.check(uid, WorkloadId::new(workload_id.as_str()))?;
+        PodKind::Workload(errors.check(uid, Host::parse(&format!("{workload}.{tenant}.nova")))?)
+    };
+    Some(Pod { uid: uid.as_str().into(), tenant, kind, ips, dns_name: dns_name.clone() })
 }
 
 /// Converts a backend of the Service that has the given `name`, `key` and `host`.

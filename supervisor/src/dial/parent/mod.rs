@@ -20,15 +20,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use ipnet::IpNet;
 use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch;
 use nova_engine::data::EgressTarget;
-use nova_model::host::Host;
+use nova_model::host::{Host, HostKind};
 use rustls::ClientConfig;
 
 use super::resolve::{CheckedAddrs, SourceAddrs};
+use super::service::any_address;
 use super::{Dialer, UpstreamDialError};
 use crate::config::{EgressConfig, ProxyBypass, ProxyConfig};
 use crate::endpoint::Endpoint;
@@ -105,7 +105,10 @@ impl ParentProxies {
     }
 
     fn is_direct(&self, host: &str) -> bool {
-        Host::parse(host).is_ok_and(|host| self.direct.iter().any(|direct| direct.matches(&host)))
+        let Ok(host) = Host::parse(host) else { return false };
+        // Only this node knows the addresses of these names.
+        matches!(host.kind(), HostKind::Service { .. } | HostKind::HostService(_))
+            || self.direct.iter().any(|direct| direct.matches(&host))
     }
 }
 
@@ -122,6 +125,8 @@ impl Dialer {
     ) -> Result<CheckedAddrs, UpstreamDialError> {
         if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
             self.resolve_addresses(host, port, target, caller, sources, &mut None).await?;
+        } else if target.is_any_host() && !parent.config.allow_any_host {
+            return Err(UpstreamDialError::from_detail(Reason::NameForbidden, ANY_HOST));
         } else {
             Self::check_proxied_name(parent.name(), host, target, caller).await?;
         }
@@ -129,9 +134,9 @@ impl Dialer {
         let url = &parent.config.url;
         // A configured proxy may have a private address, like a target named in a rule, but never that of one of our
         // own listeners.
-        let any_address = EgressTarget::Cidr { cidr: IpNet::default(), port: url.port, udp: false };
-        let resolved =
-            self.resolve_addresses(url.host.as_str(), url.port, &any_address, caller, sources, &mut None).await;
+        let resolved = self
+            .resolve_addresses(url.host.as_str(), url.port, &any_address(url.port), caller, sources, &mut None)
+            .await;
         resolved.map_err(|failure| match failure.reason {
             Reason::ResolveFailed => UpstreamDialError::from_detail(Reason::UpstreamProxy, UNRESOLVED),
             Reason::AddressForbidden => {
@@ -142,6 +147,8 @@ impl Dialer {
     }
 }
 
+/// Audit detail: no rule names the host, and the proxy does not have `allow_any_host`.
+const ANY_HOST: &str = "proxy_any_host";
 /// Audit detail: the proxy's name does not resolve.
 const UNRESOLVED: &str = "proxy_unresolved";
 /// Audit detail: the SSRF guard blocks the proxy's address, such as loopback or one of our own listeners.

@@ -19,7 +19,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use foldhash::fast::RandomState;
 use futures_util::future::poll_immediate;
-use nova_engine::data::EgressTarget;
 use nova_proto::ids::PodUid;
 use tokio::sync::Semaphore;
 
@@ -84,8 +83,8 @@ impl Pools {
             return Rc::clone(pool);
         }
 
-        let is_workload = matches!(permit.target(), Some(EgressTarget::Workload { .. }));
-        let egress = Some(EgressPool { target: PoolTarget::new(permit), destination: destination(), is_workload });
+        let has_replicas = permit.has_replicas();
+        let egress = Some(EgressPool { target: PoolTarget::new(permit), destination: destination(), has_replicas });
         let pool = Rc::new(Pool { egress, ..self.new_pool(&key.pod, key.generation, key.protocol, key.limits) });
         by_key.insert(key, Rc::clone(&pool));
         pool
@@ -190,7 +189,7 @@ pub struct Pool {
 struct EgressPool {
     target: PoolTarget,
     destination: Arc<Destination>,
-    is_workload: bool,
+    has_replicas: bool,
 }
 
 struct SharedConnection {
@@ -230,7 +229,7 @@ impl Pool {
     pub(super) fn balanced_destination(self: &Rc<Self>) -> Option<&Arc<Destination>> {
         // `Pools` and the current request hold one reference each.
         let is_in_use = Rc::strong_count(self) > 2 || !self.is_empty();
-        self.egress.as_ref().filter(|egress| egress.is_workload && is_in_use).map(|egress| &egress.destination)
+        self.egress.as_ref().filter(|egress| egress.has_replicas && is_in_use).map(|egress| &egress.destination)
     }
 
     /// Chooses the address for a request's next attempt, and lists in `record` those that are out of use.

@@ -1,20 +1,26 @@
-//! The Kubernetes Services of the cluster, as listed by the node agent. Only the control plane writes them.
+//! The Services and pods of the cluster, as listed by the node agent, and the node's own host services.
 //!
 //! Services are hints. [`crate::authz`] maps a destination to one backend and authorizes that backend, and a dial
 //! still applies the SSRF guard and requires the callee's SPIFFE ID.
 
+mod pods;
 mod service;
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use nova_model::host::Host;
+use nova_model::host::{Host, HostKind};
+use tokio::sync::Notify;
 
-pub use self::service::{Alias, Backend, PodAddress, Route, Service};
+use self::pods::Pods;
+pub use self::pods::{Pod, PodKind};
+pub use self::service::{Alias, Backend, PodAddress, Route, Service, ServicePort};
 use super::shards::ShardedMap;
+use crate::config::HostService;
 
 /// Maximum Services of each other tenant that are considered for one pod address. Any tenant can list any address, so
 /// a shared limit would let it hide the pod of another.
@@ -22,7 +28,21 @@ const MAX_FOREIGN_CLAIMS: usize = 16;
 
 /// The current [`Services`]. Reads take no lock, and an update copies only the shards it changes.
 #[derive(Default)]
-pub struct ServiceTable(ArcSwap<Services>);
+pub struct ServiceTable {
+    current: ArcSwap<Services>,
+    changed: Notify,
+}
+
+/// One atomic change to the [`Services`]. Removals apply first.
+#[derive(Default)]
+pub(crate) struct ServiceChanges<'a> {
+    /// Whether all previous Services and pods are removed.
+    pub(crate) is_complete: bool,
+    pub(crate) removed: &'a [String],
+    pub(crate) changed: Vec<Service>,
+    pub(crate) removed_pods: &'a [String],
+    pub(crate) changed_pods: Vec<Pod>,
+}
 
 /// All Services at one point in time.
 #[derive(Default, Clone)]
@@ -32,35 +52,65 @@ pub struct Services {
     by_name: ShardedMap<Arc<str>, Arc<Service>>,
     by_cluster_ip: ShardedMap<IpAddr, Arc<str>>,
     by_pod_ip: ShardedMap<IpAddr, Arc<BTreeSet<Arc<str>>>>,
+    pub(crate) pods: Pods,
+    pub(crate) host_services: Arc<[HostService]>,
     version: u64,
 }
 
 /// A Service, or one of its pods, that a host refers to.
-pub(crate) struct Match<'a> {
-    pub(crate) service: &'a Arc<Service>,
+pub(crate) struct Match {
+    pub(crate) service: Arc<Service>,
     /// The pod's host name or address.
     pub(crate) pod: Option<Host>,
 }
 
 impl ServiceTable {
     pub(crate) fn load(&self) -> Guard<Arc<Services>> {
-        self.0.load()
+        self.current.load()
     }
 
-    /// Removes some Services, or all if `removed` is `None`, and then adds or replaces others, in one atomic update.
-    pub(crate) fn update(&self, domain: &str, removed: Option<&[String]>, changed: Vec<Service>) {
+    pub(crate) fn set_host_services(&self, services: &[HostService]) {
+        self.current.store(Arc::new(Services { host_services: services.into(), ..Services::clone(&self.load()) }));
+    }
+
+    pub(crate) fn update(&self, domain: &str, changes: ServiceChanges<'_>) {
         let current = self.load();
-        let mut next = if removed.is_some() { Services::clone(&current) } else { Services::default() };
+        let mut next = if changes.is_complete { Services::default() } else { Services::clone(&current) };
         next.suffix = format!(".svc.{domain}");
+        next.host_services = Arc::clone(&current.host_services);
         next.version = current.version + 1;
-        for name in removed.into_iter().flatten() {
+
+        for name in changes.removed {
             next.remove(name);
         }
-        for service in changed {
+        for service in changes.changed {
             next.insert(service);
         }
 
-        self.0.store(Arc::new(next));
+        for uid in changes.removed_pods {
+            next.pods.remove(uid);
+        }
+        for pod in changes.changed_pods {
+            next.pods.insert(pod);
+        }
+
+        self.current.store(Arc::new(next));
+        self.changed.notify_waiters();
+    }
+
+    /// Waits while `address` could be that of a pod which has started, but which the node agent has yet to list.
+    pub(crate) async fn wait_for_pod(&self, address: IpAddr, timeout: Duration) {
+        let until_listed = async {
+            loop {
+                let changed = self.changed.notified();
+                if !self.load().may_be_new_pod(address) {
+                    return;
+                }
+                changed.await;
+            }
+        };
+
+        let _elapsed = tokio::time::timeout(timeout, until_listed).await;
     }
 }
 
@@ -72,46 +122,79 @@ impl Services {
 
     /// Returns what `host` means to a caller in `tenant`, as the search list of a pod would resolve it. Only a pod's
     /// address can have several matches.
-    pub(crate) fn find(&self, tenant: &str, host: &Host) -> Vec<Match<'_>> {
-        let Some(address) = host.address() else { return self.find_name(tenant, host.as_str()).into_iter().collect() };
+    pub(crate) fn find(&self, tenant: &str, host: &Host) -> Vec<Match> {
+        let Some(address) = host.address().or_else(|| self.parse_pod_name(host)) else {
+            return self.find_name(tenant, host.as_str()).into_iter().collect();
+        };
         if let Some(name) = self.by_cluster_ip.get(&address) {
-            return self.by_name.get(name).map(|service| Match { service, pod: None }).into_iter().collect();
+            return self.by_name.get(name).cloned().map(|service| Match { service, pod: None }).into_iter().collect();
         }
 
-        let Some(names) = self.by_pod_ip.get(&address) else { return Vec::new() };
-        let own = in_tenant(names, tenant);
-        let others = tenants(names).filter(|other| *other != tenant);
-        let foreign = others.flat_map(|other| in_tenant(names, other).take(MAX_FOREIGN_CLAIMS));
-        let services = own.chain(foreign).filter_map(|name| self.by_name.get(name));
-        services.map(|service| Match { service, pod: Some(host.clone()) }).collect()
+        let mut services = Vec::new();
+        if let Some(names) = self.by_pod_ip.get(&address) {
+            let others = tenants(names).filter(|other| *other != tenant);
+            let foreign = others.flat_map(|other| in_tenant(names, other).take(MAX_FOREIGN_CLAIMS));
+            services.extend(in_tenant(names, tenant).chain(foreign).filter_map(|name| self.by_name.get(name)).cloned());
+        }
+        services.extend(self.pods.at(address).and_then(|pod| Service::for_pod(pod, address)).map(Arc::new));
+
+        services.into_iter().map(|service| Match { service, pod: Some(address.into()) }).collect()
+    }
+
+    /// Returns the cluster domain with a leading dot, or `None` outside a cluster.
+    pub(crate) fn domain(&self) -> Option<&str> {
+        self.suffix.strip_prefix(".svc")
     }
 
     /// Returns whether `host` is in the cluster's own DNS zone.
     pub(crate) fn is_cluster_name(&self, host: &Host) -> bool {
-        host.as_str().ends_with(&self.suffix)
+        self.domain().is_some() && host.as_str().ends_with(&self.suffix)
+    }
+
+    /// Returns the tenant of the pod or cluster IP `address`.
+    pub(crate) fn tenant_at(&self, address: IpAddr) -> Option<&str> {
+        let service = self.by_cluster_ip.get(&address).map(|name| tenant_of(name));
+        service.or_else(|| Some(&self.pods.at(address)?.tenant))
     }
 
     /// Removes `.<tenant>.svc.<cluster domain>`, the first entry of a pod's search list.
     pub(crate) fn strip_search_domain(&self, tenant: &str, host: &Host) -> Option<Host> {
+        self.domain()?;
         Host::parse(host.as_str().strip_suffix(&self.suffix)?.strip_suffix(tenant)?.strip_suffix('.')?).ok()
     }
 
     /// Returns the addresses for `route` now, or those at the time of the decision if its backend has just left.
-    pub(crate) fn addresses(&self, route: &Route) -> Vec<IpAddr> {
+    pub(crate) fn addresses(&self, route: &Route) -> Vec<SocketAddr> {
         let current = self.by_name.get(&route.alias.service).map(|service| service.addresses(route));
-        current.filter(|addresses| !addresses.is_empty()).unwrap_or_else(|| route.service.addresses(route))
+        let current = current.filter(|addresses| !addresses.is_empty());
+        current.unwrap_or_else(|| route.service.addresses(route))
     }
 
-    /// Returns the ready addresses of the workload `<name>.<tenant>.nova`, unless no Service has it as a backend.
+    /// Returns the ready addresses of the workload `<name>.<tenant>.nova`, or all if no Service has it as a backend.
     pub(crate) fn workload_addresses(&self, host: &str) -> Option<Vec<IpAddr>> {
         let backends = self.by_name.values().flat_map(|service| &service.backends);
         let mut backends = backends.filter(|backend| backend.host.as_str() == host).peekable();
-        backends.peek()?;
+        if backends.peek().is_none() {
+            return self.pods.workload_addresses(host);
+        }
         Some(backends.flat_map(|backend| backend.addresses(None)).collect())
     }
 
-    fn find_name(&self, tenant: &str, name: &str) -> Option<Match<'_>> {
-        let service = |name: &str, tenant: &str| self.by_name.get(format!("{tenant}/{name}").as_str());
+    /// Returns whether `address` is private, and is neither a known pod nor a cluster IP.
+    pub(crate) fn may_be_new_pod(&self, address: IpAddr) -> bool {
+        self.domain().is_some() && Host::from(address).kind() == HostKind::Private && self.tenant_at(address).is_none()
+    }
+
+    /// Returns the address in `<a-b-c-d>.<tenant>.pod`, with or without the cluster domain, if that pod exists.
+    fn parse_pod_name(&self, host: &Host) -> Option<IpAddr> {
+        let name = host.as_str().strip_suffix(self.domain()?).unwrap_or(host.as_str());
+        let (label, tenant) = name.strip_suffix(".pod")?.split_once('.')?;
+        let address = label.replace('-', ".").parse().ok()?;
+        (self.pods.at(address)?.tenant == tenant).then_some(address)
+    }
+
+    fn find_name(&self, tenant: &str, name: &str) -> Option<Match> {
+        let service = |name: &str, tenant: &str| self.by_name.get(format!("{tenant}/{name}").as_str()).cloned();
         let whole = |service| Match { service, pod: None };
         let pod = |service, label| Some(Match { service, pod: Some(Host::parse(label).ok()?) });
 
@@ -196,14 +279,7 @@ mod tests {
         for name in names {
             let pod = PodAddress { ip: host.address().unwrap(), hostname: String::new(), is_ready: true, is_pod: true };
             let backend = Backend { host: host.clone(), ports: Default::default(), addresses: vec![pod] };
-            services.insert(Service {
-                name: name.into(),
-                host: host.clone(),
-                full_name: String::new(),
-                cluster_ips: Vec::new(),
-                external_name: None,
-                backends: vec![backend],
-            });
+            services.insert(Service { backends: vec![backend], ..Service::new(&name, host.clone()) });
         }
 
         let found = services.find("caller", &host);

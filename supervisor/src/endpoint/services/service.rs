@@ -1,15 +1,17 @@
 //! One Service, and the route of one call to it.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use nova_model::host::Host;
 
+use super::pods::Pod;
+
 /// A Kubernetes Service.
 #[derive(Debug)]
 pub struct Service {
-    /// `<tenant>/<name>`.
+    /// `<tenant>/<name>`. The name is empty if this stands for a single pod or a host service.
     pub name: Arc<str>,
     /// `<name>.<tenant>.svc`, by which rules name a Service outside nova.
     pub host: Host,
@@ -18,6 +20,20 @@ pub struct Service {
     pub cluster_ips: Vec<IpAddr>,
     pub external_name: Option<Host>,
     pub backends: Vec<Backend>,
+    pub ports: Vec<ServicePort>,
+    /// Whether pods outside nova are dialed directly, because the cluster IP may also lead to a workload.
+    pub bypasses_cluster_ip: bool,
+    /// Whether each calling pod keeps to one address.
+    pub has_affinity: bool,
+}
+
+/// A port that a [`Service`] declares.
+#[derive(Debug)]
+pub struct ServicePort {
+    /// May be empty.
+    pub name: String,
+    pub port: u16,
+    pub is_udp: bool,
 }
 
 /// The pods of a Service that have the same workload and ports.
@@ -25,7 +41,7 @@ pub struct Service {
 pub struct Backend {
     /// `<workload>.<tenant>.nova`, or the Service's own host for addresses outside nova.
     pub host: Host,
-    /// The workload's port for each TCP port of the Service.
+    /// The pods' port for each TCP port of the Service.
     pub ports: BTreeMap<u16, u16>,
     pub addresses: Vec<PodAddress>,
 }
@@ -50,6 +66,9 @@ pub struct Alias {
     pub pod: Option<Host>,
     /// The port that the app dialed.
     pub port: u16,
+    pub is_udp: bool,
+    /// The one address that the caller uses, if the Service has session affinity.
+    pub sticky: Option<IpAddr>,
 }
 
 /// A destination that refers to a Service, and the host and port to authorize in its place.
@@ -64,6 +83,57 @@ pub struct Route {
 }
 
 impl Service {
+    /// Creates a Service without addresses or ports.
+    pub(crate) fn new(name: &str, host: Host) -> Self {
+        Self {
+            name: name.into(),
+            host,
+            full_name: String::new(),
+            cluster_ips: Vec::new(),
+            external_name: None,
+            backends: Vec::new(),
+            ports: Vec::new(),
+            bypasses_cluster_ip: false,
+            has_affinity: false,
+        }
+    }
+
+    /// Returns a stand-in through which a pod in nova is reached at `ip`, even if no Service selects it.
+    pub(super) fn for_pod(pod: &Pod, ip: IpAddr) -> Option<Self> {
+        let address = PodAddress { ip, hostname: String::new(), is_ready: true, is_pod: true };
+        let backend = Backend { host: pod.workload()?.clone(), ports: BTreeMap::new(), addresses: vec![address] };
+        Some(Self { backends: vec![backend], ..Self::new(&format!("{}/", pod.tenant), ip.into()) })
+    }
+
+    /// Returns whether the cluster has this Service, as opposed to a stand-in.
+    pub(crate) fn is_named(&self) -> bool {
+        !self.name.ends_with('/')
+    }
+
+    pub(crate) fn has_endpoints(&self) -> bool {
+        self.external_name.is_some() || self.backends.iter().any(|backend| !backend.addresses.is_empty())
+    }
+
+    /// Returns the addresses that were listed by hand, each with the port that `port` of the Service leads to.
+    pub(crate) fn manual_addresses(&self, port: u16) -> impl Iterator<Item = SocketAddr> {
+        self.backends.iter().flat_map(move |backend| {
+            let target = if self.is_headless() { port } else { backend.ports.get(&port).copied().unwrap_or(port) };
+            let manual = backend.addresses.iter().filter(|address| !address.is_pod);
+            manual.map(move |address| SocketAddr::new(address.ip, target))
+        })
+    }
+
+    /// Returns the port that a rule for the Service outside nova must have to allow a call to `alias`.
+    pub(crate) fn outside_port(&self, alias: &Alias) -> Option<u16> {
+        if alias.pod.is_none() || self.is_headless() {
+            return self.is_named().then_some(alias.port);
+        }
+
+        let mut outside = self.backends.iter().filter(|backend| backend.host == self.host && !alias.is_udp);
+        let backend = outside.find(|backend| backend.addresses(alias.pod.as_ref()).next().is_some())?;
+        backend.ports.iter().find(|(_, target)| **target == alias.port).map(|(port, _)| *port)
+    }
+
     pub(crate) fn is_headless(&self) -> bool {
         self.cluster_ips.is_empty() && self.external_name.is_none()
     }
@@ -78,11 +148,15 @@ impl Service {
 
     /// Returns the backends that are workloads, each with the port that a call to `alias` reaches.
     pub(crate) fn workloads<'a>(&'a self, alias: &Alias) -> impl Iterator<Item = (&'a Backend, u16)> {
+        self.targets(alias).filter(|(backend, _)| backend.host != self.host)
+    }
+
+    fn targets<'a>(&'a self, alias: &Alias) -> impl Iterator<Item = (&'a Backend, u16)> {
         // As in kube-proxy, only a cluster IP maps ports.
         let is_direct = self.is_headless() || alias.pod.is_some();
         let port = alias.port;
-        let workloads = self.backends.iter().filter(|backend| backend.host != self.host);
-        workloads.filter_map(move |backend| Some((backend, if is_direct { port } else { *backend.ports.get(&port)? })))
+        let backends = self.backends.iter();
+        backends.filter_map(move |backend| Some((backend, if is_direct { port } else { *backend.ports.get(&port)? })))
     }
 
     pub(super) fn pod_ips(&self) -> impl Iterator<Item = IpAddr> {
@@ -90,16 +164,27 @@ impl Service {
         addresses.filter(|address| address.is_pod).map(|address| address.ip)
     }
 
-    pub(super) fn addresses(&self, route: &Route) -> Vec<IpAddr> {
-        let pod = route.alias.pod.as_ref();
-        if route.host != self.host {
-            let same = |(backend, port): &(&Backend, u16)| backend.host == route.host && *port == route.port;
-            self.workloads(&route.alias).filter(same).flat_map(|(backend, _)| backend.addresses(pod)).collect()
-        } else if self.is_headless() || pod.is_some() {
-            self.backends.iter().flat_map(|backend| backend.addresses(pod)).collect()
-        } else {
-            self.cluster_ips.clone()
+    pub(crate) fn addresses(&self, route: &Route) -> Vec<SocketAddr> {
+        let alias = &route.alias;
+        let is_outside = route.host == self.host;
+        if is_outside && self.uses_cluster_ip(alias) {
+            return self.cluster_ips.iter().map(|ip| SocketAddr::new(*ip, route.port)).collect();
         }
+
+        let mut addresses = Vec::new();
+        for (backend, port) in self.targets(alias) {
+            if backend.host == route.host && (is_outside || port == route.port) {
+                addresses.extend(backend.addresses(alias.pod.as_ref()).map(|ip| SocketAddr::new(ip, port)));
+            }
+        }
+
+        addresses.retain(|addr| alias.sticky.is_none_or(|ip| ip == addr.ip()));
+        addresses
+    }
+
+    /// Workloads accept no UDP, so the cluster IP cannot expose it to them.
+    fn uses_cluster_ip(&self, alias: &Alias) -> bool {
+        !self.is_headless() && alias.pod.is_none() && (!self.bypasses_cluster_ip || alias.is_udp)
     }
 }
 
@@ -114,6 +199,29 @@ impl Backend {
 }
 
 impl Route {
+    /// Returns whether the Service declares the route's port. A headless one is dialed on its target ports.
+    pub(crate) fn has_declared_port(&self) -> bool {
+        let service = &self.service;
+        let mut targets = service.backends.iter().flat_map(|backend| backend.ports.values());
+        service.ports.iter().any(|own| own.port == self.port && own.is_udp == self.alias.is_udp)
+            || (service.is_headless() && targets.any(|target| *target == self.port))
+    }
+
+    /// Returns whether `tenant` owns the Service and lists addresses by hand, so that it could lead anywhere.
+    pub(crate) fn has_addresses_chosen_by(&self, tenant: &str) -> bool {
+        self.service.is_in(tenant) && self.service.manual_addresses(self.port).next().is_some()
+    }
+
+    /// Returns whether the route leads to the part of a Service that is outside nova.
+    pub(crate) fn is_outside(&self) -> bool {
+        self.service.is_named() && self.host == self.service.host
+    }
+
+    /// Returns whether the supervisor balances among pods outside nova in place of the Service's cluster IP.
+    pub(crate) fn replaces_cluster_ip(&self) -> bool {
+        self.is_outside() && !self.service.is_headless() && !self.service.uses_cluster_ip(&self.alias)
+    }
+
     /// Returns whether the route leads to the host of an `ExternalName` Service, whose addresses come from DNS.
     pub(crate) fn is_external_name(&self) -> bool {
         self.service.external_name.as_ref() == Some(&self.host)

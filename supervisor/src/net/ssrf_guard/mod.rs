@@ -8,6 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
+use crate::config::{METADATA_V4, METADATA_V6};
+
 /// The kind of rule that authorized a dial, which determines the permitted address ranges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DestinationKind {
@@ -43,6 +45,8 @@ pub enum ForbiddenReason {
     OwnListener,
     /// Any other address of this host.
     OwnAddress,
+    /// A workload on another node, which only mTLS may reach.
+    NovaPod,
 }
 
 impl ForbiddenReason {
@@ -76,11 +80,15 @@ impl AddressGuard {
     }
 
     fn is_nominal(&self, address: IpAddr) -> bool {
-        let v4 = match address {
-            IpAddr::V4(v4) => EmbeddedIpv4::V4(v4),
-            IpAddr::V6(v6) => self.embedded_v4(v6),
-        };
-        matches!((v4, self.nominal), (EmbeddedIpv4::V4(v4), Some(subnet)) if subnet.contains(&v4))
+        matches!((self.translate(address), self.nominal), (IpAddr::V4(v4), Some(subnet)) if subnet.contains(&v4))
+    }
+
+    /// Returns the IPv4 address that `address` stands for, or else `address` itself.
+    pub(crate) fn translate(&self, address: IpAddr) -> IpAddr {
+        match address {
+            IpAddr::V6(v6) if let EmbeddedIpv4::V4(v4) = self.embedded_v4(v6) => v4.into(),
+            _ => address,
+        }
     }
 
     /// Returns whether `address` is in an exempt lab range.
@@ -125,18 +133,6 @@ impl AddressGuard {
         embedded_v4(address)
     }
 }
-
-/// Metadata services outside the link-local range: Azure and Alibaba Cloud.
-const METADATA_V4: [Ipv4Addr; 2] = [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200)];
-/// Metadata services: AWS (instance metadata and pod credentials), Google, Scaleway, Oracle and Akamai.
-const METADATA_V6: [Ipv6Addr; 6] = [
-    Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x254),
-    Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x23),
-    Ipv6Addr::new(0xfd20, 0x00ce, 0, 0, 0, 0, 0, 0x254),
-    Ipv6Addr::new(0xfd00, 0x0042, 0, 0, 0, 0, 0, 0x42),
-    Ipv6Addr::new(0xfd00, 0x00c1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
-    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
-];
 
 fn check_v4(address: Ipv4Addr, kind: DestinationKind) -> Result<(), ForbiddenReason> {
     match address.octets() {

@@ -1,4 +1,5 @@
-//! SRV and TXT lookups for guests. The relay answers address queries itself.
+//! DNS queries of guests. The cluster's zone is answered from memory, and other SRV and TXT records are looked up. The
+//! relay answers the remaining address queries itself.
 //!
 //! ```text
 //! query -> decide(connect, dns) -> name checks and rate limit -> new upstream query -> records of the queried type
@@ -11,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hickory_resolver::proto::op::ResponseCode;
-use hickory_resolver::proto::rr::Record as DnsRecord;
+use hickory_resolver::proto::rr::{Name, Record as DnsRecord, RecordType};
 use nova_engine::input::Input;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
@@ -19,12 +20,15 @@ use tracing::Instrument;
 
 use super::GuestConnection;
 use crate::audit::Record;
+use crate::authz::{Answer, Zone};
 use crate::net::stream::{Stream, write_and_flush};
-use crate::protocol::dns::{GuestQuery, MAX_QUERY_LEN, Question};
+use crate::protocol::dns::{AddressQuestion, GuestQuery, MAX_QUERY_LEN, Question};
 use crate::reason::{PublicReason, Reason};
 
 /// Timeout for reading the query, and for writing the response.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
+/// TTL of the records in the cluster's zone in seconds, as in CoreDNS.
+const ZONE_TTL: u32 = 5;
 
 /// Answers one query.
 pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
@@ -36,6 +40,11 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
     };
 
     guest.wait_for_audit_budget().await;
+    if let Some(answer) = query_zone(&guest, &query) {
+        guest.mark_active();
+        return respond(&guest, stream, &zone_response(&query, answer), Reason::Done).await;
+    }
+
     let mut record = guest.open_record();
     let span = record.span();
     let result = match query.question() {
@@ -60,7 +69,36 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
         guest.throttle_denial().await;
     }
 
-    let sent = timeout(IO_TIMEOUT, write_and_flush(&mut stream, &response)).await;
+    respond(&guest, stream, &response, reason).await;
+}
+
+/// Returns `None` outside a cluster, and for a query that must be passed on.
+fn query_zone(guest: &GuestConnection, query: &GuestQuery) -> Option<Answer> {
+    guest.with_router(false, |router| {
+        router.services.domain()?;
+
+        let zone = Zone { router, decider: &guest.egress.decider, caller: &guest.spec };
+        match query.address_question() {
+            Some(AddressQuestion::Forward(name)) => Some(zone.addresses(&name).unwrap_or(Answer::Records(Vec::new()))),
+            Some(AddressQuestion::Reverse(address)) => Some(zone.names(address)),
+            None => zone.locations(&query.question().filter(|question| question.record_type == RecordType::SRV)?),
+        }
+    })
+}
+
+fn zone_response(query: &GuestQuery, answer: Answer) -> Vec<u8> {
+    let response = match answer {
+        Answer::NoSuchName => query.response(ResponseCode::NXDomain, Vec::new()),
+        Answer::Records(records) => {
+            let records = records.into_iter().map(|data| DnsRecord::from_rdata(Name::root(), ZONE_TTL, data));
+            query.response(ResponseCode::NoError, records.collect())
+        }
+    };
+    response.unwrap_or_default()
+}
+
+async fn respond(guest: &GuestConnection, mut stream: Stream, response: &[u8], reason: Reason) {
+    let sent = timeout(IO_TIMEOUT, write_and_flush(&mut stream, response)).await;
     guest.set_close_reason(if matches!(sent, Ok(Ok(()))) { reason } else { Reason::Reset });
 }
 

@@ -8,7 +8,7 @@
 //!       \- unix: as proxy
 //!       \- icmp: per ping  decide(opaque) -> rate -> dial::ping
 //!       \- udp: one flow  decide(opaque) -> dial -> datagrams
-//!       \- dns: one SRV or TXT query  decide(connect) -> rate -> lookup
+//!       \- dns: one query  the cluster's zone, or decide(connect) -> rate -> lookup
 //!         \ presence: held open; closes when the guest exits
 //!          \ trust: held open; delivers the pod's CAs, which issue the leaves for TLS interception
 //! ```
@@ -38,6 +38,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nova_daemon::guest::{self, ReceiveHelloError};
 use nova_daemon::unix::UnixStream;
+use nova_engine::data::pod_subject;
 use nova_engine::input::Direction;
 use nova_proto::framed::Channel;
 use nova_proto::hello::HelloKind;
@@ -99,6 +100,8 @@ struct GuestConnection {
     spec: Arc<EndpointSpec>,
     /// The workload's `tenant/name`, for decision inputs.
     workload: Arc<str>,
+    /// The key of this pod, for lookups in the policy data.
+    subject: String,
     /// The connection's audit record and admission, held until its last tunnel closes.
     conn: crate::conn::Identified,
     /// The socket that a node-local app connected to. `None` for a guest.
@@ -257,11 +260,13 @@ impl Egress {
         });
 
         let conn = accepted.identify(Caller { identity: None, addr: None });
+        let workload = conn.spec.workload.key().to_string();
         Rc::new(GuestConnection {
             egress: self,
             endpoint: Arc::clone(&conn.endpoint),
             spec: Arc::clone(&conn.spec),
-            workload: conn.spec.workload.key().to_string().into(),
+            subject: pod_subject(&workload, conn.spec.pod_uid.as_str()),
+            workload: workload.into(),
             conn,
             app_socket,
             close_reason: Cell::new(Reason::Aborted),

@@ -1,14 +1,19 @@
 //! Applies the Kubernetes Services to the destinations of one guest.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use nova_engine::data::{EgressTarget, UpstreamTls};
+use nova_engine::input::Input;
 use nova_model::host::Host;
 
 use super::GuestConnection;
 use crate::audit::Record;
 use crate::authz::Router;
 use crate::endpoint::services::Route;
+
+/// Time for a pod's address to get from the API server to this node. It delays the denial of other private addresses.
+const NEW_POD_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl GuestConnection {
     /// Returns the route of a destination that refers to a Service, and notes the destination in `record`.
@@ -33,6 +38,7 @@ impl GuestConnection {
         let is_workload = route.host != route.service.host && !route.is_external_name();
         is_workload
             || *host == route.host
+            || (route.is_outside() && self.is_in_audit_mode())
             || self.with_router(false, |router| router.is_same_service(route, host).then_some(())).is_some()
     }
 
@@ -45,19 +51,37 @@ impl GuestConnection {
         let all_originate = |port| {
             let route = self.with_router(false, |router| router.route(host, port));
             let (host, port) = authorized(route.as_ref(), host, port);
-            let targets = policy.egress_targets(&self.workload, host, port);
+            let targets = policy.egress_targets(&self.subject, host, port);
             targets.map(|(_, target)| originates(target)).reduce(|all, next| all && next)
         };
         all_originate(80).is_none() && all_originate(443) == Some(true)
     }
 
-    fn with_router<T>(&self, is_udp: bool, query: impl FnOnce(&Router<'_>) -> Option<T>) -> Option<T> {
+    pub(super) fn is_in_audit_mode(&self) -> bool {
+        self.egress.decider.current_policy().is_some_and(|policy| policy.data().is_in_audit_mode(&self.subject))
+    }
+
+    /// Waits briefly if nothing is known about the address `host`. A client can read a new pod's address from the API
+    /// server before this node has been told about it.
+    pub(super) async fn wait_for_pod(&self, host: &Host, port: u16) {
+        let Some(address) = host.address() else { return };
+        let is_unknown = self.with_router(false, |router| {
+            Some(router.services.may_be_new_pod(address) && router.route(host, port).is_none())
+        });
+
+        let input = Input::egress_connect(Arc::clone(&self.workload), host, port);
+        if is_unknown == Some(true) && !self.egress.decider.would_allow(self.spec.pod_uid.as_str(), input) {
+            Box::pin(self.egress.dialer.endpoints().services().wait_for_pod(address, NEW_POD_TIMEOUT)).await;
+        }
+    }
+
+    pub(super) fn with_router<T>(&self, is_udp: bool, query: impl FnOnce(&Router<'_>) -> Option<T>) -> Option<T> {
         let services = self.egress.dialer.endpoints().services().load();
-        if services.version() == 0 {
+        if services.version() == 0 && services.host_services.is_empty() {
             return None;
         }
         let policy = self.egress.decider.current_policy()?;
-        query(&Router { services: &services, rules: policy.data(), caller: &self.workload, is_udp })
+        query(&Router { services: &services, rules: policy.data(), caller: &self.subject, is_udp })
     }
 }
 

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use nova_engine::data::pod_subject;
 use nova_engine::engine::Policy;
 use nova_proto::trust::{self, INSTALLED, NOT_INSTALLED};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -187,7 +188,8 @@ pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodC
 }
 
 fn renew(egress: &Egress, endpoint: &Endpoint, policy: &Policy, spec: &EndpointSpec) -> Result<(), Reason> {
-    let mut names = policy.data().intercepted_names(&spec.workload.key().to_string());
+    let subject = pod_subject(&spec.workload.key().to_string(), spec.pod_uid.as_str());
+    let mut names = policy.data().intercepted_names(&subject);
     // Leaves are never issued for IP addresses, which are not valid in SNI.
     names.retain(|name| name.parse::<std::net::IpAddr>().is_err());
     endpoint.pod_ca.renew(&egress.pod_cas, spec.workload.id.as_str(), &names, SystemTime::now()).map_err(|error| {

@@ -6,10 +6,13 @@
 //! mtls -- handshake, exactly one peer --/                 \-- http: framing -> path -> decide(request) -> guest
 //! tls  -- handshake, no certificate ----/
 //! ```
+//! An `mtls` or `tcp` port serves both kinds of client if it has rules for both; see [`detect`].
+//!
 //! A caller with no grant is denied at `decide(connect)`, before any application data is parsed. A caller's
 //! supervisor is told whether its connection was accepted; any other client is reset if it was not.
 
 mod client;
+mod detect;
 mod http;
 mod origin;
 mod tcp;
@@ -22,11 +25,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use nova_engine::input::{Direction, Input, Peer};
-use nova_model::Protocol;
+use nova_model::{Mode, Protocol};
 use tokio::net::TcpStream;
 use tracing::Instrument;
 
 use self::client::PendingClient;
+use self::detect::Detector;
 use crate::audit::AuditSink;
 use crate::authz::Decider;
 use crate::conn::{
@@ -43,7 +47,7 @@ use crate::net::stream::Stream;
 use crate::policy::active::PolicyCell;
 use crate::proxy::serve::WorkerContext;
 use crate::reason::Reason;
-use crate::tls::{Certificates, PeerVerifier};
+use crate::tls::{Certificates, PeerIdentity, PeerVerifier};
 
 /// The inbound proxy for one data-plane thread.
 pub(crate) struct Ingress {
@@ -134,8 +138,12 @@ impl Ingress {
             return Stream::Tcp(tcp).abort().await;
         }
 
-        let (client, identity) = if port.mode.properties().tls {
-            let handshake = self.tls.accept(&endpoint, port, tcp, peer_addr, &mut accepted.record);
+        let Some(mode) = self.select_mode(&mut accepted, open_port, &tcp, peer_addr).await else {
+            return Stream::Tcp(tcp).abort().await;
+        };
+
+        let (client, identity) = if mode.properties().tls {
+            let handshake = self.tls.accept(&endpoint, port, mode, tcp, peer_addr, &mut accepted.record);
             let result = tokio::select! {
                 biased;
                 result = handshake => result,
@@ -162,6 +170,33 @@ impl Ingress {
         self.authorize_and_proxy(conn, open_port, client, peer_addr).await;
     }
 
+    /// Returns the mode in which to serve a client, or writes a denial to its record.
+    async fn select_mode(
+        &self,
+        Accepted { endpoint, spec, record, .. }: &mut Accepted,
+        port: &OpenPort,
+        tcp: &TcpStream,
+        peer_addr: SocketAddr,
+    ) -> Option<Mode> {
+        let detector = Detector::new(self, spec, &port.spec, peer_addr.ip().to_canonical());
+        if let Some(mode) = detector.known_mode() {
+            return Some(mode);
+        }
+
+        let mut eviction = endpoint.register_evictable(Some(peer_addr.ip()));
+        tokio::select! {
+            biased;
+            mode = Box::pin(detector.detect(tcp)) => return Some(mode),
+            () = until_closed(endpoint) => record.deny(Reason::Draining),
+            () = port.wait_for(PortStage::Closed) => record.deny(Reason::Draining),
+            () = eviction.evicted() => {
+                record.deny(Reason::LimitConnections);
+                record.set_detail(tls::DETAIL_SILENT);
+            }
+        }
+        None
+    }
+
     async fn authorize_and_proxy(
         &self,
         mut conn: Identified,
@@ -170,9 +205,12 @@ impl Ingress {
         peer_addr: SocketAddr,
     ) {
         let port = &open_port.spec;
-        let peer = policy_peer(&conn.caller);
-
         let peer_ip = peer_addr.ip().to_canonical();
+        let Some(peer) = conn.caller.identity.as_deref().map(policy_peer).or_else(|| self.peer_at(peer_ip)) else {
+            conn.record.deny(Reason::NoClientCert);
+            return client.refuse(Reason::NoClientCert).await;
+        };
+
         let input = Input::ingress_connect(conn.spec.workload.key().to_string(), port.name.as_str(), &peer, peer_ip);
         let permit = match self.decider.decide(input, &mut conn.record) {
             Ok(permit) => permit,
@@ -205,8 +243,7 @@ fn unfit_reason(endpoint: &Endpoint) -> Option<Reason> {
     endpoint.is_unhealthy().then_some(Reason::EndpointNotReady)
 }
 
-fn policy_peer(caller: &Caller) -> Peer {
-    let Some(identity) = &caller.identity else { return Peer::Anonymous };
+fn policy_peer(identity: &PeerIdentity) -> Peer {
     match (&identity.ca, &identity.spiffe_id, &identity.names) {
         (Some(ca), id, Some(names)) => Peer::Named {
             ca: ca.as_str().into(),
@@ -216,7 +253,7 @@ fn policy_peer(caller: &Caller) -> Peer {
         },
         (Some(ca), Some(id), None) => Peer::External { ca: ca.as_str().into(), id: id.clone() },
         (None, Some(id), _) => Peer::Local(id.clone()),
-        // Unreachable: `identify` never returns such an identity, and no rule would match it.
+        // Unreachable: `identify` never returns such an identity.
         (_, None, _) => Peer::Anonymous,
     }
 }

@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use nova_model::{Port, Protocol};
+use nova_model::{Mode, Port, Protocol};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, ClientHello};
 use tokio::io::AsyncReadExt;
@@ -45,7 +45,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_PERMIT_HOLD: Duration = Duration::from_secs(1);
 
 /// Audit detail: the stalled connection was evicted to admit another.
-const DETAIL_SILENT: &str = "silent";
+pub(super) const DETAIL_SILENT: &str = "silent";
 /// Audit detail: timed out waiting for a handshake permit.
 const DETAIL_HANDSHAKES: &str = "handshakes";
 
@@ -93,11 +93,12 @@ impl TlsTerminator {
         &self,
         endpoint: &Arc<Endpoint>,
         port: &Port,
+        mode: Mode,
         tcp: TcpStream,
         peer_addr: SocketAddr,
         record: &mut Record,
     ) -> Option<(PendingClient, Option<Arc<PeerIdentity>>)> {
-        let config = match self.config(endpoint, port) {
+        let config = match self.config(endpoint, port, mode) {
             Ok(config) => config,
             Err(error) => {
                 tracing::error!(%error, "failed to build TLS configuration for endpoint");
@@ -106,7 +107,7 @@ impl TlsTerminator {
             }
         };
 
-        let mutual = port.mode.properties().client_certificate;
+        let mutual = mode.properties().client_certificate;
         // Boxed so that the handshake state does not enlarge the long-lived connection future.
         let handshake = Box::pin(self.handshake(endpoint, config, mutual, tcp, peer_addr.ip()));
         let (reason, label, detail) = match handshake.await {
@@ -164,12 +165,12 @@ impl TlsTerminator {
         Ok((PendingClient { stream, hello }, identity.map(Arc::new)))
     }
 
-    fn config(&self, endpoint: &Arc<Endpoint>, port: &Port) -> Result<Arc<ServerConfig>, rustls::Error> {
+    fn config(&self, endpoint: &Arc<Endpoint>, port: &Port, mode: Mode) -> Result<Arc<ServerConfig>, rustls::Error> {
         let versions = if port.tls.tls12 { TlsVersions::Tls12And13 } else { TlsVersions::Tls13 };
         let key = ConfigKey {
             endpoint: Arc::as_ptr(endpoint) as usize,
             certificate: port.tls.certificate.clone(),
-            mutual: port.mode.properties().client_certificate,
+            mutual: mode.properties().client_certificate,
             versions,
             http: port.protocol != Protocol::Tcp,
         };
@@ -300,8 +301,8 @@ mod tests {
         let serve = |endpoint: &Arc<Endpoint>| {
             for terminator in &terminators {
                 for port in [port(Mode::Mtls), port(Mode::Tls)] {
-                    let first = terminator.config(endpoint, &port).unwrap();
-                    assert!(Arc::ptr_eq(&first, &terminator.config(endpoint, &port).unwrap()));
+                    let first = terminator.config(endpoint, &port, port.mode).unwrap();
+                    assert!(Arc::ptr_eq(&first, &terminator.config(endpoint, &port, port.mode).unwrap()));
                 }
             }
         };

@@ -10,7 +10,7 @@ mod local;
 mod netns;
 mod normalization;
 mod ports;
-mod records;
+pub(crate) mod records;
 mod reload;
 mod replicas;
 mod stale;

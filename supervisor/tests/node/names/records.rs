@@ -36,7 +36,7 @@ fn start() -> (Node, DnsServer) {
     (node, dns)
 }
 
-fn ask(node: &Node, queried: &str, record_type: RecordType) -> Message {
+pub(crate) fn ask(node: &Node, queried: &str, record_type: RecordType) -> Message {
     let mut query = Message::query();
     query.add_query(Query::query(name(&format!("{queried}.")), record_type));
     let bytes = query.to_vec().unwrap();

@@ -42,8 +42,9 @@ fn added_rule_never_downgrades_mtls() {
     let mut fixture = Fixture::start(NodeOptions::default().with_rules(rules));
     let pod = fixture.start_pod("service-a", 81);
     let cluster_ip = fixture.node.ip(92);
-    let web =
+    let mut web =
         service("t/web", Some(&cluster_ip), vec![fixture.backend("service-a", &[81]), fixture.backend("", &[82])]);
+    web.backends[1].addresses[0].ready = false;
     fixture.upsert(vec![web, external_name("t/old", "web.t.svc.k8s.test")]);
 
     for host in [&cluster_ip, "web.t", "web.t.svc", "web.t.svc.k8s.test", "old.t.svc.k8s.test"] {

@@ -1,12 +1,15 @@
 //! Kubernetes Services, as a node agent sends them. The caller is `x` in the tenant `t`.
 
 mod guards;
+mod mixed;
 mod names;
+mod settings;
+mod zone;
 
 use std::io::Read;
 
 use nova_proto::control::endpoint_update::Op;
-use nova_proto::control::{Service, ServiceAddress, ServiceBackend, ServiceUpdate};
+use nova_proto::control::{Pod, Service, ServiceAddress, ServiceBackend, ServiceUpdate};
 use nova_testkit::fake_agent::{self, FakeNodeAgent, Session};
 use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
 use nova_testkit::{EndpointSource, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, wait_until};
@@ -55,6 +58,21 @@ impl Fixture {
 
     fn upsert(&mut self, upsert: Vec<Service>) {
         self.send(Op::Services(ServiceUpdate { domain: "k8s.test".into(), upsert, ..ServiceUpdate::default() }));
+    }
+
+    /// Lists pods with the addresses `NET.N` and the labels `app=pod-N`. Without a `workload`, they are outside nova.
+    fn add_pods(&mut self, tenant: &str, workload: &str, pods: &[u8]) {
+        let pods = pods.iter().map(|n| Pod {
+            uid: format!("{tenant}-{n}"),
+            tenant: tenant.into(),
+            workload_id: workload.into(),
+            ips: vec![self.node.ip(*n)],
+            labels: [("app".into(), format!("pod-{n}"))].into(),
+            ..Pod::default()
+        });
+
+        let upsert_pods = pods.collect();
+        self.send(Op::Services(ServiceUpdate { domain: "k8s.test".into(), upsert_pods, ..ServiceUpdate::default() }));
     }
 
     /// Returns a backend that maps port 80 to the HTTP port. Its pod `pod-N` has the address `NET.N`.

@@ -5,23 +5,24 @@
 //! | With nova pods | One rule for each workload and target port |
 //! | With other pods or none | `external: NAME.NAMESPACE.svc`, limited to the cluster IPs |
 //! | `ExternalName` | `external` with that host, or the expansion of the Service that it names |
+//!
+//! Ordinary pods also get the rules that they would have in nova, as *standby* rules. Those are approved with the others
+//! but grant nothing, so moving the pods needs no new approval, and pointing the Service at other pods still does.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ServicePort;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use nova_kube_api::names;
-use nova_policy::rules::{PeerTenant, Rule};
+use nova_policy::rules::ANY;
 use nova_policy::spec::{DestinationSpec, PortRef, RuleSpec, TlsMode, Transport};
 use serde_json::json;
 
-use super::select::Selector;
-use crate::pods::{Backends, ServiceInfo, Workloads};
+use crate::pods::{ServiceInfo, Workloads};
 
 /// The ranges of a headless Service's addresses. Listing its pods instead would change the rule with every restart.
 const PRIVATE_RANGES: [&str; 4] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"];
@@ -29,6 +30,21 @@ const PRIVATE_RANGES: [&str; 4] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/1
 const MAX_TARGETS: usize = 32;
 /// Length of an [`origin`], in hex digits.
 const ORIGIN_LEN: usize = 12;
+
+/// The rules that replace one rule of a Policy.
+#[derive(Default)]
+pub(crate) struct Expansion {
+    pub(super) rules: Vec<RuleSpec>,
+    pub(super) standby: Vec<RuleSpec>,
+    /// The reason why the rule has no effect at present.
+    pub(super) warning: Option<String>,
+}
+
+impl From<RuleSpec> for Expansion {
+    fn from(rule: RuleSpec) -> Self {
+        Self { rules: vec![rule], ..Self::default() }
+    }
+}
 
 /// A Service that a rule names.
 struct Target<'a> {
@@ -38,9 +54,9 @@ struct Target<'a> {
 }
 
 /// Expands a rule of a Policy in `namespace`. The error says why the rule grants nothing.
-pub(crate) fn expand(rule: RuleSpec, namespace: &str, workloads: &Workloads) -> Result<Vec<RuleSpec>, String> {
+pub(crate) fn expand(rule: RuleSpec, namespace: &str, workloads: &Workloads) -> Result<Expansion, String> {
     let to = &rule.to;
-    let Some(name) = to.service.as_deref() else { return Ok(vec![rule]) };
+    let Some(name) = to.service.as_deref() else { return Ok(rule.into()) };
 
     check_settings(&rule, name)?;
 
@@ -48,15 +64,15 @@ pub(crate) fn expand(rule: RuleSpec, namespace: &str, workloads: &Workloads) -> 
     let (owner, name) = follow_alias(workloads, namespace, owner, name);
     let target = Target::find(workloads, owner, name);
 
-    let is_admitted = owner == namespace || workloads.get(owner).is_some_and(|pods| pods.callers.contains(namespace));
-    let mut rules = if is_admitted {
+    let is_admitted = owner == namespace || workloads.get(owner).is_some_and(|pods| pods.admits(namespace));
+    let mut expansion = if is_admitted {
         let target = target?;
-        target.rules(&rule, namespace).map_err(|cause| format!("{target} {cause}"))?
+        target.expand(&rule, namespace).map_err(|cause| format!("{target} {cause}"))?
     } else {
         // A Service outside nova needs no agreement. Anything else would disclose the namespace's Services, ports or
         // ServiceAccounts, through warnings, held changes or the number of rules in force.
-        let outside = target.ok().filter(|target| target.info.backends.is_empty());
-        outside.and_then(|target| target.rules(&rule, namespace).ok()).ok_or_else(|| {
+        let outside = target.ok().filter(|target| !target.info.has_nova_pods());
+        outside.and_then(|target| target.expand(&rule, namespace).ok()).ok_or_else(|| {
             format!(
                 "no rule in namespace {owner} allows this call; add a Policy there that names namespace {namespace} \
                  or, for a Service outside nova, check its name and port"
@@ -64,31 +80,30 @@ pub(crate) fn expand(rule: RuleSpec, namespace: &str, workloads: &Workloads) -> 
         })?
     };
 
-    for (rule, number) in rules.iter_mut().zip(1..).skip(1) {
+    for (rule, number) in expansion.rules.iter_mut().chain(&mut expansion.standby).zip(1..).skip(1) {
         rule.id = Some(format!("{}.{number}", rule.id.as_deref().unwrap_or_default()));
     }
 
-    Ok(rules)
+    Ok(expansion)
 }
 
 /// Expands a rule as if its Service existed and suited it, so that the validator can check everything else.
-pub(super) fn expand_placeholder(rule: RuleSpec) -> Result<Vec<RuleSpec>, String> {
+pub(super) fn expand_placeholder(rule: RuleSpec) -> Result<Expansion, String> {
     let to = &rule.to;
-    let Some(name) = to.service.as_deref() else { return Ok(vec![rule]) };
+    let Some(name) = to.service.as_deref() else { return Ok(rule.into()) };
     check_settings(&rule, name)?;
 
     let port = match &to.port {
-        Some(PortRef::Name(name)) if name.contains(char::is_alphabetic) => Some(443),
+        Some(PortRef::Name(name)) if name == ANY || name.contains(char::is_alphabetic) => Some(443),
         _ => port_number(to),
     };
     let port = port.ok_or("to.port is missing or invalid; set it to the number or name of a Service port")?;
 
     let is_tcp = matches!(to.protocol, None | Some(Transport::Tcp));
-    let has_literal_paths = rule.http.as_ref().is_some_and(|http| http.literal_paths.is_some());
-    if !is_tcp || outside_only_key(&rule).is_some() || has_literal_paths {
-        Ok(vec![to_host(&rule, "service.namespace.svc", port)])
+    if !is_tcp || outside_only_key(&rule).is_some() || has_literal_paths(&rule) {
+        Ok(to_host(&rule, "service.namespace.svc", port).into())
     } else {
-        Ok(vec![to_workload(&rule, "service", to.namespace.as_deref(), port)])
+        Ok(to_workload(&rule, "service", to.namespace.as_deref(), port).into())
     }
 }
 
@@ -107,29 +122,6 @@ pub(crate) fn aliased_namespaces<'a>(namespace: &str, workloads: &'a Workloads) 
     services.filter_map(|info| Some(parse_cluster_name(info.external_name.as_ref()?)?.0)).collect()
 }
 
-/// Returns the backends that the nodes of `namespace` need, by `NAMESPACE/NAME`: those of its own Services, and of
-/// other Services with a workload that `rules` call.
-pub(crate) fn callable(namespace: &str, rules: &[Arc<Rule>], workloads: &Workloads) -> Backends {
-    let selector = Selector(workloads);
-    let mut callees = BTreeSet::new();
-    for rule in rules.iter().filter(|rule| matches!(rule.peer_tenant, Some(PeerTenant::Callee(_)))) {
-        let selected = selector.callees(rule).map(|variant| variant.workload());
-        callees.extend(selected.map(|workload| (workload.tenant.as_str(), workload.id.as_str())));
-    }
-
-    let mut backends = Backends::new();
-    for tenant in callees.iter().map(|(tenant, _)| *tenant).chain([namespace]).collect::<BTreeSet<_>>() {
-        for (name, info) in workloads.get(tenant).iter().flat_map(|pods| &pods.services.0) {
-            let is_called = |workload: &str| tenant == namespace || callees.contains(&(tenant, workload));
-            if info.backends.iter().any(|backend| is_called(&backend.workload)) {
-                backends.insert(format!("{tenant}/{name}"), info.backends.clone());
-            }
-        }
-    }
-
-    backends
-}
-
 impl<'a> Target<'a> {
     fn find(workloads: &'a Workloads, namespace: &'a str, name: &'a str) -> Result<Self, String> {
         match workloads.get(namespace).and_then(|pods| pods.services.0.get(name)) {
@@ -138,7 +130,34 @@ impl<'a> Target<'a> {
         }
     }
 
-    fn rules(&self, rule: &RuleSpec, own: &str) -> Result<Vec<RuleSpec>, String> {
+    fn expand(&self, rule: &RuleSpec, own: &str) -> Result<Expansion, String> {
+        if !matches!(&rule.to.port, Some(PortRef::Name(name)) if name == ANY) {
+            return self.expand_port(rule, own);
+        }
+
+        let mut all = Expansion::default();
+        let mut error = "declares no such port; set to.port to a number".to_owned();
+        for port in self.declared_ports(&rule.to) {
+            let mut rule = rule.clone();
+            rule.to.port = u16::try_from(port.port).ok().map(PortRef::Number);
+
+            match self.expand_port(&rule, own) {
+                Ok(Expansion { rules, standby, warning }) => {
+                    all.rules.extend(rules);
+                    all.standby.extend(standby);
+                    all.warning = warning;
+                }
+                Err(cause) => error = cause,
+            }
+            if all.rules.len().max(all.standby.len()) > MAX_TARGETS {
+                return Err(format!("has over {MAX_TARGETS} combinations of ServiceAccount and port; name the ports"));
+            }
+        }
+
+        if all.rules.is_empty() && all.standby.is_empty() { Err(error) } else { Ok(all) }
+    }
+
+    fn expand_port(&self, rule: &RuleSpec, own: &str) -> Result<Expansion, String> {
         if self.info.external_name.is_some() && self.namespace != own {
             return Err(
                 "is an ExternalName, which its namespace could point anywhere; create one in this namespace".into()
@@ -151,18 +170,28 @@ impl<'a> Target<'a> {
         let from = &rule.from;
         let is_udp = rule.to.protocol == Some(Transport::Udp);
         let outside_key = outside_only_key(rule);
-        let mut rules = if is_udp || outside_key.is_some() { Vec::new() } else { self.workload_rules(rule, own)? };
+        let suits_nova = !is_udp && outside_key.is_none();
+        let mut rules = if suits_nova { self.workload_rules(rule, own, false)? } else { Vec::new() };
+
+        let mut standby = Vec::new();
+        if suits_nova && !has_literal_paths(rule) {
+            // If the rule would not suit the pods in nova, its warning appears when they move.
+            standby = self.workload_rules(rule, own, true).unwrap_or_default();
+            standby.retain(|rule| !rules.contains(rule));
+        }
 
         let is_own_caller = (from.workload.is_some() || from.labels.is_some())
             && from.namespace.iter().chain(&from.tenant).all(|name| name == own);
-        if is_own_caller && (self.info.backends.is_empty() || self.info.has_other_pods) {
+        if is_own_caller && (!self.info.has_nova_pods() || self.info.has_ordinary_pods()) {
             rules.push(self.outside_rule(rule)?);
         }
 
         if !rules.is_empty() {
-            Ok(rules)
-        } else if self.info.backends.is_empty() {
-            Err("selects no nova pod; set runtimeClassName on its pods".into())
+            let is_idle = self.info.is_idle && self.info.has_nova_pods();
+            Ok(Expansion { rules, standby, warning: is_idle.then(|| format!("{self} has no endpoints now")) })
+        } else if !self.info.has_nova_pods() {
+            let warning = format!("{self} selects no nova pod; the rule applies once its pods have moved into nova");
+            Ok(Expansion { rules, standby, warning: Some(warning) })
         } else if is_udp {
             Err("selects nova pods, which accept only TCP; remove `protocol`".to_owned())
         } else if let Some(key) = outside_key {
@@ -172,9 +201,10 @@ impl<'a> Target<'a> {
         }
     }
 
-    fn workload_rules(&self, rule: &RuleSpec, own: &str) -> Result<Vec<RuleSpec>, String> {
+    /// Returns the rules for the workloads of the nova pods, or else of the `ordinary` ones.
+    fn workload_rules(&self, rule: &RuleSpec, own: &str, ordinary: bool) -> Result<Vec<RuleSpec>, String> {
         let declared = self.declared_port(&rule.to);
-        let backends = &self.info.backends;
+        let backends = self.info.backends.iter().filter(|backend| backend.ordinary == ordinary);
         let mut targets = BTreeSet::new();
         for backend in backends {
             let port = match declared {
@@ -200,7 +230,8 @@ impl<'a> Target<'a> {
         let port = match self.declared_port(&rule.to) {
             Some(ServicePort { target_port: Some(IntOrString::Int(target)), .. }) if is_headless => *target,
             Some(declared) => declared.port,
-            None => self.direct_port(&rule.to)?,
+            None if cluster_ips.is_empty() => self.direct_port(&rule.to)?,
+            None => self.port_for_target(self.direct_port(&rule.to)?),
         };
 
         let host = external_name.clone().unwrap_or_else(|| format!("{}.{}.svc", self.name, self.namespace));
@@ -223,12 +254,21 @@ impl<'a> Target<'a> {
 
     /// Returns the Service's port that has the rule's protocol, and its port's number or name.
     fn declared_port(&self, to: &DestinationSpec) -> Option<&'a ServicePort> {
-        let protocol = if to.protocol == Some(Transport::Udp) { "UDP" } else { "TCP" };
-        let mut ports = self.info.ports.iter().filter(|port| port.protocol.as_deref().unwrap_or("TCP") == protocol);
-        ports.find(|port| {
+        self.declared_ports(to).find(|port| {
             let is_named = matches!(&to.port, Some(PortRef::Name(name)) if port.name.as_ref() == Some(name));
             is_named || Some(port.port) == port_number(to)
         })
+    }
+
+    fn declared_ports(&self, to: &DestinationSpec) -> impl Iterator<Item = &'a ServicePort> {
+        let protocol = if to.protocol == Some(Transport::Udp) { "UDP" } else { "TCP" };
+        self.info.ports.iter().filter(move |port| port.protocol.as_deref().unwrap_or("TCP") == protocol)
+    }
+
+    /// Returns the Service's port that leads to `target`.
+    fn port_for_target(&self, target: i32) -> i32 {
+        let mut ports = self.info.backends.iter().flat_map(|backend| &backend.ports);
+        ports.find(|(_, own)| **own == target).and_then(|(port, _)| port.parse().ok()).unwrap_or(target)
     }
 
     /// Returns the rule's port if callers can dial it although the Service does not declare it.
@@ -263,6 +303,7 @@ fn check_settings(rule: &RuleSpec, name: &str) -> Result<(), String> {
         ("workload", to.workload.is_some()),
         ("labels", to.labels.is_some()),
         ("external", to.external.is_some()),
+        ("host_service", to.host_service.is_some()),
         ("cidr", to.cidr.is_some()),
         ("tenant", to.tenant.is_some()),
     ]);
@@ -302,6 +343,10 @@ fn outside_only_key(rule: &RuleSpec) -> Option<&'static str> {
         ("addresses", rule.to.addresses.is_some()),
         ("via", rule.to.via.is_some()),
     ])
+}
+
+fn has_literal_paths(rule: &RuleSpec) -> bool {
+    rule.http.as_ref().is_some_and(|http| http.literal_paths.is_some())
 }
 
 fn first_set<const N: usize>(keys: [(&'static str, bool); N]) -> Option<&'static str> {

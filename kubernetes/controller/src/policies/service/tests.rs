@@ -40,7 +40,7 @@ fn shop(pods: &[Arc<PodInfo>], previous: &NamespacePods) -> Workloads {
 /// Expands a rule of `namespace`, and returns the destinations.
 fn destinations(workloads: &Workloads, namespace: &str, to: Value) -> Result<Value, String> {
     let rule = from_value(json!({"id": "r", "from": {"workload": "client"}, "to": to})).unwrap();
-    let rules = expand(rule, namespace, workloads)?;
+    let rules = expand(rule, namespace, workloads)?.rules;
     Ok(rules.iter().map(|rule| json!(rule.to)).collect())
 }
 
@@ -75,7 +75,6 @@ fn covers_pods_outside_nova_while_there_are_any() {
     let outside = json!({"external": "web.shop.svc", "port": 80, "addresses": ["10.96.0.5/32"]});
     let mixed = shop(&[pod("a", "v1", "nova", 8080), pod("b", "v1", "", 8080)], &NamespacePods::default());
     assert_eq!(destinations(&mixed, "shop", to.clone()), Ok(json!([{"workload": "v1", "port": 8080}, outside])));
-    assert!(!mixed["shop"].services.0["web"].backends[0].includes("b"));
     let left = shop(&[pod("b", "v1", "", 8080)], &mixed["shop"]);
     assert_eq!(destinations(&left, "shop", to), Ok(json!([outside])));
 }

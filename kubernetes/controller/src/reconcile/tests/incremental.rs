@@ -249,9 +249,8 @@ fn unaffected_node_keeps_its_fragment() {
     let before = next_fragment(&mut world, "n2");
     world.reconcile();
 
-    // The Service changes the share of every node.
-    let service = json!({"metadata": {"name": "db"}, "spec": {"selector": {"app": "db"}}});
-    put(&mut world.cluster.services, "shop", "db", serde_json::from_value(service).unwrap());
+    // The pod of another namespace has the node published again.
+    world.pod("teller", json!({"metadata": {"namespace": "bank"}, "spec": {"nodeName": "n2"}}));
     world.policy("shop", "1", json!([]));
     assert!(Arc::ptr_eq(&before, &next_fragment(&mut world, "n2")));
 }

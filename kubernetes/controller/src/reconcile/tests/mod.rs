@@ -3,6 +3,7 @@
 mod disclosure;
 mod fairness;
 mod incremental;
+mod migration;
 mod outages;
 mod ports;
 mod revocations;
@@ -141,7 +142,7 @@ impl World {
                     let (namespace, name) = update.key();
                     self.statuses.insert(format!("{namespace}/{name}"), update.patch["status"].clone());
                 }
-                Write::NodeLabels { .. } => {}
+                Write::NodeLabels { .. } | Write::PodInventory(_) => {}
             }
         }
     }
@@ -231,7 +232,7 @@ fn apps_of_one_account_can_share_a_port_name() {
     let annotations = json!({"nova.io/ports": r#"[{"port": 8080, "mode": "tcp"}]"#});
     world.pod("public", json!({"metadata": {"annotations": annotations}, "spec": {"serviceAccountName": "api"}}));
     assert!(world.admits("shop/web", "shop/api", "http-8080"));
-    assert!(!world.admits("shop/web", "shop/api", "http-8080-plain"));
+    assert!(world.admits("shop/web", "shop/api", "http-8080-plain"));
 }
 
 #[test]

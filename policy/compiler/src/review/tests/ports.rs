@@ -4,7 +4,8 @@ use super::*;
 use crate::review::ports::MAX_ABSENT_PORTS;
 
 const OPEN: &str = "{id: open, tenant: t, from: {workload: y}, to: {labels: {app: a}, port: https}}";
-const DORMANT: &str = "{id: dormant, tenant: t, from: {cidr: 10.0.0.0/8}, to: {workload: service-a, port: https}}";
+const DORMANT: &str =
+    "{id: dormant, tenant: t, from: {workload: y}, to: {workload: service-a, port: https}, grpc: {services: [o.O]}}";
 
 fn change_https(spec: Spec, kind: &str) -> Spec {
     spec.edit_workloads("8080, mode: mtls, protocol: http", &format!("8080, {kind}"))
@@ -18,7 +19,7 @@ fn excluded(review: &Review) -> Vec<&str> {
 #[test]
 fn keeps_widened_rule_off_changed_port() {
     let live = with_rule(OPEN).with_rule(DORMANT);
-    for (kind, rule) in [("mode: mtls, protocol: tcp", "open"), ("mode: tls, protocol: http", "dormant")] {
+    for (kind, rule) in [("mode: mtls, protocol: tcp", "open"), ("mode: mtls, protocol: grpc", "dormant")] {
         let mut gate = live.approved();
         let next = change_https(live.clone(), kind);
         let result = review(&mut gate, &next);
@@ -26,6 +27,14 @@ fn keeps_widened_rule_off_changed_port() {
         let result = approve(&mut gate, &next, "");
         assert!(result.held.is_empty() && excluded(&result).is_empty());
     }
+}
+
+#[test]
+fn holds_plaintext_on_former_tls_port() {
+    let next = with_rule("{id: lb, tenant: t, from: {cidr: 10.0.0.0/8}, to: {workload: service-a, port: https}}");
+    let mut gate = change_https(next.clone(), "mode: tls, protocol: http").approved();
+
+    assert_eq!(excluded(&review(&mut gate, &next)), ["lb"]);
 }
 
 #[test]

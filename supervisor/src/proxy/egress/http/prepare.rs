@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header, request};
+use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
 use nova_model::host::{Authority, Host};
@@ -256,6 +257,10 @@ impl Connection {
 
         match decider.decide_request(input_for_port(80), self.plaintext, record) {
             Err(Reason::NoGrant) => {}
+            // Neither of these means that a rule names port 80.
+            Err(Reason::Ceiling) if self.guest.upgrades_port_80(host) => {}
+            Ok(permit)
+                if permit.target().is_some_and(EgressTarget::is_any_host) && self.guest.upgrades_port_80(host) => {}
             decision => return decision,
         }
 

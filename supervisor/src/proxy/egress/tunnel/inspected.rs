@@ -23,9 +23,8 @@ pub(super) async fn into_plaintext(
     may_intercept: bool,
     record: &mut Record,
 ) -> Option<PrefixedStream> {
-    let client = read_first_bytes(guest, client, record).await?;
     // Anything that is not TLS goes to the HTTP parser, which rejects other protocols.
-    if client.prefix().first() != Some(&HANDSHAKE) {
+    if !is_tls(&client) {
         return Some(client);
     }
     if may_intercept && is_intercepted(guest, host, *port) {
@@ -42,15 +41,20 @@ pub(super) async fn into_plaintext(
 /// Returns whether the active policy intercepts TLS to `host:port`. Returns `true` if no policy is loaded.
 pub(crate) fn is_intercepted(guest: &GuestConnection, host: &Host, port: u16) -> bool {
     let Some(policy) = guest.egress.policy.load() else { return true };
-    let workload = &*guest.spec.workload.key().to_string();
+    let workload = guest.subject.as_str();
     let is_opaque = || {
         let input = Input::egress_opaque(workload, host, port);
-        guest.egress.decider.would_allow(guest.spec.pod_uid.as_str(), input)
+        guest.egress.decider.has_grant(guest.spec.pod_uid.as_str(), input)
     };
     policy.egress_targets(workload, host, port).any(|(_, target)| target.intercepts()) && !is_opaque()
 }
 
-async fn read_first_bytes(
+/// Returns whether the stream, whose first bytes have been read, starts with a TLS record.
+pub(super) fn is_tls(client: &PrefixedStream) -> bool {
+    client.prefix().first() == Some(&HANDSHAKE)
+}
+
+pub(super) async fn read_first_bytes(
     guest: &GuestConnection,
     client: PrefixedStream,
     record: &mut Record,

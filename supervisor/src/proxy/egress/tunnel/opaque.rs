@@ -65,6 +65,7 @@ pub(super) async fn run(
 
 fn expected_tls<'p>(guest: &GuestConnection, permit: &'p Permit) -> ExpectedTls<'p> {
     let host = permit.input().host().map_or("", Host::as_str);
+    let is_address = permit.input().host().is_some_and(|host| host.address().is_some());
     match permit.target() {
         Some(EgressTarget::Workload { port, .. }) if has_opaque_replica(guest, permit, *port) => ExpectedTls::Any,
         Some(EgressTarget::Workload { .. }) => ExpectedTls::NoTls,
@@ -78,6 +79,8 @@ fn expected_tls<'p>(guest: &GuestConnection, permit: &'p Permit) -> ExpectedTls<
                 ExpectedTls::Any
             }
         }
+        // A client that dials an address sends no server name.
+        Some(EgressTarget::External { .. }) if is_address => ExpectedTls::NameIfPresent(host),
         Some(EgressTarget::External { sni_optional: true, .. }) => ExpectedTls::NameIfPresent(host),
         Some(EgressTarget::External { .. }) | None => ExpectedTls::Name(host),
     }
@@ -88,7 +91,8 @@ fn expected_tls<'p>(guest: &GuestConnection, permit: &'p Permit) -> ExpectedTls<
 fn has_opaque_replica(guest: &GuestConnection, permit: &Permit, port: u16) -> bool {
     let Some(policy) = guest.egress.decider.current_policy() else { return false };
     let Some(host) = permit.input().host() else { return false };
-    policy.egress_targets(&guest.workload, host, port).any(|(_, target)| target.is_opaque_port())
+    let others = policy.egress_targets(&guest.subject, host, port).map(|(_, target)| target);
+    permit.target().into_iter().chain(others).any(EgressTarget::is_opaque_port)
 }
 
 /// Records the violation, sends the client an error, and closes both sides.

@@ -231,7 +231,7 @@ fn pool_for(
 /// Builds the forwarding headers for this caller's requests.
 fn origin(conn: &Identified, connect_permit: &Permit) -> ForwardedHeaders {
     let port = connect_permit.input().port().and_then(|name| conn.spec.workload.port(name));
-    let is_tls = port.is_some_and(|port| port.mode.properties().tls);
+    let is_tls = conn.caller.identity.is_some() || port.is_some_and(|port| port.mode == nova_model::Mode::Tls);
     ForwardedHeaders::new(&conn.caller, is_tls, port.map(|port| port.trusted_proxies.as_slice()).unwrap_or_default())
 }
 

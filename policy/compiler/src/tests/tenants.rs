@@ -1,0 +1,247 @@
+//! Wildcards, selectors of pods, audit mode and ceilings. Each decision is checked on every engine.
+
+use std::sync::Arc;
+
+use nova_bundle::KeyPair;
+use nova_engine::decision::Decision;
+use nova_engine::engine::{Evaluator, Policy};
+use nova_engine::input::{Input, OrdinaryPod, Peer};
+use nova_engine::reference;
+use nova_proto::ids::SpiffeId;
+
+use crate::compile::{Excess, excess};
+use crate::publish::{EngineKind, PublishOptions, build_tested_bundle};
+use crate::testing::{NOW, Signer, data, host, path};
+
+const ENDPOINTS: &str = "
+endpoints:
+  - {tenant: t, workload_id: box, pod_uid: a, workload_ip: 10.0.0.1, labels: {box: a}, ports: [WEB]}
+  - {tenant: t, workload_id: box, pod_uid: b, workload_ip: 10.0.0.2, labels: {box: b}, ports: [WEB]}
+  - {tenant: t, workload_id: api, pod_uid: c, workload_ip: 10.0.0.3, ports: [WEB, {name: db, port: 5432, mode: mtls}]}
+  - {tenant: t, workload_id: job, pod_uid: d, workload_ip: 10.0.0.4}
+  - {tenant: u, workload_id: api, pod_uid: e, workload_ip: 10.0.0.5, ports: [WEB]}
+";
+const CREDENTIAL: &str = "credentials: [{name: key, tenant: t, owner: o, form: bearer, hosts: [pay.example]}]";
+const PAY: &str =
+    "from: {workload: job}, to: {external: pay.example, port: 443}, http: {paths: [/v1]}, credential: key";
+const PUBLIC: &str = "from: {workload: job}, to: {external: '*', port: 443}";
+
+struct Engines(Vec<Policy>);
+
+impl Engines {
+    /// Compiles the `rules` of the tenant `t`, which has `settings`.
+    fn new(settings: &str, rules: &[&str]) -> Self {
+        let data = data(&rules_file(rules), &table(settings), "n1").unwrap();
+        let signer = Signer::new("k", &KeyPair::eddsa().unwrap());
+        let options = PublishOptions { key: &signer.key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
+
+        let engines = [EngineKind::Rego].into_iter().chain(cfg!(feature = "wasm").then_some(EngineKind::Wasm));
+        let bundles = engines.map(|engine| build_tested_bundle(&data, engine, &options).unwrap());
+        Self(bundles.map(|bundle| Policy::load(nova_engine::dangerous_unverified(&bundle).unwrap()).unwrap()).collect())
+    }
+
+    fn decide(&self, input: &Input) -> Decision {
+        let expected = reference::decide(self.0[0].data(), input);
+        for policy in &self.0 {
+            assert_eq!(Evaluator::new().decide(policy, input), expected, "{} {input:?}", policy.engine_name());
+        }
+        expected
+    }
+
+    /// Returns the reason for an opaque stream. The engines must also agree on the other kinds of call.
+    fn egress(&self, source: &str, name: &str, port: u16) -> &'static str {
+        let host = host(name);
+        let connect = Input::egress_connect(source, &host, port);
+
+        let mut others = vec![Input::egress_udp(source, &host, port), Input::egress_lookup(source, &host)];
+        others.extend(["/v1", "/a//b%2Fc"].map(|text| connect.request("GET", &path(text))));
+        others.extend(host.address().map(|address| Input::egress_icmp(source, address, "echo")));
+        for input in others.iter().chain([&connect]) {
+            let _ = self.decide(input);
+        }
+
+        self.decide(&connect.opaque()).reason.as_str()
+    }
+
+    fn ingress(&self, peer: &Peer, target: &str, port: &str) -> &'static str {
+        self.decide(&Input::ingress_connect(target, port, peer, [10, 9, 9, 9].into()).opaque()).reason.as_str()
+    }
+}
+
+fn rules_file(rules: &[&str]) -> String {
+    let rules: Vec<_> = rules.iter().zip(0..).map(|(rule, n)| format!("{{id: r{n}, tenant: t, {rule}}}")).collect();
+    format!("{CREDENTIAL}\nrules: [{}]", rules.join(", "))
+}
+
+fn table(settings: &str) -> String {
+    let endpoints = ENDPOINTS.replace("WEB", "{name: web, port: 80, mode: mtls, protocol: http}");
+    format!("tenants: {{t: {{{settings}}}}}{endpoints}")
+}
+
+fn workload(tenant: &str, name: &str) -> Peer {
+    Peer::Local(SpiffeId::new(format!("spiffe://dev.invalid/t/{tenant}/w/{name}")).unwrap())
+}
+
+fn ordinary(namespace: &str, app: &str) -> Peer {
+    Peer::Pod(Arc::new(OrdinaryPod { namespace: namespace.into(), labels: [("app".into(), app.into())].into() }))
+}
+
+#[test]
+fn wildcards_cover_declared_ports_of_own_tenant() {
+    let node = Engines::new("", &["from: {workload: '*'}, to: {workload: '*', port: '*'}"]);
+
+    assert_eq!(node.egress("t/job", "api", 5432), "rule");
+    assert_eq!(node.egress("t/api", "box.t.nova", 80), "rule");
+    assert_eq!(node.egress("t/job", "box", 5432), "no_grant");
+    assert_eq!(node.egress("t/job", "api.u.nova", 80), "no_grant");
+
+    assert_eq!(node.ingress(&workload("t", "job"), "t/api", "db"), "rule");
+    assert_eq!(node.ingress(&workload("u", "api"), "t/api", "db"), "no_grant");
+    assert_eq!(node.ingress(&Peer::Anonymous, "t/api", "db"), "no_grant");
+}
+
+#[test]
+fn any_port_skips_unsuitable_ports() {
+    let node = Engines::new("", &["from: {workload: job}, to: {workload: api, port: '*'}, http: {paths: [/v1]}"]);
+
+    assert_eq!(node.egress("t/job", "api", 80), "needs_opaque_grant");
+    assert_eq!(node.egress("t/job", "api", 5432), "no_grant");
+}
+
+#[test]
+fn any_host_covers_only_public_hosts() {
+    let node = Engines::new("", &[PUBLIC]);
+
+    for name in ["example.com", "a.b.c.d.example", "8.8.8.8", "2606:4700::1"] {
+        assert_eq!(node.egress("t/job", name, 443), "rule", "{name}");
+    }
+    for name in ["api", "api.t.nova", "web.t.svc", "a.web.t.svc", "otel.host.internal", "100.64.0.1", "fd00::1"] {
+        assert_eq!(node.egress("t/job", name, 443), "no_grant", "{name}");
+    }
+    assert_eq!(node.egress("t/job", "example.com", 80), "no_grant");
+}
+
+#[test]
+fn any_host_yields_to_named_host() {
+    assert_eq!(Engines::new("", &[PUBLIC, PAY]).egress("t/job", "pay.example", 443), "needs_opaque_grant");
+}
+
+#[test]
+fn rejects_privileges_for_any_host() {
+    for (rule, expected) in [
+        (PAY.replace("pay.example", "'*'"), "wildcard host"),
+        (PUBLIC.replace("443", "443, addresses: [10.0.0.0/8]"), "addresses does not apply"),
+        (format!("{PUBLIC}, http: {{}}, tls: intercept"), "intercept does not apply"),
+        (PUBLIC.replace('*', "*.host.internal"), "host_service"),
+    ] {
+        let report = data(&rules_file(&[&rule]), &table(""), "n1").unwrap_err().to_string();
+        assert!(report.contains(expected), "{report}");
+    }
+}
+
+#[test]
+fn labels_select_pods() {
+    let node = Engines::new(
+        "",
+        &[
+            "from: {labels: {box: a}}, to: {external: a.example, port: 443}",
+            "from: {workload: box}, to: {external: all.example, port: 443}",
+            "from: {workload: job}, to: {labels: {box: b}, port: web}",
+        ],
+    );
+
+    let pods = ["t/box@a", "t/box@b", "t/box@unknown"];
+    assert_eq!(pods.map(|pod| node.egress(pod, "a.example", 443)), ["rule", "no_grant", "no_grant"]);
+    assert_eq!(pods.map(|pod| node.egress(pod, "all.example", 443)), ["rule"; 3]);
+    assert_eq!(pods.map(|pod| node.ingress(&workload("t", "job"), pod, "web")), ["no_grant", "rule", "no_grant"]);
+
+    let dedicated = node.0[0].data().clone().restrict_to("t/box");
+    assert!(reference::decide(&dedicated, &Input::egress_opaque("t/box@a", &host("a.example"), 443)).allow);
+}
+
+#[test]
+fn selects_ordinary_pods() {
+    let rule = "from: {ordinary_pods: {namespace: ops, labels: {app: scraper}}}, to: {workload: api, port: web}";
+    let node = Engines::new("", &[rule]);
+
+    assert_eq!(node.ingress(&ordinary("ops", "scraper"), "t/api", "web"), "rule");
+    for peer in [ordinary("ops", "other"), ordinary("t", "scraper"), Peer::Anonymous, workload("ops", "scraper")] {
+        assert_eq!(node.ingress(&peer, "t/api", "web"), "no_grant", "{peer:?}");
+    }
+}
+
+#[test]
+fn audit_mode_opens_only_its_tenant() {
+    let node = Engines::new("audit: true", &[]);
+
+    for name in ["api", "api.u.nova", "web.u.svc", "example.com"] {
+        assert_eq!(node.egress("t/job", name, 80), "would_deny", "{name}");
+    }
+    for name in ["10.0.0.9", "otel.host.internal", "unknown"] {
+        assert_eq!(node.egress("t/job", name, 80), "no_grant", "{name}");
+    }
+
+    assert_eq!(node.ingress(&Peer::Anonymous, "t/api", "web"), "would_deny");
+    assert_eq!(node.ingress(&workload("t", "job"), "u/api", "web"), "no_grant");
+    assert_eq!(node.egress("u/api", "api.t.nova", 80), "no_grant");
+}
+
+#[test]
+fn audit_mode_injects_no_credential() {
+    let node = Engines::new("audit: true", &[PAY]);
+    let request = |text| node.decide(&Input::egress_request("t/job", &host("pay.example"), 443, "GET", &path(text)));
+
+    assert_eq!(&*request("/v1").credential, "key");
+    assert!(request("/v2").would_deny);
+    assert_eq!(&*request("/v2").credential, "");
+}
+
+#[test]
+fn ceiling_overrides_rules_and_audit_mode() {
+    let ceiling = "{name: c, allow: [{external: '*', ports: [443]}, {cidr: 10.1.0.0/16}, {host_service: otel}], \
+                   deny: [{external: '*.bad.example'}, {external: pay.example}, {cidr: 10.1.1.0/24, ports: [22]}]}";
+    let range = "from: {workload: job}, to: {cidr: 10.0.0.0/8, port: 22}";
+    let alias = "from: {workload: job}, to: {workload: api, tenant: u, port: web, aliases: [other]}";
+    let otel = "from: {workload: job}, to: {host_service: otel, port: 4317}";
+    let node = Engines::new(&format!("audit: true, ceilings: [{ceiling}]"), &[PUBLIC, PAY, range, alias, otel]);
+
+    for (name, port, expected) in [
+        ("example.com", 443, "rule"),
+        ("example.com", 80, "ceiling"),
+        ("x.bad.example", 443, "ceiling"),
+        ("pay.example", 443, "ceiling"),
+        ("10.1.2.1", 22, "rule"),
+        ("10.1.1.1", 22, "ceiling"),
+        ("10.2.0.1", 443, "ceiling"),
+        ("otel.host.internal", 4317, "rule"),
+        ("model.host.internal", 443, "ceiling"),
+        ("api.u.nova", 80, "ceiling"),
+        ("web.u.svc", 443, "ceiling"),
+        ("other", 80, "no_grant"),
+        ("api.t.nova", 80, "would_deny"),
+    ] {
+        assert_eq!(node.egress("t/job", name, port), expected, "{name}:{port}");
+    }
+
+    let ceiling = &node.0[0].data().tenants["t"].ceilings[0];
+    let rules = crate::rules::parse("", &rules_file(&[PUBLIC, PAY, range, alias, otel]), false, &|_| Ok(Vec::new()));
+    let found: Vec<_> = rules.unwrap().rules.iter().map(|rule| excess(rule, &[], ceiling)).collect();
+    assert_eq!(found, [Excess::Some, Excess::All, Excess::Some, Excess::All, Excess::None]);
+}
+
+#[test]
+fn ceiling_denies_other_tenants() {
+    let node = Engines::new("audit: true, ceilings: [{name: c, deny: [{tenant: '*'}]}]", &[]);
+    let reasons = ["api.u.nova", "web.u.svc", "web.t.svc", "example.com"].map(|name| node.egress("t/job", name, 80));
+    assert_eq!(reasons, ["ceiling", "ceiling", "would_deny", "would_deny"]);
+}
+
+#[test]
+fn invalid_ceiling_allows_nothing() {
+    let text = table("audit: true, ceilings: [{name: c, deny: [{cdir: 10.0.0.0/8}]}]");
+    let (table, report) = nova_model::parse_all("", &text, "example.org");
+
+    assert!(!report.is_empty());
+    assert!(!table.tenants["t"].audit);
+    assert!(!table.tenants["t"].ceilings[0].permits("t", &host("example.com"), Some(443)));
+}

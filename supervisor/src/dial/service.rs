@@ -1,0 +1,162 @@
+//! The addresses of Services and host services, and the checks that depend on the cluster.
+
+use std::net::{IpAddr, SocketAddr};
+
+use nova_engine::data::EgressTarget;
+use nova_model::host::{Host, HostKind};
+
+use super::failure::NO_READY_REPLICA;
+use super::happy_eyeballs::shuffle;
+use super::resolve::{CheckedAddrs, SourceAddrs};
+use super::{Dialer, UpstreamDialError};
+use crate::authz::Permit;
+use crate::endpoint::services::Route;
+use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
+use crate::reason::Reason;
+
+/// Audit detail: the node's configuration has no host service with this name and port.
+const NO_HOST_SERVICE: &str = "no_host_service";
+/// Audit detail: audit mode does not open a port that the Service does not declare.
+const UNDECLARED_PORT: &str = "undeclared_port";
+
+impl Dialer {
+    /// Returns the address that the operator has given a host service. Only here does the SSRF guard admit the node.
+    pub(super) fn resolve_host_service(&self, host: &Host, port: u16) -> Result<CheckedAddrs, UpstreamDialError> {
+        let services = self.endpoints.services().load();
+        let service =
+            services.host_services.iter().find(|service| service.host == *host && service.address.port() == port);
+        let addr = service.ok_or(UpstreamDialError::from_detail(Reason::ResolveFailed, NO_HOST_SERVICE))?.address;
+
+        let result = match self.guard.check(addr.ip(), DestinationKind::Literal) {
+            _ if self.is_own_listener(addr) => Err(ForbiddenReason::OwnListener),
+            Err(ForbiddenReason::Loopback | ForbiddenReason::LinkLocal) => Ok(()),
+            result => result,
+        };
+        result.map_err(|reason| UpstreamDialError::forbidden(reason, addr.ip(), port))?;
+
+        Ok(CheckedAddrs { allowed: vec![addr], forbidden: Vec::new() })
+    }
+
+    /// Returns the checked addresses of the part of a Service that `permit` is for.
+    pub(super) fn resolve_service(
+        &self,
+        permit: &Permit,
+        route: &Route,
+        target: &EgressTarget,
+        sources: SourceAddrs,
+    ) -> Result<CheckedAddrs, UpstreamDialError> {
+        let mut addrs = self.endpoints.services().load().addresses(route);
+        shuffle(&mut addrs);
+        let port = addrs.first().ok_or(UpstreamDialError::from_detail(Reason::ResolveFailed, NO_READY_REPLICA))?.port();
+        let ips: Vec<_> = addrs.iter().map(SocketAddr::ip).collect();
+        if !route.is_outside() {
+            return self.check_addresses(&ips, port, target, sources);
+        }
+
+        self.check_outside_route(permit, route, target)?;
+        if route.replaces_cluster_ip() {
+            // The rule names the cluster IP, and these are the pods that it leads to.
+            if !permit.is_audit_only() {
+                self.check_addresses(&route.service.cluster_ips, route.port, target, sources)?;
+            }
+            return self.check_ordinary_pods(addrs, sources);
+        }
+
+        let checked = if permit.is_audit_only() {
+            self.check_addresses(&ips, port, &any_address(port), sources)?
+        } else {
+            self.check_addresses(&ips, port, target, sources)?
+        };
+        checked.allowed.iter().try_for_each(|addr| self.ensure_not_workload(*addr))?;
+        Ok(checked)
+    }
+
+    /// Checks an address that a connection without mTLS is about to use, other than through a Service.
+    pub(super) fn check_in_cluster(&self, permit: &Permit, addr: SocketAddr) -> Result<(), UpstreamDialError> {
+        self.check_ceilings(permit, addr.ip(), Some(addr.port()))?;
+        self.ensure_not_workload(addr)
+    }
+
+    pub(super) fn check_ceilings(
+        &self,
+        permit: &Permit,
+        ip: IpAddr,
+        port: Option<u16>,
+    ) -> Result<(), UpstreamDialError> {
+        let translated = self.guard.translate(ip);
+        if permit.is_within_ceilings(translated, port, self.endpoints.services().load().tenant_at(translated)) {
+            return Ok(());
+        }
+        Err(UpstreamDialError::for_addr(Reason::Ceiling, SocketAddr::new(ip, port.unwrap_or(0))))
+    }
+
+    fn check_outside_route(
+        &self,
+        permit: &Permit,
+        route: &Route,
+        target: &EgressTarget,
+    ) -> Result<(), UpstreamDialError> {
+        if permit.is_audit_only() && !route.has_declared_port() {
+            return Err(UpstreamDialError::from_detail(Reason::AddressForbidden, UNDECLARED_PORT));
+        }
+        if !route.has_addresses_chosen_by(permit.tenant()) {
+            return Ok(());
+        }
+
+        for addr in route.service.manual_addresses(route.port) {
+            self.check_in_cluster(permit, addr)?;
+            if permit.is_audit_only() {
+                let forbidden = |reason| UpstreamDialError::forbidden(reason, addr.ip(), addr.port());
+                self.check_address(addr.ip(), target).map_err(forbidden)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves out the forbidden addresses, which are usually stale, and fails only if none remains.
+    fn check_ordinary_pods(
+        &self,
+        addrs: Vec<SocketAddr>,
+        sources: SourceAddrs,
+    ) -> Result<CheckedAddrs, UpstreamDialError> {
+        let mut checked = CheckedAddrs { allowed: Vec::new(), forbidden: Vec::new() };
+        for addr in addrs.into_iter().filter(|addr| sources.for_destination(addr.ip()).is_some()) {
+            let guarded = self.check_addresses(&[addr.ip()], addr.port(), &any_address(addr.port()), sources);
+            match guarded.and_then(|_| self.ensure_not_workload(addr)) {
+                Ok(()) => checked.allowed.push(addr),
+                Err(failure) => checked.forbidden = vec![failure],
+            }
+        }
+
+        if checked.allowed.is_empty() {
+            let no_replica = UpstreamDialError::from_detail(Reason::ResolveFailed, NO_READY_REPLICA);
+            return Err(checked.forbidden.pop().unwrap_or(no_replica));
+        }
+        Ok(checked)
+    }
+
+    /// Keeps plaintext away from workloads. Nodes report their pods' addresses, so a claim to a public one blocks nothing.
+    fn ensure_not_workload(&self, addr: SocketAddr) -> Result<(), UpstreamDialError> {
+        let ip = addr.ip();
+        let is_internal = || Host::from(ip).kind() == HostKind::Private || self.guard.is_lab(ip);
+        if self.endpoints.services().load().pods.is_workload(ip) && is_internal() {
+            return Err(UpstreamDialError::forbidden(ForbiddenReason::NovaPod, ip, addr.port()));
+        }
+        Ok(())
+    }
+
+    fn is_own_listener(&self, addr: SocketAddr) -> bool {
+        let endpoints = self.endpoints.load();
+        let is_published = endpoints.iter().any(|endpoint| {
+            let spec = endpoint.spec();
+            spec.workload.ports.iter().filter_map(|port| port.listen).any(|own| own.port() == addr.port())
+        });
+
+        is_published || endpoints.by_ip(addr.ip()).is_some() || self.addressing.nominal_listener(addr) != addr
+    }
+}
+
+/// Returns a target under which the SSRF guard admits private addresses, as it does those that a rule lists.
+pub(super) fn any_address(port: u16) -> EgressTarget {
+    EgressTarget::Cidr { cidr: ipnet::IpNet::default(), port, udp: false }
+}

@@ -1,0 +1,150 @@
+//! Chooses between mTLS and plaintext on a port that serves both workloads and other clients.
+//!
+//! | Client | Served as |
+//! |---|---|
+//! | Has the address of a workload, or offers `nova/1` | `mtls` |
+//! | Starts other TLS on a port that is opaque, admits it by address, and has no rule for an external CA | `tcp` |
+//! | Starts other TLS otherwise | The port's mode |
+//! | Sends anything else, or waits for the server | `tcp` |
+//!
+//! Nothing is read, and nothing here grants access. A failed handshake never falls back to plaintext.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nova_engine::data::pod_subject;
+use nova_engine::input::{Input, Peer};
+use nova_model::{Mode, Port, Protocol};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::Ingress;
+use crate::endpoint::EndpointSpec;
+use crate::endpoint::services::PodKind;
+use crate::protocol::opening::{MAX_OPENING_LEN, Opening};
+
+/// Time after which a silent client on an opaque port is taken to wait for the server.
+const SERVER_FIRST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time allowed for the first bytes on an HTTP port, where the client always speaks first.
+const CLIENT_FIRST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for the kubelet to report a new pod's address, and for that to reach this node.
+const NEW_POD_TIMEOUT: Duration = Duration::from_secs(3);
+/// First interval between looks at an incomplete ClientHello. Unread bytes keep a socket readable, so it is polled.
+const PEEK_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The detection for one connection.
+pub(super) struct Detector<'a> {
+    ingress: &'a Ingress,
+    spec: &'a EndpointSpec,
+    port: &'a Port,
+    source: IpAddr,
+    admitted: ClientKinds,
+}
+
+/// The kinds of client for which a port has rules.
+#[derive(Default)]
+struct ClientKinds {
+    workloads: bool,
+    external: bool,
+    addresses: bool,
+    pods: bool,
+}
+
+impl<'a> Detector<'a> {
+    pub(super) fn new(ingress: &'a Ingress, spec: &'a EndpointSpec, port: &'a Port, source: IpAddr) -> Self {
+        let mut admitted = ClientKinds::default();
+        if let Some(policy) = ingress.decider.current_policy() {
+            let subject = pod_subject(&spec.workload.key().to_string(), spec.pod_uid.as_str());
+            admitted.workloads = policy.data().is_in_audit_mode(&subject);
+            admitted.addresses = admitted.workloads;
+
+            for table in policy.data().port_tables(&subject, port.name.as_str()) {
+                admitted.workloads |= !table.peer.is_empty() || !table.groups.is_empty();
+                admitted.external |= !table.external.is_empty();
+                admitted.addresses |= !table.cidr.is_empty();
+                admitted.pods |= !table.pods.is_empty();
+            }
+        }
+
+        Self { ingress, spec, port, source, admitted }
+    }
+
+    /// Returns the mode if it does not depend on what the client sends.
+    pub(super) fn known_mode(&self) -> Option<Mode> {
+        let ClientKinds { workloads, addresses, pods, .. } = self.admitted;
+        match (self.port.mode, self.ingress.peer_at(self.source)) {
+            (Mode::Tls, _) => Some(Mode::Tls),
+            (_, None) => Some(Mode::Mtls),
+            (Mode::Tcp, _) if !workloads => Some(Mode::Tcp),
+            (Mode::Mtls, Some(Peer::Anonymous)) if !addresses && !pods => Some(Mode::Mtls),
+            (_, Some(Peer::Pod(_))) if self.passes_tls() && self.is_admitted() => Some(Mode::Tcp),
+            _ => None,
+        }
+    }
+
+    /// Waits for the client's first bytes, and returns the mode.
+    pub(super) async fn detect(&self, tcp: &TcpStream) -> Mode {
+        let limit = if self.port.protocol == Protocol::Tcp { SERVER_FIRST_TIMEOUT } else { CLIENT_FIRST_TIMEOUT };
+        let opening = timeout(limit, peek(tcp)).await.ok();
+        if opening == Some(Opening::Supervisor) {
+            return Mode::Mtls;
+        }
+        if opening == Some(Opening::Tls) && !self.passes_tls() {
+            return self.port.mode;
+        }
+
+        if self.admitted.pods && !self.is_admitted() {
+            self.ingress.dialer.endpoints().services().wait_for_pod(self.source, NEW_POD_TIMEOUT).await;
+        }
+
+        match (self.ingress.peer_at(self.source), opening) {
+            (None, _) => Mode::Mtls,
+            // If these are denied, the record names the missing rule instead of a failed handshake.
+            (_, Some(Opening::Other)) | (Some(Peer::Pod(_)), None) => Mode::Tcp,
+            _ if self.is_admitted() => Mode::Tcp,
+            _ => self.port.mode,
+        }
+    }
+
+    /// Returns whether TLS from a client that is admitted by its address is meant for the app.
+    fn passes_tls(&self) -> bool {
+        self.port.protocol == Protocol::Tcp && !self.admitted.external
+    }
+
+    fn is_admitted(&self) -> bool {
+        let Some(peer) = self.ingress.peer_at(self.source) else { return false };
+        let workload = self.spec.workload.key().to_string();
+        let input = Input::ingress_connect(workload, self.port.name.as_str(), &peer, self.source);
+        self.ingress.decider.would_allow(self.spec.pod_uid.as_str(), input)
+    }
+}
+
+impl Ingress {
+    /// Returns the identity of a client without a certificate, or `None` if `source` is a workload, which needs one.
+    pub(super) fn peer_at(&self, source: IpAddr) -> Option<Peer> {
+        match self.dialer.endpoints().services().load().pods.at(source).map(|pod| &pod.kind) {
+            Some(PodKind::Workload(_)) => None,
+            Some(PodKind::Ordinary(pod)) => Some(Peer::Pod(Arc::clone(pod))),
+            None => Some(Peer::Anonymous),
+        }
+    }
+}
+
+async fn peek(tcp: &TcpStream) -> Opening {
+    // A silent client gets no buffer. The next read reports any error.
+    let _ = tcp.readable().await;
+
+    let mut buffer = vec![0; MAX_OPENING_LEN];
+    let mut interval = PEEK_INTERVAL;
+    while let Ok(len @ 1..) = tcp.peek(&mut buffer).await {
+        if let Some(opening) = Opening::classify(&buffer[..len]) {
+            return opening;
+        }
+
+        sleep(interval).await;
+        interval *= 2;
+    }
+
+    Opening::Other
+}

@@ -1,0 +1,146 @@
+//! Audit mode, ceilings, host services and rules for any public host.
+
+use std::io::Read;
+
+use nova_proto::control::ServicePort;
+use nova_testkit::{GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, Upstream, client_hello};
+use serde_json::{Value, json};
+
+use super::{Fixture, get, service};
+use crate::names::support::start_echo;
+
+const ECHO: &str = "{id: echo, tenant: t, from: {workload: x}, to: {external: tcp.test, port: 5432}}";
+const PUBLIC: &str = "{id: public, tenant: t, from: {workload: x}, to: {external: '*', port: 5432}}";
+
+/// Replaces the rules and the settings of the tenant `t`.
+fn publish(node: &Node, rules: &str, settings: &Value) {
+    let entry: nova_engine::data::TenantEntry = serde_json::from_value(settings.clone()).unwrap();
+    node.publish_modified(&format!("rules: [{rules}]"), |data| data.tenants = [("t".into(), entry.clone())].into());
+}
+
+fn audit() -> Value {
+    json!({"audit": true, "ports": {"service-a": {"8443": "http"}}})
+}
+
+#[track_caller]
+fn assert_echoes(link: &mut GuestStream, bytes: &[u8]) {
+    let mut echoed = vec![0; bytes.len()];
+    link.send(bytes);
+    link.read_exact(&mut echoed).unwrap();
+    assert_eq!(echoed, bytes);
+}
+
+#[test]
+fn connections_survive_enforcement() {
+    let fixture = Fixture::start(NodeOptions::default());
+    let _servers = [5432, 5433].map(|port| start_echo(&fixture.node.addr(80, port)));
+    publish(&fixture.node, "", &audit());
+    fixture.node.wait_for_warning("tenant t is in audit mode");
+
+    let mut http = fixture.dial("service-a", HTTPS_PORT).unwrap();
+    let mut granted = fixture.dial("tcp.test", 5432).unwrap();
+    let mut other = fixture.dial("tcp.test", 5433).unwrap();
+    assert_eq!(get(&mut http, "service-a:8443", "/seen"), 200);
+    fixture.node.expect_records(2, &[("verdict", "would_deny"), ("path", "/seen")]);
+
+    let rule =
+        "{id: a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}, http: {paths: [/seen]}}";
+    publish(&fixture.node, &format!("{rule}, {ECHO}"), &json!({}));
+    other.wait_closed();
+
+    assert_echoes(&mut granted, b"ping");
+    assert_eq!(get(&mut http, "service-a:8443", "/seen"), 200);
+    assert_eq!(get(&mut http, "service-a:8443", "/new"), 403);
+}
+
+#[test]
+fn audit_mode_passes_tls_despite_http_rule() {
+    let fixture = Fixture::start(NodeOptions::default());
+    let _server = start_echo(&fixture.node.addr(80, 5432));
+    publish(&fixture.node, &ECHO.replace("5432}", "5432}, http: {paths: [/a]}"), &audit());
+
+    assert_echoes(&mut fixture.dial("tcp.test", 5432).unwrap(), &client_hello("tcp.test"));
+}
+
+#[test]
+fn audit_mode_opens_only_declared_ports() {
+    let mut fixture = Fixture::start(NodeOptions::default());
+    let _servers = [5432, 5433].map(|port| start_echo(&fixture.node.addr(82, port)));
+    let mut legacy = service("other/legacy", None, vec![fixture.backend("", &[82])]);
+    legacy.ports.push(ServicePort { port: 5432, ..ServicePort::default() });
+    fixture.upsert(vec![legacy]);
+    publish(&fixture.node, "", &audit());
+
+    assert!(fixture.dial("legacy.other", 5432).is_some());
+    assert!(fixture.dial("legacy.other", 5433).is_none());
+}
+
+#[test]
+fn open_modes_keep_ssrf_guard() {
+    for (rules, settings) in [("", audit()), (PUBLIC, json!({}))] {
+        let fixture = Fixture::start(NodeOptions::default().with_host("intranet.test", "10.1.2.3"));
+        let _server = start_echo(&fixture.node.addr(80, 5432));
+        publish(&fixture.node, rules, &settings);
+        assert!(fixture.dial("tcp.test", 5432).is_some());
+
+        for (host, detail) in [("intranet.test", "private"), ("169.254.169.254", "link_local")] {
+            assert!(fixture.dial(host, 5432).is_none());
+            fixture.node.expect_record(&[("dest_host", host), ("reason", "address_forbidden"), ("detail", detail)]);
+        }
+    }
+}
+
+#[test]
+fn parent_proxy_needs_opt_in() {
+    for (rules, settings) in [("", audit()), (PUBLIC, json!({}))] {
+        for is_allowed in [false, true] {
+            let proxy = format!("[[proxies]]\nname = 'p'\nurl = 'http://NET.60:3128'\nallow_any_host = {is_allowed}");
+            let sections = format!("[egress]\nproxy = 'p'\n{proxy}");
+            let fixture = Fixture::start(NodeOptions { sections, ..NodeOptions::default() });
+            let parent = Upstream::start(&fixture.node.addr(60, 3128), drop);
+            publish(&fixture.node, rules, &settings);
+
+            assert!(fixture.dial("intranet.test", 5432).is_none());
+            assert_eq!(parent.accepted() > 0, is_allowed);
+        }
+    }
+}
+
+#[test]
+fn ceiling_applies_to_resolved_address() {
+    let fixture = Fixture::start(NodeOptions::default());
+    let _server = start_echo(&fixture.node.addr(80, 5432));
+    publish(&fixture.node, ECHO, &json!({}));
+    let mut open = fixture.dial("tcp.test", 5432).unwrap();
+
+    let range = json!({"to": {"cidr": fixture.node.template("NET.80/32")}, "ports": []});
+    publish(&fixture.node, ECHO, &json!({"ceilings": [{"name": "c", "deny": [range]}]}));
+    open.wait_closed();
+
+    assert!(fixture.dial("tcp.test", 5432).is_none());
+    fixture.node.expect_record(&[("dest_host", "tcp.test"), ("reason", "ceiling")]);
+}
+
+#[test]
+fn host_service_needs_operator_and_rule() {
+    let entry = |name, address| format!("[[host_services]]\nname = '{name}'\naddress = '{address}'\n");
+    let rule = |id, name, port| {
+        format!("  - {{id: {id}, tenant: t, from: {{workload: x}}, to: {{host_service: {name}, port: {port}}}}}\n")
+    };
+    let sections = [entry("otel", "NET.85:4317"), entry("model", "NET.85:4318"), entry("own", "NET.21:5432")].concat();
+    let rules = [rule("a", "otel", 4317), rule("b", "otel", 4318), rule("c", "own", 5432)].concat();
+    let node = Node::start_with(NodeOptions { sections, lab: false, ..NodeOptions::default().with_rules(&rules) });
+    let _servers = [4317, 4318].map(|port| Upstream::http(&node.addr(85, port)));
+
+    for (authority, expected) in [
+        ("otel.host.internal:4317", 200),
+        ("NET.85:4317", 200),
+        ("otel.host.internal:4318", 502),
+        ("model.host.internal:4318", 403),
+        ("NET.85:4318", 403),
+        ("own.host.internal:5432", 403),
+    ] {
+        let request = node.template(&format!("GET http://{authority}/ HTTP/1.1\r\nHost: {authority}\r\n\r\n"));
+        assert_eq!(node.connect_proxy(POD_X).round_trip(request).status, expected, "{authority}");
+    }
+}
