@@ -5,14 +5,17 @@
 mod agent;
 mod chart;
 mod cli;
+mod clustered;
 mod connections;
 mod disruptions;
 mod engine;
 mod lifecycle;
+mod migration;
 mod outside;
 mod placement;
 mod ports;
 mod release;
+mod sandboxes;
 mod secrets;
 mod services;
 mod shop;
@@ -45,6 +48,9 @@ const STEPS: &[(&str, Step)] = &[
     ("revocation", shop::revoke_policy),
     ("uninstall-refusal", chart::uninstall_is_refused_while_in_use),
     ("shop-removal", shop::remove),
+    ("migration", migration::move_namespace),
+    ("clustered", clustered::form_clusters),
+    ("sandboxes", sandboxes::grant_per_pod),
     ("lifecycle", lifecycle::run),
     ("traps", chart::fails_closed),
     ("service-names", services::resolve_names),

@@ -4,15 +4,18 @@ use anyhow::{Context, ensure};
 use nova_e2e::kubernetes::{Cluster, NAMESPACE, NODES, scripts_dir, wait_until};
 use nova_e2e::lab::artifacts::Artifacts;
 
+use super::sandboxes::HOST_SERVICE_VALUES;
 use super::{query, wait_rollout};
 
 /// The applications' images, with the programs and directories that they take from this machine.
-const TEST_IMAGES: [(&str, &str); 5] = [
+const TEST_IMAGES: [(&str, &str); 7] = [
     ("curl", "curl"),
     ("nginx", "nginx"),
     ("python", "/usr/bin/python3 /usr/lib/python3.[0-9]*"),
     ("redis", "redis-check-rdb=redis-server redis-cli"),
     ("clients", "$CLIENTS"),
+    ("etcd", "etcd"),
+    ("prometheus", "$PROMETHEUS"),
 ];
 const IMAGES: [&str; 3] = ["nova-node", "nova-controller", "nova-uds-csi"];
 
@@ -47,8 +50,10 @@ pub(super) fn install(cluster: &Cluster) -> anyhow::Result<()> {
     }
 
     let clients = clients_binary()?;
+    let prometheus = find_program("prometheus")?;
     for (image, contents) in TEST_IMAGES {
-        let contents = contents.replace("$CLIENTS", &format!("'{clients}'"));
+        let contents =
+            contents.replace("$CLIENTS", &format!("'{clients}'")).replace("$PROMETHEUS", &format!("'{prometheus}'"));
         import(cluster, image, &format!("'{}/image.sh' {image} {contents}", scripts_dir().display()))?;
     }
 
@@ -56,7 +61,7 @@ pub(super) fn install(cluster: &Cluster) -> anyhow::Result<()> {
         cluster.on(node, &format!("({NODE_STATE}) >/run/before-install"))?;
     }
 
-    cluster.install_chart("--set image.tag=test --set runc.enabled=true")?;
+    cluster.install_chart(&format!("--set image.tag=test --set runc.enabled=true {HOST_SERVICE_VALUES}"))?;
     wait_ready(cluster)?;
 
     // A node without Kata must not listen on AF_VSOCK.
@@ -65,9 +70,13 @@ pub(super) fn install(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// Returns the path of the Go test clients.
 pub(super) fn clients_binary() -> anyhow::Result<String> {
+    find_program("nova-clients")
+}
+
+fn find_program(name: &str) -> anyhow::Result<String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let clients = std::env::split_paths(&path).map(|dir| dir.join("nova-clients")).find(|file| file.is_file());
-    Ok(clients.context("nova-clients is not on PATH")?.display().to_string())
+    let program = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file());
+    Ok(program.with_context(|| format!("{name} is not on PATH"))?.display().to_string())
 }
 
 /// Imports the archive that `script` prints on both nodes.
