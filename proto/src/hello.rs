@@ -13,6 +13,9 @@
 //! supervisor either serves the connection or closes it. See [`crate::trust`] for the data sent on a
 //! [`HelloKind::Trust`] connection.
 
+use std::fmt;
+use std::net::Ipv4Addr;
+
 /// The first four bytes of every hello.
 const MAGIC: [u8; 4] = *b"NOVR";
 /// The only supported protocol version.
@@ -48,7 +51,7 @@ pub enum HelloKind {
     /// Guest to host: one DNS query for SRV or TXT records, and its response, both prefixed with their length as in
     /// RFC 1035, section 4.2.2; the target is empty.
     Dns = 9,
-    /// Host to guest: a TCP port of the app; the target is the port in decimal.
+    /// Host to guest: a TCP port of the app; the target is a [`TcpTarget`].
     Tcp = 16,
     /// Host to guest: a Unix socket of the app; the target is one path segment.
     Socket = 17,
@@ -201,6 +204,35 @@ impl Hello {
         let flags = if self.framed { FLAG_FRAMED } else { 0 };
         let target_len = u8::try_from(target.len()).map_err(|_| HelloError::Target)?;
         Ok([&MAGIC[..], &[VERSION, self.kind as u8, flags, target_len], &self.token, target].concat())
+    }
+}
+
+/// The target of a [`HelloKind::Tcp`] hello: `PORT` or `PORT@CLIENT`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TcpTarget {
+    /// The app's port.
+    pub port: u16,
+    /// The address that the app should see as its peer.
+    pub client: Option<Ipv4Addr>,
+}
+
+impl TcpTarget {
+    /// Parses a target, which must be in its canonical form.
+    pub fn parse(text: &str) -> Option<Self> {
+        let target = match text.split_once('@') {
+            Some((port, client)) => Self { port: port.parse().ok()?, client: Some(client.parse().ok()?) },
+            None => Self { port: text.parse().ok()?, client: None },
+        };
+        (target.to_string() == text).then_some(target)
+    }
+}
+
+impl fmt::Display for TcpTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.client {
+            Some(client) => write!(f, "{}@{client}", self.port),
+            None => write!(f, "{}", self.port),
+        }
     }
 }
 

@@ -51,6 +51,9 @@ pub struct RelaySettings {
     /// Whether the relay captures the app's TCP, UDP and DNS traffic. Requires TUN support in the guest kernel.
     #[serde(default)]
     pub capture: bool,
+    /// Whether the app sees the real addresses of its clients and of cluster names. Has no effect without `capture`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub real_addresses: bool,
 }
 
 /// The transport between the guest and its host.

@@ -13,8 +13,8 @@ use crate::config::{ConfigError, Diagnostics, is_host_name, is_socket_name};
 /// Maximum size of the configuration, in bytes.
 const MAX_CONFIG_SIZE: u64 = 1 << 20;
 
-/// Source address of inbound connections as the app sees them: the IPv4 dummy address (RFC 7600). Apps grant privileges
-/// to loopback, to their own address and to private ranges, and this is none of them.
+/// Source address of inbound connections that do not show their client's: the IPv4 dummy address (RFC 7600). Apps grant
+/// privileges to loopback, to their own address and to private ranges, and this is none of them.
 pub(crate) const CALLER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 /// Preferred port of the listener for captured connections. It is outside the ephemeral range, where apps also listen.
 const CAPTURE_PORT: u16 = 15_006;

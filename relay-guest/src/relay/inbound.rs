@@ -13,7 +13,7 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use nova_proto::framed::Channel;
 use nova_proto::guest::IngressTarget;
-use nova_proto::hello::{Hello, HelloKind, HelloStatus};
+use nova_proto::hello::{Hello, HelloKind, HelloStatus, TcpTarget};
 use nova_proto::ids::BootToken;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
@@ -22,6 +22,7 @@ use tokio::time::timeout;
 
 use super::broker::BrokerClient;
 use super::budget::{ConnectionBudget, ConnectionPermit};
+use super::capture::clients::ClientNat;
 use super::config::{CALLER_IP, RelayConfig};
 use super::copy::copy;
 use super::link::{LinkListener, connect_unix};
@@ -53,6 +54,7 @@ pub(crate) struct IngressTargets {
     /// Set if the pod has a socket volume.
     broker: Option<BrokerClient>,
     workload_ip: Option<Ipv4Addr>,
+    clients: Option<ClientNat>,
     /// Whether a socket permission error has been logged. It is logged only once, since health checks would flood the
     /// log.
     logged_permission_error: AtomicBool,
@@ -75,6 +77,7 @@ impl IngressTargets {
             socket_dir: config.settings.socket_dir.clone(),
             broker,
             workload_ip: config.workload_ip,
+            clients: ClientNat::new(config),
             logged_permission_error: AtomicBool::new(false),
         }
     }
@@ -92,9 +95,16 @@ impl IngressTargets {
                 return None;
             }
 
-            let port = hello.target.parse().ok()?;
+            let port = TcpTarget::parse(&hello.target)?.port;
             (!self.own_ports.contains(&port)).then_some(IngressTarget::Tcp(port))
         })
+    }
+
+    /// Returns the client's address in `hello`, if the app may see it.
+    fn visible_client(&self, hello: &Hello) -> Option<Ipv4Addr> {
+        let clients = self.clients?;
+        let client = TcpTarget::parse(&hello.target)?.client?;
+        clients.is_remote(client).then_some(client)
     }
 
     async fn connect_socket(&self, name: &str) -> io::Result<UnixStream> {
@@ -168,7 +178,9 @@ async fn connect(
     let connected = timeout(CONNECT_TIMEOUT, async {
         let permit = budget.inbound().await;
         let app = match declared {
-            IngressTarget::Tcp(port) => connect_app(targets, *port).await.map(Stream::Tcp),
+            IngressTarget::Tcp(port) => {
+                connect_app(targets, *port, targets.visible_client(hello)).await.map(Stream::Tcp)
+            }
             IngressTarget::Socket(name) => targets.connect_socket(name).await.map(Stream::Unix),
         };
         app.map(|app| (app, permit))
@@ -178,19 +190,23 @@ async fn connect(
 
 fn matches_hello(ingress: &IngressTarget, hello: &Hello) -> bool {
     match ingress {
-        IngressTarget::Tcp(port) => hello.kind == HelloKind::Tcp && hello.target == port.to_string(),
+        IngressTarget::Tcp(port) => {
+            hello.kind == HelloKind::Tcp && TcpTarget::parse(&hello.target).is_some_and(|target| target.port == *port)
+        }
         IngressTarget::Socket(name) => hello.kind == HelloKind::Socket && hello.target == *name,
     }
 }
 
 /// Connects to the app on the workload address, which covers a wildcard bind, falling back to loopback if allowed.
-async fn connect_app(targets: &IngressTargets, port: u16) -> io::Result<TcpStream> {
+async fn connect_app(targets: &IngressTargets, port: u16, client: Option<Ipv4Addr>) -> io::Result<TcpStream> {
     let Some(workload_ip) = targets.workload_ip else {
         return connect_tcp(Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST, port).await;
     };
 
     let allows_loopback = targets.loopback_ports.as_ref().is_none_or(|ports| ports.contains(&port));
-    match connect_tcp(CALLER_IP, workload_ip, port).await {
+
+    // `ClientNat` turns a connection to the client into one from the client to the workload address.
+    match connect_tcp(CALLER_IP, client.unwrap_or(workload_ip), port).await {
         Err(error) if allows_loopback && error.kind() == io::ErrorKind::ConnectionRefused => {
             connect_tcp(CALLER_IP, Ipv4Addr::LOCALHOST, port).await
         }
@@ -236,7 +252,7 @@ mod tests {
         };
         assert_eq!(find(&config, HelloKind::Tcp, "3128"), Some(IngressTarget::Tcp(3128)));
 
-        for target in ["15003", "+015003", "5432", "70000"] {
+        for target in ["15003", "15003@10.0.0.1", "+015003", "5432", "70000"] {
             assert_eq!(find(&config, HelloKind::Tcp, target), None, "{target}");
         }
 

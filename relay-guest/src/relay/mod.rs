@@ -150,7 +150,7 @@ fn start_router(
 ) -> Result<PacketRouter, RelayError> {
     let tun = Arc::new(Tun::new(tun).map_err(|source| RelayError::Handover { name: tun::DEVICE.to_owned(), source })?);
     let address = config.capture_addr();
-    let capture = config.settings.capture.then(|| Capture::start(address, Arc::clone(&tun), Arc::clone(slots), budget));
+    let capture = config.settings.capture.then(|| Capture::start(config, Arc::clone(&tun), Arc::clone(slots), budget));
     let bind_error = |source| RelayError::Bind { address, purpose: "captured connections".into(), source };
     let capture = capture.transpose().map_err(bind_error)?;
     let (pings, ping_relay) = ping::relay(Arc::clone(&tun), workload_ip, Arc::clone(slots));

@@ -1,5 +1,6 @@
 //! Transparent capture, with a real `nova-init` and relay in namespaces, a real supervisor and unmodified clients.
 
+mod clients;
 mod dns;
 mod tcp;
 mod udp;

@@ -122,6 +122,7 @@ impl Guest {
             }],
             max_connections: 900,
             capture: false,
+            real_addresses: false,
         };
         let mut config = RelayConfig {
             settings,

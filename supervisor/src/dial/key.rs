@@ -3,6 +3,7 @@
 //! a bundle that leaves their [`PoolTarget`] unchanged.
 
 use std::cell::RefCell;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use nova_engine::data::EgressTarget;
@@ -15,6 +16,7 @@ use super::{Dialer, UpstreamProtocol};
 use crate::authz::Permit;
 use crate::endpoint::services::Alias;
 use crate::endpoint::{Endpoint, EndpointSpec};
+use crate::net::guest::visible_client;
 use crate::protocol::framing::MessageLimits;
 
 /// Requests share upstream connections only if their keys are equal.
@@ -31,8 +33,8 @@ pub struct PoolKey {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Destination {
-    /// The local app, on behalf of one caller.
-    Guest { target: Option<PortTarget>, caller: String },
+    /// The local app, on behalf of one caller. Pods that share a certificate differ in the `address` that the app sees.
+    Guest { target: Option<PortTarget>, caller: String, address: Option<Ipv4Addr> },
     /// An egress destination. Its addresses share a pool, in which each connection knows its own.
     Egress {
         host: String,
@@ -94,12 +96,14 @@ impl PoolKey {
         spec: &EndpointSpec,
         connect: &Permit,
         caller: &str,
+        from: Option<SocketAddr>,
         protocol: UpstreamProtocol,
         limits: MessageLimits,
     ) -> Self {
         let port = connect.input().port().and_then(|name| spec.workload.port(name));
-        let destination =
-            Destination::Guest { target: port.map(|port| port.target.clone()), caller: caller.to_owned() };
+        let target = port.map(|port| port.target.clone());
+        let address = visible_client(spec, from);
+        let destination = Destination::Guest { target, caller: caller.to_owned(), address };
         Self::new(spec, protocol, limits, destination)
     }
 

@@ -194,7 +194,7 @@ impl Dialer {
         let link = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
         let link = link.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, RELAY_LIMIT))?;
 
-        let stream = self.links.open(spec, &port.target).await.map_err(|error| {
+        let stream = self.links.open(spec, &port.target, from).await.map_err(|error| {
             log_cause!(&error, "guest dial failed");
             let (reason, detail) = guest::audit_reason(&error);
             UpstreamDialError::from_detail(reason, detail)

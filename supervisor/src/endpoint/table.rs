@@ -198,6 +198,7 @@ pub(crate) mod tests {
             limits: Limits::default(),
             image_digest: None,
             delivery: None,
+            real_addresses: false,
         })
     }
 

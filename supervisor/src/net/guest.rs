@@ -3,6 +3,7 @@
 //! An app runs either in a guest, reached through [`nova_daemon::guest`], or directly on the node behind a Unix socket.
 
 use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use nova_daemon::guest::{self, DialError, GuestAddress, GuestStream, Transport};
 use nova_model::{Backend, PortTarget};
 use nova_proto::broker::BrokerError;
 use nova_proto::framed::Channel;
-use nova_proto::hello::{HelloKind, HelloStatus};
+use nova_proto::hello::{HelloKind, HelloStatus, TcpTarget};
 use nova_proto::uds::SocketFile;
 
 use crate::endpoint::EndpointSpec;
@@ -84,20 +85,26 @@ enum AppLocation<'a> {
 }
 
 impl AppConnector {
-    /// Connects to the endpoint's app, or fails within 33 seconds. `target` applies only to apps in a guest.
-    pub async fn open(&self, endpoint: &EndpointSpec, target: &PortTarget) -> Result<GuestStream, OpenError> {
-        self.connect(endpoint, target, BACKLOG_TIMEOUT).await
+    /// Connects to the app, or fails within 33 seconds. `target` and `client` apply only to apps in a guest.
+    pub async fn open(
+        &self,
+        endpoint: &EndpointSpec,
+        target: &PortTarget,
+        client: Option<SocketAddr>,
+    ) -> Result<GuestStream, OpenError> {
+        self.connect(endpoint, target, client, BACKLOG_TIMEOUT).await
     }
 
     /// Like [`Self::open`], for health checks: fails immediately if the app's accept backlog is full.
     pub async fn probe(&self, endpoint: &EndpointSpec, target: &PortTarget) -> Result<GuestStream, OpenError> {
-        self.connect(endpoint, target, Duration::ZERO).await
+        self.connect(endpoint, target, None, Duration::ZERO).await
     }
 
     async fn connect(
         &self,
         endpoint: &EndpointSpec,
         target: &PortTarget,
+        client: Option<SocketAddr>,
         timeout: Duration,
     ) -> Result<GuestStream, OpenError> {
         let address = match self.locate(endpoint) {
@@ -108,8 +115,9 @@ impl AppConnector {
             }
         };
 
+        let client = visible_client(endpoint, client);
         let (kind, target) = match target {
-            PortTarget::Tcp(port) => (HelloKind::Tcp, port.to_string()),
+            PortTarget::Tcp(port) => (HelloKind::Tcp, TcpTarget { port: *port, client }.to_string()),
             PortTarget::Socket(file) => (HelloKind::Socket, file.clone()),
         };
         Ok(guest::open(&address, endpoint.guest.boot_token, kind, target).await?)
@@ -143,6 +151,14 @@ impl AppConnector {
             Backend::Uds { file } => return AppLocation::Node(file),
         };
         AppLocation::Guest(GuestAddress { transport, port: self.guest_port })
+    }
+}
+
+/// Returns the address of `client` that the endpoint's relay is told, if any.
+pub(crate) fn visible_client(endpoint: &EndpointSpec, client: Option<SocketAddr>) -> Option<Ipv4Addr> {
+    match client?.ip().to_canonical() {
+        IpAddr::V4(address) if endpoint.real_addresses => Some(address),
+        _ => None,
     }
 }
 

@@ -28,5 +28,6 @@ pub fn spec(workload: &str, trust_domain: &str) -> Endpoint {
         limits: Limits::default(),
         image_digest: None,
         delivery: None,
+        real_addresses: false,
     }
 }

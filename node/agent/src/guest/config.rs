@@ -148,6 +148,7 @@ fn relay_settings(boot: &BootSpec<'_>, env: &GuestEnvironment) -> Result<RelaySe
         dependencies: dependencies(placement)?,
         max_connections: env.capacity.relay_connections(placement).unwrap_or(DEFAULT_MAX_CONNECTIONS),
         capture: is_pod,
+        real_addresses: is_pod,
     })
 }
 

@@ -61,6 +61,7 @@ pub(super) fn endpoint(
         drain_timeout_ms: Some(u32::try_from(endpoint.drain_timeout.as_millis()).unwrap_or(u32::MAX)),
         backend: Some(backend),
         delivery,
+        real_addresses: placement.sandbox.is_some(),
         ..control::Endpoint::default()
     }
 }

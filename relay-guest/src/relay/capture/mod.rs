@@ -3,12 +3,14 @@
 //! ```text
 //! port 53   -> resolver -> dns -> names   A queries get a synthetic address; SRV and TXT go to the supervisor
 //! other TCP -> tcp -> nat                 SOCKS5 by name or address, then the SYN is passed to the relay's listener
+//! inbound   -> tcp -> clients             the relay's connections to the app get their clients' addresses
 //! other UDP -> udp                        one connection to the supervisor per flow
 //! ```
 //!
 //! Capture provides compatibility, not enforcement. The supervisor decides a captured flow like any other request of
 //! the guest, and an app that evades capture has no network.
 
+pub(super) mod clients;
 mod context;
 pub mod dns;
 pub mod names;
@@ -18,17 +20,19 @@ mod tcp;
 mod udp;
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 use tokio::time::{Interval, interval};
 
+use self::clients::ClientNat;
 use self::context::Context;
 use self::tcp::TcpFlows;
 use self::udp::UdpFlows;
 use super::budget::ConnectionBudget;
+use super::config::RelayConfig;
 use super::outbound::listen_tcp;
 use super::packet::{AddressPair, Segment};
 use super::slots::SupervisorSlots;
@@ -53,15 +57,17 @@ pub(super) struct Capture {
 }
 
 impl Capture {
-    /// Listens on `address`, to which captured connections are redirected.
+    /// Starts the listener to which captured connections are redirected.
     pub(super) fn start(
-        address: SocketAddrV4,
+        config: &RelayConfig,
         tun: Arc<Tun>,
         slots: Arc<SupervisorSlots>,
         budget: ConnectionBudget,
     ) -> io::Result<Self> {
         let context = Arc::new(Context { tun, slots, budget, names: Mutex::default() });
-        let tcp = TcpFlows::new(Arc::clone(&context), address);
+
+        let address = config.capture_addr();
+        let tcp = TcpFlows::new(Arc::clone(&context), address, ClientNat::new(config));
         let mut acceptor = JoinSet::new();
         acceptor.spawn(Arc::clone(&tcp).accept(listen_tcp(address)?));
 

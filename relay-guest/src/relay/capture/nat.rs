@@ -164,6 +164,11 @@ impl<T> NatTable<T> {
         self.remove_released(ENDED_TIMEOUT, now);
     }
 
+    /// Returns whether the app has a flow with these addresses.
+    pub(super) fn contains(&self, addresses: AddressPair) -> bool {
+        self.aliases.contains_key(&addresses)
+    }
+
     /// Returns the destination address of every flow.
     pub(super) fn destinations(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.aliases.keys().map(|addresses| *addresses.destination.ip())

@@ -14,13 +14,14 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::clients::ClientNat;
 use super::context::{Context, write_and_flush};
 use super::nat::{Action, NatTable, Rejection};
 use super::resolver;
 use crate::lock;
 use crate::relay::copy::copy;
 use crate::relay::outbound::ACCEPT_RETRY_DELAY;
-use crate::relay::packet::Segment;
+use crate::relay::packet::{self, Segment};
 use crate::relay::slots::LoadGuard;
 use crate::relay::stream::Stream;
 
@@ -42,15 +43,23 @@ const CONNECTION_REFUSED: u8 = 5;
 pub(super) struct TcpFlows {
     context: Arc<Context>,
     table: Mutex<NatTable<oneshot::Sender<TcpStream>>>,
+    clients: Option<ClientNat>,
 }
 
 impl TcpFlows {
-    pub(super) fn new(context: Arc<Context>, listener: SocketAddrV4) -> Arc<Self> {
-        Arc::new(Self { context, table: Mutex::new(NatTable::new(listener)) })
+    pub(super) fn new(context: Arc<Context>, listener: SocketAddrV4, clients: Option<ClientNat>) -> Arc<Self> {
+        Arc::new(Self { context, table: Mutex::new(NatTable::new(listener)), clients })
     }
 
     /// Handles a segment from the device. A new connection is served by a task in `tasks`.
     pub(super) fn handle(self: &Arc<Self>, packet: &mut [u8], segment: &Segment, tasks: &mut JoinSet<()>) {
+        if let Some(addresses) = self.clients.and_then(|clients| clients.translate(segment))
+            && !lock(&self.table).contains(segment.addresses)
+        {
+            packet::rewrite_tcp(packet, addresses);
+            return self.context.tun.write_offloaded(packet);
+        }
+
         let action = lock(&self.table).translate(packet, segment, Instant::now());
         match action {
             Action::Forward => self.context.tun.write_offloaded(packet),

@@ -96,6 +96,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         drain_timeout_ms,
         policy_ref: _, // SERVING always waits until the bundle contains the workload
         image_digest,
+        real_addresses,
     } = message;
 
     let ids = identity(&workload_id, &spiffe_id, diagnostics);
@@ -135,6 +136,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         limits,
         image_digest: image_digest?,
         delivery: self::delivery(&delivery),
+        real_addresses,
     })
 }
 

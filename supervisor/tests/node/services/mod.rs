@@ -1,5 +1,6 @@
 //! Kubernetes Services, as a node agent sends them. The caller is `x` in the tenant `t`.
 
+mod clients;
 mod guards;
 mod mixed;
 mod names;

@@ -48,7 +48,7 @@ pub(super) async fn checks(report: &mut Reporter, fixture: &Fixture, mut byte_co
 }
 
 async fn expect_status(spec: &EndpointSpec, port: u16, expected: HelloStatus) -> CheckResult {
-    match connector_for(GUEST_PORT).open(spec, &PortTarget::Tcp(port)).await {
+    match connector_for(GUEST_PORT).open(spec, &PortTarget::Tcp(port), None).await {
         Err(OpenError::Guest(DialError::Status(status))) if status == expected => Ok(format!("{status:?}")),
         Err(error) => Err(error.into()),
         Ok(_) => bail!("connection unexpectedly succeeded"),
@@ -56,7 +56,7 @@ async fn expect_status(spec: &EndpointSpec, port: u16, expected: HelloStatus) ->
 }
 
 async fn dial(fixture: &Fixture, port: u16) -> anyhow::Result<GuestStream> {
-    let mut stream = connector_for(GUEST_PORT).open(&fixture.x, &PortTarget::Tcp(port)).await?;
+    let mut stream = connector_for(GUEST_PORT).open(&fixture.x, &PortTarget::Tcp(port), None).await?;
     expect_greeting(&mut stream).await?;
     Ok(stream)
 }
@@ -101,7 +101,7 @@ async fn burst(fixture: &Fixture) -> CheckResult {
     let mut dials = JoinSet::new();
     for _ in 0..BURST_CONNECTIONS {
         let spec = fixture.x.clone();
-        dials.spawn(async move { connector_for(GUEST_PORT).open(&spec, &PortTarget::Tcp(ECHO)).await });
+        dials.spawn(async move { connector_for(GUEST_PORT).open(&spec, &PortTarget::Tcp(ECHO), None).await });
     }
 
     let mut streams = Vec::new();
@@ -119,7 +119,7 @@ async fn burst(fixture: &Fixture) -> CheckResult {
 /// Checks the errno, which distinguishes an immediate refusal from the kernel's connect timeout.
 async fn fails_immediately(port: u32, cid: u32, fixture: &Fixture, expected: Errno) -> CheckResult {
     let start = Instant::now();
-    let opened = connector_for(port).open(&fixture.x_with_cid(cid), &PortTarget::Tcp(ECHO)).await;
+    let opened = connector_for(port).open(&fixture.x_with_cid(cid), &PortTarget::Tcp(ECHO), None).await;
     let elapsed = start.elapsed();
     match opened {
         Err(OpenError::Guest(DialError::Transport(error))) => {
@@ -134,7 +134,7 @@ async fn fails_immediately(port: u32, cid: u32, fixture: &Fixture, expected: Err
 /// The hello is valid, but comes from CID 1 (loopback) while this relay accepts only CID 2.
 async fn relay_rejects_non_host(fixture: &Fixture) -> CheckResult {
     let _relay = start_strict_relay(&fixture.x).await?;
-    match connector_for(STRICT_PORT).open(&fixture.x, &PortTarget::Tcp(ECHO)).await {
+    match connector_for(STRICT_PORT).open(&fixture.x, &PortTarget::Tcp(ECHO), None).await {
         Err(OpenError::Guest(DialError::Transport(error))) => {
             use std::io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
             let closed = [UnexpectedEof, ConnectionReset, BrokenPipe, NotConnected].contains(&error.kind());

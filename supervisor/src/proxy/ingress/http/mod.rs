@@ -222,7 +222,8 @@ fn pool_for(
     let pools = ingress.dialer.pools();
     match &conn.caller.identity {
         Some(identity) => {
-            pools.get(PoolKey::for_guest(&conn.spec, connect_permit, &identity.cert_sha256, protocol, limits))
+            let from = conn.caller.addr;
+            pools.get(PoolKey::for_guest(&conn.spec, connect_permit, &identity.cert_sha256, from, protocol, limits))
         }
         None => pools.new_private((&conn.spec.pod_uid, conn.spec.generation), protocol, limits),
     }
