@@ -48,8 +48,8 @@ pub enum HelloKind {
     /// Guest to host: one UDP flow; the target is `host:port`. The supervisor replies with a [`HelloStatus`] byte. If it
     /// is `Ok`, datagrams follow in both directions, each prefixed with its length as a big-endian `u16`.
     Udp = 8,
-    /// Guest to host: one DNS query for SRV or TXT records, and its response, both prefixed with their length as in
-    /// RFC 1035, section 4.2.2; the target is empty.
+    /// Guest to host: one DNS query for A, PTR, SRV or TXT records, and its response, both prefixed with their length
+    /// as in RFC 1035, section 4.2.2; the target is empty.
     Dns = 9,
     /// Host to guest: a TCP port of the app; the target is a [`TcpTarget`].
     Tcp = 16,

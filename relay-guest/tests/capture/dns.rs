@@ -1,6 +1,7 @@
 //! The relay's DNS server.
 
 use std::net::UdpSocket;
+use std::os::unix::net::UnixListener;
 
 use hickory_proto::op::Message;
 use hickory_proto::rr::rdata::{SRV, TXT};
@@ -61,4 +62,19 @@ dig +noedns +short gone.test TXT | tr -cd x | wc -c
 ";
     assert_eq!(CaptureGuest::shell(&node, script).run(), "0 5 5432 tcp.test.\nflags: qr tc\n750\n");
     node.expect_record(&[("reason", "no_grant"), ("dest_host", "denied.test")]);
+}
+
+#[test]
+#[ignore = "root: needs /dev/net/tun and dig"]
+fn silent_supervisor_yields_synthetic_address() {
+    let node = Node::start_with(options());
+    let script =
+        "for mode in +notcp +tcp; do dig +noall +answer +tries=1 +time=10 $mode db | awk '{ print $2, $5 }'; done";
+
+    let mut guest = CaptureGuest::shell(&node, script);
+    guest.0.config["real_addresses"] = serde_json::json!(true);
+    guest.0.config["host_ports"] = serde_json::json!([15002]);
+    let _silent = UnixListener::bind(guest.0.path("host_15002")).unwrap();
+
+    assert_eq!(guest.run(), "5 198.18.0.1\n".repeat(2));
 }

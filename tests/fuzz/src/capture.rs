@@ -7,8 +7,7 @@ use std::collections::HashSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
-use nova_relay::relay::capture::dns::{self, Resolution, Transport};
-use nova_relay::relay::capture::names::NameTable;
+use nova_relay::relay::capture::dns::{NameServer, Resolution, Transport};
 use nova_relay::relay::capture::nat::{Action, NatTable, Rejection};
 use nova_relay::relay::packet::{self, DropReason, MAX_ECHO_PAYLOAD_LEN, Packet, Segment};
 
@@ -19,7 +18,7 @@ pub fn check(mut data: &[u8]) {
     let mut table = NatTable::new(LISTENER);
     let mut admitted = HashSet::new();
 
-    let mut names = NameTable::default();
+    let mut server = NameServer::new(true);
     let mut now = Instant::now();
     while let Some((bytes, rest)) = data.split_first().and_then(|(len, rest)| rest.split_at_checked((*len).into())) {
         data = rest;
@@ -28,7 +27,7 @@ pub fn check(mut data: &[u8]) {
 
         match packet::parse(bytes, WORKLOAD) {
             Ok(Packet::Tcp(segment)) => check_tcp(&mut table, &mut admitted, bytes, &segment, now),
-            Ok(Packet::Udp(_, payload)) => check_dns(&mut names, payload, now),
+            Ok(Packet::Udp(_, payload)) => check_dns(&mut server, payload, now),
             Ok(Packet::Echo(_, payload)) => {
                 assert!(payload.len() <= MAX_ECHO_PAYLOAD_LEN && bytes[12..16] == WORKLOAD.octets());
             }
@@ -75,12 +74,12 @@ fn check_reply(reply: &[u8]) {
     assert!(matches!(parsed, Ok(Packet::Tcp(Segment { rst: true, .. })) | Err(DropReason::Source | DropReason::Type)));
 }
 
-fn check_dns(names: &mut NameTable, query: &[u8], now: Instant) {
-    let response = match dns::resolve(query, Transport::Udp, names, now) {
+fn check_dns(server: &mut NameServer, query: &[u8], now: Instant) {
+    let response = match server.resolve(query, Transport::Udp, now) {
         None => return,
         Some(Resolution::Respond(response)) => response,
         // The query doubles as the supervisor's response.
-        Some(Resolution::Forward(_, response)) => response.complete(Some(query)),
+        Some(Resolution::Forward(_, response)) => server.complete(*response, Some(query), now),
     };
     assert_eq!(response[..2], query[..2]);
 }

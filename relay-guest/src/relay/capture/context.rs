@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::names::{NameTable, is_synthetic};
+use super::dns::NameServer;
+use super::names::is_synthetic;
 use crate::lock;
 use crate::relay::budget::ConnectionBudget;
 use crate::relay::slots::SupervisorSlots;
@@ -17,14 +18,14 @@ pub(super) struct Context {
     pub tun: Arc<Tun>,
     pub slots: Arc<SupervisorSlots>,
     pub budget: ConnectionBudget,
-    pub names: Mutex<NameTable>,
+    pub dns: Mutex<NameServer>,
 }
 
 impl Context {
     /// Returns the host to request from the supervisor, or `None` for a synthetic address without a name.
     pub(super) fn host_of(&self, address: Ipv4Addr) -> Option<Arc<str>> {
         if is_synthetic(address) {
-            lock(&self.names).name_of(address, Instant::now())
+            lock(&self.dns).names.name_of(address, Instant::now())
         } else {
             Some(address.to_string().into())
         }

@@ -1,7 +1,9 @@
 //! Answers the app's DNS queries. Sans-io.
 //!
-//! Address queries are answered from the [`NameTable`], without asking whether the name exists or is allowed: the
+//! Address queries are answered from the `NameTable`, without asking whether the name exists or is allowed: the
 //! supervisor resolves it after it has allowed a connection. Only SRV and TXT queries leave the guest.
+//!
+//! A guest with real addresses first asks the supervisor whether the name or address belongs to the cluster.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
@@ -10,7 +12,8 @@ use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, Res
 use hickory_proto::rr::rdata::{A, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
-use super::names::NameTable;
+use super::cluster::{CLUSTER_TTL, ClusterAnswer, ClusterCache};
+use super::names::{NameTable, is_synthetic};
 
 /// TTL of synthetic records, in seconds. Each new query marks the address as still in use.
 const TTL: u32 = 60;
@@ -29,7 +32,7 @@ pub enum Transport {
 pub enum Resolution {
     /// Send this response to the app.
     Respond(Vec<u8>),
-    /// Send this query to the supervisor, and pass the result to [`Response::complete`].
+    /// Send this query to the supervisor, and pass the result to [`NameServer::complete`].
     Forward(Vec<u8>, Box<Response>),
 }
 
@@ -38,23 +41,102 @@ pub enum Resolution {
 pub struct Response {
     message: Message,
     max_len: usize,
+    /// The question, if the relay can answer it should the supervisor fail to.
+    cluster_question: Option<Query>,
 }
 
-/// Decides how to answer `query`. Returns `None` if it is not a DNS query.
-pub fn resolve(query: &[u8], transport: Transport, names: &mut NameTable, now: Instant) -> Option<Resolution> {
-    let request = Message::from_vec(query).ok().filter(|query| query.metadata.message_type == MessageType::Query)?;
-    let response = Response::new(&request, transport);
-    let answers = match &request.queries[..] {
-        _ if request.metadata.op_code != OpCode::Query => Err(ResponseCode::NotImp),
-        [question] if question.query_class != DNSClass::IN => Err(ResponseCode::Refused),
-        [question] if matches!(question.query_type, RecordType::SRV | RecordType::TXT) => {
-            return Some(Resolution::Forward(upstream_query(question)?, Box::new(response)));
+/// The records of a response, or its error code.
+type Answers = Result<Vec<Record>, ResponseCode>;
+
+/// The state from which queries are answered.
+#[derive(Debug)]
+pub struct NameServer {
+    pub(super) names: NameTable,
+    /// Set if the guest has real addresses.
+    cluster: Option<ClusterCache>,
+}
+
+impl NameServer {
+    pub fn new(real_addresses: bool) -> Self {
+        Self { names: NameTable::default(), cluster: real_addresses.then(ClusterCache::default) }
+    }
+
+    /// Decides how to answer `query`. Returns `None` if it is not a DNS query.
+    pub fn resolve(&mut self, query: &[u8], transport: Transport, now: Instant) -> Option<Resolution> {
+        let request =
+            Message::from_vec(query).ok().filter(|query| query.metadata.message_type == MessageType::Query)?;
+        let response = Response::new(&request, transport);
+
+        let error = match &request.queries[..] {
+            _ if request.metadata.op_code != OpCode::Query => ResponseCode::NotImp,
+            [question] if question.query_class != DNSClass::IN => ResponseCode::Refused,
+            [question] => return self.resolve_question(question, response, now),
+            _ => ResponseCode::FormErr,
+        };
+        Some(Resolution::Respond(response.encode(Err(error))))
+    }
+
+    /// Completes the response to a forwarded query. `upstream` is the supervisor's response, if there was one.
+    pub fn complete(&mut self, response: Response, upstream: Option<&[u8]>, now: Instant) -> Vec<u8> {
+        let Some(question) = &response.cluster_question else { return response.encode(upstream_answers(upstream)) };
+
+        let answer = upstream.and_then(|bytes| ClusterAnswer::parse(bytes, question));
+        if let Some(answer) = &answer
+            && let Some(cache) = &mut self.cluster
+        {
+            cache.insert(question, answer.clone(), now);
         }
-        [question] => answer(question, names, now)
-            .map(|data| data.map(|data| Record::from_rdata(question.name.clone(), TTL, data)).into_iter().collect()),
-        _ => Err(ResponseCode::FormErr),
-    };
-    Some(Resolution::Respond(response.encode(answers)))
+
+        let answers = self.records(question, answer.unwrap_or(ClusterAnswer::Outside), CLUSTER_TTL, now);
+        response.encode(answers)
+    }
+
+    fn resolve_question(&mut self, question: &Query, mut response: Response, now: Instant) -> Option<Resolution> {
+        let known = match &self.cluster {
+            _ if matches!(question.query_type, RecordType::SRV | RecordType::TXT) => None,
+            Some(cache) if may_be_in_cluster(question) => {
+                response.cluster_question = Some(question.clone());
+                cache.get(question, now)
+            }
+            _ => Some((ClusterAnswer::Outside, TTL)),
+        };
+
+        let Some((answer, ttl)) = known else {
+            return Some(Resolution::Forward(upstream_query(question)?, Box::new(response)));
+        };
+
+        let answers = self.records(question, answer, ttl, now);
+        Some(Resolution::Respond(response.encode(answers)))
+    }
+
+    fn records(&mut self, question: &Query, answer: ClusterAnswer, ttl: u32, now: Instant) -> Answers {
+        let records = match answer {
+            ClusterAnswer::Found(records) => records,
+            ClusterAnswer::Missing => return Err(ResponseCode::NXDomain),
+            ClusterAnswer::Outside => Vec::from_iter(synthesize(question, &mut self.names, now)?),
+        };
+        Ok(records.into_iter().map(|data| Record::from_rdata(question.name.clone(), ttl, data)).collect())
+    }
+}
+
+fn may_be_in_cluster(question: &Query) -> bool {
+    match question.query_type {
+        RecordType::A => !question.name.is_localhost() && host_name(&question.name).is_some(),
+        RecordType::PTR => reverse_address(&question.name).is_some_and(|address| !is_synthetic(address)),
+        _ => false,
+    }
+}
+
+/// Returns the supervisor's SRV or TXT records, or SERVFAIL without a response.
+///
+/// Only the answer section is kept. With the real addresses of SRV targets, the app would connect by address, which a
+/// rule for the name does not allow.
+fn upstream_answers(upstream: Option<&[u8]>) -> Answers {
+    match upstream.and_then(|bytes| Message::from_vec(bytes).ok()) {
+        Some(upstream) if upstream.metadata.response_code == ResponseCode::NoError => Ok(upstream.answers),
+        Some(upstream) => Err(upstream.metadata.response_code),
+        None => Err(ResponseCode::ServFail),
+    }
 }
 
 /// Builds a query that has nothing of the app's but the question.
@@ -65,7 +147,7 @@ fn upstream_query(question: &Query) -> Option<Vec<u8>> {
     query.to_vec().ok()
 }
 
-fn answer(question: &Query, names: &mut NameTable, now: Instant) -> Result<Option<RData>, ResponseCode> {
+fn synthesize(question: &Query, names: &mut NameTable, now: Instant) -> Result<Option<RData>, ResponseCode> {
     match question.query_type {
         RecordType::A if question.name.is_localhost() => Ok(Some(RData::A(A(Ipv4Addr::LOCALHOST)))),
         RecordType::A => {
@@ -90,9 +172,14 @@ fn host_name(name: &Name) -> Option<String> {
 }
 
 fn reverse_lookup(name: &Name, names: &mut NameTable, now: Instant) -> Option<Name> {
+    let address = reverse_address(name)?;
+    Name::from_labels(names.name_of(address, now)?.split('.').map(str::as_bytes)).ok()
+}
+
+fn reverse_address(name: &Name) -> Option<Ipv4Addr> {
     let network = name.parse_arpa_name().ok().filter(|network| network.prefix_len() == 32)?;
     let IpAddr::V4(address) = network.addr() else { return None };
-    Name::from_labels(names.name_of(address, now)?.split('.').map(str::as_bytes)).ok()
+    Some(address)
 }
 
 impl Response {
@@ -112,23 +199,16 @@ impl Response {
             Transport::Udp => request.max_payload().min(EDNS_PAYLOAD_LEN),
             Transport::Tcp => u16::MAX,
         };
-        Self { message, max_len: max_len.into() }
+        Self { message, max_len: max_len.into(), cluster_question: None }
     }
 
-    /// Completes the response from the supervisor's, or as SERVFAIL without one.
-    ///
-    /// Only the answer section is kept. With the real addresses of SRV targets, the app would connect by address, which
-    /// a rule for the name does not allow.
-    pub fn complete(self, upstream: Option<&[u8]>) -> Vec<u8> {
-        self.encode(match upstream.and_then(|bytes| Message::from_vec(bytes).ok()) {
-            Some(upstream) if upstream.metadata.response_code == ResponseCode::NoError => Ok(upstream.answers),
-            Some(upstream) => Err(upstream.metadata.response_code),
-            None => Err(ResponseCode::ServFail),
-        })
+    /// Returns whether the app gets a usable response even without the supervisor's.
+    pub(super) fn has_fallback(&self) -> bool {
+        self.cluster_question.is_some()
     }
 
     /// Encodes the response. If it is too long, sets TC instead of the answers, so that the app retries over TCP.
-    fn encode(mut self, answers: Result<Vec<Record>, ResponseCode>) -> Vec<u8> {
+    fn encode(mut self, answers: Answers) -> Vec<u8> {
         match answers {
             Ok(answers) => self.message.answers = answers,
             Err(code) => self.message.metadata.response_code = code,
@@ -153,8 +233,8 @@ mod tests {
     }
 
     /// Returns the response code and the answers of a query that must not leave the guest.
-    fn ask(names: &mut NameTable, name: Name, kind: RecordType) -> (ResponseCode, String) {
-        let resolution = resolve(&query(name.clone(), kind), Transport::Udp, names, Instant::now());
+    fn ask(server: &mut NameServer, name: Name, kind: RecordType) -> (ResponseCode, String) {
+        let resolution = server.resolve(&query(name.clone(), kind), Transport::Udp, Instant::now());
         let Some(Resolution::Respond(bytes)) = resolution else { panic!("{resolution:?}") };
         let response = Message::from_vec(&bytes).unwrap();
         assert!(response.metadata.id == 7 && response.metadata.recursion_available);
@@ -164,7 +244,7 @@ mod tests {
 
     #[test]
     fn answers_other_queries_in_guest() {
-        let mut names = NameTable::default();
+        let mut server = NameServer::new(false);
         for (text, kind, code, answer) in [
             ("Api.Test.", RecordType::A, ResponseCode::NoError, "198.18.0.1"),
             ("db.", RecordType::A, ResponseCode::NoError, "198.18.0.2"),
@@ -179,7 +259,7 @@ mod tests {
             ("10.0.0.1.", RecordType::A, ResponseCode::NXDomain, ""),
             (".", RecordType::A, ResponseCode::NXDomain, ""),
         ] {
-            assert_eq!(ask(&mut names, name(text), kind), (code, answer.to_owned()), "{text} {kind}");
+            assert_eq!(ask(&mut server, name(text), kind), (code, answer.to_owned()), "{text} {kind}");
         }
     }
 
@@ -187,16 +267,73 @@ mod tests {
     fn rejects_delimiters_in_labels() {
         for label in ["a.b", "a:1", "a b", "a\n", "*", "é"] {
             let name = Name::from_labels([label.as_bytes(), b"test"]).unwrap();
-            assert_eq!(ask(&mut NameTable::default(), name, RecordType::A).0, ResponseCode::NXDomain, "{label:?}");
+            assert_eq!(ask(&mut NameServer::new(true), name, RecordType::A).0, ResponseCode::NXDomain, "{label:?}");
+        }
+    }
+
+    /// Returns the app's response to a query that must reach the supervisor, which responds with `answer`.
+    fn look_up(
+        server: &mut NameServer,
+        query: &[u8],
+        answer: Result<Option<RData>, ResponseCode>,
+        now: Instant,
+    ) -> Message {
+        let resolution = server.resolve(query, Transport::Udp, now);
+        let Some(Resolution::Forward(_, response)) = resolution else { panic!("{resolution:?}") };
+
+        let mut upstream = Message::response(0, OpCode::Query);
+        match answer {
+            Ok(data) => upstream.answers.extend(data.map(|data| Record::from_rdata(Name::root(), 5, data))),
+            Err(code) => upstream.metadata.response_code = code,
+        }
+        Message::from_vec(&server.complete(*response, Some(&upstream.to_vec().unwrap()), now)).unwrap()
+    }
+
+    #[test]
+    fn caches_cluster_answers() {
+        let mut server = NameServer::new(true);
+        let now = Instant::now();
+        let address = RData::A(A::new(10, 0, 0, 7));
+        let pointer = RData::PTR(PTR(name("db.")));
+
+        for (text, kind, answer, code, expected) in [
+            ("Db.", RecordType::A, Ok(Some(address)), ResponseCode::NoError, "10.0.0.7"),
+            ("gone.", RecordType::A, Err(ResponseCode::NXDomain), ResponseCode::NXDomain, ""),
+            ("api.test.", RecordType::A, Ok(None), ResponseCode::NoError, "198.18.0.1"),
+            ("7.0.0.10.in-addr.arpa.", RecordType::PTR, Ok(Some(pointer)), ResponseCode::NoError, "db."),
+            ("8.0.0.10.in-addr.arpa.", RecordType::PTR, Ok(None), ResponseCode::NXDomain, ""),
+        ] {
+            let query = query(name(text), kind);
+            let response = look_up(&mut server, &query, answer, now);
+            let data: String = response.answers.iter().map(|record| record.data.to_string()).collect();
+            assert_eq!((response.metadata.response_code, data.as_str()), (code, expected), "{text}");
+
+            let Some(Resolution::Respond(cached)) = server.resolve(&query, Transport::Udp, now) else {
+                panic!("{text}")
+            };
+            assert_eq!(Message::from_vec(&cached).unwrap(), response);
+        }
+
+        assert_eq!(ask(&mut server, name("1.0.18.198.in-addr.arpa."), RecordType::PTR).1, "api.test.");
+    }
+
+    #[test]
+    fn does_not_cache_failures() {
+        let mut server = NameServer::new(true);
+        for _ in 0..2 {
+            let response =
+                look_up(&mut server, &query(name("db."), RecordType::A), Err(ResponseCode::ServFail), Instant::now());
+            assert_eq!(response.answers[0].data.to_string(), "198.18.0.1");
         }
     }
 
     /// Returns the app's response to a TXT query that the supervisor answers with `upstream`.
     fn forward(transport: Transport, upstream: Option<&[u8]>) -> Message {
         let query = query(name("Api.Test."), RecordType::TXT);
-        let resolution = resolve(&query, transport, &mut NameTable::default(), Instant::now());
+        let mut server = NameServer::new(false);
+        let resolution = server.resolve(&query, transport, Instant::now());
         let Some(Resolution::Forward(_, response)) = resolution else { panic!("{resolution:?}") };
-        Message::from_vec(&response.complete(upstream)).unwrap()
+        Message::from_vec(&server.complete(*response, upstream, Instant::now())).unwrap()
     }
 
     #[test]

@@ -11,9 +11,10 @@
 //! the guest, and an app that evades capture has no network.
 
 pub(super) mod clients;
+mod cluster;
 mod context;
 pub mod dns;
-pub mod names;
+pub(super) mod names;
 pub mod nat;
 mod resolver;
 mod tcp;
@@ -29,6 +30,7 @@ use tokio::time::{Interval, interval};
 
 use self::clients::ClientNat;
 use self::context::Context;
+use self::dns::NameServer;
 use self::tcp::TcpFlows;
 use self::udp::UdpFlows;
 use super::budget::ConnectionBudget;
@@ -64,7 +66,8 @@ impl Capture {
         slots: Arc<SupervisorSlots>,
         budget: ConnectionBudget,
     ) -> io::Result<Self> {
-        let context = Arc::new(Context { tun, slots, budget, names: Mutex::default() });
+        let dns = Mutex::new(NameServer::new(config.settings.real_addresses));
+        let context = Arc::new(Context { tun, slots, budget, dns });
 
         let address = config.capture_addr();
         let tcp = TcpFlows::new(Arc::clone(&context), address, ClientNat::new(config));
@@ -112,7 +115,7 @@ impl Capture {
     fn expire(&mut self, now: Instant) {
         // An app that has a flow to an address may reconnect to it without another query.
         for address in [self.tcp.expire(now), self.udp.expire(now)].concat() {
-            lock(&self.context.names).name_of(address, now);
+            lock(&self.context.dns).names.name_of(address, now);
         }
     }
 }

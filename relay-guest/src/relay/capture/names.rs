@@ -27,7 +27,7 @@ pub(crate) fn is_synthetic(address: Ipv4Addr) -> bool {
 
 /// The two-way mapping between names and synthetic addresses.
 #[derive(Debug, Default)]
-pub struct NameTable {
+pub(super) struct NameTable {
     /// Each name and the time of its last use, in address order.
     entries: Vec<(Arc<str>, Instant)>,
     indices: HashMap<Arc<str>, usize>,

@@ -11,15 +11,17 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::context::{Context, push_message, read_message, write_and_flush};
-use super::dns::{self, Resolution, Transport};
+use super::dns::{Resolution, Response, Transport};
 use crate::lock;
 use crate::relay::packet::{self, AddressPair};
 
 pub(super) const PORT: u16 = 53;
-/// Maximum number of UDP queries waiting for the supervisor. Further ones get SERVFAIL.
+/// Maximum number of UDP queries waiting for the supervisor. Further ones get a synthetic address or SERVFAIL.
 const MAX_FORWARDED: usize = 64;
 /// Timeout for the supervisor's response.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for cluster names, which the supervisor answers from memory. It is below the retry interval of resolvers.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for each query on a TCP connection, from waiting for it to sending the response.
 const TCP_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -37,14 +39,16 @@ pub(super) fn serve_datagram(
         None => {}
         Some(Resolution::Respond(response)) => respond(context, &response),
         Some(Resolution::Forward(_, response)) if forwarded.len() >= MAX_FORWARDED => {
-            respond(context, &response.complete(None));
+            respond(context, &complete(context, *response, None));
         }
         Some(Resolution::Forward(query, response)) => {
             let context = Arc::clone(context);
             forwarded.spawn(async move {
-                let permit = timeout(FORWARD_TIMEOUT, context.budget.outbound()).await;
-                let upstream = if permit.is_ok() { forward(&context, &query).await } else { None };
-                respond(&context, &response.complete(upstream.as_deref()));
+                let exchange = async {
+                    let _permit = context.budget.outbound().await;
+                    forward(&context, &query).await
+                };
+                respond(&context, &wait_and_complete(&context, *response, exchange).await);
             });
         }
     }
@@ -59,23 +63,35 @@ async fn serve_query(context: &Context, app: &mut TcpStream) -> io::Result<()> {
     let query = read_message(app).await?;
     let response = match resolve(context, &query, Transport::Tcp).ok_or(io::ErrorKind::InvalidData)? {
         Resolution::Respond(response) => response,
-        Resolution::Forward(query, response) => response.complete(forward(context, &query).await.as_deref()),
+        Resolution::Forward(query, response) => wait_and_complete(context, *response, forward(context, &query)).await,
     };
     write_message(app, &response).await
 }
 
 fn resolve(context: &Context, query: &[u8], transport: Transport) -> Option<Resolution> {
-    dns::resolve(query, transport, &mut lock(&context.names), Instant::now())
+    lock(&context.dns).resolve(query, transport, Instant::now())
+}
+
+/// Completes `response` with the result of `exchange`, or without it after a timeout.
+async fn wait_and_complete(
+    context: &Context,
+    response: Response,
+    exchange: impl Future<Output = io::Result<Vec<u8>>>,
+) -> Vec<u8> {
+    let limit = if response.has_fallback() { CLUSTER_TIMEOUT } else { FORWARD_TIMEOUT };
+    let upstream = timeout(limit, exchange).await.ok().and_then(Result::ok);
+    complete(context, response, upstream.as_deref())
+}
+
+fn complete(context: &Context, response: Response, upstream: Option<&[u8]>) -> Vec<u8> {
+    lock(&context.dns).complete(response, upstream, Instant::now())
 }
 
 /// Returns the supervisor's response to `query`.
-async fn forward(context: &Context, query: &[u8]) -> Option<Vec<u8>> {
-    let exchange = async {
-        let (mut link, _guard) = context.slots.open(HelloKind::Dns, "").await?;
-        write_message(&mut link, query).await?;
-        read_message(&mut link).await
-    };
-    timeout(FORWARD_TIMEOUT, exchange).await.ok()?.ok()
+async fn forward(context: &Context, query: &[u8]) -> io::Result<Vec<u8>> {
+    let (mut link, _guard) = context.slots.open(HelloKind::Dns, "").await?;
+    write_message(&mut link, query).await?;
+    read_message(&mut link).await
 }
 
 async fn write_message(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
