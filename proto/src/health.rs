@@ -1,4 +1,4 @@
-//! Decodes responses of the standard gRPC health check, `grpc.health.v1.Health/Check`.
+//! Messages of the standard gRPC health check, `grpc.health.v1.Health/Check`.
 
 use prost::Message;
 
@@ -6,9 +6,22 @@ use prost::Message;
 const SERVING: i32 = 1;
 
 #[derive(Clone, PartialEq, Eq, Message)]
+struct HealthCheckRequest {
+    #[prost(string, tag = "1")]
+    service: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
 struct HealthCheckResponse {
     #[prost(int32, tag = "1")]
     status: i32,
+}
+
+/// Returns the body of a request for `service`: one uncompressed message, prefixed with its length.
+pub fn request_body(service: &str) -> Vec<u8> {
+    let message = HealthCheckRequest { service: service.to_owned() }.encode_to_vec();
+    let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
+    [&[0], &length.to_be_bytes()[..], &message].concat()
 }
 
 /// Returns `true` if `message` is an encoded `HealthCheckResponse` with status `SERVING`.
@@ -19,6 +32,12 @@ pub fn is_serving(message: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn encodes_service_name() {
+        assert_eq!(request_body(""), [0; 5]);
+        assert_eq!(request_body("db"), b"\0\0\0\0\x04\x0a\x02db");
+    }
 
     #[test]
     fn accepts_only_serving_status() {

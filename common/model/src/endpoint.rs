@@ -11,7 +11,7 @@ use nova_proto::ids::{BootToken, ImageDigest, PodUid};
 use nova_proto::uds::{SocketFile, SocketRequest};
 use serde::{Deserialize, Serialize};
 
-use super::{HealthPlan, Limits, Workload};
+use super::{HealthPlan, Limits, Probe, Workload};
 use crate::host::Host;
 use crate::{ValueError, is_plain_name};
 
@@ -49,6 +49,8 @@ pub struct Endpoint<G = Guest> {
     pub state: State,
     /// The schedule of the app's health checks.
     pub health: HealthPlan,
+    /// The probes that the node may request on [`crate::PROBE_PORT`].
+    pub probes: Vec<Probe>,
     /// Time that open connections get to finish during a drain.
     pub drain_timeout: Duration,
     /// The destinations that a `dependency` hello may name.
@@ -138,6 +140,7 @@ impl<G> Endpoint<G> {
             guest,
             state: self.state,
             health: self.health,
+            probes: self.probes,
             drain_timeout: self.drain_timeout,
             dependencies: self.dependencies,
             credentials: self.credentials,

@@ -23,6 +23,7 @@ mod launch;
 mod limits;
 mod loopback;
 mod port;
+mod probe;
 pub mod protocol;
 mod proxies;
 mod read;
@@ -55,6 +56,7 @@ pub use self::loopback::LoopbackMap;
 pub use self::port::{
     MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_name, parse_listen_addr, parse_socket_file,
 };
+pub use self::probe::{MAX_PROBE_SECONDS, MAX_PROBES, PROBE_PORT, Probe, ProbeKind};
 pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy, TrustedProxyError};
 pub use self::read::read_labels;
 pub use self::replicas::Replicas;

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::context::Context;
 use crate::nri::{PodSandbox, Sandboxes};
+use crate::services::publish_node_addresses;
 
 pub(crate) async fn run(
     mut context: Context,
@@ -33,7 +34,8 @@ pub(crate) async fn run(
 
         tokio::select! {
             Ok(()) = context.config.changed() => {}
-            Ok(()) = sandboxes.changed() => {}
+            // A sandbox's CNI plugin may have added the address that the kubelet's probes come from.
+            Ok(()) = sandboxes.changed() => publish_node_addresses(&agent.node().table),
             else => std::future::pending().await,
         }
     }

@@ -1,7 +1,7 @@
 //! `nova-probe`: runs a Kubernetes HTTP, TCP or gRPC probe from inside the container.
 //!
-//! The admission webhook replaces network probes with this program, because the kubelet cannot dial a pod that has no
-//! network interface. It follows the kubelet's behaviour, as described in
+//! The admission webhook uses this program for hooks, and for network probes that the supervisors do not run.
+//! It follows the kubelet's behaviour, as described in
 //! <https://kubernetes.io/docs/concepts/configuration/liveness-readiness-startup-probes/>.
 
 mod grpc;

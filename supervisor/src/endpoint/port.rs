@@ -2,8 +2,12 @@
 
 use std::sync::Arc;
 
-use nova_model::Port;
+use nova_model::{HealthCheck, Mode, PROBE_PORT, Port, PortTarget, PortTls, Protocol};
+use nova_proto::ids::PortName;
 use tokio::sync::watch;
+
+/// The target that marks the probe port. Validation rejects it for the ports of a workload.
+const NO_TARGET: PortTarget = PortTarget::Tcp(0);
 
 /// The traffic that a port may serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,6 +35,11 @@ impl OpenPort {
         Self { spec, stage }
     }
 
+    /// Returns whether the supervisor answers this port itself, with the results of probes.
+    pub(crate) fn is_probe_port(&self) -> bool {
+        self.spec.target == NO_TARGET
+    }
+
     pub fn stage(&self) -> PortStage {
         *self.stage.borrow()
     }
@@ -48,6 +57,33 @@ impl OpenPort {
             std::future::pending().await
         }
     }
+}
+
+/// Returns the workload's ports, and the probe port if the endpoint has probes.
+///
+/// The probe port replaces a port with its number, so that a new Service cannot make a pod's probes fail.
+pub(crate) fn listening_ports(spec: &nova_model::Endpoint) -> Vec<Port> {
+    let mut ports = spec.workload.ports.clone();
+    if !spec.probes.is_empty() {
+        ports.retain(|port| port.port != PROBE_PORT);
+        ports.extend(probe_port());
+    }
+    ports
+}
+
+fn probe_port() -> Option<Port> {
+    Some(Port {
+        name: PortName::new("nova-probes").ok()?,
+        port: PROBE_PORT,
+        listen: None,
+        target: NO_TARGET,
+        mode: Mode::Tcp,
+        protocol: Protocol::Http,
+        tls: PortTls::default(),
+        health: HealthCheck::Disabled,
+        proxy_v2: false,
+        trusted_proxies: Vec::new(),
+    })
 }
 
 /// Returns whether `new` has the number or name of `old` but a different mode or protocol.

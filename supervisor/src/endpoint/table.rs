@@ -199,6 +199,7 @@ pub(crate) mod tests {
             image_digest: None,
             delivery: None,
             real_addresses: false,
+            probes: Vec::new(),
         })
     }
 

@@ -290,7 +290,7 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
             // Checked before accepting, so that a continuous stream of clients cannot keep the port open.
             _ = draining => break,
             () = until_port_stops(&current) => break,
-            pending = accept_next(&listener, &endpoint, &mut backoff, &mut held) => pending,
+            pending = accept_next(&listener, &endpoint, &current, &mut backoff, &mut held) => pending,
         };
 
         if let Some(accepted) = held.take() {
@@ -337,11 +337,15 @@ fn try_accept(listener: &StdTcpListener) -> Option<(TcpStream, SocketAddr)> {
 async fn accept_next(
     listener: &TcpListener,
     endpoint: &Endpoint,
+    port: &watch::Receiver<OpenPort>,
     backoff: &mut AcceptBackoff,
     held: &mut Option<(TcpStream, SocketAddr)>,
 ) -> AcceptPermit {
     *held = Some(backoff.next("callers", || listener.accept()).await);
-    let delay = endpoint.charge_connection();
+
+    // A pod at its rate limit must not fail its liveness probe.
+    let is_exempt = port.borrow().is_probe_port();
+    let delay = if is_exempt { Duration::ZERO } else { endpoint.charge_connection() };
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
     }

@@ -29,5 +29,6 @@ pub fn spec(workload: &str, trust_domain: &str) -> Endpoint {
         image_digest: None,
         delivery: None,
         real_addresses: false,
+        probes: Vec::new(),
     }
 }

@@ -19,8 +19,8 @@ use crate::host::Host;
 use crate::workload::{parse_trust_domain, parse_workload_id, spiffe_id};
 use crate::yaml::Position;
 use crate::{
-    Backend, Dependency, Endpoint, Limits, Placement, State, ValueError, Workload, parse_dependency_ip,
-    parse_socket_file,
+    Backend, Dependency, Endpoint, Limits, MAX_PROBES, Placement, Probe, State, ValueError, Workload,
+    parse_dependency_ip, parse_socket_file,
 };
 
 const MAX_U32: u64 = u32::MAX as u64;
@@ -33,6 +33,7 @@ const ISOLATIONS: [(&str, bool); 2] = [("shared", false), ("dedicated", true)];
 pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, position: Position) -> Option<Placement> {
     let backend = spec.backend.as_ref().and_then(|spec| c.within(Segment::Key("backend"), |c| backend(c, spec)));
     let (mut ports, health) = port::ports(c, &spec.ports);
+    let probes = probes(c, &spec.probes);
     let pod_uid = c.parse("pod_uid", &spec.pod_uid, "use a name like pod-a", PodUid::new);
     let generation = c.number("generation", spec.generation.unwrap_or(1), 1..=MAX_U32);
     let ip = c.parse("workload_ip", &spec.workload_ip, ADDRESS_REMEDY, endpoint::parse_pod_ip);
@@ -81,6 +82,7 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
         guest: (),
         state: state.unwrap_or(State::Ready),
         health,
+        probes,
         drain_timeout: drain_timeout.map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_millis),
         dependencies,
         credentials,
@@ -90,6 +92,12 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
         real_addresses: false,
     };
     Some(Placement { endpoint, node, backend, boot_token, dedicated, launch, socket, position, spec })
+}
+
+fn probes(c: &mut Checker, texts: &[String]) -> Vec<Probe> {
+    c.list("probes", texts, MAX_PROBES, |c, text, _| {
+        c.parse("probes", text, "use a probe like /http/8080/ready", Probe::parse)
+    })
 }
 
 /// Checks the identity and labels. The result has no ports.

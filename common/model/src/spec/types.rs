@@ -23,6 +23,8 @@ pub struct PodSpec {
     pub node: Option<String>,
     pub backend: Option<BackendSpec>,
     pub ports: Vec<PortSpec>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub probes: Vec<String>,
     pub state: Option<String>,
     pub drain_timeout_ms: Option<u64>,
     pub boot_token: Option<String>,

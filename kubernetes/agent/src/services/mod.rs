@@ -108,7 +108,7 @@ fn decode<K: DeserializeOwned>(event: Event<Guarded<K>>) -> serde_json::Result<E
 }
 
 /// The agent is in the host's network namespace, and the supervisors are not.
-fn publish_node_addresses(table: &EndpointTable) {
+pub(crate) fn publish_node_addresses(table: &EndpointTable) {
     match getifaddrs() {
         Ok(interfaces) => table.set_node_addresses(&interfaces.filter_map(node_address).collect::<BTreeSet<_>>()),
         Err(error) => tracing::warn!(%error, "failed to list the node's addresses; keeping the known ones"),

@@ -20,6 +20,7 @@ mod event;
 mod meta;
 mod mutate;
 pub mod pod;
+mod probes;
 mod review;
 pub mod server;
 

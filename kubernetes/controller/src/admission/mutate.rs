@@ -1,8 +1,8 @@
 //! Adapts a pod of a nova RuntimeClass to having no network interface.
 //!
-//! The kubelet could reach such a pod only through the supervisor, so an HTTP probe would fail on an mTLS port, a TCP
-//! probe would pass for a dead app, and a stopped supervisor would restart a healthy one. Network probes and hooks
-//! therefore become commands that run `nova-probe` in the container. Other commands get the syscall shim as a prefix,
+//! The kubelet can reach such a pod only through the supervisor, so an HTTP probe would fail on an mTLS port, and a TCP
+//! probe would pass for a dead app. Most network probes therefore go to the supervisors' probe port. The others, and
+//! hooks, become commands that run `nova-probe` in the container. Other commands get the syscall shim as a prefix,
 //! because the runtime starts them outside the container's process tree.
 
 use std::net::IpAddr;
@@ -12,6 +12,8 @@ use nova_kube_api::names::{
 };
 use nova_kube_api::syscall_profile::pinned_digest;
 use serde_json::{Value, json};
+
+use super::probes;
 
 /// Seconds added to a probe's timeout for starting the helper, which enforces the original timeout itself.
 const EXEC_MARGIN_SECONDS: u64 = 4;
@@ -25,25 +27,32 @@ pub(super) fn mutate(pod: &mut Value) {
     require_plugin(pod);
     disable_dns_search(pod);
 
+    let can_redirect = probes::can_redirect(pod);
     for list in ["/spec/initContainers", "/spec/containers"] {
         let Some(Value::Array(containers)) = pod.pointer_mut(list) else { continue };
         for container in containers {
-            replace_network_handlers(container);
+            replace_network_handlers(container, can_redirect);
             confine_commands(container);
         }
     }
 }
 
 /// Replaces the network handlers of a container's probes and hooks.
-fn replace_network_handlers(container: &mut Value) {
+fn replace_network_handlers(container: &mut Value, can_redirect: bool) {
     let ports = container["ports"].clone();
 
-    for probe in ["/startupProbe", "/readinessProbe", "/livenessProbe"] {
-        if let Some(probe) = container.pointer_mut(probe) {
-            let timeout = probe["timeoutSeconds"].as_u64().unwrap_or(1).max(1);
-            if replace_handler(probe, &ports, Some(timeout)) {
-                probe["timeoutSeconds"] = timeout.saturating_add(EXEC_MARGIN_SECONDS).into();
-            }
+    for name in ["startupProbe", "readinessProbe", "livenessProbe"] {
+        let Some(probe) = container.get_mut(name) else { continue };
+
+        // A supervisor that crashes fails the probes in flight, which must not restart the container.
+        let is_failure_fatal = name != "readinessProbe" && probe["failureThreshold"] == 1;
+        if can_redirect && !is_failure_fatal {
+            probes::redirect(probe, &ports);
+        }
+
+        let timeout = probe["timeoutSeconds"].as_u64().unwrap_or(1).max(1);
+        if !probes::is_redirected(probe) && replace_handler(probe, &ports, Some(timeout)) {
+            probe["timeoutSeconds"] = timeout.saturating_add(EXEC_MARGIN_SECONDS).into();
         }
     }
 
@@ -113,10 +122,8 @@ fn probe_command(kind: &str, handler: &Value, ports: &Value, timeout: Option<u64
     }
     command.push(kind.to_owned());
 
-    let named = |name| ports.as_array()?.iter().find(|port| port["name"] == name).map(|port| &port["containerPort"]);
     // An unknown port name is passed on, so that the probe fails with an error as it would without nova.
-    let port = handler["port"].as_str().and_then(named).unwrap_or(&handler["port"]);
-    match port {
+    match probes::resolve_port(handler, ports) {
         Value::String(name) => command.push(format!("--port={name}")),
         number => command.push(format!("--port={number}")),
     }
@@ -179,15 +186,15 @@ mod tests {
             json!({"port": "web", "path": "/$(A)", "scheme": "HTTPS", "httpHeaders": [{"name": "A", "value": "b"}]});
         let container = mutated(&json!({
             "ports": [{"name": "web", "containerPort": 8443}],
-            "startupProbe": {"tcpSocket": {"port": 6379}, "timeoutSeconds": 3, "failureThreshold": 30},
+            "startupProbe": {"tcpSocket": {"port": 6379}, "timeoutSeconds": 3, "failureThreshold": 1},
             "readinessProbe": {"httpGet": http},
-            "livenessProbe": {"grpc": {"port": 50051, "service": "shop"}},
+            "livenessProbe": {"grpc": {"port": 50051, "service": "shop"}, "failureThreshold": 1},
             "lifecycle": {"preStop": {"httpGet": {"port": 80, "path": "/$quit"}}, "postStart": {"sleep": {"seconds": 1}}},
         }));
 
         let startup = &container["startupProbe"];
         assert_eq!(arguments(startup), "tcp --port=6379 --timeout=3");
-        assert_eq!([&startup["timeoutSeconds"], &startup["failureThreshold"]], [7, 30]);
+        assert_eq!([&startup["timeoutSeconds"], &startup["failureThreshold"]], [7, 1]);
         assert!(startup["tcpSocket"].is_null());
         assert_eq!(
             arguments(&container["readinessProbe"]),
@@ -196,6 +203,42 @@ mod tests {
         assert_eq!(arguments(&container["livenessProbe"]), "grpc --port=50051 --service=shop --timeout=1");
         assert_eq!(arguments(&container["lifecycle"]["preStop"]), "http --port=80 --path=/$quit --any-status");
         assert_eq!(container["lifecycle"]["postStart"], json!({"sleep": {"seconds": 1}}));
+    }
+
+    #[test]
+    fn redirects_plain_probes() {
+        for (key, handler, path) in [
+            ("httpGet", json!({"port": "web", "path": "/ready?full=1"}), "/http/8080/ready?full=1"),
+            ("httpGet", json!({"port": 15019}), "/http/15019/"),
+            ("tcpSocket", json!({"port": 6379}), "/tcp/6379"),
+            ("grpc", json!({"port": 9000, "service": "shop"}), "/grpc/9000/shop"),
+        ] {
+            let ports = json!([{"name": "web", "containerPort": 8080}]);
+            let container = mutated(&json!({"ports": ports, "livenessProbe": {key: handler, "timeoutSeconds": 2}}));
+
+            let request = json!({"port": 15019, "path": path, "scheme": "HTTP"});
+            assert_eq!(container["livenessProbe"], json!({"httpGet": request, "timeoutSeconds": 2}));
+        }
+    }
+
+    #[test]
+    fn other_probes_run_in_container() {
+        for probe in [
+            json!({"httpGet": {"port": 80, "scheme": "HTTPS"}}),
+            json!({"httpGet": {"port": 80, "httpHeaders": [{"name": "A", "value": "b"}]}}),
+            json!({"httpGet": {"port": 80, "path": "/a b"}}),
+            json!({"httpGet": {"port": 15019, "path": "/tcp/1", "host": "10.0.0.1"}}),
+            json!({"tcpSocket": {"port": "unknown"}}),
+            json!({"tcpSocket": {"port": 80}, "timeoutSeconds": 61}),
+        ] {
+            assert!(mutated(&json!({"livenessProbe": probe}))["livenessProbe"]["exec"].is_object(), "{probe}");
+        }
+
+        let probe = json!({"tcpSocket": {"port": 80}});
+        let container = mutated(&json!({"ports": [{"containerPort": 15019}], "livenessProbe": probe}));
+        assert!(container["livenessProbe"]["exec"].is_object());
+
+        assert!(!probes::can_redirect(&json!({"metadata": {"annotations": {"nova.io/isolation": "dedicated"}}})));
     }
 
     #[test]

@@ -7,6 +7,8 @@ use kube::api::ObjectMeta;
 use nova_kube_api::names;
 use nova_proto::uds;
 
+use super::probes;
+
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 /// A pod that has not finished. A terminating pod counts until it is gone, because it still serves and calls out.
@@ -36,6 +38,8 @@ pub(crate) struct ContainerInfo {
     pub(crate) ports: Vec<(u16, Option<String>)>,
     /// Whether a probe or hook would escape a syscall profile.
     pub(crate) has_unconfined_command: bool,
+    /// The probes that the supervisors run.
+    pub(crate) probes: Vec<String>,
 }
 
 impl PodInfo {
@@ -90,6 +94,7 @@ impl PodInfo {
 
 impl ContainerInfo {
     fn new(container: Container) -> Self {
+        let declared = probes::declared(&container);
         let Container { name, image, ports, startup_probe, readiness_probe, liveness_probe, lifecycle, .. } = container;
 
         let probes = [startup_probe, readiness_probe, liveness_probe].into_iter().flatten().map(|probe| probe.exec);
@@ -100,7 +105,7 @@ impl ContainerInfo {
         let tcp = ports.into_iter().flatten().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
         let ports = tcp.filter_map(|port| Some((port.container_port.try_into().ok()?, port.name))).collect();
 
-        Self { name, image: image.unwrap_or_default(), ports, has_unconfined_command }
+        Self { name, image: image.unwrap_or_default(), ports, has_unconfined_command, probes: declared }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod info;
 mod ports;
+mod probes;
 mod services;
 mod sockets;
 #[cfg(test)]
@@ -132,6 +133,7 @@ impl Member {
             tenant: pod.namespace.clone(),
             pod_uid: pod.uid.clone(),
             ports: ports.iter().map(PodPort::spec).collect(),
+            probes: pod.containers.iter().flat_map(|container| container.probes.clone()).collect(),
             drain_timeout_ms: Some(pod.grace_seconds.clamp(DRAIN_SECONDS.0, DRAIN_SECONDS.1) * 1000),
             isolation,
             ..PodSpec::default()

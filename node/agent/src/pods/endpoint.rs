@@ -51,6 +51,7 @@ pub(super) fn endpoint(
         generation,
         workload_ip: endpoint.ip.to_string(),
         ports: endpoint.workload.ports.iter().map(|entry| port(entry, &endpoint.health)).collect(),
+        probes: endpoint.probes.iter().map(ToString::to_string).collect(),
         isolation: isolation.to_owned(),
         state: state as i32,
         limits: if limits == Limits::default() { None } else { Some(wire_limits(&limits)) },

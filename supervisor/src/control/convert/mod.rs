@@ -16,7 +16,7 @@ use std::time::Duration;
 use nova_model::host::Host;
 use nova_model::{
     Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, DedicatedWorkload, Dependency, Endpoint, Guest, Limits,
-    MAX_CREDENTIALS, MAX_DEPENDENCIES, State, Workload,
+    MAX_CREDENTIALS, MAX_DEPENDENCIES, MAX_PROBES, Probe, State, Workload,
 };
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend as ProtoBackend;
@@ -97,6 +97,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         policy_ref: _, // SERVING always waits until the bundle contains the workload
         image_digest,
         real_addresses,
+        probes,
     } = message;
 
     let ids = identity(&workload_id, &spiffe_id, diagnostics);
@@ -115,6 +116,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
     };
 
     let (ports, health) = port::ports(ports, backend.as_ref(), diagnostics);
+    let probes = diagnostics.check(PhaseReason::BadHealthCheck, self::probes(&probes));
     let dependencies = self::dependencies(dependencies, diagnostics);
     let credentials = self::credentials(&credentials, diagnostics);
     let drain_timeout = self::drain_timeout(drain_timeout_ms, diagnostics);
@@ -130,6 +132,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         guest: Guest { backend: backend?, boot_token: boot_token? },
         state: state?,
         health,
+        probes: probes?,
         drain_timeout,
         dependencies,
         credentials,
@@ -169,6 +172,14 @@ fn identity(
     let tenant = diagnostics
         .check(PhaseReason::BadSpiffeId, nova_model::tenant_of(&spiffe_id, &workload).ok_or_else(describe))?;
     Some((workload, tenant, spiffe_id))
+}
+
+fn probes(texts: &[String]) -> Result<Vec<Probe>, String> {
+    if texts.len() > MAX_PROBES {
+        return Err(format!("more than {MAX_PROBES} probes"));
+    }
+
+    texts.iter().map(|text| Probe::parse(text).map_err(|error| format!("probes: {error}"))).collect()
 }
 
 fn other_ip(first: Option<IpAddr>, addresses: &[String]) -> Result<Option<IpAddr>, String> {

@@ -26,6 +26,7 @@ use super::presence::PresenceChanges;
 use super::state_machine::{Action, Conditions, DesiredState, EndpointStateMachine, Event, OpenError, SvidStatus};
 use super::update::EndpointKey;
 use crate::endpoint::Endpoint;
+use crate::endpoint::port::listening_ports;
 use crate::identity::{IdentityRequest, Subscription, SvidState};
 use crate::net::routes::RouteError;
 
@@ -112,7 +113,7 @@ impl EndpointTask {
             Action::Stage(stage) => self.endpoint.advance(stage),
             Action::Report(phase, reason, message) => self.reporter.report(phase, reason, &message),
             Action::Open { spec, listen } => {
-                return Some(Event::Opened(self.open(&spec.workload.ports, listen, sockets)));
+                return Some(Event::Opened(self.open(&listening_ports(&spec), listen, sockets)));
             }
             Action::CloseGuest => sockets.acceptor = None,
             Action::AwaitGuest(awaits) => self.endpoint.set_awaits_guest(awaits),
@@ -154,7 +155,7 @@ impl EndpointTask {
             }
             Action::ResumeListening(spec) => {
                 self.endpoint.defers_to_peer.send_replace(false);
-                self.resume_listening(&spec.workload.ports, &mut sockets.ports);
+                self.resume_listening(&listening_ports(&spec), &mut sockets.ports);
             }
             Action::CancelPending => inputs.request = None,
             Action::ReleaseResources => {

@@ -1,4 +1,4 @@
-//! gRPC health check: calls `grpc.health.v1.Health/Check` with the empty service name, which covers the whole server.
+//! gRPC health check: calls `grpc.health.v1.Health/Check`. The empty service name covers the whole server.
 
 use std::future::pending;
 
@@ -6,22 +6,24 @@ use bytes::Bytes;
 use h2::client::{Builder, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Request, StatusCode, Version};
-use nova_daemon::guest::GuestStream;
 use nova_proto::health;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::check_failed;
 use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
 
 const PATH: &str = "/grpc.health.v1.Health/Check";
-/// A request with no service name is empty: an uncompressed message of length 0.
-const REQUEST: Bytes = Bytes::from_static(&[0; 5]);
 /// Flow-control window. The response is only a few bytes.
 const WINDOW_SIZE: u32 = 16 * 1024;
 const MAX_MESSAGE_LEN: usize = 1024;
 
 /// Succeeds if the app reports `SERVING`. The caller's timeout also bounds a flood of frames.
-pub(super) async fn check(stream: GuestStream, authority: &str) -> Result<(), Reason> {
+pub(super) async fn check(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    authority: &str,
+    service: &str,
+) -> Result<(), Reason> {
     let mut builder = Builder::new();
     builder
         .enable_push(false)
@@ -38,13 +40,17 @@ pub(super) async fn check(stream: GuestStream, authority: &str) -> Result<(), Re
 
     tokio::select! {
         biased;
-        result = call_check(sender, authority) => result.map_err(check_failed)?,
+        result = call_check(sender, authority, service) => result.map_err(check_failed)?,
         () = drive_connection => Err(Reason::GuestRefused),
     }
 }
 
 /// Performs the RPC. The outer error is a connection or stream failure.
-async fn call_check(sender: SendRequest<Bytes>, authority: &str) -> Result<Result<(), Reason>, h2::Error> {
+async fn call_check(
+    sender: SendRequest<Bytes>,
+    authority: &str,
+    service: &str,
+) -> Result<Result<(), Reason>, h2::Error> {
     let request = Request::post(format!("http://{authority}{PATH}"))
         .version(Version::HTTP_2)
         .header("content-type", "application/grpc")
@@ -53,7 +59,7 @@ async fn call_check(sender: SendRequest<Bytes>, authority: &str) -> Result<Resul
     // Workload IDs are valid host names, so this should not fail.
     let Ok(request) = request.body(()) else { return Ok(Err(Reason::GuestRefused)) };
     let (response, mut body): (_, SendStream<Bytes>) = sender.ready().await?.send_request(request, false)?;
-    body.send_data(REQUEST, true)?;
+    body.send_data(health::request_body(service).into(), true)?;
 
     let (head, mut body) = response.await?.into_parts();
     let is_grpc = head.headers.get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));

@@ -1,7 +1,8 @@
-//! Health checks of an endpoint's own app. This is the only dial that needs no permit, and it carries no client data.
+//! Health checks and probes of an endpoint's own app. Only these dials need no permit, and they carry no client data.
 
 mod grpc;
 mod http;
+mod probe;
 
 use nova_model::{Backend, HealthCheck, Port};
 use tracing::Instrument;
@@ -39,7 +40,7 @@ async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result
     match &port.health {
         HealthCheck::Connect | HealthCheck::Disabled => {}
         HealthCheck::Http(path) => http::check(stream, host, path).await?,
-        HealthCheck::Grpc => grpc::check(stream, host).await?,
+        HealthCheck::Grpc => grpc::check(stream, host, "").await?,
     }
 
     Ok(())

@@ -15,6 +15,7 @@ mod client;
 mod detect;
 mod http;
 mod origin;
+mod probe;
 mod tcp;
 mod tls;
 mod token;
@@ -113,6 +114,10 @@ impl Ingress {
     ///
     /// The future is boxed and charged to the memory budget only after admission, so queued connections stay small.
     async fn admit(self: Rc<Self>, endpoint: &Arc<Endpoint>, port: &OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
+        if port.is_probe_port() {
+            return Box::pin(probe::serve(&self, endpoint, port, tcp, peer_addr)).await;
+        }
+
         let Some(accepted) = Box::pin(Accepted::new(endpoint, &self.audit, Direction::Ingress, peer_addr)).await else {
             return Stream::Tcp(tcp).abort().await;
         };

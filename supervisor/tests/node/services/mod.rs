@@ -4,6 +4,7 @@ mod clients;
 mod guards;
 mod mixed;
 mod names;
+mod probes;
 mod settings;
 mod zone;
 

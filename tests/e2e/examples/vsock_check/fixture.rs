@@ -86,5 +86,6 @@ fn spec(name: &str, cid: u32, ip: &str, boot_token: BootToken) -> anyhow::Result
         image_digest: None,
         delivery: None,
         real_addresses: false,
+        probes: Vec::new(),
     })
 }

@@ -14,6 +14,7 @@ mod migration;
 mod outside;
 mod placement;
 mod ports;
+mod probes;
 mod release;
 mod sandboxes;
 mod secrets;
@@ -52,6 +53,7 @@ const STEPS: &[(&str, Step)] = &[
     ("clustered", clustered::form_clusters),
     ("sandboxes", sandboxes::grant_per_pod),
     ("lifecycle", lifecycle::run),
+    ("probes", probes::run),
     ("traps", chart::fails_closed),
     ("service-names", services::resolve_names),
     ("outside", outside::exchange_traffic),

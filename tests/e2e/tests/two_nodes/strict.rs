@@ -62,7 +62,8 @@ fn admits_only_hardened_kata_pods(cluster: &Cluster, image: &str) -> anyhow::Res
 fn pod(name: &str, class: &str, image: &str) -> Value {
     let container = json!({
         "name": "app", "image": image, "command": ["sh", "-c", "mkdir /denied; exec httpd -f -p 8080"],
-        "startupProbe": {"tcpSocket": {"port": 8080}, "periodSeconds": 2, "failureThreshold": 60},
+        // The supervisors do not run a probe with such a long timeout.
+        "startupProbe": {"tcpSocket": {"port": 8080}, "timeoutSeconds": 61, "periodSeconds": 2, "failureThreshold": 60},
         "securityContext": {
             "runAsNonRoot": true, "runAsUser": 1000, "allowPrivilegeEscalation": false,
             "readOnlyRootFilesystem": true, "capabilities": {"drop": ["ALL"]},

@@ -18,7 +18,8 @@ spec:
       image: CURL
       command: [sh, -c, "mkdir /tmp/app && echo created; curl --version; exec httpd -f -p 8080"]
       securityContext: {seccompProfile: {type: RuntimeDefault}, runAsUser: 1000}
-      startupProbe: {tcpSocket: {port: 8080}, periodSeconds: 2, failureThreshold: 60}
+      # With such a long timeout, the probe runs nova-probe.
+      startupProbe: {tcpSocket: {port: 8080}, timeoutSeconds: 61, periodSeconds: 2, failureThreshold: 60}
 ---
 # A symlink in one volume redirects the mount of another over nova's programs.
 apiVersion: v1
