@@ -93,7 +93,8 @@ async fn refuse_if_in_use(client: &Client) -> anyhow::Result<()> {
     if !in_use.is_empty() {
         bail!(
             "cannot uninstall nova while {} pod(s) use it, including:\n{}\
-             Nothing was removed. Delete these pods and run `helm uninstall` again,\n\
+             Nothing was removed. Remove the label nova.io/runtime-class from their namespaces,\n\
+             delete these pods and run `helm uninstall` again,\n\
              or keep nova with `helm rollback RELEASE REVISION` to its current revision.",
             in_use.len(),
             in_use[..in_use.len().min(MAX_NAMED_PODS)].concat(),

@@ -1,4 +1,5 @@
 {{- if include "nova.classes" . }}
+{{- $classes := include "nova.classes" . | splitList " " }}
 {{ include "nova.admissionPolicy" "nova-pods" }}
 spec:
   matchConstraints:
@@ -43,7 +44,7 @@ spec:
         'KILL', 'MKNOD', 'NET_BIND_SERVICE', 'SETFCAP', 'SETGID', 'SETPCAP', 'SETUID', 'SYS_CHROOT']))
       message: >-
         under nova-runc, an unmasked /proc or capabilities beyond the baseline Pod Security Standard could bypass the
-        supervisor; remove them, or use the class nova
+        supervisor; remove them, or use the class nova; for kubectl debug, use --profile=baseline
     - expression: >-
         variables.annotations[?'required-plugins.noderesource.dev/pod'].orValue('')
         .matches(r'^\[("?[\w.-]+"?, ?)*"?nova"?(, ?"?[\w.-]+"?)*\]$')
@@ -90,12 +91,19 @@ spec:
 spec:
   matchConstraints:
     namespaceSelector:
-      matchLabels: {nova.io/require-runtime-class: "true"}
+      matchExpressions:
+        - {key: nova.io/runtime-class, operator: Exists}
+        - {key: kubernetes.io/metadata.name, operator: NotIn, values: [{{ quote .Release.Namespace }}]}
     resourceRules:
       - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE]}
+  variables:
+    - {name: class, expression: "namespaceObject.metadata.labels['nova.io/runtime-class']"}
   validations:
-    - expression: object.spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc']
-      message: this namespace requires nova; set runtimeClassName to {{ include "nova.classes" . | replace " " " or " }}
+    # The label can be older than the chart's values.
+    - expression: variables.class in {{ toJson $classes }}
+      message: this namespace's label nova.io/runtime-class names no enabled class; set it to {{ join " or " $classes }}
+    - expression: object.spec.?runtimeClassName.orValue('') == variables.class
+      messageExpression: "'this namespace requires the class ' + variables.class + '; remove runtimeClassName, and nova sets it'"
 {{ include "nova.admissionPolicy" "nova-required-profiles" }}
 spec:
   matchConstraints:
@@ -105,7 +113,7 @@ spec:
       - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE]}
   validations:
     - expression: object.spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc']
-      message: this namespace requires syscall profiles; set runtimeClassName to {{ include "nova.classes" . | replace " " " or " }}
+      message: this namespace requires syscall profiles; set runtimeClassName to {{ join " or " $classes }}
 {{- range $label := list "require-syscall-profiles" "strict" }}
 {{ include "nova.admissionPolicy" (printf "nova-%s-exec" $label) }}
 spec:
@@ -171,14 +179,6 @@ spec:
       # Replaces a message of over 5 KiB, which only the environment can cause.
       message: this namespace is strict; in spec.{{ . }}, replace each secretKeyRef and secretRef with a Credential
     {{- end }}
-{{ include "nova.admissionPolicy" "nova-strict-label" }}
-spec:
-  matchConstraints:
-    resourceRules:
-      - {apiGroups: [""], apiVersions: [v1], resources: [namespaces], operations: [CREATE, UPDATE]}
-  validations:
-    - expression: object.metadata.?labels[?'nova.io/strict'].orValue('false') in ['true', 'false']
-      message: this value would enforce nothing; set the label nova.io/strict to true or false
 {{ include "nova.admissionPolicy" "nova-profile-status" }}
 spec:
   matchConstraints:
@@ -193,14 +193,37 @@ spec:
   matchConstraints:
     # A RoleBinding can let the users of a namespace update the Namespace object itself.
     resourceRules:
-      - {apiGroups: [""], apiVersions: [v1], resources: [namespaces, namespaces/status, namespaces/finalize], operations: [UPDATE]}
+      - apiGroups: [""]
+        apiVersions: [v1]
+        resources: [namespaces, namespaces/status, namespaces/finalize]
+        operations: [CREATE, UPDATE]
+  variables:
+    - {name: new, expression: "object.metadata.?labels.orValue({})"}
+    - {name: old, expression: "oldObject == null ? {} : oldObject.metadata.?labels.orValue({})"}
+    # Unchanged values are not checked, so that a namespace whose class has been disabled can still be deleted.
+    - {name: written, expression: "variables.new.filter(key, !(key in variables.old) || variables.old[key] != variables.new[key])"}
+    - {name: isAdmin, expression: "authorizer.group('node.k8s.io').resource('runtimeclasses').name('nova').check('update').allowed()"}
   validations:
     - expression: >-
-        oldObject.metadata.?labels.orValue({}).all(key, !key.startsWith('nova.io/') ||
-        object.metadata.?labels[?key].orValue('') == oldObject.metadata.labels[key]) ||
-        authorizer.group('node.k8s.io').resource('runtimeclasses').name('nova').check('update').allowed()
+        variables.old.all(key, !key.startsWith('nova.io/') || (key in variables.new && !(key in variables.written))) ||
+        variables.isAdmin
       message: changing a namespace's nova.io labels requires permission to update the RuntimeClass nova
       reason: Forbidden
+    # The other labels only add restrictions, so any user may add them.
+    - expression: "!('nova.io/mode' in variables.written) || variables.isAdmin"
+      message: the label nova.io/mode lifts the namespace's policy, so it requires permission to update the RuntimeClass nova
+      reason: Forbidden
+    - expression: "!('nova.io/mode' in variables.written) || variables.new['nova.io/mode'] == 'audit'"
+      message: the only value of the label nova.io/mode is audit; to enforce the namespace's policy, remove the label
+    - expression: "!('nova.io/strict' in variables.written) || variables.new['nova.io/strict'] in ['true', 'false']"
+      message: this value would enforce nothing; set the label nova.io/strict to true or false
+    - expression: >-
+        !('nova.io/runtime-class' in variables.written) || variables.new['nova.io/runtime-class'] in {{ toJson $classes }}
+      message: >-
+        the label nova.io/runtime-class must be {{ join " or " $classes }}; the chart's kata.enabled and runc.enabled
+        select the classes
+    - expression: "!('nova.io/runtime-class' in variables.written) || object.metadata.name != '{{ .Release.Namespace }}'"
+      message: nova pods cannot run in nova's own namespace, which holds its keys; use another namespace
 {{ include "nova.admissionPolicy" "nova-runtime-classes" }}
 spec:
   matchConstraints:

@@ -25,6 +25,25 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata: {name: nova}
 webhooks:
+  # These set the class, so they precede pods.nova.io. After a webhook's change, the API server repeats its RuntimeClass
+  # admission, which adds the overhead and the node selector.
+  {{- range $class := include "nova.classes" . | splitList " " }}
+  - name: {{ $class }}.runtime-class.nova.io
+    namespaceSelector:
+      matchLabels: {nova.io/runtime-class: {{ $class }}}
+      matchExpressions:
+        - {key: kubernetes.io/metadata.name, operator: NotIn, values: [{{ quote $.Release.Namespace }}]}
+    rules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE], scope: Namespaced}
+    matchConditions:
+      - {name: no-class, expression: "object.spec.?runtimeClassName.orValue('') == ''"}
+    clientConfig:
+      service: {namespace: {{ $.Release.Namespace }}, name: nova-webhook, path: /enrol/{{ $class }}}
+      caBundle: {{ get $tls "ca.crt" }}
+    failurePolicy: Fail
+    sideEffects: None
+    admissionReviewVersions: [v1]
+  {{- end }}
   - name: pods.nova.io
     rules:
       - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE], scope: Namespaced}

@@ -6,6 +6,7 @@
 //!                                             checks the agents' Events       event
 //! ```
 //!
+//! In a namespace with the label `nova.io/runtime-class`, `/enrol/CLASS` first sets the class of a new pod.
 //! In strict namespaces, `/validate-environment` also looks for secrets in a pod's variables (`environment`).
 //! `/validate-resource` parses nova's resources (`review`), under concurrency limits of its own.
 //!

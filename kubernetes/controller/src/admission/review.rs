@@ -99,6 +99,8 @@ pub(crate) struct Verdict {
 /// The phase of admission that a request belongs to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
+    /// The mutation that gives a pod this RuntimeClass, which its namespace has selected.
+    Enrol(&'static str),
     Mutate,
     Validate,
     /// The additional validation of pods in strict namespaces.
@@ -150,10 +152,14 @@ pub(crate) fn evaluate(
 
     let mut patch = None;
     let (kind, rejection) = match (request.kind.group.as_str(), request.kind.kind.as_str()) {
-        ("", "Pod") if phase == Phase::Mutate => {
+        ("", "Pod") if matches!(phase, Phase::Enrol(_) | Phase::Mutate) => {
             let original = parse_object::<Value>(body)?.unwrap_or_default();
             let mut pod = original.clone();
-            mutate::mutate(&mut pod);
+            match phase {
+                Phase::Enrol(class) => json_patch::merge(&mut pod, &json!({"spec": {"runtimeClassName": class}})),
+                _ => mutate::mutate(&mut pod),
+            }
+
             patch = Some(serde_json::to_vec(&json_patch::diff(&original, &pod))?);
             (ObjectKind::Pod, None)
         }

@@ -21,6 +21,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::pressure::AcceptPressure;
+use nova_kube_api::names::{KATA_CLASS, RUNC_CLASS};
 use rustix::io::Errno;
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs;
@@ -41,6 +42,10 @@ use crate::rejection::RejectReason;
 pub const PATH: &str = "/validate";
 /// Request path of the mutating webhook.
 pub const MUTATE_PATH: &str = "/mutate";
+/// Paths of the webhooks that set a pod's class. The API server selects one by the namespace's label, so no cache of
+/// the controller can lag behind it.
+const ENROL_KATA_PATH: &str = "/enrol/nova";
+const ENROL_RUNC_PATH: &str = "/enrol/nova-runc";
 /// Path of the validating webhook for strict namespaces.
 const ENVIRONMENT_PATH: &str = "/validate-environment";
 /// Path of the validating webhook for nova's resources.
@@ -201,6 +206,8 @@ impl Webhook {
     async fn handle(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         match (request.method(), request.uri().path()) {
             (&Method::POST, PATH) => self.review(Phase::Validate, request.into_body()).await,
+            (&Method::POST, ENROL_KATA_PATH) => self.review(Phase::Enrol(KATA_CLASS), request.into_body()).await,
+            (&Method::POST, ENROL_RUNC_PATH) => self.review(Phase::Enrol(RUNC_CLASS), request.into_body()).await,
             (&Method::POST, MUTATE_PATH) => self.review(Phase::Mutate, request.into_body()).await,
             (&Method::POST, ENVIRONMENT_PATH) => self.review(Phase::ValidateEnvironment, request.into_body()).await,
             (&Method::POST, RESOURCE_PATH) => self.review(Phase::ValidateResource, request.into_body()).await,

@@ -57,6 +57,7 @@ fn refuses_bypasses(cluster: &Cluster) -> anyhow::Result<()> {
         (json!({"spec": {"initContainers": containers(json!({"privileged": true}))}}), "privileged container"),
         (capability("NET_ADMIN"), "capabilities beyond"),
         (capability("cap_sys_admin"), "capabilities beyond"),
+        (capability("SYS_PTRACE"), "--profile=baseline"),
         (annotation(REQUIRED_PLUGINS, Value::Null), "must list nova"),
         (annotation(REQUIRED_PLUGINS, json!("[] # [nova]")), "must list nova"),
         (annotation("required-plugins.noderesource.dev/container.app", json!("[]")), "container.app could bypass"),
@@ -112,13 +113,13 @@ fn refuses_bypasses_by_update(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 fn namespace_requires_class(cluster: &Cluster) -> anyhow::Result<()> {
-    let label = "nova.io/require-runtime-class";
+    let label = "nova.io/runtime-class";
     let ordinary = pod(json!({"spec": {"runtimeClassName": null}}));
-    cluster.kubectl(&format!("label namespace shop {label}=true --as=owner"))?;
-    wait_until("the class is required", || refused(try_pod(cluster, &ordinary), "this namespace requires nova"))?;
+    cluster.kubectl(&format!("label namespace shop {label}=nova-runc --as=owner"))?;
+    wait_until("the class is required", || refused(try_pod(cluster, &ordinary), "this namespace requires the class"))?;
     try_pod(cluster, &pod(json!({})))?;
 
-    for (subresource, value) in [("", Value::Null), ("", json!("false")), ("--subresource=status", Value::Null)] {
+    for (subresource, value) in [("", Value::Null), ("", json!("nova")), ("--subresource=status", Value::Null)] {
         let patch = json!({"metadata": {"labels": {label: value}}});
         let result = cluster.kubectl(&format!("patch namespace shop --as=owner {subresource} --patch={patch}"));
         refused(result, "requires permission to update the RuntimeClass")?;

@@ -3,6 +3,7 @@
 mod chart;
 mod controller;
 mod endpoint_policies;
+mod enrolment;
 mod placement;
 mod secrets;
 mod strict;

@@ -9,12 +9,6 @@ const DROP_IN: &str = "/etc/containerd/conf.d/nova.toml";
 
 pub(super) fn fails_closed(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.kubectl(&format!("create namespace {TRAPS}"))?;
-    cluster.kubectl(&format!("label namespace {TRAPS} nova.io/require-runtime-class=true"))?;
-
-    wait_until("the namespace requires the class", || {
-        let result = cluster.kubectl(&format!("run plain --namespace={TRAPS} --image={IMAGE} --dry-run=server"));
-        refused(result, "this namespace requires nova")
-    })?;
 
     kata_pod_stays_pending(cluster).context("a node without Kata")?;
     node_repeats_admission(cluster).context("admission is bypassed")?;
