@@ -319,8 +319,8 @@ impl PublicReason {
                  host:port`, but not TRACE or UDP"
             }
             Self::Denied => {
-                "no rule grants this call; for nova run, grant it with nova allow and the decision id; otherwise ask \
-                 the policy owner for a rule and include the decision id"
+                "no rule grants this call; pass the decision id to nova allow, or ask the policy owner for a rule and \
+                 include the decision id"
             }
             other => other.message(),
         }

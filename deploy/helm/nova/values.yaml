@@ -100,6 +100,8 @@ node:
   port: 9464
   # TOML that is merged into the supervisors' configuration. See docs/reference/configuration.md.
   extraConfig: ""
+  # How long connections may stay open on a supervisor that an upgrade replaces, from 1 to 300.
+  drainSeconds: 10
   # Number or percentage of nodes that upgrade at the same time.
   maxUnavailable: 1
   nodeSelector: {}

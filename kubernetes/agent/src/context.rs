@@ -42,6 +42,9 @@ pub(crate) struct Options {
     /// TOML to merge into the supervisors' configuration
     #[arg(long, value_name = "TOML", default_value = "", hide_default_value = true)]
     pub(crate) extra_config: toml::Table,
+    /// How long connections may stay open on a supervisor that is being replaced
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=300))]
+    pub(crate) drain_seconds: u64,
     /// Address for /healthz, /readyz and /metrics
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9464")]
     pub(crate) listen: SocketAddr,

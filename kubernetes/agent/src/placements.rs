@@ -15,16 +15,24 @@ use crate::context::Context;
 use crate::nri::{PodSandbox, Sandboxes};
 use crate::services::publish_node_addresses;
 
+/// The settings that all pods of the node share.
+struct NodeSettings<'a> {
+    trust_domain: &'a str,
+    drain_timeout_ms: u64,
+}
+
 pub(crate) async fn run(
     mut context: Context,
     agent: Arc<Agent>,
     mut sandboxes: watch::Receiver<Sandboxes>,
 ) -> Infallible {
+    let options = &context.options;
+    let node = NodeSettings { trust_domain: &options.trust_domain, drain_timeout_ms: options.drain_seconds * 1000 };
+
     loop {
         let config = Arc::clone(&context.config.borrow_and_update());
         let current = agent.pods().placements();
-        let (placements, errors) =
-            join(&config, &sandboxes.borrow_and_update(), &current, &context.options.trust_domain);
+        let (placements, errors) = join(&config, &sandboxes.borrow_and_update(), &current, &node);
 
         for error in &errors {
             tracing::warn!("{error}");
@@ -46,7 +54,7 @@ fn join(
     config: &NodeConfigSpec,
     sandboxes: &Sandboxes,
     current: &[Placement],
-    trust_domain: &str,
+    node: &NodeSettings<'_>,
 ) -> (Vec<Placement>, Vec<String>) {
     let mut placements = Vec::new();
     let mut errors = Vec::new();
@@ -55,7 +63,7 @@ fn join(
         let running = current.iter().find(is_same);
 
         if let Some(pod) = config.pods.get(uid) {
-            match place(pod.endpoint.clone(), sandbox, running, trust_domain) {
+            match place(pod.endpoint.clone(), sandbox, running, node) {
                 Ok(mut placement) => {
                     placement.loopback_ports.clone_from(&pod.loopback_ports);
                     placements.push(placement);
@@ -77,10 +85,12 @@ fn place(
     mut spec: PodSpec,
     pod: &PodSandbox,
     running: Option<&Placement>,
-    trust_domain: &str,
+    node: &NodeSettings<'_>,
 ) -> Result<Placement, SpecError> {
     spec.workload_ip = pod.ip.to_string();
-    let mut validator = Validator::new(trust_domain);
+    spec.drain_timeout_ms = Some(node.drain_timeout_ms);
+
+    let mut validator = Validator::new(node.trust_domain);
     if let Some(running) = running {
         // These settings would restart the guest, which cuts off a running pod. They apply to new sandboxes.
         let isolation = if running.dedicated { "dedicated" } else { "shared" };
@@ -102,6 +112,8 @@ mod tests {
 
     use super::*;
 
+    const NODE: NodeSettings<'_> = NodeSettings { trust_domain: "prod.example", drain_timeout_ms: 60_000 };
+
     fn sandboxes(id: &str) -> Sandboxes {
         let sandbox = Sandbox::new(id.to_owned(), SandboxKind::Kata, std::process::id()).unwrap();
         Sandboxes::from([("pod-a".to_owned(), PodSandbox { ip: [10, 244, 1, 7].into(), sandbox })])
@@ -115,29 +127,35 @@ mod tests {
     }
 
     fn running() -> Vec<Placement> {
-        let (placements, errors) = join(&config("shared", json!([])), &sandboxes("first"), &[], "prod.example");
+        let (placements, errors) = join(&config("shared", json!([])), &sandboxes("first"), &[], &NODE);
         assert_eq!((placements.len(), errors), (1, Vec::new()));
         placements
+    }
+
+    #[test]
+    fn running_pod_gets_new_drain_timeout() {
+        let node = NodeSettings { drain_timeout_ms: 90_000, ..NODE };
+        let (placements, _) = join(&config("shared", json!([])), &sandboxes("first"), &running(), &node);
+        assert_eq!(placements[0].endpoint.drain_timeout.as_secs(), 90);
     }
 
     #[test]
     fn only_the_end_of_its_sandbox_removes_a_pod() {
         let running = running();
         let empty = NodeConfigSpec::default();
-        assert_eq!(join(&empty, &sandboxes("first"), &running, "prod.example").0, running);
+        assert_eq!(join(&empty, &sandboxes("first"), &running, &NODE).0, running);
 
-        let (kept, errors) =
-            join(&config("shared", json!([{"port": 0}])), &sandboxes("first"), &running, "prod.example");
+        let (kept, errors) = join(&config("shared", json!([{"port": 0}])), &sandboxes("first"), &running, &NODE);
         assert_eq!((&kept, errors.len()), (&running, 1));
-        assert_eq!(join(&empty, &sandboxes("second"), &running, "prod.example").0, []);
-        assert_eq!(join(&config("shared", json!([])), &Sandboxes::new(), &running, "prod.example").0, []);
+        assert_eq!(join(&empty, &sandboxes("second"), &running, &NODE).0, []);
+        assert_eq!(join(&config("shared", json!([])), &Sandboxes::new(), &running, &NODE).0, []);
     }
 
     #[test]
     fn running_pod_changes_ports_but_not_its_supervisor() {
         let next = config("dedicated", json!([{"name": "tcp-80", "port": 80, "mode": "mtls", "protocol": "tcp"}]));
-        let (same, errors) = join(&next, &sandboxes("first"), &running(), "prod.example");
+        let (same, errors) = join(&next, &sandboxes("first"), &running(), &NODE);
         assert_eq!((same[0].endpoint.workload.ports.len(), same[0].dedicated, errors), (1, false, Vec::new()));
-        assert!(join(&next, &sandboxes("second"), &running(), "prod.example").0[0].dedicated);
+        assert!(join(&next, &sandboxes("second"), &running(), &NODE).0[0].dedicated);
     }
 }

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use nova_agent::Agent;
@@ -98,6 +99,7 @@ fn agent_options(options: &Options) -> RunOptions {
         dedicated_secrets: Some(Path::new(paths::SECRETS).join("dedicated")),
         dedicated_users: Some(IdRange { first, last }),
         trust_domain: Some(options.trust_domain.clone()),
+        drain_timeout: Duration::from_secs(options.drain_seconds),
         ..SupervisorOptions::default()
     };
 

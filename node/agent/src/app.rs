@@ -330,6 +330,7 @@ fn build_supervisors(
         run_dir: options.run_dir.clone(),
         is_jailed: config.jail_supervisors,
         system_roots: config.system_roots.clone(),
+        drain_timeout: config.drain_timeout,
         records,
     };
     Ok(Supervisors::new(launcher, config.supervisor.clone(), config.syscall_supervisor.clone(), dedicated, previous))

@@ -59,6 +59,7 @@ spec:
             {{- end }}
             - {{ printf "--host-service=%s=%s:%d" .name (.address | default "$(NODE_IP)") (int .port) | quote }}
             {{- end }}
+            - --drain-seconds={{ int .Values.node.drainSeconds }}
             - --trust-domain={{ .Values.trustDomain }}
             - --listen={{ ternary "0.0.0.0" "127.0.0.1" .Values.metrics.enabled }}:{{ .Values.node.port }}
             {{- if .Values.kata.enabled }}

@@ -27,7 +27,6 @@ pub(crate) struct PodInfo {
     /// Init containers, then regular and ephemeral ones.
     pub(crate) containers: Vec<ContainerInfo>,
     pub(crate) volumes: Vec<uds::Volume>,
-    pub(crate) grace_seconds: u64,
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -70,7 +69,6 @@ impl PodInfo {
             annotations,
             containers: containers.map(ContainerInfo::new).collect(),
             volumes: spec.volumes.into_iter().flatten().map(trim_volume).collect(),
-            grace_seconds: spec.termination_grace_period_seconds.unwrap_or_default().unsigned_abs(),
         };
 
         Some(if pod.is_nova() { pod } else { pod.into_ordinary() })

@@ -23,9 +23,6 @@ pub(crate) use self::services::{ServiceInfo, Services};
 pub(crate) use self::sockets::SocketPolicies;
 use crate::memo::reuse;
 
-/// Range of the drain timeout in seconds. It also applies when a supervisor is upgraded, so a pod's grace period must
-/// neither cut requests short nor stall the node.
-const DRAIN_SECONDS: (u64, u64) = (10, 60);
 /// Labels that change with every rollout or run, so that rules cannot usefully select them.
 const VOLATILE_LABELS: [&str; 5] =
     ["pod-template-hash", "pod-template-generation", "controller-revision-hash", "controller-uid", "job-name"];
@@ -134,7 +131,6 @@ impl Member {
             pod_uid: pod.uid.clone(),
             ports: ports.iter().map(PodPort::spec).collect(),
             probes: pod.containers.iter().flat_map(|container| container.probes.clone()).collect(),
-            drain_timeout_ms: Some(pod.grace_seconds.clamp(DRAIN_SECONDS.0, DRAIN_SECONDS.1) * 1000),
             isolation,
             ..PodSpec::default()
         };

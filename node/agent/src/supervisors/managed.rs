@@ -18,8 +18,8 @@ use crate::net::flows::{DedicatedNetwork, FlowManager};
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(200);
 /// Maximum restart delay. A supervisor that keeps failing needs an operator.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
-/// Time allowed for an adopted supervisor to drain its connections, which takes 10 s by default, and flush its log.
-const ADOPTED_GRACE_PERIOD: Duration = Duration::from_secs(13);
+/// Time allowed for an adopted supervisor to flush its log, after it has drained its connections.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Name of the managed syscall supervisor.
 pub const SYSCALL_SUPERVISOR: &str = "syscalls";
 
@@ -38,6 +38,8 @@ pub struct SupervisorLauncher {
     pub is_jailed: bool,
     /// The root certificates of jailed supervisors, as a PEM file.
     pub system_roots: Option<PathBuf>,
+    /// Time allowed for an adopted supervisor to drain its connections.
+    pub drain_timeout: Duration,
     /// Records persisted for the next agent process.
     pub records: RecordStore<SupervisorRecord>,
 }
@@ -205,7 +207,7 @@ impl SupervisorMonitor {
             return None;
         }
 
-        let adopted = ManagedProcess::adopt(&process, ADOPTED_GRACE_PERIOD);
+        let adopted = ManagedProcess::adopt(&process, self.launcher.drain_timeout + FLUSH_TIMEOUT);
         let log = process.log.display();
         match &adopted {
             Some(_) => tracing::info!(supervisor = name, pid = process.pid, "adopted supervisor"),
@@ -272,7 +274,7 @@ pub(super) async fn remove_network(flows: &FlowManager, dedicated_network: Dedic
 
 /// Stops a supervisor started by a previous agent process.
 pub(super) async fn stop_orphan(name: &str, process: &ProcessRecord, reason: &str) {
-    if let Some(mut child) = ManagedProcess::adopt(process, ADOPTED_GRACE_PERIOD) {
+    if let Some(mut child) = ManagedProcess::adopt(process, nova_model::DEFAULT_DRAIN_TIMEOUT + FLUSH_TIMEOUT) {
         tracing::warn!(supervisor = name, pid = process.pid, "stopping supervisor: {reason}");
         child.stop().await;
     }

@@ -1,6 +1,7 @@
 //! Command-line options for managed supervisors.
 
 use std::path::PathBuf;
+use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context, bail};
@@ -35,6 +36,9 @@ pub struct SupervisorOptions {
     /// The `SSL_CERT_FILE` of jailed supervisors, which cannot read the host's root certificates.
     #[arg(skip)]
     pub system_roots: Option<PathBuf>,
+    /// The longest drain timeout of the pods, for which an adopted supervisor may keep running after SIGTERM.
+    #[arg(skip = nova_model::DEFAULT_DRAIN_TIMEOUT)]
+    pub drain_timeout: Duration,
     /// Configuration template for dedicated supervisors
     ///
     /// Starts a supervisor for each dedicated workload.
@@ -134,6 +138,7 @@ impl Default for SupervisorOptions {
             syscall_supervisor: None,
             jail_supervisors: false,
             system_roots: None,
+            drain_timeout: nova_model::DEFAULT_DRAIN_TIMEOUT,
             dedicated_config: None,
             dedicated_dir: None,
             dedicated_secrets: None,

@@ -34,6 +34,7 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
             run_dir,
             is_jailed: false,
             system_roots: None,
+            drain_timeout: nova_model::DEFAULT_DRAIN_TIMEOUT,
             records,
         }),
     )
