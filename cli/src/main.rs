@@ -11,6 +11,7 @@ mod doctor;
 mod emulation;
 mod events;
 mod image;
+mod kubectl;
 mod lifecycle;
 mod limits;
 mod manual;
@@ -85,6 +86,10 @@ enum Command {
     Why(observe::WhyArgs),
     /// Add the narrowest rule that allows a denied call
     Allow(observe::AllowArgs),
+    /// Print flags or a Policy that allow the observed calls
+    ///
+    /// Changes nothing. The workloads chose these calls, so read the result before you use it.
+    Suggest(observe::SuggestArgs),
     /// Print the rules in force
     Export(rules::ExportArgs),
     /// Manage syscall profiles
@@ -144,6 +149,7 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
         Command::Observe(args) if args.cluster.is_selected() => observe::observe_cluster(&args)?,
         Command::Why(args) if args.cluster.is_selected() => observe::why_in_cluster(&args)?,
         Command::Allow(args) if args.cluster.is_selected() => observe::allow_in_cluster(&args)?,
+        Command::Suggest(args) if args.is_for_cluster() => observe::suggest_in_cluster(&args)?,
         Command::Completions { shell } => manual::print_completions(shell)?,
         Command::Man { dir } => manual::write_pages(&dir)?,
         Command::Doctor(args) => return doctor::run(&args),
@@ -185,6 +191,7 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Observe(args) => observe::observe(home, args),
         Command::Why(args) => observe::why(home, &args),
         Command::Allow(args) => observe::allow(home, &args),
+        Command::Suggest(args) => observe::suggest(home, &args),
         Command::Export(args) => rules::export(home, &args),
         Command::Profile(command) => profile::run(home, &command),
         Command::Up(args) => compose::up(home, &args),

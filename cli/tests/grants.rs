@@ -59,6 +59,7 @@ fn denial_leads_to_narrowest_grant() {
     assert!(host.nova(&format!("allow {connection} --yes")).contains("Nothing to add"));
 
     let request = denied(&host, "-d x https://api.example.com/v1/chat");
+    assert_eq!(host.nova("suggest app").trim(), "--allow 'POST https://api.example.com/v1/chat'");
     let output = host.nova(&format!("allow {} --yes", &request[..6]));
     assert!(output.contains("--allow 'POST https://api.example.com/v1/chat'"), "{output}");
     assert!(curl(&host, "-d x https://api.example.com/v1/chat"));

@@ -83,7 +83,7 @@ fn service_answers_to_all_its_names() {
     assert_eq!(call(&host, "store", "my_db"), "db");
 
     assert_eq!(call(&host, "job", "sql.internal"), "");
-    let latest = || serde_json::from_str::<Value>(&host.nova("observe job --denied --json -n 1")).ok();
+    let latest = || serde_json::from_str::<Value>(&host.nova("observe job --denied --json --tail 1")).ok();
     let denial = wait_for_within(TIMEOUT, "the denial is logged", latest);
     let id = denial["short_id"].as_str().unwrap();
     assert!(host.nova(&format!("why {id}")).contains("my_db"));
@@ -193,7 +193,7 @@ fn explains_denial_of_recreated_service() {
 
     up(server("old", &[]));
     call(&host, "web", "other.example.com:8000");
-    let latest = || serde_json::from_str::<Value>(&host.nova("observe web --denied --json -n 1")).ok();
+    let latest = || serde_json::from_str::<Value>(&host.nova("observe web --denied --json --tail 1")).ok();
     let denial = wait_for_within(TIMEOUT, "the denial is logged", latest);
     let id = denial["short_id"].as_str().unwrap();
 

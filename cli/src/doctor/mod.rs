@@ -1,6 +1,7 @@
 //! `nova doctor`: diagnoses the nodes on this host and checks the prerequisites of `nova run`. It changes nothing.
 
 mod causes;
+mod cluster;
 mod discover;
 mod health;
 mod kvm;
@@ -17,6 +18,7 @@ use nova_local::{admin, host, pid_file};
 use serde::Serialize;
 
 use self::discover::Node;
+use crate::kubectl::Kubectl;
 use crate::output;
 
 /// How long after its start the local node may still be coming up.
@@ -26,16 +28,17 @@ const MAX_LISTED: usize = 3;
 
 #[derive(clap::Args)]
 #[command(after_help = "Without options, finds the node of `nova run` and the daemons under /etc/nova, /run/nova and \
-    /run/nova-agent. Exits with code 1 if the node has a failure or no workload can run. Warnings leave it at 0.")]
+    /run/nova-agent. Exits with code 1 if the node has a failure or no workload can run. Warnings leave it at 0. \
+    With --cluster, only lists the namespaces in audit mode.")]
 pub(crate) struct DoctorArgs {
     /// Check the supervisor with this configuration (repeatable)
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "Kubectl")]
     config: Vec<PathBuf>,
     /// Check the supervisor on this admin socket (repeatable)
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", conflicts_with = "Kubectl")]
     socket: Vec<PathBuf>,
     /// Check the nova-agent with this --run-dir, and its supervisors
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", conflicts_with = "Kubectl")]
     agent_dir: Option<PathBuf>,
     /// Time after which a daemon counts as hung
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=30))]
@@ -43,6 +46,8 @@ pub(crate) struct DoctorArgs {
     /// Print the checks as JSON
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    kubectl: Kubectl,
 }
 
 /// The workloads or features that depend on a check.
@@ -104,6 +109,23 @@ struct Report {
 }
 
 pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
+    let is_cluster = args.kubectl.is_selected();
+    let checks = if is_cluster { cluster::check(&args.kubectl)? } else { check_host(args)? };
+
+    let report = Report::new(checks);
+    if args.json {
+        output::print_json(&report)?;
+    } else if is_cluster {
+        // The summary is about a node.
+        output::print(&report.checks.iter().map(Check::to_text).collect::<String>())?;
+    } else {
+        output::print(&report.to_text())?;
+    }
+
+    Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn check_host(args: &DoctorArgs) -> anyhow::Result<Vec<Check>> {
     host::restrict_path()?;
     let timeout = Duration::from_secs(args.timeout);
 
@@ -135,14 +157,7 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
         checks = health::check(named, timeout);
     }
 
-    let report = Report::new(checks);
-    if args.json {
-        output::print_json(&report)?;
-    } else {
-        output::print(&report.to_text())?;
-    }
-
-    Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(checks)
 }
 
 fn check_local_node(home: &Path, timeout: Duration) -> Vec<Check> {

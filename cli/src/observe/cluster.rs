@@ -3,11 +3,10 @@
 //! Node agents publish denied and failed calls as Events of the pod, with the audit record in an annotation. The complete
 //! logs cover all namespaces, so reading them needs the right to exec into the agents.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::fd::AsRawFd;
-use std::process::{Command, Stdio};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use nova_daemon::audit::RECORD_ANNOTATION;
@@ -15,29 +14,26 @@ use serde_json::Value;
 
 use super::event::Event;
 use super::log::{Log, raw_field};
+use crate::kubectl::{Kubectl, text};
 use crate::output::escape;
+
+/// The namespace that nova is usually installed in.
+pub(super) const NOVA_NAMESPACE: &str = "nova-system";
 
 /// Selects a cluster instead of the local node.
 #[derive(Default, clap::Args)]
 #[command(next_help_heading = "Kubernetes")]
 pub(crate) struct ClusterArgs {
-    /// Use kubectl's cluster; implied by the options below
-    #[arg(short = 'k', long)]
-    cluster: bool,
-    /// Namespace [default: the context's]
-    #[arg(long)]
-    namespace: Option<String>,
+    #[command(flatten)]
+    kubectl: Kubectl,
     /// Read all namespaces
     #[arg(short = 'A', long, conflicts_with = "namespace")]
     all_namespaces: bool,
-    /// Name of the kubeconfig context
-    #[arg(long)]
-    context: Option<String>,
     /// Read the nodes' audit logs, which include allowed and repeated calls
     ///
     /// Needs the right to exec into pods of the namespace that nova is installed in.
     #[arg(long, value_name = "NOVA_NAMESPACE", num_args = 0..=1, require_equals = true)]
-    #[arg(default_missing_value = "nova-system")]
+    #[arg(default_missing_value = NOVA_NAMESPACE)]
     audit_logs: Option<String>,
 }
 
@@ -59,8 +55,7 @@ pub(super) struct NodeRecord {
 
 impl ClusterArgs {
     pub(crate) fn is_selected(&self) -> bool {
-        let has_value = [&self.namespace, &self.context, &self.audit_logs].iter().any(|option| option.is_some());
-        self.cluster || self.all_namespaces || has_value
+        self.kubectl.is_selected() || self.all_namespaces || self.audit_logs.is_some()
     }
 
     pub(super) fn is_all_namespaces(&self) -> bool {
@@ -74,7 +69,7 @@ impl ClusterArgs {
     /// Returns the options that repeat this selection, for suggested commands.
     pub(super) fn options(&self, namespace: &str) -> String {
         let mut options = format!("--namespace={namespace}");
-        if let Some(context) = &self.context {
+        if let Some(context) = &self.kubectl.context {
             options += &format!(" --context={context}");
         }
         if let Some(nova_namespace) = &self.audit_logs {
@@ -107,60 +102,27 @@ impl ClusterArgs {
     }
 
     fn fetch_events(&self) -> anyhow::Result<Vec<NodeRecord>> {
-        let scope = match &self.namespace {
-            Some(namespace) => Some(format!("--namespace={namespace}")),
-            None if self.all_namespaces => Some("--all-namespaces".to_owned()),
-            None => None,
-        };
-        let arguments = ["get", "events", "--output=json", "--field-selector=involvedObject.kind=Pod"];
-        let output = self.kubectl(arguments.into_iter().chain(scope.as_deref()))?;
-
-        let list: Value = serde_json::from_slice(&output)?;
-        Ok(list["items"].as_array().into_iter().flatten().filter_map(record_of).collect())
+        match &self.kubectl.namespace {
+            Some(namespace) => event_records(&self.kubectl, &["--namespace", namespace]),
+            None if self.all_namespaces => event_records(&self.kubectl, &["--all-namespaces"]),
+            None => event_records(&self.kubectl, &[]),
+        }
     }
 
     fn fetch_logs(&self, nova_namespace: &str) -> anyhow::Result<Vec<NodeRecord>> {
-        let text = |output: Vec<u8>| String::from_utf8_lossy(&output).into_owned();
-        let namespace = match &self.namespace {
-            Some(namespace) => namespace.clone(),
-            None => text(self.kubectl(["config", "view", "--minify", "--output=jsonpath={..namespace}"])?),
-        };
-
-        let namespace = format!("--namespace={}", if namespace.is_empty() { "default" } else { &namespace });
-        let scope = format!("--namespace={nova_namespace}");
-        let agents = ["--selector=app.kubernetes.io/name=nova-node", "--field-selector=status.phase=Running"];
-        let columns = r#"--output=jsonpath={range .items[*]}{.metadata.name} {.spec.nodeName}{"\n"}{end}"#;
-        let agents = text(self.kubectl(["get", "pods", columns, &scope].into_iter().chain(agents))?);
-        ensure!(!agents.is_empty(), "no nova-node pod runs in {nova_namespace}: use --audit-logs=NOVA_NAMESPACE");
+        let namespace = self.kubectl.current_namespace()?;
+        let mut command = vec!["nova-kube-agent", "audit"];
+        if !self.all_namespaces {
+            command.extend(["--namespace", &namespace]);
+        }
 
         let mut records = Vec::new();
-        for (agent, node) in agents.lines().filter_map(|line| line.split_once(' ')) {
-            let mut command = vec!["exec", &scope, "--quiet", agent, "--", "nova-kube-agent", "audit"];
-            if !self.all_namespaces {
-                command.push(&namespace);
-            }
-
-            let log = text(self.kubectl(command)?);
-            records.extend(log.lines().map(|line| NodeRecord { node: node.to_owned(), line: line.to_owned() }));
+        for (node, agent) in agents(&self.kubectl, nova_namespace)? {
+            let add = |line: &str| records.push(NodeRecord { node: node.clone(), line: line.to_owned() });
+            self.kubectl.exec(nova_namespace, &agent, &command, add)?;
         }
 
         Ok(records)
-    }
-
-    fn kubectl<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Vec<u8>> {
-        let mut command = Command::new("kubectl");
-        if let Some(context) = &self.context {
-            command.arg(format!("--context={context}"));
-        }
-        command.args(arguments);
-
-        // An authentication plugin may prompt.
-        match command.stdin(Stdio::inherit()).stderr(Stdio::inherit()).output() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => bail!("kubectl is not on PATH: install it"),
-            Err(error) => Err(error).context("failed to run kubectl"),
-            Ok(output) if output.status.success() => Ok(output.stdout),
-            Ok(_) => bail!("failed to read decisions from the cluster: see kubectl's error above"),
-        }
     }
 }
 
@@ -181,9 +143,9 @@ impl<'a> ClusterLog<'a> {
             return Ok(());
         }
 
-        let config = self.args.kubectl(["get", "nodeconfigs.nova.io", "--output=json", node])?;
+        let config = self.args.kubectl.run(&["get", "nodeconfigs.nova.io", "--output=json", node])?;
         ensure!(
-            runs_workload(&serde_json::from_slice(&config)?, event),
+            runs_workload(&serde_json::from_str(&config)?, event),
             "node {node} reported {} but does not run its workload, so it may be forged: repeat the call",
             event.id()
         );
@@ -200,6 +162,23 @@ impl<'a> ClusterLog<'a> {
         self.seen = records.into_iter().collect();
         Ok(())
     }
+}
+
+/// Returns the name of the running agent pod of each node.
+pub(super) fn agents(kubectl: &Kubectl, nova_namespace: &str) -> anyhow::Result<BTreeMap<String, String>> {
+    let selector = "--selector=app.kubernetes.io/name=nova-node";
+    let pods =
+        kubectl.list(&["pods", "--namespace", nova_namespace, selector, "--field-selector=status.phase=Running"])?;
+    ensure!(!pods.is_empty(), "no nova-node pod runs in {nova_namespace}: see --help to name nova's namespace");
+
+    let entry = |pod| (text(pod, "/spec/nodeName").to_owned(), text(pod, "/metadata/name").to_owned());
+    Ok(pods.iter().map(entry).collect())
+}
+
+/// Returns the records in the Events of the namespaces that the kubectl options in `scope` select.
+pub(super) fn event_records(kubectl: &Kubectl, scope: &[&str]) -> anyhow::Result<Vec<NodeRecord>> {
+    let events = kubectl.list(&[&["events", "--field-selector=involvedObject.kind=Pod"], scope].concat())?;
+    Ok(events.iter().filter_map(record_of).collect())
 }
 
 /// Extracts the audit record of an Event. It can speak only for the Event's namespace.

@@ -1,6 +1,7 @@
 //! A network or syscall decision from an audit log. Hosts, paths and program names in it are chosen by a guest.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::ops::ControlFlow;
 
 use anyhow::{Context, bail, ensure};
@@ -56,7 +57,7 @@ impl Event {
             "" => true,
             "allow" if event.is_lookup() => false,
             "allow" => matches!(event.text("kind"), "close" | "lost" | "connection") || event.reason() == "connect",
-            _ => HANGUP_REASONS.contains(&event.reason()),
+            _ => event.is_hangup(),
         };
         if is_redundant { None } else { Some(event) }
     }
@@ -192,6 +193,21 @@ impl Event {
         matches!(self.outcome(), Outcome::Denied | Outcome::Failed)
     }
 
+    pub(super) fn is_hangup(&self) -> bool {
+        HANGUP_REASONS.contains(&self.reason())
+    }
+
+    /// Returns whether the supervisor that wrote the record refused the call.
+    pub(super) fn is_denial(&self) -> bool {
+        let is_refused = self.text("verdict") == "deny" && self.outcome() == Outcome::Denied && !self.is_hangup();
+        is_refused || self.reason() == "address_forbidden"
+    }
+
+    /// Returns whether only audit mode allowed the call, which may then have failed.
+    pub(super) fn needed_audit_mode(&self) -> bool {
+        ["verdict", "reason", "policy_reason"].iter().any(|field| self.text(field) == "would_deny")
+    }
+
     /// Returns whether the server refused a request whose credential was removed. GitHub does so with 404.
     pub(super) fn lacked_credential(&self) -> bool {
         self.text("detail") == CREDENTIALS_REMOVED && matches!(self.0["status"].as_u64(), Some(401 | 403 | 404))
@@ -262,10 +278,16 @@ impl Event {
         output::truncate(&format!("{before}{name}{after}"), width.saturating_sub(suffix.len())) + &suffix
     }
 
+    /// Returns the name and port that the app dialed, or the Service if it dialed an address.
+    fn dialed(&self) -> &str {
+        let dialed = self.text("dest_dialed");
+        if dialed.parse::<SocketAddr>().is_ok() { self.text("dest_service") } else { dialed }
+    }
+
     /// Returns the escaped text before the host or program, its name, and the text after it.
     fn call_parts(&self) -> [String; 3] {
         // For a Kubernetes Service, show what the app dialed instead of the workload behind it.
-        let (host, port) = match self.text("dest_dialed").rsplit_once(':') {
+        let (host, port) = match self.dialed().rsplit_once(':') {
             Some((host, port)) => (host.trim_matches(['[', ']']), port.parse().ok()),
             None => (self.text("dest_host"), self.0["dest_port"].as_u64()),
         };
@@ -284,7 +306,11 @@ impl Event {
                     ("", Some(port)) => format!(" to :{port}"),
                     (method, _) => format!(" {method}{overridden} {}", self.text("path")),
                 };
-                ["from ".into(), peer.unwrap_or(self.text("src")).into(), request.trim_end().into()]
+                let client = match self.0["input"]["peer_pod"]["namespace"].as_str() {
+                    Some(namespace) => format!("{} in {namespace}", self.text("src")),
+                    None => peer.unwrap_or(self.text("src")).to_owned(),
+                };
+                ["from ".into(), client, request.trim_end().into()]
             }
             _ if self.is_lookup() => ["dns ".into(), self.text("query").into(), "".into()],
             _ if host.is_empty() => ["".into(), "a connection".into(), "".into()],

@@ -1,4 +1,4 @@
-//! `nova observe`, `nova top`, `nova why` and `nova allow`.
+//! `nova observe`, `nova top`, `nova why`, `nova allow` and `nova suggest`.
 
 mod allow;
 mod cluster;
@@ -7,6 +7,7 @@ mod log;
 mod manifest;
 mod peer;
 mod proposal;
+mod suggest;
 mod summary;
 mod top;
 mod why;
@@ -25,6 +26,7 @@ use self::cluster::{ClusterArgs, ClusterLog};
 use self::event::{Event, Outcome};
 use self::log::{Log, raw_field};
 pub(crate) use self::peer::PeerFailures;
+pub(crate) use self::suggest::{SuggestArgs, suggest, suggest_in_cluster};
 pub(crate) use self::summary::print_summary;
 pub(crate) use self::top::{TopArgs, top};
 pub(crate) use self::why::{WhyArgs, why, why_in_cluster};
@@ -45,7 +47,7 @@ pub(crate) struct ObserveArgs {
     #[arg(short, long)]
     follow: bool,
     /// Number of past decisions to show
-    #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
+    #[arg(long, value_name = "N", default_value_t = 100)]
     tail: usize,
     /// Print one audit record per line, with its `short_id`
     #[arg(long)]

@@ -116,8 +116,12 @@ fn is_off_limits(event: &Event) -> bool {
     event.reason() == "address_forbidden" && !(event.text("detail") == "private" && is_grantable)
 }
 
-/// Returns whether the call failed because no rule matched it.
+/// Returns whether the call failed because no rule matched it, or would have without audit mode.
 pub(super) fn lacks_grant(event: &Event) -> bool {
+    if event.needed_audit_mode() && !event.is_denial() {
+        return true;
+    }
+
     let is_ambiguous_path = matches!(event.reason(), "escaped_slash" | "escaped_percent" | "empty_segment");
     // After `callee_denied`, the grant may have been removed during the call. If it still exists, there is nothing to add.
     is_ambiguous_path || matches!(event.reason(), "no_grant" | "l7_mismatch" | "needs_opaque_grant" | "callee_denied")
@@ -155,12 +159,14 @@ fn copy_request(grant: &mut Grant, input: &Input) -> anyhow::Result<()> {
         && other != method
     {
         let other = escape(other);
-        bail!("the request overrides its method with {other}; to grant both, use --only '{method},{other} /PATH'");
+        bail!(
+            "the request overrides its method with {other}; to grant both, use nova allow --only '{method},{other} /PATH'"
+        );
     }
 
     grant.methods.insert(method.to_owned());
     let is_exact = path.starts_with('/') && PathPattern::parse(path) == Ok(PathPattern::Exact(path.to_owned()));
-    ensure!(is_exact, "no rule can match exactly this path; choose a pattern yourself with --only 'METHOD /PATH'");
+    ensure!(is_exact, "no rule can match exactly this path; choose a pattern with nova allow --only 'METHOD /PATH'");
 
     grant.path = Some(path.to_owned());
     copy_options(grant, input);

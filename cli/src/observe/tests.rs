@@ -34,7 +34,7 @@ fn with_hash(mut record: Value) -> Value {
     record
 }
 
-fn with(mut record: Value, fields: &Value) -> Value {
+pub(super) fn with(mut record: Value, fields: &Value) -> Value {
     record.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
     record
 }
@@ -330,6 +330,11 @@ fn proposes_policies() {
 
     assert!(policies("redis.shop.nova", "GET /**", &fields).is_err(), "a guest's path must not become a pattern");
     assert!(policies("redis.shop.nova", "", &json!({"reason": "upstream_refused"})).is_err());
+}
+
+#[test]
+fn forged_name_is_no_wildcard() {
+    assert!(policies("redis.shop.nova", "", &json!({"workload": "*"})).is_err());
 }
 
 #[test]

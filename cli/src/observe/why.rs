@@ -362,9 +362,10 @@ fn explain_with(tables: &[&str], event: &Event, owner: Option<&Workload>) -> Str
 fn template<'a>(tables: &[&'a str], event: &Event) -> &'a str {
     let code = if event.outcome() == Outcome::Closed { "after_response" } else { event.reason() };
     let with_detail = format!("{code}/{}", event.text("detail"));
+    let only_detail = format!("*/{}", event.text("detail"));
     let with_direction = format!("{code}/{}", event.text("direction"));
 
-    for key in [with_detail.as_str(), with_direction.as_str(), code, "*"] {
+    for key in [with_detail.as_str(), only_detail.as_str(), with_direction.as_str(), code, "*"] {
         let mut lines = tables.iter().flat_map(|table| table.lines());
         if let Some(template) = lines.find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')) {
             return template;

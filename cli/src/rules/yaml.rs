@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::output;
 
 /// The keys that are printed first, in this order. The others follow alphabetically.
-const LEADING_KEYS: [&str; 23] = [
+const LEADING_KEYS: [&str; 24] = [
     "id",
     "name",
     "tenant",
@@ -24,6 +24,7 @@ const LEADING_KEYS: [&str; 23] = [
     "credential",
     "workload",
     "service",
+    "host_service",
     "external",
     "cidr",
     "namespace",
@@ -52,8 +53,9 @@ pub(crate) fn items(specs: &[impl Serialize]) -> String {
     let mut yaml = String::new();
     for spec in specs {
         let lines = json!(spec).as_object().map(members).unwrap_or_default();
-        yaml += &output::wrap(&format!("  - {}", lines.join("\n    ")));
-        yaml.push('\n');
+        // The dash is added last, so that the first key's continuations are indented like those of the others.
+        let wrapped = output::wrap(&format!("    {}", lines.join("\n    ")));
+        yaml += &format!("  - {}\n", wrapped.trim_start());
     }
 
     yaml

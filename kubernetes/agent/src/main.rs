@@ -15,6 +15,7 @@ mod context;
 mod events;
 mod files;
 mod health;
+mod history;
 mod host;
 mod install;
 mod kata;
@@ -59,6 +60,9 @@ enum Command {
         /// Print only the records of this namespace
         #[arg(long)]
         namespace: Option<String>,
+        /// Print all of its network records, and those that show gaps in the logs
+        #[arg(long, requires = "namespace")]
+        complete: bool,
     },
     /// The OCI hook of containers with a syscall profile
     #[command(hide = true)]
@@ -76,7 +80,8 @@ fn main() -> ExitCode {
         Command::Run(options) => run(*options),
         Command::Install(options) => install::install(&options),
         Command::Uninstall(options) => install::uninstall(&options),
-        Command::Audit { namespace } => events::print_history(namespace.as_deref()),
+        Command::Audit { namespace: Some(namespace), complete: true } => history::print(&namespace),
+        Command::Audit { namespace, .. } => events::print_history(namespace.as_deref()),
         Command::CheckMounts { export_dir } => nri::check_mounts(&export_dir),
         Command::Pause => loop {
             std::thread::park();

@@ -390,7 +390,8 @@ fn check_command(line: &str) -> Option<String> {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", &words.join(" ")]).env("PATH", programs()).env("NOVA_HOME", "/dev/null/nova");
         let (_, stderr) = stdout_stderr(&shell.stdin(Stdio::null()).output().unwrap());
-        return (!stderr.contains("/dev/null/nova")).then_some(stderr);
+        let is_parsed = stderr.contains("/dev/null/nova") || stderr.contains("kubectl is not on PATH");
+        return (!is_parsed).then_some(stderr);
     }
 
     if !(PROGRAMS.contains(&program) || needs_no_state) || words.len() == 1 {

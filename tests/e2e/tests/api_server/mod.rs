@@ -7,5 +7,6 @@ mod enrolment;
 mod placement;
 mod secrets;
 mod strict;
+mod suggest;
 mod syscalls;
 mod validation;

@@ -31,10 +31,10 @@ fn keeps_widened_rule_off_changed_port() {
 
 #[test]
 fn holds_plaintext_on_former_tls_port() {
-    let next = with_rule("{id: lb, tenant: t, from: {cidr: 10.0.0.0/8}, to: {workload: service-a, port: https}}");
+    let next = with_rule("{id: range, tenant: t, from: {cidr: 10.0.0.0/8}, to: {workload: service-a, port: https}}");
     let mut gate = change_https(next.clone(), "mode: tls, protocol: http").approved();
 
-    assert_eq!(excluded(&review(&mut gate, &next)), ["lb"]);
+    assert_eq!(excluded(&review(&mut gate, &next)), ["range"]);
 }
 
 #[test]

@@ -1,0 +1,171 @@
+//! Reduces audit records to distinct calls, and keeps track of the gaps in the log.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{bail, ensure};
+use nova_engine::input::{Input, Phase};
+use serde_json::json;
+
+use super::paths;
+use super::report::Report;
+use crate::observe::event::Event;
+use crate::observe::proposal;
+
+/// Name of the suggested Policy.
+pub(super) const POLICY_NAME: &str = "suggested";
+/// The reason why a tunnel to an inspected host gets no rule.
+pub(super) const LIFTS_LIMITS: &str = "a rule for the whole port would lift the existing limits on its requests";
+/// Maximum distinct calls of each workload, so that one workload cannot displace the others.
+const MAX_CALLS: usize = 10_000;
+/// Maximum length of a path in a suggestion, in bytes.
+const MAX_PATH_LEN: usize = 256;
+const DAMAGED: &str = "records are truncated, damaged or from another release";
+
+/// The calls that differ at most in the IDs in their paths.
+pub(super) struct Call {
+    /// The newest record.
+    pub(super) event: Event,
+    pub(super) input: Input,
+    /// The number of `open` records less the number of ends, or `None` if no stream was ever opened.
+    open_streams: Option<i64>,
+}
+
+/// The distinct calls of a log.
+#[derive(Default)]
+pub(super) struct CallLog {
+    by_workload: BTreeMap<String, BTreeMap<String, Call>>,
+    gaps: BTreeSet<String>,
+    /// The number of unusable records, by cause.
+    skipped: BTreeMap<&'static str, u64>,
+}
+
+impl CallLog {
+    /// Parses a line, or counts it as damaged.
+    pub(super) fn parse(&mut self, line: &str) -> Option<Event> {
+        let record = serde_json::from_str(line);
+        if record.is_err() {
+            self.skip(DAMAGED, 1);
+        }
+        record.ok().map(Event)
+    }
+
+    /// Adds a record. The order does not matter.
+    pub(super) fn add(&mut self, event: Event) {
+        if event.is_syscall() {
+            return;
+        }
+        if event.text("kind") == "summary" {
+            return self.skip("calls exceeded the log's rate limit, and were only counted", event.count());
+        }
+        if event.text("kind") == "lost" {
+            self.add_gap("a supervisor crashed, which loses its latest records".to_owned());
+        }
+
+        match Input::from_audit_record(&event.0) {
+            // Any rule for a host allows its lookups.
+            Ok(Some(input)) if input.is_lookup() => {}
+            Ok(Some(input)) if input.is_for(event.text("tenant"), event.text("workload")) => self.insert(event, input),
+            Ok(None) if event.is_failure() && !event.is_hangup() => {
+                self.skip("calls were rejected before any rule applied, as for an invalid or overlong path", 1);
+            }
+            Ok(None) => {}
+            Ok(Some(_)) | Err(_) => self.skip(DAMAGED, 1),
+        }
+    }
+
+    pub(super) fn add_gap(&mut self, description: String) {
+        self.gaps.insert(description);
+    }
+
+    /// Returns the calls, and a report of the gaps.
+    pub(super) fn finish(self) -> (Vec<Call>, Report) {
+        let mut incomplete = self.gaps;
+        incomplete.extend(self.skipped.iter().map(|(cause, count)| format!("{count} {cause}")));
+
+        let calls = self.by_workload.into_values().flat_map(BTreeMap::into_values).collect();
+        (calls, Report { incomplete, ..Report::default() })
+    }
+
+    fn insert(&mut self, event: Event, input: Input) {
+        let key = key(&event, &input);
+        let calls = self.by_workload.entry(input.workload().to_owned()).or_default();
+        if calls.len() >= MAX_CALLS && !calls.contains_key(&key) {
+            return self.add_gap(format!("only {MAX_CALLS} distinct calls of {} were read", input.workload()));
+        }
+
+        let first = || Call { event: event.clone(), input: input.clone(), open_streams: None };
+        let call = calls.entry(key).or_insert_with(first);
+        match event.text("kind") {
+            "open" => *call.open_streams.get_or_insert(0) += 1,
+            "close" | "lost" => *call.open_streams.get_or_insert(0) -= 1,
+            _ => {}
+        }
+
+        if event.text("time") > call.event.text("time") {
+            call.event = event;
+            call.input = input;
+        }
+    }
+
+    fn skip(&mut self, cause: &'static str, count: u64) {
+        let total = self.skipped.entry(cause).or_default();
+        *total = total.saturating_add(count);
+    }
+}
+
+impl Call {
+    pub(super) fn is_request(&self) -> bool {
+        self.input.phase() == Phase::Request
+    }
+
+    /// Returns whether uninspected bytes were exchanged.
+    pub(super) fn is_tunnel(&self) -> bool {
+        !self.is_request() && self.open_streams.is_some()
+    }
+
+    pub(super) fn is_to_workload(&self) -> bool {
+        self.input.dest_host().is_none_or(|host| host.ends_with(".nova"))
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.open_streams.is_some_and(|count| count > 0)
+    }
+
+    pub(super) fn was_denied(&self) -> bool {
+        self.event.is_denial()
+    }
+
+    /// Returns whether a rule allowed the call, even if it then failed.
+    pub(super) fn had_rule(&self) -> bool {
+        !self.event.needed_audit_mode() && !self.was_denied()
+    }
+
+    /// Refuses the calls that need the user's own decision.
+    pub(super) fn check_routine(&self) -> anyhow::Result<()> {
+        match self.event.reason() {
+            "needs_opaque_grant" => bail!(LIFTS_LIMITS),
+            "address_forbidden" => bail!("it led to a private or reserved address"),
+            "ceiling" => bail!("a PolicyCeiling forbids the destination"),
+            reason => ensure!(proposal::lacks_grant(&self.event), "it failed with {reason}, not for lack of a rule"),
+        }
+
+        ensure!(self.input.path().is_none_or(|path| path.len() <= MAX_PATH_LEN), "its path is too long");
+        ensure!(self.input.phase() != Phase::Connect || self.was_denied(), "no request on this connection has ended");
+        Ok(())
+    }
+}
+
+fn key(event: &Event, input: &Input) -> String {
+    let mut fields = json!(input);
+    // Not `*`, which a path can also contain literally.
+    fields["path"] = json!(input.path().map(|path| paths::replace_ids(path, "0")));
+    if input.peer().is_some() {
+        fields["src_ip"].take();
+    }
+
+    // A passing failure, such as a Service without endpoints, must not hide the calls that worked.
+    let cause = if event.is_denial() { [event.reason(), event.text("detail")] } else { ["", ""] };
+    // Nor must an earlier suggestion, which the user may have deleted since.
+    let was_suggested = event.text("rule").split("--").next() == Some(POLICY_NAME);
+    json!([fields, event.0["dest_service"], event.0["dest_port"], cause, was_suggested]).to_string()
+}

@@ -1,0 +1,127 @@
+//! `nova suggest`: turns the calls in audit logs into one Policy, or into flags for a local workload.
+//!
+//! ```text
+//! fetch --> calls --> rollout --> policy <--> replay      in a cluster
+//!           calls --> flags                               on the local node
+//! ```
+//!
+//! Each rule starts as the exact one that `nova allow` proposes. Only [`paths`] adds wildcards. A call counts as covered
+//! only if the compiled result allows it.
+
+mod calls;
+mod fetch;
+mod flags;
+mod paths;
+mod policy;
+mod replay;
+mod report;
+mod rollout;
+#[cfg(test)]
+mod tests;
+
+use std::ops::ControlFlow;
+
+use anyhow::Context;
+use nova_local::home::Home;
+use nova_local::records;
+use nova_proto::local::Workload;
+use serde_json::json;
+
+use self::calls::CallLog;
+use super::cluster::NOVA_NAMESPACE;
+use super::event::Event;
+use super::log::{self, Log, raw_field};
+use crate::kubectl::Kubectl;
+use crate::{lifecycle, output};
+
+#[derive(clap::Args)]
+pub(crate) struct SuggestArgs {
+    /// Local workload to print flags for
+    #[arg(required_unless_present = "Kubectl", conflicts_with_all = ["Kubectl", "nova_namespace"])]
+    workload: Option<String>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    kubectl: Kubectl,
+    /// Namespace that nova is installed in
+    #[arg(long, value_name = "NAMESPACE", default_value = NOVA_NAMESPACE)]
+    nova_namespace: String,
+}
+
+impl SuggestArgs {
+    pub(crate) fn is_for_cluster(&self) -> bool {
+        self.kubectl.is_selected()
+    }
+}
+
+/// `nova suggest --cluster`.
+pub(crate) fn suggest_in_cluster(args: &SuggestArgs) -> anyhow::Result<()> {
+    let namespace = fetch::namespace(&args.kubectl)?;
+    let earlier = fetch::earlier_rules(&args.kubectl, &namespace.name)?;
+    let log = fetch::calls(&args.kubectl, &namespace.name, &args.nova_namespace)?;
+
+    let suggestion = policy::suggest(&namespace, earlier, log)?;
+    if args.json {
+        return report::print_json(&suggestion.to_json());
+    }
+
+    output::print(&suggestion.to_yaml()?)?;
+    output::note(&suggestion.report.lines().join("\n"));
+    Ok(())
+}
+
+/// `nova suggest WORKLOAD`.
+pub(crate) fn suggest(home: &Home, args: &SuggestArgs) -> anyhow::Result<()> {
+    let name = args.workload.as_deref().context("name a workload, or pass --cluster")?;
+    let logs = log::open_all(home)?;
+    let all = records::list(home)?;
+
+    let (workload, is_running) = match records::select(home, &all, name)? {
+        Some(workload) => {
+            let is_running = lifecycle::is_active(home, &workload)?;
+            (workload, is_running)
+        }
+        None => (removed_workload(&logs, name)?, false),
+    };
+
+    let log = local_calls(&logs, &workload)?;
+    let (flags, report) = flags::suggest(workload, all, is_running, log)?;
+    if args.json {
+        return report::print_json(&json!({"flags": flags, "report": report}));
+    }
+
+    if !flags.is_empty() {
+        output::print(&(flags.join(" \\\n") + "\n"))?;
+    }
+    output::note(&report.lines().join("\n"));
+    Ok(())
+}
+
+/// Returns a stand-in for the last workload that had this name.
+fn removed_workload(logs: &[Log], name: &str) -> anyhow::Result<Workload> {
+    let last = Event::newest(logs, ("workload", name), |_| true)?;
+    let last = last.with_context(|| format!("no workload {name:?} in the audit logs: see `nova observe`"))?;
+    Ok(flags::stand_in(name, last.text("pod_uid")))
+}
+
+fn local_calls(logs: &[Log], workload: &Workload) -> anyhow::Result<CallLog> {
+    let mut calls = CallLog::default();
+    for log in logs {
+        if let Some(time) = log.deleted_before() {
+            calls.add_gap(format!("records from before {time} have been deleted"));
+        }
+
+        log.history(|line| {
+            if raw_field(line, "pod_uid") == Some(&workload.pod_uid)
+                && raw_field(line, "direction") == Some("egress")
+                && let Some(event) = calls.parse(line)
+            {
+                calls.add(event);
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+
+    Ok(calls)
+}
