@@ -46,7 +46,7 @@ impl Router<'_> {
 
         let matches = self.find(host, port);
         let candidates = matches.iter().flat_map(|found| self.candidates(found, host, port));
-        let (granted, others): (Vec<_>, Vec<_>) =
+        let (granted, mut others): (Vec<_>, Vec<_>) =
             candidates.partition(|candidate| self.has_rule(&candidate.route.host, candidate.route.port));
 
         // A workload's own name keeps working.
@@ -54,6 +54,8 @@ impl Router<'_> {
             return None;
         }
         if !has_addresses(&granted) && has_addresses(&others) && self.rules.is_in_audit_mode(self.caller) {
+            // A pod can be in several Services, and the first one is used.
+            others.sort_by_key(|Candidate { route, .. }| route.is_outside() && !route.has_declared_port());
             return self.choose(others);
         }
 

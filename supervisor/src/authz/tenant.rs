@@ -31,8 +31,11 @@ impl Permit {
         let owner = owner.filter(|owner| *owner != self.tenant());
         let owner = owner.and_then(|owner| Host::parse(&format!("any.{owner}.svc")).ok());
 
-        // Whoever controls an allowed name chooses its addresses, so a private one needs its own entry.
-        let is_allowed = |ceiling: &Ceiling| host.kind() == HostKind::Public || ceiling.permits("", &host, port);
+        // Whoever controls a name chooses its addresses. So only a public name, which the ceilings have allowed,
+        // vouches for an address, and only for a public one.
+        let is_public = |host: &Host| host.kind() == HostKind::Public;
+        let is_covered = is_public(&host) && self.input().host().is_some_and(is_public);
+        let is_allowed = |ceiling: &Ceiling| is_covered || ceiling.permits("", &host, port);
         let is_denied = |ceiling: &Ceiling| owner.iter().chain([&host]).any(|host| ceiling.denies(host, port));
         ceilings.iter().all(|ceiling| is_allowed(ceiling) && !is_denied(ceiling))
     }

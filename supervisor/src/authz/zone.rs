@@ -55,7 +55,7 @@ impl Zone<'_> {
         }
 
         // A call to an address that was listed by hand could not be traced back to the Service.
-        if service.manual_addresses(0).next().is_some() {
+        if service.manual_ips().next().is_some() {
             return None;
         }
 

@@ -1,5 +1,6 @@
 //! The addresses of Services and host services, and the checks that depend on the cluster.
 
+use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 
 use nova_engine::data::EgressTarget;
@@ -10,13 +11,13 @@ use super::happy_eyeballs::shuffle;
 use super::resolve::{CheckedAddrs, SourceAddrs};
 use super::{Dialer, UpstreamDialError};
 use crate::authz::Permit;
-use crate::endpoint::services::Route;
+use crate::endpoint::services::{Route, Service};
 use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
 use crate::reason::Reason;
 
 /// Audit detail: the node's configuration has no host service with this name and port.
 const NO_HOST_SERVICE: &str = "no_host_service";
-/// Audit detail: audit mode does not open a port that the Service does not declare.
+/// Audit detail: audit mode does not open a port that another tenant's Service does not declare.
 const UNDECLARED_PORT: &str = "undeclared_port";
 
 impl Dialer {
@@ -45,7 +46,13 @@ impl Dialer {
         target: &EgressTarget,
         sources: SourceAddrs,
     ) -> Result<CheckedAddrs, UpstreamDialError> {
-        let mut addrs = self.endpoints.services().load().addresses(route);
+        let service = self.endpoints.services().load().current(route);
+        let is_limited = permit.is_audit_only() || permit.ceilings().is_some();
+        if is_limited && route.is_outside() && service.is_in(permit.tenant()) {
+            return self.resolve_own_service(permit, &service, route, target, sources);
+        }
+
+        let mut addrs = service.addresses(route);
         shuffle(&mut addrs);
         let port = addrs.first().ok_or(UpstreamDialError::from_detail(Reason::ResolveFailed, NO_READY_REPLICA))?.port();
         let ips: Vec<_> = addrs.iter().map(SocketAddr::ip).collect();
@@ -53,7 +60,9 @@ impl Dialer {
             return self.check_addresses(&ips, port, target, sources);
         }
 
-        self.check_outside_route(permit, route, target)?;
+        if permit.is_audit_only() && !route.has_declared_port() {
+            return Err(UpstreamDialError::from_detail(Reason::AddressForbidden, UNDECLARED_PORT));
+        }
         if route.replaces_cluster_ip() {
             // The rule names the cluster IP, and these are the pods that it leads to.
             if !permit.is_audit_only() {
@@ -90,27 +99,40 @@ impl Dialer {
         Err(UpstreamDialError::for_addr(Reason::Ceiling, SocketAddr::new(ip, port.unwrap_or(0))))
     }
 
-    fn check_outside_route(
+    /// Returns the checked endpoints of a Service of the caller's own tenant, which can list any address. Its cluster
+    /// IP is not used, because kube-proxy might forward to an address that was not checked.
+    fn resolve_own_service(
         &self,
         permit: &Permit,
+        service: &Service,
         route: &Route,
         target: &EgressTarget,
-    ) -> Result<(), UpstreamDialError> {
-        if permit.is_audit_only() && !route.has_declared_port() {
-            return Err(UpstreamDialError::from_detail(Reason::AddressForbidden, UNDECLARED_PORT));
-        }
-        if !route.has_addresses_chosen_by(permit.tenant()) {
-            return Ok(());
-        }
+        sources: SourceAddrs,
+    ) -> Result<CheckedAddrs, UpstreamDialError> {
+        let mut addrs = service.endpoint_addresses(route);
+        shuffle(&mut addrs);
 
-        for addr in route.service.manual_addresses(route.port) {
-            self.check_in_cluster(permit, addr)?;
+        let manual: HashSet<_> = service.manual_ips().collect();
+        for addr in addrs.iter().filter(|addr| manual.contains(&addr.ip())) {
+            self.check_ceilings(permit, addr.ip(), Some(addr.port()))?;
             if permit.is_audit_only() {
                 let forbidden = |reason| UpstreamDialError::forbidden(reason, addr.ip(), addr.port());
                 self.check_address(addr.ip(), target).map_err(forbidden)?;
             }
         }
-        Ok(())
+
+        if permit.is_audit_only() || addrs.is_empty() {
+            return self.check_ordinary_pods(addrs, sources);
+        }
+
+        // The rule limits the addresses that the Service's name has.
+        if service.is_headless() {
+            let ips: Vec<_> = addrs.iter().map(SocketAddr::ip).collect();
+            addrs = self.check_addresses(&ips, route.port, target, sources)?.allowed;
+        } else {
+            self.check_addresses(&service.cluster_ips, route.port, target, sources)?;
+        }
+        self.check_ordinary_pods(addrs, sources)
     }
 
     /// Leaves out the forbidden addresses, which are usually stale, and fails only if none remains.

@@ -4,6 +4,7 @@ mod admission;
 pub(crate) mod bandwidth;
 mod handshake_stats;
 pub mod port;
+mod probe_queue;
 pub(crate) mod quota;
 pub(crate) mod rejections;
 pub mod replicas;
@@ -24,6 +25,7 @@ use nova_proto::phase::{Phase, PhaseReason};
 use tokio::sync::{Semaphore, watch};
 
 pub use self::handshake_stats::{HandshakeKind, HandshakeStats, InFlightHandshake};
+use self::probe_queue::ProbeQueue;
 use crate::identity::PodCaCell;
 use crate::limits::arrival::AcceptLimiter;
 pub use crate::limits::arrival::AcceptPermit;
@@ -47,8 +49,6 @@ use crate::tls::SvidCell;
 const MAX_BUFFERED_BODIES: usize = 16;
 /// Maximum UDP flows per endpoint. Flows linger until they time out, and must not use up the relay's connections.
 const MAX_UDP_FLOWS: usize = 256;
-/// Maximum connections to an endpoint's probe port. The kubelet runs at most two probes per container at once.
-const MAX_PROBE_CONNECTIONS: usize = 64;
 
 /// The traffic that an endpoint may serve. Only the control service changes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
@@ -94,7 +94,7 @@ pub struct Endpoint {
     /// Permits for request bodies that must be fully buffered for credential injection.
     pub buffered_bodies: Arc<Semaphore>,
     pub(crate) udp_flows: Semaphore,
-    pub(crate) probe_connections: Semaphore,
+    pub(crate) probe_queue: ProbeQueue,
     /// The SVID used in the endpoint's handshakes. Empty until one is issued.
     pub svid: Arc<SvidCell>,
     /// The CA that signs certificates for intercepted TLS. Empty until the guest requests it.
@@ -157,7 +157,7 @@ impl Endpoint {
             circuit_breakers: CircuitBreakers::default(),
             buffered_bodies: Arc::new(Semaphore::new(MAX_BUFFERED_BODIES)),
             udp_flows: Semaphore::new(MAX_UDP_FLOWS),
-            probe_connections: Semaphore::new(MAX_PROBE_CONNECTIONS),
+            probe_queue: ProbeQueue::new(),
             svid: SvidCell::empty(),
             pod_ca: PodCaCell::default(),
             awaits_guest: AtomicBool::new(false),

@@ -30,6 +30,10 @@ impl Namespace {
         let pod_addresses = self.pod_addresses(&calls);
         let mut current = Vec::new();
         for mut call in calls {
+            if self.is_through_manual_service(&call) {
+                call.event.0["dest_service"].take();
+            }
+
             match self.update_caller(&mut call, &pod_addresses) {
                 Err(error) if !call.had_rule() => report.add_uncovered(&call.event, format!("{error:#}")),
                 _ => current.push(call),
@@ -109,6 +113,16 @@ impl Namespace {
         fields["peer"] = json!(format!("spiffe://{DEV_TRUST_DOMAIN}/t/{}/w/{account}", self.name));
         fields["peer_ca"] = json!(LOCAL_CA);
         serde_json::from_value(fields)
+    }
+
+    /// Returns whether a call reached a nova pod through a Service without a selector, which a rule cannot follow.
+    fn is_through_manual_service(&self, call: &Call) -> bool {
+        let ends = Ends::of(&call.event, &call.input);
+        let to = ends.destination(&call.input).filter(|to| to.namespace.is_none() && call.is_to_workload());
+        let Some(name) = to.and_then(|to| to.service) else { return false };
+
+        let service = self.services.iter().find(|service| text(service, "/metadata/name") == name);
+        service.is_some_and(|service| service["spec"]["selector"].is_null())
     }
 
     /// Returns whether rules for only the requests to its destination would break a connection.

@@ -88,7 +88,10 @@ fn suggest_with(records: &[Value], ordinary_pods: &[Value], earlier: &[Value]) -
     let namespace = Namespace {
         name: "shop".into(),
         pods: [&[pod("web", Some("nova")), pod("api", Some("nova"))], ordinary_pods].concat(),
-        services: vec![json!({"metadata": {"name": "api"}, "spec": {"selector": {"app": "api"}}})],
+        services: vec![
+            json!({"metadata": {"name": "api"}, "spec": {"selector": {"app": "api"}}}),
+            json!({"metadata": {"name": "primary"}, "spec": {}}),
+        ],
     };
     let earlier = serde_json::from_value(json!(earlier)).unwrap();
     let suggestion = policy::suggest(&namespace, earlier, log_of(records)).unwrap();
@@ -127,6 +130,12 @@ fn groups_both_records_of_requests() {
     assert_eq!(printed.rules[0]["to"], json!({"service": "api", "port": 80}));
     assert_eq!(printed.report.covered, 8);
     assert!(printed.yaml.contains("# generalized /b/*"), "{}", printed.yaml);
+}
+
+#[test]
+fn names_workload_behind_manual_service() {
+    let printed = suggest(&[with(web_to_api("GET /a"), &json!({"dest_service": "shop/primary:80"}))]);
+    assert_eq!(printed.each("to"), json!([{"workload": "api", "port": 8080}]));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
 use nova_agent::table::ServiceChanges;
-use nova_kube_api::inventory::PodInventory;
+use nova_kube_api::inventory::{ListedPod, PodInventory};
 use nova_proto::control as proto;
 use prost::Message;
 
@@ -68,10 +68,10 @@ struct Address {
     is_serving: bool,
 }
 
-/// An address of a Service, with its workload. That is empty outside nova.
+/// An address of a Service, and its pod if the controller lists one in the Service's namespace.
 struct Member<'a> {
     address: &'a Address,
-    workload: &'a str,
+    pod: Option<&'a ListedPod>,
 }
 
 impl Join {
@@ -166,12 +166,18 @@ impl Join {
         let info = self.services.for_service(&name).next()?;
         let (namespace, _) = name.split_once('/')?;
 
+        let addresses = self.slices.for_service(&name).flatten();
+        let mut members: Vec<_> =
+            addresses.map(|address| Member { address, pod: self.pod_of(address, namespace) }).collect();
+
+        // The SSRF guard would refuse a direct call to the one on the caller's own node.
+        let uses_host_network = |member: &Member<'_>| member.pod.is_some_and(|pod| pod.host_network);
+        let is_on_hosts = !members.is_empty() && members.iter().all(uses_host_network);
+
         // A nova pod is listed seconds before it can be ready, so this is set before kube-proxy could forward to it.
-        let may_have_nova_pods = info.has_selector && self.pods.has_nova_pods(namespace);
-        let mut members = Vec::new();
-        for address in self.slices.for_service(&name).flatten() {
-            let workload = if may_have_nova_pods { self.workload_of(address, namespace) } else { Some("") };
-            members.extend(workload.map(|workload| Member { address, workload }));
+        let may_have_nova_pods = info.has_selector && self.pods.has_nova_pods(namespace) && !is_on_hosts;
+        if may_have_nova_pods {
+            members.retain(|member| member.pod.is_some());
         }
 
         Some(proto::Service {
@@ -185,12 +191,13 @@ impl Join {
         })
     }
 
-    /// Returns the workload of an address, which is empty for an ordinary pod. Returns `None` unless the controller
-    /// lists the pod.
-    fn workload_of(&self, address: &Address, namespace: &str) -> Option<&str> {
-        let pod = self.pods.get(address.pod_uid.as_ref()?).filter(|pod| pod.namespace == namespace)?;
+    /// Returns the pod of an address. Its reference alone proves nothing, as anyone can write an EndpointSlice.
+    fn pod_of(&self, address: &Address, namespace: &str) -> Option<&ListedPod> {
+        let Some(uid) = &address.pod_uid else { return self.pods.at(namespace, &address.ip) };
+        let pod = self.pods.get(uid).filter(|pod| pod.namespace == namespace)?;
+
         // Only nova pods are listed without an address, and mTLS verifies them.
-        (pod.ips.is_empty() || pod.ips.contains(&address.ip)).then_some(&pod.workload)
+        (pod.ips.is_empty() || pod.ips.contains(&address.ip)).then_some(pod)
     }
 }
 
@@ -210,14 +217,15 @@ impl ServiceInfo {
         let has_ready = members.first().is_some_and(is_ready);
 
         let mut backends = BTreeMap::new();
-        for Member { address, workload } in members {
+        for Member { address, pod } in members {
+            let workload = pod.map_or("", |pod| &pod.workload);
             let Address { ip, hostname, ports, .. } = address;
             let backend = backends.entry((workload, ports)).or_insert_with(|| self.backend(workload, ports));
             backend.addresses.push(proto::ServiceAddress {
                 ip: ip.clone(),
                 hostname: hostname.clone().unwrap_or_else(|| ip.replace(['.', ':'], "-")),
                 ready: is_eligible(address) && if has_ready { address.is_ready } else { address.is_serving },
-                pod: self.has_selector && address.pod_uid.is_some(),
+                pod: pod.is_some_and(|pod| pod.ips.contains(ip)),
             });
         }
 
@@ -225,9 +233,12 @@ impl ServiceInfo {
     }
 
     fn backend(&self, workload: &str, targets: &TargetPorts) -> proto::ServiceBackend {
-        let tcp = self.ports.iter().filter(|port| !port.udp);
-        let ports = tcp.filter_map(|port| Some((port.port, *targets.get(&port.name)?)));
-        proto::ServiceBackend { workload_id: workload.to_owned(), ports: ports.collect(), addresses: Vec::new() }
+        let mut backend = proto::ServiceBackend { workload_id: workload.to_owned(), ..Default::default() };
+        for port in &self.ports {
+            let ports = if port.udp { &mut backend.udp_ports } else { &mut backend.ports };
+            ports.extend(targets.get(&port.name).map(|target| (port.port, *target)));
+        }
+        backend
     }
 }
 

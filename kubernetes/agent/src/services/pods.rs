@@ -15,6 +15,8 @@ const MAX_NAMESPACE_LABEL_BYTES: usize = 1 << 20;
 pub(super) struct Pods {
     by_uid: HashMap<String, ListedPod>,
     by_node: HashMap<String, BTreeSet<String>>,
+    /// The address and UID of each pod. Several pods can have one address.
+    by_ip: BTreeSet<(String, String)>,
     namespaces: HashMap<String, NamespaceTotals>,
     /// The nodes that a relist in progress has not returned yet.
     unlisted: BTreeSet<String>,
@@ -51,6 +53,13 @@ impl Pods {
 
     pub(super) fn get(&self, uid: &str) -> Option<&ListedPod> {
         self.by_uid.get(uid)
+    }
+
+    /// Returns the pod of `namespace` that has the address `ip`, and prefers one in nova.
+    pub(super) fn at(&self, namespace: &str, ip: &str) -> Option<&ListedPod> {
+        let claims = self.by_ip.range((ip.to_owned(), String::new())..).take_while(|(own, _)| own == ip);
+        let pods = claims.filter_map(|(_, uid)| self.get(uid));
+        pods.filter(|pod| pod.namespace == namespace).max_by_key(|pod| pod.is_nova())
     }
 
     pub(super) fn has_nova_pods(&self, namespace: &str) -> bool {
@@ -95,21 +104,21 @@ impl Pods {
 
         totals.label_bytes += label_bytes(&pod);
         totals.nova_pods += usize::from(pod.is_nova());
-        if totals.nova_pods > 0 {
-            affected.insert(pod.namespace.clone());
-        }
 
+        affected.insert(pod.namespace.clone());
+        self.by_ip.extend(pod.ips.iter().map(|ip| (ip.clone(), pod.uid.clone())));
         self.changed.insert(pod.uid.clone());
         self.by_uid.insert(pod.uid.clone(), pod);
     }
 
     fn remove(&mut self, uid: &str, affected: &mut BTreeSet<String>) {
         let Some(pod) = self.by_uid.remove(uid) else { return };
-        let mut totals = self.namespaces.remove(&pod.namespace).unwrap_or_default();
-        if totals.nova_pods > 0 {
-            affected.insert(pod.namespace.clone());
+        affected.insert(pod.namespace.clone());
+        for ip in &pod.ips {
+            self.by_ip.remove(&(ip.clone(), pod.uid.clone()));
         }
 
+        let mut totals = self.namespaces.remove(&pod.namespace).unwrap_or_default();
         totals.label_bytes -= label_bytes(&pod);
         totals.nova_pods -= usize::from(pod.is_nova());
         if totals != NamespaceTotals::default() {

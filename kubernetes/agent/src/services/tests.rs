@@ -147,3 +147,37 @@ fn honours_internal_traffic_policy() {
     join.apply_slice(Event::Apply(slice("web", &[1, 2].map(|n| (n, json!({}))))));
     assert_eq!(changes(&mut join), ["shop/web web 10.0.0.1"]);
 }
+
+#[test]
+fn ignores_false_pod_reference() {
+    let mut join = synced("None", &[""]);
+    join.apply_slice(Event::Apply(slice("web", &[1, 2].map(|n| (n, json!({}))))));
+
+    let services = join.take_changes().unwrap().services;
+    let addresses = &services["shop/web"].as_ref().unwrap().backends[0].addresses;
+    assert_eq!(Vec::from_iter(addresses.iter().map(|address| address.pod)), [true, false]);
+}
+
+#[test]
+fn finds_nova_pod_without_selector() {
+    let mut manual = service("web", "10.96.0.5");
+    manual.spec.as_mut().unwrap().selector = None;
+    let mut endpoints = slice("web", &[1, 2].map(|n| (n, json!({}))));
+    endpoints.endpoints[0].target_ref = None;
+
+    let mut join = synced("10.96.0.5", &["web"]);
+    join.apply_service(Event::Apply(manual));
+    join.apply_slice(Event::Apply(endpoints));
+    assert_eq!(changes(&mut join), ["shop/web  10.0.0.2", "shop/web web 10.0.0.1"]);
+}
+
+#[test]
+fn keeps_cluster_ip_for_host_network() {
+    let mut pods = inventory(&["", "other"]);
+    pods.spec.pods[0].host_network = true;
+
+    let mut join = synced("10.96.0.5", &[]);
+    join.apply_inventory(Event::Apply(pods));
+    join.apply_slice(Event::Apply(slice("web", &[(1, json!({}))])));
+    assert!(!join.take_changes().unwrap().services["shop/web"].as_ref().unwrap().bypass_cluster_ip);
+}

@@ -71,7 +71,7 @@ fn pair_risks(rule: &Rule, related: &[&Grant]) -> Vec<Risk> {
     let to = match &rule.to {
         Destination::Cidr { cidr, .. } | Destination::Icmp { cidr } => range(cidr),
         Destination::External { host, .. } if host.is_any() => {
-            Some(Risk::new(RiskKind::WildcardHost, "allows any public host"))
+            Some(Risk::new(RiskKind::WildcardHost, "allows any public host, even one that other rules limit"))
         }
         to if to.workload_port() == Some(&PortPattern::Any) => {
             Some(Risk::new(RiskKind::PortChanged, "allows any declared port, including future ones"))

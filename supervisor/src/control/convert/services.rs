@@ -92,7 +92,7 @@ fn convert_backend(
     host: &Host,
     errors: &mut Errors,
 ) -> Option<Backend> {
-    let proto::ServiceBackend { workload_id, ports, addresses } = backend;
+    let proto::ServiceBackend { workload_id, ports, udp_ports, addresses } = backend;
     let host = if workload_id.is_empty() {
         host.clone()
     } else {
@@ -100,10 +100,13 @@ fn convert_backend(
         errors.check(name, Host::parse(&format!("{workload}.{}.nova", key.tenant)))?
     };
 
-    let ports = ports.iter().filter_map(|(from, to)| u16::try_from(*from).ok().zip(u16::try_from(*to).ok()));
+    let narrow = |(from, to): (&u32, &u32)| u16::try_from(*from).ok().zip(u16::try_from(*to).ok());
+    let ports = ports.iter().filter_map(narrow).collect();
+    let udp_ports = udp_ports.iter().filter_map(narrow).collect();
+
     let addresses = addresses.iter().filter_map(|proto::ServiceAddress { ip, hostname, ready, pod }| {
         let ip = errors.check(name, parse_pod_ip(ip))?;
         Some(PodAddress { ip, hostname: hostname.clone(), is_ready: *ready, is_pod: *pod })
     });
-    Some(Backend { host, ports: ports.collect(), addresses: addresses.collect() })
+    Some(Backend { host, ports, udp_ports, addresses: addresses.collect() })
 }

@@ -7,7 +7,7 @@ mod pods;
 mod service;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -163,11 +163,10 @@ impl Services {
         Host::parse(host.as_str().strip_suffix(&self.suffix)?.strip_suffix(tenant)?.strip_suffix('.')?).ok()
     }
 
-    /// Returns the addresses for `route` now, or those at the time of the decision if its backend has just left.
-    pub(crate) fn addresses(&self, route: &Route) -> Vec<SocketAddr> {
-        let current = self.by_name.get(&route.alias.service).map(|service| service.addresses(route));
-        let current = current.filter(|addresses| !addresses.is_empty());
-        current.unwrap_or_else(|| route.service.addresses(route))
+    /// Returns the Service of `route` now, or at the time of the decision if the route's backend has just left.
+    pub(crate) fn current(&self, route: &Route) -> Arc<Service> {
+        let current = self.by_name.get(&route.alias.service).filter(|service| !service.addresses(route).is_empty());
+        Arc::clone(current.unwrap_or(&route.service))
     }
 
     /// Returns the ready addresses of the workload `<name>.<tenant>.nova`, or all if no Service has it as a backend.
@@ -277,8 +276,7 @@ mod tests {
 
         let mut services = Services::default();
         for name in names {
-            let pod = PodAddress { ip: host.address().unwrap(), hostname: String::new(), is_ready: true, is_pod: true };
-            let backend = Backend { host: host.clone(), ports: Default::default(), addresses: vec![pod] };
+            let backend = Backend::for_pod(host.clone(), host.address().unwrap());
             services.insert(Service { backends: vec![backend], ..Service::new(&name, host.clone()) });
         }
 

@@ -43,6 +43,7 @@ pub struct Backend {
     pub host: Host,
     /// The pods' port for each TCP port of the Service.
     pub ports: BTreeMap<u16, u16>,
+    pub udp_ports: BTreeMap<u16, u16>,
     pub addresses: Vec<PodAddress>,
 }
 
@@ -100,8 +101,7 @@ impl Service {
 
     /// Returns a stand-in through which a pod in nova is reached at `ip`, even if no Service selects it.
     pub(super) fn for_pod(pod: &Pod, ip: IpAddr) -> Option<Self> {
-        let address = PodAddress { ip, hostname: String::new(), is_ready: true, is_pod: true };
-        let backend = Backend { host: pod.workload()?.clone(), ports: BTreeMap::new(), addresses: vec![address] };
+        let backend = Backend::for_pod(pod.workload()?.clone(), ip);
         Some(Self { backends: vec![backend], ..Self::new(&format!("{}/", pod.tenant), ip.into()) })
     }
 
@@ -114,13 +114,11 @@ impl Service {
         self.external_name.is_some() || self.backends.iter().any(|backend| !backend.addresses.is_empty())
     }
 
-    /// Returns the addresses that were listed by hand, each with the port that `port` of the Service leads to.
-    pub(crate) fn manual_addresses(&self, port: u16) -> impl Iterator<Item = SocketAddr> {
-        self.backends.iter().flat_map(move |backend| {
-            let target = if self.is_headless() { port } else { backend.ports.get(&port).copied().unwrap_or(port) };
-            let manual = backend.addresses.iter().filter(|address| !address.is_pod);
-            manual.map(move |address| SocketAddr::new(address.ip, target))
-        })
+    /// Returns the addresses outside nova that were listed by hand.
+    pub(crate) fn manual_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let outside = self.backends.iter().filter(|backend| backend.host == self.host);
+        let addresses = outside.flat_map(|backend| &backend.addresses);
+        addresses.filter(|address| !address.is_pod).map(|address| address.ip)
     }
 
     /// Returns the port that a rule for the Service outside nova must have to allow a call to `alias`.
@@ -154,9 +152,11 @@ impl Service {
     fn targets<'a>(&'a self, alias: &Alias) -> impl Iterator<Item = (&'a Backend, u16)> {
         // As in kube-proxy, only a cluster IP maps ports.
         let is_direct = self.is_headless() || alias.pod.is_some();
-        let port = alias.port;
-        let backends = self.backends.iter();
-        backends.filter_map(move |backend| Some((backend, if is_direct { port } else { *backend.ports.get(&port)? })))
+        let Alias { port, is_udp, .. } = *alias;
+        self.backends.iter().filter_map(move |backend| {
+            let ports = if is_udp { &backend.udp_ports } else { &backend.ports };
+            Some((backend, if is_direct { port } else { *ports.get(&port)? }))
+        })
     }
 
     pub(super) fn pod_ips(&self) -> impl Iterator<Item = IpAddr> {
@@ -165,11 +165,16 @@ impl Service {
     }
 
     pub(crate) fn addresses(&self, route: &Route) -> Vec<SocketAddr> {
-        let alias = &route.alias;
-        let is_outside = route.host == self.host;
-        if is_outside && self.uses_cluster_ip(alias) {
+        if route.host == self.host && self.uses_cluster_ip(&route.alias) {
             return self.cluster_ips.iter().map(|ip| SocketAddr::new(*ip, route.port)).collect();
         }
+        self.endpoint_addresses(route)
+    }
+
+    /// Returns the addresses for `route`, with those behind the cluster IP in its place.
+    pub(crate) fn endpoint_addresses(&self, route: &Route) -> Vec<SocketAddr> {
+        let alias = &route.alias;
+        let is_outside = route.host == self.host;
 
         let mut addresses = Vec::new();
         for (backend, port) in self.targets(alias) {
@@ -189,6 +194,11 @@ impl Service {
 }
 
 impl Backend {
+    pub(super) fn for_pod(host: Host, ip: IpAddr) -> Self {
+        let address = PodAddress { ip, hostname: String::new(), is_ready: true, is_pod: true };
+        Self { host, ports: BTreeMap::new(), udp_ports: BTreeMap::new(), addresses: vec![address] }
+    }
+
     /// Returns the addresses of `pod`, or else those that are ready.
     pub(crate) fn addresses(&self, pod: Option<&Host>) -> impl Iterator<Item = IpAddr> {
         let is_selected = move |address: &&PodAddress| {
@@ -207,9 +217,10 @@ impl Route {
             || (service.is_headless() && targets.any(|target| *target == self.port))
     }
 
-    /// Returns whether `tenant` owns the Service and lists addresses by hand, so that it could lead anywhere.
+    /// Returns whether `tenant` owns the Service, and could have made the route lead to something other than its pods.
     pub(crate) fn has_addresses_chosen_by(&self, tenant: &str) -> bool {
-        self.service.is_in(tenant) && self.service.manual_addresses(self.port).next().is_some()
+        let service = &self.service;
+        service.is_in(tenant) && (service.uses_cluster_ip(&self.alias) || service.manual_ips().next().is_some())
     }
 
     /// Returns whether the route leads to the part of a Service that is outside nova.

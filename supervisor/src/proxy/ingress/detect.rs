@@ -70,8 +70,39 @@ impl<'a> Detector<'a> {
         Self { ingress, spec, port, source, admitted }
     }
 
-    /// Returns the mode if it does not depend on what the client sends.
+    /// Returns the mode if there is nothing to wait for.
     pub(super) fn known_mode(&self) -> Option<Mode> {
+        self.fixed_mode().filter(|_| !self.may_be_new_pod())
+    }
+
+    /// Waits as needed for the client's first bytes and for its pod to be listed, and returns the mode.
+    pub(super) async fn detect(&self, tcp: &TcpStream) -> Mode {
+        if let Some(mode) = self.fixed_mode() {
+            self.wait_for_pod().await;
+            return mode;
+        }
+
+        let limit = if self.port.protocol == Protocol::Tcp { SERVER_FIRST_TIMEOUT } else { CLIENT_FIRST_TIMEOUT };
+        let opening = timeout(limit, peek(tcp)).await.ok();
+        if opening == Some(Opening::Supervisor) {
+            return Mode::Mtls;
+        }
+        if opening == Some(Opening::Tls) && !self.passes_tls() {
+            return self.port.mode;
+        }
+
+        self.wait_for_pod().await;
+        match (self.ingress.peer_at(self.source), opening) {
+            (None, _) => Mode::Mtls,
+            // If these are denied, the record names the missing rule instead of a failed handshake.
+            (_, Some(Opening::Other)) | (Some(Peer::Pod(_)), None) => Mode::Tcp,
+            _ if self.is_admitted() => Mode::Tcp,
+            _ => self.port.mode,
+        }
+    }
+
+    /// Returns the mode if it does not depend on what the client sends.
+    fn fixed_mode(&self) -> Option<Mode> {
         let ClientKinds { workloads, addresses, pods, .. } = self.admitted;
         match (self.port.mode, self.ingress.peer_at(self.source)) {
             (Mode::Tls, _) => Some(Mode::Tls),
@@ -83,27 +114,15 @@ impl<'a> Detector<'a> {
         }
     }
 
-    /// Waits for the client's first bytes, and returns the mode.
-    pub(super) async fn detect(&self, tcp: &TcpStream) -> Mode {
-        let limit = if self.port.protocol == Protocol::Tcp { SERVER_FIRST_TIMEOUT } else { CLIENT_FIRST_TIMEOUT };
-        let opening = timeout(limit, peek(tcp)).await.ok();
-        if opening == Some(Opening::Supervisor) {
-            return Mode::Mtls;
-        }
-        if opening == Some(Opening::Tls) && !self.passes_tls() {
-            return self.port.mode;
-        }
+    /// Returns whether a rule for ordinary pods might admit the client once the node agent has listed it.
+    fn may_be_new_pod(&self) -> bool {
+        let services = self.ingress.dialer.endpoints().services();
+        self.admitted.pods && services.load().may_be_new_pod(self.source) && !self.is_admitted()
+    }
 
-        if self.admitted.pods && !self.is_admitted() {
+    async fn wait_for_pod(&self) {
+        if self.may_be_new_pod() {
             self.ingress.dialer.endpoints().services().wait_for_pod(self.source, NEW_POD_TIMEOUT).await;
-        }
-
-        match (self.ingress.peer_at(self.source), opening) {
-            (None, _) => Mode::Mtls,
-            // If these are denied, the record names the missing rule instead of a failed handshake.
-            (_, Some(Opening::Other)) | (Some(Peer::Pod(_)), None) => Mode::Tcp,
-            _ if self.is_admitted() => Mode::Tcp,
-            _ => self.port.mode,
         }
     }
 

@@ -58,8 +58,9 @@ async fn respond(
         return Err(Reason::AddressForbidden);
     }
 
-    let _permit = endpoint.probe_connections.try_acquire().map_err(|_| Reason::LimitConnections)?;
-    let requested = timeout(IO_TIMEOUT, read_request(tcp)).await.ok().flatten().ok_or(Reason::Malformed)?;
+    let request = timeout(IO_TIMEOUT, read_request(tcp));
+    let (request, _permit) = endpoint.probe_queue.wait(request).await.ok_or(Reason::LimitConnections)?;
+    let requested = request.ok().flatten().ok_or(Reason::Malformed)?;
 
     let spec = endpoint.spec();
     let probe = spec.probes.iter().find(|declared| **declared == requested).ok_or(Reason::BadDestination)?;

@@ -82,7 +82,8 @@ impl Fixture {
         let address =
             |n: &u8| ServiceAddress { ip: self.node.ip(*n), hostname: format!("pod-{n}"), ready: true, pod: true };
         let ports = [(80, HTTPS_PORT.into())].into();
-        ServiceBackend { workload_id: workload.into(), ports, addresses: pods.iter().map(address).collect() }
+        let addresses = pods.iter().map(address).collect();
+        ServiceBackend { workload_id: workload.into(), ports, addresses, ..ServiceBackend::default() }
     }
 
     /// Starts a stand-in for a pod on another node.

@@ -133,3 +133,12 @@ fn stopping_supervisor_finishes_probe() {
     app.send("HTTP/1.1 204 No Content\r\n\r\n");
     assert_eq!(std::io::read_to_string(kubelet).unwrap(), PASSED);
 }
+
+#[test]
+fn idle_clients_cannot_block_probes() {
+    let pod = ProbedPod::start(&["/tcp/81"]);
+    let connect = |_| dial(&pod.fixture.node.ip(NODE), &format!("{}:{PROBE_PORT}", pod.ip)).unwrap();
+    let _idle: Vec<_> = (0..300).map(connect).collect();
+
+    assert_eq!(pod.request(NODE, "/tcp/81").as_deref(), Some(PASSED));
+}

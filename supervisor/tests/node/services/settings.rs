@@ -122,6 +122,38 @@ fn ceiling_applies_to_resolved_address() {
 }
 
 #[test]
+fn own_service_cannot_exceed_ceiling() {
+    let mut fixture = Fixture::start(NodeOptions::default());
+    let _endpoint = start_echo(&fixture.node.addr(82, HTTPS_PORT));
+    let kube_proxy = Upstream::start(&fixture.node.addr(83, 80), drop);
+    let rule = "{id: out, tenant: t, from: {workload: x}, to: {external: out.t.svc, port: 80}}";
+
+    for (rules, is_audited) in [(rule, false), ("", true)] {
+        publish(&fixture.node, rules, &json!({"audit": is_audited, "ceilings": [{"name": "c", "allow": []}]}));
+
+        for is_pod in [true, false] {
+            let mut backend = fixture.backend("", &[82]);
+            backend.addresses[0].pod = is_pod;
+            fixture.upsert(vec![service("t/out", Some(&fixture.node.ip(83)), vec![backend])]);
+
+            assert_eq!(fixture.dial("out", 80).is_some(), is_pod);
+        }
+    }
+
+    assert_eq!(kube_proxy.accepted(), 0);
+}
+
+#[test]
+fn audit_mode_reaches_peers_that_have_not_moved() {
+    let mut fixture = Fixture::start(NodeOptions::default());
+    let _peer = start_echo(&fixture.node.addr(82, 16379));
+    fixture.upsert(vec![service("t/redis", None, vec![fixture.backend("", &[82])])]);
+    publish(&fixture.node, "", &audit());
+
+    assert_echoes(&mut fixture.dial(&fixture.node.ip(82), 16379).unwrap(), b"ping");
+}
+
+#[test]
 fn host_service_needs_operator_and_rule() {
     let entry = |name, address| format!("[[host_services]]\nname = '{name}'\naddress = '{address}'\n");
     let rule = |id, name, port| {

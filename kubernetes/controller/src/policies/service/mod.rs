@@ -69,8 +69,8 @@ pub(crate) fn expand(rule: RuleSpec, namespace: &str, workloads: &Workloads) -> 
         let target = target?;
         target.expand(&rule, namespace).map_err(|cause| format!("{target} {cause}"))?
     } else {
-        // A Service outside nova needs no agreement. Anything else would disclose the namespace's Services, ports or
-        // ServiceAccounts, through warnings, held changes or the number of rules in force.
+        // A Service outside nova needs no agreement. Anything else would disclose the Services, ports or
+        // ServiceAccounts of nova pods, through warnings, held changes or the number of rules in force.
         let outside = target.ok().filter(|target| !target.info.has_nova_pods());
         outside.and_then(|target| target.expand(&rule, namespace).ok()).ok_or_else(|| {
             format!(
