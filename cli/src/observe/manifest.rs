@@ -117,6 +117,7 @@ pub(super) fn propose_rule(
     }
     if rule.from.cidr.is_some() {
         warnings.push("the client is known only by its address, which may change or be shared".to_owned());
+        warnings.push("behind a NodePort or load balancer, widen the range to cover every node".to_owned());
     }
     if rule.to.host_service.is_some() {
         warnings.push("the nodes' operator must expose this host service".to_owned());

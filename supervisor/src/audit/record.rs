@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
-use nova_engine::input::{Direction, Input};
+use nova_engine::input::{Direction, Input, Phase};
 
 use super::entry::Entry;
 use super::event::{RecordKind, Verdict};
@@ -71,7 +71,8 @@ impl Record {
     /// A granted call counts as an error until something has been sent. In the connect phase, which sends nothing, the
     /// verdict applies immediately.
     pub fn verdict(&mut self, verdict: Verdict, reason: Reason) {
-        let is_granted = verdict != Verdict::Deny && reason != Reason::Connect;
+        let is_connect = reason == Reason::Connect || self.entry.event.phase == Some(Phase::Connect);
+        let is_granted = verdict != Verdict::Deny && !is_connect;
         self.granted = is_granted.then_some((verdict, reason));
         let (verdict, reason) = if is_granted { (Verdict::Error, Reason::Aborted) } else { (verdict, reason) };
         let event = &mut *self.entry.event;

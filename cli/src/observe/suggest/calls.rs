@@ -33,6 +33,8 @@ pub(super) struct Call {
 /// The distinct calls of a log.
 #[derive(Default)]
 pub(super) struct CallLog {
+    /// The first second of interest, as `YYYY-MM-DDTHH:MM:SS` in UTC, or empty.
+    start: String,
     by_workload: BTreeMap<String, BTreeMap<String, Call>>,
     gaps: BTreeSet<String>,
     /// The number of unusable records, by cause.
@@ -40,6 +42,15 @@ pub(super) struct CallLog {
 }
 
 impl CallLog {
+    /// Creates a log that starts at an RFC 3339 time in UTC.
+    pub(super) fn since(time: &str) -> Self {
+        Self { start: format!("{time:.19}"), ..Self::default() }
+    }
+
+    pub(super) fn is_before_start(&self, event: &Event) -> bool {
+        event.0["time"].as_str().is_some_and(|time| time < self.start.as_str())
+    }
+
     /// Parses a line, or counts it as damaged.
     pub(super) fn parse(&mut self, line: &str) -> Option<Event> {
         let record = serde_json::from_str(line);

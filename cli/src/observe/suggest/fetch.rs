@@ -30,7 +30,10 @@ pub(super) fn earlier_rules(kubectl: &Kubectl, namespace: &str) -> anyhow::Resul
 
 /// Reads the nodes' audit logs, and Events where a log is unreadable or cannot be trusted.
 pub(super) fn calls(kubectl: &Kubectl, namespace: &str, nova_namespace: &str) -> anyhow::Result<CallLog> {
-    let mut log = CallLog::default();
+    // The logs can have records of a deleted namespace with the same name.
+    let created = ["get", "namespace", "--output=jsonpath={.metadata.creationTimestamp}", "--", namespace];
+    let mut log = CallLog::since(&kubectl.run(&created)?);
+
     let read = read_nodes(kubectl, namespace, nova_namespace, &mut log).unwrap_or_else(|error| {
         log.add_gap(format!(
             "only Events were read, which are a sample of the calls. The audit logs need the rights to list \
@@ -95,6 +98,7 @@ pub(super) fn add_line(log: &mut CallLog, namespace: &str, config: &Value, line:
     let node = text(config, "/metadata/name");
 
     match event.text("kind") {
+        _ if log.is_before_start(&event) => {}
         "rotated" => log.add_gap(format!("node {node} has deleted records from before {:.19}", event.text("time"))),
         "torn" => log.add_gap(format!("a supervisor of node {node} crashed, which loses its latest records")),
         _ if event.text("tenant") != namespace => {}

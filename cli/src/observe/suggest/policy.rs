@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::ensure;
 use nova_engine::data::AUDIT_RULE;
 use nova_engine::input::Direction;
+use nova_model::host::HostKind;
 use nova_policy::spec::RuleSpec;
 use serde_json::{Value, json};
 
@@ -95,7 +96,14 @@ pub(super) fn suggest(namespace: &Namespace, earlier: Vec<RuleSpec>, log: CallLo
 fn propose(namespace: &Namespace, topology: &Topology<'_>, call: &Call) -> anyhow::Result<ProposedRule> {
     call.check_routine()?;
     let mut proposed = manifest::propose_rule(&call.event, &call.input, &[], None)?;
+    if !call.is_request() && proposed.rule.http.is_some() {
+        // `nova allow` guesses HTTP from the port, but only the whole port is known to cover the call.
+        proposed.rule = RuleSpec { from: proposed.rule.from, to: proposed.rule.to, ..RuleSpec::default() };
+    }
     topology.validate(&proposed.rule)?;
+
+    let is_private = call.input.host().is_some_and(|host| host.kind() == HostKind::Private);
+    ensure!(!is_private, "this private address may be that of a deleted pod; if not, write a rule with `cidr`");
 
     // A second rule with another credential or TLS mode could disable the first.
     let has_other_rule = call.event.reason() == "l7_mismatch" || !["", AUDIT_RULE].contains(&call.event.text("rule"));

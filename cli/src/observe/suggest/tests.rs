@@ -139,6 +139,31 @@ fn names_workload_behind_manual_service() {
 }
 
 #[test]
+fn covers_denied_connection_to_port_80() {
+    let printed = suggest(&[denied(from_web("a.test", 80, ""), "no_grant")]);
+    assert_eq!(printed.each("to"), json!([{"external": "a.test", "port": 80}]));
+    assert_eq!(printed.report.covered, 1);
+}
+
+#[test]
+fn omits_private_address() {
+    let printed = suggest(&[denied(from_web("10.244.1.20", 2380, ""), "no_grant")]);
+    assert!(printed.rules.is_empty() && printed.yaml.contains("10.244.1.20"), "{}", printed.yaml);
+}
+
+#[test]
+fn ignores_earlier_namespace() {
+    for (time, is_read) in [("2026-01-31T11:59:59.9Z", false), ("2026-01-31T12:00:00.1Z", true)] {
+        let mut log = CallLog::since("2026-01-31T12:00:00Z");
+        let record = with(web_to_api("GET /a"), &json!({"time": time}));
+        fetch::add_line(&mut log, "shop", &json!({}), &record.to_string());
+
+        // The node runs no workload, so a record that is read leaves a gap.
+        assert_eq!(!log.finish().1.incomplete.is_empty(), is_read);
+    }
+}
+
+#[test]
 fn names_each_kind_of_destination() {
     for (host, to) in [
         ("db.shop.nova", json!({"workload": "db", "port": 443})),
@@ -303,7 +328,11 @@ proptest! {
 
         let literal = requests.iter().filter(|(method, path)| *method != "*" && !path.contains('*'));
         let pattern = |path: &str| path.replace(UUID, "*").replace("42", "*").replace('7', "*");
-        let expected: BTreeSet<_> = literal.map(|(method, path)| (*method, pattern(path))).collect();
+        let generalized = |path: &str| {
+            let rest = path.trim_start_matches('/').trim_start_matches(|character| character != '/');
+            path[..path.len() - rest.len()].to_owned() + &pattern(rest)
+        };
+        let expected: BTreeSet<_> = literal.map(|(method, path)| (*method, generalized(path))).collect();
         let actual: BTreeSet<_> = allowed.iter().map(|(method, path)| (*method, path.to_string())).collect();
         prop_assert_eq!(actual, expected);
 

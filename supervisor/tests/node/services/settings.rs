@@ -54,6 +54,18 @@ fn connections_survive_enforcement() {
 }
 
 #[test]
+fn audited_connection_is_no_error() {
+    let fixture = Fixture::start(NodeOptions::default());
+    publish(&fixture.node, "", &audit());
+
+    let mut client = fixture.node.connect_mtls(Some(&fixture.node.svid("x")), HTTPS_PORT).unwrap();
+    assert_eq!(client.try_round_trip("GET /a HTTP/1.1\r\nHost: service-a\r\n\r\n").unwrap().status, 200);
+    drop(client);
+
+    fixture.node.expect_record(&[("kind", "connection"), ("direction", "ingress"), ("verdict", "would_deny")]);
+}
+
+#[test]
 fn audit_mode_passes_tls_despite_http_rule() {
     let fixture = Fixture::start(NodeOptions::default());
     let _server = start_echo(&fixture.node.addr(80, 5432));
@@ -129,7 +141,11 @@ fn own_service_cannot_exceed_ceiling() {
     let rule = "{id: out, tenant: t, from: {workload: x}, to: {external: out.t.svc, port: 80}}";
 
     for (rules, is_audited) in [(rule, false), ("", true)] {
-        publish(&fixture.node, rules, &json!({"audit": is_audited, "ceilings": [{"name": "c", "allow": []}]}));
+        publish(
+            &fixture.node,
+            rules,
+            &json!({"audit": is_audited, "ceilings": [{"name": "c", "allow": [], "deny": []}]}),
+        );
 
         for is_pod in [true, false] {
             let mut backend = fixture.backend("", &[82]);

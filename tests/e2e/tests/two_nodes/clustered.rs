@@ -14,6 +14,7 @@ pub(super) fn form_clusters(cluster: &Cluster) -> anyhow::Result<()> {
     let result = deploy(cluster).and_then(|addresses| {
         lists_members(cluster, &addresses)?;
         forms_redis_cluster(cluster, &addresses)?;
+        reaches_ordinary_pod(cluster)?;
         replicates_etcd_write(cluster)
     });
     if result.is_err() {
@@ -37,7 +38,7 @@ fn deploy(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     cluster.kubectl_input(&format!("apply -n {NAMESPACE} --filename=-"), include_str!("clustered.yaml"))?;
     wait_rollout(cluster, NAMESPACE, "statefulset/db")?;
 
-    query(cluster, &format!("pods -n {NAMESPACE}"), ".items[*].status.podIP")
+    query(cluster, &format!("pods -n {NAMESPACE} -l app=db"), ".items[*].status.podIP")
 }
 
 fn lists_members(cluster: &Cluster, addresses: &[String]) -> anyhow::Result<()> {
@@ -66,6 +67,14 @@ fn forms_redis_cluster(cluster: &Cluster, addresses: &[String]) -> anyhow::Resul
         })?;
     }
     Ok(())
+}
+
+fn reaches_ordinary_pod(cluster: &Cluster) -> anyhow::Result<()> {
+    wait_until("the pod outside nova responds", || {
+        let reply = cluster.exec(NAMESPACE, MEMBERS[0], "timeout 10 redis-cli -h ordinary-0.ordinary ping")?;
+        ensure!(reply == "PONG\n", "{reply}");
+        Ok(())
+    })
 }
 
 fn replicates_etcd_write(cluster: &Cluster) -> anyhow::Result<()> {

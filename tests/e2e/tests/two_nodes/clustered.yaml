@@ -6,6 +6,24 @@ metadata: {name: db}
 spec:
   rules:
     - {from: {workload: "*"}, to: {workload: "*", port: "*"}}
+    - {from: {workload: "*"}, to: {service: ordinary, port: 6379}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: ordinary}
+spec: {clusterIP: None, selector: {app: ordinary}, ports: [{port: 6379}]}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: ordinary}
+spec:
+  serviceName: ordinary
+  selector: {matchLabels: {app: ordinary}}
+  template:
+    metadata: {labels: {app: ordinary}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: redis, image: "localhost/redis:1", command: [redis-server, --protected-mode, "no"]}]
 ---
 apiVersion: v1
 kind: Service

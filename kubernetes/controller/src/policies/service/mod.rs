@@ -25,7 +25,19 @@ use serde_json::json;
 use crate::pods::{ServiceInfo, Workloads};
 
 /// The ranges of a headless Service's addresses. Listing its pods instead would change the rule with every restart.
-const PRIVATE_RANGES: [&str; 4] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"];
+///
+/// They leave out 100.100.0.0/16, because no rule may cover the metadata service in it.
+const PRIVATE_RANGES: [&str; 9] = [
+    "10.0.0.0/8",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "100.64.0.0/11",
+    "100.96.0.0/14",
+    "100.101.0.0/16",
+    "100.102.0.0/15",
+    "100.104.0.0/13",
+    "100.112.0.0/12",
+];
 /// Maximum rules that one rule expands to. Another namespace may choose the Service's pods.
 const MAX_TARGETS: usize = 32;
 /// Length of an [`origin`], in hex digits.

@@ -177,3 +177,20 @@ fn ceiling_limits_existing_policy() {
     }
     assert!(world.statuses["shop/p"]["message"].as_str().unwrap().contains("PolicyCeiling nodes forbids"));
 }
+
+#[test]
+fn grants_both_parts_of_headless_service() {
+    let mut world = World::new();
+    world.pod("web", json!({}));
+    add_server(&mut world, "old", "api", "");
+    add_server(&mut world, "new", "api", "nova");
+
+    let spec = json!({"clusterIPs": ["None"], "selector": {"app": "api"}, "ports": [{"port": 8080}]});
+    let service = json!({"metadata": {"namespace": "shop", "name": "api"}, "spec": spec});
+    put(&mut world.cluster.services, "shop", "api", serde_json::from_value(service).unwrap());
+    world.policy("shop", "1", json!([{"from": {"workload": "web"}, "to": {"service": "api", "port": 8080}}]));
+
+    for host in ["api.shop.svc", "api.shop.nova"] {
+        assert_eq!(egress(&mut world, "shop/web", host, 8080), "connect", "{host}");
+    }
+}
