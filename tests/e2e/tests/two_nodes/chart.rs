@@ -23,6 +23,9 @@ pub(super) fn uninstall_is_refused_while_in_use(cluster: &Cluster) -> anyhow::Re
     refused(cluster.helm(&format!("uninstall nova --namespace={NAMESPACE}")), "cannot uninstall nova while")?;
     let controller = cluster.get(&format!("deployment nova-controller --namespace={NAMESPACE}"))?;
     ensure!(controller["spec"]["replicas"] == 2, "the refused hook stopped the controller");
+
+    // Helm keeps a failed hook, which the placement check would report.
+    cluster.kubectl(&format!("delete pod nova-uninstall --namespace={NAMESPACE}"))?;
     cluster.helm(&format!("rollback nova {} --namespace={NAMESPACE}", status["version"])).map(drop)
 }
 
