@@ -75,6 +75,9 @@ pub struct RuleSpec {
     /// Name of the credential to inject.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credential: Option<String>,
+    /// Further placeholder credentials that requests may use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub additional_credentials: Option<Vec<String>>,
     /// Treatment of the credentials that the app itself sends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app_credentials: Option<AppCredentials>,
@@ -212,6 +215,8 @@ optional_fields! {
         parameter: Value,
         /// Body types in which a placeholder is replaced.
         body: Vec<String>,
+        /// The name in the placeholder. Defaults to `name`.
+        placeholder: String,
         /// AWS region of the `sigv4` form.
         region: String,
         /// AWS service of the `sigv4` form.

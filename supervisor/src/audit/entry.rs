@@ -213,6 +213,11 @@ impl Entry {
         self.event.credential_injected = true;
     }
 
+    /// Records that the value of one of the rule's additional credentials is in the request.
+    pub(crate) fn add_injected(&mut self, name: &str) {
+        self.event.additional_credentials.push(name.to_owned());
+    }
+
     /// Sets a detail code that refines the reason.
     pub(crate) fn set_detail(&mut self, detail: &'static str) {
         self.event.detail = detail;

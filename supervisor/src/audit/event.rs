@@ -134,6 +134,8 @@ pub struct AuditEvent {
     pub credential: String,
     /// Whether the credential's value was put into the request.
     pub credential_injected: bool,
+    /// Names of the rule's additional credentials whose values were put into the request.
+    pub additional_credentials: Vec<String>,
     /// Whether the call was upgraded to TLS on port 443, because the app named no port and only 443 has a rule.
     pub upgraded: bool,
     /// The server name of a ClientHello that was rejected because of it.
@@ -192,6 +194,7 @@ impl AuditEvent {
             fault: String::new(),
             credential: String::new(),
             credential_injected: false,
+            additional_credentials: Vec::new(),
             upgraded: false,
             sni: String::new(),
             intercepted: false,
@@ -291,6 +294,8 @@ impl AuditEvent {
         line.text("credential", &self.credential)?;
         let is_injected = self.credential_injected && self.verdict != Verdict::Deny;
         line.optional("credential_injected", (!self.credential.is_empty()).then_some(is_injected))?;
+        let has_additional = !self.additional_credentials.is_empty() && self.verdict != Verdict::Deny;
+        line.optional("additional_credentials", has_additional.then_some(&self.additional_credentials))?;
         line.optional("upgraded", self.upgraded.then_some(true))?;
         line.text("sni", &self.sni)?;
         line.optional("intercepted", self.intercepted.then_some(true))?;

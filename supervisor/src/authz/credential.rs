@@ -4,14 +4,12 @@
 //! host, the supervisor itself originates TLS to that host, the node agent lists the credential for the pod, and the
 //! node has a value that fits the form.
 
-use std::sync::Arc;
-
 use nova_engine::data::{CredentialEntry, EgressTarget, UpstreamTls};
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
 use nova_engine::input::{Direction, Input, Phase};
 
-use crate::credentials::{Credential, Credentials, Injection, InjectionError, UnavailableReason};
+use crate::credentials::{Credentials, GrantedCredential, Injection, InjectionError, UnavailableReason};
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
 
@@ -63,45 +61,58 @@ impl From<UnavailableReason> for CredentialDenialReason {
     }
 }
 
-/// Returns the credential that an allow decision names, if any. An endpoint may use only the credentials that it lists.
+/// Returns the credentials of the rule that an allow decision names. An endpoint may use only those that it lists.
 pub(super) fn for_decision(
     policy: &Policy,
     input: &Input,
     decision: &Decision,
     credentials: &Credentials,
     endpoint: Option<&EndpointSpec>,
-) -> Result<Option<Arc<Credential>>, CredentialDenialReason> {
+) -> Result<Vec<GrantedCredential>, CredentialDenialReason> {
+    let mut granted = Vec::new();
     if !decision.allow || decision.credential.is_empty() {
-        return Ok(None);
+        return Ok(granted);
     }
 
-    let name = &*decision.credential;
-    let declaration = find_declaration(policy, input, decision).ok_or(CredentialDenialReason::Host)?;
+    for name in names(policy, input, decision) {
+        let declaration = find_declaration(policy, input, name).ok_or(CredentialDenialReason::Host)?;
+        if decision.would_deny || !is_sent_over_tls(policy, input, decision) {
+            return Err(CredentialDenialReason::Plaintext);
+        }
 
-    if decision.would_deny || !is_sent_over_tls(policy, input, decision) {
-        return Err(CredentialDenialReason::Plaintext);
+        let endpoint =
+            endpoint.filter(|endpoint| endpoint.credentials.contains(name)).ok_or(CredentialDenialReason::Pod)?;
+        let credential = credentials.get(&endpoint.workload, name)?;
+        if !Injection::is_compatible(&credential, &declaration.form) {
+            return Err(CredentialDenialReason::Form);
+        }
+
+        granted.push(GrantedCredential { credential, form: declaration.form.clone() });
     }
 
-    let endpoint =
-        endpoint.filter(|endpoint| endpoint.credentials.contains(name)).ok_or(CredentialDenialReason::Pod)?;
-    let credential = credentials.get(&endpoint.workload, name)?;
-    if Injection::is_compatible(&credential, &declaration.form) {
-        Ok(Some(credential))
-    } else {
-        Err(CredentialDenialReason::Form)
-    }
+    Ok(granted)
 }
 
-/// Returns whether the policy allows the decision's credential to be sent to the destination. The compiler guarantees
+/// Returns whether the policy allows the decision's credentials to be sent to the destination. The compiler guarantees
 /// this, but a bundle built by another tool must not be able to send a secret elsewhere.
 pub(super) fn may_send(policy: &Policy, input: &Input, decision: &Decision) -> bool {
-    decision.credential.is_empty()
-        || (find_declaration(policy, input, decision).is_some() && is_sent_over_tls(policy, input, decision))
+    if decision.credential.is_empty() {
+        return true;
+    }
+
+    let are_declared = names(policy, input, decision).all(|name| find_declaration(policy, input, name).is_some());
+    are_declared && is_sent_over_tls(policy, input, decision)
+}
+
+/// Returns the `credential` of the granting rule, followed by its `additional_credentials`.
+fn names<'a>(policy: &'a Policy, input: &'a Input, decision: &'a Decision) -> impl Iterator<Item = &'a str> {
+    let additional = target(policy, input, decision).into_iter().flat_map(EgressTarget::additional_credentials);
+    [&*decision.credential].into_iter().chain(additional.map(String::as_str))
 }
 
 /// Returns the credential's declaration if it belongs to the caller's tenant and lists the destination host.
-fn find_declaration<'p>(policy: &'p Policy, input: &Input, decision: &Decision) -> Option<&'p CredentialEntry> {
-    let declaration = policy.data().credentials.get(&*decision.credential)?;
+fn find_declaration<'p>(policy: &'p Policy, input: &Input, name: &str) -> Option<&'p CredentialEntry> {
+    let declaration = policy.data().credentials.get(name)?;
     let host = input.dest_host()?;
     let (_, workload) = policy.data().find(input.subject())?;
     let is_own = declaration.tenant == workload.tenant;
@@ -115,7 +126,10 @@ fn is_sent_over_tls(policy: &Policy, input: &Input, decision: &Decision) -> bool
         return false;
     }
 
-    let Some((host, port)) = input.host().zip(input.dest_port()) else { return false };
-    let target = policy.egress_target(input.subject(), &decision.rule_id, host, port);
+    let target = target(policy, input, decision);
     matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, .. }))
+}
+
+fn target<'a>(policy: &'a Policy, input: &'a Input, decision: &'a Decision) -> Option<&'a EgressTarget> {
+    policy.egress_target(input.subject(), &decision.rule_id, input.host()?, input.dest_port()?)
 }

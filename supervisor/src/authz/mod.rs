@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use nova_engine::data::{AUDIT_RULE, AppCredentials, CredentialForm, EgressTarget, UpstreamTls};
+use nova_engine::data::{AUDIT_RULE, AppCredentials, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{CaCertificates, Evaluator, Policy};
 use nova_engine::input::{Direction, Input, Phase};
@@ -24,7 +24,7 @@ pub(crate) use self::route::Router;
 pub(crate) use self::zone::{Answer, Zone};
 use crate::audit::{AuditSink, Record, Verdict};
 use crate::conn::{CloseWatcher, ConnectionEvent};
-use crate::credentials::{Credential, Credentials};
+use crate::credentials::{Credentials, GrantedCredential};
 use crate::endpoint::EndpointSpec;
 use crate::endpoint::services::Route;
 use crate::limits::memory::uncharged;
@@ -50,7 +50,8 @@ pub struct Permit {
     ceilings: Option<Arc<[Ceiling]>>,
     target: Option<Arc<EgressTarget>>,
     external_ca: Option<CaCertificates>,
-    credential: Option<Arc<(Arc<Credential>, CredentialForm)>>,
+    /// A thin pointer, since every open connection holds a permit.
+    credentials: Option<Arc<Vec<GrantedCredential>>>,
     route: Option<Arc<Route>>,
     app_credentials: AppCredentials,
     /// The request's target can be sent only over HTTP/1.1.
@@ -65,7 +66,7 @@ impl Permit {
         endpoint: &Arc<EndpointSpec>,
         input: Arc<Input>,
         decision: Decision,
-        credential: Option<Arc<Credential>>,
+        credentials: Vec<GrantedCredential>,
     ) -> Self {
         let destination = input.host().zip(input.dest_port());
         let target =
@@ -75,10 +76,7 @@ impl Permit {
             _ => None,
         };
 
-        let credential = credential.and_then(|credential| {
-            let form = policy.data().credentials.get(credential.name())?.form.clone();
-            Some(Arc::new((credential, form)))
-        });
+        let credentials = if credentials.is_empty() { None } else { Some(Arc::new(credentials)) };
 
         let app_credentials = match input.host().zip(target) {
             Some((host, _)) if policy.denies_app_credentials(input.subject(), host) => AppCredentials::Deny,
@@ -99,7 +97,7 @@ impl Permit {
             ceilings,
             target,
             external_ca,
-            credential,
+            credentials,
             route: None,
             app_credentials,
             only_http1: false,
@@ -150,9 +148,9 @@ impl Permit {
         &self.decision.rule_id
     }
 
-    /// Returns the credential to inject, and its form.
-    pub fn credential(&self) -> Option<(&Arc<Credential>, &CredentialForm)> {
-        self.credential.as_deref().map(|(credential, form)| (credential, form))
+    /// Returns the credentials to inject. The first is the rule's `credential`.
+    pub fn credentials(&self) -> &[GrantedCredential] {
+        self.credentials.as_deref().map_or(&[], Vec::as_slice)
     }
 
     /// Returns the treatment of the app's own credentials.
@@ -303,8 +301,8 @@ impl Decider {
 
         record.verdict(verdict, reason);
         let endpoint = Some(record.endpoint().as_ref());
-        let credential = match credential::for_decision(&policy, &input, &decision, &self.credentials, endpoint) {
-            Ok(credential) => credential,
+        let credentials = match credential::for_decision(&policy, &input, &decision, &self.credentials, endpoint) {
+            Ok(credentials) => credentials,
             Err(error) => {
                 record.deny(error.reason());
                 record.set_detail(error.as_str());
@@ -316,7 +314,7 @@ impl Decider {
             return Err(reason);
         }
 
-        let permit = Permit { is_https, ..Permit::new(&policy, record.endpoint(), input, decision, credential) };
+        let permit = Permit { is_https, ..Permit::new(&policy, record.endpoint(), input, decision, credentials) };
         if plaintext.is_none() && permit.strips_tls() {
             record.deny(Reason::TlsDowngrade);
             return Err(Reason::TlsDowngrade);
@@ -356,8 +354,8 @@ impl Decider {
         // The request was sent with a specific credential. A rule that names a different one authorizes a different
         // call.
         let same_credential =
-            permit.credential().is_none_or(|(credential, _)| credential.name() == &*decision.credential);
-        let new_permit = Permit::new(&policy, &permit.endpoint, input, decision, None);
+            permit.credentials().first().is_none_or(|granted| granted.credential.name() == &*decision.credential);
+        let new_permit = Permit::new(&policy, &permit.endpoint, input, decision, Vec::new());
         new_permit.decision.allow
             && same_credential
             && permit.is_target_preserved_by(&new_permit)

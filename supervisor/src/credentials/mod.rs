@@ -44,7 +44,7 @@ use self::directory::DirectorySource;
 pub use self::echo::{EchoError, EchoScanner, Secret};
 pub use self::error::InjectionError;
 pub use self::filter::{CredentialFilter, CredentialLocation};
-pub use self::forms::{BodyAction, Injection};
+pub use self::forms::{BodyAction, GrantedCredential, Injection};
 pub use self::placeholder::{PREFIX, find_in_head, first_name};
 pub use self::value::{CredentialValue, InvalidCredentialError};
 use self::vault::VaultSource;

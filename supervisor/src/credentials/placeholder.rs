@@ -7,6 +7,7 @@
 //! as LLM prompts do, and are left alone unless the credential declares their media type.
 
 use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::LazyLock;
 
 use base64::Engine as _;
@@ -33,26 +34,33 @@ pub fn first_name(text: &[u8]) -> Option<&str> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TooLongError;
 
-/// Returns whether `text` contains a placeholder for a credential other than `name`.
-pub(super) fn has_foreign(text: &[u8], name: &str) -> bool {
-    FINDER.find_iter(text).any(|offset| first_name(&text[offset..]) != Some(name))
+/// The value for the placeholder with `name`.
+#[derive(Clone, Copy)]
+pub(super) struct Replacement<'a> {
+    pub(super) name: &'a str,
+    pub(super) value: &'a [u8],
 }
 
-/// Replaces the placeholders for `name` with `value`, and returns `None` if there are none. A value may be much longer
-/// than its placeholder, so the length is checked against `limit` before allocating.
+/// Returns whether `text` contains a placeholder that has no replacement.
+pub(super) fn has_foreign(text: &[u8], replacements: &[Replacement<'_>]) -> bool {
+    FINDER.find_iter(text).any(|offset| find_replacement(&text[offset..], replacements).is_none())
+}
+
+/// Applies `replacements` in one pass, and returns `None` if none applies. A value may be much longer than its
+/// placeholder, so the length is checked against `limit` before allocating.
 pub(super) fn substitute(
     text: &[u8],
-    name: &str,
-    value: &[u8],
+    replacements: &[Replacement<'_>],
     limit: usize,
 ) -> Result<Option<Zeroizing<Vec<u8>>>, TooLongError> {
-    let width = PREFIX.len() + name.len();
-    let count = offsets(text, name).count();
-    if count == 0 {
+    if matches(text, replacements).next().is_none() {
         return Ok(None);
     }
 
-    let length = text.len() - count * width + count * value.len();
+    let mut length = text.len();
+    for (range, value) in matches(text, replacements) {
+        length = length - range.len() + value.len();
+    }
     if length > limit {
         return Err(TooLongError);
     }
@@ -60,27 +68,50 @@ pub(super) fn substitute(
     // Allocate once, because a reallocation would leave copies of the value behind.
     let mut output = Zeroizing::new(Vec::with_capacity(length));
     let mut copied = 0;
-    for offset in offsets(text, name) {
-        output.extend_from_slice(&text[copied..offset]);
+    for (range, value) in matches(text, replacements) {
+        output.extend_from_slice(&text[copied..range.start]);
         output.extend_from_slice(value);
-        copied = offset + width;
+        copied = range.end;
     }
 
     output.extend_from_slice(&text[copied..]);
     Ok(Some(output))
 }
 
-/// Returns the offsets of the non-overlapping placeholders for `name` in `text`.
-pub(super) fn offsets(text: &[u8], name: &str) -> impl Iterator<Item = usize> {
-    // A name that ends in `nova` overlaps a prefix that follows it.
+/// Returns the non-overlapping placeholders in `text` that have a replacement, each with its value.
+fn matches<'a>(text: &'a [u8], replacements: &'a [Replacement<'a>]) -> impl Iterator<Item = (Range<usize>, &'a [u8])> {
     let mut end = 0;
-    FINDER.find_iter(text).filter(move |&offset| {
-        let is_match = offset >= end && first_name(&text[offset..]) == Some(name);
-        if is_match {
-            end = offset + PREFIX.len() + name.len();
+    FINDER.find_iter(text).filter_map(move |offset| {
+        // A name that ends in `nova` overlaps a prefix that follows it.
+        if offset < end {
+            return None;
         }
-        is_match
+
+        let replacement = find_replacement(&text[offset..], replacements)?;
+        end = offset + PREFIX.len() + replacement.name.len();
+        Some((offset..end, replacement.value))
     })
+}
+
+fn find_replacement<'a>(text: &[u8], replacements: &[Replacement<'a>]) -> Option<Replacement<'a>> {
+    let name = first_name(text)?;
+    replacements.iter().find(|replacement| replacement.name == name).copied()
+}
+
+/// Returns whether `text` has the placeholder with `name`.
+pub(super) fn is_in(text: &[u8], name: &str) -> bool {
+    FINDER.find_iter(text).any(|offset| first_name(&text[offset..]) == Some(name))
+}
+
+/// Returns whether a header, Basic credentials or the query have the placeholder with `name`.
+pub(super) fn is_in_head(head: &Parts, name: &str) -> bool {
+    for (header, value) in &head.headers {
+        if is_in(value.as_bytes(), name) || decode_basic(header, value).is_some_and(|text| is_in(&text, name)) {
+            return true;
+        }
+    }
+
+    is_in(head.uri.query().unwrap_or_default().as_bytes(), name)
 }
 
 /// Returns the name in the first placeholder of a head. Searches headers, Basic credentials, and the target both raw
@@ -121,7 +152,7 @@ mod tests {
     use super::*;
 
     fn substitute_key(text: &str) -> Result<Option<String>, TooLongError> {
-        substitute(text.as_bytes(), "key", b"S3CRET", 1024)
+        substitute(text.as_bytes(), &[Replacement { name: "key", value: b"S3CRET" }], 1024)
             .map(|output| output.map(|text| String::from_utf8_lossy(&text).into_owned()))
     }
 
@@ -132,14 +163,24 @@ mod tests {
         assert_eq!(substitute_key("nova_credential_key/x"), Ok(Some("S3CRET/x".to_owned())));
         assert_eq!(substitute_key("nothing here"), Ok(None));
 
-        let overlapping = substitute(b"nova_credential_nova_credential_nova", "nova", b"", 1024);
+        let overlapping =
+            substitute(b"nova_credential_nova_credential_nova", &[Replacement { name: "nova", value: b"" }], 1024);
         assert_eq!(overlapping, Ok(Some(b"_credential_nova".to_vec().into())));
 
         for foreign in ["nova_credential_", "nova_credential_keys", "nova_credential_other", "nova_credential_KEY"] {
             let mixed = substitute_key(&format!("nova_credential_key {foreign}"));
             assert_eq!(mixed, Ok(Some(format!("S3CRET {foreign}"))));
-            assert!(has_foreign(foreign.as_bytes(), "key"), "{foreign}");
+            assert!(has_foreign(foreign.as_bytes(), &[Replacement { name: "key", value: b"" }]), "{foreign}");
         }
+    }
+
+    #[test]
+    fn never_scans_inserted_value() {
+        let first = Replacement { name: "a", value: b"nova_credential_b" };
+        let second = Replacement { name: "b", value: b"B" };
+
+        let output = substitute(b"nova_credential_a:nova_credential_b", &[first, second], 1024);
+        assert_eq!(output, Ok(Some(b"nova_credential_b:B".to_vec().into())));
     }
 
     #[test]
@@ -147,19 +188,20 @@ mod tests {
         let text = "nova_credential_key x ".repeat(100);
         let expected_len = 100 * (7 + " x ".len());
         let output_len = |limit| {
-            substitute(text.as_bytes(), "key", b"1234567", limit).map(|output| output.map(|output| output.len()))
+            substitute(text.as_bytes(), &[Replacement { name: "key", value: b"1234567" }], limit)
+                .map(|output| output.map(|output| output.len()))
         };
         assert_eq!(output_len(expected_len), Ok(Some(expected_len)));
         assert_eq!(output_len(expected_len - 1), Err(TooLongError));
 
-        let unchanged = substitute(b"nothing to fill", "key", b"1234567", 0);
+        let unchanged = substitute(b"nothing to fill", &[Replacement { name: "key", value: b"1234567" }], 0);
         assert_eq!(unchanged, Ok(None), "unchanged text is not subject to the limit");
     }
 
     proptest! {
         #[test]
         fn fuzz_smoke_replacement_changes_nothing_else(text in "([a-z_ -]|nova_credential_(key)?){0,12}") {
-            let result = substitute(text.as_bytes(), "key", b"\x01", 1024);
+            let result = substitute(text.as_bytes(), &[Replacement { name: "key", value: b"\x01" }], 1024);
             if let Ok(Some(output)) = result {
                 let restored = String::from_utf8_lossy(&output).replace('\u{1}', "nova_credential_key");
                 prop_assert_eq!(restored, text);

@@ -49,8 +49,8 @@ enum Destination {
         svid: String,
         /// Version of the trust bundle that verified the callee, or 0 if the destination is not a workload.
         trust: u64,
-        /// Credential name and version, so that one connection never carries two different values.
-        credential: Option<(String, u64)>,
+        /// Credential versions, so that one connection never carries an old and a new value.
+        credentials: Vec<u64>,
         /// Parent proxy name and version, since its login may change.
         proxy: Option<(String, u64)>,
     },
@@ -133,7 +133,7 @@ impl PoolKey {
             tls: permit.originates_tls(),
             svid: caller.svid.current().map(|svid| svid.serial.clone()).unwrap_or_default(),
             trust: if is_workload { dialer.tls.trust_version() } else { 0 },
-            credential: permit.credential().map(|(credential, _)| (credential.name().to_owned(), credential.version())),
+            credentials: permit.credentials().iter().map(|granted| granted.credential.version()).collect(),
             proxy,
         };
         Self::new(&caller.spec(), protocol, limits, destination)

@@ -460,6 +460,7 @@ mod tests {
             grpc: false,
             via: None,
             app_credentials: Default::default(),
+            additional_credentials: Vec::new(),
             deny_get_body: false,
             udp: false,
         };

@@ -23,7 +23,8 @@ fuzz_target!(|data: &[u8]| {
 
         let file = if matches!(form, CredentialForm::Sigv4 { .. }) { KEYS } else { TEXT };
         let Ok(credential) = Credential::parse("key", file.as_bytes()) else { return };
-        let injection = Injection { credential: &credential, form: &form, now: SystemTime::UNIX_EPOCH };
+        let injection =
+            Injection { credential: &credential, form: &form, additional: &[], now: SystemTime::UNIX_EPOCH };
         let mut head = head.clone();
         let Ok(action) = injection.apply(&mut head) else { continue };
         assert_eq!(find_in_head(&head), None, "{form:?}");
@@ -63,6 +64,7 @@ fn forms() -> [CredentialForm; 6] {
         CredentialForm::Query { parameter: "key".to_owned() },
         CredentialForm::Sigv4 { region: "r".to_owned(), service: "s".to_owned() },
         CredentialForm::Placeholder(InjectionPoints {
+            placeholder: None,
             header: ["authorization".to_owned(), "x-api-key".to_owned()].into(),
             parameter: ["key".to_owned()].into(),
             body,

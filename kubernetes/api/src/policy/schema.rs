@@ -44,6 +44,7 @@ fn rule() -> Value {
         "icmp": object("The allowed ICMP messages, with to.protocol icmp.", icmp),
         "upgrade": texts("The allowed HTTP upgrades. Only websocket."),
         "credential": text("Name of a Credential to inject into the requests to an external host."),
+        "additional_credentials": texts("Further Credentials for the requests. All need the placeholder form."),
         "app_credentials": text("The app's own credentials in requests to an external host: allow, remove or deny."),
         "get_body": text("A body on GET and HEAD requests to an external host: allow or deny."),
         "tls": text("TLS to the destination: originate, passthrough, none or intercept."),

@@ -102,10 +102,14 @@ impl Credentials {
         })
     }
 
-    /// Checks that a rule verifies its destination as its Credential says. With another CA, the rule's author could
+    /// Checks that a rule verifies its destination as its Credentials say. With another CA, the rule's author could
     /// pose as the host.
     pub(crate) fn check_ca(&self, namespace: &str, rule: &RuleSpec) -> Result<(), String> {
-        let Some(name) = rule.credential.as_deref() else { return Ok(()) };
+        let mut names = rule.credential.iter().chain(rule.additional_credentials.iter().flatten());
+        names.try_for_each(|name| self.check_credential_ca(namespace, name, rule))
+    }
+
+    fn check_credential_ca(&self, namespace: &str, name: &str, rule: &RuleSpec) -> Result<(), String> {
         let mut candidates = self.0.get(namespace).into_iter().flatten();
         let Some(credential) = candidates.find(|it| it.name == name) else { return Ok(()) };
 
@@ -225,6 +229,7 @@ pub(crate) fn declare(object: &Credential) -> Result<RulesSpec, String> {
         header,
         parameter,
         body,
+        placeholder: None,
         region,
         service,
     };

@@ -75,8 +75,10 @@ pub(super) fn node_data(
         if !resolved.is_disabled && !targets.is_empty() {
             data.targets.entry(subject.id.clone()).or_default().entry(entry.id.clone()).or_default().extend(targets);
         }
-        if let Some(declared) = definitions.credentials.get(&entry.credential) {
-            data.credentials.entry(entry.credential).or_insert_with(|| declared.clone());
+        for name in rule.credentials() {
+            if let Some(declared) = definitions.credentials.get(name) {
+                data.credentials.entry(name.clone()).or_insert_with(|| declared.clone());
+            }
         }
     }
 
@@ -216,6 +218,7 @@ fn external_target(rule: &Rule) -> Option<EgressTarget> {
         grpc: rule.grpc,
         via: via.clone(),
         app_credentials: rule.app_credentials,
+        additional_credentials: rule.additional_credentials.clone(),
         deny_get_body: rule.deny_get_body,
         udp: *udp,
     })

@@ -29,7 +29,7 @@ pub(super) fn step(
     });
 
     let previous = approved.clone();
-    let used = LazyCell::new(|| BTreeSet::from_iter(in_force.iter().map(|grant| &grant.rule.entry.credential)));
+    let used = LazyCell::new(|| BTreeSet::from_iter(in_force.iter().flat_map(|grant| grant.rule.credentials())));
 
     let mut held = Vec::new();
     let mut review = |id: ObjectId, find_risk: &dyn Fn(RuleSet) -> Option<Risk>| {

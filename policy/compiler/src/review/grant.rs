@@ -112,8 +112,10 @@ impl Grant {
         let own = &self.rule.entry;
         let theirs = other.map(|other| &other.rule.entry);
         let mut risks = Vec::new();
-        if !own.credential.is_empty() && theirs.is_none_or(|theirs| theirs.credential != own.credential) {
-            risks.push(Risk::new(RiskKind::CredentialChanged, format!("sends credential {}", own.credential)));
+        for name in self.rule.credentials() {
+            if other.is_none_or(|other| other.rule.credentials().all(|known| known != name)) {
+                risks.push(Risk::new(RiskKind::CredentialChanged, format!("sends credential {name}")));
+            }
         }
 
         let rate = |entry: &RuleEntry| entry.icmp.as_ref().map(|icmp| icmp.rate_per_s);
@@ -168,7 +170,8 @@ impl Grant {
     /// Returns a key that is equal for rules with the same pairs, privileges, connection settings and audit mode.
     pub(super) fn settings_key(&self) -> String {
         let Rule { tenant, peer_tenant, from, to, port_numbers, aliases, entry, sni_optional, .. } = &*self.rule;
-        let settings = (self.tls_mode(), self.rule.tls, sni_optional, entry.l4, entry.audit, &entry.credential);
+        let credentials: Vec<_> = self.rule.credentials().collect();
+        let settings = (self.tls_mode(), self.rule.tls, sni_optional, entry.l4, entry.audit, credentials);
         let filters = (self.rule.app_credentials, self.rule.deny_get_body);
         format!("{:?}", (tenant, peer_tenant, from, to, port_numbers, aliases, settings, filters, &entry.icmp))
     }

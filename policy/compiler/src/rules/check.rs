@@ -1,10 +1,12 @@
 //! Rule validation that does not depend on the set of workloads.
 
+use std::collections::BTreeSet;
+
 use ipnet::IpNet;
 use nova_daemon::report::DiagnosticCode;
 use nova_engine::condition;
 use nova_engine::condition::DestinationKind;
-use nova_engine::data::UpstreamTls;
+use nova_engine::data::{CredentialForm, UpstreamTls};
 use nova_model::yaml::Reader;
 
 use super::{Destination, ExternalCa, HostPattern, Rule, RuleSet, Source, UriPattern};
@@ -79,7 +81,12 @@ pub(super) fn references(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
         }
     }
 
-    check_credential(reader, rule, set);
+    for name in rule.credentials() {
+        check_credential(reader, rule, name, set);
+    }
+    if !rule.additional_credentials.is_empty() {
+        check_placeholders(reader, rule, set);
+    }
 }
 
 /// Returns whether `uri` lies outside `trust_domain`. An external CA must never authenticate our own identities.
@@ -136,12 +143,24 @@ fn embedded_ipv4(cidr: &IpNet) -> Option<IpNet> {
     Some(IpNet::V4(ipnet::Ipv4Net::new(bits.into(), length).ok()?.trunc()))
 }
 
-fn check_credential(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
-    let name = &rule.entry.credential;
-    if name.is_empty() {
-        return;
-    }
+/// Checks that a request can select among the rule's credentials, which it does by the placeholders in its head.
+fn check_placeholders(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
+    let mut seen = BTreeSet::new();
+    for name in rule.credentials() {
+        let Some(entry) = set.credentials.get(name) else { continue };
+        let placeholder = entry.form.placeholder(name);
 
+        if !matches!(&entry.form, CredentialForm::Placeholder(points) if points.body.is_empty()) {
+            let message = format!("credential {name:?} cannot share a rule with another");
+            reader.fail(rule.position, message, "declare it with form: placeholder, and without body");
+        } else if !seen.insert(placeholder) {
+            let message = format!("two credentials have the placeholder {placeholder:?}");
+            reader.fail(rule.position, message, "rename or remove one");
+        }
+    }
+}
+
+fn check_credential(reader: &mut Reader<'_>, rule: &Rule, name: &str, set: &RuleSet) {
     let declared = set.credentials.get(name);
     if declared.is_none() {
         let message = format!("credential {name:?} is not declared");

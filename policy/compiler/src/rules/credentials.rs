@@ -11,11 +11,12 @@ use super::names::{HostPatternError, parse_host_pattern, read_name};
 use super::{HostPattern, tenants};
 
 /// Valid keys of a credential.
-pub(super) const KEYS: [&str; 10] =
-    ["name", "tenant", "form", "header", "parameter", "body", "region", "service", "hosts", "owner"];
+pub(super) const KEYS: [&str; 11] =
+    ["name", "tenant", "form", "header", "parameter", "body", "placeholder", "region", "service", "hosts", "owner"];
 /// Valid values of `form`.
 pub(super) const FORMS: [&str; 6] = ["header", "bearer", "basic", "query", "sigv4", "placeholder"];
 const MAX_HOSTS: usize = 64;
+const MAX_ADDITIONAL: usize = 15;
 const MAX_INJECTION_POINTS: usize = 32;
 const WORD_REMEDY: &str = "use a single word without special characters";
 /// Body formats in which a placeholder can be replaced.
@@ -46,6 +47,22 @@ pub(super) fn read_credential(
     Some((name?, CredentialEntry { tenant: tenant?.to_string(), form: form?, hosts: hosts?, owner: owner? }))
 }
 
+/// Reads the `additional_credentials` of a rule.
+pub(super) fn read_additional(reader: &mut Reader<'_>, rule: &Map<'_>) -> Option<Vec<String>> {
+    const KEY: &str = "additional_credentials";
+
+    let Some(list) = rule.get(KEY) else { return Some(Vec::new()) };
+    if rule.get("credential").is_none() {
+        reader.fail(list.position, format!("{KEY} requires credential"), "move one of them to credential");
+    }
+
+    let mut names = BTreeSet::new();
+    for node in reader.list(list, KEY, MAX_ADDITIONAL) {
+        names.insert(read_name(reader, node, KEY)?);
+    }
+    Some(names.into_iter().collect())
+}
+
 fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
     let node = reader.require(map, "form", "bearer")?;
     let choices = FORMS.map(|form| (form, form));
@@ -54,11 +71,11 @@ fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
         "header" => &["header"],
         "query" => &["parameter"],
         "sigv4" => &["region", "service"],
-        "placeholder" => &["header", "parameter", "body"],
+        "placeholder" => &["header", "parameter", "body", "placeholder"],
         _ => &[],
     };
 
-    for key in ["header", "parameter", "body", "region", "service"] {
+    for key in ["header", "parameter", "body", "placeholder", "region", "service"] {
         if let Some(node) = map.get(key)
             && !allowed_keys.contains(&key)
         {
@@ -96,6 +113,9 @@ fn read_injection_points(reader: &mut Reader<'_>, map: &Map<'_>, form: &Node) ->
     }
 
     let mut points = InjectionPoints::default();
+    if let Some(node) = map.get("placeholder") {
+        points.placeholder = Some(read_name(reader, node, "placeholder")?);
+    }
     if let Some(node) = map.get("header") {
         points.header = read_words(reader, node, "header", parse_header_name)?;
     }

@@ -86,6 +86,8 @@ pub struct Rule {
     pub intercept: bool,
     /// Whether a ClientHello without SNI is accepted.
     pub sni_optional: bool,
+    /// Placeholder credentials that requests may use besides `entry.credential`, sorted.
+    pub additional_credentials: Vec<String>,
     /// Treatment of the credentials that the app itself sends.
     pub app_credentials: AppCredentials,
     /// Whether GET and HEAD requests with a body are denied.

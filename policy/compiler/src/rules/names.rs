@@ -43,6 +43,8 @@ pub(super) enum HostPatternError {
     HostService,
     #[error("a single-label name is a workload's short name")]
     SingleLabel,
+    #[error("a wildcard cannot cover a whole top-level domain")]
+    TopLevelWildcard,
     #[error("a wildcard would expose the credential to unlisted hosts")]
     CredentialWildcard,
 }
@@ -108,7 +110,7 @@ pub(super) fn parse_host_pattern(text: &str) -> Result<HostPattern, HostPatternE
         return Err(HostPatternError::HostService);
     }
     if !host.as_str().contains('.') {
-        return Err(HostPatternError::SingleLabel);
+        return Err(if wildcard { HostPatternError::TopLevelWildcard } else { HostPatternError::SingleLabel });
     }
 
     Ok(if wildcard { HostPattern::Suffix(format!(".{host}")) } else { HostPattern::Exact(host) })

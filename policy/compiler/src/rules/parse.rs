@@ -8,7 +8,8 @@ use nova_model::yaml::{Node, Reader};
 use nova_proto::ids::{RuleId, is_sha256};
 
 use super::{
-    Destination, ExternalCa, MAX_PEM_BYTES, PeerTenant, PemLoader, Rule, destination, names, requests, source, tenants,
+    Destination, ExternalCa, MAX_PEM_BYTES, PeerTenant, PemLoader, Rule, credentials, destination, names, requests,
+    source, tenants,
 };
 
 /// Maximum number of revoked profiles in a file, and in a bundle.
@@ -18,8 +19,21 @@ pub(super) const FILE_KEYS: [&str; 4] = ["rules", "external_cas", "credentials",
 /// Valid keys of an external CA.
 pub(super) const CA_KEYS: [&str; 4] = ["name", "pem_file", "pem", "federated"];
 /// Valid keys of a rule, in addition to those that conditions define.
-const KEYS: [&str; 12] =
-    ["id", "tenant", "from", "to", "http", "grpc", "credential", "app_credentials", "get_body", "audit", "tls", "sni"];
+const KEYS: [&str; 13] = [
+    "id",
+    "tenant",
+    "from",
+    "to",
+    "http",
+    "grpc",
+    "credential",
+    "additional_credentials",
+    "app_credentials",
+    "get_body",
+    "audit",
+    "tls",
+    "sni",
+];
 
 /// Returns whether a rule may have `key`.
 pub(super) fn is_rule_key(key: &str) -> bool {
@@ -55,6 +69,7 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
         entry.credential = names::read_name(reader, node, "credential")?;
     }
 
+    let additional_credentials = credentials::read_additional(reader, &map)?;
     entry.audit = map.get("audit").and_then(|node| reader.flag(node, "audit")).unwrap_or(false);
     let from = from?;
     let to = to?;
@@ -87,6 +102,7 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
         tls,
         intercept,
         sni_optional,
+        additional_credentials,
         app_credentials,
         deny_get_body,
         port_numbers,

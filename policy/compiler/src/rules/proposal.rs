@@ -147,13 +147,18 @@ impl Rule {
         self.references().next().is_some()
     }
 
-    /// Returns the credential and the external CAs that this rule names.
+    /// Returns the names of all credentials that this rule can inject.
+    pub fn credentials(&self) -> impl Iterator<Item = &String> {
+        let first = Some(&self.entry.credential).filter(|name| !name.is_empty());
+        first.into_iter().chain(&self.additional_credentials)
+    }
+
+    /// Returns the credentials and the external CAs that this rule names.
     pub fn references(&self) -> impl Iterator<Item = ObjectId> {
         let client_ca = if let Source::External { ca, .. } = &self.from { Some(ca) } else { None };
         let server_ca = if let Destination::External { ca, .. } = &self.to { ca.as_ref() } else { None };
-        let credential = Some(&self.entry.credential).filter(|name| !name.is_empty());
         let cas = client_ca.into_iter().chain(server_ca).cloned().map(ObjectId::ExternalCa);
-        cas.chain(credential.cloned().map(ObjectId::Credential))
+        cas.chain(self.credentials().cloned().map(ObjectId::Credential))
     }
 }
 

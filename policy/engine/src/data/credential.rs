@@ -51,6 +51,9 @@ pub enum CredentialForm {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InjectionPoints {
+    /// The name that follows the placeholder's prefix, if it is not the credential's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placeholder: Option<String>,
     /// Lowercase names of the headers to substitute in.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub header: BTreeSet<String>,
@@ -93,6 +96,14 @@ const FORBIDDEN_HEADERS: [&str; 14] = [
 ];
 
 impl CredentialForm {
+    /// Returns the name in the placeholder of the credential `name`.
+    pub fn placeholder<'a>(&'a self, name: &'a str) -> &'a str {
+        match self {
+            Self::Placeholder(InjectionPoints { placeholder: Some(placeholder), .. }) => placeholder,
+            _ => name,
+        }
+    }
+
     /// Returns whether a credential may be injected into the header `name`, which must be lowercase.
     pub fn is_allowed_header(name: &str) -> bool {
         !FORBIDDEN_HEADERS.contains(&name) && !name.starts_with("x-nova-")

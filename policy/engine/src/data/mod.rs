@@ -78,13 +78,16 @@ pub struct NodeData {
 }
 
 impl NodeData {
-    /// Returns the credentials that a workload's rules reference.
-    pub fn credentials_of<'a>(&'a self, workload: &str) -> impl Iterator<Item = &'a CredentialEntry> + use<'a> {
+    /// Returns the credentials that a workload's rules reference, by name.
+    pub fn credentials_of(&self, workload: &str) -> BTreeMap<&str, &CredentialEntry> {
         let tables = self.subjects(workload).filter_map(|subject| self.egress.get(subject));
-        let named = tables.flat_map(Egress::rules).map(|rule| rule.credential.as_str());
-        let names: BTreeSet<&str> = named.filter(|name| !name.is_empty()).collect();
+        let named = tables.flat_map(Egress::rules).map(|rule| &rule.credential);
 
-        names.into_iter().filter_map(|name| self.credentials.get(name))
+        let targets = self.subjects(workload).filter_map(|subject| self.targets.get(subject));
+        let additional = targets.flat_map(BTreeMap::values).flatten().flat_map(EgressTarget::additional_credentials);
+
+        let declared = named.chain(additional).filter_map(|name| self.credentials.get_key_value(name));
+        declared.map(|(name, entry)| (name.as_str(), entry)).collect()
     }
 
     /// Adds a separately compiled part of the same node's data.
@@ -132,8 +135,11 @@ impl NodeData {
         }
 
         let rules = self.egress.values().flat_map(Egress::rules);
-        let used: BTreeSet<&str> = rules.map(|rule| rule.credential.as_str()).collect();
-        self.credentials.retain(|name, _| used.contains(name.as_str()));
+        let targets = self.targets.values().flat_map(BTreeMap::values).flatten();
+        let mut used: BTreeSet<&String> = rules.map(|rule| &rule.credential).collect();
+        used.extend(targets.flat_map(EgressTarget::additional_credentials));
+
+        self.credentials.retain(|name, _| used.contains(name));
         self
     }
 }

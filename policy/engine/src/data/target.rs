@@ -64,6 +64,9 @@ pub enum EgressTarget {
         /// Treatment of the credentials that the app itself sends.
         #[serde(default, skip_serializing_if = "AppCredentials::is_allow")]
         app_credentials: AppCredentials,
+        /// Placeholder credentials that requests may use besides the rule's `credential`.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        additional_credentials: Vec<String>,
         /// Whether GET and HEAD requests with a body are denied.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         deny_get_body: bool,
@@ -118,6 +121,14 @@ impl EgressTarget {
     /// Returns whether this target stands for any public host.
     pub fn is_any_host(&self) -> bool {
         matches!(self, Self::External { host, .. } if host == ANY_HOST)
+    }
+
+    /// Returns the credentials that requests may use besides the rule's `credential`.
+    pub fn additional_credentials(&self) -> &[String] {
+        match self {
+            Self::External { additional_credentials, .. } => additional_credentials,
+            Self::Workload { .. } | Self::Cidr { .. } => &[],
+        }
     }
 
     /// Returns whether this target is reached over UDP.

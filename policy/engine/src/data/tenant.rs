@@ -120,6 +120,7 @@ fn passthrough_target(host: &str, port: u16, udp: bool) -> EgressTarget {
         grpc: false,
         via: None,
         app_credentials: AppCredentials::Allow,
+        additional_credentials: Vec::new(),
         deny_get_body: false,
         udp,
     }

@@ -90,6 +90,12 @@ impl Secret {
         Some(Self { encodings })
     }
 
+    /// Returns a value that matches both secrets.
+    pub(crate) fn merge(mut self, other: Self) -> Self {
+        self.encodings.extend(other.encodings);
+        self
+    }
+
     pub(crate) fn appears_in_headers(&self, headers: &HeaderMap) -> bool {
         headers.values().any(|value| self.appears_in(value.as_bytes()))
     }

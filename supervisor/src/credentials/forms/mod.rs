@@ -6,6 +6,7 @@
 
 mod substitute;
 
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use base64::Engine as _;
@@ -18,9 +19,11 @@ use nova_engine::data::{BodyKind, CredentialForm};
 use percent_encoding::percent_decode_str;
 use zeroize::Zeroizing;
 
+use self::substitute::Substitution;
 use super::error::InjectionError;
+use super::placeholder::{self, Replacement};
 use super::sigv4::{self, ChunkSigner, PayloadHash};
-use super::{Credential, encode, placeholder};
+use super::{Credential, encode};
 use crate::protocol::headers::remove_all_spellings;
 
 /// Bytes that replacing placeholders may add to a body. That memory is allocated at once, without the client sending it.
@@ -30,11 +33,27 @@ const MAX_HEAD_LEN: usize = 72 * 1024;
 /// The longest request target that the `http` crate can represent.
 const MAX_TARGET_LEN: usize = 65_534;
 
-/// The injection of one credential into one request.
+/// A credential that a rule grants, with its declared form.
+pub struct GrantedCredential {
+    pub credential: Arc<Credential>,
+    pub form: CredentialForm,
+}
+
+impl GrantedCredential {
+    /// Returns whether a successful [`Injection::apply`] puts this credential into `head`.
+    pub(crate) fn is_used_by(&self, head: &Parts) -> bool {
+        let name = self.form.placeholder(self.credential.name());
+        !matches!(self.form, CredentialForm::Placeholder(_)) || placeholder::is_in_head(head, name)
+    }
+}
+
+/// The injection of a rule's credentials into one request.
 #[derive(Clone, Copy)]
 pub struct Injection<'a> {
     pub credential: &'a Credential,
     pub form: &'a CredentialForm,
+    /// Further placeholders to replace in the head, if `form` is a placeholder.
+    pub additional: &'a [GrantedCredential],
     /// The signing time for SigV4.
     pub now: SystemTime,
 }
@@ -80,14 +99,9 @@ impl Injection<'_> {
         }
     }
 
-    /// Returns whether a successful [`Self::apply`] authenticates this request.
-    pub(crate) fn is_used_by_head(&self, head: &Parts) -> bool {
-        !matches!(self.form, CredentialForm::Placeholder(_)) || placeholder::find_in_head(head).is_some()
-    }
-
     /// Returns whether [`Self::substitute_body`] puts the value into `body`.
     pub(crate) fn is_used_by_body(&self, body: &[u8]) -> bool {
-        placeholder::offsets(body, self.credential.name()).next().is_some()
+        placeholder::is_in(body, self.form.placeholder(self.credential.name()))
     }
 
     /// Injects the credential into `head` and returns the processing that the body needs.
@@ -114,7 +128,8 @@ impl Injection<'_> {
             }),
             CredentialForm::Query { parameter } => replace_parameter(head, parameter, text),
             CredentialForm::Placeholder(points) => {
-                substitute::substitute_head(head, points, self.credential.name(), text)
+                substitute::substitute_head(head, &self.substitutions()?)?;
+                substitute::body_action(&head.headers, points)
             }
             CredentialForm::Sigv4 { service, .. } => self.prepare_signature(head, service),
         }
@@ -133,8 +148,9 @@ impl Injection<'_> {
     ) -> Result<Bytes, InjectionError> {
         let value = encode::for_body(kind, self.credential.value.text().ok_or(InjectionError::Form)?);
         let limit = limit.min(body.len() + MAX_BODY_GROWTH);
-        let substituted = placeholder::substitute(&body, self.credential.name(), &value, limit)
-            .map_err(|_| InjectionError::BodySize)?;
+        let replacement = Replacement { name: self.form.placeholder(self.credential.name()), value: &value };
+        let substituted =
+            placeholder::substitute(&body, &[replacement], limit).map_err(|_| InjectionError::BodySize)?;
         let substituted = substituted.map_or_else(|| Bytes::from(body), Bytes::from_owner);
         set_length(head, substituted.len());
         Ok(substituted)
@@ -152,6 +168,14 @@ impl Injection<'_> {
     /// Fails if the credential or the head is not of the `sigv4` form.
     pub fn chunk_signer(&self, head: &Parts) -> Result<ChunkSigner, InjectionError> {
         self.credential.value.keys().and_then(|keys| ChunkSigner::new(&head.headers, keys)).ok_or(InjectionError::Form)
+    }
+
+    fn substitutions(&self) -> Result<Vec<Substitution<'_>>, InjectionError> {
+        let mut substitutions = vec![Substitution::new(self.credential, self.form)?];
+        for GrantedCredential { credential, form } in self.additional {
+            substitutions.push(Substitution::new(credential, form)?);
+        }
+        Ok(substitutions)
     }
 
     fn sign_payload(&self, head: &mut Parts, payload: &PayloadHash) -> Result<(), InjectionError> {

@@ -18,11 +18,12 @@ fn head(target: &str, headers: &[(&str, &str)]) -> Parts {
 }
 
 fn inject(form: &CredentialForm, head: &mut Parts) -> Result<BodyAction, InjectionError> {
-    Injection { credential: &credential(), form, now: SystemTime::UNIX_EPOCH }.apply(head)
+    Injection { credential: &credential(), form, additional: &[], now: SystemTime::UNIX_EPOCH }.apply(head)
 }
 
 fn placeholder_form(header: Option<&str>, parameter: Option<&str>, body: &[BodyKind]) -> CredentialForm {
     CredentialForm::Placeholder(InjectionPoints {
+        placeholder: None,
         header: header.into_iter().map(str::to_owned).collect(),
         parameter: parameter.into_iter().map(str::to_owned).collect(),
         body: body.iter().copied().collect(),
@@ -59,7 +60,8 @@ fn replaces_app_supplied_value() {
     ] {
         let credential = Credential::parse("key", value.as_bytes()).unwrap();
         let mut head = head("/a?b", &app_headers);
-        let result = Injection { credential: &credential, form: &form, now: SystemTime::UNIX_EPOCH }.apply(&mut head);
+        let result = Injection { credential: &credential, form: &form, additional: &[], now: SystemTime::UNIX_EPOCH }
+            .apply(&mut head);
         assert_eq!(result, Ok(BodyAction::Pass));
         assert_eq!(header_values(&head, name), [expected], "{form:?}");
 
@@ -175,7 +177,7 @@ fn rejects_misplaced_placeholder() {
 fn rejects_growth_beyond_limits() {
     let credential = Credential::parse("key", "s".repeat(4096).as_bytes()).unwrap();
     let form = placeholder_form(Some("authorization"), Some("key"), &[BodyKind::Json, BodyKind::Form, BodyKind::Text]);
-    let injection = Injection { credential: &credential, form: &form, now: SystemTime::UNIX_EPOCH };
+    let injection = Injection { credential: &credential, form: &form, additional: &[], now: SystemTime::UNIX_EPOCH };
     let many = |count: usize| "nova_credential_key ".repeat(count);
     for kind in [BodyKind::Json, BodyKind::Form, BodyKind::Text] {
         let mut head = head("/", &[]);
@@ -232,7 +234,7 @@ fn substitutes_in_declared_body_kinds() {
 
         let credential = credential();
         let now = SystemTime::UNIX_EPOCH;
-        let injection = Injection { credential: &credential, form: &form, now };
+        let injection = Injection { credential: &credential, form: &form, additional: &[], now };
         let result = injection.substitute_body(&mut head, kind, body.as_bytes().to_vec(), 1024).unwrap();
         assert_eq!(&*result, expected.as_bytes());
         assert_eq!(header_values(&head, "content-length"), [expected.len().to_string()]);

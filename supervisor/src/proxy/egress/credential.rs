@@ -21,6 +21,8 @@ use crate::reason::Reason;
 
 /// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
+const PLACEHOLDER_MESSAGE: &str = "the request has a secret's placeholder that is not replaced for this host, or not \
+    in this header or parameter; if the app has saved the placeholder, check that the workload still has that secret";
 
 /// Injects the permit's credential into the request head and returns the processing that the body still needs.
 ///
@@ -33,15 +35,17 @@ pub(super) fn inject(
 ) -> Result<(RequestBody, BodyAction), Reason> {
     let Some(injection) = injection_for(permit) else {
         let Some(name) = find_in_head(head) else { return Ok((body, BodyAction::Pass)) };
-        // Log only declared credential names, never one invented by the app.
-        if permit.policy().is_some_and(|policy| policy.data().credentials.contains_key(&name)) {
+        if let Some(name) = declared_name(permit, &name) {
             record.set_credential(&name);
         }
         return Err(reject(InjectionError::Placeholder, record));
     };
 
-    if injection.is_used_by_head(head) {
+    if permit.credentials().first().is_some_and(|granted| granted.is_used_by(head)) {
         record.mark_injected();
+    }
+    for granted in injection.additional.iter().filter(|granted| granted.is_used_by(head)) {
+        record.add_injected(granted.credential.name());
     }
 
     let injected = injection.apply(head).and_then(|body_action| match body_action {
@@ -91,7 +95,9 @@ pub(super) async fn complete_injection(
 
 /// Returns the secret that the response must not echo, and disables response compression, which would hide it.
 pub(super) fn prepare_leak_check(permit: &Permit, head: &mut Parts) -> Option<Arc<Secret>> {
-    let secret = permit.credential().and_then(|(credential, form)| credential.injected_secret(form))?;
+    let secrets = permit.credentials().iter().filter_map(|granted| granted.credential.injected_secret(&granted.form));
+    let secret = secrets.reduce(Secret::merge)?;
+
     if head.headers.contains_key(header::ACCEPT_ENCODING) {
         head.headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     }
@@ -100,7 +106,20 @@ pub(super) fn prepare_leak_check(permit: &Permit, head: &mut Parts) -> Option<Ar
 }
 
 fn injection_for(permit: &Permit) -> Option<Injection<'_>> {
-    permit.credential().map(|(credential, form)| Injection { credential, form, now: SystemTime::now() })
+    let (first, additional) = permit.credentials().split_first()?;
+    Some(Injection { credential: &first.credential, form: &first.form, additional, now: SystemTime::now() })
+}
+
+/// Returns the credential that a placeholder stands for, so that a name invented by the app is never logged.
+fn declared_name(permit: &Permit, placeholder: &str) -> Option<String> {
+    let policy = permit.policy()?;
+    for (name, entry) in policy.data().credentials_of(permit.input().subject()) {
+        if entry.form.placeholder(name) == placeholder {
+            return Some(name.to_owned());
+        }
+    }
+
+    policy.data().credentials.contains_key(placeholder).then(|| placeholder.to_owned())
 }
 
 /// Buffers the whole body. A per-endpoint semaphore limits concurrent buffers so that one app cannot exhaust the node's
@@ -129,6 +148,10 @@ async fn buffer_body(
 
 fn reject(error: InjectionError, record: &mut Record) -> Reason {
     record.set_detail(error.as_str());
+    if error == InjectionError::Placeholder {
+        record.set_fault(PLACEHOLDER_MESSAGE.to_owned());
+    }
+
     match error {
         InjectionError::Placeholder => Reason::CredentialNotGranted,
         InjectionError::BodySize => Reason::BodyTooLarge,

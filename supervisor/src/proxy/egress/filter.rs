@@ -30,7 +30,8 @@ pub(super) fn apply(permit: &Permit, head: &mut Parts, body: &InboundBody, recor
 
     let policy = permit.policy().ok_or(Reason::NoPolicy)?;
     let declared = declared_forms(policy.data(), permit.input());
-    let filter = CredentialFilter { declared: &declared, injected: permit.credential().map(|(_, form)| form) };
+    let injected = permit.credentials().first().map(|granted| &granted.form);
+    let filter = CredentialFilter { declared: &declared, injected };
 
     let found = filter.find(head);
     if permit.app_credentials() == AppCredentials::Deny
@@ -55,6 +56,6 @@ pub(super) fn apply(permit: &Permit, head: &mut Parts, body: &InboundBody, recor
 fn declared_forms<'a>(data: &'a NodeData, input: &Input) -> Vec<&'a CredentialForm> {
     let Some(host) = input.dest_host() else { return Vec::new() };
 
-    let own = data.credentials_of(input.subject());
+    let own = data.credentials_of(input.subject()).into_values();
     own.filter(|entry| entry.hosts.iter().any(|listed| listed == host)).map(|entry| &entry.form).collect()
 }
