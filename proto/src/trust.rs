@@ -24,6 +24,8 @@ pub const INSTALLED: u8 = 1;
 pub const NOT_INSTALLED: u8 = 0;
 /// Maximum PEM length, in bytes. Large enough for a CA with thousands of names.
 pub const MAX_PEM_LEN: usize = 256 * 1024;
+/// Maximum length of the certificates that a node adds to the CAs of each guest, in bytes of PEM.
+pub const MAX_EXTRA_ROOTS_LEN: usize = MAX_PEM_LEN / 2;
 /// Usual locations of a distribution's CA bundle. The first that exists is used.
 pub const SYSTEM_BUNDLE_PATHS: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",

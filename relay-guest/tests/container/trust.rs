@@ -53,11 +53,12 @@ fn installs_and_replaces_ca_while_running() {
         assert!(send(&stream, &ca));
         let read = |path: &str| container.shell(&format!("cat {path}")).success();
         assert_eq!(read(BUNDLE), format!("{root}{ca}"));
-        assert_eq!(read("$SSL_CERT_FILE"), format!("{ca}\n{root}"));
+        assert_eq!(read("$SSL_CERT_FILE"), format!("{root}{ca}"));
         assert_eq!(read("/usr/local/share/ca-certificates/*.crt"), ca);
     }
     // `update-ca-certificates` replaces the bundle by renaming.
     container.shell(&format!("cp {BUNDLE} /new && mv /new {BUNDLE} && ! rm $SSL_CERT_FILE 2>&-")).success();
+    container.shell(&format!("echo added >> {BUNDLE} && grep added $SSL_CERT_FILE")).success();
 }
 
 #[test]

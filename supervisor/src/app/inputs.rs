@@ -128,8 +128,14 @@ fn open_issuers(config: &Config, identity: Option<&dyn IdentitySource>) -> Resul
 }
 
 fn open_pod_cas(config: &InterceptionConfig) -> Result<PodCaIssuer, IdentityError> {
-    match &config.intermediate {
-        None => Ok(PodCaIssuer::self_signed(config.lifetime)),
-        Some((chain, key)) => PodCaIssuer::signed_by(chain, key, config.lifetime),
+    let issuer = match &config.intermediate {
+        None if config.name_constraints => PodCaIssuer::self_signed(config.lifetime),
+        None => PodCaIssuer::unconstrained(config.lifetime),
+        Some((chain, key)) => PodCaIssuer::signed_by(chain, key, config.lifetime)?,
+    };
+
+    match &config.extra_roots {
+        Some(path) => issuer.with_extra_roots(path),
+        None => Ok(issuer),
     }
 }

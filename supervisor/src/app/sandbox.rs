@@ -60,6 +60,7 @@ fn input_paths(config: &Config) -> Vec<&PathBuf> {
     paths.extend(&config.resolver.resolv_conf);
     paths.extend(config.certificates.iter().flat_map(|certificate| [&certificate.chain, &certificate.key]));
     paths.extend(config.interception.intermediate.iter().flat_map(|(chain, key)| [chain, key]));
+    paths.extend(&config.interception.extra_roots);
     paths.extend(config.egress.proxies.iter().flat_map(|proxy| proxy.ca.iter().chain(&proxy.credential)));
 
     paths.extend(config.tokens.iter().filter_map(|issuer| match &issuer.keys {

@@ -107,6 +107,8 @@ impl WorkerService {
 
         let egress_config = EgressConfig {
             parents: inputs.parents,
+            loopback_names: shared.resolver.loopback_names.clone(),
+            fake_ip: shared.resolver.fake_ip,
             trust: Arc::clone(inputs.trust.cell()),
             versions: shared.versions,
             addressing: shared.addressing,

@@ -189,6 +189,10 @@ pub struct InterceptionConfig {
     pub intermediate: Option<(PathBuf, PathBuf)>,
     /// Validity period of a pod's CA.
     pub lifetime: Duration,
+    /// Whether a pod's CA is limited to the names in its rules. Otherwise every pod gets one CA for all names.
+    pub name_constraints: bool,
+    /// PEM file of further certificates that guests should trust.
+    pub extra_roots: Option<PathBuf>,
 }
 
 /// A `[[certificates]]` entry.
@@ -297,6 +301,21 @@ pub struct ResolverConfig {
     pub timeout: Duration,
     /// The network's /96 NAT64 prefixes, in addition to the well-known one (RFC 6052).
     pub nat64: Vec<Ipv6Net>,
+    /// Names that stand for this host's loopback addresses, in a rule for exactly that name.
+    pub loopback_names: Vec<String>,
+    pub fake_ip: FakeIpPolicy,
+}
+
+/// The rules whose hosts may resolve into 198.18.0.0/15. Some VPN clients answer every query with such a "fake IP", and
+/// look up the real address themselves, where the SSRF guard cannot check it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FakeIpPolicy {
+    /// Those that list the address.
+    Listed,
+    /// Also those for a name or a domain.
+    NamedHosts,
+    /// Also those for any public host.
+    AnyHost,
 }
 
 /// The source address of DNS queries.

@@ -13,9 +13,9 @@ use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
 use nova_proto::uds::ROOT;
 
 use super::{
-    AuditConfig, BundleSource, Config, DnsSource, EndpointSource, GuestConfig, HttpSource, InterceptionConfig, Mode,
-    NodeConfig, PolicyConfig, ResolverConfig, RouteConfig, ServiceTransport, SocketConfig, TrustConfig, credentials,
-    egress, tables, value,
+    AuditConfig, BundleSource, Config, DnsSource, EndpointSource, FakeIpPolicy, GuestConfig, HttpSource,
+    InterceptionConfig, Mode, NodeConfig, PolicyConfig, ResolverConfig, RouteConfig, ServiceTransport, SocketConfig,
+    TrustConfig, credentials, egress, tables, value,
 };
 use crate::identity::IdentityConfig;
 
@@ -330,6 +330,13 @@ fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
         _ => value::ip(source).map(DnsSource::Address),
     });
 
+    let loopback_names = section.list("loopback_names", value::dns_name);
+    let fake_ip = match section.optional("fake_ip", value::one_of(&["listed", "named_hosts", "any_host"])) {
+        Some("named_hosts") => FakeIpPolicy::NamedHosts,
+        Some("any_host") => FakeIpPolicy::AnyHost,
+        _ => FakeIpPolicy::Listed,
+    };
+
     let mut hosts = section.table_of_lists("hosts", value::ip);
     for (name, addresses) in &mut hosts {
         let name_is_host = !name.is_empty()
@@ -348,7 +355,7 @@ fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
     let timeout = section.optional("timeout", value::duration).unwrap_or(Duration::from_secs(5));
     let nat64 = section.list("nat64", value::nat64);
     section.finish();
-    ResolverConfig { servers, resolv_conf, bind, hosts, hosts_file, timeout, nat64 }
+    ResolverConfig { servers, resolv_conf, bind, hosts, hosts_file, timeout, nat64, loopback_names, fake_ip }
 }
 
 fn parse_audit(document: &Document<'_>) -> Option<AuditConfig> {
@@ -394,8 +401,15 @@ fn parse_interception(document: &Document<'_>, dev: bool) -> InterceptionConfig 
         section.reject("lifetime", "is shorter than an hour", remedy);
     }
 
+    let extra_roots = section.optional_file("extra_roots");
+    let name_constraints = section.optional("name_constraints", value::flag).unwrap_or(true);
+    if !name_constraints && section.has("chain") {
+        let remedy = "remove it: under a shared root, new names need no new trust anchor";
+        section.reject("name_constraints", "cannot be false with chain", remedy);
+    }
+
     section.finish();
-    InterceptionConfig { intermediate: chain.zip(key), lifetime }
+    InterceptionConfig { intermediate: chain.zip(key), lifetime, name_constraints, extra_roots }
 }
 
 fn parse_sockets(document: &Document<'_>) -> Option<SocketConfig> {

@@ -41,6 +41,7 @@ use self::http1_fallback::Http1FallbackCache;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::cause::log_cause;
+use crate::config::FakeIpPolicy;
 use crate::endpoint::services::Alias;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage, HandshakeKind};
@@ -88,6 +89,9 @@ pub struct EgressConfig {
     pub addressing: Addressing,
     pub guard: AddressGuard,
     pub resolver: Resolver,
+    /// Names that stand for this host's loopback addresses.
+    pub loopback_names: Vec<String>,
+    pub fake_ip: FakeIpPolicy,
 }
 
 /// The dialer of one data-plane thread.
@@ -97,6 +101,8 @@ pub struct Dialer {
     addressing: Addressing,
     guard: AddressGuard,
     resolver: Resolver,
+    loopback_names: Vec<String>,
+    fake_ip: FakeIpPolicy,
     tls: tls::TlsOriginator,
     parents: Arc<ParentProxies>,
     pools: Rc<Pools>,
@@ -114,6 +120,8 @@ impl Dialer {
             addressing: config.addressing,
             guard: config.guard,
             resolver: config.resolver,
+            loopback_names: config.loopback_names,
+            fake_ip: config.fake_ip,
             tls: tls::TlsOriginator::new(config.trust, config.versions),
             parents: config.parents,
             pools: Rc::default(),

@@ -14,6 +14,7 @@ use super::happy_eyeballs::{interleave_families, shuffle};
 use super::refresh::refresh;
 use super::{Dialer, UpstreamDialError, destination};
 use crate::authz::Permit;
+use crate::config::FakeIpPolicy;
 use crate::endpoint::{Endpoint, EndpointStage};
 use crate::limits::addresses::{Address, AddressSet};
 use crate::limits::dns_cache::ResolvedName;
@@ -49,7 +50,12 @@ pub(super) struct CheckedAddrs {
 impl SourceAddrs {
     /// Returns the source address to use when dialing `address`.
     pub(super) fn for_destination(self, address: IpAddr) -> Option<IpAddr> {
-        if address.is_ipv4() { self.v4 } else { self.v6 }
+        match address {
+            IpAddr::V4(_) => self.v4,
+            // A host has this address even without IPv6 connectivity.
+            IpAddr::V6(v6) if v6.is_loopback() => self.v6.or(Some(address)),
+            IpAddr::V6(_) => self.v6,
+        }
     }
 
     fn families(self) -> AddressFamilies {
@@ -108,6 +114,11 @@ impl Dialer {
             && matches!((host.kind(), target), (HostKind::HostService(_), EgressTarget::External { .. }))
         {
             return self.resolve_host_service(host, port);
+        }
+        if let EgressTarget::External { host: granted, .. } = target
+            && self.loopback_names.iter().any(|name| name == host)
+        {
+            return self.resolve_loopback_name(host, granted, port);
         }
         if let Some(route) = permit.route().filter(|route| !route.is_external_name()) {
             return self.resolve_service(permit, route, target, sources);
@@ -302,7 +313,7 @@ impl Dialer {
     /// Returns the statically configured addresses in order, or else the DNS addresses shuffled.
     ///
     /// A cached DNS answer serves many dials, and shuffling spreads them over all replicas.
-    async fn lookup(
+    pub(super) async fn lookup(
         &self,
         name: &str,
         caller: &Endpoint,
@@ -361,8 +372,20 @@ impl Dialer {
             (EgressTarget::Cidr { .. }, None) => self.guard.check(address, DestinationKind::Literal),
             (EgressTarget::External { addresses, .. }, None) => {
                 let listed = addresses.iter().any(|net| net.contains(&address));
-                self.guard.check(address, if listed { DestinationKind::Literal } else { DestinationKind::External })
+                let kind = if listed { DestinationKind::Literal } else { DestinationKind::External };
+                match self.guard.check(address, kind) {
+                    Err(ForbiddenReason::FakeIp) if self.allows_fake_ip(target) => Ok(()),
+                    result => result,
+                }
             }
+        }
+    }
+
+    fn allows_fake_ip(&self, target: &EgressTarget) -> bool {
+        match self.fake_ip {
+            FakeIpPolicy::Listed => false,
+            FakeIpPolicy::NamedHosts => !target.is_any_host(),
+            FakeIpPolicy::AnyHost => true,
         }
     }
 

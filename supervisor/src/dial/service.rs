@@ -1,7 +1,7 @@
 //! The addresses of Services and host services, and the checks that depend on the cluster.
 
 use std::collections::HashSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use nova_engine::data::EgressTarget;
 use nova_model::host::{Host, HostKind};
@@ -12,30 +12,56 @@ use super::resolve::{CheckedAddrs, SourceAddrs};
 use super::{Dialer, UpstreamDialError};
 use crate::authz::Permit;
 use crate::endpoint::services::{Route, Service};
+use crate::net::outbound;
 use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
 use crate::reason::Reason;
 
 /// Audit detail: the node's configuration has no host service with this name and port.
 const NO_HOST_SERVICE: &str = "no_host_service";
+/// Audit detail: only a wildcard matches a name of this host.
+const LOOPBACK_NAME: &str = "loopback_name";
 /// Audit detail: audit mode does not open a port that another tenant's Service does not declare.
 const UNDECLARED_PORT: &str = "undeclared_port";
 
 impl Dialer {
-    /// Returns the address that the operator has given a host service. Only here does the SSRF guard admit the node.
+    /// Returns the address that the operator has given a host service.
     pub(super) fn resolve_host_service(&self, host: &Host, port: u16) -> Result<CheckedAddrs, UpstreamDialError> {
         let services = self.endpoints.services().load();
         let service =
             services.host_services.iter().find(|service| service.host == *host && service.address.port() == port);
         let addr = service.ok_or(UpstreamDialError::from_detail(Reason::ResolveFailed, NO_HOST_SERVICE))?.address;
 
-        let result = match self.guard.check(addr.ip(), DestinationKind::Literal) {
-            _ if self.is_own_listener(addr) => Err(ForbiddenReason::OwnListener),
-            Err(ForbiddenReason::Loopback | ForbiddenReason::LinkLocal) => Ok(()),
-            result => result,
-        };
-        result.map_err(|reason| UpstreamDialError::forbidden(reason, addr.ip(), port))?;
+        self.check_configured(&[addr.ip()], port)
+    }
 
-        Ok(CheckedAddrs { allowed: vec![addr], forbidden: Vec::new() })
+    /// Returns the addresses of one of the `loopback_names`, if the rule's host `granted` is exactly that name.
+    pub(super) fn resolve_loopback_name(
+        &self,
+        name: &str,
+        granted: &str,
+        port: u16,
+    ) -> Result<CheckedAddrs, UpstreamDialError> {
+        if granted != name {
+            return Err(UpstreamDialError::from_detail(Reason::NameForbidden, LOOPBACK_NAME));
+        }
+
+        // A server that listens on `localhost` may have only one of them.
+        self.check_configured(&[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], port)
+    }
+
+    /// Checks addresses that the operator has configured. Only here does the SSRF guard admit the node.
+    pub(super) fn check_configured(&self, ips: &[IpAddr], port: u16) -> Result<CheckedAddrs, UpstreamDialError> {
+        let allowed: Vec<_> = ips.iter().map(|ip| SocketAddr::new(*ip, port)).collect();
+        for addr in &allowed {
+            let result = match self.guard.check(addr.ip(), DestinationKind::Literal) {
+                _ if self.is_own_listener(*addr) => Err(ForbiddenReason::OwnListener),
+                Err(ForbiddenReason::Loopback | ForbiddenReason::LinkLocal) => Ok(()),
+                result => result,
+            };
+            result.map_err(|reason| UpstreamDialError::forbidden(reason, addr.ip(), port))?;
+        }
+
+        Ok(CheckedAddrs { allowed, forbidden: Vec::new() })
     }
 
     /// Returns the checked addresses of the part of a Service that `permit` is for.
@@ -169,11 +195,12 @@ impl Dialer {
 
     fn is_own_listener(&self, addr: SocketAddr) -> bool {
         let endpoints = self.endpoints.load();
-        let is_published = endpoints.iter().any(|endpoint| {
+        let has_published_port = endpoints.iter().any(|endpoint| {
             let spec = endpoint.spec();
             spec.workload.ports.iter().filter_map(|port| port.listen).any(|own| own.port() == addr.port())
         });
 
+        let is_published = has_published_port && outbound::is_local(addr.ip()).unwrap_or(true);
         is_published || endpoints.by_ip(addr.ip()).is_some() || self.addressing.nominal_listener(addr) != addr
     }
 }

@@ -125,13 +125,30 @@ fn recorded_obstacle<'a>(
         _ => (&[][..], false),
     };
 
+    let is_any_host = target.is_some_and(EgressTarget::is_any_host);
+    let is_exact =
+        matches!(target, Some(EgressTarget::External { host, .. }) if Some(host.as_str()) == input.dest_host());
     let is_exclusive = input.host().is_some_and(|host| policy.denies_app_credentials(input.subject(), host));
     let denies_get_body = matches!(target, Some(EgressTarget::External { deny_get_body: true, .. }));
 
     match (reason, detail, recorded_address(record)) {
         _ if !matches!(text("verdict"), "deny" | "error") || reason.parse::<DecisionReason>().is_ok() => None,
         ("no_policy" | "policy_revoked" | "app_tls_to_workload", ..) => None,
-        ("address_forbidden", "private", Some(address)) if addresses.iter().any(|net| net.contains(&address)) => None,
+        ("address_forbidden", "fake_ip", _) | ("name_forbidden", "proxy_any_host", _) if is_any_host => {
+            deny("a proxy or VPN hides the host's real address; add a rule that names the host".to_owned())
+        }
+        ("name_forbidden", "loopback_name", _) if !is_exact => {
+            deny("the name stands for the node itself; add a rule for exactly this name".to_owned())
+        }
+        ("name_forbidden", "proxy_any_host" | "loopback_name", _) => None,
+        ("address_forbidden", "private" | "fake_ip", Some(address))
+            if addresses.iter().any(|net| net.contains(&address)) =>
+        {
+            None
+        }
+        ("address_forbidden", "fake_ip", _) => unknown(format!(
+            "the name resolved into 198.18.0.0/15, which needs `[resolver] fake_ip`, or `addresses` in rule {rule}"
+        )),
         ("address_forbidden", "private", Some(address)) => deny(format!(
             "the name resolved to the private address {address}; if that is expected, add `addresses: [{}]` to `to` \
              in rule {rule}",

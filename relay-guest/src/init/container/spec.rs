@@ -182,9 +182,15 @@ fn environment(config: &GuestConfig, process: &Process, user: &User) -> Vec<Stri
         defaults.chain(configured).map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     if let Some(trust) = config.trust_dir.as_deref().and_then(TrustFiles::find) {
         trust.add_to(&mut variables);
-        // The JVM uses the last value of a property, so the configured options win.
-        let java: Vec<_> = [trust.java_options()].into_iter().chain(variables.remove(JAVA_OPTIONS_VAR)).collect();
-        variables.insert(JAVA_OPTIONS_VAR.to_owned(), java.join(" "));
+
+        let java = match variables.remove(JAVA_OPTIONS_VAR) {
+            None => Some(trust.java_options()),
+            // This keeps the image's own trust store.
+            Some(configured) if configured.is_empty() => None,
+            // The JVM uses the last value of a property, so the configured options win.
+            Some(configured) => Some(format!("{} {configured}", trust.java_options())),
+        };
+        variables.extend(java.map(|options| (JAVA_OPTIONS_VAR.to_owned(), options)));
     }
 
     variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()

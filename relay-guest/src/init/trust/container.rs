@@ -115,10 +115,28 @@ impl TrustStores {
         }
 
         if !new.is_empty() || TrustFiles::find(&self.dir).is_some() {
-            TrustDir::new(self.dir.clone(), roots, false).install(pem)?;
+            let dir = TrustDir::new(self.dir.clone(), roots, false);
+            dir.install(pem)?;
+
+            // With a copy, programs would miss the CAs that the container adds with `update-ca-certificates`.
+            if let Some(bundle) = self.updated_bundle(&new)? {
+                dir.link_bundle(bundle)?;
+            }
         }
 
         Ok(!new.is_empty())
+    }
+
+    /// Returns the container's preferred bundle if it has all of `cas`.
+    fn updated_bundle(&self, cas: &[String]) -> io::Result<Option<&Path>> {
+        let root = RootDir::new(&self.root)?;
+        for path in self.bundles.iter().filter(|path| path.is_absolute() && !path.starts_with(&self.dir)) {
+            let Ok(text) = root.read(path) else { continue };
+            let has_all = text.ends_with(cas.concat().as_bytes());
+            return Ok(has_all.then_some(path.as_path()));
+        }
+
+        Ok(None)
     }
 
     fn update_system(&self, root: &RootDir, old: &[String], new: &[String], roots: &[u8]) -> io::Result<()> {

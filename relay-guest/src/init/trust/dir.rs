@@ -90,6 +90,15 @@ impl TrustDir {
         result
     }
 
+    /// Atomically replaces `bundle.pem` with a symlink.
+    pub(super) fn link_bundle(&self, target: &Path) -> io::Result<()> {
+        let temp_path = self.dir.join(".bundle.pem.new");
+        remove_if_exists(&temp_path)?;
+
+        std::os::unix::fs::symlink(target, &temp_path)?;
+        fs::rename(temp_path, self.dir.join("bundle.pem"))
+    }
+
     fn write_all(&self, ca: &str) -> io::Result<()> {
         let bundle = [ca.as_bytes(), b"\n", &self.roots].concat();
         self.write("ca.pem", ca.as_bytes())?;

@@ -215,7 +215,7 @@ fn log_update_error(error: &io::Error) {
 impl TrustFiles {
     /// Returns the files in `dir`, if they have been installed.
     pub(super) fn find(dir: &Path) -> Option<Self> {
-        dir.join("bundle.pem").exists().then(|| Self { dir: dir.to_owned() })
+        dir.join("bundle.pem").symlink_metadata().is_ok().then(|| Self { dir: dir.to_owned() })
     }
 
     /// Adds the variables that name the trust files, except those that are set already.

@@ -27,12 +27,13 @@ use nova_engine::data::EgressTarget;
 use nova_model::host::{Host, HostKind};
 use rustls::ClientConfig;
 
-use super::resolve::{CheckedAddrs, SourceAddrs};
+use super::resolve::{CheckedAddrs, MAX_DIAL_ADDRESSES, SourceAddrs};
 use super::service::any_address;
 use super::{Dialer, UpstreamDialError};
-use crate::config::{EgressConfig, ProxyBypass, ProxyConfig};
+use crate::config::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityError, RootSet};
+use crate::net::addressing::Addressing;
 use crate::reason::Reason;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
 
@@ -123,20 +124,18 @@ impl Dialer {
         caller: &Endpoint,
         sources: SourceAddrs,
     ) -> Result<CheckedAddrs, UpstreamDialError> {
+        // This includes IP literals, since some proxies route a tunnel by the SNI inside it.
+        if target.is_any_host() && !parent.config.allow_any_host {
+            return Err(UpstreamDialError::from_detail(Reason::NameForbidden, ANY_HOST));
+        }
+
         if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
             self.resolve_addresses(host, port, target, caller, sources, &mut None).await?;
-        } else if target.is_any_host() && !parent.config.allow_any_host {
-            return Err(UpstreamDialError::from_detail(Reason::NameForbidden, ANY_HOST));
         } else {
             Self::check_proxied_name(parent.name(), host, target, caller).await?;
         }
 
-        let url = &parent.config.url;
-        // A configured proxy may have a private address, like a target named in a rule, but never that of one of our
-        // own listeners.
-        let resolved = self
-            .resolve_addresses(url.host.as_str(), url.port, &any_address(url.port), caller, sources, &mut None)
-            .await;
+        let resolved = self.resolve_proxy_url(&parent.config.url, caller, sources).await;
         resolved.map_err(|failure| match failure.reason {
             Reason::ResolveFailed => UpstreamDialError::from_detail(Reason::UpstreamProxy, UNRESOLVED),
             Reason::AddressForbidden => {
@@ -144,6 +143,26 @@ impl Dialer {
             }
             _ => failure,
         })
+    }
+
+    /// A proxy may have a private address, but never that of one of our own listeners. With loopback routes, calls come
+    /// from the host's own address, so the proxy may also run on the host.
+    async fn resolve_proxy_url(
+        &self,
+        ProxyUrl { host, port, .. }: &ProxyUrl,
+        caller: &Endpoint,
+        sources: SourceAddrs,
+    ) -> Result<CheckedAddrs, UpstreamDialError> {
+        if self.addressing == Addressing::Routed {
+            return self.resolve_addresses(host.as_str(), *port, &any_address(*port), caller, sources, &mut None).await;
+        }
+
+        let mut ips = match host.address() {
+            Some(ip) => vec![ip],
+            None => self.lookup(host.as_str(), caller, sources).await?.addresses.to_vec(),
+        };
+        ips.truncate(MAX_DIAL_ADDRESSES);
+        self.check_configured(&ips, *port)
     }
 }
 

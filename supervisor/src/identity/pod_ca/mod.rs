@@ -1,7 +1,7 @@
 //! Per-pod CAs for TLS interception.
 //!
 //! Their keys exist only in memory and are dropped with the endpoint. Name constraints limit each CA to the names in
-//! the pod's interception rules.
+//! the pod's interception rules, unless they are turned off.
 //!
 //! ```text
 //! self-signed  pod CA (trusted by the guest) --> leaf for one name
@@ -25,6 +25,7 @@ use nova_daemon::component::Component;
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
 use nova_proto::admin::Problem;
+use nova_proto::trust::MAX_EXTRA_ROOTS_LEN;
 use rcgen::Issuer;
 use rustls::crypto::aws_lc_rs::sign::any_ecdsa_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -33,7 +34,8 @@ use tokio::sync::watch;
 
 pub use self::cell::{CaExpiry, PodCaCell, TrustSnapshot};
 use self::intermediate::Intermediate;
-use self::params::{ca_params, is_in_any_subtree, leaf_params, minimal_subtrees};
+use self::params::{ALL_NAMES, ca_params, is_in_any_subtree, leaf_params, minimal_subtrees};
+use super::disk::{self, FileAccess};
 use super::signing::{EcKey, sign_error};
 use super::{IdentityError, pem};
 
@@ -54,6 +56,9 @@ pub struct PodCaIssuer {
     intermediate: ArcSwapOption<Intermediate>,
     /// Incremented whenever the intermediate changes.
     version: watch::Sender<u64>,
+    has_name_constraints: bool,
+    /// The certificates that guests receive besides their CAs, as PEM.
+    extra_roots: String,
 }
 
 /// A name-constrained CA for one pod.
@@ -79,7 +84,45 @@ pub struct PodLeaf {
 impl PodCaIssuer {
     /// Creates an issuer of self-signed CAs that are valid for `lifetime`.
     pub fn self_signed(lifetime: Duration) -> Self {
-        Self { lifetime, files: None, intermediate: ArcSwapOption::empty(), version: watch::Sender::new(0) }
+        Self {
+            lifetime,
+            files: None,
+            intermediate: ArcSwapOption::empty(),
+            version: watch::Sender::new(0),
+            has_name_constraints: true,
+            extra_roots: String::new(),
+        }
+    }
+
+    /// Like [`Self::self_signed`], but each pod gets a CA for all DNS names before any rule needs it. Programs that are
+    /// already running then trust the leaves for hosts that are granted later.
+    pub fn unconstrained(lifetime: Duration) -> Self {
+        Self { has_name_constraints: false, ..Self::self_signed(lifetime) }
+    }
+
+    /// Also sends guests the certificates in a PEM file.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable, has no certificate, or has more than [`MAX_EXTRA_ROOTS_LEN`] bytes of them.
+    pub fn with_extra_roots(mut self, path: &Path) -> Result<Self, IdentityError> {
+        let text = disk::read(path, FileAccess::Public)?;
+        for certificate in pem::certificates(&disk::display_path(path), &text)? {
+            self.extra_roots += &pem::encode("CERTIFICATE", &certificate);
+        }
+
+        if self.extra_roots.len() > MAX_EXTRA_ROOTS_LEN {
+            return Err(IdentityError::NotAFile { path: path.to_owned(), max: MAX_EXTRA_ROOTS_LEN as u64 });
+        }
+        Ok(self)
+    }
+
+    pub(crate) fn extra_roots(&self) -> &str {
+        &self.extra_roots
+    }
+
+    /// Returns the names that a pod's CA must cover, given those that its rules intercept.
+    pub(crate) fn required_names(&self, intercepted: BTreeSet<String>) -> BTreeSet<String> {
+        if self.has_name_constraints { intercepted } else { BTreeSet::from([ALL_NAMES.to_owned()]) }
     }
 
     /// Creates an issuer that signs CAs with an intermediate. `chain` lists the intermediate first and a self-signed

@@ -35,8 +35,10 @@ pub enum ForbiddenReason {
     Metadata,
     /// Multicast and broadcast.
     Multicast,
-    /// Ranges reserved for documentation, benchmarking, protocol assignments or future use.
+    /// Ranges reserved for documentation, protocol assignments or future use.
     Reserved,
+    /// The benchmarking range 198.18.0.0/15 (RFC 2544), which some VPN clients resolve all names into.
+    FakeIp,
     /// A tunnel address with an opaque destination: Teredo, ISATAP or an unconfigured NAT64 prefix.
     Tunnel,
     /// A private range that the rule does not cover.
@@ -141,8 +143,10 @@ fn check_v4(address: Ipv4Addr, kind: DestinationKind) -> Result<(), ForbiddenRea
         [169, 254, ..] => Err(ForbiddenReason::LinkLocal),
         _ if METADATA_V4.contains(&address) => Err(ForbiddenReason::Metadata),
         [224..=239, ..] | [255, 255, 255, 255] => Err(ForbiddenReason::Multicast),
-        [240..=255, ..] | [192, 0, 0, _] | [198, 18 | 19, ..] | [192, 88, 99, _] => Err(ForbiddenReason::Reserved),
+        [240..=255, ..] | [192, 0, 0, _] | [192, 88, 99, _] => Err(ForbiddenReason::Reserved),
         _ if address.is_documentation() => Err(ForbiddenReason::Reserved),
+        [198, 18 | 19, ..] if kind == DestinationKind::Literal => Ok(()),
+        [198, 18 | 19, ..] => Err(ForbiddenReason::FakeIp),
         [100, 64..=127, ..] => check_private(kind),
         _ if address.is_private() => check_private(kind),
         _ => Ok(()),

@@ -64,8 +64,17 @@ fn denies_multicast_and_class_e() {
 }
 
 #[test]
+fn allows_fake_ip_only_if_listed() {
+    let guard = AddressGuard::default();
+    for address in ["198.18.0.1", "198.19.9.9", "::ffff:198.18.0.1"].map(|text| text.parse().unwrap()) {
+        assert_eq!(guard.check(address, DestinationKind::External), Err(ForbiddenReason::FakeIp));
+        assert_eq!(guard.check(address, DestinationKind::Literal), Ok(()));
+    }
+}
+
+#[test]
 fn denies_reserved_ranges() {
-    assert_denied(Reserved, &["192.0.0.8", "192.0.0.170", "192.0.0.192", "192.88.99.1", "198.18.0.1", "198.19.9.9"]);
+    assert_denied(Reserved, &["192.0.0.8", "192.0.0.170", "192.0.0.192", "192.88.99.1"]);
     assert_denied(Reserved, &["192.0.2.1", "198.51.100.7", "203.0.113.9"]);
     assert_denied(Reserved, &["2001:db8::1", "3fff::1", "3fff:fff::1", "2001:2::1", "2001:10::1", "2001:2f::1"]);
     assert_denied(Reserved, &["100::1", "100:0:0:1::1", "5f00::1", "4000::1", "200::1"]);
