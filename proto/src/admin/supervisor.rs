@@ -27,7 +27,7 @@ pub enum Request {
     Policy,
     /// Reports whether the node can serve.
     Ready,
-    /// Waits until every denial and failure so far is in the audit log, and returns whether that succeeded.
+    /// Waits until every call that has ended is in the audit log, and returns whether that succeeded.
     FlushAudit,
     /// Returns all counters and gauges.
     Metrics,

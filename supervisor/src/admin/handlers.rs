@@ -25,7 +25,7 @@ pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, Admi
         Request::Connections => to_json(&connections(state)),
         Request::Policy => to_json(&state.feed.status(SystemTime::now())),
         Request::Ready => to_json(&ready(state)),
-        Request::FlushAudit => to_json(&(state.audit.upgrade().and_then(|audit| audit.flush()) == Some(0))),
+        Request::FlushAudit => to_json(&flush_audit(state)),
         Request::Metrics => to_json(&state.components.collect_metrics()),
         Request::Explain { input } => to_json(&replay::explain(state, input)?),
         Request::ExplainPair { pair, revision } => to_json(&replay::explain_pair(state, &pair, revision.as_deref())?),
@@ -33,6 +33,13 @@ pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, Admi
         Request::Decide { input } => to_json(&replay::decide(state, input)?),
         Request::Replay { decision_id } => to_json(&replay::replay(state, &decision_id)?),
     }
+}
+
+/// Data-plane threads write denials at once, but batch the records of allowed calls.
+fn flush_audit(state: &AdminState) -> bool {
+    let are_submitted = state.workers.submit_records();
+    let unwritten = state.audit.upgrade().and_then(|audit| audit.flush());
+    are_submitted && unwritten == Some(0)
 }
 
 fn endpoints(state: &AdminState) -> Vec<EndpointView> {

@@ -22,6 +22,7 @@ use crate::identity::IdentitySource;
 use crate::net::apps::AppSockets;
 use crate::policy::active::PolicyCell;
 use crate::policy::bundles::BundleFeed;
+use crate::proxy::accept::Workers;
 
 /// Serves admin requests on `socket` until `stop` resolves.
 pub async fn serve(socket: &AdminSocket, state: AdminState, stop: impl Future<Output = ()>) -> io::Result<()> {
@@ -39,6 +40,7 @@ pub struct AdminState {
     /// The audit log that `replay` searches.
     pub audit_file: PathBuf,
     pub audit: Weak<AuditSink>,
+    pub workers: Workers,
     pub connections: Arc<ConnectionRegistry>,
     /// The sockets of apps that run on the node.
     pub sockets: Arc<AppSockets>,

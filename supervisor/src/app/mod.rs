@@ -213,7 +213,7 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     // All file watchers exist by now, so the node agent's first reload request covers them.
     start_endpoint_source(config, &shared, &control, &feed, pair);
 
-    let admin_state = build_admin_state(config, &shared, feed, components);
+    let admin_state = build_admin_state(config, &shared, &workers, feed, components);
     let startup_timer = tokio::spawn(startup_time::log_time_to_serving(started, Arc::clone(&shared.endpoints)));
     tracing::info!(node = %config.node.id, instance = %config.node.instance, admin = %admin_socket.path().display(), "serving");
 
@@ -402,6 +402,7 @@ async fn forward_presence(mut presence_rx: mpsc::UnboundedReceiver<(PodUid, u64,
 fn build_admin_state(
     config: &Config,
     shared: &SharedState,
+    workers: &Workers,
     feed: Arc<BundleFeed>,
     components: Arc<ComponentRegistry>,
 ) -> AdminState {
@@ -413,6 +414,7 @@ fn build_admin_state(
         feed,
         audit_file: config.audit.file.clone(),
         audit: Arc::downgrade(&shared.audit),
+        workers: workers.clone(),
         connections: Arc::clone(&shared.registry),
         sockets: Arc::clone(&shared.links.sockets),
         credentials: Arc::clone(&shared.inputs.credentials),

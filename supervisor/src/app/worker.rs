@@ -165,6 +165,10 @@ impl Service for WorkerService {
         self.endpoints.load().is_empty()
     }
 
+    fn submit_records(&self) {
+        self.audit.submit();
+    }
+
     fn stopped(&self) {
         self.audit.flush();
     }

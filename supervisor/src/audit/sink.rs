@@ -92,6 +92,11 @@ impl AuditSink {
         });
     }
 
+    /// Submits this thread's records, so that a later [`Self::flush`] on any thread covers them.
+    pub(crate) fn submit(&self) {
+        BUFFER.with_borrow_mut(|buffer| self.log.submit(&mut buffer.records));
+    }
+
     /// Submits this thread's records, and waits until everything submitted so far is in the file.
     ///
     /// Returns the number of records still buffered after a write failure, or `None` if the writer is stuck.

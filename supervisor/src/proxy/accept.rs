@@ -60,6 +60,8 @@ pub trait Service: 'static {
     fn is_idle(&self) -> bool {
         false
     }
+    /// Passes on the audit records that the thread has buffered.
+    fn submit_records(&self) {}
     /// Called once, after all of the thread's tasks have been dropped.
     fn stopped(&self);
 }
@@ -100,6 +102,7 @@ enum Job {
     Listen { port: PortListener, socket: StdTcpListener },
     Guest(GuestConnection),
     Ping(oneshot::Sender<()>),
+    SubmitRecords(SyncSender<()>),
     Stop(SyncSender<()>),
 }
 
@@ -178,6 +181,14 @@ impl Workers {
             }
         }
         true
+    }
+
+    /// Blocks until every thread has submitted its buffered audit records. Returns false if one is stuck.
+    pub(crate) fn submit_records(&self) -> bool {
+        self.threads.iter().all(|thread| {
+            let (done, wait) = sync_channel(1);
+            thread.try_send(Job::SubmitRecords(done)).is_ok() && wait.recv_timeout(STOP_TIMEOUT).is_ok()
+        })
     }
 
     /// Stops the threads. Their remaining tasks are dropped, so that audit records are written before the process
@@ -268,6 +279,10 @@ fn start_job<S: Service>(service: &Rc<S>, job: Job) {
             }
         }
         Job::Ping(reply_tx) => drop(reply_tx.send(())),
+        Job::SubmitRecords(done) => {
+            service.submit_records();
+            let _ = done.send(());
+        }
         // Handled by `run`.
         Job::Stop(_) => {}
     }

@@ -181,7 +181,8 @@ impl AuditLog {
         &self.health
     }
 
-    fn submit(&self, buffer: &mut RecordBuffer) {
+    /// Passes the records in `buffer` to the writer, without waiting for it.
+    pub fn submit(&self, buffer: &mut RecordBuffer) {
         buffer.oldest = None;
         if buffer.bytes.is_empty() {
             return;
