@@ -15,6 +15,7 @@ mod kubectl;
 mod lifecycle;
 mod limits;
 mod manual;
+mod network;
 mod node;
 mod observe;
 mod output;
@@ -84,8 +85,12 @@ enum Command {
     Observe(observe::ObserveArgs),
     /// Explain a decision
     Why(observe::WhyArgs),
-    /// Add the narrowest rule that allows a denied call
+    /// Add grants to a workload, or allow its denied calls
     Allow(observe::AllowArgs),
+    /// Remove grants from a workload, and close their connections
+    Revoke(rules::manage::RevokeArgs),
+    /// List the grants of a workload
+    Grants(rules::manage::GrantsArgs),
     /// Print flags or a Policy that allow the observed calls
     ///
     /// Changes nothing. The workloads chose these calls, so read the result before you use it.
@@ -191,6 +196,8 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Observe(args) => observe::observe(home, args),
         Command::Why(args) => observe::why(home, &args),
         Command::Allow(args) => observe::allow(home, &args),
+        Command::Revoke(args) => rules::manage::revoke(home, &args),
+        Command::Grants(args) => rules::manage::list(home, &args),
         Command::Suggest(args) => observe::suggest(home, &args),
         Command::Export(args) => rules::export(home, &args),
         Command::Profile(command) => profile::run(home, &command),

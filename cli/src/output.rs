@@ -1,6 +1,7 @@
-//! Formatting that is shared by all commands. Output fits 80 columns.
+//! Formatting that is shared by all commands. Output fits the terminal, and is never truncated in a pipe.
 
-use std::io::{IsTerminal, Write, stderr, stdin};
+use std::io::{IsTerminal, Write, stderr, stdin, stdout};
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::ensure;
@@ -12,7 +13,8 @@ use nova_proto::spec::Runtime;
 use serde::Serialize;
 use textwrap::{Options, WordSeparator, WordSplitter, WrapAlgorithm};
 
-pub(crate) const WIDTH: usize = 80;
+/// The narrowest supported terminal, and the width at which prose is wrapped in a pipe.
+pub(crate) const MIN_WIDTH: usize = 80;
 /// Number of spaces between the columns of a table.
 const COLUMN_GAP: u16 = 2;
 /// Columns are not truncated below this width.
@@ -31,6 +33,28 @@ const TERMINAL_RESET: &str = concat!(
 
 /// Set once a workload's output may have changed the state of the terminal.
 static NEEDS_TERMINAL_RESET: AtomicBool = AtomicBool::new(false);
+/// Set while a workload's program draws its own interface, which other output would corrupt.
+static IS_SCREEN_MANAGED: AtomicBool = AtomicBool::new(false);
+
+/// Returns the number of columns beyond which lines on stdout are truncated. A pipe or a file has no limit.
+pub(crate) fn line_limit() -> usize {
+    terminal_width(stdout()).unwrap_or(usize::MAX)
+}
+
+/// Like [`line_limit`], for stderr.
+pub(crate) fn note_limit() -> usize {
+    terminal_width(stderr()).unwrap_or(usize::MAX)
+}
+
+fn terminal_width(stream: impl AsFd) -> Option<usize> {
+    // The test harness does not redirect descriptors.
+    if cfg!(test) {
+        return Some(MIN_WIDTH);
+    }
+
+    let size = rustix::termios::tcgetwinsize(stream).ok()?;
+    Some(MIN_WIDTH.max(size.ws_col.into()))
+}
 
 /// Writes to stdout. A closed pipe is not an error.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
@@ -73,14 +97,42 @@ pub(crate) fn confirm(prompt: &str) -> anyhow::Result<()> {
 pub(crate) fn note(text: &str) {
     let needs_reset = NEEDS_TERMINAL_RESET.load(Ordering::Relaxed) && stderr().is_terminal();
     let reset = if needs_reset { TERMINAL_RESET } else { "" };
-    let _ = writeln!(stderr(), "{reset}{}", wrap(text));
+    let wrapped = wrap_at(text, terminal_width(stderr()).unwrap_or(MIN_WIDTH));
+
+    // One write keeps the notes of concurrent commands apart.
+    let _ = stderr().write_all(format!("{reset}{wrapped}\n").as_bytes());
+}
+
+/// Writes one line to stderr while a workload's output is being copied. The terminal may be in raw mode.
+pub(crate) fn interject(line: &str) {
+    let text = if stderr().is_terminal() { format!("\r\n{line}\r\n") } else { format!("{line}\n") };
+    let _ = stderr().write_all(text.as_bytes());
+}
+
+/// Returns whether a workload's program is drawing its own interface on the terminal.
+pub(crate) fn is_screen_managed() -> bool {
+    IS_SCREEN_MANAGED.load(Ordering::Relaxed) && stderr().is_terminal()
 }
 
 /// Makes each later [`note`] reset the terminal if `data` has ESC, SO or a C1 control that starts a sequence.
 pub(crate) fn watch_workload_output(data: &[u8]) {
     if data.iter().any(|byte| matches!(byte, 0x0e | 0x1b | 0x90 | 0x98 | 0x9b..=0x9f)) {
         NEEDS_TERMINAL_RESET.store(true, Ordering::Relaxed);
+
+        if let Some(is_managed) = last_screen_mode(data) {
+            IS_SCREEN_MANAGED.store(is_managed, Ordering::Relaxed);
+        }
     }
+}
+
+/// Finds the last switch of the modes that full-screen programs use and shells do not: the alternate screen, focus
+/// reports and synchronized output.
+fn last_screen_mode(data: &[u8]) -> Option<bool> {
+    data.rsplit(|byte| *byte == 0x1b).find_map(|sequence| match sequence.first_chunk()? {
+        b"[?1049h" | b"[?1004h" | b"[?2026h" => Some(true),
+        b"[?1049l" | b"[?1004l" => Some(false),
+        _ => None,
+    })
 }
 
 /// Returns whether `c` is a control character or is otherwise invisible, such as a bidirectional override.
@@ -98,16 +150,20 @@ pub(crate) fn truncate(text: &str, width: usize) -> String {
 
 /// Wraps each line at spaces, indenting its continuations. Words stay whole, and are escaped if unprintable.
 pub(crate) fn wrap(text: &str) -> String {
-    text.lines().map(wrap_line).collect::<Vec<_>>().join("\n")
+    wrap_at(text, terminal_width(stdout()).unwrap_or(MIN_WIDTH))
 }
 
-fn wrap_line(line: &str) -> String {
+fn wrap_at(text: &str, width: usize) -> String {
+    text.lines().map(|line| wrap_line(line, width)).collect::<Vec<_>>().join("\n")
+}
+
+fn wrap_line(line: &str, width: usize) -> String {
     let text = line.trim_start_matches(' ');
     let indent = &line[..line.len() - text.len()];
     let continuation = format!("{indent}  ");
 
     let words: Vec<String> = text.split(' ').map(escape_if_unprintable).collect();
-    let options = wrap_options().initial_indent(indent).subsequent_indent(&continuation);
+    let options = wrap_options().width(width).initial_indent(indent).subsequent_indent(&continuation);
     textwrap::fill(&words.join(" "), options)
 }
 
@@ -117,7 +173,7 @@ fn escape_if_unprintable(word: &str) -> String {
 
 /// Returns options that break only at spaces. The defaults of `textwrap` depend on its Cargo features.
 pub(crate) fn wrap_options() -> Options<'static> {
-    Options::new(WIDTH)
+    Options::new(MIN_WIDTH)
         .wrap_algorithm(WrapAlgorithm::FirstFit)
         .word_separator(WordSeparator::AsciiSpace)
         .word_splitter(WordSplitter::NoHyphenation)
@@ -148,8 +204,9 @@ pub(crate) fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<I
 fn column_widths<const N: usize>(rows: &[[String; N]]) -> [usize; N] {
     let mut widths = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
     let gaps = usize::from(COLUMN_GAP) * (N - 1);
+    let limit = line_limit();
 
-    while widths.iter().sum::<usize>() + gaps > WIDTH {
+    while widths.iter().sum::<usize>() + gaps > limit {
         match widths.iter_mut().skip(1).max() {
             Some(widest) if *widest > MIN_COLUMN_WIDTH => *widest -= 1,
             _ => break,
@@ -184,6 +241,13 @@ mod tests {
     #[test]
     fn escapes_only_unprintable_words() {
         assert_eq!(wrap("café \x1b[2J"), "café \\u{1b}[2J");
+    }
+
+    #[test]
+    fn recognizes_full_screen_programs() {
+        assert_eq!(last_screen_mode(b"\x1b[?2004h\x1b[32m$ "), None);
+        assert_eq!(last_screen_mode(b"\x1b[?1049h\x1b[H"), Some(true));
+        assert_eq!(last_screen_mode(b"\x1b[?1049h\x1b[?1049l$ "), Some(false));
     }
 
     #[test]

@@ -1,15 +1,15 @@
 //! The syntax of `--secret`: `NAME@HOST[,HOST][,file=PATH][,header=NAME][,parameter=NAME][,app_credentials=allow]`.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use nova_local::grant::{self, join};
+use nova_local::rules::plan;
+use nova_local::secret::{SecretValue, read_value};
 use nova_local::shares::SharedPaths;
-use nova_proto::local::{Destination, Secret};
-use sha2::{Digest, Sha256};
+use nova_proto::local::{Destination, FollowedFile, Secret, Workload};
 use zeroize::Zeroizing;
 
 /// The headers in which common SDKs send API keys. Others are excluded because a server may store them, as it does
@@ -26,8 +26,9 @@ const HEADERS: [&str; 10] = [
     "x-goog-api-key",
     "x-vault-token",
 ];
-/// The supervisor's limit, in bytes.
-const MAX_VALUE_LEN: usize = 16 * 1024;
+/// The variable in which `git -c` passes on settings. With `GIT_CONFIG_COUNT`, Git would fail under agents that remove
+/// every variable with `KEY` in its name.
+const GIT_CONFIG_VARIABLE: &str = "GIT_CONFIG_PARAMETERS";
 const EXAMPLE: &str = "export API_KEY and write API_KEY@api.example.com, or append ,file=PATH";
 
 /// Parses `flag` and reads the value. Errors name the `setting`, and do not quote `flag`, which may contain the value.
@@ -36,24 +37,52 @@ pub(crate) fn read(
     flag: &str,
     pod_uid: &str,
     shared: &SharedPaths,
-) -> anyhow::Result<(Secret, Zeroizing<Vec<u8>>)> {
+) -> anyhow::Result<(Secret, SecretValue)> {
     let Some((variable, list)) = flag.split_once('@').filter(|(name, _)| is_variable_name(name)) else {
         bail!("invalid {setting}: expected NAME@HOST, never the value itself; {EXAMPLE}");
     };
 
     let context = || format!("invalid {setting} {variable}");
     let (mut secret, file) = parse(variable, list, pod_uid).with_context(context)?;
-    if let Some(file) = file {
-        secret.file = Some(shared.resolve(file).with_context(context)?);
+    let value = match file {
+        Some(path) => read_file(&mut secret, path, shared),
+        None => read_variable(variable),
+    };
+
+    Ok((secret, value.with_context(context)?))
+}
+
+/// Returns whether one of `secrets` takes the place of a preset's `flag`, by having its variable or all its hosts.
+pub(crate) fn is_replaced(flag: &str, secrets: &[Secret]) -> bool {
+    let Some((variable, list)) = flag.split_once('@') else { return false };
+    let Ok((wanted, _)) = parse(variable, list, "") else { return false };
+
+    secrets.iter().any(|secret| secret.variable == variable || secret.hosts.is_superset(&wanted.hosts))
+}
+
+/// Makes Git answer a host's request for a password with the placeholder of that host's first secret.
+pub(crate) fn configure_git(workload: &mut Workload) {
+    let mut settings = Vec::new();
+    for secret in workload.secrets.iter().filter(|secret| secret.headers.contains("authorization")) {
+        let helper = format!("!f() {{ test $1 != get || echo password={}; }}; f", placeholder(secret));
+        for host in &secret.hosts {
+            for port in plan::https_ports(&workload.grants, host) {
+                settings.push(format!("'credential.https://{host}:{port}.username=x-access-token'"));
+                settings.push(format!("'credential.https://{host}:{port}.helper={helper}'"));
+            }
+        }
     }
 
-    let value = read_value(variable, secret.file.as_deref(), shared).with_context(context)?;
-    Ok((secret, value))
+    if !settings.is_empty() {
+        settings.extend(workload.guest.env.remove(GIT_CONFIG_VARIABLE));
+        workload.guest.env.insert(GIT_CONFIG_VARIABLE.to_owned(), settings.join(" "));
+    }
 }
 
 /// Describes the source, the hosts and every option, for the user's approval.
 pub(crate) fn describe(secret: &Secret) -> String {
-    let Secret { credential: _, variable, file, hosts, headers, parameters, allows_app_credentials } = secret;
+    let Secret { credential: _, variable, file, followed: _, hosts, headers, parameters, allows_app_credentials } =
+        secret;
     let mut text = match file {
         Some(path) => format!("the secret in {path:?}"),
         None => format!("your secret {variable}"),
@@ -72,7 +101,7 @@ pub(crate) fn describe(secret: &Secret) -> String {
 }
 
 pub(crate) fn placeholder(secret: &Secret) -> String {
-    format!("{}{}", nova_model::PLACEHOLDER, secret.credential)
+    format!("{}{}", nova_model::PLACEHOLDER, secret.placeholder_name())
 }
 
 fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Secret, Option<&'a Path>)> {
@@ -111,22 +140,20 @@ fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Se
         headers = HEADERS.map(str::to_owned).into();
     }
 
+    let mut secret = Secret {
+        credential: String::new(),
+        variable: variable.to_owned(),
+        file: None,
+        followed: None,
+        hosts,
+        headers,
+        parameters,
+        allows_app_credentials,
+    };
+
     // The pod UID keeps a workload from receiving the value of a predecessor with the same name.
-    let hash = hex::encode(&Sha256::digest(format!("{pod_uid} {variable}"))[..6]);
-    let name = variable.to_ascii_lowercase().replace('_', "-");
-    let credential = format!("{name:.40}-{hash}").trim_start_matches('-').to_owned();
-    Ok((
-        Secret {
-            credential,
-            variable: variable.to_owned(),
-            file: None,
-            hosts,
-            headers,
-            parameters,
-            allows_app_credentials,
-        },
-        file,
-    ))
+    secret.credential = format!("{}-{pod_uid}", secret.placeholder_name());
+    Ok((secret, file))
 }
 
 fn is_variable_name(name: &str) -> bool {
@@ -134,31 +161,29 @@ fn is_variable_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-fn read_value(variable: &str, file: Option<&Path>, shared: &SharedPaths) -> anyhow::Result<Zeroizing<Vec<u8>>> {
-    let mut value = Zeroizing::new(Vec::with_capacity(MAX_VALUE_LEN + 3));
-    match file {
-        // The file may be a pipe, as in `file=/dev/stdin`.
-        Some(path) => {
-            let context = || format!("failed to read {}", path.display());
-            let file = shared.open_resolved(path).with_context(context)?;
-            io::copy(&mut file.take(MAX_VALUE_LEN as u64 + 3), &mut *value).with_context(context)?;
-        }
-        None => {
-            let missing =
-                || format!("the variable is not in nova's environment; export {variable}, or append ,file=PATH");
-            *value = std::env::var_os(variable).with_context(missing)?.into_vec();
-        }
+fn read_file(secret: &mut Secret, path: &Path, shared: &SharedPaths) -> anyhow::Result<SecretValue> {
+    // Shells do not expand the `~` in `file=~/token`.
+    let path = match (path.strip_prefix("~"), std::env::home_dir()) {
+        (Ok(rest), Some(home)) => home.join(rest),
+        _ => std::path::absolute(path)?,
+    };
+
+    let real = shared.resolve(&path)?;
+    let file = shared.open_resolved(&real).with_context(|| format!("failed to read {}", real.display()))?;
+
+    // A pipe or a descriptor, as in `file=/dev/stdin`, can be read only now.
+    if real.symlink_metadata()?.is_file() {
+        secret.followed = Some(FollowedFile { path, work_dir: std::env::current_dir().unwrap_or_default() });
     }
 
-    for terminator in [b'\n', b'\r'] {
-        value.pop_if(|last| *last == terminator);
-    }
+    secret.file = Some(real);
+    read_value(file)
+}
 
-    ensure!(!value.is_empty(), "the value is empty");
-    ensure!(
-        value.len() <= MAX_VALUE_LEN && value.iter().all(|byte| (b' '..=b'~').contains(byte)),
-        "the value must be one line of at most {MAX_VALUE_LEN} printable ASCII characters, since it is sent in a header"
-    );
+fn read_variable(variable: &str) -> anyhow::Result<SecretValue> {
+    let Some(value) = std::env::var_os(variable) else {
+        bail!("the variable is not in nova's environment; export {variable}, or write {variable}@HOST,file=PATH");
+    };
 
-    Ok(value)
+    read_value(Zeroizing::new(value.into_vec()).as_slice())
 }

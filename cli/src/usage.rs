@@ -7,7 +7,7 @@ use crate::output;
 /// Flags and commands with their remedy. Each message fits one line.
 const REMEDIES: [(&[&str], &str); 15] = [
     (&["--network", "--net", "--link"], "use --allow to call out and -p to listen"),
-    (&["--add-host"], "add the name to /etc/hosts, and --allow it"),
+    (&["--add-host"], "--allow NAME or host.docker.internal:PORT"),
     (&["--privileged", "--cap-add", "--cap-drop"], "remove it; capabilities are fixed"),
     (&["--device", "--gpus"], "workloads cannot use the host's devices"),
     (&["--mount"], "use -v SOURCE:TARGET[:ro] or --tmpfs TARGET"),
@@ -48,7 +48,7 @@ mod tests {
     #[test]
     fn messages_fit_one_line() {
         for (name, remedy) in REMEDIES.iter().flat_map(|(names, remedy)| names.iter().map(move |name| (name, remedy))) {
-            assert!(format!("nova: {name} is not supported: {remedy}").len() <= output::WIDTH, "{name}");
+            assert!(format!("nova: {name} is not supported: {remedy}").len() <= output::MIN_WIDTH, "{name}");
         }
     }
 }

@@ -14,8 +14,8 @@ use nova_local::client::Client;
 use nova_local::grant;
 use nova_local::home::Home;
 use nova_proto::local::{
-    AddGrant, Attach, Create, ErrorCode, EventKind, LabelSelector, Remove, Restart, RevokeGrant, Signal, Start, State,
-    Wait, WaitCondition, Watch, Workload,
+    AddGrants, Attach, Create, ErrorCode, EventKind, LabelSelector, Remove, Restart, RevokeGrants, Signal, Start,
+    State, Wait, WaitCondition, Watch, Workload,
 };
 use nova_proto::spec::Runtime;
 use nova_testkit::oci::busybox;
@@ -138,12 +138,12 @@ fn grants_and_revokes_at_once() {
     host.nova("start job");
     assert!(!is_allowed());
 
-    client.call(AddGrant { id: ID.into(), grant: grant.clone() }).unwrap();
+    client.call(AddGrants { id: ID.into(), grants: vec![grant.clone()] }).unwrap();
     assert!(is_allowed());
 
-    client.call(RevokeGrant { id: ID.into(), grant: grant.clone() }).unwrap();
+    client.call(RevokeGrants { id: ID.into(), grants: vec![grant.clone()] }).unwrap();
     assert!(!is_allowed());
-    assert_eq!(client.call(RevokeGrant { id: ID.into(), grant }).unwrap_err().code, ErrorCode::NotFound);
+    assert_eq!(client.call(RevokeGrants { id: ID.into(), grants: vec![grant] }).unwrap_err().code, ErrorCode::NotFound);
 }
 
 #[test]
@@ -300,7 +300,7 @@ fn revoke_reports_hung_callee() {
     host.nova("start job");
 
     send(&host.json("node status --json")["supervisors"][0]["pid"], signal::SIGSTOP);
-    let notes = client.call(RevokeGrant { id: ID.into(), grant }).unwrap();
+    let notes = client.call(RevokeGrants { id: ID.into(), grants: vec![grant] }).unwrap();
     assert!(notes.concat().contains("old rules"), "{notes:?}");
 }
 

@@ -330,7 +330,7 @@ fn mount(options: &[&str], source: &Path, target: &str) {
 }
 
 /// Replaces a system file in the test's mount namespace.
-fn replace_file(path: &str, contents: &str) {
+pub(crate) fn replace_file(path: &str, contents: &str) {
     let replacement = Path::new(DIR).join(path.replace('/', "-"));
     fs::write(&replacement, contents).unwrap();
     mount(&["--bind"], &replacement, path);

@@ -13,21 +13,21 @@ use serde_json::Value;
 
 use crate::common::{Host, TIMEOUT};
 
-const RUN: &str = "run --isolation container";
+pub(crate) const RUN: &str = "run --isolation container";
 
-fn image(host: &Host) -> String {
+pub(crate) fn image(host: &Host) -> String {
     let roots = host.internet_dir().join("ca.pem");
     let layer = Layer::new().program("curl").copy(roots, "etc/ssl/certs/ca-certificates.crt");
     busybox().layer(layer).write(&host.dir().join("curl"))
 }
 
 /// Returns whether a request from the workload `app` succeeds.
-fn curl(host: &Host, args: &str) -> bool {
+pub(crate) fn curl(host: &Host, args: &str) -> bool {
     host.try_nova(&format!("exec app -- curl -fsS {args}")).code == Some(0)
 }
 
 /// Makes a request that must fail, and returns the short ID of its denial.
-fn denied(host: &Host, args: &str) -> String {
+pub(crate) fn denied(host: &Host, args: &str) -> String {
     let latest = || host.nova("observe --denied --json --tail 1 app");
     let before = latest();
     assert!(!curl(host, args), "{args} succeeded");
@@ -44,6 +44,8 @@ fn verdict_now(host: &Host, id: &str) -> Value {
 fn denial_leads_to_narrowest_grant() {
     let Some(host) = Host::enter(&denial_leads_to_narrowest_grant) else { return };
     host.nova(&format!("{RUN} -d --name app {} sleep 9999", image(&host)));
+    // A running program has loaded its trust store before the grant.
+    host.nova("exec app -- sh -c 'cp $NODE_EXTRA_CA_CERTS /tmp/ca-at-start'");
     let mut follower = host.command("observe --denied --follow").stdout(Stdio::piped()).spawn().unwrap();
 
     let connection = denied(&host, "https://api.example.com/guide");
@@ -53,8 +55,8 @@ fn denial_leads_to_narrowest_grant() {
     assert!(host.error(&format!("allow {connection}")).contains("--yes"));
     assert_eq!(verdict_now(&host, &connection), "deny");
     let output = host.nova(&format!("allow {connection} --only 'GET /guide' --yes"));
-    assert!(output.contains("tls: intercept") && output.contains("nova restart app"), "{output}");
-    wait_until("the guest trusts the CA", || curl(&host, "https://api.example.com/guide"));
+    assert!(output.contains("tls: intercept"), "{output}");
+    assert!(curl(&host, "--cacert /tmp/ca-at-start https://api.example.com/guide"));
     // Repeating the command must not widen the grant to the whole host.
     assert!(host.nova(&format!("allow {connection} --yes")).contains("Nothing to add"));
 
@@ -71,7 +73,7 @@ fn denial_leads_to_narrowest_grant() {
     host.error(&format!("allow {wildcard} --yes"));
     assert!(!curl(&host, "https://api.example.com/v1/chat"));
 
-    for url in ["https://missing.example.com", "http://missing.example.com"] {
+    for url in ["https://missing.example.com", "http://absent.example.com"] {
         let unresolvable = denied(&host, url);
         host.nova(&format!("allow {unresolvable} --yes"));
         denied(&host, url);
@@ -219,4 +221,83 @@ fn skips_taken_loopback_address() {
 
     host.nova(&format!("{RUN} -d --name db --expose 8080 {image} httpd -f -p 8080 -h /etc"));
     wait_until("db responds", || curl(&host, "-m 5 http://db:8080/ssl/certs/ca-certificates.crt"));
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn adds_and_revokes_grants() {
+    let Some(host) = Host::enter(&adds_and_revokes_grants).map(Host::rootless) else { return };
+    host.nova(&format!("{RUN} -d --name app {} sleep 9999", image(&host)));
+
+    host.error("allow app api.example.com 'GET https://a.test/' http://a.test:443");
+    assert!(host.error("allow app --preset openai").contains("needs a new workload"));
+    assert_eq!(host.nova("grants app"), "");
+
+    host.nova("allow app 'GET https://api.example.com/a' 'GET https://api.example.com/b' --preset pypi");
+    assert!(curl(&host, "--fail-early https://api.example.com/a https://pypi.org/simple/a"));
+
+    host.nova("revoke app 'GET https://api.example.com/a' --preset pypi");
+    assert!(!curl(&host, "https://api.example.com/a") && !curl(&host, "https://pypi.org/simple/a"));
+    assert!(host.error("revoke app api.example.com typo.test").contains("nothing was revoked"));
+    assert_eq!(host.nova("grants app"), "GET https://api.example.com/b\n");
+
+    host.nova("allow app *");
+    assert!(curl(&host, "--fail-early https://other.example.com http://other.example.com"));
+    assert!(!curl(&host, "https://api.example.com/a"));
+    assert!(host.try_nova("revoke app api.example.com").stderr.contains("'*' may still allow"));
+
+    let mut client = host.command("exec -i app -- nc files.example.com 443").stdin(Stdio::piped()).spawn().unwrap();
+    wait_until("the connection is open", || host.nova("observe app").contains("tcp files.example.com:443"));
+    host.nova("revoke --all app");
+    wait_until("the connection is closed", || client.try_wait().unwrap().is_some());
+    assert!(!curl(&host, "https://other.example.com"));
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn allows_all_suggestions() {
+    let Some(host) = Host::enter(&allows_all_suggestions).map(Host::rootless) else { return };
+    let image = image(&host);
+    let urls = "https://pypi.org/simple/a https://api.example.com/";
+    host.nova(&format!("{RUN} -d --name app --ignore-denied other.example.com {image} sleep 9999"));
+
+    let notices = host.error(&format!("exec app -- curl -s {urls} https://other.example.com/"));
+    assert!(notices.contains("policy denied tcp pypi.org:443") && !notices.contains("other.example"), "{notices}");
+
+    let id = denied(&host, "https://pypi.org/");
+    assert_eq!(host.json(&format!("why --json {id}"))["flag"], "--preset pypi");
+
+    let suggested = host.nova("suggest app");
+    assert_eq!(suggested, "--preset pypi \\\n--allow 'https://api.example.com inspect'\n");
+
+    assert!(host.error("allow --all app").contains("--yes"));
+    host.nova("allow --all --yes app");
+    assert!(curl(&host, &format!("--fail-early {urls} https://files.pythonhosted.org/packages/a")));
+    assert!(!curl(&host, "https://other.example.com/"));
+
+    fs::write(host.dir().join("grants"), suggested).unwrap();
+    assert_eq!(host.nova(&format!("{RUN} --rm --preset ./grants {image} curl -fs {urls}")), "ok\nok\n");
+    assert!(host.error(&format!("{RUN} -v .:/src --preset ./grants {image} true")).contains("writable share"));
+
+    fs::write(host.dir().join("grants"), "a.test\n--secret HOME@a.test").unwrap();
+    assert!(host.error(&format!("{RUN} --preset ./grants {image} true")).contains("cannot send your secrets"));
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn observe_has_last_call_in_full() {
+    let Some(host) = Host::enter(&observe_has_last_call_in_full) else { return };
+    let image = image(&host);
+
+    for (number, flags) in ["--rm", "--rm --dedicated", "-d"].into_iter().enumerate() {
+        let name = format!("workload-with-a-long-name-{number}");
+        let url = format!("api.example.com/{}", "x".repeat(100));
+        host.nova(&format!("{RUN} {flags} --name {name} --allow 'GET https://{url}' {image} curl -s https://{url}"));
+        if flags == "-d" {
+            host.nova(&format!("wait {name}"));
+        }
+
+        let text = host.nova("observe");
+        assert!(text.ends_with(&format!("{name} allow  GET {url}\n")), "{text}");
+    }
 }

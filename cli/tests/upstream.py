@@ -2,7 +2,8 @@
 
 usage: upstream.py DIR, where DIR holds cert.pem and key.pem. Files below DIR/www are served as
 they are, repositories there by git's smart protocol, and any other path returns "ok". Only below
-/debian/ is a missing file an error.
+/debian/ is a missing file an error. private.git needs a login. A Python script PATH.cgi reads the
+body of a request for PATH, and prints the whole response.
 """
 
 import http.server
@@ -25,6 +26,10 @@ class Handler(http.server.SimpleHTTPRequestHandler):
         headers = {name.lower(): value for name, value in self.headers.items()}
         with open("requests.jsonl", "a") as log:
             print(json.dumps({"method": self.command, "path": self.path, "headers": headers, "body": body}), file=log)
+        if "/private.git/" in self.path and "authorization" not in headers:
+            return self.wfile.write(b"HTTP/1.0 401 Unauthorized\r\nwww-authenticate: Basic\r\ncontent-length: 0\r\n\r\n")
+        if os.path.isfile(script := self.translate_path(self.path) + ".cgi"):
+            return self.wfile.write(subprocess.check_output([sys.executable, script], input=body.encode()))
         if ".git/" in self.path and os.path.isdir(self.translate_path(self.path.split(".git/")[0] + ".git")):
             return self.serve_git(body)
         if self.path.startswith("/debian/") or self.path != "/" and os.path.exists(self.translate_path(self.path)):

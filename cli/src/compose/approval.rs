@@ -150,6 +150,8 @@ fn workload_access(planned: &PlannedService, volumes: &Volumes) -> anyhow::Resul
 fn grant_access(grant: &Grant) -> Access {
     match &grant.to {
         Destination::Workload(callee) if callee.scope != Scope::Own => Access::CallOtherWorkload(grant.to_string()),
+        to if to.is_any_host() => Access::Call(format!("{grant}, which is every public host")),
+        to if to.is_host_alias() => Access::Call(format!("{grant}, a server on this machine")),
         _ => Access::Call(grant.to_string()),
     }
 }

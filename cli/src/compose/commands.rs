@@ -219,8 +219,11 @@ fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut Planne
     let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
     let Workload { name, service: names, grants, guest, .. } = &draft.workload;
     hash.update(serde_json::to_vec(&(name, names, grants, &guest.options.hostnames))?);
-    for (_, value) in &draft.secrets {
-        hash.update(Sha256::digest(value));
+    for (secret, (_, value)) in draft.workload.secrets.iter().zip(&draft.secrets) {
+        // A new value in a file reaches the running service.
+        if secret.followed.is_none() {
+            hash.update(Sha256::digest(value));
+        }
     }
     draft.workload.service_hash = Some(hex::encode(hash.finalize()));
 

@@ -301,7 +301,7 @@ fn check_grant(text: &str) -> anyhow::Result<String> {
 fn preset_names(text: &str) -> anyhow::Result<Vec<String>> {
     let names: Vec<_> = text.split(',').map(str::to_owned).collect();
     for name in &names {
-        rules::preset(name)?;
+        rules::Preset::built_in(name)?;
     }
     Ok(names)
 }

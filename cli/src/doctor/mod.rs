@@ -209,7 +209,7 @@ impl Check {
         // Failure reasons can contain the output of a guest.
         let name = output::escape(&self.name);
         let detail = output::escape(&self.detail);
-        let line = |text: String| output::truncate(text.trim_end(), output::WIDTH) + "\n";
+        let line = |text: String| output::truncate(text.trim_end(), output::line_limit()) + "\n";
         let label = match self.status {
             Status::Ok => return line(format!("ok    {name:24} {detail}")),
             Status::Note => return line(format!("note  {detail}")),
@@ -243,7 +243,7 @@ impl Check {
 fn break_line(line: &str) -> String {
     const INDENT: &str = "        ";
 
-    match line.split_at_checked(output::WIDTH) {
+    match line.split_at_checked(output::line_limit()) {
         Some((head, tail)) if !tail.is_empty() => {
             let options = output::wrap_options().break_words(true).initial_indent(INDENT).subsequent_indent(INDENT);
             format!("{head}\n{}\n", textwrap::fill(tail, options))
@@ -340,7 +340,7 @@ mod tests {
         let hostile = "\x1b[2J\nforged \u{202e}".repeat(20) + &"x".repeat(200);
         let check = Check::new(&hostile, Scope::Node, problem(&hostile, &hostile));
         let text = Check { symptoms: vec![hostile; 5], ..check }.to_text();
-        assert!(text.lines().all(|line| line.len() <= output::WIDTH && !line.starts_with("forged")), "{text}");
+        assert!(text.lines().all(|line| line.len() <= output::MIN_WIDTH && !line.starts_with("forged")), "{text}");
         assert!(text.is_ascii() && !text.contains('\x1b'), "{text}");
     }
 }

@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetAttr};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
-use nova_local::{file_system, host};
+use nova_local::file_limit::FileLimit;
+use nova_local::{file_system, host, pid_file};
 
 use super::Scope::{self, All, Container, Microvm, Optional};
 use super::{Check, Outcome, problem};
@@ -16,6 +17,8 @@ use super::{Check, Outcome, problem};
 const INSTALL: &str = "cargo xtask install";
 /// Free space below which a typical image no longer fits, in bytes.
 const MIN_FREE_SPACE: u64 = 2 << 30;
+/// virtiofsd keeps a descriptor for each file that a guest has seen, and `node_modules` can have this many.
+const MIN_OPEN_FILES: u64 = 65_536;
 /// Programs that must be beside the `nova` executable.
 const OWN_PROGRAMS: [&str; 6] =
     ["nova-agent", "nova-supervisor", "nova-syscall-supervisor", "nova-init", "nova-relay", "nova-shim"];
@@ -72,6 +75,7 @@ pub(super) fn check(home: &Path) -> Vec<Check> {
     checks.push(Check::new("/dev/net/tun", Container, tun()));
     checks.push(Check::new("Landlock", Optional, landlock()));
     checks.push(Check::new("DNS servers", Optional, dns_servers()));
+    checks.push(Check::new("open files", Optional, open_files(home)));
     checks.push(Check::new("file system", All, state_file_system(home)));
     checks.push(Check::new("disk space", Optional, disk_space(home)));
     checks
@@ -231,6 +235,19 @@ fn open_device(path: &str) -> Result<(), ErrorKind> {
 
 fn sudo(command: &str) -> String {
     if geteuid().is_root() { command.to_owned() } else { format!("sudo {command}") }
+}
+
+fn open_files(home: &Path) -> Outcome {
+    let of_node = pid_file::read(home).and_then(FileLimit::of_process);
+    let limit = of_node.unwrap_or_else(FileLimit::current).get();
+    if limit >= MIN_OPEN_FILES {
+        return Ok(limit.to_string());
+    }
+
+    problem(
+        format!("the hard limit is {limit} descriptors, so a microVM may not see all files of a large share"),
+        "set `nofile` to 524288 in /etc/security/limits.conf, log in again, and run `nova node stop`",
+    )
 }
 
 #[cfg(test)]

@@ -283,9 +283,11 @@ fn listings(store: &ImageStore) -> anyhow::Result<Vec<Listing>> {
 /// Cuts the middle out of a long name, since both its ends are significant.
 fn shorten(name: &str) -> String {
     let name = output::escape(name);
-    if name.len() <= MAX_NAME_WIDTH {
+    let width = MAX_NAME_WIDTH + (output::line_limit() - output::MIN_WIDTH);
+    if name.len() <= width {
         return name;
     }
-    let kept = (MAX_NAME_WIDTH - 3) / 2;
+
+    let kept = (width - 3) / 2;
     format!("{}...{}", &name[..kept], &name[name.len() - kept..])
 }

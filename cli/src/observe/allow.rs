@@ -5,22 +5,34 @@ use nova_engine::explain::ForecastVerdict;
 use nova_engine::input::Input;
 use nova_local::home::Home;
 use nova_local::{records, rules};
-use nova_proto::local::{AddGrant, Destination, Grant, GrantOption, HTTPS_PORT, Scheme};
+use nova_proto::local::{Destination, Grant, GrantOption, HTTPS_PORT, Scheme};
 
 use super::cluster::ClusterArgs;
 use super::event::Event;
 use super::log::{self, Log};
 use super::manifest::{self, Manifest};
 use super::proposal::{Proposal, Restriction};
+use super::suggest;
 use super::why::{self, current_forecast, local_proposal, owner};
-use crate::node;
 use crate::output::{self, escape};
-use crate::rules::yaml;
+use crate::rules::{manage, yaml};
 
 #[derive(clap::Args)]
+#[command(override_usage = "nova allow [OPTIONS] ID\n       nova allow NAME [GRANT]... [--preset NAME|PATH]\n       \
+                            nova allow --all NAME")]
 pub(crate) struct AllowArgs {
-    /// ID from `nova observe`, a prefix of it, or an x-nova-decision-id
-    id: String,
+    /// The ID of a denied call, from `nova observe` or x-nova-decision-id, or a workload
+    #[arg(value_name = "ID|NAME")]
+    target: String,
+    /// Grants to add to the workload, as for `nova run --allow`
+    #[arg(value_name = "GRANT", conflicts_with_all = ["only", "all"])]
+    grants: Vec<String>,
+    /// Add the grants of a preset to the workload
+    #[arg(long, value_name = "NAME|PATH", value_delimiter = ',', conflicts_with_all = ["only", "all"])]
+    preset: Vec<String>,
+    /// Add everything that `nova suggest` prints for the workload
+    #[arg(long, conflicts_with = "only")]
+    all: bool,
     /// Allow only these requests, such as 'GET,POST /v1/**'
     #[arg(long, value_name = "METHODS PATH")]
     only: Option<String>,
@@ -35,6 +47,10 @@ pub(crate) struct AllowArgs {
 }
 
 impl AllowArgs {
+    fn has_grants(&self) -> bool {
+        !self.grants.is_empty() || !self.preset.is_empty()
+    }
+
     fn restriction(&self) -> Option<Restriction<'_>> {
         self.only.as_deref().map(|requests| Restriction { requests, is_plain_http: self.plain_http })
     }
@@ -42,9 +58,10 @@ impl AllowArgs {
 
 /// Prints the Policy that allows a call in a cluster. It changes nothing.
 pub(crate) fn allow_in_cluster(args: &AllowArgs) -> anyhow::Result<()> {
+    ensure!(!args.all && !args.has_grants(), "in a cluster, give the ID of one call, or use `nova suggest`");
     ensure!(!args.yes, "in a cluster, nova only prints the Policy: omit --yes, and pipe it to `kubectl apply -f -`");
 
-    let (copy, logs, event) = args.cluster.find(&args.id)?;
+    let (copy, logs, event) = args.cluster.find(&args.target)?;
     copy.check_origin(&event)?;
     ensure!(event.is_failure() || event.text("verdict") == "would_deny", "{} was not denied", event.id());
 
@@ -58,8 +75,22 @@ pub(crate) fn allow_in_cluster(args: &AllowArgs) -> anyhow::Result<()> {
 }
 
 pub(crate) fn allow(home: &Home, args: &AllowArgs) -> anyhow::Result<()> {
-    let logs = log::open_all(home)?;
-    let event = Event::find(&logs, &args.id)?;
+    let target = &args.target;
+    if args.all {
+        return suggest::allow_all(home, target, args.yes);
+    }
+    if args.has_grants() {
+        return manage::allow(home, target, &args.grants, &args.preset);
+    }
+
+    // A name such as `db` is also the prefix of an ID.
+    ensure!(
+        records::lookup(home, target)?.is_none(),
+        "{target} is a workload: add a grant, or allow its denied calls with `nova allow --all {target}`"
+    );
+
+    let logs = log::open_flushed(home)?;
+    let event = Event::find(&logs, target)?;
 
     let (text, pending) = plan(home, &logs, &event, args.restriction().as_ref())?;
     output::print(&text)?;
@@ -77,8 +108,7 @@ pub(crate) fn allow(home: &Home, args: &AllowArgs) -> anyhow::Result<()> {
 pub(super) struct PendingGrant {
     event: Event,
     input: Input,
-    grant: Grant,
-    adds_interception: bool,
+    grants: Vec<Grant>,
 }
 
 /// Describes the grant that allows a denied call, and returns it if it can be added. Changes nothing.
@@ -110,18 +140,21 @@ pub(super) fn plan(
 
     let workloads = records::list(home)?;
     proposal.resolve(&workload, &workloads);
-    let (changed, added) = rules::with_grant(&workload, &proposal.grant, &workloads).with_context(refusal)?;
+    let added = rules::added_rules(&workload, proposal.grants(), &workloads).with_context(refusal)?;
 
-    let yaml = yaml::items(&added);
-    let text = format!("Grant for {name}:\n{}It becomes:\n{yaml}", describe(&proposal, &id));
-    let adds_interception = !rules::intercepted_hosts(&changed).is_subset(&rules::intercepted_hosts(&workload));
-    Ok((text, Some(PendingGrant { event: event.clone(), input, grant: proposal.grant, adds_interception })))
+    let mut text = format!("Grant for {name}:\n{}", describe(&proposal, &id));
+    if proposal.preset.is_none() {
+        text += &format!("It becomes:\n{}", yaml::items(&added));
+    }
+    Ok((text, Some(PendingGrant { event: event.clone(), input, grants: proposal.grants().to_vec() })))
 }
 
 impl PendingGrant {
     /// Puts the grant in force, and returns a message for the user.
     pub(super) fn apply(&self, home: &Home) -> anyhow::Result<String> {
-        save(home, &self.event, &self.grant)?;
+        let workload = owner(home, &self.event)?.context("the workload has just been removed")?;
+        manage::add(home, &workload, &self.grants)?;
+
         let forecast = current_forecast(home, &self.event, &self.input)?;
         ensure!(
             forecast.verdict != ForecastVerdict::Deny,
@@ -130,22 +163,25 @@ impl PendingGrant {
             self.event.id()
         );
 
-        let mut text = paragraph("The grant is active.");
-        if self.adds_interception {
-            text += &paragraph(&format!(
-                "nova now inspects HTTPS to this host with a new CA. Programs that are already running may not trust \
-                 it until you run `nova restart {}`.",
-                escape(self.event.text("workload"))
-            ));
-        }
-
-        Ok(text)
+        Ok(paragraph("The grant is active."))
     }
 }
 
-fn describe(Proposal { grant, warnings }: &Proposal, id: &str) -> String {
+fn describe(proposal: &Proposal, id: &str) -> String {
     // Not wrapped, so that it can be pasted.
-    let mut text = format!("  {}\n", escape(&rules::flag(grant)));
+    let mut text = format!("  {}\n", escape(&proposal.flag()));
+    match &proposal.preset {
+        Some(preset) => text += &format!("It allows:\n{}", manage::lines("  ", &preset.grants)),
+        None => text += &describe_scope(&proposal.grant, id),
+    }
+
+    text.extend(proposal.describe_warnings().lines().map(paragraph));
+    text
+}
+
+/// Explains a grant that allows more than the denied call.
+fn describe_scope(grant: &Grant, id: &str) -> String {
+    let mut text = String::new();
     let is_narrowable = matches!(grant.scheme, Scheme::Tcp | Scheme::Http | Scheme::Https) && grant.path.is_none();
     if is_narrowable && !matches!(grant.to, Destination::Workload(_)) {
         text += &paragraph(
@@ -166,19 +202,9 @@ fn describe(Proposal { grant, warnings }: &Proposal, id: &str) -> String {
         text += &paragraph("Without --only, requests are not logged, and can reach other sites behind the same CDN.");
     }
 
-    text.extend(warnings.iter().map(|warning| paragraph(&format!("Warning: {warning}."))));
     text
 }
 
 fn paragraph(text: &str) -> String {
     output::wrap(text) + "\n"
-}
-
-/// Adds the grant, and waits until it is in force.
-fn save(home: &Home, event: &Event, grant: &Grant) -> anyhow::Result<()> {
-    let workload = owner(home, event)?.context("the workload has just been removed")?;
-    let notes = node::client(home).call(AddGrant { id: workload.pod_uid, grant: grant.clone() })?;
-
-    node::print_notes(notes);
-    Ok(())
 }

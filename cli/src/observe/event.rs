@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::ops::ControlFlow;
 
 use anyhow::{Context, bail, ensure};
+use nova_proto::local::Workload;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -203,6 +204,12 @@ impl Event {
         is_refused || self.reason() == "address_forbidden"
     }
 
+    /// Returns whether this is an outbound call that was denied as the user expected.
+    pub(super) fn is_ignored_by(&self, workload: &Workload) -> bool {
+        let lacks_grant = matches!(self.reason(), "no_grant" | "l7_mismatch");
+        lacks_grant && self.text("direction") == "egress" && workload.ignores(self.text("dest_host"))
+    }
+
     /// Returns whether only audit mode allowed the call, which may then have failed.
     pub(super) fn needed_audit_mode(&self) -> bool {
         ["verdict", "reason", "policy_reason"].iter().any(|field| self.text(field) == "would_deny")
@@ -263,6 +270,11 @@ impl Event {
         }
 
         let [before, name, after] = self.call_parts();
+        let whole = format!("{before}{name}{after}{suffix}");
+        if whole.len() <= width {
+            return whole;
+        }
+
         let before = output::truncate(&before, "OPTIONS as DELETE ".len());
         let after_len = after.len().min(":65535/...".len());
         let spare = width.saturating_sub(before.len() + name.len() + after_len);

@@ -5,15 +5,18 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
 use nova_daemon::audit::{decompress, rotations};
 use nova_daemon::files::unless_missing;
-use nova_local::admin;
+use nova_local::admin::{self, Instance};
 use nova_local::home::Home;
+use nova_proto::admin::supervisor::{ConnectionView, Request};
 
 /// Bytes read at a time. It exceeds the longest record.
 const BLOCK_SIZE: u64 = 1 << 20;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An audit log, divided at the time it was opened into history and new lines.
 pub(super) struct Log {
@@ -36,6 +39,29 @@ struct Rotations {
 
 pub(super) fn open_all(home: &Home) -> anyhow::Result<Vec<Log>> {
     admin::audit_logs(home).into_iter().map(Log::open).collect()
+}
+
+/// Like [`open_all`], once the supervisors have written the records of all calls that have ended.
+pub(super) fn open_flushed(home: &Home) -> anyhow::Result<Vec<Log>> {
+    let live = admin::live_workloads(home);
+    for instance in admin::instances(home) {
+        flush(&instance, |name| live.as_ref().is_some_and(|live| !live.contains(name)))?;
+    }
+    open_all(home)
+}
+
+/// Waits until the supervisor has written its queued records, including the last ones of finished workloads. Each
+/// record is queued by the time its connection ends.
+pub(super) fn flush(instance: &Instance, has_finished: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+    // A supervisor that does not respond has exited, and has flushed its log if it could.
+    admin::poll(CLOSE_TIMEOUT, || {
+        let open: Vec<ConnectionView> = instance.query(&Request::Connections).unwrap_or_default();
+        let are_closed = open.iter().all(|connection| !has_finished(&connection.workload));
+        Ok(are_closed.then_some(()))
+    })?;
+
+    instance.query::<bool>(&Request::FlushAudit);
+    Ok(())
 }
 
 /// Adds the logs that have appeared since [`open_all`]. A dedicated supervisor brings its own.

@@ -97,7 +97,7 @@ pub(super) fn propose_rule(
     let ProposedRule { mut rule, mut warnings } = match ends.destination(input) {
         Some(to) => ProposedRule { rule: cluster_rule(event, input, to, only)?, warnings: Vec::new() },
         None => {
-            let Proposal { grant, warnings } = proposal::propose(event, input, logs, only)?;
+            let Proposal { grant, warnings, .. } = proposal::propose(event, input, logs, only)?;
             ensure!(
                 !matches!(grant.to, Destination::Workload(_)),
                 "{} is not a Service in {}",

@@ -5,6 +5,7 @@ mod cluster;
 mod event;
 mod log;
 mod manifest;
+mod notices;
 mod peer;
 mod proposal;
 mod suggest;
@@ -25,12 +26,13 @@ pub(crate) use self::allow::{AllowArgs, allow, allow_in_cluster};
 use self::cluster::{ClusterArgs, ClusterLog};
 use self::event::{Event, Outcome};
 use self::log::{Log, raw_field};
+pub(crate) use self::notices::DenialNotices;
 pub(crate) use self::peer::PeerFailures;
 pub(crate) use self::suggest::{SuggestArgs, suggest, suggest_in_cluster};
 pub(crate) use self::summary::print_summary;
 pub(crate) use self::top::{TopArgs, top};
 pub(crate) use self::why::{WhyArgs, why, why_in_cluster};
-use crate::output::{self, WIDTH, escape};
+use crate::output::{self, MIN_WIDTH, escape};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 const CLUSTER_FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
@@ -65,7 +67,7 @@ pub(crate) fn observe(home: &Home, mut args: ObserveArgs) -> anyhow::Result<()> 
         *name = workload.name;
     }
 
-    let logs = log::open_all(home)?;
+    let logs = log::open_flushed(home)?;
     if let Some(time) = logs.iter().filter_map(Log::deleted_before).max() {
         let time = escape(time.split('.').next().unwrap_or_default()).replace('T', " ");
         output::note(&format!("nova: records from before {time} UTC have been deleted"));
@@ -187,7 +189,7 @@ fn line(event: &Event) -> String {
     };
 
     let start = columns(&event.id(), &time, &escape(event.text("workload")), &escape(verdict));
-    format!("{start}{}\n", event.brief(WIDTH.saturating_sub(start.len())))
+    format!("{start}{}\n", event.brief(output::line_limit().saturating_sub(start.len())))
 }
 
 fn columns(id: &str, time: &str, name: &str, verdict: &str) -> String {
@@ -197,12 +199,14 @@ fn columns(id: &str, time: &str, name: &str, verdict: &str) -> String {
 /// Cuts out the middle of a long name, since the services of a project differ only in the end.
 fn shorten(name: &str) -> String {
     let length = name.chars().count();
-    if length <= NAME_WIDTH {
+    // Most of a wider terminal goes to the call.
+    let width = NAME_WIDTH + (output::line_limit() - MIN_WIDTH) / 4;
+    if length <= width {
         return name.to_owned();
     }
 
-    let end: String = name.chars().skip(length - NAME_WIDTH / 2).collect();
-    output::truncate(name, NAME_WIDTH / 2) + &end
+    let end: String = name.chars().skip(length - width / 2).collect();
+    output::truncate(name, width / 2) + &end
 }
 
 fn json_line(mut event: Event) -> String {

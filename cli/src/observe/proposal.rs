@@ -1,6 +1,6 @@
 //! Derives the narrowest grant from a denied call. The guest chose the call, so its strings must stay literal.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
 use nova_engine::explain::recorded_address;
@@ -8,11 +8,17 @@ use nova_engine::input::{Direction, Input};
 use nova_engine::path::Ambiguity;
 use nova_engine::path::pattern::PathPattern;
 use nova_local::{config, grant, names, rules};
-use nova_proto::local::{Destination, Grant, GrantOption, HTTPS_PORT, Scheme, Workload};
+use nova_proto::local::{Destination, Grant, GrantOption, HOST_ALIASES, HTTPS_PORT, Scheme, Workload};
 
 use super::event::Event;
 use super::log::Log;
+use crate::network::{self, KnownProxies};
 use crate::output::escape;
+use crate::rules::Preset;
+
+/// The range into which some VPN clients resolve every name.
+const FAKE_IP_RANGE: &str = "198.18.0.0/15";
+const HIDDEN_ADDRESS_WARNING: &str = "a proxy or VPN resolves this name, so it may lead into your intranet";
 
 /// The user's own choice of requests, from `--only`.
 pub(super) struct Restriction<'a> {
@@ -22,6 +28,8 @@ pub(super) struct Restriction<'a> {
 
 pub(super) struct Proposal {
     pub(super) grant: Grant,
+    /// A preset that takes the place of `grant`.
+    pub(super) preset: Option<Preset>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -37,12 +45,71 @@ impl Proposal {
             self.warnings.push(format!("{} and {to} are not in the same project", caller.name));
         }
     }
-}
 
-impl Proposal {
+    /// Returns the grants to add.
+    pub(super) fn grants(&self) -> &[Grant] {
+        self.preset.as_ref().map_or(std::slice::from_ref(&self.grant), |preset| &preset.grants)
+    }
+
+    /// Returns the shell-quoted flag of `nova run`.
+    pub(super) fn flag(&self) -> String {
+        match &self.preset {
+            Some(preset) => format!("--preset {}", preset.name),
+            None => rules::flag(&self.grant),
+        }
+    }
+
+    /// Returns one line for each warning.
+    pub(super) fn describe_warnings(&self) -> String {
+        self.warnings.iter().flat_map(|warning| ["Warning: ", warning, ".\n"]).collect()
+    }
+
+    /// Adapts the proposal to the local node. `owner` is the caller, unless it has been removed.
+    ///
+    /// # Errors
+    /// Fails if the destination may be a proxy.
+    pub(super) fn localize(
+        &mut self,
+        event: &Event,
+        owner: Option<&Workload>,
+        proxies: &KnownProxies,
+    ) -> anyhow::Result<()> {
+        ensure!(
+            !proxies.may_include(&self.grant),
+            "this looks like your proxy, through which the app could reach any host; remove the app's proxy settings, \
+             since nova itself sends granted calls through your HTTPS_PROXY"
+        );
+
+        if self.grant.to.is_host_alias() {
+            self.warnings.push("this is a port of your machine; grant it only if you know what runs there".to_owned());
+        }
+
+        self.prefer_inspection(event);
+        if self.grant.path.is_none() && event.reason() == "no_grant" {
+            self.prefer_preset(owner)?;
+        }
+        Ok(())
+    }
+
+    /// A preset allows fewer requests than a grant for the whole host, and includes the hosts that it redirects to.
+    fn prefer_preset(&mut self, owner: Option<&Workload>) -> anyhow::Result<()> {
+        let Some(preset) = Preset::covering(&self.grant)? else { return Ok(()) };
+        if owner.is_some_and(|owner| preset.adds_secret_to(owner)) {
+            let name = &preset.name;
+            self.warnings.push(format!("`nova run --preset {name}` is narrower, and keeps the key from the app"));
+            return Ok(());
+        }
+
+        if preset.name == "go" {
+            self.warnings.push("the Go module proxy contacts any server that a module path names".to_owned());
+        }
+        self.preset = Some(preset);
+        Ok(())
+    }
+
     /// Turns a grant for connections to an HTTPS port into one for their requests. These are then logged, and cannot
-    /// name another site behind the same CDN. Programs that are already running would not trust the CA.
-    pub(super) fn prefer_inspection(&mut self, event: &Event) {
+    /// name another site behind the same CDN.
+    fn prefer_inspection(&mut self, event: &Event) {
         let grant = &mut self.grant;
         let is_https = matches!(grant.to, Destination::Host(_)) && grant.port == Some(HTTPS_PORT);
         if is_https && grant.scheme == Scheme::Tcp && event.reason() == "no_grant" {
@@ -85,7 +152,12 @@ pub(super) fn propose(
 
     match (event.reason(), event.text("detail"), recorded_address(&event.0)) {
         _ if lacks_grant(event) => {}
-        ("name_forbidden", "name_labels" | "name_length", _) => {}
+        ("name_forbidden", "name_labels" | "name_length" | "loopback_name", _) => {}
+        ("name_forbidden", "proxy_any_host", _) => warnings.push(HIDDEN_ADDRESS_WARNING.to_owned()),
+        ("address_forbidden", "fake_ip", _) => {
+            warnings.push(HIDDEN_ADDRESS_WARNING.to_owned());
+            grant.addresses.insert(FAKE_IP_RANGE.parse()?);
+        }
         ("sni_mismatch", "no_name", _) => {
             grant.options.insert(GrantOption::SniOptional);
         }
@@ -107,13 +179,18 @@ pub(super) fn propose(
         warnings.push("direct DNS lets the workload send data to any domain".to_owned());
     }
 
-    Ok(Proposal { grant, warnings })
+    Ok(Proposal { grant, preset: None, warnings })
 }
 
 /// Returns whether the call led to an address that is never granted.
 fn is_off_limits(event: &Event) -> bool {
-    let is_grantable = recorded_address(&event.0).is_some_and(|address| check_address(address).is_ok());
-    event.reason() == "address_forbidden" && !(event.text("detail") == "private" && is_grantable)
+    match (event.reason(), event.text("detail")) {
+        ("address_forbidden", "fake_ip") => false,
+        ("address_forbidden", "private") => recorded_address(&event.0).is_none_or(|it| check_address(it).is_err()),
+        // Only the published ports of this name are off limits.
+        ("address_forbidden", _) => !HOST_ALIASES.contains(&event.text("dest_host")),
+        _ => false,
+    }
 }
 
 /// Returns whether the call failed because no rule matched it, or would have without audit mode.
@@ -220,7 +297,8 @@ fn check_address(address: IpAddr) -> anyhow::Result<Option<String>> {
         !(v4.is_loopback() || v4.is_link_local() || v4.is_documentation() || is_reserved),
         "{v4} is a loopback, link-local or reserved address, which is never granted"
     );
-    ensure!(!is_node_address(v4)?, "{v4} belongs to this machine or one of its workloads, and is never granted");
+    ensure!(!config::SUBNET.contains(&v4), "{v4} belongs to a workload, and is never granted; call it by name");
+    ensure!(!network::is_own_address(v4)?, "{v4} is this machine's, and is never granted; {}", grant::HOST_PORT_REMEDY);
 
     let is_private = v4.is_private() || matches!(v4.octets(), [100, 64..=127, ..]);
     if !is_private {
@@ -228,12 +306,4 @@ fn check_address(address: IpAddr) -> anyhow::Result<Option<String>> {
     }
 
     Ok(Some(warning))
-}
-
-fn is_node_address(address: Ipv4Addr) -> anyhow::Result<bool> {
-    let mut interfaces = nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;
-    let is_own = interfaces.any(|interface| {
-        interface.address.is_some_and(|own| own.as_sockaddr_in().is_some_and(|own| own.ip() == address))
-    });
-    Ok(is_own || config::SUBNET.contains(&address))
 }

@@ -1,49 +1,35 @@
 //! The list of denials that ends a foreground run.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nova_engine::input::Input;
-use nova_local::admin;
+use nova_local::admin::Instance;
 use nova_local::home::Home;
-use nova_proto::admin::supervisor::{ConnectionView, Request};
 use nova_proto::local::Workload;
 
 use super::event::{CREDENTIALS_REMOVED, Event};
 use super::log::{self, Log, raw_field};
 use super::proposal::propose;
-use crate::output::{self, WIDTH};
+use crate::output;
 
 const MAX_GROUPS: usize = 8;
 /// Limits the time that a flood of denials can add to a run.
 const MAX_RECORDS: usize = 2_000;
 const MAX_LINES: usize = 200_000;
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time around a successful request in which a connection that was closed unused counts as a spare one.
+const SPARE_WINDOW: Duration = Duration::from_secs(5);
 
 /// Prints a summary of the denials of a workload that has just exited to stderr. Prints nothing if there were none.
 pub(crate) fn print_summary(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    wait_for_records(home, workload)?;
+    log::flush(&Instance::serving(home, workload), |name| name == workload.name)?;
 
     let logs = log::open_all(home)?;
     let text = summarize(&logs, workload)?;
     if !text.is_empty() {
         output::note(&text);
     }
-    Ok(())
-}
-
-/// Waits until the supervisor has written the workload's last records. Each is queued by the time its connection ends.
-fn wait_for_records(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    let instance = admin::Instance::serving(home, workload);
-
-    // A supervisor that does not respond has exited, and has flushed its log if it could.
-    admin::poll(CLOSE_TIMEOUT, || {
-        let open: Vec<ConnectionView> = instance.query(&Request::Connections).unwrap_or_default();
-        let are_closed = open.iter().all(|connection| connection.workload != workload.name);
-        Ok(are_closed.then_some(()))
-    })?;
-
-    instance.query::<bool>(&Request::FlushAudit);
     Ok(())
 }
 
@@ -74,7 +60,7 @@ pub(super) fn summarize(logs: &[Log], workload: &Workload) -> anyhow::Result<Str
     let mut text = format!("nova: {}{total} {calls} denied or failed:\n", if is_complete { "" } else { "at least " });
     for (_, event) in groups.iter().rev() {
         let start = format!("  {:8}  ", event.id());
-        text += &format!("{start}{}\n", event.brief(WIDTH - start.len()));
+        text += &format!("{start}{}\n", event.brief(output::note_limit() - start.len()));
     }
 
     if is_cut {
@@ -117,17 +103,20 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
     let start = humantime::format_rfc3339_micros(start).to_string();
 
     let mut events = Vec::new();
+    let mut trusted = BTreeSet::new();
     let mut is_complete = true;
     for log in logs {
         let mut lines = 0;
         let limit = events.len() + MAX_RECORDS;
         log.history(|line| {
             lines += 1;
+            trusted.extend(TrustedCall::parse(line, workload));
             if line.contains(&workload.pod_uid)
                 && (matches!(raw_field(line, "verdict"), Some("deny" | "error")) || line.contains(CREDENTIALS_REMOVED))
                 && let Some(event) = Event::parse(line)
                 && event.text("pod_uid") == workload.pod_uid
                 && is_listed(&event)
+                && !event.is_ignored_by(workload)
             {
                 events.push(event);
             }
@@ -142,5 +131,38 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
         })?;
     }
 
+    events.retain(|event| !is_spare_connection(event, &trusted));
     Ok((events, is_complete))
+}
+
+/// An intercepted request, which shows that the app trusted the CA.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TrustedCall {
+    host: String,
+    time: SystemTime,
+}
+
+impl TrustedCall {
+    fn parse(line: &str, workload: &Workload) -> Option<Self> {
+        if !line.contains(&workload.pod_uid) || raw_field(line, "phase")? != "request" {
+            return None;
+        }
+
+        let time = humantime::parse_rfc3339(raw_field(line, "time")?).ok()?;
+        Some(Self { host: raw_field(line, "dest_host")?.to_owned(), time })
+    }
+}
+
+/// HTTP/2 clients such as Go's open several connections at once, and close all but one. That looks the same as a client
+/// that rejects the CA without an alert.
+fn is_spare_connection(event: &Event, trusted: &BTreeSet<TrustedCall>) -> bool {
+    if event.reason() != "client_rejected_ca" || !event.text("detail").starts_with("closed ") {
+        return false;
+    }
+
+    let Ok(time) = humantime::parse_rfc3339(event.text("time")) else { return false };
+    let host = event.text("dest_host");
+    let earliest = TrustedCall { host: host.to_owned(), time: time - SPARE_WINDOW };
+    let latest = TrustedCall { host: host.to_owned(), time: time + SPARE_WINDOW };
+    trusted.range(earliest..=latest).next().is_some()
 }

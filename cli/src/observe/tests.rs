@@ -133,6 +133,23 @@ fn summary_lists_only_failed_calls() {
 }
 
 #[test]
+fn summary_omits_spare_connection() {
+    let workload = Workload { pod_uid: "pod-1".into(), ..Workload::default() };
+    let success = with(denial(1, "a.test", "GET /"), &json!({"verdict": "allow", "reason": "rule"}));
+    let cases = [
+        ("a.test", "closed without a request", false),
+        ("a.test", "unknown_ca", true),
+        ("b.test", "closed early", true),
+    ];
+
+    for (host, detail, is_listed) in cases {
+        let fields = json!({"verdict": "error", "reason": "client_rejected_ca", "detail": detail});
+        let logs = logs_of([success.clone(), with(denial(2, host, ""), &fields)]);
+        assert_eq!(summary::summarize(&logs, &workload).unwrap().contains(host), is_listed, "{host} {detail}");
+    }
+}
+
+#[test]
 fn explains_removed_credential() {
     let workload = Workload { pod_uid: "pod-1".into(), ..Workload::default() };
     for (status, is_listed) in [(200, false), (401, true), (404, true)] {
@@ -207,7 +224,7 @@ fn lines_are_escaped_and_keep_the_domain() {
         "reason": "program_not_listed", "program": "/\u{1b}[2J\n\u{202e}"});
     let rendered = [denial(1, &host, &format!("GET /{}", "p".repeat(200))), exec].map(|record| line(&Event(record)));
     for line in rendered.iter().map(|line| line.strip_suffix('\n').unwrap()) {
-        assert!(line.len() <= WIDTH && line.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{line:?}");
+        assert!(line.len() <= output::MIN_WIDTH && line.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{line:?}");
     }
 
     assert!(rendered[0].contains(".evil.test/"), "{rendered:?}");

@@ -4,15 +4,16 @@ use nova_engine::explain::{Forecast, ForecastVerdict, describe_addresses, foreca
 use nova_engine::input::Input;
 use nova_local::home::Home;
 use nova_local::{bundle, names, records, rules};
-use nova_proto::local::{FORWARD_IDENTITY_PREFIX, Grant, State, Workload};
+use nova_proto::local::{FORWARD_IDENTITY_PREFIX, State, Workload};
 use serde_json::json;
 
 use super::cluster::ClusterArgs;
 use super::event::{Event, Outcome};
 use super::log::{self, Log};
 use super::manifest;
-use super::proposal::{Proposal, Restriction, propose};
+use super::proposal::{Proposal, Restriction, lacks_grant, propose};
 use crate::lifecycle;
+use crate::network::KnownProxies;
 use crate::output::{self, escape};
 
 /// Explanations by reason, or by reason and either detail or direction: `CODE SENTENCES`, where `{field}` is a field
@@ -57,7 +58,7 @@ struct CalleeFailure {
 }
 
 pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
-    let logs = log::open_all(home)?;
+    let logs = log::open_flushed(home)?;
     let event = Event::find(&logs, &args.id)?;
     let text = explain(home, &logs, &event, args.json)?;
     output::print(&text)
@@ -154,11 +155,14 @@ pub(super) fn advise_without_owner(
     proposal: Option<Proposal>,
 ) -> anyhow::Result<Advice> {
     let name = escape(event.text("workload"));
+    let is_preset = proposal.as_ref().is_some_and(|proposal| proposal.preset.is_some());
+    let setting = if is_preset { "x-nova.presets" } else { "x-nova.allow" };
+
     let all = records::list(home)?;
     let Some(service) = all.iter().find(|other| other.name == name && other.project.is_some()) else {
         let mut text = format!("{name} no longer exists.");
         if proposal.is_some() {
-            text += " Add this flag to its next `nova run`, or for a service, its value to `x-nova.allow`:";
+            text += &format!(" Add this flag to its next `nova run`, or for a service, its value to `{setting}`:");
         }
         return Ok(Advice { text, proposal });
     };
@@ -171,11 +175,11 @@ pub(super) fn advise_without_owner(
 
     proposal.resolve(service, &all);
     let key = service.short_name();
-    let text = format!("{text} Add this flag's value to the `x-nova.allow` of {key}, and run `nova up`:");
+    let text = format!("{text} Add this flag's value to the `{setting}` of {key}, and run `nova up`:");
     Ok(Advice { text, proposal: Some(proposal) })
 }
 
-/// Returns the grant for a call on the local node. It is inspected if no running program would distrust the new CA.
+/// Returns the grant for a call on the local node.
 pub(super) fn local_proposal(
     home: &Home,
     event: &Event,
@@ -185,14 +189,9 @@ pub(super) fn local_proposal(
 ) -> anyhow::Result<Proposal> {
     let mut proposal = propose(event, input, logs, only)?;
 
-    let is_running = match owner(home, event)? {
-        Some(workload) => lifecycle::is_active(home, &workload)?,
-        None => false,
-    };
-    if !is_running {
-        proposal.prefer_inspection(event);
-    }
-
+    let owner = owner(home, event)?;
+    let proxies = KnownProxies::load(home, owner.as_ref())?;
+    proposal.localize(event, owner.as_ref(), &proxies)?;
     Ok(proposal)
 }
 
@@ -225,9 +224,7 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
 
     let Some(input) = Input::from_audit_record(&event.0)? else { return Ok(Outlook::default()) };
     let Some(workload) = owner(home, event)? else {
-        let proposal = local_proposal(home, event, &input, logs, None).ok();
-        let Advice { text, proposal } = advise_without_owner(home, event, &input, proposal)?;
-        return Ok(Outlook { forecast: None, text, flag: proposal.map(|proposal| rules::flag(&proposal.grant)) });
+        return outlook_without_owner(home, logs, event, &input);
     };
 
     // The grant of a port-forward ends with its command, so the current bundle says nothing about the next one.
@@ -269,13 +266,29 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
         }
         ForecastVerdict::Unknown => ("No grant is missing, so it fails until this cause is fixed.".to_owned(), None),
         ForecastVerdict::Deny => match missing_grant(home, logs, event, &input, &workload) {
-            Ok(grant) => {
-                (format!("It would be denied again. `nova allow {}` adds:", event.id()), Some(rules::flag(&grant)))
+            Ok(proposal) => {
+                let warnings = proposal.describe_warnings();
+                (
+                    format!("{warnings}It would be denied again. `nova allow {}` adds:", event.id()),
+                    Some(proposal.flag()),
+                )
             }
             Err(error) => (format!("It would be denied again. No grant is proposed: {error:#}."), None),
         },
     };
     Ok(Outlook { forecast: Some(now), text, flag })
+}
+
+fn outlook_without_owner(home: &Home, logs: &[Log], event: &Event, input: &Input) -> anyhow::Result<Outlook> {
+    let proposal = local_proposal(home, event, input, logs, None);
+    let remarks = match &proposal {
+        Ok(proposal) => proposal.describe_warnings(),
+        Err(error) if lacks_grant(event) => format!("No grant is proposed: {error:#}.\n"),
+        Err(_) => String::new(),
+    };
+
+    let Advice { text, proposal } = advise_without_owner(home, event, input, proposal.ok())?;
+    Ok(Outlook { forecast: None, text: remarks + &text, flag: proposal.as_ref().map(Proposal::flag) })
 }
 
 /// Returns the grant that `nova allow` would add to `workload`, or why it would refuse.
@@ -285,12 +298,12 @@ fn missing_grant(
     event: &Event,
     input: &Input,
     workload: &Workload,
-) -> anyhow::Result<Grant> {
+) -> anyhow::Result<Proposal> {
     let mut proposal = local_proposal(home, event, input, logs, None)?;
     let workloads = records::list(home)?;
     proposal.resolve(workload, &workloads);
-    rules::with_grant(workload, &proposal.grant, &workloads)?;
-    Ok(proposal.grant)
+    rules::added_rules(workload, proposal.grants(), &workloads)?;
+    Ok(proposal)
 }
 
 /// Returns the reason and the cause if the call is to a workload that cannot take it. The caller's record does not show

@@ -5,27 +5,23 @@
 //! --secret          --> Secret ---> workload record --plan--> effective grants --translate--> RulesSpec
 //! ```
 
+pub(crate) mod manage;
+mod preset;
 pub(crate) mod yaml;
 
-use anyhow::{anyhow, bail, ensure};
+use std::net::IpAddr;
+
+use anyhow::{Context, anyhow, bail, ensure};
 use nova_local::home::Home;
 use nova_local::rules::{self, check, check_grant, plan};
 use nova_local::shares::SharedPaths;
 use nova_local::{config, grant, records};
-use nova_proto::local::{Destination, Grant, GrantOption, Scheme, Secret, Workload};
+use nova_proto::local::{Destination, Grant, Scheme, Secret, Workload};
 use serde_json::{Value, json};
 
-use crate::{output, secret};
+pub(crate) use self::preset::Preset;
+use crate::{network, output, secret};
 
-/// Each file lists grants in the syntax of `--allow`, one per line.
-const PRESETS: [(&str, &str); 6] = [
-    ("apt", include_str!("../../presets/apt.txt")),
-    ("cargo", include_str!("../../presets/cargo.txt")),
-    ("github-read", include_str!("../../presets/github-read.txt")),
-    ("go", include_str!("../../presets/go.txt")),
-    ("npm", include_str!("../../presets/npm.txt")),
-    ("pypi", include_str!("../../presets/pypi.txt")),
-];
 const EXAMPLES: &str = "Examples:
   --allow db:5432
   --allow example.com
@@ -42,15 +38,23 @@ pub(crate) struct RuleArgs {
     /// https://api.example.com/v1/**'. Append ' addresses=CIDR' for a name with private addresses, or ' websocket' to
     /// allow upgrades.
     ///
-    /// A service of a Compose project is SERVICE.PROJECT.local.nova.
+    /// A service of a Compose project is SERVICE.PROJECT.local.nova. A server on this machine is
+    /// host.docker.internal:PORT, and '*' is every public host that no other grant names.
     #[arg(long, value_name = "GRANT")]
     pub(crate) allow: Vec<String>,
-    /// Allow downloads from a registry: apt, cargo, github-read, go, npm or pypi
-    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    /// Allow a package registry, a model API, or the grants in a file
+    ///
+    /// Registries: alpine, apt, cargo, conda, github-read, go, huggingface, maven, npm, pypi, rubygems.
+    ///
+    /// Model APIs: anthropic, gemini, mistral, openai, openrouter. Each includes a --secret for its usual variable, such
+    /// as OPENAI_API_KEY.
+    ///
+    /// A name with a slash is a file, with one grant per line.
+    #[arg(long, value_name = "NAME|PATH", value_delimiter = ',')]
     pub(crate) preset: Vec<String>,
     /// Add the value of the variable NAME to HTTPS requests to HOST
     ///
-    /// The app sees only a placeholder in NAME. Append ',HOST' for more hosts, ',file=PATH' to read the value from a
+    /// The app sees only a placeholder in NAME. Append ',HOST' for more hosts, ',file=PATH' to follow the value in a
     /// file, and ',header=NAME' or ',parameter=NAME' to choose where the placeholder is replaced.
     ///
     /// Requests to HOST with any other credential are denied, unless you append ',app_credentials=allow'.
@@ -59,6 +63,9 @@ pub(crate) struct RuleArgs {
     /// needs a grant too.
     #[arg(long, value_name = "NAME@HOST")]
     pub(crate) secret: Vec<String>,
+    /// Do not report or suggest the denied calls to a host, such as an app's telemetry
+    #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = parse_ignored_host)]
+    pub(crate) ignore_denied: Vec<String>,
 }
 
 #[derive(clap::Args)]
@@ -94,9 +101,7 @@ impl RuleArgs {
     /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
     pub(crate) fn configure(&self, workload: &mut Workload, shared: &SharedPaths) -> anyhow::Result<SecretValues> {
         for text in &self.allow {
-            let grant =
-                parse_grant(text).map_err(|error| anyhow!("invalid --allow {text:?}: {error:#}\n{EXAMPLES}"))?;
-            workload.grants.push(grant);
+            workload.grants.push(parse_allow("--allow", text)?);
         }
 
         // If a URL had a misspelled host, an implied grant would lift the restriction that it was meant to be.
@@ -104,9 +109,14 @@ impl RuleArgs {
             |grant: &Grant| matches!((grant.scheme, &grant.to), (Scheme::Http | Scheme::Https, Destination::Host(_)));
         let implies_grants = !workload.grants.iter().any(is_url);
 
+        let mut presets = Vec::new();
         for name in &self.preset {
-            workload.grants.extend(preset(name)?);
+            let preset = Preset::load(name, workload, shared)?;
+            workload.grants.extend_from_slice(&preset.grants);
+            workload.ignored_hosts.extend(preset.ignored_hosts.iter().cloned());
+            presets.push(preset);
         }
+        workload.ignored_hosts.extend(self.ignore_denied.iter().cloned());
 
         let mut values = SecretValues::new();
         for flag in &self.secret {
@@ -114,7 +124,13 @@ impl RuleArgs {
             values.push((secret.credential.clone(), value));
             add_secret(workload, secret, implies_grants)?;
         }
+        for preset in &presets {
+            let added = add_preset_secrets(workload, preset, shared);
+            values.extend(added.with_context(|| format!("cannot use the preset {}", preset.name))?);
+        }
 
+        secret::configure_git(workload);
+        nova_local::secret::check_files(workload, &[])?;
         check(workload)?;
         Ok(values)
     }
@@ -131,25 +147,43 @@ pub(crate) fn export(home: &Home, args: &ExportArgs) -> anyhow::Result<()> {
     }
 }
 
+/// Like [`parse_grant`], with an error that names the `setting` and has examples.
+fn parse_allow(setting: &str, text: &str) -> anyhow::Result<Grant> {
+    parse_grant(text).map_err(|error| anyhow!("invalid {setting} {text:?}: {error:#}\n{EXAMPLES}"))
+}
+
 pub(crate) fn parse_grant(text: &str) -> anyhow::Result<Grant> {
     let grant = grant::parse(text)?;
+    if let Destination::Range(range) = &grant.to
+        && let IpAddr::V4(address) = range.addr()
+        && range.prefix_len() == range.max_prefix_len()
+    {
+        ensure!(!network::is_own_address(address)?, "{address} belongs to this machine; {}", grant::HOST_PORT_REMEDY);
+    }
+
     check_grant(&grant)?;
     Ok(grant)
 }
 
-pub(crate) fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
-    let Some((_, text)) = PRESETS.iter().find(|(known, _)| *known == name) else {
-        bail!("unknown preset {name:?}: use one of {}", PRESETS.map(|(name, _)| name).join(", "));
-    };
+fn parse_ignored_host(text: &str) -> anyhow::Result<String> {
+    match grant::parse_destination(text) {
+        Ok(Destination::Host(name)) => Ok(name),
+        _ => bail!("expected a host name such as example.com or '*.example.com'"),
+    }
+}
 
-    let mut grants = Vec::new();
-    for line in text.lines().filter(|line| !line.starts_with('#')) {
-        let mut grant = grant::parse(line)?;
-        grant.options.extend([GrantOption::NoCredentials, GrantOption::NoGetBody]);
-        grants.push(grant);
+/// Adds the secrets of `preset` that the user has not replaced. They imply no grants.
+fn add_preset_secrets(workload: &mut Workload, preset: &Preset, shared: &SharedPaths) -> anyhow::Result<SecretValues> {
+    let missing: Vec<_> = preset.secrets.iter().filter(|flag| !secret::is_replaced(flag, &workload.secrets)).collect();
+
+    let mut values = SecretValues::new();
+    for flag in missing {
+        let (secret, value) = secret::read(SettingNames::new(workload).secret, flag, &workload.pod_uid, shared)?;
+        values.push((secret.credential.clone(), value));
+        add_secret(workload, secret, false)?;
     }
 
-    Ok(grants)
+    Ok(values)
 }
 
 fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> anyhow::Result<()> {
@@ -161,15 +195,12 @@ fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> 
         "invalid {setting} {variable}: the variable is already set; remove it from {env}, or list its hosts together"
     );
 
+    if let Some(other) = workload.secrets.iter().find(|other| other.placeholder_name() == secret.placeholder_name()) {
+        bail!("invalid {setting} {variable}: it has the same placeholder as {}; rename one", other.variable);
+    }
+
     for host in &secret.hosts {
-        if let Some(other) = workload.secrets.iter().find(|other| other.hosts.contains(host)) {
-            bail!(
-                "invalid {setting} {variable}: {host} already receives {0}, and a host takes one secret per workload; \
-                 if both have the same value, set the app's {variable} to ${0}",
-                other.variable
-            );
-        }
-        if !plan::allows_https(&workload.grants, host) {
+        if plan::https_ports(&workload.grants, host).is_empty() {
             ensure!(
                 implies_grants,
                 "invalid {setting} {variable}: no {allow} covers https://{host}; check the spelling of both, or add \

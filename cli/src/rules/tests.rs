@@ -44,7 +44,7 @@ fn compile(app: Workload) -> NodeData {
     let api = Workload { name: "api".into(), exposed: exposed.into(), ..Workload::default() };
     let spec = rules::export(&[app, api]);
     let text = yaml::file(&spec);
-    assert!(text.lines().all(|line| line.len() <= output::WIDTH), "{text}");
+    assert!(text.lines().all(|line| line.len() <= output::MIN_WIDTH), "{text}");
 
     let rules = SourceText { file: "r", text: &text };
     let workloads = SourceText { file: "w", text: WORKLOADS };
@@ -114,13 +114,24 @@ fn grants_allow_only_what_they_name() {
 
 #[test]
 fn rejects_invalid_grants_with_examples() {
-    let hosts = ["", "*", "*.com", "localhost:80", "a.test:0", "a.test/x", "a b.test", "u@a.test", "ftp://a.test"];
+    let hosts = [
+        "",
+        "GET https://*/",
+        "host.docker.internal",
+        "*.com",
+        "localhost:80",
+        "a.test:0",
+        "a.test/x",
+        "a b.test",
+        "u@a.test",
+        "ftp://a.test",
+    ];
     let addresses = ["10.0.0.1", "169.254.169.254:80", "127.0.0.1:80", "0.0.0.0/0:80", "fd00::1:80", "icmp://a.test"];
     let requests = ["GET a.test", "TRACE https://a.test", "https://a.test/a*", "https://a.test/?q", "https://api"];
     let options = ["a.test:1 websocket", "a.test addresses=127.0.0.0/8", "api addresses=10.0.0.0/8", "udp://a.test"];
 
-    for flag in ["localhost:5000", "host.docker.internal:5000"] {
-        assert!(configure(&[flag]).err().unwrap().to_string().contains("cannot reach this machine"), "{flag}");
+    for flag in ["localhost:5000", "127.0.0.1:5000"] {
+        assert!(configure(&[flag]).err().unwrap().to_string().contains("host.docker.internal:PORT"), "{flag}");
     }
 
     for flag in [&hosts[..], &addresses, &requests, &options].concat() {
@@ -144,10 +155,9 @@ fn every_combination_compiles() {
         "missing",
         "api",
         "KEY@b.x.a.test,a.test",
+        "*",
     ];
 
-    let presets = PRESETS.map(|(name, _)| format!("+{name}"));
-    data(&[&presets.each_ref().map(String::as_str)[..], &["KEY@pypi.org,github.com", "deb.debian.org"]].concat());
     let configured = flags.map(|flag| configure(&[flag]).unwrap());
 
     // Records are merged directly, so this includes the conflicts that the flags would be rejected for.
@@ -161,6 +171,40 @@ fn every_combination_compiles() {
             compile(app);
         }
     }
+}
+
+#[test]
+fn presets_compile_together() {
+    let mut flags = vec!["KEY@pypi.org,github.com".to_owned(), "deb.debian.org".to_owned(), "*".to_owned()];
+    for (name, _) in preset::BUILT_IN {
+        flags.push(format!("+{name}"));
+        flags.extend(Preset::built_in(name).unwrap().secrets.iter().map(|secret| format!("KEY_{secret}")));
+    }
+
+    let data = data(&flags.iter().map(String::as_str).collect::<Vec<_>>());
+    for call in [
+        "api.openai.com 443 POST /v1/responses",
+        "api.anthropic.com 443 POST /v1/messages",
+        "generativelanguage.googleapis.com 443 POST /v1beta/models/gemini-pro:streamGenerateContent",
+    ] {
+        assert!(decide(&data, call).credential.starts_with("key-"), "{call}");
+    }
+
+    for call in ["api.github.com 443 GET /repositories/1/issues", "api.github.com 443 GET /repos/a/b/branches/c%2Fd"] {
+        assert!(decide(&data, call).allow, "{call}");
+    }
+
+    for call in ["api.openai.com 443", "api.openai.com 443 POST /v1/files", "api.anthropic.com 443 POST /v1/files"] {
+        assert!(!decide(&data, call).allow, "{call}");
+    }
+}
+
+#[test]
+fn any_host_carries_no_secret() {
+    let data = data(&["*", "KEY@a.test"]);
+    assert!(decide(&data, "b.test 443").allow && !decide(&data, "a.test 443").allow);
+    assert!(decide(&data, "a.test 443 GET /").credential.starts_with("key-"));
+    assert!(decide(&data, "b.test 443 GET /").credential.is_empty());
 }
 
 #[test]
@@ -185,7 +229,7 @@ fn rejects_unusable_secrets() {
         (&["KEY@a.test", "GET https://typo.test/**"], "no --allow covers https://a.test"),
         (&["KEY=hunter2@a.test"], "never the value"),
         (&["KEY@*.a.test"], "without a wildcard"),
-        (&["KEY@a.test", "KEY2@a.test"], "one secret per workload"),
+        (&["KEYa@a.test", "KEYA@b.test"], "same placeholder"),
         (&["KEY@a.test,header=host"], "framing or routing"),
         (&["KEY@a.test", "https://a.test", "http://a.test:443"], "either HTTP or HTTPS"),
     ];

@@ -1,4 +1,4 @@
-//! Warns about the access to the host that a writable share gives a container, and would not give a microVM.
+//! Warns about shares that give a workload more than the user may expect.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -17,10 +17,27 @@ use crate::output;
 const MAX_ENTRIES: usize = 10_000;
 
 pub(super) fn warn(home: &Home, workload: &Workload) {
-    if workload.runtime() != Runtime::Container {
-        return;
+    warn_about_secrets(workload);
+    if workload.runtime() == Runtime::Container {
+        warn_about_container(home, workload);
     }
+}
 
+fn warn_about_secrets(workload: &Workload) {
+    for file in workload.secrets.iter().filter_map(|secret| secret.file.as_ref()) {
+        let mut shares = workload.guest.mounts.iter().filter_map(|mount| mount.host_path.as_ref());
+        if shares.any(|share| file.starts_with(share)) {
+            let name = &workload.name;
+            output::note(&format!(
+                "nova: warning: {name} can read the secret in {}; move it out of the share",
+                file.display()
+            ));
+        }
+    }
+}
+
+/// Warns about the access to the host that a writable share gives a container, and would not give a microVM.
+fn warn_about_container(home: &Home, workload: &Workload) {
     let name = &workload.name;
     let writable = workload.guest.mounts.iter().filter(|mount| !mount.read_only);
     let shares: Vec<&Path> = writable.filter_map(|mount| mount.host_path.as_deref()).map(Path::new).collect();

@@ -22,7 +22,7 @@ pub(crate) use self::args::RunArgs;
 pub(crate) use self::args::parse_published;
 use crate::image::{self, PullPolicy};
 use crate::rules::{RuleArgs, SecretValues};
-use crate::{emulation, lifecycle, limits, node, observe, output, terminal};
+use crate::{emulation, lifecycle, limits, network, node, observe, output, terminal};
 
 /// Length from which a secret's value cannot occur in other text by chance.
 const MIN_DISTINCT_SECRET_LEN: usize = 8;
@@ -73,7 +73,9 @@ fn run_detached(home: &Home, workload: &Workload) -> anyhow::Result<ExitCode> {
 }
 
 fn run_attached(home: &Home, workload: &Workload) -> anyhow::Result<ExitCode> {
+    let notices = observe::DenialNotices::open(home, workload)?.follow();
     let exit_code = terminal::start_attached(home, workload)?;
+    drop(notices);
 
     // The exit must be visible to the next command. A workload with a restart policy may never finish.
     let status = match workload.guest.restart {
@@ -217,6 +219,7 @@ pub(crate) fn create(
 
     node::print_notes(created.notes);
     exposure::warn(home, &created.workload);
+    network::warn(home, &created.workload)?;
     Ok(NewWorkload { workload: created.workload, _connection: connection })
 }
 

@@ -10,6 +10,7 @@ use nova_proto::local::Workload;
 
 use super::session::Session;
 use crate::lifecycle::is_active;
+use crate::observe::DenialNotices;
 
 #[derive(clap::Args)]
 pub(crate) struct ExecArgs {
@@ -62,6 +63,22 @@ pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
     ensure!(process.len() + 4 <= MAX_PAYLOAD_LEN, "the command and its variables exceed 256 KiB: use standard input");
 
     ensure!(is_active(home, workload)?, "{name} is not running: see `nova ps --all`, or run `nova start {name}`");
-    let code = Session { home, workload, exec: Some(process), tty: args.tty, stdin: args.interactive }.run()?;
+    let session = Session { home, workload, exec: Some(process), tty: args.tty, stdin: args.interactive };
+    let code = run_with_notices(&session)?;
     code.map(ExitCode::from).with_context(|| format!("{name} stopped before the command ended: see `nova ps --all`"))
+}
+
+/// Denials may be another process's, so without a terminal they are mentioned only if the command fails.
+fn run_with_notices(session: &Session<'_>) -> anyhow::Result<Option<u8>> {
+    let notices = DenialNotices::open(session.home, session.workload)?;
+    if session.tty {
+        let _printer = notices.follow();
+        return session.run();
+    }
+
+    let code = session.run()?;
+    if code != Some(0) {
+        notices.print();
+    }
+    Ok(code)
 }

@@ -68,9 +68,18 @@ pub(super) fn check_variable(name: &str, value: &str, credentials: &BTreeSet<Str
     Some(InvalidFieldError::new("env", message, remedy))
 }
 
+/// Returns whether a credential may have the placeholder `name`: its own name, or the part of it before a hyphen.
+pub fn is_placeholder_for(name: &str, credential: &str) -> bool {
+    credential.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
+}
+
 /// Returns a diagnostic if a variable holds a placeholder of a credential that is not in `credentials`.
 pub(super) fn check_placeholder(name: &str, value: &str, credentials: &BTreeSet<String>) -> Option<InvalidFieldError> {
-    let credential = placeholder_credential(value).filter(|credential| !credentials.contains(*credential))?;
+    let credential = placeholder_credential(value)?;
+    if credentials.iter().any(|listed| is_placeholder_for(credential, listed)) {
+        return None;
+    }
+
     let name: String = name.chars().take(64).collect();
     let message = format!("variable {name} refers to credential {credential:?}, which the pod may not use");
     Some(InvalidFieldError::new("env", message, "add its name under credentials"))

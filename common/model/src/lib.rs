@@ -45,7 +45,7 @@ pub use self::endpoint::{
     MAX_DEPENDENCIES, State, parse_boot_token, parse_credential_name, parse_dependency_ip, parse_other_pod_ip,
     parse_pod_ip,
 };
-pub use self::env::{PLACEHOLDER, classify_secret};
+pub use self::env::{PLACEHOLDER, classify_secret, is_placeholder_for};
 pub use self::error::ValueError;
 pub use self::health::{HealthCheck, HealthPlan};
 pub use self::launch::{ImageLaunch, Launch, Mount, MountSource, RestartPolicy, parse_signal, parse_volume_name};

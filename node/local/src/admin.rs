@@ -1,13 +1,17 @@
 //! The admin sockets and audit logs of the supervisors and the agent.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use nova_agent::admin::client::send_request;
-use nova_agent::admin::{AdminRequest, NodeStatus};
+use nova_agent::admin::{AdminRequest, NodeStatus, SOCKET_NAME};
 use nova_agent::dedicated_state_dir;
+use nova_agent::pods::Phase;
+use nova_daemon::admin::call_with_timeout;
 use nova_daemon::files::parent_dir;
 use nova_daemon::terminal::escape;
 use nova_proto::admin::supervisor::Request;
@@ -19,6 +23,8 @@ use crate::home::Home;
 /// The part of a log that explains a failure to start.
 const LOG_TAIL_LINES: usize = 5;
 const LOG_TAIL_BYTES: usize = 4096;
+/// Keeps a frozen process from blocking the commands that read the logs.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A network supervisor of the local node, running or not.
 #[derive(Debug, Clone)]
@@ -32,6 +38,14 @@ impl Instance {
     pub fn serving(home: &Home, workload: &Workload) -> Self {
         let name = format!("{}.{TENANT}", workload.name);
         Self::new(home, workload.is_dedicated.then_some(&name))
+    }
+
+    pub(crate) fn shared(home: &Home) -> Self {
+        Self::new(home, None)
+    }
+
+    pub(crate) fn is_listening(&self) -> bool {
+        UnixStream::connect(&self.admin_socket).is_ok()
     }
 
     /// Returns the dedicated supervisor with this name, or the shared one.
@@ -56,9 +70,9 @@ impl Instance {
         paths
     }
 
-    /// Sends an admin request. Returns `None` if it fails.
+    /// Sends an admin request. Returns `None` if it fails, or takes longer than three seconds.
     pub fn query<T: DeserializeOwned>(&self, request: &Request) -> Option<T> {
-        nova_daemon::admin::call(&self.admin_socket, request).ok()
+        call_with_timeout(&self.admin_socket, request, Some(QUERY_TIMEOUT)).ok()
     }
 }
 
@@ -74,10 +88,10 @@ pub fn audit_logs(home: &Home) -> Vec<PathBuf> {
 }
 
 /// Returns the shared supervisor, followed by the dedicated ones that have left a directory.
-fn instances(home: &Home) -> Vec<Instance> {
+pub fn instances(home: &Home) -> Vec<Instance> {
     let entries = fs::read_dir(home.join("node/dedicated")).into_iter().flatten().flatten();
     let dedicated = entries.map(|entry| Instance::new(home, Some(&entry.file_name().to_string_lossy())));
-    [Instance::new(home, None)].into_iter().chain(dedicated).collect()
+    [Instance::shared(home)].into_iter().chain(dedicated).collect()
 }
 
 /// Sends a request to the embedded agent, without starting the node.
@@ -88,6 +102,16 @@ pub fn request<T: DeserializeOwned>(home: &Home, request: &AdminRequest) -> anyh
 /// Returns the agent's status, without starting the node.
 pub fn status(home: &Home) -> anyhow::Result<NodeStatus> {
     request(home, &AdminRequest::Status)
+}
+
+/// Returns the names of the workloads that may have a guest, or `None` if the agent does not respond promptly.
+pub fn live_workloads(home: &Home) -> Option<BTreeSet<String>> {
+    let socket = home.join("run").join(SOCKET_NAME);
+    let status: NodeStatus = call_with_timeout(&socket, &AdminRequest::Status, Some(QUERY_TIMEOUT)).ok()?;
+
+    let pods = status.pods.into_iter().map(|pod| pod.status);
+    let live = pods.filter(|pod| !matches!(pod.phase, Phase::Stopped | Phase::Exited | Phase::Failed));
+    Some(live.map(|pod| pod.workload).collect())
 }
 
 /// Returns the last lines that a process has logged since `offset`, escaped and indented.

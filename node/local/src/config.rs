@@ -1,12 +1,10 @@
 //! The embedded defaults: the supervisors' configuration, the agent's options, and the pod of a workload.
 
-use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ipnet::Ipv4Net;
 use nova_agent::children::IdRange;
 use nova_agent::cli::{GuestKind, ImageOptions, RunOptions, SupervisorOptions, VmOptions};
@@ -14,13 +12,14 @@ use nova_agent::guest::AccelPolicy;
 use nova_agent::launch::Role;
 use nova_model::LoopbackMap;
 use nova_model::spec::{HealthSpec, PodSpec, PortSpec};
-use nova_proto::local::{Forward, TENANT, Workload};
+use nova_proto::local::{Forward, HOST_ALIASES, TENANT, Workload};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::home::{Home, create_private_dir, create_supervisor_dir, give_to_supervisors, write_private};
 use crate::host::{self, MicrovmTools};
-use crate::unit;
+use crate::network::NetworkSettings;
+use crate::{roots, unit};
 
 pub const NODE_ID: &str = "local";
 /// ID of the key that signs bundles and profiles.
@@ -28,6 +27,8 @@ pub const KEY_ID: &str = "local";
 pub const TRUST_DOMAIN: &str = "nova.local";
 /// The workloads' nominal addresses. They are never routed, but hide a real network with the same ones.
 pub const SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 77, 0, 0), 20);
+/// The file in a supervisor's inputs that holds the proxy's `user:password`.
+pub(crate) const PROXY_LOGIN_FILE: &str = "proxy-login";
 /// The number of loopback ports that stand for [`SUBNET`]: one for each /24.
 const LOOPBACK_PORTS: u16 = 16;
 /// The VMMs of a root node run as users from a random block of this size, above those that distributions assign.
@@ -122,9 +123,19 @@ pub(crate) fn write(home: &Home, allocation: &Allocation) -> anyhow::Result<()> 
         create_supervisor_dir(&home.join("node").join(dir))?;
     }
 
-    write_toml(&home.join("node/syscalls.toml"), &syscall_supervisor(home))?;
-    write_toml(&home.join("node/dedicated.toml"), &supervisor(home, allocation, Some("{workload}")))?;
-    write_toml(&home.join("node/supervisor.toml"), &supervisor(home, allocation, None))
+    let network = NetworkSettings::load(home)?;
+    let private_roots = roots::write_private_roots(home)?;
+    for (file, dedicated) in [("node/dedicated.toml", Some("{workload}")), ("node/supervisor.toml", None)] {
+        let mut config = supervisor(home, allocation, dedicated);
+        add_network(&mut config, &network, &inputs_dir(home, dedicated));
+        if let Some(path) = &private_roots {
+            config["interception"]["extra_roots"] = json!(path);
+        }
+
+        write_toml(&home.join(file), &config)?;
+    }
+
+    write_toml(&home.join("node/syscalls.toml"), &syscall_supervisor(home))
 }
 
 fn write_toml(path: &Path, config: &Value) -> anyhow::Result<()> {
@@ -147,6 +158,7 @@ fn supervisor(home: &Home, allocation: &Allocation, dedicated: Option<&str>) -> 
         "guests": {"root": home.join("guests")},
         "routes": {"mode": "loopback", "subnet": SUBNET, "port": allocation.port},
         "resolver": {"hosts_file": inputs.join("hosts"), "resolv_conf": inputs.join("resolv.conf")},
+        "interception": {"name_constraints": false},
         "audit": audit(&node("shared/audit.jsonl")),
         "admin": {"socket": node("shared/admin.sock")},
         "files": files(),
@@ -154,6 +166,23 @@ fn supervisor(home: &Home, allocation: &Allocation, dedicated: Option<&str>) -> 
     });
     config["node"]["run_dir"] = json!(node("shared/run"));
     config
+}
+
+fn add_network(config: &mut Value, network: &NetworkSettings, inputs: &Path) {
+    const PROXY_NAME: &str = "https-proxy";
+
+    config["resolver"]["loopback_names"] = json!(HOST_ALIASES);
+    config["resolver"]["fake_ip"] = json!(if network.trusts_proxy { "any_host" } else { "named_hosts" });
+
+    let Some(proxy) = &network.proxy else { return };
+    let mut entry = json!({"name": PROXY_NAME, "url": proxy.to_string(), "allow_any_host": network.trusts_proxy});
+    if proxy.login.is_some() {
+        entry["credential"] = json!(inputs.join(PROXY_LOGIN_FILE));
+    }
+
+    let direct: Vec<_> = network.direct.iter().map(String::as_str).chain(HOST_ALIASES).collect();
+    config["egress"] = json!({"proxy": PROXY_NAME, "direct": direct});
+    config["proxies"] = json!([entry]);
 }
 
 fn files() -> Value {
@@ -189,19 +218,6 @@ fn node_section() -> Value {
 /// Without root, the daemons keep the user's ID, which is 0 in their user namespace. Their jails need no Landlock.
 fn sandbox() -> Value {
     json!({"allow_root": true, "allow_no_landlock": true})
-}
-
-/// Copies the host's root certificates for the supervisors, whose jails have neither `/etc` nor the user's files.
-fn write_system_roots(home: &Home) -> anyhow::Result<PathBuf> {
-    let mut text = String::new();
-    for certificate in rustls_native_certs::load_native_certs().certs {
-        let encoded = BASE64_STANDARD.encode(certificate);
-        writeln!(text, "-----BEGIN CERTIFICATE-----\n{encoded}\n-----END CERTIFICATE-----")?;
-    }
-
-    let path = home.join("node/policy/system-roots.pem");
-    write_private(&path, text.as_bytes())?;
-    Ok(path)
 }
 
 /// Returns the options of the embedded agent.
@@ -251,7 +267,7 @@ fn supervisor_options(home: &Home) -> anyhow::Result<SupervisorOptions> {
         dedicated_config: Some(home.join("node/dedicated.toml")),
         dedicated_dir: Some(home.join("node/dedicated")),
         jail_supervisors: true,
-        system_roots: Some(write_system_roots(home)?),
+        system_roots: Some(roots::write_system_roots(home)?),
         ..SupervisorOptions::default()
     })
 }

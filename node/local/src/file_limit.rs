@@ -13,8 +13,14 @@ const REMEDY: &str = "raise `ulimit -Hn` and run `nova node stop`";
 pub struct FileLimit(u64);
 
 impl FileLimit {
-    pub(crate) fn current() -> Self {
+    /// Returns the limit of this process, which a node that it starts inherits.
+    pub fn current() -> Self {
         Self(getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX))
+    }
+
+    /// Returns the number of descriptors.
+    pub fn get(self) -> u64 {
+        self.0
     }
 
     /// Reads the limit of a process from `proc_pid_limits(5)`. Returns `None` if the process is not visible.

@@ -6,11 +6,11 @@ use anyhow::{Context, bail, ensure};
 use ipnet::IpNet;
 use nova_engine::path::Ambiguity;
 use nova_model::host::{Host, parse_port};
-use nova_proto::local::{Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, WorkloadRef};
+use nova_proto::local::{ANY_HOST, Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, WorkloadRef};
 
 const ADDRESSES: &str = "addresses=";
-/// The names of the host under Docker and Podman.
-const HOST_ALIASES: [&str; 2] = ["host.docker.internal", "host.containers.internal"];
+/// The remedy for a grant to one of this machine's own names or addresses.
+pub const HOST_PORT_REMEDY: &str = "for a server on this machine, allow and call host.docker.internal:PORT";
 
 /// Parses a grant.
 pub fn parse(text: &str) -> anyhow::Result<Grant> {
@@ -92,17 +92,15 @@ fn check(grant: &Grant) -> anyhow::Result<()> {
         (Destination::Workload(_), Scheme::Udp, _) => bail!("UDP between workloads is not supported"),
         (Destination::Range(_), _, None) | (_, Scheme::Udp, None) => bail!("the port is missing"),
         (Destination::Range(_), ..) if grant.intercepts() => bail!("inspecting HTTPS needs a host name"),
+        (to, _, None) if to.is_host_alias() => bail!("the port is missing"),
+        (to, ..) if to.is_any_host() && grant.intercepts() => bail!("inspecting HTTPS needs a host name or a domain"),
         _ => Ok(()),
     }
 }
 
 /// Classifies a literal host. A name with a single label is a workload.
 pub fn destination_of(host: &Host) -> anyhow::Result<Destination> {
-    ensure!(
-        !host.is_special_name() && !HOST_ALIASES.contains(&host.as_str()),
-        "{host} cannot be granted, since workloads cannot reach this machine or a metadata service; run a local \
-             server as a workload, and allow it by name"
-    );
+    ensure!(!host.is_special_name(), "{host} names this machine or a metadata service; {HOST_PORT_REMEDY}");
 
     Ok(match (host.address(), WorkloadRef::parse(host.as_str())) {
         (Some(address), _) => Destination::Range(address.into()),
@@ -119,7 +117,11 @@ pub fn parse_destination(text: &str) -> anyhow::Result<Destination> {
 
     ensure!(!text.contains('/'), "{text:?} is not an IP range, and a path needs http:// or https://");
     match text.strip_prefix("*.") {
+        Some(domain) if !domain.contains('.') => {
+            bail!("a wildcard cannot cover a top-level domain; name a domain, or use '*' for every public host")
+        }
         Some(domain) => Ok(Destination::Host(format!("*.{}", Host::parse(domain)?))),
+        None if text == ANY_HOST => Ok(Destination::Host(text.to_owned())),
         None => destination_of(&Host::parse(text)?),
     }
 }

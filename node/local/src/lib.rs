@@ -14,7 +14,7 @@
 //! | `.` | The API socket, signing keys and configuration | No supervisor |
 //! | `policy/` | Verification keys and root certificates | All supervisors |
 //! | `control/` | The agent's control socket | The shared supervisor |
-//! | `inputs/NAME/` | Bundle, hosts file and name servers | One network supervisor |
+//! | `inputs/NAME/` | Bundle, hosts file, name servers and proxy login | One network supervisor |
 //! | `secrets/NAME/` | SVIDs and credentials | One network supervisor |
 //! | `shared/`, `dedicated/NAME.TENANT/own/` | Audit log, admin socket, bundle store | One network supervisor |
 //! | `syscalls/`, `syscall-inputs/` | Audit log and admin socket; profiles and endpoints | The syscall supervisor |
@@ -32,6 +32,7 @@ pub mod grant;
 pub mod home;
 pub mod host;
 pub mod names;
+pub mod network;
 pub mod offline;
 pub mod pid_file;
 pub mod pki;
@@ -39,7 +40,9 @@ pub mod ports;
 pub mod profile;
 pub mod projects;
 pub mod records;
+mod roots;
 pub mod rules;
+pub mod secret;
 pub mod shares;
 pub mod spawn;
 pub mod trash;

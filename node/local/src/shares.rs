@@ -57,6 +57,11 @@ impl SharedPaths {
         Self { work_dir: None, ..self }
     }
 
+    /// Replaces the working directory with that of an earlier command.
+    pub(crate) fn with_work_dir(self, dir: &Path) -> Self {
+        Self { work_dir: Some(dir.to_owned()), ..self }
+    }
+
     /// Also distrusts the host paths of `mounts`, such as an unpacked archive.
     pub fn with_mounts<'a>(mut self, mounts: impl IntoIterator<Item = &'a MountSpec>) -> Self {
         let paths = mounts.into_iter().filter_map(|mount| mount.host_path.as_deref());
@@ -83,6 +88,11 @@ impl SharedPaths {
         self.containing(real).next().is_some()
     }
 
+    /// Returns whether a workload has ever been able to write to the real path.
+    pub fn was_shared(&self, real: &Path) -> bool {
+        self.paths.iter().any(|share| real.starts_with(share))
+    }
+
     /// Opens a file for reading, without following a symlink that [`Self::resolve`] has not checked.
     pub fn open(&self, path: &Path) -> io::Result<File> {
         self.open_resolved(&self.resolve(path)?)
@@ -96,7 +106,7 @@ impl SharedPaths {
 
         // A planted FIFO must not block.
         let mut flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOCTTY;
-        flags.set(OFlags::NONBLOCK, self.paths.iter().any(|share| real.starts_with(share)));
+        flags.set(OFlags::NONBLOCK, self.was_shared(real));
         Ok(openat2(CWD, real, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?.into())
     }
 
@@ -158,6 +168,14 @@ impl SharedPaths {
         let Some(home) = &self.home else { return false };
         dir.metadata().is_ok_and(|dir| dir.dev() == home.dev() && dir.ino() == home.ino())
     }
+}
+
+/// Opens a result of [`SharedPaths::resolve`] without blocking. Fails unless it is a regular file, and no descriptor.
+pub(crate) fn open_regular(real: &Path) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOCTTY | OFlags::NONBLOCK;
+    let file = File::from(openat2(CWD, real, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?);
+
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
 }
 
 pub fn read_text(file: File) -> io::Result<String> {

@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::Context;
 
 use crate::home::{self, Home};
+use crate::network::NetworkSettings;
 use crate::unit::{self, Manager};
 use crate::{disk, host};
 
@@ -21,6 +22,7 @@ const DELAY_SCRIPT: &str = r#"read -r _; exec "$@" < /dev/null"#;
 /// Starts `nova node run`, with `node/node.log` as its output. Where systemd runs, it gets its own [unit](crate::unit).
 pub fn spawn(home: &Home) -> anyhow::Result<Child> {
     disk::adjust_reserves(home);
+    NetworkSettings::capture(home)?;
     let mut log = File::options().create(true).append(true).open(home.join("node/node.log"))?;
 
     let mut daemon = host::as_root(std::env::current_exe()?)?;

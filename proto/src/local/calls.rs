@@ -52,8 +52,8 @@ calls! {
     "signal": Signal -> (),
     "stop": Stop -> (),
     "remove": Remove -> Notes,
-    "grant": AddGrant -> Notes,
-    "revoke": RevokeGrant -> Notes,
+    "grant": AddGrants -> Notes,
+    "revoke": RevokeGrants -> Notes,
     "inspect": Inspect -> WorkloadInfo,
     "list": List -> Vec<WorkloadInfo>,
     "watch": Watch -> (),
@@ -197,24 +197,24 @@ pub struct Remove {
     pub volumes: bool,
 }
 
-/// Adds a grant, and waits until it is in force.
+/// Adds all of the grants or none, and waits until they are in force.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct AddGrant {
+pub struct AddGrants {
     /// The workload.
     pub id: String,
-    /// The new grant.
-    pub grant: Grant,
+    /// The new grants.
+    pub grants: Vec<Grant>,
 }
 
-/// Removes a grant, and waits until it is no longer in force. Connections that depend on it are closed.
+/// Removes grants, and waits until they are no longer in force. Connections that depend on them are closed.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RevokeGrant {
+pub struct RevokeGrants {
     /// The workload.
     pub id: String,
-    /// One of [`Workload::grants`].
-    pub grant: Grant,
+    /// Some of [`Workload::grants`].
+    pub grants: Vec<Grant>,
 }
 
 /// Returns one workload.

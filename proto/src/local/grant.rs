@@ -7,6 +7,10 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 const WORKLOAD_SUFFIX: &str = ".local.nova";
+/// The host of a grant for every public host that no other grant names.
+pub const ANY_HOST: &str = "*";
+/// The names of the host's loopback address, as under Docker and Podman.
+pub const HOST_ALIASES: [&str; 2] = ["host.docker.internal", "host.containers.internal"];
 /// The default port of `http://`.
 pub const HTTP_PORT: u16 = 80;
 /// The default port of `https://`.
@@ -57,7 +61,7 @@ pub enum Scheme {
 pub enum Destination {
     /// A workload of this node.
     Workload(WorkloadRef),
-    /// A canonical DNS name, which may start with `*.`.
+    /// A canonical DNS name, which may start with `*.`, or [`ANY_HOST`].
     Host(String),
     /// An IP address or range.
     Range(IpNet),
@@ -205,10 +209,21 @@ impl Grant {
 }
 
 impl Destination {
-    /// Returns whether this name or wildcard matches `name`, which may be a narrower wildcard.
+    /// Returns whether this name or wildcard matches `name`, which may be a narrower wildcard. [`ANY_HOST`] yields to
+    /// every other grant, so it includes only itself.
     pub fn includes(&self, name: &str) -> bool {
         let Self::Host(own) = self else { return false };
-        own == name || own.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix))
+        own == name || own.strip_prefix('*').is_some_and(|suffix| !suffix.is_empty() && name.ends_with(suffix))
+    }
+
+    /// Returns whether this is [`ANY_HOST`].
+    pub fn is_any_host(&self) -> bool {
+        matches!(self, Self::Host(name) if name == ANY_HOST)
+    }
+
+    /// Returns whether this is one of [`HOST_ALIASES`].
+    pub fn is_host_alias(&self) -> bool {
+        matches!(self, Self::Host(name) if HOST_ALIASES.contains(&name.as_str()))
     }
 }
 

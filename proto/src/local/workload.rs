@@ -51,6 +51,8 @@ pub struct Workload {
     pub grants: Vec<Grant>,
     /// The credentials that are added to its requests.
     pub secrets: Vec<Secret>,
+    /// Names and wildcards whose denials the user expects. They are logged, but commands do not report them unasked.
+    pub ignored_hosts: BTreeSet<String>,
     /// Whether the syscall supervisor records or enforces its syscalls. Set by the node.
     pub is_supervised: bool,
     /// Whether it stops recording at its next start, because its image has since got a profile.
@@ -107,12 +109,16 @@ pub struct PublishedPort {
 /// A credential that the supervisor substitutes for a placeholder. The record never holds its value.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Secret {
-    /// Name of the credential in rules and of its file. Unique on the node.
+    /// Name of the credential in rules and of its file. It is unique on the node, and starts with the
+    /// [placeholder's name](Self::placeholder_name) and a hyphen.
     pub credential: String,
     /// The app's environment variable that holds the placeholder.
     pub variable: String,
     /// The real path of the file that the value is from, if it is not from the variable.
     pub file: Option<PathBuf>,
+    /// Set if the node keeps reading that file.
+    #[serde(default)]
+    pub followed: Option<FollowedFile>,
     /// The hosts that receive the value.
     pub hosts: BTreeSet<String>,
     /// The headers in which the placeholder is replaced.
@@ -122,6 +128,15 @@ pub struct Secret {
     /// Whether the hosts also accept credentials that the app chose.
     #[serde(default)]
     pub allows_app_credentials: bool,
+}
+
+/// The file of a [`Secret`], as the user named it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FollowedFile {
+    /// An absolute path, whose symlinks are checked and followed for every read.
+    pub path: PathBuf,
+    /// The user's working directory, out of which no symlink may lead.
+    pub work_dir: PathBuf,
 }
 
 /// The labels that a workload must have, each with its value, or with `None` for any value.
@@ -154,6 +169,15 @@ impl Forward {
     /// Returns the ports with their names in rules.
     pub fn named_ports(&self) -> impl Iterator<Item = (String, &ForwardedPort)> {
         self.ports.iter().map(|port| (format!("{}-{}", self.name, port.target), port))
+    }
+}
+
+impl Secret {
+    /// Returns the name in the placeholder. It depends only on the variable, so an app can save it for a later run.
+    pub fn placeholder_name(&self) -> String {
+        let name = self.variable.to_ascii_lowercase().replace('_', "-");
+        // A credential name has at most 63 characters, and needs a unique suffix.
+        format!("{name:.50}")
     }
 }
 
@@ -195,6 +219,14 @@ impl Workload {
     pub fn writable_shares(&self) -> impl Iterator<Item = &Path> {
         let writable = self.guest.mounts.iter().filter(|mount| !mount.read_only);
         writable.filter_map(|mount| mount.host_path.as_deref()).map(Path::new)
+    }
+
+    /// Returns whether one of [`Self::ignored_hosts`] matches `host`.
+    pub fn ignores(&self, host: &str) -> bool {
+        self.ignored_hosts.iter().any(|pattern| match pattern.strip_prefix('*') {
+            Some(suffix) => host.ends_with(suffix),
+            None => pattern == host,
+        })
     }
 
     /// Offers `port` to other workloads, unless its number is already offered.

@@ -148,7 +148,7 @@ impl Call {
 
     /// Returns whether a rule allowed the call, even if it then failed.
     pub(super) fn had_rule(&self) -> bool {
-        !self.event.needed_audit_mode() && !self.was_denied()
+        !self.event.needed_audit_mode() && !self.was_denied() && self.event.reason() != "name_forbidden"
     }
 
     /// Refuses the calls that need the user's own decision.
@@ -156,6 +156,7 @@ impl Call {
         match self.event.reason() {
             "needs_opaque_grant" => bail!(LIFTS_LIMITS),
             "address_forbidden" => bail!("it led to a private or reserved address"),
+            "name_forbidden" => bail!("its wildcard does not extend to this name"),
             "ceiling" => bail!("a PolicyCeiling forbids the destination"),
             reason => ensure!(proposal::lacks_grant(&self.event), "it failed with {reason}, not for lack of a rule"),
         }

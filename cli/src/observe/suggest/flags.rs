@@ -1,6 +1,6 @@
 //! Groups the denied calls of a local workload into `--allow` flags.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use nova_engine::engine::Policy;
@@ -11,17 +11,29 @@ use nova_proto::local::{Grant, Workload};
 use super::calls::{Call, CallLog};
 use super::paths;
 use super::report::Report;
+use crate::network::KnownProxies;
 use crate::observe::proposal::{self, Proposal};
 
 /// Maximum number of flags. A longer list would not be read.
 const MAX_FLAGS: usize = 100;
+
+/// The additions that a workload needs.
+pub(super) struct Suggestion {
+    /// Shell-quoted flags of `nova run`.
+    pub(super) flags: Vec<String>,
+    /// The grants that they stand for.
+    pub(super) grants: Vec<Grant>,
+    pub(super) report: Report,
+}
 
 /// A workload, and the grants to add to it.
 struct Draft {
     workload: Workload,
     /// The node's workloads, including this one.
     all: Vec<Workload>,
-    is_running: bool,
+    is_removed: bool,
+    proxies: KnownProxies,
+    presets: BTreeMap<String, Vec<Grant>>,
     grants: Vec<Grant>,
 }
 
@@ -29,14 +41,17 @@ struct Draft {
 pub(super) fn suggest(
     workload: Workload,
     mut all: Vec<Workload>,
-    is_running: bool,
+    proxies: KnownProxies,
     log: CallLog,
-) -> anyhow::Result<(Vec<String>, Report)> {
+) -> anyhow::Result<Suggestion> {
+    let is_removed = all.iter().all(|other| other.pod_uid != workload.pod_uid);
     all.retain(|other| other.name != workload.name);
     all.push(workload.clone());
-    let mut draft = Draft { workload, all, is_running, grants: Vec::new() };
+    let mut draft = Draft { workload, all, is_removed, proxies, presets: BTreeMap::new(), grants: Vec::new() };
 
     let (mut calls, mut report) = log.finish();
+    calls.retain(|call| !call.event.is_ignored_by(&draft.workload));
+
     let before = draft.compile()?;
     report.already_allowed = calls.extract_if(.., |call| call.had_rule() || allows(&before, call)).count();
 
@@ -50,7 +65,9 @@ pub(super) fn suggest(
         }
     }
 
-    Ok((draft.grants.iter().map(rules::flag).collect(), report))
+    let presets = draft.presets.keys().map(|name| format!("--preset {name}"));
+    let flags = presets.chain(draft.grants.iter().map(rules::flag)).collect();
+    Ok(Suggestion { flags, grants: draft.added(), report })
 }
 
 /// Returns a workload without grants, in place of one that has been removed.
@@ -66,12 +83,20 @@ impl Draft {
     fn add(&mut self, call: &Call, notes: &mut BTreeSet<String>) -> anyhow::Result<()> {
         call.check_routine()?;
         let mut proposal = proposal::propose(&call.event, &call.input, &[], None)?;
-        if !self.is_running {
-            proposal.prefer_inspection(&call.event);
-        }
+        let owner = if self.is_removed { None } else { Some(&self.workload) };
+        proposal.localize(&call.event, owner, &self.proxies)?;
         proposal.resolve(&self.workload, &self.all);
 
-        let Proposal { mut grant, mut warnings } = proposal;
+        let Proposal { mut grant, preset, mut warnings } = proposal;
+        ensure!(!grant.to.is_host_alias(), "a port of this machine needs its own `nova allow`");
+
+        if let Some(preset) = preset {
+            rules::added_rules(&self.granted(), &preset.grants, &self.all)?;
+            self.presets.insert(preset.name, preset.grants);
+            notes.extend(warnings);
+            return Ok(());
+        }
+
         if let Some(path) = &mut grant.path {
             let (pattern, note) = paths::generalize(path);
             *path = pattern;
@@ -81,7 +106,7 @@ impl Draft {
         let has_same_path = |other: &Grant| Grant { methods: other.methods.clone(), ..grant.clone() } == *other;
         let existing = self.grants.iter().position(has_same_path);
         ensure!(existing.is_some() || self.grants.len() < MAX_FLAGS, "there are too many flags; write a pattern");
-        rules::with_grant(&self.granted(), &grant, &self.all)?;
+        rules::added_rules(&self.granted(), std::slice::from_ref(&grant), &self.all)?;
 
         match existing {
             Some(index) => self.grants[index].methods.extend(grant.methods),
@@ -91,9 +116,13 @@ impl Draft {
         Ok(())
     }
 
+    fn added(&self) -> Vec<Grant> {
+        self.presets.values().flatten().chain(&self.grants).cloned().collect()
+    }
+
     fn granted(&self) -> Workload {
         let mut workload = self.workload.clone();
-        workload.grants.extend_from_slice(&self.grants);
+        workload.grants.extend(self.added());
         workload
     }
 

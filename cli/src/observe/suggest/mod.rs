@@ -28,11 +28,14 @@ use nova_proto::local::Workload;
 use serde_json::json;
 
 use self::calls::CallLog;
+use self::flags::Suggestion;
 use super::cluster::NOVA_NAMESPACE;
 use super::event::Event;
 use super::log::{self, Log, raw_field};
 use crate::kubectl::Kubectl;
-use crate::{lifecycle, output};
+use crate::network::KnownProxies;
+use crate::output;
+use crate::rules::manage;
 
 #[derive(clap::Args)]
 pub(crate) struct SuggestArgs {
@@ -74,26 +77,48 @@ pub(crate) fn suggest_in_cluster(args: &SuggestArgs) -> anyhow::Result<()> {
 /// `nova suggest WORKLOAD`.
 pub(crate) fn suggest(home: &Home, args: &SuggestArgs) -> anyhow::Result<()> {
     let name = args.workload.as_deref().context("name a workload, or pass --cluster")?;
-    let logs = log::open_all(home)?;
-    let all = records::list(home)?;
-
-    let (workload, is_running) = match records::select(home, &all, name)? {
-        Some(workload) => {
-            let is_running = lifecycle::is_active(home, &workload)?;
-            (workload, is_running)
-        }
-        None => (removed_workload(&logs, name)?, false),
+    let logs = log::open_flushed(home)?;
+    let workload = match records::lookup(home, name)? {
+        Some(workload) => workload,
+        None => removed_workload(&logs, name)?,
     };
 
-    let log = local_calls(&logs, &workload)?;
-    let (flags, report) = flags::suggest(workload, all, is_running, log)?;
+    let suggestion = suggest_flags(home, &logs, &workload)?;
     if args.json {
-        return report::print_json(&json!({"flags": flags, "report": report}));
+        return report::print_json(&json!({"flags": suggestion.flags, "report": suggestion.report}));
+    }
+    print_flags(&suggestion)
+}
+
+/// `nova allow --all WORKLOAD`. Calls that are denied while the user reads the list are not added.
+pub(super) fn allow_all(home: &Home, name: &str, is_confirmed: bool) -> anyhow::Result<()> {
+    let workload = records::find(home, name)?;
+    let suggestion = suggest_flags(home, &log::open_flushed(home)?, &workload)?;
+
+    print_flags(&suggestion)?;
+    if suggestion.flags.is_empty() {
+        return output::say("Nothing to add.");
+    }
+    if !is_confirmed {
+        // The count reveals a list that was padded to scroll its start away.
+        output::confirm(&format!("{} chose these calls. Allow all {}?", workload.name, suggestion.flags.len()))?;
     }
 
+    manage::add(home, &workload, &suggestion.grants)?;
+    output::say("The grants are active.")
+}
+
+fn suggest_flags(home: &Home, logs: &[Log], workload: &Workload) -> anyhow::Result<Suggestion> {
+    let proxies = KnownProxies::load(home, Some(workload))?;
+    let calls = local_calls(logs, workload)?;
+    flags::suggest(workload.clone(), records::list(home)?, proxies, calls)
+}
+
+fn print_flags(Suggestion { flags, report, .. }: &Suggestion) -> anyhow::Result<()> {
     if !flags.is_empty() {
         output::print(&(flags.join(" \\\n") + "\n"))?;
     }
+
     output::note(&report.lines().join("\n"));
     Ok(())
 }

@@ -10,7 +10,7 @@ use crate::output::{self, escape};
 
 /// Maximum lines of each kind in the text output.
 const MAX_LISTED: usize = 20;
-/// Maximum characters of a call in the text output.
+/// Maximum characters of a call on a narrow terminal.
 const MAX_CALL_LEN: usize = 120;
 
 /// The account of the distinct calls in a log.
@@ -52,7 +52,7 @@ impl Report {
         )];
 
         let uncovered = self.not_covered.iter().map(|UncoveredCall { id, workload, call, reason }| {
-            format!("{id} {workload}: {}: {reason}", output::truncate(call, MAX_CALL_LEN))
+            format!("{id} {workload}: {}: {reason}", output::truncate(call, MAX_CALL_LEN.max(output::note_limit())))
         });
         lines.extend(section("Incomplete log", self.incomplete.iter()));
         lines.extend(section("Not covered", uncovered));

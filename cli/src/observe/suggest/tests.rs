@@ -305,10 +305,11 @@ fn prints_quoted_flags() {
     let requests = ["GET /a/1", "PUT /a/2", "GET /$(id)'", "GET /**"].map(|request| ("a.test", request));
     let records: Vec<_> = requests.into_iter().chain([("b.test", "")]).map(call).collect();
 
-    let (flags, report) = flags::suggest(flags::stand_in("web", "1"), Vec::new(), true, log_of(&records)).unwrap();
+    let flags::Suggestion { flags, report, .. } =
+        flags::suggest(flags::stand_in("web", "1"), Vec::new(), Default::default(), log_of(&records)).unwrap();
     let words = shlex::split(&flags.join(" ")).unwrap();
     let grants: Vec<_> = words.iter().filter(|word| *word != "--allow").collect();
-    assert_eq!(grants, ["GET https://a.test/$(id)'", "GET,PUT https://a.test/a/*", "b.test:443"]);
+    assert_eq!(grants, ["GET https://a.test/$(id)'", "GET,PUT https://a.test/a/*", "https://b.test inspect"]);
     assert_eq!((report.covered, report.not_covered.len()), (4, 1), "{report:?}");
 }
 

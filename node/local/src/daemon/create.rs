@@ -15,7 +15,7 @@ use crate::file_limit::FileLimit;
 use crate::grant::{self, join};
 use crate::home::StateLock;
 use crate::shares::SharedPaths;
-use crate::{bundle, names, ports, profile, records, rules, volume};
+use crate::{bundle, names, ports, profile, records, rules, secret, volume};
 
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
     node.defer_if_stopping().await;
@@ -88,6 +88,7 @@ fn save(
     let others: Vec<_> = node.entries().iter().map(|entry| entry.workload()).collect();
     let others: Vec<&Workload> = others.iter().map(Arc::as_ref).collect();
     check_unique(node, &workload, &others)?;
+    secret::check_files(&workload, &others).map_err(failed_precondition)?;
 
     let image = profile::image_of(&workload).map_err(invalid)?;
     if workload.image_name.is_empty() {

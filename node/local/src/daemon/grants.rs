@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use nova_proto::local::{
-    AddGrant, Error, ErrorCode, EventKind, FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, Grant, Notes, OpenForward,
-    RevokeGrant, State, Workload,
+    AddGrants, Error, ErrorCode, EventKind, FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, Grant, Notes, OpenForward,
+    RevokeGrants, State, Workload,
 };
 
 use super::entry::Entry;
@@ -15,32 +15,35 @@ use super::publisher::Publisher;
 use super::tracker;
 use crate::{bundle, config, grant};
 
-pub(super) async fn add(node: &Node, AddGrant { id, grant }: AddGrant) -> Result<Notes, Error> {
-    grant::validate(&grant).map_err(invalid)?;
+pub(super) async fn add(node: &Node, AddGrants { id, grants }: AddGrants) -> Result<Notes, Error> {
+    grants.iter().try_for_each(grant::validate).map_err(invalid)?;
 
     let entry = node.get(&id)?;
-    if node.update(&entry, move |workload, all| insert_grant(workload, grant, all)).await? {
+    if node.update(&entry, move |workload, all| insert_grants(workload, grants, all)).await? {
         node.emit(&entry, EventKind::Granted);
     }
 
     publish_if_active(node, &entry, node.peer_publishers(&entry)).await
 }
 
-fn insert_grant(workload: &mut Workload, grant: Grant, all: &[&Workload]) -> Result<(), Error> {
-    if !workload.grants.contains(&grant) {
-        workload.grants.push(grant);
+fn insert_grants(workload: &mut Workload, grants: Vec<Grant>, all: &[&Workload]) -> Result<(), Error> {
+    for grant in grants {
+        if !workload.grants.contains(&grant) {
+            workload.grants.push(grant);
+        }
     }
+
     bundle::check(workload, all).map_err(invalid)
 }
 
-pub(super) async fn revoke(node: &Node, RevokeGrant { id, grant }: RevokeGrant) -> Result<Notes, Error> {
+pub(super) async fn revoke(node: &Node, RevokeGrants { id, grants }: RevokeGrants) -> Result<Notes, Error> {
     let entry = node.get(&id)?;
-    let missing = format!("{} has no grant `{grant}`: see `nova export`", entry.name);
+    let missing = format!("{0} has none of these grants: see `nova grants {0}`", entry.name);
 
     // The callee must learn of the change too, although it is no peer afterwards.
     let peers = node.peer_publishers(&entry);
 
-    let updated = node.update(&entry, move |workload, _| delete_grant(workload, &grant)).await;
+    let updated = node.update(&entry, move |workload, _| delete_grants(workload, &grants)).await;
     let has_changed = updated.map_err(|error| {
         Error::new(error.code, format!("the grant remains: {error}; to end all calls, run `nova stop {}`", entry.name))
     })?;
@@ -54,8 +57,8 @@ pub(super) async fn revoke(node: &Node, RevokeGrant { id, grant }: RevokeGrant) 
 }
 
 /// Never fails, since a revocation must not depend on the validity of the remaining grants.
-fn delete_grant(workload: &mut Workload, grant: &Grant) -> Result<(), Error> {
-    workload.grants.retain(|other| other != grant);
+fn delete_grants(workload: &mut Workload, grants: &[Grant]) -> Result<(), Error> {
+    workload.grants.retain(|grant| !grants.contains(grant));
     Ok(())
 }
 

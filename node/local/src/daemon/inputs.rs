@@ -6,10 +6,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nova_daemon::file_watch::{self, FileVersions};
+use nova_daemon::files::unless_missing;
 use nova_proto::local::Workload;
 
 use crate::bundle::BundleWriter;
 use crate::home::{Home, create_supervisor_dir, write_private};
+use crate::network::NetworkSettings;
+use crate::secret::SecretValue;
 use crate::{config, names, pki, trash};
 
 /// The host's files that supervisors need, and cannot see from their jails.
@@ -59,6 +63,8 @@ pub(super) struct InputWriter {
     home: Home,
     dedicated: Option<String>,
     bundle: BundleWriter,
+    /// The credential files at the last write. Other tasks replace them.
+    credentials: FileVersions,
     pub(super) version: InputVersion,
 }
 
@@ -68,6 +74,7 @@ impl InputWriter {
             home: home.clone(),
             dedicated: dedicated.map(str::to_owned),
             bundle: BundleWriter::new(home, dedicated, config::bundle_path(home, dedicated)),
+            credentials: FileVersions::new(),
             // The supervisor may have missed the previous daemon's last change.
             version: InputVersion { serial: 0, changes: 1 },
         }
@@ -100,9 +107,22 @@ impl InputWriter {
         has_changed |= write_private(&inputs.join("hosts"), self.hosts(&served, &all).as_bytes())?;
         has_changed |= write_private(&inputs.join("resolv.conf"), &fs::read(RESOLV_CONF).unwrap_or_default())?;
 
+        self.write_proxy_login(&inputs.join(config::PROXY_LOGIN_FILE))?;
+
+        let credentials = file_watch::versions_in(&secrets.join("credentials"));
+        has_changed |= credentials != self.credentials;
+        self.credentials = credentials;
+
         let bundle = self.bundle.write(&active, &all)?;
         self.version.serial = bundle.serial;
         Ok(has_changed || bundle.is_new)
+    }
+
+    fn write_proxy_login(&self, path: &Path) -> anyhow::Result<()> {
+        match NetworkSettings::load(&self.home)?.proxy.and_then(|proxy| proxy.login) {
+            Some(login) => write_private(path, login.as_bytes()).map(drop),
+            None => trash::remove_tree(path),
+        }
     }
 
     /// Issues the SVIDs of `served`, and deletes all others.
@@ -146,6 +166,20 @@ pub(super) fn store_secrets(home: &Home, workload: &Workload, values: &BTreeMap<
         write_private(&dir.join(credential), value.as_bytes())?;
     }
     Ok(())
+}
+
+/// Replaces or deletes one stored value. Returns whether it has changed.
+pub(super) fn replace_secret(
+    home: &Home,
+    workload: &Workload,
+    credential: &str,
+    value: Option<SecretValue>,
+) -> anyhow::Result<bool> {
+    let path = secrets_dir(home, workload).join("credentials").join(credential);
+    match value {
+        Some(value) => write_private(&path, &value),
+        None => Ok(unless_missing(fs::remove_file(path))?.is_some()),
+    }
 }
 
 /// Deletes the SVID and the secrets of a workload whose guest is gone, and the inputs of its dedicated supervisor.

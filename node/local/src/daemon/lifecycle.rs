@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use super::entry::{Entry, Observation};
 use super::node::{Node, SUPERVISOR_TIMEOUT, blocking, failed_precondition, internal, invalid};
-use super::{remove, tracker};
+use super::{remove, secrets, tracker};
 use crate::{host, ports, profile, trash};
 
 /// Linux's `SIGRTMAX`.
@@ -98,6 +98,8 @@ async fn boot(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<Notes, Error> {
     apply_profile(node, entry).await?;
 
     let mut notes = start_warnings(node, &entry.workload());
+    notes.extend(secrets::refresh(node, entry).await?);
+
     let previous = entry.status();
     entry.observed.send_modify(|observed| observed.is_start_pending = true);
     tracker::refresh(node, entry);

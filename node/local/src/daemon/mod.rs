@@ -21,6 +21,7 @@ mod maintenance;
 mod node;
 mod publisher;
 mod remove;
+mod secrets;
 mod server;
 mod tracker;
 
@@ -93,6 +94,7 @@ fn start(node: &Arc<Node>, listener: UnixListener, pid_file: File) -> anyhow::Re
 
     let mut tasks = JoinSet::new();
     tasks.spawn(maintenance::run(Arc::clone(node), pid_file));
+    tasks.spawn(secrets::follow(Arc::clone(node)));
     tasks.spawn(server::serve(Arc::clone(node), listener));
     Ok(tasks)
 }

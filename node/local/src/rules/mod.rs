@@ -5,7 +5,6 @@ pub mod plan;
 mod translate;
 
 use std::borrow::Borrow;
-use std::collections::BTreeSet;
 
 use anyhow::bail;
 use nova_policy::spec::{RuleSpec, RulesSpec};
@@ -38,17 +37,17 @@ pub fn flag(grant: &Grant) -> String {
     if is_plain { format!("--allow {text}") } else { format!("--allow '{}'", text.replace('\'', r"'\''")) }
 }
 
-/// Returns `workload` with one more grant, and the rules that this adds or changes.
-pub fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -> anyhow::Result<(Workload, Vec<RuleSpec>)> {
-    check_grant(grant)?;
-    if let Some(cause) = inactive_cause(grant, workload, all) {
-        bail!(cause);
+/// Checks that `workload` can have these grants too, and returns the rules that they add or change.
+pub fn added_rules(workload: &Workload, grants: &[Grant], all: &[Workload]) -> anyhow::Result<Vec<RuleSpec>> {
+    for grant in grants {
+        check_grant(grant)?;
+        if let Some(cause) = inactive_cause(grant, workload, all) {
+            bail!(cause);
+        }
     }
 
     let mut changed = workload.clone();
-    if !changed.grants.contains(grant) {
-        changed.grants.push(grant.clone());
-    }
+    changed.grants.extend_from_slice(grants);
     check(&changed)?;
 
     // A new grant can renumber the workload's other rules.
@@ -58,13 +57,7 @@ pub fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -> anyho
 
     let mut added = rules_of(&changed, &directory).rules;
     added.retain(|rule| !existing.contains(&without_id(rule)));
-    Ok((changed, added))
-}
-
-/// Returns the names and wildcards whose TLS is intercepted for `workload`.
-pub fn intercepted_hosts(workload: &Workload) -> BTreeSet<String> {
-    let grants = plan::effective_grants(workload);
-    grants.iter().filter(|grant| grant.intercepts()).map(|grant| grant.to.to_string()).collect()
+    Ok(added)
 }
 
 /// Explains why `caller`'s grant to a workload yields no rule.

@@ -1,6 +1,7 @@
 //! Reconciles a workload's grants and secrets, so that each resulting grant becomes exactly one rule.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use nova_proto::local::{Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, Workload};
 
@@ -45,9 +46,10 @@ pub(super) fn conflict<'a>(grant: &Grant, grants: &'a [Grant]) -> Option<&'a Gra
     grants.iter().find(|other| other.intercepts() && (other.covers(grant) || grant.covers(other)))
 }
 
-/// Returns whether one of the grants allows HTTPS to `host`.
-pub fn allows_https(grants: &[Grant], host: &str) -> bool {
-    grants.iter().flat_map(with_ports).any(|grant| is_https(&grant) && grant.to.includes(host))
+/// Returns the ports on which a grant that names `host` or its domain allows HTTPS.
+pub fn https_ports(grants: &[Grant], host: &str) -> BTreeSet<u16> {
+    let matching = grants.iter().flat_map(with_ports).filter(|grant| is_https(grant) && grant.to.includes(host));
+    matching.filter_map(|grant| grant.port).collect()
 }
 
 fn is_https(grant: &Grant) -> bool {

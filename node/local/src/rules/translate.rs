@@ -219,15 +219,18 @@ fn add_request_conditions(rule: &mut RuleSpec, grant: &Grant) {
 
 /// Sets the credentials that the requests of a grant may carry.
 fn add_credential(rule: &mut RuleSpec, workload: &Workload, grant: &Grant) {
-    let secret = match &grant.to {
+    let secrets: Vec<_> = match &grant.to {
         Destination::Host(host) if grant.intercepts() => {
-            workload.secrets.iter().find(|secret| secret.hosts.contains(host))
+            workload.secrets.iter().filter(|secret| secret.hosts.contains(host)).collect()
         }
-        _ => None,
+        _ => Vec::new(),
     };
 
-    rule.credential = secret.map(|secret| secret.credential.clone());
-    if secret.is_some_and(|secret| !secret.allows_app_credentials) {
+    let mut names = secrets.iter().map(|secret| secret.credential.clone());
+    rule.credential = names.next();
+    rule.additional_credentials = list(&names.collect());
+
+    if !secrets.is_empty() && !secrets.iter().any(|secret| secret.allows_app_credentials) {
         rule.app_credentials = Some(AppCredentials::Deny);
     } else if grant.options.contains(&GrantOption::NoCredentials) {
         rule.app_credentials = Some(AppCredentials::Remove);
@@ -240,6 +243,7 @@ fn credential(secret: &Secret) -> CredentialSpec {
         tenant: Some(TENANT.to_owned()),
         owner: Some(TENANT.to_owned()),
         form: Some("placeholder".to_owned()),
+        placeholder: Some(secret.placeholder_name()),
         hosts: list(&secret.hosts),
         header: list(&secret.headers),
         parameter: list(&secret.parameters),

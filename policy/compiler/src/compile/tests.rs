@@ -285,6 +285,37 @@ fn rejects_ineffective_request_filters() {
 }
 
 #[test]
+fn checks_additional_credentials() {
+    let file = |keys: &str, second: &str| {
+        format!(
+            "rules:
+- {{id: a, tenant: t, from: {{workload: x}}, to: {{external: a.test, port: 443}}, http: {{methods: [GET]}}, {keys}}}
+credentials:
+- {{name: k, owner: o, form: placeholder, header: a, hosts: [a.test]}}
+- {{name: k-2, owner: o, {second}}}"
+        )
+    };
+    let both = "credential: k, additional_credentials: [k-2]";
+    let valid = "form: placeholder, header: b, hosts: [a.test]";
+
+    for (text, expected) in [
+        (file("additional_credentials: [k-2]", valid), "requires credential"),
+        (file("credential: k, additional_credentials: [l]", valid), "is not declared"),
+        (file(both, "form: bearer, hosts: [a.test]"), "cannot share a rule"),
+        (file(both, &valid.replace("a.test", "b.test")), "may not be sent"),
+        (file(both, &format!("{valid}, tenant: u")), "another tenant"),
+        (file(both, &format!("{valid}, placeholder: k")), "two credentials have"),
+        (file(both, &format!("{valid}, placeholder: l")), "not the start of the name"),
+    ] {
+        let actual = compile_errors(&text, CASE_WORKLOADS);
+        assert!(actual.contains(expected), "{text}\n{actual}");
+    }
+
+    let data = data(&file(both, valid), CASE_WORKLOADS, "node-1").unwrap();
+    assert_eq!(data.restrict_to("t/x").credentials.len(), 2);
+}
+
+#[test]
 fn rejects_conflicting_rules_for_one_pair() {
     let pair = "from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}";
     for (one, two, expected) in [

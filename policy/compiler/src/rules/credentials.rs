@@ -40,6 +40,13 @@ pub(super) fn read_credential(
     let hosts = read_hosts(reader, &map);
     let owner = reader.require(&map, "owner", "security").and_then(|node| read_name(reader, node, "the owner"));
 
+    // Endpoints list only credentials, and the placeholders in their variables are checked against that list.
+    if let Some(name) = &name
+        && form.as_ref().is_some_and(|form| !nova_model::is_placeholder_for(form.placeholder(name), name))
+    {
+        reader.fail(map.position, "placeholder is not the start of the name", "for the name key-2, use key");
+    }
+
     let tenant = match (map.get("tenant"), file_tenant) {
         (None, Some(tenant)) => Some(tenant.clone()),
         _ => reader.require(&map, "tenant", "payments").and_then(|node| tenants::read(reader, node)),

@@ -402,6 +402,20 @@ fn workloads_and_callers() -> Vec<Case> {
 }
 
 #[test]
+fn flags_additional_credential() {
+    let with_credentials = |keys: &str| {
+        with_rule_options(keys)
+            .edit("stripe-live, tenant: t, form: bearer", "stripe-live, tenant: t, form: placeholder, header: a")
+            .edit("stripe-test, tenant: t, form: bearer", "stripe-test, tenant: t, form: placeholder, header: b")
+    };
+    let one = with_credentials(", credential: stripe-test");
+    let both = with_credentials(", credential: stripe-test, additional_credentials: [stripe-live]");
+
+    assert_eq!(kinds(&one, &both), [RiskKind::CredentialChanged.to_string()]);
+    assert!(kinds(&both, &one).is_empty());
+}
+
+#[test]
 fn flags_each_risk_but_not_its_near_miss() {
     for Case { kind, description, live, risky, near_miss_live, near_miss, near_miss_widens } in cases() {
         assert_eq!(kinds(&live, &risky), [kind.to_string()], "{description}");

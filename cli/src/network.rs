@@ -1,0 +1,112 @@
+//! Warnings about proxies. A workload that may connect to one can reach any host, without rules or audit records.
+
+use std::net::Ipv4Addr;
+
+use anyhow::Context;
+use nova_local::home::Home;
+use nova_local::network::{NetworkSettings, Proxy, TRUST_VARIABLE};
+use nova_proto::local::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
+
+use crate::node;
+
+/// The variables that make an app use a proxy, in any case.
+const APP_VARIABLES: [&str; 3] = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY"];
+
+/// The proxies of the node, of this command's environment and of one workload's.
+#[derive(Default)]
+pub(crate) struct KnownProxies(Vec<Proxy>);
+
+impl KnownProxies {
+    pub(crate) fn load(home: &Home, workload: Option<&Workload>) -> anyhow::Result<Self> {
+        let names = APP_VARIABLES.into_iter().flat_map(|name| [name.to_owned(), name.to_ascii_lowercase()]);
+        let mut proxies = Vec::from_iter(NetworkSettings::load(home)?.proxy);
+        for name in names {
+            let own = std::env::var(&name).ok();
+            let apps = workload.and_then(|workload| workload.guest.env.get(&name));
+            proxies.extend(own.iter().chain(apps).filter_map(|url| parse_any_scheme(url)));
+        }
+
+        Ok(Self(proxies))
+    }
+
+    /// Returns whether `grant` may lead to one of them. A proxy has many names, so an unusual port is enough.
+    pub(crate) fn may_include(&self, grant: &Grant) -> bool {
+        let mut on_port = self.0.iter().filter(|proxy| Some(proxy.port) == grant.port);
+        on_port.any(|proxy| match &grant.to {
+            Destination::Workload(to) => to.name == proxy.host,
+            Destination::Host(name) if matches!(proxy.port, HTTP_PORT | HTTPS_PORT) => {
+                *name == proxy.host || grant.to.is_host_alias() || !grant.addresses.is_empty()
+            }
+            Destination::Host(_) | Destination::Range(_) => true,
+        })
+    }
+}
+
+fn parse_any_scheme(url: &str) -> Option<Proxy> {
+    Proxy::parse(url).ok().or_else(|| Proxy::parse(url.split_once("://")?.1).ok())
+}
+
+/// Warns about the proxy settings that will not work as the user expects for a new workload.
+pub(crate) fn warn(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    let active = NetworkSettings::load(home)?;
+    let mut warnings = Vec::new();
+
+    match NetworkSettings::from_env().map(|wanted| wanted.difference(&active)) {
+        Ok(None) => {}
+        Ok(Some(variable)) => warnings.push(format!(
+            "warning: {variable} has changed since the node started; to apply it, run `nova node stop`, which stops \
+             all workloads"
+        )),
+        Err(error) => warnings.push(format!("warning: {error:#}")),
+    }
+
+    if let Some(name) = external_proxy_variable(workload) {
+        warnings.push(format!(
+            "warning: remove {name} from the environment of {}: nova itself uses your HTTPS_PROXY for granted calls",
+            workload.name
+        ));
+    }
+
+    node::print_notes(warnings);
+    warn_about_grants(home, workload, &workload.grants)
+}
+
+/// Returns a variable that sends the app's calls to a proxy that is not a workload.
+fn external_proxy_variable(workload: &Workload) -> Option<&str> {
+    for (name, url) in &workload.guest.env {
+        let is_proxy = APP_VARIABLES.contains(&name.to_ascii_uppercase().as_str());
+        if is_proxy && parse_any_scheme(url).is_some_and(|proxy| proxy.host.contains('.')) {
+            return Some(name);
+        }
+    }
+
+    None
+}
+
+/// Warns about the `grants` of `workload` that a proxy makes useless or dangerous.
+pub(crate) fn warn_about_grants(home: &Home, workload: &Workload, grants: &[Grant]) -> anyhow::Result<()> {
+    let settings = NetworkSettings::load(home)?;
+    let proxies = KnownProxies::load(home, Some(workload))?;
+    let mut warnings = Vec::new();
+
+    for grant in grants.iter().filter(|grant| !matches!(grant.to, Destination::Workload(_))) {
+        if grant.to.is_any_host() && settings.proxy.is_some() && !settings.trusts_proxy {
+            warnings.push(format!(
+                "warning: '*' allows nothing through the proxy, which could lead into your intranet; name the hosts, \
+                 or accept that by starting the node with {TRUST_VARIABLE}=1"
+            ));
+        } else if proxies.may_include(grant) {
+            warnings.push(format!("warning: if {grant} is a proxy, {} can reach any host through it", workload.name));
+        }
+    }
+
+    node::print_notes(warnings);
+    Ok(())
+}
+
+/// Returns whether an interface of this machine has `address`.
+pub(crate) fn is_own_address(address: Ipv4Addr) -> anyhow::Result<bool> {
+    let interfaces = nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;
+    let mut addresses = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
+    Ok(address.is_loopback() || addresses.any(|own| own == address))
+}

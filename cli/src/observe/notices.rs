@@ -1,0 +1,99 @@
+//! Tells the user of a session about denied connections. The app sees only `ECONNREFUSED`, as if the server were down.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::thread;
+use std::time::Duration;
+
+use nova_local::admin::Instance;
+use nova_local::home::Home;
+use nova_proto::admin::supervisor::Request;
+use nova_proto::local::Workload;
+
+use super::event::Event;
+use super::log::{self, Log, raw_field};
+use crate::output;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum notices in one session, so that a port scan does not bury the app's output.
+const MAX_NOTICES: usize = 20;
+
+/// The connections of one workload that have been denied since this value was created.
+pub(crate) struct DenialNotices {
+    home: Home,
+    workload: Workload,
+    logs: Vec<Log>,
+    /// The calls that have had their notice.
+    reported: BTreeSet<String>,
+}
+
+/// A thread that prints notices until this is dropped.
+pub(crate) struct NoticePrinter {
+    _stop: Sender<Infallible>,
+}
+
+impl DenialNotices {
+    pub(crate) fn open(home: &Home, workload: &Workload) -> anyhow::Result<Self> {
+        let logs = log::open_all(home)?;
+        Ok(Self { home: home.clone(), workload: workload.clone(), logs, reported: BTreeSet::new() })
+    }
+
+    /// Prints the notices so far.
+    pub(crate) fn print(mut self) {
+        Instance::serving(&self.home, &self.workload).query::<bool>(&Request::FlushAudit);
+        for notice in self.poll() {
+            output::note(&notice);
+        }
+    }
+
+    /// Prints notices as they arrive.
+    pub(crate) fn follow(self) -> NoticePrinter {
+        let (stop, stopped) = mpsc::channel();
+        thread::spawn(move || self.print_until(&stopped));
+        NoticePrinter { _stop: stop }
+    }
+
+    fn print_until(mut self, stopped: &Receiver<Infallible>) {
+        while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            if output::is_screen_managed() {
+                continue;
+            }
+
+            for notice in self.poll() {
+                output::interject(&notice);
+            }
+        }
+    }
+
+    fn poll(&mut self) -> Vec<String> {
+        log::open_added(&self.home, &mut self.logs);
+
+        let mut notices = Vec::new();
+        for log in &mut self.logs {
+            // An unreadable log must not disturb the session. `nova observe` reports it.
+            let _ = log.poll(|line| {
+                if self.reported.len() < MAX_NOTICES
+                    && let Some(event) = denied_connection(line, &self.workload)
+                    && self.reported.insert(event.call())
+                {
+                    notices.push(format!("nova: policy denied {}; see `nova why {}`", event.call(), event.id()));
+                }
+            });
+        }
+
+        notices
+    }
+}
+
+/// Skips denied requests, whose 403 response explains itself.
+fn denied_connection(line: &str, workload: &Workload) -> Option<Event> {
+    if raw_field(line, "pod_uid")? != workload.pod_uid || raw_field(line, "verdict")? == "allow" {
+        return None;
+    }
+
+    let event = Event::parse(line)?;
+    let is_connection = event.text("direction") == "egress" && event.text("phase") == "opaque";
+    let is_denied = matches!(event.reason(), "no_grant" | "name_forbidden" | "address_forbidden");
+    (is_connection && is_denied && !event.is_ignored_by(workload)).then_some(event)
+}

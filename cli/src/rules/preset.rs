@@ -1,0 +1,154 @@
+//! Presets: named lists of grants, built in or from a file.
+//!
+//! Each line is a comment, a grant in the syntax of `--allow`, or flags as `nova suggest` prints them.
+
+use std::path::Path;
+
+use anyhow::{Context, bail, ensure};
+use nova_local::grant;
+use nova_local::shares::{SharedPaths, read_text};
+use nova_proto::local::{Grant, Workload};
+
+use super::parse_ignored_host;
+
+pub(super) const BUILT_IN: [(&str, &str); 16] = [
+    ("alpine", include_str!("../../presets/alpine.txt")),
+    ("anthropic", include_str!("../../presets/anthropic.txt")),
+    ("apt", include_str!("../../presets/apt.txt")),
+    ("cargo", include_str!("../../presets/cargo.txt")),
+    ("conda", include_str!("../../presets/conda.txt")),
+    ("gemini", include_str!("../../presets/gemini.txt")),
+    ("github-read", include_str!("../../presets/github-read.txt")),
+    ("go", include_str!("../../presets/go.txt")),
+    ("huggingface", include_str!("../../presets/huggingface.txt")),
+    ("maven", include_str!("../../presets/maven.txt")),
+    ("mistral", include_str!("../../presets/mistral.txt")),
+    ("npm", include_str!("../../presets/npm.txt")),
+    ("openai", include_str!("../../presets/openai.txt")),
+    ("openrouter", include_str!("../../presets/openrouter.txt")),
+    ("pypi", include_str!("../../presets/pypi.txt")),
+    ("rubygems", include_str!("../../presets/rubygems.txt")),
+];
+/// A host with so many other uses that a call to it does not point to its preset.
+const GENERAL_HOST: &str = "storage.googleapis.com";
+
+/// The contents of a preset.
+#[derive(Clone, Default)]
+pub(crate) struct Preset {
+    /// The name or path that selects it.
+    pub(crate) name: String,
+    pub(crate) grants: Vec<Grant>,
+    /// Values of `--secret`.
+    pub(crate) secrets: Vec<String>,
+    pub(crate) ignored_hosts: Vec<String>,
+}
+
+/// Whether the author of a preset may decide where the user's variables and files are sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Trusted,
+    Checkout,
+}
+
+impl Preset {
+    /// Loads a built-in preset, or a file if `name` has a slash.
+    ///
+    /// # Errors
+    /// Also fails for a file that `workload` or an earlier one could have edited.
+    pub(crate) fn load(name: &str, workload: &Workload, shared: &SharedPaths) -> anyhow::Result<Self> {
+        if name.contains('/') {
+            return Self::read(name, workload, shared).with_context(|| format!("cannot use the preset {name}"));
+        }
+
+        Self::built_in(name)
+    }
+
+    pub(crate) fn built_in(name: &str) -> anyhow::Result<Self> {
+        let Some((_, text)) = BUILT_IN.iter().find(|(known, _)| *known == name) else {
+            let names = BUILT_IN.map(|(name, _)| name).join(", ");
+            bail!("unknown preset {name:?}: use one of {names}; on the command line, a file is ./PATH");
+        };
+
+        Self::parse(name, text, Origin::Trusted)
+    }
+
+    /// Returns the built-in preset for the host and port of `wanted`, if there is one.
+    pub(crate) fn covering(wanted: &Grant) -> anyhow::Result<Option<Self>> {
+        if wanted.to.includes(GENERAL_HOST) {
+            return Ok(None);
+        }
+
+        for (name, _) in BUILT_IN {
+            let preset = Self::built_in(name)?;
+            if preset.grants.iter().any(|grant| grant.covers(wanted)) {
+                return Ok(Some(preset));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether it has a secret that `workload` lacks. Secrets can be given only at creation.
+    pub(crate) fn adds_secret_to(&self, workload: &Workload) -> bool {
+        self.secrets.iter().any(|flag| !crate::secret::is_replaced(flag, &workload.secrets))
+    }
+
+    fn read(name: &str, workload: &Workload, shared: &SharedPaths) -> anyhow::Result<Self> {
+        let real = shared.resolve(Path::new(name))?;
+        let is_writable = shared.was_shared(&real) || workload.writable_shares().any(|share| real.starts_with(share));
+        ensure!(
+            !is_writable,
+            "it is in a directory that is or was a writable share, so a workload could add grants to it: review it, \
+             and move it out"
+        );
+
+        let text = read_text(shared.open_resolved(&real)?)?;
+        let origin = if shared.contains(&real) { Origin::Checkout } else { Origin::Trusted };
+        Self::parse(name, &text, origin)
+    }
+
+    fn parse(name: &str, text: &str, origin: Origin) -> anyhow::Result<Self> {
+        let mut preset = Self { name: name.to_owned(), ..Self::default() };
+        for (number, line) in (1..).zip(text.lines()) {
+            preset.add_line(line.trim(), origin).with_context(|| format!("line {number}"))?;
+        }
+
+        Ok(preset)
+    }
+
+    fn add_line(&mut self, line: &str, origin: Origin) -> anyhow::Result<()> {
+        if line.is_empty() || line.starts_with('#') {
+            return Ok(());
+        }
+        if !line.starts_with("--") {
+            return self.add_flag("--allow", line, origin);
+        }
+
+        let words = shlex::split(line.trim_end_matches('\\')).context("a quote is not closed")?;
+        for pair in words.chunks(2) {
+            let [flag, value] = pair else { bail!("expected --FLAG VALUE; quote a value that has spaces") };
+            self.add_flag(flag, value, origin)?;
+        }
+        Ok(())
+    }
+
+    fn add_flag(&mut self, flag: &str, value: &str, origin: Origin) -> anyhow::Result<()> {
+        match flag {
+            "--allow" => self.grants.push(grant::parse(value)?),
+            "--ignore-denied" => self.ignored_hosts.push(parse_ignored_host(value)?),
+            "--secret" if origin == Origin::Trusted => self.secrets.push(value.to_owned()),
+            "--secret" => bail!(
+                "a file in a repository or the working directory cannot send your secrets to a host: pass --secret on \
+                 the command line, or move the file out"
+            ),
+            "--preset" => {
+                let Self { name: _, grants, secrets, ignored_hosts } = Self::built_in(value)?;
+                self.grants.extend(grants);
+                self.secrets.extend(secrets);
+                self.ignored_hosts.extend(ignored_hosts);
+            }
+            _ => bail!("unknown flag; use --allow, --preset, --secret or --ignore-denied"),
+        }
+
+        Ok(())
+    }
+}

@@ -1,0 +1,83 @@
+//! The values of secrets, and the files that they are read from. No error quotes a value.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use anyhow::{Context, bail, ensure};
+use nova_proto::local::{FollowedFile, Workload};
+use zeroize::Zeroizing;
+
+use crate::home::Home;
+use crate::shares::{self, SharedPaths};
+
+/// The supervisor's limit, in bytes.
+const MAX_VALUE_LEN: usize = 16 * 1024;
+/// Leaves room for a line break, and for one byte that shows the value to be too long.
+const MAX_READ_LEN: usize = MAX_VALUE_LEN + 3;
+
+/// The value of a secret.
+pub type SecretValue = Zeroizing<Vec<u8>>;
+
+/// Reads a value, without its final line break.
+///
+/// # Errors
+/// Fails unless it is one non-empty line of at most 16 KiB of printable ASCII.
+pub fn read_value(source: impl Read) -> anyhow::Result<SecretValue> {
+    let mut value = Zeroizing::new(Vec::with_capacity(MAX_READ_LEN));
+    io::copy(&mut source.take(MAX_READ_LEN as u64), &mut *value)?;
+
+    for terminator in [b'\n', b'\r'] {
+        value.pop_if(|last| *last == terminator);
+    }
+
+    ensure!(!value.is_empty(), "the value is empty");
+    ensure!(
+        value.len() <= MAX_VALUE_LEN && value.iter().all(|byte| (b' '..=b'~').contains(byte)),
+        "the value must be one line of at most {MAX_VALUE_LEN} printable ASCII characters, since it is sent in a header"
+    );
+    Ok(value)
+}
+
+/// Checks that `workload` cannot write to the file of any secret, and that `others` cannot write to its own.
+pub fn check_files(workload: &Workload, others: &[&Workload]) -> anyhow::Result<()> {
+    for path in files(workload) {
+        check_not_shared(path, &[workload])?;
+        check_not_shared(path, others)?;
+    }
+
+    for other in others {
+        for path in files(other) {
+            check_not_shared(path, &[workload]).with_context(|| format!("a share has a secret of {}", other.name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Opens the current file of one of `owner`'s secrets, after the same checks as at its creation.
+pub(crate) fn reopen(home: &Home, file: &FollowedFile, owner: &Workload, all: &[&Workload]) -> anyhow::Result<File> {
+    let shared = SharedPaths::load(home)?.with_work_dir(&file.work_dir).with_mounts(&owner.guest.mounts);
+    let real = shared.resolve(&file.path)?;
+    check_not_shared(&real, all)?;
+
+    shares::open_regular(&real).with_context(|| format!("failed to open {}", real.display()))
+}
+
+fn files(workload: &Workload) -> impl Iterator<Item = &Path> {
+    workload.secrets.iter().filter_map(|secret| secret.file.as_deref())
+}
+
+/// A workload that can replace a secret can have requests sent with an attacker's key.
+fn check_not_shared(real: &Path, workloads: &[&Workload]) -> anyhow::Result<()> {
+    for workload in workloads {
+        if let Some(share) = workload.writable_shares().find(|share| real.starts_with(share)) {
+            bail!(
+                "{} could read and replace the secret in {} through the writable share {}: move the file out of it",
+                workload.name,
+                real.display(),
+                share.display()
+            );
+        }
+    }
+    Ok(())
+}
