@@ -13,6 +13,7 @@ mod install;
 mod lab;
 mod layout;
 mod lint;
+mod packages;
 mod paths;
 mod pinned;
 mod policy_wasm;

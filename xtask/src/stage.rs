@@ -1,5 +1,6 @@
-//! Passes the locations of installed tools to tests and `nova-scenario` through `PATH` and `NOVA_STAGE`.
+//! Passes the locations of installed tools to tests and `nova-scenario` through environment variables.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::path::PathBuf;
@@ -48,11 +49,18 @@ impl Stage {
 
         let path = std::env::join_paths([link_tools()?].into_iter().chain(paths::search_path()))?;
         let mut env = vec![("NOVA_STAGE", stage.to_string().into()), ("PATH", path)];
+        env.push(("NOVA_PACKAGES", serde_json::to_string(&package_dirs())?.into()));
         env.extend(self.dist.clone().map(|dir| ("NOVA_DIST", dir.into())));
         env.extend(self.installation.clone().map(|dir| ("NOVA_INSTALLATION", dir.into())));
         env.extend(paths::GO_ENV.map(|(name, value)| (name, value.into())));
         Ok(env)
     }
+}
+
+/// Returns the directory of each installed set of npm or PyPI packages, by name.
+fn package_dirs() -> BTreeMap<&'static str, PathBuf> {
+    let sets = TOOLS.iter().map(|(_, tool)| tool).filter(|tool| matches!(tool, Tool::Packages(_)));
+    sets.filter_map(|set| Some((set.name(), set.find()?))).collect()
 }
 
 /// Links the pinned programs into one directory. A whole conda prefix on `PATH` would shadow system programs.

@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 
-use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package};
+use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package, Packages};
 use self::ToolSet::{
-    Bench, Cluster, Demo, Dist, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova, Registry, Spire,
-    Switch, Systemd,
+    Agents, Bench, Cluster, Demo, Dist, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova, Registry,
+    Spire, Switch, Systemd,
 };
+use crate::packages::{self, PackageSet};
 use crate::pinned::{self, Pinned};
 use crate::{apt, paths, report};
 
@@ -47,6 +48,8 @@ pub(crate) enum ToolSet {
     Systemd,
     /// An emulated host with KVM
     Kvm,
+    /// Coding agents and the MCP SDKs
+    Agents,
 }
 
 /// An external tool, classified by how it is installed.
@@ -58,6 +61,8 @@ pub(crate) enum Tool {
     /// The container runtime and etcd, unpacked into the cache.
     NodePackages,
     Cached(&'static Pinned),
+    /// npm or PyPI packages in the cache.
+    Packages(&'static PackageSet),
     /// The test clients in `tests/clients/go`.
     GoClients,
 }
@@ -72,7 +77,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Microvm], Package("qemu-system-x86_64", "qemu-system-x86")),
     (&[Interop, Microvm, Registry], Package("busybox", "busybox-static")),
     (&[Bench], Package("haproxy", "haproxy")),
-    (&[Bench, Interop], Package("pip3", "python3-pip")),
+    (&[Agents, Bench, Interop], Package("pip3", "python3-pip")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/requests/api.py", "python3-requests")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/jsonschema/validators.py", "python3-jsonschema")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/socks.py", "python3-socks")),
@@ -91,9 +96,9 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     // `redis-server` is the same binary as `redis-check-rdb`.
     (&[Demo, Interop, Registry], Package("redis-check-rdb", "redis-tools")),
     (&[Interop], Package("pg_ctlcluster", "postgresql")),
-    (&[Interop], Package("node", "nodejs")),
-    (&[Interop], Package("npm", "npm")),
-    (&[Images, Interop], Package("git", "git")),
+    (&[Agents, Interop], Package("node", "nodejs")),
+    (&[Agents, Interop], Package("npm", "npm")),
+    (&[Agents, Images, Interop], Package("git", "git")),
     // The JDK is needed because the Java clients run from source.
     (&[Images, Interop], Package("javac", "default-jdk-headless")),
     (&[Switch], Package("ovs-vswitchd", "openvswitch-switch")),
@@ -141,6 +146,10 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Dist], Cached(&pinned::SYFT)),
     (&[Systemd], Package("systemd-nspawn", "systemd-container")),
     (&[Systemd], Package("/usr/share/doc/python3-seccomp/copyright", "python3-seccomp")),
+    (&[Agents], Packages(&packages::MCP_PYTHON)),
+    (&[Agents], Packages(&packages::MCP_TYPESCRIPT)),
+    (&[Agents], Packages(&packages::CODEX)),
+    (&[Agents], Packages(&packages::AIDER)),
 ];
 
 impl Tool {
@@ -151,6 +160,7 @@ impl Tool {
             Kernel => apt::KERNEL_PACKAGE,
             NodePackages => "containerd",
             Cached(tool) => tool.name,
+            Packages(set) => set.name,
             GoClients => "nova-clients",
         }
     }
@@ -162,6 +172,7 @@ impl Tool {
             Kernel => apt::kernel().map(|(kernel, _)| kernel),
             NodePackages => apt::node_dir(),
             Cached(tool) => tool.find(),
+            Packages(set) => set.find(),
             GoClients => Some(paths::work_dir("bin").ok()?.join(self.name())).filter(|path| path.is_file()),
         }
     }
@@ -175,6 +186,7 @@ impl Tool {
             NodePackages if apt::node_dir().is_some() => Ok(()),
             NodePackages => apt::unpack_node(),
             Cached(tool) => tool.install().map(drop),
+            Packages(set) => set.install(),
             // Always rebuilt, because the sources may have changed. Go's build cache makes that cheap.
             GoClients => {
                 let mut build = paths::go("build").context(self.name())?;

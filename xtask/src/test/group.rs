@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
 use crate::report;
 use crate::tools::ToolSet::{
-    self, Cluster, Dist, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch,
-    Systemd,
+    self, Agents, Cluster, Dist, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova, Registry, Spire,
+    Switch, Systemd,
 };
 
 /// How much of the suite runs. Each tier includes the previous one.
@@ -58,6 +58,7 @@ pub(super) const GROUPS: &[Group] = &[
     Group { name: "variants",    tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop, Spire, Switch, Microvm, Nova, Registry] },
     Group { name: "long",        tier: Tier::All, host: &[UserNamespaces], tools: &[Namespaces, Lab, Interop] },
     Group { name: "images",      tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Images] },
+    Group { name: "agents",      tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Agents] },
     Group { name: "containment", tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm] },
     Group { name: "node-vm",     tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm] },
     Group { name: "two-nodes",   tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster] },

@@ -373,8 +373,16 @@ mod tests {
     fn ci_installs_every_test_tool() {
         for (needs, tool) in TOOLS {
             let is_outside_ci = needs.iter().all(|need| {
-                [ToolSet::Bench, ToolSet::Images, ToolSet::Cluster, ToolSet::Dist, ToolSet::Systemd, ToolSet::Kvm]
-                    .contains(need)
+                [
+                    ToolSet::Agents,
+                    ToolSet::Bench,
+                    ToolSet::Images,
+                    ToolSet::Cluster,
+                    ToolSet::Dist,
+                    ToolSet::Systemd,
+                    ToolSet::Kvm,
+                ]
+                .contains(need)
             });
             assert!(is_needed(needs, Tier::Ci) || is_outside_ci, "no group needs {}", tool.name());
         }
