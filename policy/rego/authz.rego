@@ -233,14 +233,18 @@ named contains rule if {
 	claims_ok(rule)
 }
 
-candidates contains rule if some rule in named
+applicable contains rule if some rule in named
 
 # Rules for any public host yield to those that name the destination, so they never bypass a path
 # list or a credential.
-candidates contains rule if {
+applicable contains rule if {
 	count(named) == 0
 	some rule in any_host
 }
+
+candidates := applicable if {
+	count(reserved_paths) == 0
+} else := {rule | some rule in applicable; coexists_with_tool_rules(rule)}
 
 any_host contains rule if {
 	some table in tables
@@ -314,11 +318,13 @@ destination_tenant := destination_labels[1] if destination_kind in {"workload", 
 # ---- Tenant settings: a ceiling overrides a grant, and audit mode overrides a denial
 
 # "open" is audit mode for a pair that needs no rule. "audit" applies only to the requests of a pair
-# that has one.
+# that has one. "mcp" is for a pair with a tool rule, to which audit mode does not apply.
 mode := "ceiling" if {
 	ceilings := data.nova.tenants[tenant].ceilings
 	input.direction == "egress"
 	count([ceiling | some ceiling in ceilings; within(ceiling)]) < count(ceilings)
+} else := "mcp" if {
+	count(reserved_paths) > 0
 } else := "open" if {
 	data.nova.tenants[tenant].audit == true
 	needs_no_rule
@@ -402,6 +408,8 @@ apply_mode(rules, result) := result if {
 	rules.mode == "ceiling"
 } else := result if {
 	result.allow == true
+} else := decide_message(rules, result) if {
+	rules.mode == "mcp"
 } else := result if {
 	input.readings.literal_paths
 } else := would_deny(rules.usable[0]) if {
@@ -554,16 +562,21 @@ usable := {rule.rank: rule | some rule in candidates; supported(rule)}
 
 opaque := {rule.rank: rule | some rule in candidates; rule.l4 == true; supported(rule)}
 
-# Not used by `decision`. Query it with OPA to list every rule that matches a request.
+# Not used by `decision`. Query it with OPA to list every rule that matches a request's head.
 matched := {rule.rank: rule | some rule in usable; l7_ok(rule)}
 
 # Everything that a request's decision needs from the data. The supervisor caches it for requests
 # without a token, so it must not depend on the method, path or upgrade.
-pair := {
+pair := {"mode": mode, "candidates": candidates, "usable": ranked} if {
+	count(reserved_paths) == 0
+} else := {
 	"mode": mode,
 	"candidates": candidates,
-	"usable": [usable[rank] | some rank in sort(object.keys(usable))],
+	"usable": [rule | some rule in ranked; object.get(rule, "mcp", "") == ""],
+	"tool_rules": [rule | some rule in ranked; rule.mcp],
 }
+
+ranked := [usable[rank] | some rank in sort(object.keys(usable))]
 
 decision := apply_mode({"mode": mode, "usable": []}, connection_decision) if input.phase in {"connect", "opaque"}
 
@@ -636,6 +649,82 @@ granted(rule) := {
 would_deny(rule) := {"allow": true, "audit": true, "rule_id": rule.id, "credential": "", "reason": "would_deny"}
 
 denied(reason) := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": reason}
+
+# ---- MCP: a tool rule displaces the rules that could reach its paths, even if it is disabled
+
+reserved_paths contains path if {
+	object.get(input, "protocol", "") != "dns"
+	some rule in named
+	some path in rule.mcp.reserved
+}
+
+# A public host usually serves the same site on both web ports, and over UDP as HTTP/3.
+reserved_paths contains path if {
+	some table in egress
+	some port in site_ports
+	some rule in table.exact[concat(":", [input.dest_host, format_int(port, 10)])]
+	some path in rule.mcp.reserved
+	destination_kind == "public"
+}
+
+site_ports := [80, 443] if {
+	input.dest_port in {80, 443}
+} else := [port | port := input.dest_port]
+
+coexists_with_tool_rules(rule) if rule.mcp
+
+coexists_with_tool_rules(rule) if {
+	object.get(rule, "audit", false) == false
+	object.get(rule, "literal_paths", false) == false
+	prefixes := literal_prefixes(rule)
+	disjoint := [path |
+		some prefix in prefixes
+		own := folded(prefix)
+		some path in reserved_paths
+		startswith(own, path) == false
+		startswith(path, own) == false
+	]
+	count(disjoint) == count(prefixes) * count(reserved_paths)
+}
+
+# Servers disagree on case, path parameters and escapes.
+folded(prefix) := lower(parts[0]) if parts := split(replace(prefix, "%", ";"), ";")
+
+# `denial` is the decision of the pair's other rules.
+decide_message(rules, denial) := granted(allowing[0]) if {
+	allowing := [rule | some rule in rules.tool_rules; message_ok(rule.mcp); endpoint_ok(rule)]
+	count(allowing) > 0
+} else := denied("needs_mcp_message") if {
+	object.get(input, "mcp_method", "") == ""
+	matching := [rule | some rule in rules.tool_rules; endpoint_ok(rule)]
+	count(matching) > 0
+} else := denied("mcp_mismatch") if {
+	input.phase == "request"
+	count(rules.candidates) > 0
+} else := denial
+
+endpoint_ok(rule) if {
+	object.get(input, "method_override", "") == ""
+	l7_ok(rule)
+}
+
+message_ok(mcp) if {
+	input.mcp_method == "tools/call"
+	tool := input.mcp_tool
+	some name in [tool, "*"]
+	mcp.tools[name]
+}
+
+message_ok(mcp) if mcp.methods[input.mcp_method]
+
+message_ok(_) if startswith(input.mcp_method, "notifications/")
+
+message_ok(_) if {
+	input.mcp_method in {
+		"(empty)", "(response)", "initialize", "logging/setLevel", "ping", "prompts/list", "resources/list",
+		"resources/templates/list", "server/discover", "subscriptions/listen", "tools/list",
+	}
+}
 
 # ---- Path index: finds the few rules of a pair that can match a path
 

@@ -27,6 +27,12 @@ pub enum Reason {
     EmptySegment,
     /// The stream is opaque, but every applicable rule has an `http` block.
     NeedsOpaqueGrant,
+    /// A tool rule covers the request, whose body has not been read yet.
+    NeedsMcpMessage,
+    /// The destination has a tool rule, and no rule allows this MCP message or request.
+    McpMismatch,
+    /// A request under a tool rule is not one unambiguous MCP message.
+    McpMalformed,
     /// The app sent the request over TLS, but the rule would forward it in plaintext.
     TlsDowngrade,
     /// The rule's credential is unavailable.
@@ -137,7 +143,7 @@ pub enum Reason {
     IdleTimeout,
     /// The request body stalled.
     BodyTimeout,
-    /// The request body must be buffered for its credential and exceeds the endpoint's limit.
+    /// The request body must be buffered for its credential or a tool rule, and exceeds the endpoint's limit.
     BodyTooLarge,
     /// The connection reached its maximum lifetime.
     MaxLifetime,
@@ -163,6 +169,8 @@ impl Reason {
             | Self::Ceiling
             | Self::L7Mismatch
             | Self::NeedsOpaqueGrant
+            | Self::NeedsMcpMessage
+            | Self::McpMismatch
             | Self::TlsDowngrade
             | Self::CredentialUnavailable
             | Self::CredentialNotGranted
@@ -193,7 +201,7 @@ impl Reason {
             | Self::InterceptNeedsRestart
             | Self::Aborted => PublicReason::Unavailable,
             Self::BadDestination => PublicReason::NoDestination,
-            Self::Malformed | Self::BadPath | Self::SniMismatch => PublicReason::Malformed,
+            Self::Malformed | Self::McpMalformed | Self::BadPath | Self::SniMismatch => PublicReason::Malformed,
             Self::EscapedSlash => PublicReason::EscapedSlash,
             Self::EscapedPercent => PublicReason::EscapedPercent,
             Self::EmptySegment => PublicReason::EmptySegment,

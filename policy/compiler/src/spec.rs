@@ -57,6 +57,9 @@ pub struct RuleSpec {
     /// The allowed gRPC calls.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grpc: Option<GrpcSpec>,
+    /// The allowed MCP tools and methods.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mcp: Option<McpSpec>,
     /// The allowed ICMP messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub icmp: Option<IcmpSpec>,
@@ -186,6 +189,14 @@ optional_fields! {
         /// Fully qualified service names.
         services: Vec<String>,
         /// Method names. Defaults to all.
+        methods: Vec<String>,
+    }
+
+    /// The `mcp` block of a rule.
+    McpSpec {
+        /// Tool names, or `*`.
+        tools: Vec<String>,
+        /// JSON-RPC methods, besides those that every session needs.
         methods: Vec<String>,
     }
 

@@ -75,6 +75,10 @@ pub enum DecisionReason {
     BadPath,
     /// All rules of the pair have an `http` block, but an opaque stream needs one without.
     NeedsOpaqueGrant,
+    /// A tool rule matches the request's head. The supervisor reads the body, and asks again with its message.
+    NeedsMcpMessage,
+    /// The pair has a tool rule, and no rule allows this message or request.
+    McpMismatch,
     /// A ceiling of the tenant forbids the destination.
     Ceiling,
     /// The engine failed, exceeded its budget or returned an invalid decision.

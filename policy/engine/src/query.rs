@@ -13,7 +13,7 @@ use thiserror::Error;
 use crate::data::{EgressTarget, NodeData};
 use crate::engine::Policy;
 use crate::explain::hints;
-use crate::input::{Input, Peer};
+use crate::input::{Input, McpMessage, Peer};
 use crate::method_guard::MethodError;
 use crate::path::{CanonicalPath, PathError};
 use crate::{method_guard, reference, suggest};
@@ -36,6 +36,8 @@ pub struct Query {
     operation: Operation,
     /// Whether the app starts TLS itself, if the destination was given as a URL.
     uses_tls: Option<bool>,
+    /// From a final `tool=NAME` or `mcp_method=NAME`.
+    message: Option<McpMessage>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,6 +128,23 @@ impl FromStr for Query {
     type Err = QueryError;
 
     fn from_str(text: &str) -> Result<Self, QueryError> {
+        let (request, last) = text.trim_end().rsplit_once(' ').unwrap_or_default();
+        let message = match last.split_once('=') {
+            Some(("tool", name)) if McpMessage::is_valid_tool(name) => McpMessage::call(name),
+            Some(("mcp_method", name)) if McpMessage::is_valid_method(name) => McpMessage::new(name),
+            _ => return Self::without_message(text),
+        };
+
+        let query = Self::without_message(request)?;
+        if !matches!(query.operation, Operation::Request(..)) {
+            return Err(QueryError::Syntax);
+        }
+        Ok(Self { message: Some(message), ..query })
+    }
+}
+
+impl Query {
+    fn without_message(text: &str) -> Result<Self, QueryError> {
         let (from, rest) = text.split_once("->").ok_or(QueryError::Syntax)?;
         let words: Vec<&str> = rest.split_whitespace().collect();
         if let Some(url) = words.last().filter(|word| word.contains("://") && words.len() <= 2) {
@@ -156,7 +175,7 @@ impl FromStr for Query {
 
         let (from, source_ip) = parse_caller(from.trim())?;
         let to = to.split_once('/').map_or_else(|| to.to_owned(), |(tenant, name)| format!("{name}.{tenant}.nova"));
-        Ok(Self { from, source_ip, to, port: port.map(str::to_owned), operation, uses_tls: None })
+        Ok(Self { from, source_ip, to, port: port.map(str::to_owned), operation, uses_tls: None, message: None })
     }
 }
 
@@ -332,7 +351,11 @@ impl Query {
                 // Parsing has rejected invalid overrides.
                 let query = path.path_and_query().split_once('?').map_or("", |(_, query)| query);
                 let overridden = method_guard::method_override(method, [], query).unwrap_or_default();
-                connect.request(method, path).with_method_override(overridden)
+                let request = connect.request(method, path).with_method_override(overridden);
+                match &self.message {
+                    Some(message) => request.with_mcp(message),
+                    None => request,
+                }
             }
         }
     }

@@ -7,14 +7,47 @@ use std::net::IpAddr;
 
 use nova_model::host::{Host, HostKind};
 
-use crate::condition::{self, ConditionScope, RuleEntry, all_hold};
+use crate::condition::{self, ConditionScope, RuleEntry, WEB_PORTS, all_hold};
 use crate::data::{AUDIT_RULE, CalleePort, Egress, ExternalPeers, IngressPort, NodeData};
 use crate::decision::{Decision, DecisionReason};
-use crate::input::{Direction, Input, Phase, is_local_ca};
+use crate::input::{Direction, Input, McpMessage, Phase, is_local_ca};
 use crate::path::Ambiguity;
 
-/// Returns the rules that apply to the input's source and destination pair, in rank order.
+/// Returns the rules that decide for the input's source and destination pair, in rank order.
 pub fn candidates<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
+    let mut rules = applicable(data, input);
+    let tool_rules = tool_rules(data, input, &rules);
+    rules.retain(|rule| displacing(&tool_rules, rule).is_none());
+    rules
+}
+
+/// Returns the tool rules among the `applicable` ones, and those for the same site on another port or over TCP.
+pub fn tool_rules<'d>(data: &'d NodeData, input: &Input, applicable: &[&'d RuleEntry]) -> Vec<&'d RuleEntry> {
+    if input.is_lookup() {
+        return Vec::new();
+    }
+
+    let mut rules = applicable.to_vec();
+    if let Some((host, port)) = input.host().zip(input.dest_port())
+        && host.kind() == HostKind::Public
+    {
+        let ports: &[u16] = if WEB_PORTS.contains(&port) { &WEB_PORTS } else { &[port] };
+        for key in ports.iter().map(|port| format!("{host}:{port}")) {
+            rules.extend(data.egress_tables(input.subject()).filter_map(|table| table.exact.get(&key)).flatten());
+        }
+    }
+
+    rules.retain(|rule| rule.mcp.is_some());
+    rules
+}
+
+/// Returns the first of `tool_rules` that displaces `rule`.
+pub(crate) fn displacing<'d>(tool_rules: &[&'d RuleEntry], rule: &RuleEntry) -> Option<&'d RuleEntry> {
+    tool_rules.iter().copied().find(|tool_rule| tool_rule.mcp.as_ref().is_some_and(|entry| entry.displaces(rule)))
+}
+
+/// Returns the [`candidates`] and the rules that tool rules displace, in rank order.
+pub fn applicable<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
     let mut rules: Vec<&RuleEntry> = match input.direction() {
         Direction::Egress => {
             let tables = data.egress_tables(input.subject()).filter_map(|table| egress_rules(table, input));
@@ -41,7 +74,28 @@ pub fn decide(data: &NodeData, input: &Input) -> Decision {
 
     let candidates = candidates(data, input);
     let decision = decide_by_rules(&candidates, input);
-    if decision.allow { decision } else { decide_in_audit_mode(data, &candidates, input).unwrap_or(decision) }
+    if decision.allow {
+        decision
+    } else if tool_rules(data, input, &candidates).is_empty() {
+        decide_in_audit_mode(data, &candidates, input).unwrap_or(decision)
+    } else {
+        mcp_denial(&candidates, input).map_or(decision, Decision::deny)
+    }
+}
+
+/// Returns the reason for denying a request to a destination that has a tool rule.
+fn mcp_denial(candidates: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
+    if input.phase() != Phase::Request || candidates.is_empty() {
+        return None;
+    }
+
+    // Every tool rule allows this message.
+    let with_message = input.clone().with_mcp(&McpMessage::new(McpMessage::EMPTY));
+    if input.mcp_method().is_none() && decide_by_rules(candidates, &with_message).allow {
+        Some(DecisionReason::NeedsMcpMessage)
+    } else {
+        Some(DecisionReason::McpMismatch)
+    }
 }
 
 /// Returns the decision for a call that the rules deny, if its tenant's audit mode allows it.
@@ -235,7 +289,7 @@ pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, inp
     use DecisionReason as Reason;
 
     let is_audited = decision.would_deny && data.is_in_audit_mode(input.subject());
-    if is_audited || decision.reason == Reason::Ceiling {
+    if is_audited || matches!(decision.reason, Reason::Ceiling | Reason::McpMismatch) {
         return decision;
     }
 

@@ -174,6 +174,11 @@ impl Entry {
 
     /// Records the sizes of the headers and the query. Call it before injection, which would reveal a secret's length.
     pub(crate) fn measure_head(&mut self, head: &request::Parts) {
+        // A request with an MCP message is authorized twice, and its head changes in between.
+        if self.event.input.is_some() {
+            return;
+        }
+
         self.event.header_bytes = serialized_len(&head.headers);
         self.event.query_bytes = head.uri.query().map_or(0, str::len);
     }

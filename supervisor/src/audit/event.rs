@@ -225,7 +225,17 @@ impl AuditEvent {
             dest_port: self.dest.port,
             method: &self.method,
             path: &self.path,
+            mcp_method: self.mcp_method(),
+            mcp_tool: self.mcp_tool(),
         }
+    }
+
+    fn mcp_method(&self) -> &str {
+        self.input.as_deref().and_then(Input::mcp_method).unwrap_or_default()
+    }
+
+    fn mcp_tool(&self) -> &str {
+        self.input.as_deref().and_then(Input::mcp_tool).unwrap_or_default()
     }
 
     fn path_or_unparsed(&self) -> &str {
@@ -284,6 +294,8 @@ impl AuditEvent {
         line.text("query", &self.query)?;
         line.text("method", &self.method)?;
         line.text("path", self.path_or_unparsed())?;
+        line.text("mcp_method", self.mcp_method())?;
+        line.text("mcp_tool", self.mcp_tool())?;
         line.text("rule", &self.rule)?;
         line.text("verdict", self.verdict.as_str())?;
         line.text("reason", self.reason.as_str())?;

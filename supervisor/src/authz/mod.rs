@@ -474,6 +474,8 @@ fn to_reason(reason: DecisionReason) -> Reason {
         DecisionReason::EmptySegment => Reason::EmptySegment,
         DecisionReason::BadPath => Reason::BadPath,
         DecisionReason::NeedsOpaqueGrant => Reason::NeedsOpaqueGrant,
+        DecisionReason::NeedsMcpMessage => Reason::NeedsMcpMessage,
+        DecisionReason::McpMismatch => Reason::McpMismatch,
         DecisionReason::EngineError => Reason::EngineError,
     }
 }

@@ -87,6 +87,19 @@ pub(crate) fn error_response(
     response
 }
 
+/// Builds an error response with a JSON `body`. It has no [`REFUSAL`], so a calling supervisor forwards it to its app.
+pub(crate) fn json_response(record: &mut Entry, status: StatusCode, body: String) -> Response<ResponseBody> {
+    record.set_status(status.as_u16());
+    let mut response = Response::new(ResponseBody::Text(Full::from(body)));
+    *response.status_mut() = status;
+
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    headers.insert(DECISION_ID, decision_id_header(record));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
 /// Returns the value of [`DECISION_ID`] for a response to this call.
 pub(crate) fn decision_id_header(record: &Entry) -> HeaderValue {
     HeaderValue::from_str(record.reported_id()).unwrap_or(HeaderValue::from_static("-"))

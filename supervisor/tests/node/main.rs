@@ -48,6 +48,7 @@ mod liveness;
 mod logging;
 mod long_streams;
 mod loopback;
+mod mcp;
 mod memory;
 mod metrics;
 mod names;

@@ -44,10 +44,12 @@ fn enforces_wasm_bundles_in_sandbox() {
     assert_decision(&node, "/v1/orders/1", 200, "opa-wasm");
     assert_decision(&node, "/v2/orders/1", 403, "opa-wasm");
 
-    let status = offer_wasm_bundle(&node, 3, &RULES.replace("/v1/orders", "/v2/orders"));
+    let rules = RULES.replace("/v1/orders", "/v2/orders") + crate::mcp::TOOL_RULES;
+    let status = offer_wasm_bundle(&node, 3, &rules);
     assert_eq!(status["serial"], 3, "{status}");
     assert_decision(&node, "/v1/orders/2", 403, "opa-wasm");
     assert_decision(&node, "/v2/orders/2", 200, "opa-wasm");
+    assert_decision(&node, "/mcp", 200, "opa-wasm");
 }
 
 #[cfg(not(feature = "wasm"))]

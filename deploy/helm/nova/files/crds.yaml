@@ -666,6 +666,26 @@ spec:
                       description: "Audit records name the rule POLICY--ID. Default: its index."
                       nullable: true
                       type: string
+                    mcp:
+                      description: >-
+                        The allowed MCP messages, with http. Wider rules then do not apply to this
+                        server.
+                      nullable: true
+                      properties:
+                        methods:
+                          description: Further JSON-RPC methods, such as resources/read.
+                          items:
+                            type: string
+                          nullable: true
+                          type: array
+                        tools:
+                          description: Tool names, or * for all.
+                          items:
+                            type: string
+                          nullable: true
+                          type: array
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
                     sni:
                       description: "Whether passthrough TLS must carry a server name: required or optional."
                       nullable: true

@@ -35,12 +35,17 @@ impl JsonSchema for PolicySpec {
 fn rule() -> Value {
     let grpc = json!({"services": texts("Fully qualified service names."), "methods": texts("Default: all methods.")});
     let icmp = json!({"types": texts("Only echo."), "rate_per_s": typed("integer", "Maximum messages per second.")});
+    let mcp = json!({
+        "tools": texts("Tool names, or * for all."),
+        "methods": texts("Further JSON-RPC methods, such as resources/read."),
+    });
     let properties = json!({
         "id": text("Audit records name the rule POLICY--ID. Default: its index."),
         "from": object("The callers. Set one of workload, labels, ordinary_pods, external_ca, jwt and cidr.", from()),
         "to": object("The destination. Set one of workload, labels, service, external, host_service and cidr.", to()),
         "http": object("The allowed HTTP requests. Without http or grpc, the rule allows any bytes.", http()),
         "grpc": object("The allowed gRPC calls.", grpc),
+        "mcp": object("The allowed MCP messages, with http. Wider rules then do not apply to this server.", mcp),
         "icmp": object("The allowed ICMP messages, with to.protocol icmp.", icmp),
         "upgrade": texts("The allowed HTTP upgrades. Only websocket."),
         "credential": text("Name of a Credential to inject into the requests to an external host."),

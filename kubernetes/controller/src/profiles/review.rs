@@ -175,5 +175,6 @@ fn describe_change(object: &SyscallProfile, live: Option<&Profile>, next: &Profi
         risks,
         waits_for: None,
         refused: None,
+        file: None,
     })
 }

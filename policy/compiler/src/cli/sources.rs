@@ -11,6 +11,7 @@ use nova_engine::data::NodeData;
 use nova_model::{DEV_TRUST_DOMAIN, Table};
 use nova_policy::compile::Compiled;
 use nova_policy::controller::list_rule_files;
+use nova_policy::review::tool_rule_warnings;
 use nova_policy::rules::{self, MAX_PEM_BYTES, Proposal, RuleSet, SourceText};
 
 use super::{EXIT_INVALID, files};
@@ -42,7 +43,7 @@ impl SourceArgs {
 
         let compiled = Compiled::new(&rules, &table);
         report.append(compiled.report());
-        for problem in &report.problems {
+        for problem in report.problems.iter().chain(&tool_rule_warnings(&rules.rules)) {
             eprintln!("nova-policy: warning: {problem}");
         }
 
@@ -113,6 +114,9 @@ pub(super) fn lint(sources: &SourceArgs, json: bool) -> anyhow::Result<ExitCode>
     let (rules, table, mut report) = sources.parse()?;
     // If the table is invalid, "unknown workload" diagnostics would only be noise.
     report.append(table.map(|table| Compiled::new(&rules, &table).report()).unwrap_or_default());
+    for warning in tool_rule_warnings(&rules.rules) {
+        eprintln!("nova-policy: warning: {warning}");
+    }
 
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);

@@ -271,7 +271,15 @@ fn rule_entry(rule: &Rule, resolved: &Resolved, rank: u32) -> RuleEntry {
     if resolved.is_disabled {
         let id = own.id.clone();
         let needs = vec![DISABLED.to_owned()];
-        return RuleEntry { id, rank, needs, src: own.src, jwt: own.jwt.clone(), ..RuleEntry::default() };
+        return RuleEntry {
+            id,
+            rank,
+            needs,
+            src: own.src,
+            jwt: own.jwt.clone(),
+            mcp: own.mcp.clone(),
+            ..RuleEntry::default()
+        };
     }
 
     let mut entry = RuleEntry { rank, ..own.clone() };

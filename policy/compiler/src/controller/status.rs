@@ -121,9 +121,11 @@ fn compare_objects(proposed: &RuleSet, in_force: &RuleSet) -> BTreeMap<ObjectId,
     let mut only_proposed = &proposed_definitions - &definitions_in_force;
     let mut only_in_force = &definitions_in_force - &proposed_definitions;
 
-    let matches = match_rules(&proposed.rules, &in_force.rules);
+    // Reservations follow the rules in force.
+    let rules = &in_force.rules[..in_force.rules.partition_point(|rule| !rule.is_reservation())];
+    let matches = match_rules(&proposed.rules, rules);
     only_proposed.extend(unmatched(&matches, proposed.rules.len()).map(|index| proposed.rules[index].object_id()));
-    for (rule, declared) in in_force.rules.iter().zip(matches) {
+    for (rule, declared) in rules.iter().zip(matches) {
         if declared.is_none() {
             only_in_force.insert(rule.object_id());
         }

@@ -17,6 +17,8 @@ pub(crate) struct GateDelta {
     id: String,
     rules: Vec<Run>,
     retired: Vec<Run>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    tool_rules: Vec<Run>,
     definitions: MapDelta<ObjectId, Declaration>,
     /// `None` if they are those of the base.
     revoked_profiles: Option<BTreeSet<String>>,
@@ -30,6 +32,8 @@ pub(crate) struct GateDelta {
 pub(crate) struct GateSnapshot {
     rules: Vec<Declaration>,
     retired: Vec<Declaration>,
+    #[serde(default)]
+    tool_rules: Vec<Declaration>,
     definitions: BTreeMap<ObjectId, Declaration>,
     revoked_profiles: BTreeSet<String>,
     ports: ApprovedPorts,
@@ -51,11 +55,12 @@ type MapDelta<K, V> = BTreeMap<K, Option<V>>;
 impl GateDelta {
     /// Compares `gate` with `base`. The latter keeps its value, but shares its equal rules with `gate` afterwards.
     pub(crate) fn new(base: &mut Gate, gate: &Gate) -> Self {
-        let Gate { id, rules, retired, definitions, revoked_profiles, ports, pending, counter } = gate;
+        let Gate { id, rules, retired, tool_rules, definitions, revoked_profiles, ports, pending, counter } = gate;
         Self {
             id: id.clone(),
             rules: diff_rules(&mut base.rules, rules),
             retired: diff_rules(&mut base.retired, retired),
+            tool_rules: diff_rules(&mut base.tool_rules, tool_rules),
             definitions: diff_map(&base.definitions, definitions),
             revoked_profiles: (base.revoked_profiles != *revoked_profiles).then(|| revoked_profiles.clone()),
             ports: diff_map(&base.ports, ports),
@@ -70,6 +75,7 @@ impl GateDelta {
             id: self.id,
             rules: apply_rules(&base.rules, self.rules)?,
             retired: apply_rules(&base.retired, self.retired)?,
+            tool_rules: apply_rules(&base.tool_rules, self.tool_rules)?,
             definitions: apply_map(base.definitions, self.definitions),
             revoked_profiles: self.revoked_profiles.unwrap_or(base.revoked_profiles),
             ports: apply_map(base.ports, self.ports),

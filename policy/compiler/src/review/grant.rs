@@ -19,6 +19,7 @@ pub(super) struct Grant {
     pub(super) paths: Vec<Pattern>,
     caller: CallerHash,
     has_references: bool,
+    is_tool_rule: bool,
 }
 
 impl Grant {
@@ -28,6 +29,7 @@ impl Grant {
             paths: Pattern::all_of(&rule.entry),
             caller: CallerHash::new(&rule),
             has_references: rule.has_references(),
+            is_tool_rule: rule.entry.mcp.is_some(),
             declaration,
             rule,
         })
@@ -54,6 +56,10 @@ impl Grant {
     /// Returns whether `definitions` has the credential and the external CAs of this rule, and they permit it.
     pub(super) fn is_permitted_by(&self, definitions: &RuleSet) -> bool {
         !self.has_references || definitions.permits(&self.rule)
+    }
+
+    pub(super) fn is_tool_rule(&self) -> bool {
+        self.is_tool_rule
     }
 
     /// Returns the methods, where `*` stands for all.
@@ -95,7 +101,7 @@ impl Grant {
         let RuleEntry {
             upgrade, l4, encoded_slash, encoded_percent, empty_segments, literal_paths,
             id: _, rank: _, needs: _, methods: _, exact: _, prefix: _, segs: _, segs_prefix: _,
-            audit: _, credential: _, src: _, jwt: _, icmp: _,
+            audit: _, credential: _, src: _, jwt: _, icmp: _, mcp: _,
         } = &self.rule.entry;
         [
             (RiskKind::UpgradeAdded, "upgrade", *l4 || !upgrade.is_empty()),

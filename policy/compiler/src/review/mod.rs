@@ -16,6 +16,7 @@ mod definitions;
 mod delta;
 mod grant;
 mod held;
+mod mcp;
 mod pattern;
 mod pinning;
 mod ports;
@@ -37,6 +38,7 @@ pub(crate) use self::delta::{GateDelta, GateSnapshot};
 use self::grant::{Grant, rules_of};
 use self::held::Accepted;
 pub use self::held::{Approval, ApprovalError, Approvals, BundleSigner, Held};
+pub use self::mcp::tool_rule_warnings;
 pub(crate) use self::ports::SettledPorts;
 pub use self::risk::{Risk, RiskKind};
 use crate::rules::{self, Approved, Declaration, ObjectId, Proposal, Rule, RuleSet};
@@ -55,6 +57,9 @@ pub struct Gate {
     /// pair.
     #[serde(with = "grant::as_declarations")]
     retired: Vec<Arc<Grant>>,
+    /// The tool rules that are in force, and the earlier ones that still displace other rules.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "grant::as_declarations")]
+    tool_rules: Vec<Arc<Grant>>,
     /// The credentials and CAs in force.
     definitions: BTreeMap<ObjectId, Declaration>,
     revoked_profiles: BTreeSet<String>,
@@ -84,6 +89,7 @@ impl Review {
         let rules = &mut self.rules.rules;
         let mut withheld: Vec<_> = rules.extract_if(.., |rule| is_unused(rule)).collect();
         withheld.retain(|rule| !rule.entry.audit);
+        rules.extend(withheld.iter().filter(|rule| rule.entry.mcp.is_some()).map(|rule| mcp::reservation(rule)));
 
         // The review has counted on them to keep their pairs out of audit mode.
         for rule in rules.iter_mut().filter(|rule| rule.entry.audit) {
@@ -97,8 +103,18 @@ impl Review {
 impl Gate {
     /// Creates a gate with nothing in force. Approvals are bound to `id`, so it must never be reused.
     pub fn new(id: &str) -> Self {
-        let (rules, retired, definitions, revoked_profiles, ports, pending) = Default::default();
-        Self { id: id.to_owned(), rules, retired, definitions, revoked_profiles, ports, pending, counter: 0 }
+        let (rules, retired, tool_rules, definitions, revoked_profiles, ports, pending) = Default::default();
+        Self {
+            id: id.to_owned(),
+            rules,
+            retired,
+            tool_rules,
+            definitions,
+            revoked_profiles,
+            ports,
+            pending,
+            counter: 0,
+        }
     }
 
     /// Returns the form in force of each rule, credential and CA.
@@ -176,6 +192,12 @@ impl Gate {
             held.extend(definitions::step_revoked(&mut self.revoked_profiles, proposal, &accepted));
             rules.revoked_profiles.clone_from(&self.revoked_profiles);
             held.extend(ports::step(&mut self.ports, (&self.rules, &mut rules.rules), table, &accepted, settled));
+
+            let reservations = mcp::step(&mut self.tool_rules, &self.rules, &proposed, proposal, &accepted);
+            rules.rules.extend(mcp::reserve_held_ports(&self.rules, &rules.rules));
+            rules.rules.extend(reservations.rules);
+            held.extend(reservations.held);
+
             held.sort_by(|left, right| left.object.cmp(&right.object));
             self.assign_nonces(&mut held);
 

@@ -6,7 +6,7 @@
 use super::grant::Grant;
 use super::pattern::Pattern;
 use super::risk::Risk;
-use super::scope;
+use super::{mcp, scope};
 
 /// Returns the settings that would make it risky for `next` to win a request that `previous` won.
 pub(super) fn differences(next: &Grant, previous: &Grant) -> Vec<Risk> {
@@ -19,6 +19,7 @@ pub(super) fn differences(next: &Grant, previous: &Grant) -> Vec<Risk> {
 /// and those that used to precede `previous`.
 pub(super) fn takes_over(next: &Grant, previous: &Grant, mut earlier: Vec<&Grant>) -> bool {
     earlier.retain(|other| scope::covers_shared(&other.rule, &next.rule, &previous.rule));
+    earlier.retain(|other| mcp::covers_messages(other, next) || mcp::covers_messages(other, previous));
 
     // A request that matches no rule uses the settings of the first audit-mode rule.
     if next.audits() && previous.audits() && !earlier.iter().any(|other| other.audits()) {

@@ -64,6 +64,8 @@ pub enum RiskKind {
     CredentialChanged,
     /// Requests may carry more than before: the app's own credentials, or a body on GET and HEAD.
     FilterRelaxed,
+    /// A caller gains an MCP tool or method, or a wider rule replaces a tool rule.
+    McpWidened,
     /// The definition of a credential that is in use changed.
     CredentialDefinition,
     /// A rule moved ahead of one with different settings.

@@ -37,6 +37,11 @@ pub(super) fn overlaps(left: &Rule, right: &Rule) -> bool {
         && sources_overlap(&left.from, &right.from)
 }
 
+/// Returns whether some caller may match both rules.
+pub(super) fn callers_overlap(left: &Rule, right: &Rule) -> bool {
+    has_same_tenants(left, right) && sources_overlap(&left.from, &right.from)
+}
+
 fn has_same_tenants(left: &Rule, right: &Rule) -> bool {
     left.tenant == right.tenant && left.peer_tenant == right.peer_tenant
 }
@@ -126,7 +131,7 @@ fn destination_covers(own: &Destination, other: &Destination) -> bool {
     }
 }
 
-fn destinations_overlap(left: &Destination, right: &Destination) -> bool {
+pub(super) fn destinations_overlap(left: &Destination, right: &Destination) -> bool {
     use Destination::{Labels, Workload};
     match (left, right) {
         (Labels { labels, port }, Labels { labels: more, port: other }) => {
@@ -166,7 +171,7 @@ fn peer_covers(own: &PeerPattern, other: &PeerPattern) -> bool {
     }
 }
 
-fn host_covers(own: &HostPattern, other: &HostPattern) -> bool {
+pub(super) fn host_covers(own: &HostPattern, other: &HostPattern) -> bool {
     match (own, other) {
         // A named host can be more than public: a Service, or an intranet host behind a parent proxy.
         _ if own.is_any() => other.is_any(),

@@ -419,6 +419,7 @@ impl<'a> Transition<'a> {
             let grant = self.grant(index);
             let others = self.overlapping(index).into_iter().filter(|other| self.entries[*other].rank.is_some());
             let others = others.map(|other| self.grant(other)).filter(|other| scope::covers(&other.rule, &grant.rule));
+            let others = others.filter(|other| other.is_tool_rule() == grant.is_tool_rule());
             grant.is_granted_by(&others.collect::<Vec<_>>())
         };
 

@@ -9,7 +9,7 @@ use nova_engine::condition::DestinationKind;
 use nova_engine::data::{CredentialForm, UpstreamTls};
 use nova_model::yaml::Reader;
 
-use super::{Destination, ExternalCa, HostPattern, Rule, RuleSet, Source, UriPattern};
+use super::{Destination, ExternalCa, HostPattern, PortPattern, Rule, RuleSet, Source, UriPattern};
 
 /// Ranges that no rule may open, because they reach the node itself, a cloud metadata service or many hosts at once.
 const FORBIDDEN_RANGES: [(&str, &str); 20] = [
@@ -54,6 +54,12 @@ pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, lab: bool) {
         for (message, remedy) in misplaced {
             reader.fail(rule.position, message, remedy);
         }
+    }
+
+    let has_wildcard = matches!(rule.to, Destination::External { host: HostPattern::Suffix(_), .. })
+        || rule.to.workload_port() == Some(&PortPattern::Any);
+    if rule.entry.mcp.is_some() && has_wildcard {
+        reader.fail(rule.position, "MCP tools need an exact host and port", "name the server instead of a wildcard");
     }
 
     match &rule.to {

@@ -31,7 +31,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use nova_daemon::report::{Diagnostic, Report};
 use nova_engine::condition::{Block, RuleEntry};
-use nova_engine::data::{AppCredentials, CredentialEntry, UpstreamTls};
+use nova_engine::data::{AppCredentials, CredentialEntry, DISABLED, UpstreamTls};
 use nova_engine::input::OrdinaryPod;
 use nova_model::host::{Host, HostKind};
 use nova_model::yaml::Position;
@@ -113,6 +113,12 @@ impl Rule {
     /// Returns the tenant in which `to` selects workloads.
     pub fn callee_tenant(&self) -> &TenantId {
         if let Some(PeerTenant::Callee(tenant)) = &self.peer_tenant { tenant } else { &self.tenant }
+    }
+
+    /// Returns whether this is the change gate's copy of a tool rule that is not in force. It grants nothing, and only
+    /// displaces other rules.
+    pub fn is_reservation(&self) -> bool {
+        self.entry.needs == [DISABLED]
     }
 
     /// Returns the host names of the workload in `to`, apart from `NAME.TENANT.nova`.

@@ -18,7 +18,8 @@ const PREAMBLE: &str = "external_cas: [{name: p, pem_file: p}]
 credentials: [{name: k, form: bearer, hosts: [a.example.com], owner: o}]
 rules:
 ";
-const VALID_RULES: [&str; 21] = [
+const VALID_RULES: [&str; 22] = [
+    "from: {workload: x}, to: {workload: service-a, port: https}, http: {paths: [/m]}, mcp: {tools: [a], methods: [b]}",
     "from: {workload: x, tenant: t}, to: {labels: {app: a}, tenant: t, port: https, port_numbers: [443]}",
     "from: {workload: x}, to: {external: '*.example.com', port: 8125, protocol: udp, addresses: [10.0.0.0/8]}",
     "from: {workload: x}, to: {external: a.example.com, port: 443, protocol: tcp}",
@@ -42,7 +43,9 @@ const VALID_RULES: [&str; 21] = [
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {encoded_percent: true, empty_segments: true}",
 ];
 /// Malformed rules that both the schema and the parser must reject.
-const MALFORMED_RULES: [&str; 36] = [
+const MALFORMED_RULES: [&str; 38] = [
+    "from: {workload: x}, to: {workload: service-a, port: https}, http: {paths: [/m]}, mcp: {}",
+    "from: {workload: x}, to: {workload: service-a, port: https}, http: {paths: [/m]}, mcp: {tools: []}",
     "from: {cidr: 10.0.0.0/8, tenant: u}, to: {workload: service-a, port: health}",
     "from: {workload: x}, to: {workload: service-a, port: https, protocol: udp}",
     "from: {workload: x}, to: {external: a.example.com, port: 443, protocol: udp, via: corp}",

@@ -3,6 +3,7 @@
 mod bundle;
 mod engine;
 mod forecast;
+mod mcp;
 mod properties;
 mod query;
 mod tenants;

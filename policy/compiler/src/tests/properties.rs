@@ -8,7 +8,7 @@ use nova_engine::data::EgressTarget;
 use nova_engine::decision::DecisionReason;
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::explain::explain;
-use nova_engine::input::{Input, Peer, Token};
+use nova_engine::input::{Input, McpMessage, Peer, Token};
 use nova_engine::path::CanonicalPath;
 use nova_engine::reference;
 use nova_proto::ids::SpiffeId;
@@ -131,8 +131,17 @@ fn rule() -> impl Strategy<Value = String> {
         (from.to_owned(), format!("{to}, port: {port}"), http)
     });
 
-    (prop_oneof![internal, egress, ingress], prop::bool::weighted(0.3))
-        .prop_map(|((from, to, http), audit)| format!("from: {{{from}}}, to: {{{to}}}{http}, audit: {audit}"))
+    let tools = prop::option::weighted(0.4, select(vec!["read", "delete", "'*'"]));
+    (prop_oneof![internal, egress, ingress], prop::bool::weighted(0.3), tools).prop_map(
+        |((from, to, http), audit, tools)| {
+            let suits_tools = http.contains("http:") && !http.contains("[GET]") && !to.contains('*');
+            let conditions = match tools.filter(|_| suits_tools) {
+                Some(tools) => format!("{}, mcp: {{tools: [{tools}]}}", http.replace(", upgrade: [websocket]", "")),
+                None => format!("{http}, audit: {audit}"),
+            };
+            format!("from: {{{from}}}, to: {{{to}}}{conditions}")
+        },
+    )
 }
 
 /// Generates a rule of tenant `u`, which may name workloads of `t`.
@@ -231,18 +240,19 @@ fn phase_inputs(pair: &Input, method: &str, path: &str) -> Vec<Input> {
     [pair.connect(), pair.opaque()].into_iter().chain(request).collect()
 }
 
-/// Adds an upgrade, feature or token to `input`, depending on `step`.
+/// Adds an upgrade, feature, token or MCP message to `input`, depending on `step`.
 fn with_extra(input: Input, step: usize) -> Input {
     let token = |subject: &str, role: &str| {
         let claims = [("role".into(), vec![role.into()])].into_iter().collect();
         std::sync::Arc::new(Token { issuer: "i".into(), subject: Some(subject.into()), claims })
     };
-    match step % 6 {
+    match step % 7 {
         0 => input.with_upgrade("websocket"),
         1 => input.with_upgrade("h2c"),
         2 => input.with_features(["via".into()]),
         3 => input.with_token(token("s", "z")),
         4 => input.with_token(token("z", "b")),
+        5 => input.with_mcp(&McpMessage::call("read")),
         _ => input,
     }
 }

@@ -10,6 +10,7 @@
 //! in the Rego policy, `nova_policy::spec` and `nova_policy::review`. Property tests check that they agree.
 
 mod icmp;
+mod mcp;
 mod methods;
 mod needs;
 mod paths;
@@ -31,17 +32,19 @@ use crate::decision::DecisionReason;
 use crate::input::Input;
 
 pub use icmp::IcmpEntry;
+pub use mcp::{McpEntry, WEB_PORTS};
 pub use paths::MAX_PATHS;
 pub use token::TokenEntry;
 
 /// All conditions, in the order that `explain` lists them.
-pub const ALL: [&dyn Condition; 7] = [
+pub const ALL: [&dyn Condition; 8] = [
     &source_range::SourceRange,
     &token::BearerToken,
     &icmp::Icmp,
     &methods::Methods,
     &paths::Paths,
     &upgrade::Upgrade,
+    &mcp::Mcp,
     &needs::RequiredFeatures,
 ];
 
@@ -99,6 +102,9 @@ pub struct RuleEntry {
     /// Protocols that a request may upgrade to.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub upgrade: StringSet,
+    /// Allowed MCP tools and methods.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mcp: Option<Box<McpEntry>>,
     /// Allowed ICMP types and rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub icmp: Option<IcmpEntry>,

@@ -541,7 +541,7 @@ mod tests {
 
     #[test]
     fn custom_rego_bypasses_pair_cache() {
-        let rule = r#"candidates contains {"id": "open", "rank": 9, "l4": true} if input.path == "/open""#;
+        let rule = r#"applicable contains {"id": "open", "rank": 9, "l4": true} if input.path == "/open""#;
         let edited = format!("{REGO}\n{rule}");
         let added = format!("package nova.authz\n{rule}");
         for mut instance in [instance(&[&edited]), instance(&[REGO, &added])] {

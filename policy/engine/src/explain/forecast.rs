@@ -51,6 +51,9 @@ pub fn forecast(policy: &Policy, input: &Input, record: &Value) -> Forecast {
             denial @ Some((ForecastVerdict::Deny, ..)) => denial,
             other => recorded_obstacle(policy, input, decision, record).or(other),
         },
+        DecisionReason::NeedsMcpMessage => recorded_obstacle(policy, input, decision, record).or_else(|| {
+            Some((ForecastVerdict::Unknown, "connect", "each MCP message is decided separately".to_owned()))
+        }),
         reason if !decision.allow => Some((ForecastVerdict::Deny, reason.as_str(), explanation.hint.clone())),
         _ => tls_obstacle(policy, input, record).or_else(|| recorded_obstacle(policy, input, decision, record)),
     };
@@ -70,8 +73,9 @@ fn tunnel_obstacle(policy: &Policy, input: &Input) -> Option<Obstacle<'static>> 
     }
 
     let rules = reference::candidates(policy.data(), input);
-    let allows_all =
-        rules.iter().any(|rule| rule.methods.contains_key("*") && rule.prefix.iter().any(|path| path == "/"));
+    let allows_all = rules
+        .iter()
+        .any(|rule| rule.mcp.is_none() && rule.methods.contains_key("*") && rule.prefix.iter().any(|path| path == "/"));
     let hint = "the connection is accepted, and each HTTP request in it is decided separately";
     (!allows_all).then(|| (ForecastVerdict::Unknown, "connect", hint.to_owned()))
 }

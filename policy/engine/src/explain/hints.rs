@@ -29,6 +29,17 @@ pub(crate) fn is_http_port(policy: &Policy, input: &Input) -> bool {
     is_workload && !targets(policy, input).any(EgressTarget::is_opaque_port)
 }
 
+/// Returns advice for a request that the tool rules of its destination deny.
+pub(super) fn mcp_hint(input: &Input) -> String {
+    match (input.mcp_tool(), input.mcp_method()) {
+        (Some(tool), _) => format!("a rule for this pair and path must list {tool:?} in `mcp.tools`"),
+        (None, Some(method)) => format!("a rule for this pair and path must list {method:?} in `mcp.methods`"),
+        (None, None) => {
+            "the destination has a tool rule, so other rules apply only if they cannot reach its paths".to_owned()
+        }
+    }
+}
+
 /// Returns caveats for a request to an external host. Rules do not inherit from each other, so one that is added for
 /// another path can lack settings that the call needs.
 pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry], decision: &Decision) -> Vec<String> {

@@ -3,6 +3,7 @@
 //! `explain` and `replay` read and print its JSON form. Audit records use the encoding in the `recorded` module.
 
 mod check;
+mod mcp;
 mod pod;
 mod recorded;
 mod token;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub use check::InputError;
+pub use mcp::McpMessage;
 pub use pod::OrdinaryPod;
 pub(crate) use pod::without_pod;
 use recorded::CachedHash;
@@ -148,6 +150,10 @@ struct Fields {
     #[serde(skip_serializing_if = "Option::is_none")]
     upgrade: Option<Arc<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    mcp_method: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mcp_tool: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     can: Option<Arc<[Arc<str>]>>,
     #[serde(skip)]
     hash: CachedHash,
@@ -261,6 +267,8 @@ impl Input {
         fields.method_override = None;
         fields.jwt = None;
         fields.upgrade = None;
+        fields.mcp_method = None;
+        fields.mcp_tool = None;
         fields.method = Some(method.into());
         fields.path = Some(path.path().into());
         fields.readings = path.alternates().cloned();
@@ -269,16 +277,21 @@ impl Input {
 
     /// Returns the connect-phase input for the same pair.
     pub fn connect(&self) -> Self {
-        let method = None;
-        let method_override = None;
-        let path = None;
-        let readings = None;
-        let jwt = None;
-        let upgrade = None;
-        Self(Fields { phase: Phase::Connect, method, method_override, path, readings, jwt, upgrade, ..self.0.clone() })
+        Self(Fields {
+            phase: Phase::Connect,
+            method: None,
+            method_override: None,
+            path: None,
+            readings: None,
+            jwt: None,
+            upgrade: None,
+            mcp_method: None,
+            mcp_tool: None,
+            ..self.0.clone()
+        })
     }
 
-    /// Returns the same request without token, upgrade, method override or supervisor features.
+    /// Returns the same request without token, upgrade, method override, MCP message or supervisor features.
     pub fn without_extras(&self) -> Self {
         let Fields { phase, method, path, readings, .. } = self.0.clone();
         Self(Fields { phase, method, path, readings, can: None, ..self.connect().0 })
@@ -308,6 +321,19 @@ impl Input {
         } else {
             self
         }
+    }
+
+    /// Adds the MCP message in the request's body. Has no effect outside the request phase.
+    #[must_use]
+    pub fn with_mcp(self, message: &McpMessage) -> Self {
+        if self.0.phase != Phase::Request {
+            return self;
+        }
+
+        self.modify(|fields| {
+            fields.mcp_method = Some(Arc::clone(&message.method));
+            fields.mcp_tool.clone_from(&message.tool);
+        })
     }
 
     /// Declares the supervisor's optional features. Rules that require an undeclared feature grant nothing.
@@ -392,7 +418,7 @@ impl Input {
     }
 
     /// JSON names of the string fields, in the order of [`Input::string_fields`].
-    pub(crate) const STRING_FIELDS: [&'static str; 14] = [
+    pub(crate) const STRING_FIELDS: [&'static str; 16] = [
         "source",
         "target",
         "port",
@@ -407,10 +433,12 @@ impl Input {
         "method_override",
         "path",
         "upgrade",
+        "mcp_method",
+        "mcp_tool",
     ];
 
     /// Returns the string fields. See [`Input::dest_port`] and [`Input::structured_fields`] for the rest.
-    pub(crate) fn string_fields(&self) -> [Option<&Arc<str>>; 14] {
+    pub(crate) fn string_fields(&self) -> [Option<&Arc<str>>; 16] {
         [
             self.0.source.as_ref(),
             self.0.target.as_ref(),
@@ -426,6 +454,8 @@ impl Input {
             self.0.method_override.as_ref(),
             self.0.path.as_ref(),
             self.0.upgrade.as_ref(),
+            self.0.mcp_method.as_ref(),
+            self.0.mcp_tool.as_ref(),
         ]
     }
 
@@ -498,6 +528,16 @@ impl Input {
         self.0.upgrade.as_deref()
     }
 
+    /// Returns [`McpMessage::method`], if the request's body has been read.
+    pub fn mcp_method(&self) -> Option<&str> {
+        self.0.mcp_method.as_deref()
+    }
+
+    /// Returns the MCP tool that the request calls.
+    pub fn mcp_tool(&self) -> Option<&str> {
+        self.0.mcp_tool.as_deref()
+    }
+
     /// Returns the supervisor's optional features (`can` in JSON).
     pub fn features(&self) -> &[Arc<str>] {
         self.0.can.as_deref().unwrap_or_default()
@@ -568,6 +608,8 @@ impl Fields {
             path: None,
             readings: None,
             upgrade: None,
+            mcp_method: None,
+            mcp_tool: None,
             can: None,
             hash: CachedHash::default(),
         }

@@ -15,8 +15,8 @@ use nova_engine::input::Input;
 
 /// Maximum number of grants, and separately of denials, per endpoint.
 const MAX_ENTRIES: usize = 512;
-/// Maximum combined length of a cached input's path and method. With [`MAX_ENTRIES`], this bounds an endpoint to about
-/// half a megabyte.
+/// Maximum combined length of a cached input's path, methods and tool. With [`MAX_ENTRIES`], this bounds an endpoint to
+/// about half a megabyte.
 const MAX_INPUT_LEN: usize = 256;
 /// More than the number of busy endpoints on any node. Beyond it, the least recently used endpoint is evicted.
 const MAX_ENDPOINTS: usize = 256;
@@ -72,7 +72,8 @@ impl DecisionCache {
     /// which must not outlive it.
     #[allow(clippy::mutable_key_type, reason = "an input caches its hash, which is excluded from comparison")]
     pub(super) fn insert(&mut self, endpoint: &str, input: &Arc<Input>, decision: &Decision) {
-        let len = input.path().map_or(0, str::len) + input.method().map_or(0, str::len);
+        let chosen = [input.path(), input.method(), input.mcp_method(), input.mcp_tool()];
+        let len: usize = chosen.into_iter().flatten().map(str::len).sum();
         if decision.reason == DecisionReason::EngineError || input.token().is_some() || len > MAX_INPUT_LEN {
             return;
         }

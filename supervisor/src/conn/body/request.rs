@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderMap;
@@ -22,6 +23,9 @@ use crate::conn::limits::{BodyRules, PacedBody};
 use crate::credentials::sigv4::ChunkSigner;
 use crate::protocol::framing::{MessageLimits, RejectReason, check_trailers, serialized_len};
 use crate::protocol::headers::strip_trailers;
+
+/// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Progress of a request body, shared with the task that awaits the response.
 #[derive(Default)]
@@ -263,7 +267,10 @@ impl RequestBody {
     pub fn new(inner: InboundBody, rules: BodyRules) -> (Self, Rc<RequestBodyMeter>) {
         let meter = Rc::new(RequestBodyMeter::default());
         meter.done.set(inner.is_complete());
-        let body = if inner.is_end_stream() { Self::default() } else { Self::metered(inner, &meter, Some(rules)) };
+
+        // A buffered body was paced while it was read.
+        let rules = if matches!(inner, InboundBody::Buffered(..)) { None } else { Some(rules) };
+        let body = if inner.is_end_stream() { Self::default() } else { Self::metered(inner, &meter, rules) };
         (body, meter)
     }
 
@@ -332,6 +339,12 @@ impl RequestBody {
         }
 
         Ok(buffer)
+    }
+
+    /// Reads and drops the rest of a rejected body, for a limited time.
+    pub(crate) async fn discard(mut self) {
+        let discard = async { while let Some(Ok(_)) = self.frame().await {} };
+        let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
     }
 
     /// Creates a body from buffered `bytes`. `meter` keeps reporting the size received from the client, since `bytes`

@@ -4,11 +4,10 @@
 //! destination. Errors are denial reasons, whose detail is added to the audit record.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use http::request::Parts;
 use http::{HeaderValue, Request, header};
-use http_body_util::BodyExt;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::GuestConnection;
@@ -19,8 +18,6 @@ use crate::credentials::{BodyAction, Injection, InjectionError, Secret, find_in_
 use crate::proxy::copy::ForwardRequest;
 use crate::reason::Reason;
 
-/// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 const PLACEHOLDER_MESSAGE: &str = "the request has a secret's placeholder that is not replaced for this host, or not \
     in this header or parameter; if the app has saved the placeholder, check that the workload still has that secret";
 
@@ -137,8 +134,7 @@ async fn buffer_body(
         Ok(bytes) => Ok((bytes, buffer_permit)),
         Err(BufferBodyError::TooLong) => {
             drop(buffer_permit);
-            let discard = async { while let Some(Ok(_)) = body.frame().await {} };
-            let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
+            body.discard().await;
             Err(reject(InjectionError::BodySize, record))
         }
         Err(BufferBodyError::TimedOut) => Err(Reason::BodyTimeout),

@@ -54,12 +54,11 @@ impl BearerAuth {
         }
     }
 
-    /// Authorizes a request with its token, and strips `Authorization` if the port is configured to hide it from the
-    /// app.
+    /// Authorizes a request with its token.
     pub(super) fn decide(
         &self,
         ingress: &Ingress,
-        headers: &mut HeaderMap,
+        headers: &HeaderMap,
         input: Input,
         record: &mut Record,
     ) -> Result<Permit, Reason> {
@@ -67,11 +66,7 @@ impl BearerAuth {
         let policy = self.enabled.then(|| ingress.policy.peek());
         let policy = policy.as_ref().and_then(|policy| policy.as_deref());
         let policy = policy.filter(|policy| port_tables(policy.data(), &input).any(|port| !port.jwt.is_empty()));
-        let presented = policy.map(|_| extract_bearer_token(headers).map(|token| token.map(ToOwned::to_owned)));
-
-        if self.strip {
-            headers.remove(header::AUTHORIZATION);
-        }
+        let presented = policy.map(|_| extract_bearer_token(headers));
 
         let Some((policy, presented)) = policy.zip(presented) else { return ingress.decider.decide(input, record) };
         let verified = match presented {
@@ -79,7 +74,7 @@ impl BearerAuth {
             Ok(None) => {
                 return ingress.decider.decide(input, record).map_err(|reason| map_missing_token(reason, record));
             }
-            Ok(Some(token)) => self.verify(&token).map_err(|error| deny(record, error))?,
+            Ok(Some(token)) => self.verify(token).map_err(|error| deny(record, error))?,
         };
 
         let (peer, issuer) = verified.audit_labels();
@@ -89,6 +84,13 @@ impl BearerAuth {
         let claims = issuer_rules.filter_map(|rule| rule.jwt.as_ref()).flat_map(|jwt| jwt.claims.keys());
         let token = verified.to_policy_token(claims.map(String::as_str));
         ingress.decider.decide(input.with_token(token), record)
+    }
+
+    /// Removes `Authorization` if the port is configured to hide it from the app.
+    pub(super) fn strip_token(&self, headers: &mut HeaderMap) {
+        if self.strip {
+            headers.remove(header::AUTHORIZATION);
+        }
     }
 
     /// Returns the expiry of the most recently verified token, which belongs to the latest request.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::graceful::{GracefulShutdown, until_idle};
 use super::unserved::UnservedGuard;
-use super::{CallState, NoResponseError, ProxySide, ServeOutcome, forward, still_allows, upgrade};
+use super::{CallState, NoResponseError, PrepareError, ProxySide, ServeOutcome, forward, mcp, still_allows, upgrade};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::reply::raw_framing_error_response;
@@ -207,7 +207,13 @@ pub(super) async fn handle_request<S: ProxySide>(
         call.set_client_upgrade(on_upgrade);
     }
 
-    let (mut response, is_last) = match side.prepare(request, call) {
+    let prepared = match side.prepare(request, call) {
+        Ok(prepared) => Ok(prepared),
+        Err(PrepareError::Denied(denial)) => Err(denial),
+        Err(PrepareError::Deferred(deferred)) => Box::pin(mcp::resume(side, *deferred, call)).await?,
+    };
+
+    let (mut response, is_last) = match prepared {
         Ok(prepared) => {
             let meter = Rc::clone(&prepared.forward.meter);
             let mut forwarding = pin!(forward(side, prepared, call));

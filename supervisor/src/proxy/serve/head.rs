@@ -1,7 +1,7 @@
 //! Request head validation and rewriting, shared by ingress and egress.
 
 use http::{HeaderValue, Method, Uri, Version, header, request};
-use nova_engine::input::Input;
+use nova_engine::input::{Input, McpMessage};
 use nova_engine::method_guard;
 use nova_engine::path::CanonicalPath;
 
@@ -54,7 +54,11 @@ pub fn request_input(
     path: &CanonicalPath,
     is_upgrade: bool,
 ) -> Input {
-    let input = connect.request(head.method.as_str(), path).with_method_override(method_override);
+    let mut input = connect.request(head.method.as_str(), path).with_method_override(method_override);
+    if let Some(message) = head.extensions.get::<McpMessage>() {
+        input = input.with_mcp(message);
+    }
+
     if is_upgrade { input.with_upgrade(headers::WEBSOCKET) } else { input }
 }
 

@@ -19,6 +19,7 @@ mod graceful;
 mod h1;
 mod h2;
 mod head;
+mod mcp;
 mod sniff;
 mod stream;
 mod unserved;
@@ -29,7 +30,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{Method, Request, Response, Uri};
+use http::{Method, Request, Response, Uri, request};
 use tracing::Instrument;
 
 use self::call::PendingUpgrade;
@@ -57,6 +58,7 @@ pub use self::h1::serve as serve_http1;
 pub use self::head::{
     body_rules, check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target, scheme_uses_tls,
 };
+pub use self::mcp::DeferredRequest;
 
 /// State shared by ingress and egress on one data-plane thread.
 #[derive(Clone)]
@@ -110,13 +112,15 @@ pub trait ProxySide {
 
     /// Validates and authorizes a request, then rebuilds it so that the upstream receives exactly the request that the
     /// policy evaluated.
-    ///
-    /// On denial, returns the response to send to the client.
-    fn prepare(
+    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, PrepareError>;
+
+    /// Performs the part of [`Self::prepare`] that is repeated once an MCP message has been read.
+    fn authorize_request(
         &self,
         request: Request<InboundBody>,
         call: &CallState,
-    ) -> Result<PreparedRequest, Box<Response<ResponseBody>>>;
+        record: &mut Record,
+    ) -> Result<(Permit, ForwardRequest, BodyAction), Unprepared>;
 
     /// Handles an HTTP/1 CONNECT request, or returns `None` if this side is not a forward proxy.
     fn open_tunnel(
@@ -167,6 +171,36 @@ pub struct PreparedRequest {
     pub expects_continue: bool,
     /// The request summary to echo in error responses, if it may be disclosed.
     pub summary: Option<Box<RequestSummary>>,
+}
+
+/// The reason why [`ProxySide::prepare`] has no request to forward.
+pub enum PrepareError {
+    /// The response to send to the client.
+    Denied(Box<Response<ResponseBody>>),
+    Deferred(Box<DeferredRequest>),
+}
+
+/// The reason why [`ProxySide::authorize_request`] has issued no permit.
+pub enum Unprepared {
+    Denied(Reason),
+    /// The policy needs the MCP message in the body of this request.
+    NeedsMessage(Box<Request<InboundBody>>),
+}
+
+impl Unprepared {
+    /// Classifies the policy's denial of a request.
+    pub(crate) fn new(reason: Reason, head: request::Parts, body: InboundBody) -> Self {
+        match reason {
+            Reason::NeedsMcpMessage => Self::NeedsMessage(Box::new(Request::from_parts(head, body))),
+            reason => Self::Denied(reason),
+        }
+    }
+}
+
+impl From<Reason> for Unprepared {
+    fn from(reason: Reason) -> Self {
+        Self::Denied(reason)
+    }
 }
 
 /// A request's method and target, formatted lazily because only error responses need them.

@@ -14,7 +14,7 @@ use hyper::body::Body;
 use tokio::time::timeout;
 
 use super::unserved::UnservedGuard;
-use super::{CallState, NoResponseError, ProxySide, forward};
+use super::{CallState, DeferredRequest, NoResponseError, PrepareError, ProxySide, forward, mcp};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
 use crate::reason::Reason;
@@ -83,7 +83,16 @@ async fn handle_request(
     watcher: &mut StreamWatcher<'_>,
 ) -> Result<(), h2::Error> {
     let is_head = request.method() == Method::HEAD;
-    let response = match side.prepare(*request, watcher.call) {
+    let prepared = match side.prepare(*request, watcher.call) {
+        Ok(prepared) => Ok(prepared),
+        Err(PrepareError::Denied(denial)) => Err(denial),
+        Err(PrepareError::Deferred(deferred)) => match Box::pin(resume(side, *deferred, &mut respond, watcher)).await {
+            Ok(resumed) => resumed,
+            Err(interrupt) => return interrupt.finish(|code| respond.send_reset(code)),
+        },
+    };
+
+    let response = match prepared {
         Ok(mut prepared) => {
             // Set a provisional close reason, since a stream that is already reset is dropped without being forwarded.
             if respond.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
@@ -92,9 +101,7 @@ async fn handle_request(
 
             prepared.record.abort(false, watcher.call.in_flight.aborted_by().unwrap_or(Reason::Aborted));
             if prepared.expects_continue {
-                let mut continue_response = Response::new(());
-                *continue_response.status_mut() = StatusCode::CONTINUE;
-                respond.send_informational(continue_response)?;
+                send_continue(&mut respond)?;
             }
 
             let mut forwarding = pin!(forward(side, prepared, watcher.call));
@@ -138,6 +145,29 @@ async fn handle_request(
 
     let sent = send_body(body, &mut stream, watcher, SEND_STALL_TIMEOUT).await;
     sent.or_else(|interrupt| interrupt.finish(|code| stream.send_reset(code)))
+}
+
+/// Reads and authorizes an MCP message, unless the stream ends first.
+async fn resume(
+    side: &impl ProxySide,
+    deferred: DeferredRequest,
+    respond: &mut SendResponse<Bytes>,
+    watcher: &mut StreamWatcher<'_>,
+) -> Result<mcp::Resumed, InterruptedError> {
+    if deferred.expects_continue {
+        send_continue(respond)?;
+    }
+
+    let mut resuming = pin!(mcp::resume(side, deferred, watcher.call));
+    let resumed =
+        poll_fn(|cx| watcher.poll_unless_interrupted(respond.poll_reset(cx), cx, |cx| resuming.as_mut().poll(cx)));
+    resumed.await?.map_err(|NoResponseError| InterruptedError::Aborted)
+}
+
+fn send_continue(respond: &mut SendResponse<Bytes>) -> Result<(), h2::Error> {
+    let mut response = Response::new(());
+    *response.status_mut() = StatusCode::CONTINUE;
+    respond.send_informational(response)
 }
 
 /// Sends a response body, propagating the client's flow control to the upstream as backpressure.

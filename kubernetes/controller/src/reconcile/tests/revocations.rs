@@ -183,3 +183,30 @@ fn oversized_expansion_blocks_no_narrowing() {
         assert_eq!(world.statuses["shop/p"]["state"], "Invalid");
     }
 }
+
+#[test]
+fn lost_tool_rule_keeps_displacing() {
+    let wide = rule("web", "api", json!("*"));
+    let tools = json!({
+        "from": {"workload": "web"}, "to": service("api"), "http": {"paths": ["/mcp"]}, "mcp": {"tools": ["read"]},
+    });
+
+    for needs_approval in [false, true] {
+        let mut world = shop();
+        put_service(&mut world, "api", PORT, json!(8080));
+        world.policy("shop", "1", json!([wide, tools]));
+        assert!(world.admits("shop/web", "shop/api", "http-8080"));
+        assert!(world.statuses["shop/p"].to_string().contains("where MCP tools are limited"));
+        if needs_approval {
+            world.require_approvals();
+        }
+
+        delete_service(&mut world, "api");
+        world.fail_over();
+        assert!(!world.admits("shop/web", "shop/api", "http-8080"));
+
+        world.policy("shop", "1", json!([wide]));
+        assert_eq!(world.admits("shop/web", "shop/api", "http-8080"), !needs_approval);
+        assert_eq!(world.statuses["shop/p"]["state"] == "Held", needs_approval);
+    }
+}

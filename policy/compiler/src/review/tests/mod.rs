@@ -13,6 +13,7 @@ mod objects;
 mod ports;
 mod properties;
 mod risk_kinds;
+mod tool_rules;
 
 const WORKLOADS: &str = "
 trust_domain: n

@@ -65,6 +65,10 @@ fn with_rule_options(extra: &str) -> Spec {
     edit("paths: [/status]}", &format!("paths: [/status]}}{extra}"))
 }
 
+fn with_tools(tools: &str) -> Spec {
+    with_rule(&y_to("https", &format!(", http: {{paths: [/mcp]}}, mcp: {{tools: [{tools}]}}")))
+}
+
 /// Returns the base with `extra` appended to the external rule's `to`.
 fn with_host_options(extra: &str) -> Spec {
     edit("external: api.example.com, port: 443", &format!("external: api.example.com, port: 443{extra}"))
@@ -215,6 +219,7 @@ fn requests() -> Vec<Case> {
             with_rule_options(", app_credentials: deny"),
         )
         .with_live(with_rule_options(", app_credentials: remove")),
+        case(RiskKind::McpWidened, "fewer tools", with_tools("a, b, c"), with_tools("a")).with_live(with_tools("a, b")),
         case(RiskKind::FilterRelaxed, "a new get_body: deny", unchanged(), with_rule_options(", get_body: deny"))
             .with_live(with_rule_options(", get_body: deny"))
             .with_near_miss_live(unchanged()),

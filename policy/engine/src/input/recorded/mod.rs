@@ -51,6 +51,10 @@ pub struct AuditFields<'a> {
     pub method: &'a str,
     /// HTTP request path.
     pub path: &'a str,
+    /// Method of the MCP message.
+    pub mcp_method: &'a str,
+    /// Name of the MCP tool.
+    pub mcp_tool: &'a str,
 }
 
 /// The parts of an input that its audit record's fields do not imply. Serializes as a JSON merge patch.
@@ -296,7 +300,12 @@ fn implied_strings<'a>(
     let dest_host = when(is_egress, fields.dest_host);
     let method = when(is_request, fields.method);
     let path = when(is_request, fields.path);
-    [source, target, port, peer, peer_ca, peer_cn, src_ip, dest_host, None, None, method, None, path, None]
+    let mcp_method = when(is_request, fields.mcp_method);
+    let mcp_tool = when(is_request, fields.mcp_tool);
+    [
+        source, target, port, peer, peer_ca, peer_cn, src_ip, dest_host, None, None, method, None, path, None,
+        mcp_method, mcp_tool,
+    ]
 }
 
 fn implied_port(direction: Direction, fields: &AuditFields<'_>) -> Option<u16> {
@@ -334,6 +343,8 @@ fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
         dest_port: record["dest_port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or_default(),
         method: text("method"),
         path: text("path"),
+        mcp_method: text("mcp_method"),
+        mcp_tool: text("mcp_tool"),
     };
 
     let mut full = Map::new();

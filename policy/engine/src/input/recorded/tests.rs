@@ -31,6 +31,8 @@ fn audit_record(input: &Input, fields: &AuditFields<'_>) -> Value {
 }
 
 const FIELDS: AuditFields<'_> = AuditFields {
+    mcp_method: "",
+    mcp_tool: "",
     workload: "a",
     tenant: "",
     peer: "",

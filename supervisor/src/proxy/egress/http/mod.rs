@@ -26,7 +26,7 @@ use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PlaintextProof, PrefixedStream, Stream};
 use crate::proxy::copy::ForwardRequest;
-use crate::proxy::serve::{self, AuthorityCache, CallState, PreparedRequest, ProxySide};
+use crate::proxy::serve::{self, AuthorityCache, CallState, PrepareError, PreparedRequest, ProxySide, Unprepared};
 use crate::reason::Reason;
 
 /// Determines which destinations a connection's requests may target.
@@ -141,12 +141,17 @@ impl ProxySide for Connection {
         self.guest.open_record()
     }
 
-    fn prepare(
+    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, PrepareError> {
+        self.authorize(request, call)
+    }
+
+    fn authorize_request(
         &self,
         request: Request<InboundBody>,
         call: &CallState,
-    ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
-        self.authorize(request, call)
+        record: &mut Record,
+    ) -> Result<(Permit, ForwardRequest, BodyAction), Unprepared> {
+        self.check_and_rebuild(request, call, record)
     }
 
     async fn open_tunnel(

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderValue, Request, Response, Uri, header, request};
+use http::{HeaderMap, HeaderValue, Request, Uri, header, request};
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
@@ -12,7 +12,7 @@ use nova_model::host::{Authority, Host};
 use super::{Connection, HttpMode};
 use crate::audit::Record;
 use crate::authz::Permit;
-use crate::conn::body::{InboundBody, RequestBody, ResponseBody};
+use crate::conn::body::{InboundBody, RequestBody};
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::conn::{canonical_path, literal_path};
 use crate::credentials::BodyAction;
@@ -25,19 +25,18 @@ use crate::proxy::copy::ForwardRequest;
 use crate::proxy::egress::tunnel::TunnelTarget;
 use crate::proxy::egress::{credential, filter};
 use crate::proxy::serve::{
-    CallState, ParsedAuthority, PreparedRequest, RequestSummary, body_rules, check_fields, is_websocket_upgrade,
-    method_override, request_input, rewrite_target, scheme_uses_tls,
+    CallState, DeferredRequest, ParsedAuthority, PrepareError, PreparedRequest, RequestSummary, Unprepared, body_rules,
+    check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target, scheme_uses_tls,
 };
 use crate::reason::Reason;
 
 impl Connection {
-    /// Validates, authorizes and rebuilds a request, so that exactly the authorized request is sent. `Err` holds the
-    /// denial response.
+    /// Validates, authorizes and rebuilds a request, so that exactly the authorized request is sent.
     pub(super) fn authorize(
         &self,
         request: Request<InboundBody>,
         call: &CallState,
-    ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
+    ) -> Result<PreparedRequest, PrepareError> {
         let mut record = self.guest.open_record();
         record.set_trace_id(request.headers());
 
@@ -53,19 +52,23 @@ impl Connection {
                 let summary = Some(summary);
                 Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary })
             }
-            Err(reason) => {
+            Err(Unprepared::NeedsMessage(request)) => {
+                Err(PrepareError::Deferred(DeferredRequest::new(request, record, expects_continue, Some(summary))))
+            }
+            Err(Unprepared::Denied(reason)) => {
                 record.deny(reason);
-                Err(Box::new(error_response(&mut record, reason, Some(&summary.format()), error_format)))
+                let response = error_response(&mut record, reason, Some(&summary.format()), error_format);
+                Err(PrepareError::Denied(Box::new(response)))
             }
         }
     }
 
-    fn check_and_rebuild(
+    pub(super) fn check_and_rebuild(
         &self,
         request: Request<InboundBody>,
         call: &CallState,
         record: &mut Record,
-    ) -> Result<(Permit, ForwardRequest, BodyAction), Reason> {
+    ) -> Result<(Permit, ForwardRequest, BodyAction), Unprepared> {
         let (mut head, body) = request.into_parts();
         record.set_request(head.method.as_str(), "");
         record.measure_head(&head);
@@ -103,10 +106,13 @@ impl Connection {
         record.set_request(head.method.as_str(), path.path());
 
         if headers::requests_datagrams(&head.headers) {
-            return Err(Reason::Unsupported);
+            return Err(Reason::Unsupported.into());
         }
 
-        let permit = self.decide(&query, &path, record).inspect_err(|reason| query.explain(*reason, record))?;
+        let permit = match self.decide(&query, &path, record).inspect_err(|reason| query.explain(*reason, record)) {
+            Ok(permit) => permit,
+            Err(reason) => return Err(Unprepared::new(reason, head, body)),
+        };
         let permit = permit.with_route(route);
         let expects_continue = headers::expects_continue(&head.headers);
         headers::strip_request_headers(&mut head.headers);

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{HeaderValue, Request, Response};
+use http::{HeaderValue, Request};
 use nova_daemon::clock::Deadline;
 use nova_engine::input::Direction;
 use nova_model::Port;
@@ -21,8 +21,9 @@ use super::token::BearerAuth;
 use super::{Ingress, xfcc};
 use crate::audit::{AuditSink, Record, RecordKind};
 use crate::authz::{Decider, Permit};
-use crate::conn::body::{InboundBody, ResponseBody};
+use crate::conn::body::InboundBody;
 use crate::conn::{Caller, HttpLimits, Identified};
+use crate::credentials::BodyAction;
 use crate::dial::{Pool, PoolKey, Selection, UpstreamProtocol};
 use crate::endpoint::port::OpenPort;
 use crate::endpoint::quota::UpstreamQuota;
@@ -32,7 +33,8 @@ use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
 use crate::protocol::framing::MessageLimits;
 use crate::protocol::preamble::{Hello, Reply};
-use crate::proxy::serve::{self, AuthorityCache, CallState, PreparedRequest, ProxySide};
+use crate::proxy::copy::ForwardRequest;
+use crate::proxy::serve::{self, AuthorityCache, CallState, PrepareError, PreparedRequest, ProxySide, Unprepared};
 use crate::reason::Reason;
 
 /// Per-connection state shared by all requests.
@@ -158,12 +160,18 @@ impl ProxySide for Connection<'_> {
         record
     }
 
-    fn prepare(
+    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, PrepareError> {
+        self.prepare_request(request, call)
+    }
+
+    fn authorize_request(
         &self,
         request: Request<InboundBody>,
         call: &CallState,
-    ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
-        self.prepare_request(request, call)
+        record: &mut Record,
+    ) -> Result<(Permit, ForwardRequest, BodyAction), Unprepared> {
+        let (permit, forward) = self.authorize(request, call, record)?;
+        Ok((permit, forward, BodyAction::Pass))
     }
 
     async fn connect(

@@ -3,13 +3,13 @@
 use std::rc::Rc;
 
 use http::uri::Scheme;
-use http::{Request, Response, Version, header, request};
+use http::{Request, Version, header, request};
 use nova_model::host::Authority;
 
 use super::Connection;
 use crate::audit::Record;
 use crate::authz::Permit;
-use crate::conn::body::{InboundBody, RequestBody, ResponseBody};
+use crate::conn::body::{InboundBody, RequestBody};
 use crate::conn::canonical_path;
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::credentials::BodyAction;
@@ -18,21 +18,19 @@ use crate::protocol::headers;
 use crate::protocol::preamble::{CALL_ID, parse_call_id};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
-    CallState, ParsedAuthority, PreparedRequest, body_rules, check_fields, is_websocket_upgrade, method_override,
-    request_input, rewrite_target,
+    CallState, DeferredRequest, ParsedAuthority, PrepareError, PreparedRequest, Unprepared, body_rules, check_fields,
+    is_websocket_upgrade, method_override, request_input, rewrite_target,
 };
 use crate::reason::Reason;
 
 impl Connection<'_> {
     /// Validates and authorizes a request, then rebuilds it from the authorized values so that the app receives exactly
     /// the request that the policy evaluated.
-    ///
-    /// On denial, returns the response to send to the client.
     pub(super) fn prepare_request(
         &self,
         request: Request<InboundBody>,
         call: &CallState,
-    ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
+    ) -> Result<PreparedRequest, PrepareError> {
         let mut record = self.open_record();
         record.set_trace_id(request.headers());
 
@@ -49,19 +47,23 @@ impl Connection<'_> {
                 let body = BodyAction::Pass;
                 Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary: None })
             }
-            Err(reason) => {
+            Err(Unprepared::NeedsMessage(request)) => {
+                Err(PrepareError::Deferred(DeferredRequest::new(request, record, expects_continue, None)))
+            }
+            Err(Unprepared::Denied(reason)) => {
                 record.deny(reason);
-                Err(Box::new(error_response(&mut record, reason, None, error_format)))
+                let response = error_response(&mut record, reason, None, error_format);
+                Err(PrepareError::Denied(Box::new(response)))
             }
         }
     }
 
-    fn authorize(
+    pub(super) fn authorize(
         &self,
         request: Request<InboundBody>,
         call: &CallState,
         record: &mut Record,
-    ) -> Result<(Permit, ForwardRequest), Reason> {
+    ) -> Result<(Permit, ForwardRequest), Unprepared> {
         let (mut head, body) = request.into_parts();
         record.set_request(head.method.as_str(), "");
         record.measure_head(&head);
@@ -83,7 +85,11 @@ impl Connection<'_> {
             headers::set_websocket(&mut head.headers);
         }
 
-        let permit = self.bearer.decide(self.ingress, &mut head.headers, input, record)?;
+        let permit = match self.bearer.decide(self.ingress, &head.headers, input, record) {
+            Ok(permit) => permit,
+            Err(reason) => return Err(Unprepared::new(reason, head, body)),
+        };
+        self.bearer.strip_token(&mut head.headers);
         call.set_permit(&permit);
         self.served.set(true);
 
