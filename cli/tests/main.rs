@@ -14,6 +14,7 @@ mod grants;
 mod images;
 mod jail;
 mod layers;
+mod mcp;
 mod name_servers;
 mod networks;
 mod port_forward;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::ops::ControlFlow;
 
 use anyhow::{Context, bail, ensure};
+use nova_engine::input::McpMessage;
 use nova_proto::local::Workload;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -16,7 +17,7 @@ use crate::output::{self, escape};
 pub(super) const CREDENTIALS_REMOVED: &str = "app_credentials_removed";
 const SHORT_ID_LEN: usize = 8;
 /// Reasons that the verdict already conveys.
-const PLAIN_REASONS: [&str; 6] = ["rule", "connect", "listed", "recorded", "no_grant", "l7_mismatch"];
+const PLAIN_REASONS: [&str; 7] = ["rule", "connect", "listed", "recorded", "no_grant", "l7_mismatch", "mcp_mismatch"];
 /// Reasons that say only that one side went away.
 const HANGUP_REASONS: [&str; 4] = ["aborted", "done", "draining", "reset"];
 /// Failures of the destination or of the guest's trust in it, which affect any call to it.
@@ -307,7 +308,7 @@ impl Event {
         let name = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
         let overridden = self.method_override().map(|method| format!(" as {method}")).unwrap_or_default();
-        let parts = match (self.text("kind"), self.text("method"), self.text("path")) {
+        let mut parts = match (self.text("kind"), self.text("method"), self.text("path")) {
             ("summary" | "dropped", ..) => ["".into(), "calls over the log's limit".into(), "".into()],
             _ if !self.text("program").is_empty() => ["exec ".into(), self.text("program").into(), "".into()],
             _ if !self.text("call").is_empty() => ["syscall ".into(), self.text("call").into(), "".into()],
@@ -335,6 +336,12 @@ impl Event {
                 [format!("{method}{overridden} "), name, format!("{}{path}", if port == default { "" } else { &port })]
             }
         };
+
+        match (self.text("mcp_tool"), self.text("mcp_method")) {
+            ("", "" | McpMessage::EMPTY) => {}
+            ("", method) => parts[2] += &format!(" {method}"),
+            (tool, _) => parts[2] += &format!(" tool={tool}"),
+        }
         parts.map(|part| escape(&part))
     }
 }

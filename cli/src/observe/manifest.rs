@@ -177,7 +177,7 @@ fn cluster_rule(
     }
 
     let mut grant = Grant::new(scheme, Destination::Workload(Default::default()), None);
-    proposal::select_requests(&mut grant, input, only)?;
+    proposal::select_requests(&mut grant, event, input, only)?;
 
     let mut rule = RuleSpec { to, ..grant_rule(&grant) };
     if rule.to.host_service.is_some() && rule.http.is_some() {

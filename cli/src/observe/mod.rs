@@ -5,6 +5,7 @@ mod cluster;
 mod event;
 mod log;
 mod manifest;
+mod mcp;
 mod notices;
 mod peer;
 mod proposal;

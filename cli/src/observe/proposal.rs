@@ -12,6 +12,7 @@ use nova_proto::local::{Destination, Grant, GrantOption, HOST_ALIASES, HTTPS_POR
 
 use super::event::Event;
 use super::log::Log;
+use super::mcp;
 use crate::network::{self, KnownProxies};
 use crate::output::escape;
 use crate::rules::Preset;
@@ -168,7 +169,7 @@ pub(super) fn propose(
         _ => bail!("the call did not fail for lack of a grant"),
     }
 
-    select_requests(&mut grant, input, only)?;
+    select_requests(&mut grant, event, input, only)?;
 
     // The record stores the grant as text, which must mean the same when it is read back.
     let read_back = grant::parse(&grant.to_string())?;
@@ -201,14 +202,27 @@ pub(super) fn lacks_grant(event: &Event) -> bool {
 
     let is_ambiguous_path = matches!(event.reason(), "escaped_slash" | "escaped_percent" | "empty_segment");
     // After `callee_denied`, the grant may have been removed during the call. If it still exists, there is nothing to add.
-    is_ambiguous_path || matches!(event.reason(), "no_grant" | "l7_mismatch" | "needs_opaque_grant" | "callee_denied")
+    is_ambiguous_path
+        || matches!(
+            event.reason(),
+            "no_grant" | "l7_mismatch" | "mcp_mismatch" | "needs_opaque_grant" | "callee_denied"
+        )
 }
 
 /// Limits `grant` to the user's choice of requests, or else to the one in `input`.
-pub(super) fn select_requests(grant: &mut Grant, input: &Input, only: Option<&Restriction<'_>>) -> anyhow::Result<()> {
+pub(super) fn select_requests(
+    grant: &mut Grant,
+    event: &Event,
+    input: &Input,
+    only: Option<&Restriction<'_>>,
+) -> anyhow::Result<()> {
+    mcp::copy_message(grant, input)?;
     match only {
         Some(only) => restrict(grant, input, only),
-        None => copy_request(grant, input),
+        None => {
+            mcp::check_other_path(event, input)?;
+            copy_request(grant, input)
+        }
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct RuleArgs {
     ///
     /// For example: db, db:5432, example.com, '*.example.com', 10.1.0.0/16:22, udp://ntp.example.com:123 or 'GET,POST
     /// https://api.example.com/v1/**'. Append ' addresses=CIDR' for a name with private addresses, or ' websocket' to
-    /// allow upgrades.
+    /// allow upgrades. Append ' tools=search,read' to the URL of an MCP server to allow only these tools.
     ///
     /// A service of a Compose project is SERVICE.PROJECT.local.nova. A server on this machine is
     /// host.docker.internal:PORT, and '*' is every public host that no other grant names.

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::output;
 
 /// The keys that are printed first, in this order. The others follow alphabetically.
-const LEADING_KEYS: [&str; 24] = [
+const LEADING_KEYS: [&str; 25] = [
     "id",
     "name",
     "tenant",
@@ -18,6 +18,7 @@ const LEADING_KEYS: [&str; 24] = [
     "from",
     "to",
     "http",
+    "mcp",
     "get_body",
     "upgrade",
     "tls",

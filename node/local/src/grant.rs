@@ -54,6 +54,12 @@ pub fn option_for(ambiguity: Ambiguity) -> GrantOption {
 }
 
 fn read_option(grant: &mut Grant, word: &str) -> anyhow::Result<()> {
+    if let Some((key @ ("tools" | "mcp_methods"), list)) = word.split_once('=') {
+        let names = if key == "tools" { &mut grant.tools } else { &mut grant.mcp_methods };
+        names.extend(list.split(',').map(str::to_owned));
+        return Ok(());
+    }
+
     if let Some(list) = word.strip_prefix(ADDRESSES) {
         for text in list.split(',') {
             let range = parse_range(text).with_context(|| format!("{text:?} is not an IP range"))?;
@@ -63,7 +69,8 @@ fn read_option(grant: &mut Grant, word: &str) -> anyhow::Result<()> {
     }
 
     let Some(option) = GrantOption::ALL.into_iter().find(|option| option.as_str() == word) else {
-        bail!("unknown option {word:?}; the options are {ADDRESSES}CIDR, {}", join(GrantOption::ALL, ", "));
+        let flags = join(GrantOption::ALL, ", ");
+        bail!("unknown option {word:?}; the options are {ADDRESSES}CIDR, tools=LIST, mcp_methods=LIST, {flags}");
     };
 
     grant.options.insert(option);
@@ -74,6 +81,10 @@ fn read_option(grant: &mut Grant, word: &str) -> anyhow::Result<()> {
 fn check(grant: &Grant) -> anyhow::Result<()> {
     let is_http = matches!(grant.scheme, Scheme::Http | Scheme::Https);
     let is_host = matches!(grant.to, Destination::Host(_));
+    ensure!(
+        !grant.is_mcp() || grant.path.is_some(),
+        "MCP tools need the server's URL with its path, such as /mcp or /"
+    );
     ensure!(is_http || !grant.is_inspected(), "methods, paths and request options need http:// or https://");
     ensure!(is_host || grant.addresses.is_empty(), "addresses apply only to a host name");
     ensure!(is_host || !grant.is_filtered(), "no_credentials and no_get_body apply only to a host name");

@@ -37,6 +37,12 @@ pub struct Grant {
     /// Private ranges that the host may resolve to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub addresses: BTreeSet<IpNet>,
+    /// The MCP tools that may be called, or `*`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub tools: BTreeSet<String>,
+    /// The allowed MCP methods, besides those that every session needs.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub mcp_methods: BTreeSet<String>,
 }
 
 /// The protocol of a [`Grant`].
@@ -179,6 +185,8 @@ impl Grant {
             path: None,
             options: BTreeSet::new(),
             addresses: BTreeSet::new(),
+            tools: BTreeSet::new(),
+            mcp_methods: BTreeSet::new(),
         }
     }
 
@@ -193,6 +201,11 @@ impl Grant {
     /// Returns whether the supervisor terminates the app's TLS.
     pub fn intercepts(&self) -> bool {
         self.scheme == Scheme::Https && self.is_inspected()
+    }
+
+    /// Returns whether the grant allows only MCP messages.
+    pub fn is_mcp(&self) -> bool {
+        !self.tools.is_empty() || !self.mcp_methods.is_empty()
     }
 
     /// Returns whether the grant limits what its requests may carry.
@@ -279,6 +292,12 @@ impl fmt::Display for Grant {
         }
         f.write_str(self.path.as_deref().unwrap_or_default())?;
 
+        if !self.tools.is_empty() {
+            write!(f, " tools={}", join(&self.tools, ","))?;
+        }
+        if !self.mcp_methods.is_empty() {
+            write!(f, " mcp_methods={}", join(&self.mcp_methods, ","))?;
+        }
         for option in &self.options {
             write!(f, " {option}")?;
         }

@@ -12,6 +12,7 @@ use super::calls::{Call, CallLog};
 use super::paths;
 use super::report::Report;
 use crate::network::KnownProxies;
+use crate::observe::mcp;
 use crate::observe::proposal::{self, Proposal};
 
 /// Maximum number of flags. A longer list would not be read.
@@ -104,12 +105,18 @@ impl Draft {
         }
 
         let has_same_path = |other: &Grant| Grant { methods: other.methods.clone(), ..grant.clone() } == *other;
-        let existing = self.grants.iter().position(has_same_path);
+        let existing =
+            self.grants.iter().position(|other| has_same_path(other) || mcp::is_same_endpoint(&grant, other));
         ensure!(existing.is_some() || self.grants.len() < MAX_FLAGS, "there are too many flags; write a pattern");
         rules::added_rules(&self.granted(), std::slice::from_ref(&grant), &self.all)?;
 
         match existing {
-            Some(index) => self.grants[index].methods.extend(grant.methods),
+            Some(index) => {
+                let merged = &mut self.grants[index];
+                merged.methods.extend(grant.methods);
+                merged.tools.extend(grant.tools);
+                merged.mcp_methods.extend(grant.mcp_methods);
+            }
             None => self.grants.push(grant),
         }
         notes.extend(warnings);

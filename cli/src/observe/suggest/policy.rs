@@ -106,7 +106,8 @@ fn propose(namespace: &Namespace, topology: &Topology<'_>, call: &Call) -> anyho
     ensure!(!is_private, "this private address may be that of a deleted pod; if not, write a rule with `cidr`");
 
     // A second rule with another credential or TLS mode could disable the first.
-    let has_other_rule = call.event.reason() == "l7_mismatch" || !["", AUDIT_RULE].contains(&call.event.text("rule"));
+    let has_other_rule = matches!(call.event.reason(), "l7_mismatch" | "mcp_mismatch")
+        || !["", AUDIT_RULE].contains(&call.event.text("rule"));
     ensure!(call.is_to_workload() || !has_other_rule, "another rule inspects this host; add the request to that rule");
 
     if call.was_denied() {

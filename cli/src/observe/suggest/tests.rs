@@ -356,3 +356,22 @@ proptest! {
         prop_assert!(printed.yaml.bytes().all(|byte| matches!(byte, b'\n' | b' '..=b'~')));
     }
 }
+
+fn denied_tool(host: &str, port: u16, tool: &str) -> Value {
+    let input = json!({
+        "direction": "egress", "source": "shop/web@1", "dest_host": host, "dest_port": port,
+        "mcp_method": "tools/call", "mcp_tool": tool,
+    });
+    denied(record("web", input, "POST /mcp"), "mcp_mismatch")
+}
+
+#[test]
+fn suggests_only_literal_tools() {
+    let mut records = ["search", "*", "a,delete"].map(|tool| denied_tool("api.shop.nova", 8080, tool)).to_vec();
+    records.push(denied(web_to_api("POST /messages"), "mcp_mismatch"));
+    records.push(denied_tool("mcp.example.com", 443, "fetch"));
+
+    let printed = suggest(&records);
+    assert_eq!(printed.each("mcp"), json!([{"tools": ["search"]}]));
+    assert!(printed.yaml.contains("tool=fetch"), "{}", printed.yaml);
+}

@@ -237,3 +237,19 @@ fn holds_500_workloads() {
     assert!(allows(&policy, "w499", "w0"));
     assert_eq!(callers(&policy, "w0").len(), 500);
 }
+
+#[test]
+fn tool_grant_displaces_on_any_protocol() {
+    let caller = workload("app", &["server", "http://server/mcp tools=read mcp_methods=prompts/get"]);
+    assert_eq!(grant::parse(&caller.grants[1].to_string()).unwrap(), caller.grants[1]);
+
+    for protocol in ["http", "tcp"] {
+        let mut server = workload("server", &[]);
+        server.exposed[0].protocol = protocol.to_owned();
+        let policy = preview("app", &[caller.clone(), server]).unwrap();
+
+        let connect = Input::egress_connect("app", &nova_model::host::Host::parse("server").unwrap(), 80);
+        assert_eq!(Evaluator::new().decide(&policy, &connect).allow, protocol == "http");
+        assert!(!Evaluator::new().decide(&policy, &connect.opaque()).allow);
+    }
+}

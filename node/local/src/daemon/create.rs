@@ -114,6 +114,7 @@ fn save(
 
     all.push(&workload);
     let mut notes = describe_grants(&workload, &all);
+    notes.extend(rules::mcp::warnings(&workload, &all));
     notes.extend(FileLimit::current().warning(&workload));
     notes.extend(register_mounts(node, lock, &workload).map_err(internal)?);
 

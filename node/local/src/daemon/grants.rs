@@ -13,7 +13,7 @@ use super::entry::Entry;
 use super::node::{Node, SUPERVISOR_TIMEOUT, failed_precondition, internal, invalid, placement};
 use super::publisher::Publisher;
 use super::tracker;
-use crate::{bundle, config, grant};
+use crate::{bundle, config, grant, rules};
 
 pub(super) async fn add(node: &Node, AddGrants { id, grants }: AddGrants) -> Result<Notes, Error> {
     grants.iter().try_for_each(grant::validate).map_err(invalid)?;
@@ -23,7 +23,9 @@ pub(super) async fn add(node: &Node, AddGrants { id, grants }: AddGrants) -> Res
         node.emit(&entry, EventKind::Granted);
     }
 
-    publish_if_active(node, &entry, node.peer_publishers(&entry)).await
+    let mut notes = publish_if_active(node, &entry, node.peer_publishers(&entry)).await?;
+    notes.extend(rules::mcp::warnings(&entry.workload(), &node.snapshot().all()));
+    Ok(notes)
 }
 
 fn insert_grants(workload: &mut Workload, grants: Vec<Grant>, all: &[&Workload]) -> Result<(), Error> {

@@ -13,7 +13,7 @@ use nova_proto::local::{
 };
 
 use super::ids::RuleIds;
-use super::plan;
+use super::{mcp, plan};
 use crate::names::Directory;
 
 const PINGS_PER_SECOND: u32 = 10;
@@ -97,7 +97,7 @@ fn rules_by_port(grant: &Grant, caller: &Workload, directory: &Directory<'_>) ->
     let aliases = if aliases == [callee.name.as_str()] { None } else { Some(aliases) };
 
     let mut rules = Vec::new();
-    for exposed in exposed_ports(grant, callee) {
+    for exposed in exposed_ports(grant, callee).filter(|exposed| !mcp::is_unenforceable(caller, callee, exposed)) {
         let to = DestinationSpec { aliases: aliases.clone(), ..workload_port(callee, exposed.name()) };
         rules.push((Some(exposed.port), RuleSpec { to, ..rule.clone() }));
     }
@@ -192,6 +192,8 @@ fn is_sni_optional(grant: &Grant) -> bool {
 }
 
 fn add_request_conditions(rule: &mut RuleSpec, grant: &Grant) {
+    rule.mcp = mcp::block(grant);
+
     let http = rule.http.insert(HttpSpec::default());
     http.paths = Some(vec![grant.path.as_deref().unwrap_or("/**").to_owned()]);
     if !grant.methods.is_empty() {
