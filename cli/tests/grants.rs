@@ -241,6 +241,11 @@ fn adds_and_revokes_grants() {
     assert!(host.error("revoke app api.example.com typo.test").contains("nothing was revoked"));
     assert_eq!(host.nova("grants app"), "GET https://api.example.com/b\n");
 
+    let tools = "'https://other.example.com/mcp tools=read'";
+    host.nova(&format!("allow app https://other.example.com {tools}"));
+    assert!(host.error(&format!("revoke app {tools}")).contains("every tool"));
+    host.nova("revoke app other.example.com");
+
     host.nova("allow app *");
     assert!(curl(&host, "--fail-early https://other.example.com http://other.example.com"));
     assert!(!curl(&host, "https://api.example.com/a"));

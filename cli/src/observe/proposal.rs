@@ -8,7 +8,7 @@ use nova_engine::input::{Direction, Input};
 use nova_engine::path::Ambiguity;
 use nova_engine::path::pattern::PathPattern;
 use nova_local::{config, grant, names, rules};
-use nova_proto::local::{Destination, Grant, GrantOption, HOST_ALIASES, HTTPS_PORT, Scheme, Workload};
+use nova_proto::local::{Destination, Grant, GrantOption, HOST_ALIAS, HTTPS_PORT, Scheme, Workload};
 
 use super::event::Event;
 use super::log::Log;
@@ -189,7 +189,7 @@ fn is_off_limits(event: &Event) -> bool {
         ("address_forbidden", "fake_ip") => false,
         ("address_forbidden", "private") => recorded_address(&event.0).is_none_or(|it| check_address(it).is_err()),
         // Only the published ports of this name are off limits.
-        ("address_forbidden", _) => !HOST_ALIASES.contains(&event.text("dest_host")),
+        ("address_forbidden", _) => event.text("dest_host") != HOST_ALIAS,
         _ => false,
     }
 }

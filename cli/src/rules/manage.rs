@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{grant, names, records, rules};
@@ -95,6 +95,8 @@ pub(crate) fn revoke(home: &Home, args: &RevokeArgs) -> anyhow::Result<()> {
         return output::say(&format!("{} has no grants.", workload.name));
     }
 
+    check_tool_limits(&workload, &revoked)?;
+
     let notes = node::client(home).call(RevokeGrants { id: workload.pod_uid.clone(), grants: revoked.clone() })?;
     node::print_notes(notes);
     output::print(&format!("Revoked from {}:\n{}", workload.name, lines("  ", &revoked)))?;
@@ -148,6 +150,23 @@ fn matches(pattern: &Grant, grant: &Grant) -> bool {
     [grant, &with_port, &without_port].contains(&pattern)
 }
 
+/// Refuses to remove the last tool grant of a server if a grant that it displaces would then allow all tools. That is
+/// usually the one that `--secret` implies. `'*'` carries no secret, and only causes a warning.
+fn check_tool_limits(workload: &Workload, revoked: &[Grant]) -> anyhow::Result<()> {
+    let kept: Vec<_> = workload.grants.iter().filter(|grant| !revoked.contains(grant)).collect();
+
+    for limit in revoked.iter().filter(|grant| grant.is_mcp()) {
+        let has_other_limit =
+            kept.iter().any(|it| it.is_mcp() && it.to == limit.to && it.port == limit.port && it.path == limit.path);
+        let wider = kept.iter().find(|it| !it.is_mcp() && !it.to.is_any_host() && overlaps(it, limit));
+
+        if !has_other_limit && let Some(wider) = wider {
+            bail!("nothing was revoked, because the grant '{wider}' could then allow every tool: revoke it too");
+        }
+    }
+    Ok(())
+}
+
 /// Describes the wider grants under which the workload can still reach the destinations of `revoked`.
 fn remaining_access(workload: &Workload, revoked: &[Grant]) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
@@ -168,8 +187,9 @@ fn overlaps(kept: &Grant, revoked: &Grant) -> bool {
     };
 
     let has_port = kept.port.is_none() || revoked.port.is_none() || kept.port == revoked.port;
-    let has_wide_path = kept.path.as_ref().is_none_or(|path| path.contains('*'));
-    has_destination && has_port && has_wide_path
+    let prefix = kept.path.as_deref().unwrap_or_default().split('*').next().unwrap_or_default();
+    let has_path = revoked.path.as_ref().is_none_or(|path| path.starts_with(prefix.trim_end_matches('/')));
+    has_destination && has_port && has_path
 }
 
 /// Formats one grant per line. Lines are not wrapped, so that they can be pasted.

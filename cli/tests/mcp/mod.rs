@@ -68,7 +68,7 @@ fn sdks_call_only_granted_tools() {
     start_servers(&host, &image);
 
     let tools = format!("--allow '{PYTHON_URL} tools=read' --allow '{TYPESCRIPT_URL} tools=read'");
-    let wider = "--allow tools --allow '*.example.com:8443' --secret TOKEN@api.example.com";
+    let wider = "--allow tools --allow '*:8443' --allow '*.example.com:8443' --secret TOKEN@api.example.com";
     let mut run = host.command(&format!("{RUN} --name app {wider} {tools} {image} sleep 9999"));
     let started = host.output(run.env("TOKEN", "secret-value"));
     assert!(started.code == Some(0) && started.stderr.contains("warning: rule app-to-tools"), "{started:?}");

@@ -12,7 +12,7 @@ use nova_agent::guest::AccelPolicy;
 use nova_agent::launch::Role;
 use nova_model::LoopbackMap;
 use nova_model::spec::{HealthSpec, PodSpec, PortSpec};
-use nova_proto::local::{Forward, HOST_ALIASES, TENANT, Workload};
+use nova_proto::local::{Forward, HOST_ALIAS, TENANT, Workload};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -171,7 +171,7 @@ fn supervisor(home: &Home, allocation: &Allocation, dedicated: Option<&str>) -> 
 fn add_network(config: &mut Value, network: &NetworkSettings, inputs: &Path) {
     const PROXY_NAME: &str = "https-proxy";
 
-    config["resolver"]["loopback_names"] = json!(HOST_ALIASES);
+    config["resolver"]["loopback_names"] = json!([HOST_ALIAS]);
     config["resolver"]["fake_ip"] = json!(if network.trusts_proxy { "any_host" } else { "named_hosts" });
 
     let Some(proxy) = &network.proxy else { return };
@@ -180,7 +180,7 @@ fn add_network(config: &mut Value, network: &NetworkSettings, inputs: &Path) {
         entry["credential"] = json!(inputs.join(PROXY_LOGIN_FILE));
     }
 
-    let direct: Vec<_> = network.direct.iter().map(String::as_str).chain(HOST_ALIASES).collect();
+    let direct: Vec<_> = network.direct.iter().map(String::as_str).chain([HOST_ALIAS]).collect();
     config["egress"] = json!({"proxy": PROXY_NAME, "direct": direct});
     config["proxies"] = json!([entry]);
 }

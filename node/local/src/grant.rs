@@ -9,6 +9,7 @@ use nova_model::host::{Host, parse_port};
 use nova_proto::local::{ANY_HOST, Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, WorkloadRef};
 
 const ADDRESSES: &str = "addresses=";
+const PODMAN_HOST_ALIAS: &str = "host.containers.internal";
 /// The remedy for a grant to one of this machine's own names or addresses.
 pub const HOST_PORT_REMEDY: &str = "for a server on this machine, allow and call host.docker.internal:PORT";
 
@@ -111,7 +112,8 @@ fn check(grant: &Grant) -> anyhow::Result<()> {
 
 /// Classifies a literal host. A name with a single label is a workload.
 pub fn destination_of(host: &Host) -> anyhow::Result<Destination> {
-    ensure!(!host.is_special_name(), "{host} names this machine or a metadata service; {HOST_PORT_REMEDY}");
+    let is_special = host.is_special_name() || host.as_str() == PODMAN_HOST_ALIAS;
+    ensure!(!is_special, "{host} names this machine or a metadata service; {HOST_PORT_REMEDY}");
 
     Ok(match (host.address(), WorkloadRef::parse(host.as_str())) {
         (Some(address), _) => Destination::Range(address.into()),

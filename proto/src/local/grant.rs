@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 const WORKLOAD_SUFFIX: &str = ".local.nova";
 /// The host of a grant for every public host that no other grant names.
 pub const ANY_HOST: &str = "*";
-/// The names of the host's loopback address, as under Docker and Podman.
-pub const HOST_ALIASES: [&str; 2] = ["host.docker.internal", "host.containers.internal"];
+/// The name of the host's loopback address, as under Docker. A second name would lead around the rules for the first.
+pub const HOST_ALIAS: &str = "host.docker.internal";
 /// The default port of `http://`.
 pub const HTTP_PORT: u16 = 80;
 /// The default port of `https://`.
@@ -234,9 +234,9 @@ impl Destination {
         matches!(self, Self::Host(name) if name == ANY_HOST)
     }
 
-    /// Returns whether this is one of [`HOST_ALIASES`].
+    /// Returns whether this is [`HOST_ALIAS`].
     pub fn is_host_alias(&self) -> bool {
-        matches!(self, Self::Host(name) if HOST_ALIASES.contains(&name.as_str()))
+        matches!(self, Self::Host(name) if name == HOST_ALIAS)
     }
 }
 
