@@ -23,7 +23,7 @@ use serde_json::Value;
 /// The address of all [`HOSTS`]. The SSRF guard treats it as public, and it exists only in the test's namespaces.
 pub(crate) const UPSTREAM: Ipv4Addr = Ipv4Addr::new(11, 0, 0, 2);
 /// The names that the simulated internet resolves and has a certificate for.
-pub(crate) const HOSTS: [&str; 9] = [
+pub(crate) const HOSTS: [&str; 10] = [
     "api.example.com",
     "other.example.com",
     "files.example.com",
@@ -33,6 +33,7 @@ pub(crate) const HOSTS: [&str; 9] = [
     "github.com",
     "api.github.com",
     "deb.debian.org",
+    "api.openai.com",
 ];
 /// Covers several boots under emulation on a loaded machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
@@ -325,7 +326,7 @@ pub(crate) fn kernel() -> PathBuf {
     std::env::var_os("NOVA_KERNEL").map(PathBuf::from).or_else(staged).expect("run this test with `cargo xtask test`")
 }
 
-fn mount(options: &[&str], source: &Path, target: &str) {
+pub(crate) fn mount(options: &[&str], source: &Path, target: &str) {
     try_run(Command::new(installed("mount")).args(options).arg(source).arg(target)).unwrap();
 }
 

@@ -57,7 +57,7 @@ fn getting_started_runs() {
 }
 
 /// Caches `image` under `tag`, so that `nova run` contacts no registry.
-fn load(host: &Host, tag: &str, image: &Image) {
+pub(crate) fn load(host: &Host, tag: &str, image: &Image) {
     let config = format!("{}.json", &image.id()["sha256:".len()..]);
     let layers: Vec<String> = (0..image.layers.len()).map(|index| format!("{index}.tar")).collect();
     let manifest = json!([{"Config": config, "RepoTags": [tag], "Layers": layers}]).to_string();
