@@ -12,9 +12,9 @@ const MAX_FLOOR_INODES: u64 = 10_000;
 
 /// The room that some files take on a file system.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Footprint {
-    pub(crate) bytes: u64,
-    pub(crate) inodes: u64,
+pub struct Footprint {
+    pub bytes: u64,
+    pub inodes: u64,
 }
 
 /// A writer that reports a full disk at the [`floor`].
@@ -36,7 +36,7 @@ pub fn inode_floor(total: u64) -> u64 {
 
 impl Footprint {
     /// Fails with `ENOSPC` if the files would take the file system of `dir` below its floor.
-    pub(crate) fn check(self, dir: &Path) -> io::Result<()> {
+    pub fn check(self, dir: &Path) -> io::Result<()> {
         let stat = statvfs(dir)?;
         let spare_bytes = (stat.f_bavail * stat.f_frsize).saturating_sub(floor(stat.f_blocks * stat.f_frsize));
         let spare_inodes = stat.f_favail.saturating_sub(inode_floor(stat.f_files));

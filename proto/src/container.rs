@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`Message::Start`] | Starts the container and carries its standard streams. Accepted once per boot |
 //! | [`Message::Exec`] | Starts another process in the container and carries its standard streams |
+//! | [`Message::Files`] | Reads or writes the container's files, with the streams of a process |
 //! | [`Message::Signal`] | Signals the main process, even while its input is blocked |
 //! | [`Message::Clock`] | Sets a microVM's clock |
 //!
@@ -42,6 +43,12 @@ pub struct ContainerOptions {
     pub millicpus: Option<u64>,
     /// Maximum number of processes and threads, or 0 for no limit. If absent, the node's default applies.
     pub pids_limit: Option<u64>,
+    /// Whether PID 1 is an init that forwards signals to the main process and reaps orphans.
+    pub init: bool,
+    /// Whether processes may create user namespaces, and mount file systems in them. Needs a microVM.
+    pub nested: bool,
+    /// Time from each start of the main process until the host stops it, in seconds.
+    pub timeout_s: Option<u64>,
 }
 
 impl ContainerOptions {
@@ -76,6 +83,10 @@ pub struct ContainerConfig {
     pub runtime: PathBuf,
     /// The pod's own settings. `limits` has the effective values of those that need a cgroup.
     pub options: ContainerOptions,
+    /// Whether this boot only serves [`Message::Files`], until it gets a signal. It has no network, and runs nothing
+    /// from the image.
+    #[serde(default)]
+    pub is_files_only: bool,
 }
 
 impl std::fmt::Debug for ContainerConfig {
@@ -146,6 +157,10 @@ pub enum MountSource {
     },
     /// An empty tmpfs.
     Tmpfs,
+    /// `/dev/null`, which hides a file.
+    Null,
+    /// A directory that the host has filled for this container. It belongs to the user of the main process.
+    Workspace(Storage),
 }
 
 /// A process in the container. In [`Message::Exec`], absent values are those of the main process, and `env` is added to
@@ -165,6 +180,57 @@ pub struct Process {
     pub tty: bool,
     /// Whether standard input stays open until [`Message::StdinClosed`].
     pub stdin: bool,
+}
+
+/// The request of a [`Message::Files`] session. Paths and symlinks are resolved in the container's root.
+///
+/// After a failure, the exit code is not 0 and standard error has the cause.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
+pub enum FileRequest {
+    /// Prints a [`FileStat`] as JSON, or `null` if there is no such file.
+    Stat {
+        /// The file.
+        path: PathBuf,
+        /// Whether a final symlink is followed.
+        follow: bool,
+    },
+    /// Prints a tar archive.
+    Read {
+        /// The file or directory.
+        path: PathBuf,
+        /// Whether a final symlink is followed.
+        follow: bool,
+        /// Its name in the archive. With `.`, the contents of a directory are at the top.
+        name: PathBuf,
+    },
+    /// Extracts a tar archive from standard input.
+    Write {
+        /// An existing directory.
+        dir: PathBuf,
+        /// Whether files get the archive's owners and setuid bits, instead of the user of the main process.
+        keep_owners: bool,
+    },
+}
+
+/// The result of [`FileRequest::Stat`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileStat {
+    /// The path that was examined. With `follow`, it has no symlinks.
+    pub path: PathBuf,
+    /// `st_mode`: the type and the permissions.
+    pub mode: u32,
+    /// Size in bytes.
+    pub size: u64,
+    /// Time of the last modification, in Unix seconds.
+    pub modified: i64,
+}
+
+impl FileStat {
+    /// Returns whether the file is a directory.
+    pub fn is_dir(&self) -> bool {
+        self.mode & 0o170_000 == 0o040_000
+    }
 }
 
 /// A command that is run periodically in the container, with the semantics of Docker's `HEALTHCHECK`.
@@ -209,6 +275,8 @@ pub enum Message {
     Signal(u8),
     /// To the guest: the host's time, in milliseconds since the Unix epoch.
     Clock(u64),
+    /// To the guest: serve the JSON-encoded [`FileRequest`].
+    Files(Vec<u8>),
     /// To the host: the process is running.
     Started,
     /// To the host: standard output, or the output of the terminal.
@@ -246,6 +314,7 @@ impl Message {
             Self::Resize(size) => (5, &size.encode()),
             Self::Signal(signal) => (6, &[*signal]),
             Self::Clock(time) => (7, &time.to_be_bytes()),
+            Self::Files(request) => (8, request),
             Self::Started => (16, &[]),
             Self::Stdout(data) => (17, data),
             Self::Stderr(data) => (18, data),
@@ -277,6 +346,7 @@ impl Message {
             (5, &[a, b, c, d]) => Self::Resize(WindowSize::decode([a, b, c, d])),
             (6, &[signal]) => Self::Signal(signal),
             (7, time) => Self::Clock(u64::from_be_bytes(time.try_into().map_err(|_| InvalidMessageError)?)),
+            (8, request) => Self::Files(request.to_vec()),
             (16, []) => Self::Started,
             (17, data) => Self::Stdout(data.to_vec()),
             (18, data) => Self::Stderr(data.to_vec()),

@@ -60,14 +60,24 @@ pub enum Runtime {
     External,
 }
 
-/// A mount in a container. With neither `host_path` nor `volume`, it is a tmpfs.
+/// A mount in a container. Without `host_path`, `volume` or `workspace`, it is a tmpfs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MountSpec {
     pub host_path: Option<String>,
     pub volume: Option<String>,
+    /// Whether the source is `workspaces/<pod>/tree` in the agent's state directory, which must exist.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub workspace: bool,
     pub target: String,
     pub read_only: bool,
+}
+
+impl MountSpec {
+    /// Returns the host path that the guest gets. `/dev/null` is not shared, because the guest uses its own.
+    pub fn shared_path(&self) -> Option<&str> {
+        self.host_path.as_deref().filter(|path| *path != "/dev/null")
+    }
 }
 
 /// Overrides of an image's `HEALTHCHECK`.

@@ -1,11 +1,14 @@
-//! Unsafe wrappers for TUN devices, scheduling, mounts, signals, socket options and descriptor registration. The only
-//! other `unsafe` in this crate is in the shim's `sys` module.
+//! Unsafe wrappers for TUN devices, scheduling, mounts, signals, keyrings, BPF, socket options and descriptor
+//! registration. The only other `unsafe` in this crate is in the shim's `sys` module.
 #![allow(unsafe_code, reason = "these system calls and AsyncFd registration have no safe wrapper")]
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 
 use nix::libc::{self, c_char, c_int, c_short, socklen_t};
+use nix::sys::signal::SigSet;
 use rustix::mount::MountAttrFlags;
 
 /// `SO_PASSRIGHTS`
@@ -131,6 +134,71 @@ pub(crate) fn set_mount_attributes(
 pub(crate) fn send_signal(pid: nix::unistd::Pid, number: u8) -> io::Result<()> {
     // SAFETY: the call takes only integers.
     if unsafe { libc::kill(pid.as_raw(), number.into()) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Makes the child of `command` take over its terminal, if it has one, and then unblock all signals.
+pub(crate) fn start_in_foreground(command: &mut Command) {
+    // SAFETY: the hook makes only async-signal-safe calls, and neither allocates nor takes a lock.
+    unsafe {
+        command.pre_exec(|| {
+            libc::tcsetpgrp(libc::STDIN_FILENO, libc::getpgrp());
+            Ok(SigSet::empty().thread_set_mask()?)
+        });
+    }
+}
+
+/// Replaces this thread's session keyring with an empty one. All containers of a node share it, because a user may own
+/// only 200 keys.
+pub(crate) fn leave_session_keyring() -> io::Result<()> {
+    /// All rights for a possessor. The owner may view, read and search it, and needs the last to find it by name.
+    const PERMISSIONS: u32 = 0x3f0b_0000;
+
+    // SAFETY: the name is NUL-terminated and static.
+    let id = unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, c"nova-containers".as_ptr()) };
+    if id < 0 {
+        return Err(io::Error::last_os_error());
+    }
+
+    // SAFETY: the call takes only integers.
+    let ret = unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_SETPERM, id, PERMISSIONS) };
+    if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Attaches a `BPF_PROG_TYPE_CGROUP_SYSCTL` program to a cgroup and its descendants, for as long as the cgroup exists.
+pub(crate) fn attach_sysctl_filter(cgroup: BorrowedFd<'_>, program: &[[u8; 8]]) -> io::Result<()> {
+    const PROG_LOAD: c_int = 5;
+    const PROG_ATTACH: c_int = 8;
+    const PROGRAM_TYPE: u32 = 23;
+    const ATTACH_TYPE: c_int = 18;
+
+    /// The start of `bpf_attr` for `BPF_PROG_LOAD`. The kernel takes the rest as zero.
+    #[repr(C)]
+    struct Load {
+        program_type: u32,
+        length: u32,
+        instructions: u64,
+        license: u64,
+    }
+
+    let load = Load {
+        program_type: PROGRAM_TYPE,
+        length: program.len().try_into().map_err(io::Error::other)?,
+        instructions: program.as_ptr() as u64,
+        license: c"Apache-2.0".as_ptr() as u64,
+    };
+    // SAFETY: `load` has the given size, and points to `length` instructions and a string that outlive the call.
+    let fd = unsafe { libc::syscall(libc::SYS_bpf, PROG_LOAD, &raw const load, size_of_val(&load)) };
+    if fd < 0 {
+        return Err(io::Error::last_os_error());
+    }
+
+    // SAFETY: the call has returned a new descriptor.
+    let loaded = unsafe { OwnedFd::from_raw_fd(fd as c_int) };
+    let attach = [cgroup.as_raw_fd(), loaded.as_raw_fd(), ATTACH_TYPE];
+
+    // SAFETY: `attach` has the given size, and is the start of `bpf_attr` for this command.
+    let ret = unsafe { libc::syscall(libc::SYS_bpf, PROG_ATTACH, attach.as_ptr(), size_of_val(&attach)) };
+    if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Makes `fd` non-blocking and registers it with the current Tokio runtime.

@@ -83,6 +83,10 @@ pub enum MountSource {
     Volume(String),
     /// An empty tmpfs.
     Tmpfs,
+    /// The guest's `/dev/null`.
+    Null,
+    /// The pod's own directory in the agent's state directory.
+    Workspace,
 }
 
 /// Docker's restart policies.

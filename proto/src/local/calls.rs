@@ -46,6 +46,7 @@ macro_rules! calls {
 calls! {
     "create": Create -> Created,
     "attach": Attach -> Console,
+    "files": OpenFiles -> Console,
     "start": Start -> Notes,
     "restart": Restart -> Notes,
     "wait": Wait -> WorkloadStatus,
@@ -111,7 +112,18 @@ pub struct Attach {
     pub id: String,
 }
 
-/// The result of [`Attach`]. Sessions do not pass through the node, so they survive its restart.
+/// Waits for a console that accepts [file sessions](crate::container::FileRequest).
+///
+/// An inactive workload gets a guest that does not run its command. That lasts until the client closes its half of the
+/// connection, and delays any [`Start`]. The node closes the other half once the guest is gone.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OpenFiles {
+    /// The workload.
+    pub id: String,
+}
+
+/// The result of [`Attach`] and [`OpenFiles`]. Sessions do not pass through the node, so they survive its restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Console {
     /// A Unix socket that speaks the [console protocol](crate::container).
@@ -184,7 +196,7 @@ pub struct Stop {
 }
 
 /// Deletes the workload's record, secrets, log and writable layer. It succeeds for a recently removed workload.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Remove {
     /// The workload.
@@ -195,6 +207,9 @@ pub struct Remove {
     /// Whether to delete its anonymous volumes. [`Workload::auto_remove`] implies this.
     #[serde(default)]
     pub volumes: bool,
+    /// Whether to delete unfetched work in its repository, instead of failing.
+    #[serde(default)]
+    pub discard: bool,
 }
 
 /// Adds all of the grants or none, and waits until they are in force.

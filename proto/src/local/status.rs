@@ -26,6 +26,9 @@ pub struct WorkloadStatus {
     /// Whether that app has failed after the kernel killed one of its processes for lack of memory.
     #[serde(default)]
     pub is_oom_killed: bool,
+    /// Whether that app has reached its time limit.
+    #[serde(default)]
+    pub is_timed_out: bool,
     /// Restarts by its restart policy since it was last started by a client.
     pub restart_count: u32,
     /// Whether its microVM runs without KVM. `None` while it has no microVM.

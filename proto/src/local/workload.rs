@@ -61,6 +61,8 @@ pub struct Workload {
     pub is_dedicated: bool,
     /// Whether it is removed when it exits.
     pub auto_remove: bool,
+    /// Whether the node has cleared `auto_remove`, because the workload exited with unfetched work.
+    pub was_kept: bool,
     /// The Compose project that it belongs to.
     pub project: Option<String>,
     /// Its names within that project.
@@ -218,7 +220,7 @@ impl Workload {
     /// Returns the host paths that it can write to.
     pub fn writable_shares(&self) -> impl Iterator<Item = &Path> {
         let writable = self.guest.mounts.iter().filter(|mount| !mount.read_only);
-        writable.filter_map(|mount| mount.host_path.as_deref()).map(Path::new)
+        writable.filter_map(|mount| mount.shared_path()).map(Path::new)
     }
 
     /// Returns whether one of [`Self::ignored_hosts`] matches `host`.

@@ -14,6 +14,8 @@ use rustix::thread::CapabilitySet;
 const EXIT_SETUP_FAILED: u8 = 78;
 /// Exit code when a program cannot be executed, following shell convention.
 const EXIT_EXEC_FAILED: u8 = 127;
+/// The same for a program that exists.
+const EXIT_NOT_EXECUTABLE: u8 = 126;
 
 /// Prepare a guest, then run the relay and the app unprivileged
 ///
@@ -58,6 +60,15 @@ enum Action {
     /// Make device nodes in the container's root unusable (an OCI hook)
     #[command(hide = true)]
     DisableDevices,
+    /// Copy files from or to the container
+    #[command(hide = true)]
+    Files { job: String },
+    /// Run a program, forward signals to it and reap orphans
+    #[command(hide = true)]
+    Reap {
+        #[arg(required = true, last = true)]
+        command: Vec<OsString>,
+    },
     /// Start the service in a Kata guest (a hook of kata-agent)
     #[command(hide = true)]
     Prestart,
@@ -82,6 +93,14 @@ fn main() -> ExitCode {
                 ExitCode::from(EXIT_SETUP_FAILED)
             }
         },
+        Some(Action::Files { job }) => match init::container::serve_files(&job) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => {
+                eprintln!("{error}");
+                ExitCode::FAILURE
+            }
+        },
+        Some(Action::Reap { command }) => reap(&command).into(),
         Some(Action::Prestart) => match prestart::run_hook() {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => setup_failed(&error),
@@ -95,6 +114,13 @@ fn main() -> ExitCode {
             Err(error) => setup_failed(&error),
         },
     }
+}
+
+fn reap(command: &[OsString]) -> u8 {
+    init::container::reap(command).unwrap_or_else(|error| {
+        eprintln!("nova-init: failed to run {:?}: {error}", command[0]);
+        if error.kind() == std::io::ErrorKind::NotFound { EXIT_EXEC_FAILED } else { EXIT_NOT_EXECUTABLE }
+    })
 }
 
 fn setup_failed(error: &dyn std::error::Error) -> ExitCode {

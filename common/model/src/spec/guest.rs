@@ -109,6 +109,7 @@ fn image(c: &mut Checker, spec: &GuestSpec, name: &str, memory_limit_mib: Option
     let healthcheck = spec.healthcheck.clone().unwrap_or_default();
     c.within(Segment::Key("healthcheck"), |c| check_healthcheck(c, &healthcheck));
     check_options(c, &spec.options);
+    check_conflicts(c, spec);
 
     ImageLaunch {
         name: c.parse("image", name, "use the name or ID of an image", word).unwrap_or_default(),
@@ -135,6 +136,7 @@ fn check_options(c: &mut Checker, options: &ContainerOptions) {
 
     for (key, value, range) in [
         ("stop_timeout_s", options.stop_timeout_s, 0..=DAY_S),
+        ("timeout_s", options.timeout_s, 1..=365 * DAY_S),
         ("millicpus", options.millicpus, 10..=255_000),
         ("pids_limit", options.pids_limit, 0..=MAX_PIDS),
     ] {
@@ -144,8 +146,26 @@ fn check_options(c: &mut Checker, options: &ContainerOptions) {
     }
 }
 
+fn check_conflicts(c: &mut Checker, spec: &GuestSpec) {
+    if spec.options.nested && spec.runtime == Some(Runtime::Container) {
+        c.fail("nested", "user namespaces in a container would expose the host's kernel", "use a microVM");
+    }
+    if spec.options.nested && spec.record_syscalls {
+        c.fail("nested", "syscall profiles always deny namespaces", "remove it, or do not record");
+    }
+    if spec.options.timeout_s.is_some() && spec.restart.as_ref().is_some_and(|policy| policy != "no") {
+        c.fail("timeout_s", "a restart policy would undo the time limit", "remove one of them");
+    }
+}
+
 fn mount(c: &mut Checker, spec: &MountSpec, earlier: &[Mount]) -> Option<Mount> {
     let source = match (&spec.host_path, &spec.volume) {
+        (None, None) if spec.workspace => Some(MountSource::Workspace),
+        _ if spec.workspace => {
+            c.fail("workspace", "a workspace cannot have host_path or volume", "remove one of them");
+            None
+        }
+        (Some(_), None) if spec.shared_path().is_none() => Some(MountSource::Null),
         (Some(path), None) => c.parse("host_path", path, "use /srv/data", absolute_path).map(MountSource::Host),
         (None, Some(name)) => {
             c.parse("volume", name, "use a name like data", parse_volume_name).map(MountSource::Volume)

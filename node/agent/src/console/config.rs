@@ -2,6 +2,7 @@
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use nova_daemon::guest::{DialError, GuestStream, open};
 use nova_daemon::pod_socket::{find_in, open_dir};
@@ -30,6 +31,16 @@ pub(crate) struct MonitorConfig {
     pub(crate) has_clock: bool,
     pub(crate) tty: bool,
     pub(crate) stdin: bool,
+    pub(crate) time_limit: Option<TimeLimit>,
+}
+
+/// The time after which the monitor stops the main process.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct TimeLimit {
+    pub(crate) duration: Duration,
+    pub(crate) stop_signal: u8,
+    /// Time between the stop signal and `SIGKILL`.
+    pub(crate) stop_timeout: Duration,
 }
 
 /// The address of a guest.

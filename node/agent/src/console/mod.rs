@@ -7,7 +7,7 @@
 //!
 //! Like conmon, it is a separate process so that containers outlive the agent. Clients speak the
 //! [console protocol](nova_proto::container) without a hello, so they never see the token. `Start` attaches to the main
-//! process of a container that waits for a client. `Exec` and `Signal` sessions wait until the container has started
+//! process of a container that waits for a client. Other sessions wait until the container has started
 //! and are then proxied.
 
 mod clock;
@@ -20,7 +20,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use config::{GuestAddress, MonitorConfig, SUBCOMMAND};
+pub(crate) use config::{GuestAddress, MonitorConfig, SUBCOMMAND, TimeLimit};
 pub use log::{LogChunk, LogReader};
 pub use monitor::{MonitorError, run};
 pub use socket::{connect, socket_path};

@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::sys::signal::Signal::SIGKILL;
 use nova_daemon::clock::ClockSteps;
 use nova_daemon::guest::{DialError, GuestStream};
 use nova_daemon::unix::{UnixListener, UnixStream};
@@ -34,6 +35,10 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for clients to take their last messages once the container has exited.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for a guest to sync its disks and report the exit after `SIGKILL`.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Exit code of a container that has reached its time limit, as for timeout(1).
+const EXIT_TIMED_OUT: u8 = 124;
 /// Further clients wait in the listener's backlog.
 const MAX_SESSIONS: usize = 256;
 
@@ -132,14 +137,22 @@ async fn run_container(
         }
         pending::<Infallible>().await
     });
+    let mut is_timed_out = false;
     let code = tokio::select! {
         code = forward_output(guest_reader, &mut recorder, &mut client_writer) => code.map_err(MonitorError::Console)?,
         never = input => match never {},
         never = clock::follow(config, clock_steps) => match never {},
+        () = enforce_time_limit(sessions, &mut is_timed_out) => {
+            // The client may have received half a message.
+            client_writer = None;
+            EXIT_TIMED_OUT
+        }
     };
+    let code = if is_timed_out { EXIT_TIMED_OUT } else { code };
 
     let recorded = recorder.update(|status| {
         status.exit_code = Some(code);
+        status.is_timed_out = is_timed_out;
         status.finished_at = Some(now_ms());
     });
     if let Some(client) = &mut client_writer {
@@ -148,6 +161,20 @@ async fn run_container(
         let _ = timeout(FLUSH_TIMEOUT, Message::Exit(code).write(client)).await;
     }
     recorded.map_err(|error| MonitorError::Record(config.dir.clone(), error))
+}
+
+/// Stops the container at its time limit. Returns if the guest does not comply: the monitor then exits, and the agent
+/// kills the guest.
+async fn enforce_time_limit(sessions: &Sessions, is_timed_out: &mut bool) {
+    let Some(limit) = sessions.config.time_limit else { return pending().await };
+    sessions.wait_until_running().await;
+    sleep(limit.duration).await;
+    *is_timed_out = true;
+
+    for (signal, grace_period) in [(limit.stop_signal, limit.stop_timeout), (SIGKILL as u8, KILL_TIMEOUT)] {
+        let request = Message::Signal(signal);
+        let _ = tokio::join!(timeout(grace_period, sessions.signal(&request)), sleep(grace_period));
+    }
 }
 
 /// Waits for the guest's console. The agent ends the wait if the guest does not boot.

@@ -49,9 +49,9 @@ impl Sessions {
                     client.refuse("the container has started without this client").await
                 }
             },
-            request @ Message::Exec(..) => self.exec(&request, client).await,
+            request @ (Message::Exec(..) | Message::Files(_)) => self.exec(&request, client).await,
             request @ Message::Signal(_) => timeout(REQUEST_TIMEOUT, self.signal(&request)).await?,
-            _ => client.refuse("the first message must be Start, Exec or Signal").await,
+            _ => client.refuse("the first message must be Start, Exec, Files or Signal").await,
         }
     }
 
@@ -94,7 +94,7 @@ impl Sessions {
         }
     }
 
-    async fn signal(&self, request: &Message) -> io::Result<()> {
+    pub(super) async fn signal(&self, request: &Message) -> io::Result<()> {
         if self.wait_until_running().await {
             let mut guest = self.config.open_console().await.map_err(io::Error::other)?;
             request.write(&mut guest).await?;
@@ -106,7 +106,7 @@ impl Sessions {
     }
 
     /// Waits for the container to start, and returns `false` if it has exited.
-    async fn wait_until_running(&self) -> bool {
+    pub(super) async fn wait_until_running(&self) -> bool {
         let mut status = self.status.clone();
         let status = status.wait_for(|status| status.started_at.is_some() || status.exit_code.is_some()).await;
         status.is_ok_and(|status| status.exit_code.is_none())

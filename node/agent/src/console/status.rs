@@ -21,6 +21,8 @@ pub struct ContainerStatus {
     pub exit_code: Option<u8>,
     /// Whether the container has failed after the kernel killed one of its processes for lack of memory.
     pub is_oom_killed: bool,
+    /// Whether the monitor has stopped the container at its time limit.
+    pub is_timed_out: bool,
     /// `None` until a health check has reached a verdict.
     pub is_healthy: Option<bool>,
     /// Why the container did not start or was killed. Chosen by the guest, with control characters escaped.

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use nova_daemon::unix::{UnixListener, UnixStream};
 use nova_proto::container::{Message, MessageReader, WindowSize};
@@ -26,6 +27,10 @@ struct Peer(MessageReader<ReadHalf<UnixStream>>, WriteHalf<UnixStream>);
 
 impl Fixture {
     fn start(wait_for_attach: bool) -> Self {
+        Self::with_time_limit(wait_for_attach, None)
+    }
+
+    fn with_time_limit(wait_for_attach: bool, time_limit: Option<TimeLimit>) -> Self {
         let root = tempfile::tempdir().unwrap();
         // Longer than `sun_path`.
         let dir = root.path().join("d".repeat(120));
@@ -41,6 +46,7 @@ impl Fixture {
             has_clock: true,
             tty: false,
             stdin: true,
+            time_limit,
         };
         std::fs::write(&path, serde_json::to_vec(&config).unwrap()).unwrap();
         let guest = UnixListener::bind(root.path().join("pod/v.sock")).unwrap();
@@ -128,6 +134,21 @@ async fn records_output_and_status() {
     let chunks = LogReader::new(&fixture.dir).read().unwrap();
     let chunks: Vec<_> = chunks.iter().map(|chunk| (chunk.is_stderr, &chunk.data[..])).collect();
     assert_eq!(chunks, [(false, &b"out"[..]), (true, b"err")]);
+}
+
+#[tokio::test]
+async fn time_limit_needs_no_cooperation() {
+    let limit = TimeLimit { duration: Duration::ZERO, stop_signal: 15, stop_timeout: Duration::from_secs(600) };
+    let fixture = Fixture::with_time_limit(false, Some(limit));
+    let mut guest = fixture.accept(Message::Start(WindowSize::default())).await;
+    guest.send([Message::Started]).await;
+    let _ignored = fixture.accept(Message::Signal(15)).await;
+
+    tokio::time::pause();
+    fixture.monitor.await.unwrap().unwrap();
+
+    let status = ContainerStatus::read(&fixture.dir).unwrap();
+    assert!(status.is_timed_out && status.exit_code == Some(124));
 }
 
 #[tokio::test]

@@ -33,7 +33,9 @@ pub(crate) use accel::AccelSelector;
 pub use accel::{Accel, AccelPolicy};
 pub use capacity::CappedLinkError;
 pub(crate) use image::VolumeClaim;
-pub use image::{Container, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits};
+pub use image::{
+    Container, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits, workspace_tree,
+};
 pub use kata::{KataGuests, KataOptions};
 pub use kvm::{KvmError, check_kvm};
 pub use microvm::{Microvm, MicrovmOptions, VsockBackend};
@@ -44,7 +46,7 @@ pub use trust::{EXPORT_DIR, SANDBOX_TRUST_DIR};
 pub use vm_config::{VmConfig, VmSize};
 
 use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
-use crate::console::{self, GuestAddress, MonitorConfig};
+use crate::console::{self, GuestAddress, MonitorConfig, TimeLimit};
 use crate::dirs;
 use crate::launch::{Jail, Launch, Role};
 use crate::path_watch::PathWatch;
@@ -238,6 +240,11 @@ impl BootSpec<'_> {
             has_clock: self.placement.guest.runtime == Runtime::Microvm,
             tty: config.process.tty,
             stdin: config.process.stdin,
+            time_limit: config.options.timeout_s.map(|seconds| TimeLimit {
+                duration: Duration::from_secs(seconds),
+                stop_signal: config.stop_signal,
+                stop_timeout: config.options.stop_timeout(),
+            }),
         };
 
         let path = self.dirs.private.join("monitor.json");
@@ -287,7 +294,8 @@ impl BootSpec<'_> {
     fn launch(&self, name: &str, self_exe: &Path, launch: Launch, log: &str) -> Result<ManagedProcess, GuestError> {
         let pods = &self.children.pods;
         let pod_uid = self.placement.pod_uid();
-        let launch = if self.children.outlive_agent { launch.detached() } else { launch };
+        let is_files_only = self.container.is_some_and(|container| container.config.is_files_only);
+        let launch = if self.children.outlive_agent && !is_files_only { launch.detached() } else { launch };
         let persist = |process: ProcessRecord| pods.update(pod_uid, |pod| pod.processes.push(process));
         let log = self.dirs.private.join(log);
 

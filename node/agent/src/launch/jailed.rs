@@ -78,7 +78,7 @@ impl Launch {
 
         let input = match device {
             Some(device) => Stdio::from(device),
-            None if role.is_image_tool() => Stdio::inherit(),
+            None if role.reads_stdin() => Stdio::inherit(),
             None => Stdio::null(),
         };
         command.args(args).stdin(input);

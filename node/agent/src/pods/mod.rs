@@ -4,6 +4,7 @@ mod actor;
 mod adopt;
 mod desired;
 mod endpoint;
+mod files;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -38,6 +39,7 @@ pub(crate) use adopt::adoptable_addresses;
 pub(crate) use desired::DesiredState;
 pub use desired::stored_spec;
 use desired::{Goal, SandboxAssignment};
+pub use files::FileGuest;
 
 /// A pod's lifecycle phase.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]

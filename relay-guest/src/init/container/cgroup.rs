@@ -2,6 +2,7 @@
 //!
 //! The limits are written here, because crun ignores its own failures to set them in a user namespace.
 
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
@@ -11,8 +12,10 @@ use nix::unistd::Pid;
 use nova_proto::container::{ContainerConfig, ResourceLimits};
 use nova_proto::guest::GuestConfig;
 
+use super::sysctl_filter;
 use crate::cgroup::enable_controllers;
 use crate::init::mounts::RESTRICTED;
+use crate::sys::attach_sysctl_filter;
 
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
 /// Path of the container's cgroup in the hierarchy.
@@ -52,8 +55,17 @@ pub(super) fn prepare(
     }
 
     if is_enabled(config, container) {
-        mount(Some("cgroup2"), MOUNT_POINT, Some("cgroup2"), RESTRICTED, None::<&str>)?;
+        // A nested container can mount its own cgroup, and could otherwise raise its limits there.
+        let options = container.options.nested.then_some("nsdelegate");
+        mount(Some("cgroup2"), MOUNT_POINT, Some("cgroup2"), RESTRICTED, options)?;
         create(limits, memory)?;
+    }
+
+    if container.options.nested {
+        let dir = fs::File::open(format!("{MOUNT_POINT}{PATH}"))?;
+        attach_sysctl_filter(dir.as_fd(), &sysctl_filter::PROGRAM).map_err(|error| {
+            io::Error::other(format!("{error}; a nested container needs a guest kernel with CONFIG_CGROUP_BPF"))
+        })?;
     }
     Ok(())
 }

@@ -101,9 +101,14 @@ impl<'a> Console<'a> {
             Message::Clock(time_ms) => return self.set_clock(Duration::from_millis(time_ms)),
             Message::Start(size) if !self.has_main_session.replace(true) => Event::Start(session, size),
             Message::Signal(number) => Event::Signal(number),
-            Message::Exec(size, process) => return self.serve_exec(session, size, &process).await,
+            Message::Exec(size, process) => {
+                return self.serve_exec(session, async || self.exec(size, &process).await).await;
+            }
+            Message::Files(request) => return self.serve_exec(session, async || self.files(&request)).await,
             _ => {
-                session.finish(Err(ProcessError::new("expected Clock, Exec, Signal or this boot's first Start"))).await;
+                session
+                    .finish(Err(ProcessError::new("expected Clock, Exec, Files, Signal or this boot's first Start")))
+                    .await;
                 return Ok(());
             }
         };
@@ -128,14 +133,18 @@ impl<'a> Console<'a> {
         if is_valid { Ok(()) } else { Err(io::ErrorKind::PermissionDenied.into()) }
     }
 
-    /// Serves an exec session. If the host disconnects, the process is dropped and thereby killed.
-    async fn serve_exec(&self, mut session: Session, size: WindowSize, process: &[u8]) -> io::Result<()> {
+    /// Serves an exec or file session. If the host disconnects, the process is dropped and thereby killed.
+    async fn serve_exec(
+        &self,
+        mut session: Session,
+        start: impl AsyncFnOnce() -> Result<Started, ProcessError>,
+    ) -> io::Result<()> {
         let permit = self.execs.try_acquire();
         let earlier_oom_kills = cgroup::oom_kills();
         let started = match permit {
             _ if !self.is_running.get() => Err(ProcessError::new("the container is not running")),
             Err(_) => Err(ProcessError::new(format!("the container already has {MAX_EXECS} exec sessions: end one"))),
-            Ok(_) => self.exec(size, process).await,
+            Ok(_) => start().await,
         };
 
         let outcome = match started {
@@ -151,7 +160,16 @@ impl<'a> Console<'a> {
         Ok(())
     }
 
+    fn files(&self, request: &[u8]) -> Result<Started, ProcessError> {
+        let request = serde_json::from_slice(request).map_err(failed_to("parse the file request"))?;
+        self.runtime.serve_files(request).map_err(failed_to("start the copy"))
+    }
+
     async fn exec(&self, size: WindowSize, process: &[u8]) -> Result<Started, ProcessError> {
+        if self.runtime.container.is_files_only {
+            return Err(ProcessError::new("the container is not running"));
+        }
+
         // The error's text could quote the environment.
         let process = serde_json::from_slice(process).map_err(|_| "invalid JSON");
         self.runtime.exec(process.map_err(failed_to("parse the exec request"))?, size).await

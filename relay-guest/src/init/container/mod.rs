@@ -11,14 +11,17 @@
 mod cgroup;
 mod console;
 mod error;
+mod files;
 mod health;
 mod process;
+mod reaper;
 mod reclaim;
 mod rootfs;
 mod runtime;
 mod seccomp;
 mod session;
 mod spec;
+mod sysctl_filter;
 pub mod user;
 mod volume;
 
@@ -33,14 +36,16 @@ use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
 use nova_proto::container::{ContainerConfig, WindowSize};
 use nova_proto::guest::GuestConfig;
-use nova_proto::link::CONSOLE_PORT;
+use nova_proto::link::{CONSOLE_PORT, RELAY_READY};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::console::{Console, Event};
 use self::error::{ProcessError, failed_to};
+pub use self::files::serve_files;
 use self::process::RunningProcess;
+pub use self::reaper::reap;
 pub use self::rootfs::disable_devices;
 use self::runtime::Runtime;
 use self::session::{Outcome, ProcessExit, Session};
@@ -154,7 +159,20 @@ async fn prepare<E: Display>(
         return Err(ProcessError::new("nova-init must be PID 1 to run a container: give it PID and mount namespaces"));
     }
 
+    if container.options.nested && (!config.is_guest_init || config.syscalls) {
+        return Err(ProcessError::new(
+            "a nested container needs a microVM, and an image without a syscall profile: remove that option",
+        ));
+    }
+
     let mounted = spawn_blocking(move || rootfs::prepare(&config, &container));
+    if runtime.container.is_files_only {
+        // The host connects to the console after this line.
+        eprintln!("{RELAY_READY}");
+        mounted.await.map_err(failed_to("mount the container's root"))??;
+        return Ok(ContainerTrust::default());
+    }
+
     let started = start_services(children).await;
     mounted.await.map_err(failed_to("mount the container's root"))??;
     started.map_err(ProcessError::new)?;
@@ -181,6 +199,15 @@ async fn run_container(
         Ok(request) => request,
         Err(ended) => return ended,
     };
+
+    if runtime.container.is_files_only {
+        console.open_execs();
+        tokio::select! {
+            () = session.idle() => {}
+            _ = events.recv() => {}
+        }
+        return (Some(session), Ok(ProcessExit { code: 0, is_oom_killed: false }));
+    }
 
     let (process, stdin) = match runtime.run(size).await {
         Ok(started) => started,

@@ -1,5 +1,6 @@
 //! A running process in the container, and its standard streams.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -23,15 +24,20 @@ const CHUNK_SIZE: usize = 64 * 1024;
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum capacity of a pipe (`fs.pipe-max-size`), in bytes.
 const MAX_PIPE_SIZE: usize = 1 << 20;
+/// The signals with which a client cancels a command.
+const CANCEL_SIGNALS: [Signal; 5] = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGKILL, Signal::SIGTERM];
 
 /// One of `nova-init`'s ends of a process's pipes, or the master of its terminal.
 pub(super) type StreamEnd = AsyncFd<OwnedFd>;
 
-/// A process that has been started. Dropping it kills its process group, unless it has exited.
+/// A process that has been started. Dropping it kills its process group, unless it has exited without being
+/// cancelled: such a command may have started a server in the background.
 #[derive(Debug)]
 pub(super) struct RunningProcess {
     pid: Pid,
     exit_code: watch::Receiver<Option<u8>>,
+    /// Its process group when it was last cancelled. That cannot be looked up after its exit.
+    cancelled_group: Cell<Option<Pid>>,
     /// Standard output, or the terminal.
     pub(super) stdout: Option<StreamEnd>,
     pub(super) stderr: Option<StreamEnd>,
@@ -42,7 +48,7 @@ impl RunningProcess {
     pub(super) fn new(pid: Pid, exits: Exits, stdout: Option<StreamEnd>, stderr: Option<StreamEnd>) -> Self {
         let (exit_code_tx, exit_code) = watch::channel(None);
         tokio::spawn(async move { exit_code_tx.send_replace(Some(exits.wait_for(pid).await)) });
-        Self { pid, exit_code, stdout, stderr }
+        Self { pid, exit_code, cancelled_group: Cell::new(None), stdout, stderr }
     }
 
     /// Waits for the process to exit, and returns its exit code.
@@ -53,6 +59,9 @@ impl RunningProcess {
     /// Sends a signal. Invalid numbers are ignored.
     pub(super) fn signal(&self, number: u8) {
         if self.is_running() {
+            if CANCEL_SIGNALS.iter().any(|signal| *signal as u8 == number) {
+                self.cancelled_group.set(getpgid(Some(self.pid)).ok());
+            }
             let _ = send_signal(self.pid, number);
         }
     }
@@ -112,8 +121,8 @@ impl RunningProcess {
 
 impl Drop for RunningProcess {
     fn drop(&mut self) {
-        if self.is_running()
-            && let Ok(group) = getpgid(Some(self.pid))
+        let group = if self.is_running() { getpgid(Some(self.pid)).ok() } else { self.cancelled_group.get() };
+        if let Some(group) = group
             && group != getpgrp()
         {
             let _ = killpg(group, Signal::SIGKILL);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::chown;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -17,6 +17,7 @@ use nova_proto::guest::GuestConfig;
 use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use super::error::{ProcessError, failed_to};
+use super::user::User;
 use super::{reclaim, volume};
 use crate::files::create_world_readable;
 use crate::init::environment::render_hosts;
@@ -33,8 +34,10 @@ pub(super) const STATE_DIR: &str = "/run/nova/container";
 pub(super) const ROOT: &str = "/run/nova/container/root";
 /// Path of `nova-shim` in the container. A mount point directly under `/` cannot be renamed or hidden.
 pub(super) const SHIM: &str = "/.nova-shim";
+/// Path of `nova-init` in a container that has the option `init`.
+pub(super) const INIT: &str = "/.nova-init";
 /// Paths that the image can neither redirect with a symlink nor cover with a volume.
-const RESERVED: [&str; 4] = ["/proc", "/sys", "/dev", SHIM];
+const RESERVED: [&str; 5] = ["/proc", "/sys", "/dev", SHIM, INIT];
 const IPV6_HOSTS: &str = "::1 localhost ip6-localhost ip6-loopback\n";
 
 /// A mount whose source is ready.
@@ -75,6 +78,9 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
         mount_in_root(&root, &source, dir, is_read_only).map_err(mount_error(dir))?;
     }
 
+    if container.options.init {
+        mount_init(&root).map_err(mount_error(Path::new(INIT)))?;
+    }
     if config.syscalls {
         mount_shim(&root, &config.shim_program)
             .map_err(failed_to(format_args!("use {}", config.shim_program.display())))?;
@@ -187,6 +193,19 @@ fn open_source(mount: &Mount, dir: &Path, image: &RootDir, config: &GuestConfig)
             mount_storage(storage, dir)?;
             RootDir::new(dir)?.open(Path::new(file.as_deref().unwrap_or("/")))
         }
+        MountSource::Null => File::open("/dev/null"),
+        MountSource::Workspace(storage) => {
+            mount_storage(storage, dir)?;
+
+            // For a microVM, the host's file server maps the owner. An unknown user is reported at the start.
+            let user = config.container.as_ref().and_then(|container| container.process.user.as_deref());
+            if let Storage::Directory(_) = storage
+                && let Ok(user) = User::find(user, image)
+            {
+                volume::give_to(dir, &user)?;
+            }
+            File::open(dir)
+        }
         MountSource::Tmpfs => {
             mount_new("tmpfs", "tmpfs", dir, MsFlags::MS_NOSUID, tmpfs_options(config))?;
             File::open(dir)
@@ -245,7 +264,21 @@ fn mount_in_root(root: &RootDir, source: &File, target: &Path, is_read_only: boo
         return Err(io::Error::other("only one of the source and the target is a directory"));
     }
 
+    // It may be the host's, whose mode must not change. A device stays writable on a read-only mount.
+    if is_null_device(source)? {
+        return attach(clone_mounts(source, MountAttrFlags::MOUNT_ATTR_RDONLY)?, &mount_point);
+    }
     bind(source, &mount_point, is_read_only)
+}
+
+fn is_null_device(file: &File) -> io::Result<bool> {
+    let metadata = file.metadata()?;
+    Ok(metadata.file_type().is_char_device() && metadata.rdev() == rustix::fs::makedev(1, 3))
+}
+
+fn mount_init(root: &RootDir) -> io::Result<()> {
+    let program = File::open(std::env::current_exe()?)?;
+    bind(&program, &root.create_file(Path::new(INIT))?, true)
 }
 
 /// Covers the runtime with a read-only copy on ramfs. From tmpfs, even a read-only one, crun re-executes itself from a
@@ -303,8 +336,12 @@ fn mount_new(fs_type: &str, source: &str, target: &Path, flags: MsFlags, options
 fn bind(source: &File, target: &File, is_read_only: bool) -> io::Result<()> {
     let mut attributes = MountAttrFlags::MOUNT_ATTR_NODEV;
     attributes.set(MountAttrFlags::MOUNT_ATTR_RDONLY, is_read_only);
+    attach(clone_mounts(source, attributes)?, target)
+}
+
+fn attach(tree: OwnedFd, target: &File) -> io::Result<()> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    Ok(move_mount(clone_mounts(source, attributes)?, "", target, "", flags)?)
+    Ok(move_mount(tree, "", target, "", flags)?)
 }
 
 fn mount_error(target: &Path) -> impl FnOnce(io::Error) -> ProcessError {

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use nix::unistd::Pid;
-use nova_proto::container::{ContainerConfig, Process, WindowSize};
+use nova_proto::container::{ContainerConfig, FileRequest, Process, WindowSize};
 use nova_proto::guest::GuestConfig;
 use rustix::fs::{Mode, fchmod};
 use rustix::mount::MountAttrFlags;
@@ -22,13 +22,14 @@ use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer};
 use serde_json::Value;
 
 use super::error::{EXIT_NOT_STARTED, ProcessError, failed_to};
+use super::files::FileJob;
 use super::process::{RunningProcess, StreamEnd};
 use super::rootfs::{STATE_DIR, clone_mounts};
 use super::{cgroup, spec};
 use crate::files::proc_fd_path;
 use crate::init::children::Exits;
 use crate::relay::handover::recv_with_fds;
-use crate::sys::register;
+use crate::sys::{leave_session_keyring, register};
 
 const CONTAINER_ID: &str = "app";
 /// Files in the directory of one invocation.
@@ -69,7 +70,13 @@ impl<'a> Runtime<'a> {
         let process = &self.container.process;
         let spec = spec::process(self.config, self.container, process, size)?;
 
-        // A keyring would count against the user's quota of 200 keys, and the seccomp profile denies all use of keys.
+        // The seccomp profile denies all use of keys, but network file systems would use the user's on its behalf.
+        if !self.config.is_guest_init
+            && let Err(error) = leave_session_keyring()
+        {
+            eprintln!("nova-init: failed to leave the session keyring: {error}");
+        }
+
         self.invoke(&["run", "--no-new-keyring"], &spec::container(self.config, self.container, &spec)?, process).await
     }
 
@@ -85,6 +92,20 @@ impl<'a> Runtime<'a> {
 
         let spec = spec::process(self.config, self.container, &process, size)?;
         self.invoke(&["exec", "--process", SPEC_FILE], &spec, &process).await
+    }
+
+    /// Starts the process that serves a file request. The container's root must be mounted.
+    pub(super) fn serve_files(&self, request: FileRequest) -> io::Result<Started> {
+        let user = self.container.process.user.clone();
+        let job = FileJob { request, user, is_read_only: self.container.options.read_only };
+
+        let mut command = Command::new(std::env::current_exe()?);
+        command.env_clear().process_group(0).arg("files").arg(serde_json::to_string(&job)?);
+        let streams = connect_stdio(&mut command, &Process { stdin: true, ..Process::default() })?;
+
+        let exits = self.exits.clone();
+        let pid = Pid::from_raw(command.spawn()?.id().cast_signed());
+        Ok((RunningProcess::new(pid, exits, streams.stdout, streams.stderr), streams.stdin))
     }
 
     async fn invoke(&self, action: &[&str], spec: &Value, process: &Process) -> Result<Started, ProcessError> {

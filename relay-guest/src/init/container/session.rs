@@ -46,6 +46,13 @@ impl Session {
         self.reader.next().await
     }
 
+    /// Reports a start without a process, and waits until the host disconnects.
+    pub(super) async fn idle(&mut self) {
+        if Message::Started.write(&mut self.writer).await.is_ok() {
+            while self.receive().await.is_ok() {}
+        }
+    }
+
     /// Copies the process's streams until it has exited and all output is sent. `report` can send further messages
     /// while the process runs.
     ///

@@ -9,7 +9,7 @@ use nova_proto::guest::GuestConfig;
 use serde_json::{Value, json};
 
 use super::error::{ProcessError, failed_to};
-use super::rootfs::{ROOT, SHIM, tmpfs_options};
+use super::rootfs::{INIT, ROOT, SHIM, tmpfs_options};
 use super::user::User;
 use super::{cgroup, seccomp};
 use crate::init::config::forwarder_uid;
@@ -63,8 +63,21 @@ pub(super) fn container(
         "namespaces": namespaces,
         "maskedPaths": MASKED_PATHS,
         "readonlyPaths": READ_ONLY_PATHS,
-        "seccomp": seccomp::profile(),
+        "seccomp": seccomp::profile(container.options.nested),
     });
+
+    if container.options.nested {
+        // A mount over a part of procfs would prevent new ones. `sysctl_filter` protects the kernel instead.
+        linux["maskedPaths"] = MASKED_PATHS.into_iter().filter(|path| !path.starts_with("/proc/")).collect();
+        linux["readonlyPaths"] = json!([]);
+        linux["devices"] = json!([{"path": "/dev/fuse", "type": "c", "major": 10, "minor": 229, "fileMode": 0o666}]);
+    }
+
+    let mut process = process.clone();
+    if container.options.init {
+        let reaper = [INIT, "reap", "--"].map(str::to_owned);
+        process["args"] = reaper.into_iter().chain(command(config, &container.process)).collect();
+    }
 
     let has_cgroup = cgroup::is_enabled(config, container);
     if has_cgroup {
@@ -95,10 +108,7 @@ pub(super) fn process(
     }
 
     let root = RootDir::new(Path::new(ROOT)).map_err(failed_to("open the container's root"))?;
-    let read = |path| String::from_utf8_lossy(&root.read(Path::new(path)).unwrap_or_default()).into_owned();
-
-    let user = process.user.as_deref().unwrap_or_default();
-    let user = User::resolve(user, &read("/etc/passwd"), &read("/etc/group")).map_err(ProcessError::new)?;
+    let user = User::find(process.user.as_deref(), &root).map_err(ProcessError::new)?;
     if user.uid == 0 && !container.allow_root {
         return Err(ProcessError::new(
             "the process would run as root, which this node does not allow: set another user, or start nova-agent \

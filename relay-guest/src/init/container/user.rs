@@ -1,5 +1,9 @@
 //! Resolves `user[:group]` in the container's `/etc/passwd` and `/etc/group`, as Docker does.
 
+use std::path::Path;
+
+use crate::init::root_dir::RootDir;
+
 /// Largest accepted ID. In particular, `setresuid(2)` treats `u32::MAX` as "leave unchanged", which would mean root.
 const MAX_ID: u32 = i32::MAX.cast_unsigned();
 
@@ -23,6 +27,12 @@ pub enum UserError {
 }
 
 impl User {
+    /// Resolves `spec` with the files in `root`.
+    pub(super) fn find(spec: Option<&str>, root: &RootDir) -> Result<Self, UserError> {
+        let read = |path| String::from_utf8_lossy(&root.read(Path::new(path)).unwrap_or_default()).into_owned();
+        Self::resolve(spec.unwrap_or_default(), &read("/etc/passwd"), &read("/etc/group"))
+    }
+
     /// Resolves `spec`. An empty user is root, and numeric IDs need no entry. An explicit group replaces the user's
     /// supplementary groups.
     pub fn resolve(spec: &str, passwd: &str, group_file: &str) -> Result<Self, UserError> {

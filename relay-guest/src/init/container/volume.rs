@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, lsetxattr, syncfs, utimensat};
 
+use super::user::User;
 use crate::files::proc_fd_path;
 use crate::init::root_dir::RootDir;
 
@@ -50,6 +51,22 @@ pub(super) fn prepare(storage: &Path, image: &RootDir, target: &Path) -> io::Res
 
     fs::rename(&partial, &data)?;
     dir.sync_all().map(|()| data)
+}
+
+/// Makes `user` the owner of a tree that belongs to root, and that no process is using. A directory comes after its
+/// contents, so an interrupted change is resumed at the next start.
+pub(super) fn give_to(path: &Path, user: &User) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(path)?;
+    if user.uid == 0 || metadata.uid() != 0 {
+        return Ok(());
+    }
+
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path)? {
+            give_to(&entry?.path(), user)?;
+        }
+    }
+    lchown(path, Some(user.uid), Some(user.gid))
 }
 
 /// Copies a tree without following symlinks. Skips devices, FIFOs and sockets. `links` holds the first copy of each

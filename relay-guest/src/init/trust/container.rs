@@ -39,7 +39,7 @@ pub(crate) enum TrustError {
 }
 
 /// Keeps a container's trust files up to date. Does nothing if the guest has no `trust_dir`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ContainerTrust(Option<(TrustRefresher, TrustStores)>);
 
 /// The places that receive the CAs.

@@ -5,6 +5,7 @@
 //! | `images/` | The [image store](nova_images::store) |
 //! | `containers/<pod>/` | The pod's writable layer, output and status, until its placement is removed |
 //! | `volumes/<name>.ext4`, `volumes/<name>/` | Named volumes of microVMs and of containers |
+//! | `workspaces/<pod>/tree/` | The source of a `workspace` mount. The agent neither creates nor deletes it |
 //! | `initramfs/` | The cached initramfs of microVMs that run an image |
 
 mod limits;
@@ -144,7 +145,7 @@ impl ImageHost {
         self.claims.claim(&holder, names)
     }
 
-    /// Checks that the node permits the pod, and creates its file systems.
+    /// Prepares a boot that runs the pod's command.
     pub(crate) async fn prepare(
         &self,
         placement: &Placement,
@@ -154,6 +155,30 @@ impl ImageHost {
         let dir = self.container_dir(placement.pod_uid());
         ContainerStatus::reset(&dir).map_err(io_error("reset the status in", &dir))?;
 
+        let container = self.create(placement, launch).await?;
+        Ok(Container { wait_for_attach: launch.attach && is_first_boot, ..container })
+    }
+
+    /// Prepares a boot that only serves the pod's files. Its monitor uses `dir`, so the pod's status and log remain.
+    pub(crate) async fn prepare_files_only(
+        &self,
+        placement: &Placement,
+        launch: &ImageLaunch,
+        dir: &Path,
+    ) -> Result<Container, GuestError> {
+        // The monitor's jail expects this directory.
+        dirs::create(&dir.join(LAYER_DIR), 0o700, None, None).map_err(io_error("create", dir))?;
+
+        let mut container = self.create(placement, launch).await?;
+        container.dir = dir.to_owned();
+        container.config.is_files_only = true;
+        container.config.options.timeout_s = None;
+        Ok(container)
+    }
+
+    /// Checks that the node permits the pod, and creates its file systems.
+    async fn create(&self, placement: &Placement, launch: &ImageLaunch) -> Result<Container, GuestError> {
+        let dir = self.container_dir(placement.pod_uid());
         let runtime = placement.guest.runtime;
         self.check_permissions(launch, runtime)?;
         let image = self.find_image(placement, launch)?;
@@ -182,9 +207,10 @@ impl ImageHost {
             self.tools.clone(),
         );
         let container_dir = dir.clone();
+        let workspace = workspace_tree(&self.dir, placement.pod_uid());
         let mounts = launch.mounts.clone();
         let (root, mounts, devices) = off_thread(move || {
-            let mounts = mounts.iter().map(|mount| devices.mount(mount)).collect::<Result<_, _>>()?;
+            let mounts = mounts.iter().map(|mount| devices.mount(mount, &workspace)).collect::<Result<_, _>>()?;
             let image = devices.image()?;
             let writable = devices.writable(&container_dir)?;
             Ok((RootFs { image, writable }, mounts, devices.into_list()))
@@ -203,15 +229,15 @@ impl ImageHost {
             healthcheck,
             limits,
             runtime: guest_crun.into(),
+            is_files_only: false,
         };
 
-        let wait_for_attach = launch.attach && is_first_boot;
         let virtiofsd = self.options.virtiofsd.clone();
         Ok(Container {
             config,
             dir,
             devices,
-            wait_for_attach,
+            wait_for_attach: false,
             cgroup,
             crun,
             virtiofsd,
@@ -257,6 +283,11 @@ impl ImageHost {
             tracing::warn!(pod = pod_uid, "{error}");
         }
     }
+}
+
+/// Returns the source of a pod's `workspace` mount.
+pub fn workspace_tree(state_dir: &Path, pod_uid: &str) -> PathBuf {
+    state_dir.join("workspaces").join(pod_uid).join("tree")
 }
 
 /// Returns the configured path of a program, or searches for it.

@@ -118,11 +118,13 @@ impl Devices {
         Ok(self.add("writable".into(), source))
     }
 
-    pub(super) fn mount(&mut self, mount: &nova_model::Mount) -> Result<Mount, GuestError> {
+    pub(super) fn mount(&mut self, mount: &nova_model::Mount, workspace: &Path) -> Result<Mount, GuestError> {
         let source = match &mount.source {
             Requested::Host(path) => self.share(path, mount.read_only)?,
             Requested::Volume(name) => MountSource::Volume(self.volume(name)?),
             Requested::Tmpfs => MountSource::Tmpfs,
+            Requested::Null => MountSource::Null,
+            Requested::Workspace => MountSource::Workspace(self.workspace(workspace)?),
         };
         Ok(Mount { target: mount.target.clone(), source, read_only: mount.read_only })
     }
@@ -144,6 +146,19 @@ impl Devices {
         let storage = self.add(format!("vol{}", self.list.len()), source);
         self.volumes.insert(name.to_owned(), storage.clone());
         Ok(storage)
+    }
+
+    /// Unlike a volume, a workspace is never a disk, so that the host can read it.
+    fn workspace(&mut self, path: &Path) -> Result<Storage, GuestError> {
+        let path = path.canonicalize().map_err(io_error("open the workspace", path))?;
+        let source = if self.uses_directories {
+            DeviceSource::Directory(path)
+        } else {
+            let share = Share { source: path, read_only: false, private: Vec::new(), protected: Vec::new() };
+            DeviceSource::Share { share, owner: (0, 0), app_uid: self.app_uid() }
+        };
+
+        Ok(self.add(format!("share{}", self.list.len()), source))
     }
 
     fn share(&mut self, path: &Path, read_only: bool) -> Result<MountSource, GuestError> {

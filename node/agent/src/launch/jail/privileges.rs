@@ -7,17 +7,28 @@ use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use nova_profile::{filter_for_image_tool, filter_for_special_files, filter_for_vmm, filter_for_vsock_client};
 use rustix::io::Errno;
 use rustix::thread::{
-    CapabilitySet, CapabilitySets, capabilities, configure_capability_in_ambient_set,
-    remove_capability_from_bounding_set, set_capabilities, set_keep_capabilities, set_no_new_privs,
+    CapabilitiesSecureBits, CapabilitySet, CapabilitySets, capabilities, configure_capability_in_ambient_set,
+    remove_capability_from_bounding_set, set_capabilities, set_capabilities_secure_bits, set_keep_capabilities,
+    set_no_new_privs,
 };
 
 use super::role::Role;
 use crate::launch::confine::install_filter;
 
+/// Maximum heap of a repository tool, in bytes. A few small Git objects can describe a tree of any size.
+const MAX_REPOSITORY_HEAP: u64 = 4 << 30;
+
 /// Restricts this process, and the program that it executes next, to the needs of `role`.
 pub(super) fn drop(role: Role, user: Option<u32>) -> anyhow::Result<()> {
     // A core dump would hold a guest's memory or a supervisor's keys.
     setrlimit(Resource::RLIMIT_CORE, 0, 0).context("failed to disable core dumps")?;
+
+    if role == Role::RepositoryTool {
+        // Fails if the limit is already lower.
+        let _ = setrlimit(Resource::RLIMIT_DATA, MAX_REPOSITORY_HEAP, MAX_REPOSITORY_HEAP);
+        // Git calls access(2), which otherwise ignores the capabilities of any user but root.
+        set_capabilities_secure_bits(CapabilitiesSecureBits::NO_SETUID_FIXUP).context("failed to set securebits")?;
+    }
 
     let kept = needed_capabilities(role) & capabilities(None)?.permitted;
     limit_bounding_set(kept).context("failed to limit the capability bounding set")?;
@@ -35,6 +46,8 @@ fn needed_capabilities(role: Role) -> CapabilitySet {
         Role::Vmm | Role::VsockBackend | Role::Muxer | Role::Monitor | Role::VsockMonitor => CapabilitySet::empty(),
         // The image store is private to the agent's user.
         Role::ImageTool => CapabilitySet::DAC_OVERRIDE,
+        // The guest chooses the owners and modes of its files.
+        Role::RepositoryTool => CapabilitySet::DAC_OVERRIDE,
         Role::ImageExtractor => {
             CapabilitySet::DAC_OVERRIDE
                 | CapabilitySet::CHOWN
@@ -91,6 +104,7 @@ fn restrict_syscalls(role: Role) -> anyhow::Result<()> {
             install_filter(filter_for_image_tool)?;
             install_filter(filter_for_vmm)
         }
+        Role::RepositoryTool => install_filter(filter_for_vmm),
         Role::Supervisor => deny_abstract_sockets().context("failed to apply the Landlock rules"),
     }
 }

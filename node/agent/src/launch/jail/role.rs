@@ -28,6 +28,8 @@ pub enum Role {
     ImageTool,
     /// A program that extracts an image, with the owners, modes and capabilities of its files.
     ImageExtractor,
+    /// A program that reads a guest's Git repository.
+    RepositoryTool,
     /// A network or syscall supervisor, which installs its own seccomp filter.
     Supervisor,
 }
@@ -42,8 +44,8 @@ impl Role {
         Some(if self == Self::Supervisor { SUPERVISOR_USER } else { DEFAULT_USER })
     }
 
-    pub(crate) fn is_image_tool(self) -> bool {
-        matches!(self, Self::ImageTool | Self::ImageExtractor)
+    pub(crate) fn reads_stdin(self) -> bool {
+        matches!(self, Self::ImageTool | Self::ImageExtractor | Self::RepositoryTool)
     }
 
     /// Returns whether the program needs `/proc`. These connect to sockets through `/proc/self/fd`.
