@@ -29,6 +29,9 @@ pub(crate) struct RmArgs {
     /// Also delete their anonymous volumes
     #[arg(short, long)]
     volumes: bool,
+    /// Also delete work that `nova fetch` has not fetched
+    #[arg(long)]
+    discard: bool,
     #[command(flatten)]
     names: Names,
 }
@@ -206,12 +209,13 @@ pub(crate) fn rm(home: &Home, args: &RmArgs) -> anyhow::Result<()> {
 }
 
 fn rm_one(home: &Home, workload: &Workload, args: &RmArgs) -> anyhow::Result<()> {
-    match node::client(home).call(Remove { id: workload.pod_uid.clone(), force: args.force, volumes: args.volumes }) {
+    let call = Remove { id: workload.pod_uid.clone(), force: args.force, volumes: args.volumes, discard: args.discard };
+    match node::client(home).call(call.clone()) {
         Ok(notes) => node::print_notes(notes),
         Err(error) if is_disk_full(home, &error) => {
             let may_be_running = matches!(offline::status(home, workload).state, State::Failed { .. });
             ensure!(args.force || !may_be_running, "{} may be running: use --force", workload.name);
-            offline::remove(home, workload, args.volumes)?;
+            offline::remove(home, workload, &call)?;
         }
         Err(error) => return Err(error.into()),
     }
@@ -225,12 +229,12 @@ fn rm_one(home: &Home, workload: &Workload, args: &RmArgs) -> anyhow::Result<()>
 
 /// Kills and removes a workload. Its anonymous volumes are kept unless `volumes` or `--rm` is set.
 pub(crate) fn remove(home: &Home, workload: &Workload, volumes: bool) -> anyhow::Result<()> {
-    call_remove(home, workload, Remove { id: workload.pod_uid.clone(), force: true, volumes })
+    call_remove(home, workload, Remove { id: workload.pod_uid.clone(), force: true, volumes, discard: false })
 }
 
-/// Waits until a `--rm` workload that has exited is gone, unless another command has restarted it.
+/// Waits until a `--rm` workload that has exited is gone, unless it was restarted or has unfetched work.
 pub(crate) fn finish_auto_removal(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    call_remove(home, workload, Remove { id: workload.pod_uid.clone(), force: false, volumes: true })
+    call_remove(home, workload, Remove { id: workload.pod_uid.clone(), force: false, volumes: true, discard: false })
 }
 
 fn call_remove(home: &Home, workload: &Workload, call: Remove) -> anyhow::Result<()> {

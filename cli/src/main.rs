@@ -7,6 +7,7 @@
 //! Commands parse their input, call the node and print. The node itself is in [`nova_local`].
 
 mod compose;
+mod cp;
 mod doctor;
 mod emulation;
 mod events;
@@ -22,6 +23,7 @@ mod output;
 mod port_forward;
 mod profile;
 mod ps;
+mod repo;
 mod rules;
 mod run;
 mod secret;
@@ -60,6 +62,12 @@ enum Command {
     Logs(terminal::LogsArgs),
     /// Run a command in a workload
     Exec(terminal::ExecArgs),
+    /// Copy files from or to a workload, even one that has exited
+    Cp(cp::CpArgs),
+    /// Fetch the work of a `run --repo` workload as the Git ref nova/NAME
+    ///
+    /// Includes uncommitted changes. Your working tree, index, branches, configuration and hooks stay as they are.
+    Fetch(repo::FetchArgs),
     /// Forward local ports to a running workload, authorized and audited
     PortForward(port_forward::PortForwardArgs),
     /// Stop workloads
@@ -182,6 +190,8 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Run(args) => return run::run(home, *args),
         Command::Exec(args) => return terminal::exec(home, &args),
         Command::Doctor(args) => return doctor::run(&args),
+        Command::Cp(args) => cp::run(home, &args),
+        Command::Fetch(args) => repo::fetch(home, &args),
         Command::Ps(args) => ps::run(home, &args),
         Command::Logs(args) => terminal::logs(home, &args),
         Command::PortForward(args) => port_forward::run(home, &args),

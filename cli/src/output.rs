@@ -84,6 +84,12 @@ pub(crate) fn out_of_memory(workload: &Workload) -> String {
     format!("{name} ran out of memory, so a process was killed: raise {limit} with {setting}")
 }
 
+/// Explains that `workload` has reached its time limit.
+pub(crate) fn timed_out(workload: &Workload) -> String {
+    let limit = std::time::Duration::from_secs(workload.guest.options.timeout_s.unwrap_or(0));
+    format!("{} timed out: it was stopped after its --timeout of {}", workload.name, humantime::format_duration(limit))
+}
+
 /// Fails unless the user answers yes.
 pub(crate) fn confirm(prompt: &str) -> anyhow::Result<()> {
     ensure!(stdin().is_terminal(), "nothing was changed, since there is no terminal to ask on: pass --yes to confirm");

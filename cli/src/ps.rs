@@ -8,7 +8,7 @@ use nova_local::home::Home;
 use nova_proto::local::{ExposedPort, LabelSelector, Labels, PublishedPort, State, Workload, WorkloadInfo};
 use serde::Serialize;
 
-use crate::{lifecycle, output};
+use crate::{lifecycle, output, repo};
 
 #[derive(clap::Args)]
 pub(crate) struct PsArgs {
@@ -78,6 +78,10 @@ struct Listing<'a> {
     state: State,
     /// Whether it has failed after the kernel killed one of its processes for lack of memory.
     is_oom_killed: bool,
+    /// Whether it was stopped by `--timeout`.
+    is_timed_out: bool,
+    /// Whether `--rm` has left it, because it had unfetched work.
+    was_kept: bool,
     /// Restarts by its restart policy since it was last started by hand.
     restart_count: u32,
     /// A damaged file, or why its supervisor does not serve it.
@@ -102,13 +106,17 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
     }
 
     output::print(&output::table(["NAME", "IMAGE", "STATUS", "PORTS"], listings.iter().flat_map(Listing::rows)))?;
-    for Listing { workload, name, state, is_oom_killed, problem, .. } in &listings {
+    for Listing { workload, name, state, is_oom_killed, is_timed_out, problem, .. } in &listings {
         match (state, problem) {
             (_, Some(error)) | (State::Failed { error } | State::Exited { error: Some(error), .. }, _) => {
                 output::say(&format!("{name}: {error}"))?;
             }
             _ if *is_oom_killed => output::say(&output::out_of_memory(workload))?,
+            _ if *is_timed_out => output::say(&output::timed_out(workload))?,
             _ => {}
+        }
+        if workload.was_kept {
+            output::say(&repo::describe_kept(name))?;
         }
     }
 
@@ -135,6 +143,8 @@ impl<'a> Listing<'a> {
             exposed: &workload.exposed,
             published: &workload.published,
             is_oom_killed: status.is_oom_killed,
+            is_timed_out: status.is_timed_out,
+            was_kept: workload.was_kept,
             restart_count: status.restart_count,
             problem: workload.damage.clone().or_else(|| status.problem.clone()),
             state: status.state.clone(),
@@ -152,6 +162,9 @@ impl<'a> Listing<'a> {
         let mut status = vec![describe(&self.state)];
         if self.is_oom_killed {
             status.push("out of memory".to_owned());
+        }
+        if self.is_timed_out {
+            status.push("timed out".to_owned());
         }
         if self.accel == Some(Accel::Tcg) {
             status.push("emulated".to_owned());

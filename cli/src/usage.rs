@@ -5,7 +5,7 @@ use clap::error::ContextKind;
 use crate::output;
 
 /// Flags and commands with their remedy. Each message fits one line.
-const REMEDIES: [(&[&str], &str); 15] = [
+const REMEDIES: [(&[&str], &str); 13] = [
     (&["--network", "--net", "--link"], "use --allow to call out and -p to listen"),
     (&["--add-host"], "--allow NAME or host.docker.internal:PORT"),
     (&["--privileged", "--cap-add", "--cap-drop"], "remove it; capabilities are fixed"),
@@ -13,13 +13,11 @@ const REMEDIES: [(&[&str], &str); 15] = [
     (&["--mount"], "use -v SOURCE:TARGET[:ro] or --tmpfs TARGET"),
     (&["--hostname"], "use --name, which is also the host name"),
     (&["--label"], "remove it; workloads have only a --name"),
-    (&["--init"], "use an init such as tini as the --entrypoint"),
     (&["--shm-size"], "/dev/shm may use half of the memory; see -m"),
     (&["compose"], "use `nova up` and `nova down`"),
     (&["build"], "use `docker build`, `docker save`, `nova load`"),
     (&["inspect"], "use `nova ps --json` or `nova images --json`"),
     (&["kill"], "use `nova stop` or `nova rm --force`"),
-    (&["cp"], "share a directory with -v, or use `nova exec`"),
     (&["volume create"], "`nova run -v NAME:TARGET` creates it"),
 ];
 

@@ -80,7 +80,7 @@ fn separates_lifecycle_steps() {
     UnixStream::connect(attach.join().unwrap().unwrap().socket).unwrap();
     wait_until_within(TIMEOUT, "the job runs", || host.nova("logs job") == "up\n");
 
-    let remove = || client.call(Remove { id: ID.into(), force: false, volumes: false });
+    let remove = || client.call(Remove { id: ID.into(), force: false, volumes: false, discard: false });
     assert_eq!(remove().unwrap_err().code, ErrorCode::FailedPrecondition);
     client.call(Signal { id: ID.into(), signal: signal::SIGUSR1 as u8 }).unwrap();
     assert_eq!(host.nova("wait job"), "7\n");
@@ -110,6 +110,19 @@ fn repeated_calls_run_job_once() {
     client.call(Restart { id: ID.into(), generation: Some(0) }).unwrap();
     wait(&client, WaitCondition::Finished);
     assert_eq!(host.nova("logs job"), "once\n");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn copies_before_first_start() {
+    let Some(host) = Host::enter(&copies_before_first_start) else { return };
+    let (client, workload) = prepare(&host, "cat /input");
+    client.call(create(&workload)).unwrap();
+
+    host.script("echo early > input; nova cp input job:/");
+    kill_daemon(&host);
+    assert_eq!(host.workload("job")["state"], "created");
+    assert_eq!(host.script("nova start job; nova wait job; nova logs job"), "job\n0\nearly\n");
 }
 
 #[test]

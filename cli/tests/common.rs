@@ -263,6 +263,14 @@ impl Host {
         output.stderr.split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
+    /// Runs a script as the user of `nova`, asserts that each command succeeds and returns the standard output.
+    #[track_caller]
+    pub(crate) fn script(&self, script: &str) -> String {
+        let output = self.output(self.program("/bin/sh").args(["-exc", script]));
+        assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
+        output.stdout
+    }
+
     #[track_caller]
     pub(crate) fn json(&self, args: &str) -> Value {
         serde_json::from_str(&self.nova(args)).unwrap()

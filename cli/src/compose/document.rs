@@ -26,9 +26,8 @@ const REMEDIES: [(&[&str], &str); 11] = [
     (&["x-nova"], "put it directly under a service"),
 ];
 /// Unsupported keys that only get a warning, with what happens instead.
-const HARMLESS_KEYS: [(&str, &str); 6] = [
+const HARMLESS_KEYS: [(&str, &str); 5] = [
     ("consistency", "mounts are always consistent"),
-    ("init", "the command runs as PID 1, unless `entrypoint` names an init such as tini"),
     ("labels", "only services have labels"),
     ("logging", "output goes to a rotating log, which `nova logs` reads"),
     ("shm_size", "/dev/shm may use half of the memory"),

@@ -107,6 +107,7 @@ impl Service {
                 guest.options.stop_timeout_s = node.parse(args::parse_millis).map(|millis| millis.div_ceil(1000))
             }
             "tmpfs" => guest.mounts = node.parse_items(parse_tmpfs),
+            "init" => guest.options.init = node.boolean() == Some(true),
             "read_only" => guest.options.read_only = node.boolean() == Some(true),
             "tty" => guest.tty = node.boolean() == Some(true),
             "stdin_open" => guest.stdin = node.boolean() == Some(true),

@@ -268,7 +268,7 @@ fn warns_about_harmless_keys() {
 
     let warnings = warnings(&project, &plan(&project, &[]).unwrap(), Vec::new(), true);
     let keys: Vec<_> = warnings.iter().map(|line| &line["services.a.".len()..line.find(':').unwrap()]).collect();
-    let expected = "healthcheck.start_interval init logging shm_size volumes[0] volumes[1].consistency";
+    let expected = "healthcheck.start_interval logging shm_size volumes[0] volumes[1].consistency";
     assert_eq!(keys.join(" "), expected);
 }
 

@@ -12,6 +12,7 @@ use nova_proto::local::{ExposedPort, PublishedPort, Workload};
 use nova_proto::spec::Runtime;
 
 use crate::image::{PullPolicy, parse_platform};
+use crate::repo::RepoArg;
 use crate::rules::RuleArgs;
 
 /// Options of `-v` that have no effect, as under Docker on Linux without SELinux.
@@ -26,10 +27,12 @@ const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
     (&["guest", "memory_mib"], "--memory", "mem_limit"),
     (&["guest", "millicpus"], "--cpus", "cpus"),
     (&["guest", "mounts"], "--volume or --tmpfs", "volumes or tmpfs"),
+    (&["guest", "nested"], "--nested", "nested"),
     (&["guest", "pids_limit"], "--pids-limit", "pids_limit"),
     (&["guest", "restart"], "--restart", "restart"),
     (&["guest", "stop_signal"], "--stop-signal", "stop_signal"),
     (&["guest", "stop_timeout_s"], "--stop-timeout", "stop_grace_period"),
+    (&["guest", "timeout_s"], "--timeout", "timeout"),
     (&["guest", "user"], "--user", "user"),
     (&["guest", "workdir"], "--workdir", "working_dir"),
     (&["ports"], "--expose", "expose"),
@@ -96,6 +99,9 @@ pub(crate) struct RunArgs {
     /// Mount a host path or a named volume
     #[arg(short, long, value_name = "SOURCE:TARGET[:ro]", value_parser = parse_volume, help_heading = "Container")]
     pub(crate) volume: Vec<MountSpec>,
+    /// Copy a Git working tree to /work or TARGET; see `nova fetch`
+    #[arg(long, value_name = "PATH[:TARGET]", help_heading = "Container")]
+    pub(super) repo: Option<RepoArg>,
     /// Mount an empty tmpfs
     #[arg(long, value_name = "TARGET", value_parser = parse_tmpfs, help_heading = "Container")]
     tmpfs: Vec<MountSpec>,
@@ -111,6 +117,12 @@ pub(crate) struct RunArgs {
     /// Time between the stop signal and SIGKILL [default: 10]
     #[arg(long, value_name = "SECONDS", help_heading = "Container")]
     stop_timeout: Option<u64>,
+    /// Stop the workload after this time, such as 90s or 2h, with exit code 124
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout, help_heading = "Container")]
+    timeout: Option<u64>,
+    /// Run an init as PID 1, which forwards signals and reaps orphans
+    #[arg(long, help_heading = "Container")]
+    init: bool,
 
     /// Memory limit, such as 512m or 2g [default for microVMs: 2g]
     #[arg(short, long, value_name = "SIZE", value_parser = parse_memory, help_heading = "Isolation")]
@@ -128,6 +140,9 @@ pub(crate) struct RunArgs {
     /// Without KVM, emulate the microVM, which is not a security boundary [env: NOVA_ALLOW_EMULATION=1]
     #[arg(long, help_heading = "Isolation")]
     pub(super) allow_emulation: bool,
+    /// Permit user namespaces and FUSE in the microVM, as for bubblewrap
+    #[arg(long, help_heading = "Isolation")]
+    nested: bool,
     /// Keep its keys and secrets in a supervisor of its own
     #[arg(long, help_heading = "Isolation")]
     dedicated: bool,
@@ -170,6 +185,9 @@ impl RunArgs {
             stop_timeout_s: self.stop_timeout,
             millicpus: self.cpus,
             pids_limit: self.pids_limit,
+            init: self.init,
+            nested: self.nested,
+            timeout_s: self.timeout,
             ..ContainerOptions::default()
         };
 
@@ -257,6 +275,11 @@ pub(crate) fn parse_label(text: &str) -> Result<(String, String), &'static str> 
 pub(crate) fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
     let duration = humantime::parse_duration(text)?;
     Ok(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Parses a duration or a number of seconds, and returns it in seconds, rounded up.
+fn parse_timeout(text: &str) -> Result<u64, humantime::DurationError> {
+    text.parse().or_else(|_| Ok(parse_millis(text)?.div_ceil(1000)))
 }
 
 /// Lists the values for the help and for completions.

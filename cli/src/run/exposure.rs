@@ -39,8 +39,7 @@ fn warn_about_secrets(workload: &Workload) {
 /// Warns about the access to the host that a writable share gives a container, and would not give a microVM.
 fn warn_about_container(home: &Home, workload: &Workload) {
     let name = &workload.name;
-    let writable = workload.guest.mounts.iter().filter(|mount| !mount.read_only);
-    let shares: Vec<&Path> = writable.filter_map(|mount| mount.host_path.as_deref()).map(Path::new).collect();
+    let shares: Vec<&Path> = workload.writable_shares().collect();
 
     if let Some(socket) = shares.iter().find_map(|share| find_socket(share, home.dir())) {
         let socket = output::escape(&socket.to_string_lossy());

@@ -22,7 +22,7 @@ pub(crate) use self::args::RunArgs;
 pub(crate) use self::args::parse_published;
 use crate::image::{self, PullPolicy};
 use crate::rules::{RuleArgs, SecretValues};
-use crate::{emulation, lifecycle, limits, network, node, observe, output, terminal};
+use crate::{emulation, lifecycle, limits, network, node, observe, output, repo, terminal};
 
 /// Length from which a secret's value cannot occur in other text by chance.
 const MIN_DISTINCT_SECRET_LEN: usize = 8;
@@ -45,12 +45,20 @@ pub(crate) struct NewWorkload {
 pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
     terminal::check_terminal(args.interactive && !args.detach, args.tty)?;
     let shared = SharedPaths::load(home)?.with_mounts(&args.volume);
-    let draft = Draft::new(&args, shared)?;
+    let mut draft = Draft::new(&args, shared)?;
+    let origin = args.repo.as_ref().map(|repo| repo.configure(&mut draft.workload, &draft.shared)).transpose()?;
     let NewWorkload { workload, _connection } = create(home, draft)?;
+
+    if let Some(origin) = &origin {
+        repo::copy(home, origin, &workload).inspect_err(|_| discard(home, &workload))?;
+    }
 
     let result = if args.detach { run_detached(home, &workload) } else { run_attached(home, &workload) };
     if result.is_err() {
         discard(home, &workload);
+    }
+    if origin.is_some() && !args.detach {
+        repo::remind(home, &workload);
     }
 
     result
@@ -85,6 +93,9 @@ fn run_attached(home: &Home, workload: &Workload) -> anyhow::Result<ExitCode> {
 
     if let Err(error) = observe::print_summary(home, workload) {
         output::note(&format!("nova: failed to summarize the denials: {error:#}"));
+    }
+    if status.is_timed_out {
+        output::note(&format!("nova: {}", output::timed_out(workload)));
     }
     if workload.auto_remove {
         lifecycle::finish_auto_removal(home, workload)?;
@@ -195,7 +206,7 @@ pub(crate) fn create(
 ) -> anyhow::Result<NewWorkload> {
     if workload.runtime() != Runtime::Container {
         MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
-        if workload.guest.mounts.iter().any(|mount| mount.host_path.is_some()) {
+        if workload.guest.mounts.iter().any(|mount| mount.workspace || mount.shared_path().is_some()) {
             host::require("virtiofsd")?;
         }
     }

@@ -95,9 +95,10 @@ fn aider_image() -> Image {
     fs::create_dir("/mnt/aider").unwrap();
     mount(&["--bind"], &package_dir("aider"), "/mnt/aider");
 
-    let layer = Layer::new()
-        .symlink("lib", "usr/lib")
-        .symlink("lib64", "usr/lib/x86_64-linux-gnu")
-        .file("bin/aider", 0o755, "#!/bin/sh\nPYTHONPATH=/aider exec /usr/bin/python3 -m aider \"$@\"\n");
+    let layer = Layer::new().symlink("lib", "usr/lib").symlink("lib64", "usr/lib/x86_64-linux-gnu").file(
+        "bin/aider",
+        0o755,
+        "#!/bin/sh\nPYTHONPATH=/aider exec /usr/bin/python3 -m aider \"$@\"\n",
+    );
     busybox().layer(layer)
 }

@@ -35,7 +35,7 @@ pub struct Client {
 pub struct Reply<T> {
     /// The result.
     pub output: T,
-    /// The connection, which `Create`, `Watch` and `OpenForward` continue to use.
+    /// The connection, which `Create`, `Watch`, `OpenFiles` and `OpenForward` continue to use.
     pub connection: Connection,
 }
 
@@ -241,6 +241,13 @@ impl Connection {
         !has_timed_out
     }
 
+    /// Ends the call, and waits until the node has released what it held for it.
+    pub(crate) fn close(&mut self) {
+        if self.0.get_ref().shutdown(std::net::Shutdown::Write).is_ok() {
+            let _ = self.0.fill_buf();
+        }
+    }
+
     fn read<T: DeserializeOwned>(&mut self) -> anyhow::Result<Option<T>> {
         let mut line = Vec::new();
         if self.0.read_until(b'\n', &mut line).is_err() || !line.ends_with(b"\n") {
@@ -275,8 +282,8 @@ fn check_version(node: &Greeting) -> Result<(), Error> {
 
 /// Returns whether the duration of a call depends on a workload, and so says nothing about the node.
 fn waits_for_workload(request: &Request) -> bool {
-    use Request::{Attach, Remove, Restart, Shutdown, Stop, Wait};
-    matches!(request, Attach(_) | Remove(_) | Restart(_) | Shutdown(_) | Stop(_) | Wait(_))
+    use Request::{Attach, OpenFiles, Remove, Restart, Shutdown, Stop, Wait};
+    matches!(request, Attach(_) | OpenFiles(_) | Remove(_) | Restart(_) | Shutdown(_) | Stop(_) | Wait(_))
 }
 
 fn unavailable(cause: impl std::fmt::Display) -> Error {

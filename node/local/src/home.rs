@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `images/`, `volumes/`, `containers/` | The node agent's state directory |
 //! | `workloads/` | One [record](crate::records) per workload |
+//! | `workspaces/` | The workloads' [copies of repositories](crate::repo) |
 //! | `profiles/` | Approved syscall profiles, by image |
 //! | `shares.json`, `approvals.json` | Paths that were [shared](crate::shares); the access of Compose projects |
 //! | `trash/` | Files that are [being deleted](crate::trash) |
@@ -108,6 +109,16 @@ impl Home {
     /// Returns the directory of a pod's writable layer, log, status and console socket.
     pub fn container_dir(&self, pod_uid: &str) -> PathBuf {
         self.join("containers").join(pod_uid)
+    }
+
+    /// Returns the empty file that marks a container directory which only a copy of files has created.
+    pub(crate) fn unstarted_marker(&self, pod_uid: &str) -> PathBuf {
+        self.container_dir(pod_uid).join("unstarted")
+    }
+
+    /// Returns whether a pod's files show that it has been started.
+    pub(crate) fn was_started(&self, pod_uid: &str) -> bool {
+        self.container_dir(pod_uid).exists() && !self.unstarted_marker(pod_uid).exists()
     }
 
     /// Reads a JSON file, or returns the default if there is none.

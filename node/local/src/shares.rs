@@ -93,6 +93,16 @@ impl SharedPaths {
         self.paths.iter().any(|share| real.starts_with(share))
     }
 
+    /// Returns whether a share contains the real path `from`, but not `to`.
+    pub(crate) fn leaves_share(&self, from: &Path, to: &Path) -> bool {
+        self.paths.iter().any(|share| from.starts_with(share) && !to.starts_with(share))
+    }
+
+    /// Returns whether any part of the directory at the real path has been shared writable.
+    pub(crate) fn overlaps_share(&self, dir: &Path) -> bool {
+        self.paths.iter().any(|share| dir.starts_with(share) || share.starts_with(dir))
+    }
+
     /// Opens a file for reading, without following a symlink that [`Self::resolve`] has not checked.
     pub fn open(&self, path: &Path) -> io::Result<File> {
         self.open_resolved(&self.resolve(path)?)

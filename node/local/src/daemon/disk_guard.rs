@@ -13,6 +13,7 @@ use super::entry::Entry;
 use super::node::Node;
 use super::tracker;
 use crate::disk::{self, Resource, Space};
+use crate::repo::Workspace;
 use crate::volume;
 
 /// Bounds of the interval between checks of the free space. It shrinks as the disk fills.
@@ -42,7 +43,7 @@ struct Sample {
 
 /// The storage of one workload.
 struct Usage {
-    /// Its writable layer, log and volumes, and the deleted files that it holds open.
+    /// Its writable layer, log, workspace and volumes, and the deleted files that it holds open.
     own: u64,
     /// Its writable shares, if they could be measured.
     shares: Option<u64>,
@@ -115,11 +116,12 @@ impl Guard<'_> {
         self.last = Some(sample);
     }
 
-    /// Measures a workload's writable layer, log and volumes.
+    /// Measures a workload's writable layer, log, workspace and volumes.
     fn storage_size(&self, workload: &Workload) -> u64 {
         let mut du = Command::new("du");
         du.args(["-sx", self.du_unit(), "--"]);
         du.arg(self.node.home.container_dir(&workload.pod_uid)).args(volume::paths(&self.node.home, workload));
+        du.arg(Workspace::new(&self.node.home, workload).dir());
 
         let report = du.output().map(|output| output.stdout).unwrap_or_default();
         sum_first_column(String::from_utf8_lossy(&report).lines())

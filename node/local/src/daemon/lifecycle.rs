@@ -129,6 +129,7 @@ async fn publish_and_place(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<Notes
     }
 
     trash::remove_tree(&tracker::disk_full_marker(node, entry)).map_err(internal)?;
+    trash::remove_tree(&node.home.unstarted_marker(&entry.id)).map_err(internal)?;
     if let Some(guard) = node.disk_guard.get() {
         guard.unpark();
     }
@@ -246,7 +247,7 @@ pub(super) async fn attach(node: &Node, request: Attach) -> Result<Console, Erro
     entry.unless_removed(wait_for_console(node, &entry)).await?
 }
 
-async fn wait_for_console(node: &Node, entry: &Entry) -> Result<Console, Error> {
+pub(super) async fn wait_for_console(node: &Node, entry: &Entry) -> Result<Console, Error> {
     let mut observed = entry.observed.subscribe();
     let _ = observed.wait_for(|observation| observation.status.state != State::Created).await;
 
@@ -306,7 +307,7 @@ pub(super) fn inspect(node: &Node, entry: &Entry) -> WorkloadInfo {
 
 pub(super) fn list(node: &Node, request: &List) -> Vec<WorkloadInfo> {
     let mut entries = node.entries();
-    entries.retain(|entry| !remove::is_due(entry) && request.labels.matches(&entry.workload().labels));
+    entries.retain(|entry| !remove::is_certain(node, entry) && request.labels.matches(&entry.workload().labels));
     entries.iter().map(|entry| inspect(node, entry)).collect()
 }
 

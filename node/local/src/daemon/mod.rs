@@ -14,6 +14,7 @@
 mod create;
 mod disk_guard;
 mod entry;
+mod files;
 mod grants;
 mod inputs;
 mod lifecycle;
@@ -105,7 +106,7 @@ fn restore(node: &Arc<Node>, workload: Workload) {
     let workload = entry.workload();
 
     // A power failure can lose the agent's record of a pod, and a stored placement can have the ports of forwards.
-    let was_started = node.agent.pods().status_of(&id).is_some() || node.home.container_dir(&id).exists();
+    let was_started = node.agent.pods().status_of(&id).is_some() || node.home.was_started(&id);
     if workload.is_removed {
         node.agent.pods().remove(&id);
     } else if was_started

@@ -6,12 +6,14 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use nova_agent::pods::Phase;
 use nova_proto::local::{Error, Notes, Remove, State, Workload};
 
 use super::entry::Entry;
 use super::node::{Node, blocking, failed_precondition, internal};
 use super::{inputs, tracker};
 use crate::home::StateLock;
+use crate::repo::{self, Workspace};
 use crate::{admin, ports, profile, records, trash, volume};
 
 pub(super) async fn remove(node: &Arc<Node>, request: Remove) -> Result<Notes, Error> {
@@ -21,15 +23,28 @@ pub(super) async fn remove(node: &Arc<Node>, request: Remove) -> Result<Notes, E
 
     let entry = node.get(&request.id)?;
     let was_active = tracker::refresh(node, &entry).state.is_active();
-    if request.force {
-        mark_removed(node, &entry).await?;
-    } else {
+    let must_check = !request.discard && has_workspace(node, &entry);
+    if !request.force {
         check_inactive(node, &entry)?;
+    }
+
+    if must_check && was_active {
+        // The workload keeps running if this fails. It can write more until it is dead, hence the second check.
+        check_fetched(node, &entry).await?;
+        if node.agent.pods().kill(&entry.id).is_ok() {
+            entry.wait_for_pod(|pod| pod.phase == Phase::Stopped).await;
+        }
+    } else if !must_check && (request.force || request.discard) {
+        mark_removed(node, &entry).await?;
     }
 
     let _operation = entry.operation.lock().await;
     // A start may have come first.
     check_inactive(node, &entry)?;
+    if must_check {
+        check_fetched(node, &entry).await?;
+    }
+
     let mut notes = finish(node, &entry, request.volumes).await?;
 
     // The caller may publish the same ports next, and a busy supervisor closes them late.
@@ -46,6 +61,36 @@ fn check_inactive(node: &Node, entry: &Entry) -> Result<(), Error> {
     Ok(())
 }
 
+fn has_workspace(node: &Node, entry: &Entry) -> bool {
+    let workload = entry.workload();
+    !workload.is_removed && Workspace::new(&node.home, &workload).exists()
+}
+
+/// Fails if the workload has unfetched work. If its automatic removal is due, that is cancelled.
+async fn check_fetched(node: &Node, entry: &Entry) -> Result<(), Error> {
+    if !has_workspace(node, entry) {
+        return Ok(());
+    }
+
+    let home = node.home.clone();
+    let workload = entry.workload();
+    let check = blocking(move || repo::check_fetched(&home, &workload).map_err(failed_precondition));
+    let Ok(Err(refusal)) = entry.unless_removed(check).await else { return Ok(()) };
+
+    if is_due(entry)
+        && let Err(error) = node.update(entry, keep).await
+    {
+        tracing::warn!(workload = entry.name, %error, "failed to record that the workload is kept");
+    }
+    Err(refusal)
+}
+
+fn keep(workload: &mut Workload, _all: &[&Workload]) -> Result<(), Error> {
+    workload.auto_remove = false;
+    workload.was_kept = true;
+    Ok(())
+}
+
 /// Removes a workload that its creator has abandoned.
 pub(super) async fn remove_unless_started(node: &Arc<Node>, id: &str) {
     let Some(entry) = node.find(id) else { return };
@@ -58,8 +103,13 @@ pub(super) async fn remove_unless_started(node: &Arc<Node>, id: &str) {
     }
 }
 
-/// Returns whether the workload is to be removed without a further call.
-pub(super) fn is_due(entry: &Entry) -> bool {
+/// Returns whether the workload's removal is due, and cannot be cancelled.
+pub(super) fn is_certain(node: &Node, entry: &Entry) -> bool {
+    is_due(entry) && !has_workspace(node, entry)
+}
+
+/// Returns whether the workload is to be removed without a further call, unless it has unfetched work.
+fn is_due(entry: &Entry) -> bool {
     let workload = entry.workload();
     workload.is_removed || (workload.auto_remove && entry.status().state.is_finished())
 }
@@ -89,7 +139,7 @@ pub(super) async fn finish_if_due(node: &Arc<Node>, entry: &Entry) -> Result<(),
 
     let _operation = entry.operation.lock().await;
     // A restart may have come first.
-    if is_due(entry) {
+    if is_due(entry) && check_fetched(node, entry).await.is_ok() {
         for note in finish(node, entry, false).await? {
             tracing::warn!(workload = entry.name, "{note}");
         }
@@ -173,6 +223,7 @@ fn delete_files(
         }
     }
     trashed.extend(trash::put(home, &home.container_dir(&workload.pod_uid))?);
+    trashed.extend(trash::put(home, Workspace::new(home, workload).dir())?);
 
     records::delete(home, workload)?;
     Ok(trashed)

@@ -8,12 +8,13 @@ use std::time::Duration;
 use nix::unistd::geteuid;
 use nova_daemon::unix::{UnixListener, UnixStream};
 use nova_proto::admin::Response;
-use nova_proto::local::{Create, Error, Greeting, MAX_REQUEST_LEN, OpenForward, Request, Watch};
+use nova_proto::local::{Create, Error, Greeting, MAX_REQUEST_LEN, OpenFiles, OpenForward, Request, Watch};
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::sync::oneshot;
 
 use super::node::{Node, invalid};
-use super::{create, grants, lifecycle, remove, tracker};
+use super::{create, files, grants, lifecycle, remove, tracker};
 
 /// Delay after a failed `accept`, which is usually a lack of descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -72,6 +73,7 @@ impl Connection {
             Request::List(call) => self.respond(Ok(lifecycle::list(node, &call))).await,
             Request::Inspect(call) => self.respond(node.get(&call.id).map(|it| lifecycle::inspect(node, &it))).await,
             Request::Attach(call) => self.respond_unless_closed(lifecycle::attach(node, call)).await,
+            Request::OpenFiles(call) => Box::pin(self.files(node, &call)).await,
             Request::Wait(call) => self.respond_unless_closed(lifecycle::wait(node, call)).await,
             Request::Watch(call) => self.watch(node, &call).await,
             Request::OpenForward(call) => self.forward(node, call).await,
@@ -92,6 +94,22 @@ impl Connection {
             remove::remove_unless_started(node, &id).await;
         }
         responded
+    }
+
+    async fn files(&mut self, node: &Node, call: &OpenFiles) -> io::Result<()> {
+        let (sender, receiver) = oneshot::channel::<files::Lease>();
+        let hold = async {
+            if let Ok(lease) = receiver.await {
+                self.respond(Ok(&lease.console)).await?;
+                self.closed().await;
+            }
+            Ok(())
+        };
+
+        match tokio::join!(files::serve(node, call, sender), hold) {
+            (Ok(()), held) => held,
+            (Err(error), _) => self.respond::<()>(Err(error)).await,
+        }
     }
 
     async fn watch(&mut self, node: &Node, call: &Watch) -> io::Result<()> {

@@ -110,6 +110,7 @@ fn observe(node: &Node, entry: &Entry) -> WorkloadStatus {
     let container = ContainerStatus::read_or_explain(&node.home.container_dir(&entry.id));
     status.has_started = container.started_at.is_some();
     status.is_oom_killed = container.is_oom_killed;
+    status.is_timed_out = container.is_timed_out;
     status.is_emulated = pod.accel.map(|accel| accel == Accel::Tcg);
     status.state = if pod.phase == Phase::Stopped && disk_full_marker(node, entry).exists() {
         State::Failed { error: "killed because it was filling the disk".to_owned() }

@@ -1,0 +1,249 @@
+//! Fills a workspace from the user's repository.
+//!
+//! `git clone` would run the repository's configuration, hard-link its objects and include unreachable ones. This
+//! starts from an empty repository instead, and adds only the history of `HEAD`, the index and the files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Seek};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Component, Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use nova_daemon::files::parent_dir;
+use nova_images::space::Footprint;
+use nova_proto::local::Notes;
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, readlinkat};
+use rustix::io::Errno;
+
+use super::git::{self, AUTHOR, AUTHOR_EMAIL, Git, IndexEntry, ObjectId};
+use super::origin::Origin;
+use super::snapshot::Snapshot;
+use super::workspace::{Record, Workspace};
+use crate::home::create_private_dir;
+
+/// The new repository, which no guest has seen yet.
+struct NewRepository<'a> {
+    origin: &'a Origin,
+    dir: PathBuf,
+    index: Vec<IndexEntry>,
+    notes: Notes,
+}
+
+/// Copies `origin` for a workload that has not been started. Returns warnings about the parts that are left out.
+pub fn copy(origin: &Origin, workspace: &Workspace) -> anyhow::Result<Notes> {
+    create_private_dir(workspace.dir())?;
+    let _lock = workspace.lock()?;
+
+    let mut record = Record {
+        origin: origin.root.clone(),
+        object_format: origin.run(&["rev-parse", "--show-object-format"])?,
+        base: origin.find("HEAD^{commit}")?,
+        shallow: origin.shallow_commits()?,
+        ..Record::default()
+    };
+
+    let dir = workspace.dir().join("new");
+    let mut new = NewRepository { origin, dir, index: origin.read_index()?, notes: Notes::new() };
+    new.init(&record)?;
+    new.copy_history(record.base.as_ref())?;
+    new.copy_working_tree(workspace.home.dir())?;
+
+    record.saved_tree = Some(Snapshot::take(workspace, &new.dir, &record)?.tree);
+    workspace.save(&record)?;
+
+    fs::rename(&new.dir, workspace.tree())?;
+    Ok(new.notes)
+}
+
+impl NewRepository<'_> {
+    fn init(&self, record: &Record) -> anyhow::Result<()> {
+        fs::create_dir(&self.dir)?;
+        self.run(&["init", "--quiet", "--template=", "--object-format", &record.object_format])?;
+        self.run(&["config", "user.name", AUTHOR])?;
+        self.run(&["config", "user.email", AUTHOR_EMAIL])?;
+
+        // Tools expect these parts of the default template.
+        for name in [".git/hooks", ".git/info"] {
+            fs::create_dir_all(self.dir.join(name))?;
+        }
+        if !record.shallow.is_empty() {
+            fs::write(self.dir.join(".git/shallow"), git::lines(&record.shallow))?;
+        }
+        Ok(())
+    }
+
+    fn copy_history(&mut self, head: Option<&ObjectId>) -> anyhow::Result<()> {
+        let mut revisions = git::lines(head);
+        let mut updates = String::new();
+
+        let branch = self.origin.run(&["symbolic-ref", "--quiet", "HEAD"]).ok();
+        if let Some(branch) = &branch {
+            self.run(&["symbolic-ref", "HEAD", branch])?;
+        }
+
+        if let Some(head) = head {
+            updates = format!("update {} {head}\n", branch.as_deref().unwrap_or("HEAD"));
+
+            // Builds derive their version from tags.
+            let args = ["for-each-ref", "--format=%(refname) %(objectname)", "--merged", head.as_str(), "refs/tags"];
+            for (name, id) in self.origin.run(&args)?.lines().filter_map(|line| line.split_once(' ')) {
+                revisions.extend(git::lines([id]));
+                updates += &format!("update {name} {id}\n");
+            }
+        }
+
+        let staged = self.index.iter().filter(|entry| !entry.is_submodule() && !entry.is_skipped);
+        revisions.extend(git::lines(staged.map(|entry| &entry.id)));
+        self.copy_objects(&revisions)?;
+
+        self.pipe(&["update-ref", "--no-deref", "--stdin"], updates.as_bytes()).map(drop)
+    }
+
+    fn copy_objects(&mut self, revisions: &[u8]) -> anyhow::Result<()> {
+        let mut sender = self.origin.command();
+        sender.args(["pack-objects", "-q", "--revs", "--stdout", "--delta-base-offset"]);
+        let mut receiver = self.command();
+        receiver.args(["index-pack", "--stdin"]);
+
+        if self.origin.is_partial() {
+            sender.arg("--missing=allow-any");
+            receiver.arg("--promisor");
+            self.run(&["config", "remote.origin.promisor", "true"])?;
+            self.notes
+                .push("warning: the repository is a partial clone, so the copy lacks the same objects".to_owned());
+        }
+
+        let pack = tempfile::tempfile_in(&self.dir)?;
+        git::output(sender.stdout(pack.try_clone()?), git::input_file(revisions)?)?;
+        Footprint { bytes: pack.metadata()?.len(), inodes: 1 }.check(&self.dir)?;
+
+        (&pack).rewind()?;
+        git::output(&mut receiver, pack).map(drop)
+    }
+
+    /// Copies the index and the files, except those in the directory `private`.
+    fn copy_working_tree(&mut self, private: &Path) -> anyhow::Result<()> {
+        let (mut nested, mut paths): (BTreeSet<_>, BTreeSet<_>) =
+            self.origin.untracked()?.into_iter().partition(|path| git::is_repository(path));
+        let filtered = self.filtered_paths()?;
+
+        // These come from the index. The user's version may be decrypted, or hold local secrets.
+        let mut stored = Vec::new();
+        let mut absent = Vec::new();
+        for entry in &self.index {
+            let path = entry.path.as_path();
+            let is_stored = entry.is_skipped || entry.is_assumed || filtered.contains(path);
+
+            if entry.is_submodule() {
+                nested.insert(path.to_owned());
+                stored.push(path);
+            } else if is_stored && self.origin.root.join(path).symlink_metadata().is_ok() {
+                stored.push(path);
+            } else if entry.is_skipped {
+                absent.push(path);
+            } else {
+                paths.insert(path.to_owned());
+            }
+        }
+
+        paths.retain(|path| !self.origin.root.join(path).starts_with(private));
+        self.copy_files(&paths)?;
+
+        self.write_index(&self.index)?;
+        self.skip(&absent)?;
+        self.pipe(&["checkout-index", "--force", "-z", "--stdin"], &git::join_paths(stored))?;
+        self.run(&["update-index", "-q", "--unmerged", "--refresh"])?;
+
+        self.warn("submodules and nested repositories are not copied", &nested);
+        self.warn("files of Git LFS and other filters are copied as Git stores them, such as pointers", &filtered);
+        Ok(())
+    }
+
+    /// Returns the tracked files that have a `filter` attribute.
+    fn filtered_paths(&self) -> anyhow::Result<BTreeSet<PathBuf>> {
+        let paths = git::join_paths(self.index.iter().map(|entry| &entry.path));
+        let output = self.origin.pipe(&["check-attr", "-z", "--stdin", "filter"], &paths)?;
+
+        let mut filtered = BTreeSet::new();
+        for [path, _attribute, value] in git::split_paths(&output).as_chunks::<3>().0 {
+            if !matches!(value.to_str(), Some("unspecified" | "unset" | "")) {
+                filtered.insert(path.clone());
+            }
+        }
+        Ok(filtered)
+    }
+
+    fn copy_files(&self, paths: &BTreeSet<PathBuf>) -> anyhow::Result<()> {
+        let mut links = BTreeMap::new();
+        for path in paths {
+            let is_valid = path.components().all(|part| matches!(part, Component::Normal(name) if name != ".git"));
+            ensure!(is_valid, "the index has the invalid path {path:?}: run `git reset`");
+
+            let copied = copy_file(&self.origin.root.join(path), &self.dir.join(path));
+            if let Some(target) = copied.with_context(|| format!("failed to copy {path:?}"))? {
+                links.insert(path, target);
+            }
+        }
+
+        // Last, so that nothing is written through them.
+        for (path, target) in links {
+            symlink(target, self.dir.join(path)).with_context(|| format!("failed to copy {path:?}"))?;
+        }
+        Ok(())
+    }
+
+    fn warn(&mut self, problem: &str, paths: &BTreeSet<PathBuf>) {
+        let Some(first) = paths.first() else { return };
+        self.notes.push(match paths.len() - 1 {
+            0 => format!("warning: {problem}: {first:?}"),
+            others => format!("warning: {problem}: {first:?} and {others} more"),
+        });
+    }
+
+    fn command(&self) -> Command {
+        let mut command = git::command(&self.dir);
+        // The user's own configuration defines filters.
+        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_ALLOW_PROTOCOL", "");
+        command
+    }
+}
+
+/// Copies a regular file, if it exists. For a symlink, creates only the parent and returns the target.
+fn copy_file(from: &Path, to: &Path) -> io::Result<Option<PathBuf>> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let found = match openat2(CWD, from, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS) {
+        // To Git, a file beyond a symlink is deleted too.
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
+        opened => File::from(opened?),
+    };
+
+    let metadata = found.metadata()?;
+    fs::create_dir_all(parent_dir(to))?;
+    if metadata.is_symlink() {
+        let target = readlinkat(&found, "", Vec::new())?;
+        return Ok(Some(OsStr::from_bytes(target.as_bytes()).into()));
+    }
+
+    if metadata.is_file() {
+        Footprint { bytes: metadata.len(), inodes: 1 }.check(parent_dir(to))?;
+        let mut source = File::open(format!("/proc/self/fd/{}", found.as_raw_fd()))?;
+        let mut copy = File::create_new(to)?;
+
+        io::copy(&mut source, &mut copy)?;
+        copy.set_permissions(Permissions::from_mode(if metadata.mode() & 0o100 == 0 { 0o644 } else { 0o755 }))?;
+        copy.set_modified(metadata.modified()?)?;
+    }
+    Ok(None)
+}
+
+impl Git for NewRepository<'_> {
+    fn pipe(&self, args: &[&str], input: &[u8]) -> anyhow::Result<Vec<u8>> {
+        git::output(self.command().args(args), git::input_file(input)?)
+    }
+}

@@ -1,0 +1,80 @@
+//! The directory `workspaces/<pod>`.
+//!
+//! | Path | Contents |
+//! |---|---|
+//! | `tree/` | The guest's working tree and its `.git`. It appears once the copy is complete |
+//! | `record.json` | The [`Record`] |
+//! | `scratch/` | The repository of a snapshot in progress |
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use nova_agent::guest::workspace_tree;
+use nova_daemon::files::parent_dir;
+use nova_proto::local::Workload;
+use serde::{Deserialize, Serialize};
+
+use super::git::ObjectId;
+use crate::home::{Home, write_private};
+
+/// The place of a workload's copy of a repository.
+#[derive(Debug)]
+pub struct Workspace {
+    pub(super) home: Home,
+    tree: PathBuf,
+}
+
+/// The source of a copy, and the parts of it that the user has.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// The user's working tree.
+    pub(super) origin: PathBuf,
+    /// `sha1` or `sha256`.
+    pub(super) object_format: String,
+    /// The user's `HEAD` at the time of the copy, unless it was unborn.
+    pub(super) base: Option<ObjectId>,
+    pub(super) shallow: Vec<ObjectId>,
+    /// The files at the time of the copy, or of the latest fetch.
+    pub(super) saved_tree: Option<ObjectId>,
+    /// The guest's `HEAD` and other tips at the latest fetch.
+    pub(super) saved_commits: Vec<ObjectId>,
+    /// The commit that the latest fetch made of uncommitted changes.
+    pub(super) snapshot_commit: Option<ObjectId>,
+}
+
+impl Workspace {
+    pub fn new(home: &Home, workload: &Workload) -> Self {
+        Self { home: home.clone(), tree: workspace_tree(home.dir(), &workload.pod_uid) }
+    }
+
+    /// Returns whether the workload has a complete copy. This does not rely on its record, which may be damaged.
+    pub fn exists(&self) -> bool {
+        self.tree.exists()
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        parent_dir(&self.tree)
+    }
+
+    pub(super) fn tree(&self) -> &Path {
+        &self.tree
+    }
+
+    /// Waits for exclusive use of the record and of `scratch/`, which lasts until the file is closed.
+    pub(super) fn lock(&self) -> anyhow::Result<File> {
+        let dir = File::open(self.dir())?;
+        dir.lock()?;
+        Ok(dir)
+    }
+
+    pub(super) fn load(&self) -> anyhow::Result<Record> {
+        let path = self.dir().join("record.json");
+        let context = || format!("failed to read {}", path.display());
+        serde_json::from_slice(&fs::read(&path).with_context(context)?).with_context(context)
+    }
+
+    pub(super) fn save(&self, record: &Record) -> anyhow::Result<()> {
+        write_private(&self.dir().join("record.json"), &serde_json::to_vec_pretty(record)?).map(drop)
+    }
+}
