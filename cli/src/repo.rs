@@ -61,8 +61,14 @@ pub(crate) fn copy(home: &Home, origin: &Origin, workload: &Workload) -> anyhow:
         output::note(&format!("nova: copying the whole repository, {root}"));
     }
 
-    let notes = with_spinner("Copying the repository", || repo::copy(origin, &Workspace::new(home, workload)));
+    let workspace = Workspace::new(home, workload);
+    let notes = with_spinner("Copying the repository", || repo::copy(origin, &workspace));
     node::print_notes(notes.with_context(|| format!("failed to copy {root}"))?);
+
+    for file in workload.secrets.iter().filter_map(|secret| secret.file.as_ref()) {
+        let is_copied = file.strip_prefix(&origin.root).is_ok_and(|path| workspace.contains(path));
+        ensure!(!is_copied, "--repo would copy the secret in {}: move it out, or have Git ignore it", file.display());
+    }
     Ok(())
 }
 

@@ -37,6 +37,9 @@ fn copies_and_fetches_work() {
     let fingerprint = "cd app; cat .git/config .git/index .git/HEAD src/a; ls -A . .git/hooks; git branch -v";
     let before = host.script(fingerprint);
 
+    let with_secret = format!("{CONTAINER} --name fix --repo app --secret KEY@a.test,file=app/untracked {image} true");
+    assert!(host.error(&with_secret).contains("would copy the secret"));
+
     host.nova(&format!("{CONTAINER} -d --name fix --repo app {image} sleep 1d"));
     assert_eq!(exec(&host, "git status -sb"), status);
     assert_eq!(exec(&host, "pwd; git describe --abbrev=0; readlink link"), "/work\nv1\n/etc/passwd\n");

@@ -106,8 +106,8 @@ enum Job {
     Stop(SyncSender<()>),
 }
 
-/// A handle to the worker threads.
-#[derive(Clone)]
+/// A handle to the worker threads. The default has none.
+#[derive(Clone, Default)]
 pub struct Workers {
     threads: Arc<[mpsc::Sender<Job>]>,
     next: Arc<AtomicUsize>,

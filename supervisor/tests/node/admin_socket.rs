@@ -82,6 +82,7 @@ impl AdminFixture {
             feed: Arc::clone(&feed),
             audit_file: audit.clone(),
             audit: std::sync::Weak::new(),
+            workers: Default::default(),
             connections: Arc::clone(&registry),
             sockets: Arc::default(),
             credentials: Arc::default(),

@@ -499,6 +499,12 @@ spec:
                   description: A rule.
                   nullable: false
                   properties:
+                    additional_credentials:
+                      description: Further Credentials for the requests. All need the placeholder form.
+                      items:
+                        type: string
+                      nullable: true
+                      type: array
                     app_credentials:
                       description: "The app's own credentials in requests to an external host: allow, remove or deny."
                       nullable: true

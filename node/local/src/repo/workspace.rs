@@ -53,6 +53,11 @@ impl Workspace {
         self.tree.exists()
     }
 
+    /// Returns whether a new copy has an entry at the relative path.
+    pub fn contains(&self, path: &Path) -> bool {
+        self.tree.join(path).symlink_metadata().is_ok()
+    }
+
     pub(crate) fn dir(&self) -> &Path {
         parent_dir(&self.tree)
     }
