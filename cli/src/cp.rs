@@ -116,12 +116,21 @@ impl Transfer<'_> {
         let Target { dir, name } = self.target(stat.is_dir(), &real, existing.map(|it| it.is_dir()))?;
         ensure!(dir.is_dir(), "the directory {dir:?} does not exist: create it");
 
+        self.distrust(dir.join(&name).components().collect())?;
+
         let skipped = files.read(path, follow, &name, |input| {
             archive::extract(self.progress.wrap_read(input), &name, &dir, Destination::Host { check_space })
         })?;
 
         self.progress.finish_and_clear();
         report_skipped(skipped, &name)
+    }
+
+    /// Records the copy like a writable share, since the guest can plant a `.git` or a preset in it too.
+    fn distrust(&self, copy: PathBuf) -> anyhow::Result<()> {
+        let lock = self.home.lock()?;
+        let shared = SharedPaths::load(self.home)?;
+        if shared.was_shared(&copy) { Ok(()) } else { shared.add(self.home, &lock, [copy]) }
     }
 
     fn upload(&self) -> anyhow::Result<()> {

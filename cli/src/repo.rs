@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use indicatif::{ProgressBar, ProgressFinish};
 use nova_local::home::Home;
-use nova_local::records;
 use nova_local::repo::{self, Fetched, FetchedRef, Origin, Workspace};
 use nova_local::shares::SharedPaths;
+use nova_local::{records, secret};
 use nova_model::spec::MountSpec;
 use nova_proto::local::Workload;
 
@@ -62,10 +62,10 @@ pub(crate) fn copy(home: &Home, origin: &Origin, workload: &Workload) -> anyhow:
     }
 
     let workspace = Workspace::new(home, workload);
-    let notes = with_spinner("Copying the repository", || repo::copy(origin, &workspace));
+    let notes = with_spinner("Copying the repository", || repo::copy(origin, &workspace, &workload.guest.mounts));
     node::print_notes(notes.with_context(|| format!("failed to copy {root}"))?);
 
-    for file in workload.secrets.iter().filter_map(|secret| secret.file.as_ref()) {
+    for file in records::list(home)?.iter().flat_map(secret::files) {
         let is_copied = file.strip_prefix(&origin.root).is_ok_and(|path| workspace.contains(path));
         ensure!(!is_copied, "--repo would copy the secret in {}: move it out, or have Git ignore it", file.display());
     }
@@ -84,7 +84,7 @@ pub(crate) fn remind(home: &Home, workload: &Workload) {
 
 pub(crate) fn describe_kept(name: &str) -> String {
     format!(
-        "{name} was kept despite --rm, because it had unfetched work: run `nova fetch {name}`, then `nova rm {name}`"
+        "{name} was kept despite --rm, because it had unfetched work; after `nova fetch {name}`, run `nova rm {name}`"
     )
 }
 
@@ -93,6 +93,7 @@ pub(crate) fn fetch(home: &Home, args: &FetchArgs) -> anyhow::Result<()> {
     let fetched = with_spinner("Fetching", || repo::fetch(home, &workload, args.repo.as_deref()));
     let fetched = fetched.with_context(|| format!("failed to fetch {}", workload.name))?;
 
+    node::print_notes(fetched.notes.clone());
     for part in &fetched.omitted {
         output::note(&format!("nova: warning: left out {part}; use `nova cp` for that"));
     }
@@ -111,7 +112,14 @@ fn print_refs(fetched: &Fetched, workload: &Workload) -> anyhow::Result<()> {
         }
     }
 
-    output::say(&format!("Review it with `git diff HEAD nova/{}`.", workload.name))
+    let work = format!("nova/{}", workload.name);
+    output::print(&match &fetched.start {
+        None => format!("To review it, and then take it:\n  git diff HEAD...{work}\n  git merge {work}\n"),
+        Some(start) => format!(
+            "It started from your uncommitted changes. To review its own, and then take them:\n  \
+             git diff {start} {work}\n  git diff --binary {start} {work} | git apply\n"
+        ),
+    })
 }
 
 fn with_spinner<T>(message: &'static str, task: impl FnOnce() -> T) -> T {

@@ -51,6 +51,7 @@ fn copies_and_fetches_work() {
     let fetched = host.json("fetch --json fix");
     assert_eq!(host.json("fetch --json fix"), fetched);
     assert_eq!(host.script("git -C app diff --name-only HEAD nova/fix"), "b\nc\nsrc/a\nuntracked\n");
+    assert_eq!(host.script("git -C app diff --name-only nova/fix+start nova/fix"), "c\n");
     assert_eq!(host.script(fingerprint), before);
 
     // Neither changes the guest's `HEAD` or its files.
@@ -151,10 +152,17 @@ fn distrusts_shared_repository() {
         "rm -rf app/.git/objects; ln -s $PWD/private/.git/objects app/.git",
         "rm app/.git/objects; echo $PWD/private/.git > app/.git/commondir",
         "rm -rf app/.git; echo gitdir: $PWD/private/.git > app/.git",
+        // A lossy conversion of this name leads to the empty decoy.
+        r"cd app; dir=$(printf 'g\377'); mkdir $(printf 'g\357\277\275'); cp -r ../private/.git $dir
+          echo gitdir: $dir > .git; ln -s /mnt/user/.bashrc $dir/logs/refs/link",
     ] {
         host.script(attack);
         assert!(host.error(&run).contains("may have planted"), "{attack}");
     }
+
+    host.nova(&format!("{CONTAINER} --name job {image} sh -c 'echo gitdir: ../private/.git > /tmp/.git'"));
+    host.nova("cp job:/tmp results");
+    assert!(host.error(&format!("{CONTAINER} --repo results {image} true")).contains("may have planted"));
 }
 
 #[test]
@@ -204,4 +212,30 @@ fn fetches_after_vm_crash() {
 
     host.nova("fetch fix");
     assert_eq!(host.script("git -C app show nova/fix~:b nova/fix:c"), "three\ndirty\n");
+}
+
+#[test]
+#[ignore = "nova: needs root and the tools of nova"]
+fn merges_successive_fetches() {
+    let Some(host) = Host::enter(&merges_successive_fetches).map(Host::rootless) else { return };
+    let image = set_up(&host);
+    host.script(
+        "mkdir -p ~/.config/git; echo global > ~/.config/git/ignore; touch notes; cd app
+         echo local > .git/info/exclude; echo mine > .env
+         git config core.filemode false; git config core.autocrlf true; rm src/a; git checkout src/a; chmod +x src/a",
+    );
+    host.nova(&format!("{CONTAINER} -d --name fix --repo app -v ./notes:/work/notes:ro {image} sleep 1d"));
+    assert_eq!(exec(&host, "touch global local; git status -s"), "");
+
+    for change in ["echo 3 >> b", "echo 4 >> b", "echo 5 >> b; git commit -am more"] {
+        exec(&host, change);
+        host.script("nova fetch fix; git -C app merge --ff-only nova/fix");
+    }
+    assert_eq!(host.script("cd app; git diff --name-only v1 HEAD; git show HEAD:b"), "b\ntwo\n3\n4\n5\n");
+
+    exec(&host, "echo theirs > .env; git add -f .env; git init src; touch .git/refs/heads/damaged");
+    let fetched = host.json("fetch --json fix");
+    assert!(fetched["notes"][0].as_str().unwrap().contains("your ignored files: \".env\""), "{fetched}");
+    assert_eq!(fetched["omitted"][0], "the commits of an unreadable branch or tag");
+    assert_eq!(fetched["omitted"][1], "the history in \"src/.git\"");
 }

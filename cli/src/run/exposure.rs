@@ -8,30 +8,37 @@ use std::path::{Path, PathBuf};
 use nix::unistd::geteuid;
 use nova_agent::host::is_rootless;
 use nova_local::home::Home;
+use nova_local::{records, secret};
 use nova_proto::local::Workload;
 use nova_proto::spec::Runtime;
 
-use crate::output;
+use crate::{node, output};
 
 /// Bounds the search of a share to some milliseconds. Sockets are rarely deep in a tree.
 const MAX_ENTRIES: usize = 10_000;
 
-pub(super) fn warn(home: &Home, workload: &Workload) {
-    warn_about_secrets(workload);
+pub(super) fn warn(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    let has_shares = workload.guest.mounts.iter().any(|mount| mount.host_path.is_some());
+    if has_shares || secret::files(workload).next().is_some() {
+        for other in records::list(home)? {
+            warn_about_secrets(workload, &other);
+            warn_about_secrets(&other, workload);
+        }
+    }
+
     if workload.runtime() == Runtime::Container {
         warn_about_container(home, workload);
     }
+    Ok(())
 }
 
-fn warn_about_secrets(workload: &Workload) {
-    for file in workload.secrets.iter().filter_map(|secret| secret.file.as_ref()) {
-        let mut shares = workload.guest.mounts.iter().filter_map(|mount| mount.host_path.as_ref());
+fn warn_about_secrets(reader: &Workload, owner: &Workload) {
+    for file in secret::files(owner) {
+        let mut shares = reader.guest.mounts.iter().filter_map(|mount| mount.host_path.as_ref());
         if shares.any(|share| file.starts_with(share)) {
-            let name = &workload.name;
-            output::note(&format!(
-                "nova: warning: {name} can read the secret in {}; move it out of the share",
-                file.display()
-            ));
+            let name = &reader.name;
+            let path = file.display();
+            node::print_notes(vec![format!("warning: {name} can read the secret in {path}; move it out of the share")]);
         }
     }
 }

@@ -229,7 +229,7 @@ pub(crate) fn create(
     let Reply { output: created, connection } = node::client(home).call_and_hold(call)?;
 
     node::print_notes(created.notes);
-    exposure::warn(home, &created.workload);
+    exposure::warn(home, &created.workload)?;
     network::warn(home, &created.workload)?;
     Ok(NewWorkload { workload: created.workload, _connection: connection })
 }

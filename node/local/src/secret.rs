@@ -63,7 +63,8 @@ pub(crate) fn reopen(home: &Home, file: &FollowedFile, owner: &Workload, all: &[
     shares::open_regular(&real).with_context(|| format!("failed to open {}", real.display()))
 }
 
-fn files(workload: &Workload) -> impl Iterator<Item = &Path> {
+/// Returns the real paths from which the workload's secrets were first read.
+pub fn files(workload: &Workload) -> impl Iterator<Item = &Path> {
     workload.secrets.iter().filter_map(|secret| secret.file.as_deref())
 }
 

@@ -233,6 +233,11 @@ impl Microvm {
             }
         };
 
+        // A nested container can write to /proc/bus/pci, and so program a device's DMA.
+        if boot.container.is_some_and(|it| it.config.options.nested) && matches!(self.options.machine, Machine::Q35) {
+            return Err(GuestError::Placement("`nested` needs a VM without PCI: use --machine microvm".to_owned()));
+        }
+
         // The kernel unpacks the archive into half of the memory that it and the archive leave.
         let needed_mib = KERNEL_MIB + base.file.metadata().map_or(0, |meta| (3 * meta.len()) >> 20);
         if boot.container.is_some() && u64::from(boot.placement.guest.memory_mib) < needed_mib {

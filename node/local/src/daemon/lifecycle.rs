@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
 use nix::sys::signal::Signal::SIGKILL;
@@ -319,7 +318,7 @@ pub(super) async fn ready(node: &Node) -> Result<(), Error> {
 
 /// Prepares the exit of the agent, by stopping the workloads that must not start with the next one.
 pub(super) async fn shut_down(node: &Arc<Node>) {
-    node.is_stopping.store(true, Ordering::Relaxed);
+    node.is_stopping.send_replace(true);
 
     let mut entries = node.entries();
     entries.retain(|entry| !starts_with_node(&entry.workload()));

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::fmt::Display;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::Thread;
 use std::time::Duration;
@@ -13,7 +12,7 @@ use nova_agent::pods::PodStatus;
 use nova_agent::{Agent, Placement};
 use nova_model::spec::Validator;
 use nova_proto::local::{Error, ErrorCode, Event, EventKind, Notes, Workload, WorkloadStatus};
-use tokio::sync::{Notify, OwnedMutexGuard, broadcast};
+use tokio::sync::{Notify, OwnedMutexGuard, broadcast, watch};
 
 use super::entry::Entry;
 use super::inputs::Snapshot;
@@ -44,7 +43,7 @@ pub(super) struct Node {
     pub(super) disk_guard: OnceLock<Thread>,
     /// Held while a record is validated against the others and written.
     pub(super) record_lock: tokio::sync::Mutex<()>,
-    pub(super) is_stopping: AtomicBool,
+    pub(super) is_stopping: watch::Sender<bool>,
     /// Keeps the tasks that wait for [`Home::lock`] from occupying all blocking threads.
     storage_queue: Arc<tokio::sync::Mutex<()>>,
     /// Oldest first.
@@ -80,7 +79,7 @@ impl Node {
             subscribed: Notify::new(),
             disk_guard: OnceLock::new(),
             record_lock: tokio::sync::Mutex::default(),
-            is_stopping: AtomicBool::new(false),
+            is_stopping: watch::Sender::new(false),
             storage_queue: Arc::default(),
             entries: Mutex::default(),
             tombstones: Mutex::default(),
@@ -152,9 +151,14 @@ impl Node {
         Ok(())
     }
 
+    /// Resolves once a shutdown has been requested.
+    pub(super) async fn stopping(&self) {
+        let _ = self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await;
+    }
+
     /// Never returns if the node is stopping. The client then repeats its call with the next daemon.
     pub(super) async fn defer_if_stopping(&self) {
-        if self.is_stopping.load(Ordering::Relaxed) || self.agent.is_shutting_down() {
+        if *self.is_stopping.borrow() || self.agent.is_shutting_down() {
             std::future::pending().await
         }
     }

@@ -75,7 +75,13 @@ async fn check_fetched(node: &Node, entry: &Entry) -> Result<(), Error> {
     let home = node.home.clone();
     let workload = entry.workload();
     let check = blocking(move || repo::check_fetched(&home, &workload).map_err(failed_precondition));
-    let Ok(Err(refusal)) = entry.unless_removed(check).await else { return Ok(()) };
+    // A guest can make the check slow. The next daemon repeats it.
+    let result = tokio::select! {
+        biased;
+        () = node.stopping() => return Err(failed_precondition("the node is stopping: repeat this command")),
+        result = entry.unless_removed(check) => result,
+    };
+    let Ok(Err(refusal)) = result else { return Ok(()) };
 
     if is_due(entry)
         && let Err(error) = node.update(entry, keep).await

@@ -16,6 +16,7 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use nova_daemon::files::parent_dir;
 use nova_images::space::Footprint;
+use nova_model::spec::MountSpec;
 use nova_proto::local::Notes;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, readlinkat};
 use rustix::io::Errno;
@@ -35,7 +36,7 @@ struct NewRepository<'a> {
 }
 
 /// Copies `origin` for a workload that has not been started. Returns warnings about the parts that are left out.
-pub fn copy(origin: &Origin, workspace: &Workspace) -> anyhow::Result<Notes> {
+pub fn copy(origin: &Origin, workspace: &Workspace, mounts: &[MountSpec]) -> anyhow::Result<Notes> {
     create_private_dir(workspace.dir())?;
     let _lock = workspace.lock()?;
 
@@ -44,6 +45,8 @@ pub fn copy(origin: &Origin, workspace: &Workspace) -> anyhow::Result<Notes> {
         object_format: origin.run(&["rev-parse", "--show-object-format"])?,
         base: origin.find("HEAD^{commit}")?,
         shallow: origin.shallow_commits()?,
+        excludes: origin.excludes()? + &exclude_mount_points(mounts),
+        config: origin.comparison_config(),
         ..Record::default()
     };
 
@@ -53,11 +56,48 @@ pub fn copy(origin: &Origin, workspace: &Workspace) -> anyhow::Result<Notes> {
     new.copy_history(record.base.as_ref())?;
     new.copy_working_tree(workspace.home.dir())?;
 
-    record.saved_tree = Some(Snapshot::take(workspace, &new.dir, &record)?.tree);
+    if origin.has_unfinished_operation()? {
+        new.notes
+            .push("warning: the copy has the files of your unfinished merge or rebase, but cannot continue it".into());
+    }
+
+    record_start(origin, workspace, &new.dir, &mut record)?;
     workspace.save(&record)?;
 
     fs::rename(&new.dir, workspace.tree())?;
     Ok(new.notes)
+}
+
+/// Keeps the user's uncommitted changes, so that a fetch can tell them from the guest's.
+fn record_start(origin: &Origin, workspace: &Workspace, dir: &Path, record: &mut Record) -> anyhow::Result<()> {
+    let snapshot = Snapshot::take(workspace, dir, record)?;
+    if !origin.has_tree(record.base.as_ref(), &snapshot.tree)? {
+        io::copy(&mut snapshot.pack(record)?, &mut File::create(workspace.start_pack())?)?;
+        record.start_tree = Some(snapshot.tree.clone());
+    }
+
+    record.saved_tree = Some(snapshot.tree);
+    Ok(())
+}
+
+/// Returns patterns for the empty files that the runtime creates in the copy to mount others on.
+fn exclude_mount_points(mounts: &[MountSpec]) -> String {
+    let mut patterns = String::new();
+    let Some(root) = mounts.iter().find(|mount| mount.workspace) else { return patterns };
+
+    for mount in mounts.iter().filter(|mount| !mount.workspace) {
+        let Ok(path) = Path::new(&mount.target).strip_prefix(&root.target) else { continue };
+        patterns.push('/');
+        for c in path.to_string_lossy().chars() {
+            if matches!(c, '\\' | '*' | '?' | '[' | ' ') {
+                patterns.push('\\');
+            }
+            patterns.push(c);
+        }
+        patterns.push('\n');
+    }
+
+    patterns
 }
 
 impl NewRepository<'_> {
@@ -71,6 +111,10 @@ impl NewRepository<'_> {
         for name in [".git/hooks", ".git/info"] {
             fs::create_dir_all(self.dir.join(name))?;
         }
+
+        let config = self.dir.join(".git/config");
+        fs::write(&config, fs::read_to_string(&config)? + &record.config)?;
+        fs::write(self.dir.join(".git/info/exclude"), &record.excludes)?;
         if !record.shallow.is_empty() {
             fs::write(self.dir.join(".git/shallow"), git::lines(&record.shallow))?;
         }
@@ -130,7 +174,7 @@ impl NewRepository<'_> {
     fn copy_working_tree(&mut self, private: &Path) -> anyhow::Result<()> {
         let (mut nested, mut paths): (BTreeSet<_>, BTreeSet<_>) =
             self.origin.untracked()?.into_iter().partition(|path| git::is_repository(path));
-        let filtered = self.filtered_paths()?;
+        let filtered = self.origin.filtered(self.index.iter().map(|entry| &entry.path))?;
 
         // These come from the index. The user's version may be decrypted, or hold local secrets.
         let mut stored = Vec::new();
@@ -164,20 +208,6 @@ impl NewRepository<'_> {
         Ok(())
     }
 
-    /// Returns the tracked files that have a `filter` attribute.
-    fn filtered_paths(&self) -> anyhow::Result<BTreeSet<PathBuf>> {
-        let paths = git::join_paths(self.index.iter().map(|entry| &entry.path));
-        let output = self.origin.pipe(&["check-attr", "-z", "--stdin", "filter"], &paths)?;
-
-        let mut filtered = BTreeSet::new();
-        for [path, _attribute, value] in git::split_paths(&output).as_chunks::<3>().0 {
-            if !matches!(value.to_str(), Some("unspecified" | "unset" | "")) {
-                filtered.insert(path.clone());
-            }
-        }
-        Ok(filtered)
-    }
-
     fn copy_files(&self, paths: &BTreeSet<PathBuf>) -> anyhow::Result<()> {
         let mut links = BTreeMap::new();
         for path in paths {
@@ -198,11 +228,7 @@ impl NewRepository<'_> {
     }
 
     fn warn(&mut self, problem: &str, paths: &BTreeSet<PathBuf>) {
-        let Some(first) = paths.first() else { return };
-        self.notes.push(match paths.len() - 1 {
-            0 => format!("warning: {problem}: {first:?}"),
-            others => format!("warning: {problem}: {first:?} and {others} more"),
-        });
+        self.notes.extend(super::warning(problem, paths));
     }
 
     fn command(&self) -> Command {

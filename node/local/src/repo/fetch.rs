@@ -1,16 +1,16 @@
 //! Imports a snapshot into the user's repository. Only objects, and refs below `refs/nova/`, are written.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::Seek;
+use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use nova_images::space::Footprint;
-use nova_proto::local::Workload;
+use nova_proto::local::{Notes, Workload};
 use serde::Serialize;
 
-use super::git::{self, AUTHOR, AUTHOR_EMAIL, Git, ObjectId};
+use super::git::{self, Git, ObjectId};
 use super::origin::Origin;
 use super::snapshot::Snapshot;
 use super::workspace::{Record, Workspace};
@@ -33,6 +33,10 @@ pub struct Fetched {
     pub has_uncommitted: bool,
     /// Printable descriptions of the parts that could not be fetched.
     pub omitted: Vec<String>,
+    /// The ref of the files that the guest started with, if they had uncommitted changes.
+    pub start: Option<String>,
+    /// Warnings about the effects of a merge.
+    pub notes: Notes,
 }
 
 /// A ref that [`fetch`] has written.
@@ -62,12 +66,22 @@ pub fn fetch(home: &Home, workload: &Workload, path: Option<&Path>) -> anyhow::R
     let snapshot = Snapshot::take(&workspace, workspace.tree(), &record)?;
     import_pack(&origin, &workspace, snapshot.pack(&record)?).context("its objects were refused")?;
 
-    let parent = snapshot.head.as_ref().or(record.base.as_ref());
-    let commit = commit_files(&origin, workload, &snapshot.tree, parent, &record)?;
-    let has_uncommitted = Some(&commit) != parent;
+    import_start(&origin, &workspace, workload, &mut record)?;
 
-    let commits = name_commits(workload, &commit, &snapshot);
+    let earlier = [&record.snapshot_commit, &record.merged_commit];
+    let merged = earlier.into_iter().flatten().find(|commit| origin.is_ancestor(commit, "HEAD")).cloned();
+    record.merged_commit = merged;
+
+    let head = snapshot.head.clone().or(record.base.clone());
+    let parents = choose_parents(&origin, head.as_ref(), record.merged_commit.as_ref());
+    let message = format!("Uncommitted changes of {}\n\nWorkload: {}\n", workload.name, workload.pod_uid);
+    let commit = commit_files(&origin, &snapshot.tree, &parents, record.snapshot_commit.as_ref(), &message)?;
+
+    let commits = name_commits(workload, &commit, record.start_commit.as_ref(), &snapshot);
     check_complete(&origin, &commits)?;
+
+    let has_uncommitted = !origin.has_tree(head.as_ref(), &snapshot.tree)?;
+    let notes = check_new_files(&origin, &snapshot.tree)?;
 
     let mut refs = Vec::new();
     for (name, commit) in commits {
@@ -76,10 +90,11 @@ pub fn fetch(home: &Home, workload: &Workload, path: Option<&Path>) -> anyhow::R
 
     record.saved_commits = snapshot.commits().cloned().collect();
     record.saved_tree = Some(snapshot.tree);
-    record.snapshot_commit = has_uncommitted.then_some(commit);
+    record.snapshot_commit = Some(commit).filter(|commit| Some(commit) != head.as_ref());
     workspace.save(&record)?;
 
-    Ok(Fetched { repository: origin.root, refs, has_uncommitted, omitted: snapshot.omitted })
+    let start = record.start_commit.map(|_| start_ref(workload));
+    Ok(Fetched { repository: origin.root, refs, has_uncommitted, omitted: snapshot.omitted, start, notes })
 }
 
 fn import_pack(origin: &Origin, workspace: &Workspace, mut pack: File) -> anyhow::Result<()> {
@@ -100,45 +115,104 @@ fn import_pack(origin: &Origin, workspace: &Workspace, mut pack: File) -> anyhow
     git::output(origin.command().args(["index-pack", "--stdin"]), pack).map(drop)
 }
 
-/// Returns a commit that has `tree`: `parent`, the commit of the previous fetch, or a new child of `parent`.
+/// Commits the uncommitted changes that the copy had.
+fn import_start(
+    origin: &Origin,
+    workspace: &Workspace,
+    workload: &Workload,
+    record: &mut Record,
+) -> anyhow::Result<()> {
+    let Some(tree) = &record.start_tree else { return Ok(()) };
+    import_pack(origin, workspace, File::open(workspace.start_pack())?)?;
+
+    let message = format!("Uncommitted changes before {}\n", workload.name);
+    let commit = commit_files(origin, tree, record.base.as_slice(), record.start_commit.as_ref(), &message)?;
+    record.start_commit = Some(commit);
+    Ok(())
+}
+
+/// The guest does not know the commit of an earlier fetch. If the user has `merged` it, the next one must descend from
+/// it, or the same changes would conflict with themselves.
+fn choose_parents(origin: &Origin, head: Option<&ObjectId>, merged: Option<&ObjectId>) -> Vec<ObjectId> {
+    match (head, merged) {
+        (Some(head), Some(merged)) if origin.is_ancestor(head, merged.as_str()) => vec![merged.clone()],
+        _ => head.into_iter().chain(merged).cloned().collect(),
+    }
+}
+
+/// Returns a commit that has `tree`: the only parent, the commit of the `previous` fetch, or a new child of `parents`.
 fn commit_files(
     origin: &Origin,
-    workload: &Workload,
     tree: &ObjectId,
-    parent: Option<&ObjectId>,
-    record: &Record,
+    parents: &[ObjectId],
+    previous: Option<&ObjectId>,
+    message: &str,
 ) -> anyhow::Result<ObjectId> {
-    for commit in parent.into_iter().chain(&record.snapshot_commit) {
-        let has_history = Some(commit) == parent || origin.find(&format!("{commit}^"))?.as_ref() == parent;
-        if has_history && origin.find(&format!("{commit}^{{tree}}"))?.as_ref() == Some(tree) {
-            return Ok(commit.clone());
-        }
+    if let [parent] = parents
+        && origin.has_tree(Some(parent), tree)?
+    {
+        return Ok(parent.clone());
+    }
+
+    if let Some(previous) = previous
+        && origin.has_tree(Some(previous), tree)?
+        && origin.pipe(&["rev-parse", &format!("{previous}^@")], b"")? == git::lines(parents)
+    {
+        return Ok(previous.clone());
     }
 
     let mut command = origin.command();
-    command.envs([("GIT_AUTHOR_NAME", AUTHOR), ("GIT_AUTHOR_EMAIL", AUTHOR_EMAIL)]);
-    command.envs([("GIT_COMMITTER_NAME", AUTHOR), ("GIT_COMMITTER_EMAIL", AUTHOR_EMAIL)]);
     command.args(["commit-tree", "--no-gpg-sign", tree.as_str()]);
-    if let Some(parent) = parent {
+    for parent in parents {
         command.args(["-p", parent.as_str()]);
     }
 
-    let message = format!("Uncommitted changes of {}\n\nWorkload: {}\n", workload.name, workload.pod_uid);
     let output = git::output(&mut command, git::input_file(message.as_bytes())?)?;
     ObjectId::parse(String::from_utf8_lossy(&output).trim_end())
 }
 
+/// Warns about the new files of `tree` that a merge would handle badly. It overwrites an ignored file without asking.
+fn check_new_files(origin: &Origin, tree: &ObjectId) -> anyhow::Result<Notes> {
+    let listing = origin.pipe(&["ls-tree", "-r", "-z", "--name-only", tree.as_str()], b"")?;
+    let mut paths = BTreeSet::from_iter(git::split_paths(&listing));
+    for entry in origin.read_index()? {
+        paths.remove(&entry.path);
+    }
+
+    let filtered = origin.filtered(paths.iter())?;
+    for path in origin.untracked()? {
+        paths.remove(&path);
+    }
+    paths.retain(|path| !origin.root.join(path).symlink_metadata().is_err_and(|it| it.kind() == ErrorKind::NotFound));
+
+    let warnings = [
+        super::warning("a merge or checkout would replace your ignored files", &paths),
+        super::warning("new files have not passed through your filter, such as Git LFS or git-crypt", &filtered),
+    ];
+    Ok(warnings.into_iter().flatten().collect())
+}
+
+fn start_ref(workload: &Workload) -> String {
+    format!("nova/{}+start", workload.name)
+}
+
 /// Chooses the refs. No workload has a `+` in its name, and the guest's part is safe to paste into a shell.
-fn name_commits(workload: &Workload, main: &ObjectId, snapshot: &Snapshot<'_>) -> BTreeMap<String, ObjectId> {
+fn name_commits(
+    workload: &Workload,
+    main: &ObjectId,
+    start: Option<&ObjectId>,
+    snapshot: &Snapshot<'_>,
+) -> BTreeMap<String, ObjectId> {
     let prefix = format!("nova/{}", workload.name);
     let mut commits = BTreeMap::from([(prefix.clone(), main.clone())]);
+    commits.extend(start.map(|commit| (start_ref(workload), commit.clone())));
 
     for tip in &snapshot.tips {
         let label = tip.name.trim_start_matches("refs/").trim_start_matches("heads/").chars().take(MAX_LABEL_LEN);
         let label: String = label.map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' }).collect();
 
         let mut name = format!("{prefix}+{label}");
-        if commits.contains_key(&name) {
+        if commits.contains_key(&name) || name == start_ref(workload) {
             name = format!("{name}+{}", tip.commit.short());
         }
         commits.insert(name, tip.commit.clone());

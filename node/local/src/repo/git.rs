@@ -53,6 +53,12 @@ pub(super) trait Git {
         Ok(ObjectId::parse(String::from_utf8_lossy(&output).trim_end()).ok())
     }
 
+    /// Returns whether `commit` exists, and has exactly the files of `tree`.
+    fn has_tree(&self, commit: Option<&ObjectId>, tree: &ObjectId) -> anyhow::Result<bool> {
+        let Some(commit) = commit else { return Ok(false) };
+        Ok(self.find(&format!("{commit}^{{tree}}"))?.as_ref() == Some(tree))
+    }
+
     fn read_index(&self) -> anyhow::Result<Vec<IndexEntry>> {
         let output = self.pipe(&["ls-files", "-z", "--stage", "-v"], b"")?;
         let entries: Option<Vec<_>> = split(&output).map(IndexEntry::parse).collect();

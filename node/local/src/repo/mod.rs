@@ -17,6 +17,9 @@ mod origin;
 mod snapshot;
 mod workspace;
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
 use anyhow::bail;
 use nova_proto::local::Workload;
 
@@ -54,4 +57,13 @@ fn describe_unfetched(workspace: &Workspace, name: &str) -> anyhow::Result<Optio
 
     let omitted = snapshot.omitted.first();
     Ok(omitted.map(|part| format!("`nova fetch {name}` leaves out {part}: save it with `nova cp`")))
+}
+
+/// Describes a problem of some files, unless there are none.
+fn warning(problem: &str, paths: &BTreeSet<PathBuf>) -> Option<String> {
+    let first = paths.first()?;
+    Some(match paths.len() - 1 {
+        0 => format!("warning: {problem}: {first:?}"),
+        others => format!("warning: {problem}: {first:?} and {others} more"),
+    })
 }

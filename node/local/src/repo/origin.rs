@@ -1,18 +1,24 @@
 //! The user's repository. A guest may have written to it through an earlier share, so its configuration runs nothing,
 //! and must not redirect Git to other files.
 
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
 use nova_daemon::files::{self, parent_dir, unless_missing};
 
-use super::git::{self, Git, ObjectId};
+use super::git::{self, AUTHOR, AUTHOR_EMAIL, Git, ObjectId};
 use crate::shares::SharedPaths;
 
 /// Linux's `PATH_MAX`.
 const MAX_LINK_BYTES: u64 = 4096;
+const MAX_EXCLUDE_BYTES: u64 = 1 << 20;
+/// The entries of a Git directory that show an unfinished operation.
+const OPERATION_FILES: [&str; 5] = ["MERGE_HEAD", "CHERRY_PICK_HEAD", "REVERT_HEAD", "rebase-merge", "rebase-apply"];
 
 /// A working tree on the host.
 #[derive(Debug)]
@@ -39,7 +45,7 @@ impl Origin {
 
         let origin = Self { root: root.to_owned(), prefix: real.strip_prefix(root)?.to_owned() };
         if let Some(link) = origin.find_planted_link(shared)? {
-            bail!("{link:?} refers to other files, and a workload may have planted it in a share: use a new clone");
+            bail!("{link:?} refers to other files, and a workload may have planted it: use a new clone");
         }
 
         // A repository of dotfiles contains every other directory in the user's home.
@@ -53,6 +59,8 @@ impl Origin {
         let mut command = git::command(&self.root);
         // Overrides `core.worktree`. Git still checks the repository's owner, which `--git-dir` would skip.
         command.arg("--work-tree=.").env("GIT_CEILING_DIRECTORIES", parent_dir(&self.root));
+        command.envs([("GIT_AUTHOR_NAME", AUTHOR), ("GIT_AUTHOR_EMAIL", AUTHOR_EMAIL)]);
+        command.envs([("GIT_COMMITTER_NAME", AUTHOR), ("GIT_COMMITTER_EMAIL", AUTHOR_EMAIL)]);
         command
     }
 
@@ -66,8 +74,66 @@ impl Origin {
         self.run(&["config", "--get-regexp", r"^(remote\..*\.promisor|extensions\.partialclone)$"]).is_ok()
     }
 
+    pub(super) fn has_unfinished_operation(&self) -> anyhow::Result<bool> {
+        let dir = self.dir("--git-dir")?;
+        Ok(OPERATION_FILES.iter().any(|name| dir.join(name).exists()))
+    }
+
+    pub(super) fn is_ancestor(&self, commit: &ObjectId, descendant: &str) -> bool {
+        self.run(&["merge-base", "--is-ancestor", commit.as_str(), descendant]).is_ok()
+    }
+
+    /// Returns the user's and the repository's ignore patterns that are in no `.gitignore`.
+    pub(super) fn excludes(&self) -> anyhow::Result<String> {
+        // The repository's own `core.excludesFile` could name any of the user's files.
+        let global = self.path(&["config", "--global", "--includes", "--path", "core.excludesFile"]);
+        let global = global.ok().or_else(default_excludes_file);
+        let local = self.dir("--git-common-dir")?.join("info/exclude");
+
+        let mut patterns = String::new();
+        for path in global.into_iter().chain([local]).filter(|path| path.is_file() && path.is_absolute()) {
+            let text = files::read(&path, MAX_EXCLUDE_BYTES).with_context(|| format!("failed to read {path:?}"))?;
+            patterns += &String::from_utf8_lossy(&text);
+            patterns.push('\n');
+        }
+        Ok(patterns)
+    }
+
+    /// Returns a configuration file with the settings that decide whether a file has changed.
+    pub(super) fn comparison_config(&self) -> String {
+        let mut config = "[core]\n".to_owned();
+        for key in ["autocrlf", "filemode", "symlinks"] {
+            if let Ok(value) = self.run(&["config", "--type=bool-or-str", &format!("core.{key}")])
+                && matches!(value.as_str(), "true" | "false" | "input")
+            {
+                config += &format!("\t{key} = {value}\n");
+            }
+        }
+        config
+    }
+
+    /// Returns those of `paths` that have a `filter` attribute.
+    pub(super) fn filtered<'a>(&self, paths: impl Iterator<Item = &'a PathBuf>) -> anyhow::Result<BTreeSet<PathBuf>> {
+        let output = self.pipe(&["check-attr", "-z", "--stdin", "filter"], &git::join_paths(paths))?;
+
+        let mut filtered = BTreeSet::new();
+        for [path, _attribute, value] in git::split_paths(&output).as_chunks::<3>().0 {
+            if !matches!(value.to_str(), Some("unspecified" | "unset" | "")) {
+                filtered.insert(path.clone());
+            }
+        }
+        Ok(filtered)
+    }
+
     fn dir(&self, option: &str) -> anyhow::Result<PathBuf> {
-        Ok(self.root.join(self.run(&["rev-parse", option])?).canonicalize()?)
+        Ok(self.root.join(self.path(&["rev-parse", option])?).canonicalize()?)
+    }
+
+    /// Returns the exact path that a command prints. After any conversion, the checks could examine a decoy.
+    fn path(&self, args: &[&str]) -> anyhow::Result<PathBuf> {
+        let output = self.pipe(args, b"")?;
+        let path = output.strip_suffix(b"\n").context("git printed no path")?;
+        Ok(OsStr::from_bytes(path).into())
     }
 
     /// Returns a file in a share that would make Git read or write outside it.
@@ -97,6 +163,14 @@ impl Origin {
         }
         Ok(None)
     }
+}
+
+fn default_excludes_file() -> Option<PathBuf> {
+    let config_home = match std::env::var_os("XDG_CONFIG_HOME").filter(|dir| !dir.is_empty()) {
+        Some(dir) => PathBuf::from(dir),
+        None => std::env::home_dir()?.join(".config"),
+    };
+    Some(config_home.join("git/ignore"))
 }
 
 /// Searches a Git directory for alternates, symlinks and special files. Hooks are often symlinks, and are never used.

@@ -79,8 +79,7 @@ impl<'a> Snapshot<'a> {
             return Ok(true);
         }
 
-        let Some(head) = &self.head else { return Ok(false) };
-        Ok(self.scratch.find(&format!("{head}^{{tree}}"))?.as_ref() == Some(&self.tree))
+        self.scratch.has_tree(self.head.as_ref(), &self.tree)
     }
 
     pub(super) fn commits(&self) -> impl Iterator<Item = &ObjectId> {
@@ -105,6 +104,9 @@ impl<'a> Snapshot<'a> {
         let GuestState { objects, head, tips, index, mut omitted } = state;
         let scratch = JailedGit::new(workspace, dir, Some(create_scratch(workspace, record, objects)?))?;
         load_index(&scratch, &index)?;
+
+        let hidden = repositories_in_tracked_dirs(dir, &index);
+        omitted.extend(hidden.iter().map(|path| format!("the history in {}", quote(path))));
 
         let mut nested = scratch.untracked()?;
         nested.retain(|path| git::is_repository(path));
@@ -137,6 +139,10 @@ impl GuestState {
         ensure!(guest.run(&["rev-parse", "--git-common-dir"])? == ".git", "it refers to another directory");
 
         let mut omitted = Vec::new();
+        // `for-each-ref` skips a damaged ref, such as the empty file that a crash can leave.
+        if guest.run(&["rev-list", "--quiet", "--no-walk", "--all"]).is_err() {
+            omitted.push("the commits of an unreadable branch or tag".to_owned());
+        }
         if has_files(&dir.join(".git/worktrees")) {
             omitted.push("any uncommitted work in the other working trees of `git worktree list`".to_owned());
         }
@@ -175,12 +181,13 @@ fn list_tips(guest: &JailedGit<'_>) -> anyhow::Result<Vec<Tip>> {
 fn create_scratch(workspace: &Workspace, record: &Record, objects: Option<PathBuf>) -> anyhow::Result<PathBuf> {
     let dir = workspace.dir().join("scratch");
     trash::remove_tree(&dir)?;
-    for name in ["", "refs", "objects", "objects/info"] {
+    for name in ["", "info", "refs", "objects", "objects/info"] {
         fs::create_dir(dir.join(name))?;
     }
 
     let config = format!("[core]\nrepositoryFormatVersion=1\n[extensions]\nobjectFormat={}\n", record.object_format);
-    fs::write(dir.join("config"), config)?;
+    fs::write(dir.join("config"), config + &record.config)?;
+    fs::write(dir.join("info/exclude"), &record.excludes)?;
     fs::write(dir.join("HEAD"), "ref: refs/heads/unused\n")?;
     fs::write(dir.join("shallow"), git::lines(&record.shallow))?;
     fs::write(dir.join("objects/info/alternates"), git::lines(objects.iter().map(|path| path.display())))?;
@@ -211,6 +218,15 @@ fn write_tree(scratch: &JailedGit<'_>, excluded: &[PathBuf]) -> anyhow::Result<O
 
     scratch.pipe(&["add", "--all", "--pathspec-from-file=-", "--pathspec-file-nul"], &git::join_paths(pathspecs))?;
     ObjectId::parse(&scratch.run(&["write-tree", "--missing-ok"])?)
+}
+
+/// Finds the repositories that Git does not list, because their directories have tracked files.
+fn repositories_in_tracked_dirs(root: &Path, index: &[IndexEntry]) -> Vec<PathBuf> {
+    let mut dirs: BTreeSet<&Path> = index.iter().flat_map(|entry| entry.path.ancestors().skip(1)).collect();
+    dirs.remove(Path::new(""));
+
+    let is_real = |path: &Path| path.exists() && path.canonicalize().is_ok_and(|real| real == path);
+    dirs.iter().map(|dir| dir.join(".git")).filter(|path| is_real(&root.join(path))).collect()
 }
 
 /// Returns whether a directory may have entries. This follows the guest's symlinks, but tells the guest nothing.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `tree/` | The guest's working tree and its `.git`. It appears once the copy is complete |
 //! | `record.json` | The [`Record`] |
+//! | `start.pack` | The user's uncommitted changes at the time of the copy |
 //! | `scratch/` | The repository of a snapshot in progress |
 
 use std::fs::{self, File};
@@ -35,12 +36,22 @@ pub(super) struct Record {
     /// The user's `HEAD` at the time of the copy, unless it was unborn.
     pub(super) base: Option<ObjectId>,
     pub(super) shallow: Vec<ObjectId>,
+    /// Ignore patterns besides those of `.gitignore`.
+    pub(super) excludes: String,
+    /// Git configuration for the copy and its snapshots.
+    pub(super) config: String,
+    /// The files at the time of the copy, unless they were those of `base`.
+    pub(super) start_tree: Option<ObjectId>,
+    /// The commit that a fetch has made of them.
+    pub(super) start_commit: Option<ObjectId>,
     /// The files at the time of the copy, or of the latest fetch.
     pub(super) saved_tree: Option<ObjectId>,
     /// The guest's `HEAD` and other tips at the latest fetch.
     pub(super) saved_commits: Vec<ObjectId>,
     /// The commit that the latest fetch made of uncommitted changes.
     pub(super) snapshot_commit: Option<ObjectId>,
+    /// The latest such commit that the user has merged.
+    pub(super) merged_commit: Option<ObjectId>,
 }
 
 impl Workspace {
@@ -64,6 +75,10 @@ impl Workspace {
 
     pub(super) fn tree(&self) -> &Path {
         &self.tree
+    }
+
+    pub(super) fn start_pack(&self) -> PathBuf {
+        self.dir().join("start.pack")
     }
 
     /// Waits for exclusive use of the record and of `scratch/`, which lasts until the file is closed.
