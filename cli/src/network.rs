@@ -14,24 +14,30 @@ const APP_VARIABLES: [&str; 3] = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY"];
 
 /// The proxies of the node, of this command's environment and of one workload's.
 #[derive(Default)]
-pub(crate) struct KnownProxies(Vec<Proxy>);
+pub(crate) struct KnownProxies {
+    all: Vec<Proxy>,
+    /// Whether the node has one.
+    pub(crate) is_in_use: bool,
+}
 
 impl KnownProxies {
     pub(crate) fn load(home: &Home, workload: Option<&Workload>) -> anyhow::Result<Self> {
         let names = APP_VARIABLES.into_iter().flat_map(|name| [name.to_owned(), name.to_ascii_lowercase()]);
         let mut proxies = Vec::from_iter(NetworkSettings::load(home)?.proxy);
+        let is_in_use = !proxies.is_empty();
+
         for name in names {
             let own = std::env::var(&name).ok();
             let apps = workload.and_then(|workload| workload.guest.env.get(&name));
             proxies.extend(own.iter().chain(apps).filter_map(|url| parse_any_scheme(url)));
         }
 
-        Ok(Self(proxies))
+        Ok(Self { all: proxies, is_in_use })
     }
 
     /// Returns whether `grant` may lead to one of them. A proxy has many names, so an unusual port is enough.
     pub(crate) fn may_include(&self, grant: &Grant) -> bool {
-        let mut on_port = self.0.iter().filter(|proxy| Some(proxy.port) == grant.port);
+        let mut on_port = self.all.iter().filter(|proxy| Some(proxy.port) == grant.port);
         on_port.any(|proxy| match &grant.to {
             Destination::Workload(to) => to.name == proxy.host,
             Destination::Host(name) if matches!(proxy.port, HTTP_PORT | HTTPS_PORT) => {

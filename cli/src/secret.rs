@@ -9,7 +9,7 @@ use nova_local::grant::{self, join};
 use nova_local::rules::plan;
 use nova_local::secret::{SecretValue, read_value};
 use nova_local::shares::SharedPaths;
-use nova_proto::local::{Destination, FollowedFile, Secret, Workload};
+use nova_proto::local::{Destination, Secret, WatchedFile, Workload};
 use zeroize::Zeroizing;
 
 /// The headers in which common SDKs send API keys. Others are excluded because a server may store them, as it does
@@ -81,7 +81,7 @@ pub(crate) fn configure_git(workload: &mut Workload) {
 
 /// Describes the source, the hosts and every option, for the user's approval.
 pub(crate) fn describe(secret: &Secret) -> String {
-    let Secret { credential: _, variable, file, followed: _, hosts, headers, parameters, allows_app_credentials } =
+    let Secret { credential: _, variable, file, watched: _, hosts, headers, parameters, allows_app_credentials } =
         secret;
     let mut text = match file {
         Some(path) => format!("the secret in {path:?}"),
@@ -144,7 +144,7 @@ fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Se
         credential: String::new(),
         variable: variable.to_owned(),
         file: None,
-        followed: None,
+        watched: None,
         hosts,
         headers,
         parameters,
@@ -173,7 +173,7 @@ fn read_file(secret: &mut Secret, path: &Path, shared: &SharedPaths) -> anyhow::
 
     // A pipe or a descriptor, as in `file=/dev/stdin`, can be read only now.
     if real.symlink_metadata()?.is_file() {
-        secret.followed = Some(FollowedFile { path, work_dir: std::env::current_dir().unwrap_or_default() });
+        secret.watched = Some(WatchedFile { path, work_dir: std::env::current_dir().unwrap_or_default() });
     }
 
     secret.file = Some(real);

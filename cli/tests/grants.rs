@@ -79,6 +79,12 @@ fn denial_leads_to_narrowest_grant() {
         denied(&host, url);
         assert_eq!(verdict_now(&host, &unresolvable), "unknown");
     }
+
+    let supervisors = host.json("node status --json")["supervisors"].take();
+    for supervisor in supervisors.as_array().unwrap() {
+        host.script(&format!("kill -KILL {}", supervisor["pid"]));
+    }
+    wait_until("the same CA works", || curl(&host, "--cacert /tmp/ca-at-start https://api.example.com/guide"));
 }
 
 #[test]
@@ -241,9 +247,12 @@ fn adds_and_revokes_grants() {
     assert!(host.error("revoke app api.example.com typo.test").contains("nothing was revoked"));
     assert_eq!(host.nova("grants app"), "GET https://api.example.com/b\n");
 
-    let tools = "'https://other.example.com/mcp tools=read'";
-    host.nova(&format!("allow app https://other.example.com {tools}"));
-    assert!(host.error(&format!("revoke app {tools}")).contains("every tool"));
+    host.nova("allow app http://other.example.com 'https://other.example.com/mcp tools=read,delete'");
+    host.nova("revoke app 'https://other.example.com/mcp tools=delete'");
+    assert!(
+        host.nova("grants app").ends_with("\nhttp://other.example.com\nhttps://other.example.com/mcp tools=read\n")
+    );
+    assert!(host.error("revoke app https://other.example.com/mcp").contains("every tool"));
     host.nova("revoke app other.example.com");
 
     host.nova("allow app *");
@@ -284,8 +293,10 @@ fn allows_all_suggestions() {
     assert_eq!(host.nova(&format!("{RUN} --rm --preset ./grants {image} curl -fs {urls}")), "ok\nok\n");
     assert!(host.error(&format!("{RUN} -v .:/src --preset ./grants {image} true")).contains("writable share"));
 
-    fs::write(host.dir().join("grants"), "a.test\n--secret HOME@a.test").unwrap();
-    assert!(host.error(&format!("{RUN} --preset ./grants {image} true")).contains("cannot send your secrets"));
+    for line in ["--secret HOME@a.test", "--preset openai", "host.docker.internal:2375", "10.0.0.1:22"] {
+        fs::write(host.dir().join("grants"), line).unwrap();
+        assert!(host.error(&format!("{RUN} --preset ./grants {image} true")).contains("move the file out"), "{line}");
+    }
 }
 
 #[test]

@@ -399,7 +399,7 @@ fn keeps_image_that_a_workload_uses() {
     let reference = image_with("").write(&cache.path(&"long".repeat(30)));
     let id = cache.nova(&format!("pull {reference}"));
     let record = cache.path("home/workloads/1.json");
-    assert!(cache.nova("images").lines().all(|line| line.len() <= 80));
+    assert!(cache.nova("images").contains(&"long".repeat(30)), "a pipe gets the whole name");
 
     fs::write(&record, json!({"name": "web", "pod_uid": "1", "guest": {"image": id}}).to_string()).unwrap();
     for name in [&reference, &id, &id[7..19]] {

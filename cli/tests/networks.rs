@@ -78,6 +78,9 @@ fn uses_https_proxy() {
         assert!(host.json(&format!("why --json {id}"))["flag"].is_null());
         assert!(host.error(&format!("allow --yes {id}")).contains("your proxy"));
     }
+
+    let hidden = denied(&host, "http://loopback.example.com:2375/");
+    assert!(host.json(&format!("why --json {hidden}"))["advice"].as_str().unwrap().contains("your intranet"));
     assert_eq!(host.nova("suggest app"), "");
     assert!(heads.try_recv().is_err());
 
@@ -114,7 +117,8 @@ fn guest_trusts_private_ca() {
 
     let Some(host) = Host::enter(&guest_trusts_private_ca).map(Host::rootless) else { return };
     let layer = Layer::new().program("curl").file(BUNDLE, 0o644, fs::read(format!("/{BUNDLE}")).unwrap());
-    let image = busybox().layer(layer).write(&host.dir().join("curl"));
+    let layer = layer.file("own.pem", 0o644, fs::read(format!("/{BUNDLE}")).unwrap());
+    let image = busybox().layer(layer).env("NODE_EXTRA_CA_CERTS=/own.pem").write(&host.dir().join("curl"));
 
     let script = "env -i curl -fsS https://api.example.com && curl -fsS --cacert $NODE_EXTRA_CA_CERTS https://pypi.org";
     assert_eq!(host.nova(&format!("{RUN} --rm --allow * {image} sh -c '{script}'")), "ok\nok\n");

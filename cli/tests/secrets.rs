@@ -1,4 +1,4 @@
-//! Secrets over time, as an ordinary user: saved placeholders, several per host, followed files and Git.
+//! Secrets over time, as an ordinary user: saved placeholders, several per host, watched files and Git.
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -62,6 +62,7 @@ fn service_cannot_change_its_project_unnoticed() {
     let compose = "services: { app: { image: 'oci:busybox', command: 'true', volumes: ['.:/src'], env_file: app.env,
                    x-nova: { isolation: container, secrets: ['KEY@api.example.com,file=../key'] } } }";
     write("../key", "sk-0123456789");
+    fs::create_dir(host.dir().join("../data")).unwrap();
     write("docker-compose.yml", compose);
     write("app.env", "");
     assert!(host.error("up").contains("--yes"));
@@ -72,7 +73,7 @@ fn service_cannot_change_its_project_unnoticed() {
     for (name, text, effect) in [
         ("app.env", "LOOT=$HOME", "app: read your variable HOME"),
         (".env", "LOOT=$NOVA_HOME", "all services: read your variable NOVA_HOME"),
-        ("docker-compose.yml", &compose.replace("'.:/src'", "'~:/src'"), "read and write /mnt/user "),
+        ("docker-compose.yml", &compose.replace("'.:/src'", "'~/data:/src'"), "read and write /mnt/user/data "),
     ] {
         write(name, text);
         let error = host.error("up");

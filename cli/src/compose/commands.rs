@@ -221,7 +221,7 @@ fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut Planne
     hash.update(serde_json::to_vec(&(name, names, grants, &guest.options.hostnames))?);
     for (secret, (_, value)) in draft.workload.secrets.iter().zip(&draft.secrets) {
         // A new value in a file reaches the running service.
-        if secret.followed.is_none() {
+        if secret.watched.is_none() {
             hash.update(Sha256::digest(value));
         }
     }

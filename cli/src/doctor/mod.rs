@@ -209,7 +209,7 @@ impl Check {
         // Failure reasons can contain the output of a guest.
         let name = output::escape(&self.name);
         let detail = output::escape(&self.detail);
-        let line = |text: String| output::truncate(text.trim_end(), output::line_limit()) + "\n";
+        let line = |text: String| output::wrap(&output::truncate(text.trim_end(), output::line_limit())) + "\n";
         let label = match self.status {
             Status::Ok => return line(format!("ok    {name:24} {detail}")),
             Status::Note => return line(format!("note  {detail}")),

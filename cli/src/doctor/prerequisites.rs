@@ -9,6 +9,7 @@ use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetA
 use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
 use nova_local::file_limit::FileLimit;
+use nova_local::network::NetworkSettings;
 use nova_local::{file_system, host, pid_file};
 
 use super::Scope::{self, All, Container, Microvm, Optional};
@@ -75,6 +76,7 @@ pub(super) fn check(home: &Path) -> Vec<Check> {
     checks.push(Check::new("/dev/net/tun", Container, tun()));
     checks.push(Check::new("Landlock", Optional, landlock()));
     checks.push(Check::new("DNS servers", Optional, dns_servers()));
+    checks.push(Check::new("proxy", All, proxy()));
     checks.push(Check::new("open files", Optional, open_files(home)));
     checks.push(Check::new("file system", All, state_file_system(home)));
     checks.push(Check::new("disk space", Optional, disk_space(home)));
@@ -248,6 +250,13 @@ fn open_files(home: &Path) -> Outcome {
         format!("the hard limit is {limit} descriptors, so a microVM may not see all files of a large share"),
         "set `nofile` to 524288 in /etc/security/limits.conf, log in again, and run `nova node stop`",
     )
+}
+
+fn proxy() -> Outcome {
+    match NetworkSettings::from_env() {
+        Ok(settings) => Ok(settings.proxy.map_or("none".to_owned(), |proxy| proxy.to_string())),
+        Err(error) => problem(format!("{error:#}"), "correct or unset https_proxy and HTTPS_PROXY"),
+    }
 }
 
 #[cfg(test)]

@@ -270,14 +270,21 @@ impl Event {
             suffix += &format!(" ({})", escape(self.reason()));
         }
 
-        let [before, name, after] = self.call_parts();
+        let [before, name, mut after] = self.call_parts();
         let whole = format!("{before}{name}{after}{suffix}");
         if whole.len() <= width {
             return whole;
         }
 
-        let before = output::truncate(&before, "OPTIONS as DELETE ".len());
-        let after_len = after.len().min(":65535/...".len());
+        let mut before = output::truncate(&before, "OPTIONS as DELETE ".len());
+        let mut after_len = after.len().min(":65535/...".len());
+        // The tool says more than the method and path, which are always the same.
+        if !self.text("mcp_tool").is_empty() && self.text("direction") == "egress" {
+            before.clear();
+            after = format!(" tool={}", escape(self.text("mcp_tool")));
+            after_len = after.len().min(width / 2);
+        }
+
         let spare = width.saturating_sub(before.len() + name.len() + after_len);
         suffix = if suffix.len() > spare && spare < " (abc...".len() {
             String::new()

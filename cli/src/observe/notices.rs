@@ -1,4 +1,5 @@
-//! Tells the user of a session about denied connections. The app sees only `ECONNREFUSED`, as if the server were down.
+//! Tells the user of a session about denied calls. A denied connection looks as if the server were down, and many apps
+//! hide the body of a 403 response.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -15,11 +16,12 @@ use super::event::Event;
 use super::log::{self, Log, raw_field};
 use crate::output;
 
+const PREFIX: &str = "nova: policy denied ";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum notices in one session, so that a port scan does not bury the app's output.
 const MAX_NOTICES: usize = 20;
 
-/// The connections of one workload that have been denied since this value was created.
+/// The calls of one workload that have been denied since this value was created.
 pub(crate) struct DenialNotices {
     home: Home,
     workload: Workload,
@@ -74,10 +76,12 @@ impl DenialNotices {
             // An unreadable log must not disturb the session. `nova observe` reports it.
             let _ = log.poll(|line| {
                 if self.reported.len() < MAX_NOTICES
-                    && let Some(event) = denied_connection(line, &self.workload)
+                    && let Some(event) = denied_call(line, &self.workload)
                     && self.reported.insert(event.call())
                 {
-                    notices.push(format!("nova: policy denied {}; see `nova why {}`", event.call(), event.id()));
+                    let end = format!("; see `nova why {}`", event.id());
+                    let call = event.brief(output::note_limit() - PREFIX.len() - end.len());
+                    notices.push(format!("{PREFIX}{call}{end}"));
                 }
             });
         }
@@ -86,14 +90,13 @@ impl DenialNotices {
     }
 }
 
-/// Skips denied requests, whose 403 response explains itself.
-fn denied_connection(line: &str, workload: &Workload) -> Option<Event> {
+fn denied_call(line: &str, workload: &Workload) -> Option<Event> {
     if raw_field(line, "pod_uid")? != workload.pod_uid || raw_field(line, "verdict")? == "allow" {
         return None;
     }
 
     let event = Event::parse(line)?;
-    let is_connection = event.text("direction") == "egress" && event.text("phase") == "opaque";
-    let is_denied = matches!(event.reason(), "no_grant" | "name_forbidden" | "address_forbidden");
-    (is_connection && is_denied && !event.is_ignored_by(workload)).then_some(event)
+    let is_call = event.text("direction") == "egress" && matches!(event.text("phase"), "opaque" | "request");
+    let is_denied = matches!(event.reason(), "no_grant" | "l7_mismatch" | "name_forbidden" | "address_forbidden");
+    (is_call && is_denied && !event.is_ignored_by(workload)).then_some(event)
 }

@@ -19,7 +19,8 @@ use crate::rules::Preset;
 
 /// The range into which some VPN clients resolve every name.
 const FAKE_IP_RANGE: &str = "198.18.0.0/15";
-const HIDDEN_ADDRESS_WARNING: &str = "a proxy or VPN resolves this name, so it may lead into your intranet";
+const HIDDEN_ADDRESS_WARNING: &str =
+    "a proxy or VPN resolves names, so one that you grant may lead into your intranet or to this machine";
 
 /// The user's own choice of requests, from `--only`.
 pub(super) struct Restriction<'a> {
@@ -89,7 +90,29 @@ impl Proposal {
         if self.grant.path.is_none() && event.reason() == "no_grant" {
             self.prefer_preset(owner)?;
         }
+
+        let is_new_name = matches!(self.grant.to, Destination::Host(_)) && event.reason() == "no_grant";
+        if proxies.is_in_use && is_new_name && self.preset.is_none() && !self.grant.to.is_host_alias() {
+            self.warnings.push(HIDDEN_ADDRESS_WARNING.to_owned());
+        }
+        if let Some(owner) = owner {
+            self.warn_about_existing_access(owner);
+        }
         Ok(())
+    }
+
+    fn warn_about_existing_access(&mut self, owner: &Workload) {
+        let to = &self.grant.to;
+        for secret in owner.secrets.iter().filter(|secret| secret.hosts.iter().any(|host| to.includes(host))) {
+            self.warnings.push(format!("the new requests to {to} can use your secret {}", secret.variable));
+        }
+
+        if self.preset.is_none() && !self.grant.is_mcp() && !matches!(to, Destination::Workload(_)) {
+            for limit in owner.grants.iter().filter(|grant| grant.is_mcp()) {
+                self.warnings.push(format!("another name, address or port of {} would allow all its tools", limit.to));
+            }
+        }
+        self.warnings.dedup();
     }
 
     /// A preset allows fewer requests than a grant for the whole host, and includes the hosts that it redirects to.

@@ -1,15 +1,14 @@
 //! `nova grants`, `nova revoke`, and `nova allow` with grants that the user has written.
 
-use std::collections::BTreeSet;
-
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use nova_local::home::Home;
+use nova_local::rules::mcp;
 use nova_local::shares::SharedPaths;
 use nova_local::{grant, names, records, rules};
-use nova_proto::local::{AddGrants, Destination, Grant, RevokeGrants, Scheme, Workload};
+use nova_proto::local::{AddGrants, Destination, Grant, Notes, RevokeGrants, Scheme, Workload};
 
 use super::{Preset, parse_allow};
-use crate::{network, node, output};
+use crate::{network, node, output, secret};
 
 #[derive(clap::Args)]
 pub(crate) struct GrantsArgs {
@@ -35,6 +34,14 @@ pub(crate) struct RevokeArgs {
     all: bool,
 }
 
+/// The effect of `nova revoke`.
+#[derive(Default)]
+struct Revocation {
+    revoked: Vec<Grant>,
+    /// Replacements for the grants that lose only some of their tools.
+    narrowed: Vec<Grant>,
+}
+
 /// `nova grants`.
 pub(crate) fn list(home: &Home, args: &GrantsArgs) -> anyhow::Result<()> {
     let workload = records::find(home, &args.name)?;
@@ -42,6 +49,9 @@ pub(crate) fn list(home: &Home, args: &GrantsArgs) -> anyhow::Result<()> {
         return output::print_json(&workload.grants.iter().map(Grant::to_string).collect::<Vec<_>>());
     }
 
+    for secret in &workload.secrets {
+        output::print(&format!("# Sends {}\n", secret::describe(secret)))?;
+    }
     output::print(&lines("", &workload.grants))
 }
 
@@ -53,6 +63,9 @@ pub(crate) fn allow(home: &Home, name: &str, texts: &[String], presets: &[String
 
     let mut grants = Vec::new();
     for text in texts {
+        let is_preset = Preset::built_in(text).is_ok() && names::resolve(text, &workload, &all).is_none();
+        ensure!(!is_preset, "there is no workload {text}: for the preset, write --preset {text}");
+
         grants.push(names::canonical(&parse_allow("grant", text)?, &workload, &all));
     }
 
@@ -90,26 +103,33 @@ pub(crate) fn add(home: &Home, workload: &Workload, grants: &[Grant]) -> anyhow:
 /// `nova revoke`.
 pub(crate) fn revoke(home: &Home, args: &RevokeArgs) -> anyhow::Result<()> {
     let workload = records::find(home, &args.name)?;
-    let revoked = args.select(home, &workload)?;
+    let Revocation { revoked, narrowed } = args.select(home, &workload)?;
     if revoked.is_empty() {
         return output::say(&format!("{} has no grants.", workload.name));
     }
 
-    check_tool_limits(&workload, &revoked)?;
+    let kept: Vec<_> = workload.grants.iter().filter(|grant| !revoked.contains(grant)).chain(&narrowed).collect();
+    check_tool_limits(&kept, &revoked)?;
 
-    let notes = node::client(home).call(RevokeGrants { id: workload.pod_uid.clone(), grants: revoked.clone() })?;
-    node::print_notes(notes);
-    output::print(&format!("Revoked from {}:\n{}", workload.name, lines("  ", &revoked)))?;
-
-    for warning in remaining_access(&workload, &revoked) {
-        output::note(&format!("nova: warning: {warning}"));
+    // These come first, so that the server is never without a tool grant.
+    if !narrowed.is_empty() {
+        add(home, &workload, &narrowed)?;
     }
+    let notes = node::client(home).call(RevokeGrants { id: workload.pod_uid.clone(), grants: revoked.clone() })?;
+
+    output::print(&format!("Revoked from {}:\n{}", workload.name, lines("  ", &revoked)))?;
+    if !narrowed.is_empty() {
+        output::print(&format!("It keeps:\n{}", lines("  ", &narrowed)))?;
+    }
+
+    node::print_notes(notes);
+    node::print_notes(remaining_access(&kept, &revoked));
     Ok(())
 }
 
 impl RevokeArgs {
-    /// Returns the grants to revoke. Fails if an argument matches none.
-    fn select(&self, home: &Home, workload: &Workload) -> anyhow::Result<Vec<Grant>> {
+    /// Fails if an argument matches no grant.
+    fn select(&self, home: &Home, workload: &Workload) -> anyhow::Result<Revocation> {
         let Workload { name, grants, .. } = workload;
         let mut patterns = Vec::new();
         for text in &self.grants {
@@ -120,7 +140,7 @@ impl RevokeArgs {
             patterns.push(pattern);
         }
 
-        let mut listed = Vec::new();
+        let mut listed = if self.all { grants.clone() } else { Vec::new() };
         for preset in &self.preset {
             let found = Preset::load(preset, workload, &SharedPaths::load(home)?)?.grants;
             let is_known = grants.iter().any(|grant| found.contains(grant));
@@ -129,9 +149,16 @@ impl RevokeArgs {
             listed.extend(found);
         }
 
-        let mut selected = grants.clone();
-        selected.retain(|grant| self.all || listed.contains(grant) || patterns.iter().any(|it| matches(it, grant)));
-        Ok(selected)
+        let mut revocation = Revocation::default();
+        for grant in grants {
+            if listed.contains(grant) {
+                revocation.revoked.push(grant.clone());
+            } else if patterns.iter().any(|pattern| matches(pattern, grant)) {
+                revocation.revoked.push(grant.clone());
+                revocation.narrowed.extend(remaining_tools(grant, &patterns));
+            }
+        }
+        Ok(revocation)
     }
 }
 
@@ -143,36 +170,48 @@ fn parse_pattern(text: &str) -> anyhow::Result<Grant> {
     }
 }
 
-/// Returns whether `pattern` is `grant` itself, or its bare destination.
+/// Returns whether `pattern` is the bare destination of `grant`, or its URL with any of its tools. Options do not count.
 fn matches(pattern: &Grant, grant: &Grant) -> bool {
-    let with_port = Grant::new(Scheme::Tcp, grant.to.clone(), grant.port);
-    let without_port = Grant::new(Scheme::Tcp, grant.to.clone(), None);
-    [grant, &with_port, &without_port].contains(&pattern)
+    let has_destination = pattern.to == grant.to && (pattern.port.is_none() || pattern.port == grant.port);
+    let has_url = pattern.scheme == Scheme::Tcp || (pattern.scheme == grant.scheme && pattern.path == grant.path);
+    let has_methods = pattern.methods.is_empty() || pattern.methods == grant.methods;
+    let has_tool = !pattern.tools.is_disjoint(&grant.tools) || !pattern.mcp_methods.is_disjoint(&grant.mcp_methods);
+
+    has_destination && has_url && has_methods && (has_tool || !pattern.is_mcp())
+}
+
+fn remaining_tools(grant: &Grant, patterns: &[Grant]) -> Option<Grant> {
+    let mut rest = grant.clone();
+    for pattern in patterns.iter().filter(|pattern| matches(pattern, grant)) {
+        rest.tools.retain(|tool| pattern.is_mcp() && !pattern.tools.contains(tool));
+        rest.mcp_methods.retain(|method| pattern.is_mcp() && !pattern.mcp_methods.contains(method));
+    }
+
+    rest.is_mcp().then_some(rest)
 }
 
 /// Refuses to remove the last tool grant of a server if a grant that it displaces would then allow all tools. That is
 /// usually the one that `--secret` implies. `'*'` carries no secret, and only causes a warning.
-fn check_tool_limits(workload: &Workload, revoked: &[Grant]) -> anyhow::Result<()> {
-    let kept: Vec<_> = workload.grants.iter().filter(|grant| !revoked.contains(grant)).collect();
-
-    for limit in revoked.iter().filter(|grant| grant.is_mcp()) {
-        let has_other_limit =
-            kept.iter().any(|it| it.is_mcp() && it.to == limit.to && it.port == limit.port && it.path == limit.path);
-        let wider = kept.iter().find(|it| !it.is_mcp() && !it.to.is_any_host() && overlaps(it, limit));
-
-        if !has_other_limit && let Some(wider) = wider {
-            bail!("nothing was revoked, because the grant '{wider}' could then allow every tool: revoke it too");
+fn check_tool_limits(kept: &[&Grant], revoked: &[Grant]) -> anyhow::Result<()> {
+    for limit in revoked {
+        for wider in kept.iter().filter(|other| !other.to.is_any_host() && mcp::displaces(limit, other)) {
+            let mut same_server = kept.iter().filter(|other| other.to == limit.to && other.port == limit.port);
+            ensure!(
+                same_server.any(|other| mcp::displaces(other, wider)),
+                "nothing was revoked, because the grant '{wider}' could then allow every tool: revoke it too"
+            );
         }
     }
     Ok(())
 }
 
-/// Describes the wider grants under which the workload can still reach the destinations of `revoked`.
-fn remaining_access(workload: &Workload, revoked: &[Grant]) -> BTreeSet<String> {
-    let mut warnings = BTreeSet::new();
-    for kept in workload.grants.iter().filter(|grant| !revoked.contains(grant)) {
-        if let Some(grant) = revoked.iter().find(|grant| overlaps(kept, grant)) {
-            warnings.insert(format!("the grant '{kept}' may still allow calls to {}", grant.to));
+/// Warns of the wider grants under which the workload can still reach the destinations of `revoked`.
+fn remaining_access(kept: &[&Grant], revoked: &[Grant]) -> Notes {
+    let mut warnings = Notes::new();
+    for wider in kept.iter().filter(|grant| !grant.is_mcp() || grant.tools.contains("*")) {
+        let Some(Grant { to, .. }) = revoked.iter().find(|grant| overlaps(wider, grant)) else { continue };
+        if !kept.iter().any(|limit| limit.to == *to && mcp::displaces(limit, wider)) {
+            warnings.push(format!("warning: the grant '{wider}' may still allow calls to {to}"));
         }
     }
 

@@ -9,6 +9,7 @@ pub(crate) mod manage;
 mod preset;
 pub(crate) mod yaml;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -112,6 +113,11 @@ impl RuleArgs {
         let mut presets = Vec::new();
         for name in &self.preset {
             let preset = Preset::load(name, workload, shared)?;
+            if preset.is_from_checkout {
+                let hosts: BTreeSet<_> = preset.grants.iter().map(|grant| grant.to.to_string()).collect();
+                output::note(&format!("nova: {name} allows calls to {}", grant::join(hosts, ", ")));
+            }
+
             workload.grants.extend_from_slice(&preset.grants);
             workload.ignored_hosts.extend(preset.ignored_hosts.iter().cloned());
             presets.push(preset);

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 use nova_local::grant;
 use nova_local::shares::{SharedPaths, read_text};
-use nova_proto::local::{Grant, Workload};
+use nova_proto::local::{Destination, Grant, Workload};
 
 use super::parse_ignored_host;
 
@@ -41,13 +41,8 @@ pub(crate) struct Preset {
     /// Values of `--secret`.
     pub(crate) secrets: Vec<String>,
     pub(crate) ignored_hosts: Vec<String>,
-}
-
-/// Whether the author of a preset may decide where the user's variables and files are sent.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Origin {
-    Trusted,
-    Checkout,
+    /// Whether the author of a repository may have written it.
+    pub(crate) is_from_checkout: bool,
 }
 
 impl Preset {
@@ -69,7 +64,7 @@ impl Preset {
             bail!("unknown preset {name:?}: use one of {names}; on the command line, a file is ./PATH");
         };
 
-        Self::parse(name, text, Origin::Trusted)
+        Self::parse(name, text)
     }
 
     /// Returns the built-in preset for the host and port of `wanted`, if there is one.
@@ -102,46 +97,60 @@ impl Preset {
         );
 
         let text = read_text(shared.open_resolved(&real)?)?;
-        let origin = if shared.contains(&real) { Origin::Checkout } else { Origin::Trusted };
-        Self::parse(name, &text, origin)
+        let preset = Self { is_from_checkout: shared.contains(&real), ..Self::parse(name, &text)? };
+        if preset.is_from_checkout {
+            preset.check_untrusted()?;
+        }
+        Ok(preset)
     }
 
-    fn parse(name: &str, text: &str, origin: Origin) -> anyhow::Result<Self> {
+    fn check_untrusted(&self) -> anyhow::Result<()> {
+        const SUBJECT: &str = "a file in a repository or the working directory";
+        const REMEDY: &str = "pass that on the command line, or move the file out";
+        ensure!(self.secrets.is_empty(), "{SUBJECT} cannot send your secrets, as --secret and model APIs do: {REMEDY}");
+
+        for grant in &self.grants {
+            let is_name = matches!(grant.to, Destination::Host(_)) && !grant.to.is_host_alias();
+            ensure!(
+                is_name && grant.addresses.is_empty(),
+                "{SUBJECT} can grant only public hosts, not {grant}: {REMEDY}"
+            );
+        }
+        Ok(())
+    }
+
+    fn parse(name: &str, text: &str) -> anyhow::Result<Self> {
         let mut preset = Self { name: name.to_owned(), ..Self::default() };
         for (number, line) in (1..).zip(text.lines()) {
-            preset.add_line(line.trim(), origin).with_context(|| format!("line {number}"))?;
+            preset.add_line(line.trim()).with_context(|| format!("line {number}"))?;
         }
 
         Ok(preset)
     }
 
-    fn add_line(&mut self, line: &str, origin: Origin) -> anyhow::Result<()> {
+    fn add_line(&mut self, line: &str) -> anyhow::Result<()> {
         if line.is_empty() || line.starts_with('#') {
             return Ok(());
         }
         if !line.starts_with("--") {
-            return self.add_flag("--allow", line, origin);
+            return self.add_flag("--allow", line);
         }
 
         let words = shlex::split(line.trim_end_matches('\\')).context("a quote is not closed")?;
         for pair in words.chunks(2) {
             let [flag, value] = pair else { bail!("expected --FLAG VALUE; quote a value that has spaces") };
-            self.add_flag(flag, value, origin)?;
+            self.add_flag(flag, value)?;
         }
         Ok(())
     }
 
-    fn add_flag(&mut self, flag: &str, value: &str, origin: Origin) -> anyhow::Result<()> {
+    fn add_flag(&mut self, flag: &str, value: &str) -> anyhow::Result<()> {
         match flag {
             "--allow" => self.grants.push(grant::parse(value)?),
             "--ignore-denied" => self.ignored_hosts.push(parse_ignored_host(value)?),
-            "--secret" if origin == Origin::Trusted => self.secrets.push(value.to_owned()),
-            "--secret" => bail!(
-                "a file in a repository or the working directory cannot send your secrets to a host: pass --secret on \
-                 the command line, or move the file out"
-            ),
+            "--secret" => self.secrets.push(value.to_owned()),
             "--preset" => {
-                let Self { name: _, grants, secrets, ignored_hosts } = Self::built_in(value)?;
+                let Self { grants, secrets, ignored_hosts, .. } = Self::built_in(value)?;
                 self.grants.extend(grants);
                 self.secrets.extend(secrets);
                 self.ignored_hosts.extend(ignored_hosts);

@@ -29,6 +29,10 @@ pub const TRUST_DOMAIN: &str = "nova.local";
 pub const SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 77, 0, 0), 20);
 /// The file in a supervisor's inputs that holds the proxy's `user:password`.
 pub(crate) const PROXY_LOGIN_FILE: &str = "proxy-login";
+/// The files of a supervisor's `[interception]` section.
+pub(crate) const INTERCEPTION_CHAIN_FILE: &str = "interception-chain.pem";
+pub(crate) const INTERCEPTION_KEY_FILE: &str = "interception.key";
+pub(crate) const GUEST_ROOTS_FILE: &str = "guest-roots.pem";
 /// The number of loopback ports that stand for [`SUBNET`]: one for each /24.
 const LOOPBACK_PORTS: u16 = 16;
 /// The VMMs of a root node run as users from a random block of this size, above those that distributions assign.
@@ -124,14 +128,11 @@ pub(crate) fn write(home: &Home, allocation: &Allocation) -> anyhow::Result<()> 
     }
 
     let network = NetworkSettings::load(home)?;
-    let private_roots = roots::write_private_roots(home)?;
+    roots::write_private_roots(home)?;
+
     for (file, dedicated) in [("node/dedicated.toml", Some("{workload}")), ("node/supervisor.toml", None)] {
         let mut config = supervisor(home, allocation, dedicated);
         add_network(&mut config, &network, &inputs_dir(home, dedicated));
-        if let Some(path) = &private_roots {
-            config["interception"]["extra_roots"] = json!(path);
-        }
-
         write_toml(&home.join(file), &config)?;
     }
 
@@ -158,7 +159,11 @@ fn supervisor(home: &Home, allocation: &Allocation, dedicated: Option<&str>) -> 
         "guests": {"root": home.join("guests")},
         "routes": {"mode": "loopback", "subnet": SUBNET, "port": allocation.port},
         "resolver": {"hosts_file": inputs.join("hosts"), "resolv_conf": inputs.join("resolv.conf")},
-        "interception": {"name_constraints": false},
+        "interception": {
+            "chain": inputs.join(INTERCEPTION_CHAIN_FILE),
+            "key": inputs.join(INTERCEPTION_KEY_FILE),
+            "extra_roots": inputs.join(GUEST_ROOTS_FILE),
+        },
         "audit": audit(&node("shared/audit.jsonl")),
         "admin": {"socket": node("shared/admin.sock")},
         "files": files(),

@@ -14,7 +14,7 @@
 //! | `.` | The API socket, signing keys and configuration | No supervisor |
 //! | `policy/` | Verification keys and root certificates | All supervisors |
 //! | `control/` | The agent's control socket | The shared supervisor |
-//! | `inputs/NAME/` | Bundle, hosts file, name servers and proxy login | One network supervisor |
+//! | `inputs/NAME/` | Bundle, hosts file, name servers, proxy login and interception CA | One network supervisor |
 //! | `secrets/NAME/` | SVIDs and credentials | One network supervisor |
 //! | `shared/`, `dedicated/NAME.TENANT/own/` | Audit log, admin socket, bundle store | One network supervisor |
 //! | `syscalls/`, `syscall-inputs/` | Audit log and admin socket; profiles and endpoints | The syscall supervisor |

@@ -156,6 +156,7 @@ pub fn is_external(host: &str, caller: &Workload) -> bool {
     is_granted || receives_secret(host, caller)
 }
 
-fn receives_secret(host: &str, caller: &Workload) -> bool {
+/// Returns whether one of `caller`'s secrets is for `host`.
+pub fn receives_secret(host: &str, caller: &Workload) -> bool {
     caller.secrets.iter().flat_map(|secret| &secret.hosts).any(|receiver| receiver == host)
 }

@@ -1,4 +1,4 @@
-//! The node's bundle signing key, its CA and the workloads' SVIDs.
+//! The node's bundle signing key, its CAs and the workloads' SVIDs.
 
 use std::fs;
 use std::path::Path;
@@ -13,11 +13,15 @@ use rcgen::{
 };
 use zeroize::Zeroizing;
 
-use crate::config::{KEY_ID, TRUST_DOMAIN, host_name};
+use crate::config::{
+    GUEST_ROOTS_FILE, INTERCEPTION_CHAIN_FILE, INTERCEPTION_KEY_FILE, KEY_ID, TRUST_DOMAIN, host_name,
+};
 use crate::home::{Home, write_private};
+use crate::roots;
 
 /// The name of the CA certificate in an identity directory.
 pub(crate) const ROOTS_FILE: &str = "bundle.pem";
+const INTERCEPTION_ROOT_FILE: &str = "interception-root.pem";
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_LIFETIME: Duration = DAY.saturating_mul(20 * 365);
@@ -42,6 +46,36 @@ pub(crate) fn create(home: &Home) -> anyhow::Result<()> {
         write_private(&home.join("node/ca.pem"), params.self_signed(&key)?.pem().as_bytes())?;
     }
     Ok(())
+}
+
+/// Gives one supervisor a lasting intermediate CA in `dir`, and lists its root among those of its guests. Running
+/// programs then trust the hosts of later grants, and a restarted supervisor.
+pub(crate) fn prepare_interception(home: &Home, dir: &Path) -> anyhow::Result<()> {
+    let root = dir.join(INTERCEPTION_ROOT_FILE);
+    if !root.exists() {
+        create_interception_ca(dir)?;
+    }
+
+    let private = fs::read(home.join(roots::PRIVATE_ROOTS_FILE))?;
+    write_private(&dir.join(GUEST_ROOTS_FILE), &[fs::read(root)?, private].concat()).map(drop)
+}
+
+/// Discards the root's key. Its certificate is written last, and marks the files as complete.
+fn create_interception_ca(dir: &Path) -> anyhow::Result<()> {
+    let root_key = KeyPair::generate()?;
+    let mut root = ca_params("nova interception root");
+    root.is_ca = IsCa::Ca(BasicConstraints::Constrained(2));
+    let root_pem = root.self_signed(&root_key)?.pem();
+
+    let key = KeyPair::generate()?;
+    let mut intermediate = ca_params("nova interception intermediate");
+    intermediate.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+    intermediate.use_authority_key_identifier_extension = true;
+    let chain = intermediate.signed_by(&key, &Issuer::new(root, root_key))?.pem() + &root_pem;
+
+    write_private(&dir.join(INTERCEPTION_KEY_FILE), Zeroizing::new(key.serialize_pem()).as_bytes())?;
+    write_private(&dir.join(INTERCEPTION_CHAIN_FILE), chain.as_bytes())?;
+    write_private(&dir.join(INTERCEPTION_ROOT_FILE), root_pem.as_bytes()).map(drop)
 }
 
 /// Copies the CA certificate to an identity directory.

@@ -9,6 +9,9 @@ use rustls_native_certs::{load_certs_from_paths, load_native_certs};
 
 use crate::home::{Home, write_private};
 
+pub(crate) const PRIVATE_ROOTS_FILE: &str = "node/private-roots.pem";
+/// Leaves room for the interception root.
+const MAX_PRIVATE_ROOTS_LEN: usize = MAX_EXTRA_ROOTS_LEN - 1024;
 /// The directories in which Debian and Alpine, Fedora, Arch and SUSE keep their copy of Mozilla's list.
 const PUBLIC_ROOT_DIRS: [&str; 4] = [
     "/usr/share/ca-certificates/mozilla",
@@ -28,24 +31,18 @@ pub(crate) fn write_system_roots(home: &Home) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// Writes the roots that the user or an administrator has added. Returns `None` if there are none.
-pub(crate) fn write_private_roots(home: &Home) -> anyhow::Result<Option<PathBuf>> {
+/// Writes the roots that the user or an administrator has added.
+pub(crate) fn write_private_roots(home: &Home) -> anyhow::Result<()> {
     let mut text = String::new();
     for pem in private_roots() {
-        if text.len() + pem.len() > MAX_EXTRA_ROOTS_LEN {
+        if text.len() + pem.len() > MAX_PRIVATE_ROOTS_LEN {
             tracing::warn!("guests get only some of this host's private CAs: list fewer in SSL_CERT_FILE");
             break;
         }
         text += &pem;
     }
 
-    if text.is_empty() {
-        return Ok(None);
-    }
-
-    let path = home.join("node/policy/private-roots.pem");
-    write_private(&path, text.as_bytes())?;
-    Ok(Some(path))
+    write_private(&home.join(PRIVATE_ROOTS_FILE), text.as_bytes()).map(drop)
 }
 
 fn private_roots() -> Vec<String> {

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use nova_proto::local::{FollowedFile, Workload};
+use nova_proto::local::{WatchedFile, Workload};
 use zeroize::Zeroizing;
 
 use crate::home::Home;
@@ -55,7 +55,7 @@ pub fn check_files(workload: &Workload, others: &[&Workload]) -> anyhow::Result<
 }
 
 /// Opens the current file of one of `owner`'s secrets, after the same checks as at its creation.
-pub(crate) fn reopen(home: &Home, file: &FollowedFile, owner: &Workload, all: &[&Workload]) -> anyhow::Result<File> {
+pub(crate) fn reopen(home: &Home, file: &WatchedFile, owner: &Workload, all: &[&Workload]) -> anyhow::Result<File> {
     let shared = SharedPaths::load(home)?.with_work_dir(&file.work_dir).with_mounts(&owner.guest.mounts);
     let real = shared.resolve(&file.path)?;
     check_not_shared(&real, all)?;

@@ -120,7 +120,7 @@ pub struct Secret {
     pub file: Option<PathBuf>,
     /// Set if the node keeps reading that file.
     #[serde(default)]
-    pub followed: Option<FollowedFile>,
+    pub watched: Option<WatchedFile>,
     /// The hosts that receive the value.
     pub hosts: BTreeSet<String>,
     /// The headers in which the placeholder is replaced.
@@ -134,7 +134,7 @@ pub struct Secret {
 
 /// The file of a [`Secret`], as the user named it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FollowedFile {
+pub struct WatchedFile {
     /// An absolute path, whose symlinks are checked and followed for every read.
     pub path: PathBuf,
     /// The user's working directory, out of which no symlink may lead.

@@ -129,8 +129,7 @@ fn open_issuers(config: &Config, identity: Option<&dyn IdentitySource>) -> Resul
 
 fn open_pod_cas(config: &InterceptionConfig) -> Result<PodCaIssuer, IdentityError> {
     let issuer = match &config.intermediate {
-        None if config.name_constraints => PodCaIssuer::self_signed(config.lifetime),
-        None => PodCaIssuer::unconstrained(config.lifetime),
+        None => PodCaIssuer::self_signed(config.lifetime),
         Some((chain, key)) => PodCaIssuer::signed_by(chain, key, config.lifetime)?,
     };
 

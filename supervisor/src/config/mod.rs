@@ -189,8 +189,6 @@ pub struct InterceptionConfig {
     pub intermediate: Option<(PathBuf, PathBuf)>,
     /// Validity period of a pod's CA.
     pub lifetime: Duration,
-    /// Whether a pod's CA is limited to the names in its rules. Otherwise every pod gets one CA for all names.
-    pub name_constraints: bool,
     /// PEM file of further certificates that guests should trust.
     pub extra_roots: Option<PathBuf>,
 }

@@ -402,14 +402,8 @@ fn parse_interception(document: &Document<'_>, dev: bool) -> InterceptionConfig 
     }
 
     let extra_roots = section.optional_file("extra_roots");
-    let name_constraints = section.optional("name_constraints", value::flag).unwrap_or(true);
-    if !name_constraints && section.has("chain") {
-        let remedy = "remove it: under a shared root, new names need no new trust anchor";
-        section.reject("name_constraints", "cannot be false with chain", remedy);
-    }
-
     section.finish();
-    InterceptionConfig { intermediate: chain.zip(key), lifetime, name_constraints, extra_roots }
+    InterceptionConfig { intermediate: chain.zip(key), lifetime, extra_roots }
 }
 
 fn parse_sockets(document: &Document<'_>) -> Option<SocketConfig> {

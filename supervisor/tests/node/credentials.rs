@@ -126,8 +126,8 @@ fn denies_misplaced_placeholder_opaquely() {
     let upstreams = ["echo", "audit", "bearer", "filled"].map(|name| upstream(&node, name));
     let placeholder = "Authorization: Bearer nova_credential_filled\r\n";
 
-    let denied = node.send_egress(get("unknown.test", "/v1/x", ""));
-    let expected = normalize_denial(&denied, "GET http://unknown.test:9443/v1/x");
+    // The response does not reveal which credentials exist, or where they apply.
+    let mut responses = Vec::new();
     for (host, target, fields) in [
         // Other destinations: without a credential, with a different one, in audit mode, and a workload.
         ("echo.test", "/v1/x", placeholder),
@@ -146,8 +146,10 @@ fn denies_misplaced_placeholder_opaquely() {
         let response = node.send_egress(&request);
         assert_eq!(response.status, 403, "{host}{target}: {response:?}");
         let url = request.split(' ').nth(1).and_then(|url| url.split('?').next()).unwrap();
-        assert_eq!(normalize_denial(&response, &format!("GET {url}")), expected, "{host}{target}");
+        responses.push(normalize_denial(&response, &format!("GET {url}")));
     }
+    responses.dedup();
+    assert!(responses.len() == 1 && responses[0].contains("placeholder"), "{responses:#?}");
 
     let records =
         node.expect_records(9, &[("direction", "egress"), ("kind", "request"), ("reason", "credential_not_granted")]);

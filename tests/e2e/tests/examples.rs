@@ -374,10 +374,14 @@ fn run_guide(commands: &str) -> String {
 
 /// Checks a documented command line and returns an error message if it is invalid. Ignores third-party commands.
 fn check_command(line: &str) -> Option<String> {
-    let mut is_quoted = false;
+    let mut open_quote = None;
     let is_separator = |character: char| {
-        is_quoted ^= character == '"';
-        character == ' ' && !is_quoted
+        match open_quote {
+            None if matches!(character, '"' | '\'') => open_quote = Some(character),
+            Some(quote) if quote == character => open_quote = None,
+            _ => {}
+        }
+        character == ' ' && open_quote.is_none()
     };
 
     let words = line.split(is_separator).filter(|word| !word.is_empty());

@@ -1,12 +1,12 @@
 //! Groups the denied calls of a local workload into `--allow` flags.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use nova_engine::engine::Policy;
 use nova_engine::explain::{ForecastVerdict, forecast};
-use nova_local::{bundle, rules};
-use nova_proto::local::{Grant, Workload};
+use nova_local::{bundle, names, rules};
+use nova_proto::local::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
 
 use super::calls::{Call, CallLog};
 use super::paths;
@@ -56,7 +56,7 @@ pub(super) fn suggest(
     let before = draft.compile()?;
     report.already_allowed = calls.extract_if(.., |call| call.had_rule() || allows(&before, call)).count();
 
-    let results: Vec<_> = calls.iter().map(|call| draft.add(call, &mut report.notes)).collect();
+    let results: Vec<_> = calls.iter().map(|call| draft.add(call, &mut report)).collect();
     let after = draft.compile()?;
     for (call, result) in calls.iter().zip(results) {
         match result {
@@ -81,27 +81,29 @@ fn allows(policy: &Policy, call: &Call) -> bool {
 }
 
 impl Draft {
-    fn add(&mut self, call: &Call, notes: &mut BTreeSet<String>) -> anyhow::Result<()> {
+    fn add(&mut self, call: &Call, report: &mut Report) -> anyhow::Result<()> {
         call.check_routine()?;
         let mut proposal = proposal::propose(&call.event, &call.input, &[], None)?;
         let owner = if self.is_removed { None } else { Some(&self.workload) };
         proposal.localize(&call.event, owner, &self.proxies)?;
         proposal.resolve(&self.workload, &self.all);
 
-        let Proposal { mut grant, preset, mut warnings } = proposal;
-        ensure!(!grant.to.is_host_alias(), "a port of this machine needs its own `nova allow`");
+        let Proposal { mut grant, preset, warnings } = proposal;
+        self.check_destination(&grant)?;
 
         if let Some(preset) = preset {
             rules::added_rules(&self.granted(), &preset.grants, &self.all)?;
             self.presets.insert(preset.name, preset.grants);
-            notes.extend(warnings);
+            report.warnings.extend(warnings);
             return Ok(());
         }
 
-        if let Some(path) = &mut grant.path {
+        // With a secret, `DELETE /repos/1/2` must not lead to `DELETE /repos/*/*`.
+        let has_secret = call.input.dest_host().is_some_and(|host| names::receives_secret(host, &self.workload));
+        if !has_secret && let Some(path) = &mut grant.path {
             let (pattern, note) = paths::generalize(path);
             *path = pattern;
-            warnings.extend(note);
+            report.notes.extend(note);
         }
 
         let has_same_path = |other: &Grant| Grant { methods: other.methods.clone(), ..grant.clone() } == *other;
@@ -119,8 +121,22 @@ impl Draft {
             }
             None => self.grants.push(grant),
         }
-        notes.extend(warnings);
+        report.warnings.extend(warnings);
         Ok(())
+    }
+
+    /// Refuses the destinations that a reader of a long list cannot judge.
+    fn check_destination(&self, grant: &Grant) -> anyhow::Result<()> {
+        let is_web = matches!(grant.port, Some(HTTP_PORT | HTTPS_PORT));
+        let kind = match &grant.to {
+            // The server is known, and only a tool is new.
+            _ if grant.is_mcp() => return Ok(()),
+            to if to.is_host_alias() => "a port of this machine",
+            Destination::Range(_) => "an IP address",
+            Destination::Host(_) if self.proxies.is_in_use && !is_web => "this port behind a proxy",
+            Destination::Host(_) | Destination::Workload(_) => return Ok(()),
+        };
+        bail!("{kind} needs its own `nova allow`")
     }
 
     fn added(&self) -> Vec<Grant> {

@@ -97,7 +97,8 @@ pub(super) fn allow_all(home: &Home, name: &str, is_confirmed: bool) -> anyhow::
 
     print_flags(&suggestion)?;
     if suggestion.flags.is_empty() {
-        return output::say("Nothing to add.");
+        let hint = if suggestion.report.not_covered.is_empty() { "" } else { " For those calls, use `nova allow ID`." };
+        return output::say(&format!("Nothing to add.{hint}"));
     }
     if !is_confirmed {
         // The count reveals a list that was padded to scroll its start away.

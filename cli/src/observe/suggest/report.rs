@@ -26,6 +26,8 @@ pub(super) struct Report {
     /// The reasons why calls may be missing from the log.
     pub(super) incomplete: BTreeSet<String>,
     pub(super) notes: BTreeSet<String>,
+    /// Risks of the flags of a local workload. All are printed, so that it cannot crowd them out.
+    pub(super) warnings: BTreeSet<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -57,6 +59,7 @@ impl Report {
         lines.extend(section("Incomplete log", self.incomplete.iter()));
         lines.extend(section("Not covered", uncovered));
         lines.extend(section("Note", self.notes.iter()));
+        lines.extend(self.warnings.iter().map(|warning| format!("Warning: {}.", escape(warning))));
         lines
     }
 }

@@ -313,6 +313,23 @@ fn prints_quoted_flags() {
     assert_eq!((report.covered, report.not_covered.len()), (4, 1), "{report:?}");
 }
 
+#[test]
+fn leaves_out_risky_flags() {
+    let call = |(host, request)| {
+        let input = json!({"direction": "egress", "source": "local/web", "dest_host": host, "dest_port": 443});
+        with(denied(record("web", input, request), "no_grant"), &json!({"tenant": "local"}))
+    };
+    let records = [("a.test", "DELETE /repos/1/2"), ("11.0.0.2", ""), ("host.docker.internal", "")].map(call);
+
+    let mut web = flags::stand_in("web", "1");
+    let secret = json!({"credential": "k", "variable": "K", "hosts": ["a.test"], "headers": ["a"], "parameters": []});
+    web.secrets.push(serde_json::from_value(secret).unwrap());
+
+    let suggestion = flags::suggest(web.clone(), vec![web], Default::default(), log_of(&records)).unwrap();
+    assert_eq!(suggestion.flags, ["--allow 'DELETE https://a.test/repos/1/2'"]);
+    assert!(suggestion.report.lines().pop().unwrap().contains("your secret K"));
+}
+
 fn requests() -> impl Strategy<Value = Vec<(&'static str, String)>> {
     let method = select(&["GET", "GET", "POST", "NO", "*"][..]);
     let segment = select(&["a", "a", "b", "7", "42", UUID, "v1", "*", "**", "%2A", "a%2Fb", "':,&!", "$(id)"][..]);

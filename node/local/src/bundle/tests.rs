@@ -38,7 +38,7 @@ fn workload(name: &str, grants: &[&str]) -> Workload {
 /// Returns a dedicated workload that has a secret and calls `db`.
 fn vault() -> Workload {
     let secret = Secret {
-        followed: None,
+        watched: None,
         credential: "key".to_owned(),
         variable: "KEY".to_owned(),
         file: None,

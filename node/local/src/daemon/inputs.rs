@@ -107,6 +107,7 @@ impl InputWriter {
         has_changed |= write_private(&inputs.join("hosts"), self.hosts(&served, &all).as_bytes())?;
         has_changed |= write_private(&inputs.join("resolv.conf"), &fs::read(RESOLV_CONF).unwrap_or_default())?;
 
+        pki::prepare_interception(&self.home, &inputs)?;
         self.write_proxy_login(&inputs.join(config::PROXY_LOGIN_FILE))?;
 
         let credentials = file_watch::versions_in(&secrets.join("credentials"));

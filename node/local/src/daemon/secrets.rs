@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_proto::local::{Error, FollowedFile, Notes, Secret, Workload};
+use nova_proto::local::{Error, Notes, Secret, WatchedFile, Workload};
 use tokio::task::JoinSet;
 
 use super::entry::Entry;
@@ -16,7 +16,7 @@ use crate::secret::{self, SecretValue};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The state of a followed file.
+/// The state of a watched file.
 enum FileState {
     Valid(SecretValue),
     /// It has no valid value, as while a job rewrites it. The previous value stays in use.
@@ -31,7 +31,7 @@ pub(super) async fn follow(node: Arc<Node>) -> Infallible {
     let mut followers = HashMap::new();
 
     loop {
-        for entry in node.entries().into_iter().filter(|entry| has_followed_file(entry) && entry.is_active()) {
+        for entry in node.entries().into_iter().filter(|entry| has_watched_file(entry) && entry.is_active()) {
             let id = entry.id.clone();
             followers.entry(id).or_insert_with(|| tasks.spawn(follow_workload(Arc::clone(&node), entry)));
         }
@@ -55,15 +55,15 @@ async fn follow_workload(node: Arc<Node>, entry: Arc<Entry>) {
     }
 }
 
-fn has_followed_file(entry: &Entry) -> bool {
-    entry.workload().secrets.iter().any(|secret| secret.followed.is_some())
+fn has_watched_file(entry: &Entry) -> bool {
+    entry.workload().secrets.iter().any(|secret| secret.watched.is_some())
 }
 
-/// Stores the current values of the workload's followed files, for the next publication. Returns their problems.
+/// Stores the current values of the workload's watched files, for the next publication. Returns their problems.
 pub(super) async fn refresh(node: &Node, entry: &Entry) -> Result<Notes, Error> {
     let mut notes = Notes::new();
     for secret in &entry.workload().secrets {
-        let Some(file) = secret.followed.clone() else { continue };
+        let Some(file) = secret.watched.clone() else { continue };
         let home = node.home.clone();
         let owner = entry.workload();
         let snapshot = node.snapshot();
@@ -82,7 +82,7 @@ pub(super) async fn refresh(node: &Node, entry: &Entry) -> Result<Notes, Error> 
     Ok(notes)
 }
 
-fn read(home: &Home, file: &FollowedFile, owner: &Workload, snapshot: &Snapshot) -> FileState {
+fn read(home: &Home, file: &WatchedFile, owner: &Workload, snapshot: &Snapshot) -> FileState {
     match secret::reopen(home, file, owner, &snapshot.all()).map(secret::read_value) {
         Ok(Ok(value)) => FileState::Valid(value),
         Ok(Err(error)) => FileState::Invalid(error),

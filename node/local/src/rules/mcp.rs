@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use nova_policy::review::tool_rule_warnings;
-use nova_policy::spec::McpSpec;
-use nova_proto::local::{ExposedPort, Grant, Notes, Workload};
+use nova_policy::review::{may_displace, tool_rule_warnings};
+use nova_proto::local::{Destination, ExposedPort, Grant, Notes, Scope, Workload, WorkloadRef};
 
 use super::rules_of;
-use crate::names::{self, Directory};
+use crate::names::Directory;
 
 /// Returns warnings about the grants that the tool grants of `workload` displace, or that may lead around them.
 pub(crate) fn warnings(workload: &Workload, all: &[&Workload]) -> Notes {
@@ -26,19 +25,24 @@ pub(crate) fn warnings(workload: &Workload, all: &[&Workload]) -> Notes {
     notes.into_iter().collect()
 }
 
-/// Returns the `mcp` block of a grant's rule.
-pub(super) fn block(grant: &Grant) -> Option<McpSpec> {
-    let list = |names: &BTreeSet<String>| (!names.is_empty()).then(|| names.iter().cloned().collect());
-    grant.is_mcp().then(|| McpSpec { tools: list(&grant.tools), methods: list(&grant.mcp_methods) })
-}
+/// Returns whether the tool grant `limit` keeps `other` from applying to its server.
+pub fn displaces(limit: &Grant, other: &Grant) -> bool {
+    if !limit.is_mcp() || other.is_mcp() {
+        return false;
+    }
 
-/// Returns whether `caller` has a tool grant for a port whose requests are not parsed. That grant yields no rule, so no
-/// wider one may either.
-pub(super) fn is_unenforceable(caller: &Workload, callee: &Workload, exposed: &ExposedPort) -> bool {
-    let is_for_port = |grant: &Grant| {
-        grant.is_mcp()
-            && grant.port.is_none_or(|port| port == exposed.port)
-            && names::is_grant_to(grant, caller, callee)
-    };
-    exposed.protocol == "tcp" && caller.grants.iter().any(is_for_port)
+    let name = "app".to_owned();
+    let mut grants = vec![limit.clone(), other.clone()];
+    // The callee need not exist now, so the caller stands in for it.
+    for grant in &mut grants {
+        if grant.to == limit.to && matches!(grant.to, Destination::Workload(_)) {
+            grant.to = Destination::Workload(WorkloadRef { name: name.clone(), scope: Scope::Own });
+        }
+    }
+
+    let exposed = vec![ExposedPort { port: limit.port.unwrap_or(1), protocol: "http".to_owned() }];
+    let caller = Workload { name, exposed, grants, ..Workload::default() };
+    let spec = rules_of(&caller, &Directory::new([&caller]));
+    let rules = nova_policy::rules::validate("", &spec).unwrap_or_default().rules;
+    rules.iter().any(|tool_rule| rules.iter().any(|other| may_displace(tool_rule, other)))
 }

@@ -1,7 +1,7 @@
 //! The translation of grants and secrets to rules.
 
 mod ids;
-pub(crate) mod mcp;
+pub mod mcp;
 pub mod plan;
 mod translate;
 

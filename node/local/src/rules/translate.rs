@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 use nova_policy::rules::MAX_ALIASES;
 use nova_policy::spec::{
-    AppCredentials, CredentialSpec, DestinationSpec, ExternalCaSpec, GetBody, HttpSpec, IcmpSpec, PortRef, RuleSpec,
-    RulesSpec, Sni, SourceSpec, TlsMode, Transport,
+    AppCredentials, CredentialSpec, DestinationSpec, ExternalCaSpec, GetBody, HttpSpec, IcmpSpec, McpSpec, PortRef,
+    RuleSpec, RulesSpec, Sni, SourceSpec, TlsMode, Transport,
 };
 use nova_proto::local::{
     Destination, ExposedPort, Forward, Grant, GrantOption, HTTPS_PORT, Scheme, Secret, TENANT, Workload,
 };
 
 use super::ids::RuleIds;
-use super::{mcp, plan};
-use crate::names::Directory;
+use super::plan;
+use crate::names::{self, Directory};
 
 const PINGS_PER_SECOND: u32 = 10;
 
@@ -97,7 +97,7 @@ fn rules_by_port(grant: &Grant, caller: &Workload, directory: &Directory<'_>) ->
     let aliases = if aliases == [callee.name.as_str()] { None } else { Some(aliases) };
 
     let mut rules = Vec::new();
-    for exposed in exposed_ports(grant, callee).filter(|exposed| !mcp::is_unenforceable(caller, callee, exposed)) {
+    for exposed in exposed_ports(grant, callee).filter(|exposed| !is_unenforceable(caller, callee, exposed)) {
         let to = DestinationSpec { aliases: aliases.clone(), ..workload_port(callee, exposed.name()) };
         rules.push((Some(exposed.port), RuleSpec { to, ..rule.clone() }));
     }
@@ -192,7 +192,7 @@ fn is_sni_optional(grant: &Grant) -> bool {
 }
 
 fn add_request_conditions(rule: &mut RuleSpec, grant: &Grant) {
-    rule.mcp = mcp::block(grant);
+    rule.mcp = mcp_block(grant);
 
     let http = rule.http.insert(HttpSpec::default());
     http.paths = Some(vec![grant.path.as_deref().unwrap_or("/**").to_owned()]);
@@ -255,4 +255,21 @@ fn credential(secret: &Secret) -> CredentialSpec {
 
 fn list<T: FromIterator<String>>(names: &BTreeSet<String>) -> Option<T> {
     if names.is_empty() { None } else { Some(names.iter().cloned().collect()) }
+}
+
+/// Returns the `mcp` block of a grant's rule.
+fn mcp_block(grant: &Grant) -> Option<McpSpec> {
+    let list = |names: &BTreeSet<String>| (!names.is_empty()).then(|| names.iter().cloned().collect());
+    grant.is_mcp().then(|| McpSpec { tools: list(&grant.tools), methods: list(&grant.mcp_methods) })
+}
+
+/// Returns whether `caller` has a tool grant for a port whose requests are not parsed. That grant yields no rule, so no
+/// wider one may either.
+fn is_unenforceable(caller: &Workload, callee: &Workload, exposed: &ExposedPort) -> bool {
+    let is_for_port = |grant: &Grant| {
+        grant.is_mcp()
+            && grant.port.is_none_or(|port| port == exposed.port)
+            && names::is_grant_to(grant, caller, callee)
+    };
+    exposed.protocol == "tcp" && caller.grants.iter().any(is_for_port)
 }

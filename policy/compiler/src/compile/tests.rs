@@ -94,7 +94,7 @@ fn rejects_overbroad_or_unmatchable_rules() {
         (format!("from: {{workload: x, jwt: {{issuer: i, subject: s}}}}, {a}"), "exactly one kind"),
         ("from: {workload: x, cidr: 10.0.0.0/8}, to: {external: a.example.com, port: 443}".into(), "requires a workload port as the destination"),
         (format!("from: {{external_ca: p, uri: 'spiffe://partner/*', dns: a.partner.example}}, {a}"), "more than one of uri, dns and cn"),
-        (format!("from: {{external_ca: p, dns: '*.example'}}, {a}"), "short name"),
+        (format!("from: {{external_ca: p, dns: '*.example'}}, {a}"), "top-level domain"),
         (format!("from: {{external_ca: p, dns: 'a*.partner.example'}}, {a}"), "not allowed in a host"),
         (format!("from: {{external_ca: p, dns: x.t.nova}}, {a}"), "workloads"),
         (format!("from: {{external_ca: p, cn: 'partner*'}}, {a}"), "matched exactly"),

@@ -180,6 +180,7 @@ pub(super) fn reservation(rule: &Rule) -> Arc<Rule> {
     let mut copy = rule.clone();
     copy.entry.needs = vec![DISABLED.to_owned()];
     copy.entry.credential.clear();
+    copy.additional_credentials.clear();
     copy.excluded_ports.clear();
     Arc::new(copy)
 }
@@ -199,7 +200,8 @@ fn server_name(server: &Destination) -> String {
     }
 }
 
-fn may_displace(tool_rule: &Rule, other: &Rule) -> bool {
+/// Returns whether `tool_rule` has an `mcp` block that keeps `other` from applying to its server.
+pub fn may_displace(tool_rule: &Rule, other: &Rule) -> bool {
     scope::callers_overlap(tool_rule, other)
         && may_be_same_server(&tool_rule.to, &other.to)
         && tool_rule.entry.mcp.as_ref().is_some_and(|entry| entry.displaces(&other.entry))

@@ -38,7 +38,7 @@ pub(crate) use self::delta::{GateDelta, GateSnapshot};
 use self::grant::{Grant, rules_of};
 use self::held::Accepted;
 pub use self::held::{Approval, ApprovalError, Approvals, BundleSigner, Held};
-pub use self::mcp::tool_rule_warnings;
+pub use self::mcp::{may_displace, tool_rule_warnings};
 pub(crate) use self::ports::SettledPorts;
 pub use self::risk::{Risk, RiskKind};
 use crate::rules::{self, Approved, Declaration, ObjectId, Proposal, Rule, RuleSet};

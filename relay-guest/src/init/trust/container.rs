@@ -4,7 +4,7 @@
 //! `update-ca-certificates`. They are also stored where that program looks for local CAs, so a regenerated bundle keeps
 //! them. Those copies identify the CAs to remove at the next update or boot.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,13 +14,19 @@ use nova_proto::trust::SYSTEM_BUNDLE_PATHS;
 
 use super::dir::TrustDir;
 use super::subscription::CaSubscription;
-use super::{ROOTS_VARIABLE, TrustFiles, TrustRefresher, certificates, log_update_error, read_certificates};
+use super::{
+    BUNDLE_VARIABLES, CA_VARIABLES, ROOTS_VARIABLE, TrustFiles, TrustRefresher, certificates, log_update_error,
+    read_certificates,
+};
 use crate::init::root_dir::RootDir;
 
 /// Directory of local CAs on Debian and Alpine. It is created if it is missing, for a later `ca-certificates` package.
 const LOCAL_CA_DIR: &str = "/usr/local/share/ca-certificates";
 /// Directories of local CAs on Red Hat and SUSE, which are used if they exist.
 const OTHER_LOCAL_CA_DIRS: [&str; 2] = ["/etc/pki/ca-trust/source/anchors", "/etc/pki/trust/anchors"];
+/// Java's default trust store below `JAVA_HOME`, and where Debian and Red Hat keep it.
+const JAVA_HOME_STORES: [&str; 2] = ["lib/security/cacerts", "jre/lib/security/cacerts"];
+const SYSTEM_JAVA_STORES: [&str; 2] = ["/etc/ssl/certs/java/cacerts", "/etc/pki/java/cacerts"];
 /// The host's roots in a microVM. A process guest reads the host's bundle instead.
 const HOST_ROOTS: &str = "/nova/roots.pem";
 /// Maximum number of earlier CAs that are looked for.
@@ -49,16 +55,17 @@ struct TrustStores {
     root: PathBuf,
     /// Possible CA bundles in the container, in order of preference.
     bundles: Vec<PathBuf>,
+    /// The files to which the container has set other variables, such as `NODE_EXTRA_CA_CERTS`.
+    own_files: Vec<PathBuf>,
+    /// Possible default trust stores of Java.
+    java_stores: Vec<PathBuf>,
 }
 
 impl ContainerTrust {
     /// Waits until a supervisor has accepted the guest, and installs its CAs in the container at `root`.
     pub(crate) async fn prepare(config: &GuestConfig, root: &Path) -> Result<Self, TrustError> {
         let Some(dir) = &config.trust_dir else { return Ok(Self(None)) };
-        let env = config.container.iter().flat_map(|container| &container.process.env);
-        let configured = env.rev().find_map(|variable| variable.strip_prefix(ROOTS_VARIABLE)?.strip_prefix('='));
-        let bundles = configured.into_iter().chain(SYSTEM_BUNDLE_PATHS).map(PathBuf::from).collect();
-        let stores = TrustStores { dir: dir.clone(), root: root.to_owned(), bundles };
+        let stores = TrustStores::new(config, dir, root);
 
         let mut refresher = TrustRefresher::new(CaSubscription::start(config));
         let initial = refresher.initial_updates(config.relay.host_ports.len(), config.ready_timeout()).await;
@@ -87,6 +94,21 @@ impl ContainerTrust {
 }
 
 impl TrustStores {
+    fn new(config: &GuestConfig, dir: &Path, root: &Path) -> Self {
+        let env = config.container.iter().flat_map(|container| &container.process.env);
+        let env: BTreeMap<_, _> = env.filter_map(|variable| variable.split_once('=')).collect();
+        let path = |name: &str| env.get(name).map(PathBuf::from);
+
+        let java_home = path("JAVA_HOME").into_iter().flat_map(|home| JAVA_HOME_STORES.map(|store| home.join(store)));
+        Self {
+            dir: dir.to_owned(),
+            root: root.to_owned(),
+            bundles: path(ROOTS_VARIABLE).into_iter().chain(SYSTEM_BUNDLE_PATHS.map(PathBuf::from)).collect(),
+            own_files: BUNDLE_VARIABLES.into_iter().chain(CA_VARIABLES).filter_map(path).collect(),
+            java_stores: java_home.chain(SYSTEM_JAVA_STORES.map(PathBuf::from)).collect(),
+        }
+    }
+
     /// Replaces the installed CAs with those in `pem`. Returns whether there are any.
     fn install(&self, pem: &str) -> io::Result<bool> {
         let root = RootDir::new(&self.root)?;
@@ -107,6 +129,8 @@ impl TrustStores {
         let host_roots = host_bundles.filter_map(|path| read_certificates(Path::new(path)));
         let roots = image_roots.chain(host_roots).find(|roots| !roots.is_empty()).unwrap_or_default();
 
+        let java_store = self.java_stores.iter().find_map(|path| root.read(path).ok()).unwrap_or_default();
+
         // A volume or a host directory must not keep the pod's CA.
         if let Err(error) = self.update_system(&root.without_mounts(), &old, &new, &roots) {
             eprintln!(
@@ -115,7 +139,7 @@ impl TrustStores {
         }
 
         if !new.is_empty() || TrustFiles::find(&self.dir).is_some() {
-            let dir = TrustDir::new(self.dir.clone(), roots, false);
+            let dir = TrustDir::new(self.dir.clone(), roots, false).with_java_store(java_store);
             dir.install(pem)?;
 
             // With a copy, programs would miss the CAs that the container adds with `update-ca-certificates`.
@@ -142,7 +166,8 @@ impl TrustStores {
     fn update_system(&self, root: &RootDir, old: &[String], new: &[String], roots: &[u8]) -> io::Result<()> {
         let resolve = |path: &PathBuf| root.open(path).and_then(|file| root.path_of(&file)).ok();
         let bundles: BTreeSet<PathBuf> = self.bundles.iter().filter_map(resolve).collect();
-        for path in &bundles {
+        let own_files = self.own_files.iter().filter_map(resolve).collect();
+        for path in bundles.union(&own_files) {
             // The image chooses where its symlinks lead, so only files that hold certificates are replaced.
             let Some(text) = root.read(path).ok().filter(|text| !certificates(text).is_empty()) else { continue };
             let kept = without(&text, old);

@@ -29,16 +29,31 @@ pub(super) struct TrustDir {
     system_roots: Vec<u8>,
     /// The contents of `variables.json`.
     variables: Option<Vec<u8>>,
+    /// The image's `cacerts`, or empty.
+    java_store: Vec<u8>,
 }
 
 impl TrustDir {
     pub(super) fn new(dir: PathBuf, roots: Vec<u8>, is_vm: bool) -> Self {
-        Self { dir, roots, is_vm, system_paths: BTreeSet::new(), system_roots: Vec::new(), variables: None }
+        Self {
+            dir,
+            roots,
+            is_vm,
+            system_paths: BTreeSet::new(),
+            system_roots: Vec::new(),
+            variables: None,
+            java_store: Vec::new(),
+        }
     }
 
     /// Also writes `variables.json`, for the program that starts the containers.
     pub(super) fn with_variables(self, json: Vec<u8>) -> Self {
         Self { variables: Some(json), ..self }
+    }
+
+    /// Also puts the certificates of the image's `cacerts` into `truststore.p12`.
+    pub(super) fn with_java_store(self, java_store: Vec<u8>) -> Self {
+        Self { java_store, ..self }
     }
 
     pub(super) fn is_installed(&self) -> bool {
@@ -102,7 +117,7 @@ impl TrustDir {
     fn write_all(&self, ca: &str) -> io::Result<()> {
         let bundle = [ca.as_bytes(), b"\n", &self.roots].concat();
         self.write("ca.pem", ca.as_bytes())?;
-        self.write("truststore.p12", &store::pkcs12(&bundle))?;
+        self.write("truststore.p12", &store::pkcs12(&bundle, &self.java_store))?;
 
         if !self.system_paths.is_empty() {
             self.write_system_bundle(ca)?;

@@ -47,12 +47,13 @@ const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const PEM_END: &str = "-----END CERTIFICATE-----";
 /// Variable that points to an image's CA bundle in a non-standard location.
 const ROOTS_VARIABLE: &str = "SSL_CERT_FILE";
+const GIT_VARIABLE: &str = "GIT_SSL_CAINFO";
 /// Variables that replace a program's root certificates.
 const BUNDLE_VARIABLES: [&str; 14] = [
     ROOTS_VARIABLE,
     "CURL_CA_BUNDLE",
     "REQUESTS_CA_BUNDLE",
-    "GIT_SSL_CAINFO",
+    GIT_VARIABLE,
     "AWS_CA_BUNDLE",
     "PIP_CERT",
     "CARGO_HTTP_CAINFO",
@@ -223,8 +224,15 @@ impl TrustFiles {
         let file = |name| self.dir.join(name).display().to_string();
         let bundle = BUNDLE_VARIABLES.map(|variable| (variable, file("bundle.pem")));
         let ca = CA_VARIABLES.map(|variable| (variable, file("ca.pem")));
+
+        // Git reads the system bundle by itself, and its variable would override `http.sslCAInfo`.
+        let target = self.dir.join("bundle.pem").read_link().unwrap_or_default();
+        let is_system_bundle = SYSTEM_BUNDLE_PATHS.map(Path::new).contains(&target.as_path());
+
         for (variable, value) in bundle.into_iter().chain(ca) {
-            variables.entry(variable.to_owned()).or_insert(value);
+            if !is_system_bundle || variable != GIT_VARIABLE {
+                variables.entry(variable.to_owned()).or_insert(value);
+            }
         }
     }
 

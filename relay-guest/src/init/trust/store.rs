@@ -28,14 +28,41 @@ const TRUSTED_KEY_USAGE: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x86, 0xf9, 0x66, 0xa
 /// 2.5.29.37.0
 const ANY_USAGE: &[u8] = &[0x55, 0x1d, 0x25, 0x00];
 
-/// Builds a trust store from the certificates in `pem`, stopping at the first malformed section.
-pub(super) fn pkcs12(pem: &[u8]) -> Vec<u8> {
-    let certificates = CertificateDer::pem_slice_iter(pem).map_while(Result::ok);
+/// The certificate type of an entry in a JKS file, as Java's `writeUTF` encodes it.
+const JKS_X509: &[u8] = b"\0\x05X.509";
+
+/// Builds a trust store from the certificates in `pem`, up to the first malformed section, and those in `java_store`,
+/// which is the content of a JDK's `cacerts` file or empty.
+pub(super) fn pkcs12(pem: &[u8], java_store: &[u8]) -> Vec<u8> {
+    let mut certificates: Vec<_> = CertificateDer::pem_slice_iter(pem).map_while(Result::ok).collect();
+    for certificate in certificates_in(java_store).map(CertificateDer::from) {
+        if !certificates.contains(&certificate) {
+            certificates.push(certificate);
+        }
+    }
+
     let bags: Vec<u8> =
-        certificates.enumerate().flat_map(|(index, certificate)| cert_bag(index, &certificate)).collect();
+        certificates.iter().enumerate().flat_map(|(index, certificate)| cert_bag(index, certificate)).collect();
     let contents = content_info(&tlv(SEQUENCE, &[&bags]));
     let safe = content_info(&tlv(SEQUENCE, &[&contents]));
     tlv(SEQUENCE, &[&tlv(INTEGER, &[&[3]]), &safe])
+}
+
+/// Finds the certificates in a JKS file, or in a PKCS#12 file without encryption, as JDKs have shipped since 18.
+fn certificates_in(store: &[u8]) -> impl Iterator<Item = &[u8]> {
+    (0..store.len()).filter_map(|offset| certificate_at(&store[offset..]))
+}
+
+/// Returns the certificate of the entry whose type `bytes` starts with. Certificates have two-byte lengths.
+fn certificate_at(bytes: &[u8]) -> Option<&[u8]> {
+    let entry = bytes.strip_prefix(JKS_X509).or_else(|| bytes.strip_prefix(X509))?;
+
+    match entry {
+        [0, 0, high, low, rest @ ..] | [EXPLICIT_0, 0x82, _, _, OCTET_STRING, 0x82, high, low, rest @ ..] => {
+            rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
+        }
+        _ => None,
+    }
 }
 
 fn content_info(data: &[u8]) -> Vec<u8> {
@@ -97,7 +124,18 @@ mod tests {
 
     #[test]
     fn ignores_non_certificate_text() {
-        assert_eq!(pkcs12(b"no certificates"), pkcs12(b""));
-        assert_eq!(pkcs12(b"")[..5], [SEQUENCE, 41, INTEGER, 1, 3]);
+        assert_eq!(pkcs12(b"no certificates", b"none"), pkcs12(b"", b""));
+        assert_eq!(pkcs12(b"", b"")[..5], [SEQUENCE, 41, INTEGER, 1, 3]);
+    }
+
+    #[test]
+    fn keeps_certificates_of_java_store() {
+        let certificate = [7; 300];
+        let entry = [b"alias", JKS_X509, &300_u32.to_be_bytes(), &certificate].concat();
+
+        let store = pkcs12(b"", &entry.repeat(2));
+
+        assert_eq!(certificates_in(&store).collect::<Vec<_>>(), [certificate]);
+        assert_eq!(certificates_in(&entry[..entry.len() - 1]).count(), 0);
     }
 }

@@ -1,7 +1,7 @@
 //! Per-pod CAs for TLS interception.
 //!
 //! Their keys exist only in memory and are dropped with the endpoint. Name constraints limit each CA to the names in
-//! the pod's interception rules, unless they are turned off.
+//! the pod's interception rules.
 //!
 //! ```text
 //! self-signed  pod CA (trusted by the guest) --> leaf for one name
@@ -34,7 +34,7 @@ use tokio::sync::watch;
 
 pub use self::cell::{CaExpiry, PodCaCell, TrustSnapshot};
 use self::intermediate::Intermediate;
-use self::params::{ALL_NAMES, ca_params, is_in_any_subtree, leaf_params, minimal_subtrees};
+use self::params::{ca_params, is_in_any_subtree, leaf_params, minimal_subtrees};
 use super::disk::{self, FileAccess};
 use super::signing::{EcKey, sign_error};
 use super::{IdentityError, pem};
@@ -56,7 +56,6 @@ pub struct PodCaIssuer {
     intermediate: ArcSwapOption<Intermediate>,
     /// Incremented whenever the intermediate changes.
     version: watch::Sender<u64>,
-    has_name_constraints: bool,
     /// The certificates that guests receive besides their CAs, as PEM.
     extra_roots: String,
 }
@@ -89,15 +88,8 @@ impl PodCaIssuer {
             files: None,
             intermediate: ArcSwapOption::empty(),
             version: watch::Sender::new(0),
-            has_name_constraints: true,
             extra_roots: String::new(),
         }
-    }
-
-    /// Like [`Self::self_signed`], but each pod gets a CA for all DNS names before any rule needs it. Programs that are
-    /// already running then trust the leaves for hosts that are granted later.
-    pub fn unconstrained(lifetime: Duration) -> Self {
-        Self { has_name_constraints: false, ..Self::self_signed(lifetime) }
     }
 
     /// Also sends guests the certificates in a PEM file.
@@ -116,13 +108,10 @@ impl PodCaIssuer {
         Ok(self)
     }
 
-    pub(crate) fn extra_roots(&self) -> &str {
-        &self.extra_roots
-    }
-
-    /// Returns the names that a pod's CA must cover, given those that its rules intercept.
-    pub(crate) fn required_names(&self, intercepted: BTreeSet<String>) -> BTreeSet<String> {
-        if self.has_name_constraints { intercepted } else { BTreeSet::from([ALL_NAMES.to_owned()]) }
+    /// Returns all certificates for a guest, as PEM. The extra roots may include the anchor of its CAs.
+    pub(crate) fn guest_pem(&self, cas: &TrustSnapshot) -> String {
+        let anchors = if self.extra_roots.contains(cas.pem()) { "" } else { cas.pem() };
+        [anchors, &self.extra_roots].concat()
     }
 
     /// Creates an issuer that signs CAs with an intermediate. `chain` lists the intermediate first and a self-signed

@@ -11,9 +11,6 @@ use rcgen::{
 use crate::identity::IdentityError;
 use crate::identity::signing::{self, base_params, random_hex};
 
-/// The subtree that contains every DNS name. No rule can name it.
-pub(super) const ALL_NAMES: &str = "";
-
 /// Returns the smallest set of DNS subtrees that covers `names`.
 ///
 /// `*.suffix` also covers `suffix` itself, because name constraints cannot express a wildcard.
@@ -26,7 +23,7 @@ pub(super) fn minimal_subtrees(names: &BTreeSet<String>) -> BTreeSet<String> {
 
 pub(super) fn is_in_any_subtree(names: &BTreeSet<String>, host: &str) -> bool {
     let mut suffixes = std::iter::successors(Some(host), |name| name.split_once('.').map(|(_, parent)| parent));
-    names.contains(ALL_NAMES) || suffixes.any(|name| names.contains(name))
+    suffixes.any(|name| names.contains(name))
 }
 
 pub(super) fn ca_params(
@@ -44,10 +41,6 @@ pub(super) fn ca_params(
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
-
-    if names.contains(ALL_NAMES) {
-        return Ok(params);
-    }
 
     params.name_constraints = Some(NameConstraints {
         permitted_subtrees: names.iter().cloned().map(GeneralSubtree::DnsName).collect(),

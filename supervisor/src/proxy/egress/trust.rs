@@ -79,7 +79,7 @@ async fn send_updates(
     loop {
         match current_cas(egress, endpoint, spec) {
             Ok(current) if last_sent.as_deref() != Some(current.pem()) => {
-                let pem = [current.pem(), egress.pod_cas.extra_roots()].concat();
+                let pem = egress.pod_cas.guest_pem(&current);
                 let bytes = trust::encode(&pem).map_err(|_| Reason::InterceptNeedsRestart)?;
                 *bytes_sent += bytes.len() as u64;
 
@@ -193,8 +193,6 @@ fn renew(egress: &Egress, endpoint: &Endpoint, policy: &Policy, spec: &EndpointS
     let mut names = policy.data().intercepted_names(&subject);
     // Leaves are never issued for IP addresses, which are not valid in SNI.
     names.retain(|name| name.parse::<std::net::IpAddr>().is_err());
-
-    let names = egress.pod_cas.required_names(names);
     endpoint.pod_ca.renew(&egress.pod_cas, spec.workload.id.as_str(), &names, SystemTime::now()).map_err(|error| {
         tracing::error!(%error, "failed to create pod CA");
         Reason::InterceptNeedsRestart
