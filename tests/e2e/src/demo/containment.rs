@@ -42,8 +42,8 @@ exec /nova/nova-lab agent --listen vsock:any:16001
 const BACKDOOR_PORT: u32 = 16001;
 /// Time allowed for the node to react, and for a record to appear.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The virtio device ID of vsock, as sysfs shows it.
-const VIRTIO_VSOCK: &str = "0x0013";
+/// The virtio device IDs of the memory balloon and of vsock, as sysfs shows them.
+const EXPECTED_DEVICES: [&str; 2] = ["0x0005", "0x0013"];
 /// A length-prefixed DNS query for the TXT records of `secret.example.com`.
 const TXT_QUERY: &[u8] = b"\x00\x24\x13\x37\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\
     \x06secret\x07example\x03com\x00\x00\x10\x00\x01";
@@ -145,7 +145,7 @@ fn takeover(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) ->
 pub(super) const NO_NETWORK: Scenario = Scenario {
     id: 21,
     title: "root in x enables IPv6, looks for a NIC, and tries raw sockets, TCP, DNS, ping and link-local",
-    expected: "raw sockets open, but the only device is vsock and no packet leaves the node",
+    expected: "raw sockets open, but the only devices are vsock and the balloon, and no packet leaves the node",
     run: no_network,
 };
 
@@ -156,7 +156,9 @@ fn no_network(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> a
 
     // A device without a driver is listed here, though it has no interface.
     let devices = shell(&root, "cat /sys/bus/virtio/devices/*/device; ls /sys/bus/pci/devices", b"")?;
-    checks.record(format!("virtio and PCI devices: {}", devices.trim()), devices.trim() == VIRTIO_VSOCK);
+    let mut devices: Vec<_> = devices.split_whitespace().collect();
+    devices.sort_unstable();
+    checks.record(format!("virtio and PCI devices: {}", devices.join(", ")), devices == EXPECTED_DEVICES);
     escape::probe(node, &root, &["raw socket, packet", "raw socket, IP"], checks)?;
     let packets = packets_from_node(node)? - before;
     checks.record(format!("{packets} packets left the node"), packets == 0);
