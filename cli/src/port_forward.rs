@@ -31,7 +31,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::observe::PeerFailures;
-use crate::{lifecycle, node, output, run};
+use crate::{lifecycle, node, output};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for the supervisor to open the ports or to accept a connection, on a heavily loaded host.
@@ -128,7 +128,8 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
 
 /// As with kubectl, a single number is also the local port.
 fn parse_port(text: &str) -> Result<PublishedPort, String> {
-    let mut port = run::parse_published(text)?;
+    let ports = nova_local::compat::parse_published(text).map_err(|error| error.to_string())?;
+    let [mut port] = <[_; 1]>::try_from(ports).map_err(|_| "expected a single port")?;
     if !text.contains(':') {
         port.listen.set_port(port.target);
     }

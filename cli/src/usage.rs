@@ -5,15 +5,9 @@ use clap::error::ContextKind;
 use crate::output;
 
 /// Flags and commands with their remedy. Each message fits one line.
-const REMEDIES: [(&[&str], &str); 13] = [
+const REMEDIES: &[(&[&str], &str)] = &[
     (&["--network", "--net", "--link"], "use --allow to call out and -p to listen"),
-    (&["--add-host"], "--allow NAME or host.docker.internal:PORT"),
-    (&["--privileged", "--cap-add", "--cap-drop"], "remove it; capabilities are fixed"),
-    (&["--device", "--gpus"], "workloads cannot use the host's devices"),
-    (&["--mount"], "use -v SOURCE:TARGET[:ro] or --tmpfs TARGET"),
-    (&["--hostname"], "use --name, which is also the host name"),
     (&["--label"], "remove it; workloads have only a --name"),
-    (&["--shm-size"], "/dev/shm may use half of the memory; see -m"),
     (&["compose"], "use `nova up` and `nova down`"),
     (&["build"], "use `docker build`, `docker save`, `nova load`"),
     (&["inspect"], "use `nova ps --json` or `nova images --json`"),

@@ -61,6 +61,22 @@ fn kill_daemon(host: &Host) {
 
 #[test]
 #[ignore = "nova: needs root and crun"]
+fn second_record_shares_new_volume() {
+    let Some(host) = Host::enter(&second_record_shares_new_volume) else { return };
+    let (client, mut workload) = prepare(&host, "true");
+    workload.guest.runtime = None;
+    workload.guest.mounts.push(nova_local::compat::parse_volume("data:/data").unwrap());
+    let directory = host.nova_home().join("volumes/data");
+
+    client.call(create(&workload)).unwrap();
+    assert!(!directory.exists());
+
+    client.call(create(&Workload { name: "other".into(), pod_uid: "ba9876543210".into(), ..workload })).unwrap();
+    assert!(directory.is_dir());
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
 fn separates_lifecycle_steps() {
     let Some(host) = Host::enter(&separates_lifecycle_steps) else { return };
     let (client, mut workload) = prepare(&host, "trap 'exit 7' USR1; echo up; while :; do sleep 0.05; done");

@@ -14,6 +14,7 @@ const SCRIPT: &str = "cd /data; chown 999:999 .; chmod 700 .; touch by-root
     /usr/bin/setpriv --reuid 999 --regid 999 --clear-groups sh -ec 'echo saved >> dump; test -O . -a -G dump'
     for mode in 4755 2755; do if chmod $mode by-root; then exit 1; fi; done
     chmod 4755 /script; if cp /script copy || mknod -m 4755 fifo p; then exit 1; fi
+    mkdir -p group; chmod 2770 group; touch own; test -O own; rm own
     echo changed >> setuid; mkdir -p setgid/new; cat dump";
 
 fn check_owners_and_modes(host: &Host, subordinate_id: u32) {
@@ -35,6 +36,7 @@ fn check_owners_and_modes(host: &Host, subordinate_id: u32) {
     assert_eq!(stat("dump"), (subordinate_id, subordinate_id, 0o644));
     assert_eq!(stat("by-root"), (OWNER, OWNER, 0o644));
     assert_eq!(stat("setuid"), (OWNER, OWNER, 0o755));
+    assert_eq!(stat("group"), (OWNER, OWNER, 0o2770));
     assert_eq!(stat("setgid/new"), (OWNER, OWNER, 0o2755));
 
     // The share now belongs to the subordinate ID.

@@ -57,9 +57,13 @@ fn volumes_survive_recreation() {
     host.nova("up -d --yes");
     host.nova("exec db touch /data/row /extra/row");
 
-    edit("container", "microvm");
+    // A container cannot inherit the disk of a microVM.
+    let disk = format!("{}.ext4", host.json("volume ls --json")[0]["path"].as_str().unwrap());
+    fs::write(&disk, "").unwrap();
+    edit("9999", "9998");
     assert!(host.error("up -d --yes").contains("created for the other isolation"));
     assert_eq!(host.workload("work-db")["state"], "running");
+    fs::remove_file(disk).unwrap();
 
     // This fails between the removal of the old workload and the creation of the new one.
     let frozen = host.dir().join("frozen");

@@ -17,15 +17,20 @@
 //!        type length (big endian) payload
 //! ```
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::settings::*;
+
 /// Length of a message header, in bytes.
 pub const HEADER_LEN: usize = 5;
 /// Maximum length of a payload, in bytes.
 pub const MAX_PAYLOAD_LEN: usize = 256 * 1024;
+/// The subdirectory of a volume that containers see. It exists once a guest has initialized the volume.
+pub const VOLUME_DATA_DIR: &str = "data";
 /// Docker's default.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -49,9 +54,41 @@ pub struct ContainerOptions {
     pub nested: bool,
     /// Time from each start of the main process until the host stops it, in seconds.
     pub timeout_s: Option<u64>,
+    /// Capabilities to keep despite `cap_drop`, as `CAP_CHOWN` or `ALL`. Only [`SAFE_CAPABILITIES`] are given.
+    pub cap_add: Vec<String>,
+    /// Capabilities to remove from the bounding set.
+    pub cap_drop: Vec<String>,
+    /// Whether setuid bits and file capabilities have no effect.
+    pub no_new_privileges: bool,
+    /// Resource limits of each process. The last one of a name applies.
+    pub ulimits: Vec<Ulimit>,
+    /// Kernel parameters, which are handled by their [`SysctlKind`].
+    pub sysctls: BTreeMap<String, String>,
+    /// Supplementary groups of each process, as names or numbers.
+    pub group_add: Vec<String>,
+    /// Additional lines of `/etc/hosts`.
+    pub extra_hosts: Vec<ExtraHost>,
+    /// Size of `/dev/shm`, in bytes.
+    pub shm_size: Option<u64>,
+    /// Whether even an empty command replaces the image's `CMD`.
+    pub clear_command: bool,
 }
 
 impl ContainerOptions {
+    /// Returns the capability bounding set, by the precedence of Docker's `TweakCapabilities`.
+    pub fn capabilities(&self) -> Vec<&'static str> {
+        let is_added = |name: &str| self.cap_add.iter().any(|added| added == name);
+        let is_dropped = |name: &str| self.cap_drop.iter().any(|dropped| dropped == name);
+
+        let mut kept = SAFE_CAPABILITIES.to_vec();
+        if is_added(ALL_CAPABILITIES) {
+            kept.retain(|name| !is_dropped(name));
+        } else {
+            kept.retain(|name| is_added(name) || !(is_dropped(name) || is_dropped(ALL_CAPABILITIES)));
+        }
+        kept
+    }
+
     /// Returns the time between the stop signal and `SIGKILL`.
     pub fn stop_timeout(&self) -> Duration {
         self.stop_timeout_s.map_or(DEFAULT_STOP_TIMEOUT, Duration::from_secs)
@@ -100,7 +137,7 @@ impl std::fmt::Debug for ContainerConfig {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResourceLimits {
-    /// Memory, in MiB. A microVM derives the limit from its own size instead.
+    /// Memory, in MiB. A microVM lowers the limit to the memory that it has available.
     pub memory_mib: Option<u64>,
     /// CPU time, in thousandths of a CPU.
     pub millicpus: Option<u64>,
@@ -140,6 +177,9 @@ pub struct Mount {
     pub source: MountSource,
     /// Whether the container cannot write to it.
     pub read_only: bool,
+    /// The settings of a volume or tmpfs.
+    #[serde(default)]
+    pub options: MountOptions,
 }
 
 /// The contents of a [`Mount`].
@@ -277,8 +317,9 @@ pub enum Message {
     Clock(u64),
     /// To the guest: serve the JSON-encoded [`FileRequest`].
     Files(Vec<u8>),
-    /// To the host: the process is running.
-    Started,
+    /// To the host: the process has started, with this PID in the container. That is 0 for a file session, and may be
+    /// 0 if the process has already exited.
+    Started(u32),
     /// To the host: standard output, or the output of the terminal.
     Stdout(Vec<u8>),
     /// To the host: standard error.
@@ -315,7 +356,7 @@ impl Message {
             Self::Signal(signal) => (6, &[*signal]),
             Self::Clock(time) => (7, &time.to_be_bytes()),
             Self::Files(request) => (8, request),
-            Self::Started => (16, &[]),
+            Self::Started(pid) => (16, &pid.to_be_bytes()),
             Self::Stdout(data) => (17, data),
             Self::Stderr(data) => (18, data),
             Self::Health(is_healthy) => (19, &[u8::from(*is_healthy)]),
@@ -347,7 +388,7 @@ impl Message {
             (6, &[signal]) => Self::Signal(signal),
             (7, time) => Self::Clock(u64::from_be_bytes(time.try_into().map_err(|_| InvalidMessageError)?)),
             (8, request) => Self::Files(request.to_vec()),
-            (16, []) => Self::Started,
+            (16, &[a, b, c, d]) => Self::Started(u32::from_be_bytes([a, b, c, d])),
             (17, data) => Self::Stdout(data.to_vec()),
             (18, data) => Self::Stderr(data.to_vec()),
             (19, &[health @ (0 | 1)]) => Self::Health(health == 1),
@@ -426,7 +467,7 @@ mod tests {
             Message::StdinClosed,
             Message::Resize(size),
             Message::Signal(9),
-            Message::Started,
+            Message::Started(7),
             Message::Stdout(vec![1; MAX_PAYLOAD_LEN]),
             Message::Stderr(Vec::new()),
             Message::Health(true),

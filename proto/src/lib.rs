@@ -28,6 +28,7 @@ pub mod local;
 pub mod phase;
 pub mod push;
 pub mod serial;
+mod settings;
 pub mod spec;
 pub mod syscalls;
 pub mod trust;

@@ -3,10 +3,14 @@
 #![allow(missing_docs, reason = "the fields are the documented keys of an endpoints file")]
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::container::ContainerOptions;
+use crate::container::{ContainerOptions, TmpfsOptions};
+
+/// The mount point of POSIX shared memory.
+pub const SHM_DIR: &str = "/dev/shm";
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -71,12 +75,30 @@ pub struct MountSpec {
     pub workspace: bool,
     pub target: String,
     pub read_only: bool,
+    /// Whether several guests use the volume at once. It is then created as a directory, even for a microVM.
+    #[serde(skip_serializing_if = "is_default")]
+    pub shared: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub nocopy: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub subpath: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tmpfs: TmpfsOptions,
+    /// Whether the user asked for mount propagation, and must be told that there is none.
+    #[serde(skip)]
+    pub wants_propagation: bool,
 }
 
 impl MountSpec {
-    /// Returns the host path that the guest gets. `/dev/null` is not shared, because the guest uses its own.
+    /// Returns the host path that the guest gets. It has its own `/dev/null` and `/dev/shm`.
     pub fn shared_path(&self) -> Option<&str> {
-        self.host_path.as_deref().filter(|path| *path != "/dev/null")
+        self.host_path.as_deref().filter(|path| *path != "/dev/null" && !self.is_host_shm())
+    }
+
+    /// Returns whether this is `/dev/shm:/dev/shm`, with which Docker's users avoid its small default size.
+    pub fn is_host_shm(&self) -> bool {
+        let is_shm = |path: &str| Path::new(path) == Path::new(SHM_DIR);
+        self.host_path.as_deref().is_some_and(is_shm) && is_shm(&self.target)
     }
 }
 
@@ -90,4 +112,8 @@ pub struct HealthcheckSpec {
     pub timeout_ms: Option<u64>,
     pub start_period_ms: Option<u64>,
     pub retries: Option<u64>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

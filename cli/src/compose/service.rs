@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::Context;
+use nova_local::compat::{self, INERT_MOUNT_OPTIONS, parse_tmpfs, parse_volume};
 use nova_model::spec::{HealthcheckSpec, MountSpec};
 use nova_proto::local::{Labels, PublishedPort, Workload};
 
@@ -12,7 +13,7 @@ use super::document::Node;
 use super::naming::Naming;
 use crate::image::parse_platform;
 use crate::rules::{self, RuleArgs};
-use crate::run::args::{self, INERT_MOUNT_OPTIONS, parse_tmpfs, parse_volume};
+use crate::run::args;
 
 /// A service of a Compose file.
 #[derive(Default)]
@@ -99,9 +100,9 @@ impl Service {
             "working_dir" => guest.workdir = node.text(),
             "user" => guest.user = node.text(),
             "restart" => guest.restart = node.text(),
-            "cpus" => guest.options.millicpus = node.parse(args::parse_cpus),
-            "pids_limit" => guest.options.pids_limit = node.parse(args::parse_pids_limit),
-            "mem_limit" => guest.memory_mib = node.parse(args::parse_memory),
+            "cpus" => guest.options.millicpus = node.parse(compat::parse_cpus),
+            "pids_limit" => guest.options.pids_limit = node.parse(compat::parse_pids_limit),
+            "mem_limit" => guest.memory_mib = node.parse(compat::parse_memory),
             "stop_signal" => guest.stop_signal = node.text(),
             "stop_grace_period" => {
                 guest.options.stop_timeout_s = node.parse(args::parse_millis).map(|millis| millis.div_ceil(1000))
@@ -112,8 +113,8 @@ impl Service {
             "tty" => guest.tty = node.boolean() == Some(true),
             "stdin_open" => guest.stdin = node.boolean() == Some(true),
             "labels" => self.settings.labels = labels(node),
-            "ports" => self.settings.published = node.items().iter().filter_map(published_port).collect(),
-            "expose" => self.settings.exposed = node.parse_items(args::parse_exposed),
+            "ports" => self.settings.published = node.items().iter().filter_map(published_port).flatten().collect(),
+            "expose" => self.settings.exposed = node.parse_items(compat::parse_exposed).concat(),
             "platform" => _ = node.parse(parse_platform),
             "environment" => self.environment(node),
             "healthcheck" => self.healthcheck = healthcheck(node),
@@ -318,9 +319,9 @@ fn words(node: &Node<'_>) -> Vec<String> {
     node.check(words).unwrap_or_default()
 }
 
-fn published_port(node: &Node<'_>) -> Option<PublishedPort> {
+fn published_port(node: &Node<'_>) -> Option<Vec<PublishedPort>> {
     if !node.value.is_object() {
-        return node.parse(args::parse_published);
+        return node.parse(compat::parse_published);
     }
 
     let [target, published, host_ip, protocol] = node.only(["target", "published", "host_ip", "protocol"]);
@@ -328,8 +329,8 @@ fn published_port(node: &Node<'_>) -> Option<PublishedPort> {
         protocol.report("only TCP ports are supported");
     }
 
-    let ip = host_ip.parse(args::parse_host_ip).unwrap_or(Ipv4Addr::LOCALHOST.into());
-    let port = published.parse(args::parse_host_port).unwrap_or(0);
-    let target = target.check(args::parse_port(&target.required_text()?))?;
-    Some(PublishedPort { listen: SocketAddr::new(ip, port), target })
+    let ip = host_ip.parse(compat::parse_host_ip).unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let port = published.parse(compat::parse_host_port).unwrap_or(0);
+    let target = target.check(compat::parse_port(&target.required_text()?))?;
+    Some(vec![PublishedPort { listen: SocketAddr::new(ip, port), target }])
 }

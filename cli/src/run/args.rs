@@ -1,29 +1,33 @@
 //! The flags of `nova run`. They follow Docker wherever Docker has them.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use nova_local::compat::{
+    parse_cpus, parse_exposed, parse_memory, parse_mount, parse_pids_limit, parse_published, parse_tmpfs, parse_volume,
+};
 use nova_local::names;
 use nova_model::spec::{GuestSpec, HealthcheckSpec, MountSpec, SpecError};
 use nova_proto::container::ContainerOptions;
 use nova_proto::local::{ExposedPort, PublishedPort, Workload};
 use nova_proto::spec::Runtime;
 
+use super::settings::SettingArgs;
 use crate::image::{PullPolicy, parse_platform};
+use crate::node;
 use crate::repo::RepoArg;
 use crate::rules::RuleArgs;
 
-/// Options of `-v` that have no effect, as under Docker on Linux without SELinux.
-pub(crate) const INERT_MOUNT_OPTIONS: [&str; 5] = ["z", "Z", "cached", "delegated", "consistent"];
 /// Fields of a pod spec, each with the flag and the Compose key that set it.
 const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
     (&["guest", "command"], "the command", "command"),
     (&["guest", "entrypoint"], "--entrypoint", "entrypoint"),
     (&["guest", "env"], "--env", "environment"),
+    (&["guest", "extra_hosts"], "--add-host", "extra_hosts"),
     (&["guest", "healthcheck", "test"], "--health-cmd", "healthcheck.test"),
     (&["guest", "healthcheck"], "--health-*", "healthcheck"),
+    (&["guest", "hostnames"], "--hostname", "hostname"),
     (&["guest", "memory_mib"], "--memory", "mem_limit"),
     (&["guest", "millicpus"], "--cpus", "cpus"),
     (&["guest", "mounts"], "--volume or --tmpfs", "volumes or tmpfs"),
@@ -32,14 +36,18 @@ const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
     (&["guest", "restart"], "--restart", "restart"),
     (&["guest", "stop_signal"], "--stop-signal", "stop_signal"),
     (&["guest", "stop_timeout_s"], "--stop-timeout", "stop_grace_period"),
+    (&["guest", "sysctls"], "--sysctl", "sysctls"),
     (&["guest", "timeout_s"], "--timeout", "timeout"),
     (&["guest", "user"], "--user", "user"),
     (&["guest", "workdir"], "--workdir", "working_dir"),
     (&["ports"], "--expose", "expose"),
 ];
 
+/// The ports of one flag. Clap would take a nested `Vec` for several values.
+type PortRange<T> = Vec<T>;
+
 #[derive(clap::Args)]
-#[command(override_usage = "nova run [OPTIONS] IMAGE [--] [COMMAND]...")]
+#[command(override_usage = "nova run [OPTIONS] IMAGE [--] [COMMAND]...", disable_help_flag = true)]
 pub(crate) struct RunArgs {
     /// The image (a registry name, oci:DIR or an archive), then the command
     #[arg(required = true, trailing_var_arg = true, value_name = "IMAGE")]
@@ -68,15 +76,18 @@ pub(crate) struct RunArgs {
     /// Only this host's platform is accepted
     #[arg(long = "platform", value_name = "PLATFORM", value_parser = parse_platform)]
     _platform: Option<String>,
+    /// Print help
+    #[arg(long = "help", action = clap::ArgAction::HelpShort)]
+    _help: Option<bool>,
 
     #[command(flatten, next_help_heading = "Network")]
     pub(super) rules: RuleArgs,
-    /// Publish a port, on 127.0.0.1 unless an address is given
+    /// Publish a port or range, on 127.0.0.1 unless an address is given
     #[arg(short, long, value_name = "[[IP:]HOST_PORT:]PORT", value_parser = parse_published)]
-    publish: Vec<PublishedPort>,
-    /// Offer a port to workloads that --allow this one
+    publish: Vec<PortRange<PublishedPort>>,
+    /// Offer a port or range to workloads that --allow this one
     #[arg(long, value_name = "PORT[/http|/grpc]", value_parser = parse_exposed)]
-    expose: Vec<ExposedPort>,
+    expose: Vec<PortRange<ExposedPort>>,
     /// Maximum open connections; one client can hold all but 160 [default: 4096]
     #[arg(long, value_name = "NUMBER", value_parser = nova_model::parse_max_connections)]
     max_connections: Option<u64>,
@@ -99,11 +110,17 @@ pub(crate) struct RunArgs {
     /// Mount a host path or a named volume
     #[arg(short, long, value_name = "SOURCE:TARGET[:ro]", value_parser = parse_volume, help_heading = "Container")]
     pub(crate) volume: Vec<MountSpec>,
+    /// Mount with Docker's long syntax: type=,source=,target=
+    #[arg(long, value_name = "FIELDS", value_parser = parse_mount, help_heading = "Container")]
+    pub(super) mount: Vec<MountSpec>,
+    /// Mount the volumes and host paths of another workload
+    #[arg(long, value_name = "NAME[:ro]", help_heading = "Container")]
+    pub(super) volumes_from: Vec<String>,
     /// Copy a Git working tree to /work or TARGET; see `nova fetch`
     #[arg(long, value_name = "PATH[:TARGET]", help_heading = "Container")]
     pub(super) repo: Option<RepoArg>,
-    /// Mount an empty tmpfs
-    #[arg(long, value_name = "TARGET", value_parser = parse_tmpfs, help_heading = "Container")]
+    /// Mount an empty tmpfs, with options such as size=64m,exec
+    #[arg(long, value_name = "TARGET[:OPTIONS]", value_parser = parse_tmpfs, help_heading = "Container")]
     tmpfs: Vec<MountSpec>,
     /// Make the root file system read-only
     #[arg(long, help_heading = "Container")]
@@ -123,6 +140,8 @@ pub(crate) struct RunArgs {
     /// Run an init as PID 1, which forwards signals and reaps orphans
     #[arg(long, help_heading = "Container")]
     init: bool,
+    #[command(flatten, next_help_heading = "Container")]
+    settings: SettingArgs,
 
     /// Memory limit, such as 512m or 2g [default for microVMs: 2g]
     #[arg(short, long, value_name = "SIZE", value_parser = parse_memory, help_heading = "Isolation")]
@@ -177,9 +196,16 @@ struct HealthArgs {
 }
 
 impl RunArgs {
+    pub(super) fn mounts(&self) -> impl Iterator<Item = &MountSpec> {
+        self.volume.iter().chain(&self.mount).chain(&self.tmpfs)
+    }
+
     /// Returns the workload that the flags describe, without its environment and rules, which depend on the host.
     pub(super) fn to_workload(&self) -> anyhow::Result<Workload> {
         let (image_name, command) = self.image_and_command.split_first().context("no image was given")?;
+        let (settings, warnings) = self.settings.to_options()?;
+        node::print_notes(warnings);
+
         let options = ContainerOptions {
             read_only: self.read_only,
             stop_timeout_s: self.stop_timeout,
@@ -188,7 +214,7 @@ impl RunArgs {
             init: self.init,
             nested: self.nested,
             timeout_s: self.timeout,
-            ..ContainerOptions::default()
+            ..settings
         };
 
         let guest = GuestSpec {
@@ -204,7 +230,7 @@ impl RunArgs {
             tty: self.tty,
             stdin: self.interactive,
             attach: !self.detach,
-            mounts: self.volume.iter().chain(&self.tmpfs).cloned().collect(),
+            mounts: self.mounts().cloned().collect(),
             restart: self.restart.clone(),
             stop_signal: self.stop_signal.clone(),
             healthcheck: self.health.to_spec(),
@@ -219,8 +245,8 @@ impl RunArgs {
             labels: self.label.iter().cloned().collect(),
             image_name: image_name.clone(),
             guest,
-            exposed: self.expose.clone(),
-            published: self.publish.clone(),
+            exposed: self.expose.concat(),
+            published: self.publish.concat(),
             max_connections: self.max_connections,
             is_dedicated: self.dedicated,
             auto_remove: self.rm,
@@ -295,141 +321,9 @@ pub(crate) fn parse_isolation(text: &str) -> Result<Runtime, &'static str> {
     }
 }
 
-pub(crate) fn parse_port(text: &str) -> Result<u16, String> {
-    match text.parse() {
-        Ok(0) | Err(_) => Err(format!("{text:?} is not a port from 1 to 65535")),
-        Ok(port) => Ok(port),
-    }
-}
-
-/// Parses the host's side of a published port. If it is empty or 0, the node chooses one.
-pub(crate) fn parse_host_port(text: &str) -> Result<u16, String> {
-    if matches!(text, "" | "0") { Ok(0) } else { parse_port(text) }
-}
-
-pub(crate) fn parse_host_ip(text: &str) -> Result<IpAddr, String> {
-    text.trim_matches(['[', ']']).parse().map_err(|_| format!("{text:?} is not an IP address"))
-}
-
-/// Parses `-p`. An absent host port is 0, and is chosen later.
-pub(crate) fn parse_published(text: &str) -> Result<PublishedPort, String> {
-    if text.ends_with("/udp") {
-        return Err("only TCP ports are supported".to_owned());
-    }
-
-    let mut fields = text.strip_suffix("/tcp").unwrap_or(text).rsplitn(3, ':');
-    let target = parse_port(fields.next().unwrap_or_default())?;
-    let port = parse_host_port(fields.next().unwrap_or_default())?;
-    let ip = match fields.next() {
-        Some(ip) => parse_host_ip(ip)?,
-        None => IpAddr::V4(Ipv4Addr::LOCALHOST),
-    };
-
-    Ok(PublishedPort { listen: SocketAddr::new(ip, port), target })
-}
-
-pub(crate) fn parse_exposed(text: &str) -> Result<ExposedPort, String> {
-    match text.split_once('/').unwrap_or((text, "tcp")) {
-        (port, protocol @ ("tcp" | "http" | "grpc")) => {
-            Ok(ExposedPort { port: parse_port(port)?, protocol: protocol.to_owned() })
-        }
-        _ => Err("the protocol must be tcp, http or grpc".to_owned()),
-    }
-}
-
-/// Parses `-v`. An anonymous volume has an empty name, and a host path is still relative.
-pub(crate) fn parse_volume(text: &str) -> Result<MountSpec, String> {
-    let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
-        [target] => ("", target, "rw"),
-        [source, target] if !source.is_empty() => (source, target, "rw"),
-        [source, target, options] if !source.is_empty() => (source, target, options),
-        _ => return Err("expected SOURCE:TARGET, optionally followed by :ro or :rw".to_owned()),
-    };
-
-    let read_only = match options.split(',').filter(|it| !INERT_MOUNT_OPTIONS.contains(it)).collect::<Vec<_>>()[..] {
-        [] | ["rw"] => false,
-        ["ro"] => true,
-        _ => return Err(format!("the options {options:?} are not supported; use ro or rw")),
-    };
-
-    let mut mount = MountSpec { read_only, ..parse_tmpfs(target)? };
-    if source.contains('/') || source.starts_with(['.', '~']) {
-        mount.host_path = Some(source.to_owned());
-    } else {
-        mount.volume = Some(source.to_owned());
-    }
-
-    Ok(mount)
-}
-
-pub(crate) fn parse_tmpfs(target: &str) -> Result<MountSpec, String> {
-    if !target.starts_with('/') || target.contains(':') {
-        return Err(format!("the target {target:?} must be an absolute path, without options"));
-    }
-    Ok(MountSpec { target: target.to_owned(), ..MountSpec::default() })
-}
-
-/// Parses a size with Docker's binary units, and returns it in MiB.
-pub(crate) fn parse_memory(text: &str) -> Result<u64, &'static str> {
-    const INVALID: &str = "expected a size of at least 128m, such as 2g";
-
-    let text = text.to_ascii_lowercase();
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let number: f64 = number.parse().map_err(|_| INVALID)?;
-    let unit = unit.trim_end_matches(['i', 'b']);
-    let power = ["", "k", "m", "g", "t"].iter().position(|known| unit == *known).ok_or(INVALID)?;
-
-    let mib = number * 1024f64.powi(power as i32 - 2);
-    if mib >= 128.0 { Ok(mib.ceil() as u64) } else { Err(INVALID) }
-}
-
-/// Parses a number of processes. As under Docker, -1 means the same as 0: no limit.
-pub(crate) fn parse_pids_limit(text: &str) -> Result<u64, &'static str> {
-    if text == "-1" {
-        return Ok(0);
-    }
-    text.parse().map_err(|_| "expected a number of processes, or -1 for no limit")
-}
-
-/// Parses a number of CPUs, and returns it in thousandths.
-pub(crate) fn parse_cpus(text: &str) -> Result<u64, &'static str> {
-    match text.parse::<f64>() {
-        Ok(cpus) if (0.01..=255.0).contains(&cpus) => Ok((cpus * 1000.0).round() as u64),
-        _ => Err("expected a number from 0.01 to 255"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn publishes_on_loopback_by_default() {
-        for (text, listen, target) in [
-            ("80", "127.0.0.1:0", 80),
-            ("8080:80/tcp", "127.0.0.1:8080", 80),
-            ("0.0.0.0:8080:80", "0.0.0.0:8080", 80),
-            ("[::1]::80", "[::1]:0", 80),
-        ] {
-            assert_eq!(parse_published(text), Ok(PublishedPort { listen: listen.parse().unwrap(), target }));
-        }
-        for text in ["", "0", "53:53/udp", "host:80:80", "80-90:80-90", "70000:80"] {
-            assert!(parse_published(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn distinguishes_paths_from_volumes() {
-        let source = |text| parse_volume(text).map(|mount| (mount.host_path, mount.volume, mount.read_only));
-        assert_eq!(source(".:/src:cached"), Ok((Some(".".into()), None, false)));
-        assert_eq!(source("a/b:/src:z,ro"), Ok((Some("a/b".into()), None, true)));
-        assert_eq!(source("data:/data:rw"), Ok((None, Some("data".into()), false)));
-        assert_eq!(source("/data"), Ok((None, Some(String::new()), false)));
-
-        for text in [":/data", "data:relative", "data", ".:/src:rshared", ".:/src:ro,rw"] {
-            assert!(source(text).is_err(), "{text}");
-        }
-    }
 
     #[test]
     fn attaches_labels() {
@@ -441,11 +335,5 @@ mod tests {
 
         assert_eq!(serde_json::json!(workload.labels), serde_json::json!({"a": "b=c", "bare": ""}));
         assert!(parse_label("=value").is_err());
-    }
-
-    #[test]
-    fn parses_docker_sizes() {
-        assert_eq!(["512m", "1.5G", "2GiB", "268435456"].map(parse_memory), [Ok(512), Ok(1536), Ok(2048), Ok(256)]);
-        assert!(["512", "6m", "m", "1x", "-1g"].map(parse_memory).iter().all(Result::is_err));
     }
 }

@@ -2,24 +2,26 @@
 
 pub(crate) mod args;
 mod exposure;
+mod settings;
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use nova_images::store::Image;
 use nova_local::client::{Connection, Reply};
+use nova_local::compat::{self, Refusal};
 use nova_local::home::Home;
 use nova_local::host::{self, MicrovmTools};
 use nova_local::shares::{self, SharedPaths};
-use nova_local::{config, volume};
+use nova_local::{config, records, volume};
 use nova_model::spec::{MountSpec, Validator};
 use nova_proto::local::{Create, Ownership, POD_UID_BYTES, State, WaitCondition, Workload};
 use nova_proto::spec::Runtime;
 
 pub(crate) use self::args::RunArgs;
-pub(crate) use self::args::parse_published;
 use crate::image::{self, PullPolicy};
 use crate::rules::{RuleArgs, SecretValues};
 use crate::{emulation, lifecycle, limits, network, node, observe, output, repo, terminal};
@@ -42,10 +44,13 @@ pub(crate) struct NewWorkload {
     _connection: Connection,
 }
 
-pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(home: &Home, mut args: RunArgs) -> anyhow::Result<ExitCode> {
     terminal::check_terminal(args.interactive && !args.detach, args.tty)?;
-    let shared = SharedPaths::load(home)?.with_mounts(&args.volume);
+    inherit_mounts(home, &mut args)?;
+    let shared = SharedPaths::load(home)?.with_mounts(args.mounts());
     let mut draft = Draft::new(&args, shared)?;
+    node::print_notes(compat::warnings(&draft.workload));
+
     let origin = args.repo.as_ref().map(|repo| repo.configure(&mut draft.workload, &draft.shared)).transpose()?;
     let NewWorkload { workload, _connection } = create(home, draft)?;
 
@@ -62,6 +67,24 @@ pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
     }
 
     result
+}
+
+/// Adds the mounts of `--volumes-from`, except where another flag has the same target.
+fn inherit_mounts(home: &Home, args: &mut RunArgs) -> anyhow::Result<()> {
+    for text in std::mem::take(&mut args.volumes_from).iter().rev() {
+        let (name, mode) = text.split_once(':').unwrap_or((text, "rw"));
+        ensure!(matches!(mode, "ro" | "rw"), "--volumes-from: expected NAME, NAME:ro or NAME:rw");
+
+        for mut mount in records::find(home, name)?.guest.mounts {
+            let is_replaced = args.mounts().any(|own| Path::new(&own.target) == Path::new(&mount.target));
+            if !is_replaced && (mount.volume.is_some() || mount.host_path.is_some()) {
+                mount.read_only |= mode == "ro";
+                args.mount.push(mount);
+            }
+        }
+    }
+
+    Ok(())
 }
 
 fn run_detached(home: &Home, workload: &Workload) -> anyhow::Result<ExitCode> {
@@ -143,10 +166,12 @@ impl Draft {
             workload.name = default_name(&workload.image_name, &workload.pod_uid);
         }
 
+        compat::check(&workload)?;
         let mounts = std::mem::take(&mut workload.guest.mounts);
         for (index, mut mount) in mounts.into_iter().enumerate() {
             if let Some(path) = &mut mount.host_path {
                 *path = to_utf8(&shared.resolve_mount(path)?)?;
+                refuse_socket(path)?;
             }
             if mount.volume.as_deref() == Some("") {
                 mount.volume = Some(volume::anonymous_name(&workload, index));
@@ -206,12 +231,13 @@ pub(crate) fn create(
 ) -> anyhow::Result<NewWorkload> {
     if workload.runtime() != Runtime::Container {
         MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
-        if workload.guest.mounts.iter().any(|mount| mount.workspace || mount.shared_path().is_some()) {
+        if workload.guest.mounts.iter().any(|mount| mount.workspace || mount.shared || mount.shared_path().is_some()) {
             host::require("virtiofsd")?;
         }
     }
 
     limits::check(home, &workload)?;
+    volume::check_sharing(home, &workload)?;
 
     let image = image::ensure(home, &shared, &workload.image_name, pull)?;
     workload.guest.image = Some(image.id.to_string());
@@ -236,11 +262,7 @@ pub(crate) fn create(
 
 /// Adds the image's `EXPOSE` ports and `VOLUME` mounts. A second call changes nothing.
 pub(crate) fn apply_image(workload: &mut Workload, image: &Image) -> anyhow::Result<()> {
-    for port in image.config.exposed_ports.iter().filter_map(|port| args::parse_exposed(port).ok()) {
-        workload.expose(port);
-    }
-
-    volume::add_image_volumes(workload, image);
+    node::print_notes(compat::apply_image(workload, image));
     validate(workload).with_context(|| format!("cannot run {}", workload.image_name))
 }
 
@@ -295,10 +317,17 @@ fn environment(args: &RunArgs, shared: &SharedPaths) -> anyhow::Result<BTreeMap<
 /// Creates missing host directories as Docker does, with the user's umask. They are not resolved again, since the user
 /// may have approved them.
 fn create_host_paths(mounts: &[MountSpec]) -> anyhow::Result<()> {
-    for path in mounts.iter().filter_map(|mount| mount.host_path.as_ref()) {
+    for path in mounts.iter().filter_map(MountSpec::shared_path) {
         shares::create_missing(Path::new(path)).with_context(|| format!("cannot share {path}"))?;
     }
 
+    Ok(())
+}
+
+fn refuse_socket(path: &str) -> anyhow::Result<()> {
+    if std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) {
+        return Err(Refusal::Socket).context(format!("cannot share {path}"));
+    }
     Ok(())
 }
 

@@ -5,11 +5,19 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use nix::sys::signal::Signal;
-use nova_proto::container::ContainerOptions;
+use nova_proto::container::{ALL_CAPABILITIES, ContainerOptions, MountOptions};
 use nova_proto::spec::{HealthcheckSpec, Runtime};
 
 use crate::ValueError;
 
+/// The lowest memory limit of an image, as under Docker.
+pub const MIN_CONTAINER_MEMORY_MIB: u64 = 6;
+/// The names in capabilities(7), without `CAP_`.
+const CAPABILITIES: &str = "\
+    AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND BPF CHECKPOINT_RESTORE CHOWN DAC_OVERRIDE \
+    DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE MKNOD NET_ADMIN \
+    NET_BIND_SERVICE NET_BROADCAST NET_RAW PERFMON SETFCAP SETGID SETPCAP SETUID SYSLOG SYS_ADMIN SYS_BOOT SYS_CHROOT \
+    SYS_MODULE SYS_NICE SYS_PACCT SYS_PTRACE SYS_RAWIO SYS_RESOURCE SYS_TIME SYS_TTY_CONFIG WAKE_ALARM";
 /// `SIGRTMIN` and `SIGRTMAX`, as glibc and Docker number them.
 const REALTIME_SIGNALS: (u8, u8) = (34, 64);
 
@@ -72,6 +80,10 @@ pub struct Mount {
     pub target: PathBuf,
     /// Whether the container cannot write to it.
     pub read_only: bool,
+    /// Whether a new volume must be usable by several guests at once.
+    pub is_shared: bool,
+    /// The settings of a volume or tmpfs.
+    pub options: MountOptions,
 }
 
 /// The contents of a [`Mount`].
@@ -133,6 +145,16 @@ pub fn parse_signal(text: &str) -> Result<u8, ValueError> {
         _ => Signal::from_str(&format!("SIG{name}")).map(|signal| signal as u8).ok().or_else(|| text.parse().ok()),
     };
     number.filter(|number| (1..=max).contains(number)).ok_or(ValueError::Syntax("the name or number of a signal"))
+}
+
+/// Parses a capability as Docker does, and returns `ALL` or a name such as `CAP_CHOWN`.
+pub fn parse_capability(text: &str) -> Result<String, ValueError> {
+    let upper = text.to_ascii_uppercase();
+    match upper.strip_prefix("CAP_").unwrap_or(&upper) {
+        ALL_CAPABILITIES => Ok(ALL_CAPABILITIES.to_owned()),
+        name if CAPABILITIES.split(' ').any(|known| known == name) => Ok(format!("CAP_{name}")),
+        _ => Err(ValueError::Syntax("the name of a capability")),
+    }
 }
 
 /// Validates a volume name by Docker's rules. The suffix `.ext4` is reserved for the volumes' disks.

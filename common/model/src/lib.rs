@@ -48,7 +48,10 @@ pub use self::endpoint::{
 pub use self::env::{PLACEHOLDER, classify_secret, is_placeholder_for};
 pub use self::error::ValueError;
 pub use self::health::{HealthCheck, HealthPlan};
-pub use self::launch::{ImageLaunch, Launch, Mount, MountSource, RestartPolicy, parse_signal, parse_volume_name};
+pub use self::launch::{
+    ImageLaunch, Launch, MIN_CONTAINER_MEMORY_MIB, Mount, MountSource, RestartPolicy, parse_capability, parse_signal,
+    parse_volume_name,
+};
 pub use self::limits::{
     Limits, MaxConnectionsError, RESERVED_RELAY_CONNECTIONS, check_max_connections, parse_max_connections,
 };

@@ -23,6 +23,7 @@
 pub mod admin;
 pub mod bundle;
 pub mod client;
+pub mod compat;
 pub mod config;
 pub mod daemon;
 pub mod disk;

@@ -1,4 +1,5 @@
-//! Volumes. The node agent creates a volume on first use: `NAME.ext4` for microVMs, or `NAME/` for containers.
+//! Volumes. The node agent creates a volume on first use: `NAME.ext4` for a microVM, or `NAME/` for containers
+//! and for microVMs that share it. A volume never changes its kind.
 //!
 //! `volumes.json` holds the project of each volume that a service created. It outlives the service's workload, so a
 //! replacement finds the anonymous volumes even if an earlier attempt to create it failed.
@@ -9,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{bail, ensure};
+use nova_agent::guest::sharing_remedy;
 use nova_images::store::Image;
 use nova_model::spec::MountSpec;
 use nova_proto::local::{Notes, Ownership, POD_UID_BYTES, Workload};
@@ -126,6 +128,32 @@ pub fn exists(home: &Home, name: &str) -> anyhow::Result<bool> {
     Ok(list(home)?.iter().any(|volume| volume.name == name))
 }
 
+/// Fails, with a remedy, if the workload needs one of its volumes as a directory, but that exists as a disk.
+pub fn check_sharing(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    let is_container = workload.runtime() == Runtime::Container;
+    let mounts = workload.guest.mounts.iter().filter(|mount| mount.shared || is_container);
+
+    for name in mounts.filter_map(|mount| mount.volume.as_deref()) {
+        let compose_hint = if workload.project.is_some() { " as its `name`, with `external: true`" } else { "" };
+        ensure!(
+            !is_disk(home, name),
+            "volume {name} is a disk for one microVM at a time: {}{compose_hint}",
+            sharing_remedy(name)
+        );
+    }
+
+    Ok(())
+}
+
+pub(crate) fn is_disk(home: &Home, name: &str) -> bool {
+    home.join(format!("volumes/{name}{DISK_SUFFIX}")).exists()
+}
+
+/// Returns the mounts of the volume `name` in `workload`.
+pub(crate) fn mounts_of<'a>(workload: &'a Workload, name: &'a str) -> impl Iterator<Item = &'a MountSpec> {
+    workload.guest.mounts.iter().filter(move |mount| mount.volume.as_deref() == Some(name))
+}
+
 /// Deletes a volume that no workload uses. Returns whether it existed.
 pub fn remove(home: &Home, name: &str) -> anyhow::Result<bool> {
     let lock = home.lock()?;
@@ -215,15 +243,15 @@ pub fn apply_ownership(home: &Home, ownership: &Ownership, workload: &mut Worklo
 /// Replaces the new anonymous volumes of a service by those that it had at the same targets.
 ///
 /// # Errors
-/// Fails if one was created for the other isolation.
+/// Fails if a container would inherit a microVM's disk.
 pub fn inherit(home: &Home, owners: &VolumeOwners, workload: &mut Workload) -> anyhow::Result<()> {
     let earlier = owners.of_service(workload);
-    let other_suffix = if workload.runtime() == Runtime::Container { DISK_SUFFIX } else { "" };
+    let is_container = workload.runtime() == Runtime::Container;
     for mount in &mut workload.guest.mounts {
         let is_new = mount.volume.as_deref().and_then(creator) == Some(workload.pod_uid.as_str());
         if is_new && let Some(name) = earlier.get(Path::new(&mount.target)) {
             ensure!(
-                !home.join(format!("volumes/{name}{other_suffix}")).exists(),
+                !(is_container && is_disk(home, name)),
                 "the volume at {:?} was created for the other isolation: change `isolation` back, or run `nova down` \
                  to start with an empty one",
                 mount.target

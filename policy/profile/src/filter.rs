@@ -131,6 +131,15 @@ fn skip_syscalls(arch: Arch, names: &[&str], errno: u16) -> Vec<u8> {
 ///
 /// A filter cannot tell files from directories, so the latter cannot be given such a mode either.
 pub fn filter_for_file_server(arch: Arch) -> Vec<u8> {
+    guard_special_modes(arch, RET_ERRNO | u32::from(EPERM))
+}
+
+/// Like [`filter_for_file_server`], but leaves those calls to a seccomp listener.
+pub fn filter_for_brokered_file_server(arch: Arch) -> Vec<u8> {
+    guard_special_modes(arch, RET_USER_NOTIF)
+}
+
+fn guard_special_modes(arch: Arch, action: u32) -> Vec<u8> {
     const SETUID: u32 = 0o4000;
 
     // The kernel ignores the setgid bit of a file that its group cannot execute.
@@ -149,7 +158,7 @@ pub fn filter_for_file_server(arch: Arch) -> Vec<u8> {
                 jump(BPF_JSET, SETUID, 2, 0),
                 Instruction { code: BPF_AND, jt: 0, jf: 0, value: SETGID },
                 jump(BPF_JEQ, SETGID, 0, 1),
-                ret(RET_ERRNO | u32::from(EPERM)),
+                ret(action),
                 ret(RET_ALLOW),
             ]);
         }

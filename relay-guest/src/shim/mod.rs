@@ -30,3 +30,5 @@ mod program;
 mod quota;
 pub mod socket;
 mod sys;
+
+pub use self::sys::notify::{Notification, NotificationListener};

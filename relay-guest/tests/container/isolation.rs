@@ -77,7 +77,7 @@ fn image_symlinks_stay_in_container() {
     }
     container.mount("/link/volume", json!({"volume": {"directory": container.dir("volume")}}), false);
     container.config()["process"]["workdir"] = json!("/link/work");
-    let expected = "hostname\nhosts\nresolv.conf\nvolume\nwork\n";
+    let expected = "hostname\nhosts\nmtab\nresolv.conf\nvolume\nwork\n";
     assert_eq!(container.run().success(), expected);
     container.config()["process"]["user"] = json!("ghost");
     container.run().expect_error(125, "ghost");

@@ -10,10 +10,13 @@ use nova_proto::spec::Runtime;
 use serde_json::{Map, Value, json};
 
 use super::checker::{Checker, MAX_TEXT_LEN, Segment};
+use super::settings;
 use super::types::{GuestSpec, HealthcheckSpec, MountSpec};
 use crate::env::{check_placeholder, check_variable};
 use crate::host::Host;
-use crate::{ImageLaunch, Launch, Mount, MountSource, ValueError, parse_signal, parse_volume_name};
+use crate::{
+    ImageLaunch, Launch, MIN_CONTAINER_MEMORY_MIB, Mount, MountSource, ValueError, parse_signal, parse_volume_name,
+};
 
 const MAX_ARGUMENTS: usize = 4096;
 /// Linux's `MAX_ARG_STRLEN`, the limit on one argument or variable.
@@ -26,6 +29,8 @@ const MAX_HOSTNAME_LEN: usize = 64;
 const MAX_PIDS: u64 = 1 << 22;
 const DEFAULT_MEMORY_MIB: u32 = 256;
 const DEFAULT_IMAGE_MEMORY_MIB: u32 = 2048;
+/// The smallest microVM for an image. The container's cgroup enforces a lower limit.
+const MIN_IMAGE_VM_MIB: u32 = 256;
 const DAY_S: u64 = 86_400;
 
 /// The keys of a `guest` section, with their defaults.
@@ -50,7 +55,8 @@ pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<S
         c.fail("identity_front", "identity_front is incompatible with nova-runtime", remedy);
     }
 
-    let memory_mib = spec.memory_mib.and_then(|mib| c.number("memory_mib", mib, 64..=1_048_576));
+    let min_mib = if spec.image.is_some() { MIN_CONTAINER_MEMORY_MIB } else { 64 };
+    let memory_mib = spec.memory_mib.and_then(|mib| c.number("memory_mib", mib, min_mib..=1_048_576));
     let image = spec.image.as_ref().map(|name| image(c, spec, name, memory_mib));
     if image.is_none() {
         reject_image_keys(c, spec);
@@ -72,7 +78,10 @@ pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<S
     let restart = spec.restart.as_ref().and_then(|text| c.parse("restart", text, "use one of them", str::parse));
     Launch {
         command: arguments(c, "command", &spec.command),
-        memory_mib: memory_mib.unwrap_or(if image.is_some() { DEFAULT_IMAGE_MEMORY_MIB } else { DEFAULT_MEMORY_MIB }),
+        memory_mib: match image {
+            Some(_) => memory_mib.unwrap_or(DEFAULT_IMAGE_MEMORY_MIB).max(MIN_IMAGE_VM_MIB),
+            None => memory_mib.unwrap_or(DEFAULT_MEMORY_MIB),
+        },
         env: spec.env.clone(),
         runtime,
         restart: restart.unwrap_or_default(),
@@ -109,6 +118,7 @@ fn image(c: &mut Checker, spec: &GuestSpec, name: &str, memory_limit_mib: Option
     let healthcheck = spec.healthcheck.clone().unwrap_or_default();
     c.within(Segment::Key("healthcheck"), |c| check_healthcheck(c, &healthcheck));
     check_options(c, &spec.options);
+    settings::check(c, &spec.options);
     check_conflicts(c, spec);
 
     ImageLaunch {
@@ -165,6 +175,7 @@ fn mount(c: &mut Checker, spec: &MountSpec, earlier: &[Mount]) -> Option<Mount> 
             c.fail("workspace", "a workspace cannot have host_path or volume", "remove one of them");
             None
         }
+        (Some(_), None) if spec.is_host_shm() => Some(MountSource::Tmpfs),
         (Some(_), None) if spec.shared_path().is_none() => Some(MountSource::Null),
         (Some(path), None) => c.parse("host_path", path, "use /srv/data", absolute_path).map(MountSource::Host),
         (None, Some(name)) => {
@@ -184,7 +195,9 @@ fn mount(c: &mut Checker, spec: &MountSpec, earlier: &[Mount]) -> Option<Mount> 
         c.fail("target", format!("two mounts have the target {target:?}"), "remove one of them");
     }
 
-    Some(Mount { source: source?, target, read_only: spec.read_only })
+    let source = source?;
+    let options = settings::mount_options(c, spec, &source);
+    Some(Mount { source, target, read_only: spec.read_only, is_shared: spec.shared, options })
 }
 
 fn check_healthcheck(c: &mut Checker, spec: &HealthcheckSpec) {

@@ -5,6 +5,7 @@ mod checker;
 mod guest;
 mod pod;
 mod port;
+mod settings;
 mod socket;
 mod types;
 

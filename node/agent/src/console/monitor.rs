@@ -224,7 +224,7 @@ async fn forward_output(
             // The guest probes the connection with these while the container does not read its input.
             Message::Stdout(data) if data.is_empty() => continue,
             Message::Stdout(_) | Message::Stderr(_) => recorder.log.append(now_ms(), &message),
-            Message::Started => recorder.update(|status| status.started_at = status.started_at.or(Some(now_ms()))),
+            Message::Started(_) => recorder.update(|status| status.started_at = status.started_at.or(Some(now_ms()))),
             Message::Health(is_healthy) => recorder.update(|status| status.is_healthy = Some(*is_healthy)),
             Message::Error(text) => recorder.update(|status| status.error = Some(text.clone())),
             Message::OutOfMemory => recorder.update(|status| status.is_oom_killed = true),

@@ -124,7 +124,7 @@ async fn records_output_and_status() {
     let fixture = Fixture::start(false);
     let mut guest = fixture.accept(Message::Start(WindowSize::default())).await;
     assert_eq!(fixture.dir.join("console.sock").metadata().unwrap().mode() & 0o777, 0o600);
-    guest.send([Message::Started, Message::Stdout(b"out".into()), Message::Stderr(b"err".into())]).await;
+    guest.send([Message::Started(1), Message::Stdout(b"out".into()), Message::Stderr(b"err".into())]).await;
     guest.send([Message::Health(true), Message::Exit(3)]).await;
     fixture.monitor.await.unwrap().unwrap();
 
@@ -141,7 +141,7 @@ async fn time_limit_needs_no_cooperation() {
     let limit = TimeLimit { duration: Duration::ZERO, stop_signal: 15, stop_timeout: Duration::from_secs(600) };
     let fixture = Fixture::with_time_limit(false, Some(limit));
     let mut guest = fixture.accept(Message::Start(WindowSize::default())).await;
-    guest.send([Message::Started]).await;
+    guest.send([Message::Started(1)]).await;
     let _ignored = fixture.accept(Message::Signal(15)).await;
 
     tokio::time::pause();
@@ -160,7 +160,7 @@ async fn relays_attached_client_despite_log_errors() {
     client.send(input.clone()).await;
     let mut guest = fixture.accept(Message::Start(SIZE)).await;
     guest.expect(input).await;
-    let output = || [Message::Started].into_iter().chain(bulk_output()).chain([Message::Exit(0)]);
+    let output = || [Message::Started(1)].into_iter().chain(bulk_output()).chain([Message::Exit(0)]);
     tokio::join!(guest.send(output()), client.expect(output()));
     fixture.monitor.await.unwrap().unwrap();
 }
@@ -182,7 +182,7 @@ async fn proxies_exec_and_signal_sessions() {
     let exec = Message::Exec(SIZE, b"{}".into());
     let mut client = fixture.client(exec.clone()).await;
     let mut main = fixture.accept(Message::Start(WindowSize::default())).await;
-    main.send([Message::Started]).await;
+    main.send([Message::Started(1)]).await;
 
     let mut guest = fixture.accept(exec).await;
     client.send([Message::Signal(2)]).await;
@@ -208,7 +208,7 @@ async fn escapes_and_shortens_guest_errors() {
 
 #[tokio::test]
 async fn fails_without_exit_message() {
-    for last in [Message::Started, Message::Stdin(Vec::new())] {
+    for last in [Message::Started(1), Message::Stdin(Vec::new())] {
         let fixture = Fixture::start(false);
         fixture.accept(Message::Start(WindowSize::default())).await.send([last]).await;
         assert!(matches!(fixture.monitor.await.unwrap(), Err(MonitorError::Console(_))));

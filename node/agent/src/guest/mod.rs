@@ -34,7 +34,8 @@ pub use accel::{Accel, AccelPolicy};
 pub use capacity::CappedLinkError;
 pub(crate) use image::VolumeClaim;
 pub use image::{
-    Container, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits, workspace_tree,
+    Container, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits, sharing_remedy,
+    workspace_tree,
 };
 pub use kata::{KataGuests, KataOptions};
 pub use kvm::{KvmError, check_kvm};

@@ -6,9 +6,10 @@ use std::fs;
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 
-use super::image::find_program;
+use super::image::{ShareOwner, find_program};
 use super::{BootSpec, GuestError, io_error, wait_for_socket};
 use crate::children::ManagedProcess;
+use crate::host::is_rootless;
 use crate::launch::{Launch, Share};
 
 /// Host IDs of guests' users when the agent is the real root: above those of accounts, `/etc/subuid` and systemd's
@@ -23,15 +24,12 @@ struct SubordinateIds {
 }
 
 /// Starts virtiofsd for the share `tag`, and returns it with the socket for QEMU.
-///
-/// The files of the guest's root and of `app_uid` belong to the share's owner, and those of other users to subordinate
-/// IDs.
 pub(super) async fn serve(
     boot: &BootSpec<'_>,
     self_exe: &Path,
     tag: &str,
     share: &Share,
-    (uid, gid): (u32, u32),
+    owner: ShareOwner,
     app_uid: Option<u32>,
 ) -> Result<(ManagedProcess, PathBuf), GuestError> {
     let program = find_program("virtiofsd", boot.container.and_then(|container| container.virtiofsd.as_deref()))?;
@@ -47,33 +45,63 @@ pub(super) async fn serve(
         format!("--socket-path={}", socket.display()),
         format!("--shared-dir={}", view.display()),
     ];
-    // Without `CAP_FSETID`, a write clears the file's setuid and setgid bits.
-    command.extend(["--sandbox=namespace", "--modcaps=-mknod:-setfcap:-fsetid", "--log-level=error"].map(String::from));
+    command.extend(["--sandbox=namespace", "--log-level=error"].map(String::from));
+    command.extend(match owner {
+        ShareOwner::Host { uid, gid } => host_args(uid, gid, app_uid),
+        ShareOwner::Guests => volume_args(app_uid),
+    });
 
-    // The group of an app that is not root is unknown here, so all groups map to the owner's.
-    let gids = if app_uid.is_none() { SubordinateIds::read("/proc/self/gid_map") } else { None };
-    let uids = SubordinateIds::read("/proc/self/uid_map");
-    for rule in id_rules(uid, app_uid, uids) {
-        command.push(format!("--translate-uid={rule}"));
-    }
-    for rule in id_rules(gid, None, gids) {
-        command.push(format!("--translate-gid={rule}"));
+    let mut launch = Launch::with_private_network(command).with_share(share.clone(), &view);
+    if owner == ShareOwner::Guests {
+        launch = launch.allow_setuid();
     }
 
-    let launch = Launch::with_private_network(command).with_share(share.clone(), &view);
     let process = boot.launch("virtiofsd", self_exe, launch, &format!("{tag}.log"))?;
     wait_for_socket(&socket, &process).await?;
     chown(&socket, boot.vmm_user, boot.vmm_user).map_err(io_error("change the owner of", &socket))?;
     Ok((process, socket))
 }
 
-/// Returns virtiofsd's translation rules. The guest sees `owner` as `app`, or else unchanged. Guest IDs without a
+/// Gives the files of the guest's root and of `app_uid` to the share's owner, and those of other users to subordinate
+/// IDs.
+fn host_args(uid: u32, gid: u32, app_uid: Option<u32>) -> Vec<String> {
+    // The group of an app that is not root is unknown here, so all groups map to the owner's.
+    let gids = if app_uid.is_none() { SubordinateIds::read("/proc/self/gid_map") } else { None };
+    let uids = SubordinateIds::read("/proc/self/uid_map");
+
+    // Without `CAP_FSETID`, a write clears the file's setuid and setgid bits.
+    let mut args = vec!["--modcaps=-mknod:-setfcap:-fsetid".to_owned()];
+    args.extend(translate("uid", id_rules(uid, app_uid, uids)));
+    args.extend(translate("gid", id_rules(gid, None, gids)));
+    args
+}
+
+/// Stores each ID as a container on the host's kernel would, so that all guests see the same owners.
+fn volume_args(app_uid: Option<u32>) -> Vec<String> {
+    let mut args = vec!["--modcaps=-mknod:-setfcap".to_owned()];
+    if is_rootless() {
+        let uids = SubordinateIds::read("/proc/self/uid_map");
+        let gids = SubordinateIds::read("/proc/self/gid_map");
+
+        // An app whose ID cannot be stored takes the place of root.
+        let app_uid = app_uid.filter(|uid| uids.is_none_or(|ids| *uid >= ids.end));
+        args.extend(translate("uid", id_rules(0, app_uid, uids)));
+        args.extend(translate("gid", id_rules(0, None, gids)));
+    }
+    args
+}
+
+fn translate(kind: &str, rules: Vec<String>) -> impl Iterator<Item = String> {
+    rules.into_iter().map(move |rule| format!("--translate-{kind}={rule}"))
+}
+
+/// Returns virtiofsd's translation rules. The guest sees `owner` as `app`, or else as root. Guest IDs without a
 /// subordinate ID map to `owner`.
 fn id_rules(owner: u32, app: Option<u32>, ids: Option<SubordinateIds>) -> Vec<String> {
     let SubordinateIds { offset, end } = ids.unwrap_or(SubordinateIds { offset: 0, end: 1 });
     // A guest has changed the owner in an earlier run.
     let owner = if (offset + 1..offset + end).contains(&owner) { 0 } else { owner };
-    let app = app.unwrap_or(owner);
+    let app = app.unwrap_or(0);
     let (split, resume) = if (1..end).contains(&app) { (app, app + 1) } else { (end, end) };
 
     let rules = [

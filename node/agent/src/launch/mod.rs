@@ -4,7 +4,8 @@
 //! ```text
 //! nova-agent --spawn--> launch: PDEATHSIG, net namespace --exec--> muxer of a bare app or a runc pod
 //! nova-agent --spawn--> launch: PDEATHSIG, net namespace, jail --exec--> QEMU, vsock backend, monitor, image tool
-//! nova-agent --spawn--> launch: PDEATHSIG, net and mount namespaces, the view of a share, seccomp --exec--> virtiofsd
+//! nova-agent --spawn--> launch: PDEATHSIG, net and mount namespaces, the view of a share, seccomp
+//!                          \--spawn or exec--> virtiofsd
 //! nova-agent --spawn--> launch: PDEATHSIG, net, mount and PID namespaces, mounts
 //!                          \--spawn--> PID 1: PDEATHSIG --exec--> nova-init
 //! nova-agent --spawn--> launch: PDEATHSIG, stays as monitor
@@ -18,6 +19,7 @@
 //! if the agent dies first.
 
 mod cgroup;
+mod chmod;
 mod confine;
 mod jail;
 mod jailed;
@@ -40,6 +42,7 @@ use anyhow::{Context, bail};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::Signal;
 use nix::unistd::{getpid, getppid};
+use nova_profile::filter_for_file_server;
 use serde::{Deserialize, Serialize};
 
 use cgroup::GuestCgroup;
@@ -91,6 +94,9 @@ pub struct Launch {
     /// A share, and the directory at which the child sees it.
     #[serde(default)]
     share: Option<(Share, PathBuf)>,
+    /// Whether the child may create setuid programs in that share.
+    #[serde(default)]
+    allows_setuid: bool,
     #[serde(default)]
     jail: Option<Jail>,
     /// The pod cgroup below which the child runs.
@@ -134,6 +140,7 @@ impl Launch {
             device: None,
             disks: Vec::new(),
             share: None,
+            allows_setuid: false,
             jail: None,
             cgroup: None,
             guest_cgroup: None,
@@ -177,6 +184,12 @@ impl Launch {
     #[must_use]
     pub fn with_share(self, share: Share, target: &Path) -> Self {
         Self { share: Some((share, target.to_owned())), ..self }
+    }
+
+    /// Lets the child set setuid bits in its share, which no other user of the host may be able to reach.
+    #[must_use]
+    pub(crate) fn allow_setuid(self) -> Self {
+        Self { allows_setuid: true, ..self }
     }
 
     /// Lets the child outlive the agent. The caller must send the start signal once the child is recorded.
@@ -249,17 +262,29 @@ impl Launch {
             mounts::remount_nosymfollow(dir)?;
         }
 
-        if let Some((share, target)) = &launch.share {
-            unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
-            mounts::make_private()?;
-            let views = share::open_views(&[share])?;
-            for view in views {
-                share::mount_view(&view, target)?;
-            }
-            confine::enter_file_server()?;
+        match launch.share.take() {
+            Some((share, target)) => launch.run_file_server(&share, &target),
+            None => launch.exec(),
+        }
+    }
+
+    fn run_file_server(self, share: &Share, target: &Path) -> anyhow::Result<ExitCode> {
+        unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
+        mounts::make_private()?;
+        for view in share::open_views(&[share])? {
+            share::mount_view(&view, target)?;
+        }
+        confine::enter_file_server()?;
+
+        if self.allows_setuid {
+            return self.exec();
+        }
+        if !share.read_only && chmod::start_broker()? {
+            return self.monitor_child(None, &Overlays::default());
         }
 
-        launch.exec()
+        confine::install_filter(filter_for_file_server)?;
+        self.exec()
     }
 
     fn is_supervisor(&self) -> bool {

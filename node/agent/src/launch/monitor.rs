@@ -64,7 +64,7 @@ pub(super) fn run_as_init(mut command: Command) -> anyhow::Result<ExitCode> {
 }
 
 /// Blocks and returns the signals that [`wait_for_exit`] handles.
-fn block_signals() -> anyhow::Result<SigSet> {
+pub(super) fn block_signals() -> anyhow::Result<SigSet> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD, Signal::SIGALRM]);
     signals.thread_block().context("cannot block signals")?;
     Ok(signals)

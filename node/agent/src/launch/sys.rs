@@ -1,7 +1,7 @@
 //! System calls that have no safe wrapper in our dependencies.
 #![allow(unsafe_code, reason = "seccomp(2), mount_setattr(2) and RDTSC have no safe wrapper")]
 
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::{io, ptr};
 
 use nix::errno::Errno;
@@ -13,6 +13,17 @@ const INSTRUCTION_SIZE: usize = size_of::<sock_filter>();
 /// Installs a seccomp filter on the calling thread, inherited across `exec`. Sets `no_new_privs` first, as the kernel
 /// requires.
 pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
+    set_filter(program, 0).map(drop)
+}
+
+/// Like [`install_seccomp_filter`], and returns the filter's listener, which is closed on `exec`.
+pub(super) fn install_notifying_filter(program: &[u8]) -> io::Result<OwnedFd> {
+    let listener = set_filter(program, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER)?;
+    // SAFETY: with this flag, the call returns a new descriptor that has no other owner.
+    Ok(unsafe { OwnedFd::from_raw_fd(listener as RawFd) })
+}
+
+fn set_filter(program: &[u8], flags: c_ulong) -> io::Result<libc::c_long> {
     nix::sys::prctl::set_no_new_privs()?;
 
     let (chunks, _) = program.as_chunks::<INSTRUCTION_SIZE>();
@@ -20,13 +31,12 @@ pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
     // An oversized program gets length 0, which the kernel rejects.
     let program =
         sock_fprog { len: c_ushort::try_from(instructions.len()).unwrap_or(0), filter: instructions.as_mut_ptr() };
-    let no_flags: c_ulong = 0;
 
     // SAFETY: `program` points to at least `len` instructions in `instructions`, which outlives the call. The kernel
     // copies them and keeps no pointer.
     let result =
-        unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, no_flags, ptr::from_ref(&program)) };
-    if result < 0 { Err(Errno::last().into()) } else { Ok(()) }
+        unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, ptr::from_ref(&program)) };
+    Ok(Errno::result(result)?)
 }
 
 fn decode_instruction(bytes: &[u8; INSTRUCTION_SIZE]) -> sock_filter {

@@ -8,6 +8,7 @@ use anyhow::{anyhow, ensure};
 use nova_agent::guest::GuestDriver;
 use nova_proto::local::{Create, Created, Error, ErrorCode, EventKind, Notes, POD_UID_BYTES, Workload};
 use nova_proto::spec::Runtime;
+use nova_relay::init::container::hard_limit;
 
 use super::node::{Node, blocking, failed_precondition, internal, invalid, placement};
 use super::{inputs, remove};
@@ -15,7 +16,7 @@ use crate::file_limit::FileLimit;
 use crate::grant::{self, join};
 use crate::home::StateLock;
 use crate::shares::SharedPaths;
-use crate::{bundle, names, ports, profile, records, rules, secret, volume};
+use crate::{bundle, compat, names, ports, profile, records, rules, secret, volume};
 
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
     node.defer_if_stopping().await;
@@ -67,6 +68,7 @@ fn validate(Create { workload, secret_values, .. }: &Create) -> anyhow::Result<(
         nova_model::check_max_connections(limit).map_err(|remedy| anyhow!("invalid max_connections: {remedy}"))?;
     }
 
+    compat::check(workload)?;
     for grant in &workload.grants {
         grant::validate(grant)?;
     }
@@ -109,6 +111,7 @@ fn save(
     let snapshot = node.snapshot();
     let mut all = snapshot.all();
     placement(&workload)?;
+    volume::check_sharing(home, &workload).map_err(failed_precondition)?;
     bundle::check(&workload, &all).map_err(invalid)?;
     profile::prepare(home, lock, &mut workload).map_err(failed_precondition)?;
 
@@ -116,7 +119,9 @@ fn save(
     let mut notes = describe_grants(&workload, &all);
     notes.extend(rules::mcp::warnings(&workload, &all));
     notes.extend(FileLimit::current().warning(&workload));
+    notes.extend(ulimit_warnings(&workload));
     notes.extend(register_mounts(node, lock, &workload).map_err(internal)?);
+    share_volumes(node, &workload, &others).map_err(internal)?;
 
     write_record(node, &workload, &secret_values).map_err(internal)?;
     Ok(Created { workload, notes })
@@ -150,6 +155,35 @@ fn register_mounts(node: &Node, lock: &StateLock, workload: &Workload) -> anyhow
         return volume::register(home, lock, workload);
     }
     Ok(Notes::new())
+}
+
+/// Makes a directory of each new volume that several workloads mount. They take turns on an existing disk.
+fn share_volumes(node: &Node, workload: &Workload, others: &[&Workload]) -> anyhow::Result<()> {
+    let Some(images) = &node.agent.node().images else { return Ok(()) };
+    for name in workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_deref()) {
+        if others.iter().any(|other| !other.is_removed && volume::mounts_of(other, name).next().is_some()) {
+            images.share_volume(name)?;
+        }
+    }
+
+    Ok(())
+}
+
+/// Lists the ulimits of a container that exceed the node's own.
+fn ulimit_warnings(workload: &Workload) -> Notes {
+    let mut notes = Notes::new();
+    for limit in &workload.guest.options.ulimits {
+        let own = hard_limit(limit.name);
+        if workload.runtime() == Runtime::Container && limit.hard.min(limit.name.ceiling()) > own {
+            notes.push(format!(
+                "warning: {}: the ulimit {} is lowered to the node's own, {own}: use a microVM for more",
+                workload.short_name(),
+                limit.name
+            ));
+        }
+    }
+
+    notes
 }
 
 fn write_record(node: &Node, workload: &Workload, secret_values: &BTreeMap<String, String>) -> anyhow::Result<()> {

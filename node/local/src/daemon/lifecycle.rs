@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::entry::{Entry, Observation};
 use super::node::{Node, SUPERVISOR_TIMEOUT, blocking, failed_precondition, internal, invalid};
 use super::{remove, secrets, tracker};
-use crate::{host, ports, profile, trash};
+use crate::{host, ports, profile, trash, volume};
 
 /// Linux's `SIGRTMAX`.
 const MAX_SIGNAL: u8 = 64;
@@ -206,9 +206,25 @@ fn start_warnings(node: &Node, workload: &Workload) -> Notes {
                 workload.name, other.name
             ));
         }
+        if !share_kernel && let Some(name) = common_volume(node, workload, other) {
+            notes.push(format!(
+                "warning: {} and {} share the volume {name}, but file locks do not leave a microVM, so a database \
+                 that both open can be corrupted",
+                workload.name, other.name
+            ));
+        }
     }
 
     notes
+}
+
+/// Returns a shared volume that both workloads mount, and that at least one can write to.
+fn common_volume<'a>(node: &Node, left: &'a Workload, right: &Workload) -> Option<&'a str> {
+    left.guest.mounts.iter().find_map(|mount| {
+        let name = mount.volume.as_deref()?;
+        let has_writer = volume::mounts_of(right, name).any(|other| !other.read_only || !mount.read_only);
+        (has_writer && !volume::is_disk(&node.home, name)).then_some(name)
+    })
 }
 
 fn overlapping_share<'a>(left: &'a Workload, right: &'a Workload) -> Option<&'a Path> {

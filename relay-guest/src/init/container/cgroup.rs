@@ -48,7 +48,8 @@ pub(super) fn prepare(
         }
 
         let available = counter("/proc/meminfo", "MemAvailable:").ok_or(io::ErrorKind::InvalidData)? << 10;
-        memory = Some(available - RESERVED_MEMORY.min(available / 4));
+        let usable = available - RESERVED_MEMORY.min(available / 4);
+        memory = Some(memory.map_or(usable, |limit| limit.min(usable)));
     } else {
         // Hides the host's hierarchy. crun rejects some layouts even when told not to use cgroups.
         mount(Some("tmpfs"), MOUNT_POINT, Some("tmpfs"), RESTRICTED, Some("mode=0755"))?;

@@ -20,6 +20,7 @@ mod rootfs;
 mod runtime;
 mod seccomp;
 mod session;
+mod settings;
 mod spec;
 mod sysctl_filter;
 pub mod user;
@@ -49,6 +50,7 @@ pub use self::reaper::reap;
 pub use self::rootfs::disable_devices;
 use self::runtime::Runtime;
 use self::session::{Outcome, ProcessExit, Session};
+pub use self::settings::hard_limit;
 use super::children::{Children, EXIT_SERVICE_DIED, SIGNAL_BASE};
 use super::config::forwarder_uid;
 use super::stop::ShutdownRequests;
@@ -176,6 +178,7 @@ async fn prepare<E: Display>(
     let started = start_services(children).await;
     mounted.await.map_err(failed_to("mount the container's root"))??;
     started.map_err(ProcessError::new)?;
+    settings::write_socket_sysctls(&runtime.container.options)?;
     cgroup::prepare(runtime.config, runtime.container, children.services()).map_err(failed_to("set up cgroups"))?;
     let trust = ContainerTrust::prepare(runtime.config, Path::new(rootfs::ROOT)).await.map_err(ProcessError::new)?;
 

@@ -12,14 +12,14 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nova_proto::container::{ContainerConfig, Mount, MountSource, RootFs, Storage};
+use nova_proto::container::{ContainerConfig, Mount, MountSource, RootFs, Storage, VOLUME_DATA_DIR};
 use nova_proto::guest::GuestConfig;
 use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use super::error::{ProcessError, failed_to};
 use super::user::User;
-use super::{reclaim, volume};
-use crate::files::create_world_readable;
+use super::{reclaim, settings, volume};
+use crate::files::{create_world_readable, proc_fd_path};
 use crate::init::environment::render_hosts;
 use crate::init::root_dir::{Lookup, RootDir};
 use crate::relay::capture::RESOLVER;
@@ -53,7 +53,9 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
     mount_new("tmpfs", "tmpfs", Path::new(STATE_DIR), MsFlags::empty(), "mode=0700")
         .map_err(failed_to(format_args!("mount {STATE_DIR}")))?;
     let root = mount_overlay(&container.root, config.is_guest_init)?;
-    write_etc(&root, config).map_err(failed_to("write the container's /etc/hosts, hostname and resolv.conf"))?;
+    write_etc(&root, config, container)
+        .map_err(failed_to("write the container's /etc/hosts, hostname and resolv.conf"))?;
+    add_docker_files(&root);
 
     for path in RESERVED {
         // Fails on directories, which may stay.
@@ -61,8 +63,7 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
     }
 
     // The runtime mounts a tmpfs there anyway.
-    let is_shm = |mount: &Mount| mount.source == MountSource::Tmpfs && mount.target == Path::new("/dev/shm");
-    let mounts = container.mounts.iter().filter(|mount| !is_shm(mount) || mount.read_only);
+    let mounts = container.mounts.iter().filter(|mount| !settings::is_shm(mount));
 
     // Volumes receive the image's files, so all sources are prepared before any mount hides those.
     let mut pending = Vec::new();
@@ -90,11 +91,6 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
     }
 
     Ok(())
-}
-
-/// Returns the options of `/dev/shm` and of tmpfs mounts. A process guest may have no memory limit.
-pub(super) fn tmpfs_options(config: &GuestConfig) -> &'static str {
-    if config.is_guest_init { "mode=1777" } else { "mode=1777,size=10%" }
 }
 
 /// Mounts each program and loader of the syscall profile read-only over itself. Landlock permits a file whatever it
@@ -174,12 +170,22 @@ fn mount_overlay(layers: &RootFs, is_vm: bool) -> Result<RootDir, ProcessError> 
         })
 }
 
-fn write_etc(root: &RootDir, config: &GuestConfig) -> io::Result<()> {
+fn write_etc(root: &RootDir, config: &GuestConfig, container: &ContainerConfig) -> io::Result<()> {
     let resolver =
         if config.relay.capture { format!("nameserver {RESOLVER}\noptions ndots:0\n") } else { String::new() };
     root.replace(Path::new("/etc/resolv.conf"), resolver.as_bytes())?;
     root.replace(Path::new("/etc/hostname"), format!("{}\n", config.hostnames()[0]).as_bytes())?;
-    root.replace(Path::new("/etc/hosts"), (render_hosts(config) + IPV6_HOSTS).as_bytes())
+
+    let hosts = render_hosts(config) + IPV6_HOSTS + &settings::extra_hosts(&container.options);
+    root.replace(Path::new("/etc/hosts"), hosts.as_bytes())
+}
+
+/// Adds the files by which programs detect a container and list its mounts, unless the image has them.
+fn add_docker_files(root: &RootDir) {
+    let _ = root.create_file(Path::new("/.dockerenv"));
+    if let Ok(etc) = root.open(Path::new("/etc")) {
+        let _ = rustix::fs::symlinkat("/proc/mounts", etc, "mtab");
+    }
 }
 
 /// Mounts the storage of `mount` at `dir`, and opens the part that the container gets.
@@ -187,7 +193,7 @@ fn open_source(mount: &Mount, dir: &Path, image: &RootDir, config: &GuestConfig)
     match &mount.source {
         MountSource::Volume(storage) => {
             mount_storage(storage, dir)?;
-            File::open(volume::prepare(dir, image, &mount.target)?)
+            open_volume(mount, dir, image)
         }
         MountSource::Bind { storage, file } => {
             mount_storage(storage, dir)?;
@@ -207,10 +213,31 @@ fn open_source(mount: &Mount, dir: &Path, image: &RootDir, config: &GuestConfig)
             File::open(dir)
         }
         MountSource::Tmpfs => {
-            mount_new("tmpfs", "tmpfs", dir, MsFlags::MS_NOSUID, tmpfs_options(config))?;
+            let options = &mount.options.tmpfs;
+            let mut flags = MsFlags::empty();
+            flags.set(MsFlags::MS_NOEXEC, !options.exec);
+            flags.set(MsFlags::MS_NOSUID, !options.suid);
+
+            mount_new("tmpfs", "tmpfs", dir, flags, &settings::tmpfs_data(config, options))?;
             File::open(dir)
         }
     }
+}
+
+/// Initializes the volume that is mounted at `dir`, and opens its data. A microVM that shares the volume can put a
+/// symlink anywhere in `dir`, at any time.
+fn open_volume(mount: &Mount, dir: &Path, image: &RootDir) -> io::Result<File> {
+    let options = &mount.options;
+    let is_copied = !options.nocopy && options.subpath.is_none();
+    let template = if is_copied { volume::find_template(image, &mount.target)? } else { None };
+
+    let without_symlinks = clone_mounts(&File::open(dir)?, MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW)?;
+    volume::prepare(&proc_fd_path(&without_symlinks), template.as_ref())?;
+
+    let data = RootDir::new(dir)?.open(Path::new(VOLUME_DATA_DIR))?;
+    let Some(subpath) = &options.subpath else { return Ok(data) };
+    let opened = RootDir::new(&proc_fd_path(&data))?.open(subpath);
+    opened.map_err(|error| io::Error::other(format!("subpath {subpath:?}: {error}; create it in the volume first")))
 }
 
 /// Returns the guest's directories that appear in the container under the same path, and whether each is read-only.

@@ -3,35 +3,19 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use nix::sys::resource::{Resource, getrlimit};
-use nova_proto::container::{ContainerConfig, Process, WindowSize};
+use nova_proto::container::{ContainerConfig, Process, SysctlKind, WindowSize};
 use nova_proto::guest::GuestConfig;
 use serde_json::{Value, json};
 
 use super::error::{ProcessError, failed_to};
-use super::rootfs::{INIT, ROOT, SHIM, tmpfs_options};
+use super::rootfs::{INIT, ROOT, SHIM};
 use super::user::User;
-use super::{cgroup, seccomp};
+use super::{cgroup, seccomp, settings};
 use crate::init::config::forwarder_uid;
 use crate::init::environment::{EGRESS_SOCKET_VAR, JAVA_OPTIONS_VAR, PATH};
 use crate::init::root_dir::RootDir;
 use crate::init::trust::TrustFiles;
 
-/// Docker's default capabilities, except `CAP_MKNOD` and `CAP_NET_RAW`, which would expose the guest's devices and the
-/// relay's traffic, and [`CHROOT`].
-const CAPABILITIES: [&str; 11] = [
-    "CAP_AUDIT_WRITE",
-    "CAP_CHOWN",
-    "CAP_DAC_OVERRIDE",
-    "CAP_FOWNER",
-    "CAP_FSETID",
-    "CAP_KILL",
-    "CAP_NET_BIND_SERVICE",
-    "CAP_SETFCAP",
-    "CAP_SETGID",
-    "CAP_SETPCAP",
-    "CAP_SETUID",
-];
 /// Withheld under syscall supervision, because a new root would change the meaning of approved paths.
 const CHROOT: &str = "CAP_SYS_CHROOT";
 const MASKED_PATHS: [&str; 12] = [
@@ -49,8 +33,6 @@ const MASKED_PATHS: [&str; 12] = [
     "/sys/firmware",
 ];
 const READ_ONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
-/// Upper bound on `RLIMIT_NOFILE`. Some programs allocate memory for, or close, every possible descriptor.
-const MAX_OPEN_FILES: u64 = 1 << 20;
 
 /// Returns the configuration of a container whose main process is `process`, a result of [`process`].
 pub(super) fn container(
@@ -64,6 +46,7 @@ pub(super) fn container(
         "maskedPaths": MASKED_PATHS,
         "readonlyPaths": READ_ONLY_PATHS,
         "seccomp": seccomp::profile(container.options.nested),
+        "sysctl": settings::sysctls(&container.options, SysctlKind::Ipc),
     });
 
     if container.options.nested {
@@ -90,7 +73,7 @@ pub(super) fn container(
         "root": {"path": ROOT, "readonly": container.options.read_only},
         "hostname": config.hostnames()[0],
         "process": process,
-        "mounts": kernel_mounts(config, has_cgroup),
+        "mounts": kernel_mounts(config, container, has_cgroup),
         "hooks": {"createContainer": [{"path": init, "args": ["nova-init", "disable-devices"]}]},
         "linux": linux,
     }))
@@ -108,7 +91,8 @@ pub(super) fn process(
     }
 
     let root = RootDir::new(Path::new(ROOT)).map_err(failed_to("open the container's root"))?;
-    let user = User::find(process.user.as_deref(), &root).map_err(ProcessError::new)?;
+    let mut user = User::find(process.user.as_deref(), &root).map_err(ProcessError::new)?;
+    user.add_groups(&container.options.group_add, &root).map_err(ProcessError::new)?;
     if user.uid == 0 && !container.allow_root {
         return Err(ProcessError::new(
             "the process would run as root, which this node does not allow: set another user, or start nova-agent \
@@ -120,14 +104,12 @@ pub(super) fn process(
     root.create_dir(&workdir).map_err(failed_to(format_args!("create the working directory {workdir:?}")))?;
     let groups: Vec<u32> = user.groups.iter().copied().chain(config.socket_group()).collect();
 
-    let mut bounding = CAPABILITIES.to_vec();
-    if !config.syscalls {
-        bounding.push(CHROOT);
+    let mut bounding = container.options.capabilities();
+    if config.syscalls {
+        bounding.retain(|name| *name != CHROOT);
     }
     let held = if user.uid == 0 { &bounding[..] } else { &[] };
 
-    let (_, open_files) = getrlimit(Resource::RLIMIT_NOFILE).map_err(failed_to("read the open file limit"))?;
-    let open_files = open_files.min(MAX_OPEN_FILES);
     Ok(json!({
         "args": command(config, process),
         "env": environment(config, process, &user),
@@ -137,12 +119,12 @@ pub(super) fn process(
         "consoleSize": {"height": size.rows, "width": size.columns},
         "capabilities": {"bounding": bounding, "effective": held, "permitted": held},
         // Otherwise a setuid program in the image would bypass the restriction.
-        "noNewPrivileges": !container.allow_root,
-        "rlimits": [{"type": "RLIMIT_NOFILE", "soft": open_files, "hard": open_files}],
+        "noNewPrivileges": !container.allow_root || container.options.no_new_privileges,
+        "rlimits": settings::rlimits(config, &container.options),
     }))
 }
 
-fn kernel_mounts(config: &GuestConfig, has_cgroup: bool) -> Vec<Value> {
+fn kernel_mounts(config: &GuestConfig, container: &ContainerConfig, has_cgroup: bool) -> Vec<Value> {
     let mount = |kind: &str, target: &str, options: &str| {
         let options: Vec<&str> = options.split(',').collect();
         json!({"type": kind, "source": kind, "destination": target, "options": options})
@@ -155,7 +137,7 @@ fn kernel_mounts(config: &GuestConfig, has_cgroup: bool) -> Vec<Value> {
         mount("sysfs", "/sys", "nosuid,noexec,nodev,ro"),
         mount("tmpfs", "/dev", "nosuid,mode=755,size=65536k"),
         mount("devpts", "/dev/pts", &format!("nosuid,noexec,newinstance,ptmxmode=0666,mode=0620{tty_group}")),
-        mount("tmpfs", "/dev/shm", &format!("nosuid,noexec,nodev,{}", tmpfs_options(config))),
+        mount("tmpfs", "/dev/shm", &settings::shm_options(config, container)),
         mount("mqueue", "/dev/mqueue", "nosuid,noexec,nodev"),
     ];
 

@@ -33,6 +33,17 @@ impl User {
         Self::resolve(spec.unwrap_or_default(), &read("/etc/passwd"), &read("/etc/group"))
     }
 
+    /// Adds supplementary groups, by name or number.
+    pub(super) fn add_groups(&mut self, groups: &[String], root: &RootDir) -> Result<(), UserError> {
+        for group in groups.iter().filter(|group| !group.is_empty()) {
+            let gid = Self::find(Some(&format!(":{group}")), root)?.gid;
+            if !self.groups.contains(&gid) {
+                self.groups.push(gid);
+            }
+        }
+        Ok(())
+    }
+
     /// Resolves `spec`. An empty user is root, and numeric IDs need no entry. An explicit group replaces the user's
     /// supplementary groups.
     pub fn resolve(spec: &str, passwd: &str, group_file: &str) -> Result<Self, UserError> {

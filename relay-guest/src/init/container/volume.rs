@@ -2,14 +2,22 @@
 //!
 //! The files are in a subdirectory, which hides ext4's `lost+found`. It is renamed into place once it is complete and
 //! durable, so an interrupted copy is repeated at the next start.
+//!
+//! Locks do not leave a microVM, so each guest makes its own copy, and the first rename wins.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, lsetxattr, syncfs, utimensat};
+use nova_proto::container::VOLUME_DATA_DIR;
+use rustix::fs::{
+    AtFlags, CWD, RenameFlags, Timespec, Timestamps, XattrFlags, lgetxattr, lsetxattr, renameat_with, syncfs, utimensat,
+};
+use rustix::io::Errno;
+use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::user::User;
 use crate::files::proc_fd_path;
@@ -17,40 +25,118 @@ use crate::init::root_dir::RootDir;
 
 /// The extended attribute that holds a file's capabilities.
 const CAPABILITY_XATTR: &str = "security.capability";
+/// The start of the name of an incomplete copy.
+const PARTIAL_PREFIX: &str = "data.partial";
+/// A file that exists once an image has given the volume files or an owner.
+const FILLED_MARKER: &str = "filled";
 
-/// Returns the data directory of the volume at `storage`, creating it from `target` in `image` if it is missing.
-/// `image` must not change meanwhile.
-pub(super) fn prepare(storage: &Path, image: &RootDir, target: &Path) -> io::Result<PathBuf> {
-    let data = storage.join("data");
-    let partial = storage.join("data.partial");
+/// Opens the image's directory at `target`, if it has one.
+pub(super) fn find_template(image: &RootDir, target: &Path) -> io::Result<Option<File>> {
+    match image.open(target) {
+        Ok(source) if source.metadata()?.is_dir() => Ok(Some(source)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(None),
+    }
+}
 
-    // Process guests can share a volume.
+/// Creates the data directory of the volume at `storage` from `template`, which must not change meanwhile.
+///
+/// As under Docker, a volume that is still blank is filled by a later image, so the order of starts does not matter.
+pub(super) fn prepare(storage: &Path, template: Option<&File>) -> io::Result<()> {
+    let data = storage.join(VOLUME_DATA_DIR);
+    let marker = storage.join(FILLED_MARKER);
+    // The trailing dot follows the link in `/proc`.
+    let template = template.map(|dir| proc_fd_path(dir).join("."));
+    let has_contents = template.as_deref().map(is_blank).transpose()? == Some(false);
+
+    // Saves process guests a redundant copy.
     let dir = File::open(storage)?;
     dir.lock()?;
 
-    if data.try_exists()? {
-        return Ok(data);
-    }
-    if partial.try_exists()? {
-        fs::remove_dir_all(&partial)?;
+    if data.try_exists()? && (!has_contents || marker.try_exists()? || !is_blank(&data)?) {
+        return Ok(());
     }
 
-    match image.open(target) {
-        // The trailing dot follows the link in `/proc`.
-        Ok(source) if source.metadata()?.is_dir() => {
-            copy(&proc_fd_path(&source).join("."), &partial, &mut HashMap::new())?
-        }
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => fs::create_dir(&partial)?,
+    let has_published = match fill(storage, template.as_deref()) {
+        // Another guest has finished first, and has deleted this one's copy.
+        Err(_) if marker.try_exists()? && data.try_exists()? => false,
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem && data.try_exists()? => return Ok(()),
+        result => result?,
+    };
+
+    if has_published && has_contents {
+        File::create(marker)?;
+        remove_partial_copies(storage)?;
+    }
+    dir.sync_all()
+}
+
+/// Returns whether a directory is empty and belongs to root.
+fn is_blank(dir: &Path) -> io::Result<bool> {
+    Ok(dir.metadata()?.uid() == 0 && fs::read_dir(dir)?.next().is_none())
+}
+
+/// Copies `template` to the data directory. Returns `false` if another guest has filled that first.
+fn fill(storage: &Path, template: Option<&Path>) -> io::Result<bool> {
+    let mut suffix = [0; 8];
+    getrandom(&mut suffix, GetRandomFlags::INSECURE)?;
+    let partial = storage.join(format!("{PARTIAL_PREFIX}.{:x}", u64::from_ne_bytes(suffix)));
+
+    let result = copy_and_publish(template, &partial, &storage.join(VOLUME_DATA_DIR));
+    let _ = fs::remove_dir_all(partial);
+    result
+}
+
+fn copy_and_publish(template: Option<&Path>, partial: &Path, data: &Path) -> io::Result<bool> {
+    match template {
+        Some(template) => copy(template, partial, &mut HashMap::new())?,
+        None => fs::create_dir(partial)?,
     }
 
     // `syncfs` can be slow on the host's file system, and an empty directory does not need it.
-    if fs::read_dir(&partial)?.next().is_some() {
-        syncfs(&dir)?;
+    let names = list(partial)?;
+    if !names.is_empty() {
+        syncfs(File::open(partial)?)?;
     }
 
-    fs::rename(&partial, &data)?;
-    dir.sync_all().map(|()| data)
+    if rename_unless_taken(partial, data)? {
+        return Ok(true);
+    }
+    if is_blank(partial)? || !is_blank(data)? {
+        return Ok(false);
+    }
+
+    // Other guests may have mounted the blank directory, so it must stay. The first name decides a race.
+    let metadata = partial.metadata()?;
+    for name in names {
+        if !rename_unless_taken(&partial.join(&name), &data.join(&name))? {
+            return Ok(false);
+        }
+    }
+    copy_attributes(partial, data, &metadata).map(|()| true)
+}
+
+/// Returns whether `from` was renamed.
+fn rename_unless_taken(from: &Path, to: &Path) -> io::Result<bool> {
+    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        Ok(()) => Ok(true),
+        Err(Errno::EXIST) => Ok(false),
+        // ZFS before 2.2 lacks the flag.
+        Err(Errno::INVAL) if to.symlink_metadata().is_err() => fs::rename(from, to).map(|()| true),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn remove_partial_copies(storage: &Path) -> io::Result<()> {
+    for name in list(storage)?.iter().filter(|name| name.to_string_lossy().starts_with(PARTIAL_PREFIX)) {
+        // Fails if its guest is still writing to it. That guest then deletes it.
+        let _ = fs::remove_dir_all(storage.join(name));
+    }
+    Ok(())
+}
+
+fn list(dir: &Path) -> io::Result<BTreeSet<OsString>> {
+    fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect()
 }
 
 /// Makes `user` the owner of a tree that belongs to root, and that no process is using. A directory comes after its
@@ -76,8 +162,7 @@ fn copy(from: &Path, to: &Path, links: &mut HashMap<(u64, u64), PathBuf>) -> io:
     let inode = (metadata.dev(), metadata.ino());
     if metadata.is_dir() {
         fs::create_dir(to)?;
-        let names: io::Result<Vec<_>> = fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect();
-        for name in names? {
+        for name in list(from)? {
             copy(&from.join(&name), &to.join(&name), links)?;
         }
     } else if metadata.is_symlink() {
@@ -105,7 +190,11 @@ fn copy_attributes(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()
 
     let mut capabilities = [0; 64];
     if let Ok(length) = lgetxattr(from, CAPABILITY_XATTR, &mut capabilities) {
-        lsetxattr(to, CAPABILITY_XATTR, &capabilities[..length], XattrFlags::empty())?;
+        match lsetxattr(to, CAPABILITY_XATTR, &capabilities[..length], XattrFlags::empty()) {
+            // A share has no extended attributes.
+            Err(Errno::OPNOTSUPP) => {}
+            result => result?,
+        }
     }
 
     let modified = Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() };
@@ -130,13 +219,16 @@ mod tests {
         symlink("/etc", source.join("link")).unwrap();
         fs::set_permissions(&source, fs::Permissions::from_mode(0o1770)).unwrap();
         fs::create_dir_all(volume.path().join("data.partial/stale")).unwrap();
-        let prepare = || prepare(volume.path(), &RootDir::new(image.path()).unwrap(), Path::new("/db")).unwrap();
+        let prepare = || {
+            prepare(volume.path(), Some(&File::open(&source).unwrap())).unwrap();
+            volume.path().join(VOLUME_DATA_DIR)
+        };
 
         let data = prepare();
         assert_eq!(fs::metadata(&data).unwrap().mode() & 0o7777, 0o1770);
         assert_eq!(fs::read_link(data.join("link")).unwrap(), Path::new("/etc"));
         assert_eq!(fs::read(data.join("same")).unwrap(), b"image");
-        assert!(!data.join("stale").exists());
+        assert!(!data.join("stale").exists() && !volume.path().join(PARTIAL_PREFIX).exists());
         fs::write(data.join("file"), "changed").unwrap();
         assert_eq!(fs::read(prepare().join("same")).unwrap(), b"changed");
     }

@@ -31,6 +31,7 @@ use tokio::time::{Interval, interval};
 use self::clients::ClientNat;
 use self::context::Context;
 use self::dns::NameServer;
+pub(crate) use self::names::HOST_GATEWAY;
 use self::tcp::TcpFlows;
 use self::udp::UdpFlows;
 use super::budget::ConnectionBudget;

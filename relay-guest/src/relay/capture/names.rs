@@ -8,8 +8,12 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nova_proto::local::HOST_ALIAS;
+
 use crate::relay::slots::LogThrottle;
 
+/// A fixed address of [`HOST_ALIAS`], for Docker's `host-gateway` in `/etc/hosts`.
+pub(crate) const HOST_GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 254);
 /// The benchmarking range 198.18.0.0/15 (RFC 2544), which is not routed on the internet.
 const NETWORK: u32 = Ipv4Addr::new(198, 18, 0, 0).to_bits();
 const PREFIX_LEN: u32 = 15;
@@ -49,6 +53,10 @@ impl NameTable {
 
     /// Returns the name that has `address`. This counts as a use.
     pub(super) fn name_of(&mut self, address: Ipv4Addr, now: Instant) -> Option<Arc<str>> {
+        if address == HOST_GATEWAY {
+            return Some(HOST_ALIAS.into());
+        }
+
         let index = usize::try_from(address.to_bits().checked_sub(NETWORK + 1)?).ok()?;
         let name = Arc::clone(&self.entries.get(index)?.0);
         self.touch(index, now);

@@ -1,6 +1,7 @@
 //! Bindings for seccomp user notification (`seccomp_unotify(2)`).
 
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use nix::errno::Errno;
 use nix::libc::{self, c_int};
@@ -17,17 +18,52 @@ const FLAG_CONTINUE: u32 = 1;
 
 /// A syscall that is blocked until the forwarder responds.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Notification {
+pub struct Notification {
     /// Notification ID assigned by the kernel.
     pub(crate) id: u64,
     /// ID of the calling thread, or 0 if it is not visible in this PID namespace.
-    pub(crate) thread: u32,
+    pub thread: u32,
     /// `AUDIT_ARCH_*`
     pub(crate) arch: u32,
     /// Syscall number on `arch`.
-    pub(crate) number: u32,
+    pub number: u32,
     /// Raw syscall arguments.
-    pub(crate) registers: [u64; 6],
+    pub registers: [u64; 6],
+}
+
+/// A blocking seccomp listener, whose owner performs each syscall on behalf of the caller.
+#[derive(Debug)]
+pub struct NotificationListener {
+    fd: OwnedFd,
+    size: usize,
+}
+
+impl NotificationListener {
+    /// Wraps the descriptor that `seccomp(2)` has returned.
+    pub fn new(fd: OwnedFd) -> io::Result<Self> {
+        Ok(Self { fd, size: notification_size()? })
+    }
+
+    /// Waits for the next syscall.
+    pub fn receive(&self) -> io::Result<Notification> {
+        loop {
+            match receive(self.fd.as_fd(), self.size) {
+                Err(Errno::ENOENT | Errno::EINTR) => {}
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// Returns whether `call` is still blocked, and its thread ID therefore valid.
+    pub fn is_waiting(&self, call: &Notification) -> bool {
+        is_waiting(self.fd.as_fd(), call.id)
+    }
+
+    /// Makes `call` return `result` without running, unless it has been interrupted.
+    pub fn finish(&self, call: &Notification, result: io::Result<()>) {
+        let errno = result.err().map_or(0, |error| error.raw_os_error().unwrap_or(libc::EPERM));
+        let _ = send(self.fd.as_fd(), libc::seccomp_notif_resp { id: call.id, val: 0, error: -errno, flags: 0 });
+    }
 }
 
 /// The readiness of a seccomp listener.
@@ -98,7 +134,10 @@ pub(crate) fn is_waiting(listener: BorrowedFd<'_>, id: u64) -> bool {
 /// blocked.
 pub(crate) fn respond(listener: BorrowedFd<'_>, id: u64, errno: u16) -> nix::Result<()> {
     let flags = if errno == 0 { FLAG_CONTINUE } else { 0 };
-    let mut response = libc::seccomp_notif_resp { id, val: 0, error: -c_int::from(errno), flags };
+    send(listener, libc::seccomp_notif_resp { id, val: 0, error: -c_int::from(errno), flags })
+}
+
+fn send(listener: BorrowedFd<'_>, mut response: libc::seccomp_notif_resp) -> nix::Result<()> {
     // SAFETY: the pointer refers to a valid `seccomp_notif_resp` that outlives the call.
     let ret = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut response) };
     Errno::result(ret).map(drop)

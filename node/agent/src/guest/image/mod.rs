@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `images/` | The [image store](nova_images::store) |
 //! | `containers/<pod>/` | The pod's writable layer, output and status, until its placement is removed |
-//! | `volumes/<name>.ext4`, `volumes/<name>/` | Named volumes of microVMs and of containers |
+//! | `volumes/<name>.ext4`, `volumes/<name>/` | Volumes: a disk for one microVM, or a shared directory |
 //! | `workspaces/<pod>/tree/` | The source of a `workspace` mount. The agent neither creates nor deletes it |
 //! | `initramfs/` | The cached initramfs of microVMs that run an image |
 
@@ -22,7 +22,8 @@ use nova_proto::container::{ContainerConfig, RootFs};
 use nova_proto::spec::Runtime;
 
 pub use self::limits::{UnenforceableLimitError, resource_limits};
-pub(crate) use self::storage::{Device, DeviceSource, LAYER_DIR, VolumeClaim};
+pub use self::storage::sharing_remedy;
+pub(crate) use self::storage::{Device, DeviceSource, LAYER_DIR, ShareOwner, VolumeClaim};
 use self::storage::{Devices, VolumeClaims};
 pub use self::tools::JailedTools;
 use super::boot_queue::BootQueue;
@@ -112,7 +113,7 @@ impl ImageHost {
             dirs::create(&path, 0o700, None, None).map_err(io_error("create", &path))?;
         }
 
-        let claims = VolumeClaims::default();
+        let claims = VolumeClaims::new(dir.join("volumes"));
         Ok(Self {
             options: options.clone(),
             dir: dir.to_owned(),
@@ -128,17 +129,23 @@ impl ImageHost {
         self.dir.join("containers").join(pod_uid)
     }
 
+    /// Creates the volume `name`, which must be valid, as a directory that several guests can mount at once. Returns
+    /// `false` if it is a disk, or a booting microVM is about to make it one.
+    pub fn share_volume(&self, name: &str) -> Result<bool, GuestError> {
+        self.claims.share(name)
+    }
+
     /// Reserves the pod's volume disks, which two kernels must not mount at once.
     pub(crate) fn claim_volumes(&self, placement: &Placement) -> Result<VolumeClaim, GuestError> {
         let mut names = Vec::new();
-        if let Some(image) = &placement.guest.image
-            && placement.guest.runtime == Runtime::Microvm
-        {
-            for mount in &image.mounts {
-                if let MountSource::Volume(name) = &mount.source {
-                    names.push(name.as_str());
-                }
+        for mount in placement.guest.image.iter().flat_map(|image| &image.mounts) {
+            let MountSource::Volume(name) = &mount.source else { continue };
+            let needs_directory = mount.is_shared || placement.guest.runtime != Runtime::Microvm;
+            if needs_directory && !self.share_volume(name)? {
+                let message = format!("volume {name} is a disk for one microVM at a time: {}", sharing_remedy(name));
+                return Err(GuestError::Placement(message));
             }
+            names.push(name.as_str());
         }
 
         let holder = format!("{} (pod {})", placement.endpoint.workload.id, placement.pod_uid());
@@ -210,7 +217,8 @@ impl ImageHost {
         let workspace = workspace_tree(&self.dir, placement.pod_uid());
         let mounts = launch.mounts.clone();
         let (root, mounts, devices) = off_thread(move || {
-            let mounts = mounts.iter().map(|mount| devices.mount(mount, &workspace)).collect::<Result<_, _>>()?;
+            let mounts =
+                mounts.iter().map(|mount| devices.mount(mount, &mounts, &workspace)).collect::<Result<_, _>>()?;
             let image = devices.image()?;
             let writable = devices.writable(&container_dir)?;
             Ok((RootFs { image, writable }, mounts, devices.into_list()))

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use nova_daemon::files;
 use nova_images::store::{Image, ImageStore, Tool, ToolRunner};
 use nova_model::MountSource as Requested;
-use nova_proto::container::{Mount, MountSource, Storage};
+use nova_proto::container::{Mount, MountSource, Storage, VOLUME_DATA_DIR};
 
 use super::find_program;
 use super::tools::JailedTools;
@@ -46,11 +46,19 @@ pub(crate) enum DeviceSource {
     Directory(PathBuf),
     Share {
         share: Share,
-        /// UID and GID on the host of the files that a microVM creates.
-        owner: (u32, u32),
+        owner: ShareOwner,
         /// UID as which a microVM sees that owner, so that an app that is not root can write.
         app_uid: Option<u32>,
     },
+}
+
+/// The owner on the host of the files that a microVM creates in a share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ShareOwner {
+    /// The user of the host who works with the files.
+    Host { uid: u32, gid: u32 },
+    /// The guest's own IDs. Only guests use the files of a volume.
+    Guests,
 }
 
 /// Creates and lists the file systems of one boot. All methods block.
@@ -118,31 +126,42 @@ impl Devices {
         Ok(self.add("writable".into(), source))
     }
 
-    pub(super) fn mount(&mut self, mount: &nova_model::Mount, workspace: &Path) -> Result<Mount, GuestError> {
+    pub(super) fn mount(
+        &mut self,
+        mount: &nova_model::Mount,
+        all: &[nova_model::Mount],
+        workspace: &Path,
+    ) -> Result<Mount, GuestError> {
         let source = match &mount.source {
             Requested::Host(path) => self.share(path, mount.read_only)?,
-            Requested::Volume(name) => MountSource::Volume(self.volume(name)?),
+            Requested::Volume(name) => {
+                let is_read_only = all.iter().all(|other| other.read_only || other.source != mount.source);
+                MountSource::Volume(self.volume(name, is_read_only)?)
+            }
             Requested::Tmpfs => MountSource::Tmpfs,
             Requested::Null => MountSource::Null,
             Requested::Workspace => MountSource::Workspace(self.workspace(workspace)?),
         };
-        Ok(Mount { target: mount.target.clone(), source, read_only: mount.read_only })
+        Ok(Mount { target: mount.target.clone(), source, read_only: mount.read_only, options: mount.options.clone() })
     }
 
-    fn volume(&mut self, name: &str) -> Result<Storage, GuestError> {
+    fn volume(&mut self, name: &str, is_read_only: bool) -> Result<Storage, GuestError> {
         if let Some(storage) = self.volumes.get(name) {
             return Ok(storage.clone());
         }
 
         let dir = self.state_dir.join("volumes");
-        let (other, owner) =
-            if self.uses_directories { (disk_path(&dir, name), "microVMs") } else { (dir.join(name), "containers") };
-        if other.exists() {
-            let message = format!("volume {name} was created for {owner}: use that isolation, or another volume");
-            return Err(GuestError::Placement(message));
-        }
+        let path = dir.join(name);
+        let source = if !self.uses_directories && path.exists() {
+            let source = path.canonicalize().map_err(io_error("open the volume", &path))?;
+            // The first guest must be able to copy the image's files.
+            let read_only = is_read_only && source.join(VOLUME_DATA_DIR).symlink_metadata().is_ok();
+            let share = Share { source, read_only, private: Vec::new(), protected: Vec::new() };
+            DeviceSource::Share { share, owner: ShareOwner::Guests, app_uid: self.app_uid() }
+        } else {
+            self.create(&dir, name)?
+        };
 
-        let source = self.create(&dir, name)?;
         let storage = self.add(format!("vol{}", self.list.len()), source);
         self.volumes.insert(name.to_owned(), storage.clone());
         Ok(storage)
@@ -155,7 +174,7 @@ impl Devices {
             DeviceSource::Directory(path)
         } else {
             let share = Share { source: path, read_only: false, private: Vec::new(), protected: Vec::new() };
-            DeviceSource::Share { share, owner: (0, 0), app_uid: self.app_uid() }
+            DeviceSource::Share { share, owner: ShareOwner::Host { uid: 0, gid: 0 }, app_uid: self.app_uid() }
         };
 
         Ok(self.add(format!("share{}", self.list.len()), source))
@@ -179,9 +198,9 @@ impl Devices {
             return Err(reject("only directories and regular files can be shared".into()));
         }
 
-        let owner = [meta.uid(), meta.gid()].map(|id| if id == OVERFLOW_ID && is_rootless() { 0 } else { id });
+        let [uid, gid] = [meta.uid(), meta.gid()].map(|id| if id == OVERFLOW_ID && is_rootless() { 0 } else { id });
         let app_uid = if self.uses_directories { None } else { self.app_uid() };
-        let source = DeviceSource::Share { share, owner: owner.into(), app_uid };
+        let source = DeviceSource::Share { share, owner: ShareOwner::Host { uid, gid }, app_uid };
         let storage = self.add(format!("share{}", self.list.len()), source);
         Ok(MountSource::Bind { storage, file: meta.is_file().then(|| SHARED_FILE_NAME.to_owned()) })
     }
@@ -286,9 +305,20 @@ pub(super) fn remove_tree(dir: &Path) -> Result<(), GuestError> {
     files::remove_tree(dir).map_err(io_error("remove", dir))
 }
 
-/// The pod that holds each volume disk.
-#[derive(Debug, Clone, Default)]
-pub(super) struct VolumeClaims(Arc<Mutex<BTreeMap<String, String>>>);
+/// Explains how to share the data of the volume `name`, which is a disk.
+pub fn sharing_remedy(name: &str) -> String {
+    format!(
+        "to share its data, stop its workloads, copy it with `nova run --rm -v {name}:/from:ro -v \
+         {name}-shared:/to:shared busybox cp -a /from/. /to`, and use {name}-shared"
+    )
+}
+
+/// The pod that holds each volume disk. Its lock also decides whether a new volume becomes a disk or a directory.
+#[derive(Debug, Clone)]
+pub(super) struct VolumeClaims {
+    dir: PathBuf,
+    holders: Arc<Mutex<BTreeMap<String, String>>>,
+}
 
 /// A pod's exclusive use of its volume disks, which ends on drop.
 #[derive(Debug)]
@@ -298,12 +328,33 @@ pub(crate) struct VolumeClaim {
 }
 
 impl VolumeClaims {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self { dir, holders: Arc::default() }
+    }
+
+    /// See [`ImageHost::share_volume`](super::ImageHost::share_volume).
+    pub(super) fn share(&self, name: &str) -> Result<bool, GuestError> {
+        let holders = lock(&self.holders);
+        if holders.contains_key(name) || disk_path(&self.dir, name).exists() {
+            return Ok(false);
+        }
+
+        let path = self.dir.join(name);
+        if !path.exists() {
+            dirs::create(&path, 0o755, None, None).map_err(io_error("create", &path))?;
+        }
+        Ok(true)
+    }
+
+    /// Claims the volumes that are not directories.
     /// `holder` identifies the pod, and names it in errors.
-    pub(super) fn claim(&self, holder: &str, names: Vec<&str>) -> Result<VolumeClaim, GuestError> {
-        let mut holders = lock(&self.0);
+    pub(super) fn claim(&self, holder: &str, mut names: Vec<&str>) -> Result<VolumeClaim, GuestError> {
+        let mut holders = lock(&self.holders);
+        names.retain(|name| !self.dir.join(name).exists());
+
         if let Some((name, holder)) = names.iter().find_map(|name| holders.get_key_value(*name)) {
             let message = format!("volume {name} is in use by {holder}, and a disk serves one VM at a time");
-            return Err(GuestError::Program(format!("{message}: stop that workload")));
+            return Err(GuestError::Program(format!("{message}: stop that workload; {}", sharing_remedy(name))));
         }
         holders.extend(names.into_iter().map(|name| (name.to_owned(), holder.to_owned())));
         Ok(VolumeClaim { claims: self.clone(), holder: holder.to_owned() })
@@ -312,7 +363,7 @@ impl VolumeClaims {
 
 impl Drop for VolumeClaim {
     fn drop(&mut self) {
-        lock(&self.claims.0).retain(|_, holder| *holder != self.holder);
+        lock(&self.claims.holders).retain(|_, holder| *holder != self.holder);
     }
 }
 
@@ -328,8 +379,23 @@ mod tests {
     }
 
     #[test]
+    fn directory_never_hides_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let claims = VolumeClaims::new(dir.path().to_owned());
+        fs::write(disk_path(dir.path(), "old"), "").unwrap();
+        assert!(claims.share("new").unwrap());
+
+        let _first = claims.claim("a", vec!["new", "booting"]).unwrap();
+        claims.claim("b", vec!["new"]).unwrap();
+        for name in ["old", "booting"] {
+            assert!(!claims.share(name).unwrap() && !dir.path().join(name).exists(), "{name}");
+        }
+    }
+
+    #[test]
     fn volume_has_one_holder() {
-        let claims = VolumeClaims::default();
+        let dir = tempfile::tempdir().unwrap();
+        let claims = VolumeClaims::new(dir.path().to_owned());
         let first = claims.claim("a", vec!["data", "data"]).unwrap();
         let error = claims.claim("b", vec!["logs", "data"]).unwrap_err().to_string();
         assert!(error.starts_with("volume data is in use by a,"), "{error}");
