@@ -40,6 +40,14 @@ pub(crate) fn check(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     }
 
     let remedy = remedy(&error);
+    if workload.guest.options.nested {
+        bail!(
+            "KVM does not work: {error}\n\
+             fix: {remedy}\n\
+             or pass `--allow-emulation`, which is slow and is not a security boundary"
+        );
+    }
+
     let container = if workload.project.is_some() { "x-nova: {isolation: container}" } else { "--isolation container" };
     bail!(
         "KVM does not work: {error}\n\

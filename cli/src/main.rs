@@ -6,6 +6,7 @@
 //!
 //! Commands parse their input, call the node and print. The node itself is in [`nova_local`].
 
+mod build;
 mod compose;
 mod cp;
 mod doctor;
@@ -112,6 +113,8 @@ enum Command {
     Up(compose::UpArgs),
     /// Remove the services of a Compose file
     Down(compose::DownArgs),
+    /// Build an image from a Dockerfile, in a microVM that can reach only what you allow
+    Build(Box<build::BuildArgs>),
     /// Download or import an image
     #[command(visible_alias = "load")]
     Pull(image::PullArgs),
@@ -213,6 +216,7 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Profile(command) => profile::run(home, &command),
         Command::Up(args) => compose::up(home, &args),
         Command::Down(args) => compose::down(home, &args),
+        Command::Build(args) => build::run(home, &args),
         Command::Pull(args) => image::pull(home, &args),
         Command::Images(args) => image::list(home, &args),
         Command::Rmi(args) => image::remove(home, &args),

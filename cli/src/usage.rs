@@ -9,7 +9,7 @@ const REMEDIES: &[(&[&str], &str)] = &[
     (&["--network", "--net", "--link"], "use --allow to call out and -p to listen"),
     (&["--label"], "remove it; workloads have only a --name"),
     (&["compose"], "use `nova up` and `nova down`"),
-    (&["build"], "use `docker build`, `docker save`, `nova load`"),
+    (&["buildx"], "use `nova build`"),
     (&["inspect"], "use `nova ps --json` or `nova images --json`"),
     (&["kill"], "use `nova stop` or `nova rm --force`"),
     (&["volume create"], "`nova run -v NAME:TARGET` creates it"),

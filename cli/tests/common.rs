@@ -234,10 +234,15 @@ impl Host {
     /// Runs a command to completion.
     #[track_caller]
     pub(crate) fn output(&self, command: &mut Command) -> Output {
+        self.output_within(TIMEOUT, command)
+    }
+
+    #[track_caller]
+    pub(crate) fn output_within(&self, timeout: Duration, command: &mut Command) -> Output {
         let files = [(); 2].map(|()| tempfile::NamedTempFile::new_in(DIR).unwrap());
         let [stdout, stderr] = files.each_ref().map(|file| file.reopen().unwrap());
         let mut child = command.stdout(stdout).stderr(stderr).spawn().unwrap();
-        let status = wait_for_within(TIMEOUT, &format!("{command:?} exits"), || child.try_wait().unwrap());
+        let status = wait_for_within(timeout, &format!("{command:?} exits"), || child.try_wait().unwrap());
         let [stdout, stderr] = files.map(|file| String::from_utf8_lossy(&fs::read(file.path()).unwrap()).into_owned());
         Output { code: status.code(), stdout, stderr }
     }

@@ -19,36 +19,36 @@ use tar::EntryType;
 use crate::common::Host;
 
 /// A state directory, and room for sources next to it.
-struct Cache(tempfile::TempDir);
+pub(crate) struct Cache(tempfile::TempDir);
 
 impl Cache {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    fn command(&self, args: &str) -> Command {
+    pub(crate) fn command(&self, args: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nova"));
         command.args(args.split(' ')).env("NOVA_HOME", self.path("home")).current_dir(self.0.path());
         command
     }
 
     #[track_caller]
-    fn nova(&self, args: &str) -> String {
+    pub(crate) fn nova(&self, args: &str) -> String {
         try_run(&mut self.command(args)).unwrap().trim().to_owned()
     }
 
     /// Asserts that the command fails with `expected` in its message.
     #[track_caller]
-    fn assert_error(&self, args: &str, expected: &str) {
+    pub(crate) fn assert_error(&self, args: &str, expected: &str) {
         let error = try_run(&mut self.command(args)).unwrap_err().split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(error.contains(expected), "{error}");
     }
 
-    fn store(&self) -> ImageStore {
+    pub(crate) fn store(&self) -> ImageStore {
         ImageStore::new(&self.path("home/images"))
     }
 
@@ -73,7 +73,7 @@ pub(crate) fn image_with(text: impl AsRef<[u8]>) -> Image {
     Image::new().layer(Layer::new().file("file", 0o644, text))
 }
 
-fn gzip(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
     encoder.write_all(bytes).and_then(|()| encoder.finish()).unwrap()
 }
@@ -112,7 +112,7 @@ fn flattens_like_umoci() {
             .file("capable", 0o755, "capable")
             .owner(999, 3_000_000)
             .dir("private", 0o2750)
-            .xattr("user.note", b"kept")
+            .xattr("user.note", b"kept\n")
             .file("private/setuid", 0o4750, "setuid")
             .entry(EntryType::Link, "linked", 0o4750, "private/setuid", b""),
     );
@@ -133,7 +133,7 @@ fn flattens_like_umoci() {
     let list = "find . -printf '%p %y %m %U:%G %l\\n' -type f -printf '%p %n %T@\\n' -exec cksum {} + | sort";
     assert_eq!(sh(&ours, list), sh(&cache.path("bundle/rootfs"), list));
     for (file, name, value) in
-        [("capable", "security.capability", &NET_BIND_SERVICE[..]), ("linked", "user.note", b"kept")]
+        [("capable", "security.capability", &NET_BIND_SERVICE[..]), ("linked", "user.note", b"kept\n")]
     {
         let mut buffer = [0; 64];
         let length = rustix::fs::getxattr(ours.join(file), name, &mut buffer).unwrap();
@@ -224,6 +224,20 @@ fn rejects_layer_that_differs_from_diff_id() {
     forged.layers.clear();
     cache.assert_error(&format!("pull {}", forged.write(&cache.path("layout"))), "list different layers");
     cache.assert_empty();
+}
+
+#[test]
+#[ignore = "nova: needs squashfs-tools"]
+fn piped_archive_cannot_claim_cached_image() {
+    let cache = Cache::new();
+    let mut image = image_with("private");
+    cache.nova(&format!("pull {}", image.write(&cache.path("layout"))));
+
+    // A builder's output takes the same path.
+    image.layers = image_with("guessed").layers;
+    fs::write(cache.path("forged"), Vec::from(docker_archive(&image, &["0/layer.tar"]))).unwrap();
+    let error = try_run(cache.command("load").stdin(fs::File::open(cache.path("forged")).unwrap())).unwrap_err();
+    assert!(error.contains("do not match"), "{error}");
 }
 
 #[test]
@@ -357,6 +371,10 @@ fn imports_archives() {
     fs::write(cache.path("legacy.tgz"), gzip(&Vec::from(legacy))).unwrap();
     assert_eq!(cache.nova("pull legacy.tgz"), twice.id());
 
+    cache.nova(&format!("rmi {}", twice.id()));
+    try_run(cache.command("load").stdin(fs::File::open(cache.path("legacy.tgz")).unwrap())).unwrap();
+    assert_eq!(cache.store().find("app:1").unwrap().unwrap().id.as_str(), twice.id());
+
     image.write(&cache.path("layout"));
     sh(cache.0.path(), "skopeo copy -q oci:layout docker-archive:docker:app:1");
     sh(cache.0.path(), "skopeo copy -q --dest-compress-format zstd oci:layout oci-archive:oci:v1");
@@ -475,7 +493,6 @@ fn survives_full_disk() {
 
     resize("2560k");
     let image = cache.store().find(&cache.nova(&pull)).unwrap().unwrap();
-    resize("1536k");
     cache.unpack(&image).unwrap_err();
     sh(cache.0.path(), "! cat /dev/zero > home/filler");
     cache.nova("rmi oci:layout");
@@ -506,7 +523,7 @@ fn image_data_leaves_free_space() {
 
     remount("size=4m");
     let image = cache.store().find(&cache.nova(&pull)).unwrap().unwrap();
-    remount("size=2200k");
+    remount("size=3300k");
     assert_eq!(cache.unpack(&image).unwrap_err().kind(), std::io::ErrorKind::StorageFull);
     sh(cache.0.path(), "umount home");
 }

@@ -83,6 +83,32 @@ fn drops_devices_and_overlay_attributes() {
 }
 
 #[test]
+fn reads_pax_records_by_length() {
+    let records = b"40 SCHILY.xattr.user.a=\n13 path=evil\n\n!\n13 path=real\n15 uid=3000000\n";
+    let layer = Layer::new().entry(EntryType::XHeader, "pax", 0, "", records).file("short", 0o644, "");
+    let output = archive([layer]).unwrap();
+    assert!(String::from_utf8_lossy(&output).contains("user.a=\n13 path=evil\n\n!\n"));
+
+    let mut output = tar::Archive::new(output.as_slice());
+    let entry = output.entries().unwrap().next().unwrap().unwrap();
+    assert_eq!(*entry.path_bytes(), *b"real");
+    assert_eq!(entry.header().uid().unwrap(), 3_000_000);
+}
+
+#[test]
+fn masks_withheld_file_capabilities() {
+    const NET_BIND_SERVICE: u32 = 1 << 10;
+    const NET_RAW: u32 = 1 << 13;
+    let flattened = |permitted| {
+        let value = [0x0200_0001, permitted, 0, 0, 0].map(u32::to_le_bytes).concat();
+        archive([Layer::new().xattr("security.capability", &value).file("ping", 0o755, "")]).unwrap()
+    };
+
+    assert_eq!(flattened(NET_BIND_SERVICE | NET_RAW), flattened(NET_BIND_SERVICE));
+    assert_ne!(flattened(NET_BIND_SERVICE), flattened(0));
+}
+
+#[test]
 fn rejects_malformed_layers() {
     for (layer, expected) in [
         (Layer::new().hard_link("a", "../../etc/passwd"), "not a file in the image"),

@@ -4,6 +4,7 @@
 
 mod agents;
 mod api;
+mod build;
 mod common;
 mod compat;
 mod compose;
@@ -24,6 +25,7 @@ mod port_forward;
 mod processes;
 mod profiles;
 mod projects;
+mod pulls;
 mod registry;
 mod repo;
 mod resources;

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
 
+use nova_testkit::namespaces::ip;
 use nova_testkit::oci::{self, Image};
 use nova_testkit::programs::{KillOnDrop, installed, try_run, write_script};
 use nova_testkit::wait_until;
@@ -79,9 +80,11 @@ fn uses_docker_credentials() {
     };
     assert!(host.error(&pull).contains("run `docker login 127.0.0.1:5000`"));
 
+    configure(json!({"credsStore": "test", "auths": {"127.0.0.1:5000": {"auth": ""}}}));
+    assert!(host.error(&pull).contains("docker-credential-test; add its directory to NOVA_PATH"));
+
     let helper = Path::new("/mnt/tools/docker-credential-test");
     write_script(helper, "#!/bin/sh\ncat; echo hunter2; exit 1");
-    configure(json!({"credsStore": "test"}));
     let error = host.error(&pull);
     assert!(error.contains("docker-credential-test failed") && !error.contains("hunter2"), "{error}");
 
@@ -174,6 +177,12 @@ fn verifies_tls_and_uses_proxy() {
     assert_eq!(host.requests(), [Value::Null; 0]);
 
     let (proxy, requests) = start_proxy();
+    let direct = host.output(pull().env("HTTPS_PROXY", &proxy).env("NO_PROXY", "*.example.com"));
+    assert!(direct.code == Some(0) && requests.try_recv().is_err(), "{direct:?}");
+
+    host.output(host.command("pull redis").env("HTTPS_PROXY", &proxy));
+    assert_eq!(requests.try_recv().unwrap(), "CONNECT registry-1.docker.io:443 HTTP/1.1");
+
     let proxied = host.output(pull().env("HTTPS_PROXY", proxy));
     assert_eq!(proxied.code, Some(0), "{proxied:?}");
     assert_eq!(requests.try_recv().unwrap(), "CONNECT files.example.com:5000 HTTP/1.1");
@@ -263,6 +272,8 @@ fn checks_realms_and_redirects() {
         assert!(error.contains("NOVA_PULL_HOSTS=169.254.169.254"), "{error}");
     }
 
+    ip("route add local 169.254.169.254 dev lo");
+    serve("169.254.169.254:80", |_| "200 OK\r\n\r\n".to_owned());
     let exempt = host.output(host.command("pull 127.0.0.1:5001/realm").env("NOVA_PULL_HOSTS", "169.254.169.254"));
-    assert!(exempt.stderr.contains("failed to reach"), "{exempt:?}");
+    assert!(exempt.stderr.contains("sent no token"), "{exempt:?}");
 }

@@ -12,8 +12,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 
-use tar::{Archive, Builder, Entry, EntryType, Header};
+use tar::{Builder, EntryType, Header};
 
+use crate::member::{Member, invalid};
 use crate::space::Footprint;
 
 /// Bounds the memory for headers and paths. Enough for about a million files.
@@ -28,6 +29,9 @@ const BLOCK_BYTES: u64 = 4096;
 const ENTRY_BYTES: u64 = 512;
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
 const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
+const CAPABILITY_XATTR: &str = "security.capability";
+/// `CAP_NET_RAW` and `CAP_MKNOD`, which containers have under Docker and lack here.
+const WITHHELD_CAPABILITIES: u32 = (1 << 13) | (1 << 27);
 
 /// The file system that results from a stack of layers.
 pub struct Tree<R> {
@@ -68,10 +72,9 @@ impl<R: Read + Seek> Tree<R> {
     pub fn apply(&mut self, mut layer: R) -> io::Result<()> {
         layer.rewind()?;
         let mut added = Vec::new();
-        let mut archive = Archive::new(Metered { inner: &mut layer, budget: &self.budget });
-        for entry in archive.entries_with_seek()? {
-            let mut entry = entry?;
-            let path = clean(&entry.path()?);
+        let mut archive = Metered { inner: &mut layer, budget: &self.budget };
+        while let Some(member) = Member::read(&mut archive)? {
+            let path = clean(OsStr::from_bytes(&member.path).as_ref());
             let Some(parent) = path.parent() else { continue };
             let Some(name) = path.file_name() else { continue };
 
@@ -80,9 +83,8 @@ impl<R: Read + Seek> Tree<R> {
                 Some(_) if name.as_bytes() == OPAQUE_WHITEOUT => remove_children(&mut self.entries, parent),
                 Some(b"" | b"." | b"..") => return Err(at(&path, invalid("invalid whiteout"))),
                 Some(name) => remove(&mut self.entries, &parent.join(OsStr::from_bytes(name))),
-                None if entry.header().entry_type().is_pax_global_extensions() => {}
                 None => {
-                    let inode = Inode::read(&mut entry, self.layers.len()).map_err(|error| at(&path, error))?;
+                    let inode = Inode::new(member, self.layers.len()).map_err(|error| at(&path, error))?;
                     added.push((inode, path));
                 }
             }
@@ -197,23 +199,26 @@ impl<R: Read + Seek> Tree<R> {
 }
 
 impl Inode {
-    fn read(entry: &mut Entry<impl Read>, layer: usize) -> io::Result<Self> {
+    fn new(member: Member, layer: usize) -> io::Result<Self> {
         let mut xattrs = Vec::new();
-        // The tar crate cannot parse values with a newline. Such attributes are lost.
-        for record in entry.pax_extensions()?.into_iter().flatten().flatten() {
-            let key = record.key().unwrap_or_default();
+        for (key, mut value) in member.records {
             if key.starts_with("GNU.sparse.") {
                 return Err(invalid("sparse files are not supported"));
             }
-            if key.strip_prefix("SCHILY.xattr.").is_some_and(is_kept_xattr) {
-                xattrs.push((key.to_owned(), record.value_bytes().to_owned()));
+
+            let name = key.strip_prefix("SCHILY.xattr.").unwrap_or_default();
+            if name == CAPABILITY_XATTR {
+                mask_capabilities(&mut value);
+            }
+            if is_kept_xattr(name) {
+                xattrs.push((key, value));
             }
         }
 
-        let header = entry.header();
+        let header = member.header;
         let kind = match header.entry_type() {
             // Archives from before POSIX mark directories with a slash.
-            EntryType::Regular if entry.path_bytes().ends_with(b"/") => EntryType::Directory,
+            EntryType::Regular if member.path.ends_with(b"/") => EntryType::Directory,
             EntryType::Regular | EntryType::Continuous => EntryType::Regular,
             kind @ (EntryType::Directory | EntryType::Symlink | EntryType::Link) => kind,
             kind @ (EntryType::Fifo | EntryType::Char | EntryType::Block) => kind,
@@ -221,7 +226,7 @@ impl Inode {
         };
 
         let is_link = kind.is_symlink() || kind.is_hard_link();
-        let target = if is_link { entry.link_name_bytes().unwrap_or_default() } else { Default::default() };
+        let target = if is_link { member.link_target } else { Vec::new() };
         if (kind.is_symlink() && target.is_empty()) || target.len() > MAX_PATH_LEN || target.contains(&0) {
             return Err(invalid("invalid link target"));
         }
@@ -237,8 +242,8 @@ impl Inode {
             target: OsStr::from_bytes(&target).into(),
             xattrs,
             layer,
-            offset: entry.raw_file_position(),
-            size: entry.size(),
+            offset: member.offset,
+            size: member.size,
         })
     }
 
@@ -310,7 +315,15 @@ impl<R: Read + Seek> Default for Tree<R> {
 /// Keeps file capabilities and user attributes. Those of overlayfs would redirect lookups in the container's root.
 fn is_kept_xattr(name: &str) -> bool {
     let is_user = name.starts_with("user.") && !name.starts_with("user.overlay.");
-    name == "security.capability" || (is_user && name.len() <= MAX_NAME_LEN && !name.contains('\0'))
+    name == CAPABILITY_XATTR || (is_user && name.len() <= MAX_NAME_LEN && !name.contains('\0'))
+}
+
+/// Edits the permitted set of a `struct vfs_cap_data`. `execve` fails if it cannot grant all of them (capabilities(7)),
+/// although a program such as `ping` works without.
+fn mask_capabilities(value: &mut [u8]) {
+    if let Some(permitted) = value.get_mut(4..).and_then(<[u8]>::first_chunk_mut) {
+        *permitted = (u32::from_le_bytes(*permitted) & !WITHHELD_CAPABILITIES).to_le_bytes();
+    }
 }
 
 /// Makes `path` relative to the root, which `..` cannot leave.
@@ -345,10 +358,6 @@ fn remove_children(entries: &mut BTreeMap<PathBuf, Rc<Inode>>, dir: &Path) {
     }
 }
 
-fn invalid(message: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message)
-}
-
 fn at(path: &Path, error: io::Error) -> io::Error {
     let path: String = path.to_string_lossy().chars().take(MAX_NAME_LEN).collect();
     io::Error::new(error.kind(), format!("{path:?}: {error}"))
@@ -366,7 +375,7 @@ impl Budget {
     }
 }
 
-/// A reader that charges a budget, because the tar crate buffers extended headers of any size.
+/// A reader that charges a budget.
 struct Metered<'a, R> {
     inner: R,
     budget: &'a Budget,

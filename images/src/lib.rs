@@ -9,9 +9,12 @@
 //!
 //! The image is not compressed, because gzip decompression under emulation is slower than loading the larger file.
 
+pub mod blobs;
 pub mod cpio;
+pub mod dockerfile;
 mod elf;
 pub mod flatten;
+mod member;
 mod modules;
 pub mod space;
 pub mod store;

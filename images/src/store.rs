@@ -4,7 +4,9 @@
 //! |---|---|
 //! | `<hex>/config.json`, `<hex>/root.sqfs` | An image, named by the digest of its configuration |
 //! | `<hex>/footprint.json` | The room that unpacking it takes |
+//! | `<hex>/layers.json` | The digests of its layers in `blobs/` |
 //! | `<hex>/unpacked/` | Its root as a directory, once per user ID mapping |
+//! | `blobs/` | The [layers](crate::blobs) |
 //! | `names.json` | The image that each name refers to |
 //! | `tmp/` | Images under construction, each locked by its builder |
 //! | `trash/` | Removed images |
@@ -17,18 +19,22 @@ use std::io::{self, BufWriter, ErrorKind, Read, Seek};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use nova_daemon::files::{self, ReplaceOptions, unless_missing};
 use nova_proto::ids::ImageDigest;
 use serde::{Deserialize, Deserializer, Serialize};
 use tempfile::TempDir;
 
+use crate::blobs::{self, BlobCache};
 use crate::flatten::Tree;
 use crate::space::{FloorWriter, Footprint};
 
 const CONFIG: &str = "config.json";
 const ROOT: &str = "root.sqfs";
 const FOOTPRINT: &str = "footprint.json";
+const LAYERS: &str = "layers.json";
+const BLOBS: &str = "blobs";
 const NAMES: &str = "names.json";
 const PRIVATE: u32 = 0o700;
 
@@ -146,6 +152,48 @@ impl ImageStore {
         let Some(json) = unless_missing(fs::read(dir.join(CONFIG)))? else { return Ok(None) };
         let config = ImageConfig::parse(&json)?;
         Ok(Some(Image { id, root: dir.join(ROOT), config }))
+    }
+
+    /// Returns the JSON document whose digest is `id`.
+    pub fn raw_config(&self, id: &ImageDigest) -> io::Result<Vec<u8>> {
+        fs::read(self.image_dir(id).join(CONFIG))
+    }
+
+    /// Returns the digests of an image's layers, lowest first, if the [blob cache](Self::blobs) keeps them.
+    pub fn layers(&self, id: &ImageDigest) -> io::Result<Option<Vec<ImageDigest>>> {
+        let json = unless_missing(fs::read(self.image_dir(id).join(LAYERS)))?;
+        // The next pull replaces a list that a crash has damaged.
+        Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
+    }
+
+    /// Keeps the blobs `layers` for as long as the image, unless it has others. The caller holds a [`BlobCache`].
+    pub fn set_layers(&self, staging: &Staging, id: &ImageDigest, layers: &[ImageDigest]) -> io::Result<()> {
+        if self.layers(id)?.is_some() {
+            return Ok(());
+        }
+
+        let path = staging.path().join(LAYERS);
+        fs::write(&path, serde_json::to_vec(layers)?)?;
+        fs::rename(path, self.image_dir(id).join(LAYERS))
+    }
+
+    /// Opens the blob cache.
+    pub fn blobs(&self) -> io::Result<BlobCache> {
+        create_dir(&self.dir.join(BLOBS), PRIVATE)?;
+        BlobCache::lock(self.dir.join(BLOBS))
+    }
+
+    /// Deletes the blobs of at least `min_age` that no image needs. Does nothing while a [`BlobCache`] exists.
+    pub fn collect_garbage(&self, min_age: Duration) -> io::Result<()> {
+        blobs::collect_garbage(&self.dir.join(BLOBS), min_age, || {
+            let mut used = Vec::new();
+            for id in self.ids()? {
+                used.extend(self.layers(&id)?.unwrap_or_default());
+                used.push(id);
+            }
+
+            Ok(used)
+        })
     }
 
     /// Returns the IDs of all images.
@@ -286,7 +334,7 @@ impl ImageStore {
     }
 
     fn image_dir(&self, id: &ImageDigest) -> PathBuf {
-        self.dir.join(id.as_str().trim_start_matches("sha256:"))
+        self.dir.join(blobs::hex(id))
     }
 
     /// Creates the store if necessary, and waits for exclusive access.

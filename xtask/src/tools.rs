@@ -120,6 +120,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Registry], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Registry], Package("/usr/lib/python3/dist-packages/ntplib.py", "python3-ntplib")),
     (&[Registry], Package("umoci", "umoci")),
+    (&[Images], Package("buildah", "buildah")),
     (&[Images, Kvm, Systemd], Package("mmdebstrap", "mmdebstrap")),
     (&[Kvm], Package("ssh", "openssh-client")),
     (&[Microvm], Kernel),

@@ -4,11 +4,13 @@
 //! IDs). Checking both ensures that no source can store other contents under the ID of a trusted image.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use nova_agent::guest::JailedTools;
+use nova_images::blobs::BlobCache;
 use nova_images::flatten::Tree;
 use nova_images::space::FloorWriter;
 use nova_images::store::{ImageStore, Staging};
@@ -18,7 +20,8 @@ use oci_spec::image::{Arch, Descriptor, Os};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
-use super::progress::Progress;
+use super::error::is_disk_full;
+use super::progress::{LayerProgress, PullEvent, Reporter};
 
 /// The limit of containerd and of the reference registry for manifests, doubled for long build histories.
 const MAX_DOCUMENT_BYTES: u64 = 8 << 20;
@@ -27,7 +30,9 @@ const MAX_LAYERS: usize = 256;
 const MAX_INDEX_DEPTH: usize = 4;
 /// Docker's default.
 const MAX_CONCURRENT_DOWNLOADS: usize = 3;
-const BUFFER_BYTES: usize = 1 << 16;
+/// Time for which the layers of a failed pull wait for another attempt.
+const UNUSED_BLOB_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+pub(super) const BUFFER_BYTES: usize = 1 << 16;
 
 /// A registry, directory or archive.
 pub(super) trait Source: Sync {
@@ -37,6 +42,23 @@ pub(super) trait Source: Sync {
     /// Like [`Self::open`], for a manifest or an index.
     fn open_manifest(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
         self.open(blob)
+    }
+
+    /// Verifies a layer, puts it in the cache and returns its digest.
+    fn cache_layer(
+        &self,
+        blob: &Blob,
+        cache: &BlobCache,
+        staging: &Staging,
+        progress: LayerProgress<'_>,
+    ) -> anyhow::Result<ImageDigest> {
+        let path = staging.path().join(format!("layer-{}", progress.layer));
+        let input = progress.track(self.open(blob)?.take(blob.size), 0);
+        let digest = copy_hashed(input, FloorWriter::new(staging.path(), File::create(&path)?))?;
+
+        blob.verify(&digest)?;
+        cache.insert(&digest, &path)?;
+        Ok(digest)
     }
 }
 
@@ -77,6 +99,13 @@ struct RootFs {
     diff_ids: Option<Vec<ImageDigest>>,
 }
 
+/// A verified layer.
+struct Layer {
+    /// Its key in the blob cache.
+    digest: ImageDigest,
+    tar: File,
+}
+
 impl Blob {
     fn new(descriptor: &Descriptor) -> anyhow::Result<Self> {
         let digest = ImageDigest::new(descriptor.digest().to_string())?;
@@ -91,7 +120,7 @@ impl Blob {
         Ok(bytes)
     }
 
-    fn verify(&self, actual: &ImageDigest) -> anyhow::Result<()> {
+    pub(super) fn verify(&self, actual: &ImageDigest) -> anyhow::Result<()> {
         match &self.digest {
             Some(digest) if digest != actual => bail!("a blob does not match its digest {digest}"),
             _ => Ok(()),
@@ -160,12 +189,29 @@ fn wrong_platform(platforms: &str) -> anyhow::Error {
     anyhow::anyhow!("the image is for {platforms}, but this host is {host}; build it with `--platform {host}`")
 }
 
-/// Adds the image to the store, unless it is already there.
-pub(super) fn import(store: &ImageStore, source: &dyn Source, manifest: &Manifest, name: &str) -> anyhow::Result<()> {
-    if store.find(manifest.id.as_str())?.is_some() {
-        return Ok(());
+/// Adds the image to the store. `source` must supply all of it, even if the store already has it.
+pub(super) fn import(
+    store: &ImageStore,
+    source: &dyn Source,
+    manifest: &Manifest,
+    report: Reporter<'_>,
+) -> anyhow::Result<()> {
+    let result = verify_and_add(store, source, manifest, report);
+
+    let min_age = if result.as_ref().is_err_and(is_disk_full) { Duration::ZERO } else { UNUSED_BLOB_LIFETIME };
+    if let Err(error) = store.collect_garbage(min_age) {
+        report(PullEvent::Warning(&format!("failed to delete unused layers: {error}")));
     }
 
+    result
+}
+
+fn verify_and_add(
+    store: &ImageStore,
+    source: &dyn Source,
+    manifest: &Manifest,
+    report: Reporter<'_>,
+) -> anyhow::Result<()> {
     let reader = source.open(&manifest.config)?;
     let config = manifest.config.read(reader)?;
     let Contents { architecture, os, rootfs } = serde_json::from_slice(&config).context("not a container image")?;
@@ -178,57 +224,68 @@ pub(super) fn import(store: &ImageStore, source: &dyn Source, manifest: &Manifes
     ensure!(diff_ids.len() <= MAX_LAYERS, "the image has more than {MAX_LAYERS} layers");
 
     let staging = store.stage()?;
-    let progress = Progress::start(name, manifest.layers.iter().map(|layer| layer.size).collect());
-    let layers = in_parallel(diff_ids.len(), |index| {
-        let blob = &manifest.layers[index];
-        let context = || format!("layer {}", index + 1);
+    let cache = store.blobs()?;
+    let sizes: Vec<_> = manifest.layers.iter().map(|layer| layer.size).collect();
+    report(PullEvent::Started { sizes: &sizes });
 
-        let reader = source.open(blob).with_context(context)?;
-        let layer = fetch_layer(progress.track(reader), blob, &diff_ids[index], &staging).with_context(context)?;
-        progress.finish_layer(index);
-        Ok(layer)
+    let layers = in_parallel(diff_ids.len(), |layer| {
+        let context = || format!("layer {}", layer + 1);
+        let progress = LayerProgress { report, layer };
+
+        let digest = source.cache_layer(&manifest.layers[layer], &cache, &staging, progress).with_context(context)?;
+        let tar = unpack(&cache, &digest, &diff_ids[layer], &staging).with_context(context)?;
+        report(PullEvent::Verified { layer });
+        Ok(Layer { digest, tar })
     })?;
 
-    progress.start_conversion();
-    let mut tree = Tree::new();
-    for (index, layer) in layers.into_iter().enumerate() {
-        tree.apply(layer).with_context(|| format!("layer {} is invalid", index + 1))?;
+    let digests: Vec<_> = layers.iter().map(|layer| layer.digest.clone()).collect();
+    if store.find(manifest.id.as_str())?.is_none() {
+        report(PullEvent::Converting);
+        let tools = JailedTools { launcher: host::require("nova-agent")? };
+        store.add(&staging, &manifest.id, &config, flatten(layers)?, &tools)?;
     }
 
-    let tools = JailedTools { launcher: host::require("nova-agent")? };
-    Ok(store.add(&staging, &manifest.id, &config, tree, &tools)?)
+    Ok(store.set_layers(&staging, &manifest.id, &digests)?)
 }
 
-/// Decompresses a layer into an unnamed file, and verifies it before and after.
-fn fetch_layer(reader: impl Read, blob: &Blob, diff_id: &ImageDigest, staging: &Staging) -> anyhow::Result<File> {
-    let file = tempfile::tempfile_in(staging.path())?;
-    let mut compressed = Hashed::new(reader.take(blob.size));
-    let output = BufWriter::with_capacity(BUFFER_BYTES, FloorWriter::new(staging.path(), &file));
+fn flatten(layers: Vec<Layer>) -> anyhow::Result<Tree<File>> {
+    let mut tree = Tree::new();
+    for (index, layer) in layers.into_iter().enumerate() {
+        tree.apply(layer.tar).with_context(|| format!("layer {} is invalid", index + 1))?;
+    }
 
-    let unpacked = match unpack(&mut compressed, output) {
-        Err(error) if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::ConnectionAborted => {
-            return Err(error.into());
-        }
-        unpacked => unpacked,
-    };
-
-    // A wrong digest explains a decompression error, so it is reported first.
-    io::copy(&mut compressed, &mut io::sink())?;
-    blob.verify(&compressed.digest())?;
-    ensure!(unpacked? == *diff_id, "its contents do not match the diff ID {diff_id}");
-    Ok(file)
+    Ok(tree)
 }
 
-/// Writes the decompressed data to `output`, and returns its digest.
-fn unpack(compressed: impl Read, mut output: impl Write) -> io::Result<ImageDigest> {
-    let mut tar = Hashed::new(decompress(compressed)?);
-    io::copy(&mut tar, &mut output)?;
+/// Returns the uncompressed form of a verified blob, and checks it against the diff ID.
+fn unpack(cache: &BlobCache, digest: &ImageDigest, diff_id: &ImageDigest, staging: &Staging) -> anyhow::Result<File> {
+    let blob = cache.open(digest)?.context("it was deleted from the cache; try again")?;
+    if digest == diff_id {
+        return Ok(blob);
+    }
+
+    let tar = tempfile::tempfile_in(staging.path())?;
+    let unpacked = copy_hashed(decompress(blob)?, FloorWriter::new(staging.path(), &tar))?;
+    ensure!(unpacked == *diff_id, "its contents do not match the diff ID {diff_id}");
+    Ok(tar)
+}
+
+pub(super) fn digest_of(mut file: &File) -> io::Result<ImageDigest> {
+    file.rewind()?;
+    copy_hashed(file, io::sink())
+}
+
+fn copy_hashed(input: impl Read, output: impl Write) -> io::Result<ImageDigest> {
+    let mut input = Hashed::new(input);
+    let mut output = BufWriter::with_capacity(BUFFER_BYTES, output);
+
+    io::copy(&mut input, &mut output)?;
     output.flush()?;
-    Ok(tar.digest())
+    Ok(input.digest())
 }
 
 /// Detects gzip and zstd by their magic numbers, since media types are often wrong. Other data is passed through.
-pub(super) fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub(crate) fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::new();
     reader.by_ref().take(4).read_to_end(&mut magic)?;
 
@@ -250,7 +307,7 @@ pub(super) fn read_document(reader: impl Read) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-pub(super) fn sha256(bytes: &[u8]) -> ImageDigest {
+pub(crate) fn sha256(bytes: &[u8]) -> ImageDigest {
     Hashed { inner: (), hasher: Sha256::new_with_prefix(bytes) }.digest()
 }
 

@@ -16,7 +16,8 @@ use oci_spec::distribution::Reference;
 use oci_spec::image::{ANNOTATION_REF_NAME, Descriptor};
 use serde::Deserialize;
 
-use super::import::{Blob, Document, Manifest, Source, decompress, import, read_document, sha256};
+use super::import::{BUFFER_BYTES, Blob, Document, Manifest, Source, decompress, import, read_document, sha256};
+use super::progress::Reporter;
 
 const TRANSPORTS: [&str; 3] = ["oci", "oci-archive", "docker-archive"];
 const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
@@ -73,27 +74,84 @@ impl LocalImage {
         &self,
         store: &ImageStore,
         shared: &SharedPaths,
+        report: Reporter<'_>,
     ) -> anyhow::Result<(ImageDigest, Vec<String>)> {
+        let selector = Selector { tag: self.tag.as_deref() };
         if self.path.is_dir() {
             let layout = Layout(&self.path, shared);
             let index = layout.file("index.json").context("not an OCI layout")?;
-            let manifest = self.select_from_index(index, &layout)?;
-            import(store, &layout, &manifest, &self.name())?;
+            let manifest = selector.select_from_index(index, &layout)?;
+            import_if_missing(store, &layout, &manifest, report)?;
             return Ok((manifest.id, Vec::new()));
         }
 
         let file = open_regular(&self.path, shared)?;
         let archive = Archive::open(file, store)?;
 
-        // Since version 25, Docker writes both. Its index may list platforms that the archive lacks.
-        let (manifest, tags) = match (archive.member("manifest.json"), archive.member("index.json")) {
-            (Ok(manifest), _) => self.select_from_docker(manifest, &archive)?,
-            (_, Ok(index)) => (self.select_from_index(index, &archive)?, Vec::new()),
-            _ => bail!("the archive has no manifest; create it with `docker save`, not `docker export`"),
-        };
-
-        import(store, &archive, &manifest, &self.name())?;
+        let (manifest, tags) = selector.select_from_archive(&archive)?;
+        import_if_missing(store, &archive, &manifest, report)?;
         Ok((manifest.id, tags))
+    }
+}
+
+/// Imports the only image of an archive, and returns its ID and tags. The archive must have all of its contents, so it
+/// cannot obtain a cached image by naming it.
+pub(super) fn import_archive(
+    store: &ImageStore,
+    file: File,
+    report: Reporter<'_>,
+) -> anyhow::Result<(ImageDigest, Vec<String>)> {
+    let archive = Archive::open(file, store)?;
+    let (manifest, tags) = Selector { tag: None }.select_from_archive(&archive)?;
+
+    import(store, &archive, &manifest, report)?;
+    Ok((manifest.id, tags))
+}
+
+/// Returns an unnamed file in the store with the data that `produce` writes.
+pub(crate) fn spool(
+    store: &ImageStore,
+    produce: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
+) -> anyhow::Result<File> {
+    let staging = store.stage()?;
+    let mut file = tempfile::tempfile_in(staging.path())?;
+
+    let mut output = BufWriter::with_capacity(BUFFER_BYTES, FloorWriter::new(staging.path(), &file));
+    produce(&mut output)?;
+    output.flush()?;
+    drop(output);
+
+    file.rewind()?;
+    Ok(file)
+}
+
+/// Like [`spool`], with the decompressed contents of `input`.
+pub(crate) fn spool_decompressed(store: &ImageStore, input: impl Read) -> anyhow::Result<File> {
+    spool(store, |output| Ok(io::copy(&mut decompress(input)?, output).map(drop)?))
+}
+
+fn import_if_missing(
+    store: &ImageStore,
+    source: &dyn Source,
+    manifest: &Manifest,
+    report: Reporter<'_>,
+) -> anyhow::Result<()> {
+    if store.layers(&manifest.id)?.is_some() { Ok(()) } else { import(store, source, manifest, report) }
+}
+
+/// The choice of one image in a layout or an archive.
+struct Selector<'a> {
+    tag: Option<&'a str>,
+}
+
+impl Selector<'_> {
+    fn select_from_archive(&self, archive: &Archive) -> anyhow::Result<(Manifest, Vec<String>)> {
+        // Since version 25, Docker writes both. Its index may list platforms that the archive lacks.
+        match (archive.member("manifest.json"), archive.member("index.json")) {
+            (Ok(manifest), _) => self.select_from_docker(manifest, archive),
+            (_, Ok(index)) => Ok((self.select_from_index(index, archive)?, Vec::new())),
+            _ => bail!("the archive has no manifest; create it with `docker save`, not `docker export`"),
+        }
     }
 
     fn select_from_index(&self, index: impl Read, source: &dyn Source) -> anyhow::Result<Manifest> {
@@ -146,7 +204,7 @@ impl LocalImage {
             return Ok(entries);
         }
 
-        let wanted = self.tag.as_deref().unwrap_or("latest");
+        let wanted = self.tag.unwrap_or("latest");
         let available = entries.iter().flat_map(&tags).collect::<Vec<_>>().join(", ");
         entries.retain(|entry| tags(entry).iter().any(|tag| normalize(tag) == normalize(wanted)));
         ensure!(!entries.is_empty(), "it has no image {wanted:?}; append `:` and one of these names: {available}");
@@ -185,13 +243,7 @@ impl Archive {
     fn open(mut file: File, store: &ImageStore) -> anyhow::Result<Self> {
         let mut magic = [0; 5];
         if file.read_exact_at(&mut magic, 257).is_err() || magic != *b"ustar" {
-            let staging = store.stage()?;
-            let plain = tempfile::tempfile_in(staging.path())?;
-            let mut output = BufWriter::with_capacity(1 << 16, FloorWriter::new(staging.path(), &plain));
-            io::copy(&mut decompress(&file)?, &mut output).context(DAMAGED)?;
-            output.flush().context(DAMAGED)?;
-            drop(output);
-            file = plain;
+            file = spool_decompressed(store, &file).context(DAMAGED)?;
         }
 
         match Self::index(&file) {

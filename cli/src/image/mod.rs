@@ -1,13 +1,20 @@
 //! Pulls, lists and removes images.
 
+mod error;
 mod import;
 mod local;
+mod login;
 mod progress;
 mod registry;
+mod remote;
+mod retry;
+mod tls;
 mod transport;
 
-use std::io;
+use std::fs::File;
+use std::io::{self, IsTerminal};
 use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use indicatif::DecimalBytes;
@@ -21,19 +28,23 @@ use nova_proto::local::Workload;
 use oci_spec::distribution::Reference;
 use serde::Serialize;
 
-pub(crate) use self::import::parse_platform;
+pub(crate) use self::error::{PullError, PullErrorKind, describe};
+pub(crate) use self::import::{decompress, parse_platform, sha256};
 use self::local::LocalImage;
+pub(crate) use self::local::{spool, spool_decompressed};
+pub(crate) use self::login::Login;
+pub(crate) use self::progress::PullEvent;
+use self::progress::{ProgressDisplay, Reporter};
+pub(crate) use self::remote::parse_name;
 use crate::output;
 
 /// The width that the other columns leave.
 const MAX_NAME_WIDTH: usize = 46;
-/// Bounds the text from an image or a registry in an error message.
-const MAX_ERROR_LEN: usize = 600;
+const STDIN_NAME: &str = "standard input";
 
 #[derive(clap::Args)]
 pub(crate) struct PullArgs {
-    /// [REGISTRY/]NAME[:TAG][@DIGEST], oci:DIR[:TAG], or a `docker save` archive
-    #[arg(required_unless_present = "input")]
+    /// [REGISTRY/]NAME[:TAG][@DIGEST], oci:DIR[:TAG], or a `docker save` archive [default: standard input]
     image: Option<String>,
     /// A `docker save` archive, whatever its file name
     #[arg(short, long, value_name = "FILE", conflicts_with = "image")]
@@ -81,30 +92,57 @@ struct Listing {
 
 /// Prints the ID of the image. No other command applies an archive's tags, with which it can replace any image.
 pub(crate) fn pull(home: &Home, args: &PullArgs) -> anyhow::Result<()> {
-    let reference = match &args.input {
-        Some(file) => format!("docker-archive:{file}"),
-        None => args.image.clone().unwrap_or_default(),
+    let reference = match (args.input.as_deref(), args.image.as_deref()) {
+        (None | Some("-" | "/dev/stdin"), None | Some("-")) => None,
+        (Some(file), _) => Some(format!("docker-archive:{file}")),
+        (None, Some(image)) => Some(image.to_owned()),
     };
+    ensure!(reference.is_some() || !io::stdin().is_terminal(), "name an image, or pipe an archive into this command");
 
     let store = home.images();
     // Nix and Bazel leave their archives behind symlinks.
     let shared = SharedPaths::load(home)?.trusting_checkouts();
-    let fetched = fetch(&store, &shared, &reference, PullPolicy::Always);
-    let (image, tags) = fetched.map_err(|error| explain(home, &reference, &error))?;
+    let fetched = match &reference {
+        Some(reference) => fetch(&store, &shared, reference, PullPolicy::Always),
+        None => load_stdin(&store),
+    };
 
-    for tag in tags {
-        let named = NamedImage { id: image.id.clone(), stamp: None };
-        let mut previous = None;
-        store.edit_names(|names| previous = names.insert(tag.clone(), named))?;
-
-        let replaced = match previous {
-            Some(previous) if previous.id != image.id => format!(", which was {}", short_id(&previous.id)),
-            _ => String::new(),
-        };
-        output::note(&format!("Tagged {}{replaced}", output::escape(&tag)));
+    let source = reference.as_deref().unwrap_or(STDIN_NAME);
+    let (image, tags) = fetched.map_err(|error| PullError::new(home, source, &error))?;
+    for name in tags {
+        tag(home, &name, &image)?;
     }
 
     output::print(&format!("{}\n", image.id))
+}
+
+fn load_stdin(store: &ImageStore) -> anyhow::Result<(Image, Vec<String>)> {
+    let file = spool_decompressed(store, io::stdin().lock())?;
+    ensure!(file.metadata()?.len() > 0, "it is empty; name an image, or pipe an archive into this command");
+
+    let display = ProgressDisplay::new(STDIN_NAME);
+    let (id, tags) = local::import_archive(store, file, &|event| display.show(event))?;
+    Ok((find_added(store, &id)?, tags))
+}
+
+/// Validates `NAME[:TAG]`, and returns its short form.
+pub(crate) fn parse_tag(text: &str) -> anyhow::Result<String> {
+    ensure!(parse_name(text)?.digest().is_none(), "a tag cannot have a digest: write NAME[:TAG]");
+    Ok(normalize(text))
+}
+
+/// Makes a result of [`parse_tag`] refer to `image`, and tells the user.
+pub(crate) fn tag(home: &Home, name: &str, image: &Image) -> anyhow::Result<()> {
+    let named = NamedImage { id: image.id.clone(), stamp: None };
+    let mut previous = None;
+    home.images().edit_names(|names| previous = names.insert(name.to_owned(), named))?;
+
+    let replaced = match previous {
+        Some(previous) if previous.id != image.id => format!(", which was {}", short_id(&previous.id)),
+        _ => String::new(),
+    };
+    output::note(&format!("Tagged {}{replaced}", output::escape(name)));
+    Ok(())
 }
 
 pub(crate) fn list(home: &Home, args: &ImagesArgs) -> anyhow::Result<()> {
@@ -166,7 +204,7 @@ pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
         }
     }
 
-    Ok(())
+    store.collect_garbage(Duration::ZERO).context("failed to delete unused layers")
 }
 
 fn delete(store: &ImageStore, id: &ImageDigest) -> anyhow::Result<()> {
@@ -181,7 +219,7 @@ fn delete(store: &ImageStore, id: &ImageDigest) -> anyhow::Result<()> {
 pub(crate) fn ensure(home: &Home, shared: &SharedPaths, reference: &str, policy: PullPolicy) -> anyhow::Result<Image> {
     match fetch(&home.images(), shared, reference, policy) {
         Ok((image, _)) => Ok(image),
-        Err(error) => Err(explain(home, reference, &error)),
+        Err(error) => Err(PullError::new(home, reference, &error).into()),
     }
 }
 
@@ -198,14 +236,30 @@ pub(crate) fn source(reference: &str, shared: &SharedPaths) -> anyhow::Result<St
     })
 }
 
-/// Describes a failed pull. All of the cause is escaped, because any part may quote the image or the registry.
-fn explain(home: &Home, reference: &str, error: &anyhow::Error) -> anyhow::Error {
-    let is_full = |cause: &io::Error| matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-    let cause = match error.chain().filter_map(|cause| cause.downcast_ref()).any(is_full) {
-        true => format!("no space left in {}; free some with `nova rmi`", home.dir().display()),
-        false => output::truncate(&output::escape(&format!("{error:#}")), MAX_ERROR_LEN),
-    };
-    anyhow::anyhow!("failed to pull {reference}: {cause}")
+/// Like [`ensure`], for a name from an untrusted file. It is never taken for a path or an ID.
+pub(crate) fn ensure_named(home: &Home, name: &str, policy: PullPolicy) -> anyhow::Result<Image> {
+    parse_name(name)?;
+    let (image, _) = fetch_named(&home.images(), name, None, &SharedPaths::default(), policy)
+        .map_err(|error| PullError::new(home, name, &error))?;
+    Ok(image)
+}
+
+/// Pulls an image that `login` may read from its registry. Changes no name in the store.
+pub(crate) fn pull_from_registry(
+    home: &Home,
+    name: &str,
+    login: &Login,
+    report: Reporter<'_>,
+) -> Result<Image, PullError> {
+    let store = home.images();
+    let pulled = remote::pull(&store, name, login, report).and_then(|id| find_added(&store, &id));
+    pulled.map_err(|error| PullError::new(home, name, &error))
+}
+
+/// Imports an untrusted archive, and ignores its tags. Pass errors through [`describe`].
+pub(crate) fn import_untrusted(store: &ImageStore, archive: File) -> anyhow::Result<Image> {
+    let (id, _) = local::import_archive(store, archive, &|_| {})?;
+    find_added(store, &id)
 }
 
 /// Returns the image, and its tags if it had to read an archive.
@@ -219,7 +273,16 @@ fn fetch(
         return Ok((image, Vec::new()));
     }
 
-    let local = LocalImage::parse(reference, shared)?;
+    fetch_named(store, reference, LocalImage::parse(reference, shared)?, shared, policy)
+}
+
+fn fetch_named(
+    store: &ImageStore,
+    reference: &str,
+    local: Option<LocalImage>,
+    shared: &SharedPaths,
+    policy: PullPolicy,
+) -> anyhow::Result<(Image, Vec<String>)> {
     let name = local.as_ref().map_or_else(|| normalize(reference), LocalImage::name);
     let stamp = local.as_ref().and_then(LocalImage::stamp);
 
@@ -232,20 +295,25 @@ fn fetch(
         return Ok((image, Vec::new()));
     }
 
+    let display = ProgressDisplay::new(&name);
+    let report: Reporter<'_> = &|event| display.show(event);
     let (id, tags) = match local {
-        Some(local) => local.import(store, shared)?,
+        Some(local) => local.import(store, shared, report)?,
         None if reference.starts_with("sha256:") => bail!("no image has this ID: see `nova images`"),
         None if policy == PullPolicy::Never => bail!("it is not in the cache, and the pull policy is `never`"),
-        None => (registry::pull(store, &name)?, Vec::new()),
+        None => (remote::pull(store, &name, &Login::DockerConfig, report)?, Vec::new()),
     };
 
     let named = NamedImage { id, stamp };
     if known.as_ref() != Some(&named) {
-        store.edit_names(|names| _ = names.insert(name, named.clone()))?;
+        store.edit_names(|names| _ = names.insert(name.clone(), named.clone()))?;
     }
 
-    let image = store.find(named.id.as_str())?.context("it was removed meanwhile; try again")?;
-    Ok((image, tags))
+    Ok((find_added(store, &named.id)?, tags))
+}
+
+fn find_added(store: &ImageStore, id: &ImageDigest) -> anyhow::Result<Image> {
+    store.find(id.as_str())?.context("it was removed meanwhile; try again")
 }
 
 /// Returns the image whose ID starts with `reference`.

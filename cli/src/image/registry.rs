@@ -1,61 +1,51 @@
-//! Pulls from a registry, with Docker's credentials.
+//! The client of one repository (OCI distribution specification, "Pull").
 
-use std::io::{self, Cursor, Read};
+use std::io::{self, Read};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
-use docker_credential::{CredentialRetrievalError, DockerCredential};
+use anyhow::{Context, anyhow};
 use http_auth::{ChallengeParser, ChallengeRef};
 use nova_daemon::files::read_bounded;
-use nova_images::store::ImageStore;
 use nova_proto::ids::ImageDigest;
-use oci_spec::distribution::Reference;
 use reqwest::blocking::Response;
-use reqwest::header::WWW_AUTHENTICATE;
+use reqwest::header::{CONTENT_RANGE, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
 use reqwest::{StatusCode, Url};
 use serde::Deserialize;
+use url::form_urlencoded;
 use zeroize::Zeroizing;
 
-use super::import::{Blob, Document, Source, import, read_document, sha256};
-use super::transport::{Authorization, CertificateError, Transport, is_loopback};
-use crate::output;
+use super::error::{PullError, PullErrorKind, describe};
+use super::import::read_document;
+use super::login::Login;
+use super::progress::{PullEvent, Reporter};
+use super::retry::{Retries, TransientError};
+use super::transport::{Authorization, CertificateError, Request, Transport, is_loopback};
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
-const ANY_TYPE: &str = "*/*";
-/// The key under which `docker login` stores credentials for Docker Hub.
-const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
-/// The user name with which Azure Container Registry accepts an identity token as a password.
-const IDENTITY_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
+/// The server that Docker contacts for `docker.io`, and that firewalls therefore allow.
+const DOCKER_HUB_SERVER: &str = "registry-1.docker.io";
 /// Bounds the memory for a token or an error response.
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
-/// Resolves `name` in its registry, downloads the image if necessary, and returns its ID.
-pub(super) fn pull(store: &ImageStore, name: &str) -> anyhow::Result<ImageDigest> {
-    let reference: Reference =
-        name.parse().context("expected [REGISTRY/]NAME[:TAG][@DIGEST] in lower case, oci:DIR or ./ARCHIVE")?;
-    let registry = Registry::connect(reference)?;
-
-    let version = registry.reference.digest().or(registry.reference.tag()).unwrap_or("latest");
-    let document = registry.manifest(version)?;
-    if let Some(digest) = registry.reference.digest() {
-        ensure!(digest == sha256(&document).as_str(), "the manifest does not match the digest");
-    }
-
-    let manifest = Document::parse(&document)?.resolve(&registry)?;
-    import(store, &registry, &manifest, name)?;
-    Ok(manifest.id)
+/// The location of a repository.
+pub(super) struct Repository {
+    /// `HOST[:PORT]`, as in an image's name.
+    pub(super) host: String,
+    pub(super) path: String,
 }
 
-/// A client for one repository (OCI distribution specification, "Pull").
-struct Registry {
+/// A client for one repository.
+pub(super) struct Registry<'a> {
     transport: Transport,
     /// The URL of `/v2/`.
     base: Url,
-    reference: Reference,
-    credentials: Authorization,
+    repository: &'a Repository,
+    login: Login,
     /// The response to the latest challenge.
     authorization: Mutex<Authorization>,
+    report: Reporter<'a>,
 }
 
 /// The response of a token service, which sets at least one field.
@@ -65,46 +55,73 @@ struct TokenResponse {
     access_token: Option<String>,
 }
 
-/// A response body whose errors omit the URL.
-struct Download(Response);
+/// A response body whose errors are transient, and omit the URL.
+pub(super) struct Download(Response);
 
-impl Registry {
-    fn connect(reference: Reference) -> anyhow::Result<Self> {
-        let host = reference.resolve_registry();
-        let mut base = Url::parse(&format!("https://{host}/v2/")).context("invalid registry")?;
-        let transport = Transport::new(&base)?;
-        let mut probe = transport.get(&base, ANY_TYPE, &Authorization::Anonymous);
+impl<'a> Registry<'a> {
+    pub(super) fn connect(repository: &'a Repository, login: &Login, report: Reporter<'a>) -> anyhow::Result<Self> {
+        let host = &repository.host;
+        let server = if host == "docker.io" { DOCKER_HUB_SERVER } else { host };
+        let secure = Url::parse(&format!("https://{server}/v2/")).context("invalid registry")?;
+        let transport = Transport::new(&secure)?;
+        let (base, response) = Retries::new(report).run(|| probe(&transport, &secure, server))?;
 
-        // Like Docker, try plain HTTP if a loopback registry does not speak TLS.
-        if is_loopback(&base) && probe.as_ref().is_err_and(|error| !error.is::<CertificateError>()) {
-            base = Url::parse(&format!("http://{host}/v2/"))?;
-            probe = transport.get(&base, ANY_TYPE, &Authorization::Anonymous);
-        }
+        let login = login.resolve(host).unwrap_or_else(|error| {
+            report(PullEvent::Warning(&format!("pulling from {host} without credentials: {}", describe(&error))));
+            Login::Anonymous
+        });
 
-        let credentials = credentials(reference.registry());
-        let registry = Self { transport, base, reference, credentials, authorization: Authorization::Anonymous.into() };
-        registry.authenticate(&probe?)?;
+        let registry =
+            Self { transport, base, repository, login, authorization: Authorization::Anonymous.into(), report };
+        Retries::new(report).run(|| registry.authenticate(&response))?;
         Ok(registry)
     }
 
     /// Returns the manifest or index with this tag or digest.
-    fn manifest(&self, version: &str) -> anyhow::Result<Vec<u8>> {
-        read_document(self.get(&format!("manifests/{version}"), MANIFEST_TYPES)?)
+    pub(super) fn manifest(&self, version: &str) -> anyhow::Result<Vec<u8>> {
+        self.document(&format!("manifests/{version}"), Request::GetAs(MANIFEST_TYPES))
     }
 
-    /// Requests a path in the repository, and repeats the request once if its token has expired.
-    fn get(&self, path: &str, accept: &str) -> anyhow::Result<Download> {
-        let url = Url::parse(&format!("{}{}/{path}", self.base, self.reference.repository()))?;
+    pub(super) fn config(&self, digest: &ImageDigest) -> anyhow::Result<Vec<u8>> {
+        self.document(&format!("blobs/{digest}"), Request::Get)
+    }
+
+    /// Returns whether the registry confirms that this client may read the blob.
+    pub(super) fn has_blob(&self, digest: &ImageDigest) -> bool {
+        self.send(&format!("blobs/{digest}"), Request::Head).is_ok_and(|response| response.status() == StatusCode::OK)
+    }
+
+    /// Requests the rest of a blob, without retries. If the server cannot resume, the result is the whole blob.
+    pub(super) fn blob_from(&self, digest: &ImageDigest, offset: u64) -> anyhow::Result<Download> {
+        let path = format!("blobs/{digest}");
+        if offset > 0 {
+            let rest = Download(self.send(&path, Request::GetFrom(offset))?);
+            let status = rest.0.status();
+            if rest.starts_at(offset) || status == StatusCode::OK || is_transient(status) {
+                return self.accept(rest.0);
+            }
+        }
+
+        self.accept(self.send(&path, Request::Get)?)
+    }
+
+    fn document(&self, path: &str, request: Request<'_>) -> anyhow::Result<Vec<u8>> {
+        Retries::new(self.report).run(|| read_document(self.accept(self.send(path, request)?)?))
+    }
+
+    /// Requests a path in the repository, and repeats the request once after a challenge.
+    fn send(&self, path: &str, request: Request<'_>) -> anyhow::Result<Response> {
+        let url = Url::parse(&format!("{}{}/{path}", self.base, self.repository.path))?;
         let authorization = self.authorization.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut response = self.transport.get(&url, accept, &authorization)?;
+        let response = self.transport.send(&url, request, &authorization)?;
 
         if response.status() == StatusCode::UNAUTHORIZED
             && let Some(authorization) = self.authenticate(&response)?
         {
-            response = self.transport.get(&url, accept, &authorization)?;
+            return self.transport.send(&url, request, &authorization);
         }
 
-        if response.status().is_success() { Ok(Download(response)) } else { Err(self.explain(response)) }
+        Ok(response)
     }
 
     /// Obtains and stores the authorization that a response demands, if it has a challenge.
@@ -118,39 +135,63 @@ impl Registry {
         let headers = response.headers().get_all(WWW_AUTHENTICATE).into_iter().flat_map(|value| value.to_str());
         let mut challenges = headers.flat_map(ChallengeParser::new).flatten();
         let authorization = match challenges.find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer")) {
-            Some(challenge) => self.fetch_token(&challenge)?,
-            None => self.credentials.clone(),
+            Some(challenge) if !matches!(self.login, Login::RegistryToken(_)) => {
+                // The scope for `/v2/` is only an example.
+                let scope = parameter(&challenge, "scope").filter(|_| *response.url() != self.base);
+                let scope = scope.unwrap_or_else(|| format!("repository:{}:pull", self.repository.path));
+                self.fetch_token(&challenge, scope)?
+            }
+            _ => self.login.to_authorization(),
         };
 
         *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = authorization.clone();
         Ok(Some(authorization))
     }
 
-    fn fetch_token(&self, challenge: &ChallengeRef<'_>) -> anyhow::Result<Authorization> {
-        let realm = parameter(challenge, "realm").unwrap_or_default();
-        let mut url = Url::parse(&realm).context("the registry names no valid token service")?;
-        url.query_pairs_mut().append_pair("scope", &format!("repository:{}:pull", self.reference.repository()));
-        if let Some(service) = parameter(challenge, "service") {
-            url.query_pairs_mut().append_pair("service", &service);
-        }
-
-        let response = self.transport.get(&url, ANY_TYPE, &self.credentials)?;
-        if !response.status().is_success() {
-            return Err(self.explain(response));
-        }
+    fn fetch_token(&self, challenge: &ChallengeRef<'_>, scope: String) -> anyhow::Result<Authorization> {
+        let download = self.accept(self.request_token(challenge, scope)?)?;
+        let body =
+            read_bounded(download, MAX_MESSAGE_BYTES).map_err(io::Error::from).context("failed to read the token")?;
 
         // A parser's error could quote the token.
-        let body = read_bounded(Download(response), MAX_MESSAGE_BYTES).context("failed to read the token")?;
         let parsed = serde_json::from_slice::<TokenResponse>(&Zeroizing::new(body)).ok();
         let token = parsed.and_then(|it| it.token.filter(|token| !token.is_empty()).or(it.access_token));
         Ok(Authorization::Bearer(token.context("the token service sent no token")?.into()))
     }
 
+    fn request_token(&self, challenge: &ChallengeRef<'_>, scope: String) -> anyhow::Result<Response> {
+        let realm = parameter(challenge, "realm").unwrap_or_default();
+        let mut url = Url::parse(&realm).context("the registry names no valid token service")?;
+
+        let mut fields = vec![("scope", scope)];
+        fields.extend(parameter(challenge, "service").map(|service| ("service", service)));
+
+        if let Login::IdentityToken(token) = &self.login {
+            let grant = [("grant_type", "refresh_token"), ("client_id", "nova"), ("refresh_token", token)];
+            let form =
+                form_urlencoded::Serializer::new(String::new()).extend_pairs(grant).extend_pairs(&fields).finish();
+
+            // A service without OAuth may accept the token as a password.
+            let response = self.transport.send(&url, Request::PostForm(&form), &Authorization::Anonymous)?;
+            if response.status().is_success() || is_transient(response.status()) {
+                return Ok(response);
+            }
+        }
+
+        url.query_pairs_mut().extend_pairs(fields);
+        self.transport.send(&url, Request::Get, &self.login.to_authorization())
+    }
+
+    fn accept(&self, response: Response) -> anyhow::Result<Download> {
+        if response.status().is_success() { Ok(Download(response)) } else { Err(self.explain(response)) }
+    }
+
     /// Describes an error response without its URL, which may contain a signature.
     fn explain(&self, response: Response) -> anyhow::Error {
-        let host = self.reference.registry();
+        let host = &self.repository.host;
         let server = response.url().host_str().unwrap_or_default().to_owned();
         let status = response.status();
+        let retry_after = Duration::from_secs(header(&response, RETRY_AFTER).parse().unwrap_or(0));
 
         let body = read_bounded(response, MAX_MESSAGE_BYTES).unwrap_or_default();
         let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
@@ -158,24 +199,26 @@ impl Registry {
 
         match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                anyhow!("{server} denied access{detail}; check the name, or run `docker login {host}`")
+                let message = format!("{server} denied access{detail}; check the name, or run `docker login {host}`");
+                PullError { kind: PullErrorKind::Denied, message }.into()
             }
-            StatusCode::NOT_FOUND => anyhow!("{host} has no such image; check the name and the tag"),
-            _ => anyhow!("{server} responded with {status}{detail}; try again later"),
+            StatusCode::NOT_FOUND => {
+                let message = format!("{host} has no such image; check the name and the tag");
+                PullError { kind: PullErrorKind::NotFound, message }.into()
+            }
+            _ => {
+                let message = format!("{server} responded with {status}{detail}");
+                if is_transient(status) { TransientError { message, retry_after }.into() } else { anyhow!(message) }
+            }
         }
     }
 }
 
-impl Source for Registry {
-    fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
-        // Using only the digest ignores a descriptor's `urls`, with which a manifest could reach any host.
-        let digest = blob.digest.as_ref().context("blob without a digest")?;
-        Ok(Box::new(self.get(&format!("blobs/{digest}"), ANY_TYPE)?))
-    }
-
-    fn open_manifest(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
-        let digest = blob.digest.as_ref().context("manifest without a digest")?;
-        Ok(Box::new(Cursor::new(self.manifest(digest.as_str())?)))
+impl Download {
+    /// Returns whether this is a partial response that starts at `offset`.
+    pub(super) fn starts_at(&self, offset: u64) -> bool {
+        self.0.status() == StatusCode::PARTIAL_CONTENT
+            && header(&self.0, CONTENT_RANGE).starts_with(&format!("bytes {offset}-"))
     }
 }
 
@@ -183,37 +226,34 @@ impl Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read(buffer).map_err(|error| {
             let cause = anyhow::Error::new(error).root_cause().to_string();
-            io::Error::new(io::ErrorKind::ConnectionAborted, format!("download failed: {cause}; try again"))
+            io::Error::other(TransientError::new(format!("download failed: {cause}")))
         })
     }
+}
+
+/// Returns the URL of `/v2/` and its response. Like Docker, tries plain HTTP if a loopback registry does not speak TLS.
+fn probe(transport: &Transport, secure: &Url, server: &str) -> anyhow::Result<(Url, Response)> {
+    let mut url = secure.clone();
+    let mut response = transport.send(&url, Request::Get, &Authorization::Anonymous);
+
+    if is_loopback(&url) && response.as_ref().is_err_and(|error| !error.is::<CertificateError>()) {
+        url = Url::parse(&format!("http://{server}/v2/"))?;
+        response = transport.send(&url, Request::Get, &Authorization::Anonymous);
+    }
+
+    Ok((url, response?))
+}
+
+fn is_transient(status: StatusCode) -> bool {
+    matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS)
+        || (status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED)
+}
+
+fn header(response: &Response, name: HeaderName) -> &str {
+    response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
 fn parameter(challenge: &ChallengeRef<'_>, name: &str) -> Option<String> {
     let (_, value) = challenge.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
     Some(value.to_unescaped())
-}
-
-/// Reads Docker's `config.json`, or asks the credential helper that it names.
-fn credentials(registry: &str) -> Authorization {
-    use CredentialRetrievalError::{ConfigNotFound, ConfigReadError, HelperFailure, NoCredentialConfigured};
-
-    let key = if registry == "docker.io" { DOCKER_HUB_KEY } else { registry };
-    let problem = match docker_credential::get_credential(key) {
-        Ok(DockerCredential::UsernamePassword(user, password)) => {
-            return Authorization::Basic { user, password: password.into() };
-        }
-        Ok(DockerCredential::IdentityToken(token)) => {
-            return Authorization::Basic { user: IDENTITY_TOKEN_USER.into(), password: token.into() };
-        }
-        Err(ConfigNotFound | ConfigReadError | NoCredentialConfigured) => return Authorization::Anonymous,
-        Err(HelperFailure { stdout, .. }) if stdout.contains("credentials not found") => {
-            return Authorization::Anonymous;
-        }
-        // The helper's output may contain secrets.
-        Err(HelperFailure { helper, .. }) => format!("{helper} failed"),
-        Err(error) => error.to_string().to_lowercase(),
-    };
-
-    output::note(&format!("nova: warning: pulling from {registry} without credentials: {problem}"));
-    Authorization::Anonymous
 }

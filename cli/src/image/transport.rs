@@ -4,22 +4,28 @@
 //! no more private than the registry's. A name is resolved once, so connections use the addresses that were checked.
 
 use std::collections::HashMap;
+use std::error::Error;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::SockaddrStorage;
 use nova_supervisor::net::ssrf_guard::{AddressGuard, DestinationKind, ForbiddenReason};
-use reqwest::blocking::{Client, Response};
+use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::header::{ACCEPT, LOCATION};
+use reqwest::header::{ACCEPT, CONTENT_TYPE, LOCATION, RANGE};
 use reqwest::{NoProxy, Proxy, Url, redirect};
 use zeroize::Zeroizing;
 
+use super::retry::TransientError;
+use super::tls;
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-const READ_TIMEOUT: Duration = Duration::from_secs(120);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit of Go's HTTP client, and so of Docker.
 const MAX_REDIRECTS: usize = 10;
 /// Lists the hosts that are exempt from the checks, separated by commas.
@@ -31,6 +37,20 @@ pub(super) struct Transport {
     resolver: Arc<PinningResolver>,
     registry: Url,
     zone: AddressZone,
+    has_connected: AtomicBool,
+}
+
+/// The kinds of requests in a pull.
+#[derive(Clone, Copy)]
+pub(super) enum Request<'a> {
+    Get,
+    /// Accepts these media types.
+    GetAs(&'a str),
+    /// Asks for the bytes from this offset on.
+    GetFrom(u64),
+    Head,
+    /// Sends a URL-encoded form. It holds a credential, so redirects are not followed.
+    PostForm(&'a str),
 }
 
 /// The contents of an `Authorization` header.
@@ -66,7 +86,7 @@ impl Transport {
         let client = build_client(Arc::clone(&resolver))
             .context("failed to create an HTTP client; check HTTPS_PROXY and SSL_CERT_FILE")?;
 
-        let zones = resolver.zones(registry)?;
+        let zones = zones(registry, &resolver.lookup(bare_host(registry)))?;
         let mut zone = zones.into_iter().min().unwrap_or(AddressZone::Public);
 
         // A proxy resolves the name again, and may get another result.
@@ -74,30 +94,67 @@ impl Transport {
             zone = zone.min(AddressZone::Private);
         }
 
-        Ok(Self { client, resolver, registry: registry.clone(), zone })
+        Ok(Self { client, resolver, registry: registry.clone(), zone, has_connected: AtomicBool::new(false) })
     }
 
-    /// Sends a GET request and follows redirects. Only the origin of `first` receives `authorization`.
-    pub(super) fn get(&self, first: &Url, accept: &str, authorization: &Authorization) -> anyhow::Result<Response> {
+    /// Sends a request and follows redirects. Only the origin of `first` receives `authorization`.
+    pub(super) fn send(
+        &self,
+        first: &Url,
+        kind: Request<'_>,
+        authorization: &Authorization,
+    ) -> anyhow::Result<Response> {
         let mut url = first.clone();
         for _ in 0..=MAX_REDIRECTS {
             self.check(&url)?;
 
-            let request = self.client.get(url.clone()).header(ACCEPT, accept);
+            let request = self.prepare(url.clone(), kind);
             let request = match authorization {
                 _ if url.origin() != first.origin() => request,
                 Authorization::Anonymous => request,
                 Authorization::Basic { user, password } => request.basic_auth(user, Some(password.as_str())),
                 Authorization::Bearer(token) => request.bearer_auth(token.as_str()),
             };
-            let response = request.send().map_err(|error| explain(&url, error))?;
+            let response = request.send().map_err(|error| self.explain(&url, error))?;
+            self.has_connected.store(true, Ordering::Relaxed);
 
-            let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+            let is_followed = response.status().is_redirection() && !matches!(kind, Request::PostForm(_));
+            let location = response.headers().get(LOCATION).filter(|_| is_followed);
             let Some(location) = location else { return Ok(response) };
             url = url.join(&String::from_utf8_lossy(location.as_bytes())).context("invalid redirect")?;
         }
 
         bail!("the registry redirected more than {MAX_REDIRECTS} times")
+    }
+
+    fn prepare(&self, url: Url, kind: Request<'_>) -> RequestBuilder {
+        match kind {
+            Request::Get => self.client.get(url),
+            Request::GetAs(types) => self.client.get(url).header(ACCEPT, types),
+            Request::GetFrom(offset) => self.client.get(url).header(RANGE, format!("bytes={offset}-")),
+            Request::Head => self.client.head(url),
+            Request::PostForm(form) => {
+                self.client.post(url).header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form.to_owned())
+            }
+        }
+    }
+
+    /// Describes a failed request without its URL, which may contain a signature.
+    fn explain(&self, url: &Url, error: reqwest::Error) -> anyhow::Error {
+        // A registry that has never been reachable is more likely a wrong name or a missing proxy than an outage.
+        let was_reachable = self.has_connected.load(Ordering::Relaxed) || !error.is_connect();
+        let is_transient = !error.is_builder() && (was_reachable || causes(&error).any(is_disconnect));
+        let is_untrusted = causes(&error).any(is_certificate_error);
+
+        let error = anyhow::Error::new(error.without_url());
+        let message = format!("failed to reach {}: {}", url.host_str().unwrap_or_default(), error.root_cause());
+        if is_untrusted {
+            CertificateError(message).into()
+        } else if is_transient {
+            TransientError::new(message).into()
+        } else {
+            anyhow::anyhow!("{message}; check the network and HTTPS_PROXY")
+        }
     }
 
     fn check(&self, url: &Url) -> anyhow::Result<()> {
@@ -107,9 +164,10 @@ impl Transport {
             return Ok(());
         }
 
+        let addresses = self.resolver.peek(bare_host(url));
         let remedy = format!("if that is expected, set {TRUSTED_HOSTS_VARIABLE}={host}");
         ensure!(
-            self.resolver.zones(url)?.iter().all(|zone| *zone <= self.zone),
+            zones(url, &addresses)?.iter().all(|zone| *zone <= self.zone),
             "the registry refers to {host}, whose address is more private than its own; {remedy}"
         );
         ensure!(
@@ -117,6 +175,7 @@ impl Transport {
             "the registry refers to {host} without HTTPS; {remedy}"
         );
 
+        self.resolver.pin(bare_host(url), addresses);
         Ok(())
     }
 }
@@ -127,17 +186,18 @@ pub(super) fn is_loopback(url: &Url) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Returns a client that trusts the system's roots, or those in `SSL_CERT_FILE`. Loopback bypasses proxies, as in Go.
-fn build_client(resolver: Arc<PinningResolver>) -> reqwest::Result<Client> {
+/// Returns a client that uses the proxy variables as Go does: loopback is direct, and `*.example` means `.example`.
+fn build_client(resolver: Arc<PinningResolver>) -> anyhow::Result<Client> {
     // The blocking client applies its timeout to each read.
     let mut builder = Client::builder()
         .user_agent(concat!("nova/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(READ_TIMEOUT)
         .redirect(redirect::Policy::none())
+        .tls_backend_preconfigured(tls::client_config()?)
         .dns_resolver(resolver);
 
-    let direct = format!("localhost,127.0.0.0/8,{}", variable("NO_PROXY").unwrap_or_default());
+    let direct = format!("localhost,127.0.0.0/8,{}", variable("NO_PROXY").unwrap_or_default().replace("*.", "."));
     let proxies = [
         variable("HTTPS_PROXY").map(Proxy::https),
         variable("HTTP_PROXY").map(Proxy::http),
@@ -147,7 +207,7 @@ fn build_client(resolver: Arc<PinningResolver>) -> reqwest::Result<Client> {
         builder = builder.proxy(proxy?.no_proxy(NoProxy::from_string(&direct)));
     }
 
-    builder.build()
+    Ok(builder.build()?)
 }
 
 /// Returns a proxy variable, which may also be in lower case.
@@ -155,25 +215,36 @@ fn variable(name: &str) -> Option<String> {
     [name, &name.to_lowercase()].into_iter().flat_map(std::env::var).find(|value| !value.is_empty())
 }
 
-/// Describes a failed request without its URL, which may contain a signature.
-fn explain(url: &Url, error: reqwest::Error) -> anyhow::Error {
-    let error = anyhow::Error::new(error.without_url());
-    let message = format!("failed to reach {}: {}", url.host_str().unwrap_or_default(), error.root_cause());
-    if error.chain().any(is_certificate_error) {
-        return CertificateError(message).into();
-    }
-    anyhow::anyhow!("{message}; check the network and HTTPS_PROXY")
+/// Also looks inside I/O errors, whose `source` skips the error that they wrap.
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| match error.downcast_ref().and_then(io::Error::get_ref) {
+        Some(inner) => Some(inner),
+        None => error.source(),
+    })
 }
 
-/// Looks inside I/O errors, whose `source` skips the error that they wrap.
-fn is_certificate_error(error: &(dyn std::error::Error + 'static)) -> bool {
-    match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
-        Some(inner) => is_certificate_error(inner),
-        None => matches!(
-            error.downcast_ref(),
-            Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented)
-        ),
+fn is_certificate_error(error: &(dyn Error + 'static)) -> bool {
+    matches!(error.downcast_ref(), Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented))
+}
+
+fn is_disconnect(error: &(dyn Error + 'static)) -> bool {
+    let kind = error.downcast_ref().map(io::Error::kind);
+    matches!(kind, Some(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::UnexpectedEof))
+}
+
+fn bare_host(url: &Url) -> &str {
+    url.host_str().unwrap_or_default().trim_matches(['[', ']'])
+}
+
+/// Returns the zone of each address of the URL's host. Only a proxy can reach a name that has none.
+fn zones(url: &Url, addresses: &[IpAddr]) -> anyhow::Result<Vec<AddressZone>> {
+    // A proxy may resolve these names even if the system does not (RFC 6761, section 6.3).
+    if bare_host(url).trim_end_matches('.').rsplit('.').next() == Some("localhost") && addresses.is_empty() {
+        return Ok(vec![AddressZone::Host]);
     }
+
+    let interfaces: Vec<_> = getifaddrs().context("failed to list the host's addresses")?.collect();
+    Ok(addresses.iter().map(|address| AddressZone::classify(*address, &interfaces)).collect())
 }
 
 impl AddressZone {
@@ -207,25 +278,28 @@ fn ip_of(address: Option<SockaddrStorage>) -> Option<IpAddr> {
 }
 
 impl PinningResolver {
-    /// Returns the zone of each address of the URL's host. Only a proxy can reach a name that has none.
-    fn zones(&self, url: &Url) -> anyhow::Result<Vec<AddressZone>> {
-        let interfaces: Vec<_> = getifaddrs().context("failed to list the host's addresses")?.collect();
-        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-
-        // A proxy may resolve these names even if the system does not (RFC 6761, section 6.3).
-        if host.trim_end_matches('.').rsplit('.').next() == Some("localhost") && self.lookup(host).is_empty() {
-            return Ok(vec![AddressZone::Host]);
-        }
-
-        Ok(self.lookup(host).into_iter().map(|address| AddressZone::classify(address, &interfaces)).collect())
-    }
-
-    #[expect(clippy::disallowed_methods, reason = "a pull blocks, and checks the addresses")]
     fn lookup(&self, host: &str) -> Vec<IpAddr> {
-        let mut pinned = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let resolve = || (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect();
-        pinned.entry(host.to_owned()).or_insert_with(resolve).clone()
+        self.lock().entry(host.to_owned()).or_insert_with(|| resolve(host)).clone()
     }
+
+    /// Repeats a lookup that has failed. Connections use the result only after [`Self::pin`].
+    fn peek(&self, host: &str) -> Vec<IpAddr> {
+        let pinned = self.lock().get(host).cloned().unwrap_or_default();
+        if pinned.is_empty() { resolve(host) } else { pinned }
+    }
+
+    fn pin(&self, host: &str, addresses: Vec<IpAddr>) {
+        self.lock().insert(host.to_owned(), addresses);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Vec<IpAddr>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a pull blocks, and checks the addresses")]
+fn resolve(host: &str) -> Vec<IpAddr> {
+    (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect()
 }
 
 impl Resolve for PinningResolver {

@@ -68,7 +68,8 @@ impl DenialNotices {
         }
     }
 
-    fn poll(&mut self) -> Vec<String> {
+    /// Returns the notices since the last call.
+    pub(crate) fn poll(&mut self) -> Vec<String> {
         log::open_added(&self.home, &mut self.logs);
 
         let mut notices = Vec::new();

@@ -27,7 +27,7 @@ use crate::rules::{RuleArgs, SecretValues};
 use crate::{emulation, lifecycle, limits, network, node, observe, output, repo, terminal};
 
 /// Length from which a secret's value cannot occur in other text by chance.
-const MIN_DISTINCT_SECRET_LEN: usize = 8;
+pub(crate) const MIN_DISTINCT_SECRET_LEN: usize = 8;
 
 /// A workload that has been validated, but not saved. Callers may adjust it before [`create`].
 pub(crate) struct Draft {

@@ -2,6 +2,7 @@
 //! `cargo test` runs the seeds without libFuzzer.
 
 pub mod capture;
+pub mod dockerfile;
 pub mod h2_frames;
 pub mod hello_tracker;
 pub mod hpack;
@@ -59,6 +60,11 @@ mod tests {
     #[test]
     fn capture_seeds() {
         run_seeds("capture", crate::capture::check);
+    }
+
+    #[test]
+    fn dockerfile_seeds() {
+        run_seeds("dockerfile", crate::dockerfile::check);
     }
 
     #[test]

@@ -43,6 +43,11 @@ pub fn busybox() -> Image {
     Image::new().layer(layer).config("Cmd", ["sh"])
 }
 
+/// Returns a builder image for `nova build`, from the installed packages.
+pub fn builder() -> Image {
+    busybox().layer(Layer::new().program("buildah").program("crun"))
+}
+
 /// An image under construction. Equal inputs give equal digests.
 #[derive(Clone)]
 pub struct Image {
@@ -90,6 +95,18 @@ impl Image {
         let mut manifest = self.write_blobs(dir);
         manifest["annotations"] = json!({"org.opencontainers.image.ref.name": "latest"});
         write_index(dir, &[manifest])
+    }
+
+    /// Returns an archive like that of `docker save NAME`.
+    pub fn archive(&self, name: &str) -> Vec<u8> {
+        let paths: Vec<_> = (0..self.layers.len()).map(|index| format!("{index}.tar")).collect();
+        let mut archive = Layer::new().file("config.json", 0o644, self.document.to_string());
+        for (path, layer) in paths.iter().zip(&self.layers) {
+            archive = archive.file(path, 0o644, layer);
+        }
+
+        let manifest = json!([{"Config": "config.json", "RepoTags": [name], "Layers": paths}]);
+        archive.file("manifest.json", 0o644, manifest.to_string()).into()
     }
 
     /// Writes the blobs of a layout, and returns the descriptor of the manifest.

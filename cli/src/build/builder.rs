@@ -1,0 +1,207 @@
+//! The workload that runs buildah.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use nova_images::blobs::hex;
+use nova_local::files::Files;
+use nova_local::home::Home;
+use nova_local::records;
+use nova_model::spec::MountSpec;
+use nova_proto::container::{Message, Process, WindowSize};
+use nova_proto::local::{Attach, Workload};
+
+use super::console::{Session, TICK_INTERVAL};
+use super::log::BuildLog;
+use crate::observe::DenialNotices;
+use crate::run::{self, Draft};
+use crate::{emulation, image, lifecycle, node, output};
+
+const IMAGE_VARIABLE: &str = "NOVA_BUILDER_IMAGE";
+const DEFAULT_IMAGE: &str = "quay.io/buildah/stable:latest";
+/// Marks a builder. The value is its cache volume.
+const LABEL: &str = "nova.builder";
+const CACHE_DIR: &str = "/var/lib/containers";
+const SCRIPT: &str = include_str!("builder.sh");
+/// Bounds the memory for the result of a query.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+/// A running builder. It is removed on drop.
+pub(super) struct Builder<'a> {
+    home: &'a Home,
+    pub(super) workload: Workload,
+    socket: PathBuf,
+    /// The main process only waits for the end of its input, so the builder exits even if this process is killed.
+    main: Option<Session>,
+    _cache_lock: File,
+}
+
+/// Returns a builder without grants and limits, for [`Draft::from_workload`].
+pub(crate) fn builder_workload() -> Workload {
+    let configured = std::env::var(IMAGE_VARIABLE).ok().filter(|name| !name.is_empty());
+    Workload { image_name: configured.unwrap_or_else(|| DEFAULT_IMAGE.to_owned()), ..Workload::default() }
+}
+
+/// Returns the name of the volume that holds the cache of `scope`.
+pub(crate) fn cache_volume(scope: &str) -> String {
+    // Long enough that a repository cannot choose a scope that collides with another.
+    format!("build-cache-{:.24}", hex(&image::sha256(scope.as_bytes())))
+}
+
+impl<'a> Builder<'a> {
+    /// Waits for other builds in `scope`, and boots the builder.
+    pub(super) fn start(home: &'a Home, mut draft: Draft, scope: &str, log: &mut BuildLog<'_>) -> anyhow::Result<Self> {
+        let volume = cache_volume(scope);
+        configure(&mut draft.workload, &volume);
+        emulation::check(home, &draft.workload)?;
+
+        let pulled = image::ensure(home, &draft.shared, &draft.workload.image_name, image::PullPolicy::Missing);
+        pulled.with_context(|| format!("the builder image, which {IMAGE_VARIABLE} selects, is unavailable"))?;
+
+        let lock = lock_cache(home, &volume, log)?;
+        remove_abandoned(home, &volume)?;
+
+        log.say(&format!("Starting {} with the volume {volume}", draft.workload.name))?;
+        let created = run::create(home, draft)?;
+        let workload = created.workload.clone();
+        let mut builder = Self { home, workload, socket: PathBuf::new(), main: None, _cache_lock: lock };
+
+        log.follow(DenialNotices::open(home, &builder.workload)?);
+        builder.boot(log).context("failed to start the builder")?;
+        Ok(builder)
+    }
+
+    /// Extracts the archive that `produce` writes into `dir`.
+    pub(super) fn upload(
+        &self,
+        dir: &str,
+        produce: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> anyhow::Result<()> {
+        let files = Files::open(&node::client(self.home), &self.workload.pod_uid)?;
+        Ok(files.write(Path::new(dir), false, produce)?)
+    }
+
+    /// Calls a function of `builder.sh`, and returns its standard output.
+    pub(super) fn query(&self, function: &str, log: &mut BuildLog<'_>) -> anyhow::Result<String> {
+        let mut response = io::Cursor::new(vec![0; MAX_RESPONSE_BYTES].into_boxed_slice());
+        let called = self.call(function, Vec::new(), &mut response, log);
+        called
+            .with_context(|| format!("failed to prepare the builder; check {IMAGE_VARIABLE}, or delete its volume"))?;
+
+        Ok(String::from_utf8_lossy(&response.get_ref()[..response.position() as usize]).into_owned())
+    }
+
+    /// Calls a function of `builder.sh`. Its standard error goes to `log`.
+    pub(super) fn call(
+        &self,
+        function: &str,
+        args: Vec<String>,
+        stdout: &mut dyn Write,
+        log: &mut BuildLog<'_>,
+    ) -> anyhow::Result<()> {
+        let shell = ["sh", "-c", SCRIPT, "builder", function].map(str::to_owned);
+        let process = Process { args: shell.into_iter().chain(args).collect(), ..Process::default() };
+        let request = Message::Exec(WindowSize::default(), serde_json::to_vec(&process)?);
+
+        let mut session = Session::open(&self.socket, &request)?;
+        loop {
+            match session.receive(|| log.tick())? {
+                Message::Stdout(data) => stdout.write_all(&data)?,
+                Message::Stderr(data) => log.copy(&data)?,
+                Message::Error(text) => bail!(text),
+                Message::OutOfMemory => bail!("the builder ran out of memory: raise its limit with --memory"),
+                Message::Exit(0) => return Ok(()),
+                Message::Exit(code) => bail!("exit code {code}"),
+                _ => {}
+            }
+        }
+    }
+
+    fn boot(&mut self, log: &mut BuildLog<'_>) -> anyhow::Result<()> {
+        lifecycle::boot(self.home, &self.workload, 0)?;
+        self.socket = node::client(self.home).call(Attach { id: self.workload.pod_uid.clone() })?.socket;
+
+        let main = self.main.insert(Session::open(&self.socket, &Message::Start(WindowSize::default()))?);
+        match main.receive(|| log.tick()) {
+            Ok(Message::Error(text)) => bail!(output::escape(&text)),
+            Ok(_) => Ok(()),
+            Err(error) => {
+                lifecycle::check_boot(&self.workload, &lifecycle::status(self.home, &self.workload)?)?;
+                Err(error)
+            }
+        }
+    }
+}
+
+impl Drop for Builder<'_> {
+    fn drop(&mut self) {
+        self.main = None;
+        if let Err(error) = remove(self.home, &self.workload) {
+            output::note(&format!("nova: {error:#}"));
+        }
+    }
+}
+
+fn configure(workload: &mut Workload, volume: &str) {
+    workload.name = format!("build-{:.8}", workload.pod_uid);
+    workload.image_name = builder_workload().image_name;
+    workload.auto_remove = true;
+    workload.labels.insert(LABEL.to_owned(), volume.to_owned());
+
+    let guest = &mut workload.guest;
+    guest.runtime = None;
+    guest.options.nested = true;
+    guest.mounts =
+        vec![MountSpec { volume: Some(volume.to_owned()), target: CACHE_DIR.into(), ..MountSpec::default() }];
+
+    guest.entrypoint = Some(Vec::new());
+    guest.command = vec!["cat".to_owned()];
+    guest.user = Some("0:0".to_owned());
+    guest.options.init = true;
+    guest.attach = true;
+    guest.stdin = true;
+    guest.tty = false;
+}
+
+fn lock_cache(home: &Home, volume: &str, log: &mut BuildLog<'_>) -> anyhow::Result<File> {
+    let dir = home.join("build-locks");
+    fs::create_dir_all(&dir)?;
+    let lock = File::create(dir.join(volume))?;
+
+    let mut is_announced = false;
+    loop {
+        match lock.try_lock() {
+            Ok(()) => return Ok(lock),
+            Err(TryLockError::Error(error)) => return Err(error.into()),
+            Err(TryLockError::WouldBlock) if is_announced => log.tick()?,
+            Err(TryLockError::WouldBlock) => log.say("Waiting for another build that uses the same cache")?,
+        }
+
+        is_announced = true;
+        std::thread::sleep(TICK_INTERVAL);
+    }
+}
+
+/// Frees the cache from the builder of a killed command.
+fn remove_abandoned(home: &Home, volume: &str) -> anyhow::Result<()> {
+    for workload in records::with_storage(home)? {
+        if workload.guest.mounts.iter().any(|mount| mount.volume.as_deref() == Some(volume)) {
+            let name = &workload.name;
+            ensure!(workload.labels.contains_key(LABEL), "{name} uses the volume {volume}: run `nova rm {name}` first");
+            remove(home, &workload)?;
+        }
+    }
+
+    Ok(())
+}
+
+fn remove(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    // A stop syncs the cache to the disk. It fails if the builder is already gone.
+    if lifecycle::is_active(home, workload)? {
+        let _ = lifecycle::stop_one(home, workload);
+    }
+
+    lifecycle::remove(home, workload, true)
+}

@@ -1,0 +1,199 @@
+//! The steps of one build.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Write};
+
+use anyhow::{Context, anyhow, ensure};
+use nova_images::dockerfile::{IgnoreRules, Template};
+use nova_images::store::Image;
+use nova_local::home::Home;
+use nova_local::shares::SharedPaths;
+use nova_proto::local::Workload;
+use oci_spec::image::Arch;
+
+use super::base::{BaseImage, append_bytes};
+use super::builder::Builder;
+use super::context::{BuildContext, Dockerfile};
+use super::environment;
+use super::log::BuildLog;
+use crate::run::{Draft, MIN_DISTINCT_SECRET_LEN};
+use crate::{image, observe};
+
+// The directories of `builder.sh`.
+const WORK_DIR: &str = "/nova-build";
+const CONTEXT_DIR: &str = "/nova-build/context";
+
+/// The inputs of a build.
+pub(crate) struct BuildSpec {
+    pub(crate) context: BuildContext,
+    pub(crate) dockerfile: Dockerfile,
+    pub(crate) args: BTreeMap<String, String>,
+    pub(crate) target: Option<String>,
+    /// The labels of the image.
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) no_cache: bool,
+    /// Builds with the same scope share a cache, which each can read and poison. They run one at a time.
+    pub(crate) cache_scope: String,
+}
+
+/// A build whose Dockerfile has been read.
+pub(crate) struct Build {
+    spec: BuildSpec,
+    dockerfile: Template,
+    ignored: IgnoreRules,
+    base_images: BTreeSet<String>,
+}
+
+/// Base images by their names in the Dockerfile.
+type BaseImages = BTreeMap<String, BaseImage>;
+
+impl Build {
+    /// Reads the Dockerfile and `.dockerignore`. Later changes to them have no effect.
+    pub(crate) fn prepare(spec: BuildSpec, shared: &SharedPaths) -> anyhow::Result<Self> {
+        Self::read(spec, shared).map_err(escape)
+    }
+
+    /// Returns the images that [`Self::run`] resolves. Each is a valid name in a registry.
+    pub(crate) fn base_images(&self) -> &BTreeSet<String> {
+        &self.base_images
+    }
+
+    /// Builds the image and adds it to the store, without a name.
+    ///
+    /// `draft` has the builder's grants, secrets, variables, limits and labels. `output` receives lines of text and is
+    /// flushed every second; an error from it cancels the build. Errors of `resolve` are returned unchanged.
+    pub(crate) fn run(
+        &self,
+        home: &Home,
+        draft: Draft,
+        resolve: &mut dyn FnMut(&str) -> anyhow::Result<Image>,
+        output: &mut dyn Write,
+    ) -> anyhow::Result<Image> {
+        self.check_secrets(&draft)?;
+        let store = home.images();
+        let mut log = BuildLog::new(output);
+
+        let mut bases = BaseImages::new();
+        for name in self.base_images() {
+            let base = BaseImage::new(&store, &resolve(name)?).with_context(|| format!("cannot build on {name}"))?;
+            log.say(&format!("Using {name} as {:.12}", base.id))?;
+            bases.insert(name.clone(), base);
+        }
+
+        let builder = Builder::start(home, draft, &self.spec.cache_scope, &mut log)?;
+        let archive = self.execute(home, &builder, &bases, &mut log).map_err(escape);
+        let workload = builder.workload.clone();
+        drop(builder);
+
+        match observe::build_summary(home, &workload) {
+            Ok(summary) => log.say(&summary)?,
+            Err(error) => log.say(&format!("nova: failed to summarize the denials: {error:#}"))?,
+        }
+
+        image::import_untrusted(&store, archive?).context("failed to import the built image").map_err(escape)
+    }
+
+    fn read(mut spec: BuildSpec, shared: &SharedPaths) -> anyhow::Result<Self> {
+        spec.target.take_if(|target| target.is_empty());
+        let text = spec.context.read_dockerfile(&spec.dockerfile, shared)?;
+        let ignored = spec.context.ignore_rules(&spec.dockerfile, shared)?;
+
+        let invalid = "cannot build the Dockerfile";
+        let dockerfile = Template::parse(&text, &spec.args, &Arch::default().to_string()).context(invalid)?;
+        let base_images = dockerfile.base_images(spec.target.as_deref()).context(invalid)?;
+        for name in &base_images {
+            image::parse_name(name).context(invalid)?;
+        }
+
+        Ok(Self { spec, dockerfile, ignored, base_images })
+    }
+
+    fn check_secrets(&self, draft: &Draft) -> anyhow::Result<()> {
+        for (secret, (_, value)) in draft.workload.secrets.iter().zip(&draft.secrets) {
+            let value = str::from_utf8(value)?;
+            let is_passed = self.spec.args.values().chain(self.spec.labels.values()).any(|text| text.contains(value));
+            ensure!(
+                value.len() < MIN_DISTINCT_SECRET_LEN || !is_passed,
+                "a build argument or label contains the value of the secret {0}, which the image would keep: remove \
+                 it, and let RUN steps read the placeholder from {0}",
+                secret.variable
+            );
+        }
+
+        Ok(())
+    }
+
+    /// Returns the builder's archive of the image.
+    fn execute(
+        &self,
+        home: &Home,
+        builder: &Builder<'_>,
+        bases: &BaseImages,
+        log: &mut BuildLog<'_>,
+    ) -> anyhow::Result<File> {
+        self.upload_setup(home, builder, bases, log)?;
+
+        log.say("Copying the build context")?;
+        let secret_files: Vec<_> = builder.workload.secrets.iter().filter_map(|it| it.file.as_deref()).collect();
+        let copied =
+            builder.upload(CONTEXT_DIR, |output| self.spec.context.pack(home, &self.ignored, &secret_files, output));
+        copied.context("failed to copy the build context (.dockerignore leaves files out)")?;
+
+        builder.call("build", self.flags(&builder.workload), &mut io::sink(), log).context("the build failed")?;
+
+        log.say("Saving the image")?;
+        let saved = image::spool(&home.images(), |archive| builder.call("save", Vec::new(), archive, log));
+        saved.context("failed to save the image")
+    }
+
+    /// Sends the Dockerfile, the runtime, and the base images that the cache lacks.
+    fn upload_setup(
+        &self,
+        home: &Home,
+        builder: &Builder<'_>,
+        bases: &BaseImages,
+        log: &mut BuildLog<'_>,
+    ) -> anyhow::Result<()> {
+        let builder_env = builder.query("prepare", log)?;
+        let cached_ids = builder.query("list_images", log)?;
+        let ids = bases.iter().map(|(name, base)| (name.clone(), base.id.clone())).collect();
+
+        let uploaded = builder.upload(WORK_DIR, |output| {
+            let mut archive = tar::Builder::new(output);
+            append_bytes(&mut archive, "Dockerfile", self.dockerfile.render(&ids).as_bytes())?;
+            environment::pack(&builder_env, &builder.workload.guest.env, &mut archive)?;
+
+            for base in bases.values().filter(|base| !cached_ids.contains(&base.id)) {
+                base.pack(&home.images(), &mut archive)?;
+            }
+            archive.finish()
+        });
+        uploaded.context("failed to copy the base images")
+    }
+
+    /// Returns flags for `buildah build`. Each is one word, so no value can become another flag.
+    fn flags(&self, builder: &Workload) -> Vec<String> {
+        let spec = &self.spec;
+        let mut flags = Vec::new();
+        flags.extend(spec.args.iter().map(|(name, value)| format!("--build-arg={name}={value}")));
+        flags.extend(spec.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
+        flags.extend(spec.target.iter().map(|target| format!("--target={target}")));
+        flags.extend(builder.secrets.iter().map(|secret| format!("--secret=id={0},env={0}", secret.variable)));
+
+        if spec.no_cache {
+            flags.push("--no-cache".to_owned());
+        }
+        if matches!(spec.context, BuildContext::Directory(_)) {
+            // It is already filtered, possibly by another file than the one that buildah would choose.
+            flags.push(format!("--ignorefile={WORK_DIR}/ignore"));
+        }
+
+        flags
+    }
+}
+
+/// Makes an error printable that may quote the context or the builder.
+fn escape(error: anyhow::Error) -> anyhow::Error {
+    anyhow!(image::describe(&error))
+}

@@ -1,0 +1,23 @@
+//! Builds images with buildah, which runs as an ordinary `--nested` workload.
+//!
+//! ```text
+//! context without ignored files --\
+//! base images from the store ------+--console--> builder microVM --console--> archive --verify--> store
+//! Dockerfile, with their IDs -----/              (cache volume)
+//! ```
+//!
+//! The builder has no share and no registry login. A `RUN` step may take it over, so all of its output is untrusted.
+
+mod base;
+mod builder;
+mod command;
+mod console;
+mod context;
+mod environment;
+mod job;
+mod log;
+
+pub(crate) use self::builder::{builder_workload, cache_volume};
+pub(crate) use self::command::{BuildArgs, run};
+pub(crate) use self::context::{BuildContext, Dockerfile};
+pub(crate) use self::job::{Build, BuildSpec};

@@ -1,0 +1,114 @@
+//! The credentials of a pull.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, bail};
+use docker_credential::{CredentialRetrievalError, DockerCredential};
+use nova_daemon::files::unless_missing;
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+use super::transport::Authorization;
+
+/// The key under which `docker login` stores credentials for Docker Hub.
+const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
+/// The user name with which Azure Container Registry accepts an identity token as a password.
+const IDENTITY_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
+
+/// The credentials for a registry.
+#[derive(Clone)]
+pub(crate) enum Login {
+    /// Those that the user has stored with `docker login`, if any.
+    DockerConfig,
+    Anonymous,
+    Password {
+        user: String,
+        password: Zeroizing<String>,
+    },
+    /// An OAuth refresh token for the registry's token service.
+    IdentityToken(Zeroizing<String>),
+    /// A bearer token for the registry itself.
+    RegistryToken(Zeroizing<String>),
+}
+
+impl Login {
+    /// Replaces [`Self::DockerConfig`] with the user's credentials for `registry`.
+    pub(super) fn resolve(&self, registry: &str) -> anyhow::Result<Self> {
+        match self {
+            Self::DockerConfig => from_docker_config(if registry == "docker.io" { DOCKER_HUB_KEY } else { registry }),
+            given => Ok(given.clone()),
+        }
+    }
+
+    /// Returns the login for a mirror, which must never receive the registry's.
+    pub(super) fn for_mirror(&self) -> Self {
+        if matches!(self, Self::DockerConfig) { Self::DockerConfig } else { Self::Anonymous }
+    }
+
+    pub(super) fn to_authorization(&self) -> Authorization {
+        match self.clone() {
+            Self::DockerConfig | Self::Anonymous => Authorization::Anonymous,
+            Self::Password { user, password } => Authorization::Basic { user, password },
+            Self::IdentityToken(password) => Authorization::Basic { user: IDENTITY_TOKEN_USER.into(), password },
+            Self::RegistryToken(token) => Authorization::Bearer(token),
+        }
+    }
+}
+
+/// Reads Docker's `config.json`, or asks the credential helper that it names.
+fn from_docker_config(key: &str) -> anyhow::Result<Login> {
+    use CredentialRetrievalError::{HelperCommunicationError, HelperFailure, NoCredentialConfigured};
+
+    let Some(config) = read_config().context("failed to read Docker's config.json")? else {
+        return Ok(Login::Anonymous);
+    };
+
+    match docker_credential::get_credential_from_reader(config.to_string().as_bytes(), key) {
+        Ok(DockerCredential::UsernamePassword(user, password)) => {
+            Ok(Login::Password { user, password: password.into() })
+        }
+        Ok(DockerCredential::IdentityToken(token)) => Ok(Login::IdentityToken(token.into())),
+        Err(NoCredentialConfigured) => Ok(Login::Anonymous),
+        Err(HelperFailure { stdout, .. }) if stdout.contains("credentials not found") => Ok(Login::Anonymous),
+        // The helper's output may contain secrets.
+        Err(HelperFailure { helper, .. }) => bail!("{helper} failed"),
+        Err(HelperCommunicationError) => {
+            let helper = config["credHelpers"][key].as_str().or(config["credsStore"].as_str()).unwrap_or_default();
+            bail!("failed to run docker-credential-{helper}; add its directory to NOVA_PATH, since nova ignores PATH")
+        }
+        Err(error) => bail!(error.to_string().to_lowercase()),
+    }
+}
+
+fn read_config() -> anyhow::Result<Option<Value>> {
+    let default_dir = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".docker"));
+    let Some(dir) = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from).or(default_dir) else { return Ok(None) };
+    let Some(json) = unless_missing(std::fs::read(dir.join("config.json")))? else { return Ok(None) };
+
+    let mut config = serde_json::from_slice(&json)?;
+    remove_empty_strings(&mut config);
+    Ok(Some(config))
+}
+
+/// Docker treats `"auth": ""` as absent, and `docker_credential` does not.
+fn remove_empty_strings(value: &mut Value) {
+    if let Value::Object(fields) = value {
+        fields.retain(|_, field| *field != "");
+        fields.values_mut().for_each(remove_empty_strings);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mirror_gets_no_given_login() {
+        let secret = Zeroizing::new("secret".to_owned());
+        let password = Login::Password { user: "alice".into(), password: secret.clone() };
+
+        for login in [password, Login::IdentityToken(secret.clone()), Login::RegistryToken(secret), Login::Anonymous] {
+            assert!(matches!(login.for_mirror(), Login::Anonymous));
+        }
+    }
+}
