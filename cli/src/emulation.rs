@@ -48,12 +48,11 @@ pub(crate) fn check(home: &Home, workload: &Workload) -> anyhow::Result<()> {
         );
     }
 
-    let container = if workload.project.is_some() { "x-nova: {isolation: container}" } else { "--isolation container" };
     bail!(
         "KVM does not work: {error}\n\
          fix: {remedy}\n\
          or create the workload with weaker isolation:\n  \
-         `{container}` shares the host's kernel\n  \
+         `--isolation container` shares the host's kernel\n  \
          `--allow-emulation` is slow and is not a security boundary"
     )
 }

@@ -73,7 +73,7 @@ pub(crate) fn say(text: &str) -> anyhow::Result<()> {
 /// Explains that the kernel has killed a process of `workload` for lack of memory.
 pub(crate) fn out_of_memory(workload: &Workload) -> String {
     let name = &workload.name;
-    let setting = if workload.service.is_some() { "mem_limit" } else { "`nova run --memory`" };
+    let setting = if workload.project.is_some() { "mem_limit" } else { "`nova run --memory`" };
     let limit = match workload.guest.memory_mib {
         Some(mib) => format!("its limit of {mib} MiB"),
         None if workload.runtime() == Runtime::Container => {

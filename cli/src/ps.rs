@@ -137,7 +137,7 @@ impl<'a> Listing<'a> {
             dedicated: workload.is_dedicated,
             syscalls: workload.is_supervised.then_some(syscalls),
             project: workload.project.as_deref(),
-            service: workload.service.as_ref().map(|service| service.name.as_str()),
+            service: workload.project.as_ref().map(|_| workload.short_name()),
             labels: &workload.labels,
             created_at: workload.created_at,
             exposed: &workload.exposed,

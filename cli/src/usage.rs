@@ -6,7 +6,6 @@ use crate::output;
 
 /// Flags and commands with their remedy. Each message fits one line.
 const REMEDIES: &[(&[&str], &str)] = &[
-    (&["--network", "--net", "--link"], "use --allow to call out and -p to listen"),
     (&["--label"], "remove it; workloads have only a --name"),
     (&["compose"], "use `nova up` and `nova down`"),
     (&["buildx"], "use `nova build`"),

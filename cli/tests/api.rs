@@ -170,9 +170,12 @@ fn grants_and_revokes_at_once() {
     client.call(AddGrants { id: ID.into(), grants: vec![grant.clone()] }).unwrap();
     assert!(is_allowed());
 
-    client.call(RevokeGrants { id: ID.into(), grants: vec![grant.clone()] }).unwrap();
+    client.call(RevokeGrants { id: ID.into(), grants: vec![grant.clone()], networks: false }).unwrap();
     assert!(!is_allowed());
-    assert_eq!(client.call(RevokeGrants { id: ID.into(), grants: vec![grant] }).unwrap_err().code, ErrorCode::NotFound);
+    assert_eq!(
+        client.call(RevokeGrants { id: ID.into(), grants: vec![grant], networks: false }).unwrap_err().code,
+        ErrorCode::NotFound
+    );
 }
 
 #[test]
@@ -329,7 +332,7 @@ fn revoke_reports_hung_callee() {
     host.nova("start job");
 
     send(&host.json("node status --json")["supervisors"][0]["pid"], signal::SIGSTOP);
-    let notes = client.call(RevokeGrants { id: ID.into(), grants: vec![grant] }).unwrap();
+    let notes = client.call(RevokeGrants { id: ID.into(), grants: vec![grant], networks: false }).unwrap();
     assert!(notes.concat().contains("old rules"), "{notes:?}");
 }
 

@@ -70,7 +70,7 @@ fn manages_a_project() {
 fn holds_back_dependents_of_failed_service() {
     let Some(host) = Host::enter(&holds_back_dependents_of_failed_service) else { return };
     for (from, to, error, dependent) in [
-        ("expose: [80]", "build: .", "services.db.build: not supported", "seed"),
+        ("expose: [80]", "privileged: true", "services.db.privileged: ", "seed"),
         ("test: [CMD, test, -e, /ready]", "disable: true", "cannot wait for db to be healthy", "seed"),
         ("echo seeded", "exit 4; echo", "seed exited with code 4", "db"),
         ("/ready], interval: 100ms, retries: 1000", "/never], interval: 100ms", "db is unhealthy", "web"),

@@ -325,7 +325,7 @@ fn bounds_registry_response() {
 fn explains_docker_usage_in_terms_of_flags() {
     let cache = Cache::new();
     for (args, expected) in [
-        ("run --network=host app", "nova: --network is not supported: use --allow"),
+        ("run --network=host app", "host networking would bypass"),
         ("compose up", "use `nova up`"),
         ("volume create data", "`nova run -v NAME:TARGET` creates it"),
         ("run --runtime a app", "'--runtime' found Usage:"),

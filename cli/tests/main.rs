@@ -35,6 +35,7 @@ mod settings;
 mod share_modes;
 mod shared_volumes;
 mod shares;
+mod stacks;
 mod terminal;
 mod top;
 mod tutorial;

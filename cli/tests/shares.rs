@@ -101,7 +101,7 @@ fn approves_only_access_that_was_shown() {
     let image = busybox().write(&host.dir().join("busybox"));
     let clone = host.dir().join("clone");
     let write = |mounts: &str| {
-        let base = format!("image: '{image}', command: 'true', x-nova: {{ isolation: container }}");
+        let base = format!("image: '{image}', command: 'true', network_mode: none, x-nova: {{ isolation: container }}");
         let yaml = format!("services: {{ db: {{ {base} }}, app: {{ {base}, volumes: [{mounts}] }} }}");
         fs::create_dir_all(&clone).unwrap();
         fs::write(clone.join("compose.yaml"), yaml).unwrap();
@@ -139,9 +139,16 @@ fn yes_does_not_lift_refusals() {
     symlink("../private", host.dir().join("out")).unwrap();
 
     for (path, refusal) in [("./out/x", "leads out of"), ("$NOVA_HOME/workloads/x.json", "state directory")] {
-        for keys in
-            ["volumes: ['PATH:/x:ro']", "env_file: PATH", "image: PATH", "x-nova: { secrets: 'K@a.test,file=PATH' }"]
-        {
+        for keys in [
+            "volumes: ['PATH:/x:ro']",
+            "env_file: PATH",
+            "image: PATH",
+            "label_file: PATH",
+            "extends: { file: PATH, service: a }",
+            "build: PATH, pull_policy: build",
+            "build: { dockerfile: PATH }, pull_policy: build",
+            "x-nova: { secrets: 'K@a.test,file=PATH' }",
+        ] {
             write(&keys.replace("PATH", path));
             assert!(host.error("up --yes").contains(refusal), "{keys} with {path}");
         }
@@ -150,7 +157,7 @@ fn yes_does_not_lift_refusals() {
 
     write("");
     fs::write(host.dir().join(".env"), "").unwrap();
-    for name in [".env", "compose.yaml"] {
+    for name in ["compose.yaml", ".env"] {
         lchown(host.dir().join(name), Some(4243), None).unwrap();
         assert!(host.error("up --yes").contains(&format!("{name}: another user (UID 4243)")));
     }

@@ -2,6 +2,9 @@
 
 use std::fs;
 
+use nova_local::client::Client;
+use nova_local::home::Home;
+use nova_proto::local::Remove;
 use nova_testkit::oci::{Layer, busybox};
 use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use serde_json::json;
@@ -65,13 +68,17 @@ fn volumes_survive_recreation() {
     assert_eq!(host.workload("work-db")["state"], "running");
     fs::remove_file(disk).unwrap();
 
-    // This fails between the removal of the old workload and the creation of the new one.
     let frozen = host.dir().join("frozen");
     fs::create_dir(&frozen).unwrap();
     mount_bind(&frozen, &frozen).unwrap();
     mount_remount(&frozen, MountFlags::BIND | MountFlags::RDONLY, "").unwrap();
     edit("/extra", "/extra, './frozen/new:/new'");
     assert!(host.error("up -d --yes").contains("cannot share"));
+
+    // As if `nova up` were interrupted between the removal of the old workload and the creation of the new one.
+    let id = host.workload("work-db")["id"].as_str().unwrap().to_owned();
+    let client = Client::new(&Home::at(host.nova_home()).unwrap(), || {});
+    client.call(Remove { id, force: true, volumes: false, discard: false }).unwrap();
     assert!(host.try_nova("volume prune --yes").stderr.contains("kept for the next"));
 
     rustix::mount::unmount(&frozen, rustix::mount::UnmountFlags::DETACH).unwrap();

@@ -72,6 +72,30 @@ pub struct ContainerOptions {
     pub shm_size: Option<u64>,
     /// Whether even an empty command replaces the image's `CMD`.
     pub clear_command: bool,
+    /// Read-only files, which are mounted after all other mounts.
+    pub files: Vec<InlineFile>,
+}
+
+/// A small file whose contents are part of the container's configuration, such as a secret of a Compose file.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InlineFile {
+    /// Absolute path in the container.
+    pub target: PathBuf,
+    /// The contents. `Debug` omits them.
+    pub text: String,
+    /// The owner.
+    pub uid: u32,
+    /// The group.
+    pub gid: u32,
+    /// Permission bits, up to `0o777`.
+    pub mode: u32,
+}
+
+impl std::fmt::Debug for InlineFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InlineFile").field("target", &self.target).finish_non_exhaustive()
+    }
 }
 
 impl ContainerOptions {

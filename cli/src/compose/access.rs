@@ -5,7 +5,11 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use nova_local::grant::join;
 use serde::{Deserialize, Serialize};
+
+/// The number of a network's members that the prompt names.
+const MAX_LISTED_PEERS: usize = 8;
 
 /// Something that a service gets from outside its guest. Paths are real, and values of variables are never included.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -13,6 +17,16 @@ use serde::{Deserialize, Serialize};
 pub(super) enum Access {
     /// A repository or a local path. The image may be private, and its pull uses the user's logins.
     Image(String),
+    /// The context of its build.
+    Build(PathBuf),
+    /// Access for its build only.
+    DuringBuild(Box<Self>),
+    Network {
+        name: String,
+        may_call: bool,
+        /// Only for display. Each later member needs its own approval.
+        peers: BTreeSet<String>,
+    },
     /// A grant in the syntax of `--allow`.
     Call(String),
     /// A grant to a workload outside the project.
@@ -21,6 +35,11 @@ pub(super) enum Access {
     Volume {
         name: String,
         is_external: bool,
+        is_writable: bool,
+    },
+    /// The anonymous volumes of another service.
+    VolumesFrom {
+        service: String,
         is_writable: bool,
     },
     HostKernel,
@@ -57,6 +76,9 @@ impl Access {
             (Self::Mount { path, is_writable }, Self::Mount { path: inner, is_writable: writes }) => {
                 inner.starts_with(path) && is_writable >= writes
             }
+            (Self::Network { name, may_call, .. }, Self::Network { name: other, may_call: calls, .. }) => {
+                name == other && may_call >= calls
+            }
             _ => self == other,
         }
     }
@@ -67,6 +89,17 @@ impl fmt::Display for Access {
         let verb = |is_writable: bool| if is_writable { "read and write" } else { "read" };
         match self {
             Self::Image(source) => write!(f, "run the image {source}"),
+            Self::Build(context) => write!(f, "build its image from the files in {}", context.display()),
+            Self::DuringBuild(access) => write!(f, "during the build, {access}"),
+            Self::Network { name, may_call, peers } => {
+                let action = if *may_call { "call and accept calls from" } else { "accept calls from" };
+                write!(f, "{action} {}", join(peers.iter().take(MAX_LISTED_PEERS), ", "))?;
+                if peers.len() > MAX_LISTED_PEERS {
+                    write!(f, " and {} more", peers.len() - MAX_LISTED_PEERS)?;
+                }
+                write!(f, " (network {name})")
+            }
+            Self::VolumesFrom { service, is_writable } => write!(f, "{} the volumes of {service}", verb(*is_writable)),
             Self::Call(grant) => write!(f, "call {grant}"),
             Self::CallOtherWorkload(grant) => write!(f, "call {grant}, a workload outside this project"),
             Self::Listen(address) if address.ip().is_loopback() => write!(f, "listen on {address}"),

@@ -12,8 +12,9 @@ use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 
 use super::access::{Access, AccessSet, ServiceAccess};
+use super::build::PlannedBuild;
+use super::mounts::Volumes;
 use super::project::{PlannedService, Project};
-use super::service::Volumes;
 use crate::{image, output, secret};
 
 const RECORD: &str = "approvals.json";
@@ -85,10 +86,11 @@ pub(super) fn obtain(home: &Home, project: &Project, plan: &[PlannedService], ye
 /// Returns all access of the planned services.
 pub(super) fn requested(project: &Project, plan: &[PlannedService]) -> anyhow::Result<AccessSet> {
     let volumes = project.volumes();
-    project.document.attribute_inputs(None);
+    project.document.enter(None);
 
     let mut requested = project.document.inputs.borrow().clone();
-    requested.retain(|item| !is_omitted(item, plan));
+    let origins: Vec<_> = plan.iter().flat_map(|planned| planned.service.origins()).collect();
+    requested.retain(|item| item.service.as_deref().is_none_or(|key| origins.contains(&key)));
 
     for planned in plan {
         for access in workload_access(planned, &volumes)? {
@@ -122,9 +124,19 @@ fn is_omitted(item: &ServiceAccess, plan: &[PlannedService]) -> bool {
 
 fn workload_access(planned: &PlannedService, volumes: &Volumes) -> anyhow::Result<Vec<Access>> {
     let workload = &planned.draft.workload;
-    let image = image::source(&workload.image_name, &planned.draft.shared)?;
+    let mut access = match &planned.build {
+        Some(build) => build_access(build)?,
+        None => vec![Access::Image(image::source(&workload.image_name, &planned.draft.shared)?)],
+    };
 
-    let mut access = vec![Access::Image(image)];
+    for (name, peers) in &planned.peers {
+        let may_call = !workload.networks[name].is_inbound_only;
+        access.push(Access::Network { name: name.clone(), may_call, peers: peers.clone() });
+    }
+    for source in &planned.service.volumes_from {
+        access.push(Access::VolumesFrom { service: source.service.clone(), is_writable: !source.read_only });
+    }
+
     access.extend(workload.grants.iter().map(grant_access));
     access.extend(workload.published.iter().map(|port| Access::Listen(port.listen)));
     access.extend(workload.secrets.iter().map(|secret| Access::Secret(secret::describe(secret))));
@@ -144,6 +156,28 @@ fn workload_access(planned: &PlannedService, volumes: &Volumes) -> anyhow::Resul
         }
     }
 
+    Ok(access)
+}
+
+fn build_access(PlannedBuild { build, builder, context, dockerfile }: &PlannedBuild) -> anyhow::Result<Vec<Access>> {
+    let mut steps = Vec::new();
+    for name in build.base_images() {
+        let name = image::parse_name(name)?;
+        steps.push(Access::Image(format!("{}/{}", name.registry(), name.repository())));
+    }
+    if let Some(path) = dockerfile.clone().filter(|path| !path.starts_with(context)) {
+        steps.push(Access::Mount { path, is_writable: false });
+    }
+
+    // The builder is in no project.
+    for grant in &builder.workload.grants {
+        let is_workload = matches!(grant.to, Destination::Workload(_));
+        steps.push(if is_workload { Access::CallOtherWorkload(grant.to_string()) } else { grant_access(grant) });
+    }
+    steps.extend(builder.workload.secrets.iter().map(|secret| Access::Secret(secret::describe(secret))));
+
+    let mut access = vec![Access::Build(context.clone())];
+    access.extend(steps.into_iter().map(|step| Access::DuringBuild(Box::new(step))));
     Ok(access)
 }
 

@@ -1,7 +1,7 @@
 //! A parsed Compose file, whose values know their paths so that all problems can be reported at once.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use anyhow::bail;
@@ -10,84 +10,128 @@ use serde_json::Value;
 use super::access::{Access, AccessSet, ServiceAccess};
 use super::sources::Sources;
 use super::variables::Variables;
+use crate::output;
 
 /// Remedies for unsupported keys. Others get a general one.
-const REMEDIES: [(&[&str], &str); 11] = [
-    (&["build"], "build the image with Docker, run `docker save` and `nova load`, and name it in `image`"),
-    (&["external_links"], "add SERVICE.PROJECT.local.nova to `x-nova.allow`, and call that name"),
-    (&["network_mode", "extra_hosts"], "remove it, and list the destinations in `x-nova.allow`"),
-    (&["dns", "dns_search", "dns_opt"], "remove it; the node resolves the names in `x-nova.allow`"),
-    (&["secrets"], "use `x-nova.secrets` for API keys, or mount the file in `volumes`"),
-    (&["configs", "volumes_from"], "mount the data in `volumes`"),
-    (&["deploy"], "use `mem_limit`, `cpus` and `restart`; a service has one replica"),
-    (&["extends", "include"], "use YAML anchors, or flatten the file with `docker compose config`"),
-    (&["profiles"], "remove it, and name the services to start: `nova up SERVICE...`"),
-    (&["cap_add", "cap_drop", "privileged", "devices", "security_opt"], "remove it; privileges are fixed"),
+const REMEDIES: [(&[&str], &str); 4] = [
+    (&["post_start", "pre_stop"], "run the command in `entrypoint`, or with `nova exec`"),
+    (&["additional_contexts"], "move the files into the context, or name the image in the Dockerfile"),
+    (&["models", "provider"], "run it yourself, and add host.docker.internal:PORT to `x-nova.allow`"),
     (&["x-nova"], "put it directly under a service"),
 ];
 /// Unsupported keys that only get a warning, with what happens instead.
-const HARMLESS_KEYS: [(&str, &str); 5] = [
+const HARMLESS_KEYS: [(&str, &str); 11] = [
+    ("annotations", "use `labels`"),
+    ("attach", "`nova up` prints the output of all services"),
     ("consistency", "mounts are always consistent"),
+    ("cpu_count", "it is for Windows, so use `cpus`"),
+    ("cpu_percent", "it is for Windows, so use `cpus`"),
+    ("develop", "run `nova up --build` after a change"),
+    ("external_links", "add SERVICE.PROJECT.local.nova to `x-nova.allow`, and call that name"),
     ("labels", "only services have labels"),
-    ("logging", "output goes to a rotating log, which `nova logs` reads"),
-    ("shm_size", "/dev/shm may use half of the memory"),
+    ("mac_address", "a service has no network device"),
+    ("selinux", "files are never relabeled"),
     ("start_interval", "checks always run at `interval`"),
 ];
 
-/// A Compose file with its variables.
+/// The merged Compose files of a project, with their variables.
+#[derive(Default)]
 pub(super) struct Document {
-    root: Value,
+    pub(super) root: Value,
     pub(super) variables: Variables,
     pub(super) sources: Sources,
     /// The host variables and files that were used to evaluate it.
     pub(super) inputs: RefCell<AccessSet>,
-    problems: RefCell<Vec<String>>,
-    pub(super) warnings: RefCell<BTreeSet<String>>,
+    /// The key of the service that is being evaluated.
+    service: RefCell<Option<String>>,
+    problems: RefCell<BTreeSet<Finding>>,
+    warnings: RefCell<BTreeSet<Finding>>,
+}
+
+/// A problem or a warning.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Finding {
+    path: String,
+    text: String,
+    /// The service without which it does not matter.
+    service: Option<String>,
 }
 
 impl Document {
-    pub(super) fn parse(text: &str, variables: Variables, sources: Sources) -> anyhow::Result<Self> {
-        // As in Compose, `no` and `0755` are strings. A snippet could show a password.
-        let options = serde_saphyr::options! {
-            strict_booleans: true,
-            leading_zero_numbers_as_strings: true,
-            with_snippet: false,
-        };
-
-        let root = serde_saphyr::from_str_with_options(text, options)?;
-        Ok(Self {
-            root,
-            variables,
-            sources,
-            inputs: RefCell::default(),
-            problems: RefCell::default(),
-            warnings: RefCell::default(),
-        })
+    /// Creates a document without contents.
+    pub(super) fn new(variables: Variables, sources: Sources) -> Self {
+        Self { variables, sources, ..Self::default() }
     }
 
     pub(super) fn root(&self) -> Node<'_> {
-        Node { value: &self.root, path: String::new(), document: self }
+        self.node(&self.root, "")
     }
 
-    /// Records the host variables and files that were used since the last call as inputs of `service`, or of all.
-    pub(super) fn attribute_inputs(&self, service: Option<&str>) {
+    /// Returns a node for a value that need not be part of the root yet.
+    pub(super) fn node<'a>(&'a self, value: &'a Value, path: &str) -> Node<'a> {
+        Node { value, path: path.to_owned(), document: self }
+    }
+
+    /// Attributes the inputs and findings until the next call to `service`, or to all services.
+    pub(super) fn enter(&self, service: Option<&str>) {
         let names = self.variables.used.take().into_iter();
         let variables = names.filter(|name| self.variables.is_from_host(name)).map(Access::Variable);
         let files = self.sources.used.take().into_iter().map(Access::Read);
 
         for access in variables.chain(files) {
-            self.inputs.borrow_mut().insert(ServiceAccess { service: service.map(str::to_owned), access });
+            self.request(access);
+        }
+        self.service.replace(service.map(str::to_owned));
+    }
+
+    /// Records an input of the current service.
+    pub(super) fn request(&self, access: Access) {
+        self.inputs.borrow_mut().insert(ServiceAccess { service: self.service.borrow().clone(), access });
+    }
+
+    /// Forgets the findings for all services but these.
+    pub(super) fn retain_findings(&self, services: &[&str]) {
+        for findings in [&self.problems, &self.warnings] {
+            findings
+                .borrow_mut()
+                .retain(|finding| finding.service.as_deref().is_none_or(|key| services.contains(&key)));
         }
     }
 
     /// Fails with all problems that have been reported.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        match &self.problems.borrow()[..] {
+        let mut problems: Vec<_> = self.problems.borrow().iter().map(|it| format_finding(&it.path, &it.text)).collect();
+        problems.dedup();
+
+        match &problems[..] {
             [] => Ok(()),
             [problem] => bail!("{problem}"),
             problems => bail!("{} problems\n  {}", problems.len(), problems.join("\n  ")),
         }
     }
+
+    /// Returns the warnings. One that applies to several services is listed once.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut lines = BTreeMap::new();
+        for Finding { path, text, service } in self.warnings.borrow().iter() {
+            let prefix = format!("services.{}.", service.as_deref().unwrap_or_default());
+            let general = format_finding(&path.replacen(&prefix, "services.*.", 1), text);
+            let line = if lines.contains_key(&general) { general.clone() } else { format_finding(path, text) };
+            lines.insert(general, line);
+        }
+
+        lines.into_values().collect()
+    }
+}
+
+/// Returns whether `key` is an extension for another tool, or only holds anchors.
+pub(super) fn is_foreign_extension(key: &str) -> bool {
+    key.starts_with("x-") && key != "x-nova"
+}
+
+fn format_finding(path: &str, text: &str) -> String {
+    let text = text.replace(|c: char| c.is_control() && c != '\n', "?");
+    format!("{}: {text}", output::escape(path))
 }
 
 /// A value in a [`Document`]. Its accessors report a wrong type and return an empty result.
@@ -100,12 +144,16 @@ pub(super) struct Node<'a> {
 
 impl<'a> Node<'a> {
     pub(super) fn report(&self, problem: impl Display) {
-        let path = if self.path.is_empty() { "top level" } else { &self.path };
-        self.document.problems.borrow_mut().push(format!("{path}: {problem:#}"));
+        self.document.problems.borrow_mut().insert(self.finding(problem));
     }
 
     pub(super) fn warn(&self, warning: impl Display) {
-        self.document.warnings.borrow_mut().insert(format!("{}: {warning}", self.path));
+        self.document.warnings.borrow_mut().insert(self.finding(warning));
+    }
+
+    fn finding(&self, text: impl Display) -> Finding {
+        let path = if self.path.is_empty() { "top level" } else { &self.path };
+        Finding { path: path.to_owned(), text: format!("{text:#}"), service: self.document.service.borrow().clone() }
     }
 
     /// Reports the error of `result`.
@@ -126,7 +174,10 @@ impl<'a> Node<'a> {
         }
 
         let remedy = REMEDIES.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, remedy)| *remedy);
-        self.report(format!("not supported; {}", remedy.unwrap_or("docs/guides/compose.md lists the supported keys")));
+        self.report(format!(
+            "not supported; {}",
+            remedy.unwrap_or("docs/reference/compose.md lists the supported keys")
+        ));
     }
 
     /// Returns the value of `key`, which is null if it is absent.
@@ -146,7 +197,7 @@ impl<'a> Node<'a> {
 
     /// Returns the entries of a mapping with defined keys, without null values and the extensions of other tools.
     pub(super) fn fields(&self) -> Vec<(&'a str, Self)> {
-        let is_inert = |key: &str, node: &Self| node.value.is_null() || (key.starts_with("x-") && key != "x-nova");
+        let is_inert = |key: &str, node: &Self| node.value.is_null() || is_foreign_extension(key);
         self.entries().into_iter().filter(|(key, node)| !is_inert(key, node)).collect()
     }
 
@@ -171,19 +222,34 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Returns a scalar as interpolated text, or `None` for null.
+    /// Returns a scalar as text, or `None` for null.
     pub(super) fn text(&self) -> Option<String> {
         match self.value {
             Value::Null => None,
-            Value::String(text) => self.check(self.document.variables.interpolate(text)),
+            Value::String(text) => Some(text.clone()),
             Value::Bool(_) | Value::Number(_) => Some(self.value.to_string()),
             Value::Array(_) | Value::Object(_) => self.check(Err("expected a string; quote it if it contains `: `")),
         }
     }
 
-    /// Converts a scalar with `parse`, and reports its error.
+    /// Like [`Self::text`], and also `None` for the empty text that an unset variable leaves.
+    pub(super) fn non_empty(&self) -> Option<String> {
+        self.text().filter(|text| !text.is_empty())
+    }
+
+    /// Returns the items of a list of scalars.
+    pub(super) fn texts(&self) -> Vec<String> {
+        self.items().iter().filter_map(Node::text).collect()
+    }
+
+    /// Returns the entries of a mapping of scalars, except for null values.
+    pub(super) fn mapping(&self) -> BTreeMap<String, String> {
+        self.entries().into_iter().filter_map(|(key, value)| Some((key.to_owned(), value.text()?))).collect()
+    }
+
+    /// Converts a non-empty scalar with `parse`, and reports its error.
     pub(super) fn parse<T, E: Display>(&self, parse: impl FnOnce(&str) -> Result<T, E>) -> Option<T> {
-        let text = self.text()?;
+        let text = self.non_empty()?;
         self.check(parse(&text))
     }
 
@@ -193,11 +259,38 @@ impl<'a> Node<'a> {
     }
 
     pub(super) fn required_text(&self) -> Option<String> {
-        if self.value.is_null() { self.check(Err("missing; add it")) } else { self.text() }
+        if self.value.is_null() || *self.value == "" { self.check(Err("missing; add it")) } else { self.text() }
+    }
+
+    /// Returns permission bits, from a number or from octal digits in a string.
+    pub(super) fn file_mode(&self) -> Option<u32> {
+        let radix = if self.value.is_number() { 10 } else { 8 };
+        self.parse(|text| {
+            u32::from_str_radix(text.trim_start_matches("0o"), radix).or(Err("expected a mode such as 0440"))
+        })
+    }
+
+    /// Returns whether the value is anything but empty, zero or false.
+    pub(super) fn is_set(&self) -> bool {
+        match self.value {
+            Value::Array(items) => !items.is_empty(),
+            Value::Object(entries) => !entries.is_empty(),
+            _ => self.non_empty().is_some_and(|text| !matches!(text.as_str(), "0" | "false" | "no")),
+        }
+    }
+
+    /// Returns whether this volume or network has `external: true`, or the older `external: {name: NAME}`.
+    pub(super) fn is_external(&self) -> bool {
+        let external = self.get("external");
+        external.value.is_object() || external.is_true()
+    }
+
+    pub(super) fn is_true(&self) -> bool {
+        self.boolean() == Some(true)
     }
 
     pub(super) fn boolean(&self) -> Option<bool> {
-        match self.text()?.to_ascii_lowercase().as_str() {
+        match self.non_empty()?.to_ascii_lowercase().as_str() {
             "true" | "yes" | "on" => Some(true),
             "false" | "no" | "off" => Some(false),
             _ => self.check(Err("expected true or false")),

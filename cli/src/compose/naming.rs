@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, bail, ensure};
-use nova_local::names;
+use anyhow::{Context, bail};
+use nova_local::names::{self, parse_alias};
 use nova_local::rules::slug;
 use nova_local::volume::VolumeOwners;
-use nova_model::host::Host;
 use nova_proto::local::{ServiceNames, Workload};
 use sha2::{Digest, Sha256};
 
@@ -30,10 +29,13 @@ impl Naming {
         naming.names.name = service_name(key);
         naming.names.container_name = naming.alias(&node.get("container_name"));
 
-        let hostname = node.get("hostname");
-        naming.hostname = hostname.text();
-        if naming.hostname.as_deref() != Some("localhost") {
-            naming.alias(&hostname);
+        naming.hostname = node.get("hostname").non_empty();
+        if let Some(hostname) = &naming.hostname {
+            naming.names.aliases.extend(parse_alias(hostname));
+        }
+        if let Some(domain) = node.get("domainname").non_empty() {
+            let host = naming.hostname.as_ref().unwrap_or(&naming.names.name);
+            naming.names.aliases.extend(parse_alias(&format!("{host}.{domain}")));
         }
 
         match parse_alias(key) {
@@ -42,7 +44,6 @@ impl Naming {
             Err(error) => node.warn(format!("{error}; other services must call it {}", naming.names.name)),
         }
 
-        naming.networks(&node.get("networks"));
         for link in node.get("links").items() {
             naming.link(&link);
         }
@@ -99,27 +100,9 @@ impl Naming {
     }
 
     fn alias(&mut self, node: &Node<'_>) -> Option<String> {
-        let alias = node.check(parse_alias(&node.text()?))?;
+        let alias = node.parse(parse_alias)?;
         self.names.aliases.insert(alias.clone());
         Some(alias)
-    }
-
-    fn networks(&mut self, node: &Node<'_>) {
-        if node.value.is_null() {
-            return;
-        }
-
-        node.document.root().get("networks").warn("only aliases take effect; `x-nova.allow` decides who may call");
-        if node.value.is_array() {
-            return;
-        }
-
-        for (_, network) in node.entries() {
-            let [aliases] = network.only(["aliases"]);
-            for alias in aliases.items() {
-                self.alias(&alias);
-            }
-        }
     }
 
     fn link(&mut self, node: &Node<'_>) {
@@ -149,15 +132,8 @@ pub(super) fn volume_name(project: &str, key: &str, node: &Node<'_>, owners: &Vo
 }
 
 /// Returns the single label that stands for the service `key`.
-fn service_name(key: &str) -> String {
+pub(super) fn service_name(key: &str) -> String {
     parse_alias(&key.replace('.', "-")).unwrap_or_else(|_| slug(&format!("service-{key}")))
-}
-
-fn parse_alias(text: &str) -> anyhow::Result<String> {
-    let host = Host::parse(text).with_context(|| format!("{text:?} is not a host name"))?;
-    let is_reserved = host.address().is_some() || host.is_special_name() || host.as_str().ends_with(".nova");
-    ensure!(!is_reserved, "the name {host} is reserved");
-    Ok(host.to_string())
 }
 
 /// Distinguishes pairs that read alike when joined, such as `a-b` and `c` from `a` and `b-c`.

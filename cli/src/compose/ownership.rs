@@ -7,8 +7,8 @@ use nova_local::records;
 use nova_local::volume::{self, VolumeOwners};
 use nova_proto::local::{Destination, Workload};
 
+use super::mounts::Volumes;
 use super::project::Project;
-use super::service::Volumes;
 use crate::output;
 
 /// Fails if the project's name is in use by another directory, unless the user chose it on the command line.

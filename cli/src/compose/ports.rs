@@ -45,7 +45,7 @@ pub(super) fn check(home: &Home, plan: &[PlannedService], existing: &[Workload])
 fn check_distinct(plan: &[PlannedService]) -> anyhow::Result<()> {
     let mut claimed: Vec<(&str, SocketAddr)> = Vec::new();
     for PlannedService { service, draft, .. } in plan {
-        claimed.retain(|(owner, _)| service.depends_on.get(*owner) != Some(&Condition::Completed));
+        claimed.retain(|(owner, _)| service.condition(owner) != Some(Condition::Completed));
 
         let key = &service.key;
         for address in addresses(&draft.workload) {

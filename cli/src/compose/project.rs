@@ -1,25 +1,26 @@
-//! Finds and validates a Compose file, and orders its services.
+//! Validates a project, and plans the workloads of its services.
 
-use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::volume::VolumeOwners;
 use nova_local::{names, records};
-use nova_proto::local::{ExposedPort, Ownership, Workload};
+use nova_proto::local::{Ownership, Workload};
+use nova_proto::spec::Runtime;
 
+use super::build::PlannedBuild;
 use super::document::Document;
-use super::naming;
-use super::service::{Service, Volume, Volumes};
+use super::mounts::{self, Volumes};
+use super::service::Service;
 use super::sources::Sources;
-use super::variables::Variables;
-use crate::run::Draft;
-
-/// The default file names.
-const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+use super::yaml::Yaml;
+use super::{loader, selection, sharing};
+use crate::image::PullPolicy;
+use crate::rules::RuleArgs;
+use crate::run::{self, Draft};
 
 /// A Compose project.
 pub(super) struct Project {
@@ -36,28 +37,21 @@ pub(super) struct Project {
 pub(super) struct PlannedService {
     pub(super) service: Service,
     pub(super) draft: Draft,
-    /// Length of its longest chain of dependencies.
-    pub(super) depth: usize,
+    pub(super) build: Option<PlannedBuild>,
+    /// The other services on each of its networks, whether they are planned or exist.
+    pub(super) peers: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// Returns the default Compose file of the current directory or its nearest parent that has one.
-pub(super) fn find_file() -> anyhow::Result<PathBuf> {
-    let dir = std::env::current_dir()?;
-    let file = dir.ancestors().flat_map(|dir| FILE_NAMES.map(|name| dir.join(name))).find(|file| file.is_file());
-    let file = file.context("no compose.yaml in this directory or its parents: name the file with --file")?;
-
-    // A service could otherwise replace the file by creating one of a preferred name.
-    let siblings = FILE_NAMES.map(|name| file.with_file_name(name));
-    if let Some(other) = siblings.iter().find(|other| **other != file && other.is_file()) {
-        bail!("both {} and {} exist: remove one, or choose with --file", file.display(), other.display());
-    }
-
-    let overrides = ["override.yaml", "override.yml"].map(|extension| file.with_extension(extension));
-    if let Some(other) = overrides.iter().find(|other| other.exists()) {
-        bail!("cannot merge {}: flatten it with `docker compose config`, or pass --file to omit it", other.display());
-    }
-
-    Ok(file)
+/// The flags of `nova up` that affect the plan.
+#[derive(Default)]
+pub(super) struct PlanOptions {
+    /// Empty for all enabled services.
+    pub(super) services: Vec<String>,
+    pub(super) profiles: Vec<String>,
+    /// The runtime of the services that name none.
+    pub(super) isolation: Option<Runtime>,
+    pub(super) rebuilds: bool,
+    pub(super) build_rules: RuleArgs,
 }
 
 impl PlannedService {
@@ -74,97 +68,59 @@ impl PlannedService {
 }
 
 impl Project {
-    /// Reads the Compose file and `.env`.
+    /// Reads the Compose files and their variables.
     pub(super) fn open(home: &Home, sources: Sources, name: Option<&str>) -> anyhow::Result<Self> {
         let dir = sources.dir().to_owned();
-        let text = sources.read_compose_file()?;
+        let files = sources.read_compose_files()?;
+        let document = Document::new(sources.read_variables()?, sources);
 
-        let environment =
-            std::env::vars_os().map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        let mut variables = Variables::from_host(environment.flatten());
-
-        let defaults = match sources.read_discovered(Path::new(".env")) {
-            // Python's virtual environments are often directories of this name.
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {
-                Ok(Default::default())
-            }
-            Err(error) => Err(error.into()),
-            Ok(text) => variables.parse_env_file(&text),
-        };
-        variables.add_defaults(defaults.context("failed to read .env")?);
-
-        let document = Document::parse(&text, variables, sources)?;
-        let project = Self::new(document, name, &dir)?;
+        let project = Self::new(document, files, name, &dir)?;
         Ok(Self { volume_owners: VolumeOwners::load(home)?, ..project })
     }
 
-    pub(super) fn new(mut document: Document, name: Option<&str>, dir: &Path) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        mut document: Document,
+        files: Vec<Yaml>,
+        name: Option<&str>,
+        dir: &Path,
+    ) -> anyhow::Result<Self> {
         let is_named_by_user = name.is_some();
-        let dir_name = dir.file_name().unwrap_or_default().to_string_lossy();
-        let is_valid = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
-        let default = dir_name.to_ascii_lowercase().replace(|c| !is_valid(c), "");
-        let name = (name.map(str::to_owned))
-            .or_else(|| document.variables.get("COMPOSE_PROJECT_NAME").cloned())
-            .or_else(|| document.root().get("name").text())
-            .unwrap_or_else(|| default.trim_start_matches(['-', '_']).to_owned());
-
-        document.check()?;
-        ensure!(
-            name.starts_with(char::is_alphanumeric) && name.chars().all(is_valid),
-            "invalid project name {name:?}: pass -p with a-z, 0-9, - and _"
-        );
+        let name = match name.or(document.variables.setting("COMPOSE_PROJECT_NAME")) {
+            Some(name) => name.to_owned(),
+            None => default_name(&document, &files, dir)?,
+        };
+        check_name(&name)?;
 
         document.variables.add_defaults([("COMPOSE_PROJECT_NAME".to_owned(), name.clone())]);
+        document.root = loader::load(&document, files, dir);
         Ok(Self { name, document, dir: dir.to_owned(), is_named_by_user, volume_owners: VolumeOwners::default() })
     }
 
     pub(super) fn volumes(&self) -> Volumes {
-        let mut volumes = Volumes::new();
-        for (key, node) in self.document.root().get("volumes").entries() {
-            let [name, external, driver] = node.only(["name", "external", "driver"]);
-            if driver.text().is_some_and(|driver| driver != "local") {
-                driver.report("only `local` is supported; mount other storage on the host, and share its path");
-            }
-            let is_external = external.boolean() == Some(true);
-            let default = || {
-                if is_external {
-                    key.to_owned()
-                } else {
-                    naming::volume_name(&self.name, key, &node, &self.volume_owners)
-                }
-            };
-            let name = name.text().unwrap_or_else(default);
-            if let Err(error) = nova_model::parse_volume_name(&name) {
-                node.report(format!("invalid name {name:?}: {error}; to share a path, list it under a service"));
-            }
+        mounts::volumes(&self.document.root().get("volumes"), &self.name, &self.volume_owners)
+    }
 
-            volumes.insert(key.to_owned(), Volume { name, is_external });
-        }
-
-        volumes
+    /// Returns the text that separates the project's built images and build cache from all others.
+    pub(super) fn build_scope(&self) -> String {
+        format!("compose:{}:{}", self.dir.display(), self.name)
     }
 
     fn services(&self) -> Vec<Service> {
-        let [section, networks, ..] = self.document.root().only(["services", "networks", "volumes", "name", "version"]);
-        for (_, network) in networks.entries() {
-            let [driver] = network.only(["driver"]);
-            if driver.text().is_some_and(|driver| driver != "bridge") {
-                driver.report("only `bridge` is supported; remove it, and list the destinations in `x-nova.allow`");
-            }
-        }
+        let [section, ..] = self.document.root().only(["services", "networks", "volumes", "secrets", "configs"]);
 
         let mut name_owners = BTreeMap::new();
         let volumes = self.volumes();
         let mut services = Vec::<Service>::new();
         for (key, node) in section.entries() {
-            self.document.attribute_inputs(None);
-            let service = Service::parse(key, &node, &volumes);
-            self.document.attribute_inputs(Some(key));
+            self.document.enter(Some(key));
+            let service = Service::parse(key, &node, &self.name, &volumes);
 
-            for other in service.depends_on.keys().filter(|other| section.value.get(other).is_none()) {
-                let field = if service.naming.linked.contains(other) { "links" } else { "depends_on" };
-                node.get(field).report(format!("there is no service {other:?}"));
+            for (other, dependency) in &service.depends_on {
+                if dependency.is_required && section.value.get(other).is_none() {
+                    node.report(format!("it depends on {other:?}, but there is no such service"));
+                }
             }
+            self.document.enter(None);
 
             let name = &service.naming.names.name;
             if let Some(other) = name_owners.insert(name.clone(), key.to_owned()) {
@@ -172,10 +128,6 @@ impl Project {
             }
 
             services.push(service);
-        }
-
-        for Service { key, naming, .. } in &mut services {
-            naming.claim_aliases(key, &section.get(key), &mut name_owners);
         }
 
         if services.is_empty() {
@@ -190,57 +142,102 @@ impl Project {
         Ownership { project: self.name.clone(), dir: self.dir.clone(), volumes: own.map(|it| it.name).collect() }
     }
 
-    /// Returns the `selected` services, or all if that is empty, with their dependencies first.
+    /// Returns the services to start, with their dependencies first.
     ///
     /// # Errors
-    /// Fails with all problems of the file.
-    pub(super) fn plan(&self, home: &Home, selected: &[String]) -> anyhow::Result<Vec<PlannedService>> {
-        let services = self.services();
-        let named = self.name_workloads(home, &services)?;
+    /// Fails with all problems of these services.
+    pub(super) fn plan(&self, home: &Home, options: &PlanOptions) -> anyhow::Result<Vec<PlannedService>> {
+        let profiles = self.profiles(options);
+        let mut omitted = self.services();
+        self.claim_aliases(&mut omitted, &profiles);
+        self.link_services(&mut omitted, options);
 
-        let shared = SharedPaths::load(home)?.with_mounts(services.iter().flat_map(|service| &service.mounts));
+        let existing = records::list(home)?;
+        let named = self.name_workloads(&existing, &omitted)?;
+        let shared = SharedPaths::load(home)?.with_mounts(omitted.iter().flat_map(|service| &service.mounts));
         self.document.sources.recheck(&shared)?;
 
-        let mut pending = Vec::new();
-        for service in select(services, selected)? {
+        let selected = selection::select(&mut omitted, &options.services, &profiles)?;
+        let mut selected = selection::order(selected)?;
+        self.document.retain_findings(&selected.iter().flat_map(Service::origins).collect::<Vec<_>>());
+        sharing::copy_declared(&mut selected);
+        sharing::mark_shared(home, &mut selected, &omitted)?;
+
+        let mut plan = Vec::new();
+        for mut service in selected {
+            service.settings.guest.runtime = service.settings.guest.runtime.or(options.isolation);
+
             let node = self.document.root().get("services").get(&service.key);
+            let build = service.build.as_ref().map(|it| it.plan(self.build_scope(), &options.build_rules, &shared));
+            let build = node.get("build").check(build.transpose()).flatten();
             if let Some(draft) = node.check(self.draft(&shared, &service, &named)) {
-                pending.push((service, draft));
+                plan.push(PlannedService { service, draft, build, peers: BTreeMap::new() });
             }
         }
+
         self.document.check()?;
-
-        let mut plan = Vec::<PlannedService>::new();
-        while !pending.is_empty() {
-            let depth = plan.last().map_or(0, |last| last.depth + 1);
-            let is_planned = |key: &String| plan.iter().any(|planned| planned.service.key == *key);
-            let ready: Vec<_> =
-                pending.extract_if(.., |(service, _)| service.depends_on.keys().all(is_planned)).collect();
-            if ready.is_empty() {
-                let keys: Vec<_> = pending.iter().map(|(service, _)| service.key.as_str()).collect();
-                bail!("`depends_on` has a cycle among {}: remove a dependency", keys.join(", "));
-            }
-
-            plan.extend(ready.into_iter().map(|(service, draft)| PlannedService { service, draft, depth }));
-        }
-
+        ensure!(!plan.is_empty(), "no service is enabled: name one, or pass --profile");
+        find_peers(&mut plan, existing);
         Ok(plan)
     }
 
+    fn profiles(&self, options: &PlanOptions) -> Vec<String> {
+        if !options.profiles.is_empty() {
+            return options.profiles.clone();
+        }
+
+        let list = self.document.variables.setting("COMPOSE_PROFILES").unwrap_or_default();
+        list.split(',').map(|profile| profile.trim().to_owned()).collect()
+    }
+
+    /// Gives each alias to one enabled service. Alternatives in different profiles often have the same one.
+    fn claim_aliases(&self, services: &mut [Service], profiles: &[String]) {
+        let mut enabled: Vec<_> = services.iter_mut().filter(|it| selection::is_enabled(it, profiles)).collect();
+        let mut owners = enabled.iter().map(|it| (it.naming.names.name.clone(), it.key.clone())).collect();
+        for Service { key, naming, .. } in &mut enabled {
+            naming.claim_aliases(key, &self.document.root().get("services").get(key), &mut owners);
+        }
+    }
+
+    /// Applies the settings that one service has because of another.
+    fn link_services(&self, services: &mut [Service], options: &PlanOptions) {
+        let mut builds = BTreeMap::new();
+        let mut lenders = BTreeSet::new();
+        for service in &mut *services {
+            if service.pull == PullPolicy::Always && !service.image.is_empty() && !options.rebuilds {
+                service.build = None;
+            }
+
+            if let Some(build) = &service.build
+                && let Some(name) = service.docker_image_name(&self.name)
+            {
+                builds.insert(name, build.clone());
+            }
+            lenders.extend(service.volumes_from.iter().map(|source| source.service.clone()));
+        }
+
+        for service in services {
+            service.lends_volumes = lenders.contains(&service.key);
+            if service.build.is_none() && !builds.is_empty() {
+                service.build = service.docker_image_name(&self.name).and_then(|name| builds.get(&name).cloned());
+            }
+        }
+    }
+
     /// Returns a workload for each service, with only its names.
-    fn name_workloads(&self, home: &Home, services: &[Service]) -> anyhow::Result<Vec<Workload>> {
-        let mut all = records::list(home)?;
-        let existing = all.len();
-        for Service { naming, .. } in services {
+    fn name_workloads(&self, existing: &[Workload], services: &[Service]) -> anyhow::Result<Vec<Workload>> {
+        let mut all = existing.to_vec();
+        for Service { naming, settings, .. } in services {
             all.push(Workload {
                 name: naming.workload_name(&self.name, &all)?,
                 project: Some(self.name.clone()),
                 service: Some(naming.names.clone()),
+                networks: settings.networks.clone(),
                 ..Workload::default()
             });
         }
 
-        Ok(all.split_off(existing))
+        Ok(all.split_off(existing.len()))
     }
 
     fn draft(&self, shared: &SharedPaths, service: &Service, named: &[Workload]) -> anyhow::Result<Draft> {
@@ -248,37 +245,72 @@ impl Project {
         let mut workload = service.workload();
         workload.project = Some(self.name.clone());
         workload.name = own.map(|workload| workload.name.clone()).unwrap_or_default();
+        workload.service = Some(service.naming.names.clone());
+        if let Some(build) = &service.build {
+            workload.image_name = build.tag(&self.name, &self.build_scope())?;
+        }
 
         let mut draft = Draft::from_workload(workload, &service.rules, shared.clone())?;
         let workload = &mut draft.workload;
-        workload.service = Some(service.naming.names.clone());
-        workload.guest.options.hostnames = service.naming.hostnames();
         workload.grants = workload.grants.iter().map(|grant| names::canonical(grant, workload, named)).collect();
+        workload.guest.options.hostnames = hostnames(service, workload, named);
 
-        // Under Compose, other services can use a published port without `expose`. Here they still need a grant.
-        for published in workload.published.clone() {
-            workload.expose(ExposedPort { port: published.target, protocol: "tcp".to_owned() });
+        let is_narrowed = service.allows_nothing || workload.names_peers();
+        for membership in workload.networks.values_mut() {
+            membership.is_inbound_only |= is_narrowed;
         }
 
+        run::validate(workload)?;
         Ok(draft)
     }
 }
 
-/// Returns the services named by `keys` and all that they depend on, or all services if there are no keys.
-fn select(mut services: Vec<Service>, keys: &[String]) -> anyhow::Result<Vec<Service>> {
-    if keys.is_empty() {
-        return Ok(services);
-    }
-    if let Some(key) = keys.iter().find(|key| services.iter().all(|service| service.key != **key)) {
-        bail!("there is no service {key:?}");
+/// Checks the name of a project. Those with a dot are reserved for `nova serve`.
+pub(super) fn check_name(name: &str) -> anyhow::Result<()> {
+    ensure!(
+        name.starts_with(char::is_alphanumeric) && name.chars().all(is_name_char),
+        "invalid project name {name:?}: pass -p with a-z, 0-9, - and _"
+    );
+    Ok(())
+}
+
+fn is_name_char(c: char) -> bool {
+    c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c)
+}
+
+/// Derives the project's name from the last top-level `name`, or from the directory.
+fn default_name(document: &Document, files: &[Yaml], dir: &Path) -> anyhow::Result<String> {
+    let written = files.iter().rev().find_map(|file| document.node(&file.value, "").get("name").text());
+    let mut name = document.variables.interpolate(&written.unwrap_or_default()).context("invalid `name`")?;
+    if name.is_empty() {
+        name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
     }
 
-    let mut wanted = keys.to_vec();
-    let mut selected = Vec::new();
-    while let Some(index) = services.iter().position(|service| wanted.contains(&service.key)) {
-        wanted.extend(services[index].depends_on.keys().cloned());
-        selected.push(services.remove(index));
-    }
+    let name = name.to_ascii_lowercase().replace(|c| !is_name_char(c), "");
+    Ok(name.trim_start_matches(['-', '_']).to_owned())
+}
 
-    Ok(selected)
+/// Returns the names by which a service reaches itself. The first is its host name.
+fn hostnames(service: &Service, workload: &Workload, named: &[Workload]) -> Vec<String> {
+    let mut hostnames = service.naming.hostnames();
+    for alias in workload.networks.values().flat_map(|membership| &membership.aliases) {
+        let is_taken = names::is_external(alias, workload) || names::resolve(alias, workload, named).is_some();
+        if !is_taken && !hostnames.contains(alias) {
+            hostnames.push(alias.clone());
+        }
+    }
+    hostnames
+}
+
+fn find_peers(plan: &mut [PlannedService], mut all: Vec<Workload>) {
+    all.retain(|workload| !plan.iter().any(|planned| planned.owns(workload)));
+    all.extend(plan.iter().map(|planned| planned.draft.workload.clone()));
+
+    for PlannedService { draft, peers, .. } in plan {
+        for other in &all {
+            for (network, _) in draft.workload.shared_networks(other) {
+                peers.entry(network.clone()).or_default().insert(other.short_name().to_owned());
+            }
+        }
+    }
 }

@@ -13,6 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::project::PlannedService;
 use super::service::Condition;
+use super::sharing;
 use crate::lifecycle::{self, is_active};
 use crate::terminal::{LineReader, write_output};
 use crate::{observe, output, run};
@@ -41,6 +42,8 @@ struct RunningService {
     depth: usize,
     log: LineReader,
     has_ended: bool,
+    /// Whether this command has created its workload.
+    is_new: bool,
     /// Restarts that happened before this command.
     earlier_restarts: u32,
 }
@@ -121,17 +124,38 @@ impl<'a> Runner<'a> {
         Ok(status)
     }
 
-    fn start_service(&mut self, planned: PlannedService) -> anyhow::Result<()> {
-        for (key, condition) in &planned.service.depends_on {
-            self.wait_for(key, *condition)?;
+    fn start_service(&mut self, mut planned: PlannedService) -> anyhow::Result<()> {
+        let mut must_restart = false;
+        for (key, dependency) in &planned.service.depends_on {
+            match self.wait_for(key, dependency.condition) {
+                Err(error) if !dependency.is_required && !IS_INTERRUPTED.load(Ordering::Relaxed) => {
+                    output::note(&format!("nova: warning: {error:#}"));
+                }
+                result => result?,
+            }
+            must_restart |= dependency.restarts && self.service(key)?.is_new;
         }
 
-        self.launch(planned)
+        for source in &planned.service.volumes_from {
+            sharing::copy_anonymous(&mut planned.draft.workload, source, &self.service(&source.service)?.workload);
+        }
+        self.launch(planned, must_restart)
+    }
+
+    fn service(&self, key: &str) -> anyhow::Result<&RunningService> {
+        self.services.iter().find(|service| service.key == key).with_context(|| format!("{key} was not started"))
+    }
+
+    /// Fails if a service has ended for lack of memory.
+    pub(super) fn check_memory(&self) -> anyhow::Result<()> {
+        for RunningService { workload, .. } in &self.services {
+            ensure!(!lifecycle::status(self.home, workload)?.is_oom_killed, "{}", output::out_of_memory(workload));
+        }
+        Ok(())
     }
 
     fn wait_for(&mut self, key: &str, condition: Condition) -> anyhow::Result<()> {
-        let service = self.services.iter().find(|service| service.key == key);
-        let workload = service.with_context(|| format!("{key} was not started"))?.workload.clone();
+        let workload = self.service(key)?.workload.clone();
         let name = &workload.name;
         loop {
             let status = self.checked_status(&workload)?;
@@ -157,12 +181,12 @@ impl<'a> Runner<'a> {
     }
 
     /// Creates the service's workload, or reuses one with the same hash.
-    fn launch(&mut self, planned: PlannedService) -> anyhow::Result<()> {
+    fn launch(&mut self, planned: PlannedService, must_restart: bool) -> anyhow::Result<()> {
         let home = self.home;
         let existing = records::list(home)?.into_iter().find(|workload| planned.owns(workload));
         let is_reusable = existing.as_ref().is_some_and(|workload| planned.can_reuse(workload));
 
-        let PlannedService { service, mut draft, depth } = planned;
+        let PlannedService { service, mut draft, .. } = planned;
         let name = draft.workload.short_name().to_owned();
 
         // Before the old workload is removed, which then keeps running if this fails.
@@ -173,6 +197,10 @@ impl<'a> Runner<'a> {
         let mut earlier_restarts = 0;
         let (workload, log) = match existing {
             Some(workload) if is_reusable => {
+                if must_restart {
+                    lifecycle::stop_one(home, &workload)?;
+                }
+
                 let mut log = LineReader::new(&home.container_dir(&workload.pod_uid));
                 if self.prefix_width.is_some() {
                     log.skip_existing()?;
@@ -205,9 +233,10 @@ impl<'a> Runner<'a> {
         self.services.push(RunningService {
             key: service.key,
             workload,
-            depth,
+            depth: service.depth,
             log,
             has_ended: false,
+            is_new: !is_reusable,
             earlier_restarts,
         });
 
@@ -219,7 +248,7 @@ impl<'a> Runner<'a> {
         while self.services.iter().any(|service| !service.has_ended) {
             self.pause()?;
         }
-        Ok(())
+        self.check_memory()
     }
 
     /// Stops each service before its dependencies.

@@ -5,13 +5,16 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::Context;
-use nova_local::compat::{self, INERT_MOUNT_OPTIONS, parse_tmpfs, parse_volume};
+use nova_local::compat::{self, Refusal, SettingError};
 use nova_model::spec::{HealthcheckSpec, MountSpec};
-use nova_proto::local::{Labels, PublishedPort, Workload};
+use nova_proto::local::{ExposedPort, PublishedPort, Workload};
 
+use super::build::BuildSettings;
 use super::document::Node;
+use super::mounts::{self, VolumeSource, Volumes};
 use super::naming::Naming;
-use crate::image::parse_platform;
+use super::{files, networks, settings};
+use crate::image::{self, PullPolicy};
 use crate::rules::{self, RuleArgs};
 use crate::run::args;
 
@@ -21,14 +24,39 @@ pub(super) struct Service {
     /// Its key in `services`.
     pub(super) key: String,
     pub(super) naming: Naming,
+    /// May be empty if it has a `build`.
     pub(super) image: String,
-    pub(super) depends_on: BTreeMap<String, Condition>,
+    pub(super) pull: PullPolicy,
+    pub(super) build: Option<BuildSettings>,
+    /// Whether it has `pull_policy: build`.
+    pub(super) always_builds: bool,
+    pub(super) profiles: Vec<String>,
+    /// Whether it has 0 replicas.
+    pub(super) is_scaled_down: bool,
+    pub(super) depends_on: BTreeMap<String, Dependency>,
+    /// Length of its longest chain of dependencies.
+    pub(super) depth: usize,
     pub(super) healthcheck: HealthcheckSpec,
     /// `volumes`.
     pub(super) mounts: Vec<MountSpec>,
+    pub(super) volumes_from: Vec<VolumeSource>,
+    /// Whether the `volumes_from` of another service names it.
+    pub(super) lends_volumes: bool,
     pub(super) rules: RuleArgs,
+    /// Whether its `x-nova.allow` is an empty list.
+    pub(super) allows_nothing: bool,
     /// The values of the remaining keys.
-    settings: Workload,
+    pub(super) settings: Workload,
+}
+
+/// An entry of `depends_on`.
+#[derive(Clone, Copy)]
+pub(super) struct Dependency {
+    pub(super) condition: Condition,
+    /// Whether the dependent cannot start without it.
+    pub(super) is_required: bool,
+    /// Whether the dependent restarts after it has been recreated.
+    pub(super) restarts: bool,
 }
 
 /// A state of a service that can be waited for.
@@ -39,47 +67,69 @@ pub(super) enum Condition {
     Completed,
 }
 
-/// A named volume of a project.
-pub(super) struct Volume {
-    /// Its name on the node.
-    pub(super) name: String,
-    /// Whether it must exist already, and is never deleted.
-    pub(super) is_external: bool,
-}
-
-/// The top-level `volumes`, by key.
-pub(super) type Volumes = BTreeMap<String, Volume>;
-
 impl Service {
     /// Parses a service. Problems are reported to the document, and their values are left out.
-    pub(super) fn parse(key: &str, node: &Node<'_>, volumes: &Volumes) -> Self {
+    pub(super) fn parse(key: &str, node: &Node<'_>, project: &str, volumes: &Volumes) -> Self {
         let mut service = Self { key: key.to_owned(), ..Self::default() };
         service.naming = Naming::parse(key, node);
-        service.image = node.get("image").required_text().unwrap_or_default();
+        service.mounts = mounts::parse(&node.get("volumes"), volumes);
+        service.image_source(node);
 
-        // `environment` takes precedence.
-        for file in node.get("env_file").items() {
-            service.env_file(&file);
-        }
+        // `environment` and `labels` take precedence.
+        service.settings.guest.env = env_files(&node.get("env_file"));
+        service.settings.labels = env_files(&node.get("label_file"));
 
-        for (key, field) in &node.fields() {
-            match *key {
-                "container_name" | "hostname" | "networks" | "links" | "image" | "env_file" => {}
-                "command" => service.command(field, &node.get("entrypoint")),
-                "volumes" => {
-                    for mount in field.items() {
-                        service.mount(&mount, volumes);
-                    }
-                }
-                _ => service.field(key, field),
+        for (key, _) in node.fields() {
+            match key {
+                "container_name" | "hostname" | "domainname" | "links" | "networks" | "network_mode" => {}
+                "image" | "build" | "pull_policy" | "deploy" => {}
+                "volumes" | "env_file" | "label_file" | "secrets" | "configs" => {}
+                _ => service.field(key, node),
             }
         }
 
-        for key in &service.naming.linked {
-            service.depends_on.entry(key.clone()).or_insert(Condition::Started);
+        service.replicas(&node.get("deploy").get("replicas"));
+        settings::deploy(&node.get("deploy"), &mut service.settings.guest);
+        files::configure(node, &mut service.settings.guest);
+
+        // Under Compose, other services can use a published port without `expose`.
+        for published in service.settings.published.clone() {
+            service.settings.expose(ExposedPort { port: published.target, protocol: "tcp".to_owned() });
+        }
+        networks::configure(node, project, &mut service.settings);
+
+        let implied = Dependency { condition: Condition::Started, is_required: true, restarts: false };
+        for key in service.naming.linked.iter().chain(service.volumes_from.iter().map(|source| &source.service)) {
+            service.depends_on.entry(key.clone()).or_insert(implied);
         }
 
         service
+    }
+
+    /// Returns the state of the service `key` that this one waits for.
+    pub(super) fn condition(&self, key: &str) -> Option<Condition> {
+        self.depends_on.get(key).map(|dependency| dependency.condition)
+    }
+
+    /// Returns whether its `volumes_from` names the service `key`.
+    pub(super) fn borrows_from(&self, key: &str) -> bool {
+        self.volumes_from.iter().any(|source| source.service == key)
+    }
+
+    /// Returns the names on the node of its named volumes.
+    pub(super) fn volume_names(&self) -> impl Iterator<Item = &str> {
+        self.mounts.iter().filter_map(|mount| mount.volume.as_deref()).filter(|name| !name.is_empty())
+    }
+
+    /// Returns the keys of the services that its settings come from: its own, and that of the one that builds its image.
+    pub(super) fn origins(&self) -> impl Iterator<Item = &str> {
+        self.build.iter().map(|build| build.service.as_str()).chain([self.key.as_str()])
+    }
+
+    /// Returns the normalized name that its image would have under Docker.
+    pub(super) fn docker_image_name(&self, project: &str) -> Option<String> {
+        let default = format!("{project}-{}", self.key);
+        image::parse_tag(if self.image.is_empty() { &default } else { &self.image }).ok()
     }
 
     /// Returns the workload that the service describes, without its names and rules.
@@ -93,172 +143,193 @@ impl Service {
         workload
     }
 
-    fn field(&mut self, key: &str, node: &Node<'_>) {
+    fn field(&mut self, key: &str, service: &Node<'_>) {
+        let node = &service.get(key);
         let guest = &mut self.settings.guest;
         match key {
+            "command" => {
+                guest.command = words(node);
+                guest.options.clear_command = guest.command.is_empty();
+            }
             "entrypoint" => guest.entrypoint = Some(words(node)),
-            "working_dir" => guest.workdir = node.text(),
-            "user" => guest.user = node.text(),
-            "restart" => guest.restart = node.text(),
-            "cpus" => guest.options.millicpus = node.parse(compat::parse_cpus),
-            "pids_limit" => guest.options.pids_limit = node.parse(compat::parse_pids_limit),
-            "mem_limit" => guest.memory_mib = node.parse(compat::parse_memory),
-            "stop_signal" => guest.stop_signal = node.text(),
+            "working_dir" => guest.workdir = node.non_empty(),
+            // `$UID:$GID` leaves a colon, since shells do not export these.
+            "user" => guest.user = node.non_empty().filter(|user| user != ":"),
+            "restart" => guest.restart = node.non_empty().filter(|_| node.is_set()),
+            "stop_signal" => guest.stop_signal = node.non_empty(),
             "stop_grace_period" => {
                 guest.options.stop_timeout_s = node.parse(args::parse_millis).map(|millis| millis.div_ceil(1000))
             }
-            "tmpfs" => guest.mounts = node.parse_items(parse_tmpfs),
-            "init" => guest.options.init = node.boolean() == Some(true),
-            "read_only" => guest.options.read_only = node.boolean() == Some(true),
-            "tty" => guest.tty = node.boolean() == Some(true),
-            "stdin_open" => guest.stdin = node.boolean() == Some(true),
-            "labels" => self.settings.labels = labels(node),
-            "ports" => self.settings.published = node.items().iter().filter_map(published_port).flatten().collect(),
-            "expose" => self.settings.exposed = node.parse_items(compat::parse_exposed).concat(),
-            "platform" => _ = node.parse(parse_platform),
+            "tmpfs" => guest.mounts = node.parse_items(compat::parse_tmpfs),
+            "init" => guest.options.init = node.is_true(),
+            "read_only" => guest.options.read_only = node.is_true(),
+            "tty" => guest.tty = node.is_true(),
+            "stdin_open" => guest.stdin = node.is_true(),
+            "labels" => self.labels(node),
+            "ports" => self.ports(node),
+            "expose" => self.expose(node),
             "environment" => self.environment(node),
             "healthcheck" => self.healthcheck = healthcheck(node),
             "depends_on" => self.dependencies(node),
+            "profiles" => self.profiles = node.texts(),
+            "scale" => self.replicas(node),
+            "volumes_from" => self.volumes_from = node.parse_items(VolumeSource::parse),
             "x-nova" => self.extension(node),
-            _ => node.reject(key),
+            _ => settings::apply(key, service, guest),
+        }
+    }
+
+    /// Reads `image`, `build` and `pull_policy`.
+    fn image_source(&mut self, service: &Node<'_>) {
+        let policy = service.get("pull_policy");
+        match policy.non_empty().as_deref() {
+            None | Some("missing" | "if_not_present") => {}
+            Some("never") => self.pull = PullPolicy::Never,
+            Some("build") => self.always_builds = true,
+            Some("always" | "daily" | "weekly") => self.pull = PullPolicy::Always,
+            Some(interval) if interval.starts_with("every_") => self.pull = PullPolicy::Always,
+            Some(_) => policy.report("expected always, never, missing or build"),
+        }
+
+        let node = service.get("build");
+        if node.value.is_null() {
+            self.image = service.get("image").required_text().unwrap_or_default();
+            return;
+        }
+
+        self.image = service.get("image").text().unwrap_or_default();
+        let build = BuildSettings::parse(&self.key, &node);
+        if self.image.is_empty() || self.always_builds || build.has_sources() {
+            self.build = Some(build);
+        } else {
+            node.warn("there is no Dockerfile on this machine, so `image` is used");
         }
     }
 
     fn extension(&mut self, node: &Node<'_>) {
+        self.rules = rule_args(node);
+        self.allows_nothing = node.get("allow").value.is_array() && self.rules.allow.is_empty();
+
         for (key, field) in &node.fields() {
             match *key {
-                "allow" => self.rules.allow = field.parse_items(check_grant),
-                "presets" => self.rules.preset = field.parse_items(preset_names).concat(),
-                "secrets" => self.rules.secret = field.items().iter().filter_map(Node::text).collect(),
+                "allow" | "presets" | "secrets" => {}
+                "build" => {
+                    field.only(["allow", "presets", "secrets"]);
+                    if let Some(build) = &mut self.build {
+                        build.rules = rule_args(field);
+                    }
+                }
                 "isolation" => self.settings.guest.runtime = field.parse(args::parse_isolation),
-                "dedicated" => self.settings.is_dedicated = field.boolean() == Some(true),
+                "dedicated" => self.settings.is_dedicated = field.is_true(),
                 "max_connections" => self.settings.max_connections = field.parse(nova_model::parse_max_connections),
-                _ => field.report("unknown key; use allow, presets, secrets, isolation, dedicated or max_connections"),
+                _ => field
+                    .report("unknown key; use allow, presets, secrets, build, isolation, dedicated or max_connections"),
             }
         }
     }
 
-    fn command(&mut self, node: &Node<'_>, entrypoint: &Node<'_>) {
-        self.settings.guest.command = words(node);
-        let is_empty = *node.value == "" || node.value.as_array().is_some_and(Vec::is_empty);
-        if is_empty && entrypoint.value.is_null() {
-            node.report("an empty command is not supported; set `entrypoint`, which clears the image's command");
+    fn replicas(&mut self, node: &Node<'_>) {
+        match node.parse(str::parse::<u32>) {
+            Some(0) => self.is_scaled_down = true,
+            Some(2..) => node.warn("only one replica is started"),
+            _ => {}
         }
     }
 
     fn environment(&mut self, node: &Node<'_>) {
-        let split = |entry: String| match entry.split_once('=') {
-            Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
-            None => (entry, None),
-        };
-
-        let entries: Vec<_> = match node.value.is_array() {
-            true => node.items().iter().filter_map(Node::text).map(split).collect(),
-            false => node.entries().iter().map(|(name, value)| ((*name).to_owned(), value.text())).collect(),
-        };
-
-        for (name, value) in entries {
-            match value.or_else(|| node.document.variables.get(&name).cloned()) {
-                Some(value) => self.settings.guest.env.insert(name, value),
-                None => self.settings.guest.env.remove(&name),
+        for (name, value) in node.entries() {
+            match value.text() {
+                Some(value) => self.settings.guest.env.insert(name.to_owned(), value),
+                None => self.settings.guest.env.remove(name),
             };
         }
     }
 
-    fn env_file(&mut self, node: &Node<'_>) {
-        let (path, is_required) = if node.value.is_object() {
-            let [path, required] = node.only(["path", "required"]);
-            (path.required_text(), required.boolean().unwrap_or(true))
-        } else {
-            (node.text(), true)
-        };
-        let Some(path) = path else { return };
-
-        let parsed = match node.document.sources.read(path.as_ref()) {
-            Ok(text) => node.document.variables.parse_env_file(&text),
-            Err(error) if error.kind() == ErrorKind::NotFound && !is_required => return,
-            Err(error) => Err(error.into()),
-        };
-        match parsed.with_context(|| format!("failed to read {path}")) {
-            Ok(variables) => self.settings.guest.env.extend(variables),
-            Err(error) => node.report(error),
+    fn labels(&mut self, node: &Node<'_>) {
+        for (key, value) in node.entries() {
+            self.settings.labels.insert(key.to_owned(), value.text().unwrap_or_default());
         }
     }
 
-    fn mount(&mut self, node: &Node<'_>, volumes: &Volumes) -> Option<()> {
-        let mut mount = if node.value.is_object() { long_mount(node)? } else { short_mount(node)? };
-        if let Some(key) = mount.volume.as_deref().filter(|key| !key.is_empty()) {
-            mount.volume = Some(volume_name(node, volumes, key)?.to_owned());
+    fn ports(&mut self, node: &Node<'_>) {
+        for port in node.items().iter().filter_map(published_ports).flatten() {
+            if !self.settings.published.contains(&port) {
+                self.settings.published.push(port);
+            }
         }
+    }
 
-        self.mounts.push(mount);
-        Some(())
+    fn expose(&mut self, node: &Node<'_>) {
+        for item in node.items() {
+            let Some(text) = item.non_empty() else { continue };
+            match compat::parse_exposed(text.rsplit(':').next().unwrap_or_default()) {
+                Ok(ports) => ports.into_iter().for_each(|port| self.settings.expose(port)),
+                // Like an image's `EXPOSE`, it may be mere documentation.
+                Err(SettingError::Refused(Refusal::InboundUdp)) => item.warn("no effect; services accept only TCP"),
+                Err(error) => item.report(error),
+            }
+        }
     }
 
     fn dependencies(&mut self, node: &Node<'_>) {
-        if node.value.is_array() {
-            for key in node.items().iter().filter_map(Node::text) {
-                self.depends_on.insert(key, Condition::Started);
-            }
-            return;
-        }
-
         for (key, dependency) in node.entries() {
-            let [condition] = dependency.only(["condition"]);
+            let [condition, required, restart] = dependency.only(["condition", "required", "restart"]);
             let parsed = match condition.text().as_deref() {
                 None | Some("service_started") => Ok(Condition::Started),
                 Some("service_healthy") => Ok(Condition::Healthy),
                 Some("service_completed_successfully") => Ok(Condition::Completed),
                 _ => Err("expected service_started, service_healthy or service_completed_successfully"),
             };
-            if let Some(parsed) = condition.check(parsed) {
-                self.depends_on.insert(key.to_owned(), parsed);
+
+            if let Some(condition) = condition.check(parsed) {
+                let is_required = required.boolean().unwrap_or(true);
+                self.depends_on
+                    .insert(key.to_owned(), Dependency { condition, is_required, restarts: restart.is_true() });
             }
         }
     }
 }
 
-/// Parses `[SOURCE:]TARGET[:OPTIONS]`.
-fn short_mount(node: &Node<'_>) -> Option<MountSpec> {
-    let text = node.text()?;
-    for option in text.split([':', ',']).skip(2).filter(|option| INERT_MOUNT_OPTIONS.contains(option)) {
-        node.warn(format!("`{option}` has no effect; mounts are always consistent and never relabeled"));
-    }
+fn env_files(list: &Node<'_>) -> BTreeMap<String, String> {
+    let mut variables = BTreeMap::new();
+    for node in list.items() {
+        let path = if node.value.is_object() {
+            let [path, ..] = node.only(["path", "required", "format"]);
+            path.required_text()
+        } else {
+            node.text()
+        };
 
-    node.check(parse_volume(&text))
+        if let Some(path) = path {
+            node.check(env_file(&node, &path, &mut variables).with_context(|| format!("failed to read {path}")));
+        }
+    }
+    variables
 }
 
-/// Parses a mount that is written as a mapping.
-fn long_mount(node: &Node<'_>) -> Option<MountSpec> {
-    let [kind, source, target, read_only] = node.only(["type", "source", "target", "read_only"]);
-    let mut mount = node.check(parse_tmpfs(&target.required_text()?))?;
-    mount.read_only = read_only.boolean() == Some(true);
-
-    match (kind.required_text()?.as_str(), source.text().filter(|source| !source.is_empty())) {
-        ("bind", Some(path)) => mount.host_path = Some(path),
-        ("volume", Some(key)) => mount.volume = Some(key),
-        ("volume", None) if !mount.read_only => mount.volume = Some(String::new()),
-        ("tmpfs", None) if !mount.read_only => {}
-        _ => return node.check(Err("expected a bind or volume with a source, or a writable volume or tmpfs")),
-    }
-
-    Some(mount)
-}
-
-/// Returns the name on the node of the volume `key`, or reports that it is not declared.
-fn volume_name<'a>(node: &Node<'_>, volumes: &'a Volumes, key: &str) -> Option<&'a str> {
-    let Some(volume) = volumes.get(key) else {
-        node.report(format!("declare {key:?} in the top-level `volumes`, or write ./{key} for a path"));
-        return None;
+fn env_file(node: &Node<'_>, path: &str, variables: &mut BTreeMap<String, String>) -> anyhow::Result<()> {
+    let is_optional = node.get("required").boolean() == Some(false);
+    let text = match node.document.sources.read(path.as_ref()) {
+        Err(error) if error.kind() == ErrorKind::NotFound && is_optional => return Ok(()),
+        text => text?,
     };
-    Some(&volume.name)
+
+    if *node.get("format").value != "raw" {
+        return node.document.variables.parse_env_file_into(&text, variables);
+    }
+
+    let lines = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
+    for (name, value) in lines.filter_map(|line| line.split_once('=')) {
+        variables.insert(name.to_owned(), value.to_owned());
+    }
+    Ok(())
 }
 
 fn healthcheck(node: &Node<'_>) -> HealthcheckSpec {
     let keys = ["test", "disable", "interval", "timeout", "start_period", "retries"];
     let [test, disable, interval, timeout, start_period, retries] = node.only(keys);
 
-    let mut words: Vec<_> = test.items().iter().filter_map(Node::text).collect();
+    let mut words = test.texts();
     if test.value.is_string() {
         words.insert(0, "CMD-SHELL".to_owned());
     }
@@ -267,8 +338,8 @@ fn healthcheck(node: &Node<'_>) -> HealthcheckSpec {
         _ if disable.boolean() == Some(true) => words = vec!["NONE".to_owned()],
         [] | ["NONE"] | ["CMD", _, ..] | ["CMD-SHELL", _] => {}
         ["CMD-SHELL", _, ..] => {
-            test.report("CMD-SHELL takes one string; join the words, or use CMD");
-            words.clear();
+            test.warn("the shell runs only the first string, as under Docker; join the words, or use CMD");
+            words.splice(..1, ["CMD", "/bin/sh", "-c"].map(str::to_owned));
         }
         _ => {
             test.report("expected a string, or a list that starts with CMD, CMD-SHELL or NONE");
@@ -285,13 +356,13 @@ fn healthcheck(node: &Node<'_>) -> HealthcheckSpec {
     }
 }
 
-/// Parses a list of `KEY[=VALUE]`, or a mapping.
-fn labels(node: &Node<'_>) -> Labels {
-    if node.value.is_array() {
-        return node.parse_items(args::parse_label).into_iter().collect();
+fn rule_args(node: &Node<'_>) -> RuleArgs {
+    RuleArgs {
+        allow: node.get("allow").parse_items(check_grant),
+        preset: node.get("presets").parse_items(preset_names).concat(),
+        secret: node.get("secrets").texts(),
+        ..RuleArgs::default()
     }
-
-    node.entries().into_iter().map(|(key, value)| (key.to_owned(), value.text().unwrap_or_default())).collect()
 }
 
 fn check_grant(text: &str) -> anyhow::Result<String> {
@@ -311,22 +382,26 @@ fn preset_names(text: &str) -> anyhow::Result<Vec<String>> {
 /// Returns a list of arguments, or splits a string as a shell would.
 fn words(node: &Node<'_>) -> Vec<String> {
     if node.value.is_array() {
-        return node.items().iter().filter_map(Node::text).collect();
+        return node.texts();
     }
 
-    let Some(text) = node.text() else { return Vec::new() };
-    let words = shlex::split(&text).ok_or("a quote is not closed");
-    node.check(words).unwrap_or_default()
+    // Compose has no comments here, so `#` is hidden from shlex as a character that no argument can contain.
+    let text = node.text().unwrap_or_default().replace('#', "\0");
+    let words = node.check(shlex::split(&text).ok_or("a quote is not closed")).unwrap_or_default();
+    words.iter().map(|word| word.replace('\0', "#")).collect()
 }
 
-fn published_port(node: &Node<'_>) -> Option<Vec<PublishedPort>> {
+fn published_ports(node: &Node<'_>) -> Option<Vec<PublishedPort>> {
     if !node.value.is_object() {
         return node.parse(compat::parse_published);
     }
 
-    let [target, published, host_ip, protocol] = node.only(["target", "published", "host_ip", "protocol"]);
-    if protocol.text().is_some_and(|protocol| protocol != "tcp") {
-        protocol.report("only TCP ports are supported");
+    let [target, published, host_ip, protocol, ..] =
+        node.only(["target", "published", "host_ip", "protocol", "mode", "name", "app_protocol"]);
+    match protocol.non_empty().map(|name| name.to_ascii_lowercase()).as_deref() {
+        None | Some("tcp") => {}
+        Some("udp") => protocol.report(Refusal::InboundUdp),
+        Some(_) => protocol.report("only TCP ports are supported"),
     }
 
     let ip = host_ip.parse(compat::parse_host_ip).unwrap_or(Ipv4Addr::LOCALHOST.into());

@@ -4,28 +4,44 @@ use std::collections::BTreeMap;
 
 use nova_local::home::Home;
 use nova_model::spec::HealthcheckSpec;
+use nova_proto::local::Workload;
 use nova_proto::spec::Runtime;
+use serde_json::json;
 
 use super::access::AccessSet;
 use super::approval::{describe, growth, requested};
 use super::commands::warnings;
 use super::document::Document;
-use super::project::{PlannedService, Project};
+use super::project::{PlanOptions, PlannedService, Project};
 use super::runner::format_line;
 use super::variables::Variables;
+use super::yaml::Yaml;
 
 fn variables() -> Variables {
     Variables::from_host([("SET", "value"), ("EMPTY", "")].map(|(name, value)| (name.into(), value.into())))
 }
 
+fn parse_env_file(text: &str) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut parsed = BTreeMap::new();
+    variables().parse_env_file_into(text, &mut parsed)?;
+    Ok(parsed)
+}
+
+/// Merges the files that `---` separates.
 fn project(yaml: &str) -> Project {
-    Project::new(Document::parse(yaml, variables(), Default::default()).unwrap(), None, "My.Shop".as_ref()).unwrap()
+    let files = yaml.split("\n---").map(|text| Yaml::parse(text).unwrap()).collect();
+    Project::new(Document::new(variables(), Default::default()), files, None, "My.Shop".as_ref()).unwrap()
+}
+
+fn workloads(yaml: &str) -> Vec<Workload> {
+    plan(&project(yaml), &[]).unwrap().into_iter().map(|planned| planned.draft.workload).collect()
 }
 
 fn plan(project: &Project, selected: &[&str]) -> Result<Vec<PlannedService>, String> {
     let dir = tempfile::tempdir().unwrap();
-    let selected: Vec<String> = selected.iter().map(|key| (*key).to_owned()).collect();
-    project.plan(&Home::at(dir.path()).unwrap(), &selected).map_err(|error| format!("{error:#}"))
+    let services = selected.iter().map(|key| (*key).to_owned()).collect();
+    let options = PlanOptions { services, ..PlanOptions::default() };
+    project.plan(&Home::at(dir.path()).unwrap(), &options).map_err(|error| format!("{error:#}"))
 }
 
 #[test]
@@ -53,19 +69,20 @@ fn bounds_nesting() {
     let nested = |depth| format!("{}x{}", "${A:-".repeat(depth), "}".repeat(depth));
     assert_eq!(variables().interpolate(&nested(32)).unwrap(), "x");
     assert!(variables().interpolate(&nested(30_000)).is_err());
-    assert!(variables().parse_env_file(&format!("B={}", nested(33))).is_err());
+    assert!(parse_env_file(&format!("B={}", nested(33))).is_err());
 }
 
 #[test]
 fn bounds_expansion() {
     let text = format!("A=x\n{}", "A=$A$A\n".repeat(24));
-    assert!(variables().parse_env_file(&text).is_err());
+    assert!(parse_env_file(&text).is_err());
 }
 
 /// Returns the access of a service with these keys.
 fn access(keys: &str) -> AccessSet {
     let project = project(&format!(
-        "volumes: {{ other: {{ external: true }} }}
+        "volumes: {{ other: {{ external: true }}, bound: {{ driver_opts: {{ o: bind, device: /opt }} }} }}
+secrets: {{ variable: {{ environment: SET }}, file: {{ file: /etc/passwd }} }}
 services: {{ a: {{ <<: {{ image: 'i:1', volumes: ['/srv:/s:ro'] }}, {keys} }}, b: {{ image: i, command: $SET }} }}"
     ));
     requested(&project, &plan(&project, &[]).unwrap()).unwrap()
@@ -87,6 +104,15 @@ fn shows_each_kind_of_access() {
         ("volumes: ['other:/s:ro']", "read the external volume other"),
         ("ports: ['0.0.0.0:80:80']", "listen on 0.0.0.0:80, which"),
         ("environment: [SET]", "read your variable SET"),
+        ("extends: b", "read your variable SET"),
+        ("secrets: [variable]", "read your variable SET"),
+        ("secrets: [file]", "read /etc/passwd"),
+        ("label_file: FILE", "read the variables in FILE"),
+        ("volumes: ['bound:/s']", "read and write /opt"),
+        ("volumes_from: [b]", "read and write the volumes of b"),
+        ("build: { context: /usr, dockerfile_inline: FROM scratch }", "from the files in /usr"),
+        ("build: { dockerfile_inline: FROM r.test/x, args: [SET] }", "image r.test/x\n    read your variable SET"),
+        ("build: { dockerfile_inline: FROM x }, x-nova: { build: { allow: db } }", "the build, call db, a workload"),
         ("user: '${UNSET:-${SET:+x}}'", "read your variable SET"),
         ("env_file: FILE", "read your variable SET\n    read the variables in FILE"),
         ("x-nova: { isolation: container }", "host's kernel"),
@@ -122,8 +148,8 @@ fn parses_env_files() {
     let expected =
         [("A", "1"), ("B", "$A #\n2"), ("C", "1\t$A\""), ("D", "a#b"), ("E", ""), ("SET", "value"), ("F", "é")];
     let expected = BTreeMap::from(expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    assert_eq!(variables().parse_env_file(text).unwrap(), expected);
-    let error = variables().parse_env_file("A=1\n\nB='hunter2").unwrap_err();
+    assert_eq!(parse_env_file(text).unwrap(), expected);
+    let error = parse_env_file("A=1\n\nB='hunter2").unwrap_err();
     assert_eq!(format!("{error:#}"), "line 3: the quote is not closed");
 }
 
@@ -173,7 +199,7 @@ services:
     assert_eq!(guest.command, ["--", "a b", "$HOME"]);
 
     let env: Vec<_> = guest.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    assert_eq!(env, ["FLAG=yes", "FROM_FILE=a b", "MODE=0755", "SET=value", "x-y=1"]);
+    assert_eq!(env, ["FLAG=yes", "FROM_FILE=a b", "MODE=493", "SET=value", "x-y=1"]);
 
     let texts = [&guest.workdir, &guest.user, &guest.stop_signal, &guest.restart].map(Option::as_deref);
     assert_eq!(texts, [Some("/srv"), Some("1000"), Some("SIGQUIT"), None]);
@@ -204,34 +230,140 @@ services:
 #[test]
 fn reports_all_problems_at_once() {
     let yaml = r#"
-networks: { back: { internal: true } }
+networks: { lan: { driver: macvlan } }
 x-nova: { allow: [example.com] }
 volumes: { nfs: { driver_opts: { type: nfs } } }
 services:
   web:
-    build: .
-    ports: ["53:53/udp", { target: 80, mode: host }]
-    volumes: [undeclared:/data, { type: bind, source: /, target: /a, bind: { propagation: shared } }]
+    networks: [lan]
+    privileged: true
+    devices: [/dev/dri]
+    cpuset: 0
+    ports: ["53:53/udp", { target: 80, protocol: udp }]
+    volumes: [undeclared:/data, "/var/run/docker.sock:/s", nfs:/nfs]
     healthcheck: { test: [curl] }
-    container_name: my/web
-    depends_on: { ghost: { condition: service_started, restart: true } }
     x-nova: { alow: [db], isolation: none }
-  my_db: { image: redis, environment: ["A=${UNSET:?}"], x-nova: { presets: [unknown] } }
+  db: { image: redis, environment: ["A=${UNSET:?}"], network_mode: host }
+  debug: { image: "${UNSET:?}", privileged: true, profiles: [debug] }
 "#;
 
     let error = plan(&project(yaml), &[]).err().unwrap();
-    let mut paths: Vec<_> = error.lines().skip(1).map(|line| line.trim().split(": ").next().unwrap()).collect();
-    paths.sort_unstable();
-    let web = "build container_name depends_on depends_on.ghost.restart healthcheck.test image ports[0] \
-               ports[1].mode volumes[0] volumes[1].bind x-nova.alow x-nova.isolation";
-    let web: Vec<_> = web.split(' ').map(|path| format!("services.web.{path}")).collect();
-    let db = "services.my_db.environment[0] services.my_db.x-nova.presets[0]";
-    assert_eq!(
-        paths.join(" "),
-        format!("networks.back.internal {db} {} volumes.nfs.driver_opts x-nova", web.join(" ")),
-        "{error}"
+    let paths: Vec<_> = error.lines().skip(1).map(|line| line.trim().split(": ").next().unwrap()).collect();
+    let expected = "networks.lan.driver services.db.environment[0] services.db.network_mode cpuset devices \
+                    healthcheck.test image ports[0] ports[1].protocol privileged volumes[0] volumes[1] x-nova.alow \
+                    x-nova.isolation volumes.nfs.driver_opts x-nova";
+    assert_eq!(paths.join(" ").replace("services.web.", ""), expected, "{error}");
+}
+
+#[test]
+fn parses_scalars_as_compose_does() {
+    let aliases = "*v, ".repeat(200);
+    let all = workloads(&format!(
+        "x-v: [&v a, {aliases}]
+services:
+  a: {{ image: i, command: 'a #b', entrypoint: [8.0, 1e3, 0755, 089, 12345678901234567890123] }}"
+    ));
+
+    assert_eq!(all[0].guest.command, ["a", "#b"]);
+    assert_eq!(json!(all[0].guest.entrypoint), json!(["8", "1000", "493", "089", "12345678901234567890123"]));
+    assert_eq!(json!(parse_env_file("A: 1\na[0]=b:c\nC= #c").unwrap()), json!({"A": "1", "a[0]": "b:c", "C": "#c"}));
+}
+
+#[test]
+fn merges_overrides() {
+    let all = workloads(
+        "
+services:
+  test: { image: i, command: [a], environment: [A=1, B=1, C=1], ports: [1], expose: [2], volumes: ['/a:/v'], user: u }
+  gone: { image: i }
+---
+services:
+  test:
+    command: [b]
+    environment: { B: 2, C: !reset null }
+    ports: !override [3]
+    expose: [4]
+    volumes: ['/b:/v/']
+    user: !reset
+  gone: !reset {}",
     );
-    assert!(error.contains("build: not supported; build the image") && error.contains("one of microvm, container"));
+
+    let [Workload { guest, exposed, .. }] = &all[..] else { panic!("`gone` remains") };
+    assert_eq!(json!([guest.command, guest.env, guest.user]), json!([["b"], {"A": "1", "B": "2"}, null]));
+    assert_eq!(Vec::from_iter(exposed.iter().map(|exposed| exposed.port)), [2, 4, 3]);
+    assert_eq!(Vec::from_iter(guest.mounts.iter().flat_map(|mount| &mount.host_path)), ["/b"]);
+}
+
+#[test]
+fn other_files_keep_their_directory() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path().canonicalize().unwrap();
+    std::fs::write(dir.join("b.yml"), "services: { b: { image: 'i:${TAG-1}', volumes: [./data:/v] } }").unwrap();
+    std::fs::write(dir.join(".env"), "TAG=2").unwrap();
+
+    let dir = dir.display();
+    for (yaml, image) in [
+        (format!("include: [{dir}/b.yml]"), "i:2"),
+        (format!("services: {{ a: {{ extends: {{ file: {dir}/b.yml, service: b }} }} }}"), "i:1"),
+    ] {
+        let project = project(&yaml);
+        let plan = plan(&project, &[]).unwrap();
+        assert_eq!(plan[0].service.image, image);
+
+        let shown = describe(&Vec::from_iter(&requested(&project, &plan).unwrap()));
+        assert!(
+            shown.contains(&format!("read {dir}/b.yml")) && shown.contains(&format!("write {dir}/data")),
+            "{shown}"
+        );
+    }
+}
+
+#[test]
+fn rejects_cycles_of_files() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let include = format!("include: [{0}, {0}, {0}]", file.path().display());
+    std::fs::write(&file, &include).unwrap();
+
+    for yaml in [&include, "services: { a: { extends: b }, b: { extends: a } }"] {
+        assert!(plan(&project(yaml), &[]).err().unwrap().contains("it has a cycle"));
+    }
+}
+
+#[test]
+fn built_image_stays_in_project() {
+    let project = project(
+        "services:
+           a: { image: postgres, build: { dockerfile_inline: FROM scratch, args: [SET] } }
+           b: { image: 'postgres:latest' }",
+    );
+
+    let plan = plan(&project, &["b"]).unwrap();
+    assert!(plan[0].draft.workload.image_name.starts_with("localhost/compose/myshop:"));
+    assert!(describe(&Vec::from_iter(&requested(&project, &plan).unwrap())).contains("your variable SET"));
+}
+
+#[test]
+fn applies_deploy() {
+    let all = workloads(
+        "services:
+           a:
+             image: i
+             mem_limit: 1g
+             cpu_quota: 25000
+             deploy: { resources: { limits: { memory: 64M, cpus: 2 } }, restart_policy: { max_attempts: 3 } }
+           b: { image: i, deploy: { replicas: 0 } }",
+    );
+
+    let [Workload { guest, .. }] = &all[..] else { panic!("b is started") };
+    assert_eq!(json!([guest.memory_mib, guest.options.millicpus, guest.restart]), json!([64, 250, "on-failure:3"]));
+}
+
+#[test]
+fn wider_network_access_needs_approval() {
+    for keys in ["x-nova: { allow: ['b:80'] }", "x-nova: { allow: [] }", "network_mode: none"] {
+        let shown = describe(&growth(&access(keys), &access("")));
+        assert!(shown.contains("a:\n    call and accept calls from b (network default)"), "{keys}: {shown}");
+    }
 }
 
 #[test]
@@ -254,21 +386,21 @@ fn errors_name_compose_keys() {
 fn reads_both_forms_of_labels() {
     for labels in ["[tier=$SET, bare]", "{ tier: $SET, bare: }"] {
         let plan = plan(&project(&format!("services: {{ a: {{ image: i, labels: {labels} }} }}")), &[]).unwrap();
-        assert_eq!(serde_json::json!(plan[0].draft.workload.labels), serde_json::json!({"tier": "value", "bare": ""}));
+        assert_eq!(json!(plan[0].draft.workload.labels), json!({"tier": "value", "bare": ""}));
     }
 }
 
 #[test]
 fn warns_about_harmless_keys() {
     let project = project(
-        "services: { a: { image: i, logging: {}, init: true, shm_size: 1g, platform: linux/amd64,
+        "services: { a: { image: i, logging: { driver: local }, init: true, shm_size: 1g, platform: linux/amd64,
            volumes: ['/a:/a:ro,z', { type: tmpfs, target: /b, consistency: cached }],
            healthcheck: { start_interval: 1s } } }",
     );
 
-    let warnings = warnings(&project, &plan(&project, &[]).unwrap(), Vec::new(), true);
+    let warnings = warnings(&project, &plan(&project, &[]).unwrap(), Vec::new());
     let keys: Vec<_> = warnings.iter().map(|line| &line["services.a.".len()..line.find(':').unwrap()]).collect();
-    let expected = "healthcheck.start_interval logging shm_size volumes[0] volumes[1].consistency";
+    let expected = "healthcheck.start_interval logging volumes[0] volumes[1].consistency";
     assert_eq!(keys.join(" "), expected);
 }
 
@@ -279,7 +411,7 @@ fn orders_services_by_dependency() {
     let order = |d: &str, selected| {
         let plan = plan(&project(&yaml.replace('D', d)), selected)?;
         Ok::<_, String>(
-            plan.iter().map(|planned| format!("{}{}", planned.service.key, planned.depth)).collect::<String>(),
+            plan.iter().map(|planned| format!("{}{}", planned.service.key, planned.service.depth)).collect::<String>(),
         )
     };
     assert_eq!(order("{ image: i }", &[]).unwrap(), "c0d0b1a2");
@@ -294,28 +426,29 @@ fn dependency_grants_nothing() {
         "services:
            db: { image: i, expose: [5432] }
            job: { image: i, depends_on: [db], x-nova: { allow: [db] } }
-           web: { image: i, depends_on: { db: , job: { condition: service_completed_successfully } } }",
+           web: { image: i, depends_on: { db: , job: { condition: service_completed_successfully } },
+                  x-nova: { allow: [] } }",
     );
 
     let plan = plan(&project, &[]).unwrap();
     assert_eq!(plan[2].draft.workload.grants, []);
 
     let expected = "web depends on db but cannot call it: add db to its `x-nova.allow`";
-    assert_eq!(warnings(&project, &plan, Vec::new(), true), [expected]);
+    assert_eq!(warnings(&project, &plan, Vec::new()), [expected]);
 }
 
 #[test]
 fn aliases_divert_no_other_name() {
     let project = project(
         "services:
-           a: { image: i, expose: [443], hostname: db, networks: { default: { aliases: [api.example.com, x.y] } } }
+           a: { image: i, expose: [443], hostname: db, networks: { default: { aliases: [api.example.com, x.lan] } } }
            db: { image: i, expose: [443], container_name: myshop-a }
-           web: { image: i, x-nova: { allow: [x.y, db, 'https://api.example.com'] } }",
+           web: { image: i, x-nova: { allow: [x.lan, db, api.example.com] } }",
     );
 
     let all: Vec<_> = plan(&project, &[]).unwrap().into_iter().map(|planned| planned.draft.workload).collect();
     let aliases = |callee| Vec::from_iter(nova_local::names::aliases(&all[2], callee, &all));
-    assert_eq!(aliases(&all[0]), ["a", "a.myshop.local.nova", "x.y"]);
+    assert_eq!(aliases(&all[0]), ["a", "a.myshop.local.nova", "x.lan"]);
     assert_eq!(aliases(&all[1]), ["db", "db.myshop.local.nova", "myshop-a", "myshop-db"]);
     assert_eq!(all[2].grants[0].to_string(), "a");
 }

@@ -45,23 +45,27 @@ impl Variables {
         self.host.get(name).or(self.values.get(name))
     }
 
+    /// Returns a variable that configures Compose, unless it is empty. No service receives it, so it needs no approval.
+    pub(super) fn setting(&self, name: &str) -> Option<&str> {
+        self.host.get(name).or(self.values.get(name)).map(String::as_str).filter(|value| !value.is_empty())
+    }
+
     /// Expands `$$`, `$NAME` and `${NAME}` with an optional `-`, `?` or `+` operator.
     pub(super) fn interpolate(&self, text: &str) -> anyhow::Result<String> {
         self.expand(text, &BTreeMap::new())
     }
 
-    /// Parses an environment file. Its values may refer to the project's variables and to earlier lines.
-    pub(super) fn parse_env_file(&self, text: &str) -> anyhow::Result<BTreeMap<String, String>> {
-        let mut parsed = BTreeMap::new();
+    /// Parses an environment file. Its values may refer to the project's variables and to those in `parsed`.
+    pub(super) fn parse_env_file_into(&self, text: &str, parsed: &mut BTreeMap<String, String>) -> anyhow::Result<()> {
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
 
         let mut rest = text.trim_start();
         while !rest.is_empty() {
             let line = || format!("line {}", text[..text.len() - rest.len()].matches('\n').count() + 1);
-            rest = self.parse_entry(rest, &mut parsed).with_context(line)?.trim_start();
+            rest = self.parse_entry(rest, parsed).with_context(line)?.trim_start();
         }
 
-        Ok(parsed)
+        Ok(())
     }
 
     /// Parses one comment or assignment, and returns the text after it.
@@ -72,11 +76,11 @@ impl Variables {
             return Ok(next_lines);
         }
 
-        let name = line.split('=').next().unwrap_or(line).trim();
-        let is_name = !name.is_empty() && name.chars().all(|c| is_name_char(c) || ".-".contains(c));
+        let name = line.split(['=', ':']).next().unwrap_or(line).trim();
+        let is_name = !name.is_empty() && name.chars().all(|c| is_name_char(c) || ".-[]".contains(c));
         ensure!(is_name, "expected NAME=VALUE");
 
-        let Some((before, unquoted)) = line.split_once('=') else {
+        let Some((before, unquoted)) = line.split_once(['=', ':']) else {
             if let Some(value) = self.get(name) {
                 parsed.insert(name.to_owned(), value.clone());
             }
@@ -90,7 +94,7 @@ impl Variables {
                 (self.expand(&value, parsed)?, rest)
             }
             _ => {
-                let value = unquoted.split(" #").next().unwrap_or_default().trim();
+                let value = unquoted.trim_start().split(" #").next().unwrap_or_default().trim();
                 (self.expand(value, parsed)?, next_lines)
             }
         };
@@ -99,7 +103,8 @@ impl Variables {
         Ok(rest)
     }
 
-    fn expand(&self, mut text: &str, fallback: &BTreeMap<String, String>) -> anyhow::Result<String> {
+    /// Like [`Self::interpolate`], with `fallback` for the variables that the project lacks.
+    pub(super) fn expand(&self, mut text: &str, fallback: &BTreeMap<String, String>) -> anyhow::Result<String> {
         let mut expanded = String::new();
         while let Some((before, after)) = text.split_once('$') {
             expanded += before;

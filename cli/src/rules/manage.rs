@@ -29,7 +29,7 @@ pub(crate) struct RevokeArgs {
     /// Revoke the grants of a preset
     #[arg(long, value_name = "NAME|PATH", value_delimiter = ',')]
     preset: Vec<String>,
-    /// Revoke all grants
+    /// Revoke all grants, and the calls that its networks allow
     #[arg(long, conflicts_with_all = ["grants", "preset"])]
     all: bool,
 }
@@ -44,11 +44,26 @@ struct Revocation {
 
 /// `nova grants`.
 pub(crate) fn list(home: &Home, args: &GrantsArgs) -> anyhow::Result<()> {
-    let workload = records::find(home, &args.name)?;
+    let all = records::list(home)?;
+    let workload = records::find_in(home, &all, &args.name)?;
+    let peers: Vec<_> = all.iter().filter(|peer| workload.network_to(peer).is_some()).collect();
     if args.json {
-        return output::print_json(&workload.grants.iter().map(Grant::to_string).collect::<Vec<_>>());
+        let implied = peers.iter().map(|peer| peer.short_name().to_owned());
+        return output::print_json(&workload.grants.iter().map(Grant::to_string).chain(implied).collect::<Vec<_>>());
     }
 
+    if workload.is_offline {
+        output::print("# Its network is `none`, so it can have no grants\n")?;
+    } else if workload.is_internal() {
+        output::print("# Its networks are internal, so it can have no external grants\n")?;
+    }
+
+    for peer in peers {
+        let network = output::escape(workload.network_to(peer).unwrap_or_default());
+        let ports = grant::join(peer.offered_ports().map(|offered| offered.port), ", ");
+        let ports = if ports.is_empty() { "no ports" } else { &ports };
+        output::print(&format!("# Network {network} allows calls to {} ({ports})\n", peer.short_name()))?;
+    }
     for secret in &workload.secrets {
         output::print(&format!("# Sends {}\n", secret::describe(secret)))?;
     }
@@ -104,7 +119,8 @@ pub(crate) fn add(home: &Home, workload: &Workload, grants: &[Grant]) -> anyhow:
 pub(crate) fn revoke(home: &Home, args: &RevokeArgs) -> anyhow::Result<()> {
     let workload = records::find(home, &args.name)?;
     let Revocation { revoked, narrowed } = args.select(home, &workload)?;
-    if revoked.is_empty() {
+    let has_networks = workload.networks.values().any(|membership| !membership.is_inbound_only);
+    if revoked.is_empty() && !has_networks {
         return output::say(&format!("{} has no grants.", workload.name));
     }
 
@@ -115,9 +131,15 @@ pub(crate) fn revoke(home: &Home, args: &RevokeArgs) -> anyhow::Result<()> {
     if !narrowed.is_empty() {
         add(home, &workload, &narrowed)?;
     }
-    let notes = node::client(home).call(RevokeGrants { id: workload.pod_uid.clone(), grants: revoked.clone() })?;
+    let call = RevokeGrants { id: workload.pod_uid.clone(), grants: revoked.clone(), networks: args.all };
+    let mut notes = node::client(home).call(call)?;
 
     output::print(&format!("Revoked from {}:\n{}", workload.name, lines("  ", &revoked)))?;
+    if has_networks && args.all {
+        output::print("  the calls that its networks allowed\n")?;
+    } else if has_networks && revoked.iter().any(|grant| matches!(grant.to, Destination::Workload(_))) {
+        notes.push("warning: it may still call the workloads on its networks; --all ends that".to_owned());
+    }
     if !narrowed.is_empty() {
         output::print(&format!("It keeps:\n{}", lines("  ", &narrowed)))?;
     }

@@ -31,7 +31,7 @@ const EXAMPLES: &str = "Examples:
   --allow udp://ntp.example.com:123";
 
 /// The flags of `nova run` that become rules.
-#[derive(Default, serde::Serialize, clap::Args)]
+#[derive(Clone, Default, serde::Serialize, clap::Args)]
 pub(crate) struct RuleArgs {
     /// Allow calls to a workload, host, URL or address
     ///
@@ -228,6 +228,7 @@ fn workloads_file(workloads: Vec<Workload>) -> Value {
     let mut pods = Vec::new();
     for mut workload in workloads.into_iter().filter(|workload| workload.damage.is_none()) {
         workload.guest.env.retain(|_, value| is_placeholder(value));
+        workload.guest.options.files.clear();
         let mut pod = json!(config::pod(&workload));
         remove_defaults(&mut pod);
         pods.push(pod);

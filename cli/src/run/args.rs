@@ -7,12 +7,12 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use nova_local::compat::{
     parse_cpus, parse_exposed, parse_memory, parse_mount, parse_pids_limit, parse_published, parse_tmpfs, parse_volume,
 };
-use nova_local::names;
 use nova_model::spec::{GuestSpec, HealthcheckSpec, MountSpec, SpecError};
 use nova_proto::container::ContainerOptions;
 use nova_proto::local::{ExposedPort, PublishedPort, Workload};
 use nova_proto::spec::Runtime;
 
+use super::networks::{ContainerName, NetworkArgs, parse_name};
 use super::settings::SettingArgs;
 use crate::image::{PullPolicy, parse_platform};
 use crate::node;
@@ -24,6 +24,7 @@ const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
     (&["guest", "command"], "the command", "command"),
     (&["guest", "entrypoint"], "--entrypoint", "entrypoint"),
     (&["guest", "env"], "--env", "environment"),
+    (&["guest", "files"], "files", "secrets or configs"),
     (&["guest", "extra_hosts"], "--add-host", "extra_hosts"),
     (&["guest", "healthcheck", "test"], "--health-cmd", "healthcheck.test"),
     (&["guest", "healthcheck"], "--health-*", "healthcheck"),
@@ -53,8 +54,8 @@ pub(crate) struct RunArgs {
     #[arg(required = true, trailing_var_arg = true, value_name = "IMAGE")]
     image_and_command: Vec<String>,
     /// Name of the workload, and its host name for other workloads
-    #[arg(long, value_parser = names::parse)]
-    name: Option<String>,
+    #[arg(long, value_parser = parse_name)]
+    name: Option<ContainerName>,
     /// Attach metadata to the workload
     #[arg(short, long, value_name = "KEY[=VALUE]", value_parser = parse_label)]
     label: Vec<(String, String)>,
@@ -82,6 +83,8 @@ pub(crate) struct RunArgs {
 
     #[command(flatten, next_help_heading = "Network")]
     pub(super) rules: RuleArgs,
+    #[command(flatten)]
+    pub(super) networks: NetworkArgs,
     /// Publish a port or range, on 127.0.0.1 unless an address is given
     #[arg(short, long, value_name = "[[IP:]HOST_PORT:]PORT", value_parser = parse_published)]
     publish: Vec<PortRange<PublishedPort>>,
@@ -241,7 +244,8 @@ impl RunArgs {
         };
 
         Ok(Workload {
-            name: self.name.clone().unwrap_or_default(),
+            name: self.name.as_ref().map(|name| name.workload.clone()).unwrap_or_default(),
+            service: self.name.as_ref().and_then(|name| name.names.clone()),
             labels: self.label.iter().cloned().collect(),
             image_name: image_name.clone(),
             guest,
@@ -309,7 +313,7 @@ fn parse_timeout(text: &str) -> Result<u64, humantime::DurationError> {
 }
 
 /// Lists the values for the help and for completions.
-fn isolation_parser() -> impl TypedValueParser<Value = Runtime> {
+pub(crate) fn isolation_parser() -> impl TypedValueParser<Value = Runtime> {
     PossibleValuesParser::new(["microvm", "container"]).try_map(|text| parse_isolation(&text))
 }
 

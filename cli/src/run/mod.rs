@@ -2,6 +2,7 @@
 
 pub(crate) mod args;
 mod exposure;
+mod networks;
 mod settings;
 
 use std::collections::BTreeMap;
@@ -148,6 +149,7 @@ impl Draft {
         workload.guest.env = environment(args, &shared)?;
 
         let mut draft = Self::from_workload(workload, &args.rules, shared)?;
+        args.networks.configure(&mut draft.workload)?;
         draft.pull = args.pull;
         draft.set_emulation(args.allow_emulation);
         Ok(draft)
@@ -198,6 +200,7 @@ impl Draft {
         let guest = &self.workload.guest;
         let health_test = guest.healthcheck.iter().flat_map(|check| &check.test);
         let words = guest.command.iter().chain(guest.entrypoint.iter().flatten()).chain(health_test);
+        let words = words.chain(guest.options.files.iter().map(|file| &file.text));
         let texts: Vec<_> = words.chain(guest.env.iter().flat_map(<[_; 2]>::from)).chain(&guest.workdir).collect();
 
         for (secret, (_, value)) in self.workload.secrets.iter().zip(&self.secrets) {
@@ -215,7 +218,7 @@ impl Draft {
 }
 
 /// Checks the workload as the node agent will, before the image is pulled.
-fn validate(workload: &Workload) -> anyhow::Result<()> {
+pub(crate) fn validate(workload: &Workload) -> anyhow::Result<()> {
     let validated = Validator::new(config::TRUST_DOMAIN).validate(config::trial_pod(workload));
     if let Err(error) = validated {
         bail!(args::explain(&error, workload));
@@ -229,13 +232,7 @@ pub(crate) fn create(
     home: &Home,
     Draft { mut workload, secrets, ownership, shared, pull }: Draft,
 ) -> anyhow::Result<NewWorkload> {
-    if workload.runtime() != Runtime::Container {
-        MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
-        if workload.guest.mounts.iter().any(|mount| mount.workspace || mount.shared || mount.shared_path().is_some()) {
-            host::require("virtiofsd")?;
-        }
-    }
-
+    check_tools(&workload)?;
     limits::check(home, &workload)?;
     volume::check_sharing(home, &workload)?;
 
@@ -258,6 +255,18 @@ pub(crate) fn create(
     exposure::warn(home, &created.workload)?;
     network::warn(home, &created.workload)?;
     Ok(NewWorkload { workload: created.workload, _connection: connection })
+}
+
+/// Fails if the host lacks a program that the workload needs.
+pub(crate) fn check_tools(workload: &Workload) -> anyhow::Result<()> {
+    if workload.runtime() != Runtime::Container {
+        MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
+        if workload.guest.mounts.iter().any(|mount| mount.workspace || mount.shared || mount.shared_path().is_some()) {
+            host::require("virtiofsd")?;
+        }
+    }
+
+    Ok(())
 }
 
 /// Adds the image's `EXPOSE` ports and `VOLUME` mounts. A second call changes nothing.
@@ -316,7 +325,7 @@ fn environment(args: &RunArgs, shared: &SharedPaths) -> anyhow::Result<BTreeMap<
 
 /// Creates missing host directories as Docker does, with the user's umask. They are not resolved again, since the user
 /// may have approved them.
-fn create_host_paths(mounts: &[MountSpec]) -> anyhow::Result<()> {
+pub(crate) fn create_host_paths(mounts: &[MountSpec]) -> anyhow::Result<()> {
     for path in mounts.iter().filter_map(MountSpec::shared_path) {
         shares::create_missing(Path::new(path)).with_context(|| format!("cannot share {path}"))?;
     }

@@ -2,6 +2,7 @@
 //! a smoke test that must pass under plain crun and under `nova run`. No row has proxy settings.
 
 mod runtime;
+mod stack;
 
 use std::fs::{self, File};
 use std::io::{Read, Write};

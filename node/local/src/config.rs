@@ -301,9 +301,9 @@ pub fn pod(workload: &Workload) -> PodSpec {
         health: Some(HealthSpec { disabled: true, ..HealthSpec::default() }),
         ..PortSpec::default()
     };
-    let exposed = workload.exposed.iter().map(|exposed| port(exposed.name(), exposed.port, "mtls", &exposed.protocol));
+    let exposed = workload.offered_ports().map(|exposed| port(exposed.name(), exposed.port, "mtls", &exposed.protocol));
     // A published port listens on its host address, so its number only has to be unique.
-    let numbers = (1..=u16::MAX).rev().filter(|number| workload.exposed.iter().all(|exposed| exposed.port != *number));
+    let numbers = (1..=u16::MAX).rev().filter(|number| !workload.offers(*number));
     let published = workload.named_published().zip(numbers).map(|((name, published), number)| PortSpec {
         target_port: Some(published.target.into()),
         listen: Some(published.listen.to_string()),

@@ -38,7 +38,7 @@ impl FileLimit {
     pub fn check(self, workload: &Workload) -> anyhow::Result<()> {
         let Some(requested) = workload.max_connections else { return Ok(()) };
         let budget = self.connection_budget();
-        let setting = if workload.service.is_some() { "x-nova.max_connections" } else { "--max-connections" };
+        let setting = if workload.project.is_some() { "x-nova.max_connections" } else { "--max-connections" };
 
         ensure!(
             requested <= budget,

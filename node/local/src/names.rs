@@ -1,13 +1,17 @@
 //! Resolves the names that workloads have for each other.
 //!
 //! Each Compose project is a scope, and the workloads of `nova run` form one more. A short name never leaves the
-//! caller's scope, even while no workload there has it.
+//! caller's scope, even while no workload there has it. The same holds for the name of a network.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use anyhow::{Context, ensure};
 use nova_model::host::Host;
-use nova_proto::local::{Destination, Grant, Scheme, Scope, Workload, WorkloadRef};
+use nova_proto::local::{Destination, Grant, HOST_ALIAS, Scheme, Scope, Workload, WorkloadRef};
+
+/// Top-level domains that have no public hosts.
+const PRIVATE_DOMAINS: [&str; 6] = ["docker", "internal", "lan", "local", "localdomain", "nova"];
 
 /// An index of workloads by name, with which the rules of many callers are built in linear time.
 pub(crate) struct Directory<'a> {
@@ -36,9 +40,24 @@ impl<'a> Directory<'a> {
         positions.iter().map(|index| self.workloads[*index]).find(|callee| callee.short_name() == to.name)
     }
 
-    /// Returns the workloads that the grants of `caller` name, by name.
-    pub(crate) fn callees(&self, caller: &Workload) -> BTreeMap<&'a str, &'a Workload> {
+    /// Returns the workloads with ports that the networks of `caller` let it call, by name.
+    pub(crate) fn network_callees(&self, caller: &Workload) -> BTreeMap<&'a str, &'a Workload> {
         let mut callees = BTreeMap::new();
+        if caller.networks.is_empty() {
+            return callees;
+        }
+
+        for &callee in &self.workloads {
+            if caller.network_to(callee).is_some() && callee.offered_ports().next().is_some() {
+                callees.insert(callee.name.as_str(), callee);
+            }
+        }
+        callees
+    }
+
+    /// Returns the workloads that the grants and networks of `caller` let it call, by name.
+    pub(crate) fn callees(&self, caller: &Workload) -> BTreeMap<&'a str, &'a Workload> {
+        let mut callees = self.network_callees(caller);
         for grant in &caller.grants {
             if let Destination::Workload(to) = &grant.to
                 && let Some(callee) = self.callee(to, caller)
@@ -73,9 +92,17 @@ pub fn parse(text: &str) -> Result<String, &'static str> {
     Ok(text.to_owned())
 }
 
-/// Returns whether `caller` has a grant for `callee`.
-pub(crate) fn calls(caller: &Workload, callee: &Workload) -> bool {
-    caller.grants.iter().any(|grant| is_grant_to(grant, caller, callee))
+/// Returns the canonical form of a further host name for a workload.
+pub fn parse_alias(text: &str) -> anyhow::Result<String> {
+    let host = Host::parse(text).with_context(|| format!("{text:?} is not a host name"))?;
+    let is_reserved = host.address().is_some() || host.is_special_name() || host.as_str().ends_with(".nova");
+    ensure!(!is_reserved && host.as_str() != HOST_ALIAS, "the name {host} is reserved");
+    Ok(host.to_string())
+}
+
+/// Returns whether a grant or a network lets `caller` call `callee`.
+pub fn calls(caller: &Workload, callee: &Workload) -> bool {
+    caller.network_to(callee).is_some() || caller.grants.iter().any(|grant| is_grant_to(grant, caller, callee))
 }
 
 /// Returns whether `caller`'s `grant` is for `callee`.
@@ -98,9 +125,37 @@ pub fn resolve<'a>(host: &str, caller: &Workload, all: &'a [impl Borrow<Workload
         return peers().find(|peer| peer.short_name() == linked);
     }
 
-    let has_alias = |peer: &&Workload| peer.service.as_ref().is_some_and(|service| service.aliases.contains(host));
-    let named = peers().find(|peer| peer.short_name() == host);
-    named.or_else(|| peers().find(has_alias)).or_else(|| peers().find(|peer| peer.name == host))
+    // A namesake on another network must not hide a workload that the caller can reach.
+    let claims = peers().filter_map(|peer| Some((claim(peer, host, caller)?, peer)));
+    let (_, callee) = claims.min_by_key(|(claim, peer)| (!is_near(caller, peer), *claim))?;
+    Some(callee)
+}
+
+/// The ways to have a name, strongest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum NameClaim {
+    ShortName,
+    Alias,
+    NetworkAlias,
+    WorkloadName,
+}
+
+fn claim(peer: &Workload, host: &str, caller: &Workload) -> Option<NameClaim> {
+    if peer.short_name() == host {
+        Some(NameClaim::ShortName)
+    } else if peer.service.as_ref().is_some_and(|service| service.aliases.contains(host)) {
+        Some(NameClaim::Alias)
+    } else if peer.shared_networks(caller).any(|(_, membership)| membership.aliases.contains(host)) {
+        Some(NameClaim::NetworkAlias)
+    } else if peer.name == host {
+        Some(NameClaim::WorkloadName)
+    } else {
+        None
+    }
+}
+
+fn is_near(caller: &Workload, peer: &Workload) -> bool {
+    caller.name == peer.name || caller.shares_network(peer) || calls(caller, peer)
 }
 
 /// Returns the host names under which `caller` reaches `callee`, apart from the one that every workload has.
@@ -119,8 +174,17 @@ pub fn aliases(caller: &Workload, callee: &Workload, all: &[impl Borrow<Workload
     names
 }
 
-/// Rewrites a grant to an alias within `caller`'s scope as a grant to the service itself.
+/// Rewrites a grant to an alias within `caller`'s scope as a grant to the service itself. A name that a public host
+/// could have keeps meaning that host.
 pub fn canonical(grant: &Grant, caller: &Workload, all: &[Workload]) -> Grant {
+    match &grant.to {
+        Destination::Host(host) if may_be_public(host) => grant.clone(),
+        _ => prefer_workload(grant, caller, all),
+    }
+}
+
+/// Like [`canonical`], for any alias.
+pub fn prefer_workload(grant: &Grant, caller: &Workload, all: &[Workload]) -> Grant {
     let host = grant.to.to_string();
     let is_candidate = match &grant.to {
         Destination::Workload(to) => !matches!(to.scope, Scope::Project(_)),
@@ -143,17 +207,22 @@ pub fn canonical(grant: &Grant, caller: &Workload, all: &[Workload]) -> Grant {
 /// Returns the names that `workload` claims within its scope.
 fn own_names(workload: &Workload) -> impl Iterator<Item = &str> {
     let service_names = workload.service.iter().flat_map(|service| service.aliases.iter().chain([&service.name]));
-    service_names.chain([&workload.name]).map(String::as_str)
+    let network_aliases = workload.networks.values().flat_map(|membership| &membership.aliases);
+    service_names.chain(network_aliases).chain([&workload.name]).map(String::as_str)
 }
 
 fn refers_to(to: &WorkloadRef, caller: &Workload, callee: &Workload) -> bool {
     to.project(caller.project.as_deref()) == callee.project.as_deref() && to.name == callee.short_name()
 }
 
-/// Returns whether `caller` has a rule for exactly this external host, which no alias may divert.
+/// Returns whether `caller` has a rule for an external host of this name, which no alias may divert.
 pub fn is_external(host: &str, caller: &Workload) -> bool {
-    let is_granted = caller.grants.iter().any(|grant| matches!(&grant.to, Destination::Host(to) if to == host));
-    is_granted || receives_secret(host, caller)
+    let covers = |to: &Destination| to.includes(host) || (to.is_any_host() && may_be_public(host));
+    caller.grants.iter().any(|grant| covers(&grant.to)) || receives_secret(host, caller)
+}
+
+fn may_be_public(host: &str) -> bool {
+    host.rsplit_once('.').is_some_and(|(_, domain)| !PRIVATE_DOMAINS.contains(&domain))
 }
 
 /// Returns whether one of `caller`'s secrets is for `host`.

@@ -87,7 +87,7 @@ pub(crate) fn assign_address(
 }
 
 fn has_taken_address(allocation: &Allocation, workload: &Workload) -> anyhow::Result<bool> {
-    for exposed in &workload.exposed {
+    for exposed in workload.offered_ports() {
         let addr = allocation.loopback_addr(workload, exposed.port)?;
         if is_in_use(addr) {
             return Ok(true);

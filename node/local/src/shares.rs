@@ -189,7 +189,8 @@ pub(crate) fn open_regular(real: &Path) -> io::Result<File> {
 }
 
 pub fn read_text(file: File) -> io::Result<String> {
-    String::from_utf8(read_bounded(file, MAX_TEXT_BYTES)?).map_err(io::Error::other)
+    String::from_utf8(read_bounded(file, MAX_TEXT_BYTES)?)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Creates the missing directories of a real path. Fails if it has gained a symlink since it was resolved.

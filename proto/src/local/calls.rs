@@ -230,6 +230,9 @@ pub struct RevokeGrants {
     pub id: String,
     /// Some of [`Workload::grants`].
     pub grants: Vec<Grant>,
+    /// Whether to also end the calls that its networks allow it to make.
+    #[serde(default)]
+    pub networks: bool,
 }
 
 /// Returns one workload.

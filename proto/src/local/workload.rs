@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Grant, Scope, WorkloadRef};
+use super::{Destination, Grant, Scope, WorkloadRef};
 use crate::spec::{GuestSpec, Runtime};
 
 /// The tenant of all local workloads.
@@ -49,6 +49,15 @@ pub struct Workload {
     pub forwards: Vec<Forward>,
     /// The destinations that it may reach.
     pub grants: Vec<Grant>,
+    /// Its networks, by name. A name is local to its project, or to the workloads of `nova run`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub networks: BTreeMap<String, NetworkMembership>,
+    /// TCP ports besides `exposed`, which only workloads on its networks can reach. Set by the node.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub network_ports: BTreeSet<u16>,
+    /// Whether it can have no grants, networks, published ports or callers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_offline: bool,
     /// The credentials that are added to its requests.
     pub secrets: Vec<Secret>,
     /// Names and wildcards whose denials the user expects. They are logged, but commands do not report them unasked.
@@ -65,7 +74,7 @@ pub struct Workload {
     pub was_kept: bool,
     /// The Compose project that it belongs to.
     pub project: Option<String>,
-    /// Its names within that project.
+    /// Its names within that project, or further names among the workloads of `nova run`.
     pub service: Option<ServiceNames>,
     /// Hash of the Compose service that it was created from.
     pub service_hash: Option<String>,
@@ -84,10 +93,22 @@ pub struct ServiceNames {
     pub name: String,
     /// Commands accept this even if it could not become the workload's name.
     pub container_name: Option<String>,
-    /// Its `container_name`, `hostname` and network aliases.
+    /// Names that apply on every network, such as its `container_name` and `hostname`.
     pub aliases: BTreeSet<String>,
     /// The names that only this service has for others, each with the other's `name`.
     pub links: BTreeMap<String, String>,
+}
+
+/// A workload's settings on one network, whose members may call each other.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NetworkMembership {
+    /// Canonical host names that only the other members have for it.
+    pub aliases: BTreeSet<String>,
+    /// See [`Workload::is_internal`].
+    pub is_internal: bool,
+    /// Whether its own calls to the other members still need grants.
+    pub is_inbound_only: bool,
 }
 
 /// A port for other workloads.
@@ -215,6 +236,45 @@ impl Workload {
     pub fn qualified_name(&self) -> WorkloadRef {
         let scope = self.project.clone().map_or(Scope::Standalone, Scope::Project);
         WorkloadRef { name: self.short_name().to_owned(), scope }
+    }
+
+    /// Returns its memberships in the networks that it shares with another workload.
+    pub fn shared_networks<'a>(&'a self, other: &Self) -> impl Iterator<Item = (&'a String, &'a NetworkMembership)> {
+        let is_sibling = self.project == other.project && self.name != other.name;
+        self.networks.iter().filter(move |(name, _)| is_sibling && other.networks.contains_key(*name))
+    }
+
+    /// Returns whether it shares a network with another workload.
+    pub fn shares_network(&self, other: &Self) -> bool {
+        self.shared_networks(other).next().is_some()
+    }
+
+    /// Returns a network that lets it call `callee` without a grant.
+    pub fn network_to(&self, callee: &Self) -> Option<&str> {
+        let (name, _) = self.shared_networks(callee).find(|(_, membership)| !membership.is_inbound_only)?;
+        Some(name)
+    }
+
+    /// Returns whether it has only internal networks. None of its grants may then leave its project.
+    pub fn is_internal(&self) -> bool {
+        !self.networks.is_empty() && self.networks.values().all(|membership| membership.is_internal)
+    }
+
+    /// Returns whether one of its grants names a workload of its own project, or of `nova run` if it has none.
+    pub fn names_peers(&self) -> bool {
+        let own = self.project.as_deref();
+        self.grants.iter().any(|grant| matches!(&grant.to, Destination::Workload(to) if to.project(own) == own))
+    }
+
+    /// Returns its exposed ports, and then its network ports.
+    pub fn offered_ports(&self) -> impl Iterator<Item = ExposedPort> {
+        let inferred = self.network_ports.iter().map(|&port| ExposedPort { port, protocol: "tcp".to_owned() });
+        self.exposed.iter().cloned().chain(inferred).filter(|_| !self.is_offline)
+    }
+
+    /// Returns whether `port` is one of [`Self::offered_ports`].
+    pub fn offers(&self, port: u16) -> bool {
+        self.offered_ports().any(|offered| offered.port == port)
     }
 
     /// Returns the host paths that it can write to.

@@ -22,6 +22,8 @@ const MAX_ARGUMENTS: usize = 4096;
 /// Linux's `MAX_ARG_STRLEN`, the limit on one argument or variable.
 const MAX_ARGUMENT_LEN: usize = 128 * 1024;
 const MAX_MOUNTS: usize = 64;
+/// Total size of the inline files. A guest's whole configuration can have 1 MiB.
+const MAX_FILES_BYTES: usize = 256 << 10;
 const MAX_HOSTNAMES: usize = 32;
 /// Linux's `HOST_NAME_MAX`.
 const MAX_HOSTNAME_LEN: usize = 64;
@@ -139,7 +141,22 @@ fn image(c: &mut Checker, spec: &GuestSpec, name: &str, memory_limit_mib: Option
     }
 }
 
+fn check_files(c: &mut Checker, options: &ContainerOptions) {
+    let size: usize = options.files.iter().map(|file| file.text.len()).sum();
+    if size > MAX_FILES_BYTES || options.files.len() > MAX_MOUNTS {
+        c.fail("files", format!("there are more than {MAX_MOUNTS} files, or more than 256 KiB"), "mount some instead");
+    }
+
+    for file in &options.files {
+        if !file.target.is_absolute() || file.mode > 0o777 {
+            let cause = format!("{:?} has an invalid path or mode", file.target);
+            c.fail("files", cause, "use an absolute path, and a mode such as 0440");
+        }
+    }
+}
+
 fn check_options(c: &mut Checker, options: &ContainerOptions) {
+    check_files(c, options);
     c.list("hostnames", &options.hostnames, MAX_HOSTNAMES, |c, text, _| {
         c.parse("hostnames", text, "use a name like db", hostname)
     });

@@ -18,7 +18,7 @@ use nova_engine::Policy;
 use nova_engine::data::{NodeData, SCHEMA};
 use nova_engine::engine::TestVector;
 use nova_model::spec::Validator;
-use nova_policy::compile::test_vectors;
+use nova_policy::compile::{sample_vectors, test_vectors};
 use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_vectors};
 use nova_policy::spec::RulesSpec;
 use nova_proto::local::{TENANT, Workload};
@@ -31,8 +31,10 @@ use crate::rules;
 
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
-/// Maximum test vectors in a bundle, enough for about ten changed workloads. [`check`] runs all of a workload's.
+/// Maximum test vectors in a bundle, enough for about ten changed workloads. [`check`] tests each workload.
 const MAX_VECTORS: usize = 200;
+/// Maximum changed parts that contribute vectors. A new member of a network changes the parts of all others.
+const MAX_TESTED_PARTS: usize = 10;
 
 /// The writer of one supervisor's bundle.
 pub(crate) struct BundleWriter {
@@ -81,7 +83,8 @@ pub fn check(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()> {
     let Part { data, problems, .. } = CallGraph::new(&all, &all).source(workload).compile();
     ensure!(problems.is_empty(), "{}", problems.join("\n"));
 
-    let vectors = test_vectors(&data);
+    // The many rules of a network differ only in their names.
+    let vectors = if workload.networks.is_empty() { test_vectors(&data) } else { sample_vectors(&data) };
     Policy::dangerous_unsigned(data, vectors)?.self_test()?;
     Ok(())
 }
@@ -203,8 +206,8 @@ impl BundleWriter {
 
     /// Returns the vectors of the changed parts. Without any, another part's still test the supervisor's engine.
     fn vectors(&self) -> Vec<TestVector> {
-        let changed = self.changed.iter().filter_map(|name| self.parts.get(name));
-        let mut vectors: Vec<_> = changed.flat_map(|part| test_vectors(&part.data)).collect();
+        let changed = self.changed.iter().filter_map(|name| self.parts.get(name)).take(MAX_TESTED_PARTS);
+        let mut vectors: Vec<_> = changed.flat_map(|part| sample_vectors(&part.data)).collect();
         if vectors.is_empty() {
             let mut others = self.parts.values().map(|part| test_vectors(&part.data));
             vectors = others.find(|vectors| !vectors.is_empty()).unwrap_or_default();

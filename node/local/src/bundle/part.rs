@@ -1,5 +1,6 @@
 //! The policy data of one workload: its egress, and the ingress from its callers and the host.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
 
 use nova_daemon::report::Report;
@@ -23,6 +24,8 @@ pub(super) struct CallGraph<'a> {
     directory: Directory<'a>,
     /// The callers of each workload, by their names.
     callers: HashMap<&'a str, BTreeMap<&'a str, &'a Workload>>,
+    /// The rules of each active workload. On a network, every other member's part needs them.
+    rules: HashMap<&'a str, OnceCell<RulesSpec>>,
 }
 
 /// Everything that a [`Part`] is compiled from.
@@ -44,7 +47,13 @@ pub(super) struct Part {
 impl<'a> CallGraph<'a> {
     /// Indexes the grants of `active` workloads to any of `all`.
     pub(super) fn new(active: &[&'a Workload], all: &[&'a Workload]) -> Self {
-        let directory = Directory::new(all.iter().copied());
+        let rules: HashMap<_, _> = active.iter().map(|workload| (workload.name.as_str(), OnceCell::new())).collect();
+
+        // A stopped workload must not keep an alias from a running one.
+        let mut by_priority = all.to_vec();
+        by_priority.sort_by_key(|workload| !rules.contains_key(workload.name.as_str()));
+        let directory = Directory::new(by_priority);
+
         let mut callers: HashMap<_, BTreeMap<_, _>> = HashMap::new();
         for &caller in active {
             for callee in directory.callees(caller).into_keys().filter(|callee| *callee != caller.name) {
@@ -52,7 +61,7 @@ impl<'a> CallGraph<'a> {
             }
         }
 
-        Self { directory, callers }
+        Self { directory, callers, rules }
     }
 
     /// Collects the rules that have `workload` on either side, and the pods that they name.
@@ -63,8 +72,8 @@ impl<'a> CallGraph<'a> {
         peers.remove(name);
 
         for (caller_name, caller) in self.callers.get(name).into_iter().flatten() {
-            let granted = rules_of(caller, &self.directory).rules.into_iter();
-            rules.rules.extend(granted.filter(|rule| rule.to.workload.as_deref() == Some(name)));
+            let granted = self.rules[caller_name].get_or_init(|| rules_of(caller, &self.directory)).rules.iter();
+            rules.rules.extend(granted.filter(|rule| rule.to.workload.as_deref() == Some(name)).cloned());
             peers.insert(caller_name, caller);
         }
 

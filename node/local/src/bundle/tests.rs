@@ -4,7 +4,7 @@ use nova_bundle::KeyPair;
 use nova_engine::Evaluator;
 use nova_engine::engine::VECTORS_FILE;
 use nova_engine::input::Input;
-use nova_proto::local::{ExposedPort, Forward, ForwardedPort, Secret, ServiceNames};
+use nova_proto::local::{ExposedPort, Forward, ForwardedPort, NetworkMembership, Secret, ServiceNames};
 use tempfile::TempDir;
 
 use super::*;
@@ -194,6 +194,47 @@ fn invalid_record_affects_no_other() {
     writer.write(&all, &all).unwrap();
     assert!(!allows(&load(&writer), "bad", "169.254.169.254"));
     assert!(allows(&load(&writer), "good", "a.test"));
+}
+
+fn member(name: &str, network: &str, aliases: &[&str]) -> Workload {
+    let aliases = aliases.iter().map(|alias| (*alias).to_owned()).collect();
+    let membership = NetworkMembership { aliases, ..NetworkMembership::default() };
+    Workload { networks: [(network.to_owned(), membership)].into(), ..workload(name, &[]) }
+}
+
+#[test]
+fn network_stays_in_its_scope() {
+    let foreign = Workload { project: Some("bank".to_owned()), ..member("foreign", "a", &[]) };
+    let mut narrowed = member("narrowed", "a", &[]);
+    narrowed.networks.get_mut("a").unwrap().is_inbound_only = true;
+    let all = [member("db", "b", &[]), member("store", "a", &["db"]), member("web", "a", &[]), foreign, narrowed];
+
+    assert_eq!(callers(&preview("store", &all).unwrap(), "store"), ["web"]);
+    assert_eq!(crate::names::resolve("db", &all[2], &all).unwrap().name, "store");
+
+    let policy = preview("web", &all).unwrap();
+    assert!(["db", "store", "narrowed"].iter().all(|host| allows(&policy, "web", host)));
+    assert!(!["db.local.nova", "foreign.local.nova", "a.test"].iter().any(|host| allows(&policy, "web", host)));
+}
+
+#[test]
+fn network_alias_diverts_no_granted_host() {
+    for text in ["api.example.com", "*.example.com", "*"] {
+        let web = Workload { grants: vec![grant::parse(text).unwrap()], ..member("web", "a", &[]) };
+        let all = [web, member("db", "a", &["api.example.com", "db.internal"])];
+        assert_eq!(Vec::from_iter(crate::names::aliases(&all[0], &all[1], &all)), ["db", "db.internal"], "{text}");
+    }
+}
+
+#[test]
+fn compiles_large_network() {
+    let all: Vec<_> = (0..50).map(|index| member(&format!("w{index}"), "a", &[])).collect();
+    let all: Vec<_> = all.iter().collect();
+    let dir = home();
+    let mut writer = writer(&dir, None);
+
+    writer.write(&all, &all).unwrap();
+    assert_eq!(callers(&load(&writer), "w0").len(), 49);
 }
 
 #[test]

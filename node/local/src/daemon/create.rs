@@ -11,12 +11,12 @@ use nova_proto::spec::Runtime;
 use nova_relay::init::container::hard_limit;
 
 use super::node::{Node, blocking, failed_precondition, internal, invalid, placement};
-use super::{inputs, remove};
+use super::{grants, inputs, remove};
 use crate::file_limit::FileLimit;
 use crate::grant::{self, join};
 use crate::home::StateLock;
 use crate::shares::SharedPaths;
-use crate::{bundle, compat, names, ports, profile, records, rules, secret, volume};
+use crate::{bundle, compat, names, peers, ports, profile, records, rules, secret, volume};
 
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
     node.defer_if_stopping().await;
@@ -36,7 +36,7 @@ pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created,
     }
 
     let storage = node.lock_storage().await?;
-    let _lock = node.record_lock.lock().await;
+    let lock = node.record_lock.lock().await;
     if let Some(existing) = node.find(&request.workload.pod_uid)
         && existing.name == request.workload.name
     {
@@ -45,11 +45,14 @@ pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created,
     }
 
     let saving = Arc::clone(node);
-    let created = blocking(move || save(&saving, storage.state(), request)).await?;
+    let mut created = blocking(move || save(&saving, storage.state(), request)).await?;
 
     let entry = node.insert(created.workload.clone());
     node.emit(&entry, EventKind::Created);
     remove::watch(node, &entry);
+    drop(lock);
+
+    created.notes.extend(grants::open_peer_ports(node, &created.workload).await);
     Ok(created)
 }
 
@@ -105,6 +108,7 @@ fn save(
     }
 
     workload.created_at = nova_agent::history::now_ms();
+    peers::infer_ports(&mut workload, &others);
     ports::assign_address(&node.allocation, &mut workload, &others).map_err(failed_precondition)?;
     ports::choose_published(&mut workload.published, &others).map_err(failed_precondition)?;
 
@@ -221,7 +225,7 @@ fn describe_grants(workload: &Workload, all: &[&Workload]) -> Notes {
     for caller in all.iter().filter(|caller| caller.name != workload.name) {
         let is_sibling = workload.project.is_some() && caller.project == workload.project;
         let grants = caller.grants.iter().filter(|grant| names::is_grant_to(grant, caller, workload));
-        let mut ports = grants.flat_map(|grant| rules::exposed_ports(grant, workload));
+        let mut ports = grants.flat_map(|grant| rules::exposed_ports(grant, caller, workload));
         if !is_sibling && ports.next().is_some() {
             callers.push(&caller.name);
         }

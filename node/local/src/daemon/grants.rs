@@ -13,7 +13,7 @@ use super::entry::Entry;
 use super::node::{Node, SUPERVISOR_TIMEOUT, failed_precondition, internal, invalid, placement};
 use super::publisher::Publisher;
 use super::tracker;
-use crate::{bundle, config, grant, rules};
+use crate::{bundle, config, grant, peers, rules};
 
 pub(super) async fn add(node: &Node, AddGrants { id, grants }: AddGrants) -> Result<Notes, Error> {
     grants.iter().try_for_each(grant::validate).map_err(invalid)?;
@@ -23,9 +23,43 @@ pub(super) async fn add(node: &Node, AddGrants { id, grants }: AddGrants) -> Res
         node.emit(&entry, EventKind::Granted);
     }
 
-    let mut notes = publish_if_active(node, &entry, node.peer_publishers(&entry)).await?;
+    let mut notes = open_peer_ports(node, &entry.workload()).await;
+    notes.extend(publish_if_active(node, &entry, node.peer_publishers(&entry)).await?);
     notes.extend(rules::mcp::warnings(&entry.workload(), &node.snapshot().all()));
     Ok(notes)
+}
+
+/// Makes the workloads on the networks of `caller` offer the ports that it names.
+pub(super) async fn open_peer_ports(node: &Node, caller: &Workload) -> Notes {
+    let snapshot = node.snapshot();
+    let all = snapshot.all();
+
+    let mut notes = Notes::new();
+    for callee in &all {
+        let ports = peers::missing_ports(caller, callee, &all);
+        if !ports.is_empty()
+            && let Err(error) = open_ports(node, &callee.pod_uid, ports).await
+        {
+            notes.push(format!("warning: failed to open a port of {}: {error}", callee.name));
+        }
+    }
+    notes
+}
+
+async fn open_ports(node: &Node, id: &str, ports: BTreeSet<u16>) -> Result<(), Error> {
+    let entry = node.get(id)?;
+    let updated = node.update(&entry, move |workload, _| {
+        peers::add_ports(workload, ports);
+        placement(workload).map(drop)
+    });
+    updated.await?;
+
+    let published = publish_if_active(node, &entry, node.peer_publishers(&entry)).await;
+    // A first placement would boot it.
+    if entry.pod.get().is_some() {
+        node.place(&entry)?;
+    }
+    published.map(drop)
 }
 
 fn insert_grants(workload: &mut Workload, grants: Vec<Grant>, all: &[&Workload]) -> Result<(), Error> {
@@ -38,14 +72,14 @@ fn insert_grants(workload: &mut Workload, grants: Vec<Grant>, all: &[&Workload])
     bundle::check(workload, all).map_err(invalid)
 }
 
-pub(super) async fn revoke(node: &Node, RevokeGrants { id, grants }: RevokeGrants) -> Result<Notes, Error> {
+pub(super) async fn revoke(node: &Node, RevokeGrants { id, grants, networks }: RevokeGrants) -> Result<Notes, Error> {
     let entry = node.get(&id)?;
     let missing = format!("{0} has none of these grants: see `nova grants {0}`", entry.name);
 
     // The callee must learn of the change too, although it is no peer afterwards.
     let peers = node.peer_publishers(&entry);
 
-    let updated = node.update(&entry, move |workload, _| delete_grants(workload, &grants)).await;
+    let updated = node.update(&entry, move |workload, _| delete_grants(workload, &grants, networks)).await;
     let has_changed = updated.map_err(|error| {
         Error::new(error.code, format!("the grant remains: {error}; to end all calls, run `nova stop {}`", entry.name))
     })?;
@@ -59,8 +93,11 @@ pub(super) async fn revoke(node: &Node, RevokeGrants { id, grants }: RevokeGrant
 }
 
 /// Never fails, since a revocation must not depend on the validity of the remaining grants.
-fn delete_grants(workload: &mut Workload, grants: &[Grant]) -> Result<(), Error> {
+fn delete_grants(workload: &mut Workload, grants: &[Grant], with_networks: bool) -> Result<(), Error> {
     workload.grants.retain(|grant| !grants.contains(grant));
+    for membership in workload.networks.values_mut() {
+        membership.is_inbound_only |= with_networks;
+    }
     Ok(())
 }
 

@@ -148,7 +148,7 @@ impl InputWriter {
     /// Renders the hosts file: the possible callees, then the host's own entries.
     fn hosts(&self, served: &[&Workload], all: &[&Workload]) -> String {
         let mut text = String::new();
-        for callee in all.iter().filter(|callee| !callee.exposed.is_empty()) {
+        for callee in all.iter().filter(|callee| callee.offered_ports().next().is_some()) {
             if self.dedicated.is_none() || served.iter().any(|caller| names::calls(caller, callee)) {
                 let _ = writeln!(text, "{} {}", config::address(callee.host_number), config::host_name(&callee.name));
             }

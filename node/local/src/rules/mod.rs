@@ -15,6 +15,7 @@ pub use self::ids::slug;
 pub use self::translate::{exposed_ports, grant_rule};
 pub(crate) use self::translate::{external_ca, rules_of};
 use crate::names::{self, Directory};
+use crate::peers;
 
 /// Returns the rules of all `workloads` as one file.
 pub fn export(workloads: &[Workload]) -> RulesSpec {
@@ -56,7 +57,14 @@ pub fn added_rules(workload: &Workload, grants: &[Grant], all: &[Workload]) -> a
     let directory = Directory::new(all);
     let existing: Vec<_> = rules_of(workload, &directory).rules.iter().map(without_id).collect();
 
-    let mut added = rules_of(&changed, &directory).rules;
+    let current: Vec<_> = all.iter().collect();
+    let mut opened = all.to_vec();
+    for callee in &mut opened {
+        let ports = peers::missing_ports(&changed, callee, &current);
+        peers::add_ports(callee, ports);
+    }
+
+    let mut added = rules_of(&changed, &Directory::new(&opened)).rules;
     added.retain(|rule| !existing.contains(&without_id(rule)));
     Ok(added)
 }
@@ -71,7 +79,13 @@ pub fn inactive_cause(grant: &Grant, caller: &Workload, all: &[impl Borrow<Workl
     if let Some(callee) =
         all.iter().map(Borrow::<Workload>::borrow).find(|callee| names::is_grant_to(grant, caller, callee))
     {
-        let has_port = exposed_ports(grant, callee).next().is_some();
+        if callee.is_offline {
+            return Some(format!("the network of {to} is `none`"));
+        }
+
+        // The node opens a peer's port for a grant that names it.
+        let can_open = caller.shares_network(callee) && !grant.is_inspected();
+        let has_port = can_open || exposed_ports(grant, caller, callee).next().is_some();
         return if has_port { None } else { Some(format!("{to} was not started with {expose}")) };
     }
 
@@ -106,6 +120,8 @@ pub fn check_grant(grant: &Grant) -> anyhow::Result<()> {
 
 /// Checks that all grants and secrets of a workload become valid rules.
 pub fn check(workload: &Workload) -> anyhow::Result<()> {
+    peers::check(workload)?;
+
     let grants = plan::effective_grants(workload);
     for plain in &grants {
         if let Some(secure) = plan::conflict(plain, &grants) {

@@ -9,7 +9,8 @@ use nova_policy::spec::{
     RuleSpec, RulesSpec, Sni, SourceSpec, TlsMode, Transport,
 };
 use nova_proto::local::{
-    Destination, ExposedPort, Forward, Grant, GrantOption, HTTPS_PORT, Scheme, Secret, TENANT, Workload,
+    Destination, ExposedPort, Forward, Grant, GrantOption, HTTPS_PORT, Scheme, Scope, Secret, TENANT, Workload,
+    WorkloadRef,
 };
 
 use super::ids::RuleIds;
@@ -18,8 +19,8 @@ use crate::names::{self, Directory};
 
 const PINGS_PER_SECOND: u32 = 10;
 
-/// Returns the rules for the grants, secrets, published ports and forwards of `workload`. Grants to ports that no
-/// workload in `directory` exposes are left out.
+/// Returns the rules for the grants, networks, secrets, published ports and forwards of `workload`. Grants to ports
+/// that no workload in `directory` exposes are left out.
 pub(crate) fn rules_of(workload: &Workload, directory: &Directory<'_>) -> RulesSpec {
     let mut rules = egress_rules(workload, directory);
     rules.extend(host_rules(workload));
@@ -34,9 +35,12 @@ pub(crate) fn rules_of(workload: &Workload, directory: &Directory<'_>) -> RulesS
     }
 }
 
-/// Returns the ports of `callee` that a grant to it applies to.
-pub fn exposed_ports<'a>(grant: &'a Grant, callee: &'a Workload) -> impl Iterator<Item = &'a ExposedPort> {
-    callee.exposed.iter().filter(|exposed| {
+/// Returns the ports of `callee` that a grant of `caller` applies to.
+pub fn exposed_ports(grant: &Grant, caller: &Workload, callee: &Workload) -> impl Iterator<Item = ExposedPort> {
+    let is_peer = caller.shares_network(callee);
+    let visible =
+        callee.offered_ports().filter(move |offered| is_peer || !callee.network_ports.contains(&offered.port));
+    visible.filter(|exposed| {
         grant.port.is_none_or(|port| port == exposed.port) && (exposed.protocol != "tcp" || !grant.is_inspected())
     })
 }
@@ -79,6 +83,21 @@ fn egress_rules(workload: &Workload, directory: &Directory<'_>) -> Vec<RuleSpec>
         }
     }
 
+    let granted = rules.len();
+    for callee in directory.network_callees(workload).into_values() {
+        let network = workload.network_to(callee).unwrap_or_default();
+        let to = WorkloadRef { name: callee.short_name().to_owned(), scope: Scope::Own };
+        let grant = Grant::new(Scheme::Tcp, Destination::Workload(to), None);
+
+        for (port, mut rule) in callee_rules(&grant, workload, callee, directory) {
+            rule.from.workload = Some(workload.name.clone());
+            if !rules[..granted].contains(&rule) {
+                rules.push(rule);
+                descriptions.push(format!("{} network {network}", describe(&grant, port)));
+            }
+        }
+    }
+
     let mut ids = RuleIds::new(&workload.name);
     for (rule, description) in rules.iter_mut().zip(descriptions) {
         rule.id = Some(ids.egress(&description));
@@ -89,15 +108,23 @@ fn egress_rules(workload: &Workload, directory: &Directory<'_>) -> Vec<RuleSpec>
 
 /// Returns the rule for each port that `grant` covers.
 fn rules_by_port(grant: &Grant, caller: &Workload, directory: &Directory<'_>) -> Vec<(Option<u16>, RuleSpec)> {
-    let rule = grant_rule(grant);
-    let Destination::Workload(to) = &grant.to else { return vec![(grant.port, rule)] };
+    let Destination::Workload(to) = &grant.to else { return vec![(grant.port, grant_rule(grant))] };
     let Some(callee) = directory.callee(to, caller) else { return Vec::new() };
+    callee_rules(grant, caller, callee, directory)
+}
 
+fn callee_rules(
+    grant: &Grant,
+    caller: &Workload,
+    callee: &Workload,
+    directory: &Directory<'_>,
+) -> Vec<(Option<u16>, RuleSpec)> {
+    let rule = grant_rule(grant);
     let aliases: Vec<_> = directory.aliases(caller, callee).into_iter().take(MAX_ALIASES).collect();
     let aliases = if aliases == [callee.name.as_str()] { None } else { Some(aliases) };
 
     let mut rules = Vec::new();
-    for exposed in exposed_ports(grant, callee).filter(|exposed| !is_unenforceable(caller, callee, exposed)) {
+    for exposed in exposed_ports(grant, caller, callee).filter(|exposed| !is_unenforceable(caller, callee, exposed)) {
         let to = DestinationSpec { aliases: aliases.clone(), ..workload_port(callee, exposed.name()) };
         rules.push((Some(exposed.port), RuleSpec { to, ..rule.clone() }));
     }
