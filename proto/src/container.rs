@@ -329,6 +329,9 @@ pub enum Message {
     Start(WindowSize),
     /// To the guest: start the JSON-encoded [`Process`].
     Exec(WindowSize, Vec<u8>),
+    /// To the monitor: join the main process's streams, starting with the output that was logged at or after this time,
+    /// in Unix milliseconds. Any number of clients can, and leaving does not close standard input.
+    Attach(u64),
     /// To the guest: input for the process.
     Stdin(Vec<u8>),
     /// To the guest: end of input.
@@ -374,6 +377,7 @@ impl Message {
         let (kind, payload): (u8, &[u8]) = match self {
             Self::Start(size) => (1, &size.encode()),
             Self::Exec(size, process) => (2, &[&size.encode(), &process[..]].concat()),
+            Self::Attach(since) => (9, &since.to_be_bytes()),
             Self::Stdin(data) => (3, data),
             Self::StdinClosed => (4, &[]),
             Self::Resize(size) => (5, &size.encode()),
@@ -406,6 +410,7 @@ impl Message {
         let message = match (kind, payload) {
             (1, &[a, b, c, d]) => Self::Start(WindowSize::decode([a, b, c, d])),
             (2, &[a, b, c, d, ref process @ ..]) => Self::Exec(WindowSize::decode([a, b, c, d]), process.to_vec()),
+            (9, since) => Self::Attach(u64::from_be_bytes(since.try_into().map_err(|_| InvalidMessageError)?)),
             (3, data) => Self::Stdin(data.to_vec()),
             (4, []) => Self::StdinClosed,
             (5, &[a, b, c, d]) => Self::Resize(WindowSize::decode([a, b, c, d])),

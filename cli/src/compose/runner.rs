@@ -6,6 +6,7 @@ use std::thread::{self, sleep};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use nova_agent::console::LineReader;
 use nova_local::home::Home;
 use nova_local::{records, volume};
 use nova_proto::local::{State, Workload, WorkloadStatus};
@@ -15,7 +16,7 @@ use super::project::PlannedService;
 use super::service::Condition;
 use super::sharing;
 use crate::lifecycle::{self, is_active};
-use crate::terminal::{LineReader, write_output};
+use crate::terminal::write_output;
 use crate::{observe, output, run};
 
 /// Delay between checks of the services' states and logs.

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::Context;
-use nova_agent::console::{LogChunk, LogReader};
+use nova_agent::console::{LineReader, LogChunk};
 use nova_local::home::Home;
 use nova_local::records;
 
@@ -18,8 +18,6 @@ use crate::lifecycle;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay between checks that a followed workload is still running.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
-/// Length at which a line is returned without its end, in bytes.
-const MAX_LINE_LEN: usize = 64 * 1024;
 
 #[derive(clap::Args)]
 pub(crate) struct LogsArgs {
@@ -59,10 +57,7 @@ fn print_log(dir: &Path, args: &LogsArgs, is_active: impl Fn() -> anyhow::Result
     let is_plain = !args.json && !args.timestamps;
     let mut tail = VecDeque::new();
 
-    // The bound keeps a workload that writes faster than we print from extending the backlog forever.
-    while reader.total_len <= LogReader::CAPACITY
-        && let Some(lines) = reader.read()?
-    {
+    while let Some(lines) = reader.read_backlog()? {
         extend_tail(&mut tail, lines, args)?;
     }
     if is_plain || !args.follow {
@@ -119,53 +114,4 @@ fn print_lines(lines: impl IntoIterator<Item = LogChunk>, args: &LogsArgs) -> io
         }
     }
     Ok(())
-}
-
-/// Reads a container's log as lines, each with the time of its first byte.
-pub(crate) struct LineReader {
-    log: LogReader,
-    /// The unfinished lines of stdout and stderr.
-    partial: [Option<LogChunk>; 2],
-    /// Number of bytes read so far.
-    total_len: u64,
-}
-
-impl LineReader {
-    pub(crate) fn new(dir: &Path) -> Self {
-        Self { log: LogReader::new(dir), partial: [None, None], total_len: 0 }
-    }
-
-    /// Returns the lines that new output completes, or `None` if there is no new output.
-    pub(crate) fn read(&mut self) -> io::Result<Option<Vec<LogChunk>>> {
-        let chunks = self.log.read()?;
-        if chunks.is_empty() {
-            return Ok(None);
-        }
-
-        let mut lines = Vec::new();
-        for &LogChunk { time, is_stderr, ref data } in &chunks {
-            self.total_len += data.len() as u64;
-            let partial = &mut self.partial[usize::from(is_stderr)];
-            for piece in data.split_inclusive(|byte| *byte == b'\n') {
-                let line = partial.get_or_insert(LogChunk { time, is_stderr, data: Vec::new() });
-                line.data.extend(piece);
-                if piece.ends_with(b"\n") || line.data.len() >= MAX_LINE_LEN {
-                    lines.extend(partial.take());
-                }
-            }
-        }
-
-        Ok(Some(lines))
-    }
-
-    /// Discards the output that the log holds now.
-    pub(crate) fn skip_existing(&mut self) -> io::Result<()> {
-        while self.total_len <= LogReader::CAPACITY && self.read()?.is_some() {}
-        Ok(())
-    }
-
-    /// Returns the unfinished lines.
-    pub(crate) fn take_partial(&mut self) -> Vec<LogChunk> {
-        self.partial.iter_mut().filter_map(Option::take).collect()
-    }
 }

@@ -6,6 +6,6 @@ mod session;
 mod stdio;
 
 pub(crate) use exec::{ExecArgs, exec};
-pub(crate) use logs::{LineReader, LogsArgs, logs};
+pub(crate) use logs::{LogsArgs, logs};
 pub(crate) use session::start_attached;
 pub(crate) use stdio::{check_terminal, write_output};

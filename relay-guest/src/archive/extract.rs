@@ -201,7 +201,11 @@ impl Extractor {
         let Destination::Guest { owner } = self.destination else { return Ok(()) };
         let Owner { uid, gid } = owner.unwrap_or(entry.owner);
 
-        Ok(fchownat(dir, name, Some(uid.into()), Some(gid.into()), nix::fcntl::AtFlags::AT_SYMLINK_NOFOLLOW)?)
+        match fchownat(dir, name, Some(uid.into()), Some(gid.into()), nix::fcntl::AtFlags::AT_SYMLINK_NOFOLLOW) {
+            // Archives carry the IDs of host users, which a rootless container may lack. The file stays root's.
+            Err(nix::errno::Errno::EINVAL) if entry.mode & 0o6000 == 0 => Ok(()),
+            result => Ok(result?),
+        }
     }
 
     fn check_space(&self, dir: &File, bytes: u64) -> io::Result<()> {

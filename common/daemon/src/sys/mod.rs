@@ -56,7 +56,8 @@ pub(crate) fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<
     nix::errno::Errno::result(result).map(drop).map_err(io::Error::from)
 }
 
-/// Returns the number of bytes written to a TCP socket that the peer has not acknowledged (`TIOCOUTQ`).
+/// Returns the number of bytes written to a TCP socket that the peer has not acknowledged (`TIOCOUTQ`). For a Unix
+/// socket, it is the memory of the data that the peer has not read.
 pub fn unacked_bytes(socket: BorrowedFd<'_>) -> u32 {
     let mut bytes: libc::c_int = 0;
     // SAFETY: the kernel writes one `c_int` to a local that outlives the call. On failure it stays zero.

@@ -7,11 +7,13 @@
 //!
 //! Like conmon, it is a separate process so that containers outlive the agent. Clients speak the
 //! [console protocol](nova_proto::container) without a hello, so they never see the token. `Start` attaches to the main
-//! process of a container that waits for a client. Other sessions wait until the container has started
-//! and are then proxied.
+//! process of a container that waits for a client. `Attach` and `Resize` reach that process at any time. Other sessions
+//! wait until the container has started and are then proxied.
 
+mod clients;
 mod clock;
 mod config;
+mod lines;
 mod log;
 mod monitor;
 mod sessions;
@@ -21,6 +23,7 @@ mod status;
 mod tests;
 
 pub(crate) use config::{GuestAddress, MonitorConfig, SUBCOMMAND, TimeLimit};
+pub use lines::LineReader;
 pub use log::{LogChunk, LogReader};
 pub use monitor::{MonitorError, run};
 pub use socket::{connect, socket_path};

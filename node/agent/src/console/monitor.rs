@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +18,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
+use super::clients::AttachedClients;
 use super::config::MonitorConfig;
 use super::log::LogWriter;
-use super::sessions::{Client, Sessions, sanitize};
+use super::sessions::{Attachment, Client, Sessions, sanitize};
 use super::status::ContainerStatus;
 use super::{clock, socket};
 use crate::history::now_ms;
@@ -59,19 +59,29 @@ pub enum MonitorError {
     Record(PathBuf, #[source] io::Error),
 }
 
+/// The receivers for the channels of [`Sessions`].
+struct Requests {
+    start: mpsc::Receiver<(WindowSize, Client)>,
+    attach: mpsc::Receiver<Attachment>,
+    input: mpsc::Receiver<Message>,
+}
+
 /// Starts the container described by the configuration file at `path`, and returns once its exit has been recorded.
 pub async fn run(path: &Path) -> Result<(), MonitorError> {
     let config = read_config(path).map_err(|error| MonitorError::Config(path.to_owned(), error))?;
     let listener = socket::listen(&config.dir).map_err(|error| MonitorError::Listen(config.dir.clone(), error))?;
 
     let (status_tx, status) = watch::channel(ContainerStatus::default());
+    let (start, start_rx) = mpsc::channel(1);
     let (attach, attach_rx) = mpsc::channel(1);
+    let (input, input_rx) = mpsc::channel(1);
+    let requests = Requests { start: start_rx, attach: attach_rx, input: input_rx };
     let recorder = Recorder { dir: config.dir.clone(), log: LogWriter::new(&config.dir), status_tx, has_warned: false };
 
-    let sessions = Arc::new(Sessions { config, status, attach, accepted: Notify::new() });
+    let sessions = Arc::new(Sessions { config, status, start, attach, input, accepted: Notify::new() });
     let mut tasks = JoinSet::new();
     let result = tokio::select! {
-        result = run_container(&sessions, attach_rx, recorder) => result,
+        result = run_container(&sessions, requests, recorder) => result,
         never = accept_clients(listener, &sessions, &mut tasks) => match never {},
     };
 
@@ -107,17 +117,26 @@ async fn serve_client(sessions: Arc<Sessions>, stream: UnixStream) {
 
 async fn run_container(
     sessions: &Sessions,
-    mut attach_rx: mpsc::Receiver<(WindowSize, Client)>,
+    mut requests: Requests,
     mut recorder: Recorder,
 ) -> Result<(), MonitorError> {
     let config = &sessions.config;
-    let attached = match config.wait_for_attach {
-        true => timeout(ATTACH_TIMEOUT, attach_rx.recv()).await.ok().flatten(),
-        false => None,
-    };
-    drop(attach_rx);
-    let (size, client) = attached.unzip();
-    let (client_reader, mut client_writer) = client.map(|client| (client.reader, client.writer)).unzip();
+    let mut clients = AttachedClients::default();
+    let mut size = WindowSize::default();
+    let mut starter = None;
+
+    if config.wait_for_attach {
+        tokio::select! {
+            Some((client_size, client)) = requests.start.recv() => {
+                size = client_size;
+                starter = Some(client.reader);
+                clients.add(client.writer);
+            }
+            Some(attachment) = requests.attach.recv() => clients.add(attachment.writer),
+            () = sleep(ATTACH_TIMEOUT) => {}
+        }
+    }
+    drop(requests.start);
 
     let mut clock_steps = None;
     if config.has_clock {
@@ -128,25 +147,16 @@ async fn run_container(
 
     let guest = connect_guest(sessions).await?;
     let (guest_reader, mut guest_writer) = split(guest);
-    Message::Start(size.unwrap_or_default()).write(&mut guest_writer).await.map_err(MonitorError::Console)?;
+    Message::Start(size).write(&mut guest_writer).await.map_err(MonitorError::Console)?;
 
-    let input = pin!(async {
-        if let Some(client) = client_reader {
-            // The output side notices a broken console.
-            let _ = forward_input(config, client, &mut guest_writer).await;
-        }
-        pending::<Infallible>().await
-    });
+    let output = forward_output(guest_reader, &mut recorder, &mut clients, requests.attach);
     let mut is_timed_out = false;
     let code = tokio::select! {
-        code = forward_output(guest_reader, &mut recorder, &mut client_writer) => code.map_err(MonitorError::Console)?,
-        never = input => match never {},
+        code = output => code.map_err(MonitorError::Console)?,
+        never = write_input(requests.input, &mut guest_writer) => match never {},
+        never = forward_starter_input(sessions, starter) => match never {},
         never = clock::follow(config, clock_steps) => match never {},
-        () = enforce_time_limit(sessions, &mut is_timed_out) => {
-            // The client may have received half a message.
-            client_writer = None;
-            EXIT_TIMED_OUT
-        }
+        () = enforce_time_limit(sessions, &mut is_timed_out) => EXIT_TIMED_OUT,
     };
     let code = if is_timed_out { EXIT_TIMED_OUT } else { code };
 
@@ -155,11 +165,10 @@ async fn run_container(
         status.is_timed_out = is_timed_out;
         status.finished_at = Some(now_ms());
     });
-    if let Some(client) = &mut client_writer {
-        // All output is in the client's socket buffer, which outlives this process. A client that is too slow for this
-        // message finds the code in the status.
-        let _ = timeout(FLUSH_TIMEOUT, Message::Exit(code).write(client)).await;
-    }
+
+    // All output is in the clients' socket buffers, which outlive this process. A client that is too slow for this
+    // message finds the code in the status.
+    let _ = timeout(FLUSH_TIMEOUT, clients.send(&Message::Exit(code))).await;
     recorded.map_err(|error| MonitorError::Record(config.dir.clone(), error))
 }
 
@@ -189,37 +198,46 @@ async fn connect_guest(sessions: &Sessions) -> Result<GuestStream, MonitorError>
     }
 }
 
-/// Forwards the attached client's input until it disconnects.
-async fn forward_input(
-    config: &MonitorConfig,
-    mut client: MessageReader<ReadHalf<UnixStream>>,
-    guest: &mut WriteHalf<GuestStream>,
-) -> io::Result<()> {
-    // As under Docker, a pipe is closed with its client, and a terminal stays open.
-    let mut must_close = config.stdin && !config.tty;
-    while let Ok(message) = client.next().await {
-        if message == Message::StdinClosed {
-            must_close = false;
-        }
-        message.write(guest).await?;
-    }
+/// Forwards the input of the client that has started the container.
+async fn forward_starter_input(sessions: &Sessions, client: Option<MessageReader<ReadHalf<UnixStream>>>) -> Infallible {
+    let Some(mut client) = client else { return pending().await };
+    let has_closed = sessions.forward_input(&mut client).await;
 
-    if must_close {
-        Message::StdinClosed.write(guest).await?;
+    // As under Docker, a pipe is closed with its client, and a terminal stays open.
+    if !has_closed && sessions.config.stdin && !sessions.config.tty {
+        let _has_exited = sessions.input.send(Message::StdinClosed).await;
     }
-    Ok(())
+    pending().await
 }
 
-/// Records the guest's messages and passes them to the attached client, until the exit code arrives. A slow client
-/// slows the container down, and a disconnected one is dropped.
+async fn write_input(mut input: mpsc::Receiver<Message>, guest: &mut WriteHalf<GuestStream>) -> Infallible {
+    while let Some(message) = input.recv().await {
+        // The output side notices a broken console.
+        if message.write(guest).await.is_err() {
+            break;
+        }
+    }
+    pending().await
+}
+
+/// Records the guest's messages and passes them to the attached clients, until the exit code arrives.
 async fn forward_output(
     guest: ReadHalf<GuestStream>,
     recorder: &mut Recorder,
-    client: &mut Option<WriteHalf<UnixStream>>,
+    clients: &mut AttachedClients,
+    mut attachments: mpsc::Receiver<Attachment>,
 ) -> io::Result<u8> {
     let mut guest = MessageReader::new(guest);
     loop {
-        let message = sanitize(guest.next().await?);
+        let message = tokio::select! {
+            biased;
+            Some(attachment) = attachments.recv() => {
+                clients.add_with_replay(attachment, &recorder.dir).await;
+                continue;
+            }
+            message = guest.next() => sanitize(message?),
+        };
+
         let recorded = match &message {
             // The guest probes the connection with these while the container does not read its input.
             Message::Stdout(data) if data.is_empty() => continue,
@@ -240,11 +258,7 @@ async fn forward_output(
             warn!(%error, dir = %recorder.dir.display(), "failed to record the container's output or status");
         }
 
-        if let Some(writer) = client
-            && message.write(writer).await.is_err()
-        {
-            *client = None;
-        }
+        clients.send(&message).await;
     }
 }
 

@@ -26,12 +26,23 @@ pub(super) struct Client {
     pub(super) writer: WriteHalf<UnixStream>,
 }
 
+/// A client that wants the output of the main process.
+pub(super) struct Attachment {
+    /// The time of the first output to replay from the log, in Unix milliseconds.
+    pub(super) since: u64,
+    pub(super) writer: WriteHalf<UnixStream>,
+}
+
 /// The state that sessions share with the monitor.
 pub(super) struct Sessions {
     pub(super) config: MonitorConfig,
     pub(super) status: watch::Receiver<ContainerStatus>,
-    /// Hands the first client that attaches to the monitor, which then closes the channel.
-    pub(super) attach: mpsc::Sender<(WindowSize, Client)>,
+    /// Hands the first client that sends `Start` to the monitor, which then closes the channel.
+    pub(super) start: mpsc::Sender<(WindowSize, Client)>,
+    /// Hands the clients that send `Attach` to the monitor.
+    pub(super) attach: mpsc::Sender<Attachment>,
+    /// Messages for the main process.
+    pub(super) input: mpsc::Sender<Message>,
     /// Notified of each new client.
     pub(super) accepted: Notify,
 }
@@ -42,16 +53,40 @@ impl Sessions {
         let (reader, writer) = split(stream);
         let mut client = Client { reader: MessageReader::new(reader), writer };
         match timeout(REQUEST_TIMEOUT, client.reader.next()).await?? {
-            Message::Start(size) => match self.attach.try_send((size, client)) {
+            Message::Start(size) => match self.start.try_send((size, client)) {
                 Ok(()) => Ok(()),
                 Err(error) => {
                     let (_, client) = error.into_inner();
                     client.refuse("the container has started without this client").await
                 }
             },
+            Message::Attach(since) => self.attach(since, client).await,
+            request @ Message::Resize(_) => self.input.send(request).await.map_err(io::Error::other),
             request @ (Message::Exec(..) | Message::Files(_)) => self.exec(&request, client).await,
             request @ Message::Signal(_) => timeout(REQUEST_TIMEOUT, self.signal(&request)).await?,
-            _ => client.refuse("the first message must be Start, Exec, Files or Signal").await,
+            _ => client.refuse("the first message must be Start, Attach, Exec, Files, Resize or Signal").await,
+        }
+    }
+
+    async fn attach(&self, since: u64, Client { mut reader, writer }: Client) -> io::Result<()> {
+        if self.attach.send(Attachment { since, writer }).await.is_ok() {
+            self.forward_input(&mut reader).await;
+        }
+        Ok(())
+    }
+
+    /// Forwards a client's input to the main process until either is gone. Returns whether the client has closed it.
+    pub(super) async fn forward_input(&self, client: &mut MessageReader<ReadHalf<UnixStream>>) -> bool {
+        let mut has_closed = false;
+        loop {
+            let message = tokio::select! {
+                message = client.next() => message,
+                () = self.input.closed() => return has_closed,
+            };
+            let Ok(message) = message else { return has_closed };
+
+            has_closed |= message == Message::StdinClosed;
+            let _has_exited = self.input.send(message).await;
         }
     }
 

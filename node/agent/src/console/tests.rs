@@ -177,6 +177,27 @@ async fn container_outlives_its_client() {
 }
 
 #[tokio::test]
+async fn late_client_catches_up() {
+    let fixture = Fixture::start(true);
+    let mut first = fixture.client(Message::Attach(0)).await;
+    let mut guest = fixture.accept(Message::Start(WindowSize::default())).await;
+    guest.send([Message::Stdout(b"early".into())]).await;
+    first.expect([Message::Stdout(b"early".into())]).await;
+    drop(first);
+
+    let mut second = fixture.client(Message::Attach(0)).await;
+    second.expect([Message::Stdout(b"early".into())]).await;
+    second.send([Message::Stdin(b"input".into())]).await;
+    guest.expect([Message::Stdin(b"input".into())]).await;
+
+    drop(fixture.client(Message::Resize(SIZE)).await);
+    guest.expect([Message::Resize(SIZE)]).await;
+
+    guest.send([Message::Stderr(b"late".into()), Message::Exit(0)]).await;
+    second.expect([Message::Stderr(b"late".into()), Message::Exit(0)]).await;
+}
+
+#[tokio::test]
 async fn proxies_exec_and_signal_sessions() {
     let fixture = Fixture::start(false);
     let exec = Message::Exec(SIZE, b"{}".into());
