@@ -9,8 +9,8 @@ use flate2::bufread::MultiGzDecoder;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use nova_daemon::files::{parent_dir, unless_missing};
 use nova_images::space::Footprint;
-use nova_local::files::Files;
 use nova_local::files::archive::{self, Destination, Skipped, Source};
+use nova_local::files::{Files, base_name, names_directory};
 use nova_local::home::Home;
 use nova_local::records;
 use nova_local::shares::SharedPaths;
@@ -200,18 +200,6 @@ impl Transfer<'_> {
             }
         }
     }
-}
-
-/// Returns the name of a source in a destination directory, which is `.` if only its contents are copied.
-fn base_name(source: &str) -> &Path {
-    match source.trim_end_matches('/').rsplit('/').next() {
-        None | Some("" | "..") => Path::new("."),
-        Some(name) => Path::new(name),
-    }
-}
-
-fn names_directory(path: &str) -> bool {
-    path.ends_with('/') || base_name(path) == Path::new(".")
 }
 
 fn check_space(dir: &Path, bytes: u64) -> io::Result<()> {

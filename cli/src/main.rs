@@ -28,6 +28,7 @@ mod repo;
 mod rules;
 mod run;
 mod secret;
+mod serve;
 mod terminal;
 mod usage;
 mod volume;
@@ -125,6 +126,14 @@ enum Command {
     /// Manage named volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// Serve the Docker Engine API on a private socket
+    ///
+    /// Docker clients can then pull and build images, run containers, execute commands and copy files in them, read
+    /// their logs and events, and create networks and volumes.
+    ///
+    /// These flags are the most that a container gets. Its request can narrow them, as with the label
+    /// nova.allow=GRANT;GRANT.
+    Serve(Box<serve::ServeArgs>),
     /// Manage the local node
     #[command(subcommand)]
     Node(node::NodeCommand),
@@ -221,6 +230,7 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Images(args) => image::list(home, &args),
         Command::Rmi(args) => image::remove(home, &args),
         Command::Volume(command) => volume::run(home, &command),
+        Command::Serve(args) => serve::run(home, &args),
         Command::Node(command) => node::run(home, &command),
         Command::Completions { shell } => manual::print_completions(shell),
         Command::Man { dir } => manual::write_pages(&dir),

@@ -6,10 +6,9 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use nova_local::grant::{self, join};
-use nova_local::rules::plan;
 use nova_local::secret::{SecretValue, read_value};
 use nova_local::shares::SharedPaths;
-use nova_proto::local::{Destination, Secret, WatchedFile, Workload};
+use nova_proto::local::{Destination, Secret, WatchedFile};
 use zeroize::Zeroizing;
 
 /// The headers in which common SDKs send API keys. Others are excluded because a server may store them, as it does
@@ -26,9 +25,6 @@ const HEADERS: [&str; 10] = [
     "x-goog-api-key",
     "x-vault-token",
 ];
-/// The variable in which `git -c` passes on settings. With `GIT_CONFIG_COUNT`, Git would fail under agents that remove
-/// every variable with `KEY` in its name.
-const GIT_CONFIG_VARIABLE: &str = "GIT_CONFIG_PARAMETERS";
 const EXAMPLE: &str = "export API_KEY and write API_KEY@api.example.com, or append ,file=PATH";
 
 /// Parses `flag` and reads the value. Errors name the `setting`, and do not quote `flag`, which may contain the value.
@@ -60,25 +56,6 @@ pub(crate) fn is_replaced(flag: &str, secrets: &[Secret]) -> bool {
     secrets.iter().any(|secret| secret.variable == variable || secret.hosts.is_superset(&wanted.hosts))
 }
 
-/// Makes Git answer a host's request for a password with the placeholder of that host's first secret.
-pub(crate) fn configure_git(workload: &mut Workload) {
-    let mut settings = Vec::new();
-    for secret in workload.secrets.iter().filter(|secret| secret.headers.contains("authorization")) {
-        let helper = format!("!f() {{ test $1 != get || echo password={}; }}; f", placeholder(secret));
-        for host in &secret.hosts {
-            for port in plan::https_ports(&workload.grants, host) {
-                settings.push(format!("'credential.https://{host}:{port}.username=x-access-token'"));
-                settings.push(format!("'credential.https://{host}:{port}.helper={helper}'"));
-            }
-        }
-    }
-
-    if !settings.is_empty() {
-        settings.extend(workload.guest.env.remove(GIT_CONFIG_VARIABLE));
-        workload.guest.env.insert(GIT_CONFIG_VARIABLE.to_owned(), settings.join(" "));
-    }
-}
-
 /// Describes the source, the hosts and every option, for the user's approval.
 pub(crate) fn describe(secret: &Secret) -> String {
     let Secret { credential: _, variable, file, watched: _, hosts, headers, parameters, allows_app_credentials } =
@@ -98,10 +75,6 @@ pub(crate) fn describe(secret: &Secret) -> String {
     }
 
     text
-}
-
-pub(crate) fn placeholder(secret: &Secret) -> String {
-    format!("{}{}", nova_model::PLACEHOLDER, secret.placeholder_name())
 }
 
 fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Secret, Option<&'a Path>)> {

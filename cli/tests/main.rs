@@ -31,6 +31,7 @@ mod repo;
 mod resources;
 mod run;
 mod secrets;
+mod serve;
 mod settings;
 mod share_modes;
 mod shared_volumes;

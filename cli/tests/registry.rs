@@ -34,6 +34,12 @@ impl Registry {
         Self::start_with(host, Command::new(installed("docker-registry")), "127.0.0.1", json!({}))
     }
 
+    /// Like [`Self::start`], and requires [`CREDENTIALS`].
+    pub(crate) fn start_private(host: &Host) -> Self {
+        let auth = json!({"auth": {"htpasswd": {"realm": "test", "path": "htpasswd"}}});
+        Self::start_with(host, Command::new(installed("docker-registry")), "127.0.0.1", auth)
+    }
+
     fn start_with(host: &Host, mut command: Command, ip: &str, mut config: Value) -> Self {
         let dir = host.dir().join("registry");
         let address = format!("{ip}:{PORT}");
@@ -71,8 +77,7 @@ impl Registry {
 #[ignore = "nova: needs root, docker-registry and skopeo"]
 fn uses_docker_credentials() {
     let Some(host) = Host::enter(&uses_docker_credentials) else { return };
-    let auth = json!({"auth": {"htpasswd": {"realm": "test", "path": "htpasswd"}}});
-    let registry = Registry::start_with(&host, Command::new(installed("docker-registry")), "127.0.0.1", auth);
+    let registry = Registry::start_private(&host);
     let pull = format!("pull {}", registry.push(&image_with("private"), "team/app"));
     let configure = |config: Value| {
         fs::create_dir_all("/mnt/user/.docker").unwrap();

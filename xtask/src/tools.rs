@@ -6,8 +6,8 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package, Packages};
 use self::ToolSet::{
-    Agents, Bench, Cluster, Demo, Dist, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova, Registry,
-    Spire, Switch, Systemd,
+    Agents, Bench, Cluster, Demo, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova,
+    Registry, Spire, Switch, Systemd,
 };
 use crate::packages::{self, PackageSet};
 use crate::pinned::{self, Pinned};
@@ -50,6 +50,8 @@ pub(crate) enum ToolSet {
     Kvm,
     /// Coding agents and the MCP SDKs
     Agents,
+    /// Clients of the Docker Engine API
+    Docker,
 }
 
 /// An external tool, classified by how it is installed.
@@ -77,7 +79,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Microvm], Package("qemu-system-x86_64", "qemu-system-x86")),
     (&[Interop, Microvm, Registry], Package("busybox", "busybox-static")),
     (&[Bench], Package("haproxy", "haproxy")),
-    (&[Agents, Bench, Interop], Package("pip3", "python3-pip")),
+    (&[Agents, Bench, Docker, Interop, Registry], Package("pip3", "python3-pip")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/requests/api.py", "python3-requests")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/jsonschema/validators.py", "python3-jsonschema")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/socks.py", "python3-socks")),
@@ -120,7 +122,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Registry], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Registry], Package("/usr/lib/python3/dist-packages/ntplib.py", "python3-ntplib")),
     (&[Registry], Package("umoci", "umoci")),
-    (&[Images], Package("buildah", "buildah")),
+    (&[Docker, Images], Package("buildah", "buildah")),
     (&[Images, Kvm, Systemd], Package("mmdebstrap", "mmdebstrap")),
     (&[Kvm], Package("ssh", "openssh-client")),
     (&[Microvm], Kernel),
@@ -153,6 +155,10 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Agents], Packages(&packages::MCP_TYPESCRIPT)),
     (&[Agents], Packages(&packages::CODEX)),
     (&[Agents], Packages(&packages::AIDER)),
+    (&[Registry], Packages(&packages::DOCKER_PY)),
+    (&[Docker], Packages(&packages::DOCKER_CLIENTS)),
+    (&[Docker], Cached(&pinned::DOCKER)),
+    (&[Docker], Cached(&pinned::DOCKER_COMPOSE)),
 ];
 
 impl Tool {

@@ -135,7 +135,7 @@ impl RuleArgs {
             values.extend(added.with_context(|| format!("cannot use the preset {}", preset.name))?);
         }
 
-        secret::configure_git(workload);
+        nova_local::secret::configure_git(workload);
         nova_local::secret::check_files(workload, &[])?;
         check(workload)?;
         Ok(values)
@@ -195,7 +195,7 @@ fn add_preset_secrets(workload: &mut Workload, preset: &Preset, shared: &SharedP
 fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> anyhow::Result<()> {
     let SettingNames { allow, secret: setting, env } = SettingNames::new(workload);
     let variable = &secret.variable;
-    let previous = workload.guest.env.insert(variable.clone(), secret::placeholder(&secret));
+    let previous = workload.guest.env.insert(variable.clone(), nova_local::secret::placeholder(&secret));
     ensure!(
         previous.is_none(),
         "invalid {setting} {variable}: the variable is already set; remove it from {env}, or list its hosts together"

@@ -308,7 +308,7 @@ pub(crate) fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> 
 }
 
 /// Parses a duration or a number of seconds, and returns it in seconds, rounded up.
-fn parse_timeout(text: &str) -> Result<u64, humantime::DurationError> {
+pub(crate) fn parse_timeout(text: &str) -> Result<u64, humantime::DurationError> {
     text.parse().or_else(|_| Ok(parse_millis(text)?.div_ceil(1000)))
 }
 

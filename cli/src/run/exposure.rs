@@ -17,7 +17,7 @@ use crate::{node, output};
 /// Bounds the search of a share to some milliseconds. Sockets are rarely deep in a tree.
 const MAX_ENTRIES: usize = 10_000;
 
-pub(super) fn warn(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+pub(crate) fn warn(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     let has_shares = workload.guest.mounts.iter().any(|mount| mount.host_path.is_some());
     if has_shares || secret::files(workload).next().is_some() {
         for other in records::list(home)? {

@@ -136,6 +136,19 @@ impl Session {
     }
 }
 
+/// Returns the name of a source in a destination directory, which is `.` if only its contents are copied.
+pub fn base_name(source: &str) -> &Path {
+    match source.trim_end_matches('/').rsplit('/').next() {
+        None | Some("" | "..") => Path::new("."),
+        Some(name) => Path::new(name),
+    }
+}
+
+/// Returns whether a path can only be a directory, as one that ends in `/` or `/.`.
+pub fn names_directory(path: &str) -> bool {
+    path.ends_with('/') || base_name(path) == Path::new(".")
+}
+
 fn stopped() -> io::Error {
     io::Error::other("the workload stopped during the copy: repeat the command")
 }

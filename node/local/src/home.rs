@@ -7,6 +7,7 @@
 //! | `workspaces/` | The workloads' [copies of repositories](crate::repo) |
 //! | `profiles/` | Approved syscall profiles, by image |
 //! | `shares.json`, `approvals.json` | Paths that were [shared](crate::shares); the access of Compose projects |
+//! | `serve/NAME/` | The socket of `nova serve`, and its names for containers, networks and volumes |
 //! | `trash/` | Files that are [being deleted](crate::trash) |
 //! | `projects.json`, `volumes.json` | The directory of each [project](crate::projects); the project of each [volume](crate::volume) |
 //! | `node/` | Keys, secrets, configuration, the bundle and the daemons' logs |

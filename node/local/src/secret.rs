@@ -5,16 +5,20 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use nova_proto::local::{WatchedFile, Workload};
+use nova_proto::local::{Secret, WatchedFile, Workload};
 use zeroize::Zeroizing;
 
 use crate::home::Home;
+use crate::rules::plan;
 use crate::shares::{self, SharedPaths};
 
 /// The supervisor's limit, in bytes.
 const MAX_VALUE_LEN: usize = 16 * 1024;
 /// Leaves room for a line break, and for one byte that shows the value to be too long.
 const MAX_READ_LEN: usize = MAX_VALUE_LEN + 3;
+/// The variable in which `git -c` passes on settings. With `GIT_CONFIG_COUNT`, Git would fail under agents that remove
+/// every variable with `KEY` in its name.
+const GIT_CONFIG_VARIABLE: &str = "GIT_CONFIG_PARAMETERS";
 
 /// The value of a secret.
 pub type SecretValue = Zeroizing<Vec<u8>>;
@@ -37,6 +41,30 @@ pub fn read_value(source: impl Read) -> anyhow::Result<SecretValue> {
         "the value must be one line of at most {MAX_VALUE_LEN} printable ASCII characters, since it is sent in a header"
     );
     Ok(value)
+}
+
+/// Returns the text that the app gets instead of the value.
+pub fn placeholder(secret: &Secret) -> String {
+    format!("{}{}", nova_model::PLACEHOLDER, secret.placeholder_name())
+}
+
+/// Makes Git answer a host's request for a password with the placeholder of that host's first secret.
+pub fn configure_git(workload: &mut Workload) {
+    let mut settings = Vec::new();
+    for secret in workload.secrets.iter().filter(|secret| secret.headers.contains("authorization")) {
+        let helper = format!("!f() {{ test $1 != get || echo password={}; }}; f", placeholder(secret));
+        for host in &secret.hosts {
+            for port in plan::https_ports(&workload.grants, host) {
+                settings.push(format!("'credential.https://{host}:{port}.username=x-access-token'"));
+                settings.push(format!("'credential.https://{host}:{port}.helper={helper}'"));
+            }
+        }
+    }
+
+    if !settings.is_empty() {
+        settings.extend(workload.guest.env.remove(GIT_CONFIG_VARIABLE));
+        workload.guest.env.insert(GIT_CONFIG_VARIABLE.to_owned(), settings.join(" "));
+    }
 }
 
 /// Checks that `workload` cannot write to the file of any secret, and that `others` cannot write to its own.

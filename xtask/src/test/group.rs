@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
 use crate::report;
 use crate::tools::ToolSet::{
-    self, Agents, Cluster, Dist, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova, Registry, Spire,
-    Switch, Systemd,
+    self, Agents, Cluster, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova, Registry,
+    Spire, Switch, Systemd,
 };
 
 /// How much of the suite runs. Each tier includes the previous one.
@@ -59,12 +59,13 @@ pub(super) const GROUPS: &[Group] = &[
     Group { name: "long",        tier: Tier::All, host: &[UserNamespaces], tools: &[Namespaces, Lab, Interop] },
     Group { name: "images",      tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Images] },
     Group { name: "agents",      tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Agents] },
+    Group { name: "docker",      tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Docker] },
     Group { name: "containment", tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm] },
     Group { name: "node-vm",     tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm] },
     Group { name: "two-nodes",   tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster] },
     Group { name: "package",     tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Dist, Systemd] },
     Group { name: "kvm",         tier: Tier::All, host: &[Root], tools: &[Microvm, Nova, Kvm] },
-    Group { name: "mutations",   tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop, Microvm, Nova] },
+    Group { name: "mutations",   tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop, Microvm, Nova, Registry] },
 ];
 
 impl Group {

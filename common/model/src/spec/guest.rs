@@ -30,7 +30,8 @@ const MAX_HOSTNAME_LEN: usize = 64;
 /// Linux's `PID_MAX_LIMIT`.
 const MAX_PIDS: u64 = 1 << 22;
 const DEFAULT_MEMORY_MIB: u32 = 256;
-const DEFAULT_IMAGE_MEMORY_MIB: u32 = 2048;
+/// The memory of a microVM that runs an image and has no limit.
+pub const DEFAULT_IMAGE_MEMORY_MIB: u32 = 2048;
 /// The smallest microVM for an image. The container's cgroup enforces a lower limit.
 const MIN_IMAGE_VM_MIB: u32 = 256;
 const DAY_S: u64 = 86_400;

@@ -34,8 +34,8 @@ pub use accel::{Accel, AccelPolicy};
 pub use capacity::CappedLinkError;
 pub(crate) use image::VolumeClaim;
 pub use image::{
-    Container, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits, sharing_remedy,
-    workspace_tree,
+    Container, DEFAULT_PIDS_LIMIT, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits,
+    sharing_remedy, workspace_tree,
 };
 pub use kata::{KataGuests, KataOptions};
 pub use kvm::{KvmError, check_kvm};
@@ -44,7 +44,7 @@ pub use outcome::Outcome;
 pub use process::ProcessGuests;
 pub(crate) use serial::{is_relay_ready, wait_for_relay};
 pub use trust::{EXPORT_DIR, SANDBOX_TRUST_DIR};
-pub use vm_config::{VmConfig, VmSize};
+pub use vm_config::{DEFAULT_IMAGE_CPUS, VmConfig, VmSize};
 
 use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
 use crate::console::{self, GuestAddress, MonitorConfig, TimeLimit};

@@ -10,7 +10,7 @@ use super::accel::{Accel, tsc_khz};
 /// Guest memory in MiB if the placement does not specify it.
 const DEFAULT_MEMORY_MIB: u32 = 256;
 /// The vCPUs of an image without a CPU limit, under KVM.
-const DEFAULT_IMAGE_CPUS: u64 = 2;
+pub const DEFAULT_IMAGE_CPUS: u64 = 2;
 
 /// Slow initcalls for features that an app has no privileges to use. A kernel ignores the names that it lacks.
 const UNUSED_INITCALLS: &[&str] = &[

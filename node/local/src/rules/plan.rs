@@ -57,7 +57,7 @@ fn is_https(grant: &Grant) -> bool {
 }
 
 /// Splits a host without a port into HTTPS and HTTP.
-fn with_ports(grant: &Grant) -> Vec<Grant> {
+pub fn with_ports(grant: &Grant) -> Vec<Grant> {
     if grant.port.is_some() || !matches!(grant.to, Destination::Host(_)) {
         return vec![grant.clone()];
     }

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use memchr::memmem;
 
 use super::{GUARDS_FILE, Mutation};
 
@@ -55,7 +56,8 @@ pub(crate) fn check(mutations: &[Mutation]) -> anyhow::Result<()> {
         let module = module.replace("::", "/");
         let signature = format!("fn {function}(");
         let candidates = files.iter().filter(|(path, _)| path.to_string_lossy().contains(&module));
-        let found = candidates.filter(|(_, text)| text.contains(&signature)).count();
+        let found =
+            candidates.filter(|(_, text)| memmem::find(text.as_bytes(), signature.as_bytes()).is_some()).count();
         ensure!(found == 1, "mutation {name:?}: {found} tests are named {test}; update {GUARDS_FILE}");
     }
 
@@ -121,7 +123,7 @@ impl Source {
 
     fn find(&self, guard: &str) -> impl Iterator<Item = Range<usize>> {
         let guard = strip_whitespace(guard);
-        let found: Vec<_> = self.stripped.match_indices(&guard).map(|(offset, _)| offset).collect();
+        let found: Vec<_> = memmem::find_iter(self.stripped.as_bytes(), &guard).collect();
         found.into_iter().map(move |offset| self.offsets[offset]..self.offsets[offset + guard.len() - 1] + 1)
     }
 }

@@ -1,0 +1,57 @@
+//! The processes that clients have asked to run in containers. As under Docker, they do not outlast the server.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+use bollard_stubs::models::ExecConfig;
+use nova_proto::container::{Message, WindowSize};
+use tokio::sync::mpsc;
+
+use super::records::ContainerRecord;
+use super::table::lock;
+use crate::error::{ApiError, Result};
+
+/// The number of execs beyond which the oldest that is not running is forgotten.
+const MAX_EXECS: usize = 4096;
+
+/// One exec.
+pub(crate) struct Exec {
+    pub(crate) id: String,
+    pub(crate) container: Arc<ContainerRecord>,
+    pub(crate) config: ExecConfig,
+    pub(crate) state: Mutex<ExecState>,
+}
+
+/// The progress of an [`Exec`].
+#[derive(Clone, Default)]
+pub(crate) struct ExecState {
+    /// The size of its terminal at the start.
+    pub(crate) size: WindowSize,
+    /// Present while it runs.
+    pub(crate) input: Option<mpsc::Sender<Message>>,
+    /// Its PID inside the container, where clients use it to kill the process.
+    pub(crate) pid: u32,
+    pub(crate) exit_code: Option<u8>,
+}
+
+/// All execs, oldest first.
+#[derive(Default)]
+pub(crate) struct Execs(Mutex<VecDeque<Arc<Exec>>>);
+
+impl Execs {
+    pub(crate) fn insert(&self, exec: Exec) {
+        let mut execs = lock(&self.0);
+        if execs.len() >= MAX_EXECS
+            && let Some(oldest) = execs.iter().position(|exec| lock(&exec.state).input.is_none())
+        {
+            execs.remove(oldest);
+        }
+
+        execs.push_back(exec.into());
+    }
+
+    pub(crate) fn get(&self, id: &str) -> Result<Arc<Exec>> {
+        let exec = lock(&self.0).iter().rfind(|exec| exec.id == id).cloned();
+        exec.ok_or_else(|| ApiError::not_found(format!("No such exec instance: {id}")))
+    }
+}
