@@ -123,6 +123,7 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
         Ok((plan, project))
     })?;
 
+    ports::avoid_privileged(&mut plan);
     approval::obtain(home, &project, &plan, args.yes)?;
     for warning in warnings(&project, &plan, records::list(home)?) {
         output::note(&format!("nova: warning: {warning}"));
@@ -318,9 +319,9 @@ fn apply_image(PlannedService { service, draft, .. }: &mut PlannedService, image
     let host_paths: Vec<_> = draft.workload.guest.mounts.iter().map(|mount| &mount.host_path).collect();
     let settings = (service.workload(), &service.rules, host_paths, image.id.as_str());
     let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
-    let Workload { name, service: names, grants, networks, guest, .. } = &draft.workload;
+    let Workload { name, service: names, grants, networks, guest, published, .. } = &draft.workload;
     hash.update(serde_json::to_vec(&(name, names, grants, networks, &guest.options.hostnames))?);
-    hash.update(serde_json::to_vec(&(&service.volumes_from, service.lends_volumes))?);
+    hash.update(serde_json::to_vec(&(&service.volumes_from, service.lends_volumes, published))?);
     for (secret, (_, value)) in draft.workload.secrets.iter().zip(&draft.secrets) {
         // A new value in a file reaches the running service.
         if secret.watched.is_none() {

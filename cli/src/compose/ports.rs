@@ -1,6 +1,8 @@
 //! Checks the host ports of a project before any of its services is stopped to be recreated.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener};
 
 use anyhow::{Context, bail};
 use nova_local::home::Home;
@@ -8,7 +10,38 @@ use nova_proto::local::Workload;
 
 use super::project::PlannedService;
 use super::service::Condition;
-use crate::lifecycle;
+use crate::{lifecycle, output};
+
+/// Turns 80 and 443 into the customary 8080 and 8443.
+const UNPRIVILEGED_OFFSET: u16 = 8000;
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+
+/// Moves the host ports that this user may not bind to higher ones, which are the same in every run.
+pub(super) fn avoid_privileged(plan: &mut [PlannedService]) {
+    let all = plan.iter().flat_map(|planned| addresses(&planned.draft.workload));
+    let taken: BTreeSet<_> = all.map(|address| address.port()).collect();
+
+    for PlannedService { service, draft, .. } in plan {
+        for address in draft.workload.published.iter_mut().map(|port| &mut port.listen).filter(|it| is_forbidden(**it))
+        {
+            let old = address.port();
+            let mut candidates = (old + UNPRIVILEGED_OFFSET..=u16::MAX).step_by(10_000);
+            let Some(new) = candidates.find(|port| !taken.contains(port)) else { continue };
+
+            address.set_port(new);
+            output::note(&format!(
+                "nova: warning: {} listens on port {new}, because {old} needs root or \
+                 `sysctl net.ipv4.ip_unprivileged_port_start={old}`",
+                service.key
+            ));
+        }
+    }
+}
+
+fn is_forbidden(address: SocketAddr) -> bool {
+    address.port() < FIRST_UNPRIVILEGED_PORT
+        && TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+}
 
 /// Fails if a service could not listen. Returns the outdated workloads whose port moves to a service that starts
 /// earlier, and that must therefore stop first.

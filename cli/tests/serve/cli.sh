@@ -30,7 +30,10 @@ docker cp box:/tmp copy
 cmp index.html copy/index.html
 
 docker start box
+docker logs -f box > followed &
+until [ -s followed ]; do sleep 0.1; done
 docker restart -t 0 box
+wait $!
 docker ps | grep 'Up.*box'
 docker stop -t 0 box
 [ "$(docker inspect -f '{{.State.ExitCode}}' box)" = 137 ]

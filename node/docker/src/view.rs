@@ -119,9 +119,13 @@ pub(crate) fn mounts(server: &Server, container: &Container) -> Vec<MountPoint> 
     container.workload.guest.mounts.iter().map(|mount| mount_point(server, mount)).collect()
 }
 
+/// Returns the clients' name for one of the node's volumes.
+pub(crate) fn volume_name<'a>(server: &Server, name: &'a str) -> &'a str {
+    name.strip_prefix(&format!("{}.", server.project)).unwrap_or(name)
+}
+
 fn mount_point(server: &Server, mount: &MountSpec) -> MountPoint {
-    let prefix = format!("{}.", server.project);
-    let volume = mount.volume.as_deref().map(|name| name.strip_prefix(&prefix).unwrap_or(name));
+    let volume = mount.volume.as_deref().map(|name| volume_name(server, name));
     let (kind, propagation) = match (volume, &mount.host_path) {
         (Some(_), _) => ("volume", ""),
         (_, Some(_)) => ("bind", "rprivate"),
@@ -185,6 +189,7 @@ fn host_config(Container { record, workload, .. }: &Container) -> HostConfig {
     host.memory = Some((guest.memory_mib.unwrap_or(0) << 20).cast_signed());
     host.nano_cpus = Some((guest.options.millicpus.unwrap_or(0) * 1_000_000).cast_signed());
     host.pids_limit = guest.options.pids_limit.map(u64::cast_signed);
+    host.runtime = Some("crun".to_owned());
 
     // docker-py reads logs only with this driver.
     let log = host.log_config.get_or_insert_default();

@@ -145,7 +145,8 @@ pub fn check_sharing(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) fn is_disk(home: &Home, name: &str) -> bool {
+/// Returns whether a volume exists as a disk, which serves one microVM at a time.
+pub fn is_disk(home: &Home, name: &str) -> bool {
     home.join(format!("volumes/{name}{DISK_SUFFIX}")).exists()
 }
 

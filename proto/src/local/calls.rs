@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Grant, LabelSelector, Workload, WorkloadInfo, WorkloadStatus};
+use super::{Grant, LabelSelector, NetworkMembership, Workload, WorkloadInfo, WorkloadStatus};
 use crate::ids::ImageDigest;
 
 /// A request that has its own type of result.
@@ -55,6 +55,7 @@ calls! {
     "remove": Remove -> Notes,
     "grant": AddGrants -> Notes,
     "revoke": RevokeGrants -> Notes,
+    "join": JoinNetworks -> Notes,
     "inspect": Inspect -> WorkloadInfo,
     "list": List -> Vec<WorkloadInfo>,
     "watch": Watch -> (),
@@ -233,6 +234,16 @@ pub struct RevokeGrants {
     /// Whether to also end the calls that its networks allow it to make.
     #[serde(default)]
     pub networks: bool,
+}
+
+/// Adds a workload to networks, and waits until that is in force. It keeps its grants and its existing memberships.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JoinNetworks {
+    /// The workload.
+    pub id: String,
+    /// New entries of [`Workload::networks`].
+    pub networks: BTreeMap<String, NetworkMembership>,
 }
 
 /// Returns one workload.

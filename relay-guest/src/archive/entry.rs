@@ -58,13 +58,12 @@ struct ExactReader<R>(io::Take<R>);
 ///
 /// # Errors
 /// Fails on a malformed archive, and on an entry that is neither `name` nor below it. The name `.` admits any relative
-/// path. The message may quote the archive.
+/// path, and `/` also admits absolute ones, which lose their slash. The message may quote the archive.
 pub fn for_each_entry(
     archive: impl Read,
     name: &Path,
     mut visit: impl FnMut(&Entry, &mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
-    let top = normalize(name)?;
     let budget = Cell::new(MAX_HEADER_BYTES);
     let mut archive = Archive::new(BudgetReader { inner: archive, budget: &budget });
 
@@ -74,7 +73,7 @@ pub fn for_each_entry(
             continue;
         }
 
-        let entry = Entry::parse(&raw, &top)?;
+        let entry = Entry::parse(&raw, name)?;
         let mut contents = ExactReader(raw.take(entry.size()));
 
         budget.set(u64::MAX);
@@ -124,19 +123,19 @@ impl Entry {
         }
     }
 
-    fn parse(raw: &tar::Entry<'_, impl Read>, top: &Path) -> io::Result<Self> {
+    fn parse(raw: &tar::Entry<'_, impl Read>, name: &Path) -> io::Result<Self> {
         let header = raw.header();
         let target = raw.link_name()?.unwrap_or_default();
         let kind = match header.entry_type() {
             EntryType::Directory => EntryKind::Directory,
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => EntryKind::File(raw.size()),
             EntryType::Symlink => EntryKind::Symlink(target.into_owned()),
-            EntryType::Link => EntryKind::HardLink(confine(&target, top)?),
+            EntryType::Link => EntryKind::HardLink(confine(&target, name)?),
             _ => EntryKind::Special,
         };
 
         Ok(Self {
-            path: confine(&raw.path()?, top)?,
+            path: confine(&raw.path()?, name)?,
             kind,
             mode: header.mode()? & 0o7777,
             owner: Owner { uid: id_or_root(header.uid()), gid: id_or_root(header.gid()) },
@@ -172,9 +171,14 @@ pub(super) fn normalize(path: &Path) -> io::Result<PathBuf> {
     Ok(normal)
 }
 
-fn confine(path: &Path, top: &Path) -> io::Result<PathBuf> {
+/// Normalizes `path`, and checks that it is `name` or below it.
+pub(super) fn confine(path: &Path, name: &Path) -> io::Result<PathBuf> {
+    if name == Path::new("/") {
+        return normalize(path.strip_prefix(name).unwrap_or(path));
+    }
+
     let normal = normalize(path)?;
-    if !normal.starts_with(top) {
+    if !normal.starts_with(normalize(name)?) {
         return Err(io::Error::other(format!("the archive's entry {path:?} was not requested")));
     }
 

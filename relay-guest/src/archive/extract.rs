@@ -16,7 +16,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::rand::{GetRandomFlags, getrandom};
 
-use super::entry::{Entry, EntryKind, Owner, for_each_entry, normalize, or_dot};
+use super::entry::{Entry, EntryKind, Owner, confine, for_each_entry, or_dot};
 use crate::files::proc_fd_path;
 
 const DIR_FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
@@ -61,7 +61,7 @@ struct Extractor {
 /// # Errors
 /// Fails like [`for_each_entry`], and if a directory would replace a file or the reverse. Earlier entries remain.
 pub fn extract(archive: impl Read, name: &Path, dir: &Path, destination: Destination) -> io::Result<Skipped> {
-    let top = normalize(name)?;
+    let top = confine(name, name)?;
     let dir = openat2(CWD, dir, DIR_FLAGS, Mode::empty(), ResolveFlags::NO_SYMLINKS)?.into();
 
     let mut suffix = [0; 8];

@@ -51,7 +51,13 @@ fn is_selected(server: &Server, container: &Container, filters: &Filters) -> boo
 
 pub(super) fn inspect(server: Arc<Server>, request: Request) -> Result<Response> {
     let container = server.container(&request.name)?;
-    Ok(http::json(&view::inspect(&server, &container)))
+    let mut response = serde_json::json!(view::inspect(&server, &container));
+
+    // Scripts read these fields, which API 1.52 and its types have dropped.
+    for key in ["Gateway", "IPAddress", "MacAddress"] {
+        response["NetworkSettings"][key] = "".into();
+    }
+    Ok(http::json(&response))
 }
 
 pub(super) fn rename(server: Arc<Server>, request: Request) -> Result<Response> {

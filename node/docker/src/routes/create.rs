@@ -87,33 +87,14 @@ fn join_networks(
 ) -> Result<HashMap<String, EndpointSettings>> {
     let workload = &mut spec.workload;
     let mut joined = HashMap::new();
-
     for (key, endpoint) in &spec.endpoints {
         let network = networks::find(server, key)?;
-        workload.is_offline |= network.name == networks::NONE;
-
-        // The containers of unrelated clients share the default network, so each has one of its own instead.
-        let key = if networks::is_built_in(&network.name) { &workload.pod_uid } else { &network.name };
-        let membership = workload.networks.entry(key.clone()).or_default();
-        membership.is_internal = network.is_internal;
-
-        // A Docker name need not be a host name.
-        let aliases = endpoint.aliases.iter().flatten().chain(&workload.guest.options.hostnames).map(String::as_str);
-        membership.aliases.extend(aliases.chain([name]).filter_map(|alias| names::parse_alias(alias).ok()));
-
-        let settings = EndpointSettings {
-            network_id: Some(network.id.clone()),
-            aliases: endpoint.aliases.clone(),
-            ip_address: Some(String::new()),
-            // Testcontainers looks for published ports here if it runs in a container itself.
-            gateway: Some(Ipv4Addr::LOCALHOST.to_string()),
-            ..EndpointSettings::default()
-        };
-        joined.insert(network.name.clone(), settings);
+        joined.insert(network.name.clone(), networks::describe_endpoint(&network, endpoint));
     }
 
-    if workload.is_offline || joined.keys().all(|name| networks::is_built_in(name)) {
-        workload.networks.clear();
+    workload.is_offline |= joined.contains_key(networks::NONE);
+    if !workload.is_offline {
+        workload.networks = networks::memberships(server, workload, name, &joined)?;
     }
 
     // A container also reaches itself under its aliases.
@@ -275,6 +256,7 @@ fn save(
     secret_values: BTreeMap<String, String>,
 ) -> Result<Vec<String>> {
     server.ceiling.check(&workload, server.is_any_host_open()?)?;
+    volumes::check_disks(server, &workload, &[])?;
     server.backend.check(&workload).map_err(ApiError::invalid)?;
 
     for path in workload.guest.mounts.iter().filter_map(MountSpec::shared_path).map(Path::new) {

@@ -10,7 +10,7 @@ use nova_model::parse_signal;
 use nova_proto::container::Message;
 use nova_proto::local::{Notes, Remove, Restart, Signal, Start, State, Stop, Wait, WaitCondition, WorkloadStatus};
 
-use super::attach;
+use super::{attach, volumes};
 use crate::console;
 use crate::error::{ApiError, FieldContext, Result};
 use crate::http::{self, Request};
@@ -30,13 +30,18 @@ pub(super) fn start(server: Arc<Server>, mut request: Request) -> Result<Respons
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     }
 
-    let started = server.node.call(Start { id: container.pod_uid(), generation: Some(container.status.generation) });
+    let started = begin_start(&server, &container);
     if started.is_err() && container.workload.auto_remove {
         // `docker run --rm` waits for this.
         server.node.call(Remove { id: container.pod_uid(), force: true, volumes: true, discard: false })?;
     }
 
-    finish_start(&server, &container, started.map_err(ApiError::from))
+    finish_start(&server, &container, started)
+}
+
+fn begin_start(server: &Server, container: &Container) -> Result<Notes> {
+    volumes::check_disks(server, &container.workload, &server.list()?)?;
+    Ok(server.node.call(Start { id: container.pod_uid(), generation: Some(container.status.generation) })?)
 }
 
 pub(super) fn restart(server: Arc<Server>, request: Request) -> Result<Response> {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use axum::response::Response;
 use nova_agent::console::{LineReader, LogChunk};
+use nova_proto::local::{State, WorkloadInfo};
 
 use crate::error::{ApiError, Result};
 use crate::http::{self, BodySender, OutputFormat, Request};
@@ -65,6 +66,13 @@ pub(super) fn output_format(request: &Request, container: &Container) -> OutputF
     }
 }
 
+/// Returns whether the container has not exited since it was looked up. Clients follow each run separately.
+fn is_same_run(server: &Server, container: &Container) -> Result<bool> {
+    let Some(WorkloadInfo { status, .. }) = server.inspect(&container.pod_uid())? else { return Ok(false) };
+    let has_restarted = container.status.has_started && status.generation != container.status.generation;
+    Ok(matches!(status.state, State::Starting | State::Running { .. }) && !has_restarted)
+}
+
 impl LogQuery {
     fn send_backlog(&mut self, body: &BodySender) -> Result<()> {
         let mut held = VecDeque::new();
@@ -99,7 +107,7 @@ impl LogQuery {
                     body.check_open()?;
                     position = server.events.end();
                     checked_at = Instant::now();
-                    is_running = server.inspect(&container.pod_uid())?.is_some_and(|it| it.status.state.is_active());
+                    is_running = is_same_run(server, container)?;
                 }
             }
         }

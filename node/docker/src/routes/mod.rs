@@ -19,11 +19,13 @@ mod wait;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::map_request;
 use axum::response::Response;
 use axum::routing::{MethodFilter, on};
+use futures_util::StreamExt;
 use tokio::task::spawn_blocking;
 
 use crate::error::{ApiError, Result};
@@ -72,11 +74,13 @@ const ROUTES: &[(MethodFilter, &str, Handler)] = &[
     (GET, "/networks", networks::list),
     (POST, "/networks/create", networks::create),
     (GET, "/networks/{name}", networks::inspect),
+    (POST, "/networks/{name}/connect", networks::connect),
     (DELETE, "/networks/{name}", networks::remove),
     (GET, "/volumes", volumes::list),
     (POST, "/volumes/create", volumes::create),
     (GET, "/volumes/{name}", volumes::inspect),
     (DELETE, "/volumes/{name}", volumes::remove),
+    (GET, "/plugins/{name}/json", inspect_plugin),
 ];
 
 pub(crate) fn router(server: Arc<Server>) -> Router {
@@ -126,14 +130,27 @@ fn inspect_image(server: Arc<Server>, request: Request) -> Result<Response> {
     }
 }
 
-async fn fallback(method: Method, uri: Uri) -> ApiError {
-    not_implemented(&method, uri.path())
+/// `docker inspect` tries every kind of object, and reports a missing one only if none of them has another error.
+fn inspect_plugin(_server: Arc<Server>, request: Request) -> Result<Response> {
+    Err(ApiError::not_found(format!("plugin {} not found", request.name)))
+}
+
+async fn fallback(State(server): State<Arc<Server>>, method: Method, uri: Uri, body: Body) -> ApiError {
+    // A client that is still sending would see a broken pipe instead of the error.
+    let mut chunks = body.into_data_stream();
+    while let Some(Ok(_)) = chunks.next().await {}
+
+    // Some clients hide this error.
+    let error = not_implemented(&method, uri.path());
+    let note = format!("refused a request: {error}");
+    spawn_blocking(move || server.backend.note(&note));
+    error
 }
 
 fn not_implemented(method: &Method, path: &str) -> ApiError {
     let remedy = match path.rsplit('/').next().unwrap_or_default() {
         "pause" | "unpause" => "stop and start the container instead",
-        "connect" | "disconnect" => "choose the networks when you create the container",
+        "disconnect" => "recreate the container without the network",
         "load" => "run `nova load`, and pass the image to `nova serve --image`",
         "session" | "grpc" => "set DOCKER_BUILDKIT=0 to build without BuildKit",
         "auth" => "pass the registry to `nova serve --login`",

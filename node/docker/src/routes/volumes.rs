@@ -6,13 +6,15 @@ use std::sync::Arc;
 use axum::response::Response;
 use bollard_stubs::models::{Volume, VolumeCreateRequest, VolumeListResponse, VolumeScopeEnum};
 use nova_local::volume::{self, VolumeOwners};
+use nova_proto::local::Workload;
+use nova_proto::spec::Runtime;
 
 use crate::error::{ApiError, FieldContext, Result};
 use crate::http::{self, Request};
 use crate::server::Server;
 use crate::spec::{self, json};
 use crate::state::{Container, VolumeRecord, check_name, lock, random_id};
-use crate::time;
+use crate::{time, view};
 
 /// Marks a volume that several microVMs will use at once.
 const SHARED_LABEL: &str = "nova.shared";
@@ -39,6 +41,26 @@ pub(super) fn find_or_create(
 
     let record = VolumeRecord { name: name.to_owned(), storage_name, labels, created_at: time::now_ms() };
     Ok(server.volumes.insert(name, record)?)
+}
+
+/// Fails if `workload` needs a disk that it cannot mount, or that is in use by one of `others`. The node's remedy for
+/// that would use names that clients do not know.
+pub(super) fn check_disks(server: &Server, workload: &Workload, others: &[Container]) -> Result<()> {
+    let active = others.iter().filter(|it| it.status.state.is_active() && it.workload.pod_uid != workload.pod_uid);
+    let in_use: Vec<_> = active.flat_map(|it| &it.workload.guest.mounts).filter_map(|it| it.volume.as_ref()).collect();
+
+    for name in workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_ref()) {
+        let needs_sharing = workload.runtime() == Runtime::Container || in_use.contains(&name);
+        if needs_sharing && volume::is_disk(&server.home, name) {
+            return Err(ApiError::conflict(format!(
+                "volume {} serves one microVM at a time: use `exec` in that container, stop it, or copy the files to \
+                 a new volume with the label {SHARED_LABEL}=true",
+                view::volume_name(server, name)
+            )));
+        }
+    }
+
+    Ok(())
 }
 
 fn find(server: &Server, name: &str) -> Result<Option<Arc<VolumeRecord>>> {

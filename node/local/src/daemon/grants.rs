@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use nova_proto::local::{
-    AddGrants, Error, ErrorCode, EventKind, FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, Grant, Notes, OpenForward,
-    RevokeGrants, State, Workload,
+    AddGrants, Error, ErrorCode, EventKind, FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, Grant, JoinNetworks,
+    NetworkMembership, Notes, OpenForward, RevokeGrants, State, Workload,
 };
 
 use super::entry::Entry;
@@ -27,6 +27,33 @@ pub(super) async fn add(node: &Node, AddGrants { id, grants }: AddGrants) -> Res
     notes.extend(publish_if_active(node, &entry, node.peer_publishers(&entry)).await?);
     notes.extend(rules::mcp::warnings(&entry.workload(), &node.snapshot().all()));
     Ok(notes)
+}
+
+pub(super) async fn join(node: &Node, JoinNetworks { id, networks }: JoinNetworks) -> Result<Notes, Error> {
+    let entry = node.get(&id)?;
+    node.update(&entry, move |workload, all| insert_networks(workload, networks, all)).await?;
+
+    let notes = open_peer_ports(node, &entry.workload()).await;
+    activate_ports(node, &entry).await?;
+    Ok(notes)
+}
+
+fn insert_networks(
+    workload: &mut Workload,
+    networks: BTreeMap<String, NetworkMembership>,
+    all: &[&Workload],
+) -> Result<(), Error> {
+    for (name, membership) in networks {
+        workload.networks.entry(name).or_insert(membership);
+    }
+
+    let others: Vec<_> = all.iter().copied().filter(|other| other.pod_uid != workload.pod_uid).collect();
+    let offered = workload.network_ports.clone();
+    peers::infer_ports(workload, &others);
+    peers::add_ports(workload, offered);
+
+    placement(workload)?;
+    bundle::check(workload, all).map_err(invalid)
 }
 
 /// Makes the workloads on the networks of `caller` offer the ports that it names.
@@ -54,10 +81,14 @@ async fn open_ports(node: &Node, id: &str, ports: BTreeSet<u16>) -> Result<(), E
     });
     updated.await?;
 
-    let published = publish_if_active(node, &entry, node.peer_publishers(&entry)).await;
+    activate_ports(node, &entry).await
+}
+
+async fn activate_ports(node: &Node, entry: &Entry) -> Result<(), Error> {
+    let published = publish_if_active(node, entry, node.peer_publishers(entry)).await;
     // A first placement would boot it.
     if entry.pod.get().is_some() {
-        node.place(&entry)?;
+        node.place(entry)?;
     }
     published.map(drop)
 }

@@ -85,7 +85,7 @@ fn stat(path: &Path, follow: bool) -> io::Result<FileStat> {
 
 fn write(dir: &Path, owner: Option<Owner>) -> io::Result<()> {
     let mut input = io::stdin().lock();
-    let skipped = archive::extract(&mut input, Path::new("."), &dir.canonicalize()?, Destination::Guest { owner })?;
+    let skipped = archive::extract(&mut input, Path::new("/"), &dir.canonicalize()?, Destination::Guest { owner })?;
 
     // The sender may still be writing padding.
     io::copy(&mut input, &mut io::sink())?;
