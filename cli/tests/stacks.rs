@@ -29,6 +29,7 @@ services:
     environment: [URL=http://store:7001]
     secrets: [password]
     volumes_from: ["db:ro"]
+    ports: ["80:80"]
     privileged: true
   debug: { image: missing, privileged: true, profiles: [debug] }
 "#;
@@ -53,6 +54,7 @@ fn runs_unchanged_file() {
     host.script("umask 077; yes hunter2 | head -n 4000 > password; echo PAGE=rows > .env");
 
     assert!(host.error("up -d").contains("call and accept calls from db (network back)"));
+    assert!(host.error("up -d").contains("listen on 127.0.0.1:8080"));
     host.nova("up -dy --isolation container");
     assert_eq!(await_response(&host, "web", "store:7001"), "rows");
     assert_eq!(host.nova("exec web sh -c 'uniq /run/secrets/password; ls /data'"), "hunter2\nrow\n");
@@ -105,4 +107,25 @@ fn connects_run_workloads() {
     host.nova("revoke early --all");
     assert_eq!(call(&host, "early", "db/hostname"), "");
     assert!(host.error("run --network none --allow db oci:busybox").contains("is `none`"));
+}
+
+#[test]
+#[ignore = "nova: needs root"]
+fn refuses_hidden_access() {
+    let Some(host) = Host::enter(&refuses_hidden_access).map(Host::rootless) else { return };
+    host.script("echo FROM scratch > Dockerfile; echo made-up-key > key");
+
+    for (service, rest, expected) in [
+        ("build: {args: [K=made-up-key]}, x-nova: {secrets: ['KEY@api.example.com,file=key']}", "", "the secret KEY"),
+        ("image: a, volumes: [v:/v]", "volumes: {v: {name: build-cache-0}}", "is reserved"),
+        (
+            "image: a, network_mode: back, x-nova: {allow: [example.com]}",
+            "networks: {back: {internal: true}}",
+            "internal",
+        ),
+    ] {
+        fs::write(host.dir().join("compose.yaml"), format!("services: {{app: {{{service}}}}}\n{rest}")).unwrap();
+        let error = host.error("up -dy");
+        assert!(error.contains(expected), "{error}");
+    }
 }

@@ -23,6 +23,8 @@ const IMAGE_VARIABLE: &str = "NOVA_BUILDER_IMAGE";
 const DEFAULT_IMAGE: &str = "quay.io/buildah/stable:latest";
 /// Marks a builder. The value is its cache volume.
 const LABEL: &str = "nova.builder";
+/// The start of the name of each cache.
+pub(crate) const CACHE_VOLUME_PREFIX: &str = "build-cache-";
 const CACHE_DIR: &str = "/var/lib/containers";
 const SCRIPT: &str = include_str!("builder.sh");
 /// Bounds the memory for the result of a query.
@@ -47,7 +49,7 @@ pub(crate) fn builder_workload() -> Workload {
 /// Returns the name of the volume that holds the cache of `scope`.
 pub(crate) fn cache_volume(scope: &str) -> String {
     // Long enough that a repository cannot choose a scope that collides with another.
-    format!("build-cache-{:.24}", hex(&image::sha256(scope.as_bytes())))
+    format!("{CACHE_VOLUME_PREFIX}{:.24}", hex(&image::sha256(scope.as_bytes())))
 }
 
 impl<'a> Builder<'a> {
@@ -189,7 +191,8 @@ fn remove_abandoned(home: &Home, volume: &str) -> anyhow::Result<()> {
     for workload in records::with_storage(home)? {
         if workload.guest.mounts.iter().any(|mount| mount.volume.as_deref() == Some(volume)) {
             let name = &workload.name;
-            ensure!(workload.labels.contains_key(LABEL), "{name} uses the volume {volume}: run `nova rm {name}` first");
+            let is_builder = workload.project.is_none() && workload.labels.contains_key(LABEL);
+            ensure!(is_builder, "{name} uses the volume {volume}: run `nova rm {name}` first");
             remove(home, &workload)?;
         }
     }

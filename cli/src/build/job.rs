@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
+use std::path::PathBuf;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail};
 use nova_images::dockerfile::{IgnoreRules, Template};
 use nova_images::store::Image;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
+use nova_local::{records, secret};
 use nova_proto::local::Workload;
 use oci_spec::image::Arch;
 
@@ -17,7 +19,8 @@ use super::builder::Builder;
 use super::context::{BuildContext, Dockerfile};
 use super::environment;
 use super::log::BuildLog;
-use crate::run::{Draft, MIN_DISTINCT_SECRET_LEN};
+use super::secrets::HiddenSecrets;
+use crate::run::Draft;
 use crate::{image, observe};
 
 // The directories of `builder.sh`.
@@ -43,6 +46,7 @@ pub(crate) struct Build {
     dockerfile: Template,
     ignored: IgnoreRules,
     base_images: BTreeSet<String>,
+    hidden: HiddenSecrets,
 }
 
 /// Base images by their names in the Dockerfile.
@@ -59,6 +63,13 @@ impl Build {
         &self.base_images
     }
 
+    /// Keeps these secrets out of the image, as well as the builder's own.
+    pub(crate) fn hide(&mut self, secrets: HiddenSecrets) -> anyhow::Result<()> {
+        self.check_secrets(&secrets)?;
+        self.hidden = secrets;
+        Ok(())
+    }
+
     /// Builds the image and adds it to the store, without a name.
     ///
     /// `draft` has the builder's grants, secrets, variables, limits and labels. `output` receives lines of text and is
@@ -70,7 +81,11 @@ impl Build {
         resolve: &mut dyn FnMut(&str) -> anyhow::Result<Image>,
         output: &mut dyn Write,
     ) -> anyhow::Result<Image> {
-        self.check_secrets(&draft)?;
+        let mut hidden = self.hidden.clone();
+        hidden.add(&draft);
+        hidden.files.extend(records::list(home)?.iter().flat_map(secret::files).map(PathBuf::from));
+        self.check_secrets(&hidden)?;
+
         let store = home.images();
         let mut log = BuildLog::new(output);
 
@@ -82,7 +97,7 @@ impl Build {
         }
 
         let builder = Builder::start(home, draft, &self.spec.cache_scope, &mut log)?;
-        let archive = self.execute(home, &builder, &bases, &mut log).map_err(escape);
+        let archive = self.execute(home, &builder, &bases, &hidden, &mut log).map_err(escape);
         let workload = builder.workload.clone();
         drop(builder);
 
@@ -106,22 +121,20 @@ impl Build {
             image::parse_name(name).context(invalid)?;
         }
 
-        Ok(Self { spec, dockerfile, ignored, base_images })
+        Ok(Self { spec, dockerfile, ignored, base_images, hidden: HiddenSecrets::default() })
     }
 
-    fn check_secrets(&self, draft: &Draft) -> anyhow::Result<()> {
-        for (secret, (_, value)) in draft.workload.secrets.iter().zip(&draft.secrets) {
-            let value = str::from_utf8(value)?;
-            let is_passed = self.spec.args.values().chain(self.spec.labels.values()).any(|text| text.contains(value));
-            ensure!(
-                value.len() < MIN_DISTINCT_SECRET_LEN || !is_passed,
-                "a build argument or label contains the value of the secret {0}, which the image would keep: remove \
-                 it, and let RUN steps read the placeholder from {0}",
-                secret.variable
-            );
-        }
+    fn check_secrets(&self, hidden: &HiddenSecrets) -> anyhow::Result<()> {
+        let dockerfile = self.dockerfile.render(&BTreeMap::new());
+        let settings = self.spec.args.iter().chain(&self.spec.labels).flat_map(<[_; 2]>::from);
 
-        Ok(())
+        let Some(variable) = settings.chain([&dockerfile]).find_map(|text| hidden.find(text.as_bytes())) else {
+            return Ok(());
+        };
+        bail!(
+            "the Dockerfile, a build argument or a label contains the value of the secret {variable}, which the image \
+             would keep: remove it, and read the placeholder from {variable}"
+        )
     }
 
     /// Returns the builder's archive of the image.
@@ -130,14 +143,16 @@ impl Build {
         home: &Home,
         builder: &Builder<'_>,
         bases: &BaseImages,
+        hidden: &HiddenSecrets,
         log: &mut BuildLog<'_>,
     ) -> anyhow::Result<File> {
         self.upload_setup(home, builder, bases, log)?;
 
         log.say("Copying the build context")?;
-        let secret_files: Vec<_> = builder.workload.secrets.iter().filter_map(|it| it.file.as_deref()).collect();
-        let copied =
-            builder.upload(CONTEXT_DIR, |output| self.spec.context.pack(home, &self.ignored, &secret_files, output));
+        let secret_files: Vec<_> = hidden.files.iter().map(PathBuf::as_path).collect();
+        let copied = builder.upload(CONTEXT_DIR, |output| {
+            self.spec.context.pack(home, &self.ignored, &secret_files, &mut hidden.scan(output))
+        });
         copied.context("failed to copy the build context (.dockerignore leaves files out)")?;
 
         builder.call("build", self.flags(&builder.workload), &mut io::sink(), log).context("the build failed")?;

@@ -16,8 +16,10 @@ mod context;
 mod environment;
 mod job;
 mod log;
+mod secrets;
 
-pub(crate) use self::builder::{builder_workload, cache_volume};
+pub(crate) use self::builder::{CACHE_VOLUME_PREFIX, builder_workload, cache_volume};
 pub(crate) use self::command::{BuildArgs, run};
 pub(crate) use self::context::{BuildContext, Dockerfile};
 pub(crate) use self::job::{Build, BuildSpec};
+pub(crate) use self::secrets::HiddenSecrets;

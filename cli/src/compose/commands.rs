@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use nova_images::store::Image;
 use nova_local::home::Home;
-use nova_local::{compat, names, records, rules, secret, volume};
+use nova_local::{compat, names, peers, records, rules, secret, volume};
 use nova_proto::local::Workload;
 use nova_proto::spec::Runtime;
 use sha2::{Digest, Sha256};
@@ -260,6 +260,11 @@ fn check_before_stop(
     plan: &[PlannedService],
     existing: &[Workload],
 ) -> anyhow::Result<()> {
+    let workloads: Vec<_> = plan.iter().map(|planned| &planned.draft.workload).collect();
+    if let Some(first) = workloads.first() {
+        peers::check_rule_count(first, &workloads)?;
+    }
+
     for planned in plan.iter().filter(|planned| !existing.iter().any(|workload| planned.can_reuse(workload))) {
         let mut workload = planned.draft.workload.clone();
         volume::inherit(home, &project.volume_owners, &mut workload)?;

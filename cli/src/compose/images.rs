@@ -8,6 +8,7 @@ use nova_local::home::Home;
 
 use super::build::PlannedBuild;
 use super::project::PlannedService;
+use crate::build::HiddenSecrets;
 use crate::image::{self, PullPolicy};
 use crate::output;
 
@@ -34,6 +35,8 @@ pub(super) fn obtain(
     plan: &mut [PlannedService],
     rebuilds: bool,
 ) -> anyhow::Result<Images> {
+    hide_secrets(plan)?;
+
     let mut images = Images::new();
     for PlannedService { service, draft, .. } in plan.iter().filter(|planned| planned.build.is_none()) {
         images.insert(service.image.clone(), image::ensure(home, &draft.shared, &service.image, service.pull)?);
@@ -65,6 +68,22 @@ pub(super) fn obtain(
         pending.remove(next).run(home, &mut images)?;
     }
     Ok(images)
+}
+
+/// A service would otherwise find the value of its secret in its own image.
+fn hide_secrets(plan: &mut [PlannedService]) -> anyhow::Result<()> {
+    let mut hidden = HiddenSecrets::default();
+    for PlannedService { draft, build, .. } in &*plan {
+        hidden.add(draft);
+        if let Some(planned) = build {
+            hidden.add(&planned.builder);
+        }
+    }
+
+    for planned in plan.iter_mut().filter_map(|planned| planned.build.as_mut()) {
+        planned.build.hide(hidden.clone())?;
+    }
+    Ok(())
 }
 
 impl PendingBuild {

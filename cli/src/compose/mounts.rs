@@ -62,10 +62,19 @@ pub(super) fn volumes(section: &Node<'_>, project: &str, owners: &VolumeOwners) 
         if let Err(error) = nova_model::parse_volume_name(&name) {
             node.report(format!("invalid name {name:?}: {error}; to share a path, list it under a service"));
         }
+        if !is_external && is_reserved(&name) {
+            node.report(format!("the name {name:?} is reserved for nova's own volumes; choose another"));
+        }
+
         volumes.insert(key.to_owned(), Volume { name, is_external });
     }
 
     volumes
+}
+
+/// Returns whether a build or `nova serve` would later take a volume of this name for its own.
+fn is_reserved(name: &str) -> bool {
+    name.starts_with("serve.") || (name.starts_with(crate::build::CACHE_VOLUME_PREFIX) && !name.contains('_'))
 }
 
 /// Reads the `volumes` of a service. Of several with one target, the last applies.

@@ -25,13 +25,28 @@ pub(super) fn configure(service: &Node<'_>, project: &str, workload: &mut Worklo
         Some(other) if other.contains(':') => mode.report(Refusal::SharedNamespace),
         Some(_) if !entries.is_empty() => mode.report("it conflicts with `networks`; remove one of them"),
         Some("none") => workload.is_offline = true,
-        Some(name) => _ = workload.networks.insert(name.to_owned(), NetworkMembership::default()),
+        Some(name) => match find_declared(service, project, name) {
+            Some(key) => join(&key, &networks.get(&key), project, workload),
+            None => _ = workload.networks.insert(name.to_owned(), NetworkMembership::default()),
+        },
     }
 
     if (workload.is_offline || workload.is_internal()) && !workload.published.is_empty() {
         service.get("ports").warn("not published, as under Docker; add a network that is not internal");
         workload.published.clear();
     }
+}
+
+/// Returns the key of the top-level network that a `network_mode` names.
+fn find_declared(service: &Node<'_>, project: &str, name: &str) -> Option<String> {
+    for (key, definition) in service.document.root().get("networks").entries() {
+        let full_name = definition.get("name").non_empty().unwrap_or_else(|| format!("{project}_{key}"));
+        if name == key || name == full_name {
+            return Some(key.to_owned());
+        }
+    }
+
+    None
 }
 
 fn join(key: &str, node: &Node<'_>, project: &str, workload: &mut Workload) {

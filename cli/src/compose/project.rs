@@ -153,7 +153,7 @@ impl Project {
         self.link_services(&mut omitted, options);
 
         let existing = records::list(home)?;
-        let named = self.name_workloads(&existing, &omitted)?;
+        let mut named = self.name_workloads(&existing, &omitted)?;
         let shared = SharedPaths::load(home)?.with_mounts(omitted.iter().flat_map(|service| &service.mounts));
         self.document.sources.recheck(&shared)?;
 
@@ -162,6 +162,10 @@ impl Project {
         self.document.retain_findings(&selected.iter().flat_map(Service::origins).collect::<Vec<_>>());
         sharing::copy_declared(&mut selected);
         sharing::mark_shared(home, &mut selected, &omitted)?;
+
+        // The variables of a disabled service are not approved, so they must not affect the names of another.
+        let disabled: Vec<_> = omitted.iter().filter(|service| !selection::is_enabled(service, &profiles)).collect();
+        named.retain(|workload| disabled.iter().all(|service| service.naming.names.name != workload.short_name()));
 
         let mut plan = Vec::new();
         for mut service in selected {

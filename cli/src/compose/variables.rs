@@ -2,13 +2,15 @@
 //!
 //! Errors never quote a value, which may be a password.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 
 /// Linux's `MAX_ARG_STRLEN`, times eight. Each line of an environment file can double the length of a value.
 const MAX_VALUE_LEN: usize = 1 << 20;
+/// Bounds the memory for many references to one long value.
+const MAX_EXPANDED_LEN: usize = 64 << 20;
 /// Bounds the recursion for defaults such as `${A:-${B}}`.
 const MAX_NESTING: usize = 32;
 
@@ -18,6 +20,8 @@ pub(super) struct Variables {
     /// The environment of `nova`, which takes precedence.
     host: BTreeMap<String, String>,
     values: BTreeMap<String, String>,
+    /// The length of all expansions so far, in bytes.
+    expanded_len: Cell<usize>,
     /// Variables that were used without being set.
     pub(super) missing: RefCell<BTreeSet<String>>,
     /// Variables that were looked up.
@@ -118,7 +122,11 @@ impl Variables {
                 continue;
             };
 
-            expanded += &self.evaluate(expression, fallback)?;
+            let value = self.evaluate(expression, fallback)?;
+            self.expanded_len.update(|length| length + value.len());
+            ensure!(self.expanded_len.get() <= MAX_EXPANDED_LEN, "the variables expand to over 64 MiB: use files");
+
+            expanded += &value;
             ensure!(expanded.len() <= MAX_VALUE_LEN, "the value exceeds 1 MiB: mount it as a file");
             text = rest;
         }

@@ -75,6 +75,7 @@ assert box.exec_run(["sh", "-c", "rmdir /rw/sub && ln -s ../private /rw/sub"]).e
 assert_fails(500, victim.start)
 
 client.networks.create("inner", internal=True)
+assert_fails(400, create, network="inner", links={"box": "box"})
 for network in ["none", "inner"]:
     script = "curl -sf http://api.example.com/ || echo denied $API_KEY"
     assert client.containers.run("app", ["sh", "-c", script], network=network) == b"denied\n"

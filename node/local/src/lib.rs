@@ -36,7 +36,7 @@ pub mod host;
 pub mod names;
 pub mod network;
 pub mod offline;
-mod peers;
+pub mod peers;
 pub mod pid_file;
 pub mod pki;
 pub mod ports;

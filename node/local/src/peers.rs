@@ -15,6 +15,11 @@ use crate::names;
 const COMMON_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
 /// The number of peers from which no ports are guessed. Each port adds a rule for each peer.
 const MAX_PEERS_FOR_GUESS: usize = 12;
+/// The most rules between the workloads of one project. All projects share a supervisor, and would wait for a huge
+/// bundle. It is enough for 90 services with one port each.
+const MAX_PROJECT_RULES: usize = 8192;
+/// The number of aliases that cost about as much as the rest of a rule.
+const ALIASES_PER_RULE: usize = 4;
 
 /// Checks the names of a workload's networks, and that it has no access that they rule out.
 pub(crate) fn check(workload: &Workload) -> anyhow::Result<()> {
@@ -43,6 +48,37 @@ pub(crate) fn check(workload: &Workload) -> anyhow::Result<()> {
     }
 
     Ok(())
+}
+
+/// Fails if a new or changed workload gives its project too many rules. `all` may have its previous version.
+pub fn check_rule_count(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()> {
+    let Some(project) = &workload.project else { return Ok(()) };
+    let others = all.iter().copied().filter(|other| other.project == workload.project && other.name != workload.name);
+    let members: Vec<_> = others.chain([workload]).collect();
+
+    let count: usize = members.iter().map(|callee| count_rules_to(callee, &members)).sum();
+    ensure!(
+        count <= MAX_PROJECT_RULES,
+        "{project} would need {count} rules between its workloads, and can have {MAX_PROJECT_RULES}: expose fewer \
+         ports, or use smaller networks"
+    );
+    Ok(())
+}
+
+fn count_rules_to(callee: &Workload, callers: &[&Workload]) -> usize {
+    let ports = callee.offered_ports().count();
+    let aliases: usize = callee.networks.values().map(|membership| membership.aliases.len()).sum();
+
+    let mut count = 0;
+    for caller in callers {
+        let grants = caller.grants.iter().filter(|grant| names::is_grant_to(grant, caller, callee));
+        count += grants.map(|grant| if grant.port.is_some() { 1 } else { ports }).sum::<usize>();
+        if caller.network_to(callee).is_some() {
+            count += ports;
+        }
+    }
+
+    count * (1 + aliases / ALIASES_PER_RULE)
 }
 
 /// Sets the [`Workload::network_ports`] of a new workload.
@@ -167,6 +203,20 @@ mod tests {
         web.project = Some("other".to_owned());
         infer_ports(&mut db, &[&web]);
         assert_eq!(db.network_ports, [5, 6].into());
+    }
+
+    #[test]
+    fn bounds_rules_of_project() {
+        let mut members: Vec<_> =
+            (0..7).map(|index| member(&format!("m{index}"), NetworkMembership::default())).collect();
+        for member in &mut members {
+            member.project = Some("shop".to_owned());
+            member.network_ports = (1..=256).collect();
+        }
+
+        let all: Vec<_> = members.iter().collect();
+        check_rule_count(all[0], &all[..6]).unwrap();
+        check_rule_count(all[6], &all[..6]).unwrap_err();
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use nova_agent::guest::{DEFAULT_IMAGE_CPUS, DEFAULT_PIDS_LIMIT};
 use nova_model::spec::DEFAULT_IMAGE_MEMORY_MIB;
+use nova_proto::container::ContainerOptions;
 use nova_proto::spec::{GuestSpec, Runtime};
 
 use crate::error::{ApiError, Result};
@@ -62,6 +63,14 @@ impl Limits {
             millicpus: cpus.clamp(requested.millicpus, warnings),
             pids: pids.clamp(requested.pids, warnings),
             timeout_s: timeout.clamp(requested.timeout_s, warnings),
+        }
+    }
+
+    /// Keeps a long stop timeout from extending the time limit.
+    pub(crate) fn clamp_stop_timeout(self, options: &mut ContainerOptions, warnings: &mut Vec<String>) {
+        if self.timeout_s.is_some() && options.stop_timeout() > ContainerOptions::default().stop_timeout() {
+            options.stop_timeout_s = None;
+            warnings.push("StopTimeout was lowered to the default, because of `nova serve --timeout`".to_owned());
         }
     }
 

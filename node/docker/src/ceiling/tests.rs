@@ -86,6 +86,15 @@ fn clamps_limits() {
 }
 
 #[test]
+fn stop_timeout_cannot_extend_time_limit() {
+    let mut options = Workload::default().guest.options;
+    options.stop_timeout_s = Some(86_400);
+
+    Limits { timeout_s: Some(60), ..Limits::default() }.clamp_stop_timeout(&mut options, &mut Vec::new());
+    assert_eq!(options.stop_timeout().as_secs(), 10);
+}
+
+#[test]
 fn rejects_weaker_isolation() {
     let mut workload = Workload::default();
     assert!(Ceiling::default().check(&workload, true).is_ok());

@@ -3,8 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 
 use anyhow::ensure;
-use regex::Regex;
+use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
+
+/// Bound the memory for patterns, which compile to far more than their length.
+const MAX_VALUES: usize = 256;
+const MAX_REGEX_BYTES: usize = 64 << 10;
 
 /// The accepted values of each filter. An object must pass all filters.
 pub(crate) struct Filters {
@@ -31,10 +35,15 @@ impl Filters {
                 Values::List(list) => list,
                 Values::Set(set) => set.into_keys().collect(),
             };
+            ensure!(list.len() <= MAX_VALUES, "{key:?} has more than {MAX_VALUES} values: use several requests");
             values.insert(key, list);
         }
 
-        let names = values.get("name").into_iter().flatten().map(|pattern| Regex::new(pattern));
+        let names = values
+            .get("name")
+            .into_iter()
+            .flatten()
+            .map(|pattern| RegexBuilder::new(pattern).unicode(false).size_limit(MAX_REGEX_BYTES).build());
         Ok(Self { names: names.collect::<Result<_, _>>()?, values })
     }
 
@@ -56,7 +65,7 @@ impl Filters {
     }
 
     pub(crate) fn matches_name(&self, name: &str) -> bool {
-        self.names.is_empty() || self.names.iter().any(|pattern| pattern.is_match(name))
+        self.names.is_empty() || self.names.iter().any(|pattern| pattern.is_match(name.as_bytes()))
     }
 
     /// Returns whether `labels` have every `KEY` and `KEY=VALUE` of the `label` filter.

@@ -21,6 +21,9 @@ use crate::server::{PendingAttachment, Server};
 use crate::state::{Container, lock};
 use crate::time;
 
+/// The most clients that wait for one container. A disconnection is not noticed until there is output.
+const MAX_PENDING: usize = 8;
+
 /// One attached client.
 struct Attachment {
     /// The container's directory.
@@ -50,7 +53,7 @@ pub(super) fn attach(server: Arc<Server>, request: Request) -> Result<Response> 
     let (session, connected) = oneshot::channel();
     if request.flag("stream") {
         let pending = PendingAttachment { since: attachment.since, session };
-        lock(&server.attachments).entry(container.pod_uid()).or_default().push(pending);
+        enqueue(&server, &container, pending);
 
         // A concurrent start either finds the entry, or is visible here.
         match server.inspect(&container.pod_uid())?.map(|current| current.status) {
@@ -62,6 +65,16 @@ pub(super) fn attach(server: Arc<Server>, request: Request) -> Result<Response> 
     let (response, client) = http::hijack(request, attachment.format);
     tokio::spawn(attachment.run(client, connected));
     Ok(response)
+}
+
+fn enqueue(server: &Server, container: &Container, pending: PendingAttachment) {
+    let mut attachments = lock(&server.attachments);
+    let queue = attachments.entry(container.pod_uid()).or_default();
+    if queue.len() >= MAX_PENDING && !container.status.state.is_active() {
+        queue.remove(0);
+    }
+
+    queue.push(pending);
 }
 
 /// Gives each waiting client a session with the monitor. Without one, they get the log and are disconnected.

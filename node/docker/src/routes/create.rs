@@ -44,7 +44,7 @@ pub(super) fn create(server: Arc<Server>, mut request: Request) -> Result<Respon
 
     let networks = join_networks(&server, &mut spec, &name)?;
     let secret_values = apply_ceiling(&server, &mut spec)?;
-    add_links(&server, &mut spec)?;
+    add_links(&server, &mut spec, &networks)?;
     resolve_mounts(&server, &mut spec)?;
 
     let image = server.image(&spec.workload.image_name)?;
@@ -118,24 +118,29 @@ fn apply_ceiling(server: &Server, spec: &mut ContainerRequest) -> Result<BTreeMa
     guest.allow_emulation = is_microvm && ceiling.allows_emulation;
     guest.options.nested = narrowing.is_nested.unwrap_or(is_microvm && ceiling.is_nested);
     ceiling.limits.clamp(Limits::of(guest), ceiling.isolation, warnings).apply(guest);
+    ceiling.limits.clamp_stop_timeout(&mut guest.options, warnings);
 
     // Its log is deleted when it exits, so its clients must be connected before it runs.
     guest.attach = workload.auto_remove;
 
-    let is_internal = !workload.networks.is_empty() && workload.networks.values().all(|network| network.is_internal);
     let grants = narrowing.grants.take().unwrap_or_else(|| ceiling.access.grants.clone());
-    let grants = if workload.is_offline || is_internal { Vec::new() } else { grants };
+    let grants = if workload.is_offline || workload.is_internal() { Vec::new() } else { grants };
 
     ceiling.access.check_grants(&grants, server.is_any_host_open()?)?;
     Ok(ceiling.access.with_grants(grants).apply(workload))
 }
 
 /// Lets the workload call the containers in `Links`, which have the form `NAME[:ALIAS]`.
-fn add_links(server: &Server, spec: &mut ContainerRequest) -> Result<()> {
+fn add_links(server: &Server, spec: &mut ContainerRequest, networks: &HashMap<String, EndpointSettings>) -> Result<()> {
     let endpoint_links = spec.endpoints.values().filter_map(|endpoint| endpoint.links.as_ref());
     for link in endpoint_links.chain(&spec.host.links).flatten() {
         let (name, alias) = link.split_once(':').unwrap_or((link, link));
-        let callee = server.container(name)?.workload.name;
+        let Container { record, workload, .. } = server.container(name)?;
+        if !record.networks.keys().any(|network| networks.contains_key(network)) {
+            return Err(ApiError::field("Links", format!("{name} is not on any of this container's networks")));
+        }
+
+        let callee = workload.name;
         let alias = names::parse_alias(alias).field("Links")?;
         spec.workload.service.get_or_insert_default().links.insert(alias, callee.clone());
 

@@ -33,7 +33,8 @@ struct Launch {
 }
 
 pub(super) fn create(server: Arc<Server>, mut request: Request) -> Result<Response> {
-    let config: ExecConfig = json::parse(&request.read_body()?)?;
+    let body = request.read_body()?;
+    let config: ExecConfig = json::parse(&body)?;
     let container = server.container(&request.name)?;
     container.check_running()?;
 
@@ -42,7 +43,7 @@ pub(super) fn create(server: Arc<Server>, mut request: Request) -> Result<Respon
 
     let id = random_id()?;
     let state = Mutex::new(ExecState { size, ..ExecState::default() });
-    server.execs.insert(Exec { id: id.clone(), container: container.record, config, state });
+    server.execs.insert(Exec { id: id.clone(), container: container.record, config, request_len: body.len(), state });
 
     // The API types spell this key `ID`, which only Go clients accept.
     Ok(http::created(&serde_json::json!({"Id": id})))

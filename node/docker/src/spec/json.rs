@@ -6,9 +6,10 @@ use serde_json::{Map, Value};
 use crate::error::{FieldContext, Result};
 
 /// Go matches keys in any case. These are the top-level keys that restrict something, or that clients spell otherwise.
-const FOLDED_KEYS: [&str; 15] = [
+const FOLDED_KEYS: [&str; 16] = [
     "Cmd",
     "DetachKeys",
+    "EndpointsConfig",
     "Entrypoint",
     "Env",
     "HostConfig",

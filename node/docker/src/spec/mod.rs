@@ -92,9 +92,8 @@ fn endpoints(
     host: &HostConfig,
     warnings: &mut Vec<String>,
 ) -> Result<BTreeMap<String, EndpointSettings>> {
-    let config = Option::<NetworkingConfig>::deserialize(&body["NetworkingConfig"]).field("NetworkingConfig")?;
-    let mut endpoints: BTreeMap<_, _> =
-        config.and_then(|config| config.endpoints_config).into_iter().flatten().collect();
+    let config: NetworkingConfig = json::parse(body["NetworkingConfig"].to_string().as_bytes())?;
+    let mut endpoints: BTreeMap<_, _> = config.endpoints_config.into_iter().flatten().collect();
 
     match host.network_mode.as_deref() {
         None | Some("" | "default") if !endpoints.is_empty() => {}

@@ -41,7 +41,14 @@ fn refuses_unenforced_settings() {
 }
 
 #[test]
+fn reads_networks_in_any_case() {
+    let request = parse(&json!({"networkingConfig": {"endpointsConfig": {"inner": {}}}})).unwrap();
+    assert!(request.endpoints.keys().eq(["inner"]));
+}
+
+#[test]
 fn rejects_unknown_nova_label() {
+    assert!(parse(&json!({"Labels": {"Nova.allow": ""}})).is_err());
     assert!(parse(&json!({"Labels": {"nova.alow": ""}})).is_err());
     assert!(parse(&json!({"Labels": {"nova.secret": "A@example.com,file=/etc/passwd"}})).is_err());
 }

@@ -13,12 +13,16 @@ use crate::error::{ApiError, Result};
 
 /// The number of execs beyond which the oldest that is not running is forgotten.
 const MAX_EXECS: usize = 4096;
+/// Likewise for the length of their requests, in bytes.
+const MAX_TOTAL_LEN: usize = 16 << 20;
 
 /// One exec.
 pub(crate) struct Exec {
     pub(crate) id: String,
     pub(crate) container: Arc<ContainerRecord>,
     pub(crate) config: ExecConfig,
+    /// The length of the request for it, in bytes.
+    pub(crate) request_len: usize,
     pub(crate) state: Mutex<ExecState>,
 }
 
@@ -41,9 +45,12 @@ pub(crate) struct Execs(Mutex<VecDeque<Arc<Exec>>>);
 impl Execs {
     pub(crate) fn insert(&self, exec: Exec) {
         let mut execs = lock(&self.0);
-        if execs.len() >= MAX_EXECS
+        let mut total_len: usize = execs.iter().map(|exec| exec.request_len).sum();
+
+        while (execs.len() >= MAX_EXECS || total_len > MAX_TOTAL_LEN)
             && let Some(oldest) = execs.iter().position(|exec| lock(&exec.state).input.is_none())
         {
+            total_len -= execs[oldest].request_len;
             execs.remove(oldest);
         }
 

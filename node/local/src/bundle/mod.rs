@@ -27,7 +27,7 @@ use self::part::{CallGraph, Part};
 use self::serials::Serials;
 use crate::config::{self, KEY_ID, NODE_ID, TRUST_DOMAIN};
 use crate::home::{Home, write_private};
-use crate::rules;
+use crate::{peers, rules};
 
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
@@ -69,6 +69,7 @@ struct SignedFile {
 /// their self-test. `all` is in order of creation, and may lack `workload` or have its previous version.
 pub fn check(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()> {
     Validator::new(TRUST_DOMAIN).validate(config::pod(workload))?;
+    peers::check_rule_count(workload, all)?;
     rules::check(workload)?;
 
     let mut all = all.to_vec();
