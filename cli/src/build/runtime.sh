@@ -17,7 +17,7 @@ edit() {
     sed -i -e "$add_namespace" -f /nova-build/environment.sed "$1"
 }
 
-# buildah polls ten times a second, which takes a whole CPU under emulation.
+# buildah polls ten times per second, which takes a whole CPU under emulation.
 if [ "$1" = state ]; then
     sleep 0.5
 fi

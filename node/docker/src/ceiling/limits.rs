@@ -37,7 +37,7 @@ impl Limits {
         guest.options.timeout_s = self.timeout_s;
     }
 
-    pub(crate) fn of(guest: &GuestSpec) -> Self {
+    pub(crate) fn from_guest(guest: &GuestSpec) -> Self {
         let options = &guest.options;
         Self {
             memory_mib: guest.memory_mib,
@@ -75,7 +75,7 @@ impl Limits {
     }
 
     pub(super) fn check(self, guest: &GuestSpec, isolation: Runtime) -> Result<()> {
-        let actual = Self::of(guest);
+        let actual = Self::from_guest(guest);
         if self.clamp(actual, isolation, &mut Vec::new()) != actual {
             return Err(ApiError::forbidden("the container lacks the resource limits of `nova serve`"));
         }

@@ -117,7 +117,7 @@ fn apply_ceiling(server: &Server, spec: &mut ContainerRequest) -> Result<BTreeMa
     guest.runtime = Some(isolation);
     guest.allow_emulation = is_microvm && ceiling.allows_emulation;
     guest.options.nested = narrowing.is_nested.unwrap_or(is_microvm && ceiling.is_nested);
-    ceiling.limits.clamp(Limits::of(guest), ceiling.isolation, warnings).apply(guest);
+    ceiling.limits.clamp(Limits::from_guest(guest), ceiling.isolation, warnings).apply(guest);
     ceiling.limits.clamp_stop_timeout(&mut guest.options, warnings);
 
     // Its log is deleted when it exits, so its clients must be connected before it runs.
