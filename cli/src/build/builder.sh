@@ -15,7 +15,10 @@ prepare() {
     mkdir -p $work/context $work/trust $TMPDIR /etc/containers /var/tmp
     cp -L /run/nova/trust/* $work/trust
 
-    : > $CONTAINERS_CONF
+    # Newer versions of buildah insist on finding netavark, although steps use the builder's own network.
+    ln -sf /bin/false $work/netavark
+    printf '%s\n' '[engine]' "helper_binaries_dir = ['$work']" > $CONTAINERS_CONF
+
     # buildah falls back to .dockerignore if this file has no pattern.
     echo .nova-matches-nothing > $work/ignore
     : > /etc/containers/mounts.conf
