@@ -86,7 +86,7 @@ fn refuses_host_files_and_secret_values() {
 
     let mut build = cache.command("build -f outside --secret KEY@api.example.com --build-arg KEY app");
     let error = try_run(build.env("KEY", SECRET)).unwrap_err();
-    assert!(error.contains("contains the value of the secret KEY"), "{error}");
+    assert!(error.replace("\n  ", " ").contains("contains the value of the secret KEY"), "{error}");
 }
 
 #[test]
