@@ -158,7 +158,7 @@ fn checks_ports_before_recreating() {
     host.nova("exec a touch /kept");
 
     let _busy = TcpListener::bind("127.0.0.1:8083").unwrap();
-    for port in ["81", "8083", "8082", "0.0.0.0:8082"] {
+    for port in ["192.0.2.1:8084", "8083", "8082", "0.0.0.0:8082"] {
         assert!(host.error(&up("8082", port)).contains("cannot start service b"), "{port}");
         host.nova("exec a ls /kept");
     }

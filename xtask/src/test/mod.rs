@@ -379,6 +379,7 @@ mod tests {
                     ToolSet::Images,
                     ToolSet::Cluster,
                     ToolSet::Dist,
+                    ToolSet::Docker,
                     ToolSet::Systemd,
                     ToolSet::Kvm,
                 ]
