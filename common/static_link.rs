@@ -23,6 +23,8 @@ pub(crate) fn main() -> io::Result<()> {
         println!(
             "cargo::warning=libc.a is missing, so this package's programs cannot run in images: install glibc-static"
         );
+        // A missing file makes Cargo run this script again, so installing the package takes effect.
+        println!("cargo::rerun-if-changed=libc.a");
         return Ok(());
     }
 

@@ -65,7 +65,9 @@ fn main() {
 fn build_images(host: &Host) {
     let config = "user nobody nogroup; daemon off; pid /tmp/nginx.pid; events {}
                   http { access_log off; server { listen 80; return 200 'hello from nginx\n'; } }";
-    let nginx = Layer::new().program("nginx").file("etc/nginx/nginx.conf", 0o644, config).dir("var/lib/nginx", 0o755);
+    let nginx = Layer::new().program("nginx").file("etc/nginx/nginx.conf", 0o644, config);
+    // Each distribution builds nginx with its own paths.
+    let nginx = nginx.dir("var/lib/nginx", 0o755).dir("var/lib/nginx/tmp", 0o755).dir("var/log/nginx", 0o755);
 
     let api = "#!/bin/sh\nexec curl -s -o /dev/null -w '%{http_code}\\n' -H \"Authorization: Bearer $API_KEY\" \
                -X \"$1\" \"https://api.example.com$2\"";

@@ -169,6 +169,17 @@ fn names_missing_prerequisites_with_fixes() {
     assert_eq!(output.code, Some(1), "{output:?}");
     assert!(output.stdout.contains("fix: sudo apt-get install qemu-system-x86\n"), "{output:?}");
     assert!(output.stdout.lines().all(|line| line.len() <= 80), "{output:?}");
+
+    sh("touch /mnt/os-release; mount --bind /mnt/os-release /etc/os-release");
+    for (id, fix) in [
+        ("fedora", "sudo dnf install qemu-system-x86-core"),
+        ("arch", "sudo pacman -S qemu-system-x86"),
+        ("nixos", "install the equivalent of the Debian package qemu-system-x86"),
+    ] {
+        fs::write("/mnt/os-release", format!("ID={id}\n")).unwrap();
+        let output = host.try_nova("doctor");
+        assert!(output.stdout.contains(&format!("fix: {fix}\n")), "{output:?}");
+    }
 }
 
 #[test]

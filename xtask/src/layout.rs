@@ -18,8 +18,9 @@ use std::process::Command;
 
 use anyhow::Context;
 
+use crate::arch::Arch;
 use crate::pinned::{VHOST, VIRTIOFSD};
-use crate::{apt, paths, report};
+use crate::{kernel, paths, report};
 
 pub(crate) const DOC_DIR: &str = "share/doc/nova-runtime";
 pub(crate) const SAMPLE_DIR: &str = "share/nova-runtime/etc";
@@ -83,8 +84,8 @@ pub(crate) fn programs(profile: &str) -> anyhow::Result<Vec<PathBuf>> {
 pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyhow::Result<()> {
     let source = paths::root();
     let lib = root.join("lib/nova");
-    let (image, modules) = apt::kernel().context("no guest kernel was installed")?;
-    install_kernel(&image, &modules, &lib.join("kernel"))?;
+    let kernel = kernel::install(Arch::HOST)?;
+    install_kernel(&kernel.image, &kernel.modules, &lib.join("kernel"))?;
 
     for program in programs.iter().chain([&source.join("deploy/upgrade/upgrade.sh")]) {
         copy(program, &lib.join(program.file_name().unwrap_or_default()), 0o755)?;

@@ -1,6 +1,7 @@
 //! The project's task runner. Start with `cargo xtask demo`.
 
 mod apt;
+mod arch;
 mod bench;
 mod cache;
 mod claims;
@@ -10,6 +11,7 @@ mod evidence;
 mod fuzz;
 mod images;
 mod install;
+mod kernel;
 mod lab;
 mod layout;
 mod lint;
@@ -22,6 +24,8 @@ mod report;
 mod setup;
 mod spire;
 mod stage;
+mod sudo;
+mod system;
 mod test;
 mod tools;
 mod transparency;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use clap::ValueEnum;
 
-use crate::apt;
+use crate::system;
 use crate::tools::{TOOLS, Tool, ToolSet};
 
 /// Arguments of `cargo xtask setup`.
@@ -29,7 +29,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Installs the missing tools. One failure does not stop the others; the error lists all failures.
 pub(crate) fn install(needs: &[ToolSet]) -> anyhow::Result<()> {
-    let mut failures = apt::install(&missing_packages(needs));
+    let mut failures = system::install(&missing_packages(needs));
     failures.extend(tools(needs).filter_map(|tool| tool.install().err()));
     ensure!(
         failures.is_empty(),
@@ -49,7 +49,7 @@ pub(crate) fn check(needs: &[ToolSet]) -> anyhow::Result<()> {
 
 /// Returns the Debian packages that are not installed.
 fn missing_packages(needs: &[ToolSet]) -> Vec<&'static str> {
-    missing(needs).filter(|tool| matches!(tool, Tool::Package(..))).map(Tool::name).collect()
+    missing(needs).filter_map(Tool::package).collect()
 }
 
 fn tools(needs: &[ToolSet]) -> impl Iterator<Item = &'static Tool> {

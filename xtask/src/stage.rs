@@ -7,9 +7,10 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
+use crate::arch::Arch;
 use crate::pinned::{CONTAINERD, COREDNS, HELM, KUBECTL, KUBERNETES, Pinned, SPIRE, VHOST};
 use crate::tools::{TOOLS, Tool};
-use crate::{apt, paths};
+use crate::{apt, kernel, paths};
 
 /// Builds besides the current one. Only the slowest tests use them.
 #[derive(Default)]
@@ -29,7 +30,7 @@ pub(crate) struct Stage {
 impl Stage {
     /// Returns the environment variables. `NOVA_STAGE` holds the tool paths as JSON, which the lab deserializes.
     pub(crate) fn env(&self) -> anyhow::Result<Vec<(&'static str, OsString)>> {
-        let (kernel, modules) = apt::kernel().unzip();
+        let kernel = kernel::find(Arch::HOST);
         let kubernetes = apt::node_dir().map(|packages| {
             let programs = [KUBERNETES, KUBECTL, HELM].iter().flat_map(Pinned::paths).collect::<Vec<_>>();
             let cluster = [CONTAINERD, COREDNS].iter().flat_map(Pinned::paths).collect::<Vec<_>>();
@@ -37,9 +38,9 @@ impl Stage {
         });
 
         let stage = json!({
-            "qemu": paths::find("qemu-system-x86_64"),
-            "kernel": kernel,
-            "modules": modules,
+            "qemu": paths::find(Arch::HOST.qemu()),
+            "kernel": kernel.as_ref().map(|kernel| &kernel.image),
+            "modules": kernel.as_ref().map(|kernel| &kernel.modules),
             "vhost_device_vsock": VHOST.find().map(|dir| dir.join(VHOST.name)),
             "spire": SPIRE.find(),
             "kubernetes": kubernetes,

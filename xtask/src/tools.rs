@@ -1,21 +1,25 @@
 //! External tools used by the demo, tests and benchmarks. To add one, add a row to [`TOOLS`].
 
 use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::Context;
 
-use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package, Packages};
+use self::Tool::{Cached, GoClients, Kernel, Library, NodePackages, Package, Packages};
 use self::ToolSet::{
-    Agents, Bench, Cluster, Demo, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova,
-    Registry, Spire, Switch, Systemd,
+    Agents, Bench, Build, Cluster, Demo, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces,
+    Nova, Registry, Spire, Switch, Systemd,
 };
+use crate::arch::Arch;
 use crate::packages::{self, PackageSet};
 use crate::pinned::{self, Pinned};
-use crate::{apt, paths, report};
+use crate::{apt, kernel, paths, report, system};
 
 /// A set of tools that are used together.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum ToolSet {
+    /// Libraries that nova's own programs link
+    Build,
     /// util-linux and iproute2
     Namespaces,
     /// Programs that the lab and the examples call
@@ -58,6 +62,8 @@ pub(crate) enum ToolSet {
 pub(crate) enum Tool {
     /// A program name or absolute path, and the Debian package that provides it.
     Package(&'static str, &'static str),
+    /// A file in the C compiler's library path, and the Debian package that provides it.
+    Library(&'static str, &'static str),
     /// Debian's cloud kernel, unpacked into the cache.
     Kernel,
     /// The container runtime and etcd, unpacked into the cache.
@@ -70,13 +76,15 @@ pub(crate) enum Tool {
 }
 
 pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
-    (&[Lab], Package("curl", "curl")),
+    // The guest programs are static.
+    (&[Build, Lab, Nova], Library("libc.a", "libc6-dev")),
+    (&[Lab, Microvm], Package("curl", "curl")),
     (&[Namespaces], Package("ip", "iproute2")),
     (&[Interop, Microvm, Switch], Package("ping", "iputils-ping")),
     (&[Lab, Kvm], Package("openssl", "openssl")),
     (&[Namespaces], Package("setpriv", "util-linux")),
     (&[Lab], Package("/usr/bin/python3", "python3")),
-    (&[Microvm], Package("qemu-system-x86_64", "qemu-system-x86")),
+    (&[Microvm], Package(Arch::HOST.qemu(), nova_distro::QEMU_PACKAGE)),
     (&[Interop, Microvm, Registry], Package("busybox", "busybox-static")),
     (&[Bench], Package("haproxy", "haproxy")),
     (&[Agents, Bench, Docker, Interop, Registry], Package("pip3", "python3-pip")),
@@ -106,14 +114,14 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Switch], Package("ovs-vswitchd", "openvswitch-switch")),
     (&[Switch], Package("ethtool", "ethtool")),
     (&[Microvm, Nova], Package("crun", "crun")),
-    (&[Nova], Package("bwrap", "bubblewrap")),
-    (&[Nova], Package("bindfs", "bindfs")),
+    (&[Registry], Package("bwrap", "bubblewrap")),
+    (&[Registry], Package("bindfs", "bindfs")),
     (&[Nova], Package("mksquashfs", "squashfs-tools")),
     (&[Nova], Package("mkfs.ext4", "e2fsprogs")),
     (&[Nova], Package("newuidmap", "uidmap")),
     // virtiofsd links these two libraries.
-    (&[Nova], Package("/usr/include/seccomp.h", "libseccomp-dev")),
-    (&[Nova], Package("/usr/include/cap-ng.h", "libcap-ng-dev")),
+    (&[Nova], Library("libseccomp.so", "libseccomp-dev")),
+    (&[Nova], Library("libcap-ng.so", "libcap-ng-dev")),
     (&[Nova], Cached(&pinned::VIRTIOFSD)),
     (&[Nova], Package("help2man", "help2man")),
     (&[Registry], Package("docker-registry", "docker-registry")),
@@ -126,8 +134,11 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Images, Kvm, Systemd], Package("mmdebstrap", "mmdebstrap")),
     (&[Kvm], Package("ssh", "openssh-client")),
     (&[Microvm], Kernel),
-    // The guest kernel's modules are compressed.
-    (&[Microvm], Package("xz", "xz-utils")),
+    // These verify and unpack the guest kernel.
+    (&[Interop, Microvm], Package("gpgv", "gpgv")),
+    (&[Interop, Microvm], Package("xz", "xz-utils")),
+    (&[Interop], Package("gpg", "gpg")),
+    (&[Interop], Package("gpg-agent", "gpg-agent")),
     (&[Microvm], Cached(&pinned::VHOST)),
     (&[Interop], Cached(&pinned::VAULT)),
     (&[Interop], Cached(&pinned::OPA)),
@@ -165,8 +176,8 @@ impl Tool {
     /// Returns the name shown to users.
     pub(crate) fn name(&self) -> &'static str {
         match self {
-            Package(_, package) => package,
-            Kernel => apt::KERNEL_PACKAGE,
+            Package(_, package) | Library(_, package) => system::package_name(package),
+            Kernel => "the guest kernel",
             NodePackages => "containerd",
             Cached(tool) => tool.name,
             Packages(set) => set.name,
@@ -174,11 +185,20 @@ impl Tool {
         }
     }
 
+    /// Returns the name of its Debian package, if the host's package manager installs it.
+    pub(crate) fn package(&self) -> Option<&'static str> {
+        match self {
+            Package(_, package) | Library(_, package) => Some(package),
+            _ => None,
+        }
+    }
+
     /// Returns the tool's path if it is installed.
     pub(crate) fn find(&self) -> Option<PathBuf> {
         match self {
             Package(program, _) => paths::find(program),
-            Kernel => apt::kernel().map(|(kernel, _)| kernel),
+            Library(file, _) => find_library(file),
+            Kernel => kernel::find(Arch::HOST).map(|kernel| kernel.image),
             NodePackages => apt::node_dir(),
             Cached(tool) => tool.find(),
             Packages(set) => set.find(),
@@ -186,12 +206,11 @@ impl Tool {
         }
     }
 
-    /// Installs the tool if necessary. Debian packages are installed in one batch by [`apt::install`] instead.
+    /// Installs the tool if necessary. System packages are installed in one batch by [`system::install`] instead.
     pub(crate) fn install(&self) -> anyhow::Result<()> {
         match self {
-            Package(..) => Ok(()),
-            Kernel if apt::kernel().is_some() => Ok(()),
-            Kernel => apt::unpack_kernel(),
+            Package(..) | Library(..) => Ok(()),
+            Kernel => kernel::install(Arch::HOST).map(drop),
             NodePackages if apt::node_dir().is_some() => Ok(()),
             NodePackages => apt::unpack_node(),
             Cached(tool) => tool.install().map(drop),
@@ -203,6 +222,35 @@ impl Tool {
                 report::command("building the Go clients", build.current_dir(paths::root().join("tests/clients/go")))
                     .map(drop)
             }
+        }
+    }
+}
+
+fn find_library(file: &str) -> Option<PathBuf> {
+    let output = report::quiet(Command::new("cc").arg(format!("-print-file-name={file}"))).ok()?;
+    // The compiler prints the name unchanged if it finds no such file.
+    Some(PathBuf::from(output.trim())).filter(|path| path.is_absolute())
+}
+
+#[cfg(test)]
+mod tests {
+    use nova_distro::PackageManager;
+
+    use super::*;
+
+    #[test]
+    fn first_commands_are_portable() {
+        // The tools of `install`, `demo` and the default tier of `test`.
+        let sets = [Build, Demo, Lab, Microvm, Namespaces, Nova];
+
+        for (_, tool) in TOOLS.iter().filter(|(needs, _)| needs.iter().any(|set| sets.contains(set))) {
+            let is_portable = match tool {
+                Package(_, name) | Library(_, name) => PackageManager::Dnf.package_name(name).is_some(),
+                Kernel => true,
+                Cached(tool) => pinned::BUNDLED.iter().any(|bundled| bundled.name == tool.name),
+                NodePackages | Packages(_) | GoClients => false,
+            };
+            assert!(is_portable, "{} needs Debian, Go or micromamba", tool.name());
         }
     }
 }

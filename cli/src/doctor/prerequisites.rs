@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetAttr};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
+use nova_distro::PackageManager;
 use nova_local::file_limit::FileLimit;
 use nova_local::network::NetworkSettings;
 use nova_local::{file_system, host, pid_file};
@@ -44,15 +45,14 @@ struct Program {
     scope: Scope,
 }
 
-const PROGRAMS: [Program; 9] = [
+const PROGRAMS: [Program; 8] = [
     Program::packaged("crun", "--version", [1, 8], "crun", All),
     // For `-tar` and the ownership of the root directory.
     Program::packaged("mksquashfs", "-version", [4, 5], "squashfs-tools", All),
     // For `--map-auto`.
     Program::packaged("unshare", "--version", [2, 38], "util-linux", Optional),
-    Program::packaged(host::QEMU, "--version", [7, 2], "qemu-system-x86", Microvm),
+    Program::packaged(host::QEMU, "--version", [7, 2], nova_distro::QEMU_PACKAGE, Microvm),
     Program::packaged("mkfs.ext4", "-V", [0, 0], "e2fsprogs", Microvm),
-    Program::packaged("busybox", "--help", [0, 0], "busybox-static", Microvm),
     Program::packaged("xz", "--version", [0, 0], "xz-utils", Microvm),
     Program { name: "vhost-device-vsock", flag: "--version", min_version: [0, 3], package: None, scope: Microvm },
     // For `--translate-uid`. Only shared directories need it.
@@ -95,7 +95,7 @@ impl Program {
     }
 
     fn check(&self) -> Outcome {
-        let fix = self.package.map_or(INSTALL.to_owned(), |package| sudo(&format!("apt-get install {package}")));
+        let fix = self.package.map_or(INSTALL.to_owned(), install_package);
         let Some(path) = host::find(self.name) else { return problem("not installed", fix) };
         let Some(version) = version(&path, self.flag) else {
             return problem(format!("{} does not run", path.display()), fix);
@@ -172,7 +172,7 @@ fn subordinate_ids() -> Outcome {
         return Ok("mapped by newuidmap".to_owned());
     }
     if host::find("newuidmap").is_none() {
-        return problem("newuidmap is not installed", sudo("apt-get install uidmap"));
+        return problem("newuidmap is not installed", install_package("uidmap"));
     }
 
     let taken = ["/etc/subuid", "/etc/subgid"].map(|path| fs::read_to_string(path).unwrap_or_default()).join("\n");
@@ -233,6 +233,17 @@ fn disk_space(dir: &Path) -> Outcome {
 
 fn open_device(path: &str) -> Result<(), ErrorKind> {
     File::options().read(true).write(true).open(path).map(drop).map_err(|error| error.kind())
+}
+
+/// Returns how to install this distribution's equivalent of a Debian package.
+fn install_package(debian_name: &str) -> String {
+    if let Some(manager) = PackageManager::detect()
+        && let Some(package) = manager.package_name(debian_name)
+    {
+        return sudo(&manager.install_command(&[package]));
+    }
+
+    format!("install the equivalent of the Debian package {debian_name}")
 }
 
 fn sudo(command: &str) -> String {

@@ -15,6 +15,7 @@ use sha2::{Digest, Sha256};
 
 use self::pgo::OptimizedSupervisors;
 use self::third_party::Inventory;
+use crate::arch::Arch;
 use crate::lint::{self, Verdict};
 use crate::pinned::HELM;
 use crate::tools::ToolSet;
@@ -121,7 +122,7 @@ pub(crate) fn package(profile: &str, programs: &Programs, output: &Path) -> anyh
     // Debug programs are large, and are packaged only for tests.
     let is_fast = profile == "dev";
     report::step("packing the tarball", || {
-        let name = format!("{NAME}-{VERSION}-linux-{}", std::env::consts::ARCH);
+        let name = format!("{NAME}-{VERSION}-linux-{}", Arch::HOST.name());
         install(&work.join(&name), "/usr/local")?;
         let mut tar = Command::new("tar");
         tar.args(["--create", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--use-compress-program"]);

@@ -9,8 +9,9 @@ use std::process::Command;
 use anyhow::Context;
 
 use super::{NAME, VERSION};
+use crate::arch::Arch;
 use crate::pinned::{BUNDLED, SYFT};
-use crate::{apt, images, layout, lint, paths, report};
+use crate::{images, kernel, layout, lint, paths, report};
 
 const NOTICE_PREFIXES: [&str; 5] = ["COPYING", "COPYRIGHT", "LICENCE", "LICENSE", "NOTICE"];
 
@@ -54,12 +55,12 @@ impl Inventory {
             write!(text, "\n==== {}\n\n{notice}", Vec::from_iter(crates).join(", "))?;
         }
 
-        let (image, _) = apt::kernel().context("no guest kernel was installed")?;
-        let kernel = image.file_name().unwrap_or_default().to_string_lossy().replace("vmlinuz", "linux-image");
-        let kernel_root = image.ancestors().nth(2).unwrap_or(Path::new("/"));
-        for (root, package, part) in
-            [(kernel_root, &*kernel, "The guest kernel"), (Path::new("/"), "libc6", "The C library in static programs")]
-        {
+        let kernel = kernel::install(Arch::HOST)?;
+        let kernel_package = format!("linux-image-{}", kernel.release);
+        for (root, package, part) in [
+            (&*kernel.root, &*kernel_package, "The guest kernel"),
+            (Path::new("/"), "libc6", "The C library in static programs"),
+        ] {
             let path = root.join("usr/share/doc").join(package).join("copyright");
             let notice = fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
             write!(text, "\n==== {part}\n\nUnmodified, from the Debian package {package}.\n")?;
@@ -83,7 +84,7 @@ impl Inventory {
             fs::write(work_dir.join(project.name).join("Cargo.lock"), toml::to_string(&lock)?)?;
         }
 
-        let (image, _) = apt::kernel().context("no guest kernel was installed")?;
+        let image = kernel::install(Arch::HOST)?.image;
         fs::copy(&image, work_dir.join(image.file_name().unwrap_or_default()))?;
         let mut syft = Command::new(SYFT.program()?);
         syft.args(["scan", "dir:.", "--source-name", NAME, "--source-version", VERSION, "--output", "cyclonedx-json"]);

@@ -7,9 +7,10 @@ use std::process::{Command, ExitCode};
 use anyhow::Context;
 
 use self::document::{CheckResult, Environment, ItemResult, Report, Status};
+use crate::arch::Arch;
 use crate::claims::{self, Check, Item, Tool};
 use crate::test::{self, Outcome};
-use crate::{apt, bench, fuzz, paths, report};
+use crate::{bench, fuzz, kernel, paths, report};
 
 const REPORT_PATH: &str = "docs/evidence.md";
 
@@ -57,9 +58,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         },
     });
     // Only now, because the run may have installed them.
-    report.environment.qemu = first_line(Command::new("qemu-system-x86_64").arg("--version")).ok();
-    report.environment.guest_kernel =
-        apt::kernel().and_then(|(_, modules)| Some(modules.file_name()?.to_str()?.to_owned()));
+    report.environment.qemu = first_line(Command::new(Arch::HOST.qemu()).arg("--version")).ok();
+    report.environment.guest_kernel = kernel::find(Arch::HOST).map(|kernel| kernel.release);
 
     std::fs::write(paths::root().join(REPORT_PATH), report.to_string()).context(REPORT_PATH)?;
     println!("{}", if args.json { serde_json::to_string(&report)? } else { report.summary() });

@@ -143,6 +143,7 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
         }
     }
 
+    setup::install(&[ToolSet::Build])?;
     let cargo_args: &[&str] = if tier >= Tier::Ci { &["--workspace", lint::WASM] } else { &["--workspace"] };
     let all = summary.phase("build", |_| list::build(cargo_args))?;
     if should_lint {
@@ -347,7 +348,7 @@ fn run_fuzzers(targets: &[String], summary: &mut Summary) -> anyhow::Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tools::{TOOLS, Tool};
+    use crate::tools::TOOLS;
 
     fn is_needed(needs: &[ToolSet], tier: Tier) -> bool {
         GROUPS.iter().any(|group| group.tier <= tier && needs.iter().any(|need| group.tools.contains(need)))
@@ -393,7 +394,7 @@ mod tests {
     fn default_tier_needs_no_root_go_or_conda() {
         assert!(GROUPS.iter().all(|group| group.tier > Tier::Default || !group.host.contains(&HostRequirement::Root)));
         for (needs, tool) in TOOLS {
-            assert!(!is_needed(needs, Tier::Default) || matches!(tool, Tool::Package(..)), "{}", tool.name());
+            assert!(!is_needed(needs, Tier::Default) || tool.package().is_some(), "{}", tool.name());
         }
     }
 }
