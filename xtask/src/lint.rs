@@ -6,8 +6,8 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, ensure};
 
 use self::Verdict::{NotRun, Passed};
-use crate::pinned::{BUNDLED, DENY};
-use crate::{paths, report};
+use crate::pinned::{ACTIONLINT, BUNDLED, DENY};
+use crate::{layout, paths, report};
 
 /// The feature set that CI both lints and tests.
 pub(crate) const WASM: &str = "--features=nova-supervisor/wasm,nova-policy/wasm";
@@ -29,6 +29,7 @@ pub(crate) struct Check {
 /// The checks of `--ci`. The first failure ends a run, so the slowest is last.
 pub(crate) const CHECKS: &[Check] = &[
     Check { name: "rustfmt", run: rustfmt },
+    Check { name: "actionlint", run: actionlint },
     Check { name: "CSI driver dependencies", run: csi_dependencies },
     Check { name: "cargo-deny", run: dependency_policy },
     Check { name: "advisories", run: advisories },
@@ -76,6 +77,11 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
 
 fn rustfmt() -> anyhow::Result<Verdict> {
     execute(paths::cargo().args(["fmt", "--all", "--check"])).context("run `cargo fmt --all`")
+}
+
+fn actionlint() -> anyhow::Result<Verdict> {
+    let dir = paths::root().join(".github/workflows");
+    execute(Command::new(ACTIONLINT.program()?).args(layout::files(&dir)?).current_dir(dir))
 }
 
 /// Also type-checks the fuzz targets.

@@ -22,6 +22,7 @@ mod policy_wasm;
 mod previous;
 mod report;
 mod setup;
+mod smoke;
 mod spire;
 mod stage;
 mod sudo;
@@ -53,6 +54,8 @@ enum Command {
     Images(images::Args),
     /// Build the Debian package, tarball, images, chart and SBOM
     Dist(dist::Args),
+    /// Install the Debian package on this machine, and try it with KVM
+    Smoke(smoke::Args),
     /// Run the tests and print a one-line summary
     Test(test::Args),
     /// Compare real clients and servers with and without the supervisor
@@ -78,6 +81,7 @@ fn main() -> ExitCode {
         Command::Install(args) => install::run(&args),
         Command::Images(args) => images::run(&args),
         Command::Dist(args) => dist::run(&args),
+        Command::Smoke(args) => smoke::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Transparency(args) => transparency::run(&args),
         Command::Bench(args) => bench::run(&args),
@@ -99,6 +103,19 @@ fn main() -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn release_workflow_calls_only_xtask() -> anyhow::Result<()> {
+        let workflow = std::fs::read_to_string(paths::root().join(".github/workflows/release.yml"))?;
+        let commands: Vec<_> = workflow.lines().filter_map(|line| Some(line.split_once(" run: ")?.1)).collect();
+        assert!(!commands.is_empty());
+
+        for command in commands {
+            assert!(command.starts_with("cargo xtask "), "{command}");
+            Cli::try_parse_from(command.split_whitespace().skip(1))?;
+        }
+        Ok(())
+    }
 
     #[test]
     fn documented_commands_parse() -> anyhow::Result<()> {

@@ -56,6 +56,12 @@ pub(crate) const DENY: Pinned = Pinned {
     programs: &["cargo-deny"],
     sources: &[Conda(&["cargo-deny"]), Crate],
 };
+pub(crate) const ACTIONLINT: Pinned = Pinned {
+    name: "actionlint",
+    version: "1.7.12",
+    programs: &["actionlint"],
+    sources: &[Conda(&["actionlint"]), Go("github.com/rhysd/actionlint/cmd/actionlint")],
+};
 pub(crate) const DEB: Pinned =
     Pinned { name: "cargo-deb", version: "3.8.0", programs: &["cargo-deb"], sources: &[Crate] };
 pub(crate) const SYFT: Pinned = Pinned {

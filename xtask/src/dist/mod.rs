@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use nix::sys::stat::{Mode, umask};
 use sha2::{Digest, Sha256};
 
@@ -23,10 +23,14 @@ use crate::{images, layout, paths, report, setup};
 
 const NAME: &str = "nova-runtime";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const RELEASE_TAG: &str = concat!("v", env!("CARGO_PKG_VERSION"));
 
 /// Arguments of `cargo xtask dist`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
+    /// Fail unless TAG names this version and the advisories can be checked
+    #[arg(long, value_name = "TAG", value_parser = [RELEASE_TAG])]
+    release: Option<String>,
     /// Cargo profile of the programs
     #[arg(long, default_value = "production")]
     profile: String,
@@ -66,6 +70,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     setup::install(&[ToolSet::Microvm, ToolSet::Nova, ToolSet::Dist])?;
     let advisories = match lint::advisories().context("the advisory check failed")? {
         Verdict::Passed => "passed".to_owned(),
+        Verdict::NotRun(reason) if args.release.is_some() => bail!("a release needs the advisory check: {reason}"),
         Verdict::NotRun(reason) => format!("not run: {reason}"),
     };
 

@@ -103,6 +103,7 @@ fn package_lifecycle() {
         done"
     ));
     run_image_as_new_user(&machine);
+    run_smoke_test(&machine);
     start_node(&machine);
     start_pod(&machine);
     assert_eq!(supervisor_capabilities(&machine, "Prm|Eff|Bnd"), [NET_BIND_SERVICE]);
@@ -145,6 +146,12 @@ fn run_image_as_new_user(machine: &Machine) {
             nova node stop'",
     );
     assert!(output.contains("shared\n") && output.contains("-cloud-amd64\n"), "{output}");
+}
+
+/// Runs the script of `cargo xtask smoke`, with emulation.
+fn run_smoke_test(machine: &Machine) {
+    fs::copy(nova_testkit::workspace_root().join("xtask/src/smoke.sh"), machine.share().join("smoke.sh")).unwrap();
+    machine.run("runuser --login user --command 'NOVA_ALLOW_EMULATION=1 bash /mnt/smoke.sh oci:/mnt/busybox'");
 }
 
 /// Starts the units from the sample configuration, which has no bundle. The machine has no KVM.

@@ -1,0 +1,46 @@
+//! `cargo xtask smoke`: installs the Debian package on a disposable machine, and runs `smoke.sh` as the current user.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, ensure};
+use nix::unistd::{AccessFlags, access, getuid};
+
+use crate::{apt, paths, report, sudo};
+
+const KVM_DEVICE: &str = "/dev/kvm";
+
+/// Arguments of `cargo xtask smoke`.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The package that `cargo xtask dist` built; it stays installed
+    package: PathBuf,
+    /// An image with BusyBox
+    #[arg(long, default_value = "busybox:stable")]
+    image: String,
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let package = args.package.canonicalize().with_context(|| format!("failed to find {}", args.package.display()))?;
+    ensure!(Path::new(KVM_DEVICE).exists(), "{KVM_DEVICE} does not exist; use a machine with KVM");
+    ensure!(sudo::is_available(), "installing the package needs sudo");
+
+    apt::update_lists();
+    let mut install = sudo::command("apt-get");
+    report::command("installing the package", install.args(["install", "--yes", "acl"]).arg(package))?;
+    grant_kvm_access()?;
+
+    let mut script = Command::new("bash");
+    script.arg(paths::root().join("xtask/src/smoke.sh")).arg(&args.image).env_remove("NOVA_ALLOW_EMULATION");
+    ensure!(script.status()?.success(), "the smoke test failed");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Unlike membership of the group `kvm`, an ACL takes effect without a new login, and ends with the next reboot.
+fn grant_kvm_access() -> anyhow::Result<()> {
+    if access(KVM_DEVICE, AccessFlags::R_OK | AccessFlags::W_OK).is_err() {
+        let entry = format!("user:{}:rw", getuid());
+        report::command("granting access to KVM", sudo::command("setfacl").args(["--modify", &entry, KVM_DEVICE]))?;
+    }
+    Ok(())
+}
