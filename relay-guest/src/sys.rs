@@ -208,3 +208,38 @@ pub(crate) fn register(fd: OwnedFd) -> io::Result<tokio::io::unix::AsyncFd<Owned
     // while registered.
     unsafe { tokio::io::unix::AsyncFd::register(fd) }.map_err(io::Error::from)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::io::Write;
+    use std::os::unix::net::UnixStream;
+
+    use nix::sched::{CloneFlags, unshare};
+    use nova_testkit::memcheck;
+
+    use super::*;
+
+    /// Valgrind cannot track the heap of the guest programs, which are static, so this test calls their wrappers.
+    #[test]
+    #[ignore = "memcheck: needs Valgrind and root"]
+    fn wrappers_pass_memcheck() {
+        if !memcheck::is_active() {
+            return memcheck::check_tests(&["--ignored", "wrappers_pass_memcheck"]).assert_clean();
+        }
+
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        let tun = File::options().read(true).write(true).open("/dev/net/tun").unwrap();
+        attach_tun(&tun.into(), &"n".repeat(libc::IFNAMSIZ - 1), Some(0)).unwrap();
+
+        let (mut socket, _peer) = UnixStream::pair().unwrap();
+        disable_fd_passing(socket.as_fd());
+        socket.write_all(b"unread").unwrap();
+        assert!(unacked_bytes(socket.as_fd()) > 0);
+
+        leave_session_keyring().unwrap();
+        let mut command = Command::new("true");
+        start_in_foreground(&mut command);
+        assert!(command.status().unwrap().success());
+    }
+}

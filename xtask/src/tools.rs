@@ -7,8 +7,8 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, Library, NodePackages, Package, Packages};
 use self::ToolSet::{
-    Agents, Bench, Build, Cluster, Demo, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces,
-    Nova, Registry, Spire, Switch, Systemd,
+    Agents, Bench, Build, Cluster, Demo, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Memcheck, Microvm,
+    Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 use crate::arch::Arch;
 use crate::packages::{self, PackageSet};
@@ -44,6 +44,8 @@ pub(crate) enum ToolSet {
     Kubernetes,
     /// The rest of a Kubernetes cluster, and the tools that build its images
     Cluster,
+    /// Valgrind
+    Memcheck,
     /// Open vSwitch
     Switch,
     /// Builders of the release files
@@ -111,6 +113,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Images, Interop, Nova], Package("git", "git")),
     // The JDK is needed because the Java clients run from source.
     (&[Images, Interop], Package("javac", "default-jdk-headless")),
+    (&[Memcheck], Package("valgrind", "valgrind")),
     (&[Switch], Package("ovs-vswitchd", "openvswitch-switch")),
     (&[Switch], Package("ethtool", "ethtool")),
     (&[Microvm, Nova], Package("crun", "crun")),

@@ -54,7 +54,7 @@ pub(super) struct SyscallDispatcher {
     lookup_permits: Arc<Semaphore>,
     verdict_timeout: Duration,
     /// The kernel's size of `struct seccomp_notif`.
-    notification_size: usize,
+    notification_size: notify::NotificationSize,
 }
 
 impl SyscallDispatcher {

@@ -49,6 +49,7 @@ mod logging;
 mod long_streams;
 mod loopback;
 mod mcp;
+mod memcheck;
 mod memory;
 mod metrics;
 mod names;

@@ -23,6 +23,14 @@ pub fn without_passrights(test: impl FnOnce() + Send) {
     );
 }
 
+/// Runs `test` on a thread where `PR_GET_AUXV` (Linux 6.4) appears unsupported. Child processes inherit this.
+pub(crate) fn without_get_auxv(test: impl FnOnce() + Send) {
+    const PR_GET_AUXV: u64 = 0x4155_5856;
+    let option = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, PR_GET_AUXV).unwrap();
+    let rules = vec![SeccompRule::new(vec![option]).unwrap()];
+    with_failing_syscalls([(libc::SYS_prctl, rules)], libc::EINVAL, test);
+}
+
 /// Asserts that every thread of `pid` has a seccomp filter that it did not inherit from this thread.
 pub fn assert_filtered(pid: u32) {
     let filters = |status: &str| {

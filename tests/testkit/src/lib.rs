@@ -11,6 +11,7 @@ mod free_port;
 pub mod kata;
 pub mod kernel;
 pub mod latency;
+pub mod memcheck;
 pub mod namespaces;
 pub mod oci;
 mod paths;

@@ -429,7 +429,8 @@ pub(crate) fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca:
         .collect();
 
     let mut command = Command::new("sh");
-    command.args(["-c", &format!("{limits}exec \"$0\" \"$@\"")]).arg(program);
+    command.args(["-c", &format!("{limits}exec \"$0\" \"$@\"")]);
+    command.args(crate::memcheck::command_prefix()).arg(program);
 
     let child = command
         .args(["run", "--config"])

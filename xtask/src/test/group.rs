@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
 use crate::report;
 use crate::tools::ToolSet::{
-    self, Agents, Cluster, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Microvm, Namespaces, Nova, Registry,
-    Spire, Switch, Systemd,
+    self, Agents, Cluster, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Memcheck, Microvm, Namespaces, Nova,
+    Registry, Spire, Switch, Systemd,
 };
 
 /// How much of the suite runs. Each tier includes the previous one.
@@ -57,6 +57,7 @@ pub(super) const GROUPS: &[Group] = &[
     Group { name: "kubernetes",  tier: Tier::Ci,  host: &[Root], tools: &[Namespaces, Lab, Interop, Kubernetes] },
     Group { name: "variants",    tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop, Spire, Switch, Microvm, Nova, Registry] },
     Group { name: "long",        tier: Tier::All, host: &[UserNamespaces], tools: &[Namespaces, Lab, Interop] },
+    Group { name: "memcheck",    tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Memcheck] },
     Group { name: "images",      tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Images] },
     Group { name: "agents",      tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Agents] },
     Group { name: "docker",      tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Docker] },

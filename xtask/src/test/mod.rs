@@ -378,6 +378,7 @@ mod tests {
                     ToolSet::Agents,
                     ToolSet::Bench,
                     ToolSet::Images,
+                    ToolSet::Memcheck,
                     ToolSet::Cluster,
                     ToolSet::Dist,
                     ToolSet::Docker,

@@ -97,3 +97,40 @@ pub fn trim_memory() {
         unsafe { libc::malloc_trim(0) };
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsFd;
+    use std::os::unix::net::UnixStream;
+
+    use nova_testkit::memcheck;
+
+    use super::*;
+
+    #[test]
+    fn new_connection_has_no_backlog() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+
+        assert_eq!(tcp_info(stream.as_fd()).unwrap().segments_in_flight, 0);
+        assert_eq!(unacked_bytes(stream.as_fd()), 0);
+    }
+
+    #[test]
+    fn closes_exposed_socket() {
+        let (socket, mut peer) = UnixStream::pair().unwrap();
+        let socket = Socket::from(OwnedFd::from(socket));
+        assert!(socket.is_exposed());
+
+        drop(socket);
+        assert_eq!(peer.read(&mut [0]).unwrap(), 0);
+    }
+
+    #[test]
+    #[ignore = "memcheck: needs Valgrind"]
+    fn passes_memcheck() {
+        memcheck::check_tests(&["sys::", "guest::hybrid::"]).assert_clean();
+    }
+}

@@ -35,7 +35,7 @@ pub struct Notification {
 #[derive(Debug)]
 pub struct NotificationListener {
     fd: OwnedFd,
-    size: usize,
+    size: NotificationSize,
 }
 
 impl NotificationListener {
@@ -89,22 +89,26 @@ pub(crate) fn poll_state(listener: BorrowedFd<'_>) -> nix::Result<ListenerState>
     })
 }
 
+/// The size of a notification in bytes. The field is private, because the kernel would overflow a smaller buffer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NotificationSize(usize);
+
 /// Returns the buffer size needed for a notification on this kernel. Fails if the kernel lacks seccomp user
 /// notification.
-pub(crate) fn notification_size() -> nix::Result<usize> {
+pub(crate) fn notification_size() -> nix::Result<NotificationSize> {
     let mut sizes = libc::seccomp_notif_sizes { seccomp_notif: 0, seccomp_notif_resp: 0, seccomp_data: 0 };
     // SAFETY: `sizes` is valid for writes of one `seccomp_notif_sizes`.
     let ret = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_GET_NOTIF_SIZES, 0, &raw mut sizes) };
     Errno::result(ret)?;
-    Ok(usize::from(sizes.seccomp_notif).max(size_of::<libc::seccomp_notif>()))
+    Ok(NotificationSize(usize::from(sizes.seccomp_notif).max(size_of::<libc::seccomp_notif>())))
 }
 
-/// Receives the next notification. `size` must come from [`notification_size`].
+/// Receives the next notification.
 ///
 /// `ENOENT` and `EINTR` mean that the syscall was interrupted. The listener remains usable.
-pub(crate) fn receive(listener: BorrowedFd<'_>, size: usize) -> nix::Result<Notification> {
+pub(crate) fn receive(listener: BorrowedFd<'_>, size: NotificationSize) -> nix::Result<Notification> {
     // The kernel requires a zeroed buffer. `u64` elements provide the alignment.
-    let mut buffer = vec![0_u64; size.div_ceil(size_of::<u64>())];
+    let mut buffer = vec![0_u64; size.0.div_ceil(size_of::<u64>())];
     // SAFETY: the buffer is at least as large as the notification size that the kernel reported.
     let ret = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, buffer.as_mut_ptr()) };
     Errno::result(ret)?;
