@@ -178,7 +178,7 @@ impl ImageSpec {
     fn add_busybox(&self, archive: &mut cpio::Archive) -> Result<(), ImageError> {
         if !self.busybox.exists() {
             let path = self.busybox.clone();
-            return Err(ImageError::Missing { path, remedy: "install busybox, or set --busybox" });
+            return Err(ImageError::Missing { path, remedy: "install busybox, or give the guest an image" });
         }
 
         add_program(archive, &self.busybox, "bin/busybox")?;

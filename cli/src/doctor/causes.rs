@@ -94,7 +94,7 @@ pub(super) const CAUSES: &[Cause] = &[
     warn("svid.expiring", "check that the SPIRE server is running, or renew the files in [identity] dir")
         .locally(RENEW),
     fail("route.missing", "add the route in the supervisor's network namespace, or set [routes] mode = \"managed\""),
-    fail("endpoints.invalid", "correct the file; `nova-agent check FILE` validates placements"),
+    fail("endpoints.invalid", "correct the file; `nova-agent check` validates placements"),
     fail(
         "agent.no_supervisor",
         "start the supervisor, and set its [endpoints] control to the agent's --control-socket",

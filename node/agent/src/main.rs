@@ -56,7 +56,7 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
             logging::init()?;
             return runtime()?.block_on(until_terminated(console::run(&config)));
         }
-        Command::Check { file, placements } => return check(&file.or(placements).unwrap_or_default()),
+        Command::Check { placements } => return check(&placements),
         Command::Status { json, agent } => print_status(&agent.run_dir, json)?,
         Command::Wait { phase, pod, timeout, agent } => {
             let timeout_ms = timeout.saturating_mul(1000);

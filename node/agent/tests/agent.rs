@@ -210,7 +210,7 @@ fn cli_output_is_narrow_and_gives_remedies() {
     assert!(status.contains("gen") && status.lines().all(|line| line.chars().count() <= 80), "{status}");
 
     for (args, expected) in [
-        (&["check", "placements.yaml"][..], "1 placement, no errors"),
+        (&["check", "--placements", "placements.yaml"][..], "1 placement, no errors"),
         (&["wait", "ready", "--pod", "b", "--timeout", "0", "--run-dir", "run"], "no pod b on this node; set --pod"),
         (&["wait", "up"], "waiting_for_ip"),
     ] {
@@ -233,7 +233,11 @@ fn cli_tolerates_broken_pipe() {
     }
 
     agent.write_placements("  - {}\n");
-    let output = agent_command().arg("check").arg(agent.path("placements.yaml")).stderr(broken_pipe()).output();
+    let output = agent_command()
+        .args(["check", "--placements"])
+        .arg(agent.path("placements.yaml"))
+        .stderr(broken_pipe())
+        .output();
     assert_eq!(output.unwrap().status.code(), Some(1), "expected a validation failure rather than a panic");
 }
 

@@ -1,23 +1,19 @@
-//! Fuzzes header sanitization. No supervisor-reserved header may survive in any spelling, and each identity header must
-//! be set exactly once. A trace ID must be the one in `traceparent`.
+//! Fuzzes header sanitization. No supervisor-reserved header may survive in any spelling. A trace ID must be the one
+//! in `traceparent`.
 #![no_main]
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::protocol::headers::{
-    XFCC, XFF, set_identity, strip_request_headers, strip_response_headers, strip_trailers,
-};
+use nova_supervisor::protocol::headers::{XFCC, strip_request_headers, strip_response_headers, strip_trailers};
 use nova_supervisor::protocol::trace_context::TraceId;
 
 fuzz_target!(|data: &[u8]| {
     check_trace_id(data);
     let headers = parse(data);
     let mut request = headers.clone();
-    let identity = HeaderValue::from_static("identity");
     strip_request_headers(&mut request);
     assert!(request.keys().all(|name| !is_reserved(name)));
-    set_identity(&mut request, &identity, &identity);
-    assert!([XFCC, XFF].iter().all(|name| request.get_all(name).iter().eq([&identity])));
+
     let mut response = headers.clone();
     let mut trailers = headers;
     strip_response_headers(&mut response);

@@ -5,9 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use nova_agent::{Agent, shared_name};
+use nova_agent::Agent;
 use nova_kube_api::node_config::{NodeConfigSpec, NodePod};
 use nova_proto::admin::supervisor::{PolicyView, Request};
 use nova_proto::ids::WorkloadKey;
@@ -69,26 +67,13 @@ pub(crate) async fn reserve_dedicated(mut context: Context, agent: Arc<Agent>) -
     }
 }
 
-/// Writes a bundle and signals its supervisors. Their own polling would wait until the file stops changing.
+/// Writes a bundle and notifies its supervisors. Their own polling would wait until the file stops changing.
 fn write(agent: &Agent, workload: Option<&WorkloadKey>, bundle: &[u8]) -> anyhow::Result<()> {
     let name = workload.map(|key| paths::dedicated_name(key.tenant.as_str(), key.name.as_str()));
     let has_changed = files::write(&paths::bundle(name.as_deref()), bundle, 0o644, None)?;
-    if !has_changed {
-        return Ok(());
+    if has_changed {
+        agent.node().table.reload(workload)?;
     }
-
-    let dedicated = workload.map(ToString::to_string).unwrap_or_default();
-    let processes = agent.node().supervisors.status();
-
-    // SIGHUP would kill a supervisor that has not yet installed its handler. One that has connected has.
-    for (key, _) in agent.node().table.slots().iter().filter(|(key, info)| key.dedicated == dedicated && info.live) {
-        let name = name.clone().unwrap_or_else(|| shared_name(key.slot));
-        if let Some(process) = processes.iter().find(|process| process.name == name && process.pid != 0) {
-            let pid = Pid::from_raw(process.pid.try_into()?);
-            let _ = kill(pid, Signal::SIGHUP);
-        }
-    }
-
     Ok(())
 }
 

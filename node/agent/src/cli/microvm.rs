@@ -10,9 +10,11 @@ use crate::guest::{AccelPolicy, MicrovmOptions, VsockBackend};
 use crate::host;
 
 const DEFAULT_QEMU: &str = "/usr/bin/qemu-system-x86_64";
-const DEFAULT_BUSYBOX: &str = "/bin/busybox";
-const DEFAULT_CURL: &str = "/usr/bin/curl";
-const DEFAULT_PING: &str = "/usr/bin/ping";
+// Programs for guests without an OCI image.
+const BUSYBOX: &str = "/bin/busybox";
+const CURL: &str = "/usr/bin/curl";
+/// BusyBox's ping needs raw sockets.
+const PING: &str = "/usr/bin/ping";
 
 /// The vsock backend of microVMs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
@@ -52,17 +54,6 @@ pub struct VmOptions {
     /// Path of vhost-device-vsock [default: search PATH and ~/.cargo/bin]
     #[arg(long)]
     pub vhost_device_vsock: Option<PathBuf>,
-    /// Static busybox binary for the image
-    #[arg(long, default_value = DEFAULT_BUSYBOX)]
-    pub busybox: PathBuf,
-    /// curl binary to copy into the image with its libraries, if present
-    #[arg(long, default_value = DEFAULT_CURL)]
-    pub curl: PathBuf,
-    /// iputils ping to copy into the image with its libraries, if present
-    ///
-    /// The busybox ping requires raw sockets.
-    #[arg(long, default_value = DEFAULT_PING)]
-    pub ping: PathBuf,
     /// QEMU machine type
     #[arg(long, value_enum, default_value_t)]
     pub machine: Machine,
@@ -76,9 +67,9 @@ impl VmOptions {
     pub(crate) fn image(&self, bin_dir: PathBuf) -> anyhow::Result<ImageSpec> {
         Ok(ImageSpec {
             bin_dir,
-            busybox: self.busybox.clone(),
-            curl: self.curl.exists().then(|| self.curl.clone()),
-            ping: self.ping.exists().then(|| self.ping.clone()),
+            busybox: BUSYBOX.into(),
+            curl: Path::new(CURL).exists().then(|| CURL.into()),
+            ping: Path::new(PING).exists().then(|| PING.into()),
             modules: self.modules()?,
             module_format: ModuleFormat::for_kernel(&self.kernel()?),
             machine: self.machine,
@@ -151,9 +142,6 @@ impl Default for VmOptions {
             qemu: DEFAULT_QEMU.into(),
             vsock: VsockKind::default(),
             vhost_device_vsock: None,
-            busybox: DEFAULT_BUSYBOX.into(),
-            curl: DEFAULT_CURL.into(),
-            ping: DEFAULT_PING.into(),
             machine: Machine::default(),
             accel: AccelPolicy::default(),
         }

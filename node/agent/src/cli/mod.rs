@@ -87,11 +87,8 @@ pub enum Command {
     /// Validate a placements file and print all errors
     Check {
         /// Path of the placements file
-        #[arg(required_unless_present = "placements")]
-        file: Option<PathBuf>,
-        /// The same path, as `run` takes it
-        #[arg(long, value_name = "FILE", conflicts_with = "file")]
-        placements: Option<PathBuf>,
+        #[arg(long, value_name = "FILE")]
+        placements: PathBuf,
     },
     /// Run the emulated hybrid vsock muxer for a process guest
     Mux {
@@ -176,7 +173,7 @@ pub struct RunOptions {
     /// Directory of the pods' hybrid sockets, shared with the supervisor
     #[arg(long)]
     pub guest_root: PathBuf,
-    /// Directory for the admin socket, logs and images
+    /// Directory for the admin socket, logs and initramfs files
     #[arg(long, default_value = DEFAULT_RUN_DIR)]
     pub run_dir: PathBuf,
     /// Directory to hide from process guests and host mounts (repeatable)
@@ -192,7 +189,7 @@ pub struct RunOptions {
     /// For example, /run/aether/uds. If unset, containers cannot be reached through their Unix sockets.
     #[arg(long, value_name = "DIR")]
     pub uds_root: Option<PathBuf>,
-    /// Directory containing nova-init, nova-relay, nova-shim and nova-lab
+    /// Directory containing nova-init, nova-relay and nova-shim
     ///
     /// Defaults to the agent's own directory.
     #[arg(long)]

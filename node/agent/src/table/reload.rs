@@ -61,6 +61,12 @@ impl EndpointTable {
         }
     }
 
+    /// Asks the connected supervisors of a dedicated workload, or else the shared ones, to read their files now.
+    pub fn reload(&self, dedicated: Option<&WorkloadKey>) -> Result<(), BundleRejected> {
+        let dedicated = dedicated.map(ToString::to_string).unwrap_or_default();
+        self.request_reload(&dedicated).map(drop)
+    }
+
     pub(crate) fn record_reloaded(&self, id: SessionId, answer: Reloaded) {
         if let Some(session) = lock(&self.inner).sessions.get(&id)
             && let Some(answers) = &session.reloaded

@@ -209,15 +209,6 @@ impl Validator {
         Some(offset)
     }
 
-    /// Returns how many upcoming bytes are body data that can go straight to the reader without scanning.
-    pub fn passthrough_len(&self) -> u64 {
-        match self.state {
-            State::Length(remaining) | State::ChunkData(remaining) => remaining,
-            State::UntilClose | State::Raw => u64::MAX,
-            _ => 0,
-        }
-    }
-
     /// Returns whether the next unreleased byte starts a new message.
     pub(crate) fn between_messages(&self) -> bool {
         matches!(self.state, State::Head | State::Held | State::Closed)

@@ -79,12 +79,6 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Sets the caller's identity headers, each exactly once. Call this after [`strip_request_headers`].
-pub fn set_identity(headers: &mut HeaderMap, xfcc: &HeaderValue, xff: &HeaderValue) {
-    headers.insert(XFCC, xfcc.clone());
-    headers.insert(XFF, xff.clone());
-}
-
 /// Returns whether the headers request an upgrade to WebSocket, the only protocol that rules support. `Upgrade` must
 /// list nothing else, and `Connection` must list `Upgrade`.
 pub fn is_websocket_upgrade(headers: &HeaderMap) -> bool {

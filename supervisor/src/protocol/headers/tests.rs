@@ -109,10 +109,6 @@ fn strips_spoofed_identity_headers() {
     headers.insert(header::ACCEPT, HeaderValue::from_static("*/*"));
     strip_request_headers(&mut headers);
     assert_eq!(names(&headers), ["accept"]);
-
-    set_identity(&mut headers, &HeaderValue::from_static("URI=spiffe://x"), &HeaderValue::from_static("10.0.0.1"));
-    assert_eq!(headers.get_all(XFCC).iter().collect::<Vec<_>>(), ["URI=spiffe://x"]);
-    assert_eq!(headers.get_all(XFF).iter().collect::<Vec<_>>(), ["10.0.0.1"]);
 }
 
 #[test]
@@ -158,7 +154,7 @@ fn keeps_only_exact_trusted_spelling() {
 }
 
 #[test]
-fn connection_cannot_strip_our_identity() {
+fn strips_fields_named_by_connection() {
     let mut headers = map(&[
         ("connection", "close, X-Custom ,x-forwarded-client-cert"),
         ("connection", "x-second"),
@@ -169,9 +165,6 @@ fn connection_cannot_strip_our_identity() {
 
     strip_request_headers(&mut headers);
     assert_eq!(names(&headers), ["x-third"]);
-
-    set_identity(&mut headers, &HeaderValue::from_static("URI=spiffe://x"), &HeaderValue::from_static("10.0.0.1"));
-    assert_eq!(names(&headers), ["x-forwarded-client-cert", "x-forwarded-for", "x-third"]);
 }
 
 #[test]
@@ -351,11 +344,6 @@ proptest! {
         let mut trailers = headers.clone();
         strip_request_headers(&mut headers);
         prop_assert!(!headers.keys().any(is_reserved), "{:?}", headers);
-        let verified = HeaderValue::from_static("ours");
-        set_identity(&mut headers, &verified, &verified);
-        for name in [XFCC, XFF] {
-            prop_assert!(headers.get_all(name).iter().eq([&verified]));
-        }
         strip_response_headers(&mut response);
         prop_assert!(!response.keys().any(|name| folded(name).starts_with("x-nova-") || folded(name) == XFCC.as_str()));
         strip_trailers(&mut trailers);

@@ -113,7 +113,7 @@ fn reads_unframed_response_until_close() {
     validator.expect_response_to(&Method::GET);
     let input = b"HTTP/1.1 200 OK\r\n\r\nHTTP/1.1 200 OK\r\n\r\n";
     assert_eq!(validator.feed(input), FeedProgress { release: input.len(), heads: 1, messages: 0, rejection: None });
-    assert!(validator.is_close_delimited() && validator.passthrough_len() == u64::MAX);
+    assert!(validator.is_close_delimited());
 }
 
 #[test]

@@ -197,11 +197,6 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Runs the scenarios listed in `only`, or all if it is empty, against a running node.
-pub fn run_scenarios(node: &mut LabNode, only: &[u8]) -> Report {
-    run_selected(node, &SCENARIOS, only)
-}
-
 fn run_selected(node: &mut LabNode, all: &[Scenario], only: &[u8]) -> Report {
     let mut state = SharedState::default();
     let is_selected = |scenario: &&Scenario| only.is_empty() || only.contains(&scenario.id);
