@@ -47,8 +47,16 @@ impl WorkspaceCopy {
     }
 }
 
-/// Checks, without compiling, that each guard occurs once, overlaps no other guard and names exactly one test.
+/// Checks, without compiling, that each guard is an expression, occurs once, overlaps no other guard and names exactly
+/// one test.
 pub(crate) fn check(mutations: &[Mutation]) -> anyhow::Result<()> {
+    for mutation in mutations {
+        for code in [&mutation.guard, &switch(mutation)] {
+            let is_expression = syn::parse_str::<syn::Expr>(code).is_ok();
+            ensure!(is_expression, "mutation {:?}: `{code}` is not an expression; update {GUARDS_FILE}", mutation.name);
+        }
+    }
+
     changed_files(mutations)?;
     let files = files("")?;
     for Mutation { name, test, .. } in mutations {

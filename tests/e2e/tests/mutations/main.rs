@@ -34,7 +34,7 @@ struct GuardsFile {
 struct Mutation {
     /// Short description of the failure that the guard prevents.
     name: String,
-    /// An expression or statement that occurs exactly once in the sources, ignoring whitespace.
+    /// A complete expression that occurs exactly once in the sources, ignoring whitespace.
     guard: String,
     /// Code that replaces the guard.
     without: String,
