@@ -54,7 +54,7 @@ pub(super) fn deploy(node: &Node<'_>, guest: &mut GuestSpec) {
 
 /// Accepts the spellings of the host's platform.
 pub(super) fn platform(text: &str) -> Result<(), String> {
-    let text = text.to_ascii_lowercase().replace("x86_64", "amd64");
+    let text = text.to_ascii_lowercase().replace("x86_64", "amd64").replace("aarch64", "arm64");
     match text.split('/').collect::<Vec<_>>()[..] {
         ["linux"] => Ok(()),
         [architecture] | ["linux", architecture, ..] => parse_platform(&format!("linux/{architecture}")).map(drop),

@@ -391,9 +391,19 @@ fn reads_both_forms_of_labels() {
 }
 
 #[test]
+fn accepts_only_host_platform() {
+    for text in ["linux/amd64", "linux/amd64/v2", "x86_64"] {
+        assert_eq!(super::settings::platform(text).is_ok(), cfg!(target_arch = "x86_64"), "{text}");
+    }
+    for text in ["linux/arm64", "linux/arm64/v8", "aarch64"] {
+        assert_eq!(super::settings::platform(text).is_ok(), cfg!(target_arch = "aarch64"), "{text}");
+    }
+}
+
+#[test]
 fn warns_about_harmless_keys() {
     let project = project(
-        "services: { a: { image: i, logging: { driver: local }, init: true, shm_size: 1g, platform: linux/amd64,
+        "services: { a: { image: i, logging: { driver: local }, init: true, shm_size: 1g, platform: linux,
            volumes: ['/a:/a:ro,z', { type: tmpfs, target: /b, consistency: cached }],
            healthcheck: { start_interval: 1s } } }",
     );

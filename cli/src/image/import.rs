@@ -181,6 +181,8 @@ fn is_native(os: &Os, architecture: &Arch) -> bool {
 /// Parses `--platform`, which can only confirm the host's.
 pub(crate) fn parse_platform(text: &str) -> Result<String, String> {
     let host = format!("linux/{}", Arch::default());
+    // Every arm64 CPU has this variant, and Docker prints it as part of the platform.
+    let text = if text == "linux/arm64/v8" { "linux/arm64" } else { text };
     if text == host { Ok(host) } else { Err(format!("this host runs only {host}")) }
 }
 

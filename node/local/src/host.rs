@@ -22,7 +22,7 @@ pub const KERNEL_VARIABLE: &str = "NOVA_KERNEL";
 /// Lists more directories of programs, as `PATH` would.
 const PATH_VARIABLE: &str = "NOVA_PATH";
 const SYSTEM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
-pub const QEMU: &str = "qemu-system-x86_64";
+pub const QEMU: &str = if cfg!(target_arch = "aarch64") { "qemu-system-aarch64" } else { "qemu-system-x86_64" };
 
 /// A guest kernel.
 #[derive(Debug, Clone)]

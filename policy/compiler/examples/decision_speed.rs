@@ -143,9 +143,10 @@ fn measure_server(socket: &Path, data: &NodeData, policy: &Policy, inputs: &[Inp
 
 /// Returns the resident set size in MB.
 fn resident_mb() -> anyhow::Result<i64> {
-    let text = std::fs::read_to_string("/proc/self/statm")?;
-    let pages: i64 = text.split(' ').nth(1).context("statm")?.parse()?;
-    Ok(pages * 4096 / 1_000_000)
+    let text = std::fs::read_to_string("/proc/self/status")?;
+    let mut words = text.split_whitespace().skip_while(|word| *word != "VmRSS:");
+    let kib: i64 = words.nth(1).context("no VmRSS")?.parse()?;
+    Ok(kib * 1024 / 1_000_000)
 }
 
 fn spiffe_id(workload: usize) -> String {

@@ -6,10 +6,10 @@ use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
 use nova_images::{ImageSpec, Machine, ModuleFormat};
 
+use crate::guest::platform::{IS_X86_64, PLATFORM};
 use crate::guest::{AccelPolicy, MicrovmOptions, VsockBackend};
 use crate::host;
 
-const DEFAULT_QEMU: &str = "/usr/bin/qemu-system-x86_64";
 // Programs for guests without an OCI image.
 const BUSYBOX: &str = "/bin/busybox";
 const CURL: &str = "/usr/bin/curl";
@@ -46,7 +46,7 @@ pub struct VmOptions {
     #[arg(long, value_name = "FROM[=TO]")]
     pub extra_file: Vec<String>,
     /// Path of QEMU
-    #[arg(long, default_value = DEFAULT_QEMU)]
+    #[arg(long, default_value = PLATFORM.qemu)]
     pub qemu: PathBuf,
     /// Vsock backend
     #[arg(long, value_enum, default_value_t)]
@@ -80,6 +80,10 @@ impl VmOptions {
 
     /// Returns the backend's settings, locating `vhost-device-vsock` if it is needed.
     pub(crate) fn backend(&self, self_exe: PathBuf) -> anyhow::Result<MicrovmOptions> {
+        if self.machine == Machine::Q35 && !IS_X86_64 {
+            bail!("only x86-64 has the q35 machine: use --machine microvm");
+        }
+
         let vsock = match self.vsock {
             VsockKind::Device => VsockBackend::Device(self.vhost_device_vsock()?),
             VsockKind::Kernel => VsockBackend::Kernel,
@@ -139,7 +143,7 @@ impl Default for VmOptions {
             kernel: None,
             modules: None,
             extra_file: Vec::new(),
-            qemu: DEFAULT_QEMU.into(),
+            qemu: PLATFORM.qemu.into(),
             vsock: VsockKind::default(),
             vhost_device_vsock: None,
             machine: Machine::default(),

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::kvm::{self, KvmError, check_kvm};
+use super::platform::PLATFORM;
 use super::{BootSpec, GuestError, to_json, write_private};
 use crate::launch::read_tsc;
 
@@ -72,8 +73,7 @@ impl Accel {
         match self {
             Self::Kvm => kvm::QEMU_ARGS,
             // The translation cache otherwise grows to 1 GiB per guest.
-            // Without SVM, QEMU 7.2 also drops the CPUID leaves of the cache sizes, and glibc then miscopies memory.
-            Self::Tcg => ["-accel", "tcg,tb-size=128", "-cpu", "max,vmx=off,svm=off,min-xlevel=0x8000000a"],
+            Self::Tcg => ["-accel", "tcg,tb-size=128", "-cpu", PLATFORM.tcg_cpu],
         }
     }
 }

@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// Selects KVM. With VMX or SVM, a guest could attack the host's code for nested virtualization.
-pub(super) const QEMU_ARGS: [&str; 4] = ["-accel", "kvm", "-cpu", "host,vmx=off,svm=off"];
+use super::platform::{IS_X86_64, PLATFORM};
+
+/// Selects KVM.
+pub(super) const QEMU_ARGS: [&str; 4] = ["-accel", "kvm", "-cpu", PLATFORM.kvm_cpu];
 
 const DEVICE: &str = "/dev/kvm";
 /// Time allowed for the test VM, which normally takes a fraction of a second. QEMU pauses a VM that KVM fails to enter.
@@ -45,7 +47,7 @@ impl KvmError {
 /// Checks KVM with the credentials of this process. Blocks for up to 30 seconds.
 pub fn check_kvm(qemu: &Path) -> Result<(), KvmError> {
     let opened = open_device();
-    if opened.is_ok() && !has_cpu_support() {
+    if IS_X86_64 && opened.is_ok() && !has_cpu_support() {
         return Err(KvmError::NoCpuSupport);
     }
 
@@ -56,11 +58,11 @@ pub fn check_kvm(qemu: &Path) -> Result<(), KvmError> {
     }
 }
 
-/// Runs only the firmware, which finds nothing to boot and resets the VM, upon which QEMU exits with 0.
+/// Runs a VM that stops itself at once.
 fn run_test_vm(program: &Path) -> Result<(), String> {
     let mut qemu = Command::new(program);
     qemu.args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"]);
-    qemu.args(["-machine", "q35,smm=off,sata=off", "-m", "16", "-boot", "reboot-timeout=0"]).args(QEMU_ARGS);
+    qemu.args(PLATFORM.test_vm.as_flattened()).args(["-m", "16"]).args(QEMU_ARGS);
     qemu.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
 
     let describe = |error| format!("failed to run {}: {error}", program.display());

@@ -39,6 +39,7 @@ const QEMU_DIRS: [&str; 5] = ["lib", "share/qemu", "share/qemu-firmware", "share
 /// A lower bound on the memory that the guest kernel reserves.
 const KERNEL_MIB: u64 = 48;
 /// The `microvm` machine has 24 virtio-mmio slots, but a guest hangs at boot if all are used (QEMU 7.2).
+/// `virt` has 32.
 const MAX_DEVICES: usize = 23;
 /// The vsock device and the balloon.
 const FIXED_DEVICES: usize = 2;
@@ -59,7 +60,7 @@ pub enum VsockBackend {
 pub struct MicrovmOptions {
     /// Path of the agent binary, which acts as the launcher.
     pub self_exe: PathBuf,
-    /// Path of `qemu-system-x86_64`.
+    /// Path of QEMU for the host's architecture.
     pub qemu: PathBuf,
     pub vsock: VsockBackend,
     pub kernel: PathBuf,

@@ -10,6 +10,7 @@ mod kata;
 mod kvm;
 mod microvm;
 mod outcome;
+pub(crate) mod platform;
 mod process;
 mod sandbox;
 mod serial;

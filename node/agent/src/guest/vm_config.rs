@@ -6,6 +6,7 @@ use nova_images::{Machine, ModuleFormat};
 use nova_model::Launch;
 
 use super::accel::{Accel, tsc_khz};
+use super::platform::{IS_X86_64, PLATFORM};
 
 /// Guest memory in MiB if the placement does not specify it.
 const DEFAULT_MEMORY_MIB: u32 = 256;
@@ -50,15 +51,15 @@ impl VmConfig {
     pub fn machine_args(&self) -> Vec<String> {
         let VmSize { memory_mib, cpus } = self.size;
         let machine = match self.machine {
-            // Under KVM there is no RTC by default, and the guest kernel waits a second for one.
-            Machine::Microvm => "microvm,rtc=on,memory-backend=mem",
-            Machine::Q35 => "q35,memory-backend=mem",
+            Machine::Microvm => PLATFORM.machine,
+            Machine::Q35 => "q35",
         };
+        let machine = format!("{machine},memory-backend=mem");
 
         let mut args = ["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"]
             .map(String::from)
             .to_vec();
-        args.extend(["-smp", &cpus.to_string(), "-machine", machine, "-m", &memory_mib.to_string()].map(String::from));
+        args.extend(["-smp", &cpus.to_string(), "-machine", &machine, "-m", &memory_mib.to_string()].map(String::from));
 
         // The vhost-user backend maps guest memory, so it must be shared.
         args.extend(["-object".into(), format!("memory-backend-memfd,id=mem,size={memory_mib}M,share=on")]);
@@ -68,23 +69,28 @@ impl VmConfig {
 
     /// Returns the kernel's command line, without the arguments of init.
     pub fn kernel_parameters(&self) -> String {
-        let mut skipped = UNUSED_INITCALLS.to_vec();
+        let mut skipped = [UNUSED_INITCALLS, PLATFORM.skipped_initcalls].concat();
         if self.module_format == ModuleFormat::Stripped {
             skipped.extend(SIGNATURE_INITCALLS);
         }
 
+        let console = PLATFORM.console;
         let mut line =
-            format!("console=ttyS0 quiet panic=-1 cryptomgr.notests initcall_blacklist={}", skipped.join(","));
+            format!("console={console} quiet panic=-1 cryptomgr.notests initcall_blacklist={}", skipped.join(","));
         // Report free blocks from 16 KiB up. Fragmented memory has few blocks of the default 2 MiB.
         line += " page_reporting.page_reporting_order=2";
         // Free pages on the per-CPU lists are not reported. Of 2 GiB, these lists then hold 4 MiB instead of 55.
         line += " sysctl.vm.percpu_pagelist_high_fraction=512";
 
         if self.accel == Accel::Tcg {
-            // The emulator does not speculate, and its timers are late on a busy host.
-            line += " mitigations=off no_timer_check";
+            // The emulator does not speculate.
+            line += " mitigations=off";
         }
-        if self.accel == Accel::Tcg && self.machine == Machine::Microvm {
+        if IS_X86_64 && self.accel == Accel::Tcg {
+            // The emulator's timers are late on a busy host.
+            line += " no_timer_check";
+        }
+        if IS_X86_64 && self.accel == Accel::Tcg && self.machine == Machine::Microvm {
             // This machine has no reference to calibrate the TSC against, and the kernel hangs. On a busy host it would
             // also reject the TSC, and count timer interrupts, of which many are lost.
             line += &format!(" tsc_early_khz={} tsc=reliable", tsc_khz());

@@ -67,7 +67,7 @@ pub(super) fn profile(is_nested: bool) -> Value {
 
     json!({
         "defaultAction": "SCMP_ACT_ALLOW",
-        "architectures": if cfg!(target_arch = "x86_64") { &["SCMP_ARCH_X86"][..] } else { &[] },
+        "architectures": [if cfg!(target_arch = "aarch64") { "SCMP_ARCH_ARM" } else { "SCMP_ARCH_X86" }],
         "syscalls": rules,
     })
 }

@@ -38,7 +38,7 @@ fn assert_bystander_serves(node: &Node) {
 
 fn resident_bytes(node: &Node) -> u64 {
     let statm = std::fs::read_to_string(format!("/proc/{}/statm", node.pid)).unwrap();
-    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap() * 4096
+    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap() * rustix::param::page_size() as u64
 }
 
 /// Sends `bytes` about `times` times, stopping early if a write fails.
