@@ -2,17 +2,16 @@
 //!
 //! Each image is one layer of static programs. Archives have no timestamps, so the same programs give the same digest.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
-use tar::{Builder, EntryType, Header};
 
+use crate::arch::Arch;
+use crate::oci::{Entry, ImageLayout, write_tar};
 use crate::{lint, paths, report};
 
 const BIN_DIR: &str = "usr/local/bin";
@@ -58,13 +57,6 @@ struct Image {
     host_files: &'static [&'static str],
 }
 
-/// A regular file in a tar archive.
-struct Entry {
-    path: String,
-    mode: u32,
-    data: Vec<u8>,
-}
-
 pub(crate) fn run(Args { profile, tag }: &Args) -> anyhow::Result<ExitCode> {
     build(profile)?;
     let dir = paths::work_dir("images")?;
@@ -103,9 +95,33 @@ pub(crate) fn pack(profile: &str, tag: &str, dir: &Path) -> anyhow::Result<()> {
     IMAGES.iter().try_for_each(|image| {
         let path = dir.join(format!("{}.tar", image.name));
         report::step(&format!("packing {}:{tag}", image.name), || {
-            image.write(&image.files(&binaries, dir)?, tag, File::create(&path)?)
+            image.write(&image.files(&binaries, dir)?, tag, Arch::HOST, File::create(&path)?)
         })
     })
+}
+
+/// Returns the names of the images.
+pub(crate) fn names() -> impl Iterator<Item = &'static str> {
+    IMAGES.iter().map(|image| image.name)
+}
+
+/// Combines one image's archives for several architectures into an archive whose tag names an image index.
+pub(crate) fn merge(archives: &[PathBuf], output: &Path) -> anyhow::Result<()> {
+    let mut layout = ImageLayout::default();
+    let mut manifests = Vec::new();
+    let mut annotations = None;
+    for path in archives {
+        let describe = || format!("failed to read {}", path.display());
+        let archive = File::open(path).with_context(describe)?;
+        let mut manifest = layout.add_archive(archive).with_context(describe)?;
+
+        annotations = manifest.as_object_mut().and_then(|fields| fields.remove("annotations"));
+        manifests.push(manifest);
+    }
+
+    let mut index = layout.add_document("index.v1+json", json!({"manifests": manifests}));
+    index["annotations"] = annotations.context("the image has no tag")?;
+    layout.write(&index, File::create(output)?)
 }
 
 /// Copies a program without its symbols.
@@ -144,37 +160,24 @@ impl Image {
     }
 
     /// Writes an OCI image layout with one layer.
-    fn write(&self, files: &[Entry], tag: &str, output: impl Write) -> anyhow::Result<()> {
-        let mut layout = Vec::new();
-        let mut add_blob = |media_type: &str, data: Vec<u8>| {
-            let digest = format!("{:x}", Sha256::digest(&data));
-            let size = data.len();
-            layout.push(Entry { path: format!("blobs/sha256/{digest}"), mode: 0o644, data });
-            let media_type = format!("application/vnd.oci.image.{media_type}");
-            json!({"mediaType": media_type, "digest": format!("sha256:{digest}"), "size": size})
-        };
+    fn write(&self, files: &[Entry], tag: &str, arch: Arch, output: impl Write) -> anyhow::Result<()> {
+        let mut layout = ImageLayout::default();
+        let layer = layout.add_blob("layer.v1.tar", write_tar(files, Vec::new())?);
+        let config = layout.add_blob("config.v1+json", self.config(&layer["digest"], arch).to_string().into());
 
-        let layer = add_blob("layer.v1.tar", write_tar(files, Vec::new())?);
-        let config = add_blob("config.v1+json", self.config(&layer["digest"]).to_string().into());
-        let media_type = "application/vnd.oci.image.manifest.v1+json";
-        let manifest = json!({"schemaVersion": 2, "mediaType": media_type, "config": config, "layers": [layer]});
-        let mut manifest = add_blob("manifest.v1+json", manifest.to_string().into());
+        let mut manifest = layout.add_document("manifest.v1+json", json!({"config": config, "layers": [layer]}));
+        manifest["platform"] = json!({"os": "linux", "architecture": arch.debian_name()});
         let reference = format!("localhost/{}:{tag}", self.name);
         manifest["annotations"] =
             json!({"io.containerd.image.name": reference, "org.opencontainers.image.ref.name": reference});
 
-        let index = json!({"schemaVersion": 2, "manifests": [manifest]});
-        for (path, value) in [("index.json", index), ("oci-layout", json!({"imageLayoutVersion": "1.0.0"}))] {
-            layout.push(Entry { path: path.to_owned(), mode: 0o644, data: value.to_string().into() });
-        }
-
-        write_tar(&layout, output).map(drop)
+        layout.write(&manifest, output)
     }
 
-    fn config(&self, layer_digest: &Value) -> Value {
+    fn config(&self, layer_digest: &Value, arch: Arch) -> Value {
         let entrypoint: Vec<_> = self.programs.iter().take(1).map(|(_, binary)| binary).collect();
         json!({
-            "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
+            "architecture": arch.debian_name(),
             "os": "linux",
             "config": {"Entrypoint": entrypoint, "Env": [format!("PATH=/{BIN_DIR}")]},
             "rootfs": {"type": "layers", "diff_ids": [layer_digest]},
@@ -182,33 +185,16 @@ impl Image {
     }
 }
 
-/// Writes the files and their parent directories, owned by root and dated at the epoch.
-fn write_tar<W: Write>(files: &[Entry], output: W) -> anyhow::Result<W> {
-    let mut archive = Builder::new(output);
-    let mut append = |kind, path: &Path, mode, data: &[u8]| {
-        let mut header = Header::new_ustar();
-        header.set_entry_type(kind);
-        header.set_mode(mode);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_size(data.len() as u64);
-        archive.append_data(&mut header, path, data)
-    };
-
-    let parents = files.iter().flat_map(|file| Path::new(&file.path).ancestors().skip(1));
-    for dir in parents.filter(|dir| *dir != Path::new("")).collect::<BTreeSet<_>>() {
-        append(EntryType::Directory, dir, 0o755, &[])?;
-    }
-
-    for file in files {
-        append(EntryType::Regular, Path::new(&file.path), file.mode, &file.data)?;
-    }
-
-    Ok(archive.into_inner()?)
+/// Writes an image without programs.
+#[cfg(test)]
+pub(crate) fn write_empty(arch: Arch, path: &Path) -> anyhow::Result<()> {
+    IMAGES[0].write(&[], "1", arch, File::create(path)?)
 }
 
 #[cfg(test)]
 mod tests {
+    use sha2::{Digest, Sha256};
+
     use super::*;
 
     /// The cluster tests cannot show this, because they pack the programs of the workspace's build.
@@ -227,7 +213,7 @@ mod tests {
         let files = [Entry { path: "usr/local/bin/a".to_owned(), mode: 0o755, data: b"a".into() }];
         let mut archive = Vec::new();
         let dir = tempfile::tempdir()?;
-        IMAGES[0].write(&files, "1", &mut archive)?;
+        IMAGES[0].write(&files, "1", Arch::HOST, &mut archive)?;
         tar::Archive::new(&archive[..]).unpack(dir.path())?;
 
         let blob = |descriptor: &Value| {

@@ -19,6 +19,7 @@ use std::process::Command;
 use anyhow::Context;
 
 use crate::arch::Arch;
+use crate::kernel::Kernel;
 use crate::pinned::{VHOST, VIRTIOFSD};
 use crate::{kernel, paths, report};
 
@@ -84,19 +85,11 @@ pub(crate) fn programs(profile: &str) -> anyhow::Result<Vec<PathBuf>> {
 pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyhow::Result<()> {
     let source = paths::root();
     let lib = root.join("lib/nova");
-    let kernel = kernel::install(Arch::HOST)?;
-    install_kernel(&kernel.image, &kernel.modules, &lib.join("kernel"))?;
-
-    for program in programs.iter().chain([&source.join("deploy/upgrade/upgrade.sh")]) {
-        copy(program, &lib.join(program.file_name().unwrap_or_default()), 0o755)?;
-    }
+    install_programs(programs, &kernel::install(Arch::HOST)?, root)?;
+    copy(&source.join("deploy/upgrade/upgrade.sh"), &lib.join("upgrade.sh"), 0o755)?;
 
     // kata-agent ignores a hook that is a symlink.
     copy(&lib.join("nova-init"), &lib.join("prestart/nova-init"), 0o755)?;
-
-    for name in commands() {
-        replace(&root.join("bin").join(name), |temporary| symlink(format!("../lib/nova/{name}"), temporary))?;
-    }
 
     for (from, to) in SYSTEMD_FILES {
         let text = fs::read_to_string(source.join("deploy").join(from)).with_context(|| from.to_owned())?;
@@ -111,6 +104,22 @@ pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyho
     }
 
     install_help(root)
+}
+
+/// Writes the part of an installation that `nova` needs to run. It may be for another architecture.
+pub(crate) fn install_programs(programs: &[PathBuf], kernel: &Kernel, root: &Path) -> anyhow::Result<()> {
+    let lib = root.join("lib/nova");
+    install_kernel(&kernel.image, &kernel.modules, &lib.join("kernel"))?;
+
+    for program in programs {
+        copy(program, &lib.join(program.file_name().unwrap_or_default()), 0o755)?;
+    }
+
+    for name in commands() {
+        replace(&root.join("bin").join(name), |temporary| symlink(format!("../lib/nova/{name}"), temporary))?;
+    }
+
+    Ok(())
 }
 
 /// Returns the programs that are linked into `bin`.

@@ -25,6 +25,8 @@ pub(crate) struct Stage {
     pub(crate) dist: Option<PathBuf>,
     /// An installation for the prefix `/usr/local`.
     pub(crate) installation: Option<PathBuf>,
+    /// The same, cross-compiled.
+    pub(crate) arm64_installation: Option<PathBuf>,
 }
 
 impl Stage {
@@ -53,6 +55,7 @@ impl Stage {
         env.push(("NOVA_PACKAGES", serde_json::to_string(&package_dirs())?.into()));
         env.extend(self.dist.clone().map(|dir| ("NOVA_DIST", dir.into())));
         env.extend(self.installation.clone().map(|dir| ("NOVA_INSTALLATION", dir.into())));
+        env.extend(self.arm64_installation.clone().map(|dir| ("NOVA_ARM64_INSTALLATION", dir.into())));
         env.extend(paths::GO_ENV.map(|(name, value)| (name, value.into())));
         Ok(env)
     }

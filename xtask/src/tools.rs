@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, Library, NodePackages, Package, Packages};
 use self::ToolSet::{
-    Agents, Bench, Build, Cluster, Demo, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Memcheck, Microvm,
+    Agents, Arm64, Bench, Build, Cluster, Demo, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Memcheck, Microvm,
     Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 use crate::arch::Arch;
@@ -54,6 +54,8 @@ pub(crate) enum ToolSet {
     Systemd,
     /// An emulated host with KVM
     Kvm,
+    /// An emulated arm64 host
+    Arm64,
     /// Coding agents and the MCP SDKs
     Agents,
     /// Clients of the Docker Engine API
@@ -97,7 +99,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop], Package("/usr/lib/python3/dist-packages/h2/config.py", "python3-h2")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/aiohttp/client.py", "python3-aiohttp")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/grpc/__init__.py", "python3-grpcio")),
-    (&[Interop, Kvm], Package("faketime", "faketime")),
+    (&[Arm64, Interop, Kvm], Package("faketime", "faketime")),
     (&[Interop], Package("strace", "strace")),
     (&[Interop], Package("ntpdig", "ntpsec-ntpdig")),
     (&[Interop], Package("dig", "bind9-dnsutils")),
@@ -120,7 +122,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Registry], Package("bwrap", "bubblewrap")),
     (&[Registry], Package("bindfs", "bindfs")),
     (&[Nova], Package("mksquashfs", "squashfs-tools")),
-    (&[Nova], Package("mkfs.ext4", "e2fsprogs")),
+    (&[Arm64, Nova], Package("mkfs.ext4", "e2fsprogs")),
     (&[Nova], Package("newuidmap", "uidmap")),
     // virtiofsd links these two libraries.
     (&[Nova], Library("libseccomp.so", "libseccomp-dev")),
@@ -134,8 +136,10 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Registry], Package("/usr/lib/python3/dist-packages/ntplib.py", "python3-ntplib")),
     (&[Registry], Package("umoci", "umoci")),
     (&[Docker, Images], Package("buildah", "buildah")),
-    (&[Images, Kvm, Systemd], Package("mmdebstrap", "mmdebstrap")),
+    (&[Arm64, Images, Kvm, Systemd], Package("mmdebstrap", "mmdebstrap")),
     (&[Kvm], Package("ssh", "openssh-client")),
+    (&[Arm64], Package(Arch::Aarch64.qemu(), "qemu-system-arm")),
+    (&[Arm64], Package("depmod", "kmod")),
     (&[Microvm], Kernel),
     // These verify and unpack the guest kernel.
     (&[Interop, Microvm], Package("gpgv", "gpgv")),
@@ -159,7 +163,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Cluster], Cached(&pinned::CONTAINERD)),
     (&[Cluster], Cached(&pinned::COREDNS)),
     (&[Cluster], Package("iptables", "iptables")),
-    (&[Cluster, Dist, Kvm], Package("strip", "binutils")),
+    (&[Arm64, Cluster, Dist, Kvm], Package("strip", "binutils")),
     (&[Dist], Package("dpkg-shlibdeps", "dpkg-dev")),
     (&[Dist], Cached(&pinned::DEB)),
     (&[Dist], Cached(&pinned::SYFT)),

@@ -4,12 +4,14 @@
 
 mod api_server;
 mod architecture;
+mod arm64;
 mod chaos;
 mod cluster;
 mod conventions;
 mod deputy;
 mod e2e;
 mod examples;
+mod host_image;
 mod kubernetes;
 mod kvm;
 mod node_vm;

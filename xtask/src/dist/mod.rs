@@ -1,6 +1,7 @@
 //! `cargo xtask dist`: builds the files of a release.
 
 mod deb;
+mod merge;
 mod pgo;
 mod third_party;
 
@@ -24,6 +25,7 @@ use crate::{images, layout, paths, report, setup};
 const NAME: &str = "nova-runtime";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const RELEASE_TAG: &str = concat!("v", env!("CARGO_PKG_VERSION"));
+const CHECKSUMS: &str = "SHA256SUMS";
 
 /// Arguments of `cargo xtask dist`.
 #[derive(clap::Args)]
@@ -40,6 +42,9 @@ pub(crate) struct Args {
     /// Build the supervisor with profile-guided optimization
     #[arg(long, conflicts_with = "no_build")]
     pgo: bool,
+    /// Combine the release files of several architectures, and build nothing
+    #[arg(long, value_name = "DIR", num_args = 1.., conflicts_with_all = ["profile", "no_build", "pgo"])]
+    merge: Vec<PathBuf>,
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
@@ -67,6 +72,12 @@ impl Programs {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let dir = paths::target_dir()?.join("dist");
+    if !args.merge.is_empty() {
+        report::step("merging the release files", || merge::merge(&args.merge, &dir))?;
+        return print_result(args, &dir, "not run: each architecture's build checks them");
+    }
+
     setup::install(&[ToolSet::Microvm, ToolSet::Nova, ToolSet::Dist])?;
     let advisories = match lint::advisories().context("the advisory check failed")? {
         Verdict::Passed => "passed".to_owned(),
@@ -82,10 +93,12 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Programs::Build
     };
 
-    let dir = paths::target_dir()?.join("dist");
     package(&args.profile, &programs, &dir)?;
+    print_result(args, &dir, &advisories)
+}
 
-    let files = layout::files(&dir)?;
+fn print_result(args: &Args, dir: &Path, advisories: &str) -> anyhow::Result<ExitCode> {
+    let files = layout::files(dir)?;
     if args.json {
         println!("{}", serde_json::json!({"directory": dir, "files": files, "advisories": advisories}));
     } else {
@@ -111,11 +124,14 @@ pub(crate) fn package(profile: &str, programs: &Programs, output: &Path) -> anyh
     // The two builds have different features and some programs in common, so each is packed before the next.
     programs.prepare(profile, images::build)?;
     images::pack(profile, VERSION, output)?;
+    for name in images::names() {
+        fs::rename(output.join(format!("{name}.tar")), output.join(image_archive(name, Arch::HOST)))?;
+    }
     programs.prepare(profile, |profile| layout::build(profile, &[lint::WASM]))?;
 
     let programs = report::step("stripping the programs", || strip(&layout::programs(profile)?, &work))?;
     let inventory = report::step("listing third-party code", Inventory::read)?;
-    let sbom = output.join(format!("{NAME}-{VERSION}.cdx.json"));
+    let sbom = output.join(format!("{}.cdx.json", platform_name(Arch::HOST)));
     let notices = inventory.notices()?;
     report::step("writing the SBOM", || inventory.write_sbom(&work.join("sbom"), &sbom))?;
 
@@ -127,7 +143,7 @@ pub(crate) fn package(profile: &str, programs: &Programs, output: &Path) -> anyh
     // Debug programs are large, and are packaged only for tests.
     let is_fast = profile == "dev";
     report::step("packing the tarball", || {
-        let name = format!("{NAME}-{VERSION}-linux-{}", Arch::HOST.name());
+        let name = platform_name(Arch::HOST);
         install(&work.join(&name), "/usr/local")?;
         let mut tar = Command::new("tar");
         tar.args(["--create", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--use-compress-program"]);
@@ -174,13 +190,27 @@ fn strip(programs: &[PathBuf], dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     programs.iter().map(strip).collect()
 }
 
-/// Writes `SHA256SUMS` in the format of sha256sum(1).
+/// Returns the name of the tarball and of the SBOM, without an extension.
+fn platform_name(arch: Arch) -> String {
+    format!("{NAME}-{VERSION}-linux-{}", arch.name())
+}
+
+/// Returns the file name of an image for one architecture.
+fn image_archive(image: &str, arch: Arch) -> String {
+    format!("{image}-{}.tar", arch.debian_name())
+}
+
 fn write_checksums(dir: &Path) -> anyhow::Result<()> {
+    Ok(fs::write(dir.join(CHECKSUMS), checksums(dir)?)?)
+}
+
+/// Returns the checksums of the release files in `dir`, in the format of sha256sum(1).
+fn checksums(dir: &Path) -> anyhow::Result<String> {
     let mut sums = String::new();
-    for file in layout::files(dir)? {
+    for file in layout::files(dir)?.into_iter().filter(|file| file != Path::new(CHECKSUMS)) {
         let mut hash = Sha256::new();
         std::io::copy(&mut File::open(dir.join(&file))?, &mut hash)?;
         writeln!(sums, "{:x}  {}", hash.finalize(), file.display())?;
     }
-    Ok(fs::write(dir.join("SHA256SUMS"), sums)?)
+    Ok(sums)
 }

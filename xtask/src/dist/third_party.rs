@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
+use serde_json::{Value, json};
 
 use super::{NAME, VERSION};
 use crate::arch::Arch;
@@ -70,7 +71,7 @@ impl Inventory {
         Ok(text)
     }
 
-    /// Writes a CycloneDX document. Syft scans the guest kernel and the lock files, reduced to the released crates.
+    /// Writes a CycloneDX document. Syft scans the lock files, reduced to the released crates.
     pub(super) fn write_sbom(&self, work_dir: &Path, output: &Path) -> anyhow::Result<()> {
         for project in &self.0 {
             let mut lock: toml::Table = fs::read_to_string(project.dir.join("Cargo.lock"))?.parse()?;
@@ -84,13 +85,22 @@ impl Inventory {
             fs::write(work_dir.join(project.name).join("Cargo.lock"), toml::to_string(&lock)?)?;
         }
 
-        let image = kernel::install(Arch::HOST)?.image;
-        fs::copy(&image, work_dir.join(image.file_name().unwrap_or_default()))?;
         let mut syft = Command::new(SYFT.program()?);
         syft.args(["scan", "dir:.", "--source-name", NAME, "--source-version", VERSION, "--output", "cyclonedx-json"]);
         syft.env("SYFT_CHECK_FOR_APP_UPDATE", "false").env("SYFT_FILE_METADATA_SELECTION", "none");
-        Ok(fs::write(output, report::quiet(syft.current_dir(work_dir))?)?)
+        let mut sbom: Value = serde_json::from_str(&report::quiet(syft.current_dir(work_dir))?)?;
+
+        let components = sbom["components"].as_array_mut().context("Syft found no components")?;
+        components.push(kernel_component(&kernel::install(Arch::HOST)?.release));
+        Ok(fs::write(output, sbom.to_string())?)
     }
+}
+
+/// Describes the guest kernel as Syft would. Syft itself does not recognize arm64 kernels.
+fn kernel_component(release: &str) -> Value {
+    let purl = format!("pkg:generic/linux-kernel@{}", release.replace('+', "%2B"));
+    let cpe = format!("cpe:2.3:o:linux:linux_kernel:{}:*:*:*:*:*:*:*", release.replace('+', "\\+"));
+    json!({"bom-ref": purl, "type": "library", "name": "linux-kernel", "version": release, "cpe": cpe, "purl": purl})
 }
 
 impl Project {

@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
 use crate::report;
 use crate::tools::ToolSet::{
-    self, Agents, Cluster, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Memcheck, Microvm, Namespaces, Nova,
-    Registry, Spire, Switch, Systemd,
+    self, Agents, Arm64, Cluster, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Memcheck, Microvm, Namespaces,
+    Nova, Registry, Spire, Switch, Systemd,
 };
 
 /// How much of the suite runs. Each tier includes the previous one.
@@ -66,6 +66,7 @@ pub(super) const GROUPS: &[Group] = &[
     Group { name: "two-nodes",   tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster] },
     Group { name: "package",     tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Dist, Systemd] },
     Group { name: "kvm",         tier: Tier::All, host: &[Root], tools: &[Microvm, Nova, Kvm] },
+    Group { name: "arm64",       tier: Tier::All, host: &[Root], tools: &[Microvm, Arm64] },
     Group { name: "mutations",   tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop, Microvm, Nova, Registry] },
 ];
 

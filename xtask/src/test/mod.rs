@@ -22,7 +22,7 @@ use self::summary::Summary;
 use crate::pinned::NEXTEST;
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{claims, dist, fuzz, images, lint, paths, previous, report, setup};
+use crate::{claims, cross, dist, fuzz, images, lint, paths, previous, report, setup};
 
 /// Duration of each fuzz target in `--all`.
 pub(crate) const FUZZ_SECONDS: u64 = 10;
@@ -323,6 +323,9 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
     if has("kvm") {
         stage.installation = Some(dist::unpacked("dev")?);
     }
+    if has("arm64") {
+        stage.arm64_installation = Some(cross::installation()?);
+    }
 
     if has("node-vm") {
         // Debug builds are too slow under nested emulation.
@@ -376,6 +379,7 @@ mod tests {
             let is_outside_ci = needs.iter().all(|need| {
                 [
                     ToolSet::Agents,
+                    ToolSet::Arm64,
                     ToolSet::Bench,
                     ToolSet::Images,
                     ToolSet::Memcheck,

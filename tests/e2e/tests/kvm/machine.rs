@@ -4,13 +4,15 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use nova_testkit::programs::{log_tail, try_run};
 use nova_testkit::{free_port, oci, wait_until_within, workspace_root};
 use tempfile::TempDir;
+
+use crate::host_image;
 
 /// Sized for emulation on a busy machine.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(1200);
@@ -101,7 +103,7 @@ impl Machine {
     }
 
     fn boot(&mut self) {
-        let image = image();
+        let image = host_image::build("kvm-host", &script("image.sh"), "amd64");
         let port = free_port();
         let config = format!(
             "HostName 127.0.0.1\nPort {port}\nIdentityFile \"{}/key\"\nIdentitiesOnly yes\nBatchMode yes\n\
@@ -148,35 +150,6 @@ impl Drop for Machine {
             process.wait().unwrap();
         }
     }
-}
-
-/// Returns the output of `image.sh`, which is built once for each version of the script and of the dependencies.
-fn image() -> PathBuf {
-    let packages = dependencies().join(",");
-    let inputs = fs::read_to_string(script("image.sh")).unwrap() + &packages;
-    let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let image = cache.join(format!("kvm-host-{}", &oci::digest(inputs.as_bytes())[7..19]));
-
-    let lock = fs::File::create(image.with_extension("lock")).unwrap();
-    lock.lock().unwrap();
-
-    if !image.exists() {
-        let partial = tempfile::tempdir_in(cache).unwrap();
-        try_run(Command::new(script("image.sh")).arg(partial.path()).arg(packages)).unwrap();
-        fs::rename(partial.keep(), &image).unwrap();
-    }
-
-    image
-}
-
-/// Returns the packages that nova's Debian package names as dependencies.
-fn dependencies() -> Vec<String> {
-    let manifest = fs::read_to_string(workspace_root().join("deploy/debian/manifest.toml")).unwrap();
-    let manifest: toml::Table = manifest.parse().unwrap();
-    let depends = manifest["package"]["metadata"]["deb"]["depends"].as_str().unwrap();
-
-    let names = depends.split(',').filter_map(|entry| entry.split_whitespace().next());
-    names.filter(|name| *name != "$auto").map(str::to_owned).collect()
 }
 
 fn script(name: &str) -> PathBuf {

@@ -62,8 +62,9 @@ fn checksums_and_sbom_cover_release() {
     let checked = try_run(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(dist())).unwrap();
     assert_eq!(checked.lines().count() + 1, fs::read_dir(dist()).unwrap().count(), "{checked}");
 
-    for suffix in [".tgz", "nova-node.tar", "nova-controller.tar", "nova-uds-csi.tar"] {
-        assert!(checked.contains(&format!("{suffix}: OK")), "{checked}");
+    assert!(checked.contains(".tgz: OK"), "{checked}");
+    for image in ["nova-node", "nova-controller", "nova-uds-csi"] {
+        assert!(checked.contains(&format!("{image}-{}.tar: OK", oci::ARCH)), "{checked}");
     }
 
     let sbom: Value = serde_json::from_slice(&fs::read(release_file(".cdx.json")).unwrap()).unwrap();
@@ -145,7 +146,7 @@ fn run_image_as_new_user(machine: &Machine) {
             nova run --rm --allow-emulation -v ./src:/src oci:/mnt/busybox -- sh -c \"cat /src/file; uname -r\"
             nova node stop'",
     );
-    assert!(output.contains("shared\n") && output.contains("-cloud-amd64\n"), "{output}");
+    assert!(output.contains("shared\n") && output.contains(&format!("-cloud-{}\n", oci::ARCH)), "{output}");
 }
 
 /// Runs the script of `cargo xtask smoke`, with emulation.
