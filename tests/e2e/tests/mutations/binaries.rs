@@ -101,7 +101,8 @@ impl Test {
             .args(["--include-ignored", "--exact", &self.name])
             .current_dir(&self.package);
 
-        command.env_remove(MUTATION_ENV).envs(mutation.map(|name| (MUTATION_ENV, name)));
+        // Always set, so that a test cannot fail only because it sees the variable.
+        command.env(MUTATION_ENV, mutation.unwrap_or("none"));
         let output = command.output().context("timeout")?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         match output.status.code() {

@@ -19,7 +19,11 @@ const MANIFEST: &str = "Cargo.toml";
 const EXCLUDED_DIRS: [&str; 2] = [".git", "target"];
 
 /// Sources that start our programs with a cleared environment, which would leave their guards enabled.
-const LAUNCHERS: [&str; 2] = ["cli", "relay-guest/src/init/children.rs"];
+const LAUNCHERS: [&str; 4] =
+    ["cli", "node/agent/src/launch/jailed.rs", "node/local/src/spawn.rs", "relay-guest/src/init/children.rs"];
+
+/// The expression for a microVM's kernel command line. Linux passes an unknown `NAME=VALUE` in it to init's environment.
+const KERNEL_PARAMETERS: &str = "config.kernel_parameters()";
 
 pub(crate) struct WorkspaceCopy {
     /// Root of the copied sources.
@@ -81,6 +85,11 @@ fn changed_files(mutations: &[Mutation]) -> anyhow::Result<BTreeMap<PathBuf, Str
             .map_err(|error| anyhow!("mutation {:?}: {error}", mutation.name))?;
         switches.entry(file).or_default().push(Switch { range, text: switch(mutation) });
     }
+
+    let (file, range) = locate_guard(&sources, KERNEL_PARAMETERS).map_err(anyhow::Error::msg)?;
+    let value = format!("::std::env::var({MUTATION_ENV:?}).unwrap_or_default()");
+    let text = format!(r#"format!("{{}} {MUTATION_ENV}={{:?}}", {KERNEL_PARAMETERS}, {value})"#);
+    switches.entry(file).or_default().push(Switch { range, text });
 
     let mut changed = BTreeMap::from([(PathBuf::from(MANIFEST), copy_manifest()?)]);
     for (file, switches) in switches {
