@@ -20,7 +20,7 @@ pub(crate) fn print_completions(shell: Shell) -> anyhow::Result<()> {
 /// Writes one manual page per command into `dir`, which must exist.
 pub(crate) fn write_pages(dir: &Path) -> anyhow::Result<()> {
     let command = Cli::command().after_long_help(
-        "The tutorial is getting-started.md, and SUMMARY.md lists all guides. Both are in share/doc/nova-runtime/docs \
+        "The tutorial is local/tutorial.md, and SUMMARY.md lists all guides. Both are in share/doc/nova-runtime/docs \
          under the installation prefix, which is /usr for the Debian package.",
     );
     clap_mangen::generate_to(command, dir).with_context(|| format!("failed to write to {}", dir.display()))

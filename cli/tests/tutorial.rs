@@ -1,4 +1,4 @@
-//! Runs the commands of docs/getting-started.md, and compares their output with the page.
+//! Runs the commands of docs/local/tutorial.md, and compares their output with the page.
 
 use std::fs;
 
@@ -32,7 +32,7 @@ fn getting_started_runs() {
     let nginx = busybox().layer(nginx).config("Cmd", json!(["nginx"])).config("ExposedPorts", json!({"80/tcp": {}}));
     load(&host, "nginx:latest", &nginx);
 
-    let page = fs::read_to_string(workspace_root().join("docs/getting-started.md")).unwrap();
+    let page = fs::read_to_string(workspace_root().join("docs/local/tutorial.md")).unwrap();
     let blocks: Vec<&str> = page.split("```").skip(1).step_by(2).collect();
     for (index, block) in blocks.iter().enumerate() {
         let Some(script) = block.strip_prefix("sh\n") else { continue };

@@ -18,11 +18,11 @@ tests:
           - exp_labels: {severity: critical, node: n1}
             exp_annotations:
               summary: No supervisor on n1 responds.
-              runbook_url: docs/runbook.md#novasupervisordown
+              runbook_url: docs/operations/runbook.md#novasupervisordown
           - exp_labels: {severity: critical, node: n2}
             exp_annotations:
               summary: No supervisor on n2 responds.
-              runbook_url: docs/runbook.md#novasupervisordown
+              runbook_url: docs/operations/runbook.md#novasupervisordown
 
   - interval: 1m
     input_series:
@@ -39,11 +39,11 @@ tests:
           - exp_labels: {severity: warning, job: nova-supervisor, node: n1, instance: a}
             exp_annotations:
               summary: One of the supervisors on n1 does not respond.
-              runbook_url: docs/runbook.md#novainstancedown
+              runbook_url: docs/operations/runbook.md#novainstancedown
           - exp_labels: {severity: warning, node: n2, socket: a}
             exp_annotations:
               summary: One of the supervisors on n2 does not respond.
-              runbook_url: docs/runbook.md#novainstancedown
+              runbook_url: docs/operations/runbook.md#novainstancedown
 
   - interval: 1m
     input_series:
@@ -56,7 +56,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: Prometheus has no metrics from any supervisor.
-              runbook_url: docs/runbook.md#novametricsmissing
+              runbook_url: docs/operations/runbook.md#novametricsmissing
 
   - interval: 1m
     input_series:
@@ -71,7 +71,7 @@ tests:
           - exp_labels: {severity: critical, job: nova-supervisor, node: n1, check: identity}
             exp_annotations:
               summary: nova-supervisor on n1 fails the identity check.
-              runbook_url: docs/runbook.md#novanotready
+              runbook_url: docs/operations/runbook.md#novanotready
 
   - interval: 1m
     input_series:
@@ -84,7 +84,7 @@ tests:
           - exp_labels: {severity: critical, job: nova-supervisor, node: n1}
             exp_annotations:
               summary: nova-supervisor on n1 cannot write its audit log and denies new calls.
-              runbook_url: docs/runbook.md#novaauditlogunwritable
+              runbook_url: docs/operations/runbook.md#novaauditlogunwritable
 
   - interval: 1m
     input_series:
@@ -97,7 +97,7 @@ tests:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: Less than 1 GiB is free for the audit log on n1.
-              runbook_url: docs/runbook.md#novaauditdisklow
+              runbook_url: docs/operations/runbook.md#novaauditdisklow
 
   - interval: 1m
     input_series:
@@ -110,7 +110,7 @@ tests:
           - exp_labels: {severity: critical, node: n1}
             exp_annotations:
               summary: The syscall supervisor on n1 does not respond.
-              runbook_url: docs/runbook.md#novasyscallsupervisordown
+              runbook_url: docs/operations/runbook.md#novasyscallsupervisordown
 
   - interval: 1m
     input_series:
@@ -126,7 +126,7 @@ tests:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: Name resolution fails for over 25% of the outbound calls on n1.
-              runbook_url: docs/runbook.md#novadnsfailing
+              runbook_url: docs/operations/runbook.md#novadnsfailing
 
   - interval: 1m
     input_series:
@@ -140,7 +140,7 @@ tests:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: The bundle on n1 has expired and is in its grace period.
-              runbook_url: docs/runbook.md#novabundleexpired
+              runbook_url: docs/operations/runbook.md#novabundleexpired
 
   - interval: 1m
     input_series:
@@ -154,7 +154,7 @@ tests:
           - exp_labels: {severity: critical, node: n1}
             exp_annotations:
               summary: n1 will deny all calls within 12 hours unless it gets a new bundle.
-              runbook_url: docs/runbook.md#novabundleexpiring
+              runbook_url: docs/operations/runbook.md#novabundleexpiring
 
   - interval: 1m
     input_series:
@@ -167,7 +167,7 @@ tests:
           - exp_labels: {severity: critical, node: n1}
             exp_annotations:
               summary: A supervisor on n1 has no active bundle and denies all calls.
-              runbook_url: docs/runbook.md#novanopolicy
+              runbook_url: docs/operations/runbook.md#novanopolicy
 
   - interval: 1m
     input_series:
@@ -181,7 +181,7 @@ tests:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: n1 cannot load its latest bundle.
-              runbook_url: docs/runbook.md#novabundlerejected
+              runbook_url: docs/operations/runbook.md#novabundlerejected
 
   - interval: 1m
     input_series:
@@ -195,7 +195,7 @@ tests:
           - exp_labels: {severity: critical, node: n1}
             exp_annotations:
               summary: SVIDs on n1 are not being renewed and will expire soon.
-              runbook_url: docs/runbook.md#novasvidexpiring
+              runbook_url: docs/operations/runbook.md#novasvidexpiring
 
   - interval: 1m
     input_series:
@@ -210,7 +210,7 @@ tests:
           - exp_labels: {severity: critical, job: nova-policy-controller}
             exp_annotations:
               summary: No replica of nova-policy-controller responds.
-              runbook_url: docs/runbook.md#novacontrollerdown
+              runbook_url: docs/operations/runbook.md#novacontrollerdown
 
   - interval: 1m
     input_series:
@@ -224,7 +224,7 @@ tests:
           - exp_labels: {severity: critical, job: nova-controller}
             exp_annotations:
               summary: No replica of nova-controller is a synced leader, so no changes are published.
-              runbook_url: docs/runbook.md#novacontrollernotsynced
+              runbook_url: docs/operations/runbook.md#novacontrollernotsynced
 
   - interval: 1m
     input_series:
@@ -239,11 +239,11 @@ tests:
           - exp_labels: {severity: warning, job: nova-controller}
             exp_annotations:
               summary: nova-controller keeps failing to publish.
-              runbook_url: docs/runbook.md#novacontrollererrors
+              runbook_url: docs/operations/runbook.md#novacontrollererrors
           - exp_labels: {severity: warning, job: nova-policy-controller}
             exp_annotations:
               summary: nova-policy-controller keeps failing to publish.
-              runbook_url: docs/runbook.md#novacontrollererrors
+              runbook_url: docs/operations/runbook.md#novacontrollererrors
 
   - interval: 1m
     input_series:
@@ -260,7 +260,7 @@ tests:
           - exp_labels: {severity: critical, tenant: t, workload: a}
             exp_annotations:
               summary: t/a has no healthy endpoint.
-              runbook_url: docs/runbook.md#novaworkloaddown
+              runbook_url: docs/operations/runbook.md#novaworkloaddown
 
   - interval: 1m
     input_series:
@@ -275,7 +275,7 @@ tests:
           - exp_labels: {severity: warning, node: n1, tenant: t, workload: a, pod: "1"}
             exp_annotations:
               summary: An endpoint of t/a on n1 is not healthy.
-              runbook_url: docs/runbook.md#novaendpointunhealthy
+              runbook_url: docs/operations/runbook.md#novaendpointunhealthy
 
   - interval: 1m
     input_series:
@@ -289,7 +289,7 @@ tests:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: A supervisor on n1 has rejected an endpoint.
-              runbook_url: docs/runbook.md#novaendpointrejected
+              runbook_url: docs/operations/runbook.md#novaendpointrejected
 
   - interval: 1m
     input_series:
@@ -306,7 +306,7 @@ tests:
           - exp_labels: {severity: warning, tenant: t, workload: a, direction: ingress}
             exp_annotations:
               summary: Over 5% of the allowed ingress calls of t/a fail.
-              runbook_url: docs/runbook.md#novaerrorratehigh
+              runbook_url: docs/operations/runbook.md#novaerrorratehigh
 
   - interval: 1m
     input_series:
@@ -321,7 +321,7 @@ tests:
           - exp_labels: {severity: warning, tenant: t, workload: a, direction: egress}
             exp_annotations:
               summary: Far more egress calls of t/a are denied than an hour ago.
-              runbook_url: docs/runbook.md#novadenialspike
+              runbook_url: docs/operations/runbook.md#novadenialspike
 
   - interval: 1m
     input_series:
@@ -336,4 +336,4 @@ tests:
           - exp_labels: {severity: warning, destination: a, address: "10.0.0.1:443"}
             exp_annotations:
               summary: Callers cannot reach a at 10.0.0.1:443.
-              runbook_url: docs/runbook.md#novareplicaejected
+              runbook_url: docs/operations/runbook.md#novareplicaejected

@@ -1,4 +1,4 @@
-# Prometheus alert rules. docs/runbook.md explains each alert, and alerts.test.yml tests it.
+# Prometheus alert rules. docs/operations/runbook.md explains each alert, and alerts.test.yml tests it.
 groups:
   - name: nova-calls
     rules:
@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No supervisor on {{ $labels.node }} responds."
-          runbook_url: docs/runbook.md#novasupervisordown
+          runbook_url: docs/operations/runbook.md#novasupervisordown
 
       - alert: NovaInstanceDown
         expr: |
@@ -31,7 +31,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "One of the supervisors on {{ $labels.node }} does not respond."
-          runbook_url: docs/runbook.md#novainstancedown
+          runbook_url: docs/operations/runbook.md#novainstancedown
 
       - alert: NovaMetricsMissing
         expr: absent(nova_bundle_serial)
@@ -39,7 +39,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Prometheus has no metrics from any supervisor."
-          runbook_url: docs/runbook.md#novametricsmissing
+          runbook_url: docs/operations/runbook.md#novametricsmissing
 
       # `process` fails during every drain. The other excluded checks have their own alerts.
       - alert: NovaNotReady
@@ -48,7 +48,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} on {{ $labels.node }} fails the {{ $labels.check }} check."
-          runbook_url: docs/runbook.md#novanotready
+          runbook_url: docs/operations/runbook.md#novanotready
 
       - alert: NovaAuditLogUnwritable
         expr: min by (node, job) (nova_ready{check="audit"}) == 0
@@ -56,7 +56,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} on {{ $labels.node }} cannot write its audit log and denies new calls."
-          runbook_url: docs/runbook.md#novaauditlogunwritable
+          runbook_url: docs/operations/runbook.md#novaauditlogunwritable
 
       - alert: NovaAuditDiskLow
         expr: min by (node) (nova_audit_disk_free_bytes) < 2 ^ 30
@@ -64,7 +64,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Less than 1 GiB is free for the audit log on {{ $labels.node }}."
-          runbook_url: docs/runbook.md#novaauditdisklow
+          runbook_url: docs/operations/runbook.md#novaauditdisklow
 
       - alert: NovaSyscallSupervisorDown
         expr: max by (node) (up{job="nova-syscall-supervisor"}) == 0
@@ -72,7 +72,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The syscall supervisor on {{ $labels.node }} does not respond."
-          runbook_url: docs/runbook.md#novasyscallsupervisordown
+          runbook_url: docs/operations/runbook.md#novasyscallsupervisordown
 
       - alert: NovaDnsFailing
         expr: |
@@ -82,7 +82,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Name resolution fails for over 25% of the outbound calls on {{ $labels.node }}."
-          runbook_url: docs/runbook.md#novadnsfailing
+          runbook_url: docs/operations/runbook.md#novadnsfailing
 
   - name: nova-policy
     rules:
@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The bundle on {{ $labels.node }} has expired and is in its grace period."
-          runbook_url: docs/runbook.md#novabundleexpired
+          runbook_url: docs/operations/runbook.md#novabundleexpired
 
       - alert: NovaBundleExpiring
         expr: min by (node) (nova_bundle_grace_end_timestamp_seconds > 0) - time() < 12 * 3600
@@ -101,7 +101,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} will deny all calls within 12 hours unless it gets a new bundle."
-          runbook_url: docs/runbook.md#novabundleexpiring
+          runbook_url: docs/operations/runbook.md#novabundleexpiring
 
       - alert: NovaNoPolicy
         expr: min by (node) (nova_bundle_serial) == 0
@@ -109,7 +109,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A supervisor on {{ $labels.node }} has no active bundle and denies all calls."
-          runbook_url: docs/runbook.md#novanopolicy
+          runbook_url: docs/operations/runbook.md#novanopolicy
 
       - alert: NovaBundleRejected
         expr: max by (node) (nova_bundle_last_load_failed) == 1
@@ -117,7 +117,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} cannot load its latest bundle."
-          runbook_url: docs/runbook.md#novabundlerejected
+          runbook_url: docs/operations/runbook.md#novabundlerejected
 
       # SVIDs are renewed at half of their lifetime. This fires at a quarter, or with 2 hours left if that is less.
       - alert: NovaSvidExpiring
@@ -126,7 +126,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "SVIDs on {{ $labels.node }} are not being renewed and will expire soon."
-          runbook_url: docs/runbook.md#novasvidexpiring
+          runbook_url: docs/operations/runbook.md#novasvidexpiring
 
       - alert: NovaControllerDown
         expr: max by (job) (up{job=~"nova-controller|nova-policy-controller"}) == 0
@@ -134,7 +134,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No replica of {{ $labels.job }} responds."
-          runbook_url: docs/runbook.md#novacontrollerdown
+          runbook_url: docs/operations/runbook.md#novacontrollerdown
 
       - alert: NovaControllerNotSynced
         expr: max by (job) (nova_controller_synced) == 0
@@ -142,7 +142,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No replica of {{ $labels.job }} is a synced leader, so no changes are published."
-          runbook_url: docs/runbook.md#novacontrollernotsynced
+          runbook_url: docs/operations/runbook.md#novacontrollernotsynced
 
       - alert: NovaControllerErrors
         expr: |
@@ -152,7 +152,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} keeps failing to publish."
-          runbook_url: docs/runbook.md#novacontrollererrors
+          runbook_url: docs/operations/runbook.md#novacontrollererrors
 
   - name: nova-workloads
     rules:
@@ -165,7 +165,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.tenant }}/{{ $labels.workload }} has no healthy endpoint."
-          runbook_url: docs/runbook.md#novaworkloaddown
+          runbook_url: docs/operations/runbook.md#novaworkloaddown
 
       - alert: NovaEndpointUnhealthy
         expr: |
@@ -175,7 +175,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "An endpoint of {{ $labels.tenant }}/{{ $labels.workload }} on {{ $labels.node }} is not healthy."
-          runbook_url: docs/runbook.md#novaendpointunhealthy
+          runbook_url: docs/operations/runbook.md#novaendpointunhealthy
 
       - alert: NovaEndpointRejected
         expr: max by (node) (nova_endpoints_rejected) > 0
@@ -183,7 +183,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A supervisor on {{ $labels.node }} has rejected an endpoint."
-          runbook_url: docs/runbook.md#novaendpointrejected
+          runbook_url: docs/operations/runbook.md#novaendpointrejected
 
       # The excluded reasons usually mean that the client gave up.
       - alert: NovaErrorRateHigh
@@ -194,7 +194,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Over 5% of the allowed {{ $labels.direction }} calls of {{ $labels.tenant }}/{{ $labels.workload }} fail."
-          runbook_url: docs/runbook.md#novaerrorratehigh
+          runbook_url: docs/operations/runbook.md#novaerrorratehigh
 
       # `unless` also covers a workload that had no denials, and therefore no series, an hour ago.
       - alert: NovaDenialSpike
@@ -206,7 +206,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Far more {{ $labels.direction }} calls of {{ $labels.tenant }}/{{ $labels.workload }} are denied than an hour ago."
-          runbook_url: docs/runbook.md#novadenialspike
+          runbook_url: docs/operations/runbook.md#novadenialspike
 
       - alert: NovaReplicaEjected
         expr: count by (destination, address) (nova_replica_ejected)
@@ -214,4 +214,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Callers cannot reach {{ $labels.destination }} at {{ $labels.address }}."
-          runbook_url: docs/runbook.md#novareplicaejected
+          runbook_url: docs/operations/runbook.md#novareplicaejected

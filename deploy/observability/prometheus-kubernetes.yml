@@ -1,4 +1,4 @@
-# Scrapes the Helm chart, installed in nova-system with metrics.enabled=true. See docs/guides/monitoring.md.
+# Scrapes the Helm chart, installed in nova-system with metrics.enabled=true. See docs/operations/monitoring.md.
 # The alerts depend on the job names, and both they and the dashboard on the `node` label.
 global:
   scrape_interval: 15s

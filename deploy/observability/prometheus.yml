@@ -1,4 +1,4 @@
-# Scrapes nodes that run nova's daemons directly. See docs/guides/monitoring.md.
+# Scrapes nodes that run nova's daemons directly. See docs/operations/monitoring.md.
 # The alerts depend on the job names, and both they and the dashboard on the `node` label.
 global:
   scrape_interval: 15s

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Performs a rolling upgrade of this node's two nova-supervisor instances, a and
-# b. While one is replaced, the other serves every workload. See docs/upgrade.md.
+# b. While one is replaced, the other serves every workload. See docs/node/upgrade.md.
 #
 # usage: upgrade.sh [options] PROGRAM
 #   PROGRAM              the new nova-supervisor binary

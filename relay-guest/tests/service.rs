@@ -194,7 +194,7 @@ fn exits_on_relay_ready_timeout() {
 
 #[test]
 fn documented_kata_config_is_service() {
-    let document = workspace_root().join("docs/kata.md");
+    let document = workspace_root().join("docs/node/kata.md");
     let text = fs::read_to_string(&document).unwrap();
     let example = text.split("```json\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
     let config = config::parse(example.as_bytes(), &document).unwrap();

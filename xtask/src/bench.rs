@@ -115,7 +115,7 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
 
     match &args.case {
         Some(case) => bench.args(["--case", case]),
-        None => bench.arg("--out").arg(paths::root().join("docs/benchmarks.md")),
+        None => bench.arg("--out").arg(paths::root().join("docs/concepts/benchmarks.md")),
     };
 
     if args.json {
@@ -210,7 +210,7 @@ fn record(name: &str, bench: &mut Command, args: &Args) -> anyhow::Result<ExitCo
     print!("{section}");
 
     if !args.json && args.case.is_none() {
-        let path = paths::root().join("docs/benchmarks.md");
+        let path = paths::root().join("docs/concepts/benchmarks.md");
         let heading = format!("\n## `cargo xtask bench {name}`\n");
         let report = std::fs::read_to_string(&path)?;
         let (before, old) = report.split_once(&heading).unwrap_or((&report, ""));

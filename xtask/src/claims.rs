@@ -1,4 +1,4 @@
-//! The table in `xtask/evidence.toml`, which maps security claims to their checks.
+//! The table in `xtask/evidence.toml`, which maps security claims and invariants to their tests.
 
 use anyhow::{Context, ensure};
 use serde::Deserialize;
@@ -36,24 +36,56 @@ pub(crate) enum Tool {
     Bench,
 }
 
+/// One section of the book's list of invariants.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Topic {
+    pub(crate) title: String,
+    pub(crate) invariants: Vec<Invariant>,
+}
+
+/// A property that nova guarantees.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Invariant {
+    /// The property, in Markdown.
+    pub(crate) what: String,
+    /// Substrings of test names.
+    pub(crate) tests: Vec<String>,
+}
+
 #[derive(Deserialize)]
 struct Table {
     item: Vec<Item>,
+    topic: Vec<Topic>,
 }
 
 /// Returns the items, in the order of their numbers.
 pub(crate) fn items() -> anyhow::Result<Vec<Item>> {
-    let Table { item } = toml::from_str(include_str!("../evidence.toml")).context("xtask/evidence.toml")?;
+    let Table { item, .. } = table()?;
     for check in item.iter().flat_map(|item| &item.checks) {
         ensure!(check.tests.is_empty() == check.run.is_some(), "{:?} needs either `tests` or `run`", check.what);
     }
     Ok(item)
 }
 
-/// Returns the substrings of test names that all checks select.
+/// Returns the invariants, by topic.
+pub(crate) fn topics() -> anyhow::Result<Vec<Topic>> {
+    let Table { topic, .. } = table()?;
+    for invariant in topic.iter().flat_map(|topic| &topic.invariants) {
+        ensure!(!invariant.tests.is_empty(), "{:?} needs a test", invariant.what);
+    }
+    Ok(topic)
+}
+
+/// Returns the substrings of test names that all checks and invariants select.
 pub(crate) fn test_filters() -> anyhow::Result<Vec<String>> {
     let checks = items()?.into_iter().flat_map(|item| item.checks);
-    Ok(checks.flat_map(|check| check.tests).collect())
+    let mut filters: Vec<String> = checks.flat_map(|check| check.tests).collect();
+
+    let invariants = topics()?.into_iter().flat_map(|topic| topic.invariants);
+    filters.extend(invariants.flat_map(|invariant| invariant.tests));
+    Ok(filters)
 }
 
 /// Fails if the table names a test that is not among `names`.
@@ -64,18 +96,24 @@ pub(crate) fn check_names(names: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn table() -> anyhow::Result<Table> {
+    toml::from_str(include_str!("../evidence.toml")).context("xtask/evidence.toml")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn rejects_name_without_test() -> anyhow::Result<()> {
-        let items = items()?;
-        let filters = items.iter().flat_map(|item| &item.checks).flat_map(|check| &check.tests);
-        let mut names: Vec<&str> = filters.map(String::as_str).collect();
+        let filters = test_filters()?;
+        let mut names: Vec<&str> = filters.iter().map(String::as_str).collect();
         check_names(&names)?;
-        names.retain(|name| *name != "e2e::contains_root_guest");
-        assert!(check_names(&names).is_err_and(|error| error.to_string().contains("contains_root_guest")));
+
+        for removed in ["e2e::contains_root_guest", "only_authz_calls_the_engine"] {
+            names.retain(|name| *name != removed);
+            assert!(check_names(&names).is_err_and(|error| error.to_string().contains(removed)));
+        }
         Ok(())
     }
 }

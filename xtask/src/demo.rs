@@ -13,7 +13,8 @@ use crate::{layout, paths, report, setup};
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
     ensure!(
         Root.check().is_ok() || UserNamespaces.check().is_ok(),
-        "this user cannot create user namespaces\nenable them (see docs/testing.md#the-demo), or run the demo as root"
+        "this user cannot create user namespaces\n\
+         enable them (see docs/contributing/testing.md#the-demo), or run the demo as root"
     );
 
     setup::install(&[Namespaces, Lab, Microvm, Nova, Demo])?;

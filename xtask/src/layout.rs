@@ -99,7 +99,8 @@ pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyho
     copy_dir(&source.join("deploy/etc"), &root.join(SAMPLE_DIR))?;
     copy_dir(&source.join("docs"), &root.join(DOC_DIR).join("docs"))?;
 
-    for file in ["CHANGELOG.md", "LICENSE", "NOTICE", "README.md"] {
+    for file in ["ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "NOTICE", "README.md", "SECURITY.md"]
+    {
         copy(&source.join(file), &root.join(DOC_DIR).join(file), 0o644)?;
     }
 
@@ -123,7 +124,7 @@ pub(crate) fn install_programs(programs: &[PathBuf], kernel: &Kernel, root: &Pat
 }
 
 /// Returns the programs that are linked into `bin`.
-fn commands() -> impl Iterator<Item = &'static str> {
+pub(crate) fn commands() -> impl Iterator<Item = &'static str> {
     NODE_PROGRAMS.into_iter().map(|(name, _)| name).chain(["nova"])
 }
 

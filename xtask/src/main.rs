@@ -3,6 +3,7 @@
 mod apt;
 mod arch;
 mod bench;
+mod book;
 mod cache;
 mod claims;
 mod cross;
@@ -62,10 +63,12 @@ enum Command {
     Test(test::Args),
     /// Compare real clients and servers with and without the supervisor
     Transparency(transparency::Args),
-    /// Run benchmarks and update docs/benchmarks.md
+    /// Run benchmarks and update docs/concepts/benchmarks.md
     Bench(bench::Args),
-    /// Check the security claims and write docs/evidence.md
+    /// Check the security claims and write the evidence report
     Evidence(evidence::Args),
+    /// Render the documentation into target/book
+    Book(book::Args),
     /// Run the fuzz targets on the stable compiler
     Fuzz(fuzz::Args),
     /// Install the tools needed by the demo, tests and benchmarks
@@ -88,6 +91,7 @@ fn main() -> ExitCode {
         Command::Transparency(args) => transparency::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Evidence(args) => evidence::run(&args),
+        Command::Book(args) => book::run(&args),
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Setup(args) => setup::run(&args),
         Command::PolicyWasm(args) => policy_wasm::run(&args),
@@ -121,9 +125,11 @@ mod tests {
 
     #[test]
     fn documented_commands_parse() -> anyhow::Result<()> {
-        let docs = std::fs::read_dir(paths::root().join("docs"))?.flatten().map(|entry| entry.path());
+        let docs = paths::root().join("docs");
+        let pages = layout::files(&docs)?.into_iter().map(|page| docs.join(page));
+
         let mut commands = 0;
-        for path in docs.filter(|path| path.is_file()).chain([paths::root().join("README.md")]) {
+        for path in pages.chain([paths::root().join("README.md")]) {
             for line in std::fs::read_to_string(&path)?.lines().filter(|line| line.starts_with("cargo xtask ")) {
                 Cli::try_parse_from(line.split_whitespace().skip(1).take_while(|word| *word != "#"))?;
                 commands += 1;

@@ -76,6 +76,8 @@ pub(crate) const OPA: Pinned = Pinned {
     programs: &["opa"],
     sources: &[Conda(&["opa"]), Go("github.com/open-policy-agent/opa")],
 };
+pub(crate) const MDBOOK: Pinned =
+    Pinned { name: "mdbook", version: "0.5.2", programs: &["mdbook"], sources: &[Conda(&["mdbook"]), Crate] };
 pub(crate) const GRPCURL: Pinned = Pinned {
     name: "grpcurl",
     version: "1.9.3",

@@ -176,7 +176,7 @@ impl<'a> Node<'a> {
         let remedy = REMEDIES.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, remedy)| *remedy);
         self.report(format!(
             "not supported; {}",
-            remedy.unwrap_or("docs/reference/compose.md lists the supported keys")
+            remedy.unwrap_or("docs/reference/local/compose.md lists the supported keys")
         ));
     }
 

@@ -1,4 +1,4 @@
-//! The problems that a running node can have, with their remedies. docs/troubleshooting.md lists them all.
+//! The problems that a running node can have, with their remedies. docs/operations/troubleshooting.md lists them all.
 
 use nova_proto::admin::ProblemCode;
 
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn every_cause_is_documented() {
-        let page = include_str!("../../../docs/troubleshooting.md");
+        let page = include_str!("../../../docs/operations/troubleshooting.md");
         for cause in CAUSES {
             assert!(page.contains(&format!("`{}`", cause.id)), "{}", cause.id);
         }

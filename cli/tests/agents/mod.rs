@@ -1,4 +1,4 @@
-//! Runs the commands of docs/guides/agents.md as an ordinary user, with Codex from npm and aider from PyPI.
+//! Runs the commands of docs/local/agents.md as an ordinary user, with Codex from npm and aider from PyPI.
 
 use std::fs;
 use std::process::Command;
@@ -34,7 +34,7 @@ fn agents_guide_runs() {
     load(&host, "aider:latest", &aider_image());
     create_project(&host);
 
-    let page = fs::read_to_string(workspace_root().join("docs/guides/agents.md")).unwrap();
+    let page = fs::read_to_string(workspace_root().join("docs/local/agents.md")).unwrap();
     for script in page.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix("sh\n")) {
         shell(&host, script);
     }

@@ -1,4 +1,4 @@
-//! The compatibility table of `docs/reference/images.md`. Each row is an image that behaves like the official one, and
+//! The images that `docs/platforms.md` lists as tested. Each row is an image that behaves like the official one, and
 //! a smoke test that must pass under plain crun and under `nova run`. No row has proxy settings.
 
 mod runtime;

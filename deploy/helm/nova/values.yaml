@@ -1,4 +1,4 @@
-# See docs/guides/kubernetes.md. Object names are fixed, so a cluster can have only one release.
+# See docs/kubernetes/install.md. Object names are fixed, so a cluster can have only one release.
 
 # The images nova-node, nova-controller and nova-uds-csi, which `cargo xtask images` builds.
 image:
@@ -20,7 +20,7 @@ identity:
   # Lifetime of the workloads' certificates, which are renewed after about half of it. It is also the longest that a
   # connection between workloads lasts.
   lifetime: 24h
-  # Obtains the certificates from SPIRE instead of the controller. See docs/reference/kubernetes.md.
+  # Obtains the certificates from SPIRE instead of the controller. See docs/kubernetes/identity.md.
   spire:
     enabled: false
     # The SPIRE agent's admin_socket_path on the node.
@@ -44,7 +44,7 @@ vault:
   # How long values stay in use while Vault is unreachable.
   maxStale: 1h
 
-# Public keys that can approve held changes, as KEY_ID: [ALGORITHM, PEM]. See docs/reference/kubernetes.md.
+# Public keys that can approve held changes, as KEY_ID: [ALGORITHM, PEM]. See docs/kubernetes/approvals.md.
 approvers: {}
 
 # Certificate authorities that rules can name for external hosts, as {name, pem} or {name, federated}.
@@ -55,7 +55,7 @@ externalCAs: []
 hostServices: []
 
 # RuntimeClass `nova`: each pod runs in a Kata Containers VM. A node gets pods of this class once it has Kata, which you
-# can install before or after nova. See docs/kata.md.
+# can install before or after nova. See docs/reference/kubernetes/kata.md.
 kata:
   enabled: true
   # The directory on the node that Kata is installed in.
@@ -66,7 +66,7 @@ kata:
   # Added to each pod's resource requests.
   overhead: {cpu: 250m, memory: 320Mi}
   # Keeps ordinary pods from controlling Kata VMs. On all of nova's nodes, unprivileged containers without a seccomp
-  # profile lose AF_VSOCK, io_uring and the 32-bit socketcall. See docs/kata.md#security.
+  # profile lose AF_VSOCK, io_uring and the 32-bit socketcall. See docs/reference/kubernetes/kata.md#security.
   vsockGuard:
     enabled: true
     # Pods in these namespaces can act as any Kata pod on their node.
@@ -112,7 +112,7 @@ node:
 
 controller:
   replicas: 2
-  # Lets the controller start on a kernel without Landlock. See docs/reference/sandbox.md.
+  # Lets the controller start on a kernel without Landlock. See docs/reference/host-isolation.md.
   allowNoLandlock: false
   # Root on a replica's node can obtain all keys and credentials, so choose nodes without tenant pods. One label must
   # start with node-restriction.kubernetes.io/, which a node cannot give itself.
@@ -121,8 +121,8 @@ controller:
   resources:
     requests: {cpu: 50m, memory: 128Mi}
 
-# The CSI driver for Unix sockets, and the EndpointPolicy resource. See docs/sockets.md. To install nothing else,
-# set kata.enabled=false.
+# The CSI driver for Unix sockets, and the EndpointPolicy resource. See docs/kubernetes/sockets.md.
+# To install nothing else, set kata.enabled=false.
 csi:
   enabled: true
   # The kubelet's --root-dir, which k0s and MicroK8s change.

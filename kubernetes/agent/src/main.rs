@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The agent runs in a container. Its children run on the host, survive it, and are adopted by the next agent. See
-//! `docs/reference/kubernetes.md`.
+//! `docs/reference/kubernetes/components.md`.
 
 mod cni_wait;
 mod context;

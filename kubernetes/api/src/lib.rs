@@ -6,7 +6,7 @@
 //! Pod, Service, Node ----------------------------'
 //! ```
 //!
-//! A namespace is a tenant and a ServiceAccount is a workload. See `docs/reference/kubernetes.md`.
+//! A namespace is a tenant and a ServiceAccount is a workload. See `docs/reference/kubernetes/resources.md`.
 
 pub mod approval;
 pub mod ceiling;

@@ -1,4 +1,4 @@
-//! nova's Kubernetes controller. See `docs/reference/kubernetes.md`.
+//! nova's Kubernetes controller. See `docs/reference/kubernetes/components.md`.
 //!
 //! ```text
 //! API server --watch--> cache --snapshot--> reconcile --jobs--> writes --> PolicyStates, NodeConfigs, statuses

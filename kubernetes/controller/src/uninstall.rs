@@ -146,7 +146,7 @@ async fn warn_about_unfinished_nodes(client: &Client) -> anyhow::Result<()> {
         let status = pod.status.unwrap_or_default();
         if spec.containers.iter().any(|agent| agent.args.is_some()) || status.phase.as_deref() != Some("Running") {
             let node = spec.node_name.unwrap_or_default();
-            tracing::warn!(node, "the node did not clean up; see \"Uninstall\" in docs/guides/kubernetes.md");
+            tracing::warn!(node, "the node did not clean up; see \"Uninstall\" in docs/kubernetes/install.md");
         }
     }
     Ok(())

@@ -230,16 +230,17 @@ mod tests {
 
     #[test]
     fn docs_have_valid_example_and_reasons() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/sockets.md");
-        let page = std::fs::read_to_string(page).unwrap();
-        let mut examples = page.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next());
+        let guide = include_str!("../../../docs/node/host-apps.md");
+        let mut examples = guide.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next());
         let example = examples.find(|text| text.contains("runtime_class: external")).unwrap();
-        let placement = parse("sockets.md", example, None, None).unwrap().remove(0);
+        let placement = parse("host-apps.md", example, None, None).unwrap().remove(0);
         assert_eq!(outcome(&SocketDelivery::new(Some(ROOT.into())), &placement), Some(delivered("app.sock")));
+
+        let page = include_str!("../../../docs/reference/sockets.md");
 
         // A placement always has a uid.
         for reason in UdsRejectReason::ALL.into_iter().filter(|reason| *reason != UdsRejectReason::NoUid) {
-            assert!(page.contains(&format!("`{reason}`")), "{reason} is not in docs/sockets.md");
+            assert!(page.contains(&format!("`{reason}`")), "{reason} is not in docs/reference/sockets.md");
         }
     }
 }

@@ -54,12 +54,12 @@ mod tests {
 
     #[test]
     fn reason_codes_match_serde_and_docs() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/novalet.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/agent.md");
         let page = std::fs::read_to_string(page).unwrap();
         for failure in FailureReason::VARIANTS {
             let name = failure.as_str();
             assert_eq!(serde_json::to_value(failure).unwrap(), name);
-            assert!(page.contains(&format!("| `{name}` |")), "{name} is not in docs/novalet.md");
+            assert!(page.contains(&format!("| `{name}` |")), "{name} is not in docs/reference/agent.md");
         }
     }
 

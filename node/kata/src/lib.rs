@@ -1,4 +1,4 @@
-//! Node agent support for Kata Containers pods, whose VMs have no NIC. See `docs/kata.md` for the pod lifecycle.
+//! Node agent support for Kata Containers pods, whose VMs have no NIC. See `docs/node/kata.md` for the pod lifecycle.
 //!
 //! ```text
 //! container runtime --CNI---> nova-cni      allocates the pod IP, no interface   cni

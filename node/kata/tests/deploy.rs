@@ -47,14 +47,17 @@ fn plugin_accepts_shipped_conflist() {
 #[test]
 fn guide_sets_node_label_and_seccomp() {
     let read = |path: PathBuf| fs::read_to_string(path).unwrap();
-    let guide = read(deploy_dir().join("../../docs/kata.md"));
+    let guide = read(deploy_dir().join("../../docs/node/kata.md"));
     let class = read(deploy_dir().join("runtimeclass.yaml"));
     let label = class.split_once("nodeSelector:\n").unwrap().1.trim().replace(": ", "=").replace('"', "");
     let command = format!("kubectl label node \"$node\" {label}\n");
     assert!(guide.contains(&command), "guide does not set node label {label}");
 
     let settings = read(deploy_dir().join("10-nova.toml"));
-    assert!(settings.contains("\ndisable_guest_seccomp = false\n") && guide.contains("`seccompDefault: true`"));
+    assert!(settings.contains("\ndisable_guest_seccomp = false\n"));
+
+    let reference = read(deploy_dir().join("../../docs/reference/kubernetes/kata.md"));
+    assert!(reference.contains("`seccompDefault: true`"));
 }
 
 #[test]

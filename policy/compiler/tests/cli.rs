@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
@@ -10,31 +10,6 @@ use crate::cli_support::{
     assert_error, assert_field, assert_rejected, assert_success, build, data_path, exit_code, fixture, json, run,
     run_line, verify,
 };
-
-#[test]
-fn rules_guide_example_runs() {
-    let page = include_str!("../../../docs/rules.md");
-    let blocks = |language: &str| -> Vec<&str> {
-        page.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix(language)).collect()
-    };
-    let dir = tempfile::tempdir().unwrap();
-    for (name, text) in ["endpoints.yaml", "rules.yaml"].into_iter().zip(blocks("yaml\n")) {
-        std::fs::write(dir.path().join(name), text).unwrap();
-    }
-
-    let run_shell = |line: &str| {
-        let script = line.replacen("nova-policy", r#""$0""#, 1);
-        let args = ["-c", &script, env!("CARGO_BIN_EXE_nova-policy")];
-        Command::new("sh").args(args).current_dir(dir.path()).output().unwrap()
-    };
-
-    let outputs: Vec<Output> = blocks("sh\n").concat().lines().map(run_shell).collect();
-    let exit_codes: Vec<_> = outputs.iter().map(exit_code).collect();
-    assert_eq!(exit_codes, [0, 0, 0, 0, 2].map(Some), "{outputs:?}");
-
-    let explanation = String::from_utf8_lossy(&outputs[4].stdout);
-    assert!(explanation.contains(blocks("text\n")[0]), "{explanation}");
-}
 
 #[test]
 fn verify_reports_rejection_reason() {

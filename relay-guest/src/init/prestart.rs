@@ -1,4 +1,4 @@
-//! Starts `nova-init` in an unmodified Kata Containers guest. See `docs/kata.md`.
+//! Starts `nova-init` in an unmodified Kata Containers guest. See `docs/node/kata.md`.
 //!
 //! Kata shares nova's program directory with the guest (`sandbox_bind_mounts`). kata-agent runs the files in its
 //! `prestart` subdirectory before each container, first the pause container (`guest_hook_path`).
@@ -35,7 +35,7 @@ const BIN_DIR: &str = "/run/nova/bin";
 #[derive(Debug, thiserror::Error)]
 pub enum HookError {
     /// The program was started on another kind of machine, which the watchdog must never power off.
-    #[error("this command is for kata-agent, which runs it inside a guest; see docs/kata.md")]
+    #[error("this command is for kata-agent, which runs it inside a guest; see docs/node/kata.md")]
     NotInGuest,
     #[error("failed to {operation}: {source}")]
     Io { operation: &'static str, source: io::Error },

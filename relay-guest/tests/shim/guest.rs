@@ -45,7 +45,7 @@ fn init_starts_forwarder_and_filters_app() {
 fn documented_shim_path_cannot_be_shadowed() {
     let docs_dir = workspace_root().join("docs");
     let read = |name: &str| fs::read_to_string(docs_dir.join(name)).unwrap();
-    let reference = read("reference/guest.md");
+    let reference = read("reference/syscalls.md");
     let (_, section) = reference.split_once("### Programs that nova-init does not start").unwrap();
     let command = section.split('`').find(|quoted| quoted.contains("nova-shim exec")).unwrap();
     let args: Vec<&str> = command.split_whitespace().collect();
@@ -54,5 +54,5 @@ fn documented_shim_path_cannot_be_shadowed() {
     assert_eq!(dir.parent(), Some(Path::new("/")), "the app could shadow {program} with a mount or through PATH");
 
     let setting = format!("\"relay_uid\": {user}\n");
-    assert!(read("kata.md").contains(&setting), "the documented forwarder UID should match relay_uid");
+    assert!(read("node/kata.md").contains(&setting), "the documented forwarder UID should match relay_uid");
 }

@@ -191,7 +191,7 @@ fn send_requests(node: &Node, count: usize) {
 
 /// Runs the guide's `opa eval` loop on the directory `export`.
 fn decide_with_opa(node: &Node) -> Value {
-    let guide = fs::read_to_string(workspace_root().join("docs/guides/audit-log.md")).unwrap();
+    let guide = fs::read_to_string(workspace_root().join("docs/operations/audit-log.md")).unwrap();
     let script = guide.split("```").find(|block| block.contains("opa eval")).unwrap().strip_prefix("sh").unwrap();
     let output = Command::new("sh").args(["-ec", script]).current_dir(&node.dir).output().unwrap();
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");

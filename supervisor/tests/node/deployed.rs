@@ -27,7 +27,7 @@ create_dirs() {
 }
 "#;
 
-/// Shell snippet that installs two instances as described in docs/guides/install.md, without starting them.
+/// Shell snippet that installs two instances as described in docs/node/install.md, without starting them.
 const INSTANCES: &str = r#"
 touch /run/supervisor
 mount --no-canonicalize --bind /proc/self/fd/9 /run/supervisor

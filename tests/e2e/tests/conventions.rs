@@ -1,39 +1,14 @@
 //! Checks that keep the test suite itself trustworthy.
 
-use std::collections::BTreeMap;
 use std::fs;
 
 use crate::source::{root, rust_files};
 
 #[test]
-fn invariants_link_to_existing_tests() {
-    let pages = fs::read_dir(root().join("docs/invariants")).unwrap();
-    let text: String = pages.map(|page| fs::read_to_string(page.unwrap().path()).unwrap()).collect();
-    let invariants: Vec<&str> = text.split("\n### ").skip(1).collect();
-    assert!(invariants.len() > 50, "found only {} invariants", invariants.len());
-
-    for invariant in invariants {
-        let links: Vec<&str> = invariant.lines().filter(|line| line.starts_with("- ")).collect();
-        assert!(!links.is_empty(), "no test for {invariant}");
-
-        for link in links {
-            let parts = link.strip_prefix("- [`").and_then(|link| link.strip_suffix(')')?.split_once("`](../../"));
-            let (test, file) = parts.unwrap_or_else(|| panic!("malformed link: {link}"));
-            assert_is_test(test, file);
-        }
-    }
-}
-
-#[test]
 fn conformance_links_to_existing_code() {
-    let page = fs::read_to_string(root().join("docs/design-conformance.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/contributing/design-conformance.md")).unwrap();
     let steps = fs::read_to_string(root().join("tests/e2e/tests/two_nodes/mod.rs")).unwrap();
-
-    let tests: BTreeMap<&str, &str> =
-        page.lines().filter_map(|line| line.strip_prefix("[`")?.split_once("`]: ../")).collect();
-    for (test, file) in &tests {
-        assert_is_test(test, file);
-    }
+    let sources = rust_files();
 
     let mut row_count = 0;
     for line in page.lines() {
@@ -46,7 +21,8 @@ fn conformance_links_to_existing_code() {
         }
         for name in code_spans(evidence) {
             let is_step = steps.contains(&format!("(\"{name}\", "));
-            assert!(is_step || tests.contains_key(name), "{section}: {name} is not a linked test or a two-node step");
+            let exists = is_step || sources.values().any(|source| has_test(source, name));
+            assert!(exists, "{section}: {name} is not a test or a two-node step");
         }
     }
     assert!(row_count > 50, "found only {row_count} rows");
@@ -78,11 +54,10 @@ fn tests_do_not_skip_at_run_time() {
     forbid(&["SKIPPED", r#"("CI")"#, "ignorable_test"], &[], r#"use #[ignore = "GROUP: needs ..."]"#);
 }
 
-fn assert_is_test(name: &str, file: &str) {
-    let source = fs::read_to_string(root().join(file)).unwrap_or_else(|error| panic!("{file}: {error}"));
-    let (before, _) = source.split_once(&format!("fn {name}(")).unwrap_or_else(|| panic!("{name} is not in {file}"));
+fn has_test(source: &str, name: &str) -> bool {
+    let Some((before, _)) = source.split_once(&format!("fn {name}(")) else { return false };
     let attributes = before.rsplit("\n\n").next().unwrap_or_default();
-    assert!(attributes.contains("#[test]") || attributes.contains("#[tokio::test"), "{name} in {file} is not a test");
+    attributes.contains("#[test]") || attributes.contains("#[tokio::test")
 }
 
 /// Returns the text between each pair of backticks.

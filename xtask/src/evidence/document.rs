@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::bench::StartCost;
 
 const INTRODUCTION: &str = "\
-`cargo xtask evidence` generated this report; see [Testing](testing.md#security-evidence). It covers
+`cargo xtask evidence` generated this report; see [Testing](../contributing/testing.md#security-evidence). It covers
 the claims of the [threat model](threat-model.md) on one machine, and is not an independent audit.
 Tests use the debug build. To repeat one, pass its name to `cargo xtask test --all`.";
 

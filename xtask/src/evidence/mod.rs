@@ -1,4 +1,4 @@
-//! `cargo xtask evidence`: runs the checks of `xtask/evidence.toml`, and writes the results to `docs/evidence.md`.
+//! `cargo xtask evidence`: runs the checks of `xtask/evidence.toml`, and writes `docs/concepts/evidence.md`.
 
 mod document;
 
@@ -12,7 +12,7 @@ use crate::claims::{self, Check, Item, Tool};
 use crate::test::{self, Outcome};
 use crate::{bench, fuzz, kernel, paths, report};
 
-const REPORT_PATH: &str = "docs/evidence.md";
+const REPORT_PATH: &str = "docs/concepts/evidence.md";
 
 /// Arguments of `cargo xtask evidence`.
 #[derive(clap::Args)]

@@ -1,6 +1,6 @@
 //! `cargo xtask test`: builds once, decides which groups can run, installs their tools and runs them.
 //!
-//! See `docs/testing.md`.
+//! See `docs/contributing/testing.md`.
 
 mod group;
 mod list;
@@ -36,7 +36,7 @@ pub(crate) struct Args {
     /// Everything, including mutations and fuzzing
     #[arg(long)]
     all: bool,
-    /// Run only these groups (see docs/testing.md)
+    /// Run only these groups (see docs/contributing/testing.md)
     #[arg(long, value_delimiter = ',', value_parser = Group::named)]
     group: Vec<&'static Group>,
     /// Run the test binaries directly, without timeouts

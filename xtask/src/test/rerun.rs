@@ -16,7 +16,6 @@ use crate::{claims, paths};
 
 /// More failures than this have a common cause, and rerunning them one at a time would only delay the result.
 const MAX_RERUNS: usize = 10;
-const INVARIANTS_DIR: &str = "docs/invariants";
 const GUARDS_FILE: &str = "tests/e2e/tests/mutations/guards.toml";
 /// Substrings that mark a test as a security test even if no list names it. When in doubt, add one.
 const SECURITY_WORDS: &[&str] = &[
@@ -111,17 +110,9 @@ pub(super) fn run(runner: &Runner<'_>, tests: &[&Test], summary: &mut Summary) -
 
 impl SecurityTests {
     fn load() -> anyhow::Result<Self> {
-        let mut functions = BTreeSet::new();
-        for page in fs::read_dir(paths::root().join(INVARIANTS_DIR)).context(INVARIANTS_DIR)? {
-            let text = fs::read_to_string(page?.path()).context(INVARIANTS_DIR)?;
-            functions.extend(text.lines().filter_map(linked_function).map(str::to_owned));
-        }
-
         let text = fs::read_to_string(paths::root().join(GUARDS_FILE)).context(GUARDS_FILE)?;
         let guards: Guards = toml::from_str(&text).context(GUARDS_FILE)?;
-        for mutation in guards.mutation {
-            functions.insert(function_name(&mutation.test).to_owned());
-        }
+        let functions = guards.mutation.iter().map(|mutation| function_name(&mutation.test).to_owned()).collect();
 
         let mut substrings = claims::test_filters()?;
         substrings.extend(SECURITY_WORDS.iter().copied().map(str::to_owned));
@@ -132,12 +123,6 @@ impl SecurityTests {
     fn contains(&self, name: &str) -> bool {
         self.functions.contains(function_name(name)) || self.substrings.iter().any(|part| name.contains(part))
     }
-}
-
-/// Parses a list item that links to a test. `invariants_link_to_existing_tests` enforces the format.
-fn linked_function(line: &str) -> Option<&str> {
-    let (function, _) = line.strip_prefix("- [`")?.split_once('`')?;
-    Some(function)
 }
 
 fn function_name(test: &str) -> &str {

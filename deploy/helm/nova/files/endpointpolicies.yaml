@@ -1,4 +1,4 @@
-# Configures Unix socket delivery for all pods of a Service. See docs/sockets.md.
+# Configures Unix socket delivery for all pods of a Service. See docs/kubernetes/sockets.md.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

@@ -1,4 +1,4 @@
-//! Derives the `nova` handler from the node's Kata Containers installation. See `docs/kata.md`.
+//! Derives the `nova` handler from the node's Kata Containers installation. See `docs/reference/kubernetes/kata.md`.
 //!
 //! containerd's settings name only files in [`HANDLER_DIR`], so Kata can come and change without a restart of containerd.
 

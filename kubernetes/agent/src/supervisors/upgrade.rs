@@ -1,4 +1,4 @@
-//! Replaces supervisors that were adopted with another release or configuration. See `docs/upgrade.md`.
+//! Replaces supervisors that were adopted with another release or configuration. See `docs/node/upgrade.md`.
 //!
 //! A shared supervisor is stopped only while the other one can do everything that it can. If a new instance does not
 //! work, the second is therefore never stopped. The procedure keeps no state, so a restarted agent continues it.

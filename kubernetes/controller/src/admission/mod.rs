@@ -12,7 +12,7 @@
 //!
 //! Except for Events, the webhook is not a security boundary. The chart's ValidatingAdmissionPolicies check its output,
 //! the controller parses resources again, and the components that place, mount and dial a pod validate socket settings
-//! again. See `docs/sockets.md` for the rationale of those rules.
+//! again. See `docs/reference/sockets.md` for those rules.
 
 mod certificate;
 mod connections;

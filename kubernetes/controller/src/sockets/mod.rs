@@ -1,4 +1,5 @@
-//! Requests for delivery to a Unix socket. The webhook and the reconciler validate them alike. See `docs/sockets.md`.
+//! Requests for delivery to a Unix socket. The webhook and the reconciler validate them alike.
+//! See `docs/reference/sockets.md`.
 
 pub mod policy;
 

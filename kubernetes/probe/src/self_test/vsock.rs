@@ -8,8 +8,8 @@ use nix::libc::{AF_VSOCK, c_long};
 
 use super::sys;
 
-const LIMITS: &str = "see docs/kata.md#limits";
-const SECURITY: &str = "see docs/kata.md#security";
+const LIMITS: &str = "see docs/reference/kubernetes/kata.md#limits";
+const SECURITY: &str = "see docs/reference/kubernetes/kata.md#security";
 
 /// Fails if a rule of nova's has no effect, and prints a warning for each documented limit that applies. `is_exempt`
 /// says that the chart's values leave this container without those rules.

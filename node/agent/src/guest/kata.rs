@@ -1,7 +1,7 @@
 //! Kata Containers guests, whose VMs are started by the container runtime.
 //!
 //! Given a pod's sandbox ID, the agent locates the VM, announces it to the supervisors, pushes the guest configuration
-//! and reports when containers may start. See `docs/kata.md` for the full sequence.
+//! and reports when containers may start. See `docs/node/kata.md` for the full sequence.
 //!
 //! A VMM without `AF_VSOCK` uses a hybrid vsock muxer. Its sockets are outside the guest root, so the agent links them:
 //!

@@ -1,4 +1,4 @@
-//! `nova-cni`: a CNI plugin for pods without a network interface. See `docs/kata.md`.
+//! `nova-cni`: a CNI plugin for pods without a network interface. See `docs/node/kata.md`.
 
 use std::io::{self, Read, Write};
 use std::process::ExitCode;
@@ -14,7 +14,7 @@ CNI plugin that allocates a pod's address but creates no interface
 
 Usage: CNI_COMMAND=<ADD|DEL|CHECK|VERSION> nova-cni < network.json
 
-A container runtime runs this plugin. See docs/kata.md to install it.";
+A container runtime runs this plugin. See docs/node/kata.md to install it.";
 
 fn main() -> ExitCode {
     let args = CniArgs::from_environment();

@@ -208,12 +208,12 @@ fn lists_every_parser_key() {
 
 #[test]
 fn documents_port_support_table() {
-    let page = include_str!("../../../../docs/rules.md");
+    let page = include_str!("../../../../docs/reference/rules.md");
     for row in super::PORT_SUPPORT {
         let callers: Vec<_> = row.from.iter().map(|caller| format!("{caller:?}").to_lowercase()).collect();
         let blocks = if row.blocks.is_empty() { "none".to_owned() } else { row.blocks.join(", ") };
         let line = format!("| {} | {} | {} | {blocks} |", row.mode.as_str(), row.protocol.as_str(), callers.join(", "));
-        assert!(page.contains(&line), "docs/rules.md lacks {line:?}");
+        assert!(page.contains(&line), "docs/reference/rules.md lacks {line:?}");
     }
 }
 

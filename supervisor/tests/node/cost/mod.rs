@@ -1,6 +1,6 @@
 //! Budgets for the cost of a request and of an idle connection, in counts that do not depend on the machine's speed.
 //!
-//! `docs/testing.md` explains how to change a budget.
+//! `docs/contributing/testing.md` explains how to change a budget.
 
 use std::fs;
 use std::io::{self, Read, Write};

@@ -20,13 +20,13 @@ const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\
 fn every_alert_has_runbook_entry_and_test() {
     let rules = read("alerts.yml");
     let tests = read("alerts.test.yml");
-    let runbook = std::fs::read_to_string(workspace_root().join("docs/runbook.md")).unwrap();
+    let runbook = std::fs::read_to_string(workspace_root().join("docs/operations/runbook.md")).unwrap();
     let entries: Vec<_> = runbook.split("\n### ").skip(1).filter_map(|entry| entry.split_once('\n')).collect();
     let alerts: Vec<_> = rules.split("- alert: ").skip(1).filter_map(|rule| rule.split_once('\n')).collect();
     assert!(!alerts.is_empty() && alerts.len() == entries.len(), "{} alerts, {} entries", alerts.len(), entries.len());
 
     for (name, rule) in alerts {
-        assert!(rule.contains(&format!("runbook_url: docs/runbook.md#{}\n", name.to_lowercase())), "{name}");
+        assert!(rule.contains(&format!("runbook_url: docs/operations/runbook.md#{}\n", name.to_lowercase())), "{name}");
         assert!(entries.iter().any(|(title, text)| *title == name && text.contains("```sh")), "{name}: no entry");
         assert!(tests.contains(&format!("- alertname: {name}\n")), "{name} is not tested");
     }
@@ -132,7 +132,7 @@ fn run_documented_commands(stack: &Stack) {
     assert_eq!(stack.node.connect_proxy(POD_X).round_trip(traced).status, 403);
     let record = wait_for("the call is audited", || stack.node.audit_matching(|it| it["trace_id"].is_string()).pop());
 
-    let pages = ["docs/runbook.md", "docs/guides/monitoring.md"];
+    let pages = ["docs/operations/runbook.md", "docs/operations/monitoring.md"];
     let pages = pages.map(|page| std::fs::read_to_string(workspace_root().join(page)).unwrap()).concat();
     let script = between(&pages, "```sh\n", "```").collect::<String>().replace("|\n", "|");
     let commands = script.lines().map(str::trim).filter(|line| !LEFT_OUT.iter().any(|part| line.contains(part)));

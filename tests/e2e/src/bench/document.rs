@@ -1,4 +1,4 @@
-//! Updates `docs/benchmarks.md`. A run replaces only the sections that it measured.
+//! Updates `docs/concepts/benchmarks.md`. A run replaces only the sections that it measured.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -1,4 +1,4 @@
-//! Runs nova as it is installed, on Debian 13 with systemd and real KVM. See docs/testing.md.
+//! Runs nova as it is installed, on Debian 13 with systemd and real KVM. See docs/contributing/testing.md.
 //!
 //! ```text
 //! test --SSH--> QEMU (emulated, with SVM): Debian 13, nova --> QEMU (KVM): the workload

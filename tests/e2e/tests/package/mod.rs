@@ -1,4 +1,4 @@
-//! Tests the files of `cargo xtask dist`, following docs/guides/install.md.
+//! Tests the files of `cargo xtask dist`, following docs/install.md and docs/node/install.md.
 
 mod machine;
 
@@ -182,7 +182,7 @@ fn start_pod(machine: &Machine) {
         {}
         runuser -u nova-syscalls -- nova-syscall-supervisor check --config /etc/nova/syscalls.toml
         {WAIT_UNTIL_SERVING}",
-        guide_commands("### Publish a policy")
+        guide_commands("## Publish a policy")
     ));
 }
 
@@ -191,7 +191,7 @@ fn use_managed_routes(machine: &Machine) {
         r#"systemctl stop nova-agent
         sed -i 's|^mode = "external"|mode = "managed"\nsubnet = "10.64.3.0/24"|' /etc/nova/supervisor-?.toml
         {}"#,
-        guide_commands("### Run without an agent")
+        guide_commands("## Run without an agent")
     ));
 }
 
@@ -243,9 +243,10 @@ fn remove(machine: &Machine) {
     ));
 }
 
-/// Returns the first shell block after a heading of the installation guide.
+/// Returns the first shell block after a heading of the installation guides.
 fn guide_commands(heading: &str) -> String {
-    let guide = fs::read_to_string(workspace_root().join("docs/guides/install.md")).unwrap();
+    let pages = ["docs/install.md", "docs/node/install.md"];
+    let guide = pages.map(|page| fs::read_to_string(workspace_root().join(page)).unwrap()).concat();
     let (_, section) = guide.split_once(&format!("\n{heading}\n")).unwrap();
     section.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0.to_owned()
 }

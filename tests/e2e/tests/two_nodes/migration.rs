@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::wait_rollout;
 
-const GUIDE: &str = include_str!("../../../../docs/guides/migrate.md");
+const GUIDE: &str = include_str!("../../../../docs/kubernetes/migrate.md");
 /// The guide's shell blocks that move the namespace. Later ones are examples.
 const STAGES: usize = 4;
 /// Requests that must succeed after each stage. They take longer than Prometheus's scrape interval.

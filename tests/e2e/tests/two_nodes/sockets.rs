@@ -1,13 +1,11 @@
-//! Runs the manifests and commands of `docs/sockets.md`. Only the runtime class differs, because the nodes have no Kata.
+//! Runs the examples of `docs/kubernetes/sockets.md`. Only the runtime class differs, because the nodes have no Kata.
 
 use anyhow::{Context, ensure};
 use nova_e2e::kubernetes::{Cluster, NODES, scripts_dir, wait_until};
 
 use super::release::clients_binary;
 
-const PAGE: &str = include_str!("../../../../docs/sockets.md");
-/// The first heading after the examples.
-const END_OF_EXAMPLES: &str = "\n## Reference\n";
+const PAGE: &str = include_str!("../../../../docs/kubernetes/sockets.md");
 const NAMESPACE: &str = "sockets";
 const CALL_STOCK: &str = "/.nova/bin/nova-probe grpc --socket=/sockets/mesh.sock --host=stock --port=9000";
 /// The program `stock` of the examples: grpc-go's interop server, whose socket has the default mode.
@@ -45,8 +43,7 @@ fn provide_images(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 fn follow_page(cluster: &Cluster) -> anyhow::Result<()> {
-    let (examples, _) = PAGE.split_once(END_OF_EXAMPLES).context("the page has no reference section")?;
-    for block in examples.split("```").skip(1).step_by(2) {
+    for block in PAGE.split("```").skip(1).step_by(2) {
         match block.split_once('\n') {
             Some(("yaml", manifests)) => {
                 cluster.apply(manifests.replace("runtimeClassName: nova\n", "runtimeClassName: nova-runc\n"))?;
