@@ -1,6 +1,6 @@
 //! Installs the chart from the built images on a two-node cluster, runs ordinary applications, and uninstalls it.
 //!
-//! See `docs/testing.md` for how to keep the cluster and to repeat single steps on it.
+//! See `docs/contributing/testing.md` for how to keep the cluster and to repeat single steps on it.
 
 mod agent;
 mod chart;
@@ -24,6 +24,7 @@ mod sockets;
 mod strict;
 mod syscalls;
 mod tenants;
+mod tutorial;
 mod vsock;
 
 use std::time::Instant;
@@ -76,6 +77,7 @@ const STEPS: &[(&str, Step)] = &[
     ("conform", agent::conform),
     ("failed-upgrade", agent::survive_failed_upgrade),
     ("uninstall", release::uninstall),
+    ("tutorial", tutorial::follow_page),
 ];
 
 #[test]
