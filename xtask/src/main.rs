@@ -118,6 +118,7 @@ mod tests {
 
         for command in commands {
             assert!(command.starts_with("cargo xtask "), "{command}");
+            let command = command.replace(r#""$GITHUB_REF_NAME""#, concat!("v", env!("CARGO_PKG_VERSION")));
             Cli::try_parse_from(command.split_whitespace().skip(1))?;
         }
         Ok(())
