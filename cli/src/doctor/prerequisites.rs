@@ -36,7 +36,7 @@ const USERNS_SYSCTLS: [(&str, &str, &str); 3] = [
 /// A third-party program.
 struct Program {
     name: &'static str,
-    /// The argument that prints its version.
+    /// The arguments that print its version, separated by spaces.
     flag: &'static str,
     /// The oldest major and minor version that works.
     min_version: [u32; 2],
@@ -46,7 +46,8 @@ struct Program {
 }
 
 const PROGRAMS: [Program; 8] = [
-    Program::packaged("crun", "--version", [1, 8], "crun", All),
+    // crun 1.21 first creates its state directory, which fails for a user without `XDG_RUNTIME_DIR`.
+    Program::packaged("crun", "--root=/ --version", [1, 8], "crun", All),
     // For `-tar` and the ownership of the root directory.
     Program::packaged("mksquashfs", "-version", [4, 5], "squashfs-tools", All),
     // For `--map-auto`.
@@ -112,7 +113,7 @@ impl Program {
 
 /// Returns the first word in the program's output that looks like a version number.
 fn version(program: &Path, flag: &str) -> Option<String> {
-    let output = Command::new(program).arg(flag).stdin(Stdio::null()).output().ok()?;
+    let output = Command::new(program).args(flag.split(' ')).stdin(Stdio::null()).output().ok()?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     let is_version = |word: &&str| word.starts_with(|c: char| c.is_ascii_digit()) && word.contains('.');
     text.split_whitespace().map(|word| word.trim_start_matches('v')).find(is_version).map(str::to_owned)

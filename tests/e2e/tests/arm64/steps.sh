@@ -5,7 +5,7 @@
 set -euo pipefail
 shopt -s inherit_errexit
 
-export PATH=/usr/local/bin:/usr/sbin:/usr/bin
+export PATH=/usr/local/bin:/usr/sbin:/usr/bin TERM=dumb
 image=docker-archive:/srv/image.tar
 run_container='nova run --rm --isolation container'
 grant='GET http://api.example.com/allowed'
@@ -85,7 +85,8 @@ write_image() {
 }
 
 passes_doctor() {
-  nova doctor --json | jq --exit-status --compact-output 'debug | .microvm and .container'
+  report=$(nova doctor --json)
+  jq --exit-status '.microvm and .container' <<< "$report"
 }
 
 authorizes_container() {
