@@ -32,7 +32,7 @@ run_all() {
   as_user authorizes_microvm
   as_user shares_directory
   as_user nests_without_pci
-  as_user powers_off
+  as_user returns_exit_code
 }
 
 prepare_host() {
@@ -140,7 +140,7 @@ nests_without_pci() {
   nova exec web sh -exc 'unshare -Urm mount -t tmpfs tmpfs /opt; [ "$(ls /proc/bus/pci)" = devices ]'
 }
 
-powers_off() {
+returns_exit_code() {
   touch share/stop
   [ "$(nova wait web)" = 7 ]
   eventually '! find_process qemu-system-aarch64'
