@@ -2,12 +2,13 @@
 //!
 //! ```text
 //! bin/{nova,nova-agent,...} -> ../lib/nova/
-//! lib/nova/{nova,nova-agent,...,virtiofsd,vhost-device-vsock,upgrade.sh}
+//! lib/nova/{nova,nova-agent,...,virtiofsd,vhost-device-vsock,upgrade.sh,apparmor.sh}
 //! lib/nova/prestart/nova-init           the hook for Kata guests
 //! lib/nova/kernel/{boot/{vmlinuz,config}-VERSION,lib/modules/VERSION}
 //! lib/{systemd/system,sysusers.d,tmpfiles.d}
 //! share/{man,bash-completion,fish,zsh}
 //! share/doc/nova-runtime                the documentation and licences
+//! share/nova-runtime/apparmor           the profile that apparmor.sh installs
 //! share/nova-runtime/etc                the sample of /etc/nova
 //! ```
 
@@ -44,6 +45,8 @@ const SYSTEMD_FILES: [(&str, &str); 6] = [
     ("systemd/sysusers.conf", "lib/sysusers.d/nova.conf"),
     ("systemd/tmpfiles.conf", "lib/tmpfiles.d/nova.conf"),
 ];
+/// Files in `deploy` that are installed beside the programs.
+const SCRIPTS: [&str; 3] = ["apparmor/apparmor.sh", "apparmor/nova-unshare", "upgrade/upgrade.sh"];
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "share/bash-completion/completions/nova"),
     ("fish", "share/fish/vendor_completions.d/nova.fish"),
@@ -86,7 +89,9 @@ pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyho
     let source = paths::root();
     let lib = root.join("lib/nova");
     install_programs(programs, &kernel::install(Arch::HOST)?, root)?;
-    copy(&source.join("deploy/upgrade/upgrade.sh"), &lib.join("upgrade.sh"), 0o755)?;
+    for script in SCRIPTS.map(Path::new) {
+        copy(&source.join("deploy").join(script), &lib.join(script.file_name().unwrap_or_default()), 0o755)?;
+    }
 
     // kata-agent ignores a hook that is a symlink.
     copy(&lib.join("nova-init"), &lib.join("prestart/nova-init"), 0o755)?;
@@ -96,6 +101,7 @@ pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyho
         write(&root.join(to), &text.replace("/usr/lib/nova", &prefix.join("lib/nova").to_string_lossy()))?;
     }
 
+    copy(&source.join("deploy/apparmor/nova-runtime"), &root.join("share/nova-runtime/apparmor/nova-runtime"), 0o644)?;
     copy_dir(&source.join("deploy/etc"), &root.join(SAMPLE_DIR))?;
     copy_dir(&source.join("docs"), &root.join(DOC_DIR).join("docs"))?;
 

@@ -9,6 +9,7 @@ use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetA
 use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
 use nova_distro::PackageManager;
+use nova_local::apparmor::Restriction;
 use nova_local::file_limit::FileLimit;
 use nova_local::network::NetworkSettings;
 use nova_local::{file_system, host, pid_file};
@@ -26,12 +27,8 @@ const OWN_PROGRAMS: [&str; 6] =
     ["nova-agent", "nova-supervisor", "nova-syscall-supervisor", "nova-init", "nova-relay", "nova-shim"];
 
 /// Settings that disable unprivileged user namespaces: the sysctl, its value that does so, and one that does not.
-const USERNS_SYSCTLS: [(&str, &str, &str); 3] = [
-    // Ubuntu 23.10 and later.
-    ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
-    ("kernel.unprivileged_userns_clone", "0", "1"),
-    ("user.max_user_namespaces", "0", "10000"),
-];
+const USERNS_SYSCTLS: [(&str, &str, &str); 2] =
+    [("kernel.unprivileged_userns_clone", "0", "1"), ("user.max_user_namespaces", "0", "10000")];
 
 /// A third-party program.
 struct Program {
@@ -156,9 +153,12 @@ fn namespaces() -> Outcome {
              it to /etc/sysctl.d)",
             sudo(&format!("sysctl {name}={on}")),
         ),
-        None => {
-            problem("failed to create namespaces with unshare", "run nova on the host or in a privileged container")
-        }
+        None => match Restriction::find(&host::install_dir().unwrap_or_default()) {
+            Some(restriction) => problem(restriction.cause, restriction.remedy),
+            None => {
+                problem("failed to create namespaces with unshare", "run nova on the host or in a privileged container")
+            }
+        },
     }
 }
 

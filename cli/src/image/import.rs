@@ -243,6 +243,7 @@ fn verify_and_add(
     let digests: Vec<_> = layers.iter().map(|layer| layer.digest.clone()).collect();
     if store.find(manifest.id.as_str())?.is_none() {
         report(PullEvent::Converting);
+        host::require_user_namespaces()?;
         let tools = JailedTools { launcher: host::require("nova-agent")? };
         store.add(&staging, &manifest.id, &config, flatten(layers)?, &tools)?;
     }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use nix::sys::signal::Signal;
 
@@ -20,6 +21,16 @@ pub fn newest_kernel(dir: &Path) -> Option<PathBuf> {
 
 fn version_numbers(name: &str) -> Vec<u32> {
     name.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect()
+}
+
+/// Returns unshare(1) with the options that make the caller root of a new user namespace.
+///
+/// It runs through the wrapper in `install_dir`, to which nova's AppArmor profile attaches. A build directory has none.
+pub fn unshare_user(install_dir: &Path) -> Command {
+    let wrapper = install_dir.join("nova-unshare");
+    let mut command = if wrapper.is_file() { Command::new(wrapper) } else { Command::new("unshare") };
+    command.args(["--user", "--map-root-user"]);
+    command
 }
 
 /// Returns whether this process is in a user namespace that maps only some IDs, whose root is not the host's.

@@ -13,9 +13,11 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use nix::unistd::geteuid;
-use nova_agent::host::{find_in, newest_kernel};
+use nova_agent::host::{find_in, newest_kernel, unshare_user};
+
+use crate::apparmor::Restriction;
 
 /// Overrides the guest kernel. Its modules must be in `../lib/modules/VERSION`.
 pub const KERNEL_VARIABLE: &str = "NOVA_KERNEL";
@@ -134,14 +136,23 @@ pub fn as_root(program: impl AsRef<OsStr>) -> anyhow::Result<Command> {
         return Ok(Command::new(program));
     }
 
-    let mut command = unshare(has_subordinate_ids())?;
-    ensure!(
-        succeeds(unshare(false)?.arg("true")),
-        "failed to create a user namespace: run `nova doctor` for instructions"
-    );
+    require_user_namespaces()?;
 
+    let mut command = unshare(has_subordinate_ids())?;
     command.arg(program);
     Ok(command)
+}
+
+/// Fails with a remedy unless this user is root or can create a user namespace.
+pub fn require_user_namespaces() -> anyhow::Result<()> {
+    if geteuid().is_root() || succeeds(unshare(false)?.arg("true")) {
+        return Ok(());
+    }
+
+    match Restriction::find(&install_dir()?) {
+        Some(Restriction { cause, remedy }) => bail!("{cause}: run `{remedy}`"),
+        None => bail!("failed to create a user namespace: run `nova doctor` for instructions"),
+    }
 }
 
 /// Returns whether a user namespace can map IDs other than the user's own.
@@ -157,8 +168,7 @@ pub(crate) fn maps_only_root() -> bool {
 }
 
 fn unshare(with_subordinate_ids: bool) -> anyhow::Result<Command> {
-    let mut command = Command::new(require("unshare")?);
-    command.args(["--user", "--map-root-user"]);
+    let mut command = unshare_user(&install_dir()?);
     if with_subordinate_ids {
         command.arg("--map-auto");
     }

@@ -21,6 +21,7 @@
 //! | `recordings/` | Syscalls of `--record` runs | The syscall supervisor |
 
 pub mod admin;
+pub mod apparmor;
 pub mod bundle;
 pub mod client;
 pub mod compat;

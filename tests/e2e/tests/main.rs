@@ -3,6 +3,7 @@
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod api_server;
+mod apparmor;
 mod architecture;
 mod arm64;
 mod chaos;

@@ -10,11 +10,14 @@ use std::process::{Command, ExitCode, Stdio};
 use anyhow::{Context, bail, ensure};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
+use nova_daemon::files::parent_dir;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{RecvFlags, recv};
 
+use super::apparmor::AppArmorLabel;
 use super::jail::{Jail, Role, VARIABLES};
 use super::{Launch, monitor};
+use crate::host::unshare_user;
 
 impl Launch {
     /// Runs the child in `jail`. The launcher must be started as PID 1 of a new PID namespace.
@@ -30,11 +33,8 @@ impl Launch {
     /// Returns a command that performs a jailed launch with the agent's executable `launcher`. It is for programs that
     /// the caller only waits for, and needs no privileges.
     pub fn to_jailed_command(&self, launcher: &Path) -> Command {
-        let mut command = Command::new("unshare");
-        if !geteuid().is_root() {
-            command.args(["--user", "--map-root-user"]);
-        }
-
+        let mut command =
+            if geteuid().is_root() { Command::new("unshare") } else { unshare_user(parent_dir(launcher)) };
         command.args(["--pid", "--fork", "--kill-child", "--"]).arg(launcher).args(self.to_args());
         command
     }
@@ -55,10 +55,15 @@ impl Launch {
             }
         }
 
+        let label = AppArmorLabel::open();
         self.enter_network()?;
         let entered = jail.enter(&program)?;
         // A descriptor from outside the jail would not be on a read-only mount.
         let disks = self.disks.iter().map(open_disk).collect::<anyhow::Result<Vec<_>>>()?;
+
+        if let Some(label) = label {
+            label.restrict();
+        }
         entered.drop_privileges()?;
 
         // Only now, because changing the user clears the signal.

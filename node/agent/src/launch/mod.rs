@@ -18,6 +18,7 @@
 //! A detached child has no parent-death signal. It waits until the agent has recorded it for later adoption, and exits
 //! if the agent dies first.
 
+mod apparmor;
 mod cgroup;
 mod chmod;
 mod confine;

@@ -110,8 +110,7 @@ impl Mounts {
 
         let programs = nova.join("bin");
         bind_dir(&self.programs, &programs)?;
-        let read_only = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | locked_flags(&programs)?;
-        mount(NONE, &programs, NONE, read_only, NONE).context("cannot make the programs read-only")?;
+        remount_read_only(&programs)?;
 
         bind_dir(&self.link, &nova.join("link"))?;
         let overlays = match &self.container {
@@ -150,8 +149,11 @@ impl ContainerMounts {
         let shares: Vec<&Share> = self.shares.iter().map(|(_, share)| share).collect();
         let views = share::open_views(&shares)?;
 
-        fs::write(nova.join("crun"), "")?;
-        bind(&self.crun, &nova.join("crun"))?;
+        // From a writable mount, crun would execute a copy of itself, which has no path for AppArmor to match.
+        let crun = nova.join("crun");
+        fs::write(&crun, "")?;
+        bind(&self.crun, &crun)?;
+        remount_read_only(&crun)?;
 
         let storage = nova.join("storage");
         fs::create_dir(&storage)?;
@@ -199,6 +201,11 @@ fn bind_dir(from: &Path, to: &Path) -> anyhow::Result<()> {
 fn bind(from: &Path, to: &Path) -> anyhow::Result<()> {
     mount(Some(from), to, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)
         .with_context(|| format!("cannot bind-mount {} on {}", from.display(), to.display()))
+}
+
+fn remount_read_only(path: &Path) -> anyhow::Result<()> {
+    let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | locked_flags(path)?;
+    mount(NONE, path, NONE, flags, NONE).with_context(|| format!("cannot make {} read-only", path.display()))
 }
 
 /// Returns the mount's locked flags, which a remount in a user namespace must preserve.

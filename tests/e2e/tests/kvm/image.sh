@@ -12,7 +12,7 @@ umask 022
 download_kernel='export APT_CONFIG=$MMDEBSTRAP_APT_CONFIG
   apt-get download $(apt-cache depends linux-image-amd64 | grep -o "linux-image-[0-9].*")'
 mmdebstrap --variant=apt --dpkgopt=force-unsafe-io --customize-hook="$download_kernel" \
-  --include="apparmor,dbus,dbus-user-session,jq,kmod,libpam-systemd,openssh-server,systemd-sysv,udev,$2" \
+  --include="apparmor,dbus,dbus-user-session,git,jq,kmod,libpam-systemd,openssh-server,systemd-sysv,udev,$2" \
   trixie tree
 dpkg-deb --fsys-tarfile linux-image-*.deb |
   tar --extract --directory tree --keep-directory-symlink --exclude={gpu,media,sound,wireless}

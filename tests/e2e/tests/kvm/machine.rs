@@ -95,6 +95,8 @@ impl Machine {
         fs::create_dir_all(share.join("busybox")).unwrap();
         oci::busybox().layer(oci::Layer::new().program("openssl")).write(&share.join("busybox"));
         fs::copy(script("steps.sh"), share.join("steps.sh")).unwrap();
+        fs::copy(script("apparmor.sh"), share.join("apparmor.sh")).unwrap();
+        fs::copy(workspace_root().join("xtask/src/apparmor/exempt.sh"), share.join("exempt.sh")).unwrap();
 
         let installation = std::env::var_os("NOVA_INSTALLATION").expect("run `cargo xtask test --group kvm`");
         try_run(Command::new("tar").arg("-cf").arg(share.join("nova.tar")).arg("-C").arg(installation).arg("."))

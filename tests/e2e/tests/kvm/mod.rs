@@ -4,7 +4,8 @@
 //! test --SSH--> QEMU (emulated, with SVM): Debian 13, nova --> QEMU (KVM): the workload
 //! ```
 //!
-//! A boot of a workload costs minutes, so each user boots one, and all checks share it.
+//! A boot of a workload costs minutes, so each user boots one that all checks share, and one more runs under
+//! AppArmor.
 
 mod machine;
 
@@ -30,6 +31,17 @@ const STEPS: &[(&str, &str)] = &[
     ("user", "stop_node"),
     ("root", "user_manager_stops"),
     ("user", "outlives_scope"),
+    ("root", "imitate_ubuntu"),
+    ("user", "names_profile"),
+    ("root", "install_profile"),
+    ("user", "ignores_private_copy"),
+    ("root", "restore_sysctls"),
+    ("user", "lends_nothing"),
+    ("user", "jail_ends_with_parent"),
+    ("user", "runs_container_under_profile"),
+    ("user", "runs_microvm_under_profile"),
+    ("root", "exempts_one_run"),
+    // The profile stays loaded, and must not affect root.
     ("root", "stays_in_pid_namespace"),
     ("root", "refuses_without_device"),
     ("root", "create_root_only_device"),
@@ -43,6 +55,7 @@ const STEPS: &[(&str, &str)] = &[
     ("root", "follows_clock_back"),
     ("root", "restart_does_not_emulate"),
     ("root", "stop_node"),
+    ("root", "remove_profile"),
 ];
 
 #[test]

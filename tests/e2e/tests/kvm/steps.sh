@@ -12,6 +12,8 @@ if [ "$UID" = 0 ]; then manager=--system; else manager=--user; fi
 # The users of root's VMMs cannot traverse this path.
 if [ "$UID" = 0 ]; then export NOVA_HOME=/root/.local/share/nova; fi
 
+source /mnt/apparmor.sh
+
 # Also resets a kept machine.
 install_nova() {
   [ "$(stat --file-system --format %T /sys/fs/cgroup)" = cgroup2fs ]
@@ -31,6 +33,8 @@ install_nova() {
   systemctl restart systemd-logind
 
   tar --extract --no-same-owner --file /mnt/nova.tar --directory /usr/local
+  if mountpoint --quiet /proc/sys/kernel; then restore_sysctls; fi
+  remove_profile
 }
 
 # Serves https://api.example.com from a network namespace, because workloads cannot call the host.
@@ -227,6 +231,7 @@ user_is_jailed() {
 
 root_is_jailed() {
   check_jails /root
+  grep -x unconfined "/proc/$(find_daemon)/attr/current"
 }
 
 restart_does_not_emulate() {
