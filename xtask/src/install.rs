@@ -1,7 +1,7 @@
 //! `cargo xtask install`: installs `nova` with everything that it runs, in the common [`layout`].
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
@@ -9,14 +9,14 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{AccessFlags, access, geteuid};
 
 use crate::tools::ToolSet;
-use crate::{layout, paths, report, setup};
+use crate::{apparmor, layout, paths, report, setup, sudo};
 
 const TOOL_SETS: [ToolSet; 2] = [ToolSet::Microvm, ToolSet::Nova];
 
 /// Arguments of `cargo xtask install`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Where to install [default: ~/.local, or /usr/local as root]
+    /// Where to install [default: ~/.local, or /usr/local as root or on Ubuntu]
     #[arg(long, value_name = "DIR")]
     prefix: Option<PathBuf>,
     /// Install unoptimized programs, which build faster
@@ -25,7 +25,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let default = if geteuid().is_root() {
+    let is_restricted = apparmor::restricts_user_namespaces();
+    let default = if geteuid().is_root() || is_restricted {
         Some("/usr/local".into())
     } else {
         std::env::home_dir().map(|home| home.join(".local"))
@@ -37,9 +38,15 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     // Other users run these files, as the VMMs of a root node do.
     umask(Mode::from_bits_truncate(0o022));
-    for dir in [&bin, &lib] {
-        let is_writable = fs::create_dir_all(dir).is_ok() && access(dir, AccessFlags::W_OK).is_ok();
-        ensure!(is_writable, "cannot write to {}: pass another --prefix", dir.display());
+
+    let needs_profile = is_restricted && apparmor::covers(&prefix);
+    let needs_sudo = needs_profile && !geteuid().is_root();
+    if needs_sudo {
+        eprintln!("AppArmor restricts user namespaces, so nova needs a profile and root-owned files");
+        require_sudo(&prefix)?;
+    } else {
+        require_writable(&bin)?;
+        require_writable(&lib)?;
     }
 
     setup::install(&TOOL_SETS)?;
@@ -47,7 +54,22 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     layout::build(profile, &[])?;
     let programs = layout::programs(profile)?;
     let is_upgrade = lib.join("nova").exists();
-    report::step(&format!("installing into {}", prefix.display()), || layout::install(&programs, &prefix, &prefix))?;
+
+    let description = format!("installing into {}", prefix.display());
+    if needs_sudo {
+        // The password may have expired during the build.
+        require_sudo(&prefix)?;
+        report::step(&description, || install_with_sudo(&programs, &prefix))?;
+    } else {
+        report::step(&description, || layout::install(&programs, &prefix, &prefix))?;
+    }
+
+    if needs_profile {
+        let mut load = sudo::command("sh");
+        report::command("loading the AppArmor profile", load.arg(lib.join("apparmor.sh")).arg("install"))?;
+    } else if is_restricted {
+        eprintln!("warning: under AppArmor, only root can use this prefix; others need /usr/local");
+    }
 
     if is_upgrade {
         eprintln!("a running node keeps the old version until `nova node stop`");
@@ -58,4 +80,26 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     eprintln!("to check this host, run: nova doctor");
     Ok(ExitCode::SUCCESS)
+}
+
+fn require_writable(dir: &Path) -> anyhow::Result<()> {
+    let is_writable = fs::create_dir_all(dir).is_ok() && access(dir, AccessFlags::W_OK).is_ok();
+    ensure!(is_writable, "cannot write to {}: pass another --prefix", dir.display());
+    Ok(())
+}
+
+fn require_sudo(prefix: &Path) -> anyhow::Result<()> {
+    ensure!(sudo::is_available(), "cannot write to {} without sudo: ask root to install nova", prefix.display());
+    Ok(())
+}
+
+/// Prepares the files as this user, so that root only copies them.
+fn install_with_sudo(programs: &[PathBuf], prefix: &Path) -> anyhow::Result<()> {
+    let staged = tempfile::tempdir()?;
+    layout::install(programs, staged.path(), prefix)?;
+
+    // Running programs cannot be overwritten in place.
+    let mut copy = sudo::command("cp");
+    copy.args(["--recursive", "--remove-destination", "--no-target-directory"]).arg(staged.path()).arg(prefix);
+    report::quiet(&mut copy).map(drop)
 }

@@ -1,5 +1,6 @@
 //! The project's task runner. Start with `cargo xtask demo`.
 
+mod apparmor;
 mod apt;
 mod arch;
 mod bench;
@@ -80,7 +81,15 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let result = match Cli::parse().command {
+    let command = Cli::parse().command;
+    if matches!(
+        command,
+        Command::Demo | Command::Lab(_) | Command::Test(_) | Command::Transparency(_) | Command::Bench(_)
+    ) {
+        apparmor::exempt_this_run();
+    }
+
+    let result = match command {
         Command::Demo => demo::run(),
         Command::Lab(args) => lab::run(&args),
         Command::Install(args) => install::run(&args),

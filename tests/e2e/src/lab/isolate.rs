@@ -99,8 +99,7 @@ fn unshare_namespaces(guest: GuestKind) -> anyhow::Result<()> {
     let gid = nix::unistd::getegid();
 
     unshare(flags | CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET).context(
-        "failed to create a user namespace; set the sysctls kernel.unprivileged_userns_clone=1 and \
-         kernel.apparmor_restrict_unprivileged_userns=0, or run as root with --guest microvm",
+        "failed to create a user namespace; see docs/testing.md#the-demo, or run as root with --guest microvm",
     )?;
 
     std::fs::write("/proc/self/setgroups", "deny").context("setgroups")?;
