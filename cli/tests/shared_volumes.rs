@@ -76,5 +76,9 @@ fn symlinks_stay_in_volume() {
     fs::create_dir(&planted).unwrap();
     symlink(&outside, planted.join("data")).unwrap();
     host.error(&format!("{CONTAINER} -v planted:/www {app} touch /www/x"));
+
+    fs::remove_file(planted.join("data")).unwrap();
+    symlink(outside.join("created"), planted.join("filled")).unwrap();
+    host.error(&format!("{CONTAINER} -v planted:/www {app} true"));
     assert_eq!(fs::read_dir(outside).unwrap().count(), 0);
 }

@@ -126,7 +126,8 @@ fn requests_stay_within_ceiling() {
     assert_eq!(own["id"], image_with("older").id());
 
     // Containers outlive their server, and only one with the same name and no narrower flags gets them.
-    assert!(host.error("serve --isolation container").contains("exceed these flags"));
+    let refused = host.output_within(nova_testkit::TIMEOUT, &mut host.command("serve --isolation container"));
+    assert!(refused.code != Some(0) && refused.stderr.contains("exceed"), "{refused:?}");
     let list = "import docker; names = [it.name for it in docker.from_env().containers.list()]";
     Server::start(&host, flags).python(&format!("{list}; assert names == ['box'], names"));
     Server::start(&host, "--isolation container --name other").python(&format!("{list}; assert names == []"));
