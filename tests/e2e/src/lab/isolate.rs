@@ -99,7 +99,7 @@ fn unshare_namespaces(guest: GuestKind) -> anyhow::Result<()> {
     let gid = nix::unistd::getegid();
 
     unshare(flags | CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET).context(
-        "failed to create a user namespace; see docs/testing.md#the-demo, or run as root with --guest microvm",
+        "failed to create a user namespace; see docs/contributing/testing.md#the-demo, or run as root with --guest microvm",
     )?;
 
     std::fs::write("/proc/self/setgroups", "deny").context("setgroups")?;
