@@ -34,6 +34,7 @@ mod secrets;
 mod serve;
 mod settings;
 mod share_modes;
+mod share_mounts;
 mod shared_volumes;
 mod shares;
 mod stacks;

@@ -271,7 +271,7 @@ impl Launch {
 
     fn run_file_server(self, share: &Share, target: &Path) -> anyhow::Result<ExitCode> {
         unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
-        mounts::make_private()?;
+        mounts::make_slave()?;
         for view in share::open_views(&[share])? {
             share::mount_view(&view, target)?;
         }

@@ -57,7 +57,7 @@ pub(super) fn make_private() -> anyhow::Result<()> {
 }
 
 /// Lets only the host's mount changes propagate. Its unmounts must arrive here, or those file systems would stay busy.
-fn make_slave() -> anyhow::Result<()> {
+pub(super) fn make_slave() -> anyhow::Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("cannot set mount propagation to slave")
 }
 
@@ -95,7 +95,7 @@ pub(super) fn mount_procfs() {
 impl Mounts {
     /// Sets up the guest's mounts. `/run` is staged elsewhere first, because its sources may be under `/run` or `/tmp`.
     pub(super) fn apply(&self) -> anyhow::Result<Overlays> {
-        make_private()?;
+        make_slave()?;
         fs::create_dir_all(&self.stage).context("cannot create the staging directory")?;
         tmpfs(&self.stage, "mode=0755")?;
 

@@ -87,8 +87,8 @@ impl Share {
     }
 }
 
-/// Returns the view of each share as a detached mount tree. The caller must be in its own mount namespace, with private
-/// mounts.
+/// Returns the view of each share as a detached mount tree. The caller must be in its own mount namespace, whose mounts
+/// do not propagate to the host.
 pub(super) fn open_views(shares: &[&Share]) -> anyhow::Result<Vec<OwnedFd>> {
     if shares.is_empty() {
         return Ok(Vec::new());

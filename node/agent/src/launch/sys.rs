@@ -54,9 +54,9 @@ pub(crate) fn read_tsc() -> Option<u64> {
     ticks
 }
 
-/// Sets `MOUNT_ATTR_*` flags on all mounts of a tree.
+/// Sets `MOUNT_ATTR_*` flags on all mounts of a tree, and makes them private, so that it gains no mount without them.
 pub(super) fn set_mount_attributes(tree: BorrowedFd<'_>, attr_set: u64) -> io::Result<()> {
-    let attributes = libc::mount_attr { attr_set, attr_clr: 0, propagation: 0, userns_fd: 0 };
+    let attributes = libc::mount_attr { attr_set, attr_clr: 0, propagation: libc::MS_PRIVATE, userns_fd: 0 };
     let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
     let size = size_of_val(&attributes);
 

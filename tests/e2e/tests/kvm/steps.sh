@@ -205,10 +205,6 @@ stays_in_pid_namespace() {
 suspend_to_ram() {
   next_week=$(date --date '+7 days' +%s)
   umount /mnt
-  # The launcher of a writable share stays running, with a private copy of the host's mounts.
-  for file in $(grep -ls ' /mnt .* 9p ' /proc/[0-9]*/mountinfo); do
-    nsenter --mount="${file%/*}/ns/mnt" umount /mnt
-  done
   rmmod 9pnet_virtio
 
   echo deep > /sys/power/mem_sleep
