@@ -72,7 +72,7 @@ fn write(agent: &Agent, workload: Option<&WorkloadKey>, bundle: &[u8]) -> anyhow
     let name = workload.map(|key| paths::dedicated_name(key.tenant.as_str(), key.name.as_str()));
     let has_changed = files::write(&paths::bundle(name.as_deref()), bundle, 0o644, None)?;
     if has_changed {
-        agent.node().table.reload(workload)?;
+        agent.node().table.reload(workload);
     }
     Ok(())
 }

@@ -62,9 +62,16 @@ impl EndpointTable {
     }
 
     /// Asks the connected supervisors of a dedicated workload, or else the shared ones, to read their files now.
-    pub fn reload(&self, dedicated: Option<&WorkloadKey>) -> Result<(), BundleRejected> {
+    pub fn reload(&self, dedicated: Option<&WorkloadKey>) {
         let dedicated = dedicated.map(ToString::to_string).unwrap_or_default();
-        self.request_reload(&dedicated).map(drop)
+        let mut inner = lock(&self.inner);
+        inner.revision += 1;
+
+        // A supervisor without the operation finds the change when it next polls.
+        inner.publish(|session| {
+            let is_recipient = session.key.dedicated == dedicated && session.reloaded.is_some();
+            is_recipient.then_some(Op::Reload(Reload {}))
+        });
     }
 
     pub(crate) fn record_reloaded(&self, id: SessionId, answer: Reloaded) {
