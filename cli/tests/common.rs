@@ -339,6 +339,11 @@ pub(crate) fn kernel() -> PathBuf {
     std::env::var_os("NOVA_KERNEL").map(PathBuf::from).or_else(staged).expect("run this test with `cargo xtask test`")
 }
 
+/// Runs a script as root, and asserts that each command succeeds.
+pub(crate) fn sh(script: &str) {
+    try_run(Command::new("sh").args(["-ec", script])).unwrap();
+}
+
 pub(crate) fn mount(options: &[&str], source: &Path, target: &str) {
     try_run(Command::new(installed("mount")).args(options).arg(source).arg(target)).unwrap();
 }

@@ -22,7 +22,7 @@ use nova_testkit::vault::Vault;
 use nova_testkit::{Node, NodeOptions, POD_A, POD_B, POD_X, RULES, TIMEOUT, svids, wait_until, workspace_binary};
 use serde_json::{Value, json};
 
-use crate::common::Host;
+use crate::common::{Host, sh};
 
 /// A function that runs `nova doctor` with more arguments, and returns its exit code and output.
 struct Doctor<F>(F);
@@ -83,11 +83,6 @@ fn failures(node: &Node, option: &str, file: &str) -> Vec<String> {
 #[track_caller]
 fn assert_only(failures: &[String], prefix: &str) {
     assert!(matches!(failures, [one] if one.starts_with(prefix)), "{failures:?}");
-}
-
-fn sh(script: &str) {
-    let output = run("sh", &["-ec", script]);
-    assert!(output.status.success(), "{script}: {output:?}");
 }
 
 /// Starts a DNS server that knows no name, and responds while the returned flag is set.

@@ -3,9 +3,8 @@
 use std::fs;
 
 use nova_testkit::oci::busybox;
-use nova_testkit::programs::sh;
 
-use crate::common::Host;
+use crate::common::{Host, sh};
 
 #[test]
 #[ignore = "nova: needs root and crun"]
