@@ -15,9 +15,9 @@ pub(super) fn is_dynamic(file: &[u8]) -> bool {
 /// Extracts the absolute library paths from `ldd` output.
 pub(super) fn libraries(ldd: &str) -> Vec<String> {
     let paths = ldd.lines().filter_map(|line| {
-        let path = line.rsplit("=>").next()?.trim();
-        let (path, _) = path.split_once(" (")?;
-        path.starts_with('/').then(|| path.to_owned())
+        let (names, _address) = line.split_once(" (")?;
+        // On Arch Linux the loader has two paths, and the program names the first.
+        names.split("=>").map(str::trim).find(|name| name.starts_with('/')).map(str::to_owned)
     });
     paths.collect()
 }
@@ -102,6 +102,12 @@ mod tests {
         hide_section(&mut file, c".data");
         assert!(find_section_header(&file, c".data").is_none());
         assert!(find_section_header(&file, c".data.rel.ro").is_some());
+    }
+
+    #[test]
+    fn prefers_requested_loader_path() {
+        let ldd = "\t/lib64/ld-linux-x86-64.so.2 => /usr/lib64/ld-linux-x86-64.so.2 (0x7f)\n";
+        assert_eq!(libraries(ldd), ["/lib64/ld-linux-x86-64.so.2"]);
     }
 
     #[test]

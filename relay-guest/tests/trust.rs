@@ -269,12 +269,13 @@ fn declines_ca_if_app_started_without_one() {
 #[test]
 #[ignore = "userns: needs user namespaces and a system CA bundle"]
 fn updates_system_bundle_only_in_guest() {
-    const SYSTEM_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
-    let before = fs::read_to_string(SYSTEM_BUNDLE).expect("this test requires a system CA bundle");
+    let bundle = nova_proto::trust::SYSTEM_BUNDLE_PATHS.into_iter().find(|path| fs::exists(path).unwrap());
+    let bundle = bundle.expect("this test requires a system CA bundle");
+    let before = fs::read_to_string(bundle).unwrap();
 
     let script = format!(
-        "grep -qx AQID {SYSTEM_BUNDLE} || exit 1; touch $DIR/started
-         for _ in $(seq 6000); do grep -qx BAUG $SSL_CERT_FILE && exec cat {SYSTEM_BUNDLE}; sleep 0.01; done; exit 2"
+        "grep -qx AQID {bundle} || exit 1; touch $DIR/started
+         for _ in $(seq 6000); do grep -qx BAUG $SSL_CERT_FILE && exec cat {bundle}; sleep 0.01; done; exit 2"
     );
 
     let guest = Guest::new(&script, &[15001]);
@@ -288,7 +289,7 @@ fn updates_system_bundle_only_in_guest() {
     });
 
     // The outer shell stands in for a host that shares its mount namespace with nova-init.
-    let host = format!("\"$@\" && ! grep -qx BAUG {SYSTEM_BUNDLE}");
+    let host = format!("\"$@\" && ! grep -qx BAUG {bundle}");
     let init = guest.0.start_under(&["unshare", "-Urnm", "--propagation=shared", "sh", "-c", &host, "sh"]);
     let (stdout, _) = expect_exit(init, 0);
     assert!(stdout.ends_with(OTHER_CA) && !stdout.contains(CA));

@@ -21,7 +21,14 @@ if [ ! -e "$policy" ]; then
   trap 'exit 1' INT TERM HUP
   printf '#!/bin/sh\nexit 101\n' > "$policy" && chmod 755 "$policy"
 fi
-DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
+DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@" || exit
+
+# Tests start their own servers, so these must not listen after the next boot.
+for package; do
+  case $package in docker-registry | haproxy | nginx | openvswitch-switch | postgresql)
+    if command -v systemctl; then systemctl disable "$package"; fi
+  esac
+done
 "#;
 
 /// Returns the URLs of the Debian archives in apt's sources. There are none on other distributions.

@@ -16,6 +16,9 @@ use crate::{lint, paths, report};
 
 const BIN_DIR: &str = "usr/local/bin";
 const CA_ROOTS: &str = "etc/ssl/certs/ca-certificates.crt";
+/// The CA bundle of Debian and Arch, and that of Fedora.
+const HOST_CA_ROOTS: [&str; 2] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"];
 
 const IMAGES: [Image; 3] = [
     Image {
@@ -31,11 +34,11 @@ const IMAGES: [Image; 3] = [
             ("nova-probe", "nova-probe"),
             ("nova-kata", "nova-cni"),
         ],
-        host_files: &[],
+        has_ca_roots: false,
     },
     // The roots verify Vault's certificate.
-    Image { name: "nova-controller", programs: &[("nova-controller", "nova-controller")], host_files: &[CA_ROOTS] },
-    Image { name: "nova-uds-csi", programs: &[("nova-uds-csi", "nova-uds-csi")], host_files: &[] },
+    Image { name: "nova-controller", programs: &[("nova-controller", "nova-controller")], has_ca_roots: true },
+    Image { name: "nova-uds-csi", programs: &[("nova-uds-csi", "nova-uds-csi")], has_ca_roots: false },
 ];
 
 /// Arguments of `cargo xtask images`.
@@ -53,8 +56,8 @@ struct Image {
     name: &'static str,
     /// Packages and their binaries. The first is the entrypoint.
     programs: &'static [(&'static str, &'static str)],
-    /// Files that are copied from this machine.
-    host_files: &'static [&'static str],
+    /// Whether it has a copy of this machine's CA bundle.
+    has_ca_roots: bool,
 }
 
 pub(crate) fn run(Args { profile, tag }: &Args) -> anyhow::Result<ExitCode> {
@@ -151,9 +154,10 @@ impl Image {
         }
 
         fs::remove_file(stripped)?;
-        for path in self.host_files {
-            let data = fs::read(Path::new("/").join(path)).with_context(|| format!("failed to read /{path}"))?;
-            files.push(Entry { path: (*path).to_owned(), mode: 0o644, data });
+        if self.has_ca_roots {
+            let data = HOST_CA_ROOTS.iter().find_map(|path| fs::read(path).ok());
+            let data = data.context("this machine has no CA bundle; install ca-certificates")?;
+            files.push(Entry { path: CA_ROOTS.to_owned(), mode: 0o644, data });
         }
 
         Ok(files)

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
 use anyhow::{Context, ensure};
 use nix::sys::stat::{Mode, umask};
@@ -98,8 +98,13 @@ fn install_with_sudo(programs: &[PathBuf], prefix: &Path) -> anyhow::Result<()> 
     let staged = tempfile::tempdir()?;
     layout::install(programs, staged.path(), prefix)?;
 
-    // Running programs cannot be overwritten in place.
-    let mut copy = sudo::command("cp");
-    copy.args(["--recursive", "--remove-destination", "--no-target-directory"]).arg(staged.path()).arg(prefix);
-    report::quiet(&mut copy).map(drop)
+    let archive = tempfile::NamedTempFile::new()?;
+    let mut pack = Command::new("tar");
+    pack.args(["--create", "--owner=0", "--group=0", "--file"]).arg(archive.path());
+    report::quiet(pack.args(["bin", "lib", "share"]).current_dir(staged.path()))?;
+
+    // Unlike cp, tar replaces running programs and can follow a link such as `share/man`.
+    let mut unpack = sudo::command("tar");
+    unpack.args(["--extract", "--no-overwrite-dir", "--keep-directory-symlink", "--file"]).arg(archive.path());
+    report::quiet(unpack.arg("--directory").arg(prefix)).map(drop)
 }

@@ -4,11 +4,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, ensure};
-use nix::unistd::{AccessFlags, access, getuid};
+use nix::unistd::{AccessFlags, access};
 
 use crate::{apt, paths, report, sudo};
 
 const KVM_DEVICE: &str = "/dev/kvm";
+/// udev would undo a plain `chmod`. A rule in `/run` lasts until the next reboot.
+const GRANT_SCRIPT: &str = r#"
+mkdir -p /run/udev/rules.d
+echo 'KERNEL=="kvm", MODE="0666"' > /run/udev/rules.d/99-nova-smoke.rules
+udevadm control --reload
+udevadm trigger --settle --name-match=kvm
+"#;
 
 /// Arguments of `cargo xtask smoke`.
 #[derive(clap::Args)]
@@ -27,7 +34,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     apt::update_lists();
     let mut install = sudo::command("apt-get");
-    report::command("installing the package", install.args(["install", "--yes", "acl"]).arg(package))?;
+    report::command("installing the package", install.args(["install", "--yes"]).arg(package))?;
     grant_kvm_access()?;
 
     let mut script = Command::new("bash");
@@ -36,11 +43,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Unlike membership of the group `kvm`, an ACL takes effect without a new login, and ends with the next reboot.
+/// Membership of the group `kvm` would need a new login.
 fn grant_kvm_access() -> anyhow::Result<()> {
     if access(KVM_DEVICE, AccessFlags::R_OK | AccessFlags::W_OK).is_err() {
-        let entry = format!("user:{}:rw", getuid());
-        report::command("granting access to KVM", sudo::command("setfacl").args(["--modify", &entry, KVM_DEVICE]))?;
+        report::command("granting all users access to KVM", sudo::command("sh").args(["-ec", GRANT_SCRIPT]))?;
     }
     Ok(())
 }

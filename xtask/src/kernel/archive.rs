@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io::{Seek, Write};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail, ensure};
 use sha2::{Digest, Sha256};
@@ -91,14 +91,18 @@ impl Archive {
         config.rewind()?;
 
         let mut curl = Command::new("curl");
-        curl.args(["--fail", "--silent", "--show-error", "--location", "--globoff", "--max-filesize", "200M"]);
+        curl.args(["--fail", "--silent", "--show-error", "--location", "--globoff"]);
         curl.args(["--connect-timeout", "15", "--speed-time", "60", "--config", "-"]);
-        let output = curl.stdin(config).output().context("failed to run curl")?;
+        curl.stdin(config).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = curl.spawn().context("failed to run curl")?;
 
+        // Before version 8.4, curl's own limit applies only to responses with a length.
+        let body = deb::read_limited(child.stdout.take().context("curl has no stdout")?);
+        let output = child.wait_with_output()?;
         if !output.status.success() {
             bail!("{}", String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("curl failed"));
         }
-        Ok(output.stdout)
+        Ok(body?)
     }
 }
 

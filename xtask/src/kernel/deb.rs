@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail, ensure};
 
-/// Limit on decompressed data, some of which is not verified. The largest index has 60 MB.
+/// Limit on downloaded or decompressed data, some of which is not verified. The largest index has 60 MB.
 const MAX_BYTES: u64 = 512 << 20;
 
 /// Unpacks the files of a verified package into `dir`.
@@ -55,7 +55,8 @@ fn data_archive(package: &[u8]) -> anyhow::Result<Vec<u8>> {
     bail!("the package lacks data.tar.xz")
 }
 
-fn read_limited(reader: impl Read) -> io::Result<Vec<u8>> {
+/// Reads up to the limit, and closes the reader.
+pub(super) fn read_limited(reader: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     reader.take(MAX_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes)

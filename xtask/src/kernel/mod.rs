@@ -26,10 +26,11 @@ use crate::{apt, report};
 
 /// Lists the URLs of Debian archives, separated by spaces. It replaces the defaults.
 const MIRROR_VARIABLE: &str = "NOVA_DEBIAN_MIRROR";
-/// Debian's own servers. A release moves to the last two when its support ends.
-const DEFAULT_MIRRORS: [&str; 4] = [
-    "http://ftp.debian.org/debian",
+/// Public archives. A release moves to the last two when its support ends.
+const DEFAULT_MIRRORS: [&str; 5] = [
+    "https://ftp.debian.org/debian",
     "https://security.debian.org/debian-security",
+    "https://mirrors.kernel.org/debian",
     "https://archive.debian.org/debian",
     "https://archive.debian.org/debian-security",
 ];
@@ -107,13 +108,13 @@ fn mirrors() -> Vec<Archive> {
 
 fn download(debian: &Distribution<'_>, mirrors: &[Archive], arch: Arch, dir: &Path) -> anyhow::Result<()> {
     let keyring = report::step("downloading Debian's keys", || {
-        try_mirrors(mirrors, &debian.stable, |archive| archive.keyring(&debian.stable))
+        try_mirrors(mirrors, debian.stable.codename, |archive| archive.keyring(&debian.stable))
     })?;
 
     let mut candidates = Vec::new();
     for suite in [&debian.stable, &debian.security] {
         let candidate = report::step(&format!("verifying the index of {}", suite.codename), || {
-            try_mirrors(mirrors, suite, |archive| current_kernel(archive, suite, arch, &keyring))
+            try_mirrors(mirrors, suite.codename, |archive| current_kernel(archive, suite, arch, &keyring))
         })?;
         candidates.extend(candidate);
     }
@@ -126,7 +127,9 @@ fn download(debian: &Distribution<'_>, mirrors: &[Archive], arch: Arch, dir: &Pa
         package.version
     );
 
-    let file = report::step(&format!("downloading {}", package.name), || archive.download(&package.file))?;
+    let file = report::step(&format!("downloading {}", package.name), || {
+        try_mirrors(mirrors, &package.name, |mirror| mirror.download(&package.file))
+    })?;
     deb::unpack(&file, dir)?;
     std::os::unix::fs::symlink("usr/lib", dir.join("lib"))?;
     Ok(())
@@ -135,7 +138,7 @@ fn download(debian: &Distribution<'_>, mirrors: &[Archive], arch: Arch, dir: &Pa
 /// Returns the first result that `attempt` gives. The error lists why each mirror failed.
 fn try_mirrors<T>(
     mirrors: &[Archive],
-    suite: &Suite<'_>,
+    wanted: &str,
     attempt: impl Fn(&Archive) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let mut failures = String::new();
@@ -147,9 +150,8 @@ fn try_mirrors<T>(
     }
 
     bail!(
-        "no mirror has {}:\n{failures}set {MIRROR_VARIABLE} to mirrors of Debian and of its security updates:\n  \
-         {MIRROR_VARIABLE}='https://HOST/debian https://HOST/debian-security'",
-        suite.codename
+        "no mirror has {wanted}:\n{failures}set {MIRROR_VARIABLE} to mirrors of Debian and of its security updates:\n  \
+         {MIRROR_VARIABLE}='https://HOST/debian https://HOST/debian-security'"
     )
 }
 
