@@ -237,7 +237,10 @@ fn allocator_passes_memcheck() {
 #[ignore = "memcheck: needs Valgrind"]
 fn memcheck_finds_planted_errors() {
     if memcheck::is_active() {
-        let freed = black_box(vec![1_u8; 100]).as_ptr().addr();
+        let block = black_box(vec![1_u8; 100]);
+        let freed = block.as_ptr().expose_provenance();
+        drop(block);
+
         // SAFETY: none. Valgrind keeps freed memory mapped, so the read does not crash.
         black_box(unsafe { ptr::with_exposed_provenance::<u8>(black_box(freed)).read_volatile() });
 
