@@ -1,7 +1,12 @@
 //! Bundles built with `--engine wasm`, in builds with and without the `wasm` feature.
 
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, RULES, assert_fields, svids, wait_until};
+use std::time::Duration;
+
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, RULES, assert_fields, svids, wait_until_within};
 use serde_json::{Value, json};
+
+/// Unoptimized, Cranelift needs about ten seconds of CPU time for the policy, and other tests compete for the cores.
+const COMPILE_TIMEOUT: Duration = Duration::from_mins(4);
 
 fn start_production_node(sandbox: &str) -> Node {
     let sections = format!("[sandbox]\nallow_root = true\n{sandbox}\n");
@@ -15,7 +20,7 @@ fn policy_status(node: &Node) -> Value {
 /// Writes a Wasm bundle and returns the policy status once it is active or rejected.
 fn offer_wasm_bundle(node: &Node, serial: u64, rules: &str) -> Value {
     node.write_bundle(&node.wasm_bundle(serial, rules));
-    wait_until("the bundle is activated or rejected", || {
+    wait_until_within(COMPILE_TIMEOUT, "the bundle is activated or rejected", || {
         let status = policy_status(node);
         status["serial"] == serial || status["last_error"].is_object()
     });
