@@ -18,7 +18,7 @@ use crate::grpc::support as grpc;
 
 /// Heap of one idle mTLS connection, including its futures.
 const IDLE_CONNECTION_BYTES: i64 = 23_000;
-const SAMPLES: usize = 101;
+const SAMPLES: usize = 100;
 const PROXY_REQUEST: &str = "GET http://plain.test:8080/42 HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
 
 /// The cost of one operation.
@@ -27,7 +27,7 @@ struct Cost {
     allocations: i64,
     allocated_bytes: i64,
     /// On the data thread, without `epoll_wait`, whose count depends on scheduling.
-    syscalls: usize,
+    syscalls: i64,
 }
 
 #[test]
@@ -165,8 +165,8 @@ fn start() -> Node {
 }
 
 fn assert_cost(node: &Node, budget: &Cost, mut operation: impl FnMut()) {
-    let [allocations, allocated_bytes] = heap_cost(node, &mut operation);
-    let cost = Cost { allocations, allocated_bytes, syscalls: count_syscalls(node, operation) };
+    let [allocations, allocated_bytes, _] = min_increase(node, &mut operation, || heap_counters(node));
+    let cost = Cost { allocations, allocated_bytes, syscalls: syscall_cost(node, operation) };
     println!("{cost:?}");
     let is_within_budget = (1..=budget.allocations).contains(&cost.allocations)
         && cost.allocated_bytes <= budget.allocated_bytes
@@ -174,19 +174,22 @@ fn assert_cost(node: &Node, budget: &Cost, mut operation: impl FnMut()) {
     assert!(is_within_budget, "measured {cost:?}, but the budget is {budget:?}");
 }
 
-/// Returns the change in allocations and allocated bytes. The median excludes warm-up and periodic work.
-fn heap_cost(node: &Node, mut operation: impl FnMut()) -> [i64; 2] {
+/// Repeats `operation`, and returns the smallest increase of each counter.
+///
+/// Warm-up and periodic work only add to a sample. On a busy machine they affect most samples, so the mean and the
+/// median would depend on the load.
+fn min_increase<const N: usize>(node: &Node, mut operation: impl FnMut(), counters: impl Fn() -> [i64; N]) -> [i64; N] {
     let stat = format!("/proc/{}/stat", data_thread(node));
     let snapshots = [(); SAMPLES + 1].map(|()| {
         operation();
         // The client can have its response before the supervisor has finished with the request.
         wait_until("the data thread to sleep", || fs::read_to_string(&stat).unwrap().contains(") S "));
-        heap_counters(node)
+        counters()
     });
 
-    [0, 1].map(|counter| {
-        let mut changes: Vec<_> = snapshots.windows(2).map(|pair| pair[1][counter] - pair[0][counter]).collect();
-        *changes.select_nth_unstable(SAMPLES / 2).1
+    std::array::from_fn(|counter| {
+        let increases = snapshots.windows(2).map(|pair| pair[1][counter] - pair[0][counter]);
+        increases.min().unwrap()
     })
 }
 
@@ -196,21 +199,30 @@ fn heap_counters(node: &Node) -> [i64; 3] {
     [0, 1, 2].map(|counter| i64::from_ne_bytes(bytes.as_chunks().0[counter]))
 }
 
-/// Returns the mean number of syscalls. Rounding down excludes periodic work.
-fn count_syscalls(node: &Node, mut operation: impl FnMut()) -> usize {
+/// Returns the number of syscalls that the data thread makes for `operation`.
+fn syscall_cost(node: &Node, operation: impl FnMut()) -> i64 {
     let thread = data_thread(node);
     let trace = node.dir.path().join("syscalls");
     let mut strace = Command::new("strace").args(["-qq", "-p", &thread, "-o"]).arg(&trace).spawn().unwrap();
     wait_until("strace to attach", || fs::read(&trace).is_ok_and(|trace| trace.contains(&b'\n')));
-    (0..=SAMPLES).for_each(|_| operation());
+
+    let [syscalls] = min_increase(node, operation, || [count_syscalls(&trace)]);
+
     kill(Pid::from_raw(strace.id().cast_signed()), Signal::SIGTERM).unwrap();
     strace.wait().unwrap();
 
+    syscalls
+}
+
+/// Returns the number of syscalls in strace's output so far.
+fn count_syscalls(trace: &Path) -> i64 {
     // The last two depend on the host: on its clock source, and on whether it has `SO_PASSRIGHTS`.
     let is_counted = |line: &&str| {
         !["epoll_wait", "epoll_pwait", "clock_gettime", "MSG_PEEK"].iter().any(|text| line.contains(text))
     };
-    fs::read_to_string(&trace).unwrap().lines().filter(is_counted).count() / SAMPLES
+
+    let count = fs::read_to_string(trace).unwrap().lines().filter(is_counted).count();
+    count.try_into().unwrap()
 }
 
 fn data_thread(node: &Node) -> String {
