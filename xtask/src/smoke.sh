@@ -29,7 +29,7 @@ nova doctor
 
 mkdir "$work/share"
 echo from-host > "$work/share/index.html"
-nova run -d --name web -p 18080:80 -v "$work/share:/share" "$image" httpd -f -h /share
+nova run -d --name web --expose 80 -p 18080:80 -v "$work/share:/share" "$image" httpd -f -h /share
 prints from-host busybox wget -qO- http://127.0.0.1:18080
 
 nova run -d --name client "$image" sleep 1000
