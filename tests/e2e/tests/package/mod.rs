@@ -14,6 +14,9 @@ use self::machine::Machine;
 
 const UNITS: &str = "nova-supervisor@a nova-supervisor@b nova-syscall-supervisor nova-agent";
 
+/// Fails unless some kind of workload can run. The machine has no KVM, and its `/dev/net/tun` may be open only to root.
+const DOCTOR: &str = "NOVA_ALLOW_EMULATION=1 nova doctor";
+
 /// Capability masks, as in `/proc/PID/status`.
 const NET_BIND_SERVICE: &str = "0000000000000400";
 const NET_ADMIN: &str = "0000000000001000";
@@ -108,7 +111,10 @@ fn package_lifecycle() {
     start_node(&machine);
     start_pod(&machine);
     assert_eq!(supervisor_capabilities(&machine, "Prm|Eff|Bnd"), [NET_BIND_SERVICE]);
-    machine.run("runuser --login user --command 'nova doctor' > /tmp/doctor; grep '^warn  access.denied' /tmp/doctor");
+    machine.run(&format!(
+        "runuser --login user --command '{DOCTOR}' > /tmp/doctor
+        grep '^warn  access.denied' /tmp/doctor"
+    ));
     upgrade(&machine);
 
     machine.reboot();
@@ -140,12 +146,12 @@ fn boot() -> Machine {
 }
 
 fn run_image_as_new_user(machine: &Machine) {
-    let output = machine.run(
+    let output = machine.run(&format!(
         "useradd --create-home user
-        runuser --login user --command 'set -e; nova doctor; mkdir src; echo shared > src/file
+        runuser --login user --command 'set -e; {DOCTOR}; mkdir src; echo shared > src/file
             nova run --rm --allow-emulation -v ./src:/src oci:/mnt/busybox -- sh -c \"cat /src/file; uname -r\"
-            nova node stop'",
-    );
+            nova node stop'"
+    ));
     assert!(output.contains("shared\n") && output.contains(&format!("-cloud-{}\n", oci::ARCH)), "{output}");
 }
 
