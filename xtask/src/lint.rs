@@ -99,7 +99,7 @@ fn clippy_without_wasm() -> anyhow::Result<Verdict> {
 }
 
 fn rustdoc() -> anyhow::Result<Verdict> {
-    let args = ["doc", "--workspace", "--no-deps", "--lib", "--document-private-items", WASM];
+    let args = ["doc", "--workspace", "--keep-going", "--no-deps", "--lib", "--document-private-items", WASM];
     report::build("rustdoc", paths::cargo().args(args).env("RUSTDOCFLAGS", "-D warnings"))?;
     Ok(Passed)
 }

@@ -64,7 +64,7 @@ fn own_dirs() -> Vec<PathBuf> {
     install_dir().into_iter().chain(env::split_paths(&path)).filter(|dir| dir.is_absolute()).collect()
 }
 
-/// Re-executes this program unless `PATH` is the [`search_path`], which then also binds libraries and child processes.
+/// Re-executes this program unless `PATH` is the `search_path`, which then also binds libraries and child processes.
 pub fn restrict_path() -> anyhow::Result<()> {
     let path = env::join_paths(search_path()).context("nova's directory has a `:` in its path: move it")?;
     if env::var_os("PATH").as_ref() == Some(&path) {

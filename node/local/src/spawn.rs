@@ -19,7 +19,7 @@ const INHERITED_VARIABLES: [&str; 6] =
 /// Runs its arguments once standard input closes, so that the daemon starts nothing outside its unit.
 const DELAY_SCRIPT: &str = r#"read -r _; exec "$@" < /dev/null"#;
 
-/// Starts `nova node run`, with `node/node.log` as its output. Where systemd runs, it gets its own [unit](crate::unit).
+/// Starts `nova node run`, with `node/node.log` as its output. Where systemd runs, it gets its own [unit](mod@unit).
 pub fn spawn(home: &Home) -> anyhow::Result<Child> {
     disk::adjust_reserves(home);
     NetworkSettings::capture(home)?;

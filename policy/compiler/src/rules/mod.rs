@@ -356,7 +356,7 @@ pub fn parse_update(
     collector.collected.resolve(unreadable, approved)
 }
 
-/// Validates `spec` as [`parse`] does a rules file named `file`. The line of a diagnostic is the number of its rule.
+/// Validates `spec` as [`parse()`] does a rules file named `file`. The line of a diagnostic is the number of its rule.
 pub fn validate(file: &str, spec: &RulesSpec) -> Result<RuleSet, Report> {
     let specs = BTreeMap::from([(file, spec)]);
     let Proposal { rules, report, .. } = validate_update(&specs, Report::default(), &Approved::new());
