@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use nova_testkit::metrics::get_from;
+use nova_testkit::namespaces::enter_netns_with_loopback;
 use nova_testkit::{HTTPS_PORT, NodeOptions, POD_A, RAW_PORT, Upstream};
 use nova_testkit::{client_hello, decision_input, dial, serve_echo};
 
@@ -111,7 +112,12 @@ fn range_never_reaches_workload() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn balances_across_both_kinds() {
+    if !enter_netns_with_loopback(&balances_across_both_kinds) {
+        return;
+    }
+
     let mut fixture = start();
     let moved = fixture.start_pod("service-a", 81);
     let ordinary = Upstream::http(&fixture.node.addr(82, HTTPS_PORT));
@@ -127,7 +133,12 @@ fn balances_across_both_kinds() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn failed_handshake_sends_no_plaintext() {
+    if !enter_netns_with_loopback(&failed_handshake_sends_no_plaintext) {
+        return;
+    }
+
     let mut fixture = start();
     let _impostor = fixture.start_pod("b", 81);
     let cluster_ip = Upstream::http(&fixture.node.addr(92, 80));

@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use nova_proto::control::ServicePort;
+use nova_testkit::namespaces::enter_netns_with_loopback;
 use nova_testkit::{GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, Upstream, client_hello};
 use serde_json::{Value, json};
 
@@ -134,7 +135,12 @@ fn ceiling_applies_to_resolved_address() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn own_service_cannot_exceed_ceiling() {
+    if !enter_netns_with_loopback(&own_service_cannot_exceed_ceiling) {
+        return;
+    }
+
     let mut fixture = Fixture::start(NodeOptions::default());
     let _endpoint = start_echo(&fixture.node.addr(82, HTTPS_PORT));
     let kube_proxy = Upstream::start(&fixture.node.addr(83, 80), drop);
