@@ -179,6 +179,28 @@ fn names_missing_prerequisites_with_fixes() {
 
 #[test]
 #[ignore = "nova: needs root and the tools of nova"]
+fn explains_broken_prerequisites() {
+    let Some(host) = Host::enter(&explains_broken_prerequisites).map(Host::rootless) else { return };
+
+    // One copy needs a library that does not exist, and the other lacks the privileges of the original.
+    sh("sed s/liblzma.so/libgone.so/ /usr/bin/xz > /mnt/tools/xz
+        cat /usr/bin/newuidmap > /mnt/newuidmap
+        chmod 755 /mnt/tools/xz /mnt/newuidmap
+        mount --bind /mnt/newuidmap /usr/bin/newuidmap");
+    let report: Value = serde_json::from_str(&host.try_nova("doctor --json").stdout).unwrap();
+
+    for (id, detail, fix) in [
+        ("host.xz", "libgone.so", "provides the missing file"),
+        ("host.subordinate_ids", "newuidmap: ", "gain privileges"),
+    ] {
+        let problem = check(&report, id);
+        assert!(problem["detail"].as_str().unwrap().contains(detail), "{problem:#}");
+        assert!(problem["fix"].as_str().unwrap().contains(fix), "{problem:#}");
+    }
+}
+
+#[test]
+#[ignore = "nova: needs root and the tools of nova"]
 fn diagnoses_operator_node() {
     if !enter_own_host(&diagnoses_operator_node) {
         return;

@@ -3,11 +3,11 @@
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetAttr};
 use nix::sys::statvfs::statvfs;
-use nix::unistd::geteuid;
+use nix::unistd::{User, geteuid};
 use nova_distro::PackageManager;
 use nova_local::apparmor::Restriction;
 use nova_local::file_limit::FileLimit;
@@ -17,7 +17,9 @@ use nova_local::{file_system, host, pid_file};
 use super::Scope::{self, All, Container, Microvm, Optional};
 use super::{Check, Outcome, problem};
 
-const INSTALL: &str = "cargo xtask install";
+const INSTALL: &str = "reinstall nova's package or tarball, or run `cargo xtask install`";
+/// The exit code of ld.so(8) when a shared library is missing.
+const MISSING_LIBRARY_CODE: i32 = 127;
 /// Free space below which a typical image no longer fits, in bytes.
 const MIN_FREE_SPACE: u64 = 2 << 30;
 /// virtiofsd keeps a descriptor for each file that a guest has seen, and `node_modules` can have this many.
@@ -95,8 +97,20 @@ impl Program {
     fn check(&self) -> Outcome {
         let fix = self.package.map_or(INSTALL.to_owned(), install_package);
         let Some(path) = host::find(self.name) else { return problem("not installed", fix) };
-        let Some(version) = version(&path, self.flag) else {
-            return problem(format!("{} does not run", path.display()), fix);
+
+        let output = match Command::new(&path).args(self.flag.split(' ')).stdin(Stdio::null()).output() {
+            Ok(output) => output,
+            Err(error) => return problem(format!("{} does not run: {error}", path.display()), fix),
+        };
+
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let reason = stderr.lines().next().unwrap_or("it printed no version");
+        if output.status.code() == Some(MISSING_LIBRARY_CODE) {
+            return problem(reason, "install the package that provides the missing file");
+        }
+
+        let Some(version) = version(&output) else {
+            return problem(format!("{} does not run: {reason}", path.display()), fix);
         };
 
         if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(self.min_version) {
@@ -109,9 +123,8 @@ impl Program {
 }
 
 /// Returns the first word in the program's output that looks like a version number.
-fn version(program: &Path, flag: &str) -> Option<String> {
-    let output = Command::new(program).args(flag.split(' ')).stdin(Stdio::null()).output().ok()?;
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+fn version(output: &Output) -> Option<String> {
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     let is_version = |word: &&str| word.starts_with(|c: char| c.is_ascii_digit()) && word.contains('.');
     text.split_whitespace().map(|word| word.trim_start_matches('v')).find(is_version).map(str::to_owned)
 }
@@ -169,17 +182,33 @@ fn can_create_namespaces() -> bool {
 }
 
 fn subordinate_ids() -> Outcome {
-    if host::has_subordinate_ids() {
+    let Err(error) = host::check_subordinate_ids() else {
         return Ok("mapped by newuidmap".to_owned());
-    }
+    };
     if host::find("newuidmap").is_none() {
         return problem("newuidmap is not installed", install_package("uidmap"));
     }
 
-    let taken = ["/etc/subuid", "/etc/subgid"].map(|path| fs::read_to_string(path).unwrap_or_default()).join("\n");
-    let first = first_free_id(&taken);
+    let files = ["/etc/subuid", "/etc/subgid"].map(|path| fs::read_to_string(path).unwrap_or_default());
+    if files.iter().all(|ranges| lists_current_user(ranges)) {
+        return problem(
+            format!("failed to map this user's IDs: {error:#}"),
+            "newuidmap and newgidmap must be able to gain privileges: run nova from a login shell, or reinstall them",
+        );
+    }
+
+    let first = first_free_id(&files.join("\n"));
     let range = format!("{first}-{}", first + 65_535);
     problem("this user has none in /etc/subuid and /etc/subgid", sudo(&format!("usermod -v {range} -w {range} $USER")))
+}
+
+/// Returns whether one of the ranges in subuid(5) format belongs to this user, by name or by ID.
+fn lists_current_user(ranges: &str) -> bool {
+    let uid = geteuid();
+    let name = User::from_uid(uid).ok().flatten().map(|user| user.name);
+
+    let mut owners = ranges.lines().filter_map(|line| line.split(':').next());
+    owners.any(|owner| owner == uid.to_string() || Some(owner) == name.as_deref())
 }
 
 /// Returns the first ID above all ranges in subuid(5) format. An overlap would share files between two users.

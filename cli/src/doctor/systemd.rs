@@ -30,7 +30,7 @@ fn node_unit(home: &Path, has_manager: bool) -> Outcome {
     if !has_manager {
         return problem(
             format!("systemd with cgroup v2 is not reachable, {WITHOUT_UNIT}"),
-            "use microVMs; or on a host with systemd, install dbus-user-session and log in without su",
+            "use microVMs; or on a host with systemd, log in without su (Debian and Ubuntu need dbus-user-session)",
         );
     }
     if pid.is_some() {

@@ -13,7 +13,7 @@ const COVERED_DIRS: [&str; 2] = ["/usr/lib/nova", "/usr/local/lib/nova"];
 #[derive(Debug)]
 pub struct Restriction {
     pub cause: &'static str,
-    /// A shell command.
+    /// A shell command, or instructions if there is none.
     pub remedy: String,
 }
 
@@ -35,7 +35,9 @@ impl Restriction {
         Some(Self {
             cause: "AppArmor restricts user namespaces, and nova's profile covers only /usr/bin/nova and \
                     /usr/local/bin/nova",
-            remedy: "cargo xtask install --prefix /usr/local".to_owned(),
+            remedy: "install the Debian package, unpack the tarball in /usr/local, or run \
+                     `cargo xtask install --prefix /usr/local`"
+                .to_owned(),
         })
     }
 }

@@ -13,7 +13,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use nix::unistd::geteuid;
 use nova_agent::host::{find_in, newest_kernel, unshare_user};
 
@@ -150,14 +150,21 @@ pub fn require_user_namespaces() -> anyhow::Result<()> {
     }
 
     match Restriction::find(&install_dir()?) {
-        Some(Restriction { cause, remedy }) => bail!("{cause}: run `{remedy}`"),
+        Some(Restriction { cause, remedy }) => bail!("{cause}. To fix it: {remedy}"),
         None => bail!("failed to create a user namespace: run `nova doctor` for instructions"),
     }
 }
 
 /// Returns whether a user namespace can map IDs other than the user's own.
 pub fn has_subordinate_ids() -> bool {
-    geteuid().is_root() || unshare(true).is_ok_and(|mut command| succeeds(command.arg("true")))
+    geteuid().is_root() || check_subordinate_ids().is_ok()
+}
+
+/// Creates a user namespace with this user's subordinate IDs, or fails with the message of unshare(1).
+pub fn check_subordinate_ids() -> anyhow::Result<()> {
+    let output = unshare(true)?.arg("true").stdin(Stdio::null()).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }
 
 /// Returns whether the user namespace of this process has no IDs besides root's.

@@ -101,7 +101,7 @@ impl VmOptions {
         let installed = std::env::current_exe()?.with_file_name("kernel/boot");
         host::newest_kernel(&installed)
             .or_else(|| host::newest_kernel(Path::new("/boot")))
-            .context("no guest kernel is installed: run `cargo xtask install`, or pass --kernel")
+            .context("no guest kernel is installed: reinstall nova, or pass --kernel")
     }
 
     /// Returns the configured module directory, or derives it from the kernel's file name.
