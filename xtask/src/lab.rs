@@ -52,10 +52,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     demo::build(&["nova-lab", "nova-scenario"])?;
 
-    let mut demo = Command::new(paths::target_dir()?.join("debug/nova-scenario"));
-    demo.args(["demo", "--guest", guest]).envs(Stage::default().env()?);
-    demo.args(args.spire.then_some("--spire")).args(args.json.then_some("--json")).args(args.keep.then_some("--keep"));
+    let mut lab = Command::new(paths::target_dir()?.join("debug/nova-scenario"));
+    lab.args(["lab", "--guest", guest]).envs(Stage::default().env()?);
+    lab.args(args.spire.then_some("--spire")).args(args.json.then_some("--json")).args(args.keep.then_some("--keep"));
 
     // Exec the lab so that it receives signals directly and can clean up.
-    Err(demo.exec().into())
+    Err(lab.exec().into())
 }

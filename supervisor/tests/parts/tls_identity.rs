@@ -126,7 +126,7 @@ async fn ca_from_fd_issues_valid_svids() {
     assert_eq!(outcome.client, Ok(()));
     assert_eq!(outcome.server.unwrap().spiffe_id, Some(id("spiffe://dev.invalid/t/t/w/x")));
 
-    // An SVID issued outside the supervisor by the same CA, as used by the raw client in demo scenario 4.
+    // An SVID issued outside the supervisor by the same CA, as used by the raw client in lab scenario 4.
     let issued = lab_ca.issue(&id("spiffe://dev.invalid/t/t/w/x"), "x.t.nova", Duration::from_secs(60)).unwrap();
     let key = rcgen::KeyPair::from_pem(&issued.key_pem()).unwrap();
     let raw = raw_client(Some(LeafCert { chain: issued.chain.clone(), key }));

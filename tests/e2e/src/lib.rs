@@ -1,7 +1,7 @@
 //! The node lab, and the black-box scenarios that `nova-scenario` runs in it.
 //!
 //! - [`lab`]: sets up a node and its environment.
-//! - [`demo`]: the demo scenarios.
+//! - [`scenarios`]: the end-to-end scenarios of `cargo xtask lab`.
 //! - [`ovs`]: a node behind Open vSwitch.
 //! - [`upgrade`]: upgrades a node under load.
 //! - [`chaos`]: fault injection.
@@ -11,9 +11,9 @@
 
 pub mod bench;
 pub mod chaos;
-pub mod demo;
 pub mod kubernetes;
 pub mod lab;
 pub mod node_vm;
 pub mod ovs;
+pub mod scenarios;
 pub mod upgrade;

@@ -1,4 +1,4 @@
-//! Runs the demo scenarios with process guests and with microVMs, and checks that an interrupted run cleans up.
+//! Runs the lab's scenarios with process guests and with microVMs, and checks that an interrupted run cleans up.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
@@ -11,14 +11,14 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_e2e::demo::Report;
 use nova_e2e::lab::artifacts::{Artifacts, GuestKind};
 use nova_e2e::lab::wait_for;
+use nova_e2e::scenarios::Report;
 
 use crate::scenario::{check_all, lab};
 
 const NOBODY: u32 = 65534;
-/// Number of demo scenarios.
+/// Number of scenarios.
 const SCENARIO_COUNT: usize = 18;
 /// Number of scenarios with `--root-guest`.
 const CONTAINMENT_COUNT: usize = 9;
@@ -26,32 +26,32 @@ const CONTAINMENT_COUNT: usize = 9;
 #[test]
 #[ignore = "e2e: needs user namespaces and curl"]
 fn process_guests() -> anyhow::Result<()> {
-    demo(GuestKind::Process, &[], SCENARIO_COUNT)
+    run_scenarios(GuestKind::Process, &[], SCENARIO_COUNT)
 }
 
 #[test]
 #[ignore = "variants: needs SPIRE"]
 fn process_guests_with_spire() -> anyhow::Result<()> {
-    demo(GuestKind::Process, &["--spire"], SCENARIO_COUNT)
+    run_scenarios(GuestKind::Process, &["--spire"], SCENARIO_COUNT)
 }
 
 #[test]
 #[ignore = "variants: needs root and QEMU"]
 fn microvm_guests() -> anyhow::Result<()> {
-    demo(GuestKind::Microvm, &[], SCENARIO_COUNT)
+    run_scenarios(GuestKind::Microvm, &[], SCENARIO_COUNT)
 }
 
 /// Runs an allowed call and the attempts to bypass the supervisor.
 #[test]
 #[ignore = "microvm: needs root and QEMU"]
 fn microvm_guest_has_no_bypass() -> anyhow::Result<()> {
-    demo(GuestKind::Microvm, &["--scenarios=1,8"], 2)
+    run_scenarios(GuestKind::Microvm, &["--scenarios=1,8"], 2)
 }
 
 #[test]
 #[ignore = "containment: needs root and QEMU"]
 fn contains_root_guest() -> anyhow::Result<()> {
-    demo(GuestKind::Microvm, &["--root-guest"], CONTAINMENT_COUNT)
+    run_scenarios(GuestKind::Microvm, &["--root-guest"], CONTAINMENT_COUNT)
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn contains_root_guest_rootless() -> anyhow::Result<()> {
     });
 
     let mut command = Command::new(expose(&bins)?.join("nova-scenario"));
-    command.args(["demo", "--guest", "microvm", "--root-guest"]).stderr(Stdio::inherit());
+    command.args(["lab", "--guest", "microvm", "--root-guest"]).stderr(Stdio::inherit());
     command.env("NOVA_STAGE", stage.to_string()).env("PATH", "/usr/sbin:/usr/bin").current_dir("/");
     check_report(command.uid(NOBODY).gid(NOBODY), CONTAINMENT_COUNT)
 }
@@ -121,14 +121,14 @@ fn cleans_up_microvms_after_sigkill() -> anyhow::Result<()> {
     check_cleanup(GuestKind::Microvm, Signal::SIGKILL)
 }
 
-fn demo(guest: GuestKind, args: &[&str], count: usize) -> anyhow::Result<()> {
-    check_report(lab("demo").args(["--guest", guest.name()]).args(args), count)
+fn run_scenarios(guest: GuestKind, args: &[&str], count: usize) -> anyhow::Result<()> {
+    check_report(lab("lab").args(["--guest", guest.name()]).args(args), count)
 }
 
-/// Runs `demo`, and checks that it passes `count` scenarios.
-fn check_report(demo: &mut Command, count: usize) -> anyhow::Result<()> {
-    let output = demo.arg("--json").output()?;
-    let report: Report = serde_json::from_slice(&output.stdout).context("failed to parse the demo report")?;
+/// Runs `command`, and checks that it passes `count` scenarios.
+fn check_report(command: &mut Command, count: usize) -> anyhow::Result<()> {
+    let output = command.arg("--json").output()?;
+    let report: Report = serde_json::from_slice(&output.stdout).context("failed to parse the report")?;
     ensure!(report.scenarios.len() == count, "expected {count} scenarios, got {}", report.scenarios.len());
 
     check_all(report.scenarios.iter().map(|scenario| {
@@ -139,29 +139,29 @@ fn check_report(demo: &mut Command, count: usize) -> anyhow::Result<()> {
         };
         (format!("scenario {}", scenario.id), result)
     }))?;
-    ensure!(report.ok && output.status.success(), "demo failed with {}", output.status);
+    ensure!(report.ok && output.status.success(), "the lab failed with {}", output.status);
     Ok(())
 }
 
-/// Interrupts a demo while its guests are running and checks that no processes, mounts or directories remain.
+/// Interrupts a lab while its guests are running and checks that no processes, mounts or directories remain.
 fn check_cleanup(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
-    let mut demo = lab("demo")
+    let mut child = lab("lab")
         .args(["--guest", guest.name(), "--scenarios", "12"])
         .stderr(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()?;
 
-    let mut stderr = BufReader::new(demo.stderr.take().context("stderr")?);
+    let mut stderr = BufReader::new(child.stderr.take().context("stderr")?);
     let run_dir = wait_until_guests_serve(&mut stderr)?;
     let before = count_processes(&run_dir)?;
     if before < 10 {
         bail!("only {before} processes reference {run_dir}; process detection is broken");
     }
 
-    kill(Pid::from_raw(i32::try_from(demo.id())?), signal)?;
-    let status = demo.wait()?;
+    kill(Pid::from_raw(i32::try_from(child.id())?), signal)?;
+    let status = child.wait()?;
     if signal != Signal::SIGKILL && status.code() != Some(128 + signal as i32) {
-        bail!("interrupted demo exited with {status}");
+        bail!("interrupted lab exited with {status}");
     }
 
     wait_for("all processes have exited", Duration::from_secs(60), || match count_processes(&run_dir)? {
@@ -182,7 +182,7 @@ fn check_cleanup(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
     if std::fs::exists(&run_dir)? { bail!("{run_dir} was left behind") } else { Ok(()) }
 }
 
-/// Forwards the demo's progress until its guests serve, and returns the run directory.
+/// Forwards the lab's progress until its guests serve, and returns the run directory.
 fn wait_until_guests_serve(stderr: &mut impl BufRead) -> anyhow::Result<String> {
     let mut run_dir = None;
     for line in stderr.lines() {
@@ -193,11 +193,11 @@ fn wait_until_guests_serve(stderr: &mut impl BufRead) -> anyhow::Result<String> 
             run_dir = Some(directory.to_owned());
         }
         if line.contains("guests to serve ... done") {
-            return run_dir.context("the demo did not print its run directory");
+            return run_dir.context("the lab did not print its run directory");
         }
     }
 
-    bail!("the demo exited before its guests served; see its output above")
+    bail!("the lab exited before its guests served; see its output above")
 }
 
 /// Counts the processes of a run, identified by the run directory in their environment.

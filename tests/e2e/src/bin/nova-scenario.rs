@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use nova_e2e::{bench, chaos, demo, lab, node_vm, ovs, upgrade};
+use nova_e2e::{bench, chaos, lab, node_vm, ovs, scenarios, upgrade};
 
 #[derive(Parser)]
 #[command(max_term_width = 80, about = "Scenarios and benchmarks for the node lab", version)]
@@ -14,8 +14,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Start a node and run the demo scenarios against it
-    Demo(demo::Args),
+    /// Start a node and run the end-to-end scenarios against it
+    Lab(scenarios::Args),
     /// Benchmark the supervisor and syscall supervision
     Bench(bench::Args),
     /// Benchmark the Kubernetes controller
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
 
 fn run() -> anyhow::Result<ExitCode> {
     let result = match Cli::parse().command {
-        Command::Demo(args) => return demo::run(&args),
+        Command::Lab(args) => return scenarios::run(&args),
         Command::Bench(args) => return bench::run(&args),
         Command::BenchKubernetes(args) => bench::kubernetes::run(&args),
         Command::Upgrade(args) => return upgrade::run(&args),

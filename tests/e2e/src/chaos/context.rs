@@ -14,7 +14,7 @@ use crate::lab::node::LabNode;
 
 /// SPIFFE ID of the external clients.
 const CLIENT_ID: &str = "spiffe://partner/callers";
-/// An addition to the demo's rules that lets an app reach an external host on arbitrarily many paths.
+/// An addition to the lab's rules that lets an app reach an external host on arbitrarily many paths.
 const EXTRA_RULES: &str = r#"  - id: x-to-stub
     tenant: t
     from: { workload: x }

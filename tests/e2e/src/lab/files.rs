@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::artifacts::GuestKind;
 use super::spawn::run;
 
-/// A demo workload.
+/// A workload with one pod.
 #[derive(Debug, Clone, Copy)]
 pub struct Workload {
     /// Workload ID.
@@ -47,7 +47,7 @@ impl Workload {
     }
 }
 
-/// The demo's policy rules.
+/// The lab's policy rules.
 pub const RULES: &str = r#"external_cas:
   - { name: partner-ca, pem_file: partner-ca.pem }
   - { name: stripe-ca, pem_file: stripe-ca.pem }

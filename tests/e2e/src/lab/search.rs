@@ -1,7 +1,7 @@
 //! Searches for many byte patterns in a single pass.
 //!
 //! The lab is a debug build and guests have hundreds of megabytes of memory, so one pass per pattern would dominate the
-//! demo's run time.
+//! lab's run time.
 
 use std::collections::HashMap;
 

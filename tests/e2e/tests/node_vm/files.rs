@@ -15,7 +15,7 @@ use nova_testkit::pki::Ca;
 pub(crate) const FILE_NAMES: [&str; 5] =
     ["placements.yaml", "supervisor.toml", "bundle.tar.gz", "keys.json", node_vm::STRIPE_IDENTITY];
 
-/// The subset of the demo's rules that these two workloads need.
+/// The subset of the lab's rules that these two workloads need.
 const RULES: &str = r#"external_cas:
   - { name: stripe-ca, pem_file: stripe-ca.pem }
 credentials:

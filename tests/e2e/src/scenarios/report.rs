@@ -1,4 +1,4 @@
-//! Human-readable output of the demo.
+//! Human-readable output of the scenarios.
 
 use comfy_table::{Cell, ContentArrangement, Table};
 

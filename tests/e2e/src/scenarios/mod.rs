@@ -1,4 +1,4 @@
-//! The demo: eighteen end-to-end scenarios run against a real node.
+//! Eighteen end-to-end scenarios that run against a real node.
 //!
 //! Results are based on the observations of apps, upstreams and clients rather than on the node's own status.
 
@@ -24,7 +24,7 @@ use crate::lab::isolate::{self, Role};
 use crate::lab::net::Network;
 use crate::lab::node::{LabNode, NodeOptions, step};
 
-/// Arguments of `nova-scenario demo`.
+/// Arguments of `nova-scenario lab`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Kind of guest to run the workloads in
@@ -135,7 +135,7 @@ pub struct ScenarioResult {
     pub seconds: f64,
 }
 
-/// The result of a demo run.
+/// The result of a run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Report {
     /// The kind of guest used.
@@ -146,7 +146,7 @@ pub struct Report {
     pub scenarios: Vec<ScenarioResult>,
 }
 
-/// Runs the demo in fresh namespaces.
+/// Runs the scenarios in fresh namespaces.
 ///
 /// # Errors
 /// Fails if the lab cannot be set up.
