@@ -131,12 +131,12 @@ impl Spire {
 
     /// Registers a workload, with an SVID lifetime of `ttl` seconds.
     pub fn register_workload(&self, workload: &str, pod: &str, ttl: u32) {
-        self.register_workload_with(workload, pod, ttl, &[]);
+        self.register_workload_with("t", workload, pod, ttl, &[]);
     }
 
-    /// Like [`Self::register_workload`], with more arguments for `spire-server entry create`.
-    pub fn register_workload_with(&self, workload: &str, pod: &str, ttl: u32, extra_args: &[&str]) {
-        let path = format!("/t/t/w/{workload}");
+    /// Like [`Self::register_workload`], with a tenant and more arguments for `spire-server entry create`.
+    pub fn register_workload_with(&self, tenant: &str, workload: &str, pod: &str, ttl: u32, extra_args: &[&str]) {
+        let path = format!("/t/{tenant}/w/{workload}");
         let selector = format!("nova:pod_uid:{pod}");
         self.register("create", workload, (&path, &selector), ttl, extra_args);
     }

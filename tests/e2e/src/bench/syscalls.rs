@@ -13,6 +13,7 @@ use super::report::{describe_machine, today};
 use super::table::{Format, median};
 use super::{Args, document};
 use crate::lab::artifacts::{Artifacts, GuestKind};
+use crate::lab::deployment::Deployment;
 use crate::lab::files::X;
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
@@ -74,7 +75,13 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     let stage = Artifacts::from_env()?;
     let programs = [stage.binary("nova-supervisor")];
-    let setup = NodeOptions { kind: GuestKind::Microvm, issuer: Issuer::Dev, programs: &programs, keep_guests: false };
+    let setup = NodeOptions {
+        kind: GuestKind::Microvm,
+        deployment: Deployment::standard(GuestKind::Microvm)?,
+        issuer: Issuer::Dev,
+        programs: &programs,
+        keep_guests: false,
+    };
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
     profiling::place_without_profile(&node)?;
     profiling::record(&mut node)?;

@@ -36,6 +36,7 @@ use self::invariants::InvariantChecker;
 use self::logs::AuditLogs;
 use self::resources::ResourceSnapshot;
 use crate::lab::artifacts::{Artifacts, GuestKind};
+use crate::lab::deployment::Deployment;
 use crate::lab::files::A;
 use crate::lab::identities::Issuer;
 use crate::lab::instance::SupervisorInstance;
@@ -96,7 +97,13 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     eprintln!("seed {seed}: set NOVA_CHAOS_SEED={seed} to reproduce this run");
     mount_small_disk(&run_dir.join("node-b"))?;
     let programs = [stage.binary("nova-supervisor"), stage.binary("nova-supervisor")];
-    let setup = NodeOptions { kind: GuestKind::Process, issuer: Issuer::Files, programs: &programs, keep_guests: true };
+    let setup = NodeOptions {
+        kind: GuestKind::Process,
+        deployment: Deployment::standard(GuestKind::Process)?,
+        issuer: Issuer::Files,
+        programs: &programs,
+        keep_guests: true,
+    };
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
     let result = run_scenario(&mut node, &programs[0], seed, Duration::from_secs(args.seconds));
 

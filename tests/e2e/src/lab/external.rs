@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::bail;
 use serde_json::Value;
 
-use super::files::{WEB, WORKLOADS};
+use super::files::Workload;
 use super::net::{DNS_IP, Network, STRIPE_IP, TCP_FIRST_IP};
 use super::spawn::{LabProcess, command, lab_command, stdout};
 use super::{files, wait_for};
@@ -27,7 +27,13 @@ pub struct ExternalServers {
 
 impl ExternalServers {
     /// Starts the servers and waits until they listen. `stripe_identity` is the stub's PEM certificate and key.
-    pub fn start(net: &Network, stripe_identity: &str, run_dir: &Path, log_dir: &Path) -> anyhow::Result<Self> {
+    pub fn start(
+        net: &Network,
+        workloads: &[Workload],
+        stripe_identity: &str,
+        run_dir: &Path,
+        log_dir: &Path,
+    ) -> anyhow::Result<Self> {
         let records_dir = run_dir.join("world");
         std::fs::create_dir(&records_dir)?;
         let identity = records_dir.join("stripe.pem");
@@ -43,7 +49,7 @@ impl ExternalServers {
         let mut zone = vec![record(STRIPE_HOST, STRIPE_IP), record(TCP_FIRST_HOST, TCP_FIRST_IP)];
 
         // Publish workload names as a VPC resolver would, because the supervisor never synthesizes addresses.
-        zone.extend(WORKLOADS.iter().chain([&WEB]).map(|workload| record(&workload.host(), workload.ip)));
+        zone.extend(workloads.iter().map(|workload| record(&workload.host(), workload.ip)));
         let dns: Vec<&str> = ["dns"].into_iter().chain(zone.iter().map(String::as_str)).collect();
         let stripe = ["upstream", "--name", "stripe", "--identity", &identity.display().to_string()];
         let servers = vec![

@@ -18,6 +18,8 @@ use super::spawn::run;
 pub struct Workload {
     /// Workload ID.
     pub id: &'static str,
+    /// The tenant that owns it.
+    pub tenant: &'static str,
     /// Pod UID.
     pub pod: &'static str,
     /// Workload IP address.
@@ -25,25 +27,25 @@ pub struct Workload {
 }
 
 /// The caller.
-pub const X: Workload = Workload { id: "x", pod: "pod-x", ip: "10.64.3.11" };
+pub const X: Workload = Workload { id: "x", tenant: "t", pod: "pod-x", ip: "10.64.3.11" };
 /// The callee.
-pub const A: Workload = Workload { id: "service-a", pod: "pod-a", ip: "10.64.3.21" };
+pub const A: Workload = Workload { id: "service-a", tenant: "t", pod: "pod-a", ip: "10.64.3.21" };
 /// A workload that no rule allows x to call.
-pub const B: Workload = Workload { id: "b", pod: "pod-b", ip: "10.64.3.31" };
+pub const B: Workload = Workload { id: "b", tenant: "t", pod: "pod-b", ip: "10.64.3.31" };
 /// The workloads that run the lab's guest agent, so that the lab can execute commands in them.
 pub const WORKLOADS: [Workload; 3] = [X, A, B];
 /// A workload with a third-party app, started on demand. See [`super::web`].
-pub const WEB: Workload = Workload { id: "web", pod: "pod-web", ip: "10.64.3.41" };
+pub const WEB: Workload = Workload { id: "web", tenant: "t", pod: "pod-web", ip: "10.64.3.41" };
 
 impl Workload {
     /// Returns the path of the workload's SPIFFE ID.
     pub fn spiffe_path(&self) -> String {
-        format!("/t/t/w/{}", self.id)
+        format!("/t/{}/w/{}", self.tenant, self.id)
     }
 
     /// Returns the workload's DNS name.
     pub fn host(&self) -> String {
-        format!("{}.t.nova", self.id)
+        format!("{}.{}.nova", self.id, self.tenant)
     }
 }
 
@@ -105,17 +107,27 @@ const X_DEPENDENCIES: &str = "    dependencies:
       - { host: db.example.net, port: 5432, guest_ip: 127.0.1.3 }
 ";
 
-/// Returns the contents of `placements.yaml`.
+/// Returns the contents of `placements.yaml` for [`WORKLOADS`].
 pub fn placements_yaml(kind: GuestKind, trust_domain: &str) -> String {
+    with_trust_domain(&endpoints_yaml(kind), trust_domain)
+}
+
+/// Completes the `endpoints` section of a placements file.
+pub(super) fn with_trust_domain(endpoints: &str, trust_domain: &str) -> String {
+    format!("trust_domain: {trust_domain}\n{endpoints}")
+}
+
+/// Returns the `endpoints` section for [`WORKLOADS`].
+pub(super) fn endpoints_yaml(kind: GuestKind) -> String {
     let listen = match kind {
         GuestKind::Microvm => "vsock:any:16000",
         GuestKind::Process => "unix:/run/nova/link/guest_16000",
     };
 
-    let mut text = format!("trust_domain: {trust_domain}\nendpoints:\n");
-    for Workload { id, pod, ip } in WORKLOADS {
+    let mut text = "endpoints:\n".to_owned();
+    for Workload { id, tenant, pod, ip } in WORKLOADS {
         text.push_str(&format!(
-            "  - workload_id: {id}\n    tenant: t\n    pod_uid: {pod}\n    workload_ip: {ip}\n    state: ready\n    \
+            "  - workload_id: {id}\n    tenant: {tenant}\n    pod_uid: {pod}\n    workload_ip: {ip}\n    state: ready\n    \
              backend: {{ hybrid: {{ file: v.sock, half_close: false }} }}\n    drain_timeout_ms: 30000\n    ports:\n      \
              - {{ name: https, port: 443, target_port: 8080, mode: mtls, protocol: http }}\n      \
              - {{ name: raw, port: 5432, target_port: 5432, mode: tcp, protocol: tcp }}\n    guest:\n      \
@@ -156,6 +168,12 @@ pub fn build_bundle(bins: &Path, dir: &Path, workloads: &str) -> anyhow::Result<
     let mut build = Command::new(bins.join("nova-policy"));
     build.current_dir(dir).args(["bundle", "build", "--rules", "rules.yaml", "--workloads", workloads]);
     build.args(["--node", "node-1", "--key", "signing.pem", "--key-id", "lab", "-o", "bundle.tar.gz"]);
+
+    // The default serial is a timestamp, which makes revisions hard to read.
+    if !dir.join("bundle.tar.gz").exists() {
+        build.args(["--serial", "1"]);
+    }
+
     run(&mut build).map(drop)
 }
 

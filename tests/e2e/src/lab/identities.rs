@@ -9,7 +9,7 @@ use nova_testkit::pki::{Ca, PemIdentity};
 use nova_testkit::spire::{Spire, SpireOptions};
 use nova_testkit::svids;
 
-use super::files::{WEB, WORKLOADS, Workload};
+use super::files::Workload;
 
 const DEV_TRUST_DOMAIN: &str = "dev.invalid";
 const FILES_TRUST_DOMAIN: &str = "lab.test";
@@ -44,11 +44,12 @@ impl Identities {
     }
 
     /// Starts SPIRE and registers the workloads.
-    pub fn start_spire(options: SpireOptions) -> Self {
+    pub fn start_spire(workloads: &[Workload], options: SpireOptions) -> Self {
         let spire = Spire::start_with(SPIRE_TRUST_DOMAIN, options);
-        for workload in WORKLOADS.into_iter().chain([WEB]) {
+        for workload in workloads {
             // External clients verify workloads by DNS name.
-            spire.register_workload_with(workload.id, workload.pod, SPIRE_SVID_TTL_SECS, &["-dns", &workload.host()]);
+            let dns = ["-dns", &workload.host()];
+            spire.register_workload_with(workload.tenant, workload.id, workload.pod, SPIRE_SVID_TTL_SECS, &dns);
         }
 
         Self::Spire(Box::new(spire))
@@ -80,6 +81,7 @@ impl Identities {
 
 /// SVID files that can move to a new CA while the node runs. Only the lab's user can read them.
 pub struct SvidFiles {
+    workloads: &'static [Workload],
     run_dir: PathBuf,
     /// The current and the next issuer. Both are trusted.
     issuers: Mutex<[Ca; 2]>,
@@ -87,8 +89,10 @@ pub struct SvidFiles {
 
 impl SvidFiles {
     /// Writes an SVID for each workload to a new directory in `run_dir`.
-    pub fn create(run_dir: &Path) -> anyhow::Result<Self> {
-        let files = Self { run_dir: run_dir.to_owned(), issuers: Mutex::new([new_issuer(), new_issuer()]) };
+    pub fn create(workloads: &'static [Workload], run_dir: &Path) -> anyhow::Result<Self> {
+        let issuers = Mutex::new([new_issuer(), new_issuer()]);
+        let files = Self { workloads, run_dir: run_dir.to_owned(), issuers };
+
         fs::create_dir(files.dir())?;
         files.write(&files.issuers());
         Ok(files)
@@ -108,9 +112,9 @@ impl SvidFiles {
     }
 
     fn write(&self, [current, next]: &[Ca; 2]) {
-        for workload in WORKLOADS {
+        for &workload in self.workloads {
             let svid = issue(current, FILES_TRUST_DOMAIN, workload);
-            svids::write_pem(&self.run_dir, &format!("{}.t", workload.id), &svid);
+            svids::write_pem(&self.run_dir, &format!("{}.{}", workload.id, workload.tenant), &svid);
         }
 
         // The bundle comes last, so that the previous CA is trusted until its SVIDs have been replaced.

@@ -17,6 +17,7 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
+use nix::sys::stat::{Mode, umask};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::artifacts::GuestKind;
@@ -176,6 +177,9 @@ fn init_inner(run_dir: &Path) -> anyhow::Result<()> {
     if !std::fs::read_to_string("/proc/self/status").context("/proc")?.lines().any(|line| line == outer) {
         bail!("the outer process has exited");
     }
+
+    // The daemons refuse directories that a group can write, and must read the lab's files as other users.
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
 
     unshare(CloneFlags::CLONE_NEWNS).context("failed to create a mount namespace")?;
     let none = None::<&str>;

@@ -11,6 +11,7 @@
 
 pub mod agent;
 pub mod artifacts;
+pub mod deployment;
 pub mod external;
 pub mod files;
 pub mod guest;

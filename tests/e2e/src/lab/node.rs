@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::agent::NodeAgent;
 use super::artifacts::{Artifacts, GuestKind};
+use super::deployment::Deployment;
 use super::external::{ExternalServers, STRIPE_HOST};
 use super::files::{self, Workload};
 use super::guest::{Guest, GuestLink};
@@ -22,7 +23,7 @@ use super::instance::{InstanceEnv, SupervisorInstance, WORKLOAD_CA};
 use super::net::Network;
 use super::spawn::{run_client, stdout};
 use super::syscalls::SyscallSupervisor;
-use super::{wait_for, web};
+use super::wait_for;
 
 /// The supervisor's UID when the lab runs as real root.
 const SUPERVISOR_UID: u32 = 64_000;
@@ -59,12 +60,16 @@ pub struct LabNode {
     pub supervisors: Vec<SupervisorInstance>,
     /// The node agent process.
     pub agent: NodeAgent,
+    /// The workloads that started with the node.
+    workloads: &'static [Workload],
 }
 
 /// Options for starting a node.
 pub struct NodeOptions<'a> {
     /// The kind of guest to run workloads in.
     pub kind: GuestKind,
+    /// The workloads and rules.
+    pub deployment: Deployment,
     /// The source of workload SVIDs.
     pub issuer: Issuer,
     /// The supervisor binary for each slot.
@@ -96,21 +101,23 @@ impl LabNode {
         run_dir: &Path,
     ) -> anyhow::Result<Self> {
         let kind = options.kind;
+        let deployment = &options.deployment;
         let log_dir = run_dir.join("logs");
         fs::create_dir(&log_dir)?;
         let net = step("network: creating the node, world and outside namespaces", || create_network(&log_dir))?;
         let partner_ca = Ca::permanent("lab partner CA", Some("partner"));
         let untrusted_ca = Ca::permanent("lab untrusted CA", Some("partner"));
         let stripe_ca = Ca::permanent("lab stripe CA", None);
-        let external = step("world: starting DNS, the api.stripe.com stub and a TCP server", || {
-            ExternalServers::start(&net, &stripe_ca.issue_pem(None, Some(STRIPE_HOST)).combined(), run_dir, &log_dir)
+        let external = step("world: starting DNS and the external servers", || {
+            let identity = stripe_ca.issue_pem(None, Some(STRIPE_HOST)).combined();
+            ExternalServers::start(&net, deployment.registered, &identity, run_dir, &log_dir)
         })?;
 
         let identities = match options.issuer {
             Issuer::Dev => Identities::dev(),
-            Issuer::Files => Identities::Files(Box::new(SvidFiles::create(run_dir)?)),
+            Issuer::Files => Identities::Files(Box::new(SvidFiles::create(deployment.workloads, run_dir)?)),
             Issuer::Spire => step("SPIRE: starting the server and agent, registering workloads", || {
-                start_spire(artifacts, kind, &net, run_dir, &log_dir)
+                start_spire(artifacts, options, &net, run_dir, &log_dir)
             })?,
         };
 
@@ -118,9 +125,10 @@ impl LabNode {
         fs::create_dir(&dir)?;
         fs::write(dir.join("partner-ca.pem"), partner_ca.pem())?;
         fs::write(dir.join("stripe-ca.pem"), stripe_ca.pem())?;
-        fs::write(dir.join("placements.yaml"), files::placements_yaml(kind, identities.trust_domain()))?;
+        let placements = files::with_trust_domain(&deployment.endpoints, identities.trust_domain());
+        fs::write(dir.join("placements.yaml"), placements)?;
         files::write_signing_key(&dir)?;
-        step("policy: compiling rules and signing the bundle", || build_bundle(artifacts, &dir, files::RULES))?;
+        step("policy: compiling rules and signing the bundle", || build_bundle(artifacts, &dir, deployment.rules))?;
         let user = run_as(kind).map(|group| (SYSCALL_UID, group));
         let mut syscalls = SyscallSupervisor::prepare(&artifacts.bins, net.node, run_dir, &log_dir, user)?;
         let agent = start_node_agent(artifacts, options, &net, run_dir, &syscalls)?;
@@ -134,7 +142,7 @@ impl LabNode {
             supervisors.push(instance);
         }
 
-        step("syscall supervisor: starting", || syscalls.start(false))?;
+        step("syscall supervisor: starting", || syscalls.start(deployment.record_syscalls))?;
         let mut node = Self {
             kind,
             artifacts: artifacts.clone(),
@@ -147,15 +155,16 @@ impl LabNode {
             syscalls,
             supervisors,
             agent,
+            workloads: deployment.workloads,
         };
 
-        step(&format!("guests: waiting for three {} guests to serve", kind.name()), || node.wait_until_serving())?;
+        step(&format!("guests: waiting for the {} guests to serve", kind.name()), || node.wait_until_serving())?;
         Ok(node)
     }
 
-    /// Waits until all default workloads are serving.
+    /// Waits until the deployment's workloads are serving.
     pub fn wait_until_serving(&mut self) -> anyhow::Result<()> {
-        self.wait_for_workloads(&files::WORKLOADS)
+        self.wait_for_workloads(self.workloads)
     }
 
     /// Waits until each of `workloads` is serving.
@@ -376,7 +385,7 @@ fn start_node_agent(
 
         // Images often ship directories under `/run` for their programs' sockets.
         let extra_file = format!("{}=/run/from-image/file", run_dir.join("node/placements.yaml").display());
-        let files = web::image_files()?.into_iter().chain([extra_file]);
+        let files = options.deployment.image_files.iter().cloned().chain([extra_file]);
         argv.extend(files.flat_map(|file| ["--extra-file".to_owned(), file]));
     }
 
@@ -393,17 +402,18 @@ fn run_as(kind: GuestKind) -> Option<u32> {
 
 fn start_spire(
     artifacts: &Artifacts,
-    kind: GuestKind,
+    options: &NodeOptions<'_>,
     net: &Network,
     run_dir: &Path,
     log_dir: &Path,
 ) -> anyhow::Result<Identities> {
     ensure!(artifacts.spire.is_some(), "no SPIRE; run `cargo xtask test --ci` or `cargo xtask lab --spire`");
 
-    Ok(Identities::start_spire(SpireOptions {
+    let spire = SpireOptions {
         parent_dir: Some(run_dir.to_owned()),
         log_dir: Some(log_dir.to_owned()),
         netns_pid: Some(net.node.0),
-        supervisor_id: run_as(kind),
-    }))
+        supervisor_id: run_as(options.kind),
+    };
+    Ok(Identities::start_spire(options.deployment.registered, spire))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use super::files::{self, RULES, WEB, X};
+use super::files::{self, RULES, WEB, Workload, X};
 use super::guest::CurlResponse;
 use super::node::LabNode;
 use super::{wait_for, web};
@@ -14,15 +14,15 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The final syscalls of a response. The recording is complete once it contains them.
 const FINAL_SYSCALLS: [&str; 2] = ["sendto", "shutdown"];
 
-/// Turns the recorded log into a signed profile: a proposal, two approvals, then a signature with the release key.
+/// Turns the log of `$workload` into a signed profile: a proposal, two approvals, then the release key's signature.
 const BUILD_PROFILE_SCRIPT: &str = "
-nova-policy keygen --output olga.pem --public owners.json --key-id olga
-nova-policy keygen --output sven.pem --public security.json --key-id sven
-nova-policy profile propose --log syscalls.jsonl --workload web --output web.json
-nova-policy profile approve web.json --role owner --key olga.pem --key-id olga --output by-owner.json
-nova-policy profile approve web.json --role security --key sven.pem --key-id sven --output by-security.json
-nova-policy profile sign web.json --approval by-owner.json --approval by-security.json --owners owners.json \
- --security security.json --key ../node/signing.pem --key-id lab --output profiles/web.json
+nova-policy keygen --output owner.pem --public owners.json --key-id owner
+nova-policy keygen --output security.pem --public security.json --key-id security
+nova-policy profile propose --log syscalls.jsonl --workload $workload --output $workload.json
+nova-policy profile approve $workload.json --role owner --key owner.pem --key-id owner --output by-owner.json
+nova-policy profile approve $workload.json --role security --key security.pem --key-id security --output by-security.json
+nova-policy profile sign $workload.json --approval by-owner.json --approval by-security.json --owners owners.json \
+ --security security.json --key ../node/signing.pem --key-id lab --output profiles/$workload.json
 ";
 
 /// Places the workload without a profile and returns the node agent's reason for rejecting it.
@@ -46,20 +46,25 @@ pub fn place_without_profile(node: &LabNode) -> anyhow::Result<String> {
 /// Switches the node to recording mode, starts the app and waits until it serves.
 pub fn record(node: &mut LabNode) -> anyhow::Result<()> {
     node.syscalls.start(true)?;
-    restart_app(node)
+    restart_app(node, WEB)
 }
 
 /// Builds a profile from the recording, turns recording off and restarts the app under the profile.
 pub fn enforce(node: &mut LabNode) -> anyhow::Result<()> {
+    enforce_after(node, WEB, &FINAL_SYSCALLS)
+}
+
+/// Like [`enforce`], for any workload. Its recording is complete once it contains `final_syscalls`.
+pub fn enforce_after(node: &mut LabNode, workload: Workload, final_syscalls: &[&str]) -> anyhow::Result<()> {
     wait_for("the recording", WAIT_TIMEOUT, || {
         let records = node.syscalls.audit_records()?;
-        let missing = FINAL_SYSCALLS.iter().find(|syscall| !records.iter().any(|entry| entry["call"] == **syscall));
+        let missing = final_syscalls.iter().find(|syscall| !records.iter().any(|entry| entry["call"] == **syscall));
         missing.map_or(Ok(()), |syscall| bail!("{syscall} has not been recorded"))
     })?;
 
-    node.syscalls.shell(BUILD_PROFILE_SCRIPT)?;
+    node.syscalls.shell(&format!("workload={}{BUILD_PROFILE_SCRIPT}", workload.id))?;
     node.syscalls.start(false)?;
-    restart_app(node)
+    restart_app(node, workload)
 }
 
 /// Sends a request from x to the app. Returns the output of running `code`, or a directory listing if it is `None`.
@@ -71,7 +76,7 @@ pub fn request(node: &LabNode, code: Option<&str>) -> anyhow::Result<CurlRespons
     }
 }
 
-fn restart_app(node: &mut LabNode) -> anyhow::Result<()> {
-    node.agent_cli(&["restart", WEB.pod])?;
-    node.wait_for_workloads(&[WEB])
+fn restart_app(node: &mut LabNode, workload: Workload) -> anyhow::Result<()> {
+    node.agent_cli(&["restart", workload.pod])?;
+    node.wait_for_workloads(&[workload])
 }

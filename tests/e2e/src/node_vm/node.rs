@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::{BIN_DIR, CONFIG_DIR, GUEST_BIN_DIR, STRIPE_IDENTITY};
 use crate::lab::external::ExternalServers;
-use crate::lab::files::{self, Workload, read_json_lines};
+use crate::lab::files::{self, WORKLOADS, Workload, read_json_lines};
 use crate::lab::guest::{Guest, GuestLink};
 use crate::lab::net::Network;
 use crate::lab::spawn::LabProcess;
@@ -51,7 +51,7 @@ impl VmNode {
         fs::create_dir_all(&logs)?;
         let net = Network::create(&logs)?;
         let stripe = fs::read_to_string(Path::new(CONFIG_DIR).join(STRIPE_IDENTITY))?;
-        let external = ExternalServers::start(&net, &stripe, run_dir, &logs)?;
+        let external = ExternalServers::start(&net, &WORKLOADS, &stripe, run_dir, &logs)?;
         files::write_credential(run_dir, None)?;
         let mut node = Self { run_dir: run_dir.to_owned(), net, external, agent: None, clone_argv: Vec::new() };
         node.start_agent()?;

@@ -19,6 +19,7 @@ use nova_programs::tcp_first::GREETING;
 use serde::{Deserialize, Serialize};
 
 use crate::lab::artifacts::{Artifacts, GuestKind};
+use crate::lab::deployment::Deployment;
 use crate::lab::external::{TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{self, Workload};
 use crate::lab::guest::PROXY;
@@ -109,8 +110,13 @@ impl OvsFixture {
         };
 
         let programs = [stage.binary("nova-supervisor")];
-        let setup =
-            NodeOptions { kind: GuestKind::Process, issuer: Issuer::Files, programs: &programs, keep_guests: true };
+        let setup = NodeOptions {
+            kind: GuestKind::Process,
+            deployment: Deployment::standard(GuestKind::Process)?,
+            issuer: Issuer::Files,
+            programs: &programs,
+            keep_guests: true,
+        };
         let node = LabNode::start_on(create_network, stage, &setup, run_dir)?;
         Ok(Self { node, switch: switch.context("switch was not created")? })
     }

@@ -19,6 +19,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use crate::lab::artifacts::{Artifacts, GuestKind};
+use crate::lab::deployment::Deployment;
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::net::Network;
@@ -161,7 +162,13 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let stage = Artifacts::from_env()?;
     let programs = [stage.binary("nova-supervisor")];
     let issuer = if args.spire { Issuer::Spire } else { Issuer::Dev };
-    let setup = NodeOptions { kind: args.guest, issuer, programs: &programs, keep_guests: false };
+    let setup = NodeOptions {
+        kind: args.guest,
+        deployment: Deployment::standard(args.guest)?,
+        issuer,
+        programs: &programs,
+        keep_guests: false,
+    };
 
     let create_network = |log_dir: &Path| {
         let mut net = Network::create(log_dir)?;

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use self::clients::BackgroundLoad;
 use crate::lab::artifacts::{Artifacts, GuestKind};
+use crate::lab::deployment::Deployment;
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
@@ -69,7 +70,13 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let previous = write_wrapper(&run_dir, "previous", &previous)?;
     let current = write_wrapper(&run_dir, "current", &stage.binary("nova-supervisor"))?;
     let installed = manager::install(&run_dir, &previous)?;
-    let setup = NodeOptions { kind: GuestKind::Process, issuer: Issuer::Dev, programs: &installed, keep_guests: false };
+    let setup = NodeOptions {
+        kind: GuestKind::Process,
+        deployment: Deployment::standard(GuestKind::Process)?,
+        issuer: Issuer::Dev,
+        programs: &installed,
+        keep_guests: false,
+    };
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
     let result = run_upgrades(&mut node, args, &current);
 

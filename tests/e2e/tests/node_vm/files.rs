@@ -71,10 +71,10 @@ const HEALTH: &str = "health: { interval_ms: 20000, timeout_ms: 20000 }";
 
 /// Returns placements for two workloads that run the lab's apps.
 fn placements() -> String {
-    let rows = [X, A].map(|Workload { id, pod, ip }| {
+    let rows = [X, A].map(|Workload { id, tenant, pod, ip }| {
         let credentials = if id == A.id { "    credentials: [stripe]\n" } else { "" };
         format!(
-            "  - workload_id: {id}\n    tenant: t\n    pod_uid: {pod}\n    workload_ip: {ip}\n    ports:\n      \
+            "  - workload_id: {id}\n    tenant: {tenant}\n    pod_uid: {pod}\n    workload_ip: {ip}\n    ports:\n      \
              - {{ name: https, port: 443, target_port: 8080, mode: mtls, protocol: http, {HEALTH} }}\n      \
              - {{ name: raw, port: 5432, target_port: 5432, mode: tcp, protocol: tcp, {HEALTH} }}\n{credentials}    guest:\n      \
              memory_mib: 192\n      command: [/nova/nova-lab, agent, --listen, \"vsock:any:16000\", --name, {id}, \
