@@ -1,5 +1,7 @@
 //! Human-readable output for `nova-agent status`.
 
+use std::io::{IsTerminal, stdout};
+
 use comfy_table::presets::{NOTHING, UTF8_BORDERS_ONLY};
 use comfy_table::{ContentArrangement, Table};
 use nova_proto::phase::Phase;
@@ -11,10 +13,11 @@ use crate::guest::Accel;
 /// Maximum width of the output, in columns.
 const MAX_WIDTH: u16 = 80;
 
-/// Formats the node status as a table followed by notes.
+/// Formats the node status as a table followed by notes. The table has borders only if stdout is a terminal.
 pub fn format_status(status: &NodeStatus) -> String {
+    let style = if stdout().is_terminal() { UTF8_BORDERS_ONLY } else { NOTHING };
     let mut table = Table::new();
-    table.load_style(UTF8_BORDERS_ONLY).set_content_arrangement(ContentArrangement::Dynamic).set_width(MAX_WIDTH);
+    table.load_style(style).set_content_arrangement(ContentArrangement::Dynamic).set_width(MAX_WIDTH);
     table.set_header(["pod", "workload", "address", "gen", "phase"]);
 
     let mut lines = Vec::new();
@@ -67,7 +70,7 @@ pub fn format_status(status: &NodeStatus) -> String {
     );
     lines.extend(status.missing_prerequisites.iter().map(|missing| format!("cannot run workloads: {missing}")));
     lines.extend(status.errors.iter().map(|diagnostic| format!("placements: {diagnostic}")));
-    lines.iter().fold(table.to_string(), |text, line| text + "\n" + &wrap(line))
+    lines.iter().fold(table.trim_fmt(), |text, line| text + "\n" + &wrap(line))
 }
 
 /// Wraps `text` to [`MAX_WIDTH`], indenting continuation lines.
