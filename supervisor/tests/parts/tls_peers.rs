@@ -10,6 +10,7 @@ use nova_supervisor::tls::{
 };
 use nova_testkit::pki::{Ca, LeafCert, expired, server_tls_config_with_versions, set_validity, uri};
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
+use rustls::NamedGroup;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::AsyncReadExt;
 
@@ -28,6 +29,18 @@ async fn rejection_for(own: &Ca, partner: &Ca, credential: Option<LeafCert>) -> 
 
 fn two_cas() -> (Ca, Ca) {
     (Ca::new("own"), Ca::new("partner"))
+}
+
+/// The order of the groups is only a default of rustls, but `docs/reference/tls.md` promises this one.
+#[tokio::test]
+async fn workloads_use_post_quantum_key_exchange() {
+    let ca = Ca::new("own");
+    let trust = trust(&ca, &[]);
+    let server = MtlsServer::new(ca.cell(SERVICE_A), &trust);
+    let client = workload_client(&ca.cell(WORKLOAD_X), &trust, SERVICE_A);
+
+    let outcome = connect(&server, &client).await;
+    assert_eq!(outcome.key_exchange, Some(NamedGroup::X25519MLKEM768));
 }
 
 #[tokio::test]

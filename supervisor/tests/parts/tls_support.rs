@@ -15,7 +15,7 @@ use nova_supervisor::tls::{
 use nova_testkit::pki::{Ca, LeafCert};
 use rcgen::{DnType, SanType};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, HandshakeKind, NamedGroup, ServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -70,6 +70,7 @@ pub(crate) struct HandshakeOutcome {
     pub(crate) tickets: u32,
     pub(crate) resumed: bool,
     pub(crate) alpn: Option<Vec<u8>>,
+    pub(crate) key_exchange: Option<NamedGroup>,
 }
 
 /// Performs an mTLS handshake. If the server accepts, it sends one byte, because a TLS 1.3 client only sees a rejection
@@ -90,16 +91,21 @@ pub(crate) async fn connect(server: &MtlsServer, client: &Arc<ClientConfig>) -> 
         let mut stream = TlsConnector::from(Arc::clone(client)).connect(name, client_io).await?;
         stream.read_exact(&mut [0u8; 1]).await?;
         stream.read_to_end(&mut Vec::new()).await?;
-        let tls = stream.get_ref().1;
-        let resumed = tls.handshake_kind() != Some(rustls::HandshakeKind::Full);
-        io::Result::Ok((tls.tls13_tickets_received(), resumed, tls.alpn_protocol().map(<[u8]>::to_vec)))
+        io::Result::Ok(stream.into_inner().1)
     };
 
     let handshake = async { tokio::join!(accept, dial) };
     let (server, client) = tokio::time::timeout(Duration::from_secs(60), handshake).await.unwrap();
-    let (tickets, resumed, alpn) = client.as_ref().map_or((0, false, None), Clone::clone);
-    let client = client.map(drop).map_err(|e| HandshakeError::from_io(&e));
-    HandshakeOutcome { server, client, tickets, resumed, alpn }
+
+    let tls = client.as_ref().ok();
+    HandshakeOutcome {
+        server,
+        client: client.as_ref().map(drop).map_err(HandshakeError::from_io),
+        tickets: tls.map_or(0, |tls| tls.tls13_tickets_received()),
+        resumed: tls.is_some_and(|tls| tls.handshake_kind() != Some(HandshakeKind::Full)),
+        alpn: tls.and_then(|tls| tls.alpn_protocol()).map(<[u8]>::to_vec),
+        key_exchange: tls.and_then(|tls| tls.negotiated_key_exchange_group()).map(|group| group.name()),
+    }
 }
 
 /// The server side of an mTLS port.
