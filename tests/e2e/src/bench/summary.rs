@@ -19,11 +19,13 @@ struct Headline {
     metric: Metric,
 }
 
-const HEADLINES: [Headline; 17] = [
-    Headline::new("mTLS keep-alive request / HAProxy", "keep-alive", NOVA),
+const HEADLINES: [Headline; 21] = [
+    Headline::new("request, repeated path / HAProxy", "keep-alive", NOVA),
+    Headline::new("request, framed / HAProxy", "keep-alive", NOVA_RELAYED),
     Headline::new("unary gRPC call / HAProxy", "grpc", NOVA),
     Headline::new("new mTLS connection / HAProxy", "new-connection", NOVA),
     Headline::new("idle mTLS connection / HAProxy (memory)", "idle-mtls", NOVA),
+    Headline::new("request with one client / HAProxy (p99)", "connections", NOVA).at(1, P99Ratio),
     Headline::new("request with 1,000 clients / HAProxy", "connections", NOVA).at(1000, Ratio),
     Headline::new("request with 1,000 clients / HAProxy (p99)", "connections", NOVA).at(1000, P99Ratio),
     Headline::new("egress request, plain / Envoy", "plain", NOVA),
@@ -34,6 +36,8 @@ const HEADLINES: [Headline; 17] = [
     Headline::new("bulk download / Envoy", "download", NOVA),
     Headline::new("bulk upload / Envoy", "upload", NOVA),
     Headline::new("bulk download, framed / Envoy", "download", NOVA_RELAYED),
+    Headline::new("bulk upload, framed / Envoy", "upload", NOVA_RELAYED),
+    Headline::new("idle proxy connection / Envoy (memory)", "idle-proxy", NOVA),
     Headline::new("new path / repeated path", "unique-path", REGO_UNIQUE),
     Headline::new("new path / repeated path, with opa-wasm", "unique-path", WASM_UNIQUE),
     Headline::new("new path under 100 rules / under one", "rules", "unique").at(100, GrowthRatio),
