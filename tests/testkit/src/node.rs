@@ -423,6 +423,10 @@ pub(crate) fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca:
     fs::write(&config, render_config(net, options, ca_pipe.fd(), slot)).unwrap();
     let program = supervisor_binary();
 
+    // In a debug build, parsing the host's root certificates is about half of a supervisor's startup.
+    let system_roots = dir.join("system-roots.pem");
+    fs::write(&system_roots, crate::pki::Ca::new("system root").pem()).unwrap();
+
     let limits: String = [("n", options.max_fds), ("v", options.max_address_space.map(|bytes| bytes / 1024))]
         .iter()
         .filter_map(|(flag, limit)| Some(format!("ulimit -{flag} {} && ", (*limit)?)))
@@ -436,7 +440,7 @@ pub(crate) fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca:
         .args(["run", "--config"])
         .arg(config)
         .env("RUST_LOG", options.log)
-        .env_remove("SSL_CERT_FILE")
+        .env("SSL_CERT_FILE", system_roots)
         .env_remove("SSL_CERT_DIR")
         .envs(options.env.iter().map(|(name, value)| (name, value.replace("DIR", &dir.display().to_string()))))
         .stdin(Stdio::null())

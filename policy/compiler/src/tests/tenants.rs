@@ -86,7 +86,21 @@ fn ordinary(namespace: &str, app: &str) -> Peer {
     Peer::Pod(Arc::new(OrdinaryPod { namespace: namespace.into(), labels: [("app".into(), app.into())].into() }))
 }
 
+/// The cases share a process, because each process needs ten seconds to compile the Wasm module in a debug build.
 #[test]
+fn engines_decide_all_cases() {
+    wildcards_cover_declared_ports_of_own_tenant();
+    any_port_skips_unsuitable_ports();
+    any_host_covers_only_public_hosts();
+    any_host_yields_to_named_host();
+    labels_select_pods();
+    selects_ordinary_pods();
+    audit_mode_opens_only_its_tenant();
+    audit_mode_injects_no_credential();
+    ceiling_overrides_rules_and_audit_mode();
+    ceiling_denies_other_tenants();
+}
+
 fn wildcards_cover_declared_ports_of_own_tenant() {
     let node = Engines::new("", &["from: {workload: '*'}, to: {workload: '*', port: '*'}"]);
 
@@ -100,7 +114,6 @@ fn wildcards_cover_declared_ports_of_own_tenant() {
     assert_eq!(node.ingress(&Peer::Anonymous, "t/api", "db"), "no_grant");
 }
 
-#[test]
 fn any_port_skips_unsuitable_ports() {
     let node = Engines::new("", &["from: {workload: job}, to: {workload: api, port: '*'}, http: {paths: [/v1]}"]);
 
@@ -108,7 +121,6 @@ fn any_port_skips_unsuitable_ports() {
     assert_eq!(node.egress("t/job", "api", 5432), "no_grant");
 }
 
-#[test]
 fn any_host_covers_only_public_hosts() {
     let node = Engines::new("", &[PUBLIC]);
 
@@ -121,7 +133,6 @@ fn any_host_covers_only_public_hosts() {
     assert_eq!(node.egress("t/job", "example.com", 80), "no_grant");
 }
 
-#[test]
 fn any_host_yields_to_named_host() {
     assert_eq!(Engines::new("", &[PUBLIC, PAY]).egress("t/job", "pay.example", 443), "needs_opaque_grant");
 }
@@ -139,7 +150,6 @@ fn rejects_privileges_for_any_host() {
     }
 }
 
-#[test]
 fn labels_select_pods() {
     let node = Engines::new(
         "",
@@ -159,7 +169,6 @@ fn labels_select_pods() {
     assert!(reference::decide(&dedicated, &Input::egress_opaque("t/box@a", &host("a.example"), 443)).allow);
 }
 
-#[test]
 fn selects_ordinary_pods() {
     let rule = "from: {ordinary_pods: {namespace: ops, labels: {app: scraper}}}, to: {workload: api, port: web}";
     let node = Engines::new("", &[rule]);
@@ -170,7 +179,6 @@ fn selects_ordinary_pods() {
     }
 }
 
-#[test]
 fn audit_mode_opens_only_its_tenant() {
     let node = Engines::new("audit: true", &[]);
 
@@ -186,7 +194,6 @@ fn audit_mode_opens_only_its_tenant() {
     assert_eq!(node.egress("u/api", "api.t.nova", 80), "no_grant");
 }
 
-#[test]
 fn audit_mode_injects_no_credential() {
     let node = Engines::new("audit: true", &[PAY]);
     let request = |text| node.decide(&Input::egress_request("t/job", &host("pay.example"), 443, "GET", &path(text)));
@@ -196,7 +203,6 @@ fn audit_mode_injects_no_credential() {
     assert_eq!(&*request("/v2").credential, "");
 }
 
-#[test]
 fn ceiling_overrides_rules_and_audit_mode() {
     let ceiling = "{name: c, allow: [{external: '*', ports: [443]}, {cidr: 10.1.0.0/16}, {host_service: otel}], \
                    deny: [{external: '*.bad.example'}, {external: pay.example}, {cidr: 10.1.1.0/24, ports: [22]}]}";
@@ -229,7 +235,6 @@ fn ceiling_overrides_rules_and_audit_mode() {
     assert_eq!(found, [Excess::Some, Excess::All, Excess::Some, Excess::All, Excess::None]);
 }
 
-#[test]
 fn ceiling_denies_other_tenants() {
     let node = Engines::new("audit: true, ceilings: [{name: c, deny: [{tenant: '*'}]}]", &[]);
     let reasons = ["api.u.nova", "web.u.svc", "web.t.svc", "example.com"].map(|name| node.egress("t/job", name, 80));

@@ -17,42 +17,12 @@ fn rejects_length_with_chunked() {
 }
 
 #[test]
-fn rejects_duplicate_content_length() {
-    assert_rejects(&Fixture::start(), &smuggling::multiple_lengths());
-}
-
-#[test]
 fn accepts_only_single_chunked_coding() {
     let fixture = Fixture::start();
     assert_rejects(&fixture, &smuggling::transfer_codings());
 
     let valid = format!("{CHUNKED_HEAD}5\r\nhello\r\n0\r\n\r\n");
     fixture.assert_forwards_pipelined(&valid, ExpectedRequest::chunked_post("hello|"));
-}
-
-#[test]
-fn rejects_underscores_in_framing_headers() {
-    assert_rejects(&Fixture::start(), &smuggling::underscores_in_framing_headers());
-}
-
-#[test]
-fn rejects_invalid_header_names() {
-    assert_rejects(&Fixture::start(), &smuggling::malformed_header_names());
-}
-
-#[test]
-fn rejects_bare_lf_and_cr() {
-    assert_rejects(&Fixture::start(), &smuggling::bare_lf_and_cr());
-}
-
-#[test]
-fn rejects_obs_fold() {
-    assert_rejects(&Fixture::start(), &smuggling::obs_fold());
-}
-
-#[test]
-fn rejects_control_and_non_ascii_bytes() {
-    assert_rejects(&Fixture::start(), &smuggling::control_and_non_ascii_bytes());
 }
 
 #[test]
@@ -63,9 +33,18 @@ fn rejects_non_decimal_content_length() {
     fixture.assert_forwards_pipelined(&post("Content-Length: 5\r\n", "hello"), ExpectedRequest::sized_post());
 }
 
+/// A rejection leaves the node unchanged, so these share one.
 #[test]
-fn rejects_invalid_chunks_and_extensions() {
-    assert_rejects(&Fixture::start(), &smuggling::malformed_chunks());
+fn rejects_malformed_headers_and_chunks() {
+    let fixture = Fixture::start();
+
+    assert_rejects(&fixture, &smuggling::multiple_lengths());
+    assert_rejects(&fixture, &smuggling::underscores_in_framing_headers());
+    assert_rejects(&fixture, &smuggling::malformed_header_names());
+    assert_rejects(&fixture, &smuggling::bare_lf_and_cr());
+    assert_rejects(&fixture, &smuggling::obs_fold());
+    assert_rejects(&fixture, &smuggling::control_and_non_ascii_bytes());
+    assert_rejects(&fixture, &smuggling::malformed_chunks());
 }
 
 #[track_caller]
