@@ -1,4 +1,4 @@
-//! `cargo xtask demo`: runs Redis, nginx and an agent in microVMs, and shows each command with its output.
+//! `cargo xtask demo local`: runs Redis, nginx and an agent in microVMs, and shows each command with its output.
 //!
 //! Everything happens in private namespaces with a simulated internet. The images are built from installed programs.
 

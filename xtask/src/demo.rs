@@ -1,4 +1,4 @@
-//! `cargo xtask demo`: builds the workspace and runs `cli/examples/demo.rs`.
+//! `cargo xtask demo`: builds and runs the demo of a node (`tests/e2e/src/demo`), or of `nova` (`cli/examples/demo.rs`).
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
@@ -7,34 +7,58 @@ use anyhow::ensure;
 
 use crate::stage::Stage;
 use crate::test::HostRequirement::{Root, UserNamespaces};
-use crate::tools::ToolSet::{Demo, Lab, Microvm, Namespaces, Nova};
-use crate::{layout, paths, report, setup};
+use crate::tools::ToolSet::{Lab, LocalDemo, Microvm, Namespaces, Nova};
+use crate::{debug_build, lab, layout, paths, setup};
 
-pub(crate) fn run() -> anyhow::Result<ExitCode> {
+/// Arguments of `cargo xtask demo`.
+#[derive(clap::Args)]
+#[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
+pub(crate) struct Args {
+    /// Use delegated SVIDs from a real SPIRE, which is built with Go
+    #[arg(long)]
+    spire: bool,
+    /// Leave the node running, and print how to open a shell on it
+    #[arg(long)]
+    keep: bool,
+    #[command(subcommand)]
+    front_end: Option<FrontEnd>,
+}
+
+#[derive(clap::Subcommand)]
+enum FrontEnd {
+    /// Show the nova command running three OCI images instead
+    Local,
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     ensure!(
         Root.check().is_ok() || UserNamespaces.check().is_ok(),
         "this user cannot create user namespaces\n\
          enable them (see docs/contributing/testing.md#the-demo), or run the demo as root"
     );
 
-    setup::install(&[Namespaces, Lab, Microvm, Nova, Demo])?;
-    build(&["nova-lab"])?;
+    let mut demo = match args.front_end {
+        None => prepare_node(args)?,
+        Some(FrontEnd::Local) => prepare_local()?,
+    };
 
-    let mut demo = Command::new(paths::target_dir()?.join("debug/examples/demo"));
-    demo.envs(Stage::default().env()?);
+    // Exec the demo so that it receives signals directly and can clean up.
     Err(demo.exec().into())
 }
 
-/// Builds the demo, nova's programs and `test_programs` so that `cargo xtask test` can reuse every crate.
-///
-/// Cargo resolves features from the selected packages, and includes their dev-dependencies if it builds an example or
-/// a test. This therefore selects the whole workspace, as the tests do, and limits the build by naming its targets.
-pub(crate) fn build(test_programs: &[&str]) -> anyhow::Result<()> {
-    let mut cargo = paths::cargo();
-    cargo.args(["build", "--workspace", "--example=demo"]);
-    cargo.args(layout::own_programs().map(|program| format!("--bin={program}")));
-    cargo.args(test_programs.iter().map(|program| format!("--bin={program}")));
+fn prepare_node(args: &Args) -> anyhow::Result<Command> {
+    let mut demo = lab::prepare("demo", &[Namespaces, Lab, Microvm], args.spire)?;
+    if args.keep {
+        demo.arg("--keep");
+    }
+    Ok(demo)
+}
 
-    report::build("building nova", &mut cargo)?;
-    Ok(())
+fn prepare_local() -> anyhow::Result<Command> {
+    setup::install(&[Namespaces, Lab, Microvm, Nova, LocalDemo])?;
+    debug_build::run(layout::own_programs().chain(["nova-lab"]), &["demo"])?;
+
+    let mut demo = Command::new(paths::target_dir()?.join("debug/examples/demo"));
+    demo.envs(Stage::default().env()?);
+    Ok(demo)
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask lab`: builds the workspace and runs the lab's end-to-end scenarios.
+//! `cargo xtask lab`: builds a node's programs and runs the lab's end-to-end scenarios.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
@@ -7,7 +7,7 @@ use anyhow::bail;
 
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{demo, paths, setup};
+use crate::{debug_build, layout, paths, setup};
 
 /// Arguments of `cargo xtask lab`.
 #[derive(clap::Args)]
@@ -21,9 +21,6 @@ pub(crate) struct Args {
     /// Print one JSON object instead of the table
     #[arg(long)]
     json: bool,
-    /// Leave the node running and print commands for trying it manually
-    #[arg(long)]
-    keep: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -44,18 +41,31 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Guest::Process => ("process", &[ToolSet::Namespaces, ToolSet::Lab]),
     };
 
+    let mut lab = prepare("lab", needs, args.spire)?;
+    lab.args(["--guest", guest]);
+    if args.json {
+        lab.arg("--json");
+    }
+
+    // Exec the lab so that it receives signals directly and can clean up.
+    Err(lab.exec().into())
+}
+
+/// Installs the tools, builds the programs of a lab node, and returns a subcommand of `nova-scenario`.
+pub(crate) fn prepare(subcommand: &str, needs: &[ToolSet], with_spire: bool) -> anyhow::Result<Command> {
     setup::install(needs)?;
-    if args.spire {
+    if with_spire {
         // Last, so that other missing tools are reported before this long build.
         setup::install(&[ToolSet::Spire])?;
     }
 
-    demo::build(&["nova-lab", "nova-scenario"])?;
+    let node_programs = layout::own_programs().filter(|program| *program != "nova");
+    debug_build::run(node_programs.chain(["nova-lab", "nova-scenario"]), &[])?;
 
-    let mut lab = Command::new(paths::target_dir()?.join("debug/nova-scenario"));
-    lab.args(["lab", "--guest", guest]).envs(Stage::default().env()?);
-    lab.args(args.spire.then_some("--spire")).args(args.json.then_some("--json")).args(args.keep.then_some("--keep"));
-
-    // Exec the lab so that it receives signals directly and can clean up.
-    Err(lab.exec().into())
+    let mut scenario = Command::new(paths::target_dir()?.join("debug/nova-scenario"));
+    scenario.arg(subcommand).envs(Stage::default().env()?);
+    if with_spire {
+        scenario.arg("--spire");
+    }
+    Ok(scenario)
 }

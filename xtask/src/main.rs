@@ -8,6 +8,7 @@ mod book;
 mod cache;
 mod claims;
 mod cross;
+mod debug_build;
 mod demo;
 mod dist;
 mod evidence;
@@ -48,8 +49,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Show the nova command running three services in microVMs
-    Demo,
+    /// Start a node with two microVMs, and show how it is used
+    Demo(demo::Args),
     /// Run the end-to-end scenarios and print the results as a table
     Lab(lab::Args),
     /// Install the nova command with everything that it needs
@@ -84,13 +85,13 @@ fn main() -> ExitCode {
     let command = Cli::parse().command;
     if matches!(
         command,
-        Command::Demo | Command::Lab(_) | Command::Test(_) | Command::Transparency(_) | Command::Bench(_)
+        Command::Demo(_) | Command::Lab(_) | Command::Test(_) | Command::Transparency(_) | Command::Bench(_)
     ) {
         apparmor::exempt_this_run();
     }
 
     let result = match command {
-        Command::Demo => demo::run(),
+        Command::Demo(args) => demo::run(&args),
         Command::Lab(args) => lab::run(&args),
         Command::Install(args) => install::run(&args),
         Command::Images(args) => images::run(&args),

@@ -7,8 +7,8 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, Library, NodePackages, Package, Packages};
 use self::ToolSet::{
-    Agents, Arm64, Bench, Build, Cluster, Demo, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Memcheck, Microvm,
-    Namespaces, Nova, Registry, Spire, Switch, Systemd,
+    Agents, Arm64, Bench, Build, Cluster, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, LocalDemo, Memcheck,
+    Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 use crate::arch::Arch;
 use crate::packages::{self, PackageSet};
@@ -28,8 +28,8 @@ pub(crate) enum ToolSet {
     Microvm,
     /// Programs that `nova` runs, besides QEMU
     Nova,
-    /// The servers that the demo puts into images
-    Demo,
+    /// The servers that `demo local` puts into images
+    LocalDemo,
     /// A container registry, image tools, and the servers in test images
     Registry,
     /// Builders of the images in the compatibility table
@@ -105,10 +105,10 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop], Package("dig", "bind9-dnsutils")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Namespaces], Package("sysctl", "procps")),
-    (&[Demo, Interop, Registry], Package("nginx", "nginx")),
+    (&[LocalDemo, Interop, Registry], Package("nginx", "nginx")),
     (&[Interop], Package("apache2", "apache2-bin")),
     // `redis-server` is the same binary as `redis-check-rdb`.
-    (&[Demo, Interop, Registry], Package("redis-check-rdb", "redis-tools")),
+    (&[LocalDemo, Interop, Registry], Package("redis-check-rdb", "redis-tools")),
     (&[Interop], Package("pg_ctlcluster", "postgresql")),
     (&[Agents, Interop], Package("node", "nodejs")),
     (&[Agents, Interop], Package("npm", "npm")),
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn first_commands_are_portable() {
         // The tools of `install`, `demo` and the default tier of `test`.
-        let sets = [Build, Demo, Lab, Microvm, Namespaces, Nova];
+        let sets = [Build, LocalDemo, Lab, Microvm, Namespaces, Nova];
 
         for (_, tool) in TOOLS.iter().filter(|(needs, _)| needs.iter().any(|set| sets.contains(set))) {
             let is_portable = match tool {

@@ -1,6 +1,7 @@
 //! The node lab, and the black-box scenarios that `nova-scenario` runs in it.
 //!
 //! - [`lab`]: sets up a node and its environment.
+//! - [`demo`]: `cargo xtask demo`.
 //! - [`scenarios`]: the end-to-end scenarios of `cargo xtask lab`.
 //! - [`ovs`]: a node behind Open vSwitch.
 //! - [`upgrade`]: upgrades a node under load.
@@ -11,6 +12,7 @@
 
 pub mod bench;
 pub mod chaos;
+pub mod demo;
 pub mod kubernetes;
 pub mod lab;
 pub mod node_vm;

@@ -1,23 +1,19 @@
 //! Runs the lab's scenarios with process guests and with microVMs, and checks that an interrupted run cleans up.
 
 use std::io::{BufRead, BufReader};
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_e2e::lab::artifacts::{Artifacts, GuestKind};
+use nova_e2e::lab::artifacts::GuestKind;
 use nova_e2e::lab::wait_for;
 use nova_e2e::scenarios::Report;
 
+use crate::ordinary_user;
 use crate::scenario::{check_all, lab};
 
-const NOBODY: u32 = 65534;
 /// Number of scenarios.
 const SCENARIO_COUNT: usize = 18;
 /// Number of scenarios with `--root-guest`.
@@ -57,38 +53,8 @@ fn contains_root_guest() -> anyhow::Result<()> {
 #[test]
 #[ignore = "containment: needs root and QEMU"]
 fn contains_root_guest_rootless() -> anyhow::Result<()> {
-    let Artifacts { bins, qemu, kernel, modules, vhost_device_vsock, .. } = Artifacts::from_env()?;
-
-    // The build and the tools may be in root's home directory. These mounts end with this thread.
-    let none = None::<&str>;
-    unshare(CloneFlags::CLONE_NEWNS)?;
-    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
-    mount(Some("tmpfs"), "/srv", Some("tmpfs"), MsFlags::empty(), Some("mode=0755"))?;
-
-    let stage = serde_json::json!({
-        "qemu": qemu,
-        "kernel": expose(&kernel.context("no kernel")?)?,
-        "modules": expose(&modules.context("no modules")?)?,
-        "vhost_device_vsock": expose(&vhost_device_vsock.context("no vsock backend")?)?,
-    });
-
-    let mut command = Command::new(expose(&bins)?.join("nova-scenario"));
-    command.args(["lab", "--guest", "microvm", "--root-guest"]).stderr(Stdio::inherit());
-    command.env("NOVA_STAGE", stage.to_string()).env("PATH", "/usr/sbin:/usr/bin").current_dir("/");
-    check_report(command.uid(NOBODY).gid(NOBODY), CONTAINMENT_COUNT)
-}
-
-/// Mounts a file or directory below `/srv`, and returns its path there.
-fn expose(source: &Path) -> anyhow::Result<PathBuf> {
-    let target = Path::new("/srv").join(source.file_name().unwrap_or_default());
-    if source.is_dir() {
-        std::fs::create_dir(&target)?;
-    } else {
-        std::fs::write(&target, "")?;
-    }
-
-    mount(Some(source), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
-    Ok(target)
+    let mut command = ordinary_user::lab("lab")?;
+    check_report(command.args(["--guest", "microvm", "--root-guest"]), CONTAINMENT_COUNT)
 }
 
 #[test]

@@ -454,7 +454,7 @@ fn text_files() -> BTreeMap<String, String> {
 }
 
 /// Returns the contents of the fenced code blocks in `language`.
-fn code_blocks(markdown: &str, language: &str) -> Vec<String> {
+pub(crate) fn code_blocks(markdown: &str, language: &str) -> Vec<String> {
     let mut events = Parser::new(markdown);
     let mut blocks = Vec::new();
     while let Some(event) = events.next() {

@@ -44,7 +44,11 @@ impl Request {
         self.headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
 
-    fn target(&self) -> &str {
+    pub(crate) fn method(&self) -> &str {
+        self.line.split(' ').next().unwrap_or_default()
+    }
+
+    pub(crate) fn target(&self) -> &str {
         self.line.split(' ').nth(1).unwrap_or_default()
     }
 }
@@ -52,7 +56,7 @@ impl Request {
 fn record(request: &Request, metadata: &Value) -> Value {
     let mut event = json!({
         "line": request.line,
-        "method": request.line.split(' ').next(),
+        "method": request.method(),
         "target": request.target(),
         "headers": request.headers,
         "body_length": request.body.len(),

@@ -9,6 +9,7 @@ pub mod flood;
 pub mod http;
 pub mod link;
 pub mod load;
+pub mod orders;
 pub mod probe;
 pub mod records;
 pub mod talk;

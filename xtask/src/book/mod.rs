@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 
 use crate::claims::{self, Topic};
 use crate::pinned::MDBOOK;
-use crate::{demo, layout, paths, report};
+use crate::{debug_build, layout, paths, report};
 
 /// The end of the entry in `SUMMARY.md` below which the programs' pages are listed.
 const COMMANDS_ENTRY: &str = "(reference/cli.md)\n";
@@ -32,7 +32,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let programs = if let Some(dir) = &args.programs {
         dir.clone()
     } else {
-        demo::build(&[])?;
+        debug_build::run(layout::own_programs(), &[])?;
         paths::profile_dir("dev")?
     };
 

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use nova_programs::{agent, app, client, dns, flood, load, probe, talk, tcp_first, upstream};
+use nova_programs::{agent, app, client, dns, flood, load, orders, probe, talk, tcp_first, upstream};
 
 #[derive(Parser)]
 #[command(max_term_width = 80, about = "Test apps, upstreams and clients for the node lab", version)]
@@ -18,6 +18,8 @@ enum Command {
     Agent(agent::Args),
     /// Run an HTTP/1.1 app that records its requests
     App(app::Args),
+    /// Run the demo's vulnerable service (only inside a guest)
+    Orders,
     /// Run a JSON script from stdin over one connection
     Talk(talk::Args),
     /// Try to leave a guest by every route other than the relay
@@ -40,6 +42,7 @@ fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Agent(args) => agent::run(args),
         Command::App(args) => app::run(args),
+        Command::Orders => orders::run(),
         Command::Talk(args) => talk::run(args),
         Command::Probe(args) => probe::run(&args),
         Command::Flood(args) => flood::run(args),

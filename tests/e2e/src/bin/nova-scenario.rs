@@ -1,9 +1,9 @@
-//! Runs the lab's scenarios and the benchmarks.
+//! Runs the demo, the lab's scenarios and the benchmarks.
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use nova_e2e::{bench, chaos, lab, node_vm, ovs, scenarios, upgrade};
+use nova_e2e::{bench, chaos, demo, lab, node_vm, ovs, scenarios, upgrade};
 
 #[derive(Parser)]
 #[command(max_term_width = 80, about = "Scenarios and benchmarks for the node lab", version)]
@@ -14,6 +14,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Start a node with two microVMs, and show how it is used
+    Demo(demo::Args),
     /// Start a node and run the end-to-end scenarios against it
     Lab(scenarios::Args),
     /// Benchmark the supervisor and syscall supervision
@@ -26,7 +28,7 @@ enum Command {
     Chaos(chaos::Args),
     /// Check which traffic reaches a node behind Open vSwitch
     Ovs,
-    /// Run a command in a guest of a lab that was kept running
+    /// Run a command in a guest of the lab
     InGuest(lab::guest::InGuestArgs),
     /// Run the node checks (only inside the node VM)
     NodeVm(node_vm::Args),
@@ -43,6 +45,7 @@ fn main() -> ExitCode {
 
 fn run() -> anyhow::Result<ExitCode> {
     let result = match Cli::parse().command {
+        Command::Demo(args) => return demo::run(&args),
         Command::Lab(args) => return scenarios::run(&args),
         Command::Bench(args) => return bench::run(&args),
         Command::BenchKubernetes(args) => bench::kubernetes::run(&args),

@@ -17,7 +17,6 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::files::WORKLOADS;
 use super::wait_for;
 
 /// Address of the egress proxy inside a guest.
@@ -32,11 +31,9 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Arguments of `nova-scenario in-guest`.
 #[derive(clap::Args)]
 pub struct InGuestArgs {
-    /// Run directory of the lab
+    /// Hybrid vsock socket of the pod
     #[arg(long)]
-    run: PathBuf,
-    /// Workload whose guest runs the command
-    workload: String,
+    socket: PathBuf,
     /// Program to run and its arguments
     #[arg(required = true, last = true)]
     command: Vec<String>,
@@ -44,14 +41,8 @@ pub struct InGuestArgs {
 
 /// Runs a command in a guest and forwards its output and exit code.
 pub fn in_guest(args: &InGuestArgs) -> anyhow::Result<ExitCode> {
-    let workload = WORKLOADS
-        .iter()
-        .find(|workload| workload.id == args.workload)
-        .context("unknown workload; expected x, service-a or b")?;
-
-    let socket = args.run.join("pods").join(workload.pod).join("v.sock");
     let argv: Vec<&str> = args.command.iter().map(String::as_str).collect();
-    let output = Guest::new(GuestLink::Hybrid(socket), "").exec(&argv, b"", EXEC_TIMEOUT)?;
+    let output = Guest::new(GuestLink::Hybrid(args.socket.clone()), "").exec(&argv, b"", EXEC_TIMEOUT)?;
     print!("{}", output.stdout);
     eprint!("{}", output.stderr);
     Ok(ExitCode::from(output.exit.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))

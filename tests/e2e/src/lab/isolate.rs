@@ -192,10 +192,10 @@ fn init_inner(run_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Returns the `nsenter` command that enters the namespaces of this lab.
-pub fn nsenter_command(guest: GuestKind) -> String {
+pub fn nsenter_command() -> String {
     let outer = std::env::var(OUTER_PID_ENV).unwrap_or_default();
-    let user = if guest == GuestKind::Process || is_rootless() { " --user --preserve-credentials" } else { "" };
-    format!("nsenter --target $(pgrep -P {outer}){user} --mount --pid --net --")
+    let user = if is_rootless() { " --user --preserve-credentials" } else { "" };
+    format!("nsenter -t $(pgrep -P {outer}){user} --mount --pid")
 }
 
 #[cfg(test)]

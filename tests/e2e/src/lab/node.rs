@@ -33,6 +33,8 @@ const SYSCALL_UID: u32 = 64_010;
 const VMM_UID_RANGE: &str = "64100-64199";
 /// Boot timeout, sized for emulated guests on a busy machine.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
+/// Each poll starts a process, which takes CPU time from the guests.
+const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The vsock port of the supervisor in slot 0. Slot 1 uses the next port.
 const HOST_PORT: usize = 15001;
 
@@ -130,7 +132,8 @@ impl LabNode {
         files::write_signing_key(&dir)?;
         step("policy: compiling rules and signing the bundle", || build_bundle(artifacts, &dir, deployment.rules))?;
         let user = run_as(kind).map(|group| (SYSCALL_UID, group));
-        let mut syscalls = SyscallSupervisor::prepare(&artifacts.bins, net.node, run_dir, &log_dir, user)?;
+        let mut syscalls =
+            SyscallSupervisor::prepare(&artifacts.bins, net.node, run_dir, &log_dir, user, deployment.record_syscalls)?;
         let agent = start_node_agent(artifacts, options, &net, run_dir, &syscalls)?;
         files::write_credential(&dir, run_as(kind))?;
 
@@ -158,8 +161,35 @@ impl LabNode {
             workloads: deployment.workloads,
         };
 
-        step(&format!("guests: waiting for the {} guests to serve", kind.name()), || node.wait_until_serving())?;
+        step(&format!("guests: waiting for the {} guests to serve", kind.name()), || node.wait_for_first_boot())?;
         Ok(node)
+    }
+
+    /// Unlike [`Self::wait_until_serving`], gives up as soon as a pod has failed.
+    fn wait_for_first_boot(&mut self) -> anyhow::Result<()> {
+        for Workload { pod, .. } in self.workloads {
+            let status = wait_for("the guests have booted", BOOT_TIMEOUT, || self.boot_result(pod));
+            let status = status.inspect_err(|_| self.print_boot_logs(self.workloads))?;
+
+            if status["phase"] == "failed" {
+                self.print_boot_logs(self.workloads);
+                bail!("{pod} has failed: {}", status["reason"]);
+            }
+        }
+
+        self.wait_until_serving()
+    }
+
+    /// Returns the status of a pod that is running or has failed.
+    fn boot_result(&mut self, pod: &str) -> anyhow::Result<Value> {
+        self.check_alive()?;
+
+        let status = self.pod(pod)?;
+        if status["phase"] != "running" && status["phase"] != "failed" {
+            std::thread::sleep(BOOT_POLL_INTERVAL);
+            bail!("{pod} is {}", status["phase"]);
+        }
+        Ok(status)
     }
 
     /// Waits until the deployment's workloads are serving.
@@ -174,6 +204,7 @@ impl LabNode {
             for Workload { id, pod, .. } in workloads {
                 let phase = self.phase(pod)?;
                 if phase != "SERVING" {
+                    std::thread::sleep(BOOT_POLL_INTERVAL);
                     bail!("{id} is {phase}");
                 }
             }
@@ -222,8 +253,12 @@ impl LabNode {
             GuestKind::Microvm => "vsock:2:15001",
             GuestKind::Process => "unix:/run/nova/link/host_15001",
         };
-        let link = GuestLink::Hybrid(self.run_dir.join("pods").join(workload.pod).join("v.sock"));
-        Guest::new(link, uplink)
+        Guest::new(GuestLink::Hybrid(self.guest_socket(workload)), uplink)
+    }
+
+    /// Returns the path of a workload's hybrid vsock socket.
+    pub fn guest_socket(&self, workload: Workload) -> PathBuf {
+        self.run_dir.join("pods").join(workload.pod).join("v.sock")
     }
 
     /// Reads a pod's boot token, which is normally known only to the node agent and the guest's root user.
@@ -407,7 +442,7 @@ fn start_spire(
     run_dir: &Path,
     log_dir: &Path,
 ) -> anyhow::Result<Identities> {
-    ensure!(artifacts.spire.is_some(), "no SPIRE; run `cargo xtask test --ci` or `cargo xtask lab --spire`");
+    ensure!(artifacts.spire.is_some(), "no SPIRE; run this through `cargo xtask`");
 
     let spire = SpireOptions {
         parent_dir: Some(run_dir.to_owned()),

@@ -34,6 +34,7 @@ impl SyscallSupervisor {
         run_dir: &Path,
         log_dir: &Path,
         run_as: Option<(u32, u32)>,
+        recording: bool,
     ) -> anyhow::Result<Self> {
         let dir = run_dir.join("syscalls");
         fs::create_dir_all(dir.join("profiles"))?;
@@ -44,7 +45,7 @@ impl SyscallSupervisor {
         }
 
         let syscalls = Self { dir, bins: bins.to_owned(), log_dir: log_dir.to_owned(), net, run_as, process: None };
-        syscalls.write_config(false)?;
+        syscalls.write_config(recording)?;
         Ok(syscalls)
     }
 

@@ -40,9 +40,6 @@ pub struct Args {
     /// Print one JSON object instead of the table
     #[arg(long)]
     json: bool,
-    /// Leave the node running and print commands to try
-    #[arg(long)]
-    keep: bool,
     /// Directory in which to save the logs and the audit log
     #[arg(long)]
     save: Option<PathBuf>,
@@ -191,13 +188,6 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Some(dir) => node.save_logs(dir)?,
         None if !report.ok => eprintln!("{}\n(use --save <DIR> to keep all logs)", node.log_tails()),
         None => {}
-    }
-
-    if args.keep {
-        report::print_example_commands(&mut node)?;
-        loop {
-            std::thread::park();
-        }
     }
 
     step("stopping the node", || node.stop())?;

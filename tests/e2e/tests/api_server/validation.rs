@@ -58,7 +58,9 @@ fn rejects_typos(cluster: &Cluster) -> anyhow::Result<()> {
 fn accepts_documented_manifests(cluster: &Cluster) -> anyhow::Result<()> {
     for page in ["README.md", "docs/kubernetes/secure.md"] {
         let text = crate::source::document(page);
-        let manifests: Vec<_> = text.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+        let mut manifests = crate::examples::code_blocks(&text, "yaml");
+        manifests.retain(|block| block.contains("apiVersion:"));
+
         cluster.kubectl_input("apply --dry-run=server --filename=-", &manifests.join("---\n")).context(page)?;
     }
     Ok(())
