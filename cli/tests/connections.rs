@@ -13,7 +13,7 @@ const RESERVED: u64 = 160;
 const ABOVE_VMM_CAP: u64 = 1100;
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "variants: needs root and the tools of nova"]
 fn client_reaches_raised_limit() {
     let Some(host) = Host::enter(&client_reaches_raised_limit).map(Host::rootless) else { return };
 
@@ -32,7 +32,7 @@ fn client_reaches_raised_limit() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "variants: needs root and the tools of nova"]
 fn default_limit_applies_between_workloads() {
     let Some(host) = Host::enter(&default_limit_applies_between_workloads).map(Host::rootless) else { return };
     let script = start_server(&host, "--isolation microvm --expose 7000");

@@ -55,7 +55,7 @@ fn reports_emulated_microvm() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "variants: needs root and the tools of nova"]
 fn only_creation_needs_opt_in() {
     let Some(host) = Host::enter(&only_creation_needs_opt_in).map(without_kvm) else { return };
     let image = busybox().write(&host.dir().join("busybox"));

@@ -159,7 +159,7 @@ fn interrupted_agent_stop_does_not_rerun_job() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "variants: needs root and crun"]
 fn reports_wait_for_hung_supervisor() {
     let Some(host) = Host::enter(&reports_wait_for_hung_supervisor) else { return };
     host.nova(&format!("{} 'sleep 9999'", run_script(&host, "-d --name idle")));
@@ -191,7 +191,7 @@ fn nest_directories(path: &Path) {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "variants: needs root and crun"]
 fn leftover_trees_block_nothing() {
     let Some(host) = Host::enter(&leftover_trees_block_nothing) else { return };
     let home = host.nova_home();

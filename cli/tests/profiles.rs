@@ -64,7 +64,7 @@ fn confinement_is_never_lost_silently() {
 }
 
 #[test]
-#[ignore = "nova: needs root and QEMU"]
+#[ignore = "variants: needs root and QEMU"]
 fn blocks_exec_in_rootless_microvm() {
     let Some(host) = Host::enter(&blocks_exec_in_rootless_microvm).map(Host::rootless) else { return };
     let image = write_image(&host);

@@ -61,7 +61,7 @@ fn grants_stay_in_their_project() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "docker: needs root and crun"]
 fn service_answers_to_all_its_names() {
     let Some(host) = Host::enter(&service_answers_to_all_its_names) else { return };
     let host = host.rootless();
@@ -92,7 +92,7 @@ fn service_answers_to_all_its_names() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "docker: needs root and crun"]
 fn name_belongs_to_one_directory() {
     let Some(host) = Host::enter(&name_belongs_to_one_directory) else { return };
     let mut compose = json!({"services": {"db": server("db", &[])}, "volumes": {"data": null}});
@@ -115,7 +115,7 @@ fn name_belongs_to_one_directory() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "docker: needs root and crun"]
 fn joined_names_do_not_collide() {
     let Some(host) = Host::enter(&joined_names_do_not_collide) else { return };
     let compose = |service: &str, volume: &str, definition: Value| {
@@ -144,7 +144,7 @@ fn joined_names_do_not_collide() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "docker: needs root and crun"]
 fn checks_ports_before_recreating() {
     let Some(host) = Host::enter(&checks_ports_before_recreating).map(Host::rootless) else { return };
     let up = |first: &str, second: &str| {
@@ -167,7 +167,7 @@ fn checks_ports_before_recreating() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "docker: needs root and crun"]
 fn checks_file_limit_before_recreating() {
     let Some(host) = Host::enter(&checks_file_limit_before_recreating).map(Host::rootless) else { return };
     setrlimit(Resource::Nofile, Rlimit { current: Some(1024), maximum: Some(4096) }).unwrap();
@@ -186,7 +186,7 @@ fn checks_file_limit_before_recreating() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "docker: needs root and crun"]
 fn explains_denial_of_recreated_service() {
     let Some(host) = Host::enter(&explains_denial_of_recreated_service) else { return };
     let up = |web: Value| host.nova(&project(&host, "shop", &json!({"services": {"web": web}})));

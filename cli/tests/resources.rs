@@ -14,7 +14,7 @@ const MAX_MILLION_INSTRUCTIONS: f64 = 1400.0;
 const MAX_TIMED_WAITS: f64 = 0.1;
 
 #[test]
-#[ignore = "nova: needs the tools of nova"]
+#[ignore = "variants: needs the tools of nova"]
 fn boot_is_short_and_randomized() {
     // The size of the real programs depends on the build profile.
     let programs = tempfile::tempdir().unwrap();
@@ -30,7 +30,7 @@ fn boot_is_short_and_randomized() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "variants: needs root and the tools of nova"]
 fn returns_memory_and_disk_space() {
     let Some(host) = Host::enter(&returns_memory_and_disk_space).map(Host::rootless) else { return };
     let image = busybox().write(&host.dir().join("busybox"));
@@ -54,7 +54,7 @@ fn returns_memory_and_disk_space() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "variants: needs root and the tools of nova"]
 fn explains_oom_kill() {
     let Some(host) = Host::enter(&explains_oom_kill).map(Host::rootless) else { return };
     let image = busybox().write(&host.dir().join("busybox"));

@@ -276,7 +276,7 @@ fn rootless_microvm_share_hides_state() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and QEMU"]
+#[ignore = "variants: needs root, crun and QEMU"]
 fn volume_survives_killed_vmm() {
     let Some(host) = Host::enter(&volume_survives_killed_vmm) else { return };
     let seed = Layer::new().dir("data", 0o755).file("data/seed", 0o644, "seed\n");
@@ -301,7 +301,7 @@ fn volume_survives_killed_vmm() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and QEMU"]
+#[ignore = "variants: needs root, crun and QEMU"]
 fn demo_runs_as_ordinary_user() {
     let Some(host) = Host::enter(&demo_runs_as_ordinary_user).map(Host::rootless) else { return };
     // The demo keeps its files beside the directory of the programs.

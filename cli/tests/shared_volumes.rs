@@ -28,7 +28,7 @@ fn check_owners(host: &Host, web_isolation: &str) {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and QEMU"]
+#[ignore = "variants: needs root, crun and QEMU"]
 fn microvm_fills_volume_of_container() {
     let Some(host) = Host::enter(&microvm_fills_volume_of_container).map(Host::rootless) else { return };
     check_owners(&host, "container");

@@ -45,7 +45,7 @@ fn await_response(host: &Host, caller: &str, address: &str) -> String {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "docker: needs root and crun"]
 fn runs_unchanged_file() {
     let Some(host) = Host::enter(&runs_unchanged_file).map(Host::rootless) else { return };
     busybox().write(&host.dir().join("busybox"));
@@ -86,7 +86,7 @@ fn runs_unchanged_file() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "docker: needs root and crun"]
 fn connects_run_workloads() {
     let Some(host) = Host::enter(&connects_run_workloads).map(Host::rootless) else { return };
     busybox().write(&host.dir().join("busybox"));

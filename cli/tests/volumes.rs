@@ -105,7 +105,7 @@ fn volumes_survive_recreation() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and QEMU"]
+#[ignore = "variants: needs root, crun and QEMU"]
 fn microvm_gets_volume_and_lock_warning() {
     let Some(host) = Host::enter(&microvm_gets_volume_and_lock_warning) else { return };
     let image = image(&host);

@@ -65,7 +65,7 @@ fn reuses_below_relay_limit() {
 }
 
 #[test]
-#[ignore = "stress: needs a free CPU core"]
+#[ignore = "variants: needs a free CPU core"]
 fn reuses_above_relay_limit() {
     assert_ingress_reuse(BURST_SIZE);
 }
