@@ -1,11 +1,10 @@
+# This workflow is checked with actionlint, but has not run yet.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
-  schedule:
-    - cron: "17 3 * * *"
   workflow_dispatch:
 
 permissions:
@@ -22,7 +21,7 @@ env:
 
 jobs:
   check:
-    name: Lints and unprivileged tests
+    name: Lints and the README's commands
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
@@ -33,19 +32,22 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: cargo fetch --locked
       - run: cargo xtask lint
+      - run: cargo xtask demo
       - run: cargo xtask test
 
-  full:
-    name: Full suite
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    # The suite needs root, Debian packages and Linux 6.16, which hosted runners do not provide.
-    runs-on: [self-hosted, linux, x64]
-    timeout-minutes: 180
+  # The merge tier needs root and Debian. It skips the group `host-net`, which the job above runs, and the group
+  # `kernel` unless the runner has Linux 6.16.
+  merge:
+    name: Merge tier
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade test builds the latest release tag.
-          fetch-depth: 0
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - run: .ci/run --all
+      - uses: ./.github/actions/prepare-container
+      - uses: Swatinem/rust-cache@v2
+      - run: CARGO_TARGET_DIR="$PWD/target" .ci/run

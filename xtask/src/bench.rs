@@ -236,7 +236,7 @@ fn failover(args: &Args) -> anyhow::Result<ExitCode> {
 fn enforce_budgets(args: &Args, target: &str, scenarios: &[&str]) -> anyhow::Result<ExitCode> {
     ensure!(!args.json && (args.seconds, args.rounds) == (None, None), "this benchmark supports only --case");
     let mut cargo = paths::cargo();
-    cargo.args(["test", "--workspace", lint::WASM, target, "--no-fail-fast"]);
+    cargo.args(["test", "--workspace", lint::WASM, lint::WITH_CLIPPY, target, "--no-fail-fast"]);
     cargo.envs(Stage::default().env()?).env("NOVA_BENCH", "1");
     cargo.args(["--", "--include-ignored", "--nocapture", "--test-threads=1"]);
     let status = cargo.args(args.case.as_deref().map_or(scenarios.to_vec(), |case| vec![case])).status()?;

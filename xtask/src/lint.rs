@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, ensure};
+use serde::Deserialize;
 
 use self::Verdict::{NotRun, Passed};
 use crate::pinned::{ACTIONLINT, BUNDLED, DENY};
@@ -11,6 +12,10 @@ use crate::{layout, paths, report};
 
 /// The feature set that CI both lints and tests.
 pub(crate) const WASM: &str = "--features=nova-supervisor/wasm,nova-policy/wasm";
+
+/// Compiles the workspace's crates with `clippy-driver`, so that one build yields both the tests and the lints.
+/// `cargo clippy` shares no library with a build, and would analyze every crate and dependency a second time.
+pub(crate) const WITH_CLIPPY: &str = r#"--config=build.rustc-workspace-wrapper="clippy-driver""#;
 
 /// The result of a check that did not fail.
 #[must_use]
@@ -26,19 +31,37 @@ pub(crate) struct Check {
     pub(crate) run: fn() -> anyhow::Result<Verdict>,
 }
 
-/// The checks of `--ci`. The first failure ends a run, so the slowest is last.
+/// A line of Cargo's `--message-format=json`.
+#[derive(Deserialize)]
+#[serde(tag = "reason", rename_all = "kebab-case")]
+enum CargoMessage {
+    CompilerMessage {
+        message: Diagnostic,
+    },
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Deserialize)]
+struct Diagnostic {
+    rendered: String,
+}
+
+/// The checks that `--ci` runs before it builds. The first failure ends a run.
 pub(crate) const CHECKS: &[Check] = &[
     Check { name: "rustfmt", run: rustfmt },
     Check { name: "actionlint", run: actionlint },
     Check { name: "CSI driver dependencies", run: csi_dependencies },
     Check { name: "cargo-deny", run: dependency_policy },
     Check { name: "advisories", run: advisories },
-    Check { name: "clippy", run: clippy },
 ];
 
 /// Further passes over the same code, which `--ci` leaves to `--all`.
-pub(crate) const EXTRA_CHECKS: &[Check] =
-    &[Check { name: "clippy without wasm", run: clippy_without_wasm }, Check { name: "rustdoc", run: rustdoc }];
+pub(crate) const EXTRA_CHECKS: &[Check] = &[
+    Check { name: "clippy with fuzz targets", run: clippy },
+    Check { name: "clippy without wasm", run: clippy_without_wasm },
+    Check { name: "rustdoc", run: rustdoc },
+];
 
 /// Crates that may be linked into `nova-uds-csi`, which runs as root on every node.
 const CSI_DEPENDENCIES: [&str; 8] = [
@@ -84,7 +107,31 @@ fn actionlint() -> anyhow::Result<Verdict> {
     execute(Command::new(ACTIONLINT.program()?).args(layout::files(&dir)?).current_dir(dir))
 }
 
-/// Also type-checks the fuzz targets.
+/// Fails if the build with `cargo_args`, which include [`WITH_CLIPPY`], has any warning.
+pub(crate) fn build_warnings(cargo_args: &[&str]) -> anyhow::Result<Verdict> {
+    let mut cargo = paths::cargo();
+    cargo.args(["build", "--lib", "--bins", "--tests", "--examples"]).args(cargo_args);
+    report::build("building the other programs", &mut cargo)?;
+
+    // Cargo replays the diagnostics of crates that are up to date.
+    let messages = report::quiet(cargo.arg("--message-format=json"))?;
+    deny_diagnostics(&messages)
+}
+
+fn deny_diagnostics(messages: &str) -> anyhow::Result<Verdict> {
+    // A library and its unit tests report the same warnings.
+    let mut diagnostics = BTreeSet::new();
+    for line in messages.lines() {
+        if let CargoMessage::CompilerMessage { message } = serde_json::from_str(line)? {
+            diagnostics.insert(message.rendered);
+        }
+    }
+
+    ensure!(diagnostics.is_empty(), "warnings are denied:\n{}", String::from_iter(diagnostics));
+    Ok(Passed)
+}
+
+/// Also covers the fuzz targets, which an ordinary build cannot link.
 fn clippy() -> anyhow::Result<Verdict> {
     let args = ["clippy", "--workspace", "--all-targets", WASM, "--features=nova-fuzz/targets", "--", "-D", "warnings"];
     report::build("clippy", paths::cargo().args(args))?;
@@ -146,4 +193,19 @@ fn execute(command: &mut Command) -> anyhow::Result<Verdict> {
     let status = command.stdout(std::io::stderr()).status()?;
     ensure!(status.success(), "{status}");
     Ok(Passed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denies_build_with_warning() {
+        let finished = r#"{"reason":"build-finished","success":true}"#;
+        assert!(deny_diagnostics(finished).is_ok());
+
+        let warning = r#"{"reason":"compiler-message","message":{"rendered":"warning: unused"}}"#;
+        let error = deny_diagnostics(&[warning, warning, finished].join("\n")).err().unwrap();
+        assert_eq!(error.to_string(), "warnings are denied:\nwarning: unused");
+    }
 }

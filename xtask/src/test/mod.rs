@@ -26,6 +26,8 @@ use crate::{claims, cross, dist, fuzz, images, lint, paths, previous, report, se
 
 /// Duration of each fuzz target in `--all`.
 pub(crate) const FUZZ_SECONDS: u64 = 10;
+/// Cargo's arguments for `--ci` and `--all`.
+const CI_BUILD: &[&str] = &["--workspace", lint::WASM, lint::WITH_CLIPPY];
 
 /// Arguments of `cargo xtask test`.
 #[derive(clap::Args)]
@@ -98,7 +100,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Builds as `--ci` does, runs the tests of any tier that match `filter`, and returns their outcomes by name.
 pub(crate) fn run_matching(filter: Vec<String>) -> anyhow::Result<Vec<(String, Outcome)>> {
-    let cargo_args = &["--workspace", lint::WASM];
+    let cargo_args = CI_BUILD;
     let mut summary = Summary::default();
     let all = summary.phase("build", |_| list::build(cargo_args))?;
     check_claims(&all)?;
@@ -144,9 +146,11 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
     }
 
     setup::install(&[ToolSet::Build])?;
-    let cargo_args: &[&str] = if tier >= Tier::Ci { &["--workspace", lint::WASM] } else { &["--workspace"] };
+    let cargo_args: &[&str] = if tier >= Tier::Ci { CI_BUILD } else { &["--workspace"] };
     let all = summary.phase("build", |_| list::build(cargo_args))?;
     if should_lint {
+        let warnings = summary.phase("clippy", |_| lint::build_warnings(cargo_args));
+        summary.check("clippy", warnings);
         summary.check("evidence table", check_claims(&all).map(|()| lint::Verdict::Passed));
         if summary.failed > 0 {
             return Ok(());
@@ -247,7 +251,8 @@ fn run_other_checks(runner: &Runner<'_>, tier: Tier, summary: &mut Summary) -> a
     if tier < Tier::Ci {
         summary.group("opa-wasm", None, status(Tier::Ci, tier));
     }
-    summary.group("lints", lint::CHECKS.len(), status(Tier::Ci, tier));
+    // Clippy runs as part of the build.
+    summary.group("lints", lint::CHECKS.len() + 1, status(Tier::Ci, tier));
     summary.group("extra lints", lint::EXTRA_CHECKS.len(), status(Tier::All, tier));
     summary.group("doctests", None, status(Tier::All, tier));
     summary.group("fuzz", targets.len(), status(Tier::All, tier));
@@ -393,6 +398,15 @@ mod tests {
             });
             assert!(is_needed(needs, Tier::Ci) || is_outside_ci, "no group needs {}", tool.name());
         }
+    }
+
+    #[test]
+    fn every_slow_group_has_nightly_job() -> anyhow::Result<()> {
+        let workflow = std::fs::read_to_string(paths::root().join(".github/workflows/nightly.yml"))?;
+        for group in GROUPS.iter().filter(|group| group.tier == Tier::All) {
+            assert!(workflow.contains(&format!(" - {}\n", group.name)), "add {} to nightly.yml", group.name);
+        }
+        Ok(())
     }
 
     #[test]

@@ -1,0 +1,64 @@
+# Runs what `cargo xtask test --all` adds to the checks of a pull request.
+# This workflow is checked with actionlint, but has not run yet.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  RUSTUP_TOOLCHAIN: "1.95"
+  CARGO_INCREMENTAL: "0"
+
+jobs:
+  group:
+    name: ${{ matrix.group }}
+    strategy:
+      fail-fast: false
+      matrix:
+        group:
+          - variants
+          - long
+          - memcheck
+          - images
+          - agents
+          - docker
+          - containment
+          - node-vm
+          - two-nodes
+          - package
+          - kvm
+          - arm64
+          - mutations
+          # With --all, the property tests in these groups get a new seed.
+          - unit,integration,interop
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The upgrade test builds the latest release tag.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/prepare-container
+      - run: .ci/run --all --group ${{ matrix.group }}
+
+  fuzz:
+    name: Advisories, doctests and fuzzing
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - run: cargo xtask lint
+      - run: cargo test --workspace --doc --features nova-supervisor/wasm,nova-policy/wasm
+      - run: cargo xtask fuzz
