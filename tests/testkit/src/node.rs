@@ -71,24 +71,31 @@ impl Node {
         fs::write(dir.path().join("endpoints.yaml"), &endpoints).unwrap();
         (options.prepare)(dir.path(), &ca);
 
+        // The bundle comes first, so that the supervisor does not have to poll for it.
+        let partner_ca = DevCa::generate().unwrap();
+        let web_ca = DevCa::generate().unwrap();
+        let data = compile_rules(&options.rules.replace("NET", &net), &endpoints, &partner_ca, &web_ca);
+        let bundle = publish::build_bundle(&data, &signer.options(1, 3600)).unwrap();
+        write_atomic(&dir.path().join("bundle.tar.gz"), &bundle);
+
         let (child, pid) = spawn_supervisor(dir.path(), &net, &options, &ca, 0);
         let node = Self {
             dir,
             ca,
-            partner_ca: DevCa::generate().unwrap(),
-            web_ca: DevCa::generate().unwrap(),
+            partner_ca,
+            web_ca,
             child: Mutex::new(child),
             pid,
             net,
             signer,
-            serial: AtomicU64::new(0),
+            serial: AtomicU64::new(1),
             endpoints: Mutex::new(endpoints),
             guests,
             options,
             audit: Mutex::default(),
         };
 
-        node.publish(&node.options.rules);
+        node.wait_active(1);
         let serves = |workload: &&str| node.options.source != EndpointSource::Test && node.options.serves(workload);
         node.wait_serving(&["service-a", "b"].into_iter().filter(serves).collect::<Vec<_>>());
         wait_until("x can make outbound calls", || {
@@ -218,18 +225,7 @@ impl Node {
 
     /// Compiles `rules` for this node.
     pub fn compile(&self, rules: &str) -> NodeData {
-        let load = |name: &str| match name {
-            "partner-ca.pem" => Ok(self.partner_ca.certificate_pem().into_bytes()),
-            "web-ca.pem" => Ok(self.web_ca.certificate_pem().into_bytes()),
-            other => Err(std::io::Error::other(other.to_owned())),
-        };
-        compile_texts(
-            SourceText { file: "rules.yaml", text: &self.template(rules) },
-            SourceText { file: "endpoints.yaml", text: &self.endpoints.lock().unwrap() },
-            &CompileOptions { node: "node-1".to_owned(), lab: true },
-            &load,
-        )
-        .unwrap_or_else(|error| panic!("failed to compile test rules: {error}"))
+        compile_rules(&self.template(rules), &self.endpoints.lock().unwrap(), &self.partner_ca, &self.web_ca)
     }
 
     pub fn write_bundle(&self, bytes: &[u8]) {
@@ -413,6 +409,21 @@ impl Drop for Node {
             assert!(!log.contains("panicked"), "the supervisor panicked:\n{log}");
         }
     }
+}
+
+fn compile_rules(rules: &str, endpoints: &str, partner_ca: &DevCa, web_ca: &DevCa) -> NodeData {
+    let load = |name: &str| match name {
+        "partner-ca.pem" => Ok(partner_ca.certificate_pem().into_bytes()),
+        "web-ca.pem" => Ok(web_ca.certificate_pem().into_bytes()),
+        other => Err(std::io::Error::other(other.to_owned())),
+    };
+    compile_texts(
+        SourceText { file: "rules.yaml", text: rules },
+        SourceText { file: "endpoints.yaml", text: endpoints },
+        &CompileOptions { node: "node-1".to_owned(), lab: true },
+        &load,
+    )
+    .unwrap_or_else(|error| panic!("failed to compile test rules: {error}"))
 }
 
 /// Spawns the supervisor for `slot`, with its configuration and log in `dir`.
