@@ -12,7 +12,7 @@ use crate::examples::code_blocks;
 use crate::source::document;
 use crate::{ordinary_user, scenario};
 
-const MAX_LINES: usize = 68;
+const MAX_LINES: usize = 70;
 const MAX_COLUMNS: usize = 80;
 
 /// Also covers `--keep`, to save another three boots.

@@ -19,6 +19,9 @@ use crate::lab::node::{LabNode, NodeOptions, step};
 
 /// How often the daemons of a kept node are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const SHELL_NOTES: &str = "\
+There, `in-web` runs one command, without input or a terminal. Use http:// URLs
+in it: the supervisor adds TLS. `nova-supervisor` needs `--socket admin.sock`.";
 
 /// Arguments of `nova-scenario demo`.
 #[derive(clap::Args)]
@@ -82,6 +85,7 @@ fn keep_running(node: &mut LabNode, shell: &Shell) -> anyhow::Result<ExitCode> {
 
     eprintln!("The node runs until Ctrl-C. For a shell on it, run this in another terminal:\n");
     eprintln!("  {} \\\n    {}", isolate::nsenter_command(), shell.quoted_path()?);
+    eprintln!("\n{SHELL_NOTES}");
 
     loop {
         node.check_alive()?;
