@@ -56,6 +56,26 @@ fn rejects_untrusted_client_certs() {
 }
 
 #[test]
+fn lingers_after_tls_alert() {
+    let node = Node::start();
+    let mut tls = node.connect_mtls(None, HTTPS_PORT).unwrap();
+
+    let error = tls.read_response().unwrap_err();
+    assert!(error.to_string().contains("CertificateRequired"), "{error}");
+
+    let mut tcp = tls.tcp();
+    assert_eq!(tcp.read(&mut [0]).unwrap(), 0);
+
+    // A closed socket would answer the first write with a reset, which fails the second.
+    tcp.write_all(b"preface").unwrap();
+    tcp.write_all(b"request").unwrap();
+
+    // The supervisor does not wait for the client to close.
+    node.expect_record(&[("verdict", "deny"), ("reason", "no_client_cert")]);
+    wait_until("the connection is closed", || node.open_connections("service-a") == 0);
+}
+
+#[test]
 fn closes_ungranted_peer_before_parsing() {
     let node = Node::start();
     let b = node.svid("b");

@@ -94,6 +94,12 @@ impl LingeringClose {
     }
 }
 
+/// Performs a lingering close of a stream whose last message is already written.
+pub(crate) async fn lingering_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+    let mut closing = LingeringClose::with_response(Bytes::new());
+    std::future::poll_fn(|cx| closing.poll(stream, cx)).await
+}
+
 fn poll_drain<S: AsyncRead + Unpin>(
     stream: &mut S,
     cx: &mut Context<'_>,

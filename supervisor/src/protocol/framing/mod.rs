@@ -42,6 +42,7 @@ mod target;
 mod tracker;
 mod uri;
 
+pub(crate) use closing::lingering_close;
 pub use counted::{CountedIo, FloodSignal, OpenedStreams, RejectedStreams};
 pub use diagnostic::RejectionDiagnostic;
 pub use exchange::{ExchangeTracker, ReadState};

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! accepted --> awaiting ClientHello --> queued for a permit --> handshake
-//!              10 s, evictable          30 s                    10 s, permit released after 1 s
+//!              60 s, evictable          30 s                    60 s, permit released after 1 s
 //! ```
 
 use std::cell::RefCell;
@@ -27,6 +27,7 @@ use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::endpoint::{Endpoint, HandshakeKind};
 use crate::net::stream::Stream;
+use crate::protocol::framing::lingering_close;
 use crate::protocol::preamble::{HELLO_LEN, Hello};
 use crate::reason::Reason;
 use crate::tls::{
@@ -138,15 +139,19 @@ impl TlsTerminator {
         };
 
         let config = select_alpn(config, &hello.client_hello(), mutual);
-        let mut handshake = hello.into_stream(config);
-        let tls = match timeout(MAX_PERMIT_HOLD, &mut handshake).await {
-            Ok(result) => {
-                drop(permit);
-                result?
-            }
-            Err(_) => {
-                drop(permit);
-                run_evictable(endpoint, source, HANDSHAKE_TIMEOUT - MAX_PERMIT_HOLD, handshake).await?
+        let mut handshake = hello.into_stream(config).into_fallible();
+        let result = timeout(MAX_PERMIT_HOLD, &mut handshake).await;
+        drop(permit);
+
+        let result = match result {
+            Ok(result) => result,
+            Err(_) => run_evictable(endpoint, source, HANDSHAKE_TIMEOUT - MAX_PERMIT_HOLD, handshake).await?,
+        };
+        let tls = match result {
+            Ok(tls) => tls,
+            Err((error, tcp)) => {
+                close_after_alert(endpoint, tcp, source).await;
+                return Err(error.into());
             }
         };
 
@@ -232,7 +237,16 @@ async fn read_client_hello(
         tcp.readable().await?;
         LazyConfigAcceptor::new(Acceptor::default(), tcp).await
     };
-    run_evictable(endpoint, source, HANDSHAKE_TIMEOUT, read).await
+    Ok(run_evictable(endpoint, source, HANDSHAKE_TIMEOUT, read).await??)
+}
+
+/// Closes the connection of a failed handshake so that the client gets to read the alert.
+///
+/// A TLS 1.3 client starts to send before its certificate is checked. A closed socket would answer with a reset, and
+/// the client would report that instead.
+async fn close_after_alert(endpoint: &Endpoint, mut tcp: TcpStream, source: IpAddr) {
+    // However this ends, the denial is the handshake's.
+    let _ = run_evictable(endpoint, source, HANDSHAKE_TIMEOUT, lingering_close(&mut tcp)).await;
 }
 
 /// Reads the first message of a caller's supervisor. Supervisors call only within their own trust domain.
@@ -246,7 +260,7 @@ async fn read_hello(
         return Err(TlsAcceptError::Failed(HandshakeError::Protocol));
     }
     let mut bytes = [0; HELLO_LEN];
-    run_evictable(endpoint, source, HELLO_TIMEOUT, stream.read_exact(&mut bytes)).await?;
+    run_evictable(endpoint, source, HELLO_TIMEOUT, stream.read_exact(&mut bytes)).await??;
     Ok(Hello::decode(&bytes))
 }
 
@@ -255,15 +269,12 @@ async fn run_evictable<T>(
     endpoint: &Endpoint,
     source: IpAddr,
     time_limit: Duration,
-    step: impl Future<Output = io::Result<T>>,
+    step: impl Future<Output = T>,
 ) -> Result<T, TlsAcceptError> {
     let mut eviction = endpoint.register_evictable(Some(source));
     tokio::select! {
         biased;
-        result = timeout(time_limit, step) => match result {
-            Ok(value) => Ok(value?),
-            Err(_) => Err(TlsAcceptError::Failed(HandshakeError::Timeout)),
-        },
+        result = timeout(time_limit, step) => result.map_err(|_| TlsAcceptError::Failed(HandshakeError::Timeout)),
         () = eviction.evicted() => Err(TlsAcceptError::Limit(DETAIL_SILENT)),
     }
 }

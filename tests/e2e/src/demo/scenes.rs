@@ -69,7 +69,7 @@ fn external_caller(node: &LabNode, shell: &Shell) -> anyhow::Result<()> {
     let response = shell.show(&format!("{curl} --cert partner.pem"))?;
     response.check_line(&["GET /v1/orders/42", PARTNER_ID])?;
 
-    // curl's message depends on its TLS library and on timing, so the cause is taken from the audit log.
+    // curl's message depends on its TLS library, so the cause is taken from the audit log.
     shell.show_failure(curl)?;
     wait_for_denial("reason", "no_client_cert", || node.audit_records())?;
 
