@@ -30,6 +30,13 @@ impl Table {
 
         replicas
     }
+
+    /// Adds the addresses of all rows to `assigned`. A pod can make calls before it is ready, and while it drains.
+    pub fn add_addresses_to(&self, assigned: &mut Replicas) {
+        for row in &self.endpoints {
+            assigned.entry(row.endpoint.workload.key()).or_default().extend(row.endpoint.ips());
+        }
+    }
 }
 
 #[cfg(test)]

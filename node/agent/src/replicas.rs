@@ -1,4 +1,4 @@
-//! Publishes the ready addresses in the fleet's workload table, so that supervisors find other nodes without DNS.
+//! Publishes the addresses in the fleet's workload table, so that supervisors find other nodes without DNS.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -7,8 +7,8 @@ use std::sync::Arc;
 use anyhow::Context;
 use nova_daemon::file_watch::{self, FileWatcher};
 use nova_daemon::report::decode_utf8;
-use nova_model::DEV_TRUST_DOMAIN;
 use nova_model::yaml::MAX_FILE_BYTES;
+use nova_model::{DEV_TRUST_DOMAIN, Replicas};
 
 use crate::cli::RunOptions;
 use crate::table::EndpointTable;
@@ -20,6 +20,7 @@ pub(crate) struct ReplicaSource {
     trust_domain: String,
     table: Arc<EndpointTable>,
     watcher: FileWatcher,
+    assigned: Replicas,
 }
 
 impl ReplicaSource {
@@ -31,7 +32,14 @@ impl ReplicaSource {
         let Some(node) = options.node.clone() else { return Ok(None) };
 
         let trust_domain = options.supervisors.trust_domain.as_deref().unwrap_or(DEV_TRUST_DOMAIN).to_owned();
-        let mut source = Self { path, node, trust_domain, table: Arc::clone(table), watcher: FileWatcher::default() };
+        let mut source = Self {
+            path,
+            node,
+            trust_domain,
+            table: Arc::clone(table),
+            watcher: FileWatcher::default(),
+            assigned: Replicas::new(),
+        };
         source.publish_next().await.context("failed to load the workload table")?;
         Ok(Some(source))
     }
@@ -57,6 +65,13 @@ impl ReplicaSource {
             tracing::warn!(count = report.problems.len(), %first, "skipped invalid rows of the workload table");
         }
 
+        // The pod of a row that has become invalid is still running.
+        if report.is_empty() {
+            self.assigned.clear();
+        }
+        rows.add_addresses_to(&mut self.assigned);
+
+        self.table.set_assigned(self.assigned.clone());
         self.table.set_replicas(rows.replicas(&self.node));
         Ok(())
     }

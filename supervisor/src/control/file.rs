@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use nova_daemon::file_watch::{self, FileWatcher, ReadError};
 use nova_daemon::report::{self, Report};
-use nova_model::{Backend, DEV_TRUST_DOMAIN, DedicatedWorkload, Guest, Placement, Table};
+use nova_model::{Backend, DEV_TRUST_DOMAIN, DedicatedWorkload, Guest, Placement, Replicas, Table};
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::ids::BootToken;
 use nova_proto::phase::PhaseReason;
@@ -79,11 +79,12 @@ impl FileSource {
     pub async fn run(self, control: ControlHandle) -> std::convert::Infallible {
         let mut changes = FileWatcher::default();
         let mut last_error = None;
+        let mut assigned = Replicas::new();
         loop {
             changes.next(|| file_watch::versions([self.path.clone()])).await;
             match file_watch::read(&self.path, MAX_BUNDLE_BYTES) {
                 Ok(bytes) => {
-                    self.apply(&control, &bytes).await;
+                    self.apply(&control, &bytes, &mut assigned).await;
                     last_error = None;
                 }
                 Err(error) => {
@@ -99,11 +100,17 @@ impl FileSource {
         }
     }
 
-    async fn apply(&self, control: &ControlHandle, bytes: &[u8]) {
+    async fn apply(&self, control: &ControlHandle, bytes: &[u8], assigned: &mut Replicas) {
         let parsed = self.parse_table(bytes).inspect(|(table, report)| {
+            // The pod of a row that has become invalid is still running.
+            if report.is_empty() {
+                assigned.clear();
+            }
+            table.add_addresses_to(assigned);
+
             // An invalid row must not freeze the addresses of the others, but an unparsable file changes nothing.
             if report.is_empty() || !table.endpoints.is_empty() {
-                control.replicas().replace(table.replicas(&self.node));
+                control.replicas().replace(table.replicas(&self.node), assigned.clone());
             }
         });
         match parsed.and_then(|parsed| self.to_snapshot(parsed)) {

@@ -11,6 +11,7 @@ use super::happy_eyeballs::shuffle;
 use super::resolve::{CheckedAddrs, SourceAddrs};
 use super::{Dialer, UpstreamDialError};
 use crate::authz::Permit;
+use crate::endpoint::owner::AddressOwner;
 use crate::endpoint::services::{Route, Service};
 use crate::net::outbound;
 use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
@@ -119,7 +120,11 @@ impl Dialer {
         port: Option<u16>,
     ) -> Result<(), UpstreamDialError> {
         let translated = self.guard.translate(ip);
-        if permit.is_within_ceilings(translated, port, self.endpoints.services().load().tenant_at(translated)) {
+        let services = self.endpoints.services().load();
+        let owner = self.endpoints.owner_of(translated);
+        let tenant = services.cluster_ip_tenant(translated).or_else(|| owner.as_ref().map(AddressOwner::tenant));
+
+        if permit.is_within_ceilings(translated, port, tenant) {
             return Ok(());
         }
         Err(UpstreamDialError::for_addr(Reason::Ceiling, SocketAddr::new(ip, port.unwrap_or(0))))
@@ -183,14 +188,24 @@ impl Dialer {
         Ok(checked)
     }
 
-    /// Keeps plaintext away from workloads. Nodes report their pods' addresses, so a claim to a public one blocks nothing.
+    /// Keeps plaintext away from workloads.
     fn ensure_not_workload(&self, addr: SocketAddr) -> Result<(), UpstreamDialError> {
-        let ip = addr.ip();
-        let is_internal = || Host::from(ip).kind() == HostKind::Private || self.guard.is_lab(ip);
-        if self.endpoints.services().load().pods.is_workload(ip) && is_internal() {
-            return Err(UpstreamDialError::forbidden(ForbiddenReason::NovaPod, ip, addr.port()));
+        if self.leads_to_workload(addr.ip()) {
+            return Err(UpstreamDialError::forbidden(ForbiddenReason::NovaPod, addr.ip(), addr.port()));
         }
         Ok(())
+    }
+
+    fn leads_to_workload(&self, ip: IpAddr) -> bool {
+        let ip = self.guard.translate(ip);
+        match self.endpoints.owner_of(ip) {
+            Some(AddressOwner::Workload { .. }) => true,
+            // Another node's claim to a public address blocks nothing.
+            Some(AddressOwner::ReportedWorkload { .. }) => {
+                Host::from(ip).kind() == HostKind::Private || self.guard.is_lab(ip)
+            }
+            Some(AddressOwner::Ordinary(_)) | None => false,
+        }
     }
 
     fn is_own_listener(&self, addr: SocketAddr) -> bool {

@@ -3,6 +3,7 @@
 mod admission;
 pub(crate) mod bandwidth;
 mod handshake_stats;
+pub(crate) mod owner;
 pub mod port;
 mod probe_queue;
 pub(crate) mod quota;

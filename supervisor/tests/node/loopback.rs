@@ -144,6 +144,21 @@ fn never_shares_published_port() {
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
+fn published_port_admits_overlapping_network() {
+    if !enter_netns_with_loopback(&published_port_admits_overlapping_network) {
+        return;
+    }
+
+    // This is also the nominal address of `x`.
+    ip("addr add 10.77.0.11/32 dev lo");
+    let node = Node::start_with(options(free_port()).edit_endpoint("service-a", publish_at("0.0.0.0:8000")));
+    node.guest(POD_A).serve(serve_echo);
+
+    assert_eq!(assert_echoes("10.77.0.11:8000").ip().to_string(), "10.77.0.11");
+}
+
+#[test]
+#[ignore = "userns: needs user namespaces"]
 fn uses_addresses_of_host() {
     if !enter_netns_with_loopback(&uses_addresses_of_host) {
         return;

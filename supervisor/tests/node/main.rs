@@ -86,3 +86,4 @@ mod upstream_calls;
 mod upstream_go;
 mod upstream_tls;
 mod wasm;
+mod workload_addresses;

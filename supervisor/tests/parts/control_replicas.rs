@@ -37,7 +37,7 @@ async fn updates_one_of_many_workloads() {
     let get = |name: &str| table.get(&name.parse().unwrap()).map(|ips| format!("{ips:?}"));
     let version = table.version();
     apply(&mut session, replicas(&[("t/w7", &["10.2.0.1"]), ("other/w7", &[])])).await;
-    apply(&mut session, Op::Replicas(proto::ReplicaUpdate { upsert: Vec::new(), remove: vec!["t/w8".into()] })).await;
+    apply(&mut session, Op::Replicas(proto::ReplicaUpdate { remove: vec!["t/w8".into()], ..Default::default() })).await;
     let found = ["t/w7", "other/w7", "t/w8", "t/w9"].map(get);
     assert_eq!(found.each_ref().map(Option::as_deref), [Some("[10.2.0.1]"), Some("[]"), None, Some("[10.1.0.9]")]);
     assert_eq!((table.list().len(), table.version()), (10_000, version + 2));

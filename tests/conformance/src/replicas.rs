@@ -10,12 +10,12 @@ pub(crate) fn accepts_replicas(slot: u32) -> bool {
 
 /// Describes the first error in the replica addresses that `op` sends to `slot`, if any.
 pub(crate) fn violation(slot: u32, op: &Op) -> Option<String> {
-    let (entries, removed) = match op {
+    let (ready, assigned, removed) = match op {
         Op::Replicas(_) if !accepts_replicas(slot) => {
             return Some(format!("slot {slot} received a ReplicaUpdate, but did not set accepts_replicas"));
         }
-        Op::Replicas(update) => (&update.upsert, &update.remove[..]),
-        Op::Snapshot(snapshot) => (&snapshot.replicas, &[][..]),
+        Op::Replicas(update) => (&update.upsert, &update.assigned, &update.remove[..]),
+        Op::Snapshot(snapshot) => (&snapshot.replicas, &snapshot.assigned, &[][..]),
         Op::Services(_) | Op::NodeAddresses(_) => {
             return Some(format!("slot {slot} received Services or node addresses, but did not set accepts_services"));
         }
@@ -23,13 +23,14 @@ pub(crate) fn violation(slot: u32, op: &Op) -> Option<String> {
         Op::Upsert(_) | Op::Remove(_) => return None,
     };
 
-    for name in entries.iter().map(|entry| &entry.workload).chain(removed) {
+    let entries = ready.iter().chain(assigned);
+    for name in entries.clone().map(|entry| &entry.workload).chain(removed) {
         if let Err(error) = name.parse::<WorkloadKey>() {
             return Some(error.to_string());
         }
     }
 
-    for address in entries.iter().flat_map(|entry| &entry.addresses) {
+    for address in entries.flat_map(|entry| &entry.addresses) {
         if let Err(error) = nova_model::parse_pod_ip(address) {
             return Some(error.to_string());
         }

@@ -56,7 +56,7 @@ pub(crate) struct SlotView {
     epoch: u64,
     live_slots: u32,
     /// The replica addresses in the last snapshot, or `None` if they have changed since.
-    replicas: Option<Vec<Replicas>>,
+    replicas: Option<[Vec<Replicas>; 2]>,
     pods: BTreeMap<String, TrackedEndpoint>,
     /// The latest generation and boot token of each pod.
     boots: BTreeMap<String, (u64, Vec<u8>)>,
@@ -115,7 +115,7 @@ impl SlotView {
         match op {
             Some(Op::Snapshot(snapshot)) => {
                 let is_same_table = self.epoch == *epoch;
-                let replicas = self.replicas.replace(snapshot.replicas.clone());
+                let replicas = self.replicas.replace([snapshot.replicas.clone(), snapshot.assigned.clone()]);
                 if self.revision.is_none() {
                     self.apply_first_snapshot(&snapshot.endpoints, is_same_table, cx);
                     // A newly connected supervisor reports a status for every endpoint.

@@ -192,7 +192,7 @@ pub fn snapshot(endpoints: Vec<proto::Endpoint>) -> Op {
 /// Returns an update that sets the ready addresses of workloads, which are written `tenant/name`.
 pub fn replicas(entries: &[(&str, &[&str])]) -> Op {
     let upsert = entries.iter().map(|(workload, addresses)| replica_entry(workload, addresses)).collect();
-    Op::Replicas(proto::ReplicaUpdate { upsert, remove: Vec::new() })
+    Op::Replicas(proto::ReplicaUpdate { upsert, ..proto::ReplicaUpdate::default() })
 }
 
 pub fn replica_entry(workload: &str, addresses: &[&str]) -> proto::Replicas {

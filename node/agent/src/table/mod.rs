@@ -3,6 +3,7 @@
 //! The table does no I/O, and each session is a bounded channel. A session receives a snapshot on joining, then deltas
 //! with increasing revisions. A session that falls behind is closed and receives a new snapshot when it reconnects.
 
+mod assigned;
 mod reload;
 mod services;
 
@@ -76,6 +77,8 @@ struct Inner {
     revision: u64,
     endpoints: BTreeMap<String, Endpoint>,
     replicas: Replicas,
+    /// The addresses of all rows of the workload table, in any state.
+    assigned: Replicas,
     /// `None` until the Services are known, so that a restarted agent does not erase those of running supervisors.
     services: Option<Services>,
     node_addresses: Option<proto::NodeAddresses>,
@@ -118,6 +121,7 @@ impl EndpointTable {
         }
 
         let previous = inner.endpoints.insert(endpoint.pod_uid.clone(), endpoint.clone());
+        inner.announce_upsert(previous.as_ref(), &endpoint);
         inner.notify_pod(&endpoint.pod_uid);
         inner.revision += 1;
 
@@ -143,6 +147,7 @@ impl EndpointTable {
         }
 
         let Some(old) = inner.endpoints.remove(pod_uid) else { return false };
+        inner.announce(&old);
         inner.revision += 1;
         inner.publish(|Session { key, .. }| is_visible(key, &old).then(|| Op::Remove(endpoint_key(&old))));
         inner.acks.retain(|(uid, _), _| uid != pod_uid);
@@ -161,7 +166,7 @@ impl EndpointTable {
 
         let upsert = changed.map(to_replicas).collect();
         let remove = removed.map(ToString::to_string).collect();
-        let update = proto::ReplicaUpdate { upsert, remove };
+        let update = proto::ReplicaUpdate { upsert, remove, assigned: Vec::new() };
         if update == proto::ReplicaUpdate::default() {
             return;
         }
@@ -359,7 +364,9 @@ impl Inner {
         let replicas = self.replicas.iter().map(to_replicas).collect();
         let services = self.services.as_ref().map(Services::to_update);
         let node_addresses = self.node_addresses.clone();
-        self.update(Op::Snapshot(Snapshot { endpoints: self.visible_to(key), replicas, services, node_addresses }), key)
+        let assigned = self.all_assigned(key);
+        let endpoints = self.visible_to(key);
+        self.update(Op::Snapshot(Snapshot { endpoints, replicas, assigned, services, node_addresses }), key)
     }
 
     fn update(&self, op: Op, to: &SlotKey) -> EndpointUpdate {

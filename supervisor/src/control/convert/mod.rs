@@ -47,7 +47,7 @@ pub fn update(
     Ok(Some(match op {
         None => return Err(StreamError::NoOperation(revision)),
         Some(Op::Replicas(_) | Op::Services(_) | Op::NodeAddresses(_) | Op::Reload(_)) => return Ok(None),
-        Some(Op::Snapshot(proto::Snapshot { endpoints, replicas: _, services: _, node_addresses: _ })) => {
+        Some(Op::Snapshot(proto::Snapshot { endpoints, replicas: _, assigned: _, services: _, node_addresses: _ })) => {
             Update::Snapshot {
                 epoch,
                 rows: endpoints.into_iter().map(|message| endpoint(message, dedicated)).collect(),

@@ -12,10 +12,12 @@ use crate::endpoint::replicas::ReplicaTable;
 pub(crate) fn apply_replicas(op: &Op, table: &ReplicaTable) {
     let mut errors = Errors::default();
     match op {
-        Op::Snapshot(snapshot) => table.replace(convert(&snapshot.replicas, &mut errors)),
-        Op::Replicas(proto::ReplicaUpdate { upsert, remove }) => {
+        Op::Snapshot(snapshot) => {
+            table.replace(convert(&snapshot.replicas, &mut errors), convert(&snapshot.assigned, &mut errors))
+        }
+        Op::Replicas(proto::ReplicaUpdate { upsert, remove, assigned }) => {
             let removed: Vec<_> = remove.iter().filter_map(|name| errors.check(name, name.parse())).collect();
-            table.update(&removed, convert(upsert, &mut errors));
+            table.update(&removed, convert(upsert, &mut errors), convert(assigned, &mut errors));
         }
         Op::Upsert(_) | Op::Remove(_) | Op::Services(_) | Op::NodeAddresses(_) | Op::Reload(_) => {}
     }

@@ -151,10 +151,9 @@ impl Services {
         self.domain().is_some() && host.as_str().ends_with(&self.suffix)
     }
 
-    /// Returns the tenant of the pod or cluster IP `address`.
-    pub(crate) fn tenant_at(&self, address: IpAddr) -> Option<&str> {
-        let service = self.by_cluster_ip.get(&address).map(|name| tenant_of(name));
-        service.or_else(|| Some(&self.pods.at(address)?.tenant))
+    /// Returns the tenant of the Service that has the cluster IP `address`.
+    pub(crate) fn cluster_ip_tenant(&self, address: IpAddr) -> Option<&str> {
+        self.by_cluster_ip.get(&address).map(|name| tenant_of(name))
     }
 
     /// Removes `.<tenant>.svc.<cluster domain>`, the first entry of a pod's search list.
@@ -181,7 +180,8 @@ impl Services {
 
     /// Returns whether `address` is private, and is neither a known pod nor a cluster IP.
     pub(crate) fn may_be_new_pod(&self, address: IpAddr) -> bool {
-        self.domain().is_some() && Host::from(address).kind() == HostKind::Private && self.tenant_at(address).is_none()
+        let is_known = self.cluster_ip_tenant(address).is_some() || self.pods.at(address).is_some();
+        self.domain().is_some() && Host::from(address).kind() == HostKind::Private && !is_known
     }
 
     /// Returns the address in `<a-b-c-d>.<tenant>.pod`, with or without the cluster domain, if that pod exists.

@@ -9,8 +9,6 @@
 //!
 //! Nothing is read, and nothing here grants access. A failed handshake never falls back to plaintext.
 
-use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use nova_engine::data::pod_subject;
@@ -20,8 +18,8 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::Ingress;
+use super::source::ClientSource;
 use crate::endpoint::EndpointSpec;
-use crate::endpoint::services::PodKind;
 use crate::protocol::opening::{MAX_OPENING_LEN, Opening};
 
 /// Time after which a silent client on an opaque port is taken to wait for the server.
@@ -38,7 +36,7 @@ pub(super) struct Detector<'a> {
     ingress: &'a Ingress,
     spec: &'a EndpointSpec,
     port: &'a Port,
-    source: IpAddr,
+    source: ClientSource,
     admitted: ClientKinds,
 }
 
@@ -52,7 +50,7 @@ struct ClientKinds {
 }
 
 impl<'a> Detector<'a> {
-    pub(super) fn new(ingress: &'a Ingress, spec: &'a EndpointSpec, port: &'a Port, source: IpAddr) -> Self {
+    pub(super) fn new(ingress: &'a Ingress, spec: &'a EndpointSpec, port: &'a Port, source: ClientSource) -> Self {
         let mut admitted = ClientKinds::default();
         if let Some(policy) = ingress.decider.current_policy() {
             let subject = pod_subject(&spec.workload.key().to_string(), spec.pod_uid.as_str());
@@ -92,7 +90,7 @@ impl<'a> Detector<'a> {
         }
 
         self.wait_for_pod().await;
-        match (self.ingress.peer_at(self.source), opening) {
+        match (self.peer(), opening) {
             (None, _) => Mode::Mtls,
             // If these are denied, the record names the missing rule instead of a failed handshake.
             (_, Some(Opening::Other)) | (Some(Peer::Pod(_)), None) => Mode::Tcp,
@@ -104,7 +102,7 @@ impl<'a> Detector<'a> {
     /// Returns the mode if it does not depend on what the client sends.
     fn fixed_mode(&self) -> Option<Mode> {
         let ClientKinds { workloads, addresses, pods, .. } = self.admitted;
-        match (self.port.mode, self.ingress.peer_at(self.source)) {
+        match (self.port.mode, self.peer()) {
             (Mode::Tls, _) => Some(Mode::Tls),
             (_, None) => Some(Mode::Mtls),
             (Mode::Tcp, _) if !workloads => Some(Mode::Tcp),
@@ -117,12 +115,12 @@ impl<'a> Detector<'a> {
     /// Returns whether a rule for ordinary pods might admit the client once the node agent has listed it.
     fn may_be_new_pod(&self) -> bool {
         let services = self.ingress.dialer.endpoints().services();
-        self.admitted.pods && services.load().may_be_new_pod(self.source) && !self.is_admitted()
+        self.admitted.pods && services.load().may_be_new_pod(self.source.ip) && !self.is_admitted()
     }
 
     async fn wait_for_pod(&self) {
         if self.may_be_new_pod() {
-            self.ingress.dialer.endpoints().services().wait_for_pod(self.source, NEW_POD_TIMEOUT).await;
+            self.ingress.dialer.endpoints().services().wait_for_pod(self.source.ip, NEW_POD_TIMEOUT).await;
         }
     }
 
@@ -132,21 +130,14 @@ impl<'a> Detector<'a> {
     }
 
     fn is_admitted(&self) -> bool {
-        let Some(peer) = self.ingress.peer_at(self.source) else { return false };
+        let Some(peer) = self.peer() else { return false };
         let workload = self.spec.workload.key().to_string();
-        let input = Input::ingress_connect(workload, self.port.name.as_str(), &peer, self.source);
+        let input = Input::ingress_connect(workload, self.port.name.as_str(), &peer, self.source.ip);
         self.ingress.decider.would_allow(self.spec.pod_uid.as_str(), input)
     }
-}
 
-impl Ingress {
-    /// Returns the identity of a client without a certificate, or `None` if `source` is a workload, which needs one.
-    pub(super) fn peer_at(&self, source: IpAddr) -> Option<Peer> {
-        match self.dialer.endpoints().services().load().pods.at(source).map(|pod| &pod.kind) {
-            Some(PodKind::Workload(_)) => None,
-            Some(PodKind::Ordinary(pod)) => Some(Peer::Pod(Arc::clone(pod))),
-            None => Some(Peer::Anonymous),
-        }
+    fn peer(&self) -> Option<Peer> {
+        self.source.peer(self.ingress.dialer.endpoints())
     }
 }
 

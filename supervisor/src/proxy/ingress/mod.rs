@@ -16,6 +16,7 @@ mod detect;
 mod http;
 mod origin;
 mod probe;
+mod source;
 mod tcp;
 mod tls;
 mod token;
@@ -32,6 +33,7 @@ use tracing::Instrument;
 
 use self::client::PendingClient;
 use self::detect::Detector;
+use self::source::ClientSource;
 use crate::audit::AuditSink;
 use crate::authz::Decider;
 use crate::conn::{
@@ -183,7 +185,8 @@ impl Ingress {
         tcp: &TcpStream,
         peer_addr: SocketAddr,
     ) -> Option<Mode> {
-        let detector = Detector::new(self, spec, &port.spec, peer_addr.ip().to_canonical());
+        let source = ClientSource::new(self, spec, &port.spec, peer_addr);
+        let detector = Detector::new(self, spec, &port.spec, source);
         if let Some(mode) = detector.known_mode() {
             return Some(mode);
         }
@@ -210,13 +213,14 @@ impl Ingress {
         peer_addr: SocketAddr,
     ) {
         let port = &open_port.spec;
-        let peer_ip = peer_addr.ip().to_canonical();
-        let Some(peer) = conn.caller.identity.as_deref().map(policy_peer).or_else(|| self.peer_at(peer_ip)) else {
+        let source = ClientSource::new(self, &conn.spec, port, peer_addr);
+        let authenticated = conn.caller.identity.as_deref().map(policy_peer);
+        let Some(peer) = authenticated.or_else(|| source.peer(self.dialer.endpoints())) else {
             conn.record.deny(Reason::NoClientCert);
             return client.refuse(Reason::NoClientCert).await;
         };
 
-        let input = Input::ingress_connect(conn.spec.workload.key().to_string(), port.name.as_str(), &peer, peer_ip);
+        let input = Input::ingress_connect(conn.spec.workload.key().to_string(), port.name.as_str(), &peer, source.ip);
         let permit = match self.decider.decide(input, &mut conn.record) {
             Ok(permit) => permit,
             Err(reason) => return client.refuse(reason).await,

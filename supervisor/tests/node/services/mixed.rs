@@ -3,6 +3,9 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use nova_proto::control::ReplicaUpdate;
+use nova_proto::control::endpoint_update::Op;
+use nova_testkit::fake_agent::replica_entry;
 use nova_testkit::metrics::get_from;
 use nova_testkit::namespaces::enter_netns_with_loopback;
 use nova_testkit::{HTTPS_PORT, NodeOptions, POD_A, RAW_PORT, Upstream};
@@ -98,6 +101,16 @@ fn workload_gains_no_outside_rule() {
 
     assert_eq!(status(&fixture, 100), None);
     assert_eq!(status(&fixture, 101), Some(200));
+}
+
+#[test]
+fn replica_gains_no_outside_rule() {
+    let mut fixture = start();
+    let upsert = vec![replica_entry("u/ready", &[&fixture.node.ip(100)])];
+    let assigned = vec![replica_entry("u/pending", &[&fixture.node.ip(101)])];
+    fixture.send(Op::Replicas(ReplicaUpdate { upsert, assigned, remove: Vec::new() }));
+
+    assert_eq!([100, 101, 102].map(|from| status(&fixture, from)), [None, None, Some(200)]);
 }
 
 #[test]
