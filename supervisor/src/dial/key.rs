@@ -58,6 +58,7 @@ enum Destination {
 
 /// Everything in a bundle that determines an egress connection: the SPIFFE ID, address ranges, TLS mode, proxy and CAs.
 /// It is compared instead of being part of the key, which each request would have to copy and hash.
+#[derive(Clone)]
 pub(super) struct PoolTarget {
     target: Option<EgressTarget>,
     ceilings: Option<Arc<[Ceiling]>>,

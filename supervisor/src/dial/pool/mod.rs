@@ -8,6 +8,7 @@
 //! Idle connections are bounded by their leases and by memory, not by a count.
 
 mod idle;
+mod session;
 mod waiters;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -23,6 +24,8 @@ use nova_proto::ids::PodUid;
 use tokio::sync::Semaphore;
 
 use self::idle::IdleConnections;
+use self::session::SESSION_IDLE_TIMEOUT;
+pub(crate) use self::session::SessionPools;
 use self::waiters::{Waiters, WaitingRequest};
 use super::balance::{Peer, Selection, record_unusable};
 use super::http::HttpUpstream;
@@ -83,8 +86,8 @@ impl Pools {
             return Rc::clone(pool);
         }
 
-        let has_replicas = permit.has_replicas();
-        let egress = Some(EgressPool { target: PoolTarget::new(permit), destination: destination(), has_replicas });
+        let is_balanced = permit.has_replicas();
+        let egress = Some(EgressPool { target: PoolTarget::new(permit), destination: destination(), is_balanced });
         let pool = Rc::new(Pool { egress, ..self.new_pool(&key.pod, key.generation, key.protocol, key.limits) });
         by_key.insert(key, Rc::clone(&pool));
         pool
@@ -98,7 +101,7 @@ impl Pools {
         protocol: UpstreamProtocol,
         limits: MessageLimits,
     ) -> Rc<Pool> {
-        Rc::new(Pool { is_private: true, ..self.new_pool(pod, generation, protocol, limits) })
+        Rc::new(Pool { sharing: Sharing::Private, ..self.new_pool(pod, generation, protocol, limits) })
     }
 
     /// Closes expired idle connections and all idle connections of pod generations that are no longer in use, then
@@ -109,7 +112,7 @@ impl Pools {
 
             // A cancelled HTTP/2 stream frees its reservation without returning to the pool.
             pool.serve_waiters();
-            pool.close_idle(if in_use(&pool.pod, pool.generation) { IDLE_TIMEOUT } else { Duration::ZERO });
+            pool.close_idle(if in_use(&pool.pod, pool.generation) { pool.idle_timeout(false) } else { Duration::ZERO });
             pool.is_active.set(!pool.is_empty());
             pool.is_active.get()
         });
@@ -118,27 +121,7 @@ impl Pools {
     }
 
     fn new_pool(&self, pod: &PodUid, generation: u64, protocol: UpstreamProtocol, limits: MessageLimits) -> Pool {
-        Pool {
-            pod: pod.clone(),
-            generation,
-            protocol,
-            limits,
-            max_age: MAX_AGE,
-            egress: None,
-            is_private: false,
-            http1_fallback: OnceCell::new(),
-            negotiated_http2: Cell::new(true),
-            idle: RefCell::default(),
-            shared: RefCell::default(),
-            waiters: RefCell::default(),
-            waited_at: Cell::default(),
-            holder: Holder::default(),
-            active_pools: Rc::clone(&self.active),
-            is_active: Cell::new(false),
-            max_streams: MaxConcurrentStreams::default(),
-            dial_lock: Semaphore::new(1),
-            last_failure: Cell::default(),
-        }
+        Pool::new(&self.active, pod, generation, protocol, limits)
     }
 }
 
@@ -163,8 +146,7 @@ pub struct Pool {
     max_age: Duration,
     /// `None` for connections to a guest.
     egress: Option<EgressPool>,
-    /// Whether the pool belongs to a single client connection.
-    is_private: bool,
+    sharing: Sharing,
     /// Records that the host's HTTP/2 is broken.
     http1_fallback: OnceCell<Http1Fallback>,
     /// Whether the last connection negotiated HTTP/2. Initially true.
@@ -186,10 +168,22 @@ pub struct Pool {
     last_failure: Cell<Option<(Instant, Reason)>>,
 }
 
+/// The clients of a pool.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sharing {
+    Shared,
+    /// A single client connection.
+    Private,
+    /// A single client connection, whose login ends with the upstream connection.
+    Session,
+}
+
+#[derive(Clone)]
 struct EgressPool {
     target: PoolTarget,
     destination: Arc<Destination>,
-    has_replicas: bool,
+    /// Whether requests take turns among the addresses.
+    is_balanced: bool,
 }
 
 struct SharedConnection {
@@ -205,6 +199,36 @@ pub struct OpenedUpstream {
 }
 
 impl Pool {
+    fn new(
+        active: &ActivePools,
+        pod: &PodUid,
+        generation: u64,
+        protocol: UpstreamProtocol,
+        limits: MessageLimits,
+    ) -> Self {
+        Self {
+            pod: pod.clone(),
+            generation,
+            protocol,
+            limits,
+            max_age: MAX_AGE,
+            egress: None,
+            sharing: Sharing::Shared,
+            http1_fallback: OnceCell::new(),
+            negotiated_http2: Cell::new(true),
+            idle: RefCell::default(),
+            shared: RefCell::default(),
+            waiters: RefCell::default(),
+            waited_at: Cell::default(),
+            holder: Holder::default(),
+            active_pools: Rc::clone(active),
+            is_active: Cell::new(false),
+            max_streams: MaxConcurrentStreams::default(),
+            dial_lock: Semaphore::new(1),
+            last_failure: Cell::default(),
+        }
+    }
+
     /// Returns the limits for responses on this pool's connections.
     pub fn limits(&self) -> &MessageLimits {
         &self.limits
@@ -229,7 +253,7 @@ impl Pool {
     pub(super) fn balanced_destination(self: &Rc<Self>) -> Option<&Arc<Destination>> {
         // `Pools` and the current request hold one reference each.
         let is_in_use = Rc::strong_count(self) > 2 || !self.is_empty();
-        self.egress.as_ref().filter(|egress| egress.has_replicas && is_in_use).map(|egress| &egress.destination)
+        self.egress.as_ref().filter(|egress| egress.is_balanced && is_in_use).map(|egress| &egress.destination)
     }
 
     /// Chooses the address for a request's next attempt, and lists in `record` those that are out of use.
@@ -265,7 +289,7 @@ impl Pool {
     fn checkout_selected(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
         let ConnectionRequirements { quota, selection, non_retryable, newer_than } = requirements;
         let now = Instant::now();
-        let idle_timeout = if non_retryable { NON_RETRYABLE_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
+        let idle_timeout = self.idle_timeout(non_retryable);
 
         let accepts = |peer: Option<&Peer>, opened_at: Option<Instant>| {
             let is_newer = newer_than.is_none() || opened_at > newer_than;
@@ -413,6 +437,14 @@ impl Pool {
         });
     }
 
+    fn idle_timeout(&self, non_retryable: bool) -> Duration {
+        match self.sharing {
+            Sharing::Session => SESSION_IDLE_TIMEOUT,
+            _ if non_retryable => NON_RETRYABLE_IDLE_TIMEOUT,
+            _ => IDLE_TIMEOUT,
+        }
+    }
+
     /// Returns whether new connections are expected to be HTTP/2.
     fn is_multiplexed(&self) -> bool {
         match self.protocol {
@@ -461,10 +493,11 @@ impl Pool {
             return None;
         }
 
-        if upstream.ticket().is_some_and(Ticket::offer) {
+        // A session may be between two legs of its handshake, so it yields only connections that stay idle.
+        if !self.is_session() && upstream.ticket().is_some_and(Ticket::offer) {
             return None;
         }
-        upstream.into_idle(self.is_private)
+        upstream.into_idle(self.sharing != Sharing::Shared)
     }
 
     fn activate(self: &Rc<Self>) {
@@ -482,8 +515,10 @@ impl Pool {
         // A pool that was recently short would claim its connections back, unless its waiters cannot use them.
         let was_short = self.waited_at.get().is_some_and(|at| now.duration_since(at) < IDLE_TIMEOUT);
         let may_shrink = !was_short || self.waiters.borrow_mut().first().is_some();
-        let must_yield =
-            |ticket: &Ticket, is_surplus: bool| (is_surplus && may_shrink && ticket.is_contended()) || ticket.offer();
+        let must_yield = |ticket: &Ticket, is_surplus: bool| {
+            let may_offer = is_surplus || !self.is_session();
+            (is_surplus && may_shrink && ticket.is_contended()) || (may_offer && ticket.offer())
+        };
 
         self.idle.borrow_mut().close(now, |upstream, idle_time| {
             let is_reusable = is_live(upstream.expires_at(), upstream.peer.as_ref())

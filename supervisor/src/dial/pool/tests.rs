@@ -181,6 +181,21 @@ async fn never_hands_over_pinned_connection() {
 }
 
 #[tokio::test]
+async fn session_keeps_connections_at_limit() {
+    let test = async {
+        let upstream = LimitedUpstream::start(2).await;
+        let session = Rc::new(Pool { sharing: Sharing::Session, ..new_pool(UpstreamProtocol::Http1) });
+        let _busy = upstream.open(&session, None).await;
+        let held = upstream.open(&session, None).await;
+        let _waiter = upstream.queue(&Rc::new(new_pool(UpstreamProtocol::Http1)), None);
+
+        session.put(held.upstream);
+        assert!(session.checkout(requirements(&quota())).is_some());
+    };
+    tokio::task::LocalSet::new().run_until(test).await;
+}
+
+#[tokio::test]
 async fn yields_only_capacity_to_other_pools_and_retries() {
     let test = async {
         let upstream = LimitedUpstream::start(2).await;

@@ -23,6 +23,18 @@ pub(crate) const WEBSOCKET: &str = "websocket";
 /// The only accepted value of `Expect`.
 pub(crate) const CONTINUE: &str = "100-continue";
 
+/// Prefixes of the schemes that authenticate a connection. Windows also accepts `Nego2` and `Kerberos` for `Negotiate`.
+const CONNECTION_AUTH_SCHEMES: [&[u8]; 3] = [b"ntlm", b"nego", b"kerberos"];
+
+/// Returns whether a request logs in with a scheme that also applies to the later requests on its connection.
+pub(crate) fn authenticates_connection(headers: &HeaderMap) -> bool {
+    headers.get_all(header::AUTHORIZATION).iter().any(|value| {
+        let value = value.as_bytes().trim_ascii_start();
+        let has_prefix = |prefix: &[u8]| value.get(..prefix.len()).is_some_and(|it| it.eq_ignore_ascii_case(prefix));
+        CONNECTION_AUTH_SCHEMES.into_iter().any(has_prefix)
+    })
+}
+
 /// Returns the values of `X-HTTP-Method-Override` and its equivalents, in any spelling.
 pub(crate) fn method_overrides(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     headers.iter().filter(|(name, _)| is_override_header(&normalize(name))).map(|(_, value)| value.as_bytes())

@@ -1,6 +1,7 @@
 //! Responses from apps and external hosts must arrive complete, unmodified and only at the client that sent the
 //! request.
 
+mod connection_auth;
 mod connection_reuse;
 mod expect;
 mod half_closed;

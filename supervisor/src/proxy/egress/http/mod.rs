@@ -19,7 +19,7 @@ use crate::authz::{Decider, Permit};
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::{CloseWatcher, HttpLimits};
 use crate::credentials::BodyAction;
-use crate::dial::Selection;
+use crate::dial::{Selection, SessionPools};
 use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use crate::limits::dial_queue::Ticket;
@@ -47,6 +47,7 @@ struct Connection {
     /// Proof that requests arrive in cleartext. `None` if the supervisor terminated the app's TLS.
     plaintext: Option<PlaintextProof>,
     limits: HttpLimits,
+    sessions: SessionPools,
     quota: Rc<UpstreamQuota>,
     authority_cache: AuthorityCache,
     /// Whether the connection was opened during a drain. Only its first request is served, since the app may need that
@@ -70,6 +71,7 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, stream: PrefixedStream, mo
     let limits = HttpLimits::new(&guest.endpoint, &guest.spec.limits, Flow::FromGuest);
     let opened_while_draining = guest.endpoint.stage() >= EndpointStage::Draining;
     let connection = Connection {
+        sessions: SessionPools::default(),
         quota: UpstreamQuota::new(&guest.endpoint),
         authority_cache: AuthorityCache::default(),
         guest,

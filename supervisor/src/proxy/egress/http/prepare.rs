@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderValue, Request, Uri, header, request};
+use http::{HeaderMap, HeaderValue, Request, Uri, Version, header, request};
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
@@ -130,6 +130,7 @@ impl Connection {
         }
 
         let protocol = UpstreamProtocol::for_permit(&permit, head.version);
+        let may_change_version = protocol == UpstreamProtocol::Negotiated && head.version != Version::HTTP_2;
         finalize_head(&mut head, &destination, permit.route(), &path)?;
         let rules = body_rules(&self.limits, &body, protocol);
         let can_await_continue =
@@ -144,6 +145,10 @@ impl Connection {
         let (body, body_action) = credential::inject(&permit, &mut head, body, record)?;
         let secret = credential::prepare_leak_check(&permit, &mut head);
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, protocol, self.limits.response_head);
+        let pool = self.sessions.select(pool, &head.headers);
+
+        // Servers refuse NTLM over HTTP/2, and a client that already uses HTTP/1 cannot fall back.
+        let permit = if pool.is_session() && may_change_version { permit.require_http1() } else { permit };
         let mut request = Box::new(Request::from_parts(head, body));
 
         // A body that is buffered here does not wait for the upstream's `100 Continue`.

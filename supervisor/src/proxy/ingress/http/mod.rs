@@ -24,7 +24,7 @@ use crate::authz::{Decider, Permit};
 use crate::conn::body::InboundBody;
 use crate::conn::{Caller, HttpLimits, Identified};
 use crate::credentials::BodyAction;
-use crate::dial::{Pool, PoolKey, Selection, UpstreamProtocol};
+use crate::dial::{Pool, PoolKey, Selection, SessionPools, UpstreamProtocol};
 use crate::endpoint::port::OpenPort;
 use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::{Endpoint, EndpointSpec};
@@ -53,6 +53,7 @@ struct Connection<'a> {
     /// The app's HTTP version.
     protocol: UpstreamProtocol,
     pool: Rc<Pool>,
+    sessions: SessionPools,
     quota: Rc<UpstreamQuota>,
     xfcc: Option<HeaderValue>,
     origin: ForwardedHeaders,
@@ -83,6 +84,7 @@ pub(super) async fn serve(
         bearer: BearerAuth::new(&ingress.authn.tokens, &conn.spec, connect_permit),
         protocol,
         ingress,
+        sessions: SessionPools::default(),
         quota: UpstreamQuota::new(&conn.endpoint),
         endpoint: Arc::clone(&conn.endpoint),
         spec: Arc::clone(&conn.spec),

@@ -103,7 +103,7 @@ impl Connection<'_> {
         let rules = body_rules(&self.limits, &body, self.protocol);
         let (body, meter) = RequestBody::new(body, rules);
         let request = Box::new(Request::from_parts(head, body));
-        let pool = Rc::clone(&self.pool);
+        let pool = self.sessions.select(Rc::clone(&self.pool), request.headers());
         let quota = Rc::clone(&self.quota);
         Ok((permit, ForwardRequest { request, meter, pool, quota, in_flight: call.in_flight(), secret: None }))
     }
