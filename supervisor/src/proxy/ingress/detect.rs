@@ -15,7 +15,7 @@ use nova_engine::data::pod_subject;
 use nova_engine::input::{Input, Peer};
 use nova_model::{Mode, Port, Protocol};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Ingress;
 use super::source::ClientSource;
@@ -28,8 +28,10 @@ const SERVER_FIRST_TIMEOUT: Duration = Duration::from_millis(500);
 const CLIENT_FIRST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for the kubelet to report a new pod's address, and for that to reach this node.
 const NEW_POD_TIMEOUT: Duration = Duration::from_secs(3);
-/// First interval between looks at an incomplete ClientHello. Unread bytes keep a socket readable, so it is polled.
-const PEEK_INTERVAL: Duration = Duration::from_millis(1);
+/// Minimum interval between looks at an incomplete ClientHello. Unread bytes keep a socket readable, so it is polled.
+const MIN_PEEK_INTERVAL: Duration = Duration::from_millis(1);
+/// The interval is the time waited, divided by this. That loses 3% of a timeout, and a stalled client costs few polls.
+const PEEK_INTERVAL_DIVISOR: u32 = 32;
 
 /// The detection for one connection.
 pub(super) struct Detector<'a> {
@@ -146,15 +148,41 @@ async fn peek(tcp: &TcpStream) -> Opening {
     let _ = tcp.readable().await;
 
     let mut buffer = vec![0; MAX_OPENING_LEN];
-    let mut interval = PEEK_INTERVAL;
+    let started_at = Instant::now();
     while let Ok(len @ 1..) = tcp.peek(&mut buffer).await {
         if let Some(opening) = Opening::classify(&buffer[..len]) {
             return opening;
         }
 
-        sleep(interval).await;
-        interval *= 2;
+        let interval = started_at.elapsed() / PEEK_INTERVAL_DIVISOR;
+        sleep(interval.max(MIN_PEEK_INTERVAL)).await;
     }
 
     Opening::Other
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn sees_record_completed_before_timeout() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (server, _) = listener.accept().await.unwrap();
+
+        client.set_nodelay(true).unwrap();
+        client.write_all(b"\x16\x03\x01\x00\x04").await.unwrap();
+        server.readable().await.unwrap();
+
+        let finish = async {
+            sleep(SERVER_FIRST_TIMEOUT * 9 / 10).await;
+            client.write_all(b"\x01\x00\x00\x00").await.unwrap();
+        };
+        let (opening, ()) = tokio::join!(timeout(SERVER_FIRST_TIMEOUT, peek(&server)), finish);
+        assert_eq!(opening, Ok(Opening::Tls));
+    }
 }
