@@ -108,6 +108,17 @@ fn forwards_no_disguised_call() {
 }
 
 #[test]
+fn checks_only_forwarded_headers() {
+    let node = Node::start_with(options());
+    let url = "http://service-a:8443/mcp";
+    let message = request("POST", url, &format!("{JSON}Connection: content-type\r\n"), &call("read"));
+
+    let response = node.send_egress(&message);
+    assert_fields(&node.egress_record(&response), &[("verdict", "deny"), ("detail", "mcp_encoding")]);
+    assert_eq!(node.connect_https().round_trip(&message).status, 400);
+}
+
+#[test]
 fn reads_chunked_message_after_continue() {
     let node = Node::start_with(options());
     let mut client = node.connect_https();

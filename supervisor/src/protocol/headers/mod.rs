@@ -1,7 +1,8 @@
 //! Header sanitization for both directions.
 //!
 //! Order matters. Headers listed in `Connection` are removed first, so that a client cannot use it to strip one of
-//! ours. Then all client-supplied identity headers are removed, in any spelling. Ours are set last.
+//! ours, or one that has been checked. Then all client-supplied identity headers are removed, in any spelling. Ours are
+//! set last.
 
 mod names;
 
@@ -122,18 +123,24 @@ pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
     list_elements(headers, header::TE).any(|coding| coding.eq_ignore_ascii_case("trailers"))
 }
 
-/// Removes hop-by-hop headers, except those in `trusted`. A proxy that forwards its client's `Connection` header must
-/// not lose that client's address.
-fn strip_connection(headers: &mut HeaderMap, trusted: &[HeaderName]) {
-    if headers.contains_key(header::CONNECTION) {
-        let to_remove: Vec<HeaderName> = list_elements(headers, header::CONNECTION)
-            .filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok())
-            .filter(|name| name != header::HOST && name != header::CONTENT_LENGTH && !trusted.contains(name))
-            .collect();
-        for name in to_remove {
-            headers.remove(name);
-        }
+/// Removes the end-to-end headers that `Connection` lists. Call this before checking any header of a request, so that
+/// the client cannot have one removed after a check has relied on it.
+///
+/// Those in `trusted` stay. A proxy that forwards its client's `Connection` header must not lose that client's address.
+pub(crate) fn strip_connection_options(headers: &mut HeaderMap, trusted: &[HeaderName]) {
+    let to_remove: Vec<HeaderName> = list_elements(headers, header::CONNECTION)
+        .filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok())
+        .filter(|name| name != header::HOST && name != header::CONTENT_LENGTH && !trusted.contains(name))
+        .filter(|name| !is_hop_by_hop(name))
+        .collect();
+    for name in to_remove {
+        headers.remove(name);
     }
+}
+
+/// Removes hop-by-hop headers, except those in `trusted`.
+fn strip_connection(headers: &mut HeaderMap, trusted: &[HeaderName]) {
+    strip_connection_options(headers, trusted);
     while let Some(name) = headers.keys().find(|name| is_hop_by_hop(name)).cloned() {
         headers.remove(name);
     }

@@ -73,6 +73,7 @@ impl Connection {
         record.set_request(head.method.as_str(), "");
         record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
+        headers::strip_connection_options(&mut head.headers, &[]);
         let is_websocket = is_websocket_upgrade(&head);
 
         if self.is_on_socket() {

@@ -68,6 +68,7 @@ impl Connection<'_> {
         record.set_request(head.method.as_str(), "");
         record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
+        headers::strip_connection_options(&mut head.headers, self.origin.trusted_headers());
         let port_name = self.port.name.as_str();
         let port = self.port.port;
         let authority = self.request_authority(&head, record).inspect_err(|_| record.set_dest(port_name, port))?;
