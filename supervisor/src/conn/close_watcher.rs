@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use nova_daemon::clock::Deadline;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
@@ -109,6 +110,14 @@ async fn peer_event(peer: &mut Option<PeerWatcher>) -> ConnectionEvent {
     }
 }
 
+async fn revoked(revocation: &mut Option<LocalBoxFuture<'static, ()>>) {
+    match revocation {
+        Some(revocation) => revocation.await,
+        None => std::future::pending().await,
+    }
+    *revocation = None;
+}
+
 async fn eviction_requested(eviction: &mut Option<EvictionHandle>) {
     match eviction {
         Some(eviction) => eviction.evicted().await,
@@ -128,6 +137,7 @@ pub struct CloseWatcher {
     last_stage_event: Option<ConnectionEvent>,
     deferred: Option<ConnectionEvent>,
     peer: Option<PeerWatcher>,
+    revocation: Option<LocalBoxFuture<'static, ()>>,
     eviction: Option<EvictionHandle>,
     /// The endpoint whose health is watched, and the time until which the connection is kept regardless.
     health: Option<(Arc<Endpoint>, Instant)>,
@@ -182,6 +192,7 @@ impl CloseWatcher {
             last_stage_event: None,
             deferred: None,
             peer: None,
+            revocation: None,
             eviction: None,
             health: None,
             lifetime: LifetimeTimer::for_endpoint(endpoint),
@@ -192,6 +203,12 @@ impl CloseWatcher {
     #[must_use]
     pub(crate) fn with_peer(self, peer: Option<PeerWatcher>) -> Self {
         Self { peer, ..self }
+    }
+
+    /// Aborts the connection when `revocation` resolves.
+    #[must_use]
+    pub(crate) fn with_revocation(self, revocation: impl Future<Output = ()> + 'static) -> Self {
+        Self { revocation: Some(Box::pin(revocation)), ..self }
     }
 
     /// Allows the connection to be evicted while idle to make room for another.
@@ -292,6 +309,7 @@ impl CloseWatcher {
                     return ConnectionEvent::PolicyChanged;
                 }
                 event = peer_event(&mut self.peer) => return event,
+                () = revoked(&mut self.revocation) => return ConnectionEvent::Abort(Reason::PolicyRevoked),
                 () = eviction_requested(&mut self.eviction) => return ConnectionEvent::Shutdown(Reason::LimitConnections),
                 () = self.lifetime.expired() => return self.lifetime.on_expiry(),
             }

@@ -98,11 +98,16 @@ impl ServiceTable {
         self.changed.notify_waiters();
     }
 
+    /// Resolves after the next update, even if it is first polled later.
+    pub(crate) fn changed(&self) -> impl Future<Output = ()> {
+        self.changed.notified()
+    }
+
     /// Waits while `address` could be that of a pod which has started, but which the node agent has yet to list.
     pub(crate) async fn wait_for_pod(&self, address: IpAddr, timeout: Duration) {
         let until_listed = async {
             loop {
-                let changed = self.changed.notified();
+                let changed = self.changed();
                 if !self.load().may_be_new_pod(address) {
                     return;
                 }

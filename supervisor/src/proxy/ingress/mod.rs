@@ -33,9 +33,9 @@ use tracing::Instrument;
 
 use self::client::PendingClient;
 use self::detect::Detector;
-use self::source::ClientSource;
+use self::source::{ClientSource, PodWatcher};
 use crate::audit::AuditSink;
-use crate::authz::Decider;
+use crate::authz::{Decider, Permit};
 use crate::conn::{
     Accepted, Caller, CloseWatcher, ConnectionInfo, ConnectionRegistry, Identified, PeerWatcher, until_close_deadline,
     until_closed,
@@ -81,11 +81,16 @@ impl Ingress {
         Self { decider, dialer, audit, policy, registry, authn, tls }
     }
 
-    /// Returns a watcher for drain, port removal, peer certificate expiry and policy changes.
-    fn close_watcher(&self, conn: &Identified, port: &OpenPort) -> CloseWatcher {
+    /// Returns a watcher for drain, port removal, certificate expiry, and changes to the policy or the client's pod.
+    fn close_watcher(&self, conn: &Identified, port: &OpenPort, permit: &Permit) -> CloseWatcher {
         let verifier = &self.authn.verifier;
         let peer = conn.caller.identity.clone().map(|identity| PeerWatcher::new(identity, Arc::clone(verifier)));
-        CloseWatcher::new(&conn.endpoint, &self.policy).with_port(port).with_peer(peer)
+        let watcher = CloseWatcher::new(&conn.endpoint, &self.policy).with_port(port).with_peer(peer);
+
+        match PodWatcher::new(self, conn, &port.spec, permit) {
+            Some(pod) => watcher.with_revocation(pod.until_deselected()),
+            None => watcher,
+        }
     }
 
     /// Returns the mapping to the addresses that rules, audit records and apps see for a connection to `port`.

@@ -72,7 +72,7 @@ async fn open(
     ingress.audit.throttle(&conn.spec, conn.caller.addr).await;
     let permit = ingress.decider.decide(connect_permit.input().opaque(), &mut conn.record)?;
     conn.record.mark_served();
-    let close_watcher = ingress.close_watcher(conn, port);
+    let close_watcher = ingress.close_watcher(conn, port, connect_permit);
 
     let guest =
         ingress.dialer.connect_guest(&permit, &conn.endpoint, &conn.spec, conn.caller.addr, Ticket::default()).await;

@@ -3,13 +3,13 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use nova_proto::control::ReplicaUpdate;
 use nova_proto::control::endpoint_update::Op;
+use nova_proto::control::{Pod, ReplicaUpdate, ServiceUpdate};
 use nova_testkit::fake_agent::replica_entry;
 use nova_testkit::metrics::get_from;
 use nova_testkit::namespaces::enter_netns_with_loopback;
 use nova_testkit::{HTTPS_PORT, NodeOptions, POD_A, RAW_PORT, Upstream};
-use nova_testkit::{client_hello, decision_input, dial, serve_echo};
+use nova_testkit::{client_hello, decision_input, dial, read_response_with, serve_echo};
 
 use super::{Fixture, ORDER, service};
 
@@ -91,6 +91,44 @@ fn selects_ordinary_pods() {
 
     let denial = fixture.node.expect_record(&[("direction", "ingress"), ("reason", "no_grant")]);
     assert_eq!(decision_input(&denial)["peer_pod"]["labels"]["app"], "pod-121");
+}
+
+/// Replaces the labels of the pod at `NET.120`, or removes the pod if there are none.
+fn relabel(fixture: &mut Fixture, labels: &[(&str, &str)]) {
+    let pod = Pod {
+        uid: "scraper".into(),
+        tenant: "ops".into(),
+        ips: vec![fixture.node.ip(120)],
+        labels: labels.iter().map(|&(name, value)| (name.into(), value.into())).collect(),
+        ..Pod::default()
+    };
+
+    let remove_pods = vec![pod.uid.clone()];
+    let upsert_pods = if labels.is_empty() { Vec::new() } else { vec![pod] };
+    let update = ServiceUpdate { domain: "k8s.test".into(), remove_pods, upsert_pods, ..ServiceUpdate::default() };
+    fixture.send(Op::Services(update));
+}
+
+#[test]
+fn closes_connection_of_deselected_pod() {
+    let scrape = |client: &mut TcpStream| {
+        client.write_all(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n").ok()?;
+        read_response_with(client, false).ok().map(|response| response.status)
+    };
+
+    for labels in [&[("app", "other")][..], &[]] {
+        let mut fixture = start();
+        relabel(&mut fixture, &[("app", "pod-120")]);
+        let mut client = dial(&fixture.node.ip(120), &fixture.node.addr(21, HTTPS_PORT)).unwrap();
+        assert_eq!(scrape(&mut client), Some(200));
+
+        relabel(&mut fixture, &[("app", "pod-120"), ("role", "leader")]);
+        assert_eq!(scrape(&mut client), Some(200), "the rule still selects the pod");
+
+        relabel(&mut fixture, labels);
+        fixture.node.expect_record(&[("direction", "ingress"), ("close", "policy_revoked")]);
+        assert_eq!(scrape(&mut client), None);
+    }
 }
 
 #[test]

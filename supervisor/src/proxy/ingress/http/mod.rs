@@ -73,7 +73,8 @@ pub(super) async fn serve(
     protocol: UpstreamProtocol,
 ) {
     let eviction = conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip()));
-    let mut close_watcher = ingress.close_watcher(conn, port).with_health(&conn.endpoint).with_eviction(eviction);
+    let mut close_watcher =
+        ingress.close_watcher(conn, port, connect_permit).with_health(&conn.endpoint).with_eviction(eviction);
 
     let limits = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
     let connection = Connection {
