@@ -161,7 +161,7 @@ fn removed_workload_gets_a_flag_instead_of_a_grant() {
 fn secret_is_injected_and_never_exported() {
     const VALUE: &str = "s3cr3t-value";
     let Some(host) = Host::enter(&secret_is_injected_and_never_exported) else { return };
-    let flags = "--secret KEY@api.example.com --allow *.example.com --preset npm -e PLAIN=private-text -p 8080:80";
+    let flags = "--secret KEY@api.example.com --allow api.example.com --preset npm -e PLAIN=private-text -p 8080:80";
     let run = format!("{RUN} -d --name app {flags} {} sleep 9999", image(&host));
     assert!(host.error(&run).contains("not in nova's environment"));
     assert_eq!(host.output(host.command(&run).env("KEY", VALUE)).code, Some(0));
@@ -171,7 +171,7 @@ fn secret_is_injected_and_never_exported() {
     let request = host.requests().pop().unwrap();
     assert_eq!(request["headers"]["x-api-key"], VALUE);
     assert_eq!(request["headers"]["authorization"], "Basic czNjcjN0LXZhbHVlOg==");
-    for url in ["https://other.example.com", "http://api.example.com"] {
+    for url in ["https://registry.npmjs.org", "http://api.example.com"] {
         let id = denied(&host, &format!("--oauth2-bearer {placeholder} {url}"));
         assert_eq!(verdict_now(&host, &id), "deny");
     }
@@ -194,6 +194,33 @@ fn secret_is_injected_and_never_exported() {
     }
     try_run(&mut lint).unwrap();
     assert_eq!(host.json("export --json")["credentials"][0]["hosts"][0], "api.example.com");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn secret_needs_exact_grant() {
+    const TOOLS: &str = "allow app 'https://api.example.com/mcp tools=read'";
+    const WITH_KEY: &str = "--oauth2-bearer nova_credential_key https://api.example.com";
+
+    let Some(host) = Host::enter(&secret_needs_exact_grant) else { return };
+    let run = format!("{RUN} -d --name app --allow * --secret KEY@api.example.com {} sleep 9999", image(&host));
+    assert_eq!(host.output(host.command(&run).env("KEY", "s3cr3t-value")).code, Some(0));
+    assert!(host.nova("grants app").ends_with("\n*\nhttps://api.example.com\n"));
+
+    assert!(host.error(TOOLS).contains("'https://api.example.com' would allow"));
+    host.nova("revoke app https://api.example.com");
+    let added = host.try_nova(&format!("{TOOLS} 'GET https://api.example.com/a'"));
+    assert!(added.code == Some(0) && added.stderr.contains("'*' allows calls that"), "{added:?}");
+
+    assert!(curl(&host, &format!("{WITH_KEY}/a")));
+    denied(&host, &format!("{WITH_KEY}/b"));
+    assert!(curl(&host, "--oauth2-bearer own https://api.example.com/a"));
+
+    host.nova("revoke app api.example.com");
+    assert!(curl(&host, &format!("{WITH_KEY}/a")));
+
+    let sent: Vec<_> = host.requests().iter().map(|request| request["headers"]["authorization"].clone()).collect();
+    assert_eq!(sent, ["Bearer s3cr3t-value", "Bearer own", "Bearer nova_credential_key"]);
 }
 
 #[test]
@@ -247,17 +274,16 @@ fn adds_and_revokes_grants() {
     assert!(host.error("revoke app api.example.com typo.test").contains("nothing was revoked"));
     assert_eq!(host.nova("grants app"), "GET https://api.example.com/b\n");
 
-    host.nova("allow app http://other.example.com 'https://other.example.com/mcp tools=read,delete'");
+    host.nova("allow app 'https://other.example.com/mcp tools=read,delete'");
     host.nova("revoke app 'https://other.example.com/mcp tools=delete'");
-    assert!(
-        host.nova("grants app").ends_with("\nhttp://other.example.com\nhttps://other.example.com/mcp tools=read\n")
-    );
-    assert!(host.error("revoke app https://other.example.com/mcp").contains("every tool"));
+    assert!(host.nova("grants app").ends_with("/b\nhttps://other.example.com/mcp tools=read\n"));
+    assert!(host.error("allow app *.example.com").contains("would allow the MCP tools"));
     host.nova("revoke app other.example.com");
 
-    host.nova("allow app *");
+    assert!(host.try_nova("allow app *").stderr.contains("'*' allows calls that"));
+    assert_eq!(host.try_nova("allow app pypi.org").stderr, "");
     assert!(curl(&host, "--fail-early https://other.example.com http://other.example.com"));
-    assert!(!curl(&host, "https://api.example.com/a"));
+    assert!(curl(&host, "https://api.example.com/a"));
     assert!(host.try_nova("revoke app api.example.com").stderr.contains("'*' may still allow"));
 
     let mut client = host.command("exec -i app -- nc files.example.com 443").stdin(Stdio::piped()).spawn().unwrap();

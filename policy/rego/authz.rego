@@ -42,7 +42,7 @@ ingress := [table |
 	table := data.nova.ingress[subject][input.port]
 ]
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "egress"
 	some table in tables
 	some rule in table.exact[destination]
@@ -62,7 +62,7 @@ callee_ports := ports if {
 	ports := data.nova.peers[tenant].callees[labels[1]][labels[0]]
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "egress"
 	some port in callee_ports
 	port.port == input.dest_port
@@ -71,7 +71,7 @@ named contains rule if {
 	some rule in table.groups[group]
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "egress"
 	some table in tables
 	some entry in table.suffix
@@ -80,7 +80,7 @@ named contains rule if {
 	some rule in entry.rules
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "egress"
 	some table in tables
 	some entry in table.cidr
@@ -91,7 +91,7 @@ named contains rule if {
 }
 
 # ICMP has no port and uses a separate list, so a TCP rule can never allow it.
-named contains rule if {
+candidates contains rule if {
 	input.direction == "egress"
 	destination_is_address
 	some table in egress
@@ -104,7 +104,7 @@ named contains rule if {
 # A DNS lookup has no port. Every rule that names the host allows it.
 lookup_tables := array.concat(egress, udp) if input.protocol == "dns"
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "egress"
 	some table in lookup_tables
 	some port in callee_ports
@@ -112,7 +112,7 @@ named contains rule if {
 	some rule in table.groups[group]
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "egress"
 	some table in lookup_tables
 	prefix := concat("", [input.dest_host, ":"])
@@ -121,7 +121,7 @@ named contains rule if {
 	some rule in rules
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "egress"
 	some table in lookup_tables
 	some entry in table.suffix
@@ -130,7 +130,7 @@ named contains rule if {
 }
 
 # A local SPIFFE ID matches only if the local trust bundle verified the peer.
-named contains rule if {
+candidates contains rule if {
 	input.direction == "ingress"
 	input.peer_ca in {"", "spiffe"}
 	some table in ingress
@@ -138,7 +138,7 @@ named contains rule if {
 	source_ok(rule)
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "ingress"
 	input.peer_ca in {"", "spiffe"}
 	some group in data.nova.peers[tenant].callers[input.peer]
@@ -149,14 +149,14 @@ named contains rule if {
 
 # External peers are looked up under their own CA, so a CA cannot assert the identities of another
 # CA or of the local trust domain.
-named contains rule if {
+candidates contains rule if {
 	input.direction == "ingress"
 	some table in ingress
 	some rule in table.external[input.peer_ca].exact[input.peer]
 	source_ok(rule)
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "ingress"
 	some table in ingress
 	some entry in table.external[input.peer_ca].prefix
@@ -165,7 +165,7 @@ named contains rule if {
 	source_ok(rule)
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "ingress"
 	some name in input.peer_dns
 	some table in ingress
@@ -173,7 +173,7 @@ named contains rule if {
 	source_ok(rule)
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "ingress"
 	some name in input.peer_dns
 	some table in ingress
@@ -183,14 +183,14 @@ named contains rule if {
 	source_ok(rule)
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "ingress"
 	some table in ingress
 	some rule in table.external[input.peer_ca].cn[input.peer_cn]
 	source_ok(rule)
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "ingress"
 	anonymous
 	some table in ingress
@@ -199,7 +199,7 @@ named contains rule if {
 	some rule in entry.rules
 }
 
-named contains rule if {
+candidates contains rule if {
 	namespace := input.peer_pod.namespace
 	anonymous
 	some table in ingress
@@ -212,7 +212,7 @@ named contains rule if {
 }
 
 # Tokens arrive with requests, so any client from an allowed source address may connect.
-named contains rule if {
+candidates contains rule if {
 	input.direction == "ingress"
 	input.phase == "connect"
 	anonymous
@@ -222,7 +222,7 @@ named contains rule if {
 	source_ok(rule)
 }
 
-named contains rule if {
+candidates contains rule if {
 	input.direction == "ingress"
 	input.phase == "request"
 	anonymous
@@ -233,26 +233,13 @@ named contains rule if {
 	claims_ok(rule)
 }
 
-applicable contains rule if some rule in named
-
-# Rules for any public host yield to those that name the destination, so they never bypass a path
-# list or a credential.
-applicable contains rule if {
-	count(named) == 0
-	some rule in any_host
-}
-
-candidates := applicable if {
-	count(reserved_paths) == 0
-} else := {rule | some rule in applicable; coexists_with_tool_rules(rule)}
-
-any_host contains rule if {
+candidates contains rule if {
 	some table in tables
 	some rule in table.public[format_int(input.dest_port, 10)]
 	destination_kind == "public"
 }
 
-any_host contains rule if {
+candidates contains rule if {
 	some table in lookup_tables
 	some rules in table.public
 	some rule in rules
@@ -317,19 +304,18 @@ destination_tenant := destination_labels[1] if destination_kind in {"workload", 
 
 # ---- Tenant settings: a ceiling overrides a grant, and audit mode overrides a denial
 
-# "open" is audit mode for a pair that needs no rule. "audit" applies only to the requests of a pair
-# that has one. "mcp" is for a pair with a tool rule, to which audit mode does not apply.
+# "open" is audit mode for a pair that needs no rule. "audit" is for an alias, which only a rule can
+# resolve. Private addresses and host services have no audit mode.
 mode := "ceiling" if {
 	ceilings := data.nova.tenants[tenant].ceilings
 	input.direction == "egress"
 	count([ceiling | some ceiling in ceilings; within(ceiling)]) < count(ceilings)
-} else := "mcp" if {
-	count(reserved_paths) > 0
 } else := "open" if {
 	data.nova.tenants[tenant].audit == true
 	needs_no_rule
 } else := "audit" if {
 	data.nova.tenants[tenant].audit == true
+	destination_kind == "short_name"
 } else := "enforce"
 
 needs_no_rule if input.direction == "ingress"
@@ -408,15 +394,23 @@ apply_mode(rules, result) := result if {
 	rules.mode == "ceiling"
 } else := result if {
 	result.allow == true
-} else := decide_message(rules, result) if {
-	rules.mode == "mcp"
+} else := result if {
+	result.reason == "needs_mcp_message"
 } else := result if {
 	input.readings.literal_paths
 } else := would_deny(rules.usable[0]) if {
 	count(rules.usable) > 0
+	auditable(rules)
 } else := would_deny({"id": "@audit"}) if {
 	rules.mode == "open"
+	auditable(rules)
 } else := result
+
+# No audit mode allows an upgrade, or an ambiguous path that no rule of the pair accepts.
+auditable(rules) if {
+	object.get(input, "upgrade", "") == ""
+	accepts_ambiguities(rules)
+}
 
 # ---- Request matching
 
@@ -567,14 +561,9 @@ matched := {rule.rank: rule | some rule in usable; l7_ok(rule)}
 
 # Everything that a request's decision needs from the data. The supervisor caches it for requests
 # without a token, so it must not depend on the method, path or upgrade.
-pair := {"mode": mode, "candidates": candidates, "usable": ranked} if {
-	count(reserved_paths) == 0
-} else := {
-	"mode": mode,
-	"candidates": candidates,
-	"usable": [rule | some rule in ranked; object.get(rule, "mcp", "") == ""],
-	"tool_rules": [rule | some rule in ranked; rule.mcp],
-}
+pair := {"mode": mode, "candidates": candidates, "usable": ranked, "reads_content": count(content_rules) > 0}
+
+content_rules := [rule | some rule in usable; some key in ["mcp", "refuses"]; rule[key]]
 
 ranked := [usable[rank] | some rank in sort(object.keys(usable))]
 
@@ -599,21 +588,28 @@ pair_decision := apply_mode(input.pair, decide_request(input.pair, input.pair.us
 
 # `shortlist` has every usable rule that can match the request, in the order of their ranks.
 decide_request(rules, shortlist) := granted(matching[0]) if {
+	# Redundant fast path for the many pairs without filters and tools.
+	rules.reads_content == false
 	matching := [rule | some rule in shortlist; l7_ok(rule)]
+	count(matching) > 0
+} else := decide_match(matching[0]) if {
+	rules.reads_content
+	matching := [rule | some rule in shortlist; l7_ok(rule); content_ok(rule)]
 	count(matching) > 0
 } else := denied("no_grant") if {
 	count(rules.candidates) == 0
-} else := would_deny(rules.usable[0]) if {
+} else := would_deny(unfiltered[0]) if {
 	# Redundant fast path, so that a denial does not visit every rule.
 	rules.usable[0].audit == true
 
 	# Audit mode allows an unmatched request only if every candidate is a usable audit rule without a
-	# credential, the request is not an upgrade, and some candidate accepts the path's ambiguities.
+	# credential. Their filters still apply.
 	audited := [rule | some rule in rules.usable; rule.audit == true; object.get(rule, "credential", "") == ""]
 	count(audited) == count(rules.candidates)
-	object.get(input, "upgrade", "") == ""
-	accepts_ambiguities(rules)
-} else := denied("l7_mismatch") if {
+	auditable(rules)
+	unfiltered := [rule | some rule in audited; filters_ok(rule)]
+	count(unfiltered) > 0
+} else := denied(mismatch_reason(rules)) if {
 	accepts_ambiguities(rules)
 } else := denied(reasons[options[0]]) if {
 	# The reason is an option that no candidate enables, or else the first required option.
@@ -623,6 +619,20 @@ decide_request(rules, shortlist) := granted(matching[0]) if {
 	]
 	options := array.concat(missing, required_options)
 }
+
+# The supervisor reads the message of a request that a tool rule may win, and asks again.
+decide_match(rule) := denied("needs_mcp_message") if {
+	rule.mcp
+	object.get(input, "mcp_method", "") == ""
+} else := granted(rule)
+
+mismatch_reason(rules) := refused[0] if {
+	carried := input.carries
+	refused := [content | some content in carried; some rule in rules.usable; rule.refuses[content]]
+	count(refused) > 0
+} else := "mcp_mismatch" if {
+	object.get(input, "mcp_method", "") != ""
+} else := "l7_mismatch"
 
 accepts_ambiguities(_) if count(required_options) == 0
 
@@ -650,63 +660,28 @@ would_deny(rule) := {"allow": true, "audit": true, "rule_id": rule.id, "credenti
 
 denied(reason) := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": reason}
 
-# ---- MCP: a tool rule displaces the rules that could reach its paths, even if it is disabled
+# ---- Content: the filters and the MCP tools of a rule that matches a request's head
 
-reserved_paths contains path if {
-	object.get(input, "protocol", "") != "dns"
-	some rule in named
-	some path in rule.mcp.reserved
+content_ok(rule) if {
+	object.get(rule, "mcp", "") == ""
+	filters_ok(rule)
 }
 
-# A public host usually serves the same site on both web ports, and over UDP as HTTP/3.
-reserved_paths contains path if {
-	some table in egress
-	some port in site_ports
-	some rule in table.exact[concat(":", [input.dest_host, format_int(port, 10)])]
-	some path in rule.mcp.reserved
-	destination_kind == "public"
-}
-
-site_ports := [80, 443] if {
-	input.dest_port in {80, 443}
-} else := [port | port := input.dest_port]
-
-coexists_with_tool_rules(rule) if rule.mcp
-
-coexists_with_tool_rules(rule) if {
-	object.get(rule, "audit", false) == false
-	object.get(rule, "literal_paths", false) == false
-	prefixes := literal_prefixes(rule)
-	disjoint := [path |
-		some prefix in prefixes
-		own := folded(prefix)
-		some path in reserved_paths
-		startswith(own, path) == false
-		startswith(path, own) == false
-	]
-	count(disjoint) == count(prefixes) * count(reserved_paths)
-}
-
-# Servers disagree on case, path parameters and escapes.
-folded(prefix) := lower(parts[0]) if parts := split(replace(prefix, "%", ";"), ";")
-
-# `denial` is the decision of the pair's other rules.
-decide_message(rules, denial) := granted(allowing[0]) if {
-	allowing := [rule | some rule in rules.tool_rules; message_ok(rule.mcp); endpoint_ok(rule)]
-	count(allowing) > 0
-} else := denied("needs_mcp_message") if {
-	object.get(input, "mcp_method", "") == ""
-	matching := [rule | some rule in rules.tool_rules; endpoint_ok(rule)]
-	count(matching) > 0
-} else := denied("mcp_mismatch") if {
-	input.phase == "request"
-	count(rules.candidates) > 0
-} else := denial
-
-endpoint_ok(rule) if {
+content_ok(rule) if {
+	mcp := rule.mcp
 	object.get(input, "method_override", "") == ""
-	l7_ok(rule)
+	message_ok(mcp)
+	filters_ok(rule)
 }
+
+filters_ok(rule) if {
+	carried := object.get(input, "carries", [])
+	passed := [content | some content in carried; object.get(object.get(rule, "refuses", {}), content, false) == false]
+	count(passed) == count(carried)
+}
+
+# `decide_match` grants nothing until the message is known.
+message_ok(_) if object.get(input, "mcp_method", "") == ""
 
 message_ok(mcp) if {
 	input.mcp_method == "tools/call"

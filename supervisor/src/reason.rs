@@ -29,7 +29,7 @@ pub enum Reason {
     NeedsOpaqueGrant,
     /// A tool rule covers the request, whose body has not been read yet.
     NeedsMcpMessage,
-    /// The destination has a tool rule, and no rule allows this MCP message or request.
+    /// No rule allows this MCP message.
     McpMismatch,
     /// A request under a tool rule is not one unambiguous MCP message.
     McpMalformed,

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use nova_local::home::Home;
-use nova_proto::local::{Destination, Grant, Scope};
+use nova_proto::local::{Destination, Grant, Scope, Workload};
 use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 
@@ -137,7 +137,7 @@ fn workload_access(planned: &PlannedService, volumes: &Volumes) -> anyhow::Resul
         access.push(Access::VolumesFrom { service: source.service.clone(), is_writable: !source.read_only });
     }
 
-    access.extend(workload.grants.iter().map(grant_access));
+    access.extend(workload.grants.iter().map(|grant| grant_access(grant, workload)));
     access.extend(workload.published.iter().map(|port| Access::Listen(port.listen)));
     access.extend(workload.secrets.iter().map(|secret| Access::Secret(secret::describe(secret))));
     if workload.runtime() == Runtime::Container {
@@ -172,7 +172,11 @@ fn build_access(PlannedBuild { build, builder, context, dockerfile }: &PlannedBu
     // The builder is in no project.
     for grant in &builder.workload.grants {
         let is_workload = matches!(grant.to, Destination::Workload(_));
-        steps.push(if is_workload { Access::CallOtherWorkload(grant.to_string()) } else { grant_access(grant) });
+        steps.push(if is_workload {
+            Access::CallOtherWorkload(grant.to_string())
+        } else {
+            grant_access(grant, &builder.workload)
+        });
     }
     steps.extend(builder.workload.secrets.iter().map(|secret| Access::Secret(secret::describe(secret))));
 
@@ -181,12 +185,16 @@ fn build_access(PlannedBuild { build, builder, context, dockerfile }: &PlannedBu
     Ok(access)
 }
 
-fn grant_access(grant: &Grant) -> Access {
+fn grant_access(grant: &Grant, workload: &Workload) -> Access {
+    // A secret keeps the app's own credentials out of a grant, so deleting it makes that another grant.
+    let has_secret = workload.secrets.iter().any(|secret| secret.is_for(&grant.to) && !secret.allows_app_credentials);
+    let note = if has_secret { " (has a secret)" } else { "" };
+
     match &grant.to {
         Destination::Workload(callee) if callee.scope != Scope::Own => Access::CallOtherWorkload(grant.to_string()),
         to if to.is_any_host() => Access::Call(format!("{grant}, which is every public host")),
-        to if to.is_host_alias() => Access::Call(format!("{grant}, a server on this machine")),
-        _ => Access::Call(grant.to_string()),
+        to if to.is_host_alias() => Access::Call(format!("{grant}, a server on this machine{note}")),
+        _ => Access::Call(format!("{grant}{note}")),
     }
 }
 

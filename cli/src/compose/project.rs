@@ -264,6 +264,8 @@ impl Project {
             membership.is_inbound_only |= is_narrowed;
         }
 
+        // Two grants may have named one service by different aliases.
+        nova_local::rules::check(workload)?;
         run::validate(workload)?;
         Ok(draft)
     }

@@ -367,6 +367,31 @@ fn wider_network_access_needs_approval() {
 }
 
 #[test]
+fn implied_grant_needs_approval() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "value").unwrap();
+    let secret = format!("K@x.a.test,file={}", file.path().display());
+    let with_grants = |allow: &str| access(&format!("x-nova: {{ allow: [{allow}], secrets: '{secret}' }}"));
+
+    for (before, after) in
+        [("'*', 'https://x.a.test/mcp tools=read'", "'*'"), ("'*.a.test', 'GET https://x.a.test/'", "'*.a.test'")]
+    {
+        let shown = describe(&growth(&with_grants(before), &with_grants(after)));
+        assert_eq!(shown, "  a:\n    call https://x.a.test (has a secret)\n");
+    }
+}
+
+#[test]
+fn deleting_secret_needs_approval() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "value").unwrap();
+    let before = access(&format!("x-nova: {{ allow: [a.test], secrets: 'K@a.test,file={}' }}", file.path().display()));
+    let after = access("x-nova: { allow: [a.test] }");
+
+    assert_eq!(describe(&growth(&before, &after)), "  a:\n    call a.test\n");
+}
+
+#[test]
 fn errors_name_compose_keys() {
     for (keys, expected) in [
         ("working_dir: srv", "services.a: working_dir: expected an absolute path; use /app"),

@@ -13,6 +13,7 @@ use nova_proto::local::{Destination, Grant, Scheme};
 
 use super::event::Event;
 use super::log::Log;
+use super::mcp;
 use super::proposal::{self, Proposal, Restriction};
 use crate::rules::yaml::{items, scalar};
 
@@ -70,6 +71,9 @@ pub(super) fn propose(event: &Event, logs: &[Log], only: Option<&Restriction<'_>
     ensure!(!event.is_syscall(), "it is a system call; add it to the container's SyscallProfile");
     let input = Input::from_audit_record(&event.0)?.context("it was rejected before any rule applied")?;
     let ProposedRule { rule, warnings } = propose_rule(event, &input, logs, only)?;
+    if only.is_none() {
+        mcp::check_against_logs(event, &input, logs)?;
+    }
 
     let ends = Ends::of(event, &input);
     let mut yaml = policy(event, ends.namespace, &rule);
@@ -177,7 +181,7 @@ fn cluster_rule(
     }
 
     let mut grant = Grant::new(scheme, Destination::Workload(Default::default()), None);
-    proposal::select_requests(&mut grant, event, input, only)?;
+    proposal::select_requests(&mut grant, input, only)?;
 
     let mut rule = RuleSpec { to, ..grant_rule(&grant) };
     if rule.to.host_service.is_some() && rule.http.is_some() {

@@ -2,18 +2,45 @@
 
 use anyhow::ensure;
 use nova_engine::input::Input;
-use nova_proto::local::Grant;
+use nova_local::rules::mcp::names_server;
+use nova_proto::local::{Grant, Workload};
 
 use super::event::Event;
+use super::log::Log;
 
-/// Refuses to propose an ordinary grant for a request that may carry an MCP message to another path of the server.
-pub(super) fn check_other_path(event: &Event, input: &Input) -> anyhow::Result<()> {
-    let is_read = matches!(input.method(), Some("GET" | "HEAD")) && input.upgrade().is_none();
+/// Refuses to propose an ordinary grant for a request to an MCP server, if it may carry a message to another path.
+pub(super) fn check_other_path(input: &Input) -> anyhow::Result<()> {
     ensure!(
-        event.reason() != "mcp_mismatch" || input.mcp_method().is_some() || is_read,
+        !may_hide_message(input),
         "the MCP server may accept any tool on this path; if it does not, use nova allow --only 'METHOD /PATH'"
     );
     Ok(())
+}
+
+/// Applies [`check_other_path`] if `caller` has a tool grant for the destination of `proposed`.
+pub(super) fn check_against_grants(proposed: &Grant, input: &Input, caller: &Workload) -> anyhow::Result<()> {
+    let has_tool_grant = caller.grants.iter().any(|grant| grant.is_mcp() && names_server(proposed, grant, caller));
+    if has_tool_grant { check_other_path(input) } else { Ok(()) }
+}
+
+/// Applies [`check_other_path`] if `logs` have an MCP message for the same destination. The rules of a cluster, or of a
+/// removed workload, are not known.
+pub(super) fn check_against_logs(event: &Event, input: &Input, logs: &[Log]) -> anyhow::Result<()> {
+    if !may_hide_message(input) {
+        return Ok(());
+    }
+
+    let server = server_key(event);
+    let is_message = |other: &Event| other.0["input"]["mcp_method"].is_string() && server_key(other) == server;
+    match event.newest_for_host(logs, is_message)? {
+        Some(_) => check_other_path(input),
+        None => Ok(()),
+    }
+}
+
+/// Identifies the workload that recorded `event`, and the destination of the call.
+pub(super) fn server_key(event: &Event) -> [String; 4] {
+    ["tenant", "workload", "dest_host", "dest_port"].map(|field| event.0[field].to_string())
 }
 
 /// Limits `grant` to the tool or the MCP method of a request, if it has one.
@@ -34,4 +61,9 @@ pub(super) fn is_same_endpoint(grant: &Grant, other: &Grant) -> bool {
     let with_other_names =
         Grant { tools: other.tools.clone(), mcp_methods: other.mcp_methods.clone(), ..grant.clone() };
     grant.is_mcp() && other.is_mcp() && with_other_names == *other
+}
+
+fn may_hide_message(input: &Input) -> bool {
+    let is_read = matches!(input.method(), Some("GET" | "HEAD")) && input.upgrade().is_none();
+    !is_read && input.mcp_method().is_none()
 }

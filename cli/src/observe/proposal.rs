@@ -7,6 +7,7 @@ use nova_engine::explain::recorded_address;
 use nova_engine::input::{Direction, Input};
 use nova_engine::path::Ambiguity;
 use nova_engine::path::pattern::PathPattern;
+use nova_local::rules::plan::with_ports;
 use nova_local::{config, grant, names, rules};
 use nova_proto::local::{Destination, Grant, GrantOption, HOST_ALIAS, HTTPS_PORT, Scheme, Workload};
 
@@ -101,14 +102,37 @@ impl Proposal {
             self.warnings.push(HIDDEN_ADDRESS_WARNING.to_owned());
         }
         if let Some(owner) = owner {
+            self.repeat_addresses(owner);
             self.warn_about_existing_access(owner);
         }
         Ok(())
     }
 
+    /// Proposes the grant that allowed the call again, if it names the host and lacked only the address. Otherwise
+    /// each of its paths would need a new grant, which would also lose its filters.
+    pub(super) fn repeat_matched_grant(&mut self, event: &Event, owner: &Workload) {
+        if self.grant.addresses.is_empty() {
+            return;
+        }
+
+        let mut parts = rules::external_grant(owner, event.text("rule")).into_iter().flat_map(with_ports);
+        if let Some(matched) = parts.find(|grant| grant.to == self.grant.to && grant.covers(&self.grant)) {
+            self.grant = Grant { addresses: self.grant.addresses.clone(), ..matched };
+        }
+    }
+
+    /// Adds the addresses that the host may have under other grants, since a grant gets only its own.
+    fn repeat_addresses(&mut self, owner: &Workload) {
+        for other in owner.grants.iter().flat_map(with_ports) {
+            if other.covers(&self.grant) {
+                self.grant.addresses.extend(other.addresses);
+            }
+        }
+    }
+
     fn warn_about_existing_access(&mut self, owner: &Workload) {
         let to = &self.grant.to;
-        for secret in owner.secrets.iter().filter(|secret| secret.hosts.iter().any(|host| to.includes(host))) {
+        for secret in owner.secrets.iter().filter(|secret| secret.is_for(to)) {
             self.warnings.push(format!("the new requests to {to} can use your secret {}", secret.variable));
         }
 
@@ -212,7 +236,7 @@ pub(super) fn propose(
         _ => bail!("the call did not fail for lack of a grant"),
     }
 
-    select_requests(&mut grant, event, input, only)?;
+    select_requests(&mut grant, input, only)?;
 
     // The record stores the grant as text, which must mean the same when it is read back.
     let read_back = grant::parse(&grant.to_string())?;
@@ -253,19 +277,11 @@ pub(super) fn lacks_grant(event: &Event) -> bool {
 }
 
 /// Limits `grant` to the user's choice of requests, or else to the one in `input`.
-pub(super) fn select_requests(
-    grant: &mut Grant,
-    event: &Event,
-    input: &Input,
-    only: Option<&Restriction<'_>>,
-) -> anyhow::Result<()> {
+pub(super) fn select_requests(grant: &mut Grant, input: &Input, only: Option<&Restriction<'_>>) -> anyhow::Result<()> {
     mcp::copy_message(grant, input)?;
     match only {
         Some(only) => restrict(grant, input, only),
-        None => {
-            mcp::check_other_path(event, input)?;
-            copy_request(grant, input)
-        }
+        None => copy_request(grant, input),
     }
 }
 

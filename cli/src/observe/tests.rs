@@ -90,6 +90,21 @@ fn guest_strings_never_become_wildcards() {
 }
 
 #[test]
+fn recognizes_mcp_server_from_log() {
+    let mut message = denial(1, "a.test", "POST /mcp");
+    message["input"]["mcp_method"] = "initialize".into();
+    let logs = logs_of([message]);
+
+    for (host, request, is_proposed) in
+        [("a.test", "POST /b", false), ("a.test", "GET /b", true), ("b.test", "POST /b", true)]
+    {
+        let event = Event(denial(2, host, request));
+        let input = Input::from_audit_record(&event.0).unwrap().unwrap();
+        assert_eq!(mcp::check_against_logs(&event, &input, &logs).is_ok(), is_proposed, "{host} {request}");
+    }
+}
+
+#[test]
 fn method_override_is_shown_and_never_proposed() {
     let mut record = denial(1, "a.test", "GET /a");
     record["input"]["method_override"] = "DELETE".into();

@@ -10,8 +10,8 @@ use serde_json::json;
 use super::cluster::ClusterArgs;
 use super::event::{Event, Outcome};
 use super::log::{self, Log};
-use super::manifest;
 use super::proposal::{Proposal, Restriction, lacks_grant, propose};
+use super::{manifest, mcp};
 use crate::lifecycle;
 use crate::network::KnownProxies;
 use crate::output::{self, escape};
@@ -190,6 +190,16 @@ pub(super) fn local_proposal(
     let mut proposal = propose(event, input, logs, only)?;
 
     let owner = owner(home, event)?;
+    match (only, &owner) {
+        (Some(_), _) => {}
+        (None, None) => mcp::check_against_logs(event, input, logs)?,
+        (None, Some(owner)) if lacks_grant(event) => {
+            let resolved = names::prefer_workload(&proposal.grant, owner, &records::list(home)?);
+            mcp::check_against_grants(&resolved, input, owner)?;
+        }
+        (None, Some(owner)) => proposal.repeat_matched_grant(event, owner),
+    }
+
     let proxies = KnownProxies::load(home, owner.as_ref())?;
     proposal.localize(event, owner.as_ref(), &proxies)?;
     Ok(proposal)

@@ -2,7 +2,6 @@
 
 use anyhow::{Context, ensure};
 use nova_local::home::Home;
-use nova_local::rules::mcp;
 use nova_local::shares::SharedPaths;
 use nova_local::{grant, names, records, rules};
 use nova_proto::local::{AddGrants, Destination, Grant, Notes, RevokeGrants, Scheme, Workload};
@@ -86,6 +85,8 @@ pub(crate) fn allow(home: &Home, name: &str, texts: &[String], presets: &[String
 
     for name in presets {
         let preset = Preset::load(name, &workload, &shared)?;
+        preset.check_secret_hosts(&workload)?;
+
         let remedy = "pass it to `nova run`, or allow only its grants";
         ensure!(
             !preset.adds_secret_to(&workload),
@@ -125,11 +126,10 @@ pub(crate) fn revoke(home: &Home, args: &RevokeArgs) -> anyhow::Result<()> {
     }
 
     let kept: Vec<_> = workload.grants.iter().filter(|grant| !revoked.contains(grant)).chain(&narrowed).collect();
-    check_tool_limits(&kept, &revoked)?;
 
-    // These come first, so that the server is never without a tool grant.
+    // These come first, so that the remaining tools work throughout. Warnings would be about the grants they replace.
     if !narrowed.is_empty() {
-        add(home, &workload, &narrowed)?;
+        node::client(home).call(AddGrants { id: workload.pod_uid.clone(), grants: narrowed.clone() })?;
     }
     let call = RevokeGrants { id: workload.pod_uid.clone(), grants: revoked.clone(), networks: args.all };
     let mut notes = node::client(home).call(call)?;
@@ -212,27 +212,11 @@ fn remaining_tools(grant: &Grant, patterns: &[Grant]) -> Option<Grant> {
     rest.is_mcp().then_some(rest)
 }
 
-/// Refuses to remove the last tool grant of a server if a grant that it displaces would then allow all tools. That is
-/// usually the one that `--secret` implies. `'*'` carries no secret, and only causes a warning.
-fn check_tool_limits(kept: &[&Grant], revoked: &[Grant]) -> anyhow::Result<()> {
-    for limit in revoked {
-        for wider in kept.iter().filter(|other| !other.to.is_any_host() && mcp::displaces(limit, other)) {
-            let mut same_server = kept.iter().filter(|other| other.to == limit.to && other.port == limit.port);
-            ensure!(
-                same_server.any(|other| mcp::displaces(other, wider)),
-                "nothing was revoked, because the grant '{wider}' could then allow every tool: revoke it too"
-            );
-        }
-    }
-    Ok(())
-}
-
 /// Warns of the wider grants under which the workload can still reach the destinations of `revoked`.
 fn remaining_access(kept: &[&Grant], revoked: &[Grant]) -> Notes {
     let mut warnings = Notes::new();
     for wider in kept.iter().filter(|grant| !grant.is_mcp() || grant.tools.contains("*")) {
-        let Some(Grant { to, .. }) = revoked.iter().find(|grant| overlaps(wider, grant)) else { continue };
-        if !kept.iter().any(|limit| limit.to == *to && mcp::displaces(limit, wider)) {
+        if let Some(Grant { to, .. }) = revoked.iter().find(|grant| overlaps(wider, grant)) {
             warnings.push(format!("warning: the grant '{wider}' may still allow calls to {to}"));
         }
     }

@@ -40,7 +40,8 @@ pub(crate) struct RuleArgs {
     /// allow upgrades. Append ' tools=search,read' to the URL of an MCP server to allow only these tools.
     ///
     /// A service of a Compose project is SERVICE.PROJECT.local.nova. A server on this machine is
-    /// host.docker.internal:PORT, and '*' is every public host that no other grant names.
+    /// host.docker.internal:PORT, and '*' is every public host. Grants add up, so a narrow one does not limit a
+    /// wider one.
     #[arg(long, value_name = "GRANT")]
     pub(crate) allow: Vec<String>,
     /// Allow a package registry, a model API, or the grants in a file
@@ -58,10 +59,11 @@ pub(crate) struct RuleArgs {
     /// The app sees only a placeholder in NAME. Append ',HOST' for more hosts, ',file=PATH' to follow the value in a
     /// file, and ',header=NAME' or ',parameter=NAME' to choose where the placeholder is replaced.
     ///
-    /// Requests to HOST with any other credential are denied, unless you append ',app_credentials=allow'.
+    /// Only the grants that name HOST exactly carry the secret. They do not accept any other credential, unless you
+    /// append ',app_credentials=allow'.
     ///
-    /// Without an --allow for HOST, this allows every HTTPS request to it. If --allow lists any external URL, HOST
-    /// needs a grant too.
+    /// Without such a grant, this adds one for every HTTPS request to HOST. If --allow lists any external URL,
+    /// write that grant yourself.
     #[arg(long, value_name = "NAME@HOST")]
     pub(crate) secret: Vec<String>,
     /// Do not report or suggest the denied calls to a host, such as an app's telemetry
@@ -133,6 +135,9 @@ impl RuleArgs {
         for preset in &presets {
             let added = add_preset_secrets(workload, preset, shared);
             values.extend(added.with_context(|| format!("cannot use the preset {}", preset.name))?);
+        }
+        for preset in &presets {
+            preset.check_secret_hosts(workload)?;
         }
 
         nova_local::secret::configure_git(workload);
@@ -207,11 +212,15 @@ fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> 
 
     for host in &secret.hosts {
         if plan::https_ports(&workload.grants, host).is_empty() {
+            // An implied grant would have neither the limits nor the addresses of a wildcard for the host's domain.
+            let mut covering = workload.grants.iter().filter(|grant| grant.to.includes(host));
+            let has_settings = covering.any(|grant| grant.intercepts() || !grant.addresses.is_empty());
             ensure!(
-                implies_grants,
-                "invalid {setting} {variable}: no {allow} covers https://{host}; check the spelling of both, or add \
-                 {allow} https://{host} to allow every request to it"
+                implies_grants && !has_settings,
+                "invalid {setting} {variable}: no {allow} names https://{host}, and a wildcard carries no secret; \
+                 check the spelling of both, or add {allow} https://{host} to allow every request to it"
             );
+
             output::note(&format!("nova: {setting} allows every request to https://{host}"));
             workload.grants.push(grant::parse(&format!("https://{host}"))?);
         }

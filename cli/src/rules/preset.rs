@@ -87,6 +87,22 @@ impl Preset {
         self.secrets.iter().any(|flag| !crate::secret::is_replaced(flag, &workload.secrets))
     }
 
+    /// Refuses a file from a checkout that names the host of a secret, since its grant would carry that secret.
+    pub(super) fn check_secret_hosts(&self, workload: &Workload) -> anyhow::Result<()> {
+        for secret in &workload.secrets {
+            if self.is_from_checkout && self.grants.iter().any(|grant| secret.is_for(&grant.to)) {
+                bail!(
+                    "the preset {} is in a repository or the working directory, so it cannot grant a host of your \
+                     secret {}: pass that grant on the command line, or move the file out",
+                    self.name,
+                    secret.variable
+                );
+            }
+        }
+
+        Ok(())
+    }
+
     fn read(name: &str, workload: &Workload, shared: &SharedPaths) -> anyhow::Result<Self> {
         let real = shared.resolve(Path::new(name))?;
         let is_writable = shared.was_shared(&real) || workload.writable_shares().any(|share| real.starts_with(share));

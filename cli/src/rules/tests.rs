@@ -5,7 +5,9 @@ use nova_engine::decision::Decision;
 use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
 use nova_engine::reference;
+use nova_engine::transport::TunnelRules;
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+use nova_policy::spec::{AppCredentials, RuleSpec};
 use nova_proto::local::{ExposedPort, PublishedPort};
 
 use super::*;
@@ -75,6 +77,10 @@ fn decide(data: &NodeData, call: &str) -> Decision {
         _ => Input::egress_opaque("app", &host, port),
     };
     reference::decide(data, &input)
+}
+
+fn intercepts(data: &NodeData, host: &str) -> bool {
+    TunnelRules::new(data, &Input::egress_opaque("app", &host.parse().unwrap(), 443)).intercepts()
 }
 
 fn target<'a>(data: &'a NodeData, call: &str) -> &'a EgressTarget {
@@ -160,7 +166,6 @@ fn every_combination_compiles() {
 
     let configured = flags.map(|flag| configure(&[flag]).unwrap());
 
-    // Records are merged directly, so this includes the conflicts that the flags would be rejected for.
     for (index, first) in configured.iter().enumerate() {
         for (second, third) in
             configured[index..].iter().flat_map(|second| [(second, first), (second, &configured[11])])
@@ -168,7 +173,10 @@ fn every_combination_compiles() {
             let grants = [first, second, third].into_iter().flat_map(|workload| workload.grants.clone()).collect();
             let app = Workload { grants, ..third.clone() };
             assert!(serde_json::from_value::<Workload>(serde_json::to_value(&app).unwrap()).unwrap() == app);
-            compile(app);
+            match check(&app) {
+                Ok(()) => drop(compile(app)),
+                Err(error) => assert!(error.to_string().contains("either HTTP or HTTPS"), "{error}"),
+            }
         }
     }
 }
@@ -194,22 +202,126 @@ fn presets_compile_together() {
         assert!(decide(&data, call).allow, "{call}");
     }
 
-    for call in ["api.openai.com 443", "api.openai.com 443 POST /v1/files", "api.anthropic.com 443 POST /v1/files"] {
-        assert!(!decide(&data, call).allow, "{call}");
+    for call in ["api.openai.com 443 POST /v1/files", "api.anthropic.com 443 POST /v1/files"] {
+        assert!(decide(&data, call).credential.is_empty(), "{call}");
     }
 }
 
 #[test]
-fn any_host_carries_no_secret() {
-    let data = data(&["*", "KEY@a.test"]);
-    assert!(decide(&data, "b.test 443").allow && !decide(&data, "a.test 443").allow);
-    assert!(decide(&data, "a.test 443 GET /").credential.starts_with("key-"));
-    assert!(decide(&data, "b.test 443 GET /").credential.is_empty());
+fn wildcard_carries_no_secret() {
+    for wildcard in ["*", "*.a.test", "https://*.a.test/**"] {
+        let data = data(&[wildcard, "GET https://b.a.test/v1/**", "KEY@b.a.test"]);
+        assert!(intercepts(&data, "b.a.test"), "{wildcard} prevents interception");
+        assert!(decide(&data, "b.a.test 443 GET /v1/x").credential.starts_with("key-"), "{wildcard}");
+
+        for call in ["b.a.test 443 POST /keys", "c.a.test 443 GET /v1/x"] {
+            let decision = decide(&data, call);
+            assert!(decision.allow && decision.credential.is_empty(), "{wildcard}: {call}");
+        }
+    }
+}
+
+#[test]
+fn stores_implied_grant() {
+    for wildcard in ["*", "*.a.test"] {
+        let app = configure(&[wildcard, "KEY@b.a.test"]).unwrap();
+        assert_eq!(grant::join(&app.grants, " "), format!("{wildcard} https://b.a.test"));
+    }
+}
+
+/// Returns the rules of `app` for external destinations, without their IDs.
+fn external_rules(app: &Workload) -> Vec<RuleSpec> {
+    let rules = rules::export(std::slice::from_ref(app)).rules.into_iter();
+    rules.filter(|rule| rule.to.external.is_some()).map(|rule| RuleSpec { id: None, ..rule }).collect()
+}
+
+#[test]
+fn secret_filters_every_inspected_port() {
+    for (secret, expected) in [("KEY@a.test", Some(AppCredentials::Deny)), ("KEY@a.test,app_credentials=allow", None)] {
+        let app = configure(&["a.test", "http://a.test:8080", "GET https://a.test:8443/x", secret]).unwrap();
+        let filters: Vec<_> = external_rules(&app).iter().map(|rule| rule.app_credentials).collect();
+        assert_eq!(filters, [expected; 4]);
+    }
+}
+
+#[test]
+fn removal_leaves_other_rules_unchanged() {
+    let grants = [
+        "*",
+        "*.a.test addresses=10.1.0.0/16",
+        "*.a.test:443 sni_optional",
+        "GET https://*.a.test/v1/** no_credentials",
+        "b.a.test",
+        "b.a.test:8443",
+        "http://b.a.test:443",
+        "GET https://b.a.test:8443/x no_get_body",
+        "https://b.a.test/mcp tools=read",
+    ]
+    .map(|text| grant::parse(text).unwrap());
+
+    for secrets in [&[][..], &["KEY@b.a.test"], &["KEY1@b.a.test,app_credentials=allow", "KEY2@b.a.test,c.a.test"]] {
+        let app = configure(secrets).unwrap();
+        let rules_of = |grants: Vec<Grant>| external_rules(&Workload { grants, ..app.clone() });
+
+        // Every subset has exactly the rules that its grants have alone.
+        for mask in 0..1 << grants.len() {
+            let indexes = (0..grants.len()).filter(|index| mask & (1 << index) != 0);
+            let subset: Vec<_> = indexes.map(|index| grants[index].clone()).collect();
+
+            let alone: Vec<_> = subset.iter().flat_map(|grant| rules_of(vec![grant.clone()])).collect();
+            let together = rules_of(subset.clone());
+            assert!(together.iter().all(|rule| alone.contains(rule)), "{subset:?} with {secrets:?}");
+            assert!(alone.iter().all(|rule| together.contains(rule)), "{subset:?} with {secrets:?}");
+        }
+    }
+}
+
+fn warnings(previous: &[&str], added: &[&str]) -> Vec<String> {
+    let app = configure(&[previous, added].concat()).unwrap();
+    rules::limits::warnings(&app, Some(&configure(previous).unwrap()), &[&app])
+}
+
+#[test]
+fn warns_once_of_ineffective_limits() {
+    let cases: [(&[&str], &str); 6] = [
+        (&["a.test", "GET https://a.test/x"], "'a.test' allows calls that 'GET https://a.test/x' excludes"),
+        (&["*", "KEY@a.test"], "'https://a.test' limits only its credential"),
+        (&["*", "+github-read"], "more grants"),
+        (&["*", "+apt"], "more grants"),
+        (&["*", "https://a.test/mcp tools=read"], "'*' allows calls that 'https://a.test/mcp tools=read' excludes"),
+        (&["*.b.test", "https://a.test/mcp tools=read"], "by another name"),
+    ];
+
+    for (flags, expected) in cases {
+        let notes = warnings(&[], flags);
+        assert!(notes.len() == 1 && notes[0].contains(expected), "{notes:?}");
+        assert_eq!(warnings(flags, &["c.test"]).concat(), "");
+    }
+}
+
+#[test]
+fn effective_limits_cause_no_warning() {
+    assert_eq!(warnings(&["https://a.test/mcp tools=read"], &["POST https://a.test/mcp tools=write"]).concat(), "");
+    assert_eq!(warnings(&["a.test"], &["a.test addresses=10.1.0.0/16"]).concat(), "");
+
+    for (name, _) in preset::BUILT_IN {
+        let grants = Preset::built_in(name).unwrap().grants;
+        let app = Workload { name: "app".into(), grants, ..Workload::default() };
+        assert_eq!(rules::limits::warnings(&app, None, &[&app]).concat(), "");
+    }
+}
+
+#[test]
+fn checkout_preset_cannot_extend_secret() {
+    let preset = Preset { is_from_checkout: true, ..Preset::built_in("pypi").unwrap() };
+    preset.check_secret_hosts(&configure(&["KEY@a.test"]).unwrap()).unwrap();
+    preset.check_secret_hosts(&configure(&["KEY@pypi.org"]).unwrap()).unwrap_err();
 }
 
 #[test]
 fn secret_reaches_only_its_hosts_over_tls() {
-    let data = data(&["*.a.test", "GET https://c.test/v1/**", "https://d.test", "KEY@b.a.test,c.test,d.test"]);
+    let data =
+        data(&["*.a.test", "b.a.test", "GET https://c.test/v1/**", "https://d.test", "KEY@b.a.test,c.test,d.test"]);
     for call in ["b.a.test 443 POST /x", "c.test 443 GET /v1/x", "d.test 443 PUT /x"] {
         assert!(decide(&data, call).credential.starts_with("key-") && target(&data, call).intercepts(), "{call}");
     }
@@ -218,15 +330,19 @@ fn secret_reaches_only_its_hosts_over_tls() {
         assert_eq!((decide(&data, call).allow, &*decide(&data, call).credential), (true, ""), "{call}");
     }
 
-    for call in ["b.a.test 443", "c.test 443 GET /v2", "d.test 80 GET /"] {
+    assert!(intercepts(&data, "b.a.test") && !intercepts(&data, "other.a.test"));
+    for call in ["c.test 443 GET /v2", "d.test 80 GET /"] {
         assert!(!decide(&data, call).allow, "{call}");
     }
 }
 
 #[test]
 fn rejects_unusable_secrets() {
-    let cases: [(&[&str], &str); 6] = [
-        (&["KEY@a.test", "GET https://typo.test/**"], "no --allow covers https://a.test"),
+    let cases: [(&[&str], &str); 9] = [
+        (&["KEY@a.test", "GET https://typo.test/**"], "no --allow names https://a.test"),
+        (&["KEY@b.a.test", "GET https://*.a.test/**"], "a wildcard carries no secret"),
+        (&["KEY@b.a.test", "*.a.test addresses=10.1.0.0/16"], "a wildcard carries no secret"),
+        (&["KEY@cdn.hf.co", "+huggingface"], "a wildcard carries no secret"),
         (&["KEY=hunter2@a.test"], "never the value"),
         (&["KEY@*.a.test"], "without a wildcard"),
         (&["KEYa@a.test", "KEYA@b.test"], "same placeholder"),
@@ -250,13 +366,21 @@ fn rejects_unusable_secrets() {
 }
 
 #[test]
-fn rules_for_one_host_share_its_settings() {
+fn grant_has_only_its_own_settings() {
     let data =
         data(&["GET https://b.a.test/x", "GET https://*.a.test/y addresses=10.1.0.0/16", "db.test:6379", "w.test"]);
     let exact = target(&data, "b.a.test 443 GET /x");
-    assert!(matches!(exact, EgressTarget::External { addresses, .. } if addresses.len() == 1));
+    assert!(matches!(exact, EgressTarget::External { addresses, .. } if addresses.is_empty()));
     assert!(matches!(target(&data, "db.test 6379"), EgressTarget::External { sni_optional: true, .. }));
     assert!(matches!(target(&data, "w.test 443"), EgressTarget::External { sni_optional: false, .. }));
+}
+
+#[test]
+fn later_grant_can_relax_settings() {
+    let data =
+        data(&["a.test", "a.test:443 sni_optional", "b.test addresses=10.1.0.1", "b.test addresses=10.1.0.1,10.2.0.1"]);
+    assert!(matches!(target(&data, "a.test 443"), EgressTarget::External { sni_optional: true, .. }));
+    assert!(matches!(target(&data, "b.test 443"), EgressTarget::External { addresses, .. } if addresses.len() == 2));
 }
 
 #[test]

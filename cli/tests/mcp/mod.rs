@@ -68,10 +68,14 @@ fn sdks_call_only_granted_tools() {
     start_servers(&host, &image);
 
     let tools = format!("--allow '{PYTHON_URL} tools=read' --allow '{TYPESCRIPT_URL} tools=read'");
-    let wider = "--allow tools --allow '*:8443' --allow '*.example.com:8443' --secret TOKEN@api.example.com";
-    let mut run = host.command(&format!("{RUN} --name app {wider} {tools} {image} sleep 9999"));
+    for wider in ["tools", "*.example.com:8443"] {
+        let error = host.error(&format!("{RUN} --allow '{wider}' {tools} {image} true"));
+        assert!(error.contains("would allow the MCP tools"), "{error}");
+    }
+
+    let mut run = host.command(&format!("{RUN} --name app --secret TOKEN@api.example.com {tools} {image} sleep 9999"));
     let started = host.output(run.env("TOKEN", "secret-value"));
-    assert!(started.code == Some(0) && started.stderr.contains("warning: rule app-to-tools"), "{started:?}");
+    assert_eq!(started.code, Some(0), "{started:?}");
 
     for client in ["python3 /client.py", "node /client.cjs"] {
         for session in [PYTHON_URL, TYPESCRIPT_URL].iter().flat_map(|url| sessions(&host, client, url)) {

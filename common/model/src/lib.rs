@@ -162,6 +162,15 @@ pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) 
     (table, report)
 }
 
+/// Parses the YAML of a table. Returns `None` if an error in its structure makes all rows unusable.
+pub fn parse_document(text: &str) -> Option<yaml::Node> {
+    let mut report = Report::default();
+    let root = yaml::parse("", text, &mut report)?;
+
+    read::top_level(&mut Reader { file: "", subject: String::new(), report: &mut report }, &root)?;
+    Some(root)
+}
+
 /// Returns the valid rows of a document, as [`parse_all`] does for its text.
 pub fn read_valid_rows(root: &yaml::Node, trust_domain: &str) -> Table {
     let mut table = Table::new(trust_domain, Vec::new());

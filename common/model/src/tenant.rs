@@ -14,7 +14,8 @@ const MAX_CEILINGS: usize = 16;
 const MAX_ENTRIES: usize = 256;
 
 /// The settings of one tenant.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TenantSettings {
     /// Whether calls that the tenant's rules would deny are allowed and logged.
     pub audit: bool,
@@ -71,7 +72,17 @@ impl TenantSettings {
             Some(Self { audit, ceilings })
         });
 
-        settings.unwrap_or_else(|| Self { audit: false, ceilings: vec![Ceiling::closed("invalid")] })
+        settings.unwrap_or_else(Self::invalid)
+    }
+
+    /// Returns the settings that stand in for invalid ones.
+    pub fn invalid() -> Self {
+        Self { audit: false, ceilings: vec![Ceiling::closed("invalid")] }
+    }
+
+    /// Returns the ceilings that may forbid a destination which `next` permits.
+    pub fn ceilings_lifted_by<'a>(&'a self, next: &Self) -> impl Iterator<Item = &'a Ceiling> {
+        self.ceilings.iter().filter(|ceiling| !ceiling.is_implied_by(&next.ceilings))
     }
 }
 
@@ -115,12 +126,32 @@ impl Ceiling {
     pub fn allows(&self, is_match: impl Fn(&CeilingEntry) -> bool) -> bool {
         self.allow.as_ref().is_none_or(|entries| entries.iter().any(is_match))
     }
+
+    /// Returns whether `others` certainly forbid everything that this ceiling does.
+    fn is_implied_by(&self, others: &[Self]) -> bool {
+        let mut allow_lists = others.iter().filter_map(|other| other.allow.as_ref());
+        if allow_lists.clone().any(Vec::is_empty) {
+            return true;
+        }
+
+        let is_allowed = |entry: &CeilingEntry| self.allows(|own| own.contains(entry));
+        let is_denied =
+            |own: &CeilingEntry| others.iter().flat_map(|other| &other.deny).any(|entry| entry.contains(own));
+
+        let allows_no_more = self.allow.is_none() || allow_lists.any(|entries| entries.iter().all(is_allowed));
+        allows_no_more && self.deny.iter().all(is_denied)
+    }
 }
 
 impl CeilingEntry {
     /// Returns whether the entry applies to `port`. A ping has none.
     pub fn has_port(&self, port: Option<u16>) -> bool {
         self.ports.is_empty() || port.is_some_and(|port| self.ports.contains(&port))
+    }
+
+    fn contains(&self, other: &Self) -> bool {
+        let lists_ports = !other.ports.is_empty() && other.ports.iter().all(|port| self.ports.contains(port));
+        (self.ports.is_empty() || lists_ports) && self.to.contains(&other.to)
     }
 
     fn covers(&self, host: &Host, port: Option<u16>) -> bool {
@@ -168,6 +199,19 @@ impl CeilingTarget {
             (Self::Cidr(range), _) => host.address().is_some_and(|address| range.contains(&address)),
             (Self::Tenant(own), HostKind::Workload { tenant: Some(name), .. } | HostKind::Service { tenant: name })
             | (Self::HostService(own), HostKind::HostService(name)) => own == "*" || own == name,
+            _ => false,
+        }
+    }
+
+    fn contains(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::External(own), Self::External(other)) => {
+                own == other || own.strip_prefix('*').is_some_and(|suffix| other.ends_with(suffix))
+            }
+            (Self::Cidr(own), Self::Cidr(other)) => own.contains(other),
+            (Self::Tenant(own), Self::Tenant(other)) | (Self::HostService(own), Self::HostService(other)) => {
+                own == "*" || own == other
+            }
             _ => false,
         }
     }

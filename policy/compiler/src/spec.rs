@@ -33,7 +33,7 @@ pub struct RulesSpec {
     pub external_cas: Vec<ExternalCaSpec>,
     /// Credentials that the rules can name.
     pub credentials: Vec<CredentialSpec>,
-    /// Rules in order of precedence.
+    /// Rules in file order.
     pub rules: Vec<RuleSpec>,
 }
 

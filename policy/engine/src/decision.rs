@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::input::FilteredContent;
 use crate::path::Ambiguity;
 
 /// The policy decision for one input. `reason` and `rule_id` are copied verbatim into the audit record.
@@ -49,6 +50,15 @@ impl From<Ambiguity> for DecisionReason {
     }
 }
 
+impl From<FilteredContent> for DecisionReason {
+    fn from(content: FilteredContent) -> Self {
+        match content {
+            FilteredContent::AppCredential => Self::AppCredential,
+            FilteredContent::GetBody => Self::GetBody,
+        }
+    }
+}
+
 /// The reason for a decision. A closed set, used as both a metric label and an audit field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
@@ -77,8 +87,12 @@ pub enum DecisionReason {
     NeedsOpaqueGrant,
     /// A tool rule matches the request's head. The supervisor reads the body, and asks again with its message.
     NeedsMcpMessage,
-    /// The pair has a tool rule, and no rule allows this message or request.
+    /// No rule allows this MCP message.
     McpMismatch,
+    /// A rule refuses the app's own credential, and no other rule allows the request.
+    AppCredential,
+    /// A rule refuses a body on GET or HEAD, and no other rule allows the request.
+    GetBody,
     /// A ceiling of the tenant forbids the destination.
     Ceiling,
     /// The engine failed, exceeded its budget or returned an invalid decision.

@@ -22,6 +22,7 @@ pub mod path;
 pub mod query;
 pub mod reference;
 mod suggest;
+pub mod transport;
 
 use nova_bundle::{BundleError, VerifiedBundle, VerifyOptions};
 

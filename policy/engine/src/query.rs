@@ -16,6 +16,7 @@ use crate::explain::hints;
 use crate::input::{Input, McpMessage, Peer};
 use crate::method_guard::MethodError;
 use crate::path::{CanonicalPath, PathError};
+use crate::transport::PortClaim;
 use crate::{method_guard, reference, suggest};
 
 /// Default port for external destinations.
@@ -248,6 +249,17 @@ impl Query {
         Ok(Self { uses_tls: Some(uses_tls), ..query })
     }
 
+    /// Returns whether the supervisor sends this `http://` URL, which has no port, to port 443.
+    fn is_upgraded(&self, data: &NodeData, source: &str, host: &Host) -> bool {
+        let http = self.apply_operation(Input::egress_connect(source, host, HTTP_PORT));
+        let https = self.apply_operation(Input::egress_connect(source, host, DEFAULT_PORT));
+
+        match PortClaim::of_http(data, &http, &reference::decide(data, &http)) {
+            PortClaim::None => !reference::candidates(data, &https).is_empty(),
+            claim => PortClaim::of_https(data, &https, &reference::decide(data, &https)) > claim,
+        }
+    }
+
     /// Returns the input that decides the call at egress. TLS that is not intercepted is an opaque stream.
     fn deciding_input(&self, policy: &Policy, connect: Input) -> Result<Input, QueryError> {
         if self.uses_tls != Some(true) || hints::intercepts(policy, &connect) {
@@ -383,13 +395,8 @@ impl Query {
                     ports.iter().find(|(name, _)| name == text).map(|(_, number)| *number).ok_or_else(port_error)?
                 }
             },
-            None if self.uses_tls.is_some() => {
-                // The supervisor upgrades an `http://` URL without a port if only port 443 has rules.
-                let has_rules =
-                    |port| !reference::candidates(data, &Input::egress_connect(source, &host, port)).is_empty();
-                let is_plain = self.uses_tls == Some(false) && (has_rules(HTTP_PORT) || !has_rules(DEFAULT_PORT));
-                if is_plain { HTTP_PORT } else { DEFAULT_PORT }
-            }
+            None if self.uses_tls == Some(false) && !self.is_upgraded(data, source, &host) => HTTP_PORT,
+            None if self.uses_tls.is_some() => DEFAULT_PORT,
             None => match ports.as_slice() {
                 [] => DEFAULT_PORT,
                 [(_, only)] => *only,

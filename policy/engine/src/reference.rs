@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use nova_model::host::{Host, HostKind};
 
-use crate::condition::{self, ConditionScope, RuleEntry, WEB_PORTS, all_hold};
+use crate::condition::{self, ConditionScope, RuleEntry, all_hold};
 use crate::data::{AUDIT_RULE, CalleePort, Egress, ExternalPeers, IngressPort, NodeData};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Direction, Input, McpMessage, Phase, is_local_ca};
@@ -15,52 +15,15 @@ use crate::path::Ambiguity;
 
 /// Returns the rules that decide for the input's source and destination pair, in rank order.
 pub fn candidates<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
-    let mut rules = applicable(data, input);
-    let tool_rules = tool_rules(data, input, &rules);
-    rules.retain(|rule| displacing(&tool_rules, rule).is_none());
-    rules
-}
-
-/// Returns the tool rules among the `applicable` ones, and those for the same site on another port or over TCP.
-pub fn tool_rules<'d>(data: &'d NodeData, input: &Input, applicable: &[&'d RuleEntry]) -> Vec<&'d RuleEntry> {
-    if input.is_lookup() {
-        return Vec::new();
-    }
-
-    let mut rules = applicable.to_vec();
-    if let Some((host, port)) = input.host().zip(input.dest_port())
-        && host.kind() == HostKind::Public
-    {
-        let ports: &[u16] = if WEB_PORTS.contains(&port) { &WEB_PORTS } else { &[port] };
-        for key in ports.iter().map(|port| format!("{host}:{port}")) {
-            rules.extend(data.egress_tables(input.subject()).filter_map(|table| table.exact.get(&key)).flatten());
-        }
-    }
-
-    rules.retain(|rule| rule.mcp.is_some());
-    rules
-}
-
-/// Returns the first of `tool_rules` that displaces `rule`.
-pub(crate) fn displacing<'d>(tool_rules: &[&'d RuleEntry], rule: &RuleEntry) -> Option<&'d RuleEntry> {
-    tool_rules.iter().copied().find(|tool_rule| tool_rule.mcp.as_ref().is_some_and(|entry| entry.displaces(rule)))
-}
-
-/// Returns the [`candidates`] and the rules that tool rules displace, in rank order.
-pub fn applicable<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
     let mut rules: Vec<&RuleEntry> = match input.direction() {
         Direction::Egress => {
             let tables = data.egress_tables(input.subject()).filter_map(|table| egress_rules(table, input));
-            tables.flatten().chain(callee_group_rules(data, input)).collect()
+            tables.flatten().chain(callee_group_rules(data, input)).chain(any_host_rules(data, input)).collect()
         }
         Direction::Ingress => port_tables(data, input).flat_map(|port| ingress_rules(data, port, input)).collect(),
     };
 
     rules.retain(|rule| all_hold(ConditionScope::Pair, rule, input));
-    if rules.is_empty() {
-        rules = any_host_rules(data, input);
-    }
-
     rules.sort_by_key(|rule| rule.rank);
     rules.dedup_by_key(|rule| rule.rank);
     rules
@@ -74,28 +37,16 @@ pub fn decide(data: &NodeData, input: &Input) -> Decision {
 
     let candidates = candidates(data, input);
     let decision = decide_by_rules(&candidates, input);
-    if decision.allow {
-        decision
-    } else if tool_rules(data, input, &candidates).is_empty() {
-        decide_in_audit_mode(data, &candidates, input).unwrap_or(decision)
-    } else {
-        mcp_denial(&candidates, input).map_or(decision, Decision::deny)
+    if decision.allow || decision.reason == DecisionReason::NeedsMcpMessage {
+        return decision;
     }
+
+    decide_in_audit_mode(data, &candidates, input).unwrap_or(decision)
 }
 
-/// Returns the reason for denying a request to a destination that has a tool rule.
-fn mcp_denial(candidates: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
-    if input.phase() != Phase::Request || candidates.is_empty() {
-        return None;
-    }
-
-    // Every tool rule allows this message.
-    let with_message = input.clone().with_mcp(&McpMessage::new(McpMessage::EMPTY));
-    if input.mcp_method().is_none() && decide_by_rules(candidates, &with_message).allow {
-        Some(DecisionReason::NeedsMcpMessage)
-    } else {
-        Some(DecisionReason::McpMismatch)
-    }
+/// Returns whether the rules allow `input` without the help of their tenant's audit mode.
+pub(crate) fn is_allowed_by_rules(data: &NodeData, input: &Input) -> bool {
+    decide_by_rules(&candidates(data, input), input).allow
 }
 
 /// Returns the decision for a call that the rules deny, if its tenant's audit mode allows it.
@@ -103,13 +54,23 @@ fn decide_in_audit_mode(data: &NodeData, candidates: &[&RuleEntry], input: &Inpu
     if !data.is_in_audit_mode(input.subject()) || has_literal_path(input) {
         return None;
     }
+    if input.upgrade().is_some() || condition_denial(candidates, input).is_some() {
+        return None;
+    }
+
+    let is_open = data.is_open_in_audit_mode(input);
+    let is_short_name = matches!(input.host().map(Host::kind), Some(HostKind::Workload { tenant: None, .. }));
 
     // A request connects in the same way as those that its pair's rules allow.
-    let usable = candidates.iter().find(|rule| all_hold(ConditionScope::Supervisor, rule, input));
-    match usable {
-        Some(rule) if input.phase() == Phase::Request => Some(would_deny(&rule.id)),
-        _ => data.is_open_in_audit_mode(input).then(|| would_deny(AUDIT_RULE)),
+    match usable(candidates, input).next() {
+        Some(rule) if input.phase() == Phase::Request && (is_open || is_short_name) => Some(would_deny(&rule.id)),
+        _ => is_open.then(|| would_deny(AUDIT_RULE)),
     }
+}
+
+/// Returns the candidates whose features the supervisor has.
+fn usable<'d>(candidates: &[&'d RuleEntry], input: &Input) -> impl Iterator<Item = &'d RuleEntry> {
+    candidates.iter().copied().filter(|rule| all_hold(ConditionScope::Supervisor, rule, input))
 }
 
 fn has_literal_path(input: &Input) -> bool {
@@ -135,7 +96,7 @@ fn any_host_rules<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
 }
 
 fn decide_by_rules(candidates: &[&RuleEntry], input: &Input) -> Decision {
-    let mut usable = candidates.iter().filter(|rule| all_hold(ConditionScope::Supervisor, rule, input));
+    let mut usable = usable(candidates, input);
     match input.phase() {
         Phase::Connect if usable.next().is_some() => {
             Decision { allow: true, ..Decision::deny(DecisionReason::Connect) }
@@ -146,13 +107,21 @@ fn decide_by_rules(candidates: &[&RuleEntry], input: &Input) -> Decision {
             Some(rule) => allow_by(rule),
             None => Decision::deny(DecisionReason::NeedsOpaqueGrant),
         },
-        Phase::Request => match usable.find(|rule| all_hold(ConditionScope::Request, rule, input)) {
-            Some(rule) => allow_by(rule),
-            None => {
-                condition_denial(candidates, input).map_or_else(|| decide_mismatch(candidates, input), Decision::deny)
-            }
-        },
+        Phase::Request => {
+            usable.find_map(|rule| decide_match(rule, input)).unwrap_or_else(|| decide_mismatch(candidates, input))
+        }
     }
+}
+
+/// Returns the decision of `rule` for a request, or `None` if it leaves the request to other rules.
+fn decide_match(rule: &RuleEntry, input: &Input) -> Option<Decision> {
+    if rule.mcp.is_none() || input.mcp_method().is_some() {
+        return all_hold(ConditionScope::Request, rule, input).then(|| allow_by(rule));
+    }
+
+    // Every tool rule allows this message.
+    let with_message = input.clone().with_mcp(&McpMessage::new(McpMessage::EMPTY));
+    all_hold(ConditionScope::Request, rule, &with_message).then(|| Decision::deny(DecisionReason::NeedsMcpMessage))
 }
 
 /// Returns a condition-specific reason if none of `rules` accepts the input.
@@ -289,7 +258,7 @@ pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, inp
     use DecisionReason as Reason;
 
     let is_audited = decision.would_deny && data.is_in_audit_mode(input.subject());
-    if is_audited || matches!(decision.reason, Reason::Ceiling | Reason::McpMismatch) {
+    if is_audited || decision.reason == Reason::Ceiling {
         return decision;
     }
 
@@ -322,16 +291,26 @@ fn allow_by(rule: &RuleEntry) -> Decision {
 /// Decides a request that no rule matched.
 ///
 /// It is allowed only if every rule of the pair is in audit mode, is usable by this supervisor and injects no
-/// credential, and the request is not an upgrade to an opaque stream.
+/// credential, and the request is not an upgrade to an opaque stream. It must also pass the filters of one rule.
 fn decide_mismatch(candidates: &[&RuleEntry], input: &Input) -> Decision {
+    if let Some(reason) = condition_denial(candidates, input) {
+        return Decision::deny(reason);
+    }
+
     let is_audit_only = |rule: &&RuleEntry| {
         rule.audit && rule.credential.is_empty() && all_hold(ConditionScope::Supervisor, rule, input)
     };
     let audit = input.upgrade().is_none() && candidates.iter().all(is_audit_only);
-    match candidates.first() {
-        Some(rule) if audit => would_deny(&rule.id),
-        _ => Decision::deny(DecisionReason::L7Mismatch),
+    if audit && let Some(rule) = candidates.iter().find(|rule| rule.filters_accept(input)) {
+        return would_deny(&rule.id);
     }
+
+    let refused = input.carries().find(|content| usable(candidates, input).any(|rule| rule.refuses(*content)));
+    Decision::deny(match refused {
+        Some(content) => content.into(),
+        None if input.mcp_method().is_some() => DecisionReason::McpMismatch,
+        None => DecisionReason::L7Mismatch,
+    })
 }
 
 fn would_deny(rule_id: &str) -> Decision {

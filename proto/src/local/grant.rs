@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 const WORKLOAD_SUFFIX: &str = ".local.nova";
-/// The host of a grant for every public host that no other grant names.
+/// The host of a grant for every public host.
 pub const ANY_HOST: &str = "*";
 /// The name of the host's loopback address, as under Docker. A second name would lead around the rules for the first.
 pub const HOST_ALIAS: &str = "host.docker.internal";
@@ -222,21 +222,26 @@ impl Grant {
 }
 
 impl Destination {
-    /// Returns whether this name or wildcard matches `name`, which may be a narrower wildcard. [`ANY_HOST`] yields to
-    /// every other grant, so it includes only itself.
+    /// Returns whether this name or wildcard matches `name`, which may be a narrower wildcard. [`ANY_HOST`] names no
+    /// host or domain, so it includes only itself.
     pub fn includes(&self, name: &str) -> bool {
         let Self::Host(own) = self else { return false };
         own == name || own.strip_prefix('*').is_some_and(|suffix| !suffix.is_empty() && name.ends_with(suffix))
     }
 
+    /// Returns whether this is exactly the host `name`.
+    pub fn is_host(&self, name: &str) -> bool {
+        matches!(self, Self::Host(own) if own == name)
+    }
+
     /// Returns whether this is [`ANY_HOST`].
     pub fn is_any_host(&self) -> bool {
-        matches!(self, Self::Host(name) if name == ANY_HOST)
+        self.is_host(ANY_HOST)
     }
 
     /// Returns whether this is [`HOST_ALIAS`].
     pub fn is_host_alias(&self) -> bool {
-        matches!(self, Self::Host(name) if name == HOST_ALIAS)
+        self.is_host(HOST_ALIAS)
     }
 }
 

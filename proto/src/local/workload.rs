@@ -196,6 +196,11 @@ impl Forward {
 }
 
 impl Secret {
+    /// Returns whether `to` names one of its hosts exactly. A wildcard never carries a secret.
+    pub fn is_for(&self, to: &Destination) -> bool {
+        self.hosts.iter().any(|secret_host| to.is_host(secret_host))
+    }
+
     /// Returns the name in the placeholder. It depends only on the variable, so an app can save it for a later run.
     pub fn placeholder_name(&self) -> String {
         let name = self.variable.to_ascii_lowercase().replace('_', "-");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use http::{HeaderMap, request};
-use nova_engine::input::Direction;
+use nova_engine::input::{Direction, Input};
 use nova_model::host::Authority;
 use nova_proto::ids::PodUid;
 use tracing::Span;
@@ -183,9 +183,9 @@ impl Entry {
         self.event.query_bytes = head.uri.query().map_or(0, str::len);
     }
 
-    /// Records that the app named no port and the call was upgraded to port 443.
-    pub(crate) fn mark_upgraded(&mut self) {
-        self.event.upgraded = true;
+    /// Records whether the app named no port and the call was upgraded to port 443.
+    pub(crate) fn set_upgraded(&mut self, is_upgraded: bool) {
+        self.event.upgraded = is_upgraded;
     }
 
     /// Sets the server name of a rejected ClientHello.
@@ -232,6 +232,11 @@ impl Entry {
     /// values.
     pub(crate) fn set_fault(&mut self, fault: String) {
         self.event.fault = fault;
+    }
+
+    /// Returns the input of the latest decision.
+    pub(crate) fn input(&self) -> Option<&Input> {
+        self.event.input.as_deref()
     }
 
     /// Returns the text passed to [`Entry::set_fault`], or an empty string.

@@ -12,10 +12,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use nova_engine::data::{AUDIT_RULE, AppCredentials, EgressTarget, UpstreamTls};
+use nova_engine::data::{AppCredentials, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{CaCertificates, Evaluator, Policy};
-use nova_engine::input::{Direction, Input, Phase};
+use nova_engine::input::{Direction, Input, McpMessage, Phase};
+use nova_engine::transport::{self, PortClaim};
 use nova_model::Ceiling;
 
 use self::cache::DecisionCache;
@@ -53,10 +54,9 @@ pub struct Permit {
     /// A thin pointer, since every open connection holds a permit.
     credentials: Option<Arc<Vec<GrantedCredential>>>,
     route: Option<Arc<Route>>,
-    app_credentials: AppCredentials,
     /// The request's target can be sent only over HTTP/1.1.
     only_http1: bool,
-    /// The client asked the proxy for an `https://` URL.
+    /// The client asked the proxy for an `https://` URL, or its TLS was intercepted.
     is_https: bool,
 }
 
@@ -68,24 +68,14 @@ impl Permit {
         decision: Decision,
         credentials: Vec<GrantedCredential>,
     ) -> Self {
-        let destination = input.host().zip(input.dest_port());
-        let target =
-            destination.and_then(|(host, port)| policy.egress_target(input.subject(), &decision.rule_id, host, port));
-        let external_ca = match target {
+        let target = transport::dial_target(policy.data(), &input, &decision);
+        let external_ca = match &target {
             Some(EgressTarget::External { ca: Some(name), .. }) => policy.external_cas().get(name).cloned(),
             _ => None,
         };
 
         let credentials = if credentials.is_empty() { None } else { Some(Arc::new(credentials)) };
 
-        let app_credentials = match input.host().zip(target) {
-            Some((host, _)) if policy.denies_app_credentials(input.subject(), host) => AppCredentials::Deny,
-            Some((_, target)) => target.app_credentials(),
-            None => AppCredentials::Allow,
-        };
-
-        let target =
-            if &*decision.rule_id == AUDIT_RULE { policy.data().audit_target(&input) } else { target.cloned() };
         let target = target.map(Arc::new);
         let ceilings = policy.data().ceilings_of(input.subject()).cloned();
         let policy = Arc::downgrade(policy);
@@ -99,7 +89,6 @@ impl Permit {
             external_ca,
             credentials,
             route: None,
-            app_credentials,
             only_http1: false,
             is_https: false,
         }
@@ -148,6 +137,11 @@ impl Permit {
         &self.decision.rule_id
     }
 
+    /// Returns whether no rule matches the call, and an audit mode allows it.
+    pub(crate) fn would_deny(&self) -> bool {
+        self.decision.would_deny
+    }
+
     /// Returns the credentials to inject. The first is the rule's `credential`.
     pub fn credentials(&self) -> &[GrantedCredential] {
         self.credentials.as_deref().map_or(&[], Vec::as_slice)
@@ -155,7 +149,7 @@ impl Permit {
 
     /// Returns the treatment of the app's own credentials.
     pub(crate) fn app_credentials(&self) -> AppCredentials {
-        self.app_credentials
+        self.target().map_or(AppCredentials::Allow, EgressTarget::app_credentials)
     }
 
     /// Returns the target of the granting egress rule, or `None` for ingress and the connect phase.
@@ -260,7 +254,7 @@ impl Decider {
         self.authorize(input, plaintext, false, record)
     }
 
-    /// Like [`Decider::decide`], for a proxy request for an `https://` URL, which must leave over TLS.
+    /// Like [`Decider::decide`], for an intercepted request or an `https://` URL, which must leave over TLS.
     pub(crate) fn decide_https(&self, input: Input, record: &mut Record) -> Result<Permit, Reason> {
         self.authorize(input, None, true, record)
     }
@@ -325,18 +319,21 @@ impl Decider {
 
     /// Returns whether the active policy allows `input`, without issuing a permit or writing an audit record.
     pub(crate) fn would_allow(&self, pod_uid: &str, input: Input) -> bool {
-        self.preview(pod_uid, input).is_some_and(|decision| decision.allow)
+        self.current_policy().is_some_and(|policy| self.preview(&policy, pod_uid, input).1.allow)
     }
 
-    /// Like [`Decider::would_allow`], but audit mode does not count.
-    pub(crate) fn has_grant(&self, pod_uid: &str, input: Input) -> bool {
-        self.preview(pod_uid, input).is_some_and(|decision| decision.allow && !decision.would_deny)
+    /// Returns whether a request without a port goes to port 443, given its inputs for ports 80 and 443.
+    pub(crate) fn prefers_https(&self, pod_uid: &str, http: Input, https: Input) -> bool {
+        let Some(policy) = self.current_policy() else { return false };
+        let (http, on_http) = self.preview(&policy, pod_uid, http);
+        let (https, on_https) = self.preview(&policy, pod_uid, https);
+
+        PortClaim::of_https(policy.data(), &https, &on_https) > PortClaim::of_http(policy.data(), &http, &on_http)
     }
 
-    fn preview(&self, pod_uid: &str, input: Input) -> Option<Decision> {
-        let policy = self.current_policy()?;
-        let input = attach_features(for_pod(&policy, input, pod_uid), &self.features);
-        Some(self.evaluate_cached(&policy, pod_uid, input).1)
+    fn preview(&self, policy: &Policy, pod_uid: &str, input: Input) -> (Arc<Input>, Decision) {
+        let input = attach_features(for_pod(policy, input, pod_uid), &self.features);
+        self.evaluate_cached(policy, pod_uid, input)
     }
 
     /// Returns whether the active policy still allows `permit`. Without an active policy, new calls are denied but open
@@ -348,8 +345,13 @@ impl Decider {
             return true;
         }
 
-        let input = Arc::new(for_pod(&policy, Input::clone(&permit.input), permit.endpoint.pod_uid.as_str()));
-        let decision = self.reevaluate(&policy, &input);
+        let mut input = Arc::new(for_pod(&policy, Input::clone(&permit.input), permit.endpoint.pod_uid.as_str()));
+        let mut decision = self.reevaluate(&policy, &input);
+        if decision.reason == DecisionReason::NeedsMcpMessage {
+            // The body has gone unread, so a new tool rule leaves the request to the others.
+            input = Arc::new(Input::clone(&input).with_mcp(&McpMessage::new(McpMessage::UNPARSED)));
+            decision = self.reevaluate(&policy, &input);
+        }
 
         // The request was sent with a specific credential. A rule that names a different one authorizes a different
         // call.
@@ -476,6 +478,8 @@ fn to_reason(reason: DecisionReason) -> Reason {
         DecisionReason::NeedsOpaqueGrant => Reason::NeedsOpaqueGrant,
         DecisionReason::NeedsMcpMessage => Reason::NeedsMcpMessage,
         DecisionReason::McpMismatch => Reason::McpMismatch,
+        DecisionReason::AppCredential => Reason::AppCredential,
+        DecisionReason::GetBody => Reason::GetBody,
         DecisionReason::EngineError => Reason::EngineError,
     }
 }

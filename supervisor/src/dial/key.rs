@@ -43,6 +43,8 @@ enum Destination {
         alias: Option<Alias>,
         /// Together with the host and port, the rule selects the [`PoolTarget`].
         rule: String,
+        /// Audit mode gets only some of the rule's settings.
+        would_deny: bool,
         /// Under a passthrough rule, this depends on the request.
         tls: bool,
         /// Serial number of the caller's SVID, which is presented as the client certificate.
@@ -131,6 +133,7 @@ impl PoolKey {
             port: input.dest_port().unwrap_or_default(),
             alias: permit.route().map(|route| route.alias.clone()),
             rule: permit.rule().to_owned(),
+            would_deny: permit.would_deny(),
             tls: permit.originates_tls(),
             svid: caller.svid.current().map(|svid| svid.serial.clone()).unwrap_or_default(),
             trust: if is_workload { dialer.tls.trust_version() } else { 0 },

@@ -12,6 +12,10 @@ use crate::net::dns::LookupError;
 use crate::protocol::dns::Question;
 use crate::reason::Reason;
 
+/// Domains that the public DNS never delegates (RFC 6762 with its appendix G, and RFC 8375).
+const PRIVATE_DOMAINS: [&str; 8] =
+    [".corp", ".home", ".home.arpa", ".internal", ".intranet", ".lan", ".local", ".private"];
+
 impl Dialer {
     /// Returns the records that `question` asks for, which may be none.
     ///
@@ -34,7 +38,8 @@ impl Dialer {
 
         // The cluster's DNS server would list the Services of other tenants.
         let is_internal = self.endpoints.services().load().domain().is_some_and(|own| host.as_str().ends_with(own));
-        let is_any_public_host = targets.is_empty() && host.kind() == HostKind::Public && !is_internal;
+        let is_private = PRIVATE_DOMAINS.iter().any(|domain| host.as_str().ends_with(domain));
+        let is_any_public_host = targets.is_empty() && host.kind() == HostKind::Public && !is_internal && !is_private;
 
         let external = targets.into_iter().filter(|target| matches!(target, EgressTarget::External { .. }));
         let checks = external.map(|target| check_name(host.as_str(), target));

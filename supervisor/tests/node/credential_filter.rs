@@ -6,7 +6,7 @@ use nova_testkit::h2::H2Conn;
 use nova_testkit::{Node, NodeOptions, POD_B, POD_X, assert_fields, header};
 use serde_json::json;
 
-use crate::credentials_support::{CREDENTIALS, get, plan, post, rules, upstream};
+use crate::credentials_support::{BEARER, CREDENTIALS, get, plan, post, rules, upstream};
 
 const PLACEHOLDER: &str = "nova_credential_filled";
 
@@ -148,18 +148,47 @@ fn accepts_values_that_injection_overwrites() {
 }
 
 #[test]
-fn denial_covers_all_rules_of_the_caller() {
-    let rule = |id: &str, from: &str, port: u16| {
-        let to = format!("{{external: filled.test, port: {port}, ca: web-ca, addresses: [NET.0/24]}}");
-        format!("- {{id: {id}, tenant: t, from: {{workload: {from}}}, to: {to}, http: {{methods: [GET]}}}}\n")
-    };
-    let node = start(&[rule("paths", "x", 9443), rule("port", "x", 9444), rule("other", "b", 9443)].concat());
-    let _upstream = upstream(&node, "filled");
+fn failed_filter_leaves_request_to_others() {
+    let to = "to: {external: bearer.test, port: 9443, ca: web-ca, addresses: [NET.0/24]}";
+    let node = start(&format!("- {{id: open, tenant: t, from: {{workload: x}}, {to}, http: {{paths: [/v1/open]}}}}\n"));
+    let upstream = upstream(&node, "bearer");
 
-    let request = get("filled.test", "/v2/x", "X-Account: evil\r\n");
-    assert_denied(&node, &request);
-    assert_denied(&node, &request.replace("9443", "9444"));
-    assert_eq!(node.connect_proxy(POD_B).round_trip(&request).status, 200);
+    assert_eq!(node.send_egress(get("bearer.test", "/v1/open", "")).status, 200);
+    assert_eq!(node.send_egress(get("bearer.test", "/v1/open", "X-Api-Key: evil\r\n")).status, 200);
+    assert_denied(&node, &get("bearer.test", "/v1/x", "X-Api-Key: evil\r\n"));
+
+    let received = upstream.received();
+    assert!(received[0].contains(BEARER), "{received:?}");
+    assert!(received[1].contains("evil") && !received[1].contains(BEARER), "{received:?}");
+    assert_eq!(upstream.accepted(), 2);
+
+    for (field, verdict) in [(("rule", "open"), "allow"), (("reason", "app_credential"), "deny")] {
+        let record = node.expect_record(&[field]);
+        let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
+        assert_eq!(replayed["input"]["carries"], json!(["app_credential"]));
+        assert_eq!(replayed["now"]["verdict"], verdict);
+    }
+}
+
+#[test]
+fn checks_declared_header_without_credential() {
+    let keys = "to: {external: filled.test, port: 9444}, http: {}, tls: none, app_credentials: deny";
+    let node = start(&format!("- {{id: plain, tenant: t, from: {{workload: x}}, {keys}}}\n"));
+
+    assert_denied(&node, &get("filled.test", "/x", "X-Account: evil\r\n").replace("9443", "9444"));
+}
+
+#[test]
+fn filter_holds_if_policy_ignores_it() {
+    let node = start("");
+    let rules = plan().edit_rule("to-bearer", json!({"app_credentials": "deny"})).rules;
+    node.publish_modified(&rules, |data| {
+        for rule in data.egress.values_mut().flat_map(|table| table.exact.values_mut()).flatten() {
+            rule.refuses.clear();
+        }
+    });
+
+    assert_denied(&node, &get("bearer.test", "/v1/x", "X-Api-Key: evil\r\n"));
 }
 
 #[test]

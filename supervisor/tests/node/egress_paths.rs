@@ -18,7 +18,12 @@ fn get(url: &str, host: &str) -> String {
 }
 
 /// Sends a SOCKS5 CONNECT request and returns the reply code.
-fn socks_connect(link: &mut GuestStream, methods: &[u8], host: &str, port: u16) -> Result<u8, std::io::Error> {
+pub(crate) fn socks_connect(
+    link: &mut GuestStream,
+    methods: &[u8],
+    host: &str,
+    port: u16,
+) -> Result<u8, std::io::Error> {
     let mut greeting = vec![5, u8::try_from(methods.len()).unwrap()];
     greeting.extend(methods);
     link.write_all(&greeting)?;

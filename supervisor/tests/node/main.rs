@@ -86,4 +86,5 @@ mod upstream_calls;
 mod upstream_go;
 mod upstream_tls;
 mod wasm;
+mod wider_rules;
 mod workload_addresses;

@@ -24,11 +24,11 @@ pub(crate) const TOOL_RULES: &str = "
     mcp: {tools: [read]}
 ";
 
-/// Adds tool rules to the default ones, which allow all of `plain.test`.
+/// Adds tool rules to the default ones, and keeps those off the endpoint of `plain.test`.
 fn options() -> NodeOptions {
     let mut options = NodeOptions::default();
     options.rules += TOOL_RULES;
-    options
+    options.edit_rule("x-to-plain", json!({"http": {"paths": ["/other"]}}))
 }
 
 fn call(tool: &str) -> String {
@@ -175,7 +175,7 @@ fn both_ends_decide_over_http2() {
 #[test]
 fn caller_receives_callees_denial() {
     let node = Node::start_with(options());
-    let lenient = node.compile(&options().rules.replace("[read]", "['*']"));
+    let lenient = node.compile(&options().edit_rule("a-tools", json!({"mcp": {"tools": ["*"]}})).rules);
     node.publish_modified(&options().rules, |data| data.egress.clone_from(&lenient.egress));
 
     let denial = node.send_egress(request("POST", "http://service-a.t.nova:8443/mcp", JSON, &call("delete")));
@@ -184,16 +184,26 @@ fn caller_receives_callees_denial() {
 }
 
 #[test]
-fn new_tool_rule_closes_tunnel() {
-    let node = Node::start();
-    let _upstream = nova_testkit::Upstream::http(&node.addr(80, 5432));
-    let mut tunnel = node.open_tunnel(POD_X, "tcp.test:5432");
+fn leaves_other_bodies_to_wider_rule() {
+    let any_host = json!({"to": {"external": "*", "addresses": null}, "http": null, "tls": null});
+    let limits = json!({"max_buffered_body_bytes": 1024});
+    let node = Node::start_with(options().edit_rule("x-to-plain", any_host).with_limits("x", limits));
+    let upstream = node.plain_upstream();
 
-    node.publish(
-        &(NodeOptions::default().rules + &TOOL_RULES.replace("plain.test, port: 8080", "tcp.test, port: 5432")),
-    );
-    tunnel.wait_closed();
-    node.expect_record(&[("rule", "x-to-tcp"), ("close", "policy_revoked")]);
+    for (content_type, body, rule, method) in [
+        ("application/json", call("read"), "plain-tools", "tools/call"),
+        ("application/json", call("delete"), "x-to-plain", "tools/call"),
+        ("text/plain", "text".to_owned(), "x-to-plain", "(unparsed)"),
+        ("text/csv", "a".repeat(1025), "x-to-plain", "(unparsed)"),
+    ] {
+        let response = node.send_egress(request("POST", PLAIN, &format!("Content-Type: {content_type}\r\n"), &body));
+        assert_eq!(response.status, 200, "{body}");
+        node.expect_record(&[("verdict", "allow"), ("rule", rule), ("mcp_method", method)]);
+
+        let forwarded = upstream.received().pop().unwrap();
+        assert!(forwarded.ends_with(&body), "{forwarded}");
+        assert_eq!(header(&forwarded, "content-type").unwrap(), content_type);
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::paths;
 use super::report::Report;
 use crate::observe::event::Event;
-use crate::observe::proposal;
+use crate::observe::{mcp, proposal};
 
 /// Name of the suggested Policy.
 pub(super) const POLICY_NAME: &str = "suggested";
@@ -28,6 +28,8 @@ pub(super) struct Call {
     pub(super) input: Input,
     /// The number of `open` records less the number of ends, or `None` if no stream was ever opened.
     open_streams: Option<i64>,
+    /// Whether the log has an MCP message for the same destination.
+    is_to_mcp_server: bool,
 }
 
 /// The distinct calls of a log.
@@ -93,7 +95,13 @@ impl CallLog {
         let mut incomplete = self.gaps;
         incomplete.extend(self.skipped.iter().map(|(cause, count)| format!("{count} {cause}")));
 
-        let calls = self.by_workload.into_values().flat_map(BTreeMap::into_values).collect();
+        let mut calls: Vec<_> = self.by_workload.into_values().flat_map(BTreeMap::into_values).collect();
+        let messages = calls.iter().filter(|call| call.input.mcp_method().is_some());
+        let mcp_servers: BTreeSet<_> = messages.map(|call| mcp::server_key(&call.event)).collect();
+        for call in &mut calls {
+            call.is_to_mcp_server = mcp_servers.contains(&mcp::server_key(&call.event));
+        }
+
         (calls, Report { incomplete, ..Report::default() })
     }
 
@@ -104,7 +112,7 @@ impl CallLog {
             return self.add_gap(format!("only {MAX_CALLS} distinct calls of {} were read", input.workload()));
         }
 
-        let first = || Call { event: event.clone(), input: input.clone(), open_streams: None };
+        let first = || Call { event: event.clone(), input: input.clone(), open_streams: None, is_to_mcp_server: false };
         let call = calls.entry(key).or_insert_with(first);
         match event.text("kind") {
             "open" => *call.open_streams.get_or_insert(0) += 1,
@@ -163,6 +171,10 @@ impl Call {
 
         ensure!(self.input.path().is_none_or(|path| path.len() <= MAX_PATH_LEN), "its path is too long");
         ensure!(self.input.phase() != Phase::Connect || self.was_denied(), "no request on this connection has ended");
+
+        if self.is_to_mcp_server {
+            mcp::check_other_path(&self.input)?;
+        }
         Ok(())
     }
 }

@@ -90,6 +90,7 @@ impl Draft {
 
         let Proposal { mut grant, preset, warnings } = proposal;
         self.check_destination(&grant)?;
+        mcp::check_against_grants(&grant, &call.input, &self.workload)?;
 
         if let Some(preset) = preset {
             rules::added_rules(&self.granted(), &preset.grants, &self.all)?;

@@ -105,7 +105,7 @@ fn propose(namespace: &Namespace, topology: &Topology<'_>, call: &Call) -> anyho
     let is_private = call.input.host().is_some_and(|host| host.kind() == HostKind::Private);
     ensure!(!is_private, "this private address may be that of a deleted pod; if not, write a rule with `cidr`");
 
-    // A second rule with another credential or TLS mode could disable the first.
+    // A second rule with another credential or TLS mode would conflict with the first.
     let has_other_rule = matches!(call.event.reason(), "l7_mismatch" | "mcp_mismatch")
         || !["", AUDIT_RULE].contains(&call.event.text("rule"));
     ensure!(call.is_to_workload() || !has_other_rule, "another rule inspects this host; add the request to that rule");

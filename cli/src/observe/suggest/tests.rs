@@ -385,10 +385,24 @@ fn denied_tool(host: &str, port: u16, tool: &str) -> Value {
 #[test]
 fn suggests_only_literal_tools() {
     let mut records = ["search", "*", "a,delete"].map(|tool| denied_tool("api.shop.nova", 8080, tool)).to_vec();
-    records.push(denied(web_to_api("POST /messages"), "mcp_mismatch"));
+    records.push(denied(web_to_api("POST /messages"), "l7_mismatch"));
     records.push(denied_tool("mcp.example.com", 443, "fetch"));
 
     let printed = suggest(&records);
     assert_eq!(printed.each("mcp"), json!([{"tools": ["search"]}]));
     assert!(printed.yaml.contains("tool=fetch"), "{}", printed.yaml);
+}
+
+#[test]
+fn leaves_out_other_paths_of_mcp_server() {
+    let input = json!({"direction": "egress", "source": "local/web", "dest_host": "a.test", "dest_port": 443});
+    let call =
+        |request| with(denied(record("web", input.clone(), request), "l7_mismatch"), &json!({"tenant": "local"}));
+    let records = ["POST /messages", "GET /status"].map(call);
+
+    let mut web = flags::stand_in("web", "1");
+    web.grants.push(nova_local::grant::parse("https://a.test/mcp tools=read").unwrap());
+
+    let suggestion = flags::suggest(web.clone(), vec![web], Default::default(), log_of(&records)).unwrap();
+    assert_eq!(suggestion.flags, ["--allow 'GET https://a.test/status'"]);
 }

@@ -12,12 +12,11 @@ use nova_proto::ids::TenantId;
 use self::deserialize::deserialize;
 use crate::spec::{Checker, MAX_POLICIES, Segment, SpecError, Validator, check_label};
 use crate::workload::{parse_trust_domain, parse_workload_id};
-use crate::yaml::{Node, Position, Reader, Value};
+use crate::yaml::{Map, Node, Position, Reader, Value};
 use crate::{MAX_ENDPOINTS, Table, TenantSettings};
 
 pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
-    let keys = ["trust_domain", "endpoints", "socket_policies", "tenants"];
-    let Some(map) = reader.map(root, "the file", &keys) else { return };
+    let Some(map) = top_level(reader, root) else { return };
     let remedy = "use a name like prod.example";
     let domain =
         map.get("trust_domain").map(|node| reader.parse_with(node, "trust_domain", remedy, parse_trust_domain));
@@ -26,7 +25,6 @@ pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
     }
 
     if let Some(node) = map.get("tenants") {
-        // Without their ceilings, the workloads could reach more.
         let Some(tenants) = read_tenants(reader, node) else { return };
         table.tenants = tenants;
     }
@@ -60,6 +58,37 @@ pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
             table.endpoints.extend(placement);
         }
         reader.report.append(row_report);
+    }
+}
+
+/// Returns the top-level keys, unless they or the YAML have an error. An unknown, repeated or misplaced key may have held
+/// ceilings, without which the workloads could reach more.
+pub(crate) fn top_level<'n>(reader: &mut Reader<'_>, root: &'n Node) -> Option<Map<'n>> {
+    let map = reader.map(root, "the file", &["trust_domain", "endpoints", "socket_policies", "tenants"])?;
+    for node in map.get("endpoints").into_iter().chain(map.get("socket_policies")) {
+        reject_ceilings(reader, node);
+    }
+
+    reader.report.is_empty().then_some(map)
+}
+
+/// Reports the ceilings below `node`, where a wrong indentation has put them.
+fn reject_ceilings(reader: &mut Reader<'_>, node: &Node) {
+    match &node.value {
+        Value::Scalar { .. } => {}
+        Value::List(items) => items.iter().for_each(|item| reject_ceilings(reader, item)),
+        Value::Map(members) => {
+            for (key, position, value) in members {
+                if key == "ceilings" && matches!(value.value, Value::List(_)) {
+                    reader.fail(
+                        *position,
+                        "misplaced ceilings",
+                        "move them to `tenants`, at the top level of the file",
+                    );
+                }
+                reject_ceilings(reader, value);
+            }
+        }
     }
 }
 

@@ -108,10 +108,11 @@ impl NamespaceGate {
             );
         }
 
-        for warning in review::tool_rule_warnings(&review.rules.rules) {
+        for warning in review::ineffective_limits(&review.rules.rules).iter().map(review::IneffectiveLimit::diagnostic)
+        {
             policies.entry(warning.file.clone()).or_default().warnings.push(describe(&warning));
         }
-        for rule in review.rules.rules.iter().filter(|rule| !rule.is_reservation()) {
+        for rule in &review.rules.rules {
             policies.entry(rule.file.to_string()).or_default().rules_in_force += 1;
         }
         attach_held_changes(&proposal, &review, &mut policies);
@@ -137,20 +138,13 @@ impl NamespaceGate {
         selected.retain(|file, _| !errors.contains_key(*file) || sources.policies[*file].is_well_formed());
         let skipped: Vec<_> = errors.keys().map(String::as_str).filter(|file| !selected.contains_key(file)).collect();
         if !skipped.is_empty() {
-            let second = validate_sources(sources, &approved, &selected, unreadable(skipped));
-            proposal = Proposal { unresolved_tool_rules: proposal.unresolved_tool_rules, ..second };
+            proposal = validate_sources(sources, &approved, &selected, unreadable(skipped));
         }
 
         // The second pass accepts unknown references, because an unreadable file might declare them.
         proposal.rules.rules.retain(|rule| !failed.contains(&rule.object_id()));
         proposal.objects.retain(|id, _| !failed.contains(id));
         proposal.invalid.retain(|id, _| !matches!(id, ObjectId::Rule { .. }));
-
-        for (file, source) in &sources.policies {
-            if source.notes.lacks_tool_rule || errors.contains_key(file) {
-                proposal.incomplete.insert(file.clone());
-            }
-        }
 
         attach_origins(sources, &mut proposal);
         (proposal, errors)
@@ -324,9 +318,7 @@ fn attach_held_changes(proposal: &Proposal, review: &review::Review, policies: &
 
     let held: HashMap<&str, &Held> = review.held.iter().map(|held| (held.object.as_str(), held)).collect();
     let rules = proposal.rules.rules.iter().chain(&review.rules.rules);
-    let mut affected: BTreeSet<_> =
-        rules.flat_map(|rule| objects_of(rule).map(|object| (&*rule.file, object))).collect();
-    affected.extend(review.held.iter().filter_map(|held| Some((held.file.as_deref()?, held.object.clone()))));
+    let affected: BTreeSet<_> = rules.flat_map(|rule| objects_of(rule).map(|object| (&*rule.file, object))).collect();
 
     for (file, object) in affected {
         let findings = policies.entry(file.to_owned()).or_default();

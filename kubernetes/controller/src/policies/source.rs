@@ -60,8 +60,6 @@ pub(super) struct Notes {
     pub(super) standby: BTreeSet<String>,
     /// The IDs of the rules whose lack of effect a warning explains.
     pub(super) explained: BTreeSet<String>,
-    /// Whether a tool rule expanded to nothing.
-    pub(super) lacks_tool_rule: bool,
 }
 
 /// Replaces a rule by any number of rules, or returns the reason why it grants nothing.
@@ -200,11 +198,9 @@ fn rules_file(policy: &Policy, expand: Expander<'_>, budget: usize, notes: &mut 
         let mut rule = read_rule(written, &namespace).map_err(|cause| invalid(&cause))?;
         let id = rule.id.get_or_insert_with(|| index.to_string()).clone();
         let origin = service::origin(&rule);
-        let is_tool_rule = rule.mcp.is_some();
 
         let Expansion { rules, standby, warning } =
             expand(rule).unwrap_or_else(|reason| Expansion { warning: Some(reason), ..Expansion::default() });
-        notes.lacks_tool_rule |= is_tool_rule && rules.is_empty();
 
         let full_id = |rule: &RuleSpec| rule_id(&name, rule.id.as_deref().unwrap_or_default());
         notes.standby.extend(standby.iter().map(full_id));

@@ -47,13 +47,13 @@ impl Warnings {
         selector: &Selector<'_>,
     ) -> Self {
         let mut halves: HashMap<_, Half> = HashMap::new();
-        for rule in peers.filter(|rule| !rule.is_reservation()) {
+        for rule in peers {
             let half = halves.entry((rule.caller_tenant(), rule.callee_tenant())).or_default();
             selector.add_half(half, rule);
         }
 
         let mut warnings = Self { for_all: settings.audit.then(|| AUDIT_WARNING.to_owned()), ..Self::default() };
-        for rule in reviewed.rules.rules.iter().filter(|rule| !rule.is_reservation()) {
+        for rule in &reviewed.rules.rules {
             let id = &rule.entry.id;
             let half = halves.get(&(rule.caller_tenant(), rule.callee_tenant()));
 

@@ -175,6 +175,5 @@ fn describe_change(object: &SyscallProfile, live: Option<&Profile>, next: &Profi
         risks,
         waits_for: None,
         refused: None,
-        file: None,
     })
 }

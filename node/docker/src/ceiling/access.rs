@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_local::rules::plan::https_ports;
 use nova_local::secret::{configure_git, placeholder};
 use nova_proto::local::{Destination, Grant, Scope, Secret, Workload};
 use zeroize::Zeroizing;
@@ -46,11 +45,11 @@ impl Access {
 
     /// Returns the access with only these grants, which the caller must check.
     ///
-    /// A secret stays for as long as its host does, because it also keeps the app's own credentials from that host.
+    /// A secret stays for as long as a grant names its host, because it also keeps the app's own credentials from it.
     pub(crate) fn with_grants(&self, grants: Vec<Grant>) -> Self {
         let mut access = Self { grants, secrets: Vec::new(), ..self.clone() };
         for mut secret in self.secrets.iter().cloned() {
-            secret.hosts.retain(|host| !https_ports(&access.grants, host).is_empty());
+            secret.hosts.retain(|host| access.grants.iter().any(|grant| grant.to.is_host(host)));
             if !secret.hosts.is_empty() {
                 access.secrets.push(secret);
             }
@@ -61,7 +60,11 @@ impl Access {
 
     /// Fails unless every call that `requested` allows is also allowed by this access.
     pub(crate) fn check_grants(&self, requested: &[Grant], is_any_host_open: bool) -> Result<()> {
-        grants::check(requested, &self.grants, is_any_host_open).map_err(ApiError::forbidden)
+        grants::check(requested, &self.grants, is_any_host_open).map_err(ApiError::forbidden)?;
+
+        // A wildcard carries no secret, so it does not cover a grant that would.
+        let with_secret = self.to_secret_hosts(requested);
+        grants::check(&with_secret, &self.to_secret_hosts(&self.grants), false).map_err(ApiError::forbidden)
     }
 
     pub(super) fn check(&self, workload: &Workload, is_any_host_open: bool) -> Result<()> {
@@ -74,6 +77,13 @@ impl Access {
             return Err(ApiError::forbidden("the container's secrets are not those of `nova serve --secret`"));
         }
         Ok(())
+    }
+
+    /// Returns the grants that name the host of a secret.
+    fn to_secret_hosts(&self, grants: &[Grant]) -> Vec<Grant> {
+        let mut named = grants.to_vec();
+        named.retain(|grant| self.secrets.iter().any(|secret| secret.is_for(&grant.to)));
+        named
     }
 }
 

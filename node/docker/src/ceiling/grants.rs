@@ -1,7 +1,7 @@
 //! Decides whether one list of grants is within another. If in doubt, it is not.
 //!
-//! A sublist is not always narrower: a grant with MCP tools or filters limits wider grants for its host, and `'*'` yields
-//! to every grant that names a host.
+//! A sublist allows no further request, but can change how one is handled: beside a wildcard, the grant for a host
+//! still decides that its TLS is intercepted, and that the app's credentials are removed.
 
 use std::collections::BTreeSet;
 
@@ -116,14 +116,11 @@ fn permissions(grant: &Grant) -> BTreeSet<GrantOption> {
     options
 }
 
-/// Returns whether `grant` may allow more without `limit` than with it.
+/// Returns whether `grant` may pass on more unchecked without `limit` than with it.
 fn limits(limit: &Grant, grant: &Grant) -> bool {
     if grant.to.is_any_host() {
         return matches!(limit.to, Destination::Host(_)) && limit.port == grant.port;
     }
 
-    let lifts_tools = limit.is_mcp() && !are_tools_within(grant, limit);
-
-    let lifts_filters = !keeps_filters(grant, limit);
-    overlaps(limit, grant) && (lifts_tools || lifts_filters)
+    overlaps(limit, grant) && !keeps_filters(grant, limit)
 }

@@ -1,4 +1,5 @@
 use nova_proto::local::{Grant, PublishedPort};
+use serde_json::json;
 
 use super::*;
 
@@ -59,13 +60,35 @@ fn keeps_limiting_grants() {
         ("*", "*; GET https://a.test/**"),
         ("https://a.test", "*; GET https://a.test/**"),
         ("*.a.test", "*; GET https://x.a.test/**"),
-        ("a.test", "a.test; https://a.test/mcp tools=read"),
-        ("https://a.test/mcp tools=write", "a.test; https://a.test/mcp tools=read"),
+        ("https://a.test/mcp tools=read; https://a.test/mcp tools=*", "*; https://a.test/mcp tools=read"),
         ("https://*.a.test/**", "https://*.a.test/**; https://x.a.test/** no_credentials"),
         ("https://x.a.test/**", "https://*.a.test/**; https://x.a.test/** no_credentials"),
     ] {
         assert!(!is_within(requested, ceiling), "{requested} exceeds {ceiling}");
     }
+}
+
+fn with_secret(grants: &str) -> Access {
+    let secret = json!({"credential": "k", "variable": "K", "hosts": ["x.a.test"], "headers": ["a"], "parameters": []});
+    Access { grants: parse(grants), secrets: vec![serde_json::from_value(secret).unwrap()], ..Access::default() }
+}
+
+#[test]
+fn wildcard_does_not_extend_secret() {
+    let access = with_secret("*.a.test; https://*:8443; GET https://x.a.test/v1/**");
+    assert!(access.check_grants(&access.grants, true).is_ok());
+    assert!(access.check_grants(&parse("y.a.test; GET https://x.a.test/v1/a"), true).is_ok());
+
+    for requested in ["POST https://x.a.test/keys", "https://x.a.test:8443"] {
+        assert!(access.check_grants(&parse(requested), true).is_err(), "{requested}");
+    }
+}
+
+#[test]
+fn secret_stays_with_named_host() {
+    let access = with_secret("*.a.test; x.a.test");
+    assert_eq!(access.with_grants(parse("http://x.a.test")).secrets.len(), 1);
+    assert!(access.with_grants(parse("*.a.test")).secrets.is_empty());
 }
 
 #[test]

@@ -71,6 +71,7 @@ pub fn check(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()> {
     Validator::new(TRUST_DOMAIN).validate(config::pod(workload))?;
     peers::check_rule_count(workload, all)?;
     rules::check(workload)?;
+    rules::mcp::check_networks(workload)?;
 
     let mut all = all.to_vec();
     match all.iter_mut().find(|other| other.name == workload.name) {

@@ -280,17 +280,54 @@ fn holds_500_workloads() {
 }
 
 #[test]
-fn tool_grant_displaces_on_any_protocol() {
-    let caller = workload("app", &["server", "http://server/mcp tools=read mcp_methods=prompts/get"]);
-    assert_eq!(grant::parse(&caller.grants[1].to_string()).unwrap(), caller.grants[1]);
+fn refuses_wider_grant_beside_tools() {
+    const TOOLS: &str = "https://x.a.test/api/mcp tools=read";
 
-    for protocol in ["http", "tcp"] {
-        let mut server = workload("server", &[]);
-        server.exposed[0].protocol = protocol.to_owned();
-        let policy = preview("app", &[caller.clone(), server]).unwrap();
-
-        let connect = Input::egress_connect("app", &nova_model::host::Host::parse("server").unwrap(), 80);
-        assert_eq!(Evaluator::new().decide(&policy, &connect).allow, protocol == "http");
-        assert!(!Evaluator::new().decide(&policy, &connect.opaque()).allow);
+    for (tools, other, is_wider) in [
+        (TOOLS, "x.a.test", true),
+        (TOOLS, "*.a.test", true),
+        (TOOLS, "http://x.a.test", true),
+        (TOOLS, "udp://x.a.test:443", true),
+        (TOOLS, "POST https://*.a.test/*/mcp", true),
+        (TOOLS, "https://x.a.test/API/mcp.json", true),
+        (TOOLS, "https://x.a.test/b/** literal_paths", true),
+        (TOOLS, "*", false),
+        (TOOLS, "a.test", false),
+        (TOOLS, "x.a.test:22", false),
+        (TOOLS, "https://x.a.test/api/v1/**", false),
+        (TOOLS, "https://x.a.test/api/mcp tools=write", false),
+        ("https://a.test/ tools=read", "https://a.test/**", true),
+        ("https://a.test/ tools=read", "https://a.test/token", false),
+        ("http://server/mcp mcp_methods=prompts/get", "server.local.nova", true),
+        ("http://server/mcp tools=read", "server:443", false),
+        ("http://10.1.2.3/mcp tools=read", "10.1.0.0/16:80", true),
+        ("http://10.1.2.3/mcp tools=read", "icmp://10.1.0.0/16", false),
+    ] {
+        for grants in [[tools, other], [other, tools]] {
+            match check(&workload("app", &grants), &[]) {
+                Ok(()) => assert!(!is_wider, "accepted {grants:?}"),
+                Err(error) => assert!(is_wider && error.to_string().contains(tools), "{grants:?}: {error}"),
+            }
+        }
     }
+}
+
+#[test]
+fn refuses_open_network_beside_tools() {
+    let mut app = workload("app", &["http://server/mcp tools=read"]);
+    app.networks.insert("net".to_owned(), NetworkMembership::default());
+    assert!(check(&app, &[]).unwrap_err().to_string().contains("the network net"));
+
+    app.networks.get_mut("net").unwrap().is_inbound_only = true;
+    check(&app, &[]).unwrap();
+}
+
+#[test]
+fn warns_of_open_network_beside_path() {
+    let mut app = workload("app", &["GET http://server/a"]);
+    app.networks.insert("net".to_owned(), NetworkMembership::default());
+    let server = Workload { networks: app.networks.clone(), ..workload("server", &[]) };
+
+    let notes = rules::limits::warnings(&app, None, &[&app, &server]).concat();
+    assert!(notes.contains("the network net allows calls that 'GET http://server/a' excludes"), "{notes}");
 }

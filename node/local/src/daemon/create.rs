@@ -121,7 +121,7 @@ fn save(
 
     all.push(&workload);
     let mut notes = describe_grants(&workload, &all);
-    notes.extend(rules::mcp::warnings(&workload, &all));
+    notes.extend(rules::limits::warnings(&workload, None, &all));
     notes.extend(FileLimit::current().warning(&workload));
     notes.extend(ulimit_warnings(&workload));
     notes.extend(register_mounts(node, lock, &workload).map_err(internal)?);

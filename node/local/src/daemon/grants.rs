@@ -19,21 +19,24 @@ pub(super) async fn add(node: &Node, AddGrants { id, grants }: AddGrants) -> Res
     grants.iter().try_for_each(grant::validate).map_err(invalid)?;
 
     let entry = node.get(&id)?;
+    let previous = entry.workload();
     if node.update(&entry, move |workload, all| insert_grants(workload, grants, all)).await? {
         node.emit(&entry, EventKind::Granted);
     }
 
     let mut notes = open_peer_ports(node, &entry.workload()).await;
     notes.extend(publish_if_active(node, &entry, node.peer_publishers(&entry)).await?);
-    notes.extend(rules::mcp::warnings(&entry.workload(), &node.snapshot().all()));
+    notes.extend(rules::limits::warnings(&entry.workload(), Some(&previous), &node.snapshot().all()));
     Ok(notes)
 }
 
 pub(super) async fn join(node: &Node, JoinNetworks { id, networks }: JoinNetworks) -> Result<Notes, Error> {
     let entry = node.get(&id)?;
+    let previous = entry.workload();
     node.update(&entry, move |workload, all| insert_networks(workload, networks, all)).await?;
 
-    let notes = open_peer_ports(node, &entry.workload()).await;
+    let mut notes = open_peer_ports(node, &entry.workload()).await;
+    notes.extend(rules::limits::warnings(&entry.workload(), Some(&previous), &node.snapshot().all()));
     activate_ports(node, &entry).await?;
     Ok(notes)
 }

@@ -1,6 +1,7 @@
 //! The translation of grants and secrets to rules.
 
 mod ids;
+pub mod limits;
 pub mod mcp;
 pub mod plan;
 mod translate;
@@ -12,6 +13,7 @@ use nova_policy::spec::{RuleSpec, RulesSpec};
 use nova_proto::local::{Destination, ExposedPort, Grant, Scope, Workload, WorkloadRef};
 
 pub use self::ids::slug;
+use self::translate::RuleOrigin;
 pub use self::translate::{exposed_ports, grant_rule};
 pub(crate) use self::translate::{external_ca, rules_of};
 use crate::names::{self, Directory};
@@ -39,7 +41,7 @@ pub fn flag(grant: &Grant) -> String {
     if is_plain { format!("--allow {text}") } else { format!("--allow '{}'", text.replace('\'', r"'\''")) }
 }
 
-/// Checks that `workload` can have these grants too, and returns the rules that they add or change.
+/// Checks that `workload` can have these grants too, and returns the rules that they add.
 pub fn added_rules(workload: &Workload, grants: &[Grant], all: &[Workload]) -> anyhow::Result<Vec<RuleSpec>> {
     for grant in grants {
         check_grant(grant)?;
@@ -67,6 +69,14 @@ pub fn added_rules(workload: &Workload, grants: &[Grant], all: &[Workload]) -> a
     let mut added = rules_of(&changed, &Directory::new(&opened)).rules;
     added.retain(|rule| !existing.contains(&without_id(rule)));
     Ok(added)
+}
+
+/// Returns the grant behind a rule of `workload` for an external destination.
+pub fn external_grant<'a>(workload: &'a Workload, rule_id: &str) -> Option<&'a Grant> {
+    match translate::origins(workload, &Directory::new([])).remove(rule_id)? {
+        RuleOrigin::Grant(grant) => Some(grant),
+        RuleOrigin::Network(_) => None,
+    }
 }
 
 /// Explains why `caller`'s grant to a workload yields no rule.
@@ -118,13 +128,14 @@ pub fn check_grant(grant: &Grant) -> anyhow::Result<()> {
     check(&Workload { name, exposed, grants: vec![grant], ..Workload::default() })
 }
 
-/// Checks that all grants and secrets of a workload become valid rules.
+/// Checks that all grants and secrets of a workload become valid rules, and that none voids a tool grant.
 pub fn check(workload: &Workload) -> anyhow::Result<()> {
     peers::check(workload)?;
+    mcp::check(workload)?;
 
-    let grants = plan::effective_grants(workload);
+    let grants: Vec<_> = plan::grants(workload).into_iter().map(|planned| planned.effective).collect();
     for plain in &grants {
-        if let Some(secure) = plan::conflict(plain, &grants) {
+        if let Some(secure) = grants.iter().find(|other| plan::is_conflict(plain, other)) {
             bail!("{plain} conflicts with {secure}: a port serves either HTTP or HTTPS, so use one scheme");
         }
     }

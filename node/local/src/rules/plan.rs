@@ -1,55 +1,48 @@
-//! Reconciles a workload's grants and secrets, so that each resulting grant becomes exactly one rule.
+//! Gives each grant the form of its rules. That depends on the workload's secrets, but never on its other grants.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use nova_proto::local::{Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, Workload};
 
-/// Returns the effective grants of `workload` in order of precedence. Grants to workloads remain as written.
-pub(super) fn effective_grants(workload: &Workload) -> Vec<Grant> {
-    let mut grants: Vec<Grant> = workload.grants.iter().flat_map(with_ports).collect();
-    for host in workload.secrets.iter().flat_map(|secret| &secret.hosts) {
-        intercept_host(&mut grants, host);
-    }
+/// A grant that becomes one rule, or one for each port of a workload.
+pub(super) struct PlannedGrant<'a> {
+    /// The grant as the user wrote it.
+    pub(super) written: &'a Grant,
+    pub(super) effective: Grant,
+}
 
-    let all = grants.clone();
-    // Only the first matching rule applies, so it needs the settings of every grant for its destination.
-    for grant in &mut grants {
-        for other in &all {
-            if other.covers(grant) {
-                grant.addresses.extend(&other.addresses);
-                if other.options.contains(&GrantOption::SniOptional) && !grant.is_inspected() {
-                    grant.options.insert(GrantOption::SniOptional);
-                }
-            }
+/// Returns the grants of `workload` in the order of their rules.
+pub(super) fn grants(workload: &Workload) -> Vec<PlannedGrant<'_>> {
+    let mut planned = Vec::new();
+    for written in &workload.grants {
+        for grant in with_ports(written) {
+            planned.push(PlannedGrant { written, effective: intercept_for_secret(grant, workload) });
         }
     }
 
-    // For the same reason, filtered grants follow the others for their host.
-    grants.sort_by_key(Grant::is_filtered);
-
-    // Exact names precede wildcards, and longer wildcards precede shorter ones.
-    grants.sort_by_key(|grant| match &grant.to {
-        Destination::Host(name) if name.starts_with('*') => Some(Reverse(name.len())),
-        _ => None,
+    // Among otherwise equal rules, a call gets the settings of the first, so the most permissive settings come first.
+    planned.sort_by_key(|PlannedGrant { effective, .. }| {
+        (Reverse(effective.addresses.len()), !is_sni_optional(effective), effective.is_filtered())
     });
-
-    grants
+    planned
 }
 
-/// Returns the grant that intercepts TLS where `grant` expects plain HTTP. The rule language rejects such a pair.
-pub(super) fn conflict<'a>(grant: &Grant, grants: &'a [Grant]) -> Option<&'a Grant> {
-    if grant.scheme != Scheme::Http {
-        return None;
-    }
-
-    grants.iter().find(|other| other.intercepts() && (other.covers(grant) || grant.covers(other)))
+/// Returns whether `secure` intercepts TLS where `plain` expects plain HTTP. The rule language rejects such a pair.
+pub(super) fn is_conflict(plain: &Grant, secure: &Grant) -> bool {
+    plain.scheme == Scheme::Http && secure.intercepts() && plain.to == secure.to && plain.port == secure.port
 }
 
-/// Returns the ports on which a grant that names `host` or its domain allows HTTPS.
+/// Returns the ports on which a grant that names `host` exactly allows HTTPS.
 pub fn https_ports(grants: &[Grant], host: &str) -> BTreeSet<u16> {
-    let matching = grants.iter().flat_map(with_ports).filter(|grant| is_https(grant) && grant.to.includes(host));
+    let matching = grants.iter().flat_map(with_ports).filter(|grant| is_https(grant) && grant.to.is_host(host));
     matching.filter_map(|grant| grant.port).collect()
+}
+
+/// Database clients often omit SNI. HTTPS clients do not, and without it a CDN may serve another site.
+pub(super) fn is_sni_optional(grant: &Grant) -> bool {
+    let is_other_protocol = grant.scheme == Scheme::Tcp && grant.port != Some(HTTPS_PORT);
+    matches!(grant.to, Destination::Host(_)) && (is_other_protocol || grant.options.contains(&GrantOption::SniOptional))
 }
 
 fn is_https(grant: &Grant) -> bool {
@@ -67,23 +60,12 @@ pub fn with_ports(grant: &Grant) -> Vec<Grant> {
     vec![https, http]
 }
 
-/// Makes all HTTPS to `host` pass through rules that intercept it and name it exactly, as a credential requires.
-fn intercept_host(grants: &mut Vec<Grant>, host: &str) {
-    let ports: Vec<_> =
-        grants.iter().filter(|grant| is_https(grant) && grant.to.includes(host)).map(|grant| grant.port).collect();
-
-    let mut exact = Vec::new();
-    for grant in grants.iter_mut().filter(|grant| grant.to.includes(host) && ports.contains(&grant.port)) {
-        // A passthrough rule would take precedence, even as a wildcard.
-        if matches!(grant.scheme, Scheme::Tcp | Scheme::Https) && !grant.is_inspected() {
-            grant.scheme = Scheme::Https;
-            grant.options = GrantOption::ANY_REQUEST.into();
-        }
-        if grant.intercepts() {
-            exact.push(Grant { to: Destination::Host(host.to_owned()), ..grant.clone() });
-        }
+/// Turns a grant for the app's own TLS into one for every request, if its host has a secret.
+fn intercept_for_secret(grant: Grant, workload: &Workload) -> Grant {
+    let has_secret = workload.secrets.iter().any(|secret| secret.is_for(&grant.to));
+    if !has_secret || !is_https(&grant) || grant.is_inspected() {
+        return grant;
     }
 
-    exact.retain(|grant| !grants.contains(grant));
-    grants.extend(exact);
+    Grant { scheme: Scheme::Https, options: GrantOption::ANY_REQUEST.into(), ..grant }
 }

@@ -1,6 +1,7 @@
 //! Translates the record of a workload to rules.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use ipnet::IpNet;
 use nova_policy::rules::MAX_ALIASES;
@@ -14,15 +15,28 @@ use nova_proto::local::{
 };
 
 use super::ids::RuleIds;
-use super::plan;
-use crate::names::{self, Directory};
+use super::plan::{self, PlannedGrant};
+use crate::names::Directory;
 
 const PINGS_PER_SECOND: u32 = 10;
+
+/// The setting from which an egress rule is derived.
+pub(super) enum RuleOrigin<'a> {
+    Grant(&'a Grant),
+    Network(&'a str),
+}
+
+struct EgressRule<'a> {
+    spec: RuleSpec,
+    origin: RuleOrigin<'a>,
+    /// The words that distinguish it in its ID.
+    description: String,
+}
 
 /// Returns the rules for the grants, networks, secrets, published ports and forwards of `workload`. Grants to ports
 /// that no workload in `directory` exposes are left out.
 pub(crate) fn rules_of(workload: &Workload, directory: &Directory<'_>) -> RulesSpec {
-    let mut rules = egress_rules(workload, directory);
+    let mut rules: Vec<_> = egress_rules(workload, directory).into_iter().map(|rule| rule.spec).collect();
     rules.extend(host_rules(workload));
     for rule in &mut rules {
         rule.tenant = Some(TENANT.to_owned());
@@ -33,6 +47,12 @@ pub(crate) fn rules_of(workload: &Workload, directory: &Directory<'_>) -> RulesS
         credentials: workload.secrets.iter().map(credential).collect(),
         rules,
     }
+}
+
+/// Returns the origin of each egress rule of `workload`, by the rule's ID.
+pub(super) fn origins<'a>(workload: &'a Workload, directory: &Directory<'_>) -> BTreeMap<String, RuleOrigin<'a>> {
+    let rules = egress_rules(workload, directory);
+    rules.into_iter().filter_map(|rule| Some((rule.spec.id?, rule.origin))).collect()
 }
 
 /// Returns the ports of `callee` that a grant of `caller` applies to.
@@ -57,7 +77,7 @@ pub fn grant_rule(grant: &Grant) -> RuleSpec {
         if is_host {
             rule.tls = Some(if grant.intercepts() { TlsMode::Intercept } else { TlsMode::None });
         }
-    } else if is_host && is_sni_optional(grant) {
+    } else if plan::is_sni_optional(grant) {
         rule.sni = Some(Sni::Optional);
     }
 
@@ -68,17 +88,15 @@ pub(crate) fn external_ca(forward: &Forward) -> ExternalCaSpec {
     ExternalCaSpec { name: Some(forward.name.clone()), pem: Some(forward.ca_pem.clone()), federated: None }
 }
 
-fn egress_rules(workload: &Workload, directory: &Directory<'_>) -> Vec<RuleSpec> {
-    let grants = plan::effective_grants(workload);
-    let mut rules = Vec::new();
-    let mut descriptions = Vec::new();
-    for grant in grants.iter().filter(|grant| plan::conflict(grant, &grants).is_none()) {
-        for (port, mut rule) in rules_by_port(grant, workload, directory) {
-            rule.from.workload = Some(workload.name.clone());
-            add_credential(&mut rule, workload, grant);
-            if !rules.contains(&rule) {
-                rules.push(rule);
-                descriptions.push(describe(grant, port));
+fn egress_rules<'a>(workload: &'a Workload, directory: &Directory<'_>) -> Vec<EgressRule<'a>> {
+    let mut rules = Vec::<EgressRule<'_>>::new();
+    for PlannedGrant { written, effective } in plan::grants(workload) {
+        for (port, mut spec) in rules_by_port(&effective, workload, directory) {
+            spec.from.workload = Some(workload.name.clone());
+            add_credential(&mut spec, workload, &effective);
+            if rules.iter().all(|rule| rule.spec != spec) {
+                let description = describe(&effective, port);
+                rules.push(EgressRule { spec, origin: RuleOrigin::Grant(written), description });
             }
         }
     }
@@ -89,18 +107,18 @@ fn egress_rules(workload: &Workload, directory: &Directory<'_>) -> Vec<RuleSpec>
         let to = WorkloadRef { name: callee.short_name().to_owned(), scope: Scope::Own };
         let grant = Grant::new(Scheme::Tcp, Destination::Workload(to), None);
 
-        for (port, mut rule) in callee_rules(&grant, workload, callee, directory) {
-            rule.from.workload = Some(workload.name.clone());
-            if !rules[..granted].contains(&rule) {
-                rules.push(rule);
-                descriptions.push(format!("{} network {network}", describe(&grant, port)));
+        for (port, mut spec) in callee_rules(&grant, workload, callee, directory) {
+            spec.from.workload = Some(workload.name.clone());
+            if rules[..granted].iter().all(|rule| rule.spec != spec) {
+                let description = format!("{} network {network}", describe(&grant, port));
+                rules.push(EgressRule { spec, origin: RuleOrigin::Network(network), description });
             }
         }
     }
 
     let mut ids = RuleIds::new(&workload.name);
-    for (rule, description) in rules.iter_mut().zip(descriptions) {
-        rule.id = Some(ids.egress(&description));
+    for rule in &mut rules {
+        rule.spec.id = Some(ids.egress(&rule.description));
     }
 
     rules
@@ -124,7 +142,7 @@ fn callee_rules(
     let aliases = if aliases == [callee.name.as_str()] { None } else { Some(aliases) };
 
     let mut rules = Vec::new();
-    for exposed in exposed_ports(grant, caller, callee).filter(|exposed| !is_unenforceable(caller, callee, exposed)) {
+    for exposed in exposed_ports(grant, caller, callee) {
         let to = DestinationSpec { aliases: aliases.clone(), ..workload_port(callee, exposed.name()) };
         rules.push((Some(exposed.port), RuleSpec { to, ..rule.clone() }));
     }
@@ -213,11 +231,6 @@ fn destination(grant: &Grant) -> DestinationSpec {
     to
 }
 
-/// Database clients often omit SNI. HTTPS clients do not, and without it a CDN may serve another site.
-fn is_sni_optional(grant: &Grant) -> bool {
-    grant.options.contains(&GrantOption::SniOptional) || (grant.scheme == Scheme::Tcp && grant.port != Some(HTTPS_PORT))
-}
-
 fn add_request_conditions(rule: &mut RuleSpec, grant: &Grant) {
     rule.mcp = mcp_block(grant);
 
@@ -248,16 +261,16 @@ fn add_request_conditions(rule: &mut RuleSpec, grant: &Grant) {
 
 /// Sets the credentials that the requests of a grant may carry.
 fn add_credential(rule: &mut RuleSpec, workload: &Workload, grant: &Grant) {
-    let secrets: Vec<_> = match &grant.to {
-        Destination::Host(host) if grant.intercepts() => {
-            workload.secrets.iter().filter(|secret| secret.hosts.contains(host)).collect()
-        }
-        _ => Vec::new(),
-    };
+    if !grant.is_inspected() {
+        return;
+    }
 
-    let mut names = secrets.iter().map(|secret| secret.credential.clone());
-    rule.credential = names.next();
-    rule.additional_credentials = list(&names.collect());
+    let secrets: Vec<_> = workload.secrets.iter().filter(|secret| secret.is_for(&grant.to)).collect();
+    if grant.intercepts() {
+        let mut names = secrets.iter().map(|secret| secret.credential.clone());
+        rule.credential = names.next();
+        rule.additional_credentials = list(&names.collect());
+    }
 
     if !secrets.is_empty() && !secrets.iter().any(|secret| secret.allows_app_credentials) {
         rule.app_credentials = Some(AppCredentials::Deny);
@@ -290,13 +303,11 @@ fn mcp_block(grant: &Grant) -> Option<McpSpec> {
     grant.is_mcp().then(|| McpSpec { tools: list(&grant.tools), methods: list(&grant.mcp_methods) })
 }
 
-/// Returns whether `caller` has a tool grant for a port whose requests are not parsed. That grant yields no rule, so no
-/// wider one may either.
-fn is_unenforceable(caller: &Workload, callee: &Workload, exposed: &ExposedPort) -> bool {
-    let is_for_port = |grant: &Grant| {
-        grant.is_mcp()
-            && grant.port.is_none_or(|port| port == exposed.port)
-            && names::is_grant_to(grant, caller, callee)
-    };
-    exposed.protocol == "tcp" && caller.grants.iter().any(is_for_port)
+impl fmt::Display for RuleOrigin<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Grant(grant) => write!(f, "'{grant}'"),
+            Self::Network(name) => write!(f, "the network {name}"),
+        }
+    }
 }

@@ -24,7 +24,7 @@ pub(super) struct ReviewArgs {
     /// Rules file or directory that will replace it
     #[arg(long)]
     next: PathBuf,
-    /// Current workload table, to review port changes
+    /// Current workload table, to review ports and tenant settings
     #[arg(long, requires = "next_workloads")]
     live_workloads: Option<PathBuf>,
     /// Workload table that will replace it

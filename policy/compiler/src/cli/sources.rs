@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Args;
 use nova_daemon::files::parent_dir;
-use nova_daemon::report::{self, Report};
+use nova_daemon::report::{self, Diagnostic, Report};
 use nova_engine::data::NodeData;
 use nova_model::{DEV_TRUST_DOMAIN, Table};
-use nova_policy::compile::Compiled;
+use nova_policy::compile::{Compiled, ceiling_warnings};
 use nova_policy::controller::list_rule_files;
-use nova_policy::review::tool_rule_warnings;
+use nova_policy::review::{IneffectiveLimit, ineffective_limits};
 use nova_policy::rules::{self, MAX_PEM_BYTES, Proposal, RuleSet, SourceText};
 
 use super::{EXIT_INVALID, files};
@@ -43,7 +43,7 @@ impl SourceArgs {
 
         let compiled = Compiled::new(&rules, &table);
         report.append(compiled.report());
-        for problem in report.problems.iter().chain(&tool_rule_warnings(&rules.rules)) {
+        for problem in report.problems.iter().chain(&self.warnings(&rules, Some(&table))) {
             eprintln!("nova-policy: warning: {problem}");
         }
 
@@ -68,6 +68,16 @@ impl SourceArgs {
         let table = report.is_empty().then_some(table);
         report.append(rule_report);
         Ok((rules, table, report))
+    }
+
+    /// Returns the rules and settings that are valid, but do not have the effect that they appear to have.
+    fn warnings(&self, rules: &RuleSet, table: Option<&Table>) -> Vec<Diagnostic> {
+        let mut warnings: Vec<_> = ineffective_limits(&rules.rules).iter().map(IneffectiveLimit::diagnostic).collect();
+        if let Some(table) = table {
+            warnings.extend(ceiling_warnings(&rules.rules, table, &self.workloads.display().to_string()));
+        }
+
+        warnings
     }
 
     fn read_table(&self) -> anyhow::Result<(Table, Report)> {
@@ -112,14 +122,16 @@ pub(super) fn print_diagnostics(report: &Report) -> ExitCode {
 
 pub(super) fn lint(sources: &SourceArgs, json: bool) -> anyhow::Result<ExitCode> {
     let (rules, table, mut report) = sources.parse()?;
+    let warnings = sources.warnings(&rules, table.as_ref());
+
     // If the table is invalid, "unknown workload" diagnostics would only be noise.
     report.append(table.map(|table| Compiled::new(&rules, &table).report()).unwrap_or_default());
-    for warning in tool_rule_warnings(&rules.rules) {
+    for warning in &warnings {
         eprintln!("nova-policy: warning: {warning}");
     }
 
     if json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
+        println!("{:#}", serde_json::json!({ "problems": report.problems, "warnings": warnings }));
     } else if report.is_empty() {
         println!("no errors");
     } else {

@@ -1,8 +1,12 @@
 //! Compares a rule with a ceiling, to explain it to the rule's author. Nodes enforce the ceiling on each call.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use ipnet::IpNet;
+use nova_daemon::report::Diagnostic;
 use nova_model::host::{Host, HostKind};
-use nova_model::{Ceiling, CeilingTarget};
+use nova_model::{Ceiling, CeilingTarget, Table};
 
 use crate::rules::{Destination, HostPattern, Rule};
 
@@ -23,6 +27,48 @@ enum Hosts<'a> {
     /// The public names with this suffix, or all public hosts if it is empty.
     Suffix(&'a str),
     Range(IpNet),
+}
+
+/// Returns warnings about the rules that a ceiling forbids entirely, and about the settings of tenants that have
+/// neither workloads nor rules. `file` is the name of the table.
+pub fn ceiling_warnings(rules: &[Arc<Rule>], table: &Table, file: &str) -> Vec<Diagnostic> {
+    let mut warnings = Vec::new();
+    for rule in rules {
+        let Some(settings) = table.tenants.get(rule.tenant.as_str()) else { continue };
+        let ports = callee_ports(rule, table);
+
+        if let Some(ceiling) = settings.ceilings.iter().find(|ceiling| excess(rule, &ports, ceiling) == Excess::All) {
+            let message = format!("the ceiling {} forbids its destination, so it grants nothing", ceiling.name);
+            warnings.push(rule.diagnostic(message, "remove the rule, or change the ceiling".to_owned()));
+        }
+    }
+
+    let mut known: BTreeSet<_> = table.endpoints.iter().map(|row| row.endpoint.workload.tenant.as_str()).collect();
+    known.extend(rules.iter().map(|rule| rule.tenant.as_str()));
+    for tenant in table.tenants.keys().filter(|tenant| !known.contains(tenant.as_str())) {
+        warnings.push(Diagnostic {
+            file: file.to_owned(),
+            line: 0,
+            column: 0,
+            subject: format!("tenant {tenant}"),
+            message: "it has no workloads and no rules, so its settings apply to nothing".to_owned(),
+            remedy: "check its name under `tenants`".to_owned(),
+            code: None,
+        });
+    }
+
+    warnings
+}
+
+/// Returns the numbers that another tenant's workloads give to the port of `rule`.
+fn callee_ports(rule: &Rule, table: &Table) -> Vec<u16> {
+    let Some(name) = rule.to.workload_port().filter(|_| *rule.callee_tenant() != rule.tenant) else {
+        return Vec::new();
+    };
+
+    let workloads = table.endpoints.iter().map(|row| &row.endpoint.workload);
+    let callees = workloads.filter(|workload| workload.tenant == *rule.callee_tenant());
+    callees.filter_map(|workload| workload.port(name.as_str())).map(|port| port.port).collect()
 }
 
 /// Returns how far `rule` exceeds `ceiling`. `callee_ports` are the numbers of its port, if it names workloads.

@@ -1,28 +1,31 @@
-//! Detects rules with the same source and external destination that differ in credential, TLS mode, CA, proxy or
-//! request type, opaque rules that would bypass `app_credentials: deny`, and rules that give one host name two meanings.
+//! Reports rules for one pod and external destination that differ in credential, upstream TLS, CA, proxy or request
+//! type, and rules that give one host name two meanings.
+//!
+//! Both rules stay in force. A request that both allow gets the settings of the preferred one.
 
 use std::collections::BTreeMap;
 
-use nova_engine::data::AppCredentials;
+use nova_proto::ids::PodUid;
 
 use super::budget::Problem;
+use super::fleet::{Fleet, Replica};
+use super::groups::Group;
 use super::interner::Interner;
 use crate::rules::{Destination, HostPattern, Rule};
 
-/// A setting on which all rules of a pair must agree.
+/// A setting on which all rules of a pair should agree.
 struct SharedSetting {
     name: &'static str,
     remedy: &'static str,
     value_of: fn(&Rule) -> Option<String>,
 }
 
-const SHARED_SETTINGS: [SharedSetting; 6] = [
-    EXCLUSIVITY,
+const SHARED_SETTINGS: [SharedSetting; 5] = [
     SharedSetting { name: "credential", remedy: "use one credential per pair", value_of: credential },
     SharedSetting {
         name: "tls",
         remedy: "use one tls mode per destination",
-        value_of: |rule| (!rule.entry.l4).then(|| format!("{:?} {}", rule.tls, rule.intercept)),
+        value_of: |rule| (!rule.entry.l4).then(|| format!("{:?}", rule.tls)),
     },
     SharedSetting { name: "ca", remedy: "use one CA per destination", value_of: ca },
     SharedSetting { name: "via", remedy: "use one parent proxy per destination", value_of: via },
@@ -33,51 +36,26 @@ const SHARED_SETTINGS: [SharedSetting; 6] = [
     },
 ];
 
-/// Rules must also agree on interception if one's wildcard covers the other's host. The request path would select the
-/// granting rule, so the app could not know whether its TLS is intercepted.
-const INTERCEPTION: SharedSetting = SharedSetting {
-    name: "tls",
-    remedy: "use one tls mode per destination",
-    value_of: |rule| (!rule.entry.l4).then(|| rule.intercept.to_string()),
-};
-
 /// For each caller, a host name is either one workload or an external host.
 const CALLEE: SharedSetting =
     SharedSetting { name: "callee", remedy: "remove the name from `aliases`", value_of: callee };
-
-/// An opaque rule takes precedence for a tunnel, in which the supervisor cannot see credentials.
-const EXCLUSIVITY: SharedSetting = SharedSetting {
-    name: "app_credentials",
-    remedy: "give both rules an http block: a rule without one would bypass app_credentials: deny",
-    value_of: |rule| (rule.entry.l4 || rule.app_credentials == AppCredentials::Deny).then(|| rule.entry.l4.to_string()),
-};
-
-/// The settings on which a wildcard must agree with the hosts below it.
-const WILDCARD_SETTINGS: [SharedSetting; 2] = [INTERCEPTION, EXCLUSIVITY];
-
-/// The tenant, the host or suffix, the port, and the index of a setting. After [`SHARED_SETTINGS`], each of
-/// [`WILDCARD_SETTINGS`] has one index for wildcards and one for the hosts below them.
-type Slot<'a> = (&'a str, &'a str, u16, usize);
-
-/// The index of [`CALLEE`], whose slots have port 0.
-const NAMED: usize = SHARED_SETTINGS.len() + 2 * WILDCARD_SETTINGS.len();
 
 /// A value that a rule has for a setting.
 struct Claim<'a> {
     setting: &'static SharedSetting,
     value: String,
-    /// The slot in which the value is recorded.
-    own: Slot<'a>,
-    /// The slot in which no other value may be recorded for the same caller.
-    opposite: Slot<'a>,
+    /// The host or suffix.
+    host: &'a str,
+    /// 0 if the setting applies to all ports.
+    port: u16,
 }
 
-/// A [`Claim`] with an interned value and slots.
+/// An interned [`Claim`].
 pub(super) struct InternedClaim {
     setting: &'static SharedSetting,
     value: usize,
-    own: usize,
-    opposite: usize,
+    /// The tenant, the host, the port and the setting.
+    slot: usize,
 }
 
 /// The distinct values in one slot.
@@ -88,22 +66,20 @@ enum Values {
     Several,
 }
 
-/// The settings of the rules accepted so far.
+/// The settings of the rules added so far.
 pub(super) struct Conflicts<'a> {
-    /// The values in each slot, over all rules. Callers are compared only where these differ, which is rare.
+    /// The values in each slot, over all rules. Pods are compared only where these differ, which is rare.
     values: Vec<Values>,
-    /// The first rule with each value, by slot and caller.
-    accepted: BTreeMap<(usize, usize), Vec<(usize, &'a Rule)>>,
+    /// The first value and its rule, by slot and pod.
+    first: BTreeMap<(usize, &'a PodUid), (usize, &'a Rule)>,
 }
 
 impl InternedClaim {
     pub(super) fn all_of(rule: &Rule, slots: &mut Interner) -> Box<[Self]> {
-        let text = |(tenant, host, port, setting): Slot<'_>| format!("{tenant} {host} {port} {setting}");
-        let interned = claims(rule).into_iter().map(|claim| Self {
-            setting: claim.setting,
-            value: slots.intern(claim.value),
-            own: slots.intern(text(claim.own)),
-            opposite: slots.intern(text(claim.opposite)),
+        let interned = claims(rule).into_iter().map(|Claim { setting, value, host, port }| Self {
+            setting,
+            value: slots.intern(value),
+            slot: slots.intern(format!("{} {host} {port} {}", rule.tenant, setting.name)),
         });
         interned.collect()
     }
@@ -124,41 +100,44 @@ impl<'a> Conflicts<'a> {
     pub(super) fn new(claims: impl Iterator<Item = &'a InternedClaim>, slots: &Interner) -> Self {
         let mut values = vec![Values::None; slots.len()];
         for claim in claims {
-            let known = &mut values[claim.own];
+            let known = &mut values[claim.slot];
             *known = if known.has_other_than(claim.value) { Values::Several } else { Values::One(claim.value) };
         }
-        Self { values, accepted: BTreeMap::new() }
+        Self { values, first: BTreeMap::new() }
     }
 
-    /// Accepts `rule`, unless one of its `claims` conflicts with an accepted rule for one of its `callers`.
-    pub(super) fn add(&mut self, rule: &'a Rule, claims: &[InternedClaim], callers: &[usize]) -> Result<(), Problem> {
-        let claims: Vec<_> =
-            claims.iter().filter(|claim| self.values[claim.opposite].has_other_than(claim.value)).collect();
-
-        for claim in &claims {
-            let mut others =
-                callers.iter().filter_map(|caller| self.accepted.get(&(claim.opposite, *caller))).flatten();
-            if let Some((_, other)) = others.find(|(value, _)| *value != claim.value) {
-                let file = if other.file == rule.file { String::new() } else { format!("{}, ", other.file) };
-                let id = &other.entry.id;
-                let line = other.position.line;
-                let name = claim.setting.name;
-                let message = format!(
-                    "rule {id} ({file}line {line}) covers the same source and destination with a different {name}"
-                );
-                return Err((message, claim.setting.remedy));
+    /// Adds the `claims` of `rule`, and returns their first conflict with an earlier rule for a pod of `callers`.
+    pub(super) fn add(
+        &mut self,
+        rule: &'a Rule,
+        claims: &[InternedClaim],
+        callers: &Group,
+        fleet: &'a Fleet,
+    ) -> Option<Problem> {
+        let mut conflict = None;
+        for claim in claims.iter().filter(|claim| self.values[claim.slot].has_other_than(claim.value)) {
+            let pods = callers.members.iter().flat_map(|member| fleet.pods(*member));
+            for pod in pods.filter(|pod| callers.selects(&pod.workload)) {
+                let (value, other) = *self.first.entry((claim.slot, &pod.pod_uid)).or_insert((claim.value, rule));
+                if value != claim.value && conflict.is_none() {
+                    conflict = Some(describe(claim.setting, rule, other, pod));
+                }
             }
         }
 
-        for (claim, caller) in claims.iter().flat_map(|claim| callers.iter().map(move |caller| (claim, *caller))) {
-            let accepted = self.accepted.entry((claim.own, caller)).or_default();
-            if accepted.iter().all(|(value, _)| *value != claim.value) {
-                accepted.push((claim.value, rule));
-            }
-        }
-
-        Ok(())
+        conflict
     }
+}
+
+fn describe(setting: &SharedSetting, rule: &Rule, earlier: &Rule, pod: &Replica) -> Problem {
+    let file = if earlier.file == rule.file { String::new() } else { format!("{}, ", earlier.file) };
+    let preferred = if rule.preference() < earlier.preference() { rule } else { earlier };
+    let message = format!(
+        "rule {} ({file}line {}) covers the same source and destination with a different {}; a pod of {} matches both, \
+         and uses rule {} for the requests that both allow",
+        earlier.entry.id, earlier.position.line, setting.name, pod.workload.id, preferred.entry.id
+    );
+    (message, setting.remedy)
 }
 
 fn claims(rule: &Rule) -> Vec<Claim<'_>> {
@@ -169,9 +148,8 @@ fn claims(rule: &Rule) -> Vec<Claim<'_>> {
         Destination::External { host: HostPattern::Exact(host), .. } => vec![host.as_str()],
         _ => rule.callee_aliases(),
     };
-    for name in names {
-        let slot = (rule.tenant.as_str(), name, 0, NAMED);
-        claims.push(Claim { setting: &CALLEE, value: value.clone(), own: slot, opposite: slot });
+    for host in names {
+        claims.push(Claim { setting: &CALLEE, value: value.clone(), host, port: 0 });
     }
 
     claims
@@ -184,25 +162,9 @@ fn external_claims(rule: &Rule) -> Vec<Claim<'_>> {
         HostPattern::Suffix(suffix) => suffix.as_str(),
     };
 
-    let claim = |setting: &'static SharedSetting, name, own, opposite| {
-        let slot = |index| (rule.tenant.as_str(), name, *port, index);
-        Some(Claim { setting, value: (setting.value_of)(rule)?, own: slot(own), opposite: slot(opposite) })
-    };
-
-    let shared = SHARED_SETTINGS.iter().enumerate().map(|(index, setting)| claim(setting, name, index, index));
-    let mut claims: Vec<_> = shared.flatten().collect();
-
-    for (index, setting) in WILDCARD_SETTINGS.iter().enumerate() {
-        let wildcard = SHARED_SETTINGS.len() + 2 * index;
-        let covered = wildcard + 1;
-
-        // Suffixes are keyed with their leading dot.
-        for (dot, _) in name.match_indices('.').filter(|(dot, _)| *dot > 0) {
-            claims.extend(claim(setting, &name[dot..], covered, wildcard));
-        }
-        if name.starts_with('.') {
-            claims.extend(claim(setting, name, wildcard, covered));
-        }
+    let mut claims = Vec::new();
+    for setting in &SHARED_SETTINGS {
+        claims.extend((setting.value_of)(rule).map(|value| Claim { setting, value, host: name, port: *port }));
     }
 
     claims

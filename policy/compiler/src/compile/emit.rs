@@ -9,6 +9,7 @@ use nova_engine::data::{
     IngressPods, IngressPort, NodeData, OTHER_PODS, Peers, PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry,
     WorkloadEntry, pod_subject,
 };
+use nova_engine::input::FilteredContent;
 use nova_model::host::Host;
 use nova_model::{Port, Workload};
 use nova_proto::ids::TenantId;
@@ -48,10 +49,13 @@ pub(super) fn node_data(
     let tenants: BTreeSet<_> = data.workloads.values().map(|entry| &entry.tenant).collect();
     data.tenants = tenants.into_iter().filter_map(|name| Some((name.clone(), fleet.tenant_entry(name)?))).collect();
 
+    let mut ordered = Vec::from_iter(local.rules);
+    ordered.sort_by_cached_key(|(index, _)| rules[resolution.rules[*index].rule].rule.preference());
+
     // Ranks count only the tenant's rules on this node, so that no other rule shifts them.
     let mut ranks: BTreeMap<&TenantId, BTreeMap<usize, u32>> = BTreeMap::new();
     let mut peer_groups = BTreeMap::new();
-    for (index, subject) in local.rules {
+    for (index, subject) in ordered {
         let resolved = &resolution.rules[index];
         let subject = &groups[subject];
         let rule = &*rules[resolved.rule].rule;
@@ -219,7 +223,7 @@ fn external_target(rule: &Rule) -> Option<EgressTarget> {
         via: via.clone(),
         app_credentials: rule.app_credentials,
         additional_credentials: rule.additional_credentials.clone(),
-        deny_get_body: rule.deny_get_body,
+        deny_get_body: rule.entry.refuses(FilteredContent::GetBody),
         udp: *udp,
     })
 }
@@ -271,15 +275,7 @@ fn rule_entry(rule: &Rule, resolved: &Resolved, rank: u32) -> RuleEntry {
     if resolved.is_disabled {
         let id = own.id.clone();
         let needs = vec![DISABLED.to_owned()];
-        return RuleEntry {
-            id,
-            rank,
-            needs,
-            src: own.src,
-            jwt: own.jwt.clone(),
-            mcp: own.mcp.clone(),
-            ..RuleEntry::default()
-        };
+        return RuleEntry { id, rank, needs, src: own.src, jwt: own.jwt.clone(), ..RuleEntry::default() };
     }
 
     let mut entry = RuleEntry { rank, ..own.clone() };

@@ -76,6 +76,10 @@ impl Fleet {
         self.replicas[index].iter().map(|replica| &replica.workload)
     }
 
+    pub(super) fn pods(&self, index: usize) -> &[Replica] {
+        &self.replicas[index]
+    }
+
     /// Returns the node of each replica.
     pub(super) fn nodes_of(&self, index: usize) -> impl Iterator<Item = Option<&str>> {
         self.replicas[index].iter().map(|replica| replica.node.as_deref())

@@ -262,7 +262,6 @@ fn keeps_rule_off_excluded_port() {
 fn invalid_rule_does_not_enable_audit_mode() {
     let get = "http: {methods: [GET]}";
     for (to, name, invalid) in [
-        ("external: a.test, port: 443", "a.test", "http: {methods: [PUT]}, tls: none"),
         ("workload: x, port: web", "x", "grpc: {services: [o.O]}"),
         ("labels: {env: prod}, port: web", "x", "grpc: {services: [o.O]}"),
     ] {

@@ -42,7 +42,7 @@ pub(super) struct PortFilter {
     pub(super) name: PortPattern,
     rule: Arc<Rule>,
     /// Whether the rule only keeps its pairs out of audit mode. A `grpc` rule then also selects `http` ports, and
-    /// `port_numbers` does not apply. A tool rule selects every port with its name.
+    /// `port_numbers` does not apply.
     is_audit_guard: bool,
 }
 
@@ -188,16 +188,12 @@ impl Group {
 impl PortFilter {
     /// Returns whether the rule is valid for the mode and protocol of `port`.
     pub(super) fn accepts(&self, port: &Port) -> bool {
-        self.only_displaces() || self.incompatibility(port).is_none()
+        self.incompatibility(port).is_none()
     }
 
     /// Returns whether the callers' TLS is terminated.
     pub(super) fn intercepts(&self) -> bool {
         self.rule.intercept && !self.is_audit_guard
-    }
-
-    fn only_displaces(&self) -> bool {
-        self.is_audit_guard && self.rule.entry.mcp.is_some()
     }
 
     /// Returns whether a selected workload may lack the port.
@@ -230,7 +226,6 @@ impl PortFilter {
     fn definition(&self) -> String {
         let rule = &self.rule;
         let block = match (rule.entry.l4, rule.grpc && !self.is_audit_guard) {
-            _ if self.only_displaces() => "reserved",
             (true, _) => "any",
             (false, true) => "grpc",
             (false, false) => "http",

@@ -26,13 +26,12 @@ pub(super) struct PreparedRule {
     /// Whether the callees belong to the rule's tenant.
     pub(super) grants_ingress: bool,
     pub(super) has_audit: bool,
-    pub(super) is_tool_rule: bool,
     pub(super) has_external_caller: bool,
     pub(super) charge: Charge,
     pub(super) claims: Box<[InternedClaim]>,
 }
 
-/// The prepared rules, in rank order.
+/// The prepared rules, in file order.
 #[derive(Default)]
 pub(super) struct PreparedRules {
     pub(super) all: Vec<PreparedRule>,
@@ -75,7 +74,6 @@ impl PreparedRules {
             grants_egress: !matches!(rule.peer_tenant, Some(PeerTenant::Caller(_))),
             grants_ingress: !matches!(rule.peer_tenant, Some(PeerTenant::Callee(_))),
             has_audit: rule.entry.audit,
-            is_tool_rule: rule.entry.mcp.is_some(),
             has_external_caller: matches!(rule.from, Source::External { .. }),
             charge: Charge::new(rule, &mut self.accounts),
             claims: InternedClaim::all_of(rule, &mut self.slots),

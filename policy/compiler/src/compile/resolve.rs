@@ -22,20 +22,17 @@ pub(super) struct Resolved {
     pub(super) version: usize,
     pub(super) callers: Option<usize>,
     pub(super) callees: Option<usize>,
-    /// Set if the rule grants nothing, and is emitted only to keep its pairs out of audit mode, or to displace
-    /// other rules.
+    /// Set if the rule grants nothing, and is emitted only to keep its pairs out of audit mode.
     pub(super) is_disabled: bool,
 }
 
-/// The rules to emit, in rank order, and the problems with the others.
+/// The rules to emit, in file order, and the problems with the others.
 #[derive(Default)]
 pub(super) struct Resolution {
     pub(super) rules: Vec<Resolved>,
     pub(super) problems: Vec<(Arc<Rule>, Diagnostic)>,
     /// Tenants over their size limit. Their audit mode is off, because it may depend on an omitted rule.
     pub(super) oversized: BTreeSet<TenantId>,
-    /// The oversized tenants that have lost a tool rule. They lose all others too, since it may have displaced them.
-    unguarded: BTreeSet<usize>,
 }
 
 impl Resolved {
@@ -55,12 +52,6 @@ impl Resolution {
         for (index, prepared) in rules.all.iter().enumerate() {
             let PreparedRule { ref rule, version, callers, callees, charge, .. } = *prepared;
             let resolved = Resolved { rule: index, version, callers, callees, is_disabled: false };
-            if prepared.is_tool_rule && rule.is_reservation() {
-                let callees = groups.callees(fleet, rule, true);
-                resolution.emit(prepared, Resolved { callees, is_disabled: true, ..resolved }, groups, &mut budget);
-                continue;
-            }
-
             let has_mismatch = resolution.report_mismatches(rule, resolved, groups);
             if prepared.has_external_caller && !resolution.check_external_caller(rule, &fleet.trust_domain) {
                 continue;
@@ -70,32 +61,30 @@ impl Resolution {
             let guards_audit =
                 audited.contains(&charge.tenant) && !(prepared.has_audit && rule.entry.credential.is_empty());
             let is_optional = || matches!(rule.to.workload_port(), Some(PortPattern::IfDeclared(_)));
-            let skips_ports = if prepared.is_tool_rule {
-                has_mismatch || is_optional()
-            } else {
-                guards_audit && (has_mismatch || is_optional()) && (rule.grpc || rule.port_numbers.is_some())
-            };
+            let skips_ports =
+                guards_audit && (has_mismatch || is_optional()) && (rule.grpc || rule.port_numbers.is_some());
             if skips_ports && callees.is_some() {
                 let callees = groups.callees(fleet, rule, true);
                 resolution.emit(prepared, Resolved { callees, is_disabled: true, ..resolved }, groups, &mut budget);
             }
 
-            let callers = callers.map_or(&[][..], |index| &groups.all[index].members);
-            let result =
-                budget.charge_evaluation(rule, charge).and_then(|()| conflicts.add(rule, &prepared.claims, callers));
+            if let Some(callers) = callers
+                && let Some((message, remedy)) = conflicts.add(rule, &prepared.claims, &groups.all[callers], fleet)
+            {
+                resolution.report(rule, message, remedy);
+            }
+
+            let result = budget.charge_evaluation(rule, charge);
             let is_disabled = result.is_err();
 
             if let Err((message, remedy)) = result {
                 resolution.report(rule, message, remedy);
             }
-            if !is_disabled || guards_audit || prepared.is_tool_rule {
+            if !is_disabled || guards_audit {
                 resolution.emit(prepared, Resolved { is_disabled, ..resolved }, groups, &mut budget);
             }
         }
 
-        if !resolution.unguarded.is_empty() {
-            resolution.rules.retain(|resolved| !resolution.unguarded.contains(&rules.all[resolved.rule].charge.tenant));
-        }
         resolution
     }
 
@@ -132,9 +121,6 @@ impl Resolution {
             Ok(()) => self.rules.push(resolved),
             Err((message, remedy)) => {
                 self.oversized.insert(prepared.rule.tenant.clone());
-                if prepared.is_tool_rule {
-                    self.unguarded.insert(prepared.charge.tenant);
-                }
                 self.report(&prepared.rule, message, remedy);
             }
         }

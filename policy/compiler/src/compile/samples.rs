@@ -6,10 +6,10 @@
 //! The order of a tenant's cases does not depend on other tenants. So a case that is sampled for a shared bundle is also
 //! sampled for its tenant alone, which is how the controller finds the tenant to exclude.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use nova_engine::condition::{UNMATCHED_ADDR, WEB_PORTS};
+use nova_engine::condition::UNMATCHED_ADDR;
 use nova_engine::data::{Egress, IngressPort, NodeData, RuleEntry, SuffixEntry};
 use nova_engine::engine::{MAX_VECTORS, TestVector};
 use nova_engine::input::{Input, Peer};
@@ -111,8 +111,8 @@ fn affordable_vectors(data: &NodeData, first: Option<Input>, rest: impl Iterator
         let Some(after_scan) = remaining.checked_sub(scan) else { break };
         remaining = after_scan;
 
-        let candidates = reference::applicable(data, &input);
-        let matching = match_cost(&input, &candidates) + displacement_cost(data, &input, &candidates);
+        let candidates = reference::candidates(data, &input);
+        let matching = match_cost(&input, &candidates);
         if scan + matching <= MAX_VECTOR_COST && matching <= remaining {
             remaining -= matching;
             vectors.insert(index, TestVector { want: reference::decide(data, &input), input });
@@ -131,24 +131,12 @@ fn match_cost(input: &Input, candidates: &[&RuleEntry]) -> usize {
     RULE_COST * candidates.len() + (patterns + prefixes) * (1 + input.alternate_paths().count())
 }
 
-/// Estimates the cost of comparing the paths of the `applicable` rules with those of tool rules.
-fn displacement_cost(data: &NodeData, input: &Input, applicable: &[&RuleEntry]) -> usize {
-    let tool_rules = reference::tool_rules(data, input, applicable);
-    let reserved: usize = tool_rules.iter().flat_map(|rule| &rule.mcp).map(|entry| entry.reserved.len()).sum();
-
-    let size = |rule: &&RuleEntry| 1 + rule.exact.len() + rule.prefix.len() + rule.compared_lengths().sum::<usize>();
-    RULE_COST * reserved * (1 + applicable.iter().map(size).sum::<usize>())
-}
-
 /// Estimates the cost of finding the candidates. The Rego looks up every group of the peer in every table.
 fn scan_cost(data: &NodeData, input: &Input) -> usize {
     let groups = count_peer_groups(data, input).unwrap_or_default();
-    let site_ports = WEB_PORTS.into_iter().chain(input.dest_port());
-    let site_keys: BTreeSet<_> = site_ports.filter_map(|port| Some(format!("{}:{port}", input.dest_host()?))).collect();
     let egress = data.egress_tables(input.subject()).flat_map(Egress::tables).map(|(table, _)| {
         let scanned_names = if input.is_lookup() { table.exact.len() } else { 0 };
-        let same_site: usize = site_keys.iter().filter_map(|key| table.exact.get(key)).map(Vec::len).sum();
-        table.suffix.len() + table.cidr.len() + table.icmp.len() + scanned_names + same_site / 2
+        table.suffix.len() + table.cidr.len() + table.icmp.len() + scanned_names
     });
 
     let ingress = reference::port_tables(data, input).map(|port| {
@@ -466,6 +454,7 @@ fn settings(rule: &RuleEntry) -> u32 {
         rule.src.is_some(),
         rule.jwt.is_some(),
         rule.mcp.is_some(),
+        !rule.refuses.is_empty(),
         !rule.exact.is_empty(),
         !rule.prefix.is_empty(),
         !rule.segs.is_empty(),

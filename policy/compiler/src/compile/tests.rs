@@ -1,5 +1,7 @@
 //! Tests for compiler diagnostics and output.
 
+use nova_engine::input::Input;
+use nova_engine::transport::TunnelRules;
 use nova_model::yaml::{self, Node, Value};
 use proptest::prelude::*;
 
@@ -267,12 +269,8 @@ fn rejects_ineffective_request_filters() {
         format!("- {{id: {id}, tenant: t, from: {{workload: x}}, to: {{external: '{host}', port: 443}}{keys}}}\n")
     };
     let deny = ", http: {methods: [GET]}, app_credentials: deny";
-    let exclusive = rule("a", "a.ex.test", deny);
 
     for (rules, expected) in [
-        (exclusive.clone() + &rule("b", "a.ex.test", ""), "would bypass"),
-        (exclusive.clone() + &rule("b", "*.ex.test", ""), "would bypass"),
-        (rule("b", "*.ex.test", "") + &exclusive, "would bypass"),
         (rule("a", "*.ex.test", deny), "wildcard host"),
         (rule("a", "a.ex.test", ", app_credentials: remove"), "needs an http block"),
         (rule("a", "a.ex.test", ", get_body: deny"), "needs an http block"),
@@ -280,8 +278,6 @@ fn rejects_ineffective_request_filters() {
         let actual = compile_errors(&rules, CASE_WORKLOADS);
         assert!(actual.contains(expected), "{rules}{actual}");
     }
-
-    data(&(exclusive + &rule("b", "b.ex.test", "")), CASE_WORKLOADS, "node-1").unwrap();
 }
 
 #[test]
@@ -321,7 +317,6 @@ fn rejects_conflicting_rules_for_one_pair() {
     for (one, two, expected) in [
         ("credential: k", "credential: l", "with a different credential"),
         ("tls: originate", "tls: none", "with a different tls"),
-        ("tls: originate", "tls: intercept", "with a different tls"),
     ] {
         let text = format!(
             "rules:\n- {{id: a, tenant: t, {pair}, {one}}}\n- {{id: b, tenant: t, {pair}, {two}}}\n{CREDENTIALS}"
@@ -336,45 +331,32 @@ fn rejects_conflicting_rules_for_one_pair() {
 }
 
 #[test]
-fn rejects_mixed_interception_on_overlap() {
-    let rule = |id: &str, from: &str, host: &str, port: u16, tls: &str| {
-        let http = if tls == "passthrough" { "" } else { "http: {methods: [GET]}, " };
-        format!(
-            "- {{id: {id}, tenant: t, from: {{workload: {from}}}, to: {{external: '{host}', port: {port}}}, {http}tls: {tls}}}\n"
-        )
+fn most_specific_host_decides_interception() {
+    let intercept = "http: {}, tls: intercept";
+    let with_credential = "http: {}, tls: intercept, credential: k";
+    let rule = |id: &str, pattern: &str, keys: &str| {
+        format!("- {{id: {id}, tenant: t, from: {{workload: x}}, to: {{external: '{pattern}', port: 443}}, {keys}}}\n")
     };
 
-    let compiled = |destinations: [(&str, u16, &str); 2], from: &str| {
-        let [(one, port, tls), (other, other_port, other_tls)] = destinations;
-        let first = rule("a", "x", one, port, tls);
-        data(&format!("rules:\n{first}{}", rule("b", from, other, other_port, other_tls)), CASE_WORKLOADS, "node-1")
-    };
-
-    for destinations in [
-        [("*.ex.test", 443, "intercept"), ("api.ex.test", 443, "none")],
-        [("api.ex.test", 443, "none"), ("*.ex.test", 443, "intercept")],
-        [("*.ex.test", 443, "originate"), ("a.b.c.ex.test", 443, "intercept")],
-        [("*.ex.test", 443, "intercept"), ("*.b.ex.test", 443, "originate")],
+    for (exact, pattern, keys, is_intercepted) in [
+        (intercept, "*", "", true),
+        (intercept, "*.example.com", "", true),
+        // A host with a pinned certificate can be exempted by name.
+        ("", "*.example.com", intercept, false),
+        (intercept, "a.example.com", "", false),
+        (with_credential, "a.example.com", "", true),
+        // A rule that expects plain HTTP has no say.
+        ("http: {}", "*.example.com", intercept, true),
+        ("http: {}", "*", "", false),
     ] {
-        let actual = compiled(destinations, "x").unwrap_err().to_string();
-        assert!(
-            actual.contains("covers the same source and destination with a different tls"),
-            "{destinations:?}: {actual}"
-        );
-    }
+        let first = rule("a", "a.example.com", exact);
+        let second = rule("b", pattern, keys);
 
-    for (destinations, from) in [
-        ([("*.ex.test", 443, "intercept"), ("api.ex.test", 443, "intercept")], "x"),
-        // A host with a pinned certificate can be exempted from interception by name.
-        ([("*.ex.test", 443, "intercept"), ("pinned.ex.test", 443, "passthrough")], "x"),
-        ([("*.ex.test", 443, "intercept"), ("api.ex.test", 80, "none")], "x"),
-        // No TLS is terminated here: the app uses `http://` for both hosts.
-        ([("*.ex.test", 8443, "originate"), ("old.ex.test", 8443, "none")], "x"),
-        ([("*.ex.test", 443, "intercept"), ("ex.test", 443, "none")], "x"),
-        ([("*.ex.test", 443, "intercept"), ("apiex.test", 443, "none")], "x"),
-        ([("*.ex.test", 443, "intercept"), ("api.ex.test", 443, "none")], "service-a"),
-    ] {
-        assert!(compiled(destinations, from).is_ok(), "{destinations:?} of {from}: {:?}", compiled(destinations, from));
+        for rules in [format!("{first}{second}"), format!("{second}{first}")] {
+            let data = data(&format!("rules:\n{rules}{CREDENTIALS}"), CASE_WORKLOADS, "node-1").unwrap();
+            let input = Input::egress_connect("t/x", &crate::testing::host("a.example.com"), 443);
+            assert_eq!(TunnelRules::new(&data, &input).intercepts(), is_intercepted, "{rules}");
+        }
     }
 }
 

@@ -35,7 +35,7 @@ use std::sync::Arc;
 
 use nova_daemon::report::Diagnostic;
 use nova_engine::data::NodeData;
-use nova_model::Table;
+use nova_model::{Table, TenantSettings};
 
 pub use self::directory::{DirectoryConfig, DirectoryController, Outcome, STATUS_FILE};
 pub use self::error::DirectoryError;
@@ -68,6 +68,8 @@ struct KnownTable {
     wanted: BTreeSet<BundleId>,
     problems: Vec<Diagnostic>,
     ports: SettledPorts,
+    /// The settings with which the table was last compiled. An approval changes them without changing the table.
+    tenants: Option<BTreeMap<String, TenantSettings>>,
 }
 
 /// The inputs of one reconciliation.
@@ -104,11 +106,11 @@ impl State {
     fn plan(&mut self, inputs: Inputs<'_>, now_ms: u64) -> Plan {
         let Inputs { proposal, table, nodes, approvals, stored, signer } = inputs;
         self.table.take_if(|known| !Arc::ptr_eq(&known.table, table));
-        let new_table = self.table.is_none().then_some(&**table);
         let known = self.table.get_or_insert_with(|| KnownTable::new(table, nodes));
 
         let review = self.gate.advance(proposal, table, approvals, &mut known.ports);
-        let affected = self.compiled.update(&review.rules, new_table);
+        let new_table = known.with_tenants(&review.tenants);
+        let affected = self.compiled.update(&review.rules, new_table.as_deref());
         let mut status = Status::new(proposal, &review, &self.compiled);
         status.problems.extend_from_slice(&known.problems);
 
@@ -154,7 +156,21 @@ impl KnownTable {
     fn new(table: &Arc<Table>, nodes: &[NodeId]) -> Self {
         let mut problems = Vec::new();
         let wanted = wanted_bundles(table, nodes, &mut problems);
-        Self { table: Arc::clone(table), wanted, problems, ports: SettledPorts::default() }
+        Self { table: Arc::clone(table), wanted, problems, ports: SettledPorts::default(), tenants: None }
+    }
+
+    /// Returns the table with the `tenants` in force, or `None` if the previous call returned the same.
+    fn with_tenants(&mut self, tenants: &BTreeMap<String, TenantSettings>) -> Option<Arc<Table>> {
+        if self.tenants.as_ref() == Some(tenants) {
+            return None;
+        }
+        self.tenants = Some(tenants.clone());
+
+        let mut table = Arc::clone(&self.table);
+        if table.tenants != *tenants {
+            Arc::make_mut(&mut table).tenants.clone_from(tenants);
+        }
+        Some(table)
     }
 }
 

@@ -44,6 +44,7 @@ const HEADERS: &[&str] = &[
     "external_cas: [{name: partner, pem_file: ca.pem}]",
     "revoked_profiles: [aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa]",
 ];
+const TENANTS: &[&str] = &["", "t: {audit: true}", "t: {ceilings: [{name: c, deny: [{tenant: u}]}]}"];
 
 #[derive(Debug, Clone)]
 enum Edit {
@@ -57,6 +58,7 @@ enum Edit {
     MovePod { pod: usize, node: Option<usize> },
     TogglePem,
     ToggleTrustDomain,
+    SetTenants(&'static str),
     Approve(Index),
     ApproveAll,
     Snapshot,
@@ -73,6 +75,7 @@ struct Sources {
     nodes: [Option<usize>; PODS],
     lacks_pem: bool,
     has_trust_domain: bool,
+    tenants: &'static str,
 }
 
 struct Harness {
@@ -125,6 +128,7 @@ fn edit() -> impl Strategy<Value = Edit> {
         2 => (0..PODS, prop::option::weighted(0.9, 0..PODS)).prop_map(|(pod, node)| Edit::MovePod { pod, node }),
         3 => prop_oneof![any::<Index>().prop_map(Edit::Approve), Just(Edit::ApproveAll)],
         2 => select(vec![Edit::TogglePem, Edit::ToggleTrustDomain, Edit::Snapshot]),
+        2 => select(TENANTS).prop_map(Edit::SetTenants),
     ]
 }
 
@@ -180,7 +184,11 @@ impl Sources {
         }
 
         let domain = if self.has_trust_domain { "trust_domain: x.example" } else { "" };
-        nova_model::parse("table", &format!("{domain}\nendpoints: [{}]", rows.join(", "))).unwrap()
+        nova_model::parse(
+            "table",
+            &format!("{domain}\ntenants: {{{}}}\nendpoints: [{}]", self.tenants, rows.join(", ")),
+        )
+        .unwrap()
     }
 }
 
@@ -218,7 +226,8 @@ impl Harness {
 
         let proposal = self.parse();
         let (status, review) = self.reconcile(&proposal, is_gated);
-        let compiled = Compiled::new(&review.rules, &self.table);
+        let table = Table { tenants: review.tenants.clone(), ..Table::clone(&self.table) };
+        let compiled = Compiled::new(&review.rules, &table);
         self.check_bundles(&compiled);
 
         let objects = AllObjects { status: &status, proposal: self.cache.proposal() };
@@ -253,6 +262,7 @@ impl Harness {
             Edit::SetPod { pod, fields } => self.sources.pods[pod] = fields,
             Edit::MovePod { pod, node } => self.sources.nodes[pod] = node,
             Edit::TogglePem => self.sources.lacks_pem ^= true,
+            Edit::SetTenants(text) => self.sources.tenants = text,
             Edit::ToggleTrustDomain => self.sources.has_trust_domain ^= true,
             Edit::Approve(_) if self.held.is_empty() => {}
             Edit::Approve(change) => self.approvals.push(approve(change.get(&self.held))),

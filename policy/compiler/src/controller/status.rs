@@ -121,8 +121,7 @@ fn compare_objects(proposed: &RuleSet, in_force: &RuleSet) -> BTreeMap<ObjectId,
     let mut only_proposed = &proposed_definitions - &definitions_in_force;
     let mut only_in_force = &definitions_in_force - &proposed_definitions;
 
-    // Reservations follow the rules in force.
-    let rules = &in_force.rules[..in_force.rules.partition_point(|rule| !rule.is_reservation())];
+    let rules = &in_force.rules;
     let matches = match_rules(&proposed.rules, rules);
     only_proposed.extend(unmatched(&matches, proposed.rules.len()).map(|index| proposed.rules[index].object_id()));
     for (rule, declared) in rules.iter().zip(matches) {

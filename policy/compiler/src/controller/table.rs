@@ -4,16 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_daemon::report::Report;
-use nova_model::yaml::{self, Node, Position, Value};
+use nova_model::yaml::{Node, Position, Value};
 use nova_model::{DEV_TRUST_DOMAIN, Table};
 
 /// Replaces the invalid rows of `text`, whose valid rows are `valid`, with their versions in the table `last`. Returns
 /// the merged table and its text, or `None` if there is no row to restore.
 pub(super) fn restore_rows(text: &str, valid: &Table, last: &str) -> Option<(Table, String)> {
-    let parse = |text| yaml::parse("", text, &mut Report::default());
-    let root = parse(text)?;
-    let last = parse(last)?;
+    let root = nova_model::parse_document(text)?;
+    let last = nova_model::parse_document(last)?;
     let rows = merge(rows_of(&root), valid, rows_of(&last))?;
 
     // Later diagnostics must point into the user's file.

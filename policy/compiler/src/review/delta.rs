@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use nova_model::TenantSettings;
 use serde::{Deserialize, Serialize};
 
 use super::Gate;
 use super::grant::{Grant, rules_of};
 use super::ports::{ApprovedPorts, PortKinds};
+use super::tenants::Tenants;
 use crate::rules::{Declaration, ObjectId, match_rules};
 
 /// The differences between a gate and its base. A serialized [`Gate`] is a valid delta from the empty base.
@@ -17,12 +19,12 @@ pub(crate) struct GateDelta {
     id: String,
     rules: Vec<Run>,
     retired: Vec<Run>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    tool_rules: Vec<Run>,
     definitions: MapDelta<ObjectId, Declaration>,
     /// `None` if they are those of the base.
     revoked_profiles: Option<BTreeSet<String>>,
     ports: MapDelta<String, PortKinds>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    tenants: MapDelta<String, TenantSettings>,
     pending: MapDelta<String, u64>,
     counter: u64,
 }
@@ -32,11 +34,11 @@ pub(crate) struct GateDelta {
 pub(crate) struct GateSnapshot {
     rules: Vec<Declaration>,
     retired: Vec<Declaration>,
-    #[serde(default)]
-    tool_rules: Vec<Declaration>,
     definitions: BTreeMap<ObjectId, Declaration>,
     revoked_profiles: BTreeSet<String>,
     ports: ApprovedPorts,
+    #[serde(default)]
+    tenants: Tenants,
     pending: BTreeMap<String, u64>,
 }
 
@@ -55,15 +57,15 @@ type MapDelta<K, V> = BTreeMap<K, Option<V>>;
 impl GateDelta {
     /// Compares `gate` with `base`. The latter keeps its value, but shares its equal rules with `gate` afterwards.
     pub(crate) fn new(base: &mut Gate, gate: &Gate) -> Self {
-        let Gate { id, rules, retired, tool_rules, definitions, revoked_profiles, ports, pending, counter } = gate;
+        let Gate { id, rules, retired, definitions, revoked_profiles, ports, tenants, pending, counter } = gate;
         Self {
             id: id.clone(),
             rules: diff_rules(&mut base.rules, rules),
             retired: diff_rules(&mut base.retired, retired),
-            tool_rules: diff_rules(&mut base.tool_rules, tool_rules),
             definitions: diff_map(&base.definitions, definitions),
             revoked_profiles: (base.revoked_profiles != *revoked_profiles).then(|| revoked_profiles.clone()),
             ports: diff_map(&base.ports, ports),
+            tenants: diff_map(&base.tenants, tenants),
             pending: diff_map(&base.pending, pending),
             counter: *counter,
         }
@@ -75,10 +77,10 @@ impl GateDelta {
             id: self.id,
             rules: apply_rules(&base.rules, self.rules)?,
             retired: apply_rules(&base.retired, self.retired)?,
-            tool_rules: apply_rules(&base.tool_rules, self.tool_rules)?,
             definitions: apply_map(base.definitions, self.definitions),
             revoked_profiles: self.revoked_profiles.unwrap_or(base.revoked_profiles),
             ports: apply_map(base.ports, self.ports),
+            tenants: apply_map(base.tenants, self.tenants),
             pending: apply_map(base.pending, self.pending),
             counter: self.counter,
         })

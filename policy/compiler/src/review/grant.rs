@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use nova_engine::condition::RuleEntry;
 use nova_engine::data::UpstreamTls;
+use nova_engine::input::FilteredContent;
 
 use super::pattern::Pattern;
 use super::risk::{Risk, RiskKind};
-use super::scope::CallerHash;
+use super::scope::{self, CallerHash};
 use crate::rules::{self, Declaration, Destination, ObjectId, Rule, RuleSet};
 
 /// A valid rule with its source. It is stored and compared as that source.
@@ -19,7 +20,6 @@ pub(super) struct Grant {
     pub(super) paths: Vec<Pattern>,
     caller: CallerHash,
     has_references: bool,
-    is_tool_rule: bool,
 }
 
 impl Grant {
@@ -29,7 +29,6 @@ impl Grant {
             paths: Pattern::all_of(&rule.entry),
             caller: CallerHash::new(&rule),
             has_references: rule.has_references(),
-            is_tool_rule: rule.entry.mcp.is_some(),
             declaration,
             rule,
         })
@@ -59,7 +58,48 @@ impl Grant {
     }
 
     pub(super) fn is_tool_rule(&self) -> bool {
-        self.is_tool_rule
+        self.rule.entry.mcp.is_some()
+    }
+
+    /// Returns whether this rule allows every request body that the tools of `other`, if it has any, do.
+    pub(super) fn covers_messages(&self, other: &Self) -> bool {
+        !self.is_tool_rule() || (other.is_tool_rule() && other.messages_beyond(Some(self)).is_empty())
+    }
+
+    /// Returns a risk for each tool and method that this rule lists and `other` does not allow.
+    pub(super) fn messages_beyond(&self, other: Option<&Self>) -> Vec<Risk> {
+        let Some(own) = &self.rule.entry.mcp else { return Vec::new() };
+        if other.is_some_and(|other| !other.is_tool_rule()) {
+            return Vec::new();
+        }
+
+        let known = other.and_then(|other| other.rule.entry.mcp.as_ref());
+        let mut risks = Vec::new();
+        for tool in own.tools.keys().filter(|tool| known.is_none_or(|known| !known.allows_tool(tool))) {
+            risks.push(Risk::new(RiskKind::McpWidened, format!("allows the tool {tool}")));
+        }
+        for method in own.methods.keys().filter(|method| known.is_none_or(|known| !known.allows_method(method))) {
+            risks.push(Risk::new(RiskKind::McpWidened, format!("allows the MCP method {method}")));
+        }
+
+        risks
+    }
+
+    /// Returns whether the approval of this rule can extend to `other`. That of a wildcard does not extend to another
+    /// rule with settings for the hosts below it.
+    pub(super) fn vouches_for(&self, other: &Self) -> bool {
+        let has_settings = other.has_references
+            || other.tls_mode() != self.tls_mode()
+            || !other.rule.to.addresses().is_empty()
+            || matches!(other.rule.to, Destination::External { via: Some(_), .. });
+        let is_wider_host = self.rule.to.specificity() < other.rule.to.specificity();
+
+        scope::covers(&self.rule, &other.rule) && (self.id == other.id || !(is_wider_host && has_settings))
+    }
+
+    /// Returns whether the app may send any bytes, and so chooses its own TLS settings.
+    pub(super) fn is_passthrough(&self) -> bool {
+        self.rule.entry.l4 && self.rule.tls == UpstreamTls::Passthrough
     }
 
     /// Returns the methods, where `*` stands for all.
@@ -101,7 +141,7 @@ impl Grant {
         let RuleEntry {
             upgrade, l4, encoded_slash, encoded_percent, empty_segments, literal_paths,
             id: _, rank: _, needs: _, methods: _, exact: _, prefix: _, segs: _, segs_prefix: _,
-            audit: _, credential: _, src: _, jwt: _, icmp: _, mcp: _,
+            audit: _, credential: _, src: _, jwt: _, icmp: _, mcp: _, refuses: _,
         } = &self.rule.entry;
         [
             (RiskKind::UpgradeAdded, "upgrade", *l4 || !upgrade.is_empty()),
@@ -129,8 +169,8 @@ impl Grant {
             risks.push(Risk::new(RiskKind::IcmpAdded, format!("sends {own} ICMP messages per second")));
         }
 
-        let known = other.map(Self::addresses).unwrap_or_default();
-        let added = self.addresses().iter().filter(|range| !known.iter().any(|known| known.contains(*range)));
+        let known = other.map(|other| other.rule.to.addresses()).unwrap_or_default();
+        let added = self.rule.to.addresses().iter().filter(|range| !known.iter().any(|known| known.contains(*range)));
         risks.extend(added.map(|range| Risk::new(RiskKind::WiderRange, format!("the host may resolve to {range}"))));
         risks
     }
@@ -144,8 +184,8 @@ impl Grant {
             }
         };
 
-        // An app that may send any bytes already chooses its TLS settings, so inspecting its requests only narrows.
-        let is_app_choice = other.rule.entry.l4 && other.rule.tls == UpstreamTls::Passthrough && !self.rule.entry.l4;
+        // Inspecting the requests of an app that may send any bytes only narrows.
+        let is_app_choice = other.is_passthrough() && !self.rule.entry.l4;
         if let (Destination::External { ca, via, .. }, Destination::External { ca: old_ca, via: old_via, .. }) =
             (&self.rule.to, &other.rule.to)
         {
@@ -163,7 +203,8 @@ impl Grant {
                 let before = other.rule.app_credentials.into();
                 compare(RiskKind::FilterRelaxed, "app_credentials", before, self.rule.app_credentials.into());
             }
-            if other.rule.deny_get_body && !self.rule.deny_get_body {
+            if other.rule.entry.refuses(FilteredContent::GetBody) && !self.rule.entry.refuses(FilteredContent::GetBody)
+            {
                 compare(RiskKind::FilterRelaxed, "get_body", "deny", "allow");
             }
         } else if !self.rule.entry.l4 && !is_app_choice {
@@ -178,7 +219,7 @@ impl Grant {
         let Rule { tenant, peer_tenant, from, to, port_numbers, aliases, entry, sni_optional, .. } = &*self.rule;
         let credentials: Vec<_> = self.rule.credentials().collect();
         let settings = (self.tls_mode(), self.rule.tls, sni_optional, entry.l4, entry.audit, credentials);
-        let filters = (self.rule.app_credentials, self.rule.deny_get_body);
+        let filters = (self.rule.app_credentials, &entry.refuses);
         format!("{:?}", (tenant, peer_tenant, from, to, port_numbers, aliases, settings, filters, &entry.icmp))
     }
 
@@ -189,10 +230,6 @@ impl Grant {
             UpstreamTls::Passthrough => "passthrough",
             UpstreamTls::None => "none",
         }
-    }
-
-    fn addresses(&self) -> &[ipnet::IpNet] {
-        if let Destination::External { addresses, .. } = &self.rule.to { addresses } else { &[] }
     }
 }
 

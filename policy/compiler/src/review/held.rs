@@ -21,7 +21,7 @@ const JWS_TYPE: &str = "nova-rule-approval+jws";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
     /// An [`ObjectId`](crate::rules::ObjectId), `revoked_profiles`, `port/TENANT/WORKLOAD/PORT` or
-    /// `reservation/TENANT/ID/DIGEST`.
+    /// `tenant/NAME`.
     pub object: String,
     /// A value that stays the same while the object is held and never recurs, so that an approval works only once.
     pub nonce: String,
@@ -40,9 +40,6 @@ pub struct Held {
     /// The reason why an approval for this object was refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
-    /// For a reservation, which no file declares, the file of a rule that it displaces.
-    #[serde(skip)]
-    pub file: Option<String>,
 }
 
 /// A signed approval of one [`Held`] change.
@@ -115,7 +112,7 @@ impl Held {
         let object = object.to_string();
         let nonce = String::new();
         let risks = risks.into_iter().collect();
-        Self { object, nonce, before, after, credential: None, risks, waits_for: None, refused: None, file: None }
+        Self { object, nonce, before, after, credential: None, risks, waits_for: None, refused: None }
     }
 
     /// Signs an approval of exactly this change.
@@ -163,7 +160,7 @@ impl Held {
     }
 
     fn sha256(&self) -> String {
-        let Self { object, nonce, before, after, credential, risks, waits_for: _, refused: _, file: _ } = self;
+        let Self { object, nonce, before, after, credential, risks, waits_for: _, refused: _ } = self;
         // Serializing strings cannot fail.
         sha256(&serde_json::to_vec(&(object, nonce, before, after, credential, risks)).unwrap_or_default())
     }

@@ -5,9 +5,10 @@
 //!                              +--> Gate::review ------+
 //!   approvals -----------------+    (approved state)   +--> Held --> Held::approve --> Approval
 //! ```
-//! The unit of review is an object: a rule, a credential declaration, an external CA, the set of revoked profiles, or
-//! the mode and protocol of a port. A held or invalid object keeps its last approved form, and all others take effect.
-//! Rules are compared with rules, so neither placement nor the existence of a workload affects the result.
+//! The unit of review is an object: a rule, a credential declaration, an external CA, the set of revoked profiles, a
+//! tenant's settings, or the mode and protocol of a port. A held or invalid object keeps its last approved form, and
+//! all others take effect. Rules are compared with rules, so neither placement nor the existence of a workload affects
+//! the result.
 //!
 //! The gate does no I/O and reads no clock. The caller persists it.
 
@@ -16,7 +17,7 @@ mod definitions;
 mod delta;
 mod grant;
 mod held;
-mod mcp;
+mod limits;
 mod pattern;
 mod pinning;
 mod ports;
@@ -24,13 +25,14 @@ mod precedence;
 mod revocation;
 mod risk;
 mod scope;
+mod tenants;
 mod transition;
 mod widening;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use nova_model::Table;
+use nova_model::{Table, TenantSettings};
 use nova_proto::ids::PortName;
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +40,7 @@ pub(crate) use self::delta::{GateDelta, GateSnapshot};
 use self::grant::{Grant, rules_of};
 use self::held::Accepted;
 pub use self::held::{Approval, ApprovalError, Approvals, BundleSigner, Held};
-pub use self::mcp::{may_displace, tool_rule_warnings};
+pub use self::limits::{IneffectiveLimit, ineffective_limits};
 pub(crate) use self::ports::SettledPorts;
 pub use self::risk::{Risk, RiskKind};
 use crate::rules::{self, Approved, Declaration, ObjectId, Proposal, Rule, RuleSet};
@@ -50,20 +52,19 @@ const MAX_STEPS: usize = 16;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gate {
     id: String,
-    /// The rules in force, in rank order.
+    /// The rules in force, in file order.
     #[serde(with = "grant::as_declarations")]
     rules: Vec<Arc<Grant>>,
     /// Recently removed or narrowed rules. Without them, removing a rule and adding a wider one would look like a new
     /// pair.
     #[serde(with = "grant::as_declarations")]
     retired: Vec<Arc<Grant>>,
-    /// The tool rules that are in force, and the earlier ones that still displace other rules.
-    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "grant::as_declarations")]
-    tool_rules: Vec<Arc<Grant>>,
     /// The credentials and CAs in force.
     definitions: BTreeMap<ObjectId, Declaration>,
     revoked_profiles: BTreeSet<String>,
     ports: ports::ApprovedPorts,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    tenants: tenants::Tenants,
     /// The value of `counter` when each held object was first held.
     pending: BTreeMap<String, u64>,
     counter: u64,
@@ -75,6 +76,8 @@ pub struct Gate {
 pub struct Review {
     /// The objects in force, ready to compile.
     pub rules: RuleSet,
+    /// The tenant settings in force. Compile with these instead of the table's own.
+    pub tenants: BTreeMap<String, TenantSettings>,
     /// The changes that are not in force, sorted by object.
     pub held: Vec<Held>,
     /// The objects whose approval this review used, each with the ID of the approver's key.
@@ -89,7 +92,6 @@ impl Review {
         let rules = &mut self.rules.rules;
         let mut withheld: Vec<_> = rules.extract_if(.., |rule| is_unused(rule)).collect();
         withheld.retain(|rule| !rule.entry.audit);
-        rules.extend(withheld.iter().filter(|rule| rule.entry.mcp.is_some()).map(|rule| mcp::reservation(rule)));
 
         // The review has counted on them to keep their pairs out of audit mode.
         for rule in rules.iter_mut().filter(|rule| rule.entry.audit) {
@@ -103,16 +105,15 @@ impl Review {
 impl Gate {
     /// Creates a gate with nothing in force. Approvals are bound to `id`, so it must never be reused.
     pub fn new(id: &str) -> Self {
-        let (rules, retired, tool_rules, definitions, revoked_profiles, ports, pending) = Default::default();
         Self {
             id: id.to_owned(),
-            rules,
-            retired,
-            tool_rules,
-            definitions,
-            revoked_profiles,
-            ports,
-            pending,
+            rules: Vec::new(),
+            retired: Vec::new(),
+            definitions: BTreeMap::new(),
+            revoked_profiles: BTreeSet::new(),
+            ports: BTreeMap::new(),
+            tenants: BTreeMap::new(),
+            pending: BTreeMap::new(),
             counter: 0,
         }
     }
@@ -192,18 +193,15 @@ impl Gate {
             held.extend(definitions::step_revoked(&mut self.revoked_profiles, proposal, &accepted));
             rules.revoked_profiles.clone_from(&self.revoked_profiles);
             held.extend(ports::step(&mut self.ports, (&self.rules, &mut rules.rules), table, &accepted, settled));
-
-            let reservations = mcp::step(&mut self.tool_rules, &self.rules, &proposed, proposal, &accepted);
-            rules.rules.extend(mcp::reserve_held_ports(&self.rules, &rules.rules));
-            rules.rules.extend(reservations.rules);
-            held.extend(reservations.held);
+            held.extend(tenants::step(&mut self.tenants, &table.tenants, &accepted));
 
             held.sort_by(|left, right| left.object.cmp(&right.object));
             self.assign_nonces(&mut held);
 
             let valid = valid_approvals(&mut held, approvals);
             if valid.is_empty() {
-                return Review { rules, held, approved, changed: true };
+                let tenants = tenants::in_force(&self.tenants, &table.tenants);
+                return Review { rules, tenants, held, approved, changed: true };
             }
 
             // Forgetting the nonce spends the approval.

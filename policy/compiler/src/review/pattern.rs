@@ -29,6 +29,10 @@ impl Pattern {
         exact.chain(prefixes).chain(segments).chain(segment_prefixes).collect()
     }
 
+    pub(super) fn is_asterisk(&self) -> bool {
+        self.min_length() == 0
+    }
+
     pub(super) fn is_wildcard(&self) -> bool {
         self.is_prefix || self.segments.iter().any(|segment| segment == "*")
     }

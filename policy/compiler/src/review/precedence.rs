@@ -1,17 +1,30 @@
 //! Detects that a rule takes over requests from another one.
 //!
-//! The first matching rule wins, so adding, removing, narrowing or moving one rule can change the credential and the
-//! connection settings of requests that another rule grants.
+//! A request gets the settings of one rule, so adding, removing, narrowing or moving a rule can change the credential
+//! and the connection settings of requests that another rule also allows.
+
+use nova_engine::data::AppCredentials;
 
 use super::grant::Grant;
 use super::pattern::Pattern;
-use super::risk::Risk;
-use super::{mcp, scope};
+use super::risk::{Risk, RiskKind};
+use super::scope;
 
 /// Returns the settings that would make it risky for `next` to win a request that `previous` won.
 pub(super) fn differences(next: &Grant, previous: &Grant) -> Vec<Risk> {
     let mut risks = next.privileges_beyond(Some(previous));
     risks.extend(next.connection_changes(previous));
+
+    // `next` is approved for any bytes. Suspending it would make every revocation beside a wildcard an outage.
+    let ends_inspection = next.is_passthrough() && !previous.rule.entry.l4;
+    // The requests that a filter denies were left to `next` all along.
+    let ends_removal = previous.rule.app_credentials == AppCredentials::Remove && next.rule.app_credentials.is_allow();
+
+    risks.retain(|risk| match risk.kind {
+        RiskKind::TlsChanged | RiskKind::CaChanged => !ends_inspection,
+        RiskKind::FilterRelaxed => ends_removal && !ends_inspection,
+        _ => true,
+    });
     risks
 }
 
@@ -19,7 +32,10 @@ pub(super) fn differences(next: &Grant, previous: &Grant) -> Vec<Risk> {
 /// and those that used to precede `previous`.
 pub(super) fn takes_over(next: &Grant, previous: &Grant, mut earlier: Vec<&Grant>) -> bool {
     earlier.retain(|other| scope::covers_shared(&other.rule, &next.rule, &previous.rule));
-    earlier.retain(|other| mcp::covers_messages(other, next) || mcp::covers_messages(other, previous));
+    earlier.retain(|other| other.covers_messages(next) || other.covers_messages(previous));
+
+    let is_refused = |content: &_| next.rule.entry.refuses(*content) || previous.rule.entry.refuses(*content);
+    earlier.retain(|other| other.rule.entry.refuses.keys().all(is_refused));
 
     // A request that matches no rule uses the settings of the first audit-mode rule.
     if next.audits() && previous.audits() && !earlier.iter().any(|other| other.audits()) {

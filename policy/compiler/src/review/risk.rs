@@ -42,10 +42,12 @@ pub enum RiskKind {
     EmptySegmentsAdded,
     /// Paths may contain dot segments, which servers other than object stores resolve.
     LiteralPathsAdded,
-    /// An existing pair starts allowing would-be denials.
+    /// A tenant or an existing pair starts allowing would-be denials.
     AuditOn,
     /// A new pair is in audit mode, which allows requests that match no rule.
     NewAuditPair,
+    /// A tenant's ceiling was removed, or forbids less.
+    CeilingLifted,
     /// A port's new number, mode or protocol widens a rule.
     PortChanged,
     /// A CA's certificates or a destination's CA changed.
@@ -64,7 +66,7 @@ pub enum RiskKind {
     CredentialChanged,
     /// Requests may carry more than before: the app's own credentials, or a body on GET and HEAD.
     FilterRelaxed,
-    /// A caller gains an MCP tool or method, or a wider rule replaces a tool rule.
+    /// A caller gains an MCP tool or method.
     McpWidened,
     /// The definition of a credential that is in use changed.
     CredentialDefinition,

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use nova_engine::condition::TokenEntry;
+use nova_model::host::{Host, HostKind};
 
 use crate::rules::{Destination, HostPattern, PeerPattern, PortPattern, Rule, Source, UriPattern};
 
@@ -37,9 +38,15 @@ pub(super) fn overlaps(left: &Rule, right: &Rule) -> bool {
         && sources_overlap(&left.from, &right.from)
 }
 
-/// Returns whether some caller may match both rules.
-pub(super) fn callers_overlap(left: &Rule, right: &Rule) -> bool {
-    has_same_tenants(left, right) && sources_overlap(&left.from, &right.from)
+/// Returns whether two rules that may overlap share a pair, whatever labels the workloads have.
+pub(super) fn certainly_overlaps(left: &Rule, right: &Rule) -> bool {
+    let shares_caller = source_covers(&left.from, &right.from) || source_covers(&right.from, &left.from);
+    let shares_token = token_covers(left, right) || token_covers(right, left);
+    let shares_address = address_covers(left, right) || address_covers(right, left);
+    let shares_callee = left.to.workload_port().is_none()
+        || destination_covers(&left.to, &right.to)
+        || destination_covers(&right.to, &left.to);
+    shares_caller && shares_token && shares_address && shares_callee
 }
 
 fn has_same_tenants(left: &Rule, right: &Rule) -> bool {
@@ -131,7 +138,7 @@ fn destination_covers(own: &Destination, other: &Destination) -> bool {
     }
 }
 
-pub(super) fn destinations_overlap(left: &Destination, right: &Destination) -> bool {
+fn destinations_overlap(left: &Destination, right: &Destination) -> bool {
     use Destination::{Labels, Workload};
     match (left, right) {
         (Labels { labels, port }, Labels { labels: more, port: other }) => {
@@ -140,7 +147,29 @@ pub(super) fn destinations_overlap(left: &Destination, right: &Destination) -> b
         (Labels { port, .. }, Workload { port: other, .. }) | (Workload { port, .. }, Labels { port: other, .. }) => {
             ports_overlap(port, other)
         }
+        _ if is_any_host_for(left, right) || is_any_host_for(right, left) => true,
         _ => destination_covers(left, right) || destination_covers(right, left),
+    }
+}
+
+/// Returns whether `own` is `"*"`, and `other` has a public host on the same port.
+fn is_any_host_for(own: &Destination, other: &Destination) -> bool {
+    use Destination::{Cidr, External};
+
+    let External { host: pattern, port, udp, .. } = own else { return false };
+    let (External { port: other_port, udp: other_udp, .. } | Cidr { port: other_port, udp: other_udp, .. }) = other
+    else {
+        return false;
+    };
+    if !pattern.is_any() || port != other_port || udp != other_udp {
+        return false;
+    }
+
+    let is_public = |host: &Host| host.kind() == HostKind::Public;
+    match other {
+        External { host: HostPattern::Exact(host), .. } => is_public(host),
+        Cidr { cidr, .. } => is_public(&cidr.network().into()) || is_public(&cidr.broadcast().into()),
+        _ => true,
     }
 }
 
@@ -171,7 +200,7 @@ fn peer_covers(own: &PeerPattern, other: &PeerPattern) -> bool {
     }
 }
 
-pub(super) fn host_covers(own: &HostPattern, other: &HostPattern) -> bool {
+fn host_covers(own: &HostPattern, other: &HostPattern) -> bool {
     match (own, other) {
         // A named host can be more than public: a Service, or an intranet host behind a parent proxy.
         _ if own.is_any() => other.is_any(),

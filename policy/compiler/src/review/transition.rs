@@ -23,7 +23,7 @@ use super::held::{Accepted, Held};
 use super::risk::{Risk, RiskKind, Risks, join};
 use super::scope::{self, OverlapIndex};
 use super::{precedence, widening};
-use crate::rules::{Proposal, RuleSet, match_rules};
+use crate::rules::{Preference, Proposal, RuleSet, match_rules};
 
 /// Maximum number of retired rules per tenant and in total. The oldest are forgotten first.
 pub(super) const MAX_RETIRED_PER_TENANT: usize = 1_000;
@@ -182,15 +182,15 @@ impl<'a> Transition<'a> {
         let all = self.distinct_settings(known.iter().copied());
 
         // A suspended rule counts as removed in the next round.
-        let is_displaced = |index: &usize| {
+        let is_vacated = |index: &usize| {
             self.was_in_force(*index) && self.entries.get(*index).is_some_and(|old| old.is_moved || old.rank.is_none())
         };
-        let mut displaced: Vec<_> = known.into_iter().filter(is_displaced).collect();
-        while !displaced.is_empty() {
-            let tenants: HashSet<_> = displaced.iter().map(|index| self.tenant(*index)).collect();
+        let mut vacated: Vec<_> = known.into_iter().filter(is_vacated).collect();
+        while !vacated.is_empty() {
+            let tenants: HashSet<_> = vacated.iter().map(|index| self.tenant(*index)).collect();
             own.retain(|index| tenants.contains(self.tenant(*index)));
 
-            let latest = self.distinct_settings(displaced.drain(..));
+            let latest = self.distinct_settings(vacated.drain(..));
             for index in &own {
                 let Some(entry) = self.entries.get_mut(*index).filter(|entry| entry.rank.is_some()) else { continue };
                 let next = entry.grant;
@@ -201,7 +201,7 @@ impl<'a> Transition<'a> {
                 if found.is_none() || others.clone().any(|other| !precedence::differences(next, other).is_empty()) {
                     entry.rank = None;
                     self.is_complete = false;
-                    displaced.push(*index);
+                    vacated.push(*index);
                 } else if next.audits() && others.any(|other| other.enforces()) {
                     entry.is_enforced = true;
                     self.is_complete = false;
@@ -227,7 +227,7 @@ impl<'a> Transition<'a> {
                 let related = self.known_overlapping(index);
                 let in_force =
                     related.iter().filter(|other| self.was_in_force(**other)).map(|other| self.grant(*other));
-                let covering: Vec<_> = in_force.filter(|other| scope::covers(&other.rule, &grant.rule)).collect();
+                let covering: Vec<_> = in_force.filter(|other| other.vouches_for(grant)).collect();
                 let related: Vec<_> = related.iter().map(|other| self.grant(*other)).collect();
                 risks = widening::risks(grant, &covering, &related);
             }
@@ -307,8 +307,9 @@ impl<'a> Transition<'a> {
         let rank = self.entries[next].rank?;
         let remedy = if !self.takeover_risks(next, rank, previous).is_empty() {
             let was_later = self.previous_form(next).is_some_and(|own| own > previous);
+            let order_decides = self.preference(next) == self.preference(previous);
             match self.current_rank(previous) {
-                Some(other) if was_later && other >= rank => Remedy::KeepBehind,
+                Some(other) if order_decides && was_later && other >= rank => Remedy::KeepBehind,
                 _ if next >= self.known => Remedy::Hold,
                 _ => Remedy::Suspend,
             }
@@ -323,10 +324,7 @@ impl<'a> Transition<'a> {
     fn takeover_risks(&self, next: usize, rank: Rank, previous: usize) -> Vec<Risk> {
         let mut risks = precedence::differences(self.grant(next), self.grant(previous));
         let earlier = || {
-            let is_earlier = |other: &usize| {
-                self.entries[*other].rank.is_some_and(|other| other < rank)
-                    || (self.was_in_force(*other) && *other < previous)
-            };
+            let is_earlier = |other: &usize| self.will_precede(*other, next, rank) || self.preceded(*other, previous);
             self.overlapping(next).into_iter().filter(is_earlier).map(|other| self.grant(other)).collect()
         };
 
@@ -335,6 +333,18 @@ impl<'a> Transition<'a> {
         }
 
         risks
+    }
+
+    /// Returns whether `own` will be in force, and preferred to `other` at `rank`.
+    fn will_precede(&self, own: usize, other: usize, rank: Rank) -> bool {
+        let Some(own_rank) = self.entries[own].rank else { return false };
+        (self.preference(own), own_rank) < (self.preference(other), rank)
+    }
+
+    /// Returns whether `own` was in force, and preferred to `other`, which may be retired.
+    fn preceded(&self, own: usize, other: usize) -> bool {
+        let is_preferred = (self.preference(own), own) < (self.preference(other), other);
+        self.was_in_force(own) && (is_preferred || !self.was_in_force(other))
     }
 
     /// Returns whether `next` would start to allow would-be denials on a pair that `previous` enforced.
@@ -419,7 +429,7 @@ impl<'a> Transition<'a> {
             let grant = self.grant(index);
             let others = self.overlapping(index).into_iter().filter(|other| self.entries[*other].rank.is_some());
             let others = others.map(|other| self.grant(other)).filter(|other| scope::covers(&other.rule, &grant.rule));
-            let others = others.filter(|other| other.is_tool_rule() == grant.is_tool_rule());
+            let others = others.filter(|other| grant.is_tool_rule() || !other.is_tool_rule());
             grant.is_granted_by(&others.collect::<Vec<_>>())
         };
 
@@ -447,6 +457,10 @@ impl<'a> Transition<'a> {
 
     fn grant(&self, index: usize) -> &'a Grant {
         self.entries[index].grant
+    }
+
+    fn preference(&self, index: usize) -> Preference {
+        self.grant(index).rule.preference()
     }
 
     fn tenant(&self, index: usize) -> &'a str {

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use super::grant::Grant;
 use super::risk::{Risk, RiskKind, Risks, join};
-use super::{mcp, scope};
+use super::scope;
 use crate::rules::{Destination, HostPattern, PeerPattern, PeerTenant, PortPattern, Rule, Source, UriPattern};
 
 /// Read-only methods. All others, including unknown ones, count as writes.
@@ -15,7 +15,21 @@ const READ_METHODS: [&str; 3] = ["GET", "HEAD", "OPTIONS"];
 
 /// Returns the risks of `grant`. `related` are the rules that overlap it, of which `covering` are in force and cover it.
 pub(super) fn risks(grant: &Grant, covering: &[&Grant], related: &[&Grant]) -> Risks {
-    let covering = &mcp::comparable(grant, covering, related);
+    let mut covering = covering.to_vec();
+    covering.retain(|other| grant.is_tool_rule() || !other.is_tool_rule());
+
+    let risks = risks_beyond(grant, &covering, related);
+    if !risks.is_empty() {
+        return risks;
+    }
+
+    // The requests of one rule cannot be combined with the filters or the connection settings of another.
+    let changes: Risks = covering.iter().flat_map(|other| grant.connection_changes(other)).collect();
+    covering.retain(|other| grant.connection_changes(other).is_empty());
+    if changes.is_empty() || risks_beyond(grant, &covering, related).is_empty() { Risks::new() } else { changes }
+}
+
+fn risks_beyond(grant: &Grant, covering: &[&Grant], related: &[&Grant]) -> Risks {
     let mut risks: Risks = request_risks(grant, covering).into_iter().collect();
     let is_granted = grant.is_granted_by(covering);
     let extras = extra_risks(grant, covering, is_granted && risks.is_empty());
@@ -158,7 +172,7 @@ fn extra_risks(grant: &Grant, covering: &[&Grant], has_known_requests: bool) -> 
 
 fn extras_beyond(grant: &Grant, other: Option<&Grant>) -> Vec<Risk> {
     let mut risks = grant.privileges_beyond(other);
-    risks.extend(mcp::messages_beyond(grant, other));
+    risks.extend(grant.messages_beyond(other));
     for (index, (kind, name, is_set)) in grant.options().into_iter().enumerate() {
         if is_set && !grant.rule.entry.l4 && other.is_none_or(|other| !other.options()[index].2) {
             risks.push(Risk::new(kind, format!("sets {name}")));

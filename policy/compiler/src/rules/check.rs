@@ -197,6 +197,7 @@ fn check_credential(reader: &mut Reader<'_>, rule: &Rule, name: &str, set: &Rule
         let remedy = "add http with methods and paths";
         reader.fail(rule.position, "a credential requires an http block, because it is injected into requests", remedy);
     } else if rule.tls != UpstreamTls::Originate {
-        reader.fail(rule.position, "a credential must not be sent in plaintext", "use tls: originate");
+        let remedy = "use tls: originate on the server's HTTPS port, which is usually 443";
+        reader.fail(rule.position, "a credential must not be sent in plaintext", remedy);
     }
 }

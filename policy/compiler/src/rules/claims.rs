@@ -48,9 +48,6 @@ pub(super) fn resolve(claims: Vec<Claim>, approved: &Approved<'_>, proposal: &mu
             && let Some(report) = proposal.reference_errors(rule)
         {
             proposal.report.problems.extend(report.problems.iter().cloned());
-            if rule.entry.mcp.is_some() {
-                proposal.unresolved_tool_rules.push(Arc::clone(rule));
-            }
             claim.object = Err(report);
         }
     }

@@ -60,7 +60,7 @@ impl<'a> Collector<'a> {
     /// Adds the objects of one file, without checking their references.
     pub(super) fn add(&mut self, SourceText { file: name, text }: SourceText<'_>) {
         let mut report = Report::default();
-        let root = yaml::parse(name, text, &mut report);
+        let root = parse_document(name, text, &mut report);
         self.add_document(name, root.as_ref(), report);
     }
 
@@ -191,6 +191,22 @@ impl Collected {
         self.proposal.report.problems.extend(self.reports.into_values().flat_map(|report| report.problems));
         self.proposal
     }
+}
+
+/// Parses a rules file. Commenting out its last rule leaves an empty list, because an invalid file would keep that rule
+/// in force. A blank file is still an error, since it may be about to be written.
+fn parse_document(name: &str, text: &str, report: &mut Report) -> Option<Node> {
+    let mut lines = text.lines().map(str::trim).filter(|line| !matches!(*line, "" | "---")).peekable();
+    let has_only_comments = lines.peek().is_some() && lines.all(|line| line.starts_with('#'));
+    let mut root = yaml::parse(name, if has_only_comments { "[]" } else { text }, report)?;
+
+    if let Value::Map(members) = &mut root.value
+        && let Some((.., rules)) = members.iter_mut().find(|(key, _, node)| key == "rules" && node.is_null())
+    {
+        rules.value = Value::List(Vec::new());
+    }
+
+    Some(root)
 }
 
 fn read_sections<'n>(reader: &mut Reader<'_>, root: &'n Node) -> Option<Sections<'n>> {

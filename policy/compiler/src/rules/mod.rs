@@ -25,13 +25,14 @@ pub(crate) use matching::{match_by_key, match_rules, unmatched};
 pub(crate) use parse::MAX_REVOKED_PROFILES;
 pub use proposal::{Approved, Declaration, ObjectId, ParseObjectIdError, PartialRuleId, Proposal, SourceText};
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use nova_daemon::report::{Diagnostic, Report};
 use nova_engine::condition::{Block, RuleEntry};
-use nova_engine::data::{AppCredentials, CredentialEntry, DISABLED, UpstreamTls};
+use nova_engine::data::{AppCredentials, CredentialEntry, Specificity, UpstreamTls};
 use nova_engine::input::OrdinaryPod;
 use nova_model::host::{Host, HostKind};
 use nova_model::yaml::Position;
@@ -49,8 +50,7 @@ pub const MAX_PEM_BYTES: usize = 1024 * 1024;
 /// A validated rules file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RuleSet {
-    /// Rules in file order, which determines their rank. The gate and the compiler recognize an unchanged rule by its
-    /// address.
+    /// Rules in file order. The gate and the compiler recognize an unchanged rule by its address.
     pub rules: Vec<Arc<Rule>>,
     /// CAs that authenticate external clients and servers.
     pub external_cas: Vec<ExternalCa>,
@@ -90,8 +90,6 @@ pub struct Rule {
     pub additional_credentials: Vec<String>,
     /// Treatment of the credentials that the app itself sends.
     pub app_credentials: AppCredentials,
-    /// Whether GET and HEAD requests with a body are denied.
-    pub deny_get_body: bool,
     /// The numbers that the workload port in `to` may have. `None` allows any.
     pub port_numbers: Option<BTreeSet<u16>>,
     /// The host names that replace the short name of the workload in `to`.
@@ -115,10 +113,11 @@ impl Rule {
         if let Some(PeerTenant::Callee(tenant)) = &self.peer_tenant { tenant } else { &self.tenant }
     }
 
-    /// Returns whether this is the change gate's copy of a tool rule that is not in force. It grants nothing, and only
-    /// displaces other rules.
-    pub fn is_reservation(&self) -> bool {
-        self.entry.needs == [DISABLED]
+    /// Returns the key that orders the rules which allow one call. File order breaks ties.
+    pub(crate) fn preference(&self) -> Preference {
+        let lacks_credential = self.entry.credential.is_empty();
+        let lacks_addresses = self.to.addresses().is_empty();
+        Preference { lacks_credential, lacks_addresses, host: Reverse(self.to.specificity()) }
     }
 
     /// Returns the host names of the workload in `to`, apart from `NAME.TENANT.nova`.
@@ -137,6 +136,15 @@ impl Rule {
         let subject = format!("rule {}", self.entry.id);
         Diagnostic { file: self.file.to_string(), line, column, subject, message, remedy, code: None }
     }
+}
+
+/// The order of the rules that allow one call, whose settings come from the lowest. A rule that can reach more comes
+/// first, so that adding a plainer one breaks nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Preference {
+    lacks_credential: bool,
+    lacks_addresses: bool,
+    host: Reverse<Specificity>,
 }
 
 /// The other tenant of a rule. A rule grants only its owner's half of a call, so the call needs a rule from each.
@@ -240,6 +248,18 @@ impl Destination {
         match self {
             Self::Workload { port, .. } | Self::Labels { port, .. } => Some(port),
             Self::External { .. } | Self::Cidr { .. } | Self::Icmp { .. } => None,
+        }
+    }
+
+    /// Returns the private ranges that an external host may resolve to.
+    pub(crate) fn addresses(&self) -> &[IpNet] {
+        if let Self::External { addresses, .. } = self { addresses } else { &[] }
+    }
+
+    pub(crate) fn specificity(&self) -> Specificity {
+        match self {
+            Self::External { host: HostPattern::Suffix(suffix), .. } => Specificity::Wildcard(suffix.len()),
+            _ => Specificity::Exact,
         }
     }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use nova_engine::condition::{Block, RuleEntry};
+use nova_engine::data::AppCredentials;
+use nova_engine::input::FilteredContent;
 use nova_model::yaml::{Node, Reader};
 use nova_proto::ids::{RuleId, is_sha256};
 
@@ -76,7 +78,13 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
     let (tls, intercept) = requests::read_tls(reader, &map, &to, !entry.l4);
     let sni_optional = requests::read_sni_optional(reader, &map, &to, !entry.l4);
     let app_credentials = requests::read_app_credentials(reader, &map, &to, !entry.l4);
-    let deny_get_body = requests::read_deny_get_body(reader, &map, &to, !entry.l4);
+    if app_credentials == AppCredentials::Deny {
+        entry.refuses.insert(FilteredContent::AppCredential, true);
+    }
+    if requests::read_deny_get_body(reader, &map, &to, !entry.l4) {
+        entry.refuses.insert(FilteredContent::GetBody, true);
+    }
+
     let port_numbers = map.get("to").and_then(|node| destination::read_port_numbers(reader, node, &to));
     let aliases = map.get("to").and_then(|node| destination::read_aliases(reader, node, &to));
     entry.id = id?.to_string();
@@ -104,7 +112,6 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
         sni_optional,
         additional_credentials,
         app_credentials,
-        deny_get_body,
         port_numbers,
         aliases,
         excluded_ports: Default::default(),

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 
 use nova_daemon::report::Report;
 use nova_model::yaml::Reader;
@@ -33,11 +32,6 @@ pub struct Proposal {
     pub unidentified: BTreeMap<String, BTreeSet<PartialRuleId>>,
     /// Files whose objects are unknown, because the file cannot be read or its structure is invalid.
     pub unparsable: BTreeSet<String>,
-    /// Files from which a driver has left out rules that it could not resolve. A tool rule that is missing from one
-    /// keeps displacing other rules.
-    pub incomplete: BTreeSet<String>,
-    /// The tool rules that are invalid only because of their credential or CA.
-    pub unresolved_tool_rules: Vec<Arc<Rule>>,
     /// All diagnostics. Their number is limited per file, so that one file cannot hide those of another.
     pub report: Report,
 }
@@ -75,7 +69,7 @@ pub enum PartialRuleId {
 pub struct ParseObjectIdError(String);
 
 /// The text of one valid object, from which [`restore`](super::restore) rebuilds it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Declaration {
     /// The file that declares the object.
     pub file: String,

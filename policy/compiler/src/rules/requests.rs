@@ -74,7 +74,7 @@ fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Opti
 /// Reads `tls`. Returns the upstream TLS mode and whether the app's own TLS is intercepted.
 pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http: bool) -> (UpstreamTls, bool) {
     let default = match http {
-        true if to.is_host_service() => UpstreamTls::None,
+        true if to.is_host_service() || matches!(to, Destination::External { port: 80, .. }) => UpstreamTls::None,
         true => UpstreamTls::Originate,
         false => UpstreamTls::Passthrough,
     };

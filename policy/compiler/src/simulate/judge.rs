@@ -2,7 +2,7 @@
 
 use nova_engine::data::NodeData;
 use nova_engine::decision::{Decision, DecisionReason};
-use nova_engine::input::{Direction, Input, LOCAL_CA, Phase};
+use nova_engine::input::{Direction, Input, LOCAL_CA, McpMessage, Phase};
 use nova_engine::reference;
 use nova_model::DEV_TRUST_DOMAIN;
 use serde::Serialize;
@@ -105,7 +105,14 @@ fn recorded_decision(record: &Value) -> Result<(Input, bool), Unjudged> {
 }
 
 fn decide(data: &NodeData, input: &Input) -> Decision {
-    reference::decide(data, input)
+    let decision = reference::decide(data, input);
+    if decision.reason != DecisionReason::NeedsMcpMessage {
+        return decision;
+    }
+
+    // The record has no message, but another rule may allow the request with any.
+    let unparsed = reference::decide(data, &input.clone().with_mcp(&McpMessage::new(McpMessage::UNPARSED)));
+    if unparsed.allow { unparsed } else { decision }
 }
 
 /// Returns whether the other end of the call is named like a workload, but is not in the table.

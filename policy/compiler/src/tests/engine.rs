@@ -144,7 +144,7 @@ rules:
     let peer = Peer::External { ca: "p".into(), id: SpiffeId::new("spiffe://partner/a/b").unwrap() };
     for (input, expected) in [
         (Input::egress_opaque("x", &host("a.example.com"), 443), "exact"),
-        (Input::egress_opaque("x", &host("b.a.example.com"), 443), "wide"),
+        (Input::egress_opaque("x", &host("b.a.example.com"), 443), "deep"),
         (Input::egress_opaque("x", &host("10.1.2.3"), 22), "net"),
         (Input::ingress_connect("service-a", "health", &Peer::Anonymous, [10, 64, 0, 1].into()).opaque(), "all"),
         (Input::ingress_connect("service-a", "https", &peer, [10, 64, 0, 1].into()).opaque(), "one"),

@@ -1,16 +1,14 @@
 //! Decisions under MCP tool rules.
 
 use nova_engine::data::{NodeData, TenantEntry};
-use nova_engine::decision::DecisionReason::{self, McpMismatch, NeedsMcpMessage, Rule};
+use nova_engine::decision::DecisionReason::{self, L7Mismatch, McpMismatch, NeedsMcpMessage, Rule, WouldDeny};
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::explain::explain;
-use nova_engine::input::{Input, McpMessage, Peer};
+use nova_engine::input::{Input, McpMessage};
 use nova_engine::query::Query;
-use nova_proto::ids::SpiffeId;
 use serde_json::json;
 
 use crate::compile::Compiled;
-use crate::review::tool_rule_warnings;
 use crate::rules::{self, RuleSet};
 use crate::testing::{data, host, load_policy, path};
 
@@ -50,7 +48,9 @@ fn decide(policy: &Policy, input: &Input) -> DecisionReason {
 
     let explanation = explain(policy, input);
     assert_eq!(explanation.decision, decision, "{input:?}");
-    assert_eq!(explanation.rules.iter().any(|rule| rule.matches), decision.allow, "{explanation}");
+    if decision.reason != NeedsMcpMessage {
+        assert_eq!(explanation.rules.iter().any(|rule| rule.matches), decision.reason == Rule, "{explanation}");
+    }
     decision.reason
 }
 
@@ -72,6 +72,7 @@ fn allows_only_listed_messages() {
         (McpMessage::call("*"), McpMismatch),
         (McpMessage::new("tools/call"), McpMismatch),
         (McpMessage::new("resources/read"), McpMismatch),
+        (McpMessage::new(McpMessage::UNPARSED), McpMismatch),
         (McpMessage::new("prompts/get"), Rule),
         (McpMessage::new("notifications/cancelled"), Rule),
         (McpMessage::new("tools/list"), Rule),
@@ -85,7 +86,7 @@ fn allows_only_listed_messages() {
 }
 
 #[test]
-fn no_wider_rule_bypasses_tools() {
+fn allows_no_other_request() {
     let head = post(443, "/api/mcp");
     let mut attempts = vec![
         head.clone(),
@@ -100,68 +101,51 @@ fn no_wider_rule_bypasses_tools() {
         "/api/mcp/ /API/mcp //api/mcp /api/mcp;x /api;x/mcp /api%2Fmcp /api/%256Dcp /api/mcp.json /messages";
     attempts.extend(spellings.split(' ').map(|target| post(443, target)));
 
-    let mut wider = vec![
-        SERVER.to_owned(),
-        "to: {external: '*.example.com', port: 443}".to_owned(),
-        "to: {external: '*', port: 443}".to_owned(),
-        "to: {external: '*', port: 80}".to_owned(),
-        "to: {external: '*', port: 443, protocol: udp}".to_owned(),
-        "to: {external: mcp.example.com, port: 80}, http: {paths: [/other]}, audit: true".to_owned(),
-        format!("{SERVER}, http: {{empty_segments: true, encoded_percent: true}}, upgrade: [websocket]"),
-        // The conflict disables the tool rule.
-        format!("{SERVER}, http: {{paths: ['/**']}}, tls: none"),
-    ];
-    for pattern in "/api/mcp /api/mcp/ /API/** /*/mcp /api/* /api;x/mcp /api%2Fmcp /api/mcp.json".split(' ') {
-        wider.push(format!("{SERVER}, http: {{paths: ['{pattern}'], encoded_slash: true}}"));
+    let policy = load_policy(&compile(&[&format!("{SERVER}, {TOOLS}")]));
+    for attempt in &attempts {
+        assert!(!decide(&policy, attempt).allows(), "{attempt:?}");
     }
-
-    for rule in wider {
-        let mut data = compile(&[&rule, &format!("{SERVER}, {TOOLS}")]);
-        data.tenants.insert("t".to_owned(), TenantEntry { audit: true, ..TenantEntry::default() });
-        let policy = load_policy(&data);
-
-        for attempt in &attempts {
-            assert!(!decide(&policy, attempt).allows(), "{rule} allows {attempt:?}");
-        }
-    }
+    assert_eq!(decide(&policy, &post(443, "/token")), L7Mismatch);
 }
 
 #[test]
-fn unrelated_rules_still_apply() {
-    for endpoint in ["/mcp", "/"] {
-        let policy = load_policy(&compile(&[
-            &format!("{SERVER}, http: {{paths: [{endpoint}]}}, mcp: {{tools: [read]}}"),
-            &format!("{SERVER}, http: {{paths: [/token, '/.well-known/**', '/v1/*/a']}}"),
-            "to: {external: mcp.example.com, port: 22}",
-            "to: {external: '*.example.com', port: 443}",
-        ]));
+fn leaves_other_tools_to_wider_rule() {
+    let head = post(443, "/api/mcp");
+    for pattern in ["*.example.com", "*"] {
+        let wider = format!("to: {{external: '{pattern}', port: 443}}");
+        let policy = load_policy(&compile(&[&wider, &format!("{SERVER}, {TOOLS}")]));
+        assert_eq!(decide(&policy, &head), NeedsMcpMessage);
 
-        let other_host = Input::egress_opaque("t/x", &host("www.example.com"), 443);
-        for input in [post(443, "/token"), post(443, "/v1/1/a"), post(22, "/").opaque(), other_host] {
+        for (input, rule) in [
+            (head.clone().with_mcp(&McpMessage::call("read")), "r1"),
+            (head.clone().with_mcp(&McpMessage::call("delete")), "r0"),
+            (head.clone().with_mcp(&McpMessage::new(McpMessage::UNPARSED)), "r0"),
+            (head.opaque(), "r0"),
+            (post(443, "/token"), "r0"),
+        ] {
             assert_eq!(decide(&policy, &input), Rule, "{input:?}");
+            assert_eq!(&*explain(&policy, &input).decision.rule_id, rule, "{input:?}");
         }
     }
 }
 
 #[test]
-fn any_port_yields_at_both_ends() {
-    let caller = Peer::Local(SpiffeId::new("spiffe://n/t/t/w/x").unwrap());
-    for guarded in ["web", "raw"] {
-        let tool_rule = format!("to: {{workload: server, port: {guarded}}}, {TOOLS}");
-        let policy = load_policy(&compile(&["to: {workload: '*', port: '*'}", &tool_rule]));
+fn audit_mode_logs_other_tools() {
+    let mut data = compile(&[&format!("{SERVER}, {TOOLS}")]);
+    data.tenants.insert("t".to_owned(), TenantEntry { audit: true, ..TenantEntry::default() });
+    let policy = load_policy(&data);
+    let head = post(443, "/api/mcp");
 
-        for (name, port) in [("web", 80), ("raw", 81)] {
-            let egress = Input::egress_opaque("t/x", &host("server"), port);
-            let ingress = Input::ingress_connect("t/server", name, &caller, [10, 0, 0, 1].into()).opaque();
-            assert_eq!([egress, ingress].map(|input| decide(&policy, &input).allows()), [name != guarded; 2]);
-        }
-    }
+    assert_eq!(decide(&policy, &head), NeedsMcpMessage);
+    assert_eq!(decide(&policy, &head.clone().with_mcp(&McpMessage::call("read"))), Rule);
+    assert_eq!(decide(&policy, &head.with_mcp(&McpMessage::call("delete"))), WouldDeny);
 }
 
 #[test]
 fn rejects_unenforceable_tool_rules() {
     for (rule, message) in [
         (format!("{SERVER}, mcp: {{tools: [read]}}"), "needs an http block"),
+        (format!("{SERVER}, http: {{}}, mcp: {{tools: [read]}}"), "mcp needs paths"),
         (format!("{SERVER}, {TOOLS}, audit: true"), "no audit mode"),
         (format!("{SERVER}, {TOOLS}, upgrade: [websocket]"), "WebSocket"),
         (format!("to: {{external: '*', port: 443}}, {TOOLS}"), "exact host"),
@@ -171,13 +155,4 @@ fn rejects_unenforceable_tool_rules() {
         let report = data(&rules_text(&[&rule]), WORKLOADS, "node").unwrap_err();
         assert!(report.to_string().contains(message), "{report}");
     }
-}
-
-#[test]
-fn warns_of_other_routes() {
-    let warnings = |rule: &str| tool_rule_warnings(&parse(&[rule, &format!("{SERVER}, {TOOLS}")]).rules);
-
-    assert!(warnings(SERVER)[0].message.contains("r0 does not apply to mcp.example.com:443"));
-    assert!(warnings("to: {external: '*', port: 443}")[1].message.contains("another name or address"));
-    assert!(warnings("to: {external: www.example.com, port: 443}").is_empty());
 }

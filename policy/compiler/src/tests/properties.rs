@@ -8,7 +8,7 @@ use nova_engine::data::EgressTarget;
 use nova_engine::decision::DecisionReason;
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::explain::explain;
-use nova_engine::input::{Input, McpMessage, Peer, Token};
+use nova_engine::input::{FilteredContent, Input, McpMessage, Peer, Token};
 use nova_engine::path::CanonicalPath;
 use nova_engine::reference;
 use nova_proto::ids::SpiffeId;
@@ -97,6 +97,7 @@ fn rule() -> impl Strategy<Value = String> {
         "external: api.example.com, port: 443",
         "external: '*.example.com', port: 443",
         "external: '*.api.example.com', port: 443",
+        "external: '*', port: 443",
         "cidr: 10.0.0.0/8, port: 443",
         "cidr: 10.1.0.0/16, port: 443",
         "cidr: 'fd00:1::/32', port: 443",
@@ -107,8 +108,12 @@ fn rule() -> impl Strategy<Value = String> {
         "cidr: 10.1.0.0/16, port: 443, protocol: udp",
     ]);
 
-    let egress = (workload_side(), external, http()).prop_map(|(from, to, http)| {
-        let http = if to.contains("udp") { String::new() } else { http };
+    let egress = (workload_side(), external, http(), any::<bool>()).prop_map(|(from, to, http, is_filtered)| {
+        let mut http = if to.contains("udp") { String::new() } else { http };
+        if is_filtered && !http.is_empty() && to.contains("external") {
+            http += ", get_body: deny";
+        }
+
         let conditions = if to.contains("icmp") { ", icmp: {types: [echo], rate_per_s: 1}".to_owned() } else { http };
         (from, to.to_owned(), conditions)
     });
@@ -134,7 +139,7 @@ fn rule() -> impl Strategy<Value = String> {
     let tools = prop::option::weighted(0.4, select(vec!["read", "delete", "'*'"]));
     (prop_oneof![internal, egress, ingress], prop::bool::weighted(0.3), tools).prop_map(
         |((from, to, http), audit, tools)| {
-            let suits_tools = http.contains("http:") && !http.contains("[GET]") && !to.contains('*');
+            let suits_tools = http.contains("paths:") && !http.contains("[GET]") && !to.contains('*');
             let conditions = match tools.filter(|_| suits_tools) {
                 Some(tools) => format!("{}, mcp: {{tools: [{tools}]}}", http.replace(", upgrade: [websocket]", "")),
                 None => format!("{http}, audit: {audit}"),
@@ -240,19 +245,20 @@ fn phase_inputs(pair: &Input, method: &str, path: &str) -> Vec<Input> {
     [pair.connect(), pair.opaque()].into_iter().chain(request).collect()
 }
 
-/// Adds an upgrade, feature, token or MCP message to `input`, depending on `step`.
+/// Adds an upgrade, feature, token, MCP message or body to `input`, depending on `step`.
 fn with_extra(input: Input, step: usize) -> Input {
     let token = |subject: &str, role: &str| {
         let claims = [("role".into(), vec![role.into()])].into_iter().collect();
         std::sync::Arc::new(Token { issuer: "i".into(), subject: Some(subject.into()), claims })
     };
-    match step % 7 {
+    match step % 8 {
         0 => input.with_upgrade("websocket"),
         1 => input.with_upgrade("h2c"),
         2 => input.with_features(["via".into()]),
         3 => input.with_token(token("s", "z")),
         4 => input.with_token(token("z", "b")),
         5 => input.with_mcp(&McpMessage::call("read")),
+        6 => input.carrying(FilteredContent::GetBody),
         _ => input,
     }
 }
@@ -290,7 +296,9 @@ proptest! {
                     prop_assert_eq!(in_one_stage, Some(serde_json::json!(decided)), "{:?}\n{}", input, text);
                 }
                 let any_match = explained.rules.iter().any(|rule| rule.matches);
-                prop_assert_eq!(any_match, decided.allow && !decided.would_deny, "{}", explained);
+                if decided.reason != DecisionReason::NeedsMcpMessage {
+                    prop_assert_eq!(any_match, decided.allow && !decided.would_deny, "{}", explained);
+                }
                 let accepts = |rule: &String| rule.contains("encoded_slash: true") || !rule.contains("http:");
                 let accepted = rules.iter().chain(&foreign).any(accepts);
                 prop_assert!(accepted || !has_encoded_slash(&input) || !decided.allow, "{}", explained);

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use nova_bundle::KeyPair;
 use nova_engine::decision::Decision;
 use nova_engine::engine::{Evaluator, Policy};
-use nova_engine::input::{Input, OrdinaryPod, Peer};
+use nova_engine::input::{FilteredContent, Input, McpMessage, OrdinaryPod, Peer};
 use nova_engine::reference;
 use nova_proto::ids::SpiffeId;
 
-use crate::compile::{Excess, excess};
+use crate::compile::{Compiled, Excess, ceiling_warnings, excess};
 use crate::publish::{EngineKind, PublishOptions, build_tested_bundle};
 use crate::testing::{NOW, Signer, data, host, path};
 
@@ -78,6 +78,10 @@ fn table(settings: &str) -> String {
     format!("tenants: {{t: {{{settings}}}}}{endpoints}")
 }
 
+fn get(name: &str, target: &str) -> Input {
+    Input::egress_request("t/job", &host(name), 443, "GET", &path(target))
+}
+
 fn workload(tenant: &str, name: &str) -> Peer {
     Peer::Local(SpiffeId::new(format!("spiffe://dev.invalid/t/{tenant}/w/{name}")).unwrap())
 }
@@ -92,11 +96,14 @@ fn engines_decide_all_cases() {
     wildcards_cover_declared_ports_of_own_tenant();
     any_port_skips_unsuitable_ports();
     any_host_covers_only_public_hosts();
-    any_host_yields_to_named_host();
+    credential_works_beside_any_host();
+    failed_filter_leaves_request_to_others();
+    tool_rule_adds_to_any_host();
     labels_select_pods();
     selects_ordinary_pods();
     audit_mode_opens_only_its_tenant();
     audit_mode_injects_no_credential();
+    audit_mode_keeps_its_limits();
     ceiling_overrides_rules_and_audit_mode();
     ceiling_denies_other_tenants();
 }
@@ -133,8 +140,34 @@ fn any_host_covers_only_public_hosts() {
     assert_eq!(node.egress("t/job", "example.com", 80), "no_grant");
 }
 
-fn any_host_yields_to_named_host() {
-    assert_eq!(Engines::new("", &[PUBLIC, PAY]).egress("t/job", "pay.example", 443), "needs_opaque_grant");
+fn credential_works_beside_any_host() {
+    let same_host = "from: {workload: job}, to: {external: pay.example, port: 443}, http: {paths: [/v1]}";
+    let node = Engines::new("", &[PUBLIC, same_host, PAY]);
+
+    assert_eq!(&*node.decide(&get("pay.example", "/v1")).credential, "key");
+    assert_eq!(&*node.decide(&get("pay.example", "/v2")).rule_id, "r0");
+    assert_eq!(node.egress("t/job", "pay.example", 443), "rule");
+}
+
+fn failed_filter_leaves_request_to_others() {
+    let filtered = format!("{PAY}, app_credentials: deny, get_body: deny");
+    let alone = Engines::new("", &[&filtered]);
+    let beside_any_host = Engines::new("", &[&filtered, PUBLIC]);
+
+    for content in [FilteredContent::AppCredential, FilteredContent::GetBody] {
+        let request = get("pay.example", "/v1").carrying(content);
+        assert_eq!(alone.decide(&request), Decision::deny(content.into()));
+        assert_eq!(&*beside_any_host.decide(&request).rule_id, "r1");
+    }
+}
+
+fn tool_rule_adds_to_any_host() {
+    let node = Engines::new("", &[PUBLIC, &format!("{PAY}, mcp: {{tools: [read]}}")]);
+    let head = get("pay.example", "/v1");
+
+    assert_eq!(node.decide(&head).reason.as_str(), "needs_mcp_message");
+    assert_eq!(&*node.decide(&head.clone().with_mcp(&McpMessage::call("read"))).credential, "key");
+    assert_eq!(&*node.decide(&head.with_mcp(&McpMessage::call("delete"))).rule_id, "r0");
 }
 
 #[test]
@@ -203,6 +236,22 @@ fn audit_mode_injects_no_credential() {
     assert_eq!(&*request("/v2").credential, "");
 }
 
+fn audit_mode_keeps_its_limits() {
+    let service = "from: {workload: job}, to: {host_service: engine, port: 443}, http: {paths: [/v1]}";
+    let range = "from: {workload: job}, to: {cidr: 10.1.0.0/16, port: 443}, http: {paths: [/v1]}";
+    let node = Engines::new("audit: true", &[PAY, service, range]);
+
+    for name in ["engine.host.internal", "10.1.0.1"] {
+        assert!(node.decide(&get(name, "/v1")).allow, "{name}");
+        assert!(!node.decide(&get(name, "/v2")).allow, "{name}");
+    }
+    for name in ["pay.example", "other.example"] {
+        assert!(node.decide(&get(name, "/v2")).allow, "{name}");
+        assert!(!node.decide(&get(name, "/v2").with_upgrade("websocket")).allow, "{name}");
+        assert!(!node.decide(&get(name, "/a%2Fb")).allow, "{name}");
+    }
+}
+
 fn ceiling_overrides_rules_and_audit_mode() {
     let ceiling = "{name: c, allow: [{external: '*', ports: [443]}, {cidr: 10.1.0.0/16}, {host_service: otel}], \
                    deny: [{external: '*.bad.example'}, {external: pay.example}, {cidr: 10.1.1.0/24, ports: [22]}]}";
@@ -249,4 +298,75 @@ fn invalid_ceiling_allows_nothing() {
     assert!(!report.is_empty());
     assert!(!table.tenants["t"].audit);
     assert!(!table.tenants["t"].ceilings[0].permits("t", &host("example.com"), Some(443)));
+}
+
+#[test]
+fn table_error_lifts_no_ceiling() {
+    let tenants = "tenants: {t: {ceilings: [{name: c, allow: []}]}}";
+    let rows = "endpoints:
+- {tenant: t, workload_id: a, pod_uid: a, workload_ip: 10.0.0.1}
+- tenant: t
+  workload_id: b
+  pod_uid: b
+  workload_ip: 10.0.0.2
+";
+    assert_eq!(nova_model::parse("", &format!("{rows}{tenants}")).unwrap().endpoints.len(), 2);
+
+    for broken in [
+        tenants.replace("tenants", "tenant"),
+        tenants.replace("{t:", "{t: {}, t:"),
+        tenants.replace("{ceilings", "{ceilings: [], ceilings"),
+        format!("tenants: {{}}\n{tenants}"),
+        format!("  {tenants}"),
+        "tenants:".to_owned(),
+    ] {
+        let (table, report) = nova_model::parse_all("", &format!("{rows}{broken}"), "example.org");
+        assert!(table.endpoints.is_empty() && !report.is_empty(), "{broken}");
+    }
+}
+
+#[test]
+fn warns_of_idle_rules_and_settings() {
+    let rules = crate::rules::parse("", &rules_file(&[PUBLIC, PAY]), false, &|_| Ok(Vec::new())).unwrap().rules;
+    let text = table("ceilings: [{name: c, deny: [{external: pay.example}]}]");
+    let subjects = |text: &str| -> Vec<_> {
+        let warnings = ceiling_warnings(&rules, &nova_model::parse("", text).unwrap(), "");
+        warnings.into_iter().map(|warning| warning.subject).collect()
+    };
+
+    assert_eq!(subjects(&text), ["rule r1"]);
+    assert_eq!(subjects(&text.replace("{t:", "{typo:")), ["tenant typo"]);
+}
+
+#[test]
+fn conflicts_are_per_pod() {
+    let rule = |from: &str, proxy: &str| format!("from: {{{from}}}, to: {{external: a.example, port: 443{proxy}}}");
+    let table = nova_model::parse("", &table("")).unwrap();
+    let compile = |later: &str| {
+        let text = rules_file(&[&rule("labels: {box: a}", ", via: corp"), &rule(later, "")]);
+        Compiled::new(&crate::rules::parse("", &text, false, &|_| Ok(Vec::new())).unwrap(), &table)
+    };
+    assert!(compile("labels: {box: b}").problems().is_empty());
+
+    let conflicting = compile("workload: '*'");
+    assert!(conflicting.report().to_string().contains("a pod of box matches both, and uses rule r0"));
+
+    let data = conflicting.node_data("n1");
+    for (pod, rule) in [("t/box@a", "r0"), ("t/box@b", "r1"), ("t/job", "r1")] {
+        let input = Input::egress_opaque(pod, &host("a.example"), 443).with_features(["via".into()]);
+        assert_eq!(&*reference::decide(&data, &input).rule_id, rule, "{pod}");
+    }
+}
+
+#[test]
+fn port_80_defaults_to_plaintext() {
+    let with_credential = PAY.replace("443", "80");
+    let report = data(&rules_file(&[&with_credential]), &table(""), "n1").unwrap_err();
+    assert!(report.to_string().contains("must not be sent in plaintext"), "{report}");
+
+    let plain = with_credential.replace(", credential: key", "");
+    for (rule, originates) in [(plain, false), (format!("{with_credential}, tls: originate"), true)] {
+        let data = data(&rules_file(&[&rule]), &table(""), "n1").unwrap();
+        assert_eq!(data.target("t/job", "r0", &host("pay.example"), 80).unwrap().originates_tls(), originates);
+    }
 }

@@ -52,6 +52,52 @@ fn holds_widening_until_approved() {
 }
 
 #[test]
+fn keeps_ceiling_until_approved() {
+    let fixture = Fixture::new();
+    let limited = table("n2") + "tenants: {t: {ceilings: [{name: sandbox, allow: []}]}}";
+    fixture.write("table.yaml", &limited);
+    assert_success(&fixture.once(""));
+
+    for typo in ["tenant:", "tenants: {}\ntenants:", "- tenants:"] {
+        fixture.write("table.yaml", &limited.replace("tenants:", typo));
+        assert!(!fixture.once("").status.success(), "{typo}");
+        assert!(fixture.mentions("n2", "sandbox"), "{typo}");
+    }
+
+    fixture.write("table.yaml", &table("n3"));
+    assert_field(&fixture.once(&format!("{GATE} --json")), 3, "/held/0/object", "tenant/t");
+    assert!(fixture.mentions("n3", "sandbox"));
+
+    assert_success(&fixture.run("approve --held state/status.json --key approver.pem --key-id a1 -o approvals/t.json"));
+    assert_success(&fixture.once(GATE));
+    assert!(!fixture.mentions("n3", "sandbox"));
+}
+
+#[test]
+fn commenting_out_last_rule_revokes_it() {
+    let fixture = Fixture::new();
+    for header in ["", "rules:\n"] {
+        fixture.write("rules/c.yaml", &format!("{header}{C_OUT}"));
+        assert_success(&fixture.once(""));
+        assert!(fixture.mentions("n2", "c-out"));
+
+        fixture.write("rules/c.yaml", &format!("{header}# {C_OUT}"));
+        assert_success(&fixture.once(""));
+        assert!(!fixture.mentions("n2", "c-out"));
+    }
+}
+
+#[test]
+fn lint_warns_of_ineffective_limit() {
+    let fixture = Fixture::new();
+    fixture.write("rules/get.yaml", &C_OUT.replace("c-out", "get, http: {methods: [GET]}"));
+
+    let output = fixture.run("lint --rules rules --workloads table.yaml --json");
+    assert_field(&output, 0, "/warnings/0/subject", "rule get");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("rule c-out allows calls that this rule excludes"));
+}
+
+#[test]
 fn lost_state_approves_nothing() {
     let fixture = Fixture::new();
     assert_error(&fixture.once(GATE), "without --approvers");

@@ -165,6 +165,16 @@ fn add_request_fields(random: &mut Random, input: &mut Value) {
         input["upgrade"] = Value::from(*random.pick(&["websocket", "websocket", "h2c", ""]));
     }
 
+    if random.one_in(3) {
+        input["mcp_method"] = Value::from(*random.pick(&["tools/call", "tools/call", "ping", "(unparsed)"]));
+        input["mcp_tool"] = Value::from(*random.pick(&["read", "delete"]));
+    }
+
+    if random.one_in(3) {
+        let content: [&[&str]; 3] = [&["get_body"], &["app_credential"], &["app_credential", "get_body"]];
+        input["carries"] = json!(random.pick(&content));
+    }
+
     if input["direction"] == "ingress" && random.one_in(2) {
         let values =
             |random: &mut Random| (0..random.below(3)).map(|_| *random.pick(&CLAIM_VALUES)).collect::<Vec<_>>();

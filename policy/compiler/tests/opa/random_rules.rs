@@ -11,6 +11,7 @@ pub(crate) fn workloads() -> String {
 
 const WORKLOADS: &str = "
 trust_domain: n
+tenants: {u: {audit: true}}
 endpoints:
 - {workload_id: w0, tenant: t, labels: {parity: even}, pod_uid: p0, workload_ip: 10.0.0.1, node: node-1, ports: PORTS}
 - {workload_id: w1, tenant: t, labels: {parity: odd}, pod_uid: p1, workload_ip: 10.0.0.2, node: node-1, ports: PORTS}
@@ -33,7 +34,8 @@ const WORKLOAD_SELECTORS: [&str; 7] = [
 ];
 /// Optional source CIDR conditions for a caller.
 const SOURCE_CIDRS: [&str; 3] = ["", ", cidr: 10.1.0.0/16", ", cidr: 'fd00::/16'"];
-const EXTERNAL_DESTINATIONS: [&str; 21] = [
+const EXTERNAL_DESTINATIONS: [&str; 22] = [
+    "external: '*', port: 443",
     "external: api.example.com, port: 443, protocol: udp",
     "external: '*.api.example.com', port: 9000, protocol: udp",
     "cidr: 10.1.0.0/16, port: 443, protocol: udp",
@@ -134,7 +136,7 @@ pub(crate) fn rules(random: &mut Random) -> String {
         };
 
         let conditions = protocol_conditions(random, &to, port);
-        let audit = random.one_in(3);
+        let audit = random.one_in(3) && !conditions.contains("mcp");
         let _ = writeln!(
             text,
             "- {{id: r{index}, tenant: {tenant}, from: {{{from}}}, to: {{{to}}}{conditions}, audit: {audit}}}"
@@ -166,6 +168,17 @@ fn protocol_conditions(random: &mut Random, to: &str, port: &str) -> String {
         return String::new();
     }
 
-    let upgrade = if random.one_in(3) { ", upgrade: [websocket]" } else { "" };
-    format!(", http: {{{}}}{upgrade}", parts.join(", "))
+    let suits_tools = !paths.is_empty() && methods != "methods: [GET]" && !to.contains('*');
+    let extra = match random.below(3) {
+        0 => ", upgrade: [websocket]",
+        1 if suits_tools => ", mcp: {tools: [read]}",
+        _ => "",
+    };
+    let filter = match random.below(4) {
+        0 if to.contains("external") => ", get_body: deny",
+        1 if to.contains("external") && !to.contains('*') => ", app_credentials: deny",
+        _ => "",
+    };
+
+    format!(", http: {{{}}}{extra}{filter}", parts.join(", "))
 }

@@ -1,9 +1,4 @@
 //! The `mcp` condition: the tools and methods that a caller may use on a Model Context Protocol server.
-//!
-//! Other rules only add access, but a *tool rule* also *displaces* each rule of its pair that could reach its paths. It
-//! displaces the whole rule, because many servers serve the same tools on further paths, or on every path.
-
-use std::collections::BTreeSet;
 
 use nova_model::yaml::{Map, Reader};
 use serde::{Deserialize, Serialize};
@@ -15,12 +10,7 @@ use super::{
 };
 use crate::input::{Input, McpMessage};
 
-/// The ports on which a public host is assumed to serve the same site.
-pub const WEB_PORTS: [u16; 2] = [80, 443];
-
 const MAX_NAMES: usize = 256;
-/// Each path of a tool rule is compared with every path of the pair's other rules.
-const MAX_PATHS: usize = 8;
 const ANY_TOOL: &str = "*";
 const NOTIFICATION_PREFIX: &str = "notifications/";
 /// The methods that every tool rule allows, besides notifications.
@@ -57,8 +47,6 @@ pub struct McpEntry {
     pub tools: StringSet,
     /// Allowed JSON-RPC methods, besides those that every session needs.
     pub methods: StringSet,
-    /// Lower-case prefixes of all spellings of the rule's paths.
-    pub reserved: BTreeSet<String>,
 }
 
 pub(super) struct Mcp;
@@ -74,20 +62,6 @@ impl McpEntry {
         SESSION_METHODS.contains(&method)
             || method.starts_with(NOTIFICATION_PREFIX)
             || set_contains(&self.methods, method)
-    }
-
-    /// Returns whether `other` grants nothing where this tool rule applies.
-    pub fn displaces(&self, other: &RuleEntry) -> bool {
-        if other.mcp.is_some() {
-            return false;
-        }
-
-        // The first allows requests that it does not match, and the second matches `/a/../mcp`.
-        other.audit || other.literal_paths || folded_prefixes(other).iter().any(|prefix| self.overlaps(prefix))
-    }
-
-    fn overlaps(&self, prefix: &str) -> bool {
-        self.reserved.iter().any(|reserved| reserved.starts_with(prefix) || prefix.starts_with(reserved))
     }
 
     fn allows(&self, input: &Input) -> bool {
@@ -107,12 +81,18 @@ impl Condition for Mcp {
     fn read(&self, reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<()> {
         let Some(node) = map.get("mcp") else { return Some(()) };
         let block = reader.map(node, "mcp", &["tools", "methods"])?;
-        if map.get("http").is_none() {
+        let Some(http) = map.get("http") else {
             reader.fail(node.position, "mcp needs an http block", "add `http: { paths: [/mcp] }`");
+            return None;
+        };
+
+        // A tool rule allows GET and DELETE without a body, which on other paths are ordinary API calls.
+        if reader.any_map(http, "http")?.get("paths").is_none() {
+            reader.fail(http.position, "mcp needs paths", "add the server's endpoint, as in `paths: [/mcp]`");
             return None;
         }
 
-        let mut entry = McpEntry { reserved: reserved_prefixes(rule), ..McpEntry::default() };
+        let mut entry = McpEntry::default();
         if let Some(list) = block.get("tools") {
             let remedy = "list whole tool names, or \"*\" for all";
             entry.tools = parse_string_set(reader, list, ("tools", MAX_NAMES), remedy, validate_tool)?;
@@ -132,10 +112,7 @@ impl Condition for Mcp {
     }
 
     fn validate(&self, rule: &RuleEntry, _: DestinationKind) -> Option<(String, &'static str)> {
-        let entry = rule.mcp.as_ref()?;
-        if entry.reserved.len() > MAX_PATHS {
-            return Some((format!("a tool rule has at most {MAX_PATHS} paths"), "split the rule"));
-        }
+        rule.mcp.as_ref()?;
 
         let (message, remedy) = if !rule.upgrade.is_empty() {
             ("MCP tools cannot be checked inside a WebSocket", "remove upgrade")
@@ -190,38 +167,6 @@ impl Condition for Mcp {
         let messages =
             [McpMessage::call("no-such-tool"), McpMessage::new("initialize"), McpMessage::new("resources/read")];
         messages.iter().map(|message| matching.clone().with_mcp(message)).collect()
-    }
-}
-
-/// Drops the final slashes, so that `/mcp` also reserves `/mcp;x` and `/mcp.json`. The exact path `/` keeps them, or it
-/// would reserve every path.
-fn reserved_prefixes(rule: &RuleEntry) -> BTreeSet<String> {
-    let trim = |prefix: String| if prefix == "//" { prefix } else { prefix.trim_end_matches('/').to_owned() };
-    folded_prefixes(rule).into_iter().map(trim).collect()
-}
-
-/// Returns the text before each path's first wildcard, parameter or escape, in lower case. An exact path gets a final
-/// slash. Mirrors `literal_prefixes` and `folded` in the Rego.
-fn folded_prefixes(rule: &RuleEntry) -> Vec<String> {
-    if rule.l4 {
-        return vec![String::new()];
-    }
-
-    let mut prefixes = rule.prefix.clone();
-    prefixes.extend(rule.exact.keys().map(|path| format!("{path}/")));
-    prefixes.extend(rule.segs.iter().chain(&rule.segs_prefix).map(|pattern| before_wildcard(pattern)));
-
-    for prefix in &mut prefixes {
-        prefix.truncate(prefix.find([';', '%']).unwrap_or(prefix.len()));
-        prefix.make_ascii_lowercase();
-    }
-    prefixes
-}
-
-fn before_wildcard(pattern: &[String]) -> String {
-    match pattern.iter().position(|segment| segment == "*") {
-        Some(first @ 1..) => format!("/{}/", pattern[..first].join("/")),
-        _ => String::new(),
     }
 }
 

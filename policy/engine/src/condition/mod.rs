@@ -9,6 +9,7 @@
 //! names a condition. To add one, write the module, list it in [`ALL`], add its fields to [`RuleEntry`] and mirror it
 //! in the Rego policy, `nova_policy::spec` and `nova_policy::review`. Property tests check that they agree.
 
+mod filters;
 mod icmp;
 mod mcp;
 mod methods;
@@ -29,15 +30,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use crate::decision::DecisionReason;
-use crate::input::Input;
+use crate::input::{FilteredContent, Input};
 
 pub use icmp::IcmpEntry;
-pub use mcp::{McpEntry, WEB_PORTS};
+pub use mcp::McpEntry;
 pub use paths::MAX_PATHS;
 pub use token::TokenEntry;
 
 /// All conditions, in the order that `explain` lists them.
-pub const ALL: [&dyn Condition; 8] = [
+pub const ALL: [&dyn Condition; 9] = [
     &source_range::SourceRange,
     &token::BearerToken,
     &icmp::Icmp,
@@ -45,6 +46,7 @@ pub const ALL: [&dyn Condition; 8] = [
     &paths::Paths,
     &upgrade::Upgrade,
     &mcp::Mcp,
+    &filters::Filters,
     &needs::RequiredFeatures,
 ];
 
@@ -54,7 +56,7 @@ pub const ALL: [&dyn Condition; 8] = [
 pub struct RuleEntry {
     /// Rule ID from the rules file.
     pub id: String,
-    /// Position in the rules file, unique among the rules of a workload. The matching rule with the lowest rank wins.
+    /// Order of preference, unique among the rules of a workload. The matching rule with the lowest rank wins.
     pub rank: u32,
     /// Set if the rule has no `http` block. It then matches every request and also allows opaque streams.
     #[serde(skip_serializing_if = "Not::not")]
@@ -105,6 +107,9 @@ pub struct RuleEntry {
     /// Allowed MCP tools and methods.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mcp: Option<Box<McpEntry>>,
+    /// Content that a matching request must not have. As in a [`StringSet`], all values are `true`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub refuses: BTreeMap<FilteredContent, bool>,
     /// Allowed ICMP types and rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub icmp: Option<IcmpEntry>,

@@ -7,9 +7,7 @@ use std::collections::BTreeSet;
 
 use nova_model::host::Host;
 
-use super::{
-    AppCredentials, CalleePort, DISABLED, Egress, EgressTarget, IngressPort, NodeData, Peers, RuleEntry, WorkloadEntry,
-};
+use super::{CalleePort, DISABLED, Egress, EgressTarget, IngressPort, NodeData, Peers, RuleEntry, WorkloadEntry};
 
 /// Stands for the UID of each pod that [`NodeData::pods`] does not list.
 pub const OTHER_PODS: &str = "*";
@@ -83,18 +81,6 @@ impl NodeData {
     pub fn targets_for(&self, source: &str, host: &Host) -> impl Iterator<Item = (&str, &EgressTarget)> {
         let named = self.named_targets(source).filter(|(_, target)| target.covers_host(host));
         named.chain(self.group_targets(source, host.as_str()))
-    }
-
-    /// Returns the hosts for which some rule has `app_credentials: deny`.
-    pub(crate) fn exclusive_hosts(&self) -> BTreeSet<String> {
-        let mut hosts = BTreeSet::new();
-        for target in self.targets.values().flat_map(|rules| rules.values()).flatten() {
-            if let EgressTarget::External { host, app_credentials: AppCredentials::Deny, .. } = target {
-                hosts.insert(host.clone());
-            }
-        }
-
-        hosts
     }
 
     /// Returns the names and `*.suffix` patterns for which the rules of `source` intercept TLS.

@@ -24,7 +24,7 @@ pub use pairs::{
     DnsSuffix, Egress, EgressCidr, ExternalPeers, IcmpRange, IngressCidr, IngressPods, IngressPort, PrefixEntry,
     SuffixEntry,
 };
-pub use target::{ANY_HOST, AppCredentials, EgressTarget, UpstreamTls};
+pub use target::{ANY_HOST, AppCredentials, EgressTarget, Specificity, UpstreamTls};
 pub use tenant::{AUDIT_RULE, TenantEntry};
 
 pub use crate::condition::{IcmpEntry, RuleEntry, StringSet, TokenEntry};

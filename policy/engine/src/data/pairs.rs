@@ -21,7 +21,7 @@ pub struct Egress {
     /// Rules for wildcard hosts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub suffix: Vec<SuffixEntry>,
-    /// Rules for any public host, by port. They apply only to destinations that no other rule of the caller names.
+    /// Rules for any public host, by port.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub public: BTreeMap<u16, Vec<RuleEntry>>,
     /// Rules for address ranges. These match only IP literals.

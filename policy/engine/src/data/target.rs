@@ -123,6 +123,16 @@ impl EgressTarget {
         matches!(self, Self::External { host, .. } if host == ANY_HOST)
     }
 
+    /// Returns how closely the target's rule names its hosts.
+    pub fn specificity(&self) -> Specificity {
+        match self {
+            Self::External { host, .. } if let Some(suffix) = host.strip_prefix('*') => {
+                Specificity::Wildcard(suffix.len())
+            }
+            _ => Specificity::Exact,
+        }
+    }
+
     /// Returns the credentials that requests may use besides the rule's `credential`.
     pub fn additional_credentials(&self) -> &[String] {
         match self {
@@ -138,9 +148,14 @@ impl EgressTarget {
 
     /// Returns whether a connection made for `self` remains valid under `next`.
     ///
-    /// The name or pattern that matched is irrelevant, and the allowed addresses may grow. All other fields must be
+    /// The name or domain that matched is irrelevant, and the allowed addresses may grow. All other fields must be
     /// equal, including any added in the future.
     pub fn is_preserved_by(&self, next: &Self) -> bool {
+        // The connection may lead to an address that a proxy or VPN hides, to which only a name consents.
+        if next.is_any_host() && !self.is_any_host() {
+            return false;
+        }
+
         let mut next = next.clone();
         match (self, &mut next) {
             (Self::Workload { aliases, .. }, Self::Workload { aliases: next_aliases, .. }) => {
@@ -194,6 +209,15 @@ impl EgressTarget {
     }
 }
 
+/// How closely a rule names its hosts, from the least to the most specific.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Specificity {
+    /// A wildcard, with the length of its suffix. That of [`ANY_HOST`] is empty.
+    Wildcard(usize),
+    /// A host name, a workload or an address range.
+    Exact,
+}
+
 /// The supervisor's TLS behaviour towards an external host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -216,7 +240,7 @@ pub enum AppCredentials {
     Allow,
     /// The request is forwarded without them.
     Remove,
-    /// The request is denied, whichever of the caller's rules for the host matches it.
+    /// The rule does not match the request.
     Deny,
 }
 

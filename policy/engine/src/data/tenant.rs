@@ -70,7 +70,7 @@ impl NodeData {
     }
 
     /// Returns the dial target of an egress call under [`AUDIT_RULE`].
-    pub fn audit_target(&self, input: &Input) -> Option<EgressTarget> {
+    pub(crate) fn audit_target(&self, input: &Input) -> Option<EgressTarget> {
         if !self.is_open_in_audit_mode(input) {
             return None;
         }

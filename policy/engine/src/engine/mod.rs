@@ -15,7 +15,7 @@ mod rego;
 #[cfg(feature = "wasm")]
 mod wasm;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::REGO;
-use crate::data::{AppCredentials, EgressTarget, NodeData, SCHEMA};
+use crate::data::{EgressTarget, NodeData, SCHEMA};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
 
@@ -88,8 +88,6 @@ struct LoadedBundle {
     expires: u64,
     sha256: String,
     data: NodeData,
-    /// See [`NodeData::exclusive_hosts`]. Requests to other hosts need no search of the caller's rules.
-    exclusive_hosts: BTreeSet<String>,
     external_cas: BTreeMap<String, CaCertificates>,
     vectors: Vec<TestVector>,
 }
@@ -204,16 +202,7 @@ impl Policy {
 
         let sha256 = bundle.sha256().to_owned();
         let revision = bundle.manifest().revision.clone();
-        let loaded = LoadedBundle {
-            exclusive_hosts: data.exclusive_hosts(),
-            revision,
-            serial,
-            expires,
-            sha256,
-            data,
-            external_cas,
-            vectors,
-        };
+        let loaded = LoadedBundle { revision, serial, expires, sha256, data, external_cas, vectors };
         let policy = Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(engine)) };
 
         // Detect an engine that cannot start now, rather than on the first request.
@@ -233,7 +222,6 @@ impl Policy {
             serial: 0,
             expires: 0,
             sha256: String::new(),
-            exclusive_hosts: data.exclusive_hosts(),
             external_cas: decode_cas(&data)?,
             data,
             vectors,
@@ -336,16 +324,6 @@ impl Policy {
     /// Returns the dial target of the rule that allowed an egress call.
     pub fn egress_target(&self, source: &str, rule_id: &str, host: &Host, port: u16) -> Option<&EgressTarget> {
         self.loaded.data.target(source, rule_id, host, port)
-    }
-
-    /// Returns whether any rule of `source` for `host`, on any port, has `app_credentials: deny`.
-    pub fn denies_app_credentials(&self, source: &str, host: &Host) -> bool {
-        if !self.loaded.exclusive_hosts.contains(host.as_str()) {
-            return false;
-        }
-
-        let mut targets = self.loaded.data.targets_for(source, host);
-        targets.any(|(_, target)| target.app_credentials() == AppCredentials::Deny)
     }
 
     /// Returns the rule's limit for ICMP type `kind`, in messages per second.

@@ -444,7 +444,7 @@ mod tests {
         let mut instance = instance_with_prefixes(100);
         instance.pair(&get([10; 4], "/")).unwrap();
 
-        instance.vm.set_max_instructions(180);
+        instance.vm.set_max_instructions(200);
         assert_eq!(&*instance.decide(&get([10; 4], "/a99/1")).unwrap().rule_id, "r99");
         assert!(!instance.decide(&get([10; 4], "/b/1")).unwrap().allow);
     }
@@ -541,7 +541,7 @@ mod tests {
 
     #[test]
     fn custom_rego_bypasses_pair_cache() {
-        let rule = r#"applicable contains {"id": "open", "rank": 9, "l4": true} if input.path == "/open""#;
+        let rule = r#"candidates contains {"id": "open", "rank": 9, "l4": true} if input.path == "/open""#;
         let edited = format!("{REGO}\n{rule}");
         let added = format!("package nova.authz\n{rule}");
         for mut instance in [instance(&[&edited]), instance(&[REGO, &added])] {

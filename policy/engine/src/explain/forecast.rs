@@ -11,7 +11,7 @@ use crate::data::{EgressTarget, UpstreamTls};
 use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
 use crate::input::Input;
-use crate::reference;
+use crate::{reference, transport};
 
 /// The expected outcome of repeating a call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -89,8 +89,8 @@ fn tls_obstacle(policy: &Policy, input: &Input, record: &Value) -> Option<Obstac
 
     let opaque = input.opaque();
     let is_opaque = reference::decide(policy.data(), &opaque).allow;
-    if !is_opaque && intercepts(policy, input) {
-        return if was_refused { tunnel_obstacle(policy, input) } else { None };
+    if intercepts(policy, input) {
+        return if was_refused && !is_opaque { tunnel_obstacle(policy, input) } else { None };
     }
 
     if is_http_port(policy, input) {
@@ -117,11 +117,10 @@ fn recorded_obstacle<'a>(
     let rule = &*decision.rule_id;
     let deny = |hint: String| Some((ForecastVerdict::Deny, reason, hint));
     let unknown = |hint: String| Some((ForecastVerdict::Unknown, reason, hint));
-    let destination = input.host().zip(input.dest_port());
-    let target = destination.and_then(|(host, port)| policy.egress_target(input.subject(), rule, host, port));
+    let target = transport::dial_target(policy.data(), input, decision);
 
     // No rule is selected for a tunnel whose requests are inspected.
-    let target = target.or_else(|| targets(policy, input).next());
+    let target = target.as_ref().or_else(|| targets(policy, input).next());
     let rule = if rule.is_empty() { "for this host" } else { rule };
 
     let (addresses, is_sni_optional) = match target {
@@ -132,8 +131,6 @@ fn recorded_obstacle<'a>(
     let is_any_host = target.is_some_and(EgressTarget::is_any_host);
     let is_exact =
         matches!(target, Some(EgressTarget::External { host, .. }) if Some(host.as_str()) == input.dest_host());
-    let is_exclusive = input.host().is_some_and(|host| policy.denies_app_credentials(input.subject(), host));
-    let denies_get_body = matches!(target, Some(EgressTarget::External { deny_get_body: true, .. }));
 
     match (reason, detail, recorded_address(record)) {
         _ if !matches!(text("verdict"), "deny" | "error") || reason.parse::<DecisionReason>().is_ok() => None,
@@ -153,6 +150,11 @@ fn recorded_obstacle<'a>(
         ("address_forbidden", "fake_ip", _) => unknown(format!(
             "the name resolved into 198.18.0.0/15, which needs `[resolver] fake_ip`, or `addresses` in rule {rule}"
         )),
+        ("address_forbidden", "private", Some(address)) if is_any_host => deny(format!(
+            "the name resolved to the private address {address}; if that is expected, allow the call in a rule that \
+             names the host and has `addresses: [{}]`",
+            ipnet::IpNet::from(address)
+        )),
         ("address_forbidden", "private", Some(address)) => deny(format!(
             "the name resolved to the private address {address}; if that is expected, add `addresses: [{}]` to `to` \
              in rule {rule}",
@@ -165,13 +167,6 @@ fn recorded_obstacle<'a>(
         ("sni_mismatch", "no_name", _) => deny(format!("the app sends no SNI; add `sni: optional` to rule {rule}")),
         ("tls_downgrade", ..) if target.is_some_and(EgressTarget::originates_tls) => None,
         ("tls_downgrade", ..) => deny(format!("rule {rule} would forward HTTPS without TLS; use `tls: intercept`")),
-        ("app_credential", ..) if is_exclusive => deny(
-            "the request has the app's own credential, and a rule for this host has `app_credentials: deny`".to_owned(),
-        ),
-        ("get_body", ..) if denies_get_body => {
-            deny(format!("the request has a body, and rule {rule} has `get_body: deny`"))
-        }
-        ("app_credential" | "get_body", ..) => None,
         ("credential_not_granted", "placeholder", _) if decision.credential.is_empty() => deny(format!(
             "the request has a placeholder, but rule {rule} injects no credential; add `credential` to the rule, or \
              stop the app from sending the placeholder to this host"

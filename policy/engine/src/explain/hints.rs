@@ -4,11 +4,13 @@ use crate::condition::RuleEntry;
 use crate::data::{EgressTarget, UpstreamTls};
 use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
-use crate::input::Input;
+use crate::input::{Input, McpMessage};
+use crate::transport::TunnelRules;
 
 /// Advice for an app whose TLS is refused because all rules of the pair inspect requests.
 pub(super) const TLS_HINT: &str = "if the app calls https://, set `tls: intercept` on the rules for this pair, which \
     keeps their methods and paths in force; only a protocol other than HTTP needs a rule without an http block";
+const INTERCEPT_SETTING: &str = "`tls: intercept`";
 
 /// Returns the TCP targets of all rules for the input's destination.
 pub(crate) fn targets<'a>(policy: &'a Policy, input: &'a Input) -> impl Iterator<Item = &'a EgressTarget> {
@@ -20,7 +22,7 @@ pub(crate) fn targets<'a>(policy: &'a Policy, input: &'a Input) -> impl Iterator
 }
 
 pub(crate) fn intercepts(policy: &Policy, input: &Input) -> bool {
-    targets(policy, input).any(EgressTarget::intercepts)
+    TunnelRules::new(policy.data(), input).intercepts()
 }
 
 /// Returns whether the destination is a workload's `http` or `grpc` port, which cannot carry the app's own TLS.
@@ -33,10 +35,10 @@ pub(crate) fn is_http_port(policy: &Policy, input: &Input) -> bool {
 pub(super) fn mcp_hint(input: &Input) -> String {
     match (input.mcp_tool(), input.mcp_method()) {
         (Some(tool), _) => format!("a rule for this pair and path must list {tool:?} in `mcp.tools`"),
-        (None, Some(method)) => format!("a rule for this pair and path must list {method:?} in `mcp.methods`"),
-        (None, None) => {
-            "the destination has a tool rule, so other rules apply only if they cannot reach its paths".to_owned()
+        (None, None | Some(McpMessage::UNPARSED)) => {
+            "a body that is no MCP message needs a rule without `mcp`".to_owned()
         }
+        (None, Some(method)) => format!("a rule for this pair and path must list {method:?} in `mcp.methods`"),
     }
 }
 
@@ -50,7 +52,12 @@ pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry],
 
     let target_of = |rule: &RuleEntry| policy.egress_target(input.subject(), &rule.id, host, port);
     let deciding = candidates.iter().find(|rule| *rule.id == *decision.rule_id);
-    let own = deciding.map(|rule| settings(rule, target_of(rule))).unwrap_or_default();
+    let mut own = deciding.map(|rule| settings(rule, target_of(rule))).unwrap_or_default();
+    if deciding.is_some() {
+        // Interception belongs to the tunnel, so a request that is allowed does not miss it.
+        own.push(INTERCEPT_SETTING.to_owned());
+    }
+
     let mut caveats = Vec::new();
 
     let missing = candidates.iter().find_map(|rule| {
@@ -70,7 +77,8 @@ pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry],
     }
 
     let target = deciding.and_then(|rule| if rule.l4 { None } else { target_of(rule) });
-    if matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, intercept: false, .. })) {
+    if matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, .. })) && !intercepts(policy, input)
+    {
         caveats.push("the app must call http://; for https://, set `tls: intercept`".to_owned());
     }
 
@@ -85,7 +93,7 @@ fn settings(rule: &RuleEntry, target: Option<&EgressTarget>) -> Vec<String> {
         (!rule.credential.is_empty()).then(|| format!("`credential: {}`", rule.credential)),
         (!addresses.is_empty()).then(|| format!("`addresses: [{}]`", addresses.join(", "))),
         ca.as_ref().map(|ca| format!("`ca: {ca}`")),
-        intercept.then(|| "`tls: intercept`".to_owned()),
+        intercept.then(|| INTERCEPT_SETTING.to_owned()),
     ];
     settings.into_iter().flatten().collect()
 }

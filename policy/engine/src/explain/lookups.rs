@@ -65,7 +65,7 @@ fn add_egress_lookups<'d>(data: &NodeData, egress: &'d Egress, input: &Input, lo
         }
 
         for (granted, rules) in &table.public {
-            let expected = format!("a public host that no other rule names, port {granted}{protocol}");
+            let expected = format!("any public host, port {granted}{protocol}");
             let ok = rules.first().is_some_and(|rule| reference::candidates(data, input).contains(&rule));
             add_lookup(lookups, rules, input, check(expected, ok));
         }

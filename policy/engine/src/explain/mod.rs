@@ -14,7 +14,7 @@ use self::lookups::RuleLookups;
 pub use self::replicas::describe_addresses;
 pub use crate::condition::Check;
 use crate::condition::{self, ConditionScope};
-use crate::data::{DISABLED, NodeData, RuleEntry, bare_name};
+use crate::data::{DISABLED, NodeData, bare_name};
 use crate::decision::Decision;
 use crate::engine::Policy;
 use crate::input::{Direction, Input, Phase};
@@ -65,9 +65,8 @@ pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     let data = policy.data();
     let candidates = reference::candidates(data, input);
     let decision = reference::decide(data, input);
-    let tool_rules = reference::tool_rules(data, input, &candidates);
     let mut rules: Vec<RuleEvaluation> =
-        lookups::collect(data, input).values().map(|lookups| evaluate_rule(lookups, &tool_rules, input)).collect();
+        lookups::collect(data, input).values().map(|lookups| evaluate_rule(lookups, input)).collect();
     rules.sort_by_key(|rule| (!rule.candidate, rule.rank));
     let omitted = rules.len().saturating_sub(MAX_RULES);
     rules.truncate(MAX_RULES);
@@ -127,17 +126,13 @@ impl fmt::Display for Explanation {
 }
 
 /// Picks the lookup path that matched, or else the closest one, and appends the request checks.
-fn evaluate_rule(lookups: &RuleLookups<'_>, tool_rules: &[&RuleEntry], input: &Input) -> RuleEvaluation {
+fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
     let rule = lookups.rule;
     let passed = |path: &&Vec<Check>| path.iter().filter(|check| check.ok).count();
     let best = lookups.paths.iter().find(|path| path.iter().all(|check| check.ok));
     let candidate = best.is_some();
 
     let mut checks = best.or_else(|| lookups.paths.iter().max_by_key(passed)).cloned().unwrap_or_default();
-    if candidate && let Some(tool_rule) = reference::displacing(tool_rules, rule) {
-        checks.push(Check::new("displaced_by", "no tool rule", Some(&tool_rule.id), false));
-    }
-
     if input.phase() == Phase::Opaque {
         let actual = if rule.l4 { "no http block" } else { "an http block" };
         checks.push(Check::new("opaque", "a rule without an http block", Some(actual), rule.l4));
@@ -231,6 +226,10 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
             "the MCP message decides: append tool=NAME or mcp_method=NAME to the query".to_owned()
         }
         (Reason::McpMismatch, _) => hints::mcp_hint(input),
+        (Reason::AppCredential, _) => {
+            "the request has the app's own credential, so it needs a rule without `app_credentials: deny`".to_owned()
+        }
+        (Reason::GetBody, _) => "the request has a body, so it needs a rule without `get_body: deny`".to_owned(),
         (Reason::Ceiling, _) => {
             let name = data.exceeded_ceiling(input).map_or("", |ceiling| &ceiling.name);
             format!("the ceiling {name} forbids {}, so no rule can allow it", format_destination(input))

@@ -100,6 +100,7 @@ impl Input {
             ("peer_dns", self.0.peer_dns.is_some()),
             ("peer_pod", self.0.peer_pod.is_some()),
             ("jwt", self.token().is_some()),
+            ("carries", self.0.carries.is_some()),
         ];
 
         for (name, is_present) in strings.chain(others) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 /// The parts of an MCP message that rules match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct McpMessage {
-    /// The JSON-RPC method, [`Self::RESPONSE`] or [`Self::EMPTY`].
+    /// The JSON-RPC method, [`Self::RESPONSE`], [`Self::EMPTY`] or [`Self::UNPARSED`].
     pub method: Arc<str>,
     /// The tool, if the method is [`Self::CALL_TOOL`].
     pub tool: Option<Arc<str>>,
@@ -18,6 +18,8 @@ impl McpMessage {
     pub const RESPONSE: &str = "(response)";
     /// Stands for the method of an HTTP request without a body, which opens an event stream or ends a session.
     pub const EMPTY: &str = "(empty)";
+    /// Stands for the method of a body that is malformed or too large. No tool rule allows it.
+    pub const UNPARSED: &str = "(unparsed)";
     /// Maximum length of a method or a tool name in bytes. The specification recommends the same for tools.
     pub const MAX_NAME_LEN: usize = 128;
 

@@ -3,11 +3,13 @@
 //! `explain` and `replay` read and print its JSON form. Audit records use the encoding in the `recorded` module.
 
 mod check;
+mod content;
 mod mcp;
 mod pod;
 mod recorded;
 mod token;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -16,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub use check::InputError;
+pub use content::FilteredContent;
 pub use mcp::McpMessage;
 pub use pod::OrdinaryPod;
 pub(crate) use pod::without_pod;
@@ -154,6 +157,8 @@ struct Fields {
     #[serde(skip_serializing_if = "Option::is_none")]
     mcp_tool: Option<Arc<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    carries: Option<Arc<BTreeSet<FilteredContent>>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     can: Option<Arc<[Arc<str>]>>,
     #[serde(skip)]
     hash: CachedHash,
@@ -269,6 +274,7 @@ impl Input {
         fields.upgrade = None;
         fields.mcp_method = None;
         fields.mcp_tool = None;
+        fields.carries = None;
         fields.method = Some(method.into());
         fields.path = Some(path.path().into());
         fields.readings = path.alternates().cloned();
@@ -287,11 +293,12 @@ impl Input {
             upgrade: None,
             mcp_method: None,
             mcp_tool: None,
+            carries: None,
             ..self.0.clone()
         })
     }
 
-    /// Returns the same request without token, upgrade, method override, MCP message or supervisor features.
+    /// Returns the same request without token, upgrade, method override, content or supervisor features.
     pub fn without_extras(&self) -> Self {
         let Fields { phase, method, path, readings, .. } = self.0.clone();
         Self(Fields { phase, method, path, readings, can: None, ..self.connect().0 })
@@ -334,6 +341,16 @@ impl Input {
             fields.mcp_method = Some(Arc::clone(&message.method));
             fields.mcp_tool.clone_from(&message.tool);
         })
+    }
+
+    /// Adds content that a filter has found in the request. Has no effect outside the request phase.
+    #[must_use]
+    pub fn carrying(self, content: FilteredContent) -> Self {
+        if self.0.phase != Phase::Request {
+            return self;
+        }
+
+        self.modify(|fields| _ = Arc::make_mut(fields.carries.get_or_insert_default()).insert(content))
     }
 
     /// Declares the supervisor's optional features. Rules that require an undeclared feature grant nothing.
@@ -461,7 +478,7 @@ impl Input {
 
     /// Returns the list and object fields as JSON. Most inputs have none.
     pub(crate) fn structured_fields(&self) -> impl Iterator<Item = (&'static str, serde_json::Value)> {
-        let Fields { peer_dns, peer_pod, can, jwt, readings, .. } = &self.0;
+        let Fields { peer_dns, peer_pod, can, jwt, readings, carries, .. } = &self.0;
         // Serializing strings, and lists and maps of them, cannot fail.
         let fields = [
             ("peer_dns", peer_dns.as_ref().map(|names| json!(names))),
@@ -469,6 +486,7 @@ impl Input {
             ("can", can.as_ref().map(|features| json!(features))),
             ("jwt", jwt.as_ref().map(|token| json!(token))),
             ("readings", readings.as_ref().map(|readings| json!(readings))),
+            ("carries", carries.as_ref().map(|content| json!(content))),
         ];
         fields.into_iter().filter_map(|(name, value)| Some((name, value?)))
     }
@@ -536,6 +554,11 @@ impl Input {
     /// Returns the MCP tool that the request calls.
     pub fn mcp_tool(&self) -> Option<&str> {
         self.0.mcp_tool.as_deref()
+    }
+
+    /// Returns the content that filters have found. The supervisor looks only for what a winning rule refuses.
+    pub fn carries(&self) -> impl Iterator<Item = FilteredContent> {
+        self.0.carries.as_deref().into_iter().flatten().copied()
     }
 
     /// Returns the supervisor's optional features (`can` in JSON).
@@ -610,6 +633,7 @@ impl Fields {
             upgrade: None,
             mcp_method: None,
             mcp_tool: None,
+            carries: None,
             can: None,
             hash: CachedHash::default(),
         }

@@ -3,7 +3,7 @@
 use http::Method;
 use http::request::Parts;
 use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget, NodeData};
-use nova_engine::input::Input;
+use nova_engine::input::{FilteredContent, Input};
 
 use crate::audit::Record;
 use crate::authz::Permit;
@@ -16,39 +16,77 @@ const GET_BODY_MESSAGE: &str = "a GET or HEAD request to this host cannot have a
 const APP_CREDENTIAL_REMEDY: &str = "send only the secret's placeholder; to accept other credentials, append \
     ,app_credentials=allow to --secret, or ask the policy owner for `app_credentials: allow`";
 
-/// Checks a final request head before injection, and removes what must not be forwarded.
-pub(super) fn apply(permit: &Permit, head: &mut Parts, body: &InboundBody, record: &mut Record) -> Result<(), Reason> {
+/// The reason why a rule does not apply to a request that it matches.
+pub(super) enum Refusal {
+    GetBody,
+    AppCredential(CredentialLocation),
+}
+
+/// Checks a request against the filters of the rule that has granted `permit`.
+pub(super) fn check(data: &NodeData, permit: &Permit, head: &Parts, body: &InboundBody) -> Result<(), Refusal> {
     let denies_get_body = matches!(permit.target(), Some(EgressTarget::External { deny_get_body: true, .. }));
     if denies_get_body && matches!(head.method, Method::GET | Method::HEAD) && !body.is_end_stream() {
-        record.set_fault(GET_BODY_MESSAGE.to_owned());
-        return Err(Reason::GetBody);
+        return Err(Refusal::GetBody);
     }
 
+    if permit.app_credentials() != AppCredentials::Deny {
+        return Ok(());
+    }
+
+    let declared = declared_forms(data, permit.input());
+    match credential_filter(permit, &declared).find(head) {
+        Some(location) => Err(Refusal::AppCredential(location)),
+        None => Ok(()),
+    }
+}
+
+/// Removes what must not be forwarded from a final request head, before injection.
+pub(super) fn remove(permit: &Permit, head: &mut Parts, record: &mut Record) -> Result<(), Reason> {
     if permit.app_credentials().is_allow() {
         return Ok(());
     }
 
     let policy = permit.policy().ok_or(Reason::NoPolicy)?;
     let declared = declared_forms(policy.data(), permit.input());
-    let injected = permit.credentials().first().map(|granted| &granted.form);
-    let filter = CredentialFilter { declared: &declared, injected };
+    let filter = credential_filter(permit, &declared);
 
-    let found = filter.find(head);
-    if permit.app_credentials() == AppCredentials::Deny
-        && let Some(location) = &found
-    {
+    let has_credential = permit.app_credentials() == AppCredentials::Remove && filter.find(head).is_some();
+    if filter.remove(head).map_err(|_| Reason::BadPath)? {
+        record.set_detail(if has_credential { "app_credentials_removed" } else { "cookies_removed" });
+    }
+
+    Ok(())
+}
+
+impl Refusal {
+    pub(super) fn content(&self) -> FilteredContent {
+        match self {
+            Self::GetBody => FilteredContent::GetBody,
+            Self::AppCredential(_) => FilteredContent::AppCredential,
+        }
+    }
+
+    pub(super) fn reason(&self) -> Reason {
+        match self {
+            Self::GetBody => Reason::GetBody,
+            Self::AppCredential(_) => Reason::AppCredential,
+        }
+    }
+
+    /// Tells the client what to change, once no other rule has allowed the request.
+    pub(super) fn write_to(&self, record: &mut Record) {
+        let Self::AppCredential(location) = self else { return record.set_fault(GET_BODY_MESSAGE.to_owned()) };
+
         if *location == CredentialLocation::BasicUser {
             record.set_detail("basic_user");
         }
         record.set_fault(format!("the request has the app's own credential in {location}; {APP_CREDENTIAL_REMEDY}"));
-        return Err(Reason::AppCredential);
     }
+}
 
-    if filter.remove(head).map_err(|_| Reason::BadPath)? {
-        record.set_detail(if found.is_some() { "app_credentials_removed" } else { "cookies_removed" });
-    }
-
-    Ok(())
+fn credential_filter<'a>(permit: &'a Permit, declared: &'a [&'a CredentialForm]) -> CredentialFilter<'a> {
+    let injected = permit.credentials().first().map(|granted| &granted.form);
+    CredentialFilter { declared, injected }
 }
 
 /// Returns the forms of the destination's credentials that the caller's rules name. They show where that host reads a

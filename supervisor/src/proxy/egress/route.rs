@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_engine::data::{EgressTarget, UpstreamTls};
 use nova_engine::input::Input;
+use nova_engine::transport::TunnelRules;
 use nova_model::host::Host;
 
 use super::GuestConnection;
@@ -42,19 +42,17 @@ impl GuestConnection {
             || self.with_router(false, |router| router.is_same_service(route, host).then_some(())).is_some()
     }
 
-    /// Returns whether no rule covers port 80 of `host`, and the supervisor adds TLS under all rules for its port 443.
+    /// Returns whether the most specific rule for the web ports of `host` is one that adds TLS on port 443.
     ///
     /// A captured `http://host/` then works as it does through the proxy. The app gains nothing, as it could dial 443.
     pub(super) fn upgrades_port_80(&self, host: &Host) -> bool {
         let Some(policy) = self.egress.decider.current_policy() else { return false };
-        let originates = |target: &_| matches!(target, EgressTarget::External { tls: UpstreamTls::Originate, .. });
-        let all_originate = |port| {
+        let rules_for = |port| {
             let route = self.with_router(false, |router| router.route(host, port));
             let (host, port) = authorized(route.as_ref(), host, port);
-            let targets = policy.egress_targets(&self.subject, host, port);
-            targets.map(|(_, target)| originates(target)).reduce(|all, next| all && next)
+            TunnelRules::new(policy.data(), &Input::egress_connect(self.subject.as_str(), host, port))
         };
-        all_originate(80).is_none() && all_originate(443) == Some(true)
+        rules_for(443).upgrades(&rules_for(80))
     }
 
     pub(super) fn is_in_audit_mode(&self) -> bool {

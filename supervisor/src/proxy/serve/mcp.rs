@@ -1,5 +1,7 @@
 //! Requests that a tool rule covers. The policy denies their head with [`Reason::NeedsMcpMessage`], so no permit exists
 //! until the body has been read and the request has been authorized again with its message.
+//!
+//! A body that is malformed or too large is left to the other rules, and is rejected only if none of them allows it.
 
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header, request};
@@ -48,13 +50,18 @@ pub(super) async fn resume(
 ) -> Result<Resumed, NoResponseError> {
     let DeferredRequest { request, mut record, summary, .. } = deferred;
 
+    let is_too_large = request.body().size_hint().lower() > side.spec().limits.max_buffered_body_bytes as u64;
+    if is_too_large && allows_unparsed(side, &record) {
+        return Ok(authorize(side, *request, &unparsed(), record, summary, call));
+    }
+
     let (head, body) = request.into_parts();
     let (body, meter) = RequestBody::new(body, side.limits().request_body.clone());
     let buffered = buffer(side, body).await;
     record.add_bytes(meter.bytes(), 0);
 
     match buffered {
-        Ok(body) => Ok(authorize(side, Request::from_parts(head, body), record, summary, call)),
+        Ok(body) => Ok(parse_and_authorize(side, Request::from_parts(head, body), record, summary, call)),
         Err(reason) => {
             let mut record = AttemptRecord::Unsent(record);
             let reason = call.record_unsent(&mut record, reason, &meter)?;
@@ -81,7 +88,7 @@ async fn buffer(side: &impl ProxySide, mut body: RequestBody) -> Result<Bytes, R
     }
 }
 
-fn authorize(
+fn parse_and_authorize(
     side: &impl ProxySide,
     request: Request<Bytes>,
     mut record: Record,
@@ -89,11 +96,40 @@ fn authorize(
     call: &CallState,
 ) -> Resumed {
     let (mut head, body) = request.into_parts();
-    let parsed = mcp::parse(&head.method, &head.headers, &body).map_err(|error| reject(error, &mut record))?;
+    let parsed = match mcp::parse(&head.method, &head.headers, &body) {
+        Ok(parsed) if body.is_empty() => parsed,
+        Ok(parsed) => {
+            head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(mcp::CONTENT_TYPE));
+            parsed
+        }
+        Err(_) if allows_unparsed(side, &record) => unparsed(),
+        Err(error) => return Err(reject(error, &mut record)),
+    };
 
-    set_body_headers(&mut head, body.len());
-    head.extensions.insert(parsed.message.clone());
+    set_framing_headers(&mut head, body.len());
     let request = Request::from_parts(head, InboundBody::Buffered(body, None));
+    authorize(side, request, &parsed, record, summary, call)
+}
+
+/// Returns whether some rule allows the request of `record`, whatever its body is.
+fn allows_unparsed(side: &impl ProxySide, record: &Record) -> bool {
+    let Some(head) = record.input() else { return false };
+    side.decider().would_allow(record.pod_uid().as_str(), head.clone().with_mcp(&unparsed().message))
+}
+
+fn unparsed() -> McpRequest {
+    McpRequest { id: Value::Null, message: McpMessage::new(McpMessage::UNPARSED) }
+}
+
+fn authorize(
+    side: &impl ProxySide,
+    mut request: Request<InboundBody>,
+    parsed: &McpRequest,
+    mut record: Record,
+    summary: Option<Box<RequestSummary>>,
+    call: &CallState,
+) -> Resumed {
+    request.extensions_mut().insert(parsed.message.clone());
 
     let error_format = ErrorFormat::Problem;
     let reason = match side.authorize_request(request, call, &mut record) {
@@ -114,21 +150,20 @@ fn authorize(
 
     record.deny(reason);
     if reason.public() == PublicReason::Denied {
-        return Err(deny(&parsed, reason, &mut record));
+        return Err(deny(parsed, reason, &mut record));
     }
 
     let summary = summary.map(|summary| summary.format());
     Err(Box::new(error_response(&mut record, reason, summary.as_deref(), error_format)))
 }
 
-fn set_body_headers(head: &mut request::Parts, body_len: usize) {
+fn set_framing_headers(head: &mut request::Parts, body_len: usize) {
     for name in [header::EXPECT, header::TRANSFER_ENCODING, header::TRAILER] {
         head.headers.remove(name);
     }
 
     if body_len > 0 {
         head.headers.insert(header::CONTENT_LENGTH, body_len.into());
-        head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(mcp::CONTENT_TYPE));
     }
 }
 

@@ -103,3 +103,13 @@ fn sends_no_query_without_grant() {
     assert_eq!(reasons, expected);
     assert_eq!(dns.names(), [""; 0]);
 }
+
+#[test]
+fn any_host_skips_private_domains() {
+    let (node, _dns) = start();
+    node.publish("- {id: any, tenant: t, from: {workload: x}, to: {external: '*', port: 443}}");
+
+    for (queried, answers) in [("_ldap._tcp.dns.test", 1), ("_ldap._tcp.corp.internal", 0)] {
+        assert_eq!(ask(&node, queried, RecordType::TXT).all_sections().count(), answers, "{queried}");
+    }
+}

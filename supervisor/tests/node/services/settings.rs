@@ -120,6 +120,40 @@ fn parent_proxy_needs_opt_in() {
 }
 
 #[test]
+fn open_modes_borrow_no_consent() {
+    let named = "{id: named, tenant: t, from: {workload: x}, \
+                 to: {external: intranet.test, port: 5432, addresses: [10.0.0.0/8]}, http: {paths: [/a]}}";
+    let proxy = "[egress]\nproxy = 'p'\n[[proxies]]\nname = 'p'\nurl = 'http://NET.60:3128'";
+
+    for (sections, detail) in [("", "private"), (proxy, "proxy_any_host")] {
+        let options = NodeOptions { sections: sections.to_owned(), ..NodeOptions::default() };
+        let node = Node::start_with(options.with_host("intranet.test", "10.1.2.3"));
+
+        for (rules, settings) in [(named.to_owned(), audit()), (format!("{named}, {PUBLIC}"), json!({}))] {
+            publish(&node, &rules, &settings);
+            let response =
+                node.send_egress("GET http://intranet.test:5432/b HTTP/1.1\r\nHost: intranet.test:5432\r\n\r\n");
+            assert_eq!(node.egress_record(&response)["detail"], detail, "{rules}");
+        }
+    }
+}
+
+#[test]
+fn any_host_inherits_no_connection() {
+    let fixture = Fixture::start(NodeOptions::default());
+    let _server = start_echo(&fixture.node.addr(80, 5432));
+    publish(&fixture.node, PUBLIC, &json!({}));
+    let mut by_wildcard = fixture.dial("tcp.test", 5432).unwrap();
+
+    publish(&fixture.node, &format!("{PUBLIC}, {ECHO}"), &json!({}));
+    let mut by_name = fixture.dial("tcp.test", 5432).unwrap();
+
+    publish(&fixture.node, PUBLIC, &json!({}));
+    by_name.wait_closed();
+    assert_echoes(&mut by_wildcard, b"ping");
+}
+
+#[test]
 fn ceiling_applies_to_resolved_address() {
     let fixture = Fixture::start(NodeOptions::default());
     let _server = start_echo(&fixture.node.addr(80, 5432));

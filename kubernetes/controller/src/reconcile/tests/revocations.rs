@@ -185,28 +185,22 @@ fn oversized_expansion_blocks_no_narrowing() {
 }
 
 #[test]
-fn lost_tool_rule_keeps_displacing() {
+fn reports_ineffective_tool_rule() {
     let wide = rule("web", "api", json!("*"));
     let tools = json!({
         "from": {"workload": "web"}, "to": service("api"), "http": {"paths": ["/mcp"]}, "mcp": {"tools": ["read"]},
     });
 
-    for needs_approval in [false, true] {
-        let mut world = shop();
-        put_service(&mut world, "api", PORT, json!(8080));
-        world.policy("shop", "1", json!([wide, tools]));
-        assert!(world.admits("shop/web", "shop/api", "http-8080"));
-        assert!(world.statuses["shop/p"].to_string().contains("where MCP tools are limited"));
-        if needs_approval {
-            world.require_approvals();
-        }
+    let mut world = shop();
+    put_service(&mut world, "api", PORT, json!(8080));
+    world.policy("shop", "1", json!([wide, tools]));
+    assert!(world.admits("shop/web", "shop/api", "http-8080"));
 
-        delete_service(&mut world, "api");
-        world.fail_over();
-        assert!(!world.admits("shop/web", "shop/api", "http-8080"));
+    let status = world.statuses["shop/p"].to_string();
+    assert!(status.contains("rule p--0 allows calls") && status.contains("limits only its credential"), "{status}");
 
-        world.policy("shop", "1", json!([wide]));
-        assert_eq!(world.admits("shop/web", "shop/api", "http-8080"), !needs_approval);
-        assert_eq!(world.statuses["shop/p"]["state"] == "Held", needs_approval);
-    }
+    world.require_approvals();
+    world.policy("shop", "1", json!([wide]));
+    assert!(world.admits("shop/web", "shop/api", "http-8080"));
+    assert_eq!(world.statuses["shop/p"]["message"], "all rules are in force");
 }

@@ -80,8 +80,9 @@ fn flags_audit_pair_exposed_by_removed_rule() {
 #[test]
 fn flags_reordered_rules_despite_new_ids() {
     let charge = external_rule("api.example.com", "http: {methods: [GET], paths: [/status]}, credential: stripe-live");
-    let live = with_rule(&charge);
-    let next = unchanged().with_first_rule(&charge.replace("id: r-", "id: q-")).edit("id: x-out,", "id: outside,");
+    let base = edit("paths: [/status]}", "paths: [/status]}, credential: stripe-test");
+    let live = base.clone().with_rule(&charge);
+    let next = base.with_first_rule(&charge.replace("id: r-", "id: q-")).edit("id: x-out,", "id: outside,");
     assert_eq!(kinds(&live, &next), ["credential_changed"]);
 }
 
@@ -91,9 +92,9 @@ fn compares_credentials_of_overlapping_hosts() {
     let wildcard = |paths: &str| external_rule("*.example.com", &format!("http: {{methods: [GET], paths: [{paths}]}}"));
     let rules = |paths: &str| unchanged().with_first_rule(&charge).with_first_rule(&wildcard(paths));
 
-    // A wildcard rule ranked first wins the request, and so determines the credential.
-    assert_eq!(kinds(&rules("/status"), &rules("/status, /v1/x")), ["new_access"], "losing a credential is no risk");
-    assert_eq!(kinds(&rules("/status, /v1/x"), &rules("/status")), ["credential_changed"]);
+    // The rule with the credential wins its request, although the wildcard comes first.
+    assert_eq!(kinds(&rules("/status"), &rules("/status, /v1/x")), ["new_access"]);
+    assert!(kinds(&rules("/status, /v1/x"), &rules("/status")).is_empty());
     assert_eq!(kinds(&rules("/status"), &rules("/status, /other")), ["new_access"]);
 
     // A host covered by a wildcard gains a credential.
@@ -169,10 +170,10 @@ fn flags_credential_change_via_encoded_slash() {
     let slash = ", encoded_slash: true";
 
     let base = |first: &str, second: &str| {
-        let plain = rule(first, "").replace("id: r-", "id: first-");
-        unchanged().without_rule("x-out").with_rule(&plain).with_rule(&rule(second, ", credential: stripe-live"))
+        let other = rule(first, ", credential: stripe-test").replace("id: r-", "id: first-");
+        unchanged().without_rule("x-out").with_rule(&other).with_rule(&rule(second, ", credential: stripe-live"))
     };
-    // The first rule initially wins every path, then leaves those with an encoded slash to the credential.
+    // The first rule initially wins every path, then leaves those with an encoded slash to the other credential.
     assert!(kinds(&base(slash, slash), &base("", slash)).contains(&"credential_changed".to_owned()));
     assert!(kinds(&base("", slash), &base("", "")).is_empty());
 }

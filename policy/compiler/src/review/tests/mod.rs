@@ -6,6 +6,7 @@ use super::*;
 use crate::rules::{SourceText, parse_sources};
 use crate::testing::Signer;
 
+mod additive;
 mod approval;
 mod bypasses;
 mod isolation;
@@ -13,7 +14,8 @@ mod objects;
 mod ports;
 mod properties;
 mod risk_kinds;
-mod tool_rules;
+mod tenants;
+mod wider_rules;
 
 const WORKLOADS: &str = "
 trust_domain: n

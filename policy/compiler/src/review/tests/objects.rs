@@ -75,12 +75,12 @@ fn held_unrevocation_does_not_block_revocation() {
 
 #[test]
 fn removal_publishes_and_suspends_successor() {
-    let plain = CHARGE.replace("id: charge", "id: plain").replace(", credential: stripe-live", "");
-    let mut gate = with_rule(&plain).with_rule(CHARGE).approved();
+    let proxied = CHARGE.replace("id: charge", "id: proxied").replace("443", "443, via: corp");
+    let mut gate = with_rule(&proxied).with_rule(CHARGE).approved();
     let next = with_rule(CHARGE);
     let result = review(&mut gate, &next);
     assert_eq!(held_objects(&result), ["rule/t/charge"]);
-    assert!(in_force(&result, "plain").is_none() && in_force(&result, "charge").is_none());
+    assert!(in_force(&result, "proxied").is_none() && in_force(&result, "charge").is_none());
     assert!(in_force(&approve(&mut gate, &next, ""), "charge").is_some());
 }
 
@@ -97,11 +97,11 @@ fn removal_publishes_and_enforces_audit_rule() {
 
 #[test]
 fn held_reordering_keeps_both_rules() {
-    let plain = CHARGE.replace("id: charge", "id: plain").replace(", credential: stripe-live", "");
-    let mut gate = with_rule(&plain).with_rule(CHARGE).approved();
-    let next = with_rule(CHARGE).with_rule(&plain);
-    assert!(ids(&review(&mut gate, &next)).ends_with(&["plain", "charge"]));
-    assert!(ids(&approve(&mut gate, &next, "")).ends_with(&["charge", "plain"]));
+    let proxied = CHARGE.replace("id: charge", "id: proxied").replace("443", "443, via: corp");
+    let mut gate = with_rule(&proxied).with_rule(CHARGE).approved();
+    let next = with_rule(CHARGE).with_rule(&proxied);
+    assert!(ids(&review(&mut gate, &next)).ends_with(&["proxied", "charge"]));
+    assert!(ids(&approve(&mut gate, &next, "")).ends_with(&["charge", "proxied"]));
 }
 
 #[test]

@@ -40,7 +40,7 @@ struct Allowed {
     credential: String,
     is_plaintext: bool,
     has_addresses: bool,
-    /// Whether the rule has no `http` block.
+    /// Whether a rule of the pair has no `http` block, so that the app chooses its own TLS.
     is_opaque: bool,
 }
 
@@ -150,7 +150,7 @@ fn decide(data: &NodeData, input: &Input) -> Option<Allowed> {
         _ => (false, false),
     };
 
-    let is_opaque = candidates.iter().any(|rule| rule.l4 && *rule.id == *decision.rule_id);
+    let is_opaque = candidates.iter().any(|rule| rule.l4);
     let credential = decision.credential.to_string();
     Some(Allowed { would_deny: decision.would_deny, credential, is_plaintext, has_addresses, is_opaque })
 }
@@ -168,11 +168,6 @@ fn new_risk(before: &NodeData, after: &NodeData, input: &Input) -> Option<&'stat
     ]
     .into_iter()
     .find_map(|(is_risky, class)| (is_risky && !old.would_deny && !new.would_deny).then_some(class))
-}
-
-/// Returns whether the compiler uses every rule. It disables the later of two rules that conflict for one workload.
-fn is_consistent(rules: &RuleSet, spec: &Spec) -> bool {
-    !Compiled::new(rules, &spec.table()).report().to_string().contains("covers the same source")
 }
 
 proptest! {
@@ -202,12 +197,10 @@ proptest! {
         let mut gate = live.approved();
         let proposed = next.proposal().rules;
         let published = review(&mut gate, &next).rules;
-        if is_consistent(&proposed, &next) {
-            let published = node_data(&published, &next);
-            let proposed = node_data(&proposed, &next);
-            for input in probes() {
-                prop_assert!(decide(&published, &input).is_none() || decide(&proposed, &input).is_some(), "{input:?}");
-            }
+        let published = node_data(&published, &next);
+        let proposed = node_data(&proposed, &next);
+        for input in probes() {
+            prop_assert!(decide(&published, &input).is_none() || decide(&proposed, &input).is_some(), "{input:?}");
         }
     }
 
@@ -236,12 +229,10 @@ proptest! {
         let approved = live.proposal().rules;
         let result = review(&mut gate, &next);
         prop_assert!(result.held.iter().all(|held| !held.risks.is_empty()), "{:?}", result.held);
-        if is_consistent(&approved, &live) {
-            let before = node_data(&approved, &live);
-            let after = node_data(&result.rules, &next);
-            for input in probes() {
-                prop_assert_eq!(new_risk(&before, &after, &input), None, "{:?}\n{}\n{}", input, live.rules, next.rules);
-            }
+        let before = node_data(&approved, &live);
+        let after = node_data(&result.rules, &next);
+        for input in probes() {
+            prop_assert_eq!(new_risk(&before, &after, &input), None, "{:?}\n{}\n{}", input, live.rules, next.rules);
         }
     }
 }

@@ -238,9 +238,14 @@ fn audit_and_credentials() -> Vec<Case> {
     let with_credential = |name: &str| with_rule_options(&format!(", credential: {name}"));
 
     // Both rules grant /status, but only one injects the credential.
-    let plain = || with_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
-    let swapped =
-        || unchanged().with_first_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
+    let plain = || {
+        with_credential("stripe-test")
+            .with_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")))
+    };
+    let swapped = || {
+        with_credential("stripe-test")
+            .with_first_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")))
+    };
     vec![
         wider_case(
             RiskKind::NewExternalCredential,
@@ -284,7 +289,14 @@ fn destinations() -> Vec<Case> {
         ))
     };
 
+    let denying = |pattern: &str| {
+        let ceiling = format!("{{name: c, deny: [{{external: '{pattern}'}}]}}");
+        edit_workloads("endpoints:", &format!("tenants: {{t: {{ceilings: [{ceiling}]}}}}\nendpoints:"))
+    };
+
     vec![
+        case(RiskKind::CeilingLifted, "a stricter ceiling", denying("a.example.com"), denying("*"))
+            .with_live(denying("*.example.com")),
         wider_case(
             RiskKind::TlsChanged,
             "a new host without TLS",

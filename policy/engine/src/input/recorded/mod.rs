@@ -172,6 +172,7 @@ impl InputPatch<'_> {
             && self.dns_is_implied()
             && self.input.peer_pod().is_none()
             && self.token_is_implied()
+            && self.input.0.carries.is_none()
             && self.input.features().is_empty()
     }
 
@@ -220,6 +221,9 @@ impl Serialize for InputPatch<'_> {
             map.serialize_entry("jwt", &patch)?;
         }
 
+        if let Some(content) = &self.input.0.carries {
+            map.serialize_entry("carries", content)?;
+        }
         if !self.input.features().is_empty() {
             map.serialize_entry("can", self.input.features())?;
         }

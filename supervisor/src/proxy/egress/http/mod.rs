@@ -124,7 +124,7 @@ impl ProxySide for Connection {
     /// Returns `false` if the supervisor terminated the app's TLS but the policy now requires passthrough.
     fn is_still_allowed(&self) -> bool {
         match &self.mode {
-            HttpMode::Tunnel(TunnelTarget { host, port }) if self.plaintext.is_none() => {
+            HttpMode::Tunnel(TunnelTarget { host, port, .. }) if self.plaintext.is_none() => {
                 tunnel::is_intercepted(&self.guest, host, *port)
             }
             _ => true,

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Request, Uri, Version, header, request};
-use nova_engine::data::EgressTarget;
+use nova_engine::data::{EgressTarget, Specificity};
 use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
 use nova_model::host::{Authority, Host};
@@ -84,15 +84,17 @@ impl Connection {
         }
 
         let tunnel_route = match &self.mode {
-            HttpMode::Tunnel(TunnelTarget { host, port }) => self.guest.route(host, *port, false, record),
+            HttpMode::Tunnel(TunnelTarget { host, port, .. }) => self.guest.route(host, *port, false, record),
             HttpMode::Proxy | HttpMode::Socket => None,
         };
 
         let destination = self.destination(&head, is_websocket, tunnel_route.as_deref(), record)?;
 
         // Inside a tunnel the scheme is ignored, because the tunnel determines whether TLS is used.
-        let is_https =
-            !matches!(self.mode, HttpMode::Tunnel(_)) && scheme_uses_tls(&head.uri, is_websocket) == Some(true);
+        let is_https = match self.mode {
+            HttpMode::Tunnel(_) => self.plaintext.is_none(),
+            HttpMode::Proxy | HttpMode::Socket => scheme_uses_tls(&head.uri, is_websocket) == Some(true),
+        };
         let port = self.port(&destination.authority).or(is_https.then_some(443));
         let host = destination.authority.host();
         let route = match self.mode {
@@ -102,21 +104,26 @@ impl Connection {
 
         let (host, port) = route.as_ref().map_or((host, port), |route| (&route.host, Some(route.port)));
         let method_override = method_override(&head, record)?;
-        let query = PolicyQuery { host, port, is_https, head: &head, method_override, is_websocket };
+        let requests_datagrams = headers::requests_datagrams(&head.headers);
+        let expects_continue = headers::expects_continue(&head.headers);
+        headers::strip_request_headers(&mut head.headers);
+
+        let refusals = Vec::new();
+        let mut query = PolicyQuery { host, port, is_https, head: &head, method_override, is_websocket, refusals };
         let path = self.select_path(&query, record)?;
         record.set_request(head.method.as_str(), path.path());
 
-        if headers::requests_datagrams(&head.headers) {
+        if requests_datagrams {
             return Err(Reason::Unsupported.into());
         }
 
-        let permit = match self.decide(&query, &path, record).inspect_err(|reason| query.explain(*reason, record)) {
-            Ok(permit) => permit,
-            Err(reason) => return Err(Unprepared::new(reason, head, body)),
+        let permit = match self.decide_with_filters(&mut query, &path, &body, record) {
+            Ok(permit) => permit.with_route(route),
+            Err(reason) => {
+                query.explain(reason, record);
+                return Err(Unprepared::new(reason, head, body));
+            }
         };
-        let permit = permit.with_route(route);
-        let expects_continue = headers::expects_continue(&head.headers);
-        headers::strip_request_headers(&mut head.headers);
         let permit = if escape_target(path.path_and_query()).is_ascii() { permit } else { permit.require_http1() };
 
         if !head.headers.get(header::HOST).is_some_and(|host| destination.matches_raw(host.as_bytes())) {
@@ -136,7 +143,7 @@ impl Connection {
         let rules = body_rules(&self.limits, &body, protocol);
         let can_await_continue =
             expects_continue && protocol != UpstreamProtocol::Http2 && matches!(body, InboundBody::Http1(_));
-        filter::apply(&permit, &mut head, &body, record)?;
+        filter::remove(&permit, &mut head, record)?;
         let (mut body, meter) = RequestBody::new(body, rules);
         if !permit.app_credentials().is_allow() {
             // Servers may merge trailers into the headers.
@@ -199,14 +206,15 @@ impl Connection {
                 }
                 self.authority_cache.get_or_parse(uri.authority().ok_or(Reason::BadDestination)?.as_str().as_bytes())
             }
-            HttpMode::Tunnel(TunnelTarget { host, port }) => {
+            HttpMode::Tunnel(tunnel @ TunnelTarget { host, port, .. }) => {
                 let target = uri.authority().map(|target| target.as_str().as_bytes());
                 let authorities = target.into_iter().chain(headers.get(header::HOST).map(HeaderValue::as_bytes));
                 let mut first = None;
                 for raw in authorities {
                     let destination = self.authority_cache.get_or_parse(raw)?;
                     let named = destination.authority.host();
-                    let is_other = named != host || destination.authority.port_or(*port) != *port;
+                    let named_port = destination.authority.port_or(*port);
+                    let is_other = named != host || ![*port, tunnel.dialed_port()].contains(&named_port);
                     if is_other && !route.is_some_and(|route| self.guest.accepts_authority(route, named)) {
                         record.set_detail("authority_mismatch");
                         return Err(Reason::BadDestination);
@@ -229,6 +237,7 @@ impl Connection {
     fn port(&self, authority: &Authority) -> Option<u16> {
         match self.mode {
             HttpMode::Proxy | HttpMode::Socket => authority.port(),
+            HttpMode::Tunnel(TunnelTarget { may_upgrade: true, .. }) if self.plaintext.is_some() => None,
             HttpMode::Tunnel(TunnelTarget { port, .. }) => Some(port),
         }
     }
@@ -252,10 +261,31 @@ impl Connection {
         })
     }
 
+    /// Authorizes the request, and asks again whenever it fails a filter of the winning rule.
+    fn decide_with_filters(
+        &self,
+        query: &mut PolicyQuery<'_>,
+        path: &CanonicalPath,
+        body: &InboundBody,
+        record: &mut Record,
+    ) -> Result<Permit, Reason> {
+        loop {
+            let permit = self.decide(query, path, record)?;
+            let policy = permit.policy().ok_or(Reason::NoPolicy)?;
+            let Err(refusal) = filter::check(policy.data(), &permit, query.head, body) else { return Ok(permit) };
+
+            // A bundle from another tool may ignore the content.
+            if query.refusals.iter().any(|known| known.content() == refusal.content()) {
+                return Err(refusal.reason());
+            }
+            query.refusals.push(refusal);
+        }
+    }
+
     /// Authorizes the request for its explicit port, or for port 80 if it has none.
     ///
-    /// If no rule covers port 80 but one covers 443, a request without a port is upgraded to TLS, which the audit
-    /// record notes. Requests are never downgraded.
+    /// A request without a port is upgraded to TLS if the rules for port 443 have the better claim to it, which the
+    /// audit record notes. Requests are never downgraded.
     fn decide(&self, query: &PolicyQuery<'_>, path: &CanonicalPath, record: &mut Record) -> Result<Permit, Reason> {
         let decider = &self.guest.egress.decider;
         let host = query.host;
@@ -267,12 +297,16 @@ impl Connection {
             None => {}
         }
 
+        // The tunnel, or a rule whose filter has failed, may have been for port 443.
+        record.set_dest(host.as_str(), 80);
+        record.set_upgraded(false);
+
+        let pod_uid = self.guest.spec.pod_uid.as_str();
+        let is_exact = |target: &EgressTarget| target.specificity() == Specificity::Exact;
         match decider.decide_request(input_for_port(80), self.plaintext, record) {
+            Ok(permit) if !permit.would_deny() && permit.target().is_some_and(is_exact) => return Ok(permit),
             Err(Reason::NoGrant) => {}
-            // Neither of these means that a rule names port 80.
-            Err(Reason::Ceiling) if self.guest.upgrades_port_80(host) => {}
-            Ok(permit)
-                if permit.target().is_some_and(EgressTarget::is_any_host) && self.guest.upgrades_port_80(host) => {}
+            _ if decider.prefers_https(pod_uid, input_for_port(80), input_for_port(443)) => {}
             decision => return decision,
         }
 
@@ -284,7 +318,7 @@ impl Connection {
             other => other,
         })?;
 
-        record.mark_upgraded();
+        record.set_upgraded(true);
         Ok(permit)
     }
 }
@@ -321,16 +355,23 @@ struct PolicyQuery<'a> {
     head: &'a request::Parts,
     method_override: Option<&'static str>,
     is_websocket: bool,
+    /// The filters that the request has failed so far.
+    refusals: Vec<filter::Refusal>,
 }
 
 impl PolicyQuery<'_> {
     fn input(&self, workload: &Arc<str>, port: u16, path: &CanonicalPath) -> Input {
         let connect_input = Input::egress_connect(Arc::clone(workload), self.host, port);
-        request_input(&connect_input, self.head, self.method_override, path, self.is_websocket)
+        let input = request_input(&connect_input, self.head, self.method_override, path, self.is_websocket);
+        self.refusals.iter().map(filter::Refusal::content).fold(input, Input::carrying)
     }
 
     /// Names the rule option that a denied request needs besides its method and path.
     fn explain(&self, reason: Reason, record: &mut Record) {
+        if let Some(refusal) = self.refusals.iter().find(|refusal| refusal.reason() == reason) {
+            return refusal.write_to(record);
+        }
+
         let hint = match self.method_override {
             _ if reason != Reason::L7Mismatch => return,
             Some(other) => {

@@ -1,6 +1,7 @@
 //! Tunnels governed by HTTP rules. The app must send cleartext, or TLS that a rule allows the supervisor to intercept.
 
 use nova_engine::input::Input;
+use nova_engine::transport::TunnelRules;
 use nova_model::host::Host;
 use tokio::io::AsyncReadExt;
 
@@ -18,7 +19,7 @@ use crate::reason::Reason;
 pub(super) async fn into_plaintext(
     guest: &GuestConnection,
     client: PrefixedStream,
-    TunnelTarget { host, port }: &TunnelTarget,
+    TunnelTarget { host, port, .. }: &TunnelTarget,
     to_workload: bool,
     may_intercept: bool,
     record: &mut Record,
@@ -41,12 +42,14 @@ pub(super) async fn into_plaintext(
 /// Returns whether the active policy intercepts TLS to `host:port`. Returns `true` if no policy is loaded.
 pub(crate) fn is_intercepted(guest: &GuestConnection, host: &Host, port: u16) -> bool {
     let Some(policy) = guest.egress.policy.load() else { return true };
-    let workload = guest.subject.as_str();
-    let is_opaque = || {
-        let input = Input::egress_opaque(workload, host, port);
-        guest.egress.decider.has_grant(guest.spec.pod_uid.as_str(), input)
-    };
-    policy.egress_targets(workload, host, port).any(|(_, target)| target.intercepts()) && !is_opaque()
+    let input = Input::egress_connect(guest.subject.as_str(), host, port);
+    TunnelRules::new(policy.data(), &input).intercepts()
+}
+
+/// Returns whether the stream, whose first bytes have been read, starts like an HTTP method or the HTTP/2 preface.
+pub(super) fn may_be_http(client: &PrefixedStream) -> bool {
+    let mut method = client.prefix().iter().take_while(|byte| **byte != b' ');
+    method.all(|byte| byte.is_ascii_alphabetic() || matches!(byte, b'-' | b'_'))
 }
 
 /// Returns whether the stream, whose first bytes have been read, starts with a TLS record.

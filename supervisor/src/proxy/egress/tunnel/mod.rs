@@ -1,10 +1,10 @@
 //! Tunnels to a single destination, opened by CONNECT, SOCKS5 or a declared dependency.
 //!
 //! ```text
-//! open  decide(opaque) -> granted: dial                                               -> Opaque
-//!                     \-> only rules with an `http` block: decide(connect), no dial   -> Inspected
+//! open  decide(opaque) -> granted, and the most specific rule does not inspect: dial  -> Opaque
+//!                     \-> the most specific rule inspects: decide(connect), no dial   -> Inspected
 //! run   Opaque:    check the first bytes, then copy everything under the one permit
-//!       Inspected: terminate or reject the app's TLS, then authorize each inner HTTP request
+//!       Inspected: authorize each HTTP request, also inside intercepted TLS; reopen as Opaque for other bytes
 //! ```
 
 mod inspected;
@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;
+use nova_engine::transport::TunnelRules;
 use nova_model::host::Host;
 use tracing::Instrument;
 
@@ -34,15 +35,22 @@ const NO_ENDPOINTS: &str = "no_endpoints";
 pub(super) enum OpenTunnel {
     /// Granted by a rule without an `http` block. Bytes are copied unchanged.
     Opaque { permit: Permit, upstream: Stream },
-    /// Covered only by rules with an `http` block. Each request is authorized separately, and nothing has been dialed
-    /// yet.
-    Inspected { host: Host, port: u16, to_workload: bool, intercept: bool },
+    /// Covered by a rule with an `http` block. Each request is authorized separately, and nothing has been dialed yet.
+    Inspected { destination: TunnelTarget, to_workload: bool, intercept: bool },
 }
 
 /// The destination of the requests inside a tunnel.
 pub(super) struct TunnelTarget {
     pub(super) host: Host,
     pub(super) port: u16,
+    /// Whether the app dialed port 80 by name. Each request then goes to port 80 or 443, like a URL without a port.
+    pub(super) may_upgrade: bool,
+}
+
+impl TunnelTarget {
+    pub(super) fn dialed_port(&self) -> u16 {
+        if self.may_upgrade { 80 } else { self.port }
+    }
 }
 
 /// Authorizes a tunnel and, if it is opaque, dials the upstream.
@@ -60,7 +68,7 @@ pub(super) async fn open(
 
     let input = Input::egress_connect(Arc::clone(&guest.workload), callee, callee_port);
     let mut to_workload = match decider.decide(input.opaque(), record) {
-        Ok(permit) if is_audited_per_request(guest, &permit) => {
+        Ok(permit) if needs_inspection(&permit) => {
             matches!(permit.target(), Some(EgressTarget::Workload { .. }))
         }
         Ok(permit) => return dial(guest, permit.with_route(route), record).await,
@@ -79,36 +87,41 @@ pub(super) async fn open(
     let connect_permit = decider.decide(input, record)?;
     let policy = connect_permit.policy().ok_or(Reason::NoPolicy)?;
 
-    let mut intercept = false;
-    for (_, target) in policy.egress_targets(&guest.subject, callee, callee_port) {
-        to_workload |= matches!(target, EgressTarget::Workload { .. });
-        intercept |= target.intercepts();
-    }
+    let mut targets = policy.egress_targets(&guest.subject, callee, callee_port);
+    to_workload |= targets.any(|(_, target)| matches!(target, EgressTarget::Workload { .. }));
+    let intercept = TunnelRules::new(policy.data(), connect_permit.input()).intercepts();
 
-    Ok(OpenTunnel::Inspected { host: host.clone(), port, to_workload, intercept })
+    let destination = TunnelTarget { host: host.clone(), port, may_upgrade: false };
+    Ok(OpenTunnel::Inspected { destination, to_workload, intercept })
 }
 
-/// Returns whether a tunnel that only audit mode allows as opaque carries HTTP. It is then inspected, so that its
-/// requests are logged, and so that it survives the rules which are written for them.
-fn is_audited_per_request(guest: &GuestConnection, permit: &Permit) -> bool {
-    if !permit.is_audit_only() {
-        return false;
+/// Returns whether a tunnel that `permit` allows as opaque is inspected anyway, so that a more specific rule can apply.
+///
+/// Audit mode also inspects a workload's HTTP port, so that its requests are logged, and so that the tunnel survives
+/// the rules which are written for them.
+fn needs_inspection(permit: &Permit) -> bool {
+    match permit.target() {
+        Some(EgressTarget::Workload { .. }) if !permit.is_audit_only() => false,
+        Some(target @ EgressTarget::Workload { .. }) if !target.is_opaque_port() => true,
+        _ => permit.policy().is_some_and(|policy| TunnelRules::new(policy.data(), permit.input()).inspects()),
     }
-
-    let is_http_port =
-        |target: &EgressTarget| matches!(target, EgressTarget::Workload { .. }) && !target.is_opaque_port();
-    permit.target().is_some_and(is_http_port)
-        || guest.egress.decider.has_grant(guest.spec.pod_uid.as_str(), permit.input().connect())
 }
 
-/// Opens an inspected tunnel again as an opaque one, which audit mode allows.
-async fn reopen(guest: &GuestConnection, target: &TunnelTarget, record: &mut Record) -> Result<OpenTunnel, Reason> {
-    let route = guest.route(&target.host, target.port, false, record);
-    let (callee, port) = authorized(route.as_deref(), &target.host, target.port);
+/// Returns a permit to copy the bytes of an inspected tunnel unread, if a wider rule or audit mode allows that.
+fn opaque_permit(guest: &GuestConnection, target: &TunnelTarget, record: &mut Record) -> Option<Permit> {
+    let port = target.dialed_port();
+    let route = guest.with_router(false, |router| router.route(&target.host, port));
+    let (callee, callee_port) = authorized(route.as_ref(), &target.host, port);
 
-    let permit =
-        guest.egress.decider.decide(Input::egress_opaque(Arc::clone(&guest.workload), callee, port), record)?;
-    dial(guest, permit.with_route(route), record).await
+    let decider = &guest.egress.decider;
+    let input = Input::egress_opaque(Arc::clone(&guest.workload), callee, callee_port);
+    if !decider.would_allow(guest.spec.pod_uid.as_str(), input.clone()) {
+        return None;
+    }
+
+    record.set_upgraded(false);
+    let route = guest.route(&target.host, port, false, record);
+    decider.decide(input, record).ok().map(|permit| permit.with_route(route))
 }
 
 async fn dial(guest: &GuestConnection, permit: Permit, record: &mut Record) -> Result<OpenTunnel, Reason> {
@@ -132,12 +145,15 @@ pub(super) async fn open_by_name(
     };
 
     let host = guest.without_search_domain(host);
-    if port == 80 && guest.upgrades_port_80(&host) {
-        record.mark_upgraded();
-        return open(guest, &host, 443, record).await;
+    let is_upgraded = port == 80 && guest.upgrades_port_80(&host);
+    record.set_upgraded(is_upgraded);
+
+    let mut opened = open(guest, &host, if is_upgraded { 443 } else { port }, record).await?;
+    if let OpenTunnel::Inspected { destination, to_workload: false, .. } = &mut opened {
+        destination.may_upgrade = port == 80;
     }
 
-    open(guest, &host, port, record).await
+    Ok(opened)
 }
 
 /// Runs an opaque tunnel to completion and returns `None`.
@@ -155,12 +171,15 @@ pub(super) async fn run(
             opaque::run(guest, permit, upstream, client, record).await;
             None
         }
-        OpenTunnel::Inspected { host, port, to_workload, intercept } => {
-            let destination = TunnelTarget { host, port };
+        OpenTunnel::Inspected { destination, to_workload, intercept } => {
             let client = inspected::read_first_bytes(guest, client, &mut record).await?;
 
-            if inspected::is_tls(&client) && !intercept && !to_workload && guest.is_in_audit_mode() {
-                match Box::pin(reopen(guest, &destination, &mut record)).await {
+            let is_readable = if inspected::is_tls(&client) { intercept } else { inspected::may_be_http(&client) };
+            if !is_readable
+                && !to_workload
+                && let Some(permit) = opaque_permit(guest, &destination, &mut record)
+            {
+                match Box::pin(dial(guest, permit, &mut record)).await {
                     Ok(opened) => return Box::pin(run(guest, opened, client, record)).await,
                     Err(reason) => reject::close_with_error(client.into_parts().1, reason, &mut record).await,
                 }

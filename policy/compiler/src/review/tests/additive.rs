@@ -1,0 +1,327 @@
+//! The meaning of a policy: a rule only adds access, and nothing widens access past the gate.
+//!
+//! The exceptions are those in "How rules combine" of `docs/reference/rules.md`.
+
+use std::sync::LazyLock;
+
+use nova_engine::data::{AppCredentials, EgressTarget, NodeData, UpstreamTls};
+use nova_engine::input::{FilteredContent, Input, McpMessage, Peer};
+use nova_engine::reference;
+use nova_engine::transport::{TunnelRules, dial_target};
+use nova_proto::ids::SpiffeId;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::{Index, select};
+
+use super::*;
+use crate::compile::Compiled;
+use crate::testing::{host, path};
+
+const FROM: [&str; 4] = ["workload: x", "workload: '*'", "labels: {env: live}", "labels: {env: test}"];
+const API: &str = "external: api.example.com, port: 443";
+const TO: [&str; 11] = [
+    "external: api.example.com, port: 443, addresses: [10.0.0.0/8]",
+    "external: api.example.com, port: 443, via: corp",
+    "external: '*.example.com', port: 443",
+    "external: '*.example.com', port: 443, addresses: [10.0.0.0/8]",
+    "external: '*', port: 443",
+    "cidr: 10.1.0.0/16, port: 443",
+    "workload: s, port: web",
+    "workload: s, port: web, aliases: [db]",
+    "labels: {env: live}, port: web",
+    "tenant: u, workload: s, port: web",
+    "tenant: u, workload: s, port: web, aliases: [docs]",
+];
+const REQUESTS: [&str; 7] = [
+    "",
+    "http: {}",
+    "http: {methods: [GET], paths: [/a]}",
+    "http: {methods: [POST], paths: ['/**']}",
+    "http: {encoded_slash: true}, upgrade: [websocket]",
+    "http: {paths: [/a]}, mcp: {tools: [read]}",
+    "http: {paths: [/a]}, mcp: {tools: [read, delete]}",
+];
+const CREDENTIALS: [&str; 4] = ["", "", "credential: stripe-live", "credential: stripe-test"];
+const FILTERS: [&str; 5] = ["", "", "app_credentials: deny", "app_credentials: remove", "get_body: deny"];
+const TLS: [&str; 4] = ["", "", "tls: intercept", "tls: none"];
+const TENANT_SETTINGS: [&str; 6] = [
+    "",
+    "audit: true",
+    "ceilings: [{name: c, deny: [{tenant: u}]}]",
+    "ceilings: [{name: c, allow: [{external: '*.example.com'}]}]",
+    "ceilings: [{name: c, allow: [{external: '*'}, {tenant: u}], deny: [{external: www.example.com}]}]",
+    "audit: true, ceilings: [{name: c, deny: [{external: '*.example.com'}]}]",
+];
+const LABELS: [&str; 3] = ["", "env: live", "env: test"];
+
+static CALLS: LazyLock<Vec<Input>> = LazyLock::new(calls);
+
+/// The keys of a rule. [`RandomRule::text`] omits those that do not suit the others.
+#[derive(Debug, Clone)]
+struct RandomRule {
+    id: usize,
+    from: &'static str,
+    to: &'static str,
+    requests: &'static str,
+    credential: &'static str,
+    filter: &'static str,
+    tls: &'static str,
+    audit: bool,
+}
+
+#[derive(Debug, Clone)]
+struct RandomPolicy {
+    rules: Vec<RandomRule>,
+    settings: &'static str,
+    /// The labels of the two pods of `x`, and of `s`.
+    labels: [&'static str; 3],
+}
+
+/// The outcome of an allowed call.
+#[derive(Debug, PartialEq)]
+struct Access {
+    would_deny: bool,
+    credential: String,
+    target: Option<EgressTarget>,
+}
+
+impl RandomRule {
+    fn text(&self) -> String {
+        let mut keys = vec![self.requests];
+        if self.audit && !self.requests.contains("mcp") {
+            keys.push("audit: true");
+        }
+
+        if self.to.contains("external") && !self.requests.is_empty() {
+            let is_exact = !self.to.contains('*');
+            keys.extend((is_exact && self.tls != "tls: none").then_some(self.credential));
+            keys.extend((is_exact || self.filter != "app_credentials: deny").then_some(self.filter));
+            keys.extend((!self.to.contains("'*'") || self.tls != "tls: intercept").then_some(self.tls));
+        }
+        if self.to.contains('*') && self.requests.contains("mcp") {
+            keys[0] = "http: {paths: [/a]}";
+        }
+
+        keys.retain(|key| !key.is_empty());
+        format!("{{id: r{}, tenant: t, from: {{{}}}, to: {{{}}}, {}}}", self.id, self.from, self.to, keys.join(", "))
+    }
+
+    /// Returns this rule with one key of `other`.
+    fn with_key_of(&self, other: &Self, key: usize) -> Self {
+        let mut rule = self.clone();
+        match key {
+            0 => rule.from = other.from,
+            1 => rule.to = other.to,
+            2 => rule.requests = other.requests,
+            3 => rule.credential = other.credential,
+            4 => rule.filter = other.filter,
+            5 => rule.tls = other.tls,
+            _ => rule.audit = !rule.audit,
+        }
+        rule
+    }
+}
+
+impl RandomPolicy {
+    fn spec(&self) -> Spec {
+        let [first, second, callee] = self.labels;
+        let ports = "ports: [{name: web, port: 443, mode: mtls, protocol: http}]";
+        let workloads = format!(
+            "trust_domain: n
+tenants: {{t: {{{}}}}}
+endpoints:
+- {{tenant: t, workload_id: x, pod_uid: a, workload_ip: 10.0.0.1, labels: {{{first}}}}}
+- {{tenant: t, workload_id: x, pod_uid: b, workload_ip: 10.0.0.2, labels: {{{second}}}}}
+- {{tenant: t, workload_id: s, pod_uid: c, workload_ip: 10.0.0.3, labels: {{{callee}}}, {ports}}}
+- {{tenant: u, workload_id: s, pod_uid: d, workload_ip: 10.0.0.4, {ports}}}
+",
+            self.settings
+        );
+
+        let (header, _) = BASE.split_once("\nrules:").unwrap();
+        Spec { rules: format!("{header}\nrules: [{}]", risk::join(self.rules.iter().map(RandomRule::text))), workloads }
+    }
+
+    fn data(&self) -> NodeData {
+        let spec = self.spec();
+        Compiled::new(&spec.proposal().rules, &spec.table()).node_data("n")
+    }
+}
+
+prop_compose! {
+    fn random_rule()(
+        from in select(&FROM[..]),
+        to in prop_oneof![1 => Just(API), 2 => select(&TO[..])],
+        requests in select(&REQUESTS[..]),
+        credential in select(&CREDENTIALS[..]),
+        filter in select(&FILTERS[..]),
+        tls in select(&TLS[..]),
+        audit in proptest::bool::weighted(0.25),
+    ) -> RandomRule {
+        RandomRule { id: 0, from, to, requests, credential, filter, tls, audit }
+    }
+}
+
+prop_compose! {
+    fn random_policy()(
+        rules in vec(random_rule(), 1..7),
+        settings in prop_oneof![Just(""), select(&TENANT_SETTINGS[..])],
+        labels in proptest::array::uniform3(select(&LABELS[..])),
+    ) -> RandomPolicy {
+        let rules = rules.into_iter().enumerate().map(|(id, rule)| RandomRule { id, ..rule }).collect();
+        RandomPolicy { rules, settings, labels }
+    }
+}
+
+/// Returns calls of one pod of `x`, and calls to `s`. Each request has a message, so one decision is final.
+fn calls() -> Vec<Input> {
+    let mut pairs = Vec::new();
+    for name in ["api.example.com", "www.example.com", "example.org", "10.1.0.1", "s", "db", "docs", "s.u.nova"] {
+        pairs.push(Input::egress_connect("t/x@a", &host(name), 443).with_features(["via".into()]));
+    }
+    for peer in [Peer::Local(SpiffeId::new("spiffe://n/t/t/w/x").unwrap()), Peer::Anonymous] {
+        pairs.push(Input::ingress_connect("t/s", "web", &peer, [10, 0, 0, 1].into()));
+    }
+
+    let unparsed = McpMessage::new(McpMessage::UNPARSED);
+    let mut calls = Vec::new();
+    for pair in pairs {
+        let request = |method, target| pair.request(method, &path(target)).with_mcp(&unparsed);
+        let mut requests = vec![request("GET", "/a"), request("POST", "/a"), request("GET", "/b")];
+        requests.extend(["read", "delete"].map(|tool| request("POST", "/a").with_mcp(&McpMessage::call(tool))));
+
+        calls.extend(requests.iter().map(|request| request.clone().carrying(FilteredContent::AppCredential)));
+        calls.extend(requests);
+        calls.push(request("GET", "/a").carrying(FilteredContent::GetBody));
+        calls.push(request("GET", "/a").with_upgrade("websocket"));
+        calls.extend([request("GET", "/a%2Fb"), pair.opaque(), pair.connect()]);
+    }
+
+    calls
+}
+
+fn access(data: &NodeData, call: &Input) -> Option<Access> {
+    let decision = reference::decide(data, call);
+    let target = dial_target(data, call, &decision);
+    decision.allow.then(|| Access {
+        would_deny: decision.would_deny,
+        credential: decision.credential.to_string(),
+        target,
+    })
+}
+
+/// Returns whether the app can use its own TLS, either intercepted or unread.
+fn accepts_tls(data: &NodeData, call: &Input) -> bool {
+    let tunnel = if TunnelRules::new(data, call).intercepts() { call.connect() } else { call.opaque() };
+    reference::decide(data, &tunnel).allow
+}
+
+/// Returns the way in which `new` gives a call more than `old` did. `had_any_bytes` is whether the caller had a
+/// rule without an `http` block, and so could choose its own TLS and credentials.
+fn widening(old: Option<&Access>, new: &Access, had_any_bytes: bool) -> Option<&'static str> {
+    use EgressTarget::External;
+
+    let Some(old) = old else { return Some("the call") };
+    if !new.credential.is_empty() && new.credential != old.credential {
+        return Some("a credential");
+    }
+
+    let External { addresses, via, tls, app_credentials, .. } = new.target.as_ref()? else { return None };
+    let External { addresses: old_addresses, via: old_via, tls: old_tls, app_credentials: old_filter, .. } =
+        old.target.as_ref()?
+    else {
+        return Some("another destination");
+    };
+
+    if addresses.len() > old_addresses.len() {
+        Some("private addresses")
+    } else if old.would_deny || new.would_deny {
+        // Audit mode allows the call whichever rule lends it the remaining settings.
+        None
+    } else if via != old_via {
+        Some("another route")
+    } else if had_any_bytes {
+        None
+    } else if *tls == UpstreamTls::None && *old_tls == UpstreamTls::Originate {
+        Some("plaintext")
+    } else {
+        (app_credentials.is_allow() && *old_filter == AppCredentials::Remove).then_some("the app's credentials")
+    }
+}
+
+proptest! {
+    #[test]
+    fn rule_only_adds_access(mut policy in random_policy(), chosen in any::<Index>()) {
+        for rule in &mut policy.rules {
+            rule.audit = false;
+        }
+
+        let with = policy.data();
+        let rule = policy.rules.remove(chosen.index(policy.rules.len()));
+        let without = policy.data();
+        let alone = RandomPolicy { rules: vec![rule], ..policy }.data();
+
+        for call in CALLS.iter() {
+            let combined = access(&with, call);
+            let parts: Vec<_> = [&without, &alone].into_iter().filter_map(|data| access(data, call)).collect();
+            prop_assert_eq!(combined.is_some(), !parts.is_empty(), "{:?}", call);
+            prop_assert!(accepts_tls(&with, call) || !accepts_tls(&without, call), "{call:?}");
+
+            // The call has exactly the settings of a rule that allows it, and a credential if any of them has one.
+            let Some(combined) = combined.filter(|_| parts.iter().any(|part| !part.would_deny)) else { continue };
+            prop_assert!(!combined.would_deny && parts.contains(&combined), "{call:?}");
+            prop_assert_eq!(combined.credential.is_empty(), parts.iter().all(|part| part.credential.is_empty()));
+        }
+    }
+
+    #[test]
+    fn gate_holds_every_widening(
+        mut live in random_policy(),
+        other in random_policy(),
+        edits in vec((0..6usize, any::<Index>(), 0..7usize), 1..4),
+    ) {
+        // A callee cannot tell the pods of a workload apart, so one pod's rule can end another's `audit`. Relabelling
+        // undoes that without approval, and the gate does not protect it.
+        live.labels[1] = live.labels[0];
+
+        let mut next = live.clone();
+        for (step, (kind, position, key)) in edits.into_iter().enumerate() {
+            let index = position.index(next.rules.len());
+            let changed = next.rules[index].with_key_of(position.get(&other.rules), key);
+            match kind {
+                0 | 1 if next.rules.len() > 1 => _ = next.rules.remove(index),
+                2 => next.rules[index] = changed,
+                3 => next.rules.insert(index + step % 2, RandomRule { id: 100 + step, ..changed }),
+                4 => next.rules.rotate_left(index),
+                _ => next.settings = other.settings,
+            }
+        }
+
+        let review = review(&mut live.spec().approved(), &next.spec());
+        let table = Table { tenants: review.tenants, ..next.spec().table() };
+        let published = Compiled::new(&review.rules, &table).node_data("n");
+
+        let approved = live.data();
+        for call in CALLS.iter() {
+            let Some(new) = access(&published, call) else { continue };
+            let had_any_bytes = access(&approved, &call.opaque()).is_some_and(|tunnel| !tunnel.would_deny);
+            prop_assert_eq!(widening(access(&approved, call).as_ref(), &new, had_any_bytes), None, "{:?}", call);
+        }
+    }
+
+    #[test]
+    fn pods_need_no_approval(live in random_policy(), labels in select(&LABELS[..])) {
+        let mut relabelled = live.clone();
+        relabelled.labels[1] = labels;
+        for mut gate in [live.spec().approved(), live.spec().edit_workloads("- {", "# {").approved()] {
+            prop_assert_eq!(review(&mut gate, &relabelled.spec()).held, []);
+        }
+
+        // Nor do the labels of one pod change what another may call.
+        let before = live.data();
+        let after = relabelled.data();
+        for call in CALLS.iter().filter(|call| call.host().is_some()) {
+            prop_assert_eq!(access(&before, call), access(&after, call), "{:?}", call);
+        }
+    }
+}

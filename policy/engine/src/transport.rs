@@ -1,0 +1,122 @@
+//! Chooses how a call travels when several rules apply to its destination. Nothing here allows a call.
+
+use nova_model::host::HostKind;
+
+use crate::data::{
+    ANY_HOST, AUDIT_RULE, AppCredentials, DISABLED, EgressTarget, NodeData, RuleEntry, Specificity, UpstreamTls,
+};
+use crate::decision::{Decision, DecisionReason};
+use crate::input::Input;
+use crate::reference;
+
+/// The rules that compete for a tunnel, whose handling is chosen before any of its requests is known.
+pub struct TunnelRules<'d>(Vec<TunnelRule<'d>>);
+
+struct TunnelRule<'d> {
+    entry: &'d RuleEntry,
+    target: &'d EgressTarget,
+}
+
+/// The strength of one port's claim to a request that names no port, from the weakest to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PortClaim {
+    /// No rule applies to the port.
+    None,
+    /// The port has rules, which deny the request.
+    Denied,
+    /// Only audit mode allows the request.
+    Audited(Specificity),
+    /// A rule allows the request.
+    Allowed(Specificity),
+}
+
+impl<'d> TunnelRules<'d> {
+    /// Finds the rules for the destination of `input`.
+    pub fn new(data: &'d NodeData, input: &Input) -> Self {
+        let mut rules = Vec::new();
+        for entry in reference::candidates(data, input).into_iter().filter(|entry| entry.needs != [DISABLED]) {
+            rules.extend(rule_target(data, input, &entry.id).map(|target| TunnelRule { entry, target }));
+        }
+
+        // The last one decides. Among the rules for one host, only a credential is a reason to inspect.
+        rules.sort_by_key(|rule| (rule.target.specificity(), !rule.entry.credential.is_empty(), rule.entry.l4));
+        Self(rules)
+    }
+
+    /// Returns whether plain HTTP in the tunnel is authorized per request, even if some rule allows opaque bytes.
+    pub fn inspects(&self) -> bool {
+        self.0.last().is_some_and(|rule| !rule.entry.l4)
+    }
+
+    /// Returns whether the supervisor terminates the app's TLS. Rules that expect plain HTTP have no say.
+    pub fn intercepts(&self) -> bool {
+        let deciding = self.0.iter().rfind(|rule| rule.entry.l4 || rule.target.intercepts());
+        deciding.is_some_and(|rule| rule.target.intercepts())
+    }
+
+    /// Returns whether these rules, which are for port 443, take over a tunnel to port 80, whose rules are `plain`.
+    pub fn upgrades(&self, plain: &Self) -> bool {
+        let Some(own) = self.0.last().filter(|rule| adds_tls(rule.target)) else { return false };
+        plain.0.last().is_none_or(|other| other.target.specificity() < own.target.specificity())
+    }
+}
+
+impl PortClaim {
+    /// Returns the claim of port 80, given the `decision` for the request `input` on it.
+    pub fn of_http(data: &NodeData, input: &Input, decision: &Decision) -> Self {
+        let target = rule_target(data, input, &decision.rule_id);
+        let specificity = target.map_or(Specificity::Wildcard(0), EgressTarget::specificity);
+
+        match decision.reason {
+            DecisionReason::Rule => Self::Allowed(specificity),
+            DecisionReason::NeedsMcpMessage => Self::Allowed(Specificity::Exact),
+            DecisionReason::WouldDeny => Self::Audited(specificity),
+            DecisionReason::NoGrant | DecisionReason::Ceiling => Self::None,
+            _ => Self::Denied,
+        }
+    }
+
+    /// Returns the claim of port 443, which has none if the request would leave without TLS. It gets the request if
+    /// its claim is the stronger one.
+    pub fn of_https(data: &NodeData, input: &Input, decision: &Decision) -> Self {
+        if decision.allow && !rule_target(data, input, &decision.rule_id).is_some_and(adds_tls) {
+            return Self::None;
+        }
+
+        Self::of_http(data, input, decision)
+    }
+}
+
+/// Returns the destination and the settings that `decision` gives the egress call `input`.
+pub fn dial_target(data: &NodeData, input: &Input, decision: &Decision) -> Option<EgressTarget> {
+    if &*decision.rule_id == AUDIT_RULE {
+        return data.audit_target(input);
+    }
+
+    let mut target = rule_target(data, input, &decision.rule_id)?.clone();
+
+    // A tenant's audit mode borrows a rule's TLS settings and proxy, but not its filters, nor its consent to private
+    // and hidden addresses. Those of a Service are open to audit mode anyway.
+    if decision.would_deny
+        && let EgressTarget::External { host, addresses, app_credentials, deny_get_body, .. } = &mut target
+        && !reference::is_allowed_by_rules(data, input)
+    {
+        *app_credentials = AppCredentials::Allow;
+        *deny_get_body = false;
+
+        if !matches!(input.host()?.kind(), HostKind::Service { .. }) {
+            ANY_HOST.clone_into(host);
+            addresses.clear();
+        }
+    }
+
+    Some(target)
+}
+
+fn rule_target<'d>(data: &'d NodeData, input: &Input, rule_id: &str) -> Option<&'d EgressTarget> {
+    data.target(input.subject(), rule_id, input.host()?, input.dest_port()?)
+}
+
+fn adds_tls(target: &EgressTarget) -> bool {
+    matches!(target, EgressTarget::External { tls: UpstreamTls::Originate, .. })
+}
