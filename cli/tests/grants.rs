@@ -213,14 +213,16 @@ fn secret_needs_exact_grant() {
     assert!(added.code == Some(0) && added.stderr.contains("'*' allows calls that"), "{added:?}");
 
     assert!(curl(&host, &format!("{WITH_KEY}/a")));
-    denied(&host, &format!("{WITH_KEY}/b"));
+    let id = denied(&host, &format!("{WITH_KEY}/b"));
+    host.nova(&format!("allow --yes {id}"));
+    assert!(curl(&host, &format!("{WITH_KEY}/b")));
     assert!(curl(&host, "--oauth2-bearer own https://api.example.com/a"));
 
-    host.nova("revoke app api.example.com");
+    assert!(host.try_nova("revoke app api.example.com").stderr.contains("KEY is not sent to api.example.com"));
     assert!(curl(&host, &format!("{WITH_KEY}/a")));
 
     let sent: Vec<_> = host.requests().iter().map(|request| request["headers"]["authorization"].clone()).collect();
-    assert_eq!(sent, ["Bearer s3cr3t-value", "Bearer own", "Bearer nova_credential_key"]);
+    assert_eq!(sent, ["Bearer s3cr3t-value", "Bearer s3cr3t-value", "Bearer own", "Bearer nova_credential_key"]);
 }
 
 #[test]

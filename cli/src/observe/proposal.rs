@@ -220,6 +220,7 @@ pub(super) fn propose(
 
     match (event.reason(), event.text("detail"), recorded_address(&event.0)) {
         _ if lacks_grant(event) => {}
+        ("credential_not_granted", "placeholder_rule", _) => {}
         ("name_forbidden", "name_labels" | "name_length" | "loopback_name", _) => {}
         ("name_forbidden", "proxy_any_host", _) => warnings.push(HIDDEN_ADDRESS_WARNING.to_owned()),
         ("address_forbidden", "fake_ip", _) => {

@@ -66,6 +66,9 @@ pub(crate) fn list(home: &Home, args: &GrantsArgs) -> anyhow::Result<()> {
     for secret in &workload.secrets {
         output::print(&format!("# Sends {}\n", secret::describe(secret)))?;
     }
+    for note in unsent_secrets(&workload, &workload.grants) {
+        output::print(&format!("# Note: {note}\n"))?;
+    }
     output::print(&lines("", &workload.grants))
 }
 
@@ -144,6 +147,12 @@ pub(crate) fn revoke(home: &Home, args: &RevokeArgs) -> anyhow::Result<()> {
         output::print(&format!("It keeps:\n{}", lines("  ", &narrowed)))?;
     }
 
+    let known = unsent_secrets(&workload, &workload.grants);
+    let remaining: Vec<_> = kept.iter().copied().cloned().collect();
+    for note in unsent_secrets(&workload, &remaining).into_iter().filter(|note| !known.contains(note)) {
+        notes.push(format!("warning: {note}"));
+    }
+
     node::print_notes(notes);
     node::print_notes(remaining_access(&kept, &revoked));
     Ok(())
@@ -210,6 +219,18 @@ fn remaining_tools(grant: &Grant, patterns: &[Grant]) -> Option<Grant> {
     }
 
     rest.is_mcp().then_some(rest)
+}
+
+/// Describes the hosts of secrets to which none of `grants` carries them.
+fn unsent_secrets(workload: &Workload, grants: &[Grant]) -> Notes {
+    let mut notes = Notes::new();
+    for secret in &workload.secrets {
+        for host in secret.hosts.iter().filter(|host| rules::plan::https_ports(grants, host).is_empty()) {
+            notes.push(format!("{} is not sent to {host}, which no HTTPS grant names", secret.variable));
+        }
+    }
+
+    notes
 }
 
 /// Warns of the wider grants under which the workload can still reach the destinations of `revoked`.

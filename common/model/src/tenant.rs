@@ -72,12 +72,16 @@ impl TenantSettings {
             Some(Self { audit, ceilings })
         });
 
-        settings.unwrap_or_else(Self::invalid)
+        settings.unwrap_or_else(|| {
+            let message = "these settings are invalid, so the tenant can reach nothing outside itself";
+            reader.fail(node.position, message, "correct their errors");
+            Self::invalid()
+        })
     }
 
     /// Returns the settings that stand in for invalid ones.
     pub fn invalid() -> Self {
-        Self { audit: false, ceilings: vec![Ceiling::closed("invalid")] }
+        Self { audit: false, ceilings: vec![Ceiling::closed("(invalid tenant settings)")] }
     }
 
     /// Returns the ceilings that may forbid a destination which `next` permits.

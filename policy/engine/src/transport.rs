@@ -1,5 +1,7 @@
 //! Chooses how a call travels when several rules apply to its destination. Nothing here allows a call.
 
+use std::cmp::Reverse;
+
 use nova_model::host::HostKind;
 
 use crate::data::{
@@ -31,33 +33,51 @@ pub enum PortClaim {
 }
 
 impl<'d> TunnelRules<'d> {
-    /// Finds the rules for the destination of `input`.
+    /// Finds the rules for the destination of `input`. There are none beyond a ceiling.
     pub fn new(data: &'d NodeData, input: &Input) -> Self {
+        if data.exceeded_ceiling(input).is_some() {
+            return Self(Vec::new());
+        }
+
         let mut rules = Vec::new();
         for entry in reference::candidates(data, input).into_iter().filter(|entry| entry.needs != [DISABLED]) {
             rules.extend(rule_target(data, input, &entry.id).map(|target| TunnelRule { entry, target }));
         }
 
-        // The last one decides. Among the rules for one host, only a credential is a reason to inspect.
-        rules.sort_by_key(|rule| (rule.target.specificity(), !rule.entry.credential.is_empty(), rule.entry.l4));
+        // The rules for one host stay in rank order, so that a tunnel and a request prefer the same one.
+        rules.sort_by_key(|rule| Reverse(rule.target.specificity()));
         Self(rules)
     }
 
-    /// Returns whether plain HTTP in the tunnel is authorized per request, even if some rule allows opaque bytes.
+    /// Returns whether the tunnel's requests are authorized one by one, even if some rule allows opaque bytes.
     pub fn inspects(&self) -> bool {
-        self.0.last().is_some_and(|rule| !rule.entry.l4)
+        self.0.first().is_some_and(|rule| !rule.entry.l4) || self.intercepts()
     }
 
-    /// Returns whether the supervisor terminates the app's TLS. Rules that expect plain HTTP have no say.
+    /// Returns whether the supervisor terminates the app's TLS.
     pub fn intercepts(&self) -> bool {
-        let deciding = self.0.iter().rfind(|rule| rule.entry.l4 || rule.target.intercepts());
+        // Passthrough must not take a credential from the requests that have one.
+        let has_credential = self.0.iter().any(|rule| !rule.entry.credential.is_empty());
+        let deciding = self.0.iter().find(|rule| rule.target.intercepts() || (rule.passes_tls() && !has_credential));
         deciding.is_some_and(|rule| rule.target.intercepts())
+    }
+
+    /// Returns whether the supervisor adds TLS under some rule.
+    pub fn adds_tls(&self) -> bool {
+        self.0.iter().any(|rule| adds_tls(rule.target))
     }
 
     /// Returns whether these rules, which are for port 443, take over a tunnel to port 80, whose rules are `plain`.
     pub fn upgrades(&self, plain: &Self) -> bool {
-        let Some(own) = self.0.last().filter(|rule| adds_tls(rule.target)) else { return false };
-        plain.0.last().is_none_or(|other| other.target.specificity() < own.target.specificity())
+        let Some(own) = self.0.iter().find(|rule| adds_tls(rule.target)) else { return false };
+        plain.0.first().is_none_or(|other| other.target.specificity() < own.target.specificity())
+    }
+}
+
+impl TunnelRule<'_> {
+    /// Returns whether the rule forwards the app's TLS unread. A workload's HTTP port accepts none.
+    fn passes_tls(&self) -> bool {
+        self.entry.l4 && (self.target.is_opaque_port() || !matches!(self.target, EgressTarget::Workload { .. }))
     }
 }
 
@@ -76,11 +96,14 @@ impl PortClaim {
         }
     }
 
-    /// Returns the claim of port 443, which has none if the request would leave without TLS. It gets the request if
-    /// its claim is the stronger one.
+    /// Returns the claim of port 443, which gets the request if its claim is the stronger one. It can allow the request
+    /// only if one of its rules adds TLS.
     pub fn of_https(data: &NodeData, input: &Input, decision: &Decision) -> Self {
-        if decision.allow && !rule_target(data, input, &decision.rule_id).is_some_and(adds_tls) {
+        if decision.allow && !TunnelRules::new(data, input).adds_tls() {
             return Self::None;
+        }
+        if decision.reason == DecisionReason::Ceiling && !reference::candidates(data, input).is_empty() {
+            return Self::Denied;
         }
 
         Self::of_http(data, input, decision)

@@ -18,16 +18,33 @@ fn options(port: u16, patch: Value) -> NodeOptions {
     NodeOptions { rules: rules(&any_host), ..plan() }.edit_rule("to-bearer", patch)
 }
 
-#[test]
-fn intercepts_only_to_inject() {
-    let node = Node::start_with(NodeOptions {
+/// Starts a node whose system roots hold its own CA.
+fn start_with_roots(options: NodeOptions) -> Node {
+    Node::start_with(NodeOptions {
         prepare: |dir, ca| {
             (plan().prepare)(dir, ca);
             std::fs::write(dir.join("roots.pem"), ca.certificate_pem()).unwrap();
         },
         env: vec![("SSL_CERT_FILE", "DIR/roots.pem")],
-        ..options(9443, json!({"tls": "intercept", "to": {"ca": null}}))
-    });
+        ..options.edit_rule("to-bearer", json!({"to": {"ca": null}}))
+    })
+}
+
+/// Calls `http://HOST` for a path with the credential and one without, both captured and through the proxy.
+fn call_without_port(node: &Node) {
+    let mut captured = node.connect_proxy(POD_X);
+    assert_eq!(socks_connect(&mut captured, &[0], HOST, 80).unwrap(), 0);
+
+    for (mut link, origin) in [(captured, ""), (node.connect_proxy(POD_X), "http://bearer.test")] {
+        for path in ["/v1/x", "/other"] {
+            assert_eq!(link.round_trip(format!("GET {origin}{path} HTTP/1.1\r\nHost: {HOST}\r\n\r\n")).status, 200);
+        }
+    }
+}
+
+#[test]
+fn intercepts_only_to_inject() {
+    let node = start_with_roots(options(9443, json!({"tls": "intercept"})));
     let server = Upstream::https(&address(&node, "bearer"), &issue_cert(&node.ca, "spiffe://web/api", HOST));
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let mut tls = connect_tls(&node, &config, HOST).unwrap();
@@ -84,16 +101,36 @@ fn upgrades_only_matching_requests() {
     let plain = Upstream::http(&node.addr(81, 80));
     let secure = Upstream::https(&node.addr(81, 443), &node.web_cert(HOST));
 
-    let mut captured = node.connect_proxy(POD_X);
-    assert_eq!(socks_connect(&mut captured, &[0], HOST, 80).unwrap(), 0);
-
-    for (mut link, origin) in [(captured, ""), (node.connect_proxy(POD_X), "http://bearer.test")] {
-        for path in ["/v1/x", "/other"] {
-            assert_eq!(link.round_trip(format!("GET {origin}{path} HTTP/1.1\r\nHost: {HOST}\r\n\r\n")).status, 200);
-        }
-    }
-
+    call_without_port(&node);
     assert_eq!(secure.received().concat().matches(BEARER).count(), 2);
     assert_eq!(plain.received().concat().matches("GET /other").count(), 2);
     assert!(!plain.received().concat().contains(BEARER));
+}
+
+#[test]
+#[ignore = "root: needs port 443"]
+fn upgrade_survives_passthrough_rule() {
+    // In the second case, the passthrough rule is the preferred one.
+    let plain = json!({"credential": null, "to": {"port": 443, "addresses": null}});
+    let exact = json!({"to": {"external": HOST, "addresses": ["NET.0/24"]}});
+
+    for options in [options(443, json!({"to": {"port": 443}})), options(443, plain).edit_rule("any", exact)] {
+        let node = start_with_roots(options);
+        let server = Upstream::https(&node.addr(81, 443), &issue_cert(&node.ca, "spiffe://web/api", HOST));
+
+        call_without_port(&node);
+        assert_eq!(server.received().len(), 4);
+    }
+}
+
+#[test]
+fn later_passthrough_keeps_interception() {
+    let intercept = json!({"tls": "intercept", "credential": null});
+    let exact = json!({"to": {"external": HOST, "addresses": ["NET.0/24"]}});
+    let node = Node::start_with(options(9443, intercept).edit_rule("any", exact));
+    let _server = upstream(&node, "bearer");
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
+
+    let mut tls = connect_tls(&node, &config, HOST).unwrap();
+    assert_eq!(send_request(&mut tls, "GET", "/v1/x", HOST).status, 200);
 }

@@ -165,6 +165,7 @@ impl Call {
             "needs_opaque_grant" => bail!(LIFTS_LIMITS),
             "address_forbidden" => bail!("it led to a private or reserved address"),
             "name_forbidden" => bail!("its wildcard does not extend to this name"),
+            _ if self.event.text("detail") == "placeholder_rule" => bail!("it is allowed, but not with its secret"),
             "ceiling" => bail!("a PolicyCeiling forbids the destination"),
             reason => ensure!(proposal::lacks_grant(&self.event), "it failed with {reason}, not for lack of a rule"),
         }

@@ -68,8 +68,22 @@ pub(crate) fn top_level<'n>(reader: &mut Reader<'_>, root: &'n Node) -> Option<M
     for node in map.get("endpoints").into_iter().chain(map.get("socket_policies")) {
         reject_ceilings(reader, node);
     }
+    if let Some(tenants) = map.get("tenants") {
+        check_nesting(reader, tenants);
+    }
 
     reader.report.is_empty().then_some(map)
+}
+
+/// Reports the errors in `tenants` that may have taken a ceiling from another tenant than the one that has them.
+fn check_nesting(reader: &mut Reader<'_>, tenants: &Node) {
+    let Some(tenants) = reader.any_map(tenants, "tenants") else { return };
+    for (name, _, settings) in tenants.iter().filter(|(.., settings)| !settings.is_null()) {
+        let Some(settings) = reader.any_map(settings, &format!("the tenant {name:?}")) else { continue };
+        for (.., value) in settings.iter() {
+            reject_ceilings(reader, value);
+        }
+    }
 }
 
 /// Reports the ceilings below `node`, where a wrong indentation has put them.
@@ -80,11 +94,7 @@ fn reject_ceilings(reader: &mut Reader<'_>, node: &Node) {
         Value::Map(members) => {
             for (key, position, value) in members {
                 if key == "ceilings" && matches!(value.value, Value::List(_)) {
-                    reader.fail(
-                        *position,
-                        "misplaced ceilings",
-                        "move them to `tenants`, at the top level of the file",
-                    );
+                    reader.fail(*position, "misplaced ceilings", "indent them as tenants.NAME.ceilings");
                 }
                 reject_ceilings(reader, value);
             }

@@ -23,7 +23,12 @@ pub(super) fn grants(workload: &Workload) -> Vec<PlannedGrant<'_>> {
 
     // Among otherwise equal rules, a call gets the settings of the first, so the most permissive settings come first.
     planned.sort_by_key(|PlannedGrant { effective, .. }| {
-        (Reverse(effective.addresses.len()), !is_sni_optional(effective), effective.is_filtered())
+        (
+            Reverse(effective.addresses.len()),
+            !is_sni_optional(effective),
+            effective.is_inspected(),
+            effective.is_filtered(),
+        )
     });
     planned
 }

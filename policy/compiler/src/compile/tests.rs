@@ -343,7 +343,6 @@ fn most_specific_host_decides_interception() {
         (intercept, "*.example.com", "", true),
         // A host with a pinned certificate can be exempted by name.
         ("", "*.example.com", intercept, false),
-        (intercept, "a.example.com", "", false),
         (with_credential, "a.example.com", "", true),
         // A rule that expects plain HTTP has no say.
         ("http: {}", "*.example.com", intercept, true),

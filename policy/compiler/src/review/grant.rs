@@ -192,6 +192,8 @@ impl Grant {
             compare(RiskKind::RouteChanged, "via", or_none(old_via.as_ref()), or_none(via.as_ref()));
             if !is_app_choice {
                 compare(RiskKind::TlsChanged, "tls", other.tls_mode(), self.tls_mode());
+            }
+            if !is_app_choice || ca.is_some() {
                 compare(RiskKind::CaChanged, "ca", or_none(old_ca.as_ref()), or_none(ca.as_ref()));
             }
 

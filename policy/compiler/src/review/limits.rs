@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use nova_daemon::report::Diagnostic;
+use nova_engine::data::AppCredentials;
+use nova_engine::input::FilteredContent;
 
 use super::budget::Budget;
 use super::grant::Grant;
@@ -18,7 +20,7 @@ pub struct IneffectiveLimit {
     pub wider: Arc<Rule>,
 }
 
-/// Returns each ineffective limit once, with the wider rule that has the most specific host.
+/// Returns each ineffective limit once, with the wider rule that has the same credential or the most specific host.
 ///
 /// The comparisons are limited like those of the change gate, so a tenant with hundreds of overlapping rules may get an
 /// incomplete list.
@@ -32,7 +34,9 @@ pub fn ineffective_limits(rules: &[Arc<Rule>]) -> Vec<IneffectiveLimit> {
         let related = budget.overlapping(&index, narrow, |other| grants[other].paths.len()).unwrap_or_default();
         let wider = related.into_iter().rev().map(|other| &grants[other]).filter(|other| is_wider(other, narrow));
 
-        if let Some(wider) = wider.max_by_key(|other| other.rule.to.specificity()) {
+        let closest =
+            wider.max_by_key(|other| (shares_credential(&other.rule, &narrow.rule), other.rule.to.specificity()));
+        if let Some(wider) = closest {
             limits.push(IneffectiveLimit { narrow: Arc::clone(&narrow.rule), wider: Arc::clone(&wider.rule) });
         }
     }
@@ -43,8 +47,11 @@ pub fn ineffective_limits(rules: &[Arc<Rule>]) -> Vec<IneffectiveLimit> {
 impl IneffectiveLimit {
     /// Describes the problem, given the names by which the user knows the two rules.
     pub fn describe(&self, narrow: &str, wider: &str) -> String {
-        let note = if self.narrow.entry.credential.is_empty() { ", and it has none" } else { "" };
-        format!("{wider} allows calls that {narrow} excludes, so {narrow} limits only its credential{note}")
+        format!(
+            "{wider} allows calls that {narrow} excludes{}, so {narrow} {}",
+            self.example(),
+            self.remaining_effect()
+        )
     }
 
     /// Returns a warning at the position of the narrow rule.
@@ -53,6 +60,40 @@ impl IneffectiveLimit {
         let message = self.describe("this rule", &wider);
         self.narrow.diagnostic(message, format!("to deny those calls, remove or narrow {wider}"))
     }
+
+    /// Names excluded calls that the two rules' methods and paths do not reveal.
+    fn example(&self) -> &'static str {
+        let narrow = &self.narrow.entry;
+        let wider = &self.wider.entry;
+
+        if narrow.mcp.is_some() && wider.mcp.is_none() {
+            ", such as those of any other tool"
+        } else if narrow.refuses(FilteredContent::AppCredential) && !wider.refuses(FilteredContent::AppCredential) {
+            ", such as those with the app's own keys"
+        } else {
+            ""
+        }
+    }
+
+    fn remaining_effect(&self) -> &'static str {
+        let removes = self.narrow.app_credentials == AppCredentials::Remove;
+
+        if shares_credential(&self.wider, &self.narrow) {
+            "does not even limit its credential, which both send"
+        } else if self.wider.to.addresses().is_empty() && !self.narrow.to.addresses().is_empty() {
+            "limits only its credential and its private addresses"
+        } else if !self.narrow.entry.credential.is_empty() {
+            "limits only its credential"
+        } else if removes && self.narrow.preference() < self.wider.preference() {
+            "only removes the app's own keys from the requests that it matches"
+        } else {
+            "limits only its credential, and it has none"
+        }
+    }
+}
+
+fn shares_credential(wider: &Rule, narrow: &Rule) -> bool {
+    narrow.credentials().any(|name| wider.credentials().any(|other| other == name))
 }
 
 fn is_wider(other: &Grant, narrow: &Grant) -> bool {
@@ -81,6 +122,7 @@ fn shares_request(left: &Grant, right: &Grant) -> bool {
 /// Ignores the request target `*`, which `/**` excludes only by accident.
 fn allows_all_of(own: &Grant, other: &Grant) -> bool {
     own.covers_messages(other)
+        && own.rule.entry.refuses.keys().all(|content| other.rule.entry.refuses(*content))
         && other.methods().all(|method| own.has_method(method))
         && other.paths.iter().all(|path| path.is_asterisk() || own.covers_path(path))
 }

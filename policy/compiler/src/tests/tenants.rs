@@ -318,6 +318,8 @@ fn table_error_lifts_no_ceiling() {
         tenants.replace("{ceilings", "{ceilings: [], ceilings"),
         format!("tenants: {{}}\n{tenants}"),
         format!("  {tenants}"),
+        "tenants: {t: {audit: false}, ceilings: [{name: c, allow: []}]}".to_owned(),
+        "tenants: {u: {t: {ceilings: [{name: c, allow: []}]}}}".to_owned(),
         "tenants:".to_owned(),
     ] {
         let (table, report) = nova_model::parse_all("", &format!("{rows}{broken}"), "example.org");

@@ -167,10 +167,13 @@ fn recorded_obstacle<'a>(
         ("sni_mismatch", "no_name", _) => deny(format!("the app sends no SNI; add `sni: optional` to rule {rule}")),
         ("tls_downgrade", ..) if target.is_some_and(EgressTarget::originates_tls) => None,
         ("tls_downgrade", ..) => deny(format!("rule {rule} would forward HTTPS without TLS; use `tls: intercept`")),
-        ("credential_not_granted", "placeholder", _) if decision.credential.is_empty() => deny(format!(
-            "the request has a placeholder, but rule {rule} injects no credential; add `credential` to the rule, or \
+        ("credential_not_granted", "placeholder" | "placeholder_rule", _) if decision.credential.is_empty() => {
+            deny(format!(
+                "the request has a placeholder, but rule {rule} injects no credential; add `credential` to the rule, or \
              stop the app from sending the placeholder to this host"
-        )),
+            ))
+        }
+        ("credential_not_granted", "placeholder_rule", _) => None,
         ("credential_not_granted", "placeholder", _) => unknown(format!(
             "rule {rule} replaces only the placeholder of {}, and only in the `header` and `parameter` that its \
              declaration lists",

@@ -11,6 +11,7 @@ use http::{HeaderValue, Request, header};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::GuestConnection;
+use super::filter::Refusal;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::conn::body::{BufferBodyError, RequestBody};
@@ -20,22 +21,25 @@ use crate::reason::Reason;
 
 const PLACEHOLDER_MESSAGE: &str = "the request has a secret's placeholder that is not replaced for this host, or not \
     in this header or parameter; if the app has saved the placeholder, check that the workload still has that secret";
+const OTHER_RULE_MESSAGE: &str = "the request has a secret's placeholder, but no rule allows this request or tool with \
+    that secret; send it without the placeholder, pass the decision id to nova allow, or ask the policy owner";
+const PLAINTEXT_MESSAGE: &str =
+    "the request has a secret's placeholder, but secrets are sent only over TLS; use https://";
 
 /// Injects the permit's credential into the request head and returns the processing that the body still needs.
 ///
-/// `head` must be final. Only [`complete_injection`] may modify it afterwards.
+/// `head` must be final. Only [`complete_injection`] may modify it afterwards. `refusal` is the filter of a preferred
+/// rule that the request has failed.
 pub(super) fn inject(
     permit: &Permit,
     head: &mut Parts,
     body: RequestBody,
+    refusal: Option<&Refusal>,
     record: &mut Record,
 ) -> Result<(RequestBody, BodyAction), Reason> {
     let Some(injection) = injection_for(permit) else {
         let Some(name) = find_in_head(head) else { return Ok((body, BodyAction::Pass)) };
-        if let Some(name) = declared_name(permit, &name) {
-            record.set_credential(&name);
-        }
-        return Err(reject(InjectionError::Placeholder, record));
+        return Err(reject_placeholder(permit, &name, refusal, record));
     };
 
     if permit.credentials().first().is_some_and(|granted| granted.is_used_by(head)) {
@@ -105,6 +109,34 @@ pub(super) fn prepare_leak_check(permit: &Permit, head: &mut Parts) -> Option<Ar
 fn injection_for(permit: &Permit) -> Option<Injection<'_>> {
     let (first, additional) = permit.credentials().split_first()?;
     Some(Injection { credential: &first.credential, form: &first.form, additional, now: SystemTime::now() })
+}
+
+/// Denies a request that has a placeholder, although the rule that allows it has no credential.
+fn reject_placeholder(permit: &Permit, placeholder: &str, refusal: Option<&Refusal>, record: &mut Record) -> Reason {
+    let reason = reject(InjectionError::Placeholder, record);
+    let Some(name) = declared_name(permit, placeholder) else { return reason };
+    record.set_credential(&name);
+    if !is_granted_for_host(permit, &name) {
+        return reason;
+    }
+
+    if let Some(refusal) = refusal {
+        refusal.write_to(record);
+    } else if permit.originates_tls() {
+        record.set_detail("placeholder_rule");
+        record.set_fault(OTHER_RULE_MESSAGE.to_owned());
+    } else {
+        record.set_fault(PLAINTEXT_MESSAGE.to_owned());
+    }
+
+    reason
+}
+
+/// Returns whether the caller's rules name the credential, and its declaration lists the destination.
+fn is_granted_for_host(permit: &Permit, name: &str) -> bool {
+    let Some((policy, host)) = permit.policy().zip(permit.input().dest_host()) else { return false };
+    let own = policy.data().credentials_of(permit.input().subject());
+    own.get(name).is_some_and(|entry| entry.hosts.iter().any(|listed| listed == host))
 }
 
 /// Returns the credential that a placeholder stands for, so that a name invented by the app is never logged.

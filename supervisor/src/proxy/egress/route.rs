@@ -42,7 +42,7 @@ impl GuestConnection {
             || self.with_router(false, |router| router.is_same_service(route, host).then_some(())).is_some()
     }
 
-    /// Returns whether the most specific rule for the web ports of `host` is one that adds TLS on port 443.
+    /// Returns whether a rule adds TLS on port 443 of `host`, and is more specific than all rules for port 80.
     ///
     /// A captured `http://host/` then works as it does through the proxy. The app gains nothing, as it could dial 443.
     pub(super) fn upgrades_port_80(&self, host: &Host) -> bool {
@@ -53,6 +53,12 @@ impl GuestConnection {
             TunnelRules::new(policy.data(), &Input::egress_connect(self.subject.as_str(), host, port))
         };
         rules_for(443).upgrades(&rules_for(80))
+    }
+
+    /// Returns whether the supervisor adds TLS under some rule for this destination.
+    pub(super) fn adds_tls(&self, host: &Host, port: u16) -> bool {
+        let input = Input::egress_connect(self.subject.as_str(), host, port);
+        self.egress.decider.current_policy().is_some_and(|policy| TunnelRules::new(policy.data(), &input).adds_tls())
     }
 
     pub(super) fn is_in_audit_mode(&self) -> bool {

@@ -98,6 +98,9 @@ impl RandomRule {
             keys.extend((is_exact || self.filter != "app_credentials: deny").then_some(self.filter));
             keys.extend((!self.to.contains("'*'") || self.tls != "tls: intercept").then_some(self.tls));
         }
+        if self.to.contains("port: web") && !self.requests.is_empty() && self.tls == "tls: intercept" {
+            keys.push(self.tls);
+        }
         if self.to.contains('*') && self.requests.contains("mcp") {
             keys[0] = "http: {paths: [/a]}";
         }
@@ -210,10 +213,16 @@ fn access(data: &NodeData, call: &Input) -> Option<Access> {
     })
 }
 
-/// Returns whether the app can use its own TLS, either intercepted or unread.
-fn accepts_tls(data: &NodeData, call: &Input) -> bool {
-    let tunnel = if TunnelRules::new(data, call).intercepts() { call.connect() } else { call.opaque() };
-    reference::decide(data, &tunnel).allow
+/// Returns the outcome of an egress `call` inside the app's own TLS, which is either intercepted or passed unread.
+fn access_over_tls(data: &NodeData, call: &Input) -> Option<Access> {
+    if call.host().is_none() || call.path().is_none() {
+        return None;
+    }
+    if TunnelRules::new(data, call).intercepts() {
+        return access(data, call);
+    }
+
+    access(data, &call.opaque()).filter(|tunnel| !matches!(tunnel.target, Some(EgressTarget::Workload { .. })))
 }
 
 /// Returns the way in which `new` gives a call more than `old` did. `had_any_bytes` is whether the caller had a
@@ -265,7 +274,12 @@ proptest! {
             let combined = access(&with, call);
             let parts: Vec<_> = [&without, &alone].into_iter().filter_map(|data| access(data, call)).collect();
             prop_assert_eq!(combined.is_some(), !parts.is_empty(), "{:?}", call);
-            prop_assert!(accepts_tls(&with, call) || !accepts_tls(&without, call), "{call:?}");
+
+            // Audit mode denies WebSockets and ambiguous paths, but only where it sees them.
+            if let Some(before) = access_over_tls(&without, call).filter(|before| !before.would_deny) {
+                let after = access_over_tls(&with, call);
+                prop_assert!(after.is_some_and(|after| before.credential.is_empty() || !after.credential.is_empty()), "{call:?}");
+            }
 
             // The call has exactly the settings of a rule that allows it, and a credential if any of them has one.
             let Some(combined) = combined.filter(|_| parts.iter().any(|part| !part.would_deny)) else { continue };

@@ -74,10 +74,20 @@ fn reports_ineffective_limits() {
     for limit in ["http: {methods: [POST]}", "http: {paths: [/v1]}", "http: {}, app_credentials: deny", TOOLS] {
         let narrow = format!("{HOST}, {limit}, credential: stripe-live");
         for wider in [&all_paths, HOST, DOMAIN, ANY_HOST] {
-            let expected = "r1 allows calls that r0 excludes, so r0 limits only its credential";
-            assert_eq!(warnings(&[&narrow, wider]), [expected], "{limit} beside {wider}");
+            let warning = warnings(&[&narrow, wider]).concat();
+            assert!(warning.starts_with("r1 allows calls that r0 excludes"), "{limit} beside {wider}");
+            assert!(warning.ends_with("so r0 limits only its credential"), "{warning}");
         }
+
+        let warning = warnings(&[&narrow, HOST, &format!("{all_paths}, credential: stripe-live")]).concat();
+        assert!(warning.starts_with("r2 ") && warning.contains("does not even limit its credential"), "{warning}");
     }
+}
+
+#[test]
+fn holds_ca_under_passthrough() {
+    let intercepted = HOST.replace("443}", "443, ca: partner-ca}, http: {}, tls: intercept");
+    assert_eq!(kinds(&with_rules(&[HOST]), &with_rules(&[&intercepted])), ["ca_changed"]);
 }
 
 #[test]

@@ -91,8 +91,9 @@ impl Connection {
         let destination = self.destination(&head, is_websocket, tunnel_route.as_deref(), record)?;
 
         // Inside a tunnel the scheme is ignored, because the tunnel determines whether TLS is used.
-        let is_https = match self.mode {
-            HttpMode::Tunnel(_) => self.plaintext.is_none(),
+        let is_https = match &self.mode {
+            // A route fixes the port of all requests.
+            HttpMode::Tunnel(tunnel) => self.plaintext.is_none() || (tunnel.is_upgraded() && tunnel_route.is_some()),
             HttpMode::Proxy | HttpMode::Socket => scheme_uses_tls(&head.uri, is_websocket) == Some(true),
         };
         let port = self.port(&destination.authority).or(is_https.then_some(443));
@@ -118,12 +119,14 @@ impl Connection {
         }
 
         let permit = match self.decide_with_filters(&mut query, &path, &body, record) {
-            Ok(permit) => permit.with_route(route),
+            Ok(permit) => permit,
             Err(reason) => {
                 query.explain(reason, record);
                 return Err(Unprepared::new(reason, head, body));
             }
         };
+        let refusal = query.refusals.pop();
+        let permit = permit.with_route(route);
         let permit = if escape_target(path.path_and_query()).is_ascii() { permit } else { permit.require_http1() };
 
         if !head.headers.get(header::HOST).is_some_and(|host| destination.matches_raw(host.as_bytes())) {
@@ -150,7 +153,7 @@ impl Connection {
             body.remove_trailers();
         }
 
-        let (body, body_action) = credential::inject(&permit, &mut head, body, record)?;
+        let (body, body_action) = credential::inject(&permit, &mut head, body, refusal.as_ref(), record)?;
         let secret = credential::prepare_leak_check(&permit, &mut head);
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, protocol, self.limits.response_head);
         let pool = self.sessions.select(pool, &head.headers);
@@ -313,7 +316,13 @@ impl Connection {
         record.set_dest(host.as_str(), 443);
 
         // Omitting the cleartext proof ensures that the request cannot be forwarded without TLS.
-        let permit = decider.decide_request(input_for_port(443), None, record).map_err(|reason| match reason {
+        let mut decision = decider.decide_request(input_for_port(443), None, record);
+        if matches!(decision, Err(Reason::TlsDowngrade)) && self.guest.adds_tls(host, 443) {
+            // A passthrough rule serves an upgraded request as it does an intercepted one.
+            decision = decider.decide_https(input_for_port(443), record);
+        }
+
+        let permit = decision.map_err(|reason| match reason {
             Reason::TlsDowngrade => Reason::NoGrant,
             other => other,
         })?;

@@ -51,6 +51,10 @@ impl TunnelTarget {
     pub(super) fn dialed_port(&self) -> u16 {
         if self.may_upgrade { 80 } else { self.port }
     }
+
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.port != self.dialed_port()
+    }
 }
 
 /// Authorizes a tunnel and, if it is opaque, dials the upstream.
@@ -60,6 +64,16 @@ pub(super) async fn open(
     port: u16,
     record: &mut Record,
 ) -> Result<OpenTunnel, Reason> {
+    open_target(guest, TunnelTarget { host: host.clone(), port, may_upgrade: false }, record).await
+}
+
+async fn open_target(
+    guest: &GuestConnection,
+    mut destination: TunnelTarget,
+    record: &mut Record,
+) -> Result<OpenTunnel, Reason> {
+    let host = &destination.host;
+    let port = destination.port;
     guest.wait_for_pod(host, port).await;
 
     let route = guest.route(host, port, false, record);
@@ -68,7 +82,7 @@ pub(super) async fn open(
 
     let input = Input::egress_connect(Arc::clone(&guest.workload), callee, callee_port);
     let mut to_workload = match decider.decide(input.opaque(), record) {
-        Ok(permit) if needs_inspection(&permit) => {
+        Ok(permit) if needs_inspection(&permit, &destination) => {
             matches!(permit.target(), Some(EgressTarget::Workload { .. }))
         }
         Ok(permit) => return dial(guest, permit.with_route(route), record).await,
@@ -87,11 +101,13 @@ pub(super) async fn open(
     let connect_permit = decider.decide(input, record)?;
     let policy = connect_permit.policy().ok_or(Reason::NoPolicy)?;
 
-    let mut targets = policy.egress_targets(&guest.subject, callee, callee_port);
-    to_workload |= targets.any(|(_, target)| matches!(target, EgressTarget::Workload { .. }));
+    for (_, target) in policy.egress_targets(&guest.subject, callee, callee_port) {
+        to_workload |= matches!(target, EgressTarget::Workload { .. });
+    }
     let intercept = TunnelRules::new(policy.data(), connect_permit.input()).intercepts();
 
-    let destination = TunnelTarget { host: host.clone(), port, may_upgrade: false };
+    // A workload's ports may be different services.
+    destination.may_upgrade &= !to_workload;
     Ok(OpenTunnel::Inspected { destination, to_workload, intercept })
 }
 
@@ -99,11 +115,18 @@ pub(super) async fn open(
 ///
 /// Audit mode also inspects a workload's HTTP port, so that its requests are logged, and so that the tunnel survives
 /// the rules which are written for them.
-fn needs_inspection(permit: &Permit) -> bool {
+fn needs_inspection(permit: &Permit, destination: &TunnelTarget) -> bool {
+    // Passthrough would send the app's plaintext to port 443.
+    if destination.is_upgraded() && !permit.originates_tls() {
+        return true;
+    }
+
+    let Some(policy) = permit.policy() else { return false };
+    let rules = TunnelRules::new(policy.data(), permit.input());
     match permit.target() {
-        Some(EgressTarget::Workload { .. }) if !permit.is_audit_only() => false,
+        Some(EgressTarget::Workload { .. }) if !permit.is_audit_only() => rules.intercepts(),
         Some(target @ EgressTarget::Workload { .. }) if !target.is_opaque_port() => true,
-        _ => permit.policy().is_some_and(|policy| TunnelRules::new(policy.data(), permit.input()).inspects()),
+        _ => rules.inspects(),
     }
 }
 
@@ -148,12 +171,8 @@ pub(super) async fn open_by_name(
     let is_upgraded = port == 80 && guest.upgrades_port_80(&host);
     record.set_upgraded(is_upgraded);
 
-    let mut opened = open(guest, &host, if is_upgraded { 443 } else { port }, record).await?;
-    if let OpenTunnel::Inspected { destination, to_workload: false, .. } = &mut opened {
-        destination.may_upgrade = port == 80;
-    }
-
-    Ok(opened)
+    let destination = TunnelTarget { host, port: if is_upgraded { 443 } else { port }, may_upgrade: port == 80 };
+    open_target(guest, destination, record).await
 }
 
 /// Runs an opaque tunnel to completion and returns `None`.
