@@ -317,6 +317,10 @@ async fn publishes_addresses_of_other_nodes() {
     let Some(Op::Snapshot(snapshot)) = supervisor.next().await.op else { panic!("expected a snapshot") };
     assert_eq!((snapshot.endpoints, snapshot.replicas), (vec![], vec![replica_entry("t/a", &["10.64.4.21"])]));
     agent.write_placements(&(remote("10.64.4.22") + &placement("invalid", "nowhere", "")));
+
+    // The invalid row might be that of the old address, which therefore stays assigned.
+    let Some(Op::Replicas(update)) = supervisor.next().await.op else { panic!("expected the assigned addresses") };
+    assert_eq!(update.assigned, [replica_entry("t/a", &["10.64.4.21", "10.64.4.22"])]);
     assert_eq!(supervisor.next().await.op, Some(replicas(&[("t/a", &["10.64.4.22"])])));
 }
 
