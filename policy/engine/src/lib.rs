@@ -11,6 +11,7 @@
 #![warn(missing_docs)]
 
 pub mod condition;
+pub mod credential_names;
 pub mod data;
 pub mod decision;
 pub mod engine;

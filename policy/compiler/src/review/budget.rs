@@ -48,11 +48,16 @@ impl<'a> Budget<'a> {
     /// Charges for rewriting `grant` and comparing it with `other`, at one unit for each byte that is parsed. Returns
     /// whether its tenant can afford that.
     pub(super) fn spend_on_rewrite(&self, grant: &Grant, other: &Grant) -> bool {
-        let Some(left) = self.0.get(grant.rule.tenant.as_str()) else { return false };
         let parsing = grant.declaration.source.len() + other.declaration.source.len();
         let paths = grant.paths.len() * other.paths.len() / PATHS_PER_UNIT;
+        self.spend(grant, parsing + paths)
+    }
 
-        left.set(left.get().saturating_sub(parsing + paths));
+    /// Charges the tenant of `grant` for a number of overlap tests, and returns whether it can afford them.
+    pub(super) fn spend(&self, grant: &Grant, tests: usize) -> bool {
+        let Some(left) = self.0.get(grant.rule.tenant.as_str()) else { return false };
+
+        left.set(left.get().saturating_sub(tests));
         left.get() > 0
     }
 

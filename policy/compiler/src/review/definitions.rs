@@ -58,6 +58,16 @@ pub(super) fn step(
     held
 }
 
+/// Returns the definitions of `previous` that have been removed or changed without an approval.
+pub(super) fn replaced(
+    previous: &BTreeMap<ObjectId, Declaration>,
+    approved: &BTreeMap<ObjectId, Declaration>,
+    accepted: &Accepted,
+) -> RuleSet {
+    let changed = previous.iter().filter(|(id, form)| approved.get(*id) != Some(form) && !accepted.contains(*id));
+    rules::restore(changed.map(|(_, form)| form)).rules
+}
+
 /// Returns whether another tenant declares the credential `last` now. In another file, that is a new object that must
 /// not delay the removal of the old one.
 fn changes_tenant(last: &Declaration, proposal: &Proposal) -> bool {

@@ -13,6 +13,7 @@
 //! The gate does no I/O and reads no clock. The caller persists it.
 
 mod budget;
+mod custom_names;
 mod definitions;
 mod delta;
 mod grant;
@@ -36,6 +37,7 @@ use nova_model::{Table, TenantSettings};
 use nova_proto::ids::PortName;
 use serde::{Deserialize, Serialize};
 
+use self::custom_names::CustomNames;
 pub(crate) use self::delta::{GateDelta, GateSnapshot};
 use self::grant::{Grant, rules_of};
 use self::held::Accepted;
@@ -235,13 +237,20 @@ impl Gate {
         let mut accepted = accepted;
         let none = Accepted::NONE;
         for _ in 0..MAX_STEPS {
+            let previous = self.definitions.clone();
             let mut held = definitions::step(&mut self.definitions, &self.rules, proposal, accepted);
             let definitions = rules::restore(self.definitions.values()).rules;
-            let in_force = &self.rules[..];
-            let retired = &self.retired[..];
-            let inputs =
-                transition::Inputs { in_force, retired, proposed, proposal, definitions: &definitions, accepted };
-            let outcome = transition::step(&inputs);
+            let replaced = definitions::replaced(&previous, &self.definitions, accepted);
+
+            let outcome = transition::step(&transition::Inputs {
+                in_force: &self.rules,
+                retired: &self.retired,
+                proposed,
+                proposal,
+                definitions: &definitions,
+                custom_names: CustomNames::new(&definitions, &replaced),
+                accepted,
+            });
             let is_settled = (outcome.is_complete && held.is_empty()) || outcome.in_force == self.rules;
             self.rules = outcome.in_force;
             self.retired = outcome.retired;

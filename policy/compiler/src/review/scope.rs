@@ -96,7 +96,7 @@ pub(super) fn token_covers(own: &Rule, other: &Rule) -> bool {
         })
 }
 
-fn sources_overlap(left: &Source, right: &Source) -> bool {
+pub(super) fn sources_overlap(left: &Source, right: &Source) -> bool {
     use PeerPattern::{CommonName, Uri};
     use Source::{External, Labels, OrdinaryPods, Range, Token, Workload};
 

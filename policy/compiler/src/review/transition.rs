@@ -8,16 +8,19 @@
 //! | A new form widens, or takes over requests | Its previous form, if any, takes its rank |
 //! | A rule moved ahead of one with other settings | It stays behind that rule |
 //! | A rule takes over from a removed or narrowed one | It is suspended, and the removal publishes |
+//! | A filter loses a name that a revoked credential declared | It is suspended, and the removal publishes |
 //! | An audit-mode rule loses the rule that enforced its pair | It is enforced, and the removal publishes |
 //!
 //! The next step sees a suspended or enforced rule as a proposed change, and holds it.
 //!
 //! A tenant that exceeds its [`Budget`] gets a coarser review, in which only removals and approved forms publish.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::budget::Budget;
+use super::custom_names::{CustomName, CustomNames};
 use super::grant::{Grant, rules_of};
 use super::held::{Accepted, Held};
 use super::risk::{Risk, RiskKind, Risks, join};
@@ -40,6 +43,7 @@ pub(super) struct Inputs<'a> {
     pub(super) proposal: &'a Proposal,
     /// The credentials and CAs in force after the step.
     pub(super) definitions: &'a RuleSet,
+    pub(super) custom_names: CustomNames<'a>,
     pub(super) accepted: &'a Accepted,
 }
 
@@ -183,12 +187,16 @@ impl<'a> Transition<'a> {
 
         // A suspended rule counts as removed in the next round.
         let is_vacated = |index: &usize| {
-            self.was_in_force(*index) && self.entries.get(*index).is_some_and(|old| old.is_moved || old.rank.is_none())
+            let old = &self.entries[*index];
+            self.was_in_force(*index) && (old.is_moved || old.rank.is_none() || self.drops_names(*index))
         };
         let mut vacated: Vec<_> = known.into_iter().filter(is_vacated).collect();
         while !vacated.is_empty() {
             let tenants: HashSet<_> = vacated.iter().map(|index| self.tenant(*index)).collect();
             own.retain(|index| tenants.contains(self.tenant(*index)));
+
+            let dropping = vacated.iter().filter(|index| self.drops_names(**index));
+            let tenants_losing_names: HashSet<_> = dropping.map(|index| self.tenant(*index)).collect();
 
             let latest = self.distinct_settings(vacated.drain(..));
             for index in &own {
@@ -198,7 +206,11 @@ impl<'a> Transition<'a> {
                 let (grants, overlaps) = if entry.is_moved { &all } else { &latest };
                 let found = budget.overlapping(overlaps, next, |_| 0);
                 let mut others = found.iter().flatten().filter_map(|other| grants.get(*other));
-                if found.is_none() || others.clone().any(|other| !precedence::differences(next, other).is_empty()) {
+                let takes_over = others.clone().any(|other| !precedence::differences(next, other).is_empty());
+                let is_weakened =
+                    !next.rule.app_credentials.is_allow() && tenants_losing_names.contains(next.rule.tenant.as_str());
+
+                if found.is_none() || takes_over || is_weakened {
                     entry.rank = None;
                     self.is_complete = false;
                     vacated.push(*index);
@@ -291,6 +303,7 @@ impl<'a> Transition<'a> {
         }
 
         let mut findings = Vec::new();
+        let credential_rules = LazyCell::new(|| self.credential_rules());
         for (index, entry) in self.unsettled.iter().filter_map(|index| Some((*index, self.entries.get(*index)?))) {
             if entry.rank.is_some() && (entry.is_moved || index >= self.known) {
                 findings.extend(self.known_overlapping(index).into_iter().filter_map(|old| self.finding(index, old)));
@@ -298,9 +311,67 @@ impl<'a> Transition<'a> {
             if self.was_in_force(index) && (entry.is_moved || entry.rank.is_none()) {
                 findings.extend(self.overlapping(index).into_iter().filter_map(|next| self.finding(next, index)));
             }
+
+            if self.was_in_force(index)
+                && self.drops_names(index)
+                && let Some(remaining) = credential_rules.get(self.tenant(index))
+            {
+                let weakened = self.weakened_filters(index, remaining);
+                findings.extend(weakened.into_iter().map(|filter| (Remedy::Suspend, filter, index)));
+            }
         }
 
         findings
+    }
+
+    fn drops_names(&self, index: usize) -> bool {
+        self.dropped_names(index).next().is_some()
+    }
+
+    fn dropped_names(&self, index: usize) -> impl Iterator<Item = &CustomName<'a>> {
+        self.inputs.custom_names.dropped_by(&self.grant(index).rule, self.entries[index].rank.is_some())
+    }
+
+    /// Returns the entries of each tenant that will be in force, and that inject or filter credentials.
+    fn credential_rules(&self) -> HashMap<&'a str, Vec<usize>> {
+        let mut by_tenant: HashMap<_, Vec<_>> = HashMap::new();
+        for index in self.unsettled.iter().copied().filter(|index| self.entries[*index].rank.is_some()) {
+            let rule = &self.grant(index).rule;
+            if !rule.entry.credential.is_empty() || !rule.app_credentials.is_allow() {
+                by_tenant.entry(self.tenant(index)).or_default().push(index);
+            }
+        }
+
+        by_tenant
+    }
+
+    /// Returns those of the `remaining` entries that filtered a name for some caller only because of `previous`. The
+    /// result is incomplete once the tenant's budget is spent.
+    fn weakened_filters(&self, previous: usize, remaining: &[usize]) -> BTreeSet<usize> {
+        let revoked = self.grant(previous);
+        let can_afford_scan = || self.budget.spend(revoked, remaining.len());
+
+        let mut weakened = BTreeSet::new();
+        for name in self.dropped_names(previous).take_while(|_| can_afford_scan()) {
+            if self.is_declared_for(revoked, name, remaining) {
+                continue;
+            }
+
+            let filters =
+                remaining.iter().filter(|index| name.is_filtered_by(&self.grant(**index).rule, &revoked.rule));
+            let filters = filters.take_while(|_| can_afford_scan());
+            weakened.extend(filters.filter(|index| !self.is_declared_for(self.grant(**index), name, remaining)));
+        }
+
+        weakened.retain(|index| !self.inputs.accepted.contains(&self.grant(*index).id));
+        weakened
+    }
+
+    /// Returns whether one of the `remaining` entries declares `name` for every caller of `grant`.
+    fn is_declared_for(&self, grant: &Grant, name: &CustomName<'a>, remaining: &[usize]) -> bool {
+        let rules = remaining.iter().map(|index| &self.grant(*index).rule);
+        let mut covering = rules.filter(|rule| scope::source_covers(&rule.from, &grant.rule.from));
+        covering.any(|rule| self.inputs.custom_names.is_declared_by(rule, name))
     }
 
     fn finding(&self, next: usize, previous: usize) -> Option<(Remedy, usize, usize)> {
@@ -402,9 +473,12 @@ impl<'a> Transition<'a> {
         let Inputs { proposal, definitions, .. } = self.inputs;
 
         if self.entries[index].rank.is_none() {
-            risks.extend(
-                self.known_overlapping(index).into_iter().flat_map(|old| self.takeover_risks(index, rank, old)),
-            );
+            for old in self.known_overlapping(index) {
+                risks.extend(self.takeover_risks(index, rank, old));
+                if !self.was_in_force(old) {
+                    risks.extend(self.inputs.custom_names.risks(&grant.rule, &self.grant(old).rule));
+                }
+            }
         }
 
         let before = self.previous_form(index).map(|previous| self.grant(previous).declaration.source.clone());

@@ -104,8 +104,24 @@ impl CredentialForm {
         }
     }
 
+    /// Returns the headers that the declaration names.
+    pub fn headers(&self) -> impl Iterator<Item = &String> {
+        let single = if let Self::Header { header } = self { Some(header) } else { None };
+        self.injection_points().into_iter().flat_map(|points| &points.header).chain(single)
+    }
+
+    /// Returns the query parameters that the declaration names.
+    pub fn parameters(&self) -> impl Iterator<Item = &String> {
+        let single = if let Self::Query { parameter } = self { Some(parameter) } else { None };
+        self.injection_points().into_iter().flat_map(|points| &points.parameter).chain(single)
+    }
+
     /// Returns whether a credential may be injected into the header `name`, which must be lowercase.
     pub fn is_allowed_header(name: &str) -> bool {
         !FORBIDDEN_HEADERS.contains(&name) && !name.starts_with("x-nova-")
+    }
+
+    fn injection_points(&self) -> Option<&InjectionPoints> {
+        if let Self::Placeholder(points) = self { Some(points) } else { None }
     }
 }

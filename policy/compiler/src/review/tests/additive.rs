@@ -142,6 +142,7 @@ endpoints:
         );
 
         let (header, _) = BASE.split_once("\nrules:").unwrap();
+        let header = header.replacen("form: bearer", "form: header, header: x-account", 1);
         Spec { rules: format!("{header}\nrules: [{}]", risk::join(self.rules.iter().map(RandomRule::text))), workloads }
     }
 
@@ -223,6 +224,22 @@ fn access_over_tls(data: &NodeData, call: &Input) -> Option<Access> {
     }
 
     access(data, &call.opaque()).filter(|tunnel| !matches!(tunnel.target, Some(EgressTarget::Workload { .. })))
+}
+
+/// Returns whether the API can get the app's own key with `call`, in the header that only `stripe-live` declares.
+fn forwards_custom_key(data: &NodeData, call: &Input) -> bool {
+    if call.dest_host() != Some("api.example.com") || call.path().is_none() {
+        return false;
+    }
+    if access(data, &call.opaque()).is_some() {
+        return true;
+    }
+    if !data.credentials_of(call.subject()).contains_key("stripe-live") {
+        return access(data, call).is_some();
+    }
+
+    let recognized = access(data, &call.clone().carrying(FilteredContent::AppCredential));
+    recognized.and_then(|access| access.target).is_some_and(|target| target.app_credentials().is_allow())
 }
 
 /// Returns the way in which `new` gives a call more than `old` did. `had_any_bytes` is whether the caller had a
@@ -320,6 +337,7 @@ proptest! {
             let Some(new) = access(&published, call) else { continue };
             let had_any_bytes = access(&approved, &call.opaque()).is_some_and(|tunnel| !tunnel.would_deny);
             prop_assert_eq!(widening(access(&approved, call).as_ref(), &new, had_any_bytes), None, "{:?}", call);
+            prop_assert!(!forwards_custom_key(&published, call) || forwards_custom_key(&approved, call), "{call:?}");
         }
     }
 

@@ -9,6 +9,7 @@ use crate::testing::Signer;
 mod additive;
 mod approval;
 mod bypasses;
+mod custom_names;
 mod isolation;
 mod objects;
 mod ports;

@@ -4,16 +4,14 @@
 //! A credential's header or parameter may hold a placeholder and nothing else that a server could take for a key. The
 //! placeholder's name is not checked here, because injection then either replaces or rejects it.
 
-mod names;
-
 use std::borrow::Cow;
 use std::fmt;
 
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, header};
+use nova_engine::credential_names::{self as names, any_reading, fold};
 use nova_engine::data::CredentialForm;
 
-use self::names::{any_reading, fold};
 use super::error::InjectionError;
 use super::{forms, placeholder, sigv4};
 
@@ -126,19 +124,11 @@ impl CredentialFilter<'_> {
 }
 
 fn declares_header(form: &CredentialForm, folded: &str) -> bool {
-    match form {
-        CredentialForm::Header { header } => fold(header.bytes()) == folded,
-        CredentialForm::Placeholder(points) => points.header.iter().any(|name| fold(name.bytes()) == folded),
-        _ => false,
-    }
+    form.headers().any(|name| fold(name.bytes()) == folded)
 }
 
 fn declares_parameter(form: &CredentialForm, folded: &str) -> bool {
-    match form {
-        CredentialForm::Query { parameter } => fold(parameter.bytes()) == folded,
-        CredentialForm::Placeholder(points) => points.parameter.iter().any(|name| fold(name.bytes()) == folded),
-        _ => false,
-    }
+    form.parameters().any(|name| fold(name.bytes()) == folded)
 }
 
 /// A cookie with a placeholder is left for injection to reject, so that the attempt is logged.

@@ -33,13 +33,13 @@ const SIGNED_URL_PARAMETERS: [&str; 7] =
 const SUBPROTOCOL_WORDS: [&str; 5] = ["auth", "bearer", "jwt", "key", "token"];
 
 /// Reduces a name to its letters and digits, in lower case.
-pub(super) fn fold(name: impl IntoIterator<Item = u8>) -> String {
+pub fn fold(name: impl IntoIterator<Item = u8>) -> String {
     name.into_iter().filter(u8::is_ascii_alphanumeric).map(|byte| char::from(byte.to_ascii_lowercase())).collect()
 }
 
 /// Decodes and folds a parameter's name, and returns whether any reading of it satisfies `is_match`. PHP stops at a NUL,
 /// and many frameworks nest names, so `user[key][0]` is read as `user`, `userkey` and `userkey0`.
-pub(super) fn any_reading(name: &str, is_match: impl Fn(&str) -> bool) -> bool {
+pub fn any_reading(name: &str, is_match: impl Fn(&str) -> bool) -> bool {
     let decoded: Vec<u8> = percent_decode_str(name).collect();
     let parts = decoded.split(|byte| matches!(byte, b'\0' | b'[')).map(|part| fold(part.iter().copied()));
 
@@ -54,22 +54,25 @@ pub(super) fn any_reading(name: &str, is_match: impl Fn(&str) -> bool) -> bool {
     false
 }
 
-pub(super) fn is_header(name: &str) -> bool {
+/// Returns whether a header with this folded name usually holds a credential.
+pub fn is_header(name: &str) -> bool {
     let is_protocol_token = name.strip_suffix("token").is_some_and(|rest| ends_with_any(rest, &PROTOCOL_TOKENS));
     let is_listed = ends_with_any(name, &SUFFIXES) || ends_with_any(name, &HEADER_SUFFIXES) || HEADERS.contains(&name);
     is_listed && !is_protocol_token
 }
 
-pub(super) fn is_parameter(name: &str) -> bool {
+/// Returns whether a query parameter with this folded name usually holds a credential.
+pub fn is_parameter(name: &str) -> bool {
     ends_with_any(name, &SUFFIXES) || ends_with_any(name, &PARAMETER_SUFFIXES) || PARAMETERS.contains(&name)
 }
 
 /// Returns whether a parameter authorizes a signed URL, such as those that registries redirect downloads to.
-pub(super) fn is_signed_url_parameter(name: &str) -> bool {
+pub fn is_signed_url_parameter(name: &str) -> bool {
     SIGNED_URL_PARAMETERS.contains(&name)
 }
 
-pub(super) fn is_subprotocol(list: &[u8]) -> bool {
+/// Returns whether a value of `Sec-WebSocket-Protocol` appears to hold a credential.
+pub fn is_subprotocol(list: &[u8]) -> bool {
     let list = fold(list.iter().copied());
     SUBPROTOCOL_WORDS.iter().any(|word| list.contains(word))
 }
