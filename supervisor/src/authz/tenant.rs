@@ -66,7 +66,10 @@ impl Permit {
             !target.originates_tls() && !matches!(target, EgressTarget::External { via: Some(_), .. })
         };
         let needs_rule = matches!(before, EgressTarget::External { addresses, .. } if !addresses.is_empty());
-        is_direct(before) && is_direct(after) && !needs_rule
+        // Only a name consents to an address that a proxy or VPN hides.
+        let loses_name =
+            matches!(before, EgressTarget::External { .. }) && !before.is_any_host() && after.is_any_host();
+        is_direct(before) && is_direct(after) && !needs_rule && !loses_name
     }
 }
 

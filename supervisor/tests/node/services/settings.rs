@@ -140,17 +140,19 @@ fn open_modes_borrow_no_consent() {
 
 #[test]
 fn any_host_inherits_no_connection() {
-    let fixture = Fixture::start(NodeOptions::default());
-    let _server = start_echo(&fixture.node.addr(80, 5432));
-    publish(&fixture.node, PUBLIC, &json!({}));
-    let mut by_wildcard = fixture.dial("tcp.test", 5432).unwrap();
+    for (rules, settings) in [("", audit()), (PUBLIC, json!({}))] {
+        let fixture = Fixture::start(NodeOptions::default());
+        let _server = start_echo(&fixture.node.addr(80, 5432));
+        publish(&fixture.node, rules, &settings);
+        let mut by_wildcard = fixture.dial("tcp.test", 5432).unwrap();
 
-    publish(&fixture.node, &format!("{PUBLIC}, {ECHO}"), &json!({}));
-    let mut by_name = fixture.dial("tcp.test", 5432).unwrap();
+        publish(&fixture.node, &format!("{ECHO}, {rules}"), &settings);
+        let mut by_name = fixture.dial("tcp.test", 5432).unwrap();
 
-    publish(&fixture.node, PUBLIC, &json!({}));
-    by_name.wait_closed();
-    assert_echoes(&mut by_wildcard, b"ping");
+        publish(&fixture.node, rules, &settings);
+        by_name.wait_closed();
+        assert_echoes(&mut by_wildcard, b"ping");
+    }
 }
 
 #[test]
